@@ -179,10 +179,11 @@ interface Node {
   # The same as produce. Use it for records with headers, a delay or a dedup id: releases before 0.6.0 do not have this method,
   # whereas their produce would drop those fields in silence. Until every member knows them, such records are unsupported.
 
-  purgeTopic @41 (name :Text, dryRun :Bool = false) -> (records :UInt64, unreached :List(Unreached), error :Common.Error);
+  purgeTopic @41 (name :Text, dryRun :Bool = false) -> (records :UInt64, unreached :List(Unreached), error :Common.Error,
+                                                        idsStillCount :Bool);
   # Acks every record that was acknowledged before the call, also leased ones and those in ingress WALs, and none that is
   # acknowledged after the answer. It has failed in part unless unreached is empty. Children keep and get what they would have.
-  # Dedup ids go on counting for their window; see purgeTopicAndIds.
+  # idsStillCount: repeats of purged records may be dropped until their window ends; see purgeTopicAndIds.
 
   pauseTopic @42 (name :Text, paused :Bool = true) -> (unreached :List(Unreached), error :Common.Error);
   # Sets the setting `paused`, and waits until the owners follow it. The unreached ones do once they hear of it.

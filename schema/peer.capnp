@@ -84,6 +84,16 @@ interface Peer {
 
   queueOrder @19 (order :Data) -> (outcome :Data, error :Common.Error);
   # JSON: an operator's question or order about one topic, for every shard of this node (node/src/messages/orders.rs).
+
+  relay @20 (partition :Common.Partition, records :List(Common.Record))
+    -> (slots :List(Slot), error :Common.Error, fullOfDelays :Bool);
+  # At the owner: records with dedup ids that the caller has admitted, and whose producer waits. They keep their acceptedMs.
+  # Durable when answered, with one slot a record. Nothing is stored after any error but unknownOutcome and internal.
+}
+
+struct Slot {
+  offset @0 :UInt64;
+  duplicate @1 :Bool;          # a repeat of the record at that offset
 }
 
 struct Heartbeat {

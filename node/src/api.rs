@@ -6,6 +6,7 @@
 
 mod attributes;
 pub(crate) mod backup;
+mod cancel;
 mod children;
 mod following;
 pub(crate) mod gate;

@@ -175,6 +175,16 @@ pub(crate) fn lease_lapsed(key: PartitionKey) -> WireFault {
     .retry_after_ms(500)
 }
 
+/// A cancel in a topic whose ids count for a window.
+pub(crate) fn not_until_done() -> WireFault {
+    WireFault::new(
+        ErrorCode::Refused,
+        "jobs are cancelled only in a topic with dedup_until_done",
+    )
+    .hint("alter the topic with --dedup-until-done, or end the record with narad topic discard")
+    .detail("not_until_done")
+}
+
 /// Written, but it cannot be said that it counts.
 pub(crate) fn unknown_append(key: PartitionKey) -> WireFault {
     WireFault::new(

@@ -58,6 +58,14 @@ declare! {
         pub returned_records: Counter = "returned_records";
         /// Records acked
         pub acked_records: CallCounter = "acked_records";
+        /// Deliveries that their consumers have postponed
+        pub postponed_records: Counter = "postponed_records";
+        /// Records that their consumers have rejected
+        pub rejected_records: Counter = "rejected_records";
+        /// Records that were cancelled by their dedup ids
+        pub cancelled_records: Counter = "cancelled_records";
+        /// Records produced through this node that got the answer of their owner on another node, because of dedup ids
+        pub relayed_records: Counter = "relayed_records";
         /// Age of a record, by its time, when it is delivered again
         pub redelivery_age_seconds: Histogram = "redelivery_age" in Seconds, long_durations();
         /// Deliveries of a record after the first

@@ -4,7 +4,10 @@
 //! id of a hidden or torn record does not count.
 //!
 //! Invariants: a repeat is dropped only for a first copy that is durable, or that is in its own batch; the window counts
-//! between the times at which the two were accepted, however late either arrives.
+//! between the times at which the two were accepted, however late either arrives. A table is used either with
+//! a window, or with ids that count [until their records are done](IdTable::admit_until_done).
+
+mod until_done;
 
 use crate::budget::DEDUP_ID_BYTES;
 use crate::ids::{Offset, WallMs};
@@ -43,6 +46,8 @@ pub enum Obstacle {
     Writing,
     /// It has new ids, and there is no memory for them.
     NoRoom,
+    /// The previous owner may have finished the first copy of a repeat. Ask again after the handover.
+    Uncertain,
 }
 
 /// A batch whose new ids are noted. Its owner appends it at once, and then calls [`IdTable::finish`].
@@ -100,7 +105,7 @@ impl IdTable {
     /// About how much memory it takes.
     #[must_use]
     pub fn memory_bytes(&self) -> u64 {
-        self.offsets.len() as u64 * DEDUP_ID_BYTES
+        self.offsets.len().max(self.expiry.len()) as u64 * DEDUP_ID_BYTES
     }
 
     /// Notes a visible record of the log.
@@ -122,6 +127,19 @@ impl IdTable {
         window_ms: u64,
         has_room: bool,
     ) -> Result<(Vec<Slot>, Ticket), Obstacle> {
+        let first_copy = |table: &mut Self, id| Ok(table.first_copy(id, window_ms));
+        self.admit_by(ids, base, has_room, first_copy, |id, _| id)
+    }
+
+    /// As [`Self::admit`]. `entry` gives the key under which a new record is noted.
+    fn admit_by(
+        &mut self,
+        ids: &[Option<Id>],
+        base: Offset,
+        has_room: bool,
+        first_copy: impl Fn(&mut Self, Id) -> Result<Option<Offset>, Obstacle>,
+        entry: impl Fn(Id, Offset) -> Id,
+    ) -> Result<(Vec<Slot>, Ticket), Obstacle> {
         let run = Run {
             from: base,
             to: base,
@@ -134,7 +152,8 @@ impl IdTable {
             },
         );
         for id in ids {
-            let first = id.and_then(|id| self.first_copy(id, window_ms));
+            let first = id.map_or(Ok(None), |id| first_copy(self, id));
+            let first = first.inspect_err(|_| self.forget(&ticket))?;
             let is_writing = |at| self.writing.iter().any(|run| run.from <= at && at < run.to);
             let obstacle = match first {
                 Some(at) if is_writing(at) => Some(Obstacle::Writing),
@@ -150,6 +169,7 @@ impl IdTable {
                 is_duplicate: first.is_some(),
             });
             if first.is_none() {
+                let id = id.map(|id| entry(id, ticket.run.to));
                 self.offsets.extend(id.map(|id| (id, ticket.run.to)));
                 ticket.ids.extend(id);
                 ticket.run.to = ticket.run.to.plus(1);
@@ -191,6 +211,10 @@ impl IdTable {
             self.offsets.remove(&id);
             self.since = self.since.max(WallMs(id.accepted.0 + 1));
         }
+        self.shrink();
+    }
+
+    fn shrink(&mut self) {
         if self.expiry.capacity() > 4 * self.expiry.len() {
             self.expiry.shrink_to(2 * self.expiry.len());
         }

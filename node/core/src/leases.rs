@@ -118,11 +118,18 @@ struct Job {
     nonce: Nonce,
     unsettled: bool,
     deliveries: u32,
-    /// Consecutive leases that ended without a word from their consumer.
+    /// Consecutive leases that ended without a word from their consumer, or [`REJECTED`].
     silences: u8,
 }
 
+/// Marks a rejected job in place of its silences, so the mark is saved and moved in the format that every release reads.
+const REJECTED: u8 = u8::MAX;
+
 impl Job {
+    const fn is_rejected(&self) -> bool {
+        self.silences == REJECTED && !self.unsettled
+    }
+
     /// The job of a record that no consumer has had.
     const fn fresh(offset: Offset, due: MonoMs) -> Self {
         Self {
@@ -408,6 +415,10 @@ impl LeaseTable {
         };
         self.next_nonce = self.next_nonce.wrapping_add(1);
         held.since = Some(now);
+        // The topic has lost its dead-letter topic since the reject.
+        if held.job.is_rejected() {
+            held.job.silences = 0;
+        }
         held.job = Job {
             due: grant.until,
             nonce: grant.nonce,

@@ -233,6 +233,7 @@ mod tests {
             children: vec![],
             settings: TopicSettings::default(),
             queue: None,
+            forgotten_ids: None,
             partitions: [Assignment {
                 owner: node(owner),
                 epoch: Epoch(epoch),

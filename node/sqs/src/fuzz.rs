@@ -75,6 +75,7 @@ fn message(params: Params<'_>) {
         children: Vec::new(),
         settings: draft.settings,
         queue: None,
+        forgotten_ids: None,
         partitions: Default::default(),
     };
     let Ok(message) = Message::read(params, &topic) else {

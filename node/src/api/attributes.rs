@@ -9,7 +9,7 @@ use crate::faults;
 use crate::lookup::lookup;
 use crate::messages::ReplayRange;
 use crate::messages::orders::Place;
-use crate::shard::limits::{LISTED_BYTES, PEER_STATS_MS, RECONCILE_RETRY_MS};
+use crate::shard::limits::{ACCEPTED_WAIT_MS, LISTED_BYTES, PEER_STATS_MS, RECONCILE_RETRY_MS};
 use crate::shard::pause;
 use narad_core::access::Operation;
 use narad_core::features::Feature;
@@ -174,7 +174,9 @@ impl Api {
 
     /// Lets a record arrive that was just produced through this shard, so that a poll which does not wait finds it.
     pub(crate) async fn await_own_records(&self, topic: &Topic) {
-        self.shard().await_accepted(topic.id).await;
+        self.shard()
+            .await_accepted(topic.id, None, ACCEPTED_WAIT_MS)
+            .await;
     }
 
     /// Purges a topic, and has it forget its dedup ids.
@@ -193,7 +195,7 @@ impl Api {
             // What is sent after the answer must have a later time.
             pause(1).await;
         }
-        self.purge(name, false).await
+        Ok(self.purge(name, false, false).await?.view)
     }
 
     /// Counts a queue's records. An owner that is away counts as empty, unless that would hide the whole queue.

@@ -15,19 +15,29 @@ use futures::future::join_all;
 use narad_core::access::Operation;
 use narad_core::features::Feature;
 use narad_core::ids::{Epoch, NodeId, Offset, PartitionIndex, PartitionKey};
-use narad_core::meta::{EpochEnd, Setting, Topic, TopicSettings};
+use narad_core::meta::{Command, EpochEnd, ForgottenIds, Setting, Topic, TopicSettings};
 use narad_core::reclaim::has_log;
 use narad_core::retention::Retention;
 use narad_wire::error::{ErrorCode, WireError, WireFault};
 use narad_wire::view::{JobAction, PauseView, PurgeView, Unreached};
 use serde_json::json;
-use std::cell::Cell;
+use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 /// Pause before a partition that is changing its owner is asked again.
 const AGAIN_MS: u64 = RECONCILE_RETRY_MS / 10;
+
+/// The outcome of a purge.
+pub(crate) struct Purged {
+    pub(crate) view: PurgeView,
+    /// Repeats of purged records may still be dropped.
+    pub(crate) ids_still_count: bool,
+}
+
+/// Each partition's epoch and end.
+type Ends = BTreeMap<PartitionIndex, (Epoch, Offset)>;
 
 /// The nodes that have not done their part, with the first reason of each.
 #[derive(Default)]
@@ -104,7 +114,7 @@ fn owners(topic: &Topic) -> BTreeSet<NodeId> {
 
 impl Api {
     /// Gives an order to one node.
-    async fn order_at(
+    pub(super) async fn order_at(
         &self,
         node: &NodeId,
         topic: &Topic,
@@ -250,9 +260,17 @@ impl Api {
     }
 
     /// Acks every record that was acknowledged before. A dry run counts them.
-    pub(crate) async fn purge(&self, name: &str, dry_run: bool) -> Result<PurgeView, WireFault> {
+    pub(crate) async fn purge(
+        &self,
+        name: &str,
+        dry_run: bool,
+        forget_ids: bool,
+    ) -> Result<Purged, WireFault> {
         let _permit = self.enter(Operation::ChangeTopic, name).await?;
         let (topic, mut missing) = (self.confirmed(name).await?, Missing::default());
+        if forget_ids {
+            self.require(Feature::JobControl).await?;
+        }
         if !dry_run {
             self.audit(json!({ "command": "purge_topic", "name": name }));
         }
@@ -265,17 +283,73 @@ impl Api {
         missing.add_unsalvaged(&topic);
         // The WALs may have delivered to an owner that is not known here yet.
         self.confirmed(name).await?;
+        let ends = RefCell::new(Ends::new());
         let round = async |now: &Topic, outcome: &mut Outcome, missing: &mut Missing| {
-            self.purge_round(now, dry_run, outcome, missing).await
+            let purged = self.purge_round(now, dry_run, outcome, missing).await;
+            ends.borrow_mut().extend(purged);
         };
         let now = self
             .at_every_partition(&topic, &mut outcome, &mut missing, round)
             .await?;
         missing.add_unsalvaged(&now);
-        Ok(PurgeView {
-            records: outcome.records,
-            unreached: missing.into_views(),
+        if forget_ids && !now.settings.dedup_until_done {
+            self.forget_ids(&now, ends.take(), &mut missing).await?;
+        }
+        Ok(Purged {
+            view: PurgeView {
+                records: outcome.records,
+                unreached: missing.into_views(),
+            },
+            ids_still_count: outcome.has_ids && !forget_ids,
         })
+    }
+
+    /// Frees the dedup ids of the records below these ends.
+    async fn forget_ids(
+        &self,
+        topic: &Topic,
+        ends: Ends,
+        missing: &mut Missing,
+    ) -> Result<(), WireFault> {
+        if ends.is_empty() {
+            return Ok(());
+        }
+        let at = crate::clock::wall_ms();
+        let purged = ends
+            .into_iter()
+            .map(|(partition, (epoch, end))| ForgottenIds {
+                partition,
+                epoch,
+                end,
+                at,
+            });
+        let command = Command::ForgetIds {
+            topic: topic.id,
+            purged: purged.collect(),
+        };
+        // A client repeats a call that has had no effect, and this one has had one.
+        self.change(command).await.map_err(|fault| {
+            let message = format!(
+                "the records are purged, but their ids may still count: {}",
+                fault.message
+            );
+            WireFault::new(ErrorCode::UnknownOutcome, message)
+                .hint("purge again; that also ends the records that have come since")
+        })?;
+        self.await_owners(topic, missing).await
+    }
+
+    /// Waits until the owners follow the metadata that is applied here. A later flip comes behind that in the log.
+    async fn await_owners(&self, topic: &Topic, missing: &mut Missing) -> Result<(), WireFault> {
+        let round = async |now: &Topic, outcome: &mut Outcome, missing: &mut Missing| {
+            outcome.merge(
+                self.order_all(owners(now), now, &Order::Follow, missing)
+                    .await,
+            );
+        };
+        self.at_every_partition(topic, &mut Outcome::default(), missing, round)
+            .await
+            .map(drop)
     }
 
     /// Repeats a round until every partition has taken part, for a bounded time: one may be between two owners. Returns
@@ -300,14 +374,14 @@ impl Api {
         }
     }
 
-    /// Purges the partitions that are not in the outcome yet.
+    /// Purges the partitions that are not in the outcome yet, and returns where it has.
     async fn purge_round(
         &self,
         topic: &Topic,
         dry_run: bool,
         outcome: &mut Outcome,
         missing: &mut Missing,
-    ) {
+    ) -> Ends {
         let described = self.described(&[topic.id], Retention::default()).await;
         let (mut ends, mut nodes) = (BTreeMap::new(), BTreeSet::new());
         for one in described.iter().flat_map(|view| &view.partitions) {
@@ -323,10 +397,10 @@ impl Api {
                 nodes.insert(NodeId(one.owner.clone()));
             }
         }
-        outcome.merge(
-            self.order_all(nodes, topic, &Order::Purge { ends }, missing)
-                .await,
-        );
+        let what = Order::Purge { ends: ends.clone() };
+        outcome.merge(self.order_all(nodes, topic, &what, missing).await);
+        ends.retain(|index, _| outcome.partitions.contains(index));
+        ends
     }
 
     /// Stops or resumes deliveries. The answer waits until the owners follow.
@@ -348,15 +422,7 @@ impl Api {
         };
         self.audit(json!({ "command": command, "name": name }));
         let (topic, mut missing) = (lookup(self.ctx(), name).await?, Missing::default());
-        // A move that flips later has its flip behind the pause in the metadata.
-        let round = async |now: &Topic, outcome: &mut Outcome, missing: &mut Missing| {
-            outcome.merge(
-                self.order_all(owners(now), now, &Order::Follow, missing)
-                    .await,
-            );
-        };
-        self.at_every_partition(&topic, &mut Outcome::default(), &mut missing, round)
-            .await?;
+        self.await_owners(&topic, &mut missing).await?;
         Ok(PauseView {
             paused,
             unreached: missing.into_views(),

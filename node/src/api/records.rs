@@ -75,7 +75,7 @@ fn check_quota(state: &MetaState, name: &str) -> Result<(), WireFault> {
 }
 
 impl Api {
-    fn charge_call(&self, bytes: usize) -> Charge {
+    pub(super) fn charge_call(&self, bytes: usize) -> Charge {
         self.line
             .charge(Share::Requests, (bytes + CALL_COST_BYTES) as u64)
     }
@@ -261,7 +261,7 @@ impl Api {
         Ok(lookup(self.ctx(), topic).await?.settings.clone())
     }
 
-    /// Acks, nacks or extends leases. `consumer` is the name that the caller of an extension has given.
+    /// Settles or extends leases. `consumer` is the name that the caller of an extension has given.
     pub(crate) async fn settle(
         &self,
         topic: &str,
@@ -271,12 +271,21 @@ impl Api {
         consumer: &str,
     ) -> Result<Settled, WireFault> {
         match verdict.how {
-            Settle::Nack { delay_ms } => check_lease_time("delayMs", delay_ms, 0)?,
+            Settle::Nack { delay_ms } | Settle::Postpone { delay_ms } => {
+                check_lease_time("delayMs", delay_ms, 0)?
+            }
             Settle::Extend { visibility_ms } => check_lease_time("visibilityMs", visibility_ms, 1)?,
-            Settle::Ack | Settle::AckInTime | Settle::Undeliver | Settle::Abandon => {}
+            Settle::Ack
+            | Settle::AckInTime
+            | Settle::Undeliver
+            | Settle::Abandon
+            | Settle::Reject => {}
         }
         let _reservation = self.charge_call(topic.len() + size_of_val(leases.as_slice()));
         let _permit = self.enter(Operation::Consume, topic).await?;
+        if matches!(verdict.how, Settle::Postpone { .. } | Settle::Reject) {
+            Box::pin(self.require(Feature::JobControl)).await?;
+        }
         let _answer = self
             .line
             .take(Share::Answers, leases.len() as u64 * SETTLED_COST_BYTES)

@@ -7,7 +7,7 @@ use super::children::FeedArgs;
 use super::contexts::GlobalArgs;
 use super::input::ProduceArgs;
 use super::offline::{DumpArgs, VerifyArgs};
-use super::queues::{PurgeArgs, RecordArgs};
+use super::queues::{CancelArgs, PurgeArgs, RecordArgs};
 use super::rescue::{RecoverQuorumArgs, SalvageArgs};
 pub use super::settings::TopicSettingArgs;
 use super::units::{parse_ms, parse_rate, parse_seconds};
@@ -188,6 +188,8 @@ pub enum TopicCommand {
     },
     /// End every record that waits, is delayed or is leased; children are left alone
     Purge(PurgeArgs),
+    /// End the unfinished job that has a dedup id, and free the id; needs --dedup-until-done
+    Cancel(CancelArgs),
     /// Make one leased record, or one that waits for a retry, due now
     GiveBack(RecordArgs),
     /// Move one record to the dead-letter topic

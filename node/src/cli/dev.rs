@@ -2,6 +2,7 @@
 
 use super::contexts::{DEFAULT_SERVER, user_dir};
 use crate::config::{Config, ServeArgs};
+use narad_wire::tls::TlsMode;
 
 /// Whether nothing says which node this is or where.
 pub(super) fn is_wanted(args: &ServeArgs) -> bool {
@@ -43,10 +44,14 @@ pub(super) fn greet(config: &Config) {
     } else {
         format!("  export NARAD_SERVER={addr}\n")
     };
+    let scheme = match config.security.tls {
+        TlsMode::Off => "http",
+        _ => "https",
+    };
     eprintln!(
         "
 Narad runs at {addr}, with its data in {dir}; ctrl-c stops it.
-Open http://{http}/, or type in another terminal:
+Open {scheme}://{http}/, or type in another terminal:
 
 {server}  narad topic create jobs
   echo hello | narad produce jobs

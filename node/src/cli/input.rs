@@ -83,7 +83,7 @@ pub struct ProduceArgs {
     /// Deliver them only from this time on, as in 2027-01-31T06:00:00Z
     #[arg(long, value_name = "TIME", value_parser = crate::when::parse_due)]
     pub at: Option<u64>,
-    /// The id of the one record; within the topic's window, a repeat with this key and id is not stored
+    /// The id of the one record; within the topic's window, or until it is done, a repeat with this key and id is not stored
     #[arg(long, value_name = "ID")]
     pub dedup_id: Option<String>,
     /// Give each record a random dedup id, so that this command's own retries store nothing twice

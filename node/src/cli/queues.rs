@@ -1,11 +1,11 @@
-//! The commands that run a queue: `topic purge`, `pause`, `resume`, `consumers`, and the orders about one record.
+//! The commands that run a queue: `topic purge`, `cancel`, `pause`, `resume`, `consumers`, and the orders about one record.
 
 use super::connect::Session;
 use super::error::{CliError, CliResult};
 use super::interrupt::Interrupt;
 use super::output::{Out, Progress, answer, as_text, render, table};
 use super::{screen, units};
-use narad_wire::client::{ConsumersView, JobAction, PurgeView, Unreached};
+use narad_wire::client::{CancelOutcome, ConsumersView, JobAction, PurgeView, Unreached};
 use serde_json::json;
 use std::io::IsTerminal;
 
@@ -20,6 +20,25 @@ pub struct PurgeArgs {
     /// Do not ask on a terminal
     #[arg(long)]
     yes: bool,
+    /// Also free all dedup ids, so that the purged jobs can be produced again at once
+    #[arg(long)]
+    forget_ids: bool,
+}
+
+/// `narad topic cancel`.
+#[derive(Debug, clap::Args)]
+pub struct CancelArgs {
+    /// The topic
+    name: String,
+    /// The id that the job was produced with
+    #[arg(long, value_name = "ID")]
+    dedup_id: String,
+    /// Its key, if it has one
+    #[arg(long, value_name = "KEY")]
+    key: Option<String>,
+    /// Its partition, if its producer has named one
+    #[arg(long, value_name = "P")]
+    partition: Option<u32>,
 }
 
 /// One record, as `narad peek --json` and `narad topic consumers` name it.
@@ -55,12 +74,15 @@ fn counted(view: &PurgeView) -> String {
     format!("{at_least}{} {records}", units::count(view.records))
 }
 
-/// Says which related records a purge leaves alone.
-async fn note_relatives(session: &Session, name: &str) -> CliResult {
+/// Says which ids and related records a purge leaves alone.
+async fn note_relatives(session: &Session, name: &str, forget_ids: bool) -> CliResult {
     let (topic, progress) = (
         session.locate(name).await?.topic,
         Progress::new(session.json),
     );
+    if !forget_ids && !topic.all_settings.dedup_until_done {
+        progress.note("any dedup ids of purged records still count until their window ends; --forget-ids frees them");
+    }
     if topic.attached {
         let parent = &topic.parent;
         progress.note(&format!("what {parent} has not fed to {name} yet, delayed records too, still comes; narad topic children {parent} counts it"));
@@ -97,19 +119,34 @@ pub(super) async fn purge(
     args: &PurgeArgs,
     interrupt: &mut Interrupt,
 ) -> CliResult {
-    let PurgeArgs { name, dry_run, yes } = args;
-    interrupt.asking(note_relatives(session, name)).await?;
+    let PurgeArgs {
+        name,
+        dry_run,
+        yes,
+        forget_ids,
+    } = args;
+    interrupt
+        .asking(note_relatives(session, name, *forget_ids))
+        .await?;
     if !dry_run && !yes && std::io::stdin().is_terminal() {
         confirm(session, name, interrupt).await?;
     }
-    let view = session.purge_topic(name, *dry_run).await?;
+    let view = match forget_ids {
+        true => session.purge_topic_and_ids(name, *dry_run).await?,
+        false => session.purge_topic(name, *dry_run).await?,
+    };
     let result = json!({ "topic": name, "dry_run": dry_run, "records": view.records, "unreached": view.unreached });
     if view.unreached.is_empty() || session.json || *dry_run {
         let ends = if *dry_run { "would end" } else { "has ended" };
+        let ids = if *forget_ids && !dry_run {
+            "; its dedup ids are free"
+        } else {
+            ""
+        };
         answer(
             session.json,
             &result,
-            format_args!("the purge of {name} {ends} {}", counted(&view)),
+            format_args!("the purge of {name} {ends} {}{ids}", counted(&view)),
         )?;
     }
     if view.unreached.is_empty() {
@@ -120,6 +157,36 @@ pub(super) async fn purge(
         false => view.failure(),
     };
     Err(CliError::new("unavailable", message, PurgeView::HINT))
+}
+
+pub(super) async fn cancel(session: &Session, args: &CancelArgs) -> CliResult {
+    let (name, id, key) = (
+        &args.name,
+        &args.dedup_id,
+        args.key.as_deref().map(str::as_bytes),
+    );
+    let outcome = session
+        .cancel_in(name, args.partition, id.as_bytes(), key)
+        .await?;
+    let when = match outcome {
+        CancelOutcome::Waiting => "while it waited",
+        CancelOutcome::Running => {
+            "while it was running: its lease is lost, its worker is not stopped"
+        }
+        CancelOutcome::NotFound => {
+            let message = format!("job {id:?} is not found among the unfinished jobs of {name}");
+            return Err(CliError::new(
+                "unknownJob",
+                message,
+                CancelOutcome::NOT_FOUND_HINT,
+            ));
+        }
+    };
+    answer(
+        session.json,
+        &json!({ "topic": name, "dedup_id": id, "outcome": outcome }),
+        format_args!("job {id:?} of {name} was cancelled {when}"),
+    )
 }
 
 pub(super) async fn pause(session: &Session, name: &str, paused: bool) -> CliResult {

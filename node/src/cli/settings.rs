@@ -46,6 +46,7 @@ macro_rules! flags {
             mut_arg("ordered", switch),
             mut_arg("delete_acked", switch),
             mut_arg("feed_only", switch),
+            mut_arg("dedup_until_done", switch),
             // `topic pause` is the way to set it.
             mut_arg("paused", |flag| switch(flag).hide(true)),
             mut_arg("dedup_window_ms", |flag| flag.visible_alias("dedup-window")),

@@ -61,6 +61,7 @@ pub async fn run(session: &Session, command: TopicCommand, interrupt: &mut Inter
         TopicCommand::Pause { name } => queues::pause(session, &name, true).await?,
         TopicCommand::Resume { name } => queues::pause(session, &name, false).await?,
         TopicCommand::Purge(args) => queues::purge(session, &args, interrupt).await?,
+        TopicCommand::Cancel(args) => queues::cancel(session, &args).await?,
         TopicCommand::GiveBack(args) => queues::settle(session, &args, JobAction::GiveBack).await?,
         TopicCommand::DeadLetter(args) => {
             queues::settle(session, &args, JobAction::DeadLetter).await?
@@ -109,6 +110,11 @@ fn created(topic: &TopicView, out: &mut Out) -> CliResult {
     if topic.all_settings.ordered {
         eprintln!("narad: it is ordered {ORDER_COST}; it cannot grow");
     }
+    if settings.dedup_until_done {
+        eprintln!(
+            "narad: its dedup ids count until their jobs are done, whatever the window; producers may cancel jobs; it cannot grow"
+        );
+    }
     if let Some(warning) = dead_letter_loop(topic) {
         eprintln!("narad: {warning}");
     }
@@ -133,6 +139,12 @@ async fn alter(session: &Session, args: TopicAlterArgs, out: &mut Out) -> CliRes
         Progress::new(session.json).note(
             "a dedup window of 0 is the default of 5m; only records without ids are never dropped",
         );
+    }
+    if wanted.dedup_until_done && args.partitions.is_some() {
+        return Err(CliError::usage(
+            "a topic with --dedup-until-done cannot grow",
+            "add the partitions first, in a command of its own",
+        ));
     }
     let mut topic = None;
     if !change.is_empty() {
@@ -385,10 +397,16 @@ fn settings(topic: &TopicView, out: &mut Out) -> CliResult {
     ))?;
     switches(topic, out)?;
     let duplicates = Count::sum(topic, |one| one.backlog.duplicates);
-    if duplicates.records() > 0 || ![0, DEDUP_WINDOW_MS].contains(&settings.dedup_window_ms) {
-        let window = units::millis(settings.dedup_window_ms);
+    if settings.dedup_until_done
+        || duplicates.records() > 0
+        || ![0, DEDUP_WINDOW_MS].contains(&settings.dedup_window_ms)
+    {
+        let span = match settings.dedup_until_done {
+            true => "until done, whatever the window".into(),
+            false => format!("for {}", units::millis(settings.dedup_window_ms)),
+        };
         out.line(format_args!(
-            "dedup       for {window}; {} dropped since the partitions were opened",
+            "dedup       {span}; {} dropped since the partitions were opened",
             duplicates.of("repeat")
         ))?;
     }

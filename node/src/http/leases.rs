@@ -1,4 +1,4 @@
-//! Acks, nacks and extensions, of one lease or of many.
+//! Acks, nacks, postpones, rejects and extensions, of one lease or of many.
 
 use super::bodies::{Batch, Empty};
 use super::call::Call;
@@ -38,11 +38,26 @@ pub(super) struct Nack {
     reason: Option<String>,
 }
 
-/// A line of `acks`, `nacks` or `extends`.
+#[derive(Deserialize, JsonSchema)]
+pub(super) struct Postpone {
+    /// How long until the record is delivered again, as in `30s`; default: 5s.
+    delay: Option<String>,
+    /// Refused unless empty: a postponed job has not failed, so no reason is kept.
+    #[serde(default)]
+    reason: String,
+}
+
+#[derive(Deserialize, JsonSchema)]
+pub(super) struct Reject {
+    /// Why the job can never succeed; cut to 512 bytes. Its dead letter has it as `narad.reason`.
+    reason: Option<String>,
+}
+
+/// A line of `acks`, `nacks`, `postpones`, `rejects` or `extends`.
 #[derive(Deserialize, JsonSchema)]
 pub(super) struct Line {
     receipt_handle: String,
-    /// In `nacks`: why this job has failed, in place of the query's reason.
+    /// In `nacks` and `rejects`: why this job has failed, in place of the query's reason.
     reason: Option<serde_json::Value>,
 }
 
@@ -95,6 +110,28 @@ impl Verdict for Nack {
 
     fn names_delay(&self) -> bool {
         self.delay.as_ref().is_some_and(|text| !text.is_empty())
+    }
+
+    fn reason(&self) -> &str {
+        self.reason.as_deref().unwrap_or_default()
+    }
+}
+
+impl Verdict for Postpone {
+    fn how(&self) -> Answer<Settle> {
+        let given = self.delay.as_deref().filter(|text| !text.is_empty());
+        let delay_ms = lease_millis("delay", given.or(Some("5s")))?.into();
+        Ok(Settle::Postpone { delay_ms })
+    }
+
+    fn reason(&self) -> &str {
+        &self.reason
+    }
+}
+
+impl Verdict for Reject {
+    fn how(&self) -> Answer<Settle> {
+        Ok(Settle::Reject)
     }
 
     fn reason(&self) -> &str {
@@ -178,6 +215,8 @@ async fn settle(call: &Call<'_>, verdict: &impl Verdict, lines: &[Line]) -> Answ
             Counted::Nack
         }
         Settle::Nack { .. } | Settle::Undeliver | Settle::Abandon => Counted::Nack,
+        Settle::Postpone { .. } => Counted::Postpone,
+        Settle::Reject => Counted::Reject,
         Settle::Extend { visibility_ms } => {
             if *visibility_ms == 0 {
                 *visibility_ms = api.lease_settings(topic).await?.visibility_ms;
@@ -186,14 +225,14 @@ async fn settle(call: &Call<'_>, verdict: &impl Verdict, lines: &[Line]) -> Answ
         }
     };
     // Workers note their results in the lines that they ack, too.
-    let is_nack = matches!(how, Settle::Nack { .. });
+    let has_failed = matches!(how, Settle::Nack { .. } | Settle::Reject);
     let mut settled = Vec::with_capacity(lines.len());
-    let runs = lines.chunk_by(|one, next| !is_nack || one.reason == next.reason);
+    let runs = lines.chunk_by(|one, next| !has_failed || one.reason == next.reason);
     for run in runs.chain(lines.is_empty().then_some(lines)) {
         let own = run
             .first()
             .and_then(|line| line.reason.as_ref())
-            .filter(|_| is_nack);
+            .filter(|_| has_failed);
         let own = own.cloned().map(super::scalar::text_of);
         let said = messages::Verdict::new(how, own.as_deref().unwrap_or(verdict.reason()))?;
         let leases = leases.by_ref().take(run.len()).collect();
@@ -267,8 +306,8 @@ pub(super) async fn many<V: Verdict>(
     body: Batch<Line>,
 ) -> Answer<Outcomes> {
     let lines = body.parse().or_else(|why| {
-        let is_nack = matches!(verdict.how(), Ok(Settle::Nack { .. }));
-        let mended = is_nack.then(|| body.mended()).flatten();
+        let has_failed = matches!(verdict.how(), Ok(Settle::Nack { .. } | Settle::Reject));
+        let mended = has_failed.then(|| body.mended()).flatten();
         mended.map_or(Err(why), |body| body.parse())
     })?;
     drop(body);

@@ -16,7 +16,7 @@ const ADVICE: &[(&[&str], &str)] = &[
     ),
     (
         &["cancel"],
-        "DELETE of a member's decommission, or of a topic's redrive, cancels it; leave the option out",
+        "DELETE of a member's decommission, or of a topic's redrive, cancels it, and POST /v1/topics/{topic}/cancel a job; leave the option out",
     ),
     (
         &["if_empty", "if_unused"],
@@ -72,7 +72,7 @@ const SYNONYMS: &[(&str, &[&str])] = &[
             "max_number_of_messages",
         ],
     ),
-    ("extend", &["ack", "reject", "release", "renew"]),
+    ("extend", &["ack", "release", "renew"]),
     ("receipt_handle", &["handle", "receipt"]),
     ("key", &["partition_key"]),
     ("partition", &["partition_id"]),
@@ -128,7 +128,7 @@ const PRODUCING: &[&str] = &["timestamp_ms"];
 /// The names with which workers of other queues say how a job has ended.
 const VERDICTS: &[&str] = &[
     "ack_mode", "action", "bury", "discard", "error", "failed", "failure", "nak", "outcome",
-    "retry", "status", "success", "term",
+    "postpone", "reject", "retry", "snooze", "status", "success", "term",
 ];
 
 /// Options of other queues that have no counterpart: the places, the names and the advice. Many are everyday words, so
@@ -137,12 +137,12 @@ const FOREIGN: &[(&[&str], &[&str], &str)] = &[
     (
         SETTLING,
         VERDICTS,
-        "the route alone decides: ack removes a record, nack gives it back and takes a reason, extend renews its lease",
+        "the route alone decides: ack removes a record, nack gives it back and takes a reason, postpone does so without counting the delivery, reject makes a dead letter, extend renews its lease",
     ),
     (
         SETTLING,
         &["unread"],
-        "over HTTP every delivery counts; the Rust and Python clients can give back unread records",
+        "postpone with delay=0 gives a record back without counting its delivery",
     ),
     (
         SETTLING,
@@ -162,7 +162,7 @@ const FOREIGN: &[(&[&str], &[&str], &str)] = &[
     (
         PRODUCING,
         &["priority", "pri"],
-        "records have no priority; use a topic for each",
+        "records have no priority; use a topic for each, and a worker of several topics: narad work urgent,normal",
     ),
     (
         PRODUCING,
@@ -228,7 +228,8 @@ const NO_SLIPS: &[&str] = &[
 
 /// How the words begin with which a worker says that a job is not done.
 const FAILURES: &[&str] = &[
-    "abandon", "err", "extend", "fail", "nack", "nak", "reject", "release", "requeue", "retry",
+    "abandon", "err", "extend", "fail", "nack", "nak", "postpone", "reject", "release", "requeue",
+    "retry",
 ];
 
 /// Whether ignoring an option does what its value asks for. Typed clients send such values for what is not set.
@@ -237,7 +238,9 @@ pub(super) fn asks_nothing(name: &str, value: &str) -> bool {
         "delay" | "delay_ms" => matches!(value, "0" | "0s" | "0ms"),
         "countdown" | "priority" | "ttl" => value == "0",
         "auto_ack" | "dry_run" | "error" | "failed" | "if_empty" | "if_unused" | "multiple"
-        | "retry" | "unread" => crate::typed::boolean(value) == Some(false),
+        | "postpone" | "reject" | "retry" | "snooze" | "unread" => {
+            crate::typed::boolean(value) == Some(false)
+        }
         "success" => crate::typed::boolean(value) == Some(true),
         // Workers note their results in the lines that they send back.
         "action" | "outcome" | "status" => {
@@ -251,9 +254,7 @@ pub(super) fn asks_nothing(name: &str, value: &str) -> bool {
 /// Whether a name says that a job is not done. Ignoring it beside an `ack` would remove that job.
 pub(super) fn is_verdict(name: &str) -> bool {
     let given = Spelling::given(name);
-    let mut verdicts = VERDICTS
-        .iter()
-        .chain(&["reason", "reject", "release", "renew"]);
+    let mut verdicts = VERDICTS.iter().chain(&["reason", "release", "renew"]);
     verdicts.any(|verdict| Spelling::given(verdict).folded() == given.folded())
 }
 

@@ -1,13 +1,13 @@
-//! The routes that run a queue: purge, pause, consumers and single records.
+//! The routes that run a queue: purge, cancel, pause, consumers and single records.
 
 use super::bodies::{Empty, Json, NoQuery};
 use super::call::Call;
-use super::records::Message;
+use super::records::{Message, raw_values};
 use super::reply::{Answer, Problem};
 use hyper::Method;
 use narad_core::ids::{Offset, PartitionIndex};
 use narad_wire::view::{
-    ConsumersView, JobAction, JobState, JobsQuery, PauseView, PurgeView, Unreached,
+    CancelOutcome, ConsumersView, JobAction, JobState, JobsQuery, PauseView, PurgeView, Unreached,
 };
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -18,13 +18,34 @@ pub(super) struct PurgeQuery {
     /// `true`: only count the records.
     #[serde(default)]
     dry_run: bool,
+    /// `true`: the dedup ids of all earlier records stop counting.
+    #[serde(default)]
+    forget_ids: bool,
+}
+
+/// The outcome of a purge.
+#[derive(Serialize, JsonSchema)]
+#[schemars(rename = "PurgeView")]
+pub(super) struct Purged {
+    #[serde(flatten)]
+    view: PurgeView,
+    /// True if repeats of purged records may be dropped until their window ends; see `forget_ids`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    ids_still_count: Option<bool>,
 }
 
 /// A purge that has missed a node is an error, so that `curl --fail` fails.
-pub(super) async fn purge(call: &Call<'_>, query: PurgeQuery, (): ()) -> Answer<Json<PurgeView>> {
-    let view = call.api().await?.purge(call.args[0], query.dry_run).await?;
+pub(super) async fn purge(call: &Call<'_>, query: PurgeQuery, (): ()) -> Answer<Json<Purged>> {
+    let api = call.api().await?;
+    let purged = api
+        .purge(call.args[0], query.dry_run, query.forget_ids)
+        .await?;
+    let (view, ids_still_count) = (purged.view, purged.ids_still_count.then_some(true));
     if view.unreached.is_empty() || query.dry_run {
-        return Ok(Json(view));
+        return Ok(Json(Purged {
+            view,
+            ids_still_count,
+        }));
     }
     Err(Problem::new(
         503,
@@ -32,6 +53,48 @@ pub(super) async fn purge(call: &Call<'_>, query: PurgeQuery, (): ()) -> Answer<
         view.failure(),
         PurgeView::HINT,
     ))
+}
+
+#[derive(Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub(super) struct WhichId {
+    /// The id that the job was produced with.
+    dedup_id: String,
+    /// Its key, if it has one.
+    key: Option<String>,
+    /// Its partition, if its producer has named one.
+    partition: Option<u32>,
+}
+
+#[derive(Serialize, JsonSchema)]
+pub(super) struct Cancelled {
+    outcome: CancelOutcome,
+}
+
+pub(super) async fn cancel(call: &Call<'_>, which: WhichId, (): ()) -> Answer<Json<Cancelled>> {
+    let bytes = |name, text: String| {
+        raw_values(call, name)
+            .find(|raw| !raw.is_empty())
+            .unwrap_or(text.into())
+    };
+    let key = which
+        .key
+        .filter(|key| !key.is_empty())
+        .map(|key| bytes("key", key));
+    let (named, id) = (
+        which.partition.map(PartitionIndex),
+        bytes("dedup_id", which.dedup_id),
+    );
+    let found = call.api().await?.cancel(call.args[0], named, key, id).await;
+    match call.counted(crate::metrics::Call::Cancel, found)? {
+        CancelOutcome::NotFound => Err(Problem::new(
+            404,
+            "unknownJob",
+            "no unfinished job has this dedup id and key",
+            CancelOutcome::NOT_FOUND_HINT,
+        )),
+        outcome => Ok(Json(Cancelled { outcome })),
+    }
 }
 
 /// The method alone decides, so `paused=false` must not pass.

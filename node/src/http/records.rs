@@ -135,7 +135,7 @@ pub(super) struct Destination {
     delay: Option<String>,
     /// They are not delivered before this time: RFC 3339, or seconds or ms since 1970.
     at: Option<String>,
-    /// Of one record: within the topic's window, a further one with this key and id is not stored.
+    /// Of one record: within the topic's window, or with `dedup_until_done` until it is done, a further one with this key and id is not stored.
     dedup_id: Option<String>,
 }
 
@@ -213,7 +213,10 @@ impl Destination {
 }
 
 /// The values of a parameter as bytes. The parsed ones have lost those that are not UTF-8.
-fn raw_values<'a>(call: &'a Call<'_>, name: &'a str) -> impl Iterator<Item = Vec<u8>> + 'a {
+pub(super) fn raw_values<'a>(
+    call: &'a Call<'_>,
+    name: &'a str,
+) -> impl Iterator<Item = Vec<u8>> + 'a {
     let pairs = super::query::pairs(call.head.uri.query().unwrap_or_default());
     pairs.filter_map(move |(other, value)| value.filter(|_| other == name))
 }

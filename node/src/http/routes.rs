@@ -3,7 +3,7 @@
 use super::bodies::{Input, Json, NoQuery};
 use super::call::{Call, header, is_cross_origin};
 use super::connection::Connection;
-use super::leases::{self, Ack, Extend, Nack};
+use super::leases::{self, Ack, Extend, Nack, Postpone, Reject};
 use super::line::{NewRecord, PRINTED};
 use super::options::{self, Known, Names};
 use super::query::Takes;
@@ -59,6 +59,11 @@ static ROUTES: &[Route] = routes! {
     POST "/v1/topics/{topic}/nacks" => leases::many::<Nack>, "Give back many leases";
     POST "/v1/topics/{topic}/extend" => leases::one::<Extend>, "Extend one lease";
     POST "/v1/topics/{topic}/extends" => leases::many::<Extend>, "Extend many leases";
+    POST "/v1/topics/{topic}/postpone" => leases::one::<Postpone>, "Give back one lease for later, without counting its delivery";
+    POST "/v1/topics/{topic}/postpones" => leases::many::<Postpone>, "Postpone many leases";
+    POST "/v1/topics/{topic}/reject" => leases::one::<Reject>, "Make a dead letter of one leased record";
+    POST "/v1/topics/{topic}/rejects" => leases::many::<Reject>, "Reject many leases";
+    POST "/v1/topics/{topic}/cancel" => queues::cancel, "End the unfinished job that has a dedup id; 404 if there is none";
     GET "/v1/topics" => topics::list, "List topics";
     POST "/v1/topics" => topics::create, "Create a topic";
     GET "/v1/topics/{topic}" => topics::describe, "Describe a topic";

@@ -364,6 +364,16 @@ pub(super) async fn alter(
             "grant the user admin on the topic",
         ));
     }
+    // Otherwise the setting would be changed, and the growth refused.
+    if settings.dedup_until_done
+        && let Some(wanted @ 1..) = wanted.partitions
+        && api.current_queue(call.args[0]).await?.partitions.len() != wanted as usize
+    {
+        return Err(Problem::invalid(
+            "a topic with dedup_until_done cannot grow",
+            "add the partitions first, in a request of its own",
+        ));
+    }
     let mut view = None;
     if !change.is_empty() {
         view = Some(api.alter_topic(call.args[0], settings, change).await?);

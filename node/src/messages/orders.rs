@@ -5,7 +5,7 @@
 use narad_core::consumers::{CONSUMERS_MAX, Holder, Sighting};
 use narad_core::ids::{Epoch, Offset, PartitionIndex, RaftIndex, TopicId};
 use narad_core::leases::{JobState, Listed};
-use narad_wire::view::JobAction;
+use narad_wire::view::{CancelOutcome, JobAction};
 use serde::{Deserialize, Serialize};
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -65,6 +65,15 @@ pub enum Order {
         /// Who has ordered that, for a dead letter's story.
         by: String,
     },
+    /// End the unfinished records that have a dedup id.
+    Cancel {
+        /// Their partition.
+        partition: PartitionIndex,
+        /// Their key.
+        key: Option<Vec<u8>>,
+        /// The id.
+        dedup_id: Vec<u8>,
+    },
 }
 
 /// The leases of one holder.
@@ -90,6 +99,10 @@ pub struct Outcome {
     pub held: BTreeMap<Holder, Holding>,
     /// The first jobs, by place.
     pub jobs: Vec<(PartitionIndex, Listed)>,
+    /// What a cancel has found.
+    pub cancelled: Option<CancelOutcome>,
+    /// Dedup ids of purged records may still be within their window.
+    pub has_ids: bool,
 }
 
 impl Outcome {
@@ -109,6 +122,8 @@ impl Outcome {
     pub(crate) fn merge(&mut self, other: Self) {
         self.partitions.extend(other.partitions);
         self.records = self.records.saturating_add(other.records);
+        self.cancelled = self.cancelled.max(other.cancelled);
+        self.has_ids |= other.has_ids;
         for (holder, more) in other.seen {
             let all = self.seen.entry(holder).or_insert(Sighting {
                 idle_ms: u64::MAX,

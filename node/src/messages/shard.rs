@@ -74,7 +74,7 @@ pub struct LeaseRef {
 pub struct Verdict {
     /// What becomes of them.
     pub how: Settle,
-    /// Why their records are nacked.
+    /// Why their records are nacked or rejected.
     pub reason: Option<Arc<str>>,
 }
 
@@ -82,14 +82,14 @@ impl Verdict {
     /// An empty reason is none, and a long one is cut: refusing the nack for that would only delay the retry.
     ///
     /// # Errors
-    /// `invalid` for a reason without a nack.
+    /// `invalid` for a reason without a nack or a reject.
     pub fn new(how: Settle, reason: &str) -> Result<Self, WireFault> {
         let reason = &reason[..reason.floor_char_boundary(REASON_MAX_BYTES)];
         let reason = (!reason.is_empty()).then(|| reason.into());
-        if reason.is_some() && !matches!(how, Settle::Nack { .. }) {
+        if reason.is_some() && !matches!(how, Settle::Nack { .. } | Settle::Reject) {
             let fault = WireFault::new(
                 ErrorCode::Invalid,
-                "a reason goes only with a nack that counts",
+                "a reason goes only with a nack that counts, or with a reject",
             );
             return Err(fault.hint("leave it out, or nack the record"));
         }

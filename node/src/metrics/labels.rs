@@ -8,7 +8,7 @@ use prometheus_client::encoding::{EncodeLabelSet, EncodeLabelValue};
 /// What became of a produced record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, EncodeLabelValue)]
 pub enum ProduceOutcome {
-    /// Appended to its partition here.
+    /// Appended to its partition.
     Committed,
     /// Kept in the ingress WAL, to be dispatched.
     Accepted,
@@ -125,6 +125,14 @@ pub enum Call {
     Nack,
     /// `extend`.
     Extend,
+    /// `postpone`.
+    Postpone,
+    /// `reject`.
+    Reject,
+    /// `cancel`.
+    Cancel,
+    /// `relay`: records with dedup ids from another node.
+    Relay,
     /// `replay`.
     Replay,
     /// `append`: another node's dispatch.

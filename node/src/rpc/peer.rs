@@ -142,6 +142,7 @@ impl peer::Server for PeerServer {
 
     methods! { peer:
         append [Append] => Self::append_call,
+        relay [Relay] => relay,
         open_copy => copy_session::open,
         refresh_copy => copy_session::refresh,
         check_prefix => copy_session::check_prefix,
@@ -155,6 +156,51 @@ impl peer::Server for PeerServer {
         local_partitions => local_partitions,
         queue_order => queue_order,
     }
+}
+
+async fn relay(
+    server: &PeerServer,
+    params: peer::RelayParams,
+    results: &mut peer::RelayResults,
+) -> Handled {
+    let (key, batch) = read_relay(params)?;
+    let count = batch.len();
+    let cost = batch.bytes() + (count + 1) * RECORD_COST_BYTES;
+    let room = server.line.charge(Share::Requests, cost as u64);
+    let _permit = server.gate.enter().await?;
+    let shard = server.shard.clone();
+    let appended = task::to_the_end("a relayed append", async move {
+        let _room = room;
+        shard.append_relayed(key, batch).await
+    });
+    let appended = appended.await?;
+    let is_full = server.ctx().full_of_delays.refusal(key).is_some();
+    results.get().set_full_of_delays(is_full);
+    let mut slots = results.get().init_slots(list_len(count));
+    for index in 0..list_len(count) {
+        let (slot, mut out) = (appended.slot(index as usize), slots.reborrow().get(index));
+        out.set_offset(slot.offset.0);
+        out.set_duplicate(slot.is_duplicate);
+    }
+    Ok(())
+}
+
+fn read_relay(
+    params: peer::RelayParams,
+) -> Result<(PartitionKey, narad_storage::Batch), WireFault> {
+    let key = read_partition_key(params.get()?.get_partition()?);
+    let (list, mut extras) = (params.get()?.get_records()?, Vec::new());
+    bounded("records in a batch", list.len() as usize, BATCH_MAX_RECORDS)?;
+    let records = full_record_refs(list, &mut extras).map_err(WireFault::malformed)?;
+    let bytes = records.iter().map(|record| record.bytes()).sum();
+    bounded("bytes in a batch", bytes, BATCH_MAX_BYTES)?;
+    if records.is_empty() {
+        return Err(faults::invalid(
+            "a relay has no records",
+            "send at least one",
+        ));
+    }
+    Ok((key, records.into_iter().collect()))
 }
 
 async fn serves(

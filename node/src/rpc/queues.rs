@@ -1,12 +1,12 @@
-//! Purge, pause, consumers and jobs on the wire.
+//! Purge, cancel, pause, consumers and jobs on the wire.
 
 use crate::api::Api;
 use crate::methods::Handled;
 use narad_core::ids::{Offset, PartitionIndex};
-use narad_schema::client_capnp::node;
+use narad_schema::client_capnp::{CancelOutcome as WireOutcome, node};
 use narad_wire::convert::{list_len, write_record};
 use narad_wire::rpc::{deliveries_room, with_room};
-use narad_wire::view::{JobsQuery, PauseView};
+use narad_wire::view::{CancelOutcome, JobsQuery, PauseView};
 use narad_wire::{convert, write_fields};
 
 pub(super) async fn purge(
@@ -15,10 +15,48 @@ pub(super) async fn purge(
     results: &mut node::PurgeTopicResults,
 ) -> Handled {
     let params = params.get()?;
-    let view = api
-        .purge(params.get_name()?.to_str()?, params.get_dry_run())
+    let purged = api
+        .purge(params.get_name()?.to_str()?, params.get_dry_run(), false)
         .await?;
+    results.get().set_ids_still_count(purged.ids_still_count);
+    let view = purged.view;
     write_fields!(results.get(), view; records, unreached[unreached]);
+    Ok(())
+}
+
+pub(super) async fn purge_with_ids(
+    api: &Api,
+    params: node::PurgeTopicAndIdsParams,
+    results: &mut node::PurgeTopicAndIdsResults,
+) -> Handled {
+    let params = params.get()?;
+    let purged = api
+        .purge(params.get_name()?.to_str()?, params.get_dry_run(), true)
+        .await?;
+    let view = purged.view;
+    write_fields!(results.get(), view; records, unreached[unreached]);
+    Ok(())
+}
+
+pub(super) async fn cancel(
+    api: &Api,
+    message: node::CancelParams,
+    results: &mut node::CancelResults,
+) -> Handled {
+    let params = message.get()?;
+    let (topic, id) = (
+        params.get_topic()?.to_string()?,
+        params.get_dedup_id()?.to_vec(),
+    );
+    let key = params.has_key().then_some(params.get_key()?.to_vec());
+    let named = super::records::named_partition(params.get_partition())?;
+    drop(message);
+    let outcome = match api.cancel(&topic, named, key, id).await? {
+        CancelOutcome::NotFound => WireOutcome::NotFound,
+        CancelOutcome::Waiting => WireOutcome::Waiting,
+        CancelOutcome::Running => WireOutcome::Running,
+    };
+    results.get().set_outcome(outcome);
     Ok(())
 }
 

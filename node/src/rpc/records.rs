@@ -45,9 +45,8 @@ pub(super) async fn produce_full(
     Ok(())
 }
 
-fn read_produce(params: node::ProduceParams) -> Result<Produce, WireFault> {
-    let params = params.get()?;
-    let partition = match params.get_partition() {
+pub(super) fn named_partition(index: i32) -> Result<Option<PartitionIndex>, WireFault> {
+    Ok(match index {
         -1 => None,
         index => Some(PartitionIndex(u32::try_from(index).map_err(|_| {
             faults::invalid(
@@ -55,7 +54,12 @@ fn read_produce(params: node::ProduceParams) -> Result<Produce, WireFault> {
                 "name an index from 0, or -1 to let the node choose",
             )
         })?)),
-    };
+    })
+}
+
+fn read_produce(params: node::ProduceParams) -> Result<Produce, WireFault> {
+    let params = params.get()?;
+    let partition = named_partition(params.get_partition())?;
     let (list, mut extras) = (params.get_records()?, Vec::new());
     faults::bounded("records in a batch", list.len() as usize, BATCH_MAX_RECORDS)?;
     let records = full_record_refs(list, &mut extras).map_err(WireFault::malformed)?;
@@ -116,7 +120,7 @@ pub(super) async fn consume(
     Ok(())
 }
 
-/// The three calls that settle leases have the same fields in different types.
+/// The calls that settle leases have the same fields in different types.
 macro_rules! settle {
     ($api:ident, $message:ident, $results:ident, $verdict:expr, $consumer:expr) => {{
         let params = $message.get()?;
@@ -166,6 +170,26 @@ pub(super) async fn nack(
     };
     let reason = String::from_utf8_lossy(params.get()?.get_reason()?.as_bytes());
     let verdict = Verdict::new(how, &reason)?;
+    settle!(api, params, results, verdict, "")
+}
+
+pub(super) async fn postpone(
+    api: &Api,
+    params: node::PostponeParams,
+    results: &mut node::PostponeResults,
+) -> Handled {
+    let delay_ms = params.get()?.get_delay_ms().into();
+    let verdict = Settle::Postpone { delay_ms }.into();
+    settle!(api, params, results, verdict, "")
+}
+
+pub(super) async fn reject(
+    api: &Api,
+    params: node::RejectParams,
+    results: &mut node::RejectResults,
+) -> Handled {
+    let reason = String::from_utf8_lossy(params.get()?.get_reason()?.as_bytes());
+    let verdict = Verdict::new(Settle::Reject, &reason)?;
     settle!(api, params, results, verdict, "")
 }
 

@@ -104,7 +104,7 @@ pub(crate) const FLUSHES_AT_ONCE: usize = 16;
 /// Interval at which freezes are checked for expiry and proposals are repeated. Far below the
 /// freeze's time-to-live.
 pub(crate) const SOURCE_TICK_MS: u64 = 250;
-/// How long a receive waits for the dead letters that it has made: the first of them opens a log.
+/// How long a receive or a reject waits for the dead letters that it has made: the first of them opens a log.
 pub(crate) const DEAD_LETTER_WAIT_MS: u64 = 250;
 /// Interval at which retention is applied.
 pub(crate) const RETENTION_TICK_MS: u64 = 10_000;
@@ -119,7 +119,7 @@ pub(crate) const COMPACTION_SAVES_MAX: usize = 64;
 pub(crate) const COMPACTION_RETRY_MS: u64 = 20_000;
 /// How long an operator's order waits for its metadata to be applied.
 pub(crate) const ORDER_APPLY_MS: u64 = 2_000;
-/// How long after its produce a short poll of SQS waits for a record in the ingress WAL: enough to open a log at its owner.
+/// How long after its produce a cancel or a short poll of SQS waits for a record in the ingress WAL: enough to open a log at its owner.
 pub(crate) const ACCEPTED_WAIT_MS: u64 = 500;
 /// How long a purge waits for an ingress WAL, and how often it looks: far beyond a freeze.
 pub(crate) const INGRESS_WAIT_MS: u64 = 3_000;
@@ -212,6 +212,16 @@ pub(crate) const PRODUCERS_PERCENT: u64 = 75;
 pub(crate) const INDEX_RECORDS: usize = 1_024;
 /// How long a produce waits for a partition's dedup ids to be read, in ms, before it takes the ingress WAL.
 pub(crate) const IDS_WAIT_MS: u64 = 200;
+/// The ids of unfinished records are read up to so many percent of the share for delivery state: more than producers
+/// can have filled, and less than what stops deliveries.
+pub(crate) const IDS_READ_PERCENT: u64 = 90;
+/// Pause before ids that did not fit into memory are read again, in ms. Each attempt reads much of a backlog.
+pub(crate) const IDS_RETRY_MS: u64 = 5 * RECONCILE_RETRY_MS;
+/// How long a record with a dedup id waits for its owner on another node, in ms, before it takes the ingress WAL: far
+/// beyond a sync, and beyond [`IDS_WAIT_MS`].
+pub(crate) const RELAY_WAIT_MS: u64 = 500;
+/// How long such a record stays behind one that its partition is about to get from the WAL, in ms: several dispatches.
+pub(crate) const RELAY_BEHIND_WAL_MS: u64 = 100;
 /// Ids that expire at a time: about a millisecond of a shard's time.
 pub(crate) const IDS_EXPIRED_MAX: usize = 4_096;
 /// How long a produce to an ordered topic waits for a partition that moves or opens, in ms: far beyond a freeze, and

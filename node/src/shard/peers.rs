@@ -9,6 +9,7 @@ use crate::messages::{
     Verdict,
 };
 use crate::shard::placed::Placed;
+use narad_core::dedup::Slot;
 use narad_core::ids::{
     CopyId, Epoch, Nonce, Offset, PartitionIndex, PartitionKey, TopicId, WalId, WalSeq, WallMs,
 };
@@ -17,6 +18,7 @@ use narad_core::meta::Member;
 use narad_core::record::{Record, RecordRef};
 use narad_schema::client_capnp::{node, receipt};
 use narad_schema::peer_capnp::peer;
+use narad_storage::Batch;
 use narad_storage::format::update::decode_update;
 use narad_wire::client::MovesView;
 use narad_wire::convert::{
@@ -120,6 +122,47 @@ pub(crate) async fn append(
     ask!(pool, member, deadline, request, |answer| {
         let appended = (Offset(answer.get_end()), answer.get_duplicates());
         Ok((appended, answer.get_full_of_delays()))
+    })
+}
+
+/// Returns once a node has answered a question that changes nothing.
+pub(crate) async fn ping(
+    pool: &PeerPool,
+    member: &Member,
+    deadline: Duration,
+) -> Result<(), WireError> {
+    let request = node_of(pool, member).await?.info_request();
+    call(deadline, request.send(), |_| Ok(())).await
+}
+
+/// Appends admitted records at their owner. Returns a slot for each, and whether the partition is full of delayed records.
+pub(crate) async fn relay(
+    pool: &PeerPool,
+    member: &Member,
+    key: PartitionKey,
+    records: &Batch,
+    deadline: Duration,
+) -> Result<(Vec<Slot>, bool), WireError> {
+    let (peer, count) = (peer_of(pool, member).await?, records.len());
+    let mut request = with_room(records_room(count, records.bytes()), || {
+        peer.relay_request()
+    });
+    write_partition_key(request.get().init_partition(), key);
+    let mut list = request.get().init_records(list_len(count));
+    for (index, record) in (0u32..).zip(records.iter()) {
+        write_record(list.reborrow().get(index), record);
+    }
+    ask!(pool, member, deadline, request, |answer| {
+        let slots = answer.get_slots()?;
+        if slots.len() as usize != count {
+            let message = format!("{} slots for {count} records", slots.len());
+            return Err(WireError::Protocol { message });
+        }
+        let slots = slots.iter().map(|slot| Slot {
+            offset: Offset(slot.get_offset()),
+            is_duplicate: slot.get_duplicate(),
+        });
+        Ok((slots.collect(), answer.get_full_of_delays()))
     })
 }
 
@@ -348,7 +391,7 @@ fn read_results(list: LeaseResults<'_>) -> Result<Vec<Result<(), WireFault>>, Wi
         .collect()
 }
 
-/// Acks, nacks or extends leases of a node's own partitions, and returns one result for each.
+/// Settles or extends leases of a node's own partitions, and returns one result for each.
 pub(crate) async fn settle(
     pool: &PeerPool,
     member: &Member,
@@ -360,47 +403,39 @@ pub(crate) async fn settle(
     let node = node_of(pool, member).await?;
     let count = list_len(leases.len());
     let narrow = |ms: u64| u32::try_from(ms).unwrap_or(u32::MAX);
-    let settle = verdict.how;
+    let (settle, reason) = (verdict.how, verdict.reason.as_deref().unwrap_or_default());
+    // These requests have the same fields in different types.
+    macro_rules! send {
+        ($method:ident $(, $set:ident($value:expr))*) => {{
+            let mut request = node.$method();
+            let mut params = request.get();
+            $(params.$set($value);)*
+            params.set_topic(topic);
+            params.set_local_only(true);
+            write_leases(params.init_leases(count), leases);
+            ask!(pool, member, deadline, request, |answer| {
+                read_results(answer.get_results()?)
+            })
+        }};
+    }
     match settle {
         Settle::Ack | Settle::AckInTime => {
-            let mut request = node.ack_request();
-            let mut params = request.get();
-            params.set_in_time(settle == Settle::AckInTime);
-            params.set_topic(topic);
-            params.set_local_only(true);
-            write_leases(params.init_leases(count), leases);
-            ask!(pool, member, deadline, request, |answer| {
-                read_results(answer.get_results()?)
-            })
+            send!(ack_request, set_in_time(settle == Settle::AckInTime))
         }
-        Settle::Nack { .. } | Settle::Undeliver | Settle::Abandon => {
-            let delay_ms = match settle {
-                Settle::Nack { delay_ms } => delay_ms,
-                _ => 0,
-            };
-            let mut request = node.nack_request();
-            let mut params = request.get();
-            params.set_topic(topic);
-            params.set_local_only(true);
-            params.set_delay_ms(narrow(delay_ms));
-            params.set_unread(matches!(settle, Settle::Undeliver | Settle::Abandon));
-            params.set_reason(verdict.reason.as_deref().unwrap_or_default());
-            params.set_unconfirmed(settle == Settle::Abandon);
-            write_leases(params.init_leases(count), leases);
-            ask!(pool, member, deadline, request, |answer| {
-                read_results(answer.get_results()?)
-            })
-        }
+        Settle::Nack { delay_ms } => send!(
+            nack_request,
+            set_delay_ms(narrow(delay_ms)),
+            set_reason(reason)
+        ),
+        Settle::Undeliver | Settle::Abandon => send!(
+            nack_request,
+            set_unread(true),
+            set_unconfirmed(settle == Settle::Abandon)
+        ),
+        Settle::Postpone { delay_ms } => send!(postpone_request, set_delay_ms(narrow(delay_ms))),
+        Settle::Reject => send!(reject_request, set_reason(reason)),
         Settle::Extend { visibility_ms } => {
-            let mut request = node.extend_request();
-            let mut params = request.get();
-            params.set_topic(topic);
-            params.set_local_only(true);
-            params.set_visibility_ms(narrow(visibility_ms));
-            write_leases(params.init_leases(count), leases);
-            ask!(pool, member, deadline, request, |answer| {
-                read_results(answer.get_results()?)
-            })
+            send!(extend_request, set_visibility_ms(narrow(visibility_ms)))
         }
     }
 }

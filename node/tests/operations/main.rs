@@ -32,6 +32,7 @@ mod extras;
 mod forwarding;
 mod founding;
 mod goodbye;
+mod job_control;
 mod load;
 mod once;
 mod package;

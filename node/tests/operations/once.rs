@@ -59,7 +59,7 @@ fn a_repeat_is_stored_once_through_a_wal_a_move_a_restart_and_a_dead_owner() {
     says(&run(&server, "topic describe t"), &["50 repeats dropped"]);
 
     move_to(&server, "n2");
-    assert_eq!(send(100..200)["accepted"], 100);
+    assert_eq!(send(100..200)["duplicates"], 50);
     wait_appended(&server, 200);
     cluster.nodes[1].restart();
     send(0..201);

@@ -158,3 +158,8 @@ pub enum CancelOutcome {
     /// The job was cancelled while a worker ran it. Its lease is lost; the worker is not stopped.
     Running,
 }
+
+impl CancelOutcome {
+    /// What to consider when no job was found.
+    pub const NOT_FOUND_HINT: &str = "it may be done, or not at its owner yet; name the key or the partition if its producer did";
+}

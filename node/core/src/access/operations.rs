@@ -61,12 +61,15 @@ operations! {
     Locate: Need::Login, ["locate", "farewell"];
     /// Stores records.
     Produce: Need::Grant(Produce), ["produce", "produceFull", "POST /v1/topics/{topic}/produce", "POST /v1/topics/{topic}/records"];
+    /// Ends a job by its dedup id. Unlike [`Self::Produce`], it is refused to removed nodes.
+    Cancel: Need::Grant(Produce), ["cancel", "POST /v1/topics/{topic}/cancel"];
     /// Reads records, settles leases, and sees who holds them. A redrive also needs [`Self::Produce`] for each record that it moves.
     Consume: Need::Grant(Consume), [
-        "consume", "ack", "nack", "extend", "replay",
+        "consume", "ack", "nack", "extend", "postpone", "reject", "replay",
         "GET /v1/topics/{topic}/consume", "POST /v1/topics/{topic}/ack", "GET /v1/topics/{topic}/records",
         "POST /v1/topics/{topic}/leases", "POST /v1/topics/{topic}/acks",
         "POST /v1/topics/{topic}/nack", "POST /v1/topics/{topic}/nacks", "POST /v1/topics/{topic}/extend", "POST /v1/topics/{topic}/extends",
+        "POST /v1/topics/{topic}/postpone", "POST /v1/topics/{topic}/postpones", "POST /v1/topics/{topic}/reject", "POST /v1/topics/{topic}/rejects",
         "listConsumers", "listJobs", "GET /v1/topics/{topic}/consumers", "GET /v1/topics/{topic}/jobs",
         "POST /v1/topics/{topic}/redrive", "GET /v1/topics/{topic}/redrive", "DELETE /v1/topics/{topic}/redrive",
     ];
@@ -77,7 +80,7 @@ operations! {
         "alterTopic", "deleteTopic", "PATCH /v1/topics/{topic}", "DELETE /v1/topics/{topic}",
         "trimTopic", "growTopic", "attachChild", "detachChild", "previewRemoval",
         "POST /v1/topics/{topic}/children", "DELETE /v1/topics/{topic}/children/{child}",
-        "purgeTopic", "pauseTopic", "settleJob",
+        "purgeTopic", "purgeTopicAndIds", "pauseTopic", "settleJob",
         "POST /v1/topics/{topic}/purge", "POST /v1/topics/{topic}/pause", "DELETE /v1/topics/{topic}/pause",
         "POST /v1/topics/{topic}/give-back", "POST /v1/topics/{topic}/dead-letter", "POST /v1/topics/{topic}/discard",
     ];

@@ -83,10 +83,17 @@ fn a_removed_node_can_only_hand_over() {
     let mut state = MetaState::default();
     let id = NodeId("n".into());
     state.removed.insert(id.clone(), RaftIndex(1));
-    let allowed = [Produce, Consume, Order, ManageUsers].map(|one| {
+    let allowed = [
+        Produce,
+        super::Operation::Cancel,
+        Consume,
+        Order,
+        ManageUsers,
+    ]
+    .map(|one| {
         state
             .authorize(&Principal::Node(id.clone()), one, "t")
             .is_ok()
     });
-    assert_eq!(allowed, [true, false, false, false]);
+    assert_eq!(allowed, [true, false, false, false, false]);
 }

@@ -161,7 +161,9 @@ impl LeaseTable {
         };
         match hint.held_ms.map(|held_ms| held_ms.saturating_add(age_ms)) {
             Some(held_ms) => self.hold(job, MonoMs(now.0.saturating_sub(held_ms))),
-            None if hint.deliveries == 0 && due_in_ms > 0 => self.scheduled.insert(job),
+            None if hint.deliveries == 0 && hint.nonce.is_none() && due_in_ms > 0 => {
+                self.scheduled.insert(job)
+            }
             None => self.wait(job),
         }
         self.changed(run);

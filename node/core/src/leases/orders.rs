@@ -108,6 +108,15 @@ impl LeaseTable {
         })
     }
 
+    /// Whether a record is done.
+    #[must_use]
+    pub fn is_done(&self, offset: Offset) -> bool {
+        let sets = [&self.scheduled, &self.waiting, &self.behind, &self.spent];
+        !self.unseen.contains(offset)
+            && !self.held.contains_key(&offset)
+            && sets.iter().all(|set| set.get(offset).is_none())
+    }
+
     /// Ends every record below `end`, whatever its state, and returns how many were not done. `None` unless the table
     /// [takes orders](Self::takes_orders).
     #[must_use]

@@ -63,7 +63,8 @@ impl Policy {
 
     /// Whether a job may have no further delivery.
     pub(super) fn is_used_up(&self, job: &Job) -> bool {
-        self.max_deliveries.is_some_and(|max| job.deliveries >= max)
+        self.max_deliveries
+            .is_some_and(|max| job.deliveries >= max || job.is_rejected())
     }
 
     /// Whether a job that waits is for the dead-letter topic.

@@ -3,7 +3,7 @@
 //! Invariants: a lease is settled only with its own nonce. That nonce stays valid after the lease
 //! has expired, until the record is reserved for somebody else. A delivery is taken off the count at most once.
 
-use super::{Held, Job, LeaseTable, Run};
+use super::{Held, Job, LeaseTable, REJECTED, Run};
 use crate::ids::{MonoMs, Nonce, Offset};
 use core::fmt;
 
@@ -19,6 +19,13 @@ pub enum Settle {
         /// The delay in ms. 0 leaves it to the topic's backoff.
         delay_ms: u64,
     },
+    /// Deliver again after a delay, and do not count this delivery.
+    Postpone {
+        /// The delay in ms.
+        delay_ms: u64,
+    },
+    /// The record is for the dead-letter topic, whatever its count. Without such a topic it is delivered again.
+    Reject,
     /// Prolong the lease.
     Extend {
         /// The new duration, counted from now.
@@ -55,6 +62,12 @@ impl core::error::Error for StaleLease {}
 /// moved with the nonce, and an older release, which does not know it, finds the lease stale.
 const fn uncounted(nonce: Nonce) -> Nonce {
     Nonce(!nonce.0)
+}
+
+/// What a postponed job keeps in place of its nonce. No lease has this value, so a repeated postpone is stale. A job
+/// without any nonce or delivery would be restored as one that waits for its producer's due time.
+const fn postponed(nonce: Nonce) -> Nonce {
+    Nonce(nonce.0 ^ (1 << 63))
 }
 
 impl LeaseTable {
@@ -114,6 +127,15 @@ impl LeaseTable {
                 });
                 self.wait(job);
             }
+            Settle::Postpone { delay_ms } => {
+                (job.nonce, job.deliveries) = (postponed(nonce), job.deliveries.saturating_sub(1));
+                job.due = now.plus_ms(delay_ms);
+                self.wait(job);
+            }
+            Settle::Reject => {
+                (job.unsettled, job.silences) = (false, REJECTED);
+                self.wait(job);
+            }
             Settle::Undeliver => {
                 (job.unsettled, job.deliveries) = (false, job.deliveries.saturating_sub(1));
                 self.wait(job);
@@ -146,7 +168,7 @@ impl LeaseTable {
     fn fall_silent(&mut self, job: Job) {
         self.wait(Job {
             due: job.due.plus_ms(self.policy.backoff_ms(&job)),
-            silences: job.silences.saturating_add(1),
+            silences: job.silences.saturating_add(1).min(REJECTED - 1),
             ..job
         });
     }

@@ -9,6 +9,8 @@ use alloc::vec::Vec;
 
 /// The reason of a delivery whose consumer has said nothing.
 const SILENCE: &str = "the lease ended without an ack or a nack";
+/// The reason of a reject that has given none.
+const REJECT: &str = "rejected by its consumer";
 
 impl LeaseTable {
     /// When the owner next has to call [`Self::take_spent`].
@@ -40,7 +42,7 @@ impl LeaseTable {
         self.changed(Run::of(job.offset));
     }
 
-    /// Keeps the reason that a nack has just given, if that was the record's last delivery.
+    /// Keeps the reason that a nack or a reject has just given, if that was the record's last delivery.
     pub fn note_reason(&mut self, offset: Offset, reason: &str) {
         if self.spent.get(offset).is_some() {
             self.keep_reason(offset, reason);
@@ -63,7 +65,9 @@ impl LeaseTable {
         let given = self.reasons.get(&offset).map(|reason| reason.as_str());
         Some((
             job.deliveries,
-            given.or((job.silences > 0).then_some(SILENCE)),
+            given
+                .or(job.is_rejected().then_some(REJECT))
+                .or((job.silences > 0).then_some(SILENCE)),
         ))
     }
 }

@@ -18,7 +18,7 @@ pub struct Hint {
     pub offset: Offset,
     /// How often it was delivered.
     pub deliveries: u32,
-    /// Consecutive leases that ended without a word from their consumer.
+    /// Consecutive leases that ended without a word from their consumer. 255 without a nonce: it was rejected.
     pub silences: u8,
     /// Time until its lease expires or it is due. Negative if that is over.
     pub due_in_ms: i64,

@@ -103,6 +103,7 @@ impl MetaState {
                 self.allows_compaction = true;
                 Ok(index)
             }
+            Command::ForgetIds { topic, purged } => self.forget_ids(index, *topic, purged),
             Command::SetRebalancePaused { paused } => {
                 self.rebalance_paused = *paused;
                 Ok(index)

@@ -144,6 +144,15 @@ impl MetaState {
                 new.version
             )));
         }
+        let mut topics = self.topics.values();
+        if !Feature::JobControl.is_known_to(&new.version)
+            && topics.any(|topic| topic.settings.dedup_until_done || topic.forgotten_ids.is_some())
+        {
+            return Err(bad_settings(format!(
+                "a topic has dedup_until_done or has forgotten its ids, which release {} does not know; upgrade the node",
+                new.version
+            )));
+        }
         let Some(old) = self.members.get(&new.id) else {
             if self.members.len() >= MEMBERS_MAX {
                 return Err(bad_settings(format!(

@@ -11,11 +11,15 @@ use crate::defaults::{
     ALL_PARTITIONS_MAX, DEDUP_WINDOW_MAX_MS, LEASE_BOUND_MAX, PARTITIONS_MAX, RECORD_MAX_BYTES,
     TOPICS_MAX, VISIBILITY_MAX_MS,
 };
+use crate::features::Feature;
 use crate::ids::{Epoch, NodeId, PartitionKey, RaftIndex, TopicId, TopicName};
-use crate::meta::{Assignment, Backoff, Command, MetaState, Refusal, Topic, TopicSettings};
+use crate::meta::{
+    Assignment, Backoff, Command, ForgottenIds, MetaState, Refusal, Topic, TopicSettings,
+};
 use alloc::format;
 use alloc::sync::Arc;
 use alloc::vec::Vec;
+use core::cmp::Reverse;
 
 impl MetaState {
     /// Whether a topic names a dead-letter topic that has been deleted.
@@ -56,11 +60,7 @@ impl MetaState {
                     new.adopt(*setting, settings);
                 }
                 Self::check_settings(&now.name, &new)?;
-                if new.ordered != now.settings.ordered {
-                    return Err(bad_settings(
-                        "ordered is chosen when a topic is created, and cannot be changed",
-                    ));
-                }
+                check_change(now, &new)?;
                 if matches!(command, Command::SetTopicSettings { .. })
                     || new.dead_letter != now.settings.dead_letter
                 {
@@ -137,10 +137,31 @@ impl MetaState {
             children: Vec::new(),
             settings: settings.clone(),
             queue: None,
+            forgotten_ids: None,
             partitions: Default::default(),
         };
         self.store_grown(index, topic, partitions, full)?;
         self.names.insert(name.clone(), id);
+        Ok(index)
+    }
+
+    pub(super) fn forget_ids(
+        &mut self,
+        index: RaftIndex,
+        id: TopicId,
+        purged: &[ForgottenIds],
+    ) -> Applied {
+        if !self.all_know(Feature::JobControl) {
+            return Err(Refusal::WrongStatus);
+        }
+        let topic = self.topics.get(&id).ok_or(Refusal::UnknownTopic)?;
+        let mut all = topic.forgotten_ids.as_deref().cloned().unwrap_or_default();
+        all.extend(purged);
+        all.retain(|one| (one.partition.0 as usize) < topic.partitions.len());
+        // Two purges may arrive in either order.
+        all.sort_by_key(|one| (one.partition, Reverse((one.epoch, one.end, one.at))));
+        all.dedup_by_key(|one| one.partition);
+        self.change_topic(id, |topic| topic.forgotten_ids = Some(Arc::new(all)));
         Ok(index)
     }
 
@@ -339,6 +360,22 @@ impl MetaState {
             }
         }
     }
+}
+
+/// Refuses settings that this topic cannot get any more.
+fn check_change(now: &Topic, new: &TopicSettings) -> Result<(), Refusal> {
+    if new.ordered != now.settings.ordered {
+        return Err(bad_settings(
+            "ordered is chosen when a topic is created, and cannot be changed",
+        ));
+    }
+    if new.dedup_until_done && !now.settings.dedup_until_done && new.ordered && now.sqs().is_some()
+    {
+        return Err(bad_settings(
+            "a FIFO queue of SQS keeps its dedup window, so it cannot have dedup_until_done",
+        ));
+    }
+    Ok(())
 }
 
 /// Refuses when the partition has another owner or epoch.

@@ -310,6 +310,13 @@ pub enum Command {
     AllowExtras,
     /// Allow compacted segments, for good. An older release stops at this entry, so it never owns one.
     AllowCompaction,
+    /// Free the dedup ids of purged records.
+    ForgetIds {
+        /// The topic.
+        topic: TopicId,
+        /// What was purged of each partition.
+        purged: Vec<super::ForgottenIds>,
+    },
     /// Pause or resume the planner.
     SetRebalancePaused {
         /// New value.

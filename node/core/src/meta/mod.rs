@@ -31,7 +31,7 @@ pub use chunks::{ChunkedList, ChunkedMap};
 pub use command::{Command, Refusal, Reply};
 pub use heritage::{Heritage, Stranger};
 pub use queue::{Queue, REDRIVES_MAX, Redrive, RedriveStatus};
-pub use settings::{Backoff, Scope, Setting, TopicSettings};
+pub use settings::{Backoff, ForgottenIds, Scope, Setting, TopicSettings};
 pub use state::loads::Loads;
 pub use state::{
     Assignment, Attachment, Child, EndedEpoch, EpochEnd, Holdings, LogPoint, Member, MemberStatus,

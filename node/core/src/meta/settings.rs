@@ -1,10 +1,10 @@
 //! The settings of a topic, defined once for metadata, the wire, JSON and the command line.
 
 use crate::defaults::{
-    ACKED_AHEAD_MAX, DEDUP_WINDOW_MS, LEASES_MAX, RECORD_MAX_BYTES, VISIBILITY_MS,
+    ACKED_AHEAD_MAX, DEDUP_WINDOW_MS, LEAP_MS, LEASES_MAX, RECORD_MAX_BYTES, VISIBILITY_MS,
 };
 use crate::features::Feature;
-use crate::ids::{TopicName, WallMs};
+use crate::ids::{Epoch, Offset, PartitionIndex, TopicName, WallMs};
 use core::hash::Hasher;
 use serde::{Deserialize, Serialize};
 
@@ -175,5 +175,28 @@ impl Scope {
         );
         hasher.write(key.unwrap_or_default());
         hasher.write(id);
+    }
+}
+
+/// The records of a partition whose dedup ids a purge has freed. They go by offset, because the clocks that accept
+/// records differ. This deletes nothing: at worst a repeat is stored once more.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct ForgottenIds {
+    /// The partition.
+    pub partition: PartitionIndex,
+    /// The epoch that was purged.
+    pub epoch: Epoch,
+    /// The end of the purged records.
+    pub end: Offset,
+    /// When they were purged.
+    pub at: WallMs,
+}
+
+impl ForgottenIds {
+    /// Whether a record is among them. One that is clearly younger has an offset that is used again, as after a promotion.
+    #[must_use]
+    pub fn covers(self, offset: Offset, accepted: WallMs) -> bool {
+        offset < self.end && accepted.0 <= self.at.0.saturating_add(LEAP_MS)
     }
 }

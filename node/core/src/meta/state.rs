@@ -6,7 +6,7 @@
 
 pub(super) mod loads;
 
-use super::settings::Scope;
+use super::settings::{ForgottenIds, Scope};
 use super::{ChunkedList, ChunkedMap, TopicSettings};
 use crate::defaults::{FREE_KEY_BYTES, LEAP_MS};
 use crate::features::Feature;
@@ -164,6 +164,9 @@ pub struct Topic {
     /// What SQS has set beside them.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub queue: Option<Arc<super::Queue>>,
+    /// The dedup ids that purges have freed, sorted by partition.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub forgotten_ids: Option<Arc<Vec<ForgottenIds>>>,
     /// Assignments by partition index.
     pub partitions: ChunkedList<Assignment>,
 }
@@ -451,6 +454,14 @@ impl Topic {
             .as_ref()
             .map(|queue| queue.dedup)
             .unwrap_or_default()
+    }
+
+    /// The dedup ids of a partition that a purge has freed.
+    #[must_use]
+    pub fn forgotten_ids(&self, partition: PartitionIndex) -> Option<ForgottenIds> {
+        let all = self.forgotten_ids.as_ref()?;
+        let at = all.binary_search_by_key(&partition, |one| one.partition);
+        at.ok().map(|at| all[at])
     }
 
     /// The bytes of a record that [`TopicSettings::max_record_bytes`] limits.

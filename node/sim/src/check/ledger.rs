@@ -187,7 +187,11 @@ impl Ledger {
             Settle::Ack => (now, None),
             Settle::Nack { delay_ms } => (now.plus_ms(delay_ms), None),
             Settle::Extend { visibility_ms } => (now.plus_ms(visibility_ms), Some(lease)),
-            Settle::AckInTime | Settle::Undeliver | Settle::Abandon => {
+            Settle::AckInTime
+            | Settle::Undeliver
+            | Settle::Abandon
+            | Settle::Postpone { .. }
+            | Settle::Reject => {
                 unreachable!("no simulated consumer does that")
             }
         };

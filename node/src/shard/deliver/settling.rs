@@ -1,4 +1,4 @@
-//! Applies acks, nacks and extensions.
+//! Applies acks, nacks, postpones, rejects and extensions.
 //!
 //! Invariants: a lease is called stale only by a table that can know it. A lease of a partition
 //! that is arriving or opening here waits, for a bounded time; after that its caller is told to
@@ -6,9 +6,10 @@
 
 use crate::clock::mono_ms;
 use crate::faults;
+use crate::lookup::short_barrier;
 use crate::messages::{LeaseRef, Settle, Verdict};
 use crate::shard::Shard;
-use crate::shard::limits::{PARK_SLICE_MS, SETTLE_WAIT_MS};
+use crate::shard::limits::{DEAD_LETTER_WAIT_MS, PARK_SLICE_MS, SETTLE_WAIT_MS};
 use crate::shard::partition::Partition;
 use futures::future::{join_all, select};
 use narad_core::consumers::Holder;
@@ -30,6 +31,11 @@ impl Shard {
         verdict: &Verdict,
         leases: &[LeaseRef],
     ) -> Vec<Result<(), WireFault>> {
+        if verdict.how == Settle::Reject
+            && let Err(fault) = Box::pin(self.check_reject(topic)).await
+        {
+            return vec![Err(fault); leases.len()];
+        }
         // Leases of one partition are usually adjacent, so one lookup serves them all.
         let groups = leases.chunk_by(|one, next| one.partition == next.partition);
         let results = match leases {
@@ -47,6 +53,11 @@ impl Shard {
             }
             Settle::Undeliver | Settle::Abandon => drop(metrics.returned_records.inc_by(taken)),
             Settle::Nack { .. } => {}
+            Settle::Postpone { .. } => drop(metrics.postponed_records.inc_by(taken)),
+            Settle::Reject => {
+                metrics.rejected_records.inc_by(taken);
+                Box::pin(self.move_rejected(topic, leases)).await;
+            }
             // A parked consumer looks again within this time, so only a lease that now ends sooner has to wake it.
             Settle::Extend { visibility_ms } if visibility_ms < PARK_SLICE_MS => {}
             Settle::Extend { .. } => return results,
@@ -56,6 +67,49 @@ impl Shard {
             self.deliver.arrivals(topic).notify_waiters();
         }
         results
+    }
+
+    /// Refuses a reject whose record would have nowhere to go.
+    async fn check_reject(&self, id: TopicId) -> Result<(), WireFault> {
+        let check = || {
+            let state = self.ctx.state();
+            let topic = state
+                .topics
+                .get(&id)
+                .ok_or_else(|| faults::topic_id_gone(id))?;
+            let (lack, hint) = match &topic.settings.dead_letter {
+                None => (
+                    "has no dead-letter topic",
+                    "the lease goes on: ack or nack it, or alter the topic with --dead-letter and --max-deliveries",
+                ),
+                Some(_) if state.lacks_dead_letter(topic) => (
+                    "names a dead-letter topic that does not exist",
+                    "the lease goes on: ack or nack it, or create that topic",
+                ),
+                Some(_) => return Ok(()),
+            };
+            let message = format!("the record cannot be rejected: {} {lack}", topic.name);
+            Err(WireFault::new(ErrorCode::Refused, message)
+                .hint(hint)
+                .detail("no_dead_letter"))
+        };
+        // The topic may just have been altered through another node.
+        if check().is_err() {
+            let _ = short_barrier(&self.ctx).await;
+        }
+        check()
+    }
+
+    /// Waits briefly for the dead letters of these leases, so that their keys and ids are free after the answer.
+    async fn move_rejected(self: &Rc<Self>, topic: TopicId, leases: &[LeaseRef]) {
+        let mut partitions = self.open_of_topic(topic);
+        partitions.retain(|one| {
+            leases
+                .iter()
+                .any(|lease| lease.partition == one.key().partition)
+        });
+        let until = mono_ms().plus_ms(DEAD_LETTER_WAIT_MS);
+        self.move_dead_letters(&partitions, until).await;
     }
 
     fn count_acks(&self, topic: TopicId, leases: &[LeaseRef], results: &[Result<(), WireFault>]) {

@@ -3,11 +3,13 @@
 //! Invariants: a repeat is answered under the same checks as an append; the table is read from the log in a task of its
 //! own, so no freeze waits for it; a partition without ids reads and keeps nothing.
 
+mod until_done;
+
 use crate::faults;
 use crate::messages::{AppendFailure, Appended};
 use crate::shard::limits::{
-    IDS_EXPIRED_MAX, IDS_WAIT_MS, PRODUCERS_PERCENT, RECONCILE_RETRY_MS, SALVAGE_BYTES,
-    SALVAGE_RECORDS,
+    HANDOVER_PAUSE_MS, IDS_EXPIRED_MAX, IDS_WAIT_MS, PRODUCERS_PERCENT, RECONCILE_RETRY_MS,
+    SALVAGE_BYTES, SALVAGE_RECORDS,
 };
 use crate::shard::partition::Partition;
 use crate::shard::pause;
@@ -15,7 +17,8 @@ use crate::task;
 use futures::future::select;
 use narad_core::dedup::{Id, IdTable, Obstacle, SLACK_MS, Scope, Slot, Ticket};
 use narad_core::defaults::DEDUP_WINDOW_MS;
-use narad_core::ids::{Origin, WallMs};
+use narad_core::ids::{Offset, Origin, WallMs};
+use narad_core::meta::ForgottenIds;
 use narad_core::retention::LEAP_MS;
 use narad_storage::{Batch, Pin, RecordRef, StorageError};
 use narad_wire::error::{ErrorCode, WireFault};
@@ -29,13 +32,37 @@ use tokio::sync::Notify;
 /// Drawn for each process, so that no producer can make two ids collide.
 static HASH_KEY: LazyLock<[u8; 16]> = LazyLock::new(rand::random);
 
+/// The detail of the refusal of ids for which the owner has no memory.
+pub(crate) const NO_ROOM_FOR_IDS: &str = "dedup_ids";
+
+/// Which ids count. The table is read again when this changes.
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
+struct Rule {
+    scope: Scope,
+    is_until_done: bool,
+    forgotten: Option<ForgottenIds>,
+    /// The end of the records that a promotion hides. The next append shows them, and then they can be cancelled.
+    hidden_end: Option<Offset>,
+}
+
+impl Rule {
+    fn forgets(self, offset: Offset, accepted: WallMs) -> bool {
+        self.forgotten
+            .is_some_and(|ids| ids.covers(offset, accepted))
+    }
+}
+
 /// The dedup ids of one open partition.
 #[derive(Default)]
 pub(crate) struct Ids {
     /// `None` until it has been read from the log.
     table: RefCell<Option<IdTable>>,
-    /// What its fingerprints were made for.
-    scope: Cell<Scope>,
+    /// What it was read for.
+    rule: Cell<Rule>,
+    /// At the last attempt, the ids of the unfinished records did not fit into memory.
+    is_too_large: Cell<bool>,
+    /// The number of records that were done at the last whole sweep.
+    swept_at: Cell<u64>,
     /// The memory of the table that is being read, while that goes on.
     loading: Cell<Option<u64>>,
     /// The table was read from this time on, and memory was too short to keep all that.
@@ -55,14 +82,18 @@ impl Ids {
 
 fn id_of(record: RecordRef<'_>, scope: Scope) -> Option<Id> {
     let fields = record.extras.fields();
-    let (id, mut hasher) = (fields.dedup_id?, SipHasher13::new_with_key(&HASH_KEY));
     let accepted = fields.accepted.unwrap_or(record.time);
-    scope.hash_id(record.key, id, accepted, &mut hasher);
+    Some(hashed(scope, record.key, fields.dedup_id?, accepted))
+}
+
+fn hashed(scope: Scope, key: Option<&[u8]>, id: &[u8], accepted: WallMs) -> Id {
+    let mut hasher = SipHasher13::new_with_key(&HASH_KEY);
+    scope.hash_id(key, id, accepted, &mut hasher);
     let hash = hasher.finish128();
-    Some(Id {
+    Id {
         fingerprint: [hash.h1, hash.h2],
         accepted,
-    })
+    }
 }
 
 impl Partition {
@@ -72,10 +103,28 @@ impl Partition {
         topic.map_or(DEDUP_WINDOW_MS, |topic| topic.settings.dedup_window_ms)
     }
 
-    fn dedup_scope(&self) -> Scope {
+    fn dedup_rule(&self) -> Rule {
         let state = self.ctx.state();
-        let topic = state.topics.get(&self.key().topic);
-        topic.map(|topic| topic.dedup_scope()).unwrap_or_default()
+        let Some(topic) = state.topics.get(&self.key().topic) else {
+            return Rule::default();
+        };
+        let mut rule = Rule {
+            scope: topic.dedup_scope(),
+            is_until_done: topic.settings.dedup_until_done,
+            ..Rule::default()
+        };
+        if rule.is_until_done {
+            // No time tells two ids apart.
+            rule.scope.cleared = WallMs(u64::MAX);
+            rule.hidden_end = self
+                .log
+                .fence()
+                .map(|(_, end)| end)
+                .filter(|end| self.log.hwm() < *end);
+        } else {
+            rule.forgotten = topic.forgotten_ids(self.key().partition);
+        }
+        rule
     }
 
     /// From when the log has to be known for records that are accepted now.
@@ -156,8 +205,11 @@ impl Partition {
                 self.signals.reconcile_queue.add(self.key());
                 return Err(elsewhere(faults::open_failed(self.copy, &reason)));
             }
-            let scope = self.dedup_scope();
-            let ids: Vec<Option<Id>> = batch.iter().map(|record| id_of(record, scope)).collect();
+            let rule = self.dedup_rule();
+            let ids: Vec<Option<Id>> = batch
+                .iter()
+                .map(|record| id_of(record, rule.scope))
+                .collect();
             let oldest = ids
                 .iter()
                 .flatten()
@@ -165,18 +217,27 @@ impl Partition {
                 .min()
                 .unwrap_or_default();
             let since = IdTable::needed_since(oldest, self.window_ms());
-            if !self.knows_ids(since) || scope != self.ids.scope.get() {
-                let left_ms = until.since(crate::clock::mono_ms());
+            let left_ms = until.since(crate::clock::mono_ms());
+            if !self.knows_ids(rule, since) {
+                self.load_ids(since);
+                if rule.is_until_done && self.ids.is_too_large.get() {
+                    return Err(AppendFailure::terminal(self.no_room_for_ids()));
+                }
                 if left_ms == 0 {
                     return Err(elsewhere(faults::opening(self.key())));
                 }
-                self.load_ids(since);
                 select(pin!(changed), pin!(pause(left_ms))).await;
                 continue;
             }
-            match self.try_admit(&ids, (oldest, since)) {
+            let admitted = match rule.is_until_done {
+                true => self.admit_until_done(&ids),
+                false => self.try_admit(&ids, (oldest, since)),
+            };
+            match admitted {
                 Ok(admitted) => return Ok(admitted),
                 Err(Obstacle::Writing) => changed.await,
+                Err(Obstacle::Uncertain) if left_ms > 0 => pause(HANDOVER_PAUSE_MS).await,
+                Err(Obstacle::Uncertain) => return Err(elsewhere(faults::opening(self.key()))),
                 Err(Obstacle::NoRoom) => {
                     return Err(AppendFailure::terminal(self.no_room_for_ids()));
                 }
@@ -184,10 +245,11 @@ impl Partition {
         }
     }
 
-    fn knows_ids(&self, since: WallMs) -> bool {
+    fn knows_ids(&self, rule: Rule, since: WallMs) -> bool {
         let has_tried = self.ids.gave_up.get().is_some_and(|tried| tried <= since);
         let table = self.ids.table.borrow();
         self.ids.loading.get().is_none()
+            && rule == self.ids.rule.get()
             && table
                 .as_ref()
                 .is_some_and(|table| has_tried || table.reaches(since))
@@ -225,14 +287,23 @@ impl Partition {
             "the owner of partition {} has no memory for more dedup ids",
             self.key().partition
         );
+        let hint = match self.ids.rule.get().is_until_done {
+            true => "wait until some jobs are done, or give the node more memory",
+            false => {
+                "wait until some leave their window, shorten --dedup-window, or give the node more memory"
+            }
+        };
         WireFault::new(ErrorCode::Refused, message)
-            .hint("wait until some leave their window, shorten --dedup-window, or give the node more memory")
-            .detail("dedup_ids")
+            .hint(hint)
+            .detail(NO_ROOM_FOR_IDS)
     }
 
-    /// Reads the ids of the current window, so that the first produce after a start or a move finds them.
+    /// Reads the ids that count, so that the first produce after a start or a move finds them.
     pub(crate) fn load_ids_ahead(self: &Rc<Self>) {
-        let since = self.window_start();
+        let since = match self.dedup_rule().is_until_done {
+            true => WallMs(0),
+            false => self.window_start(),
+        };
         if !self.log.with_ids(since).is_empty() {
             self.load_ids(since);
         }
@@ -262,8 +333,12 @@ impl Partition {
                 changed.await;
             }
             this.ids.table.take();
-            this.ids.scope.set(this.dedup_scope());
-            match this.read_ids(since).await {
+            this.ids.rule.set(this.dedup_rule());
+            let read = match this.ids.rule.get().is_until_done {
+                true => this.read_unfinished_ids().await,
+                false => this.read_ids(since).await,
+            };
+            match read {
                 Ok(table) => drop(this.ids.table.replace(table)),
                 Err(error) => {
                     tracing::debug!(copy = %this.copy, %error, "dedup ids are read again");
@@ -285,6 +360,7 @@ impl Partition {
             true => return Ok(Some(table)),
             false => self.log.stored_since(stored).await.unwrap_or_default(),
         };
+        let rule = self.ids.rule.get();
         for run in runs {
             at = at.max(run.from);
             while at < run.to.min(self.log.hwm()) {
@@ -294,7 +370,8 @@ impl Partition {
                 let read = self.read(at, SALVAGE_RECORDS, SALVAGE_BYTES).await;
                 let batch = read.inspect_err(|error| self.record_read_failure(at, error))?;
                 for (offset, record) in &batch.records {
-                    id_of(record.get(), self.ids.scope.get())
+                    id_of(record.get(), rule.scope)
+                        .filter(|id| !rule.forgets(*offset, id.accepted))
                         .into_iter()
                         .for_each(|id| table.recall(id, *offset));
                 }
@@ -320,12 +397,13 @@ impl Partition {
         Ok(Some(table))
     }
 
-    /// Frees the memory of ids whose window is over, also while nobody produces.
+    /// Frees the memory of ids that count no more, also while nobody produces.
     pub(crate) async fn expire_ids(&self) {
+        self.sweep_ids().await;
         let Some(now) = self.ctx.clock.now() else {
             return;
         };
-        loop {
+        while !self.ids.rule.get().is_until_done {
             let (before, is_short) = (self.ids.memory_bytes(), !self.has_memory(PRODUCERS_PERCENT));
             if let Some(table) = &mut *self.ids.table.borrow_mut() {
                 table.expire(now, self.window_ms(), is_short, IDS_EXPIRED_MAX);
@@ -338,9 +416,17 @@ impl Partition {
         }
     }
 
+    /// The start of the first segment whose ids count although their records may be done.
+    pub(crate) fn first_in_window(&self) -> Option<Offset> {
+        let rule = Some(self.dedup_rule()).filter(|rule| !rule.is_until_done)?;
+        let since = self.window_start();
+        let mut recent = self.log.with_ids(since).into_iter();
+        let first = recent.find(|run| !rule.forgets(Offset(run.to.0.saturating_sub(1)), since));
+        first.map(|run| run.from)
+    }
+
     /// Keeps the segments whose ids still count, since the next owner reads them.
     pub(crate) fn hold_for_ids(&self) -> Option<Pin> {
-        let recent = self.log.with_ids(self.window_start());
-        recent.first().map(|first| self.log.pin(first.from))
+        self.first_in_window().map(|first| self.log.pin(first))
     }
 }

@@ -4,14 +4,15 @@
 
 use crate::clock::mono_ms;
 use crate::faults;
-use crate::shard::limits::{
-    ACCEPTED_WAIT_MS, DISPATCH_READ_BYTES, INGRESS_POLL_MS, INGRESS_WAIT_MS,
-};
+use crate::shard::limits::{DISPATCH_READ_BYTES, INGRESS_POLL_MS, INGRESS_WAIT_MS};
 use crate::shard::{Shard, pause};
 use narad_core::dispatch::READ_MAX;
-use narad_core::ids::{MonoMs, TopicId, WalSeq};
+use narad_core::ids::{MonoMs, PartitionIndex, TopicId, WalSeq};
 use narad_storage::{StorageError, Wal};
 use narad_wire::error::WireFault;
+
+/// A partition's latest record in the WAL, and when it was accepted.
+pub(super) type Accepted = Option<(WalSeq, MonoMs)>;
 
 /// Counts the topic's entries from `from` to the WAL's present end that are not delivered by `until`.
 async fn undelivered(
@@ -41,12 +42,46 @@ async fn undelivered(
 }
 
 impl Shard {
-    /// Waits for the topic's record that this shard has just accepted. It may have to go to another node.
-    pub(crate) async fn await_accepted(&self, topic: TopicId) {
-        let latest = self.produce.accepted.borrow().get(&topic).copied();
-        while latest.is_some_and(|(seq, at)| {
-            mono_ms().since(at) < ACCEPTED_WAIT_MS && !self.wal().is_done(seq)
-        }) {
+    /// Notes that the WAL has records for these partitions, from `first` on.
+    pub(super) fn note_accepted(
+        &self,
+        topic: TopicId,
+        first: WalSeq,
+        partitions: &[PartitionIndex],
+    ) {
+        let (now, mut all) = (mono_ms(), self.produce.accepted.borrow_mut());
+        let latest = all.entry(topic).or_default();
+        for (seq, partition) in (first.0..).zip(partitions) {
+            let index = partition.0 as usize;
+            latest.resize(latest.len().max(index + 1), None);
+            latest[index] = Some((WalSeq(seq), now));
+        }
+    }
+
+    /// Waits until the record that this shard has last accepted for a topic, or for one partition of it, is at its owner
+    /// or is `age_ms` old.
+    pub(crate) async fn await_accepted(
+        &self,
+        topic: TopicId,
+        partition: Option<PartitionIndex>,
+        age_ms: u64,
+    ) {
+        let latest = self
+            .produce
+            .accepted
+            .borrow()
+            .get(&topic)
+            .and_then(|all| match partition {
+                Some(index) => *all.get(index.0 as usize)?,
+                None => all
+                    .iter()
+                    .flatten()
+                    .copied()
+                    .max_by_key(|(seq, at)| (*at, *seq)),
+            });
+        while latest
+            .is_some_and(|(seq, at)| mono_ms().since(at) < age_ms && !self.wal().is_done(seq))
+        {
             pause(1).await;
         }
     }

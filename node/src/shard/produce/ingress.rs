@@ -193,14 +193,10 @@ async fn accept_part(
     if let Some(reason) = shard.wal().failed() {
         return refused(&faults::wal_recovering(&reason), count);
     }
+    let partitions: Vec<_> = entries.iter().map(|entry| entry.partition).collect();
     let outcome = match shard.put_into_wal(entries).await {
         Ok(first) => {
-            let last = WalSeq(first.0 + count as u64 - 1);
-            shard
-                .produce
-                .accepted
-                .borrow_mut()
-                .insert(topic.id, (last, mono_ms()));
+            shard.note_accepted(topic.id, first, &partitions);
             Placed::Accepted
         }
         Err(error) => {

@@ -2,7 +2,7 @@
 //!
 //! `placement` is the one path. A `request` passes the checks of `admission` and becomes a `call`. The calls of a turn meet
 //! in `steps`, are sorted into `frames`, and reach their logs through `append`. Records of an `ordered` topic wait for their
-//! owner instead of being rerouted.
+//! owner instead of being rerouted. Those with dedup ids take the `relay` to an owner on another node.
 //!
 //! `ingress` writes to the shard's ingress WAL, or forwards to another node while this one is
 //! leaving. `wals` opens and recovers the WALs and runs a `dispatcher` for each, which drains its
@@ -18,6 +18,7 @@ mod frames;
 mod ingress;
 mod ordered;
 mod placement;
+mod relay;
 mod request;
 mod routing;
 mod steps;
@@ -28,10 +29,10 @@ pub(crate) use placement::produce;
 pub(super) use placement::store;
 pub(crate) use request::Produce;
 
-use narad_core::ids::{MonoMs, TopicId, WalSeq};
+use narad_core::ids::{NodeId, TopicId};
 use narad_core::routing::Sticky;
 use std::cell::{Cell, RefCell};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
 /// A shard's state for producers.
@@ -40,8 +41,10 @@ pub(crate) struct ProduceState {
     /// Each topic's current partition for records without a key.
     sticky: RefCell<BTreeMap<TopicId, Sticky>>,
     steps: RefCell<BTreeMap<TopicId, Rc<steps::Steps>>>,
-    /// Each topic's latest record in this shard's WAL, and when it was accepted.
-    accepted: RefCell<BTreeMap<TopicId, (WalSeq, MonoMs)>>,
+    /// For each topic, by partition: the latest record in this shard's WAL, and when it was accepted.
+    accepted: RefCell<BTreeMap<TopicId, Vec<flush::Accepted>>>,
+    /// The nodes that owe the answer to a relay beyond its time.
+    overdue: RefCell<BTreeSet<NodeId>>,
     /// Records being appended to the WAL, which does not count them yet.
     wal_in_flight: Cell<u64>,
     /// Each produce call holds a clone until it is answered.

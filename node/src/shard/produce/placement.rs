@@ -13,7 +13,7 @@ use super::call::{Admitted, Call, Metered, Reservation};
 use super::frames::{Frame, Frames};
 use super::request::{Produce, Terms};
 use super::steps::Steps;
-use super::{ingress, ordered, routing};
+use super::{ingress, ordered, relay, routing};
 use crate::messages::AppendFailure;
 use crate::shard::Shard;
 use crate::shard::limits::{MERGED_BYTES, PUT_BYTES};
@@ -135,6 +135,9 @@ fn place(shard: &Rc<Shard>, topic: TopicId, mut calls: Vec<Admitted>, closed: &[
                 // Routing has refused the record.
                 Some(Route::UnknownPartition { .. }) | None => {}
             }
+        }
+        if batch.has_ids() {
+            for_wal = relay::start(shard, call, for_wal);
         }
         if !for_wal.is_empty() {
             task::spawn(

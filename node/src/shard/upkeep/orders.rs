@@ -14,7 +14,7 @@ use crate::shard::partition::Partition;
 use crate::{faults, names};
 use futures::future::join_all;
 use futures::stream::{self, StreamExt};
-use narad_core::ids::{Epoch, Offset, PartitionIndex, TopicId};
+use narad_core::ids::{Epoch, Offset, PartitionIndex, PartitionKey, TopicId};
 use narad_core::leases::{JobState, NotGivenBack, Run};
 use narad_wire::error::{ErrorCode, WireFault};
 use narad_wire::view::JobAction;
@@ -29,7 +29,15 @@ pub(crate) async fn on_all_shards(
     ctx: &NodeContext,
     order: &QueueOrder,
 ) -> Result<Outcome, WireFault> {
-    let asked = ctx.shards.iter().map(|shard| {
+    // Another shard's failure must not hide that a cancel has been carried out.
+    let shards = match order.what {
+        Order::Cancel { partition, .. } => {
+            let topic = order.topic;
+            std::slice::from_ref(ctx.shard(PartitionKey { topic, partition }))
+        }
+        _ => &ctx.shards[..],
+    };
+    let asked = shards.iter().map(|shard| {
         let order = order.clone();
         shard.ask(|answer| UpkeepRequest::Order { order, answer })
     });
@@ -110,6 +118,14 @@ impl Shard {
             }
             Order::Ingress { wait } => outcome.records = self.ingress_of(topic, wait).await?,
             Order::Purge { ends } => return self.purge(partitions, &ends).await,
+            Order::Cancel {
+                partition,
+                key,
+                dedup_id,
+            } => {
+                let home = PartitionKey { topic, partition };
+                return self.cancel(home, key.as_deref(), &dedup_id).await;
+            }
             Order::Consumers => outcome = self.holdings(topic, &partitions).await,
             Order::Jobs {
                 state,
@@ -181,7 +197,9 @@ impl Shard {
                 .borrow_mut()
                 .purge(partition.log.hwm().min(*end))?;
             drop(idle);
-            Some(self.save_order(&partition, records).await)
+            let has_ids = partition.first_in_window().is_some();
+            let saved = self.save_order(&partition, records).await;
+            Some(saved.map(|outcome| Outcome { has_ids, ..outcome }))
         });
         let purged: Vec<_> = purges.buffer_unordered(FLUSHES_AT_ONCE).collect().await;
         let mut outcome = Outcome::default();
@@ -231,6 +249,23 @@ impl Shard {
         }
         drop(idle);
         self.save_order(partition, 1).await
+    }
+
+    async fn cancel(
+        self: &Rc<Self>,
+        home: PartitionKey,
+        key: Option<&[u8]>,
+        dedup_id: &[u8],
+    ) -> Result<Outcome, WireFault> {
+        let partition = self.open_for_use(home).await?;
+        let save = async {
+            let saved = self.save_order(&partition, 0).await;
+            saved.is_ok_and(|saved| !saved.partitions.is_empty())
+        };
+        Ok(Outcome {
+            cancelled: Some(partition.cancel(key, dedup_id, save).await?),
+            ..Outcome::default()
+        })
     }
 
     /// Saves an order that has touched so many records.

@@ -29,6 +29,7 @@ async fn rpc(node: &node::Client, method: &str) -> String {
         backup {} report {} trimTopic { p.set_name("x") } growTopic { p.set_name("x") } detachChild { p.set_name("x") }
         previewRemoval { p.set_name("x") } produceFull { p.set_topic("x") } setQuota { p.set_name("x") }
         purgeTopic { p.set_name("x") } pauseTopic { p.set_name("x") } settleJob { p.set_topic("x") }
+        postpone { p.set_topic("x") } reject { p.set_topic("x") } cancel { p.set_topic("x") } purgeTopicAndIds { p.set_name("x") }
         listConsumers { p.set_topic("x") } listJobs { p.set_topic("x") }
         createChild { p.set_name("x"); p.init_attach().set_parent("parent") }
         attachChild { p.set_name("x"); p.init_attach().set_parent("parent") }
@@ -56,6 +57,7 @@ fn http(node: &crate::support::Node, way: &str, token: &str) -> &'static str {
         (_, "forget") => ("?accept_loss=true", ""),
         (_, "leases" | "decommission" | "pause" | "purge" | "redrive") => ("", ""),
         (_, "give-back" | "dead-letter" | "discard") => ("?partition=0&offset=0", ""),
+        (_, "cancel") => ("?dedup_id=x", ""),
         (_, "throttle") => ("", r#"{"adaptive":true}"#),
         _ => ("", r#"{"payload":1,"receipt_handle":"0:0:0"}"#),
     };

@@ -39,6 +39,14 @@ fn move_jobs(old: &str) {
     crate::says(&refusal, &["upgrade them first"]);
 }
 
+#[test]
+fn job_control_waits_for_the_last_old_member() {
+    let mut cluster = founders("mixed-job-control", 2, &[]);
+    cluster.nodes[0].program = program(LAST);
+    crate::with_topic(&mut cluster);
+    crate::job_control::is_held_back(&cluster.nodes[1]);
+}
+
 /// So a removal cannot be hidden by taking it off the list.
 #[test]
 fn its_surface_is_listed() {

@@ -51,7 +51,9 @@ impl<R: Runtime> Worker<R> {
         match handled {
             None => {}
             _ if !is_settled => worked.unsettled += 1,
-            Some(Verdict::Unread | Verdict::Postponed(_) | Verdict::Rejected(_)) => worked.given_back += 1,
+            Some(Verdict::Unread | Verdict::Postponed(_) | Verdict::Rejected(_)) => {
+                worked.given_back += 1
+            }
             Some(Verdict::Failed(..)) => worked.failed += 1,
             Some(Verdict::Settle(_)) => worked.acknowledged += 1,
         }

@@ -1,0 +1,130 @@
+//! Ids that count for as long as their records are unfinished.
+//!
+//! The lease table is asked whenever an id is looked up. So an id is free the moment that its record is done, for
+//! whatever cause, and an ack costs nothing here. A sweep only frees memory.
+//!
+//! Invariants: the table has every unfinished record with an id, also several with one id; a repeat is never dropped for a
+//! record that another owner may have finished.
+
+use super::{Id, IdTable, Obstacle, Slot, Ticket};
+use crate::ids::{MonoMs, Offset, WallMs};
+use crate::leases::{LeaseTable, Listed, Run};
+use alloc::vec::Vec;
+
+/// Time plays no part here, so the offset takes its place and tells the records of one id apart.
+const fn entry(id: Id, offset: Offset) -> Id {
+    Id {
+        accepted: WallMs(offset.0),
+        ..id
+    }
+}
+
+impl IdTable {
+    /// Notes a visible record of the log, unless it is done.
+    pub fn recall_unfinished(&mut self, id: Id, offset: Offset, leases: &LeaseTable) {
+        if !leases.is_done(offset) {
+            self.recall(entry(id, offset), offset);
+        }
+    }
+
+    /// As [`Self::admit`], where a record repeats any unfinished one with its id.
+    ///
+    /// # Errors
+    /// [`Obstacle`]; no id is noted then.
+    pub fn admit_until_done(
+        &mut self,
+        ids: &[Option<Id>],
+        base: Offset,
+        leases: &LeaseTable,
+        has_room: bool,
+    ) -> Result<(Vec<Slot>, Ticket), Obstacle> {
+        // Looking at more ids than are added keeps the done ones a fraction of the table.
+        self.sweep(leases, 4 * ids.len());
+        let first_copy = |table: &mut Self, id| match table.next_unfinished(id, leases) {
+            Some(at) if !leases.may_settle(at) => Err(Obstacle::Uncertain),
+            first => Ok(first),
+        };
+        self.admit_by(ids, base, has_room, first_copy, entry)
+    }
+
+    /// Ends the unfinished records below `hwm` that have this id, and returns them as they were. `None` while the
+    /// partition is between two owners. The caller saves the lease table before it answers.
+    #[must_use]
+    pub fn cancel(
+        &mut self,
+        id: Id,
+        hwm: Offset,
+        leases: &mut LeaseTable,
+        now: MonoMs,
+    ) -> Option<Vec<Listed>> {
+        let mut ended = leases.takes_orders().then(Vec::new)?;
+        while let Some(at) = self.next_unfinished(id, leases).filter(|at| *at < hwm) {
+            ended.extend(leases.unfinished(Run::of(at), true, now));
+            leases.skip(Run::of(at));
+        }
+        Some(ended)
+    }
+
+    /// The number of ids that a whole round of sweeps looks at.
+    #[must_use]
+    pub fn sweep_len(&self) -> usize {
+        self.expiry.len()
+    }
+
+    /// Looks at the next `max` ids in turn, and forgets those whose records are done.
+    pub fn sweep(&mut self, leases: &LeaseTable, max: usize) {
+        for _ in 0..max.min(self.expiry.len()) {
+            match self
+                .expiry
+                .pop_front_if(|id| leases.is_done(Offset(id.accepted.0)))
+            {
+                Some(id) => drop(self.offsets.remove(&id)),
+                None => self.expiry.rotate_left(1),
+            }
+        }
+        self.shrink();
+    }
+
+    /// Forgets the done records that it passes, so an id that is used again and again stays cheap.
+    fn next_unfinished(&mut self, id: Id, leases: &LeaseTable) -> Option<Offset> {
+        loop {
+            let all = entry(id, Offset(0))..=entry(id, Offset(u64::MAX));
+            let (&first, &offset) = self.offsets.range(all).next()?;
+            if !leases.is_done(offset) {
+                return Some(offset);
+            }
+            self.offsets.remove(&first);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::ids::Nonce;
+
+    #[test]
+    fn memory_follows_the_unfinished_records() {
+        let mut leases = LeaseTable::new(Offset(0), Nonce(1));
+        let mut table = IdTable::new(WallMs(0));
+        for n in 0..10_000 {
+            // One job in a hundred stays, and the others share a few ids.
+            let stays = n % 100 == 0;
+            let id = Some(Id {
+                fingerprint: if stays { [n, 1] } else { [n % 7, 0] },
+                accepted: WallMs(1),
+            });
+            let (slots, ticket) = table
+                .admit_until_done(&[id, id], Offset(n), &leases, true)
+                .unwrap();
+            assert!(!slots[0].is_duplicate && slots[1].is_duplicate);
+            table.finish(ticket, true);
+            if !stays {
+                leases.skip(Run::of(Offset(n)));
+            }
+            assert!(table.sweep_len() < 150);
+        }
+        table.sweep(&leases, usize::MAX);
+        assert_eq!(table.memory_bytes(), 100 * crate::budget::DEDUP_ID_BYTES);
+    }
+}

@@ -1,0 +1,130 @@
+//! Cancels a job by its dedup id.
+//!
+//! Invariants: only the partition's owner says what was found; a cancel is sent again only where it is known to have had
+//! no effect, since a second one could end a later job with the id.
+
+use super::Api;
+use crate::clock::mono_ms;
+use crate::faults;
+use crate::lookup::{lookup, lookup_for};
+use crate::messages::orders::Order;
+use crate::shard::limits::{ACCEPTED_WAIT_MS, HANDOVER_PAUSE_MS, OPEN_WAIT_MS};
+use crate::shard::pause;
+use narad_core::access::Operation;
+use narad_core::defaults::RECORD_MAX_BYTES;
+use narad_core::features::Feature;
+use narad_core::ids::{PartitionIndex, PartitionKey};
+use narad_core::meta::Topic;
+use narad_core::record::{Extras, Fields, Sender};
+use narad_core::routing::partition_of;
+use narad_wire::error::{ErrorCode, WireFault};
+use narad_wire::view::CancelOutcome;
+use serde_json::json;
+
+/// Refuses a key or an id that no record can have.
+fn check_bounds(key: Option<&[u8]>, dedup_id: &[u8]) -> Result<(), WireFault> {
+    faults::bounded(
+        "bytes of a key",
+        key.map_or(0, <[u8]>::len),
+        RECORD_MAX_BYTES as usize,
+    )?;
+    let fields = Fields {
+        dedup_id: Some(dedup_id),
+        ..Fields::default()
+    };
+    let checked = Extras::new(fields, std::iter::empty())
+        .as_ref()
+        .check(Sender::Producer);
+    checked.map_err(|breach| {
+        faults::invalid(
+            breach.to_string(),
+            "name the id that the job was produced with",
+        )
+    })
+}
+
+impl Api {
+    /// Ends the unfinished job with this key and id. `named` is the partition that its producer has named.
+    pub(crate) async fn cancel(
+        &self,
+        name: &str,
+        named: Option<PartitionIndex>,
+        key: Option<Vec<u8>>,
+        dedup_id: Vec<u8>,
+    ) -> Result<CancelOutcome, WireFault> {
+        let _reservation =
+            self.charge_call(name.len() + key.as_ref().map_or(0, Vec::len) + dedup_id.len());
+        let _permit = self.enter(Operation::Cancel, name).await?;
+        check_bounds(key.as_deref(), &dedup_id)?;
+        self.require(Feature::JobControl).await?;
+        if !lookup(self.ctx(), name).await?.settings.dedup_until_done {
+            self.catch_up().await?;
+        }
+        let topic = lookup_for(self.ctx(), name, named).await?;
+        if !topic.settings.dedup_until_done {
+            return Err(faults::not_until_done());
+        }
+        let count = topic.partitions.len();
+        let partition =
+            named.unwrap_or_else(|| partition_of(key.as_ref().unwrap_or(&dedup_id), count as u32));
+        if partition.0 as usize >= count {
+            return Err(faults::unknown_partition(name, partition, count));
+        }
+        let id = String::from_utf8_lossy(&dedup_id);
+        self.audit(
+            json!({ "command": "cancel", "name": name, "partition": partition, "dedup_id": id }),
+        );
+        self.shard()
+            .await_accepted(topic.id, Some(partition), ACCEPTED_WAIT_MS)
+            .await;
+        let what = Order::Cancel {
+            partition,
+            key,
+            dedup_id,
+        };
+        self.cancel_at_owner(&topic, partition, &what).await
+    }
+
+    /// Waits out a freeze, a handover and the reading of the ids, for a bounded time.
+    async fn cancel_at_owner(
+        &self,
+        topic: &Topic,
+        partition: PartitionIndex,
+        what: &Order,
+    ) -> Result<CancelOutcome, WireFault> {
+        let home = PartitionKey {
+            topic: topic.id,
+            partition,
+        };
+        let until = mono_ms().plus_ms(OPEN_WAIT_MS);
+        loop {
+            let state = self.ctx().state();
+            let now = state
+                .assignment(home)
+                .ok_or_else(|| faults::topic_gone(home))?;
+            let fault = match self.order_at(&now.owner, topic, what.clone()).await {
+                Ok(outcome) => {
+                    return outcome
+                        .cancelled
+                        .ok_or_else(|| faults::internal("cancel", "no outcome"));
+                }
+                Err(fault) => fault,
+            };
+            let may_pass = matches!(
+                fault.code,
+                ErrorCode::Frozen | ErrorCode::NotOwner | ErrorCode::Unavailable
+            );
+            // A detail names a cause that lasts.
+            if !may_pass || (fault.code == ErrorCode::Unavailable && !fault.detail.is_empty()) {
+                return Err(fault);
+            }
+            if mono_ms() >= until {
+                let message = format!("nothing is cancelled: {}", fault.message);
+                return Err(WireFault::new(ErrorCode::Unavailable, message)
+                    .hint("try again shortly")
+                    .retry_after_ms(100));
+            }
+            pause(HANDOVER_PAUSE_MS).await;
+        }
+    }
+}

@@ -1,0 +1,185 @@
+//! The ids of a topic with `dedup_until_done`: reading them, judging repeats, and cancelling.
+//!
+//! Invariants: the table has the ids of all unfinished records, or there is no table; a cancel is answered after its save,
+//! under the checks of an append.
+
+use super::{NO_ROOM_FOR_IDS, hashed, id_of};
+use crate::clock::mono_ms;
+use crate::shard::limits::{
+    IDS_EXPIRED_MAX, IDS_READ_PERCENT, IDS_RETRY_MS, PRODUCERS_PERCENT, SALVAGE_BYTES,
+    SALVAGE_RECORDS,
+};
+use crate::shard::partition::{InFlight, Partition};
+use crate::shard::pause;
+use crate::{faults, names};
+use narad_core::dedup::{Id, IdTable, Obstacle, Slot, Ticket};
+use narad_core::ids::{Offset, WallMs};
+use narad_core::leases::{JobState, Listed, Run};
+use narad_storage::StorageError;
+use narad_wire::error::{ErrorCode, WireFault};
+use narad_wire::view::CancelOutcome;
+use std::rc::Rc;
+
+/// A whole sweep waits until one in so many ids may be done, so its cost follows the acks.
+const SWEEP_RATIO: u64 = 8;
+
+impl Partition {
+    pub(super) fn admit_until_done(
+        &self,
+        ids: &[Option<Id>],
+    ) -> Result<(Vec<Slot>, Ticket), Obstacle> {
+        self.apply_log_start();
+        if !self.has_memory(PRODUCERS_PERCENT) {
+            self.sweep_some();
+        }
+        let has_room = self.has_memory(PRODUCERS_PERCENT);
+        let mut table = self.ids.table.borrow_mut();
+        let table = table.as_mut().expect("the ids are known");
+        table.admit_until_done(ids, self.log.next(), &self.leases.borrow(), has_room)
+    }
+
+    fn next_unfinished(&self, run: Run) -> Option<Offset> {
+        let to = run.to.min(self.log.hwm());
+        let leases = self.leases.borrow();
+        let next = leases.unfinished(Run { to, ..run }, true, mono_ms()).next();
+        next.map(|job| job.offset)
+    }
+
+    /// `None`: the partition has left meanwhile, or the ids do not fit into memory.
+    pub(super) async fn read_unfinished_ids(
+        self: &Rc<Self>,
+    ) -> Result<Option<IdTable>, StorageError> {
+        let (mut table, scope) = (IdTable::new(WallMs(0)), self.ids.rule.get().scope);
+        for mut run in self.log.with_ids(WallMs(0)) {
+            while let Some(at) = self.next_unfinished(run) {
+                if !self.may_consume() {
+                    return Ok(None);
+                }
+                // A small table is not given up for the memory of others.
+                if table.sweep_len() > SALVAGE_RECORDS && !self.has_memory(IDS_READ_PERCENT) {
+                    drop(table);
+                    self.give_up_reading().await;
+                    return Ok(None);
+                }
+                let read = self.read(at, SALVAGE_RECORDS, SALVAGE_BYTES).await;
+                let batch = read.inspect_err(|error| self.record_read_failure(at, error))?;
+                for (offset, record) in &batch.records {
+                    if let Some(id) = id_of(record.get(), scope) {
+                        table.recall_unfinished(id, *offset, &self.leases.borrow());
+                    }
+                }
+                run.from = batch.next.max(at.plus(1));
+                self.ids.loading.set(Some(table.memory_bytes()));
+                self.leases_changed();
+                glommio::yield_if_needed().await;
+            }
+        }
+        self.ids.is_too_large.set(false);
+        Ok(Some(table))
+    }
+
+    async fn give_up_reading(&self) {
+        if !self.ids.is_too_large.replace(true) {
+            tracing::warn!(copy = %self.copy, "memory is too short for the dedup ids of the unfinished records: records with ids and cancels are refused until more are done");
+        }
+        self.ids.loading.set(Some(0));
+        self.leases_changed();
+        self.ids.changed.notify_waiters();
+        pause(IDS_RETRY_MS).await;
+    }
+
+    fn sweep_some(&self) {
+        if self.ids.rule.get().is_until_done
+            && let Some(table) = &mut *self.ids.table.borrow_mut()
+        {
+            table.sweep(&self.leases.borrow(), IDS_EXPIRED_MAX);
+        }
+        self.leases_changed();
+    }
+
+    /// Frees the memory of ids whose records are done.
+    pub(super) async fn sweep_ids(&self) {
+        if !self.ids.rule.get().is_until_done {
+            return;
+        }
+        let ids = self
+            .ids
+            .table
+            .borrow()
+            .as_ref()
+            .map_or(0, IdTable::sweep_len);
+        let done = self.leases.borrow().frontier().0 + self.leases.borrow().acked_ahead();
+        if done.saturating_sub(self.ids.swept_at.get()) < (ids as u64).div_ceil(SWEEP_RATIO) {
+            return;
+        }
+        self.ids.swept_at.set(done);
+        for _ in 0..ids.div_ceil(IDS_EXPIRED_MAX) {
+            self.sweep_some();
+            glommio::yield_if_needed().await;
+        }
+    }
+
+    /// Ends the unfinished records with this key and id. `save` makes the lease table durable.
+    pub(in crate::shard) async fn cancel(
+        self: &Rc<Self>,
+        key: Option<&[u8]>,
+        id: &[u8],
+        save: impl Future<Output = bool>,
+    ) -> Result<CancelOutcome, WireFault> {
+        // A dead letter that is on its way would arrive after the answer.
+        let idle = self.dead_lettering.lock().await;
+        self.check_append()?;
+        let ended = self.end_by_id(key, id)?;
+        // A freeze waits for the save, so a move leaves no outcome unknown.
+        let _in_flight = InFlight::enter(self);
+        drop(idle);
+        self.ctx
+            .metrics
+            .cancelled_records
+            .inc_by(ended.len() as u64);
+        // "Not found" is saved too: it may rest on an ack or a cancel that a crash would forget.
+        if !save.await || self.check_ack().is_err() {
+            let message = format!(
+                "the owner of {} could not save the cancel, or may have lost the partition",
+                names::partition(self.key())
+            );
+            return Err(WireFault::new(ErrorCode::UnknownOutcome, message)
+                .hint("the job may still be delivered; cancel it again"));
+        }
+        let outcomes = ended.iter().map(|job| match job.state {
+            JobState::InFlight => CancelOutcome::Running,
+            JobState::Waiting | JobState::Delayed => CancelOutcome::Waiting,
+        });
+        Ok(outcomes.max().unwrap_or_default())
+    }
+
+    fn end_by_id(self: &Rc<Self>, key: Option<&[u8]>, id: &[u8]) -> Result<Vec<Listed>, WireFault> {
+        let (rule, now) = (self.dedup_rule(), mono_ms());
+        if !rule.is_until_done {
+            return Err(faults::not_until_done());
+        }
+        if !self.knows_ids(rule, WallMs(0)) {
+            self.load_ids(WallMs(0));
+            let (is, hint, detail) = match self.ids.is_too_large.get() {
+                true => (
+                    "has no memory for",
+                    "wait until some jobs are done, or give the node more memory",
+                    NO_ROOM_FOR_IDS,
+                ),
+                false => ("is still reading", "try again shortly", ""),
+            };
+            let place = names::partition(self.key());
+            let message = format!("the owner of {place} {is} the ids of its unfinished jobs");
+            return Err(WireFault::new(ErrorCode::Unavailable, message)
+                .hint(hint)
+                .detail(detail));
+        }
+        self.apply_log_start();
+        self.expire_leases(now);
+        let (mut table, mut leases) = (self.ids.table.borrow_mut(), self.leases.borrow_mut());
+        let table = table.as_mut().expect("the ids are known");
+        let id = hashed(rule.scope, key, id, WallMs(0));
+        let ended = table.cancel(id, self.log.hwm(), &mut leases, now);
+        ended.ok_or_else(|| faults::opening(self.key()))
+    }
+}

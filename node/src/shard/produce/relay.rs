@@ -1,0 +1,181 @@
+//! Takes records with dedup ids straight to their owner on another node, so that their producer learns of repeats.
+//!
+//! Invariants: what the owner does not take promptly goes into the ingress WAL, with the same time of acceptance. Where
+//! ids count until done, records that the owner may have stored never do, since their job could finish before the second
+//! copy arrives. Nothing is sent to a node while one of its answers is overdue.
+
+use super::append::{append_to, split};
+use super::call::Call;
+use super::ingress;
+use crate::delays::Bound;
+use crate::messages::Appended;
+use crate::shard::limits::{PEER_APPEND_MS, PEER_CALL_MS, RELAY_BEHIND_WAL_MS, RELAY_WAIT_MS};
+use crate::shard::partition::dedup::NO_ROOM_FOR_IDS;
+use crate::shard::placed::Placed;
+use crate::shard::{Shard, pause, peers};
+use crate::{faults, task};
+use futures::future::{Either, select};
+use narad_core::features::Feature;
+use narad_core::ids::PartitionKey;
+use narad_core::meta::Member;
+use narad_storage::{Batch, WalEntry};
+use narad_wire::error::{ErrorCode, WireError, WireFault};
+use std::collections::BTreeMap;
+use std::pin::pin;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+/// Records for the ingress WAL, each with its index in its call.
+type Entries = Vec<(usize, WalEntry)>;
+
+/// Starts the relays of a call, and returns the entries that are left for the WAL. A partition's records stay together,
+/// with or without ids, so that they keep their order.
+pub(super) fn start(shard: &Rc<Shard>, call: &Rc<Call>, entries: Entries) -> Entries {
+    if entries.is_empty() || !shard.state().all_know(Feature::JobControl) {
+        return entries;
+    }
+    let (mut groups, mut left) = (BTreeMap::<_, Entries>::new(), Vec::new());
+    for entry in entries {
+        groups.entry(entry.1.partition).or_default().push(entry);
+    }
+    for (partition, group) in groups {
+        let key = PartitionKey {
+            topic: call.topic.id,
+            partition,
+        };
+        let has_ids = group
+            .iter()
+            .any(|(_, entry)| entry.record.extras.as_ref().has_dedup_id());
+        match has_ids && shard.prompt_owner(key).is_some() {
+            true => task::spawn("a relay", relay(shard.clone(), call.clone(), key, group)),
+            false => left.extend(group),
+        }
+    }
+    left
+}
+
+async fn relay(shard: Rc<Shard>, call: Rc<Call>, key: PartitionKey, entries: Entries) {
+    shard
+        .await_accepted(key.topic, Some(key.partition), RELAY_BEHIND_WAL_MS)
+        .await;
+    let mut parts = split(entries, |(_, entry)| entry.record.bytes()).into_iter();
+    while let Some(part) = parts.next() {
+        let batch = part
+            .iter()
+            .map(|(_, entry)| entry.record.as_ref())
+            .collect();
+        let is_until_done = call.topic.settings.dedup_until_done;
+        let Some(answer) = shard.ask_owner(key, batch, is_until_done).await else {
+            let rest = part.into_iter().chain(parts.flatten()).collect();
+            return ingress::accept(shard, call, rest).await;
+        };
+        for (nth, (index, _)) in part.iter().enumerate() {
+            match &answer {
+                Ok(appended) => call.set(*index, Placed::of(key.partition, appended, nth)),
+                Err(fault) => call.refuse(*index, fault.clone()),
+            }
+        }
+    }
+}
+
+impl Shard {
+    /// The partition's owner, if that is another node which is likely to answer at once.
+    fn prompt_owner(&self, key: PartitionKey) -> Option<Arc<Member>> {
+        let state = self.state();
+        let now = state.assignment(key)?;
+        let is_prompt = now.owner != self.ctx.id
+            && state.is_alive(&now.owner)
+            && now.target.as_ref().is_none_or(|to| to.handoff.is_none())
+            && !self.produce.overdue.borrow().contains(&now.owner);
+        state.members.get(&now.owner).filter(|_| is_prompt).cloned()
+    }
+
+    /// `None`: the records are for the ingress WAL.
+    async fn ask_owner(
+        self: &Rc<Self>,
+        key: PartitionKey,
+        batch: Batch,
+        is_until_done: bool,
+    ) -> Option<Result<Appended, WireFault>> {
+        let (owner, deadline) = (
+            self.prompt_owner(key)?,
+            Duration::from_millis(PEER_APPEND_MS),
+        );
+        let mut wait_ms = RELAY_WAIT_MS;
+        if is_until_done {
+            // A silent owner has to be noticed while the WAL may still take the records.
+            let (pool, to) = (self.pool.clone(), owner.clone());
+            let ping = async move { peers::ping(&pool, &to, deadline).await };
+            self.answer_within(wait_ms, &owner, ping).await.ok()?;
+            wait_ms = PEER_CALL_MS;
+        }
+        let (pool, to) = (self.pool.clone(), owner.clone());
+        let sent = async move { peers::relay(&pool, &to, key, &batch, deadline).await };
+        match self.answer_within(wait_ms, &owner, sent).await {
+            Ok((slots, is_full)) => {
+                self.ctx
+                    .full_of_delays
+                    .note(key, is_full.then_some(Bound::OfOwner));
+                self.ctx.metrics.relayed_records.inc_by(slots.len() as u64);
+                Some(Ok(Appended::Each(slots)))
+            }
+            Err(WireError::Fault(fault)) if fault.detail == NO_ROOM_FOR_IDS => Some(Err(fault)),
+            Err(error) if is_until_done && error.outcome_unknown() => {
+                Some(Err(faults::unknown_forward(&owner.addr, &error)))
+            }
+            Err(_) => None,
+        }
+    }
+
+    /// Waits so long for a call. After that, its node is overdue until the call ends.
+    async fn answer_within<T>(
+        self: &Rc<Self>,
+        wait_ms: u64,
+        node: &Member,
+        call: impl Future<Output = Result<T, WireError>> + 'static,
+    ) -> Result<T, WireError> {
+        let late = match select(Box::pin(call), pin!(pause(wait_ms))).await {
+            Either::Left((answer, _)) => return answer,
+            Either::Right(((), late)) => late,
+        };
+        let (shard, node) = (self.clone(), node.id.clone());
+        if self.produce.overdue.borrow_mut().insert(node.clone()) {
+            task::spawn("an overdue relay", async move {
+                let _ = late.await;
+                shard.produce.overdue.borrow_mut().remove(&node);
+            });
+        }
+        Err(WireError::timeout(Duration::from_millis(wait_ms)))
+    }
+
+    /// Appends what another node has relayed. The error is `unknownOutcome` if the records may be stored.
+    pub(crate) async fn append_relayed(
+        self: &Rc<Self>,
+        key: PartitionKey,
+        batch: Batch,
+    ) -> Result<Appended, WireFault> {
+        if self.ctx.closing.load(Ordering::Relaxed) {
+            return Err(faults::shutting_down());
+        }
+        let _producing = self.produce.producing.clone();
+        let is_moving = self
+            .state()
+            .assignment(key)
+            .is_some_and(|now| now.target.is_some());
+        if is_moving && self.ctx.steered.for_steerable(key).is_some() {
+            return Err(faults::busy("the tail of a moving partition"));
+        }
+        append_to(self, key, batch).await.map_err(|mut failure| {
+            let is_cut_short = matches!(
+                failure.fault.code,
+                ErrorCode::Closed | ErrorCode::ShuttingDown
+            );
+            if is_cut_short && failure.records.is_none() {
+                failure.fault.code = ErrorCode::UnknownOutcome;
+            }
+            *failure.fault
+        })
+    }
+}
