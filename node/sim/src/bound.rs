@@ -32,6 +32,12 @@ pub enum Bound {
     Consumes,
     /// A consumer extends its lease.
     Extensions,
+    /// A consumer nacks, postpones or rejects, perhaps for the second time.
+    Verdicts,
+    /// A producer cancels a job.
+    Cancels,
+    /// The topic gains or loses its dead-letter topic.
+    DeadLetterSwitches,
     /// Time passes.
     Ticks,
     /// A child is attached.

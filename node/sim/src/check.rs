@@ -41,6 +41,10 @@ pub enum Check {
     J5,
     /// A key's records come in order, each when the one before is done.
     J6,
+    /// A postponed delivery is not counted, and a rejected record is never dropped.
+    J9,
+    /// An id counts exactly while its job is unfinished, and a cancelled job is not delivered.
+    J10,
     /// A purge that succeeds ends what was acknowledged before it, and none ends what is produced after its answer.
     Purge,
     /// Nothing is delivered once a pause is answered.

@@ -20,6 +20,9 @@ const _: () = assert!(TICK_MS < WINDOW_MS && WINDOW_MS + SLACK_MS < 2 * TICK_MS)
 /// A record is its id times this, plus the tick at which it was accepted.
 const ID: Record = 100;
 
+/// The id of the one record that is relayed.
+const RELAYED: u32 = 3;
+
 fn time(tick: u32) -> WallMs {
     WallMs(START.0 + u64::from(tick) * TICK_MS)
 }
@@ -46,6 +49,7 @@ pub const SUITE: Suite = Suite {
         ("trims", &[(Produces, 2), (Ticks, 3), (Trims, 1), (Restarts, 1)], explore),
         ("promotions", &[(Produces, 3), (Promotions, 1), (Freezes, 1)], explore),
         ("late salvages", &[(Produces, 2), (Ticks, 2), (Promotions, 1)], explore),
+        ("relays", &[(Produces, 1), (Mishaps, 1), (Ticks, 2), (Restarts, 1)], explore),
     ],
     rules: &[
         (Mutation::RepeatAnsweredEarly, "failed writes", Check::J5, "zero times"),
@@ -54,6 +58,7 @@ pub const SUITE: Suite = Suite {
         (Mutation::IdTakesSibling, "moves", Check::J5, "twice"),
         (Mutation::WindowEndsAtArrival, "late arrivals", Check::J5, "is stored"),
         (Mutation::IdsNotReadAgain, "late arrivals", Check::J5, "twice"),
+        (Mutation::RelayAcceptedTwice, "relays", Check::J5, "more often"),
         (Mutation::IdsNotKept, "trims", Check::J5, "twice"),
     ],
 };
@@ -75,6 +80,10 @@ enum Action {
     ProduceInVain(&'static [u32]),
     /// Another node takes a record with this id into its WAL.
     Accept(u32),
+    /// Another node relays a record with [`RELAYED`], hears nothing, and takes it into its WAL.
+    RelayUnheard,
+    /// That relay reaches the owner.
+    RelayArrives,
     /// The WAL sends what it has.
     Dispatch,
     /// The oldest write becomes durable, and is answered.
@@ -123,6 +132,7 @@ struct Model {
     parked: Vec<Call>,
     has_failed: bool,
     wal: Vec<Record>,
+    late_relay: Option<Record>,
     sibling: Vec<Record>,
     /// What producers were told is stored.
     answered: BTreeSet<Record>,
@@ -305,6 +315,8 @@ impl Feature for Model {
         use Action::*;
         let (writes, is_frozen) = (self.writing.len(), self.partition.is_frozen);
         offers.add(Produces, [Accept(1)]);
+        offers.add(Mishaps, [RelayUnheard]);
+        offers.free(RelayArrives, self.late_relay.is_some());
         offers.add(Ticks, [Tick]);
         offers.add(FailedWrites, [ProduceInVain(BATCHES[1])]);
         offers.add(Produces, BATCHES.map(Produce));
@@ -338,6 +350,24 @@ impl Feature for Model {
                 self.append(call, action == Action::Produce(ids))?;
             }
             Action::Accept(id) => self.accept(&[id * ID + self.tick]),
+            Action::RelayUnheard => {
+                self.late_relay = Some(RELAYED * ID + self.tick);
+                self.accept(&[RELAYED * ID + self.tick]);
+            }
+            Action::RelayArrives => {
+                let mut records = Vec::from_iter(self.late_relay.take());
+                if self.partition.is_off(Mutation::RelayAcceptedTwice) {
+                    records = vec![RELAYED * ID + self.tick];
+                }
+                let is_dispatched = false;
+                self.append(
+                    Call {
+                        records,
+                        is_dispatched,
+                    },
+                    true,
+                )?;
+            }
             Action::Dispatch => {
                 let call = Call {
                     records: self.wal.clone(),
@@ -382,6 +412,12 @@ impl Feature for Model {
     fn audit(&self) -> Result<(), Violation> {
         let mut stored: Vec<_> = self.partition.owner.copy.shown_from(0).collect();
         stored.extend(&self.sibling);
+        if stored.iter().filter(|one| *one / ID == RELAYED).count() > 1 {
+            return broken(
+                Check::J5,
+                "a relayed record is stored more often than it was produced".into(),
+            );
+        }
         for (at, &first) in stored.iter().enumerate() {
             let again = stored[at + 1..].iter().find(|one| is_repeat(first, **one));
             if let Some(again) = again.filter(|_| !self.hidden.contains(&first)) {

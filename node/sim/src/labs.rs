@@ -13,6 +13,8 @@ pub const SUITES: &[Suite] = &[
     jobs::SUITE,
     due::SUITE,
     dedup::SUITE,
+    crate::until_done::SUITE,
+    crate::verdicts::SUITE,
     ordered::SUITE,
     orders::SUITE,
     deleting::SUITE,

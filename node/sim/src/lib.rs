@@ -33,6 +33,8 @@ pub mod scenarios;
 pub mod search;
 pub mod setup;
 pub mod shared;
+pub mod until_done;
+pub mod verdicts;
 pub mod walk;
 pub mod world;
 

@@ -135,6 +135,26 @@ mutations! {
     IdsNotReadAgain = "a late repeat is judged by a table that has forgotten",
     /// Ids hold no segment back.
     IdsNotKept = "segments are deleted within the window",
+    /// The owner gives a relayed record a time of its own.
+    RelayAcceptedTwice = "a relayed record's two copies have different times",
+    /// It goes into the WAL, as it does with a window.
+    UnknownRelayTakesWal = "an until-done record is sent again after an unknown outcome",
+    /// The table is read from behind the last done record.
+    IdsMissKeptRecords = "a rebuilt table lacks the ids of old unfinished records",
+    /// The table is not read again when an append lifts the fence.
+    IdsMissShownRecords = "a table lacks the ids of records that were hidden",
+    /// An empty table stands in for the one that is being read.
+    CancelBeforeIdsAreRead = "a cancel is answered from a partial table",
+    /// The standby counts as the truth.
+    UncertainRepeatDropped = "a repeat is judged before the handover",
+    /// The owner leaves the save for later.
+    CancelNotSaved = "a cancel is answered before it is saved",
+    /// The checks of an append's ack are left out.
+    CutOffOwnerCancels = "a cut-off owner says that it has cancelled",
+    /// A postpone goes by the offset alone.
+    PostponeWithAnyNonce = "a repeated postpone lowers the count again",
+    /// The record is acked in place of the refusal.
+    RejectDrops = "a reject without a dead-letter topic ends its record",
     /// It is answered in a freeze, and dispatched later.
     OrderedTakesWal = "an ordered record takes the ingress WAL",
     /// It is rerouted in a freeze.

@@ -22,6 +22,16 @@ fn a_record_with_a_dedup_id_is_stored_once_in_every_order() {
 }
 
 #[test]
+fn an_id_counts_until_its_job_is_done_or_cancelled_in_every_order() {
+    assert!(report::suite(&narad_sim::until_done::SUITE));
+}
+
+#[test]
+fn postpone_and_reject_keep_their_promises_in_every_order() {
+    assert!(report::suite(&narad_sim::verdicts::SUITE));
+}
+
+#[test]
 fn keys_keep_their_order_in_every_order_of_steps() {
     assert!(report::suite(&ordered::SUITE));
 }

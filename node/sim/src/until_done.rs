@@ -1,0 +1,294 @@
+//! Ids that count until their jobs are done, and cancels, over the real tables of ids and leases. It checks J10.
+//!
+//! What this file keeps true: it follows `node/src/shard/partition/dedup/until_done.rs` and `produce/relay.rs`; the checks
+//! never look at the table of ids.
+
+use crate::bound::{Bound::*, Bounds};
+use crate::check::{Check, Violation, broken};
+use crate::disk::{Record, Segments};
+use crate::mutation::Mutation;
+use crate::partition::{End, Event, Owner, Partition, Side};
+use crate::search::{Feature, Found, Offers, Suite, search};
+use narad_core::dedup::{Id, IdTable};
+use narad_core::ids::{Offset, WallMs};
+use narad_core::leases::Settle;
+use std::collections::BTreeSet;
+
+/// A record is its id times this, plus the number of its produce.
+const ID: Record = 100;
+
+/// The models, and the rules that they need.
+#[rustfmt::skip]
+pub const SUITE: Suite = Suite {
+    name: "until done",
+    models: &[
+        ("restarts", &[(Produces, 3), (Consumes, 1), (Cancels, 2), (Restarts, 1)], explore),
+        ("moves", &[(Produces, 2), (Consumes, 2), (Cancels, 1), (Freezes, 1), (Restarts, 1)], explore),
+        ("promotions", &[(Produces, 2), (Consumes, 1), (Cancels, 1), (Follows, 1), (Promotions, 1), (Failures, 1)], explore),
+        ("relays", &[(Produces, 1), (FailedWrites, 1), (Consumes, 2), (Cancels, 1)], explore),
+    ],
+    rules: &[
+        (Mutation::IdsMissKeptRecords, "restarts", Check::J10, "unfinished"),
+        (Mutation::CancelBeforeIdsAreRead, "restarts", Check::J10, "a cancel leaves"),
+        (Mutation::CancelNotSaved, "restarts", Check::J10, "after its cancel"),
+        (Mutation::UncertainRepeatDropped, "moves", Check::J10, "is dropped"),
+        (Mutation::CutOffOwnerCancels, "promotions", Check::J10, "after its cancel"),
+        (Mutation::IdsMissShownRecords, "promotions", Check::J10, "a cancel leaves"),
+        (Mutation::UnknownRelayTakesWal, "relays", Check::J10, "stored twice"),
+    ],
+};
+
+fn explore(bounds: Bounds, off: Option<Mutation>) -> Found {
+    let mut first = Model::default();
+    first.partition.settings.rules.off = off;
+    first.partition.settings.former_serves = true;
+    first.table = Some(IdTable::new(WallMs(0)));
+    search(&[first], bounds)
+}
+
+fn fingerprint(id: u32) -> Id {
+    Id {
+        fingerprint: [id.into(), 0],
+        accepted: WallMs(1),
+    }
+}
+
+fn read_ids(owner: &Owner, from: u64) -> IdTable {
+    let mut table = IdTable::new(WallMs(0));
+    for (offset, record) in (from..).zip(owner.copy.shown_from(from)) {
+        table.recall_unfinished(
+            fingerprint(record / ID),
+            Offset(offset),
+            &owner.table.leases,
+        );
+    }
+    table
+}
+
+fn first_unfinished(owner: &Owner, id: u32) -> Option<Record> {
+    let mut all = (0..).zip(owner.copy.shown_from(0));
+    all.find_map(|(at, record)| (record / ID == id && !owner.is_done(at)).then_some(record))
+}
+
+#[derive(Clone, Copy, Debug)]
+enum Action {
+    /// A record with this id goes to the owner, or else into a WAL.
+    Produce(u32),
+    /// The same, and the relaying node gets no answer.
+    RelayUnheard,
+    /// The WAL sends its first record.
+    Dispatch,
+    /// The owner has read the ids from its log.
+    ReadIds,
+    /// A worker takes a record and acks it.
+    Work(Side),
+    Cancel(Side, u32),
+    /// A copy is promoted whose last record is hidden.
+    PromoteFenced,
+}
+
+#[derive(Clone, Default, Hash)]
+struct Model {
+    partition: Partition,
+    /// `None` while it is being read.
+    table: Option<IdTable>,
+    produced: u32,
+    wal: Vec<Record>,
+    /// The former owner has lost its partition to a promotion.
+    is_cut_off: bool,
+    /// What workers have acked, and no failure has brought back.
+    acked: BTreeSet<Record>,
+    /// What producers were told is cancelled.
+    cancelled: BTreeSet<Record>,
+}
+
+impl Model {
+    /// Returns whether the owner has stored or dropped the record.
+    fn append(&mut self, record: Record) -> Result<bool, Violation> {
+        let (partition, owner) = (&self.partition, &self.partition.owner);
+        let Some(table) = self.table.as_mut().filter(|_| !partition.is_frozen) else {
+            return Ok(false);
+        };
+        let mut leases = owner.table.leases.clone();
+        if partition.is_off(Mutation::UncertainRepeatDropped) {
+            leases.give_up_handover(partition.mono(Side::Owner));
+        }
+        let (id, end) = (Some(fingerprint(record / ID)), owner.copy.end());
+        let Ok((slots, ticket)) = table.admit_until_done(&[id], Offset(end), &leases, true) else {
+            return Ok(false);
+        };
+        table.finish(ticket, true);
+        if slots[0].is_duplicate {
+            let first = owner.record(slots[0].offset);
+            if first / ID != record / ID
+                || self.acked.contains(&first)
+                || self.cancelled.contains(&first)
+            {
+                broken(
+                    Check::J10,
+                    format!("record {record} is dropped for {first}"),
+                )?;
+            }
+        } else if let Some(first) = first_unfinished(owner, record / ID) {
+            broken(
+                Check::J10,
+                format!("record {record} is stored beside the unfinished {first}"),
+            )?;
+        } else {
+            if owner.copy.hwm < end && !partition.is_off(Mutation::IdsMissShownRecords) {
+                self.table = None;
+            }
+            self.partition.append(record);
+        }
+        Ok(true)
+    }
+
+    fn produce(&mut self, id: u32, is_sent_again: bool) -> Result<(), Violation> {
+        self.produced += 1;
+        let record = id * ID + self.produced;
+        if !self.append(record)? || is_sent_again {
+            self.wal.push(record);
+        }
+        Ok(())
+    }
+
+    fn work(&mut self, side: Side) -> Result<(), Violation> {
+        for (offset, record, grant) in self.partition.deliver(side, 1, 1_000)? {
+            if self.cancelled.contains(&record) {
+                return broken(
+                    Check::J10,
+                    format!("record {record} is delivered after its cancel"),
+                );
+            }
+            let now = self.partition.mono(side);
+            self.partition
+                .at(side)
+                .table
+                .settle(offset, grant.nonce, Settle::Ack, now);
+            self.acked.insert(record);
+        }
+        Ok(())
+    }
+
+    fn cancel(&mut self, side: Side, id: u32) -> Result<(), Violation> {
+        let (now, owner) = (self.partition.mono(side), self.partition.at(side));
+        let table = match (side, &mut self.table) {
+            (Side::Owner, Some(table)) => table,
+            (Side::Owner, None) => &mut IdTable::new(WallMs(0)),
+            (Side::Other, _) => &mut read_ids(owner, 0),
+        };
+        let hwm = Offset(owner.copy.hwm);
+        let Some(ended) = table.cancel(fingerprint(id), hwm, &mut owner.table.leases, now) else {
+            return Ok(());
+        };
+        if let Some(left) = first_unfinished(owner, id) {
+            return broken(
+                Check::J10,
+                format!("a cancel leaves record {left} unfinished"),
+            );
+        }
+        self.cancelled
+            .extend(ended.iter().map(|job| owner.record(job.offset)));
+        if !self.partition.is_off(Mutation::CancelNotSaved) {
+            self.partition.save(side, usize::MAX);
+        }
+        Ok(())
+    }
+}
+
+impl Feature for Model {
+    type Action = Action;
+
+    fn partition(&self) -> &Partition {
+        &self.partition
+    }
+
+    fn allows(&self, event: Event) -> bool {
+        event != Event::Restart(End::LostJournal)
+    }
+
+    fn undergo(&mut self, event: Event) {
+        self.partition.undergo(event);
+        if matches!(event, Event::Restart(_) | Event::Flip | Event::Promote) {
+            self.table = None;
+        }
+        if matches!(event, Event::Restart(End::Crash) | Event::Promote) {
+            self.acked.clear();
+        }
+        // A promotion may bring back what was cancelled before it, as it may with a purge.
+        if event == Event::Promote {
+            self.cancelled.clear();
+            self.is_cut_off = true;
+        }
+    }
+
+    fn offer(&self, offers: &mut Offers<Action>) {
+        use Action::*;
+        let (partition, has_ids) = (&self.partition, self.table.is_some());
+        offers.add(Produces, [1, 2].map(Produce));
+        offers.add(FailedWrites, [RelayUnheard]);
+        offers.free(Dispatch, !self.wal.is_empty());
+        offers.free(ReadIds, !has_ids);
+        offers.add(Consumes, [Work(Side::Owner)]);
+        offers.add(
+            Promotions,
+            (partition.owner.copy.hwm > 0).then_some(PromoteFenced),
+        );
+        if partition.former.is_some() && !self.is_cut_off {
+            offers.add(Consumes, [Work(Side::Other)]);
+        }
+        if !partition.is_frozen && (has_ids || partition.is_off(Mutation::CancelBeforeIdsAreRead)) {
+            offers.add(Cancels, [1, 2].map(|id| Cancel(Side::Owner, id)));
+        }
+        if self.is_cut_off && partition.is_off(Mutation::CutOffOwnerCancels) {
+            offers.add(Cancels, [Cancel(Side::Other, 1)]);
+        }
+    }
+
+    fn act(&mut self, action: Action) -> Result<(), Violation> {
+        match action {
+            Action::Produce(id) => self.produce(id, false)?,
+            Action::RelayUnheard => {
+                self.produce(1, self.partition.is_off(Mutation::UnknownRelayTakesWal))?
+            }
+            Action::Dispatch => {
+                if self.append(self.wal[0])? {
+                    self.wal.remove(0);
+                }
+            }
+            Action::ReadIds => {
+                let owner = &self.partition.owner;
+                let front = (0..owner.copy.hwm).rfind(|at| owner.is_done(*at));
+                let from = front.filter(|_| self.partition.is_off(Mutation::IdsMissKeptRecords));
+                self.table = Some(read_ids(owner, from.unwrap_or(0)));
+            }
+            Action::Work(side) => self.work(side)?,
+            Action::Cancel(side, id) => self.cancel(side, id)?,
+            Action::PromoteFenced => {
+                let records: Vec<_> = self.partition.owner.copy.shown_from(0).collect();
+                let (end, (_, copy)) = (records.len() as u64, self.partition.session());
+                copy.segments = Segments(vec![(0, records)]);
+                (copy.hwm, copy.fence) = (end - 1, Some((end - 1, end)));
+                self.undergo(Event::Promote);
+            }
+        }
+        Ok(())
+    }
+
+    fn audit(&self) -> Result<(), Violation> {
+        let mut seen = BTreeSet::new();
+        match self
+            .partition
+            .owner
+            .copy
+            .shown_from(0)
+            .find(|one| !seen.insert(*one))
+        {
+            Some(record) => broken(
+                Check::J10,
+                format!("record {record} of one call is stored twice"),
+            ),
+            None => Ok(()),
+        }
+    }
+}
