@@ -405,7 +405,7 @@ pub(super) async fn consume(
         (Some(offset), Some(partition)) => {
             let batch = query.params.await_record(call, partition, offset).await?;
             if batch.records.is_empty() && offset < batch.hwm.0 {
-                let fate = if offset < batch.start.0 {
+                let fate = if offset < batch.start.0 || batch.skipped == 0 {
                     "deleted"
                 } else {
                     "damaged"

@@ -111,6 +111,10 @@ fn old_jobs_keep_their_state_through_compaction_a_crash_and_a_move() {
         "tomorrow\nrunning\nfailed\nnext\n"
     );
     assert_eq!(run(&server, "consume t"), "");
+    let (status, removed) = owner
+        .http("GET", "/v1/topics/t/consume?partition=0&offset=5")
+        .unwrap();
+    assert!(status == 410 && removed.contains("is deleted"), "{removed}");
     settle(owner, "ack", &running, "");
     assert_eq!(lease(owner)["offset"], 11);
     run(&server, "topic purge t");
