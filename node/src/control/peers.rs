@@ -31,7 +31,13 @@ fn noted<T>(pool: &PeerPool, addr: &str, result: Result<T, WireError>) -> Result
     if result.as_ref().is_err_and(WireError::connection_lost) {
         pool.failed(addr);
     }
-    result
+    result.map_err(|error| match error {
+        // The leader refuses a removed node's certificate. A client must not take that for the end of its own login.
+        WireError::Fault(fault) if fault.detail == narad_wire::error::denied::LOGIN_ENDED => {
+            crate::faults::shutting_down().into()
+        }
+        other => other,
+    })
 }
 
 /// Who answers at `addr`, and the time of its clock; older releases do not tell that.
