@@ -207,7 +207,7 @@ def test_options_of_other_queues(node: Node, plain: httpx.Client, topic: str) ->
         (f"DELETE {topic}?", "if_empty=true if-empty=true if_unused=true", "no condition"),
         (f"GET {topic}/consume?", "ackmode=ack_requeue_true autoAck=true", "only on request"),
         (f"POST {topic}/produce?", "ttl=5 expiration=5", "retention_ms"),
-        (f"POST {topic}/produce?", "priority=1", "no priority"),
+        (f"POST {topic}/produce?", "priority=1", "narad work urgent,normal"),
         (f"POST {topic}/produce?", "routing_key=a MessageGroupId=a", "key chooses"),
         (f"POST {topic}/produce?", "idempotency_key=a", "mean dedup_id?"),
     ]:

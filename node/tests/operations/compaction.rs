@@ -165,3 +165,21 @@ fn a_topic_at_its_quota_is_compacted_and_its_backup_needs_no_delivery_state() {
     crate::wait_consumed(&server, "child", &["running".into()]);
     assert!(!node.log().contains("loses records"));
 }
+
+#[test]
+fn an_until_done_id_pins_no_segment_and_is_read_from_a_compacted_one() {
+    let mut cluster = founders("compaction-ids", 1, &[]);
+    let server = with_topic(&mut cluster);
+    run(
+        &server,
+        "topic alter t --delete-acked --dedup-until-done --dedup-window 1h",
+    );
+    put(&server, "reminder", "--delay 1h --dedup-id x");
+    churn(&server, 3, "1KiB");
+    wait_compacted(&cluster.nodes[0]);
+    cluster.nodes[0].restart();
+    says(
+        &run(&server, "topic cancel t --dedup-id x"),
+        &["while it waited"],
+    );
+}

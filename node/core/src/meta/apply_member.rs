@@ -106,12 +106,8 @@ impl MetaState {
         )
     }
 
-    fn register(&mut self, mut new: Member) -> Applied {
-        let index = new.registered;
-        check_member(&new)?;
-        if self.removed.contains_key(&new.id) {
-            return Err(Refusal::MemberRemoved);
-        }
+    /// Refuses a release that does not know what the cluster uses.
+    fn check_release(&self, new: &Member) -> Result<(), Refusal> {
         if self.allows_extras && !Feature::Extras.is_known_to(&new.version) {
             return Err(bad_settings(format!(
                 "this cluster's records have headers or delays, which release {} would lose; upgrade the node",
@@ -153,6 +149,16 @@ impl MetaState {
                 new.version
             )));
         }
+        Ok(())
+    }
+
+    fn register(&mut self, mut new: Member) -> Applied {
+        let index = new.registered;
+        check_member(&new)?;
+        if self.removed.contains_key(&new.id) {
+            return Err(Refusal::MemberRemoved);
+        }
+        self.check_release(&new)?;
         let Some(old) = self.members.get(&new.id) else {
             if self.members.len() >= MEMBERS_MAX {
                 return Err(bad_settings(format!(

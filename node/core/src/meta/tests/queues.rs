@@ -163,3 +163,29 @@ fn compaction_never_meets_an_older_member() {
     world.done(Command::AllowCompaction);
     world.refused(&member(2, "0.11.0"));
 }
+
+#[test]
+fn forgotten_ids_only_grow_and_never_meet_an_older_member() {
+    use crate::ids::{Epoch, Offset, PartitionIndex, WallMs};
+    let mut world = World::new(0);
+    world.done(member(1, "0.12.0"));
+    let topic = TopicId(world.done(create("q", 2, None, Queue::default())));
+    let (partition, at) = (PartitionIndex(1), WallMs(1));
+    // A promotion may begin the next epoch at a lower offset.
+    for (epoch, end, kept) in [(1, 9, 9), (1, 5, 9), (2, 3, 3)] {
+        let (epoch, end) = (Epoch(epoch), Offset(end));
+        let purged = vec![crate::meta::ForgottenIds {
+            partition,
+            epoch,
+            end,
+            at,
+        }];
+        world.done(Command::ForgetIds { topic, purged });
+        let now = world.state.topics.get(&topic).unwrap();
+        let ids = now.forgotten_ids(partition).unwrap();
+        assert!(ids.covers(Offset(kept - 1), at) && !ids.covers(Offset(kept), at));
+        assert!(!ids.covers(Offset(0), WallMs(3_600_000)));
+        assert_eq!(now.forgotten_ids(PartitionIndex(0)), None);
+    }
+    assert!(is_bad(world.refused(&member(2, "0.11.0")), "its ids"));
+}
