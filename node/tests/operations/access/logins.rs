@@ -244,6 +244,7 @@ fn strangers_get_few_bytes_few_tries_and_keep_nobody_out() {
 #[test]
 fn a_login_outlives_the_removal_of_the_node_that_it_asks() {
     let secure = Secure::start_with("login-removal", 3, &[("NARAD_MIN_VOTERS", "2")]);
+    secure.root("cluster resume");
     let token = secure.root("user add ops admin --token");
     let said = done(&mut secure.user(&token, "cluster decommission n1 --wait --yes"));
     says(&said, &["n1 is out"]);
