@@ -3,7 +3,7 @@
 from ._blocking import BlockingClient
 from ._client import Client
 from ._credentials import Credentials
-from ._errors import TRY_AGAIN, UNKNOWN, NaradError, ProduceError, Retry
+from ._errors import TRY_AGAIN, UNKNOWN, NaradError, Postpone, ProduceError, Reject, Retry
 from ._records import Delivery, Lease, Placed, Record, Replayed, schema
 from ._views import (
     Backlog,
@@ -45,8 +45,10 @@ __all__ = [
     "NodeInfo",
     "PartitionInfo",
     "Placed",
+    "Postpone",
     "ProduceError",
     "Record",
+    "Reject",
     "Replayed",
     "Retry",
     "Topic",

@@ -8,6 +8,7 @@ import functools
 import os
 import threading
 from collections.abc import Callable, Coroutine, Iterable, Iterator, Sequence
+from datetime import timedelta
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from ._background import background
@@ -17,6 +18,8 @@ from ._handler_threads import HandlerThreads
 from ._numbers import Millis, Seconds, count
 from ._records import Delivery, Replayed
 from ._signals import working
+from ._time_limit import TimeLimit
+from ._topics import Topics
 from ._worker import Worker
 
 if TYPE_CHECKING:
@@ -71,7 +74,7 @@ class _Work:
     def finish(self) -> None:
         """At the interpreter's exit, which would cut running handlers off."""
         self.ask_to_stop()
-        while self._pid == os.getpid() and (self._running or self._threads.unfinished):
+        while self._pid == os.getpid() and (self._running or self._threads.are_busy()):
             threading.Event().wait(_STOP_CHECK_S)  # a sleep that lets the handlers run if they are greenlets
 
 
@@ -104,8 +107,11 @@ class BlockingClient:
         credentials: Credentials | None = None,
         dedup_ids: bool = False,
         name: str | None = None,
+        context: str | None = None,
     ) -> None:
-        self._client = Client(servers, call_s, give_up_s, credentials=credentials, dedup_ids=dedup_ids, name=name)
+        self._client = Client(
+            servers, call_s, give_up_s, credentials=credentials, dedup_ids=dedup_ids, name=name, context=context
+        )
 
     def __enter__(self) -> BlockingClient:
         return self
@@ -128,6 +134,9 @@ class BlockingClient:
     consume = _blocking(Client.consume)
     ack = _blocking(Client.ack)
     nack = _blocking(Client.nack)
+    postpone = _blocking(Client.postpone)
+    reject = _blocking(Client.reject)
+    cancel = _blocking(Client.cancel)
     extend = _blocking(Client.extend)
     create_topic = _blocking(Client.create_topic)
     alter_topic = _blocking(Client.alter_topic)
@@ -157,26 +166,31 @@ class BlockingClient:
 
     def work(
         self,
-        topic: str,
+        topic: Topics,
         handler: Callable[[Delivery], object],
         *,
         concurrency: int = 1,
         visibility_ms: Millis = 30_000,
         retry_delay_ms: Millis | None = None,
+        time_limit: timedelta | None = None,
         stop: threading.Event | None = None,
     ) -> None:
-        """As `Client.work`. The handlers run on `concurrency` threads of their own."""
+        """As `Client.work`. The handlers run on `concurrency` threads of their own.
+
+        A thread cannot be stopped: after `time_limit` its record is retried, but it keeps its slot until it ends.
+        """
         if stop is not None and not hasattr(stop, "is_set"):
             raise TypeError(f"stop must be a threading.Event, not {type(stop).__name__}")
         threads = HandlerThreads(handler)
         work = _Work(threads, stop)
-        worker = Worker.checked(self._client, topic, work.handle, concurrency, visibility_ms, retry_delay_ms)
+        limit = None if time_limit is None else TimeLimit(time_limit, can_cancel=False)
+        worker = Worker.checked(self._client, topic, work.handle, concurrency, visibility_ms, retry_delay_ms, limit)
         with working(work.ask_to_stop if stop is None else None):
             atexit.register(work.finish)
             try:
                 ending = self._run(functools.partial(work.run, worker), _STOP_CHECK_S)
             finally:
-                if work.asked_to_stop or not threads.unfinished:  # a second signal waits for no handler
+                if work.asked_to_stop or not threads.are_busy():  # a second signal waits for no handler
                     atexit.unregister(work.finish)
         if ending is not None:
             raise ending

@@ -12,15 +12,17 @@ import time
 import weakref
 from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable, Hashable, Iterable, Sequence
+from datetime import timedelta
 from functools import partial
-from typing import Any, Literal, TypeVar, get_args
+from typing import Any, Literal, TypeVar, cast, get_args
 
 from . import _fork
 from ._batching import CALL_MAX_BYTES, Attempt, Joiner, size_bytes, split
 from ._connection import TOO_OLD, Line, Send
+from ._contexts import resolve
 from ._credentials import Credentials
 from ._errors import ELSEWHERE, TRANSIENT, TRY_AGAIN, UNKNOWN, NaradError, ProduceError, Reason, read_reason
-from ._extras import Text, give_id, give_random_ids
+from ._extras import Text, give_id, give_random_ids, id_bytes
 from ._floor import Floor
 from ._name import chosen_name, process_name
 from ._numbers import UINT32_MAX, UINT64_MAX, Millis, Seconds, count, millis, seconds
@@ -31,6 +33,7 @@ from ._records import (
     Placed,
     Record,
     Replayed,
+    as_bytes,
     lease_fields,
     read_deliveries,
     read_placed,
@@ -42,6 +45,8 @@ from ._records import (
 from ._settings import Setting, adopted, setting_fields
 from ._signals import working
 from ._spread import Spread
+from ._time_limit import TimeLimit
+from ._topics import Topics
 from ._views import Consumers, Jobs, Member, Moves, NodeInfo, Topic, Unreached, view
 from ._worker import Worker
 
@@ -50,6 +55,7 @@ SendItems = Callable[[Any, list[Fields]], Awaitable[Any]]
 Unsettled = list[tuple[Delivery, NaradError]]
 JobState = Literal["waiting", "inFlight", "delayed"]
 JobAction = Literal["giveBack", "deadLetter", "discard"]
+Cancelled = Literal["waiting", "running"]
 
 LAST_OFFSET = UINT64_MAX
 #: Between attempts: a freeze is over by the first, and a node that is back is found within the longest.
@@ -83,6 +89,7 @@ class Client:
 
     `servers` and `credentials` default to the NARAD_* variables. An attempt may take `call_s` on top of what a
     long poll waits; none is begun after `give_up_s`. The first call connects.
+    `context` names a saved context of the command line, in place of the variables; NARAD_CONTEXT yields to them.
     `dedup_ids` gives a random id to each record that has none, so that this client's retries store nothing twice.
     `name` is its name among a topic's consumers; by default NARAD_CONSUMER, or else as in `mailer.py@host:4711`.
     """
@@ -96,9 +103,10 @@ class Client:
         credentials: Credentials | None = None,
         dedup_ids: bool = False,
         name: str | None = None,
+        context: str | None = None,
     ) -> None:
         self._chosen_name = chosen_name(name)
-        self._line = Line(servers, credentials or Credentials.from_env(), seconds("call_s", call_s))
+        self._line = Line(*resolve(servers, credentials, context), seconds("call_s", call_s))
         self._spread = Spread(self._line)
         self._give_up_s = seconds("give_up_s", give_up_s)
         self._dedup_ids = dedup_ids
@@ -178,6 +186,17 @@ class Client:
         max_records, max_bytes = count("max_records", max_records), count("max_bytes", max_bytes)
         wait_ms = millis("wait_ms", wait_ms, most=UINT32_MAX)
         visibility_ms = millis("visibility_ms", visibility_ms, most=UINT32_MAX)
+        return await self._lease(topic, max_records, wait_ms, visibility_ms, TRANSIENT, max_bytes)
+
+    async def _lease(
+        self,
+        topic: str,
+        max_records: int,
+        wait_ms: int,
+        visibility_ms: int,
+        again: frozenset[str],
+        max_bytes: int = 1 << 20,
+    ) -> list[Delivery]:
         deliveries = await self._call(
             lambda node: node.consume(
                 topic=topic,
@@ -188,6 +207,7 @@ class Client:
                 consumer=self.name,
             ),
             read_deliveries,
+            again,
             wait_s=wait_ms / 1000,
         )
         return await _released(deliveries)
@@ -220,6 +240,43 @@ class Client:
             (topic, "nack", delay_ms, unread, reason),
         )
 
+    async def postpone(self, topic: str, deliveries: Iterable[Delivery], delay: Millis) -> Unsettled:
+        """Gives these back, for delivery after `delay`. This delivery does not count. Returns as `ack`."""
+        delay_ms = millis("delay", delay)
+        return await self._settle(
+            deliveries,
+            lambda node, leases: node.postpone(topic=topic, leases=leases, delayMs=delay_ms),
+            (topic, "postpone", delay_ms),
+        )
+
+    async def reject(self, topic: str, deliveries: Iterable[Delivery], reason: Reason | None = "") -> Unsettled:
+        """Makes dead letters of these at once, with `reason` as `narad.reason`. Returns as `ack`.
+
+        Raises `refused` if the topic has no dead-letter topic. The leases then go on.
+        """
+        text = read_reason(reason)
+        unsettled = await self._settle(deliveries, lambda node, leases: node.reject(topic, leases, text))
+        for _, error in unsettled:
+            if error.code == "refused":
+                raise error
+        return unsettled
+
+    async def cancel(
+        self, topic: str, dedup_id: Text, key: bytes | None = None, *, partition: int = -1
+    ) -> Cancelled | None:
+        """Ends the unfinished record with this id, and frees the id. The topic needs `dedup_until_done`.
+
+        `key` and `partition` are those of its produce. Returns "waiting", "running" (its lease is lost, but its handler
+        is not stopped), or None if there is no such record.
+        """
+        fields = {"dedupId": id_bytes(dedup_id) or b"", "partition": count("partition", partition, -1, UINT32_MAX >> 1)}
+        if key is not None:
+            fields["key"] = as_bytes("key", key)
+        outcome = await self._call(
+            lambda node: node.cancel(topic=topic, **fields), lambda answer: str(answer.outcome), TRY_AGAIN
+        )
+        return None if outcome == "notFound" else cast(Cancelled, outcome)
+
     async def extend(self, topic: str, deliveries: Iterable[Delivery], visibility_ms: Millis) -> Unsettled:
         """Keeps these for `visibility_ms` from now. Returns as `ack`."""
         visibility_ms = millis("visibility_ms", visibility_ms, most=UINT32_MAX)
@@ -229,12 +286,13 @@ class Client:
 
     async def work(
         self,
-        topic: str,
+        topic: Topics,
         handler: Callable[[Delivery], Awaitable[object]],
         *,
         concurrency: int = 1,
         visibility_ms: Millis = 30_000,
         retry_delay_ms: Millis | None = None,
+        time_limit: timedelta | None = None,
         stop: asyncio.Event | None = None,
     ) -> None:
         """Calls `handler` for each record and extends the lease meanwhile. Acks when it returns, retries if it raises.
@@ -243,10 +301,14 @@ class Client:
         record of one that fails meanwhile goes back uncounted.
         Without `retry_delay_ms`, the topic's retry backoff decides when a record comes again, or else 1 s, doubling.
         A handler learns from `delivery.lease_lost` that the record may go to another worker.
+
+        `topic` can be a list in strict order, or a dict of weights; `delivery.topic` tells where a record is from.
+        A handler can raise `Retry`, `Postpone` or `Reject`. After `time_limit` it is cancelled, and its record retried.
         """
         if stop is not None and not inspect.iscoroutinefunction(getattr(stop, "wait", None)):
             raise TypeError("stop must be an asyncio.Event; BlockingClient takes a threading.Event")
-        worker = Worker.checked(self, topic, handler, concurrency, visibility_ms, retry_delay_ms)
+        limit = None if time_limit is None else TimeLimit(time_limit, can_cancel=True)
+        worker = Worker.checked(self, topic, handler, concurrency, visibility_ms, retry_delay_ms, limit)
         loop, stopping = asyncio.get_running_loop(), asyncio.Event() if stop is None else stop
 
         def on_signal() -> None:
@@ -273,15 +335,24 @@ class Client:
             for one in page:
                 yield one
 
-    async def create_topic(self, /, topic: str, partitions: int = 3, parent: str = "", **settings: Setting) -> Topic:
+    async def create_topic(
+        self, /, topic: str, partitions: int = 3, parent: str = "", *, exist_ok: bool = False, **settings: Setting
+    ) -> Topic:
         """`settings` are fields of `TopicSettings`, as in `retention_ms=86_400_000` or the schema's `retentionMs`.
 
         `ordered=True` delivers each key's records in order, one at a time. `dedup_window` takes a timedelta.
+        With `exist_ok`, a topic that exists is returned as it is, whatever its partitions and settings.
         """
         fields, partitions = setting_fields(settings), count("partitions", partitions)
-        created = await self._call(
-            lambda node: node.createTopic(topic, partitions, parent, fields), _read_topic, TRY_AGAIN
-        )
+        again = TRANSIENT if exist_ok else TRY_AGAIN
+        try:
+            created = await self._call(
+                lambda node: node.createTopic(topic, partitions, parent, fields), _read_topic, again
+            )
+        except NaradError as error:
+            if exist_ok and error.code == "topicExists":
+                return await self.describe_topic(topic)
+            raise
         self._order.learn(topic, created.settings.ordered)
         return adopted(created, fields, "created")
 
@@ -304,13 +375,14 @@ class Client:
         """Deletes it with all its records."""
         await self._call(lambda node: node.deleteTopic(topic), lambda _: None, TRY_AGAIN)
 
-    async def purge_topic(self, topic: str, *, dry_run: bool = False) -> int:
+    async def purge_topic(self, topic: str, *, dry_run: bool = False, forget_ids: bool = False) -> int:
         """Acks every record that waits, is delayed or is leased, and returns how many. `dry_run` only counts them.
 
+        Dedup ids go on counting for their window, unless `forget_ids` frees them.
         Raises `unavailable` if a node has not done its part; the others have done theirs.
         """
         records, unreached = await self._call(
-            lambda node: node.purgeTopic(topic, dry_run),
+            lambda node: (node.purgeTopicAndIds if forget_ids else node.purgeTopic)(topic, dry_run),
             lambda answer: (int(answer.records), _read_unreached(answer)),
             TRANSIENT if dry_run else TRY_AGAIN,
             _PURGE_S,

@@ -10,7 +10,6 @@ import asyncio
 import contextlib
 import copy
 import logging
-import os
 import re
 import socket
 import ssl
@@ -210,9 +209,7 @@ class Connection:
 class Line:
     """Replaces its connection when that has ended: at one of the given servers, or else at another member."""
 
-    def __init__(self, servers: Sequence[str] | None, credentials: Credentials, call_s: float) -> None:
-        if servers is None:
-            servers = os.environ.get("NARAD_SERVER", "").replace(",", " ").split() or ["127.0.0.1"]
+    def __init__(self, servers: Sequence[str], credentials: Credentials, call_s: float) -> None:
         if isinstance(servers, str) or not all(isinstance(server, str) for server in servers):
             raise TypeError('servers must be a list, as in ["127.0.0.1:7420"]')
         self._servers = [address(server) for server in servers]

@@ -17,6 +17,7 @@ from ._errors import NaradError
 
 #: The DNS name in every node's certificate, whatever its address.
 NODE_NAME = "node.narad.internal"
+TLS_MODES = {"": None, "off": False, "optional": True, "required": True}
 #: Far more than any password or token.
 _SECRET_MAX_CHARS = 1 << 16
 #: As for the command line. A system's whole trust store is a fifth of it.
@@ -75,12 +76,11 @@ class Credentials:
     @classmethod
     def from_env(cls) -> Credentials:
         """Each field from its variable: NARAD_CERTS_DIR, NARAD_USER and so on."""
-        modes = {"": None, "off": False, "optional": True, "required": True}
         mode = os.environ.get("NARAD_TLS", "").strip()
-        if mode not in modes:
+        if mode not in TLS_MODES:
             raise ValueError("NARAD_TLS is off, optional or required")
         names = ("certs_dir", "user", "password", "token", "password_file", "token_file")
-        return cls(tls=modes[mode], **{name: os.environ.get(f"NARAD_{name.upper()}") or None for name in names})
+        return cls(tls=TLS_MODES[mode], **{name: os.environ.get(f"NARAD_{name.upper()}") or None for name in names})
 
 
 class _Session(ssl.SSLObject):

@@ -103,6 +103,34 @@ class Retry(Exception):
             self.reason = second if isinstance(second, str) else read_reason(second)
 
 
+class Postpone(Exception):
+    """Raised by a worker's handler: not now. The record comes again after `delay`, and this delivery does not count.
+
+    `delay` is a timedelta or ms, at most 12 hours.
+    """
+
+    #: For subclasses with a constructor of their own.
+    delay_ms = 5_000
+
+    def __init__(self, delay: Millis = delay_ms) -> None:
+        self.delay_ms = millis("the delay of Postpone", delay)
+        super().__init__(self.delay_ms)
+
+
+class Reject(Exception):
+    """Raised by a worker's handler: never. The record becomes a dead letter at once, with `reason` as `narad.reason`.
+
+    If the topic has no dead-letter topic, the worker logs that, and the record is retried as after any failure.
+    """
+
+    #: For subclasses with a constructor of their own.
+    reason = ""
+
+    def __init__(self, reason: Reason | None = "") -> None:
+        self.reason = read_reason(reason)
+        super().__init__(self.reason)
+
+
 def read_reason(given: object) -> str:
     """The text that a node keeps of anything that is given as a reason."""
     if isinstance(given, BaseException):
@@ -118,10 +146,10 @@ def cut_reason(reason: str) -> str:
 
 
 def reason_of(error: BaseException) -> str:
-    """Why a handler has failed: the reason of a `Retry`, or else one line as in `ValueError: text`."""
+    """Why a handler has failed: the reason of a `Retry` or `Reject`, or else one line as in `ValueError: text`."""
     name = type(error).__name__
     try:
-        if isinstance(error, Retry):
+        if isinstance(error, (Retry, Reject)):
             return read_reason(error.reason)
         lines = cut_reason(str(error).lstrip()).splitlines()
     except BaseException:  # whatever a broken `__str__` raises, the record must go back

@@ -25,6 +25,10 @@ _RECORD_COST_BYTES = 26
 _RANDOM_ID_BYTES = 32
 _EPOCH = datetime(1970, 1, 1, tzinfo=timezone.utc)
 _MS = timedelta(milliseconds=1)
+_NO_PRIORITY = (
+    "Record has no argument 'priority'; use a topic for each, and a worker of several: "
+    'work(["urgent", "normal"], handler)'
+)
 
 #: What stands for bytes in a header or a dedup id.
 Text = Union[str, bytes, float, UUID]
@@ -57,7 +61,7 @@ class Extras(NamedTuple):
     def changed(self, options: Options) -> Extras:
         """With the headers, the due time and the id that are named in place of the old ones."""
         if unknown := options.keys() - Options.__optional_keys__:
-            raise TypeError(f"Record has no argument {min(unknown)!r}")
+            raise TypeError(_NO_PRIORITY if "priority" in unknown else f"Record has no argument {min(unknown)!r}")
         extras = self
         if "headers" in options:
             extras = extras._replace(headers=_headers(options["headers"]), headers_were_read=False)

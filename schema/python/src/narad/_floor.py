@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import Iterator
+from typing import Any
 
 
 class Floor:
@@ -12,16 +13,16 @@ class Floor:
 
     def __init__(self) -> None:
         #: Polls, and jobs until they are settled.
-        self._busy: set[asyncio.Future[None]] = set()
+        self._busy: set[asyncio.Future[Any]] = set()
         self._alone: asyncio.Future[None] | None = None
         #: While a job has the floor: done when it leaves. No poll and no other handler may begin before that.
         self.taken: asyncio.Future[None] | None = None
 
-    def add(self, work: asyncio.Future[None]) -> None:
+    def add(self, work: asyncio.Future[Any]) -> None:
         self._busy.add(work)
         work.add_done_callback(self._remove)
 
-    def _remove(self, work: asyncio.Future[None]) -> None:
+    def _remove(self, work: asyncio.Future[Any]) -> None:
         self._busy.discard(work)
         self.leave(work)
 

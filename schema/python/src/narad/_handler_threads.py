@@ -15,8 +15,8 @@ from collections.abc import Callable
 
 from . import _fork, _green
 from ._background import resolve
+from ._handlers import NO_GENERATOR, Abandoned, NeverRan, Unread, WrongHandler, check_handler, check_result
 from ._records import Delivery
-from ._worker import NO_GENERATOR, Abandoned, NeverRan, Unread, WrongHandler, check_handler, check_result
 
 _NOT_ASYNC = "the handler must be a plain function; Client takes async ones"
 
@@ -36,20 +36,20 @@ class HandlerThreads:
         self._jobs = self._mailbox.queue() if self._mailbox else _green.NativeQueue()
         self._threads = 0
         #: The calls that wait for a thread or run on one.
-        self.unfinished: set[asyncio.Future[BaseException | None]] = set()
+        self._unfinished: dict[asyncio.Future[BaseException | None], Delivery] = {}
         #: Those that wait. Either a thread or a cancellation pops one, which is atomic.
         self._waiting: dict[asyncio.Future[BaseException | None], bool] = {}
 
     async def call(self, delivery: Delivery) -> None:
         """Raises what the handler raises. That travels as a result, since futures treat some exceptions specially."""
         ended: asyncio.Future[BaseException | None] = asyncio.get_running_loop().create_future()
-        if len(self.unfinished) >= self._threads:
+        if len(self._unfinished) >= self._threads:
             try:
                 self._start()
             except RuntimeError as cause:
                 raise NeverRan(f"no thread can be started for the handler: {cause}; lower concurrency") from cause
             self._threads += 1
-        self.unfinished.add(ended)
+        self._unfinished[ended] = delivery
         self._waiting[ended] = True
         self._from_loop(functools.partial(self._jobs.put, (delivery, ended)))
         try:
@@ -58,6 +58,10 @@ class HandlerThreads:
             raise (Unread if self._waiting.pop(ended, False) else Abandoned) from None
         if error is not None:
             raise error
+
+    def are_busy(self) -> bool:
+        """Handlers that are past the time limit do not count, since they may never end."""
+        return not all(one._hold and one._hold.timed_out for one in self._unfinished.copy().values())
 
     def close(self) -> None:
         """Each thread ends after its handler."""
@@ -90,7 +94,7 @@ class HandlerThreads:
         except BaseException as raised:
             error = raised
         if self._pid == os.getpid():
-            self.unfinished.discard(ended)
+            self._unfinished.pop(ended, None)
             resolve(ended, error)
         elif not self._mailbox or _fork.forked_by == threading.get_ident():
             _fork.exit_child(error)

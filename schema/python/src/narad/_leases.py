@@ -32,10 +32,10 @@ _FINAL = frozenset({"staleLease", "unknownTopic", "unknownPartition"})
 class Hold:
     """What a worker knows about one lease. The handler's thread calls `lost`; all else runs on the event loop."""
 
-    __slots__ = ("_logged", "_name", "_pid", "_warned", "gone", "told", "trouble", "until")
+    __slots__ = ("_logged", "_pid", "_warned", "gone", "name", "timed_out", "told", "trouble", "until")
 
     def __init__(self, name: tuple[str, int, int], until: float, pid: int) -> None:
-        self._name = name
+        self.name = name
         self._pid = pid
         self._logged = self._warned = False
         #: Of the monotonic clock. It passes only if the worker stands still, or its extensions are refused.
@@ -44,6 +44,8 @@ class Hold:
         self.gone = False
         #: The handler has learnt of the loss, and so may have left its work undone.
         self.told = False
+        #: The handler has passed the time limit, so its result is ignored.
+        self.timed_out = False
         #: Why the latest extension was refused.
         self.trouble = ""
 
@@ -51,7 +53,7 @@ class Hold:
         # Reads the clock, because the event loop may not have run since a stall. A child sees no extensions.
         if self.gone or (time.monotonic() >= self.until and self._pid == os.getpid()):
             self.told = True
-        return self.told
+        return self.told or self.timed_out
 
     def lose(self, why: object) -> None:
         self.gone = True
@@ -64,7 +66,7 @@ class Hold:
     def report_unanswered(self) -> None:
         if not self._warned and not self._logged:
             self._warned = True
-            log(logging.WARNING, "%s/%d@%d: cannot reach its owner to extend the lease, still trying", *self._name)
+            log(logging.WARNING, "%s/%d@%d: cannot reach its owner to extend the lease, still trying", *self.name)
 
     def settled(self) -> None:
         self.until = math.inf
@@ -73,7 +75,7 @@ class Hold:
         if not self._logged:
             self._logged = True
             message = "%s/%d@%d: the lease is lost, and the record may be delivered again: %s"
-            log(logging.WARNING, message, *self._name, why)
+            log(logging.WARNING, message, *self.name, why)
 
 
 class Keeper:

@@ -125,10 +125,12 @@ class Delivery(_Delivery):
     # Attributes and no fields, so that the tuple keeps its three items.
     if TYPE_CHECKING:
         alone: bool
+        topic: str
         _hold: Hold | None
     #: The record may be what kills its consumers: run it while holding no other lease. Workers do that by themselves.
     alone = False
-    #: Set by a worker.
+    #: Both are set by a worker.
+    topic = ""
     _hold = None
 
     @property
@@ -138,7 +140,7 @@ class Delivery(_Delivery):
 
     def __reduce__(self) -> tuple[Any, ...]:
         # Without the hold: a copy in another process would see no extensions.
-        return type(self), tuple(self), {"alone": True} if self.alone else None
+        return type(self), tuple(self), {key: one for key, one in vars(self).items() if key in ("alone", "topic")}
 
 
 class Replayed(NamedTuple):
@@ -148,7 +150,7 @@ class Replayed(NamedTuple):
     record: Record
 
 
-def _bytes(name: str, value: object) -> bytes:
+def as_bytes(name: str, value: object) -> bytes:
     # pycapnp would take a str for base64, and store what that decodes to.
     if not isinstance(value, (bytes, bytearray, memoryview)):
         raise TypeError(f"{name} must be bytes, not {type(value).__name__}; text needs .encode()")
@@ -166,9 +168,9 @@ def record_fields(record: Record) -> Fields:
         except AttributeError:
             raise TypeError(f"records must be a list of Record, not of {type(record).__name__}") from None
         extras = record._extras if isinstance(record, Record) else NO_EXTRAS
-    fields: Fields = {"value": value if type(value) is bytes else _bytes("value", value)}
+    fields: Fields = {"value": value if type(value) is bytes else as_bytes("value", value)}
     if key is not None:
-        fields["key"] = _bytes("key", key)
+        fields["key"] = as_bytes("key", key)
     if time_ms != 0:
         if isinstance(time_ms, float) and time_ms < _FLOAT_MS_MIN:
             raise TypeError(f"time_ms counts milliseconds since 1970, and {time_ms} looks like seconds")

@@ -37,6 +37,9 @@ def adopted(topic: Topic, settings: Fields, done: str) -> Topic:
     if settings.get("dedupWindowMs") and not topic.settings.dedupWindowMs:
         message = f"the topic is {done}, but without its dedup window: the node's release does not know that setting"
         raise NaradError("unsupported", message, "upgrade all nodes, and set it with alter_topic")
+    if settings.get("dedupUntilDone") and not topic.settings.dedupUntilDone:
+        message = f"the topic is {done}, but without dedup_until_done: the node's release is older than 0.12.0"
+        raise NaradError("unsupported", message, "upgrade all nodes, and set it with alter_topic")
     has_backoff = str(settings.get("retryBackoff", "")).strip() not in ("", "0", "none")
     if (has_backoff and not topic.settings.retryBackoff) or (
         settings.get("quotaBytes") and not topic.settings.quotaBytes

@@ -36,6 +36,7 @@ class TopicSettings(View):
     ordered: bool
     deleteAcked: bool
     feedOnly: bool
+    dedupUntilDone: bool
     paused: bool
 
 

@@ -8,30 +8,36 @@ import inspect
 import logging
 import math
 import os
-import signal
-import subprocess
 import time
 from collections.abc import Awaitable, Callable
-from concurrent.futures import BrokenExecutor
 from dataclasses import dataclass
-from types import AsyncGeneratorType, CoroutineType, GeneratorType
 from typing import TYPE_CHECKING, Any
 
 from ._acks import Acks, NotCarried
 from ._batching import CALL_MAX_ITEMS
-from ._errors import TRANSIENT, NaradError, Retry, reason_of
+from ._errors import TRANSIENT, NaradError, Postpone, Reject, Retry, reason_of
 from ._fork import exit_child
 from ._green import log
+from ._handlers import (
+    Abandoned,
+    NeverRan,
+    Unread,
+    WrongHandler,
+    asks_to_exit,
+    check_handler,
+    check_result,
+    is_of_killed_child,
+)
 from ._leases import Hold, Keeper
 from ._numbers import LEASE_MAX_MS, Millis, count, millis
+from ._polls import POLL_MS, Polls
 from ._records import Delivery
-from ._signals import HANGUP
+from ._time_limit import TimeLimit
+from ._topics import Schedule, Topics
 
 if TYPE_CHECKING:
     from ._client import Client, Unsettled
 
-#: Short enough to notice a silent node soon.
-_POLL_MS = 10_000
 #: After a poll has given up, so that a short `give_up_s` makes no busy loop.
 _OUTAGE_PAUSE_S = 1.0
 #: The first delay of a failed record, where neither the caller nor the topic names one.
@@ -66,86 +72,34 @@ _STOP_REPORT_S = 5.0
 #: The records that such a line names.
 _REPORTED_MAX = 10
 
-NO_GENERATOR = "the handler must not be a generator: its body would never run"
-
-
-class WrongHandler(TypeError):
-    """Ends the worker, since every record would fail."""
-
-
-class NeverRan(WrongHandler):
-    """The handler could not be called, or has only made a generator or a coroutine, so nothing has seen the record."""
-
-
-class Unread(Exception):
-    """The record goes back uncounted: no handler was called with it, or the stop may have cut its handler short."""
-
-
-class Abandoned(Exception):
-    """The worker is cancelled, and the handler goes on: a thread cannot be cancelled."""
-
-
-def check_handler(handler: object) -> None:
-    """Refuses what is known to be wrong before a record is leased for it."""
-    if not callable(handler):
-        raise WrongHandler(f"the handler must be a function, not {type(handler).__name__}")
-    if inspect.isasyncgenfunction(handler):
-        raise WrongHandler(NO_GENERATOR)
-    try:
-        signature = inspect.signature(handler, follow_wrapped=False)
-    except (TypeError, ValueError):  # a built-in function need not tell
-        return
-    try:
-        signature.bind(None)
-    except TypeError as error:
-        raise WrongHandler(f"the handler must take one argument, the delivery: {error}") from None
-
-
-def check_result(result: object, if_coroutine: str, error: type[WrongHandler] = WrongHandler) -> None:
-    """Refuses the result of a handler whose work has not run."""
-    if isinstance(result, CoroutineType):
-        result.close()
-        raise error(if_coroutine)
-    if isinstance(result, (GeneratorType, AsyncGeneratorType)):
-        raise error(NO_GENERATOR)
-
-
-def _asks_to_exit(error: BaseException) -> bool:
-    if not isinstance(error, Exception) and hasattr(error, "subgroup"):  # BaseExceptionGroup, from Python 3.11 on
-        return error.subgroup((SystemExit, KeyboardInterrupt)) is not None
-    return isinstance(error, (SystemExit, KeyboardInterrupt))
-
-
-def _is_of_killed_child(error: BaseException | None) -> bool:
-    if isinstance(error, subprocess.CalledProcessError):
-        return any(error.returncode in (-one, 128 + one) for one in (signal.SIGINT, signal.SIGTERM, *HANGUP))
-    return isinstance(error, BrokenExecutor)
-
 
 @dataclass
 class Worker:
     client: Client
-    topic: str
+    schedule: Schedule
     handler: Callable[[Delivery], Awaitable[object]]
     concurrency: int
     visibility_ms: int
     retry_delay_ms: int | None
+    time_limit: TimeLimit | None
 
     @classmethod
     def checked(
         cls,
         client: Client,
-        topic: str,
+        topic: Topics,
         handler: Callable[[Delivery], Awaitable[object]],
         concurrency: int,
         visibility_ms: Millis,
         retry_delay_ms: Millis | None,
+        time_limit: TimeLimit | None,
     ) -> Worker:
         """From a user's arguments."""
         check_handler(handler)
         retry_ms = None if retry_delay_ms is None else millis("retry_delay_ms", retry_delay_ms)
         concurrency = count("concurrency", concurrency, 1, CALL_MAX_ITEMS)
-        return cls(client, topic, handler, concurrency, millis("visibility_ms", visibility_ms, 1), retry_ms)
+        visibility_ms = millis("visibility_ms", visibility_ms, 1)
+        return cls(client, Schedule(topic), handler, concurrency, visibility_ms, retry_ms, time_limit)
 
     def __post_init__(self) -> None:
         #: A stop signal has come, so a KeyboardInterrupt in a handler is the second one.
@@ -166,15 +120,18 @@ class Worker:
         self._grace_s = math.inf
         self._cancelled = False
         self._ending: BaseException | None = None
-        self._lookup: asyncio.Task[None] | None = None
-        self._has_backoff = False
-        self._max_deliveries = 0
+        self._topics = self.schedule.names
+        self._lookups: dict[str, asyncio.Task[None]] = {}
+        self._has_backoff = dict.fromkeys(self._topics, False)
+        self._max_deliveries = dict.fromkeys(self._topics, 0)
+        self._overrunning = self.time_limit.overrunning if self.time_limit else set()
+        self._polls = Polls(self.client, self.schedule, self.visibility_ms, self._start, self._may_poll)
 
     async def run(self, stop: asyncio.Event) -> BaseException | None:
         """Returns what a handler has ended the worker with. Raising a SystemExit would end the event loop too."""
         self._stop, self._floor, self._patient = stop, self.client._floor, self.client._patient()
-        self._keeper = Keeper(self._patient, self.topic, self.visibility_ms)
-        keeping = asyncio.create_task(self._keeper.run())
+        self._keepers = {topic: Keeper(self._patient, topic, self.visibility_ms) for topic in self._topics}
+        keeping = [asyncio.create_task(keeper.run()) for keeper in self._keepers.values()]
         self._stopping: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self._freed = asyncio.Event()
         fetching = asyncio.create_task(self._fetch())
@@ -186,14 +143,16 @@ class Worker:
             await self._await_handlers()
         finally:
             self._cancel_handlers()
+            polls: list[asyncio.Task[Any]] = [fetching, *self._polls.long_polls.values()]
             try:
                 await asyncio.gather(*self._running, return_exceptions=True)
-                await asyncio.wait([fetching], timeout=_LAST_POLL_S)
-                fetching.cancel()
+                await asyncio.wait(polls, timeout=_LAST_POLL_S)
+                for poll in polls:
+                    poll.cancel()
                 await asyncio.gather(*self._running, return_exceptions=True)  # what the last poll has brought
             finally:
-                helpers = [task for task in (keeping, fetching, asked, self._lookup) if task is not None]
-                for helper in helpers:
+                helpers = [*keeping, *polls, asked, *self._lookups.values()]
+                for helper in (*helpers, *self._overrunning):
                     helper.cancel()
                 await asyncio.gather(*helpers, return_exceptions=True)
         for task in (fetching, *self._running):
@@ -205,9 +164,9 @@ class Worker:
         """A handler may never end, as when the stop signal has also killed the processes of its pool."""
         began = time.monotonic()
         while self._running and (await asyncio.wait(list(self._running), timeout=_STOP_REPORT_S))[1]:
-            busy = [one.lease for task, one in self._running.items() if task in self._handling]
+            busy = [one for task, one in self._running.items() if task in self._handling]
             if busy:
-                records = ", ".join(f"{self.topic}/{lease[0]}@{lease[1]}" for lease in busy[:_REPORTED_MAX])
+                records = ", ".join(f"{one.topic}/{one.lease[0]}@{one.lease[1]}" for one in busy[:_REPORTED_MAX])
                 message = "stopping for %d s; handlers that still run: %d, for %s"
                 log(logging.WARNING, message, time.monotonic() - began, len(busy), records)
 
@@ -239,6 +198,9 @@ class Worker:
     def _wanted(self) -> bool:
         return not self._stop.is_set() and not self._stopping.done()
 
+    def _may_poll(self) -> bool:
+        return self._wanted() and self._floor.taken is None
+
     async def _fetch(self) -> None:
         try:
             await self._keep_busy()
@@ -253,46 +215,69 @@ class Worker:
                     task.result()
             # A job can be both slow and queued, and leaves only one place.
             leaving = min(min(len(self._slow), _SLOW_MAX) + len(self._acks), len(self._settling))
-            room = self.concurrency - len(self._running) + leaving
+            room = self.concurrency - len(self._running) - len(self._overrunning) + leaving
             if self._floor.taken is not None:
                 self._acks.close()
                 await asyncio.wait([self._floor.taken, self._stopping], return_when=asyncio.FIRST_COMPLETED)
             elif room <= 0:
-                self._acks.is_open = True
+                self._acks.is_open = len(self._topics) == 1  # else the next poll may be for another topic
                 if len(self._slow) >= _SLOW_MAX:  # the next poll may be far off
                     self._acks.close()
                 self._freed.clear()
                 await self._freed.wait()
             else:
                 with self._floor.polling():
-                    for delivery in await self._poll(room):
-                        self._start(delivery)
+                    await self._poll(room)
 
-    def _start(self, delivery: Delivery) -> None:
-        may_run = self._floor.taken is None
-        task = asyncio.create_task(self._handle(delivery, self._keeper.hold(delivery), may_run))
+    def _start(self, topic: str, delivery: Delivery, has_slot: bool = True) -> asyncio.Task[None]:
+        delivery.topic, may_run = topic, has_slot and self._floor.taken is None
+        task = asyncio.create_task(self._handle(delivery, self._keepers[topic].hold(delivery), may_run))
         self._running[task] = delivery
         self._floor.add(task)
         if may_run and delivery.alone:
             self._floor.take(task)
+        return task
 
-    async def _poll(self, room: int) -> list[Delivery]:
+    async def _poll(self, room: int) -> None:
+        topic = self._topics[0]
         try:
+            if len(self._topics) > 1:
+                return await self._polls.fetch(room)
             if self._acks:
-                return await self._acks.send(
-                    lambda done: self.client._ack_and_consume(self.topic, done, room, self.visibility_ms)
+                got = await self._acks.send(
+                    lambda done: self.client._ack_and_consume(topic, done, room, self.visibility_ms)
                 )
-            self._acks.close()
-            return await self.client.consume(self.topic, room, wait_ms=_POLL_MS, visibility_ms=self.visibility_ms)
+            else:
+                self._acks.close()
+                got = await self.client.consume(topic, room, wait_ms=POLL_MS, visibility_ms=self.visibility_ms)
+            for delivery in got:
+                self._start(topic, delivery)
         except (NaradError, RuntimeError) as error:  # the latter: the client is closed
             if self._stopping.done():
-                return []
+                return
             if not isinstance(error, NaradError) or error.code not in TRANSIENT:
                 raise
-            log(logging.WARNING, "%s: cannot consume, still trying: %s", self.topic, error)
-        self._acks.close()
-        await asyncio.sleep(_OUTAGE_PAUSE_S)
-        return []
+            log(logging.WARNING, "%s: cannot consume, still trying: %s", ",".join(self._topics), error)
+            self._acks.close()
+            await asyncio.sleep(_OUTAGE_PAUSE_S)
+
+    async def _call(self, delivery: Delivery) -> BaseException | None:
+        """Returns what the handler raises, since a task that raises SystemExit would end the event loop."""
+        task, error = asyncio.current_task(), None
+        assert task is not None
+        try:
+            if not inspect.isawaitable(work := self.handler(delivery)):
+                check_result(work, "", NeverRan)
+                raise WrongHandler("the handler must be async; BlockingClient takes plain functions")
+            if (result := await work) is not None:
+                check_result(result, "the handler has returned a coroutine that never ran; await it")
+        except BaseException as raised:
+            if isinstance(raised, GeneratorExit) and asyncio.current_task(task.get_loop()) is not task:
+                raise  # from the garbage collector, and not from the handler
+            error = raised
+        if self._pid != os.getpid():
+            exit_child(error)
+        return error
 
     async def _handle(self, delivery: Delivery, hold: Hold, may_run: bool) -> None:
         task, error = asyncio.current_task(), None
@@ -306,20 +291,13 @@ class Worker:
             if not may_run or hold.gone or not self._wanted():
                 raise Unread
             self._handling.add(task)
-            if not inspect.isawaitable(work := self.handler(delivery)):
-                check_result(work, "", NeverRan)
-                raise WrongHandler("the handler must be async; BlockingClient takes plain functions")
-            if (result := await work) is not None:
-                check_result(result, "the handler has returned a coroutine that never ran; await it")
-        except BaseException as raised:
-            if isinstance(raised, GeneratorExit) and asyncio.current_task(task.get_loop()) is not task:
-                raise  # from the garbage collector, and not from the handler
+            call = self._call(delivery)
+            error = await (self.time_limit.run(call, hold, self._freed.set) if self.time_limit else call)
+        except (Unread, asyncio.CancelledError) as raised:
             error = raised
-        if self._pid != os.getpid():
-            exit_child(error)
         self._handling.discard(task)
         if error is None:
-            self._keeper.release(delivery)
+            self._keepers[delivery.topic].release(delivery)
         self._settling[task] = min(max(_SETTLE_S, self.client._give_up_s), self._grace_s)
         if self._timer is None:
             self._tick()
@@ -328,14 +306,16 @@ class Worker:
             if was_cancelled:
                 await asyncio.sleep(0)  # `asyncio.run` cancels all tasks at once, and `run` may hear of it later
             try:
+                if isinstance(error, (Postpone, Reject)) and await self._obey(delivery, hold, error):
+                    return
                 delay_ms = None if error is None else await self._failed(delivery, hold, error)
             except Unread as unread:
                 how = "was cancelled with the worker" if was_cancelled else "failed in the stop"
-                where, shown = (self.topic, *delivery.lease[:2]), None if was_cancelled else error
+                where, shown = hold.name, None if was_cancelled else error
                 log(logging.WARNING, "%s/%d@%d %s; again at once, uncounted", *where, how, error=shown)
                 delay_ms, error = 0, unread
             finally:
-                self._keeper.release(delivery)
+                self._keepers[delivery.topic].release(delivery)
             if hold.told and not hold.gone:
                 hold.report_overdue()
                 delay_ms = delay_ms or 0  # an ack might succeed, for work that the handler has dropped
@@ -348,6 +328,33 @@ class Worker:
             self._slow.discard(task)
             self._freed.set()
 
+    async def _obey(self, delivery: Delivery, hold: Hold, wish: Postpone | Reject) -> bool:
+        """Postpones or rejects the record. False if the node refuses that, so that a nack has to follow."""
+        if is_of_killed_child(wish.__context__):
+            await self._doubt(_DOUBT_SIGNAL_MS)
+        self._keepers[delivery.topic].release(delivery)
+        verb, reason = type(wish).__name__, reason_of(wish)
+        try:
+            if isinstance(wish, Postpone):
+                unsettled = await self._patient.postpone(delivery.topic, [delivery], wish.delay_ms)
+            else:
+                unsettled = await self._patient.reject(delivery.topic, [delivery], reason)
+            if unsettled:
+                raise unsettled[0][1]
+        except asyncio.CancelledError:
+            hold.lose(f"its {verb} got no answer in time")
+            raise
+        except (NaradError, RuntimeError) as error:  # the latter: the client is closed
+            if isinstance(error, NaradError) and error.code != "staleLease":
+                log(logging.ERROR, "%s/%d@%d: its %s is refused, and counts as a failure: %s", *hold.name, verb, error)
+                return False
+            hold.lose(f"its {verb} failed: {error}")
+        else:
+            hold.settled()
+            if isinstance(wish, Reject):
+                log(logging.WARNING, "%s/%d@%d is rejected, and becomes a dead letter: %r", *hold.name, reason)
+        return True
+
     async def _failed(self, delivery: Delivery, hold: Hold, error: BaseException) -> int:
         """Logs how a handler has ended, and returns the delay for its nack. Raises `Unread` if a stop may be why."""
         if isinstance(error, Unread):
@@ -359,7 +366,9 @@ class Worker:
             raise Unread
         if isinstance(error, Retry):
             return await self._retried(delivery, error)
-        ends = isinstance(error, WrongHandler) or _asks_to_exit(error)
+        if isinstance(error, Postpone):
+            return await self._retried(delivery, Retry(error.delay_ms))
+        ends = isinstance(error, WrongHandler) or asks_to_exit(error)
         was_wanted = self._wanted() and not self.signalled
         if ends:
             if self._ending is None:
@@ -373,30 +382,30 @@ class Worker:
         doublings = min(max(delivery.deliveries - 1, 0), _DOUBLINGS_MAX)
         delay_ms = min((_RETRY_DELAY_MS if first_ms is None else first_ms) << doublings, LEASE_MAX_MS)
         if not ends:
-            await self._look_up_backoff()
+            await self._look_up_backoff(delivery.topic)
         is_last = self._is_last(delivery)
-        by_topic = first_ms is None and (is_last or self._has_backoff)
+        by_topic = first_ms is None and (is_last or self._has_backoff[delivery.topic])
         doubt_ms = _DOUBT_LAST_MS if is_last else _DOUBT_BACKOFF_MS if by_topic else min(delay_ms, _DOUBT_MS)
-        doubt_ms = 0 if ends else _DOUBT_SIGNAL_MS if _is_of_killed_child(error) else doubt_ms
+        doubt_ms = 0 if ends else _DOUBT_SIGNAL_MS if is_of_killed_child(error) else doubt_ms
         if not ends:
             await self._doubt(doubt_ms)
         when = "again after the topic's backoff" if by_topic else f"again in {delay_ms} ms"
-        where = (self.topic, *delivery.lease[:2])
+        where = hold.name
         log(logging.ERROR, "%s/%d@%d failed; %s", *where, "a dead letter now" if is_last else when, error=error)
         return 0 if by_topic or isinstance(error, NeverRan) else max(delay_ms - doubt_ms, _AT_ONCE_MS)
 
     async def _retried(self, delivery: Delivery, retry: Retry) -> int:
         """The handler's wish holds in a stop, unless a dead letter would follow, or the signal is its reason."""
-        if _is_of_killed_child(retry.__context__):
+        if is_of_killed_child(retry.__context__):
             await self._doubt(_DOUBT_SIGNAL_MS)
         else:
-            await self._look_up_backoff()
+            await self._look_up_backoff(delivery.topic)
             if self._is_last(delivery):
                 await self._doubt(_DOUBT_LAST_MS)
         return max(retry.delay_ms, _AT_ONCE_MS) if retry._names_delay else retry.delay_ms
 
     def _is_last(self, delivery: Delivery) -> bool:
-        return 0 < self._max_deliveries <= delivery.deliveries
+        return 0 < self._max_deliveries[delivery.topic] <= delivery.deliveries
 
     async def _doubt(self, time_ms: int) -> None:
         """Raises `Unread` if a stop comes in this time. The job leaves its place meanwhile.
@@ -417,16 +426,16 @@ class Worker:
         if not self._wanted() or self.signalled:
             raise Unread
 
-    async def _look_up_backoff(self) -> None:
+    async def _look_up_backoff(self, topic: str) -> None:
         """For each failure, since the setting can change. Failures at the same time share a call."""
 
         async def ask() -> None:
             with contextlib.suppress(NaradError, RuntimeError):  # the last answer stays, and the nack reports the error
-                self._has_backoff, self._max_deliveries = await self.client._retry_rules(self.topic)
+                self._has_backoff[topic], self._max_deliveries[topic] = await self.client._retry_rules(topic)
 
-        if self._lookup is None or self._lookup.done():
-            self._lookup = asyncio.create_task(ask())
-        await asyncio.wait([self._lookup], timeout=_LOOKUP_S)
+        if topic not in self._lookups or self._lookups[topic].done():
+            self._lookups[topic] = asyncio.create_task(ask())
+        await asyncio.wait([self._lookups[topic]], timeout=_LOOKUP_S)
 
     async def _ack(self, delivery: Delivery) -> Unsettled:
         if self._acks.takes(delivery):
@@ -434,7 +443,7 @@ class Worker:
             self._freed.set()
             with contextlib.suppress(NotCarried):
                 return [(delivery, error)] if (error := await answer) else []
-        return await self._patient.ack(self.topic, [delivery])
+        return await self._patient.ack(delivery.topic, [delivery])
 
     async def _settle(self, delivery: Delivery, hold: Hold, delay_ms: int | None, raised: BaseException | None) -> None:
         """Asks until the owner answers, or `_tick` cancels it."""
@@ -445,7 +454,7 @@ class Worker:
             else:
                 unread = isinstance(raised, (Unread, NeverRan))
                 reason = "" if raised is None or unread else reason_of(raised)
-                unsettled = await self._patient.nack(self.topic, [delivery], delay_ms, unread=unread, reason=reason)
+                unsettled = await self._patient.nack(delivery.topic, [delivery], delay_ms, unread=unread, reason=reason)
         except asyncio.CancelledError:
             hold.lose(f"its {verb} got no answer in time")
             raise

@@ -1,0 +1,60 @@
+"""A worker's time limit for its handlers."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import time
+from collections.abc import Callable, Coroutine
+from datetime import timedelta
+from typing import Any
+
+from ._green import log
+from ._leases import Hold
+from ._numbers import WrongArgument
+
+#: How long a cancelled handler may clean up before its record goes back.
+_CLEANUP_S = 1.0
+
+
+class TimeLimitExceeded(Exception):
+    """The reason of the retry."""
+
+
+class TimeLimit:
+    def __init__(self, limit: timedelta, *, can_cancel: bool) -> None:
+        if not isinstance(limit, timedelta) or limit <= timedelta(0):
+            raise WrongArgument(f"time_limit must be a timedelta above zero, or None, not {limit!r}")
+        self._limit_s = limit.total_seconds()
+        self._can_cancel = can_cancel
+        #: Handlers that run on after the limit. Each keeps its slot.
+        self.overrunning: set[asyncio.Task[Any]] = set()
+
+    async def run(
+        self, call: Coroutine[Any, Any, BaseException | None], hold: Hold, on_free_slot: Callable[[], None]
+    ) -> BaseException | None:
+        """Returns the handler's error. The handler gets a task of its own, since it may ignore a cancellation."""
+        began, handler = time.monotonic(), asyncio.create_task(call)
+        try:
+            await asyncio.wait([handler], timeout=self._limit_s)
+        except asyncio.CancelledError:
+            handler.cancel()
+            return await handler
+        if handler.done():
+            if self._can_cancel and time.monotonic() - began > self._limit_s + _CLEANUP_S:
+                log(logging.WARNING, "%s/%d@%d ran past its time limit, since the event loop was blocked", *hold.name)
+            return handler.result()
+        hold.timed_out = True
+        if self._can_cancel:
+            handler.cancel()
+            await asyncio.wait([handler], timeout=_CLEANUP_S)
+        if not handler.done():
+            message = "is past its time limit, but its handler cannot be stopped, and keeps its slot until it ends"
+            log(logging.WARNING, "%s/%d@%d %s", *hold.name, message)
+            self.overrunning.add(handler)
+            handler.add_done_callback(self.overrunning.discard)
+            handler.add_done_callback(lambda _: on_free_slot())
+        error = TimeLimitExceeded(f"ran longer than {self._limit_s:g}s")
+        if handler.done() and not handler.cancelled():
+            error.__cause__ = handler.result()  # the log then shows where the handler hung
+        return error

@@ -1,0 +1,60 @@
+"""The topics of a worker, and the order in which it asks them."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import Union
+
+from ._numbers import UINT64_MAX, WrongArgument, count
+
+#: A name, names in strict order, or names with weights. Text as in "urgent=3,normal=1" is read as `narad work` does.
+Topics = Union[str, Sequence[str], Mapping[str, int]]
+
+#: A job of the last topic costs a call for each of the others.
+_TOPICS_MAX = 64
+#: Beyond it, a strict order does the same.
+_WEIGHT_MAX = 1_000_000
+
+
+def _entry(text: str) -> tuple[str, object]:
+    name, has_weight, weight = (part.strip() for part in text.partition("="))
+    return name, int(weight) if weight.isdecimal() else weight if has_weight else 1
+
+
+class Schedule:
+    """Shares jobs among topics by stride scheduling.
+
+    Each job advances its topic's virtual time by the inverse of the weight, and the earliest topic is asked first.
+    """
+
+    def __init__(self, topics: Topics) -> None:
+        if isinstance(topics, str):
+            topics = topics.split(",")
+        if not isinstance(topics, (Sequence, Mapping)) or not all(isinstance(one, str) for one in topics):
+            raise WrongArgument('topic must be a name, a list as in ["urgent", "normal"], or a dict of weights')
+        if not 1 <= len(topics) <= _TOPICS_MAX:
+            raise WrongArgument(f"a worker takes 1 to {_TOPICS_MAX} topics, not {len(topics)}")
+        self._has_weights = isinstance(topics, Mapping) or any("=" in one for one in topics)
+        self._weights: dict[str, int] = {}
+        for name, weight in topics.items() if isinstance(topics, Mapping) else map(_entry, topics):
+            if name in self._weights:
+                raise WrongArgument(f"the topic {name!r} is named twice")
+            self._weights[name] = count(f"the weight of {name!r}", weight, 1, _WEIGHT_MAX)
+        self.names = list(self._weights)
+        self._times = dict.fromkeys(self.names, 0)
+
+    def plan(self, room: int) -> list[tuple[str, int]]:
+        """Each topic, with the records to ask it for if the topics before it are empty."""
+        if not self._has_weights:
+            return [(name, room) for name in self.names]
+        plan, total = [], sum(self._weights.values())
+        for name in sorted(self.names, key=lambda name: (self._times[name], -self._weights[name])):
+            plan.append((name, -(-room * self._weights[name] // total)))
+            total -= self._weights[name]
+        return plan
+
+    def charge(self, topic: str, records: int) -> None:
+        """Counts the records that a topic has delivered. Topics that were empty save up no turns."""
+        now = self._times[topic]
+        self._times = {name: max(time, now) for name, time in self._times.items()}
+        self._times[topic] += records * (UINT64_MAX // self._weights[topic])

@@ -1,0 +1,132 @@
+"""How a job ends without an ack or a failure of its own: the time limit, postpone, reject and cancel."""
+
+import asyncio
+import contextlib
+import threading
+import time
+from datetime import timedelta
+from unittest import mock
+
+from support import Case, numbered, until
+
+import narad
+
+SHORT = timedelta(milliseconds=100)
+
+HUNG = """
+import datetime, sys, threading, narad
+stop = threading.Event()
+def handle(delivery):
+    stop.set() if delivery.deliveries > 1 else threading.Event().wait()
+limit = datetime.timedelta(seconds=0.5)
+narad.BlockingClient().work(sys.argv[1], handle, concurrency=2, retry_delay_ms=1, time_limit=limit, stop=stop)
+"""
+
+
+class WithOneJob(Case):
+    async def asyncSetUp(self):
+        await super().asyncSetUp()
+        await self.client.produce(self.topic, numbered(1))
+
+    async def work_until_dead(self, handle, max_deliveries, **options):
+        """Returns the dead letter's reason."""
+        dead, stop = await self.new_topic("dead"), asyncio.Event()
+        await self.client.alter_topic(self.topic, max_deliveries=max_deliveries, dead_letter=dead)
+        with self.assertLogs("narad"):
+            worker = asyncio.create_task(self.client.work(self.topic, handle, stop=stop, **options))
+            (letter,) = await self.client.consume(dead, wait_ms=60_000)
+            stop.set()
+            await worker
+        return letter.record.headers["narad.reason"]
+
+
+class TimeLimits(WithOneJob):
+    async def test_a_hung_handler_is_cancelled(self):
+        seen = []
+
+        async def handle(delivery):
+            with contextlib.suppress(asyncio.CancelledError):  # a late return is no success
+                await asyncio.Event().wait()
+            seen.append((delivery.deliveries, delivery.lease_lost))
+
+        for wrong in (5, timedelta(0)):
+            with self.assertRaisesRegex(ValueError, "timedelta above zero"):
+                await self.client.work(self.topic, handle, time_limit=wrong)
+        reason = await self.work_until_dead(handle, 2, time_limit=SHORT, retry_delay_ms=1)
+        self.assertEqual((seen, reason), ([(1, True), (2, True)], b"TimeLimitExceeded: ran longer than 0.1s"))
+
+    async def test_a_hung_thread_keeps_its_slot(self):
+        go, stop, seen = threading.Event(), threading.Event(), []
+        self.addCleanup(stop.set)
+
+        def handle(delivery):
+            seen.append(delivery.deliveries)
+            stop.set() if go.is_set() else go.wait()
+
+        with narad.BlockingClient() as client, self.assertLogs("narad") as logs:
+            options = {"time_limit": SHORT, "retry_delay_ms": 1, "stop": stop}
+            worker = asyncio.create_task(asyncio.to_thread(client.work, self.topic, handle, **options))
+            await until(lambda: seen)
+            await self.client.nack(self.topic, await self.client.consume(self.topic, wait_ms=20_000))
+            await asyncio.sleep(0.3)
+            self.assertEqual(seen, [1])
+            go.set()
+            await worker
+        self.assertEqual(seen, [1, 3])
+        self.assertIn("cannot be stopped", logs.output[0])
+
+    async def test_a_hung_thread_lets_the_program_end(self):
+        self.assertIn("ran longer", await (await self.start("-c", HUNG, self.topic)).ended(0))
+
+
+class Outcomes(WithOneJob):
+    async def test_postponed_uncounted_then_rejected(self):
+        seen = []
+
+        async def handle(delivery):
+            seen.append((delivery.deliveries, time.monotonic()))
+            raise narad.Postpone(SHORT) if len(seen) < 4 else narad.Reject("no such customer")
+
+        self.assertEqual(await self.work_until_dead(handle, 2), b"no such customer")
+        self.assertEqual([deliveries for deliveries, _ in seen], [1] * 4)
+        self.assertGreater(seen[-1][1] - seen[0][1], 0.29)
+
+    async def test_a_refusal_is_logged_and_the_job_retried(self):
+        stop, seen = asyncio.Event(), []
+
+        async def handle(delivery):
+            seen.append(delivery.deliveries)
+            if len(seen) < 3:
+                raise narad.Reject("never") if len(seen) == 1 else narad.Postpone(0)
+            stop.set()
+
+        too_old = narad.NaradError("unsupported", "a member is too old")
+        with self.assertLogs("narad") as logs, mock.patch.object(narad.Client, "postpone", side_effect=too_old):
+            await self.client.work(self.topic, handle, visibility_ms=3_600_000, retry_delay_ms=1, stop=stop)
+        self.assertEqual(seen, [1, 2, 3])
+        self.assertRegex(logs.output[0], "Reject is refused.*dead-letter")
+        self.assertRegex(logs.output[-1], "Postpone is refused.*too old")
+
+    async def test_a_purge_can_forget_ids(self):
+        await self.client.produce(self.topic, numbered(1), dedup_id="a")
+        for forget_ids in (False, True):
+            await self.client.purge_topic(self.topic, forget_ids=forget_ids)
+            (placed,) = await self.client.produce(self.topic, numbered(1), dedup_id="a")
+            self.assertEqual(placed.duplicate, not forget_ids)
+
+
+class Cancels(Case):
+    settings = {"dedup_until_done": True}
+
+    async def test_a_cancel_says_what_it_found(self):
+        with narad.BlockingClient(self.servers) as client:
+            later = narad.Record(b"later", b"key", dedup_id=7, delay=timedelta(days=1))
+            client.produce(self.topic, [later])
+            self.assertTrue(client.produce(self.topic, [later])[0].duplicate)
+            self.assertEqual(
+                [client.cancel(self.topic, 7, key=key) for key in (None, b"key", b"key")], [None, "waiting", None]
+            )
+            client.produce(self.topic, [later._replace(delay=None)])
+            held = client.consume(self.topic, wait_ms=20_000)
+            self.assertEqual(client.cancel(self.topic, 7, key=b"key"), "running")
+            self.assertEqual(client.postpone(self.topic, held, SHORT)[0][1].code, "staleLease")

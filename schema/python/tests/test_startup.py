@@ -1,0 +1,60 @@
+"""What a program does at each start: it finds its cluster, and makes its topics."""
+
+import os
+import tempfile
+from pathlib import Path
+from unittest import mock
+
+from support import NARAD, Case, run
+
+import narad
+from narad._contexts import resolve
+
+
+class Startup(Case):
+    def setUp(self):
+        home = tempfile.TemporaryDirectory()
+        self.addCleanup(home.cleanup)
+        self.home = home.name
+
+    def only(self, **variables):
+        return mock.patch.dict(os.environ, XDG_CONFIG_HOME=self.home, clear=True, **variables)
+
+    async def test_a_context_counts_only_if_it_is_named(self):
+        await run("env", f"XDG_CONFIG_HOME={self.home}", NARAD, "context", "add", "prod")
+        with self.only():
+            self.assertEqual(resolve(None, None, None), (["127.0.0.1"], narad.Credentials()))
+        with self.only(NARAD_CONTEXT="prod"):
+            await self.connect().describe_topic(self.topic)
+        with self.only(NARAD_CONTEXT="prod", NARAD_SERVER="127.0.0.1:1", NARAD_TOKEN="other"):
+            with narad.BlockingClient(context="prod") as client:
+                client.describe_topic(self.topic)
+            with self.assertLogs("narad"):
+                servers, credentials = resolve(None, None, None)
+            self.assertEqual((servers, credentials.user, credentials.token), (["127.0.0.1:1"], None, "other"))
+
+    async def test_a_context_that_cannot_be_followed(self):
+        file, good = Path(self.home, "narad/contexts.toml"), "[contexts.a]\r\nserver = ['127.0.0.1:1']\r\n"
+        file.parent.mkdir()
+        with self.only():
+            self.assertRaisesRegex(ValueError, "No such file", narad.Client, context="a")
+            for text, cause in [
+                ("[contexts.b]", r"not among \['b'\]"),
+                ("[contexts.a]", "no server"),
+                ("[contexts.a]\nserver = 'x'", "list"),
+                (good + "password = 'x'", "none of"),
+                (good + "tls = 'on'", "off, optional"),
+                (good + "as_node = 'n1'", "as a node"),
+                (good + "user =", "Invalid value"),
+            ]:
+                file.write_text(text)
+                self.assertRaisesRegex(ValueError, cause, narad.Client, context="a")
+            file.write_text(good, "utf-8-sig")
+            self.assertEqual(resolve(None, None, "a")[0], ["127.0.0.1:1"])
+
+    async def test_a_topic_may_exist(self):
+        with self.assertRaisesRegex(narad.NaradError, "topicExists"):
+            await self.client.create_topic(self.topic)
+        for name, partitions in [(self.topic, 1), (f"{self.topic}-new", 2)]:
+            topic = await self.client.create_topic(name, 2, exist_ok=True, ordered=True)
+            self.assertEqual(len(topic.partitions), partitions)
