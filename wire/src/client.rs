@@ -54,7 +54,7 @@ pub use crate::view::{
     PauseView, PlanStepView, PlanView, PurgeView, Settings, TopicSettingsView, TopicView,
     TouchView, Unreached,
 };
-pub use consumer::worker::{Failure, Task, Worked, Worker, WorkerOptions};
+pub use consumer::worker::{Failure, SlotGuard, Task, Topics, Worked, Worker, WorkerOptions};
 pub use consumer::{Consumer, ConsumerOptions, Settled};
 pub use handle::{Client, ClientOptions};
 pub use model::{Delivery, Lease, Produced, ReplayBatch, Replayed, Stored};

@@ -328,3 +328,13 @@ pub const REPLAY_BATCH_RECORDS: u32 = 5_000;
 pub const REPLAY_BATCH_BYTES: u32 = 2 << 20;
 
 const _: () = assert!(REPLAY_BATCH_BYTES as usize <= READ_MAX_BYTES);
+/// Topics of one worker. A job of the last costs a call for each of the others.
+pub const WORKER_TOPICS_MAX: usize = 64;
+/// The highest weight of a topic. Beyond it, a strict order does the same.
+pub const WORKER_WEIGHT_MAX: u32 = 1_000_000;
+/// A probe of a topic that takes this long has waited for a silent owner, in ms.
+pub const WORKER_SLOW_PROBE_MS: u64 = 1_000;
+/// How long probes then pass over slow owners, in ms, so that such waits take a tenth of the time.
+pub const WORKER_HURRY_MS: u64 = 10_000;
+/// A longer time limit is never reached, and could overflow a timer: ten years, in ms.
+pub const WORKER_TIME_LIMIT_MAX_MS: u64 = 3_650 * 86_400_000;

@@ -139,14 +139,17 @@ impl Remaining {
 
     /// Says all of it on standard error; nothing where nothing is left.
     pub(super) fn tell(&self) {
+        self.lines().for_each(|line| eprintln!("narad: {line}"));
+    }
+
+    /// The sentences of [`Self::tell`].
+    pub(super) fn lines(&self) -> impl Iterator<Item = String> {
         let ready = counted(self.ready, "waiting for a consumer");
         let unreachable = named(
             &self.unreachable,
             "cannot be reached; records may wait there (narad cluster members)",
         );
-        for line in ready.into_iter().chain(self.held_back()).chain(unreachable) {
-            eprintln!("narad: {line}");
-        }
+        ready.into_iter().chain(self.held_back()).chain(unreachable)
     }
 }
 

@@ -17,15 +17,17 @@ use super::remaining::{self, Remaining};
 use super::totals::Totals;
 use super::units::{self, parse_ms, parse_seconds};
 use command::{Exit, NoStart, TERM_GRACE};
-use futures::future::pending;
+use futures::future::{join_all, pending};
+use narad_core::defaults::VISIBILITY_MAX_MS;
 use narad_wire::client::{
-    Failure, Task, Worked, WorkerOptions, default_consumer_name, set_consumer_name,
+    Failure, Task, Topics, Worked, WorkerOptions, default_consumer_name, set_consumer_name,
 };
 use narad_wire::error::WireError;
 use narad_wire::limits::{WORKER_GRACE_MS, WORKER_LAST_CALL_MS};
 use nix::sys::signal::{SigHandler, SigSet, Signal, signal};
 use program::Program;
 use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::io::Write;
 use std::time::{Duration, Instant};
@@ -47,7 +49,7 @@ const SIGNAL_LAG: Duration = Duration::from_secs(2);
                   Example: narad work mails --concurrency 8 -- ./send-mail --from shop"
 )]
 pub struct WorkArgs {
-    /// The topic
+    /// The topic, or several: urgent,normal in strict order, urgent=3,normal=1 by weight
     pub topic: String,
     /// Commands that run at a time, 256 at most
     #[arg(long, value_name = "N", default_value = "1", value_parser = clap::value_parser!(u32).range(1..=CONCURRENCY_MAX))]
@@ -55,10 +57,19 @@ pub struct WorkArgs {
     /// End a command that runs longer, as in 5m, and retry its record
     #[arg(long, value_name = "SECONDS", value_parser = parse_limit)]
     pub time_limit: Option<Duration>,
+    /// Exit codes that mean "not now": the record comes again, and its delivery does not count
+    #[arg(long, value_name = "CODE", value_delimiter = ',', value_parser = clap::value_parser!(u8).range(1..))]
+    pub postpone_on: Vec<u8>,
+    /// How long a postponed record waits, as in 30s; 12h at most
+    #[arg(long, value_name = "TIME", default_value = "5s", requires = "postpone_on", value_parser = parse_delay)]
+    pub postpone_for: Duration,
+    /// Exit codes that mean "never": the record becomes a dead letter at once
+    #[arg(long, value_name = "CODE", value_delimiter = ',', value_parser = clap::value_parser!(u8).range(1..))]
+    pub reject_on: Vec<u8>,
     /// How long commands may go on after SIGINT, SIGTERM or SIGHUP (default: 20s)
     #[arg(long, value_name = "SECONDS", value_parser = parse_seconds)]
     pub grace: Option<Duration>,
-    /// Stop after so many records, failed ones included
+    /// Stop after so many records, failed and postponed ones included
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
     pub count: Option<u64>,
     /// Stop when no command runs and no record is due; end with 1 if due records cannot be had
@@ -83,6 +94,30 @@ fn parse_limit(text: &str) -> Result<Duration, String> {
     limit.ok_or_else(|| "leave --time-limit out for no limit".into())
 }
 
+fn parse_delay(text: &str) -> Result<Duration, String> {
+    let most = Duration::from_millis(VISIBILITY_MAX_MS);
+    let delay = Some(parse_seconds(text)?).filter(|delay| *delay <= most);
+    delay.ok_or_else(|| "it can be 12h at most".into())
+}
+
+impl WorkArgs {
+    /// Returns the topics, if the arguments make sense together.
+    fn check(&self) -> CliResult<Topics> {
+        if let Some(code) = self
+            .reject_on
+            .iter()
+            .find(|code| self.postpone_on.contains(code))
+        {
+            let message = format!("the exit code {code} is in both --postpone-on and --reject-on");
+            return Err(CliError::usage(message, "give each code one meaning"));
+        }
+        self.topic.parse().map_err(|error| match error {
+            WireError::Fault(fault) => CliError::usage(fault.message, fault.hint),
+            error => error.into(),
+        })
+    }
+}
+
 /// What signals have asked for.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Wish {
@@ -94,6 +129,7 @@ enum Wish {
 /// One run of the command.
 struct Run<'a> {
     args: &'a WorkArgs,
+    topics: Topics,
     program: Program,
     wish: watch::Receiver<Wish>,
     bytes: Cell<u64>,
@@ -111,6 +147,7 @@ pub fn run(args: &WorkArgs, global: &GlobalArgs) -> CliResult {
     let grace = args.grace.unwrap_or(Duration::from_millis(WORKER_GRACE_MS));
     let run = Run {
         args,
+        topics: args.check()?,
         program: Program::find(&args.command)?,
         wish: take_signals(grace),
         bytes: Cell::new(0),
@@ -141,49 +178,70 @@ impl Run<'_> {
             let text = format!("stopping; running commands have {grace}, or until another signal");
             note(as_json, &text);
         };
-        let located = until(session.locate(&args.topic), self.wished(Wish::Finish)).await;
-        if let Some(Ok(located)) = located
-            && located.topic.all_settings.paused
-            && !args.until_empty
-        {
-            note(
-                as_json,
-                &format!(
-                    "{} is paused; nothing comes until narad topic resume",
-                    args.topic
-                ),
-            );
-        }
+        until(self.note_settings(session), self.wished(Wish::Finish)).await;
         let (worked, result) = session
             .worker(&args.topic, options)
             .warnings(move |text| note(as_json, text))
             .run(async |task| self.job(task).await, stop)
             .await;
         let totals = Totals {
-            records: worked.acknowledged + worked.failed + worked.unsettled + worked.given_back,
+            records: worked.acknowledged
+                + worked.failed
+                + worked.unsettled
+                + worked.given_back
+                + worked.postponed
+                + worked.rejected,
             bytes: self.bytes.get(),
             took: began.elapsed(),
         };
         let result = result
             .map_err(|error| self.explain(error))
             .and_then(|()| self.outcome(totals.records));
-        let mut remaining = None;
+        let mut remaining = BTreeMap::new();
         if result.is_ok() && *self.wish.borrow() == Wish::Work {
-            let asking = remaining::describe(session, &args.topic);
-            let topic = until(asking, self.wished(Wish::Finish)).await;
-            remaining = topic.and_then(|topic| Some(Remaining::of(&topic.ok()?)));
+            let asking = self.topics.names().map(async |name| {
+                let topic = remaining::describe(session, name).await;
+                (name, topic.ok().as_ref().map(Remaining::of))
+            });
+            remaining.extend(
+                until(join_all(asking), self.wished(Wish::Finish))
+                    .await
+                    .unwrap_or_default(),
+            );
         }
         if result.is_ok() || totals.records > 0 {
-            report(as_json, &totals, worked, remaining);
+            report(as_json, &totals, worked, &remaining);
         }
         session.close().await;
         result
     }
 
+    /// Names the topics whose settings keep the worker from doing as it was told.
+    async fn note_settings(&self, session: &Session) {
+        for name in self.topics.names() {
+            let Ok(located) = session.locate(name).await else {
+                return;
+            };
+            let settings = located.topic.all_settings;
+            if settings.paused && !self.args.until_empty {
+                note(
+                    session.json,
+                    &format!("{name} is paused; nothing comes until narad topic resume"),
+                );
+            }
+            if settings.dead_letter.is_empty() && !self.args.reject_on.is_empty() {
+                let text = format!(
+                    "{name} has no dead-letter topic, so --reject-on can only retry; see narad topic alter --dead-letter"
+                );
+                note(session.json, &text);
+            }
+        }
+    }
+
     async fn job(&self, task: Task) -> Result<(), Failure> {
         let started = match reader_is_gone() {
             true => Err(NoStart::Program(CliError::reader_gone())),
-            false => self.program.start(&self.args.topic, &task),
+            false => self.program.start(&task),
         };
         let running = started.map_err(|why| match why {
             NoStart::Record(failure) => failure,
@@ -199,7 +257,7 @@ impl Run<'_> {
                 return pending().await;
             };
             tokio::time::sleep(limit).await;
-            format!("ran longer than {}", humantime::format_duration(limit)).into()
+            Failure::timed_out(limit)
         };
         let end = async {
             let overdue = until(overdue, self.wished(Wish::EndCommands)).await;
@@ -219,8 +277,16 @@ impl Run<'_> {
             // The worker gives back uncounted what fails while it stops.
             until(self.wished(Wish::Finish), tokio::time::sleep(SIGNAL_LAG)).await;
         }
+        let is_in = |codes: &[u8]| {
+            codes
+                .iter()
+                .any(|code| exit.status.code() == Some((*code).into()))
+        };
+        let is_stopped = exit.is_by_stop_signal() && *self.wish.borrow() > Wish::Work;
         Err(match self.program.loss() {
             Some(loss) => Failure::not_started(loss),
+            None if is_in(&self.args.postpone_on) => Failure::postpone(self.args.postpone_for),
+            None if is_in(&self.args.reject_on) && !is_stopped => Failure::reject(exit.reason()),
             None if exit.is_no_start() => Failure::not_started(exit.reason()),
             None => exit.reason().into(),
         })
@@ -308,15 +374,26 @@ fn note(as_json: bool, text: &str) {
 }
 
 /// The totals. Standard output belongs to the commands.
-fn report(as_json: bool, totals: &Totals, worked: Worked, remaining: Option<Remaining>) {
+fn report(
+    as_json: bool,
+    totals: &Totals,
+    worked: Worked,
+    remaining: &BTreeMap<&str, Option<Remaining>>,
+) {
+    let has_several = remaining.len() > 1;
     if as_json {
         let mut totals = totals.json(&[
             ("acknowledged", worked.acknowledged),
             ("failed", worked.failed),
             ("delivered_again", worked.unsettled),
             ("given_back", worked.given_back),
+            ("postponed", worked.postponed),
+            ("rejected", worked.rejected),
         ]);
-        totals["remaining"] = serde_json::json!(remaining);
+        totals["remaining"] = serde_json::json!(remaining.values().next().filter(|_| !has_several));
+        if has_several {
+            totals["remaining_by_topic"] = serde_json::json!(remaining);
+        }
         let _ = writeln!(std::io::stderr(), "{totals}");
         return;
     }
@@ -330,6 +407,14 @@ fn report(as_json: bool, totals: &Totals, worked: Worked, remaining: Option<Rema
     let volume = totals.volume();
     let mut text =
         format!("{records} records run, {acknowledged} acknowledged, {failed} failed ({volume})");
+    for (count, what) in [
+        (worked.postponed, "postponed"),
+        (worked.rejected, "rejected"),
+    ] {
+        if count > 0 {
+            text.push_str(&format!("; {} {what}", units::count(count)));
+        }
+    }
     if worked.unsettled > 0 {
         text.push_str(&format!(
             "; {unsettled} were not settled, and may be delivered again"
@@ -342,7 +427,16 @@ fn report(as_json: bool, totals: &Totals, worked: Worked, remaining: Option<Rema
         ));
     }
     note(false, &text);
-    if let Some(remaining) = remaining {
-        remaining.tell();
+    for (name, left) in remaining {
+        for line in left.iter().flat_map(Remaining::lines) {
+            note(
+                false,
+                &if has_several {
+                    format!("{name}: {line}")
+                } else {
+                    line
+                },
+            );
+        }
     }
 }

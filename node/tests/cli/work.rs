@@ -1,6 +1,8 @@
 //! `narad work` with real commands. Commands wait for files, so no test depends on how long something takes.
 
 mod harmless;
+mod outcomes;
+mod topics;
 
 use crate::json_lines;
 use crate::setup::{fails, founding, produce};
@@ -80,7 +82,11 @@ impl Queue {
     }
 
     fn command(&self, flags: &str, script: &str) -> Command {
-        let mut command = narad(&self.server, &["work", "t", "--json"]);
+        self.command_for("t", flags, script)
+    }
+
+    fn command_for(&self, topics: &str, flags: &str, script: &str) -> Command {
+        let mut command = narad(&self.server, &["work", topics, "--json"]);
         let file = |name| File::create(self.cluster.dir.join(name)).unwrap();
         command
             .args(flags.split_whitespace())
@@ -124,12 +130,16 @@ impl Queue {
 
     /// Acknowledged, failed, not settled.
     fn totals(&self) -> [u64; 3] {
+        self.counts(["acknowledged", "failed", "delivered_again"])
+    }
+
+    fn counts(&self, names: [&str; 3]) -> [u64; 3] {
         let errors = self.text("errors");
         let line = errors
             .lines()
             .rfind(|line| line.contains("\"acknowledged\""));
         let totals: Value = serde_json::from_str(line.expect(&errors)).unwrap();
-        ["acknowledged", "failed", "delivered_again"].map(|name| totals[name].as_u64().unwrap())
+        names.map(|name| totals[name].as_u64().unwrap())
     }
 
     /// Takes so many records; each as its value and its count of deliveries.

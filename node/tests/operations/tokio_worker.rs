@@ -322,3 +322,87 @@ fn a_suspect_runs_alone_and_goes_back_uncounted_if_the_stop_comes_first() {
         assert_eq!(worked.unwrap().acknowledged, 2);
     });
 }
+
+#[test]
+fn a_hung_handler_is_retried_and_its_thread_keeps_its_slot() {
+    let settings = "--max-deliveries 3 --dead-letter dead --retry-backoff 10ms";
+    let (_cluster, client) = queue("worker-time-limit", settings);
+    run(async {
+        produce(&client, &["job"]).await;
+        let (began, mut runs) = mpsc::unbounded_channel();
+        let handler = move |task: Task| {
+            began.send((task.hold_slot(), task)).unwrap();
+            pending()
+        };
+        let mut options = counted(1, 2);
+        options.time_limit = Some(Duration::from_millis(500));
+        let watching = async {
+            let (_slot, task) = runs.recv().await.unwrap();
+            let retry = client.consume("t", 1, PATIENCE).await.unwrap();
+            assert!(task.lease_lost());
+            client
+                .nack("t", &[retry[0].lease], Duration::ZERO)
+                .await
+                .unwrap();
+            sleep(Duration::from_millis(300)).await;
+            assert!(runs.is_empty());
+        };
+        let (worked, ()) = join(client.work("t", options, pending(), handler), watching).await;
+        assert_eq!(worked.unwrap().failed, 2);
+        let dead = client.consume_full("dead", 1, PATIENCE).await.unwrap();
+        assert_eq!(
+            dead[0].record.extras.header("narad.reason").unwrap(),
+            b"ran longer than 500ms"
+        );
+    });
+}
+
+#[test]
+fn plain_calls_postpone_reject_and_cancel() {
+    let (_cluster, client) = queue(
+        "worker-plain",
+        "--max-deliveries 2 --dead-letter dead --dedup-until-done",
+    );
+    run(async {
+        for (name, partitions) in [("t", 1), ("new", 2)] {
+            let topic = client.ensure_topic(name, 2, &Default::default()).await;
+            assert_eq!(topic.unwrap().partitions.len(), partitions);
+        }
+        let take = async || {
+            let job = client.consume("t", 1, PATIENCE).await.unwrap().remove(0);
+            assert_eq!(job.deliveries, 1);
+            [job.lease]
+        };
+        let record = Record::new("job").dedup_id("id");
+        client.produce_full("t", record.clone()).await.unwrap();
+        assert_eq!(
+            client
+                .postpone("t", &take().await, Duration::ZERO)
+                .await
+                .unwrap(),
+            [Ok(())]
+        );
+        take().await;
+        assert_eq!(
+            client.cancel("t", b"id", None).await.unwrap(),
+            narad_client::CancelOutcome::Running
+        );
+        client.produce_full("t", record).await.unwrap();
+        assert_eq!(
+            client.reject("t", &take().await, "no").await.unwrap(),
+            [Ok(())]
+        );
+        let consuming = client.with(async |client| {
+            let mut consumer = client.consumer("dead", Default::default());
+            let batch = consumer.next().await?;
+            let refused = consumer.reject(&batch, "no").await.unwrap_err();
+            assert_eq!(refused.code(), Some(ErrorCode::Refused));
+            assert_eq!(
+                consumer.postpone(&batch, 0).await?,
+                [narad_wire::client::Settled::Done]
+            );
+            Ok(consumer.next().await?[0].deliveries)
+        });
+        assert_eq!(consuming.await.unwrap(), 1);
+    });
+}

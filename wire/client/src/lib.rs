@@ -15,10 +15,10 @@ use std::time::Duration;
 use tokio::sync::{Semaphore, mpsc, oneshot};
 
 pub use narad_wire::client::WallMs;
+pub use narad_wire::client::{CancelOutcome, Failure, SlotGuard, Task, Worked, WorkerOptions};
 pub use narad_wire::client::{
     Credentials, FullRecord, Lease, Produced, Record, Stored, random_dedup_id, set_consumer_name,
 };
-pub use narad_wire::client::{Failure, Task, Worked, WorkerOptions};
 pub use narad_wire::error::{ErrorCode, WireError, WireFault};
 pub use narad_wire::{credentials, view};
 
@@ -277,6 +277,50 @@ impl Client {
                 .await
         })
         .await
+    }
+
+    /// The records are delivered again after `delay`, and this delivery does not count.
+    pub async fn postpone(&self, topic: &str, leases: &[Lease], delay: Duration) -> Settled {
+        let (topic, leases) = (topic.to_owned(), leases.to_vec());
+        self.with(async move |client| client.postpone(&topic, &leases, millis(delay)).await)
+            .await
+    }
+
+    /// The records become dead letters at once. Without a dead-letter topic, each lease is refused and goes on.
+    pub async fn reject(&self, topic: &str, leases: &[Lease], reason: &str) -> Settled {
+        let (topic, leases, reason) = (topic.to_owned(), leases.to_vec(), reason.to_owned());
+        self.with(async move |client| client.reject(&topic, &leases, &reason).await)
+            .await
+    }
+
+    /// Ends the unfinished record with this id and key, and frees the id. The topic needs `dedup_until_done`.
+    ///
+    /// # Errors
+    /// [`WireError`]; see [`WireError::outcome_unknown`].
+    pub async fn cancel(
+        &self,
+        topic: &str,
+        dedup_id: &[u8],
+        key: Option<&[u8]>,
+    ) -> Result<CancelOutcome, WireError> {
+        let (topic, id, key) = (topic.to_owned(), dedup_id.to_vec(), key.map(<[u8]>::to_vec));
+        self.with(async move |client| client.cancel(&topic, &id, key.as_deref()).await)
+            .await
+    }
+
+    /// Creates a topic unless it exists. One that exists is returned as it is, whatever its partitions and settings.
+    ///
+    /// # Errors
+    /// [`WireError`]; calling again is harmless.
+    pub async fn ensure_topic(
+        &self,
+        name: &str,
+        partitions: u32,
+        settings: &view::Settings,
+    ) -> Result<view::TopicView, WireError> {
+        let (name, settings) = (name.to_owned(), settings.clone());
+        self.with(async move |client| client.ensure_topic(&name, partitions, &settings).await)
+            .await
     }
 
     /// The leases last for `visibility` from now.

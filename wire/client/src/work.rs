@@ -12,6 +12,8 @@ impl Client {
     /// Runs `handler` as a task for each record, until `stop` completes. It extends the lease meanwhile, acks on `Ok`,
     /// and gives the record back after an error or a panic. Dropping this future is a stop that nobody waits for.
     ///
+    /// `topics` is one topic, or a list: `urgent,normal` in strict order, `urgent=3,normal=1` by weight.
+    ///
     /// # Errors
     /// [`WireError`] that no waiting cures, as an unknown topic. Outages are waited out.
     ///
@@ -19,18 +21,24 @@ impl Client {
     /// Outside a tokio runtime.
     pub async fn work<F: Future<Output = Result<(), Failure>> + Send + 'static>(
         &self,
-        topic: &str,
+        topics: &str,
         options: WorkerOptions,
         stop: impl Future<Output = ()>,
         handler: impl Fn(Task) -> F + Send + Sync + 'static,
     ) -> Result<Worked, WireError> {
-        let (topic, handler) = (topic.to_owned(), Arc::new(handler));
+        let (topics, handler) = (topics.to_owned(), Arc::new(handler));
         let runtime = tokio::runtime::Handle::current();
-        let spawn = async move |task| {
+        let spawn = async move |task: Task| {
             let handler = handler.clone();
             // A set aborts its task when it is dropped, as at the end of the grace.
             let mut one = JoinSet::new();
-            one.spawn_on(async move { handler(task).await }, &runtime);
+            // An abort cannot stop a handler that blocks its thread.
+            let slot = task.hold_slot();
+            let handling = async move {
+                let _slot = slot;
+                handler(task).await
+            };
+            one.spawn_on(handling, &runtime);
             let ended = one.join_next().await.expect("it has a task");
             ended.unwrap_or_else(|error| match error.try_into_panic() {
                 Ok(payload) => Err(Failure::of_panic(&*payload)),
@@ -40,7 +48,7 @@ impl Client {
         let (go_on, stopped) = oneshot::channel::<()>();
         let mut working = pin!(self.with(move |client| async move {
             let stopped = async { drop(stopped.await) };
-            let (worked, result) = client.worker(&topic, options).run(spawn, stopped).await;
+            let (worked, result) = client.worker(&topics, options).run(spawn, stopped).await;
             result.map(|()| worked)
         }));
         let (mut stop, mut go_on) = (pin!(stop), Some(go_on));

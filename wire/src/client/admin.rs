@@ -109,6 +109,27 @@ impl<R: Runtime> Client<R> {
         check_adopted(settings, &created).map(|()| created)
     }
 
+    /// Creates a topic unless it exists. One that exists is returned as it is, whatever its partitions and settings.
+    ///
+    /// # Errors
+    /// [`WireError`]; calling again is harmless.
+    pub async fn ensure_topic(
+        &self,
+        name: &str,
+        partitions: u32,
+        settings: &Settings,
+    ) -> Result<TopicView, WireError> {
+        match self
+            .create_topic_with(name, partitions, None, settings)
+            .await
+        {
+            Err(error) if error.code() == Some(ErrorCode::TopicExists) => {
+                self.describe_topic(name).await
+            }
+            created => created,
+        }
+    }
+
     /// Changes the named settings of a topic to the values in `settings` and leaves the others.
     ///
     /// # Errors

@@ -127,6 +127,15 @@ impl<R: Runtime> Shared<R> {
         Duration::from_millis(self.visibility_ms().into())
     }
 
+    /// How long settling waits for an owner. The application's other leases run meanwhile.
+    fn patience(&self) -> Duration {
+        self.locator
+            .client()
+            .options()
+            .deadline
+            .min(self.visibility() / 3)
+    }
+
     /// What a poll may ask for now.
     fn ask(&self) -> Ask {
         let pollers = self.pollers.borrow().len();
@@ -332,6 +341,65 @@ impl<R: Runtime> Consumer<R> {
         settle_all(&self.shared, &held(deliveries), verdict).await
     }
 
+    /// Gives records back for delivery after `delay_ms`. Their delivery does not count.
+    ///
+    /// # Errors
+    /// [`WireError`] if it is refused, as while a member is too old. The leases then go on.
+    pub async fn postpone<T>(
+        &self,
+        deliveries: &[Delivery<T>],
+        delay_ms: u32,
+    ) -> Result<Vec<Settled>, WireError> {
+        self.try_settle(deliveries, Verdict::Postponed(delay_ms))
+            .await
+    }
+
+    /// Makes dead letters of the records at once, with this reason.
+    ///
+    /// # Errors
+    /// As [`Self::postpone`]; also if the topic has no dead-letter topic.
+    pub async fn reject<T>(
+        &self,
+        deliveries: &[Delivery<T>],
+        reason: &str,
+    ) -> Result<Vec<Settled>, WireError> {
+        self.try_settle(deliveries, Verdict::Rejected(reason.into()))
+            .await
+    }
+
+    /// Settles through any node. [`Settled`] cannot tell of a refusal, so that is an error.
+    async fn try_settle<T>(
+        &self,
+        deliveries: &[Delivery<T>],
+        how: Verdict,
+    ) -> Result<Vec<Settled>, WireError> {
+        let (locator, mut all) = (&self.shared.locator, Vec::new());
+        for part in deliveries.chunks(limits::BATCH_MAX_RECORDS) {
+            let leases = Vec::from_iter(part.iter().map(|one| one.lease));
+            let asked = locator.client().settle_patiently(
+                locator.topic(),
+                &leases,
+                how.clone(),
+                self.shared.patience(),
+            );
+            match asked.await {
+                Err(error) if error.is_transient() => {
+                    all.extend(part.iter().map(|_| Settled::Unknown))
+                }
+                results => {
+                    for result in results? {
+                        let outcome = settled(result.clone());
+                        if outcome == Settled::Unknown && !is_open(&result) {
+                            result?;
+                        }
+                        all.push(outcome);
+                    }
+                }
+            }
+        }
+        Ok(all)
+    }
+
     /// Keeps records invisible to others for `visibility_ms` from now.
     pub async fn extend<T>(&self, deliveries: &[Delivery<T>], visibility_ms: u32) -> Vec<Settled> {
         self.settle(deliveries, Settle::Extend { visibility_ms })
@@ -426,10 +494,8 @@ async fn settle_at<R: Runtime>(
     if !open.is_empty() {
         shared.locator.suspect();
         let again: Vec<Lease> = open.iter().map(|at| leases[*at]).collect();
-        // The application's other leases run meanwhile.
-        let patience = client.options().deadline.min(shared.visibility() / 3);
         let results = client
-            .settle_patiently(topic, &again, how.clone(), patience)
+            .settle_patiently(topic, &again, how.clone(), shared.patience())
             .await;
         for (at, result) in open.into_iter().zip(results.unwrap_or_default()) {
             out[at] = settled(result);

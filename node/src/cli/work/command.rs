@@ -42,9 +42,9 @@ pub(super) enum NoStart {
 }
 
 impl Program {
-    pub(super) fn start(&self, topic: &str, task: &Task) -> Result<Running, NoStart> {
+    pub(super) fn start(&self, task: &Task) -> Result<Running, NoStart> {
         let path = self.locate().map_err(NoStart::Program)?;
-        let (variables, record_bytes) = environment::of(topic, task);
+        let (variables, record_bytes) = environment::of(task);
         let spawn = |by_shell| Running::spawn(self.exec(&path, by_shell, &variables)?, task);
         let errno = |error: &io::Error| error.raw_os_error().map(Errno::from_raw);
         let started = spawn(false).or_else(|error| match errno(&error) {

@@ -14,13 +14,13 @@ const VALUE_MAX_BYTES: usize = 127 << 10;
 const OMITTED: &str = "NARAD_OMITTED";
 
 /// All variables of a command, and the bytes of those that the record's key and headers make.
-pub(super) fn of(topic: &str, task: &Task) -> (BTreeMap<OsString, OsString>, usize) {
+pub(super) fn of(task: &Task) -> (BTreeMap<OsString, OsString>, usize) {
     let inherited = std::env::vars_os().filter(|(name, _)| {
         let begins = |start: &str| name.as_bytes().starts_with(start.as_bytes());
         !(name == "NARAD_KEY" || name == OMITTED || begins("NARAD_HEADER_") || begins("NARAD_HEX_"))
     });
     let place = [
-        ("NARAD_TOPIC", topic.to_owned()),
+        ("NARAD_TOPIC", task.topic().to_owned()),
         ("NARAD_PARTITION", task.lease.partition.0.to_string()),
         ("NARAD_OFFSET", task.lease.offset.0.to_string()),
         ("NARAD_DELIVERIES", task.deliveries.to_string()),

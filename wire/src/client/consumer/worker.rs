@@ -1,34 +1,37 @@
 //! The worker loop: leases as many records as there are free handlers, and settles each as its handler ends.
 //!
-//! What this file keeps true: there is one poll at a time, for no more records than can start, and none while a
+//! What this file keeps true: no more records are kept than can start, and no poll begins while a
 //! record that has to run alone is held. A stop ends every wait within a bound.
 
 mod acks;
 mod empty;
 mod failure;
 mod job;
+mod polls;
 mod starts;
+mod task;
+mod topics;
 
 pub use failure::Failure;
+pub use task::{SlotGuard, Task};
+pub use topics::Topics;
 
 use super::{Consumer, ConsumerOptions};
-use crate::client::calls::{ConsumeRequest, Leased};
 use crate::client::handle::Client;
+use crate::client::locator::Locator;
 use crate::client::model::Lease;
-use crate::convert::FullRecord;
 use crate::error::{ErrorCode, WireError, WireFault};
 use crate::limits;
 use crate::runtime::Runtime;
 use futures::channel::mpsc;
-use futures::future::{Either, join, pending, select};
+use futures::future::{Either, join3, pending, select};
 use futures::{FutureExt, StreamExt};
 use job::Job;
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::pin::pin;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 use tokio::sync::watch;
 
 /// How a [`Worker`] works. Begin with [`WorkerOptions::new`].
@@ -46,6 +49,8 @@ pub struct WorkerOptions {
     /// Ends when no handler runs and no record has been due for a second. Due records that wait for other consumers'
     /// jobs are waited for. A pause is an error, and so is any other obstacle or outage that outlasts the client's deadline.
     pub until_empty: bool,
+    /// A handler that runs longer is dropped, and its record is retried with that reason. See [`Task::hold_slot`].
+    pub time_limit: Option<Duration>,
 }
 
 impl WorkerOptions {
@@ -58,27 +63,20 @@ impl WorkerOptions {
             grace: Duration::from_millis(limits::WORKER_GRACE_MS),
             count: None,
             until_empty: false,
+            time_limit: None,
         }
     }
-}
 
-/// What a handler is given.
-#[derive(Clone, Debug)]
-pub struct Task {
-    /// The record.
-    pub record: FullRecord,
-    /// Where the record is. The worker extends and settles it.
-    pub lease: Lease,
-    /// Deliveries of the record, this one included.
-    pub deliveries: u32,
-    lost: Arc<AtomicBool>,
-}
-
-impl Task {
-    /// Whether the record has gone to another consumer, or its topic is deleted. The handler's result is then ignored.
-    #[must_use]
-    pub fn lease_lost(&self) -> bool {
-        self.lost.load(Ordering::Relaxed)
+    fn check(&self) -> Result<(), WireError> {
+        let most = limits::BATCH_MAX_RECORDS;
+        let message = if !(1..=most).contains(&(self.concurrency as usize)) {
+            format!("a worker's concurrency can be 1 to {most}")
+        } else if self.time_limit == Some(Duration::ZERO) {
+            "a worker's time limit cannot be zero; None is no limit".into()
+        } else {
+            return Ok(());
+        };
+        Err(WireFault::new(ErrorCode::Invalid, message).into())
     }
 }
 
@@ -94,6 +92,10 @@ pub struct Worked {
     pub unsettled: u64,
     /// Cut short by the stop. They are due at once, and their delivery does not count.
     pub given_back: u64,
+    /// Put off by their handler. Their delivery does not count.
+    pub postponed: u64,
+    /// Made dead letters by their handler.
+    pub rejected: u64,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -107,8 +109,8 @@ enum Phase {
 
 /// A record that is leased and not settled yet.
 struct Held {
-    /// Only in an ordered topic.
-    key: Option<Vec<u8>>,
+    /// With its topic's index. Only in an ordered topic.
+    key: Option<(usize, Vec<u8>)>,
     alone: bool,
     /// Its handler has ended and the rest takes long, so another record may have its place.
     is_slow: bool,
@@ -118,9 +120,37 @@ struct Held {
     is_on_trial: bool,
 }
 
-/// Runs a handler for each record of a topic. Not `Send`.
-pub struct Worker<R: Runtime> {
+/// One of a worker's topics.
+struct Source<R: Runtime> {
+    index: usize,
+    topic: Arc<str>,
     consumer: Consumer<R>,
+    is_cut_off: Cell<bool>,
+    /// Until then, probes do not wait for slow owners.
+    hurry_until: Cell<Option<Instant>>,
+}
+
+impl<R: Runtime> Source<R> {
+    fn locator(&self) -> &Locator<R> {
+        &self.consumer.shared.locator
+    }
+}
+
+/// A record's place among the worker's held records, and in the cluster.
+#[derive(Clone, Copy)]
+struct JobId {
+    number: u64,
+    /// The index of its topic.
+    source: usize,
+    lease: Lease,
+}
+
+/// Runs a handler for each record of its topics. Not `Send`.
+pub struct Worker<R: Runtime> {
+    client: Client<R>,
+    topics: Result<Topics, WireError>,
+    sources: Vec<Source<R>>,
+    long_polls: watch::Sender<polls::LongPolls>,
     options: WorkerOptions,
     warn: Box<dyn Fn(&str)>,
     phase: watch::Sender<Phase>,
@@ -129,19 +159,37 @@ pub struct Worker<R: Runtime> {
     acks: acks::Acks,
     starts: starts::Starts,
     worked: RefCell<Worked>,
-    is_cut_off: Cell<bool>,
+    /// Handlers that are past the time limit, and may still run.
+    overrunning: Cell<usize>,
 }
 
 impl<R: Runtime> Client<R> {
-    /// A worker for one topic. It leases nothing before [`Worker::run`].
+    /// A worker for one topic, or for a list of [`Topics`] as in `urgent,normal`. It leases nothing before [`Worker::run`].
     #[must_use]
-    pub fn worker(&self, topic: &str, options: WorkerOptions) -> Worker<R> {
+    pub fn worker(&self, topics: &str, options: WorkerOptions) -> Worker<R> {
         let leasing = ConsumerOptions {
             visibility_ms: options.visibility_ms,
             ..ConsumerOptions::default()
         };
-        Worker {
+        let topics = topics.parse::<Topics>();
+        let source = |(index, topic): (usize, &str)| Source {
+            index,
+            topic: topic.into(),
             consumer: self.consumer_without_polls(topic, leasing),
+            is_cut_off: Cell::new(false),
+            hurry_until: Cell::new(None),
+        };
+        let sources = topics
+            .iter()
+            .flat_map(Topics::names)
+            .enumerate()
+            .map(source)
+            .collect();
+        Worker {
+            client: self.clone(),
+            topics,
+            sources,
+            long_polls: watch::Sender::default(),
             options,
             warn: Box::new(|text| tracing::warn!("{text}")),
             phase: watch::Sender::new(Phase::Working),
@@ -149,7 +197,7 @@ impl<R: Runtime> Client<R> {
             acks: acks::Acks::default(),
             starts: starts::Starts::default(),
             worked: RefCell::default(),
-            is_cut_off: Cell::new(false),
+            overrunning: Cell::new(0),
         }
     }
 }
@@ -182,6 +230,7 @@ impl<R: Runtime> Worker<R> {
         let (arrivals, jobs) = mpsc::unbounded();
         let fetching = self.fetch(arrivals).inspect(|result| {
             self.acks.close();
+            self.long_polls.send_modify(|polls| polls.are_over = true);
             if let Err(error) = result {
                 self.enter(Phase::Stopping);
                 if !self.held.borrow().is_empty() {
@@ -195,26 +244,24 @@ impl<R: Runtime> Worker<R> {
         let stopping = async {
             until(stop, self.reached(Phase::Stopping)).await;
             self.enter(Phase::Stopping);
-            self.client().runtime().sleep(self.options.grace).await;
+            self.client.runtime().sleep(self.options.grace).await;
             self.enter(Phase::Over);
             pending::<std::convert::Infallible>().await
         };
+        let all = join3(fetching, working, self.run_long_polls());
         // The stop is looked at first, so that no handler starts after it.
-        let result = match select(pin!(stopping), pin!(join(fetching, working))).await {
+        let result = match select(pin!(stopping), pin!(all)).await {
             Either::Left((never, _)) => match never {},
-            Either::Right(((result, ()), _)) => result,
+            Either::Right(((result, ..), _)) => result,
         };
-        self.client().pool().confirm().await;
+        self.client.pool().confirm().await;
         let obstacle = self.starts.obstacle.take();
         (self.worked.take(), obstacle.map_or(result, Err))
     }
 
     async fn fetch(&self, arrivals: mpsc::UnboundedSender<Job>) -> Result<(), WireError> {
-        let most = limits::BATCH_MAX_RECORDS;
-        if !(1..=most).contains(&(self.options.concurrency as usize)) {
-            let message = format!("a worker's concurrency can be 1 to {most}");
-            return Err(WireFault::new(ErrorCode::Invalid, message).into());
-        }
+        self.options.check()?;
+        let mut schedule = topics::Schedule::new(&self.topics.clone()?);
         let (count, mut number) = (self.options.count.unwrap_or(u64::MAX), 0);
         let mut stall = empty::Stall::default();
         while number < count {
@@ -230,53 +277,81 @@ impl<R: Runtime> Worker<R> {
                 self.when_held(|held| !held.values().any(|one| one.is_acking))
                     .await;
             }
-            let may_end = self.options.until_empty && self.held.borrow().is_empty();
-            let Some(polled) = until(self.poll(room, acks, may_end), self.last_call()).await else {
-                break;
-            };
-            let Some((Leased { records, alone, .. }, visibility_ms)) = polled? else {
-                self.acks.close();
-                let pause = self.sleep(limits::CLIENT_PAUSE_MAX_MS);
-                until(pause, self.reached(Phase::Stopping)).await;
-                continue;
-            };
-            if records.is_empty() && parks {
-                if may_end {
-                    let looked = until(self.is_empty(&mut stall), self.reached(Phase::Stopping));
-                    if looked.await.unwrap_or(Ok(true))? {
-                        break;
-                    }
+            let may_end = self.may_end();
+            match until(self.poll(room, acks, &mut schedule), self.last_call()).await {
+                None => break,
+                Some(Ok(Some(batch))) => {
+                    stall = empty::Stall::default();
+                    number = self.admit(batch, number, &arrivals);
                 }
-                // A node that answers an empty poll at once must not be asked in a tight loop.
-                self.sleep(limits::CLIENT_PAUSE_MS).await;
-            }
-            let is_ordered = self.consumer.shared.locator.known().is_ordered;
-            for delivery in records {
-                let key = delivery.record.key.as_ref().filter(|_| is_ordered).cloned();
-                let one = Held {
-                    key,
-                    alone,
-                    is_slow: false,
-                    is_acking: false,
-                    is_on_trial: false,
-                };
-                stall = empty::Stall::default();
-                self.held.send_modify(|held| drop(held.insert(number, one)));
-                // The receiver lives as long as this loop.
-                let _ = arrivals.unbounded_send(Job {
-                    number,
-                    delivery,
-                    visibility_ms,
-                });
-                number += 1;
+                Some(Ok(None)) if !parks => {}
+                Some(Ok(None)) => {
+                    if may_end {
+                        let looked =
+                            until(self.are_empty(&mut stall), self.reached(Phase::Stopping));
+                        if looked.await.unwrap_or(Ok(true))? {
+                            break;
+                        }
+                    }
+                    // A node that answers an empty poll at once must not be asked in a tight loop.
+                    self.sleep(limits::CLIENT_PAUSE_MS).await;
+                }
+                Some(Err(error)) if may_end || !polls::is_outage(&error) => return Err(error),
+                Some(Err(_)) => {
+                    self.acks.close();
+                    let pause = self.sleep(limits::CLIENT_PAUSE_MAX_MS);
+                    until(pause, self.reached(Phase::Stopping)).await;
+                }
             }
         }
         Ok(())
     }
 
+    /// Whether empty topics, or an outage, would end the worker now.
+    fn may_end(&self) -> bool {
+        self.options.until_empty && self.held.borrow().is_empty()
+    }
+
+    /// Makes jobs of the records, from this number on, and returns the next number.
+    fn admit(
+        &self,
+        batch: polls::Batch,
+        mut number: u64,
+        arrivals: &mpsc::UnboundedSender<Job>,
+    ) -> u64 {
+        let source = batch.source;
+        let is_ordered = self.sources[source].locator().known().is_ordered;
+        for delivery in batch.leased.records {
+            let key = delivery.record.key.as_ref().filter(|_| is_ordered);
+            let one = Held {
+                key: key.map(|key| (source, key.clone())),
+                alone: batch.leased.alone,
+                is_slow: false,
+                is_acking: false,
+                is_on_trial: false,
+            };
+            self.held.send_modify(|held| drop(held.insert(number, one)));
+            // The receiver lives as long as the fetching.
+            let _ = arrivals.unbounded_send(Job {
+                id: JobId {
+                    number,
+                    source,
+                    lease: delivery.lease,
+                },
+                delivery,
+                visibility_ms: batch.visibility_ms,
+            });
+            number += 1;
+        }
+        number
+    }
+
     /// Waits for room. Acks wait for the next poll, unless they leave no room for one.
     async fn when_free(&self) {
-        self.acks.open();
+        // With several topics, the next poll may be for another one.
+        if self.sources.len() == 1 {
+            self.acks.open();
+        }
         self.when_held(|held| self.room(held) > 0 || self.acks.are_waiting())
             .await;
         if self.room(&self.held.borrow()) == 0 {
@@ -296,66 +371,18 @@ impl<R: Runtime> Worker<R> {
             .filter(|one| one.is_slow && !one.is_acking)
             .count();
         let busy = held.len() - acking - slow.min(limits::SETTLES_REPEATED_MAX);
-        u64::from(self.options.concurrency).saturating_sub(busy as u64)
+        u64::from(self.options.concurrency).saturating_sub((busy + self.overrunning.get()) as u64)
     }
 
-    /// Records and how long their leases last, or `None` in an outage. It goes through one node, since polls at
-    /// every owner would bring more than there is room for. For a worker that `may_end`, an outage is an error.
-    async fn poll(
-        &self,
-        room: u64,
-        acks: acks::Queued,
-        may_end: bool,
-    ) -> Result<Option<(Leased, u32)>, WireError> {
-        let shared = &self.consumer.shared;
-        let polled = async {
-            shared.locator.fresh().await?;
-            let ask = ConsumeRequest {
-                max_records: u32::try_from(room).unwrap_or(u32::MAX),
-                max_bytes: shared.options.max_bytes,
-                // The acks' results must not wait. With no wait at all, a hanging owner would hold them up.
-                wait_ms: if acks.is_empty() {
-                    limits::WORKER_WAIT_MS
-                } else {
-                    1
-                },
-                // Named, so that a change of the topic's setting cannot outrun the extensions.
-                visibility_ms: shared.visibility_ms(),
-                local_only: false,
-            };
-            let leased = self.lease_and_ack(ask, acks).await?;
-            Ok::<_, WireError>((leased, ask.visibility_ms))
-        };
-        let topic = self.topic();
-        match polled.await {
-            Ok(leased) => {
-                if self.is_cut_off.replace(false) {
-                    (self.warn)(&format!("{topic} can be consumed again"));
-                }
-                Ok(Some(leased))
-            }
-            Err(error) if may_end => Err(error),
-            Err(error) if error.is_transient() || error.code() == Some(ErrorCode::Dead) => {
-                if !self.is_cut_off.replace(true) {
-                    (self.warn)(&format!("cannot consume {topic}, still trying: {error}"));
-                }
-                Ok(None)
-            }
-            Err(error) => Err(error),
-        }
-    }
-
-    fn client(&self) -> &Client<R> {
-        self.consumer.shared.locator.client()
-    }
-
-    fn topic(&self) -> &str {
-        self.consumer.shared.locator.topic()
+    fn tell(&self, id: JobId, what: &str) {
+        let topic = &self.sources[id.source].topic;
+        let (partition, offset) = (id.lease.partition.0, id.lease.offset.0);
+        (self.warn)(&format!("{topic}/{partition}@{offset} {what}"));
     }
 
     async fn sleep(&self, ms: u64) {
         let time = Duration::from_millis(ms);
-        self.client().runtime().sleep(time).await;
+        self.client.runtime().sleep(time).await;
     }
 
     fn enter(&self, next: Phase) {

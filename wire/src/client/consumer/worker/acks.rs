@@ -86,16 +86,16 @@ impl<R: Runtime> Worker<R> {
     /// Polls any one node. Only the first that is tried gets the acks.
     pub(super) async fn lease_and_ack(
         &self,
+        topic: &str,
         ask: ConsumeRequest,
         acks: Queued,
     ) -> Result<Leased, WireError> {
-        let (client, acks) = (self.client(), RefCell::new(acks));
+        let (client, acks) = (&self.client, RefCell::new(acks));
         let deadline = client.options().deadline + Duration::from_millis(ask.wait_ms.into());
         let attempt = async |node, addr, time| {
             let (leases, senders): (Vec<_>, Vec<_>) = acks.take().into_iter().unzip();
             let asked = (ask, &leases[..]);
-            let leased =
-                calls::lease(client.runtime(), &node, &addr, time, self.topic(), asked).await;
+            let leased = calls::lease(client.runtime(), &node, &addr, time, topic, asked).await;
             let mut leased = leased.inspect_err(|_| self.acks.close())?;
             let mut results = std::mem::take(&mut leased.acked).into_iter();
             for (lease, sender) in leases.iter().zip(senders) {

@@ -1,8 +1,8 @@
-//! Decides whether a worker that runs until its topic is empty has got there.
+//! Decides whether a worker that runs until its topics are empty has got there.
 //!
 //! Invariants: an empty poll is no proof. The owners of all partitions must say that no record is due.
 
-use super::Worker;
+use super::{Source, Worker};
 use crate::error::{ErrorCode, WireError, WireFault};
 use crate::runtime::Runtime;
 use crate::view::{PartitionView, TopicView};
@@ -62,12 +62,23 @@ pub(super) struct Stall {
 }
 
 impl<R: Runtime> Worker<R> {
+    pub(super) async fn are_empty(&self, stall: &mut Stall) -> Result<bool, WireError> {
+        // A record that a long poll is giving back would not count as due.
+        self.long_polls_ended().await;
+        for source in &self.sources {
+            if !self.is_empty(source, stall).await? {
+                return Ok(false);
+            }
+        }
+        Ok(true)
+    }
+
     /// Whether nothing is due. Other consumers' jobs are waited for, and any other obstacle for the client's deadline.
-    pub(super) async fn is_empty(&self, stall: &mut Stall) -> Result<bool, WireError> {
-        let (locator, name) = (&self.consumer.shared.locator, self.topic());
+    async fn is_empty(&self, source: &Source<R>, stall: &mut Stall) -> Result<bool, WireError> {
+        let (locator, name) = (source.locator(), &source.topic);
         locator.suspect();
         let (topic, placement) =
-            futures::try_join!(self.client().describe_topic(name), locator.fresh())?;
+            futures::try_join!(self.client.describe_topic(name), locator.fresh())?;
         // Records for a dead owner wait on other nodes, even if its partition has no log yet.
         let is_alive = |one: &PartitionView| placement.owner(PartitionIndex(one.index)).is_some();
         let partitions = topic.partitions.iter();
@@ -80,7 +91,7 @@ impl<R: Runtime> Worker<R> {
         if is_first || passes == Passes::WithOthersJobs {
             stall.since = Some(Instant::now());
         }
-        let deadline = self.client().options().deadline;
+        let deadline = self.client.options().deadline;
         let is_overdue = stall.since.is_some_and(|since| since.elapsed() >= deadline);
         if is_overdue || passes == Passes::WithAnOrder {
             let message = format!("{name} is not known to be empty: {why}");

@@ -1,11 +1,14 @@
 //! How a handler tells that it has not done its record.
 
+use narad_core::defaults::VISIBILITY_MAX_MS;
 use std::fmt::Display;
 use std::time::Duration;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Cause {
     Job,
+    Postpone,
+    Reject,
     Stop,
     CannotStart,
     NotStarted,
@@ -42,6 +45,32 @@ impl Failure {
     pub fn retry_in(mut self, delay: Duration) -> Self {
         self.delay = Some(delay);
         self
+    }
+
+    /// Not now: the record comes again after this time, at most 12 h, and the delivery does not count. While a member is
+    /// too old for that, the worker says so, and the delivery counts.
+    #[must_use]
+    pub fn postpone(delay: Duration) -> Self {
+        Self::of(Cause::Postpone, "postponed").retry_in(delay)
+    }
+
+    /// Never: the record becomes a dead letter at once, with this reason. If the topic has no dead-letter topic, or a
+    /// member is too old, the worker says so, and the record is retried as after any failure.
+    #[must_use]
+    pub fn reject(reason: impl Display) -> Self {
+        Self::of(Cause::Reject, reason)
+    }
+
+    /// The handler has passed this time limit.
+    #[must_use]
+    pub fn timed_out(limit: Duration) -> Self {
+        format!("ran longer than {}", humantime::format_duration(limit)).into()
+    }
+
+    /// The delay that the handler has named. It is never 0, which would ask for the topic's backoff.
+    pub(super) fn delay_ms(&self) -> Option<u32> {
+        let ms = self.delay?.as_nanos().div_ceil(1_000_000);
+        Some(ms.clamp(1, VISIBILITY_MAX_MS.into()) as u32)
     }
 
     /// A stop has cut the handler short. The record is due at once, and the delivery does not count.

@@ -4,17 +4,18 @@
 //! acked; a record goes back uncounted if no handler has seen it, or if the stop may be why its handler failed.
 
 use super::failure::Cause;
-use super::{Failure, Phase, Task, Worker, until};
+use super::task::TaskState;
+use super::{Failure, JobId, Phase, Task, Worker, until};
 use crate::client::calls::Settle;
 use crate::client::consumer::{Settled, settled};
-use crate::client::model::{Delivery, Lease};
+use crate::client::model::Delivery;
 use crate::client::settling::Verdict;
 use crate::convert::FullRecord;
+use crate::error::WireError;
 use crate::limits;
 use crate::runtime::Runtime;
 use futures::FutureExt;
 use futures::future::pending;
-use narad_core::defaults::VISIBILITY_MAX_MS;
 use std::panic::AssertUnwindSafe;
 use std::pin::pin;
 use std::sync::Arc;
@@ -22,8 +23,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 pub(super) struct Job {
-    /// Its place among the worker's held records.
-    pub(super) number: u64,
+    pub(super) id: JobId,
     pub(super) delivery: Delivery<FullRecord>,
     pub(super) visibility_ms: u32,
 }
@@ -34,45 +34,85 @@ impl<R: Runtime> Worker<R> {
         mut job: Job,
         handler: &impl AsyncFn(Task) -> Result<(), Failure>,
     ) {
-        let (lease, lost) = (job.delivery.lease, Arc::new(AtomicBool::new(false)));
+        let (id, deliveries) = (job.id, job.delivery.deliveries);
+        let state = Arc::new(TaskState::new(self.sources[id.source].topic.clone()));
         let task = Task {
             record: std::mem::take(&mut job.delivery.record),
-            lease,
-            deliveries: job.delivery.deliveries,
-            lost: lost.clone(),
+            lease: id.lease,
+            deliveries,
+            state: state.clone(),
         };
-        let handling = self.handle(job.number, task, handler);
-        let handled = until(handling, self.keep(&job, &lost)).await;
+        let handling = self.handle(id, task, handler);
+        let handled = until(handling, self.keep(&job, &state.is_lost)).await;
         let handled = handled.expect("a lease is kept for ever");
-        let verdict = handled.as_ref().unwrap_or(&Verdict::Unread);
-        let is_settled =
-            !lost.load(Ordering::Relaxed) && self.settle(job.number, lease, verdict).await;
-        let mut worked = self.worked.borrow_mut();
-        match handled {
-            None => {}
-            _ if !is_settled => worked.unsettled += 1,
-            Some(Verdict::Unread | Verdict::Postponed(_) | Verdict::Rejected(_)) => {
-                worked.given_back += 1
+        let has_begun = handled.is_some();
+        let taken = match state.is_lost.load(Ordering::Relaxed) {
+            true => None,
+            false => {
+                self.settle(id, deliveries, handled.unwrap_or(Verdict::Unread))
+                    .await
             }
-            Some(Verdict::Failed(..)) => worked.failed += 1,
-            Some(Verdict::Settle(_)) => worked.acknowledged += 1,
+        };
+        if has_begun {
+            let mut worked = self.worked.borrow_mut();
+            match taken {
+                None => worked.unsettled += 1,
+                Some(Verdict::Unread) => worked.given_back += 1,
+                Some(Verdict::Failed(..)) => worked.failed += 1,
+                Some(Verdict::Postponed(_)) => worked.postponed += 1,
+                Some(Verdict::Rejected(_)) => worked.rejected += 1,
+                Some(Verdict::Settle(_)) => worked.acknowledged += 1,
+            }
         }
-        self.held.send_modify(|held| drop(held.remove(&job.number)));
+        self.held.send_modify(|held| drop(held.remove(&id.number)));
+        if state.is_timed_out.load(Ordering::Relaxed) {
+            self.free_slot(id, &state).await;
+        }
+    }
+
+    /// Drops a handler that passes the time limit.
+    async fn run_in_time(
+        &self,
+        task: Task,
+        handler: &impl AsyncFn(Task) -> Result<(), Failure>,
+    ) -> Result<(), Failure> {
+        let most = Duration::from_millis(limits::WORKER_TIME_LIMIT_MAX_MS);
+        let Some(limit) = self.options.time_limit.filter(|limit| *limit <= most) else {
+            return handler(task).await;
+        };
+        let (state, timer) = (task.state.clone(), self.client.runtime().sleep(limit));
+        until(handler(task), timer).await.unwrap_or_else(|| {
+            state.is_timed_out.store(true, Ordering::Relaxed);
+            self.overrunning.update(|count| count + 1);
+            Err(Failure::timed_out(limit))
+        })
+    }
+
+    /// Frees the slot of a job that has timed out, once its threads have ended. The worker's end does not wait for them.
+    async fn free_slot(&self, id: JobId, state: &TaskState) {
+        if state.holds_slot() {
+            self.tell(id, "is past its time limit, but its handler cannot be stopped, and keeps its slot until it ends");
+        }
+        while state.holds_slot() && !self.long_polls.borrow().are_over {
+            self.sleep(limits::CLIENT_PAUSE_MS).await;
+        }
+        self.held
+            .send_modify(|_| self.overrunning.update(|count| count - 1));
     }
 
     /// `None` if the work has not begun.
     async fn handle(
         &self,
-        number: u64,
+        id: JobId,
         task: Task,
         handler: &impl AsyncFn(Task) -> Result<(), Failure>,
     ) -> Option<Verdict> {
+        let (number, deliveries) = (id.number, task.deliveries);
         until(self.turn(number), self.reached(Phase::Stopping)).await;
         if self.is_stopping() || task.lease_lost() {
             return None;
         }
-        let (lease, deliveries) = (task.lease, task.deliveries);
-        let running = AssertUnwindSafe(async { handler(task).await }).catch_unwind();
+        let running = AssertUnwindSafe(self.run_in_time(task, handler)).catch_unwind();
         let failure = match until(running, self.reached(Phase::Over)).await {
             Some(Ok(Ok(()))) => {
                 self.starts.has_begun(number);
@@ -87,25 +127,30 @@ impl<R: Runtime> Worker<R> {
                 self.enter(Phase::Stopping);
                 return None;
             }
-            Cause::NotStarted if !self.starts.blames(lease) => {
-                self.try_others(number, lease, &failure.reason).await;
+            Cause::NotStarted if !self.starts.blames(id) => {
+                self.try_others(id, &failure.reason).await;
                 return None;
             }
             Cause::Job => self.starts.has_begun(number),
+            Cause::Postpone => {
+                self.starts.has_begun(number);
+                return failure.delay_ms().map(Verdict::Postponed);
+            }
+            Cause::Reject => {
+                self.starts.has_begun(number);
+                return Some(Verdict::Rejected(failure.reason.into()));
+            }
             Cause::NotStarted | Cause::Stop => {}
         }
         let reason = &failure.reason;
-        let Some(delay_ms) = self
-            .delay_unless_stopped(number, deliveries, &failure)
-            .await
-        else {
+        let Some(delay_ms) = self.delay_unless_stopped(id, deliveries, &failure).await else {
             self.tell(
-                lease,
+                id,
                 &format!("goes back uncounted because of the stop: {reason}"),
             );
             return Some(Verdict::Unread);
         };
-        self.tell(lease, &format!("failed in delivery {deliveries}: {reason}"));
+        self.tell(id, &format!("failed in delivery {deliveries}: {reason}"));
         Some(Verdict::Failed(delay_ms, failure.reason.into()))
     }
 
@@ -113,26 +158,25 @@ impl<R: Runtime> Worker<R> {
     /// handler's child a moment earlier, so the failure waits for that moment, and leaves its place meanwhile.
     async fn delay_unless_stopped(
         &self,
-        number: u64,
+        id: JobId,
         deliveries: u32,
         failure: &Failure,
     ) -> Option<u32> {
         if failure.cause == Cause::Stop {
             return None;
         }
-        let delay_ms = match failure.delay {
-            // A delay of 0 would ask for the topic's backoff.
-            Some(delay) => delay.as_millis().clamp(1, VISIBILITY_MAX_MS.into()) as u32,
-            None => self.retry_delay_ms(deliveries).await,
+        let delay_ms = match failure.delay_ms() {
+            Some(delay_ms) => delay_ms,
+            None => self.retry_delay_ms(id, deliveries).await,
         };
         let doubt_ms = match (failure.delay, delay_ms) {
-            _ if self.is_last(deliveries) => limits::WORKER_DOUBT_LAST_MS,
+            _ if self.is_last(id, deliveries) => limits::WORKER_DOUBT_LAST_MS,
             // An uncounted record would come at once, against the handler's wish.
             (Some(_), _) => return Some(delay_ms),
             (None, 0) => limits::WORKER_DOUBT_BACKOFF_MS,
             (None, _) => limits::WORKER_DOUBT_MS,
         };
-        self.change_held(number, |one| one.is_slow = !one.alone);
+        self.change_held(id.number, |one| one.is_slow = !one.alone);
         let stopped = until(self.reached(Phase::Stopping), self.sleep(doubt_ms.into()));
         let left_ms = delay_ms.saturating_sub(doubt_ms).max(delay_ms.min(1));
         stopped.await.is_none().then_some(left_ms)
@@ -147,19 +191,22 @@ impl<R: Runtime> Worker<R> {
             !earlier.any(|(_, one)| own.alone || (own.key.is_some() && own.key == one.key))
         })
         .await;
+        if self.held.borrow()[&number].alone {
+            self.long_polls_ended().await;
+        }
     }
 
-    fn is_last(&self, deliveries: u32) -> bool {
-        (1..=deliveries).contains(&self.consumer.shared.locator.known().max_deliveries)
+    fn is_last(&self, id: JobId, deliveries: u32) -> bool {
+        (1..=deliveries).contains(&self.sources[id.source].locator().known().max_deliveries)
     }
 
     /// 0 where the topic has a backoff, or the record becomes a dead letter. That is asked at each failure, since the
     /// settings can change.
-    async fn retry_delay_ms(&self, deliveries: u32) -> u32 {
-        let locator = &self.consumer.shared.locator;
+    async fn retry_delay_ms(&self, id: JobId, deliveries: u32) -> u32 {
+        let locator = self.sources[id.source].locator();
         locator.suspect();
         until(locator.fresh(), self.sleep(limits::WORKER_LOOKUP_MS)).await;
-        if locator.known().has_backoff || self.is_last(deliveries) {
+        if locator.known().has_backoff || self.is_last(id, deliveries) {
             return 0;
         }
         let doublings = deliveries.saturating_sub(1);
@@ -170,34 +217,93 @@ impl<R: Runtime> Worker<R> {
     async fn keep(&self, job: &Job, lost: &AtomicBool) {
         let every_ms = u64::from(job.visibility_ms / limits::WORKER_EXTENSIONS)
             .clamp(1, limits::WORKER_EXTEND_MAX_MS);
-        let (lease, one) = (job.delivery.lease, std::slice::from_ref(&job.delivery));
+        let (id, one) = (job.id, std::slice::from_ref(&job.delivery));
         let mut is_away = false;
         loop {
             // An owner that comes back keeps its leases for a few seconds only.
             let soon_ms = every_ms.min(limits::CLIENT_PAUSE_MAX_MS);
             self.sleep(if is_away { soon_ms } else { every_ms }).await;
-            match self.consumer.extend(one, job.visibility_ms).await[0] {
+            match self.sources[id.source]
+                .consumer
+                .extend(one, job.visibility_ms)
+                .await[0]
+            {
                 Settled::Done => is_away = false,
                 Settled::Unknown if is_away => {}
                 Settled::Unknown => {
                     is_away = true;
-                    self.tell(lease, "cannot have its lease extended, still trying");
+                    self.tell(id, "cannot have its lease extended, still trying");
                 }
                 Settled::Stale => break,
             }
         }
         lost.store(true, Ordering::Relaxed);
         // An operator may have ended a handler's lease because it hangs. Its key then goes on, as at any other worker.
-        self.change_held(job.number, |one| one.key = None);
+        self.change_held(id.number, |one| one.key = None);
         self.tell(
-            lease,
-            "has lost its lease: it ran out, or an operator has ended it",
+            id,
+            "has lost its lease: it ran out, or an operator or a cancel has ended it",
         );
         pending().await
     }
 
-    /// Whether the owner has taken the verdict.
-    async fn settle(&self, number: u64, lease: Lease, verdict: &Verdict) -> bool {
+    /// Returns the verdict that the owner has taken. A postpone or reject that is refused becomes a nack.
+    async fn settle(&self, id: JobId, deliveries: u32, mut verdict: Verdict) -> Option<Verdict> {
+        let why = loop {
+            let error = match self.send(id, &verdict).await {
+                Some(Ok(())) => {
+                    if let Verdict::Rejected(reason) = &verdict {
+                        self.tell(
+                            id,
+                            &format!("is rejected, and becomes a dead letter: {reason}"),
+                        );
+                    }
+                    return Some(verdict);
+                }
+                Some(Err(error)) => error,
+                None => break "its owner did not answer in time".into(),
+            };
+            if error
+                .fault()
+                .is_some_and(|fault| settled(Err(fault.clone())) == Settled::Stale)
+            {
+                // The client repeats a call whose answer is lost, and a repeat finds its own lease ended.
+                let told = "has no lease any more; it is delivered again, unless a cancel or an earlier try has settled it";
+                self.tell(id, told);
+                return None;
+            }
+            verdict = match verdict {
+                Verdict::Postponed(delay_ms) if !error.is_transient() => {
+                    self.tell(
+                        id,
+                        &format!("cannot be postponed, so its delivery counts: {error}"),
+                    );
+                    Verdict::Failed(delay_ms, "postponed".into())
+                }
+                Verdict::Rejected(reason) if !error.is_transient() => {
+                    self.tell(
+                        id,
+                        &format!("cannot be rejected ({reason}), so it is retried: {error}"),
+                    );
+                    Verdict::Failed(self.retry_delay_ms(id, deliveries).await, reason)
+                }
+                _ => break error.to_string(),
+            };
+        };
+        self.tell(
+            id,
+            &format!("is not settled, and may be delivered again: {why}"),
+        );
+        None
+    }
+
+    /// The owner's answer, or `None` if the worker cannot wait for it any longer.
+    async fn send(&self, id: JobId, verdict: &Verdict) -> Option<Result<(), WireError>> {
+        let JobId {
+            number,
+            source,
+            lease,
+        } = id;
         let patience = Duration::from_millis(limits::SETTLE_REPEAT_MS);
         let leases = [lease];
         let asking = async {
@@ -206,9 +312,8 @@ impl<R: Runtime> Worker<R> {
             {
                 return Ok(vec![acked]);
             }
-            let client = self.client();
-            client
-                .settle_within(self.topic(), &leases, verdict, patience)
+            self.client
+                .settle_within(&self.sources[source].topic, &leases, verdict, patience)
                 .await
         };
         // The owner may be restarting beside this worker, and a job that is not settled runs again.
@@ -224,27 +329,6 @@ impl<R: Runtime> Worker<R> {
                 asking.await
             }
         };
-        let why = match answer.map(|results| results.map(|mut all| all.remove(0))) {
-            Some(Ok(Ok(()))) => return true,
-            Some(Ok(stale)) if settled(stale.clone()) == Settled::Stale => {
-                // The client repeats a call whose answer is lost, and a repeat finds its own lease ended.
-                let told = "has no lease any more; it is delivered again, unless an earlier try has settled it";
-                self.tell(lease, told);
-                return false;
-            }
-            Some(Ok(Err(fault))) => fault.message,
-            Some(Err(error)) => error.to_string(),
-            None => "its owner did not answer in time".into(),
-        };
-        self.tell(
-            lease,
-            &format!("is not settled, and may be delivered again: {why}"),
-        );
-        false
-    }
-
-    pub(super) fn tell(&self, lease: Lease, what: &str) {
-        let (topic, partition, offset) = (self.topic(), lease.partition.0, lease.offset.0);
-        (self.warn)(&format!("{topic}/{partition}@{offset} {what}"));
+        answer.map(|results| Ok(results?.remove(0)?))
     }
 }

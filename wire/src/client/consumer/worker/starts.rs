@@ -3,8 +3,7 @@
 //! Invariants: such a failure counts only for a record after which a later one has begun. A record on trial keeps its
 //! lease, because it would be the next to come otherwise.
 
-use super::{Failure, Held, Phase, Worker, until};
-use crate::client::model::Lease;
+use super::{Failure, Held, JobId, Phase, Worker, until};
 use crate::error::{ErrorCode, WireError, WireFault};
 use crate::limits::{WORKER_BLAMED_MAX, WORKER_TRIAL_MS, WORKER_TRIALS_MAX};
 use crate::runtime::Runtime;
@@ -18,7 +17,7 @@ pub(super) struct Starts {
     /// The highest number of a job whose work has begun.
     latest: watch::Sender<u64>,
     /// Records that did not begin though a later one did, the newest first.
-    blamed: RefCell<VecDeque<(PartitionIndex, Offset)>>,
+    blamed: RefCell<VecDeque<(usize, PartitionIndex, Offset)>>,
     /// Why the worker has given up.
     pub(super) obstacle: RefCell<Option<WireError>>,
 }
@@ -29,9 +28,9 @@ impl Starts {
             .send_modify(|latest| *latest = number.max(*latest));
     }
 
-    pub(super) fn blames(&self, lease: Lease) -> bool {
+    pub(super) fn blames(&self, id: JobId) -> bool {
         let blamed = self.blamed.borrow();
-        blamed.contains(&(lease.partition, lease.offset))
+        blamed.contains(&(id.source, id.lease.partition, id.lease.offset))
     }
 }
 
@@ -41,25 +40,25 @@ fn on_trial(held: &BTreeMap<u64, Held>) -> usize {
 
 impl<R: Runtime> Worker<R> {
     /// Holds a record that did not begin until other records have shown whose fault that is.
-    pub(super) async fn try_others(&self, number: u64, lease: Lease, reason: &str) {
+    pub(super) async fn try_others(&self, id: JobId, reason: &str) {
         let is_first = on_trial(&self.held.borrow()) == 0;
         if is_first {
             self.tell(
-                lease,
+                id,
                 &format!("did not start, which does not count until another record does: {reason}"),
             );
         }
         let has_room = on_trial(&self.held.borrow()) < WORKER_TRIALS_MAX;
-        self.change_held(number, |one| {
+        self.change_held(id.number, |one| {
             (one.is_on_trial, one.is_slow) = (true, has_room);
         });
         let mut latest = self.starts.latest.subscribe();
-        let later_began = async { drop(latest.wait_for(|latest| *latest > number).await) };
+        let later_began = async { drop(latest.wait_for(|latest| *latest > id.number).await) };
         let judged = until(later_began, self.nothing_else_comes());
         match until(judged, self.reached(Phase::Stopping)).await {
             Some(Some(())) => {
                 let mut blamed = self.starts.blamed.borrow_mut();
-                blamed.push_front((lease.partition, lease.offset));
+                blamed.push_front((id.source, id.lease.partition, id.lease.offset));
                 blamed.truncate(WORKER_BLAMED_MAX);
             }
             Some(None) => self.give_up(reason),

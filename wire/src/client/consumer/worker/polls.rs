@@ -1,0 +1,250 @@
+//! How a worker leases records.
+//!
+//! A worker of one topic has one poll at a time. A worker of several probes them in order, without parking. When all
+//! are empty, it parks a poll for one record at each, and takes the first record that comes. The other polls are left to
+//! end, since cancelling one could strand a lease, and their records go back uncounted.
+
+use super::topics::Schedule;
+use super::{Phase, Source, Worker, acks, until};
+use crate::client::calls::{self, ConsumeRequest, Leased};
+use crate::client::handle::Kind;
+use crate::client::settling::Verdict;
+use crate::error::{ErrorCode, WireError};
+use crate::limits;
+use crate::runtime::Runtime;
+use futures::channel::oneshot;
+use futures::future::{join_all, pending};
+use std::time::{Duration, Instant};
+
+/// The detail of the error that stands for an empty answer while a partition cannot be read.
+const UNREADABLE: &str = "unreadable";
+
+/// Records of one topic.
+pub(super) struct Batch {
+    /// The topic's index.
+    pub(super) source: usize,
+    pub(super) leased: Leased,
+    pub(super) visibility_ms: u32,
+}
+
+/// The long polls of a worker of several topics.
+#[derive(Default)]
+pub(super) struct LongPolls {
+    /// Present while the worker is idle. A poll that fails drops it, so that the next probes deal with the error.
+    wake: Option<oneshot::Sender<Batch>>,
+    /// Polls that may hold a lease.
+    open: usize,
+    /// Polls that are giving their record back. A probe would miss that record.
+    returning: usize,
+    /// The worker leases nothing any more.
+    pub(super) are_over: bool,
+}
+
+/// Whether waiting may cure the error.
+pub(super) fn is_outage(error: &WireError) -> bool {
+    error.is_transient() || error.code() == Some(ErrorCode::Dead)
+}
+
+impl<R: Runtime> Source<R> {
+    /// A poll goes through one node, since polls at every owner would bring more than there is room for.
+    fn request(&self, records: u64, wait_ms: u32) -> ConsumeRequest {
+        let shared = &self.consumer.shared;
+        ConsumeRequest {
+            max_records: u32::try_from(records).unwrap_or(u32::MAX),
+            max_bytes: shared.options.max_bytes,
+            wait_ms,
+            // Named, so that a change of the topic's setting cannot outrun the extensions.
+            visibility_ms: shared.visibility_ms(),
+            local_only: false,
+        }
+    }
+
+    fn batch(&self, ask: ConsumeRequest, leased: Leased) -> Option<Batch> {
+        (!leased.records.is_empty()).then_some(Batch {
+            source: self.index,
+            leased,
+            visibility_ms: ask.visibility_ms,
+        })
+    }
+}
+
+impl<R: Runtime> Worker<R> {
+    /// Up to `room` records, or `None` if none has come for a while.
+    pub(super) async fn poll(
+        &self,
+        room: u64,
+        acks: acks::Queued,
+        schedule: &mut Schedule,
+    ) -> Result<Option<Batch>, WireError> {
+        // This also finds a misspelt topic that a busy earlier one would hide.
+        for source in &self.sources {
+            let located = source.locator().fresh().await;
+            located.inspect_err(|error| self.report_outage(source, Some(error)))?;
+        }
+        if let [source] = &self.sources[..] {
+            // The acks' results must not wait. With no wait at all, a hanging owner would hold them up.
+            let wait_ms = if acks.is_empty() {
+                limits::WORKER_WAIT_MS
+            } else {
+                1
+            };
+            let ask = source.request(room, wait_ms);
+            let leased = self.lease_and_ack(&source.topic, ask, acks).await;
+            self.report_outage(source, leased.as_ref().err());
+            return Ok(source.batch(ask, leased?));
+        }
+        for (index, records) in schedule.plan(room) {
+            self.when_long_polls(|polls| polls.returning == 0).await;
+            if let Some(batch) = self.probe(&self.sources[index], records).await? {
+                schedule.charge(index, batch.leased.records.len());
+                return Ok(Some(batch));
+            }
+        }
+        Ok(self.idle().await)
+    }
+
+    /// Says when a topic's outage begins, and when it ends.
+    fn report_outage(&self, source: &Source<R>, error: Option<&WireError>) {
+        let topic = &source.topic;
+        match error {
+            Some(error)
+                if is_outage(error) && !self.may_end() && !source.is_cut_off.replace(true) =>
+            {
+                (self.warn)(&format!("cannot consume {topic}, still trying: {error}"));
+            }
+            None if source.is_cut_off.replace(false) => {
+                (self.warn)(&format!("{topic} can be consumed again"));
+            }
+            _ => {}
+        }
+    }
+
+    /// Asks all owners of a topic. A topic that cannot be read counts as empty, so that it does not stop the others.
+    async fn probe(&self, source: &Source<R>, records: u64) -> Result<Option<Batch>, WireError> {
+        let (began, ms) = (Instant::now(), Duration::from_millis);
+        // A node waits a second for a silent owner, but only briefly in a poll that may park.
+        let is_hurried = source.hurry_until.get().is_some_and(|end| began < end);
+        let ask = source.request(records, is_hurried.into());
+        let is_unreadable = |error: &WireError| {
+            error
+                .fault()
+                .is_some_and(|fault| fault.detail == UNREADABLE)
+        };
+        let leased = self.lease(source, ask, is_unreadable).await;
+        self.report_outage(source, leased.as_ref().err());
+        if began.elapsed() >= ms(limits::WORKER_SLOW_PROBE_MS) {
+            source
+                .hurry_until
+                .set(Some(began + ms(limits::WORKER_HURRY_MS)));
+        }
+        match leased {
+            Err(error) if is_unreadable(&error) => Ok(None),
+            leased => leased,
+        }
+    }
+
+    /// Polls any one node. The call is not repeated after an error that `is_final`.
+    async fn lease(
+        &self,
+        source: &Source<R>,
+        ask: ConsumeRequest,
+        is_final: impl Fn(&WireError) -> bool,
+    ) -> Result<Option<Batch>, WireError> {
+        let (client, topic) = (&self.client, &source.topic);
+        let attempt = async |node, addr, time| match calls::lease(
+            client.runtime(),
+            &node,
+            &addr,
+            time,
+            topic,
+            (ask, &[]),
+        )
+        .await
+        {
+            Err(error) if !is_final(&error) => Err(error),
+            answer => Ok(answer),
+        };
+        let leased = client.run(Kind::Question, client.options().deadline, attempt);
+        Ok(source.batch(ask, leased.await??))
+    }
+
+    /// Waits for the first record of the long polls.
+    async fn idle(&self) -> Option<Batch> {
+        let (wake, woken) = oneshot::channel();
+        self.long_polls.send_modify(|polls| polls.wake = Some(wake));
+        let enough = async {
+            match self.options.until_empty {
+                true => self.sleep(limits::WORKER_WAIT_MS.into()).await,
+                false => pending().await,
+            }
+        };
+        let full = self.when_held(|held| self.room(held) == 0);
+        let batch = until(
+            woken,
+            until(enough, until(full, self.reached(Phase::Stopping))),
+        )
+        .await;
+        self.long_polls.send_modify(|polls| polls.wake = None);
+        batch?.ok()
+    }
+
+    /// Keeps a long poll at each topic whenever the worker is idle, until it leases no more.
+    pub(super) async fn run_long_polls(&self) {
+        let each = self.sources.iter().map(async |source| {
+            loop {
+                self.when_long_polls(|polls| polls.wake.is_some() || polls.are_over)
+                    .await;
+                if self.long_polls.borrow().are_over {
+                    return;
+                }
+                self.long_polls.send_modify(|polls| polls.open += 1);
+                until(self.long_poll(source), self.last_call()).await;
+                self.long_polls.send_modify(|polls| polls.open -= 1);
+            }
+        });
+        join_all(each).await;
+    }
+
+    async fn long_poll(&self, source: &Source<R>) {
+        let began = Instant::now();
+        let polled = async {
+            source.locator().fresh().await?;
+            // It is not repeated: after an outage, the first topic to answer need not be the most urgent.
+            self.lease(source, source.request(1, limits::WORKER_WAIT_MS), |_| true)
+                .await
+        };
+        let Some(answer) = polled.await.transpose() else {
+            // A node that answers an empty poll at once must not be asked in a tight loop.
+            if began.elapsed() < Duration::from_millis(limits::CLIENT_PAUSE_MS) {
+                self.sleep(limits::CLIENT_PAUSE_MS).await;
+            }
+            return;
+        };
+        let mut wake = None;
+        self.long_polls
+            .send_modify(|polls| wake = polls.wake.take());
+        let surplus = match (answer, wake) {
+            (Ok(batch), Some(wake)) => wake.send(batch).err(),
+            (answer, _) => answer.ok(),
+        };
+        if let Some(batch) = surplus {
+            let leases = Vec::from_iter(batch.leased.records.iter().map(|one| one.lease));
+            self.long_polls.send_modify(|polls| polls.returning += 1);
+            // While the owner is away, the client repeats this in the background.
+            let _ = self
+                .client
+                .settle_patiently(&source.topic, &leases, Verdict::Unread, Duration::ZERO)
+                .await;
+            self.long_polls.send_modify(|polls| polls.returning -= 1);
+        }
+    }
+
+    /// Waits until no long poll can bring a record.
+    pub(super) async fn long_polls_ended(&self) {
+        self.when_long_polls(|polls| polls.open == 0).await;
+    }
+
+    async fn when_long_polls(&self, is_so: impl FnMut(&LongPolls) -> bool) {
+        let _ = self.long_polls.subscribe().wait_for(is_so).await;
+    }
+}

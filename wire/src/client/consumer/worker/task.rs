@@ -1,0 +1,76 @@
+//! What a handler is given.
+
+use crate::client::model::Lease;
+use crate::convert::FullRecord;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+
+/// What a worker and a handler on any thread tell each other about a job.
+#[derive(Debug)]
+pub(super) struct TaskState {
+    topic: Arc<str>,
+    pub(super) is_lost: AtomicBool,
+    pub(super) is_timed_out: AtomicBool,
+    slot_guards: AtomicUsize,
+}
+
+impl TaskState {
+    pub(super) fn new(topic: Arc<str>) -> Self {
+        Self {
+            topic,
+            is_lost: false.into(),
+            is_timed_out: false.into(),
+            slot_guards: 0.into(),
+        }
+    }
+
+    pub(super) fn holds_slot(&self) -> bool {
+        self.slot_guards.load(Ordering::Acquire) > 0
+    }
+}
+
+/// What a handler is given.
+#[derive(Clone, Debug)]
+pub struct Task {
+    /// The record.
+    pub record: FullRecord,
+    /// Where the record is. The worker extends and settles it.
+    pub lease: Lease,
+    /// Deliveries of the record, this one included.
+    pub deliveries: u32,
+    pub(super) state: Arc<TaskState>,
+}
+
+impl Task {
+    /// The record's topic.
+    #[must_use]
+    pub fn topic(&self) -> &str {
+        &self.state.topic
+    }
+
+    /// Whether the record has gone to another consumer, was cancelled, or has passed the time limit, or its topic is
+    /// deleted. The handler's result is then ignored.
+    #[must_use]
+    pub fn lease_lost(&self) -> bool {
+        self.state.is_lost.load(Ordering::Relaxed)
+            || self.state.is_timed_out.load(Ordering::Relaxed)
+    }
+
+    /// A guard to move into a thread that the handler starts. The time limit cannot stop a thread, so the job then counts
+    /// towards the concurrency until the guard is dropped.
+    #[must_use]
+    pub fn hold_slot(&self) -> SlotGuard {
+        self.state.slot_guards.fetch_add(1, Ordering::Relaxed);
+        SlotGuard(self.state.clone())
+    }
+}
+
+/// See [`Task::hold_slot`].
+#[derive(Debug)]
+pub struct SlotGuard(Arc<TaskState>);
+
+impl Drop for SlotGuard {
+    fn drop(&mut self) {
+        self.0.slot_guards.fetch_sub(1, Ordering::Release);
+    }
+}

@@ -1,0 +1,151 @@
+//! The topics of a worker, and the order in which it asks them.
+
+use crate::error::{ErrorCode, WireError, WireFault};
+use crate::limits::{WORKER_TOPICS_MAX, WORKER_WEIGHT_MAX};
+use std::cmp::Reverse;
+use std::str::FromStr;
+
+/// A worker's list of topics: `urgent,normal` in strict order, or `urgent=3,normal=1` by weight. In a list with
+/// weights, a topic without one has 1.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Topics(Vec<(String, Option<u32>)>);
+
+impl Topics {
+    /// The names, as they were listed.
+    pub fn names(&self) -> impl ExactSizeIterator<Item = &str> {
+        self.0.iter().map(|(name, _)| name.as_str())
+    }
+}
+
+fn invalid(message: String) -> WireError {
+    WireFault::new(ErrorCode::Invalid, message)
+        .hint("write urgent,normal for a strict order, or urgent=3,normal=1 for weights")
+        .into()
+}
+
+fn parse_entry(text: &str) -> Result<(&str, Option<u32>), WireError> {
+    let Some((name, weight)) = text.split_once('=') else {
+        return Ok((text.trim(), None));
+    };
+    match (name.trim(), weight.trim().parse()) {
+        (name, Ok(weight @ 1..=WORKER_WEIGHT_MAX)) => Ok((name, Some(weight))),
+        (name, _) => Err(invalid(format!(
+            "the weight of {name:?} must be a whole number from 1 to {WORKER_WEIGHT_MAX}, not {weight:?}"
+        ))),
+    }
+}
+
+impl FromStr for Topics {
+    type Err = WireError;
+
+    fn from_str(list: &str) -> Result<Self, WireError> {
+        let mut topics = Self::default();
+        for entry in list.split(',') {
+            let (name, weight) = parse_entry(entry)?;
+            if name.is_empty() {
+                return Err(invalid(format!("a topic's name is empty in {list:?}")));
+            }
+            if topics.names().any(|earlier| earlier == name) {
+                return Err(invalid(format!("the topic {name:?} is named twice")));
+            }
+            if topics.0.len() == WORKER_TOPICS_MAX {
+                return Err(invalid(format!(
+                    "a worker takes {WORKER_TOPICS_MAX} topics at most"
+                )));
+            }
+            topics.0.push((name.to_owned(), weight));
+        }
+        Ok(topics)
+    }
+}
+
+/// Shares jobs among topics by stride scheduling: each job advances its topic's virtual time by the inverse of the
+/// weight, and the topic with the earliest time is asked first.
+pub(super) struct Schedule {
+    /// `None` in strict order.
+    weights: Option<Vec<u64>>,
+    times: Vec<u128>,
+}
+
+impl Schedule {
+    pub(super) fn new(Topics(topics): &Topics) -> Self {
+        let has_weights = topics.iter().any(|(_, weight)| weight.is_some());
+        let weights = topics.iter().map(|(_, weight)| weight.unwrap_or(1).into());
+        Self {
+            weights: has_weights.then(|| weights.collect()),
+            times: vec![0; topics.len()],
+        }
+    }
+
+    /// Each topic's index, with the records to ask it for if the topics before it are empty.
+    pub(super) fn plan(&self, room: u64) -> Vec<(usize, u64)> {
+        let mut plan = Vec::from_iter((0..self.times.len()).map(|index| (index, room)));
+        if let Some(weights) = &self.weights {
+            plan.sort_by_key(|(index, _)| (self.times[*index], Reverse(weights[*index])));
+            let mut total: u64 = weights.iter().sum();
+            for (index, records) in &mut plan {
+                *records = (room * weights[*index]).div_ceil(total);
+                total -= weights[*index];
+            }
+        }
+        plan
+    }
+
+    /// Counts the records that a topic has delivered. Topics that were empty save up no turns.
+    pub(super) fn charge(&mut self, index: usize, records: usize) {
+        if let Some(weights) = &self.weights {
+            let now = self.times[index];
+            self.times
+                .iter_mut()
+                .for_each(|time| *time = now.max(*time));
+            self.times[index] += records as u128 * u128::from(u64::MAX / weights[index]);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The jobs of each topic among at least 6,000.
+    fn shares(schedule: &mut Schedule, room: u64, has_jobs: [bool; 3]) -> [u64; 3] {
+        let mut jobs = [0; 3];
+        while jobs.iter().sum::<u64>() < 6_000 {
+            let mut plan = schedule.plan(room).into_iter();
+            let (index, records) = plan.find(|(index, _)| has_jobs[*index]).unwrap();
+            assert!((1..=room).contains(&records));
+            schedule.charge(index, records as usize);
+            jobs[index] += records;
+        }
+        jobs
+    }
+
+    #[test]
+    fn weights_share_the_jobs_and_an_empty_topic_saves_up_nothing() {
+        for room in [1, 2, 7, 100] {
+            let mut schedule = Schedule::new(&"a=3, b = 2,c".parse().unwrap());
+            for wanted in [[0, 4_000, 2_000], [3_000, 2_000, 1_000], [0, 0, 6_000]] {
+                let jobs = shares(&mut schedule, room, wanted.map(|jobs| jobs > 0));
+                let is_near = |at: usize| jobs[at].abs_diff(wanted[at]) <= 2 * room;
+                assert!((0..3).all(is_near), "{jobs:?} with room for {room}");
+            }
+        }
+    }
+
+    #[test]
+    fn a_wrong_list_is_refused_with_its_cause() {
+        let many = Vec::from_iter((0..=WORKER_TOPICS_MAX).map(|at| format!("t{at}"))).join(",");
+        for (list, cause) in [
+            ("a,,b", "empty"),
+            ("=1", "empty"),
+            ("a=2,b,a", "twice"),
+            ("a=0,b=1", "weight"),
+            ("a=1.5", "weight"),
+            ("a=", "weight"),
+            (&many, "at most"),
+        ] {
+            let error = list.parse::<Topics>().unwrap_err();
+            assert!(error.fault().unwrap().message.contains(cause), "{error}");
+        }
+    }
+}
