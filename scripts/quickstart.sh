@@ -33,7 +33,7 @@ usage: scripts/quickstart.sh [--input FILE] [--rate RATE] [--headers] [--delays]
   --debug        use a debug build, which is built faster and runs slower
 
 Everything else is decided here: three secure nodes, a topic of $PARTITIONS partitions, jobs of $JOB_TIME,
-one node more, one less.
+one node more, one less. Beside them, a worker of several topics has jobs postponed, rejected and cancelled.
 USAGE
 }
 
@@ -90,8 +90,8 @@ began "creating a topic of $PARTITIONS partitions"
 "$NARAD" topic create quickstart --partitions "$PARTITIONS" --max-leases "$MAX_LEASES" "${SETTINGS[@]}"
 
 began "producing and consuming: lines of $INPUT at $RATE, $JOB_TIME for each job"
-"$BENCH" check --topic quickstart --input "$INPUT" --rate "$RATE" --job-time "$JOB_TIME" "${CARRIED[@]}" \
-  </dev/null >"$RUN/report" &
+"$BENCH" check --topic quickstart --input "$INPUT" --rate "$RATE" --job-time "$JOB_TIME" --job-control \
+  "${CARRIED[@]}" </dev/null >"$RUN/report" &
 LOAD=$!
 remember_process "$RUN/background.pid" "$LOAD"
 

@@ -5,6 +5,7 @@
 //! meanwhile are reported with their freezes.
 
 use crate::children::{self, Received};
+use crate::job_control;
 use crate::ledger::{Carried, Totals};
 use crate::limits::{DELAY_MAX, LOST_SHOWN, MOVES_EVERY, PROGRESS_EVERY};
 use crate::lines::{Lines, LinesError};
@@ -51,6 +52,9 @@ pub struct CheckArgs {
     /// Hold each record for so long before its ack, as in 5s or 200ms; many are in progress at once
     #[arg(long, default_value = "0s", value_parser = humantime::parse_duration, value_name = "TIME")]
     pub job_time: Duration,
+    /// Also check postpone, reject, cancel, repeats and compaction, with a worker of three temporary topics
+    #[arg(long)]
+    pub job_control: bool,
     #[command(flatten)]
     #[allow(missing_docs)]
     pub carried: Carried,
@@ -99,6 +103,8 @@ pub struct Outcome {
     pub lost_numbers: Vec<usize>,
     /// What each child holds.
     pub children: Vec<Received>,
+    /// What `--job-control` has found.
+    pub job_control: Option<job_control::Report>,
 }
 
 impl Outcome {
@@ -109,16 +115,21 @@ impl Outcome {
             .iter()
             .map(|child| child.lost)
             .fold(self.totals.lost.max(self.totals.lost_in_log), u64::max)
+            + self.job_control.as_ref().map_or(0, |jobs| jobs.lost)
     }
 
-    /// The counts that only `--ordered` and `--dedup` report, by name. Each must be 0.
+    /// The counts that only `--ordered`, `--dedup` and `--job-control` report, by name. Each must be 0.
     fn breaches(&self) -> impl Iterator<Item = (&'static str, u64)> {
         let totals = &self.totals;
         let out_of_order = totals.out_of_order.map(|count| ("out of order", count));
         let stored_twice = totals
             .repeated
             .map(|_| ("stored twice", totals.stored_twice));
-        out_of_order.into_iter().chain(stored_twice)
+        let of_jobs = self
+            .job_control
+            .iter()
+            .flat_map(|jobs| jobs.breaches.clone());
+        out_of_order.into_iter().chain(stored_twice).chain(of_jobs)
     }
 
     /// Whether no promise is broken, and nothing is unaccounted for.
@@ -170,6 +181,7 @@ pub async fn run(
         let (seen, running) = (seen.clone(), running_moves.clone());
         glommio::spawn_local(async move { watch_moves(&load, &servers, &seen, &running).await })
     };
+    let jobs = glommio::spawn_local(check_jobs(args.clone(), load.clone(), servers.clone()));
     let began = Instant::now();
     let ender = {
         let (load, stop, seconds) = (load.clone(), stop.clone(), args.seconds);
@@ -187,6 +199,7 @@ pub async fn run(
     }
     watcher.await;
     ender.await;
+    let job_control = jobs.await?;
     if let Some(error) = load.failure.borrow_mut().take() {
         return Err(error.into());
     }
@@ -201,6 +214,7 @@ pub async fn run(
     Ok(Outcome {
         totals,
         children,
+        job_control,
         moves: MoveFigures::of(&finished),
         produce_us: Spread::from(&*load.produce_us.borrow()),
         replayed,
@@ -212,6 +226,27 @@ pub async fn run(
         jobs_max: load.jobs_max.get(),
         failed_acks: load.failed_acks.get(),
         lost_numbers: ledger.lost_numbers(LOST_SHOWN),
+    })
+}
+
+/// Runs `--job-control` beside the load. Its failure ends the load too.
+async fn check_jobs(
+    args: CheckArgs,
+    load: Rc<Load>,
+    servers: Rc<Servers>,
+) -> Result<Option<job_control::Report>, LoadError> {
+    if !args.job_control {
+        return Ok(None);
+    }
+    let (prefix, patience) = (
+        format!("check-{}", run_name()),
+        Duration::from_secs(args.drain_seconds),
+    );
+    let report = job_control::run(&servers, &prefix, &load.stop, patience).await;
+    load.stop.set(true);
+    report.map(Some).map_err(|error| LoadError::Call {
+        what: "checking job control",
+        error,
     })
 }
 
@@ -333,6 +368,7 @@ impl Outcome {
             "unreadable": self.replayed.skipped,
             "drained": self.drained,
             "children": self.children,
+            "job_control": self.job_control,
             "wrong": self.totals.wrong,
             "early": self.totals.early,
             "lost": self.lost(),
@@ -409,6 +445,18 @@ impl Outcome {
     #[must_use]
     pub fn text(&self) -> String {
         let mut text = self.table();
+        let mut duplicates = self.totals.duplicates;
+        if let Some(jobs) = &self.job_control {
+            duplicates += jobs.duplicates;
+            text.push_str(&format!(
+                "\nother jobs: {} postponed, {} rejected, {} cancelled, {} of {} repeats told",
+                jobs.postponed,
+                jobs.rejected,
+                jobs.cancelled,
+                jobs.repeats_told,
+                jobs.repeats_told + jobs.repeats_accepted
+            ));
+        }
         if !self.drained {
             text.push_str(
                 "\nconsumers did not get everything in time; --drain-seconds gives them more",
@@ -431,7 +479,7 @@ impl Outcome {
         }
         text.push_str(&format!("\nwrong: {}", self.totals.wrong));
         text.push_str(&format!("\nearly: {}", self.totals.early));
-        text.push_str(&format!("\nduplicates: {}", self.totals.duplicates));
+        text.push_str(&format!("\nduplicates: {duplicates}"));
         text.push_str(&format!("\nlost: {}", self.lost()));
         text
     }
@@ -456,6 +504,7 @@ mod tests {
             failed_acks: 0,
             lost_numbers: Vec::new(),
             children: Vec::new(),
+            job_control: None,
         }
     }
 

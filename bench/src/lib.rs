@@ -13,6 +13,7 @@ pub mod extras;
 pub mod flow;
 pub mod freeze;
 pub mod http;
+pub mod job_control;
 pub mod jobs;
 pub mod ledger;
 pub mod limits;

@@ -94,6 +94,7 @@ impl World {
         {
             self.order(Action::Resume)?;
         }
+        self.audit_waiting_jobs()?;
         if access::tls().is_some() {
             let recorder = self.load.recorder.clone();
             self.until(|world| {

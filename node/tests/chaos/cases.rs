@@ -31,6 +31,7 @@ fn round() {
         let options = plan::options(seed, std::env::var(OLD_PROGRAM).ok());
         let mut world = World::with(dir, number("NARAD_CHAOS_NODES") as usize, seed, &options);
         let played = begin(&mut world, &options).and_then(|()| {
+            world.add_waiting_jobs()?;
             world.start(&[Job::Operate]);
             if options.upkeep {
                 world.start(&[Job::PurgeOrPause]);
@@ -388,6 +389,29 @@ fn leftovers_damage_and_deaths_are_found_out() {
 /// Faults that the cases above have too, at further steps and under the full load.
 mod long {
     use super::*;
+    use crate::job_control::{CANCELLED, REJECTED, TOLD};
+    use crate::setup::WAITING;
+
+    #[test]
+    fn waiting_jobs_outlast_a_compaction_moves_and_a_blackout() {
+        sandboxed(|dir| {
+            let mut world = without_planner(dir, 3);
+            world.start(&[Job::Produce, Job::Consume]);
+            world.add_waiting_jobs().unwrap();
+            world.aim = Some(WAITING);
+            play_all(&mut world, &[("serve", 500, &[(Kill, Source)])]);
+            world.await_compaction().unwrap();
+            play_all(&mut world, &[("source_report", 0, &[(Blackout, Source)])]);
+            for what in [TOLD, CANCELLED, REJECTED] {
+                wait_for(what, || {
+                    (world.load.recorder.get().counts.get(what) > Some(&0)).then_some(())
+                });
+            }
+            let verdict = world.finish();
+            eprint!("{}", report::figures(&verdict.counts));
+            verdict.assert_clean();
+        });
+    }
 
     #[test]
     fn moves_and_orderly_restarts_run_no_job_twice() {

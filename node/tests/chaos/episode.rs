@@ -7,6 +7,7 @@ use crate::network::Link;
 use crate::plan::{ANY_TIME, Episode, Fault, Nudge, ROLES, Role, detour, side};
 use crate::report::cell;
 use crate::sandbox::sleep_ms;
+use crate::setup::WAITING;
 use crate::steps::PauseGuard;
 use crate::world::World;
 use narad_core::ids::PartitionIndex;
@@ -45,7 +46,7 @@ impl World {
     pub(crate) fn play(&mut self, episode: &Episode) -> Result<bool, String> {
         let cast = self.until(|world| {
             world
-                .cast()
+                .cast(episode.step)
                 .ok_or("stuck: no partition can be moved".into())
         })?;
         say(format_args!(
@@ -80,8 +81,13 @@ impl World {
         healed.map(|()| done)
     }
 
-    fn cast(&mut self) -> Option<Cast> {
-        let any = &self.load.topics.choose(&mut self.rng)?.name;
+    fn cast(&mut self, step: &str) -> Option<Cast> {
+        let mut names = Vec::from_iter(self.load.topics.iter().map(|one| one.name.as_str()));
+        // A detour may append, which only the load's topics allow.
+        if detour(step).is_empty() && !self.load.recorder.get().waiting.is_empty() {
+            names.push(WAITING);
+        }
+        let any = names.choose(&mut self.rng)?;
         let name = self.aim.unwrap_or(any).to_owned();
         let (topic, view) = self
             .ask(async |client| Ok((client.describe_topic(&name).await?, client.members().await?)))

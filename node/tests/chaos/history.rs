@@ -3,7 +3,7 @@
 use crate::extras::Extras;
 use crate::upkeep::Order;
 use narad_core::record::header::SALVAGED;
-use narad_wire::client::FullRecord;
+use narad_wire::client::{FullRecord, Lease};
 use narad_wire::credentials::Secret;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, LazyLock, Mutex, MutexGuard};
@@ -88,6 +88,16 @@ pub(crate) struct Ack {
     pub(crate) sqs_receive: Option<Span>,
 }
 
+/// A job that stays delayed or leased through the faults.
+#[derive(Clone, Default)]
+pub(crate) struct WaitingJob {
+    /// `None`: it is delayed.
+    pub(crate) lease: Option<Lease>,
+    pub(crate) is_cancel_sent: bool,
+    pub(crate) is_cancelled: bool,
+    pub(crate) breach: Option<&'static str>,
+}
+
 /// What was acked in a partition within `acks` may be delivered again after `event`, unless the reason is one of [`NO_EXCUSE`].
 #[derive(Debug)]
 pub(crate) struct Excuse {
@@ -116,6 +126,7 @@ pub(crate) struct History {
     pub(crate) starts: BTreeMap<Place, Time>,
     /// Where logs with `delete_acked` were seen to begin.
     pub(crate) trims: Vec<(Time, Place)>,
+    pub(crate) waiting: Vec<WaitingJob>,
     pub(crate) orders: Vec<Order>,
     /// The topic of the SQS queue. Only the values of its records are compared.
     pub(crate) sqs_topic: Option<u64>,

@@ -6,7 +6,7 @@ use crate::producer::Producer;
 use crate::redeliveries::ROUNDING_US;
 use crate::setup::{self, Client, SQS_QUEUE};
 use crate::support::wait_for;
-use crate::{access, sqs};
+use crate::{access, job_control, sqs};
 use futures::future::join_all;
 use narad_wire::client::calls::{ConsumeRequest, Settle};
 use narad_wire::client::{Lease, TopicView};
@@ -86,11 +86,15 @@ pub(crate) enum Job {
     Operate,
     ChangeUsers,
     PurgeOrPause,
+    TouchWaiting,
 }
 
 impl Job {
     fn is_admin(self) -> bool {
-        matches!(self, Self::Operate | Self::ChangeUsers | Self::PurgeOrPause)
+        matches!(
+            self,
+            Self::Operate | Self::ChangeUsers | Self::PurgeOrPause | Self::TouchWaiting
+        )
     }
 }
 
@@ -186,6 +190,12 @@ impl Load {
                     ),
                     Job::Operate => (self.operate(&client, &mut rng).await.is_ok(), 2_500),
                     Job::PurgeOrPause => (self.purge_or_pause(&client, &mut rng).await, 10_000),
+                    Job::TouchWaiting => (
+                        job_control::touch(&client, &self.recorder, &mut rng)
+                            .await
+                            .is_ok(),
+                        1_000,
+                    ),
                     Job::ChangeUsers => (
                         access::change_users(&client, &self.recorder).await.is_ok(),
                         4_000,
@@ -358,11 +368,19 @@ impl Load {
 
     async fn settle(&self, client: &Client, topic: &TopicView, held: &[Held], how: Settle) {
         let (is_sqs, began) = (topic.name == SQS_QUEUE, now());
+        // Half of the nacks are postpones. One that an old member makes `unsupported` is just not confirmed.
+        let postpone_ms = match how {
+            Settle::Nack { delay_ms } if !is_sqs && delay_ms % 2 == 0 => Some(delay_ms),
+            _ => None,
+        };
         let results = if is_sqs {
             sqs::settle(client, held.iter().map(|(.., handle)| handle), how).await
         } else {
             let leases: Vec<_> = held.iter().map(|(_, lease, _)| *lease).collect();
-            let results = client.settle_once(&topic.name, &leases, how).await;
+            let results = match postpone_ms {
+                Some(delay_ms) => client.postpone(&topic.name, &leases, delay_ms).await,
+                None => client.settle_once(&topic.name, &leases, how).await,
+            };
             let results = noted(&self.recorder, results).unwrap_or_default();
             results.iter().map(Result::is_ok).collect()
         };
@@ -390,6 +408,9 @@ impl Load {
                     confirmed,
                     sqs_receive,
                 }),
+                _ if postpone_ms.is_some() => {
+                    history.count("consumers: postpones", confirmed.into())
+                }
                 Settle::Nack { .. } => history.count("consumers: nacks", confirmed.into()),
                 Settle::Extend { .. } => history.count("consumers: extensions", confirmed.into()),
             }

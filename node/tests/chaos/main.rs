@@ -14,6 +14,7 @@ mod episode;
 mod extras;
 mod found;
 mod history;
+mod job_control;
 mod limits;
 mod load;
 mod machine;

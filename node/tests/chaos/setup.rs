@@ -42,6 +42,8 @@ pub(crate) struct Topic {
 /// The ordered topic. A cluster with an old member cannot create it.
 pub(crate) const ORDERED: &str = "steps";
 pub(crate) const PURGED: &str = "jobs";
+/// The topic of `job_control.rs`. The usual load leaves it alone.
+pub(crate) const WAITING: &str = "waiting";
 pub(crate) const SQS_QUEUE: &str = "letters";
 
 impl Options {
