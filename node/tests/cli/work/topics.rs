@@ -115,6 +115,6 @@ fn a_key_waits_only_within_its_topic_and_a_deletion_ends_the_worker() {
     assert_eq!(queue.sorted("began"), ["a1", "a1"]);
     queue.go();
     queue.wait_lines("began", 4);
-    queue.ok("topic delete n --yes");
+    queue.ok("topic delete n");
     assert_eq!(worker.code(), Some(1));
 }

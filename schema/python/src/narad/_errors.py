@@ -147,6 +147,8 @@ def cut_reason(reason: str) -> str:
 
 def reason_of(error: BaseException) -> str:
     """Why a handler has failed: the reason of a `Retry` or `Reject`, or else one line as in `ValueError: text`."""
+    if isinstance(error, Postpone):
+        return "postponed"
     name = type(error).__name__
     try:
         if isinstance(error, (Retry, Reject)):
