@@ -2,8 +2,9 @@
 //!
 //! They are repeated, cancelled and rejected while the faults go on. In the end each must be accounted for.
 
-use crate::history::{PROMOTION, Recorder, WaitingJob};
+use crate::history::{PROMOTION, Recorder, UNANSWERED, WaitingJob};
 use crate::load::Job;
+use crate::machine::Machine;
 use crate::setup::{Client, WAITING};
 use crate::world::World;
 use futures::future::pending;
@@ -18,9 +19,12 @@ use std::time::Duration;
 const DEAD: &str = "waiting-dead";
 /// Even ones are delayed, and odd ones leased.
 const JOBS: usize = 200;
-/// After each job lies an acked record of this size: together more than a compaction needs.
-const FILLER_BYTES: usize = 100_000;
+/// Acked records after each job. Three quarters of them are more than a compaction leaves.
+const FILLERS: usize = 24;
+const FILLER_BYTES: usize = 5_000;
 const HOUR_MS: u32 = 3_600_000;
+
+const BACK: &str = "back after its cancel";
 
 pub(crate) const TOLD: &str = "waiting jobs: repeats told";
 pub(crate) const CANCELLED: &str = "waiting jobs: cancelled";
@@ -51,10 +55,11 @@ async fn fill(client: &Client) -> Result<Vec<WaitingJob>, WireError> {
         .await?;
     let mut jobs = vec![WaitingJob::default(); JOBS];
     for first in (0..JOBS).step_by(10) {
-        let pairs = (first..first + 10)
-            .flat_map(|number| [record(number), FullRecord::new(vec![b'x'; FILLER_BYTES])]);
+        let fillers = std::iter::repeat_n(FullRecord::new(vec![b'x'; FILLER_BYTES]), FILLERS);
+        let records = (first..first + 10)
+            .flat_map(|number| [record(number)].into_iter().chain(fillers.clone()));
         for stored in client
-            .produce_once_full(WAITING, &Vec::from_iter(pairs), None)
+            .produce_once_full(WAITING, &Vec::from_iter(records), None)
             .await?
         {
             stored?;
@@ -67,21 +72,22 @@ async fn fill(client: &Client) -> Result<Vec<WaitingJob>, WireError> {
         visibility_ms: 0,
         local_only: false,
     };
-    let mut left = JOBS + JOBS / 2;
+    let mut left = JOBS * FILLERS + JOBS / 2;
     while left > 0 {
         let got = client.consume_once_full(WAITING, ask).await?;
         if got.is_empty() {
             return Err(WireError::timeout(Duration::from_secs(10)));
         }
         left = left.saturating_sub(got.len());
+        let mut fillers = Vec::new();
         for one in got {
             match number_of(&one.record) {
                 Some(number) => jobs[number].lease = Some(one.lease),
-                None => client
-                    .settle_once(WAITING, &[one.lease], Settle::Ack)
-                    .await?
-                    .remove(0)?,
+                None => fillers.push(one.lease),
             }
+        }
+        for acked in client.settle_once(WAITING, &fillers, Settle::Ack).await? {
+            acked?;
         }
     }
     Ok(jobs)
@@ -125,7 +131,7 @@ async fn cancel(client: &Client, recorder: &Recorder, number: usize) -> Result<(
     history.count(CANCELLED, is_found.into());
     let job = &mut history.waiting[number];
     match is_found {
-        true if job.is_cancelled => job.breach = Some("back after its cancel"),
+        true if job.is_cancelled => job.breach = Some(BACK),
         false if !was_tried => job.breach = Some("lost"),
         _ => {}
     }
@@ -144,7 +150,7 @@ async fn end_all(
         match job.lease {
             None => cancel(client, recorder, number).await?,
             Some(lease) if client.postpone(WAITING, &[lease], 0).await?[0].is_ok() => {
-                drop(postponed.insert(lease.offset))
+                postponed.insert(lease.offset);
             }
             Some(_) => {}
         }
@@ -192,7 +198,7 @@ impl World {
             let one = &world
                 .ask(async |client| client.describe_topic(WAITING).await)?
                 .partitions[0];
-            let is_small = one.known && one.bytes < (JOBS * FILLER_BYTES / 2) as u64;
+            let is_small = one.known && one.bytes < (JOBS * FILLERS * FILLER_BYTES * 3 / 4) as u64;
             is_small
                 .then_some(())
                 .ok_or(format!("not compacted: {one:?}"))
@@ -205,7 +211,8 @@ impl World {
         if recorder.get().waiting.is_empty() {
             return Ok(());
         }
-        let (mut is_damaged, mut is_promoted) = (false, false);
+        self.machines.iter().for_each(Machine::note_unanswered);
+        let (mut is_damaged, mut events) = (false, BTreeSet::new());
         for name in [WAITING, DEAD] {
             let key = (
                 self.until(|world| world.ask(async |client| client.describe_topic(name).await))?
@@ -214,12 +221,11 @@ impl World {
             );
             let history = recorder.get();
             is_damaged |= history.holes.iter().any(|hole| hole.0 == key);
-            is_promoted |= history
-                .excuses
-                .iter()
-                .any(|one| one.key == key && one.reason == PROMOTION);
+            let excuses = history.excuses.iter().filter(|one| one.key == key);
+            events.extend(excuses.map(|one| one.reason));
         }
-        if !is_damaged && !is_promoted {
+        let is_excused = is_damaged || events.contains(PROMOTION);
+        if !is_excused {
             self.await_compaction()?;
         }
         // A dead letter may have waited in an ingress WAL.
@@ -244,11 +250,11 @@ impl World {
             .enumerate()
             .filter_map(|(number, job)| Some((number, job.breach?)))
         {
-            match is_damaged || is_promoted {
-                true => recorder.get().count(
-                    format!("waiting jobs: {breach}, after a promotion or damage"),
-                    1,
-                ),
+            // A cancel has the exceptions of a purge.
+            match is_excused || (breach == BACK && events.contains(UNANSWERED)) {
+                true => recorder
+                    .get()
+                    .count(format!("waiting jobs: {breach}, with an excuse"), 1),
                 false => recorder
                     .get()
                     .violations
