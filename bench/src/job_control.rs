@@ -98,7 +98,7 @@ impl Run<'_> {
         let normal = client
             .ensure_topic(&self.normal, PARTITIONS, &settings)
             .await?;
-        // The quickstart drains the first node, so the compacted partition moves.
+        // The quickstart drains the first node, so the partition with the large jobs moves.
         let first = normal
             .partitions
             .iter()
