@@ -1,4 +1,4 @@
-//! Who may do what.
+//! Authorization: decides whether a user or node may perform an operation.
 //!
 //! A session holds only a [`Principal`]. Its grants are looked up for every call, so a revocation counts at once.
 
@@ -16,10 +16,10 @@ use crate::meta::{Command, MetaState};
 use alloc::string::String;
 use core::fmt;
 
-/// Who a caller has proved to be.
+/// The authenticated identity of a caller.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub enum Principal {
-    /// Nobody.
+    /// An unauthenticated client.
     #[default]
     Nobody,
     /// The holder of a node's key.
@@ -92,7 +92,8 @@ impl MetaState {
             .access
             .users
             .get(user_name)
-            // A certificate outlives its user, so it does not count for a later one who has a secret.
+            // A certificate outlives its deleted user, so it is not valid for a later user of that name who has a
+            // secret.
             .filter(|user| match secret {
                 Some(secret) => *secret == user.secret_changed,
                 None => user.hash.is_none() || !self.access.is_retired(user_name),
@@ -112,7 +113,7 @@ impl MetaState {
             Need::Creator => (Action::Admin, name),
             Need::Grant(action) => (action, name),
 
-            // A certificate expires, so it must not be a way to a secret that does not.
+            // A certificate expires, so its holder must not be able to set a password or token, which never expires.
             Need::SameUser if name == user_name && secret.is_some() => return Ok(()),
             Need::SameUser | Need::Admin => (Action::Admin, "*"),
         };
@@ -133,7 +134,7 @@ impl MetaState {
             || user.is_some_and(|user| Action::ALL.iter().any(|action| user.may(*action, topic)))
     }
 
-    /// Who made the topic that has this name now, and when, if that was noted.
+    /// The creator and creation time of the topic with this name, if they were recorded.
     #[must_use]
     pub fn creation(&self, topic: &str) -> Option<&Creation> {
         self.access.creations.get(self.names.get(topic)?)
@@ -141,7 +142,7 @@ impl MetaState {
 }
 
 impl Command {
-    /// The node that speaks of itself in this command. No other may send it.
+    /// The only node that may send this command, because the command reports that node's own state.
     #[must_use]
     pub fn speaker(&self) -> Option<&NodeId> {
         match self {

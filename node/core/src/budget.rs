@@ -1,31 +1,31 @@
-//! How a node's memory is divided, and who may have how much of a share.
+//! Divides a node's memory budget into shares by purpose, and limits how much of a share one client may use.
 //!
-//! Invariants: the shares and the fixed parts add up to at most the budget. Whatever others hold, a
-//! caller that holds little finds room, and nodes and operators find room after that.
+//! Invariants: the shares and the fixed parts add up to at most the budget. Heavy clients cannot starve a client that
+//! uses little, and a last reserve is kept for nodes and operators.
 
 const KIB: u64 = 1 << 10;
 const MIB: u64 = 1 << 20;
 
-/// The program, its threads, the metadata, and the buffers that are pinned for I/O.
+/// Fixed memory of a node: the program, its threads, the metadata, and the buffers that are pinned for I/O.
 const BASE_BYTES: u64 = 100 * MIB;
-/// A shard's pools of buffers, its dispatcher's window and its batches for children.
+/// Fixed memory of a shard: its buffer pools, its dispatcher's window and its batches for child topics.
 const SHARD_BYTES: u64 = 40 * MIB;
-/// The least that is divided for each shard: every share then takes several of the largest batches.
+/// The minimum memory per shard to divide into shares: every share then fits several of the largest batches.
 const DIVIDED_MIN_BYTES: u64 = 96 * MIB;
-/// An idle connection with its TLS state and buffers.
+/// Memory cost of an idle connection with its TLS state and buffers.
 pub const CONNECTION_BYTES: u64 = 48 * KIB;
-/// A record that waits for a retry.
+/// Memory cost of a record that waits for a retry.
 pub const WAITING_BYTES: u64 = 48;
-/// A dedup id within its window.
+/// Memory cost of a dedup id within its window.
 pub const DEDUP_ID_BYTES: u64 = 96;
-/// A record of an ordered topic that waits behind its key.
+/// Memory cost of a record that waits for an earlier record of its key, in an ordered topic.
 pub const BEHIND_KEY_BYTES: u64 = 64;
-/// A key of an ordered topic that has an unfinished record.
+/// Memory cost of a key of an ordered topic that has an unfinished record.
 pub const KEY_BYTES: u64 = 144;
-/// A record that a consumer holds.
+/// Memory cost of a leased record.
 pub const LEASE_BYTES: u64 = 160;
 
-/// A long poll, which parks at every shard.
+/// Memory cost of a long poll, which registers a waiter at every shard.
 #[must_use]
 pub const fn poll_bytes(shards: u32) -> u64 {
     (18 + 4 * shards as u64) * KIB
@@ -35,14 +35,14 @@ const fn fixed_bytes(shards: u32) -> u64 {
     BASE_BYTES + shards as u64 * SHARD_BYTES
 }
 
-/// The smallest budget for so many shards.
+/// The minimum memory budget of a node with this number of shards.
 #[must_use]
 pub const fn least_bytes(shards: u32) -> u64 {
     fixed_bytes(shards) + shards as u64 * DIVIDED_MIN_BYTES
 }
 
-/// The budget of a node that is given none. It leaves half of a machine to others, and a quarter of
-/// a cgroup's limit for what the allocator and the kernel keep.
+/// The default memory budget of a node. It leaves half of a machine to others, and a quarter of a cgroup's limit for
+/// what the allocator and the kernel keep.
 #[must_use]
 pub fn default_bytes(machine_bytes: u64, cgroup_bytes: Option<u64>) -> u64 {
     let of_cgroup = cgroup_bytes.map_or(u64::MAX, |limit| limit / 4 * 3);
@@ -52,9 +52,9 @@ pub fn default_bytes(machine_bytes: u64, cgroup_bytes: Option<u64>) -> u64 {
 /// The shares of a budget, in bytes. All but `delivery` are those of one shard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Shares {
-    /// Requests, from their first byte until they are answered.
+    /// Memory for requests, from their first byte until they are answered.
     pub requests: u64,
-    /// Answers, from before they are built until their caller has them.
+    /// Memory for responses, from before they are built until the client has received them.
     pub answers: u64,
     /// Open connections.
     pub connections: u64,
@@ -83,23 +83,23 @@ impl Shares {
     }
 }
 
-/// One share, as one holder sees it.
+/// The usage of one memory share, in total and by one holder (a client or a node).
 #[derive(Clone, Copy, Debug)]
 pub struct Standing {
     /// The size of the share.
     pub limit: u64,
-    /// What all holders have.
+    /// Bytes used by all holders.
     pub used: u64,
-    /// What this holder has.
+    /// Bytes used by this holder.
     pub held: u64,
     /// The holder is a node or an operator.
     pub is_privileged: bool,
 }
 
 impl Standing {
-    /// Whether the holder may take more. Seven tenths go to whoever asks. Of the rest, nobody gets
-    /// more than is still free, so each further large holder leaves half. The last tenth is for the
-    /// privileged.
+    /// Whether the holder may reserve `more` bytes. The first 70 % of the share are first come, first served. Beyond
+    /// that, no holder gets more than remains free, so each further large holder leaves half. The last 10 % are for
+    /// nodes and operators.
     #[must_use]
     pub const fn admits(self, more: u64) -> bool {
         let tenth = self.limit / 10;

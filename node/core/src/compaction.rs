@@ -11,12 +11,12 @@ use crate::manifest::SegmentId;
 use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
 
-/// What a log may take beyond twice its unfinished records. The rest of the promised 64 MiB is for reserved space and the
-/// journal.
+/// Disk space that a log may take beyond twice its unfinished records. The rest of the promised 64 MiB is for reserved
+/// space and the journal.
 pub const SLACK_BYTES: u64 = 32 << 20;
-/// The least space that is worth a compaction, which costs a barrier and ends the way back to older releases.
+/// The minimum space that a compaction must free, since it costs a Raft read barrier and rules out a downgrade.
 const GAIN_MIN_BYTES: u64 = 16 << 20;
-/// The same while producers are refused for lack of space, or soon will be.
+/// The minimum space that a compaction must free while producers are refused for lack of space, or soon will be.
 const URGENT_GAIN_MIN_BYTES: u64 = 64 << 10;
 /// A segment of which at most one part in this many is unfinished is copied early. That adds 6 % to the bytes written.
 const CHEAP_SHARE: u64 = 16;
@@ -24,7 +24,8 @@ const CHEAP_SHARE: u64 = 16;
 const PATIENCE_MS: u64 = 20_000;
 /// Neighbours are merged up to this size, so that the files are few and a nearly full disk has room for the result.
 const MERGED_MAX_BYTES: u64 = 4 << 20;
-/// A neighbour of this size is always merged; a larger one only with half its size, so that a record is copied few times.
+/// A neighbouring segment up to this size is always merged. A larger one is merged only with a segment of at least
+/// half its size, so that a record is copied few times.
 const TINY_BYTES: u64 = 64 << 10;
 /// A merged segment expires with its youngest record, so only segments of the same part of the retention are merged.
 const RETENTION_PARTS: u64 = 32;
@@ -34,15 +35,15 @@ const RETENTION_PARTS: u64 = 32;
 pub struct SegmentUsage {
     /// The segment.
     pub id: SegmentId,
-    /// The offset after the last one that it covers.
+    /// The offset after the last one that the segment covers.
     pub end: Offset,
-    /// Its length.
+    /// The segment's length.
     pub bytes: u64,
-    /// The records that it holds, damaged ones included.
+    /// The records that the segment holds, damaged ones included.
     pub records: u64,
-    /// Those of them that are not done.
+    /// The number of unfinished records in the segment.
     pub unfinished: u64,
-    /// When its last record was stored, at the latest.
+    /// When the segment's last record was stored, at the latest.
     pub stored: WallMs,
 }
 
@@ -99,11 +100,11 @@ pub struct Conditions {
 #[derive(Debug, Default)]
 pub struct CompactionPlanner {
     sizes: BTreeMap<SegmentId, RecordSizes>,
-    /// Since when half of a segment's bytes may have been done.
+    /// For each segment, the time since which at least half of its bytes may belong to acked records.
     sparse_since: BTreeMap<SegmentId, MonoMs>,
-    /// The number of done offsets at the last look.
+    /// The number of done offsets at the previous check.
     done: u64,
-    /// A record that later ones had overtaken at the last look is still unfinished.
+    /// A record that later ones had overtaken at the previous check is still unfinished.
     has_old_records: bool,
 }
 
@@ -130,7 +131,7 @@ impl Group {
 }
 
 impl CompactionPlanner {
-    /// Whether a log of this size can be worth a look.
+    /// Whether a log of this size is large enough to consider for compaction.
     #[must_use]
     pub const fn concerns(log_bytes: u64) -> bool {
         log_bytes >= URGENT_GAIN_MIN_BYTES
@@ -161,7 +162,7 @@ impl CompactionPlanner {
         self.has_old_records && active.done_bytes() >= GAIN_MIN_BYTES / 2
     }
 
-    /// The least that a segment's unfinished records can take.
+    /// A lower bound on the bytes of a segment's unfinished records.
     fn least_bytes(&self, segment: &SegmentUsage) -> u64 {
         if segment.records > 0 && segment.unfinished >= segment.records {
             return segment.bytes;

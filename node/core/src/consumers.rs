@@ -1,9 +1,9 @@
-//! Who consumes: the holder of a lease, and what one shard knows of holders.
+//! Tracks consumers for display: which consumer holds a lease, and each consumer's recent activity on one shard.
 //!
 //! A lease's nonce carries a hash of its consumer's identity. So the holder is saved and moved with the lease at no cost,
 //! and only the names behind the hashes are kept here, in memory.
 //!
-//! Invariants: nothing here decides about a record; the oldest entries go when [`CONSUMERS_MAX`] are kept.
+//! Invariants: no delivery decision depends on this data; the oldest entries are evicted at [`CONSUMERS_MAX`].
 
 use crate::ids::{MonoMs, Nonce, TopicId};
 use crate::routing;
@@ -16,17 +16,17 @@ use serde::{Deserialize, Serialize};
 pub const CONSUMERS_MAX: usize = 4_096;
 /// Longest name of a consumer: a program, a host name and a process id fit.
 pub const NAME_MAX_BYTES: usize = 128;
-/// A consumer without leases is listed for so long after its last call, which may have been a poll of a minute.
+/// A consumer without leases is listed for this long after its last call, which may have been a poll of a minute.
 pub const LISTED_MS: u64 = 70_000;
-/// A rate is the mean over one to two such windows.
+/// The window for measuring ack rates. A rate is the mean over one to two windows.
 const WINDOW_MS: u64 = 5_000;
 
-/// Stands for a consumer in the nonces of its leases.
+/// A hash that identifies a consumer. It is embedded in the nonces of the consumer's leases.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Holder(pub u32);
 
 impl Holder {
-    /// The holder of these parts of an identity. It is never 0, which stands for none on the wire.
+    /// Hashes the parts of a consumer's identity. The result is never 0, which means no holder on the wire.
     #[must_use]
     pub fn named(parts: [&[u8]; 3]) -> Self {
         let mixed = parts
@@ -46,25 +46,25 @@ impl Holder {
     }
 }
 
-/// What a consumer's own node knows of it.
+/// A consumer's name, user and address, as seen by the node that it is connected to.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Identity {
-    /// What it calls itself; may be empty.
+    /// The name that the consumer gave; may be empty.
     pub name: String,
-    /// Its user; empty without a login.
+    /// The consumer's user; empty without a login.
     pub user: String,
-    /// Its IP address.
+    /// The consumer's IP address.
     pub address: String,
 }
 
-/// What one shard knows of a consumer.
+/// A consumer's recent activity on one shard.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct Sighting {
-    /// Known only where it has called.
+    /// The consumer's identity, known only on shards that received its requests.
     pub identity: Option<Identity>,
-    /// Time since its last call or ack.
+    /// Time since the consumer's last call or ack.
     pub idle_ms: u64,
-    /// Its acks at this shard's partitions.
+    /// The consumer's acks at this shard's partitions.
     pub acks_per_s: f64,
 }
 
@@ -94,7 +94,7 @@ pub struct Consumers(BTreeMap<(TopicId, Holder), Entry>);
 impl Consumers {
     fn entry(&mut self, topic: TopicId, holder: Holder, now: MonoMs) -> &mut Entry {
         if self.0.len() >= CONSUMERS_MAX && !self.0.contains_key(&(topic, holder)) {
-            // A quarter goes at once, so that the sorting is rare.
+            // Evict the oldest quarter at once, so that sorting is rare.
             let mut ages: Vec<_> = self.0.iter().map(|(key, one)| (one.seen, *key)).collect();
             ages.sort_unstable();
             for (_, key) in &ages[..CONSUMERS_MAX / 4] {

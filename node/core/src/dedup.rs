@@ -3,8 +3,8 @@
 //! The log is the truth, and this table is rebuilt from its visible records. So nothing of it is saved or moved, and an
 //! id of a hidden or torn record does not count.
 //!
-//! Invariants: a repeat is dropped only for a first copy that is durable, or that is in its own batch; the window counts
-//! between the times at which the two were accepted, however late either arrives. A table is used either with
+//! Invariants: a duplicate is dropped only if the original is durable or in the same batch; the dedup window is
+//! measured between the times at which the two were accepted, however late either arrives. A table is used either with
 //! a window, or with ids that count [until their records are done](IdTable::admit_until_done).
 
 mod until_done;
@@ -16,9 +16,10 @@ pub use crate::meta::Scope;
 use alloc::collections::{BTreeMap, VecDeque};
 use alloc::vec::Vec;
 
-/// Ids are kept for so much longer than their window, in ms, so that an ordinary dispatch finds them.
+/// Dedup ids are kept this many ms beyond their window, so that duplicates arriving from an ingress WAL still match.
 pub const SLACK_MS: u64 = 10_000;
-/// After a repeat that was later still, no id expires for so long, in ms: more of its WAL will follow.
+/// After a record arrives unusually late, no dedup id expires for this many ms: more late records of its WAL will
+/// follow.
 const LATE_HOLD_MS: u64 = 30_000;
 
 /// One record's id.
@@ -30,27 +31,27 @@ pub struct Id {
     pub accepted: WallMs,
 }
 
-/// Where one record of a batch is.
+/// The offset assigned to one record of a batch, and whether the record is a duplicate.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Slot {
-    /// Its offset, or that of its first copy.
+    /// The record's offset, or the original's if it is a duplicate.
     pub offset: Offset,
-    /// It is a repeat, and is left out of the append.
+    /// The record is a duplicate, and is left out of the append.
     pub is_duplicate: bool,
 }
 
 /// Why a batch cannot be appended now.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Obstacle {
-    /// The first copy of a repeat is being written, and that may still fail. Ask again after [`IdTable::finish`].
+    /// The original of a duplicate is being written, and that may still fail. Ask again after [`IdTable::finish`].
     Writing,
-    /// It has new ids, and there is no memory for them.
+    /// The batch has new dedup ids, and there is no memory for them.
     NoRoom,
-    /// The previous owner may have finished the first copy of a repeat. Ask again after the handover.
+    /// The previous owner may have finished the original of a duplicate. Ask again after the handover.
     Uncertain,
 }
 
-/// A batch whose new ids are noted. Its owner appends it at once, and then calls [`IdTable::finish`].
+/// A batch whose new dedup ids are in the table. The caller appends it at once, and then calls [`IdTable::finish`].
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 #[must_use]
 pub struct Ticket {
@@ -58,7 +59,7 @@ pub struct Ticket {
     ids: Vec<Id>,
 }
 
-/// The ids that count.
+/// The dedup ids against which a partition checks new records.
 #[derive(Clone, Debug, Hash)]
 pub struct IdTable {
     offsets: BTreeMap<Id, Offset>,
@@ -72,7 +73,7 @@ pub struct IdTable {
 }
 
 impl IdTable {
-    /// A table that is about to be told of every record accepted at `since` or later.
+    /// Creates an empty table. The caller then loads the id of every record accepted at `since` or later.
     #[must_use]
     pub const fn new(since: WallMs) -> Self {
         Self {
@@ -84,13 +85,13 @@ impl IdTable {
         }
     }
 
-    /// From when a table has to know the log, to judge a record that was accepted at this time.
+    /// The start of the dedup window of a record that was accepted at this time.
     #[must_use]
     pub const fn needed_since(accepted: WallMs, window_ms: u64) -> WallMs {
         WallMs(accepted.0.saturating_sub(window_ms))
     }
 
-    /// Whether the table knows the log from this time on.
+    /// Whether the table has the ids of all records accepted from this time on.
     #[must_use]
     pub fn reaches(&self, since: WallMs) -> bool {
         self.since <= since
@@ -102,13 +103,13 @@ impl IdTable {
         self.writing.is_empty()
     }
 
-    /// About how much memory it takes.
+    /// The table's approximate memory use.
     #[must_use]
     pub fn memory_bytes(&self) -> u64 {
         self.offsets.len().max(self.expiry.len()) as u64 * DEDUP_ID_BYTES
     }
 
-    /// Notes a visible record of the log.
+    /// Loads the dedup id of a visible record from the log.
     pub fn recall(&mut self, id: Id, offset: Offset) {
         if id.accepted >= self.since && !self.offsets.contains_key(&id) {
             self.offsets.insert(id, offset);
@@ -179,7 +180,7 @@ impl IdTable {
         Ok((slots, ticket))
     }
 
-    /// Ends an append. The ids of one that has failed are new again.
+    /// Ends an append. If it failed, its dedup ids are removed, so that a retry is not dropped as a duplicate.
     pub fn finish(&mut self, ticket: Ticket, is_durable: bool) {
         if let Some(at) = self.writing.iter().position(|run| *run == ticket.run) {
             self.writing.swap_remove(at);
@@ -191,14 +192,14 @@ impl IdTable {
         }
     }
 
-    /// Notes that a record accepted at this time is being judged at `now`.
+    /// Suspends the expiry of ids if this record arrives long after it was accepted.
     pub fn note_arrival(&mut self, accepted: WallMs, now: WallMs) {
         if accepted.0.saturating_add(SLACK_MS / 2) < now.0 {
             self.hold_until = WallMs(now.0.saturating_add(LATE_HOLD_MS));
         }
     }
 
-    /// Forgets at most `max` ids whose window is over. While memory `is_short`, none is kept for late repeats.
+    /// Forgets at most `max` ids whose window is over. While memory `is_short`, none is kept for late duplicates.
     pub fn expire(&mut self, now: WallMs, window_ms: u64, is_short: bool, max: usize) {
         if now < self.hold_until && !is_short {
             return;

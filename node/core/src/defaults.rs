@@ -1,8 +1,7 @@
-//! The one table of defaults, tied together by const assertions: they stay right when a process
-//! is stalled for a second.
+//! Default timeouts and limits. Const assertions check that they fit together, even if a process stalls for a second.
 //!
-//! What this file keeps true: lease + clock drift < dead-after < force-promote-after, so that a
-//! cut-off owner has fenced itself before anyone can promote.
+//! Invariants: lease + clock drift < dead-after < force-promote-after, so that a cut-off owner has fenced itself
+//! before anyone can promote.
 
 /// Interval of a node's heartbeats to the leader, in ms.
 pub const HEARTBEAT_MS: u64 = 1_000;
@@ -12,7 +11,7 @@ pub const MOVE_LEASE_MS: u64 = 6_000;
 pub const CLOCK_DRIFT_MS: u64 = 1_000;
 /// Silence after which the leader marks a node dead, in ms.
 pub const DEAD_AFTER_MS: u64 = 15_000;
-/// Time after a death before the target may promote what it holds, in ms.
+/// Time after the source's death before a move's target may take over with its copy, in ms.
 pub const FORCE_PROMOTE_AFTER_MS: u64 = 120_000;
 /// Shortest and longest Raft election timeout, in ms.
 pub const ELECTION_MIN_MS: u64 = 1_000;
@@ -24,7 +23,7 @@ pub const MIN_VOTERS: usize = 3;
 pub const MAX_VOTERS: usize = 5;
 /// Default visibility timeout of a delivered record, in ms.
 pub const VISIBILITY_MS: u64 = 30_000;
-/// Leases a partition.
+/// The default limit on leases per partition.
 pub const LEASES_MAX: usize = 1_024;
 /// Ranges acked above the frontier that a manifest carries, for a target that gets no handover.
 pub const ACKED_AHEAD_MAX: usize = 1_024;
@@ -36,9 +35,9 @@ pub const WAITING_MAX: usize = 2_000_000;
 pub const DELAYED_MAX: usize = 1_500_000;
 /// How long a dedup id counts by default, in ms, as in SQS.
 pub const DEDUP_WINDOW_MS: u64 = 5 * 60 * 1_000;
-/// The longest such window, in ms. A new owner reads so much of the log again.
+/// The longest dedup window, in ms. A new owner rereads this much of the log.
 pub const DEDUP_WINDOW_MAX_MS: u64 = 24 * 60 * 60 * 1_000;
-/// The reason of a nack is cut to so many bytes: a line of an exception.
+/// The reason of a nack is cut to this many bytes: a line of an exception.
 pub const REASON_MAX_BYTES: usize = 512;
 /// Reasons that a partition keeps for records on their way to the dead-letter topic: at most 40 MiB.
 pub const REASONS_MAX: usize = 65_536;
@@ -48,26 +47,27 @@ pub const UPDATE_CHANGES_MAX: usize = 8_192;
 pub const LEASE_GRACE_MS: u64 = 5_000;
 /// How long a new owner waits for an answer to its handover, in ms: longer than a stalled process is silent.
 pub const HANDOVER_WAIT_MS: u64 = 5_000;
-/// Most leases that a topic may allow a partition; it bounds their memory.
+/// The maximum number of leases that a topic may allow a partition; it bounds their memory.
 pub const LEASE_BOUND_MAX: u32 = 65_536;
-/// Largest tail at which a move freezes, in bytes; the bound is what B moves in the freeze budget.
+/// The most uncopied bytes at which a move may freeze. Below this cap, the bound is what can be copied within the
+/// freeze budget.
 pub const LAG_BOUND_MAX_BYTES: u64 = 4 << 20;
 /// How long a freeze should last, in ms.
 pub const FREEZE_BUDGET_MS: u64 = 5;
 /// A freeze without progress of the target for this long is cancelled through Raft, in ms.
 pub const FREEZE_TTL_MS: u64 = 10_000;
-/// Most passes of a catch-up that fail to shrink the tail, counted from its shortest so far.
+/// The maximum number of passes of a catch-up that fail to shrink the tail, counted from its shortest so far.
 pub const PASSES_MAX: u32 = 20;
-/// A writer that reaches at most this share of the copy's bandwidth will be caught up with, in
-/// percent: a tenth of what is left goes away with every other pass.
+/// A move converges if the write rate is at most this percentage of the copy bandwidth: the uncopied tail then shrinks
+/// by a tenth every two passes.
 pub const SLOWER_PERCENT: u64 = 95;
-/// A tail counts as the shortest so far at this share of the one that was, in percent.
+/// A move's uncopied tail counts as a new minimum once it is at most this percentage of the previous minimum.
 pub const STALL_PERCENT: u64 = 90;
-/// Below this, the growing tail of a writer that is slower than the copy is a burst, in bytes.
+/// While writes are slower than the copy, a growing tail below this many bytes counts as a burst, not as a stall.
 pub const STALL_GRACE_BYTES: u64 = 16 << 20;
-/// Longest steering of a catch-up, in ms: dispatched records wait for as long.
+/// The longest time that a move diverts new records to other partitions, in ms. Dispatched records wait for as long.
 pub const STEER_MS: u64 = 10_000;
-/// Longest steering of keyed records, in ms: it is a seam in their order, as a freeze is.
+/// The longest time that a move diverts keyed records, in ms. Like a freeze, this interrupts their per-key order.
 pub const STEER_KEYED_MS: u64 = 100;
 /// Moves in flight in the whole cluster.
 pub const MAX_IN_FLIGHT_MOVES: usize = 8;
@@ -81,46 +81,46 @@ pub const SMALL_PARTITION_BYTES: u64 = 1 << 20;
 pub const SMALL_MOVES_PER_SLOT: usize = 8;
 /// Bytes after which a segment is sealed.
 pub const SEGMENT_BYTES: u64 = 256 << 20;
-/// Free bytes that the appends of logs and ingress WALs leave on a disk: what closing files in order,
-/// their lists and the Raft log need.
+/// Free disk bytes that logs and ingress WALs must leave, for closing files cleanly, the lists of files and the Raft
+/// log.
 pub const APPEND_RESERVE_BYTES: u64 = 256 << 20;
 /// With fewer free bytes a disk counts as full: the reserve leaves no room for the largest write, of 4 MiB.
 pub const DISK_FULL_BYTES: u64 = APPEND_RESERVE_BYTES + (4 << 20);
-/// Free bytes that copies leave on a target's disk. What they may not take is what the partitions that are
-/// there already append until somebody makes room or retention does: three segments, and all that
-/// copies still write while the planner has only heard of the disk as it was a heartbeat ago.
+/// Free disk bytes that moves must leave on a target. The reserve lets its partitions keep appending until an operator
+/// or retention frees space. It covers three segments, plus what moves write while the planner's disk report is one
+/// heartbeat old.
 pub const STAGING_RESERVE_BYTES: u64 = 1 << 30;
 /// Largest record (key and value) by default, in bytes.
 pub const RECORD_MAX_BYTES: u32 = 1 << 20;
-/// A key of up to so many bytes does not count to that in a queue of SQS, where it is a group id.
+/// In an SQS queue, a key (the group id) of up to this many bytes does not count toward the record size limit.
 pub const FREE_KEY_BYTES: usize = 128;
 /// The largest key and value that a log has to take, in bytes.
 pub const STORED_MAX_BYTES: usize = RECORD_MAX_BYTES as usize + FREE_KEY_BYTES;
-/// Partitions of a topic whose creator names no number: one for each node of the smallest cluster that survives a loss.
+/// The default number of partitions: one for each node of the smallest cluster that survives a loss.
 pub const DEFAULT_PARTITIONS: u32 = 3;
-/// Most partitions of a topic.
+/// The maximum number of partitions of a topic.
 pub const PARTITIONS_MAX: u32 = 10_000;
 /// Share of the disk that a node's ingress WALs may use, in percent.
 pub const WAL_CAP_PERCENT: u64 = 10;
 /// Earlier incarnations of a node's process that the metadata remembers, to tell a late
 /// registration; a process registers within seconds of its start, so a few are enough.
 pub const PAST_INCARNATIONS: usize = 16;
-/// Replaced quorums that the metadata remembers, and most there can be: each is an operator's worst
-/// day. It also keeps the identities of topics below 2^53, which every JSON reader knows exactly.
+/// The maximum number of recoveries from a lost quorum, which are rare. The limit also keeps topic ids below 2^53, so
+/// that every JSON reader represents them exactly.
 pub const RECOVERIES_MAX: usize = 1_000;
 /// Bits of a topic's identity that are its log index; above them is the number of recoveries.
 pub const TOPIC_INDEX_BITS: u32 = 40;
-/// Most topics; with the most partitions below it bounds the snapshot.
+/// The maximum number of topics; with the most partitions below it bounds the snapshot.
 pub const TOPICS_MAX: usize = 10_000;
-/// Most partitions of all topics together.
+/// The maximum number of partitions of all topics together.
 pub const ALL_PARTITIONS_MAX: usize = 100_000;
-/// Most members, dead ones included.
+/// The maximum number of members, dead ones included.
 pub const MEMBERS_MAX: usize = 1_000;
 /// Longest address or version text of a member, in bytes.
 pub const MEMBER_TEXT_MAX: usize = 256;
 /// Longest visibility timeout, in ms: twelve hours.
 pub const VISIBILITY_MAX_MS: u64 = 12 * 60 * 60 * 1_000;
-/// Most children of a topic: their cursors fit one slot of a partition's meta file.
+/// The maximum number of children of a topic: their cursors fit one slot of a partition's meta file.
 pub const CHILDREN_MAX: usize = 108;
 /// Shortest delay: records may be up to a second late.
 pub const DELAY_MIN_MS: u64 = 1_000;
@@ -128,7 +128,7 @@ pub const DELAY_MIN_MS: u64 = 1_000;
 pub const DELAY_MAX_MS: u64 = 365 * 24 * RETENTION_MARGIN_MS;
 /// How much longer than a delay the parent must keep records, so that a short outage on a full disk loses none.
 pub const RETENTION_MARGIN_MS: u64 = 60 * 60 * 1_000;
-/// Clocks that differ by no more agree, and a smaller step is no leap, in ms.
+/// The tolerance for wall clocks, in ms: clocks within it agree, and a smaller adjustment does not count as a jump.
 pub const LEAP_MS: u64 = 60_000;
 
 /// A process may stall this long without anything being mistaken for a death, in ms.
@@ -147,7 +147,7 @@ const _: () = {
     assert!(VISIBILITY_MS <= VISIBILITY_MAX_MS && RECORD_MAX_BYTES > 0);
     assert!(LEASES_MAX <= LEASE_BOUND_MAX as usize && ACKED_AHEAD_MAX <= LEASE_BOUND_MAX as usize);
     assert!(PARTITIONS_MAX as usize <= ALL_PARTITIONS_MAX);
-    // A copy stops well before an append is refused.
+    // A move stops for lack of disk space well before appends are refused.
     assert!(STAGING_RESERVE_BYTES >= APPEND_RESERVE_BYTES + 3 * SEGMENT_BYTES);
     assert!(STALL_PERCENT < SLOWER_PERCENT && SLOWER_PERCENT < 100 && PASSES_MAX > 0);
 };

@@ -1,10 +1,11 @@
-//! Fan-out: where a child's cursor begins, which records are due, and where they go.
+//! Fan-out from a parent topic to its children: where each child starts, when records are due, and which partition
+//! gets them.
 //!
 //! A cursor sends records as a dispatcher does, with their offsets as sequences, so the child drops what it gets twice.
 //! Offsets can be reused after a forced promotion or a restore. So each opening of a log draws a new stream id, and
 //! uses an earlier one only for the offsets that were saved with it.
 //!
-//! What this file keeps true: a cursor never passes a record that its child is owed and does not have.
+//! Invariants: a cursor never advances past a record that its child topic should receive and does not have yet.
 
 use crate::defaults::LEAP_MS;
 pub use crate::defaults::{CHILDREN_MAX, DELAY_MAX_MS, DELAY_MIN_MS, RETENTION_MARGIN_MS};
@@ -20,16 +21,16 @@ pub const CLOCK_SKEW_WARN_MS: u64 = 500;
 /// Consecutive records without a key that go to one partition, so that appends stay large.
 const UNKEYED_RUN: u64 = 1_024;
 
-/// How far one child has received one partition of its parent.
+/// A child topic's position in one partition of its parent.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Cursor {
     /// The child.
     pub child: TopicId,
-    /// Which attachment of it.
+    /// The attachment of the child that this cursor belongs to.
     pub epoch: AttachEpoch,
     /// The first record that is not known to be durable in the child.
     pub next: Offset,
-    /// Under which id records are sent.
+    /// The stream id under which records are sent, for deduplication in the child.
     pub stream: StreamId,
     /// The offset up to which that id may be used.
     pub stream_end: Offset,
@@ -47,7 +48,7 @@ impl Cursor {
         }
     }
 
-    /// The same in a log whose offsets from `hwm` on may go to other records.
+    /// The cursor after the log was truncated at `hwm`, so that later offsets may be reused.
     #[must_use]
     pub fn cut(self, hwm: Offset) -> Self {
         Self {
@@ -57,7 +58,8 @@ impl Cursor {
         }
     }
 
-    /// Ready for a batch, which must end by `stream_end`. `own` was drawn when the log was opened.
+    /// The cursor to use for the next batch, which must end by `stream_end`. `own` is the stream id drawn when the log
+    /// was opened.
     #[must_use]
     pub fn for_batch(self, own: StreamId, hwm: Offset) -> Self {
         if self.stream != own && self.next < self.stream_end {
@@ -110,7 +112,7 @@ pub const fn sequence(offset: Offset) -> WalSeq {
     WalSeq(offset.0 + 1)
 }
 
-/// How one partition of a parent is spread over a child.
+/// Maps the records of one parent partition to the partitions of a child topic.
 #[derive(Clone, Copy, Debug)]
 pub struct Spread {
     /// The parent's partition.
@@ -122,7 +124,8 @@ pub struct Spread {
 }
 
 impl Spread {
-    /// The child's partition for a record. Without a key it is one of those that placement keeps off this one's node.
+    /// The child partition for a record. An unkeyed record goes to one that placement keeps off the parent partition's
+    /// node.
     #[must_use]
     pub fn home(self, offset: Offset, key: Option<&[u8]>) -> PartitionIndex {
         if let Some(key) = key {
@@ -134,8 +137,8 @@ impl Spread {
         PartitionIndex(first + turn as u32 * self.parent_partitions)
     }
 
-    /// The origin of the records of one `home`. It covers all that decides a home: a partition drops sequences below the
-    /// highest that it has seen of an origin, so records that are new to it must not come under an old one.
+    /// The sender id under which the child partition `home` deduplicates these records. It hashes every input of the
+    /// mapping: a partition drops sequences below the highest seen from a sender, so a changed mapping needs a new id.
     #[must_use]
     pub fn origin(self, cursor: &Cursor, home: PartitionIndex) -> WalId {
         let parts = [
@@ -174,8 +177,9 @@ pub struct Schedule {
 }
 
 impl Schedule {
-    /// When the record at `offset` is due. Releases that noted no `stored` time ran before the attach. A time far in the
-    /// future is of a wrong clock and would hold up all records behind it, so it counts from when it was first seen.
+    /// When the record at `offset` is due in the child. A record without a `stored` time is from an older release and
+    /// predates the attach. A time far in the future comes from a wrong clock and would block all later records, so
+    /// the delay then counts from when the record was first seen.
     pub fn due(
         &mut self,
         child: &Child,
@@ -198,15 +202,15 @@ impl Schedule {
 /// How far a child is behind.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Lag {
-    /// Of which attachment.
+    /// The attachment that this lag belongs to.
     pub epoch: AttachEpoch,
-    /// Records that it has not received, due or not.
+    /// Records that the child has not received, due or not.
     pub records: u64,
     /// About how much of the parent's log they take.
     pub bytes: u64,
     /// How long the oldest has been due.
     pub overdue_ms: u64,
-    /// Records that retention or damage took first, since the parent's log was opened.
+    /// Records lost to retention or damage before the child received them, since the parent's log was opened.
     pub dropped: u64,
     /// Of `records`, those whose delay is not over.
     pub not_due: u64,

@@ -1,18 +1,18 @@
-//! What a release may write only when every member can read it.
+//! Feature gates for rolling upgrades: a new format is written only once every member can read it.
 //!
-//! Members say what they know by the version with which they register, which every release stores and passes on. So a
-//! new feature comes with a new version of the workspace.
+//! A member's features follow from the version that it registers, which every release stores and passes on. So a new
+//! feature comes with a new version of the workspace.
 //!
-//! What this file keeps true: a version that cannot be read knows nothing; a dead member counts, since it may come back.
+//! Invariants: an unparsable version supports no feature; a dead member counts too, since it may come back.
 
-/// Something new in metadata, manifests or files that move.
+/// A change to the format of metadata, manifests or moved files, which older releases cannot read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Feature {
     /// Users in the metadata, and consuming from one partition.
     Access,
     /// Manifests carry the ranges acked above the frontier.
     AckedRanges,
-    /// Manifests carry the times at which segments were stored, and members tell their clocks.
+    /// Manifests carry the times at which segments were stored, and members report their clocks.
     StoredTimes,
     /// [`crate::meta::Command::CreateTopicAvoiding`].
     PlacementByRoom,
@@ -39,7 +39,7 @@ pub enum Feature {
 }
 
 impl Feature {
-    /// Each with the name that operators see and the first version that knows it.
+    /// Every feature, with the name that operators see and the first version that supports it.
     const ALL: [(Self, &str, [u32; 3]); 14] = [
         (Self::AckedRanges, "acked_ranges", [0, 2, 0]),
         (Self::StoredTimes, "stored_times", [0, 2, 0]),
@@ -61,7 +61,7 @@ impl Feature {
         (Self::Compaction, "compaction", [0, 12, 0]),
     ];
 
-    /// Those that a version does not know, with their names.
+    /// The features that a version does not support, with their names.
     pub fn unknown_to(version: &str) -> impl Iterator<Item = (Self, &'static str)> + use<> {
         let mut parts = version
             .split(['.', '-', '+'])
@@ -74,7 +74,7 @@ impl Feature {
             .map(|(feature, name, _)| (feature, name))
     }
 
-    /// Whether a version knows it.
+    /// Whether a version supports this feature.
     #[must_use]
     pub fn is_known_to(self, version: &str) -> bool {
         Self::unknown_to(version).all(|(unknown, _)| unknown != self)

@@ -1,15 +1,15 @@
-//! What a founder with an empty metadata log does: found the cluster, wait, enter a cluster that
-//! exists, or refuse.
+//! Cluster bootstrap. Decides whether a founder (an initial member) with an empty Raft log creates the cluster, waits,
+//! joins an existing cluster, or refuses to start.
 //!
-//! What this file keeps true: a cluster is founded only when every founder was asked and none has
-//! ever taken part in one; a vote without a log is a trace of one; when so many founders have lost
-//! their disks that the rest are no majority, nobody founds a second cluster beside what is left.
+//! Invariants: a cluster is created only after every founder has reported that it was never part of one; a saved vote
+//! without a log is evidence of an earlier cluster; if a majority of founders has lost its disks, no second cluster is
+//! created beside the survivors.
 
 use crate::ids::NodeId;
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::vec::Vec;
 
-/// What a founder has on its disk.
+/// The Raft state on the disk of a founder (an initial member).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum FounderDisk {
     /// No entry, no snapshot, no vote.
@@ -20,42 +20,42 @@ pub enum FounderDisk {
     Voted,
     /// The metadata of a cluster, whose voters are these.
     Runs {
-        /// As this founder knows them.
+        /// The voters, according to this founder.
         voters: BTreeSet<NodeId>,
     },
 }
 
-/// What follows for the founder that asked.
+/// The bootstrap decision of a founder that has queried the others.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Verdict {
-    /// These have not answered yet.
+    /// These founders have not responded yet.
     Ask(Vec<NodeId>),
     /// There is no cluster: it may be founded.
     Found,
     /// There is a cluster; its leader decides about this node.
     Exists {
-        /// Who has its metadata.
+        /// A node that has the cluster's metadata.
         at: NodeId,
     },
     /// There was a cluster, and the disks of so many of its voters are empty that the others cannot
     /// elect a leader.
     Lost {
-        /// Who has its metadata.
+        /// A node that has the cluster's metadata.
         at: NodeId,
-        /// Whose disks are empty, the asker's included.
+        /// The voters whose disks are empty, including this node.
         empty: Vec<NodeId>,
         /// How many voters there are.
         voters: usize,
     },
-    /// One has voted and has no log: nobody may found beside it.
+    /// A founder has a saved vote but no log, so no new cluster may be created.
     Voted {
-        /// Who.
+        /// The founder that has voted.
         at: NodeId,
     },
 }
 
-/// Judges what the founders answered to `me`, which has no log; `mine` is its own disk. Who has not
-/// answered is missing in `answers`.
+/// Decides how `me`, which has no Raft log, bootstraps. `mine` is its own disk; `answers` has the founders that
+/// responded.
 #[must_use]
 pub fn judge(
     me: &NodeId,

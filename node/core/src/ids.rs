@@ -1,8 +1,8 @@
-//! Identities, offsets and clocks: the newtypes that every other part of Narad speaks in.
+//! Newtypes for the ids, offsets and timestamps used throughout Narad.
 //!
-//! What this file keeps true: two things that must never be mixed up (an epoch and an offset, a
-//! move id and a handoff id, milliseconds of one clock and of another) are different types, and
-//! every one of them has a stable text and JSON form.
+//! Invariants: two things that must never be mixed up (an epoch and an offset, a move id and a handoff id,
+//! milliseconds of one clock and of another) are different types, and every one of them has a stable text and JSON
+//! form.
 
 use crate::defaults::LEAP_MS;
 use alloc::string::String;
@@ -27,8 +27,8 @@ macro_rules! number {
 }
 
 number!(
-    /// Identity of one life of a topic: the Raft log index of its creation. The same name made
-    /// again is another incarnation and shares nothing with the old one.
+    /// Identity of one incarnation of a topic: the Raft log index of its creation. The same name made again is another
+    /// incarnation and shares nothing with the old one.
     TopicId(u64)
 );
 number!(
@@ -68,15 +68,15 @@ number!(
     RaftTerm(u64)
 );
 number!(
-    /// Identity of one life of a node process, drawn at random at its start.
+    /// Identity of one run of a node process, drawn at random at its start.
     NodeIncarnation(u64)
 );
 number!(
-    /// Identity of a cluster, drawn at random when it was founded; 0 never is one.
+    /// Identity of a cluster, drawn at random when it was founded; never 0.
     ClusterId(u64)
 );
 number!(
-    /// Identity of one replacement of a lost quorum, drawn at random; 0 never is one.
+    /// Identity of one replacement of a lost quorum, drawn at random; never 0.
     RecoveryId(u64)
 );
 number!(
@@ -84,8 +84,8 @@ number!(
     DeathGeneration(u64)
 );
 number!(
-    /// Identity of one life of an ingress WAL (one shard of one node), drawn at random when the WAL
-    /// is made. With a sequence it identifies a dispatched record.
+    /// Identity of an ingress WAL (one shard of one node), drawn at random when the WAL is made. With a sequence it
+    /// identifies a dispatched record.
     WalId(u64)
 );
 number!(
@@ -93,7 +93,7 @@ number!(
     WalSeq(u64)
 );
 number!(
-    /// Proof of a lease; never repeats across restarts or owners.
+    /// The token that a consumer presents to settle its lease; never repeats across restarts or owners.
     Nonce(u64)
 );
 number!(
@@ -139,9 +139,8 @@ impl MonoMs {
         self.0.saturating_sub(earlier.0)
     }
 
-    /// The same instant on a clock on which `now` is [`Self::REBASED_NOW`]. Distances that no rule
-    /// tells apart any more (longer than the longest time of the table) become equal. For model
-    /// checks, where two states that differ in the date alone are one.
+    /// Shifts this instant to a clock on which `now` is [`Self::REBASED_NOW`], and clamps distances beyond the longest
+    /// timeout. Model checks use this to merge states that differ only in absolute time.
     #[must_use]
     pub fn rebased(self, now: Self) -> Self {
         let (zero, far) = (Self::REBASED_NOW.0, Self::REBASED_NOW.0 / 2);
@@ -163,7 +162,7 @@ pub struct NodeId(pub String);
 #[serde(transparent)]
 pub struct TopicName(pub String);
 
-/// Maps of names are asked with a text, without making a name of it: both compare the same way.
+/// Lets maps keyed by topic name be queried with a `&str`; both types compare the same way.
 impl core::borrow::Borrow<str> for TopicName {
     fn borrow(&self) -> &str {
         &self.0
@@ -275,8 +274,8 @@ impl fmt::Display for PartitionKey {
     }
 }
 
-/// Identity of one copy of a partition on disk: what may be deleted is named by all three, never
-/// as "the partition's directory" (rule R2).
+/// Identifies one copy of a partition on disk. A deletion always names topic, partition and epoch, never just "the
+/// partition's directory" (rule R2).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct CopyId {
     /// The partition.
@@ -300,21 +299,21 @@ pub struct Origin {
     pub seq: WalSeq,
 }
 
-/// The time of boot, as the wall clock has it now.
+/// The machine's boot time: wall clock minus monotonic clock. It changes when the wall clock is set.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BootTime(pub i64);
 
 impl BootTime {
-    /// Agrees with no clock.
+    /// An unknown boot time, which matches no real one.
     pub const UNKNOWN: Self = Self(i64::MIN);
 
-    /// From both clocks, read together.
+    /// Computes the boot time from simultaneous readings of both clocks.
     #[must_use]
     pub const fn of(wall: WallMs, mono: MonoMs) -> Self {
         Self(wall.0.wrapping_sub(mono.0) as i64)
     }
 
-    /// Whether there is no leap between the two.
+    /// Whether two boot times are close enough that the wall clock has not jumped between them.
     #[must_use]
     pub const fn agrees(self, other: Self) -> bool {
         self.0.abs_diff(other.0) <= LEAP_MS

@@ -104,11 +104,11 @@ pub struct Grant {
     pub deliveries: u32,
     /// When the lease expires.
     pub until: MonoMs,
-    /// The record may be what kills its consumers, so it is to run while no other does.
+    /// The record may be crashing its consumers, so the consumer should process no other record at the same time.
     pub alone: bool,
 }
 
-/// What is remembered about a record that has been taken and is not done.
+/// The delivery state of a record that has been taken for delivery and is unfinished.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 struct Job {
     offset: Offset,
@@ -118,11 +118,11 @@ struct Job {
     nonce: Nonce,
     unsettled: bool,
     deliveries: u32,
-    /// Consecutive leases that ended without a word from their consumer, or [`REJECTED`].
+    /// Consecutive leases that ended without an ack or a nack, or [`REJECTED`].
     silences: u8,
 }
 
-/// Marks a rejected job in place of its silences, so the mark is saved and moved in the format that every release reads.
+/// The value of `silences` that marks a rejected job. Reusing that field keeps the format readable by every release.
 const REJECTED: u8 = u8::MAX;
 
 impl Job {
@@ -168,11 +168,11 @@ pub struct LeaseTable {
     expiry: BTreeSet<(MonoMs, Offset)>,
     /// Records that wait for their next delivery.
     waiting: Waiting,
-    /// Records of a key's run that have come back, and wait for an earlier one of their key.
+    /// Records that were returned from a same-key batch, and wait for an earlier record of their key.
     behind: Waiting,
     /// Records that have used up their deliveries, and wait for the dead-letter topic.
     spent: Waiting,
-    /// Why their last deliveries failed, where a nack has said so.
+    /// The failure reasons that nacks gave for exhausted records.
     reasons: BTreeMap<Offset, String>,
     /// When records were first leased, where the owner notes that.
     first_leases: BTreeMap<Offset, WallMs>,
@@ -180,7 +180,7 @@ pub struct LeaseTable {
     keys: Keys,
     policy: Policy,
     next_nonce: u64,
-    /// What each [`Follower`] has not been told yet.
+    /// The changes not yet sent to each [`Follower`].
     trackers: [Option<Tracker>; 2],
     /// Until the handover ends, the previous owner may have changed the records below this offset.
     uncertain_below: Option<Offset>,
@@ -238,7 +238,7 @@ impl LeaseTable {
         }
     }
 
-    /// The rules that it follows.
+    /// The table's delivery settings.
     #[must_use]
     pub const fn policy(&self) -> Policy {
         self.policy
@@ -258,7 +258,7 @@ impl LeaseTable {
         firsts.into_iter().flatten().min().unwrap_or(END)
     }
 
-    /// Records that are scheduled, reserved, leased, waiting or spent.
+    /// Records that are scheduled, reserved, leased, waiting or exhausted.
     #[must_use]
     pub fn outstanding(&self) -> usize {
         let sets = [&self.scheduled, &self.waiting, &self.behind, &self.spent];
@@ -281,12 +281,13 @@ impl LeaseTable {
             + (self.reasons.len() * REASON_MAX_BYTES) as u64
     }
 
-    /// While a table is crowded, it delivers no fresh record. Retries go on, since they make room.
+    /// Sets whether the node is out of memory for delivery state. If so, only retries are delivered, since they free
+    /// memory.
     pub fn set_crowded(&mut self, crowded: bool) {
         self.crowded = crowded;
     }
 
-    /// When a consumer may next find a record that it cannot have now.
+    /// The next time at which a record becomes deliverable, because its delay ends or its lease expires.
     #[must_use]
     pub fn next_due(&self) -> Option<MonoMs> {
         let retry = self.next_to_be_due().and_then(Waiting::first_due);
@@ -300,7 +301,7 @@ impl LeaseTable {
         expiry.filter(|_| self.is_in_charge())
     }
 
-    /// Whether every record below `hwm` is done, spent or under a running lease, so that no way of taking gives one.
+    /// Whether every record below `hwm` is done, exhausted or under a running lease, so that nothing can be delivered.
     #[must_use]
     pub fn is_drained(&self, now: MonoMs, hwm: Offset) -> bool {
         self.unseen.first().is_none_or(|run| run.from >= hwm)
@@ -415,7 +416,7 @@ impl LeaseTable {
         };
         self.next_nonce = self.next_nonce.wrapping_add(1);
         held.since = Some(now);
-        // The topic has lost its dead-letter topic since the reject.
+        // The record was rejected, but the topic no longer has a dead-letter topic, so the mark is cleared.
         if held.job.is_rejected() {
             held.job.silences = 0;
         }
@@ -452,7 +453,7 @@ impl LeaseTable {
         }
     }
 
-    /// Forgets what is kept beside the jobs of records that have become done.
+    /// Drops the key index entries and first-lease times of finished records.
     fn finish(&mut self, run: Run) {
         self.free_keys(run);
         self.forget_first_leases(run);
@@ -481,7 +482,7 @@ impl LeaseTable {
         self.closed
     }
 
-    /// Whether no other table may hold a newer state of any record.
+    /// Whether this table is authoritative: it is neither closed nor waiting for the previous owner's handover.
     const fn is_in_charge(&self) -> bool {
         !self.closed && self.uncertain_below.is_none()
     }
@@ -526,7 +527,8 @@ impl LeaseTable {
     /// The next fresh records that the bounds allow, at most `max`.
     fn next_fresh(&self, hwm: Offset, max: u64) -> Option<Run> {
         if self.policy.ordered {
-            // Such a record makes room, by letting the others of its key go.
+            // The memory limit does not apply here: finishing a key's first record unblocks the others, which frees
+            // memory.
             let max = max.min(self.fresh_room() as u64);
             return self
                 .keys

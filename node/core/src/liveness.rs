@@ -1,14 +1,15 @@
-//! The leader's clocks: who is alive, who gets a lease, when a copy may be promoted.
+//! The leader's failure detector: uses heartbeats to decide which members are alive, which get a move lease, and when
+//! a forced promotion is allowed.
 //!
-//! What this file keeps true:
+//! Invariants:
 //! - a heartbeat is answered only after a quorum round that *started after it arrived* confirmed
 //!   this leader, and after everything committed before that round is applied here; so no lease
 //!   comes from a deposed leader or over a death that it has not seen;
 //! - a member that is marked dead, or whose death is being proposed, gets no lease before it is
 //!   marked alive again (R11);
-//! - silence is counted on this leader's own clock alone, from the later of its election and the
-//!   last heartbeat of the registered process; a gap in its own confirmation (a stall, a lost
-//!   quorum) starts the clocks anew, because then it was itself that heard nothing;
+//! - silence is counted on this leader's own clock alone, from the later of its election and the last heartbeat of the
+//!   registered process; a gap in its own confirmation (a stall, a lost quorum) restarts the timers, because the
+//!   leader itself may have been cut off;
 //! - lease + drift < dead-after < force-promote-after, so every lease of a silent owner has run
 //!   out long before anyone may promote its partitions.
 
@@ -24,18 +25,18 @@ use crate::meta::{Command, MemberStatus, MetaState};
 use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
 
-/// One member as the leader's clock sees it.
+/// The leader's heartbeat state for one member.
 #[derive(Clone, Debug, Hash)]
 struct Watched {
     incarnation: NodeIncarnation,
     status: MemberStatus,
     deaths: DeathGeneration,
     heard: MonoMs,
-    /// A death is proposed and not settled: no lease.
+    /// Marking the member dead was proposed and the outcome is unknown, so it gets no lease.
     dying: bool,
-    /// The death's fate is known once this index is applied here.
+    /// The outcome of that proposal is known once this log index is applied here.
     settles_at: Option<RaftIndex>,
-    /// A proposal for it is under way.
+    /// A proposal to mark the member dead or alive is in flight.
     proposing: bool,
 }
 
@@ -49,7 +50,7 @@ struct Waiting {
 #[derive(Clone, Debug, Hash)]
 struct Leadership {
     term: RaftTerm,
-    /// Beats for which no round has started yet.
+    /// Heartbeats for which no quorum round has started yet.
     fresh: Vec<Waiting>,
     /// The round under way, when it started, and the beats that it confirms.
     round: Option<(RoundId, MonoMs, Vec<Waiting>)>,
@@ -61,7 +62,7 @@ struct Leadership {
     confirmed_at: MonoMs,
 }
 
-/// See the file's description.
+/// The state machine of the leader's failure detector.
 #[derive(Clone, Debug, Hash)]
 pub struct Liveness {
     timings: Timings,
@@ -72,7 +73,7 @@ pub struct Liveness {
 }
 
 impl Liveness {
-    /// A machine of a node that does not lead yet.
+    /// Creates the failure detector of a node that is not the leader yet.
     ///
     /// # Panics
     /// When `timings` are not [ordered](Timings::are_ordered).
@@ -88,7 +89,7 @@ impl Liveness {
         }
     }
 
-    /// Steps the machine.
+    /// Takes one input and returns the effects to perform.
     #[must_use]
     pub fn step(&mut self, now: MonoMs, input: LivenessInput<'_>) -> Vec<LivenessEffect> {
         let mut effects = Vec::new();
@@ -138,7 +139,7 @@ impl Liveness {
         Ok(())
     }
 
-    /// The same machine on another clock, see [`MonoMs::rebased`].
+    /// A copy with times relative to `now`, for model checks; see [`MonoMs::rebased`].
     #[must_use]
     pub fn rebased(&self, now: MonoMs) -> Self {
         let mut machine = self.clone();
@@ -155,8 +156,7 @@ impl Liveness {
         machine
     }
 
-    /// How long this leader has not heard a member, in ms; `None` when it does not lead or does
-    /// not know it.
+    /// Time since a member's last heartbeat, in ms; `None` if this node is not the leader or the member is unknown.
     #[must_use]
     pub fn silent_ms(&self, now: MonoMs, node: &NodeId) -> Option<u64> {
         self.leading.as_ref()?;
@@ -203,7 +203,7 @@ impl Liveness {
 
     fn apply(&mut self, now: MonoMs, state: &MetaState) {
         if state.applied < self.applied {
-            // Told late: what was known already stands.
+            // Ignore metadata that is older than the version already seen.
             return;
         }
         self.applied = state.applied;
@@ -219,8 +219,8 @@ impl Liveness {
                 proposing: false,
             });
             if watched.incarnation != member.incarnation {
-                // Another process: it has just been heard of, and no death of the former one is
-                // on its way to it any more.
+                // The node has restarted and just registered. A pending proposal to mark its old process dead no
+                // longer applies.
                 watched.incarnation = member.incarnation;
                 watched.heard = now;
                 watched.dying = false;
@@ -255,7 +255,8 @@ impl Liveness {
             effects.push(LivenessEffect::Refuse { beat, busy: true });
             return;
         }
-        // Heard at its arrival, confirmed or not: that can only put a death off.
+        // A heartbeat counts on arrival, even before leadership is confirmed: that can only delay marking the member
+        // dead.
         if let Some(member) = self.members.get_mut(node)
             && member.incarnation == incarnation
         {
@@ -303,7 +304,7 @@ impl Liveness {
             return;
         };
         let Some(commit) = commit else {
-            // Unconfirmed: the same beats wait for the next round.
+            // Leadership was not confirmed, so these heartbeats wait for the next quorum round.
             leading.fresh.splice(0..0, beats);
             leading.resting = true;
             return;
@@ -329,7 +330,7 @@ impl Liveness {
                 member.settles_at = member.dying.then_some(index);
             }
             ProposalEnd::Logged(_) | ProposalEnd::NotProposed => member.dying = false,
-            // It may still come, so no lease until a repetition has settled it.
+            // The proposal may still commit, so the member gets no lease until a retry has a known outcome.
             ProposalEnd::Unknown => {}
         }
     }
@@ -339,7 +340,8 @@ impl Liveness {
             return;
         };
         leading.resting = false;
-        // Its own silence, not theirs, when it was not confirmed lately.
+        // If no quorum has confirmed this leader lately, it may be the one that is cut off, so it marks no member
+        // dead.
         let unconfirmed_ms = now.since(leading.confirmed_at);
         let confirmed = unconfirmed_ms <= self.timings.lease_ms;
         let idle = unconfirmed_ms >= self.timings.heartbeat_ms;
@@ -364,7 +366,7 @@ impl Liveness {
         self.start_round(now, idle, effects);
     }
 
-    /// Answers what is confirmed and applied.
+    /// Responds to the heartbeats whose quorum round has succeeded and whose commit index is applied here.
     fn answer(&mut self, effects: &mut Vec<LivenessEffect>) {
         let Some(leading) = self.leading.as_mut() else {
             return;

@@ -1,8 +1,7 @@
-//! What one node tells another about the bytes of a partition: segments, manifests, captures.
+//! Manifests: the description of a partition's segments and offsets that its owner sends to a move's target.
 //!
-//! What this file keeps true: a manifest speaks only of durable bytes, and lists segments in
-//! offset order without a gap; two nodes that agree on (segment, length, digest) hold the same
-//! bytes below that length.
+//! Invariants: a manifest speaks only of durable bytes, and lists segments in offset order without a gap; two nodes
+//! that agree on (segment, length, digest) hold the same bytes below that length.
 
 use crate::fanout::Cursor;
 use crate::ids::{Epoch, HandoffId, MoveId, Offset, Origin, WallMs};
@@ -14,9 +13,10 @@ use serde::{Deserialize, Serialize};
 /// that an ended epoch left behind sorts before its successor.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct SegmentId {
-    /// Offset of the first record that it holds or would hold.
+    /// Offset of the first record that the segment holds or would hold.
     pub base: Offset,
-    /// Epoch under which it was made. A compacted segment has the top bit set, and its generation in the others.
+    /// Epoch under which the segment was made. A compacted segment has the top bit set, and its generation in the
+    /// others.
     pub epoch: Epoch,
 }
 
@@ -67,7 +67,7 @@ impl SegmentId {
 /// One segment as its owner describes it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct SegmentState {
-    /// Which one.
+    /// The segment's id.
     pub id: SegmentId,
     /// Bytes of the file that are durable; a multiple of the logical block.
     pub durable_len: u64,
@@ -90,10 +90,10 @@ pub struct Manifest {
     pub hwm: Offset,
     /// The consumers' committed offset.
     pub frontier: Offset,
-    /// What is acked above it. Releases that do not know this deliver those records again.
+    /// The ranges acked above the frontier. Older releases ignore this field and deliver those records again.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub acked: Vec<Run>,
-    /// When the last record of each segment was stored. Where it is not told, a segment counts as stored on arrival.
+    /// When the last record of each segment was stored. A segment without an entry counts as stored on arrival.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub stored: Vec<(SegmentId, WallMs)>,
     /// How far each child has received the partition.
@@ -121,8 +121,8 @@ impl Manifest {
     }
 }
 
-/// How a copy came to be installed; an installed directory carries it until its flip is known
-/// (rule R3).
+/// Records which move installed a partition copy. The directory keeps it until the outcome of the ownership change is
+/// known (rule R3).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct InstallMark {
     /// The move that made the copy.
@@ -132,7 +132,8 @@ pub struct InstallMark {
 }
 
 impl InstallMark {
-    /// The mark from the rename until the end state is durable (R15). No handoff has the id 0.
+    /// The mark of a copy that is renamed into place, until the source's final state is durable (R15). No handoff has
+    /// the id 0.
     #[must_use]
     pub const fn no_capture(move_id: MoveId) -> Self {
         Self {
@@ -141,7 +142,7 @@ impl InstallMark {
         }
     }
 
-    /// Whether the copy has its end state.
+    /// Whether the copy includes the source's final state.
     #[must_use]
     pub fn is_captured(self) -> bool {
         self != Self::no_capture(self.move_id)

@@ -1,16 +1,16 @@
-//! Where a member is reached, and which process speaks for it.
+//! Finds the address at which a member is reachable, and decides which process may send Raft messages under its id.
 //!
 //! When all nodes get new addresses at once, none can register its own: that takes a leader. So an address that answers
 //! with a member's id stands in for the registered one.
 //!
-//! What this file keeps true: such a detour is taken only after the registered address has failed, ends when the member
+//! Invariants: such a fallback address is used only after the registered address has failed, ends when the member
 //! registers another one, and is never part of the metadata.
 
 use crate::ids::{NodeId, NodeIncarnation};
 use alloc::collections::BTreeMap;
 use alloc::string::String;
 
-/// Second ways to members; at most one each.
+/// Fallback addresses of members whose registered address has failed; at most one each.
 #[derive(Clone, Debug, Default)]
 pub struct Detours {
     /// The registered address that failed, and the one that answered.
@@ -18,7 +18,7 @@ pub struct Detours {
 }
 
 impl Detours {
-    /// Where to send to `id`.
+    /// The address to use for member `id`: its fallback, or else the registered one.
     #[must_use]
     pub fn addr<'a>(&'a self, id: &NodeId, registered: &'a str) -> &'a str {
         match self.known.get(id) {
@@ -27,9 +27,9 @@ impl Detours {
         }
     }
 
-    /// A member could not be reached, and these addresses answer with its id. Whether it is sent to elsewhere now.
+    /// Records which addresses respond with the id of an unreachable member. Returns whether its address has changed.
     pub fn searched(&mut self, id: &NodeId, registered: &str, answering: &[&str]) -> bool {
-        // Of two processes under one id, the one that was spoken to stays.
+        // If two processes respond with the same node id, keep the one already in use.
         if answering.contains(&self.addr(id, registered)) {
             return false;
         }
@@ -44,8 +44,8 @@ impl Detours {
     }
 }
 
-/// Whether a Raft message of the process `sender` is taken. `speaker` is the process of the same id that is connected and
-/// was heard a moment ago, if any: two under one id would each vote.
+/// Whether to accept a Raft message from the process `sender`. `speaker` is the connected, recently active process
+/// with the same node id, if any. Two processes under one id could vote twice.
 #[must_use]
 pub fn may_speak(
     sender: NodeIncarnation,

@@ -1,29 +1,30 @@
-//! What a real copy on a node's disk is, by the applied metadata, and what may be done with it.
+//! Classifies the partition copies on a node's disk by the applied metadata, and decides when an old copy may be
+//! deleted.
 //!
-//! What this file keeps true: a copy is judged by its identity (R2); one whose flip is not known is
-//! nobody's to reclaim (R3); an ended one is salvaged from the point that its end left (R9) before
-//! it goes; what the metadata does not account for is kept.
+//! Invariants: a copy is identified by topic, partition and epoch (R2); it is never reclaimed while the outcome of its
+//! move is unknown (R3); records that only an old copy holds are salvaged before it is deleted (R9); a copy that the
+//! metadata does not account for is kept.
 
 use crate::ids::{CopyId, Epoch, NodeId, Offset, PartitionKey};
 use crate::manifest::InstallMark;
 use crate::meta::{Assignment, EndedEpoch, EpochEnd, MetaState};
 
-/// What a real copy on the disk is.
+/// The status of an installed partition copy, according to the metadata.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Standing {
     /// The log that this node serves, or will.
     Ours,
-    /// Its epoch has ended: salvage, then reclaim behind a barrier once the new owner serves.
+    /// The copy's epoch has ended: salvage, then reclaim after a Raft read barrier once the new owner serves.
     Ended(EndedEpoch),
-    /// Its topic is gone: delete behind a barrier.
+    /// The copy's topic is gone: delete after a Raft read barrier.
     TopicGone,
-    /// Its flip, or its topic, is not known here yet: wait, or the mover rolls it back.
+    /// The copy's topic, or the outcome of its move, is not known here yet: wait, or the mover rolls it back.
     Unknown,
-    /// The metadata does not account for it. It is kept and reported.
+    /// The metadata does not account for the copy. It is kept and reported.
     Stray,
 }
 
-/// What `copy` on the disk of `me` is. `install` is the mark that it carries, if any.
+/// Classifies `copy` on the disk of node `me`. `install` is the mark that it carries, if any.
 #[must_use]
 pub fn standing(
     me: &NodeId,
@@ -32,8 +33,8 @@ pub fn standing(
     install: Option<InstallMark>,
 ) -> Standing {
     let Some(assignment) = state.assignment(copy.key) else {
-        // Topic ids are log indices: one above what is applied is not gone but not known yet. One
-        // that only a lost quorum knew was never deleted by anybody.
+        // Topic ids are log indexes, so an id above the applied index is unknown, not deleted. A topic lost in a
+        // quorum recovery was not deleted either.
         return if state.is_deleted(copy.key.topic) {
             Standing::TopicGone
         } else if state.lost(copy.key.topic) {
@@ -58,8 +59,7 @@ pub fn standing(
     Standing::Stray
 }
 
-/// From where on an ended copy may hold records that went nowhere else (R9). `frontier` is the
-/// copy's own.
+/// The offset from which an old copy may hold records that no other node has (R9). `frontier` is the copy's own.
 #[must_use]
 pub const fn salvage_point(end: EpochEnd, frontier: Offset) -> Offset {
     match end {
@@ -70,7 +70,7 @@ pub const fn salvage_point(end: EpochEnd, frontier: Offset) -> Offset {
 }
 
 impl Standing {
-    /// How a copy has ended, if all of its records, up to `end`, went along in a completed move.
+    /// How the copy's epoch ended, if a completed move transferred all of its records up to `end`.
     #[must_use]
     pub fn handed_over(&self, end: Offset) -> Option<EpochEnd> {
         let whole = EpochEnd::Completed { captured_end: end };
@@ -78,50 +78,50 @@ impl Standing {
     }
 }
 
-/// What has been done on the way to deleting a copy.
+/// The steps completed so far toward deleting an old partition copy.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Retiring {
-    /// What only it held, if its epoch has ended so, is durable in the ingress WAL.
+    /// The records that only this copy held, given this end of its epoch, are durable in the ingress WAL.
     pub salvaged: Option<EpochEnd>,
-    /// Its standing was read behind a barrier, after the salvage.
+    /// The copy's status was confirmed by a Raft read barrier after the salvage.
     pub confirmed: bool,
     /// The new owner has said that it serves, after the barrier.
     pub served: bool,
-    /// Records that only it held are damaged and could not be saved.
+    /// Records that only the copy held are damaged and could not be saved.
     pub damaged: bool,
 }
 
 /// What to do next with a copy that its node does not own any more.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum RetireStep {
-    /// It is not to go, as things stand.
+    /// Keep the copy for now.
     Stay,
-    /// Make everything durable in the ingress WAL that it shows from its [`salvage_point`] on (R9);
-    /// what was confirmed before has to be confirmed again.
+    /// Write the copy's visible records from its [`salvage_point`] on to the ingress WAL (R9). Earlier confirmations
+    /// must then be repeated.
     Salvage {
-        /// How its epoch has ended.
+        /// How the copy's epoch has ended.
         end: EpochEnd,
     },
-    /// Read its standing again, behind a barrier.
+    /// Read the copy's status again after a Raft read barrier.
     Confirm,
     /// Ask the new owner whether it serves.
     AskOwner,
-    /// Delete it, by its identity (R2).
+    /// Delete the copy, by its identity (R2).
     Delete {
-        /// The metadata waits to be told (its epoch is listed as ended).
+        /// The deletion must be reported, because the metadata lists the copy's epoch as ended.
         report: bool,
     },
-    /// Keep it where no node looks for copies, and tell the metadata that it is gone: what is damaged
-    /// in it may be the last trace of acknowledged records, which an operator may want to look at.
+    /// Move the copy aside and report it as reclaimed. Its damaged parts may be the last trace of acknowledged
+    /// records, which an operator may want to inspect.
     SetAside,
 }
 
-/// The next step, in the one order that loses nothing: salvage, barrier, owner, delete. `standing` is
-/// looked at anew before every step; no append may be in flight on the copy (R8).
+/// The next step in reclaiming an old copy. Only this order loses nothing: salvage, barrier, ask the owner, delete.
+/// Recompute `standing` before every step; no append may be in flight on the copy (R8).
 #[must_use]
 pub fn retire(standing: &Standing, done: Retiring) -> RetireStep {
     match standing {
-        // Also once more, when its successor was given up since and it has ended otherwise.
+        // Salvage again if a later owner was forgotten since, which changes the records that must be saved.
         Standing::Ended(ended) if done.salvaged != Some(ended.end) => {
             RetireStep::Salvage { end: ended.end }
         }
@@ -134,8 +134,8 @@ pub fn retire(standing: &Standing, done: Retiring) -> RetireStep {
     }
 }
 
-/// Epochs of a partition that have ended at `me` and have no copy there any more (or never had one):
-/// the metadata waits to be told. `here` says whether there is a copy of an epoch.
+/// A partition's ended epochs at `me` that have no copy on disk, and must still be reported as reclaimed. `here` says
+/// whether an epoch has a copy.
 pub fn unreported<'a>(
     me: &'a NodeId,
     assignment: &'a Assignment,
@@ -145,19 +145,19 @@ pub fn unreported<'a>(
     ended.map(|ended| ended.epoch).filter(move |e| !here(*e))
 }
 
-/// What is to be done with staged bytes that no move here works on.
+/// Whether to keep or delete a partial (staged) copy that no running move uses.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum StagingFate {
     /// A move of the partition to this node is recorded.
     Keep,
-    /// Nobody can want it.
+    /// The staged copy is no longer needed.
     Delete,
-    /// It goes when its age allows and the owner of this epoch says that it serves: until then it may
-    /// be the last copy.
+    /// Delete the staged copy once it is old enough and the owner confirms that it serves. Until then it may be the
+    /// last copy.
     AskOwner {
-        /// Who is to be asked.
+        /// The owner to ask.
         owner: NodeId,
-        /// For which epoch.
+        /// The epoch that the owner must be serving.
         epoch: Epoch,
     },
 }
@@ -191,8 +191,9 @@ pub fn has_log(assignment: &Assignment) -> bool {
     assignment.opened || assignment.epoch > assignment.born
 }
 
-/// Whether the owner may open the copy of its epoch. An heir may not while it has no capture: the mover still writes
-/// it, or takes it back (R15). After a flip that mark only means that the newer meta slot is damaged.
+/// Whether the owner may open the copy of its epoch. A node that inherited the partition from a forgotten owner may
+/// not while the copy lacks its final state: the mover still writes it, or rolls it back (R15). After a completed
+/// move, that mark only means that the newer meta slot is damaged.
 #[must_use]
 pub fn may_open(assignment: &Assignment, mark: Option<InstallMark>) -> bool {
     has_log(assignment) || mark.is_none_or(InstallMark::is_captured)

@@ -1,4 +1,4 @@
-//! The record, as the wire, the node and storage all see it.
+//! The record type shared by the wire protocol, the node and storage.
 
 use crate::ids::WallMs;
 use alloc::vec::Vec;
@@ -21,7 +21,7 @@ pub struct Record {
     pub key: Option<Vec<u8>>,
     /// The value.
     pub value: Vec<u8>,
-    /// Its headers, due time and dedup id.
+    /// The record's headers, due time and dedup id.
     pub extras: Extras,
 }
 
@@ -35,14 +35,14 @@ impl Record {
         }
     }
 
-    /// Gives it a key.
+    /// Sets the record's key.
     #[must_use]
     pub fn key(mut self, key: impl Into<Vec<u8>>) -> Self {
         self.key = Some(key.into());
         self
     }
 
-    /// Gives it a header, in place of any other of that name.
+    /// Sets a header, replacing any other of that name.
     #[must_use]
     pub fn header(mut self, name: &str, value: impl AsRef<[u8]>) -> Self {
         let (old, name) = (self.extras.as_ref(), name.as_bytes());
@@ -51,20 +51,20 @@ impl Record {
         self
     }
 
-    /// Holds it back for so long after a node has accepted it.
+    /// Delays the record's delivery by this long after a node has accepted it.
     #[must_use]
     pub fn delay(self, delay: Duration) -> Self {
         let delay_ms = delay.as_nanos().div_ceil(1_000_000);
         self.timed(None, delay_ms.try_into().unwrap_or(u64::MAX))
     }
 
-    /// Holds it back until this time.
+    /// Delays the record's delivery until this time.
     #[must_use]
     pub fn at(self, time: WallMs) -> Self {
         self.timed(Some(time), 0)
     }
 
-    /// Gives it an id. Within its topic's window, a further record with the same key and id is not stored.
+    /// Sets the record's dedup id. Within its topic's window, a further record with the same key and id is not stored.
     #[must_use]
     pub fn dedup_id(mut self, id: impl AsRef<[u8]>) -> Self {
         let old = self.extras.as_ref();
@@ -95,7 +95,7 @@ impl Record {
         self.as_ref().bytes()
     }
 
-    /// Borrows it.
+    /// A borrowed view of the record.
     #[must_use]
     #[inline]
     pub fn as_ref(&self) -> RecordRef<'_> {
@@ -117,7 +117,7 @@ pub struct RecordRef<'a> {
     pub key: Option<&'a [u8]>,
     /// The value.
     pub value: &'a [u8],
-    /// Its headers, due time and dedup id.
+    /// The record's headers, due time and dedup id.
     pub extras: ExtrasRef<'a>,
 }
 
@@ -136,13 +136,13 @@ impl<'a> RecordRef<'a> {
         self.content_bytes() + self.extras.cost_bytes()
     }
 
-    /// The bytes that choose its partition: its key, else its dedup id.
+    /// The bytes that choose the record's partition: its key, else its dedup id.
     #[must_use]
     pub fn routing_key(&self) -> Option<&'a [u8]> {
         self.key.or_else(|| self.extras.fields().dedup_id)
     }
 
-    /// Copies it.
+    /// Copies the borrowed record into an owned one.
     #[must_use]
     pub fn to_record(&self) -> Record {
         Record {

@@ -1,4 +1,5 @@
-//! How a dead letter goes back, for the command line and for a node's runner, and what the runner reports.
+//! Redrive rules shared by the command line and the node: where a dead letter is sent back to, in what form, and the
+//! progress report.
 
 use crate::ids::{PartitionIndex, WallMs};
 use crate::record::Record;
@@ -8,8 +9,8 @@ use serde::{Deserialize, Serialize};
 
 /// The topic that a dead letter goes back to, among the `sources` that send their dead letters to its topic.
 ///
-/// A story alone names no topic, because a consumer of the dead letters could forge one, to have a record sent with
-/// another user's grants. Dead letters of early releases have no story.
+/// The dead-letter headers alone are not trusted, because a consumer of the dead letters could forge them to have a
+/// record sent with another user's grants. Dead letters of early releases have no such headers.
 #[must_use]
 pub fn home<'a>(record: &Record, sources: &'a [String]) -> Option<&'a str> {
     let found = match record.origin() {
@@ -22,16 +23,18 @@ pub fn home<'a>(record: &Record, sources: &'a [String]) -> Option<&'a str> {
 /// A dead letter as it is produced again.
 #[derive(Debug)]
 pub struct Redriven {
-    /// It has no time, due time or dedup id, and a story only if it has died twice.
+    /// The record without time, due time or dedup id. It has dead-letter headers only if it was dead-lettered twice.
     pub record: Record,
-    /// The partition that it has left, if the destination has that.
+    /// The partition that the record has left, if the destination has that.
     pub partition: Option<PartitionIndex>,
-    /// A plain produce takes neither a story, nor records for a delay child.
+    /// The record must be forwarded, since a plain produce accepts neither dead-letter headers nor records for a
+    /// delayed child.
     pub needs_hand_over: bool,
 }
 
 impl Redriven {
-    /// For the topic `to`, which has so many `partitions`. `skips_delay`: it is a delay child, and gets its own dead letter.
+    /// Prepares a dead letter for the topic `to`. `skips_delay`: that topic is a delayed child that gets its own dead
+    /// letter back.
     #[must_use]
     pub fn new(letter: Record, to: &str, partitions: usize, skips_delay: bool) -> Self {
         let origin = letter.origin().filter(|(name, _)| *name == to);
@@ -49,18 +52,18 @@ impl Redriven {
     }
 }
 
-/// The account of a redrive that passes over the records which cannot go. Its runner bounds the lists.
+/// The progress report of a redrive that skips records which it cannot move. The redrive's runner bounds the lists.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Report {
     /// A runner has begun, so the next one may find leases that nobody will settle.
     pub has_begun: bool,
-    /// Records that have gone, by destination.
+    /// Records moved, by destination topic.
     pub moved: BTreeMap<String, u64>,
     /// Records that stay, by reason.
     pub stayed: BTreeMap<String, u64>,
     /// Why whole partitions are left out.
     pub left_out: Vec<String>,
-    /// What keeps it from going on for now.
+    /// Why the redrive is currently blocked.
     pub waits_for: Option<String>,
 }

@@ -1,12 +1,12 @@
-//! A node that starts on a copy of its directory.
+//! Decides how a node starts from a restored backup of its data directory.
 //!
 //! The copy has forgotten votes and entries that the original confirmed, and sequences that it used.
 //!
 //! The original may still be running, at the addresses that the copy remembers.
 //!
-//! What this file keeps true: such a node hears Raft only after the others have taken it out, and votes only after it
-//! has caught up with everything that was committed before; it uses no address that only the copy names; it does not
-//! lead beside a leader of its cluster.
+//! Invariants: such a node accepts Raft messages only after the others have removed it from the membership, and votes
+//! only after it has caught up with everything that was committed before; it uses no address that only the copy names;
+//! it does not lead beside a leader of its cluster.
 
 use crate::ids::{ClusterId, CopyId, Epoch, NodeId, NodeIncarnation};
 use crate::meta::{Assignment, Member, MetaState};
@@ -44,8 +44,8 @@ pub fn new_cluster(original: Option<ClusterId>, name: &str) -> ClusterId {
     ClusterId(hash.max(1))
 }
 
-/// Whether a disk of the cluster `own` may hand its records to the cluster that calls itself `told`. Older releases
-/// tell 0, and may be the original of a `renamed` cluster.
+/// Whether a disk of the cluster `own` may be salvaged into the cluster that reports the id `told`. Older releases
+/// report 0, and may be the original of a `renamed` cluster.
 #[must_use]
 pub fn may_salvage_into(own: Option<ClusterId>, renamed: bool, told: u64) -> bool {
     match told {
@@ -81,7 +81,7 @@ impl MetaState {
 /// The strongest sign of life from other nodes of the cluster that a starting node has seen.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Heard {
-    /// None.
+    /// No other node has made contact.
     #[default]
     Nothing,
     /// A voter asked for this node's vote.
@@ -102,33 +102,33 @@ pub fn may_ask_saved_addresses(at_saved_address: bool, called: Heard) -> bool {
 pub struct Startup {
     /// The directory is a restored copy.
     pub restored: bool,
-    /// Its log names no other voter.
+    /// The node's log names no other voter.
     pub sole_voter: bool,
-    /// An operator made it the sole voter, and it has not led since.
+    /// An operator made the node the sole voter, and it has not led since.
     pub recovered: bool,
 }
 
 /// How a starting node enters Raft.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Entry {
-    /// With its log as it is.
+    /// Continue with the existing Raft log.
     Resume,
-    /// As the sole voter of metadata that is detached from the original.
+    /// Start as the sole voter, with metadata detached from the original cluster.
     Detach,
-    /// With an empty log, after the leader has taken it out.
+    /// Rejoin with an empty log, after the leader has removed the node from Raft's membership.
     Rejoin,
-    /// Not at all: there would be two clusters with one identity.
+    /// Refuse to start: there would be two clusters with one id.
     Refuse,
 }
 
 impl Startup {
-    /// Decides, after a sole voter has listened for other nodes.
+    /// Decides how the node enters Raft. A sole voter listens for other nodes first.
     #[must_use]
     pub const fn entry(self, heard: Heard) -> Entry {
         match (self.restored, self.sole_voter, self.recovered, heard) {
             (_, true, true, Heard::Leader) | (true, true, true, Heard::Candidate) => Entry::Refuse,
             (false, ..) => Entry::Resume,
-            // A sole voter has promised nothing to another one.
+            // A sole voter has made no Raft promises to other voters, so its restored log is safe to use.
             (true, true, _, Heard::Nothing) => Entry::Detach,
             (true, ..) => Entry::Rejoin,
         }
@@ -138,22 +138,22 @@ impl Startup {
 /// How far a node takes part in Raft.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Part {
-    /// A copy that the others still count on: it answers nothing.
+    /// The node is restored, and the others still rely on its lost Raft state, so it responds to nothing.
     Silent,
-    /// Taken out, and in again with an empty log: it takes entries.
+    /// The node has rejoined with an empty log. It accepts entries, but does not vote.
     Learning,
-    /// As any node.
+    /// The node takes full part in Raft.
     Whole,
 }
 
 impl Part {
-    /// Whether it takes entries and snapshots.
+    /// Whether the node accepts Raft entries and snapshots.
     #[must_use]
     pub const fn follows(self) -> bool {
         !matches!(self, Self::Silent)
     }
 
-    /// Whether it votes and stands for election. A candidate that lags may still count it as the voter that it was.
+    /// Whether the node votes and stands for election. A lagging candidate may still count a restored node as a voter.
     #[must_use]
     pub const fn votes(self) -> bool {
         matches!(self, Self::Whole)

@@ -1,9 +1,11 @@
-//! When retention may believe the wall clock, what it would delete, and which acked records may go.
+//! Retention decisions: whether the wall clock can be trusted, which records have expired, and which acked records may
+//! be deleted.
 //!
-//! The wall clock minus the time since boot is constant until somebody sets the clock. That difference is what is trusted.
+//! The wall clock minus the time since boot is constant until somebody sets the clock. A change in that difference
+//! reveals a clock jump.
 //!
-//! What this file keeps true: a clock that has leapt is believed again only when it leaps back, most members' clocks
-//! agree with it, or the operator says so.
+//! Invariants: a clock that has jumped is trusted again only when it jumps back, most members' clocks agree with it,
+//! or the operator confirms it.
 
 pub use crate::defaults::LEAP_MS;
 use crate::fanout::{self, Cursor};
@@ -14,14 +16,14 @@ use crate::meta::Child;
 use alloc::sync::Arc;
 use serde::{Deserialize, Serialize};
 
-/// Whether the clock is believed.
+/// Whether a node's wall clock is trusted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ClockVerdict {
-    /// It is.
+    /// The clock is trusted.
     Trusted,
-    /// Nothing speaks against it, but too few members are back from a restore to confirm it.
+    /// The clock may be right, but too few members are back from a restore to confirm it.
     Unconfirmed,
-    /// It has leapt, or most members do not confirm it.
+    /// The clock has jumped, or most members do not confirm it.
     Doubted,
 }
 
@@ -40,25 +42,26 @@ pub fn judge(own: BootTime, others: &[BootTime], members: usize, awaited: usize)
     }
 }
 
-/// What a node knew of its clock when it last wrote that down.
+/// The trust state of a node's wall clock, as last saved to disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NotedClock {
-    /// What it trusted.
+    /// The boot time that the node trusted.
     pub trusted: BootTime,
-    /// Its clock was another.
+    /// The node's clock disagreed with the trusted boot time.
     pub doubted: bool,
 }
 
 impl NotedClock {
-    /// Whether the note counts in a restored copy. The boot time of another machine says nothing about this clock.
+    /// Whether the saved clock state is valid after a restore. The boot time of another machine says nothing about
+    /// this clock.
     #[must_use]
     pub const fn holds_for_copy(self, same_boot: bool) -> bool {
         same_boot || self.doubted
     }
 }
 
-/// What a node trusts at its start, with nobody to ask. After a reboot it cannot tell a leap forwards from the time that
-/// it was switched off.
+/// The boot time that a node trusts at startup, before it can ask other members. After a reboot, a forward clock jump
+/// cannot be told from downtime.
 #[must_use]
 pub const fn trusted_at_start(noted: NotedClock, same_boot: bool, now: BootTime) -> BootTime {
     if same_boot {
@@ -70,12 +73,12 @@ pub const fn trusted_at_start(noted: NotedClock, same_boot: bool, now: BootTime)
     }
 }
 
-/// A retention that is asked about; 0 is no limit.
+/// Retention limits whose effect is to be previewed; 0 is no limit.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Retention {
-    /// Age.
+    /// The maximum age of a record.
     pub ms: u64,
-    /// Size of a partition.
+    /// The maximum size of a partition.
     pub bytes: u64,
 }
 
@@ -84,18 +87,20 @@ pub struct Retention {
 pub struct Expiring {
     /// Records.
     pub records: u64,
-    /// Of them, those that nobody has acked.
+    /// The unacked records among those to be deleted.
     pub unread: u64,
-    /// Of those, the ones whose own due time has not come.
+    /// The unacked records whose own due time has not come.
     #[serde(default)]
     pub not_due: u64,
     /// Bytes on the disk.
     pub bytes: u64,
 }
 
-/// Acked bytes behind an unfinished record from which on that record is named: what a partition should end under.
+/// An unfinished record is reported once it keeps this many acked bytes on disk. A partition should shrink below this
+/// size.
 pub const PINNED_MUCH_BYTES: u64 = 64 << 20;
-/// A partition that is written to waits for so many deletable bytes, or for [`DELETE_WAIT_MS`]. Deleting costs a new segment.
+/// A partition that is written to waits for this many deletable bytes, or for [`DELETE_WAIT_MS`]. Deleting costs a new
+/// segment.
 const DELETE_BYTES: u64 = 8 << 20;
 const DELETE_WAIT_MS: u64 = 60_000;
 
@@ -114,7 +119,7 @@ pub const fn is_time_to_delete(bytes: u64, is_quiet: bool, waited_ms: u64) -> bo
     is_quiet || bytes >= DELETE_BYTES || waited_ms >= DELETE_WAIT_MS
 }
 
-/// The acked records' share of the `bytes` of so many `records` behind a frontier.
+/// Estimates the bytes of the `acked` records among `records` that take `bytes` in total.
 #[must_use]
 pub fn pinned_bytes(bytes: u64, acked: u64, records: u64) -> u64 {
     (u128::from(bytes) * u128::from(acked.min(records)) / u128::from(records.max(1))) as u64

@@ -91,7 +91,7 @@ pub enum Route {
 /// commits, and few enough that partitions fill evenly.
 pub const STICKY_BYTES: u64 = 1 << 20;
 
-/// A shard has no producer once each shard could have had so many turns without one of its own.
+/// A shard counts as having no producer after this many rounds of partition rotation in which it took no turn.
 const IDLE_ROUNDS: u64 = 4;
 
 /// The partition that records without a key stick to. Each shard has one for each topic.
@@ -102,12 +102,12 @@ pub struct Sticky {
 }
 
 impl Sticky {
-    /// Counts bytes that were routed as none.
+    /// Adds bytes to the sticky partition's count that were not counted when their records were routed.
     pub const fn add(&mut self, bytes: u64) {
         self.bytes += bytes;
     }
 
-    /// Has the next records go to the next partition.
+    /// Makes the next unkeyed records go to the next partition.
     pub fn end_turn(&mut self) {
         self.bytes = self.bytes.max(STICKY_BYTES);
     }
@@ -116,7 +116,8 @@ impl Sticky {
 /// An open partition of this node, and its shard.
 pub type Candidate = (PartitionIndex, ShardIndex);
 
-/// Who has had the latest turns of a topic's records without a key. The shards of a node share it.
+/// Round-robin state for a topic's unkeyed records: when each shard and partition last had a turn. A node's shards
+/// share it.
 #[derive(Debug, Default)]
 pub struct Turns {
     count: u64,
@@ -125,8 +126,8 @@ pub struct Turns {
 }
 
 impl Turns {
-    /// Chooses the partition that has waited longest, and of equals the first. That of another shard costs a hop, so it
-    /// counts only while that shard has no producer of its own, or this one has no partition.
+    /// Chooses the least recently used partition, the first in a tie. Another shard's partition costs a thread hop, so
+    /// it is chosen only if that shard has no producer, or this shard has no partition.
     ///
     /// # Panics
     /// When `open` is empty.

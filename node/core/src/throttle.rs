@@ -431,7 +431,7 @@ impl Adaptive {
         }
         self.clear_recent();
         if self.calibrating_windows > 0 {
-            // That limit served only to measure the baseline.
+            // Drop the minimum rate limit, which served only to measure the baseline latency.
             (self.calibrating_windows, self.limit) = (0, None);
         }
         self.starting_limit(has_foreground)

@@ -4,10 +4,10 @@
 
 use super::Action::{self, Consume, Create, Produce};
 
-/// What a caller must have.
+/// The permission that an operation requires.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Need {
-    /// Nothing.
+    /// No login is required.
     Nothing,
     /// Any login.
     Login,
@@ -34,7 +34,7 @@ macro_rules! operations {
             /// Every RPC method and HTTP route with its operation.
             pub const WAYS: &[(&str, Self)] = &[$($(($way, Self::$name),)*)*];
 
-            /// What a caller must have.
+            /// The permission that this operation requires.
             #[must_use]
             pub const fn need(self) -> Need {
                 match self { $(Self::$name => $need,)* }
@@ -57,7 +57,7 @@ operations! {
         "GET /v1/cluster/members", "GET /v1/cluster/moves", "GET /v1/cluster/plan", "GET /v1/cluster/pause", "GET /v1/cluster/throttle",
         "GET /v1/cluster/members/{id}/decommission", "GET /v1/cluster/members/{id}/forget",
     ];
-    /// Finds out where records go.
+    /// Looks up the nodes that records should be sent to.
     Locate: Need::Login, ["locate", "farewell"];
     /// Stores records.
     Produce: Need::Grant(Produce), ["produce", "produceFull", "POST /v1/topics/{topic}/produce", "POST /v1/topics/{topic}/records"];
@@ -84,7 +84,7 @@ operations! {
         "POST /v1/topics/{topic}/purge", "POST /v1/topics/{topic}/pause", "DELETE /v1/topics/{topic}/pause",
         "POST /v1/topics/{topic}/give-back", "POST /v1/topics/{topic}/dead-letter", "POST /v1/topics/{topic}/discard",
     ];
-    /// Gives an operator's order. A dry run counts as [`Self::Look`].
+    /// Runs an operator's command on the cluster. A dry run counts as [`Self::Look`].
     Order: Need::Admin, [
         "moveTo", "cancelMove", "decommission", "throttle", "pauseRebalance", "forget", "confirmClock",
         "backup", "report",
@@ -117,13 +117,14 @@ impl Operation {
         Self::WAYS[at].1
     }
 
-    /// Whether it is checked while access is off. Otherwise anybody could plant an administrator in an open cluster.
+    /// Whether the permission is checked even while access control is off. Otherwise anybody could add an
+    /// administrator to an open cluster.
     #[must_use]
     pub const fn is_always_checked(self) -> bool {
         matches!(self, Self::ManageUsers | Self::Account)
     }
 
-    /// Whether a removed node needs it to learn of its removal and hand over its records.
+    /// Whether a removed node needs this operation to learn of its removal and hand over its records.
     pub(super) const fn hands_over(self) -> bool {
         matches!(self, Self::Peer | Self::Locate | Self::Produce)
     }

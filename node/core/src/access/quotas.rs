@@ -1,7 +1,7 @@
 //! Quotas: the partitions that a user may create, and the bytes that a topic may hold.
 //!
-//! Invariants: a user's quota is checked in the entry that creates the partitions, so calls at the
-//! same time cannot pass it together. A topic counts as below its quota only once every owner has said so.
+//! Invariants: a user's quota is checked in the Raft entry that creates the partitions, so concurrent requests cannot
+//! exceed it together. A topic counts as below its quota only once every owner has reported its size.
 
 use super::AccessChange;
 use crate::ids::{PartitionIndex, PartitionKey, RaftIndex};
@@ -14,7 +14,7 @@ impl MetaState {
     /// topic of somebody else counts while the user grows it.
     pub(crate) fn check_quota(&self, user: &str, command: &Command) -> Result<(), Refusal> {
         let (wanted, grown) = match command {
-            // These are refused with a better reason.
+            // A duplicate topic name is refused later, with a more helpful error.
             Command::CreateTopic { name, .. }
             | Command::CreateTopicAvoiding { name, .. }
             | Command::CreateChild { name, .. }
@@ -53,12 +53,12 @@ impl MetaState {
     /// Notes the creator of the topic that the entry at `index` has made, if it has made one.
     pub(crate) fn note_creator(&mut self, index: RaftIndex, user: &str, at_ms: u64) {
         let topic = self.topic_id_at(index);
-        // An entry that has grown a topic has made none.
+        // The error is ignored: an entry that only grew a topic has no creator to record.
         let _ = self.change_access(index, user, &AccessChange::Created { topic }, at_ms);
     }
 
-    /// The commands for topics that have reached or left their quota. `size` gives a partition's
-    /// bytes, if its owner has told them.
+    /// The commands that mark topics as having reached their byte quota, or as being below it again. `size` gives a
+    /// partition's bytes, if its owner has reported them.
     #[must_use]
     pub fn quota_changes(&self, size: impl Fn(PartitionKey) -> Option<u64>) -> Vec<Command> {
         let changes = self.topics.values().filter_map(|topic| {

@@ -5,9 +5,9 @@ use crate::meta::users::{AccessChange, Creation, User};
 use crate::meta::{MetaState, Refusal};
 use alloc::{format, string::String, sync::Arc};
 
-/// Most users. With [`GRANTS_MAX`] they stay a small part of a snapshot.
+/// The maximum number of users. With [`GRANTS_MAX`] they stay a small part of a snapshot.
 const USERS_MAX: usize = 1_000;
-/// Most grants of a user: every call scans them.
+/// The maximum number of grants of a user: every call scans them.
 const GRANTS_MAX: usize = 64;
 
 fn bad(detail: String) -> Refusal {
@@ -55,7 +55,7 @@ impl MetaState {
             AccessChange::Grants { revoke, grant } => {
                 let user = known?;
                 let revoke = revoke.as_ref().unwrap_or(&user.grants);
-                // A revocation with a typing error must not look done.
+                // Revoking a mistyped grant must fail, or the operator would think that access was removed.
                 if let Some(lacking) = revoke.difference(&user.grants).next() {
                     return Err(bad(format!("{name} has no grant {lacking}")));
                 }

@@ -1,17 +1,18 @@
-//! Ids that count for as long as their records are unfinished.
+//! Deduplication without a time window: an id rejects duplicates for as long as its record is unfinished.
 //!
 //! The lease table is asked whenever an id is looked up. So an id is free the moment that its record is done, for
 //! whatever cause, and an ack costs nothing here. A sweep only frees memory.
 //!
-//! Invariants: the table has every unfinished record with an id, also several with one id; a repeat is never dropped for a
-//! record that another owner may have finished.
+//! Invariants: the table has every unfinished record with an id, also several with one id; a duplicate is never
+//! dropped for a record that another owner may have finished.
 
 use super::{Id, IdTable, Obstacle, Slot, Ticket};
 use crate::ids::{MonoMs, Offset, WallMs};
 use crate::leases::{LeaseTable, Listed, Run};
 use alloc::vec::Vec;
 
-/// Time plays no part here, so the offset takes its place and tells the records of one id apart.
+/// The table key of a record. This mode needs no time, so that field holds the offset, which distinguishes records
+/// with the same id.
 const fn entry(id: Id, offset: Offset) -> Id {
     Id {
         accepted: WallMs(offset.0),
@@ -27,7 +28,7 @@ impl IdTable {
         }
     }
 
-    /// As [`Self::admit`], where a record repeats any unfinished one with its id.
+    /// As [`Self::admit`], but a record is a duplicate if any unfinished record has its id.
     ///
     /// # Errors
     /// [`Obstacle`]; no id is noted then.
@@ -38,7 +39,7 @@ impl IdTable {
         leases: &LeaseTable,
         has_room: bool,
     ) -> Result<(Vec<Slot>, Ticket), Obstacle> {
-        // Looking at more ids than are added keeps the done ones a fraction of the table.
+        // Sweeping more ids than are added keeps the ids of finished records a small fraction of the table.
         self.sweep(leases, 4 * ids.len());
         let first_copy = |table: &mut Self, id| match table.next_unfinished(id, leases) {
             Some(at) if !leases.may_settle(at) => Err(Obstacle::Uncertain),
@@ -85,7 +86,8 @@ impl IdTable {
         self.shrink();
     }
 
-    /// Forgets the done records that it passes, so an id that is used again and again stays cheap.
+    /// The first unfinished record with this id. Removes finished entries on the way, so a frequently reused id stays
+    /// cheap.
     fn next_unfinished(&mut self, id: Id, leases: &LeaseTable) -> Option<Offset> {
         loop {
             let all = entry(id, Offset(0))..=entry(id, Offset(u64::MAX));

@@ -90,7 +90,7 @@ impl Dispatch {
         }
     }
 
-    /// Steps the machine.
+    /// Takes one input and returns the effects to perform.
     #[must_use]
     pub fn step(&mut self, now: MonoMs, input: DispatchInput) -> Vec<DispatchEffect> {
         let mut effects = Vec::new();

@@ -7,20 +7,20 @@ use crate::meta::MetaState;
 use alloc::sync::Arc;
 use alloc::vec::Vec;
 
-/// Most records of one batch.
+/// The maximum number of records of one batch.
 pub const BATCH_RECORDS: usize = 1_000;
-/// Most bytes of one batch, unless a single record is larger.
+/// The maximum number of bytes of one batch, unless a single record is larger.
 pub const BATCH_BYTES: u64 = 512 << 10;
-/// Most batches in flight. With [`BATCH_BYTES`] this bounds a dispatcher's memory.
+/// The maximum number of batches in flight. With [`BATCH_BYTES`] this bounds a dispatcher's memory.
 pub const SENDS_MAX: usize = 64;
-/// Most batches in flight to one node.
+/// The maximum number of batches in flight to one node.
 pub const SENDS_PER_NODE_MAX: usize = 8;
-/// Most queued records of one partition; the rest stay in the WAL until there is room.
+/// The maximum number of queued records of one partition; the rest stay in the WAL until there is room.
 pub const QUEUE_MAX: usize = 4_096;
 /// Records that a partition may queue even when the window is full. An overflowed queue is refilled
 /// below half of this.
 pub const QUEUE_LOW: usize = 64;
-/// Most queued records in all, not counting [`QUEUE_LOW`] for each partition.
+/// The maximum number of queued records in all, not counting [`QUEUE_LOW`] for each partition.
 pub const WINDOW_MAX: usize = 131_072;
 /// Records read from the WAL at once.
 pub const READ_MAX: usize = 4_096;
@@ -40,9 +40,9 @@ const _: () = {
 /// One record of the WAL, without its content.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Entry {
-    /// Its sequence.
+    /// The record's sequence.
     pub seq: WalSeq,
-    /// Its partition.
+    /// The record's partition.
     pub key: PartitionKey,
     /// The client named the partition.
     pub pinned: bool,
@@ -80,9 +80,9 @@ pub enum DispatchInput {
     ReadFailed,
     /// A send has finished.
     Sent {
-        /// Its partition.
+        /// The batch's partition.
         key: PartitionKey,
-        /// Its outcome.
+        /// The batch's outcome.
         end: SendOutcome,
     },
     /// A rerouting has ended.
@@ -101,24 +101,24 @@ pub enum DispatchInput {
     Tick,
 }
 
-/// Work for the shell. The effects of one step must be started in order, so that a read does not
-/// find records that an earlier effect marked as done.
+/// I/O that the dispatcher asks its caller to perform. The effects of one step must be started in order, so that a
+/// read does not find records that an earlier effect marked as done.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum DispatchEffect {
     /// Read the WAL and answer with `Read`.
     Read {
         /// First sequence.
         from: WalSeq,
-        /// Most records.
+        /// The maximum number of records.
         max: usize,
     },
     /// Send these records to the owner (which may be this node) and answer with `Sent`.
     Send {
         /// The partition.
         key: PartitionKey,
-        /// Its owner.
+        /// The partition's owner.
         to: NodeId,
-        /// Its epoch.
+        /// The partition's epoch.
         epoch: Epoch,
         /// The records' sequences, ascending.
         seqs: Vec<WalSeq>,

@@ -27,19 +27,21 @@ pub struct Backlog {
     pub scheduled: u64,
     /// Due, and not delivered.
     pub blocked: u64,
-    /// Why the blocked ones are not. `None` if there are none, or their owner is of a release before 0.10.0.
+    /// Why the blocked records are not delivered. `None` if there are none, or their owner runs a release before
+    /// 0.10.0.
     pub blocked_by: Option<Block>,
     /// Of the blocked ones, those known to wait for an earlier record of their key.
     pub behind_key: u64,
     /// Delivered as often as the topic allows, and not in its dead-letter topic yet.
     pub spent: u64,
-    /// Repeats that were dropped by their dedup ids since the owner opened the partition. They are not in the log.
+    /// Duplicates that were dropped by their dedup ids since the owner opened the partition. They are not in the log.
     pub duplicates: u64,
     /// How long the oldest lease has been held.
     pub oldest_lease_ms: u64,
     /// How long the oldest record has been due without being delivered.
     pub oldest_ready_ms: u64,
-    /// In a topic that deletes what is acked: about how many bytes of acked records stay for the unfinished one at the frontier.
+    /// In a topic that deletes acked records: the approximate bytes of acked records that the oldest unfinished record
+    /// keeps on disk.
     pub pinned_bytes: u64,
 }
 
@@ -48,7 +50,7 @@ pub struct Backlog {
 #[serde(rename_all = "snake_case")]
 #[non_exhaustive]
 pub enum Block {
-    /// All of them wait for earlier records of their keys.
+    /// All blocked records wait for earlier records of their keys.
     Key,
     /// The topic is paused.
     Paused,
@@ -56,13 +58,13 @@ pub enum Block {
     Handover,
     /// Consumers hold as many records as the topic allows.
     MaxLeases,
-    /// Under a low bound of leases, the records that wait for a retry fill it.
+    /// The topic has a low lease limit, and records that wait for a retry have filled it.
     Retries,
     /// The owner's share of memory for delivery state is used up.
     Memory,
     /// The partition has as many waiting records as any may have.
     WaitingLimit,
-    /// They have due times, and the owner doubts its clock.
+    /// The records have due times, and the owner does not trust its wall clock.
     Clock,
 }
 
@@ -89,7 +91,7 @@ impl Backlog {
     }
 }
 
-/// Entries that a query of a part of the table looks at, so that its cost does not grow with the table.
+/// The most entries that a partial query scans, so that its cost does not grow with the table.
 const ENTRIES_MAX: usize = 2 * ACKED_AHEAD_MAX;
 
 /// Whether `ranges` could be the [`LeaseTable::acked_ranges`] of a log that ends at `end`.
@@ -204,7 +206,7 @@ impl LeaseTable {
         backlog
     }
 
-    /// Why none of so many due records is delivered, which wait for no key.
+    /// Why these due records are not delivered, although no earlier record of their key blocks them.
     fn block(&self, records: u64, now: MonoMs) -> Block {
         let timed = self.scheduled.len() as u64 - self.scheduled.not_due(now, END);
         if self.policy.paused {

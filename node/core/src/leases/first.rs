@@ -1,4 +1,4 @@
-//! When each unfinished record was first leased, which SQS tells its consumers.
+//! When each unfinished record was first leased, which SQS reports to its consumers.
 //!
 //! Invariants: nothing is decided by these times, so they are neither saved nor moved.
 
@@ -6,7 +6,7 @@ use super::{LeaseTable, Run};
 use crate::ids::{Offset, WallMs};
 
 impl LeaseTable {
-    /// Notes a lease that was granted at `now`. Returns the time of the record's first, if this table has granted it.
+    /// Records a lease granted at `now`. Returns the time of the record's first lease, if this table granted that.
     pub fn note_lease(&mut self, offset: Offset, deliveries: u32, now: WallMs) -> Option<WallMs> {
         if deliveries == 1 {
             self.first_leases.insert(offset, now);

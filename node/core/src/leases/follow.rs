@@ -1,14 +1,15 @@
-//! Describes a lease table to its followers, and builds a table from such descriptions.
+//! Sends a lease table's changes to its followers (the journal file and a move's target), and rebuilds a table from
+//! such updates.
 //!
-//! Invariants: an update costs what has changed, and is bounded; a record below the frontier costs
-//! nothing; a hint never revives a record that is done; nothing at or beyond a log's end is applied.
+//! Invariants: an update's size is proportional to the changes, and bounded; records below the frontier are left out;
+//! a hint never revives a record that is done; nothing at or beyond a log's end is applied.
 
 use super::{Change, END, Held, Hint, Job, LeaseTable, Run, Tracker, Update};
 use crate::defaults::{LEASE_BOUND_MAX, LEASE_GRACE_MS, UPDATE_CHANGES_MAX, WAITING_MAX};
 use crate::ids::{MonoMs, Offset};
 use alloc::vec::Vec;
 
-/// A reason counts as one change for each so many bytes, which keeps an update as small as one without.
+/// A failure reason counts as one change per this many bytes, so that reasons do not make an update larger.
 const CHANGE_BYTES: usize = 64;
 
 /// A receiver of a table's changes.
@@ -56,7 +57,7 @@ impl LeaseTable {
         self.trackers[follower as usize] = Some(Tracker::default());
     }
 
-    /// Starts to describe the whole table to a follower, beside the changes.
+    /// Starts sending the whole table to a follower, in addition to new changes.
     pub fn follow_anew(&mut self, follower: Follower) {
         let tracker = self.trackers[follower as usize].get_or_insert_default();
         tracker.scan = Some(Offset(0));
@@ -67,7 +68,7 @@ impl LeaseTable {
         self.trackers[follower as usize] = None;
     }
 
-    /// Whether the follower has to be told something.
+    /// Whether there are changes that the follower has not been sent.
     #[must_use]
     pub fn owes(&self, follower: Follower) -> bool {
         let tracker = self.trackers[follower as usize].as_ref();
@@ -95,8 +96,8 @@ impl LeaseTable {
             self.describe(Run { from, to }, now, &mut budget, &mut changes)
         };
         tracker.sort();
-        // A target that is left alone must not know a key's later ack without its earlier one, or the key would end on
-        // an older record. The scan brings these changes, in order.
+        // If the source dies, the target must not have a key's later ack without the earlier one, or it would deliver
+        // the older record last. So changes beyond the scan are left to the scan, which sends them in order.
         if let (Some(scan), Follower::Target, true) = (tracker.scan, follower, self.policy.ordered)
         {
             tracker.dirty.retain_mut(|run| {

@@ -11,7 +11,7 @@ use super::{Follower, LeaseTable, Update};
 use crate::ids::{Epoch, MonoMs, NodeId, Offset};
 use crate::meta::{Assignment, EpochEnd};
 
-/// The target's place in the source's changes.
+/// The position of a move's target in the stream of the source's lease changes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct Stream(Call);
 
@@ -27,7 +27,7 @@ impl Stream {
         })
     }
 
-    /// The next call. It makes the answers to all earlier calls late.
+    /// Creates the next request. Responses to all earlier requests are ignored from now on.
     pub fn call(&mut self, handover: bool) -> Call {
         (self.0.seq, self.0.handover) = (self.0.seq + 1, handover);
         self.0
@@ -44,7 +44,7 @@ impl Stream {
     }
 }
 
-/// What the owner of an epoch can learn from the owner before it.
+/// Whether and from where a partition's new owner can fetch the previous owner's leases.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Handover {
     /// The move was completed, so its source can be asked about the records below `end`.
@@ -53,7 +53,7 @@ pub enum Handover {
         from: NodeId,
         /// The source's epoch.
         epoch: Epoch,
-        /// The end of the capture.
+        /// The end of the log when the source froze.
         end: Offset,
     },
     /// The source is dead, so what was copied before the promotion counts.
@@ -63,7 +63,7 @@ pub enum Handover {
 }
 
 impl Handover {
-    /// Looks at how the previous epoch has ended.
+    /// Derives the handover from how the previous owner's epoch ended.
     #[must_use]
     pub fn of(assignment: &Assignment) -> Self {
         let mut ended = assignment.ended.iter();
@@ -104,12 +104,12 @@ impl LeaseTable {
         true
     }
 
-    /// Leaves the records below `end` alone until the handover is over.
+    /// Suspends delivering and settling the records below `end` until the previous owner has handed over its leases.
     pub fn await_handover(&mut self, end: Offset) {
         self.uncertain_below = Some(end);
     }
 
-    /// Whether the handover is not over.
+    /// Whether the table still waits for the previous owner's leases.
     #[must_use]
     pub const fn awaits_handover(&self) -> bool {
         self.uncertain_below.is_some()
@@ -123,7 +123,8 @@ impl LeaseTable {
         }
     }
 
-    /// Goes on from what the table has. Records may be delivered a second time.
+    /// Stops waiting for the previous owner's leases and continues with the known state. Records may be delivered
+    /// twice.
     pub fn give_up_handover(&mut self, now: MonoMs) {
         self.uncertain_below = None;
         self.grant_grace(now);

@@ -1,11 +1,11 @@
-//! The order of keys in an ordered topic.
+//! Enforces per-key delivery order in an ordered topic.
 //!
 //! The owner reads the log ahead of its consumers, and [indexes](LeaseTable::index) each unfinished record. The first of
 //! a key is its *head*, and the others wait behind it. None of this is saved or moved: a new owner reads the log again,
 //! so lost state cannot put a record before an earlier one of its key.
 //!
-//! Invariants: only a head is delivered, or a [run](super::runs) that begins with it; a head stays one until it is done; the
-//! others of its key are unseen, or followers.
+//! Invariants: only a key's head is delivered, or a [run](super::runs) that begins with it; a record stays the head
+//! until it is done; the key's other records were never taken, or are followers in such a run.
 
 use super::{END, Job, LeaseTable, Ranges, Run};
 use crate::budget::{BEHIND_KEY_BYTES, KEY_BYTES};
@@ -13,7 +13,7 @@ use crate::defaults::WAITING_MAX;
 use crate::ids::Offset;
 use alloc::collections::{BTreeMap, BTreeSet, VecDeque};
 
-/// Records that a scheduled one may force into the index: a few reads, and less than 1 MiB.
+/// The most records that scheduling one delayed record may force into the key index: a few reads, and less than 1 MiB.
 const UNREAD_MAX: u64 = 4_096;
 
 /// What is known about the keys of a partition's unfinished records. A key is a hash: two keys that share one only
@@ -28,7 +28,8 @@ pub(super) struct Keys {
     queues: BTreeMap<u64, VecDeque<Offset>>,
     /// The length of all queues.
     behind: u64,
-    /// The records in the queues that are done. Nothing tells their keys, so they stay until their turn.
+    /// The number of finished records still in the queues. Their keys are unknown, so they stay until they reach the
+    /// front.
     dropped: u64,
     /// The heads, and the records without a key, that were never taken.
     free: BTreeSet<Offset>,
@@ -159,7 +160,7 @@ impl LeaseTable {
         {
             queue.push_back(offset);
             self.keys.behind += 1;
-            // It was scheduled, or the ack of the record before it was lost in a crash. It starts anew.
+            // The record was scheduled, or its predecessor's ack was lost in a crash. Treat it as never delivered.
             if !is_unseen && !self.restore_follower(offset, key) {
                 if let Some(job) = self.scheduled.get(offset) {
                     self.later.insert(Job::fresh(offset, job.due));
@@ -178,7 +179,7 @@ impl LeaseTable {
         }
     }
 
-    /// Lets an unseen record go that waits for no other, at once or at its time.
+    /// Makes a record deliverable, now or at its due time, once no earlier record of its key blocks it.
     fn free(&mut self, offset: Offset) {
         let Some(job) = self.later.remove(offset) else {
             self.keys.free.insert(offset);
@@ -206,7 +207,7 @@ impl LeaseTable {
                 || sets.iter().any(|set| set.from(end).next().is_some()))
     }
 
-    /// Lets the next record of each key go whose head is in a run that has become done.
+    /// Unblocks the next record of each key whose first record is in this finished range.
     pub(super) fn free_keys(&mut self, run: Run) {
         self.keys.take(run);
         self.keys.drop_followers(run);
@@ -216,7 +217,7 @@ impl LeaseTable {
             let queue = keys.queues.get_mut(&key).expect("a head has its queue");
             let mut popped =
                 core::iter::from_fn(|| queue.pop_front()).inspect(|_| keys.behind -= 1);
-            // An order, retention or damage may have taken some.
+            // An operator's command, retention or damage may have removed some of the queued records.
             let is_open = |next: &_| {
                 let is_open = self.unseen.contains(*next) || keys.followers.contains_key(next);
                 keys.dropped -= u64::from(!is_open);

@@ -1,7 +1,7 @@
-//! What an operator sees of a lease table, and does to it.
+//! Operator commands on a lease table: listing unfinished jobs, purging, and giving a job back.
 //!
-//! Invariants: an order is taken only by a table that is in charge, so no handover undoes it; a purge ends below an
-//! offset that was read before it was ordered; no order makes a record come before its own due time.
+//! Invariants: no command is accepted during a handover, which could undo it; a purge ends below an offset that was
+//! read before it was requested; no command delivers a record before its own due time.
 
 use super::follow::Entry;
 use super::{Held, Job, LeaseTable, Run};
@@ -9,15 +9,15 @@ use crate::consumers::Holder;
 use crate::ids::{MonoMs, Offset};
 use serde::{Deserialize, Serialize};
 
-/// Where an unfinished record stands.
+/// The delivery state of an unfinished record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum JobState {
-    /// It is due, or on its way to the dead-letter topic.
+    /// The record is due, or on its way to the dead-letter topic.
     Waiting,
-    /// A consumer holds it.
+    /// The record is leased to a consumer.
     InFlight,
-    /// It waits for a retry, or for its own due time.
+    /// The record waits for a retry, or for its own due time.
     Delayed,
 }
 
@@ -26,13 +26,13 @@ pub enum JobState {
 pub struct Listed {
     /// The record.
     pub offset: Offset,
-    /// Where it stands.
+    /// The record's delivery state.
     pub state: JobState,
-    /// How often it was delivered.
+    /// How often the record was delivered.
     pub deliveries: u32,
-    /// Who holds it.
+    /// The consumer that holds the lease.
     pub holder: Option<Holder>,
-    /// How long it has been held.
+    /// How long the record has been held.
     pub held_ms: u64,
     /// Time until its lease ends or it is due.
     pub due_in_ms: u64,
@@ -41,13 +41,13 @@ pub struct Listed {
 /// Why a record cannot be given back.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum NotGivenBack {
-    /// It is done.
+    /// The record is done.
     Done,
-    /// It waits for a consumer already.
+    /// The record waits for a consumer already.
     Due,
-    /// Its own due time has not come.
+    /// The record's own due time has not come.
     Scheduled,
-    /// It has used up its deliveries.
+    /// The record has used up its deliveries.
     Spent,
 }
 
@@ -67,7 +67,7 @@ fn listed(job: &Job, since: Option<MonoMs>, now: MonoMs) -> Listed {
 }
 
 impl LeaseTable {
-    /// Whether orders count here. Otherwise the partition is between two owners.
+    /// Whether the table accepts operator commands. It does not while the partition is changing owners.
     #[must_use]
     pub const fn takes_orders(&self) -> bool {
         self.is_in_charge()
@@ -79,7 +79,8 @@ impl LeaseTable {
         leases.filter_map(move |held| Some(listed(&held.job, Some(held.since?), now)))
     }
 
-    /// The unfinished records of a run, in offset order. Those of which nothing is noted are left out unless `with_fresh`.
+    /// The unfinished records of a run, in offset order. Records without any delivery state are left out unless
+    /// `with_fresh`.
     pub fn unfinished(
         &self,
         within: Run,
@@ -118,7 +119,7 @@ impl LeaseTable {
     }
 
     /// Ends every record below `end`, whatever its state, and returns how many were not done. `None` unless the table
-    /// [takes orders](Self::takes_orders).
+    /// [accepts commands](Self::takes_orders).
     #[must_use]
     pub fn purge(&mut self, end: Offset) -> Option<u64> {
         self.takes_orders().then(|| self.retained_from(end))
@@ -131,7 +132,7 @@ impl LeaseTable {
     /// [`NotGivenBack`]; nothing has changed then.
     ///
     /// # Panics
-    /// Unless the table [takes orders](Self::takes_orders).
+    /// Unless the table [accepts commands](Self::takes_orders).
     pub fn give_back_by_order(&mut self, offset: Offset, now: MonoMs) -> Result<(), NotGivenBack> {
         assert!(self.takes_orders(), "another table may have the record");
         let job = match (self.held.get(&offset), self.waiting.get(offset)) {

@@ -11,7 +11,7 @@ use crate::meta::Topic;
 pub struct Policy {
     /// Records that consumers may hold at a time.
     pub max_leases: u32,
-    /// Deliveries after which a record is spent.
+    /// Deliveries after which a record is exhausted.
     pub max_deliveries: Option<u32>,
     /// `None`: a failed record is due at once.
     pub backoff: Option<Backoff>,
@@ -21,9 +21,9 @@ pub struct Policy {
     pub runs: bool,
     /// Nothing is delivered.
     pub paused: bool,
-    /// In a queue of SQS, a record whose last lease has run out is spent only when a consumer would get it.
+    /// In an SQS queue, a record whose last lease has run out is exhausted only when a consumer would get it.
     pub spent_by_receive: bool,
-    /// In a FIFO queue of SQS: how long after they were sent its messages are due.
+    /// In an SQS FIFO queue: how long after they were sent its messages are due.
     pub queue_delay_ms: Option<u64>,
 }
 
@@ -43,8 +43,8 @@ impl Default for Policy {
 }
 
 impl Policy {
-    /// Whether waiting records count as leases. A low bound is how a topic asks for order, which a
-    /// fresh record that overtakes a retry would break.
+    /// Whether records that wait for a retry count toward the lease limit. A topic sets a low limit to get ordered
+    /// delivery, which a new record overtaking a retry would break.
     pub(super) const fn keeps_order(&self) -> bool {
         (self.max_leases as usize) < LEASES_MAX
     }
@@ -56,7 +56,7 @@ impl Policy {
         match sent.zip(self.queue_delay_ms) {
             None => at,
             Some((_, 0)) => None,
-            // A part of the ms that `sent` names was over already.
+            // Add 1 ms, because `sent` is rounded down and the message must not be early.
             Some((sent, delay_ms)) => Some(WallMs(sent.0.saturating_add(delay_ms + 1))),
         }
     }
@@ -67,20 +67,20 @@ impl Policy {
             .is_some_and(|max| job.deliveries >= max || job.is_rejected())
     }
 
-    /// Whether a job that waits is for the dead-letter topic.
+    /// Whether a waiting job is exhausted and must go to the dead-letter topic.
     pub(super) fn is_spent(&self, job: &Job) -> bool {
         self.is_used_up(job) && !(self.spent_by_receive && job.unsettled)
     }
 
-    /// Whether a job's next delivery runs alone. One silence is common, as when a worker's machine
-    /// fails, and running alone is slow. So it takes two, unless this is the job's last chance.
+    /// Whether a job is delivered in isolation, as a suspected poison message. One expired lease is common, as when a
+    /// worker's machine fails, and isolation is slow. So it takes two, unless this is the job's last delivery.
     pub(super) fn runs_alone(&self, job: &Job) -> bool {
         self.max_deliveries.is_some_and(|max| {
             job.silences >= 2 || (job.silences == 1 && job.deliveries.saturating_add(1) >= max)
         })
     }
 
-    /// The wait of a job that has failed and names no delay. A spent job has nothing to wait for.
+    /// The retry backoff of a failed job whose consumer gave no delay; 0 for an exhausted job.
     pub(super) fn backoff_ms(&self, job: &Job) -> u64 {
         let backoff = self.backoff.filter(|_| !self.is_spent(job));
         backoff.map_or(0, |backoff| backoff.delay_ms(job.deliveries, job.nonce.0))

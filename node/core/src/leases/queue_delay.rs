@@ -1,4 +1,4 @@
-//! The delay of a FIFO queue of SQS, which applies to the messages that the queue holds whenever it changes.
+//! The delay of an SQS FIFO queue, which applies to the messages that the queue holds whenever it changes.
 //!
 //! The log says when a message was sent, and [`LeaseTable::due_time`] adds the present delay before every lease. After a
 //! change the owner *reviews* the records whose noted times may be wrong. So does every new owner, since saved and moved
@@ -37,7 +37,7 @@ impl LeaseTable {
         self.review_from = self.policy.queue_delay_ms.map(|_| Offset(0));
     }
 
-    /// How far the review has come, if one can go on now.
+    /// The offset at which rechecking due times continues, if a review is pending and may run now.
     #[must_use]
     pub fn review(&self) -> Option<Offset> {
         self.review_from.filter(|_| self.is_in_charge())
@@ -55,12 +55,12 @@ impl LeaseTable {
         next.min().unwrap_or(END)
     }
 
-    /// Notes where the review goes on. `None` ends it.
+    /// Sets the offset at which rechecking due times continues. `None` ends the review.
     pub const fn reviewed(&mut self, next: Option<Offset>) {
         self.review_from = next;
     }
 
-    /// Replaces what is noted of the due time of a record that no consumer has had.
+    /// Replaces the cached due time of a record that was never delivered.
     pub fn reschedule(&mut self, offset: Offset, at: Option<WallMs>, clock: Clock) {
         if !self.is_in_charge() {
             return;

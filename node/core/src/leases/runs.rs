@@ -1,4 +1,4 @@
-//! Several records of one key in one answer, as a FIFO queue of SQS delivers them.
+//! Delivers several records of one key in one response (a *run*), as an SQS FIFO queue does.
 //!
 //! The records behind the key's head are its *followers*. Each has a lease and a count of its own.
 //!
@@ -64,13 +64,15 @@ impl LeaseTable {
         jobs.iter().map(|job| job.offset).collect()
     }
 
-    /// Whether a reserved follower has to stay, because the record before it was deferred, unreadable or too much.
+    /// Whether a reserved record must be withheld, because the previous record of its key was deferred, unreadable or
+    /// did not fit the response.
     pub(super) fn is_cut_off(&self, offset: Offset) -> bool {
         let is_leased = |at| self.held.get(&at).is_some_and(|held| held.since.is_some());
         self.keys.is_follower(offset) && !self.keys.reserved_after(offset).is_some_and(is_leased)
     }
 
-    /// Keeps the lease and the count of a restored job that has turned out to be behind its key. Returns whether it has any.
+    /// Keeps the lease and delivery count of a restored job that is not the first of its key. Returns whether it had
+    /// either.
     pub(super) fn restore_follower(&mut self, offset: Offset, key: u64) -> bool {
         let waiting = self.waiting.get(offset).filter(|job| job.deliveries > 0);
         let is_kept = self.policy.runs

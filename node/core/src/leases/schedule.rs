@@ -1,15 +1,17 @@
-//! Records that have a due time of their own.
+//! Delayed delivery of records whose producer set a due time.
 //!
 //! That time is in the log, and [`LeaseTable::defer`] compares it with the clock before every lease. What the table
 //! remembers only saves reads, so losing it releases nothing early.
 //!
-//! Invariants: no such record is released by a clock that is doubted; scheduled jobs follow a step of a trusted clock.
+//! Invariants: no delayed record is released while the wall clock is untrusted; when a trusted clock is adjusted,
+//! scheduled jobs shift with it.
 
 use super::{Held, Job, LeaseTable, Run};
 use crate::defaults::WAITING_MAX;
 use crate::ids::{BootTime, MonoMs, Offset, WallMs};
 
-/// The two clocks are not read at the same instant, so a smaller difference is no step.
+/// The smallest change that counts as a clock adjustment, since wall and monotonic clocks are not read at the same
+/// instant.
 const STEP_MIN_MS: u64 = 20;
 
 /// The due time of a job whose record is to be read again as soon as the clock is trusted. No step of the clock moves it.
@@ -22,7 +24,7 @@ pub struct Clock {
     pub mono: MonoMs,
     /// The wall time.
     pub wall: WallMs,
-    /// The wall clock has not leapt, or has been confirmed since.
+    /// The wall clock has not jumped, or has been confirmed since.
     pub is_trusted: bool,
 }
 
@@ -31,7 +33,7 @@ impl Clock {
         self.is_trusted && at.0 <= self.wall.0
     }
 
-    /// A doubted clock cannot tell how long to wait.
+    /// Converts a wall time to monotonic time. The result is unknown while the wall clock is untrusted.
     const fn to_mono(self, at: WallMs) -> MonoMs {
         match self.is_trusted {
             true => self.mono.plus_ms(at.0.saturating_sub(self.wall.0)),
@@ -48,13 +50,15 @@ impl LeaseTable {
     /// Takes a reading of the clocks. Call it before [`Self::take`], and before the table is saved.
     pub fn set_clock(&mut self, clock: Clock) {
         let known = self.clock.get_or_insert(clock);
-        // A handover may have brought right times since the clock went wrong, so the step back does not count either.
+        // The correction of an untrusted clock is not applied either: a handover may have brought correct due times
+        // meanwhile.
         let is_sure =
             core::mem::replace(&mut known.is_trusted, clock.is_trusted) && clock.is_trusted;
         let step_ms = clock.boot_time().0.saturating_sub(known.boot_time().0);
         if step_ms.unsigned_abs() >= STEP_MIN_MS {
             *known = clock;
-            // A step that may be wrong would be saved and moved with the jobs.
+            // A wrong shift would be saved and moved with the jobs, so in doubt their due times are reread from the
+            // log.
             let step_ms = if is_sure { step_ms } else { i64::MAX };
             self.scheduled.bring_forward(step_ms);
             self.later.bring_forward(step_ms);

@@ -1,4 +1,4 @@
-//! How leases end: by their consumer's word, or by time.
+//! Ends leases: by a consumer's ack, nack or other request, or by expiry.
 //!
 //! Invariants: a lease is settled only with its own nonce. That nonce stays valid after the lease
 //! has expired, until the record is reserved for somebody else. A delivery is taken off the count at most once.
@@ -31,7 +31,7 @@ pub enum Settle {
         /// The new duration, counted from now.
         visibility_ms: u64,
     },
-    /// Nobody has looked at the record. It is due again at once, and the delivery does not count.
+    /// The record never reached the application. It is due again at once, and the delivery does not count.
     Undeliver,
     /// The record was sent, and its consumer's connection ended before it confirmed that. The first
     /// time is taken for an accident. After that the delivery counts, since the record itself may
@@ -58,8 +58,8 @@ impl fmt::Display for StaleLease {
 
 impl core::error::Error for StaleLease {}
 
-/// What a job keeps in place of its nonce while that lease's delivery is taken off its count. So the mark is saved and
-/// moved with the nonce, and an older release, which does not know it, finds the lease stale.
+/// The nonce that a job stores while its lease does not count as a delivery. Encoding the mark in the nonce saves and
+/// moves it with the lease; an older release treats such a lease as stale.
 const fn uncounted(nonce: Nonce) -> Nonce {
     Nonce(!nonce.0)
 }
@@ -95,7 +95,7 @@ impl LeaseTable {
         assert!(self.may_settle(offset), "another table may have the lease");
         let found = match self.held.get(&offset) {
             Some(Held { job, since }) => since.map(|since| (*job, since)),
-            // An expiry has counted this delivery's silence already.
+            // The lease has expired, which already counted this delivery as unanswered.
             None if how == Settle::Abandon => None,
             None if how == Settle::AckInTime => None,
             None => [&self.waiting, &self.behind, &self.spent]
@@ -107,7 +107,7 @@ impl LeaseTable {
         let valid = found.filter(|(job, _)| job.unsettled && is_its_lease(job) && !is_late(job));
         let (mut job, since) = valid.ok_or(StaleLease { offset })?;
         if job.nonce != nonce {
-            // The consumer has got the record after all, so its word decides whether the delivery counts.
+            // The consumer received the record after all, so its request decides whether the delivery counts.
             (job.nonce, job.deliveries) = (nonce, job.deliveries.saturating_add(1));
         }
         self.remove_job(offset);
@@ -164,7 +164,7 @@ impl LeaseTable {
         expired
     }
 
-    /// Makes a job wait whose lease has ended at `job.due` without a word from its consumer.
+    /// Schedules the retry of a job whose lease ended at `job.due` without an ack or a nack.
     fn fall_silent(&mut self, job: Job) {
         self.wait(Job {
             due: job.due.plus_ms(self.policy.backoff_ms(&job)),

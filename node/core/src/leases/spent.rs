@@ -1,15 +1,16 @@
 //! Records that have used up their deliveries, on their way to the dead-letter topic.
 //!
-//! Invariants: only a record that has been spent has a reason, so a record that waits for a retry costs no more with one.
+//! Invariants: failure reasons are kept only for exhausted records, so they add no memory to records that wait for a
+//! retry.
 
 use super::{Job, LeaseTable, Run};
 use crate::defaults::{REASON_MAX_BYTES, REASONS_MAX};
 use crate::ids::{MonoMs, Offset};
 use alloc::vec::Vec;
 
-/// The reason of a delivery whose consumer has said nothing.
+/// The failure reason of a delivery that was neither acked nor nacked.
 const SILENCE: &str = "the lease ended without an ack or a nack";
-/// The reason of a reject that has given none.
+/// The default failure reason of a reject.
 const REJECT: &str = "rejected by its consumer";
 
 impl LeaseTable {
@@ -32,7 +33,7 @@ impl LeaseTable {
         Run::join(offsets)
     }
 
-    /// Ends the late acks of a job that a consumer would get now, had it not used up its deliveries.
+    /// Marks a due job as exhausted instead of delivering it. Late acks are refused from now on.
     pub(super) fn spend(&mut self, job: Job) {
         self.remove_job(job.offset);
         self.spent.insert(Job {
@@ -49,7 +50,7 @@ impl LeaseTable {
         }
     }
 
-    /// A table is restored before it has its policy, so a spent record may still be among the waiting ones.
+    /// A table is restored before it has its policy, so an exhausted record may still be among the waiting ones.
     pub(super) fn keep_reason(&mut self, offset: Offset, reason: &str) {
         let job = self.spent.get(offset).or(self.waiting.get(offset));
         if job.is_some() && self.reasons.len() < REASONS_MAX {
@@ -58,7 +59,7 @@ impl LeaseTable {
         }
     }
 
-    /// How often a spent record was delivered, and why that failed the last time.
+    /// How often an exhausted record was delivered, and why that failed the last time.
     #[must_use]
     pub fn last_failure(&self, offset: Offset) -> Option<(u32, Option<&str>)> {
         let job = self.spent.get(offset)?;

@@ -1,4 +1,5 @@
-//! The offsets about which one follower of a lease table has to be told.
+//! Tracks which offsets of a lease table have changed and must be sent to one follower (the journal or a move's
+//! target).
 //!
 //! Invariants: an offset is forgotten only once an update that describes it has arrived. Describing
 //! an offset too often does no harm, so the list may be made coarser to bound its memory.
@@ -7,15 +8,15 @@ use super::Run;
 use crate::ids::Offset;
 use alloc::vec::Vec;
 
-/// Runs at which the list is compacted: 2 MiB, and more than changes between two saves.
+/// The number of changed ranges at which the list is compacted: 2 MiB, and more than accumulate between two saves.
 const RUNS_MAX: usize = 1 << 17;
 
-/// One follower's debt.
+/// The changes not yet sent to one follower.
 #[derive(Clone, Debug, Default, Hash)]
 pub(super) struct Tracker {
     /// Offsets that have changed, in any order.
     pub(super) dirty: Vec<Run>,
-    /// Where a description of the whole table goes on.
+    /// The offset at which sending the whole table continues.
     pub(super) scan: Option<Offset>,
     /// What the last update took from `dirty`, and where `scan` stood before it.
     pub(super) sent: (Vec<Run>, Option<Offset>),
@@ -55,7 +56,7 @@ impl Tracker {
         });
     }
 
-    /// Owes again what the last update described.
+    /// Marks the offsets of the last update as unsent again.
     pub(super) fn repeat(&mut self) {
         let (runs, scan) = core::mem::take(&mut self.sent);
         runs.into_iter().for_each(|run| self.mark(run));

@@ -1,4 +1,4 @@
-//! The one form in which delivery state is saved and moved. `storage/FORMAT.md` has its bytes, so a new field needs a
+//! The format in which delivery state is saved and moved. `storage/FORMAT.md` has its bytes, so a new field needs a
 //! new version there.
 //!
 //! Invariants: only the frontier and [`Change::Done`] mean that a record is done. Everything else is
@@ -11,20 +11,20 @@ use alloc::string::String;
 use alloc::vec::Vec;
 use serde::{Deserialize, Serialize};
 
-/// What is known about a record that is not done.
+/// The saved delivery state of an unfinished record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Hint {
     /// The record.
     pub offset: Offset,
-    /// How often it was delivered.
+    /// How often the record was delivered.
     pub deliveries: u32,
-    /// Consecutive leases that ended without a word from their consumer. 255 without a nonce: it was rejected.
+    /// Consecutive leases that ended without an ack or a nack. 255 without a nonce: the record was rejected.
     pub silences: u8,
-    /// Time until its lease expires or it is due. Negative if that is over.
+    /// Time until the record's lease expires or it is due. Negative if that is over.
     pub due_in_ms: i64,
-    /// The nonce that may still settle it.
+    /// The nonce that may still settle the record.
     pub nonce: Option<Nonce>,
-    /// How long it has been leased. `None`: it waits.
+    /// How long the record has been leased. `None`: it waits.
     pub held_ms: Option<u64>,
 }
 
@@ -44,7 +44,7 @@ pub enum Change {
 pub struct Update {
     /// Every record below this offset is done.
     pub frontier: Offset,
-    /// With this update, the follower has been told about every record at least once.
+    /// With this update, the follower has been sent the state of every record at least once.
     pub whole: bool,
     /// Further changes did not fit.
     pub more: bool,

@@ -1,4 +1,4 @@
-//! Jobs that wait, found by offset and by due time.
+//! A set of waiting jobs, indexed by offset and by due time.
 //!
 //! Two trees with an entry for each job would cost about 90 bytes a job. So jobs lie in sorted
 //! chunks, and the trees have an entry for each chunk.
@@ -16,7 +16,7 @@ use alloc::vec::Vec;
 const CHUNK_MAX: usize = 128;
 /// Enough jobs to make a chunk's own memory negligible.
 const CHUNK_MIN: usize = 32;
-/// Jobs by which a chunk's memory grows.
+/// A chunk's capacity grows by this many jobs at a time.
 const GROWTH: usize = 8;
 
 const _: () = assert!(size_of::<Job>() == 32 && 2 * CHUNK_MIN <= CHUNK_MAX);
@@ -90,7 +90,7 @@ impl Waiting {
         self.chunks.values().map(|chunk| chunk.last_due).max()
     }
 
-    /// Ends the late acks of up to `max` due jobs, and returns their offsets.
+    /// Returns the offsets of up to `max` due jobs, and makes those jobs refuse late acks.
     pub(super) fn settle_due(&mut self, now: MonoMs, max: usize) -> Vec<Offset> {
         let mut offsets = Vec::new();
         for (due, key) in &self.by_due {

@@ -1,7 +1,7 @@
-//! What the leader's clocks are told, what they want done, and the times that they work with.
+//! The inputs, effects and timeouts of the leader's failure detector.
 //!
-//! What this file keeps true: the default times are ordered; times out of order never reach a
-//! machine.
+//! Invariants: heartbeat < lease, and lease + drift < dead-after < force-promote-after. The defaults satisfy this, and
+//! the detector accepts no timeouts that do not.
 
 use crate::defaults::{
     CLOCK_DRIFT_MS, DEAD_AFTER_MS, FORCE_PROMOTE_AFTER_MS, HEARTBEAT_MS, MEMBERS_MAX, MOVE_LEASE_MS,
@@ -10,7 +10,7 @@ use crate::ids::{NodeId, NodeIncarnation, RaftIndex, RaftTerm};
 use crate::meta::{Command, MetaState};
 use core::fmt;
 
-/// The times that fence each other.
+/// The timeouts of failure detection and fencing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct Timings {
     /// Interval of heartbeats.
@@ -38,7 +38,7 @@ impl Default for Timings {
 }
 
 impl Timings {
-    /// Whether they hold the order on which the safety of a forced promotion rests.
+    /// Whether each timeout is shorter than the next, as the safety of a forced promotion requires.
     #[must_use]
     pub const fn are_ordered(&self) -> bool {
         self.heartbeat_ms > 0
@@ -48,18 +48,18 @@ impl Timings {
     }
 }
 
-/// Heartbeats that may wait for their answer: a few of every member; more is a flood.
+/// The most heartbeats that may wait for a response: a few per member.
 pub const BEATS_WAITING_MAX: usize = 4 * MEMBERS_MAX;
 
-/// The shell's name for one heartbeat that waits for its answer.
+/// The caller's id for a heartbeat that waits for its response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct BeatId(pub u64);
 
-/// The machine's name for one quorum round.
+/// Identifies one quorum round, which confirms that this node is still the leader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct RoundId(pub u64);
 
-/// What happens to the machine.
+/// An event for the failure detector.
 #[derive(Debug)]
 pub enum LivenessInput<'a> {
     /// This node leads, in this term.
@@ -69,29 +69,29 @@ pub enum LivenessInput<'a> {
     },
     /// This node does not lead (any more).
     Following,
-    /// This state is applied here. Told always, leading or not.
+    /// This metadata is applied here. Sent whether or not this node is the leader.
     Applied(&'a MetaState),
     /// A heartbeat has arrived.
     Beat {
-        /// Name for the answer.
+        /// The id that the response refers to.
         beat: BeatId,
-        /// Who sent it.
+        /// The sending node.
         node: &'a NodeId,
-        /// Which life of it.
+        /// The incarnation of the sender's process.
         incarnation: NodeIncarnation,
     },
     /// A quorum round has ended.
     Round {
-        /// Which.
+        /// The round's id.
         round: RoundId,
         /// The read index that it confirmed; `None` when it failed.
         commit: Option<RaftIndex>,
     },
     /// A proposal for `node` has ended.
     Proposed {
-        /// For whom it was.
+        /// The member that the proposal was about.
         node: NodeId,
-        /// How.
+        /// The proposal's outcome.
         end: ProposalEnd,
     },
     /// Time passes; at least once a heartbeat interval.
@@ -101,15 +101,15 @@ pub enum LivenessInput<'a> {
 /// How a proposal has ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ProposalEnd {
-    /// It is in the log at this index: applied, or refused by a guard.
+    /// The proposal is in the log at this index: applied, or refused by a guard.
     Logged(RaftIndex),
-    /// It is certainly not in the log.
+    /// The proposal is certainly not in the log.
     NotProposed,
-    /// It may be in the log, now or later; it is repeated until that is known.
+    /// The proposal may be in the log, now or later; it is repeated until that is known.
     Unknown,
 }
 
-/// What the shell is to do.
+/// An action that the failure detector asks its caller to perform.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[allow(
     clippy::large_enum_variant,
@@ -118,7 +118,7 @@ pub enum ProposalEnd {
 pub enum LivenessEffect {
     /// Answer a heartbeat.
     Answer {
-        /// Which.
+        /// The heartbeat to answer.
         beat: BeatId,
         /// Commit index that must be applied at the sender before the lease counts (R10).
         commit: RaftIndex,
@@ -131,19 +131,19 @@ pub enum LivenessEffect {
     },
     /// Refuse a heartbeat: this node does not lead, or too many wait.
     Refuse {
-        /// Which.
+        /// The heartbeat to refuse.
         beat: BeatId,
         /// This node leads; the sender should try again later.
         busy: bool,
     },
-    /// Run a quorum round (a ReadIndex that starts now) and tell its end.
+    /// Run a quorum round (a ReadIndex that starts now) and report its outcome.
     StartRound {
-        /// Its name.
+        /// The round's id.
         round: RoundId,
     },
-    /// Propose a death or a revival here, as leader, and tell its end.
+    /// Propose, as leader, to mark a member dead or alive, and report the outcome.
     Propose {
-        /// For whom.
+        /// The member that the proposal is about.
         node: NodeId,
         /// The command.
         command: Command,
@@ -155,11 +155,11 @@ pub enum LivenessEffect {
 pub enum PromoteHold {
     /// This node does not lead.
     NotLeading,
-    /// The owner is not marked dead, or it was another death.
+    /// The owner is not marked dead, or has come back and died again since.
     NotDead,
     /// This leader has not waited long enough by its own clock.
     Wait {
-        /// How long it has to wait yet, in ms.
+        /// How long the leader has to wait yet, in ms.
         left_ms: u64,
     },
 }

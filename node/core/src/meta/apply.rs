@@ -1,8 +1,8 @@
 //! Applies one command to the metadata.
 //!
-//! What this file keeps true: applying is total and deterministic (state, command and log index in,
-//! state and reply out), a refused command changes nothing but `applied`, and no command may be
-//! applied at an index that is not above the last one, because indexes become identities.
+//! Invariants: applying is total and deterministic (state, command and log index in, state and reply out), a refused
+//! command changes nothing but `applied`, and no command may be applied at an index that is not above the last one,
+//! because indexes become identities.
 
 use crate::features::Feature;
 use crate::ids::{NodeId, PartitionKey, RaftIndex};
@@ -10,7 +10,7 @@ use crate::meta::{Assignment, Command, MemberStatus, MetaState, Refusal, Reply};
 use alloc::string::String;
 use alloc::sync::Arc;
 
-/// What a guard decides: the log index to answer with, or the refusal.
+/// The result of applying a command: the log index to reply with, or the refusal.
 pub(super) type Applied = Result<RaftIndex, Refusal>;
 
 impl MetaState {
@@ -125,7 +125,7 @@ impl MetaState {
         self.assignment(key).ok_or(Refusal::UnknownTopic)
     }
 
-    /// Changes one assignment; the guards have found it.
+    /// Changes a partition's assignment. The caller has checked that it exists.
     pub(super) fn change(&mut self, key: PartitionKey, change: impl FnOnce(&mut Assignment)) {
         let topic = self
             .topics
@@ -134,7 +134,7 @@ impl MetaState {
         change(&mut Arc::make_mut(topic).partitions[key.partition.0 as usize]);
     }
 
-    /// Refuses a node that is not a member, saying whether it was one.
+    /// A member's status. The error distinguishes a removed node from an unknown one.
     pub(super) fn member_status(&self, id: &NodeId) -> Result<MemberStatus, Refusal> {
         match self.members.get(id) {
             Some(member) => Ok(member.status),

@@ -1,9 +1,8 @@
-//! Giving up a dead node for good: its partitions begin anew elsewhere.
+//! Applies the command that forgets a dead node permanently: its partitions restart empty on other nodes.
 //!
-//! What this file keeps true: only a dead node is given up, and only in the death that somebody
-//! looked at; no partition is left without a living owner; a new epoch begins empty, and whatever
-//! other nodes still keep of the partition is dispatched into it again; nothing of the node's old
-//! life can be taken for a member's any more.
+//! Invariants: only a dead node is forgotten, and only if it has not come back since the operator checked; every
+//! partition gets a living owner; the new epoch starts empty, and records in other nodes' old copies are dispatched
+//! into it; the forgotten node's state is never mistaken for a member's.
 
 use super::apply::Applied;
 use crate::ids::{DeathGeneration, NodeId, Offset, PartitionKey, RaftIndex};
@@ -12,7 +11,7 @@ use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
 
 impl MetaState {
-    /// The partitions that giving up `node` loses, in key order.
+    /// The partitions that `node` owns, which forgetting it would lose, in key order.
     pub fn owned_by<'a>(
         &'a self,
         node: &'a NodeId,
@@ -20,9 +19,9 @@ impl MetaState {
         self.assignments().filter(move |(_, a)| a.owner == *node)
     }
 
-    /// Partitions of `node` that nobody could own next, because every receiver there is keeps an old copy of
-    /// them (R1), in key order. Such a copy is reclaimed only when an owner serves, so waiting does not
-    /// help when the owner is gone: another receiver does.
+    /// The partitions of `node` that have no possible next owner, because every eligible member keeps an old copy
+    /// (R1), in key order. Old copies are reclaimed only while an owner serves, so waiting does not help; adding a
+    /// node does.
     #[must_use]
     pub fn heirless(&self, node: &NodeId) -> Vec<PartitionKey> {
         let receivers: Vec<&NodeId> = self
@@ -107,7 +106,7 @@ impl MetaState {
         }
         let mut heirs = BTreeMap::new();
         for (key, a) in self.owned_by(gone) {
-            // A copy that is under way to somebody is given up with its source.
+            // A running move is abandoned when its source is forgotten.
             if let Some(target) = &a.target
                 && let Some(n) = load.get_mut(&target.node)
             {

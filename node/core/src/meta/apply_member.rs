@@ -1,9 +1,8 @@
-//! Members: registration, death and revival, draining, removal.
+//! Applies commands about members: registration, marking dead or alive, draining and removal.
 //!
-//! What this file keeps true: a death is counted once and only for the process that was silent
-//! (R6, R11); a drain flag survives everything but its own cancelling and the removal; a member
-//! leaves only when nothing of it is needed; a removed id and a wiped disk never come back as if
-//! nothing had happened.
+//! Invariants: a death is counted once and only for the process that was silent (R6, R11); a drain flag survives
+//! everything but its own cancelling and the removal; a member is removed only when it holds no needed data; a removed
+//! id or a wiped disk never rejoins unnoticed.
 
 use super::apply::{Applied, bad_settings};
 use crate::defaults::{MEMBER_TEXT_MAX, MEMBERS_MAX, PAST_INCARNATIONS};
@@ -76,7 +75,7 @@ impl MetaState {
         }
     }
 
-    /// The member, when a command about its life still speaks of the life that it has now.
+    /// The member, if its incarnation, death count and status are still those that the command expects.
     fn lively(
         &mut self,
         id: &NodeId,
@@ -106,7 +105,7 @@ impl MetaState {
         )
     }
 
-    /// Refuses a release that does not know what the cluster uses.
+    /// Refuses a node whose release lacks a feature that the cluster uses.
     fn check_release(&self, new: &Member) -> Result<(), Refusal> {
         if self.allows_extras && !Feature::Extras.is_known_to(&new.version) {
             return Err(bad_settings(format!(
@@ -195,7 +194,7 @@ impl MetaState {
         let status = self.member_status(id)?;
         let changed = self.members[id].draining_changed;
         if changed != drain {
-            // Cancelled since, and perhaps begun anew: records may have been taken in between.
+            // The drain was cancelled since, and perhaps restarted, so the node may have accepted records in between.
             return Err(Refusal::ChangedSince { changed });
         }
         // A dead node cannot have said that its ingress WAL is empty.

@@ -1,4 +1,4 @@
-//! Applies changes of what SQS keeps about a topic.
+//! Applies changes to a topic's SQS attributes, tags and redrives.
 
 use super::apply::{Applied, bad_settings};
 use super::queue::Queue;
@@ -7,7 +7,8 @@ use crate::ids::{RaftIndex, TopicName};
 use alloc::format;
 use alloc::sync::Arc;
 
-/// Bytes of tags and policies in a cluster, which every snapshot holds: 800 for each of the most topics.
+/// The limit on all tags and policies of a cluster, which every snapshot holds: 800 bytes per topic at the topic
+/// limit.
 const TEXTS_MAX_BYTES: usize = 8 << 20;
 
 impl MetaState {
@@ -67,7 +68,7 @@ impl MetaState {
         Ok(index)
     }
 
-    /// Refuses a dead-letter topic that does not take the letters of this topic.
+    /// Refuses a dead-letter topic whose redrive allow policy excludes this source topic.
     pub(super) fn check_source_allowed(
         &self,
         source: &TopicName,

@@ -1,8 +1,8 @@
-//! Topics: creation with placement, settings, deletion; and what owners report of their copies.
+//! Applies commands that create, alter and delete topics, and owners' reports that a copy is opened or reclaimed.
 //!
-//! What this file keeps true: a name belongs to at most one living topic; an incarnation is the
-//! log index of its creation and never comes back; settings and partition counts are in range;
-//! a copy counts as reclaimed only for the owner and the ended epoch that it belonged to.
+//! Invariants: a name belongs to at most one living topic; an incarnation is the log index of its creation and never
+//! comes back; settings and partition counts are in range; a copy counts as reclaimed only for the owner and the ended
+//! epoch that it belonged to.
 
 use super::apply::{Applied, bad_settings};
 use super::children::check_retention;
@@ -351,7 +351,7 @@ impl MetaState {
             return Err(not_owner);
         }
         match now.ended.iter().find(|e| e.epoch == epoch) {
-            // Reclaimed before: the same again.
+            // The copy is already reclaimed, so a repeated command succeeds.
             None => Ok(index),
             Some(ended) if ended.owner != *owner => Err(not_owner),
             Some(_) => {
@@ -362,7 +362,7 @@ impl MetaState {
     }
 }
 
-/// Refuses settings that this topic cannot get any more.
+/// Refuses changes of settings that are not allowed on this existing topic.
 fn check_change(now: &Topic, new: &TopicSettings) -> Result<(), Refusal> {
     if new.ordered != now.settings.ordered {
         return Err(bad_settings(

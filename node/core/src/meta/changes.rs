@@ -1,4 +1,4 @@
-//! Follows the metadata from version to version, at the cost of what changes.
+//! Finds the partitions that differ between two metadata versions, in time proportional to the changes.
 
 use super::MetaState;
 use crate::ids::{NodeId, PartitionIndex, PartitionKey};
@@ -39,20 +39,20 @@ impl MetaState {
     }
 }
 
-/// What one node owns, receives and sends.
+/// The partitions that one node owns, and those moving to or from it.
 #[derive(Debug, Default)]
 pub struct Share {
     seen: Arc<MetaState>,
-    /// Partitions that it owns.
+    /// Partitions that the node owns.
     pub owned: usize,
-    /// Those that move to it.
+    /// Partitions that are moving to the node.
     pub inbound: BTreeSet<PartitionKey>,
-    /// Those that move away.
+    /// Partitions that are moving away from the node.
     pub outbound: BTreeSet<PartitionKey>,
 }
 
 impl Share {
-    /// Brings it up to `state`. `node` is the same each time.
+    /// Updates the partition count and sets to match `state`. `node` must be the same in every call.
     pub fn follow(&mut self, node: &NodeId, state: &Arc<MetaState>) {
         let Some(changed) = state.changed_since(&self.seen) else {
             *self = Self::default();

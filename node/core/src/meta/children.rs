@@ -1,7 +1,7 @@
-//! Parents and their children: attaching and detaching.
+//! Applies the commands that attach a child topic to its parent, and detach it.
 //!
-//! What this file keeps true: a child has one parent and no children; a parent keeps records for longer than its
-//! children's delays; a child's beginning is never above a record that was committed after its attach.
+//! Invariants: a child has one parent and no children; a parent keeps records for longer than its children's delays; a
+//! child's beginning is never above a record that was committed after its attach.
 
 use super::apply::{Applied, bad_settings};
 use super::state::{Attachment, Child};
@@ -21,7 +21,7 @@ impl MetaState {
             .map_or(&[], |parent| &parent.children)
     }
 
-    /// The parent that feeds a topic, and how.
+    /// A child topic's parent and its attachment, if it is attached.
     #[must_use]
     pub fn feeding(&self, topic: &Topic) -> Option<(&Topic, &Child)> {
         let parent = self.topic_by_name(topic.parent.as_ref()?)?;
@@ -148,7 +148,7 @@ impl MetaState {
         self.change_topic(topic, |topic| topic.parent = Some(name));
     }
 
-    /// Parts a topic from the parent that feeds it, and from its children.
+    /// Detaches a topic from the parent that feeds it, and from its children.
     pub(super) fn unlink(&mut self, id: TopicId) {
         let Some(topic) = self.topics.get(&id).cloned() else {
             return;
@@ -165,7 +165,7 @@ impl MetaState {
             .for_each(|child| self.unlink(child.topic));
     }
 
-    /// The offsets of a partition from `hwm` on go to other records.
+    /// Lowers the children's start offsets in a partition to `hwm`, because later offsets will be reused.
     pub(super) fn cut_beginnings(&mut self, key: PartitionKey, hwm: Offset) {
         self.change_topic(key.topic, |parent| {
             for child in parent

@@ -1,7 +1,7 @@
-//! Commands that go through Raft, and what applying one answers.
+//! The metadata commands that Raft replicates, and their replies and refusals.
 //!
-//! What this file keeps true: a command carries every fact that its guard compares, so that it
-//! means the same whenever it is applied.
+//! Invariants: a command carries every value that its guard (its precondition) checks, so that it means the same
+//! whenever it is applied.
 
 use crate::ids::{
     AttachEpoch, ClusterId, DeathGeneration, Epoch, HandoffId, MoveId, NodeId, NodeIncarnation,
@@ -13,9 +13,9 @@ use alloc::vec::Vec;
 use core::fmt;
 use serde::{Deserialize, Serialize};
 
-/// A change of the metadata. Encoded as JSON in the Raft log, tagged by name. A release that does not know a
-/// command, or a field of one, stops before it rather than apply half of it. So what is added later has a default
-/// for logs without it (`default`), and is left out of the log while it has that (`skip_serializing_if`).
+/// A change of the metadata. Encoded as JSON in the Raft log, tagged by name. A release that does not know a command,
+/// or a field of one, stops before it rather than apply half of it. So a new field has a default for older logs
+/// (`default`), and is left out of the log while it has that value (`skip_serializing_if`).
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(tag = "command", rename_all = "snake_case", deny_unknown_fields)]
 pub enum Command {
@@ -31,7 +31,7 @@ pub enum Command {
         bulk_addr: String,
         /// Admin port or empty.
         http_addr: String,
-        /// Which life of the process.
+        /// The incarnation of the node's process.
         incarnation: NodeIncarnation,
         /// Identity of the data directory.
         disk: u64,
@@ -40,22 +40,22 @@ pub enum Command {
         /// Program version.
         version: String,
     },
-    /// The leader's clock has not heard `id` for the dead-after time.
+    /// Marks a member dead, because the leader has had no heartbeat from it for the dead-after timeout.
     MarkDead {
         /// The node.
         id: NodeId,
         /// The incarnation that was not heard; a newer registration refuses the command.
         incarnation: NodeIncarnation,
-        /// How many deaths it had before this one; a repeated command finds one more.
+        /// How many deaths the member had before this one; a repeated command finds one more.
         deaths: DeathGeneration,
     },
-    /// A dead member answers again.
+    /// Marks a dead member alive, because it sends heartbeats again.
     MarkAlive {
         /// The node.
         id: NodeId,
         /// The incarnation that answers.
         incarnation: NodeIncarnation,
-        /// The death that is over; a late command after the next one is refused.
+        /// The member's expected death count; a stale command is refused once the member has died again.
         deaths: DeathGeneration,
     },
     /// Set or clear the drain flag.
@@ -65,69 +65,68 @@ pub enum Command {
         /// New value.
         draining: bool,
     },
-    /// Forget a drained member (it owns nothing, nothing moves to it, no ended copy is on it).
+    /// Remove a drained member (it owns nothing, nothing moves to it, no ended copy is on it).
     RemoveMember {
         /// The node.
         id: NodeId,
-        /// When its drain flag was set, in the state on which this was decided: what was found out
-        /// under one drain says nothing about a later one.
+        /// The log index at which the drain began. Checks made during one drain are not valid for a later one.
         #[serde(default)]
         drain: RaftIndex,
     },
-    /// Give a dead member up for good: its partitions begin anew, empty, on living members, and what
-    /// only its disk holds is lost unless it comes back and hands it over.
+    /// Forget a dead member permanently. Its partitions restart empty on living members; records only on its disk are
+    /// lost unless they are salvaged.
     ForgetMember {
         /// The node.
         id: NodeId,
-        /// The death in which its loss was accepted; refused when it was heard since.
+        /// The member's death count when the operator accepted the loss; refused if the member has come back since.
         deaths: DeathGeneration,
     },
     /// Make a topic; placement is decided at apply over living, non-draining members.
     CreateTopic {
-        /// Its name.
+        /// The topic's name.
         name: TopicName,
         /// Number of partitions, 1 or more.
         partitions: u32,
-        /// The topic whose nodes it is kept off.
+        /// A topic whose nodes the new partitions should avoid.
         parent: Option<TopicName>,
-        /// Its settings.
+        /// The topic's settings.
         settings: TopicSettings,
     },
-    /// As [`Command::CreateTopic`], off the nodes whose disks have no room. A kind of its own, so that an older release
-    /// stops at it and does not place the topic otherwise.
+    /// As [`Command::CreateTopic`], but avoids nodes with full disks. It is a separate command, so that an older
+    /// release stops at it instead of placing the topic differently.
     CreateTopicAvoiding {
-        /// Its name.
+        /// The topic's name.
         name: TopicName,
         /// Number of partitions, 1 or more.
         partitions: u32,
-        /// The topic whose nodes it is kept off.
+        /// A topic whose nodes the new partitions should avoid.
         parent: Option<TopicName>,
-        /// Its settings.
+        /// The topic's settings.
         settings: TopicSettings,
-        /// Members that get none of its partitions, unless no other can.
+        /// Members that get none of the topic's partitions, unless no other can.
         full: Vec<NodeId>,
     },
     /// Make a topic and attach it, or do neither.
     CreateChild {
-        /// Its name.
+        /// The topic's name.
         name: TopicName,
         /// Number of partitions, 1 or more.
         partitions: u32,
-        /// Its settings.
+        /// The topic's settings.
         settings: TopicSettings,
-        /// Members that get none of its partitions, unless no other can.
+        /// Members that get none of the topic's partitions, unless no other can.
         full: Vec<NodeId>,
-        /// What feeds it.
+        /// The parent topic, delay and start offsets.
         attachment: Attachment,
     },
-    /// Have a parent feed a topic. Moves nothing.
+    /// Attach an existing topic to a parent as its child. No partition moves.
     AttachChild {
         /// The topic.
         child: TopicId,
-        /// What feeds it.
+        /// The parent topic, delay and start offsets.
         attachment: Attachment,
     },
-    /// Stop feeding a child; it keeps what it has.
+    /// Detach a child topic from its parent; the child keeps its records.
     DetachChild {
         /// The topic.
         child: TopicId,
@@ -136,9 +135,9 @@ pub enum Command {
     },
     /// Add partitions to a topic.
     GrowTopic {
-        /// The incarnation.
+        /// The topic's id.
         topic: TopicId,
-        /// How many it has afterwards.
+        /// The new number of partitions.
         partitions: u32,
         /// Members that get none of the new ones, unless no other can.
         full: Vec<NodeId>,
@@ -146,26 +145,26 @@ pub enum Command {
     /// Change some settings of a topic. Which ones is part of the command, so that two changes at
     /// the same time do not undo each other.
     SetTopicSettings {
-        /// The incarnation.
+        /// The topic's id.
         topic: TopicId,
-        /// Where the new values are.
+        /// The new values.
         settings: TopicSettings,
-        /// Which of them are taken.
+        /// The settings to change; other values are ignored.
         change: Vec<Setting>,
     },
     /// As [`Self::SetTopicSettings`], but a dead-letter topic that the change keeps need not exist. It is a command of
     /// its own because every node must go on refusing that in the entries of older releases.
     AlterWithoutDeadLetter {
-        /// The incarnation.
+        /// The topic's id.
         topic: TopicId,
-        /// Where the new values are.
+        /// The new values.
         settings: TopicSettings,
-        /// Which of them are taken.
+        /// The settings to change; other values are ignored.
         change: Vec<Setting>,
     },
     /// Delete one incarnation of a topic.
     DeleteTopic {
-        /// The incarnation.
+        /// The topic's id.
         topic: TopicId,
     },
     /// The owner has made or opened the log of this epoch.
@@ -174,7 +173,7 @@ pub enum Command {
         key: PartitionKey,
         /// The owner that says so.
         owner: NodeId,
-        /// Its epoch.
+        /// The owner's epoch.
         epoch: Epoch,
     },
     /// Start a move.
@@ -192,21 +191,20 @@ pub enum Command {
         seen: RaftIndex,
         /// The new target.
         target: NodeId,
-        /// An operator's own move.
+        /// An operator requested the move, not the planner.
         manual: bool,
     },
-    /// End a move without a flip.
+    /// Cancel a move, leaving the owner unchanged.
     ClearTarget {
         /// The partition.
         key: PartitionKey,
         /// The move.
         move_id: MoveId,
-        /// The target itself gives up because its disk has no room; for the leader that takes the
-        /// command, which then plans it elsewhere.
+        /// The target cancels because its disk is full. The leader then plans the move to another node.
         #[serde(default, skip_serializing_if = "core::ops::Not::not")]
         no_room: bool,
     },
-    /// Record the permission to freeze.
+    /// Permit the source of a move to freeze the partition.
     BeginHandoff {
         /// The partition.
         key: PartitionKey,
@@ -217,14 +215,14 @@ pub enum Command {
         /// Expected move.
         move_id: MoveId,
     },
-    /// Take the permission back: the source opens once this is applied.
+    /// Revoke the permission to freeze: the source accepts appends again once this is applied.
     CancelHandoff {
         /// The partition.
         key: PartitionKey,
         /// The handoff recorded.
         handoff_id: HandoffId,
     },
-    /// The flip.
+    /// The flip: make the move's target the partition's owner.
     CompleteMove {
         /// The partition.
         key: PartitionKey,
@@ -239,7 +237,7 @@ pub enum Command {
         /// Offset after the last record captured.
         captured_end: Offset,
     },
-    /// The flip without the source, which is dead.
+    /// Make the move's target the owner without a handoff, because the source is dead.
     ForcePromote {
         /// The partition.
         key: PartitionKey,
@@ -251,11 +249,11 @@ pub enum Command {
         target: NodeId,
         /// Expected move, in which the target reached the source.
         move_id: MoveId,
-        /// The owner's death that was waited out.
+        /// The owner's death count when the promotion timeout elapsed.
         deaths: DeathGeneration,
-        /// What the staged copy recovers to.
+        /// The high-watermark that the target's staged copy recovers to.
         staged_hwm: Offset,
-        /// What the owner had told.
+        /// The last high-watermark that the owner reported.
         told_hwm: Offset,
     },
     /// The copy of an ended epoch is gone from its old owner's disk (and salvaged before).
@@ -264,12 +262,12 @@ pub enum Command {
         key: PartitionKey,
         /// The ended epoch.
         epoch: Epoch,
-        /// Its old owner.
+        /// The epoch's old owner.
         owner: NodeId,
     },
     /// Set or lift the copy rate limit.
     SetThrottle {
-        /// Bytes/s a node; the largest number is unlimited, `None` adapts.
+        /// Bytes/s per node; `u64::MAX` is unlimited, and `None` selects the adaptive throttle.
         bytes_per_s: Option<u64>,
     },
     /// Change a user.
@@ -287,7 +285,7 @@ pub enum Command {
         user: String,
         /// When, in ms since the Unix epoch.
         at_ms: u64,
-        /// What makes the partitions.
+        /// The command that creates or grows the topic.
         change: alloc::boxed::Box<Command>,
     },
     /// Create or alter a topic, and give it these attributes of a queue; or do neither.
@@ -303,7 +301,7 @@ pub enum Command {
         topic: TopicId,
         /// The quota that it was compared with.
         quota_bytes: u64,
-        /// It takes no more records.
+        /// The topic takes no more records.
         full: bool,
     },
     /// Allow records with extras, for good. An older release stops at this entry, so it cannot strip them.
@@ -322,36 +320,36 @@ pub enum Command {
         /// New value.
         paused: bool,
     },
-    /// Give the cluster its identity, once: what a new leader does first where there is none.
+    /// Set the cluster id, once. A new leader does this first if the cluster has none.
     IdentifyCluster {
         /// The identity.
         cluster: ClusterId,
     },
     /// A lost quorum was replaced. Written into the log of the chosen survivor while it does not run.
     Recovered {
-        /// Which replacement, and what of the log was kept.
+        /// The recovery's id, and the last log entry that it kept.
         recovery: Recovery,
     },
 }
 
-/// What applying a command answered.
+/// The result of applying a command.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(tag = "reply", rename_all = "snake_case")]
 pub enum Reply {
-    /// It took effect (or had taken effect already, where that is the same) at this log index.
+    /// The command took effect at this log index, or is a repeat of one that did.
     Done {
         /// The log index: for SetTarget the move id, for BeginHandoff the handoff id, for
         /// CreateTopic that of [`topic_id_at`](crate::meta::MetaState::topic_id_at).
         index: RaftIndex,
     },
-    /// A guard refused it; nothing changed.
+    /// A precondition of the command failed; nothing changed.
     Refused {
-        /// Which guard.
+        /// The precondition that failed.
         refusal: Refusal,
     },
 }
 
-/// Which guard refused a command. `final` in the text means: it can never become true again.
+/// Why a command was refused. "Final" marks a precondition that can never hold again.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(tag = "refusal", rename_all = "snake_case")]
 pub enum Refusal {
@@ -359,7 +357,7 @@ pub enum Refusal {
     OverQuota {
         /// The quota.
         quota: u32,
-        /// What they would have.
+        /// The number of partitions that the user's topics would have.
         partitions: u64,
     },
     /// No such user.
@@ -376,14 +374,14 @@ pub enum Refusal {
     OldIncarnation,
     /// An id or a name is not valid.
     BadName {
-        /// What is wrong with which.
+        /// Which name is invalid, and why.
         detail: String,
     },
     /// The member is not dead (or not alive), as the command wants it.
     WrongStatus,
     /// The member is draining or dead and cannot receive.
     CannotReceive,
-    /// The member still owns, receives or keeps something.
+    /// The member still owns a partition, is a move's target, or keeps an old copy.
     StillHolds,
     /// No such topic incarnation (final).
     UnknownTopic,
@@ -424,14 +422,14 @@ pub enum Refusal {
     OwnerDead,
     /// The death generation is over or not reached (final), or the owner is alive.
     OtherDeath,
-    /// The staged copy does not reach what the owner had told.
+    /// The target's staged copy ends below the high-watermark that the owner last reported.
     BehindTold,
     /// The target holds an old copy of the partition that is not reclaimed yet (rule R1).
     TargetHoldsOldCopy,
     /// Target and owner are the same node.
     TargetIsOwner,
-    /// The target has told the leader that its disk has no room for the partition. Of an operator's
-    /// move, before it is proposed; the state machine knows no disks.
+    /// The target has reported too little disk space for the partition. The leader checks this before it proposes a
+    /// manual move, since the metadata has no disk sizes.
     NoRoom {
         /// Bytes of the partition.
         needed: u64,
@@ -440,7 +438,7 @@ pub enum Refusal {
     },
     /// The assignment changed after the state on which the command was decided (final).
     ChangedSince {
-        /// When it changed.
+        /// When the assignment changed.
         changed: RaftIndex,
     },
     /// The cluster has another identity (final).

@@ -1,8 +1,8 @@
-//! Which cluster a node's metadata comes from, and whether it can be continued with this cluster's log.
+//! Checks that a joining node's metadata comes from this cluster, and that its Raft log has not diverged.
 //!
-//! What this file keeps true: a log is continued only by the cluster that wrote it; one that holds
-//! committed entries which a replaced quorum has lost is never continued, because Raft would take them
-//! for entries that both sides have; what only such a lost quorum knew is not taken for deleted.
+//! Invariants: a Raft log is continued only by the cluster that wrote it; a log with committed entries that a quorum
+//! recovery lost is never continued, because Raft would assume that both sides have them; a topic known only to the
+//! lost quorum is not treated as deleted.
 
 use super::apply::{Applied, bad_settings};
 use super::state::{LogPoint, Recovery};
@@ -17,32 +17,31 @@ use core::fmt;
 pub struct Heritage {
     /// The cluster, as far as the node knows.
     pub cluster: Option<ClusterId>,
-    /// Whether there is any.
+    /// Whether the node has a Raft log.
     pub has_log: bool,
-    /// The latest replaced quorum that it has applied.
+    /// The latest quorum recovery that the node has applied.
     pub recovery: Option<RecoveryId>,
-    /// The last entry that it has applied: not one that is committed and waits, which may tell of a
-    /// replacement that `recovery` does not.
+    /// The last entry that the node has applied. Later committed entries do not count: they may hold a recovery newer
+    /// than `recovery`.
     pub applied: LogPoint,
 }
 
 /// Why a node's metadata cannot be continued with this cluster's.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Stranger {
-    /// It is another cluster's.
+    /// The metadata belongs to another cluster.
     OtherCluster {
-        /// Which one's.
+        /// The id of the other cluster.
         theirs: ClusterId,
-        /// This one.
+        /// The id of this cluster.
         ours: ClusterId,
     },
-    /// It is some cluster's, and this one has never heard of the node.
+    /// The node has metadata of some cluster, but was never a member of this one.
     NeverMember,
-    /// It is some cluster's, and this one knows another disk under the node's id. (An empty disk may
-    /// take the place of a lost one.)
+    /// The node has metadata, but this cluster has another disk registered under its id. (An empty disk may replace a
+    /// lost one.)
     OtherDisk,
-    /// It holds committed entries that are not in this cluster's log: they were lost with a quorum
-    /// that was replaced, or the other way round.
+    /// The node has committed entries that this cluster's log lacks, because one side went through a quorum recovery.
     Diverged,
 }
 
@@ -99,14 +98,14 @@ impl MetaState {
         Ok(index)
     }
 
-    /// The latest replaced quorum.
+    /// The latest recovery from a lost quorum.
     #[must_use]
     pub fn recovery(&self) -> Option<RecoveryId> {
         self.recoveries.last().map(|recovery| recovery.id)
     }
 
-    /// Identity of a topic that is made at `index` of the log. Log indexes above what a replaced quorum
-    /// kept are given once more, so the number of recoveries goes in front.
+    /// The id of a topic created at log `index`. Indexes are reused after a quorum recovery, so the high bits hold the
+    /// number of recoveries.
     #[must_use]
     pub fn topic_id_at(&self, index: RaftIndex) -> TopicId {
         TopicId(((self.recoveries.len() as u64) << TOPIC_INDEX_BITS) | index.0)
@@ -121,8 +120,8 @@ impl MetaState {
         )
     }
 
-    /// Whether this state includes the moment at which a topic with this identity was made, if it ever was:
-    /// when it is not there, it was deleted.
+    /// Whether this state has applied the log entry that would have created this topic id. If so, a missing topic was
+    /// deleted.
     #[must_use]
     pub fn covers(&self, topic: TopicId) -> bool {
         let (recoveries, index) = Self::made(topic);
@@ -138,7 +137,7 @@ impl MetaState {
         self.covers(topic) && !self.topics.contains_key(&topic)
     }
 
-    /// Whether only a lost quorum can have known a topic with this identity.
+    /// Whether this topic id comes from log entries that were lost in a quorum recovery.
     #[must_use]
     pub fn lost(&self, topic: TopicId) -> bool {
         let (recoveries, index) = Self::made(topic);
@@ -146,7 +145,8 @@ impl MetaState {
         next.is_some_and(|next| index > next.kept.index)
     }
 
-    /// How many replacements a log knows of whose latest one is `recovery`; `None` where that is none of this state's.
+    /// The number of quorum recoveries up to and including `recovery`; `None` if this state does not have that
+    /// recovery.
     fn known_until(&self, recovery: Option<RecoveryId>) -> Option<usize> {
         let Some(id) = recovery else {
             return Some(0);
@@ -155,10 +155,9 @@ impl MetaState {
         Some(at + 1)
     }
 
-    /// Whether `id` joined in what a replaced quorum alone knew, so that it is neither a member nor removed here, and
-    /// what is on its disk is this cluster's to take over. Of the disk: its cluster, and the latest replacement that is
-    /// in its log, applied or not: were it of the line that goes on here, or of another one beside it, `id` would
-    /// be known here or is not to be.
+    /// Whether node `id` joined only in log entries that a quorum recovery lost. It is then neither a member nor
+    /// removed, and this cluster may take over its data. `cluster` and `recovery` come from its disk; `recovery` is
+    /// the latest in its log, applied or not, and must be an earlier one of this cluster's history.
     #[must_use]
     pub fn joined_in_lost(
         &self,
@@ -172,21 +171,22 @@ impl MetaState {
         ours && !met && self.known_until(recovery).is_some_and(behind)
     }
 
-    /// Whether a log that is applied up to `applied`, with `recovery` as the latest replacement until there, is a
-    /// part of the log behind this state.
+    /// Whether a log that is applied up to `applied`, with `recovery` as its latest quorum recovery, is a prefix of
+    /// this state's log.
     #[must_use]
     pub fn continues(&self, recovery: Option<RecoveryId>, applied: LogPoint) -> bool {
         let Some(seen) = self.known_until(recovery) else {
             return false;
         };
-        // The first replacement that it does not know of cut the log that it was written under.
+        // The first recovery that the node missed truncated the log, so the node must not have applied beyond that
+        // point.
         self.recoveries
             .get(seen)
             .is_none_or(|missed| applied <= missed.kept)
     }
 
-    /// Whether the node `id` with metadata of this heritage on `disk` may go on in this cluster. `known`: Raft's
-    /// membership has it although it never registered (a founder).
+    /// Whether the node `id` with this metadata on `disk` may rejoin this cluster. `known`: Raft's membership has it
+    /// although it never registered (a founder).
     ///
     /// # Errors
     /// [`Stranger`].
@@ -205,8 +205,8 @@ impl MetaState {
         if !heritage.has_log {
             return Ok(());
         }
-        // One that joined in what a replaced quorum lost is unknown here and yet of this cluster: its log says
-        // whether it may go on.
+        // A node whose join was lost in a quorum recovery is unknown here, yet belongs to this cluster: its log
+        // decides whether it may rejoin.
         let ours = heritage.cluster.is_some() && heritage.cluster == self.cluster;
         let met = known || self.members.contains_key(id) || self.removed.contains_key(id);
         if !ours && !met {

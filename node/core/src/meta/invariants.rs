@@ -1,7 +1,6 @@
-//! What must hold of the metadata after every command: for tests, simulator and model checks.
+//! Checks the invariants of the metadata after a command, for tests, the simulator and model checks.
 //!
-//! What this file keeps true: it only looks. A state that breaks one of these is a bug in a guard,
-//! never something a command may bring about.
+//! The checks change nothing. A violation is a bug in a command's preconditions; no command may cause one.
 
 use crate::ids::{DeathGeneration, Epoch, PartitionKey};
 use crate::meta::{Assignment, MetaState};

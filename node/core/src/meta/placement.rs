@@ -1,9 +1,8 @@
-//! Where new partitions go.
+//! Chooses the owner nodes of new partitions.
 //!
-//! What this file keeps true: only living, non-draining members receive; the topic is spread with
-//! counts within one; what is left over goes to the nodes with the smallest load, so a balanced
-//! cluster stays balanced; a child partition is off its parent's node wherever the counts allow it;
-//! the same state gives the same placement on every node.
+//! Invariants: only living, non-draining members receive; the topic is spread with counts within one; what is left
+//! over goes to the nodes with the smallest load, so a balanced cluster stays balanced; a child partition is off its
+//! parent's node wherever the counts allow it; the same state gives the same placement on every node.
 
 use crate::ids::NodeId;
 use crate::meta::{MetaState, Topic};
@@ -97,7 +96,7 @@ fn quotas(
     quota
 }
 
-/// Fills the quotas so that as few partitions as possible sit where they should not.
+/// Gives each node its quota of partitions, placing as few as possible on the node of their parent or child.
 fn assign(quota: &[usize], avoid: &[Option<usize>]) -> Vec<usize> {
     let mut left = quota.to_vec();
     let mut placed: Vec<usize> = Vec::with_capacity(avoid.len());
@@ -114,7 +113,7 @@ fn assign(quota: &[usize], avoid: &[Option<usize>]) -> Vec<usize> {
         if Some(pick) != *bad {
             continue;
         }
-        // Only its parent's node had room: trade with one that may sit here and lets us sit there.
+        // Only the parent's node had quota left: swap with an earlier partition if neither then conflicts.
         let trade = (0..index).find(|other| placed[*other] != pick && avoid[*other] != Some(pick));
         if let Some(other) = trade {
             placed.swap(other, index);

@@ -1,4 +1,4 @@
-//! What a topic has beside its settings once SQS has made or changed it, or the cluster has redriven it.
+//! A topic's SQS attributes, tags and redrive history, as the metadata stores them.
 //!
 //! Invariants: a queue changes in one entry with its topic's creation or settings, and only from the state that its
 //! proposer has seen; no member is of a release that does not know queues.
@@ -19,27 +19,27 @@ pub const REDRIVES_MAX: usize = 10;
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Queue {
-    /// The entry that has changed it last.
+    /// The entry that has changed the queue last.
     pub changed: RaftIndex,
-    /// When its topic was made; 0 if that is not known.
+    /// When the queue's topic was made; 0 if that is not known.
     pub created: WallMs,
     /// When an attribute was last set.
     pub modified: WallMs,
     /// The delay of a message that names none. In a FIFO queue, a change applies to the messages that it holds.
     pub delay_s: u32,
-    /// How long a receive waits that names no time.
+    /// The default long-poll time of a receive, in seconds.
     pub wait_s: u32,
     /// A message without a dedup id gets the hash of its body.
     pub dedup_by_content: bool,
-    /// Which records are repeats of each other.
+    /// Which records are duplicates of each other.
     pub dedup: Scope,
-    /// The topics that may name it as their dead-letter topic; `None` allows all.
+    /// The topics that may name the queue as their dead-letter topic; `None` allows all.
     pub allowed_sources: Option<Vec<String>>,
     /// Attributes that read back as they were written, by name.
     pub texts: BTreeMap<String, String>,
-    /// Its tags.
+    /// The queue's tags.
     pub tags: BTreeMap<String, String>,
-    /// Redrives out of it, the latest first. Only that one may be active.
+    /// Redrives out of the queue, the latest first. Only that one may be active.
     pub redrives: Vec<Redrive>,
     /// SQS has neither made nor changed the topic, which therefore does not behave as a queue.
     #[serde(skip_serializing_if = "core::ops::Not::not")]
@@ -50,23 +50,24 @@ pub struct Queue {
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Redrive {
-    /// Drawn at random.
+    /// The redrive's random id.
     pub id: [u64; 2],
-    /// Whose grants it works with; `None` if no user has started it.
+    /// The user whose grants authorize the redrive; `None` if no user started it.
     pub user: Option<String>,
     /// `None`: each record goes where it came from.
     pub to: Option<TopicName>,
-    /// Most records a second.
+    /// The maximum number of records a second.
     pub records_per_s: Option<u32>,
-    /// When it was started.
+    /// When the redrive was started.
     pub started: WallMs,
-    /// The records that waited then.
+    /// The number of records that were waiting when the redrive started.
     pub wanted: u64,
-    /// The end of each partition then. Later records stay, so those that fail again do not circle. Emptied when it ends.
+    /// Each partition's end when the redrive started. Later records stay, so records that fail again do not loop.
+    /// Emptied when the redrive ends.
     pub ends: Vec<Offset>,
-    /// Records that it is known to have moved.
+    /// Records that the redrive is known to have moved.
     pub moved: u64,
-    /// Where it stands.
+    /// The redrive's status.
     pub status: RedriveStatus,
     /// `None` in a move task of SQS.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -74,26 +75,26 @@ pub struct Redrive {
 }
 
 impl Redrive {
-    /// Whether it follows the rules of SQS: it makes new messages, and moves them all or fails.
+    /// Whether this is an SQS message move task, which creates new messages, and either moves them all or fails.
     #[must_use]
     pub const fn is_move_task(&self) -> bool {
         self.report.is_none()
     }
 }
 
-/// Where a [`Redrive`] stands.
+/// The status of a [`Redrive`].
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum RedriveStatus {
-    /// It moves records.
+    /// The redrive moves records.
     Running,
-    /// It is to stop after its batch.
+    /// The redrive is to stop after its batch.
     Cancelling,
-    /// It has stopped for that.
+    /// The redrive was cancelled and has stopped.
     Cancelled,
     /// Nothing is left to move.
     Completed,
-    /// It has stopped for this reason.
+    /// The redrive has stopped for this reason.
     Failed(String),
 }
 
@@ -109,7 +110,7 @@ impl Queue {
         .then_some(latest)
     }
 
-    /// What a release must know to read it.
+    /// The feature that a release must support to read this queue.
     pub(super) fn feature(&self) -> Feature {
         match !self.only_redrives && self.redrives.iter().all(Redrive::is_move_task) {
             true => Feature::Sqs,

@@ -1,8 +1,8 @@
-//! Shapes of the replicated metadata.
+//! The data types of the replicated metadata: members, topics and partition assignments.
 //!
-//! What this file keeps true: cloning a state is cheap (topics and members are shared until they
-//! change), because every applied version is handed to all shards; a state with parts that this release does not
-//! know is refused as a whole, not read without them (see [`Command`](crate::meta::Command)).
+//! Invariants: cloning a state is cheap (topics and members are shared until they change), because every applied
+//! version is handed to all shards; a state with parts that this release does not know is refused as a whole, not read
+//! without them (see [`Command`](crate::meta::Command)).
 
 pub(super) mod loads;
 
@@ -27,7 +27,7 @@ use serde::{Deserialize, Serialize};
 pub enum MemberStatus {
     /// Answers heartbeats, or has not missed them for long enough.
     Alive,
-    /// Marked dead by a leader's clock; owns what it owned, serves nothing.
+    /// Marked dead after missing heartbeats. The member keeps its partitions, but serves none.
     Dead,
 }
 
@@ -35,45 +35,44 @@ pub enum MemberStatus {
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Member {
-    /// Its id.
+    /// The member's id.
     pub id: NodeId,
-    /// `host:port` of its Cap'n Proto listener.
+    /// `host:port` of the member's Cap'n Proto listener.
     pub addr: String,
-    /// `host:port` of its bulk listener.
+    /// `host:port` of the member's bulk listener.
     pub bulk_addr: String,
-    /// `host:port` of its admin port, empty when it has none.
+    /// `host:port` of the member's admin port, empty when it has none.
     pub http_addr: String,
-    /// Which life of the process registered last.
+    /// The incarnation of the process that registered last.
     pub incarnation: NodeIncarnation,
-    /// Identity of its data directory; a wiped disk under an old id has another one.
+    /// Identity of the member's data directory; a wiped disk under an old id has another one.
     pub disk: u64,
-    /// Number of its shard executors.
+    /// Number of the member's shard executors.
     pub shards: u32,
     /// Program version.
     pub version: String,
     /// Living or dead.
     pub status: MemberStatus,
-    /// How many times it has been marked dead.
+    /// How many times the member has been marked dead.
     pub deaths: DeathGeneration,
     /// Being drained off; survives a re-registration.
     pub draining: bool,
     /// Log index at which the drain flag changed last.
     #[serde(default)]
     pub draining_changed: RaftIndex,
-    /// Log index of its latest registration.
+    /// Log index of the member's latest registration.
     pub registered: RaftIndex,
-    /// Its latest earlier incarnations, newest last, at most
-    /// [`PAST_INCARNATIONS`](crate::defaults::PAST_INCARNATIONS): a registration of one of them is
-    /// a late one.
+    /// The member's latest earlier incarnations, newest last, at most
+    /// [`PAST_INCARNATIONS`](crate::defaults::PAST_INCARNATIONS): a registration of one of them is a late one.
     #[serde(default)]
     pub past: Vec<NodeIncarnation>,
 }
 
-/// Where a partition should end up.
+/// The target of a partition's running move.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct MoveTarget {
-    /// The node that is to own it.
+    /// The node that is to own the partition.
     pub node: NodeId,
     /// Identity of this move.
     pub move_id: MoveId,
@@ -87,18 +86,18 @@ pub struct MoveTarget {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case", deny_unknown_fields)]
 pub enum EpochEnd {
-    /// By CompleteMove: everything up to the captured end went along.
+    /// The move completed: the new owner has every record up to the captured end.
     Completed {
         /// Offset after the last record captured.
         captured_end: Offset,
     },
-    /// By ForcePromote: records from the told HWM on may be on the old disk only.
+    /// A forced promotion: records from the last reported high-watermark on may exist only on the old disk.
     Promoted {
-        /// High-watermark that the old owner had told.
+        /// High-watermark that the old owner last reported.
         told_hwm: Offset,
     },
-    /// Whoever owned the partition after it was given up, so this copy may be the last of what it
-    /// holds: everything that its own consumers had not acknowledged is dispatched again.
+    /// A later owner was forgotten, so this copy may be the only one of its records: all that are unacked in it are
+    /// dispatched again.
     Forgotten,
 }
 
@@ -108,19 +107,19 @@ pub enum EpochEnd {
 pub struct EndedEpoch {
     /// The epoch.
     pub epoch: Epoch,
-    /// Who owned it.
+    /// Who owned the epoch.
     pub owner: NodeId,
-    /// How it ended.
+    /// How the epoch ended.
     pub end: EpochEnd,
 }
 
-/// Raft's state of one partition.
+/// A partition's replicated state: its owner, epoch and running move.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Assignment {
-    /// Who serves it now.
+    /// The node that serves the partition.
     pub owner: NodeId,
-    /// Number of its ownership changes, from 1.
+    /// Number of the partition's ownership changes, from 1.
     pub epoch: Epoch,
     /// The move that runs, if any.
     pub target: Option<MoveTarget>,
@@ -150,18 +149,19 @@ impl Assignment {
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Topic {
-    /// Its incarnation.
+    /// The topic's incarnation.
     pub id: TopicId,
-    /// Its name.
+    /// The topic's name.
     pub name: TopicName,
-    /// The topic whose nodes it is kept off where balance allows. That one feeds it only if it lists it as a child.
+    /// A topic whose nodes this topic avoids where balance allows. Records are copied from it only if it lists this
+    /// topic as a child.
     pub parent: Option<TopicName>,
-    /// The topics that it feeds, in the order of their attachment.
+    /// The topics that the topic feeds, in the order of their attachment.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub children: Vec<Arc<Child>>,
-    /// Its settings.
+    /// The topic's settings.
     pub settings: TopicSettings,
-    /// What SQS has set beside them.
+    /// The topic's SQS attributes and redrives.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub queue: Option<Arc<super::Queue>>,
     /// The dedup ids that purges have freed, sorted by partition.
@@ -171,12 +171,12 @@ pub struct Topic {
     pub partitions: ChunkedList<Assignment>,
 }
 
-/// How many partitions tie a node to the cluster, by kind.
+/// The numbers of partitions that a node owns, receives, sends or keeps old copies of.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Holdings {
     /// Owned now.
     pub owned: usize,
-    /// Moving to it.
+    /// Moving to the node.
     pub inbound: usize,
     /// Owned and moving away.
     pub outbound: usize,
@@ -185,7 +185,7 @@ pub struct Holdings {
 }
 
 impl Holdings {
-    /// Nothing ties it: it owns, receives and keeps nothing.
+    /// Whether the node has no owned partition, inbound move or old copy.
     #[must_use]
     pub const fn is_free(&self) -> bool {
         self.owned == 0 && self.inbound == 0 && self.ended == 0
@@ -206,8 +206,7 @@ pub struct MetaState {
     pub names: ChunkedMap<TopicName, TopicId>,
     /// Nodes that were removed, with the log index; one that comes back is told so.
     pub removed: BTreeMap<NodeId, RaftIndex>,
-    /// Those of them that were given up while they were dead: what their disks hold is handed to
-    /// the cluster if they come back.
+    /// The removed nodes that were forgotten while dead. Their records are salvaged if they come back.
     #[serde(default)]
     pub forgotten: BTreeSet<NodeId>,
     /// Copy rate limit of a node, bytes/s; the largest number is unlimited, `None` adapts to the
@@ -234,7 +233,7 @@ pub struct MetaState {
     /// Segments may be compacted, so every member must know them.
     #[serde(default, skip_serializing_if = "core::ops::Not::not")]
     pub allows_compaction: bool,
-    /// For placement.
+    /// Cached partition counts per node, for placing new partitions.
     #[serde(skip)]
     pub loads: super::Loads,
 }
@@ -246,7 +245,7 @@ impl MetaState {
         self.topics.get(self.names.get(name)?)
     }
 
-    /// The assignment of a partition, if its topic stands.
+    /// The assignment of a partition, if its topic exists.
     #[must_use]
     pub fn assignment(&self, key: PartitionKey) -> Option<&Assignment> {
         self.topics
@@ -271,10 +270,9 @@ impl MetaState {
             .is_some_and(|m| m.status == MemberStatus::Alive)
     }
 
-    /// Whether `node` is done with records: it is being drained and neither owns nor receives a
-    /// partition, or it was removed. It takes no record any more that it would have to pass on
-    /// later, because it may be gone by then. While it is being drained nothing is moved to it, so
-    /// this stays true until the drain is cancelled.
+    /// Whether `node` is about to leave the cluster: it is being drained and neither owns nor receives a partition, or
+    /// it was removed. It takes no record any more that it would have to pass on later, because it may be gone by
+    /// then. While it is being drained nothing is moved to it, so this stays true until the drain is cancelled.
     #[must_use]
     pub fn is_leaving(&self, node: &NodeId) -> bool {
         match self.members.get(node) {
@@ -360,7 +358,7 @@ impl Topic {
         }
     }
 
-    /// Whether its records are for its children alone. Without a child they wait, as in any topic.
+    /// Whether the topic only passes records to its children. Without a child, records wait as in any topic.
     #[must_use]
     pub fn only_feeds(&self) -> bool {
         self.settings.feed_only && !self.children.is_empty()
@@ -371,11 +369,11 @@ impl Topic {
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Attachment {
-    /// The topic that feeds it.
+    /// The topic that feeds the child.
     pub parent: TopicId,
     /// How long each record is held back; 0 for not at all.
     pub delay_ms: u64,
-    /// When it was asked for.
+    /// When the attachment was asked for.
     pub at: WallMs,
     /// Epoch and high-watermark of each partition, where its owner answered. They are asked for before the command is
     /// proposed, so it does not matter when an owner applies it. Empty: the child gets all that the parent holds.
@@ -386,20 +384,21 @@ pub struct Attachment {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Child {
-    /// Which.
+    /// The child topic's id.
     pub topic: TopicId,
     /// Identity of this attachment.
     pub epoch: AttachEpoch,
     /// How long each record is held back; 0 for not at all.
     pub delay_ms: u64,
-    /// When it was attached.
+    /// When the child was attached.
     pub attached: WallMs,
     /// See [`Self::begin`].
     pub begins: Vec<Option<Offset>>,
 }
 
 impl Child {
-    /// Where it begins in a partition of the parent, unless that one's owner did not answer.
+    /// The child's start offset in a partition of the parent; `None` if that partition's owner did not respond at the
+    /// attach.
     #[must_use]
     pub fn begin(&self, partition: PartitionIndex) -> Option<Offset> {
         self.begins
@@ -408,7 +407,7 @@ impl Child {
             .unwrap_or(Some(Offset(0)))
     }
 
-    /// It is owed no record that was stored before this time, on any clock that agrees with the cluster's.
+    /// The time before which stored records need not be copied to the child, allowing for clock skew.
     #[must_use]
     pub fn owed_since(&self) -> WallMs {
         if self.begins.is_empty() {
@@ -426,28 +425,28 @@ impl Child {
 pub struct LogPoint {
     /// Term of the entry.
     pub term: RaftTerm,
-    /// Its index.
+    /// The entry's index.
     pub index: RaftIndex,
 }
 
-/// A lost quorum that was replaced.
+/// A recovery from the loss of the Raft quorum.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Recovery {
-    /// Which one.
+    /// The recovery's id.
     pub id: RecoveryId,
     /// Last entry of the log that the cluster goes on with.
     pub kept: LogPoint,
 }
 
 impl Topic {
-    /// Its queue, if SQS has made or changed it.
+    /// The topic's queue, if SQS has made or changed it.
     #[must_use]
     pub fn sqs(&self) -> Option<&super::Queue> {
         self.queue.as_deref().filter(|queue| !queue.only_redrives)
     }
 
-    /// Which of its records are repeats of each other.
+    /// Which of the topic's records are duplicates of each other.
     #[must_use]
     pub fn dedup_scope(&self) -> Scope {
         self.queue

@@ -7,7 +7,7 @@ use alloc::sync::Arc;
 use core::fmt;
 use serde::{Deserialize, Serialize};
 
-/// Most names of deleted users that are kept. Beyond that, every name counts as one.
+/// The most names of deleted users that are kept. Beyond that, every name is treated as possibly deleted.
 const RETIRED_MAX: usize = 10_000;
 
 /// Text that debug output does not show.
@@ -38,7 +38,7 @@ impl Action {
     /// All of them.
     pub const ALL: [Self; 4] = [Self::Produce, Self::Consume, Self::Create, Self::Admin];
 
-    /// Its name.
+    /// The action's name.
     #[must_use]
     pub const fn as_str(self) -> &'static str {
         match self {
@@ -95,7 +95,7 @@ impl core::str::FromStr for Grant {
 pub struct User {
     /// Hash of the password or token; `None` if only a certificate logs in.
     pub hash: Option<Secret>,
-    /// When that was set. Older logins have ended.
+    /// The log index at which the secret was set. Earlier logins are no longer valid.
     pub secret_changed: RaftIndex,
     /// What the user may do.
     pub grants: BTreeSet<Grant>,
@@ -130,7 +130,7 @@ impl User {
 pub struct Creation {
     /// The user; empty if there was none, or the user is deleted.
     pub user: String,
-    /// When.
+    /// The creation time, in ms since the Unix epoch.
     pub at_ms: u64,
 }
 
@@ -142,13 +142,13 @@ pub struct Access {
     pub users: BTreeMap<String, Arc<User>>,
     /// Creators by topic incarnation.
     pub creations: BTreeMap<TopicId, Creation>,
-    /// Names of deleted users, whose certificates are still about.
+    /// Names of deleted users, whose certificates may still be in use.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub retired: BTreeSet<String>,
 }
 
 impl Access {
-    /// An empty one is not stored, since older releases refuse unknown fields.
+    /// Whether there is no access data. It is then not serialized, since older releases refuse unknown fields.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.users.is_empty() && self.creations.is_empty() && self.retired.is_empty()
@@ -194,7 +194,7 @@ pub enum AccessChange {
     Retire,
     /// Notes that the user has created a topic.
     Created {
-        /// Its incarnation.
+        /// The topic's incarnation.
         topic: TopicId,
     },
 }

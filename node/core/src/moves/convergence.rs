@@ -1,4 +1,5 @@
-//! Decides when a catch-up stops copying and freezes.
+//! Decides when a move ends its catch-up (copying while the source serves) and freezes the partition. The *tail* is
+//! the bytes not yet copied.
 //!
 //! B is the copy bandwidth and W the partition's write rate.
 //!
@@ -24,8 +25,7 @@ const FLAT_PASSES: u32 = 3;
 /// Passes in a row that grow the tail by a tenth and make a trend. Fewer, because each multiplies
 /// the tail.
 const GROWING_PASSES: u32 = 2;
-/// A tail that has shrunk by this factor proves the writer slower; one that then grows by it is a
-/// burst.
+/// If the tail shrinks by this factor, writes are proven slower than the copy; later growth by this factor is a burst.
 const CLEAR_FACTOR: u64 = 2;
 /// Passes needed before that proof counts, because one lull of a faster writer also shrinks the
 /// tail.
@@ -84,7 +84,7 @@ pub struct CatchUpLimits {
     pub freeze_budget_ms: u64,
     /// Largest tail that counts as converged.
     pub lag_bound_max_bytes: u64,
-    /// Most passes that fail to shrink the tail, counted from its shortest so far.
+    /// The maximum number of passes that fail to shrink the tail, counted from its shortest so far.
     pub passes_max: u32,
 }
 

@@ -55,8 +55,8 @@ impl MoveLease {
         self.until
     }
 
-    /// The same lease on another clock, see [`MonoMs::rebased`]. An expired lease equals one that
-    /// was never granted.
+    /// A copy with times relative to `now`, for model checks; see [`MonoMs::rebased`]. An expired lease equals one
+    /// that was never granted.
     #[must_use]
     pub fn rebased(&self, now: MonoMs) -> Self {
         let live = |until: MonoMs| until > now;

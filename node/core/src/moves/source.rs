@@ -1,7 +1,8 @@
-//! The owner's side of one partition: who may append, when it freezes, and what ends a freeze.
+//! The source's state machine in a partition move: when appends are allowed, when the partition freezes, and what ends
+//! the freeze.
 //!
 //! Invariants:
-//! * once a capture is answered, nothing is appended until the cancel of that same handoff is
+//! * once the capture (the final manifest) is sent, nothing is appended until the cancel of that same handoff is
 //!   applied here; time alone never reopens the partition;
 //! * while the applied assignment names a target, or a copy session is open, appends and their acks
 //!   need a running lease (rules R8, R13);
@@ -48,7 +49,7 @@ enum Stage {
     Reopened,
     /// Waiting for appends in flight.
     Settling,
-    /// The capture has been answered.
+    /// The final manifest has been sent to the target.
     Captured,
 }
 
@@ -198,7 +199,7 @@ impl SourcePartition {
         }
     }
 
-    /// The same side on another clock, see [`MonoMs::rebased`].
+    /// A copy with times relative to `now`, for model checks; see [`MonoMs::rebased`].
     #[must_use]
     pub fn rebased(&self, now: MonoMs) -> Self {
         let mut side = self.clone();
@@ -436,7 +437,7 @@ impl SourcePartition {
                     };
                     out.push(SourceEffect::BeginSettle { handoff_id });
                 }
-                // The running settle answers this call too.
+                // This request is answered too once the appends in flight have finished.
                 Stage::Settling => {}
                 // Nothing was appended since, so this is the same capture.
                 Stage::Captured => out.push(SourceEffect::AnswerCapture { handoff_id }),

@@ -1,4 +1,5 @@
-//! Steering: the source of a move that does not converge sends fresh records to siblings, so that the tail shrinks.
+//! Steering: the source of a move that does not converge sends new records to the topic's other partitions, so that
+//! the uncopied tail shrinks.
 //!
 //! Steering lives in the source's memory and expires by the clock. No record's safety depends on
 //! it.
@@ -44,7 +45,7 @@ impl Steering {
         }
     }
 
-    /// The same steering on another clock, see [`MonoMs::rebased`].
+    /// A copy with times relative to `now`, for model checks; see [`MonoMs::rebased`].
     #[must_use]
     pub fn rebased(self, now: MonoMs) -> Self {
         Self {

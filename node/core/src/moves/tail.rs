@@ -12,7 +12,7 @@ use alloc::vec::Vec;
 pub const TAIL_MAX_BYTES: usize = 512 << 10;
 /// The time from the last report to the freeze, with room for a slow disk: three rounds of syncs and a Raft entry.
 const HANDOFF_MS: u64 = 50;
-/// Room for the padding of a slow writer's groups.
+/// Space for the block padding of a slow writer's group commits.
 const TAIL_MIN_BYTES: u64 = 16 << 10;
 
 /// Consecutive bytes at the end of a segment.

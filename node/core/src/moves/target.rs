@@ -430,8 +430,7 @@ impl TargetMove {
         }
     }
 
-    /// Handles an answer that does not fit the step, which is a bug in the shell, by repeating the
-    /// step.
+    /// Handles an answer that does not fit the step, which is a bug in the I/O layer, by repeating the step.
     fn unexpected(&mut self, step: Step, input: &TargetInput, out: &mut Vec<TargetEffect>) {
         let why = format!("step {step:?} was answered with {input:?}");
         self.retry_local(step, why, out);

@@ -1,4 +1,4 @@
-//! Selects the partitions of a node that compete for a step.
+//! Selects which of a node's partitions the planner compares when it chooses the next move.
 
 use super::view::Item;
 use alloc::collections::VecDeque;

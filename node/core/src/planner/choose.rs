@@ -1,4 +1,4 @@
-//! Chooses the steps of a plan.
+//! Chooses the steps of a rebalancing plan: which partition moves to which node.
 //!
 //! Invariants: no node is filled above the ceiling of its share or emptied below its share; the
 //! ceilings stay with the fullest nodes, which minimizes the number of steps; among minimal plans,
@@ -127,11 +127,11 @@ type Tightness = (usize, Reverse<u64>);
 /// A source node and an index into its movable items.
 type ItemIndex = (usize, usize);
 
-/// Most partitions of a stuck source for which earlier steps are redirected. Each is compared with
+/// The maximum number of partitions of a stuck source for which earlier steps are redirected. Each is compared with
 /// all steps, and the next pass continues.
 const REDIRECT_MAX: usize = 64;
 
-/// Most comparisons in one pass; the next pass continues. This is a few tenths of a second on the
+/// The maximum number of comparisons in one pass; the next pass continues. This is a few tenths of a second on the
 /// control core, which must also answer heartbeats.
 const COMPARISONS_MAX: usize = 2_000_000;
 

@@ -36,7 +36,7 @@ use core::fmt;
 use slots::Holder;
 use view::View;
 
-/// Most steps that one pass computes, however large the imbalance, because the pass runs on the
+/// The maximum number of steps that one pass computes, however large the imbalance, because the pass runs on the
 /// control core between heartbeats. Further steps are planned once these have moved.
 pub const PLAN_STEPS_MAX: usize = 4_096;
 

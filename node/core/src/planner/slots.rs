@@ -1,4 +1,4 @@
-//! The limits on moves at once, and the count against them.
+//! Limits the number of concurrent moves, per cluster and per node.
 //!
 //! A large partition takes a whole slot, since its copy uses disk and wire. A small one mostly waits for syncs and Raft
 //! writes, which moves can share, so it takes a part of a slot.

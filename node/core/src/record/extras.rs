@@ -1,6 +1,6 @@
-//! What a record may carry beside its key and value, held in the encoding of `storage/FORMAT.md`.
+//! A record's extras (headers, due time and dedup id), held in the encoding of `storage/FORMAT.md`.
 //!
-//! Invariants: a record that carries nothing has no bytes here; reading any bytes ends without a panic.
+//! Invariants: empty extras take no bytes; decoding never panics, whatever the input.
 
 use crate::ids::WallMs;
 use alloc::vec::Vec;
@@ -25,9 +25,9 @@ type RawHeader<'a> = (&'a [u8], &'a [u8]);
 pub struct Fields<'a> {
     /// The record is not delivered before this time.
     pub at: Option<WallMs>,
-    /// The same, counted from when a node accepts it; 0 is no delay.
+    /// The delivery delay, counted from when a node accepts the record; 0 is no delay.
     pub delay_ms: u64,
-    /// Identifies repeats of the record.
+    /// Identifies duplicates of the record.
     pub dedup_id: Option<&'a [u8]>,
     /// When a node accepted a record that has such an id.
     pub accepted: Option<WallMs>,
@@ -71,7 +71,7 @@ impl Extras {
             out.extend(accepted.0.to_le_bytes());
         }
         for (name, value) in headers {
-            // A record with so many headers is refused.
+            // The count may saturate, because validation refuses a record with that many headers.
             out[start + 1] = out[start + 1].saturating_add(1);
             put_sized(name, out);
             put_sized(value, out);
@@ -81,7 +81,7 @@ impl Extras {
         }
     }
 
-    /// Borrows them.
+    /// A borrowed view of the extras.
     #[must_use]
     #[inline]
     pub fn as_ref(&self) -> ExtrasRef<'_> {
@@ -93,7 +93,7 @@ impl Extras {
         self.as_ref().headers()
     }
 
-    /// The id by which repeats of the record are dropped.
+    /// The id by which duplicates of the record are dropped.
     #[must_use]
     pub fn dedup_id(&self) -> Option<&[u8]> {
         self.as_ref().fields().dedup_id
@@ -124,14 +124,14 @@ impl From<Vec<u8>> for Extras {
 pub struct ExtrasRef<'a>(pub &'a [u8]);
 
 impl<'a> ExtrasRef<'a> {
-    /// Whether the record carries nothing.
+    /// Whether the record has no headers, due time or dedup id.
     #[must_use]
     #[inline]
     pub const fn is_empty(self) -> bool {
         self.0.is_empty()
     }
 
-    /// Their part in the size of a record.
+    /// The bytes that the extras add to a record's size.
     #[must_use]
     #[inline]
     pub fn cost_bytes(self) -> usize {
@@ -139,7 +139,7 @@ impl<'a> ExtrasRef<'a> {
         self.0.len() + usize::from(count) * HEADER_COST_BYTES
     }
 
-    /// Copies them.
+    /// Copies the borrowed extras into owned ones.
     #[must_use]
     pub fn to_extras(self) -> Extras {
         Extras(self.0.to_vec())
@@ -155,7 +155,7 @@ impl<'a> ExtrasRef<'a> {
         Extras(bytes)
     }
 
-    /// A copy for a record that is stored again on purpose.
+    /// A copy without the dedup id, so that a record stored again on purpose is not dropped as a duplicate.
     #[must_use]
     pub fn without_dedup_id(self) -> Extras {
         self.with(|fields| (fields.dedup_id, fields.accepted) = (None, None))

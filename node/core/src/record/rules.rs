@@ -1,4 +1,4 @@
-//! The bounds of a record's extras, which the accepting node checks.
+//! Validates a record's headers, due time and dedup id on the node that accepts the record.
 
 use super::extras::{ExtrasRef, HEADER_COST_BYTES, OWN_PREFIX};
 use crate::defaults::{DELAY_MAX_MS, LEAP_MS};
@@ -6,15 +6,15 @@ use crate::ids::WallMs;
 use alloc::string::String;
 use core::fmt;
 
-/// A producer's headers, and the bytes of their names and values: what other queues allow, or more.
+/// The limits on the number and total bytes of a producer's headers: at least what other queues allow.
 const HEADERS_MAX: (usize, usize) = (64, 64 << 10);
-/// Narad's own come on top, so that every record can become a dead letter.
+/// Separate limits for Narad's own headers, so that every record has room for dead-letter headers.
 const OWN_HEADERS_MAX: (usize, usize) = (32, 8 << 10);
 /// The longest name of an attribute in SQS.
 const NAME_MAX_BYTES: usize = 256;
 /// The longest dedup id, as in SQS.
 const DEDUP_ID_MAX_BYTES: usize = 128;
-/// Any earlier time is before 2001, and was meant as seconds or as a delay.
+/// The earliest valid due time. A smaller value is before 2001, and was probably meant as seconds or as a delay.
 const AT_MIN: WallMs = WallMs(1_000_000_000_000);
 
 /// The most that extras add to the [size of a record](super::RecordRef::bytes). Lengths and fields take the last KiB.
@@ -26,23 +26,23 @@ pub const EXTRAS_MAX_BYTES: usize = HEADERS_MAX.1
 /// Who sends a record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Sender {
-    /// It is new.
+    /// A producer sends a new record.
     Producer,
-    /// It was accepted before, and is passed on with all that it carries.
+    /// An already accepted record is forwarded with all its extras.
     Forwarder,
 }
 
 /// Why a record is refused.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Breach {
-    /// It has more headers than the limit.
+    /// The record has more headers than the limit.
     Count {
         /// The limit.
         limit: usize,
     },
-    /// Its headers are too large.
+    /// The record's headers are too large.
     Size {
-        /// Their names and values.
+        /// The total bytes of the headers' names and values.
         bytes: usize,
         /// The limit.
         limit: usize,
@@ -53,17 +53,17 @@ pub enum Breach {
     Reserved(String),
     /// Two headers have this name.
     Twice(String),
-    /// Its dedup id has so many bytes.
+    /// The dedup id has this invalid length in bytes.
     DedupId(usize),
-    /// It has a delay and a time.
+    /// The record has a delay and a time.
     DelayAndTime,
-    /// Its time is too early to be meant.
+    /// The due time is before 2001, so its unit is probably wrong.
     TooEarly,
-    /// It is due in so many ms, which is more than a year.
+    /// The record is due in this many ms, which is more than a year.
     TooFar(u64),
-    /// It would wait for as long as its topic keeps records.
+    /// The record's delay is at least as long as its topic's retention.
     BeyondRetention {
-        /// Until it is due.
+        /// The time until the record is due.
         wait_ms: u64,
         /// The topic's retention by age.
         retention_ms: u64,
@@ -91,7 +91,8 @@ impl ExtrasRef<'_> {
             if !is_text || !(1..=NAME_MAX_BYTES).contains(&name.len()) {
                 return Err(Breach::Name(shown()));
             }
-            // Another case would pass for ours with people, and with tools that fold names.
+            // Match the reserved prefix in any letter case: people and case-folding tools would take such a header for
+            // Narad's.
             let start = name.get(..OWN_PREFIX.len()).unwrap_or_default();
             let (used, (count_max, bytes_max)) = match sender {
                 _ if !start.eq_ignore_ascii_case(OWN_PREFIX.as_bytes()) => {
@@ -130,17 +131,18 @@ impl ExtrasRef<'_> {
         let fields = self.fields();
         let (due, wait_ms) = match (fields.at, fields.delay_ms) {
             (None, 0) => return Ok(None),
-            // Another clock has accepted it.
+            // Another node accepted the record, so allow for clock skew.
             (Some(at), 0) if sender == Sender::Forwarder => {
                 (at, at.0.saturating_sub(now.0 + LEAP_MS))
             }
             (Some(at), 0) if at < AT_MIN => return Err(Breach::TooEarly),
             (Some(at), 0) => (at, at.0.saturating_sub(now.0)),
-            // A part of the ms that `now` names is over already.
+            // Add 1 ms, because `now` is rounded down and the record must not be early.
             (None, delay_ms) => (WallMs((now.0 + 1).saturating_add(delay_ms)), delay_ms),
             (Some(_), _) => return Err(Breach::DelayAndTime),
         };
-        // The retention may have been lowered since a record was accepted, and spares it all the same.
+        // Forwarded records skip this check: retention may have been lowered since they were accepted, and still keeps
+        // them.
         match retention_ms.filter(|_| sender == Sender::Producer) {
             _ if wait_ms > DELAY_MAX_MS => Err(Breach::TooFar(wait_ms)),
             Some(retention_ms) if wait_ms >= retention_ms => Err(Breach::BeyondRetention {
@@ -159,7 +161,7 @@ impl Breach {
         matches!(self, Self::Count { .. } | Self::Size { .. })
     }
 
-    /// What to do next.
+    /// Advice to the user on how to fix the record.
     #[must_use]
     pub const fn hint(&self) -> &'static str {
         match self {

@@ -6,25 +6,26 @@ use alloc::string::ToString;
 
 /// The names of a dead letter's headers. Numbers are written in decimal.
 pub mod header {
-    /// The topic that it has left.
+    /// The topic that the dead letter came from.
     pub const TOPIC: &str = "narad.topic";
-    /// Its partition there.
+    /// The record's partition in the source topic.
     pub const PARTITION: &str = "narad.partition";
-    /// Its offset there.
+    /// The record's offset in the source partition.
     pub const OFFSET: &str = "narad.offset";
-    /// How often it was delivered there.
+    /// The record's delivery count in the source topic.
     pub const DELIVERIES: &str = "narad.deliveries";
-    /// When it became a dead letter, in ms since 1970.
+    /// When the record became a dead letter, in ms since 1970.
     pub const DEAD_AT_MS: &str = "narad.dead_at_ms";
-    /// Why its last delivery failed. It is absent where that is not known.
+    /// Why the record's last delivery failed. It is absent where that is not known.
     pub const REASON: &str = "narad.reason";
-    /// After a second death: the topic of the first.
+    /// The original topic of a record that was dead-lettered twice.
     pub const FIRST_TOPIC: &str = "narad.first_topic";
-    /// Its partition there.
+    /// The original partition of a record that was dead-lettered twice.
     pub const FIRST_PARTITION: &str = "narad.first_partition";
-    /// Not of a dead letter: `true` on a record of an ordered topic that a former owner's disk has handed over late.
+    /// `true` on a record of an ordered topic that was salvaged late from a former owner's disk. Not a dead-letter
+    /// header.
     pub const SALVAGED: &str = "narad.salvaged";
-    /// Every one of these.
+    /// All header names of this module.
     pub const ALL: &[&str] = &[
         TOPIC,
         PARTITION,
@@ -38,7 +39,7 @@ pub mod header {
     ];
 }
 
-/// The headers of the last origin, each with that of the first.
+/// Pairs each header for the latest source with the header for the original source.
 const ORIGINS: [(&str, &str); 2] = [
     (header::TOPIC, header::FIRST_TOPIC),
     (header::PARTITION, header::FIRST_PARTITION),
@@ -57,7 +58,8 @@ pub struct Story<'a> {
 }
 
 impl Record {
-    /// The record as a dead letter. It keeps its producer's headers, and loses its due time. Of an earlier story, the origin stays.
+    /// The record as a dead letter. It keeps its producer's headers, and loses its due time. If it was a dead letter
+    /// before, its original topic and partition are kept.
     #[must_use]
     pub fn with_story(mut self, story: Story<'_>) -> Self {
         let numbers = [
@@ -83,7 +85,8 @@ impl Record {
         self
     }
 
-    /// A dead letter as it goes back. One that has died twice goes to a dead-letter topic, where it needs its first origin.
+    /// Prepares a dead letter for redrive. A record dead-lettered twice returns to a dead-letter topic, so it keeps
+    /// its original source in its headers.
     #[must_use]
     pub fn returned(mut self) -> Self {
         let old = self.extras.as_ref();
@@ -94,7 +97,8 @@ impl Record {
         self
     }
 
-    /// The record as a former owner's disk hands it over. In an ordered topic it is marked, since it comes late.
+    /// Prepares a record salvaged from a former owner's disk. In an ordered topic it gets a header, since it arrives
+    /// out of order.
     #[must_use]
     pub fn salvaged(self, is_ordered: bool) -> Self {
         match is_ordered {

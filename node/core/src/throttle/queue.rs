@@ -179,7 +179,7 @@ impl Queue {
     /// did.
     pub(super) fn shorten(&mut self) -> bool {
         if self.bytes <= self.too_short_bytes {
-            // That length suffices after all.
+            // The queue length that was found too short suffices after all.
             self.too_short_bytes = 0;
         }
         let backing_off = self.shorter_backoff.0 > 0;

@@ -9,7 +9,8 @@ use core::hash::{Hash, Hasher};
 
 type Topics = ChunkedMap<TopicId, Arc<Topic>>;
 
-/// A cache: it is not stored, and no two states differ by it. It keeps one older version of the topics alive.
+/// A cache of partition counts per node. It is neither serialized nor compared, and keeps one older version of the
+/// topics alive.
 #[derive(Clone, Debug, Default)]
 pub struct Loads(Arc<(Topics, BTreeMap<NodeId, usize>)>);
 

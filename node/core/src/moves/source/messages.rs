@@ -1,11 +1,11 @@
-//! Inputs, effects and refusals of the owner's side.
+//! Inputs, effects and refusals of a move's source.
 //!
 //! Invariants: the enums are closed; no refusal stands for an unknown outcome.
 
 use crate::ids::{Epoch, HandoffId, MoveId, NodeId, RaftIndex};
 use crate::meta::Assignment;
 
-/// An event for the owner's side.
+/// An event for the state machine of a move's source.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum SourceInput {
     /// Metadata up to `index` is applied. Feed this before any call that arrived after that version
@@ -58,7 +58,7 @@ pub enum SourceInput {
     Tick,
 }
 
-/// An action for the shell, to be performed in order.
+/// An action that a move's source asks its caller to perform, in sequence.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum SourceEffect {
     /// Publish the log's manifest to the bulk channel for this session, and answer the current call
@@ -121,7 +121,7 @@ pub enum SourceEffect {
 /// Why a copy is no longer served here.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum StopReason {
-    /// The flip is applied.
+    /// The change of owner is applied.
     Flipped {
         /// The new owner.
         owner: NodeId,
@@ -173,7 +173,7 @@ pub enum AppendRefusal {
 /// Why a durable append may not be acknowledged.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum AckRefusal {
-    /// The flip was applied meanwhile.
+    /// The partition changed owner during the append.
     NotOwner,
     /// The lease ran out meanwhile, so the target may have promoted its copy.
     NoLease,

@@ -1,4 +1,5 @@
-//! The target's side up to the freeze: the session, the comparison of what is staged, the passes.
+//! The catch-up phase of a move's target: opens the copy session, verifies already staged bytes, and copies in passes
+//! until the freeze.
 //!
 //! Invariants: staged bytes are not extended, and no report is used for a promotion, until this
 //! move has verified those bytes against the source (rules R4, R12); an unreachable source is
@@ -173,7 +174,7 @@ impl TargetMove {
         match self.convergence.decide(tail) {
             Decision::Continue => self.enter(Step::Pass, out),
             Decision::Steer { why } => {
-                // The answer brings the same tail again.
+                // The source's response reports this tail again, so avoid listing it twice.
                 self.progress.tails.pop();
                 out.push(TargetEffect::Log(LogEvent::Stalled { tail, why }));
                 self.enter(Step::Refresh, out);

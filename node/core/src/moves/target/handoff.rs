@@ -1,8 +1,8 @@
-//! The target's side from the permission to freeze to the flip.
+//! The final phase of a move's target: freezes the source, copies the rest, and proposes the flip (the change of
+//! owner).
 //!
-//! Invariants: an attempt that fails before writing its end state cancels its handoff and never
-//! proposes the flip (R15); after the rename, only metadata read behind a barrier decides the
-//! copy's fate.
+//! Invariants: an attempt that fails before writing its end state cancels its handoff and never proposes the flip
+//! (R15); after the rename, only metadata confirmed by a Raft read barrier decides the copy's fate.
 
 use super::catchup::refusal_text;
 use super::verdict::{Confirmed, Verdict, flip_verdict};
@@ -377,7 +377,7 @@ impl TargetMove {
         }
     }
 
-    /// Proposes a flip that is still open again. The guards let it apply only once.
+    /// Proposes the change of owner again while its outcome is undecided. Its preconditions let it apply only once.
     fn flip_again(&mut self, confirmed: &Confirmed, out: &mut Vec<TargetEffect>) {
         if let Some(view) = &confirmed.assignment {
             self.from.clone_from(&view.owner);

@@ -1,4 +1,4 @@
-//! Inputs and effects of the target's worker.
+//! Inputs and effects of the state machine of a move's target.
 //!
 //! Invariants: every effect that needs an answer gets exactly one input, listed at the effect; a
 //! lost answer is an input too.
@@ -182,7 +182,7 @@ pub struct CopyRange {
     pub to: u64,
 }
 
-/// An action for the shell. At most one effect that needs an answer is outstanding.
+/// An action that a move's target asks its caller to perform. At most one effect that needs an answer is outstanding.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum TargetEffect {
     /// Ask the partition's shard for local copies. Answer: LocalClear, LocalOccupied or Failed.
@@ -265,7 +265,7 @@ pub enum TargetEffect {
         /// The copy's identity after the flip.
         next: CopyId,
     },
-    /// Read the metadata behind a barrier through the leader. Answer: Barrier.
+    /// Read the metadata after a Raft read barrier through the leader. Answer: Barrier.
     QueryBarrier,
     /// Move the installed copy back into this move's staging; does nothing if it is not installed.
     /// Answer: RolledBack or Failed.
@@ -297,7 +297,7 @@ pub enum TargetEffect {
     },
 }
 
-/// An event of a move that the shell logs.
+/// An event of a move that the I/O layer logs.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum LogEvent {
     /// A pass ended.

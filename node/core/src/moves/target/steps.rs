@@ -22,7 +22,7 @@ pub(super) const HANDOFF_RETRY_MS: (u64, u64) = (250, 30_000);
 pub(super) const LEADER_RETRY_MS: (u64, u64) = (50, 1_000);
 /// Pause before repeating a Freeze that came too early.
 pub(super) const FREEZE_RETRY_MS: u64 = 10;
-/// Most early Freeze calls before the handoff is cancelled.
+/// The maximum number of early Freeze calls before the handoff is cancelled.
 pub(super) const FREEZE_ASKS_MAX: u32 = 50;
 
 /// Initial and longest backoff for a copy that found the disk full.
@@ -109,12 +109,12 @@ pub(super) enum CopyStage {
     Captured,
 }
 
-/// One attempt to flip.
+/// One attempt of the target to become the partition's owner.
 #[derive(Clone, Debug, Hash)]
 pub(super) struct Attempt {
     /// `None` for a promotion, or before the handoff is recorded.
     pub(super) handoff_id: Option<HandoffId>,
-    /// The death that a promotion names.
+    /// The owner's death count, if this attempt is a forced promotion.
     pub(super) promote: Option<DeathGeneration>,
     /// The manifest that the copy must match; `None` if the copy was installed before a restart.
     pub(super) capture: Option<Manifest>,

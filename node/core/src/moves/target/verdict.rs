@@ -1,4 +1,4 @@
-//! Decides the outcome of a flip from metadata read behind a barrier.
+//! Decides whether a move's flip (the change of owner) took effect, from metadata confirmed by a Raft read barrier.
 //!
 //! Invariants: a flip counts as refused only if its guard can never hold again; otherwise it is
 //! applied or still open.
@@ -7,7 +7,7 @@ use crate::ids::{CopyId, DeathGeneration, NodeId};
 use crate::manifest::InstallMark;
 use crate::meta::{Assignment, MemberStatus};
 
-/// The owner's liveness in metadata read behind a barrier.
+/// The owner's liveness in metadata confirmed by a Raft read barrier.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct OwnerLiveness {
     /// Whether the owner is alive or dead.
@@ -16,7 +16,7 @@ pub struct OwnerLiveness {
     pub deaths: DeathGeneration,
 }
 
-/// The metadata that concerns one move, read behind a barrier through the leader.
+/// The metadata that concerns one move, confirmed by a Raft read barrier through the leader.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Confirmed {
     /// The partition's assignment; `None` if its topic is gone.
@@ -25,7 +25,7 @@ pub struct Confirmed {
     pub owner: Option<OwnerLiveness>,
 }
 
-/// The outcome of a flip.
+/// The outcome of a proposed change of owner.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Verdict {
     /// This node owns the installed copy.
@@ -82,7 +82,8 @@ pub fn flip_verdict(
             Verdict::Refused
         };
     }
-    // A promotion names a death; while the owner lives, every death so far is over (rule R6).
+    // A forced promotion is valid only for the owner's current death, so it can never apply once the owner is alive
+    // (rule R6).
     match confirmed.owner {
         Some(liveness) if liveness.status == MemberStatus::Dead => Verdict::Open,
         Some(_) | None => Verdict::Refused,
