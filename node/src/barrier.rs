@@ -1,4 +1,4 @@
-//! The proof that a read barrier has succeeded, and the deletions of records, which need one.
+//! Raft read barriers. Deleting records requires a `Barrier`, the proof that this node's metadata is up to date.
 //!
 //! Invariants: no other module of the node calls the storage functions that delete records (`tests/architecture.rs`). A caller
 //! reads the metadata that allows a deletion after it has got the proof.
@@ -15,7 +15,8 @@ use std::path::Path;
 pub struct Barrier(());
 
 impl NodeContext {
-    /// A barrier through the leader: afterwards [`NodeContext::state`] holds everything that was committed before the call.
+    /// Runs a Raft read barrier through the leader: afterwards [`NodeContext::state`] holds everything that was
+    /// committed before the call.
     ///
     /// # Errors
     /// [`ProposeError`] when no leader confirmed it.

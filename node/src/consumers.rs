@@ -65,7 +65,7 @@ pub(crate) struct Leased {
     pub(crate) topic: TopicId,
     pub(crate) records: Vec<Delivered>,
     pub(crate) guard: LeaseGuard,
-    /// When the poll of another node began that has brought the records.
+    /// The start time of the remote poll that returned these records.
     polled_at: Option<Instant>,
 }
 
@@ -83,8 +83,8 @@ impl Leased {
         Self::guarded(shard, topic, Vec::new())
     }
 
-    /// Makes the leases last `visibility_ms` from the call that `began`. A poll that an earlier call has left
-    /// may bring leases that are nearly over, or have gone to another consumer.
+    /// Makes the leases last `visibility_ms` from the call that `began`. A remote poll started by an earlier call may
+    /// return leases that have nearly expired, or have gone to another consumer.
     pub(crate) async fn renewed(
         self,
         shard: &Rc<Shard>,
@@ -173,14 +173,15 @@ impl Drop for ShardConsume {
     }
 }
 
-/// Asks this node's shards one after the other. The future must not be dropped, but it begins no read once `caller` has gone.
+/// Leases ready records from each of this node's shards in turn. The future must not be dropped, but it begins no read
+/// once `caller` has gone.
 pub(crate) async fn local_now(
     shard: &Rc<Shard>,
     mut request: LeaseRequest,
     caller: Weak<()>,
 ) -> Result<Leased, WireFault> {
     let (count, topic) = (shard.ctx.config.shards, request.topic);
-    // The own shard costs no message, but its backlog must not starve the others.
+    // Reading the current shard needs no cross-thread message, but its backlog must not starve other shards.
     let skipped = match count > 1 && rand::random_ratio(1, TURN_CALLS) {
         true => rand::random_range(1..count),
         false => 0,
@@ -319,7 +320,7 @@ pub(crate) fn unless_unreadable(
     fault.map_or(Ok(leased), Err)
 }
 
-/// Asks the other owners first, if it is their turn.
+/// Polls the topic's other owners before the local shards if it is their turn, so their records are not starved.
 pub(crate) async fn remote_turn(router: &Router, spec: &LeaseRequest) -> Option<Leased> {
     if spec.partition.is_some() || !router.turns.borrow_mut().is_due(spec.topic, mono_ms) {
         return None;
@@ -331,8 +332,8 @@ pub(crate) async fn remote_turn(router: &Router, spec: &LeaseRequest) -> Option<
     got
 }
 
-/// Polls the other owners without parking there. A caller that parks next (`waits`) waits only
-/// briefly, and skips owners that have a standby poll. Any other hears from every owner before it is told that nothing waits.
+/// Short-polls the topic's other owners. A caller that will long-poll next (`waits`) waits only briefly, and skips
+/// owners that have a standby poll. For any other caller, every owner is polled before an empty result is returned.
 pub(crate) async fn remote_now(
     router: &Router,
     spec: &LeaseRequest,
@@ -359,8 +360,7 @@ pub(crate) async fn remote_now(
     first_of(polls, hedge_delay, timeout).await
 }
 
-/// Parks at this node's shards and, unless `local_only`, at the other owners, until the first
-/// records arrive.
+/// Long-polls this node's shards and, unless `local_only`, the other owners, until the first records arrive.
 pub(crate) async fn parked(
     router: &Router,
     spec: &LeaseRequest,

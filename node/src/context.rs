@@ -1,7 +1,7 @@
-//! What all executors of one node share: who it is, its configuration, the applied metadata, the
-//! lease of moving partitions, and the handles by which they ask each other.
+//! State shared by all executors of one node: its identity, configuration, applied metadata and move lease, and the
+//! channels for requests between executors.
 //!
-//! What this file keeps true: everything here is `Send + Sync` and none of it decides anything.
+//! Invariants: everything here is `Send + Sync` and none of it decides anything.
 
 use crate::config::Config;
 use crate::messages::{
@@ -34,7 +34,7 @@ impl From<Stopping> for WireFault {
     }
 }
 
-/// A bounded way to ask one executor.
+/// The sending end of an executor's bounded request channel.
 pub struct Handle<R> {
     sender: mpsc::Sender<R>,
 }
@@ -48,14 +48,14 @@ impl<R> Clone for Handle<R> {
 }
 
 impl<R> Handle<R> {
-    /// A handle and what the executor reads from; `bound` requests may wait.
+    /// Creates a handle and the executor's receiver, with room for `bound` queued requests.
     #[must_use]
     pub fn channel(bound: usize) -> (Self, mpsc::Receiver<R>) {
         let (sender, receiver) = mpsc::channel(bound);
         (Self { sender }, receiver)
     }
 
-    /// Asks and waits. Dropping the future does not take the request back.
+    /// Sends a request and awaits its response. Dropping the future does not cancel the request.
     ///
     /// # Errors
     /// [`Stopping`] when the executor is gone.
@@ -89,9 +89,9 @@ impl<R> Handle<R> {
 /// Until when the owner of a moving partition may append (the move lease); written by
 /// the control core, read by every shard before an append and again before its ack.
 ///
-/// The control core publishes the metadata that a lease depends on (R10) before it extends the
-/// lease: whoever reads the lease first and looks at [`NodeContext::meta`] after it never combines
-/// a fresh lease with an older assignment.
+/// The control core publishes the metadata that a lease depends on (R10) before it extends the lease: a shard that
+/// reads the lease first and looks at [`NodeContext::meta`] after it never combines a fresh lease with an older
+/// assignment.
 #[derive(Debug, Default)]
 pub struct LeaseCell {
     until_ms: AtomicU64,
@@ -110,7 +110,8 @@ impl LeaseCell {
     }
 }
 
-/// The steering of this node's partitions: written by each one's shard, read by all that route records.
+/// The moving partitions from which new records are diverted, so that their copy can catch up. Written by each
+/// partition's shard, and read by all shards when they route records.
 #[derive(Debug, Default)]
 pub struct Steered(std::sync::Mutex<BTreeMap<PartitionKey, Steering>>);
 
@@ -121,12 +122,12 @@ impl Steered {
             .unwrap_or_else(std::sync::PoisonError::into_inner)
     }
 
-    /// What is steered away from a partition now.
+    /// Which kinds of new record are currently diverted from a partition.
     pub(crate) fn now(&self, key: PartitionKey) -> Option<Steer> {
         self.table().get(&key)?.at(crate::clock::mono_ms())
     }
 
-    /// The same for a record that any steering would keep away, and notes that such come.
+    /// As `now`, for a record that any steering would divert. Also records that the partition receives such records.
     pub(crate) fn for_steerable(&self, key: PartitionKey) -> Option<Steer> {
         let mut table = self.table();
         let steering = table.entry(key).or_default();
@@ -135,14 +136,14 @@ impl Steered {
     }
 }
 
-/// Which cluster the data directory belongs to, as noted in it.
+/// The cluster id that is stored in the data directory.
 #[derive(Debug, Default)]
 pub struct ClusterCell {
     id: AtomicU64,
 }
 
 impl ClusterCell {
-    /// With what is noted already.
+    /// Starts with the cluster id found in the data directory, if any.
     #[must_use]
     pub fn new(noted: Option<ClusterId>) -> Self {
         let id = noted.map_or(0, |cluster| cluster.0);
@@ -151,7 +152,7 @@ impl ClusterCell {
         }
     }
 
-    /// What is noted.
+    /// The stored cluster id, if any.
     #[must_use]
     pub fn get(&self) -> Option<ClusterId> {
         match self.id.load(Ordering::SeqCst) {
@@ -160,7 +161,7 @@ impl ClusterCell {
         }
     }
 
-    /// It is noted now.
+    /// Sets the cluster id, after it was written to the data directory.
     pub fn set(&self, cluster: ClusterId) {
         self.id.store(cluster.0, Ordering::SeqCst);
     }
@@ -168,9 +169,9 @@ impl ClusterCell {
 
 /// One node, as its executors see it.
 pub struct NodeContext {
-    /// Its id.
+    /// The node's id.
     pub id: NodeId,
-    /// This life of the process.
+    /// Identifies this run of the process; it changes at every restart.
     pub incarnation: NodeIncarnation,
     /// Identity of its data directory.
     pub disk: u64,
@@ -178,22 +179,22 @@ pub struct NodeContext {
     pub restored: bool,
     /// The cluster that the data directory belongs to.
     pub cluster: ClusterCell,
-    /// Its configuration, validated.
+    /// The node's validated configuration.
     pub config: Config,
     /// Certificates and password hashing.
     pub security: crate::security::Security,
-    /// The applied metadata; a new value a batch of applied entries.
+    /// The applied metadata, updated once per batch of applied Raft entries.
     pub meta: watch::Receiver<Arc<MetaState>>,
     /// Set once a barrier after this start has been applied: before it, no partition is opened
     /// for appending.
     pub confirmed: watch::Receiver<bool>,
-    /// Lease of moving partitions.
+    /// The lease from the leader that lets this node append to partitions while they move.
     pub lease: LeaseCell,
-    /// Partitions that records keep away from.
+    /// The moving partitions from which new records are diverted.
     pub steered: Steered,
-    /// Taken once for each MiB of records without a key.
+    /// Each topic's rotation over its partitions for records without a key. Locked once per MiB of such records.
     pub(crate) unkeyed_turns: std::sync::Mutex<BTreeMap<TopicId, Turns>>,
-    /// The time, for retention.
+    /// The wall clock for retention, checked for jumps.
     pub clock: crate::clock::TrustedClock,
     pub(crate) full_of_delays: crate::delays::FullOfDelays,
     /// The control core.
@@ -206,11 +207,11 @@ pub struct NodeContext {
     pub sessions: Arc<narad_wire::bulk::SessionTable>,
     /// Counters and histograms.
     pub metrics: crate::metrics::Metrics,
-    /// How long the foreground waits, and how fast copies may be.
+    /// The latency of client requests, and the resulting rate limits on partition copies.
     pub pace: Arc<crate::pace::Pace>,
-    /// Set shortly before the stop. Producers are then sent elsewhere.
+    /// Set shortly before shutdown. Producers are then redirected to other nodes.
     pub closing: std::sync::atomic::AtomicBool,
-    /// Becomes true when connections are to say goodbye. Each of them holds a receiver.
+    /// Becomes true when connections should finish their calls and close. Each connection holds a receiver.
     pub goodbye: watch::Sender<bool>,
     /// Becomes true when the node is to stop.
     pub stop: watch::Receiver<bool>,
@@ -218,12 +219,12 @@ pub struct NodeContext {
     pub farewell: std::sync::OnceLock<Farewell>,
 }
 
-/// What a node does that is no member any more, after everything has stopped.
+/// The salvage that a node runs after shutdown once it has been removed from the cluster.
 #[derive(Clone, Debug)]
 pub struct Farewell {
-    /// What of its disk the cluster is to get.
+    /// Which records on the disk are sent to the cluster.
     pub what: What,
-    /// Whom to give it to.
+    /// Addresses of cluster members that can take the records.
     pub servers: Vec<String>,
 }
 
@@ -239,14 +240,13 @@ impl NodeContext {
         self.meta.borrow().clone()
     }
 
-    /// The cluster that this node belongs to, if it has learnt it: what its directory says, and before
-    /// that the metadata.
+    /// This node's cluster id, if known: from the data directory, or from the metadata until it is stored there.
     #[must_use]
     pub fn cluster(&self) -> Option<ClusterId> {
         self.cluster.get().or_else(|| self.meta.borrow().cluster)
     }
 
-    /// Connections to one part of other nodes, for the calling executor.
+    /// Creates the calling executor's pool of connections to the given endpoint of other nodes.
     pub(crate) fn peer_pool(self: &Arc<Self>, endpoint: Endpoint) -> PeerPool {
         let ctx = self.clone();
         let options = PoolOptions {
@@ -292,7 +292,7 @@ impl NodeContext {
         &self.shards[self.shard_of(key).0 as usize]
     }
 
-    /// Proposes a command through the leader; applied here too when answered.
+    /// Proposes a command through the Raft leader, and waits until this node has applied it too.
     ///
     /// # Errors
     /// [`ProposeError`]; `Unknown` means it may still be applied.
@@ -308,12 +308,12 @@ impl NodeContext {
     }
 }
 
-/// What to hand over.
+/// Which records a salvage sends to the cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum What {
-    /// Accepted records that were not delivered yet. All that a node can hold which left in order.
+    /// The undispatched records in the ingress WALs. A cleanly decommissioned node holds no others.
     Undispatched,
-    /// Those, and every record of its partitions that no consumer has acknowledged: the node was given
-    /// up, and nobody else has them.
+    /// The undispatched records and all unacked records of the node's partitions. The node was forgotten, so no other
+    /// node has them.
     Everything,
 }

@@ -1,10 +1,9 @@
 //! The control core of one node: Raft, the replicated metadata, heartbeats, membership, and on
 //! the leader the controller.
 //!
-//! What this module keeps true: nothing is destroyed, planned or promoted on a local view (a
-//! barrier through the leader comes first); an unknown outcome is never reported as a failure; the
-//! decisions (who is dead, what moves where) are made in the core crate. `Core` lives on the control
-//! executor, and no borrow of it is held across an await.
+//! Invariants: nothing is destroyed, planned or promoted on a local view (a barrier through the leader comes first);
+//! an unknown outcome is never reported as a failure; the decisions (who is dead, what moves where) are made in the
+//! core crate. `Core` lives on the control executor, and no borrow of it is held across an await.
 
 mod beats;
 pub(crate) mod calls;
@@ -57,15 +56,15 @@ use std::sync::Arc;
 use tokio::sync::{Semaphore, mpsc, watch};
 use transport::PeerTransport;
 
-/// What the control core gets besides the context: the ends of channels that it alone holds.
+/// The channel ends that only the control core holds, passed to it at startup.
 pub struct ControlSetup {
     /// Where applied metadata is published.
     pub meta: watch::Sender<Arc<MetaState>>,
-    /// Becomes true once a barrier of this start was applied.
+    /// Becomes true once the first read barrier since startup has succeeded.
     pub confirmed: watch::Sender<bool>,
     /// The sending side of the bulk channel, which keeps to the rate limit of the metadata.
     pub bulk: Arc<BulkServer>,
-    /// What it is asked.
+    /// Incoming requests from other executors.
     pub requests: mpsc::Receiver<ControlRequest>,
     /// Becomes true when Raft is to stop, after everything else.
     pub stop: watch::Receiver<bool>,
@@ -86,13 +85,13 @@ pub enum ControlError {
          switch it off, or join with a new --node-id and an empty --data-dir"
     )]
     Removed(String),
-    /// This node was given up while it was dead.
+    /// An operator removed this node with `narad cluster forget` while it was dead.
     #[error(
         "node {0} was given up while it was away, and its partitions began anew on other nodes: it cannot come \
          back under this id. What only its disk holds is handed to the cluster now"
     )]
     Forgotten(String),
-    /// This node's decommission was completed while it ran: an orderly end.
+    /// This node's decommission was completed while it ran: a clean shutdown.
     #[error("node {0} has been decommissioned and has left the cluster; it can be switched off")]
     Left(String),
     /// The cluster knows another data directory under this id.
@@ -103,7 +102,7 @@ pub enum ControlError {
     OtherDisk {
         /// This node.
         id: String,
-        /// What the cluster said.
+        /// The reason that the cluster gave.
         reason: String,
     },
     /// The data directory belongs to another cluster.
@@ -114,10 +113,10 @@ pub enum ControlError {
     Stranger {
         /// This node.
         id: String,
-        /// What the cluster said.
+        /// The reason that the cluster gave.
         reason: String,
     },
-    /// Its metadata and the cluster's contradict each other.
+    /// This node's metadata and the cluster's contradict each other.
     #[error(
         "node {id} cannot go on with the cluster's metadata: {reason}. Nothing on its disk was changed: give the \
          node up (narad cluster forget {id}) if narad cluster members lists it, hand over what its disk holds (narad salvage), and only then \
@@ -126,10 +125,10 @@ pub enum ControlError {
     Diverged {
         /// This node.
         id: String,
-        /// How that was seen.
+        /// How the divergence was detected.
         reason: String,
     },
-    /// The cluster's metadata has what this release does not know.
+    /// The cluster's metadata was written by a newer release, and this one cannot parse it.
     #[error("{0}: nothing of it was applied; start the newer narad on this data directory")]
     Newer(String),
     /// Another process runs under this id.
@@ -155,16 +154,16 @@ pub enum ControlError {
          handbook) and let the others join it under new ids"
     )]
     QuorumLost {
-        /// Who has the metadata.
+        /// The node that has the metadata.
         at: String,
-        /// Whose disks are empty.
+        /// The voters with empty disks.
         empty: String,
-        /// How many those are.
+        /// The number of voters with empty disks.
         lost: usize,
         /// How many voters there are.
         voters: usize,
     },
-    /// A restored copy finds no leader.
+    /// A node restored from a backup finds no leader.
     #[error(
         "{dir} is a restored copy, and finds no majority of the other voters. Start them first, and name one with --join \
          or --peers: a copy does not use the addresses that it remembers. If the whole cluster is being restored, restore one node with \
@@ -185,7 +184,7 @@ pub enum ControlError {
     ClusterRuns {
         /// The data directory.
         dir: std::path::PathBuf,
-        /// How that was seen.
+        /// How the running cluster was detected.
         evidence: String,
     },
     /// A restored copy advertises the address of another process.
@@ -199,8 +198,8 @@ pub enum ControlError {
     Refused(String),
 }
 
-/// Runs the control core on the calling executor until it is told to stop, or until this node has
-/// left its cluster in order: only then it returns unasked and without an error.
+/// Runs the control core on the calling executor until shutdown is requested. It returns `Ok` earlier only if this
+/// node has been decommissioned.
 ///
 /// # Errors
 /// [`ControlError`] when the node cannot go on.
@@ -272,7 +271,7 @@ pub async fn run(ctx: Arc<NodeContext>, setup: ControlSetup) -> Result<(), Contr
     outcome(&core.ctx, ended, servers, has_log)
 }
 
-/// How the process ends. Notes what a node that is no member any more has to hand over to `servers`.
+/// Decides the control core's exit result. For a removed node, also records what to salvage to `servers`.
 fn outcome(
     ctx: &NodeContext,
     ended: Option<ControlError>,
@@ -285,7 +284,7 @@ fn outcome(
         _ => None,
     };
     if let Some(what) = what {
-        // Set once, here.
+        // This is the only place that sets the cell, so it cannot fail.
         let _ = ctx.farewell.set(Farewell { what, servers });
     }
     match ended {
@@ -294,7 +293,7 @@ fn outcome(
             tracing::info!("{left}");
             Ok(())
         }
-        // The disk of a member that left in order. An empty one under its id is a mistake, and ends as one.
+        // A node with a Raft log was decommissioned cleanly. An empty disk under a removed id is an error.
         Some(removed @ ControlError::Removed(_)) if has_log => {
             tracing::info!("{removed}");
             Ok(())
@@ -325,18 +324,18 @@ struct Core {
     machine: Rc<RefCell<MetaMachine>>,
     /// Connections to other nodes' shards, for views of the cluster.
     pool: PeerPool,
-    /// Connections to other nodes' control cores, past their shards.
+    /// Direct connections to other nodes' control cores, which bypass their shards.
     peers: PeerPool,
     /// Where members are reached, and which process speaks for each.
     reach: Rc<Reach>,
-    /// The leader's clock over the members.
+    /// The leader's failure detector for the members.
     clock: RefCell<Clock>,
-    /// What the members have told this leader.
+    /// The members' latest heartbeat reports, while this node leads.
     beats: RefCell<Beats>,
-    /// Raft messages are taken: it is certain that this data directory is the one that the
-    /// cluster knows under this id (or that there is no cluster yet).
+    /// Whether Raft messages are accepted. Set once it is certain that this data directory is the one that the cluster
+    /// knows under this id (or that there is no cluster yet).
     open: Cell<bool>,
-    /// Founders that have said that they end with an empty disk, and have named no other disk since.
+    /// Founding members that announced their exit with an empty disk, and have reported no other disk state since.
     ended_founders: RefCell<BTreeSet<NodeId>>,
     /// How far this node takes part in Raft: wholly, except after a restore.
     part: Cell<Part>,
@@ -344,27 +343,27 @@ struct Core {
     remembered: Vec<String>,
     /// This incarnation is registered, as far as this node knows.
     registered: watch::Sender<bool>,
-    /// A barrier of this start was applied.
+    /// Whether a read barrier has succeeded since startup.
     confirmed: watch::Sender<bool>,
     /// Wakes the controller before its tick.
     replan: Rc<tokio::sync::Notify>,
-    /// The foreign cluster that was told of last, so that each is told of once.
+    /// The last foreign cluster id that was logged, to avoid repeating the log line.
     foreign: Cell<Option<ClusterId>>,
-    /// The cluster's identity is being noted in the data directory.
+    /// The cluster id is being written to the data directory.
     noting: Cell<bool>,
-    /// Which of the owned partitions the next heartbeat tells of first, where one cannot tell of all.
+    /// The first owned partition in the next heartbeat, when they do not all fit into one.
     told_from: Cell<usize>,
-    /// When the clock was last said to differ from the leader's.
+    /// When the last warning about clock skew against the leader was logged.
     skew_warned: Cell<Option<std::time::Instant>>,
     /// Whether heartbeats reach a leader.
     hearing: Cell<Hearing>,
-    /// Views that are being asked of the leader.
+    /// Limits the status requests that are forwarded to the leader at once.
     forwarded: Semaphore,
     fatal: mpsc::Sender<ControlError>,
 }
 
 impl Core {
-    /// The core, and where a fatal error arrives.
+    /// Creates the control core, and the receiver for its fatal error.
     fn new(
         ctx: Arc<NodeContext>,
         (raft, machine): (RaftNode, Rc<RefCell<MetaMachine>>),
@@ -419,7 +418,7 @@ impl Core {
         Heritage {
             cluster: self.ctx.cluster(),
             has_log: status.last_log.is_some() || status.snapshot.is_some(),
-            // The state was published before Raft said that it is applied: it is not older.
+            // The state is published before Raft reports it applied, so it is at least as new as `status`.
             recovery: self.state().recovery(),
             applied: LogPoint {
                 term: RaftTerm(term),
@@ -428,7 +427,7 @@ impl Core {
         }
     }
 
-    /// The refusal for a node of another cluster, told once each in the log.
+    /// The error for a peer that belongs to another cluster. Repeats for the same cluster are not logged.
     fn foreign(&self, cluster: Option<ClusterId>) -> Option<WireFault> {
         let fault = crate::control::calls::foreign(&self.ctx, cluster)?;
         if self.foreign.replace(cluster) != cluster {
@@ -437,7 +436,7 @@ impl Core {
         Some(fault)
     }
 
-    /// Notes in the data directory which cluster this is, once that is known.
+    /// Stores the cluster id in the data directory, once it is known.
     async fn remember(&self, cluster: ClusterId) {
         match self.ctx.cluster.get() {
             Some(noted) if noted == cluster => return,
@@ -454,7 +453,7 @@ impl Core {
             }
             None => {}
         }
-        // Several hear of it at the same moment, and one file is written.
+        // Several tasks may learn the cluster id at once; only one writes the file.
         if self.noting.replace(true) {
             return;
         }
@@ -467,14 +466,14 @@ impl Core {
                 self.ctx.cluster.set(cluster);
                 tracing::info!("this node belongs to cluster {:016x}", cluster.0);
             }
-            // It is tried again when the metadata changes next; until then the metadata says it.
+            // The write is retried at the next metadata change. Until then the id is read from the metadata.
             Err(error) => tracing::warn!(%error, "the cluster's identity could not be noted"),
         }
     }
 
-    /// The node cannot go on; the first reason wins.
+    /// Stops the node with a fatal error. Only the first error is kept.
     fn fail(&self, error: ControlError) {
-        // Full: a reason is there already, and the process is about to end with it.
+        // A full channel already holds an error, with which the process is about to exit.
         let _ = self.fatal.try_send(error);
     }
 
@@ -490,7 +489,7 @@ impl Core {
         Some((NodeId(id), addr))
     }
 
-    /// Whether the leader that is known is this node.
+    /// Whether this node is the Raft leader, as far as it knows.
     fn leads(&self) -> bool {
         self.raft.is_leader()
     }

@@ -1,8 +1,8 @@
-//! From a topic's name to its incarnation.
+//! Resolves topic names to topics in the metadata.
 //!
-//! What this file keeps true: a name that is not known here is looked up once more after a barrier,
-//! so that a topic made through another node is found; known names never wait for anybody; that there
-//! is no such topic, for which producers give records up, is said only where a leader confirmed it.
+//! Invariants: an unknown name is looked up again after a read barrier, so that a topic created through another node
+//! is found; a known name never waits; "unknown topic" makes producers drop records, so it is returned only after the
+//! leader has confirmed it.
 
 use crate::barrier::Barrier;
 use crate::context::NodeContext;
@@ -20,7 +20,7 @@ use std::time::Duration;
 
 const WAIT: Duration = Duration::from_millis(LOOKUP_WAIT_MS);
 
-/// A topic's name, checked.
+/// Parses and validates a topic name.
 pub(crate) fn topic_name(name: &str) -> Result<TopicName, WireFault> {
     TopicName::parse(name).map_err(|error| {
         faults::invalid(
@@ -30,7 +30,7 @@ pub(crate) fn topic_name(name: &str) -> Result<TopicName, WireFault> {
     })
 }
 
-/// The topic of this name, as applied here.
+/// Looks a topic up by name in this node's applied metadata.
 pub(crate) fn topic_of(state: &MetaState, name: &str) -> Result<Arc<Topic>, WireFault> {
     let parsed = topic_name(name)?;
     state
@@ -39,7 +39,7 @@ pub(crate) fn topic_of(state: &MetaState, name: &str) -> Result<Arc<Topic>, Wire
         .ok_or_else(|| faults::unknown_topic(name))
 }
 
-/// The topic of this name, after a barrier if it is not known here yet.
+/// The topic of this name, after a read barrier if it is not known here yet.
 pub(crate) async fn lookup(ctx: &NodeContext, name: &str) -> Result<Arc<Topic>, WireFault> {
     topic_name(name)?;
     match topic_of(&ctx.state(), name) {
@@ -53,7 +53,7 @@ pub(crate) async fn lookup(ctx: &NodeContext, name: &str) -> Result<Arc<Topic>, 
     }
 }
 
-/// A barrier that gives up before a client does.
+/// A read barrier with a timeout shorter than a client's.
 pub(crate) async fn short_barrier(ctx: &NodeContext) -> Result<Barrier, String> {
     match select(pin!(ctx.barrier()), pin!(sleep(WAIT))).await {
         Either::Left((confirmed, _)) => confirmed.map_err(|error| error.to_string()),
@@ -61,7 +61,7 @@ pub(crate) async fn short_barrier(ctx: &NodeContext) -> Result<Barrier, String> 
     }
 }
 
-/// A barrier before an operator's order deletes records of a topic.
+/// Runs the read barrier that is required before an operator's command deletes records of a topic.
 pub(crate) async fn barrier_to_delete(ctx: &NodeContext) -> Result<Barrier, WireFault> {
     short_barrier(ctx).await.map_err(|why| {
         let message = format!(

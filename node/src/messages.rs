@@ -1,8 +1,8 @@
-//! What the executors of one node ask each other.
+//! The requests and responses that the executors of one node exchange.
 //!
-//! What this file keeps true: a partition is touched by its shard only and Raft by the control
-//! core only; everybody else sends one of these, over a bounded channel, and waits for the answer.
-//! Dropping the receiver of an answer never undoes work that has begun.
+//! Invariants: a partition is touched by its shard only and Raft by the control core only; other executors send a
+//! request over a bounded channel and wait for the answer. Dropping the receiver of an answer never undoes work that
+//! has begun.
 
 use narad_core::ids::{ClusterId, NodeId, NodeIncarnation, PartitionKey, RaftIndex, RaftTerm};
 use narad_core::meta::{Command, Heritage, Reply};
@@ -22,22 +22,22 @@ pub use shard::{
     SessionView, Settle, ShardSummary, Verdict,
 };
 
-/// Where an answer goes.
+/// The channel for a request's response.
 pub type Answer<T> = oneshot::Sender<T>;
 
-/// Outcome of a proposal that was not applied for sure.
+/// Why a Raft proposal failed, or has an unknown outcome.
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum ProposeError {
-    /// It was certainly not proposed: no leader is known or reachable. Safe to send again.
+    /// The command was certainly not proposed: no leader is known or reachable. Safe to send again.
     #[error("no leader can be reached now: {reason}")]
     Unavailable {
-        /// Why.
+        /// The cause.
         reason: String,
     },
-    /// It may or may not be applied, now or later. Ask through a barrier before undoing anything.
+    /// The command may or may not be applied, now or later. Check after a read barrier before undoing anything.
     #[error("the outcome is unknown: {reason}")]
     Unknown {
-        /// Why.
+        /// The cause.
         reason: String,
     },
     /// This node is not the leader (answers to peers only; local proposals are forwarded).
@@ -48,7 +48,7 @@ pub enum ProposeError {
     },
 }
 
-/// An applied command and where.
+/// The result of a proposal: the applied command's log index and its reply.
 pub type Proposed = Result<(RaftIndex, Reply), ProposeError>;
 
 /// A node's heartbeat to the leader.
@@ -56,17 +56,17 @@ pub type Proposed = Result<(RaftIndex, Reply), ProposeError>;
 pub struct Beat {
     /// Sender.
     pub node: NodeId,
-    /// Which life of it.
+    /// Identifies the current run of the sender's process.
     pub incarnation: NodeIncarnation,
-    /// Applied at the sender.
+    /// The metadata index that the sender has applied.
     pub applied: RaftIndex,
-    /// Records in its ingress WALs.
+    /// Records in the sender's ingress WALs.
     pub undispatched: u64,
-    /// Ended copies on its disk.
+    /// Old copies of partitions that the sender no longer owns, still on its disk.
     pub held_copies: u32,
-    /// Free bytes on its disk.
+    /// Free bytes on the sender's disk.
     pub disk_free_bytes: u64,
-    /// Used bytes on its disk.
+    /// Used bytes on the sender's disk.
     pub disk_used_bytes: u64,
     /// Owned partitions that cannot be opened, written or read.
     pub failed_partitions: u32,
@@ -83,7 +83,7 @@ pub struct Beat {
 pub struct BeatAnswer {
     /// Commit index at the leader; the lease counts once it is applied at the sender (R10).
     pub commit: RaftIndex,
-    /// Lease from the sending of the beat, in ms; 0 renews nothing (R11).
+    /// Duration of the move lease, counted from when the heartbeat was sent, in ms; 0 renews nothing (R11).
     pub lease_ms: u32,
     /// The leader's term.
     pub term: RaftTerm,
@@ -93,10 +93,10 @@ pub struct BeatAnswer {
     pub time: narad_core::ids::WallMs,
 }
 
-/// A process that registers or joins.
+/// A node's request to join the cluster, or to register after a restart.
 #[derive(Clone, Debug)]
 pub struct JoinRequest {
-    /// Its id.
+    /// The node's id.
     pub node: NodeId,
     /// Cap'n Proto listener.
     pub addr: String,
@@ -104,7 +104,7 @@ pub struct JoinRequest {
     pub bulk_addr: String,
     /// Admin port or empty.
     pub http_addr: String,
-    /// Which life of the process.
+    /// Identifies this run of the node's process.
     pub incarnation: NodeIncarnation,
     /// Identity of the data directory.
     pub disk: u64,
@@ -112,18 +112,18 @@ pub struct JoinRequest {
     pub shards: u32,
     /// Program version.
     pub version: String,
-    /// It was started as a founder on an empty disk; a cluster that it did not found refuses it.
+    /// The node was started as a founder on an empty disk; a cluster that it did not found refuses it.
     pub founder: bool,
-    /// Where the metadata on its disk comes from.
+    /// The cluster and log history that the node's stored metadata belongs to.
     pub heritage: Heritage,
 }
 
-/// What the control core is asked. Views (members, plan, decommission checks) are structs of the
-/// wire crate's client, so that they are printed as they are sent.
+/// A request to the control core. Views (members, plan, decommission checks) are structs of the wire crate's client,
+/// so that they are printed as they are sent.
 pub enum ControlRequest {
     /// A Raft message of a peer.
     Raft {
-        /// Whose it is.
+        /// The peer that sent the message.
         sender: Arc<Sender>,
         /// Kind, as the Raft layer numbers them.
         kind: u16,
@@ -144,85 +144,85 @@ pub enum ControlRequest {
     Propose {
         /// The command.
         command: Command,
-        /// Answer.
+        /// The response channel.
         answer: Answer<Proposed>,
     },
     /// A command that a peer forwards; answered with NotLeader when this node does not lead.
     ProposeHere {
         /// The command.
         command: Command,
-        /// Answer.
+        /// The response channel.
         answer: Answer<Proposed>,
     },
     /// A barrier through the leader; when answered, everything committed before is applied here.
     Barrier {
-        /// The index waited for.
+        /// The log index that the barrier waited for.
         answer: Answer<Result<RaftIndex, ProposeError>>,
     },
-    /// A peer's barrier, at the leader.
+    /// A peer asks the leader for the read index, for its read barrier.
     ReadIndexHere {
         /// The read index.
         answer: Answer<Result<RaftIndex, ProposeError>>,
     },
     /// A peer's heartbeat, at the leader.
     Beat {
-        /// The beat.
+        /// The heartbeat.
         beat: Beat,
-        /// Whose it is.
+        /// The peer that sent the heartbeat.
         sender: Arc<Sender>,
-        /// Answer.
+        /// The response channel.
         answer: Answer<Result<BeatAnswer, ProposeError>>,
     },
     /// A process registers or joins, at the leader.
     Join {
-        /// Who.
+        /// The node's identity and addresses.
         request: JoinRequest,
         /// Log index of the registration.
         answer: Answer<Result<RaftIndex, WireFault>>,
     },
-    /// Members with roles, counts and what holds a removal.
+    /// List the members with their roles, partition counts and removal blockers.
     Members {
-        /// Answer.
+        /// The response channel.
         answer: Answer<Result<narad_wire::client::MembersView, WireFault>>,
     },
-    /// What the planner would do now, and why not more.
+    /// Show the moves that the planner would start now, and what blocks others.
     Plan {
         /// As if this node were draining.
         draining: Option<NodeId>,
-        /// Answer.
+        /// The response channel.
         answer: Answer<Result<narad_wire::client::PlanView, WireFault>>,
     },
-    /// What giving up a dead node would lose.
+    /// Preview the data that forgetting a dead node would lose.
     Loss {
-        /// Which.
+        /// The dead node.
         node: NodeId,
-        /// Answer.
+        /// The response channel.
         answer: Answer<Result<narad_wire::client::LossView, WireFault>>,
     },
-    /// A peer runs on a restored copy and wants to be taken out of Raft; at the leader.
+    /// A peer that was restored from a backup asks the leader to remove it from Raft, so that it can rejoin.
     Restored {
-        /// Which.
+        /// The restored peer.
         sender: Arc<Sender>,
         /// Identity of its data directory.
         disk: u64,
         /// The leader's term.
         answer: Answer<Result<u64, WireFault>>,
     },
-    /// The node is about to stop: leadership goes to any other voter, if it is here.
+    /// Before shutdown: transfer leadership to any other voter, if this node leads.
     HandOver {
-        /// Answered when it is away, or cannot go.
+        /// Sent when the transfer has finished or is impossible.
         answer: Answer<()>,
     },
     /// Leadership goes to another node.
     TransferLeader {
-        /// To whom.
+        /// The new leader.
         to: NodeId,
-        /// Answer.
+        /// The response channel.
         answer: Answer<Result<(), WireFault>>,
     },
 }
 
-/// What the mover is asked.
+/// A request to the mover, which copies partitions to this node.
 pub enum MoverRequest {
     /// Running and latest finished moves whose target is this node.
     Moves {
@@ -237,9 +237,9 @@ pub enum MoverRequest {
 /// The process at the other end of a connection between nodes; it lives as long as the connection.
 #[derive(Debug)]
 pub struct Sender {
-    /// Its id.
+    /// The peer's node id.
     pub node: NodeId,
-    /// Which life of it.
+    /// Identifies the current run of the peer's process.
     pub incarnation: NodeIncarnation,
     /// The node that its certificate names; `None` in clear text.
     pub certified: Option<NodeId>,

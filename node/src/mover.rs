@@ -1,8 +1,9 @@
-//! The movers: the executors that carry out the moves into this node. The first also hands them out and sweeps.
+//! The movers: the executors that carry out the moves into this node. The first mover also assigns the moves and
+//! deletes leftover staging directories.
 //!
-//! Invariants: each partition has at most one task, on one mover, driven by the applied metadata; an installed
-//! copy whose flip is unknown (rule R3) is resolved before any other move of its partition; no move
-//! begins until a barrier has confirmed this start of the node.
+//! Invariants: each partition has at most one task, on one mover, driven by the applied metadata; an installed copy
+//! whose ownership change is unknown (rule R3) is resolved before any other move of its partition; no move begins
+//! until a read barrier has confirmed this start of the node.
 
 mod history;
 mod inbound;
@@ -63,13 +64,13 @@ pub(crate) struct Mover {
     inbound: Arc<Inbound>,
 }
 
-/// A mover that waits for its executor.
+/// A mover whose executor has not started yet.
 pub struct Unstarted {
     ctx: Arc<NodeContext>,
     index: usize,
     inbound: Arc<Inbound>,
     moves: mpsc::UnboundedReceiver<TargetMove>,
-    /// Only the first has them.
+    /// Only the first mover receives requests.
     requests: Option<mpsc::Receiver<MoverRequest>>,
 }
 
@@ -143,12 +144,12 @@ impl Unstarted {
     }
 }
 
-/// Hands out the moves that the metadata names, and answers questions about them.
+/// Assigns the metadata's inbound moves to the movers, and answers status requests.
 async fn lead(
     mover: &Rc<Mover>,
     mut requests: mpsc::Receiver<MoverRequest>,
 ) -> Result<(), MoverError> {
-    // Installed copies whose flip is unknown, and whose task has not begun.
+    // Installed copies whose ownership change is unknown, and whose task has not begun.
     let mut unresolved = find_installed(&mover.root).await?;
     let mut meta = mover.ctx.meta.clone();
     let mut confirmed = mover.ctx.confirmed.clone();
@@ -248,7 +249,8 @@ impl Mover {
             if self.inbound.lock().running.contains_key(&key) {
                 continue;
             }
-            // The leader has fitted a planned move into the slots by its size, which only the source can tell here.
+            // The leader has already checked a planned move's size against the concurrency limit. This node learns the
+            // size only from the source.
             let parts = if target.manual { per_slot } else { 1 };
             if self.inbound.taken_parts(per_slot) + parts > self.ctx.config.moves.max_in * per_slot
             {

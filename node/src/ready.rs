@@ -1,17 +1,17 @@
-//! Whether this node serves.
+//! The node's readiness check.
 //!
-//! What this file keeps true: "ready" is said only when the metadata of this start is confirmed,
-//! every shard answers and no partition fails; anything else comes with the reason.
+//! Invariants: the node is ready only when a leader has confirmed its metadata since startup, every shard responds and
+//! no partition has failed; otherwise the reason is reported.
 
 use crate::context::NodeContext;
 use crate::control::plans::topic_name;
 use crate::messages::UpkeepRequest;
 use narad_core::ids::PartitionKey;
 
-/// Failed partitions that are named; a bad disk has thousands.
+/// Most failed partitions listed in the response; a bad disk can cause thousands.
 const NAMED_MAX: usize = 10;
 
-/// `Ok` when the node serves, else what it waits for.
+/// Returns `Ok` if the node is ready, or else the reason why not.
 pub(crate) async fn check(ctx: &NodeContext) -> Result<(), String> {
     let mut failures = started(ctx).await?;
     if failures.is_empty() {
@@ -21,7 +21,7 @@ pub(crate) async fn check(ctx: &NodeContext) -> Result<(), String> {
         "{} of this node's partitions failed, the others are served",
         failures.len()
     );
-    // Anybody may ask.
+    // Unauthenticated clients can call the readiness check, so private topic names are left out.
     if ctx.config.security.private_topics {
         return Err(format!("{failed}. The log names them"));
     }
@@ -34,7 +34,7 @@ pub(crate) async fn check(ctx: &NodeContext) -> Result<(), String> {
     Err(format!("{failed}. {}", named.join("; ")))
 }
 
-/// `Ok` when the start is over, with the partitions that fail; else what it waits for.
+/// Returns the failed partitions once startup has finished, or else what startup is waiting for.
 pub(crate) async fn started(ctx: &NodeContext) -> Result<Vec<(PartitionKey, String)>, String> {
     if *ctx.stop.borrow() {
         return Err("the node is stopping".into());

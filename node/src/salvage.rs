@@ -1,10 +1,9 @@
-//! Handing what a node's disk still holds to the cluster that the node is no member of any more.
+//! Salvage: sends the records left on a removed node's disk back to its cluster.
 //!
-//! What this file keeps true: records go the way of any client's, with the partition that they were in
-//! named; one is noted as handed over only after the cluster has answered that it is durable there, and as
-//! unwanted only when a leader has confirmed that its topic is gone; a cluster that neither removed this node nor
-//! lost it with a quorum gets nothing, because it may be another one; what is cut short is still on the disk and goes on at the
-//! next attempt, where some may be sent twice.
+//! Invariants: records are produced like any client's, to their original partition; a record is marked as salvaged
+//! only after the cluster has confirmed it durable, and as unwanted only after a leader has confirmed that its topic
+//! is deleted; a cluster that neither removed this node nor lost it in a quorum recovery gets nothing, because it may
+//! be the wrong cluster; an interrupted salvage resumes from the disk, and may send some records twice.
 
 pub use crate::context::What;
 use crate::control;
@@ -27,12 +26,12 @@ use std::path::{Path, PathBuf};
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
-/// What was handed over.
+/// The record counts of a salvage.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Handed {
     /// Records that the cluster has durably now.
     pub records: u64,
-    /// Records of topics that are gone, which nobody wants.
+    /// Records that were dropped because their topic is deleted.
     pub unwanted: u64,
     /// Records that the disk has lost to damage.
     pub damaged: u64,
@@ -46,13 +45,13 @@ impl std::ops::AddAssign for Handed {
     }
 }
 
-/// Why not everything was handed over. The rest is still on the disk.
+/// Why a salvage did not finish. The remaining records are still on the disk.
 #[derive(Debug, thiserror::Error)]
 pub enum SalvageError {
-    /// The disk.
+    /// Reading or writing the local disk failed.
     #[error("{0}")]
     Storage(#[from] StorageError),
-    /// The cluster.
+    /// The cluster was unreachable or did not accept the records.
     #[error(
         "the cluster did not take the records ({0}); they are still on the disk: once it can be reached, \
          hand them over with narad salvage DIR --server HOST:PORT"
@@ -67,7 +66,7 @@ pub enum SalvageError {
         /// The node whose disk it is.
         node: NodeId,
     },
-    /// The disk is not of the cluster that answers.
+    /// The disk belongs to a different cluster than the one that was contacted.
     #[error(
         "the disk of {node} belongs to another cluster than the one behind --server, or to a new one that a node \
          of an older release cannot recognise; nothing was handed over"
@@ -76,17 +75,17 @@ pub enum SalvageError {
         /// The node whose disk it is.
         node: NodeId,
     },
-    /// A record that can never be taken.
+    /// The cluster has permanently refused a record.
     #[error(
         "a record of topic {topic} is refused for good ({fault}); it and those behind it in its log are still on the disk"
     )]
     Refused {
         /// The topic.
         topic: String,
-        /// Why.
+        /// The cluster's error.
         fault: Box<WireFault>,
     },
-    /// The system.
+    /// An operating system or internal error.
     #[error("{0}")]
     System(String),
 }
@@ -97,8 +96,8 @@ impl From<WireError> for SalvageError {
     }
 }
 
-/// Hands over what is on the disk of a node that does not run, on an executor of its own. `dir` is held,
-/// so nobody else writes there. Blocks until it is done or has failed.
+/// Salvages the records on a stopped node's disk, on a new executor. `dir` is locked against other writers. Blocks
+/// until the salvage has finished or failed.
 ///
 /// # Errors
 /// [`SalvageError`]; what was not handed over stays on the disk.
@@ -167,16 +166,16 @@ fn wals(root: &Path) -> Result<Vec<PathBuf>, SalvageError> {
 
 struct Salvage {
     client: Client<Glommio>,
-    /// Whose disk it is.
+    /// The node that the disk belongs to.
     node: NodeId,
     /// The cluster that the disk names.
     cluster: Option<ClusterId>,
     /// That cluster was restored from another one, which has the same node and topic ids.
     renamed: bool,
-    /// Where its data is.
+    /// The node's data directory.
     root: PathBuf,
-    /// Living topics by incarnation, as a leader confirmed them after this node had left; so one that
-    /// this disk knows and that is not among them is gone for good. None before somebody has asked.
+    /// The existing topics, as a leader confirmed them after this node had left. Any other topic on this disk has been
+    /// deleted. `None` until they are fetched.
     topics: Option<BTreeMap<TopicId, Rc<TopicView>>>,
 }
 
@@ -185,9 +184,9 @@ impl Salvage {
         let (wal, _) = Wal::open(dir, &WalOptions::default()).await?;
         let mut handed = Handed::default();
         let outcome = self.pending(&wal, &mut handed).await;
-        // Known only once it was read.
+        // Damage is known only after the WAL has been read.
         handed.damaged = wal.pending().lost;
-        // Also when it was cut short: what was handed over is not sent again.
+        // Close even after a failure, so that salvaged records are not sent again.
         wal.close().await?;
         outcome.map(|()| handed)
     }
@@ -214,7 +213,7 @@ impl Salvage {
             }
             for ((topic, partition, pinned), group) in groups {
                 let (seqs, records): (Vec<WalSeq>, Vec<Record>) = group.into_iter().unzip();
-                // Its place was only a preference where the client had not named it.
+                // Unless the entry is pinned, its partition was only a preference.
                 let named = pinned.then_some(partition);
                 *handed += self.hand_over(topic, named, records).await?;
                 wal.done(&seqs);
@@ -318,7 +317,7 @@ impl Salvage {
             };
             if let Some(fault) = error.fault() {
                 match fault.code {
-                    // That node's own view. Whether the topic is gone, a leader says.
+                    // The responding node may have stale metadata, so ask a leader whether the topic is deleted.
                     ErrorCode::UnknownTopic => {
                         self.topics = None;
                         if self.topic(topic, until).await?.is_none() {
@@ -360,7 +359,7 @@ impl Salvage {
         }
     }
 
-    /// What the cluster says about this node; of one that it has not removed, with what the disk tells of its line.
+    /// Asks the cluster whether it has removed this node. If not, asks again with the disk's cluster and recovery ids.
     async fn farewell(&self) -> Result<FarewellView, WireError> {
         let node = self.node.as_str();
         let view = self.client.farewell(node, None).await?;
@@ -407,7 +406,8 @@ async fn pause(until: Instant, error: WireError) -> Result<(), SalvageError> {
     Ok(())
 }
 
-/// Keeps what was not taken; the first reason why. What was refused for its time comes again without one.
+/// Keeps the records that were not stored, and returns the first error. A record refused for its timestamp is retried
+/// without one.
 fn keep_untaken<T>(
     records: &mut Vec<Record>,
     outcomes: Vec<Result<T, WireFault>>,
@@ -417,8 +417,8 @@ fn keep_untaken<T>(
     records.retain_mut(|record| match outcomes.next() {
         Some(Ok(_)) => false,
         Some(Err(fault)) if fault.code == ErrorCode::Invalid && record.time.0 != 0 => {
-            // Older than the topic keeps records, or from a clock that was wrong: it was acknowledged all the
-            // same, so it begins anew where it arrives.
+            // The timestamp is older than the topic's retention, or from a wrong clock. The record was confirmed to
+            // its producer, so it is kept and gets a new timestamp on arrival.
             record.time = WallMs(0);
             anew.get_or_insert(WireFault {
                 code: ErrorCode::Unavailable,

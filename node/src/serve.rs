@@ -1,8 +1,7 @@
-//! `narad serve`: starts a node, waits until it is to stop, and stops it in order.
+//! `narad serve`: starts a node, waits for a stop signal or a fatal error, and shuts the node down cleanly.
 //!
-//! What this file keeps true: a start that is refused changes nothing; executors start from the
-//! control core outwards and stop the other way round (leadership away, shards closed, Raft last);
-//! the process never lives on with a part missing.
+//! Invariants: a refused start changes nothing; the control core starts first and stops last (leadership is
+//! transferred, shards close, then Raft stops); the process exits if any executor ends.
 
 mod parts;
 mod shard;
@@ -21,7 +20,7 @@ use parts::{Event, Part, Parts};
 use std::sync::mpsc;
 use std::time::{Duration, Instant};
 
-/// Why `narad serve` ended badly.
+/// Why `narad serve` failed.
 #[derive(Debug, thiserror::Error)]
 pub enum ServeError {
     /// The configuration cannot be used.
@@ -33,33 +32,33 @@ pub enum ServeError {
     /// io_uring cannot be used.
     #[error(transparent)]
     Executor(#[from] NoExecutor),
-    /// Something of the system that every process needs.
+    /// A basic operating system call failed.
     #[error("cannot {action}: {message}")]
     System {
-        /// What was tried.
+        /// The operation that failed.
         action: &'static str,
-        /// What the system said and what to do.
+        /// The system's error message, and what to do.
         message: String,
     },
-    /// A part of the node ended by itself.
+    /// One of the node's executors ended unexpectedly.
     #[error("the node ends because its {part} ended: {message}")]
     Part {
-        /// Which part.
+        /// The executor's name.
         part: String,
-        /// Why.
+        /// The executor's error.
         message: String,
     },
     /// The node is no member any more, and what is left on its disk could not be handed over.
     #[error("{0}")]
     Salvage(SalvageError),
-    /// The stop took too long.
+    /// Shutdown timed out.
     #[error(
         "{part} did not stop within {after_ms} ms; everything acked is durable, recovery runs at the next start"
     )]
     StopTimeout {
-        /// What was waited for.
+        /// The executor that did not stop.
         part: String,
-        /// The bound, in ms.
+        /// The timeout, in ms.
         after_ms: u64,
     },
 }
@@ -80,11 +79,11 @@ impl ServeError {
     }
 }
 
-/// What is checked before anything is touched: the settings, and that the machine allows their executors.
+/// Validates the settings, and that the machine can run their executors, before anything is changed.
 fn prepare(args: ServeArgs) -> Result<(Config, Security, Budget), ServeError> {
     start_log();
     let mut config = Config::resolve(args)?;
-    // The control core and the first mover beside the shards.
+    // The two extra executors are the control core and the first mover.
     let memory = Budget::for_executors(config.shards + 2)?.with_movers(config.movers);
     if memory.is_short() {
         tracing::warn!("{memory}");
@@ -177,7 +176,7 @@ pub fn run(args: ServeArgs, when_ready: fn(&Config)) -> Result<(), ServeError> {
     if let Some(farewell) = farewell
         && (take_leave(&dir, farewell, Credentials { tls, login: None })? || ended.is_none())
     {
-        // To a service manager an end without this word is a failed start.
+        // A service manager treats an exit without a readiness notification as a failed start.
         notify::tell(
             notify::State::Ready,
             "out of the cluster; nothing is left to do",
@@ -185,7 +184,7 @@ pub fn run(args: ServeArgs, when_ready: fn(&Config)) -> Result<(), ServeError> {
         tracing::info!("stopped");
         return Ok(());
     }
-    // The directory's lock goes with the process, after everything that writes into it.
+    // Release the data directory's lock only after everything that writes to it.
     drop(dir);
     match ended {
         Some(error) => Err(error),
@@ -193,8 +192,8 @@ pub fn run(args: ServeArgs, when_ready: fn(&Config)) -> Result<(), ServeError> {
     }
 }
 
-/// Hands what is left on the disk of a node that is no member any more to the cluster. True when the
-/// node was given up and this was what it had come back for.
+/// Salvages the records left on a removed node's disk. Returns `true` if the node had been forgotten, so that the
+/// salvage was the purpose of this run.
 fn take_leave(
     dir: &DataDir,
     farewell: Farewell,
@@ -219,13 +218,13 @@ fn take_leave(
     Ok(true)
 }
 
-/// What Raft's library may log unasked: errors, without those of its own orderly end.
+/// The default log filter: the Raft library logs only errors, except those of its own clean shutdown.
 const QUIET: &str = "audit=info,openraft=error,openraft::raft::raft_inner=off";
 
 fn start_log() {
     use tracing_subscriber::EnvFilter;
-    // Raft's library logs every step of an election and every message that a dead peer does not
-    // take; whoever wants that asks for it by name.
+    // Raft's library logs every step of an election and every message that a dead peer misses. To see those, name
+    // `openraft` in `NARAD_LOG`.
     let asked = std::env::var("NARAD_LOG").unwrap_or_default();
     let asked = if asked.trim().is_empty() {
         "info"

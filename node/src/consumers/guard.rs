@@ -79,8 +79,8 @@ impl LeaseGuard {
                 return;
             };
             let given = owners::settle_following(&shard, &topic, &how.into(), &leases).await;
-            // Their owner takes them back if this node's connection ends first, as it does after a
-            // removal. Otherwise they come again by their timeout.
+            // The partition's owner takes the leases back if this node's connection ends first, as it does after this
+            // node's removal. Otherwise the records are redelivered when their leases expire.
             if given
                 .iter()
                 .flat_map(|one| one.as_ref().err())

@@ -142,7 +142,7 @@ async fn at_several(
             results[index] = Some(Err(faults::unknown_partition(name, lease.partition, count)));
             continue;
         };
-        // A caller that names this node as the owner may have seen the flip first.
+        // A caller that names this node as the owner may have seen the ownership change first.
         if assignment.owner == shard.ctx.id || (local_only && shard.is_receiving(&state, key)) {
             let place = Owner::Shard(shard.ctx.shard_of(key));
             groups.entry(place).or_default().push(index);
@@ -230,7 +230,7 @@ async fn settle_remote(
     .await
     {
         Ok(answers) => answers,
-        // An owner refuses this node only after its removal, which it is about to learn of.
+        // An owner refuses this node only if it was removed from the cluster, so it will shut down soon.
         Err(error) if error.code() == Some(ErrorCode::Refused) => {
             vec![Err(faults::shutting_down()); count]
         }
@@ -238,7 +238,7 @@ async fn settle_remote(
     }
 }
 
-/// Reads at the owner of the partition.
+/// Reads a range of records from the partition's owner, without leasing them.
 pub(crate) async fn replay(
     shard: &Shard,
     name: &str,

@@ -3,19 +3,20 @@
 use narad_core::ids::{MonoMs, TopicId};
 use std::collections::BTreeMap;
 
-/// One in so many consumes begins at the other owners, and as many at another shard. It costs a hop, and so do the acks of its records.
+/// One in this many consume requests tries other owners first, and as many try another shard first. That costs an
+/// extra hop, for the request and for the acks of its records.
 pub(super) const TURN_CALLS: u32 = 8;
-/// The rest after a turn that has found nothing, which bounds what an empty or hanging owner costs.
+/// The pause in trying other owners first after they had no records. Bounds the cost of an empty or hanging owner.
 const REST_MS: u64 = 1_000;
-/// Topics that a shard keeps count of. Beyond them it starts anew, which forgets deleted ones.
+/// Most topics whose consume requests a shard counts. Beyond that, all counts are cleared, which drops deleted topics.
 const TOPICS_MAX: usize = 4_096;
 
-/// For each topic: its consumes since the other owners were asked, and the end of their rest.
+/// Per topic: the consume requests since other owners were last polled, and the earliest time of their next turn.
 #[derive(Default)]
 pub(super) struct Turns(BTreeMap<TopicId, (u32, MonoMs)>);
 
 impl Turns {
-    /// Counts a consume, and returns whether it begins at the other owners.
+    /// Counts a consume request, and returns whether it should try the other owners first.
     pub(super) fn is_due(&mut self, topic: TopicId, now: impl FnOnce() -> MonoMs) -> bool {
         if self.0.len() > TOPICS_MAX {
             self.0.clear();
@@ -25,12 +26,12 @@ impl Turns {
         *calls == 0 && now() >= *rest_until
     }
 
-    /// Notes a turn that has found nothing.
+    /// Pauses the other owners' turns, because the last one returned no records.
     pub(super) fn rest(&mut self, topic: TopicId, now: MonoMs) {
         self.0.insert(topic, (0, now.plus_ms(REST_MS)));
     }
 
-    /// Notes that the other owners are being asked.
+    /// Resets the topic's count, because the other owners are being polled now.
     pub(super) fn forget(&mut self, topic: TopicId) {
         self.0.remove(&topic);
     }

@@ -1,6 +1,6 @@
-//! What other owners have last said of records that they cannot read.
+//! A cache of the read errors that other partition owners returned to recent polls.
 //!
-//! Polls are shared and may outlive their consumers, so their errors are kept here for whoever ends with no record.
+//! Polls are shared and may outlive their consumers, so their errors are kept here for consumers that get no records.
 
 use crate::clock::mono_ms;
 use crate::messages::LeaseRequest;
@@ -25,7 +25,7 @@ impl Unreadable {
         self.0.is_empty()
     }
 
-    /// Notes the error of a poll, or that it has had none.
+    /// Caches the read error of a poll, or clears the cached error if the poll had none.
     pub(super) fn note(&mut self, node: &NodeId, spec: &LeaseRequest, fault: Option<&WireFault>) {
         let now = mono_ms();
         self.0.retain(|_, (at, _)| now.since(*at) < REMOTE_FAULT_MS);

@@ -1,8 +1,7 @@
-//! The leader's side of the heartbeats: who lives (the core's clock decides), and what every node
-//! has told about itself.
+//! The leader's side of heartbeats: failure detection (decided in the core crate) and each node's latest report.
 //!
-//! What this file keeps true: a beat counts only when a quorum round that began after its arrival
-//! confirmed this leader; what was told to another leader, or by an earlier process, is forgotten.
+//! Invariants: a heartbeat counts only when a quorum round that began after its arrival has confirmed this leader;
+//! reports from an earlier term, or from a node's earlier process, are discarded.
 
 use super::Core;
 use crate::clock::mono_ms;
@@ -20,33 +19,33 @@ use std::rc::Rc;
 use std::sync::Arc;
 use tokio::sync::oneshot;
 
-/// What a node has told in its latest beat.
+/// The status that a node reported in its latest heartbeat.
 #[derive(Clone, Debug)]
 pub(super) struct Told {
     incarnation: NodeIncarnation,
-    /// Index of the metadata under which it counted what follows.
+    /// The metadata index at which the node computed this report.
     pub(super) applied: RaftIndex,
-    /// What holds it if it drains.
+    /// The records and old copies that would block the node's removal.
     pub(super) drain: DrainReport,
     pub(super) disk_free_bytes: u64,
     pub(super) disk_used_bytes: u64,
     pub(super) failed_partitions: u32,
 }
 
-/// The leader's memory of beats; empty while this node follows.
+/// The heartbeat reports that the leader keeps; empty on a follower.
 #[derive(Default)]
 pub(super) struct Beats {
     told: BTreeMap<NodeId, Told>,
     sizes: Arc<BTreeMap<PartitionKey, u64>>,
     no_room: NoRoom,
-    /// The index under which this leader saw first that a node is leaving.
+    /// For each leaving node, the metadata index at which this leader first saw it leaving.
     leaving: BTreeMap<NodeId, RaftIndex>,
-    /// What the controller's last pass found, and over which metadata.
+    /// The controller's latest plan, and the metadata index that it was computed from.
     found: Option<(RaftIndex, Rc<Plan>)>,
 }
 
 impl Beats {
-    /// Leadership begins or ends: what was told before is nobody's business any more.
+    /// Discards all reports, because this node has gained or lost leadership.
     pub(super) fn clear(&mut self) {
         self.told.clear();
         Arc::make_mut(&mut self.sizes).clear();
@@ -55,27 +54,26 @@ impl Beats {
         self.found = None;
     }
 
-    /// A partition's bytes, as its owner last told them.
+    /// A partition's size in bytes, as its owner last reported it.
     pub(super) fn size(&self, key: PartitionKey) -> Option<u64> {
         self.sizes.get(&key).copied()
     }
 
-    /// Keeps what a pass found over a state.
+    /// Caches the rebalance plan that was computed at the metadata index `applied`.
     pub(super) fn keep(&mut self, applied: RaftIndex, plan: &Rc<Plan>) {
         self.found = Some((applied, plan.clone()));
     }
 
-    /// What the last pass found, if it was over the same metadata and nobody has told for the first time since.
-    /// Free bytes and sizes may be other ones by now: until the next tick the controller knows no better itself.
+    /// The cached plan, if it is for the same metadata and no node or partition has had its first report since. Its
+    /// disk figures may be stale, but so are the controller's until the next tick.
     pub(super) fn found(&self, applied: RaftIndex) -> Option<Rc<Plan>> {
         let (over, plan) = self.found.as_ref()?;
         (*over == applied).then(|| plan.clone())
     }
 
-    /// As [`Beats::told`], for the question whether a drained node may go: of one that is leaving
-    /// only what it counted when it knew that, because until then it took records in. One that is
-    /// out of the Raft group already learns of nothing new; it was put out because it had told
-    /// enough, unless its drain has been cancelled since.
+    /// As [`Beats::told`], for deciding whether a drained node may be removed. A leaving node's report counts only if
+    /// the node knew that it was leaving, because until then it accepted records. A node outside the Raft group gets
+    /// no new metadata; the report that got it removed stays valid unless its drain was cancelled since.
     pub(super) fn told_for_removal(
         &mut self,
         id: &NodeId,
@@ -93,14 +91,14 @@ impl Beats {
         told.filter(|told| told.applied >= since)
     }
 
-    /// What the registered process of a node has told this leader.
+    /// The latest heartbeat report from a node's currently registered process.
     pub(super) fn told(&self, id: &NodeId, state: &MetaState) -> Option<&Told> {
         let member = state.members.get(id)?;
         let told = self.told.get(id)?;
         (told.incarnation == member.incarnation).then_some(told)
     }
 
-    /// What is known of the disks, for the planner.
+    /// A snapshot of partition sizes and free disk space, for the planner.
     pub(super) fn known(&self) -> Known {
         let told = self.told.iter();
         Known {
@@ -112,24 +110,24 @@ impl Beats {
         }
     }
 
-    /// A log is made: it is empty, until its owner tells more.
+    /// Records a newly created log as empty until its owner reports a size.
     pub(super) fn made(&mut self, key: PartitionKey) {
         Arc::make_mut(&mut self.sizes).entry(key).or_insert(0);
         self.found = None;
     }
 
-    /// A target gives a partition up because its disk has no room.
+    /// Records that a target cancelled a partition's move for lack of disk space.
     pub(super) fn had_no_room(&mut self, key: PartitionKey, target: NodeId) {
         self.no_room.note(mono_ms(), key, target);
         self.found = None;
     }
 
-    /// Bytes of partitions, as their owners told.
+    /// Partition sizes in bytes, as their owners reported them.
     pub(super) fn sizes(&self) -> &BTreeMap<PartitionKey, u64> {
         &self.sizes
     }
 
-    /// Remembers what a node told, and says for what it is news.
+    /// Stores a heartbeat's report, and returns which of the controller's decisions it may affect.
     fn note(&mut self, beat: &Beat, state: &MetaState) -> News {
         self.told.retain(|id, _| state.members.contains_key(id));
         self.leaving.retain(|id, _| state.members.contains_key(id));
@@ -175,16 +173,16 @@ impl Beats {
     }
 }
 
-/// For what a beat is news.
+/// Which of the controller's decisions a heartbeat may affect.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct News {
-    /// For the removal of its sender.
+    /// The report has changed in a way that may allow its sender's removal.
     for_removal: bool,
-    /// For the planner: until now it did not know this node's room, or the size of a partition.
+    /// The planner has learnt this node's free space, or a partition's size, for the first time.
     for_planner: bool,
 }
 
-/// What is known of the disks.
+/// Partition sizes and free disk space, as reported to the leader.
 pub(super) struct Known {
     sizes: Arc<BTreeMap<PartitionKey, u64>>,
     free: BTreeMap<NodeId, u64>,
@@ -201,7 +199,7 @@ impl Known {
     }
 }
 
-/// Targets that gave a partition up for want of room, and when; bounded in time and number.
+/// Targets that cancelled a move for lack of disk space, and when; bounded in time and number.
 #[derive(Default)]
 struct NoRoom(VecDeque<(MonoMs, PartitionKey, NodeId)>);
 
@@ -224,7 +222,7 @@ impl NoRoom {
     }
 }
 
-/// The core's clock with what waits for it.
+/// The leader's liveness state machine, and the heartbeats that await its response.
 pub(super) struct Clock {
     machine: Liveness,
     waiting: BTreeMap<BeatId, oneshot::Sender<Result<BeatAnswer, ProposeError>>>,
@@ -253,7 +251,7 @@ impl Clock {
 }
 
 impl Core {
-    /// Takes a heartbeat of any node, this one included.
+    /// Handles a heartbeat from any node, this one included.
     pub(super) async fn take_beat(self: &Rc<Self>, beat: Beat) -> Result<BeatAnswer, ProposeError> {
         let (answer, answered) = oneshot::channel();
         let id = {
@@ -276,7 +274,7 @@ impl Core {
         if answer.registered {
             let state = self.state();
             let news = self.beats.borrow_mut().note(&beat, &state);
-            // It may be all that its removal, or a move, waits for.
+            // This report may unblock the sender's removal, or a move.
             if news.for_planner || (news.for_removal && state.is_leaving(&beat.node)) {
                 self.replan.notify_one();
             }
@@ -284,7 +282,7 @@ impl Core {
         Ok(answer)
     }
 
-    /// Feeds the clock and does what it says.
+    /// Feeds an input to the liveness state machine and performs its effects.
     pub(super) fn step(self: &Rc<Self>, input: LivenessInput<'_>) {
         let effects = self.clock.borrow_mut().machine.step(mono_ms(), input);
         for effect in effects {
@@ -332,16 +330,16 @@ impl Core {
 
     fn answer(&self, beat: BeatId, answer: Result<BeatAnswer, ProposeError>) {
         if let Some(waiting) = self.clock.borrow_mut().waiting.remove(&beat) {
-            // Its sender may have given up.
+            // The heartbeat's sender may have timed out.
             let _ = waiting.send(answer);
         }
     }
 
-    /// A quorum round that begins now.
+    /// Asks a quorum to confirm this node's leadership, and feeds the result to the liveness state machine.
     async fn run_round(self: &Rc<Self>, round: RoundId) {
         let term = self.raft.term();
         let confirmed = self.raft.read_barrier().await;
-        // Leading in one term before and after: the round was of that term.
+        // If this node led in the same term before and after the round, the round belongs to that term.
         let commit = match confirmed {
             Ok(_) if self.leads() && self.raft.term() == term => {
                 // Entries of Raft itself change no metadata, so the last command that is applied
@@ -359,7 +357,7 @@ impl Core {
         self.step(LivenessInput::Round { round, commit });
     }
 
-    /// Proposes a death or a revival.
+    /// Proposes a command that marks a member dead, or alive again.
     async fn propose_life(self: &Rc<Self>, node: NodeId, command: Command) {
         let end = match self.propose_here(&command).await {
             Ok((index, reply)) => {
@@ -381,8 +379,8 @@ impl Core {
         self.step(LivenessInput::Proposed { node, end });
     }
 
-    /// Whether this leader may propose a command: it must itself have waited out the silence
-    /// before a promotion.
+    /// Whether this leader may propose a command. For a forced promotion, it must itself have seen the owner silent
+    /// for the full timeout.
     pub(super) fn may_propose(self: &Rc<Self>, command: &Command) -> Result<(), ProposeError> {
         let Command::ForcePromote { owner, deaths, .. } = command else {
             return Ok(());
@@ -395,7 +393,7 @@ impl Core {
             .may_promote(mono_ms(), owner, *deaths);
         match held {
             Ok(()) => Ok(()),
-            // The state machine refuses it, with the reason that the target acts upon.
+            // The state machine refuses the promotion, with the reason that the target acts upon.
             Err(PromoteHold::NotDead) => Ok(()),
             Err(PromoteHold::NotLeading) => Err(ProposeError::NotLeader {
                 leader: self.leader(),

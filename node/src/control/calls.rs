@@ -53,13 +53,13 @@ pub(crate) fn foreign(ctx: &NodeContext, cluster: Option<ClusterId>) -> Option<W
     })
 }
 
-/// Whether a node may have the interface between nodes.
+/// Checks that the caller may use the node-to-node RPC interface, and returns its identity.
 pub(crate) fn admit(
     ctx: &NodeContext,
     caller: &Caller,
     params: &node::PeerParams,
 ) -> Result<Sender, WireFault> {
-    // A node that is `refused` ends for good. One with the wrong TLS settings keeps trying.
+    // A node exits when it gets `refused`. Return `unavailable`, so that a node with wrong TLS settings retries.
     caller
         .check(ctx, Operation::Peer, "")
         .map_err(|fault| WireFault {
@@ -118,7 +118,7 @@ pub(crate) struct ControlCalls {
 }
 
 impl ControlCalls {
-    /// Of this node, for one connection.
+    /// Creates the handler for one peer connection.
     pub(crate) fn new(ctx: Arc<NodeContext>, sender: Sender) -> Self {
         Self {
             ctx,
@@ -172,7 +172,7 @@ impl ControlCalls {
         if let Some(named) = command.speaker() {
             self.sender.may_speak_as(named.as_str())?;
         } else if let Some(id) = &self.sender.certified {
-            // Its connection may be older than its removal.
+            // The sender may have been removed from the cluster since it connected.
             refuse_removed(&self.ctx, id)?;
         }
         let request = |answer| ControlRequest::ProposeHere { command, answer };
@@ -386,7 +386,7 @@ pub(crate) fn serve(ctx: Arc<NodeContext>, socket: OwnedFd) {
         let stream = unsafe { glommio::net::TcpStream::from_raw_fd(socket.into_raw_fd()) };
         let seat = crate::memory::Seat::default();
         let bootstrap = |caller: Caller| {
-            // Only nodes have business here.
+            // Only cluster nodes may use the control endpoint.
             if caller.is_granted(&ctx, Operation::Peer, "") {
                 seat.line.allow(None);
             }

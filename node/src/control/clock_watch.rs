@@ -1,7 +1,7 @@
-//! Watches the wall clock for retention; [`narad_core::retention`] has the rules.
+//! Detects wall clock jumps, so that retention deletes nothing early; [`narad_core::retention`] has the rules.
 //!
-//! What this file keeps true: a member of a cluster believes its clock after a start or a leap only when most members
-//! agree; a restart ends no doubt; while there is none, nobody is asked and nothing is written.
+//! Invariants: after a start or a clock jump, a member trusts its clock only when most members agree with it; distrust
+//! survives a restart; while the clock is trusted, no peer is queried and nothing is written.
 
 use super::Core;
 use super::peers::call_identity;
@@ -15,7 +15,7 @@ use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 const FILE: &str = "clock.json";
-/// Between two warnings while the doubt lasts.
+/// Interval between warnings about an untrusted or skewed clock.
 const WARN_EVERY: Duration = Duration::from_secs(600);
 
 #[derive(Serialize, Deserialize)]
@@ -24,7 +24,7 @@ struct Saved {
     clock: NotedClock,
 }
 
-/// Watches for as long as the process runs.
+/// Spawns the task that monitors the wall clock until the process exits.
 pub(super) fn start(core: Rc<Core>) {
     glommio::spawn_local(async move {
         if core.confirmed.subscribe().wait_for(|is| *is).await.is_ok() {
@@ -34,13 +34,14 @@ pub(super) fn start(core: Rc<Core>) {
     .detach();
 }
 
-/// Reads the note of the last start, and whether the machine has run since then. A copy's note may be another machine's.
+/// Reads the clock state saved by the previous run, and whether it is from the same boot. In a restored backup, the
+/// state may come from another machine.
 fn noted_before(core: &Core, boot_id: &str) -> Option<(NotedClock, bool)> {
     let path = core.ctx.config.data_dir.join(FILE);
     let saved: Saved = serde_json::from_slice(&std::fs::read(&path).ok()?).ok()?;
     let same_boot = saved.boot_id == boot_id;
     if core.ctx.restored && !saved.clock.holds_for_copy(same_boot) {
-        // A later start no longer knows that the directory is a copy.
+        // Delete the file, since a later start would not know that the directory was restored.
         let _ = std::fs::remove_file(path);
         return None;
     }
@@ -107,7 +108,7 @@ async fn watch(core: &Core) {
                 },
             );
             let write = move || crate::data_dir::replace(&dir, FILE, |_| Ok(saved));
-            // A full disk is tried again.
+            // A failed write, as on a full disk, is retried in the next iteration.
             noted = narad_wire::runtime::wakers::blocking(write)
                 .await
                 .ok()
@@ -117,7 +118,7 @@ async fn watch(core: &Core) {
     }
 }
 
-/// Compares the clock with the leader's, which answered a heartbeat that was `sent` then. Warns while they differ.
+/// Measures clock skew against the leader's time in the response to a heartbeat sent at `sent`, and warns about it.
 pub(super) fn compare(core: &Core, sent: WallMs, leader: WallMs) {
     if leader == WallMs(0) {
         return;

@@ -1,9 +1,8 @@
-//! The controller: on the leader it keeps the cluster as it should be, one pass at a time.
+//! The controller: the leader's reconcile loop, which starts partition moves and updates Raft's membership.
 //!
-//! What this file keeps true: a pass begins with a barrier, so a new leader never plans on an old
-//! state; what is proposed names that state, so a change in between refuses it; passes never
-//! overlap; a pass follows every change of the metadata that the last plan did not expect, and a tick catches
-//! what was missed.
+//! Invariants: a pass begins with a barrier, so a new leader never plans on an old state; each proposal names the
+//! state it was planned on, and is refused if that has changed; passes never overlap; a pass follows every change of
+//! the metadata that the last plan did not expect, and a tick catches what was missed.
 
 use super::Core;
 use crate::limits;
@@ -27,7 +26,7 @@ pub(super) async fn run(core: &Rc<Core>, term: u64) {
     let leads = || core.leads() && core.raft.term() == term;
     while leads() {
         meta.mark_unchanged();
-        // No version of the metadata tells when a failed barrier will work.
+        // Retry without waiting for a metadata change: none signals that a failed barrier would now succeed.
         let Some((plan, mut queue)) = pass(core).await else {
             continue;
         };
@@ -40,7 +39,7 @@ pub(super) async fn run(core: &Rc<Core>, term: u64) {
             });
             match select(select(pin!(core.replan.notified()), &mut slept), changed).await {
                 Either::Right(_) if leads() => {}
-                // Nothing told of whatever there is to do, so this is counted.
+                // Count the passes that only the timer has triggered.
                 Either::Left((Either::Right(_), _)) => {
                     core.ctx.metrics.controller_ticks.inc();
                     break;
@@ -106,7 +105,7 @@ async fn watch_quotas(core: Rc<Core>) {
     }
 }
 
-/// One pass: its plan, and the steps that wait. `None` when another should follow at once.
+/// Runs one controller pass, and returns its plan and the queued moves. `None` asks for an immediate retry.
 async fn pass(core: &Rc<Core>) -> Option<(Rc<Plan>, Option<Queue>)> {
     if let Err(error) = core.raft.read_barrier().await {
         tracing::debug!(%error, "no pass: the state cannot be confirmed");
@@ -124,7 +123,7 @@ async fn pass(core: &Rc<Core>) -> Option<(Rc<Plan>, Option<Queue>)> {
     let plan = Rc::new(core.plan_aside(state.clone()).await);
     core.beats.borrow_mut().keep(state.applied, &plan);
     if plan.is_balanced() {
-        // While topics are made and opened, passes that find nothing would take a whole processor.
+        // While many topics are created and opened, back-to-back passes with empty plans would use a whole CPU.
         glommio::timer::sleep((began.elapsed() * limits::PLAN_REST).min(limits::PLAN_REST_MAX))
             .await;
     }
@@ -136,7 +135,7 @@ async fn pass(core: &Rc<Core>) -> Option<(Rc<Plan>, Option<Queue>)> {
     Some((plan, queue))
 }
 
-/// Gives the cluster its identity: at its founding, or when it is older than identities are.
+/// Assigns the cluster id: at bootstrap, or after an upgrade from a release without cluster ids.
 async fn identify(core: &Rc<Core>) {
     let noted = core.ctx.cluster.get();
     let cluster = noted.unwrap_or_else(|| ClusterId(rand::random::<u64>().max(1)));
@@ -148,7 +147,7 @@ async fn identify(core: &Rc<Core>) {
     );
 }
 
-/// True when every step was done.
+/// Proposes a plan's cancellations and moves. Returns whether all its moves were started.
 async fn carry_out(core: &Rc<Core>, plan: &Plan) -> bool {
     for cancel in plan.cancels.iter().take(limits::CONTROLLER_BATCH) {
         let done = tell(core, cancel.command()).await;
@@ -157,7 +156,7 @@ async fn carry_out(core: &Rc<Core>, plan: &Plan) -> bool {
     set_targets(core, &plan.steps).await
 }
 
-/// Proposes steps together, so that they share a write of the Raft log. True when all were done.
+/// Proposes planned moves together, so that they share a write of the Raft log. True when all were accepted.
 async fn set_targets(core: &Rc<Core>, steps: &[PlannedMove]) -> bool {
     let proposals = steps
         .iter()
@@ -204,14 +203,15 @@ impl Core {
         }
     }
 
-    /// What should be done over `state`, with what the nodes have told this leader.
+    /// Computes the rebalance plan from `state` and the nodes' disk reports.
     pub(super) fn plan(&self, state: &MetaState) -> Plan {
         let beats = self.beats.borrow();
         let known = beats.known();
         planner::plan(state, Some(known.disks()), self.plan_limits())
     }
 
-    /// The same on a helper thread: a flip must not wait in its freeze for a plan of thousands of partitions.
+    /// Computes the plan on a helper thread, so that planning thousands of partitions does not prolong a move's
+    /// freeze.
     async fn plan_aside(&self, state: Arc<MetaState>) -> Plan {
         let (known, limits) = (self.beats.borrow().known(), self.plan_limits());
         narad_wire::runtime::wakers::blocking(move || {
@@ -220,7 +220,7 @@ impl Core {
         .await
     }
 
-    /// The same with all that comes later, as far as it is shown.
+    /// Computes the plan for display, including later moves up to the display limit.
     pub(super) fn plan_shown(&self, state: &MetaState) -> Plan {
         let beats = self.beats.borrow();
         let known = beats.known();
@@ -228,7 +228,7 @@ impl Core {
         planner::plan_up_to(state, Some(known.disks()), bounds, limits::PLAN_STEPS_MAX)
     }
 
-    /// [`Core::plan`] for those who ask again and again: what the last pass found, as long as it is of `state`.
+    /// [`Core::plan`] for frequent callers: returns the controller's cached plan if it was computed from `state`.
     pub(super) fn plan_found(&self, state: &MetaState) -> Rc<Plan> {
         let found = self.beats.borrow().found(state.applied);
         found.unwrap_or_else(|| Rc::new(self.plan(state)))
@@ -241,7 +241,7 @@ impl Core {
         planner::plan_drained(state, node, Some(known.disks()))
     }
 
-    /// Why the target of an operator's move has no room for it, as far as is known.
+    /// The refusal for a manual move whose target has reported too little disk space.
     pub(super) fn refuses_room(&self, command: &Command) -> Option<Refusal> {
         let Command::SetTarget {
             key,
@@ -258,8 +258,8 @@ impl Core {
         planner::no_room(&state, known.disks(), *key, target)
     }
 
-    /// Remembers what a command tells about disks, before the pass that it brings about: a target that
-    /// gives up for want of room, or a log that is made.
+    /// Updates the disk figures from a command, before the controller pass that it triggers: a move cancelled for lack
+    /// of space, or a newly created log.
     pub(super) fn note_room(&self, command: &Command) {
         let state = self.state();
         let mut beats = self.beats.borrow_mut();
@@ -286,7 +286,7 @@ impl Core {
 }
 
 impl Core {
-    /// The command that keeps new partitions off the disks without room for a segment; only the leader knows them.
+    /// Rewrites a command so that new partitions avoid disks without room for a segment, which only the leader knows.
     pub(super) fn off_full_disks(&self, command: &Command) -> Option<Command> {
         let mut command = match command.clone() {
             Command::WithinQuota {
@@ -332,7 +332,7 @@ impl Core {
                 .is_some_and(|told| told.disk_free_bytes <= APPEND_RESERVE_BYTES + SEGMENT_BYTES)
         };
         *full = state.members.keys().filter(is_full).cloned().collect();
-        // A founder that has not registered has not said what it knows.
+        // A founding member that has not registered has not reported which features it supports.
         let registered = group.voters.iter().all(|id| state.members.contains_key(id));
         (!full.is_empty() && registered && state.all_know(Feature::PlacementByRoom))
             .then_some(command)

@@ -1,8 +1,7 @@
-//! Who votes, and how a drained node leaves.
+//! Changes of Raft's membership: promoting learners to voters, and removing drained nodes.
 //!
-//! What this file keeps true: one change of Raft's membership at a time, each decided anew; a
-//! learner is promoted before a voter leaves; a drained node goes only when nothing holds it (core
-//! says what does) and never while it leads.
+//! Invariants: one change of Raft's membership at a time, each decided anew; a learner is promoted before a voter
+//! leaves; a drained node is removed only when the core crate finds no blocker, and never while it leads.
 
 use super::Core;
 use crate::clock::mono_ms;
@@ -49,7 +48,7 @@ enum Change {
     },
     Promote(NodeId),
     Expel(NodeId),
-    /// The second half of a change that another leader, or an earlier pass, did not get to.
+    /// Completes a joint-consensus change that another leader, or an earlier pass, left unfinished.
     Finish,
 }
 
@@ -71,12 +70,12 @@ impl Core {
         }
     }
 
-    /// Makes at most one change to the group and carries drained nodes off, on a confirmed state.
+    /// Makes at most one change to Raft's membership, or removes a drained node. `state` must follow a read barrier.
     pub(super) async fn tend_group(self: &Rc<Self>, state: &MetaState) {
         if let Some(change) = self.wanted_change(state) {
             let leaves = || self.raft.membership().leaving.contains(self.id().as_str());
             if change == Change::Finish && leaves() {
-                // It would put out the leader that makes it.
+                // Finishing the change would remove this leader itself.
                 self.give_leadership_away(self.id()).await;
                 return;
             }
@@ -95,7 +94,7 @@ impl Core {
     fn wanted_change(&self, state: &MetaState) -> Option<Change> {
         let membership = self.raft.membership();
         if membership.joint {
-            // Whoever is at it after all loses nothing: the same membership comes of it.
+            // This is harmless if another task is finishing the change too: the resulting membership is the same.
             return Some(Change::Finish);
         }
         for member in state.members.values().filter(|one| one.has_address()) {
@@ -123,8 +122,8 @@ impl Core {
         None
     }
 
-    /// Whether a learner has caught up that should vote, or a change is half made. Nothing but Raft's own progress
-    /// tells of it.
+    /// Whether a caught-up learner should be promoted, or a membership change is unfinished. No metadata change
+    /// signals either, only Raft's own progress.
     pub(super) fn may_change_voters(&self) -> bool {
         let membership = self.raft.membership();
         let more = || {
@@ -137,7 +136,7 @@ impl Core {
         membership.joint || more()
     }
 
-    /// A learner that lives, stays, and has the log.
+    /// Finds a learner that is alive, is not draining, and has caught up with the Raft log.
     fn promotable(
         &self,
         state: &MetaState,
@@ -160,7 +159,7 @@ impl Core {
             Change::Promote(id) => {
                 let promoting = self.raft.promote(id.as_str());
                 if failpoint::abandons_promotion() {
-                    // The first look at it begins it.
+                    // Polling the future once starts the promotion.
                     let _ = promoting.now_or_never();
                     return Err(MembershipError::Unknown("nobody waits for it".into()));
                 }
@@ -183,7 +182,7 @@ impl Core {
         }
     }
 
-    /// What holds the removal of a node back, in this leader's view; with a plan also why partitions stay.
+    /// The blockers of a node's removal, as this leader sees them. With a plan, also why its partitions cannot move.
     pub(super) fn holds(
         &self,
         state: &MetaState,
@@ -199,7 +198,7 @@ impl Core {
         drain_status(state, id, told, plan, self.group().view())
     }
 
-    /// Removes a drained node when nothing holds it. True when something was changed.
+    /// Removes a drained node when nothing blocks that. True when something was changed.
     async fn leave(self: &Rc<Self>, state: &MetaState, id: &NodeId) -> bool {
         let holds = self.holds(state, id, None);
         let solvable =
@@ -207,8 +206,7 @@ impl Core {
         if !holds.iter().all(solvable) {
             return false;
         }
-        // What this controller can do about it, the voter first: the leader that hands over could
-        // not promote it any more.
+        // Promote the replacement voter first: after transferring leadership, this node could not do so.
         let learner = holds.iter().find_map(|hold| match hold {
             DrainHold::LearnerFirst(learner) => Some(learner),
             _ => None,
@@ -271,7 +269,7 @@ impl Core {
         }
     }
 
-    /// The drained node leads (this one): another voter takes over and finishes.
+    /// Transfers leadership from this drained node to another voter, which completes the removal.
     async fn give_leadership_away(&self, leaving: &NodeId) -> bool {
         let Some(to) = self.next_leader(Some(leaving)) else {
             return false;
@@ -290,12 +288,11 @@ impl Core {
         }
     }
 
-    /// The voter that should lead next: heard of lately, not draining where there is such a one, and
-    /// the furthest ahead.
+    /// Chooses the next leader: a voter with a recent heartbeat, preferably not draining, and with the least log lag.
     pub(super) fn next_leader(&self, leaving: Option<&NodeId>) -> Option<NodeId> {
         let state = self.state();
         let now = mono_ms();
-        // A death is found out late; one beat may be lost.
+        // Members are marked dead late, so require a recent heartbeat, allowing for one lost.
         let lately_ms = self.ctx.config.timings.heartbeat_ms * 2;
         let clock = self.clock.borrow();
         let voters = self.raft.membership().voters;

@@ -1,9 +1,8 @@
-//! The first start of a founding member.
+//! Cluster bootstrap: the first start of a founder, one of the nodes named in `--peers`.
 //!
-//! What this file keeps true: a directory that holds no Raft log becomes part of a cluster only as
-//! the core's judgement over the other founders' disks allows; this node takes Raft's messages only
-//! after it has the founding entry itself, so that none of its votes is without a log. A disk that
-//! was wiped under an old id is recognised by those who remember it, before this node casts a vote.
+//! Invariants: a node without a Raft log enters a cluster only if the core crate allows it, given the other founders'
+//! disk states; it accepts Raft messages only after writing the bootstrap entry, so it never votes without a log.
+//! Peers detect a wiped disk under a known id before its node votes.
 
 use super::{ControlError, Core};
 use crate::config::Start;
@@ -16,7 +15,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::time::Duration;
 
-/// How a founder became certain.
+/// The outcome of a founding member's bootstrap attempt.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Founding {
     /// There is no cluster yet: this node has founded it with the others.
@@ -35,10 +34,10 @@ enum Answer {
     Empty,
 }
 
-/// Index of the entry that founding writes.
+/// Index of the Raft entry that bootstraps the cluster.
 const FOUNDING_INDEX: u64 = 0;
 
-/// What is on this node's own disk.
+/// Classifies the Raft state on this node's disk, for the bootstrap decision.
 pub(super) fn own_disk(status: &RaftStatus) -> FounderDisk {
     if status.snapshot.is_some()
         || status.purged.is_some()
@@ -98,7 +97,7 @@ impl Core {
                     }
                 }
             }
-            // Once at the start and then every few seconds.
+            // The counter limits the log lines above to one every few seconds.
             told += 1;
             glommio::timer::sleep(Duration::from_millis(limits::RETRY_MAX_MS)).await;
         }
@@ -124,7 +123,8 @@ impl Core {
         judge(self.id(), &own_disk(&self.raft.status()), &ids, answers)
     }
 
-    /// Asks those whose answer is not known to be "nothing" yet; a vote may just be getting its log.
+    /// Queries each founder that is not yet known to be without a cluster. One that has only voted may get its log
+    /// soon.
     async fn ask_founders(
         &self,
         founders: &[(NodeId, String)],
@@ -141,9 +141,8 @@ impl Core {
         }
     }
 
-    /// Whether so many founders have empty disks that the cluster which this one found cannot have a
-    /// leader any more. Answers of different moments may contradict each other, so several rounds
-    /// in a row must agree.
+    /// Whether so many founders have empty disks that the existing cluster has lost its quorum. Answers of different
+    /// moments may contradict each other, so several rounds in a row must agree.
     pub(super) async fn founders_lost(
         &self,
         founders: &[(NodeId, String)],
@@ -168,7 +167,7 @@ impl Core {
             });
             glommio::timer::sleep(Duration::from_millis(limits::RETRY_MAX_MS)).await;
         }
-        // The other empty founders may count later, when this node no longer answers.
+        // Announce this exit, so that other founders still count this disk as empty once the node is gone.
         for (id, addr) in founders.iter().filter(|(id, _)| id != self.id()) {
             let _ = self.call_founding(id, addr, self.id().0.as_bytes()).await;
         }
@@ -206,7 +205,7 @@ impl Core {
         }
     }
 
-    /// What this node tells other founders about its disk. A founder that ends with an empty disk sends its id as `body`.
+    /// Reports this node's disk state to another founder. One that exits with an empty disk sends its id as `body`.
     pub(super) fn founding_answer(&self, body: &[u8]) -> Vec<u8> {
         if let Start::Found(founders) = &self.ctx.config.start
             && let Some((id, _)) = founders.iter().find(|(id, _)| id.0.as_bytes() == body)

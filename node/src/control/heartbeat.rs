@@ -1,9 +1,9 @@
-//! The node's side of the heartbeats: who it is and what it holds goes to the leader, a lease for
-//! the moving partitions comes back.
+//! Sends heartbeats with this node's status to the leader. Each response renews the lease that lets this node append
+//! to its moving partitions.
 //!
-//! What this file keeps true: a lease counts from the sending of the beat that earned it, and only
-//! once the commit index that came with it is applied here (R10; the core's lease machine decides);
-//! a slow answer or a slow shard never delays the next beat.
+//! Invariants: a lease counts from the sending of the heartbeat that earned it, and only once the commit index that
+//! came with it is applied here (R10; the core's lease machine decides); a slow answer or a slow shard never delays
+//! the next heartbeat.
 
 use super::Core;
 use crate::clock::{mono_ms, wall_ms};
@@ -22,7 +22,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{Notify, Semaphore};
 
-/// What the shards said last.
+/// The latest summary from each shard.
 type Summaries = Rc<RefCell<Vec<ShardSummary>>>;
 type Lease = Rc<RefCell<MoveLease>>;
 
@@ -41,7 +41,7 @@ pub(super) fn start(core: Rc<Core>) {
     glommio::spawn_local(async move {
         let every = Duration::from_millis(core.ctx.config.timings.heartbeat_ms);
         let in_flight = Arc::new(Semaphore::new(limits::BEATS_IN_FLIGHT));
-        // Nobody waits for what a process that is not registered has to say.
+        // Heartbeats are useless until this process has registered.
         let mut registered = core.registered.subscribe();
         let mut is_due = true;
         loop {
@@ -65,7 +65,7 @@ pub(super) fn start(core: Rc<Core>) {
     .detach();
 }
 
-/// Tells the lease machine what is applied here, after it was published to the shards.
+/// Feeds the applied index to the move lease, after the metadata was published to the shards.
 fn follow_applied(core: Rc<Core>, lease: Lease) {
     glommio::spawn_local(async move {
         let mut watch = core.raft.watch();
@@ -161,7 +161,7 @@ fn collect(core: &Core, summaries: &[ShardSummary]) -> Beat {
         .flat_map(|summary| summary.partition_bytes.iter().copied())
         .collect();
     if partition_bytes.len() > limits::BEAT_PARTITIONS_MAX {
-        // The others have their turn in the next ones.
+        // Partitions that do not fit are reported in later heartbeats.
         let first = core.told_from.get() % partition_bytes.len();
         core.told_from.set(first + limits::BEAT_PARTITIONS_MAX);
         partition_bytes.rotate_left(first);
@@ -171,8 +171,7 @@ fn collect(core: &Core, summaries: &[ShardSummary]) -> Beat {
     for (owner, records) in summaries.iter().flat_map(|summary| &summary.waiting_for) {
         *waiting_for.entry(owner.clone()).or_default() += records;
     }
-    // What the shards said holds for the metadata that they said it under, not for what has been
-    // applied since.
+    // A summary is valid only for the metadata index at which it was computed, so report the oldest index.
     let applied = summaries
         .iter()
         .map(|summary| summary.applied)
@@ -248,9 +247,9 @@ fn take_answer(core: &Rc<Core>, lease: &Lease, sent: MonoMs, answer: BeatAnswer)
 pub(super) struct Hearing {
     /// Heartbeats sent.
     sent: usize,
-    /// When the latest of those was sent that a leader answered.
+    /// The send time of the latest heartbeat that a leader answered.
     heard: MonoMs,
-    /// A later one was answered by none.
+    /// A heartbeat sent after `heard` got no response from a leader.
     lost: bool,
 }
 
@@ -270,8 +269,8 @@ impl Hearing {
         }
     }
 
-    /// Another one is sent. Which of the others it goes to, if it does not go to the leader: every second one does, so
-    /// that one who hangs costs no lease.
+    /// Counts a heartbeat, and returns which other member gets it instead of the leader. A silent leader still gets
+    /// every second heartbeat, so that a hanging member does not make the move lease expire.
     fn next(&mut self, leader_known: bool) -> Option<usize> {
         self.sent = self.sent.wrapping_add(1);
         let aside = !leader_known || (self.lost && self.sent.is_multiple_of(2));
@@ -279,9 +278,9 @@ impl Hearing {
     }
 }
 
-/// Whom to tell first: the leader, as Raft names it. A node that has left Raft's membership hears nothing of the next
-/// leader, so while none answers the others are asked in turn as well: they name the leader, and it says what has become
-/// of this node.
+/// The first recipient of a heartbeat: normally Raft's leader. A node removed from Raft does not learn of new leaders,
+/// so while no leader responds, other members are tried in turn. They redirect to the leader, which reports the
+/// removal.
 fn first_asked(core: &Core) -> Option<(NodeId, String)> {
     let leader = core.leader();
     let mut hearing = core.hearing.get();
@@ -298,7 +297,7 @@ fn first_asked(core: &Core) -> Option<(NodeId, String)> {
         .or(leader)
 }
 
-/// To the leader, following one redirection.
+/// Sends a heartbeat to the leader, following one redirect.
 async fn send(core: &Rc<Core>, beat: Beat) -> Result<BeatAnswer, String> {
     let (mut leader, mut addr) = first_asked(core).ok_or("no leader is known")?;
     for _ in 0..2 {
@@ -310,7 +309,7 @@ async fn send(core: &Rc<Core>, beat: Beat) -> Result<BeatAnswer, String> {
         }
         match core.call_heartbeat(&leader, &addr, &beat).await {
             Ok(answer) => return Ok(answer),
-            // Removed, most likely: the registration finds out.
+            // This node was probably removed; registering again will confirm that.
             Err(WireError::Fault(fault)) if fault.code == ErrorCode::NotMember => {
                 core.registered.send_replace(false);
                 return Err(fault.to_string());

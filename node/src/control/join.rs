@@ -1,8 +1,7 @@
-//! Registrations, at the leader.
+//! The leader's handling of requests from nodes that join, or register after a restart.
 //!
-//! What this file keeps true: who was removed, whose disk is another one and who was replaced by a
-//! newer process is told so, before Raft hears of the node; a registered node is in Raft's
-//! membership, as a learner at least, at its current address.
+//! Invariants: a node that was removed, has a different disk or was replaced by a newer process is refused before it
+//! is added to Raft; a registered node is in Raft's membership, as a learner at least, at its current address.
 
 use super::Core;
 use super::registration::refused;
@@ -13,11 +12,11 @@ use narad_raft::{MembershipError, RaftPeer};
 use narad_wire::error::{ErrorCode, WireFault};
 use std::rc::Rc;
 
-/// What becomes of a node whose committed metadata was lost with a quorum.
+/// The error hint for a node whose committed metadata was discarded by a quorum recovery.
 const DIVERGED_HINT: &str = "give it up with narad cluster forget if it is listed as a member, hand over what its disk holds with narad \
     salvage, and only then empty the disk and join under a new id";
 
-/// A proposal without an answer, for a peer.
+/// Converts a failed proposal into the error response for a peer.
 pub(super) fn unproposed(error: ProposeError) -> WireFault {
     match error {
         ProposeError::NotLeader { leader } => {
@@ -66,7 +65,7 @@ impl Core {
         request: JoinRequest,
     ) -> Result<RaftIndex, WireFault> {
         self.note_offer(&request);
-        // Decided on a current state: the checks below are about what must not be done to Raft.
+        // Run a read barrier first: the checks below protect Raft's safety, so they need current metadata.
         self.raft
             .read_barrier()
             .await
@@ -95,8 +94,8 @@ impl Core {
         Ok(index)
     }
 
-    /// A node whose disk holds another cluster's metadata, or another continuation of this one's, must
-    /// not get this log: Raft would take what both call committed for the same.
+    /// Refuses a node whose Raft log belongs to another cluster, or has diverged from this one's. Raft would wrongly
+    /// assume that the committed entries of both logs are identical.
     fn refuse_stranger(&self, request: &JoinRequest) -> Result<(), WireFault> {
         let founded = self.raft.membership().contains(request.node.as_str());
         let state = self.state();
@@ -144,8 +143,8 @@ impl Core {
         )))
     }
 
-    /// A directory that has missed the latest registration of its own id must not end the process that made it: that
-    /// one runs on a restored copy, which has records of its own by now.
+    /// Refuses an outdated data directory whose node now runs on a restored backup. Registering it would stop the
+    /// restored process, which has records of its own by now.
     async fn refuse_replaced_original(&self, request: &JoinRequest) -> Result<(), WireFault> {
         let Some(known) = self.state().members.get(&request.node).cloned() else {
             return Ok(());
@@ -220,7 +219,7 @@ impl Core {
     }
 }
 
-/// A change of Raft's membership that was not (known to be) made.
+/// Converts a failed or unconfirmed change of Raft's membership into an error response.
 pub(super) fn not_changed(error: &MembershipError) -> WireFault {
     let code = match error {
         MembershipError::NotLeader { .. } => ErrorCode::NotLeader,

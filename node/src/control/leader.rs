@@ -1,7 +1,7 @@
-//! What this node does while it leads, and what it shows about Raft at any time.
+//! Starts and stops the leader's tasks as leadership changes, and keeps the Raft and cluster metrics current.
 //!
-//! What this file keeps true: a leader's clocks begin anew with its term; when leadership is lost,
-//! everything that only a leader may do ends, and nothing of it is remembered.
+//! Invariants: a leader's liveness timers restart with its term; when leadership is lost, all leader-only tasks stop
+//! and their state is discarded.
 
 use super::{ControlError, Core, controller};
 use crate::metrics::{Direction, DirectionLabel};
@@ -14,7 +14,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Follows Raft for as long as it runs.
+/// Spawns the tasks that react to changes of Raft's status.
 pub(super) fn start(core: Rc<Core>, bulk: Arc<BulkServer>) {
     follow_metadata(core.clone());
     tick(core.clone(), bulk);
@@ -63,7 +63,7 @@ fn begin(core: &Rc<Core>, term: u64) {
     glommio::spawn_local(async move { controller::run(&core, term).await }).detach();
 }
 
-/// Lets the clock see that time passes, and keeps the counters of the bulk channel.
+/// Periodically ticks the liveness state machine and updates the metric of bytes sent for moves.
 fn tick(core: Rc<Core>, bulk: Arc<BulkServer>) {
     let every = Duration::from_millis((core.ctx.config.timings.heartbeat_ms / 2).max(10));
     glommio::spawn_local(async move {
@@ -80,7 +80,7 @@ fn tick(core: Rc<Core>, bulk: Arc<BulkServer>) {
             counted = sent;
             if core.leads() {
                 core.step(LivenessInput::Tick);
-                // Nothing else changes when the others are gone.
+                // Refresh the leader gauge here, since losing the other voters triggers no status change.
                 show(&core, &core.raft.status());
             }
         }
@@ -88,7 +88,8 @@ fn tick(core: Rc<Core>, bulk: Arc<BulkServer>) {
     .detach();
 }
 
-/// A leader counts as one while a majority answers it: after the longest election timeout the others may have another.
+/// Updates the Raft gauges. This node is shown as leader only while a majority responds: after the longest election
+/// timeout, the other voters may have elected another.
 fn show(core: &Core, status: &RaftStatus) {
     let metrics = &core.ctx.metrics;
     metrics

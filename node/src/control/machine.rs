@@ -1,7 +1,7 @@
-//! The metadata behind Raft: commands and snapshots as JSON, applied versions published.
+//! The Raft state machine for the metadata: applies JSON commands and snapshots, and publishes each new version.
 //!
-//! What this file keeps true: every applied batch is published once, before anyone is told that
-//! its proposal is applied; what a newer release wrote is not passed over: the node stops before it.
+//! Invariants: every applied batch is published once, before any of its proposers gets a response; an entry of a newer
+//! release is never skipped: the node stops before it.
 
 use narad_core::ids::{RaftIndex, RaftTerm};
 use narad_core::meta::{Command, LogPoint, MetaState, Reply, Stranger};
@@ -10,7 +10,7 @@ use narad_raft::{Machine, MembershipView, Unfit};
 use std::sync::Arc;
 use tokio::sync::watch;
 
-/// The metadata machine.
+/// The Raft state machine that holds the cluster's metadata.
 pub struct MetaMachine {
     state: MetaState,
     published: watch::Sender<Arc<MetaState>>,
@@ -19,7 +19,7 @@ pub struct MetaMachine {
 }
 
 impl MetaMachine {
-    /// An empty one that publishes to `published`.
+    /// Creates an empty state machine that publishes to `published`.
     #[must_use]
     pub fn new(published: watch::Sender<Arc<MetaState>>) -> Self {
         Self {
@@ -32,19 +32,19 @@ impl MetaMachine {
 }
 
 impl MetaMachine {
-    /// What the log holds that this release does not understand; Raft has stopped before it.
+    /// The parse error of the log entry at which Raft stopped, if a newer release wrote one.
     pub(super) fn unreadable(&self) -> Option<&str> {
         self.unreadable.as_deref()
     }
 }
 
-/// A command as bytes of a proposal.
+/// Serializes a command for a Raft proposal.
 #[must_use]
 pub(crate) fn encode(command: &Command) -> Vec<u8> {
     serde_json::to_vec(command).expect("a command is JSON")
 }
 
-/// The metadata that a snapshot and the proposals behind it give, be they committed or not.
+/// Rebuilds the metadata from a snapshot and the log entries after it, committed or not.
 ///
 /// # Errors
 /// For the operator: what was written by a newer release is not understood.
@@ -62,15 +62,15 @@ pub(crate) fn replay(contents: &Contents) -> Result<MetaState, String> {
     Ok(state)
 }
 
-/// A reply out of the answer to a proposal.
+/// Parses the state machine's reply to a proposal.
 pub(super) fn decode(answer: &[u8]) -> Result<Reply, String> {
     serde_json::from_slice(answer).map_err(|error| error.to_string())
 }
 
 impl Machine for MetaMachine {
     fn apply(&mut self, index: u64, _term: u64, proposal: &[u8]) -> Result<Vec<u8>, String> {
-        // Proposers encode typed commands, so what does not parse is of a newer release. Other nodes may
-        // understand it, so leaving it out would make two clusters of one.
+        // Proposers encode typed commands, so what does not parse is of a newer release. Other nodes may understand
+        // it, so skipping it would make the replicas diverge.
         let command: Command = serde_json::from_slice(proposal).map_err(|error| {
             let why = newer(&error);
             self.unreadable = Some(why.clone());

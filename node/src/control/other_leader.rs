@@ -1,6 +1,6 @@
-//! Looks for a leader of this node's own cluster, beside which a node that was made the sole voter must not lead.
+//! Prevents split brain: a node that was made the sole voter checks whether its cluster already has another leader.
 //!
-//! What this file keeps true: the question changes nothing at the nodes that are asked.
+//! Invariants: the probe changes nothing on the probed nodes.
 
 use super::peers::whoever_is_at;
 use super::{ControlError, Core};
@@ -62,8 +62,8 @@ impl Core {
     }
 }
 
-/// Keeps looking while this node is the sole voter of a restored cluster. The original may have been unreachable at
-/// the start, or two nodes were restored with `--first`.
+/// Keeps probing for another leader while this node is the sole voter of a restored cluster. The original cluster may
+/// have been unreachable at the start, or two nodes were restored with `--first`.
 pub(super) fn start(core: Rc<Core>) {
     glommio::spawn_local(async move {
         if core.confirmed.subscribe().wait_for(|is| *is).await.is_err() {
@@ -71,7 +71,7 @@ pub(super) fn start(core: Rc<Core>) {
         }
         let config = &core.ctx.config;
         while core.is_restored_alone() {
-            // A voter that was added during the question may lead by right.
+            // A voter that was added during the probe may be the legitimate leader.
             if let Some(evidence) = find(&core.peers, &config.start.addresses()).await
                 && core.is_restored_alone()
             {

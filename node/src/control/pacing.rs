@@ -1,7 +1,7 @@
-//! Applies the limit on copies: the fixed one of the metadata, none, or the adaptive one.
+//! Applies the throttle for partition copies: a fixed rate from the metadata, no limit, or an adaptive limit.
 //!
-//! What this file keeps true: the limit holds for what leaves this node and for what comes to it, each; while
-//! nothing is copied and nobody calls, a look is a few loads.
+//! Invariants: the limit applies separately to outbound and inbound bytes; on an idle node, a check costs only a few
+//! atomic loads.
 
 use super::Core;
 use narad_core::throttle::{Adaptive, Limits, WINDOW_MS, Window};
@@ -11,13 +11,13 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-/// The rate in the metadata that means "no limit"; none in it means "adaptive".
+/// The rate in the metadata that means "no limit"; an absent rate means "adaptive".
 pub(crate) const UNLIMITED: u64 = u64::MAX;
 
-/// Between two looks whether somebody has come whom copies disturb.
+/// Interval between checks for new client traffic that running copies could slow down.
 const LOOK: Duration = Duration::from_millis(100);
 
-/// Runs for as long as the node does.
+/// Spawns the task that updates the copy throttle until the node stops.
 pub(super) fn start(core: Rc<Core>, bulk: Arc<BulkServer>) {
     glommio::spawn_local(async move {
         let mut stop = core.ctx.stop.clone();
@@ -27,7 +27,7 @@ pub(super) fn start(core: Rc<Core>, bulk: Arc<BulkServer>) {
         while !*stop.borrow_and_update() {
             let set = meta.borrow_and_update().throttle_bytes_per_s;
             if windows.left().is_zero() || windows.are_met(&core, &bulk) {
-                // It goes on learning while a fixed limit is set.
+                // The adaptive throttle keeps measuring while a fixed limit is set.
                 adaptive = windows.end(&core, &bulk, set);
             }
             let limits = match set {
@@ -39,12 +39,12 @@ pub(super) fn start(core: Rc<Core>, bulk: Arc<BulkServer>) {
                 None => adaptive,
             };
             apply(&core, &bulk, limits);
-            // Whatever is set for copies.
+            // File deletion follows the adaptive limit, even if copies have a fixed one.
             narad_storage::set_low_priority_removal(Limits::protects_foreground(
                 adaptive.under_way_bytes,
             ));
-            // A fixed limit counts at once. That does not end a window: while moves begin and end the
-            // metadata changes all the time, and what happened in some milliseconds says little.
+            // A new fixed limit applies at once, but does not end the measurement window: the metadata changes
+            // constantly during moves, and a window of a few milliseconds is too noisy.
             let changed = std::pin::pin!(meta.changed());
             let slept = std::pin::pin!(glommio::timer::sleep(windows.next_look()));
             futures::future::select(changed, slept).await;
@@ -53,16 +53,16 @@ pub(super) fn start(core: Rc<Core>, bulk: Arc<BulkServer>) {
     .detach();
 }
 
-/// The windows of this node, one after the other.
+/// The consecutive measurement windows that feed the adaptive throttle.
 struct Windows {
     machine: Adaptive,
     began: Instant,
     calls_before: Vec<u64>,
-    /// Bytes sent and received before it.
+    /// Bytes sent and received before the current window.
     before: (u64, u64),
-    /// Bytes of old copies removed before it.
+    /// Bytes of old copies removed before the current window.
     removed_before: u64,
-    /// In the one before there were copies.
+    /// Whether any bytes were copied in the previous window.
     copying: bool,
 }
 
@@ -84,24 +84,24 @@ impl Windows {
         }
     }
 
-    /// Of the window that goes on.
+    /// Time left in the current window.
     fn left(&self) -> Duration {
         Duration::from_millis(WINDOW_MS).saturating_sub(self.began.elapsed())
     }
 
-    /// Until it is looked at again.
+    /// Time until the next check of the current window.
     fn next_look(&self) -> Duration {
         let most = if self.copying { LOOK } else { Duration::MAX };
         self.left().min(most)
     }
 
-    /// Bytes copied in it, in the direction in which there were more: the limit is one for each. Of a node that sends and
-    /// receives at once it would bind neither, were it reckoned from the sum.
+    /// Bytes copied in the current window, in the busier direction. The limit applies to each direction separately, so
+    /// one derived from the sum would restrict neither.
     fn copied_bytes(&self, now: (u64, u64)) -> u64 {
         (now.0 - self.before.0).max(now.1 - self.before.1)
     }
 
-    /// Whether it ends because copies that were alone are not any more.
+    /// Whether the window ends early, because client requests have begun to compete with the copies.
     fn are_met(&self, core: &Core, bulk: &BulkServer) -> bool {
         let copied_bytes = self.copied_bytes(copied(core, bulk));
         copied_bytes > 0 && {
@@ -110,7 +110,8 @@ impl Windows {
         }
     }
 
-    /// Ends it, and begins the next. `set`: the limit of the metadata; where there is none, the machine's is in force.
+    /// Ends the current window and starts the next. `set` is the metadata's limit; without one, the adaptive limit
+    /// applies.
     fn end(&mut self, core: &Core, bulk: &BulkServer, set: Option<u64>) -> Limits {
         let pace = &core.ctx.pace;
         let (samples, p99_us) = pace.foreground.since(&mut self.calls_before);

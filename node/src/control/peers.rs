@@ -1,7 +1,6 @@
 //! Calls to other nodes' control cores.
 //!
-//! What this file keeps true: each call has a deadline; a connection that is of no more use is
-//! given up, so that the next call makes a new one.
+//! Invariants: each call has a deadline; a broken connection is dropped, so that the next call makes a new one.
 
 use super::Core;
 use crate::limits;
@@ -17,8 +16,8 @@ use narad_wire::read_fields;
 use narad_wire::rpc;
 use std::time::Duration;
 
-/// Number of the question among Raft's messages, far from those of Raft itself. It is answered
-/// from the disk, also by a node that takes none of Raft's messages yet.
+/// The message kind of the bootstrap query for a founder's disk state, far from Raft's own kinds. Even a node that
+/// accepts no Raft messages yet answers it.
 pub(super) const ASK_KIND: u16 = 1_000;
 
 /// How long one call may take.
@@ -40,7 +39,7 @@ fn noted<T>(pool: &PeerPool, addr: &str, result: Result<T, WireError>) -> Result
     })
 }
 
-/// Who answers at `addr`, and the time of its clock; older releases do not tell that.
+/// Fetches the id and wall clock time of the node at `addr`. Older releases report no time.
 pub(super) async fn call_identity(
     peers: &PeerPool,
     addr: &str,
@@ -59,7 +58,8 @@ pub(super) async fn call_identity(
     noted(peers, addr, answer.await)
 }
 
-/// The node at `addr`, unless it is of another cluster. The wait is short: there are others to ask.
+/// Connects to the node at `addr`, unless it belongs to another cluster. The timeout is short, since other addresses
+/// can be tried.
 pub(super) async fn whoever_is_at(
     peers: &PeerPool,
     addr: &str,
@@ -97,7 +97,7 @@ impl Core {
         noted(&self.peers, addr, answer.await)
     }
 
-    /// A heartbeat to the leader.
+    /// Sends a heartbeat to the leader.
     pub(super) async fn call_heartbeat(
         &self,
         node: &NodeId,
@@ -119,7 +119,7 @@ impl Core {
         noted(&self.peers, addr, answer.await)
     }
 
-    /// Registers this node at whoever answers at `addr`; also which cluster that is.
+    /// Registers this node through the node at `addr`. Returns the registration's log index and the cluster id.
     pub(super) async fn call_join(
         &self,
         addr: &str,
@@ -128,7 +128,7 @@ impl Core {
         let (_, peer) = whoever_is_at(&self.peers, addr).await?;
         let mut call = peer.join_request();
         write_join(call.get().init_request(), request);
-        // A join whose answer is late is asked for again, which changes nothing.
+        // Joining is idempotent, so a request that times out is simply retried.
         let limit = Duration::from_millis(limits::JOIN_CALL_MS);
         let answer = rpc::call(limit, call.send(), |results| {
             convert::check(results.has_error(), results.get_error())?;
@@ -139,7 +139,7 @@ impl Core {
         noted(&self.peers, addr, answer.await)
     }
 
-    /// What a founder has on its disk; see [`super::founding`].
+    /// Fetches a founding member's disk state; see [`super::founding`].
     pub(super) async fn call_founding(
         &self,
         node: &NodeId,
@@ -167,7 +167,7 @@ impl Core {
         noted(&self.pool, addr, answer.await)
     }
 
-    /// What the node at `addr` would plan, as it is or with `draining` drained.
+    /// Fetches the rebalance plan from the node at `addr`, or a dry run of draining the node `draining`.
     pub(super) async fn call_plan(
         &self,
         addr: &str,
@@ -197,7 +197,7 @@ impl Core {
         noted(&self.pool, addr, answer)
     }
 
-    /// What giving up a node would lose, as the node at `addr` sees it.
+    /// Fetches from the node at `addr` a preview of the data that forgetting the node `id` would lose.
     pub(super) async fn call_loss(&self, addr: &str, id: &NodeId) -> Result<LossView, WireError> {
         let mut call = self.pool.node(addr).await?.forget_request();
         call.get().set_node(id.as_str());

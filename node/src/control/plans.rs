@@ -1,7 +1,7 @@
-//! Plans as operators see them: steps with sizes, what comes later, and why there is not more.
+//! Formats rebalance and drain plans for operators: current and later moves with their sizes, and what blocks others.
 //!
-//! What this file keeps true: only a leader shows a plan, because only it knows the disks; a list that is cut
-//! short says how much there is in all; topics have their names.
+//! Invariants: only a leader shows a plan, because only it knows the disks; a truncated list states its total; topics
+//! are shown by name.
 
 use super::Core;
 use crate::limits;
@@ -15,7 +15,7 @@ use narad_wire::error::{ErrorCode, WireError, WireFault};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-/// No plan can be told where no leader is known, or too many ask for one.
+/// The error for a plan request when no leader is known, or too many requests are being forwarded.
 pub(super) fn no_leader() -> WireFault {
     WireFault::new(
         ErrorCode::Unavailable,
@@ -27,7 +27,7 @@ pub(super) fn no_leader() -> WireFault {
     .retry_after_ms(500)
 }
 
-/// Why the leader gave no plan: what it said, or that it cannot be reached.
+/// The error for a failed plan request: the leader's own error, or that the leader is unreachable.
 pub(super) fn unanswered(error: WireError) -> WireFault {
     match error {
         WireError::Fault(_) | WireError::Protocol { .. } => error.into_fault(),
@@ -36,7 +36,7 @@ pub(super) fn unanswered(error: WireError) -> WireFault {
 }
 
 impl Core {
-    /// The plan of draining `node` off, with what holds it and what keeps it from ending.
+    /// The plan for draining `node`, with everything that delays or blocks its removal.
     pub(super) fn drain_plan_view(&self, node: &NodeId) -> PlanView {
         let state = self.state();
         let plan = self.plan_drained(&state, node);
@@ -52,7 +52,7 @@ impl Core {
         let blocks = drain_blocks(&drained, node, &holds, group.view());
         view.blocked
             .extend(blocks.iter().map(|block| format!("{node} {block}")));
-        // What the notes of the plan have told already.
+        // Drop the blockers that the plan's notes already mention.
         holds.retain(|hold| {
             !matches!(
                 hold,
@@ -126,12 +126,12 @@ fn note(state: &MetaState, note: &PlanNote) -> String {
     };
     let partition = format!("{}/{}", topic_name(state, *key), key.partition);
     let mut text = String::new();
-    // A text takes whatever is written to it.
+    // Writing to a `String` cannot fail.
     let _ = manual_target_dead(&mut text, &partition, target);
     text
 }
 
-/// The holds in words. Leadership is moved away last, so it is named only when nothing else holds.
+/// Describes the blockers of a drain. Leadership is transferred last, so it is listed only if nothing else blocks.
 pub(super) fn shown(holds: &[DrainHold]) -> Vec<String> {
     let last = |hold: &DrainHold| matches!(hold, DrainHold::Leader);
     let only = holds.iter().all(last);

@@ -1,8 +1,7 @@
-//! Proposals and barriers of this node.
+//! Sends this node's Raft proposals and read barriers to the leader, with retries.
 //!
-//! What this file keeps true: a command is sent again only while it certainly was not proposed;
-//! every other end without an answer is "unknown"; an answered command is applied here too before
-//! the caller hears of it.
+//! Invariants: a command is sent again only while it certainly was not proposed; every other failure is reported as
+//! "unknown"; a successful command is applied on this node before the call returns.
 
 use super::Core;
 use super::machine::{decode, encode};
@@ -15,19 +14,19 @@ use narad_wire::error::{ErrorCode, WireError};
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
-/// One attempt that gave no answer.
+/// Why one attempt to propose a command failed.
 enum Attempt {
     /// Certainly not proposed.
     NotProposed {
         reason: String,
-        /// Who leads, if the one who was asked said so.
+        /// The current leader, if the response named one.
         leader: Option<(NodeId, String)>,
     },
     /// Perhaps proposed.
     Unknown(String),
 }
 
-/// Growing pauses between attempts, within one bound.
+/// Exponential backoff between attempts, with an overall deadline.
 pub(super) struct Retry {
     until: Instant,
     pause: Duration,
@@ -53,7 +52,7 @@ impl Retry {
 }
 
 impl Core {
-    /// Proposes through the leader, wherever it is; applied here when answered.
+    /// Proposes a command through the current leader, and waits until this node has applied it.
     pub(super) async fn propose(self: &Rc<Self>, command: Command) -> Proposed {
         let mut retry = Retry::within(limits::PROPOSE_RETRY_MS);
         let mut hint = None;
@@ -106,12 +105,12 @@ impl Core {
             .map_err(|error| self.classify(&leader, &addr, error))
     }
 
-    /// What a failed call says about the proposal.
+    /// Classifies a failed call: the command was certainly not proposed, or the outcome is unknown.
     fn classify(&self, leader: &NodeId, addr: &str, error: WireError) -> Attempt {
         let not_proposed = match &error {
             WireError::Connect { .. } => true,
             WireError::Fault(fault) => match fault.code {
-                // Answered before anything was proposed.
+                // The leader returns these errors before it proposes anything.
                 ErrorCode::NotLeader
                 | ErrorCode::Unavailable
                 | ErrorCode::Busy
@@ -208,7 +207,7 @@ impl Core {
         }
     }
 
-    /// A barrier that was not passed, for whoever asked. A barrier changes nothing, so it is never
+    /// Converts a failed read barrier into the caller's error. A barrier changes nothing, so its outcome is never
     /// "unknown".
     pub(super) fn unconfirmed(&self, error: BarrierError) -> ProposeError {
         match error {

@@ -1,6 +1,6 @@
 //! Finding members by id when their registered addresses fail; [`narad_core::reach`] decides.
 //!
-//! What this file keeps true: nobody is asked while all members answer; only a node of this cluster is believed.
+//! Invariants: no address is probed while all members respond; only responses from nodes of this cluster are trusted.
 
 use super::Core;
 use crate::limits;
@@ -16,14 +16,14 @@ use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 use tokio::sync::Notify;
 
-/// What this process has found out about the others; each map has at most one entry a member.
+/// The addresses and connections by which other members are reached. Each map has at most one entry per member.
 #[derive(Default)]
 pub(super) struct Reach {
     detours: RefCell<Detours>,
     /// Members that did not answer since the last search, with their registered addresses.
     missed: RefCell<BTreeMap<NodeId, String>>,
     wanted: Notify,
-    /// Addresses with which members have tried to register: nobody's `--peers` names those that joined later.
+    /// Addresses with which members have tried to register: `--peers` does not list members that joined later.
     offered: RefCell<BTreeMap<NodeId, String>>,
     /// The connection of each member that was heard last, and when.
     speakers: RefCell<BTreeMap<NodeId, (Weak<Sender>, Instant)>>,
@@ -44,7 +44,7 @@ impl Reach {
             .to_owned()
     }
 
-    /// A message to a member has failed.
+    /// Records that a message to a member has failed, which triggers a search for its address.
     pub(super) fn missed(&self, state: &MetaState, id: &str, known: &str) {
         let id = NodeId(id.to_owned());
         let addr = registered(state, &id, known).to_owned();
@@ -53,7 +53,7 @@ impl Reach {
     }
 }
 
-/// Searches for members that are missed, for as long as the process runs.
+/// Searches for the addresses of unreachable members, for as long as the process runs.
 pub(super) fn start(core: Rc<Core>) {
     glommio::spawn_local(async move {
         loop {
@@ -89,7 +89,7 @@ impl Core {
         }
     }
 
-    /// Notes where a member says that it is, also while nobody can register it.
+    /// Remembers the address in a member's join request, even while there is no leader to register it.
     pub(super) fn note_offer(&self, request: &JoinRequest) {
         if request.heritage.has_log
             && request.addr.len() <= narad_core::defaults::MEMBER_TEXT_MAX
@@ -97,7 +97,7 @@ impl Core {
         {
             let mut offered = self.reach.offered.borrow_mut();
             let state = self.state();
-            // Who is registered there needs no second way.
+            // A member that is registered at the offered address needs no alternative one.
             offered.retain(|id, addr| {
                 !state.removed.contains_key(id) && registered(&state, id, "") != addr
             });
@@ -107,7 +107,7 @@ impl Core {
         }
     }
 
-    /// Notes that a process is heard; false while another one speaks for its id.
+    /// Records a message from a peer process. Returns `false` while another process is active under the same node id.
     pub(super) fn hear(&self, sender: &Arc<Sender>) -> bool {
         let timings = &self.ctx.config.timings;
         // A living process sends a heartbeat or asks for votes within this time.

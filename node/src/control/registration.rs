@@ -1,8 +1,8 @@
-//! How this process becomes (again) a member of its cluster, and finds out that it is none.
+//! Registers this process with its cluster at every start, and detects when the node has been removed.
 //!
-//! What this file keeps true: every start registers a new incarnation through the leader; before a
-//! barrier of this start is applied nothing is confirmed, so no partition is opened for appending;
-//! a node that was removed, or whose disk is another one, ends with a clear error.
+//! Invariants: every start registers a new incarnation through the leader; before a read barrier of this start is
+//! applied nothing is confirmed, so no partition is opened for appending; a node that was removed, or whose disk is
+//! another one, ends with a clear error.
 
 use super::founding::Founding;
 use super::propose::Retry;
@@ -20,7 +20,7 @@ use std::time::Duration;
 pub(crate) mod refused {
     /// The member was removed.
     pub(crate) const REMOVED: &str = "member_removed";
-    /// The member was given up while it was dead.
+    /// An operator removed the dead member with `narad cluster forget`.
     pub(crate) const FORGOTTEN: &str = "member_forgotten";
     /// Another data directory is known under the id.
     pub(crate) const OTHER_DISK: &str = "other_disk";
@@ -30,7 +30,7 @@ pub(crate) mod refused {
     pub(crate) const REPLACED: &str = "old_incarnation";
     /// The data directory belongs to another cluster.
     pub(crate) const OTHER_CLUSTER: &str = "other_cluster";
-    /// The data directory holds metadata that was lost with a quorum that was replaced.
+    /// The data directory holds metadata that a quorum recovery has discarded.
     pub(crate) const DIVERGED: &str = "diverged";
 }
 
@@ -49,7 +49,7 @@ async fn keep_registered(core: &Rc<Core>) -> Result<(), ControlError> {
     let mut registered = core.registered.subscribe();
     loop {
         let index = match register(core, founder).await {
-            // It was a member in this life, so its decommission was completed.
+            // The node was a member earlier in this run, so its decommission has completed.
             Err(ControlError::Removed(id)) if *core.confirmed.borrow() => {
                 return Err(ControlError::Left(id));
             }
@@ -58,7 +58,7 @@ async fn keep_registered(core: &Rc<Core>) -> Result<(), ControlError> {
         tracing::debug!(%index, "registered");
         core.registered.send_replace(true);
         if !confirm(core, index).await {
-            // It may have been removed meanwhile: then no log comes, and only a registration tells it.
+            // If this node was removed meanwhile, it gets no Raft log, and only registering again reveals that.
             glommio::timer::sleep(Duration::from_millis(limits::RETRY_MAX_MS)).await;
             continue;
         }
@@ -70,18 +70,18 @@ async fn keep_registered(core: &Rc<Core>) -> Result<(), ControlError> {
     }
 }
 
-/// As what this process asks to be registered.
+/// The role in which this process registers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Entry {
-    /// A member, a joiner, or a founder that has founded.
+    /// An existing member, a joining node, or a founder that has bootstrapped the cluster.
     Member,
     /// A founder with an empty disk, of a cluster that exists.
     LateFounder,
 }
 
-/// Decides whether Raft's messages may be taken.
+/// Bootstraps the cluster if necessary, and decides whether this node may accept Raft messages.
 async fn enter(core: &Rc<Core>) -> Result<Entry, ControlError> {
-    // A restored node founds nothing, and hears Raft once it is registered.
+    // A restored node never bootstraps a cluster, and accepts Raft messages once it is registered.
     if !core.part.get().votes() {
         return Ok(Entry::Member);
     }
@@ -92,7 +92,7 @@ async fn enter(core: &Rc<Core>) -> Result<Entry, ControlError> {
     }
     match &core.ctx.config.start {
         Start::Restart => Err(ControlError::NeverMember),
-        // The registration below decides.
+        // A joining node accepts Raft messages once it has registered.
         Start::Join(_) => Ok(Entry::Member),
         Start::Found(founders) => match core.found(founders).await? {
             Founding::Founded => Ok(Entry::Member),
@@ -117,13 +117,13 @@ fn request(core: &Core, founder: bool) -> JoinRequest {
     }
 }
 
-/// Registers through whoever leads; asks for ever, because a member has nothing else to do.
+/// Registers with the leader. Retries indefinitely, because an unregistered node can do nothing else.
 async fn register(core: &Rc<Core>, founder: bool) -> Result<RaftIndex, ControlError> {
     let mut last_told = String::new();
     loop {
         let mut retry = Retry::within(limits::PROPOSE_RETRY_MS);
         loop {
-            // Made anew each time: what is committed here may have grown.
+            // Rebuild the request each time, since this node's applied index may have advanced.
             let request = request(core, founder);
             let error = match attempt(core, &request).await {
                 Ok(index) => {
@@ -161,7 +161,7 @@ async fn register(core: &Rc<Core>, founder: bool) -> Result<RaftIndex, ControlEr
     }
 }
 
-/// One round over everybody who may lead or know the leader.
+/// Tries to register once at each address that may be the leader or redirect to it.
 async fn attempt(core: &Rc<Core>, request: &JoinRequest) -> Result<RaftIndex, WireError> {
     if core.leads() {
         return Ok(core.take_join(request.clone()).await?);
@@ -171,7 +171,7 @@ async fn attempt(core: &Rc<Core>, request: &JoinRequest) -> Result<RaftIndex, Wi
         "no leader is known; a majority of the voters must run",
     ));
     if core.is_restored_alone() {
-        // It is about to elect itself. Any other leader is one of a second cluster.
+        // This node is about to elect itself. Any other leader belongs to a second cluster.
         return Err(last);
     }
     let mut asked = BTreeSet::new();
@@ -209,15 +209,15 @@ async fn attempt(core: &Rc<Core>, request: &JoinRequest) -> Result<RaftIndex, Wi
     Err(refusal.unwrap_or(last))
 }
 
-/// Whether a node of another cluster has answered. That is an address that is wrong, and not the end of
-/// a member, whose own cluster may only be down.
+/// Whether a node of another cluster has answered. That means a wrong address, and is not fatal for a member, whose
+/// own cluster may only be down.
 fn strange(error: &WireError) -> bool {
     error
         .fault()
         .is_some_and(|fault| fault.detail == refused::OTHER_CLUSTER)
 }
 
-/// Whom to ask, the likeliest leader first; never this node itself.
+/// The addresses at which to register, the likeliest leader first; never this node itself.
 pub(super) fn candidates(core: &Core) -> Vec<String> {
     let mut list = Vec::new();
     list.extend(core.leader().map(|(_, addr)| addr));
@@ -225,7 +225,7 @@ pub(super) fn candidates(core: &Core) -> Vec<String> {
     list.extend(state.members.values().map(|member| member.addr.clone()));
     let membership = core.raft.membership();
     for peers in [&membership.voters, &membership.learners] {
-        // Who was removed knows nothing any more.
+        // Removed nodes do not know the current leader.
         let stay = peers.iter().filter(|(id, _)| {
             !state
                 .removed
@@ -251,13 +251,13 @@ pub(super) fn candidates(core: &Core) -> Vec<String> {
     list
 }
 
-/// Whether a refusal is the end of this process.
+/// The fatal error for a refused registration; `None` if the registration should be retried.
 fn verdict(core: &Core, fault: &WireFault) -> Option<ControlError> {
     let id = core.id().to_string();
     match fault.detail.as_str() {
         refused::FORGOTTEN => Some(ControlError::Forgotten(id)),
         refused::REMOVED => Some(ControlError::Removed(id)),
-        // Refused before anything was asked: only removed nodes are.
+        // Only removed nodes are refused as early as the connection setup.
         _ if fault.code == ErrorCode::NotMember => Some(ControlError::Removed(id)),
         refused::OTHER_CLUSTER if !core.heritage().has_log => Some(ControlError::Stranger {
             id,
@@ -277,7 +277,7 @@ fn verdict(core: &Core, fault: &WireFault) -> Option<ControlError> {
     }
 }
 
-/// Confirms what is applied here through a barrier, once a start. False: not yet.
+/// Confirms with a read barrier that this node's metadata is current. Returns `false` if that must be retried.
 async fn confirm(core: &Rc<Core>, registered: RaftIndex) -> bool {
     let limit = Duration::from_millis(limits::BARRIER_RETRY_MS);
     // A joiner receives the log only now.

@@ -1,7 +1,7 @@
-//! What other executors, the admin port and peers ask the control core.
+//! Dispatches the requests that other executors, the admin port and peers send to the control core.
 //!
-//! What this file keeps true: requests never wait behind each other's network calls; Raft's own
-//! messages have a bound of their own, so that a flood of proposals cannot cost an election.
+//! Invariants: requests never wait behind each other's network calls; Raft's own messages have a bound of their own,
+//! so that a flood of proposals cannot cost an election.
 
 use super::{ControlError, Core};
 use crate::limits;
@@ -16,7 +16,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{Semaphore, mpsc};
 
-/// Takes requests until all who could send one are gone.
+/// Serves requests until all senders are dropped.
 pub(super) fn start(core: Rc<Core>, mut requests: mpsc::Receiver<ControlRequest>) {
     let raft_calls = Arc::new(Semaphore::new(limits::RAFT_IN_FLIGHT));
     let calls = Arc::new(Semaphore::new(limits::CONTROL_IN_FLIGHT));
@@ -53,7 +53,7 @@ pub(super) fn start(core: Rc<Core>, mut requests: mpsc::Receiver<ControlRequest>
     .detach();
 }
 
-/// Refuses all requests while there is no Raft to ask, and notes which kind of node has `called`.
+/// Refuses all requests until Raft has started, and records in `called` whether a leader or a candidate sent any.
 pub(super) async fn refuse_all(
     requests: &mut mpsc::Receiver<ControlRequest>,
     called: &std::cell::Cell<Heard>,
@@ -75,7 +75,7 @@ pub(super) async fn refuse_all(
     }
 }
 
-/// Answers a request that is not taken; `why` completes a sentence about the control core.
+/// Rejects a request; `why` completes a sentence about the control core.
 fn refuse(request: ControlRequest, why: &str) {
     let reason = format!("the control core {why}");
     let busy = || {
@@ -106,7 +106,7 @@ fn refuse(request: ControlRequest, why: &str) {
     }
 }
 
-/// The asker may have gone: then the answer is for nobody.
+/// Sends a response, which is dropped if the requester has gone.
 fn send<T>(answer: Answer<T>, value: T) {
     let _ = answer.send(value);
 }
@@ -141,7 +141,7 @@ async fn answer(core: &Rc<Core>, request: ControlRequest) {
             answer,
         } => match core.foreign(beat.cluster) {
             None => {
-                // Answered in any case: that is how a replaced process finds out.
+                // Always respond: the response tells a replaced process that it is no longer registered.
                 core.hear(&sender);
                 reply(answer, core.take_beat(beat)).await;
             }

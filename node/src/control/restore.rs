@@ -1,7 +1,8 @@
-//! How a node on a restored copy gets back into Raft; [`narad_core::restore`] has the rules.
+//! How a node that was restored from a backup rejoins Raft; [`narad_core::restore`] has the rules.
 //!
-//! What this file keeps true: Raft does not run on the copy's log. That log is set aside only after a leader, confirmed
-//! by a majority without this node, has taken the node out; a leader does not do so while it hears the original.
+//! Invariants: Raft does not run on the backup's log. That log is set aside only after a leader, confirmed by a
+//! majority without this node, has removed the node from Raft; a leader does not do so while the original node is
+//! still active.
 
 use super::join::{not_changed, unproposed};
 use super::peers::whoever_is_at;
@@ -26,11 +27,12 @@ use std::collections::BTreeSet;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-/// Where a node stands before its Raft starts. Both cases carry addresses of members that its log does not name.
+/// A node's membership status before its Raft starts. Both cases carry addresses of members that its log does not
+/// name.
 pub(super) enum Entered {
-    /// It takes this part in Raft.
+    /// The node is a member, and participates in Raft to this extent.
     Member(Part, Vec<String>),
-    /// The cluster has removed it since the copy was made.
+    /// The cluster has removed the node since the backup was made.
     Removed(ControlError, Vec<String>),
 }
 
@@ -38,7 +40,8 @@ fn failed(error: impl ToString) -> ControlError {
     ControlError::Raft(error.to_string())
 }
 
-/// Prepares the Raft directory for this start. `called` tells of the Raft messages that arrive meanwhile.
+/// Prepares the Raft directory for this start. `called` records the senders of the Raft messages that arrive
+/// meanwhile.
 pub(super) async fn enter(
     ctx: &NodeContext,
     peers: &PeerPool,
@@ -60,7 +63,7 @@ pub(super) async fn enter(
     }
     let saved = match rescue::look(&root.join("raft"), id).await {
         Ok(standing) => standing.members,
-        // Nothing of it is needed but addresses, which `peers` or `join` have too.
+        // Only addresses are needed from the log, and the `peers` or `join` setting has those too.
         Err(RescueError::Empty | RescueError::Store(StoreError::Corrupt { .. })) => {
             Default::default()
         }
@@ -121,7 +124,7 @@ pub(crate) async fn detach(
     .await
 }
 
-/// What a log says about its being cut.
+/// Builds the command that records a quorum recovery, with the last log position that was kept.
 pub(crate) fn recovered(standing: &Standing) -> Command {
     let kept = LogPoint {
         term: RaftTerm(standing.last_term),
@@ -168,7 +171,7 @@ async fn rejoin(
     Ok(Entered::Member(Part::Learning, addrs))
 }
 
-/// A return that was cut short begins again: its log may end anywhere in the cluster's history.
+/// Undoes an interrupted rejoin, whose new Raft log may end anywhere in the cluster's history.
 fn put_back(root: &Path) -> std::io::Result<()> {
     let (aside, raft) = (root.join(SET_ASIDE), root.join("raft"));
     if !aside.exists() {
@@ -180,7 +183,8 @@ fn put_back(root: &Path) -> std::io::Result<()> {
     std::fs::rename(aside, raft)
 }
 
-/// The leader that has done it, and its term. `more` gives the addresses that may be asked by now.
+/// Asks the leader to remove this restored node from Raft, and returns that leader and its term. `more` supplies
+/// further addresses to try.
 async fn be_taken_out(
     ctx: &NodeContext,
     peers: &PeerPool,
@@ -284,12 +288,13 @@ impl Core {
         if id == self.id() || self.registered_process_answers(id).await {
             return Err(running.detail(refused::ORIGINAL_RUNS));
         }
-        // After a lease's time of silence the original, should it live, appends to nothing that moves.
+        // If the original node is alive but silent for this long, its lease to append to moving partitions has
+        // expired.
         let silent_ms = self.clock.borrow().silent_ms(mono_ms(), id);
         if silent_ms.is_some_and(|ms| ms <= self.ctx.config.timings.move_lease_ms) {
             return Err(running);
         }
-        // Also when it is out already: only a change that ends shows that no other one is half done.
+        // Do this even if the node is already removed: only a completed change proves that no other is half done.
         self.expel(id).await.map_err(|error| not_changed(&error))?;
         tracing::warn!(%id, "a node on a restored copy is taken out of Raft; it comes back as a learner");
         self.raft.confirm_leadership().await.map_err(unconfirmed)
@@ -308,7 +313,8 @@ impl Core {
         answer.is_ok_and(|incarnation| incarnation == member.incarnation.0)
     }
 
-    /// This node has applied its own registration, and so all that the original had confirmed.
+    /// Lets a restored node vote again. It has applied its own registration, and so every entry that the original node
+    /// had acknowledged.
     pub(super) async fn caught_up(&self) {
         if self.part.get() != Part::Learning {
             return;

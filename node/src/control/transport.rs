@@ -1,7 +1,7 @@
 //! Raft's messages over the peer interface.
 //!
-//! What this file keeps true: a message goes to the node that it is for or to nobody (the pool
-//! checks who answers), each within Raft's own deadline, and none is retried here.
+//! Invariants: a message reaches only its intended node (the pool checks the peer's id), each within Raft's own
+//! deadline, and none is retried here.
 
 use super::reach::Reach;
 use crate::context::NodeContext;
@@ -55,7 +55,8 @@ impl PeerTransport {
     }
 }
 
-/// Reports a member as missed unless it has answered: Raft drops a call to a silent address before it fails.
+/// Reports a member as unreachable on drop unless it has answered: Raft drops a call to a silent address before it
+/// fails.
 struct Awaited<'a> {
     transport: &'a PeerTransport,
     target: &'a str,

@@ -1,7 +1,7 @@
-//! What operators see: members with roles and what holds their removal, and the plan.
+//! Cluster status for operators: the members with their roles and removal blockers, and the rebalance plan.
 //!
-//! What this file keeps true: every node answers from what it has applied; what only the leader
-//! knows (what nodes have told it) is shown by the leader and forwarded to it by the others.
+//! Invariants: every node answers from its applied metadata; only the leader has the heartbeat reports, so other nodes
+//! forward requests that need them.
 
 use super::plans::{shown, topic_name};
 use super::registration::refused;
@@ -19,7 +19,7 @@ use narad_wire::error::{ErrorCode, WireFault};
 use std::rc::Rc;
 use std::time::Duration;
 
-/// What a member's own entry in the metadata says.
+/// Builds a member's view from its metadata entry alone.
 pub(crate) fn registered(member: &Member) -> MemberView {
     MemberView {
         id: member.id.0.clone(),
@@ -39,7 +39,7 @@ pub(crate) fn registered(member: &Member) -> MemberView {
 }
 
 impl Core {
-    /// The members, asked of the leader where there is one: it alone knows what nodes have told.
+    /// Lists the members, through the leader if there is one, since only the leader has the heartbeat reports.
     pub(super) async fn members(&self) -> Result<MembersView, WireFault> {
         if self.leads() {
             return Ok(self.members_view(!self.confirmed().await));
@@ -56,8 +56,8 @@ impl Core {
         }
     }
 
-    /// Whether a majority confirms what is applied here: a leader that was cut off takes itself for one still. Answers
-    /// before whoever waits for a view gives up.
+    /// Whether a majority confirms this node's metadata: a partitioned leader still believes that it leads. Returns
+    /// before the caller's request times out.
     async fn confirmed(&self) -> bool {
         let limit = Duration::from_millis(limits::VIEW_CONFIRM_MS);
         self.raft.barrier(limit).await.is_ok()
@@ -82,7 +82,7 @@ impl Core {
         let status = self.raft.status();
         let holdings = state.holdings();
         let leader = status.leader.map(|(id, _)| id).unwrap_or_default();
-        // A leader that no majority confirms leads nobody.
+        // Do not show this node as leader if no majority confirms it.
         let leader = if local && leader == self.id().as_str() {
             String::new()
         } else {
@@ -152,7 +152,7 @@ impl Core {
             let asked = self.call_plan(&addr, draining.as_ref()).await;
             return asked.map_err(plans::unanswered);
         }
-        // Who does not lead says so at once, and a majority may confirm another leader meanwhile.
+        // Check leadership twice: to fail fast, and because the barrier may have gone through a new leader.
         if !self.leads() || !self.confirmed().await || !self.leads() {
             return Err(plans::no_leader());
         }
@@ -166,7 +166,7 @@ impl Core {
         })
     }
 
-    /// What giving up `node` would lose, asked of the leader, who knows what it told.
+    /// Previews the data that forgetting `node` would lose. Forwarded to the leader, which has the node's last report.
     pub(super) async fn loss_view(self: &Rc<Self>, node: NodeId) -> Result<LossView, WireFault> {
         if let Some((addr, _forwarded)) = self.whom_to_ask() {
             let asked = self.call_loss(&addr, &node).await;
@@ -201,9 +201,8 @@ impl Core {
     }
 }
 
-/// Fails when `node` is no member. That it is gone, nothing takes back; not knowing it counts only behind a
-/// barrier: a node that has just started, or was cut off, knows too few. `barrier` is the caller's way to one, run
-/// only where it is needed.
+/// Fails if `node` is not a member. A removal is final, but an unknown id is rechecked after `barrier`, since a node
+/// that has just started or was partitioned may have stale metadata. `barrier` is awaited only in that case.
 pub(crate) async fn known(
     ctx: &NodeContext,
     node: &NodeId,
@@ -221,7 +220,7 @@ pub(crate) async fn known(
     Err(no_member(&state, node))
 }
 
-/// Why `node` is no member, by a state that is known to be current.
+/// The error that explains why `node` is not a member. `state` must be current.
 fn no_member(state: &MetaState, node: &NodeId) -> WireFault {
     let fault = |text: String| WireFault::new(ErrorCode::NotMember, text);
     if state.forgotten.contains(node) {
@@ -240,7 +239,7 @@ fn no_member(state: &MetaState, node: &NodeId) -> WireFault {
     fault(format!("there is no member {node}")).hint("see narad cluster members for the ids")
 }
 
-/// What is answered about a member that this node does not know, while it may only be behind.
+/// The error for an unknown member id while this node's metadata may be stale.
 fn not_current(why: ProposeError) -> WireFault {
     let text = format!("this node cannot tell who the members are now: {why}");
     WireFault::new(ErrorCode::Unavailable, text)
@@ -270,7 +269,7 @@ fn lost_copies(state: &MetaState, node: &NodeId) -> Vec<LostCopyView> {
     copies
 }
 
-/// What an operator should know before a node is given up.
+/// Warnings for an operator who is about to forget a node.
 fn loss_notes(state: &MetaState, node: &NodeId, lost: &[LostPartitionView]) -> Vec<String> {
     let mut notes = Vec::new();
     if state.is_alive(node) {
@@ -298,7 +297,7 @@ fn loss_notes(state: &MetaState, node: &NodeId, lost: &[LostPartitionView]) -> V
     notes
 }
 
-/// Why `node` cannot be given up although there are receivers, and what to do about it.
+/// Explains why `node` cannot be forgotten when no member may inherit one of its partitions, and what to do about it.
 pub(crate) fn heirless(state: &MetaState, node: &NodeId) -> Option<String> {
     let keys = state.heirless(node);
     let first = keys.first()?;

@@ -1,4 +1,4 @@
-//! An operator's questions and orders about one topic, as every shard of the cluster gets them.
+//! An operator's queries and commands for one topic, which are sent to every shard of the cluster.
 //!
 //! They cross the wire as JSON, so names here are an interface between releases: fields are only added.
 
@@ -10,46 +10,46 @@ use serde::{Deserialize, Serialize};
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Most jobs of one answer: a page or a screen shows fewer.
+/// Most jobs in one response; a web page or a terminal shows fewer.
 pub(crate) const JOBS_MAX: usize = 1_000;
 
-/// A record's place in its topic.
+/// A record's partition and offset.
 pub type Place = (PartitionIndex, Offset);
 
-/// An order with its topic.
+/// An operator's command, with the topic that it applies to.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct QueueOrder {
     /// The topic.
     pub topic: TopicId,
-    /// The shard first applies the metadata up to here.
+    /// The shard waits until this metadata index is applied before it runs the command.
     pub applied: RaftIndex,
-    /// What to do.
+    /// The command.
     pub what: Order,
 }
 
-/// What a shard is to do.
+/// An operator's command or query that a shard runs on a topic.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Order {
-    /// Let the deliveries end that began under earlier settings.
+    /// Wait for the deliveries that began under the topic's earlier settings to finish.
     Follow,
     /// Count the topic's records in the ingress WALs. With `wait`, count only those that are not delivered in time.
     Ingress {
         /// Whether to wait for their delivery.
         wait: bool,
     },
-    /// Ack everything below these ends. An order that comes late cannot touch later records.
+    /// Ack all records below these offsets. A delayed command therefore cannot purge newer records.
     Purge {
         /// Each partition's epoch and end.
         ends: BTreeMap<PartitionIndex, (Epoch, Offset)>,
     },
-    /// Tell who has called, and who holds what.
+    /// List the recent consumers and the leases that each holds.
     Consumers,
     /// List unfinished records.
     Jobs {
-        /// Only those in this state.
+        /// Only records in this state.
         state: JobState,
-        /// The first place.
+        /// The partition and offset at which the list starts.
         from: Place,
         /// The last partition.
         last: PartitionIndex,
@@ -60,46 +60,46 @@ pub enum Order {
     Settle {
         /// The record.
         place: Place,
-        /// What becomes of it.
+        /// The action to apply to the record.
         action: JobAction,
-        /// Who has ordered that, for a dead letter's story.
+        /// The user who gave the command, for the dead-letter headers.
         by: String,
     },
-    /// End the unfinished records that have a dedup id.
+    /// Cancel the unfinished records with a given dedup id.
     Cancel {
-        /// Their partition.
+        /// The records' partition.
         partition: PartitionIndex,
-        /// Their key.
+        /// The records' key.
         key: Option<Vec<u8>>,
         /// The id.
         dedup_id: Vec<u8>,
     },
 }
 
-/// The leases of one holder.
+/// A summary of the leases that one consumer holds.
 #[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
 pub struct Holding {
-    /// Their number.
+    /// The number of leases.
     pub records: u64,
-    /// The age in ms and the place of the oldest.
+    /// The oldest lease's age in ms, and its partition and offset.
     pub oldest: (u64, Place),
 }
 
-/// What shards answer. The answers of several are merged.
+/// A shard's response to an operator's command. Responses of several shards are merged.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Outcome {
-    /// The partitions that have carried the order out.
+    /// The partitions on which the command has run.
     pub partitions: BTreeSet<PartitionIndex>,
     /// Records that were purged, or are in ingress WALs.
     pub records: u64,
     /// Consumers that have called or acked.
     pub seen: BTreeMap<Holder, Sighting>,
-    /// Leases.
+    /// The leases of each consumer.
     pub held: BTreeMap<Holder, Holding>,
-    /// The first jobs, by place.
+    /// The first matching jobs, sorted by partition and offset.
     pub jobs: Vec<(PartitionIndex, Listed)>,
-    /// What a cancel has found.
+    /// The state in which a cancel found its job.
     pub cancelled: Option<CancelOutcome>,
     /// Dedup ids of purged records may still be within their window.
     pub has_ids: bool,
@@ -118,7 +118,8 @@ impl Outcome {
         });
     }
 
-    /// Takes in another answer. Beyond their bounds, the longest idle and the latest holders are left out.
+    /// Merges another response into this one. Over the size limit, the consumers that are idle longest and those with
+    /// the newest leases are dropped.
     pub(crate) fn merge(&mut self, other: Self) {
         self.partitions.extend(other.partitions);
         self.records = self.records.saturating_add(other.records);

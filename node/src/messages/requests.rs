@@ -26,11 +26,11 @@ pub enum ShardRequest {
     Deliver(DeliverRequest),
     Upkeep(UpkeepRequest),
     Move(MoveRequest),
-    /// The requests of one turn of another shard.
+    /// A batch of the requests that another shard made in one turn of its event loop.
     Several(Vec<Self>, tokio::sync::OwnedSemaphorePermit),
 }
 
-/// Records for a log.
+/// A request to append records to a partition's log.
 pub enum ProduceRequest {
     /// Append records to one partition that this node owns.
     Append {
@@ -38,10 +38,10 @@ pub enum ProduceRequest {
         key: PartitionKey,
         /// The records.
         records: Batch,
-        /// Where they are.
+        /// The offsets of the appended records.
         answer: Answer<Result<Appended, AppendFailure>>,
     },
-    /// Append dispatched records; those at or below the mark of their WAL are duplicates.
+    /// Append records from an ingress WAL. Those up to the last sequence seen from that WAL are duplicates.
     Dispatched {
         /// The partition.
         key: PartitionKey,
@@ -66,9 +66,9 @@ impl From<ProduceRequest> for ShardRequest {
 pub enum DeliverRequest {
     /// Lease records of this shard's partitions of a topic.
     Lease {
-        /// What is wanted.
+        /// The topic and the limits of the consume request.
         request: LeaseRequest,
-        /// It lives while the consumer waits. The answer's channel outlives the consumer.
+        /// Can be upgraded only while the consumer waits. The response channel cannot show that, as it lives longer.
         caller: std::sync::Weak<()>,
         /// The leased records.
         answer: Answer<Result<Vec<Delivered>, WireFault>>,
@@ -76,7 +76,7 @@ pub enum DeliverRequest {
     /// As `Lease`, and wait for records. A caller that stops waiting closes the receiver and gives back any records it
     /// finds there.
     Park {
-        /// What is wanted.
+        /// The topic and the limits of the consume request.
         request: LeaseRequest,
         /// When the wait ends.
         until: MonoMs,
@@ -111,7 +111,7 @@ impl From<DeliverRequest> for ShardRequest {
     }
 }
 
-/// A report, or a command of an operator.
+/// A request for a shard's statistics, or an operator's command.
 pub enum UpkeepRequest {
     /// Delete a topic's acknowledged records.
     Trim {
@@ -120,9 +120,9 @@ pub enum UpkeepRequest {
         /// The number of records and of bytes deleted.
         answer: Answer<Result<(u64, u64), WireFault>>,
     },
-    /// Carry out an operator's order.
+    /// Carry out an operator's command.
     Order {
-        /// The order.
+        /// The command.
         order: QueueOrder,
         /// This shard's part of the answer.
         answer: Answer<Result<Outcome, WireFault>>,
@@ -207,7 +207,7 @@ pub enum MoveRequest {
         /// The damage on the source's disk.
         answer: Answer<Result<Rechecked, WireFault>>,
     },
-    /// Freeze, settle and capture.
+    /// Stop appends, wait for those in flight, and return the log's final manifest.
     Freeze {
         /// The partition.
         key: PartitionKey,
@@ -217,7 +217,7 @@ pub enum MoveRequest {
         handoff_id: HandoffId,
         /// The target's last segment. An older target names none, and gets no tail.
         staged: Option<SegmentState>,
-        /// The capture.
+        /// The frozen log's final manifest.
         answer: Answer<Result<CaptureView, WireFault>>,
     },
     /// Renew a freeze, because the target is making progress on the tail.
@@ -253,7 +253,7 @@ pub enum MoveRequest {
         copy: CopyId,
         /// Identifies the session.
         bulk_token: u64,
-        /// The target's place in the changes.
+        /// The target's position in the stream of lease table updates.
         call: Call,
         /// The encoded update.
         answer: Answer<Result<Vec<u8>, WireFault>>,
@@ -272,8 +272,8 @@ pub enum MoveRequest {
         /// The copies found.
         answer: Answer<LocalCopies>,
     },
-    /// Describes a copy that the mover has installed, before it asks for the flip, so that opening
-    /// the copy needs no scan of the disk.
+    /// Describes a copy that the mover has installed, before it asks for the ownership change, so that opening the
+    /// copy needs no scan of the disk.
     Installed {
         /// The copy.
         copy: CopyId,
@@ -289,7 +289,7 @@ pub enum MoveRequest {
         /// Succeeds if the copy is a staging again.
         answer: Answer<Result<(), WireFault>>,
     },
-    /// The mover has installed this copy and its flip is applied: open it and serve.
+    /// The mover has installed this copy and its ownership change is applied: open it and serve.
     Serve {
         /// The copy.
         copy: CopyId,

@@ -28,7 +28,7 @@ pub struct LeaseRequest {
     pub max_bytes: usize,
     /// Restricts the request to one partition.
     pub partition: Option<PartitionIndex>,
-    /// Who gets the leases.
+    /// The consumer that gets the leases.
     pub holder: Holder,
     /// A key of a FIFO queue may give several records, which the caller runs in order.
     pub runs: bool,
@@ -41,7 +41,7 @@ pub struct LeaseRequest {
     /// The caller polls each owner itself. When a record arrives, such a request yields to
     /// consumers parked at this node, which can take the record without another hop.
     pub local_only: bool,
-    /// The caller has records for its answer already.
+    /// The caller has already collected some records for its response.
     pub has_records: bool,
 }
 
@@ -69,17 +69,17 @@ pub struct LeaseRef {
     pub nonce: Nonce,
 }
 
-/// What a consumer says about leases.
+/// A consumer's ack, nack or other operation on leases, with an optional reason.
 #[derive(Clone, Debug)]
 pub struct Verdict {
-    /// What becomes of them.
+    /// The operation to apply to the leases.
     pub how: Settle,
-    /// Why their records are nacked or rejected.
+    /// Why the records are nacked or rejected.
     pub reason: Option<Arc<str>>,
 }
 
 impl Verdict {
-    /// An empty reason is none, and a long one is cut: refusing the nack for that would only delay the retry.
+    /// Ignores an empty reason and truncates a long one: refusing the nack would only delay the retry.
     ///
     /// # Errors
     /// `invalid` for a reason without a nack or a reject.
@@ -142,13 +142,13 @@ impl ReplayRange {
 /// One record on its way to a consumer.
 #[derive(Clone, Debug)]
 pub struct Delivered {
-    /// Its lease.
+    /// The record's lease.
     pub lease: LeaseRef,
     /// The record.
     pub record: StoredRecord,
     /// Deliveries of the record, this one included.
     pub deliveries: u32,
-    /// The record may be what kills its consumers, and is the only one of its answer.
+    /// The record may be a poison message that crashes consumers, so it is the only one in its response.
     pub alone: bool,
     /// When a queue's record was first delivered, if its owner knows that.
     pub first: Option<WallMs>,
@@ -182,9 +182,9 @@ impl ReplayBatch {
 pub struct PartitionStat {
     /// The partition and epoch.
     pub copy: CopyId,
-    /// Its counters; `None` while it cannot be opened.
+    /// The partition's counters; `None` while it cannot be opened.
     pub figures: Option<Figures>,
-    /// Why it cannot be opened, written or read; empty when it can.
+    /// Why the partition cannot be opened, written or read; empty when it can.
     pub failure: String,
     /// The lag of each child of its topic.
     pub lags: Vec<Lag>,
@@ -229,7 +229,7 @@ pub struct Rechecked {
     pub changed: bool,
 }
 
-/// A frozen partition's final capture.
+/// The final state of a partition's log, taken while it is frozen for a move.
 #[derive(Clone, Debug)]
 pub struct CaptureView {
     /// The manifest at the freeze.
@@ -251,7 +251,7 @@ pub enum LocalCopies {
         /// The old copy.
         copy: CopyId,
     },
-    /// An installed copy whose flip is not known yet (rule R3).
+    /// An installed copy whose ownership change is not known yet (rule R3).
     Unknown {
         /// The installed copy.
         copy: CopyId,
@@ -288,17 +288,17 @@ impl AppendFailure {
     }
 }
 
-/// Where the records of an append are.
+/// The offsets that an append gave its records.
 #[derive(Clone, Debug)]
 pub enum Appended {
-    /// One after the other, from this offset on.
+    /// The records have consecutive offsets, starting at this one.
     From(Offset),
-    /// Each on its own, since some may be repeats.
+    /// One offset per record, since some may be duplicates of earlier records.
     Each(Vec<Slot>),
 }
 
 impl Appended {
-    /// The place of the record at this index in the batch.
+    /// The offset and duplicate flag of the record at this index in the batch.
     #[must_use]
     pub fn slot(&self, index: usize) -> Slot {
         match self {
@@ -313,7 +313,7 @@ impl Appended {
 
 /// Dispatched records, ready to be appended.
 pub struct Sequenced {
-    /// The sequence of each, ascending.
+    /// Each record's sequence number in the ingress WAL, ascending.
     pub seqs: Vec<WalSeq>,
     /// The records.
     pub batch: Batch,
@@ -340,7 +340,7 @@ pub struct ShardSummary {
     pub undispatched: u64,
     /// How many of those records only a dead owner can take, by owner.
     pub waiting_for: BTreeMap<NodeId, u64>,
-    /// Ended copies still here.
+    /// Old copies of partitions that this shard no longer owns, still on the disk.
     pub held_copies: u32,
     /// Every partition that the shard owned at the start is open or has failed to open.
     pub started: bool,

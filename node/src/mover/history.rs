@@ -17,7 +17,7 @@ pub(super) struct FreezeTimings {
     /// When the freeze was requested. The source freezes slightly later, so durations from here are
     /// upper bounds.
     pub(super) requested_at: Option<Instant>,
-    /// When the flip was proposed, and when its outcome arrived.
+    /// When the ownership change was proposed, and when its outcome arrived.
     pub(super) flip: Option<(Instant, Instant)>,
     pub(super) split: FreezeSplitView,
     /// Bytes drained during the freeze.
@@ -27,8 +27,8 @@ pub(super) struct FreezeTimings {
 }
 
 impl FreezeTimings {
-    /// Records that the shard began serving at `since`. That can precede the mover learning of the
-    /// flip, because applied metadata is published to all executors at once.
+    /// Records that the shard began serving at `since`. That can precede the mover learning of the ownership change,
+    /// because applied metadata is published to all executors at once.
     pub(super) fn served(&mut self, since: Instant) {
         if let Some((began, known)) = self.flip {
             self.split.flip_us = us(known.min(since).saturating_duration_since(began));

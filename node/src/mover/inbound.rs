@@ -17,7 +17,7 @@ use tokio::sync::{Notify, Semaphore, mpsc};
 
 pub(super) struct RunningMove {
     mover: usize,
-    /// The least parts of a slot that it takes.
+    /// The minimum share of a concurrency slot that the move takes, in parts.
     parts: usize,
     /// `None` until its task has begun.
     pub(super) view: Option<MoveView>,
@@ -87,7 +87,7 @@ impl Inbound {
         let _ = self.queues[mover].send(worker);
     }
 
-    /// The parts of slots that the running moves take.
+    /// The concurrency that the running moves use, where one slot has `per_slot` parts.
     pub(super) fn taken_parts(&self, per_slot: usize) -> usize {
         let parts = |one: &RunningMove| {
             let bytes = one

@@ -1,8 +1,8 @@
 //! Deletes staging directories that no move needs.
 //!
-//! Invariants: staged bytes are deleted only after a barrier, and only if the topic is gone, this
-//! node owns the partition, or the owner has confirmed that it serves (until then they may be the
-//! last copy); staging that a running move may adopt is kept.
+//! Invariants: staged bytes are deleted only after a read barrier, and only if the topic is gone, this node owns the
+//! partition, or the owner has confirmed that it serves (until then they may be the last copy); staging that a running
+//! move may adopt is kept.
 
 use super::limits::KEEP_STAGING_MS;
 use super::source::Source;

@@ -7,7 +7,7 @@
 pub(super) const RANGE_BYTES: u64 = 4 << 20;
 /// Streams per move: one waits for the source's disk while the other feeds the socket.
 pub(super) const STREAMS: usize = 2;
-/// Idle streams that a mover keeps to one source, and the longest time for which it does.
+/// Most idle streams that a mover keeps to one source, and how long it keeps them.
 pub(super) const IDLE_STREAMS: usize = narad_core::defaults::SMALL_MOVES_PER_SLOT;
 pub(super) const IDLE_STREAM_MS: u64 = 1_000;
 /// Requests pipelined on one stream, enough that the stream never idles between ranges.
@@ -23,7 +23,7 @@ pub(super) const CHUNK_MIN_BYTES: usize = 512 << 10;
 /// each other inside their freezes and delay all produce calls, while two keep the disk just as
 /// busy.
 pub(super) const HANDOFF_PERMITS: usize = 2;
-/// Small partitions that share a permit, as they share their syncs.
+/// How many small partitions share one handoff permit, since they also share their disk syncs.
 pub(super) const SMALL_PER_PERMIT: usize = 16;
 /// Longest wait for a handoff permit, because its holder may be stuck on a dead source.
 pub(super) const PERMIT_WAIT_MS: u64 = 1_000;

@@ -182,7 +182,7 @@ impl RangeCopy<'_> {
         while at < end {
             self.priority.apply();
             let chunk_bytes = self.throttle.map_or(CHUNK_BYTES, Throttle::chunk_bytes);
-            // A write that begins inside a page has the file to itself, so only a pass's first one does.
+            // An unaligned write needs exclusive access to the file, so only a pass's first write is unaligned.
             let room = chunk_bytes - (at % PAGE_BYTES) as usize;
             let want = usize::try_from(end - at).map_or(room, |left| left.min(room));
             let mut buffer = staging.buffer(want);

@@ -1,4 +1,4 @@
-//! The shell of one move, which performs the effects that the worker's state machine requests.
+//! The I/O side of one inbound move, which performs the effects that the move's state machine requests.
 //!
 //! Invariants: every effect is answered by exactly one input; local disk failures, network failures
 //! and refusals are distinct inputs; the source's report is durable before the worker relies on it.
@@ -41,7 +41,7 @@ pub(super) struct MoveShell {
     staging: RefCell<Option<Staging>>,
     streams: RefCell<Vec<BulkStream>>,
     token: Cell<u64>,
-    /// The partition's size and write rate, as the source last told them.
+    /// The partition's size and write rate, as the source last reported them.
     source_bytes: Cell<u64>,
     write_bytes_per_s: Cell<u64>,
     /// The bytes that came with the latest capture, until the drain stages them.
@@ -54,7 +54,7 @@ pub(super) struct MoveShell {
     saved_at: Cell<Option<Instant>>,
     permit: HandoffPermit,
     boost: PriorityBoost,
-    /// The installed copy's description, sent to the shard once the flip is proposed.
+    /// The installed copy's description, sent to the shard once the ownership change is proposed.
     installed: RefCell<Option<(CopyId, InstalledCopy)>>,
     pub(super) interrupt: Interrupt,
     /// Bytes received by the copy in progress.
@@ -240,7 +240,7 @@ impl MoveShell {
 
     async fn refresh(&self, steer: Option<Steer>) -> TargetInput {
         let refreshing = async {
-            // The tail is measured last, because it grows meanwhile.
+            // Measure the uncopied tail of the log last, because it grows while the leases are copied.
             self.follow_leases(self.token.get()).await;
             self.source.refresh(steer).await
         };
@@ -292,7 +292,7 @@ impl MoveShell {
         }
         let began = Instant::now();
         let lost = crate::failpoint::loses_reply(&command);
-        // The order matters: the flip goes to the control core before the shard is given work.
+        // The order matters: the ownership change goes to the control core before the shard is given work.
         let asked = join(self.mover.ctx.propose(command), async {
             if flip {
                 self.announce_installed();

@@ -1,4 +1,4 @@
-//! Idle bulk streams, which the moves of small partitions pass on to each other.
+//! A pool of idle bulk connections, reused between the moves of small partitions.
 //!
 //! Invariants: no move waits for a stream, so one that stalls holds up no other. A stream is here only between two
 //! copies, and not for long, since it takes a thread of its source.
@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 
-/// By the address of their source.
+/// Idle bulk connections, keyed by the source's address.
 #[derive(Default)]
 pub(super) struct IdleStreams(Rc<RefCell<BTreeMap<String, Vec<BulkStream>>>>);
 

@@ -48,7 +48,7 @@ impl Bucket {
         self.busy_movers.store(movers as u64, Ordering::Relaxed);
     }
 
-    /// The level under the current rate limit. It is emptied if that has changed.
+    /// Locks the bucket's token count, and resets it if the rate limit has changed.
     fn level(&self) -> MutexGuard<'_, Level> {
         let limit = self.pace.limit_bytes_per_s.load(Ordering::Relaxed);
         let bytes_per_s = (limit > 0).then_some(limit);
@@ -64,7 +64,7 @@ impl Bucket {
     }
 }
 
-/// One mover's part of the limits.
+/// One mover's share of the node's limits on copy rate and disk writes in flight.
 pub(super) struct Throttle {
     bucket: Arc<Bucket>,
     gate: Rc<WriteGate>,

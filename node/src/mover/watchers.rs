@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use tokio::sync::watch::{Receiver, Sender, channel};
 
-/// The moves of one mover.
+/// A metadata watch channel for each move of one mover.
 #[derive(Default)]
 pub(super) struct Watchers(RefCell<BTreeMap<PartitionKey, Sender<Arc<MetaState>>>>);
 
@@ -39,7 +39,7 @@ impl Watchers {
     }
 }
 
-/// A move reads its assignment and its owner's liveness.
+/// Whether the metadata that a move reads has changed: the partition's assignment or its owner's liveness.
 fn differs(key: PartitionKey, seen: &MetaState, now: &MetaState) -> bool {
     let assignment = now.assignment(key);
     let liveness = |state: &MetaState| {

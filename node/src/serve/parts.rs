@@ -1,7 +1,6 @@
-//! The parts of a running node and the order in which they start and stop.
+//! Starts and stops a node's executors (control core, shards and movers) in the right order.
 //!
-//! What this file keeps true: the end of any part is an event that the main thread hears; nothing
-//! is waited for without a bound.
+//! Invariants: the main thread gets an event when any executor ends; every wait has a timeout.
 
 use super::ServeError;
 use crate::config::Config;
@@ -27,15 +26,15 @@ use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender};
 use std::time::{Duration, Instant};
 use tokio::sync::{mpsc, oneshot, watch};
 
-/// What the main thread waits for.
+/// An event that wakes the main thread.
 pub(super) enum Event {
     /// The operator wants the process to stop.
     Signal(Signal),
-    /// A part ended.
+    /// An executor has ended.
     Ended {
-        /// Which.
+        /// The executor.
         part: Part,
-        /// Why it failed, if it did.
+        /// The executor's error, if it failed.
         error: Option<String>,
     },
 }
@@ -59,7 +58,7 @@ impl std::fmt::Display for Part {
     }
 }
 
-/// Everything that runs.
+/// The node's running executors and its bulk server.
 pub(super) struct Parts {
     stop: watch::Sender<bool>,
     stop_control: watch::Sender<bool>,
@@ -68,13 +67,13 @@ pub(super) struct Parts {
     data: Vec<Part>,
     /// The control core has not ended.
     control_runs: bool,
-    /// Holds this node's CPUs against other nodes.
+    /// Reserves this node's CPUs, so that other nodes on the machine do not pin to them.
     _placements: Placements,
     ctx: Arc<NodeContext>,
 }
 
 impl Parts {
-    /// Starts all of them.
+    /// Starts the bulk server, the control core, the shards and the movers.
     pub(super) fn start(
         config: Config,
         security: Security,
@@ -164,7 +163,7 @@ impl Parts {
         })
     }
 
-    /// What is to be done when everything has stopped, because the node is no member any more.
+    /// The salvage to run after shutdown, if the node has been removed from the cluster.
     pub(super) fn farewell(&self) -> Option<Farewell> {
         self.ctx.farewell.get().cloned()
     }
@@ -173,13 +172,13 @@ impl Parts {
         announce_ready(self.ctx.clone(), when_ready);
     }
 
-    /// A part has ended.
+    /// Records that an executor has ended.
     pub(super) fn ended(&mut self, part: Part) {
         self.control_runs &= part != Part::Control;
         self.data.retain(|other| *other != part);
     }
 
-    /// Stops them: leadership away, shards and mover, bulk, Raft.
+    /// Shuts the node down: transfers leadership, then stops the shards and movers, Raft, and the bulk server.
     pub(super) fn stop(
         &mut self,
         events: &Receiver<Event>,
@@ -216,7 +215,7 @@ impl Parts {
                 }
             }
         }
-        // The control core has ended, so this is the last handle: its threads end here.
+        // The control core has ended, so this drops the bulk server's last handle and stops its threads.
         self.bulk = None;
         tracing::debug!(node = %self.ctx.id, "all parts have ended");
         Ok(())
@@ -248,7 +247,8 @@ impl Parts {
         let _ = block_on(async { tokio::time::timeout(most, finished).await });
     }
 
-    /// Lets every connection answer its calls. A Cap'n Proto client is then told that no other one was started.
+    /// Lets every connection answer its calls. A Cap'n Proto client is then told that none of its unanswered calls was
+    /// started.
     fn say_goodbye(&self, timeout: Duration) {
         self.ctx.goodbye.send_replace(true);
         let most = Duration::from_millis(limits::CLOSING_MAX_MS).min(timeout / 4);
@@ -339,7 +339,7 @@ fn start_data(
     Ok(parts)
 }
 
-/// Starts an executor whose end is an event.
+/// Starts an executor, and sends an event to the main thread when it ends.
 fn spawn<F, E>(
     events: &Sender<Event>,
     part: Part,
@@ -366,7 +366,7 @@ where
     })
     .map_err(|error| system(error.to_string()))?;
     let events = events.clone();
-    // Joining tells whether the executor could be made at all.
+    // Only joining the thread reveals whether the executor could be created.
     std::thread::Builder::new()
         .name(format!("{part} end"))
         .spawn(move || {
@@ -379,7 +379,7 @@ where
         .map_err(|error| system(error.to_string()))
 }
 
-/// Lets a plain thread ask the executors.
+/// Blocks on a future, so that an ordinary thread can send requests to the executors.
 fn block_on<T>(work: impl Future<Output = T>) -> T {
     tokio::runtime::Builder::new_current_thread()
         .enable_time()
@@ -388,7 +388,7 @@ fn block_on<T>(work: impl Future<Output = T>) -> T {
         .block_on(work)
 }
 
-/// Says once in the log that the node serves.
+/// Waits for startup to finish, then logs "ready" and notifies the service manager.
 fn announce_ready(ctx: Arc<NodeContext>, when_ready: fn(&Config)) {
     let spawned = std::thread::Builder::new()
         .name("ready".into())

@@ -1,4 +1,4 @@
-//! One shard executor: its data plane and the two servers in front of it.
+//! One shard executor: its data plane and the RPC and HTTP servers in front of it.
 
 use crate::api::redrive;
 use crate::consumers::Router;

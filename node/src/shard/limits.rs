@@ -8,8 +8,7 @@ use narad_core::dispatch;
 use narad_storage::limits::{GROUP_BYTES, MAX_FRAME_PAYLOAD_BYTES, MAX_FRAME_RECORDS};
 use narad_wire::limits::{BATCH_MAX_BYTES, BATCH_MAX_RECORDS, READ_MAX_BYTES};
 
-/// Requests that one shard runs at once; further ones wait in its channel. Parked consumers are not
-/// counted.
+/// Requests that one shard runs at once; further ones wait in its channel. Long-polling consumers are not counted.
 pub(crate) const SHARD_TASKS_MAX: usize = 4_096;
 /// Calls of one connection that may run at once; further ones wait in arrival order. Enough to fill
 /// group commits, and few enough that one client cannot take a shard's memory (calls x batch
@@ -21,10 +20,10 @@ pub(crate) const CALLS_WAITING_PER_CONNECTION: usize = 4_096;
 /// Content bytes at which a batch is split before it goes into a log. A part and its overhead fit
 /// one frame and one group commit.
 pub(crate) const PUT_BYTES: usize = 2 << 20;
-/// Content bytes from which a frame takes no further call. A frame of this size is written without a copy.
+/// Content size at which no more produce calls are merged into a log frame. Such a frame is written without a copy.
 pub(crate) const MERGED_BYTES: usize = narad_storage::limits::DIRECT_MIN_BYTES;
-/// The longest that a call with keys waits for the step before it: a few syncs of a slow disk. A partition that is
-/// being opened then delays no other.
+/// The longest that a keyed produce call waits for the previous batch of writes: a few syncs of a slow disk. A
+/// partition that is being opened then delays no other.
 pub(crate) const STEP_WAIT_MS: u64 = 50;
 /// The most that a log or the ingress WAL adds to one record's content in a frame.
 pub(crate) const RECORD_OVERHEAD_BYTES: usize = 64;
@@ -37,7 +36,7 @@ pub(crate) const FORWARD_HOPS_MAX: u8 = 2;
 pub(crate) const SETTINGS_MAX: u32 = 64;
 /// The memory of one lease's result while it is built and encoded, if that is an error with its texts.
 pub(crate) const SETTLED_COST_BYTES: u64 = 512;
-/// The memory of a list that does not grow with the topics.
+/// The fixed part of the memory that is reserved for a list response.
 pub(crate) const LIST_BYTES: u64 = 128 << 10;
 /// The memory of one topic or partition in a list, as a view and as JSON.
 pub(crate) const LISTED_BYTES: u64 = 1 << 10;
@@ -46,8 +45,8 @@ pub(crate) const ANSWERS_OWED_MAX: u64 = 32 << 20;
 /// Bytes of large answers of one kind that one connection may have under construction: eight of the
 /// largest, which keeps a disk busy.
 pub(crate) const ANSWERS_BUILDING_BYTES: usize = 8 * READ_MAX_BYTES;
-/// Unwritten answer bytes of one connection at which it gets no more leases. The two bounds above
-/// do not cover parked consumers, which passed them long ago.
+/// Unwritten answer bytes of one connection at which it gets no more leases. The two bounds above do not cover
+/// long-polling consumers, which passed them long ago.
 pub(crate) const LEASES_OWED_MAX: u64 = ANSWERS_OWED_MAX + ANSWERS_BUILDING_BYTES as u64;
 /// The memory that a pending record costs on top of its content.
 pub(crate) const RECORD_COST_BYTES: usize = 96;
@@ -65,7 +64,7 @@ pub(crate) const PARKED_PER_CONNECTION: usize = 1_024;
 /// How long a first append waits for its log to be created and recorded in Raft. After that the
 /// records go through the ingress WAL.
 pub(crate) const OPEN_WAIT_MS: u64 = 2_000;
-/// How long the mover's request to serve a copy waits for the flip to be applied here.
+/// How long the mover's request to serve a copy waits for the ownership change to be applied here.
 pub(crate) const FLIP_WAIT_MS: u64 = 5_000;
 /// Logs opened at once when a shard starts.
 pub(crate) const OPENS_AT_ONCE: usize = 8;
@@ -113,18 +112,18 @@ pub(crate) const DELETE_ACKED_TICK_MS: u64 = 5_000;
 /// Deletions of acked records that a shard runs at once. Each takes a fifth of the disk's time, and together they must
 /// keep up with any producer.
 pub(crate) const DELETIONS_AT_ONCE: usize = 5;
-/// Updates of a lease table that a compaction saves first. A table that has more is left to the next round.
+/// Most lease table updates that are saved before a compaction. With more pending, the compaction waits a round.
 pub(crate) const COMPACTION_SAVES_MAX: usize = 64;
 /// The pause after a failed compaction, which keeps a damaged segment from filling the node's log.
 pub(crate) const COMPACTION_RETRY_MS: u64 = 20_000;
-/// How long an operator's order waits for its metadata to be applied.
+/// How long an operator's command waits for its metadata to be applied.
 pub(crate) const ORDER_APPLY_MS: u64 = 2_000;
 /// How long after its produce a cancel or a short poll of SQS waits for a record in the ingress WAL: enough to open a log at its owner.
 pub(crate) const ACCEPTED_WAIT_MS: u64 = 500;
 /// How long a purge waits for an ingress WAL, and how often it looks: far beyond a freeze.
 pub(crate) const INGRESS_WAIT_MS: u64 = 3_000;
 pub(crate) const INGRESS_POLL_MS: u64 = 10;
-/// Deadline of an order at another node. A purge takes two in turn, within a client's deadline.
+/// Timeout of an operator's command at another node. A purge sends two in sequence, within a client's timeout.
 pub(crate) const ORDER_CALL_MS: u64 = INGRESS_WAIT_MS + ORDER_APPLY_MS;
 /// Interval of the search for idle logs. A log without activity for a whole interval is trimmed.
 pub(crate) const IDLE_TICK_MS: u64 = 10_000;
@@ -152,12 +151,11 @@ pub(crate) const SALVAGE_RECORDS: usize = 4_096;
 /// Bytes that a salvage reads and puts into the WAL at once.
 pub(crate) const SALVAGE_BYTES: usize = 1 << 20;
 
-/// Shortest sleep of a parked consumer, so that a record that is due but undeliverable does not
-/// make it spin.
+/// Shortest sleep of a long-polling consumer, so that a record that is due but undeliverable does not make it spin.
 pub(crate) const PARK_MIN_MS: u64 = 10;
-/// Longest sleep of a parked consumer before it checks again. An expiring lease wakes it earlier.
+/// Longest sleep of a long-polling consumer before it checks again. An expiring lease wakes it earlier.
 pub(crate) const PARK_SLICE_MS: u64 = 1_000;
-/// How long one poll of another node parks there.
+/// Duration of one long poll of another node.
 pub(crate) const REMOTE_PARK_MS: u32 = 500;
 /// How long a poll's result without a waiter is cached for the next consumer: a few times the gap
 /// between a consumer's calls.
@@ -173,9 +171,9 @@ pub(crate) const STANDBY_POLLS_MAX: usize = 256;
 pub(crate) const REMOTE_HEDGE_MS: u64 = 50;
 /// How long a non-waiting consume waits for answers after it has polled the last node.
 pub(crate) const REMOTE_NOW_MS: u64 = 1_000;
-/// How long another node's word counts that it cannot read records: until its next parked poll must have answered.
+/// How long another node's read error stays cached: until its next long poll must have returned.
 pub(crate) const REMOTE_FAULT_MS: u64 = 2 * REMOTE_PARK_MS as u64 + REMOTE_NOW_MS;
-/// Most other nodes that one parked consumer polls at once.
+/// Most other nodes that one long-polling consumer polls at once.
 pub(crate) const REMOTE_POLLS_MAX: usize = 16;
 
 /// Deadline of a call that the other node answers from memory.
@@ -194,7 +192,7 @@ pub(crate) const DISPATCH_WINDOW_BYTES: usize = 16 << 20;
 /// Appends to an ingress WAL whose time is remembered, for the dispatch lag.
 pub(crate) const AGES_MAX: usize = 16_384;
 
-/// How long a delayed record waits for the first verdict on a starting node's clock, in ms: one round of questions.
+/// How long a delayed record waits for a starting node to verify its clock, in ms: one round of queries to its peers.
 pub(crate) const CLOCK_WAIT_MS: u64 = HEARTBEAT_MS;
 
 /// Records that are read at a time in the search for a ready one behind delayed ones, after their due times were lost.
@@ -205,32 +203,32 @@ pub(crate) const SIFT_MS: u64 = 100;
 /// By how much a message's own time may lie before the time from which its queue's delay counts, in ms.
 pub(crate) const SENT_SLACK_MS: u64 = 5_000;
 
-/// Delayed records and dedup ids are refused from so many percent of the share for delivery state on. The rest keeps
-/// deliveries going.
+/// New delayed records and dedup ids are refused once this percentage of the memory budget for delivery state is used.
+/// The rest is kept for deliveries.
 pub(crate) const PRODUCERS_PERCENT: u64 = 75;
 /// Records that are read at a time to learn their keys, in an ordered topic.
 pub(crate) const INDEX_RECORDS: usize = 1_024;
 /// How long a produce waits for a partition's dedup ids to be read, in ms, before it takes the ingress WAL.
 pub(crate) const IDS_WAIT_MS: u64 = 200;
-/// The ids of unfinished records are read up to so many percent of the share for delivery state: more than producers
-/// can have filled, and less than what stops deliveries.
+/// The dedup ids of unfinished records are read up to this percentage of the memory budget for delivery state: more
+/// than producers can have filled, and less than what stops deliveries.
 pub(crate) const IDS_READ_PERCENT: u64 = 90;
 /// Pause before ids that did not fit into memory are read again, in ms. Each attempt reads much of a backlog.
 pub(crate) const IDS_RETRY_MS: u64 = 5 * RECONCILE_RETRY_MS;
 /// How long a record with a dedup id waits for its owner on another node, in ms, before it takes the ingress WAL: far
 /// beyond a sync, and beyond [`IDS_WAIT_MS`].
 pub(crate) const RELAY_WAIT_MS: u64 = 500;
-/// How long such a record stays behind one that its partition is about to get from the WAL, in ms: several dispatches.
+/// How long a record with a dedup id waits for earlier WAL records to reach its partition, in ms: several dispatches.
 pub(crate) const RELAY_BEHIND_WAL_MS: u64 = 100;
-/// Ids that expire at a time: about a millisecond of a shard's time.
+/// Dedup ids expired in one batch: about a millisecond of a shard's time.
 pub(crate) const IDS_EXPIRED_MAX: usize = 4_096;
 /// How long a produce to an ordered topic waits for a partition that moves or opens, in ms: far beyond a freeze, and
 /// within the deadline of a node that has forwarded it.
 pub(crate) const ORDERED_WAIT_MS: u64 = PEER_APPEND_MS / 4;
-/// Its pause between two attempts, in ms, unless the metadata changes first.
+/// Pause between attempts of a produce to an ordered topic, in ms, unless the metadata changes first.
 pub(crate) const ORDERED_RETRY_MS: u64 = 10;
 
-/// The largest record with all that it carries.
+/// The size of the largest record, including its headers, due time and dedup id.
 const FULL_RECORD_BYTES: usize = STORED_MAX_BYTES + narad_core::record::EXTRAS_MAX_BYTES;
 
 /// Most dead letters that share one write. Their bytes are bounded as a salvage's are.
@@ -287,7 +285,7 @@ pub(crate) const DELAY_STEP_MS: u64 = 200;
 /// Interval at which a feeder that waits for a delay checks the wall clock, which may have been
 /// set.
 pub(crate) const DELAY_CHECK_MS: u64 = 60_000;
-/// How many times an attach asks the parent's owners. A node that is taking a partition over can
+/// How many times attaching a child topic queries the parent's owners. A node that is taking a partition over can
 /// answer a moment later.
 pub(crate) const ATTACH_TRIES: u32 = 4;
 /// Pause between those tries, longer than a takeover.

@@ -1,4 +1,4 @@
-//! Requests to other shards. Those of one turn leave as one message for each shard, so its thread is woken once.
+//! Batches requests to other shards: one message per shard and event loop turn, so its thread is woken only once.
 //!
 //! Invariants: requests to one shard keep their order, and a full queue there makes their senders wait. That queue counts
 //! messages, so permits bound the requests in them.
@@ -9,7 +9,7 @@ use crate::messages::ShardRequest;
 use std::sync::Arc;
 use tokio::sync::Semaphore;
 
-/// A handle for each shard, to be used on the calling one.
+/// Creates the calling shard's batching handle to each shard.
 pub(super) fn start(ctx: &Arc<NodeContext>) -> Vec<Handle<ShardRequest>> {
     let for_shard = |index: usize| {
         let ((handle, mut queue), ctx) = (Handle::channel(SHARD_QUEUE), ctx.clone());
@@ -31,5 +31,5 @@ pub(super) fn start(ctx: &Arc<NodeContext>) -> Vec<Handle<ShardRequest>> {
     (0..ctx.shards.len()).map(for_shard).collect()
 }
 
-/// Requests of one message: the calls of one user's round.
+/// Most requests in one message between shards: as many as one user's calls in a scheduling round.
 const REQUESTS_MAX: usize = 64;

@@ -9,7 +9,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use tokio::sync::watch;
 
-/// The outer count is the shard's own.
+/// The applied metadata. The outer `Rc` lets a shard clone it without touching the shared atomic count.
 pub(crate) type Applied = Rc<Arc<MetaState>>;
 
 pub(crate) struct Metadata(RefCell<(watch::Receiver<Arc<MetaState>>, Applied)>);

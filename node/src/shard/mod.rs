@@ -70,11 +70,11 @@ pub(crate) struct Slot {
     failed_at: Cell<MonoMs>,
     /// A task of [`Shard::open_for_use`] is running.
     opening: Cell<bool>,
-    /// The error of the last such task.
+    /// The error of the last task that tried to open the log.
     open_error: RefCell<Option<WireFault>>,
-    /// Notified when such a task ends.
+    /// Notified when a task that opens the log ends.
     open_finished: Notify,
-    /// Callers that wait for that task leave in the order in which they came.
+    /// Makes the callers that wait for the log to open resume in arrival order.
     turn: Mutex<()>,
 }
 
@@ -178,7 +178,7 @@ impl Shard {
         self.metadata.get()
     }
 
-    /// The topic of this name, after a barrier if it or its `partition` is not known here yet.
+    /// The topic of this name, after a read barrier if it or its `partition` is not known here yet.
     pub(crate) async fn topic(
         &self,
         name: &str,
@@ -367,8 +367,8 @@ impl Shard {
         .await;
     }
 
-    /// Which of `count` goes first. Callers share it, so it steps by the golden ratio: with steps of one, a caller that
-    /// gets every second value would always begin at the same of two.
+    /// A rotating start index below `count`. Callers share the counter, so it steps by the golden ratio: with steps of
+    /// one, a caller that gets every second value would always begin at the same of two.
     pub(crate) fn next_rotation(&self, count: usize) -> usize {
         let fraction = self.rotation.get().wrapping_add(0x9e37_79b9);
         self.rotation.set(fraction);

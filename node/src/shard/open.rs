@@ -1,8 +1,8 @@
 //! Opens and closes the logs of owned partitions, and records in Raft that a log exists.
 //!
-//! Invariants: no log is opened before a barrier has confirmed this start of the node; an empty log
-//! is created only for an epoch that Raft says never had one, or after a restore; no append to a
-//! new log is acknowledged before Raft knows that the log exists.
+//! Invariants: no log is opened before a read barrier has confirmed this start of the node; an empty log is created
+//! only for an epoch that Raft says never had one, or after a restore; no append to a new log is acknowledged before
+//! Raft knows that the log exists.
 
 use crate::clock::mono_ms;
 use crate::faults;
@@ -115,7 +115,7 @@ impl Shard {
             Ok(partition) => {
                 slot.state.replace(SlotState::Open(partition.clone()));
                 self.logs.copies.borrow_mut().insert(copy, None);
-                // The mover's note may have come during the opening, and is outdated from now on.
+                // The mover's description of the copy may have arrived during the open, and is stale from now on.
                 self.logs.installed.borrow_mut().remove(&copy);
                 self.ctx.metrics.open_partitions.inc();
                 partition.signals.arrivals.notify_waiters();
@@ -237,8 +237,8 @@ impl Shard {
             && narad_core::restore::begins_anew(assignment)
     }
 
-    /// Clears the install mark, which a known flip makes unnecessary (R3). The write is not
-    /// awaited: after a crash the applied metadata shows again that the copy is ours.
+    /// Clears the install mark, which a known ownership change makes unnecessary (R3). The write is not awaited: after
+    /// a crash the applied metadata shows again that the copy is ours.
     fn clear_install_mark(&self, log: &Log) {
         let log = log.clone();
         glommio::spawn_local(async move {

@@ -45,7 +45,7 @@ use write_rate::RateMeter;
 pub(crate) struct Signals {
     /// The topic's counters.
     pub(crate) flow: Rc<crate::metrics::Flow>,
-    /// Wakes the topic's parked consumers.
+    /// Wakes the topic's long-polling consumers.
     pub(crate) arrivals: Rc<Notify>,
     pub(crate) reconcile_queue: Rc<ReconcileQueue>,
     /// Wakes the task that flushes frontiers.
@@ -64,7 +64,7 @@ pub(crate) struct Partition {
     pub(crate) source: RefCell<SourcePartition>,
     /// After a move, the table outlives the partition until it has been handed over.
     pub(crate) leases: Rc<RefCell<LeaseTable>>,
-    /// Locked while spent records are on their way into the ingress WAL.
+    /// Locked while exhausted records are on their way into the ingress WAL.
     pub(super) dead_lettering: Rc<Mutex<()>>,
     /// Locked while records are taken out of the lease table and read.
     pub(crate) delivery: Mutex<()>,
@@ -78,24 +78,24 @@ pub(crate) struct Partition {
     pub(super) deadline: Cell<Option<MonoMs>>,
     /// The end of the latest stall for which the leases were prolonged.
     resumed_at: Cell<MonoMs>,
-    /// A task moves the spent records to the dead-letter topic.
+    /// A task moves the exhausted records to the dead-letter topic.
     pub(super) moves_spent: Cell<bool>,
-    /// A task reads what the lease table has to know before it can deliver.
+    /// A task is reading the keys or due times that the lease table needs before it can deliver.
     pub(super) reads_ahead: Cell<bool>,
     /// Due times were reviewed without a trusted clock, as just after a start, so their records count as due.
     pub(super) was_reviewed_in_doubt: Cell<bool>,
     /// The handover is not over, or not saved yet, so the previous owner has to keep its table.
     pub(super) needs_source: Cell<bool>,
-    /// These keep a warning from being logged again.
+    /// This flag and the next suppress repeated warnings.
     pub(super) save_failed: Cell<bool>,
     pub(super) was_full: Cell<bool>,
-    /// What the lease table is counted with in the node's share for delivery state.
+    /// The bytes charged for this partition to the node's memory budget for delivery state.
     pub(super) counted_bytes: Cell<u64>,
     /// Raft knows that this epoch's log was opened. No append is acknowledged before that.
     pub(crate) marked_opened: Cell<bool>,
     /// Set once, when this copy is not served any more.
     pub(crate) stopped: RefCell<Option<StopReason>>,
-    /// Caches the offset of the first fresh record, and when it was stored.
+    /// Caches the offset of the first never-delivered record, and when it was stored.
     pub(super) first_stored: Cell<Option<(Offset, WallMs)>>,
     pub(crate) read_failures: RefCell<ReadFailures>,
     /// Group commits already added to the metrics.
@@ -309,7 +309,7 @@ impl Partition {
             }
             AppendFailure::terminal(faults::append_failed(self.key(), &error))
         };
-        // Stamp even without children: this node may not know of a newly attached child yet.
+        // Record the storage time even without child topics: this node may not know of a newly attached child yet.
         let batch = batch.stamped(self.ctx.clock.latest());
         let policy = self.leases.borrow().policy();
         let dues = due_times(&batch, &policy);
@@ -476,7 +476,7 @@ impl Partition {
         backlog.oldest_ready_ms = backlog.oldest_ready_ms.max(self.fresh_age_ms());
         let (state, hwm, mut frontier) = (self.ctx.state(), self.log.hwm(), self.log.frontier());
         match state.topics.get(&self.key().topic) {
-            // What its children lack is their lag.
+            // A feed-only topic has no backlog: uncopied records count as its children's lag.
             Some(topic) if topic.only_feeds() => {
                 frontier = hwm;
                 backlog = Backlog {

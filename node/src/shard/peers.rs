@@ -30,7 +30,7 @@ use narad_wire::pool::PeerPool;
 use narad_wire::rpc::{call, records_room, with_room};
 use std::time::Duration;
 
-/// Sends a request and reads its answer, unless that has an error. A lost connection leaves the pool.
+/// Sends a request and reads its answer, unless that has an error. A lost connection is dropped from the pool.
 macro_rules! ask {
     ($pool:ident, $member:ident, $deadline:ident, $request:ident, |$answer:ident| $read:expr) => {{
         let asked = call($deadline, $request.send(), |$answer| {
@@ -125,7 +125,7 @@ pub(crate) async fn append(
     })
 }
 
-/// Returns once a node has answered a question that changes nothing.
+/// Checks that a node responds, with a request that has no side effects.
 pub(crate) async fn ping(
     pool: &PeerPool,
     member: &Member,
@@ -299,7 +299,7 @@ pub(crate) async fn local_moves(
     })
 }
 
-/// Has every shard of a node carry out an operator's order.
+/// Has every shard of a node carry out an operator's command.
 pub(crate) async fn queue_order(
     pool: &PeerPool,
     member: &Member,

@@ -12,7 +12,7 @@ pub(crate) enum Placed {
     Committed {
         partition: PartitionIndex,
         offset: Offset,
-        /// It is a repeat of the record there.
+        /// The record is a duplicate of the one already stored at `offset`.
         is_duplicate: bool,
     },
     /// Durable in the ingress WAL; delivered to its partition's owner later.

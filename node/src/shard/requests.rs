@@ -1,4 +1,4 @@
-//! Hands the requests of other executors to the parts of a shard.
+//! Dispatches requests from other executors to a shard's produce, deliver, move and upkeep handlers.
 //!
 //! Invariants: requests begin in the order of their arrival, since a task runs at once up to its first wait. One that
 //! waits delays no other.
@@ -17,7 +17,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 /// Answers requests until the senders are gone or the node stops.
 pub(crate) async fn serve(shard: Rc<Shard>, requests: mpsc::Receiver<ShardRequest>) {
     let mut stop = shard.ctx.stop.clone();
-    // In a task of its own, a request does not poll the signal that all shards share.
+    // Serve in a separate task, so that each request does not poll the stop signal that all shards share.
     let serving = glommio::spawn_local(serve_all(shard, requests));
     select(serving, pin!(stop.wait_for(|stop| *stop))).await;
 }
@@ -50,8 +50,8 @@ fn start<F: Future<Output = ()>>(
     });
 }
 
-/// A parked consumer needs no permit, so that it never keeps an append or a move waiting; its caller's share of the polls
-/// bounds those. Nor do heartbeats and the steps of a freeze, which are answered at once.
+/// A long-polling consumer needs no permit, so that it never keeps an append or a move waiting; its caller's share of
+/// the polls bounds those. Nor do heartbeats and the steps of a freeze, which are answered at once.
 async fn permit_for(
     permits: &Arc<Semaphore>,
     request: &ShardRequest,

@@ -1,5 +1,5 @@
-//! Manages the feeders of an open partition: starts and stops them, protects their records from
-//! retention, and reports their lag.
+//! Manages the feeders, the tasks that copy an open partition's records to child topics: starts and stops them,
+//! protects their records from retention, and reports their lag.
 //!
 //! Invariants: feeders follow the applied metadata and end with their partition.
 

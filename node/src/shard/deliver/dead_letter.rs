@@ -1,5 +1,4 @@
-//! Moves spent records, which have been delivered as often as their topic allows, to the
-//! dead-letter topic.
+//! Moves exhausted records, which have been delivered as often as their topic allows, to the dead-letter topic.
 //!
 //! Invariants: a record leaves its partition only after it is durable in the dead-letter topic or in
 //! the ingress WAL; until then it stays and is not delivered again; a partition has one task for
@@ -24,7 +23,7 @@ use std::pin::pin;
 use std::rc::{Rc, Weak};
 use std::sync::Arc;
 
-/// Why spent records stay where they are.
+/// Why exhausted records cannot be moved to the dead-letter topic yet.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 enum Obstacle {
     #[error("it does not exist; they wait until it is created or the setting is altered")]
@@ -36,7 +35,7 @@ enum Obstacle {
 }
 
 impl Shard {
-    /// Starts the partition's task if spent records are due.
+    /// Starts the partition's dead-letter task if exhausted records are due.
     pub(in crate::shard) fn start_dead_letters(
         self: &Rc<Self>,
         partition: &Rc<Partition>,
@@ -49,14 +48,14 @@ impl Shard {
         }
     }
 
-    /// Moves the spent records of these partitions of one topic. Returns whether some have left before `until`.
+    /// Dead-letters the exhausted records of these partitions of one topic. Returns whether any moved before `until`.
     pub(super) async fn move_dead_letters(
         self: &Rc<Self>,
         partitions: &[Rc<Partition>],
         until: MonoMs,
     ) -> bool {
         let now = mono_ms();
-        // Nobody waits for a dead-letter topic that is missing.
+        // Do not wait if the dead-letter topic is missing.
         let may_move = |one: &&Rc<Partition>| {
             let due = one.leases.borrow().next_spent();
             due.is_some_and(|due| due <= now)
@@ -101,7 +100,7 @@ impl Shard {
         }
     }
 
-    /// Returns whether there were spent records.
+    /// Returns whether there were exhausted records.
     async fn move_spent_batch(
         self: &Rc<Self>,
         partition: &Rc<Partition>,
@@ -122,7 +121,7 @@ impl Shard {
         if runs.is_empty() {
             return Ok(false);
         }
-        // A new limit of deliveries may revive a record during the read.
+        // A raised delivery limit may make a record deliverable again during the read.
         let failure = |offset| {
             let table = partition.leases.borrow();
             let (deliveries, reason) = table.last_failure(offset)?;
@@ -165,7 +164,7 @@ impl Shard {
         })
     }
 
-    /// Dead letters do not wait for an upgrade: until then they have no story.
+    /// Whether dead-letter headers can be added. Until all nodes are upgraded, dead letters are sent without them.
     async fn may_tell_stories(self: &Rc<Self>) -> Result<bool, Obstacle> {
         let is_known = self.ctx.state().all_know(Feature::Extras);
         if is_known {
@@ -194,7 +193,7 @@ impl Shard {
         Ok(topics)
     }
 
-    /// Moves those records of `runs` of which `failure` tells the deliveries and the reason.
+    /// Dead-letters each record of `runs` for which `failure` returns a delivery count and reason.
     async fn send_dead_letters(
         self: &Rc<Self>,
         partition: &Partition,
@@ -237,15 +236,14 @@ impl Shard {
         for run in Run::join(offsets) {
             partition.leases.borrow_mut().skip(run);
         }
-        // A dead letter frees its key.
+        // Dead-lettering a record unblocks the next record with the same key.
         partition.signals.arrivals.notify_waiters();
         result
     }
 }
 
 impl Partition {
-    /// Reads as many spent records as one write takes. Those before a failed read are
-    /// returned too.
+    /// Reads as many exhausted records as one write takes. Those before a failed read are returned too.
     async fn read_spent(&self, runs: Vec<Run>) -> (Vec<(Offset, Record)>, Result<(), Obstacle>) {
         let (mut letters, mut bytes) = (Vec::new(), 0);
         for Run { mut from, to } in runs {

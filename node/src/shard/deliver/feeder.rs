@@ -1,4 +1,4 @@
-//! Copies one partition into one child: the shell around [`narad_core::fanout`].
+//! Copies one partition into one child topic: the I/O layer around [`narad_core::fanout`].
 //!
 //! Invariants: the cursor moves only after a whole batch is durable in the child; no batch begins
 //! during a freeze, so a capture knows the stream of every record that was sent; an idle feeder
@@ -192,7 +192,7 @@ impl Feeder {
             }
         };
         self.send(&cursor, &read.records[..count]).await?;
-        // A child that begins in a compacted segment was never owed the removed records.
+        // Records that compaction removed before the child began do not count as dropped.
         let owed = read.not_removed(narad_core::leases::Run {
             from: cursor.next,
             to: next,
@@ -226,7 +226,8 @@ impl Feeder {
             child_partitions: child.partitions.len() as u32,
         };
         let mut parts: BTreeMap<_, Vec<_>> = BTreeMap::new();
-        // The parent has dropped the repeats. A child with a longer window would drop records that are none.
+        // Strip the dedup ids: the parent has deduplicated already, and a child with a longer window would drop valid
+        // records.
         let without_ids: BTreeMap<Offset, Extras> = (records.iter())
             .map(|(offset, record)| (*offset, record.get().extras))
             .filter(|(_, extras)| extras.has_dedup_id())

@@ -22,13 +22,13 @@ use narad_wire::error::WireFault;
 use std::rc::Rc;
 use std::time::Duration;
 
-/// What became of the records of one reservation.
+/// The result of reading and leasing one set of reserved offsets.
 #[derive(Default)]
 struct Taken {
     delivered: Vec<Delivered>,
-    /// The time of some has not come.
+    /// Some records were not due yet.
     has_deferred: bool,
-    /// Some are damaged, or were removed by compaction.
+    /// Some records are damaged, or were removed by compaction.
     has_skipped: bool,
 }
 
@@ -82,7 +82,7 @@ impl Partition {
             }
             glommio::yield_if_needed().await;
             if mono_ms() >= *until.get_or_insert_with(|| mono_ms().plus_ms(SIFT_MS)) {
-                // Parked consumers go on with the search.
+                // Wake the long-polling consumers, which continue the search for a ready record.
                 self.signals.arrivals.notify_waiters();
                 break;
             }
@@ -151,7 +151,7 @@ impl Partition {
     ) -> usize {
         let (now, mut bytes, mut clock) = (mono_ms(), 0, None);
         let visibility_ms = topic.lease_ms(request.visibility_ms);
-        // A queue of SQS notes first deliveries.
+        // SQS queues track the time of each message's first delivery.
         let noted_at = topic.sqs().is_some().then(wall_ms);
         taken.delivered.reserve(batch.records.len());
         taken.has_skipped |= batch.skipped > 0 || !batch.removed.is_empty();
@@ -194,7 +194,7 @@ impl Partition {
         let next = batch.next.min(run.to);
         self.skip(&batch, run.from, next);
         run.from = run.from.max(next);
-        // The rest of a hole goes too, or a consumer of single records would need a read for each lost one.
+        // Skip the whole gap in the log, or a consumer of single records would need one read per lost record.
         if hole_end > run.to {
             let rest = self.leases.borrow().unseen_from(run.to);
             self.skip(&batch, run.to, rest.to.min(hole_end));
@@ -226,7 +226,7 @@ impl Partition {
         self.log.read_without_retry(at, count, left).await
     }
 
-    /// Records that a read for consumers has failed, so that they are told.
+    /// Records a failed read, so that consumers get its error instead of an empty response.
     pub(super) fn fail_consumers(&self, at: Offset, error: &StorageError) {
         self.record_read_failure(at, error);
         let fault = unreadable(faults::read_failed(self.key(), error));
@@ -287,7 +287,7 @@ impl Shard {
         let first = self.next_rotation(partitions.len());
         partitions.rotate_left(first);
         let mut delivered = deliver_from(&partitions, topic, request, has_left).await;
-        // In SQS, a receive that finds nothing has moved the dead letters, and gets what has waited behind them.
+        // As in SQS, an otherwise empty receive first moves the dead letters, then gets the records that they blocked.
         let until = delivered
             .is_empty()
             .then(|| mono_ms().plus_ms(DEAD_LETTER_WAIT_MS));

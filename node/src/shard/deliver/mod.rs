@@ -40,7 +40,7 @@ pub(crate) struct DeliverState {
 }
 
 impl DeliverState {
-    /// The signal that wakes the topic's parked consumers.
+    /// The signal that wakes the topic's long-polling consumers.
     pub(super) fn arrivals(&self, topic: TopicId) -> Rc<Notify> {
         self.arrivals.borrow_mut().entry(topic).or_default().clone()
     }

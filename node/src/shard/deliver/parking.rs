@@ -1,4 +1,4 @@
-//! Consumers that wait for records.
+//! Long polls: consumers that are parked until records arrive.
 //!
 //! Consumers that would get the same records form a queue, and only the first watches the partitions. When it leaves, the
 //! next one looks. So a record wakes two consumers, however many wait.
@@ -22,7 +22,7 @@ type Outcome = Result<Vec<Delivered>, WireFault>;
 /// The options that decide whether a consumer gets a record.
 type Kind = (TopicId, Option<PartitionIndex>, [bool; 3]);
 
-/// The first of a queue holds its lock, which is fair. An empty queue has no entry.
+/// Queues of long-polling consumers, each a fair lock held by its first consumer. An empty queue has no entry.
 #[derive(Default)]
 pub(super) struct Queues(RefCell<BTreeMap<Kind, Rc<Mutex<()>>>>);
 
@@ -42,7 +42,7 @@ pub(super) async fn park(
     let _first = futures::select_biased! {
         first = queue.lock().fuse() => Some(first),
         () = answer.closed().fuse() => None,
-        // A last look finds the error that an empty answer must not hide.
+        // On timeout, try once more, so that a read error is returned instead of an empty response.
         () = pause(until.since(mono_ms())).fuse() => None,
     };
     let outcome = watch(shard, request, until, answer).await;
@@ -80,8 +80,7 @@ async fn watch(
     Ok(Vec::new())
 }
 
-/// How long a parked consumer sleeps unless it is woken: until the next record is due, within
-/// bounds.
+/// How long a long-polling consumer sleeps unless it is woken: until the next record is due, within bounds.
 fn park_timeout_ms(shard: &Shard, topic: TopicId, now: MonoMs) -> u64 {
     shard
         .open_of_topic(topic)

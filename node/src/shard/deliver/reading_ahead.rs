@@ -16,7 +16,7 @@ use narad_storage::{ReadBatch, StorageError};
 use std::rc::{Rc, Weak};
 
 impl Partition {
-    /// Starts the partition's task if its table cannot deliver what is due before it has read more.
+    /// Starts the read-ahead task, if the lease table needs keys or due times from the log before it can deliver.
     pub(in crate::shard) fn read_ahead(self: &Rc<Self>) {
         let table = self.leases.borrow();
         let is_needed = table.review().is_some() || table.has_unindexed_job();
@@ -30,7 +30,7 @@ impl Partition {
     async fn read_until_ready(partition: Weak<Self>) {
         // A new task runs at once, while its spawner may be halfway through a change of the partition.
         glommio::executor().yield_now().await;
-        // Producers must not keep the task, and with it the node's start, from ending.
+        // Fix the end offset now, so that new records cannot prolong this task and with it the node's startup.
         let Some(end) = partition.upgrade().map(|one| one.log.hwm()) else {
             return;
         };
@@ -88,7 +88,8 @@ impl Partition {
         batch.next > first
     }
 
-    /// Corrects the due times of further messages, if the queue's delay may have changed. Returns whether it got on.
+    /// Corrects the due times of further messages, if the queue's delay may have changed. Returns whether it made
+    /// progress.
     pub(super) async fn review_due_times(&self) -> bool {
         let standing = || {
             let table = self.leases.borrow();

@@ -1,4 +1,4 @@
-//! Answers the consumers of other shards.
+//! Serves the consume, settle and replay requests that other shards send to this one.
 
 use crate::messages::{DeliverRequest, ReplayBatch, ReplayRange};
 use crate::shard::Shard;

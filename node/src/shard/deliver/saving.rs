@@ -13,8 +13,8 @@ use narad_storage::StorageError;
 use std::rc::Rc;
 
 impl Partition {
-    /// Follows every change of the lease table: passes the frontier to the log, requests a save,
-    /// counts its memory and enters the next deadline.
+    /// Call after every change of the lease table: passes the frontier to the log, requests a save, counts its memory
+    /// and schedules the next deadline.
     pub(crate) fn leases_changed(&self) {
         let table = self.leases.borrow();
         if table.owes(Follower::Journal) {
@@ -48,7 +48,7 @@ impl Shard {
             let pinned = self.upkeep.journal_pins.get() > 0;
             let saved = log.save_leases(leases, pinned, || self.ctx.clock.believed());
             let saved = saved.await;
-            // A disk that takes no state must not keep the previous owner from leaving.
+            // A failed save must not block the removal of the partition's previous owner.
             let is_over = !leases.borrow().awaits_handover();
             if saved.as_ref().map_or(is_over, |saved| saved.whole) {
                 partition.needs_source.set(false);

@@ -1,8 +1,7 @@
 //! Applies acks, nacks, postpones, rejects and extensions.
 //!
-//! Invariants: a lease is called stale only by a table that can know it. A lease of a partition
-//! that is arriving or opening here waits, for a bounded time; after that its caller is told to
-//! ask again.
+//! Invariants: a lease is reported as stale only by an up-to-date lease table. A lease of a partition that is arriving
+//! or opening here waits, for a bounded time; after that its caller is told to ask again.
 
 use crate::clock::mono_ms;
 use crate::faults;
@@ -58,11 +57,12 @@ impl Shard {
                 metrics.rejected_records.inc_by(taken);
                 Box::pin(self.move_rejected(topic, leases)).await;
             }
-            // A parked consumer looks again within this time, so only a lease that now ends sooner has to wake it.
+            // A long-polling consumer looks again within this time, so only a lease that now ends sooner has to wake
+            // it.
             Settle::Extend { visibility_ms } if visibility_ms < PARK_SLICE_MS => {}
             Settle::Extend { .. } => return results,
         }
-        // A parked consumer may be waiting for these records, or for the room of their leases.
+        // A long-polling consumer may be waiting for these records, or for the lease count to fall below its limit.
         if taken > 0 {
             self.deliver.arrivals(topic).notify_waiters();
         }
@@ -151,7 +151,7 @@ impl Shard {
         }
     }
 
-    /// The partition whose table can judge these leases now. `unavailable` means that it soon may.
+    /// The open partition whose lease table can settle these leases now. The error `unavailable` is temporary.
     fn judge_of(&self, key: PartitionKey, leases: &[LeaseRef]) -> Result<Rc<Partition>, WireFault> {
         let state = self.state();
         let partition = match self.opened(key) {
@@ -167,7 +167,7 @@ impl Shard {
                 });
             }
         };
-        // The next owner leases the records that it has appended, perhaps before the flip is known here.
+        // The next owner leases the records that it has appended, perhaps before the ownership change is known here.
         let is_ahead = partition.source.borrow().is_frozen()
             && leases
                 .iter()
@@ -183,7 +183,8 @@ impl Shard {
             .ok_or_else(|| faults::opening(key))
     }
 
-    /// Whether a move of the partition to this node is about to flip, or has flipped elsewhere.
+    /// Whether this node is about to become the partition's owner by a move. Other nodes may already see it as the
+    /// owner.
     pub(crate) fn is_receiving(&self, state: &MetaState, key: PartitionKey) -> bool {
         let target = state.assignment(key).and_then(|now| now.target.as_ref());
         target.is_some_and(|target| target.node == self.ctx.id && target.handoff.is_some())
@@ -197,7 +198,7 @@ impl Partition {
         leases: &[LeaseRef],
         now: MonoMs,
     ) -> Vec<Result<(), WireFault>> {
-        // An older member could not read the table's updates.
+        // Store reasons only once all members are upgraded: an older one could not parse the lease table's updates.
         let is_known = |_: &&str| self.ctx.state().all_know(Feature::Extras);
         let (how, reason) = (verdict.how, verdict.reason.as_deref().filter(is_known));
         self.prolong_after_stall(now);

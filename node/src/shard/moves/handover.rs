@@ -1,4 +1,4 @@
-//! Moves a lease table with its partition: the shell around [`narad_core::leases::Handover`].
+//! Moves a lease table with its partition: the I/O layer around [`narad_core::leases::Handover`].
 //!
 //! Invariants: the target's standby table comes from one session of the source, so it describes the
 //! same history as the staged bytes; it is cut to the log before it is used; the source keeps its
@@ -22,7 +22,7 @@ use std::rc::Rc;
 use std::time::Duration;
 use tokio::sync::Mutex;
 
-/// The target's copy of a source's table.
+/// A move target's replica of the source's lease table.
 struct Standby {
     source: CopyId,
     bulk_token: u64,
@@ -30,7 +30,7 @@ struct Standby {
     table: LeaseTable,
 }
 
-/// A source's table, with the lock of its dead letters.
+/// The lease table of a partition that has moved away, with its dead-letter lock.
 type Leaving = (Rc<RefCell<LeaseTable>>, Rc<Mutex<()>>);
 
 /// A shard's lease tables that belong to no open partition.
@@ -47,7 +47,7 @@ impl Tables {
     }
 }
 
-/// Whom a new owner asks for the handover.
+/// The previous owner, from which a new owner fetches the lease table.
 pub(crate) struct Asking {
     node: NodeId,
     source: CopyId,
@@ -199,7 +199,7 @@ impl Shard {
         (table, None)
     }
 
-    /// Asks the previous owner for the last changes of its table.
+    /// Asks the previous owner for the last changes of its lease table.
     pub(crate) async fn take_over(self: Rc<Self>, partition: Rc<Partition>, mut asking: Asking) {
         let (mut answered_at, mut failures, mut updates) = (mono_ms(), 0, 0);
         while partition.leases.borrow().awaits_handover() {
@@ -217,7 +217,7 @@ impl Shard {
                         .handovers_answered
                         .inc_by((!update.more).into());
                 }
-                // One failure proves nothing: this process may have been the one that stood still.
+                // Always retry once: the timeout may have been caused by a stall of this process.
                 Err(fault)
                     if fault.code != ErrorCode::Refused
                         && (failures == 0 || now.since(answered_at) < HANDOVER_WAIT_MS) =>

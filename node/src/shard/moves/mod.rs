@@ -1,9 +1,9 @@
 //! The source side of a move. The target side is `crate::mover`.
 //!
-//! `session` answers the target's calls, from opening the copy session to the freeze and the
-//! capture. It reports the partition's write rate. If the copy cannot
-//! catch up with that rate, `steering` diverts new records to sibling partitions. `handover` moves
-//! the lease table, on both sides. After the flip, `retire` salvages and deletes the old copy.
+//! `session` answers the target's calls, from opening the copy session to the freeze and the capture. It reports the
+//! partition's write rate. If the copy cannot catch up with that rate, `steering` diverts new records to sibling
+//! partitions. `handover` moves the lease table, on both sides. After the ownership change, `retire` salvages and
+//! deletes the old copy.
 
 pub(super) mod handover;
 mod requests;
@@ -22,14 +22,14 @@ use std::collections::{BTreeMap, HashMap, HashSet};
 /// A shard's state for partitions that arrive or have left.
 #[derive(Default)]
 pub(super) struct MoveState {
-    /// Ended copies whose salvage is complete, with the epoch end that the salvage used.
+    /// Old partition copies whose salvage is complete, with the epoch end that the salvage used.
     salvaged: RefCell<HashMap<CopyId, EpochEnd>>,
-    /// Ended copies that stayed open until their flip and hold nothing beyond its capture, so they
-    /// need no salvage under this epoch end.
+    /// Old copies that stayed open until the ownership change and hold no records that the target lacks, so they need
+    /// no salvage under this epoch end.
     pub(super) handed_over: RefCell<HashMap<CopyId, EpochEnd>>,
     /// Where an interrupted salvage resumes. The offset is valid only under the same epoch end.
     salvage_at: RefCell<BTreeMap<CopyId, (EpochEnd, Offset)>>,
-    /// Ended copies with damaged records that could not be salvaged.
+    /// Old partition copies with damaged records that could not be salvaged.
     damaged: RefCell<HashSet<CopyId>>,
     /// Copies that the metadata does not account for, kept here so that each is logged once.
     strays: RefCell<HashSet<CopyId>>,

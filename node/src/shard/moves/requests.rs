@@ -51,7 +51,7 @@ pub(in crate::shard) async fn serve(shard: Rc<Shard>, request: MoveRequest) {
             Err(fault) => drop(answer.send(Err(fault))),
         },
         MoveRequest::Installed { copy, installed } => {
-            // A copy that was opened meanwhile has changed, and its next opening would forget how.
+            // Ignore the description if the copy was opened meanwhile: it is stale, and would mislead the next open.
             if !shard.logs.copies.borrow().contains_key(&copy) {
                 shard.logs.installed.borrow_mut().insert(copy, installed);
             }
@@ -191,8 +191,8 @@ async fn open_for_move(
     shard.open_for_use(key).await
 }
 
-/// Serves a copy that the mover has installed, once its flip is applied. Returns when the copy
-/// was opened, because the reconcile loop may have opened it first.
+/// Serves a copy that the mover has installed, once its ownership change is applied. Returns when the copy was opened,
+/// because the reconcile loop may have opened it first.
 async fn serve_copy(shard: &Rc<Shard>, copy: CopyId) -> Result<Instant, WireFault> {
     if !shard
         .applied_within(FLIP_WAIT_MS, |state| {

@@ -1,10 +1,10 @@
 //! Retires copies that this node does not own any more: salvages the records that only they hold,
 //! then deletes them.
 //!
-//! Invariants: a barrier precedes every deletion; a copy is deleted by its identity (R2), after its
-//! records above the salvage point are durable in the ingress WAL (R9) and the new owner has
-//! confirmed that it serves; a copy with damage in those records is set aside instead; an installed
-//! copy whose flip is unknown is left to the mover (R3).
+//! Invariants: a barrier precedes every deletion; a copy is deleted by its identity (R2), after its records above the
+//! salvage point are durable in the ingress WAL (R9) and the new owner has confirmed that it serves; a copy with
+//! damage in those records is set aside instead; an installed copy whose ownership change is unknown is left to the
+//! mover (R3).
 
 use crate::barrier::Barrier;
 use crate::failpoint::steps;

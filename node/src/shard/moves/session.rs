@@ -1,4 +1,4 @@
-//! Serves the copy session of one partition: the shell around the source state machine.
+//! Serves the copy session of one partition: the I/O layer around the source state machine.
 //!
 //! Invariants: the machine's effects are carried out in order, right after the input that caused
 //! them; the bulk channel is given only durable lengths; the session's retention pin lives exactly

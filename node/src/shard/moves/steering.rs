@@ -1,4 +1,4 @@
-//! Steers new records away from a partition whose move does not converge.
+//! Diverts new records from a moving partition that is written faster than it can be copied.
 
 use crate::clock::mono_ms;
 use crate::faults;
@@ -46,8 +46,8 @@ impl Partition {
         });
     }
 
-    /// Refuses dispatched records while the partition is steered. They are durable at their sender,
-    /// so they can wait for the flip.
+    /// Refuses dispatched records while the partition is steered. They are durable at their sender, so they can wait
+    /// for the ownership change.
     pub(in crate::shard) fn check_unsteered(&self) -> Result<(), WireFault> {
         let steered = self
             .source

@@ -1,7 +1,7 @@
-//! Ends leases and starts dead letters by the owner's clock, whether or not a consumer polls.
+//! Timers that expire leases and dead-letter exhausted records at the owner, whether or not a consumer polls.
 //!
-//! Invariants: a partition has at most one entry, no later than its next deadline; partitions
-//! without a lease or a spent record cost nothing.
+//! Invariants: a partition has at most one entry, no later than its next deadline; partitions without a lease or an
+//! exhausted record cost nothing.
 
 use crate::clock::mono_ms;
 use crate::shard::Shard;
@@ -16,7 +16,7 @@ use std::rc::Rc;
 use std::time::Duration;
 use tokio::sync::Notify;
 
-/// When each partition of a shard is to be looked at.
+/// The time of the next lease expiry or dead letter for each partition of a shard.
 #[derive(Default)]
 pub(crate) struct Deadlines {
     entries: RefCell<BTreeSet<(MonoMs, PartitionKey)>>,
@@ -25,7 +25,7 @@ pub(crate) struct Deadlines {
 }
 
 impl Partition {
-    /// Enters the partition's next deadline, unless an earlier one is entered.
+    /// Schedules the partition's next deadline, unless an earlier one is scheduled.
     pub(in crate::shard) fn arm_deadline(&self) {
         let table = self.leases.borrow();
         let spent = table.next_spent().filter(|_| !self.moves_spent.get());
@@ -44,7 +44,7 @@ impl Partition {
         deadlines.added.notify_one();
     }
 
-    /// Gives the leases a grace after a stall, since their extensions and acks are still unread.
+    /// Gives the leases a grace period after this shard has stalled, since their extensions and acks are still unread.
     pub(crate) fn prolong_after_stall(&self, now: MonoMs) {
         let stalls = &self.signals.deadlines.stalls;
         stalls.observe(now);
@@ -66,7 +66,7 @@ impl Partition {
     }
 }
 
-/// Looks at each partition when its deadline has come.
+/// Expires leases and starts dead-lettering as each partition's deadline arrives.
 pub(crate) async fn run(shard: Rc<Shard>) {
     let deadlines = &shard.deliver.deadlines;
     loop {

@@ -1,7 +1,7 @@
-//! Drops repeats at a partition's owner: the shell around [`narad_core::dedup`].
+//! Deduplicates records by dedup id at a partition's owner: the I/O layer around [`narad_core::dedup`].
 //!
-//! Invariants: a repeat is answered under the same checks as an append; the table is read from the log in a task of its
-//! own, so no freeze waits for it; a partition without ids reads and keeps nothing.
+//! Invariants: a duplicate is answered under the same checks as an append; the id table is read from the log in a task
+//! of its own, so no freeze waits for it; a partition without ids reads and keeps nothing.
 
 mod until_done;
 
@@ -29,19 +29,20 @@ use std::rc::Rc;
 use std::sync::LazyLock;
 use tokio::sync::Notify;
 
-/// Drawn for each process, so that no producer can make two ids collide.
+/// A random hash key per process, so that no producer can make two dedup ids collide.
 static HASH_KEY: LazyLock<[u8; 16]> = LazyLock::new(rand::random);
 
-/// The detail of the refusal of ids for which the owner has no memory.
+/// The error detail when a partition's owner has no memory for more dedup ids.
 pub(crate) const NO_ROOM_FOR_IDS: &str = "dedup_ids";
 
-/// Which ids count. The table is read again when this changes.
+/// The rule for which dedup ids are still in force. The id table is reloaded when it changes.
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
 struct Rule {
     scope: Scope,
     is_until_done: bool,
     forgotten: Option<ForgottenIds>,
-    /// The end of the records that a promotion hides. The next append shows them, and then they can be cancelled.
+    /// The end of the records that are hidden after a forced promotion. The next append shows them, and then they can
+    /// be cancelled.
     hidden_end: Option<Offset>,
 }
 
@@ -55,21 +56,21 @@ impl Rule {
 /// The dedup ids of one open partition.
 #[derive(Default)]
 pub(crate) struct Ids {
-    /// `None` until it has been read from the log.
+    /// `None` until the id table has been read from the log.
     table: RefCell<Option<IdTable>>,
-    /// What it was read for.
+    /// The rule under which the id table was loaded.
     rule: Cell<Rule>,
     /// At the last attempt, the ids of the unfinished records did not fit into memory.
     is_too_large: Cell<bool>,
     /// The number of records that were done at the last whole sweep.
     swept_at: Cell<u64>,
-    /// The memory of the table that is being read, while that goes on.
+    /// The memory used by the id table so far, while it is being loaded.
     loading: Cell<Option<u64>>,
-    /// The table was read from this time on, and memory was too short to keep all that.
+    /// The start of the time range whose ids did not all fit into memory at the last load.
     gave_up: Cell<Option<WallMs>>,
-    /// Notified when an append or a reading ends.
+    /// Notified when an append or a load of the id table ends.
     changed: Notify,
-    /// Repeats that were dropped.
+    /// The number of duplicates that were dropped.
     pub(crate) dropped: Cell<u64>,
 }
 
@@ -114,7 +115,7 @@ impl Partition {
             ..Rule::default()
         };
         if rule.is_until_done {
-            // No time tells two ids apart.
+            // Equal ids are duplicates regardless of when they were accepted.
             rule.scope.cleared = WallMs(u64::MAX);
             rule.hidden_end = self
                 .log
@@ -127,12 +128,12 @@ impl Partition {
         rule
     }
 
-    /// From when the log has to be known for records that are accepted now.
+    /// The earliest time whose dedup ids are needed to check records that are accepted now.
     fn window_start(&self) -> WallMs {
         IdTable::needed_since(self.ctx.clock.believed().1, self.window_ms() + SLACK_MS)
     }
 
-    /// Appends the records that are no repeats.
+    /// Appends the records of a batch that are not duplicates.
     pub(crate) async fn append_once(
         self: &Rc<Self>,
         batch: Batch,
@@ -141,7 +142,7 @@ impl Partition {
         if !batch.has_ids() {
             return Ok(Appended::From(self.append(batch, origin).await?.base));
         }
-        // The table has to learn how the append has ended.
+        // Run to completion even if the caller is dropped: the id table must learn the append's outcome.
         let work = self.clone().append_new(batch, origin);
         task::to_the_end("an append with dedup ids", work).await
     }
@@ -180,7 +181,7 @@ impl Partition {
         self.ids.changed.notify_waiters();
         self.leases_changed();
         if let Err(mut failure) = appended {
-            // The next owner judges the repeats again.
+            // Reroute the duplicates too, so that the next owner checks them again.
             if let Some(all) = all.filter(|_| failure.records.is_some()) {
                 failure.records = Some(all.to_records());
             }
@@ -194,7 +195,7 @@ impl Partition {
         Ok(Appended::Each(slots))
     }
 
-    /// Waits until the table can judge a batch.
+    /// Checks a batch for duplicates, after waiting for the id table to be ready.
     async fn admit(self: &Rc<Self>, batch: &Batch) -> Result<(Vec<Slot>, Ticket), AppendFailure> {
         let elsewhere = |fault| AppendFailure::reroutable(fault, batch.to_records());
         let until = crate::clock::mono_ms().plus_ms(IDS_WAIT_MS);
@@ -298,7 +299,7 @@ impl Partition {
             .detail(NO_ROOM_FOR_IDS)
     }
 
-    /// Reads the ids that count, so that the first produce after a start or a move finds them.
+    /// Preloads the dedup ids that are in force, so that the first produce after a start or a move finds them.
     pub(crate) fn load_ids_ahead(self: &Rc<Self>) {
         let since = match self.dedup_rule().is_until_done {
             true => WallMs(0),
@@ -309,7 +310,7 @@ impl Partition {
         }
     }
 
-    /// Starts to read the table anew, from `since` on at the latest.
+    /// Starts reloading the id table from the log, covering at least the time from `since` on.
     fn load_ids(self: &Rc<Self>, since: WallMs) {
         if self.ids.loading.get().is_some() {
             return;
@@ -318,7 +319,7 @@ impl Partition {
         let since = WallMs(since.0.saturating_sub(SLACK_MS)).min(self.window_start());
         let this = self.clone();
         task::spawn("reading dedup ids", async move {
-            // Those in flight become visible first.
+            // Wait for appends in flight, so that their ids can be read from the log.
             loop {
                 let changed = this.ids.changed.notified();
                 if this
@@ -351,7 +352,7 @@ impl Partition {
         });
     }
 
-    /// `None`: the partition has left meanwhile.
+    /// Builds the id table from the log. Returns `None` if the partition has moved away meanwhile.
     async fn read_ids(self: &Rc<Self>, since: WallMs) -> Result<Option<IdTable>, StorageError> {
         // The accepting node's clock may be ahead of the one that stamped the log.
         let stored = WallMs(since.0.saturating_sub(LEAP_MS));
@@ -397,7 +398,7 @@ impl Partition {
         Ok(Some(table))
     }
 
-    /// Frees the memory of ids that count no more, also while nobody produces.
+    /// Frees the memory of expired dedup ids, also while nobody produces.
     pub(crate) async fn expire_ids(&self) {
         self.sweep_ids().await;
         let Some(now) = self.ctx.clock.now() else {
@@ -416,7 +417,7 @@ impl Partition {
         }
     }
 
-    /// The start of the first segment whose ids count although their records may be done.
+    /// The start of the first segment with ids inside the dedup window, even if their records are acked.
     pub(crate) fn first_in_window(&self) -> Option<Offset> {
         let rule = Some(self.dedup_rule()).filter(|rule| !rule.is_until_done)?;
         let since = self.window_start();
@@ -425,7 +426,7 @@ impl Partition {
         first.map(|run| run.from)
     }
 
-    /// Keeps the segments whose ids still count, since the next owner reads them.
+    /// Pins the segments with ids inside the dedup window, since the next owner rebuilds its id table from them.
     pub(crate) fn hold_for_ids(&self) -> Option<Pin> {
         self.first_in_window().map(|first| self.log.pin(first))
     }

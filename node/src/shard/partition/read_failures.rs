@@ -1,4 +1,4 @@
-//! Tracks how long reads of a partition have been failing, by offset, and what its consumers are told meanwhile.
+//! Tracks how long reads of a partition have been failing, by offset, and the error that its consumers get meanwhile.
 //!
 //! Invariants: a failure is first treated as transient; one that persists at the same offset is
 //! treated as a loss, so that it does not block the partition for ever; each offset has its own
@@ -12,11 +12,11 @@ use narad_core::ids::{MonoMs, Offset};
 use narad_wire::error::{ErrorCode, WireFault};
 use std::collections::BTreeMap;
 
-/// The detail of the error that stands for an empty answer while records cannot be read.
+/// The error detail that consumers get instead of an empty response while records cannot be read.
 const UNREADABLE: &str = "unreadable";
 
-/// A failed read or opening, as consumers are told of it. Its code makes clients ask again, so they go on with the topic's
-/// other partitions.
+/// The error that consumers get for a failed read or open. Its code makes clients ask again, so they go on with the
+/// topic's other partitions.
 pub(in crate::shard) fn unreadable(cause: WireFault) -> WireFault {
     WireFault::new(ErrorCode::Closed, cause.message)
         .hint(cause.hint)
@@ -24,7 +24,7 @@ pub(in crate::shard) fn unreadable(cause: WireFault) -> WireFault {
         .retry_after_ms(RECONCILE_RETRY_MS as u32)
 }
 
-/// Whether the error concerns only some partitions, so that a consumer looks on elsewhere.
+/// Whether the error concerns only some partitions, so that a consumer should try the others.
 pub(crate) fn is_unreadable(fault: &WireFault) -> bool {
     fault.detail == UNREADABLE
 }
@@ -74,7 +74,7 @@ impl ReadFailures {
         self.told = Some((now, at, fault));
     }
 
-    /// That offset and error, until the read has had time to be repeated.
+    /// The offset and error of the latest failed read for consumers, until its retry is due.
     pub(in crate::shard) fn told(&self, now: MonoMs) -> Option<(Offset, &WireFault)> {
         let (failed, at, fault) = self.told.as_ref()?;
         (now.since(*failed) <= RECONCILE_RETRY_MS + PARK_MIN_MS).then_some((*at, fault))

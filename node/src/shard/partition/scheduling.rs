@@ -1,4 +1,4 @@
-//! Tells a lease table about the due times in its log.
+//! Schedules delayed records: copies their due times from the log into the lease table.
 //!
 //! Times are noted when their records are appended. After a loss of delivery state they are found again when a consumer
 //! meets the first such record. Either way this only saves reads: `leasing` checks every record before its lease.
@@ -68,7 +68,7 @@ impl Partition {
         }
     }
 
-    /// Makes the records wait whose time has not come.
+    /// Holds back the records that are not due yet.
     fn schedule(&self, dues: impl Iterator<Item = (Offset, WallMs)>) {
         self.check_room();
         let (clock, mut table) = (self.ctx.clock.reading(), self.leases.borrow_mut());
@@ -80,7 +80,7 @@ impl Partition {
         self.note_room_for_delays();
     }
 
-    /// Schedules the records that follow, so that the next ready one is found with few reads.
+    /// Reads ahead and schedules the due times of undelivered records, so that the next ready one takes few reads.
     pub(in crate::shard) async fn sift(&self) {
         let first = self.leases.borrow().first_fresh(self.log.hwm());
         // A read that fails is reported when a consumer meets it.
@@ -94,7 +94,7 @@ impl Partition {
         }
     }
 
-    /// Whether the node's share for delivery state, cut to so many percent, has room for more of this table.
+    /// Whether this partition's tables may grow within `percent` of the node's memory budget for delivery state.
     pub(in crate::shard) fn has_memory(&self, percent: u64) -> bool {
         let config = &self.ctx.config;
         let standing = Standing {
@@ -103,11 +103,11 @@ impl Partition {
             held: self.counted_bytes.get(),
             is_privileged: false,
         };
-        // A partition that holds nothing always gets a batch.
+        // A partition that uses no memory yet is always allowed one batch.
         standing.held == 0 || standing.admits(0)
     }
 
-    /// Has delayed records refused well before those that wait would stop the delivery of ready ones.
+    /// Makes the node refuse new delayed records well before the waiting ones would block the delivery of ready ones.
     pub(crate) fn note_room_for_delays(&self) {
         let records = self.leases.borrow().outstanding();
         let reached = match records >= DELAYED_MAX {
@@ -119,14 +119,14 @@ impl Partition {
         }
     }
 
-    /// Tells the table whether the node has no memory for more of it, and returns that.
+    /// Updates and returns the lease table's flag that the node's memory for delivery state is used up.
     pub(in crate::shard) fn note_crowding(&self) -> bool {
         let is_crowded = !self.has_memory(100);
         self.leases.borrow_mut().set_crowded(is_crowded);
         is_crowded
     }
 
-    /// Stops fresh deliveries while the node has no memory for this table, and reports either limit.
+    /// Stops first deliveries while the lease table is out of memory, and warns when it hits its memory or size limit.
     pub(in crate::shard) fn check_room(&self) {
         let is_crowded = self.note_crowding();
         let table = self.leases.borrow();

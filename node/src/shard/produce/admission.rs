@@ -1,4 +1,4 @@
-//! The checks of a produce. A refused record leaves nothing behind and fails no other.
+//! Validates produced records. A refused record has no side effects and does not fail the rest of its batch.
 
 use super::call::{Admitted, Call};
 use super::request::{Produce, Records, Terms};
@@ -32,10 +32,10 @@ pub(super) fn check_topic(state: &MetaState, topic: &Topic, terms: Terms) -> Res
     }
 }
 
-/// What the records of a call are judged by.
+/// The times and permissions against which a produce call's records are validated.
 pub(super) struct Checks {
     now: WallMs,
-    /// If a record has extras: the clock for them, or why they are refused.
+    /// If a record has headers, a delay or a dedup id: the clock to check them with, or why they are refused.
     extras: Option<Result<Clock, Box<WireFault>>>,
 }
 
@@ -79,7 +79,7 @@ impl Checks {
         }
     }
 
-    /// A batch knows its extremes, which saves decoding its records.
+    /// Validates a whole batch by its largest record and its time range, without decoding the records.
     fn passes_whole(&self, topic: &Topic, batch: &Batch) -> bool {
         let (settings, (earliest, latest)) = (&topic.settings, batch.times());
         batch.largest() <= settings.max_record_bytes as usize

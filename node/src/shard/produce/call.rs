@@ -1,7 +1,8 @@
 //! The outcomes of one produce call while its records are on their way.
 //!
-//! Invariants: whatever carries some of its records holds the call, and the last holder's drop answers it. So a call waits
-//! only for its own partitions, and its memory stays charged until its writes end, also after a cancellation.
+//! Invariants: every task that writes some of a call's records holds a reference to the call, and the last holder's
+//! drop answers it. So a call waits only for its own partitions, and its memory stays charged until its writes end,
+//! also after a cancellation.
 
 use super::request::Terms;
 use crate::faults;
@@ -19,10 +20,11 @@ use std::sync::Arc;
 use std::time::Instant;
 use tokio::sync::oneshot;
 
-/// What a client's call holds until its writes end: its memory, its part of the disk, and the stop of the node.
+/// Held by a produce call until its writes end: its memory charge, its unsynced bytes, and a guard that delays
+/// shutdown.
 pub(crate) type Reservation = (Charge, Option<Unsynced>, Rc<()>);
 
-/// What the metrics need of a client's call.
+/// The data for a produce call's metrics, which are recorded when the call ends.
 pub(super) struct Metered {
     pub(super) shard: Rc<Shard>,
     pub(super) began: Instant,
@@ -39,7 +41,7 @@ pub(super) struct Call {
 }
 
 impl Call {
-    /// Also returns the wait for the outcomes.
+    /// Creates the call, and a future that resolves to the outcome of each record.
     pub(super) fn begin(
         topic: Arc<Topic>,
         terms: Terms,
@@ -103,7 +105,7 @@ impl Metered {
     }
 }
 
-/// Records of a call that have passed their checks and have no place yet.
+/// Validated records of a produce call that are not routed to a partition yet.
 pub(super) struct Admitted {
     pub(super) call: Rc<Call>,
     pub(super) batch: Batch,

@@ -1,4 +1,4 @@
-//! Drains an ingress WAL to the partitions' owners: the shell around [`narad_core::dispatch`].
+//! Drains an ingress WAL to the partitions' owners: the I/O layer around [`narad_core::dispatch`].
 //!
 //! Invariants: a record is marked done only after it is durable at its owner, or in the WAL again
 //! under another partition; sends, reads and barriers run in tasks of their own, so one that hangs

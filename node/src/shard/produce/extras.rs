@@ -16,13 +16,13 @@ use narad_core::record::{Breach, Record, RecordRef, Sender};
 use narad_core::retention::BootTime;
 use narad_wire::error::{ErrorCode, WireFault};
 
-/// Between two looks at a clock that has not been judged yet.
+/// Interval at which a delayed record checks whether the node's clock has been verified after startup.
 const CLOCK_POLL_MS: u64 = 20;
 
 impl Shard {
-    /// Makes sure that records may have extras. The first use in a cluster is an entry in Raft.
+    /// Ensures that records may have headers, delays and dedup ids. The first use enables them by a Raft entry.
     pub(crate) async fn allow_extras(&self) -> Result<(), WireFault> {
-        // A call that still waits for the entry must not be overtaken.
+        // Take the fast path only if no earlier call still waits for the Raft entry, to keep calls in order.
         if self.state().allows_extras && self.produce.allowing_extras.try_lock().is_ok() {
             return Ok(());
         }
@@ -68,7 +68,7 @@ impl Shard {
         refusal.flatten().map_or(Ok(()), Err)
     }
 
-    /// The clock for these records. A node that has just started is about to judge it.
+    /// Reads the clock. If any record is delayed, first waits briefly for a starting node to verify its clock.
     pub(super) async fn clock_for(&self, records: &[Record]) -> Clock {
         let (clock, until) = (&self.ctx.clock, mono_ms().plus_ms(CLOCK_WAIT_MS));
         let is_delayed = |record: &Record| record.extras.as_ref().fields().delay_ms > 0;
@@ -104,7 +104,8 @@ pub(super) fn admit(
     if has_delay || extras.has_dedup_id() {
         record.extras = extras.with(|fields| {
             (fields.at, fields.delay_ms) = (due, 0);
-            // Salvaged records arrive together. With a new time, those whose ids were used again would be repeats.
+            // Keep the original acceptance time. Salvaged records arrive together, so with a new time, validly reused
+            // ids would look like duplicates.
             let earlier = fields
                 .accepted
                 .filter(|at| sender == Sender::Forwarder && *at < clock.wall);

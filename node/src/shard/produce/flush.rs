@@ -106,7 +106,7 @@ impl Shard {
                 break;
             }
         }
-        // After a crash the WAL would send them again, perhaps to another partition.
+        // Checkpoint, or after a crash the WAL would dispatch the records again, perhaps to another partition.
         for dispatcher in wals.iter().filter(|_| wait) {
             let _guard = dispatcher.delete_lock.lock().await;
             let saved = dispatcher.wal.checkpoint().await;

@@ -1,4 +1,4 @@
-//! Sorts the records of a step into frames.
+//! Groups the records of concurrent produce calls into log frames, by partition.
 //!
 //! Invariants: the frames of a partition keep the order of calls and records. A frame is the unit of damage, so it takes
 //! no further call once it has [`MERGED_BYTES`]. A call with dedup ids shares no frame, because the ids may be refused or
@@ -77,7 +77,7 @@ struct Draft<'a> {
 #[derive(Default)]
 pub(super) struct Frames<'a> {
     drafts: Vec<Draft<'a>>,
-    /// The draft that takes a partition's next record.
+    /// For each partition, the index of the unfinished frame that takes its next record.
     open: BTreeMap<PartitionIndex, usize>,
 }
 

@@ -1,4 +1,4 @@
-//! Takes records in: from a produce call to a durable place in a partition.
+//! The produce path: from a client's call to durable storage in a partition.
 //!
 //! `placement` is the one path. A `request` passes the checks of `admission` and becomes a `call`. The calls of a turn meet
 //! in `steps`, are sorted into `frames`, and reach their logs through `append`. Records of an `ordered` topic wait for their
@@ -43,13 +43,13 @@ pub(crate) struct ProduceState {
     steps: RefCell<BTreeMap<TopicId, Rc<steps::Steps>>>,
     /// For each topic, by partition: the latest record in this shard's WAL, and when it was accepted.
     accepted: RefCell<BTreeMap<TopicId, Vec<flush::Accepted>>>,
-    /// The nodes that owe the answer to a relay beyond its time.
+    /// The nodes whose response to a relayed append is overdue.
     overdue: RefCell<BTreeSet<NodeId>>,
     /// Records being appended to the WAL, which does not count them yet.
     wal_in_flight: Cell<u64>,
     /// Each produce call holds a clone until it is answered.
     pub(crate) producing: Rc<()>,
-    /// Held to ask Raft for the first use of extras, so that the calls which wait for it make one entry.
+    /// Held while enabling record extras through Raft, so that concurrent calls propose only one entry.
     allowing_extras: tokio::sync::Mutex<()>,
 }
 

@@ -26,13 +26,13 @@ use std::pin::pin;
 use std::rc::Rc;
 use std::time::Duration;
 
-/// The hops of a call that is on its way to the owner. It is not forwarded again, so views that differ make no loop.
+/// The hop count of a call forwarded to the owner. It is not forwarded again, so stale metadata causes no loop.
 const FORWARDED_HOPS: u8 = 2;
 
-/// How one attempt has ended.
+/// The outcome of one attempt to store records at their owner.
 enum Attempt {
     Over(Vec<Placed>),
-    /// Nothing is stored, and that may change at any moment.
+    /// Nothing was stored, and a retry may succeed soon.
     Again(Vec<Record>, WireFault),
 }
 
@@ -80,7 +80,7 @@ pub(super) async fn place(shard: Rc<Shard>, call: Rc<Call>, records: Vec<Record>
         Ok::<_, WireFault>((key, record))
     };
     let mut groups: BTreeMap<PartitionKey, Vec<(usize, Record)>> = BTreeMap::new();
-    // A record that can be produced later must not be overtaken by the next ones of its key.
+    // After a retryable refusal, later records with the same key are refused too, to keep their order.
     let mut put_off: BTreeMap<Option<u64>, WireFault> = BTreeMap::new();
     for (index, record) in records.into_iter().enumerate() {
         let key_hash = record.key.as_deref().map(routing::hash);
@@ -122,7 +122,7 @@ pub(super) async fn place(shard: Rc<Shard>, call: Rc<Call>, records: Vec<Record>
     join_all(each).await;
 }
 
-/// Tries until the owner has the records, through a freeze and a flip.
+/// Retries until the owner has stored the records, waiting out a move's freeze and change of owner.
 async fn store(
     shard: &Rc<Shard>,
     (topic, key): (&Topic, PartitionKey),
@@ -144,7 +144,7 @@ async fn store(
             Some(owner) if hops < FORWARDED_HOPS => {
                 forward(shard, (topic, key), owner, records).await
             }
-            // Its sender has seen the flip first.
+            // The forwarding node has learnt before this one that this node is the new owner.
             Some(_) if shard.is_receiving(&state, key) => {
                 Attempt::Again(records, faults::opening(key))
             }
@@ -172,7 +172,7 @@ async fn append(shard: &Rc<Shard>, key: PartitionKey, records: Vec<Record>) -> A
                 .map(|n| Placed::of(key.partition, &appended, n))
                 .collect(),
         ),
-        // Records that were written to a copy which may not count come back too. Their producer decides.
+        // Records with an unknown outcome are returned too, but only their producer may decide to retry them.
         Err(AppendFailure {
             fault,
             records: Some(records),

@@ -93,7 +93,8 @@ fn steps(shard: &Shard, topic: TopicId) -> Rc<Steps> {
         .clone()
 }
 
-/// Routes the calls of a step and starts their writes. The partitions in `closed` have refused these records already.
+/// Routes a batch of produce calls and starts their writes. The partitions in `closed` have refused these records
+/// already.
 fn place(shard: &Rc<Shard>, topic: TopicId, mut calls: Vec<Admitted>, closed: &[PartitionIndex]) {
     let (state, is_alone) = (shard.state(), calls.len() == 1);
     let (mut frames, mut routes) = (Frames::default(), Vec::new());
@@ -154,7 +155,7 @@ fn place(shard: &Rc<Shard>, topic: TopicId, mut calls: Vec<Admitted>, closed: &[
     }
 }
 
-/// Appends a frame and tells its calls, or reroutes its records.
+/// Appends a frame and reports the outcome to its produce calls, or reroutes its records.
 async fn push(shard: Rc<Shard>, topic: TopicId, frame: Frame, mut closed: Vec<PartitionIndex>) {
     let (partition, callers) = (frame.partition, frame.callers);
     let key = PartitionKey { topic, partition };

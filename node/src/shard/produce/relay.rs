@@ -1,8 +1,8 @@
-//! Takes records with dedup ids straight to their owner on another node, so that their producer learns of repeats.
+//! Takes records with dedup ids straight to their owner on another node, so that their producer learns of duplicates.
 //!
-//! Invariants: what the owner does not take promptly goes into the ingress WAL, with the same time of acceptance. Where
-//! ids count until done, records that the owner may have stored never do, since their job could finish before the second
-//! copy arrives. Nothing is sent to a node while one of its answers is overdue.
+//! Invariants: records that the owner does not take promptly go into the ingress WAL, with the same time of
+//! acceptance. With `dedup_until_done`, records that the owner may have stored never do, since their job could finish
+//! before the second copy arrives. Nothing is sent to a node while one of its answers is overdue.
 
 use super::append::{append_to, split};
 use super::call::Call;
@@ -92,7 +92,7 @@ impl Shard {
         state.members.get(&now.owner).filter(|_| is_prompt).cloned()
     }
 
-    /// `None`: the records are for the ingress WAL.
+    /// Relays a batch to the partition's owner. Returns `None` if the records should go to the ingress WAL instead.
     async fn ask_owner(
         self: &Rc<Self>,
         key: PartitionKey,
@@ -105,7 +105,7 @@ impl Shard {
         );
         let mut wait_ms = RELAY_WAIT_MS;
         if is_until_done {
-            // A silent owner has to be noticed while the WAL may still take the records.
+            // Ping first: once the records are sent to an unresponsive owner, they cannot fall back to the WAL.
             let (pool, to) = (self.pool.clone(), owner.clone());
             let ping = async move { peers::ping(&pool, &to, deadline).await };
             self.answer_within(wait_ms, &owner, ping).await.ok()?;
@@ -129,7 +129,7 @@ impl Shard {
         }
     }
 
-    /// Waits so long for a call. After that, its node is overdue until the call ends.
+    /// Waits up to `wait_ms` for a call. On timeout, its node is marked overdue until the call ends.
     async fn answer_within<T>(
         self: &Rc<Self>,
         wait_ms: u64,

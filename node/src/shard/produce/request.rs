@@ -10,9 +10,9 @@ use narad_wire::error::WireFault;
 use narad_wire::limits::BATCH_MAX_BYTES;
 
 pub(super) enum Records {
-    /// They are stored as they are, unless they break a limit of their topic.
+    /// Records that are stored as they are, unless they break a limit of their topic.
     Encoded(Batch),
-    /// The extras of some have to be completed or refused.
+    /// Records whose headers, delays or dedup ids still have to be validated and completed.
     Unchecked(Vec<Record>),
 }
 
@@ -25,7 +25,7 @@ impl Records {
     }
 }
 
-/// What a call says about all its records.
+/// The options that apply to all records of a produce call.
 #[derive(Clone, Copy)]
 pub(crate) struct Terms {
     /// The partition that the client named.

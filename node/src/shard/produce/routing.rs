@@ -1,4 +1,4 @@
-//! Chooses a partition or the ingress WAL for each record: the shell around [`narad_core::routing`].
+//! Chooses a partition or the ingress WAL for each record: the I/O layer around [`narad_core::routing`].
 
 use super::call::Admitted;
 use crate::shard::Shard;
@@ -32,7 +32,7 @@ pub(super) fn route(
     };
     let mut any = None;
     let route_record = |record: RecordRef<'_>| {
-        // A sibling would know neither the id nor the key's earlier records.
+        // Another partition would know neither the dedup id nor the key's earlier records.
         let is_bound = topic.settings.ordered || record.extras.has_dedup_id();
         let bound = is_bound.then(|| record.routing_key()).flatten();
         match (
@@ -70,8 +70,8 @@ pub(super) fn route(
 }
 
 impl Shard {
-    /// Has a topic's next records without a key go to its next partition. A new producer does that, since producers
-    /// that send little would fill one partition for a long time.
+    /// Advances a topic's sticky partition for records without a key. Called for each new producer, since producers
+    /// that send little would otherwise fill one partition for a long time.
     pub(crate) fn end_turn(&self, name: &str) {
         if let Some(topic) = self.ctx.state().names.get(name)
             && let Some(sticky) = self.produce.sticky.borrow_mut().get_mut(topic)

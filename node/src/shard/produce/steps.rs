@@ -1,4 +1,4 @@
-//! Gathers a topic's calls, so that those of one turn share their frames.
+//! Batches a topic's concurrent produce calls into steps: groups of calls that share log frames.
 //!
 //! A call of 100 keys has one or two records for each partition, and each log would write a few KiB at a time. So such
 //! calls also wait for the frames in flight, but no longer than [`STEP_WAIT_MS`].
@@ -15,7 +15,7 @@ use std::pin::pin;
 use std::rc::Rc;
 use tokio::sync::Notify;
 
-/// When a step begins, the soonest last.
+/// When a batch of calls is written. Later variants are sooner.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Start {
     AfterFramesInFlight,
@@ -31,7 +31,7 @@ struct Step {
     start: Option<Start>,
 }
 
-/// The steps of one topic on one shard.
+/// Batches the produce calls for one topic on one shard.
 #[derive(Default)]
 pub(super) struct Steps {
     next: RefCell<Step>,
@@ -41,8 +41,8 @@ pub(super) struct Steps {
 }
 
 impl Steps {
-    /// Adds a call to the next step. If that brings the step forward, returns the wait for its calls, which gives none
-    /// when a later wait has taken them.
+    /// Adds a call to the next batch. If that makes the batch start sooner, returns a future for its calls, which
+    /// yields none if a later future has taken them.
     pub(super) fn join(
         self: &Rc<Self>,
         call: Admitted,

@@ -1,5 +1,4 @@
-//! A shard's part in a backup. During a hold, no segment of its logs is deleted and no copy session
-//! opens.
+//! A shard's part in a backup. While the backup runs, no segment of its logs is deleted and no copy session opens.
 
 use crate::faults;
 use crate::messages::{Answer, BackupHold, Files};

@@ -1,7 +1,7 @@
 //! Frees the space of acked records that lie behind unfinished ones, for topics with `delete_acked`.
 //!
-//! Invariants: a removed record was stored before a barrier, the children and settings that allow its removal were read
-//! after that barrier, and its ack is saved. A cluster's first compaction follows an entry in Raft.
+//! Invariants: a removed record was stored before a read barrier, the children and settings that allow its removal
+//! were read after that barrier, and its ack is saved. A cluster's first compaction follows an entry in Raft.
 
 use crate::barrier::Barrier;
 use crate::clock::mono_ms;
@@ -78,7 +78,8 @@ impl Partition {
         })
     }
 
-    /// Shows the planner the log, and seals what it wants to rewrite. Returns the conditions if there is work.
+    /// Updates the compaction planner, and seals the active segment if it is to be rewritten. Returns the conditions
+    /// if there is work.
     async fn look_for_compaction(
         self: &Rc<Self>,
         planner: &mut CompactionPlanner,
@@ -108,7 +109,7 @@ impl Partition {
 }
 
 impl Shard {
-    /// Passes a barrier after which segments may be compacted. An older release stops at the entry that allows that.
+    /// Enables compaction through Raft if necessary, then runs a read barrier. Older releases stop at that Raft entry.
     async fn barrier_to_compact(&self) -> Option<Barrier> {
         if !self.ctx.state().allows_compaction
             && matches!(self.ctx.propose(Command::AllowCompaction).await, Ok((_, reply)) if crate::faults::refusal::done(reply.clone()).is_ok())
@@ -172,7 +173,7 @@ impl Shard {
         offsets: Run,
     ) -> Result<(), StorageError> {
         let kept = partition.unfinished_runs(offsets);
-        // After a crash, a key's later record must not be gone while an earlier one comes again.
+        // Save the acks first: after a crash, a key's earlier record must not be redelivered once a later one is gone.
         let has_unsaved = self.save_leases(partition, COMPACTION_SAVES_MAX).await?;
         if !has_unsaved
             && let Some(compacted) = barrier.compact(&partition.log, offsets, &kept).await?

@@ -1,5 +1,5 @@
-//! Computes a shard's part of each topic's metrics, and the age of its oldest records. The work
-//! happens only when somebody asks.
+//! Computes a shard's part of each topic's metrics, and the age of its oldest records. The work happens only on
+//! request.
 
 use crate::clock::wall_ms;
 use crate::metrics::Depth;
@@ -12,8 +12,8 @@ use narad_wire::client::PartitionView;
 use std::rc::Rc;
 use std::time::Duration;
 
-/// How long one question may read records to learn their times. The times are cached, so the next
-/// one gets further. It leaves a peer's question time for its answer.
+/// How long one statistics request may read record timestamps; short enough to meet a peer's timeout. The times are
+/// cached, so the next request gets further.
 const READING: Duration = Duration::from_millis(crate::shard::limits::PEER_STATS_MS / 3);
 
 impl Partition {
@@ -21,7 +21,7 @@ impl Partition {
         self.leases.borrow().first_fresh(self.log.hwm())
     }
 
-    /// How long the first record that no consumer has had has been stored, as far as that is known.
+    /// The age of the first never-delivered record; 0 if it is not known.
     pub(in crate::shard) fn fresh_age_ms(&self) -> u64 {
         let known = self.first_stored.get();
         let known = known.filter(|(offset, _)| Some(*offset) == self.first_fresh());

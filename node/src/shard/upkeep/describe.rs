@@ -19,7 +19,7 @@ use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Topics whose figures are asked for one by one. Beyond that, one question about all topics costs the owners less.
+/// Most topics whose statistics are requested one by one. Beyond that, one request for all topics is cheaper.
 const ASKED_APART_MAX: usize = 8;
 
 /// The topics that send dead letters, by the name of their dead-letter topic. One pass serves the views of all topics.

@@ -38,7 +38,7 @@ pub(super) struct UpkeepState {
     pub(super) journal_pins: Cell<u32>,
     /// Each topic's counts since the metrics were last read.
     pub(super) flows: RefCell<HashMap<TopicId, Rc<crate::metrics::Flow>>>,
-    /// Every owned log has been tried since the start.
+    /// The shard has tried to open every owned log since startup.
     pub(super) started: Cell<bool>,
     pub(super) reconcile_queue: Rc<ReconcileQueue>,
 }

@@ -1,8 +1,8 @@
-//! Carries out an operator's orders on this shard's partitions of a topic.
+//! Carries out an operator's commands on this shard's partitions of a topic.
 //!
-//! Invariants: a partition that is between two owners does nothing and is not named in the outcome; a change is saved
-//! before its partition is named. A partition that moves away before the save is not named either: its records are
-//! counted, and the order goes on at the next owner.
+//! Invariants: a partition that is between two owners does nothing and is not listed in the outcome; a change is saved
+//! before its partition is listed. A partition that moves away before the save is not listed either: its records are
+//! counted, and the command continues at the next owner.
 
 use crate::clock::mono_ms;
 use crate::context::NodeContext;
@@ -21,10 +21,10 @@ use narad_wire::view::JobAction;
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
-/// The detail of the refusal of an order about a record that is finished.
+/// The error detail for a command on a record that is already finished.
 pub(crate) const DONE_ALREADY: &str = "done_already";
 
-/// The merged outcome of this node's shards.
+/// Runs an operator's command on this node's shards, and merges their outcomes.
 pub(crate) async fn on_all_shards(
     ctx: &NodeContext,
     order: &QueueOrder,
@@ -190,7 +190,7 @@ impl Shard {
             let (_, end) = ends
                 .get(&index)
                 .filter(|(epoch, _)| *epoch == partition.copy.epoch)?;
-            // A dead letter that is on its way would arrive after the answer.
+            // Wait for dead letters in flight, which would otherwise arrive after the purge has returned.
             let idle = partition.dead_lettering.lock().await;
             let records = partition
                 .leases
@@ -268,7 +268,7 @@ impl Shard {
         })
     }
 
-    /// Saves an order that has touched so many records.
+    /// Makes the effect of an operator's command durable. `records` is the number of records that it changed.
     async fn save_order(&self, partition: &Partition, records: u64) -> Result<Outcome, WireFault> {
         partition.leases_changed();
         partition.signals.arrivals.notify_waiters();

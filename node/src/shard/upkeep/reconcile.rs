@@ -1,8 +1,8 @@
 //! The reconcile loop: brings this shard's partitions in line with the metadata.
 //!
-//! Invariants: nothing is opened or destroyed before a barrier has confirmed this start of the
-//! node; every metadata change is reconciled, at a cost that depends only on the partitions it
-//! touches; a periodic full pass covers all partitions.
+//! Invariants: nothing is opened or destroyed before a read barrier has confirmed this start of the node; every
+//! metadata change is reconciled, at a cost that depends only on the partitions it touches; a periodic full pass
+//! covers all partitions.
 
 use crate::shard::Shard;
 use crate::shard::limits::{RECONCILE_PAUSE_FACTOR, RECONCILE_RETRY_MS, RECONCILE_TICK_MS};

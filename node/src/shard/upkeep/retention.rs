@@ -1,7 +1,7 @@
 //! Deletes records by their topic's retention.
 //!
-//! Invariants: what is deleted was stored before a barrier, and the retention and the children were read after it. An owner
-//! that is cut off may not know that the retention was raised.
+//! Invariants: what is deleted was stored before a read barrier, and the retention and the children were read after
+//! it. An owner that is cut off may not know that the retention was raised.
 
 use crate::barrier::Barrier;
 use crate::lookup::short_barrier;
@@ -23,7 +23,7 @@ fn limits(topic: &Topic, now: Option<WallMs>) -> (Option<WallMs>, Option<u64>) {
 }
 
 impl Partition {
-    /// Notes the time, and says whether the retention that is known here would delete anything.
+    /// Stamps the log with the current time, and returns whether the locally known retention would delete anything.
     async fn has_expired_records(self: &Rc<Self>) -> bool {
         let state = self.ctx.state();
         let Some(topic) = state.topics.get(&self.key().topic) else {

@@ -1,4 +1,4 @@
-//! A shard's periodic task that expires freezes.
+//! A shard's periodic task that times out the write freezes of stalled moves.
 
 use crate::shard::limits::SOURCE_TICK_MS;
 use crate::shard::{Shard, pause};

@@ -1,6 +1,6 @@
 //! Frees the disk space of acked records: on request, and by itself for topics with `delete_acked`.
 //!
-//! Invariants: records that a child lacks stay, however full the disk is; what is deleted was stored before a
+//! Invariants: records that a child lacks stay, however full the disk is; what is deleted was stored before a read
 //! barrier, and the children and settings that allow it were read after that barrier.
 
 use crate::barrier::Barrier;
@@ -73,7 +73,7 @@ impl Shard {
     /// Deletes a topic's acked records, and returns how many records and bytes were deleted.
     pub(in crate::shard) async fn trim(&self, topic: TopicId) -> Result<(u64, u64), WireFault> {
         let open = self.open_of_topic(topic);
-        // A child whose attach the barrier misses may be owed the records that are stored from here on.
+        // Read the ends first: a child topic attached after the barrier may need the records stored from now on.
         let ends: Vec<_> = open.iter().map(|one| one.log.hwm()).collect();
         let barrier = barrier_to_delete(&self.ctx).await?;
         let mut sum = (0, 0);
@@ -98,9 +98,9 @@ impl Shard {
     }
 }
 
-/// Follows the settings `delete_acked` and `feed_only`.
+/// Periodically acks and deletes records as the topic settings `feed_only` and `delete_acked` require.
 pub(crate) async fn delete_acked(shard: Rc<Shard>) {
-    // Each partition's high-watermark at the last look, and when it was last time to delete.
+    // Each partition's high-watermark at the last check, and the time of its last deletion.
     let mut looks: HashMap<CopyId, (Offset, MonoMs)> = HashMap::new();
     let permits = Arc::new(Semaphore::new(DELETIONS_AT_ONCE));
     loop {

@@ -1,4 +1,4 @@
-//! The ids of a topic with `dedup_until_done`: reading them, judging repeats, and cancelling.
+//! Deduplication for topics with `dedup_until_done`: loading the ids, detecting duplicates, and cancelling jobs by id.
 //!
 //! Invariants: the table has the ids of all unfinished records, or there is no table; a cancel is answered after its save,
 //! under the checks of an append.
@@ -20,7 +20,7 @@ use narad_wire::error::{ErrorCode, WireFault};
 use narad_wire::view::CancelOutcome;
 use std::rc::Rc;
 
-/// A whole sweep waits until one in so many ids may be done, so its cost follows the acks.
+/// A full sweep of the id table waits until one in this many ids may be finished, so its cost is proportional to acks.
 const SWEEP_RATIO: u64 = 8;
 
 impl Partition {
@@ -45,7 +45,8 @@ impl Partition {
         next.map(|job| job.offset)
     }
 
-    /// `None`: the partition has left meanwhile, or the ids do not fit into memory.
+    /// Loads the dedup ids of unfinished records. `None` if the partition has moved away, or they do not fit into
+    /// memory.
     pub(super) async fn read_unfinished_ids(
         self: &Rc<Self>,
     ) -> Result<Option<IdTable>, StorageError> {
@@ -55,7 +56,7 @@ impl Partition {
                 if !self.may_consume() {
                     return Ok(None);
                 }
-                // A small table is not given up for the memory of others.
+                // Keep loading a small id table even if other partitions have used up the memory.
                 if table.sweep_len() > SALVAGE_RECORDS && !self.has_memory(IDS_READ_PERCENT) {
                     drop(table);
                     self.give_up_reading().await;
@@ -119,14 +120,14 @@ impl Partition {
         }
     }
 
-    /// Ends the unfinished records with this key and id. `save` makes the lease table durable.
+    /// Cancels the unfinished records with this key and dedup id. `save` makes the lease table durable.
     pub(in crate::shard) async fn cancel(
         self: &Rc<Self>,
         key: Option<&[u8]>,
         id: &[u8],
         save: impl Future<Output = bool>,
     ) -> Result<CancelOutcome, WireFault> {
-        // A dead letter that is on its way would arrive after the answer.
+        // Wait for dead letters in flight, which would otherwise arrive after the cancel has returned.
         let idle = self.dead_lettering.lock().await;
         self.check_append()?;
         let ended = self.end_by_id(key, id)?;
