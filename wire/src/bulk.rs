@@ -1,4 +1,5 @@
-//! The bulk channel: a partition's bytes from the source's disk to the target, outside of RPC.
+//! The bulk channel: a TCP protocol beside RPC that copies a moving partition's segments from the source node's disk
+//! to the target node.
 //!
 //! Invariants: a node sends only bytes below the durable length that an open copy session has
 //! published, and only to a caller with that session's token; refusals are typed; an interrupted

@@ -1,8 +1,7 @@
-//! Between the wire's structs and this program's types, both ways.
+//! Conversions between Cap'n Proto structs and Rust types, in both directions.
 //!
-//! What this file keeps true: conversions from the wire are total: whatever the bytes are, they
-//! give a value or a [`WireError`](crate::error::WireError), never a panic; conversions to the wire cannot fail for values
-//! that this program makes.
+//! Invariants: decoding any bytes gives a value or a [`WireError`](crate::error::WireError), never a panic; encoding
+//! cannot fail for values that this program creates.
 
 mod children;
 mod fault;

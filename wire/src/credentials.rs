@@ -1,6 +1,6 @@
 //! How a client proves who it is: a certificate, a password or a token.
 //!
-//! Secrets come from files or the environment. They are sent in clear text only if TLS is switched off by name.
+//! Secrets come from files or the environment. They are sent in clear text only if TLS is explicitly switched off.
 
 use crate::tls::{Certificates, Tls, TlsError, TlsMode, files_of, read_bytes};
 use narad_core::access::Principal;
@@ -10,10 +10,10 @@ use std::sync::Arc;
 
 pub use narad_core::access::Secret;
 
-/// What a client connects with. The default is clear text without a login.
+/// A client's TLS certificates and login. The default is clear text without a login.
 #[derive(Clone, Debug, Default)]
 pub struct Credentials {
-    /// The authority, and perhaps a certificate of its own.
+    /// The trusted certificate authority, and optionally a client certificate.
     pub tls: Option<Arc<Tls>>,
     /// A user and a password, or an empty user and a token.
     pub login: Option<(String, Secret)>,
@@ -24,22 +24,22 @@ pub struct Credentials {
 pub struct Sources {
     /// The directory with `ca.crt`.
     pub certs_dir: Option<PathBuf>,
-    /// The default is `required` with a directory, else `off`.
+    /// The TLS mode. The default is `required` with a certificate directory, else `off`.
     pub tls: Option<TlsMode>,
     /// Logs in with a password if there is one, else with `user.NAME.crt` of the directory.
     pub user: Option<String>,
     /// Uses the certificate of this node.
     pub as_node: Option<String>,
-    /// Has the password; else `NARAD_PASSWORD` is read.
+    /// The file with the password; without it, `NARAD_PASSWORD` is read.
     pub password_file: Option<PathBuf>,
-    /// Has the token; else `NARAD_TOKEN` is read.
+    /// The file with the token; without it, `NARAD_TOKEN` is read.
     pub token_file: Option<PathBuf>,
 }
 
-/// Why there are no credentials.
+/// Why credentials could not be loaded.
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum CredentialsError {
-    /// A file.
+    /// A certificate, key or secret file is unreadable or invalid.
     #[error(transparent)]
     File(#[from] TlsError),
     /// A user is named who has no way to log in.
@@ -56,7 +56,7 @@ fn variable(name: &str) -> Option<String> {
         .filter(|value| !value.trim().is_empty())
 }
 
-/// A small text file, without a byte order mark.
+/// Reads a small UTF-8 file and strips its byte order mark.
 ///
 /// # Errors
 /// [`TlsError`] names the file and never quotes it.
@@ -66,7 +66,7 @@ pub fn read_text(path: &Path) -> Result<String, TlsError> {
     Ok(text.to_owned())
 }
 
-/// The one line of a file.
+/// Reads a password or token from a file of exactly one line.
 ///
 /// # Errors
 /// [`TlsError`].
@@ -83,7 +83,8 @@ pub fn read_secret(path: &Path) -> Result<Secret, TlsError> {
 }
 
 impl Credentials {
-    /// From `NARAD_CERTS_DIR`, `NARAD_TLS`, `NARAD_USER`, `NARAD_AS_NODE`, `NARAD_PASSWORD`, `NARAD_TOKEN`, and the last two with `_FILE`.
+    /// Loads credentials from `NARAD_CERTS_DIR`, `NARAD_TLS`, `NARAD_USER`, `NARAD_AS_NODE`, `NARAD_PASSWORD`,
+    /// `NARAD_TOKEN`, and the last two with `_FILE`.
     ///
     /// # Errors
     /// [`CredentialsError`].

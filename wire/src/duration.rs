@@ -1,4 +1,4 @@
-//! Lengths of time as people write them.
+//! Parses and formats human-readable durations and retry backoffs.
 
 use narad_core::leases::Backoff;
 use std::time::Duration;
@@ -6,12 +6,12 @@ use std::time::Duration;
 /// Parses a length of time as `500ms`, `30s`, `1h30m` or `7d`, in ms. A bare number counts in `bare_ms`.
 ///
 /// # Errors
-/// A sentence for the user when it is none.
+/// A message for the user if the text is not a duration.
 pub fn parse_duration(text: &str, bare_ms: u64) -> Result<u64, String> {
     let text = text.trim();
     let ms = match text.parse::<u64>() {
         Ok(number) => number.checked_mul(bare_ms),
-        // To the library `5M` is five months; people also write it for minutes.
+        // Reject `5M` as ambiguous: humantime reads five months, but users may mean minutes.
         Err(_) if text.contains('M') => None,
         // Rounded up: 0 often means "no limit".
         Err(_) => humantime::parse_duration(text)
@@ -24,13 +24,13 @@ pub fn parse_duration(text: &str, bare_ms: u64) -> Result<u64, String> {
 /// Parses a retry backoff: `1s..10m`, or one length of time for a constant wait. Empty, `0` and `none` mean none.
 ///
 /// # Errors
-/// A sentence for the user when it is none of these.
+/// A message for the user if the text is not a backoff.
 pub fn parse_backoff(text: &str) -> Result<Option<Backoff>, String> {
     if ["", "0", "none"].contains(&text.trim()) {
         return Ok(None);
     }
     let (min, max) = text.split_once("..").unwrap_or((text, text));
-    // People would mean seconds or minutes by a bare number.
+    // Require a unit, because users could mean seconds or minutes by a bare number.
     let has_unit = |part: &str| part.trim().parse::<u64>().is_err();
     match (parse_duration(min, 1), parse_duration(max, 1)) {
         (Ok(min_ms), Ok(max_ms)) if has_unit(min) && has_unit(max) => {

@@ -1,14 +1,14 @@
-//! What can go wrong on the way to another process, as types.
+//! The error types of RPC calls.
 //!
-//! What this file keeps true: an error tells whether the call may have taken effect all the same
-//! ([`WireError::outcome_unknown`]); "unknown" is never reported as "failed".
+//! Invariants: an error says whether the call may still have taken effect ([`WireError::outcome_unknown`]); an unknown
+//! outcome is never reported as a failure.
 
 use std::fmt;
 use std::time::Duration;
 
 pub use narad_schema::common_capnp::ErrorCode;
 
-/// The `detail` of a call that is `refused` because of who asks, or how.
+/// The values of an error's `detail` when authentication or authorization fails.
 pub mod denied {
     /// The connection is in clear text.
     pub const TLS_REQUIRED: &str = "tls_required";
@@ -58,7 +58,7 @@ pub fn code_name(code: ErrorCode) -> &'static str {
     }
 }
 
-/// Whether a code leaves open if the change happened.
+/// Whether a call that failed with this code may still have taken effect.
 #[must_use]
 pub fn code_outcome_unknown(code: ErrorCode) -> bool {
     matches!(
@@ -67,7 +67,7 @@ pub fn code_outcome_unknown(code: ErrorCode) -> bool {
     )
 }
 
-/// Whether the same call may succeed later, or elsewhere, as it is.
+/// Whether a call that failed with this code may succeed if it is retried later or on another node.
 #[must_use]
 pub fn code_is_transient(code: ErrorCode) -> bool {
     match code {
@@ -97,7 +97,7 @@ pub fn code_is_transient(code: ErrorCode) -> bool {
     }
 }
 
-/// A typed refusal, as one node answers it to another or to a client.
+/// A structured error response from a node, with a code, a message and retry advice.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub struct WireFault {
     /// The stable code.
@@ -188,23 +188,23 @@ pub enum WireError {
         "cannot connect to {addr}: {message}; check that the node runs and the address is right"
     )]
     Connect {
-        /// Where to.
+        /// The address that was dialed.
         addr: String,
-        /// What the system said.
+        /// The operating system's error text.
         message: String,
         /// When the next attempt makes sense, in ms; 0: at once.
         retry_after_ms: u32,
     },
-    /// The deadline passed. For a change this means: unknown.
+    /// The deadline passed. A write may or may not have taken effect.
     #[error("no answer within {after_ms} ms")]
     Timeout {
         /// The deadline, in ms.
         after_ms: u64,
     },
-    /// The connection ended before the answer. For a change this means: unknown.
+    /// The connection ended before the response. A write may or may not have taken effect.
     #[error("the connection ended before the answer: {message}")]
     Disconnected {
-        /// What the RPC layer said.
+        /// The RPC layer's error text.
         message: String,
     },
     /// The other side answered with a typed error.
@@ -215,7 +215,7 @@ pub enum WireError {
         "unexpected answer: {message}; if the address is right, the two programs may be of different versions"
     )]
     Protocol {
-        /// What was wrong.
+        /// A description of the protocol violation.
         message: String,
     },
 }
@@ -229,7 +229,7 @@ impl WireError {
         }
     }
 
-    /// Whether a change may have happened although the call has no result. Ask before undoing.
+    /// Whether the failed call may still have taken effect. Check the actual state before undoing anything.
     #[must_use]
     pub fn outcome_unknown(&self) -> bool {
         match self {
@@ -264,14 +264,14 @@ impl WireError {
         }
     }
 
-    /// Its code, if the other side gave one.
+    /// The error code, if the peer sent a typed error.
     #[must_use]
     pub fn code(&self) -> Option<ErrorCode> {
         self.fault().map(|fault| fault.code)
     }
 
-    /// As a fault to hand on to somebody who asked us: what a lost connection or a deadline on the
-    /// way to a third node means for them.
+    /// Converts the error of a forwarded call into a response for the original caller. A timeout or a lost connection
+    /// becomes an unknown outcome.
     #[must_use]
     pub fn into_fault(self) -> WireFault {
         match self {

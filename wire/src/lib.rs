@@ -1,9 +1,9 @@
 //! How Narad's processes talk: Cap'n Proto RPC between clients and nodes and among nodes, the bulk
 //! channel that carries a partition's bytes during a move, and the Rust client.
 //!
-//! What this crate keeps true: bytes of a peer never panic; every call has a deadline and three
-//! outcomes (done, refused, unknown); what must hold on any executor is generic over futures'
-//! `AsyncRead` and `AsyncWrite`, and only thin parts know glommio.
+//! Invariants: no bytes from a peer cause a panic; every call has a deadline and one of three outcomes (done, refused,
+//! unknown); executor-independent code is generic over futures' `AsyncRead` and `AsyncWrite`, and only thin adapters
+//! use glommio.
 
 #[cfg(test)]
 crate::runtime_hooks!();
@@ -27,5 +27,5 @@ pub mod view;
 #[cfg(feature = "glommio")]
 pub use narad_hooks::runtime_hooks;
 
-/// How an answer on the bulk channel begins.
+/// The magic bytes at the start of a bulk channel response.
 const RESPONSE_MAGIC: [u8; 4] = *b"NRDA";

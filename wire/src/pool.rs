@@ -1,9 +1,8 @@
-//! Connections to nodes, one a node address, shared by everybody on an executor.
+//! Connection pools, with one connection per node address that all tasks of an executor share.
 //!
-//! What this file keeps true: at most one connection and one attempt at a time exist an address;
-//! callers that come while an attempt runs share it; after a failed attempt the next one waits
-//! (bounded, growing, jittered) and callers until then get the error of the last one at once; a
-//! connection that has ended is never handed out again.
+//! Invariants: each address has at most one connection or connection attempt, which concurrent callers share. A failed
+//! attempt starts a bounded exponential backoff with jitter, during which callers get the last error at once. A closed
+//! connection is never handed out.
 
 mod roster;
 mod slots;
@@ -20,7 +19,7 @@ use narad_schema::client_capnp::node;
 use narad_schema::peer_capnp::peer;
 use std::rc::Rc;
 
-/// Connections of one node to its peers. One an executor; clones share.
+/// A node's connections to its peers. There is one pool per executor, which clones share.
 pub struct PeerPool<R: Runtime = DefaultRuntime> {
     nodes: NodePool<R>,
     me: Rc<(NodeId, NodeIncarnation)>,
@@ -38,8 +37,8 @@ impl<R: Runtime> Clone for PeerPool<R> {
 }
 
 impl PeerPool<DefaultRuntime> {
-    /// A pool for the glommio executor of this thread. Connections run in the task queue of
-    /// whoever asks for them first: ask from a latency-sensitive one.
+    /// A pool for this thread's glommio executor. A connection runs in the task queue of its first caller, so call
+    /// from a latency-sensitive queue.
     #[must_use]
     pub fn new(my_id: NodeId, my_incarnation: NodeIncarnation) -> Self {
         Self::with(
@@ -50,7 +49,7 @@ impl PeerPool<DefaultRuntime> {
         )
     }
 
-    /// As [`Self::new`], for what the control cores of the nodes answer, past their shards.
+    /// As [`Self::new`], but connects directly to each peer's control core (its Raft thread), bypassing the shards.
     #[must_use]
     pub fn of_control(my_id: NodeId, my_incarnation: NodeIncarnation) -> Self {
         let options = PoolOptions {
@@ -62,7 +61,7 @@ impl PeerPool<DefaultRuntime> {
 }
 
 impl<R: Runtime> PeerPool<R> {
-    /// A pool for another executor or with other times.
+    /// A pool with a custom runtime or timeouts.
     #[must_use]
     pub fn with(
         runtime: R,
@@ -92,8 +91,8 @@ impl<R: Runtime> PeerPool<R> {
         }
     }
 
-    /// Tells the nodes that it connects to from now on of which cluster this one is, as far as it knows by
-    /// then: a node of another cluster that has got the address refuses.
+    /// Sends this node's cluster id, if known, on every new connection, so that a node of another cluster at a reused
+    /// address refuses the connection.
     #[must_use]
     pub fn in_cluster(self, cluster: impl Fn() -> Option<ClusterId> + 'static) -> Self {
         Self {
@@ -102,8 +101,8 @@ impl<R: Runtime> PeerPool<R> {
         }
     }
 
-    /// The peer interface of node `node` at `addr`. Refused when another node answers there: an
-    /// address that has changed hands must not be spoken to as if it were still the old one.
+    /// The peer interface of node `node` at `addr`. Fails if a different node responds there, because addresses can be
+    /// reassigned.
     ///
     /// # Errors
     /// [`WireError::Connect`] when there is no connection (nothing was sent; it says when the next
@@ -135,7 +134,7 @@ impl<R: Runtime> PeerPool<R> {
         let response = match response {
             Ok(response) => response,
             Err(error) => {
-                // Nothing but a question was asked, so nothing can be half done.
+                // Only the handshake was sent, so report a connect error, which means that nothing took effect.
                 self.failed(addr);
                 return Err(WireError::Connect {
                     addr: addr.to_owned(),
@@ -157,8 +156,8 @@ impl<R: Runtime> PeerPool<R> {
         Ok(peer)
     }
 
-    /// The client interface of node `node` at `addr`. That interface names no cluster, so the node must accept this
-    /// one as a peer first.
+    /// The client interface of node `node` at `addr`. That interface does not check the cluster id, so the peer
+    /// handshake runs first.
     ///
     /// # Errors
     /// [`WireError::Connect`] when there is no connection, or the node is of another cluster.
@@ -183,7 +182,7 @@ impl<R: Runtime> PeerPool<R> {
         Ok(info.is_some_and(|info| info.incarnation == self.me.1.0))
     }
 
-    /// The client interface of the node at `addr`, whoever that is.
+    /// The client interface of the node at `addr`, without checking the node's identity.
     ///
     /// # Errors
     /// [`WireError::Connect`] when there is no connection.
@@ -191,8 +190,8 @@ impl<R: Runtime> PeerPool<R> {
         self.nodes.node(addr).await
     }
 
-    /// A caller saw that the connection is of no use ([`WireError::connection_lost`]): the next
-    /// caller gets a new one.
+    /// Discards a connection that a caller found broken ([`WireError::connection_lost`]), so that the next caller
+    /// reconnects.
     pub fn failed(&self, addr: &str) {
         self.nodes.failed(addr);
     }

@@ -1,4 +1,5 @@
-//! The client's two forms of a record. Programs build the plain one with a literal, so it can never get a field.
+//! The client's plain and full record types. Programs build the plain one with a struct literal, so adding a field
+//! would break them.
 
 use narad_core::ids::WallMs;
 pub use narad_core::record::{Record as FullRecord, RecordRef as FullRecordRef};
@@ -22,7 +23,7 @@ impl Record {
         FullRecord::new(value).into()
     }
 
-    /// Gives it a key.
+    /// Sets the record's key.
     #[must_use]
     pub fn key(mut self, key: impl Into<Vec<u8>>) -> Self {
         self.key = Some(key.into());
@@ -59,7 +60,7 @@ impl Record {
         self.as_ref().bytes()
     }
 
-    /// Borrows it.
+    /// Borrows the record as a [`RecordRef`].
     #[must_use]
     pub fn as_ref(&self) -> RecordRef<'_> {
         RecordRef {
@@ -88,7 +89,7 @@ impl RecordRef<'_> {
         FullRecordRef::from(*self).bytes()
     }
 
-    /// Copies it.
+    /// Copies the key and value into an owned record.
     #[must_use]
     pub fn to_record(&self) -> Record {
         FullRecordRef::from(*self).to_record().into()

@@ -1,8 +1,7 @@
 //! Cap'n Proto connections: both sides, over any stream, and their glommio shortcuts.
 //!
-//! What this file keeps true: many small messages are read in one system call, and large ones are not copied to
-//! be sent; the length of messages is bounded by what a call and an answer may need; the end of a connection is
-//! noticed at once, not at the next call ([`Link::is_closed`]).
+//! Invariants: many small messages are read in one system call, and large ones are sent without copying; request and
+//! response sizes are bounded; a closed connection is noticed at once, not at the next call ([`Link::is_closed`]).
 //!
 //! Cancellation: dropping the future of a call cancels the handler at the server at an unknown
 //! point. Handlers whose work must not be cut in half run it in a task of their own.
@@ -48,12 +47,12 @@ use {
     narad_schema::client_capnp::node,
 };
 
-/// Whose code runs a connection.
+/// Which implementation of the RPC message loop runs a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum MessageLoop {
-    /// This crate's, for applications and for the shards that serve them.
+    /// This crate's loop, used by clients and by the shards that serve them.
     Own,
-    /// capnp-rpc's, for the calls of nodes and for the control core.
+    /// The capnp-rpc crate's loop, used for calls that nodes make and by the control core.
     Library,
 }
 
@@ -146,9 +145,8 @@ pub async fn connect(addr: &str, deadline: Duration) -> Result<node::Client, Wir
     Ok(connect_link(&Glommio, addr, deadline).await?.detach())
 }
 
-/// Serves one accepted glommio connection until the peer goes away or the future is dropped, which
-/// cuts the connection. Ok when the peer closed it. `line` has ended before anything that the peer held
-/// is dropped because of the end.
+/// Serves one accepted glommio connection until the peer disconnects or the future is dropped, which closes it.
+/// Returns `Ok` if the peer closed it. `line` is marked as ended before the peer's remaining capabilities are dropped.
 ///
 /// # Errors
 /// [`WireError`] when the connection broke or the peer broke the protocol; nothing to do but log.

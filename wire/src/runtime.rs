@@ -1,7 +1,7 @@
-//! What this crate needs of an executor: a connection, a pause, a task.
+//! The abstraction over async runtimes (glommio and tokio): connect, sleep and spawn.
 //!
-//! What this file keeps true: nothing else in RPC, pool and client knows which executor runs it.
-//! Capabilities of Cap'n Proto are not `Send`, so everything stays on one thread.
+//! Invariants: the RPC, pool and client code does not depend on a particular executor. Cap'n Proto capabilities are
+//! not `Send`, so everything stays on one thread.
 
 use crate::error::WireError;
 use futures::future::{Either, LocalBoxFuture, select};
@@ -29,14 +29,14 @@ pub use {
     socket::Socket,
 };
 
-/// The executor of clients and pools that name none.
+/// The default runtime of clients and connection pools.
 #[cfg(feature = "glommio")]
 pub type DefaultRuntime = Glommio;
-/// The executor of clients and pools that name none.
+/// The default runtime of clients and connection pools.
 #[cfg(not(feature = "glommio"))]
 pub type DefaultRuntime = Tokio;
 
-/// No delay for small messages, and an end to connections whose other side has vanished.
+/// Sets TCP_NODELAY, and the keep-alive probes and timeout that detect a vanished peer.
 pub(crate) fn tune(stream: &impl std::os::fd::AsRawFd) -> std::io::Result<()> {
     use crate::limits;
     // SAFETY: the descriptor belongs to `stream`, which is borrowed for longer than `fd` is used.
@@ -71,18 +71,17 @@ pub trait Runtime: Clone + 'static {
     /// Completes after `time`.
     fn sleep(&self, time: Duration) -> LocalBoxFuture<'static, ()>;
 
-    /// What leases are timed by; tests have a clock of their own.
+    /// The clock that times leases; tests override it.
     fn now(&self) -> Instant {
         Instant::now()
     }
 
-    /// Runs a future on this thread until it completes, whoever waits for it.
+    /// Spawns a detached task on this thread.
     fn spawn(&self, task: LocalBoxFuture<'static, ()>);
 }
 
-/// Waits for `f`, but no longer than `deadline`. The future is dropped when the time is over; for
-/// a call that cancels the handler at the other side at an unknown point, so the outcome of a
-/// change is unknown.
+/// Runs `f` with a timeout, and drops it when `deadline` passes. For an RPC call, that cancels the remote handler at
+/// an unknown point, so a write may or may not have taken effect.
 ///
 /// # Errors
 /// [`WireError::Timeout`], or what `f` failed with.

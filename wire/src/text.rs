@@ -1,21 +1,22 @@
 //! Tells UTF-16 and UTF-32, as Windows tools write them, from UTF-8 and from binary data.
 
-/// Bytes that are looked at: many lines, and little work.
+/// How many leading bytes are sampled to detect the encoding: many lines, yet cheap.
 pub const SAMPLE_BYTES: usize = 4 << 10;
 /// Characters below which an input without a byte order mark may look like text by chance.
 const EVIDENCE_CHARS: usize = 4;
 const MARK: char = '\u{feff}';
 
-/// An encoding with more than one byte for every character.
+/// A detected UTF-16 or UTF-32 encoding.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Wide {
-    /// As `iconv` knows it.
+    /// The encoding's name for `iconv`.
     pub name: &'static str,
     /// False if the bytes could as well be binary data.
     pub certain: bool,
 }
 
-/// Name, bytes of a code unit, and whether the highest comes first. The mark of UTF-32LE begins with that of UTF-16LE.
+/// Each encoding's name, bytes per code unit, and whether it is big-endian. UTF-32LE comes first, because its byte
+/// order mark begins with that of UTF-16LE.
 const ENCODINGS: [(&str, usize, bool); 4] = [
     ("UTF-32LE", 4, false),
     ("UTF-32BE", 4, true),
@@ -37,14 +38,14 @@ impl Wide {
         found.min_by_key(|wide| !wide.certain)
     }
 
-    /// What to do about it.
+    /// A hint that tells the user how to convert the input to UTF-8.
     #[must_use]
     pub fn advice(self) -> String {
         format!("convert it with iconv -f {} -t UTF-8", self.name)
     }
 }
 
-/// What is no character becomes NUL, which is no text either.
+/// Decodes UTF-16 or UTF-32. Invalid code units become NUL, which marks the input as not text.
 fn decode(bytes: &[u8], unit_bytes: usize, big_endian: bool) -> Vec<char> {
     let push = |unit: u32, byte: &u8| unit << 8 | u32::from(*byte);
     let units = bytes.chunks_exact(unit_bytes).map(|unit| match big_endian {
@@ -64,7 +65,7 @@ fn decode(bytes: &[u8], unit_bytes: usize, big_endian: bool) -> Vec<char> {
         .collect()
 }
 
-/// `None` if these characters are not the input's text, else whether they certainly are.
+/// Judges a trial decoding: `None` if it is implausible as text, otherwise whether the encoding is certain.
 fn judge(sample: &[u8], chars: &[char]) -> Option<bool> {
     let is_text = chars
         .iter()
@@ -80,7 +81,8 @@ fn judge(sample: &[u8], chars: &[char]) -> Option<bool> {
     if !chars.contains(&'\n') {
         return (count >= EVIDENCE_CHARS && chars.iter().all(char::is_ascii)).then_some(false);
     }
-    // Alphabets have a control character as their high byte, which narrow text lacks, but for its line ends.
+    // In UTF-16, the high byte of an alphabet's letter is an ASCII control code. 8-bit text has none, except line
+    // ends.
     let alphabetic = printed().filter(|c| matches!(**c, ..'\u{a00}' | '\u{b00}'..'\u{2000}'));
     // Any two ASCII letters make an ideograph, so ideographs count only where the bytes are not UTF-8.
     let east_asian = count >= EVIDENCE_CHARS
@@ -91,21 +93,21 @@ fn judge(sample: &[u8], chars: &[char]) -> Option<bool> {
     (2 * alphabetic.count() > count || east_asian).then_some(true)
 }
 
-/// Why bytes are not UTF-8 text. It never quotes them.
+/// Why an input is not UTF-8 text. The message never quotes the input.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum NotUtf8 {
-    /// They are text in a wide encoding.
+    /// The input is UTF-16 or UTF-32.
     #[error("it is {}, not UTF-8; {}", .0.name, .0.advice())]
     Wide(Wide),
-    /// They are in a legacy encoding, or no text.
+    /// The input is in a legacy encoding, or binary.
     #[error("line {line} is not UTF-8; save it as UTF-8, not as Latin-1 or ANSI")]
     Other {
-        /// The first such line, from 1.
+        /// The number of the first invalid line, from 1.
         line: usize,
     },
 }
 
-/// Bytes that must be text, without a byte order mark.
+/// Validates bytes as UTF-8 text, and strips a byte order mark.
 ///
 /// # Errors
 /// [`NotUtf8`] names the encoding where it can be told.

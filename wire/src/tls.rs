@@ -81,7 +81,7 @@ pub fn files_of(dir: &Path, holder: &Principal) -> [PathBuf; 2] {
     ["crt", "key"].map(|end| dir.join(format!("{stem}.{end}")))
 }
 
-/// Whom a certificate names. It is not verified here.
+/// The node or user that a certificate names. The certificate is not verified here.
 #[must_use]
 pub fn holder(certificate: &CertificateDer<'_>) -> Principal {
     let Ok(parsed) = webpki::EndEntityCert::try_from(certificate) else {
@@ -127,7 +127,7 @@ pub(crate) fn read_bytes(path: &Path) -> Result<Vec<u8>, TlsError> {
 pub struct TlsError {
     /// The file.
     pub path: PathBuf,
-    /// What is wrong with it.
+    /// What is wrong with the file.
     pub why: String,
 }
 

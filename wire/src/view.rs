@@ -1,7 +1,7 @@
 //! What clients and operators see of a cluster, as plain data.
 //!
-//! What this file keeps true: a view is printed as it was sent; its JSON field names are stable
-//! (fields are only added) and carry their units.
+//! Invariants: a view is printed as it was sent; its JSON field names are stable (fields are only added) and carry
+//! their units.
 
 mod children;
 
@@ -29,14 +29,14 @@ use std::collections::BTreeMap;
 /// Stands for the name of a private topic on which the caller has no grant. No topic can be called this.
 pub const HIDDEN_TOPIC: &str = "(hidden)";
 
-/// Who answers a connection.
+/// The identity and limits of the node that serves a connection.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct NodeView {
-    /// Its id.
+    /// The node's id.
     pub id: String,
     /// Program version.
     pub version: String,
-    /// Shard executors.
+    /// Number of shard threads.
     pub shards: u32,
     /// Largest record, in bytes.
     pub max_record_bytes: u32,
@@ -44,7 +44,7 @@ pub struct NodeView {
     pub max_batch_bytes: u32,
     /// Most records of a batch.
     pub max_batch_records: u32,
-    /// Which life of the process.
+    /// Identifies this run of the node's process; it changes at each restart.
     pub incarnation: u64,
 }
 
@@ -57,11 +57,11 @@ pub struct PartitionView {
     pub owner: String,
     /// Number of ownership changes.
     pub epoch: u64,
-    /// Where it is going; empty when stable.
+    /// The node to which the partition is moving; empty if it is not moving.
     pub target: String,
     /// Identity of the running move; 0: none.
     pub move_id: u64,
-    /// Recorded permission to freeze; 0: none.
+    /// Id of the recorded handoff that lets the move freeze the partition; 0: none.
     pub handoff_id: u64,
     /// First offset kept; this and the next four are 0 while `known` is false.
     pub start: u64,
@@ -76,21 +76,21 @@ pub struct PartitionView {
     pub segments: u64,
     /// Whether the owner could be asked for these figures.
     pub known: bool,
-    /// Why records above the frontier are not delivered now.
+    /// Counts of the unfinished records that cannot be delivered now, by reason.
     #[serde(flatten)]
     #[schemars(with = "schemas::Backlog")]
     pub backlog: Backlog,
-    /// Why its owner cannot open, write or read it; empty when it can.
+    /// Why the owner cannot open, write or read the partition; empty if it is healthy.
     #[serde(default)]
     pub failure: String,
-    /// What a retention that was asked about would delete; `None` where the owner has not said.
+    /// What the previewed retention would delete; `None` if the owner has not reported it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(skip)]
     pub expiring: Option<Expiring>,
 }
 
 impl PartitionView {
-    /// Records that are neither acked nor out with a consumer.
+    /// The number of records that are neither acked nor leased.
     #[must_use]
     pub const fn waiting(&self) -> u64 {
         self.hwm
@@ -112,28 +112,28 @@ impl PartitionView {
 /// One topic.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct TopicView {
-    /// Incarnation.
+    /// The topic's id, which changes when the topic is deleted and created again.
     pub id: u64,
     /// Name.
     pub name: String,
-    /// The topic whose nodes it is kept off; empty: none.
+    /// The parent topic, whose nodes this topic's partitions avoid; empty: none.
     pub parent: String,
-    /// Whether that topic feeds it.
+    /// Whether this topic receives a copy of the parent's records.
     #[serde(default)]
     pub attached: bool,
-    /// How long records from there are held back.
+    /// How long the parent's records are delayed before this topic gets them, in ms.
     #[serde(default)]
     pub delay_ms: u64,
-    /// The topics that it feeds.
+    /// The child topics, which receive a copy of this topic's records.
     #[serde(default)]
     pub children: Vec<ChildView>,
-    /// Its dead-letter topic does not exist, so spent records wait in their partitions.
+    /// Whether the dead-letter topic is missing, so that exhausted records wait in their partitions.
     #[serde(default)]
     pub dead_letter_missing: bool,
-    /// It holds as many bytes as its quota allows, so produce is refused.
+    /// Whether the topic has reached its byte quota, so that produce is refused.
     #[serde(default)]
     pub at_quota: bool,
-    /// The topics whose dead-letter topic it is. A [`LocationView`] leaves them out.
+    /// The topics that send their dead letters to this topic. A [`LocationView`] leaves them out.
     #[serde(default)]
     pub dead_letter_sources: Vec<String>,
     /// The settings that every release has.
@@ -149,7 +149,7 @@ pub struct TopicView {
 }
 
 impl TopicView {
-    /// How many records each cause blocks. Those whose owner is too old to name the cause are left out.
+    /// The number of blocked records by cause. Records whose owner's release does not report a cause are left out.
     #[must_use]
     pub fn blocked_by(&self) -> BTreeMap<Block, u64> {
         let paused = self.all_settings.paused.then_some(Block::Paused);
@@ -167,14 +167,14 @@ impl TopicView {
     }
 }
 
-/// One user. It has no secret in it.
+/// One user, without its password or token.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct UserView {
     /// Name.
     pub name: String,
     /// `password`, `token` or `certificate`.
     pub login: String,
-    /// Each as in `produce:orders.*`.
+    /// The user's permissions, each written as in `produce:orders.*`.
     pub grants: Vec<String>,
     /// When the user was added.
     pub created_ms: u64,
@@ -198,43 +198,44 @@ pub struct MemberView {
     pub http_addr: String,
     /// `alive` or `dead`.
     pub status: String,
-    /// Being drained off.
+    /// Whether the node is being drained for removal.
     pub draining: bool,
     /// `leader`, `voter`, `learner` or `none`.
     pub role: String,
-    /// Partitions that it owns.
+    /// Number of partitions that the node owns.
     pub owned: u32,
-    /// Moves towards it.
+    /// Number of partitions moving to the node.
     pub inbound: u32,
-    /// Moves away from it.
+    /// Number of partitions moving off the node.
     pub outbound: u32,
-    /// Shard executors.
+    /// Number of shard threads.
     pub shards: u32,
     /// Program version.
     pub version: String,
-    /// Free bytes on its data disk; `None` when it has not told the present leader, as what follows.
+    /// Free bytes on the node's data disk. This and the next two are unknown until the node reports to the current
+    /// leader.
     pub disk_free_bytes: Option<u64>,
     /// Used bytes on its data disk.
     pub disk_used_bytes: Option<u64>,
-    /// Records in its ingress WALs as last told; known at the leader only.
+    /// Records waiting in the node's ingress WALs, as last reported; known only at the leader.
     pub undispatched: Option<u64>,
-    /// What holds its removal back; empty when nothing does.
+    /// What blocks the removal of this draining node; empty if nothing does.
     pub held: String,
-    /// The same for programs; older nodes leave it empty.
+    /// What blocks the node's removal, in machine-readable form; older nodes leave it empty.
     #[serde(skip)]
     pub holds: Vec<HoldView>,
-    /// Partitions that it owns and cannot open, write or read, as last told.
+    /// Number of partitions that the node owns and cannot open, write or read, as last reported.
     #[serde(default)]
     pub failed_partitions: u32,
-    /// Which life of the process.
+    /// Identifies this run of the node's process; it changes at each restart.
     pub incarnation: u64,
 }
 
 impl MemberView {
-    /// Whether it lives and refuses records, because its disk is full.
+    /// Whether the node is alive but refuses records because its disk is full.
     #[must_use]
     pub fn is_disk_full(&self) -> bool {
-        // A node that could not ask its disk tells 0 for both figures.
+        // A node that could not query its disk reports 0 for both free and used bytes.
         let free = self
             .disk_free_bytes
             .filter(|_| self.disk_used_bytes > Some(0));
@@ -251,7 +252,7 @@ impl MemberView {
     }
 }
 
-/// The members and Raft's standing.
+/// The cluster's members and its Raft status.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct MembersView {
     /// Members by id; in JSON each has `holds_back` as well.
@@ -264,40 +265,40 @@ pub struct MembersView {
     pub term: u64,
     /// Last log index applied at the answering node.
     pub applied: u64,
-    /// What the asked node has applied so far, because the leader could not be asked: it may be old.
+    /// Whether the leader was unreachable, so that this is the called node's own metadata, which may be stale.
     #[serde(default)]
     pub local: bool,
 }
 
-/// Parts of one freeze, in microseconds.
+/// The duration of each step of a move's freeze, in which appends are stopped, in microseconds.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct FreezeSplitView {
     /// Waiting for appends in flight at the source.
     pub settle_us: u64,
-    /// Draining the static tail.
+    /// Copying the rest of the frozen log.
     pub drain_us: u64,
-    /// Writing and syncing what makes the copy a log.
+    /// Writing and syncing the files that make the target's copy a complete log.
     pub persist_us: u64,
-    /// Renaming it into place; 0 unless an older release does that in the freeze.
+    /// Renaming the copy into place; 0 unless an older release does that in the freeze.
     pub install_us: u64,
-    /// The compare-and-swap.
+    /// Changing the partition's owner in the metadata, by compare-and-swap.
     pub flip_us: u64,
     /// Until the new owner serves.
     pub takeover_us: u64,
 }
 
-/// One move.
+/// The progress of one partition's move between nodes.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 pub struct MoveView {
     /// Topic name.
     pub topic: String,
     /// Partition index.
     pub partition: u32,
-    /// Owner at its start.
+    /// The node that owned the partition when the move began.
     pub source: String,
-    /// Where it goes.
+    /// The node to which the partition moves.
     pub target: String,
-    /// Identity.
+    /// The move's id.
     pub move_id: u64,
     /// `waiting`, `open`, `catch_up`, `begin_handoff`, `freeze`, `finalize`, `install`, `flip`,
     /// `flip_unknown` (the answer to the flip was lost, the metadata is being asked), `roll_back` (the
@@ -307,24 +308,24 @@ pub struct MoveView {
     pub bytes_done: u64,
     /// Bytes still at the source only.
     pub bytes_left: u64,
-    /// Copy bandwidth B in bytes/s: of the latest pass that was long enough to measure, of all that was
-    /// copied until there is one; 0: nothing was copied yet.
+    /// Copy bandwidth in bytes/s, from the latest pass that was long enough to measure, or else from all bytes so far;
+    /// 0: nothing was copied yet.
     pub bytes_per_s: u64,
-    /// Write rate W of the source, in bytes/s.
+    /// The rate at which the partition is written at the source, in bytes/s.
     pub write_bytes_per_s: u64,
-    /// Passes so far.
+    /// Number of catch-up copy passes so far.
     pub passes: u32,
-    /// Whether the tail shrank below the lag bound before the freeze.
+    /// Whether the uncopied rest of the log shrank below the lag bound before the freeze.
     pub converged: bool,
-    /// Since its start, in ms.
+    /// Time since the move began, in ms.
     pub elapsed_ms: u64,
-    /// Whole freeze, in microseconds; 0 until it ended.
+    /// How long appends were frozen, in microseconds; 0 until the freeze ends.
     pub freeze_us: u64,
-    /// Parts of the freeze.
+    /// The duration of each step of the freeze.
     pub split: FreezeSplitView,
     /// Latest error; empty: none.
     pub last_error: String,
-    /// Recorded permission to freeze; 0: none.
+    /// Id of the recorded handoff that lets the move freeze the partition; 0: none.
     pub handoff_id: u64,
     /// How it ended: `flipped`, `promoted` (the source was dead, the copy took its place),
     /// `superseded` (by another move), `cancelled` (by an operator, the planner, or with its topic) or `no_room`;
@@ -332,7 +333,7 @@ pub struct MoveView {
     pub outcome: String,
     /// Bytes left at the end of each pass.
     pub tails: Vec<u64>,
-    /// Ordered by an operator.
+    /// Whether an operator requested the move.
     pub manual: bool,
     /// While the source is frozen, how long it has been, in microseconds, counted from asking it to freeze;
     /// 0 otherwise.
@@ -347,7 +348,7 @@ pub struct MoveView {
 }
 
 impl MoveView {
-    /// Whether the target has learnt how much there is to copy. Until then nothing is known of the rest.
+    /// Whether the move's target knows yet how many bytes there are to copy.
     fn sized(&self) -> bool {
         self.bytes_done + self.bytes_left > 0 || !matches!(&*self.phase, "waiting" | "open")
     }
@@ -363,7 +364,7 @@ impl MoveView {
         u8::try_from(u128::from(self.bytes_done) * 100 / all).ok()
     }
 
-    /// Expected time to the end of the copy, in ms, while B is known and above W.
+    /// Estimated time to the end of the copy, in ms; `None` unless the copy bandwidth exceeds the write rate.
     #[must_use]
     pub fn eta_ms(&self) -> Option<u64> {
         if self.bytes_left == 0 {
@@ -399,14 +400,14 @@ pub struct PlanStepView {
     pub from: String,
     /// New owner.
     pub to: String,
-    /// Why.
+    /// Why the planner chose this move.
     pub reason: String,
-    /// Size of the partition as its owner told last; 0: empty, and of older nodes also unknown.
+    /// The partition's size as last reported; 0 means empty, or on older nodes also unknown.
     #[serde(default)]
     pub bytes: u64,
 }
 
-/// What the planner would do now, and why not more.
+/// The moves that the rebalance planner would start now, and what holds back the others.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct PlanView {
     /// Moves to start now.
@@ -414,15 +415,15 @@ pub struct PlanView {
     /// Moves that wait until running ones end.
     #[serde(default)]
     pub later: Vec<PlanStepView>,
-    /// All that have to move, those included that are not listed.
+    /// Total number of planned moves, including those not listed.
     #[serde(default)]
     pub total_steps: u64,
-    /// Their bytes, as far as they are known.
+    /// Total bytes of the planned moves, as far as known.
     #[serde(default)]
     pub total_bytes: u64,
-    /// What holds something back, a sentence each.
+    /// Reasons why moves are held back, one sentence each.
     pub notes: Vec<String>,
-    /// Of a decommission: what keeps it from ending until somebody does something about it, a sentence each.
+    /// For a decommission: the obstacles that an operator must remove before it can finish, one sentence each.
     #[serde(default)]
     pub blocked: Vec<String>,
 }
@@ -432,26 +433,27 @@ pub struct PlanView {
 pub struct LocationView {
     /// The topic with its partitions.
     pub topic: TopicView,
-    /// The nodes that own or will own them.
+    /// The nodes that own or will own the topic's partitions.
     pub nodes: Vec<MemberView>,
 }
 
-/// What the cluster says to whoever hands over the disk of a node, confirmed by a leader.
+/// A node's removal status and the cluster's topics, confirmed by a leader. Checked before that node's disk is
+/// salvaged.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct FarewellView {
-    /// Whether it has removed that node, or given it up.
+    /// Whether the cluster has removed or forgotten the node.
     pub removed: bool,
-    /// Whether that node was a member only in what a replaced quorum alone knew.
+    /// Whether the node was a member only in metadata that was lost when the quorum was replaced.
     #[serde(default)]
     pub lost: bool,
-    /// The identity of the cluster that answers; 0 where it is not told.
+    /// The id of the responding cluster; 0 if not reported.
     #[serde(default)]
     pub cluster: u64,
-    /// All topics, without figures.
+    /// All topics, without partition statistics.
     pub topics: Vec<TopicView>,
 }
 
-/// A partition that giving up its dead owner loses.
+/// A partition whose records are lost if its dead owner is forgotten.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct LostPartitionView {
     /// Topic name.
@@ -460,46 +462,46 @@ pub struct LostPartitionView {
     pub partition: u32,
     /// Number of ownership changes so far.
     pub epoch: u64,
-    /// Bytes on the disk as told last; `None`: nobody has told the present leader.
+    /// Bytes on disk as last reported; unknown if the current leader has no report.
     #[serde(default)]
     pub bytes: Option<u64>,
-    /// Where a copy is under way, which would be given up too; empty: nowhere.
+    /// The target of a running move, whose partial copy would be discarded too; empty: none.
     pub target: String,
 }
 
-/// An old copy on a disk that is given up.
+/// A leftover copy of a partition on the disk of a node that is to be forgotten.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct LostCopyView {
     /// Topic name.
     pub topic: String,
     /// Partition index.
     pub partition: u32,
-    /// The epoch that ended.
+    /// The ownership epoch in which the node held this copy.
     pub epoch: u64,
-    /// How: completed, promoted or forgotten.
+    /// How the node's ownership ended: completed, promoted or forgotten.
     pub end: String,
-    /// Records from this offset on may be on that disk only. With `forgotten` those that were not
-    /// acknowledged, wherever they are.
+    /// Records from this offset on may exist only on that disk. With `forgotten`, that holds for all unacked records
+    /// at any offset.
     pub from: u64,
 }
 
-/// What giving up a dead node loses.
+/// The data that is lost if a dead node is forgotten.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct LossView {
-    /// Its partitions.
+    /// The partitions that the dead node owns.
     pub partitions: Vec<LostPartitionView>,
-    /// Moves to it that are cancelled.
+    /// Number of moves to the dead node, which are cancelled.
     pub inbound: u32,
-    /// Accepted records in its ingress WALs as it told last.
+    /// Accepted records in the node's ingress WALs, as last reported.
     pub undispatched: u64,
-    /// Whether it has told the present leader anything.
+    /// Whether the node has reported to the current leader.
     pub told: bool,
     /// Old copies on its disk that were not salvaged and reclaimed yet.
     #[serde(default)]
     pub copies: Vec<LostCopyView>,
-    /// How many times it has been marked dead: names the list whose loss is accepted.
+    /// How many times the node has been marked dead. Pass it back to accept exactly this list of losses.
     #[serde(default)]
     pub deaths: u64,
-    /// What speaks against it now, and what to do first, a sentence each.
+    /// Reasons not to forget the node yet, and what to do first, one sentence each.
     pub notes: Vec<String>,
 }

@@ -50,7 +50,8 @@ pub struct RangeRequest {
     /// Bytes wanted; a multiple of 512, at least 512, at most
     /// [`RANGE_MAX_BYTES`](crate::limits::RANGE_MAX_BYTES).
     pub len: u64,
-    /// The partition is frozen and waits for these bytes: no rate limit applies to them.
+    /// Whether the range is the last tail of a frozen partition. Appends wait for these bytes, so no rate limit
+    /// applies.
     pub drain: bool,
 }
 

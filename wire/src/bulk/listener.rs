@@ -1,4 +1,5 @@
-//! The sending side: an accept thread and a bounded number of serving threads.
+//! The bulk channel's server, which sends segments during a move: an accept thread and a bounded number of serving
+//! threads.
 //!
 //! Invariants: no executor waits for a disk or socket of the bulk channel; the threads may run on
 //! any core of the process, whichever thread started them; every thread ends when the server stops.
@@ -25,7 +26,7 @@ use std::time::Duration;
 /// Options of a [`BulkServer`].
 #[derive(Clone, Debug)]
 pub struct BulkOptions {
-    /// A directory on the file system of the segments, for the probe.
+    /// A directory on the segments' file system, in which the server tests whether splice works.
     pub dir: PathBuf,
     /// How to send ranges. `None` probes for splice and falls back to read and send.
     pub path: Option<CopyPath>,
@@ -34,8 +35,8 @@ pub struct BulkOptions {
     pub max_streams: usize,
     /// A stream ends after this long without a request, or without the receiver reading.
     pub idle: Duration,
-    /// Serializes disk reads with the node's other copy I/O on the same disk, while the foreground
-    /// is being protected.
+    /// Serializes disk reads with the node's other copy I/O on the same disk, while copies are throttled to protect
+    /// client latency.
     pub disk_lock: Arc<Mutex<()>>,
     /// Runs each read made under `disk_lock`, after waiting a few milliseconds at most for more
     /// urgent I/O on that disk.
@@ -70,7 +71,7 @@ pub struct BulkStats {
     pub ranges: u64,
     /// Requests refused.
     pub refused: u64,
-    /// Ranges that broke off.
+    /// Ranges whose transfer was interrupted.
     pub interrupted: u64,
     /// Streams open now.
     pub streams: u64,
@@ -175,14 +176,15 @@ impl BulkServer {
         self.shared.pacer.set(bytes_per_s);
     }
 
-    /// Limits the bytes that all streams read from disk at once; a single larger chunk is still
-    /// admitted. There is no limit before the first call, and none for drains. With
-    /// `protects_foreground`, each read also takes the [disk lock](BulkOptions::disk_lock).
+    /// Limits the bytes that all streams read from disk at once; a single larger chunk is still admitted. There is no
+    /// limit before the first call, and none for a frozen partition's tail. With `protects_foreground`, each read also
+    /// takes the [disk lock](BulkOptions::disk_lock).
     pub fn set_read_limit(&self, max_bytes: u64, protects_foreground: bool) {
         self.shared.reads.set(max_bytes, protects_foreground);
     }
 
-    /// Sets whether serving threads run at low CPU priority. Drains never do.
+    /// Sets whether serving threads run at low CPU priority. A frozen partition's tail is always sent at normal
+    /// priority.
     pub fn set_low_priority(&self, low_priority: bool) {
         self.shared
             .low_priority

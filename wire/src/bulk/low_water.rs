@@ -26,7 +26,7 @@ pub(super) struct LowWaterReader {
 
 impl LowWaterReader {
     pub(super) fn new(stream: Stream<TcpStream>) -> Self {
-        // The default of a new socket.
+        // A new socket's low-water mark is one byte.
         Self { stream, mark: 1 }
     }
 
@@ -57,7 +57,7 @@ impl LowWaterReader {
             && recv(stream.as_raw_fd(), &mut [0], flags).is_ok_and(|bytes| bytes > 0)
     }
 
-    /// Sets the mark. If the system refuses, the reader merely wakes more often.
+    /// Sets the socket's low-water mark. If the kernel refuses, the reader merely wakes more often.
     fn wake_at(&mut self, bytes: usize) {
         // Under TLS some of the awaited bytes may be buffered already, and the mark would never be reached.
         let Stream::Clear(stream) = &self.stream else {

@@ -17,7 +17,7 @@ use std::time::{Duration, Instant};
 #[derive(Default)]
 pub(super) struct Pacer {
     bytes_per_s: AtomicU64,
-    /// The time at which all admitted bytes are paid for.
+    /// The time until which the bytes admitted so far use up the rate limit.
     paid_at: Mutex<Option<Instant>>,
     changed: Condvar,
 }
@@ -35,8 +35,8 @@ impl Pacer {
         len.min(piece)
     }
 
-    /// Waits until `bytes` more are paid for, the limit changes, or the server stops. `mid_range`:
-    /// the bytes continue a range.
+    /// Waits until the rate limit allows `bytes` more, the limit changes, or the server stops. `mid_range`: the bytes
+    /// continue a range.
     pub(super) fn pace(&self, bytes: usize, mid_range: bool, stopping: &AtomicBool) {
         let rate = self.bytes_per_s.load(Ordering::Relaxed);
         if rate == 0 {

@@ -1,8 +1,8 @@
 //! Limits the bytes that all streams of a sending node read from disk at once.
 //!
-//! Invariants: only a single chunk may exceed the limit; no stream holds a permit while it sends;
-//! drains never wait; while the foreground is being protected, no read overlaps a write of the
-//! node's copies or a sync of records.
+//! Invariants: only a single chunk may exceed the limit; no stream holds a permit while it sends; reads of a frozen
+//! partition's tail never wait; while client latency is being protected, no read overlaps a write of the node's copies
+//! or a sync of records.
 //!
 //! A disk with sixteen large reads queued serves them before a later small durable write, and some
 //! schedulers prefer reads outright. One or two reads keep the disk just as busy.
@@ -30,7 +30,7 @@ pub(super) struct ReadGate {
 #[derive(Default)]
 struct State {
     in_flight_bytes: u64,
-    /// In arrival order.
+    /// Threads that wait for a permit, in arrival order.
     waiters: VecDeque<Arc<Waiter>>,
 }
 
@@ -96,8 +96,8 @@ impl ReadGate {
         len.min(piece_bytes(self.max_bytes.load(Ordering::Relaxed)))
     }
 
-    /// Waits for a permit, and for the disk lock if the foreground is being protected. A stopping
-    /// server ends the wait.
+    /// Waits for a read permit, and for the disk lock if client latency is being protected. A stopping server ends the
+    /// wait.
     pub(super) fn enter(&self, bytes: usize, stopping: &AtomicBool) -> ReadPermit<'_> {
         let mut permit = self.acquire_bytes(bytes as u64, stopping);
         if self.protects_foreground.load(Ordering::Relaxed) && !stopping.load(Ordering::Relaxed) {

@@ -170,7 +170,7 @@ fn answer(
         },
     )?;
     let sent = send_range(shared, stream, &request, file, sender, grant.unreadable);
-    // Restore normal priority, because the next request may be a drain.
+    // Restore normal priority, because the next request may be for a frozen partition's tail.
     stand(None);
     match &sent {
         Ok(()) => shared.ranges.fetch_add(1, Ordering::Relaxed),

@@ -26,7 +26,7 @@ pub const TLS_BUFFER_BYTES: usize = 256 << 10;
 pub struct BulkTls {
     /// The node's certificates.
     pub tls: Arc<Tls>,
-    /// `false` only authenticates, if the other node agrees.
+    /// Whether to encrypt the data. If both nodes say `false`, TLS only authenticates them.
     pub encrypts: bool,
 }
 
@@ -34,7 +34,7 @@ pub struct BulkTls {
 /// was refused, or `None` if the caller was admitted in clear text.
 pub type OnUnauthenticated = Arc<dyn Fn(SocketAddr, Option<io::Error>) + Send + Sync>;
 
-/// A stream at the sending side.
+/// The server's end of a bulk connection, in clear text or TLS.
 pub(super) struct Channel {
     pub(super) socket: TcpStream,
     session: Option<RefCell<rustls::ServerConnection>>,

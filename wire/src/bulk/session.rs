@@ -35,7 +35,7 @@ pub type Published = (SegmentId, PathBuf, u64);
 #[error("this node serves {0} copy sessions already; try again when a move has ended")]
 pub struct TableFull(pub usize);
 
-/// A granted range.
+/// Permission to send a requested byte range, with the segment file that holds it.
 #[derive(Clone, Debug)]
 pub(crate) struct Grant {
     pub(crate) path: Arc<PathBuf>,
@@ -110,7 +110,7 @@ impl SessionTable {
         true
     }
 
-    /// Marks a segment that the owner describes with zeros for unreadable blocks. It is then sent
+    /// Marks a segment as having unreadable disk blocks, which its owner treats as zeros. The segment is then sent
     /// block by block, with the same zeros.
     pub fn declare_unreadable(&self, key: PartitionKey, move_id: MoveId, segment: SegmentId) {
         if let Some(session) = self.lock().get_mut(&(key, move_id)) {

@@ -1,4 +1,4 @@
-//! What the threads of the sending side share.
+//! State that the threads of the bulk server share: sessions, limits and counters.
 
 use super::pacer::Pacer;
 use super::reads::ReadGate;

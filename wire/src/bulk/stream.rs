@@ -1,4 +1,4 @@
-//! The receiving side, on glommio.
+//! The bulk channel's client, with which a move's target downloads byte ranges of segments. Runs on glommio.
 //!
 //! Invariants: bytes are returned in request order, and one read never spans two ranges; every
 //! returned byte was announced by a response to exactly the request at the head of the queue;

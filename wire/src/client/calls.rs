@@ -1,9 +1,8 @@
-//! Single calls on one node, without any retry: what the client is made of, and what programs use
-//! that want to decide for themselves.
+//! Single RPC calls to one node, without retries. The client is built on them, and programs with their own retry
+//! policy can use them directly.
 //!
-//! What this file keeps true: every call has a deadline and gives plain data; a typed error of the
-//! node is [`WireError::Fault`]. Dropping a call's future cancels its handler at the node at an
-//! unknown point.
+//! Invariants: every call has a deadline and returns owned data; a node's typed error is [`WireError::Fault`].
+//! Dropping a call's future cancels its handler on the node at an unknown point.
 
 use super::model::{self, Delivery, Lease, Produced, ReplayBatch, Replayed, Stored};
 use crate::convert::{
@@ -19,35 +18,34 @@ use narad_schema::client_capnp::{lease_result, node, produce_result};
 use std::rc::Rc;
 use std::time::Duration;
 
-/// How a consume call asks.
+/// The parameters of a consume call.
 #[derive(Clone, Copy, Debug)]
 pub struct ConsumeRequest {
-    /// Most records.
+    /// Maximum number of records to lease.
     pub max_records: u32,
-    /// Most bytes.
+    /// Maximum total size of the records, in bytes.
     pub max_bytes: u32,
-    /// Parks for this long until something is there, in ms, at most
-    /// [`WAIT_MAX_MS`](crate::limits::WAIT_MAX_MS).
+    /// How long the node waits for a record (long poll), in ms; at most [`WAIT_MAX_MS`](crate::limits::WAIT_MAX_MS).
     pub wait_ms: u32,
     /// How long the records stay invisible to others, in ms; 0: the topic's setting.
     pub visibility_ms: u32,
-    /// Only partitions that the asked node owns.
+    /// Whether to consume only from partitions that the called node owns.
     pub local_only: bool,
 }
 
-/// What is done with leases.
+/// An action on leases: ack, nack or extend.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Settle {
-    /// Done with the records.
+    /// Marks the records as processed.
     Ack,
-    /// Deliver them again after a delay.
+    /// Returns the records for redelivery after a delay.
     Nack {
         /// The delay, in ms.
         delay_ms: u32,
     },
-    /// Keep them for longer.
+    /// Extends the leases.
     Extend {
-        /// From now, in ms.
+        /// The new visibility timeout, in ms from now.
         visibility_ms: u32,
     },
 }
@@ -73,7 +71,7 @@ fn read_produced(
     }))
 }
 
-/// Produces one batch at one node. One result a record, in order.
+/// Produces one batch at one node. Returns one result per record, in order.
 ///
 /// # Errors
 /// [`WireError`]; when its outcome is unknown, some or all records may be stored.
@@ -91,7 +89,7 @@ pub async fn produce<'a, R: Runtime>(
         .map(model::places)
 }
 
-/// As [`produce`], of records that `hops` nodes have passed on.
+/// As [`produce`], for records that have already been forwarded by `hops` nodes.
 pub(super) async fn pass_on<'a, R: Runtime>(
     runtime: &R,
     node: &node::Client,
@@ -122,7 +120,7 @@ pub(super) async fn pass_on<'a, R: Runtime>(
                 message: format!("{} results for {count} records", results.len()),
             });
         }
-        // Room for all at once: behind a result, `collect` cannot tell how many there are.
+        // Preallocate, because `collect` into a `Result` has no size hint.
         let mut produced = Vec::with_capacity(count);
         for result in results {
             produced.push(read_produced(result)?);
@@ -138,12 +136,12 @@ pub(super) async fn pass_on<'a, R: Runtime>(
     })
 }
 
-/// Leases records at one node. `addr` is kept in the deliveries. The deadline runs on top of the
-/// request's park.
+/// Leases records at one node. Each delivery records `addr` as its node. The request's long-poll time is added to the
+/// deadline.
 ///
 /// # Errors
-/// [`WireError`]; records leased by a lost answer come again when their leases end, or at once when
-/// the connection was lost with it.
+/// [`WireError`]. If the response is lost, its records are redelivered when their leases expire, or at once if the
+/// connection was lost too.
 pub async fn consume<R: Runtime>(
     runtime: &R,
     node: &node::Client,
@@ -156,8 +154,9 @@ pub async fn consume<R: Runtime>(
     Ok(model::plain(leased.records))
 }
 
-/// As [`consume`], and acks the jobs before in the same call, as workers do. Returns one result for each ack, and the records.
-/// An ack still has to be [settled](settle) if its result is `notOwner`, or if there are no results, as from a node before 0.9.0.
+/// As [`consume`], and acks finished jobs in the same call, as workers do. Returns one result per ack, and the
+/// records. An ack must be [sent again](settle) if its result is `notOwner`, or if there are no results, as from a
+/// node before 0.9.0.
 ///
 /// # Errors
 /// As [`consume`].
@@ -177,13 +176,13 @@ pub async fn ack_and_consume<R: Runtime>(
 /// The answer to a consume call.
 pub(super) struct Leased {
     pub(super) records: Vec<Delivery<FullRecord>>,
-    /// Its one record is to run while no other lease is held.
+    /// Whether the single record may be crashing its workers, and so must run while the consumer holds no other lease.
     pub(super) alone: bool,
     /// One result for each ack of the call; none from a node before 0.9.0.
     pub(super) acked: Vec<Result<(), WireFault>>,
 }
 
-/// As [`consume`]. The node first takes those of `acks` whose partitions it owns.
+/// As [`consume`]. The node first applies the `acks` for partitions that it owns.
 pub(super) async fn lease<R: Runtime>(
     runtime: &R,
     node: &node::Client,
@@ -195,7 +194,7 @@ pub(super) async fn lease<R: Runtime>(
     lease_for(runtime, node, addr, deadline, topic, asked, false).await
 }
 
-/// As [`lease`], for a worker or for a `redrive`.
+/// As [`lease`]; `redrive` tells the node that the caller only moves dead letters back.
 pub(super) async fn lease_for<R: Runtime>(
     runtime: &R,
     node: &node::Client,
@@ -299,10 +298,10 @@ macro_rules! send_leases {
     }};
 }
 
-/// Acks, gives back or extends leases at one node. One result a lease, in order.
+/// Acks, nacks or extends leases at one node. Returns one result per lease, in order.
 ///
 /// # Errors
-/// [`WireError`]; when its outcome is unknown, the worst that happens is that records come again.
+/// [`WireError`]; after an unknown outcome, the records are at worst redelivered.
 pub async fn settle<R: Runtime>(
     runtime: &R,
     node: &node::Client,
@@ -328,7 +327,8 @@ pub async fn settle<R: Runtime>(
     }
 }
 
-/// Gives records back after a delay in ms, with a reason; `None`: at once and unread, so that their delivery does not count.
+/// Nacks records. `failure` is the retry delay in ms and the reason; with `None` the records are returned unprocessed
+/// and at once, and their delivery is not counted.
 pub(super) async fn nack<R: Runtime>(
     runtime: &R,
     node: &node::Client,
@@ -347,7 +347,7 @@ pub(super) async fn nack<R: Runtime>(
     send_leases!(runtime, deadline, request, topic, leases)
 }
 
-/// Gives records back for later, without counting their delivery.
+/// Returns leased records for redelivery after a delay, without counting this delivery.
 pub(super) async fn postpone<R: Runtime>(
     runtime: &R,
     node: &node::Client,
@@ -361,7 +361,7 @@ pub(super) async fn postpone<R: Runtime>(
     send_leases!(runtime, deadline, request, topic, leases)
 }
 
-/// Makes dead letters of records.
+/// Sends leased records to the dead-letter topic.
 pub(super) async fn reject<R: Runtime>(
     runtime: &R,
     node: &node::Client,
@@ -377,21 +377,20 @@ pub(super) async fn reject<R: Runtime>(
     send_leases!(runtime, deadline, request, topic, leases)
 }
 
-/// What to replay.
+/// The partition and offset range that a replay reads.
 #[derive(Clone, Copy, Debug)]
 pub struct ReplayRequest {
     /// The partition.
     pub partition: PartitionIndex,
     /// First offset.
     pub from: Offset,
-    /// Begins at the first record of this time or later, if that is behind `from`; 0: no matter
-    /// when.
+    /// Skips ahead from `from` to the first record with this timestamp or a later one; 0 skips nothing.
     pub from_time: WallMs,
     /// Exclusive bound; `Offset(u64::MAX)` for all.
     pub to: Offset,
-    /// Most records of one answer.
+    /// Maximum records per response.
     pub max_records: u32,
-    /// Most bytes of one answer.
+    /// Maximum bytes per response.
     pub max_bytes: u32,
 }
 
@@ -411,7 +410,7 @@ pub async fn replay<R: Runtime>(
         .plain())
 }
 
-/// As [`replay`], perhaps without what is acked or out with a consumer.
+/// As [`replay`]; `waiting_only` leaves out records that are acked or leased.
 pub(super) async fn read<R: Runtime>(
     runtime: &R,
     node: &node::Client,
@@ -449,7 +448,7 @@ pub(super) async fn read<R: Runtime>(
     .await
 }
 
-/// Where a topic's partitions are.
+/// Asks a node which nodes own a topic's partitions.
 ///
 /// # Errors
 /// [`WireError`].

@@ -1,4 +1,5 @@
-//! Attaching and detaching children, and growing topics. [`Client::describe_topic`] lists a parent's children.
+//! Client calls that attach and detach child topics, which receive a copy of their parent's records, and that add
+//! partitions. [`Client::describe_topic`] lists a parent's children.
 
 use super::handle::{Client, answer};
 use crate::convert::{read_attached, read_topic, write_attach, write_settings_view};
@@ -7,7 +8,7 @@ use crate::runtime::Runtime;
 use crate::view::{Attach, AttachedView, Settings, TopicSettingsView, TopicView};
 
 impl<R: Runtime> Client<R> {
-    /// Creates a topic and attaches it, or does neither. With 0 `partitions` it gets as many as its parent has.
+    /// Atomically creates a topic and attaches it to a parent. With 0 `partitions` it gets as many as its parent has.
     ///
     /// # Errors
     /// [`WireError`]; when its outcome is unknown, look with [`Client::describe_topic`].
@@ -46,7 +47,7 @@ impl<R: Runtime> Client<R> {
         super::admin::check_adopted(settings, &created.topic).map(|()| created)
     }
 
-    /// Has a topic receive every record that the parent commits from now on.
+    /// Attaches a topic as a child, which receives every record that the parent commits from now on.
     ///
     /// # Errors
     /// As [`Self::create_child`].
@@ -64,7 +65,8 @@ impl<R: Runtime> Client<R> {
         .await
     }
 
-    /// Stops feeding a child. It keeps what it has; the rest never comes.
+    /// Stops copying the parent's records to a child topic. The child keeps its records, and never gets those not
+    /// copied yet.
     ///
     /// # Errors
     /// As [`Self::create_child`].
@@ -77,7 +79,7 @@ impl<R: Runtime> Client<R> {
         .await
     }
 
-    /// Grows a topic to so many partitions. Keys then hash over all of them.
+    /// Raises a topic's partition count to `partitions`. Keys then hash over all partitions.
     ///
     /// # Errors
     /// [`WireError`]; when its outcome is unknown, doing it again is harmless.

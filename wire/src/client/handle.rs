@@ -1,8 +1,7 @@
-//! The client itself: which node is asked, and when the next one is.
+//! The client handle, with its choice of node and its failover.
 //!
-//! What this file keeps true: a question goes from node to node until one answers or the deadline
-//! passes; a change goes on to the next node only when it certainly had no effect. The wait for a
-//! connection counts in the deadline.
+//! Invariants: a query is retried on one node after another until one responds or the deadline passes; a command is
+//! retried only if it certainly had no effect. Time spent connecting counts towards the deadline.
 
 use crate::credentials::Credentials;
 use crate::error::{ErrorCode, WireError};
@@ -16,21 +15,21 @@ use std::pin::pin;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
-/// How a [`Client`] works.
+/// The bootstrap servers and timeouts of a [`Client`].
 #[derive(Clone, Debug)]
 pub struct ClientOptions {
-    /// `host:port` of nodes to begin with; one living one is enough.
+    /// `host:port` of the bootstrap nodes; one reachable node is enough.
     pub servers: Vec<String>,
-    /// For every call, all attempts together.
+    /// The timeout of a call, including all its retries.
     pub deadline: Duration,
-    /// For one attempt of a question at one node: a stalled node costs no more.
+    /// The timeout of one attempt of a query, which bounds the time lost on a stalled node.
     pub attempt: Duration,
-    /// Times of the connections.
+    /// Connect timeout and reconnect backoff.
     pub pool: PoolOptions,
 }
 
 impl ClientOptions {
-    /// The defaults, beginning with these servers.
+    /// Default options with these bootstrap servers.
     #[must_use]
     pub fn new(servers: Vec<String>) -> Self {
         Self {
@@ -46,13 +45,13 @@ pub(super) struct Inner<R: Runtime> {
     pool: NodePool<R>,
     options: ClientOptions,
     roster: Rc<RefCell<Roster>>,
-    /// Whether a task keeps the roster fresh.
+    /// Whether the background task that refreshes the member list is running.
     pub(super) is_watching: Cell<bool>,
-    /// Settles that are being repeated in the background.
+    /// The number of ack and nack calls that are being retried in the background.
     repeating: Cell<usize>,
 }
 
-/// A client of a cluster. Clones share connections. Not `Send`: one an executor.
+/// A client of a cluster. Clones share connections. Not `Send`: create one per executor.
 pub struct Client<R: Runtime = DefaultRuntime> {
     pub(super) inner: Rc<Inner<R>>,
 }
@@ -73,7 +72,7 @@ impl Client<DefaultRuntime> {
     }
 }
 
-/// Whether a call changes something, and so what may be tried again.
+/// Whether a call is safe to repeat, which decides if it is retried after an unknown outcome.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Kind {
     Question,
@@ -107,8 +106,8 @@ impl<R: Runtime> Client<R> {
         }
     }
 
-    /// Tells the nodes that their answers have arrived, and ends the connections. Call it before the executor ends:
-    /// a node takes back the leases of an answer that is not confirmed. Silent nodes cost one second in all.
+    /// Confirms received responses to the nodes, and closes the connections. Call it before the executor ends, because
+    /// a node revokes the leases of an unconfirmed response. Waits at most one second for unresponsive nodes.
     ///
     /// It closes every clone, and closing again does no harm. Later calls fail with [`ErrorCode::Invalid`]. Calls in
     /// flight are not waited for: they may fail with an unknown outcome, and what they lease is given back. So flush
@@ -135,13 +134,13 @@ impl<R: Runtime> Client<R> {
         &self.inner.pool
     }
 
-    /// Addresses that are asked, those given at the start first.
+    /// The node addresses that the client uses, bootstrap servers first.
     #[must_use]
     pub fn servers(&self) -> Vec<Rc<str>> {
         self.roster().servers().to_vec()
     }
 
-    /// Has the next call begin at another node.
+    /// Makes the next call start at the next node in the list.
     pub(super) fn turn_to_next(&self) {
         let mut roster = self.roster();
         if let Some(next) = roster.nth(1) {
@@ -157,12 +156,13 @@ impl<R: Runtime> Client<R> {
         self.inner.roster.borrow_mut()
     }
 
-    /// The node at `addr`, if it is connected within `time`. The attempt goes on after that, for the next caller.
+    /// Connects to the node at `addr`, waiting at most `time`. After a timeout the attempt continues for the next
+    /// caller.
     ///
     /// # Errors
     /// [`WireError::Connect`], or the refusal of the login.
     pub async fn connect(&self, addr: &str, time: Duration) -> Result<node::Client, WireError> {
-        // No timer is made for a connection that is there.
+        // The timer is created lazily, so an existing connection needs none.
         let over = async { self.runtime().sleep(time).await };
         match select(pin!(self.inner.pool.node(addr)), pin!(over)).await {
             Either::Left((node, _)) => node,
@@ -174,7 +174,7 @@ impl<R: Runtime> Client<R> {
         }
     }
 
-    /// Asks one node after the other. `op` gets the node, its address and the time that it has.
+    /// Runs a query with failover from node to node. `op` gets the node, its address and the attempt's timeout.
     pub(super) async fn question<T>(
         &self,
         op: impl AsyncFn(node::Client, Rc<str>, Duration) -> Result<T, WireError>,
@@ -183,7 +183,7 @@ impl<R: Runtime> Client<R> {
             .await
     }
 
-    /// Orders a change at one node; goes on to another only while it certainly had no effect.
+    /// Sends a command to one node, and retries on another only if the command certainly had no effect.
     pub(super) async fn change<T>(
         &self,
         op: impl AsyncFn(node::Client, Rc<str>, Duration) -> Result<T, WireError>,
@@ -218,7 +218,8 @@ impl<R: Runtime> Client<R> {
             };
             let error = match self.attempt(&addr, time, &op).await {
                 Ok(value) => {
-                    // A long poll that ends well must not lead back to a node that others have left meanwhile.
+                    // Switch the preferred node only after a failover, or a finished long poll would switch back to a
+                    // node that other calls have abandoned.
                     if is_in_turn && tried > 0 {
                         self.roster().turn_to(&addr);
                     }
@@ -245,16 +246,16 @@ impl<R: Runtime> Client<R> {
                 self.pause(tried, &error, until).await;
             }
             last = Some(match (error, last) {
-                // Silence says less than what was answered before.
+                // Keep the earlier error, which is more informative than a timeout.
                 (WireError::Timeout { .. }, Some(told)) => told,
-                // Behind a proxy no member's own address leads anywhere, and that is not what is wrong.
+                // Behind a proxy, members' advertised addresses are always unreachable, so keep the earlier error.
                 (WireError::Connect { .. }, Some(told)) if !self.roster().is_given(&addr) => told,
                 (error, _) => whole(error, until, deadline),
             });
         }
     }
 
-    /// After a whole round without an answer, a pause before the next.
+    /// Backs off after every known node has been tried without success.
     async fn pause(&self, tried: usize, error: &WireError, until: Instant) {
         if !tried.is_multiple_of(self.roster().servers().len().max(1)) {
             return;
@@ -301,7 +302,7 @@ impl<R: Runtime> Client<R> {
     }
 }
 
-/// A time-out as the caller sees it: the whole time that was spent, not the last attempt's share.
+/// Makes a timeout error report the time of all attempts, not only of the last one.
 fn whole(error: WireError, until: Instant, deadline: Duration) -> WireError {
     match error {
         WireError::Timeout { .. } => {

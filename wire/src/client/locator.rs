@@ -1,8 +1,7 @@
-//! Where the partitions of one topic are, as last told.
+//! The client's cache of which node owns each partition of a topic.
 //!
-//! What this file keeps true: at most one question is under way at a time and none sooner than a
-//! while after the last, however many callers find the picture stale. A stale picture costs a
-//! detour, never a record.
+//! Invariants: at most one lookup is in flight, and lookups keep a minimum interval however many callers find the
+//! cache stale. A stale cache costs an extra hop, never a record.
 
 use super::handle::Client;
 use crate::duration::parse_backoff;
@@ -19,7 +18,7 @@ use std::time::{Duration, Instant};
 /// Owners of a topic's partitions.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Placement {
-    /// The topic's incarnation.
+    /// The topic's id, which changes when the topic is deleted and created again.
     pub(super) topic: u64,
     /// Owner's address by partition; `None` where the owner is dead or has no address.
     owners: Vec<Option<Rc<str>>>,
@@ -28,7 +27,7 @@ pub(super) struct Placement {
     visibility_ms: u64,
     pub(super) is_ordered: bool,
     pub(super) has_backoff: bool,
-    /// 0: no limit.
+    /// Deliveries after which a record is exhausted; 0: no limit.
     pub(super) max_deliveries: u32,
 }
 
@@ -37,7 +36,7 @@ impl Placement {
         self.owners.get(partition.0 as usize)?.as_ref()
     }
 
-    /// `None` while nothing is known.
+    /// The partition that a key hashes to; `None` before the first successful lookup.
     pub(super) fn partition_of_key(&self, key: &[u8]) -> Option<PartitionIndex> {
         let count = u32::try_from(self.owners.len()).ok()?;
         (count > 0).then(|| partition_of(key, count))
@@ -47,12 +46,12 @@ impl Placement {
         self.owner(self.partition_of_key(key)?)
     }
 
-    /// How long the topic's leases last; 0: not known, or as by default.
+    /// The topic's visibility timeout; 0 if it is unknown or the default.
     pub(super) fn visibility_ms(&self) -> u64 {
         self.visibility_ms
     }
 
-    /// Every owner once.
+    /// The addresses of the partition owners, without duplicates.
     pub(super) fn owners(&self) -> &[Rc<str>] {
         &self.distinct
     }
@@ -60,15 +59,15 @@ impl Placement {
 
 struct State {
     placement: Rc<Placement>,
-    /// When it was asked for last.
+    /// The time of the last lookup.
     asked: Option<Instant>,
     stale: bool,
-    /// The partition whose owner gets records without a key, and how much it has had.
+    /// The partition whose owner currently gets keyless records, and the bytes sent to it in this turn.
     turn: usize,
     taken_bytes: usize,
 }
 
-/// The picture of one topic. Clones share it.
+/// Caches the partition owners of one topic. Clones share the cache.
 pub(super) struct Locator<R: Runtime> {
     client: Client<R>,
     topic: Rc<str>,
@@ -96,7 +95,7 @@ impl<R: Runtime> Locator<R> {
                 placement: Rc::default(),
                 asked: None,
                 stale: true,
-                // Producers that send little must not all begin at one owner.
+                // Start at a random partition, so that low-volume producers do not all use the same owner.
                 turn: rand::random::<u16>().into(),
                 taken_bytes: 0,
             })),
@@ -112,18 +111,18 @@ impl<R: Runtime> Locator<R> {
         &self.topic
     }
 
-    /// The picture as last told, however old.
+    /// The cached partition owners, however old.
     pub(super) fn known(&self) -> Rc<Placement> {
         self.state.borrow().placement.clone()
     }
 
-    /// Something did not fit the picture: the next [`Locator::fresh`] asks again.
+    /// Marks the cached owners as stale, so that the next [`Locator::fresh`] looks them up again.
     pub(super) fn suspect(&self) {
         self.state.borrow_mut().stale = true;
     }
 
-    /// Counts records without a key, and returns their owner. Each partition stands for a turn of `turn_bytes`, so
-    /// that owners get shares by their partitions.
+    /// Picks the node for `bytes` of keyless records. It rotates to the next partition after `turn_bytes`, so each
+    /// node's share is proportional to its partitions.
     pub(super) fn unkeyed_owner(&self, bytes: usize, turn_bytes: usize) -> Option<Rc<str>> {
         let State {
             placement,
@@ -144,7 +143,7 @@ impl<R: Runtime> Locator<R> {
         owners[*turn].clone()
     }
 
-    /// Whether asking makes sense now.
+    /// Whether the cached owners should be refreshed now.
     fn due(&self) -> bool {
         let state = self.state.borrow();
         let age = state.asked.map(|asked| asked.elapsed());
@@ -153,7 +152,7 @@ impl<R: Runtime> Locator<R> {
         age.is_none_or(|age| age >= max || (state.stale && age >= pause))
     }
 
-    /// The picture, asked for anew when it is old, or suspect and not just asked for.
+    /// The partition owners, looked up again if the cache has expired, or is marked stale and was not just refreshed.
     pub(super) async fn fresh(&self) -> Result<Rc<Placement>, WireError> {
         if !self.due() {
             return Ok(self.known());

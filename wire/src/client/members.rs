@@ -1,4 +1,4 @@
-//! Keeps a client's list of members fresh, so that it outlives the nodes that it was given.
+//! Refreshes a client's list of cluster members, so that the client keeps working after its bootstrap nodes are gone.
 
 use super::handle::{Client, Kind, answer};
 use crate::convert::read_member;
@@ -10,8 +10,8 @@ use std::rc::Rc;
 use std::time::Duration;
 
 impl<R: Runtime> Client<R> {
-    /// Asks for the members now and then, also while the client is idle. That ends with the client, and rests from a
-    /// lasting refusal until a call succeeds again.
+    /// Starts a task that refreshes the member list periodically, even while the client is idle. The task ends with
+    /// the client, or after a permanent error; the next successful call restarts it.
     pub(super) fn watch_members(&self) {
         if self.inner.is_watching.replace(true) {
             return;
@@ -35,7 +35,8 @@ impl<R: Runtime> Client<R> {
         self.runtime().spawn(watching.boxed_local());
     }
 
-    /// Whether the node has answered by itself. One before 0.10.0 asks the leader.
+    /// Refreshes the member list. Returns whether the node responded from its own metadata; nodes before 0.10.0 ask
+    /// the leader.
     async fn learn_members(&self) -> Result<bool, WireError> {
         let ask = async |node: narad_schema::client_capnp::node::Client, _, time| {
             let mut request = node.members_request();

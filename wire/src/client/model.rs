@@ -1,21 +1,21 @@
-//! Records on their way to and from a client.
+//! The result types of produce, consume and replay calls.
 
 use crate::convert::{FullRecord, Record};
 use crate::error::WireFault;
 use narad_core::ids::{Nonce, Offset, PartitionIndex, TopicId};
 use std::rc::Rc;
 
-/// What became of a record that was produced. Either way it is durable.
+/// Where a produced record was stored. The record is durable in both cases.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Produced {
-    /// It is in its partition.
+    /// The record is appended to its partition.
     Committed {
-        /// Which one.
+        /// The record's partition.
         partition: PartitionIndex,
-        /// Where.
+        /// The record's offset.
         offset: Offset,
     },
-    /// It is in the answering node's ingress WAL and will be delivered to its partition's owner.
+    /// The record is in the called node's ingress WAL, and will be forwarded to its partition's owner.
     Accepted,
 }
 
@@ -23,9 +23,10 @@ pub enum Produced {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Stored {
-    /// Where it is, or its first copy.
+    /// Where the record is stored; for a duplicate, where the original is.
     pub place: Produced,
-    /// It is a repeat, and was not stored again. A record that is only [`Produced::Accepted`] is judged later.
+    /// Whether the record was dropped as a duplicate. A record that is only [`Produced::Accepted`] is deduplicated
+    /// later.
     pub is_duplicate: bool,
 }
 
@@ -35,7 +36,7 @@ impl From<Stored> for Produced {
     }
 }
 
-/// The results of a produce call without their marks of duplicates.
+/// Strips the duplicate flags from the results of a produce call.
 pub(super) fn places(results: Vec<Result<Stored, WireFault>>) -> Vec<Result<Produced, WireFault>> {
     results
         .into_iter()
@@ -43,36 +44,36 @@ pub(super) fn places(results: Vec<Result<Stored, WireFault>>) -> Vec<Result<Prod
         .collect()
 }
 
-/// One delivered, unacked record, as its consumer names it.
+/// The handle with which a consumer acks, nacks or extends one delivered record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct Lease {
     /// The partition.
     pub partition: PartitionIndex,
-    /// The record.
+    /// The record's offset.
     pub offset: Offset,
-    /// Proof.
+    /// The token that proves that the caller holds this lease.
     pub nonce: Nonce,
 }
 
 /// One record with its lease.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Delivery<T = Record> {
-    /// What to ack.
+    /// The handle with which to ack the record.
     pub lease: Lease,
     /// The record.
     pub record: T,
     /// How many times it has been delivered, this one included.
     pub deliveries: u32,
-    /// The topic's incarnation.
+    /// The topic's id, which changes when the topic is deleted and created again.
     pub topic: TopicId,
-    /// Who leased it: that node is asked first to settle it.
+    /// The address of the node that delivered the record. Acks and nacks go there first.
     pub node: Rc<str>,
 }
 
 /// One record of a replay.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Replayed<T = Record> {
-    /// Where it is.
+    /// The record's offset.
     pub offset: Offset,
     /// The record.
     pub record: T,
@@ -83,9 +84,9 @@ pub struct Replayed<T = Record> {
 pub struct ReplayBatch<T = Record> {
     /// Records in offset order.
     pub records: Vec<Replayed<T>>,
-    /// Where the next call goes on.
+    /// The offset at which the next replay call continues.
     pub next: Offset,
-    /// First offset that is kept.
+    /// The partition's earliest retained offset.
     pub start: Offset,
     /// High-watermark.
     pub hwm: Offset,
@@ -93,7 +94,7 @@ pub struct ReplayBatch<T = Record> {
     pub skipped: u64,
 }
 
-// Only for the plain form, so that `ReplayBatch::default()` needs no type.
+// Implemented only for plain records, so that `ReplayBatch::default()` needs no type annotation.
 impl Default for ReplayBatch {
     fn default() -> Self {
         Self {
@@ -107,7 +108,7 @@ impl Default for ReplayBatch {
 }
 
 impl<T> ReplayBatch<T> {
-    /// Whether nothing is left below `to` now.
+    /// Whether the replay has reached `to` or the high-watermark.
     #[must_use]
     pub fn is_done(&self, to: Offset) -> bool {
         self.next >= to.min(self.hwm)
@@ -115,7 +116,7 @@ impl<T> ReplayBatch<T> {
 }
 
 impl ReplayBatch<FullRecord> {
-    /// The same without the records' extras.
+    /// Strips headers, due times and dedup ids from the batch's records.
     pub(super) fn plain(self) -> ReplayBatch {
         let plain = |one: Replayed<FullRecord>| Replayed {
             offset: one.offset,
@@ -131,7 +132,7 @@ impl ReplayBatch<FullRecord> {
     }
 }
 
-/// The same deliveries without their records' extras.
+/// Strips headers, due times and dedup ids from delivered records.
 pub(super) fn plain(deliveries: Vec<Delivery<FullRecord>>) -> Vec<Delivery> {
     let plain = |one: Delivery<FullRecord>| Delivery {
         lease: one.lease,

@@ -6,7 +6,8 @@ use std::sync::OnceLock;
 
 static NAME: OnceLock<String> = OnceLock::new();
 
-/// Names this process in `narad topic consumers`. Returns false if it has consumed or was named before, and keeps its name.
+/// Names this process in `narad topic consumers`. Returns false, and changes nothing, if the process has already
+/// consumed or been named.
 ///
 /// The default is `NARAD_CONSUMER`, or else as in `mailer@host:4711`.
 pub fn set_consumer_name(name: &str) -> bool {
@@ -19,7 +20,7 @@ pub fn default_consumer_name(program: &Path) -> String {
     let program = program.file_name().unwrap_or_default().to_string_lossy();
     let host = std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default();
     let name = format!("{program}@{host}:{}", std::process::id()).replace(char::is_control, "");
-    // The end tells processes apart.
+    // Truncate from the front, because the host and pid at the end distinguish processes.
     name[name.ceil_char_boundary(name.len().saturating_sub(NAME_MAX_BYTES))..].into()
 }
 

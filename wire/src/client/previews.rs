@@ -1,4 +1,4 @@
-//! What deleting or detaching a topic would touch.
+//! Dry runs that list the topics and records that a delete or a detach would affect.
 
 use super::handle::{Client, answer};
 use crate::convert::read_touch;
@@ -7,10 +7,11 @@ use crate::runtime::Runtime;
 use crate::view::{TopicView, TouchView};
 
 impl<R: Runtime> Client<R> {
-    /// What [`Client::delete_topic`] would touch. Nothing is changed.
+    /// Lists the topics and records that [`Client::delete_topic`] would affect. Nothing is changed.
     ///
     /// # Errors
-    /// [`WireError`], as the delete would meet it. A node without this call does not check the right to delete.
+    /// The [`WireError`] that the delete would return. A node too old for this call does not check the permission to
+    /// delete.
     pub async fn preview_delete(&self, name: &str) -> Result<Vec<TouchView>, WireError> {
         if let Some(touches) = self.preview(name, false).await? {
             return Ok(touches);
@@ -19,7 +20,7 @@ impl<R: Runtime> Client<R> {
         Ok(TouchView::of_delete(&topic, &topics))
     }
 
-    /// What [`Client::detach_child`] would touch. Nothing is changed.
+    /// Lists the topics and records that [`Client::detach_child`] would affect. Nothing is changed.
     ///
     /// # Errors
     /// As [`Self::preview_delete`].
@@ -36,7 +37,7 @@ impl<R: Runtime> Client<R> {
         Ok(TouchView::of_detach(&topic, &topics))
     }
 
-    /// `None` from a node that does not know the call.
+    /// Requests the dry run from a node; `None` if the node's release lacks the call.
     async fn preview(&self, name: &str, detach: bool) -> Result<Option<Vec<TouchView>>, WireError> {
         let asked = self.question(async |node, _, time| {
             let mut request = node.preview_removal_request();

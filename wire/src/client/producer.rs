@@ -1,9 +1,8 @@
-//! The producer: batches, pipelined, straight to the owners.
+//! The producer, which batches records and pipelines the batches directly to the partition owners.
 //!
-//! What this file keeps true: every record that was taken is reported exactly once, stored or with
-//! the reason why not; a record whose call has an unknown outcome is sent again (it may be stored
-//! twice, it is not lost); what waits here is bounded in bytes. Batches of one partition may
-//! overtake each other, except in an ordered topic, where each has one on its way at a time.
+//! Invariants: every queued record gets exactly one result; a record whose call has an unknown outcome is sent again,
+//! so it may be stored twice but is not lost; the buffer is bounded in bytes. Batches of one partition may be
+//! reordered, except in an ordered topic, where each partition has one batch in flight.
 
 mod deliver;
 
@@ -30,7 +29,7 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 use tokio::sync::{Notify, Semaphore};
 
-/// How a [`Producer`] works.
+/// The batching, buffering and timeout options of a [`Producer`].
 #[derive(Clone, Copy, Debug)]
 pub struct ProducerOptions {
     /// Most records of a batch; at most [`BATCH_MAX_RECORDS`](limits::BATCH_MAX_RECORDS).
@@ -38,14 +37,14 @@ pub struct ProducerOptions {
     /// Bytes after which a batch is sent; at most [`BATCH_MAX_BYTES`](limits::BATCH_MAX_BYTES). A
     /// larger record goes alone.
     pub batch_bytes: usize,
-    /// How long a batch that is not full waits for more records. With zero, the default, it waits only until the
-    /// tasks that are ready have run: what they produce shares a call.
+    /// How long a partial batch waits for more records. With zero, the default, the producer only yields to ready
+    /// tasks, whose records then share the batch.
     pub linger: Duration,
-    /// Batches on their way at a time.
+    /// Maximum batches in flight.
     pub in_flight: usize,
-    /// Bytes that may wait or be on their way; [`Producer::send`] waits beyond it.
+    /// Maximum bytes queued or in flight; beyond that, [`Producer::send`] waits.
     pub pending_bytes: usize,
-    /// One attempt of a batch at one node.
+    /// The timeout of one attempt to send a batch to a node.
     pub attempt: Duration,
     /// After this long without success a batch's records are reported as failed.
     pub give_up: Duration,
@@ -65,7 +64,7 @@ impl Default for ProducerOptions {
     }
 }
 
-/// What became of one record, as a future. Dropping it does not take the record back.
+/// A future for the result of producing one record. Dropping it does not cancel the send.
 #[derive(Debug)]
 pub struct Receipt<T = Produced>(
     oneshot::Receiver<Result<Stored, WireError>>,
@@ -91,7 +90,7 @@ impl<T: From<Stored>> Future for Receipt<T> {
 /// Where a batch goes first: one node, and a partition when the records name one.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 struct Route {
-    /// `None`: any node.
+    /// The destination node's address; `None` for any node.
     owner: Option<Rc<str>>,
     partition: Option<PartitionIndex>,
     /// A batch waits until the one before it is stored or given up.
@@ -118,10 +117,10 @@ struct Shared<R: Runtime> {
     queues: RefCell<HashMap<Route, Queue>>,
     room: Arc<Semaphore>,
     flights: Arc<Semaphore>,
-    /// Records taken and not reported yet.
+    /// The number of records that are queued or in flight.
     pending: Cell<usize>,
     settled: Notify,
-    /// Flushes under way: while there is one, nothing lingers.
+    /// The number of running flushes. During a flush, batches are sent without lingering.
     flushing: Cell<usize>,
 }
 
@@ -178,8 +177,8 @@ impl<R: Runtime> Producer<R> {
         }
     }
 
-    /// Takes a record, after waiting for room, and returns what will become of it. `partition`
-    /// names one; otherwise a key decides, and records without a key are spread.
+    /// Queues a record, waiting for buffer space, and returns a future for its result. Without `partition`, the key
+    /// selects the partition, and keyless records are spread.
     ///
     /// # Errors
     /// [`WireError::Fault`] with `tooLarge` for a record that no batch can carry.
@@ -218,7 +217,7 @@ impl<R: Runtime> Producer<R> {
         let cost = u32::try_from(cost).expect("clamped to what fits");
         let room = shared.room.clone().acquire_many_owned(cost).await;
         let room = room.expect("the semaphore is never closed");
-        // Nobody learns where a topic is while a node is asked: the first record waits for it.
+        // While no partition owner is known, as for the first record, wait for the lookup.
         let placement = if shared.locator.known().owners().is_empty() {
             shared.locator.fresh().await.unwrap_or_default()
         } else {
@@ -265,7 +264,8 @@ impl<R: Runtime> Producer<R> {
         }
     }
 
-    /// The node of the current turn. A turn is as much as fills a batch, in however many calls that goes.
+    /// Picks the node for a keyless record. The choice rotates after a full batch's worth of records, however many
+    /// calls carry them.
     fn unkeyed(&self, bytes: usize) -> Option<Rc<str>> {
         let ProducerOptions {
             batch_bytes,
@@ -300,8 +300,7 @@ impl<R: Runtime> Producer<R> {
         }
     }
 
-    /// Sends what waits and returns when every record taken has been reported, those taken meanwhile
-    /// included.
+    /// Sends all queued records and waits for their results, including those of records queued meanwhile.
     pub async fn flush(&self) {
         let shared = &self.shared;
         shared.flushing.set(shared.flushing.get() + 1);
@@ -315,7 +314,7 @@ impl<R: Runtime> Producer<R> {
         }
     }
 
-    /// Records taken and not reported yet.
+    /// The number of records that are queued or in flight.
     #[must_use]
     pub fn pending(&self) -> usize {
         self.shared.pending.get()
@@ -328,7 +327,7 @@ pub fn random_dedup_id() -> String {
     format!("{:032x}", rand::random::<u128>())
 }
 
-/// Counts down also when its holder is dropped in the middle.
+/// Decrements a counter on drop, so also when the owning future is cancelled.
 struct Countdown<'a>(&'a Cell<usize>);
 
 impl Drop for Countdown<'_> {
@@ -337,7 +336,7 @@ impl Drop for Countdown<'_> {
     }
 }
 
-/// Lets the tasks run that are ready. A timer would not do: tokio's takes a millisecond.
+/// Yields to other ready tasks. A timer would not do, because tokio's takes a millisecond.
 async fn others_first() {
     let mut yielded = false;
     std::future::poll_fn(|cx| {
@@ -375,7 +374,7 @@ async fn pump<R: Runtime>(shared: Rc<Shared<R>>, route: Route) {
             let linger = runtime.sleep(shared.options.linger);
             let _ = select(pin!(full.notified()), linger).await;
         }
-        // While every flight is taken the batch goes on growing.
+        // The batch keeps growing while it waits for an in-flight permit.
         let flight = shared.flights.clone().acquire_owned().await;
         let flight = flight.expect("the semaphore is never closed");
         let records = take_batch(&shared, &route);

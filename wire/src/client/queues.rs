@@ -1,4 +1,4 @@
-//! Calls about a queue: purge, cancel, pause, consumers and single records.
+//! Client calls that administer a queue: purge, pause, list consumers, and list, cancel or settle single jobs.
 
 use super::handle::{Client, answer};
 use crate::convert::{FullRecord, job_action_to_wire, job_state_to_wire, read_full_record};
@@ -11,10 +11,11 @@ use crate::view::{
 use narad_schema::client_capnp::CancelOutcome as WireOutcome;
 
 impl<R: Runtime> Client<R> {
-    /// Acks every record that was acknowledged before; a dry run counts them. Look at [`PurgeView::unreached`].
+    /// Acks every record that was confirmed to its producer before this call; a dry run only counts them. Check
+    /// [`PurgeView::unreached`].
     ///
     /// # Errors
-    /// [`WireError`]. Doing it again also ends the records that have come since.
+    /// [`WireError`]. A retry also purges the records produced in between.
     pub async fn purge_topic(&self, name: &str, dry_run: bool) -> Result<PurgeView, WireError> {
         self.change(async |node, _, time| {
             let mut request = node.purge_topic_request();
@@ -27,7 +28,7 @@ impl<R: Runtime> Client<R> {
         .await
     }
 
-    /// As [`Self::purge_topic`], and the dedup ids of all earlier records stop counting.
+    /// As [`Self::purge_topic`], and also forgets the dedup ids of all earlier records.
     ///
     /// # Errors
     /// As [`Self::purge_topic`]; `unsupported` while a member is of a release before 0.12.0.
@@ -47,7 +48,7 @@ impl<R: Runtime> Client<R> {
         .await
     }
 
-    /// Ends the unfinished job with this dedup id and key, and frees the id. The topic needs `dedup_until_done`.
+    /// Cancels the unfinished job with this dedup id and key, and frees the id. The topic needs `dedup_until_done`.
     ///
     /// # Errors
     /// [`WireError`]. After an unknown outcome it is not repeated, since that could end a later job with the id.
@@ -122,7 +123,7 @@ impl<R: Runtime> Client<R> {
         .await
     }
 
-    /// Unfinished records with their counts, holders and times. Nothing is leased.
+    /// Lists unfinished records with their delivery counts, consumers and due times, without leasing them.
     ///
     /// # Errors
     /// [`WireError`].

@@ -1,4 +1,5 @@
-//! Single calls about records at any one node. Each has a plain form, and one for records with headers and due times.
+//! One-shot produce, consume, peek and replay calls through any node. Each has a `_full` variant for records with
+//! headers and due times.
 
 use super::calls::{self, ConsumeRequest, ReplayRequest};
 use super::handle::{Client, Kind};
@@ -9,13 +10,12 @@ use crate::runtime::Runtime;
 use narad_core::ids::PartitionIndex;
 use std::time::Duration;
 
-/// One result a record, in order.
+/// One result per record, in order.
 pub(super) type Outcomes<T = Produced> = Result<Vec<Result<T, WireFault>>, WireError>;
 
 impl<R: Runtime> Client<R> {
-    /// Produces one batch at any one node, once: records of partitions that the node does not own
-    /// go through its ingress WAL. The node is changed only while nothing was sent. For throughput
-    /// use the producer.
+    /// Produces one batch through any node. Records for partitions that the node does not own go through its ingress
+    /// WAL. Another node is tried only if the call certainly had no effect. For throughput, use the producer.
     ///
     /// # Errors
     /// [`WireError`]; when its outcome is unknown, some or all records may be stored: sending them
@@ -45,8 +45,8 @@ impl<R: Runtime> Client<R> {
             .await
     }
 
-    /// As [`Self::produce_once`], for records from the disk of a former member. A delay child takes them too,
-    /// though not from a user who may not alter it.
+    /// As [`Self::produce_once`], for records recovered from a former member's disk. Even a child topic with a delay
+    /// accepts them, if the user may alter that topic.
     ///
     /// # Errors
     /// As [`Self::produce_once`].
@@ -61,8 +61,8 @@ impl<R: Runtime> Client<R> {
             .map(model::places)
     }
 
-    /// As [`Self::hand_over`], with headers and due times. It takes `narad.` headers from a user who may also consume
-    /// the topic.
+    /// As [`Self::hand_over`], with headers and due times. Reserved `narad.` headers are accepted if the user may also
+    /// consume the topic.
     ///
     /// # Errors
     /// As [`Self::produce_once`].
@@ -123,8 +123,8 @@ impl<R: Runtime> Client<R> {
         Ok(self.consume_anywhere(topic, ask).await?.records)
     }
 
-    /// As [`Self::consume_once_full`], for a caller that only moves the records. A `max_leases` below the default does
-    /// not bound it, except at nodes before 0.10.0.
+    /// As [`Self::consume_once_full`], for a redrive, which only moves records to another topic. A `max_leases` below
+    /// the default does not apply, except on nodes before 0.10.0.
     ///
     /// # Errors
     /// [`WireError`].
@@ -153,7 +153,7 @@ impl<R: Runtime> Client<R> {
         .await
     }
 
-    /// As [`Self::replay_once`], without the records that are acked or out with a consumer. Nothing is leased.
+    /// As [`Self::replay_once`], but skips acked and in-flight records. Nothing is leased.
     ///
     /// # Errors
     /// [`WireError`].

@@ -1,7 +1,7 @@
 //! Replay: a partition's records from an offset, without leases, batch after batch.
 //!
-//! What this file keeps true: offsets go up without a gap except for what retention has deleted or
-//! the owner could not read, and both are told; a move in between is not noticed.
+//! Invariants: offsets increase without gaps, except for records that retention has deleted or the owner cannot read,
+//! and both cases are reported. A partition move during a replay is transparent.
 
 use super::calls::{self, ReplayRequest};
 use super::handle::Client;
@@ -13,7 +13,7 @@ use crate::limits;
 use crate::runtime::Runtime;
 use narad_core::ids::{Offset, PartitionIndex, WallMs};
 
-/// A replay under way.
+/// A cursor that reads a partition in batches, without consuming it.
 pub struct Replay<R: Runtime> {
     locator: Locator<R>,
     ask: ReplayRequest,
@@ -22,8 +22,7 @@ pub struct Replay<R: Runtime> {
 }
 
 impl<R: Runtime> Client<R> {
-    /// Replays a partition from `from` up to `to` or, with `None`, up to what is visible when the
-    /// end is reached.
+    /// Replays a partition from `from` up to `to` or, with `None`, until it catches up with the high-watermark.
     #[must_use]
     pub fn replay(
         &self,
@@ -49,8 +48,7 @@ impl<R: Runtime> Client<R> {
 }
 
 impl<R: Runtime> Replay<R> {
-    /// Begins at the first record of this time or later instead, if that is behind where it would
-    /// begin.
+    /// Skips ahead from the start offset to the first record with this timestamp or a later one.
     #[must_use]
     pub fn from_time(mut self, time: WallMs) -> Self {
         self.ask.from_time = time;
@@ -91,7 +89,7 @@ impl<R: Runtime> Replay<R> {
         let stands_still = batch.next == self.ask.from && batch.records.is_empty();
         self.done = batch.is_done(self.ask.to) || stands_still;
         self.ask.from = batch.next;
-        // Found; what follows is read by offset, whatever its time.
+        // The start time has been found; later batches are read by offset alone.
         self.ask.from_time = WallMs(0);
         self.skipped += batch.skipped;
         if self.done && batch.records.is_empty() && batch.skipped == 0 {
@@ -112,7 +110,8 @@ impl<R: Runtime> Replay<R> {
         self.skipped
     }
 
-    /// One attempt at the owner; any failure sends us to any node, which knows better.
+    /// Tries once to read from the partition's owner. On `None` the caller falls back to any node, which forwards the
+    /// read.
     async fn at_owner(&self) -> Option<ReplayBatch<FullRecord>> {
         let placement = self.locator.fresh().await.ok()?;
         let addr = placement.owner(self.ask.partition)?;

@@ -1,7 +1,7 @@
-//! Settles leases through any node, and repeats that while their owner is away.
+//! Sends acks, nacks and lease extensions through any node, and retries while the partition's owner is unavailable.
 //!
-//! Invariants: a lease is asked about again until it is settled, stale, or the time is over. Settling twice does no
-//! harm: the second time the lease is stale.
+//! Invariants: a lease is retried until it is settled or stale, or the timeout passes. Settling twice is harmless,
+//! because the second call finds the lease stale.
 
 use super::calls::{self, Settle};
 use super::handle::{Client, Kind};
@@ -14,25 +14,25 @@ use narad_schema::client_capnp::node;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
-/// One result a lease, in order.
+/// One result per lease, in order.
 type Results = Vec<Result<(), WireFault>>;
 
-/// What a consumer says about leases.
+/// A consumer's action on leases: ack, nack, extend, return, postpone or reject.
 #[derive(Clone)]
 pub(super) enum Verdict {
     Settle(Settle),
     /// A nack with its delay in ms and its reason.
     Failed(u32, Rc<str>),
-    /// Nobody has looked at the records.
+    /// Returns records that the application never saw; the delivery is not counted.
     Unread,
-    /// A postpone with its delay in ms.
+    /// Returns records for redelivery after this many ms; the delivery is not counted.
     Postponed(u32),
-    /// A reject with its reason.
+    /// Dead-letters records with this reason.
     Rejected(Rc<str>),
 }
 
 impl Verdict {
-    /// Sends it to one node, which forwards it to the owners.
+    /// Sends the action to one node, which forwards it to the partition owners.
     pub(super) async fn send<R: Runtime>(
         &self,
         runtime: &R,
@@ -72,12 +72,13 @@ pub(super) fn is_open(result: &Result<(), WireFault>) -> bool {
 }
 
 impl<R: Runtime> Client<R> {
-    /// Settles leases through any one node, which forwards them to the owners. While an owner is away, it asks again
-    /// until the client's deadline. After that an ack or a nack is still repeated in the background, for two minutes.
-    /// As long as that goes on, further calls ask once and join it, so one dead owner does not stall a worker.
+    /// Acks, nacks or extends leases through any node, which forwards them to the owners. While an owner is
+    /// unavailable, the call retries until the client's deadline. After that an ack or a nack is retried in the
+    /// background for two minutes. Meanwhile further calls try only once before they move to the background, so one
+    /// dead owner does not stall a worker.
     ///
     /// # Errors
-    /// [`WireError`]; at worst the records come again.
+    /// [`WireError`]; at worst the records are redelivered.
     pub async fn settle_once(
         &self,
         topic: &str,
@@ -104,7 +105,7 @@ impl<R: Runtime> Client<R> {
             .await
     }
 
-    /// Gives back records that nobody has looked at: they are due at once, and their delivery does not count.
+    /// Returns records that the application never saw. They are due at once, and their delivery does not count.
     ///
     /// # Errors
     /// As [`Self::settle_once`].
@@ -128,7 +129,8 @@ impl<R: Runtime> Client<R> {
             .await
     }
 
-    /// Makes dead letters of records at once. Where the topic has no dead-letter topic, each lease is `refused` and goes on.
+    /// Dead-letters records at once. If the topic has no dead-letter topic, each result is `refused` and the leases
+    /// stay valid.
     ///
     /// # Errors
     /// As [`Self::postpone`].
@@ -174,7 +176,7 @@ impl<R: Runtime> Client<R> {
             let (client, topic) = (self.clone(), topic.to_owned());
             let repeat = async move {
                 let patience = Duration::from_millis(limits::SETTLE_REPEAT_MS);
-                // If this fails, the records come again.
+                // If the background retries fail too, the records are redelivered.
                 let _ = client
                     .settle_within(&topic, &open, &verdict, patience)
                     .await;

@@ -1,6 +1,6 @@
-//! Spreads whole batches over a topic's owners, for a caller that makes its own batches and repeats them itself.
+//! Load-balances whole batches over a topic's partition owners, for callers that do their own batching and retries.
 //!
-//! Invariants: a batch goes on to the client's own node only if no owner may have stored it.
+//! Invariants: a batch falls back to the client's preferred node only if the owner has certainly not stored it.
 
 use super::calls;
 use super::handle::Client;
@@ -20,12 +20,12 @@ use std::time::{Duration, Instant};
 /// Produces batches of one topic, each in one call. Not `Send`.
 pub struct Spreader<R: Runtime> {
     locator: Locator<R>,
-    /// Owners that are left alone, and until when.
+    /// Owners that are skipped after a failure, each with the end of its cooldown.
     resting: RefCell<HashMap<Rc<str>, Instant>>,
 }
 
 impl<R: Runtime> Client<R> {
-    /// A spreader for one topic.
+    /// Creates a producer that load-balances ready-made batches over a topic's owners.
     #[must_use]
     pub fn spreader(&self, topic: &str) -> Spreader<R> {
         Spreader {
@@ -36,8 +36,8 @@ impl<R: Runtime> Client<R> {
 }
 
 impl<R: Runtime> Spreader<R> {
-    /// As [`Client::produce_once_full`]. Batches without keys and dedup ids go to the owners in turns of a MiB,
-    /// beginning at any.
+    /// As [`Client::produce_once_full`]. Batches without keys and dedup ids rotate over the partitions' owners, one
+    /// MiB each, from a random start.
     ///
     /// # Errors
     /// As [`Client::produce_once`].
@@ -75,7 +75,7 @@ impl<R: Runtime> Spreader<R> {
         {
             return None;
         }
-        // An old picture costs a detour at worst.
+        // If the lookup fails, use the cached owners, which at worst costs an extra hop.
         let placement = self
             .locator
             .fresh()

@@ -1,4 +1,4 @@
-//! Calls to one particular node: trim, report and backup.
+//! Maintenance calls to one specific node: trim a topic, collect a bug report, take a backup.
 
 use super::handle::{Client, answer};
 use crate::convert::text;
@@ -7,22 +7,23 @@ use crate::runtime::Runtime;
 use narad_schema::client_capnp::backup;
 use std::time::Duration;
 
-/// These calls take as long as the disk does. A node that dies ends them by its connection.
+/// A practically unlimited timeout for calls that wait for disk work. If the node dies, the lost connection ends the
+/// call.
 const DISK_WORK: Duration = Duration::from_secs(7 * 24 * 3_600);
 
-/// A backup that a node has begun. Dropping it gives the backup up.
+/// A backup in progress on a node. Dropping the handle aborts the backup.
 pub struct Backup(backup::Client);
 
 /// What a node's backup holds.
 #[derive(Clone, Debug, Default, serde::Serialize)]
 pub struct BackupView {
-    /// Records of its partitions and ingress WALs.
+    /// The number of records backed up from the node's partitions and ingress WALs.
     pub records: u64,
-    /// Their bytes on the disk.
+    /// The size of the backed-up records on disk, in bytes.
     pub bytes: u64,
-    /// What the check of the copy has found.
+    /// Damage that was found when the backup was verified.
     pub damaged: Vec<String>,
-    /// Why the directory may not last; empty if it does.
+    /// A warning if the backup directory may not be persistent; otherwise empty.
     #[serde(default)]
     pub warning: String,
 }
@@ -41,7 +42,7 @@ impl<R: Runtime> Client<R> {
         )))
     }
 
-    /// What the node at `addr` adds to a bug report, as JSON.
+    /// Fetches the diagnostics of the node at `addr` for a bug report, as JSON.
     ///
     /// # Errors
     /// [`WireError`].
@@ -62,10 +63,11 @@ impl<R: Runtime> Client<R> {
         answer!(self, DISK_WORK, request, |r| Ok(Backup(r.get_backup()?)))
     }
 
-    /// Cuts, copies and verifies. For a cluster, every node must have begun first.
+    /// Fixes the backup's point in time, then copies and verifies the data. For a cluster, begin the backup on every
+    /// node first.
     ///
     /// # Errors
-    /// [`WireError`]; that node keeps nothing of it then.
+    /// [`WireError`]; the node then discards the partial backup.
     pub async fn finish_backup(&self, backup: &Backup) -> Result<BackupView, WireError> {
         answer!(self, DISK_WORK, backup.0.finish_request(), |r| Ok(
             crate::read_fields!(r, BackupView; records, bytes, warning, damaged[])

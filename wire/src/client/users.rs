@@ -12,13 +12,13 @@ use crate::view::UserView;
 pub enum NewSecret {
     /// With this password.
     Password(Secret),
-    /// With a random token, which the cluster makes and answers once.
+    /// With a random token, which the cluster generates and returns only once.
     Token,
     /// With a certificate only.
     None,
 }
 
-/// What signs calls to SQS.
+/// The AWS-style key pair that signs requests to the SQS API.
 #[derive(Clone, Debug)]
 pub struct AccessKey {
     /// `AWS_ACCESS_KEY_ID`.

@@ -1,4 +1,4 @@
-//! Children, their cursors and their lag on the wire.
+//! Cap'n Proto conversions for child topics, their positions in the parent's log, and their lag.
 
 use super::fields::mirror;
 use crate::error::WireError;

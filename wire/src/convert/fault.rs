@@ -42,7 +42,7 @@ pub fn write_fault(mut builder: error::Builder<'_>, fault: &WireFault) {
 /// `check(r.has_error(), r.get_error())?`.
 ///
 /// # Errors
-/// [`WireError::Fault`] with what the other side said.
+/// [`WireError::Fault`] with the peer's error.
 pub fn check(
     present: bool,
     error: Result<error::Reader<'_>, capnp::Error>,

@@ -8,7 +8,7 @@ use capnp::{primitive_list, struct_list, text, text_list};
 
 /// A field that a generated getter returns as `W`.
 pub trait FromWire<W>: Sized {
-    /// Copies it out of the message.
+    /// Copies the field out of the message.
     ///
     /// # Errors
     /// [`WireError::Protocol`] when the bytes are not valid.
@@ -21,7 +21,7 @@ pub trait ToWire {
     type Wire<'a>
     where
         Self: 'a;
-    /// Borrows or copies it.
+    /// Borrows or copies the field as the setter's argument.
     fn to_wire(&self) -> Self::Wire<'_>;
 }
 

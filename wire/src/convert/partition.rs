@@ -12,7 +12,7 @@ use narad_core::retention::Expiring;
 use narad_schema::common_capnp::{self, backlog, expiring, partition};
 use narad_schema::peer_capnp::{manifest, range, segment};
 
-/// Length of something as a list length.
+/// Converts a length to the `u32` that Cap'n Proto lists take.
 ///
 /// # Panics
 /// When it does not fit in 32 bits; every list that this program sends is bounded far below.
@@ -55,7 +55,7 @@ const BLOCKS: [(Block, common_capnp::Block); 8] = [
     (Block::Clock, common_capnp::Block::Clock),
 ];
 
-/// Reads why records are not delivered.
+/// Decodes a partition's backlog counters: records in flight, delayed, blocked and so on.
 #[must_use]
 pub fn read_backlog(reader: backlog::Reader<'_>) -> Backlog {
     let block = BLOCKS
@@ -79,7 +79,7 @@ pub fn read_backlog(reader: backlog::Reader<'_>) -> Backlog {
     }
 }
 
-/// Writes why records are not delivered.
+/// Encodes a partition's backlog counters.
 pub fn write_backlog(mut builder: backlog::Builder<'_>, backlog: &Backlog) {
     builder.set_acked_ahead(backlog.acked_ahead);
     builder.set_in_flight(backlog.in_flight);
@@ -100,7 +100,7 @@ pub fn write_backlog(mut builder: backlog::Builder<'_>, backlog: &Backlog) {
     builder.set_pinned_bytes(backlog.pinned_bytes);
 }
 
-/// Reads what a retention would delete.
+/// Decodes the counts of records and bytes that a proposed retention would delete.
 #[must_use]
 pub fn read_expiring(reader: expiring::Reader<'_>) -> Expiring {
     Expiring {
@@ -111,7 +111,7 @@ pub fn read_expiring(reader: expiring::Reader<'_>) -> Expiring {
     }
 }
 
-/// Writes what a retention would delete.
+/// Encodes the counts of records and bytes that a proposed retention would delete.
 pub fn write_expiring(mut builder: expiring::Builder<'_>, expiring: Expiring) {
     builder.set_records(expiring.records);
     builder.set_unread(expiring.unread);
@@ -131,7 +131,7 @@ pub fn read_ranges(list: capnp::struct_list::Reader<'_, range::Owned>, most: usi
         .collect()
 }
 
-/// Writes ranges of offsets into a list of their number.
+/// Writes offset ranges into a list of the same length.
 pub fn write_ranges(mut list: capnp::struct_list::Builder<'_, range::Owned>, ranges: &[Run]) {
     for (index, run) in (0u32..).zip(ranges) {
         let mut range = list.reborrow().get(index);
@@ -165,18 +165,18 @@ pub fn write_segment(mut builder: segment::Builder<'_>, segment: &SegmentState) 
     builder.set_sealed(segment.sealed);
 }
 
-/// A manifest as a copy session answers it.
+/// The description of a partition that a move's source sends to the target.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct CopyManifest {
-    /// The partition as its owner describes it.
+    /// The partition's segments, offsets and ack state.
     pub manifest: Manifest,
-    /// W, as the owner measures it, in bytes/s.
+    /// The partition's write rate, as its owner measures it, in bytes/s.
     pub write_bytes_per_s: u64,
-    /// What the bulk channel wants to see for this session.
+    /// The token that authorizes this copy session's requests on the bulk channel.
     pub bulk_token: u64,
 }
 
-/// Reads a manifest with what the session adds to it.
+/// Decodes a manifest with the copy session's write rate and token.
 ///
 /// # Errors
 /// [`WireError::Protocol`] when the bytes are no valid manifest, or its segments are not in order.
@@ -188,7 +188,7 @@ pub fn read_copy_manifest(reader: manifest::Reader<'_>) -> Result<CopyManifest, 
     })
 }
 
-/// Writes a manifest with what the session adds to it.
+/// Encodes a manifest with the copy session's write rate and token.
 pub fn write_copy_manifest(mut builder: manifest::Builder<'_>, copy: &CopyManifest) {
     write_manifest(builder.reborrow(), &copy.manifest);
     builder.set_write_bytes_per_s(copy.write_bytes_per_s);

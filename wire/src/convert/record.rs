@@ -7,7 +7,7 @@ use narad_core::ids::WallMs;
 use narad_core::record::{Extras, ExtrasRef, Fields};
 use narad_schema::common_capnp::record;
 
-/// Looks at a record without copying it.
+/// Borrows a record from a message without copying it.
 ///
 /// # Errors
 /// [`WireError::Protocol`] when the bytes are no valid record.
@@ -32,7 +32,7 @@ pub fn read_record(reader: record::Reader<'_>) -> Result<Record, WireError> {
     Ok(record_ref(reader)?.to_record())
 }
 
-/// Encodes a record's extras at the end of a buffer.
+/// Appends a record's encoded extras (headers, due time and dedup id) to a buffer.
 fn read_extras(reader: record::Reader<'_>, out: &mut Vec<u8>) -> Result<(), WireError> {
     let fields = Fields {
         at: Some(WallMs(reader.get_at_ms())).filter(|at| at.0 > 0),
@@ -58,7 +58,7 @@ fn read_extras(reader: record::Reader<'_>, out: &mut Vec<u8>) -> Result<(), Wire
     Ok(result?)
 }
 
-/// Copies a record out of a message, with its extras.
+/// Copies a record out of a message, with its headers, due time and dedup id.
 ///
 /// # Errors
 /// [`WireError::Protocol`] when the bytes are no valid record.
@@ -71,7 +71,8 @@ pub fn read_full_record(reader: record::Reader<'_>) -> Result<FullRecord, WireEr
     })
 }
 
-/// Looks at records without copying their keys and values. Their extras are encoded in `buffer`.
+/// Borrows records without copying their keys and values. Their headers, due times and dedup ids are encoded in
+/// `buffer`.
 ///
 /// # Errors
 /// [`WireError::Protocol`] when the bytes are no valid list.
@@ -107,7 +108,7 @@ pub fn write_record<'a>(mut builder: record::Builder<'_>, record: impl Into<Full
 
 fn write_extras(mut builder: record::Builder<'_>, extras: ExtrasRef<'_>) {
     let (fields, headers) = (extras.fields(), extras.raw_headers());
-    // On the wire 0 is no time, so the start of 1970 would not be refused.
+    // On the wire 0 means "no due time", so the Unix epoch is sent as 1 ms to let the node reject it.
     builder.set_at_ms(fields.at.map_or(0, |at| at.0.max(1)));
     builder.set_delay_ms(fields.delay_ms);
     if let Some(id) = fields.dedup_id {
@@ -146,7 +147,7 @@ pub fn records_bytes(
     Ok(bytes)
 }
 
-/// Writes records into a list of exactly their number.
+/// Writes records into a list of the same length.
 ///
 /// # Panics
 /// When the list has another length.

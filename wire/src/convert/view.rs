@@ -1,4 +1,4 @@
-//! Views on the wire.
+//! Cap'n Proto conversions for the admin API's response types: topics, members, moves and so on.
 
 use super::fields::mirror;
 use super::text;
@@ -117,7 +117,7 @@ pub fn write_partition(mut builder: partition_info::Builder<'_>, view: &Partitio
     if let Some(expiring) = view.expiring {
         super::write_expiring(builder.reborrow().init_expiring(), expiring);
     }
-    // Most partitions have neither, and a list has up to 100,000 of them.
+    // Omit an empty failure and an empty backlog: most partitions have neither, and a response lists up to 100,000.
     if !view.failure.is_empty() {
         builder.set_failure(&view.failure);
     }

@@ -1,8 +1,8 @@
-//! The addresses that a client asks, and whether the node behind one belongs to its cluster.
+//! A client's list of node addresses, and the check that each node belongs to the client's cluster.
 //!
-//! Invariants: an address that the user gave is never forgotten. Any other is used only if its node shows the cluster's
-//! id, or, in releases before 0.10.0, a member's incarnation. Behind a tunnel, or after a node has left, such an
-//! address can lead to another cluster with the same names of nodes and topics.
+//! Invariants: a bootstrap address is never forgotten. A discovered address is used only if its node reports the
+//! cluster's id or, before release 0.10.0, a member's incarnation. Behind a tunnel, or after a node has left, such an
+//! address can lead to another cluster with the same node and topic names.
 
 use crate::limits::CLIENT_MAX_SERVERS;
 use crate::view::{MemberView, NodeView};
@@ -14,23 +14,23 @@ struct Member {
     incarnation: u64,
 }
 
-/// An address from the user.
+/// A bootstrap address that the user configured.
 struct Given {
     addr: Rc<str>,
-    /// The node that has answered there last.
+    /// The id of the node that last responded at this address.
     node: Option<String>,
 }
 
-/// What one client knows of its cluster.
+/// The bootstrap addresses and cluster members that one client knows.
 #[derive(Default)]
 pub(crate) struct Roster {
     given: Vec<Given>,
     members: Vec<Member>,
-    /// The members are all there are, and not only the owners of some topics.
+    /// Whether `members` is the complete member list, and not only the owners of some topics.
     is_whole: bool,
-    /// 0: not told.
+    /// The cluster's id; 0 until a node reports it.
     cluster: u64,
-    /// The given addresses, and then the members' others.
+    /// The bootstrap addresses, followed by the discovered ones.
     servers: Vec<Rc<str>>,
     /// The index of the server at which a call begins.
     current: usize,
@@ -58,21 +58,21 @@ impl Roster {
         self.given.iter().any(|one| *one.addr == *addr)
     }
 
-    /// The server that comes so many places after the current one.
+    /// The server `places` positions after the preferred one, wrapping around.
     pub(crate) fn nth(&self, places: usize) -> Option<Rc<str>> {
         let at = (self.current + places).checked_rem(self.servers.len())?;
         Some(self.servers[at].clone())
     }
 
-    /// Has calls begin at this server.
+    /// Makes this server the one that calls try first.
     pub(crate) fn turn_to(&mut self, addr: &str) {
         let at = self.servers.iter().position(|one| **one == *addr);
         self.current = at.unwrap_or(0);
     }
 
-    /// Takes in some of the members, or with `is_whole` all of them.
+    /// Merges `members` into the known members, or with `is_whole` replaces the list.
     pub(crate) fn learn(&mut self, members: &[MemberView], is_whole: bool) {
-        // A node that is joining knows nobody yet.
+        // Ignore an empty member list, which comes from a node that is still joining.
         if is_whole && !members.is_empty() {
             self.is_whole = true;
             self.members.clear();
@@ -92,13 +92,14 @@ impl Roster {
         self.list_servers();
     }
 
-    /// Whether the node that has answered at `addr` may be used. `cluster` is what it has told, or 0.
+    /// Whether the client may use the node that responded at `addr`. `cluster` is the cluster id that it reported, or
+    /// 0.
     pub(crate) fn admits(&mut self, addr: &str, node: &NodeView, cluster: u64) -> bool {
         let is_ours = self.is_ours(addr, node, cluster);
         let Some(at) = self.given.iter().position(|one| *one.addr == *addr) else {
             return is_ours;
         };
-        // The user's address says which cluster is meant, unless its node has left that cluster.
+        // A bootstrap address defines which cluster the client uses, unless its node has left that cluster.
         let has_left = |id: &String| self.is_whole && self.members.iter().all(|one| one.id != *id);
         if !is_ours && self.cluster != 0 && self.given[at].node.as_ref().is_some_and(has_left) {
             return false;

@@ -1,4 +1,4 @@
-//! One slot an address: live, being connected, or waiting after a failure.
+//! The connection pool's state for each address: connected, connecting, or backing off after a failure.
 
 use super::Roster;
 use crate::convert::read_node;
@@ -21,10 +21,10 @@ use std::hash::{BuildHasher, RandomState};
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
-/// Times of a pool.
+/// The connect timeout and reconnect backoff of a connection pool.
 #[derive(Clone, Copy, Debug)]
 pub struct PoolOptions {
-    /// For connecting and the first question to a node, each.
+    /// The timeout for connecting, and again for the first request to the node.
     pub connect_deadline: Duration,
     /// Wait after the first failed attempt.
     pub backoff_min: Duration,
@@ -61,7 +61,7 @@ impl Conn {
         &self.node
     }
 
-    /// What it said about itself when the connection was made.
+    /// The id, version and limits that the node reported when the connection was made.
     pub(crate) fn info(&self) -> Option<&NodeView> {
         self.info.as_ref()
     }
@@ -95,7 +95,7 @@ struct Inner<R: Runtime> {
     options: PoolOptions,
     credentials: Credentials,
     message_loop: Cell<MessageLoop>,
-    /// A client's. It judges each node before the login is sent.
+    /// A client's member list, against which each node is checked before the login is sent.
     roster: Option<Rc<RefCell<Roster>>>,
     slots: RefCell<HashMap<String, Slot>>,
     hasher: RandomState,
@@ -103,7 +103,7 @@ struct Inner<R: Runtime> {
     is_closed: Cell<bool>,
 }
 
-/// Connections by address. One an executor; clones share.
+/// A pool of connections by address. There is one per executor, which clones share.
 pub struct NodePool<R: Runtime> {
     inner: Rc<Inner<R>>,
 }
@@ -116,13 +116,13 @@ impl<R: Runtime> Clone for NodePool<R> {
     }
 }
 
-/// The wait after `failures` failed attempts in a row; `draw` is any number.
+/// The backoff after `failures` consecutive failed attempts; `draw` is a random number for the jitter.
 fn backoff(options: &PoolOptions, failures: u32, draw: u64) -> Duration {
     let doubled = options
         .backoff_min
         .saturating_mul(1u32 << failures.saturating_sub(1).min(16));
     let full = doubled.min(options.backoff_max);
-    // Between a half and the whole of it, so that nodes that lost the same peer spread out.
+    // Jitter between half and all of the backoff, so that nodes that lost the same peer do not reconnect together.
     full / 2 + (full / 2).mul_f64((draw % 1_024) as f64 / 1_024.0)
 }
 
@@ -139,7 +139,7 @@ impl<R: Runtime> NodePool<R> {
         Self::of_cluster(runtime, options, credentials, None)
     }
 
-    /// As [`Self::secure`], for the nodes that the roster admits.
+    /// As [`Self::secure`], but only uses nodes that `roster` accepts as members of the cluster.
     pub(crate) fn of_cluster(
         runtime: R,
         options: PoolOptions,
@@ -161,7 +161,7 @@ impl<R: Runtime> NodePool<R> {
         }
     }
 
-    /// Makes this the pool of a node.
+    /// Configures the pool for node-to-node calls, which use capnp-rpc's message loop.
     pub(super) fn between_nodes(self) -> Self {
         self.inner.message_loop.set(MessageLoop::Library);
         self
@@ -173,14 +173,14 @@ impl<R: Runtime> NodePool<R> {
         &self.inner.runtime
     }
 
-    /// The times.
+    /// The pool's timeouts and backoff.
     #[must_use]
     pub fn options(&self) -> &PoolOptions {
         &self.inner.options
     }
 
-    /// The client interface of the node at `addr`, whoever that is. Dropping the future leaves the
-    /// attempt running for the next caller.
+    /// The client interface of whichever node is at `addr`. Dropping the future leaves the connection attempt running
+    /// for the next caller.
     ///
     /// # Errors
     /// [`WireError::Connect`] when there is no connection.
@@ -188,7 +188,7 @@ impl<R: Runtime> NodePool<R> {
         Ok(self.connection(addr).await?.node().clone())
     }
 
-    /// What the node at `addr` said about itself when the connection was made.
+    /// The id, version and limits that the node at `addr` reported when the connection was made.
     ///
     /// # Errors
     /// [`WireError::Connect`] when there is no connection.
@@ -243,7 +243,7 @@ impl<R: Runtime> NodePool<R> {
         }
     }
 
-    /// Runs one attempt in a task of its own: it belongs to all callers and to none.
+    /// Connects in a separate task, so that no caller's cancellation aborts the shared attempt.
     fn attempt(&self, addr: String, done: oneshot::Sender<Outcome>) {
         let inner = self.inner.clone();
         let task = async move {
@@ -258,7 +258,7 @@ impl<R: Runtime> NodePool<R> {
                         }
                         Ok(conn)
                     }
-                    // Every node would refuse this login, so callers must not take it for a passing fault.
+                    // Every node would refuse this login, so it must not be reported as a transient connect error.
                     (Err(error), Some(slot)) if error.code() == Some(ErrorCode::Refused) => {
                         slot.state = State::Idle;
                         Err(error)
@@ -286,9 +286,8 @@ impl<R: Runtime> NodePool<R> {
         self.inner.runtime.spawn(task.boxed_local());
     }
 
-    /// A caller saw that the connection is of no use: the next caller gets a new one. A connection
-    /// that was made a moment ago is kept unless it has ended: what the caller saw was the end of
-    /// the one before.
+    /// Discards a connection that a caller found broken, so that the next caller reconnects. A very new connection
+    /// that is still open is kept, because the caller saw its predecessor fail.
     pub fn failed(&self, addr: &str) {
         let young = Duration::from_millis(limits::POOL_YOUNG_MS);
         let removed = {
@@ -343,8 +342,8 @@ impl<R: Runtime> NodePool<R> {
         live.collect()
     }
 
-    /// Sends a question on every connection, and returns the bounded wait for the answers. A node reads in order, so
-    /// any answer shows that it has seen the release of every earlier receipt.
+    /// Pings every connection, and returns a bounded wait for the responses. A node reads in order, so a response
+    /// proves that it has seen the client confirm all earlier deliveries (by releasing their receipts).
     pub(crate) fn confirm(&self) -> impl Future<Output = ()> {
         let grace = Duration::from_millis(limits::CLOSE_GRACE_MS);
         let ask = |conn: Rc<Conn>| {
@@ -357,7 +356,7 @@ impl<R: Runtime> NodePool<R> {
         join_all(self.connections().into_iter().map(ask)).map(drop)
     }
 
-    /// Confirms the answers so far and no later ones, ends every connection, and refuses new ones.
+    /// Confirms the responses received so far and no later ones, closes every connection, and refuses new ones.
     pub(crate) async fn close(&self) {
         self.inner.is_closed.set(true);
         let confirmed = self.confirm();

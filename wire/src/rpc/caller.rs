@@ -1,7 +1,8 @@
-//! The message loop of an application's connection. It only asks, so it needs no answer table.
+//! The client's RPC message loop. A client only sends calls and serves none, so it needs no Cap'n Proto answer table.
 //!
-//! Invariants: the messages of one turn leave in one write, and none waits for a later call: the end of the connection
-//! would give back jobs whose receipt was held. When the loop ends or is dropped, every waiting call fails.
+//! Invariants: the messages of one loop iteration leave in one write. None is held back for a later call, because a
+//! disconnect would redeliver jobs whose receipt was still unsent. When the loop ends or is dropped, every waiting
+//! call fails.
 
 mod capability;
 mod questions;
@@ -32,7 +33,7 @@ fn closed_here() -> Error {
 }
 
 impl<S: AsyncRead + AsyncWrite + Unpin> Caller<S> {
-    /// Also returns the bootstrap capability, which can be called at once.
+    /// Creates the message loop and the bootstrap capability, which can be called at once.
     pub(super) fn new(stream: S, line: Line) -> (Self, node::Client) {
         let caller = Self {
             incoming: Incoming::new(Outgoing::new(stream), reader_options(Side::Client)),

@@ -1,9 +1,8 @@
-//! Whose panic it is: the RPC library answers some impossible messages with one, and a peer's bytes may
-//! end the peer's connection and nothing else; a panic of this program's own code is another matter.
+//! Isolates panics of capnp-rpc, which panics on some malformed messages. Such a panic closes only that peer's
+//! connection.
 //!
-//! What this file keeps true: a panic counts as the library's only while the library itself runs: what
-//! it calls of ours (the handlers of calls, and the drop of what was given to it) is set apart, so that
-//! a broken invariant there is never taken for a peer's bytes.
+//! Invariants: a panic is attributed to the library only while library code runs. Narad's handlers and destructors,
+//! which the library calls, are marked, so that a bug in them is never mistaken for bad input from a peer.
 
 use capnp::any_pointer;
 use capnp::capability::{
@@ -23,15 +22,15 @@ thread_local! {
     static LIBRARY_RUNS: Cell<bool> = const { Cell::new(false) };
 }
 
-/// Whether a panic of this thread at this moment is the RPC library's, and caught: it ends one
-/// connection. For panic hooks.
+/// For panic hooks: whether a panic on this thread now would come from the RPC library, be caught, and close only one
+/// connection.
 #[must_use]
 pub fn panic_is_caught() -> bool {
-    // A thread whose locals are gone runs no connection.
+    // A thread whose thread-locals are already destroyed runs no connection.
     LIBRARY_RUNS.try_with(Cell::get).unwrap_or(false)
 }
 
-/// Who runs from here until it is dropped, also by a panic.
+/// Marks whether library code or Narad's code is running, and restores the previous mark on drop.
 struct Running {
     before: bool,
 }
@@ -51,7 +50,7 @@ impl Drop for Running {
     }
 }
 
-/// What the library runs: it ends with an error where it panics.
+/// Wraps a future of the RPC library, and turns its panic into an error.
 pub(super) struct Caught<F>(Option<Pin<Box<F>>>);
 
 impl<F> Caught<F> {
@@ -80,12 +79,12 @@ impl<F: Future> Future for Caught<F> {
 impl<F> Drop for Caught<F> {
     fn drop(&mut self) {
         let system = self.0.take();
-        // What a panic has left behind may not come apart without another one.
+        // Dropping the state that a panic left behind may panic again.
         let _ = caught(|| drop(system));
     }
 }
 
-/// A handler's work, which the library polls and drops.
+/// Wraps a handler's future, so that its panics are not attributed to the RPC library.
 struct Own(Option<Promise<(), capnp::Error>>);
 
 impl Future for Own {
@@ -105,7 +104,7 @@ impl Drop for Own {
     }
 }
 
-/// A server, which the library calls and drops.
+/// Wraps an RPC server object, so that its panics are not attributed to the RPC library.
 pub struct OwnDispatch<D>(Option<D>);
 
 impl<D> OwnDispatch<D> {
@@ -127,7 +126,7 @@ impl<D: Server> Server for OwnDispatch<D> {
         let running = Running::library(false);
         let dispatch = self.0.take().expect("called once");
         let called = dispatch.dispatch_call(interface_id, method_id, params, results);
-        // Our own message loop catches nothing, so there is nothing to set apart.
+        // This crate's own message loop catches no panics, so the handler needs no wrapper.
         if !running.before {
             return called;
         }
@@ -163,7 +162,7 @@ impl<D> Drop for OwnDispatch<D> {
     }
 }
 
-/// Makes clients whose server is set apart.
+/// Creates capabilities whose server is wrapped in [`OwnDispatch`].
 struct OwnClient<C>(C);
 
 impl<C: FromClientHook> FromClientHook for OwnClient<C> {
@@ -188,8 +187,8 @@ impl<S, C: FromServer<S>> FromServer<S> for OwnClient<C> {
     }
 }
 
-/// A capability that is served by `server`, whose panics are this program's own. Whatever a node serves
-/// is made with this.
+/// Creates a capability served by `server`, whose panics count as Narad's bugs and not the RPC library's. A node
+/// creates all its capabilities this way.
 pub fn new_client<C: FromServer<S>, S>(server: S) -> C {
     capnp_rpc::new_client::<OwnClient<C>, S>(server).0
 }

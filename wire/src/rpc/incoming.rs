@@ -1,11 +1,11 @@
 //! Reads messages off a stream.
 //!
-//! A message that fills most of what was read stays where it was read to, and its memory is used again
-//! after it; small ones are copied out. One read usually takes a whole message, asks for a little
-//! more than that, and so tells the stream that nothing is left.
+//! A message that fills most of the read buffer keeps that buffer, which is reused afterwards; small messages are
+//! copied out. A read asks for slightly more than the expected message, so a short read shows that the socket is
+//! empty.
 //!
-//! What this file keeps true: no message is longer than the limit of its reader, once it is there in memory of no more than twice
-//! its length, and shows nothing but its own bytes; a connection that has nothing to say holds no memory.
+//! Invariants: no message exceeds its reader's limit; a received message takes at most twice its length in memory, and
+//! exposes only its own bytes; an idle connection holds no buffer.
 //!
 //! The format is that of a stream of Cap'n Proto messages (capnproto.org/encoding.html,
 //! "Serialization over a stream"): the count of segments less one and the length of each in words,
@@ -65,15 +65,15 @@ impl Drop for MessageBuffer {
     }
 }
 
-/// What a message's beginning says.
+/// The result of parsing a message's segment table.
 #[derive(Debug, PartialEq, Eq)]
 enum Head {
-    /// It takes this many bytes to tell.
+    /// The segment table is incomplete; parsing needs this many bytes.
     Short(usize),
     Whole {
         /// Where each segment begins and ends, in bytes from the message's beginning.
         segments: Vec<(usize, usize)>,
-        /// Length of all, in bytes.
+        /// The length of the whole message, in bytes.
         len: usize,
     },
 }
@@ -84,7 +84,7 @@ fn u32_at(bytes: &[u8], at: usize) -> usize {
 }
 
 /// # Errors
-/// When no message that is allowed begins like this.
+/// If the segment table is invalid or exceeds the limits.
 fn head(bytes: &[u8], options: &ReaderOptions) -> Result<Head> {
     if bytes.len() < 8 {
         return Ok(Head::Short(8));
@@ -134,18 +134,18 @@ pub(super) struct Incoming<R> {
     read: R,
     options: ReaderOptions,
     unfinished: Option<Unfinished>,
-    /// What is read into; empty while nothing is there.
+    /// The read buffer; empty while no bytes are buffered.
     words: Vec<Word>,
-    /// Where the next message begins in it, in bytes; a multiple of 8.
+    /// The byte offset of the next message in the buffer; a multiple of 8.
     at: usize,
-    /// Where what was read ends in it, in bytes.
+    /// The byte offset at which the buffered data ends.
     filled: usize,
-    /// Length of the message before, in bytes: the next one is often alike.
+    /// The previous message's length in bytes, as an estimate for the next one.
     last: usize,
     pub(super) line: super::Line,
-    /// The memory of the next message, once its length is known and there is room for it.
+    /// The next message's reservation in the memory budget, made once its length is known.
     charge: Option<Charge>,
-    /// The wait for that room, during which nothing is read.
+    /// The pending wait for that memory reservation, during which nothing is read.
     charging: Option<LocalBoxFuture<'static, Charge>>,
 }
 
@@ -169,17 +169,17 @@ impl<R: AsyncRead + Unpin> Incoming<R> {
         &mut self.read
     }
 
-    /// The next message; `None` when the peer has ended the stream behind a whole one.
+    /// The next message; `None` if the peer closed the stream between two messages.
     ///
     /// # Errors
-    /// What the stream says, the end of the stream within a message, and bytes that are no message.
+    /// On an I/O error, an end of stream inside a message, or a malformed message.
     pub(super) fn poll_next(
         &mut self,
         cx: &mut Context<'_>,
     ) -> Poll<Result<Option<Reader<MessageBuffer>>>> {
         let next = ready!(self.poll_message(cx));
         if next.is_err() {
-            // Nothing counts the buffer any more, and the connection may still wait to send its last words.
+            // Free the buffer now: no budget counts it any more, and the connection may linger to send its Abort.
             self.at = self.filled;
             self.rest();
         }
@@ -258,7 +258,7 @@ impl<R: AsyncRead + Unpin> Incoming<R> {
         Poll::Ready(charge)
     }
 
-    /// Nothing is there: no memory is held for it.
+    /// Returns the read buffer to the pool if it holds no unread bytes.
     fn rest(&mut self) {
         if self.filled == self.at {
             memory::give(std::mem::take(&mut self.words));
@@ -266,7 +266,7 @@ impl<R: AsyncRead + Unpin> Incoming<R> {
         }
     }
 
-    /// Room behind what was read, for all of a message of this length unless memory is short.
+    /// Grows the read buffer to hold a message of `needed` bytes; only gradually if memory is short.
     fn make_room(&mut self, needed: usize) {
         let space = self.words.len() * 8;
         let read = self.filled - self.at;
@@ -279,14 +279,14 @@ impl<R: AsyncRead + Unpin> Incoming<R> {
             }
             return;
         }
-        // A little more than the message: a read that does not fill it has found the end of what is there.
-        // Memory that one would not stay in is not taken for it.
+        // Allocate slightly more than the previous message, so that a short read shows that the socket is empty. Skip
+        // this for sizes that the buffer pool does not keep.
         let want = self.last + 8;
         let wanted = read == 0 && want <= limits::MESSAGE_KEPT_BYTES;
         self.move_to(memory::take(if wanted { want.max(needed) } else { needed }));
     }
 
-    /// Goes on in other memory.
+    /// Moves the unread bytes into a new buffer, and returns the old one to the pool.
     fn move_to(&mut self, mut words: Vec<Word>) {
         let left = &Word::words_to_bytes(&self.words)[self.at..self.filled];
         Word::words_to_bytes_mut(&mut words)[..left.len()].copy_from_slice(left);
@@ -295,7 +295,7 @@ impl<R: AsyncRead + Unpin> Incoming<R> {
         (self.at, self.filled) = (0, len);
     }
 
-    /// The message of this length, which is there.
+    /// Takes a fully received message of `len` bytes out of the read buffer.
     fn take(&mut self, mut segments: Vec<(usize, usize)>, len: usize) -> MessageBuffer {
         self.last = len;
         let begin = self.at;

@@ -1,9 +1,8 @@
 //! The state of a connection, shared with the code that serves it.
 //!
-//! Invariants: a capability that the peer releases is dropped while the line is open, and one that
-//! is dropped because the connection ended sees the line as ended, so its owner can tell a finished
-//! peer from a lost one; a message counts as owed from when it is queued until it is written,
-//! so a peer that calls without reading is noticed.
+//! Invariants: a capability that the peer releases is dropped while the connection is marked open, and one lost in a
+//! disconnect after it is marked ended, so a destructor can tell the two apart. Queued bytes are counted until they
+//! are written, so a peer that sends requests without reading responses is noticed.
 
 mod meter;
 
@@ -30,13 +29,13 @@ struct Standing {
     allowance: Cell<Option<usize>>,
     /// Calls that were read and have no answer yet.
     unanswered: Cell<usize>,
-    /// Capabilities whose release tells that the peer has an answer.
+    /// The number of outstanding receipts: capabilities that the peer releases to confirm that it got a response.
     receipts: Cell<usize>,
     closing: Cell<bool>,
     goodbye: Cell<bool>,
     /// Wakes waiters after each change of these four fields, once `closing` is set.
     closing_changed: Notify,
-    /// The message loop, which says the goodbye.
+    /// Wakes the message loop, so that it sends the shutdown notice.
     server: RefCell<Option<Waker>>,
     /// Whether new messages are discarded instead of sent.
     muted: Cell<bool>,
@@ -84,7 +83,7 @@ impl Line {
         self.0.owed_to.get().saturating_sub(self.0.written.get())
     }
 
-    /// Waits until fewer than `bytes` are owed, or the connection has ended.
+    /// Waits until fewer than `bytes` are queued for writing, or the connection has ended.
     pub async fn room(&self, bytes: u64) {
         while self.owed() >= bytes && !self.has_ended() {
             let moved = self.0.moved.notified();
@@ -101,7 +100,8 @@ impl Line {
         self.0.closing_changed.notify_waiters();
     }
 
-    /// Whether [`Self::begin_closing`] was called. New calls should be refused then, so that the goodbye comes soon.
+    /// Whether [`Self::begin_closing`] was called. New calls should then be refused, so that the connection can close
+    /// soon.
     #[must_use]
     pub fn is_closing(&self) -> bool {
         self.0.closing.get()
@@ -121,7 +121,8 @@ impl Line {
         }
     }
 
-    /// Waits until the peer has released every receipt. Call it after [`Self::begin_closing`].
+    /// Waits until the peer has confirmed every delivery by releasing its receipt. Call it after
+    /// [`Self::begin_closing`].
     pub async fn receipts_released(&self) {
         while self.0.receipts.get() > 0 {
             self.0.closing_changed.notified().await;
@@ -146,12 +147,13 @@ impl Line {
         self.0.goodbye.get() && self.0.unanswered.get() == 0
     }
 
-    /// Counts a receipt that is sent to the peer.
+    /// Counts a receipt: a capability sent with a response, which the peer releases to confirm that the response
+    /// arrived.
     pub fn receipt_sent(&self) {
         self.0.receipts.update(|receipts| receipts + 1);
     }
 
-    /// Counts a receipt as released.
+    /// Records that a delivery receipt is no longer outstanding.
     pub fn receipt_released(&self) {
         self.count_down(&self.0.receipts);
     }
@@ -200,7 +202,7 @@ pub struct Watched<S> {
 }
 
 impl<S> Watched<S> {
-    /// Watches a stream.
+    /// Wraps a stream, so that it reports to `line`.
     pub fn new(stream: S, line: Line) -> Self {
         Self { stream, line }
     }

@@ -22,8 +22,8 @@ use std::rc::Rc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-/// The client's stream. A failed write is left for the reader to report: a node's goodbye may be waiting there,
-/// and otherwise the read fails too.
+/// A client stream that ignores writes to a closed socket. The next read then returns the node's shutdown notice if
+/// there is one, and fails otherwise.
 struct ReaderReports<W>(W);
 
 impl<W: AsyncRead + Unpin> AsyncRead for ReaderReports<W> {
@@ -172,8 +172,8 @@ impl Link {
         self.closed.get()
     }
 
-    /// Sends nothing beyond the messages that are queued. That includes the final `Abort`, on which a node would release
-    /// the receipts of answers that nobody has read.
+    /// Stops sending, except for messages already queued. Even the final `Abort` is suppressed, because the node would
+    /// take it as confirming responses that the application never read.
     pub(crate) fn mute(&self) {
         self.line.mute();
     }

@@ -1,16 +1,15 @@
-//! Memory that messages are read into, used again.
+//! A per-thread pool of reusable buffers for incoming messages.
 //!
-//! A message's memory must be initialized before bytes of a socket are read into it, and the bytes
-//! themselves do that: memory that has held a message once is not cleared for the next one.
+//! A buffer must be initialized before a socket read. A used buffer already is, so it is not zeroed again.
 //!
-//! What this file keeps true: nobody sees bytes of an earlier message: who reads into such memory shows
-//! no more of it than was read; what is kept on a thread is bounded.
+//! Invariants: a buffer's user exposes only the bytes that it has read, never those of an earlier message; each
+//! thread's pool is bounded.
 
 use crate::limits;
 use capnp::Word;
 use std::cell::RefCell;
 
-/// Sizes that are kept, in words: powers of two.
+/// The number of buffer size classes, which are powers of two.
 const SIZES: usize =
     (limits::MESSAGE_KEPT_BYTES / limits::RPC_READ_BUFFER_BYTES).ilog2() as usize + 1;
 
@@ -21,8 +20,8 @@ struct Kept {
 }
 
 impl Kept {
-    /// Drops memory of other sizes for one of this size, as long as they have more of it: sizes that are not asked
-    /// for any more must not keep those out that are.
+    /// Evicts buffers from size classes that hold more memory than this one, so that sizes no longer in use do not
+    /// crowd out those in demand.
     fn make_room(&mut self, size: usize, len: usize) {
         while self.bytes + len > limits::MESSAGES_KEPT_BYTES {
             let held = |of: usize| self.by_size[of].len() * (limits::RPC_READ_BUFFER_BYTES << of);
@@ -42,14 +41,14 @@ thread_local! {
     static KEPT: RefCell<Kept> = RefCell::default();
 }
 
-/// Which of the kept sizes this length fits into; `None` beyond the largest.
+/// The smallest size class that holds `bytes`; `None` beyond the largest.
 fn size_of(bytes: usize) -> Option<usize> {
     let units = bytes.div_ceil(limits::RPC_READ_BUFFER_BYTES).max(1);
     let size = units.next_power_of_two().ilog2() as usize;
     (size < SIZES).then_some(size)
 }
 
-/// Memory for at least so many bytes, whatever is in it.
+/// Takes a buffer of at least `bytes` from the pool, or allocates one. It may hold old data.
 pub(super) fn take(bytes: usize) -> Vec<Word> {
     let Some(size) = size_of(bytes) else {
         return Word::allocate_zeroed_vec(bytes.div_ceil(8));
@@ -67,14 +66,14 @@ pub(super) fn take(bytes: usize) -> Vec<Word> {
     }
 }
 
-/// Gives memory back.
+/// Returns a buffer to the pool.
 pub(super) fn give(words: Vec<Word>) {
     let len = words.len() * 8;
     let Some(size) = size_of(len).filter(|size| limits::RPC_READ_BUFFER_BYTES << size == len)
     else {
         return;
     };
-    // A thread that ends keeps nothing.
+    // If the thread is exiting and its pool is gone, the buffer is just freed.
     let _ = KEPT.try_with(|kept| {
         let mut kept = kept.borrow_mut();
         kept.make_room(size, len);

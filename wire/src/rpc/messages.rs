@@ -31,7 +31,7 @@ pub(super) fn abort(error: &Error) -> Built {
     })
 }
 
-/// The echo that the protocol prescribes for a kind of message that is not served.
+/// Builds the Unimplemented reply, which echoes a message of an unsupported kind as the protocol requires.
 pub(super) fn unimplemented(unknown: message::Reader<'_>) -> Result<Built> {
     if unknown.total_size()?.word_count > UNKNOWN_MESSAGE_MAX_WORDS {
         return Err(violation("a large message of a kind that is not served"));
@@ -60,7 +60,8 @@ pub(super) fn write_exception(mut exception: exception::Builder<'_>, error: &Err
     exception.set_reason(&error.extra);
 }
 
-/// The text begins as capnp-rpc's does, because `WireError` tells the peer's errors from local ones by that.
+/// Decodes a peer's exception. The text gets capnp-rpc's prefix, by which `WireError` tells remote errors from local
+/// ones.
 pub(super) fn read_exception(exception: exception::Reader<'_>) -> Error {
     let reason = exception.get_reason().map_or(&[][..], |text| text.0);
     Error {

@@ -1,5 +1,5 @@
-//! capnp-rpc's message loop, for the calls that a node makes and for its control core. The library decides the meaning
-//! and order of messages; reading and writing them is ours.
+//! A transport for the capnp-rpc crate's message loop, used for calls that a node makes and by its control core. The
+//! library implements the protocol; this crate reads and writes the bytes.
 
 use super::caught::Caught;
 use super::incoming::{Incoming, MessageBuffer, reader_options};
@@ -123,8 +123,8 @@ impl Drop for DisconnectGuard {
     }
 }
 
-/// As [`serve_over`](super::serve_over), with capnp-rpc's message loop. Only the line's allowance applies: answers are not
-/// charged, and there is no goodbye.
+/// As [`serve_over`](super::serve_over), with capnp-rpc's message loop. Only the byte limit for unauthenticated
+/// clients applies: responses are not counted against the memory budget, and no shutdown notice is sent.
 ///
 /// # Errors
 /// [`WireError`] when the connection broke or the peer broke the protocol.

@@ -1,4 +1,4 @@
-//! The messages that wait to be written. All of one turn share a flush, and so a system call.
+//! A connection's queue of outgoing messages. Those of one loop iteration share a flush, and so a system call.
 
 use super::messages::Built;
 use futures::io::AsyncWrite;
@@ -7,7 +7,7 @@ use std::io;
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
-/// An idle connection keeps room for so many messages.
+/// The queue capacity that an idle connection keeps, in messages.
 const KEPT_MESSAGES: usize = 64;
 
 pub(super) struct Outbox<M> {
@@ -70,7 +70,7 @@ impl<M> Outbox<M> {
     }
 }
 
-/// `incoming` describes the format.
+/// Encodes a message's segment table, in the format that the `incoming` module describes.
 fn write_table(table: &mut Vec<u8>, segments: &[&[u8]]) {
     table.clear();
     table.extend((segments.len() as u32 - 1).to_le_bytes());

@@ -1,9 +1,9 @@
-//! Writes messages to a stream: what is small is gathered, what is large goes out from where it is,
-//! together with what was gathered before it.
+//! A buffered writer for RPC messages. Small writes are coalesced; a large one is sent without copying, in a vectored
+//! write with the buffered bytes.
 //!
-//! What this file keeps true: bytes leave in the order in which they came; a message of one large segment is
-//! one write where the stream takes several pieces at once, and elsewhere, but for the first one, no write of its few first
-//! bytes alone; a connection that has nothing to say holds little memory.
+//! Invariants: bytes keep their order; a message of one large segment is one write if the stream supports vectored
+//! writes, and otherwise only the first such message has its header written separately; an idle connection holds
+//! little memory.
 
 use crate::limits;
 use futures::io::{AsyncRead, AsyncWrite};
@@ -15,9 +15,9 @@ use std::task::{Context, Poll, ready};
 pub(super) struct Outgoing<W> {
     write: W,
     gathered: Vec<u8>,
-    /// So many of the gathered bytes are written.
+    /// How many of the buffered bytes are already written.
     written: usize,
-    /// The stream was seen to take one piece at a time only.
+    /// Whether the stream appears not to support vectored writes.
     one_by_one: bool,
 }
 
@@ -60,7 +60,7 @@ impl<W: AsyncWrite + Unpin> Outgoing<W> {
         }
     }
 
-    /// What was gathered and `bytes` together; how many of `bytes` were taken.
+    /// Writes the buffer and `bytes` in a vectored write, and returns how many of `bytes` were written.
     fn poll_both(&mut self, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         loop {
             let rest = &self.gathered[self.written..];
@@ -77,7 +77,7 @@ impl<W: AsyncWrite + Unpin> Outgoing<W> {
                 self.clear();
                 return Poll::Ready(Ok(wrote - ahead));
             }
-            // Such a stream shall get the next ones in pieces that are worth a write each.
+            // If the stream took only the first slice, fill the buffer before later writes, to avoid tiny ones.
             self.one_by_one |= wrote == ahead;
             self.written += wrote;
         }

@@ -1,8 +1,8 @@
-//! How much room a message begins with. A message takes further segments as it grows, which both sides then find by far
-//! pointers. Code that knows the size of a batch avoids that here.
+//! Capacity hints for outgoing Cap'n Proto messages. A message that outgrows its first segment needs more segments and
+//! far pointers; code that knows a batch's size avoids that.
 //!
-//! What this file keeps true: room that was asked for serves the one message that is made inside of
-//! [`with_room`], and no other; more is never set aside than the longest message has.
+//! Invariants: a hint applies only to the one message created inside [`with_room`], and is capped at the largest
+//! message size.
 
 use crate::limits;
 use std::cell::Cell;
@@ -11,29 +11,28 @@ thread_local! {
     static WORDS: Cell<u32> = const { Cell::new(0) };
 }
 
-/// What `records` take in a message together, in bytes, given the bytes of their keys and values; with
-/// what the call or answer around them takes.
+/// Estimates the size of a message with `records` records whose keys and values total `bytes`, including its envelope.
 #[must_use]
 pub const fn records_room(records: usize, bytes: usize) -> usize {
     limits::MESSAGE_FRAME_BYTES + records * limits::RECORD_WIRE_BYTES + bytes
 }
 
-/// The same for records that a node hands out.
+/// Estimates the size of a response that delivers records with their leases.
 #[must_use]
 pub const fn deliveries_room(records: usize, bytes: usize) -> usize {
     records_room(records, bytes + records * limits::DELIVERY_WIRE_BYTES)
 }
 
-/// The same for outcomes of records. Faults take more, and are rare.
+/// Estimates the size of a response with one result per record. Errors need more, but are rare.
 #[must_use]
 pub const fn outcomes_room(records: usize) -> usize {
     limits::MESSAGE_FRAME_BYTES + records * limits::OUTCOME_WIRE_BYTES
 }
 
-/// Makes a call's request, or touches an answer for the first time, with room for so many bytes in its
-/// first segment. What does not fit there still fits into further ones.
+/// Runs `make`, which creates a request or first accesses a response, and gives that message a first segment of
+/// `bytes`. The message can still grow.
 pub fn with_room<T>(bytes: usize, make: impl FnOnce() -> T) -> T {
-    /// No room is left behind for other messages, also after a panic.
+    /// Clears the capacity hint on drop, even in a panic, so that no other message uses it.
     struct Cleared;
     impl Drop for Cleared {
         fn drop(&mut self) {
@@ -46,7 +45,7 @@ pub fn with_room<T>(bytes: usize, make: impl FnOnce() -> T) -> T {
     make()
 }
 
-/// What was asked for, for the message that is being made; once.
+/// Takes and clears the capacity hint for the message being created, in words.
 pub(super) fn take_words() -> u32 {
     WORDS.take()
 }

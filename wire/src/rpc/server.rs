@@ -1,8 +1,9 @@
 //! The message loop that serves clients. No method takes a capability and a node never calls its client, so the loop
 //! needs only the answering half of the protocol.
 //!
-//! Invariants: a turn writes once; the goodbye follows the last Return; unless the peer has aborted in order, the line
-//! ends before the peer's capabilities are dropped, so a receipt tells a lost answer from a received one.
+//! Invariants: each loop iteration flushes once; the shutdown notice follows the last Return; unless the peer closed
+//! cleanly, the connection is marked as ended before the peer's capabilities are dropped, so a receipt can tell a lost
+//! response from a received one.
 
 mod answers;
 mod handler;
@@ -24,15 +25,15 @@ struct Server<S> {
     incoming: Incoming<Outgoing<Watched<S>>>,
     answers: Answers,
     line: Line,
-    /// The wait for a peer that has left too many answers unread.
+    /// Backpressure: pauses reading while the peer has too many unread responses.
     pause: Option<LocalBoxFuture<'static, ()>>,
 }
 
 impl<S: AsyncRead + AsyncWrite + Unpin> Server<S> {
-    /// One turn. Ready with the reason for the connection's end.
+    /// Runs one iteration of the message loop. Returns `Ready` with the reason when the connection ends.
     fn poll(&mut self, cx: &mut Context<'_>) -> Poll<Error> {
         self.line.wake_for_goodbye(cx.waker());
-        // Calls that have waited go on before new ones can overtake them.
+        // Resume woken calls before reading new ones, so that new calls cannot overtake them.
         self.answers.poll_woken(cx);
         while let Poll::Ready(received) = self.poll_receive(cx) {
             if let Err(error) = received {
@@ -87,7 +88,7 @@ where
     // The peer may be gone already.
     let _ = poll_fn(|cx| server.answers.poll_flush(cx, stream)).await;
     if server.line.is_closing() {
-        // Closing a socket with unread input resets it, which could destroy the goodbye.
+        // Closing a socket with unread input resets it, which could discard the shutdown notice.
         let _ = futures::io::copy(stream, &mut futures::io::sink()).await;
     }
     match reason.kind {

@@ -1,4 +1,4 @@
-//! Counts the memory that one thread's connections take, by share and by holder.
+//! The memory budget of one thread's connections, counted by purpose (share) and by user (account).
 //!
 //! Invariants: bytes are counted for exactly as long as their [`Charge`] lives. Whether more is admitted is
 //! [`Standing`]'s decision.
@@ -8,7 +8,7 @@ use std::cell::Cell;
 use std::rc::Rc;
 use tokio::sync::Notify;
 
-/// A share of the memory that connections draw on. See [`Shares`].
+/// A category of the connections' memory budget, with its own limit. See [`Shares`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[allow(missing_docs, reason = "the fields of `Shares` say it")]
 pub enum Share {
@@ -19,7 +19,7 @@ pub enum Share {
 }
 
 impl Share {
-    /// All of them, each with its name for operators.
+    /// Every memory share, with the name that operators see.
     pub const ALL: [(Self, &str); 4] = [
         (Self::Requests, "requests"),
         (Self::Answers, "answers"),
@@ -30,23 +30,24 @@ impl Share {
 
 type Counts = [Cell<u64>; Share::ALL.len()];
 
-/// The shares of one thread.
+/// One thread's memory budget for connections: the limit and usage of each share.
 #[derive(Debug)]
 pub struct Pool {
     limits: [u64; Share::ALL.len()],
     used: Counts,
     /// Calls that had to wait or were refused.
     shortages: Counts,
-    /// Tells the pool's keeper of a shortage.
+    /// Notifies the task that manages the pool when memory is short.
     pub short: Notify,
-    /// The keeper has waiters ask again. A release does not, since it would wake all of them each time.
+    /// Signalled by the managing task to make waiters retry. Freeing memory does not signal it, which would wake all
+    /// waiters each time.
     pub retry: Notify,
-    /// How many have asked again since the keeper last reset this.
+    /// How many waits for memory have begun since the managing task last reset the count.
     pub waiters: Cell<u32>,
 }
 
 impl Pool {
-    /// A pool of which nothing is used.
+    /// Creates an unused memory pool with these limits.
     #[must_use]
     pub fn new(shares: Shares) -> Rc<Self> {
         Rc::new(Self {
@@ -82,7 +83,7 @@ impl Pool {
     }
 }
 
-/// What one user, or one connection without a user, holds.
+/// The memory usage of one user, or of one connection without a user.
 #[derive(Debug)]
 pub struct Account {
     pool: Rc<Pool>,
@@ -112,7 +113,7 @@ impl Account {
         self.held[share as usize].get()
     }
 
-    /// Whether so many more bytes would be admitted.
+    /// Whether this account may reserve `bytes` more of a memory share.
     #[must_use]
     pub fn admits(&self, share: Share, bytes: u64) -> bool {
         let limit = self.pool.limit(share);
@@ -122,17 +123,18 @@ impl Account {
             held: self.held(share),
             is_privileged: self.is_privileged.get(),
         };
-        // What is larger than half of the share gets it when it is nearly empty, or it would wait for ever.
+        // Judge a huge request as half of the share, so that it is admitted when the share is nearly empty and does
+        // not wait for ever.
         standing.admits(bytes.min(limit / 2))
     }
 
-    /// Counts a call that has found no room.
+    /// Counts a call that found the memory share full, and notifies the managing task.
     pub fn note_shortage(&self, share: Share) {
         self.pool.shortages[share as usize].update(|count| count + 1);
         self.pool.short.notify_one();
     }
 
-    /// Waits until it is worth asking again.
+    /// Waits for the signal to retry a memory reservation.
     pub(super) async fn until_retry(&self) {
         let retry = self.pool.retry.notified();
         self.pool.waiters.update(|count| count + 1);
@@ -140,7 +142,7 @@ impl Account {
         retry.await;
     }
 
-    /// Counts bytes, whether or not they would be admitted.
+    /// Reserves memory without checking the limit.
     #[must_use]
     pub fn charge(self: &Rc<Self>, share: Share, bytes: u64) -> Charge {
         let mut charge = Charge {
@@ -153,7 +155,7 @@ impl Account {
     }
 }
 
-/// Bytes of a share, returned on drop.
+/// A reservation of bytes in the memory budget, released on drop.
 #[derive(Debug)]
 pub struct Charge {
     account: Option<Rc<Account>>,
@@ -169,7 +171,7 @@ impl Charge {
         bytes: 0,
     };
 
-    /// Counts another number of bytes, whether or not that would be admitted.
+    /// Changes the size of the reservation without checking the limit.
     pub fn resize(&mut self, bytes: u64) {
         let before = std::mem::replace(&mut self.bytes, bytes);
         if let Some(account) = &self.account {

@@ -1,22 +1,21 @@
-//! Who gets the processor first: short time slices for threads that somebody waits for; those that copy stand behind.
+//! CPU scheduling: short time slices for latency-sensitive threads, and lower priority for threads that copy
+//! partitions.
 //!
-//! What this file keeps true: nothing fails where the system does not grant it; the policy of a thread stays
-//! what whoever started the process has given it, and so does its priority, but for a thread that copies while
-//! it stands behind, and only where it can go back: a thread without privileges that has lowered its priority,
-//! or has gone into the class for idle time, stays there for ever.
+//! Invariants: a refusal by the kernel is never an error. A thread keeps the scheduling policy that the process
+//! started with. Only copy threads lower their priority, and only if they can restore it: an unprivileged thread
+//! cannot undo a higher nice value or the idle class.
 //!
-//! A thread that copies computes for milliseconds at a time. Where it shares a processor with one that serves
-//! calls, a call would wait for the end of its slice (3 ms by default). A thread that has asked for a short
-//! slice gets the processor as soon as it is woken, and gives it back sooner, as long as it has had no more
-//! than its share. With a dozen threads that copy beside it that share is small; so those lower their priority
-//! while somebody may be disturbed. On processors of their own nothing changes.
+//! A copy thread runs for milliseconds at a time, so a request on the same CPU would wait for the end of its slice (3
+//! ms by default). A thread with a short slice preempts it on wake-up, but only within its fair share. Beside a dozen
+//! copy threads that share is small, so copy threads lower their priority while they could delay requests. Threads on
+//! dedicated CPUs are unaffected.
 
 use nix::libc::{self, SYS_sched_getattr, SYS_sched_setattr, c_int, sched_attr};
 use std::cell::Cell;
 use std::io;
 use std::sync::OnceLock;
 
-/// Slice that is asked for, in µs: what a call takes a few times over; the scheduler's least is 100.
+/// The requested scheduler time slice, in µs: enough for a few calls. The kernel's minimum is 100.
 pub const SHORT_SLICE_US: u64 = 200;
 
 /// Asks for short time slices for the calling thread. Linux 6.12 or newer grants it to threads of the normal policy,
@@ -27,17 +26,17 @@ pub fn short_slices() {
     }
 }
 
-/// By how much a thread's priority is lower while it stands behind.
+/// How far a copy thread's CPU priority is lowered.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Behind {
-    /// A third of the weight of others: one thread that does all of its kind.
+    /// A third of the normal scheduler weight, for a single background thread.
     Little,
-    /// A ninth: one of a dozen.
+    /// A ninth of the normal scheduler weight, for each of many background threads.
     Much,
 }
 
 impl Behind {
-    /// In steps of setpriority(2), each of a quarter of the weight.
+    /// The increase of the nice value; each step divides the scheduler weight by 1.25.
     const fn steps(self) -> c_int {
         match self {
             Self::Little => 5,
@@ -47,13 +46,12 @@ impl Behind {
 }
 
 thread_local! {
-    /// The priority that this thread goes back to, and how it stands behind meanwhile.
+    /// While this thread's priority is lowered: its original nice value, and how far it was lowered.
     static BEFORE: Cell<Option<(c_int, Behind)>> = const { Cell::new(None) };
 }
 
-/// For threads that copy, between two pieces: the calling thread stands behind others from now on, or as it did
-/// before it first did (`None`). Where it could not go back again, it lets another thread that waits for this
-/// processor have it once, instead.
+/// Lowers the calling thread's CPU priority, or restores it with `None`. Copy threads call this between chunks. If the
+/// process could not restore the priority, the thread only yields once instead.
 pub fn stand(behind: Option<Behind>) {
     match (behind, BEFORE.get()) {
         (None, None) => {}
@@ -80,7 +78,7 @@ pub fn stand(behind: Option<Behind>) {
     }
 }
 
-/// Whether a thread of this process may raise its priority again to what it was; found out by one that does it.
+/// Whether this process may restore a lowered thread priority. Tested once, on a temporary thread.
 fn comes_back() -> bool {
     static COMES_BACK: OnceLock<bool> = OnceLock::new();
     *COMES_BACK.get_or_init(|| {
@@ -99,18 +97,18 @@ fn comes_back() -> bool {
     })
 }
 
-/// Of the calling thread. On Linux it is a thread's own.
+/// The calling thread's nice value, which is per thread on Linux.
 fn priority() -> Option<c_int> {
     nix::errno::Errno::clear();
-    // SAFETY: it takes and gives numbers; 0 is the calling thread.
+    // SAFETY: the call takes and returns only integers; 0 is the calling thread.
     let priority = unsafe { libc::getpriority(libc::PRIO_PROCESS, 0) };
-    // -1 is a priority as well.
+    // -1 is a valid nice value, so only errno shows a failure.
     (nix::errno::Errno::last_raw() == 0).then_some(priority)
 }
 
-/// Of a thread; 0 is the calling one.
+/// Sets a thread's nice value; thread 0 is the calling one.
 fn set_priority(thread: libc::id_t, priority: c_int) -> io::Result<()> {
-    // SAFETY: it takes numbers.
+    // SAFETY: the call takes only integers.
     let done = unsafe { libc::setpriority(libc::PRIO_PROCESS, thread, priority) };
     match done {
         0 => Ok(()),
@@ -118,9 +116,8 @@ fn set_priority(thread: libc::id_t, priority: c_int) -> io::Result<()> {
     }
 }
 
-/// The kernel's workers for the calling thread's requests have the priority that it had when they were made,
-/// and stay for some seconds: a sync that somebody waits for would be done by one that stands behind. Some
-/// hundred µs.
+/// Restores the priority of this thread's io_uring kernel workers. They inherit the priority at their creation and
+/// live for seconds, so an urgent fsync could otherwise run at low priority. Takes a few hundred µs.
 fn bring_helpers(priority: c_int) {
     let name = format!("iou-wrk-{}", nix::unistd::gettid());
     let Ok(threads) = std::fs::read_dir("/proc/self/task") else {
@@ -146,7 +143,7 @@ fn normal(attr: &sched_attr) -> bool {
 
 const SIZE: u32 = size_of::<sched_attr>() as u32;
 
-/// What the scheduler has for the calling thread.
+/// The calling thread's scheduling attributes.
 fn current() -> io::Result<sched_attr> {
     // SAFETY: all fields are numbers.
     let mut attr: sched_attr = unsafe { std::mem::zeroed() };

@@ -1,8 +1,7 @@
-//! A TCP connection on glommio that takes several pieces in one write.
+//! Adds vectored writes to glommio's TCP stream.
 //!
-//! What this file keeps true: it reads, writes and waits as glommio's own stream does; the only thing that is
-//! added is that pieces which lie apart leave in one system call. glommio's own time limit for writes knows nothing of that
-//! one; connections of this kind have none.
+//! Invariants: all other behaviour is that of glommio's stream. Vectored writes bypass glommio's write timeout, which
+//! these connections do not set.
 
 use futures::io::{AsyncRead, AsyncWrite};
 use glommio::net::TcpStream;
@@ -13,15 +12,15 @@ use std::os::fd::{AsRawFd, RawFd};
 use std::pin::Pin;
 use std::task::{Context, Poll};
 
-/// See the file.
+/// A glommio TCP stream with vectored writes.
 #[derive(Debug)]
 pub struct Socket(TcpStream);
 
 impl Socket {
-    /// An accepted connection, with no delay for small messages and with keep-alive probes.
+    /// Wraps an accepted connection, and enables TCP_NODELAY and keep-alive probes.
     ///
     /// # Errors
-    /// What the system said.
+    /// If a socket option cannot be set.
     pub fn tuned(stream: TcpStream) -> io::Result<Self> {
         super::tune(&stream)?;
         Ok(Self(stream))
@@ -64,11 +63,11 @@ impl AsyncWrite for Socket {
         cx: &mut Context<'_>,
         from: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        // A peer that is gone is an error, and no signal.
+        // A closed peer must cause an error, not SIGPIPE.
         let flags = MsgFlags::MSG_DONTWAIT | MsgFlags::MSG_NOSIGNAL;
         match sendmsg::<()>(self.0.as_raw_fd(), from, &[], flags, None) {
             Ok(bytes) => Poll::Ready(Ok(bytes)),
-            // glommio waits for room, with what comes first.
+            // The socket is full: write the first slice through glommio, which waits until it is writable.
             Err(Errno::EAGAIN | Errno::EINTR) => {
                 let first = from.iter().find(|piece| !piece.is_empty());
                 let first = first.map_or(&[][..], |piece| piece);

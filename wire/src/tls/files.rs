@@ -1,4 +1,4 @@
-//! From the files of a directory to rustls's configurations.
+//! Builds rustls configurations from a certificate directory, and reloads them when the files change.
 //!
 //! Files that do not fit together, as in the middle of a renewal, never replace ones that work.
 
@@ -14,16 +14,17 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-/// A handshake reads the files again if nobody has for this long. A node does it sooner, off its executors.
+/// A handshake reloads the certificate files if they were last read this long ago. A node reloads them sooner, outside
+/// its executors.
 const FRESH: Duration = Duration::from_secs(3);
 
-/// One reading of the files.
+/// The certificates and rustls configurations from one load of the directory.
 pub struct Certificates {
-    /// For dialing.
+    /// The configuration for outgoing connections.
     pub client: Arc<ClientConfig>,
-    /// For accepting; only nodes have it.
+    /// The configuration for incoming connections; only nodes have one.
     pub server: Option<Arc<ServerConfig>>,
-    /// The holder's own chain.
+    /// This node's or user's own certificate chain.
     pub chain: Vec<CertificateDer<'static>>,
     /// The certificates of `ca.crt`.
     pub authorities: Vec<CertificateDer<'static>>,
@@ -31,10 +32,11 @@ pub struct Certificates {
 }
 
 impl Certificates {
-    /// Whether nodes take calls with the holder's certificate. A node without peers works even if they do not.
+    /// Checks that nodes accept this certificate for client authentication. A node without peers works even if they do
+    /// not.
     ///
     /// # Errors
-    /// Why not.
+    /// The reason why nodes would reject the certificate.
     pub fn can_call(&self) -> Result<(), String> {
         let Some((leaf, rest)) = self.chain.split_first() else {
             return Ok(());
@@ -46,7 +48,8 @@ impl Certificates {
     }
 }
 
-/// A test that some set-ups work without. Files that fail it are loaded, but never replace files that pass it.
+/// A non-fatal check of certificates. Files that fail it are loaded at the start, but never replace files that pass
+/// it.
 pub type Check = fn(&Certificates) -> Result<(), String>;
 
 /// The certificates of one process.
@@ -157,10 +160,10 @@ fn read(dir: &Path, holder: &Principal) -> Result<Vec<File>, TlsError> {
         .collect()
 }
 
-/// The key of a file, ready to sign.
+/// Loads a private key from a file, for signing.
 ///
 /// # Errors
-/// [`TlsError`] names the kinds of keys that can.
+/// [`TlsError`] names the supported key types.
 pub fn signing_key(file: &File) -> Result<Arc<dyn SigningKey>, TlsError> {
     let key = provider().key_provider.load_private_key(file.key()?);
     key.map_err(|_| {
@@ -168,7 +171,7 @@ pub fn signing_key(file: &File) -> Result<Arc<dyn SigningKey>, TlsError> {
     })
 }
 
-/// A holder's chain with its key, unless peers are certain to refuse them.
+/// Loads a node's or user's certificate chain and key. Fails if peers would certainly reject them.
 fn identity(
     who: &Principal,
     mode: TlsMode,
@@ -180,7 +183,7 @@ fn identity(
     let verified = |side| verify(&chain[0], &chain[1..], authorities, side, UnixTime::now());
     let unfit = match who {
         Principal::Node(_) => verified(Side::Server).err(),
-        // The nodes may speak clear text.
+        // With optional TLS the nodes may use clear text, so the user's certificate is not checked.
         _ if mode == TlsMode::Optional => None,
         // The nodes may trust authorities that a user's ca.crt lacks.
         _ => verified(Side::Client).err().filter(Unfit::is_certain),

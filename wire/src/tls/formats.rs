@@ -15,7 +15,7 @@ pub struct File {
 }
 
 impl File {
-    /// Reads it.
+    /// Reads a certificate or key file.
     ///
     /// # Errors
     /// [`TlsError`] names the file.
@@ -31,7 +31,7 @@ impl File {
         TlsError::at(&self.path)(why)
     }
 
-    /// Its text with every PEM boundary at the start of a line; `None` if it is not PEM.
+    /// The file's text with every PEM boundary at the start of a line; `None` if it is not PEM.
     #[must_use]
     pub fn pem(&self) -> Option<String> {
         let utf16 = |bytes: &[u8], unit: fn([u8; 2]) -> u16| {
@@ -50,7 +50,7 @@ impl File {
         text.contains("-----BEGIN ").then_some(text)
     }
 
-    /// Its certificates, at least one.
+    /// Parses the file's certificates, of which there must be at least one.
     ///
     /// # Errors
     /// [`TlsError`] says what the file is instead, and how to convert it.
@@ -86,7 +86,7 @@ impl File {
         Err(self.error(format!("no certificate in PEM format{instead}")))
     }
 
-    /// Its private key: PKCS #8, PKCS #1 or SEC1.
+    /// Parses the file's private key: PKCS #8, PKCS #1 or SEC1.
     ///
     /// # Errors
     /// [`TlsError`], which never quotes the file as the parser's own error could.

@@ -1,4 +1,4 @@
-//! A connection that is in clear text or in TLS, and handshake errors in words.
+//! A stream that is either clear text or TLS, and readable messages for handshake errors.
 
 use super::Tls;
 use futures::io::BufReader;
@@ -22,10 +22,10 @@ pub fn is_hello(first: &[u8]) -> Option<bool> {
     (first != &HELLO[..1]).then(|| first.starts_with(&HELLO))
 }
 
-/// [`is_hello`] of an accepted connection, without taking anything off it.
+/// Peeks at an accepted connection, and applies [`is_hello`] to see whether it starts a TLS handshake.
 ///
 /// # Errors
-/// What the socket says.
+/// The socket's error.
 #[cfg(feature = "glommio")]
 pub async fn starts_handshake(stream: &glommio::net::TcpStream) -> io::Result<bool> {
     let mut first = [0; 2];
@@ -41,19 +41,19 @@ pub async fn starts_handshake(stream: &glommio::net::TcpStream) -> io::Result<bo
     }
 }
 
-/// See the file.
+/// A connection in clear text or TLS.
 pub enum Stream<S> {
     /// Clear text.
     Clear(S),
-    /// After the handshake.
+    /// TLS, with the handshake completed.
     Tls(Box<TlsStream<BufReader<S>>>),
 }
 
 impl<S: AsyncRead + AsyncWrite + Unpin> Stream<S> {
-    /// Shakes hands with a node.
+    /// Performs the client's TLS handshake with a node.
     ///
     /// # Errors
-    /// Why not, in words.
+    /// A readable explanation of why the handshake failed.
     pub async fn dial(tls: &Tls, stream: S) -> io::Result<Self> {
         Self::dial_buffered(tls, stream, READ_BUFFER_BYTES).await
     }
@@ -76,10 +76,10 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Stream<S> {
         Ok(Self::Tls(Box::new(shaken.into())))
     }
 
-    /// Shakes hands with a caller.
+    /// Performs the server's TLS handshake.
     ///
     /// # Errors
-    /// Why not, with the stream. Closing it at once could lose the alert that tells the caller.
+    /// The handshake error and the stream. Closing the stream at once could lose the TLS alert for the client.
     pub async fn accept(tls: &Tls, stream: S) -> Result<Self, (io::Error, S)> {
         let Some(config) = tls.current().server.clone() else {
             return Err((io::Error::other("no certificate of a node"), stream));
@@ -103,7 +103,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Stream<S> {
         }
     }
 
-    /// The stream below, and the session. Nothing may be on its way.
+    /// Splits into the underlying stream and the TLS session. No data may be buffered or in flight.
     #[cfg(feature = "glommio")]
     pub(crate) fn into_parts(self) -> (S, Option<rustls::Connection>) {
         let stream = match self {

@@ -35,7 +35,7 @@ fn critical_extension(der: &CertificateDer<'_>) -> Option<&'static str> {
 pub enum Side {
     /// A node accepts a connection.
     Server,
-    /// A node or a user opens one.
+    /// A node or a user opens a connection.
     Client,
 }
 
@@ -44,7 +44,7 @@ pub enum Side {
 pub struct Unfit {
     error: Error,
     side: Side,
-    /// The fault is in the first certificate, whatever the authority.
+    /// Whether the fault is in the leaf certificate itself, regardless of the authority.
     in_leaf: bool,
     /// See [`critical_extension`].
     extension: Option<&'static str>,
@@ -60,7 +60,7 @@ impl Unfit {
         )
     }
 
-    /// Peers refuse it even if they have other authorities, or a clock that is ahead.
+    /// Whether peers reject the certificate even if they trust other authorities, or their clock is ahead.
     pub(super) fn is_certain(&self) -> bool {
         self.in_leaf && !matches!(self.error, Error::CertNotValidYet { .. })
     }

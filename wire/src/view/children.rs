@@ -1,4 +1,4 @@
-//! Children as clients see them.
+//! The API types for child topics, which receive a copy of every record of their parent.
 
 use super::TopicView;
 use serde::{Deserialize, Serialize};
@@ -6,11 +6,11 @@ use serde::{Deserialize, Serialize};
 /// How a child is to be attached.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 pub struct Attach {
-    /// The topic that feeds it.
+    /// The topic whose records the child receives.
     pub parent: String,
     /// How long each record is held back: 0, or 1 s to 365 days.
     pub delay_ms: u64,
-    /// It also gets what the parent still holds.
+    /// Whether the child also gets the records that the parent already holds.
     pub from_start: bool,
 }
 
@@ -22,32 +22,33 @@ pub struct AttachedView {
     pub topic: TopicView,
     /// Identity of this attachment.
     pub epoch: u64,
-    /// Its first offset in each partition of the parent; empty when it begins at the start.
+    /// The first offset that is copied from each partition of the parent; empty when copying from the start.
     pub begins: Vec<u64>,
-    /// Partitions whose owners did not answer. They begin a minute before the attach, whatever `begins` says.
+    /// Parent partitions whose owners did not respond. They are copied from a minute before the attach, regardless of
+    /// `begins`.
     pub unanswered: Vec<u64>,
 }
 
 /// A child, as its parent lists it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 pub struct ChildView {
-    /// Its incarnation.
+    /// The child topic's id.
     pub id: u64,
-    /// Its name.
+    /// The child topic's name.
     pub name: String,
     /// Identity of its attachment.
     pub epoch: u64,
     /// How long each record is held back.
     pub delay_ms: u64,
-    /// It is owed no record that was stored before this time.
+    /// Records that the parent stored before this time need not be copied to the child.
     pub owed_since_ms: u64,
-    /// Records that it has not received, due or not.
+    /// The parent's records that the child has not received, whether due or not.
     pub lag_records: u64,
-    /// About how much of the parent's logs they take.
+    /// The approximate size of the records that the child has not received, in bytes.
     pub lag_bytes: u64,
-    /// How long the oldest has been due.
+    /// How long the oldest record that the child lacks has been due, in ms.
     pub lag_ms: u64,
-    /// Records that retention or damage took first, since the parent's logs were opened.
+    /// Records lost to retention or damage before they were copied, since the parent's logs were opened.
     pub dropped_records: u64,
     /// Every owner answered; otherwise the figures are lower bounds.
     pub lag_complete: bool,

@@ -1,4 +1,4 @@
-//! The reasons that keep a draining node in its cluster, for programs.
+//! Machine-readable reasons why a draining node cannot be removed yet.
 
 use narad_core::planner::DrainHold;
 pub use narad_schema::client_capnp::hold::Kind as HoldKind;
@@ -6,9 +6,9 @@ pub use narad_schema::client_capnp::hold::Kind as HoldKind;
 /// One reason why a draining node is not removed yet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct HoldView {
-    /// Tells apart the reasons that only an operator can end.
+    /// The kind of obstacle; only those that need an operator have their own kind.
     pub kind: HoldKind,
-    /// The partitions, records or copies that it is about. A count that changes is progress.
+    /// The number of partitions, records or copies that block the removal. A changing count shows progress.
     pub count: u64,
 }
 

@@ -1,22 +1,22 @@
-//! What an operator sees of a queue: its consumers, its unfinished records, and the outcome of orders.
+//! What an operator sees of a queue: its consumers, its unfinished records, and the results of commands.
 
 use narad_core::leases::JobState;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-/// A node whose part is missing from an answer.
+/// A node that could not be reached, so that its part of a response is missing.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Unreached {
-    /// Its id.
+    /// The node's id.
     pub node: String,
-    /// Why, for people.
+    /// Why the node was not reached, as readable text.
     pub reason: String,
 }
 
 /// The outcome of a purge.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct PurgeView {
-    /// The records that it has ended, or that a dry run has counted.
+    /// Number of records purged, or counted in a dry run.
     pub records: u64,
     /// Nodes that may keep records. The purge has failed in part unless this is empty.
     pub unreached: Vec<Unreached>,
@@ -27,7 +27,7 @@ impl PurgeView {
     pub const HINT: &str =
         "purge again when they are back; that also ends the records that have come since";
 
-    /// Says which nodes were missed.
+    /// An error message that lists the nodes that the purge did not reach.
     #[must_use]
     pub fn failure(&self) -> String {
         let nodes = self.unreached.iter();
@@ -47,37 +47,37 @@ impl PurgeView {
 pub struct PauseView {
     /// Whether the topic is paused now.
     pub paused: bool,
-    /// Owners that follow only once they hear of it.
+    /// Owners that were not reached. They apply the change when the metadata reaches them.
     pub unreached: Vec<Unreached>,
 }
 
-/// One consumer: the calls of one name, user and address.
+/// One consumer, identified by its name, user and address.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 pub struct ConsumerView {
-    /// What it calls itself; empty if it gave no name.
+    /// The name that the consumer gave; empty if none.
     pub name: String,
-    /// Its user; empty without a login.
+    /// The consumer's user; empty without a login.
     pub user: String,
-    /// Its IP address; empty if no node that answers has seen it call.
+    /// The consumer's IP address; empty if no responding node has seen a call from it.
     pub address: String,
-    /// The records that it holds.
+    /// Number of records that the consumer has leased.
     pub held: u64,
-    /// How long it has held the oldest of them.
+    /// The age of the consumer's oldest lease, in ms.
     pub oldest_lease_ms: u64,
-    /// The partition of that record.
+    /// The partition of the oldest leased record.
     pub oldest_partition: u32,
-    /// The offset of that record.
+    /// The offset of the oldest leased record.
     pub oldest_offset: u64,
-    /// Over the last 5 to 10 s.
+    /// Acks per second over the last 5 to 10 s.
     pub acks_per_s: f64,
-    /// Time since its last call.
+    /// Time since the consumer's last call, in ms.
     pub idle_ms: u64,
 }
 
 /// The consumers of a topic.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 pub struct ConsumersView {
-    /// The oldest lease first; at most 1,000.
+    /// The consumers, ordered by oldest lease; at most 1,000.
     pub consumers: Vec<ConsumerView>,
     /// Nodes whose leases and callers are missing.
     pub unreached: Vec<Unreached>,
@@ -86,15 +86,15 @@ pub struct ConsumersView {
 /// Which unfinished records to list.
 #[derive(Clone, Copy, Debug)]
 pub struct JobsQuery {
-    /// Those in this state.
+    /// Lists only records in this state.
     pub state: JobState,
-    /// The first partition.
+    /// The partition at which the listing starts.
     pub partition: u32,
-    /// The first offset in it.
+    /// The offset at which the listing starts in that partition.
     pub offset: u64,
     /// Leaves the later partitions out.
     pub one_partition: bool,
-    /// Cut to 1,000.
+    /// Maximum records to list; capped at 1,000.
     pub max_records: u32,
 }
 
@@ -109,15 +109,15 @@ pub struct JobView<R> {
     pub record: R,
     /// How often it was delivered.
     pub deliveries: u32,
-    /// In flight: how long it has been held.
+    /// For a leased record: the age of its lease, in ms.
     pub held_ms: u64,
     /// Time until its lease ends, or until it is due.
     pub due_in_ms: u64,
-    /// In flight: its holder's [name](ConsumerView::name).
+    /// For a leased record: its consumer's [name](ConsumerView::name).
     pub consumer: String,
-    /// Its holder's user.
+    /// The user of the consumer that holds the lease.
     pub user: String,
-    /// Its holder's address.
+    /// The address of the consumer that holds the lease.
     pub address: String,
 }
 
@@ -126,7 +126,7 @@ pub struct JobView<R> {
 pub struct JobsView<R> {
     /// The records.
     pub jobs: Vec<JobView<R>>,
-    /// The partition and offset at which further ones follow.
+    /// The partition and offset at which the next page starts.
     pub next: Option<(u32, u64)>,
     /// Nodes whose records are missing.
     pub unreached: Vec<Unreached>,
@@ -136,15 +136,15 @@ pub struct JobsView<R> {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum JobAction {
-    /// A leased record, or one that waits for a retry, is due now. Its lease ends, and does not count.
+    /// Makes a leased record, or one that waits for a retry, due now. An ended lease does not count as a delivery.
     GiveBack,
-    /// It goes to the dead-letter topic.
+    /// Moves the record to the dead-letter topic.
     DeadLetter,
-    /// It is acked.
+    /// Acks the record without processing it.
     Discard,
 }
 
-/// What a cancel has found.
+/// The state in which a cancel request found its job.
 #[derive(
     Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema,
 )]
@@ -160,6 +160,6 @@ pub enum CancelOutcome {
 }
 
 impl CancelOutcome {
-    /// What to consider when no job was found.
+    /// The hint for users when a cancel request finds no job.
     pub const NOT_FOUND_HINT: &str = "it may be done, or not at its owner yet; name the key or the partition if its producer did";
 }

@@ -1,4 +1,4 @@
-//! The JSON of views where it has more than their fields: derived figures, and the Go Narad's names.
+//! Extra JSON fields of views: derived values, and the field names that Narad's Go implementation uses.
 
 use super::{MemberView, MoveView};
 use schemars::JsonSchema;
@@ -10,7 +10,7 @@ pub(super) struct Member<'a> {
     one: &'a MemberView,
     /// Features that wait for this member's upgrade.
     holds_back: Vec<&'static str>,
-    /// It refuses records, because its disk is full.
+    /// Whether the node refuses records because its disk is full.
     disk_full: bool,
     owned_partitions: u32,
     outbound_moves: u32,

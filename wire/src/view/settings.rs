@@ -17,7 +17,8 @@ narad_core::topic_settings!(all_settings);
 
 macro_rules! first_settings {
     ($($field:ident: $sent:ty),*) => {
-        /// The [`Settings`] that every release has. Programs name all its fields, so it gets no more.
+        /// The subset of [`Settings`] that every release has. Programs build it with a struct literal, so no field may
+        /// be added.
         #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
         #[serde(default)]
         pub struct TopicSettingsView { $(

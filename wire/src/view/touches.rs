@@ -1,52 +1,52 @@
-//! What deleting or detaching a topic touches.
+//! Computes which topics and records are affected by deleting or detaching a topic.
 //!
-//! Everything here follows from the topics as every user may list them. So a client can work it out for a node that is
-//! too old to do so, and it tells a user nothing that grants would hide.
+//! The result depends only on the topic list that every user may read. So a client can compute it when a node is too
+//! old to, and it reveals nothing that grants would hide.
 
 use super::{ChildView, PartitionView, TopicView};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use std::fmt;
 
-/// One topic that a command touches.
+/// One topic that a delete or a detach affects.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[non_exhaustive]
 pub struct TouchView {
-    /// Its name.
+    /// The affected topic's name.
     pub topic: String,
     /// `itself`, `parent`, `child`, `dead_letter` or `dead_letter_source`.
     pub relation: String,
-    /// The records concerned.
+    /// Number of affected records.
     pub records: u64,
     /// Whether that count is exact; it is not when an owner does not answer.
     pub exact: bool,
-    /// What happens, for people.
+    /// The effect, as readable text.
     pub note: String,
 }
 
-/// What a touched topic is to the topic of the command.
+/// How an affected topic relates to the topic that is deleted or detached.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Relation {
     /// The same topic.
     Itself,
-    /// The topic that feeds it.
+    /// The parent of the command's topic.
     Parent,
-    /// A topic that it feeds.
+    /// A child of the command's topic.
     Child,
-    /// Its dead-letter topic.
+    /// The dead-letter topic of the command's topic.
     DeadLetter,
-    /// A topic whose dead-letter topic it is.
+    /// A topic that sends its dead letters to the command's topic.
     DeadLetterSource,
 }
 
-/// A number of records.
+/// A record count that is exact, or a lower or upper bound.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Count {
-    /// So many.
+    /// An exact count.
     Exactly(u64),
-    /// So many or more.
+    /// A lower bound.
     AtLeast(u64),
-    /// So many or fewer.
+    /// An upper bound.
     AtMost(u64),
 }
 
@@ -69,14 +69,14 @@ impl Count {
         )
     }
 
-    /// The number alone.
+    /// The count, whether it is exact or a bound.
     #[must_use]
     pub const fn records(self) -> u64 {
         let (Self::Exactly(records) | Self::AtLeast(records) | Self::AtMost(records)) = self;
         records
     }
 
-    /// In words, as in `at least 2 delayed records`.
+    /// Formats the count with a noun, as in `at least 2 delayed records`.
     #[must_use]
     pub fn of(self, noun: &str) -> String {
         let plural = if self.records() == 1 { "" } else { "s" };
@@ -114,7 +114,8 @@ impl TouchView {
         }
     }
 
-    /// What deleting `topic` touches. `topics` has its parent, its dead-letter topic and its sources, with figures.
+    /// Lists the effects of deleting `topic`. `topics` must include its parent, its dead-letter topic and its
+    /// dead-letter sources, with statistics.
     #[must_use]
     pub fn of_delete(topic: &TopicView, topics: &[TopicView]) -> Vec<Self> {
         let name = &topic.name;
@@ -147,7 +148,8 @@ impl TouchView {
         touches
     }
 
-    /// What detaching `topic` touches. `topics` has its parent, with figures. Empty if it is not attached.
+    /// Lists the effects of detaching `topic`; empty if it is not attached. `topics` must include its parent, with
+    /// statistics.
     #[must_use]
     pub fn of_detach(topic: &TopicView, topics: &[TopicView]) -> Vec<Self> {
         let touch = link(topic, topics).map(|(parent, child)| {
@@ -169,14 +171,14 @@ fn unacked(partition: &PartitionView) -> u64 {
         .saturating_add(partition.backlog.in_flight)
 }
 
-/// The name of a topic's parent, and the topic as that lists it.
+/// The name of a topic's parent, and the topic's entry in the parent's list of children.
 fn link<'a>(topic: &TopicView, topics: &'a [TopicView]) -> Option<(&'a str, &'a ChildView)> {
     let parent = topics.iter().find(|parent| parent.name == topic.parent)?;
     let child = parent.children.iter().find(|child| child.id == topic.id)?;
     Some((&parent.name, child))
 }
 
-/// The records that a child has not received, also in words.
+/// The number of records that a child has not received, as a count and as text.
 fn pending(child: &ChildView) -> (Count, String) {
     let count = Count::told(child.lag_records, child.lag_complete);
     let noun = if child.delay_ms > 0 {

@@ -1,26 +1,25 @@
-//! How fast the application works, and so how many records may be leased ahead of it.
+//! Sizes a consumer's prefetch from the application's measured processing speed.
 //!
-//! What this file keeps true: records that wait here and have not been handed out are never more than
-//! a quarter of the visibility's work, as the application worked last; a pace that nobody knows yet is taken for
-//! a slow one, and grows by doubling.
+//! Invariants: at the last measured speed, the prefetched records take at most a quarter of the visibility timeout to
+//! process. While the speed is unknown, the prefetch starts small and doubles with each batch.
 
 use crate::limits;
 use std::time::Duration;
 
-/// What a poll may ask its node for.
+/// How many records a poll may request from its node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Ask {
-    /// So many records, all nodes at the same time.
+    /// This many records from each node, with all nodes polled concurrently.
     Share(u32),
     /// This many records, from one node at a time and only while the application waits, because
     /// one record from every node would exceed the prefetch limit.
     Sequential(u32),
 }
 
-/// See the file's description.
+/// An estimate of the application's processing speed, which limits the prefetch.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Pace {
-    /// Most records that may wait, while the pace is being found out.
+    /// The slow-start limit on prefetched records; it doubles with each batch.
     cap: u32,
     /// Time that the application takes for a record.
     per_record: Duration,
@@ -34,8 +33,8 @@ impl Pace {
         }
     }
 
-    /// The application was away for `time` with so many records. Slower counts at once, faster little by
-    /// little: leases that run out cost more than a batch that is small.
+    /// Records that the application took `time` to process `records`. A slowdown applies at once and a speedup
+    /// gradually, because expired leases cost more than small batches.
     pub(super) fn took(&mut self, time: Duration, records: usize) {
         let records = u32::try_from(records).unwrap_or(u32::MAX).max(1);
         let now = time / records;
@@ -44,20 +43,20 @@ impl Pace {
         self.cap = self.cap.saturating_mul(2);
     }
 
-    /// How long so many records take.
+    /// The estimated time to process `records` records.
     pub(super) fn work(&self, records: usize) -> Duration {
         let records = u32::try_from(records).unwrap_or(u32::MAX);
         self.per_record.saturating_mul(records)
     }
 
-    /// Records that may wait altogether.
+    /// The prefetch limit over all nodes, in records.
     fn room(&self, visibility: Duration) -> u32 {
         let work = visibility / limits::CONSUMER_AHEAD_PART;
         let records = work.as_nanos() / self.per_record.as_nanos().max(1);
         self.cap.min(u32::try_from(records).unwrap_or(u32::MAX))
     }
 
-    /// What one of so many pollers may ask for, `most` at most.
+    /// One poller's share of the prefetch limit, capped at `most` records.
     pub(super) fn ask(&self, pollers: usize, visibility: Duration, most: u32) -> Ask {
         let room = self.room(visibility);
         let pollers = u32::try_from(pollers).unwrap_or(u32::MAX).max(1);

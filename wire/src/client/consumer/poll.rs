@@ -1,9 +1,8 @@
-//! The pollers of a consumer: one an owner, and who starts and ends them.
+//! A consumer's polling tasks, one per partition owner, and the task that starts and stops them.
 //!
-//! What this file keeps true: a poll under way is never dropped (its answer may be bringing
-//! leases), only left to end; one batch of a node waits at most, and while even a record of each
-//! node would be too many, nodes are polled in turn and only for somebody who waits; what
-//! nobody will take any more is given back.
+//! Invariants: a poll in flight is never cancelled, because its response may carry leases. At most one batch per node
+//! is prefetched. If even one record per node would exceed the prefetch limit, nodes are polled in turn, and only
+//! while the application waits. Records that the application will not take are returned.
 
 use super::{Ask, Shared, Waiting, held, settle_all};
 use crate::client::calls::{self, ConsumeRequest, Leased};
@@ -20,16 +19,16 @@ use std::rc::Rc;
 use std::time::{Duration, Instant};
 use tokio::sync::SemaphorePermit;
 
-/// Stands for "whoever answers" among the pollers; no address looks like this.
+/// The placeholder address of the poller that uses any reachable node; no real address looks like this.
 const ANY_NODE: &str = "*";
 
-/// Keeps one poller an owner, and one at any node while an owner cannot be reached.
+/// Keeps one poller per partition owner, and one that polls any node while an owner is unreachable.
 pub(super) async fn manage<R: Runtime>(shared: Rc<Shared<R>>) {
     let runtime = shared.locator.client().runtime().clone();
     while !shared.closing.get() {
         match shared.locator.fresh().await {
             Ok(placement) => arrange(&shared, placement.owners()),
-            // Nobody knows better than we do: what is polled goes on being polled.
+            // The lookup of owners has failed for now, so the current pollers keep running.
             Err(error) if error.is_transient() => {
                 if shared.pollers.borrow().is_empty() {
                     arrange(&shared, &[]);
@@ -39,13 +38,13 @@ pub(super) async fn manage<R: Runtime>(shared: Rc<Shared<R>>) {
         }
         let look = runtime.sleep(Duration::from_millis(limits::CONSUMER_LOOK_MS));
         let _ = select(pin!(shared.look.notified()), look).await;
-        // Moves do not announce themselves; the question is cheap for a node.
+        // Clients are not notified of partition moves, so look the owners up again; that is cheap for a node.
         shared.locator.suspect();
     }
     for end in shared.pollers.borrow().values() {
         end.set(true);
     }
-    // What waits when the consumer is dropped.
+    // Return the records that were still prefetched when the consumer was dropped.
     for batch in shared.waiting.take() {
         settle_all(&shared, &held(&batch.records), Verdict::Unread).await;
     }
@@ -93,10 +92,10 @@ fn arrange<R: Runtime>(shared: &Rc<Shared<R>>, owners: &[Rc<str>]) {
     shared.changed.notify_waiters();
 }
 
-/// What a poll may do.
+/// Permission for one poll, with its record count and wait.
 struct Leave<'a> {
     records: u32,
-    /// How long it may park, in ms.
+    /// The long-poll timeout, in ms.
     wait_ms: u32,
     turn: Option<SemaphorePermit<'a>>,
 }
@@ -119,13 +118,14 @@ async fn leave<'a, R: Runtime>(
         }
         let has_one = shared.waiting.borrow().iter().any(|one| one.from == *node);
         let short = shared.is_short();
-        // After a round that brought nothing all of them park: whoever gets a record first tells.
+        // After an empty round over all nodes, every poller long-polls, so the first record on any node arrives at
+        // once.
         let idle = shared.empty_turns.get() >= shared.pollers.borrow().len();
         match shared.ask() {
             _ if has_one || shared.is_isolating() => shared.changed.notified().await,
             Ask::Share(records) => return Some(parked(records)),
             Ask::Sequential(_) if !short => shared.changed.notified().await,
-            // A node that does not answer must not keep the others from theirs.
+            // A failing node polls without the turn lock, so that it cannot block the polls of other nodes.
             Ask::Sequential(_) if idle || failing => return Some(parked(1)),
             Ask::Sequential(records) => {
                 let turn = shared.turn.acquire().await.ok()?;
@@ -141,7 +141,7 @@ async fn leave<'a, R: Runtime>(
     }
 }
 
-/// Polls one node until it is told to end.
+/// Polls one node until `end` is set or the consumer closes.
 async fn poll<R: Runtime>(shared: &Shared<R>, node: &Rc<str>, end: &Cell<bool>) {
     let client = shared.locator.client();
     let runtime = client.runtime();
@@ -197,8 +197,8 @@ async fn poll<R: Runtime>(shared: &Shared<R>, node: &Rc<str>, end: &Cell<bool>) 
     }
 }
 
-/// Lets a batch wait for the application. Others get it at once when that has gone meanwhile, and
-/// get all other records when one has to run alone.
+/// Queues a fetched batch for the application, or returns it to the node if the consumer is closing. If one record
+/// must run alone, all other prefetched records are returned.
 async fn keep<R: Runtime>(
     shared: &Shared<R>,
     node: &Rc<str>,

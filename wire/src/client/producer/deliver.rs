@@ -1,8 +1,8 @@
-//! One batch of a producer, until every record of it is stored or given up.
+//! Sends one producer batch, and retries until each record is stored or has failed for good.
 //!
-//! What this file keeps true: a record leaves the batch only with an outcome; the first attempt
-//! goes to the owner, the second to the owner as told anew, the later ones to any node in turn (whose
-//! ingress WAL takes what it does not own); pauses between attempts grow to a bound.
+//! Invariants: a record leaves the batch only with a result. The first attempt goes to the cached owner, the second to
+//! the owner after a new lookup, and later ones to any node in turn, whose ingress WAL takes records for other nodes.
+//! The backoff between attempts grows up to a limit.
 
 use super::ProducerOptions;
 use crate::client::calls;
@@ -20,11 +20,11 @@ use std::rc::Rc;
 use std::time::{Duration, Instant};
 use tokio::sync::OwnedSemaphorePermit;
 
-/// A record on its way.
+/// A produced record that has no result yet.
 pub(in crate::client) struct Pending {
     pub(in crate::client) record: FullRecord,
     pub(in crate::client) done: oneshot::Sender<Result<Stored, WireError>>,
-    /// Room in the producer, given back with the outcome.
+    /// The record's share of the producer's buffer, released with its result.
     pub(in crate::client) _room: OwnedSemaphorePermit,
 }
 
@@ -66,14 +66,15 @@ pub(in crate::client) async fn deliver<R: Runtime>(
             Ok(outcomes) => match sort(&mut left, outcomes, locator, &report) {
                 Some(error) => error,
                 None => {
-                    // Asks only when something did not fit, or the picture is old.
+                    // This looks the owners up only if the cache is stale or has expired.
                     let _ = locator.fresh().await;
                     return;
                 }
             },
             Err(error) => error,
         };
-        // An older node refuses a whole call for the extras of some records. The others go on.
+        // An older node refuses the whole call if any record has headers, a delay or a dedup id. Fail those records
+        // and resend the rest.
         if error.code() == Some(ErrorCode::Unsupported) {
             let full = left.extract_if(.., |pending| !pending.record.extras.as_ref().is_empty());
             if full
@@ -86,13 +87,14 @@ pub(in crate::client) async fn deliver<R: Runtime>(
                 continue;
             }
         }
-        // Within the call's own failure only: a refusal that lasts is the same at every node.
+        // A permanent error of the whole call would be the same at every node, so it is not retried.
         let lasting = !error.is_transient() && !matches!(error, WireError::Protocol { .. });
         if error.outcome_unknown() {
             doubt = Some(error.clone());
         }
         if lasting || Instant::now() >= until {
-            // A closed client's refusal says nothing about an attempt whose answer was lost.
+            // If the client was closed after an attempt with an unknown outcome, report that attempt: it may have
+            // stored the records.
             let error = doubt.filter(|_| client.pool().is_closed()).unwrap_or(error);
             for pending in left {
                 report(pending, Err(error.clone()));
@@ -137,7 +139,7 @@ async fn send<R: Runtime>(
     sent
 }
 
-/// Reports what is decided and keeps what is worth another attempt, with one of its reasons.
+/// Reports final results and keeps retryable records in `left`. Returns one of their errors.
 fn sort<R: Runtime>(
     left: &mut Vec<Pending>,
     outcomes: Vec<Result<Stored, crate::error::WireFault>>,
@@ -149,7 +151,7 @@ fn sort<R: Runtime>(
     for (pending, outcome) in std::mem::take(left).into_iter().zip(outcomes) {
         match outcome {
             Ok(produced) => {
-                // A detour through a WAL: the picture of the owners is probably old.
+                // The record went through an ingress WAL, so the cached owners are probably stale.
                 if produced.place == Produced::Accepted {
                     locator.suspect();
                 }
@@ -170,7 +172,7 @@ fn sort<R: Runtime>(
     reason
 }
 
-/// The owner as told anew, when one node owns what all the records want.
+/// Refreshes the owners, and returns the node that owns the partitions of all remaining records, if there is one.
 async fn relocate<R: Runtime>(
     locator: &Locator<R>,
     left: &[Pending],
@@ -189,7 +191,7 @@ async fn relocate<R: Runtime>(
         .then(|| first.clone())
 }
 
-/// The next node in turn, beginning with the client's own. The one that has just `failed` is passed over.
+/// The next node in round-robin order from the client's preferred node, skipping the one that has just `failed`.
 fn any_node<R: Runtime>(
     client: &Client<R>,
     turns: &mut RangeFrom<usize>,
@@ -201,7 +203,7 @@ fn any_node<R: Runtime>(
 
 async fn pause<R: Runtime>(client: &Client<R>, error: &WireError, attempt: usize) {
     let code = error.code();
-    // Another node takes it at once.
+    // After these errors another node can take the batch, so the first retry needs no backoff.
     let elsewhere = matches!(
         code,
         Some(ErrorCode::NotOwner | ErrorCode::Frozen | ErrorCode::ShuttingDown)

@@ -1,4 +1,4 @@
-//! A node's capabilities, requests and responses, as the generated code takes them.
+//! Implements the capability, request and response hooks through which generated Cap'n Proto code calls a node.
 
 use super::questions::{Question, Questions};
 use crate::limits::MESSAGE_FIRST_WORDS;
@@ -16,7 +16,7 @@ use std::future::poll_fn;
 use std::rc::Rc;
 use std::task::{Context, Poll, Waker};
 
-/// No answer of the interface has more than one.
+/// Maximum capabilities in a response. No method of the interface returns more than one.
 const CAPABILITIES_MAX: u32 = 64;
 
 pub(super) fn bootstrap(table: &Rc<RefCell<Questions>>) -> Box<dyn ClientHook> {
@@ -29,10 +29,11 @@ pub(super) fn bootstrap(table: &Rc<RefCell<Questions>>) -> Box<dyn ClientHook> {
 }
 
 enum Address {
-    /// With its export, once the Return is read. A node finds that faster than a path.
+    /// The bootstrap capability, with its export id once the Return is read. A node resolves an id faster than a
+    /// pipeline path.
     Bootstrap(OnceCell<Option<u32>>),
     Export(u32),
-    /// A path in the answer. It stays in use after the Return, so no call overtakes another.
+    /// A pipeline path into a call's results. It stays in use after the Return, so that calls are not reordered.
     Path(Vec<PipelineOp>),
 }
 
@@ -152,7 +153,7 @@ impl PipelineHook for Pipeline {
 
 struct Request {
     built: Built,
-    /// The target's Finish must follow this call.
+    /// Keeps the target capability alive, so that its Finish message is sent after this call.
     target: Rc<Question>,
 }
 

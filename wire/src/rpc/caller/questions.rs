@@ -1,4 +1,4 @@
-//! The question table of one connection.
+//! The outstanding calls of one client connection, which Cap'n Proto calls its question table.
 //!
 //! Invariants: an id is used again only after its Return has come and its [`Question`] is dropped. The capabilities of an
 //! answer hold its question, so one Finish releases them all and no import table is needed.
@@ -13,7 +13,7 @@ use std::cell::RefCell;
 use std::rc::Rc;
 use std::task::{Context, Poll, Waker};
 
-/// The root pointer, the message and the Finish.
+/// The size of a Finish message in words: the root pointer, the message union and the Finish struct.
 const FINISH_WORDS: u32 = 4;
 
 enum Slot {
@@ -22,7 +22,7 @@ enum Slot {
     /// The Finish is sent, and the Return has not come.
     Cancelled,
     Returned {
-        /// `None` once the caller has taken it.
+        /// The Return message; `None` once the caller has taken it.
         message: Option<Received>,
         needs_finish: bool,
     },
@@ -94,7 +94,7 @@ impl Questions {
         self.free.push(id);
     }
 
-    /// Tells the node that the connection ends in order.
+    /// Sends an Abort message, which tells the node that the client closes the connection cleanly.
     pub(super) fn abort(&mut self, reason: Error) {
         self.send(messages::abort(&reason));
         self.end(reason);
@@ -115,14 +115,14 @@ impl Questions {
     }
 }
 
-/// A question's id. Dropping it cancels the call, or releases its answer.
+/// A handle on one outstanding call. Dropping it cancels the call, or releases its results.
 pub(super) struct Question {
     pub(super) table: Rc<RefCell<Questions>>,
     pub(super) id: u32,
 }
 
 impl Question {
-    /// Sends the message that `with_id` makes.
+    /// Allocates a question id, and sends the message that `with_id` builds for it.
     pub(super) fn ask(
         table: &Rc<RefCell<Questions>>,
         with_id: impl FnOnce(u32) -> Built,

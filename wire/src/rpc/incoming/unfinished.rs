@@ -1,6 +1,7 @@
-//! The memory of a thread's messages that have begun to arrive and wait for their rest.
+//! Bounds the memory of a thread's partially received messages.
 //!
-//! What this file keeps true: it stays within [`UNFINISHED_MAX_BYTES`], at the cost of whoever has been silent for longest.
+//! Invariants: the total stays within [`UNFINISHED_MAX_BYTES`]; beyond that, the connection that has stalled longest
+//! is closed.
 
 use crate::limits::{UNFINISHED_AHEAD_BYTES, UNFINISHED_MAX_BYTES};
 use std::cell::RefCell;
@@ -18,16 +19,17 @@ thread_local! {
     static ALL: RefCell<All> = RefCell::default();
 }
 
-/// Whether a message may have memory for bytes that it has only announced.
+/// Whether there is enough memory to allocate a message's announced length before its bytes arrive.
 pub(super) fn has_room_ahead() -> bool {
     ALL.with_borrow(|all| all.bytes < UNFINISHED_AHEAD_BYTES)
 }
 
-/// Counts a message while it waits.
+/// Counts the buffer of a partially received message until dropped.
 pub(super) struct Unfinished(u64);
 
 impl Unfinished {
-    /// `waker` is woken if it is evicted.
+    /// Registers a partial message, evicting the oldest ones if memory is short. `waker` is woken if this one is
+    /// evicted.
     pub(super) fn new(bytes: usize, waker: &Waker) -> Self {
         let mut evicted = Vec::new();
         let this = ALL.with_borrow_mut(|all| {

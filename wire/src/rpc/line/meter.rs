@@ -1,8 +1,8 @@
-//! Charges a connection's requests and answers to its account.
+//! Counts a connection's requests and responses against its account in the memory budget.
 //!
-//! Invariants: an answer counts until it is written, and one with a capability until the peer's
-//! `Finish`. A connection has one waiter at the pool, however many of its calls wait. Without an account nothing is
-//! counted and nothing waits.
+//! Invariants: a response counts until it is written, and one with a capability until the peer's `Finish`. A
+//! connection has one waiter at the memory pool, however many of its calls wait. Without an account nothing is counted
+//! and nothing waits.
 
 use crate::limits::OWED_MAX_BYTES;
 use crate::rpc::Line;
@@ -15,7 +15,7 @@ use tokio::sync::Mutex;
 pub(in crate::rpc) struct Meter {
     account: RefCell<Option<Rc<Account>>>,
     answers: RefCell<Charge>,
-    /// The sum of all [`Kept`].
+    /// The bytes of all live [`Kept`] guards: responses and capabilities held for the peer.
     kept_bytes: Cell<u64>,
     /// The size of the request that the peer is sending.
     arriving_bytes: Cell<u64>,
@@ -32,13 +32,13 @@ impl Line {
         self.count_answers();
     }
 
-    /// The account that is charged.
+    /// The account against which this connection's memory is counted.
     #[must_use]
     pub fn account(&self) -> Option<Rc<Account>> {
         self.meter().account.borrow().clone()
     }
 
-    /// Counts bytes that are in memory already.
+    /// Counts bytes that are already allocated against the memory budget, without checking its limit.
     #[must_use]
     pub fn charge(&self, share: Share, bytes: u64) -> Charge {
         let account = self.meter().account.borrow();
@@ -54,7 +54,7 @@ impl Line {
             .is_none_or(|account| account.admits(share, bytes))
     }
 
-    /// Takes bytes if the share has room for them.
+    /// Reserves bytes in a share of the memory budget, if that share has room.
     #[must_use]
     pub fn try_take(&self, share: Share, bytes: u64) -> Option<Charge> {
         if self.admits(share, bytes) {
@@ -64,14 +64,15 @@ impl Line {
         None
     }
 
-    /// Takes bytes as soon as the share has room for them.
+    /// Reserves bytes in a share of the memory budget, waiting until that share has room.
     pub async fn take(&self, share: Share, bytes: u64) -> Charge {
         if let Some(charge) = self.try_take(share, bytes) {
             return charge;
         }
         // Boxed, so that the future of every call stays small.
         Box::pin(async {
-            // The reader waits apart from the calls, since what it reads may release their answers.
+            // The socket reader does not queue behind waiting calls, because a message that it reads may free the
+            // memory they need.
             let _turn = match share {
                 Share::Answers => Some(self.meter().turn.lock().await),
                 _ => None,
@@ -84,12 +85,12 @@ impl Line {
         .await
     }
 
-    /// Whether the peer has left so many answers that nothing more is to be read from it.
+    /// Whether the peer has so many unread or unreleased responses that reading its requests must pause.
     pub(in crate::rpc) fn is_overdrawn(&self) -> bool {
         let account = self.meter().account.borrow();
         account.as_ref().is_some_and(|account| {
             let (pool, share) = (account.pool(), Share::Answers);
-            // Calls wait earlier than this, so a peer that keeps up can still send its `Finish`.
+            // Calls are held back at a lower threshold, so a peer that keeps up can still send its `Finish`.
             let is_beyond =
                 pool.used(share) > pool.limit(share) / 10 * 8 && !account.admits(share, 0);
             self.owed() >= OWED_MAX_BYTES || (is_beyond && self.held_bytes(share) > 0)
@@ -108,7 +109,7 @@ impl Line {
         }
     }
 
-    /// The bytes of a share that only the peer can release, by reading or by sending the rest.
+    /// The bytes of a memory share that only the peer can free, by reading responses or completing its request.
     #[must_use]
     pub fn held_bytes(&self, share: Share) -> u64 {
         let meter = self.meter();
@@ -124,7 +125,7 @@ impl Line {
         self.meter().arriving_bytes.set(bytes);
     }
 
-    /// A counter that grows as the peer sends, reads and releases.
+    /// A byte counter that grows when the peer sends, reads or releases anything; it reveals a stalled peer.
     #[must_use]
     pub fn progress_bytes(&self) -> u64 {
         self.meter().progress_bytes.get()
@@ -151,7 +152,7 @@ impl Line {
     }
 }
 
-/// Bytes that count as a line's answers until this is dropped.
+/// A guard that counts bytes as a connection's response memory until it is dropped.
 pub(in crate::rpc) struct Kept(Line, u64);
 
 impl Drop for Kept {

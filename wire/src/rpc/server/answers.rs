@@ -1,8 +1,9 @@
-//! The answer table and the export table of one connection.
+//! The calls in progress and the exported capabilities of one server connection: Cap'n Proto's answer and export
+//! tables.
 //!
-//! Invariants: calls start in the order of their arrival, and those pipelined on an answer start before the next message
-//! is read. Every question gets one Return, and `canceled` only after its Finish. A capability lives until both its
-//! answer's Finish and its release. Whatever the peer can make a table hold is charged to its line.
+//! Invariants: calls start in arrival order, and those pipelined on an answer start before the next message is read.
+//! Every call gets one Return, and `canceled` only after its Finish. A capability lives until both its answer's Finish
+//! and its release. Every entry that the peer can cause counts against the connection's memory budget.
 
 use super::handler::{Handler, Reply, Request, Woken, payload_of, return_of};
 use crate::limits::{ANSWER_COST_BYTES, EXPORT_COST_BYTES, MESSAGE_FIRST_WORDS, NESTING_LIMIT};
@@ -22,7 +23,7 @@ use std::task::{Context, Poll};
 
 type Target = Result<Box<dyn ClientHook>>;
 
-/// A message that counts until it is written and no pipelined call can refer to it.
+/// An outgoing message, whose memory is counted until it is written and no pipelined call can refer to it.
 struct Sent {
     built: Built,
     _kept: Kept,
@@ -31,16 +32,16 @@ struct Sent {
 /// What a Call is addressed to.
 enum Address {
     Export(u32),
-    /// A path in the answer to a question.
+    /// A capability in an earlier call's results, by question id and pipeline path.
     Answer(u32, Vec<PipelineOp>),
 }
 
-/// A question without a Return.
+/// A received call whose Return has not been sent.
 #[derive(Default)]
 struct Pending {
     /// `None` while the call waits for its target.
     handler: Option<Handler>,
-    /// The calls on capabilities in its answer, with their paths.
+    /// Calls pipelined on this call's results, with their paths.
     pipelined: Vec<(Vec<PipelineOp>, Request)>,
     is_finished: bool,
 }
@@ -51,7 +52,7 @@ impl Pending {
     }
 }
 
-/// A Return with capabilities, until its Finish.
+/// A sent Return that has capabilities, kept until the peer's Finish.
 struct Returned {
     sent: Rc<Sent>,
     caps: CapTable,
@@ -66,10 +67,11 @@ pub(super) struct Answers {
     /// A capability gets a new id each time it is sent, so an export has one reference.
     exports: BTreeMap<u32, (Box<dyn ClientHook>, Kept)>,
     next_export: u32,
-    /// Pipelined calls whose target is known. A queue, because a peer chooses the length of a chain.
+    /// Pipelined calls whose target is resolved. They are queued to avoid recursion, because the peer controls a
+    /// chain's length.
     resolved: VecDeque<(Target, Request)>,
     woken: Arc<Woken>,
-    /// The emptied list of woken questions, which saves an allocation a turn.
+    /// An empty vector that is reused for the ids of woken calls, to save an allocation per iteration.
     spare: Vec<u32>,
     outbox: Outbox<Rc<Sent>>,
 }
@@ -157,7 +159,8 @@ impl Answers {
                     .try_for_each(|_| self.release(release.get_id()))?;
             }
             Ok(message::Abort(reason)) => {
-                // A client that ends in order releases its receipts this way.
+                // An Abort is a clean close, so release the client's receipts while the connection still counts as
+                // open.
                 self.clear();
                 let kind = messages::read_exception(reason?).kind;
                 let extra = "the peer has aborted".into();
@@ -213,7 +216,7 @@ impl Answers {
         Ok(())
     }
 
-    /// The first poll is here, which keeps the order of calls.
+    /// Starts a call's handler and polls it at once, so that calls begin in arrival order.
     fn start(&mut self, mut pending: Pending, target: Target, request: Request) {
         let question = request.question;
         if pending.is_cancelled() {
@@ -242,7 +245,8 @@ impl Answers {
         }
     }
 
-    /// An unknown id is no error: some libraries finish a question despite `noFinishNeeded`.
+    /// Handles a Finish message. An unknown id is no error, because some libraries send Finish despite
+    /// `noFinishNeeded`.
     fn finish(&mut self, question: u32, releases: bool) -> Result<()> {
         if let Some(pending) = self.pending.get_mut(&question) {
             pending.is_finished = true;

@@ -14,7 +14,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Poll, Wake, Waker, ready};
 
-/// The questions of a connection whose handlers can go on. Other shards wake them too.
+/// The ids of a connection's calls whose handlers are ready to be polled. Other threads may wake them too.
 #[derive(Default)]
 pub(super) struct Woken {
     questions: Mutex<Vec<u32>>,
@@ -84,7 +84,7 @@ pub(super) fn payload_of(reply: return_::Builder<'_>) -> payload::Builder<'_> {
     }
 }
 
-/// Each reading counts towards the message's traversal limit, so a later one may fail.
+/// Reads the Call in a message. Each read counts towards the traversal limit, so a repeated one may fail.
 fn call_of(message: &Received) -> Result<call::Reader<'_>> {
     match message.get_root::<message::Reader<'_>>()?.which()? {
         message::Call(call) => call,
@@ -108,7 +108,7 @@ impl ParamsHook for Params {
     }
 }
 
-/// The generated code owns the results, so they come back when it drops them.
+/// A call's results. The generated code takes ownership, so the reply is passed back through a shared cell on drop.
 struct Results {
     reply: Option<Reply>,
     dropped: Rc<Cell<Option<Reply>>>,
