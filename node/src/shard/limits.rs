@@ -36,7 +36,7 @@ pub(crate) const FORWARD_HOPS_MAX: u8 = 2;
 pub(crate) const SETTINGS_MAX: u32 = 64;
 /// The memory of one lease's result while it is built and encoded, if that is an error with its texts.
 pub(crate) const SETTLED_COST_BYTES: u64 = 512;
-/// The fixed part of the memory that is reserved for a list response.
+/// The memory reserved for a list response, independent of the number of topics.
 pub(crate) const LIST_BYTES: u64 = 128 << 10;
 /// The memory of one topic or partition in a list, as a view and as JSON.
 pub(crate) const LISTED_BYTES: u64 = 1 << 10;
