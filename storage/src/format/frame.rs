@@ -176,6 +176,7 @@ mod tests {
             has_extras: true,
             has_due_stamp: false,
             has_ids: true,
+            sparse_end: None,
             origin: Some(Origin {
                 wal: WalId(3),
                 seq: WalSeq(4),
