@@ -15,7 +15,7 @@ macro_rules! topic_settings {
         $then! {
             /// How long a lease lasts: ms, or as in 5m (default: 30000)
             VisibilityMs visibility_ms: u64 = VISIBILITY_MS, u64, MS;
-            /// Delete records older than this: ms, or as in 7d (default: keep all)
+            /// Delete records at this age: ms, or as in 7d (default: keep all)
             RetentionMs retention_ms: Option<u64> = None, u64, MS;
             /// Keep at most so much a partition, as in 10GiB (default: keep all)
             RetentionBytes retention_bytes: Option<u64> = None, u64, SIZE;
@@ -35,7 +35,7 @@ macro_rules! topic_settings {
             QuotaBytes quota_bytes: Option<u64> = None, u64, SIZE;
             /// How long a record's dedup id makes repeats be dropped, as in 10m (default: 5m; at most 24h)
             DedupWindowMs dedup_window_ms: u64 = DEDUP_WINDOW_MS, u64, MS;
-            /// Deliver each key's records in order, one at a time. Only at creation; produce then waits out a move's freeze, and fails while the owner is dead
+            /// Deliver each key's records in order. Only at creation; produce then waits out a move's freeze, and fails while the owner is dead
             Ordered ordered: bool = false, bool, BOOL;
             /// Delete records once they are acked and every child has them
             DeleteAcked delete_acked: bool = false, bool, BOOL;
@@ -43,7 +43,7 @@ macro_rules! topic_settings {
             FeedOnly feed_only: bool = false, bool, BOOL;
             /// Deliver nothing; produce and acks go on
             Paused paused: bool = false, bool, BOOL;
-            /// A dedup id counts for as long as its job is unfinished, whatever the window, and producers may cancel jobs by id. Such a topic cannot grow
+            /// A dedup id counts until its job is done, and producers may cancel jobs by id. Such a topic cannot grow
             DedupUntilDone dedup_until_done: bool = false, bool, BOOL;
         }
     };
