@@ -1,8 +1,8 @@
-//! New connections: the accept loop, the TLS handshake, and the bounds for strangers.
+//! New connections: the accept loop, the TLS handshake, and the bounds for unauthenticated clients.
 //!
-//! Where TLS or a login is needed, a caller is a stranger until it has given them. A caller beyond its
-//! share of the connections stays one. Strangers get few bytes and little
-//! time, and the oldest is closed when there are too many.
+//! Where TLS or a login is required, a client is unauthenticated (a "stranger") until it has completed them. A client
+//! that exceeds its share of connections is treated the same. Such connections have a small byte limit and a short
+//! deadline, and the oldest is closed when there are too many.
 
 mod sends;
 
@@ -32,20 +32,20 @@ use tokio::sync::oneshot;
 
 /// Pause after a failed accept, which usually means that descriptors are used up.
 const PAUSE: Duration = Duration::from_millis(50);
-/// Strangers of one executor. They leave room for everybody else.
+/// Most unauthenticated connections per executor, so that they cannot crowd out authenticated ones.
 const STRANGERS_MAX: usize = 512;
-/// Time for a handshake and a login, also behind a full queue of passwords.
+/// Timeout for the TLS handshake and login. It allows for a full password-hashing queue.
 const STRANGER_TIME: Duration = Duration::from_secs(10);
-/// Bytes of messages before a login.
+/// Most message bytes that a client may send before it logs in.
 const STRANGER_BYTES: usize = 64 << 10;
 /// How long input is discarded before a close. Unread input would reset the connection and could lose the answer.
 const LINGER: Duration = Duration::from_millis(500);
 
-/// The stream of a connection that was greeted.
+/// The stream of an accepted connection, after the TLS handshake if there is one.
 pub(crate) type Accepted = Stream<InTurns<Batched<Socket>>>;
 
 thread_local! {
-    /// Oldest first. Dropping an entry ends the stranger's time.
+    /// The unauthenticated connections, oldest first. Dropping an entry expires its login deadline.
     static STRANGERS: RefCell<VecDeque<(Line, oneshot::Sender<()>)>> = RefCell::default();
 }
 
@@ -75,7 +75,7 @@ pub(crate) async fn each<F: Future<Output = ()> + 'static>(
     }
 }
 
-/// Runs a client's connection at a shard, and cuts it if its caller stays a stranger or loses its seat.
+/// Runs a client connection on a shard. Closes it if the client does not authenticate in time, or the shard evicts it.
 pub(crate) async fn seated(
     ctx: &Arc<NodeContext>,
     seat: &Seat,
@@ -99,12 +99,13 @@ pub(crate) async fn seated(
 /// Admits a connection whose certificate is enough, or that needs none. Others wait for their login.
 pub(crate) fn admit_known(ctx: &Arc<NodeContext>, seat: &Seat, caller: &Caller) {
     if !seat.is_admitted() && caller.is_known(ctx) {
-        // Without room it stays a stranger, and its calls are told why.
+        // Over the connection limit, the client keeps the unauthenticated limits, and its calls fail with the reason.
         let _ = Memory::here(ctx).admit(ctx, seat, caller);
     }
 }
 
-/// Runs a connection, and cuts it if its caller stays a stranger. Lifting the line's allowance ends that state.
+/// Runs a connection, and closes it if the client does not authenticate in time. The client counts as authenticated
+/// once the byte allowance of `line` is lifted.
 pub(crate) async fn bounded(is_stranger: bool, line: &Line, connection: impl Future<Output = ()>) {
     if !is_stranger {
         return connection.await;
@@ -127,7 +128,7 @@ pub(crate) async fn bounded(is_stranger: bool, line: &Line, connection: impl Fut
     select(pin!(connection), pin!(cut)).await;
 }
 
-/// Shakes hands if the caller begins TLS. `None`: the connection is over.
+/// Performs the TLS handshake if the client starts one. Returns `None` if the connection has ended.
 pub(crate) async fn greet(
     ctx: &NodeContext,
     port: &'static str,
@@ -173,23 +174,23 @@ pub(crate) async fn close(mut stream: impl AsyncRead + AsyncWrite + Unpin) {
     select(pin!(drained), pin!(sleep(LINGER))).await;
 }
 
-/// Runs a Cap'n Proto connection. When the node stops, the connection answers the calls that have begun and says goodbye.
+/// Runs a Cap'n Proto connection. At shutdown it finishes the calls in progress, then notifies the client and closes.
 pub(crate) async fn until_goodbye(
     ctx: &NodeContext,
     line: &Line,
     connection: impl Future<Output = ()>,
 ) {
-    // The stop waits for as long as this receiver lives.
+    // Shutdown waits until this receiver is dropped.
     let mut goodbye = ctx.goodbye.subscribe();
     let closing = async {
         let _ = goodbye.wait_for(|now| *now).await;
         line.begin_closing();
         line.answered().await;
-        // The leases of an answer whose receipt is still out go back when the connection ends.
+        // Closing would return the leases of any consume response whose receipt the client has not released yet.
         select(pin!(line.receipts_released()), pin!(sleep(LINGER))).await;
         line.say_goodbye();
         line.answered().await;
-        // An idle client may not notice the goodbye and close.
+        // An idle client may not notice the shutdown notice and close.
         sleep(LINGER).await;
     };
     select(pin!(connection), pin!(closing)).await;

@@ -96,7 +96,8 @@ impl Api {
             self.admit()?;
         }
         faults::check_name(name)?;
-        // Even a small answer waits on a connection that has left many. The user's other connections go on.
+        // Even a small response waits if this connection has many unread ones. The user's other connections are
+        // unaffected.
         if self.line.held_bytes(Share::Answers) > CONNECTION_BYTES {
             drop(self.line.take(Share::Answers, 0).await);
         }
@@ -120,7 +121,7 @@ impl Api {
         })
     }
 
-    /// Makes sure that the connection is charged to somebody. A user may have been added since it began.
+    /// Ensures that the connection is charged to a memory account. Its user may have been created after it connected.
     fn admit(&self) -> Result<(), WireFault> {
         if self.seat.is_admitted() {
             return Ok(());
@@ -173,7 +174,7 @@ impl Api {
         }
     }
 
-    /// Audits an order that does not go through Raft.
+    /// Writes an audit line for an operator command that does not go through Raft.
     fn audit(&self, what: serde_json::Value) {
         audit::log(
             "change",

@@ -1,4 +1,4 @@
-//! Who is at the other end of a connection, and whether this node lets them do something.
+//! The identity of a connection's peer, and the authorisation of its calls.
 
 use crate::config::AccessMode;
 use crate::context::NodeContext;
@@ -28,7 +28,7 @@ pub(crate) fn refusal(
 
 impl Caller {
     fn enforces(&self, ctx: &NodeContext, operation: Operation) -> bool {
-        // A node that speaks TLS has a certificate, so nothing speaks for being lenient.
+        // Peers that use TLS have certificates, so their calls can be checked strictly.
         ctx.config.security.access == AccessMode::Required
             || operation.is_always_checked()
             || (operation == Operation::Peer && self.encrypted)
@@ -38,7 +38,7 @@ impl Caller {
         !self.encrypted && ctx.config.security.tls == TlsMode::Required
     }
 
-    /// Whether the caller needs no further proof. The certificate of a deleted user is none.
+    /// Whether the caller needs no further authentication. A deleted user's certificate does not authenticate.
     pub(crate) fn is_known(&self, ctx: &NodeContext) -> bool {
         !self.lacks_tls(ctx) && !self.is_denied(ctx, Operation::Locate, "")
     }
@@ -56,7 +56,7 @@ impl Caller {
             && (unchecked || ctx.state().authorize(&self.who, operation, name).is_ok())
     }
 
-    /// Decides a call on the metadata applied here. `name` is its topic or user.
+    /// Authorises a call against the local metadata. `name` is its topic or user.
     pub(crate) fn check(
         &self,
         ctx: &NodeContext,
@@ -72,7 +72,7 @@ impl Caller {
         if decided.is_ok() && !self.lacks_tls(ctx) {
             return Ok(());
         }
-        // What callers send as a name is shown only if it is one. A user's name may be a password in the wrong place.
+        // Show the supplied name only if it is a real one: a user name may be a password in the wrong field.
         let is_name = match operation {
             Operation::ManageUsers | Operation::Account => {
                 ctx.state().access.users.contains_key(name)

@@ -1,6 +1,6 @@
 //! The command line: picks the command and turns its result into an exit code.
 //!
-//! What this module keeps true: 0 done, 1 failed, 2 wrong usage; results on standard output,
+//! Invariants: the exit code is 0 for success, 1 for failure and 2 for wrong usage; results on standard output,
 //! everything else on standard error; client commands see a cluster as any client does.
 
 pub mod args;
@@ -93,7 +93,7 @@ pub fn run() -> ExitCode {
     }
 }
 
-/// A variable that is set but empty is not set: container files leave them so.
+/// Treats empty environment variables as unset, since container configurations often leave them empty.
 fn without_blank_variables(command: clap::Command) -> clap::Command {
     let unset = |arg: clap::Arg| match arg.get_env().map(std::env::var) {
         Some(Ok(value)) if value.trim().is_empty() => arg.env(None),
@@ -104,7 +104,7 @@ fn without_blank_variables(command: clap::Command) -> clap::Command {
         .mut_subcommands(without_blank_variables)
 }
 
-/// A wrong command line says so and ends with 2; `--help` and `--version` print and end with 0.
+/// Prints a usage error and returns exit code 2, or prints `--help` or `--version` and returns 0.
 fn not_understood(error: &clap::Error) -> ExitCode {
     if let Some(page) = help::page(error) {
         page.exit();
@@ -180,7 +180,7 @@ fn on_tokio(command: impl Future<Output = CliResult>) -> CliResult {
         .build();
     let runtime = runtime.map_err(no_executor)?;
     let result = tokio::task::LocalSet::new().block_on(&runtime, command);
-    // A name that is still being looked up is not waited for.
+    // Do not wait for DNS lookups that are still running.
     runtime.shutdown_background();
     result
 }
@@ -190,7 +190,7 @@ fn uring() -> CliResult<Budget> {
     Budget::for_executors(1).map_err(no_executor)
 }
 
-/// An executor for such a command.
+/// An executor for a command that opens a node's files.
 fn executor(name: &str) -> CliResult<glommio::LocalExecutor> {
     let memory = uring()?;
     glommio::LocalExecutorBuilder::new(glommio::Placement::Unbound)

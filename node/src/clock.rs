@@ -1,7 +1,7 @@
 //! The node's two clocks. Fencing and time-outs use the monotonic one, which counts suspend
 //! (CLOCK_BOOTTIME); record times use the wall clock.
 //!
-//! What this file keeps true: `narad-core` is handed time from here and from nowhere else.
+//! Invariants: `narad-core` is handed time from here and from nowhere else.
 
 use narad_core::ids::{MonoMs, WallMs};
 use narad_core::leases::Clock;
@@ -38,8 +38,8 @@ pub fn boot_time() -> BootTime {
     BootTime::of(wall_ms(), mono_ms())
 }
 
-/// The wall clock as far as retention and due times may believe it. Every reading is checked, so a leap is never acted upon before
-/// somebody has noticed it.
+/// The wall clock for retention and due times, guarded against jumps. Every reading is checked, so an undetected jump
+/// has no effect.
 #[derive(Debug)]
 pub struct TrustedClock(AtomicI64);
 
@@ -50,7 +50,7 @@ impl Default for TrustedClock {
 }
 
 impl TrustedClock {
-    /// The time, unless the clock has leapt.
+    /// The current time, or `None` if the clock has jumped.
     #[must_use]
     pub fn now(&self) -> Option<WallMs> {
         let now = wall_ms();
@@ -59,7 +59,8 @@ impl TrustedClock {
             .then_some(now)
     }
 
-    /// The time to note with a record: the later of the clock and the believed one, so that no leap shortens a delay.
+    /// The timestamp for a record: the later of the system time and the trusted time, so that a jump never shortens a
+    /// delay.
     #[must_use]
     pub fn latest(&self) -> WallMs {
         let (now, mono, trusted) = (wall_ms(), mono_ms(), self.trusted());
@@ -70,15 +71,15 @@ impl TrustedClock {
         }
     }
 
-    /// Both clocks at one moment, for due times that outlive the process. After a leap, the wall time is the one that
-    /// the believed setting gives.
+    /// Both clocks at one moment, for due times that outlive the process. After a jump, the wall time is derived from
+    /// the trusted boot time.
     #[must_use]
     pub fn believed(&self) -> (MonoMs, WallMs) {
         let Clock { mono, wall, .. } = self.reading();
         (mono, wall)
     }
 
-    /// The believed time, as a lease table takes it.
+    /// The trusted time, in the form that a lease table takes.
     #[must_use]
     pub fn reading(&self) -> Clock {
         let (now, mono, trusted) = (wall_ms(), mono_ms(), self.trusted());
@@ -94,13 +95,13 @@ impl TrustedClock {
         }
     }
 
-    /// The setting of the clock that is believed.
+    /// The trusted boot time, which is the offset between the monotonic and the wall clock.
     #[must_use]
     pub fn trusted(&self) -> BootTime {
         BootTime(self.0.load(Ordering::Relaxed))
     }
 
-    /// Believes this one from now on.
+    /// Makes `boot` the trusted boot time.
     pub fn trust(&self, boot: BootTime) {
         self.0.store(boot.0, Ordering::Relaxed);
     }

@@ -1,8 +1,8 @@
 //! The configuration of a node, resolved from flags, environment and file, and checked as a whole.
 //!
-//! What this file keeps true: nothing on disk or on the network is touched before a configuration
-//! passed; every problem is told at once; timings that fence each other hold their order
-//! (heartbeat, lease plus drift, dead-after, force-promote-after), whatever an operator sets.
+//! Invariants: nothing on disk or on the network is touched before a configuration passed; every problem is reported
+//! at once; the timeouts that fencing relies on stay in ascending order (heartbeat, lease plus drift, dead-after,
+//! force-promote-after), whatever an operator sets.
 
 mod advertise;
 mod args;
@@ -24,11 +24,11 @@ use std::path::PathBuf;
 /// How this node becomes part of a cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Start {
-    /// It is one of the founders: all of them, with their addresses, this node included.
+    /// The node founds a cluster. Holds all founding members with their addresses, this node included.
     Found(Vec<(NodeId, String)>),
-    /// It joins through any of these members.
+    /// The node joins through any of these members.
     Join(Vec<String>),
-    /// It is a member already: its data directory knows the cluster.
+    /// The node is a member already: its data directory knows the cluster.
     Restart,
 }
 
@@ -47,7 +47,7 @@ impl Start {
 /// Timings, in ms.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Timings {
-    /// Heartbeat to the leader.
+    /// Interval of heartbeats to the leader.
     pub heartbeat_ms: u64,
     /// Shortest Raft election timeout.
     pub election_min_ms: u64,
@@ -57,11 +57,11 @@ pub struct Timings {
     pub move_lease_ms: u64,
     /// Clock drift allowed over a lease.
     pub clock_drift_ms: u64,
-    /// Silence until a node is marked dead.
+    /// Time without heartbeats after which a node is marked dead.
     pub dead_after_ms: u64,
-    /// Silence until a target may promote.
+    /// Time without heartbeats from a move's source after which its target may take over.
     pub force_promote_after_ms: u64,
-    /// The controller's safety-net tick.
+    /// Interval at which the controller plans even if no event has woken it.
     pub planner_tick_ms: u64,
     /// Longest graceful stop.
     pub stop_timeout_ms: u64,
@@ -82,7 +82,7 @@ pub struct MoveSettings {
     pub freeze_ttl_ms: u64,
     /// How long a freeze should last, in ms.
     pub freeze_budget_ms: u64,
-    /// Largest tail at which a move freezes, in bytes.
+    /// Most uncopied bytes with which a move may freeze its partition.
     pub lag_bound_max_bytes: u64,
     /// Most catch-up passes.
     pub passes_max: u32,
@@ -107,9 +107,9 @@ pub struct StorageSettings {
     pub cache_bytes: Option<u64>,
     /// Most bytes of all ingress WALs of this node; `None`: 10 % of the disk.
     pub wal_cap_bytes: Option<u64>,
-    /// Bytes/s at which each shard reads sealed segments again; 0: never.
+    /// Bytes/s at which each shard scrubs sealed segments for corruption; 0: never.
     pub scrub_bytes_per_s: u64,
-    /// From the beginning of one such round to that of the next, in ms.
+    /// Interval between the starts of two scrub rounds, in ms.
     pub scrub_every_ms: u64,
     /// Raft entries after which a snapshot takes their place.
     pub snapshot_entries: u64,
@@ -120,11 +120,11 @@ pub struct StorageSettings {
 pub struct Config {
     /// This node.
     pub node_id: NodeId,
-    /// Its data directory.
+    /// The node's data directory.
     pub data_dir: PathBuf,
-    /// Where it listens for Cap'n Proto.
+    /// Where the node listens for Cap'n Proto.
     pub listen: SocketAddr,
-    /// Where it listens for the bulk channel.
+    /// Where the node listens for partition copies (the bulk channel).
     pub bulk: SocketAddr,
     /// Where the admin port listens, if there is one.
     pub http: Option<SocketAddr>,
@@ -134,11 +134,11 @@ pub struct Config {
     pub bulk_addr: String,
     /// `host:port` under which others reach [`Config::http`], or empty.
     pub http_addr: String,
-    /// How it becomes a member.
+    /// How the node becomes a member.
     pub start: Start,
     /// Whether the data directory is a restored copy, if the operator says so.
     pub restored: Option<bool>,
-    /// Topics with metrics of their own.
+    /// Most topics that get their own metric series.
     pub metrics_topics: usize,
     /// TLS and access.
     pub security: SecuritySettings,
@@ -146,7 +146,7 @@ pub struct Config {
     pub shards: u32,
     /// Executors that carry out the moves into this node.
     pub movers: usize,
-    /// The memory budget, at least the least for these shards.
+    /// The memory budget, no lower than the minimum for the number of shards.
     pub memory_bytes: u64,
     /// CPU placement.
     pub cpus: Cpus,
@@ -158,7 +158,7 @@ pub struct Config {
     pub storage: StorageSettings,
     /// Fewest voters that a removal may leave.
     pub min_voters: usize,
-    /// Learners are promoted below this.
+    /// Learners are promoted while there are fewer voters than this.
     pub max_voters: usize,
 }
 

@@ -1,9 +1,8 @@
-//! The data directory of one node: whose it is, that nobody else uses it, and that its ports are
-//! free.
+//! Opens and locks a node's data directory, checks its identity, and checks that the node's ports are free.
 //!
-//! What this file keeps true: a start that is refused leaves nothing behind; two processes never
-//! share a directory; a directory keeps its node id and its disk identity for ever, so a wiped
-//! disk under an old id is recognised; once it is known which cluster it belongs to, that stays as well.
+//! Invariants: a start that is refused leaves nothing behind; two processes never share a directory; a directory keeps
+//! its node id and its disk identity for ever, so a wiped disk under an old id is recognised; once it is known which
+//! cluster it belongs to, that stays as well.
 
 pub(crate) mod contents;
 pub(crate) mod copying;
@@ -35,7 +34,7 @@ const NODE: &str = "node.json";
 /// Why a node does not start on a directory or on its ports.
 #[derive(Debug, thiserror::Error)]
 pub enum DataDirError {
-    /// Another process runs on it.
+    /// Another process has locked the directory.
     #[error(
         "{path} is in use by another narad process{}: stop it first, or give this node its own --data-dir",
         .pid.map(|pid| format!(" (pid {pid})")).unwrap_or_default()
@@ -43,54 +42,54 @@ pub enum DataDirError {
     InUse {
         /// The directory.
         path: PathBuf,
-        /// The process that holds it, as it wrote down.
+        /// The process id found in the lock file.
         pid: Option<u32>,
     },
-    /// It belongs to another node.
+    /// The directory belongs to another node.
     #[error(
         "{path} belongs to node {found}, not to {asked}: give --node-id {found}, or another --data-dir"
     )]
     OtherNode {
         /// The directory.
         path: PathBuf,
-        /// Whose it is.
+        /// The node id stored in the directory.
         found: NodeId,
-        /// Who asked.
+        /// The configured node id.
         asked: NodeId,
     },
-    /// A newer program wrote it.
+    /// A newer release wrote the directory.
     #[error(
         "{path} has format {found}, and this program knows {FORMAT} at most: start the newer narad that wrote it"
     )]
     NewerFormat {
         /// The directory.
         path: PathBuf,
-        /// Its format.
+        /// The directory's format version.
         found: u64,
     },
-    /// Its node.json cannot be read.
+    /// The directory's node.json cannot be read.
     #[error(
         "{path} cannot be understood ({reason}): restore it from a backup; nothing was changed"
     )]
     Damaged {
         /// The file.
         path: PathBuf,
-        /// Why.
+        /// The parse error.
         reason: String,
     },
-    /// It holds other things.
+    /// The directory contains files that are not Narad's.
     #[error("{path} is not empty and not a narad data directory: name an empty or a new one")]
     Foreign {
         /// The directory.
         path: PathBuf,
     },
-    /// It is no node's.
+    /// The path is not a node's data directory.
     #[error("{path} is not the data directory of a node: name the --data-dir that the node ran on")]
     NoNode {
         /// The directory.
         path: PathBuf,
     },
-    /// It is new, and nothing says of which cluster.
+    /// The directory is new, and neither `--peers` nor `--join` is given.
     #[error(
         "{path} is new, so this node is not a member yet: say --peers ID=HOST:PORT,… to found a cluster \
          (this node included), or --join HOST:PORT to join one"
@@ -99,7 +98,7 @@ pub enum DataDirError {
         /// The directory.
         path: PathBuf,
     },
-    /// The operator says that a directory of a new cluster is no copy.
+    /// `--restored=false` was given for a directory made by `restore --new-cluster`.
     #[error("{path} was restored with --new-cluster, so it is a copy: leave out --restored=false")]
     NotOriginal {
         /// The directory.
@@ -110,21 +109,21 @@ pub enum DataDirError {
         "{flag} {addr} cannot be bound ({source}): stop what uses it, which may be a node that runs already, or choose another address"
     )]
     Port {
-        /// Which flag named it.
+        /// The flag that set the address.
         flag: &'static str,
         /// The address.
         addr: SocketAddr,
-        /// Why.
+        /// The bind error.
         source: std::io::Error,
     },
-    /// The file system refused.
+    /// A file operation failed.
     #[error("cannot {action} {path}: {source}{}", narad_storage::access::explain(.path, .source))]
     Io {
-        /// What was tried.
+        /// The operation that failed.
         action: &'static str,
-        /// On what.
+        /// The path of the operation.
         path: PathBuf,
-        /// Why.
+        /// The I/O error.
         source: std::io::Error,
     },
 }
@@ -138,7 +137,7 @@ pub struct NodeFile {
     pub node_id: NodeId,
     /// Identity of this directory, drawn at random when it was made.
     pub disk: u64,
-    /// When it was made.
+    /// When the directory was created.
     pub created_ms: WallMs,
     /// The cluster whose data it holds, once the node has learnt it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -146,7 +145,7 @@ pub struct NodeFile {
     /// The name that `restore --new-cluster` gave that cluster.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cluster_name: Option<String>,
-    /// In a backup that nothing has changed: the amount that it was made with.
+    /// In an unmodified backup: its original file totals, for detecting an incomplete copy.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub backup: Option<contents::Contents>,
 }
@@ -165,20 +164,20 @@ pub struct DataDir {
 /// Listeners that were bound while the ports were probed.
 #[derive(Debug)]
 pub struct Listeners {
-    /// Of the bulk channel.
+    /// The listener for partition copies.
     pub bulk: TcpListener,
-    /// Of the HTTP port, one for each shard; empty without that port.
+    /// The listeners of the HTTP port, one for each shard; empty without that port.
     pub http: Vec<TcpListener>,
 }
 
 impl DataDir {
-    /// Where it is.
+    /// The directory's path.
     #[must_use]
     pub fn path(&self) -> &Path {
         &self.path
     }
 
-    /// Whose it is.
+    /// The id of the node that owns the directory.
     #[must_use]
     pub fn node_id(&self) -> &NodeId {
         &self.node.node_id
@@ -202,13 +201,13 @@ impl DataDir {
         self.node.cluster_name.is_some()
     }
 
-    /// Whether it is a restored copy.
+    /// Whether the directory is a restored copy.
     #[must_use]
     pub fn restored(&self) -> bool {
         self.restored
     }
 
-    /// Whether this start made it.
+    /// Whether this process created the directory.
     #[must_use]
     pub fn fresh(&self) -> bool {
         self.fresh
@@ -244,8 +243,8 @@ pub fn bind_ports(config: &Config) -> Result<Listeners, DataDirError> {
     })
 }
 
-/// Takes the directory for this process; makes it when it is new and the configuration says of
-/// which cluster the node is.
+/// Locks the directory for this process. Creates it if it is new and the configuration names a cluster to found or
+/// join.
 ///
 /// # Errors
 /// [`DataDirError`]; a refused directory is left as it was.
@@ -255,7 +254,7 @@ pub fn open(config: &Config) -> Result<DataDir, DataDirError> {
         private::create_dirs(path).map_err(io("create", path))?;
     }
     let lock = lock(path)?;
-    // Somebody may have made the directory his between the look and the lock.
+    // Another process may have initialised the directory between the first check and the lock.
     let (node, fresh) = match inspect(path, config)? {
         Some(node) => (node, false),
         None => (write_node(path, config)?, true),
@@ -286,7 +285,7 @@ pub fn check(config: &Config) -> Result<(), DataDirError> {
     narad_storage::access::check(nearest).map_err(io("write to", path))
 }
 
-/// Takes the directory of a node that does not run, whichever it is, and makes nothing.
+/// Locks the existing directory of a stopped node, whatever its id.
 ///
 /// # Errors
 /// [`DataDirError`]; the directory is left as it was.
@@ -324,7 +323,7 @@ fn io(action: &'static str, path: &Path) -> impl FnOnce(std::io::Error) -> DataD
     }
 }
 
-/// What is there, without changing it: `None` for a directory that may be made ours.
+/// Reads `node.json` without changing anything. `None` for an unused directory that may be initialised.
 fn inspect(path: &Path, config: &Config) -> Result<Option<NodeFile>, DataDirError> {
     let entries = match std::fs::read_dir(path) {
         Ok(entries) => entries,
@@ -426,14 +425,15 @@ fn lock(path: &Path) -> Result<File, DataDirError> {
         }
         Err(TryLockError::Error(source)) => return Err(io("lock", &lock_path)(source)),
     }
-    // For the message of whoever comes second; the lock itself is the kernel's, also on a full disk.
+    // The pid is only for a second process's error message. The kernel's lock works even if this write fails on a full
+    // disk.
     let _ = file
         .set_len(0)
         .and_then(|()| write!(file, "{}", std::process::id()));
     Ok(file)
 }
 
-/// What a process that was killed left of its probes of the disk, and of files that it was replacing.
+/// Deletes the disk probe files and temporary files that a killed process left behind.
 fn remove_leftovers(path: &Path) {
     for entry in std::fs::read_dir(path).into_iter().flatten().flatten() {
         let name = entry.file_name();
@@ -442,7 +442,7 @@ fn remove_leftovers(path: &Path) {
             || name.starts_with(".bulk-probe-")
             || name.ends_with(&temporary(".json"))
         {
-            // One that stays costs a few blocks, until the next start.
+            // A file that cannot be deleted only wastes a few blocks until the next start.
             let _ = std::fs::remove_file(entry.path());
         }
     }
@@ -471,8 +471,7 @@ fn write_node(path: &Path, config: &Config) -> Result<NodeFile, DataDirError> {
     Ok(node)
 }
 
-/// Notes durably to which cluster a directory that this process holds belongs. What is noted stays: a
-/// directory that another cluster's name is in is left as it is.
+/// Durably stores the cluster id in a directory that this process has locked. An existing id is never overwritten.
 ///
 /// # Errors
 /// [`DataDirError`]; then nothing is noted.

@@ -1,7 +1,7 @@
-//! The partitions that take no more delayed records, as far as this node has heard.
+//! Tracks the partitions that are known to have reached their limit of delayed records.
 //!
-//! An owner notes its own. Another node learns of it from the answer to a dispatch, so what it has accepted until then
-//! is stored beyond the limit. A note ends by itself unless it is repeated.
+//! An owner marks its own partitions. Other nodes learn of the limit from a dispatch response, so records that they
+//! accepted earlier are stored beyond it. A mark expires unless it is refreshed.
 
 use crate::clock::mono_ms;
 use narad_core::defaults::DELAYED_MAX;
@@ -10,21 +10,21 @@ use narad_wire::error::{ErrorCode, WireFault};
 use std::collections::HashMap;
 use std::sync::{Mutex, MutexGuard};
 
-/// How long a note counts, in ms. An owner repeats its own more often.
+/// How long a partition stays marked as full, in ms. Its owner refreshes the mark more often.
 pub(crate) const NOTE_MS: u64 = 20_000;
 
 /// Why a partition takes no more delayed records.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Bound {
-    /// [`DELAYED_MAX`] wait in it.
+    /// The partition holds [`DELAYED_MAX`] delayed records.
     Records,
-    /// Its node has no memory for more.
+    /// The owner has no memory for more delayed records.
     Memory,
-    /// Another node owns it, and has not said why.
+    /// A remote owner reported the partition as full, without a reason.
     OfOwner,
 }
 
-/// When the note of each such partition ends, and its cause.
+/// The partitions that refuse delayed records, each with the expiry time and cause of that mark.
 #[derive(Debug, Default)]
 pub(crate) struct FullOfDelays(Mutex<HashMap<PartitionKey, (MonoMs, Bound)>>);
 

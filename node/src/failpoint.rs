@@ -1,10 +1,8 @@
-//! Deaths, standstills and lost answers on purpose, so that a test can put them between any two steps
-//! of a move, or of a node's removal.
+//! Fault injection for tests: crashes, pauses and lost responses between any two steps of a move or a node's removal.
 //!
-//! What this file keeps true: a release build has none of it; a debug build dies only when
-//! `NARAD_DIE_BEFORE` names the step, by SIGKILL, so nothing is flushed or said first. It stops
-//! itself only at the first step that `NARAD_STOP_BEFORE` names (whoever wants it to go on sends
-//! SIGCONT), and throws one answer away only when `NARAD_LOSE_REPLY` names the command.
+//! Invariants: a release build has none of it; a debug build dies only when `NARAD_DIE_BEFORE` names the step, by
+//! SIGKILL, so nothing is flushed or logged first. It stops itself only at the first step that `NARAD_STOP_BEFORE`
+//! names (SIGCONT resumes it), and drops one response only when `NARAD_LOSE_REPLY` names the command.
 
 pub(crate) mod steps;
 
@@ -23,14 +21,14 @@ fn signal(signal: Signal) {
     let _ = nix::sys::signal::kill(nix::unistd::Pid::this(), signal);
 }
 
-/// A step of a drained node's removal, named in the same variables.
+/// A step of a drained node's removal, as named in `NARAD_DIE_BEFORE` or `NARAD_STOP_BEFORE`.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Removal {
     /// Leadership is about to be handed over.
     Transfer,
     /// The node is about to be taken out of Raft's membership.
     Expel,
-    /// It is out of that, and about to be removed from the metadata.
+    /// The node has left Raft's membership, and is about to be removed from the metadata.
     Remove,
 }
 
@@ -50,18 +48,18 @@ fn at(name: Option<&str>) {
     }
     if wanted("NARAD_STOP_BEFORE", name) && !STOPPED.swap(true, Ordering::SeqCst) {
         signal(Signal::SIGSTOP);
-        // Another thread may be the one that takes the signal: not a step further before it has.
+        // Another thread may receive the signal, so wait until it takes effect.
         std::thread::sleep(std::time::Duration::from_millis(50));
     }
 }
 
-/// Whether whoever has begun to make a learner vote stops waiting for it in the middle, once.
+/// Whether a test wants a learner's promotion to voter abandoned halfway. True at most once.
 pub(crate) fn abandons_promotion() -> bool {
     static DONE: AtomicBool = AtomicBool::new(false);
     wanted("NARAD_LOSE_REPLY", Some("promote")) && !DONE.swap(true, Ordering::SeqCst)
 }
 
-/// Whether the answer to this command is to be taken for lost, once.
+/// Whether a test wants the response to this command dropped. True at most once.
 pub(crate) fn loses_reply(command: &Command) -> bool {
     static LOST: AtomicBool = AtomicBool::new(false);
     let name = matches!(command, Command::CompleteMove { .. }).then_some("flip");
@@ -72,7 +70,7 @@ pub(crate) fn loses_reply(command: &Command) -> bool {
     lost
 }
 
-/// By how much a test has set the wall clock, in ms: the number in the file that `NARAD_CLOCK_FILE` names.
+/// By how much a test has shifted the wall clock, in ms: the number in the file that `NARAD_CLOCK_FILE` names.
 pub(crate) fn clock_leap_ms() -> i64 {
     static FILE: std::sync::LazyLock<Option<std::ffi::OsString>> =
         std::sync::LazyLock::new(|| std::env::var_os("NARAD_CLOCK_FILE"));
@@ -90,7 +88,7 @@ pub(crate) fn clock_leap_ms() -> i64 {
     }
 }
 
-/// How long a test lets polls of other nodes park: `NARAD_POLL_PARK_MS`.
+/// A test's override for the duration of long polls between nodes: `NARAD_POLL_PARK_MS`.
 pub(crate) fn poll_park_ms() -> Option<u32> {
     let read = || std::env::var("NARAD_POLL_PARK_MS").ok()?.parse().ok();
     cfg!(debug_assertions).then(read)?

@@ -1,7 +1,6 @@
-//! The typed errors that the data plane answers, each with what happened and what to do next.
+//! The typed errors that the data plane returns, each with what happened and what to do next.
 //!
-//! What this file keeps true: one situation has one code and one wording, whichever interface it
-//! is answered through.
+//! Invariants: one situation has one code and one wording, whichever interface it is answered through.
 
 pub(crate) mod refusal;
 
@@ -38,7 +37,7 @@ pub(crate) fn unknown_topic(name: &str) -> WireFault {
     .hint("narad topic list shows the names; or create it first: narad topic create NAME")
 }
 
-/// No topic of this name is known here, and nobody can say whether there is one.
+/// The topic is not in the local metadata, and no leader can confirm that it does not exist.
 pub(crate) fn unconfirmed_topic(name: &str, why: impl std::fmt::Display) -> WireFault {
     WireFault::new(
         ErrorCode::Unavailable,
@@ -113,7 +112,7 @@ pub(crate) fn bounded(what: &str, size: usize, limit: usize) -> Result<(), WireF
     Ok(())
 }
 
-/// A node id that a caller named, checked.
+/// Parses and validates a node id from a request.
 pub(crate) fn node_id(text: &str) -> Result<NodeId, WireFault> {
     NodeId::parse(text).map_err(|error| {
         invalid(
@@ -175,7 +174,7 @@ pub(crate) fn lease_lapsed(key: PartitionKey) -> WireFault {
     .retry_after_ms(500)
 }
 
-/// A cancel in a topic whose ids count for a window.
+/// The error for a cancel in a topic without `dedup_until_done`.
 pub(crate) fn not_until_done() -> WireFault {
     WireFault::new(
         ErrorCode::Refused,
@@ -185,7 +184,7 @@ pub(crate) fn not_until_done() -> WireFault {
     .detail("not_until_done")
 }
 
-/// Written, but it cannot be said that it counts.
+/// The error for an append that was written but cannot be confirmed: its outcome is unknown.
 pub(crate) fn unknown_append(key: PartitionKey) -> WireFault {
     WireFault::new(
         ErrorCode::UnknownOutcome,
@@ -197,7 +196,7 @@ pub(crate) fn unknown_append(key: PartitionKey) -> WireFault {
     .hint("send them again; they may then be delivered twice")
 }
 
-/// Why a description has no figures of a partition.
+/// Explains why a topic description has no statistics for a partition.
 pub(crate) fn why_unknown(topic: &str, partition: &PartitionView) -> String {
     let (index, owner) = (partition.index, &partition.owner);
     match partition.failure.as_str() {
@@ -228,7 +227,7 @@ pub(crate) fn missing(copy: CopyId) -> WireFault {
     .hint("restore the data directory, or delete the topic; an empty log is never put in its place (handbook: Restoring)")
 }
 
-/// The copy is older than the flip that made this node its owner.
+/// The partition's local copy predates the move that made this node its owner.
 pub(crate) fn without_tail(copy: CopyId) -> WireFault {
     WireFault::new(ErrorCode::Closed, format!("the log of partition {} is from before the end of its move to this node", names::partition(copy.key)))
     .hint("the old owner keeps the whole log; restore a later copy of this node (handbook: Restoring)")
@@ -282,7 +281,7 @@ pub(crate) fn append_failed(key: PartitionKey, error: &AppendError) -> WireFault
     }
 }
 
-/// Says so if the disk of this data directory is so full that records are refused.
+/// Returns a warning if the disk of this data directory is so full that records are refused.
 pub(crate) fn full_disk(data_dir: &Path) -> Option<String> {
     let stat = nix::sys::statvfs::statvfs(data_dir).ok()?;
     let free_bytes = stat.blocks_available() * stat.fragment_size();
@@ -328,7 +327,7 @@ pub(crate) fn wal_failed(error: &AppendError, data_dir: &Path) -> WireFault {
         .retry_after_ms(if code == ErrorCode::TooLarge { 0 } else { 100 })
 }
 
-/// The node is being drained off and takes nothing any more that it would have to pass on.
+/// The node is draining, and no longer accepts records that it would have to dispatch to other nodes.
 pub(crate) fn leaving(other: Option<&Member>) -> WireFault {
     let fault = WireFault::new(
         ErrorCode::Unavailable,
@@ -343,7 +342,7 @@ pub(crate) fn leaving(other: Option<&Member>) -> WireFault {
     }
 }
 
-/// Another node was given the records and did not say what became of them.
+/// Records were forwarded to another node, which did not respond, so their outcome is unknown.
 pub(crate) fn unknown_forward(addr: &str, error: &WireError) -> WireFault {
     WireFault::new(
         ErrorCode::UnknownOutcome,
@@ -379,7 +378,7 @@ pub(crate) fn read_failed(key: PartitionKey, error: &StorageError) -> WireFault 
     .hint("see the node's log; run narad verify on its data directory")
 }
 
-/// The lease is not one that stands.
+/// The lease has expired or is no longer valid.
 pub(crate) fn stale_lease(key: PartitionKey) -> WireFault {
     WireFault::new(
         ErrorCode::StaleLease,
@@ -403,7 +402,7 @@ pub(crate) fn internal(what: &str, error: impl std::fmt::Display) -> WireFault {
     WireFault::new(ErrorCode::Internal, format!("{what}: {error}")).hint("see the node's log")
 }
 
-/// A partition that the metadata applied here does not have. If its topic stands, that has just grown.
+/// The error for a partition missing from the local metadata. If the topic exists, the partition was just added.
 pub(crate) fn unassigned(state: &MetaState, key: PartitionKey) -> WireFault {
     if state.topics.contains_key(&key.topic) {
         opening(key)

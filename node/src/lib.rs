@@ -1,8 +1,8 @@
-//! The `narad` node: a thin shell around [`narad_core`] that feeds its decisions with time, disk
-//! and network, and carries out what they say.
+//! The `narad` node: a thin I/O shell that feeds time, disk and network events to the pure logic in [`narad_core`],
+//! and executes its decisions.
 //!
-//! What this crate keeps true: executors share nothing but the values in [`NodeContext`] and ask
-//! each other over bounded channels; a decision that a promise rests on is made in the core crate.
+//! Invariants: executors share nothing but the values in [`NodeContext`] and communicate over bounded channels; a
+//! decision that a guarantee depends on is made in the core crate.
 //!
 //! [`NodeContext`]: context::NodeContext
 

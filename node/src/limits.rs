@@ -1,6 +1,6 @@
 //! Every bound of the node's own queues, loops and buffers, with its reason.
 //!
-//! What this file keeps true: nothing in this crate grows with load or with a peer's wishes.
+//! Invariants: nothing in this crate grows without bound, whatever the load or a peer's requests.
 
 use narad_core::defaults::ELECTION_MAX_MS;
 use narad_wire::limits::CLIENT_ATTEMPT_MS;
@@ -11,12 +11,12 @@ pub const CONTROL_QUEUE: usize = 1_024;
 /// Requests that may wait for one shard: connections times calls in flight, bounded so that a
 /// slow disk pushes back instead of filling memory.
 pub const SHARD_QUEUE: usize = 4_096;
-/// Requests that may wait for the mover: only views.
+/// Capacity of the mover's request queue, which carries only status queries.
 pub const MOVER_QUEUE: usize = 64;
 /// Requests that the control core works on at once; they wait for the network, not for the CPU.
 pub const CONTROL_IN_FLIGHT: usize = 1_024;
 
-/// Founding members and addresses to join through: a list for a person to write.
+/// Most founding members or join addresses. The lists are written by hand.
 pub const ADDRESSES_MAX: usize = 64;
 /// Most shard executors: each pins rings and a thread.
 pub const SHARDS_MAX: u32 = 512;
@@ -27,12 +27,12 @@ pub const NODE_FILE_MAX_BYTES: u64 = 64 << 10;
 
 /// How long one call to another node's control core may take, in ms.
 pub const PEER_CALL_MS: u64 = 5_000;
-/// How long a proposal that was handed to the leader is waited for, in ms; then it is unknown.
+/// Timeout for a proposal sent to the leader, in ms. After it, the outcome is unknown.
 pub const PROPOSE_CALL_MS: u64 = 12_000;
 /// How long a proposal is retried while it was certainly not proposed, in ms: longer than an
 /// election takes, shorter than a person's patience.
 pub const PROPOSE_RETRY_MS: u64 = 15_000;
-/// How long a barrier is retried, in ms.
+/// How long a Raft read barrier is retried, in ms.
 pub const BARRIER_RETRY_MS: u64 = 15_000;
 /// First wait between two attempts, in ms; it doubles up to [`RETRY_MAX_MS`].
 pub const RETRY_MIN_MS: u64 = 20;
@@ -41,13 +41,13 @@ pub const RETRY_MAX_MS: u64 = 500;
 /// How long this node waits until a committed entry is applied here before the outcome counts as
 /// unknown, in ms.
 pub const APPLY_WAIT_MS: u64 = 10_000;
-/// How long a stopping node waits for leadership to go away, in ms.
+/// How long a stopping node waits for its Raft leadership to be transferred, in ms.
 pub const HAND_OVER_MS: u64 = 3_000;
 /// How long a stopping node turns producers away, in ms: a busy client calls within that time and goes elsewhere.
 pub const CLOSING_MS: u64 = 250;
-/// How long it waits for the calls that had begun, in ms: first for produce calls, then for all others.
+/// How long a stopping node waits for the calls that had begun, in ms: first for produce calls, then for all others.
 pub const CLOSING_MAX_MS: u64 = 5_000;
-/// How often the start looks whether the node is ready, in ms.
+/// Interval of readiness checks during startup, in ms.
 pub const READY_POLL_MS: u64 = 50;
 /// Heartbeats of this node that may wait for their answers at once: one slow answer must not
 /// delay the next beat, and more than a few mean that there is no leader.
@@ -56,47 +56,46 @@ pub const BEATS_IN_FLIGHT: usize = 4;
 pub const DRAINED_LOOKS_PER_BEAT: u32 = 10;
 /// Raft messages of peers that are worked on at once; each peer sends a few at a time.
 pub const RAFT_IN_FLIGHT: usize = 512;
-/// How long a view waits for the leader or the own node, in ms; then it shows what is known here.
+/// Timeout of a status query to the leader or this node, in ms. After it, the local state is shown.
 pub const VIEW_CALL_MS: u64 = 2_000;
 /// How long a leader waits for a majority to confirm it before it shows a view as unconfirmed, in ms.
 pub const VIEW_CONFIRM_MS: u64 = 1_000;
-/// Views that are asked of the leader at once.
+/// Most concurrent status queries forwarded to the leader.
 pub const VIEWS_FORWARDED: usize = 16;
 /// Entries that a learner may be behind when it is promoted.
 pub const PROMOTE_LAG_MAX: u64 = 256;
-/// Rounds over the founders after which the start says again whom it waits for.
+/// Polling rounds between log lines that name the founding members which startup still waits for.
 pub const FOUNDING_TELL_EVERY: u32 = 20;
-/// Rounds over the founders that must agree, half a second apart, before a founder with an empty disk
-/// ends because the cluster cannot have a leader: while a cluster is being founded the answers of
-/// one round may be of different moments.
+/// Polls of the founding members that must agree, half a second apart, before a founder with an empty disk exits
+/// because the cluster cannot have a leader: while a cluster is being founded the answers of one round may be of
+/// different moments.
 pub const FOUNDING_LOST_ROUNDS: u32 = 4;
 /// How long a join waits until a node is reached, in ms: a dead address must not hold up the others.
 pub const JOIN_REACH_MS: u64 = 1_500;
 /// How long the answer to a join is waited for, in ms: a barrier, a proposal and a change of Raft's
 /// membership. It may be asked for again.
 pub const JOIN_CALL_MS: u64 = 5_000;
-/// Addresses that a redirected join is followed through in one attempt.
+/// Most redirects that one join attempt follows.
 pub const JOIN_HOPS: usize = 4;
-/// Owned partitions whose bytes one heartbeat tells; the next ones tell of the others, in turn.
+/// Most partition sizes reported in one heartbeat. Later heartbeats report the others in turn.
 pub const BEAT_PARTITIONS_MAX: usize = 10_000;
-/// How long a leader does not choose a target again that had no room for a partition although it had told
-/// so: long enough for other copies to end and retention to run, short enough that nobody has to order
-/// it by hand.
+/// How long the leader avoids a target that lacked space for a partition despite its disk report: long enough for
+/// other copies to end and retention to run, short enough that no manual move is needed.
 pub const NO_ROOM_MS: u64 = 300_000;
-/// Such pairs that a leader remembers; the oldest go first.
+/// Most (partition, target) pairs that the leader remembers as lacking space. The oldest are evicted first.
 pub const NO_ROOM_MAX: usize = 1_024;
 /// Default for the topics with metrics of their own: seven series each, on every node.
 pub const METRICS_TOPICS: usize = 100;
-/// Steps that one plan shows.
+/// Most moves listed in a rebalance plan.
 pub const PLAN_STEPS_MAX: usize = 1_000;
 /// Open partitions that a shard sums up for each heartbeat. One with more is asked less often, since its clients wait meanwhile.
 pub const SUMMARY_PARTITIONS: usize = 10_000;
 
 /// Commands that one pass of the controller proposes at once.
 pub const CONTROLLER_BATCH: usize = 64;
-/// Rest after a pass that found nothing, in times of what planning took.
+/// Pause after a planning pass that found no move, as a multiple of the pass's duration.
 pub const PLAN_REST: u32 = 9;
-/// The longest such rest: an order to drain waits for it.
+/// Longest pause between planning passes. A drain command may have to wait this long.
 pub const PLAN_REST_MAX: std::time::Duration = std::time::Duration::from_millis(250);
 
 /// How long one batch of a salvage is offered to the cluster before the rest is left on the disk, in
@@ -105,18 +104,19 @@ pub const SALVAGE_GIVE_UP_MS: u64 = 60_000;
 /// Pause between two attempts of a salvage, in ms.
 pub const SALVAGE_PAUSE_MS: u64 = 500;
 
-/// Default for reading sealed segments again, in bytes/s a shard: a hundredth of what a disk does, and a
-/// partition of 256 GiB in less than half a day.
+/// Default rate for scrubbing sealed segments, in bytes/s a shard: a hundredth of what a disk does, and a partition of
+/// 256 GiB in less than half a day.
 pub const SCRUB_BYTES_PER_S: u64 = 8 << 20;
 
-/// Default for how often every sealed segment is read again, in ms: a day.
+/// Default for how often every sealed segment is scrubbed, in ms: a day.
 pub const SCRUB_EVERY_MS: u64 = 24 * 3_600_000;
 
 /// Default for how many Raft entries a snapshot takes the place of: some MiB of log at the most.
 pub const SNAPSHOT_ENTRIES: u64 = 4_096;
-/// What may be chosen for it: a snapshot is the whole metadata, and a start replays what is behind it.
+/// Allowed range of Raft entries between snapshots: each snapshot writes all metadata, and startup replays the entries
+/// after it.
 pub const SNAPSHOT_ENTRIES_RANGE: (u64, u64) = (32, 1 << 20);
-/// A snapshot leaves one in so many of these entries in the log, for peers that lag a little.
+/// A snapshot keeps 1/N of the entries between snapshots in the Raft log, for peers that lag a little.
 pub const SNAPSHOT_KEEP: u64 = 4;
 
 const _: () = {
@@ -130,7 +130,7 @@ const _: () = {
 /// Numbers below this are exact in every JSON reader; identities that show in JSON are drawn from them.
 pub const JSON_EXACT_BELOW: u64 = 1 << 53;
 
-/// Longest that the look-up of a topic that is not known here waits for a leader, in ms: longer than an
-/// election takes, shorter than a client's patience with one node.
+/// How long the lookup of a locally unknown topic waits for a leader, in ms: longer than an election, shorter than a
+/// client's timeout for one node.
 pub(crate) const LOOKUP_WAIT_MS: u64 = 3_000;
 const _: () = assert!(ELECTION_MAX_MS < LOOKUP_WAIT_MS && LOOKUP_WAIT_MS < CLIENT_ATTEMPT_MS);

@@ -1,11 +1,11 @@
 //! The `narad` program.
 
-/// A call that carries one record makes and drops some twenty small pieces of memory; the system's own
-/// allocator took an eighth of a shard's time for them.
+/// A single-record call makes about twenty small allocations, for which the system allocator took an eighth of a
+/// shard's time.
 #[global_allocator]
 static ALLOCATOR: narad_storage::memory::Allocator = narad_storage::memory::Allocator;
 
-// As `build.rs` asks the linker to.
+// Defines the hooks to which `build.rs` has the linker redirect calls.
 narad_wire::runtime_hooks!();
 narad_wire::runtime::counting_hooks!();
 

@@ -1,9 +1,9 @@
 //! One shard's part of the memory budget: whose account a connection is charged to, and what happens
 //! when a share is short. [`narad_core::budget`] divides the budget and decides who gets room.
 //!
-//! Invariants: a connection is a stranger's until it is admitted; waiters ask again while anybody
-//! waits, and nothing runs while nobody does; a connection is closed only if it holds memory that
-//! others wait for and does not move, or if its user is deleted.
+//! Invariants: a connection has the limits for unauthenticated clients until it is admitted; the retry task runs only
+//! while something waits for memory; a connection is closed only if it stalls while holding memory that others wait
+//! for, or if its user is deleted.
 
 use crate::context::NodeContext;
 use crate::turns::{Credit, UserTurns};
@@ -22,41 +22,41 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::sync::Notify;
 
-/// A connection has stalled if it moves less than this in [`STALL`]. A reader on a slow link moves more.
+/// A connection has stalled if it transfers less than this in [`STALL`]. A reader on a slow link transfers more.
 const PROGRESS_BYTES: u64 = 256 << 10;
-/// Longer than a stalled process is silent.
+/// The window for detecting stalled connections. It outlasts a brief pause of the client's process.
 const STALL: Duration = Duration::from_secs(2);
-/// Pause before waiters ask again. It grows with their number, which bounds their cost.
+/// Pause before tasks that wait for memory retry. It grows with their number, which bounds their cost.
 const RETRY: Duration = Duration::from_millis(1);
 const RETRY_PER_WAITER: Duration = Duration::from_micros(200);
-/// While a share is short, the resident memory is looked at this often.
+/// Interval of resident memory checks while a share of the budget is used up.
 const TRIM_EVERY: Duration = Duration::from_millis(50);
-/// Otherwise it is looked at this often.
+/// Interval of resident memory checks while there is no shortage.
 const IDLE_TRIM_EVERY: Duration = Duration::from_secs(1);
-/// Growth of the delivery state between two looks that no steady flow has.
+/// Growth of the delivery state between two checks that indicates a growing backlog.
 const PILING_BYTES: i64 = 2 << 20;
-/// A short share is logged this often.
+/// Minimum interval between log lines about a memory shortage.
 const LOG_EVERY: Duration = Duration::from_secs(10);
-/// How long a deleted user's connections stay, so that their calls are told why they fail.
+/// How long a deleted user's connections stay open, so that their calls fail with the reason.
 const DELETED_GRACE: Duration = Duration::from_secs(10);
 
-/// One connection of a shard.
+/// One connection's entry in its shard's memory accounting.
 #[derive(Default)]
 pub(crate) struct Seat {
     pub(crate) line: Line,
     pub(crate) credit: Rc<Credit>,
-    /// Its caller and its part of the connections' share, once it is admitted.
+    /// The caller's identity, address and memory charge, once the connection is admitted.
     admitted: RefCell<Option<(Principal, SocketAddr, Charge)>>,
-    /// Its progress when it was last looked at, if it held memory then.
+    /// Bytes that the connection had transferred at the last stall check, if it held memory then.
     progress_bytes: Cell<Option<u64>>,
-    /// Notified when it is to be closed.
+    /// Notified when the connection is to be closed.
     pub(crate) closing: Notify,
 }
 
-/// What a user's connections share, while it has any.
+/// The memory account and scheduling state that a user's open connections share.
 type User = (Weak<Account>, Rc<UserTurns>);
 
-/// The shares of one shard, and who draws on them.
+/// One shard's memory budget, and the users and connections charged to it.
 pub(crate) struct Memory {
     pool: Rc<Pool>,
     users: RefCell<HashMap<String, User>>,
@@ -99,7 +99,7 @@ impl Memory {
                 .limit_bytes
                 .get_or_create(&[("share", name)])
                 .set(bytes as i64);
-            // An alert on an increase needs the zero.
+            // Export the counter at zero, so that alerts see its first increase.
             metrics
                 .shortages
                 .get_or_create(&[("share", name)])
@@ -114,7 +114,7 @@ impl Memory {
         memory
     }
 
-    /// A place for a new connection.
+    /// Registers a new connection.
     pub(crate) fn seat(&self) -> Rc<Seat> {
         let (seat, mut seats) = (Rc::<Seat>::default(), self.seats.borrow_mut());
         if seats.len() == seats.capacity() {
@@ -152,7 +152,7 @@ impl Memory {
         (account, turns)
     }
 
-    /// Charges a connection to its caller, which lifts the bounds for strangers.
+    /// Charges a connection to its caller, which lifts the bounds for unauthenticated clients.
     ///
     /// # Errors
     /// `busy` when the caller has too many connections already.
@@ -210,7 +210,7 @@ impl Memory {
         loop {
             sleep(IDLE_TRIM_EVERY).await;
             let delivery = ctx.metrics.memory.delivery_bytes.get();
-            // Jobs that pile up stay for long, and cannot use the pages of the buffers that brought them.
+            // A growing backlog's state is long-lived, and cannot reuse the pages of freed request buffers.
             let piles_up = delivery - std::mem::replace(&mut before, delivery) > PILING_BYTES;
             return_freed(piles_up || is_near_budget(&ctx));
         }
@@ -243,7 +243,8 @@ impl Memory {
             match looked_at.map(|at| at.elapsed()) {
                 Some(since) if since < STALL => {}
                 since => {
-                    // After a pause, of the shortage or of this shard, nobody has been watched.
+                    // After a gap in the checks, because the shortage or this shard paused, the progress samples are
+                    // stale.
                     self.close_stalled(&ctx, since.is_some_and(|since| since < 2 * STALL));
                     looked_at = Some(Instant::now());
                 }
@@ -327,7 +328,7 @@ impl Memory {
             };
             ended.retain(has_ended);
             for seat in ended {
-                // Another login on it, or a call of another session, admits it again.
+                // A new login on the connection, or a call of another session, admits it again.
                 seat.admitted.take();
                 let seat = Rc::downgrade(&seat);
                 crate::task::spawn("closing a deleted user's connection", async move {
@@ -341,7 +342,7 @@ impl Memory {
     }
 }
 
-/// The allocator keeps freed memory for a while, which is faster, but not close to the budget.
+/// Whether resident memory is close to the budget. The allocator should then stop caching freed memory.
 fn is_near_budget(ctx: &NodeContext) -> bool {
     crate::process::memory::resident_bytes() > Some(ctx.config.memory_bytes / 4 * 3)
 }

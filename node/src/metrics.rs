@@ -1,8 +1,7 @@
 //! Counters, gauges and histograms of one node, in the form that Prometheus reads.
 //!
-//! What this file keeps true: base units (seconds, bytes), `_total` on counters, and labels out of
-//! closed lists only, so the number of series does not grow with topics, partitions or peers. Children are the
-//! exception: each has four.
+//! Invariants: base units (seconds, bytes), `_total` on counters, and labels from fixed sets only, so the number of
+//! series does not grow with topics, partitions or peers. Children are the exception: each has four.
 
 mod access;
 mod children;
@@ -32,9 +31,9 @@ use prometheus_client::registry::Registry;
 use std::sync::OnceLock;
 
 declare! {
-    /// Everything that one node counts. Clones of the parts share their values.
+    /// All metrics of one node. Clones of a metric share its value.
     pub struct Metrics {
-        /// Answered calls of the data plane, by what the whole call was answered with: ok or an error's code
+        /// Completed data-plane calls, by outcome: ok or an error code
         pub calls: Family<CallLabel, CallCounter> = "calls";
         /// Answered calls to SQS, by action and by outcome: ok or an error's code
         pub sqs_calls: Family<[(&'static str, &'static str); 2], Counter> = "sqs_calls";
@@ -44,11 +43,11 @@ declare! {
         pub produced_bytes: CallCounter = "produced" in Bytes;
         /// Time until a produce call is answered
         pub produce_seconds: CallDurations = "produce" in Seconds;
-        /// Bytes of sealed segments that were read again in the background
+        /// Bytes of sealed segments that were checked for corruption in the background
         pub scrubbed_bytes: Counter = "scrubbed" in Bytes;
-        /// Sealed segments that are not what was written any more
+        /// Sealed segments found to be corrupt
         pub decayed_segments: Counter = "decayed_segments";
-        /// Records that went elsewhere because the first choice took no appends
+        /// Records routed to another partition because the first choice accepted no appends
         pub rerouted_records: Counter = "rerouted_records";
         /// Records delivered to consumers
         pub delivered_records: CallCounter = "delivered_records";
@@ -64,7 +63,7 @@ declare! {
         pub rejected_records: Counter = "rejected_records";
         /// Records that were cancelled by their dedup ids
         pub cancelled_records: Counter = "cancelled_records";
-        /// Records produced through this node that got the answer of their owner on another node, because of dedup ids
+        /// Records with dedup ids that this node relayed to their owner on another node, waiting for its response
         pub relayed_records: Counter = "relayed_records";
         /// Age of a record, by its time, when it is delivered again
         pub redelivery_age_seconds: Histogram = "redelivery_age" in Seconds, long_durations();
@@ -76,7 +75,7 @@ declare! {
         pub handovers_answered: Counter = "handovers_answered";
         /// Moves into this node after which records may be delivered again
         pub handovers_unanswered: Counter = "handovers_unanswered";
-        /// Records passed over because their bytes are corrupt
+        /// Records skipped because their bytes are corrupt
         pub skipped_records: Counter = "skipped_records";
         /// Partitions whose frontier or delivery state has changed and is not on the disk yet
         pub unwritten_frontiers: Gauge = "unwritten_frontiers";
@@ -92,7 +91,7 @@ declare! {
         pub compaction_written_bytes: Counter = "compaction_written_bytes";
         /// Bytes of acked records that compaction freed behind unfinished ones
         pub compaction_freed_bytes: Counter = "compaction_freed_bytes";
-        /// Records that came late from an ingress WAL, when memory was too short for the ids of their window
+        /// Records that arrived late from an ingress WAL and were not deduplicated, for lack of memory for the ids
         pub unchecked_ids: Counter = "unchecked_dedup_ids";
         /// Records dispatched from the ingress WALs to their owners
         pub dispatched_records: Counter = "dispatched_records";
@@ -108,13 +107,13 @@ declare! {
         pub open_partitions: Gauge = "open_partitions";
         /// Owned partitions that cannot be opened, written or read
         pub failed_partitions: Gauge = "failed_partitions";
-        /// 1 while retention by age waits, because the clock has leapt
+        /// 1 while retention by age is suspended because the clock has jumped
         pub clock_doubted: Gauge = "clock_doubted";
         /// Records that were damaged at the source of a move into this node
         pub arrived_damaged_records: Counter = "arrived_damaged_records";
         /// Client and peer connections open now
         pub connections: Gauge = "connections";
-        /// Copies of ended epochs that are not reclaimed yet
+        /// Old partition copies from earlier epochs that are not deleted yet
         pub held_copies: Gauge = "held_copies";
         /// Free space of the data directory's file system
         pub disk_free_bytes: Gauge = "disk_free_bytes";
@@ -126,7 +125,7 @@ declare! {
         pub moves_ended: Family<MoveLabel, Counter> = "moves_ended";
         /// Moves that froze although the tail had stopped shrinking
         pub moves_not_converged: Counter = "moves_not_converged";
-        /// Catch-ups for which this node sent a partition's fresh records to its siblings
+        /// Catch-up phases of moves in which this node routed new records to the topic's other partitions
         pub moves_steered: Counter = "moves_steered";
         /// Freezes whose tail this node has sent from its memory
         pub tails_from_memory: Counter = "tails_from_memory";
@@ -134,7 +133,7 @@ declare! {
         pub freezes_cancelled: Counter = "freezes_cancelled";
         /// Duration of a move, from Open until the new owner serves
         pub move_seconds: Histogram = "move" in Seconds, long_durations();
-        /// Parts of a freeze and the whole of it
+        /// Duration of a move's freeze, by phase and in total
         pub freeze_seconds: Family<FreezeLabel, Histogram> = "freeze" in Seconds, Family::new_with_constructor(durations);
         /// Bytes copied under one freeze
         pub freeze_bytes: Histogram = "freeze_read" in Bytes, sizes();
@@ -158,11 +157,11 @@ declare! {
         pub heartbeats_failed: Counter = "heartbeats_failed";
         /// Passes of the controller on this node
         pub controller_passes: Counter = "controller_passes";
-        /// Limit on copies into this node, and on those out of it, fixed or adaptive; 0: none
+        /// Rate limit on partition copies into this node, and on those out of it, fixed or adaptive; 0: none
         pub copy_limit: Gauge = "copy_limit_bytes_per_second";
-        /// Passes of the controller on this node that only its tick brought about
+        /// Passes of the controller on this node that its timer triggered, rather than an event
         pub controller_ticks: Counter = "controller_ticks";
-        /// Targets set by the controller on this node
+        /// Moves started by the controller on this node
         pub planned_moves: Counter = "planned_moves";
     } and {
         registry: Registry,
@@ -175,7 +174,7 @@ declare! {
     }
 }
 
-/// The series that every call adds to, by their labels. A family would lock and hash for each call.
+/// Cached handles of the series that every call updates. A lookup in the metric family would lock and hash each time.
 #[derive(Default)]
 struct Resolved {
     calls: [OnceLock<CallCounter>; Call::Append as usize + 1],
@@ -206,7 +205,7 @@ fn long_durations() -> Histogram {
 }
 
 impl Metrics {
-    /// All of them, registered and at zero.
+    /// Creates and registers all metrics, at zero.
     #[must_use]
     pub fn new() -> Self {
         let mut registry = Registry::with_prefix("narad");
@@ -220,7 +219,7 @@ impl Metrics {
         Self { registry, ..made }
     }
 
-    /// Notes that a call was answered, or is about to be.
+    /// Counts a completed call by its outcome.
     pub fn called<T>(&self, call: Call, answer: &Result<T, WireFault>) {
         let series = |code| {
             let outcome = code_name(code);
@@ -259,7 +258,7 @@ impl Metrics {
         self.copy_path.get_or_create(&PathLabel { path }).set(1);
     }
 
-    /// All of them as text (OpenMetrics).
+    /// Renders all metrics in the OpenMetrics text format.
     #[must_use]
     pub fn render(&self) -> String {
         let mut text = String::new();

@@ -1,4 +1,4 @@
-//! Names for messages and log lines: of topics, which mostly have only their number at hand, and as callers have sent them.
+//! Formats names for errors and logs: resolves topic ids to names, and sanitises names that clients send.
 
 use narad_core::ids::{PartitionKey, TopicId, TopicName};
 use narad_core::meta::MetaState;
@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 static APPLIED: Mutex<Option<Arc<MetaState>>> = Mutex::new(None);
 
-/// Takes names from this metadata from now on.
+/// Sets the metadata snapshot used to resolve topic ids.
 pub(crate) fn follow(state: Arc<MetaState>) {
     let mut applied = APPLIED.lock().unwrap_or_else(PoisonError::into_inner);
     let before = applied.replace(state);
@@ -37,7 +37,7 @@ pub(crate) fn in_log_line(line: &str) -> Option<TopicName> {
 /// Longest name of anything, in bytes.
 pub(crate) const NAME_MAX_BYTES: usize = 255;
 
-/// What a caller has sent as a name, fit to be repeated: within the limit of names, and without a token.
+/// Makes a client-supplied name safe to quote: limits its length and hides any token.
 pub(crate) fn shown(text: &str) -> &str {
     if text.contains("narad~") {
         return "(a token)";

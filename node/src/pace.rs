@@ -81,7 +81,7 @@ pub struct Pace {
     pub foreground: LatencyHistogram,
     /// Bytes received by throttled inbound copies.
     pub received_bytes: AtomicU64,
-    /// The longest range that they have read from in this window.
+    /// The longest range that inbound copies have read from in this window.
     pub longest_range_bytes: AtomicU64,
     /// The rate limit, for inbound and for outbound copies each; 0 means unlimited.
     pub limit_bytes_per_s: AtomicU64,

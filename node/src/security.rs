@@ -1,4 +1,4 @@
-//! What a node's executors share for TLS and logins.
+//! The TLS and login state that a node's executors share.
 
 pub(crate) mod audit;
 pub(crate) mod chain;
@@ -17,7 +17,7 @@ use std::time::Duration;
 /// How often the certificates are read again.
 const RELOAD: Duration = Duration::from_secs(1);
 
-/// See the file.
+/// The node's TLS configuration and password hasher, shared by all executors.
 pub struct Security {
     pub(crate) tls: Option<Arc<Tls>>,
     pub(crate) bulk: Option<BulkTls>,
@@ -50,7 +50,7 @@ impl Security {
         })
     }
 
-    /// Follows the certificate files for the life of the process.
+    /// Reloads the certificate files when they change, for the life of the process.
     pub(crate) fn watch(&self, expiry: Gauge) -> std::io::Result<()> {
         let Some(tls) = self.tls.clone() else {
             return Ok(());

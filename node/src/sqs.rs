@@ -38,7 +38,7 @@ impl From<WireFault> for Failure {
     }
 }
 
-/// A fault in the terms of SQS. What may pass has a status above 500, which every SDK repeats.
+/// Converts a fault to an SQS error. Transient errors get a status above 500, which every SDK retries.
 fn error(fault: &WireFault) -> Error {
     use ErrorCode as C;
     let is_quota = |detail| {
@@ -53,7 +53,7 @@ fn error(fault: &WireFault) -> Error {
         (denied::WRONG_SECRET | denied::LOGIN_ENDED, _) => Kind::InvalidClientTokenId,
         (denied::MISSING_GRANT, _) => Kind::AccessDenied,
         (denied::TLS_REQUIRED, _) => Kind::InvalidSecurity,
-        // Some clients look for these words.
+        // Some clients match on this exact message.
         (_, C::UnknownTopic) => {
             return Kind::QueueDoesNotExist.says("The specified queue does not exist.");
         }
@@ -86,7 +86,7 @@ fn error(fault: &WireFault) -> Error {
     }
 }
 
-/// Leases records for a caller that is still there, and returns them with their topic's incarnation.
+/// Leases records for a caller that is still connected, and returns them with their topic's incarnation.
 pub(crate) trait Lease:
     AsyncFnOnce(Consume) -> Result<(TopicId, Vec<Delivered>), WireFault>
 {
@@ -94,7 +94,7 @@ pub(crate) trait Lease:
 
 impl<F: AsyncFnOnce(Consume) -> Result<(TopicId, Vec<Delivered>), WireFault>> Lease for F {}
 
-/// One call.
+/// One SQS request.
 pub(crate) struct Call<'a> {
     pub(crate) api: &'a Api,
     pub(crate) request: &'a Request<'a>,
@@ -132,7 +132,7 @@ impl Call<'_> {
                 )
                 .await
             }
-            // These are boxed, so that the future of every message stays small.
+            // Box the management actions, so that the future of every message action stays small.
             A::CreateQueue => Box::pin(self.create(answer)).await,
             A::GetQueueUrl => Box::pin(self.url(answer)).await,
             A::ListQueues => Box::pin(self.list(answer)).await,
@@ -156,7 +156,7 @@ impl Call<'_> {
         self.request.params()
     }
 
-    /// The call's queue, if its caller may do this there.
+    /// Looks up the request's queue, and authorises the caller for the operation.
     async fn topic(&self, operation: Operation) -> Done<Arc<Topic>> {
         Ok(self.api.queue(operation, self.request.queue()?).await?)
     }

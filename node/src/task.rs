@@ -1,15 +1,14 @@
-//! Tasks of their own for work that its asker may not cut short.
+//! Detached tasks for work that must finish even if its caller is cancelled.
 //!
-//! What this file keeps true: whoever asked may go away, the work goes on to its end. In a node a
-//! panic ends the whole process (its panic hook aborts); where no such hook is set it is logged and
-//! ends that task alone, and its answer channel closes, which the asker sees.
+//! Invariants: the work runs to completion even if the caller is dropped. In a node, the panic hook aborts the
+//! process. Without that hook, a panic is logged and ends only its task, and the caller sees the result channel close.
 
 use futures::FutureExt;
 use futures::future::LocalBoxFuture;
 use std::future::Future;
 use std::panic::AssertUnwindSafe;
 
-/// Runs `work` on its own. A caller that goes away does not cut it in half.
+/// Runs `work` in a detached task, which cancelling the caller does not interrupt.
 pub(crate) fn spawn(what: &'static str, work: impl Future<Output = ()> + 'static) {
     glommio::spawn_local(AssertUnwindSafe(work).catch_unwind().map(move |ended| {
         if let Err(panic) = ended {
@@ -19,7 +18,7 @@ pub(crate) fn spawn(what: &'static str, work: impl Future<Output = ()> + 'static
     .detach();
 }
 
-/// Runs `work` on its own and waits for it; `None` when it panicked.
+/// Runs `work` in a detached task and waits for it; `None` when it panicked.
 pub(crate) async fn run<T: 'static>(
     what: &'static str,
     work: impl Future<Output = T> + 'static,

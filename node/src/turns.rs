@@ -1,10 +1,11 @@
-//! Fair turns: a shard serves its users by deficit round robin, and so the connections of each user.
+//! Fair scheduling: a shard serves its users, and each user's connections, by deficit round robin.
 //!
 //! A connection pays for its bytes, below TLS, and for its calls. Without credit it is not read. In each round of the
 //! executor, one waiting connection of each user gets [`QUANTUM_BYTES`]. A quiet connection has credit left, so it waits
 //! for one round at most.
 //!
-//! Invariants: a wait for credit is bounded and needs nothing of the peer, so a Finish or a Release is only delayed.
+//! Invariants: a wait for credit is bounded and needs nothing of the peer, so a Cap'n Proto Finish or Release message
+//! is only delayed.
 
 use futures::future::select;
 use futures::{AsyncRead, AsyncWrite};
@@ -19,11 +20,12 @@ use tokio::sync::{Mutex, Notify};
 
 /// A user's credit in a round: a fraction of a millisecond of work, beside which a round's own cost is small.
 const QUANTUM_BYTES: i64 = 256 << 10;
-/// What a call costs beside its bytes, so a round has at most 64 of a user.
+/// The credit charged per call in addition to its bytes, which limits a user to 64 calls per round.
 const CALL_BYTES: usize = 4 << 10;
 /// A user's produced bytes that may wait for the disk while others produce too: one group commit.
 const UNSYNCED_MAX_BYTES: u64 = narad_storage::limits::GROUP_BYTES as u64;
-/// Another user counts as a producer for so long. Between its calls, the queue before the disk would fill again.
+/// How long another user counts as an active producer after a call. Otherwise the disk queue would refill between its
+/// calls.
 const CONTENDED: Duration = Duration::from_secs(1);
 /// The longest wait for the disk in a round. A stalled log must not keep the user's acks from being read.
 const DISK_WAIT: Duration = Duration::from_millis(100);
@@ -38,11 +40,11 @@ thread_local! {
     static PRODUCES: Cell<u64> = const { Cell::new(0) };
 }
 
-/// What the connections of one user share. A connection without a user has its own.
+/// The scheduling state that the connections of one user share. A connection without a user has its own.
 pub(crate) struct UserTurns {
     /// Locked for a round. The lock is fair, so connections take turns.
     round: Mutex<()>,
-    /// Nodes are exempt from the bound for the disk: they pass on the records of many users.
+    /// Nodes are exempt from the limit on unsynced bytes: they pass on the records of many users.
     is_node: bool,
     unsynced_bytes: Cell<u64>,
     synced: Notify,
@@ -86,7 +88,7 @@ impl UserTurns {
     }
 }
 
-/// Waits until the executor has looked at its sockets and disks. After a yield it would not, while any task can run.
+/// Waits until the executor has polled for I/O. A plain yield does not ensure that while any task is runnable.
 async fn next_round() {
     // A timer that is due at its first poll does not wait.
     for us in (0..16).map(|doublings| 1 << doublings) {
@@ -122,7 +124,7 @@ pub(crate) async fn handshake<F: Future + Unpin>(mut work: F) -> F::Output {
     }
 }
 
-/// Counts the bytes of a produce until it is dropped.
+/// A guard that counts a produce's bytes as unsynced until it is dropped.
 pub(crate) struct Unsynced(Rc<UserTurns>, u64);
 
 impl Drop for Unsynced {
@@ -138,7 +140,8 @@ impl Drop for Unsynced {
     }
 }
 
-/// The credit of one connection. It is not limited before it has a user: the bounds for strangers hold then.
+/// The scheduling credit of one connection. It is unlimited before login, when the limits for unauthenticated clients
+/// apply.
 #[derive(Default)]
 pub(crate) struct Credit {
     user: RefCell<Option<Rc<UserTurns>>>,
@@ -161,7 +164,7 @@ impl Credit {
         self.pay(CALL_BYTES);
     }
 
-    /// Whether the node, and not the peer, holds the connection up.
+    /// Whether the connection is waiting for credit, rather than for its peer.
     pub(crate) fn is_waiting(&self) -> bool {
         self.reader.borrow().is_some()
     }
@@ -180,7 +183,7 @@ impl Credit {
             return Poll::Ready(());
         };
         if self.reader.replace(Some(cx.waker().clone())).is_none() {
-            // A task of its own, because a reader that is not polled again would keep the user's round.
+            // Wait in a separate task, because a reader that is never polled again would hold the user's round lock.
             let (credit, user) = (self.clone(), user.clone());
             crate::task::spawn("waiting for a turn", async move {
                 while credit.bytes.get() <= 0 {

@@ -1,6 +1,6 @@
-//! Addresses, lists, headers and paths as people type them, for nodes and clients alike.
+//! Parses user-typed addresses, lists, headers and paths, for nodes and clients alike.
 //!
-//! What this file keeps true: blanks do not matter, and a usual mistake is named as what it is.
+//! Invariants: extra white space is ignored, and common mistakes get a specific error message.
 
 pub(crate) mod lengths;
 pub(crate) mod number;
@@ -9,7 +9,7 @@ pub(crate) mod spelling;
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
-/// The items of a list, parted by commas or blanks. Blanks around `=` part nothing.
+/// Splits a list at commas or white space, except white space around `=`.
 #[must_use]
 pub fn list(items: &[String]) -> Vec<String> {
     let all = items.join(",");
@@ -41,7 +41,7 @@ pub(crate) fn header(text: &[u8]) -> Option<(&[u8], &[u8])> {
     let tight = before.iter().position(|byte| *byte == b':');
     let is_sentence = |at: &usize| equals.is_none() || before[*at..].trim_ascii().contains(&b' ');
     let at = colon.or(tight.filter(is_sentence));
-    // JSON is no header.
+    // Do not split JSON at a colon as if it were a header.
     let is_json = matches!(text.trim_ascii().first(), Some(b'{' | b'[' | b'"'));
     let at = at.filter(|_| !is_json).or(equals)?;
     let (name, value) = (&text[..at], &text[at + 1..]);
@@ -52,10 +52,10 @@ pub(crate) fn header(text: &[u8]) -> Option<(&[u8], &[u8])> {
     ))
 }
 
-/// The text of a TOML file.
+/// Parses the text of a TOML file.
 pub(crate) fn table(text: &str) -> Result<toml::Table, String> {
     toml::from_str(text).map_err(|error| {
-        // Pasted from a page, it looks like any blank.
+        // A no-break space pasted from a web page looks like a normal space.
         let blank = if text.contains('\u{a0}') {
             "the file has a no-break space (U+00A0); use plain ones"
         } else {
@@ -136,7 +136,7 @@ pub fn path_parser() -> impl clap::builder::TypedValueParser<Value = PathBuf> {
     PathBufValueParser::new().try_map(path)
 }
 
-/// A message without the tokens that were typed in a wrong place.
+/// Redacts login tokens that were typed in the wrong place from a message.
 pub(crate) fn without_tokens(text: &str) -> String {
     let mut parts = text.split("narad~");
     let mut shown = parts.next().unwrap_or_default().to_owned();

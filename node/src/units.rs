@@ -1,15 +1,15 @@
 //! Sizes, rates and durations as people write and read them.
 //!
-//! What this file keeps true: a unit is never guessed. `KiB MiB GiB TiB` are powers of 1024,
-//! `KB MB GB TB` powers of 1000, a bare number is bytes; anything else is refused with an example.
+//! Invariants: a unit is never guessed. `KiB MiB GiB TiB` are powers of 1024, `KB MB GB TB` powers of 1000, a bare
+//! number is bytes; anything else is refused with an example.
 
 use crate::names::shown;
 use crate::typed::{lengths, number};
 use narad_wire::duration::{parse_backoff, parse_duration};
 
-/// Ms from which a fraction is rounded up. Below, it shows that seconds were meant.
+/// Smallest number of ms whose fraction is rounded up. A smaller fractional value suggests that seconds were meant.
 const MS_FRACTIONS_FROM: u64 = 100;
-/// The same for a point in time: as ms, this is in 1973.
+/// Smallest timestamp whose fraction is rounded up. As ms, it is in 1973.
 const POINT_FRACTIONS_FROM: u64 = 100_000_000_000;
 
 const UNITS: [(&str, u64); 15] = [
@@ -62,7 +62,7 @@ pub fn parse_size(text: &str) -> Result<u64, String> {
     }
     let fraction: f64 = number.parse().map_err(|_| wrong())?;
     let bytes = fraction * factor as f64;
-    // 2^63 is exact as a float; beyond it a conversion would saturate without a word.
+    // 2^63 is exact as a float; beyond it a conversion would saturate silently.
     if !(0.0..9_223_372_036_854_775_808.0).contains(&bytes) {
         return Err(wrong());
     }
@@ -122,7 +122,7 @@ pub fn parse_ms<T: TryFrom<u64>>(text: &str) -> Result<T, String> {
 /// Parses a length of time that must have a unit, unless it is 0; ms. Other queues count seconds, and others ms.
 ///
 /// # Errors
-/// A sentence for the user when it is none.
+/// A message for the user if the text is invalid.
 pub fn parse_with_unit(text: &str) -> Result<u64, String> {
     match number::plain(text, true)? {
         Some(bare) if bare != "0" => Err(format!(
@@ -135,9 +135,9 @@ pub fn parse_with_unit(text: &str) -> Result<u64, String> {
 /// Rewrites a retry backoff in the notation that nodes take.
 ///
 /// # Errors
-/// A sentence for the user when it is none.
+/// A message for the user if the text is invalid.
 pub fn plain_backoff(text: &str) -> Result<String, String> {
-    // After a third point, the longest wait would be read as a fraction.
+    // With three dots, the third would otherwise be parsed as the maximum's decimal point.
     let mark = if text.contains("...") { "..." } else { ".." };
     let ends: Result<Vec<_>, _> = text.split(mark).map(lengths::with_units).collect();
     let plain = ends?.join(mark);
@@ -147,7 +147,7 @@ pub fn plain_backoff(text: &str) -> Result<String, String> {
 /// Parses the number of a field or setting, whose name ends in its unit.
 ///
 /// # Errors
-/// A sentence for the user when it is none.
+/// A message for the user if the text is invalid.
 pub fn parse_named(name: &str, text: &str) -> Result<u64, String> {
     if let Ok(whole) = text.parse() {
         return Ok(whole);
@@ -166,7 +166,7 @@ pub fn parse_named(name: &str, text: &str) -> Result<u64, String> {
 /// Parses a length of time with a unit, or a number of seconds.
 ///
 /// # Errors
-/// A sentence for the user when it is none.
+/// A message for the user if the text is invalid.
 pub fn parse_seconds(text: &str) -> Result<std::time::Duration, String> {
     let ms = match number::plain(text, true)? {
         Some(seconds) => parse_ms(&format!("{seconds}s")),
@@ -195,7 +195,7 @@ pub fn size(bytes: u64) -> String {
     }
 }
 
-/// Bytes a second, over all of the time.
+/// The average rate in bytes per second.
 #[must_use]
 pub fn per_second(bytes: u64, took: std::time::Duration) -> u64 {
     (bytes as f64 / took.as_secs_f64().max(0.001)) as u64

@@ -1,7 +1,7 @@
-//! Points in time as people write them.
+//! Parses user-typed timestamps and ages.
 //!
-//! What this file keeps true: a bare number counts from 1970, in seconds or ms, which differ by their digits; a
-//! number with a unit is an age, and a date carries its `Z` or offset: nobody's time zone is assumed.
+//! Invariants: a bare number counts from 1970, in seconds or ms, which differ by their digits; a number with a unit is
+//! an age, and a date carries its `Z` or offset: nobody's time zone is assumed.
 
 use crate::names::shown;
 use crate::typed::number;
@@ -51,7 +51,7 @@ pub fn parse_due(text: &str) -> Result<u64, String> {
     })
 }
 
-/// Names what is wrong with a text that is no time.
+/// The error message for text that is not a valid time.
 fn refusal(text: &str, forms: &str) -> String {
     let is_day = |format| NaiveDate::parse_from_str(text, format).is_ok();
     let cause = if number::rounded(text, 0).is_ok_and(|number| number >= SECONDS.end * 1_000) {
@@ -79,7 +79,7 @@ fn parse_at(text: &str, now: u64) -> Option<u64> {
             true => number::rounded(&format!("{digits}e3"), 0).ok()?,
             false => number,
         };
-        // Microseconds and nanoseconds would find nothing, in silence.
+        // Refuse microseconds and nanoseconds, which would silently match no record.
         return (ms < SECONDS.end * 1_000).then_some(ms);
     }
     if let Ok(age) = crate::units::parse_ms(text) {

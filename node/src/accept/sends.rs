@@ -1,7 +1,8 @@
-//! The small answers of one turn leave in one system call, for all connections of an executor.
+//! Batches the small responses of all connections of an executor into one system call.
 //!
 //! A small write is buffered, and its flush yields once. The first connection that runs again sends the buffers of all
-//! through a ring. The ring only saves work: each connection writes by itself what is left, and finds its own errors.
+//! through an io_uring. The ring only saves work: each connection writes by itself what is left, and finds its own
+//! errors.
 //!
 //! Invariants: a connection's bytes leave in order and once; the ring never waits for a peer, and is empty between batches.
 
@@ -32,7 +33,7 @@ fn warn(error: &io::Error) {
     tracing::warn!(%error, "answers are sent one by one");
 }
 
-/// The socket is open for as long as there are bytes.
+/// A connection's buffered output. Its socket stays open while the buffer is not empty.
 struct Unsent {
     socket: RawFd,
     bytes: RefCell<Vec<u8>>,
@@ -103,7 +104,7 @@ impl<S: AsRawFd> Batched<S> {
 }
 
 impl<S: AsyncWrite + Unpin> Batched<S> {
-    /// Takes all pieces or none.
+    /// Buffers all of the slices, or none of them.
     fn buffer(&self, pieces: &[IoSlice<'_>]) -> Option<usize> {
         let len: usize = pieces.iter().map(|piece| piece.len()).sum();
         let mut bytes = self.unsent.bytes.borrow_mut();
@@ -147,7 +148,7 @@ impl<S> Drop for Batched<S> {
     fn drop(&mut self) {
         let bytes = self.unsent.bytes.take();
         if !bytes.is_empty() {
-            // A connection that is cut still gets the answer that says why, if its socket has room.
+            // A connection that the node closes still gets its final error response, if the socket buffer has room.
             let _ = send(self.unsent.socket, &bytes, FLAGS);
         }
     }

@@ -1,6 +1,6 @@
 //! Topics as the queues of SQS: making them, reading and changing their attributes, and counting their records.
 //!
-//! Invariants: a change is computed from confirmed metadata, and again if another has come between.
+//! Invariants: a change is computed from leader-confirmed metadata, and is recomputed after a concurrent change.
 
 use super::Api;
 use crate::clock::{mono_ms, wall_ms};
@@ -23,17 +23,17 @@ use narad_wire::rpc::Share;
 use narad_wire::view::{PartitionView, PurgeView};
 use std::sync::Arc;
 
-/// Attempts of one change. Each that fails has lost to another change of the same queue.
+/// Most attempts at one attribute change. An attempt fails when it conflicts with a concurrent change of the queue.
 pub(super) const ATTEMPTS_MAX: usize = 64;
 
-/// A queue's unfinished records, as far as their owners have answered.
+/// Counts of an SQS queue's unacked records, summed over the partitions whose owners responded.
 #[derive(Default)]
 pub(crate) struct Counts {
-    /// They are due.
+    /// Records that can be delivered now.
     pub(crate) visible: u64,
-    /// They are leased, or wait for a retry.
+    /// Records that are leased or wait for a retry.
     pub(crate) hidden: u64,
-    /// They wait for their own due time.
+    /// Records whose producer-set delay has not elapsed.
     pub(crate) delayed: u64,
     /// The partitions that are not counted.
     pub(super) unknown: Vec<PartitionView>,
@@ -41,7 +41,7 @@ pub(crate) struct Counts {
     pub(super) partitions: Vec<PartitionView>,
 }
 
-/// The command that gives a topic this queue and these settings.
+/// Builds the Raft command that sets a topic's SQS attributes and settings.
 pub(super) fn edit_command(topic: &Topic, queue: Queue, wanted: &TopicSettings) -> Command {
     let change = Command::AlterWithoutDeadLetter {
         topic: topic.id,
@@ -64,7 +64,7 @@ pub(super) const fn has_lost(reply: &Reply) -> bool {
 }
 
 impl Api {
-    /// A topic, for a caller who may do this with it.
+    /// Looks up a topic, and authorises the caller for the operation on it.
     pub(crate) async fn queue(
         &self,
         operation: Operation,
@@ -81,7 +81,7 @@ impl Api {
         lookup(self.ctx(), name).await
     }
 
-    /// The first names after `after`, of the topics that the caller sees and wants.
+    /// One page of topic names after `after`, limited to topics that the caller may see and that pass the filter.
     pub(crate) async fn queue_names(
         &self,
         after: &str,
@@ -113,7 +113,7 @@ impl Api {
             },
         ) = (draft.partitions(), draft);
         let _permit = self.enter(Operation::CreateTopic, name.as_str()).await?;
-        // Workers make their queues at every start, which needs no entry in the log.
+        // Workers create their queues at every start. An existing queue needs no Raft log entry.
         self.catch_up().await?;
         if let Some(topic) = self.ctx().state().topic_by_name(&name) {
             return Ok(Some(topic.clone()));
@@ -172,7 +172,7 @@ impl Api {
         Err(faults::busy("the number of changes to this queue").into())
     }
 
-    /// Lets a record arrive that was just produced through this shard, so that a poll which does not wait finds it.
+    /// Waits for records just produced through this shard to reach their owners, so that a short poll finds them.
     pub(crate) async fn await_own_records(&self, topic: &Topic) {
         self.shard()
             .await_accepted(topic.id, None, ACCEPTED_WAIT_MS)
@@ -192,7 +192,7 @@ impl Api {
                 Ok::<(), WireFault>(())
             };
             self.alter_queue(name, clear).await?;
-            // What is sent after the answer must have a later time.
+            // Records sent after the response must get a later timestamp than the purge.
             pause(1).await;
         }
         Ok(self.purge(name, false, false).await?.view)
@@ -245,7 +245,8 @@ impl Api {
         Ok((counts, awaited))
     }
 
-    /// The message id of the record that a repeat was dropped for. `None` if that has been deleted since.
+    /// The message id of the original record that a duplicate was dropped for. `None` if the original has been
+    /// deleted.
     pub(crate) async fn first_copys_id(
         &self,
         name: &str,

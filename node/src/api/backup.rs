@@ -26,11 +26,11 @@ pub(crate) struct Backup {
     api: Api,
     began: Arc<MetaState>,
     parts: Cell<Option<(Copying, Vec<BackupHold>)>>,
-    /// Keeps moves away until the caller lets go, when the other nodes are done too.
+    /// Guards that block partition moves until the caller drops the backup, after all nodes have finished.
     holds: RefCell<Vec<Box<dyn std::any::Any>>>,
 }
 
-/// Runs file work on a thread of its own, which can ask whether anybody still waits for it.
+/// Runs blocking file work on its own thread. The work can check whether its caller still waits.
 async fn on_thread<T: Send + 'static>(
     work: impl FnOnce(&dyn Fn() -> bool) -> io::Result<T> + Send + 'static,
 ) -> Result<T, WireFault> {
@@ -90,7 +90,7 @@ impl Api {
                 .map(async |shard| shard.ask(|answer| UpkeepRequest::Hold { answer }).await?),
         )
         .await?;
-        // A move may have opened its session before the hold.
+        // A move may have opened its copy session before the backup blocked moves.
         let began = settled()?;
         self.audit(serde_json::json!({ "command": "backup", "dir": dir }));
         let (from, to) = (ctx.config.data_dir.clone(), dir.join(ctx.id.as_str()));

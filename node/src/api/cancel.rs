@@ -85,7 +85,8 @@ impl Api {
         self.cancel_at_owner(&topic, partition, &what).await
     }
 
-    /// Waits out a freeze, a handover and the reading of the ids, for a bounded time.
+    /// Sends the cancel to the partition's owner. Retries for a bounded time during a freeze, a handover or the
+    /// loading of dedup ids.
     async fn cancel_at_owner(
         &self,
         topic: &Topic,
@@ -114,7 +115,7 @@ impl Api {
                 fault.code,
                 ErrorCode::Frozen | ErrorCode::NotOwner | ErrorCode::Unavailable
             );
-            // A detail names a cause that lasts.
+            // An error with a detail is permanent, so it is not retried.
             if !may_pass || (fault.code == ErrorCode::Unavailable && !fault.detail.is_empty()) {
                 return Err(fault);
             }

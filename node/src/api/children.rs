@@ -15,7 +15,8 @@ use narad_wire::error::{ErrorCode, WireFault};
 use narad_wire::view::{Attach, AttachedView, PartitionView, TopicView};
 use std::time::Duration;
 
-/// The first child of a topic that only feeds would make the records before its beginning count as acked.
+/// Refuses to attach a first child to a feed-only topic if waiting records before the child's start would count as
+/// acked.
 fn refuse_to_skip_waiting(parent: &TopicView) -> Result<(), WireFault> {
     let is_empty = |one: &PartitionView| one.known && one.waiting() + one.backlog.in_flight == 0;
     if parent.partitions.iter().all(is_empty) {
@@ -75,7 +76,7 @@ impl Api {
         .await
     }
 
-    /// With `parent`, only from that topic.
+    /// Detaches a child topic. If `parent` is given, the child must be attached to that topic.
     pub(crate) async fn detach_child(
         &self,
         name: &str,
@@ -116,7 +117,7 @@ impl Api {
             .ok_or_else(unattached)
     }
 
-    /// Grows a topic to so many partitions.
+    /// Increases a topic's partition count.
     pub(crate) async fn grow_topic(
         &self,
         name: &str,
@@ -149,7 +150,8 @@ impl Api {
         Err(fault.hint("upgrade the members that hold back fan_out in narad cluster members"))
     }
 
-    /// Asks the parent's owners for their tails and proposes the command; again if a partition changes hands meanwhile.
+    /// Fetches the end offsets of the parent's partitions and proposes the attach. Retries if an owner changes
+    /// meanwhile.
     async fn attach(
         &self,
         name: &str,
@@ -188,7 +190,8 @@ impl Api {
             {
                 refuse_to_skip_waiting(described)?;
             }
-            // Owners that did not answer go by this time, and would skip records if it were ahead.
+            // Owners that did not respond start the child at this time, and would skip records if it were in the
+            // future.
             let Some(at) = ctx.clock.now().or_else(|| all_answered.then(wall_ms)) else {
                 let fault = WireFault::new(
                     ErrorCode::Unavailable,

@@ -1,4 +1,4 @@
-//! Lets a question that meets a partition between two owners go on at the new one.
+//! Retries a read request at the new owner when its partition is in the middle of a move.
 //!
 //! Invariants: only a move makes a call wait here, and for a bounded time.
 
@@ -22,7 +22,7 @@ pub(super) fn is_changing_owner(state: &MetaState, key: PartitionKey) -> bool {
     })
 }
 
-/// Asks again while one of the partitions that an answer `lacks` is changing its owner.
+/// Retries a request while a partition that the response `lacks` is changing its owner.
 pub(super) async fn past_moves<T>(
     ctx: &NodeContext,
     ask: impl AsyncFn() -> T,
@@ -34,7 +34,7 @@ pub(super) async fn past_moves<T>(
         let answer = ask().await;
         let now = ctx.state();
         let is_changing = |key| is_changing_owner(&before, key) || is_changing_owner(&now, key);
-        // An owner that has let the question time out would do so again.
+        // Do not retry after a timeout: that owner would time out again.
         if !lacks(&answer).into_iter().any(is_changing)
             || asked.elapsed() >= Duration::from_millis(PEER_STATS_MS)
             || began.elapsed() >= Duration::from_millis(OPEN_WAIT_MS)
@@ -45,7 +45,7 @@ pub(super) async fn past_moves<T>(
     }
 }
 
-/// Reads at the owner of the partition. With `local_only`, following it is left to the caller.
+/// Reads records at the partition's owner. With `local_only`, the caller must itself retry after a move.
 pub(super) async fn replay(
     shard: &Shard,
     name: &str,

@@ -18,10 +18,10 @@ use std::rc::Rc;
 use std::sync::Arc;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-/// Topics that a connection is known to have produced to. One with more is not short-lived.
+/// Most topics for which a connection remembers having produced. A connection with more is not short-lived.
 const TOPICS_MAX: usize = 16;
 
-/// The bounds of one connection.
+/// Limits the concurrent calls, long polls and response memory of one connection.
 #[derive(Clone)]
 pub(crate) struct Gate {
     calls: Arc<Semaphore>,
@@ -137,7 +137,7 @@ impl Gate {
         })
     }
 
-    /// Takes a permit for a consumer that parks.
+    /// Takes a permit for a long poll.
     ///
     /// # Errors
     /// `busy` when too many are parked already.

@@ -1,4 +1,4 @@
-//! Who holds what: a topic's consumers, and its unfinished records with their counts and times.
+//! Lists a topic's consumers, and its unacked records with their delivery counts and times.
 
 use super::following::replay;
 use super::queues::Missing;
@@ -26,11 +26,12 @@ use std::time::{Duration, Instant};
 
 /// Most consumers of one answer.
 const CONSUMERS_LISTED_MAX: usize = 1_000;
-/// A list of jobs ends early after so long, since records far apart cost a read each.
+/// Time limit for reading the records of a job list, since records far apart cost one read each.
 const READING: Duration = Duration::from_secs(1);
 
 impl Api {
-    /// The holder that this caller is under a name. It is noted, unless `only` is another one.
+    /// Returns the lease holder id for this caller and consumer name. Records the consumer as active, unless `only` is
+    /// a different id.
     pub(super) fn note_consumer(
         &self,
         topic: TopicId,
@@ -70,7 +71,7 @@ impl Api {
     /// Notes a consumer that has extended its own lease. After a restart that may be its only call for a long time.
     pub(super) fn note_extension(&self, topic: &str, name: &str, lease: &LeaseRef) {
         if let Ok(topic) = topic_of(&self.ctx().state(), topic) {
-            // A name that is refused has no leases.
+            // An invalid consumer name cannot hold leases, so the error is ignored.
             drop(self.note_consumer(topic.id, name, Some(Holder::of(lease.nonce))));
         }
     }
@@ -91,7 +92,7 @@ impl Api {
         Ok((permits, topic))
     }
 
-    /// Every member is asked, since a consumer may call at any.
+    /// Collects recent consumer activity from every member, since a consumer may call any node.
     async fn sightings(
         &self,
         topic: &Arc<Topic>,
@@ -176,7 +177,7 @@ impl Api {
         };
         let (state, max) = (query.state, (query.max_records as usize).clamp(1, JOBS_MAX));
         let wanted = |index| (from.0..=last).contains(&index);
-        // One more than is listed tells whether more follow.
+        // Request one extra job to detect whether there is another page.
         let order = Order::Jobs {
             state,
             from,
@@ -253,7 +254,7 @@ impl Api {
                 .max(1);
             for (offset, record) in batch.records {
                 bytes += record.bytes();
-                // A copy lets go of the frame that the record was read with.
+                // Copying the record frees the whole frame that it was read from.
                 let job = run.get(offset.0.wrapping_sub(first.offset.0) as usize);
                 read.extend(job.map(|(_, job)| (partition, *job, record.to_record().into())));
             }

@@ -11,7 +11,7 @@ use std::collections::BTreeSet;
 
 /// The user of an access key.
 pub(crate) struct KeyHolder {
-    /// It may make only calls whose signatures have been checked with `secret`.
+    /// The user's session. Use it only for calls whose signatures were verified with `secret`.
     pub(crate) session: Api,
     pub(crate) secret: Secret,
 }
@@ -34,8 +34,8 @@ impl Api {
         Ok((self.user_now(name)?, key))
     }
 
-    /// Finds the user of a key, and charges the connection to that user. A signature covers the body, so the
-    /// key's id, which has 85 random bits, is all that can earn the memory for reading it. With `ask_leader`, a key
+    /// Finds the user of a key, and charges the connection to that user. A signature covers the body, so the key's id,
+    /// which has 85 random bits, is the only credential available before the body is read. With `ask_leader`, a key
     /// that was just made through another node is found too.
     pub(crate) async fn key_holder(
         &self,

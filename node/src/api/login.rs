@@ -1,4 +1,4 @@
-//! From a password or token to a session.
+//! Login: verifies a password or token and creates a session.
 
 use super::Api;
 use crate::security::{audit, secrets};
@@ -40,7 +40,7 @@ impl Api {
             .map(drop)
     }
 
-    /// Checks a secret, and reports a refusal.
+    /// Verifies a password or token, and audits a failure.
     async fn prove(&self, name: &str, secret: &str) -> Result<Principal, WireFault> {
         let _permit = self.enter(Operation::Greet, "").await?;
         let proved = self.try_secret(name, secret).await;
@@ -65,7 +65,7 @@ impl Api {
     }
 
     async fn try_secret(&self, name: &str, secret: &str) -> Result<Principal, WireFault> {
-        // The session that is being made counts already.
+        // The reference count already includes the new session.
         if self.attempts.get() >= ATTEMPTS_MAX
             || Rc::strong_count(&self.attempts) > SESSIONS_MAX + 1
         {

@@ -1,8 +1,7 @@
-//! Moves: all running and latest finished ones, and an operator's own.
+//! Lists running and recently finished partition moves, and starts or cancels manual ones.
 //!
-//! What this file keeps true: a move is shown even when its target cannot be asked, from the
-//! metadata alone; an operator's move names the state it was decided on, so that it cannot undo
-//! what happened since.
+//! Invariants: a move is shown even when its target cannot be asked, from the metadata alone; an operator's move names
+//! the state it was decided on, so that it cannot undo what happened since.
 
 use crate::context::NodeContext;
 use crate::faults;
@@ -60,7 +59,7 @@ async fn all(shard: &Rc<Shard>) -> MovesView {
     all
 }
 
-/// Moves that the metadata knows and no target told: it is dead, unreachable, or has not begun.
+/// Adds moves that are in the metadata but whose target did not report them: it is dead, unreachable or has not begun.
 fn add_untold(state: &MetaState, all: &mut MovesView) {
     let told: HashSet<u64> = all.moves.iter().map(|one| one.move_id).collect();
     for (key, assignment) in state.assignments() {
@@ -102,7 +101,7 @@ struct Named {
     assignment: Assignment,
 }
 
-/// The partition that an operator names, as it is after a barrier.
+/// Looks up the partition that an operator names, after a Raft read barrier.
 async fn named(ctx: &NodeContext, topic: &str, partition: u32) -> Result<Named, WireFault> {
     ctx.barrier().await?;
     let state = ctx.state();
@@ -167,7 +166,8 @@ fn may_begin(named: &Named, topic: &str, target: &NodeId) -> Result<(), WireFaul
     Ok(())
 }
 
-/// The answer when the planner, the end of a move or another operator was faster. `None` for other refusals.
+/// The error for a command that lost a race with the planner, a finishing move or another operator. `None` for other
+/// refusals.
 fn overtaken(
     state: &MetaState,
     topic: &str,
@@ -233,7 +233,7 @@ impl super::Api {
         }
     }
 
-    /// Ends a running move without a flip. A recorded handoff is cancelled first.
+    /// Ends a running move without changing the owner. A recorded handoff is cancelled first.
     pub(crate) async fn cancel_move(&self, topic: &str, partition: u32) -> Result<(), WireFault> {
         let _permit = self.enter(Operation::Order, "").await?;
         let ctx = self.ctx();
@@ -248,7 +248,7 @@ impl super::Api {
         };
         if let Some(handoff_id) = target.handoff {
             let command = Command::CancelHandoff { key, handoff_id };
-            // Refused: it is over already, one way or the other; the next command tells which.
+            // A refusal means that the handoff has already ended. The next command's result shows how.
             self.propose(command).await?;
         }
         let command = Command::ClearTarget {

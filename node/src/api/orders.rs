@@ -1,4 +1,4 @@
-//! Operators' orders and the views that go with them. Moves by hand are in [`super::moves`].
+//! Operator commands for the cluster, and their status views. Manual moves are in [`super::moves`].
 
 use super::Api;
 use crate::control::pacing::UNLIMITED;
@@ -11,7 +11,7 @@ use narad_core::meta::{Command, Refusal, Reply};
 use narad_wire::client::{LossView, MembersView, PlanView};
 use narad_wire::error::WireFault;
 
-/// The limit on copies: bytes/s (0: no fixed limit) and whether it is adaptive.
+/// The rate limit on partition copies: bytes/s (0: no fixed limit) and whether it is adaptive.
 pub(crate) type Limit = (u64, bool);
 
 impl Api {
@@ -63,7 +63,7 @@ impl Api {
         Ok(())
     }
 
-    /// Reads the limit on copies, after setting it if one is given.
+    /// Reads the rate limit on partition copies, after setting it if one is given.
     pub(crate) async fn throttle(&self, set: Option<Limit>) -> Result<Limit, WireFault> {
         let _permit = self
             .enter(set.map_or(Operation::Look, |_| Operation::Order), "")
@@ -94,7 +94,7 @@ impl Api {
         Ok(self.ctx().state().rebalance_paused)
     }
 
-    /// What giving up a dead node would lose, as the leader sees it.
+    /// The data that would be lost by forgetting a dead node, according to the leader.
     pub(crate) async fn loss(&self, id: &NodeId) -> Result<LossView, WireFault> {
         let _permit = self.enter(Operation::Look, "").await?;
         Ok(self.screen_loss(self.ask_loss(id.clone()).await?))
@@ -105,7 +105,7 @@ impl Api {
         self.ctx().control.ask(request).await?
     }
 
-    /// Gives a dead node up. With `deaths`, only if it was not heard since that loss was listed.
+    /// Forgets a dead node permanently. With `deaths`, only if the node has not been alive since that loss report.
     pub(crate) async fn forget(
         &self,
         id: &NodeId,
@@ -143,7 +143,7 @@ impl Api {
         })
     }
 
-    /// Trusts this node's clock again after a leap, and answers its time.
+    /// Trusts this node's wall clock again after a jump, and returns its time.
     pub(crate) async fn confirm_clock(&self) -> Result<WallMs, WireFault> {
         let _permit = self.enter(Operation::Order, "").await?;
         self.audit(serde_json::json!({ "command": "confirm_clock" }));

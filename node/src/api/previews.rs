@@ -1,4 +1,5 @@
-//! What deleting or detaching a topic would touch. A preview is refused where the change would be.
+//! Dry runs of deleting or detaching a topic, which list the affected topics. They are refused whenever the change
+//! would be.
 
 use super::Api;
 use crate::faults;
@@ -11,7 +12,7 @@ use narad_wire::error::WireFault;
 use narad_wire::view::{TopicView, TouchView};
 
 impl Api {
-    /// What [`Self::delete_topic`] would touch.
+    /// The topics that [`Self::delete_topic`] would affect.
     pub(crate) async fn preview_delete(&self, name: &str) -> Result<Vec<TouchView>, WireFault> {
         let _permit = self.enter(Operation::ChangeTopic, name).await?;
         self.ctx().barrier().await?;
@@ -24,7 +25,7 @@ impl Api {
         Ok(self.screen_touches(TouchView::of_delete(named(&topics, name)?, &topics)))
     }
 
-    /// What [`Self::detach_child`] would touch.
+    /// The topics that [`Self::detach_child`] would affect.
     pub(crate) async fn preview_detach(
         &self,
         name: &str,
@@ -39,7 +40,8 @@ impl Api {
     }
 }
 
-/// A topic, its parent, its dead-letter topic, and the sources of itself and of that.
+/// A topic, its parent, its dead-letter topic, and the topics that send dead letters to it or to its dead-letter
+/// topic.
 fn related(state: &MetaState, topic: &Topic) -> Vec<TopicId> {
     let dead_letter = topic.settings.dead_letter.as_ref();
     let is_related = |other: &Topic| {

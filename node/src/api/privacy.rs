@@ -1,4 +1,4 @@
-//! What a caller is shown of other people's topics under `private_topics`.
+//! Under `private_topics`, removes from responses the names of topics on which the caller has no grant.
 //!
 //! Invariants: a topic's name reaches only nodes, and users with a grant on that name. Counts over all topics stay.
 
@@ -23,7 +23,7 @@ impl Api {
         names.all(|name| state.names.get(name).is_none() || self.sees(name))
     }
 
-    /// A sentence without the names of hidden topics.
+    /// Redacts the names of hidden topics from a message.
     pub(crate) fn screen_text(&self, text: &str) -> String {
         let shown = |word| {
             if self.may_read(word) {
@@ -49,7 +49,7 @@ impl Api {
         fault
     }
 
-    /// A topic without the names of its hidden relatives.
+    /// Redacts the names of related topics that are hidden from the caller.
     pub(super) fn screen_topic(&self, mut topic: TopicView) -> TopicView {
         topic.children.retain(|child| self.sees(&child.name));
         let relatives = [

@@ -1,7 +1,7 @@
-//! An operator's orders to a queue: purge, pause, and settling one record.
+//! Operator commands for a queue: purge, pause, and settling a single record.
 //!
-//! Invariants: a purge reads each log's end after the ingress WALs have delivered, and acks only below it; a node that
-//! has not done its part is named.
+//! Invariants: a purge reads each log's end after the ingress WALs have delivered, and acks only below it; the
+//! response lists every node that did not execute the command.
 
 use super::Api;
 use super::following::{is_changing_owner, past_moves};
@@ -32,14 +32,14 @@ const AGAIN_MS: u64 = RECONCILE_RETRY_MS / 10;
 /// The outcome of a purge.
 pub(crate) struct Purged {
     pub(crate) view: PurgeView,
-    /// Repeats of purged records may still be dropped.
+    /// Whether the dedup ids of purged records may still cause new records to be dropped as duplicates.
     pub(crate) ids_still_count: bool,
 }
 
-/// Each partition's epoch and end.
+/// Each partition's epoch and end offset.
 type Ends = BTreeMap<PartitionIndex, (Epoch, Offset)>;
 
-/// The nodes that have not done their part, with the first reason of each.
+/// The nodes that did not execute a command, each with its first error.
 #[derive(Default)]
 pub(super) struct Missing(BTreeMap<NodeId, String>);
 
@@ -56,7 +56,7 @@ impl Missing {
             .or_insert_with(|| reason.to_string());
     }
 
-    /// Names the nodes whose disks may still hand over records, after a forced promotion.
+    /// Adds the nodes whose disks may still hold records to salvage after a forced promotion.
     fn add_unsalvaged(&mut self, topic: &Topic) {
         for (index, one) in topic.partitions.iter().enumerate() {
             for ended in one
@@ -113,7 +113,7 @@ fn owners(topic: &Topic) -> BTreeSet<NodeId> {
 }
 
 impl Api {
-    /// Gives an order to one node.
+    /// Sends a queue command to one node.
     pub(super) async fn order_at(
         &self,
         node: &NodeId,
@@ -143,7 +143,7 @@ impl Api {
         }
     }
 
-    /// Gives an order to some nodes at once, and merges what they answer.
+    /// Sends a queue command to several nodes concurrently, and merges their responses.
     async fn order_all(
         &self,
         nodes: impl IntoIterator<Item = NodeId>,
@@ -174,7 +174,7 @@ impl Api {
         all
     }
 
-    /// Names the owners of the partitions that have a log, are `wanted`, and are not in the outcome.
+    /// Reports as unreached the owners of the partitions that have a log, are `wanted`, and are not in the outcome.
     async fn name_silent(
         &self,
         topic: &Topic,
@@ -190,7 +190,7 @@ impl Api {
         }
     }
 
-    /// Why a partition has taken no order, although its owner has answered.
+    /// Why a partition did not execute a command although its owner responded.
     async fn why_silent(&self, topic: &Topic, index: PartitionIndex) -> String {
         let described = self
             .shard()
@@ -208,7 +208,8 @@ impl Api {
         }
     }
 
-    /// Asks the owners of the `wanted` partitions, and `others`. It follows partitions that move meanwhile.
+    /// Sends a command to the owners of the `wanted` partitions and to `others`. Retries for partitions that move
+    /// meanwhile.
     pub(super) async fn ask_owners(
         &self,
         topic: &Arc<Topic>,
@@ -259,7 +260,7 @@ impl Api {
         Ok(topic)
     }
 
-    /// Acks every record that was acknowledged before. A dry run counts them.
+    /// Acks every record that was confirmed to its producer before this call. A dry run only counts them.
     pub(crate) async fn purge(
         &self,
         name: &str,
@@ -327,7 +328,7 @@ impl Api {
             topic: topic.id,
             purged: purged.collect(),
         };
-        // A client repeats a call that has had no effect, and this one has had one.
+        // The purge has already taken effect, so the error must not be one that clients retry.
         self.change(command).await.map_err(|fault| {
             let message = format!(
                 "the records are purged, but their ids may still count: {}",
@@ -339,7 +340,8 @@ impl Api {
         self.await_owners(topic, missing).await
     }
 
-    /// Waits until the owners follow the metadata that is applied here. A later flip comes behind that in the log.
+    /// Waits until the partition owners have applied this node's metadata. Any later change of owner follows it in the
+    /// Raft log.
     async fn await_owners(&self, topic: &Topic, missing: &mut Missing) -> Result<(), WireFault> {
         let round = async |now: &Topic, outcome: &mut Outcome, missing: &mut Missing| {
             outcome.merge(
@@ -403,7 +405,7 @@ impl Api {
         ends
     }
 
-    /// Stops or resumes deliveries. The answer waits until the owners follow.
+    /// Stops or resumes deliveries. Returns once the partition owners have applied the change.
     pub(crate) async fn pause_topic(
         &self,
         name: &str,
@@ -457,7 +459,7 @@ impl Api {
         self.settle_at_owner(&topic, place, action, by).await
     }
 
-    /// Gives an order about one record to its partition's owner, and again to the next if the partition moves.
+    /// Sends a command for one record to its partition's owner, and retries at the new owner after a move.
     async fn settle_at_owner(
         &self,
         topic: &Topic,
@@ -466,7 +468,7 @@ impl Api {
         by: String,
     ) -> Result<(), WireFault> {
         let (index, what) = (place.0, Order::Settle { place, action, by });
-        // A former owner has carried it out, and hands the change over with its lease table.
+        // Set if a former owner executed the command. The change then reaches the new owner with the lease table.
         let was_begun = Cell::new(false);
         let give = async || {
             let owner = self

@@ -1,6 +1,6 @@
 //! Produce, consume, settle and replay.
 //!
-//! A waiting call is charged to its caller, in place of the message that it came in.
+//! While a call waits, its memory is charged to the caller instead of the request message's.
 
 use super::Api;
 use super::gate::LargeAnswer;
@@ -39,7 +39,7 @@ use std::time::{Duration, Instant};
 /// A consume call. Its sizes and its wait are clamped to their limits.
 pub(crate) struct Consume {
     pub(crate) topic: String,
-    /// What the caller calls itself.
+    /// The consumer name that the client chose.
     pub(crate) consumer: String,
     pub(crate) wait_ms: u32,
     /// The topic's id is filled in here, and so is the holder, unless a node relays the call.
@@ -100,7 +100,7 @@ impl Api {
                     .caller
                     .is_granted(self.ctx(), Operation::ChangeTopic, topic)
         };
-        // A redrive puts dead letters back at the end of their own topic, with their stories.
+        // A redrive puts dead letters back at the end of their own topic, with their dead-letter headers.
         let may_requeue = || {
             self.caller
                 .is_granted(self.ctx(), Operation::Consume, topic)
@@ -121,7 +121,7 @@ impl Api {
         if terms.named.is_none() && self.gate.is_new_to(topic) {
             shard.end_turn(topic);
         }
-        // What another node forwards was accepted there.
+        // Records that another node forwards have passed the quota check there.
         if terms.hops == 0 || self.caller.who.user().is_some() {
             check_quota(&shard.state(), topic)?;
         }
@@ -137,7 +137,7 @@ impl Api {
             let leased = self.lease(request, began).await?;
             Ok(leased.renewed(self.shard(), began, visibility_ms).await)
         };
-        // A parked poll would keep a stopping node from saying goodbye.
+        // A long poll must not delay closing the connection at shutdown.
         let leased = match select(pin!(leasing), pin!(self.line.closing())).await {
             Either::Left((leased, _)) => leased,
             Either::Right(_) => Err(faults::shutting_down()),
@@ -164,7 +164,7 @@ impl Api {
             );
             return Err(fault.hint("ask again").retry_after_ms(STALE_WINDOW_MS));
         }
-        // A parked consumer has reserved nothing.
+        // A long poll has reserved no memory for its response.
         if self.line.owed() >= LEASES_OWED_MAX || self.line.try_take(Share::Answers, 0).is_none() {
             return Err(faults::busy("this connection's room for unread answers"));
         }
@@ -232,7 +232,7 @@ impl Api {
             consumers::local_now(&shard, spec, caller).await
         })
         .await;
-        // Records that cannot be read are an error only where no others come.
+        // Unreadable records cause an error only if no other records can be delivered.
         if !(leased.as_ref()).map_or_else(is_unreadable, |got| got.records.is_empty()) {
             return leased;
         }
@@ -255,7 +255,7 @@ impl Api {
         }
     }
 
-    /// The topic's settings, for a consumer that leaves a time to them.
+    /// The topic's settings, for a consumer that uses the default visibility timeout or backoff.
     pub(crate) async fn lease_settings(&self, topic: &str) -> Result<TopicSettings, WireFault> {
         let _permit = self.enter(Operation::Consume, topic).await?;
         Ok(lookup(self.ctx(), topic).await?.settings.clone())

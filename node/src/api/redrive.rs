@@ -1,6 +1,7 @@
 //! Starts, lists and cancels the redrives that the cluster runs itself.
 //!
-//! One that HTTP starts passes over the records that cannot go, and reports them. A move task of SQS waits for them or fails.
+//! A redrive started over HTTP skips and reports records that cannot be moved. An SQS move task waits for them or
+//! fails.
 
 mod batch;
 mod leftovers;
@@ -101,7 +102,7 @@ impl Api {
         Ok(queue.map_or_else(Vec::new, |queue| queue.redrives.clone()))
     }
 
-    /// Has the active redrive stop, if it has this `id` or none is given, and returns it.
+    /// Cancels and returns the active redrive. If `id` is given, it must match.
     pub(crate) async fn cancel_redrive(
         &self,
         name: &str,
@@ -119,7 +120,7 @@ impl Api {
             .await
     }
 
-    /// A topic as it is now, for a caller who may take its records.
+    /// Looks up the current dead-letter topic, and checks that the caller may consume it.
     async fn dead_letters(&self, name: &str) -> Result<Arc<Topic>, WireFault> {
         let _permit = self.enter(Operation::Consume, name).await?;
         self.catch_up().await?;
@@ -127,7 +128,7 @@ impl Api {
         lookup(self.ctx(), name).await
     }
 
-    /// A redrive of the records that the topic has now, and why it lacks those of some partitions.
+    /// Prepares a redrive of the topic's current records. Also returns why any partitions are left out.
     async fn survey(
         &self,
         from: &Topic,
@@ -176,7 +177,8 @@ impl Api {
         added.await?.ok_or(taken)
     }
 
-    /// Proposes what `edit` makes of a topic's queue unless it returns `None`, and again if another change has come between.
+    /// Applies `edit` to a topic's queue metadata and proposes the result, unless `edit` returns `None`. Retries on
+    /// conflict.
     async fn edit_redrives<T, F: Future<Output = Result<Reply, WireFault>>>(
         &self,
         id: TopicId,

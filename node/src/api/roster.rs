@@ -1,4 +1,4 @@
-//! The members as clients need them to find another node.
+//! The member list that clients use to discover other nodes.
 
 use super::Api;
 use crate::control::views::registered;
@@ -7,7 +7,8 @@ use narad_wire::client::MembersView;
 use narad_wire::error::WireFault;
 
 impl Api {
-    /// The members in this node's metadata, without figures. Every client asks this often, so the leader is left alone.
+    /// The members in this node's metadata, without statistics. Clients poll this often, so the leader is not
+    /// contacted.
     pub(crate) async fn roster(&self) -> Result<MembersView, WireFault> {
         let _permit = self.enter(Operation::Look, "").await?;
         let state = self.ctx().state();

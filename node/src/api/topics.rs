@@ -25,20 +25,20 @@ use std::collections::{BTreeMap, BTreeSet};
 /// Partitions that one call reads at once. Each may bring a frame of some MiB.
 const READS_AT_ONCE: usize = 8;
 
-/// How much a list tells of each topic.
+/// The level of detail for each topic in a listing.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Detail {
     /// No partitions.
     Settings,
     /// Where the partitions are.
     Placement,
-    /// Also what their owners report.
+    /// Placement, plus the statistics that the partition owners report.
     Figures,
 }
 
 impl Api {
-    /// The topics applied here by name, which may be too few while the node starts. See [`Self::farewell`] for a
-    /// confirmed list.
+    /// The topics in the local metadata, sorted by name. Some may be missing while the node starts. See
+    /// [`Self::farewell`] for a confirmed list.
     pub(crate) async fn topics(&self, detail: Detail) -> Result<Vec<TopicView>, WireFault> {
         let (mut topics, _) = self.page_of_topics(detail, TopicId(0), usize::MAX).await?;
         topics.sort_unstable_by(|one, other| one.name.cmp(&other.name));
@@ -54,7 +54,7 @@ impl Api {
     ) -> Result<(Vec<TopicView>, Option<TopicId>), WireFault> {
         let _permit = self.enter(Operation::Look, "").await?;
         let state = self.ctx().state();
-        // An empty list would pass for lost data.
+        // An empty list during startup would look like data loss.
         if !*self.ctx().confirmed.borrow() && state.names.is_empty() {
             return Err(faults::starting("the topics"));
         }
@@ -92,7 +92,7 @@ impl Api {
             .await
     }
 
-    /// These topics with their figures.
+    /// Describes these topics with their partition statistics.
     pub(super) async fn described(&self, ids: &[TopicId], retention: Retention) -> Vec<TopicView> {
         let _charge = self.room_for(ids, true).await;
         let unknown = |views: &Vec<TopicView>| {
@@ -109,14 +109,15 @@ impl Api {
         past_moves(self.ctx(), describe, unknown).await
     }
 
-    /// Whether a node was removed, and all topics. A barrier comes first because the caller discards records of other topics.
+    /// Returns whether a node was removed, and all topics. Reads after a Raft barrier, because the caller discards
+    /// records of unlisted topics.
     pub(crate) async fn farewell(
         &self,
         node: &NodeId,
         cluster: Option<ClusterId>,
         recovery: Option<RecoveryId>,
     ) -> Result<FarewellView, WireFault> {
-        // A list without some topics would have their records discarded.
+        // The list must be complete, or the caller would discard the records of hidden topics.
         let operation = if self.sees("*") {
             Operation::Locate
         } else {
@@ -186,7 +187,7 @@ impl Api {
             })
     }
 
-    /// Every member must know a setting that is named, and only an administrator sets a quota.
+    /// Checks that every member's release supports these settings, and that only an administrator sets a quota.
     async fn may_name(&self, settings: impl Iterator<Item = Setting>) -> Result<(), WireFault> {
         for setting in settings {
             if setting == Setting::QuotaBytes {
@@ -243,7 +244,7 @@ impl Api {
             .await)
     }
 
-    /// Takes the settings that `change` names from `settings`.
+    /// Changes the topic settings listed in `change` to their values in `settings`.
     pub(crate) async fn alter_topic(
         &self,
         name: &str,
@@ -294,7 +295,7 @@ impl Api {
         self.change(Command::DeleteTopic { topic }).await.map(drop)
     }
 
-    /// A topic with the figures of its partitions, and what `retention` would delete.
+    /// A topic with the statistics of its partitions, and what `retention` would delete.
     pub(crate) async fn topic(
         &self,
         name: &str,

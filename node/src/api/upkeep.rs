@@ -1,4 +1,4 @@
-//! Calls about this very node: its disk space, and its part of a bug report.
+//! Maintenance calls for the local node: freeing disk space, and collecting diagnostics for a bug report.
 
 use super::Api;
 use crate::lookup::{barrier_to_delete, lookup};
@@ -11,11 +11,11 @@ use narad_wire::error::{ErrorCode, WireFault};
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
 
-/// Topics that a full disk's error names.
+/// How many of the largest topics a disk-full error lists.
 const LARGEST_NAMED: usize = 3;
 
 impl Api {
-    /// Deletes the topic's acknowledged records here. Answers their number and bytes.
+    /// Deletes the topic's acknowledged records on this node. Returns their number and bytes.
     pub(crate) async fn trim(&self, name: &str) -> Result<(u64, u64), WireFault> {
         let _permit = self.enter(Operation::ChangeTopic, name).await?;
         // The name may belong to a newer topic by now.
@@ -33,7 +33,7 @@ impl Api {
         Ok(sum)
     }
 
-    /// Adds the way out to the refusals of a full disk.
+    /// Adds a hint on how to free space to disk-full errors.
     pub(super) async fn advise_on_space(&self, placed: &mut [Placed]) {
         let mut full = placed
             .iter_mut()
@@ -60,7 +60,7 @@ impl Api {
             }
             *sizes.entry(name).or_default() += figures.bytes;
         }
-        // A full disk may be a small one.
+        // On a small disk, fewer pinned bytes already matter.
         let is_much = worst.0
             >= PINNED_MUCH_BYTES
                 .min(sizes.values().sum::<u64>() / 4)
@@ -94,7 +94,7 @@ impl Api {
         full.for_each(|fault| fault.hint.push_str(&advice));
     }
 
-    /// None of its parts holds a record or a secret.
+    /// This node's diagnostics for a bug report. They contain no records or secrets.
     pub(crate) async fn node_report(&self) -> Result<Value, WireFault> {
         let _permit = self.enter(Operation::Order, "").await?;
         let ctx = self.ctx();

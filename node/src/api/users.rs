@@ -12,7 +12,7 @@ use narad_wire::error::WireFault;
 use narad_wire::view::UserView;
 use std::collections::BTreeSet;
 
-/// Grants as people write them.
+/// Parses grants from their text form.
 pub(crate) fn grants(
     texts: impl IntoIterator<Item = impl AsRef<str>>,
 ) -> Result<BTreeSet<Grant>, WireFault> {
@@ -57,7 +57,7 @@ impl Api {
         self.user_now(name)
     }
 
-    /// Answers the user, and the token if one was asked for.
+    /// Creates a user. Returns the user, and a token if one was requested.
     pub(crate) async fn add_user(
         &self,
         name: &str,
@@ -71,7 +71,7 @@ impl Api {
         Ok((self.user_now(name)?, token))
     }
 
-    /// `revoke`: `None` revokes all.
+    /// Adds and revokes a user's grants. `None` for `revoke` revokes all.
     pub(crate) async fn change_grants(
         &self,
         name: &str,
@@ -84,7 +84,7 @@ impl Api {
         self.user_now(name)
     }
 
-    /// Answers the token if one was asked for.
+    /// Replaces a user's secret. Returns a token if one was requested.
     pub(crate) async fn set_secret(
         &self,
         name: &str,
@@ -97,7 +97,7 @@ impl Api {
         Ok(token)
     }
 
-    /// 0 lifts the quota.
+    /// Sets a user's partition quota; 0 removes it.
     pub(crate) async fn set_quota(
         &self,
         name: &str,
@@ -111,8 +111,8 @@ impl Api {
         self.user_now(name)
     }
 
-    /// Has a command that makes partitions count against the caller's quota. Without one, the quota of a
-    /// grown topic's creator counts, unless an administrator asks.
+    /// Wraps a command that creates partitions so that they count against the caller's quota. Without one, the quota
+    /// of a grown topic's creator counts, unless an administrator asks.
     pub(super) fn within_quota(&self, command: Command) -> Command {
         if let Command::WithQueue { queue, change } = command {
             let change = Box::new(self.within_quota(*change));
@@ -178,7 +178,7 @@ impl Api {
             .ok_or_else(|| refusal::fault(&Refusal::UnknownUser))
     }
 
-    /// The token, if there is one, and what is stored.
+    /// Returns the new token, if any, and the hash to store.
     async fn protect(
         &self,
         name: &str,
@@ -205,7 +205,7 @@ impl Api {
         // A node that has just started may not know every member yet.
         self.ctx().barrier().await?;
         self.require(Feature::Access).await?;
-        // What is no user's name may be a secret in the wrong place, so it reaches neither Raft nor the audit log.
+        // An unknown user name may be a secret in the wrong place, so it reaches neither Raft nor the audit log.
         match change {
             AccessChange::Created { .. } => {}
             AccessChange::Add { .. } => {

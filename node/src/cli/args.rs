@@ -29,7 +29,7 @@ use std::time::Duration;
 )]
 #[command(arg_required_else_help = true)]
 pub struct Cli {
-    /// What every command takes.
+    /// The global options.
     #[command(flatten)]
     pub global: GlobalArgs,
     /// The command.
@@ -88,7 +88,7 @@ pub enum Command {
     /// Save servers and a login under a name
     #[command(subcommand)]
     Context(super::contexts::ContextCommand),
-    /// Copy the topics and records of a Go Narad; run it again to go on
+    /// Copy the topics and records of a Go Narad; run it again to resume
     Import(super::import::ImportArgs),
     /// Check the files of a node that does not run; changes nothing
     Verify(VerifyArgs),
@@ -96,7 +96,7 @@ pub enum Command {
     Dump(DumpArgs),
     /// Give a cluster whose quorum is lost for good a new one, from the disk of a survivor that is stopped
     RecoverQuorum(RecoverQuorumArgs),
-    /// Hand what the disk of a node that was given up still holds to the cluster
+    /// Recover records from the disk of a forgotten node into the cluster
     Salvage(SalvageArgs),
     /// Copy the data of the running cluster: each node writes DIR/ID on its own machine
     Backup(super::backup::BackupArgs),
@@ -104,15 +104,15 @@ pub enum Command {
     Restore(super::restore::RestoreArgs),
     /// Write one file for a bug report; it holds no record and no secret
     Report {
-        /// Where to; - is standard output
+        /// Output file; - is standard output
         #[arg(default_value = "narad-report.json", value_parser = path_parser())]
         file: PathBuf,
     },
-    /// End with 0 if a node answers; needs no login
+    /// Exit with 0 if a node answers; needs no login
     Ping,
     /// Write the manual pages
     Man {
-        /// Where to
+        /// Output directory
         #[arg(value_parser = path_parser())]
         dir: PathBuf,
     },
@@ -158,7 +158,7 @@ pub enum TopicCommand {
     Children {
         /// The parent
         name: String,
-        /// Show them anew every second until interrupted
+        /// Refresh every second until interrupted
         #[arg(long)]
         watch: bool,
     },
@@ -171,7 +171,7 @@ pub enum TopicCommand {
     Consumers {
         /// The topic
         name: String,
-        /// Show them anew every second until interrupted
+        /// Refresh every second until interrupted
         #[arg(long)]
         watch: bool,
     },
@@ -186,7 +186,7 @@ pub enum TopicCommand {
         /// The topic
         name: String,
     },
-    /// End every record that waits, is delayed or is leased; children are left alone
+    /// Discard every record that waits, is delayed or is leased; children are left alone
     Purge(PurgeArgs),
     /// End the unfinished job that has a dedup id, and free the id; needs --dedup-until-done
     Cancel(CancelArgs),
@@ -198,7 +198,7 @@ pub enum TopicCommand {
     Discard(RecordArgs),
     /// Move the waiting records of a dead-letter topic back
     Redrive(super::redrive::RedriveArgs),
-    /// Delete a topic and all its records; says first which other topics that touches
+    /// Delete a topic and all its records; says first which other topics are affected
     Delete(super::removal::RemovalArgs),
 }
 
@@ -229,7 +229,7 @@ pub struct TopicAlterArgs {
     /// Grow to so many partitions; keys then hash over all of them
     #[arg(long, value_name = "N")]
     pub partitions: Option<u32>,
-    /// Set a retention or --feed-only although that ends records now
+    /// Set a retention or --feed-only even if that discards records now
     #[arg(long)]
     pub accept_loss: bool,
     /// Its settings
@@ -242,13 +242,14 @@ pub struct TopicAlterArgs {
 pub struct ConsumeArgs {
     /// The topic
     pub topic: String,
-    /// Stop after so many records
+    /// Stop after this many records
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
     pub count: Option<u64>,
-    /// Do not acknowledge: the records are given back at the end, so a partition yields --max-leases at most
+    /// Do not acknowledge: the records are given back at the end, so a partition yields --max-leases at most. The
+    /// deliveries count, and a backoff applies
     #[arg(long)]
     pub no_ack: bool,
-    /// End with 1 if there was no record
+    /// Exit with 1 if there was no record
     #[arg(long)]
     pub fail_empty: bool,
     /// Go on waiting for new records
@@ -267,7 +268,7 @@ pub struct ConsumeArgs {
 pub struct PeekArgs {
     /// The topic
     pub topic: String,
-    /// Stop after so many records
+    /// Stop after this many records
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
     pub count: Option<u64>,
     /// Only this partition
@@ -322,7 +323,7 @@ pub enum ClusterCommand {
         /// Which, as TOPIC/P
         partition: PartitionName,
     },
-    /// Drain a node off and remove it from the cluster
+    /// Drain a node and remove it from the cluster
     Decommission(DecommissionArgs),
     /// Give up a dead node that never comes back; --dry-run shows what is lost, --accept-loss does it
     Forget {
@@ -331,23 +332,23 @@ pub enum ClusterCommand {
         /// Do it: its partitions begin anew, empty, on other nodes
         #[arg(long)]
         accept_loss: bool,
-        /// Only show what would be lost, and end with 0
+        /// Only show what would be lost, and exit with 0
         #[arg(long, conflicts_with = "accept_loss")]
         dry_run: bool,
         /// Only while it has been marked dead this many times, as --dry-run said
         #[arg(long, requires = "accept_loss", value_name = "N")]
         deaths: Option<u64>,
     },
-    /// Say that a node's clock is right after it has leapt, so that retention goes on there
+    /// Confirm a node's clock after a jump, so that retention resumes there
     ConfirmClock {
         /// The node's id
         node: String,
     },
     /// Start no more moves; running ones go on
     Pause,
-    /// Balance again
+    /// Resume rebalancing
     Resume,
-    /// Show or set how fast copies are
+    /// Show or set the rate limit of partition moves
     Throttle {
         /// A rate of each node as in 50MiB/s, unlimited (also 0), or adaptive (the default: copies yield while produce
         /// suffers and take the rest); without it the limit is shown
@@ -356,7 +357,7 @@ pub enum ClusterCommand {
     },
 }
 
-/// A limit on copies as a person says it.
+/// A rate limit on partition copies, as given on the command line.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Limit {
     /// Each node adapts it to its own produce latency.
@@ -375,7 +376,7 @@ fn parse_limit(text: &str) -> Result<Limit, String> {
 /// `narad cluster members`.
 #[derive(Debug, Args)]
 pub struct MembersArgs {
-    /// Show them anew every second until interrupted
+    /// Refresh every second until interrupted
     #[arg(long)]
     pub watch: bool,
 }
@@ -383,10 +384,10 @@ pub struct MembersArgs {
 /// `narad cluster moves`.
 #[derive(Debug, Args)]
 pub struct MovesArgs {
-    /// Show the finished moves with the parts of their freezes
+    /// Show the finished moves with the parts of their freezes. Each target remembers its last 64 until it restarts
     #[arg(long, conflicts_with_all = ["watch", "wait"])]
     pub history: bool,
-    /// Show the moves anew every second until interrupted
+    /// Refresh every second until interrupted
     #[arg(long, conflicts_with = "wait")]
     pub watch: bool,
     /// End when nothing moves and the planner wants to move nothing
@@ -402,19 +403,19 @@ pub struct MovesArgs {
 pub struct DecommissionArgs {
     /// The node's id
     pub node: String,
-    /// Take the drain flag away: the node stays
+    /// Cancel the drain: the node stays
     #[arg(long, conflicts_with_all = ["wait", "dry_run"])]
     pub cancel: bool,
-    /// Show progress and end when the node is out, or say what holds it
+    /// Show progress until the node is removed, or say what blocks it
     #[arg(long, conflicts_with = "dry_run")]
     pub wait: bool,
     /// Only show what would be moved where
     #[arg(long)]
     pub dry_run: bool,
-    /// Start only if nothing is known that keeps it from ending without an operator
+    /// Start only if nothing is known to block the drain
     #[arg(long, conflicts_with_all = ["cancel", "dry_run"])]
     pub if_possible: bool,
-    /// Do not ask before starting what cannot end as things are
+    /// Do not ask before starting a drain that is currently blocked
     #[arg(long, conflicts_with_all = ["cancel", "dry_run", "if_possible"])]
     pub yes: bool,
 }

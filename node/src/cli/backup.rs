@@ -41,7 +41,7 @@ fn failed_at(member: &MemberView, error: WireError) -> CliError {
     error
 }
 
-/// All nodes or none: a node that holds would keep the moves from ending that another waits for.
+/// Begins the backup on all nodes or on none: a node that has begun blocks the moves that another node waits for.
 async fn begin<'a>(
     session: &Session,
     members: &'a [MemberView],

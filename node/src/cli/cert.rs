@@ -37,7 +37,7 @@ pub enum CertCommand {
     },
     /// Make node.ID.crt and node.ID.key for each node
     Node {
-        /// Which
+        /// The certificates to sign
         #[command(flatten)]
         leaves: LeafArgs,
         /// Names and addresses for curl and browsers, beside localhost

@@ -39,7 +39,7 @@ impl FeedArgs {
     }
 }
 
-/// Says where a child begins.
+/// Prints where a newly attached child starts in its parent.
 pub(super) fn attached(session: &Session, view: &AttachedView, out: &mut Out) -> CliResult {
     if session.json {
         return out.json(view);

@@ -1,8 +1,7 @@
 //! `narad cluster`: members, plan, move, cancel-move, throttle; moves and decommission are in files
 //! of their own.
 //!
-//! What this file keeps true: a command that changes something says what it has set in motion and
-//! how to watch it.
+//! Invariants: a command that changes something prints what it has started and how to watch it.
 
 use super::args::{ClusterCommand, Limit, PartitionName};
 use super::connect::Session;
@@ -129,7 +128,7 @@ async fn cancel_move(session: &Session, partition: &PartitionName, out: &mut Out
     let PartitionName { topic, index } = partition;
     let name = format!("{topic}/{index}");
     session.cancel_move(topic, PartitionIndex(*index)).await?;
-    // It is cancelled; whether it stays so is worth a question, and no failure without an answer.
+    // The move is cancelled. The pause state only refines the message, so failing to get it is not an error.
     let paused = session.pause_rebalance(None).await.ok();
     if session.json {
         return out.json(&json!({"cancelled": name, "paused": paused}));
@@ -153,7 +152,7 @@ async fn drained_owner(session: &Session, topic: &str, index: u32) -> Option<Str
     members.iter().any(drains).then_some(partition.owner)
 }
 
-/// What a cancelled move comes to: only while rebalancing is paused nothing begins anew.
+/// The message for a cancelled move. Unless rebalancing is paused, the planner may start another.
 fn cancelled(name: &str, paused: bool, drained: Option<&str>) -> String {
     if paused {
         return format!("{name} stays where it is until narad cluster resume");
@@ -183,7 +182,7 @@ fn print<V: serde::Serialize>(
     }
 }
 
-/// What only the leader is told; `-` while it has not been.
+/// Formats a value that nodes report only to the leader; `-` if it has not been reported yet.
 fn told(value: Option<u64>, shown: fn(u64) -> String) -> String {
     value.map_or_else(|| "-".to_owned(), shown)
 }
@@ -242,7 +241,7 @@ fn members(view: &MembersView) -> String {
     format!("{}\n{held}{notes}\n{leader}{unconfirmed}", render(&rows))
 }
 
-/// What is to be said of a member below the table.
+/// The notes about a member that are printed below the table.
 fn notes(member: &MemberView) -> String {
     let (id, count, features) = (
         &member.id,

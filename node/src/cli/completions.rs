@@ -13,7 +13,7 @@ use std::time::Duration;
 
 /// Stands for the word that is being typed.
 const CURSOR: &str = "cursor/0";
-/// A tab key must not hang.
+/// Timeout for fetching completions, so that the tab key never hangs.
 const PATIENCE: Duration = Duration::from_secs(2);
 
 const BASH: &str = r#"
@@ -77,7 +77,7 @@ pub(super) fn run(shell: Shell, words: Vec<String>) -> CliResult {
     out.flush()
 }
 
-/// Whom to ask, and whether the next word is a node or else a topic. `None` if it is neither.
+/// The connection options, and whether the next word is a node or else a topic. `None` if it is neither.
 fn wanted(words: Vec<String>) -> Option<(GlobalArgs, bool)> {
     let all = super::without_blank_variables(Cli::command())
         .ignore_errors(true)

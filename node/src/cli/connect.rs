@@ -1,7 +1,7 @@
 //! The connection of a client command to the cluster.
 //!
-//! What this file keeps true: an address at which nobody listens is told at once; after that the
-//! client goes from node to node for questions and leaves a change with an unknown outcome alone.
+//! Invariants: an address with no listener is reported at once. Once connected, the client retries reads at other
+//! nodes, and never retries a change whose outcome is unknown.
 
 use super::contexts::GlobalArgs;
 use super::error::{CliError, CliResult};
@@ -80,7 +80,7 @@ impl Session {
         Err(error)
     }
 
-    /// Says what the removal of a node does not take away.
+    /// Warns that a removed node's key remains valid.
     pub(super) fn note_valid_key(&self, node: &str) {
         if self.has_tls {
             Progress::new(self.json).note(&format!("the key of {node} stays valid until the authority is rotated: wipe it, or see narad cert ca --rotate"));

@@ -1,8 +1,8 @@
 //! `narad consume`: leases records, prints them one a line, and acknowledges what was printed.
 //!
-//! What this file keeps true: nothing is acknowledged before it is written, or, of a pipe, read; when the
-//! reader goes away or the person interrupts, the rest is given back. What stays in the topic is told. Only with --follow is
-//! an interrupt the end that was wanted.
+//! Invariants: a record is acked only after it is written, or with a pipe, read. When the reader exits or the user
+//! interrupts, the remaining leases are released. Records left in the topic are reported. An interrupt counts as
+//! success only with --follow.
 
 use super::args::ConsumeArgs;
 use super::connect::Session;
@@ -25,15 +25,14 @@ type Delivery = client::Delivery<FullRecord>;
 const BATCH_RECORDS: u32 = 1_000;
 /// Bytes asked for at a time.
 const BATCH_BYTES: u32 = 1 << 20;
-/// How long one call parks: with --follow it is only a matter of how often an idle connection
-/// speaks; without, an answer that is empty after this long means that there is nothing to get.
+/// Duration of one long poll. Without --follow, an empty response after this time means that no record is available.
 const PARK_MS: u32 = 1_000;
-/// Leases kept for giving back with --no-ack; older ones end by their time.
+/// Most leases tracked for release at exit with --no-ack. Older ones expire.
 const HELD_MAX: usize = 65_536;
 
-/// Records asked for at first for a pipe; then as many as its reader keeps up with, so that a slow one holds few.
+/// Initial batch size for a pipe. It adapts to the reader's pace, so that a slow reader holds few leases.
 const PIPE_RECORDS: u32 = 16;
-/// How long a pipe's reader is waited for before what it has read is acknowledged and signals are looked at.
+/// How long to wait for a pipe's reader before acking the records it has read and checking for signals.
 const PIPE_TURN: Duration = Duration::from_millis(100);
 
 /// How long the line that is in the pipe is waited for after a signal. If it is read later, it is delivered again.
@@ -60,9 +59,9 @@ struct Run<'a> {
     /// How long leases last.
     visibility_ms: u32,
     tally: Tally,
-    /// Printed with --no-ack.
+    /// Leases of the records printed with --no-ack.
     held: Vec<Lease>,
-    /// Leased, and never got to the reader.
+    /// Leases of the records that the reader never received.
     unread: Vec<Lease>,
 }
 
@@ -134,7 +133,7 @@ pub async fn run(session: &Session, args: ConsumeArgs, interrupt: &mut Interrupt
     Ok(())
 }
 
-/// The totals, beside the records: on standard error.
+/// Prints the totals to standard error, apart from the records.
 fn report(
     as_json: bool,
     no_ack: bool,
@@ -236,7 +235,8 @@ impl Run<'_> {
         ))
     }
 
-    /// Prints and acknowledges a batch, and keeps the leases of what a slow reader has not got to. In how many turns.
+    /// Prints and acks a batch, keeping the leases of records that a slow reader has not reached. Returns the number
+    /// of rounds.
     async fn hand_over(&mut self, mut rest: &[Delivery]) -> CliResult<u32> {
         self.unread = rest.iter().map(|one| one.lease).collect();
         let visibility_ms = self.visibility_ms;
@@ -348,7 +348,7 @@ async fn ack(session: &Session, topic: &str, leases: &[Lease], tally: &mut Tally
             Ok(()) => tally.acked += 1,
             Err(fault) => {
                 tally.again += 1;
-                // A lease that has ended is how the queue works; anything else is worth a word.
+                // An expired lease is normal. Any other error is reported.
                 if fault.code != narad_wire::error::ErrorCode::StaleLease {
                     failure = Some(fault);
                 }

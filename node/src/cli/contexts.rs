@@ -109,7 +109,7 @@ fn path() -> Option<PathBuf> {
 }
 
 fn load() -> CliResult<Saved> {
-    // A link that leads nowhere is a file that cannot be read.
+    // A dangling symlink counts as an unreadable file, not as a missing one.
     let Some(path) = path().filter(|path| path.symlink_metadata().is_ok()) else {
         return Ok(Saved::default());
     };
@@ -183,7 +183,7 @@ impl Saved {
         }
     }
 
-    /// Why the user may expect another cluster than the one that a command without --server and --context goes to.
+    /// A warning if a command without --server and --context may go to a different cluster than the user expects.
     fn doubt(&self) -> Option<String> {
         let misspelt = std::env::vars_os().find_map(|(name, value)| {
             let name = name.into_string().ok().filter(|_| !value.is_empty())?;
@@ -214,7 +214,7 @@ impl Saved {
     }
 }
 
-/// What the options say, with `saved` for the rest.
+/// Merges the command-line options over the `saved` context.
 fn merged(global: &GlobalArgs, saved: Context) -> CliResult<Context> {
     let (given, old) = (global.login.clone(), saved.sources);
     let absolute =
@@ -376,7 +376,8 @@ pub struct GlobalArgs {
     /// Machine-readable output: JSON, one document or one line a record
     #[arg(long, global = true)]
     pub json: bool,
-    /// How long one call may take with its repeats: seconds, or as in 500ms or 2m (default: 15s; a batch of produce, 60s)
+    /// How long one call may take with its retries: seconds, or as in 500ms or 2m (default: 15s; a batch of produce,
+    /// 60s)
     #[arg(long, global = true, value_name = "SECONDS", value_parser = parse_timeout)]
     pub timeout: Option<Duration>,
     /// Who connects, and how
@@ -393,7 +394,7 @@ fn parse_timeout(text: &str) -> Result<Duration, String> {
         .ok_or_else(|| "it can be 100ms to 10m".into())
 }
 
-/// Says when `NARAD_SERVER` leads away from the servers of a context that was asked for by name.
+/// Warns when `NARAD_SERVER` overrides the servers of an explicitly named context.
 pub(super) fn note_overridden_servers(global: &GlobalArgs, is_named: bool, saved: &[String]) {
     let servers = typed::list(&global.server);
     let from_variable =
@@ -407,7 +408,7 @@ pub(super) fn note_overridden_servers(global: &GlobalArgs, is_named: bool, saved
     }
 }
 
-/// Refuses what can never be connected to.
+/// Refuses malformed server addresses.
 pub(super) fn check_addresses(servers: &[String]) -> CliResult {
     let wrong = |why: String| {
         CliError::usage(

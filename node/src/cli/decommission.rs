@@ -1,8 +1,6 @@
-//! `narad cluster decommission`: drain a node off and remove it, cancel that, show the plan of it,
-//! or stay until it is done.
+//! `narad cluster decommission`: starts, cancels, previews or waits for the drain and removal of a node.
 //!
-//! What this file keeps true: what will move, how long that takes and what will hold it is said before anything is set
-//! in motion.
+//! Invariants: the planned moves, their estimated duration and any blockers are printed before the drain starts.
 
 use super::args::DecommissionArgs;
 use super::connect::Session;
@@ -20,7 +18,7 @@ use std::time::Instant;
 /// Runs the command.
 ///
 /// # Errors
-/// [`CliError`] of a call or of the output; with `--wait`, what holds the removal.
+/// [`CliError`] of a call or of the output; with `--wait`, what blocks the removal.
 pub async fn run(
     session: &Session,
     args: DecommissionArgs,
@@ -30,7 +28,7 @@ pub async fn run(
     let node = &args.node;
     let progress = Progress::new(session.json);
     if !args.cancel {
-        // What will hold it is said before anything is set in motion.
+        // A dry run comes first, so that blockers are reported before the drain starts.
         let checked = match session.decommission(node, false, true).await {
             Err(error) if !args.dry_run => {
                 end_of(node, error)?;
@@ -59,7 +57,7 @@ pub async fn run(
     }
     let plan = match session.decommission(node, args.cancel, false).await {
         Err(error) if error.outcome_unknown() => found_out(session, &args, error).await?,
-        // An empty node may leave between two looks.
+        // An empty node may leave between two requests.
         Err(error) if !args.cancel => {
             end_of(node, error)?;
             return left_before(session, node, out).await;
@@ -81,8 +79,8 @@ pub async fn run(
     out.line(super::plan::plan(&plan))
 }
 
-/// The answer to the order was lost: whether it was carried out shows in the cluster. It is not given again, since
-/// somebody may have ordered the opposite meanwhile.
+/// After a lost response, checks the cluster's state to see whether the command took effect. The command is not
+/// retried, since another operator may have reversed it meanwhile.
 async fn found_out(
     session: &Session,
     args: &DecommissionArgs,
@@ -97,12 +95,12 @@ async fn found_out(
     })
 }
 
-/// Whether the members are as an order leaves them.
+/// Whether the member list shows that the command took effect.
 fn was_carried_out(view: &MembersView, args: &DecommissionArgs) -> bool {
     let member = view.members.iter().find(|member| member.id == args.node);
     match member {
         Some(member) => !view.local && member.draining != args.cancel,
-        // Whether it has left is asked by whoever waits for that.
+        // With --wait, the wait loop verifies that the node has left.
         None => args.wait,
     }
 }
@@ -112,7 +110,7 @@ fn was_carried_out(view: &MembersView, args: &DecommissionArgs) -> bool {
 fn estimate(plan: &PlanView, moves: &MovesView, limit: u64) -> String {
     let listed: u64 = plan.steps.iter().map(|step| step.bytes).sum();
     let (count, bytes) = match plan.total_steps {
-        // An older node tells of what it lists only, and of a size that it does not know as 0.
+        // An older node sends no totals beyond the listed steps, and reports an unknown size as 0.
         0 => (plan.steps.len() as u64, listed),
         total => (total, plan.total_bytes),
     };

@@ -28,7 +28,7 @@ impl Damaged {
         }
     }
 
-    /// With what the targets remember now. The node has left whether or not they can be asked.
+    /// Adds the moves in the targets' current history. Errors are ignored, since the node has left anyway.
     pub(super) async fn and_latest(mut self, session: &Session, node: &str) -> Self {
         if let Ok(view) = session.moves().await {
             self.add(node, &view);
@@ -44,7 +44,7 @@ impl Damaged {
     }
 }
 
-/// Says that the node is out, and what was damaged on it.
+/// Prints that the node was removed, and any damage found on its disk.
 pub(super) fn left(
     session: &Session,
     node: &str,
@@ -66,7 +66,7 @@ pub(super) fn left(
     damaged.tell(out)
 }
 
-/// Says that the node was out before this command: what is done already counts as done.
+/// Prints that the node had already been removed, which counts as success.
 pub(super) async fn left_before(session: &Session, node: &str, out: &mut Out) -> CliResult {
     let damaged = Damaged::default().and_latest(session, node).await;
     if session.json {
@@ -76,8 +76,8 @@ pub(super) async fn left_before(session: &Session, node: &str, out: &mut Out) ->
     damaged.tell(out)
 }
 
-/// What it means that the cluster does not call the node a member: it has left, which is what `--wait`
-/// waits for, or something else that is no reason to empty its disk.
+/// Interprets a "not a member" error. Succeeds only if the node was decommissioned; in any other case its disk must
+/// not be wiped.
 pub(super) fn end_of(node: &str, error: WireError) -> CliResult {
     match error.fault().map(|fault| fault.detail.as_str()) {
         Some(refused::REMOVED) => Ok(()),
@@ -90,7 +90,8 @@ pub(super) fn end_of(node: &str, error: WireError) -> CliResult {
     }
 }
 
-/// A node was not in the list: asks behind a barrier whether it has left. False: it is a member all the same.
+/// For a node missing from the member list, checks after a Raft barrier whether it has left. False: it is still a
+/// member.
 pub(super) async fn confirmed_out(session: &Session, node: &str) -> Result<bool, CliError> {
     match session.decommission(node, false, true).await {
         Ok(_) => Ok(false),

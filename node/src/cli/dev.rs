@@ -1,10 +1,10 @@
-//! One node on loopback, without settings.
+//! `narad dev`: a single node on loopback with default settings.
 
 use super::contexts::{DEFAULT_SERVER, user_dir};
 use crate::config::{Config, ServeArgs};
 use narad_wire::tls::TlsMode;
 
-/// Whether nothing says which node this is or where.
+/// Whether to run in dev mode, because no setting gives the node's identity or location.
 pub(super) fn is_wanted(args: &ServeArgs) -> bool {
     args.config.is_none()
         && args.node_id.is_none()
@@ -14,7 +14,7 @@ pub(super) fn is_wanted(args: &ServeArgs) -> bool {
         && args.join.is_none()
 }
 
-/// Fills in what is not given. A file of settings stands as it is.
+/// Fills in the dev defaults for missing settings, unless a configuration file is given.
 pub(super) fn settings(args: ServeArgs) -> ServeArgs {
     if args.config.is_some() {
         return args;

@@ -1,9 +1,8 @@
-//! Watching a node being drained off until it is out of the cluster.
+//! Polls a draining node until it is removed from the cluster.
 //!
-//! What this file keeps true: it ends with success only when the cluster has said that the node left it in order: one
-//! that is not in some node's list may be unknown there, or was given up. It ends with failure only when something that
-//! will not pass by itself holds the removal, and then says what; what a node remembers while no leader confirms it
-//! does not count.
+//! Invariants: the wait succeeds only when the cluster confirms the decommission; a node missing from a member list
+//! may be unknown there, or forgotten. The wait fails only on a blocker that needs an operator, and names it. State
+//! that no leader has confirmed is ignored.
 
 use super::connect::Session;
 use super::departure::{Damaged, confirmed_out};
@@ -16,42 +15,42 @@ use narad_wire::client::{MemberView, MovesView};
 use narad_wire::view::{HoldKind, HoldView};
 use std::time::{Duration, Instant};
 
-/// Between two looks.
+/// Polling interval.
 const LOOK_EVERY: Duration = Duration::from_millis(500);
-/// A hold that has not changed for this long, with no move making progress, will not pass by itself.
+/// A drain counts as stuck when its blockers are unchanged and no move has progressed for this long.
 const STUCK_AFTER: Duration = Duration::from_secs(60);
-/// Looks in a row that must agree before MinVoters is reported, so that a voter that is just being
-/// promoted is not missed.
+/// Consecutive polls that must agree before MinVoters is reported, so that a voter that is just being promoted is not
+/// missed.
 const MIN_VOTERS_LOOKS: u32 = 6;
-/// The same for what a restart or a cancelled decommission may just be ending.
+/// Consecutive polls that must agree on other blockers, which a restart or a cancelled decommission may be clearing.
 const OTHERS_LOOKS: u32 = 20;
-/// What holds it is told again after this time even if it is still the same.
+/// Interval at which unchanged blockers are printed again.
 const TELL_EVERY: Duration = Duration::from_secs(5);
 
-/// What one look says.
+/// The state of the drain at one poll.
 #[derive(Debug, PartialEq, Eq)]
 enum Look {
-    /// The drain flag was taken away.
+    /// The decommission was cancelled.
     Kept,
     /// Still draining, or being removed.
     Going,
-    /// Something holds it that does not pass by itself.
+    /// The drain is blocked until an operator acts.
     Stuck(Stuck),
 }
 
-/// What somebody has to end.
+/// A blocker of the drain that only an operator can clear.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Stuck {
     /// Drained, but too few voters would be left.
     MinVoters,
-    /// It is dead with things on its disk, and no copy of them is under way.
+    /// The node is dead with data on its disk, and no copy of that data is running.
     Dead,
-    /// It owns partitions, and no other node may take them.
+    /// The node owns partitions, and no other node may take them.
     NoReceiver,
 }
 
 impl Stuck {
-    /// Looks in a row that must agree.
+    /// Consecutive polls that must show this blocker before it is reported.
     fn looks(self) -> u32 {
         match self {
             Self::MinVoters => MIN_VOTERS_LOOKS,
@@ -100,11 +99,11 @@ fn judge(member: &MemberView) -> Look {
     Look::Going
 }
 
-/// What shows that something still happens.
+/// A snapshot of the values whose change shows that the drain is progressing.
 type Trace = (u32, u32, u32, u64, Vec<HoldView>, u64, u64);
 
-/// Old copies are deleted in steps, and reported when they are gone: until then it is the disk that tells. Freeing less
-/// than this is no progress, in bytes.
+/// Least freed disk space that counts as progress. Old copies are deleted in steps but reported only when gone, so
+/// disk usage is the only sign until then.
 const FREED_BYTES: u64 = 16 << 20;
 
 /// `least_used`: the fewest bytes that its disk has had in use since the drain is watched.
@@ -121,15 +120,15 @@ fn trace(member: &MemberView, moves: &MovesView, least_used: u64) -> Trace {
     )
 }
 
-/// A drain as it was seen so far.
+/// The state of a drain, tracked across polls.
 struct Drain<'a> {
     node: &'a str,
-    /// What holds it that does not pass by itself, and at how many looks in a row.
+    /// The current blocker, and the number of consecutive polls that have shown it.
     stuck: Option<(Stuck, u32)>,
     holds: Vec<HoldView>,
     least_used: u64,
     last: Option<(Trace, Instant)>,
-    /// Since when nobody has confirmed anything.
+    /// Since when no leader has confirmed the cluster's state.
     unled: Option<Instant>,
 }
 
@@ -145,7 +144,7 @@ impl<'a> Drain<'a> {
         }
     }
 
-    /// Nobody leads at `now`, so nothing is known of the drain. Fails when that lasts.
+    /// Records a poll without a leader, which says nothing about the drain. Fails if there is no leader for too long.
     fn unconfirmed(&mut self, now: Instant) -> CliResult {
         (self.stuck, self.last) = (None, None);
         let since = *self.unled.get_or_insert(now);
@@ -163,8 +162,8 @@ impl<'a> Drain<'a> {
         ))
     }
 
-    /// What the leader says at `now`. True when something else holds the node than before; fails when that, or that
-    /// nothing happens any more, will not pass by itself.
+    /// Records a poll that the leader confirmed. Returns whether the blockers have changed. Fails if the drain is
+    /// stuck.
     fn look(&mut self, member: &MemberView, moves: &MovesView, now: Instant) -> CliResult<bool> {
         self.unled = None;
         match judge(member) {
@@ -189,7 +188,7 @@ impl<'a> Drain<'a> {
         }
         let news = member.holds != self.holds;
         if news {
-            // Whatever else holds it (deliveries, reclaim, leadership) still changes.
+            // The other blockers (deliveries, reclaim, leadership) are still changing.
             self.stuck = None;
             self.holds.clone_from(&member.holds);
         }
@@ -229,14 +228,14 @@ impl<'a> Drain<'a> {
 /// Returns when the node is out of the cluster, with the moves that have found its disk damaged.
 ///
 /// # Errors
-/// [`CliError`] of a call; what holds the removal; that it was cancelled, or the user does not want to wait any more.
+/// [`CliError`] of a call; what blocks the removal; that it was cancelled, or the user does not want to wait any more.
 pub(super) async fn watch(
     session: &Session,
     node: &str,
     interrupt: &mut Interrupt,
     progress: &Progress,
 ) -> CliResult<Damaged> {
-    // Gathered at every look: a node remembers only its latest moves.
+    // Collected at every poll: a node remembers only its latest moves.
     let mut damaged = Damaged::default();
     let mut drain = Drain::of(node);
     let mut told = Instant::now();

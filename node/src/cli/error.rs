@@ -1,14 +1,13 @@
-//! How a command fails: one sentence that says what happened, one that says what to do next, and
-//! the exit code.
+//! The error of a CLI command: a message, a hint on what to do next, and the exit code.
 //!
-//! What this file keeps true: no failure leaves without a hint; "unknown" is never told as "failed".
+//! Invariants: every error has a hint; an unknown outcome is never reported as a failure.
 
 use narad_wire::error::{ErrorCode, WireError, WireFault, code_is_transient, code_name};
 use serde_json::json;
 use std::io;
 use std::process::ExitCode;
 
-/// A command that did not do what it was asked.
+/// The error of a failed CLI command.
 #[derive(Clone, Debug, thiserror::Error)]
 #[error("{message}")]
 pub struct CliError {
@@ -16,17 +15,17 @@ pub struct CliError {
     pub message: String,
     /// What to do next.
     pub hint: String,
-    /// A stable name for programs.
+    /// A stable error code for scripts.
     pub code: String,
     /// Whether the command line was at fault (exit code 2 instead of 1).
     pub usage: bool,
     /// Whether the same call may succeed later, or at another node.
     pub transient: bool,
-    /// Whether there is nobody left to read our output: end without a word.
+    /// Whether to exit silently, because the reader of standard output has closed it.
     pub quiet: bool,
 }
 
-/// What a command gives back.
+/// The result of a CLI command.
 pub type CliResult<T = ()> = Result<T, CliError>;
 
 impl CliError {
@@ -43,7 +42,7 @@ impl CliError {
         }
     }
 
-    /// A command line that makes no sense.
+    /// A usage error: the arguments are invalid.
     #[must_use]
     pub fn usage(message: impl Into<String>, hint: impl Into<String>) -> Self {
         Self {
@@ -62,7 +61,7 @@ impl CliError {
         )
     }
 
-    /// The person, or the system, ended the command before it was done.
+    /// The error for a command that a signal interrupted.
     #[must_use]
     pub fn interrupted(so_far: &str, hint: impl Into<String>) -> Self {
         Self::new("interrupted", format!("interrupted; {so_far}"), hint)
@@ -81,13 +80,13 @@ impl CliError {
         }
     }
 
-    /// The exit code that goes with it.
+    /// The process exit code for this error.
     #[must_use]
     pub fn exit_code(&self) -> ExitCode {
         ExitCode::from(if self.usage { 2 } else { u8::from(!self.quiet) })
     }
 
-    /// Prints it to standard error.
+    /// Prints the error to standard error.
     pub fn report(&self, as_json: bool) {
         if self.quiet {
             return;
@@ -183,7 +182,7 @@ impl From<WireError> for CliError {
     }
 }
 
-/// What to do about a code whose sender gave no advice.
+/// The hint for an error code when the server sent none.
 fn default_hint(code: ErrorCode) -> &'static str {
     match code {
         ErrorCode::Ok | ErrorCode::Invalid | ErrorCode::Unsupported => {

@@ -1,7 +1,7 @@
-//! `narad cluster forget`: what giving up a dead node for good loses, and giving it up.
+//! `narad cluster forget`: lists the data lost by permanently removing a dead node, and removes the node.
 //!
-//! What this file keeps true: what is given up is what was listed, before it is done; a size that nobody has told is
-//! not shown as none; whatever is not known to be done is not a success.
+//! Invariants: the loss is listed before the node is forgotten, and only that loss is accepted; an unknown size is not
+//! shown as zero; an unknown outcome is not a success.
 
 use super::connect::Session;
 use super::error::{CliError, CliResult};
@@ -12,7 +12,8 @@ use narad_wire::client::{LossView, LostCopyView, LostPartitionView};
 use narad_wire::error::WireError;
 use serde_json::json;
 
-/// Runs the command. `deaths`: as the list said whose loss is accepted; without it the loss is listed first.
+/// Runs the command. `deaths` is the node's death count from the accepted loss report; without it the loss is listed
+/// first.
 ///
 /// # Errors
 /// [`CliError`] of a call or of the output; also when the node was not given up although that was wanted.
@@ -25,12 +26,12 @@ pub(super) async fn run(
 ) -> CliResult {
     let listed = match session.forget(node, false, 0).await {
         Ok((loss, _)) => loss,
-        // An earlier try whose answer was lost did it: whoever repeats it until it is done has got there.
+        // An earlier attempt succeeded but its response was lost, so the retry succeeds too.
         Err(error) if accept_loss && given_up(&error) => return already(session, node, out),
         Err(error) => return Err(error.into()),
     };
     if !session.json {
-        // Before the deed: afterwards it may be this list alone that says what there was.
+        // Print the list first: afterwards it may be the only record of what was lost.
         out.line(text(node, &listed))?;
         out.flush()?;
     }
@@ -63,7 +64,7 @@ pub(super) async fn run(
     }
 }
 
-/// The end of a command that has only listed the loss, and was not asked for just that.
+/// The error for a run with neither --accept-loss nor --dry-run, which has only listed the loss.
 pub(super) fn not_accepted(node: &str) -> CliError {
     CliError::new(
         "notForgotten",
@@ -72,7 +73,7 @@ pub(super) fn not_accepted(node: &str) -> CliError {
     )
 }
 
-/// Whether the cluster says that the node was given up before.
+/// Whether the error says that the node was already forgotten.
 fn given_up(error: &WireError) -> bool {
     error
         .fault()
@@ -87,10 +88,10 @@ fn already(session: &Session, node: &str, out: &mut Out) -> CliResult {
     }
 }
 
-/// How to go on from a list of what would be lost.
+/// The next step to suggest after a loss report.
 fn offer(node: &str, loss: &LossView) -> String {
     match loss.deaths {
-        // It was never dead, so there is no list to hold on to.
+        // The node was never dead, so there is no loss report to accept.
         0 => "nothing was changed; only a dead node can be given up".to_owned(),
         deaths => format!(
             "nothing was changed; narad cluster forget {node} --accept-loss --deaths {deaths} does it"
@@ -98,7 +99,7 @@ fn offer(node: &str, loss: &LossView) -> String {
     }
 }
 
-/// What giving up a node loses.
+/// Formats the loss report for a node.
 fn text(node: &str, loss: &LossView) -> String {
     let mut text = format!("giving {node} up loses:");
     text.push_str(&format!(
@@ -129,7 +130,7 @@ fn text(node: &str, loss: &LossView) -> String {
     text
 }
 
-/// The sizes of partitions together, and of how many they are not known.
+/// Formats the total size of the partitions, and how many have an unknown size.
 fn sizes(partitions: &[LostPartitionView]) -> String {
     let known: Vec<u64> = partitions.iter().filter_map(|one| one.bytes).collect();
     let all = units::size(known.iter().sum());

@@ -1,6 +1,7 @@
-//! `narad import`: the topics and records of a Go Narad.
+//! `narad import`: copies topics and records from a server of Narad's Go implementation (the "Go Narad").
 //!
-//! What cannot come over is listed and skipped. Only a transient error, such as a cluster that is away, ends the run.
+//! Anything that cannot be imported is listed and skipped. Only a transient error, such as an unreachable cluster,
+//! ends the run.
 
 mod copy;
 mod message;
@@ -32,7 +33,7 @@ use target::Target;
 
 /// How long the partitions of a topic may take to open. Records for one that is not open could overtake each other.
 const OPENING: Duration = Duration::from_secs(5);
-/// Between two looks at them.
+/// Polling interval while partitions open.
 const OPENING_PAUSE: Duration = Duration::from_millis(20);
 
 /// `narad import`.
@@ -41,10 +42,12 @@ pub struct ImportArgs {
     /// The Go Narad's HTTP address
     #[arg(long, value_name = "URL")]
     from: String,
-    /// The user there; the password comes from NARAD_FROM_PASSWORD
+    /// The user at the source; the password comes from NARAD_FROM_PASSWORD. A login for http://localhost is not sent
+    /// to other hosts
     #[arg(long, value_name = "NAME")]
     from_user: Option<String>,
-    /// Authorities to trust there, beside the system's and ca.crt of --certs-dir
+    /// Authorities to trust at the source, beside the system's and ca.crt of --certs-dir. SSL_CERT_FILE, SSL_CERT_DIR
+    /// and Mozilla's roots count too
     #[arg(long, value_name = "FILE", value_parser = path_parser())]
     from_ca: Option<PathBuf>,
     /// Where its nodes are reached, if not at the addresses that it lists; they get the login
@@ -102,9 +105,9 @@ struct Import<'a> {
     from: Source,
     owners: Owners,
     state: State,
-    /// The topics that were here when the run began. The positions of other incarnations count for nothing.
+    /// The ids of the destination's topics when the run began. Saved positions for other ids are ignored.
     incarnations: BTreeSet<u64>,
-    /// The source's topics of this run, by their names here.
+    /// The source's topics of this run, by their names at the destination.
     filled: BTreeMap<String, String>,
     report: Report,
     progress: Progress,
@@ -154,7 +157,7 @@ pub(super) async fn run(session: &Session, args: ImportArgs) -> CliResult {
     import.state.save().and(finished)
 }
 
-/// The error that is to be listed. One that would stop the other topics too is passed on.
+/// Returns a permanent error for the report. Propagates a transient one, which would stop the other topics too.
 fn lasting(result: CliResult) -> CliResult<Option<CliError>> {
     match result {
         Err(error) if error.transient => Err(error),
@@ -249,7 +252,7 @@ impl Import<'_> {
         })
     }
 
-    /// A partition here that ends before the records which earlier runs have stored in it.
+    /// Finds a destination partition that ends before the records which earlier runs have stored in it.
     fn shortened<'a>(&self, topic: &Topic, here: &'a TopicView) -> Option<&'a PartitionView> {
         let mut pairs = topic.partition_stats.iter().zip(&here.partitions);
         let short = pairs.find(|(there, one)| {

@@ -1,4 +1,4 @@
-//! From what a command has read to a record.
+//! The options of `narad produce`, and the conversion of input lines to records.
 
 use super::error::{CliError, CliResult};
 use super::lines::Batch;
@@ -17,7 +17,7 @@ use narad_wire::text::Wide;
 use narad_wire::view::TopicView;
 use std::path::PathBuf;
 
-/// A node refuses record times beyond the retention. This allows for the way there and for its clock.
+/// A node refuses record times beyond the retention. This allows for transit time and clock skew.
 const MARGIN_MS: u64 = 60_000;
 /// JSON writes a control character in six bytes.
 const JSON_GROWTH: usize = 6;
@@ -101,7 +101,7 @@ pub struct ProduceArgs {
 }
 
 impl ProduceArgs {
-    /// What the flags give to every record.
+    /// The headers and other optional fields that the flags set on every record.
     pub(super) fn extras(&self) -> CliResult<Extras> {
         let fields = Fields {
             at: self.at.map(WallMs),
@@ -156,7 +156,7 @@ impl ProduceArgs {
         }
     }
 
-    /// A warning, if the first line shows something that becomes a part of records and is probably not meant to.
+    /// A warning if the first line has content that would be stored in the records, probably by mistake.
     pub(super) fn stored_by_mistake(&self, first_line: &[u8]) -> Option<String> {
         if self.from_json {
             return None;

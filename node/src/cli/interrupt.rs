@@ -1,8 +1,8 @@
 //! Ctrl-c and SIGTERM for client commands: the first asks the command to finish what it holds and
 //! print its totals, within three seconds; the second ends the process at once.
 //!
-//! What this file keeps true: signals are blocked before any thread or executor starts and taken by
-//! one thread only, so no system call of the command is interrupted half-way.
+//! Invariants: signals are blocked before any thread or executor starts and taken by one thread only, so no system
+//! call of the command is interrupted half-way.
 
 use super::error::{CliError, CliResult};
 use futures::future::{Either, select};
@@ -13,19 +13,19 @@ use std::task::Poll;
 use std::time::{Duration, Instant};
 use tokio::sync::watch;
 
-/// Signals within this time of the first are the same wish: `timeout` signals a process and its group.
+/// Signals within this time of the first count as one: `timeout` signals a process and its group.
 pub(super) const ONE_WISH: Duration = Duration::from_secs(1);
-/// How long after the signal calls under way are waited for: a poll of `consume` and the ack behind it fit.
+/// Grace period after a signal for calls in progress, long enough for one poll of `consume` and its ack.
 pub(super) const GRACE: Duration = Duration::from_secs(2);
 /// How long after the signal the process ends, even if it hangs in a write to a reader that does not read.
 const LAST: Duration = GRACE.saturating_add(Duration::from_secs(1));
 /// Exit code after the second signal: failed.
 const EXIT_AT_ONCE: i32 = 1;
 
-/// Whether the person wants the command to end.
+/// Tracks whether SIGINT or SIGTERM has asked the command to stop.
 #[derive(Clone)]
 pub struct Interrupt {
-    /// Since when.
+    /// When the first signal arrived.
     wanted: watch::Receiver<Option<Instant>>,
 }
 
@@ -58,7 +58,7 @@ impl Interrupt {
         Self { wanted }
     }
 
-    /// Whether it was asked for.
+    /// Whether a stop signal has arrived.
     #[must_use]
     pub fn wanted(&self) -> bool {
         self.wanted.borrow().is_some()
@@ -66,10 +66,10 @@ impl Interrupt {
 
     /// Waits for the signal.
     pub async fn signalled(&mut self) {
-        // Waiters are woken one after the other, so each looks at the value too: what one has seen, all see.
+        // Waiters are woken one at a time, so each also checks the value: once one has seen the signal, all see it.
         let seen = self.clone();
         let mut woken = pin!(self.wanted.wait_for(Option::is_some));
-        // Without a sender nobody could interrupt any more, and that is an interrupt as well.
+        // A dropped sender counts as an interrupt too, since no signal could be delivered any more.
         poll_fn(|cx| {
             if seen.wanted() {
                 Poll::Ready(())
@@ -101,10 +101,10 @@ impl Interrupt {
         until(work, over).await
     }
 
-    /// Runs a question before anything was changed; a signal ends it at once.
+    /// Runs a read-only request, before anything was changed. A signal aborts it at once.
     ///
     /// # Errors
-    /// Its own, or that it was interrupted.
+    /// The error of `work`, or an interrupt error.
     pub async fn asking<T, E: Into<CliError>>(
         &mut self,
         work: impl Future<Output = Result<T, E>>,
@@ -116,10 +116,10 @@ impl Interrupt {
             .map_err(Into::into)
     }
 
-    /// Runs a command that holds no records; a signal ends it at once, in its own words if it has any.
+    /// Runs a command that holds no records. A signal aborts it at once, with the command's own error if it has one.
     ///
     /// # Errors
-    /// Its own, or that it was interrupted.
+    /// The error of `work`, or an interrupt error.
     pub async fn ordering(&self, work: impl Future<Output = CliResult>) -> CliResult {
         let mut work = pin!(work);
         let ended = self.clone().unless(&mut work).await;

@@ -1,9 +1,8 @@
 //! Records from a file or standard input, one a line, or generated; read on a thread of its own so
 //! that a slow source never holds up the connection.
 //!
-//! What this file keeps true: memory is bounded (a batch is bounded by count and bytes, and few
-//! batches wait); a line that is too long is an error with its number, never cut. UTF-16 and UTF-32 are
-//! refused, since their line ends are not bytes.
+//! Invariants: memory is bounded (a batch is bounded by count and bytes, and few batches wait); a line that is too
+//! long is an error with its number, never cut. UTF-16 and UTF-32 are refused, since their line ends are not bytes.
 
 use super::error::{CliError, CliResult};
 use narad_wire::text::{self, Wide};
@@ -50,14 +49,14 @@ pub enum Source {
     File(File),
     /// So many records of so many bytes.
     Generated {
-        /// How many.
+        /// The number of records.
         count: u64,
-        /// How large.
+        /// Bytes per record.
         size: usize,
     },
 }
 
-/// What bounds the batches.
+/// Size limits for input records and batches.
 #[derive(Clone, Copy, Debug)]
 pub struct Bounds {
     /// Longest value.
@@ -66,7 +65,7 @@ pub struct Bounds {
     pub batch_bytes: usize,
     /// Bytes of the key that every record gets.
     pub key_bytes: usize,
-    /// Likewise of its headers and due time, which the limit for a record does not count.
+    /// Bytes of every record's headers and due time, which the limit for a record does not count.
     pub extras_bytes: usize,
 }
 
@@ -135,8 +134,8 @@ fn too_long(line: u64, bounds: Bounds) -> CliError {
     )
 }
 
-/// Refuses wide text at the first line, or where a byte order mark shows that a file was appended. `line` has its line
-/// end. Only bytes that have arrived are looked at, so that a slow source is not waited for.
+/// Refuses UTF-16 and UTF-32 at the first line, or where a byte order mark shows that a file was appended. `line` has
+/// its line end. Only bytes that have arrived are looked at, so that a slow source is not waited for.
 fn check_encoding(number: u64, line: &[u8], ahead: &[u8]) -> CliResult {
     if number > 1
         && !matches!(
@@ -205,8 +204,7 @@ fn read<R: Read>(
         }
         bytes += value.len() + bounds.key_bytes + bounds.extras_bytes;
         batch.values.push(value);
-        // Whoever types or pipes slowly wants each line to leave at once; a full buffer means that
-        // more is there already and is worth waiting for.
+        // Send slow input line by line. Keep filling the batch only while another line is already buffered.
         let more_is_here = input.buffer().contains(&b'\n');
         if batch.values.len() >= BATCH_RECORDS || bytes >= bounds.batch_bytes || !more_is_here {
             let next = Batch {

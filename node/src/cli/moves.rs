@@ -1,8 +1,8 @@
 //! `narad cluster moves`: the running and the latest finished moves, once, again and again
 //! (`--watch`), or until the cluster has come to rest (`--wait`).
 //!
-//! What this file keeps true: "at rest" needs the planner's word as well as an empty list, twice in
-//! a row, so that the pause between two waves of moves does not count.
+//! Invariants: the cluster is at rest only if no move is running or planned in two consecutive polls, so that a pause
+//! between two waves of moves does not count.
 
 use super::args::MovesArgs;
 use super::connect::Session;
@@ -14,7 +14,7 @@ use super::units;
 use narad_wire::client::{MoveView, MovesView};
 use std::time::{Duration, Instant};
 
-/// Looks in a row at which nothing moved, before the cluster is said to be at rest.
+/// Consecutive polls without moves after which the cluster counts as at rest.
 const QUIET_LOOKS: u32 = 2;
 /// Finished moves shown to people; `--json` shows what the nodes remember.
 const FINISHED_SHOWN: usize = 20;
@@ -67,7 +67,7 @@ fn history(view: &MovesView) -> String {
     lines.collect::<Vec<_>>().join("\n")
 }
 
-/// Finished moves with the parts of their freezes.
+/// Formats finished moves with the duration of each freeze phase.
 fn history_table(view: &MovesView) -> String {
     if view.finished.is_empty() {
         return "no move has ended yet, as far as the nodes that run remember".to_owned();
@@ -122,7 +122,7 @@ async fn wait(
     let last = loop {
         let view = session.moves().await?;
         let plan = session.plan().await?;
-        // What waits for a leader that has not been told of the disks yet is in the total only.
+        // Moves that wait for the leader to receive disk reports appear only in the total.
         let planned = plan.steps.len().max(plan.total_steps as usize);
         if view.moves.is_empty() && planned == 0 {
             quiet += 1;
@@ -256,7 +256,7 @@ fn finished(moves: &[MoveView]) -> String {
     ];
     let mut rows = table(&heads);
     for one in moves {
-        // A target that restarts before the flip has made no pass, and does not know.
+        // A target that restarted before taking ownership has made no catch-up pass, so convergence is unknown.
         let note = if one.outcome == "flipped" && one.passes > 0 && !one.converged {
             "not converged"
         } else {
@@ -284,7 +284,7 @@ fn finished(moves: &[MoveView]) -> String {
     render(&rows)
 }
 
-/// B, unknown before anything was copied.
+/// Formats the copy rate (B), which is unknown before anything was copied.
 fn pace(one: &MoveView) -> String {
     match one.bytes_per_s {
         0 => "-".to_owned(),
@@ -292,7 +292,7 @@ fn pace(one: &MoveView) -> String {
     }
 }
 
-/// W/B, unknown before the first pass.
+/// Formats the ratio of write rate to copy rate (W/B), which is unknown before the first pass.
 fn ratio(one: &MoveView) -> String {
     if one.bytes_per_s == 0 {
         return "-".to_owned();

@@ -1,7 +1,7 @@
-//! `narad verify` and `narad dump`: looking at the files of a node that does not run.
+//! `narad verify` and `narad dump`: inspect the files of a stopped node.
 //!
-//! What this file keeps true: nothing on the disk is changed; damage is a failure with exit code 1,
-//! a torn tail is not: recovery removes it and no acknowledged record is in it.
+//! Invariants: nothing on the disk is changed; damage is a failure with exit code 1, a torn tail is not: recovery
+//! removes it and no acknowledged record is in it.
 
 use super::error::{CliError, CliResult};
 use super::output::{Out, render, table};
@@ -91,7 +91,7 @@ pub fn dump(args: &DumpArgs, as_json: bool) -> CliResult {
     out.flush()
 }
 
-/// Each line as an object of its own: a dump may be longer than memory.
+/// Writes each line as a separate JSON object, since a dump may not fit in memory.
 struct JsonLines<'a> {
     out: &'a mut dyn Write,
     line: Vec<u8>,

@@ -1,8 +1,8 @@
 //! What a command prints: tables for people, JSON for programs.
 //!
-//! What this file keeps true: standard output carries results only; everything else goes to
-//! standard error. Tables stay within 100 columns. A reader that goes away ends the command quietly.
-//! On a terminal a record is text: its control characters are shown, not obeyed.
+//! Invariants: standard output carries results only; everything else goes to standard error. Tables stay within 100
+//! columns. A reader that goes away ends the command quietly. On a terminal, control characters in records are
+//! escaped.
 
 use super::error::CliResult;
 use comfy_table::{CellAlignment, ContentArrangement, Table, presets};
@@ -55,7 +55,7 @@ impl Out {
         Ok(())
     }
 
-    /// Bytes as they are.
+    /// Writes bytes without escaping.
     ///
     /// # Errors
     /// As [`Out::line`].
@@ -79,12 +79,12 @@ impl Out {
         Ok(())
     }
 
-    /// For what writes by itself.
+    /// The underlying writer, for code that formats its own output.
     pub fn writer(&mut self) -> &mut dyn Write {
         &mut self.writer
     }
 
-    /// Hands everything to the reader.
+    /// Flushes standard output.
     ///
     /// # Errors
     /// As [`Out::line`].
@@ -129,7 +129,7 @@ pub fn width() -> u16 {
     columns.clamp(MIN_WIDTH, MAX_WIDTH)
 }
 
-/// A table with these column heads; those that begin with `>` are figures, set to the right.
+/// A table with these column heads; those that begin with `>` are numeric and right-aligned.
 #[must_use]
 pub fn table(heads: &[&str]) -> Table {
     let mut table = Table::new();
@@ -158,8 +158,7 @@ pub fn render(table: &Table) -> String {
         .join("\n")
 }
 
-/// Text in lines of at most [`width`] columns, those behind the first set in; a word that is longer
-/// than that keeps its line.
+/// Wraps text to [`width`] columns and indents continuation lines. Longer words are not split.
 #[must_use]
 pub fn wrap(text: &str) -> String {
     const INDENT: &str = "  ";
@@ -185,17 +184,17 @@ pub fn wrap(text: &str) -> String {
 /// Between two lines of progress where standard error is no terminal.
 const LOG_EVERY: Duration = Duration::from_secs(5);
 
-/// What long work says on standard error while it goes on: one line that changes on a terminal, a
-/// line now and then elsewhere, nothing with `--json`.
+/// Progress output on standard error: one updating line on a terminal, periodic lines elsewhere, nothing with
+/// `--json`.
 pub struct Progress {
     bar: ProgressBar,
-    /// When the last line was written, where lines are.
+    /// When the last progress line was written, if progress is printed as separate lines.
     lines: Option<Cell<Instant>>,
     as_json: bool,
 }
 
 impl Progress {
-    /// For a command.
+    /// Creates the progress output of a command.
     ///
     /// # Panics
     /// Never: the template is a constant.
@@ -219,8 +218,7 @@ impl Progress {
         }
     }
 
-    /// For a command whose results go out meanwhile: where a terminal shows those, they are what
-    /// tells how far it is.
+    /// Progress output for a command that streams results. It is hidden if those go to a terminal.
     #[must_use]
     pub fn beside_results(as_json: bool) -> Self {
         let progress = Self::new(as_json);
@@ -230,8 +228,7 @@ impl Progress {
         progress
     }
 
-    /// Says something that must not be missed, at once, on a line that stays; with `--json` as one
-    /// JSON document.
+    /// Prints an important message at once on a permanent line; with `--json` as one JSON document.
     pub fn note(&self, message: &str) {
         self.bar.suspend(|| {
             if self.as_json {
@@ -245,7 +242,7 @@ impl Progress {
         }
     }
 
-    /// Says how far it is.
+    /// Updates the progress message.
     pub fn say(&self, message: impl Into<String>) {
         let message = message.into();
         if let Some(last) = &self.lines
@@ -257,7 +254,7 @@ impl Progress {
         self.show(message);
     }
 
-    /// The same on a terminal alone.
+    /// Updates the progress message only on a terminal.
     pub fn show(&self, message: String) {
         self.bar.set_message(message);
     }
@@ -269,7 +266,7 @@ impl Drop for Progress {
     }
 }
 
-/// Prints the one result of a command, for programs or for people.
+/// Prints a command's result as JSON or as text.
 pub(super) fn answer(
     as_json: bool,
     value: &impl Serialize,
@@ -300,7 +297,7 @@ pub fn bytes_for_json(bytes: &[u8]) -> (&'static str, String) {
     }
 }
 
-/// Room of a terminal.
+/// The dimensions of a terminal.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Size {
     /// Columns.
@@ -310,7 +307,7 @@ pub struct Size {
 }
 
 impl Size {
-    /// Of the terminal behind standard output, as it is now: windows are resized.
+    /// The current size of the terminal on standard output. It changes when the window is resized.
     #[must_use]
     pub fn of_stdout() -> Self {
         let mut told = nix::libc::winsize {

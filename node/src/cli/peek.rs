@@ -1,6 +1,6 @@
 //! `narad peek`: the records that wait in a topic, partition by partition.
 //!
-//! What this file keeps true: nothing is leased and no delivery is counted; it ends at what was there when it began.
+//! Invariants: nothing is leased and no delivery is counted; records produced after the command started are not shown.
 
 use super::args::PeekArgs;
 use super::connect::Session;
@@ -90,7 +90,7 @@ pub(super) async fn run(session: &Session, args: PeekArgs) -> CliResult {
     none_failed(&topic, &args)
 }
 
-/// A partition that its owner cannot read must not pass for an empty one.
+/// Fails if an owner cannot read a partition, which would otherwise look empty.
 fn none_failed(topic: &TopicView, args: &PeekArgs) -> CliResult {
     let partitions = topic.partitions.iter();
     let mut asked = partitions.filter(|one| args.partition.is_none_or(|index| index == one.index));

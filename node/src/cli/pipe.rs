@@ -4,7 +4,7 @@
 //! written only when the one before has been read. The pipe is shrunk to one page meanwhile: "writable" then means
 //! "empty", which can be waited for.
 //!
-//! What this file keeps true: a line counts as read only when its last byte has left the pipe.
+//! Invariants: a line counts as read only when its last byte has left the pipe.
 
 use nix::errno::Errno;
 use nix::fcntl::{FcntlArg, fcntl};
@@ -17,10 +17,10 @@ use std::time::{Duration, Instant};
 
 /// How long the process that started this one may leave the first line unread; see [`Pipe::is_read_after_exit`].
 const FIRST_READ: Duration = Duration::from_secs(2);
-/// Between two looks at a pipe that could not be kept small.
+/// Polling interval for a pipe that could not be shrunk.
 const LOOK_EVERY: Duration = Duration::from_micros(200);
 
-/// See the file's description.
+/// Writes lines to a pipe on standard output, each only after the previous one was read.
 pub(super) struct Pipe {
     usual_bytes: i32,
     /// The line that is being handed over, and how much of it is written.
@@ -45,7 +45,8 @@ impl Pipe {
         })
     }
 
-    /// Hands a line over; whether it was read before `until`. If not, the next call goes on with the same line.
+    /// Writes a line, and returns whether it was read before `until`. If not, the next call goes on with the same
+    /// line.
     pub(super) fn hand(
         &mut self,
         line: impl FnOnce() -> Vec<u8>,
@@ -102,13 +103,14 @@ impl Pipe {
 
 impl Drop for Pipe {
     fn drop(&mut self) {
-        // Half a record must not pass for one. An error means that nobody reads it.
+        // Finish the line, so that half a record is not mistaken for a whole one. An error means that the reader has
+        // gone.
         let _ = self.finish_line();
         resize(self.usual_bytes);
     }
 }
 
-/// Refused while more is in the pipe, or beyond the user's limit; everything works at any size.
+/// Sets the pipe's capacity. That fails if the pipe holds more or the user's limit is reached, which is harmless.
 fn resize(bytes: i32) {
     let _ = fcntl(stdout(), FcntlArg::F_SETPIPE_SZ(bytes));
 }
@@ -157,7 +159,7 @@ fn unread_bytes() -> io::Result<libc::c_int> {
 fn parent_reads() -> io::Result<bool> {
     let pipe = std::fs::read_link("/proc/self/fd/1")?;
     let mut open = std::fs::read_dir(format!("/proc/{}/fd", nix::unistd::getppid()))?.flatten();
-    // The mode of such a link says how its file was opened.
+    // The mode of a descriptor's link in /proc says how its file was opened.
     Ok(open.any(|fd| {
         fd.path().read_link().is_ok_and(|to| to == pipe)
             && fd.metadata().is_ok_and(|link| link.mode() & 0o400 != 0)

@@ -1,7 +1,7 @@
-//! What is asked before a decommission is started that cannot end as things are.
+//! Asks for confirmation before starting a decommission that is currently blocked.
 //!
-//! What this file keeps true: scripts are never held up by a question; whoever is asked and does not say yes has
-//! changed nothing; every reason is told before anything is started.
+//! Invariants: scripts are never prompted; any answer but yes changes nothing; all blockers are printed before the
+//! drain starts.
 
 use super::args::DecommissionArgs;
 use super::error::{CliError, CliResult};
@@ -9,14 +9,14 @@ use super::interrupt::Interrupt;
 use super::output::Progress;
 use std::io::IsTerminal;
 
-/// What becomes of it.
+/// How to proceed with the decommission.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Step {
-    /// It is started.
+    /// Start the drain.
     Start,
-    /// A person is asked.
+    /// Prompt the user.
     Ask,
-    /// It is refused.
+    /// Refuse to start the drain.
     Refuse,
 }
 
@@ -29,7 +29,7 @@ fn step(blocked: bool, if_possible: bool, yes: bool, person: bool) -> Step {
     }
 }
 
-/// Tells what keeps the drain of `node` from ending; fails when it is not to be started because of that.
+/// Prints what blocks the drain of `node`. Fails if the drain should therefore not start.
 pub(super) async fn agreed(
     node: &str,
     blocked: &[String],
@@ -71,12 +71,12 @@ fn not_started(node: &str, blocked: &[String], otherwise: &str) -> CliError {
     )
 }
 
-/// A line of the person; reading blocks, and must not keep a signal from being seen.
+/// Reads the user's reply on another thread, so that the blocking read does not delay signals.
 async fn answer() -> String {
     let (tell, told) = tokio::sync::oneshot::channel();
     std::thread::spawn(move || {
         let mut line = String::new();
-        // Nothing to read is no yes.
+        // End of input counts as "no".
         let _ = std::io::stdin().read_line(&mut line);
         let _ = tell.send(line);
     });

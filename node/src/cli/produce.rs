@@ -1,8 +1,7 @@
 //! `narad produce`: lines or generated records into a topic.
 //!
-//! What this file keeps true: every record that was read is acknowledged, or the command fails and
-//! names those that are not. A batch whose answer was lost is sent again (at least once),
-//! and that is told.
+//! Invariants: every record that was read is acknowledged, or the command fails and names those that are not. A batch
+//! whose answer was lost is sent again (at least once), and that is reported.
 
 use super::connect::Session;
 use super::error::{CliError, CliResult};
@@ -28,16 +27,16 @@ use tokio::sync::mpsc;
 /// Calls in flight: enough to share group commits, few enough that a lost connection leaves few
 /// answers unknown.
 const IN_FLIGHT: usize = 4;
-/// Without `--timeout`, a batch that is refused for this long with reasons that pass by themselves fails the command.
+/// How long a batch is retried after transient errors, unless `--timeout` is given.
 const GIVE_UP_AFTER: Duration = Duration::from_secs(60);
-/// How long after that the last call is waited for. One that is cut off leaves open whether its records are stored.
+/// Extra wait for the last call after the retry deadline. Aborting the call would leave its outcome unknown.
 const LAST_ANSWER: Duration = Duration::from_millis(500);
-/// After this long, the reason is told while it is still tried.
+/// After retrying for this long, the command prints the error and keeps retrying.
 const TELL_AFTER: Duration = Duration::from_secs(10);
 /// First and longest pause before a batch is sent again.
 const PAUSE: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(1));
 
-/// What has happened so far.
+/// Running totals of the produce command.
 #[derive(Debug, Default)]
 struct Tally {
     records: u64,
@@ -66,7 +65,7 @@ pub async fn run(session: &Session, args: ProduceArgs, interrupt: &mut Interrupt
         },
         _ => Source::Stdin,
     };
-    // Wrong topics are found before anything is read.
+    // Detect an unknown topic before reading any input.
     let topic = interrupt
         .asking(session.describe_topic(&args.topic))
         .await?;
@@ -83,7 +82,7 @@ pub async fn run(session: &Session, args: ProduceArgs, interrupt: &mut Interrupt
         key_bytes,
         extras_bytes,
     };
-    // A call that is sent again must not be overtaken.
+    // In an ordered topic, a later batch must not overtake a retried one.
     let in_flight = if topic.all_settings.ordered {
         1
     } else {
@@ -213,13 +212,13 @@ fn settle(done: Sent, tally: &mut Tally) -> bool {
     done.in_doubt_from.is_none()
 }
 
-/// What happens next to a command that reads and sends.
+/// An event in the produce loop.
 enum Event {
     /// A batch was read, or could not be.
     Read(CliResult<Batch>),
     /// The input is at its end.
     End,
-    /// The person wants to stop.
+    /// A stop signal arrived.
     Interrupted,
     /// A batch is done.
     Sent(Sent),
@@ -279,7 +278,7 @@ struct Sent {
     bytes: u64,
     sent_again: u64,
     refused: Vec<(u64, WireError)>,
-    /// A signal ended it, and this is its first record without an acknowledgement.
+    /// The first unconfirmed record, if a signal interrupted the batch.
     in_doubt_from: Option<u64>,
 }
 
@@ -340,7 +339,7 @@ async fn send(
     sent
 }
 
-/// The error of a call that the end of the time has cut off. The call `before` it may have told the cause.
+/// The error for a call aborted at the deadline. `before` is the previous attempt's error, which may give the cause.
 fn unanswered(patience: Duration, before: Option<WireError>) -> WireError {
     let timeout = WireError::timeout(patience);
     before.map(CliError::from).map_or(timeout.clone(), |cause| {

@@ -1,4 +1,5 @@
-//! The commands that run a queue: `topic purge`, `cancel`, `pause`, `resume`, `consumers`, and the orders about one record.
+//! The commands that manage a queue: `topic purge`, `cancel`, `pause`, `resume`, `consumers`, and those that settle
+//! one record.
 
 use super::connect::Session;
 use super::error::{CliError, CliResult};
@@ -54,7 +55,7 @@ pub struct RecordArgs {
     offset: u64,
 }
 
-/// A sentence for each node whose part is missing.
+/// A message for each node that did not execute the command.
 pub(super) fn missing(unreached: &[Unreached]) -> impl Iterator<Item = String> {
     let sentence = |one: &Unreached| format!("{} is left out: {}", one.node, one.reason);
     unreached.iter().map(sentence)

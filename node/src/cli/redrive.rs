@@ -47,12 +47,13 @@ pub struct RedriveArgs {
     /// Only records with this header, as in narad.topic=orders; may be repeated, and all must match
     #[arg(long, value_name = "NAME=VALUE", value_parser = parse_filter)]
     header: Vec<(String, String)>,
-    /// Only count them, and say what else would be touched
+    /// Only count the records, and say what else would be affected. With a filter over delayed or exhausted records,
+    /// the count is an upper bound
     #[arg(long)]
     dry_run: bool,
 }
 
-/// A typo in one of our own names would match nothing.
+/// Parses a header filter. Refuses a mistyped `narad.` header name, which would match nothing.
 fn parse_filter(text: &str) -> Result<(String, String), String> {
     let (name, value) = super::input::parse_header(text)?;
     if name.starts_with(OWN_PREFIX) && !header::ALL.contains(&name.as_str()) {
@@ -118,7 +119,7 @@ async fn destinations(
     Ok(topics)
 }
 
-/// Stores leased records where their fates say, and counts those that are moved by destination.
+/// Produces leased records where the plan sends them, and counts those that are moved by destination.
 async fn store(
     session: &Session,
     plan: &Plan<'_>,
@@ -217,7 +218,7 @@ async fn carry_out(session: &Session, plan: &Plan<'_>) -> CliResult<Vec<u64>> {
     moved
 }
 
-/// Fails if records that were asked for have stayed.
+/// Fails if any selected records were not moved.
 fn check_complete(plan: &Plan<'_>, moved: u64) -> CliResult {
     if let Some(refusal) = plan
         .stuck

@@ -3,10 +3,10 @@
 use super::error::CliError;
 use narad_wire::error::WireError;
 
-/// Reasons, and runs of records for each, that a message names.
+/// Most reasons in one error message, and most record ranges per reason.
 const NAMED_MAX: (usize, usize) = (5, 20);
 
-/// Records by their numbers, each with its reason.
+/// The refused records: each one's input number and error.
 #[derive(Debug, Default)]
 pub(super) struct Refused(pub(super) Vec<(u64, WireError)>);
 

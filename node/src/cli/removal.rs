@@ -1,6 +1,6 @@
-//! `narad topic delete` and `narad topic detach`: each says first what it touches.
+//! `narad topic delete` and `narad topic detach`: each first prints the affected topics.
 //!
-//! A dry run and a real run ask the same question and print the same notes.
+//! A dry run and a real run request the same preview and print the same notes.
 
 use super::connect::Session;
 use super::error::CliResult;
@@ -10,9 +10,9 @@ use narad_wire::view::TouchView;
 use serde_json::json;
 use std::time::Duration;
 
-/// How long a real run waits to learn what it touches. A node waits one second for a silent owner.
+/// Timeout for the preview before a real run. A node waits one second for an unresponsive owner.
 const PREVIEW_PATIENCE: Duration = Duration::from_secs(5);
-/// Notes in the text: all children of a topic fit, the sources of a much-used dead-letter topic may not.
+/// Most notes printed: all children of a topic fit, the sources of a much-used dead-letter topic may not.
 const NOTES_MAX: usize = 128;
 
 /// `narad topic delete` and `narad topic detach`.
@@ -20,7 +20,7 @@ const NOTES_MAX: usize = 128;
 pub struct RemovalArgs {
     /// The topic
     name: String,
-    /// Only say what it would touch
+    /// Only say what would be affected. With --json, the affected topics are in touches
     #[arg(long)]
     dry_run: bool,
 }
@@ -53,7 +53,7 @@ pub(super) async fn detach(session: &Session, args: &RemovalArgs) -> CliResult {
     )
 }
 
-/// Says what the command touches. A real run goes on when that cannot be learnt, and gets `None`.
+/// Prints the affected topics. If the preview is unavailable, a real run continues with `None`.
 async fn announce(
     session: &Session,
     args: &RemovalArgs,

@@ -1,8 +1,7 @@
 //! `narad replay`: a partition's records from an offset, without leases.
 //!
-//! What this file keeps true: offsets are printed as they are in the log; records that can no
-//! longer be read are counted and told, never passed over in silence; output that ends early is a failure,
-//! and its totals say how far it goes.
+//! Invariants: offsets are printed as they are in the log; records that can no longer be read are counted and
+//! reported, never silently skipped; output that ends early is a failure, and its totals say how far it goes.
 
 use super::args::ReplayArgs;
 use super::connect::Session;
@@ -35,7 +34,7 @@ pub fn check(args: &ReplayArgs) -> CliResult {
     Ok(())
 }
 
-/// How far it is.
+/// The progress of a replay.
 struct Tally {
     printed: u64,
     bytes: u64,
@@ -168,7 +167,7 @@ async fn pump(
     out.flush()
 }
 
-/// The totals, beside the records: on standard error.
+/// Prints the totals to standard error, apart from the records.
 fn report(as_json: bool, tally: &Tally, next: Option<u64>, took: Duration) {
     let totals = Totals {
         records: tally.printed,

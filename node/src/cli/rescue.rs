@@ -1,8 +1,7 @@
-//! `narad recover-quorum` and `narad salvage`: what is done with the disk of a node that does not run,
-//! on the worst day.
+//! `narad recover-quorum` and `narad salvage`: disaster recovery from the data directory of a stopped node.
 //!
-//! What this file keeps true: without the word that accepts a loss nothing is changed, and what would be
-//! done and lost is said; a directory that a node runs on is refused; the node can open what is written there.
+//! Invariants: recovery without `--accept-loss` only prints what would be done and lost; the directory of a running
+//! node is refused; the node's account can open all files written there.
 
 use super::contexts::GlobalArgs;
 use super::error::{CliError, CliResult};
@@ -19,9 +18,9 @@ use narad_wire::pool::PeerPool;
 use serde_json::json;
 use std::path::{Path, PathBuf};
 
-/// Has this thread, and those that it starts, make files as the owner of the directory: an operator is root, the node
-/// is not, and could not open what root had left there. Root stays root where the owner cannot get at the directory,
-/// as in a copy of a disk.
+/// Makes this thread and its children create files as the owner of the directory: an operator is root, the node is
+/// not, and could not open what root had left there. Root stays root where the owner cannot get at the directory, as
+/// in a copy of a disk.
 fn write_as_owner_of(path: &Path) {
     use nix::unistd::{Gid, Uid, geteuid, setfsgid, setfsuid};
     use std::os::unix::fs::MetadataExt;
@@ -65,7 +64,7 @@ async fn refuse_beside_leader(
     if restored::is_restored(dir.path()).map_err(unusable)? {
         return Ok(());
     }
-    // The command needs no login, so a broken one must not stop it.
+    // The command needs no login, so invalid credentials must not stop it.
     let tls = super::contexts::resolve(global)
         .ok()
         .and_then(|(_, credentials)| credentials.tls);
@@ -92,7 +91,7 @@ async fn refuse_beside_leader(
 
 async fn make_only_voter(dir: &DataDir) -> CliResult {
     let (root, id) = (dir.path(), dir.node_id().as_str());
-    // The flag comes first: it means nothing until the node is the only voter.
+    // Write the marker file first: it has no effect until the node is the only voter.
     restored::note_recovered(root, true).map_err(unusable)?;
     let note = |standing: &Standing| control::encode(&control::restore::recovered(standing));
     rescue::make_only_voter(&root.join("raft"), id, note)
@@ -236,7 +235,7 @@ pub struct RecoverQuorumArgs {
 /// `narad salvage`.
 #[derive(Debug, Args)]
 pub struct SalvageArgs {
-    /// The data directory of the node that was given up
+    /// The data directory of the forgotten node
     #[arg(value_parser = path_parser())]
     pub dir: PathBuf,
 }

@@ -1,6 +1,6 @@
 //! `narad restore`.
 //!
-//! What this file keeps true: no node starts on the directory before it is whole and has its final identity.
+//! Invariants: no node starts on the directory before it is whole and has its final identity.
 
 use super::error::{CliError, CliResult};
 use super::output::answer;

@@ -1,6 +1,6 @@
-//! The operator's word before retention deletes: for a lower retention, and for a clock that has leapt.
+//! Operator confirmations before retention deletes records: when retention is lowered, and after a clock jump.
 //!
-//! What this file keeps true: what a lower retention would delete is said first; not knowing it counts as a loss.
+//! Invariants: the records that a lower retention would delete are reported first; an unknown amount counts as a loss.
 
 use super::connect::Session;
 use super::error::{CliError, CliResult};

@@ -1,9 +1,8 @@
-//! A live screen: what is shown is drawn over what was shown before.
+//! Redraws the terminal in place for `--watch`.
 //!
-//! What this file keeps true: only lines that have changed are sent, so that a slow line is not filled
-//! with what the terminal shows already, and no more than the terminal has room for: a line that is too long would run
-//! over the next one, and lines too many over each other. Where there is no terminal every look is printed whole. A
-//! look that gets no answer does not end the watching: nodes restart and leaders change while somebody watches.
+//! Invariants: only changed lines are sent, which keeps slow links usable. Output is clipped to the terminal's size,
+//! or lines would overwrite each other. Without a terminal, every poll is printed in full. A poll without a response
+//! does not end the watch, since nodes restart and leaders change.
 
 use super::error::{CliError, CliResult};
 use super::interrupt::Interrupt;
@@ -11,7 +10,7 @@ use super::output::{Out, Size};
 use std::io::IsTerminal;
 use std::time::{Duration, Instant};
 
-/// Between two looks.
+/// Refresh interval of `--watch`.
 pub const LOOK_EVERY: Duration = Duration::from_millis(1_000);
 
 /// What a terminal shows.
@@ -49,7 +48,7 @@ impl Screen {
     }
 }
 
-/// What was seen last, and why there is nothing newer.
+/// The last successful poll, shown with the error when a later poll fails.
 struct Seen {
     text: String,
     at: Instant,
@@ -65,10 +64,10 @@ impl Seen {
     }
 }
 
-/// Shows what `look` gives until the user interrupts.
+/// Polls `look` and displays its result until the user interrupts.
 ///
 /// # Errors
-/// Of the output; of the first look; of a later one that asking again cannot mend.
+/// If output fails, the first poll fails, or a later poll fails permanently.
 pub async fn watch(
     json: bool,
     interrupt: &mut Interrupt,

@@ -1,6 +1,6 @@
 //! `narad topic`: create, list, describe, alter.
 //!
-//! What this file keeps true: figures that no owner could tell are shown as unknown, not as zero.
+//! Invariants: statistics that no owner has reported are shown as unknown, not as zero.
 
 use super::args::{TopicAlterArgs, TopicCommand, TopicCreateArgs};
 use super::connect::Session;
@@ -154,7 +154,7 @@ async fn alter(session: &Session, args: TopicAlterArgs, out: &mut Out) -> CliRes
                 .await?,
         );
     }
-    // Last, because it cannot be undone.
+    // Add partitions last, because that cannot be undone.
     if let Some(partitions) = args.partitions {
         topic = Some(session.grow_topic(&args.name, partitions).await?);
         Progress::new(session.json).note(&format!(
@@ -309,9 +309,9 @@ fn describe(topic: &TopicView, out: &mut Out) -> CliResult {
     Ok(())
 }
 
-/// Names the unfinished records that keep much space from coming back, the worst first.
+/// Lists the unacked records that keep much disk space from being freed, the worst first.
 fn pinned(topic: &TopicView) -> Vec<String> {
-    /// More of them have a common cause.
+    /// Most records listed. More than this indicate a common cause.
     const NAMED_MAX: usize = 5;
     let mut partitions: Vec<_> = topic.partitions.iter().collect();
     let much_bytes = if topic.at_quota { 1 } else { PINNED_MUCH_BYTES };

@@ -1,6 +1,6 @@
-//! What a command that carried records tells at its end.
+//! The totals that produce, consume and similar commands print when they finish.
 //!
-//! What this file keeps true: the commands name what they count alike, for people and for programs.
+//! Invariants: all commands use the same names for their totals, in text and in JSON.
 
 use super::units;
 use serde_json::{Map, Value};
@@ -17,7 +17,7 @@ pub struct Totals {
 }
 
 impl Totals {
-    /// For programs, with what this command alone counts.
+    /// The totals as JSON, with the command-specific counts in `more`.
     #[must_use]
     pub fn json(&self, more: &[(&str, u64)]) -> Value {
         let common = [
@@ -33,7 +33,7 @@ impl Totals {
         Value::Object(body)
     }
 
-    /// For people: the bytes, the time and the speed.
+    /// The totals as text: the bytes, the time and the speed.
     #[must_use]
     pub fn volume(&self) -> String {
         format!(

@@ -20,7 +20,8 @@ pub(super) async fn ping(session: &Session) -> CliResult {
     )
 }
 
-/// A report is wanted most when things fail, so a failure is a part of it.
+/// One section of the bug report. A failed request is included as its error, since reports matter most during
+/// failures.
 fn part(asked: Result<impl serde::Serialize, WireError>) -> Value {
     asked.map_or_else(
         |error| json!({ "error": error.to_string() }),

@@ -1,4 +1,4 @@
-//! `narad user`. A password never stands on the command line.
+//! `narad user`. A password is never passed on the command line.
 
 use super::connect::Session;
 use super::error::{CliError, CliResult};
@@ -14,7 +14,7 @@ use std::io::IsTerminal;
 pub enum UserCommand {
     /// Add a user; asks for a password, or reads it from standard input
     Add {
-        /// Who
+        /// The user and the kind of login
         #[command(flatten)]
         who: SecretArgs,
         /// As in produce:orders, 'consume:orders.*', 'create:tmp.*' or admin
@@ -126,7 +126,7 @@ fn listed(users: &[UserView]) -> String {
     render(&rows)
 }
 
-/// The text is a file of environment variables. It is never shown again.
+/// Creates an access key and prints it as environment variables. The secret is never shown again.
 async fn new_key(
     session: &Session,
     name: &str,

@@ -1,6 +1,6 @@
-//! The addresses that other nodes and clients are told.
+//! The addresses that a node advertises to peers and clients.
 //!
-//! What this file keeps true: an address that cannot lead to this node is refused before anybody is told it.
+//! Invariants: an address that cannot lead to this node is refused before it is advertised.
 
 use super::place::Binds;
 use super::problems::Problems;
@@ -39,7 +39,7 @@ pub(super) fn advertised(
         }
         (None, None) => (bracket(&listen.ip().to_string()), listen.port()),
     };
-    // Forwarded ports are taken to keep their distances.
+    // Port forwarding is assumed to shift all ports by the same amount.
     let at = |bind: SocketAddr| {
         if bind.ip() != listen.ip() && !bind.ip().is_unspecified() {
             return Some((bracket(&bind.ip().to_string()), bind.port()));
@@ -161,7 +161,7 @@ fn is_elsewhere(addr: &str) -> bool {
     addr.to_socket_addrs().is_ok_and(|mut all| all.all(foreign))
 }
 
-/// Whether who connects to `addr` can reach `listen`, as far as their text tells: a name may stand for any host.
+/// Whether connecting to `addr` can reach `listen`, judged without DNS: a host name may resolve to anything.
 fn leads_to(addr: &str, listen: SocketAddr) -> bool {
     match addr.parse::<SocketAddr>() {
         Ok(addr) if !listen.ip().is_unspecified() => addr == listen,

@@ -135,7 +135,7 @@ serve_args! {
     /// How long a freeze should last.
     #[arg(long, value_name = "MS", value_parser = parse_ms::<u64>, help_heading = "Moves", env = "NARAD_FREEZE_BUDGET_MS")]
     freeze_budget_ms: Option<u64>,
-    /// Largest tail at which a move freezes.
+    /// Most uncopied bytes with which a move may freeze.
     #[arg(long, value_name = "BYTES", value_parser = parse_size, help_heading = "Moves", env = "NARAD_LAG_BOUND_MAX_BYTES")]
     lag_bound_max_bytes: Option<u64>,
     /// Most catch-up passes of a move that fail to shrink its tail.
@@ -172,11 +172,10 @@ serve_args! {
     /// Most bytes of this node's ingress WALs; default: 10 % of the disk.
     #[arg(long, value_name = "BYTES", value_parser = parse_size, help_heading = "Storage", env = "NARAD_WAL_CAP_BYTES")]
     wal_cap_bytes: Option<u64>,
-    /// Bytes/s at which each shard reads sealed segments again, to find decay early; 0: never;
-    /// default: 8 MiB/s.
+    /// Bytes/s at which each shard reads sealed segments again, to find corruption early; 0: never; default: 8 MiB/s.
     #[arg(long, value_name = "BYTES/S", value_parser = parse_speed, help_heading = "Storage", env = "NARAD_SCRUB_BYTES_PER_S")]
     scrub_bytes_per_s: Option<u64>,
-    /// Time from the start of one such round to the start of the next; default: a day.
+    /// Time between the starts of two scrub rounds; default: a day.
     #[arg(long, value_name = "MS", value_parser = parse_ms::<u64>, help_heading = "Storage", env = "NARAD_SCRUB_EVERY_MS")]
     scrub_every_ms: Option<u64>,
     /// Changes of the metadata after which a snapshot of it takes their place in Raft's log; default: 4096.

@@ -1,7 +1,7 @@
-//! Turns what an operator said into a [`Config`], or into all the reasons why not.
+//! Validates the operator's settings, and returns a [`Config`] or all of the errors.
 //!
-//! What this file keeps true: no default hides a mistake (unknown keys, a node that is missing
-//! from its own list of founders, ports that collide are told), and each problem says what to do.
+//! Invariants: no default hides a mistake (unknown keys, a node that is missing from its own list of founders, ports
+//! that collide are reported), and each problem says what to do.
 
 use super::advertise::advertised;
 use super::place::{binds, executors, start};
@@ -20,7 +20,7 @@ pub(super) fn resolve(args: ServeArgs) -> Result<Config, ConfigErrors> {
         None => args,
         Some(path) => match read_file(path, &mut problems) {
             Some(file) => args.or(file),
-            // What would be missing without it says nothing.
+            // Stop here: with an unreadable file, errors about missing settings would mislead.
             None => return Err(ConfigErrors(problems.0)),
         },
     };
@@ -30,7 +30,7 @@ pub(super) fn resolve(args: ServeArgs) -> Result<Config, ConfigErrors> {
     let storage = storage(&args, &mut problems);
     let (min_voters, max_voters) = voters(&args, &mut problems);
     let node_id = node_id(&args, &mut problems);
-    // What is opened below it is opened without a current directory.
+    // Make the path absolute, because the runtime does not open relative paths.
     let data_dir = args.data_dir.as_ref().map(|dir| {
         let absolute = |dir| std::path::absolute(dir).map_err(|error| error.to_string());
         typed::path(dir.clone())
@@ -93,7 +93,7 @@ pub(super) fn resolve(args: ServeArgs) -> Result<Config, ConfigErrors> {
     Err(ConfigErrors(problems.0))
 }
 
-/// What the file says; every key that is wrong is told, and the others count. `None`: it cannot be read at all.
+/// Reads the configuration file. Invalid keys are reported and valid ones are used. `None` if the file is unreadable.
 fn read_file(path: &Path, problems: &mut Problems) -> Option<ServeArgs> {
     let name = path.display();
     let text = std::fs::File::open(path).and_then(|file| {
@@ -133,7 +133,7 @@ fn read_file(path: &Path, problems: &mut Problems) -> Option<ServeArgs> {
     Some(all)
 }
 
-/// One key of the file. It takes what its flag takes, in quotes or without.
+/// Parses one key of the file. It accepts the same values as its flag, quoted or not.
 fn setting(key: &str, value: toml::Value) -> Result<ServeArgs, String> {
     let flags = <ServeArgs as clap::Args>::augment_args(clap::Command::default());
     let Some(flag) = flags.get_arguments().find(|flag| flag.get_id() == key) else {
@@ -338,7 +338,7 @@ fn moves(args: &ServeArgs, timings: &Timings, problems: &mut Problems) -> MoveSe
     m
 }
 
-/// A mover without a move would only idle.
+/// The number of mover threads. More than the limit on inbound moves would only idle.
 fn movers(args: &ServeArgs, max_in: usize, problems: &mut Problems) -> usize {
     let cpus = std::thread::available_parallelism().map_or(1, usize::from);
     let movers = args.movers.unwrap_or((cpus / 2).min(max_in).max(1));

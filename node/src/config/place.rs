@@ -1,6 +1,6 @@
-//! Where a node lives: its addresses, its cluster, its CPUs.
+//! Validates a node's listen addresses, cluster membership and CPU settings.
 //!
-//! What this file keeps true: ports do not collide; nothing binds beyond loopback unless the operator said so.
+//! Invariants: ports do not collide; nothing binds beyond loopback unless the operator said so.
 
 use super::problems::Problems;
 use super::{Cpus, ServeArgs, Start};

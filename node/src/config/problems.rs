@@ -1,4 +1,4 @@
-//! What is wrong with a configuration, gathered so that all of it is told at once.
+//! Collects configuration errors, so that all are reported at once.
 
 use std::fmt;
 

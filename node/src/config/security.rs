@@ -15,7 +15,7 @@ pub struct SecuritySettings {
     pub tls: TlsMode,
     /// Logins and grants.
     pub access: AccessMode,
-    /// Copies are encrypted.
+    /// Whether partition copies between nodes are encrypted.
     pub bulk_tls: bool,
     /// A topic is shown only to those with a grant on it.
     pub private_topics: bool,

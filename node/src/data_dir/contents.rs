@@ -1,10 +1,10 @@
-//! The amount that a backup holds, so that one which was copied incompletely is noticed.
+//! Records a backup's file totals, so that an incomplete copy of the backup is detected.
 
 use super::{DataDirError, copying::walk, io, read_node_file, save_node};
 use serde::{Deserialize, Serialize};
 use std::path::Path;
 
-/// The files of logs, WALs and Raft in a directory.
+/// Totals of the files of logs, WALs and Raft in a directory.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Contents {
     files: u64,
@@ -30,14 +30,14 @@ impl Contents {
     }
 }
 
-/// Notes in a finished backup what it holds.
+/// Stores a finished backup's file totals in its `node.json`.
 pub(crate) fn note(dir: &Path) -> Result<(), DataDirError> {
     let mut node = read_node_file(dir)?;
     node.backup = Some(Contents::of(dir)?);
     save_node(dir, &node)
 }
 
-/// Removes that note from a directory that is about to change.
+/// Removes the stored file totals from a directory that is about to change.
 pub(crate) fn forget(dir: &Path) -> Result<(), DataDirError> {
     let mut node = read_node_file(dir)?;
     match node.backup.take() {
@@ -46,7 +46,7 @@ pub(crate) fn forget(dir: &Path) -> Result<(), DataDirError> {
     }
 }
 
-/// A sentence about the files that a backup has lost; `None` also for a directory without a note.
+/// Describes the files missing from a backup. `None` if it is complete or has no stored totals.
 pub(crate) fn missing(dir: &Path) -> Option<String> {
     let (noted, found) = (read_node_file(dir).ok()?.backup?, Contents::of(dir).ok()?);
     (found.files < noted.files || found.bytes < noted.bytes).then(|| {

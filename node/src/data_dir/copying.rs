@@ -13,10 +13,10 @@ use std::path::{Path, PathBuf};
 const STEP_BYTES: u64 = 64 << 20;
 /// Room for one cloned file: the partial block at its end, and the file system's own records of it.
 const CLONE_BYTES: u64 = 64 << 10;
-/// Readings of files that keep changing.
+/// Most attempts to get a consistent read of files that keep changing.
 const READINGS_MAX: usize = 100;
 
-/// A copy under way. It is removed when it is dropped unfinished.
+/// A directory copy in progress. Dropping it unfinished deletes the partial copy.
 pub(crate) struct Copying {
     from: PathBuf,
     to: PathBuf,
@@ -56,7 +56,7 @@ pub(crate) fn walk(dir: &Path) -> io::Result<Vec<PathBuf>> {
 }
 
 impl Copying {
-    /// Begins beside `to`, which must not exist.
+    /// Starts a copy in a temporary directory beside `to`, which must not exist.
     pub(crate) fn begin(from: &Path, to: &Path) -> io::Result<Self> {
         if to.exists() {
             return Err(at(to)(io::ErrorKind::AlreadyExists.into()));
@@ -201,7 +201,7 @@ impl Copying {
         Ok(())
     }
 
-    /// Syncs everything and gives the copy its name.
+    /// Syncs everything and renames the copy to its final path.
     pub(crate) fn finish(&self) -> io::Result<()> {
         for path in walk(&self.partial)?.iter().chain([&self.partial]) {
             File::open(path)?.sync_all().map_err(at(path))?;

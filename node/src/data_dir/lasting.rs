@@ -1,4 +1,4 @@
-//! Whether a directory is in a place that does not last.
+//! Detects directories on non-persistent storage, such as tmpfs.
 
 use super::power::PowerRisk;
 use nix::sys::stat::{major, minor};
@@ -6,7 +6,7 @@ use std::fmt;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-/// Why files vanish from a place.
+/// The reason why a location is not persistent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Volatile {
     Overlay,
@@ -17,7 +17,7 @@ pub(crate) enum Volatile {
 }
 
 impl Volatile {
-    /// The danger for `dir`, or for the place where it would be made.
+    /// Why `dir`, or the location where it would be created, is not persistent.
     pub(crate) fn of(dir: &Path) -> Option<Self> {
         let (real, (major, minor), mounts) = locate(dir)?;
         danger(&real, &format!("{major}:{minor}"), &mounts)
@@ -61,7 +61,8 @@ fn locate(dir: &Path) -> Option<(PathBuf, (u32, u32), String)> {
     Some((real, (major(device) as u32, minor(device) as u32), mounts))
 }
 
-/// Warns if the data directory does not last, or may not outlast a power cut. A node starts there all the same, as people do for a first try.
+/// Warns if the data directory is not persistent or may lose data in a power cut. The node still starts, to allow
+/// trials.
 pub fn warn_unless_lasting(dir: &Path) {
     if let Some(danger) = Volatile::of(dir) {
         tracing::warn!(data_dir = %dir.display(), "the data directory is {danger}");

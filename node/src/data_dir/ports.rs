@@ -1,7 +1,6 @@
-//! Whether a port is free for listeners that share it.
+//! Checks that a port is free before the shards bind it with SO_REUSEPORT.
 //!
-//! What this file keeps true: what a process that has just ended leaves behind does not make a port
-//! look taken, a listener of a living one does.
+//! Invariants: sockets left by a process that has just exited do not make a port count as taken; a live listener does.
 
 use nix::sys::socket::{
     AddressFamily, SockFlag, SockType, SockaddrStorage, bind, setsockopt, socket, sockopt,
@@ -17,15 +16,15 @@ const ANSWER: Duration = Duration::from_secs(1);
 /// How long a port may stay taken after its process has ended: the kernel takes an io_uring apart,
 /// and closes the listener in it, some time after the process is gone.
 const LEFT_BEHIND: Duration = Duration::from_secs(3);
-/// Pause between two looks at a port that is taken.
+/// Pause between two probes of a port that is taken.
 const PAUSE: Duration = Duration::from_millis(50);
 
-/// As [`look`], but gives what a process has left behind some time to go away.
+/// As [`look`], but retries while the sockets of an exited process close.
 pub(super) fn probe(addr: SocketAddr) -> Result<()> {
     patiently(|| look(addr))
 }
 
-/// `count` listeners that share a port which nobody else has.
+/// Binds `count` SO_REUSEPORT listeners to a port that no other process uses.
 pub(super) fn shared(addr: SocketAddr, count: u32) -> Result<Vec<std::net::TcpListener>> {
     let addr = patiently(|| std::net::TcpListener::bind(addr))?.local_addr()?;
     let listener = |_| {
@@ -61,11 +60,10 @@ fn patiently<T>(attempt: impl Fn() -> Result<T>) -> Result<T> {
     }
 }
 
-/// Refuses `addr` when it is not this machine's, when somebody holds it alone, or when somebody
-/// listens there, even one who would share it (SO_REUSEPORT).
+/// Fails if `addr` is not local, is bound exclusively, or has a listener, even one with SO_REUSEPORT.
 fn look(addr: SocketAddr) -> Result<()> {
-    // As the shards' listeners: without it, what is left of an ended process's connections would
-    // refuse the port for a minute.
+    // Use the same socket options as the shards' listeners, or an exited process's connections would block the port
+    // for a minute.
     let probe = sharing(addr)?;
     bind(probe.as_raw_fd(), &SockaddrStorage::from(addr))?;
     let mut reached = addr;
@@ -77,7 +75,7 @@ fn look(addr: SocketAddr) -> Result<()> {
     }
     match TcpStream::connect_timeout(&reached, ANSWER) {
         Err(error) if error.kind() == ErrorKind::ConnectionRefused => Ok(()),
-        // Somebody answers, or would if it were not stuck.
+        // A listener exists, whether it accepts or hangs.
         Ok(_) | Err(_) => Err(Error::from(ErrorKind::AddrInUse)),
     }
 }

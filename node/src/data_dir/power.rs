@@ -1,4 +1,5 @@
-//! What a start does and checks, so that a synced record outlasts a power cut. `storage/FORMAT.md` lists the assumptions.
+//! Startup syncs and checks which ensure that a synced record survives a power cut. `storage/FORMAT.md` lists the
+//! assumptions.
 
 use std::fmt;
 use std::fs::{self, File};
@@ -35,7 +36,7 @@ impl PowerRisk {
                 option: option.into(),
             }),
             ("ext4" | "xfs", _) => lacks_journal.then_some(Self::NoJournal),
-            // These have a warning of their own.
+            // These file systems already get the warning about non-persistent storage.
             ("overlay" | "tmpfs" | "ramfs", _) => None,
             _ => Some(Self::Untested { kind: kind.into() }),
         }

@@ -28,8 +28,8 @@ pub(crate) fn create_dirs(dir: &Path) -> io::Result<()> {
     parents.try_for_each(|parent| File::open(parent)?.sync_all())
 }
 
-/// Leaves a data directory to its owner alone if it is open to all accounts, as after `mkdir`. A mode that
-/// admits only the group is the operator's choice, and stays.
+/// Restricts a data directory to its owner if it is open to all accounts, as after `mkdir`. A mode that admits only
+/// the group is the operator's choice, and stays.
 pub(crate) fn close_to_others(dir: &Path) {
     let Err(error) = close(dir) else {
         return;

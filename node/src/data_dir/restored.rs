@@ -1,10 +1,11 @@
-//! Whether a data directory is a restored copy.
+//! Detects whether a data directory is a restored copy.
 //!
-//! At each start a new small file is made that names its own inode and time of birth. A copy of it has others, and so has
-//! a later one that a copy was written over. A snapshot of the whole disk keeps both: then the operator has to say it.
+//! Each start writes a small file that contains its own inode number and birth time. These no longer match in a copy
+//! of the file, or in a later file that a copy has overwritten. A whole-disk snapshot preserves both, so the operator
+//! must then pass `--restored`.
 //!
-//! What this file keeps true: a copy counts as one until its node has come back, over any number of starts; no ingress
-//! WAL of a copy takes another record.
+//! Invariants: a directory stays marked as restored, across restarts, until its node has rejoined; a restored ingress
+//! WAL accepts no new records.
 
 use super::{DataDirError, io, replace, sync_dir};
 use crate::limits::{NODE_FILE_MAX_BYTES, SHARDS_MAX};
@@ -45,14 +46,15 @@ impl Witness {
     }
 }
 
-/// Finds out, unless the operator has `said` it, and prepares a copy's WALs.
+/// Returns whether the directory is restored, which the operator can override with `said`, and retires a copy's WALs.
 pub(super) fn prepare(dir: &Path, said: Option<bool>) -> Result<bool, DataDirError> {
     let copy = is_restored(dir)?;
     let restored = said.unwrap_or(copy);
     if copy && !restored && dir.join(RENAMED).exists() {
         return Err(DataDirError::NotOriginal { path: dir.into() });
     }
-    // Whatever was said, which may be left over from an earlier start: it harms no exact copy.
+    // Retire a copy's WALs despite `--restored=false`, which may be left from an earlier start. That is harmless for
+    // an exact copy.
     let shards = dir.join("shards");
     if (copy || restored) && shards.exists() {
         retire_wals(&shards).map_err(io("renew the WALs in", &shards))?;
@@ -66,7 +68,7 @@ pub(super) fn prepare(dir: &Path, said: Option<bool>) -> Result<bool, DataDirErr
         );
     }
     match note(dir, restored) {
-        // A full disk; the file that is there says the same.
+        // The disk may be full. The existing file records the same state, so the start continues.
         Err(error) if restored == copy => tracing::warn!(%error, "this start is not noted"),
         noted => noted?,
     }
@@ -80,7 +82,7 @@ pub(super) fn prepare(dir: &Path, said: Option<bool>) -> Result<bool, DataDirErr
 
 fn is_copy(path: &Path) -> std::io::Result<bool> {
     let file = match File::open(path) {
-        // A new directory, or one of a release that noted nothing.
+        // A new directory, or one of a release that did not write this file.
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(false),
         file => file?,
     };
@@ -88,7 +90,7 @@ fn is_copy(path: &Path) -> std::io::Result<bool> {
     Ok(noted != Some(Witness::of(&file, false)?))
 }
 
-/// Notes durably whether the directory is a copy whose node has not come back yet.
+/// Durably records whether the directory is a restored copy whose node has not rejoined yet.
 ///
 /// # Errors
 /// [`DataDirError`]; the earlier note stands then.
@@ -100,7 +102,7 @@ pub fn note(dir: &Path, restored: bool) -> Result<(), DataDirError> {
     }
 }
 
-/// Whether the directory is a restored copy whose node has not come back yet.
+/// Whether the directory is a restored copy whose node has not rejoined yet.
 pub(crate) fn is_restored(dir: &Path) -> Result<bool, DataDirError> {
     let path = dir.join(WITNESS);
     is_copy(&path).map_err(io("read", &path))
@@ -133,7 +135,7 @@ fn set_flag(dir: &Path, name: &str, set: bool) -> Result<(), DataDirError> {
     sync_dir(dir)
 }
 
-/// The Raft directory that is in place counts from now on.
+/// Deletes the restored copy's old Raft directory, which makes the current one final.
 pub(crate) fn drop_set_aside(dir: &Path) -> Result<(), DataDirError> {
     let (aside, gone) = (dir.join(SET_ASIDE), dir.join("raft.gone"));
     if !aside.exists() {
@@ -146,8 +148,9 @@ pub(crate) fn drop_set_aside(dir: &Path) -> Result<(), DataDirError> {
     fs::remove_dir_all(&gone).map_err(io("remove", &gone))
 }
 
-/// The original has used their next sequences, so partitions would drop new records as duplicates. They get numbers that
-/// no shard has: what they hold is delivered under their old ids, and the shards make new ones.
+/// Closes restored WALs to new records: the original node has used their next sequence numbers, so partitions would
+/// drop those records as duplicates. The WALs move to unused shard numbers and are dispatched under their old ids; the
+/// shards create new WALs.
 fn retire_wals(shards: &Path) -> std::io::Result<()> {
     let dir = |index: u32| shards.join(index.to_string());
     let mut unused = (SHARDS_MAX..).map(dir).filter(|to| !to.exists());

@@ -1,10 +1,10 @@
-//! The steps of both sides of a move, as a test sees and holds them.
+//! Lets a test observe, pause or fail each step of a move, on the source and the target.
 //!
 //! Before each step a debug build connects to the Unix socket that `NARAD_STEP_SOCKET` names, writes one line
 //! (`STEP TOPIC PARTITION`, and on the target `SOURCE MOVE`) and waits. The end of the connection lets the step go on; any byte
 //! makes it fail.
 //!
-//! What this file keeps true: a step fails only in a way in which it can fail by itself.
+//! Invariants: an injected failure is always one that could also occur in production.
 
 use futures::{AsyncReadExt, AsyncWriteExt};
 use narad_core::ids::{MoveId, NodeId, PartitionKey};
@@ -14,7 +14,7 @@ use narad_core::reclaim::RetireStep;
 use std::ffi::OsString;
 use std::sync::LazyLock;
 
-/// What a step that was made to fail says.
+/// The error message of an injected failure.
 pub(crate) const ON_PURPOSE: &str = "a test made this step fail";
 
 async fn fails(step: &str, key: PartitionKey, of: Option<(&NodeId, MoveId)>) -> bool {
@@ -75,7 +75,7 @@ fn name(effect: &TargetEffect) -> Option<(&'static str, Failure)> {
     })
 }
 
-/// Has `perform` carry out a step of the target of a move from this source.
+/// Runs one step of a move's target through `perform`, letting a test pause or fail it.
 pub(crate) async fn target<F: Future<Output = TargetInput>>(
     key: PartitionKey,
     of: (&NodeId, MoveId),
@@ -102,7 +102,7 @@ pub(crate) async fn target<F: Future<Output = TargetInput>>(
     lost.unwrap_or(answer)
 }
 
-/// Whether this step towards the end of an old copy fails.
+/// Whether a test fails this step of deleting a moved partition's old copy.
 pub(crate) async fn retiring_fails(key: PartitionKey, step: &RetireStep) -> bool {
     let step = match step {
         RetireStep::Salvage { .. } => "source_salvage",
@@ -114,7 +114,7 @@ pub(crate) async fn retiring_fails(key: PartitionKey, step: &RetireStep) -> bool
     fails(step, key, None).await
 }
 
-/// Whether this step of the source fails.
+/// Whether a test fails this step of a move's source.
 pub(crate) async fn source_fails(step: &str, key: PartitionKey) -> bool {
     fails(step, key, None).await
 }

@@ -1,7 +1,7 @@
-//! What a guard of the metadata refused, for a person.
+//! Converts refusals of the metadata state machine into errors for users.
 //!
-//! What this file keeps true: every refusal has a sentence that says what to do next, and keeps its
-//! machine-readable form in `detail`.
+//! Invariants: every refusal has a sentence that says what to do next, and keeps its machine-readable form in
+//! `detail`.
 
 use narad_core::ids::RaftIndex;
 use narad_core::meta::{Refusal, Reply};

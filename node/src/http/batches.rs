@@ -1,4 +1,4 @@
-//! Many records or leases a call, as lines of JSON.
+//! Batch routes that produce, lease or replay many records per request, as JSON lines.
 
 use super::bodies::{Batch, Lines};
 use super::call::Call;
@@ -70,7 +70,7 @@ pub(super) async fn consume(call: &Call<'_>, query: LeasesQuery, (): ()) -> Answ
 #[derive(Deserialize, JsonSchema)]
 pub(super) struct ReplayQuery {
     partition: u32,
-    /// Where to begin. No line comes only at the end of the partition.
+    /// The first offset. The response is empty only at the end of the partition.
     #[serde(default)]
     offset: u64,
     /// Most records; cut to 10,000.
@@ -85,7 +85,7 @@ pub(super) async fn replay(
 ) -> Answer<Lines<Message>> {
     loop {
         let batch = records::read(call, query.partition, query.offset..u64::MAX, query.max).await?;
-        // Damaged records must not look like the end.
+        // Read on past damaged records, since an empty response means the end of the partition.
         if !batch.records.is_empty() || batch.next.0 <= query.offset {
             return Ok(Lines::write(batch.records.iter().map(
                 |(offset, record)| {

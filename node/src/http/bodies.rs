@@ -18,7 +18,7 @@ const LINES: &str = "application/x-ndjson";
 pub(super) trait Input: Sized {
     /// `None` if the route takes no body.
     const MAX_BYTES: Option<usize>;
-    /// The fields of its JSON.
+    /// The field names that this JSON body accepts.
     fn names(elsewhere: Elsewhere) -> Names {
         Names::of(&Value::Null, &[], elsewhere)
     }
@@ -94,7 +94,7 @@ impl<T: Serialize + JsonSchema, const STATUS: u16> Output for Json<T, STATUS> {
     }
 }
 
-/// One `T` of JSON a line. It holds the bytes, so that lines can borrow from records.
+/// A response body with one JSON `T` per line. It holds the bytes, so that lines can borrow from records.
 pub(super) struct Lines<T, const STATUS: u16 = 200>(Bytes, PhantomData<T>);
 
 impl<T, const STATUS: u16> Lines<T, STATUS> {
@@ -108,11 +108,12 @@ impl<T, const STATUS: u16> Lines<T, STATUS> {
     }
 }
 
-/// Many `T` of JSON, as lines or as an array. It holds the bytes, so that they can borrow from them.
+/// A request body with many JSON `T`, as lines or as an array. It owns the bytes, so that parsed items can borrow
+/// them.
 pub(super) struct Batch<T>(Bytes, &'static Names, PhantomData<T>);
 
 impl<T> Batch<T> {
-    /// The same batch, [mended](super::mend) for the sake of its reasons.
+    /// A copy of the batch with invalid text in its nack reasons [repaired](super::mend).
     pub(super) fn mended(&self) -> Option<Self> {
         Some(Self(
             super::mend::mended(&self.0)?.into(),
@@ -176,7 +177,7 @@ impl<const STATUS: u16> Output for Empty<STATUS> {
     }
 }
 
-/// A route with two good answers.
+/// The response of a route that has two kinds of success.
 impl<A: Output, B: Output> Output for futures::future::Either<A, B> {
     fn into_reply(self) -> Reply {
         match self {
@@ -190,7 +191,7 @@ impl<A: Output, B: Output> Output for futures::future::Either<A, B> {
     }
 }
 
-/// Text that is no JSON.
+/// A response that is not JSON.
 impl Output for Reply {
     fn into_reply(self) -> Reply {
         self

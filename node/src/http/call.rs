@@ -20,11 +20,11 @@ use std::rc::Rc;
 pub(super) struct Call<'a> {
     pub(super) connection: &'a Connection,
     pub(super) head: &'a Parts,
-    /// The path's segments that the route writes in braces.
+    /// The values of the route's path parameters, such as `{topic}`.
     pub(super) args: Vec<&'a str>,
     /// The path began with [`super::go::PREFIX`].
     pub(super) go: bool,
-    /// What the route needs of its caller.
+    /// The operation for which the caller must be authorised.
     pub(super) operation: Operation,
     pub(super) body_unread: std::cell::Cell<bool>,
 }
@@ -99,7 +99,7 @@ impl Call<'_> {
     }
 }
 
-/// Reads a body, once there is room for it.
+/// Reads a body, once there is room for it in the memory budget.
 pub(super) async fn read_body(
     api: &Api,
     mut body: Incoming,
@@ -107,7 +107,7 @@ pub(super) async fn read_body(
 ) -> Answer<(Bytes, Charge)> {
     let bounded = |bytes| crate::faults::bounded("the length of the body", bytes, max_bytes);
     bounded(body.size_hint().lower() as usize)?;
-    // All of it is taken at once. Uploads that each had a part could keep one another from their rest.
+    // Reserve memory for the whole body at once. Uploads with partial reservations could deadlock.
     let most_bytes = body.size_hint().upper().unwrap_or(max_bytes as u64);
     let mut charge = api.line.take(Share::Requests, most_bytes).await;
     api.line.set_arriving(most_bytes);
@@ -213,7 +213,7 @@ pub(super) fn is_cross_origin(headers: &HeaderMap) -> bool {
             let pages = ["origin", "referer"].map(|name| header(headers, name));
             match pages.iter().find(|page| !page.is_empty()) {
                 Some(page) => page.split('/').nth(2) != Some(&header(headers, "host")),
-                // A page can make a GET in clear text, such as for an image, without naming itself.
+                // A web page can send a plain-HTTP GET, such as for an image, without naming its origin.
                 None => {
                     site.is_empty()
                         && header(headers, "user-agent").starts_with("mozilla/")

@@ -1,4 +1,4 @@
-//! The operators' routes: health, metrics, members and orders.
+//! The operators' routes: health, metrics, members and cluster commands.
 
 use super::bodies::{Json, NoQuery};
 use super::call::{Call, header};
@@ -72,7 +72,7 @@ pub(super) async fn dry_run(call: &Call<'_>, _: NoQuery, (): ()) -> Answer<Json<
 
 #[derive(Deserialize, JsonSchema)]
 pub(super) struct DrainQuery {
-    /// `true`: only if nothing is known that keeps it from ending.
+    /// `true`: start only if nothing is known to block the drain.
     #[serde(default)]
     if_possible: bool,
 }
@@ -81,7 +81,7 @@ pub(super) struct DrainQuery {
 pub(super) struct Drain {
     draining: bool,
     id: String,
-    /// It has left already.
+    /// The node has already been removed.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     removed: bool,
 }
@@ -140,7 +140,7 @@ pub(super) struct ForgetQuery {
     /// Must be `true`.
     #[serde(default)]
     accept_loss: bool,
-    /// `deaths` of the listed loss: refused if the node was heard since.
+    /// `deaths` from the loss report. The request is refused if the node has been alive since.
     deaths: Option<String>,
 }
 
@@ -193,9 +193,9 @@ pub(super) async fn pause(call: &Call<'_>, _: NoQuery, (): ()) -> Answer<Json<Pa
 #[derive(Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub(super) struct Throttle {
-    /// Of each node; 0: unlimited.
+    /// The copy rate limit of each node; 0: unlimited.
     bytes_per_s: Option<u64>,
-    /// `true`, in place of a rate: copies yield while produce suffers.
+    /// `true`, in place of a rate: copies slow down when produce latency rises.
     #[serde(default)]
     adaptive: bool,
 }
@@ -237,7 +237,7 @@ fn node(call: &Call<'_>) -> Result<NodeId, Problem> {
     })
 }
 
-/// The fault of an order, with hints that name routes instead of commands.
+/// Converts an operator command's error for HTTP, with hints that name routes instead of CLI commands.
 fn not_done(fault: WireFault) -> Problem {
     let refusal =
         match (fault.code, fault.detail.as_str()) {

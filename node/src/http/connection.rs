@@ -47,16 +47,16 @@ pub(super) struct Connection {
     session: RefCell<Option<(HeaderValue, Rc<Api>)>>,
     /// The access key of the latest call to SQS.
     pub(super) signer: Cell<Option<Signer>>,
-    /// When the client has taken too long. `None` while it waits for us.
+    /// The deadline for the client's next step. `None` while the client waits for the server.
     deadline: Cell<Option<Instant>>,
 }
 
-/// What a connection knows of the key that it was last called with.
+/// A connection's cached lookup of the access key that signed its last SQS request.
 pub(super) struct Signer {
     pub(super) key_id: String,
-    /// The users among whom it was looked up.
+    /// The snapshot of users in which the key was looked up.
     pub(super) access: Arc<Access>,
-    /// `None` if no user has it.
+    /// The key's user and signing key. `None` if no user has the key.
     pub(super) holder: Option<(KeyHolder, DayKey)>,
 }
 
@@ -97,7 +97,7 @@ impl Connection {
         }
     }
 
-    /// The capability of a request with this `Authorization` header.
+    /// The API session for a request with this `Authorization` header.
     pub(super) async fn api(
         &self,
         authorization: Option<&HeaderValue>,
@@ -115,7 +115,7 @@ impl Connection {
                 })
             }
         };
-        // An open node does not mind a header that was meant for a proxy in front of it.
+        // A node without users or required logins ignores a header that was meant for a proxy in front of it.
         let required = self.ctx.config.security.access == AccessMode::Required;
         let Some(header) =
             authorization.filter(|_| required || !self.ctx.state().access.users.is_empty())
@@ -133,7 +133,7 @@ impl Connection {
             Err(fault) if required => return Err(fault),
             Err(_) => anonymous.clone(),
         };
-        // A copy, or it would keep hyper's read buffer alive.
+        // Copy the header value, because a clone would keep hyper's read buffer alive.
         let known = HeaderValue::from_bytes(header.as_bytes()).expect("it is a header's value");
         self.session.replace(Some((known, api.clone())));
         Ok(api)
@@ -147,7 +147,7 @@ impl Connection {
         poll(&mut [PollFd::new(socket, closed)], PollTimeout::ZERO) == Ok(1)
     }
 
-    /// Leases records for a client that is still there. Returns them with their topic's incarnation.
+    /// Leases records for a client that is still connected. Returns them with their topic's incarnation.
     pub(super) async fn lease(
         &self,
         api: &Api,
@@ -165,7 +165,7 @@ impl Connection {
         };
         self.ctx.metrics.called(Call::Consume, &leased);
         let leased = leased?;
-        // Dropping them gives them back.
+        // Dropping the records releases their leases.
         if leased.records.is_empty() || (has_waited.get() && self.has_hung_up()) {
             return Ok(Default::default());
         }
@@ -173,7 +173,7 @@ impl Connection {
         Ok((leased.topic, leased.records))
     }
 
-    /// The HTTP library reads nothing while a request is being answered.
+    /// Polls the socket until the client disconnects, since hyper does not read while a request is being handled.
     async fn until_hung_up(&self) {
         loop {
             sleep(limits::HANG_UP_CHECK).await;
@@ -183,14 +183,14 @@ impl Connection {
         }
     }
 
-    /// Gives the client so long for its next step.
+    /// Sets the timeout for the client's next step.
     pub(super) fn allow(&self, time: Option<Duration>) {
         self.deadline.set(time.map(|time| Instant::now() + time));
     }
 
-    /// Holds a stopping node back until the running request has its answer, which a long poll gets at once.
+    /// Delays shutdown until the current request has its response. A long poll returns at once.
     pub(super) async fn answer_before_stop(&self) {
-        // The stop waits for as long as this receiver lives.
+        // Shutdown waits until this receiver is dropped.
         let mut goodbye = self.ctx.goodbye.subscribe();
         let _ = goodbye.wait_for(|now| *now).await;
         while self.deadline.get().is_none() {

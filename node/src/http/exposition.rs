@@ -1,6 +1,6 @@
 //! The two text formats of `/metrics`.
 //!
-//! What this file keeps true: both have the same samples; who does not prefer Prometheus' text format gets OpenMetrics.
+//! Invariants: both have the same samples; a client that does not prefer Prometheus' text format gets OpenMetrics.
 
 use std::collections::BTreeSet;
 

@@ -12,7 +12,7 @@ use serde_json::value::RawValue;
 use std::borrow::Cow;
 use std::collections::BTreeMap;
 
-/// Headers that are read of one line. A record with more is refused all the same.
+/// Most headers parsed from one line. A record with more is refused anyway.
 const READ_MAX: usize = 256;
 
 /// A header's value: text, or other bytes.
@@ -117,7 +117,8 @@ impl<'de: 'a, 'a> Visitor<'de> for GivenHeaders<'a> {
 }
 
 impl GivenHeaders<'_> {
-    /// Encodes them with the fields, without those that are `null` or whose name `is_dropped`.
+    /// Encodes the headers with the record's other optional fields, skipping those that are `null` or whose name
+    /// `is_dropped`.
     pub(super) fn encode(
         &self,
         fields: Fields<'_>,
@@ -155,7 +156,7 @@ impl GivenHeaders<'_> {
     }
 }
 
-/// A delay and a time as they are written. An empty text, and a 0, is none.
+/// Parses a record's delay and due time. An empty string or 0 means unset.
 pub(super) fn timing(
     (delay, delay_ms): (Option<&str>, Option<u64>),
     (at, at_ms): (Option<&str>, Option<u64>),
@@ -185,7 +186,7 @@ pub(super) fn timing(
     })
 }
 
-/// A record's own extras, with those of the whole call where it says nothing else.
+/// Merges a record's own headers and options over the request-wide defaults.
 pub(crate) fn merged(own: ExtrasRef<'_>, all: ExtrasRef<'_>) -> Extras {
     let mut fields = own.fields();
     if fields.at.is_none() && fields.delay_ms == 0 {

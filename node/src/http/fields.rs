@@ -1,4 +1,4 @@
-//! Reads JSON objects in one pass, and holds each field's name against the [`Names`] of their place.
+//! Parses JSON objects in one pass, and checks each field name against the accepted [`Names`].
 
 use super::limits::UNKNOWN_NAMES_MAX;
 use super::misread::Misread;
@@ -12,7 +12,7 @@ use std::borrow::Cow;
 use std::collections::HashMap;
 use std::marker::PhantomData;
 
-/// The compression that bytes begin with.
+/// Detects a compression format by its magic bytes.
 pub(crate) fn compression(bytes: &[u8]) -> Option<&'static str> {
     match bytes {
         [0x1f, 0x8b, 8, ..] => Some("gzip"),
@@ -46,7 +46,7 @@ pub(super) fn skip_blanks(text: &str) -> &str {
 /// Reads the objects of one request or batch.
 pub(crate) struct Reader {
     names: &'static Names,
-    /// The verdict on each name that is not taken, since the lines of a batch repeat them.
+    /// Caches whether each unknown field name is ignored or refused, since the lines of a batch repeat them.
     seen: HashMap<String, Option<Misread>>,
     /// Why reading was stopped. Serde's own error carries only a text.
     refusal: Option<Misread>,
@@ -64,7 +64,7 @@ impl Reader {
         }
     }
 
-    /// A text that is one object.
+    /// Parses text that contains exactly one object.
     pub(crate) fn one<'a, T: Deserialize<'a>>(&mut self, text: &'a str) -> Result<T, Misread> {
         let text = skip_blanks(text);
         if text.starts_with('[') {
@@ -164,7 +164,7 @@ impl Reader {
         )
     }
 
-    /// Skips the value of a field that is not taken, or refuses it.
+    /// Skips or refuses a field that the route does not accept.
     fn skip<'de, A: MapAccess<'de>>(&mut self, name: &str, map: &mut A) -> Result<(), A::Error> {
         let value = map.next_value::<&RawValue>()?.get();
         if !self.seen.contains_key(name) {
@@ -236,7 +236,7 @@ impl<'de, T: Deserialize<'de>> Visitor<'de> for Array<'_, T> {
     }
 }
 
-/// The fields of an object that its place takes.
+/// A view of a JSON object that yields only the accepted fields.
 struct Taken<'r, 'de, A> {
     reader: &'r mut Reader,
     map: A,

@@ -1,4 +1,4 @@
-//! The Go Narad's form of the answers in which one name means two things.
+//! Rewrites responses for clients of Narad's Go implementation, where a field name means something different there.
 //!
 //! Its clients get it by adding [`PREFIX`] to the server's address. Everything else is the same under both.
 

@@ -1,4 +1,4 @@
-//! A stream as the HTTP library reads and writes it.
+//! Adapts an async stream to hyper's I/O traits.
 //!
 //! The library's buffer is uninitialised, and it asks for bytes several times a request. Reading into one buffer of the
 //! shard and copying what has come is cheaper than clearing the library's each time.

@@ -65,7 +65,7 @@ pub(super) struct Line {
 pub(super) struct Extend {
     /// How long the lease lasts from now on, as in `5m`; default: the topic's.
     visibility: Option<String>,
-    /// The name that the caller has leased under, for nodes that have started since.
+    /// The consumer name used for the lease, for nodes that have restarted since.
     #[serde(default)]
     consumer: String,
 }
@@ -86,12 +86,12 @@ pub(super) trait Verdict {
     /// An extension by 0 ms stands for the topic's visibility.
     fn how(&self) -> Answer<Settle>;
 
-    /// Whether a delay is given, be it 0.
+    /// Whether a delay is given, even one of 0.
     fn names_delay(&self) -> bool {
         false
     }
 
-    /// What the caller of an extension calls itself.
+    /// The consumer name given with a lease extension.
     fn consumer(&self) -> &str {
         ""
     }
@@ -151,7 +151,8 @@ impl Verdict for Extend {
         &self.consumer
     }
 
-    /// Other queues give a record back for 0. `ack?extend=true` is promised to take it for the topic's visibility.
+    /// Other queues release a record for a visibility of 0, but `ack?extend=true` must keep treating 0 as the topic's
+    /// default.
     fn how(&self) -> Answer<Settle> {
         let is_given = self
             .visibility
@@ -224,7 +225,7 @@ async fn settle(call: &Call<'_>, verdict: &impl Verdict, lines: &[Line]) -> Answ
             Counted::Extend
         }
     };
-    // Workers note their results in the lines that they ack, too.
+    // Workers also put results into lines that they ack, so a reason counts only for a nack or reject.
     let has_failed = matches!(how, Settle::Nack { .. } | Settle::Reject);
     let mut settled = Vec::with_capacity(lines.len());
     let runs = lines.chunk_by(|one, next| !has_failed || one.reason == next.reason);
@@ -245,7 +246,8 @@ async fn settle(call: &Call<'_>, verdict: &impl Verdict, lines: &[Line]) -> Answ
     Ok(explained.collect())
 }
 
-/// A handle is opaque, so the partition and topic incarnation behind it are not something that its sender could correct.
+/// Rewrites errors about a receipt handle's partition or topic incarnation: the handle is opaque, so the client cannot
+/// correct those.
 fn gone(fault: WireFault, topic: &str) -> WireFault {
     match fault.code {
         ErrorCode::StaleLease => WireFault {
@@ -280,7 +282,7 @@ pub(super) async fn one<V: Verdict>(call: &Call<'_>, query: One<V>, (): ()) -> A
     Ok(Empty)
 }
 
-/// The ack that comes with a consume.
+/// Performs the ack that is piggybacked on a consume request.
 pub(super) async fn ack(call: &Call<'_>, receipt_handle: &str) -> Answer<()> {
     let (api, topic) = (call.api().await?, call.args[0]);
     let acking = api.settle(
@@ -296,7 +298,7 @@ pub(super) async fn ack(call: &Call<'_>, receipt_handle: &str) -> Answer<()> {
             .unwrap_or(Ok(()))
             .map_err(|fault| gone(fault, topic))
     });
-    // After a good ack, the call is counted with its lease.
+    // Count only a failed ack here. Otherwise the metrics count the call when it leases.
     acked.or_else(|fault| call.counted(Counted::Consume, Err(fault)))
 }
 

@@ -6,9 +6,9 @@ use std::time::Duration;
 pub(super) const HEAD_MAX_BYTES: usize = 8 << 10;
 /// Most headers of a request.
 pub(super) const HEADERS_MAX: usize = 64;
-/// How often a long poll looks whether its client has left, which frees that user's share.
+/// How often a long poll checks whether its client has disconnected, which frees that user's memory share.
 pub(super) const HANG_UP_CHECK: Duration = Duration::from_secs(1);
-/// Longest reason of a parser that an answer repeats.
+/// Longest parser error message that a response quotes.
 pub(super) const REASON_MAX_BYTES: usize = 1 << 10;
 /// Largest read buffer of a connection, and so the most of an endless head that is read.
 pub(super) const BUFFER_MAX_BYTES: usize = 64 << 10;
@@ -16,7 +16,7 @@ pub(super) const BUFFER_MAX_BYTES: usize = 64 << 10;
 pub(super) const PARAMETERS_MAX_BYTES: usize = 4 << 10;
 /// Most parameters in a query or form. Each unknown one is compared with every option, also for a caller without a login.
 pub(super) const PARAMETERS_MAX: usize = 100;
-/// Most different unknown fields in a body, for the same reason. The shard serves nothing else meanwhile.
+/// Most distinct unknown fields in a body. Each is compared with every option, which blocks the shard.
 pub(super) const UNKNOWN_NAMES_MAX: usize = 500;
 /// How long a new connection may take to send its first request.
 pub(super) const FIRST_REQUEST: Duration = Duration::from_secs(3);
@@ -24,7 +24,8 @@ pub(super) const FIRST_REQUEST: Duration = Duration::from_secs(3);
 pub(super) const IDLE: Duration = Duration::from_secs(100);
 /// How long a client may take to send a body.
 pub(super) const BODY: Duration = Duration::from_secs(30);
-/// Pause of a call that waits for the record at an offset: too short to notice, and ten reads a second cost little.
+/// Polling interval of a call that waits for the record at an offset: too short to notice, and ten reads a second cost
+/// little.
 pub(super) const READ_AGAIN: Duration = Duration::from_millis(100);
 /// Largest JSON body.
 pub(super) const JSON_MAX_BYTES: usize = 1 << 20;
@@ -32,5 +33,5 @@ pub(super) const JSON_MAX_BYTES: usize = 1 << 20;
 pub(super) const LINES_MAX_BYTES: usize = 2 * narad_wire::limits::BATCH_MAX_BYTES;
 
 const _: () = assert!(HEAD_MAX_BYTES < BUFFER_MAX_BYTES);
-/// The first room for an answer in JSON: a usual record fits without a second allocation.
+/// Initial buffer size for a JSON response: a usual record fits without a second allocation.
 pub(super) const JSON_ROOM_BYTES: usize = 2 << 10;

@@ -35,7 +35,8 @@ pub(super) const PRINTED: &[&str] = &[
     "alone",
 ];
 
-/// It needs `payload`, `value` or `value_hex`. Records that were read can be sent again as they are.
+/// A record to produce. It needs `payload`, `value` or `value_hex`. Records that were read can be sent again as they
+/// are.
 #[derive(Deserialize, JsonSchema)]
 pub(crate) struct NewRecord<'a> {
     #[serde(borrow)]
@@ -74,10 +75,11 @@ pub(crate) struct NewRecord<'a> {
     at: Option<&'a RawValue>,
     /// The same as `at`.
     at_ms: Option<u64>,
-    /// Within the topic's window, a further record with this key and id is not stored. Not taken of a record that was read.
+    /// Within the topic's window, a further record with this key and id is not stored. Ignored in a record that was
+    /// read.
     #[serde(borrow)]
     dedup_id: Option<&'a RawValue>,
-    /// Marks a record that was read, whose `partition` and `timestamp` describe it and ask for nothing.
+    /// Marks a record that was read from a topic. Its `partition` and `timestamp` are then informational.
     #[serde(borrow)]
     #[schemars(skip)]
     offset: Option<&'a RawValue>,
@@ -96,7 +98,7 @@ fn even_null<'de, D: Deserializer<'de>>(from: D) -> Result<Option<&'de RawValue>
 
 /// The record that a line stands for.
 pub(crate) struct Decoded<'a> {
-    /// 0 if the line has none.
+    /// The record's timestamp; 0 if the line has none.
     pub(crate) time: WallMs,
     pub(crate) key: Option<Cow<'a, [u8]>>,
     pub(crate) value: Cow<'a, [u8]>,
@@ -198,7 +200,7 @@ impl<'a> NewRecord<'a> {
         ];
         let [delay, at] = [&delay, &at].map(|bytes| str::from_utf8(bytes.as_deref()?).ok());
         let mut fields = timing((delay, self.delay_ms), (at, self.at_ms))?;
-        // A record that was read has had its wait, so a delay for the whole call applies to it too.
+        // A re-submitted record has already served its delay, so the request-wide delay applies to it too.
         fields
             .at
             .take_if(|at| self.offset.is_some() && *at <= crate::clock::wall_ms());
@@ -212,7 +214,7 @@ impl<'a> NewRecord<'a> {
             dedup_id: id.as_deref().filter(|id| !id.is_empty()),
             ..fields
         };
-        // The story of a dead letter that was read describes it too.
+        // The dead-letter headers of a re-submitted record are informational too, and are dropped.
         let is_story = |name: &str| self.offset.is_some() && name.starts_with(OWN_PREFIX);
         match &self.headers {
             Some(headers) => headers.encode(fields, is_story),

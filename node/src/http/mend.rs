@@ -1,11 +1,12 @@
-//! Mends the body of a nack, whose reason is whatever a failed job has printed. The nack matters more than its reason.
+//! Repairs invalid text in a nack's body. The reason may be any output of a failed job, and must not make the nack
+//! fail.
 
 use super::fields::{compression, skip_blanks};
 use narad_wire::text::{NotUtf8, utf8};
 use std::fmt::Write;
 
-/// The body with U+FFFD for what is no character. In the strings of JSON, control characters are escaped.
-/// `None` if all of it is in another encoding.
+/// Returns the body with invalid characters replaced by U+FFFD. In the strings of JSON, control characters are
+/// escaped. `None` if all of it is in another encoding.
 pub(super) fn mended(body: &[u8]) -> Option<String> {
     if compression(body).is_some() || matches!(utf8(body), Err(NotUtf8::Wide(_))) {
         return None;

@@ -1,9 +1,9 @@
-//! What is said of a request or a line that is not understood.
+//! The error for a request or input line that cannot be parsed.
 
 /// Characters of a user's text that a message quotes.
 const QUOTED_CHARS: usize = 64;
 
-/// What was not understood, and what to do next.
+/// A parse error, with a hint on how to fix the input.
 #[derive(Clone)]
 pub(crate) struct Misread {
     pub(crate) message: String,
@@ -18,7 +18,7 @@ impl Misread {
         }
     }
 
-    /// Says where it is.
+    /// Adds the error's location in the input to the message.
     pub(super) fn at(mut self, place: impl std::fmt::Display) -> Self {
         self.message = format!("{place}: {}", self.message);
         self
@@ -29,7 +29,7 @@ pub(super) fn quoted(text: &str) -> String {
     format!("{:?}", text.chars().take(QUOTED_CHARS).collect::<String>())
 }
 
-/// The one value of fields that mean the same.
+/// Returns the value of a group of alias fields. Fails if they conflict.
 pub(super) fn agreed<T: PartialEq, const N: usize>(
     fields: [(&str, Option<T>); N],
 ) -> Result<Option<T>, Misread> {

@@ -8,7 +8,7 @@ use schemars::generate::SchemaSettings;
 use schemars::{JsonSchema, SchemaGenerator};
 use serde_json::{Value, json};
 
-/// What the document says of a route.
+/// One route's entry in the OpenAPI document.
 pub(super) struct Entry {
     pub(super) method: &'static str,
     pub(super) path: &'static str,

@@ -1,7 +1,7 @@
-//! Which names a query, a JSON body or a line may have.
+//! Validates the parameter and field names in a query, a JSON body or a JSON line (each called a "place").
 //!
-//! A name that its place takes is read. One that is known elsewhere, or a near miss of a known one, is refused, since its
-//! sender expects an effect. Any other is ignored. The names of routes come from the types of their handlers.
+//! A name that the place accepts is parsed. A name that is valid elsewhere, or a likely typo, is refused, since the
+//! client expects an effect. Any other name is ignored. The accepted names come from the handlers' types.
 
 use super::misread::{Misread, quoted};
 use super::scalar::Scalar;
@@ -56,7 +56,7 @@ const ADVICE: &[(&[&str], &str)] = &[
     ),
 ];
 
-/// What other queues call an option. These count only where that option is taken.
+/// Other queue systems' names for our options. They are recognised only where that option is accepted.
 const SYNONYMS: &[(&str, &[&str])] = &[
     ("wait", &["timeout", "wait_time", "long_poll"]),
     ("visibility", &["visibility_timeout", "timeout", "lease"]),
@@ -120,9 +120,9 @@ const SYNONYMS: &[(&str, &[&str])] = &[
     ("from_start", &["from"]),
 ];
 
-/// The names that mark the places where leases are settled: the queries of those routes, and their lines.
+/// Field names that identify a query or line as one that settles leases.
 const SETTLING: &[&str] = &["receipt_handle", "extend", "reason"];
-/// The name that marks the places of new records.
+/// The field name that identifies a query or line as one that produces records.
 const PRODUCING: &[&str] = &["timestamp_ms"];
 
 /// The names with which workers of other queues say how a job has ended.
@@ -132,7 +132,7 @@ const VERDICTS: &[&str] = &[
 ];
 
 /// Options of other queues that have no counterpart: the places, the names and the advice. Many are everyday words, so
-/// they count only in those places, and without slips.
+/// they count only in those places, and without typo matching.
 const FOREIGN: &[(&[&str], &[&str], &str)] = &[
     (
         SETTLING,
@@ -186,7 +186,7 @@ const FOREIGN: &[(&[&str], &[&str], &str)] = &[
     ),
 ];
 
-/// Cache busters, proxies and other formats use these too, so they count only on the routes that take them.
+/// Cache busters, proxies and other formats use these names too, so they count only on the routes that take them.
 const COMMON: &[&str] = &[
     "adaptive",
     "consumer",
@@ -203,7 +203,7 @@ const COMMON: &[&str] = &[
     "username",
 ];
 
-/// One letter away from these are other everyday words, such as `order_id` and `site`.
+/// Names excluded from typo matching, because everyday words such as `order_id` and `site` are one letter away.
 const NO_SLIPS: &[&str] = &[
     "child",
     "contains",
@@ -226,13 +226,13 @@ const NO_SLIPS: &[&str] = &[
     "yes",
 ];
 
-/// How the words begin with which a worker says that a job is not done.
+/// Prefixes of the status words with which workers report an unfinished job.
 const FAILURES: &[&str] = &[
     "abandon", "err", "extend", "fail", "nack", "nak", "postpone", "reject", "release", "requeue",
     "retry",
 ];
 
-/// Whether ignoring an option does what its value asks for. Typed clients send such values for what is not set.
+/// Whether an option's value is a no-op, so that ignoring it is safe. Typed clients send such values for unset fields.
 pub(super) fn asks_nothing(name: &str, value: &str) -> bool {
     match name {
         "delay" | "delay_ms" => matches!(value, "0" | "0s" | "0ms"),
@@ -258,11 +258,11 @@ pub(super) fn is_verdict(name: &str) -> bool {
     verdicts.any(|verdict| Spelling::given(verdict).folded() == given.folded())
 }
 
-/// An option that a name can be taken for.
+/// A known option, against which unknown names are matched.
 pub(super) struct Known {
     name: String,
     spelling: Spelling,
-    /// Whether a slip in typing it is recognised.
+    /// Whether typos of this name are recognised.
     slips: bool,
     hint: String,
 }
@@ -301,10 +301,10 @@ pub(super) fn all<'a>(places: impl Iterator<Item = (&'a str, &'a str, &'a Names)
     all
 }
 
-/// The names of one place: a route's query, its body, or a line.
+/// The names accepted in one part of a request: a route's query, its body, or a line.
 pub(crate) struct Names {
     own: Vec<String>,
-    /// Those of them that are numbers or booleans.
+    /// The accepted fields that are numbers or booleans.
     scalars: Vec<Scalar>,
     /// Names that are ignored although they are known.
     passed: &'static [&'static str],
@@ -375,7 +375,7 @@ impl Names {
         self.closed
     }
 
-    /// Why a name that is not taken cannot be ignored either.
+    /// The error for a name that is not accepted. `None` if it can safely be ignored.
     pub(super) fn refusal(&self, name: &str) -> Option<Misread> {
         let given = Spelling::given(name);
         let common = COMMON.contains(&given.folded());

@@ -6,14 +6,14 @@ use futures::future::Either;
 use schemars::JsonSchema;
 use serde::Serialize;
 
-/// What became of the line at the same place.
+/// The result for the request line at the same position.
 #[derive(Serialize, JsonSchema)]
 #[serde(untagged)]
 pub(super) enum Outcome {
     Stored {
         partition: u32,
         offset: u64,
-        /// True for a repeat of the record there, which was not stored again.
+        /// True if the record duplicates the one at this offset, and was not stored again.
         #[serde(skip_serializing_if = "Option::is_none")]
         duplicate: Option<bool>,
     },

@@ -5,7 +5,7 @@ use super::call::Call;
 use super::reply::{Answer, Reply, reply};
 use hyper::header::{CONTENT_SECURITY_POLICY, HeaderValue};
 
-/// Nothing from elsewhere and nothing inline, so a record's content can never run.
+/// The Content-Security-Policy: no external or inline code, so a record's content can never run.
 const POLICY: &str = "default-src 'self'; img-src data:; base-uri 'none'; form-action 'none'; frame-ancestors 'none'";
 const SCRIPT: &str = "text/javascript; charset=utf-8";
 

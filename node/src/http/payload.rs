@@ -32,7 +32,7 @@ pub(crate) fn decode(
         None => json.as_bytes().into(),
         Some(plain) if !plain.contains('\\') => plain.as_bytes().into(),
         Some(_) => serde_json::from_str::<String>(json)
-            // Nothing else is wrong with a string that the parser has passed.
+            // This is the only possible error in a string that the JSON parser has accepted.
             .map_err(|_| "it has half of a surrogate pair, which is no character")?
             .into_bytes()
             .into(),

@@ -17,20 +17,20 @@ use std::borrow::Cow;
 use std::cell::RefCell;
 use std::time::Duration;
 
-/// What a route takes.
+/// The query parameters and body fields that a route accepts.
 pub(super) struct Takes {
     pub(super) query: Names,
     pub(super) body: Names,
     parameters: Vec<Parameter>,
-    /// Its query denies unknown fields, because an ignored one could have narrowed what the route does.
+    /// Whether the query denies unknown fields, because an ignored one could have narrowed what the route does.
     is_strict: bool,
 }
 
 struct Parameter {
     name: String,
-    /// It is text that may be given several times.
+    /// Whether the parameter is a repeatable string.
     is_list: bool,
-    /// Whether leaving it out differs from every value.
+    /// Whether the parameter is an `Option`, so that its absence differs from every value.
     optional: bool,
 }
 
@@ -59,7 +59,7 @@ pub(super) fn millis(name: &str, text: Option<&str>) -> Answer<u32> {
     let Some(text) = text.filter(|text| !text.is_empty()) else {
         return Ok(0);
     };
-    // A worker sends the same wait with every call, and the parser tries many notations.
+    // Cache the last result: a worker sends the same wait with every call, and the parser tries many notations.
     thread_local!(static LAST: RefCell<(String, u32)> = RefCell::default());
     if let Some(ms) = LAST.with_borrow(|(last, ms)| (last == text).then_some(*ms)) {
         return Ok(ms);
@@ -134,7 +134,7 @@ impl Takes {
         self.query.takes("reason")
     }
 
-    /// `body` is that of a route which takes none, or empty.
+    /// Parses the parameters from the query and `body`. `body` is empty if the route has a body type of its own.
     pub(super) fn parameters<Q: DeserializeOwned>(
         &self,
         query: &str,
@@ -169,7 +169,7 @@ impl Takes {
         })
     }
 
-    /// Clients send parameters as a form or as JSON as readily as in the query.
+    /// Parses parameters from a form or JSON body, where clients often send them instead of in the query.
     fn of_body(&self, body: &[u8]) -> Result<Map<String, Value>, Misread> {
         let text = skip_blanks(fields::text(body)?).trim_end();
         if text.starts_with("--") && text.contains('\n') {

@@ -1,4 +1,4 @@
-//! The routes that run a queue: purge, cancel, pause, consumers and single records.
+//! The routes that manage a queue: purge, cancel, pause, consumers and single records.
 
 use super::bodies::{Empty, Json, NoQuery};
 use super::call::Call;
@@ -18,7 +18,7 @@ pub(super) struct PurgeQuery {
     /// `true`: only count the records.
     #[serde(default)]
     dry_run: bool,
-    /// `true`: the dedup ids of all earlier records stop counting.
+    /// `true`: also free the dedup ids of all earlier records.
     #[serde(default)]
     forget_ids: bool,
 }
@@ -97,7 +97,7 @@ pub(super) async fn cancel(call: &Call<'_>, which: WhichId, (): ()) -> Answer<Js
     }
 }
 
-/// The method alone decides, so `paused=false` must not pass.
+/// No parameters: the HTTP method selects pause or resume, so `paused=false` is refused.
 #[derive(Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub(super) struct PauseQuery {}

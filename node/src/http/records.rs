@@ -1,4 +1,5 @@
-//! One record a call, as in the Go Narad, and what the batch routes share with that.
+//! Routes that produce or consume one record per request, compatible with the Go Narad, and code shared with the batch
+//! routes.
 
 use super::bodies::{Empty, Json, Output};
 use super::call::Call;
@@ -131,16 +132,16 @@ pub(super) struct Destination {
     /// A header of the records, as `NAME=VALUE` or `Name: value`; it may be repeated.
     #[serde(default)]
     header: Vec<String>,
-    /// They are not delivered until so long from now, as in `10m`.
+    /// The records are not delivered until so long from now, as in `10m`.
     delay: Option<String>,
-    /// They are not delivered before this time: RFC 3339, or seconds or ms since 1970.
+    /// The records are not delivered before this time: RFC 3339, or seconds or ms since 1970.
     at: Option<String>,
     /// Of one record: within the topic's window, or with `dedup_until_done` until it is done, a further one with this key and id is not stored.
     dedup_id: Option<String>,
 }
 
 impl Destination {
-    /// The call for these records. The query counts where a record says nothing else.
+    /// Builds the produce request. Query parameters are the defaults for fields that a record does not set.
     pub(super) fn request(&self, call: &Call<'_>, records: Vec<RecordRef<'_>>) -> Answer<Produce> {
         let key = self.key.as_ref().filter(|key| !key.is_empty());
         let key = key.and_then(|_| raw_values(call, "key").next());
@@ -313,7 +314,7 @@ impl LeaseParams {
             super::leases::ack(call, receipt_handle).await?;
         }
         match call.connection.lease(&api, request).await {
-            // An error would hide that the ack is done. The caller's next consume gets it.
+            // An error would hide that the ack succeeded. The client's next consume gets the error.
             Err(_) if self.ack().is_some() => Ok(Vec::new()),
             leased => Ok(leased?.1),
         }
@@ -323,7 +324,7 @@ impl LeaseParams {
         self.ack.as_deref().filter(|handle| !handle.is_empty())
     }
 
-    /// Reads the record at an offset. Owners park only calls that lease, so waiting means asking again.
+    /// Reads the record at an offset. Only leasing supports long polls, so this polls until the record exists.
     async fn await_record(
         &self,
         call: &Call<'_>,

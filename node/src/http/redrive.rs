@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::num::NonZeroU32;
 
-/// An ignored name could have been meant as a filter.
+/// Parameters of a redrive. Unknown names are refused, since they could be meant as filters.
 #[derive(Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub(super) struct StartQuery {
@@ -31,22 +31,22 @@ enum RedriveState {
 #[derive(Serialize, JsonSchema)]
 struct RedriveView {
     status: RedriveState,
-    /// When it was started, in ms since 1970.
+    /// When the redrive was started, in ms since 1970.
     started_at_ms: u64,
     records_per_s: Option<u32>,
-    /// The records that were unfinished then.
+    /// The number of unfinished records when the redrive started.
     wanted: u64,
-    /// Records that have gone. After a crash it can be too low or too high.
+    /// Records moved so far. After a crash the count can be too low or too high.
     moved: u64,
-    /// The same for each of the first 100 destinations. Empty for a move task of SQS.
+    /// Records moved to each of the first 100 destinations. Empty for a move task of SQS.
     moved_by_topic: BTreeMap<String, u64>,
-    /// Records that stay, by a sentence that says why.
+    /// Counts of skipped records, by reason.
     stayed: BTreeMap<String, u64>,
     /// Why whole partitions are left out.
     left_out: Vec<String>,
-    /// What keeps it from going on for now.
+    /// What currently blocks the redrive.
     waits_for: Option<String>,
-    /// Why it has failed.
+    /// Why the redrive has failed.
     failure: Option<String>,
 }
 

@@ -1,4 +1,4 @@
-//! Answers and errors. Every error is JSON with a stable code, a sentence and what to do next.
+//! HTTP responses and errors. Every error is JSON with a stable code, a message and a hint.
 
 use super::misread::Misread;
 use hyper::StatusCode;
@@ -49,7 +49,7 @@ pub(super) struct Problem {
     status: u16,
     #[serde(skip)]
     retry_after_ms: u32,
-    /// Stable, for programs.
+    /// A stable error code for programs.
     code: &'static str,
     /// What to do next.
     hint: String,
@@ -84,7 +84,7 @@ impl Problem {
 
     /// A part of the request that does not have the form which its route takes.
     pub(super) fn unreadable(part: &str, why: impl std::fmt::Display) -> Self {
-        // The parser repeats a value of any length.
+        // Truncate the parser's message, which can quote a value of any length.
         let why = why.to_string();
         Self::invalid(
             format!(
@@ -95,7 +95,7 @@ impl Problem {
         )
     }
 
-    /// The same as an error of SQS.
+    /// Converts this error to an SQS error.
     pub(super) fn into_sqs(self) -> narad_sqs::error::Error {
         use narad_sqs::error::Kind;
         let kind = match self.status {

@@ -46,10 +46,10 @@ macro_rules! routes {
     };
 }
 
-/// The busiest come first. Each also stands in the table of `narad_core::access`.
+/// The route table, busiest first. Each route is also listed in `narad_core::access`.
 static ROUTES: &[Route] = routes! {
     POST "/v1/topics/{topic}/produce" => records::produce, "Store one record";
-    GET "/v1/topics/{topic}/consume" => records::consume, "Lease one record, or read the one at an offset";
+    GET "/v1/topics/{topic}/consume" => records::consume, "Lease one record, or read the one at an offset; 410 if that is deleted or damaged";
     POST "/v1/topics/{topic}/ack" => leases::one::<Ack>, "Ack, extend or give back one lease";
     GET "/v1/topics/{topic}/records" => batches::replay, "Read records without leases";
     POST "/v1/topics/{topic}/records" => batches::produce, "Store many records";
@@ -68,9 +68,9 @@ static ROUTES: &[Route] = routes! {
     POST "/v1/topics" => topics::create, "Create a topic";
     GET "/v1/topics/{topic}" => topics::describe, "Describe a topic";
     PATCH "/v1/topics/{topic}" => topics::alter, "Change a topic's settings, or add partitions";
-    DELETE "/v1/topics/{topic}" => topics::delete, "Delete a topic with its records";
+    DELETE "/v1/topics/{topic}" => topics::delete, "Delete a topic with its records; the header Narad-Touches names other affected topics";
     GET "/v1/topics/{topic}/age" => topics::age, "The age of the oldest waiting record";
-    POST "/v1/topics/{topic}/purge" => queues::purge, "End every record of a topic";
+    POST "/v1/topics/{topic}/purge" => queues::purge, "End every record of a topic; 503 if a node was left out";
     POST "/v1/topics/{topic}/pause" => queues::pause, "Stop a topic's deliveries";
     DELETE "/v1/topics/{topic}/pause" => queues::pause, "Resume a topic's deliveries";
     GET "/v1/topics/{topic}/consumers" => queues::consumers, "List a topic's consumers";
@@ -78,12 +78,12 @@ static ROUTES: &[Route] = routes! {
     POST "/v1/topics/{topic}/give-back" => queues::give_back, "Make one record due now, whoever holds it";
     POST "/v1/topics/{topic}/dead-letter" => queues::dead_letter, "Move one record to the dead-letter topic";
     POST "/v1/topics/{topic}/discard" => queues::discard, "Ack one record, whoever holds it";
-    POST "/v1/topics/{topic}/redrive" => redrive::start, "Start to send a topic's dead letters back";
+    POST "/v1/topics/{topic}/redrive" => redrive::start, "Start to send a topic's dead letters back; 409 if a redrive runs, or the topic is paused or is no dead-letter topic";
     GET "/v1/topics/{topic}/redrive" => redrive::latest, "How far the latest redrive has come";
     DELETE "/v1/topics/{topic}/redrive" => redrive::cancel, "Cancel the running redrive";
     GET "/v1/topics/{topic}/children" => children::list, "List a topic's children";
     POST "/v1/topics/{topic}/children" => children::attach, "Attach a child";
-    DELETE "/v1/topics/{topic}/children/{child}" => children::detach, "Detach a child";
+    DELETE "/v1/topics/{topic}/children/{child}" => children::detach, "Detach a child; the header Narad-Touches counts the records that it will not get";
     GET "/v1/users" => users::list, "List users";
     POST "/v1/users" => users::add, "Add a user";
     GET "/v1/users/{username}" => users::describe, "Describe a user";
@@ -118,7 +118,7 @@ static ROUTES: &[Route] = routes! {
     GET "/page.css" => page::file, "Its style";
 };
 
-/// The names of a line outside a request.
+/// The field names accepted in a JSON record line outside HTTP, as in `narad produce --from-json`.
 pub(crate) static LINE_NAMES: LazyLock<Names> = LazyLock::new(|| {
     let schema = schemars::schema_for!(NewRecord<'_>);
     Names::of(schema.as_value(), PRINTED, all_options)
@@ -167,7 +167,7 @@ impl Route {
         given.next().is_none().then_some(args)
     }
 
-    /// Whether it changes nothing. Consuming is a GET, and takes a lease.
+    /// Whether the route is read-only. Consuming is a GET, and takes a lease.
     fn is_safe(&self) -> bool {
         self.method == "GET" && !self.path.ends_with("/consume")
     }
@@ -180,7 +180,7 @@ impl Route {
 pub(super) async fn answer(connection: &Connection, request: hyper::Request<Incoming>) -> Reply {
     let (head, body) = request.into_parts();
     if sqs::is_call(&head) {
-        // A GET can change something there.
+        // In SQS, even a GET can change state.
         let checked = check(connection, &head, false);
         // Boxed, so that the future of every other request stays small.
         return Box::pin(sqs::answer(connection, &head, body, checked)).await;
@@ -273,7 +273,8 @@ fn check(connection: &Connection, head: &Parts, is_safe: bool) -> Answer<()> {
             "use narad, curl or another program",
         ));
     }
-    // Ignoring it would turn the DELETE that cancels a decommission into the POST that starts one.
+    // Ignoring a method override header would turn the DELETE that cancels a decommission into the POST that starts
+    // one.
     if let Some((_, method)) = head
         .headers
         .iter()

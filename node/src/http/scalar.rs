@@ -9,7 +9,7 @@ pub(super) struct Scalar {
     pub(super) name: String,
     /// `None` for a boolean.
     range: Option<std::ops::RangeInclusive<u64>>,
-    /// Whether leaving it out differs from every value.
+    /// Whether the field is an `Option`, so that its absence differs from every value.
     optional: bool,
 }
 

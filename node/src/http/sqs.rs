@@ -1,7 +1,7 @@
-//! Takes calls to SQS off the HTTP port: tells them from other requests, checks their signatures, and wraps the answers.
+//! Serves SQS on the HTTP port: recognises SQS requests, verifies their signatures and builds the responses.
 //!
-//! Invariants: where logins are required, no body is read for an unknown key, and no action runs before its signature is
-//! proved; a connection ends with a signature that fails.
+//! Invariants: where logins are required, no body is read for an unknown key, and no action runs before its signature
+//! is verified; an invalid signature closes the connection.
 
 use super::call::{read_body, refuse_compression};
 use super::connection::{Connection, Signer};
@@ -29,7 +29,7 @@ use std::sync::Arc;
 const TARGET: &str = "x-amz-target";
 /// The region of a call without a signature.
 const DEFAULT_REGION: &str = "us-east-1";
-/// Parameters that are not read are logged so often on one thread, since a client sends them with every call.
+/// Minimum interval per thread between log lines about ignored parameters, since a client sends them with every call.
 const UNREAD_LOG_MS: u64 = 60_000;
 
 /// Whether a request is for SQS. Our own paths are never those of a queue.
@@ -50,7 +50,7 @@ pub(super) fn is_call(head: &Parts) -> bool {
         || (has_form && (path == "/" || starts(AUTHORIZATION, narad_sqs::signature::ALGORITHM)))
 }
 
-/// One request on its way to its answer.
+/// The state of one SQS request while it is handled.
 struct Exchange<'a> {
     connection: &'a Connection,
     head: Head<'a>,
@@ -238,7 +238,7 @@ impl Exchange<'_> {
         Ok(answer.end(request.action, &self.request_id))
     }
 
-    /// AWS passes over parameters that it does not know, and clients rely on that. So they are named, and not refused.
+    /// Reports an unknown parameter without refusing it: AWS ignores such parameters, and clients rely on that.
     fn note_unread(&mut self, action: Action, name: &str) {
         thread_local! { static LOGGED: Cell<Option<u64>> = const { Cell::new(None) }; }
         let (name, period) = (

@@ -23,9 +23,9 @@ pub(super) struct Topic {
     visibility_timeout_ms: u64,
     max_in_flight_per_partition: u32,
     max_acked_ahead_per_partition: u32,
-    /// Seconds since 1970; 0 unless it was created over HTTP or by a user.
+    /// Creation time in seconds since 1970; 0 unless the topic was created over HTTP or by a user.
     created_at: u64,
-    /// The user who created it.
+    /// The user who created the topic.
     owner: String,
     /// `standalone`, `parent` or `child`.
     role: &'static str,
@@ -35,7 +35,7 @@ pub(super) struct Topic {
     fanout_delay_ms: Option<u64>,
     #[serde(skip_serializing_if = "Option::is_none")]
     partition_stats: Option<Vec<PartitionStats>>,
-    /// Under `/go` it takes the place of `partitions`.
+    /// The number of partitions. Under `/go` it replaces `partitions`.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schemars(skip)]
     partition_count: Option<usize>,
@@ -49,7 +49,7 @@ struct PartitionStats {
     next_offset: u64,
     high_watermark: u64,
     size_bytes: u64,
-    /// Time of the oldest record in seconds since 1970. It takes a read, so it is told under `/go` only.
+    /// Time of the oldest record in seconds since 1970. It takes a read, so it is reported under `/go` only.
     #[serde(skip_serializing_if = "Option::is_none")]
     oldest_segment_at: Option<u64>,
     owner_node: String,
@@ -128,7 +128,7 @@ pub(super) async fn list(call: &Call<'_>, paging: Paging, (): ()) -> Answer<Json
     }))
 }
 
-/// The topic that the path names, with its figures.
+/// The topic that the path names, with its statistics.
 pub(super) async fn named(call: &Call<'_>) -> Answer<TopicView> {
     let (name, hint) = (call.args[0], "see /v1/topics");
     call.api()
@@ -149,7 +149,7 @@ pub(super) async fn named(call: &Call<'_>) -> Answer<TopicView> {
 
 #[derive(Deserialize, JsonSchema)]
 pub(super) struct Which {
-    /// Only this one in `partition_stats`.
+    /// Only this partition in `partition_stats`.
     partition: Option<u32>,
 }
 
@@ -166,7 +166,7 @@ pub(super) async fn describe(call: &Call<'_>, which: Which, (): ()) -> Answer<Js
         )
         .into());
     }
-    // Its clients know no `known`, and would take the zeros for an empty partition.
+    // Go Narad clients ignore the `known` field, and would mistake the zeros for an empty partition.
     let mut asked = (view.partitions.iter())
         .filter(|one| which.partition.is_none_or(|index| index == one.index));
     if let Some(unknown) = asked.find(|one| call.go && !one.known) {
@@ -200,7 +200,7 @@ pub(super) async fn describe(call: &Call<'_>, which: Which, (): ()) -> Answer<Js
 
 #[derive(Serialize, JsonSchema)]
 pub(super) struct Age {
-    /// Since it became due; null if none is due at an owner that answers.
+    /// Time since the oldest waiting record became due; null if none is due at an owner that answers.
     oldest_waiting_ms: Option<u64>,
     /// Partitions that the figure leaves out, since their owner does not answer or cannot serve them.
     unknown_partitions: usize,
@@ -221,7 +221,7 @@ pub(super) async fn age(call: &Call<'_>, _: NoQuery, (): ()) -> Answer<Json<Age>
 
 macro_rules! wanted {
     ($($(#[$doc:meta])* $variant:ident $field:ident: $stored:ty = $default:expr, $sent:ty, $unit:ident;)*) => {
-        /// 0 or empty stands for the default.
+        /// A topic's settings. 0 or empty stands for the default.
         #[derive(Deserialize, JsonSchema)]
         #[serde(deny_unknown_fields)]
         pub(super) struct TopicRequest {
@@ -340,7 +340,7 @@ pub(super) async fn create(
         }
     };
     if api.caller.who.user().is_none() {
-        // Only for `created_at`, which an older member may keep from being noted.
+        // This only records `created_at`, and may fail while a member runs an older release.
         let _ = api.note_creation(TopicId(view.id)).await;
     }
     Ok(Json(Topic::of(call, view)))
@@ -364,7 +364,7 @@ pub(super) async fn alter(
             "grant the user admin on the topic",
         ));
     }
-    // Otherwise the setting would be changed, and the growth refused.
+    // Refuse early, or the setting would be changed and adding partitions would then fail.
     if settings.dedup_until_done
         && let Some(wanted @ 1..) = wanted.partitions
         && api.current_queue(call.args[0]).await?.partitions.len() != wanted as usize
@@ -390,11 +390,11 @@ pub(super) async fn alter(
 /// Proxies allow some 4 KiB for all headers of a response.
 const TOUCHES_MAX_BYTES: usize = 2 << 10;
 
-/// 204, with what a delete or detach touched in the header `Narad-Touches`.
+/// A 204 response whose `Narad-Touches` header lists the topics that a delete or detach affected.
 pub(super) struct Touched(Vec<TouchView>);
 
 impl Touched {
-    /// Only a refusal stops the change, which would meet it too.
+    /// Ignores a failed preview, unless the error is a refusal that the change itself would also get.
     pub(super) fn of(preview: Result<Vec<TouchView>, WireFault>) -> Result<Self, WireFault> {
         match preview {
             Err(fault) if fault.code == ErrorCode::Refused => Err(fault),

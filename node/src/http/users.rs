@@ -46,13 +46,13 @@ pub(super) struct User {
     login: String,
     /// How many partitions the topics that the user creates may have together; 0: no quota.
     quota_partitions: u32,
-    /// Only in the answer that made it.
+    /// The token; present only in the response that created it.
     #[serde(skip_serializing_if = "Option::is_none")]
     token: Option<String>,
-    /// Only in the answer that made it.
+    /// The access key's id; present only in the response that created it.
     #[serde(skip_serializing_if = "Option::is_none")]
     access_key_id: Option<String>,
-    /// Only in the answer that made it.
+    /// The access key's secret; present only in the response that created it.
     #[serde(skip_serializing_if = "Option::is_none")]
     secret_access_key: Option<String>,
 }
@@ -177,7 +177,7 @@ pub(super) async fn set_grants(
 #[serde(deny_unknown_fields)]
 pub(super) struct NewPassword {
     new_password: String,
-    /// Administrators need none.
+    /// The user's current password. Administrators can omit it.
     #[serde(default)]
     current_password: String,
 }
@@ -208,7 +208,7 @@ pub(super) async fn delete(call: &Call<'_>, _: NoQuery, (): ()) -> Answer<Empty>
 #[derive(Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub(super) struct NewQuota {
-    /// 0 lifts the quota.
+    /// Most partitions that the user may create; 0 removes the quota.
     partitions: u32,
 }
 

@@ -1,4 +1,4 @@
-//! Who still comes without TLS or a login, and when the certificate ends.
+//! Security metrics: connections without TLS, denied calls and certificate expiry.
 
 use super::declare::declare;
 use prometheus_client::metrics::{counter::Counter, family::Family, gauge::Gauge};
@@ -6,7 +6,7 @@ use prometheus_client::metrics::{counter::Counter, family::Family, gauge::Gauge}
 type Labelled = Family<[(&'static str, &'static str); 1], Counter>;
 
 declare! {
-    /// Clones share the values.
+    /// The TLS and authorisation metrics. Clones share the values.
     #[derive(Clone, Debug)]
     pub struct AccessMetrics {
         /// Connections in clear text while TLS is optional or required

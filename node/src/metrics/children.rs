@@ -1,6 +1,6 @@
-//! The metrics of fan-out. A node tells of the parent partitions that it owns.
+//! Metrics of fan-out to child topics. A node reports on the parent partitions that it owns.
 //!
-//! What this file keeps true: a child has series only while it is attached.
+//! Invariants: a child has series only while it is attached.
 
 use super::declare::declare;
 use narad_core::fanout::Lag;
@@ -14,7 +14,7 @@ use std::sync::{Mutex, PoisonError};
 
 type Seconds = Gauge<f64, AtomicU64>;
 
-/// Names a child.
+/// The metric label of a child topic.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
 pub struct ChildLabel {
     parent: String,
@@ -22,7 +22,7 @@ pub struct ChildLabel {
 }
 
 impl ChildLabel {
-    /// Of a topic that is attached. Children that are not `named` share one label.
+    /// The label of an attached child. Children that are not `named` share one label.
     #[must_use]
     pub fn of(state: &MetaState, child: narad_core::ids::TopicId, named: bool) -> Option<Self> {
         let child = state.topics.get(&child)?;
@@ -55,7 +55,7 @@ declare! {
 }
 
 impl ChildMetrics {
-    /// Shows the lag behind this node's partitions.
+    /// Updates the children's lag gauges for this node's parent partitions.
     pub fn publish<'a>(&self, state: &MetaState, named: bool, lags: impl Iterator<Item = &'a Lag>) {
         let mut sums: HashMap<AttachEpoch, Lag> = HashMap::new();
         lags.for_each(|lag| *sums.entry(lag.epoch).or_default() += *lag);
@@ -79,7 +79,7 @@ impl ChildMetrics {
             self.lag_seconds
                 .get_or_create(&label)
                 .set(lag.overdue_ms as f64 / 1e3);
-            // An alert on its increase needs the zero.
+            // Export the counter at zero, so that alerts see its first increase.
             self.dropped_records.get_or_create(&label).inc_by(0);
             shown.insert(label);
         }

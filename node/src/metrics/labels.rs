@@ -1,7 +1,7 @@
 //! Labels of the metrics.
 //!
-//! What this file keeps true: every label is out of a closed list, so the number of series is fixed. A new
-//! last value of a call or an outcome needs room in `Resolved`.
+//! Invariants: every label value is from a fixed set, so the number of series is fixed. A new last value of a call or
+//! an outcome needs room in `Resolved`.
 
 use prometheus_client::encoding::{EncodeLabelSet, EncodeLabelValue};
 
@@ -19,16 +19,16 @@ pub enum ProduceOutcome {
 /// Label of [`ProduceOutcome`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
 pub struct ProduceLabel {
-    /// What became of it.
+    /// The record's outcome.
     pub outcome: ProduceOutcome,
 }
 
 /// What a consume call was answered with.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, EncodeLabelValue)]
 pub enum ConsumeOutcome {
-    /// Records.
+    /// Records were delivered.
     Delivered,
-    /// Nothing: none came in the time it was to wait.
+    /// No record arrived before the poll timed out.
     Empty,
     /// An error.
     Refused,
@@ -37,7 +37,7 @@ pub enum ConsumeOutcome {
 /// Label of [`ConsumeOutcome`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
 pub struct ConsumeLabel {
-    /// What it was answered with.
+    /// The consume call's outcome.
     pub outcome: ConsumeOutcome,
 }
 
@@ -46,9 +46,9 @@ pub struct ConsumeLabel {
 pub enum MoveOutcome {
     /// The owner changed, after a handoff.
     Flipped,
-    /// The owner changed without the source.
+    /// The target took over from a dead source (forced promotion).
     Promoted,
-    /// The target was cleared.
+    /// The move was cancelled, and the source remains the owner.
     Cancelled,
     /// Another move took its place.
     Superseded,
@@ -59,33 +59,33 @@ pub enum MoveOutcome {
 /// Label of [`MoveOutcome`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
 pub struct MoveLabel {
-    /// How it ended.
+    /// How the move ended.
     pub outcome: MoveOutcome,
 }
 
-/// A part of a freeze.
+/// A phase of a move's freeze, during which the partition accepts no appends.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, EncodeLabelValue)]
 pub enum FreezePart {
-    /// Appends in flight at the source.
+    /// Waiting for appends in flight at the source.
     Settle,
-    /// Copy of the last tail.
+    /// Copying the remaining records.
     Drain,
-    /// Meta written and synced.
+    /// Writing and syncing the copy's metadata.
     Persist,
     /// Rename into place.
     Install,
-    /// The compare-and-swap.
+    /// The compare-and-swap of the owner in Raft.
     Flip,
     /// Until the new owner serves.
     Takeover,
-    /// All of it.
+    /// The entire freeze.
     Whole,
 }
 
 /// Label of [`FreezePart`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
 pub struct FreezeLabel {
-    /// Which part.
+    /// The phase of the freeze.
     pub part: FreezePart,
 }
 
@@ -101,7 +101,7 @@ pub enum Direction {
 /// Label of [`Direction`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
 pub struct DirectionLabel {
-    /// Which way.
+    /// Inbound or outbound.
     pub direction: Direction,
 }
 
@@ -142,7 +142,7 @@ pub enum Call {
 /// Label of an answered call.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
 pub struct CallLabel {
-    /// Which.
+    /// The kind of call.
     pub call: Call,
     /// `ok`, or the name of the code of the error for the whole call.
     pub outcome: &'static str,

@@ -9,13 +9,13 @@ pub(crate) type Label = [(&'static str, &'static str); 1];
 declare! {
     /// Sums over all shards.
     pub(crate) struct MemoryMetrics {
-        /// The setting memory
+        /// The node's memory budget, as set by --memory
         pub(crate) budget_bytes: Gauge = "memory_budget" in Bytes;
         /// Size of a share of the budget
         pub(crate) limit_bytes: Family<Label, Gauge> = "memory_limit" in Bytes;
-        /// What is in use of a share
+        /// Bytes in use in a share of the budget
         pub(crate) used_bytes: Family<Label, Gauge> = "memory_used" in Bytes;
-        /// Times that somebody had to wait for a share, or was refused
+        /// Times that a request waited for memory of a share, or was refused
         pub(crate) shortages: Family<Label, Counter> = "memory_shortages";
         /// Connections that were closed because they stalled while their share was short
         pub(crate) closed_connections: Counter = "memory_closed_connections";

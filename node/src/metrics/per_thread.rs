@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering::Relaxed};
 use std::time::Duration;
 
-/// Further threads share cells, which is slower and still exact.
+/// The number of per-thread cells. Further threads share cells, which is slower and still exact.
 const THREADS: usize = 64;
 /// The bounds of durations double from 100 µs to about 105 s: a sync and a long poll fall into the same scale.
 pub(super) const FIRST_BOUND: Duration = Duration::from_micros(100);

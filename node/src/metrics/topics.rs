@@ -12,12 +12,12 @@ use std::cell::Cell;
 use std::collections::HashMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-/// No topic can have this name.
+/// The label shared by topics without their own series. No topic can have this name.
 pub(super) const OTHER: &str = "(other)";
 
 type Label = [(&'static str, String); 1];
 
-/// What has happened to a topic on one shard.
+/// Event counts of one topic on one shard.
 #[derive(Default)]
 pub struct Flow {
     pub(crate) appended: Cell<u64>,
@@ -26,7 +26,7 @@ pub struct Flow {
     pub(crate) duplicates: Cell<u64>,
 }
 
-/// What one partition holds.
+/// The backlog statistics of one partition.
 #[derive(Clone, Copy, Default)]
 pub struct Depth {
     pub(crate) waiting: u64,
@@ -39,7 +39,7 @@ pub struct Depth {
     pub(crate) first_unfinished: (u32, u64),
 }
 
-/// A gauge's name, its help, and how it takes in one more partition.
+/// A gauge's name, its help, and the function that folds a partition into its value.
 type DepthGauge = (&'static str, &'static str, fn(u64, &Depth) -> u64);
 
 const GAUGES: [DepthGauge; 13] = [
@@ -120,7 +120,7 @@ const COUNTERS: [(&str, &str); 4] = [
     ),
 ];
 
-/// See the file.
+/// The per-topic metrics of this node's partitions.
 #[derive(Default)]
 pub struct TopicMetrics {
     gauges: [Family<Label, Gauge>; GAUGES.len()],
@@ -154,7 +154,7 @@ impl TopicMetrics {
         self.labels.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Gives series to the first topics, and takes them from deleted ones.
+    /// Creates series for the oldest `most` topics, and removes those of deleted topics.
     pub(crate) fn choose(&self, state: &MetaState, most: usize) {
         let chosen: HashMap<_, Label> = state
             .topics
@@ -191,7 +191,7 @@ impl TopicMetrics {
             .set(state.topics.len().saturating_sub(most) as i64);
     }
 
-    /// Takes over what a shard has counted.
+    /// Adds a shard's counts to the topic's counters.
     pub(crate) fn count(&self, topic: TopicId, flow: &Flow) {
         if let Some(label) = self.labels().get(&topic) {
             for (family, sum) in self.counters.iter().zip([
@@ -235,7 +235,7 @@ impl TopicMetrics {
             for (family, value) in self.gauges.iter().zip(values) {
                 family.get_or_create(label).set(value as i64);
             }
-            // An alert on an increase needs the zero.
+            // Export the counters at zero, so that alerts see their first increase.
             for family in &self.counters {
                 family.get_or_create(label).inc_by(0);
             }

@@ -1,4 +1,5 @@
-//! What the shards do for their calls, in counts that a busy machine does not change.
+//! Counts of the shards' allocations, system calls and similar costs. Unlike timings, they do not depend on machine
+//! load.
 
 use super::declare::declare;
 use super::per_thread::CallCounter;

@@ -1,7 +1,7 @@
 //! Which CPU each executor gets.
 //!
-//! What this file keeps true: every thread stays on the CPUs that the process was given. Unless the operator names
-//! CPUs, a node pins itself only to those that no other node has claimed, and to none under a quota.
+//! Invariants: every thread stays on the CPUs that the process was given. Unless the operator names CPUs, a node pins
+//! itself only to those that no other node has claimed, and to none under a quota.
 
 use nix::sched::{CpuSet, sched_getaffinity};
 use nix::unistd::Pid;
@@ -11,13 +11,13 @@ use std::os::unix::net::{SocketAddr, UnixDatagram};
 /// Which CPU each executor gets.
 #[derive(Debug)]
 pub struct Placements {
-    /// The control core's first; empty: nothing is pinned.
+    /// The pinned CPUs, the control core's first. Empty if nothing is pinned.
     cpus: Vec<usize>,
     _claims: Vec<UnixDatagram>,
 }
 
 impl Placements {
-    /// From the configuration. The CPUs are this node's until the value is dropped.
+    /// Chooses CPUs from the configuration. They stay claimed for this node until the value is dropped.
     #[must_use]
     pub fn of(cpus: &Cpus, node: &str, shards: u32) -> Self {
         let (cpus, _claims) = match cpus {
@@ -37,7 +37,8 @@ impl Placements {
         self.cpus.first().copied()
     }
 
-    /// CPU of one shard: the others in turn, the control core's only where there is no other.
+    /// The CPU of a shard. Shards are assigned round robin, and share the control core's CPU only if there is no
+    /// other.
     #[must_use]
     pub fn shard(&self, shard: usize) -> Option<usize> {
         let other = self.cpus.iter().skip(1).cycle().nth(shard);
@@ -90,7 +91,7 @@ fn choose<C>(
     }
 }
 
-/// An abstract socket's name: it needs no file and no common user, and ends with the process.
+/// Claims a CPU by binding an abstract Unix socket, which needs no file or common user and is released at exit.
 fn claim(cpu: usize) -> Option<UnixDatagram> {
     let name = SocketAddr::from_abstract_name(format!("narad-cpu-{cpu}")).ok()?;
     UnixDatagram::bind_addr(&name).ok()

@@ -1,7 +1,7 @@
-//! Executors on CPUs.
+//! Starts glommio executors, optionally pinned to CPUs.
 //!
-//! What this file keeps true: every executor is made with the same measured settings; helper
-//! threads of a pinned executor are not pinned with it.
+//! Invariants: every executor is made with the same measured settings; helper threads of a pinned executor are not
+//! pinned with it.
 //!
 //! No queue has `Latency::Matters`: every wake of such a queue writes an eventfd, asleep or not. That an executor
 //! does not sleep while it has work is the matter of `node/hooks/src/parking.rs`.
@@ -14,26 +14,26 @@ use glommio::{
 use std::future::Future;
 use std::time::Duration;
 
-/// How long tasks may run before the executor looks at its timers. Whatever completes in the ring for what is urgent
-/// ends their turn sooner.
+/// How long tasks may run before the executor looks at its timers. A completion in the latency ring preempts them
+/// sooner.
 const PREEMPT: Duration = Duration::from_millis(100);
-/// Threads for calls that block (rename, remove, truncate), an executor: three, so that neither the removal of a large copy nor
-/// the writes of one that leaves the disk to others hold up a rename.
+/// Threads per executor for blocking calls (rename, remove, truncate). With three, neither deleting a large copy nor a
+/// throttled copy's writes delay a rename.
 const BLOCKING_THREADS: usize = 3;
 
 /// What an executor is for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Work {
-    /// Somebody waits for its answers: where its thread shares a processor, it gets it soon.
+    /// Serves latency-sensitive requests. On a shared CPU, its thread is scheduled promptly.
     Calls,
-    /// Gigabytes: it has registered memory for them.
+    /// Copies partitions in bulk, with registered buffers for that.
     Copies,
 }
 
 /// Starts an executor on a thread of its own, on `cpu` or unpinned.
 ///
 /// # Errors
-/// What glommio said; a ring that cannot be made shows when the executor is joined.
+/// glommio's error; a ring that cannot be made shows when the executor is joined.
 pub fn start<F, T>(
     name: &str,
     cpu: Option<usize>,
@@ -49,7 +49,7 @@ where
     let placement = cpu.map_or(Placement::Unbound, Placement::Fixed);
     let helpers = match cpu {
         None => PoolPlacement::Unbound(BLOCKING_THREADS),
-        // They would inherit the executor's CPU.
+        // The blocking threads would otherwise inherit the executor's CPU affinity.
         Some(_) => PoolPlacement::Fenced(
             BLOCKING_THREADS,
             CpuSet::online()?.filter(|at| allowed.contains(&at.cpu)),

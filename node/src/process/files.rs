@@ -1,23 +1,23 @@
 //! How many files this process may open.
 //!
-//! What this file keeps true: a node uses all that the system grants it, within reason; a shell's low default
-//! does not decide how many partitions a node serves.
+//! Invariants: a node uses the hard limit on open files, up to a cap; a shell's low default does not decide how many
+//! partitions a node serves.
 
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
 
-/// More than this is of no use, and some systems grant a thousand million.
+/// Cap on the open-file limit. More is useless, and some systems allow a billion.
 const MOST: u64 = 1 << 20;
-/// What every system grants, where it does not say.
+/// The open-file limit assumed when it cannot be read.
 const USUAL: u64 = 1_024;
 
-/// Files that may be open.
+/// The process's limit on open files.
 #[must_use]
 pub fn allowed() -> u64 {
     getrlimit(Resource::RLIMIT_NOFILE).map_or(USUAL, |(soft, _)| soft)
 }
 
-/// Whether this is in the last quarter of the descriptors, which callers may not have: without any, logs and Raft stop.
-/// The kernel gives out the lowest one that is free.
+/// Whether a descriptor is in the top quarter of the limit, which is denied to clients so that logs and Raft can still
+/// open files. The kernel assigns the lowest free number.
 #[must_use]
 pub fn is_reserved(descriptor: &impl std::os::fd::AsRawFd) -> bool {
     u64::try_from(descriptor.as_raw_fd()).is_ok_and(|number| number >= allowed() / 4 * 3)

@@ -10,7 +10,7 @@ const LINE_BYTES: usize = 1 << 10;
 
 static LATEST: Mutex<VecDeque<String>> = Mutex::new(VecDeque::new());
 
-/// Takes one line a write, as tracing gives them, and adds the name of a topic that it has by number.
+/// The log writer. It expects one line per write, and appends the topic's name to lines that contain a topic id.
 pub(crate) struct Writer;
 
 impl Write for Writer {

@@ -1,7 +1,7 @@
 //! Locked memory: what io_uring pins for a node's executors, and how much of it the process may have.
 //!
-//! What this file keeps true: buffers are registered only where the rings of all executors have room beside them; a
-//! shortage is told with the total for this node.
+//! Invariants: buffers are registered only where the rings of all executors have room beside them; a shortage is
+//! reported with the total for this node.
 
 use crate::units;
 use narad_storage::uring::{self, UringError};
@@ -20,7 +20,7 @@ const LEAST_BYTES: u64 = 64 << 10;
 const COPIES_BYTES: u64 = 32 << 20;
 /// The movers take at most this share of the limit, which all processes of a user have together.
 const COPIES_SHARE: u64 = 16;
-/// Under a lower limit glommio makes no executor, whoever asks.
+/// The lowest locked-memory limit under which glommio creates an executor, for any user.
 const RUNTIME_MIN_BYTES: u64 = 512 << 10;
 /// `CAP_IPC_LOCK`: the limit does not apply. Root has it, but not in a container.
 const MAY_LOCK: u64 = 1 << 14;
@@ -42,7 +42,7 @@ pub enum NoExecutor {
 #[derive(Clone, Copy, Debug)]
 pub struct Budget {
     executors: u64,
-    /// The executors among them that copy.
+    /// How many of the executors are movers, which copy partitions.
     movers: u64,
     limit_bytes: u64,
     exempt: bool,
@@ -52,7 +52,7 @@ impl Budget {
     /// Raises the soft limit to the hard one, and checks that io_uring works.
     ///
     /// # Errors
-    /// [`NoExecutor`], with the cure.
+    /// [`NoExecutor`], with the remedy.
     pub fn for_executors(executors: u32) -> Result<Self, NoExecutor> {
         let (soft, hard) = getrlimit(Resource::RLIMIT_MEMLOCK).unwrap_or_default();
         let raised = setrlimit(Resource::RLIMIT_MEMLOCK, hard, hard);
@@ -83,7 +83,7 @@ impl Budget {
         }
     }
 
-    /// The movers that it has room for.
+    /// The number of mover executors that fit into the locked-memory limit.
     #[must_use]
     pub const fn movers(self) -> usize {
         self.movers as usize
@@ -99,7 +99,7 @@ impl Budget {
         !self.exempt && self.limit_bytes < self.needed_bytes()
     }
 
-    /// What an executor for calls registers.
+    /// Bytes of io_uring buffers that a request-serving executor registers.
     #[must_use]
     pub const fn calls_bytes(self) -> usize {
         (if self.is_short() {
@@ -109,7 +109,7 @@ impl Budget {
         }) as usize
     }
 
-    /// What each mover registers.
+    /// Bytes of io_uring buffers that each mover registers.
     #[must_use]
     pub fn copies_bytes(self) -> usize {
         let limit = if self.exempt {

@@ -10,14 +10,14 @@ fn limits() -> (u64, Option<u64>) {
     (machine, cgroup_limit(Path::new("/sys/fs/cgroup"), &groups))
 }
 
-/// The budget of a node that is given none, in bytes.
+/// The default memory budget, in bytes.
 #[must_use]
 pub fn default_bytes() -> u64 {
     let (machine, cgroup) = limits();
     narad_core::budget::default_bytes(machine, cgroup)
 }
 
-/// Warns of a budget that protects nothing.
+/// Warns if the memory budget is too large for the machine or the cgroup.
 pub(crate) fn check(memory_bytes: u64) {
     let (machine, cgroup) = limits();
     let available_bytes = machine.min(cgroup.unwrap_or(u64::MAX));

@@ -1,7 +1,6 @@
-//! Telling a service manager how the process is: the protocol of systemd's `Type=notify`.
+//! Reports the process's state to a service manager, using systemd's `Type=notify` protocol.
 //!
-//! What this file keeps true: without `NOTIFY_SOCKET` nothing happens; a manager that cannot be told never
-//! holds the node up.
+//! Invariants: without `NOTIFY_SOCKET` nothing happens; an unreachable manager never blocks the node.
 
 use std::os::linux::net::SocketAddrExt;
 use std::os::unix::ffi::OsStrExt;
@@ -9,24 +8,24 @@ use std::os::unix::net::{SocketAddr, UnixDatagram};
 use std::sync::mpsc::{self, RecvTimeoutError};
 use std::time::Duration;
 
-/// What the manager is told.
+/// The state reported to the service manager.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum State {
-    /// The node serves: caught up, admitted, every shard answers. Or it is out of its cluster and ends in order.
+    /// The node serves: caught up, admitted, every shard answers. Or it is out of its cluster and exits cleanly.
     Ready,
-    /// The node is stopping in order.
+    /// The node is shutting down cleanly.
     Stopping,
-    /// The stop takes longer than the manager would wait; to be said again within a minute.
+    /// Extends the manager's shutdown timeout. It must be sent again within a minute.
     Busy,
 }
 
-/// How long the manager waits for the next word of a busy process, in microseconds.
+/// The timeout extension requested from the service manager, in microseconds.
 const BUSY_US: u64 = 60_000_000;
-/// How often a busy process says so.
+/// Interval between timeout extensions.
 const BUSY_EVERY: Duration = Duration::from_secs(10);
 const _: () = assert!(BUSY_EVERY.as_micros() * 3 < BUSY_US as u128);
 
-/// Runs `work`, whose length the data decides, without the manager losing its patience.
+/// Runs `work`, whose duration depends on the amount of data, while extending the service manager's timeout.
 pub fn while_busy<T>(status: &str, work: impl FnOnce() -> T) -> T {
     let (busy, over) = mpsc::channel::<()>();
     std::thread::scope(|scope| {
@@ -42,7 +41,7 @@ pub fn while_busy<T>(status: &str, work: impl FnOnce() -> T) -> T {
     })
 }
 
-/// Tells the manager, if there is one.
+/// Sends the state to the service manager, if there is one.
 pub fn tell(state: State, status: &str) {
     let Some(socket) = std::env::var_os("NOTIFY_SOCKET").filter(|name| !name.is_empty()) else {
         return;
@@ -59,7 +58,7 @@ pub fn tell(state: State, status: &str) {
     };
     let sent = addr.and_then(|addr| {
         let from = UnixDatagram::unbound()?;
-        // A full queue is not waited for.
+        // Do not block if the socket's queue is full.
         from.set_nonblocking(true)?;
         from.send_to_addr(format!("{state}\nSTATUS={status}\n").as_bytes(), &addr)
     });

@@ -1,12 +1,11 @@
 //! A panic ends the process.
 //!
-//! What this file keeps true: a broken invariant never leaves a node half-alive, with one executor
-//! gone and the others answering; everything acked is durable, so ending at once loses nothing.
+//! Invariants: a broken invariant never leaves a node half-alive, with one executor gone and the others answering;
+//! everything acked is durable, so ending at once loses nothing.
 //!
-//! Two panics are none of ours and break nothing: a helper thread of the runtime that ends a system
-//! call (the removal of a large file) after its executor has stopped finds nobody to tell; and the RPC
-//! library answers some impossible messages with one, which is caught and ends their connection
-//! ([`narad_wire::rpc::panic_is_caught`]).
+//! Two panics come from libraries and are harmless: a helper thread of the runtime that ends a system call (the
+//! removal of a large file) after its executor has stopped cannot deliver its result; and the RPC library panics on
+//! some malformed messages, which is caught and ends their connection ([`narad_wire::rpc::panic_is_caught`]).
 
 use std::panic::PanicHookInfo;
 

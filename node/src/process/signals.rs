@@ -1,7 +1,7 @@
 //! SIGTERM and SIGINT: the first asks for a graceful stop, the second ends the process at once.
 //!
-//! What this file keeps true: the signals are blocked before any other thread exists, so none of
-//! them interrupts an executor; only the thread that waits for them sees them.
+//! Invariants: the signals are blocked before any other thread exists, so none of them interrupts an executor; only
+//! the thread that waits for them sees them.
 
 use nix::sys::signal::{SigSet, Signal};
 use std::io;
@@ -10,7 +10,7 @@ use std::io;
 /// peer that goes away is an error of that connection). Call it before any thread is spawned.
 ///
 /// # Errors
-/// What the system said.
+/// The OS error.
 pub fn block() -> io::Result<SigSet> {
     let mut set = SigSet::empty();
     set.add(Signal::SIGTERM);
@@ -29,13 +29,13 @@ pub fn block() -> io::Result<SigSet> {
 /// Waits for the signals of `set` on a thread of its own: `stop` is called at the first.
 ///
 /// # Errors
-/// What the system said when the thread could not be made.
+/// The OS error if the thread could not be made.
 pub fn watch(set: SigSet, stop: impl FnOnce(Signal) + Send + 'static) -> io::Result<()> {
     std::thread::Builder::new()
         .name("signals".into())
         .spawn(move || {
             let mut stop = Some(stop);
-            // Ends with the process.
+            // This thread runs until the process exits.
             while let Ok(signal) = set.wait() {
                 match stop.take() {
                     Some(stop) => stop(signal),

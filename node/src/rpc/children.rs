@@ -1,4 +1,4 @@
-//! The calls about children and growing topics on the wire.
+//! RPC handlers for child topics and for adding partitions.
 
 use crate::api::Api;
 use crate::lookup::topic_name;

@@ -1,4 +1,4 @@
-//! Operators' questions and orders on the wire.
+//! RPC handlers for cluster status and operator commands.
 
 use crate::api::Api;
 use crate::faults::node_id;
@@ -80,7 +80,7 @@ pub(super) async fn decommission(
     let plan = match api.plan_for(&id, draining).await {
         Ok(plan) => plan,
         Err(fault) if dry_run => return Err(fault),
-        // The order is carried out, so the call must not look failed.
+        // The command has taken effect, so the call must not report a failure.
         Err(fault) => PlanView {
             notes: vec![format!("done; the plan cannot be shown now: {fault}")],
             ..PlanView::default()

@@ -14,11 +14,11 @@ use std::rc::Rc;
 async fn hand_on(shard: &Rc<Shard>, stream: &TcpStream) {
     // SAFETY: the descriptor belongs to `stream`, which is borrowed for longer than `fd` is used.
     let fd = unsafe { BorrowedFd::borrow_raw(stream.as_raw_fd()) };
-    // A descriptor of its own: the stream's closes with the stream, on this executor.
+    // Duplicate the descriptor, because the original closes when this executor drops the stream.
     match fd.try_clone_to_owned() {
         Ok(socket) => {
             let request = ControlRequest::Connection { socket };
-            // A node that is stopping takes none: the peer sees the end of the connection.
+            // A stopping node drops the socket, and the peer sees the connection close.
             let _ = shard.ctx.control.send(request).await;
         }
         Err(error) => {

@@ -1,7 +1,7 @@
 //! The interface between nodes: Raft, metadata, dispatch and views.
 //!
-//! What this file keeps true: every body and batch is bounded before it is copied. What the control core
-//! answers is in [`crate::control::calls`].
+//! Invariants: every body and batch is bounded before it is copied. What the control core answers is in
+//! [`crate::control::calls`].
 
 mod copy_session;
 
@@ -35,9 +35,9 @@ pub(crate) struct PeerServer {
 }
 
 impl PeerServer {
-    /// For this peer.
+    /// Creates the server for one peer's connection.
     pub(crate) fn new(shard: Rc<Shard>, sender: Sender, line: Line) -> Self {
-        // Without TLS this is how a node is told from a client.
+        // Without TLS, using the peer interface is what distinguishes a node from a client.
         line.account()
             .inspect(|account| account.is_privileged.set(true));
         tracing::debug!(?sender, "a peer connects");
@@ -60,7 +60,7 @@ impl PeerServer {
         let room = self.line.charge(Share::Requests, cost as u64);
         let _permit = self.gate.enter().await?;
         let ctx = self.shard.ctx.clone();
-        // In a task of its own: the sender may go away, the batch is appended as a whole.
+        // Run in a separate task, so that the whole batch is appended even if the sender disconnects.
         let appended = task::run("a dispatched append", async move {
             let _room = room;
             ctx.shard(key)

@@ -1,4 +1,4 @@
-//! Purge, cancel, pause, consumers and jobs on the wire.
+//! RPC handlers for purge, cancel, pause, consumers and jobs.
 
 use crate::api::Api;
 use crate::methods::Handled;

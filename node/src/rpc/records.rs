@@ -1,4 +1,4 @@
-//! Produce, consume, settle and replay on the wire.
+//! RPC handlers for produce, consume, settle and replay.
 //!
 //! A handler drops its message before it waits, so that only counted memory is held.
 
@@ -105,7 +105,7 @@ pub(super) async fn consume(
             .await?;
     }
     let leased = match api.consume(request).await {
-        // An error would hide that the acks are done. The caller's next consume gets it.
+        // An error would hide that the acks succeeded. The client's next consume gets the error.
         Err(_) if !acked.is_empty() => None,
         leased => Some(leased?),
     };
@@ -249,8 +249,8 @@ fn fill_placed(builder: node::produce_results::Builder<'_>, placed: &[Placed]) {
     }
 }
 
-/// Writes what was leased. Until the caller releases the receipt, or with it the answer, the leases
-/// may come back.
+/// Writes the leased records into the response. Until the client releases the receipt or the response, a disconnect
+/// returns the leases.
 fn fill_leased(mut builder: node::consume_results::Builder<'_>, got: Leased, line: &Line) {
     if !got.guard.is_empty() {
         let receipt = Receipt::new(got.guard, line.clone());

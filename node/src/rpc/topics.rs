@@ -1,4 +1,4 @@
-//! The topic calls on the wire.
+//! RPC handlers for topic management.
 
 use crate::api::Api;
 use crate::api::topics::Detail;

@@ -1,4 +1,4 @@
-//! Trim, report and backup on the wire.
+//! RPC handlers for trim, bug reports and backup.
 
 use crate::api::{Api, backup::Backup};
 use crate::methods::{Handled, methods};

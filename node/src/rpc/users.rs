@@ -1,4 +1,4 @@
-//! The login and the user calls on the wire.
+//! RPC handlers for login and user management.
 
 use crate::api::Api;
 use crate::api::users::grants;

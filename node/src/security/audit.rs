@@ -5,7 +5,7 @@ use serde_json::{Value, json};
 use std::cell::Cell;
 use std::net::SocketAddr;
 
-/// Lines a second that strangers can cause on one thread. The metrics count all of them.
+/// Most audit lines per second that unauthenticated clients can cause on one thread. The metrics count all of them.
 const REFUSALS_PER_S: u32 = 20;
 
 /// Logs an event. No hash of a secret is shown.
@@ -31,7 +31,7 @@ pub(crate) fn log_bounded(
     }
 }
 
-/// Logs that a user has looked at who holds what. Pages ask again and again, so such lines have a bound of their own.
+/// Logs that a user has viewed lease holders. The web page polls these, so such lines have their own rate limit.
 pub(crate) fn log_read(who: &Principal, from: SocketAddr, what: Value) {
     thread_local! { static LINES: Cell<(u64, u32)> = const { Cell::new((0, 0)) }; }
     if LINES.with(has_room) {

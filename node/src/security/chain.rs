@@ -17,14 +17,14 @@ const SEARCH_STEPS_MAX: usize = 100;
 struct Link<'a> {
     parsed: X509Certificate<'a>,
     der: &'a CertificateDer<'a>,
-    /// It is in `ca.crt`.
+    /// Whether the certificate is in `ca.crt`.
     trusted: bool,
 }
 
 impl Link<'_> {
     fn is_signed_by(&self, issuer: &Self) -> bool {
         self.parsed.issuer().as_raw() == issuer.parsed.subject().as_raw()
-            // Where the algorithm is unknown, the name has to do.
+            // If the signature algorithm is unsupported, a matching issuer name is enough.
             && matches!(
                 self.parsed.verify_signature(Some(issuer.parsed.public_key())),
                 Ok(()) | Err(X509Error::SignatureUnsupportedAlgorithm)
@@ -113,13 +113,13 @@ impl<'a> Chain<'a> {
         best.unwrap_or(Self(leaf))
     }
 
-    /// The earliest end of a certificate in it, in seconds since 1970.
+    /// The earliest expiry of a certificate in the chain, in seconds since 1970.
     pub(crate) fn expires_at(&self) -> i64 {
         let ends = self.0.iter().map(|link| ends_at(&link.parsed));
         ends.min().unwrap_or(0)
     }
 
-    /// Checks what rustls does not.
+    /// Checks the dates and key usages in the chain, which rustls does not check.
     pub(crate) fn check(&self, side: Side) -> Result<(), String> {
         let usage = self
             .0
@@ -134,7 +134,7 @@ impl<'a> Chain<'a> {
         issuers.try_for_each(|(below, issuer)| issuer.check_issuer(side, below))
     }
 
-    /// What a holder sends: all but the root.
+    /// The certificates to send in a handshake: all but the root.
     pub(crate) fn without_root(&self) -> Vec<CertificateDer<'static>> {
         let issuers = self.0.iter().skip(1).filter(|link| !link.is_root());
         let sent = self.0.first().into_iter().chain(issuers);
@@ -151,7 +151,7 @@ pub(crate) fn parse(der: &[u8]) -> Option<X509Certificate<'_>> {
     Some(x509_parser::parse_x509_certificate(der).ok()?.1)
 }
 
-/// In seconds since 1970.
+/// The certificate's expiry, in seconds since 1970.
 pub(crate) fn ends_at(certificate: &X509Certificate<'_>) -> i64 {
     certificate.validity().not_after.timestamp()
 }

@@ -24,17 +24,18 @@ const KEY_PREFIX: &str = "access-key:";
 pub(crate) const PASSWORD_BYTES: std::ops::RangeInclusive<usize> = 8..=1_024;
 /// Passwords that may wait for the thread: some seconds of work.
 const QUEUE_MAX: usize = 256;
-/// Passwords for one user from one address that are wrong or still waiting, within [`WINDOW_MS`]. A pool of 64
+/// Most failed or pending password attempts for one user from one address, within [`WINDOW_MS`]. A pool of 64
 /// connections can log in at once.
 const ATTEMPTS_MAX: u32 = 64;
-/// The same for all users together, so that one user's wrong password locks nobody else out.
+/// The attempt limit of one address over all users. It is higher, so that one user's wrong password locks nobody else
+/// out.
 const ADDRESS_ATTEMPTS_MAX: u32 = 2 * ATTEMPTS_MAX;
 const WINDOW_MS: u64 = 10_000;
 const _: () = assert!(ADDRESS_ATTEMPTS_MAX as usize <= QUEUE_MAX / 2);
 /// Addresses that are counted in one window. Further ones share a count.
 const ADDRESSES_MAX: usize = 4_096;
 
-/// A new token and its hash. It names its user.
+/// A new token and its hash. The token contains its user's name.
 pub(crate) fn new_token(user: &str) -> (Secret, Secret) {
     let random = BASE64_URL_SAFE_NO_PAD.encode(rand::random::<[u8; 32]>());
     let token = format!("{TOKEN_PREFIX}{user}~{random}");
@@ -135,7 +136,7 @@ impl Passwords {
                     queue.into_iter().for_each(|job| job());
                 });
             thread.map_err(|error| faults::internal("starting a thread", error))?;
-            // If another shard was faster, this thread ends with its queue.
+            // If another shard started a hashing thread first, this one exits when its queue is dropped.
             let _ = self.jobs.set(jobs);
         }
         let (answer, done) = oneshot::channel();
@@ -178,7 +179,8 @@ impl Passwords {
         self.run(move || hash(&password.0)).await
     }
 
-    /// Takes as long without a stored hash, so the time does not tell which users exist.
+    /// Verifies a password. Takes equally long without a stored hash, so that timing does not reveal which users
+    /// exist.
     pub(crate) async fn matches(
         &self,
         password: Secret,

@@ -1,6 +1,8 @@
-//! The answers that this node has given to receives with a `ReceiveRequestAttemptId`.
+//! Caches this node's responses to SQS receives with a `ReceiveRequestAttemptId`, so that a retry gets the same
+//! messages.
 //!
-//! Invariants: forgetting one only makes its messages wait for their timeout; the oldest go first.
+//! Invariants: evicting an entry only makes its messages wait for their visibility timeout; the oldest are evicted
+//! first.
 
 use crate::clock::mono_ms;
 use crate::messages::{Delivered, LeaseRef};
@@ -8,12 +10,12 @@ use narad_core::ids::{MonoMs, TopicId, WallMs};
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-/// As in SQS.
+/// How long a receive attempt is cached: five minutes, as in SQS.
 const KEPT_MS: u64 = 5 * 60_000;
-/// At most 4 MiB.
+/// Most cached receive attempts, which take at most 4 MiB.
 const KEPT_MAX: usize = 4_096;
 
-/// A repeat may come by a connection to another shard.
+/// The cache is global, because a retry may arrive on another shard.
 static KEPT: Mutex<Kept> = Mutex::new(Kept {
     by_key: BTreeMap::new(),
     by_age: VecDeque::new(),
@@ -24,7 +26,7 @@ struct Kept {
     by_age: VecDeque<(MonoMs, Key)>,
 }
 
-/// An attempt's id counts for one user at one queue.
+/// The cache key: an attempt id is scoped to one queue and one user.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Key(TopicId, Option<String>, String);
 
@@ -39,7 +41,7 @@ pub(super) type Terms = (TopicId, WallMs, u32);
 
 #[derive(Clone)]
 pub(super) struct Attempt {
-    /// Each with its record's deliveries, and the time of the first.
+    /// Each lease with its record's delivery count and first delivery time.
     pub(super) leases: Vec<(LeaseRef, u32, Option<WallMs>)>,
     pub(super) terms: Terms,
 }

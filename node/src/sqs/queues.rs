@@ -1,4 +1,4 @@
-//! The actions about queues, their attributes and their tags.
+//! The SQS actions for queues, their attributes and their tags.
 
 use super::{Call, Done};
 use crate::clock::wall_ms;
@@ -32,7 +32,7 @@ impl Call<'_> {
             self.params().text_map(ATTRIBUTES, "Name")?,
         );
         let mut draft = Draft::new(name, &attributes, wall_ms())?;
-        // JSON has this name in lower case here alone, and not every client knows.
+        // Only this action spells `tags` in lower case in JSON, and some clients send `Tags` anyway.
         for names in [["tags", "Tag"], ["Tags"; 2]] {
             draft.tag(&self.params().text_map(names, "Key")?)?;
         }
@@ -44,7 +44,7 @@ impl Call<'_> {
     }
 
     pub(super) async fn url(&self, answer: &mut Answer) -> Done {
-        // A cluster stands for every account.
+        // The AWS account id is ignored: a cluster serves every account.
         self.params().text("QueueOwnerAWSAccountId")?;
         let name = names::in_url(self.params().required("QueueName")?)?;
         self.api.current_queue(name).await?;

@@ -16,7 +16,7 @@ use narad_wire::limits::READ_MAX_BYTES;
 
 /// The name of every SQS client among a topic's consumers.
 pub(super) const CONSUMER: &str = "SQS";
-/// What a message takes in an answer beside its record.
+/// Response bytes per message, in addition to its record.
 const MESSAGE_COST_BYTES: usize = 256;
 
 /// A lease lasts at least 1 ms. So a timeout of 0 takes that one, and the answer [waits](outlast) for its end.
@@ -94,7 +94,8 @@ impl Call<'_> {
         Ok(())
     }
 
-    /// The messages of an earlier attempt with their time begun anew, unless one of them has been deleted or received again.
+    /// The messages of an earlier attempt with their visibility timeout restarted, unless one of them has been deleted
+    /// or received again.
     async fn repeat(
         &self,
         topic: &Topic,

@@ -13,7 +13,7 @@ use narad_sqs::handles::uuid;
 use narad_sqs::limits::MESSAGE_MAX_BYTES;
 use narad_sqs::message::{Message, check_fifo};
 
-/// What a plain message takes in the answer to a batch.
+/// Estimated bytes per message in a batch response.
 const ENTRY_BYTES: usize = 128;
 
 /// A message that is stored.
@@ -21,7 +21,7 @@ struct Sent<'a> {
     message: Message<'a>,
     id: String,
     body_digest: String,
-    /// Only in a FIFO queue.
+    /// The message's position in the log; set only in a FIFO queue.
     place: Option<Place>,
 }
 
@@ -74,7 +74,7 @@ impl Call<'_> {
         Ok(answer.batch("SendMessageBatchResultEntry", &outcomes, Sent::write)?)
     }
 
-    /// Stores the good messages in one batch, and returns an outcome for each of all.
+    /// Stores the valid messages in one batch, and returns an outcome for every message, valid or not.
     async fn store<'a>(
         &self,
         topic: &Topic,

@@ -18,7 +18,7 @@ use narad_wire::error::{ErrorCode, WireFault};
 const HANDLE: &str = "ReceiptHandle";
 const TIMEOUT: &str = "VisibilityTimeout";
 
-/// What is to become of one message.
+/// A requested delete or visibility change of one message.
 struct Wish<'a> {
     handle: &'a str,
     lease: LeaseRef,
@@ -72,7 +72,7 @@ impl<'a> Wish<'a> {
         let Err(fault) = settled else {
             return Ok(());
         };
-        // Frameworks look for these two reasons.
+        // Client frameworks match on these two error texts.
         let reason = match (fault.code, self.how) {
             (ErrorCode::StaleLease, Settle::Ack) => return Ok(()),
             (ErrorCode::StaleLease, Settle::AckInTime) => "The receipt handle has expired",
@@ -100,7 +100,7 @@ impl Call<'_> {
             .collect::<Result<(), _>>()?)
     }
 
-    /// `items` is what a form calls the entries, and what XML calls the good outcomes.
+    /// `items` holds the entries' name in a form request, and the successful results' name in an XML response.
     pub(super) async fn settle_batch(&self, answer: &mut Answer, items: [&'static str; 2]) -> Done {
         let topic = self.topic(Operation::Consume).await?;
         let (ids, entries): (Vec<_>, Vec<_>) = self.params().entries(items[0])?.into_iter().unzip();

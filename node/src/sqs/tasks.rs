@@ -1,4 +1,4 @@
-//! The actions about move tasks.
+//! The SQS actions that start, list and cancel message move tasks (redrives).
 
 use super::{Call, Done, Failure};
 use narad_core::access::Operation;

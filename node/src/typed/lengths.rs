@@ -1,4 +1,4 @@
-//! Lengths of time in the notations of other tools, rewritten as numbers with units.
+//! Durations in the notations of other tools, rewritten as numbers with units.
 
 use super::number;
 use crate::names::shown;
@@ -7,7 +7,7 @@ use crate::names::shown;
 /// [`narad_wire::duration::parse_duration`]. That refuses whatever is left as it is here.
 pub(crate) fn with_units(text: &str) -> Result<String, String> {
     let text = text.trim();
-    // The refusal there would repeat a text of any length, and a token.
+    // Refuse here, because the duration parser's error would quote overlong text or a token.
     if shown(text) != text {
         return Err(format!("'{}' is not a length of time", shown(text)));
     }

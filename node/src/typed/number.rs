@@ -1,10 +1,10 @@
 //! Numbers as people and programs write them.
 //!
-//! What this file keeps true: a mark that may part thousands or a fraction is never guessed.
+//! Invariants: a separator that could mark either thousands or a fraction is refused, never guessed.
 
 use crate::names::shown;
 
-/// Whether the marks in a text stand where those of thousands do, as in `1,234,567`.
+/// Whether `mark` is placed like a thousands separator, as in `1,234,567`.
 fn is_grouped(text: &str, mark: char) -> bool {
     let is_digits = |group: &str| group.bytes().all(|byte| byte.is_ascii_digit());
     text.split_once(mark).is_some_and(|(first, rest)| {

@@ -1,10 +1,10 @@
-//! Whether a name is another spelling of a known one, or a slip in typing it.
+//! Detects whether a name is a variant spelling or a typo of a known name.
 
 /// Longer names resemble none of ours, and are not worth comparing.
 const NAME_MAX_BYTES: usize = 64;
-/// Known names of this length may be two slips away. Shorter ones would match other words.
+/// Known names at least this long match with up to two typos. Shorter ones would match unrelated words.
 const TWO_SLIPS_BYTES: usize = 9;
-/// Endings that say a unit, and the plural.
+/// Suffixes that denote a unit or a plural.
 const UNITS: [&str; 15] = [
     "s",
     "ms",
@@ -38,7 +38,7 @@ pub(crate) enum Difference {
     Ending,
     /// A letter is missing, added, wrong or swapped with the next.
     Slip,
-    /// Both a slip and an ending.
+    /// Both a typo and a different suffix.
     SlipAndEnding,
 }
 
@@ -61,7 +61,8 @@ impl Spelling {
         }
     }
 
-    /// What a user wrote. Its first word counts too, as in `headers[trace]`, `&amp;delay` and `delay%3D5s`.
+    /// Normalises a name that a user typed. Its first word counts too, as in `headers[trace]`, `&amp;delay` and
+    /// `delay%3D5s`.
     pub(crate) fn given(name: &str) -> Self {
         let first_word = name
             .trim_start_matches("amp;")
@@ -82,7 +83,7 @@ impl Spelling {
         }
     }
 
-    /// Its letters and digits, in lower case.
+    /// The name's letters and digits, in lower case.
     pub(crate) fn folded(&self) -> &str {
         &self.whole
     }

@@ -18,7 +18,7 @@ use narad_core::redrive::{Redriven, home};
 use narad_wire::error::{ErrorCode, WireFault, code_is_transient};
 use std::collections::BTreeMap;
 
-/// What the records of one produce have in common.
+/// The destination that the records of one produce call share.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Way {
     pub(super) topic: String,
@@ -33,11 +33,11 @@ pub(super) struct Sorted<'a> {
     pub(super) homeless: Vec<&'a Delivered>,
 }
 
-/// What has become of the records of one [`Way`].
+/// The result of producing the records of one [`Way`].
 pub(super) struct Sent<'a> {
     pub(super) way: Way,
     pub(super) refused: Vec<(&'a Delivered, WireFault)>,
-    /// One for each record that is stored.
+    /// One ack result for each record that was stored.
     pub(super) acks: Settled,
 }
 
@@ -94,7 +94,7 @@ pub(super) fn sort<'a>(
     sorted
 }
 
-/// A FIFO queue gets a message once, also if it is moved again after a crash.
+/// Builds the message for an SQS move task. A FIFO queue stores it only once, even if it is moved again after a crash.
 fn new_message(from: &Topic, one: &Delivered, letter: Record) -> Record {
     let (record, lease) = (narad_sqs::message::moved(letter), one.lease);
     match from.settings.ordered {
@@ -148,7 +148,7 @@ pub(super) async fn send<'a>(
     Sent { way, refused, acks }
 }
 
-/// Asks again for a while, because a record that is not acked goes a second time.
+/// Acks moved records, retrying for a while, because an unacked record would be moved twice.
 async fn ack(api: &Api, from: &Topic, mut leases: Vec<LeaseRef>) -> Settled {
     let (until, mut acks) = (mono_ms().plus_ms(ACK_MAX_MS), Vec::new());
     while !leases.is_empty() {
@@ -176,7 +176,7 @@ async fn ack(api: &Api, from: &Topic, mut leases: Vec<LeaseRef>) -> Settled {
     acks
 }
 
-/// Whether the cause of a fault may go away by itself.
+/// Whether an error is transient.
 pub(super) fn may_pass(fault: &WireFault) -> bool {
     code_is_transient(fault.code) || fault.code == ErrorCode::Dead
 }

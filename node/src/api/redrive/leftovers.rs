@@ -1,7 +1,8 @@
 //! The records that a redrive leaves in the dead-letter topic, and when it stops waiting for more.
 //!
-//! A record that cannot go stays leased until the redrive ends. Given back at once, it would be the next to come; and in
-//! an ordered topic its lease holds back the later records of its key. It is given back unread, which costs no delivery.
+//! A record that cannot be moved stays leased until the redrive ends. Released at once, it would be delivered again
+//! next; and in an ordered topic its lease holds back later records of its key. Releasing it does not count as a
+//! delivery.
 
 use super::limits::{DOUBTED_ROUNDS, HELD_MAX, LEASE_MS, QUIET_ROUNDS, REASONS_MAX};
 use crate::clock::mono_ms;
@@ -23,18 +24,18 @@ pub(super) struct Leftovers {
     shard: Rc<Shard>,
     topic: Arc<Topic>,
     held: BTreeMap<(PartitionIndex, Offset), LeaseRef>,
-    /// They give the leases back if the node stops.
+    /// Guards that release the leases if the node stops.
     guards: Vec<LeaseGuard>,
     renewed_at: MonoMs,
     /// The held records by reason.
     pub(super) reasons: BTreeMap<String, u64>,
     /// An earlier runner or a failed call may have left leases, which only their timeout ends.
     pub(super) may_have_lost_leases: bool,
-    /// Waiting records that have come after the start.
+    /// Number of waiting records that arrived after the redrive began.
     pub(super) later: u64,
     /// Rounds since the last record came.
     idle_rounds: u32,
-    /// The latest of them that have left no doubt.
+    /// The latest idle rounds in which nothing suggested that more records would come.
     quiet_rounds: u32,
 }
 
@@ -54,7 +55,7 @@ impl Leftovers {
         }
     }
 
-    /// Keeps records leased. One without a reason has come after the start, and is not counted.
+    /// Keeps records leased. A record without a reason arrived after the redrive began, and is not counted.
     pub(super) fn hold(&mut self, staying: Vec<(&Delivered, Option<String>)>) {
         let mut records = Vec::new();
         for (one, why) in staying {
@@ -77,7 +78,8 @@ impl Leftovers {
         self.held.len().max(self.guards.len()) >= HELD_MAX
     }
 
-    /// It needs no grant, since the user may have lost theirs. A lease that is missed ends by its timeout.
+    /// Settles the held leases without authorisation, since the user may have lost the grant. A missed lease simply
+    /// expires.
     async fn settle(&self, how: Settle) {
         let (name, verdict) = (self.topic.name.as_str(), how.into());
         for leases in Vec::from_iter(self.held.values().copied()).chunks(BATCH_MAX_RECORDS) {
@@ -138,7 +140,7 @@ impl Leftovers {
         if let Some(open) = open {
             let sum = |figure: &dyn Fn(&PartitionView) -> u64| open.iter().map(figure).sum::<u64>();
             let leased = sum(&|one| self.with_others(one));
-            // Consumers and purges may have ended some.
+            // Other consumers or a purge may have acked some of the records.
             let gone = rest.saturating_sub(leased + sum(&PartitionView::waiting));
             rest -= gone;
             if let records @ 1.. = gone.min(self.later) {

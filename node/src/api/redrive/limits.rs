@@ -4,29 +4,30 @@
 pub(super) const RUNNING_MAX: usize = 16;
 pub(super) const BATCH_RECORDS: u32 = 100;
 pub(super) const BATCH_BYTES: usize = 1 << 20;
-/// Longer than a produce takes. After a crash, a batch waits for so long.
+/// Lease duration for a redrive batch, longer than a produce takes. After a crash, the batch waits this long.
 pub(super) const LEASE_MS: u32 = 30_000;
-/// Acks are repeated for so long. That outlasts a move's freeze, and leaves time to renew the other leases.
+/// How long failed acks are retried. That outlasts a move's freeze, and leaves time to renew the other leases.
 pub(super) const ACK_MAX_MS: u64 = LEASE_MS as u64 / 3;
 /// The pause after a round that has found nothing, and so how long a cancellation may take.
 pub(super) const IDLE_MS: u64 = 500;
-/// The count goes into the metadata at most so often.
+/// Minimum interval between writes of a redrive's progress to the metadata.
 pub(super) const REPORT_MS: u64 = 500;
-/// Looking for redrives costs a pass over all topics.
+/// Minimum interval between scans for active redrives, since each scan visits all topics.
 pub(super) const LOOK_MS: u64 = 100;
 /// The longest redrive, as in SQS.
 pub(super) const LIFE_MAX_MS: u64 = 36 * 3_600_000;
 /// Produces of one batch that run at once, so that a batch for many partitions ends within its lease.
 pub(super) const SENDING_MAX: usize = 16;
-/// A destination that may recover is tried for so long, which outlasts a restart. Then its records stay, and the others go on.
+/// How long a destination with a transient error is retried, which outlasts a restart. Then its records are skipped.
 pub(super) const RETRY_MAX_MS: u64 = 30_000;
-/// Empty rounds before the end. An owner that reads keys or due times hands out nothing for a moment.
+/// Empty polling rounds before a redrive ends. An owner delivers nothing for a moment while it loads keys or due
+/// times.
 pub(super) const QUIET_ROUNDS: u32 = 4;
-/// The same while records may still come. They outlast a lease that was lost.
+/// Empty polling rounds before a redrive ends if more records may still come. They outlast a lost lease.
 pub(super) const DOUBTED_ROUNDS: u32 = LEASE_MS / IDLE_MS as u32 + 3 * QUIET_ROUNDS;
-/// Leases of records that stay, about 100 bytes each. They are renewed all at once.
+/// Most leases that a redrive holds on skipped records, about 100 bytes each. All are renewed at once.
 pub(super) const HELD_MAX: usize = 1 << 16;
-/// Reasons that a report tells apart. Every snapshot of the metadata holds them.
+/// Most distinct skip reasons in a redrive's report, which is stored in every metadata snapshot.
 pub(super) const REASONS_MAX: usize = 10;
-/// The same for destinations.
+/// Most destinations in a redrive's report, which is stored in every metadata snapshot.
 pub(super) const DESTINATIONS_MAX: usize = 100;

@@ -1,4 +1,4 @@
-//! Runs the active redrives that fall to this node.
+//! Runs the active redrives that this node is responsible for.
 //!
 //! A redrive is a consumer and a producer like any other, with the grants of its user. So it needs no state but its
 //! count and where the partitions ended, and another node can go on with it at any time.
@@ -49,7 +49,7 @@ fn own_redrive<'a>(ctx: &NodeContext, state: &MetaState, topic: &'a Topic) -> Op
     (runner == Some(&ctx.id)).then_some(redrive)
 }
 
-/// Runs on one shard, until it is cancelled.
+/// Runs all of this node's redrives on one shard, until the future is dropped.
 pub(crate) async fn run_all(router: Router) {
     let ctx = router.shard.ctx.clone();
     let (mut meta, mut ids, mut running) =
@@ -103,14 +103,14 @@ struct Runner {
     /// The partitions that had records from before the start when this round began.
     open: Vec<PartitionView>,
     leftovers: Leftovers,
-    /// Since when destinations have refused for a cause that may pass.
+    /// When each destination began to fail with a transient error.
     failing: BTreeMap<Way, MonoMs>,
     waits_for: Option<String>,
     /// Records moved since the last report, by destination.
     unreported: BTreeMap<String, u64>,
 }
 
-/// Runs a topic's redrive for as long as it falls to this node, and returns the topic.
+/// Runs a topic's redrive for as long as this node is responsible for it, and returns the topic.
 async fn run(router: &Router, id: TopicId) -> TopicId {
     let Some(mut runner) = Runner::new(router, id) else {
         return id;
@@ -253,7 +253,7 @@ impl Runner {
         Ok(true)
     }
 
-    /// Fails where waiting does not help. Leases and delays end by themselves.
+    /// Fails if the redrive is blocked permanently. Leases and delays do not count, since they expire.
     fn check_stall(&self, has_spent: bool) -> Result<(), WireFault> {
         let (state, name) = (self.api.ctx().state(), &self.topic.name);
         let topic = state.topics.get(&self.topic.id).unwrap_or(&self.topic);
@@ -294,7 +294,7 @@ impl Runner {
                 ..LeaseRequest::default()
             },
         };
-        // Dropping them gives back those that are not acked.
+        // Dropping the leased batch releases the records that are not acked.
         let leased = match (self.api.consume(request).await, &mut self.redrive.report) {
             (Err(fault), Some(report)) if is_unreadable(&fault) => {
                 report.left_out.push(fault.message);
@@ -311,7 +311,7 @@ impl Runner {
         }
         self.is_idle = false;
         self.leftovers.wait_anew();
-        // `below` lets a later record through if somebody has had it before.
+        // `below` does not filter redeliveries, so records newer than the redrive can still arrive.
         let is_wanted = |one: &&Delivered| is_task || one.lease.offset < end;
         let (wanted, later): (Vec<_>, Vec<_>) = leased.records.iter().partition(is_wanted);
         let mut staying = self.send(wanted).await?;
@@ -339,7 +339,7 @@ impl Runner {
                 self.redrive.moved += moved;
                 *self.unreported.entry(way.topic.clone()).or_default() += moved;
             }
-            // A record whose lease has ended comes again, unless somebody else has ended the record.
+            // A record with an expired lease is redelivered, unless another consumer has acked it.
             let mut unacked = acks.into_iter().filter_map(Result::err);
             failure = failure.or(unacked.find(|fault| fault.code != ErrorCode::StaleLease));
             if refused.is_empty() {
@@ -351,7 +351,7 @@ impl Runner {
                     continue;
                 }
                 let cause = match fault.code {
-                    // Its message has the size, which would make a reason of each record.
+                    // The error message contains the record's size, so every record would get a separate reason.
                     ErrorCode::TooLarge => "the records are larger than it allows",
                     _ => &fault.message,
                 };
@@ -376,7 +376,7 @@ impl Runner {
         mono_ms().since(since) < RETRY_MAX_MS
     }
 
-    /// Counts the records that stay, and gives them back before the end is told.
+    /// Counts the skipped records and releases their leases, before the redrive is reported as ended.
     async fn finish(&mut self, end: &RedriveStatus) {
         let Redrive { wanted, moved, .. } = self.redrive;
         let open = (*end == RedriveStatus::Completed).then_some(&self.open[..]);
@@ -387,10 +387,10 @@ impl Runner {
         tracing::info!(topic = %self.topic.name, moved, ?end, "a redrive has ended");
     }
 
-    /// Puts what has changed, and the end if there is one, into the metadata.
+    /// Writes the redrive's progress, and its final status if any, to the metadata.
     async fn report(&mut self, end: Option<&RedriveStatus>) {
         let (api, edit) = (&self.api, |queue: &mut Queue| self.write(queue, end));
-        // This is no order of a user, so it stays out of the audit log.
+        // A progress update is not a user's command, so it is not audited.
         let propose =
             |change| async move { Ok::<_, WireFault>(api.ctx().propose(change).await?.1) };
         let reported = api.edit_redrives(self.topic.id, edit, propose).await;

@@ -252,7 +252,7 @@ fn leaf_params(
 }
 
 pub(super) fn pem(certificates: &[CertificateDer<'_>]) -> String {
-    /// These make a line of 64 characters.
+    /// 48 bytes make one base64 line of 64 characters.
     const LINE_BYTES: usize = 48;
     let block = |der: &CertificateDer<'_>| {
         let lines = der.chunks(LINE_BYTES);

@@ -16,7 +16,7 @@ use narad_wire::limits::BATCH_MAX_BYTES;
 
 /// Records between two saved positions. They are in memory together.
 const STEP_RECORDS: usize = 128;
-/// Skipped records of one partition. Each is saved and listed, and so many have a common cause.
+/// Most skipped records per partition. Each is saved and listed, and this many indicate a common cause.
 const MISSING_MAX: usize = 10_000;
 /// How often one step is read again because the partition has moved meanwhile.
 const MOVES_MAX: usize = 4;
@@ -94,7 +94,7 @@ impl Copy<'_> {
         Ok(())
     }
 
-    /// What the first offsets hold, and why not all could be read.
+    /// Reads the records at the leading offsets. Also returns the error that stopped the reading, if any.
     async fn read(
         &mut self,
         step: &[u64],
@@ -110,7 +110,7 @@ impl Copy<'_> {
             let (mut reads, mut stop) = self.read_at(source, step).await;
             match route {
                 Route::Alone => {}
-                // A former owner passes calls on without saying so.
+                // A former owner forwards requests silently, so check that the owner is unchanged.
                 Route::Owner(_) => {
                     let mut now = self.from.topic(&self.topic.name).await?.partition_stats;
                     now.retain(|one| one.index == self.partition.index && one.owner_node != *owner);
@@ -171,7 +171,7 @@ impl Copy<'_> {
         self.target.store(batch).await
     }
 
-    /// The record to store, or a note in the position of why there is none.
+    /// Converts a source record for storing, or records in the position why it is skipped.
     fn admit(&mut self, offset: u64, read: Read) -> Option<Item> {
         let missing = &mut self.target.position.missing;
         let Message { mut record, form } = match read {

@@ -1,4 +1,4 @@
-//! From a Go Narad's answer to the bytes that were produced.
+//! Decodes a Go Narad's HTTP response back into the bytes that were produced.
 //!
 //! The answer is not always JSON. A key has Go's escapes, and a payload that Go takes for JSON stands in it byte for
 //! byte, with its white space and with any invalid UTF-8. Other text is quoted, and the rest is in base64.
@@ -14,14 +14,14 @@ use serde_json::value::RawValue;
 /// Go takes nothing deeper for JSON.
 const GO_NESTING_MAX: usize = 10_000;
 
-/// What the answer tells about a payload.
+/// How exactly a payload can be recovered from the response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Form {
-    /// Its bytes, whichever node has answered.
+    /// The exact bytes, whichever node responded.
     Exact,
     /// JSON, which is exact only from the partition's owner.
     Json,
-    /// Taken for text, although the JSON string with that content is answered alike.
+    /// Treated as text, although a JSON string with that content gives the same response.
     Ambiguous,
 }
 
@@ -114,7 +114,7 @@ fn unquote(quoted: &[u8]) -> Option<(Vec<u8>, &[u8])> {
                     text.extend(char::from_u32(code)?.encode_utf8(&mut [0; 4]).bytes());
                 }
                 letter => {
-                    // These stand for the codes from 7 on.
+                    // These escape letters stand for the ASCII codes from 7 on.
                     let control = b"abtnvfr".iter().position(|&one| one == letter);
                     text.push(control.map_or(letter, |at| 7 + at as u8));
                 }
@@ -135,7 +135,7 @@ fn as_text(payload: &[u8]) -> Option<String> {
     (quoted.as_bytes() == payload && !text.is_empty() && !is_json(text.as_bytes())).then_some(text)
 }
 
-/// As Go decides it: strings may hold invalid UTF-8 and lone surrogates.
+/// Whether Go accepts the bytes as JSON: strings may hold invalid UTF-8 and lone surrogates.
 fn is_json(bytes: &[u8]) -> bool {
     serde_json::from_str::<IgnoredAny>(&String::from_utf8_lossy(bytes)).is_ok()
         && nesting(bytes) <= GO_NESTING_MAX

@@ -12,7 +12,7 @@ pub(super) enum Route {
     Alone,
     /// At its owner.
     Owner(Source),
-    /// At `--from`, which may pass the calls on, and why not at the owner.
+    /// At `--from`, which may forward the requests. Holds the reason why the owner is not used.
     Forwarded(String),
 }
 
@@ -85,7 +85,7 @@ fn member_url(from: &str, addr: &str, has_login: bool) -> Result<String, &'stati
     crate::typed::host_and_port(&format!("{host}:{port}")).map_err(|_| MALFORMED)?;
     match (is_loopback(from_host), is_loopback(host)) {
         (false, true) => Err("would be this machine"),
-        // As through a tunnel, where the login is not on the network in clear text.
+        // A loopback `--from` may be a tunnel, which keeps the login off the network.
         (true, false) if has_login && scheme == "http" => {
             Err("would get the login in clear text over the network, unlike --from")
         }

@@ -5,16 +5,16 @@ use crate::cli::output::{Out, Progress};
 use crate::cli::{CliError, CliResult};
 use serde::Serialize;
 
-/// A topic, the rest of a partition, or a record.
+/// Something that was not imported: a topic, the rest of a partition, or a record.
 #[derive(Serialize)]
 struct Skipped {
     topic: String,
     #[serde(skip_serializing_if = "Option::is_none")]
     partition: Option<u32>,
-    /// Of one record.
+    /// The offset, if a single record was skipped.
     #[serde(skip_serializing_if = "Option::is_none")]
     offset: Option<u64>,
-    /// Of the first record of the rest.
+    /// The first skipped offset, if the rest of a partition was skipped.
     #[serde(skip_serializing_if = "Option::is_none")]
     from_offset: Option<u64>,
     reason: String,
@@ -141,7 +141,7 @@ impl Report {
                 "keys hash to other partitions here: a new record may go to another partition \
                  than the imported records with its key",
             );
-            // The source's description of a topic does not tell whether it has one.
+            // The source's description of a topic does not tell whether it has a JSON Schema.
             progress.note(
                 "JSON Schemas do not come over: if a topic has one at the source, its payloads are not checked here",
             );
@@ -167,7 +167,7 @@ impl Report {
         }
     }
 
-    /// Prints it, and fails if anything was left out.
+    /// Prints the report, and fails if anything was left out.
     pub(super) fn finish(&self, progress: Progress, as_json: bool) -> CliResult {
         self.notes(&progress);
         drop(progress);

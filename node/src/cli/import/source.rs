@@ -12,15 +12,15 @@ use std::time::Duration;
 use ureq::http::Uri;
 use ureq::tls::{Certificate, RootCerts, TlsConfig};
 
-/// It gives one record a call, so several calls run at once.
+/// Concurrent requests to the source, which returns only one record per request.
 pub(super) const CALLS_AT_ONCE: usize = 16;
 /// Tries of one call.
 const TRIES: u32 = 4;
-/// Between tries, for a node that is busy or starting.
+/// Retry delay, for a node that is busy or starting.
 const PAUSE: Duration = Duration::from_secs(1);
-/// Between tries after a 500, which usually belongs to one record and stays.
+/// Retry delay after a 500, which is usually permanent and specific to one record.
 const SHORT_PAUSE: Duration = Duration::from_millis(50);
-/// A payload and a key of 1 MiB each, with every byte escaped in six.
+/// Largest response: a payload and a key of 1 MiB each, with every byte escaped in six bytes.
 const ANSWER_MAX_BYTES: u64 = 16 << 20;
 const ESCAPED_IN_PATHS: &AsciiSet = &NON_ALPHANUMERIC.remove(b'.').remove(b'_').remove(b'-');
 
@@ -55,12 +55,12 @@ pub(super) struct Member {
     pub(super) addr: String,
 }
 
-/// What an offset holds.
+/// The result of reading one offset at the source.
 pub(super) enum Read {
     Found(Message),
-    /// It has aged out, or is damaged there.
+    /// The record has expired or is damaged at the source.
     Gone,
-    /// The source fails to answer with this one.
+    /// The source returns an error for this record.
     Failed,
 }
 
@@ -114,7 +114,8 @@ impl Source {
             )
         })?;
         let password = std::env::var("NARAD_FROM_PASSWORD").unwrap_or_default();
-        // Its own choice would build a second crypto library. An error says that there is a provider already.
+        // ureq's default provider would add a second crypto library. An error only means that a provider is installed
+        // already.
         #[allow(deprecated, reason = "the provider that nodes use")]
         let _ = rustls::crypto::ring::default_provider().install_default();
         let config = ureq::Agent::config_builder()
@@ -272,7 +273,7 @@ impl Source {
         }
     }
 
-    /// Its `partition_stats` are complete and in order.
+    /// Fetches a topic if it exists. Its `partition_stats` are complete and in order.
     pub(super) async fn find(&self, name: &str) -> CliResult<Option<Topic>> {
         let path = topic_path(name);
         let mut topic: Topic = match self.call(&path).await? {

@@ -1,4 +1,4 @@
-//! The file that says how far an import is.
+//! The checkpoint file from which an import resumes.
 
 use crate::cli::files::{replace, unwritable};
 use crate::cli::{CliError, CliResult};
@@ -7,36 +7,37 @@ use std::collections::BTreeMap;
 use std::fs::{File, TryLockError};
 use std::path::{Path, PathBuf};
 
-/// Why a record is not here as it is at the source.
+/// Why a source record is missing or incomplete at the destination.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(super) enum Missing {
-    /// It was sent and did not arrive.
+    /// The record was sent and did not arrive.
     NotStored,
-    /// The source fails to answer with it.
+    /// The source returns an error for the record.
     Unreadable,
     /// Key and payload exceed the topic's limit.
     TooLarge,
-    /// The payload is here. The key, which looks generated, did not fit beside it.
+    /// The payload was imported. The key, which looks generated, did not fit beside it.
     Key,
 }
 
-/// One partition. Every offset before `next` is here, gone, `missing` or `sent`.
+/// The import progress of one partition. Every offset before `next` is imported, deleted at the source, `missing` or
+/// `sent`.
 #[derive(Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(super) struct Position {
     #[serde(skip)]
     pub(super) next: u64,
-    /// Tells the source's topic from an earlier one of that name.
+    /// The source topic's creation time, which distinguishes it from an earlier topic of that name.
     pub(super) created_at: u64,
-    /// What is sent next lands at this offset here, or later.
+    /// The lowest destination offset that the next record can get.
     pub(super) end_here: u64,
     /// The partition's end at the source, as last seen.
     pub(super) end_there: u64,
     /// The source has deleted the topic, and a run has listed the records that were left.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub(super) abandoned: bool,
-    /// The file has only `next` for it, as the first releases wrote it.
+    /// The state file has only `next` for this partition, as early releases wrote it.
     #[serde(skip)]
     pub(super) bare: bool,
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
@@ -47,28 +48,28 @@ pub(super) struct Position {
 }
 
 impl Position {
-    /// Records of the source that are not known to be here.
+    /// The number of source records that are not known to be imported.
     pub(super) fn left(&self) -> u64 {
         let skipped = self.missing.values().filter(|why| **why != Missing::Key);
         let unread = self.end_there.saturating_sub(self.next);
         unread.saturating_add((skipped.count() + self.sent.len()) as u64)
     }
 
-    /// Whether it is of the source's topic that was created at that time. A topic that was made anew has other records
-    /// at the same offsets.
+    /// Whether this position belongs to the source's topic that was created at that time. A topic that was recreated
+    /// has other records at the same offsets.
     pub(super) fn is_of(&self, created_at: u64) -> bool {
         [0, created_at].contains(&self.created_at)
     }
 }
 
-/// A partition whose topic the source has deleted before all records were here.
+/// A partition whose topic the source has deleted before all records were imported.
 pub(super) struct Abandoned {
     pub(super) topic: String,
     pub(super) index: u32,
     pub(super) records: u64,
 }
 
-/// Names a partition of the source's topic `there`, for the incarnation of the topic here.
+/// The state file's key for a partition of the source topic `there` and the destination topic's incarnation.
 pub(super) fn key(there: &str, incarnation: u64, index: u32) -> String {
     format!("{there}@{incarnation}/{index}")
 }
@@ -85,12 +86,12 @@ struct Saved {
     /// The identity of the cluster that has the records; 0: not known. Topics of two clusters can have equal incarnations.
     #[serde(default)]
     cluster: u64,
-    /// By `TOPIC@INCARNATION/PARTITION`, so that a topic which was made anew here is filled anew.
+    /// The next offset by `TOPIC@INCARNATION/PARTITION`, so that a recreated destination topic is imported again.
     next: BTreeMap<String, u64>,
-    /// By the same keys.
+    /// The full positions, with the same keys as `next`.
     #[serde(default)]
     partitions: BTreeMap<String, Position>,
-    /// The names here, by the names at the source.
+    /// Maps source topic names to destination names.
     #[serde(default)]
     renamed: BTreeMap<String, String>,
 }
@@ -207,7 +208,7 @@ impl State {
         self.save()
     }
 
-    /// Durably: after a power cut, an older file would have records stored again.
+    /// Writes and syncs the state file. A stale file after a power cut would cause duplicate imports.
     pub(super) fn save(&self) -> CliResult {
         let text = serde_json::to_string_pretty(&self.saved)?;
         replace(&self.path, &text, 0o644)?;

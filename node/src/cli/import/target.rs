@@ -1,4 +1,4 @@
-//! Stores records in one partition here, each once.
+//! Writes imported records to one destination partition, without duplicates.
 //!
 //! The digests of a batch are saved before it is sent. When its answer is lost, or the command was ended, the partition
 //! is searched for them, and only the records that are not there are sent again.
@@ -15,18 +15,18 @@ use narad_wire::limits::{BATCH_MAX_BYTES, PRODUCER_GIVE_UP_MS};
 use narad_wire::view::TopicView;
 use std::time::{Duration, Instant};
 
-/// How long a batch without an answer may still be on its way, through a node's ingress WAL for one.
+/// How long an unconfirmed batch may still take to arrive, for example through a node's ingress WAL.
 const ARRIVAL: Duration = Duration::from_secs(2);
-/// Between two looks at the partition, and between two tries.
+/// Delay between polls of the partition, and between retries.
 const PAUSE: Duration = Duration::from_millis(200);
-/// As for any producer.
+/// How long a batch is retried: the producer's default.
 const GIVE_UP: Duration = Duration::from_millis(PRODUCER_GIVE_UP_MS);
-/// Enough to tell a batch's records from all others in a partition.
+/// Digest length, enough to distinguish a batch's records from all others in a partition.
 const DIGEST_BYTES: usize = 12;
 
 /// A record to store.
 pub(super) struct Item {
-    /// At the source.
+    /// The record's offset at the source.
     pub(super) offset: u64,
     pub(super) record: Record,
     pub(super) lost_key: bool,
@@ -93,7 +93,7 @@ impl Target<'_> {
             batch_bytes: BATCH_MAX_BYTES,
             // One call keeps the order, and the flush sends it.
             linger: GIVE_UP,
-            // The producer would send again without looking.
+            // Disable the producer's retries, which would resend without checking for duplicates.
             give_up: Duration::ZERO,
             ..ProducerOptions::default()
         };

@@ -13,17 +13,17 @@ use narad_wire::error::{ErrorCode, WireError};
 use narad_wire::view::{Count, PartitionView, Relation, TopicView, TouchView};
 use std::collections::HashSet;
 
-/// Topics that a message names.
+/// Most topics listed in one message.
 const NAMED_MAX: usize = 10;
 
 /// What becomes of one leased record of the dead-letter topic.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Fate {
-    /// It goes to the destination with this index.
+    /// The record goes to the destination with this index.
     Move(usize),
-    /// It goes to the end of the dead-letter topic, which makes room for further leases.
+    /// The record goes to the end of the dead-letter topic, which makes room for further leases.
     Requeue,
-    /// It stays leased until the redrive ends, and is then given back unread.
+    /// The record stays leased until the redrive ends, and is then given back unread.
     Hold,
 }
 
@@ -35,13 +35,13 @@ struct Reach {
     end: Offset,
 }
 
-/// What waits in one partition.
+/// The result of scanning one partition's waiting records.
 #[derive(Default)]
 struct Scan {
     waiting: u64,
     /// Up to the last record that is to be moved.
     all: Reach,
-    /// As far as the topic's bounds let a consumer get while it holds the records that stay.
+    /// The records reachable within the topic's lease limits while skipped records stay leased.
     held: Reach,
 }
 
@@ -50,7 +50,7 @@ struct Scan {
 pub(super) struct Share {
     pub(super) moves: u64,
     pub(super) too_large: u64,
-    /// Records that stay, because this destination is closed while others are not.
+    /// Records that are skipped because this destination refuses records while others accept them.
     stays: u64,
 }
 
@@ -67,7 +67,7 @@ pub(super) struct Plan<'a> {
     pub(super) from: TopicView,
     pub(super) to: Vec<TopicView>,
     shares: Vec<Share>,
-    /// For each destination, why it takes no record, where that leaves others that do.
+    /// Each destination's refusal, if at least one other destination accepts records.
     closed: Vec<Option<CliError>>,
     /// Records that pass the filters, and whose destination is not known.
     pub(super) homeless: u64,
@@ -75,7 +75,7 @@ pub(super) struct Plan<'a> {
     pub(super) waiting: u64,
     /// Records that pass the filters and fit the destination.
     pub(super) wanted: u64,
-    /// Those of them that a consumer can get.
+    /// The `wanted` records that a consumer can get.
     pub(super) expected: Count,
     /// Records that pass the filters and do not fit the destination.
     pub(super) too_large: u64,
@@ -123,7 +123,7 @@ pub(super) fn no_destination(from: &TopicView, records: u64) -> CliError {
     CliError::usage(message, hint)
 }
 
-/// The refusal of an empty batch, which meets the same checks as any other.
+/// Extracts the error from producing an empty probe batch, which passes the same checks as a real one.
 fn refusal<T>(produced: Result<T, WireError>) -> Option<CliError> {
     let error = produced.err()?;
     (error.code() == Some(ErrorCode::Refused)).then(|| error.into())
@@ -361,7 +361,7 @@ impl<'a> Plan<'a> {
         };
     }
 
-    /// What the redrive touches beside its destination, and what it leaves where it is.
+    /// The redrive's side effects on other topics, and the records that it skips.
     pub(super) fn touches(&self) -> Vec<TouchView> {
         let mut touches = self.left_out();
         if self.expected.records() == 0 {
@@ -383,7 +383,7 @@ impl<'a> Plan<'a> {
         touches
     }
 
-    /// What is touched through one destination, which gets so many records.
+    /// The side effects of sending `count` records to one destination.
     fn touches_of(&self, topic: &TopicView, count: Count) -> Vec<TouchView> {
         let (from, to, mut touches) = (&self.from.name, &topic.name, Vec::new());
         for child in &topic.children {
@@ -429,7 +429,7 @@ impl<'a> Plan<'a> {
         touches
     }
 
-    /// The records that do not go, by reason.
+    /// The records that are not moved, by reason.
     fn left_out(&self) -> Vec<TouchView> {
         let (from, to) = (&self.from.name, self.names(|share| share.too_large));
         let sum = |figure: fn(&PartitionView) -> u64| Count::sum(&self.from, figure).records();

@@ -3,7 +3,7 @@
 use narad_core::defaults::LEASES_MAX;
 use narad_wire::view::{Count, PartitionView, TopicView};
 
-/// Takes the records that only a low `max_leases` blocks out of the figures, since that bound is not the redrive's.
+/// Stops counting records as blocked if only a low `max_leases` blocks them, since a redrive ignores that limit.
 pub(super) fn unblock(topic: &mut TopicView) {
     let bound = u64::from(topic.settings.max_leases);
     if topic.all_settings.paused || bound >= LEASES_MAX as u64 {
@@ -22,7 +22,7 @@ pub(super) const fn blocked(partition: &PartitionView) -> u64 {
     backlog.blocked.saturating_sub(backlog.behind_key)
 }
 
-/// What is said of the [`blocked`] records.
+/// The explanation printed for the [`blocked`] records.
 pub(super) const fn why_blocked(topic: &TopicView) -> &'static str {
     match topic.all_settings.paused {
         true => "it is paused",
@@ -30,7 +30,7 @@ pub(super) const fn why_blocked(topic: &TopicView) -> &'static str {
     }
 }
 
-/// Why wanted records have not come, by the figures from before the redrive.
+/// Explains why selected records were not delivered, using the statistics from before the redrive.
 pub(super) fn causes(topic: &TopicView) -> String {
     let sum = |figure: fn(&PartitionView) -> u64| Count::sum(topic, figure).records();
     let all = [

@@ -1,7 +1,7 @@
 //! The program that a worker runs, and the signs that it cannot be started.
 //!
 //! Invariants: the program is looked up anew for each record, since a deployment may replace it. Only text is given to
-//! the shell for want of a `#!` line: the shell would take an empty file for a job that is done.
+//! the shell when it has no a `#!` line: the shell would take an empty file for a job that is done.
 
 use crate::cli::error::{CliError, CliResult};
 use nix::libc;
@@ -15,7 +15,7 @@ use std::path::{Path, PathBuf};
 
 /// Where programs are without `PATH`, as the C library has it.
 const DEFAULT_PATH: &str = "/bin:/usr/bin";
-/// So much of a file shows whether it is text.
+/// Bytes read from the start of a file to decide whether it is text.
 const HEAD_BYTES: u64 = 256;
 /// Programs that take a script as their first argument, without their versions, and the endings of such scripts.
 const INTERPRETERS: [&str; 10] = [
@@ -33,7 +33,7 @@ pub(super) struct Program {
 }
 
 impl Program {
-    /// Refuses what can be seen not to run, before a record is leased for it.
+    /// Locates the program, and refuses one that evidently cannot run, before any record is leased.
     pub(super) fn find(words: &[OsString]) -> CliResult<Self> {
         let (name, args) = words.split_first().expect("the command is required");
         let first = args.iter().find(|arg| !arg.as_bytes().starts_with(b"-"));
@@ -107,7 +107,8 @@ impl Program {
         CliError::new("command", message, hint)
     }
 
-    /// What the command had at first and has lost. An interpreter tells that with an exit code like any other.
+    /// Reports if the working directory or the script has disappeared since the start. An interpreter's exit code
+    /// would not reveal that.
     pub(super) fn loss(&self) -> Option<String> {
         if self.had_directory && std::env::current_dir().is_err() {
             return Some("the working directory is gone".into());
@@ -157,7 +158,7 @@ pub(super) fn is_text(path: &Path) -> bool {
 /// A list of strings as the kernel takes it.
 struct Strings {
     _owned: Vec<CString>,
-    /// Their addresses, and a null. Pointers could not be handed to `pre_exec`.
+    /// The strings' addresses, and a null. Pointers could not be handed to `pre_exec`.
     addresses: Vec<usize>,
 }
 

@@ -1,4 +1,4 @@
-//! The owner's side of a copy session on the wire. Each call goes to the shard of its partition.
+//! RPC handlers for the source's side of a partition copy. Each call goes to the shard of its partition.
 
 use super::PeerServer;
 use crate::faults::node_id;
