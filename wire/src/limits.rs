@@ -1,27 +1,28 @@
 //! Every bound of this crate, with its reason.
 //!
-//! What this file keeps true: no queue, buffer, retry or wait in this crate is without a number
-//! here, and numbers that depend on one another are tied by assertions.
+//! Invariants: every queue, buffer, retry and wait in this crate has its limit here, and assertions tie together
+//! limits that depend on each other.
 
-/// What is gathered of a message's small pieces before they are written, in bytes: a message of many segments
-/// is then one system call, or few. What does not fit leaves from where it is.
+/// The size of an RPC connection's write buffer, in bytes. It coalesces small segments into few system calls; larger
+/// data is written without copying.
 pub const RPC_WRITE_BUFFER_BYTES: usize = 64 << 10;
-/// So much of that memory a connection keeps while it has nothing to write, in bytes.
+/// The write buffer capacity that an idle connection keeps, in bytes.
 pub const RPC_WRITE_KEPT_BYTES: usize = 4 << 10;
-/// Least bytes that are asked for in one read of an RPC connection: one system call carries many small
-/// calls.
+/// The minimum read buffer of an RPC connection, in bytes, so that one system call reads many small calls.
 pub const RPC_READ_BUFFER_BYTES: usize = 16 << 10;
-/// Largest memory of a message that is used again, in bytes; a batch of 100 records of 1 KiB fits into half of
-/// it. What a larger message has beyond the first read goes to where it stays.
+/// The largest message buffer that is pooled, in bytes; 100 records of 1 KiB fit in half of it. A larger message is
+/// read into its own allocation.
 pub const MESSAGE_KEPT_BYTES: usize = 256 << 10;
-/// Memory of messages that a thread keeps to use it again, in bytes: 64 batches of 100 KiB under way.
+/// The size of a thread's pool of message buffers, in bytes: 64 batches of 100 KiB in flight.
 pub const MESSAGES_KEPT_BYTES: usize = 8 << 20;
 /// Memory of a thread's half-received messages, beyond which the longest silent connection is ended. It bounds those
 /// that no memory budget counts.
 pub const UNFINISHED_MAX_BYTES: usize = 512 << 20;
-/// While they hold less, a message gets all its memory at once, which saves copies: 16 of the largest batches.
+/// While partially received messages hold less than this, a message's whole buffer is allocated at once, which saves
+/// copies: 16 of the largest batches.
 pub const UNFINISHED_AHEAD_BYTES: usize = 64 << 20;
-/// Unwritten answers at which a connection is not read further, in bytes. Its calls with large answers wait long before.
+/// Bytes of unwritten responses at which a connection is no longer read. Calls with large responses are held back much
+/// earlier.
 pub const OWED_MAX_BYTES: u64 = 96 << 20;
 /// The memory of a call that waits, beside its message, in bytes: the state of its handler.
 pub const CALL_COST_BYTES: usize = 6 << 10;
@@ -31,13 +32,13 @@ pub const MESSAGE_FIRST_WORDS: u32 = 64;
 pub const UNKNOWN_MESSAGE_MAX_WORDS: u64 = 128;
 /// The memory of a capability that a client holds, in bytes.
 pub const EXPORT_COST_BYTES: u64 = 256;
-/// What a connection keeps of a call beside its answer, in bytes.
+/// The memory overhead of a queued response, in bytes.
 pub const ANSWER_COST_BYTES: u64 = 1 << 10;
 /// Most segments of a message; the RPC library allows as many.
 pub const MESSAGE_MAX_SEGMENTS: usize = 511;
-/// What a call or an answer takes in a message beside its records, in bytes, with a topic's longest name.
+/// The size of a request or response without its records, in bytes, with the longest topic name.
 pub const MESSAGE_FRAME_BYTES: usize = 1 << 10;
-/// Most bytes that a message begins with, whatever its maker expects: the longest batch, handed out.
+/// The cap on a message's preallocated first segment, in bytes: the largest batch of deliveries.
 pub const ROOM_MAX_BYTES: usize = BATCH_MAX_BYTES
     + BATCH_MAX_RECORDS * (RECORD_WIRE_BYTES + DELIVERY_WIRE_BYTES)
     + MESSAGE_FRAME_BYTES;
@@ -59,22 +60,20 @@ pub const BATCH_MAX_BYTES: usize = 4 << 20;
 pub const RAFT_BODY_MAX_BYTES: usize = 2 << 20;
 /// Most bytes that a `consume` or `replay` answer carries, whatever was asked for.
 pub const READ_MAX_BYTES: usize = 4 << 20;
-/// Longest park of a long poll, in ms.
+/// The maximum long-poll timeout, in ms.
 pub const WAIT_MAX_MS: u32 = 60_000;
 
-/// What a record takes in a message beside its key and value, at most: its place in the list, and the
-/// padding of both.
+/// The maximum encoding overhead of a record, in bytes: its list entry and the padding of key and value.
 pub const RECORD_WIRE_BYTES: usize = 96;
-/// What the outcome of a record takes in an answer, where it is no fault: its place in the list, and two numbers.
+/// The encoded size of a successful produce result, in bytes: its list entry, partition and offset.
 pub const OUTCOME_WIRE_BYTES: usize = 32;
-/// What a delivered or replayed record takes beside that: its place, its lease, its counts.
+/// The further encoding overhead of a delivered or replayed record, in bytes: position, lease and counters.
 pub const DELIVERY_WIRE_BYTES: usize = 56;
-/// Longest answer that is read, and most of it that is walked over, in words of 8 bytes. The library's
-/// default of 64 MiB ends the *connection* of whoever asks for all topics of a large cluster.
+/// The size and traversal limit of a response, in 8-byte words. The library's default of 64 MiB would disconnect a
+/// client that lists all topics of a large cluster.
 pub const ANSWER_LIMIT_WORDS: usize = (256 << 20) / 8;
-/// The same for the calls that a node serves. The message is in memory before anybody can say that it is too
-/// large, for each connection one; so this is no more than leaves room for a batch of several times the
-/// size that is allowed, which is then answered in words.
+/// The size and traversal limit of a request, in 8-byte words. Each connection buffers a whole request before it is
+/// validated, so the limit is low; yet a batch of several times the allowed size still gets a proper error.
 pub const CALL_LIMIT_WORDS: usize = (32 << 20) / 8;
 /// Deepest nesting of a message; the interfaces nest to less than ten.
 pub const NESTING_LIMIT: i32 = 32;
@@ -87,7 +86,7 @@ const _: () = {
 
 /// Idle time before the kernel probes a silent RPC connection, in s.
 pub const KEEPALIVE_IDLE_S: u32 = 5;
-/// Interval of those probes, in s.
+/// The interval between TCP keep-alive probes, in s.
 pub const KEEPALIVE_INTERVAL_S: u32 = 2;
 /// Unanswered probes that end the connection.
 pub const KEEPALIVE_PROBES: u32 = 4;
@@ -113,24 +112,22 @@ pub const BULK_BLOCK_MAX_BYTES: usize = 4 << 10;
 /// Bytes of one splice, and the size asked of a pipe: larger reads have hung on old kernels, and a
 /// pipe of 64 KiB halves the throughput.
 pub const BULK_CHUNK_BYTES: usize = 1 << 20;
-/// Bytes that are sent at once where they are read in shorter pieces. Two nodes with a load beside 280 MiB/s of copies took 0.9
-/// of a processor when each piece of 128 KiB was sent, received and written by itself, and 0.6 like this.
+/// Short disk reads are coalesced into sends of this many bytes. Two loaded nodes that copied 280 MiB/s used 0.9 CPUs
+/// when each 128 KiB was sent, received and written separately, and 0.6 with this size.
 pub const BULK_GATHER_BYTES: usize = 512 << 10;
-/// Bytes of a stream for which its reader is woken, where it waits for more: below, a piece is a dozen wake-ups; above,
-/// copying them out would not overlap with the rest's arrival.
+/// The receive low-water mark of a bulk stream, in bytes. Less causes a dozen wake-ups per chunk; with more, reading
+/// would not overlap with the arrival of the rest.
 pub const BULK_WAKE_BYTES: usize = 256 << 10;
-/// Under a rate limit, so much time's worth is paid for at once, in µs: a short tail takes as long as
-/// its bytes need, and a stream holds the others up no longer than that. Shorter would be less than a slow disk has to
-/// be asked for at once.
+/// A rate-limited stream sends this much time's worth of bytes at once, in µs. It bounds how long one stream delays
+/// the others, while a short tail takes only its own time. Less would make reads too small for a slow disk.
 pub const BULK_QUANTUM_US: u64 = 10_000;
-/// Least bytes paid for at once: a page.
+/// The smallest send under a rate limit, in bytes: a page.
 pub const BULK_QUANTUM_MIN_BYTES: usize = 4 << 10;
-/// So much time that was not used may be made up for under a rate limit, in µs: round trips between
-/// two passes do not cost bandwidth, and a burst is no longer than a freeze may be.
+/// The burst credit that a rate-limited copy earns while idle, in µs: round trips between passes cost no bandwidth,
+/// and a burst is no longer than a freeze may be.
 pub const BULK_BURST_US: u64 = 5_000;
-/// So much lateness of a thread that has more to send may be made up for under a rate limit, in µs: a
-/// busy machine oversleeps by some milliseconds each time. What is made up for comes at full speed, so
-/// it is no more than that.
+/// How much oversleeping a rate-limited sender may catch up on, in µs. A busy machine wakes threads a few ms late;
+/// catching up runs at full speed, so the credit is kept small.
 pub const BULK_LATE_US: u64 = 20_000;
 /// Longest range of one request, in bytes: bounds what a closed session can still cost.
 pub const RANGE_MAX_BYTES: u64 = 64 << 20;
@@ -147,13 +144,13 @@ const _: () = {
     assert!(BULK_MAX_SESSIONS > 8 * narad_core::defaults::MAX_MOVES_OUT);
 };
 
-/// For connecting to a node and for its first answer, each, in ms.
+/// The timeout for connecting to a node, and again for its first response, in ms.
 pub const CONNECT_DEADLINE_MS: u64 = 2_000;
 /// Wait after the first failed attempt to connect, in ms.
 pub const BACKOFF_MIN_MS: u64 = 50;
 /// Longest wait between two attempts, in ms: a node that is back is found within a second.
 pub const BACKOFF_MAX_MS: u64 = 1_000;
-/// A live connection younger than this is not the one that a caller saw failing, in ms.
+/// An open connection younger than this survives a caller's failure report, which was about its predecessor; in ms.
 pub const POOL_YOUNG_MS: u64 = 100;
 /// Addresses that a pool remembers; more than any cluster has nodes.
 pub const POOL_MAX_ADDRS: usize = 1_024;
@@ -169,8 +166,8 @@ pub const PIPE_MIN_BYTES: usize = 64 << 10;
 pub const BULK_MAX_STREAMS: usize = 64;
 /// Ranges that a receiver may ask for ahead of reading them.
 pub const BULK_PIPELINE: usize = 16;
-/// Silence that ends a bulk stream, at both sides, in ms: shorter than a freeze's time to live would
-/// cut slow links, longer would hold threads.
+/// The idle timeout of a bulk stream on both sides, in ms. Less than a freeze's time to live would cut slow links;
+/// more would tie up threads.
 pub const BULK_IDLE_MS: u64 = 30_000;
 /// How long a stream that is turned away may take to send its request, in ms.
 pub const BULK_REFUSE_MS: u64 = 200;
@@ -185,23 +182,23 @@ const _: () = {
     );
 };
 
-/// A client's call, all attempts together, in ms.
+/// The default timeout of a client's call, including retries, in ms.
 pub const CLIENT_DEADLINE_MS: u64 = 30_000;
-/// One attempt of a question at one node, in ms: a stalled node costs no more than that.
+/// The timeout of one attempt of a query, in ms, which bounds the time lost on a stalled node.
 pub const CLIENT_ATTEMPT_MS: u64 = 5_000;
-/// Pause of a client after it has asked every node in vain, in ms; at least and at most.
+/// A client's minimum backoff after all nodes have failed, in ms.
 pub const CLIENT_PAUSE_MS: u64 = 50;
-/// See [`CLIENT_PAUSE_MS`].
+/// A client's maximum backoff, in ms; see [`CLIENT_PAUSE_MS`].
 pub const CLIENT_PAUSE_MAX_MS: u64 = 1_000;
-/// Least time of another attempt, in ms: one that can hardly be answered would only hide why the
-/// ones before it failed, and leave a change in doubt.
+/// A call is retried only with at least this much time left, in ms. A hopeless attempt would hide the earlier error,
+/// and leave a command's outcome unknown.
 pub const CLIENT_LEAST_ATTEMPT_MS: u64 = 100;
-/// How long a call waits for a connection to an address that the client has learned, in ms, before it tries the next.
-/// Behind a proxy none of them answers.
+/// The connect timeout for a discovered address, in ms. It is short, because behind a proxy none of these addresses is
+/// reachable.
 pub const CLIENT_REACH_MS: u64 = 500;
 /// How often a client asks for the members, in ms: sooner than a node can join and another be drained.
 pub const CLIENT_MEMBERS_MS: u64 = 2_000;
-/// The same after a failure, and where the question goes to the leader.
+/// The interval of member list refreshes after a failure, or where the node forwards them to the leader, in ms.
 pub const CLIENT_MEMBERS_SLOW_MS: u64 = 10_000;
 /// Node addresses that a client remembers.
 pub const CLIENT_MAX_SERVERS: usize = 256;
@@ -215,32 +212,34 @@ const _: () = {
 /// Records and bytes after which a producer sends a batch: large enough to share a group commit,
 /// small enough that several are under way.
 pub const PRODUCER_BATCH_RECORDS: usize = 2_000;
-/// See [`PRODUCER_BATCH_RECORDS`].
+/// Bytes after which a producer sends a batch; see [`PRODUCER_BATCH_RECORDS`].
 pub const PRODUCER_BATCH_BYTES: usize = 1 << 20;
-/// How long a producer's batch waits for more records, in ms: an idle line is used at once.
+/// How long a producer's batch waits for more records, in ms: none, so that an idle connection is used at once.
 pub const PRODUCER_LINGER_MS: u64 = 0;
-/// Batches of a producer on their way at a time.
+/// The default number of batches that a producer has in flight.
 pub const PRODUCER_IN_FLIGHT: usize = 16;
-/// Most that may be set.
+/// The highest allowed setting for a producer's batches in flight.
 pub const PRODUCER_IN_FLIGHT_MAX: usize = 1_024;
 /// Bytes that may wait in a producer.
 pub const PRODUCER_PENDING_BYTES: usize = 64 << 20;
-/// One attempt of a batch at one node, in ms.
+/// The timeout of one attempt to send a batch to a node, in ms.
 pub const PRODUCER_ATTEMPT_MS: u64 = 10_000;
 /// A batch without success for this long is given up, in ms: longer than a cluster needs to elect
 /// a leader and to declare a node dead.
 pub const PRODUCER_GIVE_UP_MS: u64 = 120_000;
-/// What a waiting record costs beside its bytes.
+/// The memory overhead of a record in the producer's buffer, in bytes.
 pub const RECORD_COST_BYTES: usize = 128;
-/// Shortest time between two questions where a topic's partitions are, in ms.
+/// The minimum interval between two lookups of a topic's partition owners, in ms.
 pub const LOCATE_PAUSE_MS: u64 = 100;
-/// A picture of the partitions older than this is asked for anew when it is used, in ms.
+/// The age at which cached partition owners are refreshed on use, in ms.
 pub const LOCATE_MAX_AGE_MS: u64 = 30_000;
-/// The same while records without a key go round, since no answer of an old owner tells of a new one.
+/// The maximum age of cached owners while keyless records are spread, in ms. It is shorter, because no produce
+/// response reveals a new owner.
 pub const LOCATE_SPREAD_AGE_MS: u64 = 1_000;
-/// How long a [`Spreader`](crate::client::Spreader) waits for a new connection, in ms. Its own node takes the batch otherwise.
+/// How long a [`Spreader`](crate::client::Spreader) waits to connect to an owner, in ms, before it sends the batch to
+/// the client's preferred node.
 pub const SPREAD_REACH_MS: u64 = 500;
-/// How long it then leaves that owner alone, in ms, so that an address which it cannot reach costs little.
+/// How long batches avoid an owner after a failure, in ms, so that an unreachable address costs little.
 pub const SPREAD_REST_MS: u64 = 10_000;
 
 const _: () = {
@@ -253,29 +252,30 @@ const _: () = {
 
 /// Records and bytes that a consumer asks for at a time.
 pub const CONSUMER_BATCH_RECORDS: u32 = 500;
-/// See [`CONSUMER_BATCH_RECORDS`].
+/// Bytes that a consumer requests per poll; see [`CONSUMER_BATCH_RECORDS`].
 pub const CONSUMER_BATCH_BYTES: u32 = 1 << 20;
-/// How long a consumer's poll parks at a node, in ms: how long a poll of a former owner may linger.
+/// A consumer's long-poll timeout, in ms, which also bounds how long it keeps polling a former owner.
 pub const CONSUMER_WAIT_MS: u32 = 5_000;
-/// How often a consumer looks where the partitions are, in ms.
+/// How often a consumer refreshes the partition owners, in ms.
 pub const CONSUMER_LOOK_MS: u64 = 1_000;
 /// Nodes that a consumer polls at a time.
 pub const CONSUMER_MAX_POLLERS: usize = 256;
 /// How long an ack is repeated in the background while its owner is away, in ms: longer than a restart takes.
 pub const SETTLE_REPEAT_MS: u64 = 120_000;
-/// Calls that one client repeats in that way: one for each lease of a partition. Further ones are given up.
+/// Maximum ack and nack calls that a client retries in the background: one per lease of a partition. Further ones are
+/// dropped.
 pub const SETTLES_REPEATED_MAX: usize = 1_024;
 /// Failed polls in a row after which other nodes are asked for an owner's records.
 pub const CONSUMER_UNREACHABLE_FAILURES: u32 = 2;
 
-/// Records that may wait for an application whose pace is not known yet; few, because a record may
-/// take it seconds.
+/// The initial prefetch limit, in records, before the application's speed is known. It is low, because a record may
+/// take seconds.
 pub const CONSUMER_FIRST_RECORDS: u32 = 8;
-/// What waits for the application is this part of the visibility's work at most: as much again is
-/// in its hands, and half of the time is left for what takes longer than the records before.
+/// Prefetched work is at most the visibility timeout divided by this. The application holds as much again, which
+/// leaves half of the timeout for slower records.
 pub const CONSUMER_AHEAD_PART: u32 = 4;
-/// Leases begin anew before they are handed out when their age and the work on them come to this part of
-/// the visibility.
+/// Prefetched leases are extended when their age plus their expected processing time reaches the visibility timeout
+/// divided by this.
 pub const CONSUMER_RENEW_PART: u32 = 2;
 
 const _: () = {
@@ -286,36 +286,41 @@ const _: () = {
     assert!((CONSUMER_WAIT_MS as u64) < narad_core::defaults::VISIBILITY_MS);
 };
 
-/// How long a worker's poll parks, in ms. A worker that stops waits for its last poll, to give back what that brings.
+/// A worker's long-poll timeout, in ms. A stopping worker waits for its last poll, to return that poll's records.
 pub const WORKER_WAIT_MS: u32 = 1_000;
 /// How long handlers may go on after a worker's stop, in ms: within the 30 s after which Kubernetes kills.
 pub const WORKER_GRACE_MS: u64 = 20_000;
 /// How long a worker that stops waits for its last poll, and after its grace for an ack or nack, in ms.
 pub const WORKER_LAST_CALL_MS: u64 = CLIENT_ATTEMPT_MS;
-/// Extensions in a lease's time: one can be lost, and the next is still in time.
+/// Lease extensions per visibility timeout: if one is lost, the next is still in time.
 pub const WORKER_EXTENSIONS: u32 = 3;
 /// Longest time between two extensions, in ms: only an extension shows that a lease is lost.
 pub const WORKER_EXTEND_MAX_MS: u64 = 10_000;
-/// After this long an ack or a nack leaves its place to another record, in ms: a dead owner must not stall the others.
+/// After this long, a job with a pending ack or nack frees its concurrency slot, in ms, so that a dead owner does not
+/// stall other partitions.
 pub const WORKER_SLOW_SETTLE_MS: u64 = 500;
-/// Acks of a partition that go by themselves after a poll has left one undone. Trying again finds a partition that has moved.
+/// How many acks of a partition are sent separately after a piggybacked ack failed. Piggybacking is then tried again,
+/// since the partition may have moved.
 pub const WORKER_ACK_DETOURS: u32 = 100;
-/// How long a failure waits to hear whether the topic has a backoff, in ms: enough to find another node.
+/// The timeout for fetching the topic's backoff setting after a job fails, in ms: enough to find another node.
 pub const WORKER_LOOKUP_MS: u64 = 2_000;
 /// The first delay of a failed record in a topic without a backoff, in ms: a job that always fails makes no busy loop.
 pub const WORKER_RETRY_MS: u32 = 1_000;
-/// How long a failure waits for a stop that may have caused it, in ms, since a service manager's signal can reach a
-/// handler's child first. This time is taken off the record's delay.
+/// How long a failed job waits for a stop signal that may have caused the failure, in ms, since a service manager's
+/// signal can reach a handler's child process first. This time is deducted from the retry delay.
 pub const WORKER_DOUBT_MS: u32 = 500;
-/// The same where the topic's backoff follows, which the wait prolongs.
+/// A failed job's wait for a stop signal if the topic has a backoff, in ms. It is short, because it adds to that
+/// backoff.
 pub const WORKER_DOUBT_BACKOFF_MS: u32 = 100;
-/// The same in a last delivery, which would make a dead letter.
+/// A failed job's wait for a stop signal in its last delivery, in ms. It is long, because the nack would make a dead
+/// letter.
 pub const WORKER_DOUBT_LAST_MS: u32 = 1_000;
-/// How long records that did not start wait for another to try, in ms: more than a poll takes.
+/// How long jobs that failed to start wait for another job to test the deployment with, in ms: longer than a poll.
 pub const WORKER_TRIAL_MS: u64 = 3_000;
-/// Such records that leave their place to others. Each keeps its lease, so other workers cannot have it.
+/// How many jobs that failed to start may free their concurrency slots. Each keeps its lease, so other workers cannot
+/// have it.
 pub const WORKER_TRIALS_MAX: usize = 100;
-/// Records that a worker remembers to be the reason why they do not start. A forgotten one is tried again.
+/// How many records a worker remembers as the cause of their own start failure. A forgotten one is tested again.
 pub const WORKER_BLAMED_MAX: usize = 1_024;
 /// How often the first delay of a failed record doubles: to about four minutes.
 pub const WORKER_RETRY_DOUBLINGS: u32 = 8;
@@ -324,17 +329,17 @@ const _: () = assert!((WORKER_WAIT_MS as u64) < WORKER_LAST_CALL_MS);
 
 /// Records and bytes of one answer of a replay.
 pub const REPLAY_BATCH_RECORDS: u32 = 5_000;
-/// See [`REPLAY_BATCH_RECORDS`].
+/// Bytes per replay response; see [`REPLAY_BATCH_RECORDS`].
 pub const REPLAY_BATCH_BYTES: u32 = 2 << 20;
 
 const _: () = assert!(REPLAY_BATCH_BYTES as usize <= READ_MAX_BYTES);
-/// Topics of one worker. A job of the last costs a call for each of the others.
+/// Maximum topics per worker. A job from the last topic costs one poll of each earlier topic.
 pub const WORKER_TOPICS_MAX: usize = 64;
 /// The highest weight of a topic. Beyond it, a strict order does the same.
 pub const WORKER_WEIGHT_MAX: u32 = 1_000_000;
 /// A probe of a topic that takes this long has waited for a silent owner, in ms.
 pub const WORKER_SLOW_PROBE_MS: u64 = 1_000;
-/// How long probes then pass over slow owners, in ms, so that such waits take a tenth of the time.
+/// After a slow poll, how long a worker's polls skip slow owners, in ms, so that such waits take a tenth of the time.
 pub const WORKER_HURRY_MS: u64 = 10_000;
-/// A longer time limit is never reached, and could overflow a timer: ten years, in ms.
+/// The cap on a handler's time limit, in ms: ten years. More could overflow a timer.
 pub const WORKER_TIME_LIMIT_MAX_MS: u64 = 3_650 * 86_400_000;

@@ -22,14 +22,14 @@ pub use narad_wire::client::{
 pub use narad_wire::error::{ErrorCode, WireError, WireFault};
 pub use narad_wire::{credentials, view};
 
-/// The client on its own thread, with every call; see [`Client::with`].
+/// The single-threaded client with the full API, which runs on the background thread; see [`Client::with`].
 pub type Local = narad_wire::client::Client<Tokio>;
-/// One result a lease, in order. A lease that has ended is [`ErrorCode::StaleLease`]: its record may come again.
+/// One result per lease, in order. An ended lease gives [`ErrorCode::StaleLease`]; its record may be redelivered.
 pub type Settled = Result<Vec<Result<(), WireFault>>, WireError>;
 
-/// Calls under way. Further ones wait for room.
+/// Maximum calls in flight. Further calls wait.
 const CALLS_MAX: usize = 16_384;
-/// Topics whose producers are kept while they are idle.
+/// The number of cached per-topic producers at which idle ones are evicted.
 const IDLE_PRODUCERS_MAX: usize = 256;
 
 struct State {
@@ -58,7 +58,7 @@ type Call = Box<dyn FnOnce(Rc<State>) + Send>;
 pub struct Job<T = Record> {
     /// The record.
     pub record: T,
-    /// For ack, nack and extend.
+    /// The handle with which to ack, nack or extend the record.
     pub lease: Lease,
     /// Deliveries of the record, this one included.
     pub deliveries: u32,
@@ -71,7 +71,7 @@ pub struct Client {
     room: Arc<Semaphore>,
 }
 
-/// Rounded up, since 0 stands for a topic's setting.
+/// Converts to ms, rounding up, because 0 would select the topic's default.
 fn millis(time: Duration) -> u32 {
     time.as_nanos()
         .div_ceil(1_000_000)
@@ -113,7 +113,7 @@ impl Client {
     /// [`narad_wire::client::Client::close`]. Dropping the last clone does the same, but the process may end first.
     pub async fn close(&self) {
         let (done, closed) = oneshot::channel::<()>();
-        // It takes no room, since long polls may hold all of that.
+        // Closing takes no call permit, because long polls may hold them all.
         let _ = self.calls.send(Box::new(move |state| {
             tokio::task::spawn_local(async move {
                 state.client.close().await;
@@ -123,7 +123,7 @@ impl Client {
         let _ = closed.await;
     }
 
-    /// Runs `work` on the client's thread. It is given the way to answer, and so can tell that its caller has gone.
+    /// Runs `work` on the client's thread. It gets the reply channel, so it can detect that its caller was cancelled.
     async fn run<T: Send + 'static, F: Future<Output = ()> + 'static>(
         &self,
         work: impl FnOnce(Rc<State>, oneshot::Sender<Result<T, WireError>>) -> F + Send + 'static,
@@ -143,10 +143,10 @@ impl Client {
         })
     }
 
-    /// Any other call: `client.with(|c| async move { c.list_topics().await })`.
+    /// Runs any call of the full client API: `client.with(|c| async move { c.list_topics().await })`.
     ///
     /// # Errors
-    /// What the call answers.
+    /// The call's own error.
     pub async fn with<T: Send + 'static, F: Future<Output = Result<T, WireError>> + 'static>(
         &self,
         call: impl FnOnce(Local) -> F + Send + 'static,
@@ -155,7 +155,8 @@ impl Client {
             .await
     }
 
-    /// Stores a record durably, through moves and restarts. Records that tasks produce at the same time share calls.
+    /// Stores a record durably, retrying through partition moves and restarts. Concurrently produced records are
+    /// batched.
     ///
     /// # Errors
     /// [`WireError`]; see [`WireError::outcome_unknown`].
@@ -178,8 +179,8 @@ impl Client {
         .await
     }
 
-    /// Leases up to `max_records`, waiting up to `wait` (at most a minute) for the first. If this future is dropped while it
-    /// waits, what comes is given back.
+    /// Leases up to `max_records`, waiting up to `wait` (at most a minute) for the first. If this future is dropped,
+    /// records that still arrive are returned to the queue.
     ///
     /// # Errors
     /// [`WireError`].
@@ -232,7 +233,7 @@ impl Client {
             });
             if let Err(Ok(unread)) = answer.send(jobs) {
                 let leases: Vec<_> = unread.iter().map(|job| job.lease).collect();
-                // If this fails, they come again when their leases end.
+                // If returning the records fails, they are redelivered when their leases expire.
                 let _ = state.client.return_unread(&topic, &leases).await;
             }
         })
@@ -245,7 +246,7 @@ impl Client {
             .await
     }
 
-    /// The records are done.
+    /// Marks the leased records as processed.
     pub async fn ack(&self, topic: &str, leases: &[Lease]) -> Settled {
         self.settle(topic, leases, Settle::Ack).await
     }
@@ -286,14 +287,14 @@ impl Client {
             .await
     }
 
-    /// The records become dead letters at once. Without a dead-letter topic, each lease is refused and goes on.
+    /// Dead-letters the records at once. Without a dead-letter topic, each is refused and its lease stays valid.
     pub async fn reject(&self, topic: &str, leases: &[Lease], reason: &str) -> Settled {
         let (topic, leases, reason) = (topic.to_owned(), leases.to_vec(), reason.to_owned());
         self.with(async move |client| client.reject(&topic, &leases, &reason).await)
             .await
     }
 
-    /// Ends the unfinished record with this id and key, and frees the id. The topic needs `dedup_until_done`.
+    /// Cancels the unfinished record with this dedup id and key, and frees the id. The topic needs `dedup_until_done`.
     ///
     /// # Errors
     /// [`WireError`]; see [`WireError::outcome_unknown`].
@@ -323,7 +324,7 @@ impl Client {
             .await
     }
 
-    /// The leases last for `visibility` from now.
+    /// Extends the leases to `visibility` from now.
     pub async fn extend(&self, topic: &str, leases: &[Lease], visibility: Duration) -> Settled {
         self.settle(
             topic,

@@ -9,13 +9,13 @@ use tokio::sync::oneshot;
 use tokio::task::JoinSet;
 
 impl Client {
-    /// Runs `handler` as a task for each record, until `stop` completes. It extends the lease meanwhile, acks on `Ok`,
-    /// and gives the record back after an error or a panic. Dropping this future is a stop that nobody waits for.
+    /// Runs `handler` as a task for each record, until `stop` completes. The worker extends the lease meanwhile, acks
+    /// on `Ok`, and nacks after an error or a panic. Dropping this future stops the worker in the background.
     ///
     /// `topics` is one topic, or a list: `urgent,normal` in strict order, `urgent=3,normal=1` by weight.
     ///
     /// # Errors
-    /// [`WireError`] that no waiting cures, as an unknown topic. Outages are waited out.
+    /// A permanent [`WireError`], such as an unknown topic. Outages are retried.
     ///
     /// # Panics
     /// Outside a tokio runtime.
@@ -30,7 +30,7 @@ impl Client {
         let runtime = tokio::runtime::Handle::current();
         let spawn = async move |task: Task| {
             let handler = handler.clone();
-            // A set aborts its task when it is dropped, as at the end of the grace.
+            // A `JoinSet` aborts the handler's task when dropped, as at the end of the grace period.
             let mut one = JoinSet::new();
             // An abort cannot stop a handler that blocks its thread.
             let slot = task.hold_slot();

@@ -1,7 +1,7 @@
-//! Topics, members, moves: what operators ask and order.
+//! The client's admin queries and commands for topics, members and partition moves.
 //!
-//! What this file keeps true: questions are asked again elsewhere when a node does not answer;
-//! orders are not, once they may have been carried out.
+//! Invariants: a query is retried on another node when one does not respond; a command is not retried if it may have
+//! taken effect.
 
 use super::handle::Client;
 use super::handle::answer;
@@ -20,7 +20,7 @@ use crate::view::{
 use narad_core::ids::{ClusterId, PartitionIndex, RecoveryId};
 use narad_core::meta::Setting;
 
-/// A node of an earlier release does not see the settings that it does not know.
+/// Checks that a new topic has the requested settings, because an older node ignores settings that it does not know.
 pub(super) fn check_adopted(wanted: &Settings, created: &TopicView) -> Result<(), WireError> {
     let has_backoff =
         |settings: &Settings| matches!(parse_backoff(&settings.retry_backoff), Ok(Some(_)));
@@ -54,7 +54,7 @@ pub(super) fn check_adopted(wanted: &Settings, created: &TopicView) -> Result<()
 }
 
 impl<R: Runtime> Client<R> {
-    /// Who answers.
+    /// The id, version and limits of the node that serves this call.
     ///
     /// # Errors
     /// [`WireError`].
@@ -69,7 +69,8 @@ impl<R: Runtime> Client<R> {
         .await
     }
 
-    /// Creates a topic. It is kept off the nodes of `parent`, which does not feed it: see [`Client::create_child`].
+    /// Creates a topic. Its partitions avoid the nodes of `parent`, but it gets none of the parent's records; for
+    /// that, see [`Client::create_child`].
     ///
     /// # Errors
     /// [`WireError`]; when its outcome is unknown, look with [`Client::describe_topic`].
@@ -167,7 +168,7 @@ impl<R: Runtime> Client<R> {
         .await
     }
 
-    /// All topics, without the figures of their partitions.
+    /// Lists all topics, without partition statistics.
     ///
     /// # Errors
     /// [`WireError`].
@@ -175,7 +176,7 @@ impl<R: Runtime> Client<R> {
         self.topics(false).await
     }
 
-    /// All topics, with the figures of every owner that answers.
+    /// Lists all topics, with partition statistics from every owner that responds.
     ///
     /// # Errors
     /// [`WireError`].
@@ -196,12 +197,12 @@ impl<R: Runtime> Client<R> {
         .await
     }
 
-    /// What hands over the disk of `node` asks first: whether the cluster has removed it, and which
-    /// topics there are, both confirmed by a leader. With `line`, the cluster and the latest replaced quorum
-    /// that the disk knows of, also whether it was a member only in what a replaced quorum alone knew.
+    /// The check before salvaging the disk of `node`: whether the cluster has removed the node, and which topics
+    /// exist, both confirmed by a leader. `line` is the cluster id and latest quorum replacement recorded on the disk;
+    /// with it, the response also says whether the node's membership was lost in a quorum replacement.
     ///
     /// # Errors
-    /// [`WireError`]; nothing is known then.
+    /// [`WireError`]; the node's status is then unknown.
     pub async fn farewell(
         &self,
         node: &str,
@@ -221,7 +222,7 @@ impl<R: Runtime> Client<R> {
         .await
     }
 
-    /// One topic, with figures of its partitions where their owners could be asked.
+    /// Describes one topic, with statistics for the partitions whose owners respond.
     ///
     /// # Errors
     /// [`WireError`].
@@ -229,7 +230,8 @@ impl<R: Runtime> Client<R> {
         self.preview_retention(name, Retention::default()).await
     }
 
-    /// Says that the clock of the node at `addr` is right, after it has leapt; answers its time in ms since 1970.
+    /// Confirms that the clock of the node at `addr` is correct after a jump. Returns the node's time in ms since
+    /// 1970.
     ///
     /// # Errors
     /// [`WireError`].
@@ -279,7 +281,7 @@ impl<R: Runtime> Client<R> {
         .await
     }
 
-    /// The members and Raft's standing.
+    /// The cluster's members and its Raft status.
     ///
     /// # Errors
     /// [`WireError`].
@@ -310,7 +312,7 @@ impl<R: Runtime> Client<R> {
         .await
     }
 
-    /// What the planner would do now, and why not more.
+    /// The moves that the rebalance planner would start now, and what holds back the others.
     ///
     /// # Errors
     /// [`WireError`].
@@ -324,7 +326,7 @@ impl<R: Runtime> Client<R> {
         .await
     }
 
-    /// Orders a move; returns its id.
+    /// Starts moving a partition to the node `to`, and returns the move's id.
     ///
     /// # Errors
     /// [`WireError`]; when its outcome is unknown, look with [`Client::moves`].
@@ -364,7 +366,7 @@ impl<R: Runtime> Client<R> {
         .await
     }
 
-    /// Drains a node off, takes that back, or (`dry_run`) only tells what would move.
+    /// Drains and removes a node. `cancel` stops a drain; `dry_run` only lists the partitions that would move.
     ///
     /// # Errors
     /// [`WireError`]; when its outcome is unknown, look with [`Client::members`].
@@ -402,8 +404,8 @@ impl<R: Runtime> Client<R> {
         Ok(self.copy_limit(set).await?.0)
     }
 
-    /// The limit on copies: bytes/s (0: no fixed one) and whether each node adapts it to its own produce
-    /// latency; `Some` sets it first.
+    /// The throttle on partition moves: a rate in bytes/s (0: no fixed limit), and whether each node adapts it to its
+    /// own produce latency. `Some` sets it first.
     ///
     /// # Errors
     /// [`WireError`].
@@ -444,9 +446,8 @@ impl<R: Runtime> Client<R> {
         }
     }
 
-    /// What giving up a dead node for good loses; with `accept_loss` it is given up, and the answer
-    /// says so. `deaths` is [`LossView::deaths`] of the list whose loss is accepted; 0 accepts whatever
-    /// it is now.
+    /// Lists the data lost by permanently removing a dead node. With `accept_loss` the node is removed, and the
+    /// returned flag says so. `deaths` is [`LossView::deaths`] of the list being accepted; 0 accepts the current list.
     ///
     /// # Errors
     /// [`WireError`]; when its outcome is unknown, look with [`Client::members`].

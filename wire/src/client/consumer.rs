@@ -1,10 +1,9 @@
-//! The consumer: a long poll at every owner, leases settled through moves and restarts.
+//! The consumer, which long-polls every partition owner, and retries acks and nacks through moves and restarts.
 //!
-//! What this file keeps true: a record is handed out under a lease that has time left: no more is
-//! fetched ahead than the application works off in a part of the visibility, and a batch that waited
-//! longer all the same gets its leases anew before it leaves, without what has run out; a move, a
-//! lost connection or a stale lease is no error: the records come again. While a record that has
-//! to run alone waits or is worked on, no other lease is held.
+//! Invariants: the application gets only records whose leases have time left. The prefetch is limited to what it
+//! processes in a fraction of the visibility timeout; a batch that waited longer has its leases renewed, and loses
+//! those that expired. A move, a lost connection or a stale lease is no error, since the records are redelivered.
+//! While a record that must run alone is prefetched or processed, no other lease is held.
 
 mod pace;
 mod poll;
@@ -28,15 +27,15 @@ use std::rc::Rc;
 use std::time::{Duration, Instant};
 use tokio::sync::{Notify, Semaphore};
 
-/// How a [`Consumer`] works.
+/// The batch size and timeouts of a [`Consumer`].
 #[derive(Clone, Copy, Debug)]
 pub struct ConsumerOptions {
-    /// Most records of a batch. The consumer asks for fewer while the application is slow, so that
-    /// what waits for it keeps its leases.
+    /// Maximum records per batch. The consumer requests fewer while the application is slow, so that prefetched leases
+    /// do not expire.
     pub max_records: u32,
     /// Most bytes of a batch.
     pub max_bytes: u32,
-    /// How long a poll parks at a node, in ms.
+    /// The long-poll timeout, in ms.
     pub wait_ms: u32,
     /// How long records stay invisible to others, in ms; 0: the topic's setting.
     pub visibility_ms: u32,
@@ -53,23 +52,24 @@ impl Default for ConsumerOptions {
     }
 }
 
-/// What became of a lease that was settled.
+/// The result of acking, nacking or extending a lease.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Settled {
-    /// As asked for.
+    /// The ack, nack or extension was applied.
     Done,
     /// The lease had been settled, or its record given to another consumer.
     Stale,
-    /// The owner is away. An ack or a nack is repeated in the background; at worst the record comes again.
+    /// The partition's owner is unavailable. An ack or a nack is retried in the background; at worst the record is
+    /// redelivered.
     Unknown,
 }
 
-/// A batch that was fetched and not handed out.
+/// A prefetched batch that the application has not taken yet.
 struct Waiting {
     records: Vec<Delivery<FullRecord>>,
-    /// Whose poll brought it.
+    /// The address of the node that was polled for this batch.
     from: Rc<str>,
-    /// When it came. Its leases began a little earlier.
+    /// When the batch arrived. Its leases began slightly earlier.
     at: Instant,
     alone: bool,
 }
@@ -77,31 +77,31 @@ struct Waiting {
 struct Shared<R: Runtime> {
     locator: Locator<R>,
     options: ConsumerOptions,
-    /// At most one batch a poller.
+    /// The prefetched batches, at most one per poller.
     waiting: RefCell<VecDeque<Waiting>>,
-    /// An error that no waiting cures, until it is told.
+    /// A permanent error, kept until it is returned to the application.
     error: RefCell<Option<WireError>>,
     pace: Cell<Pace>,
     /// The application works on a record that has to run alone.
     runs_alone: Cell<bool>,
-    /// Such a record has come, and the others are being given back.
+    /// A record that must run alone has arrived, and the other prefetched records are being returned.
     clearing: Cell<bool>,
-    /// Whether [`Consumer::next`] stands and waits.
+    /// Whether the application is waiting in [`Consumer::next`].
     wanted: Cell<bool>,
-    /// Something came for [`Consumer::next`].
+    /// Wakes [`Consumer::next`] when a batch or an error arrives.
     came: Notify,
-    /// Something changed that the pollers should look at.
+    /// Wakes the pollers to recheck whether they may poll.
     changed: Notify,
     /// A fair lock that lets sequential polls ask one node at a time.
     turn: Semaphore,
-    /// Turns in a row that brought nothing.
+    /// The number of consecutive sequential polls that returned no records.
     empty_turns: Cell<usize>,
-    /// Nodes with a poller, and whether that one is to end.
+    /// The stop flag of each node's poller.
     pollers: RefCell<HashMap<Rc<str>, Rc<Cell<bool>>>>,
-    /// Owners that could not be reached lately: somebody else has to be asked for their records.
+    /// Owners that were recently unreachable; their records are polled through another node.
     unreachable: RefCell<HashSet<Rc<str>>>,
     closing: Cell<bool>,
-    /// Something changed that the manager should look at.
+    /// Wakes the task that starts and stops pollers.
     look: Notify,
 }
 
@@ -136,14 +136,14 @@ impl<R: Runtime> Shared<R> {
             .min(self.visibility() / 3)
     }
 
-    /// What a poll may ask for now.
+    /// How many records the next poll may request.
     fn ask(&self) -> Ask {
         let pollers = self.pollers.borrow().len();
         let most = self.options.max_records;
         self.pace.get().ask(pollers, self.visibility(), most)
     }
 
-    /// Whether the application waits and there is nothing for it.
+    /// Whether the application is waiting and no batch is prefetched.
     fn is_short(&self) -> bool {
         self.wanted.get() && self.waiting.borrow().is_empty()
     }
@@ -167,16 +167,16 @@ impl<R: Runtime> Shared<R> {
     }
 }
 
-/// Consumes one topic. Not `Send`. Dropping it ends its polls and has what was fetched and not
-/// handed out given back; [`Consumer::close`] waits for that.
+/// Consumes one topic. Not `Send`. Dropping it stops its polls and returns the prefetched records in the background;
+/// [`Consumer::close`] waits for that.
 ///
-/// A batch's leases run while the application works on it. The consumer learns how long a record
-/// takes and asks for no more than fits a part of the visibility. Where single records take long, or
-/// the pace varies a lot, [`Consumer::extend`] them while they are worked on, or choose a longer
-/// visibility. Giving back ([`Consumer::nack`]) counts as a delivery, as a lease that runs out does.
+/// Leases keep running while the application processes a batch. The consumer measures the time per record and
+/// prefetches only what fits in a fraction of the visibility timeout. If records take long or vary a lot,
+/// [`Consumer::extend`] them during processing, or raise the timeout. A [`Consumer::nack`] counts as a delivery, as an
+/// expired lease does.
 pub struct Consumer<R: Runtime> {
     shared: Rc<Shared<R>>,
-    /// What was handed out last: when, and how many records.
+    /// When the application took its last batch, and that batch's record count.
     handed: Option<(Instant, usize)>,
 }
 
@@ -196,7 +196,7 @@ impl<R: Runtime> Client<R> {
         consumer
     }
 
-    /// A consumer that leases nothing ahead.
+    /// Creates a consumer that does not prefetch.
     fn consumer_without_polls(&self, topic: &str, options: ConsumerOptions) -> Consumer<R> {
         let options = ConsumerOptions {
             wait_ms: options.wait_ms.min(limits::WAIT_MAX_MS),
@@ -227,7 +227,7 @@ impl<R: Runtime> Client<R> {
     }
 }
 
-/// Says that the application waits, for as long as it lives.
+/// A guard that marks the application as waiting for records until it is dropped.
 struct Wanted<'a>(&'a Cell<bool>);
 
 impl Drop for Wanted<'_> {
@@ -240,7 +240,7 @@ impl<R: Runtime> Consumer<R> {
     /// The next batch, never empty. Cancel-safe: a batch is handed out or kept.
     ///
     /// # Errors
-    /// [`WireError`] that no waiting cures, as an unknown topic. Outages are waited out.
+    /// A permanent [`WireError`], such as an unknown topic. Outages are retried.
     pub async fn next(&mut self) -> Result<Vec<Delivery>, WireError> {
         self.next_full().await.map(model::plain)
     }
@@ -274,17 +274,17 @@ impl<R: Runtime> Consumer<R> {
         }
     }
 
-    /// Whether the last batch is one record that may be what kills its workers. An application that works on several
-    /// batches at once finishes the others first, and this one before it calls [`Self::next`] again. Then only that
-    /// record becomes a dead letter.
+    /// Whether the last batch is a single suspected poison record, which may be crashing its workers. An application
+    /// that processes batches concurrently should finish the others first, and this one before it calls [`Self::next`]
+    /// again. Then only that record becomes a dead letter.
     #[must_use]
     pub fn runs_alone(&self) -> bool {
         self.shared.runs_alone.get()
     }
 
-    /// Begins the leases of what waits anew where there may not be time enough left to work on it,
-    /// and drops what is not ours any more: it is somebody else's already, or comes again. So an
-    /// application that comes back in time loses nothing, and one that does not holds nothing.
+    /// Extends the leases of prefetched batches that might expire during processing, and drops records whose extension
+    /// fails; those are redelivered. This runs only when the application asks for a batch, so a stalled application
+    /// keeps no leases.
     async fn renew(&self) {
         let now = self.shared.now();
         let (pace, most) = (self.shared.pace.get(), self.shared.visibility());
@@ -310,7 +310,7 @@ impl<R: Runtime> Consumer<R> {
             .collect();
         let asked: HashSet<Lease> = leases.iter().map(|(_, lease)| *lease).collect();
         let mut waiting = self.shared.waiting.borrow_mut();
-        // Not those that came meanwhile.
+        // Skip batches that arrived during the extension call.
         let was_asked =
             |batch: &Waiting| batch.records.iter().any(|one| asked.contains(&one.lease));
         for batch in waiting.iter_mut().filter(|batch| was_asked(batch)) {
@@ -320,7 +320,7 @@ impl<R: Runtime> Consumer<R> {
         waiting.retain(|batch| !batch.records.is_empty());
     }
 
-    /// Done with these records.
+    /// Marks these records as processed.
     pub async fn ack<T>(&self, deliveries: &[Delivery<T>]) -> Vec<Settled> {
         self.settle(deliveries, Settle::Ack).await
     }
@@ -406,15 +406,15 @@ impl<R: Runtime> Consumer<R> {
             .await
     }
 
-    /// Settles leases at the nodes that gave them, one call a node, at the same time. While an
-    /// owner is away, it goes on as [`Client::settle_once`] does. One answer a delivery, in order.
-    /// None of them is an error of the consumer.
+    /// Acks, nacks or extends leases at the nodes that granted them, with concurrent calls. While an owner is
+    /// unavailable, it retries as [`Client::settle_once`] does. Returns one result per delivery, in order; none is
+    /// fatal to the consumer.
     pub async fn settle<T>(&self, deliveries: &[Delivery<T>], how: Settle) -> Vec<Settled> {
         settle_all(&self.shared, &held(deliveries), Verdict::Settle(how)).await
     }
 
-    /// Stops fetching and gives back what was fetched and not handed out, so that others get it at
-    /// once. Polls under way end by themselves.
+    /// Stops fetching and returns the prefetched records, so that other consumers get them at once. Polls in flight
+    /// end by themselves.
     pub async fn close(self) {
         self.shared.end();
         let waiting = self.shared.waiting.take();

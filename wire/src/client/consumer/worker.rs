@@ -1,7 +1,7 @@
 //! The worker loop: leases as many records as there are free handlers, and settles each as its handler ends.
 //!
-//! What this file keeps true: no more records are kept than can start, and no poll begins while a
-//! record that has to run alone is held. A stop ends every wait within a bound.
+//! Invariants: the worker keeps no more records than it can start, and begins no poll while it holds a record that
+//! must run alone. After a stop request, every wait is bounded.
 
 mod acks;
 mod empty;
@@ -34,7 +34,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::sync::watch;
 
-/// How a [`Worker`] works. Begin with [`WorkerOptions::new`].
+/// The concurrency, timeouts and exit conditions of a [`Worker`]. Begin with [`WorkerOptions::new`].
 #[derive(Clone, Copy, Debug)]
 #[non_exhaustive]
 pub struct WorkerOptions {
@@ -54,7 +54,7 @@ pub struct WorkerOptions {
 }
 
 impl WorkerOptions {
-    /// So many handlers at a time until the stop, with a grace of 20 s.
+    /// Options for `concurrency` parallel handlers that run until stopped, with a grace period of 20 s.
     #[must_use]
     pub fn new(concurrency: u32) -> Self {
         Self {
@@ -80,21 +80,21 @@ impl WorkerOptions {
     }
 }
 
-/// What became of the records that handlers began with. Each is counted once.
+/// A worker's job counts by outcome. Each started job is counted once.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Worked {
-    /// Done.
+    /// Jobs that succeeded and were acked.
     pub acknowledged: u64,
-    /// Given back with a reason.
+    /// Jobs that failed and were nacked with a reason.
     pub failed: u64,
-    /// Their lease was lost, or their ack or nack got no answer. They may come again.
+    /// Jobs whose lease was lost, or whose ack or nack got no response. They may be redelivered.
     pub unsettled: u64,
-    /// Cut short by the stop. They are due at once, and their delivery does not count.
+    /// Jobs interrupted by the worker's shutdown. They are due at once, and their delivery does not count.
     pub given_back: u64,
-    /// Put off by their handler. Their delivery does not count.
+    /// Jobs that their handler postponed. Their delivery does not count.
     pub postponed: u64,
-    /// Made dead letters by their handler.
+    /// Jobs that their handler sent to the dead-letter topic.
     pub rejected: u64,
 }
 
@@ -103,20 +103,20 @@ enum Phase {
     Working,
     /// No handler starts any more.
     Stopping,
-    /// The grace is over.
+    /// The shutdown grace period has ended.
     Over,
 }
 
 /// A record that is leased and not settled yet.
 struct Held {
-    /// With its topic's index. Only in an ordered topic.
+    /// The topic's index and the record's key; set only in an ordered topic.
     key: Option<(usize, Vec<u8>)>,
     alone: bool,
-    /// Its handler has ended and the rest takes long, so another record may have its place.
+    /// The handler has ended but the ack or nack is slow, so another record may use its concurrency slot.
     is_slow: bool,
-    /// Its ack goes with a poll, which asks for a record in its place.
+    /// The record's ack is piggybacked on a poll, which requests a record to replace it.
     is_acking: bool,
-    /// Its work did not begin, and other records are to show why.
+    /// The job failed to start, and is held until other jobs show whether the record or the deployment is at fault.
     is_on_trial: bool,
 }
 
@@ -126,7 +126,7 @@ struct Source<R: Runtime> {
     topic: Arc<str>,
     consumer: Consumer<R>,
     is_cut_off: Cell<bool>,
-    /// Until then, probes do not wait for slow owners.
+    /// Until this time, polls of the topic do not wait for slow owners.
     hurry_until: Cell<Option<Instant>>,
 }
 
@@ -136,7 +136,7 @@ impl<R: Runtime> Source<R> {
     }
 }
 
-/// A record's place among the worker's held records, and in the cluster.
+/// Identifies a job by its sequence number in the worker, its topic and its lease.
 #[derive(Clone, Copy)]
 struct JobId {
     number: u64,
@@ -154,7 +154,7 @@ pub struct Worker<R: Runtime> {
     options: WorkerOptions,
     warn: Box<dyn Fn(&str)>,
     phase: watch::Sender<Phase>,
-    /// In the order in which they came.
+    /// The leased, unsettled records, in arrival order.
     held: watch::Sender<BTreeMap<u64, Held>>,
     acks: acks::Acks,
     starts: starts::Starts,
@@ -211,17 +211,17 @@ async fn until<T>(work: impl Future<Output = T>, end: impl Future) -> Option<T> 
 }
 
 impl<R: Runtime> Worker<R> {
-    /// Where failures, lost leases and outages are told, instead of `tracing`.
+    /// Sets a callback that reports failures, lost leases and outages instead of `tracing`.
     #[must_use]
     pub fn warnings(mut self, warn: impl Fn(&str) + 'static) -> Self {
         self.warn = Box::new(warn);
         self
     }
 
-    /// Works until `stop` completes, the options say so, or an error comes that no waiting cures, as an unknown
-    /// topic. Outages are waited out. Handlers run on this thread, so one that blocks it loses the leases.
+    /// Runs until `stop` completes, an exit condition of the options is met, or a permanent error occurs, such as an
+    /// unknown topic. Outages are retried. Handlers run on this thread, so one that blocks it lets the leases expire.
     ///
-    /// At its end it confirms its answers as [`Client::close`] does, but leaves the client open.
+    /// Before returning, it confirms received responses as [`Client::close`] does, but leaves the client open.
     pub async fn run(
         self,
         handler: impl AsyncFn(Task) -> Result<(), Failure>,
@@ -249,7 +249,7 @@ impl<R: Runtime> Worker<R> {
             pending::<std::convert::Infallible>().await
         };
         let all = join3(fetching, working, self.run_long_polls());
-        // The stop is looked at first, so that no handler starts after it.
+        // Poll the stop signal first, so that no handler starts after it.
         let result = match select(pin!(stopping), pin!(all)).await {
             Either::Left((never, _)) => match never {},
             Either::Right(((result, ..), _)) => result,
@@ -331,7 +331,7 @@ impl<R: Runtime> Worker<R> {
                 is_on_trial: false,
             };
             self.held.send_modify(|held| drop(held.insert(number, one)));
-            // The receiver lives as long as the fetching.
+            // The send cannot fail, because the receiver outlives the fetch loop.
             let _ = arrivals.unbounded_send(Job {
                 id: JobId {
                     number,
@@ -346,9 +346,9 @@ impl<R: Runtime> Worker<R> {
         number
     }
 
-    /// Waits for room. Acks wait for the next poll, unless they leave no room for one.
+    /// Waits for a free concurrency slot. Acks are queued for the next poll, or sent separately if they free no slot.
     async fn when_free(&self) {
-        // With several topics, the next poll may be for another one.
+        // Acks are piggybacked only with a single topic, since otherwise the next poll may be for another topic.
         if self.sources.len() == 1 {
             self.acks.open();
         }
@@ -360,7 +360,7 @@ impl<R: Runtime> Worker<R> {
         }
     }
 
-    /// Records that could start now.
+    /// The number of free concurrency slots.
     fn room(&self, held: &BTreeMap<u64, Held>) -> u64 {
         if held.values().any(|one| one.alone && !one.is_slow) {
             return 0;
@@ -407,7 +407,7 @@ impl<R: Runtime> Worker<R> {
         let _ = self.held.subscribe().wait_for(is_so).await;
     }
 
-    /// Completes when a worker that stops has waited long enough for a node.
+    /// Completes when a stopping worker's timeout for its last call to a node has passed.
     async fn last_call(&self) {
         self.reached(Phase::Stopping).await;
         self.sleep(limits::WORKER_LAST_CALL_MS).await;

@@ -1,7 +1,7 @@
 //! Acks that go out with a worker's next poll, so that a job takes one call and not two.
 //!
-//! Invariants: an ack is queued only while a poll is sure to follow soon, and that poll does not park. An ack that gets
-//! no final answer there is sent again by its job.
+//! Invariants: an ack is queued only while a poll is sure to follow soon, and that poll does not wait for records. If
+//! the poll brings no final result for an ack, its job sends it again.
 
 use super::Worker;
 use crate::client::calls::{self, ConsumeRequest, Leased};
@@ -21,9 +21,10 @@ pub(super) type Queued = Vec<(Lease, oneshot::Sender<Acked>)>;
 
 #[derive(Default)]
 pub(super) struct Acks {
-    /// `None` while no ack may wait for a poll. The worker's held records bound the queue.
+    /// Acks that wait for the next poll; `None` while piggybacking is off. The worker's leased records bound the
+    /// queue.
     queue: RefCell<Option<Queued>>,
-    /// For partitions whose ack a poll has left undone: how many of their next acks go by themselves.
+    /// For each partition whose piggybacked ack failed: how many of its next acks are sent separately.
     detours: RefCell<BTreeMap<PartitionIndex, u32>>,
 }
 
@@ -46,12 +47,12 @@ impl Acks {
             .is_some_and(|queued| !queued.is_empty())
     }
 
-    /// Leaves the queued acks, and further ones, to their jobs.
+    /// Turns piggybacking off, so that jobs send queued and later acks themselves.
     pub(super) fn close(&self) {
         self.queue.take();
     }
 
-    /// The acks for the next poll. Without any, that poll may park, so no ack may wait behind it.
+    /// Takes the acks for the next poll. If there are none, that poll is a long poll, so piggybacking is turned off.
     pub(super) fn take(&self) -> Queued {
         let queued = self.queue.take().unwrap_or_default();
         if !queued.is_empty() {
@@ -64,7 +65,7 @@ impl Acks {
 impl<R: Runtime> Worker<R> {
     /// Has the next poll carry the ack, and returns its final answer if it gets one.
     pub(super) async fn ack_with_poll(&self, number: u64, lease: Lease) -> Option<Acked> {
-        // No other record may be leased before such a one is settled.
+        // A record that runs alone must be acked before the next poll leases another.
         if self.held.borrow()[&number].alone {
             return None;
         }
@@ -83,7 +84,7 @@ impl<R: Runtime> Worker<R> {
         acked
     }
 
-    /// Polls any one node. Only the first that is tried gets the acks.
+    /// Polls any node, with piggybacked acks. A retry on another node does not carry the acks.
     pub(super) async fn lease_and_ack(
         &self,
         topic: &str,

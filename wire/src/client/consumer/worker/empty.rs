@@ -1,4 +1,4 @@
-//! Decides whether a worker that runs until its topics are empty has got there.
+//! Decides whether a worker's topics are empty, for the `until_empty` option.
 //!
 //! Invariants: an empty poll is no proof. The owners of all partitions must say that no record is due.
 
@@ -9,7 +9,7 @@ use crate::view::{PartitionView, TopicView};
 use narad_core::ids::PartitionIndex;
 use std::time::Instant;
 
-/// How soon an obstacle may pass, the most lasting first.
+/// What it takes to unblock a partition's records, with the most persistent case first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Passes {
     WithAnOrder,
@@ -54,7 +54,7 @@ fn obstacle(topic: &TopicView, one: &PartitionView, is_alive: bool) -> Option<(P
     ))
 }
 
-/// An obstacle that has lasted through empty polls.
+/// Tracks how long polls have been empty although due records may remain.
 #[derive(Default)]
 pub(super) struct Stall {
     since: Option<Instant>,
@@ -73,7 +73,8 @@ impl<R: Runtime> Worker<R> {
         Ok(true)
     }
 
-    /// Whether nothing is due. Other consumers' jobs are waited for, and any other obstacle for the client's deadline.
+    /// Whether the topic has no due record. Waits indefinitely for other consumers' jobs, and fails if another
+    /// obstacle outlasts the client's deadline.
     async fn is_empty(&self, source: &Source<R>, stall: &mut Stall) -> Result<bool, WireError> {
         let (locator, name) = (source.locator(), &source.topic);
         locator.suspect();
@@ -86,7 +87,7 @@ impl<R: Runtime> Worker<R> {
         let Some((passes, why)) = obstacles.min() else {
             return Ok(true);
         };
-        // The first look may only have seen a record that came after the poll.
+        // The first check does not warn, because it may have seen a record that arrived just after the poll.
         let is_first = stall.since.is_none();
         if is_first || passes == Passes::WithOthersJobs {
             stall.since = Some(Instant::now());

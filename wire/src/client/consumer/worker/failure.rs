@@ -1,4 +1,4 @@
-//! How a handler tells that it has not done its record.
+//! The error with which a worker's handler fails, postpones or rejects a job.
 
 use narad_core::defaults::VISIBILITY_MAX_MS;
 use std::fmt::Display;
@@ -14,7 +14,7 @@ pub(super) enum Cause {
     NotStarted,
 }
 
-/// Why a handler has not done its record. Any error or text becomes one, by `?` or `into()`.
+/// Why a handler did not complete its job. Any error or string converts to it, by `?` or `into()`.
 #[derive(Clone, Debug)]
 pub struct Failure {
     pub(super) cause: Cause,
@@ -47,15 +47,15 @@ impl Failure {
         self
     }
 
-    /// Not now: the record comes again after this time, at most 12 h, and the delivery does not count. While a member is
-    /// too old for that, the worker says so, and the delivery counts.
+    /// Postpones the job by `delay`, at most 12 h, without counting the delivery. If a member's release is too old for
+    /// that, the worker warns, and the delivery counts.
     #[must_use]
     pub fn postpone(delay: Duration) -> Self {
         Self::of(Cause::Postpone, "postponed").retry_in(delay)
     }
 
-    /// Never: the record becomes a dead letter at once, with this reason. If the topic has no dead-letter topic, or a
-    /// member is too old, the worker says so, and the record is retried as after any failure.
+    /// Dead-letters the job at once, with this reason. If the topic has no dead-letter topic, or a member's release is
+    /// too old, the worker warns, and the job is retried as after any failure.
     #[must_use]
     pub fn reject(reason: impl Display) -> Self {
         Self::of(Cause::Reject, reason)
@@ -73,20 +73,21 @@ impl Failure {
         Some(ms.clamp(1, VISIBILITY_MAX_MS.into()) as u32)
     }
 
-    /// A stop has cut the handler short. The record is due at once, and the delivery does not count.
+    /// A shutdown interrupted the handler. The record is due at once, and the delivery does not count.
     #[must_use]
     pub fn stopped() -> Self {
         Self::of(Cause::Stop, "the worker was stopped")
     }
 
-    /// The handler could not begin, and could not with any other record. The delivery does not count, and the worker stops.
+    /// The handler cannot start for any record. The delivery does not count, and the worker stops.
     #[must_use]
     pub fn cannot_start() -> Self {
         Self::of(Cause::CannotStart, "")
     }
 
-    /// The work did not begin, because of the deployment or of this record. The worker tries other records. If one of
-    /// them begins, this record's next failures count. If none does, nothing counts and the worker ends with an error.
+    /// The job failed to start, because of either the deployment or this record. The worker tries other records. If
+    /// one starts, this record's later failures count as deliveries. If none does, no delivery counts and the worker
+    /// exits with an error.
     #[must_use]
     pub fn not_started(reason: impl Display) -> Self {
         Self::of(Cause::NotStarted, reason)

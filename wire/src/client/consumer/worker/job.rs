@@ -1,7 +1,7 @@
-//! One record of a worker, from its lease to its ack or nack.
+//! The life cycle of one job in a worker, from its lease to its ack or nack.
 //!
-//! What this file keeps true: the lease is extended for as long as the record waits or runs; only a handler's `Ok` is
-//! acked; a record goes back uncounted if no handler has seen it, or if the stop may be why its handler failed.
+//! Invariants: the lease is extended while the job waits or runs; only a handler's `Ok` is acked; a record is returned
+//! without counting the delivery if no handler saw it, or if the worker's shutdown may have caused its failure.
 
 use super::failure::Cause;
 use super::task::TaskState;
@@ -100,7 +100,7 @@ impl<R: Runtime> Worker<R> {
             .send_modify(|_| self.overrunning.update(|count| count - 1));
     }
 
-    /// `None` if the work has not begun.
+    /// Runs the handler and decides how to settle the lease; `None` if the job never started.
     async fn handle(
         &self,
         id: JobId,
@@ -154,8 +154,9 @@ impl<R: Runtime> Worker<R> {
         Some(Verdict::Failed(delay_ms, failure.reason.into()))
     }
 
-    /// The delay of a failure's nack, or `None` if a stop may be its cause. The signal that stops a worker can kill a
-    /// handler's child a moment earlier, so the failure waits for that moment, and leaves its place meanwhile.
+    /// The retry delay for a failed job, or `None` if a shutdown may have caused the failure. A stop signal can kill a
+    /// handler's child process just before it reaches the worker, so this waits briefly for it, and frees the job's
+    /// slot meanwhile.
     async fn delay_unless_stopped(
         &self,
         id: JobId,
@@ -171,7 +172,8 @@ impl<R: Runtime> Worker<R> {
         };
         let doubt_ms = match (failure.delay, delay_ms) {
             _ if self.is_last(id, deliveries) => limits::WORKER_DOUBT_LAST_MS,
-            // An uncounted record would come at once, against the handler's wish.
+            // Keep the handler's explicit delay: treating the failure as a shutdown would redeliver the record at
+            // once.
             (Some(_), _) => return Some(delay_ms),
             (None, 0) => limits::WORKER_DOUBT_BACKOFF_MS,
             (None, _) => limits::WORKER_DOUBT_MS,
@@ -182,8 +184,8 @@ impl<R: Runtime> Worker<R> {
         stopped.await.is_none().then_some(left_ms)
     }
 
-    /// Waits for the records that must end first. The owner delivers one record of a key at a time, but a handler
-    /// whose lease was forgotten may still run.
+    /// Waits for earlier jobs with the same key, or for all if this one must run alone. The owner delivers one record
+    /// per key at a time, but a handler may still run after the owner has lost its lease.
     async fn turn(&self, number: u64) {
         self.when_held(|held| {
             let own = &held[&number];
@@ -200,8 +202,8 @@ impl<R: Runtime> Worker<R> {
         (1..=deliveries).contains(&self.sources[id.source].locator().known().max_deliveries)
     }
 
-    /// 0 where the topic has a backoff, or the record becomes a dead letter. That is asked at each failure, since the
-    /// settings can change.
+    /// The worker's own retry delay; 0 if the topic has a backoff or this was the last delivery. The topic's settings
+    /// are fetched at each failure, since they can change.
     async fn retry_delay_ms(&self, id: JobId, deliveries: u32) -> u32 {
         let locator = self.sources[id.source].locator();
         locator.suspect();
@@ -213,14 +215,16 @@ impl<R: Runtime> Worker<R> {
         limits::WORKER_RETRY_MS << doublings.min(limits::WORKER_RETRY_DOUBLINGS)
     }
 
-    /// Extends the lease, and never completes. A lease whose owner is away is not lost: nobody else can get the record.
+    /// Extends the lease periodically, and never completes. While the partition's owner is unavailable the lease is
+    /// not lost, since no other consumer can get the record.
     async fn keep(&self, job: &Job, lost: &AtomicBool) {
         let every_ms = u64::from(job.visibility_ms / limits::WORKER_EXTENSIONS)
             .clamp(1, limits::WORKER_EXTEND_MAX_MS);
         let (id, one) = (job.id, std::slice::from_ref(&job.delivery));
         let mut is_away = false;
         loop {
-            // An owner that comes back keeps its leases for a few seconds only.
+            // Retry sooner while the owner is unavailable, because after a restart it keeps leases for only a few
+            // seconds.
             let soon_ms = every_ms.min(limits::CLIENT_PAUSE_MAX_MS);
             self.sleep(if is_away { soon_ms } else { every_ms }).await;
             match self.sources[id.source]
@@ -238,7 +242,8 @@ impl<R: Runtime> Worker<R> {
             }
         }
         lost.store(true, Ordering::Relaxed);
-        // An operator may have ended a handler's lease because it hangs. Its key then goes on, as at any other worker.
+        // An operator may have revoked the lease because the handler hangs, so stop blocking later records with its
+        // key.
         self.change_held(id.number, |one| one.key = None);
         self.tell(
             id,
@@ -247,7 +252,8 @@ impl<R: Runtime> Worker<R> {
         pending().await
     }
 
-    /// Returns the verdict that the owner has taken. A postpone or reject that is refused becomes a nack.
+    /// Settles a job's lease, and returns the action that the owner applied. A refused postpone or reject becomes a
+    /// nack.
     async fn settle(&self, id: JobId, deliveries: u32, mut verdict: Verdict) -> Option<Verdict> {
         let why = loop {
             let error = match self.send(id, &verdict).await {
@@ -267,7 +273,8 @@ impl<R: Runtime> Worker<R> {
                 .fault()
                 .is_some_and(|fault| settled(Err(fault.clone())) == Settled::Stale)
             {
-                // The client repeats a call whose answer is lost, and a repeat finds its own lease ended.
+                // A stale lease may mean success: the client retries after a lost response, and the retry finds the
+                // lease settled.
                 let told = "has no lease any more; it is delivered again, unless a cancel or an earlier try has settled it";
                 self.tell(id, told);
                 return None;
@@ -316,7 +323,7 @@ impl<R: Runtime> Worker<R> {
                 .settle_within(&self.sources[source].topic, &leases, verdict, patience)
                 .await
         };
-        // The owner may be restarting beside this worker, and a job that is not settled runs again.
+        // Keep trying through the grace period: the owner may be restarting too, and an unsettled job runs again.
         let too_late = async {
             self.reached(Phase::Over).await;
             self.sleep(limits::WORKER_LAST_CALL_MS).await;

@@ -1,8 +1,9 @@
 //! How a worker leases records.
 //!
-//! A worker of one topic has one poll at a time. A worker of several probes them in order, without parking. When all
-//! are empty, it parks a poll for one record at each, and takes the first record that comes. The other polls are left to
-//! end, since cancelling one could strand a lease, and their records go back uncounted.
+//! A worker with one topic has one poll in flight. A worker with several first probes them in order, with polls that
+//! do not wait. If all are empty, it long-polls each for one record and takes the first that arrives. The other polls
+//! run to their end, since cancelling one could strand a lease; their records are returned without counting a
+//! delivery.
 
 use super::topics::Schedule;
 use super::{Phase, Source, Worker, acks, until};
@@ -16,7 +17,7 @@ use futures::channel::oneshot;
 use futures::future::{join_all, pending};
 use std::time::{Duration, Instant};
 
-/// The detail of the error that stands for an empty answer while a partition cannot be read.
+/// The error `detail` that a poll gets instead of an empty response while a partition is unreadable.
 const UNREADABLE: &str = "unreadable";
 
 /// Records of one topic.
@@ -30,7 +31,7 @@ pub(super) struct Batch {
 /// The long polls of a worker of several topics.
 #[derive(Default)]
 pub(super) struct LongPolls {
-    /// Present while the worker is idle. A poll that fails drops it, so that the next probes deal with the error.
+    /// Passes a batch to the idle worker. A failed poll drops this sender, so that the next probes handle the error.
     wake: Option<oneshot::Sender<Batch>>,
     /// Polls that may hold a lease.
     open: usize,
@@ -40,20 +41,22 @@ pub(super) struct LongPolls {
     pub(super) are_over: bool,
 }
 
-/// Whether waiting may cure the error.
+/// Whether the error is temporary, so that the worker should keep retrying.
 pub(super) fn is_outage(error: &WireError) -> bool {
     error.is_transient() || error.code() == Some(ErrorCode::Dead)
 }
 
 impl<R: Runtime> Source<R> {
-    /// A poll goes through one node, since polls at every owner would bring more than there is room for.
+    /// Builds a poll that one node serves from all owners. Polling every owner would lease more records than can
+    /// start.
     fn request(&self, records: u64, wait_ms: u32) -> ConsumeRequest {
         let shared = &self.consumer.shared;
         ConsumeRequest {
             max_records: u32::try_from(records).unwrap_or(u32::MAX),
             max_bytes: shared.options.max_bytes,
             wait_ms,
-            // Named, so that a change of the topic's setting cannot outrun the extensions.
+            // Pass the visibility timeout explicitly, so that lowering the topic's setting cannot expire a lease
+            // before its extension.
             visibility_ms: shared.visibility_ms(),
             local_only: false,
         }
@@ -76,13 +79,14 @@ impl<R: Runtime> Worker<R> {
         acks: acks::Queued,
         schedule: &mut Schedule,
     ) -> Result<Option<Batch>, WireError> {
-        // This also finds a misspelt topic that a busy earlier one would hide.
+        // Look up every topic, which also detects a misspelt one that a busy higher-priority topic would hide.
         for source in &self.sources {
             let located = source.locator().fresh().await;
             located.inspect_err(|error| self.report_outage(source, Some(error)))?;
         }
         if let [source] = &self.sources[..] {
-            // The acks' results must not wait. With no wait at all, a hanging owner would hold them up.
+            // A poll with acks waits only 1 ms, so their results return quickly. With 0 the node would wait for a
+            // hanging owner.
             let wait_ms = if acks.is_empty() {
                 limits::WORKER_WAIT_MS
             } else {
@@ -122,7 +126,8 @@ impl<R: Runtime> Worker<R> {
     /// Asks all owners of a topic. A topic that cannot be read counts as empty, so that it does not stop the others.
     async fn probe(&self, source: &Source<R>, records: u64) -> Result<Option<Batch>, WireError> {
         let (began, ms) = (Instant::now(), Duration::from_millis);
-        // A node waits a second for a silent owner, but only briefly in a poll that may park.
+        // A node waits a second for an unresponsive owner, but only briefly in a long poll, so ask for a 1 ms long
+        // poll.
         let is_hurried = source.hurry_until.get().is_some_and(|end| began < end);
         let ask = source.request(records, is_hurried.into());
         let is_unreadable = |error: &WireError| {
@@ -209,7 +214,7 @@ impl<R: Runtime> Worker<R> {
         let began = Instant::now();
         let polled = async {
             source.locator().fresh().await?;
-            // It is not repeated: after an outage, the first topic to answer need not be the most urgent.
+            // The long poll is not retried: after an outage, the first topic to respond need not be the most urgent.
             self.lease(source, source.request(1, limits::WORKER_WAIT_MS), |_| true)
                 .await
         };

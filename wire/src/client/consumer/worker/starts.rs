@@ -1,7 +1,7 @@
-//! Tells a broken deployment from a record with which alone the work does not begin.
+//! Decides whether a job failed to start because of its record or because the worker's deployment is broken.
 //!
-//! Invariants: such a failure counts only for a record after which a later one has begun. A record on trial keeps its
-//! lease, because it would be the next to come otherwise.
+//! Invariants: a start failure counts against a record only after a later record has started. Until then the record
+//! keeps its lease, or it would be the next one delivered.
 
 use super::{Failure, Held, JobId, Phase, Worker, until};
 use crate::error::{ErrorCode, WireError, WireFault};
@@ -14,9 +14,9 @@ use tokio::sync::watch;
 
 #[derive(Default)]
 pub(super) struct Starts {
-    /// The highest number of a job whose work has begun.
+    /// The highest sequence number of a job that has started.
     latest: watch::Sender<u64>,
-    /// Records that did not begin though a later one did, the newest first.
+    /// Records that failed to start although a later one started, newest first.
     blamed: RefCell<VecDeque<(usize, PartitionIndex, Offset)>>,
     /// Why the worker has given up.
     pub(super) obstacle: RefCell<Option<WireError>>,
@@ -39,7 +39,8 @@ fn on_trial(held: &BTreeMap<u64, Held>) -> usize {
 }
 
 impl<R: Runtime> Worker<R> {
-    /// Holds a record that did not begin until other records have shown whose fault that is.
+    /// Keeps the lease of a job that failed to start, until other jobs show whether the record or the deployment is at
+    /// fault.
     pub(super) async fn try_others(&self, id: JobId, reason: &str) {
         let is_first = on_trial(&self.held.borrow()) == 0;
         if is_first {
@@ -76,7 +77,8 @@ impl<R: Runtime> Worker<R> {
         }
     }
 
-    /// One record proves nothing, so a worker that is to run for good tries it again.
+    /// Stops the worker because no job starts. A single record is no proof, so a worker without an exit condition
+    /// retries it instead.
     fn give_up(&self, reason: &str) {
         let records = on_trial(&self.held.borrow());
         if records == 1 && !self.options.until_empty && self.options.count.is_none() {

@@ -1,4 +1,4 @@
-//! What a handler is given.
+//! The job that a worker passes to its handler, and the state that they share.
 
 use crate::client::model::Lease;
 use crate::convert::FullRecord;
@@ -29,12 +29,12 @@ impl TaskState {
     }
 }
 
-/// What a handler is given.
+/// The argument of a worker's handler: one record with its lease and delivery count.
 #[derive(Clone, Debug)]
 pub struct Task {
     /// The record.
     pub record: FullRecord,
-    /// Where the record is. The worker extends and settles it.
+    /// The record's partition, offset and lease token. The worker extends and settles the lease.
     pub lease: Lease,
     /// Deliveries of the record, this one included.
     pub deliveries: u32,
@@ -65,7 +65,7 @@ impl Task {
     }
 }
 
-/// See [`Task::hold_slot`].
+/// Keeps a job's concurrency slot occupied until dropped; see [`Task::hold_slot`].
 #[derive(Debug)]
 pub struct SlotGuard(Arc<TaskState>);
 

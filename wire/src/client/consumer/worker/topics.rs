@@ -62,7 +62,7 @@ impl FromStr for Topics {
 /// Shares jobs among topics by stride scheduling: each job advances its topic's virtual time by the inverse of the
 /// weight, and the topic with the earliest time is asked first.
 pub(super) struct Schedule {
-    /// `None` in strict order.
+    /// Each topic's weight; `None` for strict priority order.
     weights: Option<Vec<u64>>,
     times: Vec<u128>,
 }
