@@ -4,23 +4,23 @@
 //! that exceeds its share of connections is treated the same. Such connections have a small byte limit and a short
 //! deadline, and the oldest is closed when there are too many.
 
-mod sends;
+mod send_batching;
 
 use crate::caller::Caller;
 use crate::context::NodeContext;
-use crate::memory::{Memory, Seat};
+use crate::memory::{ShardMemory, ConnectionSlot};
 use crate::security::audit;
 use crate::task;
-use crate::turns::{Credit, InTurns, handshake};
+use crate::fair_scheduling::{Credit, MeteredSocket, throttled_handshake};
 use futures::future::select;
 use futures::{AsyncRead, AsyncWrite, AsyncWriteExt};
 use glommio::net::{TcpListener, TcpStream};
 use glommio::timer::sleep;
 use narad_core::access::Principal;
-use narad_wire::rpc::{Endpoint, Line, serve_over, serve_over_library};
+use narad_wire::rpc::{Endpoint, ConnectionState, serve_over, serve_over_library};
 use narad_wire::runtime::Socket;
 use narad_wire::tls::{Stream, starts_handshake};
-use sends::Batched;
+use send_batching::BatchedSocket;
 use std::cell::RefCell;
 use std::collections::VecDeque;
 use std::net::SocketAddr;
@@ -42,15 +42,15 @@ const STRANGER_BYTES: usize = 64 << 10;
 const LINGER: Duration = Duration::from_millis(500);
 
 /// The stream of an accepted connection, after the TLS handshake if there is one.
-pub(crate) type Accepted = Stream<InTurns<Batched<Socket>>>;
+pub(crate) type AcceptedStream = Stream<MeteredSocket<BatchedSocket<Socket>>>;
 
 thread_local! {
     /// The unauthenticated connections, oldest first. Dropping an entry expires its login deadline.
-    static STRANGERS: RefCell<VecDeque<(Line, oneshot::Sender<()>)>> = RefCell::default();
+    static STRANGERS: RefCell<VecDeque<(ConnectionState, oneshot::Sender<()>)>> = RefCell::default();
 }
 
 /// Serves each connection in a task of its own, until this future is dropped.
-pub(crate) async fn each<F: Future<Output = ()> + 'static>(
+pub(crate) async fn accept_loop<F: Future<Output = ()> + 'static>(
     listener: TcpListener,
     serve: impl Fn(TcpStream) -> F,
 ) {
@@ -76,9 +76,9 @@ pub(crate) async fn each<F: Future<Output = ()> + 'static>(
 }
 
 /// Runs a client connection on a shard. Closes it if the client does not authenticate in time, or the shard evicts it.
-pub(crate) async fn seated(
+pub(crate) async fn run_client_connection(
     ctx: &Arc<NodeContext>,
-    seat: &Seat,
+    seat: &ConnectionSlot,
     from: SocketAddr,
     connection: impl Future<Output = ()>,
 ) {
@@ -88,32 +88,32 @@ pub(crate) async fn seated(
         who: Principal::Nobody,
     };
     let is_admitted =
-        ctx.security.tls.is_none() && Memory::here(ctx).admit(ctx, seat, &anybody).is_ok();
+        ctx.security.tls.is_none() && ShardMemory::for_current_shard(ctx).admit(ctx, seat, &anybody).is_ok();
     select(
-        pin!(bounded(!is_admitted, &seat.line, connection)),
+        pin!(with_login_deadline(!is_admitted, &seat.line, connection)),
         pin!(seat.closing.notified()),
     )
     .await;
 }
 
 /// Admits a connection whose certificate is enough, or that needs none. Others wait for their login.
-pub(crate) fn admit_known(ctx: &Arc<NodeContext>, seat: &Seat, caller: &Caller) {
-    if !seat.is_admitted() && caller.is_known(ctx) {
+pub(crate) fn admit_if_authenticated(ctx: &Arc<NodeContext>, seat: &ConnectionSlot, caller: &Caller) {
+    if !seat.is_admitted() && caller.is_authenticated(ctx) {
         // Over the connection limit, the client keeps the unauthenticated limits, and its calls fail with the reason.
-        let _ = Memory::here(ctx).admit(ctx, seat, caller);
+        let _ = ShardMemory::for_current_shard(ctx).admit(ctx, seat, caller);
     }
 }
 
 /// Runs a connection, and closes it if the client does not authenticate in time. The client counts as authenticated
 /// once the byte allowance of `line` is lifted.
-pub(crate) async fn bounded(is_stranger: bool, line: &Line, connection: impl Future<Output = ()>) {
+pub(crate) async fn with_login_deadline(is_stranger: bool, line: &ConnectionState, connection: impl Future<Output = ()>) {
     if !is_stranger {
         return connection.await;
     }
-    line.allow(Some(STRANGER_BYTES));
+    line.set_unauthenticated_byte_limit(Some(STRANGER_BYTES));
     let (place, evicted) = oneshot::channel();
     STRANGERS.with_borrow_mut(|all| {
-        all.retain(|(line, place)| line.allowance().is_some() && !place.is_closed());
+        all.retain(|(line, place)| line.unauthenticated_bytes_left().is_some() && !place.is_closed());
         if all.len() >= STRANGERS_MAX {
             all.pop_front();
         }
@@ -121,7 +121,7 @@ pub(crate) async fn bounded(is_stranger: bool, line: &Line, connection: impl Fut
     });
     let cut = async {
         select(evicted, pin!(sleep(STRANGER_TIME))).await;
-        if line.allowance().is_none() {
+        if line.unauthenticated_bytes_left().is_none() {
             std::future::pending::<()>().await;
         }
     };
@@ -129,28 +129,28 @@ pub(crate) async fn bounded(is_stranger: bool, line: &Line, connection: impl Fut
 }
 
 /// Performs the TLS handshake if the client starts one. Returns `None` if the connection has ended.
-pub(crate) async fn greet(
+pub(crate) async fn negotiate_tls(
     ctx: &NodeContext,
     port: &'static str,
     stream: TcpStream,
     credit: Rc<Credit>,
-) -> Option<(Accepted, Caller)> {
+) -> Option<(AcceptedStream, Caller)> {
     let from = stream.peer_addr().ok()?;
     let tls = ctx.security.tls.as_deref();
     let hello = tls.is_some() && starts_handshake(&stream).await.ok()?;
-    let (socket, begin_batching) = Batched::new(Socket::tuned(stream).ok()?);
-    let socket = InTurns(socket, credit);
+    let (socket, begin_batching) = BatchedSocket::new(Socket::tuned(stream).ok()?);
+    let socket = MeteredSocket(socket, credit);
     let stream = match tls {
         None => Stream::Clear(socket),
         Some(_) if !hello => {
-            audit::unproven(&ctx.metrics.access, port, from, None);
+            audit::log_insecure_connection(&ctx.metrics.access, port, from, None);
             Stream::Clear(socket)
         }
         // Boxed, so that connections in clear text do not pay for its state.
-        Some(tls) => match handshake(Box::pin(Stream::accept(tls, socket))).await {
+        Some(tls) => match throttled_handshake(Box::pin(Stream::accept(tls, socket))).await {
             Ok(stream) => stream,
             Err((why, socket)) => {
-                audit::unproven(&ctx.metrics.access, port, from, Some(why));
+                audit::log_insecure_connection(&ctx.metrics.access, port, from, Some(why));
                 close(socket).await;
                 return None;
             }
@@ -175,13 +175,13 @@ pub(crate) async fn close(mut stream: impl AsyncRead + AsyncWrite + Unpin) {
 }
 
 /// Runs a Cap'n Proto connection. At shutdown it finishes the calls in progress, then notifies the client and closes.
-pub(crate) async fn until_goodbye(
+pub(crate) async fn run_until_shutdown(
     ctx: &NodeContext,
-    line: &Line,
+    line: &ConnectionState,
     connection: impl Future<Output = ()>,
 ) {
     // Shutdown waits until this receiver is dropped.
-    let mut goodbye = ctx.goodbye.subscribe();
+    let mut goodbye = ctx.close_connections.subscribe();
     let closing = async {
         let _ = goodbye.wait_for(|now| *now).await;
         line.begin_closing();
@@ -196,12 +196,12 @@ pub(crate) async fn until_goodbye(
     select(pin!(connection), pin!(closing)).await;
 }
 
-/// Serves Cap'n Proto after [`greet`].
-pub(crate) async fn rpc(
+/// Serves Cap'n Proto after [`negotiate_tls`].
+pub(crate) async fn serve_rpc(
     ctx: &NodeContext,
     endpoint: Endpoint,
     stream: TcpStream,
-    seat: &Seat,
+    seat: &ConnectionSlot,
     bootstrap: impl FnOnce(Caller) -> narad_schema::client_capnp::node::Client,
 ) {
     struct Counted<'a>(&'a NodeContext);
@@ -215,7 +215,7 @@ pub(crate) async fn rpc(
     } else {
         "control"
     };
-    let Some((stream, caller)) = greet(ctx, port, stream, seat.credit.clone()).await else {
+    let Some((stream, caller)) = negotiate_tls(ctx, port, stream, seat.credit.clone()).await else {
         return;
     };
     ctx.metrics.connections.inc();

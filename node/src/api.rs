@@ -8,13 +8,13 @@ mod attributes;
 pub(crate) mod backup;
 mod cancel;
 mod children;
-mod following;
+mod move_retry;
 pub(crate) mod gate;
-mod holders;
+mod lease_holders;
 pub(crate) mod keys;
 mod login;
 pub(crate) mod moves;
-mod orders;
+mod cluster_commands;
 mod previews;
 mod privacy;
 mod queues;
@@ -29,19 +29,19 @@ use crate::caller::Caller;
 use crate::consumers::Router;
 use crate::context::NodeContext;
 use crate::faults::{self, refusal};
-use crate::memory::Seat;
+use crate::memory::ConnectionSlot;
 use crate::messages::ProposeError;
 use crate::security::audit;
 use crate::shard::Shard;
-use crate::shard::limits::ANSWERS_OWED_MAX;
-use gate::{Gate, LargeAnswer, Permit};
+use crate::shard::limits::CONNECTION_UNSENT_MAX_BYTES;
+use gate::{CallLimiter, LargeResponseKind, Permit};
 use narad_core::access::Operation;
 use narad_core::budget::CONNECTION_BYTES;
 use narad_core::features::Feature;
 use narad_core::ids::RaftIndex;
 use narad_core::meta::{Command, Reply};
 use narad_wire::error::WireFault;
-use narad_wire::rpc::{Line, Share};
+use narad_wire::rpc::{ConnectionState, MemoryShare};
 use std::cell::Cell;
 use std::rc::Rc;
 
@@ -49,13 +49,13 @@ use std::rc::Rc;
 #[derive(Clone)]
 pub(crate) struct Api {
     router: Router,
-    gate: Gate,
+    gate: CallLimiter,
     /// Logins of the connection that failed or still run.
     attempts: Rc<Cell<u32>>,
     pub(crate) caller: Caller,
     /// The connection's state: whether it is open, and its unwritten answer bytes.
-    pub(crate) line: Line,
-    seat: Rc<Seat>,
+    pub(crate) line: ConnectionState,
+    seat: Rc<ConnectionSlot>,
 }
 
 /// The permits that a call holds while it runs.
@@ -65,10 +65,10 @@ struct CallPermits {
 }
 
 impl Api {
-    pub(crate) fn new(router: Router, caller: Caller, seat: Rc<Seat>) -> Self {
+    pub(crate) fn new(router: Router, caller: Caller, seat: Rc<ConnectionSlot>) -> Self {
         Self {
             router,
-            gate: Gate::new(),
+            gate: CallLimiter::new(),
             attempts: Rc::default(),
             caller,
             line: seat.line.clone(),
@@ -86,8 +86,8 @@ impl Api {
 
     /// Waits for the call's permits and authorises the caller. `name` is the call's topic or user.
     async fn enter(&self, operation: Operation, name: &str) -> Result<CallPermits, WireFault> {
-        self.seat.credit.pay_call();
-        let call = self.gate.enter().await?;
+        self.seat.credit.charge_for_call();
+        let call = self.gate.acquire_call_permit().await?;
         if self.line.is_closing() {
             return Err(faults::shutting_down());
         }
@@ -98,19 +98,19 @@ impl Api {
         faults::check_name(name)?;
         // Even a small response waits if this connection has many unread ones. The user's other connections are
         // unaffected.
-        if self.line.held_bytes(Share::Answers) > CONNECTION_BYTES {
-            drop(self.line.take(Share::Answers, 0).await);
+        if self.line.held_bytes(MemoryShare::Answers) > CONNECTION_BYTES {
+            drop(self.line.reserve_memory(MemoryShare::Answers, 0).await);
         }
         let list = match operation {
             Operation::Look => Some(
                 self.gate
-                    .reserve_answer(LargeAnswer::List, &self.line)
+                    .reserve_response_memory(LargeResponseKind::List, &self.line)
                     .await?,
             ),
             // Producers wait for this call, so it does not queue behind lists. It is answered from
             // memory.
             Operation::Locate => {
-                self.line.room(ANSWERS_OWED_MAX).await;
+                self.line.wait_for_write_capacity(CONNECTION_UNSENT_MAX_BYTES).await;
                 None
             }
             _ => None,
@@ -131,7 +131,7 @@ impl Api {
             .admit(self.ctx(), &self.seat, &self.caller)
     }
 
-    /// Refuses what [`Self::enter`] will refuse, before a request's body is read.
+    /// Refuses what [`Self::acquire_call_permit`] will refuse, before a request's body is read.
     pub(crate) async fn precheck(&self, operation: Operation, name: &str) -> Result<(), WireFault> {
         if self.caller.is_denied(self.ctx(), operation, name) {
             self.authorize(operation, name).await?;
@@ -143,10 +143,10 @@ impl Api {
         // The refusal is the same whether or not the topic exists.
         if matches!(operation, Operation::Look | Operation::Locate)
             && !name.is_empty()
-            && !self.sees(name)
+            && !self.may_see_topic(name)
         {
             Box::pin(self.catch_up()).await?;
-            if !self.sees(name) {
+            if !self.may_see_topic(name) {
                 operation = Operation::Consume;
             }
         }
@@ -168,8 +168,8 @@ impl Api {
     /// Updates the metadata before a refusal, because the user or grant may just have been created
     /// through another node.
     async fn catch_up(&self) -> Result<(), WireFault> {
-        match crate::lookup::short_barrier(self.ctx()).await {
-            Err(_) if !*self.ctx().confirmed.borrow() => Err(crate::faults::starting("all users")),
+        match crate::lookup::read_barrier_with_timeout(self.ctx()).await {
+            Err(_) if !*self.ctx().confirmed.borrow() => Err(crate::faults::node_starting("all users")),
             _ => Ok(()),
         }
     }
@@ -187,14 +187,14 @@ impl Api {
 
     /// Refuses a feature that some member's release does not know.
     async fn require(&self, feature: Feature) -> Result<(), WireFault> {
-        crate::lookup::require(self.ctx(), feature, "this").await
+        crate::lookup::require_feature(self.ctx(), feature, "this").await
     }
 
     /// Proposes a command in a task of its own, so that it is audited even if the caller hangs up.
     async fn propose(&self, command: Command) -> Result<Reply, WireFault> {
         let (ctx, caller) = (self.shard().ctx.clone(), self.caller.clone());
         let what = serde_json::to_value(&command).unwrap_or_default();
-        let command = self.within_quota(command);
+        let command = self.with_partition_quota(command);
         let proposed = crate::task::run("a change", async move {
             let proposed = ctx.propose(command).await;
             let outcome = match &proposed {
@@ -219,6 +219,6 @@ impl Api {
 
     /// The index of a command that took effect, or its refusal as this caller may see it.
     fn done(&self, reply: Reply) -> Result<RaftIndex, WireFault> {
-        refusal::done(reply).map_err(|fault| self.screen_refusal(fault))
+        refusal::applied_index_or_fault(reply).map_err(|fault| self.redact_refusal(fault))
     }
 }

@@ -6,7 +6,7 @@
 use crate::context::NodeContext;
 use crate::messages::{ControlRequest, ProposeError};
 use narad_core::ids::{CopyId, MoveId, Offset, PartitionKey, WallMs};
-use narad_core::leases::Run;
+use narad_core::leases::OffsetRange;
 use narad_storage::{Compacted, Log, StorageError, layout};
 use std::path::Path;
 
@@ -41,8 +41,8 @@ impl Barrier {
     pub(crate) async fn compact(
         self,
         log: &Log,
-        offsets: Run,
-        kept: &[Run],
+        offsets: OffsetRange,
+        kept: &[OffsetRange],
     ) -> Result<Option<Compacted>, StorageError> {
         log.compact(offsets, kept).await
     }

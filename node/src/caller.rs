@@ -16,7 +16,7 @@ pub(crate) struct Caller {
     pub(crate) who: Principal,
 }
 
-pub(crate) fn refusal(
+pub(crate) fn denial_error(
     detail: &str,
     message: impl Into<String>,
     hint: impl Into<String>,
@@ -39,7 +39,7 @@ impl Caller {
     }
 
     /// Whether the caller needs no further authentication. A deleted user's certificate does not authenticate.
-    pub(crate) fn is_known(&self, ctx: &NodeContext) -> bool {
+    pub(crate) fn is_authenticated(&self, ctx: &NodeContext) -> bool {
         !self.lacks_tls(ctx) && !self.is_denied(ctx, Operation::Locate, "")
     }
 
@@ -98,7 +98,7 @@ impl Caller {
             .get_or_create(&[("reason", reason)])
             .inc();
         let what = serde_json::json!({ "operation": operation, "name": name });
-        audit::log_bounded(
+        audit::log_rate_limited(
             if enforced { "denied" } else { "would_deny" },
             &self.who,
             self.from,
@@ -106,7 +106,7 @@ impl Caller {
             reason,
         );
         if enforced {
-            Err(refusal(reason, message, hint))
+            Err(denial_error(reason, message, hint))
         } else {
             Ok(())
         }

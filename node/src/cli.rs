@@ -49,7 +49,7 @@ mod upkeep;
 pub mod user;
 pub mod work;
 
-use crate::process::memlock::Budget;
+use crate::process::memlock::MemlockBudget;
 use crate::units;
 use args::{Cli, Command};
 use clap::{CommandFactory, FromArgMatches};
@@ -68,14 +68,14 @@ pub fn run() -> ExitCode {
         Err(error) => return not_understood(&error),
     };
     match cli.command {
-        Command::Serve { args, check: true } if dev::is_wanted(&args) => {
-            check(dev::settings(*args), cli.global.json)
+        Command::Serve { args, check: true } if dev::is_dev_mode(&args) => {
+            check(dev::with_defaults(*args), cli.global.json)
         }
         Command::Serve { args, check: true } => check(*args, cli.global.json),
-        Command::Serve { args, .. } if !dev::is_wanted(&args) => serve(*args, |_| ()),
-        Command::Serve { args, .. } | Command::Dev(args) => serve(dev::settings(*args), dev::greet),
+        Command::Serve { args, .. } if !dev::is_dev_mode(&args) => serve(*args, |_| ()),
+        Command::Serve { args, .. } | Command::Dev(args) => serve(dev::with_defaults(*args), dev::print_banner),
         Command::Completions { shell, words } => finish(completions::run(shell, words), false),
-        Command::Man { dir } => finish(completions::manual(&dir), cli.global.json),
+        Command::Man { dir } => finish(completions::write_man_pages(&dir), cli.global.json),
         Command::Restore(args) => finish(restore::run(&args, cli.global.json), cli.global.json),
         Command::Verify(args) => finish(offline::verify(&args, cli.global.json), cli.global.json),
         Command::Dump(args) => finish(offline::dump(&args, cli.global.json), cli.global.json),
@@ -111,7 +111,7 @@ fn not_understood(error: &clap::Error) -> ExitCode {
     }
     let as_json = std::env::args_os().skip(1).any(|arg| arg == "--json");
     let text = error.to_string();
-    if !error.use_stderr() || (!as_json && crate::typed::without_tokens(&text) == text) {
+    if !error.use_stderr() || (!as_json && crate::user_input::redact_tokens(&text) == text) {
         error.exit();
     }
     let mut lines = text.lines().map(str::trim).filter(|line| !line.is_empty());
@@ -144,7 +144,7 @@ fn check(args: crate::config::ServeArgs, as_json: bool) -> ExitCode {
     let told = checked.and_then(|config| {
         let (node, dir) = (&config.node_id, config.data_dir.display().to_string());
         let (addr, bulk, shards) = (&config.addr, &config.bulk_addr, config.shards);
-        let mut out = output::Out::new();
+        let mut out = output::BufferedStdout::new();
         if as_json {
             out.json(&serde_json::json!({"node": node, "data_dir": dir, "addr": addr, "bulk_addr": bulk, "shards": shards}))?;
         } else {
@@ -186,15 +186,15 @@ fn on_tokio(command: impl Future<Output = CliResult>) -> CliResult {
 }
 
 /// The locked memory of a command that opens a node's files, which takes io_uring.
-fn uring() -> CliResult<Budget> {
-    Budget::for_executors(1).map_err(no_executor)
+fn uring() -> CliResult<MemlockBudget> {
+    MemlockBudget::for_executors(1).map_err(no_executor)
 }
 
 /// An executor for a command that opens a node's files.
 fn executor(name: &str) -> CliResult<glommio::LocalExecutor> {
     let memory = uring()?;
     glommio::LocalExecutorBuilder::new(glommio::Placement::Unbound)
-        .io_memory(memory.calls_bytes())
+        .io_memory(memory.call_buffer_bytes())
         .name(name)
         .make()
         .map_err(|error| no_executor(format!("{error}; {memory}")))
@@ -209,25 +209,25 @@ fn no_executor(why: impl ToString) -> CliError {
 }
 
 async fn dispatch(global: GlobalArgs, command: Command, mut interrupt: Interrupt) -> CliResult {
-    let session = interrupt.asking(Session::open(&global)).await?;
+    let session = interrupt.run_query(Session::open(&global)).await?;
     let result = match command {
         Command::Topic(command) => {
             interrupt
-                .ordering(topic::run(&session, command, &mut interrupt.clone()))
+                .run_command(topic::run(&session, command, &mut interrupt.clone()))
                 .await
         }
-        Command::User(command) => interrupt.ordering(user::run(&session, command)).await,
-        Command::Import(args) => interrupt.ordering(import::run(&session, args)).await,
-        Command::Backup(args) => interrupt.ordering(backup::run(&session, args)).await,
-        Command::Report { file } => interrupt.asking(upkeep::report(&session, &file)).await,
-        Command::Ping => interrupt.asking(upkeep::ping(&session)).await,
+        Command::User(command) => interrupt.run_command(user::run(&session, command)).await,
+        Command::Import(args) => interrupt.run_command(import::run(&session, args)).await,
+        Command::Backup(args) => interrupt.run_command(backup::run(&session, args)).await,
+        Command::Report { file } => interrupt.run_query(upkeep::report(&session, &file)).await,
+        Command::Ping => interrupt.run_query(upkeep::ping(&session)).await,
         Command::Produce(args) => produce::run(&session, args, &mut interrupt).await,
         Command::Consume(args) => consume::run(&session, args, &mut interrupt).await,
-        Command::Peek(args) => interrupt.asking(peek::run(&session, args)).await,
+        Command::Peek(args) => interrupt.run_query(peek::run(&session, args)).await,
         Command::Replay(args) => replay::run(&session, args, &mut interrupt).await,
         Command::Cluster(command) => {
             interrupt
-                .ordering(cluster::run(&session, command, &mut interrupt.clone()))
+                .run_command(cluster::run(&session, command, &mut interrupt.clone()))
                 .await
         }
         Command::Serve { .. }

@@ -35,7 +35,7 @@ pub fn wall_ms() -> WallMs {
 /// When the machine booted, as the wall clock has it now.
 #[must_use]
 pub fn boot_time() -> BootTime {
-    BootTime::of(wall_ms(), mono_ms())
+    BootTime::from_clocks(wall_ms(), mono_ms())
 }
 
 /// The wall clock for retention and due times, guarded against jumps. Every reading is checked, so an undetected jump
@@ -54,17 +54,17 @@ impl TrustedClock {
     #[must_use]
     pub fn now(&self) -> Option<WallMs> {
         let now = wall_ms();
-        self.trusted()
-            .agrees(BootTime::of(now, mono_ms()))
+        self.trusted_boot_time()
+            .is_close_to(BootTime::from_clocks(now, mono_ms()))
             .then_some(now)
     }
 
     /// The timestamp for a record: the later of the system time and the trusted time, so that a jump never shortens a
     /// delay.
     #[must_use]
-    pub fn latest(&self) -> WallMs {
-        let (now, mono, trusted) = (wall_ms(), mono_ms(), self.trusted());
-        if trusted.agrees(BootTime::of(now, mono)) {
+    pub fn record_timestamp(&self) -> WallMs {
+        let (now, mono, trusted) = (wall_ms(), mono_ms(), self.trusted_boot_time());
+        if trusted.is_close_to(BootTime::from_clocks(now, mono)) {
             now
         } else {
             now.max(WallMs(mono.0.saturating_add_signed(trusted.0)))
@@ -74,16 +74,16 @@ impl TrustedClock {
     /// Both clocks at one moment, for due times that outlive the process. After a jump, the wall time is derived from
     /// the trusted boot time.
     #[must_use]
-    pub fn believed(&self) -> (MonoMs, WallMs) {
-        let Clock { mono, wall, .. } = self.reading();
+    pub fn mono_and_trusted_wall(&self) -> (MonoMs, WallMs) {
+        let Clock { mono, wall, .. } = self.lease_clock();
         (mono, wall)
     }
 
     /// The trusted time, in the form that a lease table takes.
     #[must_use]
-    pub fn reading(&self) -> Clock {
-        let (now, mono, trusted) = (wall_ms(), mono_ms(), self.trusted());
-        let is_trusted = trusted.agrees(BootTime::of(now, mono));
+    pub fn lease_clock(&self) -> Clock {
+        let (now, mono, trusted) = (wall_ms(), mono_ms(), self.trusted_boot_time());
+        let is_trusted = trusted.is_close_to(BootTime::from_clocks(now, mono));
         let wall = match is_trusted || trusted == BootTime::UNKNOWN {
             true => now,
             false => WallMs(mono.0.saturating_add_signed(trusted.0)),
@@ -97,12 +97,12 @@ impl TrustedClock {
 
     /// The trusted boot time, which is the offset between the monotonic and the wall clock.
     #[must_use]
-    pub fn trusted(&self) -> BootTime {
+    pub fn trusted_boot_time(&self) -> BootTime {
         BootTime(self.0.load(Ordering::Relaxed))
     }
 
     /// Makes `boot` the trusted boot time.
-    pub fn trust(&self, boot: BootTime) {
+    pub fn set_trusted_boot_time(&self, boot: BootTime) {
         self.0.store(boot.0, Ordering::Relaxed);
     }
 }

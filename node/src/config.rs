@@ -23,7 +23,7 @@ use std::path::PathBuf;
 
 /// How this node becomes part of a cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Start {
+pub enum BootstrapMode {
     /// The node founds a cluster. Holds all founding members with their addresses, this node included.
     Found(Vec<(NodeId, String)>),
     /// The node joins through any of these members.
@@ -32,7 +32,7 @@ pub enum Start {
     Restart,
 }
 
-impl Start {
+impl BootstrapMode {
     /// Every address that is named.
     #[must_use]
     pub fn addresses(&self) -> Vec<&str> {
@@ -135,7 +135,7 @@ pub struct Config {
     /// `host:port` under which others reach [`Config::http`], or empty.
     pub http_addr: String,
     /// How the node becomes a member.
-    pub start: Start,
+    pub start: BootstrapMode,
     /// Whether the data directory is a restored copy, if the operator says so.
     pub restored: Option<bool>,
     /// Most topics that get their own metric series.

@@ -15,13 +15,13 @@ mod unreadable;
 use crate::clock::mono_ms;
 use crate::consumers::guard::LeaseGuard;
 use crate::consumers::hedge::first_of;
-use crate::consumers::polls::{Polls, Waiter};
-use crate::consumers::turns::{TURN_CALLS, Turns};
-use crate::consumers::unreadable::Unreadable;
-use crate::messages::{Answer, DeliverRequest, Delivered, LeaseRequest, Settle};
+use crate::consumers::polls::{Polls, PollWaiter};
+use crate::consumers::turns::{CONSUMES_PER_REMOTE_POLL, RemotePollSchedule};
+use crate::consumers::unreadable::RemoteReadErrors;
+use crate::messages::{ReplySender, DeliverRequest, DeliveredRecord, LeaseRequest, Settle};
 use crate::shard::Shard;
 use crate::shard::limits::{
-    PEER_CALL_MS, POLL_HEAD_START_MS, REMOTE_HEDGE_MS, REMOTE_NOW_MS, REMOTE_PARK_MS,
+    PEER_CALL_MS, POLL_AGE_BEFORE_RENEWAL_MS, REMOTE_HEDGE_MS, REMOTE_SHORT_POLL_TIMEOUT_MS, REMOTE_PARK_MS,
     REMOTE_POLLS_MAX,
 };
 use crate::shard::partition::read_failures::is_unreadable;
@@ -32,7 +32,7 @@ use futures::stream::{FuturesUnordered, StreamExt};
 use narad_core::ids::{NodeId, ShardIndex, TopicId};
 use narad_core::meta::{Member, MemberStatus};
 use narad_wire::error::WireFault;
-use narad_wire::rpc::deliveries_room;
+use narad_wire::rpc::deliveries_message_bytes;
 use std::cell::RefCell;
 use std::collections::BTreeSet;
 use std::rc::Rc;
@@ -45,8 +45,8 @@ use tokio::sync::oneshot;
 pub(crate) struct Router {
     pub(crate) shard: Rc<Shard>,
     polls: Rc<RemotePolls>,
-    turns: Rc<RefCell<Turns>>,
-    unreadable: Rc<RefCell<Unreadable>>,
+    turns: Rc<RefCell<RemotePollSchedule>>,
+    unreadable: Rc<RefCell<RemoteReadErrors>>,
 }
 
 impl Router {
@@ -61,16 +61,16 @@ impl Router {
 }
 
 /// Leased records, the topic incarnation they belong to, and the guard that gives them back.
-pub(crate) struct Leased {
+pub(crate) struct LeasedRecords {
     pub(crate) topic: TopicId,
-    pub(crate) records: Vec<Delivered>,
+    pub(crate) records: Vec<DeliveredRecord>,
     pub(crate) guard: LeaseGuard,
     /// The start time of the remote poll that returned these records.
     polled_at: Option<Instant>,
 }
 
-impl Leased {
-    fn guarded(shard: &Rc<Shard>, topic: TopicId, records: Vec<Delivered>) -> Self {
+impl LeasedRecords {
+    fn guarded(shard: &Rc<Shard>, topic: TopicId, records: Vec<DeliveredRecord>) -> Self {
         Self {
             topic,
             guard: LeaseGuard::new(shard, topic, &records, None),
@@ -85,13 +85,13 @@ impl Leased {
 
     /// Makes the leases last `visibility_ms` from the call that `began`. A remote poll started by an earlier call may
     /// return leases that have nearly expired, or have gone to another consumer.
-    pub(crate) async fn renewed(
+    pub(crate) async fn renew_if_stale(
         self,
         shard: &Rc<Shard>,
         began: Instant,
         visibility_ms: u32,
     ) -> Self {
-        let head_start = Duration::from_millis(POLL_HEAD_START_MS);
+        let head_start = Duration::from_millis(POLL_AGE_BEFORE_RENEWAL_MS);
         if self.polled_at.is_none_or(|at| at + head_start >= began) {
             return self;
         }
@@ -101,7 +101,7 @@ impl Leased {
         let visibility_ms = topic.lease_ms(visibility_ms);
         let leases: Vec<_> = self.records.iter().map(|one| one.lease).collect();
         let verdict = Settle::Extend { visibility_ms }.into();
-        let results = Box::pin(owners::settle_following(shard, &topic, &verdict, &leases)).await;
+        let results = Box::pin(owners::settle_at_current_owners(shard, &topic, &verdict, &leases)).await;
         match results.iter().all(Result::is_ok) {
             true => self,
             false => Self::nothing(shard, self.topic),
@@ -123,7 +123,7 @@ impl Leased {
 
     /// The bytes that these records take in an RPC answer.
     pub(crate) fn answer_bytes(&self) -> usize {
-        deliveries_room(self.records.len(), self.bytes())
+        deliveries_message_bytes(self.records.len(), self.bytes())
     }
 }
 
@@ -132,7 +132,7 @@ impl Leased {
 struct ShardConsume {
     shard: Rc<Shard>,
     topic: TopicId,
-    receiver: oneshot::Receiver<Result<Vec<Delivered>, WireFault>>,
+    receiver: oneshot::Receiver<Result<Vec<DeliveredRecord>, WireFault>>,
 }
 
 impl ShardConsume {
@@ -140,12 +140,12 @@ impl ShardConsume {
         shard: &Rc<Shard>,
         at: ShardIndex,
         topic: TopicId,
-        request: impl FnOnce(Answer<Result<Vec<Delivered>, WireFault>>) -> DeliverRequest,
+        request: impl FnOnce(ReplySender<Result<Vec<DeliveredRecord>, WireFault>>) -> DeliverRequest,
     ) -> Result<Self, WireFault> {
         let (answer, receiver) = oneshot::channel();
         match at == shard.index {
             true => task::spawn("a consume", deliver::serve(shard.clone(), request(answer))),
-            false => shard.mail(at).send(request(answer).into()).await?,
+            false => shard.shard_handle(at).send(request(answer).into()).await?,
         }
         Ok(Self {
             shard: shard.clone(),
@@ -154,9 +154,9 @@ impl ShardConsume {
         })
     }
 
-    async fn wait(mut self) -> Result<Leased, WireFault> {
+    async fn wait(mut self) -> Result<LeasedRecords, WireFault> {
         match (&mut self.receiver).await {
-            Ok(Ok(records)) => Ok(Leased::guarded(&self.shard, self.topic, records)),
+            Ok(Ok(records)) => Ok(LeasedRecords::guarded(&self.shard, self.topic, records)),
             Ok(Err(fault)) => Err(fault),
             Err(_) => Err(crate::faults::shutting_down()),
         }
@@ -168,29 +168,29 @@ impl Drop for ShardConsume {
         self.receiver.close();
         if let Ok(Ok(records)) = self.receiver.try_recv() {
             // Dropping the result gives its leases back.
-            Leased::guarded(&self.shard, self.topic, records);
+            LeasedRecords::guarded(&self.shard, self.topic, records);
         }
     }
 }
 
 /// Leases ready records from each of this node's shards in turn. The future must not be dropped, but it begins no read
 /// once `caller` has gone.
-pub(crate) async fn local_now(
+pub(crate) async fn lease_from_local_shards(
     shard: &Rc<Shard>,
     mut request: LeaseRequest,
     caller: Weak<()>,
-) -> Result<Leased, WireFault> {
+) -> Result<LeasedRecords, WireFault> {
     let (count, topic) = (shard.ctx.config.shards, request.topic);
     // Reading the current shard needs no cross-thread message, but its backlog must not starve other shards.
-    let skipped = match count > 1 && rand::random_ratio(1, TURN_CALLS) {
+    let skipped = match count > 1 && rand::random_ratio(1, CONSUMES_PER_REMOTE_POLL) {
         true => rand::random_range(1..count),
         false => 0,
     };
-    let (mut all, mut fault) = (Leased::nothing(shard, topic), None);
+    let (mut all, mut fault) = (LeasedRecords::nothing(shard, topic), None);
     for at in (0..count).map(|step| ShardIndex((shard.index.0 + skipped + step) % count)) {
         let got = if at == shard.index {
             let records = shard.lease(request, &|| caller.strong_count() == 0).await;
-            records.map(|records| Leased::guarded(shard, topic, records))
+            records.map(|records| LeasedRecords::guarded(shard, topic, records))
         } else {
             let caller = caller.clone();
             let lease = |answer| DeliverRequest::Lease {
@@ -251,7 +251,7 @@ pub(crate) struct PollKey {
 }
 
 /// One shard's polls of other nodes.
-pub(crate) type RemotePolls = Polls<PollKey, Leased>;
+pub(crate) type RemotePolls = Polls<PollKey, LeasedRecords>;
 
 fn key(member: &Member, spec: &LeaseRequest) -> PollKey {
     PollKey {
@@ -266,7 +266,7 @@ fn poll(
     member: Arc<Member>,
     spec: &LeaseRequest,
     wait_ms: u32,
-) -> Waiter<PollKey, Leased> {
+) -> PollWaiter<PollKey, LeasedRecords> {
     let began = Instant::now();
     let deadline = began + Duration::from_millis(u64::from(wait_ms));
     let (poll, completer) = router.polls.begin(key(&member, spec), deadline);
@@ -287,17 +287,17 @@ fn poll(
         .await
         {
             Ok((records, receipt)) if !records.is_empty() => {
-                completer.complete(Leased {
+                completer.complete(LeasedRecords {
                     topic: spec.topic,
                     guard: LeaseGuard::new(&shard, spec.topic, &records, receipt),
                     records,
                     polled_at: Some(began),
                 });
             }
-            Ok(_) => unreadable.borrow_mut().note(&member.id, &spec, None),
+            Ok(_) => unreadable.borrow_mut().record(&member.id, &spec, None),
             Err(error) => {
                 let fault = error.fault().filter(|fault| is_unreadable(fault));
-                unreadable.borrow_mut().note(&member.id, &spec, fault);
+                unreadable.borrow_mut().record(&member.id, &spec, fault);
                 tracing::debug!(node = %member.id, %error, "another node could not be polled");
             }
         }
@@ -306,11 +306,11 @@ fn poll(
 }
 
 /// Turns an empty answer into the error of another owner that cannot read its records.
-pub(crate) fn unless_unreadable(
+pub(crate) fn fail_if_empty_and_unreadable(
     router: &Router,
     spec: &LeaseRequest,
-    leased: Leased,
-) -> Result<Leased, WireFault> {
+    leased: LeasedRecords,
+) -> Result<LeasedRecords, WireFault> {
     let unreadable = router.unreadable.borrow();
     if !leased.records.is_empty() || unreadable.is_empty() {
         return Ok(leased);
@@ -321,25 +321,25 @@ pub(crate) fn unless_unreadable(
 }
 
 /// Polls the topic's other owners before the local shards if it is their turn, so their records are not starved.
-pub(crate) async fn remote_turn(router: &Router, spec: &LeaseRequest) -> Option<Leased> {
+pub(crate) async fn poll_remote_owners_if_due(router: &Router, spec: &LeaseRequest) -> Option<LeasedRecords> {
     if spec.partition.is_some() || !router.turns.borrow_mut().is_due(spec.topic, mono_ms) {
         return None;
     }
-    let got = Box::pin(remote_now(router, spec, true)).await;
+    let got = Box::pin(short_poll_remote_owners(router, spec, true)).await;
     if got.is_none() {
-        router.turns.borrow_mut().rest(spec.topic, mono_ms());
+        router.turns.borrow_mut().back_off(spec.topic, mono_ms());
     }
     got
 }
 
 /// Short-polls the topic's other owners. A caller that will long-poll next (`waits`) waits only briefly, and skips
 /// owners that have a standby poll. For any other caller, every owner is polled before an empty result is returned.
-pub(crate) async fn remote_now(
+pub(crate) async fn short_poll_remote_owners(
     router: &Router,
     spec: &LeaseRequest,
     waits: bool,
-) -> Option<Leased> {
-    router.turns.borrow_mut().forget(spec.topic);
+) -> Option<LeasedRecords> {
+    router.turns.borrow_mut().reset(spec.topic);
     let owners = remote_owners(&router.shard, spec);
     let mut cached = owners
         .iter()
@@ -355,17 +355,17 @@ pub(crate) async fn remote_now(
     let hedge_delay = Duration::from_millis(REMOTE_HEDGE_MS);
     let timeout = match waits {
         true => hedge_delay,
-        false => Duration::from_millis(REMOTE_NOW_MS),
+        false => Duration::from_millis(REMOTE_SHORT_POLL_TIMEOUT_MS),
     };
     first_of(polls, hedge_delay, timeout).await
 }
 
 /// Long-polls this node's shards and, unless `local_only`, the other owners, until the first records arrive.
-pub(crate) async fn parked(
+pub(crate) async fn long_poll_owners(
     router: &Router,
     spec: &LeaseRequest,
     until: Instant,
-) -> Result<Leased, WireFault> {
+) -> Result<LeasedRecords, WireFault> {
     let shard = &router.shard;
     let left = until.saturating_duration_since(Instant::now());
     let wait_ms = u64::try_from(left.as_millis()).unwrap_or(0).max(1);
@@ -389,7 +389,7 @@ pub(crate) async fn parked(
                 Err(error) => fault = Some(error),
             }
         }
-        fault.map_or_else(|| Ok(Leased::nothing(shard, spec.topic)), Err)
+        fault.map_or_else(|| Ok(LeasedRecords::nothing(shard, spec.topic)), Err)
     };
     if spec.local_only {
         return local.await;
@@ -406,7 +406,7 @@ pub(crate) async fn parked(
 /// Polls the other owners repeatedly. Polls are short and the owners are looked up each time,
 /// because partitions move. Each owner is polled again as soon as its own poll ends, independently
 /// of the others.
-async fn parked_elsewhere(router: &Router, spec: &LeaseRequest, until: Instant) -> Option<Leased> {
+async fn parked_elsewhere(router: &Router, spec: &LeaseRequest, until: Instant) -> Option<LeasedRecords> {
     let mut polls = FuturesUnordered::new();
     let mut asked = BTreeSet::new();
     loop {
@@ -457,7 +457,7 @@ async fn parked_poll(
     member: Arc<Member>,
     spec: &LeaseRequest,
     slice: Duration,
-) -> (NodeId, Option<Leased>) {
+) -> (NodeId, Option<LeasedRecords>) {
     let (id, key) = (member.id.clone(), key(&member, spec));
     // A result may have been cached since the last check.
     if let Some(got) = router.polls.take_cached(&key) {
@@ -466,7 +466,7 @@ async fn parked_poll(
     let wait_ms = u32::try_from(slice.as_millis())
         .unwrap_or(REMOTE_PARK_MS)
         .max(1);
-    let standby = router.polls.take_over(&key);
+    let standby = router.polls.adopt_standby(&key);
     let poll = standby.unwrap_or_else(|| poll(router, member, spec, wait_ms));
     let deadline = poll.deadline();
     let got = poll.await;

@@ -5,14 +5,14 @@
 
 use crate::config::Config;
 use crate::messages::{
-    Answer, ControlRequest, MoverRequest, ProposeError, Proposed, ShardRequest, UpkeepRequest,
+    ReplySender, ControlRequest, MoverRequest, ProposeError, ProposeResult, ShardRequest, UpkeepRequest,
 };
 use narad_core::ids::{
     ClusterId, MonoMs, NodeId, NodeIncarnation, PartitionKey, ShardIndex, TopicId,
 };
 use narad_core::meta::{Command, MetaState};
 use narad_core::moves::{Steer, Steering};
-use narad_core::routing::Turns;
+use narad_core::routing::PartitionRotation;
 use narad_wire::error::WireFault;
 use narad_wire::pool::{PeerPool, PoolOptions};
 use narad_wire::rpc::Endpoint;
@@ -35,11 +35,11 @@ impl From<Stopping> for WireFault {
 }
 
 /// The sending end of an executor's bounded request channel.
-pub struct Handle<R> {
+pub struct ExecutorHandle<R> {
     sender: mpsc::Sender<R>,
 }
 
-impl<R> Clone for Handle<R> {
+impl<R> Clone for ExecutorHandle<R> {
     fn clone(&self) -> Self {
         Self {
             sender: self.sender.clone(),
@@ -47,7 +47,7 @@ impl<R> Clone for Handle<R> {
     }
 }
 
-impl<R> Handle<R> {
+impl<R> ExecutorHandle<R> {
     /// Creates a handle and the executor's receiver, with room for `bound` queued requests.
     #[must_use]
     pub fn channel(bound: usize) -> (Self, mpsc::Receiver<R>) {
@@ -61,7 +61,7 @@ impl<R> Handle<R> {
     /// [`Stopping`] when the executor is gone.
     pub async fn ask<T, Q: Into<R>>(
         &self,
-        request: impl FnOnce(Answer<T>) -> Q,
+        request: impl FnOnce(ReplySender<T>) -> Q,
     ) -> Result<T, Stopping> {
         let (answer, receiver) = oneshot::channel();
         self.sender
@@ -93,11 +93,11 @@ impl<R> Handle<R> {
 /// reads the lease first and looks at [`NodeContext::meta`] after it never combines a fresh lease with an older
 /// assignment.
 #[derive(Debug, Default)]
-pub struct LeaseCell {
+pub struct MoveLeaseExpiry {
     until_ms: AtomicU64,
 }
 
-impl LeaseCell {
+impl MoveLeaseExpiry {
     /// The last moment at which the lease holds.
     #[must_use]
     pub fn until(&self) -> MonoMs {
@@ -113,9 +113,9 @@ impl LeaseCell {
 /// The moving partitions from which new records are diverted, so that their copy can catch up. Written by each
 /// partition's shard, and read by all shards when they route records.
 #[derive(Debug, Default)]
-pub struct Steered(std::sync::Mutex<BTreeMap<PartitionKey, Steering>>);
+pub struct SteeringTable(std::sync::Mutex<BTreeMap<PartitionKey, Steering>>);
 
-impl Steered {
+impl SteeringTable {
     pub(crate) fn table(&self) -> std::sync::MutexGuard<'_, BTreeMap<PartitionKey, Steering>> {
         self.0
             .lock()
@@ -123,26 +123,26 @@ impl Steered {
     }
 
     /// Which kinds of new record are currently diverted from a partition.
-    pub(crate) fn now(&self, key: PartitionKey) -> Option<Steer> {
-        self.table().get(&key)?.at(crate::clock::mono_ms())
+    pub(crate) fn current(&self, key: PartitionKey) -> Option<Steer> {
+        self.table().get(&key)?.active_at(crate::clock::mono_ms())
     }
 
     /// As `now`, for a record that any steering would divert. Also records that the partition receives such records.
-    pub(crate) fn for_steerable(&self, key: PartitionKey) -> Option<Steer> {
+    pub(crate) fn current_for_steerable_record(&self, key: PartitionKey) -> Option<Steer> {
         let mut table = self.table();
         let steering = table.entry(key).or_default();
         steering.note_steerable();
-        steering.at(crate::clock::mono_ms())
+        steering.active_at(crate::clock::mono_ms())
     }
 }
 
 /// The cluster id that is stored in the data directory.
 #[derive(Debug, Default)]
-pub struct ClusterCell {
+pub struct StoredClusterId {
     id: AtomicU64,
 }
 
-impl ClusterCell {
+impl StoredClusterId {
     /// Starts with the cluster id found in the data directory, if any.
     #[must_use]
     pub fn new(noted: Option<ClusterId>) -> Self {
@@ -178,7 +178,7 @@ pub struct NodeContext {
     /// The data directory was a restored copy at this start.
     pub restored: bool,
     /// The cluster that the data directory belongs to.
-    pub cluster: ClusterCell,
+    pub cluster: StoredClusterId,
     /// The node's validated configuration.
     pub config: Config,
     /// Certificates and password hashing.
@@ -189,48 +189,48 @@ pub struct NodeContext {
     /// for appending.
     pub confirmed: watch::Receiver<bool>,
     /// The lease from the leader that lets this node append to partitions while they move.
-    pub lease: LeaseCell,
+    pub lease: MoveLeaseExpiry,
     /// The moving partitions from which new records are diverted.
-    pub steered: Steered,
+    pub steered: SteeringTable,
     /// Each topic's rotation over its partitions for records without a key. Locked once per MiB of such records.
-    pub(crate) unkeyed_turns: std::sync::Mutex<BTreeMap<TopicId, Turns>>,
+    pub(crate) unkeyed_rotations: std::sync::Mutex<BTreeMap<TopicId, PartitionRotation>>,
     /// The wall clock for retention, checked for jumps.
     pub clock: crate::clock::TrustedClock,
-    pub(crate) full_of_delays: crate::delays::FullOfDelays,
+    pub(crate) full_of_delays: crate::delays::PartitionsAtDelayLimit,
     /// The control core.
-    pub control: Handle<ControlRequest>,
+    pub control: ExecutorHandle<ControlRequest>,
     /// The shards, by index.
-    pub shards: Vec<Handle<ShardRequest>>,
+    pub shards: Vec<ExecutorHandle<ShardRequest>>,
     /// The mover.
-    pub mover: Handle<MoverRequest>,
+    pub mover: ExecutorHandle<MoverRequest>,
     /// Copy sessions that the bulk channel serves.
     pub sessions: Arc<narad_wire::bulk::SessionTable>,
     /// Counters and histograms.
     pub metrics: crate::metrics::Metrics,
     /// The latency of client requests, and the resulting rate limits on partition copies.
-    pub pace: Arc<crate::pace::Pace>,
+    pub pace: Arc<crate::pace::SharedThrottleState>,
     /// Set shortly before shutdown. Producers are then redirected to other nodes.
     pub closing: std::sync::atomic::AtomicBool,
     /// Becomes true when connections should finish their calls and close. Each connection holds a receiver.
-    pub goodbye: watch::Sender<bool>,
+    pub close_connections: watch::Sender<bool>,
     /// Becomes true when the node is to stop.
     pub stop: watch::Receiver<bool>,
     /// Set when the node has found out that it is no member any more.
-    pub farewell: std::sync::OnceLock<Farewell>,
+    pub pending_salvage: std::sync::OnceLock<PendingSalvage>,
 }
 
 /// The salvage that a node runs after shutdown once it has been removed from the cluster.
 #[derive(Clone, Debug)]
-pub struct Farewell {
+pub struct PendingSalvage {
     /// Which records on the disk are sent to the cluster.
-    pub what: What,
+    pub scope: SalvageScope,
     /// Addresses of cluster members that can take the records.
     pub servers: Vec<String>,
 }
 
 impl NodeContext {
-    pub(crate) fn unkeyed_turns(&self) -> std::sync::MutexGuard<'_, BTreeMap<TopicId, Turns>> {
-        let locked = self.unkeyed_turns.lock();
+    pub(crate) fn unkeyed_rotations(&self) -> std::sync::MutexGuard<'_, BTreeMap<TopicId, PartitionRotation>> {
+        let locked = self.unkeyed_rotations.lock();
         locked.unwrap_or_else(std::sync::PoisonError::into_inner)
     }
 
@@ -259,17 +259,17 @@ impl NodeContext {
     }
 
     /// The metrics as text. If a shard is slow to answer, the topics keep their earlier figures.
-    pub(crate) async fn scrape(&self) -> String {
+    pub(crate) async fn render_metrics(&self) -> String {
         self.metrics
             .topics
-            .choose(&self.state(), self.config.metrics_topics);
+            .select_labelled_topics(&self.state(), self.config.metrics_topics);
         let asked = futures::future::try_join_all(
             self.shards
                 .iter()
                 .map(|shard| shard.ask(|answer| UpkeepRequest::Depths { answer })),
         );
         if let Ok(Ok(depths)) =
-            glommio::timer::timeout(Duration::from_millis(crate::limits::VIEW_CALL_MS), async {
+            glommio::timer::timeout(Duration::from_millis(crate::limits::STATUS_QUERY_TIMEOUT_MS), async {
                 Ok(asked.await)
             })
             .await
@@ -288,7 +288,7 @@ impl NodeContext {
 
     /// The handle of the shard that owns a partition on this node.
     #[must_use]
-    pub fn shard(&self, key: PartitionKey) -> &Handle<ShardRequest> {
+    pub fn shard(&self, key: PartitionKey) -> &ExecutorHandle<ShardRequest> {
         &self.shards[self.shard_of(key).0 as usize]
     }
 
@@ -296,7 +296,7 @@ impl NodeContext {
     ///
     /// # Errors
     /// [`ProposeError`]; `Unknown` means it may still be applied.
-    pub async fn propose(&self, command: Command) -> Proposed {
+    pub async fn propose(&self, command: Command) -> ProposeResult {
         self.control
             .ask(|answer| ControlRequest::Propose { command, answer })
             .await
@@ -310,7 +310,7 @@ impl NodeContext {
 
 /// Which records a salvage sends to the cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum What {
+pub enum SalvageScope {
     /// The undispatched records in the ingress WALs. A cleanly decommissioned node holds no others.
     Undispatched,
     /// The undispatched records and all unacked records of the node's partitions. The node was forgotten, so no other

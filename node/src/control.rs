@@ -5,7 +5,7 @@
 //! an unknown outcome is never reported as a failure; the decisions (who is dead, what moves where) are made in the
 //! core crate. `Core` lives on the control executor, and no borrow of it is held across an await.
 
-mod beats;
+mod heartbeat_reports;
 pub(crate) mod calls;
 mod clock_watch;
 mod controller;
@@ -30,25 +30,25 @@ pub(crate) mod views;
 pub use machine::MetaMachine;
 pub(crate) use machine::{encode, replay};
 
-use crate::context::What;
-use crate::context::{Farewell, NodeContext};
-use crate::data_dir::restored::RECOVERED;
+use crate::context::SalvageScope;
+use crate::context::{PendingSalvage, NodeContext};
+use crate::data_dir::restored::RECOVERED_MARKER_FILE;
 use crate::limits;
 use crate::messages::ControlRequest;
-use beats::{Beats, Clock};
+use heartbeat_reports::{HeartbeatReports, FailureDetector};
 use futures::FutureExt;
 use futures::future::Either;
-use heartbeat::Hearing;
+use heartbeat::LeaderContact;
 use narad_core::ids::{ClusterId, NodeId, RaftIndex, RaftTerm};
-use narad_core::meta::{Heritage, LogPoint, MetaState, Stranger};
-use narad_core::restore::Part;
+use narad_core::meta::{MetadataProvenance, LogPoint, MetaState, ProvenanceMismatch};
+use narad_core::restore::RaftParticipation;
 use narad_raft::{RaftNode, RaftOptions};
 use narad_wire::bulk::BulkServer;
 use narad_wire::error::WireFault;
 use narad_wire::pool::PeerPool;
 use narad_wire::rpc::Endpoint;
-use reach::Reach;
-use restore::Entered;
+use reach::PeerAddresses;
+use restore::StartupMembership;
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
 use std::rc::Rc;
@@ -93,7 +93,7 @@ pub enum ControlError {
     Forgotten(String),
     /// This node's decommission was completed while it ran: a clean shutdown.
     #[error("node {0} has been decommissioned and has left the cluster; it can be switched off")]
-    Left(String),
+    Decommissioned(String),
     /// The cluster knows another data directory under this id.
     #[error(
         "the cluster knows another data directory under the id {id}: {reason}. Start the node on its \
@@ -110,7 +110,7 @@ pub enum ControlError {
         "node {id} does not join this cluster: {reason}. Nothing on its disk was changed: correct --join, or \
          start with a new --node-id and an empty --data-dir"
     )]
-    Stranger {
+    WrongCluster {
         /// This node.
         id: String,
         /// The reason that the cluster gave.
@@ -217,7 +217,7 @@ pub async fn run(ctx: Arc<NodeContext>, setup: ControlSetup) -> Result<(), Contr
     let machine = Rc::new(RefCell::new(MetaMachine::new(meta)));
     let pool = ctx.peer_pool(Endpoint::Shard);
     let peers = ctx.peer_pool(Endpoint::Control);
-    let reach = Rc::<reach::Reach>::default();
+    let reach = Rc::<reach::PeerAddresses>::default();
     let transport = Rc::new(PeerTransport::new(
         ctx.clone(),
         peers.clone(),
@@ -225,21 +225,21 @@ pub async fn run(ctx: Arc<NodeContext>, setup: ControlSetup) -> Result<(), Contr
     ));
     let called = std::cell::Cell::default();
     let standing = futures::select_biased! {
-        entered = restore::enter(&ctx, &peers, &called).fuse() => match entered? {
-            Entered::Member(part, remembered) => (part, remembered),
-            Entered::Removed(why, servers) => return outcome(&ctx, Some(why), servers, true),
+        entered = restore::prepare_raft_dir(&ctx, &peers, &called).fuse() => match entered? {
+            StartupMembership::Member(part, remembered) => (part, remembered),
+            StartupMembership::Removed(why, servers) => return outcome(&ctx, Some(why), servers, true),
         },
         () = requests::refuse_all(&mut requests, &called).fuse() => return Ok(()),
         _ = stop.wait_for(|stop| *stop).fuse() => return Ok(()),
     };
     let options = RaftOptions {
-        stands: standing.0.votes(),
+        stands: standing.0.may_vote(),
         ..raft_options(&ctx)
     };
     let raft = RaftNode::start(options, machine.clone(), transport)
         .await
         .map_err(|error| ControlError::Raft(error.to_string()))?;
-    let (core, mut fatal) = Core::new(
+    let (core, mut fatal) = ControlCore::new(
         ctx,
         (raft, machine),
         (pool, peers),
@@ -266,7 +266,7 @@ pub async fn run(ctx: Arc<NodeContext>, setup: ControlSetup) -> Result<(), Contr
             Either::Right((error, _)) => error,
         }
     };
-    let (servers, has_log) = (registration::candidates(&core), core.heritage().has_log);
+    let (servers, has_log) = (registration::candidate_addresses(&core), core.heritage().has_log);
     core.raft.shutdown().await;
     outcome(&core.ctx, ended, servers, has_log)
 }
@@ -279,17 +279,17 @@ fn outcome(
     has_log: bool,
 ) -> Result<(), ControlError> {
     let what = match &ended {
-        Some(ControlError::Left(_) | ControlError::Removed(_)) => Some(What::Undispatched),
-        Some(ControlError::Forgotten(_)) => Some(What::Everything),
+        Some(ControlError::Decommissioned(_) | ControlError::Removed(_)) => Some(SalvageScope::Undispatched),
+        Some(ControlError::Forgotten(_)) => Some(SalvageScope::Everything),
         _ => None,
     };
     if let Some(what) = what {
         // This is the only place that sets the cell, so it cannot fail.
-        let _ = ctx.farewell.set(Farewell { what, servers });
+        let _ = ctx.pending_salvage.set(PendingSalvage { scope: what, servers });
     }
     match ended {
         None => Ok(()),
-        Some(left @ ControlError::Left(_)) => {
+        Some(left @ ControlError::Decommissioned(_)) => {
             tracing::info!("{left}");
             Ok(())
         }
@@ -313,12 +313,12 @@ fn raft_options(ctx: &NodeContext) -> RaftOptions {
     options.election_timeout_max_ms = timings.election_max_ms;
     options.heartbeat_ms = timings.raft_heartbeat_ms();
     options.snapshot_every = ctx.config.storage.snapshot_entries;
-    options.keep_entries = options.snapshot_every / limits::SNAPSHOT_KEEP;
+    options.keep_entries = options.snapshot_every / limits::SNAPSHOT_KEEP_DIVISOR;
     options
 }
 
 /// The control core of this node.
-struct Core {
+struct ControlCore {
     ctx: Arc<NodeContext>,
     raft: RaftNode,
     machine: Rc<RefCell<MetaMachine>>,
@@ -327,18 +327,18 @@ struct Core {
     /// Direct connections to other nodes' control cores, which bypass their shards.
     peers: PeerPool,
     /// Where members are reached, and which process speaks for each.
-    reach: Rc<Reach>,
+    reach: Rc<PeerAddresses>,
     /// The leader's failure detector for the members.
-    clock: RefCell<Clock>,
+    clock: RefCell<FailureDetector>,
     /// The members' latest heartbeat reports, while this node leads.
-    beats: RefCell<Beats>,
+    beats: RefCell<HeartbeatReports>,
     /// Whether Raft messages are accepted. Set once it is certain that this data directory is the one that the cluster
     /// knows under this id (or that there is no cluster yet).
     open: Cell<bool>,
     /// Founding members that announced their exit with an empty disk, and have reported no other disk state since.
     ended_founders: RefCell<BTreeSet<NodeId>>,
     /// How far this node takes part in Raft: wholly, except after a restore.
-    part: Cell<Part>,
+    part: Cell<RaftParticipation>,
     /// The addresses that a restored node asked for the leader.
     remembered: Vec<String>,
     /// This incarnation is registered, as far as this node knows.
@@ -350,30 +350,30 @@ struct Core {
     /// The last foreign cluster id that was logged, to avoid repeating the log line.
     foreign: Cell<Option<ClusterId>>,
     /// The cluster id is being written to the data directory.
-    noting: Cell<bool>,
+    is_saving_cluster_id: Cell<bool>,
     /// The first owned partition in the next heartbeat, when they do not all fit into one.
-    told_from: Cell<usize>,
+    next_reported_partition: Cell<usize>,
     /// When the last warning about clock skew against the leader was logged.
     skew_warned: Cell<Option<std::time::Instant>>,
     /// Whether heartbeats reach a leader.
-    hearing: Cell<Hearing>,
+    leader_contact: Cell<LeaderContact>,
     /// Limits the status requests that are forwarded to the leader at once.
     forwarded: Semaphore,
     fatal: mpsc::Sender<ControlError>,
 }
 
-impl Core {
+impl ControlCore {
     /// Creates the control core, and the receiver for its fatal error.
     fn new(
         ctx: Arc<NodeContext>,
         (raft, machine): (RaftNode, Rc<RefCell<MetaMachine>>),
         (pool, peers): (PeerPool, PeerPool),
-        reach: Rc<Reach>,
-        (part, remembered): (Part, Vec<String>),
+        reach: Rc<PeerAddresses>,
+        (part, remembered): (RaftParticipation, Vec<String>),
         confirmed: watch::Sender<bool>,
     ) -> (Rc<Self>, mpsc::Receiver<ControlError>) {
         let (fatal, received) = mpsc::channel(1);
-        let clock = RefCell::new(Clock::new(&ctx.config.timings));
+        let clock = RefCell::new(FailureDetector::new(&ctx.config.timings));
         let core = Rc::new(Self {
             ctx,
             raft,
@@ -391,11 +391,11 @@ impl Core {
             confirmed,
             replan: Rc::new(tokio::sync::Notify::new()),
             foreign: Cell::new(None),
-            noting: Cell::new(false),
-            told_from: Cell::new(0),
+            is_saving_cluster_id: Cell::new(false),
+            next_reported_partition: Cell::new(0),
             skew_warned: Cell::default(),
-            hearing: Cell::default(),
-            forwarded: Semaphore::new(limits::VIEWS_FORWARDED),
+            leader_contact: Cell::default(),
+            forwarded: Semaphore::new(limits::FORWARDED_STATUS_QUERIES_MAX),
             fatal,
         });
         (core, received)
@@ -412,14 +412,14 @@ impl Core {
     }
 
     /// Where the metadata on this disk comes from.
-    fn heritage(&self) -> Heritage {
+    fn heritage(&self) -> MetadataProvenance {
         let status = self.raft.status();
         let (term, index) = status.applied_at.unwrap_or_default();
-        Heritage {
+        MetadataProvenance {
             cluster: self.ctx.cluster(),
             has_log: status.last_log.is_some() || status.snapshot.is_some(),
             // The state is published before Raft reports it applied, so it is at least as new as `status`.
-            recovery: self.state().recovery(),
+            recovery: self.state().latest_quorum_recovery(),
             applied: LogPoint {
                 term: RaftTerm(term),
                 index: RaftIndex(index),
@@ -429,7 +429,7 @@ impl Core {
 
     /// The error for a peer that belongs to another cluster. Repeats for the same cluster are not logged.
     fn foreign(&self, cluster: Option<ClusterId>) -> Option<WireFault> {
-        let fault = crate::control::calls::foreign(&self.ctx, cluster)?;
+        let fault = crate::control::calls::wrong_cluster_error(&self.ctx, cluster)?;
         if self.foreign.replace(cluster) != cluster {
             tracing::error!("{fault}");
         }
@@ -441,11 +441,11 @@ impl Core {
         match self.ctx.cluster.get() {
             Some(noted) if noted == cluster => return,
             Some(noted) => {
-                let stranger = Stranger::OtherCluster {
+                let stranger = ProvenanceMismatch::OtherCluster {
                     theirs: noted,
                     ours: cluster,
                 };
-                self.fail(ControlError::Stranger {
+                self.fail(ControlError::WrongCluster {
                     id: self.id().to_string(),
                     reason: stranger.to_string(),
                 });
@@ -454,13 +454,13 @@ impl Core {
             None => {}
         }
         // Several tasks may learn the cluster id at once; only one writes the file.
-        if self.noting.replace(true) {
+        if self.is_saving_cluster_id.replace(true) {
             return;
         }
         let dir = self.ctx.config.data_dir.clone();
-        let noting = move || crate::data_dir::remember_cluster(&dir, cluster);
+        let noting = move || crate::data_dir::save_cluster_id(&dir, cluster);
         let noted = narad_wire::runtime::wakers::blocking(noting).await;
-        self.noting.set(false);
+        self.is_saving_cluster_id.set(false);
         match noted {
             Ok(()) => {
                 self.ctx.cluster.set(cluster);

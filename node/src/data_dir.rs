@@ -6,18 +6,18 @@
 
 pub(crate) mod contents;
 pub(crate) mod copying;
-mod lasting;
+mod persistence;
 mod ports;
 mod power;
 pub(crate) mod private;
 pub mod restored;
 
-pub(crate) use lasting::Volatile;
-pub use lasting::warn_unless_lasting;
-use power::sync_leftovers;
+pub(crate) use persistence::VolatileStorage;
+pub use persistence::warn_unless_persistent;
+use power::sync_file_system;
 
 use crate::clock::wall_ms;
-use crate::config::{Config, Start};
+use crate::config::{Config, BootstrapMode};
 use crate::limits;
 use narad_core::ids::{ClusterId, NodeId, WallMs};
 use serde::{Deserialize, Serialize};
@@ -147,7 +147,7 @@ pub struct NodeFile {
     pub cluster_name: Option<String>,
     /// In an unmodified backup: its original file totals, for detecting an incomplete copy.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub backup: Option<contents::Contents>,
+    pub backup: Option<contents::BackupTotals>,
 }
 
 /// A data directory held by this process until it is dropped.
@@ -197,7 +197,7 @@ impl DataDir {
 
     /// Whether its cluster was made by `restore --new-cluster`.
     #[must_use]
-    pub fn is_renamed(&self) -> bool {
+    pub fn is_restored_as_new_cluster(&self) -> bool {
         self.node.cluster_name.is_some()
     }
 
@@ -209,7 +209,7 @@ impl DataDir {
 
     /// Whether this process created the directory.
     #[must_use]
-    pub fn fresh(&self) -> bool {
+    pub fn is_newly_created(&self) -> bool {
         self.fresh
     }
 }
@@ -232,7 +232,7 @@ pub fn bind_ports(config: &Config) -> Result<Listeners, DataDirError> {
         bulk: bind("--bulk", config.bulk)?,
         http: match config.http {
             Some(addr) => {
-                ports::shared(addr, config.shards).map_err(|source| DataDirError::Port {
+                ports::bind_reuseport(addr, config.shards).map_err(|source| DataDirError::Port {
                     flag: "--http",
                     addr,
                     source,
@@ -260,11 +260,11 @@ pub fn open(config: &Config) -> Result<DataDir, DataDirError> {
         None => (write_node(path, config)?, true),
     };
     if !fresh {
-        sync_leftovers(&lock).map_err(io("sync", path))?;
+        sync_file_system(&lock).map_err(io("sync", path))?;
     }
     remove_leftovers(path);
-    contents::forget(path)?;
-    private::close_to_others(path);
+    contents::clear_totals(path)?;
+    private::restrict_to_owner(path);
     Ok(DataDir {
         path: path.to_path_buf(),
         node,
@@ -289,15 +289,15 @@ pub fn check(config: &Config) -> Result<(), DataDirError> {
 ///
 /// # Errors
 /// [`DataDirError`]; the directory is left as it was.
-pub fn hold(path: &Path) -> Result<DataDir, DataDirError> {
+pub fn lock_existing(path: &Path) -> Result<DataDir, DataDirError> {
     if !path.join(NODE).is_file() {
         return Err(DataDirError::NoNode {
             path: path.to_path_buf(),
         });
     }
     let lock = lock(path)?;
-    sync_leftovers(&lock).map_err(io("sync", path))?;
-    contents::forget(path)?;
+    sync_file_system(&lock).map_err(io("sync", path))?;
+    contents::clear_totals(path)?;
     Ok(DataDir {
         // The runtime opens no directory by a relative path.
         path: std::path::absolute(path).map_err(io("find", path))?,
@@ -352,8 +352,8 @@ fn inspect(path: &Path, config: &Config) -> Result<Option<NodeFile>, DataDirErro
 
 fn allowed_to_make(path: &Path, config: &Config) -> Result<(), DataDirError> {
     match config.start {
-        Start::Found(_) | Start::Join(_) => Ok(()),
-        Start::Restart => Err(DataDirError::NoCluster {
+        BootstrapMode::Found(_) | BootstrapMode::Join(_) => Ok(()),
+        BootstrapMode::Restart => Err(DataDirError::NoCluster {
             path: path.to_path_buf(),
         }),
     }
@@ -475,7 +475,7 @@ fn write_node(path: &Path, config: &Config) -> Result<NodeFile, DataDirError> {
 ///
 /// # Errors
 /// [`DataDirError`]; then nothing is noted.
-pub fn remember_cluster(path: &Path, cluster: ClusterId) -> Result<(), DataDirError> {
+pub fn save_cluster_id(path: &Path, cluster: ClusterId) -> Result<(), DataDirError> {
     let mut node = read_node_file(path)?;
     if node.cluster.is_some() {
         return Ok(());
@@ -486,11 +486,11 @@ pub fn remember_cluster(path: &Path, cluster: ClusterId) -> Result<(), DataDirEr
 
 /// Replaces `node.json` as a whole.
 fn save_node(path: &Path, node: &NodeFile) -> Result<(), DataDirError> {
-    replace(path, NODE, |_| Ok(node))
+    replace_json_file(path, NODE, |_| Ok(node))
 }
 
 /// Replaces a small JSON file of the directory as a whole, durably; `content` sees the new file.
-pub(crate) fn replace<T: Serialize>(
+pub(crate) fn replace_json_file<T: Serialize>(
     path: &Path,
     name: &str,
     content: impl FnOnce(&File) -> std::io::Result<T>,

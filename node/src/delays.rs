@@ -11,37 +11,37 @@ use std::collections::HashMap;
 use std::sync::{Mutex, MutexGuard};
 
 /// How long a partition stays marked as full, in ms. Its owner refreshes the mark more often.
-pub(crate) const NOTE_MS: u64 = 20_000;
+pub(crate) const FULL_MARK_TTL_MS: u64 = 20_000;
 
 /// Why a partition takes no more delayed records.
 #[derive(Clone, Copy, Debug)]
-pub(crate) enum Bound {
+pub(crate) enum DelayLimit {
     /// The partition holds [`DELAYED_MAX`] delayed records.
     Records,
     /// The owner has no memory for more delayed records.
     Memory,
     /// A remote owner reported the partition as full, without a reason.
-    OfOwner,
+    ReportedByOwner,
 }
 
 /// The partitions that refuse delayed records, each with the expiry time and cause of that mark.
 #[derive(Debug, Default)]
-pub(crate) struct FullOfDelays(Mutex<HashMap<PartitionKey, (MonoMs, Bound)>>);
+pub(crate) struct PartitionsAtDelayLimit(Mutex<HashMap<PartitionKey, (MonoMs, DelayLimit)>>);
 
-impl FullOfDelays {
-    fn notes(&self) -> MutexGuard<'_, HashMap<PartitionKey, (MonoMs, Bound)>> {
+impl PartitionsAtDelayLimit {
+    fn notes(&self) -> MutexGuard<'_, HashMap<PartitionKey, (MonoMs, DelayLimit)>> {
         self.0.lock().expect("a panic ends the process")
     }
 
     /// Notes the bound that a partition has reached, and returns whether it has become full.
-    pub(crate) fn note(&self, key: PartitionKey, reached: Option<Bound>) -> bool {
+    pub(crate) fn set_limit_reached(&self, key: PartitionKey, reached: Option<DelayLimit>) -> bool {
         let (now, mut notes) = (mono_ms(), self.notes());
         let Some(bound) = reached else {
             notes.remove(&key);
             return false;
         };
         notes.retain(|_, (until, _)| *until > now);
-        notes.insert(key, (now.plus_ms(NOTE_MS), bound)).is_none()
+        notes.insert(key, (now.plus_ms(FULL_MARK_TTL_MS), bound)).is_none()
     }
 
     /// The refusal of a delayed record for this partition, if it is full.
@@ -51,12 +51,12 @@ impl FullOfDelays {
             .get(&key)
             .filter(|(until, _)| *until > mono_ms())?;
         let (cause, cure) = match bound {
-            Bound::Records => (format!("{DELAYED_MAX} wait in it"), "add partitions"),
-            Bound::Memory => (
+            DelayLimit::Records => (format!("{DELAYED_MAX} wait in it"), "add partitions"),
+            DelayLimit::Memory => (
                 "its node has no memory for more".into(),
                 "raise the node's --memory",
             ),
-            Bound::OfOwner => (
+            DelayLimit::ReportedByOwner => (
                 "as many wait in it as its owner can keep".into(),
                 "send one to its owner, which names the bound",
             ),

@@ -23,7 +23,7 @@ fn signal(signal: Signal) {
 
 /// A step of a drained node's removal, as named in `NARAD_DIE_BEFORE` or `NARAD_STOP_BEFORE`.
 #[derive(Clone, Copy, Debug)]
-pub(crate) enum Removal {
+pub(crate) enum NodeRemovalStep {
     /// Leadership is about to be handed over.
     Transfer,
     /// The node is about to be taken out of Raft's membership.
@@ -33,11 +33,11 @@ pub(crate) enum Removal {
 }
 
 /// Ends or stops this process before the step is carried out, if the environment asks for it.
-pub(crate) fn before_removal(step: Removal) {
+pub(crate) fn before_removal(step: NodeRemovalStep) {
     at(Some(match step {
-        Removal::Transfer => "transfer",
-        Removal::Expel => "expel",
-        Removal::Remove => "remove",
+        NodeRemovalStep::Transfer => "transfer",
+        NodeRemovalStep::Expel => "expel",
+        NodeRemovalStep::Remove => "remove",
     }));
 }
 

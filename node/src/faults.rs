@@ -4,7 +4,7 @@
 
 pub(crate) mod refusal;
 
-pub(crate) use crate::names::shown;
+pub(crate) use crate::names::sanitized;
 use crate::names::{self, NAME_MAX_BYTES};
 use crate::units;
 use narad_core::defaults::{APPEND_RESERVE_BYTES, DISK_FULL_BYTES};
@@ -32,7 +32,7 @@ pub(crate) fn check_name(name: &str) -> Result<(), WireFault> {
 pub(crate) fn unknown_topic(name: &str) -> WireFault {
     WireFault::new(
         ErrorCode::UnknownTopic,
-        format!("there is no topic {:?}", shown(name)),
+        format!("there is no topic {:?}", sanitized(name)),
     )
     .hint("narad topic list shows the names; or create it first: narad topic create NAME")
 }
@@ -48,7 +48,7 @@ pub(crate) fn unconfirmed_topic(name: &str, why: impl std::fmt::Display) -> Wire
 }
 
 /// The node has not caught up with the metadata since its start.
-pub(crate) fn starting(unknown: &str) -> WireFault {
+pub(crate) fn node_starting(unknown: &str) -> WireFault {
     WireFault::new(
         ErrorCode::Unavailable,
         format!("this node is starting and does not know {unknown} yet"),
@@ -105,7 +105,7 @@ pub(crate) fn too_large(what: &str, size: usize, limit: usize) -> WireFault {
 }
 
 /// Refuses a size over its limit.
-pub(crate) fn bounded(what: &str, size: usize, limit: usize) -> Result<(), WireFault> {
+pub(crate) fn check_size_limit(what: &str, size: usize, limit: usize) -> Result<(), WireFault> {
     if size > limit {
         return Err(too_large(what, size, limit));
     }
@@ -113,10 +113,10 @@ pub(crate) fn bounded(what: &str, size: usize, limit: usize) -> Result<(), WireF
 }
 
 /// Parses and validates a node id from a request.
-pub(crate) fn node_id(text: &str) -> Result<NodeId, WireFault> {
+pub(crate) fn parse_node_id(text: &str) -> Result<NodeId, WireFault> {
     NodeId::parse(text).map_err(|error| {
         invalid(
-            format!("the node id {:?} {error}", shown(text)),
+            format!("the node id {:?} {error}", sanitized(text)),
             "see narad cluster members for the ids",
         )
     })
@@ -175,7 +175,7 @@ pub(crate) fn lease_lapsed(key: PartitionKey) -> WireFault {
 }
 
 /// The error for a cancel in a topic without `dedup_until_done`.
-pub(crate) fn not_until_done() -> WireFault {
+pub(crate) fn cancel_needs_dedup_until_done() -> WireFault {
     WireFault::new(
         ErrorCode::Refused,
         "jobs are cancelled only in a topic with dedup_until_done",
@@ -185,7 +185,7 @@ pub(crate) fn not_until_done() -> WireFault {
 }
 
 /// The error for an append that was written but cannot be confirmed: its outcome is unknown.
-pub(crate) fn unknown_append(key: PartitionKey) -> WireFault {
+pub(crate) fn append_outcome_unknown(key: PartitionKey) -> WireFault {
     WireFault::new(
         ErrorCode::UnknownOutcome,
         format!(
@@ -197,7 +197,7 @@ pub(crate) fn unknown_append(key: PartitionKey) -> WireFault {
 }
 
 /// Explains why a topic description has no statistics for a partition.
-pub(crate) fn why_unknown(topic: &str, partition: &PartitionView) -> String {
+pub(crate) fn why_no_statistics(topic: &str, partition: &PartitionView) -> String {
     let (index, owner) = (partition.index, &partition.owner);
     match partition.failure.as_str() {
         "" => format!("{owner}, the owner of {topic}/{index}, does not answer"),
@@ -206,7 +206,7 @@ pub(crate) fn why_unknown(topic: &str, partition: &PartitionView) -> String {
 }
 
 /// The log is being opened.
-pub(crate) fn opening(key: PartitionKey) -> WireFault {
+pub(crate) fn log_opening(key: PartitionKey) -> WireFault {
     WireFault::new(
         ErrorCode::Unavailable,
         format!(
@@ -219,7 +219,7 @@ pub(crate) fn opening(key: PartitionKey) -> WireFault {
 }
 
 /// Raft says that there was a log, the disk says that there is none.
-pub(crate) fn missing(copy: CopyId) -> WireFault {
+pub(crate) fn log_missing(copy: CopyId) -> WireFault {
     WireFault::new(
         ErrorCode::Closed,
         format!("the log of partition {} is missing from this node's data directory", names::partition(copy.key)),
@@ -228,7 +228,7 @@ pub(crate) fn missing(copy: CopyId) -> WireFault {
 }
 
 /// The partition's local copy predates the move that made this node its owner.
-pub(crate) fn without_tail(copy: CopyId) -> WireFault {
+pub(crate) fn outdated_copy(copy: CopyId) -> WireFault {
     WireFault::new(ErrorCode::Closed, format!("the log of partition {} is from before the end of its move to this node", names::partition(copy.key)))
     .hint("the old owner keeps the whole log; restore a later copy of this node (handbook: Restoring)")
 }
@@ -288,8 +288,8 @@ pub(crate) fn full_disk(data_dir: &Path) -> Option<String> {
     (free_bytes < DISK_FULL_BYTES).then(|| {
         format!(
             "the disk is full, so records that need new space are refused: {} are free, and the node keeps {} in reserve",
-            units::size(free_bytes),
-            units::size(APPEND_RESERVE_BYTES)
+            units::format_size(free_bytes),
+            units::format_size(APPEND_RESERVE_BYTES)
         )
     })
 }
@@ -328,7 +328,7 @@ pub(crate) fn wal_failed(error: &AppendError, data_dir: &Path) -> WireFault {
 }
 
 /// The node is draining, and no longer accepts records that it would have to dispatch to other nodes.
-pub(crate) fn leaving(other: Option<&Member>) -> WireFault {
+pub(crate) fn node_draining(other: Option<&Member>) -> WireFault {
     let fault = WireFault::new(
         ErrorCode::Unavailable,
         "this node is being drained off and takes no records any more",
@@ -343,7 +343,7 @@ pub(crate) fn leaving(other: Option<&Member>) -> WireFault {
 }
 
 /// Records were forwarded to another node, which did not respond, so their outcome is unknown.
-pub(crate) fn unknown_forward(addr: &str, error: &WireError) -> WireFault {
+pub(crate) fn forward_outcome_unknown(addr: &str, error: &WireError) -> WireFault {
     WireFault::new(
         ErrorCode::UnknownOutcome,
         format!("the records went on to {addr}, which gave no answer: {error}"),
@@ -405,17 +405,17 @@ pub(crate) fn internal(what: &str, error: impl std::fmt::Display) -> WireFault {
 /// The error for a partition missing from the local metadata. If the topic exists, the partition was just added.
 pub(crate) fn unassigned(state: &MetaState, key: PartitionKey) -> WireFault {
     if state.topics.contains_key(&key.topic) {
-        opening(key)
+        log_opening(key)
     } else {
         topic_gone(key)
     }
 }
 
 /// Refuses `what` while some member's release does not know its feature, and names those members.
-pub(crate) fn require(state: &MetaState, feature: Feature, what: &str) -> Result<(), WireFault> {
+pub(crate) fn require_feature(state: &MetaState, feature: Feature, what: &str) -> Result<(), WireFault> {
     /// Members that the message names.
     const NAMED_MAX: usize = 20;
-    let old = state.holding_back(feature);
+    let old = state.members_lacking_feature(feature);
     let mut old = old.map(|member| format!("{} ({})", member.id, member.version));
     let mut named = old.by_ref().take(NAMED_MAX).collect::<Vec<_>>().join(", ");
     if named.is_empty() {

@@ -42,48 +42,48 @@ pub const RETRY_MAX_MS: u64 = 500;
 /// unknown, in ms.
 pub const APPLY_WAIT_MS: u64 = 10_000;
 /// How long a stopping node waits for its Raft leadership to be transferred, in ms.
-pub const HAND_OVER_MS: u64 = 3_000;
+pub const LEADERSHIP_TRANSFER_MS: u64 = 3_000;
 /// How long a stopping node turns producers away, in ms: a busy client calls within that time and goes elsewhere.
-pub const CLOSING_MS: u64 = 250;
+pub const SHUTDOWN_REDIRECT_MS: u64 = 250;
 /// How long a stopping node waits for the calls that had begun, in ms: first for produce calls, then for all others.
-pub const CLOSING_MAX_MS: u64 = 5_000;
+pub const SHUTDOWN_CALL_WAIT_MS: u64 = 5_000;
 /// Interval of readiness checks during startup, in ms.
 pub const READY_POLL_MS: u64 = 50;
 /// Heartbeats of this node that may wait for their answers at once: one slow answer must not
 /// delay the next beat, and more than a few mean that there is no leader.
-pub const BEATS_IN_FLIGHT: usize = 4;
+pub const HEARTBEATS_IN_FLIGHT: usize = 4;
 /// How often between two heartbeats a draining node checks whether it is empty. A check may read every assignment.
-pub const DRAINED_LOOKS_PER_BEAT: u32 = 10;
+pub const DRAIN_CHECKS_PER_HEARTBEAT: u32 = 10;
 /// Raft messages of peers that are worked on at once; each peer sends a few at a time.
 pub const RAFT_IN_FLIGHT: usize = 512;
 /// Timeout of a status query to the leader or this node, in ms. After it, the local state is shown.
-pub const VIEW_CALL_MS: u64 = 2_000;
+pub const STATUS_QUERY_TIMEOUT_MS: u64 = 2_000;
 /// How long a leader waits for a majority to confirm it before it shows a view as unconfirmed, in ms.
-pub const VIEW_CONFIRM_MS: u64 = 1_000;
+pub const STATUS_QUORUM_TIMEOUT_MS: u64 = 1_000;
 /// Most concurrent status queries forwarded to the leader.
-pub const VIEWS_FORWARDED: usize = 16;
+pub const FORWARDED_STATUS_QUERIES_MAX: usize = 16;
 /// Entries that a learner may be behind when it is promoted.
 pub const PROMOTE_LAG_MAX: u64 = 256;
 /// Polling rounds between log lines that name the founding members which startup still waits for.
-pub const FOUNDING_TELL_EVERY: u32 = 20;
+pub const BOOTSTRAP_LOG_EVERY_ROUNDS: u32 = 20;
 /// Polls of the founding members that must agree, half a second apart, before a founder with an empty disk exits
 /// because the cluster cannot have a leader: while a cluster is being founded the answers of one round may be of
 /// different moments.
-pub const FOUNDING_LOST_ROUNDS: u32 = 4;
+pub const BOOTSTRAP_NO_QUORUM_ROUNDS: u32 = 4;
 /// How long a join waits until a node is reached, in ms: a dead address must not hold up the others.
-pub const JOIN_REACH_MS: u64 = 1_500;
+pub const JOIN_CONNECT_TIMEOUT_MS: u64 = 1_500;
 /// How long the answer to a join is waited for, in ms: a barrier, a proposal and a change of Raft's
 /// membership. It may be asked for again.
 pub const JOIN_CALL_MS: u64 = 5_000;
 /// Most redirects that one join attempt follows.
 pub const JOIN_HOPS: usize = 4;
 /// Most partition sizes reported in one heartbeat. Later heartbeats report the others in turn.
-pub const BEAT_PARTITIONS_MAX: usize = 10_000;
+pub const HEARTBEAT_PARTITIONS_MAX: usize = 10_000;
 /// How long the leader avoids a target that lacked space for a partition despite its disk report: long enough for
 /// other copies to end and retention to run, short enough that no manual move is needed.
-pub const NO_ROOM_MS: u64 = 300_000;
+pub const FULL_TARGET_BACKOFF_MS: u64 = 300_000;
 /// Most (partition, target) pairs that the leader remembers as lacking space. The oldest are evicted first.
-pub const NO_ROOM_MAX: usize = 1_024;
+pub const FULL_TARGETS_MAX: usize = 1_024;
 /// Default for the topics with metrics of their own: seven series each, on every node.
 pub const METRICS_TOPICS: usize = 100;
 /// Most moves listed in a rebalance plan.
@@ -94,9 +94,9 @@ pub const SUMMARY_PARTITIONS: usize = 10_000;
 /// Commands that one pass of the controller proposes at once.
 pub const CONTROLLER_BATCH: usize = 64;
 /// Pause after a planning pass that found no move, as a multiple of the pass's duration.
-pub const PLAN_REST: u32 = 9;
+pub const PLANNER_PAUSE_FACTOR: u32 = 9;
 /// Longest pause between planning passes. A drain command may have to wait this long.
-pub const PLAN_REST_MAX: std::time::Duration = std::time::Duration::from_millis(250);
+pub const PLANNER_PAUSE_MAX: std::time::Duration = std::time::Duration::from_millis(250);
 
 /// How long one batch of a salvage is offered to the cluster before the rest is left on the disk, in
 /// ms: longer than an election and a move of leadership.
@@ -117,11 +117,11 @@ pub const SNAPSHOT_ENTRIES: u64 = 4_096;
 /// after it.
 pub const SNAPSHOT_ENTRIES_RANGE: (u64, u64) = (32, 1 << 20);
 /// A snapshot keeps 1/N of the entries between snapshots in the Raft log, for peers that lag a little.
-pub const SNAPSHOT_KEEP: u64 = 4;
+pub const SNAPSHOT_KEEP_DIVISOR: u64 = 4;
 
 const _: () = {
     assert!(RETRY_MIN_MS < RETRY_MAX_MS && RETRY_MAX_MS < PROPOSE_RETRY_MS);
-    assert!(VIEW_CONFIRM_MS < VIEW_CALL_MS);
+    assert!(STATUS_QUORUM_TIMEOUT_MS < STATUS_QUERY_TIMEOUT_MS);
     assert!(PROPOSE_RETRY_MS > narad_core::defaults::ELECTION_MAX_MS * 3);
     assert!(BARRIER_RETRY_MS > narad_core::defaults::ELECTION_MAX_MS * 3);
     assert!(CONTROL_QUEUE >= 64 && SHARD_QUEUE >= 64);

@@ -24,7 +24,7 @@ const WAIT: Duration = Duration::from_millis(LOOKUP_WAIT_MS);
 pub(crate) fn topic_name(name: &str) -> Result<TopicName, WireFault> {
     TopicName::parse(name).map_err(|error| {
         faults::invalid(
-            format!("the topic name {:?} {error}", faults::shown(name)),
+            format!("the topic name {:?} {error}", faults::sanitized(name)),
             "choose another name",
         )
     })
@@ -45,7 +45,7 @@ pub(crate) async fn lookup(ctx: &NodeContext, name: &str) -> Result<Arc<Topic>, 
     match topic_of(&ctx.state(), name) {
         Ok(topic) => Ok(topic),
         Err(_) => {
-            short_barrier(ctx)
+            read_barrier_with_timeout(ctx)
                 .await
                 .map_err(|why| faults::unconfirmed_topic(name, why))?;
             topic_of(&ctx.state(), name)
@@ -54,7 +54,7 @@ pub(crate) async fn lookup(ctx: &NodeContext, name: &str) -> Result<Arc<Topic>, 
 }
 
 /// A read barrier with a timeout shorter than a client's.
-pub(crate) async fn short_barrier(ctx: &NodeContext) -> Result<Barrier, String> {
+pub(crate) async fn read_barrier_with_timeout(ctx: &NodeContext) -> Result<Barrier, String> {
     match select(pin!(ctx.barrier()), pin!(sleep(WAIT))).await {
         Either::Left((confirmed, _)) => confirmed.map_err(|error| error.to_string()),
         Either::Right(_) => Err(format!("no answer within {LOOKUP_WAIT_MS} ms")),
@@ -63,7 +63,7 @@ pub(crate) async fn short_barrier(ctx: &NodeContext) -> Result<Barrier, String> 
 
 /// Runs the read barrier that is required before an operator's command deletes records of a topic.
 pub(crate) async fn barrier_to_delete(ctx: &NodeContext) -> Result<Barrier, WireFault> {
-    short_barrier(ctx).await.map_err(|why| {
+    read_barrier_with_timeout(ctx).await.map_err(|why| {
         let message = format!(
             "nothing is deleted, because no leader confirms which children need the records: {why}"
         );
@@ -74,24 +74,24 @@ pub(crate) async fn barrier_to_delete(ctx: &NodeContext) -> Result<Barrier, Wire
 
 /// Refuses a feature that some member's release does not know. A node that has just started may not have heard of an
 /// upgrade yet, so only confirmed metadata refuses for good.
-pub(crate) async fn require(
+pub(crate) async fn require_feature(
     ctx: &NodeContext,
     feature: Feature,
     what: &str,
 ) -> Result<(), WireFault> {
-    let Err(refusal) = faults::require(&ctx.state(), feature, what) else {
+    let Err(refusal) = faults::require_feature(&ctx.state(), feature, what) else {
         return Ok(());
     };
-    short_barrier(ctx).await.map_err(|why| {
+    read_barrier_with_timeout(ctx).await.map_err(|why| {
         let message = format!("{}, unless this node is behind: {why}", refusal.message);
         WireFault::new(ErrorCode::Unavailable, message)
             .hint("try again; narad cluster members shows who is away")
     })?;
-    faults::require(&ctx.state(), feature, what)
+    faults::require_feature(&ctx.state(), feature, what)
 }
 
 /// As [`lookup`], for a call that may name a partition: one that is not known here may have been added through another node.
-pub(crate) async fn lookup_for(
+pub(crate) async fn lookup_with_partition(
     ctx: &NodeContext,
     name: &str,
     partition: Option<PartitionIndex>,
@@ -100,7 +100,7 @@ pub(crate) async fn lookup_for(
     if partition.is_none_or(|index| (index.0 as usize) < topic.partitions.len()) {
         return Ok(topic);
     }
-    short_barrier(ctx).await.map_err(|why| {
+    read_barrier_with_timeout(ctx).await.map_err(|why| {
         let known = topic.partitions.len();
         let message = format!("{name} has {known} partitions here, and no leader confirms that it has not grown: {why}");
         WireFault::new(ErrorCode::Unavailable, message).hint("try again shortly, or at another node")

@@ -6,14 +6,14 @@
 //! for, or if its user is deleted.
 
 use crate::context::NodeContext;
-use crate::turns::{Credit, UserTurns};
+use crate::fair_scheduling::{Credit, UserScheduler};
 use crate::{caller::Caller, faults};
 use glommio::timer::sleep;
 use narad_core::access::{Operation, Principal};
-use narad_core::budget::{CONNECTION_BYTES, Shares};
+use narad_core::budget::{CONNECTION_BYTES, MemoryShares};
 use narad_storage::memory::return_freed;
 use narad_wire::error::WireFault;
-use narad_wire::rpc::{Account, Charge, Line, Pool, Share};
+use narad_wire::rpc::{MemoryAccount, MemoryReservation, ConnectionState, Pool, MemoryShare};
 use std::cell::{Cell, OnceCell, RefCell};
 use std::collections::HashMap;
 use std::net::SocketAddr;
@@ -42,11 +42,11 @@ const DELETED_GRACE: Duration = Duration::from_secs(10);
 
 /// One connection's entry in its shard's memory accounting.
 #[derive(Default)]
-pub(crate) struct Seat {
-    pub(crate) line: Line,
+pub(crate) struct ConnectionSlot {
+    pub(crate) line: ConnectionState,
     pub(crate) credit: Rc<Credit>,
     /// The caller's identity, address and memory charge, once the connection is admitted.
-    admitted: RefCell<Option<(Principal, SocketAddr, Charge)>>,
+    admitted: RefCell<Option<(Principal, SocketAddr, MemoryReservation)>>,
     /// Bytes that the connection had transferred at the last stall check, if it held memory then.
     progress_bytes: Cell<Option<u64>>,
     /// Notified when the connection is to be closed.
@@ -54,31 +54,31 @@ pub(crate) struct Seat {
 }
 
 /// The memory account and scheduling state that a user's open connections share.
-type User = (Weak<Account>, Rc<UserTurns>);
+type User = (Weak<MemoryAccount>, Rc<UserScheduler>);
 
 /// One shard's memory budget, and the users and connections charged to it.
-pub(crate) struct Memory {
+pub(crate) struct ShardMemory {
     pool: Rc<Pool>,
     users: RefCell<HashMap<String, User>>,
-    seats: RefCell<Vec<Weak<Seat>>>,
+    seats: RefCell<Vec<Weak<ConnectionSlot>>>,
     /// What this shard has added to the gauges: the shares of the pool, and the caches.
-    published: [Cell<u64>; Share::ALL.len() + 1],
+    published: [Cell<u64>; MemoryShare::ALL.len() + 1],
 }
 
 thread_local! {
-    static MEMORY: OnceCell<Rc<Memory>> = const { OnceCell::new() };
+    static MEMORY: OnceCell<Rc<ShardMemory>> = const { OnceCell::new() };
 }
 
-impl Memory {
+impl ShardMemory {
     /// The memory of the calling shard. Its first use sets it up.
-    pub(crate) fn here(ctx: &Arc<NodeContext>) -> Rc<Self> {
+    pub(crate) fn for_current_shard(ctx: &Arc<NodeContext>) -> Rc<Self> {
         MEMORY.with(|memory| memory.get_or_init(|| Self::start(ctx)).clone())
     }
 
     fn start(ctx: &Arc<NodeContext>) -> Rc<Self> {
         let config = &ctx.config;
-        let mut shares = Shares::of(config.memory_bytes, config.shards);
-        let descriptors = crate::process::files::allowed() / 4 * 3 / u64::from(config.shards);
+        let mut shares = MemoryShares::from_budget(config.memory_bytes, config.shards);
+        let descriptors = crate::process::files::open_file_limit() / 4 * 3 / u64::from(config.shards);
         shares.connections = shares.connections.min(descriptors * CONNECTION_BYTES);
         narad_storage::limit_caches(shares.caches);
         let memory = Rc::new(Self {
@@ -91,7 +91,7 @@ impl Memory {
         if metrics.budget_bytes.set(config.memory_bytes as i64) == 0 {
             crate::process::memory::check(config.memory_bytes);
         }
-        let of_pool = Share::ALL.map(|(share, name)| (name, memory.pool.limit(share)));
+        let of_pool = MemoryShare::ALL.map(|(share, name)| (name, memory.pool.limit(share)));
         let each = of_pool.into_iter().chain([("caches", shares.caches)]);
         let all = each.map(|(name, bytes)| (name, bytes * u64::from(config.shards)));
         for (name, bytes) in all.chain([("delivery", shares.delivery)]) {
@@ -115,8 +115,8 @@ impl Memory {
     }
 
     /// Registers a new connection.
-    pub(crate) fn seat(&self) -> Rc<Seat> {
-        let (seat, mut seats) = (Rc::<Seat>::default(), self.seats.borrow_mut());
+    pub(crate) fn register_connection(&self) -> Rc<ConnectionSlot> {
+        let (seat, mut seats) = (Rc::<ConnectionSlot>::default(), self.seats.borrow_mut());
         if seats.len() == seats.capacity() {
             seats.retain(|seat| seat.strong_count() > 0);
             let len = seats.len();
@@ -126,7 +126,7 @@ impl Memory {
         seat
     }
 
-    fn seats(&self) -> Vec<Rc<Seat>> {
+    fn seats(&self) -> Vec<Rc<ConnectionSlot>> {
         self.seats
             .borrow()
             .iter()
@@ -136,15 +136,15 @@ impl Memory {
 
     /// A user's connections share an account. Any other connection has its own, so that a node's
     /// moves do not wait for the calls that it forwards.
-    fn account_of(&self, who: &Principal) -> (Rc<Account>, Rc<UserTurns>) {
+    fn account_of(&self, who: &Principal) -> (Rc<MemoryAccount>, Rc<UserScheduler>) {
         let mut users = self.users.borrow_mut();
         if let Some((account, turns)) = who.user().and_then(|name| users.get(name))
             && let Some(account) = account.upgrade()
         {
             return (account, turns.clone());
         }
-        let account = Account::new(&self.pool);
-        let turns = UserTurns::new(matches!(who, Principal::Node(_)));
+        let account = MemoryAccount::new(&self.pool);
+        let turns = UserScheduler::new(matches!(who, Principal::Node(_)));
         if let Some(name) = who.user() {
             users.retain(|_, (account, _)| account.strong_count() > 0);
             users.insert(name.to_owned(), (Rc::downgrade(&account), turns.clone()));
@@ -159,7 +159,7 @@ impl Memory {
     pub(crate) fn admit(
         &self,
         ctx: &NodeContext,
-        seat: &Seat,
+        seat: &ConnectionSlot,
         caller: &Caller,
     ) -> Result<(), WireFault> {
         let (account, turns) = self.account_of(&caller.who);
@@ -168,26 +168,26 @@ impl Memory {
             .authorize(&caller.who, Operation::Order, "")
             .is_ok();
         account.is_privileged.set(is_operator);
-        if !account.admits(Share::Connections, CONNECTION_BYTES) {
-            account.note_shortage(Share::Connections);
+        if !account.admits(MemoryShare::Connections, CONNECTION_BYTES) {
+            account.note_shortage(MemoryShare::Connections);
             return Err(
                 faults::busy("the caller's share of this node's connections")
                     .hint("use fewer connections"),
             );
         }
-        let charge = account.charge(Share::Connections, CONNECTION_BYTES);
+        let charge = account.charge(MemoryShare::Connections, CONNECTION_BYTES);
         seat.admitted
             .replace(Some((caller.who.clone(), caller.from, charge)));
         seat.line.charge_to(account);
-        seat.credit.draw_on(turns);
-        seat.line.allow(None);
+        seat.credit.assign_user(turns);
+        seat.line.set_unauthenticated_byte_limit(None);
         Ok(())
     }
 
     /// Brings this shard's part of the gauges up to date.
-    pub(crate) fn publish(&self, ctx: &NodeContext) {
+    pub(crate) fn publish_metrics(&self, ctx: &NodeContext) {
         let gauges = &ctx.metrics.memory;
-        let of_pool = Share::ALL.map(|(share, name)| (name, self.pool.used(share)));
+        let of_pool = MemoryShare::ALL.map(|(share, name)| (name, self.pool.used(share)));
         let all = of_pool
             .into_iter()
             .chain([("caches", narad_storage::cached_bytes())]);
@@ -218,7 +218,7 @@ impl Memory {
 
     /// Wakes waiters, reports shortages, and closes connections that keep others waiting.
     async fn keep(self: Rc<Self>, ctx: Arc<NodeContext>) {
-        let (mut looked_at, mut logged_at) = (None::<Instant>, [None::<Instant>; Share::ALL.len()]);
+        let (mut looked_at, mut logged_at) = (None::<Instant>, [None::<Instant>; MemoryShare::ALL.len()]);
         let mut trimmed_at = Instant::now();
         loop {
             self.pool.short.notified().await;
@@ -227,7 +227,7 @@ impl Memory {
                 trimmed_at = Instant::now();
             }
             sleep(RETRY + RETRY_PER_WAITER * self.pool.waiters.take()).await;
-            for (share, name) in Share::ALL {
+            for (share, name) in MemoryShare::ALL {
                 let count = self.pool.take_shortages(share);
                 ctx.metrics
                     .memory
@@ -253,10 +253,10 @@ impl Memory {
         }
     }
 
-    fn log_shortage(&self, share: Share, name: &str) {
-        let held = |seat: &Rc<Seat>| seat.line.account().map_or(0, |account| account.held(share));
+    fn log_shortage(&self, share: MemoryShare, name: &str) {
+        let held = |seat: &Rc<ConnectionSlot>| seat.line.account().map_or(0, |account| account.held(share));
         let largest = self.seats().into_iter().max_by_key(held);
-        let holder = largest.as_deref().map(Seat::describe);
+        let holder = largest.as_deref().map(ConnectionSlot::describe);
         let (used_bytes, limit_bytes) = (self.pool.used(share), self.pool.limit(share));
         tracing::warn!(
             share = name,
@@ -269,7 +269,7 @@ impl Memory {
 
     /// Closes stalled connections, largest first, until their share is half empty.
     fn close_stalled(&self, ctx: &NodeContext, was_watched: bool) {
-        const HELD: [Share; 2] = [Share::Requests, Share::Answers];
+        const HELD: [MemoryShare; 2] = [MemoryShare::Requests, MemoryShare::Answers];
         let mut stalled = self.seats();
         stalled.retain(|seat| {
             let holds = !seat.credit.is_waiting()
@@ -320,7 +320,7 @@ impl Memory {
                 return;
             }
             let mut ended = self.seats();
-            let has_ended = |seat: &Rc<Seat>| {
+            let has_ended = |seat: &Rc<ConnectionSlot>| {
                 let admitted = seat.admitted.borrow();
                 admitted.as_ref().is_some_and(|(who, ..)| {
                     who.user().is_some() && ctx.state().authorize(who, Operation::Look, "").is_err()
@@ -347,7 +347,7 @@ fn is_near_budget(ctx: &NodeContext) -> bool {
     crate::process::memory::resident_bytes() > Some(ctx.config.memory_bytes / 4 * 3)
 }
 
-impl Seat {
+impl ConnectionSlot {
     pub(crate) fn is_admitted(&self) -> bool {
         self.admitted.borrow().is_some()
     }

@@ -5,25 +5,25 @@
 //! has begun.
 
 use narad_core::ids::{ClusterId, NodeId, NodeIncarnation, PartitionKey, RaftIndex, RaftTerm};
-use narad_core::meta::{Command, Heritage, Reply};
+use narad_core::meta::{Command, MetadataProvenance, Reply};
 use narad_wire::error::{ErrorCode, WireFault};
 use std::os::fd::OwnedFd;
 use std::sync::Arc;
 use tokio::sync::oneshot;
 
-pub mod orders;
+pub mod commands;
 mod requests;
 mod shard;
 
 pub use requests::{DeliverRequest, MoveRequest, ProduceRequest, ShardRequest, UpkeepRequest};
 pub use shard::{
-    AppendFailure, Appended, BackupHold, CaptureView, Delivered, Figures, Files, LeaseRef,
-    LeaseRequest, LocalCopies, PartitionStat, Rechecked, ReplayBatch, ReplayRange, Sequenced,
-    SessionView, Settle, ShardSummary, Verdict,
+    AppendFailure, AppendedOffsets, BackupHold, FreezeSnapshot, DeliveredRecord, PartitionCounters, SegmentFileList, LeaseRef,
+    LeaseRequest, LocalCopies, PartitionStat, SegmentDamageReport, ReplayBatch, ReplayRange, SequencedBatch,
+    CopySessionInfo, Settle, ShardSummary, SettleAction,
 };
 
 /// The channel for a request's response.
-pub type Answer<T> = oneshot::Sender<T>;
+pub type ReplySender<T> = oneshot::Sender<T>;
 
 /// Why a Raft proposal failed, or has an unknown outcome.
 #[derive(Clone, Debug, thiserror::Error)]
@@ -49,11 +49,11 @@ pub enum ProposeError {
 }
 
 /// The result of a proposal: the applied command's log index and its reply.
-pub type Proposed = Result<(RaftIndex, Reply), ProposeError>;
+pub type ProposeResult = Result<(RaftIndex, Reply), ProposeError>;
 
 /// A node's heartbeat to the leader.
 #[derive(Clone, Debug)]
-pub struct Beat {
+pub struct NodeHeartbeat {
     /// Sender.
     pub node: NodeId,
     /// Identifies the current run of the sender's process.
@@ -80,7 +80,7 @@ pub struct Beat {
 
 /// The leader's answer to a heartbeat.
 #[derive(Clone, Copy, Debug)]
-pub struct BeatAnswer {
+pub struct HeartbeatResponse {
     /// Commit index at the leader; the lease counts once it is applied at the sender (R10).
     pub commit: RaftIndex,
     /// Duration of the move lease, counted from when the heartbeat was sent, in ms; 0 renews nothing (R11).
@@ -115,7 +115,7 @@ pub struct JoinRequest {
     /// The node was started as a founder on an empty disk; a cluster that it did not found refuses it.
     pub founder: bool,
     /// The cluster and log history that the node's stored metadata belongs to.
-    pub heritage: Heritage,
+    pub heritage: MetadataProvenance,
 }
 
 /// A request to the control core. Views (members, plan, decommission checks) are structs of the wire crate's client,
@@ -124,7 +124,7 @@ pub enum ControlRequest {
     /// A Raft message of a peer.
     Raft {
         /// The peer that sent the message.
-        sender: Arc<Sender>,
+        sender: Arc<PeerIdentity>,
         /// Kind, as the Raft layer numbers them.
         kind: u16,
         /// Body.
@@ -132,7 +132,7 @@ pub enum ControlRequest {
         /// The sender's cluster, if it knows.
         cluster: Option<ClusterId>,
         /// Answer body.
-        answer: Answer<Result<Vec<u8>, WireFault>>,
+        answer: ReplySender<Result<Vec<u8>, WireFault>>,
     },
     /// A connection of a peer that is for the control core, accepted by a shard.
     Connection {
@@ -145,80 +145,80 @@ pub enum ControlRequest {
         /// The command.
         command: Command,
         /// The response channel.
-        answer: Answer<Proposed>,
+        answer: ReplySender<ProposeResult>,
     },
     /// A command that a peer forwards; answered with NotLeader when this node does not lead.
     ProposeHere {
         /// The command.
         command: Command,
         /// The response channel.
-        answer: Answer<Proposed>,
+        answer: ReplySender<ProposeResult>,
     },
     /// A barrier through the leader; when answered, everything committed before is applied here.
     Barrier {
         /// The log index that the barrier waited for.
-        answer: Answer<Result<RaftIndex, ProposeError>>,
+        answer: ReplySender<Result<RaftIndex, ProposeError>>,
     },
     /// A peer asks the leader for the read index, for its read barrier.
     ReadIndexHere {
         /// The read index.
-        answer: Answer<Result<RaftIndex, ProposeError>>,
+        answer: ReplySender<Result<RaftIndex, ProposeError>>,
     },
     /// A peer's heartbeat, at the leader.
     Beat {
         /// The heartbeat.
-        beat: Beat,
+        beat: NodeHeartbeat,
         /// The peer that sent the heartbeat.
-        sender: Arc<Sender>,
+        sender: Arc<PeerIdentity>,
         /// The response channel.
-        answer: Answer<Result<BeatAnswer, ProposeError>>,
+        answer: ReplySender<Result<HeartbeatResponse, ProposeError>>,
     },
     /// A process registers or joins, at the leader.
     Join {
         /// The node's identity and addresses.
         request: JoinRequest,
         /// Log index of the registration.
-        answer: Answer<Result<RaftIndex, WireFault>>,
+        answer: ReplySender<Result<RaftIndex, WireFault>>,
     },
     /// List the members with their roles, partition counts and removal blockers.
     Members {
         /// The response channel.
-        answer: Answer<Result<narad_wire::client::MembersView, WireFault>>,
+        answer: ReplySender<Result<narad_wire::client::MembersView, WireFault>>,
     },
     /// Show the moves that the planner would start now, and what blocks others.
     Plan {
         /// As if this node were draining.
         draining: Option<NodeId>,
         /// The response channel.
-        answer: Answer<Result<narad_wire::client::PlanView, WireFault>>,
+        answer: ReplySender<Result<narad_wire::client::PlanView, WireFault>>,
     },
     /// Preview the data that forgetting a dead node would lose.
     Loss {
         /// The dead node.
         node: NodeId,
         /// The response channel.
-        answer: Answer<Result<narad_wire::client::LossView, WireFault>>,
+        answer: ReplySender<Result<narad_wire::client::LossView, WireFault>>,
     },
     /// A peer that was restored from a backup asks the leader to remove it from Raft, so that it can rejoin.
     Restored {
         /// The restored peer.
-        sender: Arc<Sender>,
+        sender: Arc<PeerIdentity>,
         /// Identity of its data directory.
         disk: u64,
         /// The leader's term.
-        answer: Answer<Result<u64, WireFault>>,
+        answer: ReplySender<Result<u64, WireFault>>,
     },
     /// Before shutdown: transfer leadership to any other voter, if this node leads.
     HandOver {
         /// Sent when the transfer has finished or is impossible.
-        answer: Answer<()>,
+        answer: ReplySender<()>,
     },
     /// Leadership goes to another node.
     TransferLeader {
         /// The new leader.
         to: NodeId,
         /// The response channel.
-        answer: Answer<Result<(), WireFault>>,
+        answer: ReplySender<Result<(), WireFault>>,
     },
 }
 
@@ -227,7 +227,7 @@ pub enum MoverRequest {
     /// Running and latest finished moves whose target is this node.
     Moves {
         /// The moves.
-        answer: Answer<(
+        answer: ReplySender<(
             Vec<narad_wire::client::MoveView>,
             Vec<narad_wire::client::MoveView>,
         )>,
@@ -236,7 +236,7 @@ pub enum MoverRequest {
 
 /// The process at the other end of a connection between nodes; it lives as long as the connection.
 #[derive(Debug)]
-pub struct Sender {
+pub struct PeerIdentity {
     /// The peer's node id.
     pub node: NodeId,
     /// Identifies the current run of the peer's process.
@@ -245,9 +245,9 @@ pub struct Sender {
     pub certified: Option<NodeId>,
 }
 
-impl Sender {
+impl PeerIdentity {
     /// Refuses a message in the name of another node than the certificate's.
-    pub(crate) fn may_speak_as(&self, named: &str) -> Result<(), WireFault> {
+    pub(crate) fn check_claimed_id(&self, named: &str) -> Result<(), WireFault> {
         match &self.certified {
             Some(id) if id.as_str() != named => Err(crate::faults::invalid(
                 format!("wrong name: the certificate of node {id} cannot speak as {named:?}"),

@@ -3,7 +3,7 @@
 //! A handler's fault goes into the result's `error` field, so no call ends its connection.
 
 /// What a handler returns. It has written its results if it returns `Ok`.
-pub(crate) type Handled = Result<(), narad_wire::error::WireFault>;
+pub(crate) type RpcResult = Result<(), narad_wire::error::WireFault>;
 
 /// Each `method => handler` calls `handler(&server, params, &mut results)`. `[Label]` counts the call in the metrics.
 macro_rules! methods {

@@ -18,7 +18,7 @@ pub use labels::{
     Call, CallLabel, ConsumeLabel, ConsumeOutcome, Direction, DirectionLabel, FreezeLabel,
     FreezePart, MoveLabel, MoveOutcome, PathLabel, ProduceLabel, ProduceOutcome,
 };
-pub use topics::{Depth, Flow, TopicMetrics};
+pub use topics::{PartitionDepth, TopicCounts, TopicMetrics};
 
 use declare::declare;
 use narad_wire::error::{ErrorCode, WireFault, code_name};
@@ -220,7 +220,7 @@ impl Metrics {
     }
 
     /// Counts a completed call by its outcome.
-    pub fn called<T>(&self, call: Call, answer: &Result<T, WireFault>) {
+    pub fn count_call<T>(&self, call: Call, answer: &Result<T, WireFault>) {
         let series = |code| {
             let outcome = code_name(code);
             self.calls.get_or_create_owned(&CallLabel { call, outcome })
@@ -233,7 +233,7 @@ impl Metrics {
         }
     }
 
-    pub(crate) fn produced(&self, outcome: ProduceOutcome, records: u64) {
+    pub(crate) fn count_produced(&self, outcome: ProduceOutcome, records: u64) {
         let series = || {
             self.produced_records
                 .get_or_create_owned(&ProduceLabel { outcome })
@@ -243,7 +243,7 @@ impl Metrics {
             .inc_by(records);
     }
 
-    pub(crate) fn consumed(&self, outcome: ConsumeOutcome, time: std::time::Duration) {
+    pub(crate) fn observe_consume(&self, outcome: ConsumeOutcome, time: std::time::Duration) {
         let series = || {
             self.consume_seconds
                 .get_or_create_owned(&ConsumeLabel { outcome })
@@ -254,7 +254,7 @@ impl Metrics {
     }
 
     /// Notes the way in which this node sends segments.
-    pub fn sends_by(&self, path: &'static str) {
+    pub fn set_copy_path(&self, path: &'static str) {
         self.copy_path.get_or_create(&PathLabel { path }).set(1);
     }
 
@@ -287,9 +287,9 @@ mod tests {
                 part: FreezePart::Whole,
             })
             .observe(0.004);
-        metrics.called(Call::Produce, &Ok(()));
+        metrics.count_call(Call::Produce, &Ok(()));
         let busy = WireFault::new(ErrorCode::Busy, "full");
-        metrics.called(Call::Produce, &Err::<(), _>(busy));
+        metrics.count_call(Call::Produce, &Err::<(), _>(busy));
         let text = metrics.render();
         for outcome in ["ok", "busy"] {
             let line = format!(r#"narad_calls_total{{call="Produce",outcome="{outcome}"}} 1"#);

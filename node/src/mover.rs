@@ -24,11 +24,11 @@ mod watchers;
 use crate::context::NodeContext;
 use crate::messages::MoverRequest;
 use futures::future::{Either, select};
-use inbound::Inbound;
+use inbound::InboundMoves;
 use narad_core::ids::PartitionKey;
 use narad_core::meta::MetaState;
 use narad_core::moves::target::TargetMove;
-use narad_core::moves::{CatchUpLimits, FoundInstalled};
+use narad_core::moves::{CatchUpLimits, InstalledCopyAtStartup};
 use narad_storage::{Options, StorageError, layout};
 use narad_wire::pool::PeerPool;
 use narad_wire::rpc::Endpoint;
@@ -58,17 +58,17 @@ pub(crate) struct Mover {
     options: Options,
     pool: PeerPool,
     idle_streams: streams::IdleStreams,
-    watchers: watchers::Watchers,
+    watchers: watchers::MetadataWatchers,
     throttle: Throttle,
     priority: Rc<CopyPriority>,
-    inbound: Arc<Inbound>,
+    inbound: Arc<InboundMoves>,
 }
 
 /// A mover whose executor has not started yet.
-pub struct Unstarted {
+pub struct UnstartedMover {
     ctx: Arc<NodeContext>,
     index: usize,
-    inbound: Arc<Inbound>,
+    inbound: Arc<InboundMoves>,
     moves: mpsc::UnboundedReceiver<TargetMove>,
     /// Only the first mover receives requests.
     requests: Option<mpsc::Receiver<MoverRequest>>,
@@ -76,13 +76,13 @@ pub struct Unstarted {
 
 /// The node's movers.
 #[must_use]
-pub fn all(ctx: &Arc<NodeContext>, requests: mpsc::Receiver<MoverRequest>) -> Vec<Unstarted> {
-    let (inbound, queues) = Inbound::new(ctx.config.movers, ctx.pace.clone());
+pub fn create_movers(ctx: &Arc<NodeContext>, requests: mpsc::Receiver<MoverRequest>) -> Vec<UnstartedMover> {
+    let (inbound, queues) = InboundMoves::new(ctx.config.movers, ctx.pace.clone());
     let mut requests = Some(requests);
     let movers = queues
         .into_iter()
         .enumerate()
-        .map(|(index, moves)| Unstarted {
+        .map(|(index, moves)| UnstartedMover {
             ctx: ctx.clone(),
             index,
             inbound: inbound.clone(),
@@ -92,7 +92,7 @@ pub fn all(ctx: &Arc<NodeContext>, requests: mpsc::Receiver<MoverRequest>) -> Ve
     movers.collect()
 }
 
-impl Unstarted {
+impl UnstartedMover {
     /// Runs the mover until the node stops. Its tasks are dropped with the executor: all state that matters is on disk
     /// or in the metadata.
     ///
@@ -155,7 +155,7 @@ async fn lead(
     let mut confirmed = mover.ctx.confirmed.clone();
     let mut stop = mover.ctx.stop.clone();
     let mut swept = Instant::now();
-    let mut share = narad_core::meta::Share::default();
+    let mut share = narad_core::meta::NodePartitions::default();
     loop {
         if *stop.borrow_and_update() || stop.has_changed().is_err() {
             break;
@@ -164,11 +164,11 @@ async fn lead(
             // The clone needs its own statement: the lock is held until the statement ends, spawned
             // tasks run immediately, and a second read behind a waiting writer deadlocks.
             let state = meta.borrow_and_update().clone();
-            share.follow(&mover.ctx.id, &state);
+            share.update_from_metadata(&mover.ctx.id, &state);
             mover.reconcile(&state, std::mem::take(&mut unresolved), &share.inbound);
             if swept.elapsed() >= Duration::from_millis(limits::JANITOR_MS) {
                 swept = Instant::now();
-                mover.clone().sweep();
+                mover.clone().delete_unused_staging();
             }
         }
         let changed = async {
@@ -206,14 +206,14 @@ async fn next_value<T>(values: &mut watch::Receiver<T>) {
 }
 
 /// Finds the copies that still carry an install mark.
-async fn find_installed(root: &Path) -> Result<Vec<FoundInstalled>, StorageError> {
+async fn find_installed(root: &Path) -> Result<Vec<InstalledCopyAtStartup>, StorageError> {
     layout::finish_deletions(root).await?;
     let mut out = Vec::new();
     for copy in layout::scan(root).await?.copies {
         let Some(mark) = copy.install else {
             continue;
         };
-        out.push(FoundInstalled {
+        out.push(InstalledCopyAtStartup {
             copy: copy.copy,
             mark,
             end: copy.end,
@@ -228,16 +228,16 @@ impl Mover {
     fn reconcile(
         &self,
         state: &MetaState,
-        unresolved: Vec<FoundInstalled>,
+        unresolved: Vec<InstalledCopyAtStartup>,
         inbound: &BTreeSet<PartitionKey>,
     ) {
         let per_slot = self.ctx.config.moves.small_per_slot;
         for found in unresolved {
             let assignment = state.assignment(found.copy.key);
             let id = self.ctx.id.clone();
-            let worker = TargetMove::found_installed(id, found, state.applied, assignment)
+            let worker = TargetMove::resume_from_installed_copy(id, found, state.applied, assignment)
                 .with_limits(self.limits());
-            self.inbound.hand_out(worker, per_slot);
+            self.inbound.assign_to_mover(worker, per_slot);
         }
         for (key, assignment) in inbound
             .iter()
@@ -252,7 +252,7 @@ impl Mover {
             // The leader has already checked a planned move's size against the concurrency limit. This node learns the
             // size only from the source.
             let parts = if target.manual { per_slot } else { 1 };
-            if self.inbound.taken_parts(per_slot) + parts > self.ctx.config.moves.max_in * per_slot
+            if self.inbound.used_concurrency(per_slot) + parts > self.ctx.config.moves.max_in * per_slot
             {
                 // Reconciliation runs again when a running move ends.
                 break;
@@ -260,7 +260,7 @@ impl Mover {
             let id = self.ctx.id.clone();
             let worker = TargetMove::new(id, key, target.move_id, state.applied, assignment)
                 .with_limits(self.limits());
-            self.inbound.hand_out(worker, parts);
+            self.inbound.assign_to_mover(worker, parts);
         }
     }
 

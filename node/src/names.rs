@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 static APPLIED: Mutex<Option<Arc<MetaState>>> = Mutex::new(None);
 
 /// Sets the metadata snapshot used to resolve topic ids.
-pub(crate) fn follow(state: Arc<MetaState>) {
+pub(crate) fn set_metadata(state: Arc<MetaState>) {
     let mut applied = APPLIED.lock().unwrap_or_else(PoisonError::into_inner);
     let before = applied.replace(state);
     drop((applied, before));
@@ -27,7 +27,7 @@ pub(crate) fn partition(key: PartitionKey) -> String {
 }
 
 /// The topic of the first field of a log line whose value begins as in `t5/0`.
-pub(crate) fn in_log_line(line: &str) -> Option<TopicName> {
+pub(crate) fn topic_in_log_line(line: &str) -> Option<TopicName> {
     // On a terminal, a colour code ends before the value.
     let values = line.split("=t").skip(1).chain(line.split("[0mt").skip(1));
     let mut ids = values.filter_map(|value| value.split_once('/')?.0.parse().ok());
@@ -38,7 +38,7 @@ pub(crate) fn in_log_line(line: &str) -> Option<TopicName> {
 pub(crate) const NAME_MAX_BYTES: usize = 255;
 
 /// Makes a client-supplied name safe to quote: limits its length and hides any token.
-pub(crate) fn shown(text: &str) -> &str {
+pub(crate) fn sanitized(text: &str) -> &str {
     if text.contains("narad~") {
         return "(a token)";
     }

@@ -54,7 +54,7 @@ impl LatencyHistogram {
 
     /// The number of calls since the snapshot `before`, and their p99 in microseconds. Updates the
     /// snapshot.
-    pub fn since(&self, before: &mut Vec<u64>) -> (u64, u64) {
+    pub fn count_and_p99_since(&self, before: &mut Vec<u64>) -> (u64, u64) {
         before.resize(BUCKETS, 0);
         let mut counts = Vec::with_capacity(BUCKETS);
         for (known, now) in before.iter_mut().zip(&self.0) {
@@ -76,7 +76,7 @@ impl LatencyHistogram {
 
 /// Throttle state shared by all executors of a node.
 #[derive(Debug, Default)]
-pub struct Pace {
+pub struct SharedThrottleState {
     /// Latencies of produce calls.
     pub foreground: LatencyHistogram,
     /// Bytes received by throttled inbound copies.
@@ -101,14 +101,14 @@ mod tests {
     fn a_p99_is_right_within_a_sixteenth() {
         let histogram = LatencyHistogram::default();
         let mut before = Vec::new();
-        assert_eq!(histogram.since(&mut before), (0, 0));
+        assert_eq!(histogram.count_and_p99_since(&mut before), (0, 0));
         for n in 1..=1_000 {
             histogram.record(n * 10);
         }
-        let (count, p99) = histogram.since(&mut before);
+        let (count, p99) = histogram.count_and_p99_since(&mut before);
         assert_eq!(count, 1_000);
         assert!((9_900..=9_900 * 17 / 16 + 1).contains(&p99), "{p99}");
-        assert_eq!(histogram.since(&mut before), (0, 0), "only what came since");
+        assert_eq!(histogram.count_and_p99_since(&mut before), (0, 0), "only what came since");
         for us in [0, 1, 3, 15, 16, 17, 1_000, 1_000_000, u64::MAX / 2] {
             let at = bucket(us);
             assert!(at < BUCKETS);

@@ -13,7 +13,7 @@ const NAMED_MAX: usize = 10;
 
 /// Returns `Ok` if the node is ready, or else the reason why not.
 pub(crate) async fn check(ctx: &NodeContext) -> Result<(), String> {
-    let mut failures = started(ctx).await?;
+    let mut failures = check_startup_finished(ctx).await?;
     if failures.is_empty() {
         return Ok(());
     }
@@ -35,7 +35,7 @@ pub(crate) async fn check(ctx: &NodeContext) -> Result<(), String> {
 }
 
 /// Returns the failed partitions once startup has finished, or else what startup is waiting for.
-pub(crate) async fn started(ctx: &NodeContext) -> Result<Vec<(PartitionKey, String)>, String> {
+pub(crate) async fn check_startup_finished(ctx: &NodeContext) -> Result<Vec<(PartitionKey, String)>, String> {
     if *ctx.stop.borrow() {
         return Err("the node is stopping".into());
     }

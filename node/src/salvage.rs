@@ -5,7 +5,7 @@
 //! is deleted; a cluster that neither removed this node nor lost it in a quorum recovery gets nothing, because it may
 //! be the wrong cluster; an interrupted salvage resumes from the disk, and may send some records twice.
 
-pub use crate::context::What;
+pub use crate::context::SalvageScope;
 use crate::control;
 use crate::data_dir::DataDir;
 use crate::limits::{SALVAGE_GIVE_UP_MS, SALVAGE_PAUSE_MS};
@@ -28,7 +28,7 @@ use std::time::{Duration, Instant};
 
 /// The record counts of a salvage.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Handed {
+pub struct SalvageCounts {
     /// Records that the cluster has durably now.
     pub records: u64,
     /// Records that were dropped because their topic is deleted.
@@ -37,7 +37,7 @@ pub struct Handed {
     pub damaged: u64,
 }
 
-impl std::ops::AddAssign for Handed {
+impl std::ops::AddAssign for SalvageCounts {
     fn add_assign(&mut self, other: Self) {
         self.records += other.records;
         self.unwanted += other.unwanted;
@@ -105,11 +105,11 @@ pub fn run(
     dir: &DataDir,
     servers: Vec<String>,
     credentials: Credentials,
-    what: What,
-) -> Result<Handed, SalvageError> {
+    what: SalvageScope,
+) -> Result<SalvageCounts, SalvageError> {
     let root = dir.path().to_path_buf();
     let (node, cluster) = (dir.node_id().clone(), dir.cluster());
-    let renamed = dir.is_renamed();
+    let renamed = dir.is_restored_as_new_cluster();
     let executor = glommio::LocalExecutorBuilder::new(glommio::Placement::Unbound)
         .name("salvage")
         .make()
@@ -126,7 +126,7 @@ pub fn run(
             root: root.clone(),
             topics: None,
         };
-        let (mut handed, mut refused) = (Handed::default(), None);
+        let (mut handed, mut refused) = (SalvageCounts::default(), None);
         // A record that one topic refuses does not hold up the other logs.
         let mut count = |outcome| {
             match outcome {
@@ -139,7 +139,7 @@ pub fn run(
         for wal in wals {
             count(salvage.wal(&wal).await)?;
         }
-        if what == What::Everything {
+        if what == SalvageScope::Everything {
             for found in layout::scan(&root).await?.copies {
                 count(salvage.copy(&root, found.copy).await)?;
             }
@@ -180,9 +180,9 @@ struct Salvage {
 }
 
 impl Salvage {
-    async fn wal(&mut self, dir: &Path) -> Result<Handed, SalvageError> {
+    async fn wal(&mut self, dir: &Path) -> Result<SalvageCounts, SalvageError> {
         let (wal, _) = Wal::open(dir, &WalOptions::default()).await?;
-        let mut handed = Handed::default();
+        let mut handed = SalvageCounts::default();
         let outcome = self.pending(&wal, &mut handed).await;
         // Damage is known only after the WAL has been read.
         handed.damaged = wal.pending().lost;
@@ -191,7 +191,7 @@ impl Salvage {
         outcome.map(|()| handed)
     }
 
-    async fn pending(&mut self, wal: &Wal, handed: &mut Handed) -> Result<(), SalvageError> {
+    async fn pending(&mut self, wal: &Wal, handed: &mut SalvageCounts) -> Result<(), SalvageError> {
         let mut from = WalSeq(1);
         loop {
             let batch = wal.read(from, SALVAGE_RECORDS, SALVAGE_BYTES).await?;
@@ -225,21 +225,21 @@ impl Salvage {
         &mut self,
         root: &Path,
         copy: narad_core::ids::CopyId,
-    ) -> Result<Handed, SalvageError> {
+    ) -> Result<SalvageCounts, SalvageError> {
         let (log, _) = Log::open(root, copy, &Options::default()).await?;
-        let mut handed = Handed::default();
+        let mut handed = SalvageCounts::default();
         let outcome = self.unacked(&log, &mut handed).await;
         if log.meta_dirty() {
             log.persist_meta().await?;
         }
         log.close().await?;
-        if outcome.is_ok() && handed != Handed::default() {
+        if outcome.is_ok() && handed != SalvageCounts::default() {
             tracing::info!(%copy, records = handed.records, damaged = handed.damaged, "records handed over");
         }
         outcome.map(|()| handed)
     }
 
-    async fn unacked(&mut self, log: &Log, handed: &mut Handed) -> Result<(), SalvageError> {
+    async fn unacked(&mut self, log: &Log, handed: &mut SalvageCounts) -> Result<(), SalvageError> {
         log.restore_acked().await;
         let key = log.copy().key;
         let until = Instant::now() + Duration::from_millis(SALVAGE_GIVE_UP_MS);
@@ -291,11 +291,11 @@ impl Salvage {
         topic: TopicId,
         named: Option<PartitionIndex>,
         mut records: Vec<Record>,
-    ) -> Result<Handed, SalvageError> {
+    ) -> Result<SalvageCounts, SalvageError> {
         let count = records.len() as u64;
-        let unwanted = Handed {
+        let unwanted = SalvageCounts {
             unwanted: count,
-            ..Handed::default()
+            ..SalvageCounts::default()
         };
         let until = Instant::now() + Duration::from_millis(SALVAGE_GIVE_UP_MS);
         let Some(view) = self.topic(topic, until).await? else {
@@ -307,7 +307,7 @@ impl Salvage {
             .map(|record| record.salvaged(is_ordered))
             .collect();
         while !records.is_empty() {
-            let produced = self.client.hand_over_full(&name, &records, named).await;
+            let produced = self.client.produce_salvaged_full(&name, &records, named).await;
             let error = match produced {
                 Ok(outcomes) => match keep_untaken(&mut records, outcomes) {
                     None => break,
@@ -333,9 +333,9 @@ impl Salvage {
             }
             pause(until, error).await?;
         }
-        Ok(Handed {
+        Ok(SalvageCounts {
             records: count,
-            ..Handed::default()
+            ..SalvageCounts::default()
         })
     }
 
@@ -362,7 +362,7 @@ impl Salvage {
     /// Asks the cluster whether it has removed this node. If not, asks again with the disk's cluster and recovery ids.
     async fn farewell(&self) -> Result<FarewellView, WireError> {
         let node = self.node.as_str();
-        let view = self.client.farewell(node, None).await?;
+        let view = self.client.node_removal_status(node, None).await?;
         let Some(cluster) = self.cluster.filter(|_| !view.removed) else {
             return Ok(view);
         };
@@ -371,7 +371,7 @@ impl Salvage {
         match contents.and_then(|found| control::replay(&found)) {
             Ok(state) => {
                 self.client
-                    .farewell(node, Some((cluster, state.recovery())))
+                    .node_removal_status(node, Some((cluster, state.latest_quorum_recovery())))
                     .await
             }
             Err(error) => {

@@ -4,7 +4,7 @@ pub(crate) mod audit;
 pub(crate) mod chain;
 pub(crate) mod secrets;
 
-use crate::config::{Config, ConfigErrors, ConfigProblem, Start};
+use crate::config::{Config, ConfigErrors, ConfigProblem, BootstrapMode};
 use chain::Chain;
 use narad_core::access::Principal;
 use narad_wire::bulk::BulkTls;
@@ -51,7 +51,7 @@ impl Security {
     }
 
     /// Reloads the certificate files when they change, for the life of the process.
-    pub(crate) fn watch(&self, expiry: Gauge) -> std::io::Result<()> {
+    pub(crate) fn watch_certificates(&self, expiry: Gauge) -> std::io::Result<()> {
         let Some(tls) = self.tls.clone() else {
             return Ok(());
         };
@@ -90,11 +90,11 @@ fn load_tls(dir: &Path, config: &Config) -> Result<Arc<Tls>, TlsError> {
     let holder = Principal::Node(config.node_id.clone());
     let tls = Tls::load_with(dir, holder, config.security.tls, &[suits_other_clients])?;
     let has_peers = match &config.start {
-        Start::Found(founders) => founders.len() > 1,
-        Start::Join(_) => true,
-        Start::Restart => false,
+        BootstrapMode::Found(founders) => founders.len() > 1,
+        BootstrapMode::Join(_) => true,
+        BootstrapMode::Restart => false,
     };
-    match tls.check(Certificates::can_call) {
+    match tls.check(Certificates::check_client_auth) {
         Err(error) if has_peers => return Err(error),
         Err(error) => tracing::warn!(%error, "this node can only work without other nodes"),
         Ok(()) => {}

@@ -9,14 +9,14 @@ mod shard;
 pub use crate::config::ServeArgs;
 
 use crate::config::{Config, ConfigErrors};
-use crate::context::Farewell;
+use crate::context::PendingSalvage;
 use crate::data_dir::{self, DataDir, DataDirError};
-use crate::process::memlock::{Budget, NoExecutor};
+use crate::process::memlock::{MemlockBudget, ExecutorSetupError};
 use crate::process::{files, notify, panics, signals};
-use crate::salvage::{self, SalvageError, What};
+use crate::salvage::{self, SalvageError, SalvageScope};
 use crate::security::Security;
 use narad_wire::credentials::Credentials;
-use parts::{Event, Part, Parts};
+use parts::{Event, ExecutorRole, NodeExecutors};
 use std::sync::mpsc;
 use std::time::{Duration, Instant};
 
@@ -31,7 +31,7 @@ pub enum ServeError {
     DataDir(#[from] DataDirError),
     /// io_uring cannot be used.
     #[error(transparent)]
-    Executor(#[from] NoExecutor),
+    Executor(#[from] ExecutorSetupError),
     /// A basic operating system call failed.
     #[error("cannot {action}: {message}")]
     System {
@@ -80,12 +80,12 @@ impl ServeError {
 }
 
 /// Validates the settings, and that the machine can run their executors, before anything is changed.
-fn prepare(args: ServeArgs) -> Result<(Config, Security, Budget), ServeError> {
+fn prepare(args: ServeArgs) -> Result<(Config, Security, MemlockBudget), ServeError> {
     start_log();
     let mut config = Config::resolve(args)?;
     // The two extra executors are the control core and the first mover.
-    let memory = Budget::for_executors(config.shards + 2)?.with_movers(config.movers);
-    if memory.is_short() {
+    let memory = MemlockBudget::for_executors(config.shards + 2)?.with_movers(config.movers);
+    if memory.is_insufficient() {
         tracing::warn!("{memory}");
     }
     if memory.movers() < config.movers {
@@ -97,7 +97,7 @@ fn prepare(args: ServeArgs) -> Result<(Config, Security, Budget), ServeError> {
         );
         config.movers = movers;
     }
-    data_dir::warn_unless_lasting(&config.data_dir);
+    data_dir::warn_unless_persistent(&config.data_dir);
     let security = Security::load(&config)?;
     Ok((config, security, memory))
 }
@@ -149,7 +149,7 @@ pub fn run(args: ServeArgs, when_ready: fn(&Config)) -> Result<(), ServeError> {
         shards = config.shards,
         "starting"
     );
-    let mut parts = Parts::start(config, security, &dir, listeners, memory, &events)?;
+    let mut parts = NodeExecutors::start(config, security, &dir, listeners, memory, &events)?;
     drop(events);
     parts.announce_ready(when_ready);
     let ended = match received.recv() {
@@ -158,9 +158,9 @@ pub fn run(args: ServeArgs, when_ready: fn(&Config)) -> Result<(), ServeError> {
             None
         }
         Ok(Event::Ended { part, error }) => {
-            parts.ended(part);
+            parts.mark_ended(part);
             // The control core ends without an error when the node has left its cluster. A supervisor must not start it again.
-            let left = part == Part::Control && error.is_none();
+            let left = part == ExecutorRole::Control && error.is_none();
             let message =
                 error.unwrap_or_else(|| "it returned although nobody had asked it to".into());
             let part = part.to_string();
@@ -172,12 +172,12 @@ pub fn run(args: ServeArgs, when_ready: fn(&Config)) -> Result<(), ServeError> {
         tracing::error!("{error}");
     }
     let stopped = parts.stop(&received, Instant::now() + timeout, timeout);
-    let farewell = parts.farewell().filter(|_| stopped.is_ok());
+    let farewell = parts.pending_salvage().filter(|_| stopped.is_ok());
     if let Some(farewell) = farewell
         && (take_leave(&dir, farewell, Credentials { tls, login: None })? || ended.is_none())
     {
         // A service manager treats an exit without a readiness notification as a failed start.
-        notify::tell(
+        notify::send_state(
             notify::State::Ready,
             "out of the cluster; nothing is left to do",
         );
@@ -196,12 +196,12 @@ pub fn run(args: ServeArgs, when_ready: fn(&Config)) -> Result<(), ServeError> {
 /// salvage was the purpose of this run.
 fn take_leave(
     dir: &DataDir,
-    farewell: Farewell,
+    farewell: PendingSalvage,
     credentials: Credentials,
 ) -> Result<bool, ServeError> {
-    let Farewell { what, servers } = farewell;
+    let PendingSalvage { scope: what, servers } = farewell;
     let handing = || salvage::run(dir, servers, credentials, what);
-    let handed = notify::while_busy("handing over what only this disk holds", handing)
+    let handed = notify::with_extended_timeout("handing over what only this disk holds", handing)
         .map_err(ServeError::Salvage)?;
     if handed.records > 0 || handed.damaged > 0 {
         tracing::warn!(
@@ -211,7 +211,7 @@ fn take_leave(
             "records that only this disk held were handed to the cluster"
         );
     }
-    if what != What::Everything {
+    if what != SalvageScope::Everything {
         return Ok(false);
     }
     tracing::info!("nothing that is needed is left on this disk: the node can be switched off");

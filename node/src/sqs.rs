@@ -8,8 +8,8 @@ mod settle;
 mod tasks;
 
 use crate::api::Api;
-use crate::api::records::Consume;
-use crate::messages::Delivered;
+use crate::api::records::ConsumeCall;
+use crate::messages::DeliveredRecord;
 use narad_core::access::Operation;
 use narad_core::ids::TopicId;
 use narad_core::meta::{Refusal, Topic};
@@ -88,11 +88,11 @@ fn error(fault: &WireFault) -> Error {
 
 /// Leases records for a caller that is still connected, and returns them with their topic's incarnation.
 pub(crate) trait Lease:
-    AsyncFnOnce(Consume) -> Result<(TopicId, Vec<Delivered>), WireFault>
+    AsyncFnOnce(ConsumeCall) -> Result<(TopicId, Vec<DeliveredRecord>), WireFault>
 {
 }
 
-impl<F: AsyncFnOnce(Consume) -> Result<(TopicId, Vec<Delivered>), WireFault>> Lease for F {}
+impl<F: AsyncFnOnce(ConsumeCall) -> Result<(TopicId, Vec<DeliveredRecord>), WireFault>> Lease for F {}
 
 /// One SQS request.
 pub(crate) struct Call<'a> {
@@ -158,6 +158,6 @@ impl Call<'_> {
 
     /// Looks up the request's queue, and authorises the caller for the operation.
     async fn topic(&self, operation: Operation) -> Done<Arc<Topic>> {
-        Ok(self.api.queue(operation, self.request.queue()?).await?)
+        Ok(self.api.authorized_queue(operation, self.request.queue()?).await?)
     }
 }

@@ -31,7 +31,7 @@ pub(crate) async fn run<T: 'static>(
 }
 
 /// As [`run`] for the hot path: `work` gets a task of its own only if its caller goes away.
-pub(crate) fn to_the_end<T: 'static>(
+pub(crate) fn run_to_completion<T: 'static>(
     what: &'static str,
     work: impl Future<Output = T> + 'static,
 ) -> impl Future<Output = T> {

@@ -3,8 +3,8 @@
 //! Invariants: a unit is never guessed. `KiB MiB GiB TiB` are powers of 1024, `KB MB GB TB` powers of 1000, a bare
 //! number is bytes; anything else is refused with an example.
 
-use crate::names::shown;
-use crate::typed::{lengths, number};
+use crate::names::sanitized;
+use crate::user_input::{durations, number};
 use narad_wire::duration::{parse_backoff, parse_duration};
 
 /// Smallest number of ms whose fraction is rounded up. A smaller fractional value suggests that seconds were meant.
@@ -38,15 +38,15 @@ pub fn parse_size(text: &str) -> Result<u64, String> {
     let wrong = || {
         format!(
             "'{}' is not a size; write 4096, 64KiB, 1.5GiB or 2GB",
-            shown(text)
+            sanitized(text)
         )
     };
-    let (digits, unit) = text.trim().split_at(number::length(text.trim()));
+    let (digits, unit) = text.trim().split_at(number::numeric_prefix_len(text.trim()));
     let unit = unit.trim().to_ascii_lowercase();
     if unit.is_empty() && !digits.is_empty() {
-        return number::whole(digits);
+        return number::parse_integer(digits);
     }
-    let number = number::plain(digits, false)?.ok_or_else(wrong)?;
+    let number = number::normalize(digits, false)?.ok_or_else(wrong)?;
     if let "k" | "m" | "g" | "t" = unit.as_str() {
         let unit = unit.to_uppercase();
         return Err(format!(
@@ -78,10 +78,10 @@ pub fn parse_rate(text: &str) -> Result<u64, String> {
     if trimmed.eq_ignore_ascii_case("unlimited") || trimmed.eq_ignore_ascii_case("none") {
         return Ok(0);
     }
-    match number::length(trimmed) {
+    match number::numeric_prefix_len(trimmed) {
         0 => Err(format!(
             "'{}' is not a rate; write 50MiB/s, 500KB/s or unlimited",
-            shown(text)
+            sanitized(text)
         )),
         _ => parse_speed(trimmed),
     }
@@ -96,7 +96,7 @@ pub fn parse_speed(text: &str) -> Result<u64, String> {
     if text.ends_with("bps") || text.ends_with("bit/s") {
         return Err(format!(
             "'{}' counts bits; write bytes a second, as in 50MiB/s",
-            shown(text)
+            sanitized(text)
         ));
     }
     parse_size(
@@ -111,12 +111,12 @@ pub fn parse_speed(text: &str) -> Result<u64, String> {
 /// # Errors
 /// A sentence for the user when it is none or does not fit.
 pub fn parse_ms<T: TryFrom<u64>>(text: &str) -> Result<T, String> {
-    let ms = match number::plain(text, true)? {
-        Some(_) => number::rounded(text, MS_FRACTIONS_FROM)
+    let ms = match number::normalize(text, true)? {
+        Some(_) => number::parse_rounded_up(text, MS_FRACTIONS_FROM)
             .map_err(|why| format!("{why} of ms; add a unit, as in 1.5s"))?,
-        None => parse_duration(&lengths::with_units(text)?, 1)?,
+        None => parse_duration(&durations::normalize_duration(text)?, 1)?,
     };
-    T::try_from(ms).map_err(|_| format!("'{}' is too long", shown(text)))
+    T::try_from(ms).map_err(|_| format!("'{}' is too long", sanitized(text)))
 }
 
 /// Parses a length of time that must have a unit, unless it is 0; ms. Other queues count seconds, and others ms.
@@ -124,7 +124,7 @@ pub fn parse_ms<T: TryFrom<u64>>(text: &str) -> Result<T, String> {
 /// # Errors
 /// A message for the user if the text is invalid.
 pub fn parse_with_unit(text: &str) -> Result<u64, String> {
-    match number::plain(text, true)? {
+    match number::normalize(text, true)? {
         Some(bare) if bare != "0" => Err(format!(
             "time unit needed; write it with its unit, as in {bare}s or {bare}ms"
         )),
@@ -136,10 +136,10 @@ pub fn parse_with_unit(text: &str) -> Result<u64, String> {
 ///
 /// # Errors
 /// A message for the user if the text is invalid.
-pub fn plain_backoff(text: &str) -> Result<String, String> {
+pub fn normalize_backoff(text: &str) -> Result<String, String> {
     // With three dots, the third would otherwise be parsed as the maximum's decimal point.
     let mark = if text.contains("...") { "..." } else { ".." };
-    let ends: Result<Vec<_>, _> = text.split(mark).map(lengths::with_units).collect();
+    let ends: Result<Vec<_>, _> = text.split(mark).map(durations::normalize_duration).collect();
     let plain = ends?.join(mark);
     parse_backoff(&plain).map(|_| plain)
 }
@@ -148,18 +148,18 @@ pub fn plain_backoff(text: &str) -> Result<String, String> {
 ///
 /// # Errors
 /// A message for the user if the text is invalid.
-pub fn parse_named(name: &str, text: &str) -> Result<u64, String> {
+pub fn parse_by_unit_suffix(name: &str, text: &str) -> Result<u64, String> {
     if let Ok(whole) = text.parse() {
         return Ok(whole);
     }
     match name {
-        _ if text.trim_start().starts_with('-') => number::whole(text),
-        "at_ms" | "time_ms" | "timestamp_ms" => number::rounded(text, POINT_FRACTIONS_FROM),
+        _ if text.trim_start().starts_with('-') => number::parse_integer(text),
+        "at_ms" | "time_ms" | "timestamp_ms" => number::parse_rounded_up(text, POINT_FRACTIONS_FROM),
         _ if name.ends_with("_ms") => parse_ms(text),
         _ if name.ends_with("_bytes") || name == "memory" => parse_size(text),
         "bytes_per_s" => parse_rate(text),
         _ if name.ends_with("_bytes_per_s") => parse_speed(text),
-        _ => number::whole(text),
+        _ => number::parse_integer(text),
     }
 }
 
@@ -168,7 +168,7 @@ pub fn parse_named(name: &str, text: &str) -> Result<u64, String> {
 /// # Errors
 /// A message for the user if the text is invalid.
 pub fn parse_seconds(text: &str) -> Result<std::time::Duration, String> {
-    let ms = match number::plain(text, true)? {
+    let ms = match number::normalize(text, true)? {
         Some(seconds) => parse_ms(&format!("{seconds}s")),
         None => parse_ms(text),
     };
@@ -177,7 +177,7 @@ pub fn parse_seconds(text: &str) -> Result<std::time::Duration, String> {
 
 /// Bytes in at most four digits and a binary unit: `0 B`, `999 B`, `1.5 KiB`, `12.3 GiB`.
 #[must_use]
-pub fn size(bytes: u64) -> String {
+pub fn format_size(bytes: u64) -> String {
     const NAMES: [&str; 6] = ["KiB", "MiB", "GiB", "TiB", "PiB", "EiB"];
     if bytes < 1024 {
         return format!("{bytes} B");
@@ -201,15 +201,15 @@ pub fn per_second(bytes: u64, took: std::time::Duration) -> u64 {
     (bytes as f64 / took.as_secs_f64().max(0.001)) as u64
 }
 
-/// A rate: [`size`] a second.
+/// A rate: [`format_size`] a second.
 #[must_use]
-pub fn rate(bytes_per_s: u64) -> String {
-    format!("{}/s", size(bytes_per_s))
+pub fn format_rate(bytes_per_s: u64) -> String {
+    format!("{}/s", format_size(bytes_per_s))
 }
 
 /// Microseconds as `870 us`, `4.31 ms`, `1.20 s`.
 #[must_use]
-pub fn micros(us: u64) -> String {
+pub fn format_micros(us: u64) -> String {
     match us {
         0..1_000 => format!("{us} us"),
         1_000..1_000_000 => format!("{:.2} ms", us as f64 / 1e3),
@@ -219,7 +219,7 @@ pub fn micros(us: u64) -> String {
 
 /// Milliseconds as `950 ms`, `12.5 s`, `3m05s`, `2h07m`.
 #[must_use]
-pub fn millis(ms: u64) -> String {
+pub fn format_millis(ms: u64) -> String {
     let seconds = ms / 1_000;
     match seconds {
         0 => format!("{ms} ms"),
@@ -231,7 +231,7 @@ pub fn millis(ms: u64) -> String {
 
 /// A whole number with its thousands set apart: `1,234,567`.
 #[must_use]
-pub fn count(number: u64) -> String {
+pub fn format_count(number: u64) -> String {
     let digits = number.to_string();
     let mut out = String::with_capacity(digits.len() + digits.len() / 3);
     for (at, digit) in digits.chars().enumerate() {
@@ -289,7 +289,7 @@ mod tests {
             (parse_size("2G"), "2GiB"),
             (parse_size("1,024MiB"), "1024 or 1.024"),
             (parse_rate("100Mbps"), "bits"),
-            (parse_named("at_ms", "1700000000.5"), "not a whole number"),
+            (parse_by_unit_suffix("at_ms", "1700000000.5"), "not a whole number"),
         ] {
             assert!(
                 parsed.as_ref().is_err_and(|why| why.contains(cause)),
@@ -297,8 +297,8 @@ mod tests {
             );
         }
         assert_eq!(parse_seconds("1.5"), parse_seconds("1500ms"));
-        assert_eq!(plain_backoff("PT1S .. 10 Min"), Ok("1s..10min".into()));
-        assert!(plain_backoff("1s...10m").is_err());
+        assert_eq!(normalize_backoff("PT1S .. 10 Min"), Ok("1s..10min".into()));
+        assert!(normalize_backoff("1s...10m").is_err());
     }
 
     #[test]
@@ -335,18 +335,18 @@ mod tests {
 
     #[test]
     fn figures_are_short() {
-        assert_eq!(size(0), "0 B");
-        assert_eq!(size(1023), "1023 B");
-        assert_eq!(size(1536), "1.5 KiB");
-        assert_eq!(size((1 << 20) - 1), "1.0 MiB");
-        assert_eq!(size(123 << 30), "123 GiB");
-        assert_eq!(size(u64::MAX), "16.0 EiB");
-        assert_eq!(rate(2 << 20), "2.0 MiB/s");
-        assert_eq!(micros(870), "870 us");
-        assert_eq!(micros(4_310), "4.31 ms");
-        assert_eq!(millis(185_000), "3m05s");
-        assert_eq!(millis(12_500), "12.5 s");
-        assert_eq!(count(1_234_567), "1,234,567");
-        assert_eq!(count(12), "12");
+        assert_eq!(format_size(0), "0 B");
+        assert_eq!(format_size(1023), "1023 B");
+        assert_eq!(format_size(1536), "1.5 KiB");
+        assert_eq!(format_size((1 << 20) - 1), "1.0 MiB");
+        assert_eq!(format_size(123 << 30), "123 GiB");
+        assert_eq!(format_size(u64::MAX), "16.0 EiB");
+        assert_eq!(format_rate(2 << 20), "2.0 MiB/s");
+        assert_eq!(format_micros(870), "870 us");
+        assert_eq!(format_micros(4_310), "4.31 ms");
+        assert_eq!(format_millis(185_000), "3m05s");
+        assert_eq!(format_millis(12_500), "12.5 s");
+        assert_eq!(format_count(1_234_567), "1,234,567");
+        assert_eq!(format_count(12), "12");
     }
 }

@@ -343,11 +343,11 @@ pub(crate) fn journal_file(bytes: &[u8]) {
         assert_eq!(decode_update(&encode_update(&update)).as_ref(), Ok(&update));
         table.apply(&update, END, now, 7);
     }
-    table.grant_grace(now);
+    table.extend_leases_by_grace(now);
     table.expire(now);
     let backlog = table.backlog(now, END);
     assert!(table.frontier().0 + backlog.acked_ahead + table.outstanding() as u64 <= END.0);
-    table.follow_anew(Follower::Journal);
+    table.start_full_sync(Follower::Journal);
     let mut copy = LeaseTable::new(Offset(0), Nonce(0));
     copy.apply(&table.next_update(Follower::Journal, now), END, now, 0);
     assert!(copy.frontier() == table.frontier() && copy.done_ranges().eq(table.done_ranges()));

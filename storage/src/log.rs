@@ -18,7 +18,7 @@ use crate::store::scanning::scan_file;
 use crate::store::{LogStats, OnDurable, State, Store};
 use futures::channel::oneshot;
 use narad_core::ids::{CopyId, Offset, Origin, PartitionKey, WalId, WalSeq, WallMs};
-use narad_core::leases::Run;
+use narad_core::leases::OffsetRange;
 use narad_core::manifest::{InstallMark, Manifest, SegmentId, SegmentState};
 use narad_core::moves::tail::Tail;
 use std::path::{Path, PathBuf};
@@ -240,7 +240,7 @@ impl Log {
     /// The ranges acked above the frontier, as the move that brought this copy told them. A lease table has
     /// the later ones.
     #[must_use]
-    pub fn acked(&self) -> Vec<Run> {
+    pub fn acked(&self) -> Vec<OffsetRange> {
         self.0.state.borrow().acked.clone()
     }
 
@@ -448,7 +448,7 @@ impl Log {
         let (last, tail) = (state.segments.last()?, state.tail.as_ref()?);
         let is_current =
             state.active && (last.id, last.totals.len) == (tail.segment, tail.range().to);
-        tail.after(staged).filter(|_| is_current)
+        tail.missing_after(staged).filter(|_| is_current)
     }
 
     /// Sizes and counts of work.

@@ -29,5 +29,10 @@ pub use listener::{BulkOptions, BulkServer, BulkStats};
 pub use reads::ReadScheduler;
 pub use secure::{BulkTls, OnUnauthenticated, TLS_BUFFER_BYTES};
 pub use sender::CopyPath;
-pub use session::{Published, SessionTable, TableFull};
+pub use session::{PublishedSegment, SessionTable, TableFull};
 pub use stream::{BulkError, BulkStream};
+
+// Programs written against earlier releases use these names.
+#[doc(hidden)]
+pub use self::{PublishedSegment as Published};
+

@@ -42,7 +42,7 @@ mod records;
 mod replayer;
 mod settling;
 mod spreader;
-mod upkeep;
+mod maintenance;
 mod users;
 
 pub use crate::convert::{FullRecord, Record};
@@ -54,7 +54,7 @@ pub use crate::view::{
     PauseView, PlanStepView, PlanView, PurgeView, Settings, TopicSettingsView, TopicView,
     TouchView, Unreached,
 };
-pub use consumer::worker::{Failure, SlotGuard, Task, Topics, Worked, Worker, WorkerOptions};
+pub use consumer::worker::{Failure, SlotGuard, Task, Topics, WorkerStats, Worker, WorkerOptions};
 pub use consumer::{Consumer, ConsumerOptions, Settled};
 pub use handle::{Client, ClientOptions};
 pub use model::{Delivery, Lease, Produced, ReplayBatch, Replayed, Stored};
@@ -62,6 +62,11 @@ pub use name::{default_consumer_name, set_consumer_name};
 pub use narad_core::ids::WallMs;
 pub use producer::{Producer, ProducerOptions, Receipt, random_dedup_id};
 pub use replayer::Replay;
-pub use spreader::Spreader;
-pub use upkeep::{Backup, BackupView};
+pub use spreader::RoundRobinProducer;
+pub use maintenance::{Backup, BackupView};
 pub use users::{AccessKey, NewSecret};
+
+// Programs written against earlier releases use these names.
+#[doc(hidden)]
+pub use self::{WorkerStats as Worked, RoundRobinProducer as Spreader};
+

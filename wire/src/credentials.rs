@@ -62,7 +62,7 @@ fn variable(name: &str) -> Option<String> {
 /// [`TlsError`] names the file and never quotes it.
 pub fn read_text(path: &Path) -> Result<String, TlsError> {
     let bytes = read_bytes(path)?;
-    let text = crate::text::utf8(&bytes).map_err(TlsError::at(path))?;
+    let text = crate::text::utf8(&bytes).map_err(TlsError::for_path(path))?;
     Ok(text.to_owned())
 }
 
@@ -77,7 +77,7 @@ pub fn read_secret(path: &Path) -> Result<Secret, TlsError> {
         .filter(|line| !line.trim().is_empty());
     let line = lines.next().unwrap_or_default();
     if line.is_empty() || line.contains('\0') || lines.next().is_some() {
-        return Err(TlsError::at(path)("it must have one line of UTF-8 text"));
+        return Err(TlsError::for_path(path)("it must have one line of UTF-8 text"));
     }
     Ok(Secret(line.into()))
 }
@@ -169,7 +169,7 @@ impl Sources {
             && self.as_node.is_some()
             && tls.mode == TlsMode::Required
         {
-            tls.check(Certificates::can_call)?;
+            tls.check(Certificates::check_client_auth)?;
         }
         Ok(Credentials { tls, login })
     }

@@ -351,7 +351,7 @@ impl From<std::str::Utf8Error> for WireFault {
 }
 
 /// Explains the RPC library's answer when a node does not have `produceFull`.
-pub(crate) fn without_extras(fault: WireFault) -> WireFault {
+pub(crate) fn explain_unsupported_headers(fault: WireFault) -> WireFault {
     if fault.code != ErrorCode::Unsupported {
         return fault;
     }

@@ -16,6 +16,7 @@ pub mod credentials;
 pub mod duration;
 pub mod error;
 pub mod limits;
+mod old_names;
 pub mod pool;
 mod record;
 pub mod rpc;

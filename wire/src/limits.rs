@@ -17,13 +17,13 @@ pub const MESSAGE_KEPT_BYTES: usize = 256 << 10;
 pub const MESSAGES_KEPT_BYTES: usize = 8 << 20;
 /// Memory of a thread's half-received messages, beyond which the longest silent connection is ended. It bounds those
 /// that no memory budget counts.
-pub const UNFINISHED_MAX_BYTES: usize = 512 << 20;
+pub const PARTIAL_MESSAGES_MAX_BYTES: usize = 512 << 20;
 /// While partially received messages hold less than this, a message's whole buffer is allocated at once, which saves
 /// copies: 16 of the largest batches.
-pub const UNFINISHED_AHEAD_BYTES: usize = 64 << 20;
+pub const PARTIAL_MESSAGES_PREALLOCATION_BYTES: usize = 64 << 20;
 /// Bytes of unwritten responses at which a connection is no longer read. Calls with large responses are held back much
 /// earlier.
-pub const OWED_MAX_BYTES: u64 = 96 << 20;
+pub const UNSENT_RESPONSES_MAX_BYTES: u64 = 96 << 20;
 /// The memory of a call that waits, beside its message, in bytes: the state of its handler.
 pub const CALL_COST_BYTES: usize = 6 << 10;
 /// The first segment of a message whose size is not known, in words. A consume with its ack fits.
@@ -39,7 +39,7 @@ pub const MESSAGE_MAX_SEGMENTS: usize = 511;
 /// The size of a request or response without its records, in bytes, with the longest topic name.
 pub const MESSAGE_FRAME_BYTES: usize = 1 << 10;
 /// The cap on a message's preallocated first segment, in bytes: the largest batch of deliveries.
-pub const ROOM_MAX_BYTES: usize = BATCH_MAX_BYTES
+pub const MESSAGE_PREALLOCATION_MAX_BYTES: usize = BATCH_MAX_BYTES
     + BATCH_MAX_RECORDS * (RECORD_WIRE_BYTES + DELIVERY_WIRE_BYTES)
     + MESSAGE_FRAME_BYTES;
 
@@ -48,7 +48,7 @@ const _: () = {
     assert!(RPC_READ_BUFFER_BYTES < MESSAGE_KEPT_BYTES);
     assert!(MESSAGES_KEPT_BYTES >= 16 * MESSAGE_KEPT_BYTES);
     assert!(RPC_WRITE_KEPT_BYTES < RPC_WRITE_BUFFER_BYTES);
-    assert!(ROOM_MAX_BYTES < CALL_LIMIT_WORDS * 8 && READ_MAX_BYTES <= BATCH_MAX_BYTES);
+    assert!(MESSAGE_PREALLOCATION_MAX_BYTES < CALL_LIMIT_WORDS * 8 && READ_MAX_BYTES <= BATCH_MAX_BYTES);
 };
 
 /// Most records of one `produce` or `append` call.
@@ -151,7 +151,7 @@ pub const BACKOFF_MIN_MS: u64 = 50;
 /// Longest wait between two attempts, in ms: a node that is back is found within a second.
 pub const BACKOFF_MAX_MS: u64 = 1_000;
 /// An open connection younger than this survives a caller's failure report, which was about its predecessor; in ms.
-pub const POOL_YOUNG_MS: u64 = 100;
+pub const NEW_CONNECTION_GRACE_MS: u64 = 100;
 /// Addresses that a pool remembers; more than any cluster has nodes.
 pub const POOL_MAX_ADDRS: usize = 1_024;
 
@@ -238,9 +238,9 @@ pub const LOCATE_MAX_AGE_MS: u64 = 30_000;
 pub const LOCATE_SPREAD_AGE_MS: u64 = 1_000;
 /// How long a [`Spreader`](crate::client::Spreader) waits to connect to an owner, in ms, before it sends the batch to
 /// the client's preferred node.
-pub const SPREAD_REACH_MS: u64 = 500;
+pub const OWNER_CONNECT_TIMEOUT_MS: u64 = 500;
 /// How long batches avoid an owner after a failure, in ms, so that an unreachable address costs little.
-pub const SPREAD_REST_MS: u64 = 10_000;
+pub const FAILED_OWNER_COOLDOWN_MS: u64 = 10_000;
 
 const _: () = {
     assert!(PRODUCER_BATCH_RECORDS <= BATCH_MAX_RECORDS);
@@ -257,7 +257,7 @@ pub const CONSUMER_BATCH_BYTES: u32 = 1 << 20;
 /// A consumer's long-poll timeout, in ms, which also bounds how long it keeps polling a former owner.
 pub const CONSUMER_WAIT_MS: u32 = 5_000;
 /// How often a consumer refreshes the partition owners, in ms.
-pub const CONSUMER_LOOK_MS: u64 = 1_000;
+pub const CONSUMER_OWNER_REFRESH_MS: u64 = 1_000;
 /// Nodes that a consumer polls at a time.
 pub const CONSUMER_MAX_POLLERS: usize = 256;
 /// How long an ack is repeated in the background while its owner is away, in ms: longer than a restart takes.
@@ -273,13 +273,13 @@ pub const CONSUMER_UNREACHABLE_FAILURES: u32 = 2;
 pub const CONSUMER_FIRST_RECORDS: u32 = 8;
 /// Prefetched work is at most the visibility timeout divided by this. The application holds as much again, which
 /// leaves half of the timeout for slower records.
-pub const CONSUMER_AHEAD_PART: u32 = 4;
+pub const CONSUMER_PREFETCH_DIVISOR: u32 = 4;
 /// Prefetched leases are extended when their age plus their expected processing time reaches the visibility timeout
 /// divided by this.
 pub const CONSUMER_RENEW_PART: u32 = 2;
 
 const _: () = {
-    assert!(CONSUMER_AHEAD_PART > CONSUMER_RENEW_PART);
+    assert!(CONSUMER_PREFETCH_DIVISOR > CONSUMER_RENEW_PART);
     assert!(CONSUMER_FIRST_RECORDS <= CONSUMER_BATCH_RECORDS);
     assert!(CONSUMER_WAIT_MS <= WAIT_MAX_MS);
     assert!(CONSUMER_BATCH_BYTES as usize <= READ_MAX_BYTES);
@@ -301,27 +301,27 @@ pub const WORKER_EXTEND_MAX_MS: u64 = 10_000;
 pub const WORKER_SLOW_SETTLE_MS: u64 = 500;
 /// How many acks of a partition are sent separately after a piggybacked ack failed. Piggybacking is then tried again,
 /// since the partition may have moved.
-pub const WORKER_ACK_DETOURS: u32 = 100;
+pub const WORKER_ACKS_WITHOUT_PIGGYBACK: u32 = 100;
 /// The timeout for fetching the topic's backoff setting after a job fails, in ms: enough to find another node.
 pub const WORKER_LOOKUP_MS: u64 = 2_000;
 /// The first delay of a failed record in a topic without a backoff, in ms: a job that always fails makes no busy loop.
 pub const WORKER_RETRY_MS: u32 = 1_000;
 /// How long a failed job waits for a stop signal that may have caused the failure, in ms, since a service manager's
 /// signal can reach a handler's child process first. This time is deducted from the retry delay.
-pub const WORKER_DOUBT_MS: u32 = 500;
+pub const WORKER_STOP_SIGNAL_WAIT_MS: u32 = 500;
 /// A failed job's wait for a stop signal if the topic has a backoff, in ms. It is short, because it adds to that
 /// backoff.
-pub const WORKER_DOUBT_BACKOFF_MS: u32 = 100;
+pub const WORKER_STOP_SIGNAL_WAIT_WITH_BACKOFF_MS: u32 = 100;
 /// A failed job's wait for a stop signal in its last delivery, in ms. It is long, because the nack would make a dead
 /// letter.
-pub const WORKER_DOUBT_LAST_MS: u32 = 1_000;
+pub const WORKER_STOP_SIGNAL_WAIT_LAST_DELIVERY_MS: u32 = 1_000;
 /// How long jobs that failed to start wait for another job to test the deployment with, in ms: longer than a poll.
-pub const WORKER_TRIAL_MS: u64 = 3_000;
+pub const WORKER_START_FAILURE_WAIT_MS: u64 = 3_000;
 /// How many jobs that failed to start may free their concurrency slots. Each keeps its lease, so other workers cannot
 /// have it.
-pub const WORKER_TRIALS_MAX: usize = 100;
+pub const WORKER_START_FAILURES_HELD_MAX: usize = 100;
 /// How many records a worker remembers as the cause of their own start failure. A forgotten one is tested again.
-pub const WORKER_BLAMED_MAX: usize = 1_024;
+pub const WORKER_UNSTARTABLE_RECORDS_MAX: usize = 1_024;
 /// How often the first delay of a failed record doubles: to about four minutes.
 pub const WORKER_RETRY_DOUBLINGS: u32 = 8;
 
@@ -340,6 +340,11 @@ pub const WORKER_WEIGHT_MAX: u32 = 1_000_000;
 /// A probe of a topic that takes this long has waited for a silent owner, in ms.
 pub const WORKER_SLOW_PROBE_MS: u64 = 1_000;
 /// After a slow poll, how long a worker's polls skip slow owners, in ms, so that such waits take a tenth of the time.
-pub const WORKER_HURRY_MS: u64 = 10_000;
+pub const WORKER_SKIP_SLOW_OWNERS_MS: u64 = 10_000;
 /// The cap on a handler's time limit, in ms: ten years. More could overflow a timer.
 pub const WORKER_TIME_LIMIT_MAX_MS: u64 = 3_650 * 86_400_000;
+
+// Programs written against earlier releases use these names.
+#[doc(hidden)]
+pub use self::{UNSENT_RESPONSES_MAX_BYTES as OWED_MAX_BYTES, MESSAGE_PREALLOCATION_MAX_BYTES as ROOM_MAX_BYTES, PARTIAL_MESSAGES_MAX_BYTES as UNFINISHED_MAX_BYTES, PARTIAL_MESSAGES_PREALLOCATION_BYTES as UNFINISHED_AHEAD_BYTES, NEW_CONNECTION_GRACE_MS as POOL_YOUNG_MS, FAILED_OWNER_COOLDOWN_MS as SPREAD_REST_MS, OWNER_CONNECT_TIMEOUT_MS as SPREAD_REACH_MS, CONSUMER_OWNER_REFRESH_MS as CONSUMER_LOOK_MS, CONSUMER_PREFETCH_DIVISOR as CONSUMER_AHEAD_PART, WORKER_ACKS_WITHOUT_PIGGYBACK as WORKER_ACK_DETOURS, WORKER_STOP_SIGNAL_WAIT_MS as WORKER_DOUBT_MS, WORKER_STOP_SIGNAL_WAIT_WITH_BACKOFF_MS as WORKER_DOUBT_BACKOFF_MS, WORKER_STOP_SIGNAL_WAIT_LAST_DELIVERY_MS as WORKER_DOUBT_LAST_MS, WORKER_START_FAILURE_WAIT_MS as WORKER_TRIAL_MS, WORKER_START_FAILURES_HELD_MAX as WORKER_TRIALS_MAX, WORKER_UNSTARTABLE_RECORDS_MAX as WORKER_BLAMED_MAX};
+

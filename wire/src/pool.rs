@@ -7,7 +7,7 @@
 mod roster;
 mod slots;
 
-pub(crate) use roster::Roster;
+pub(crate) use roster::KnownNodes;
 pub use slots::{NodePool, PoolOptions};
 
 use crate::convert::check;
@@ -51,7 +51,7 @@ impl PeerPool<DefaultRuntime> {
 
     /// As [`Self::new`], but connects directly to each peer's control core (its Raft thread), bypassing the shards.
     #[must_use]
-    pub fn of_control(my_id: NodeId, my_incarnation: NodeIncarnation) -> Self {
+    pub fn for_control_plane(my_id: NodeId, my_incarnation: NodeIncarnation) -> Self {
         let options = PoolOptions {
             door: Endpoint::Control,
             ..PoolOptions::default()
@@ -70,7 +70,7 @@ impl<R: Runtime> PeerPool<R> {
         my_incarnation: NodeIncarnation,
     ) -> Self {
         Self {
-            nodes: NodePool::new(runtime, options).between_nodes(),
+            nodes: NodePool::new(runtime, options).for_peer_calls(),
             me: Rc::new((my_id, my_incarnation)),
             cluster: Rc::new(|| None),
         }
@@ -86,7 +86,7 @@ impl<R: Runtime> PeerPool<R> {
                 *self.nodes.options(),
                 credentials,
             )
-            .between_nodes(),
+            .for_peer_calls(),
             ..self
         }
     }
@@ -112,7 +112,7 @@ impl<R: Runtime> PeerPool<R> {
         if let Some(info) = conn.info()
             && info.id != node.0
         {
-            self.nodes.forget(addr, &conn);
+            self.nodes.drop_connection(addr, &conn);
             return Err(WireError::Connect {
                 addr: addr.to_owned(),
                 message: format!("node {} answers there, expected {node}", info.id),

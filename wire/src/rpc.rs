@@ -7,34 +7,34 @@
 //! point. Handlers whose work must not be cut in half run it in a task of their own.
 
 mod caller;
-mod caught;
+mod panic_isolation;
 mod endpoint;
 mod incoming;
-mod line;
+mod connection_state;
 mod link;
-mod memory;
+mod buffer_pool;
 mod messages;
 mod network;
 mod outbox;
 mod outgoing;
-mod room;
+mod capacity_hint;
 mod server;
-mod share;
+mod memory_budget;
 
 pub use crate::error::GOODBYE;
-pub use caught::{OwnDispatch, new_client, panic_is_caught};
+pub use panic_isolation::{PanicBoundaryDispatch, new_client, panic_is_caught};
 pub use endpoint::Endpoint;
 pub use incoming::reader_options;
-pub use line::{Line, Watched};
+pub use connection_state::{ConnectionState, MonitoredStream};
 pub use link::Link;
 pub use network::serve_over_library;
-pub use room::{deliveries_room, outcomes_room, records_room, with_room};
+pub use capacity_hint::{deliveries_message_bytes, results_message_bytes, records_message_bytes, with_message_capacity};
 pub use server::serve_over;
-pub use share::{Account, Charge, Pool, Share};
+pub use memory_budget::{MemoryAccount, MemoryReservation, Pool, MemoryShare};
 
 // Programs written against earlier releases use these names.
 #[doc(hidden)]
-pub use self::{Endpoint as Door, connect_endpoint as connect_door};
+pub use self::{Endpoint as Door, connect_endpoint as connect_door, PanicBoundaryDispatch as OwnDispatch, ConnectionState as Line, MonitoredStream as Watched, records_message_bytes as records_room, deliveries_message_bytes as deliveries_room, results_message_bytes as outcomes_room, with_message_capacity as with_room, MemoryShare as Share, MemoryAccount as Account, MemoryReservation as Charge};
 
 use crate::error::WireError;
 use crate::runtime::{Runtime, within};
@@ -43,7 +43,7 @@ use futures::FutureExt;
 use std::time::Duration;
 #[cfg(feature = "glommio")]
 use {
-    crate::runtime::{Glommio, Socket, tune},
+    crate::runtime::{Glommio, Socket, set_socket_options},
     narad_schema::client_capnp::node,
 };
 
@@ -154,9 +154,9 @@ pub async fn connect(addr: &str, deadline: Duration) -> Result<node::Client, Wir
 pub async fn serve(
     stream: glommio::net::TcpStream,
     bootstrap: node::Client,
-    line: Line,
+    line: ConnectionState,
 ) -> Result<(), WireError> {
-    tune(&stream).map_err(|error| WireError::Disconnected {
+    set_socket_options(&stream).map_err(|error| WireError::Disconnected {
         message: error.to_string(),
     })?;
     serve_over(Socket::from(stream), bootstrap, line).await

@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 #[cfg(feature = "glommio")]
 mod glommio_runtime;
 #[cfg(feature = "glommio")]
-mod slices;
+mod cpu_priority;
 #[cfg(feature = "glommio")]
 mod socket;
 mod tokio_runtime;
@@ -25,7 +25,7 @@ pub use tokio_runtime::Tokio;
 pub use {
     glommio_runtime::Glommio,
     narad_hooks::{barrier, counting_hooks, counts, devices, parking, rings, wakers},
-    slices::{Behind, SHORT_SLICE_US, short_slices, stand},
+    cpu_priority::{PriorityReduction, SHORT_SLICE_US, request_short_time_slices, set_priority_reduction},
     socket::Socket,
 };
 
@@ -37,7 +37,7 @@ pub type DefaultRuntime = Glommio;
 pub type DefaultRuntime = Tokio;
 
 /// Sets TCP_NODELAY, and the keep-alive probes and timeout that detect a vanished peer.
-pub(crate) fn tune(stream: &impl std::os::fd::AsRawFd) -> std::io::Result<()> {
+pub(crate) fn set_socket_options(stream: &impl std::os::fd::AsRawFd) -> std::io::Result<()> {
     use crate::limits;
     // SAFETY: the descriptor belongs to `stream`, which is borrowed for longer than `fd` is used.
     let fd = unsafe { std::os::fd::BorrowedFd::borrow_raw(stream.as_raw_fd()) };
@@ -96,3 +96,9 @@ where
         Either::Right(((), _)) => Err(WireError::timeout(deadline)),
     }
 }
+
+// Programs written against earlier releases use these names.
+#[cfg(feature = "glommio")]
+#[doc(hidden)]
+pub use self::{PriorityReduction as Behind, set_priority_reduction as stand, request_short_time_slices as short_slices};
+

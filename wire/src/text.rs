@@ -8,7 +8,7 @@ const MARK: char = '\u{feff}';
 
 /// A detected UTF-16 or UTF-32 encoding.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Wide {
+pub struct WideEncoding {
     /// The encoding's name for `iconv`.
     pub name: &'static str,
     /// False if the bytes could as well be binary data.
@@ -24,7 +24,7 @@ const ENCODINGS: [(&str, usize, bool); 4] = [
     ("UTF-16BE", 2, true),
 ];
 
-impl Wide {
+impl WideEncoding {
     /// The encoding that the first bytes of an input suggest. They may end inside a character.
     #[must_use]
     pub fn of(start: &[u8]) -> Option<Self> {
@@ -98,7 +98,7 @@ fn judge(sample: &[u8], chars: &[char]) -> Option<bool> {
 pub enum NotUtf8 {
     /// The input is UTF-16 or UTF-32.
     #[error("it is {}, not UTF-8; {}", .0.name, .0.advice())]
-    Wide(Wide),
+    Wide(WideEncoding),
     /// The input is in a legacy encoding, or binary.
     #[error("line {line} is not UTF-8; save it as UTF-8, not as Latin-1 or ANSI")]
     Other {
@@ -115,7 +115,7 @@ pub fn utf8(bytes: &[u8]) -> Result<&str, NotUtf8> {
     let text = std::str::from_utf8(bytes);
     // ASCII in a wide encoding is valid UTF-8, with NUL bytes.
     if (text.is_err() || bytes[..bytes.len().min(SAMPLE_BYTES)].contains(&0))
-        && let Some(wide) = Wide::of(bytes)
+        && let Some(wide) = WideEncoding::of(bytes)
     {
         return Err(NotUtf8::Wide(wide));
     }
@@ -126,3 +126,8 @@ pub fn utf8(bytes: &[u8]) -> Result<&str, NotUtf8> {
                 .count(),
         })
 }
+
+// Programs written against earlier releases use these names.
+#[doc(hidden)]
+pub use self::{WideEncoding as Wide};
+

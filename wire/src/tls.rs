@@ -14,7 +14,7 @@ pub use rustls;
 #[cfg(feature = "glommio")]
 pub use stream::starts_handshake;
 pub use stream::{Stream, is_hello};
-pub use verify::{Side, Unfit, verify};
+pub use verify::{Side, CertificateRejection, verify};
 
 use narad_core::access::Principal;
 use narad_core::ids::NodeId;
@@ -115,8 +115,8 @@ pub(crate) fn read_bytes(path: &Path) -> Result<Vec<u8>, TlsError> {
     let mut bytes = Vec::new();
     let read = std::fs::File::open(path)
         .and_then(|file| file.take(FILE_MAX_BYTES).read_to_end(&mut bytes));
-    if read.map_err(TlsError::at(path))? as u64 == FILE_MAX_BYTES {
-        return Err(TlsError::at(path)("the file is larger than 1 MiB"));
+    if read.map_err(TlsError::for_path(path))? as u64 == FILE_MAX_BYTES {
+        return Err(TlsError::for_path(path)("the file is larger than 1 MiB"));
     }
     Ok(bytes)
 }
@@ -132,10 +132,15 @@ pub struct TlsError {
 }
 
 impl TlsError {
-    pub(crate) fn at<E: ToString>(path: &Path) -> impl Fn(E) -> Self {
+    pub(crate) fn for_path<E: ToString>(path: &Path) -> impl Fn(E) -> Self {
         |why| Self {
             path: path.to_owned(),
             why: why.to_string(),
         }
     }
 }
+
+// Programs written against earlier releases use these names.
+#[doc(hidden)]
+pub use self::{CertificateRejection as Unfit};
+

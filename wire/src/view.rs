@@ -10,15 +10,15 @@ mod holds;
 mod queues;
 mod schemas;
 mod settings;
-mod touches;
+mod removal_impact;
 
-pub use holds::{HoldKind, HoldView};
+pub use holds::{HoldKind, DrainBlockerView};
 pub use queues::{
     CancelOutcome, ConsumerView, ConsumersView, JobAction, JobView, JobsQuery, JobsView, PauseView,
     PurgeView, Unreached,
 };
 pub use settings::{Settings, TopicSettingsView};
-pub use touches::{Count, Relation, TouchView};
+pub use removal_impact::{Count, Relation, TouchView};
 
 pub use narad_core::leases::{Backlog, Block, JobState};
 pub use narad_core::retention::{Expiring, Retention};
@@ -223,7 +223,7 @@ pub struct MemberView {
     pub held: String,
     /// What blocks the node's removal, in machine-readable form; older nodes leave it empty.
     #[serde(skip)]
-    pub holds: Vec<HoldView>,
+    pub holds: Vec<DrainBlockerView>,
     /// Number of partitions that the node owns and cannot open, write or read, as last reported.
     #[serde(default)]
     pub failed_partitions: u32,
@@ -245,7 +245,7 @@ impl MemberView {
 
     /// Features that the cluster does not use until this member is upgraded.
     #[must_use]
-    pub fn holds_back(&self) -> Vec<&'static str> {
+    pub fn features_awaiting_upgrade(&self) -> Vec<&'static str> {
         narad_core::features::Feature::unknown_to(&self.version)
             .map(|(_, name)| name)
             .collect()
@@ -505,3 +505,8 @@ pub struct LossView {
     /// Reasons not to forget the node yet, and what to do first, one sentence each.
     pub notes: Vec<String>,
 }
+
+// Programs written against earlier releases use these names.
+#[doc(hidden)]
+pub use self::{DrainBlockerView as HoldView};
+

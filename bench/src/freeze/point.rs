@@ -2,7 +2,7 @@
 
 use crate::load::Timings;
 use crate::report::{MoveFigures, Spread};
-use narad_core::defaults::{FREEZE_BUDGET_MS, LAG_BOUND_MAX_BYTES, PASSES_MAX};
+use narad_core::defaults::{FREEZE_BUDGET_MS, LAG_BOUND_MAX_BYTES, CATCH_UP_PASSES_MAX};
 use narad_core::moves::CatchUpLimits;
 use narad_core::moves::convergence::Convergence;
 use narad_wire::client::MoveView;
@@ -135,7 +135,7 @@ pub(super) fn lag_bound(bytes_per_s: u64) -> u64 {
     let mut convergence = Convergence::new(CatchUpLimits {
         freeze_budget_ms: FREEZE_BUDGET_MS,
         lag_bound_max_bytes: LAG_BOUND_MAX_BYTES,
-        passes_max: PASSES_MAX,
+        passes_max: CATCH_UP_PASSES_MAX,
     });
     if bytes_per_s > 0 {
         // A second at that speed.

@@ -15,7 +15,7 @@ use futures::io::{AsyncReadExt as _, BufReader, BufWriter};
 use glommio::net::TcpStream;
 use narad_schema::client_capnp::node;
 use narad_schema::peer_capnp::peer;
-use narad_wire::rpc::Line;
+use narad_wire::rpc::ConnectionState;
 use std::io::{self, BufRead, Read};
 use std::process::{Child, Command, Stdio};
 
@@ -97,7 +97,7 @@ pub async fn serve(kind: EchoKind) -> io::Result<()> {
                 EchoKind::Bare => serve_bare(stream).await.map_err(|e| e.to_string()),
                 EchoKind::Own => {
                     let bootstrap = capnp_rpc::new_client(Echo);
-                    let served = narad_wire::rpc::serve(stream, bootstrap, Line::default());
+                    let served = narad_wire::rpc::serve(stream, bootstrap, ConnectionState::default());
                     served.await.map_err(|e| e.to_string())
                 }
             };

@@ -9,7 +9,7 @@ mod tests;
 mod users;
 
 pub use crate::meta::users::{Access, AccessChange, Action, Creation, Grant, Secret, User};
-pub use operations::{Need, Operation};
+pub use operations::{RequiredPermission, Operation};
 
 use crate::ids::{NodeId, RaftIndex};
 use crate::meta::{Command, MetaState};
@@ -80,9 +80,9 @@ impl MetaState {
     ) -> Result<(), Denial> {
         let need = operation.need();
         let (user_name, secret) = match who {
-            _ if need == Need::Nothing => return Ok(()),
+            _ if need == RequiredPermission::Nothing => return Ok(()),
             Principal::Nobody => return Err(Denial::NoLogin),
-            Principal::Node(id) if self.removed.contains_key(id) && !operation.hands_over() => {
+            Principal::Node(id) if self.removed.contains_key(id) && !operation.is_allowed_for_removed_node() => {
                 return Err(Denial::LoginEnded);
             }
             Principal::Node(_) => return Ok(()),
@@ -96,13 +96,13 @@ impl MetaState {
             // secret.
             .filter(|user| match secret {
                 Some(secret) => *secret == user.secret_changed,
-                None => user.hash.is_none() || !self.access.is_retired(user_name),
+                None => user.hash.is_none() || !self.access.may_be_deleted_user(user_name),
             })
             .ok_or(Denial::LoginEnded)?;
         let (action, name) = match need {
-            Need::Nothing | Need::Login => return Ok(()),
-            Need::Node => return Err(Denial::NoNode),
-            Need::Creator
+            RequiredPermission::Nothing | RequiredPermission::Login => return Ok(()),
+            RequiredPermission::Node => return Err(Denial::NoNode),
+            RequiredPermission::Creator
                 if self
                     .creation(name)
                     .is_some_and(|creation| creation.user == *user_name)
@@ -110,12 +110,12 @@ impl MetaState {
             {
                 return Ok(());
             }
-            Need::Creator => (Action::Admin, name),
-            Need::Grant(action) => (action, name),
+            RequiredPermission::Creator => (Action::Admin, name),
+            RequiredPermission::Grant(action) => (action, name),
 
             // A certificate expires, so its holder must not be able to set a password or token, which never expires.
-            Need::SameUser if name == user_name && secret.is_some() => return Ok(()),
-            Need::SameUser | Need::Admin => (Action::Admin, "*"),
+            RequiredPermission::SameUser if name == user_name && secret.is_some() => return Ok(()),
+            RequiredPermission::SameUser | RequiredPermission::Admin => (Action::Admin, "*"),
         };
         if user.may(action, name) {
             return Ok(());
@@ -144,7 +144,7 @@ impl MetaState {
 impl Command {
     /// The only node that may send this command, because the command reports that node's own state.
     #[must_use]
-    pub fn speaker(&self) -> Option<&NodeId> {
+    pub fn required_sender(&self) -> Option<&NodeId> {
         match self {
             Self::Register { id, .. } => Some(id),
             Self::MarkOpened { owner, .. } | Self::MarkReclaimed { owner, .. } => Some(owner),

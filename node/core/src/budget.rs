@@ -15,11 +15,11 @@ const DIVIDED_MIN_BYTES: u64 = 96 * MIB;
 /// Memory cost of an idle connection with its TLS state and buffers.
 pub const CONNECTION_BYTES: u64 = 48 * KIB;
 /// Memory cost of a record that waits for a retry.
-pub const WAITING_BYTES: u64 = 48;
+pub const WAITING_RECORD_BYTES: u64 = 48;
 /// Memory cost of a dedup id within its window.
 pub const DEDUP_ID_BYTES: u64 = 96;
 /// Memory cost of a record that waits for an earlier record of its key, in an ordered topic.
-pub const BEHIND_KEY_BYTES: u64 = 64;
+pub const KEY_BLOCKED_RECORD_BYTES: u64 = 64;
 /// Memory cost of a key of an ordered topic that has an unfinished record.
 pub const KEY_BYTES: u64 = 144;
 /// Memory cost of a leased record.
@@ -37,7 +37,7 @@ const fn fixed_bytes(shards: u32) -> u64 {
 
 /// The minimum memory budget of a node with this number of shards.
 #[must_use]
-pub const fn least_bytes(shards: u32) -> u64 {
+pub const fn min_budget_bytes(shards: u32) -> u64 {
     fixed_bytes(shards) + shards as u64 * DIVIDED_MIN_BYTES
 }
 
@@ -51,7 +51,7 @@ pub fn default_bytes(machine_bytes: u64, cgroup_bytes: Option<u64>) -> u64 {
 
 /// The shares of a budget, in bytes. All but `delivery` are those of one shard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Shares {
+pub struct MemoryShares {
     /// Memory for requests, from their first byte until they are answered.
     pub requests: u64,
     /// Memory for responses, from before they are built until the client has received them.
@@ -66,10 +66,10 @@ pub struct Shares {
     pub delivery: u64,
 }
 
-impl Shares {
-    /// Divides a budget of at least [`least_bytes`].
+impl MemoryShares {
+    /// Divides a budget of at least [`min_budget_bytes`].
     #[must_use]
-    pub const fn of(memory_bytes: u64, shards: u32) -> Self {
+    pub const fn from_budget(memory_bytes: u64, shards: u32) -> Self {
         let percent = memory_bytes.saturating_sub(fixed_bytes(shards)) / 100;
         let each = percent / shards as u64;
         Self {
@@ -85,7 +85,7 @@ impl Shares {
 
 /// The usage of one memory share, in total and by one holder (a client or a node).
 #[derive(Clone, Copy, Debug)]
-pub struct Standing {
+pub struct ShareUsage {
     /// The size of the share.
     pub limit: u64,
     /// Bytes used by all holders.
@@ -96,12 +96,12 @@ pub struct Standing {
     pub is_privileged: bool,
 }
 
-impl Standing {
+impl ShareUsage {
     /// Whether the holder may reserve `more` bytes. The first 70 % of the share are first come, first served. Beyond
     /// that, no holder gets more than remains free, so each further large holder leaves half. The last 10 % are for
     /// nodes and operators.
     #[must_use]
-    pub const fn admits(self, more: u64) -> bool {
+    pub const fn may_reserve(self, more: u64) -> bool {
         let tenth = self.limit / 10;
         let ceiling = if self.is_privileged {
             self.limit
@@ -120,33 +120,33 @@ mod tests {
     #[test]
     fn the_shares_never_exceed_the_budget() {
         for shards in [1, 2, 7, 64, 512] {
-            for memory in [1, 3, 100].map(|times| times * least_bytes(shards)) {
-                let one = Shares::of(memory, shards);
+            for memory in [1, 3, 100].map(|times| times * min_budget_bytes(shards)) {
+                let one = MemoryShares::from_budget(memory, shards);
                 let each = one.requests + one.answers + one.connections + one.polls + one.caches;
                 let all = fixed_bytes(shards) + u64::from(shards) * each + one.delivery;
                 assert!(all <= memory && all > memory / 100 * 99);
                 assert!(one.requests > 20 * MIB);
             }
         }
-        assert!(least_bytes(1) <= 256 * MIB && least_bytes(2) <= 512 * MIB);
+        assert!(min_budget_bytes(1) <= 256 * MIB && min_budget_bytes(2) <= 512 * MIB);
     }
 
     #[test]
     fn greedy_holders_leave_room_for_a_modest_one_and_for_operators() {
         let (limit, mut used, mut taken) = (100_000, 0, [0; 20]);
-        let standing = |used, held, is_privileged| Standing {
+        let standing = |used, held, is_privileged| ShareUsage {
             limit,
             used,
             held,
             is_privileged,
         };
         for (greedy, held) in taken.iter_mut().enumerate() {
-            while standing(used, *held, false).admits(1) {
+            while standing(used, *held, false).may_reserve(1) {
                 (used, *held) = (used + 1, *held + 1);
             }
-            assert!(greedy > 3 || standing(used, 0, false).admits(1_000));
+            assert!(greedy > 3 || standing(used, 0, false).may_reserve(1_000));
         }
         assert_eq!(taken[..3], [70_000, 10_000, 5_000]);
-        assert!(standing(used, 0, true).admits(5_000));
+        assert!(standing(used, 0, true).may_reserve(5_000));
     }
 }

@@ -6,7 +6,7 @@
 //! finish in order and at speed is never compacted; a segment whose unfinished records could not be measured stays.
 
 use crate::ids::{MonoMs, Offset, WallMs};
-use crate::leases::Run;
+use crate::leases::OffsetRange;
 use crate::manifest::SegmentId;
 use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
@@ -50,8 +50,8 @@ pub struct SegmentUsage {
 impl SegmentUsage {
     /// The offsets that the segment covers.
     #[must_use]
-    pub const fn offsets(&self) -> Run {
-        Run {
+    pub const fn offsets(&self) -> OffsetRange {
+        OffsetRange {
             from: self.id.base,
             to: self.end,
         }
@@ -110,7 +110,7 @@ pub struct CompactionPlanner {
 
 /// Adjacent segments that become one.
 struct Group {
-    offsets: Run,
+    offsets: OffsetRange,
     bytes: u64,
     /// The part of the retention in which its records were stored; `None` without records or retention.
     period: Option<u64>,
@@ -133,12 +133,12 @@ impl Group {
 impl CompactionPlanner {
     /// Whether a log of this size is large enough to consider for compaction.
     #[must_use]
-    pub const fn concerns(log_bytes: u64) -> bool {
+    pub const fn is_log_large_enough(log_bytes: u64) -> bool {
         log_bytes >= URGENT_GAIN_MIN_BYTES
     }
 
     /// Notes the state of the log. Call it every few seconds.
-    pub fn look(
+    pub fn observe_log(
         &mut self,
         segments: &[SegmentUsage],
         frontier: Offset,
@@ -223,14 +223,14 @@ impl CompactionPlanner {
     }
 
     /// Forgets the sizes of the segments in a range after a failed read, so that the damaged one is left out.
-    pub fn forget_sizes(&mut self, offsets: Run) {
+    pub fn forget_sizes(&mut self, offsets: OffsetRange) {
         self.sizes
             .retain(|id, _| !(offsets.from..offsets.to).contains(&id.base));
     }
 
     /// The ranges that become one compacted segment each. The smallest come first, and make room for the others.
     #[must_use]
-    pub fn plan(&self, segments: &[SegmentUsage], conditions: Conditions) -> Vec<Run> {
+    pub fn plan(&self, segments: &[SegmentUsage], conditions: Conditions) -> Vec<OffsetRange> {
         let candidates = self.candidates(segments, conditions);
         let period_ms = conditions
             .retention_ms

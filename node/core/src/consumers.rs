@@ -17,18 +17,18 @@ pub const CONSUMERS_MAX: usize = 4_096;
 /// Longest name of a consumer: a program, a host name and a process id fit.
 pub const NAME_MAX_BYTES: usize = 128;
 /// A consumer without leases is listed for this long after its last call, which may have been a poll of a minute.
-pub const LISTED_MS: u64 = 70_000;
+pub const IDLE_CONSUMER_LISTED_MS: u64 = 70_000;
 /// The window for measuring ack rates. A rate is the mean over one to two windows.
 const WINDOW_MS: u64 = 5_000;
 
 /// A hash that identifies a consumer. It is embedded in the nonces of the consumer's leases.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct Holder(pub u32);
+pub struct LeaseHolder(pub u32);
 
-impl Holder {
+impl LeaseHolder {
     /// Hashes the parts of a consumer's identity. The result is never 0, which means no holder on the wire.
     #[must_use]
-    pub fn named(parts: [&[u8]; 3]) -> Self {
+    pub fn from_identity(parts: [&[u8]; 3]) -> Self {
         let mixed = parts
             .iter()
             .fold(0_u64, |all, part| all.rotate_left(21) ^ routing::hash(part));
@@ -37,7 +37,7 @@ impl Holder {
 
     /// The holder of a lease.
     #[must_use]
-    pub const fn of(nonce: Nonce) -> Self {
+    pub const fn from_nonce(nonce: Nonce) -> Self {
         Self((nonce.0 >> 32) as u32)
     }
 
@@ -59,7 +59,7 @@ pub struct Identity {
 
 /// A consumer's recent activity on one shard.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-pub struct Sighting {
+pub struct ConsumerActivity {
     /// The consumer's identity, known only on shards that received its requests.
     pub identity: Option<Identity>,
     /// Time since the consumer's last call or ack.
@@ -89,10 +89,10 @@ impl Entry {
 
 /// The consumers that one shard has seen.
 #[derive(Default)]
-pub struct Consumers(BTreeMap<(TopicId, Holder), Entry>);
+pub struct Consumers(BTreeMap<(TopicId, LeaseHolder), Entry>);
 
 impl Consumers {
-    fn entry(&mut self, topic: TopicId, holder: Holder, now: MonoMs) -> &mut Entry {
+    fn entry(&mut self, topic: TopicId, holder: LeaseHolder, now: MonoMs) -> &mut Entry {
         if self.0.len() >= CONSUMERS_MAX && !self.0.contains_key(&(topic, holder)) {
             // Evict the oldest quarter at once, so that sorting is rare.
             let mut ages: Vec<_> = self.0.iter().map(|(key, one)| (one.seen, *key)).collect();
@@ -107,10 +107,10 @@ impl Consumers {
     }
 
     /// Notes a call of a consumer.
-    pub fn called(
+    pub fn record_request(
         &mut self,
         topic: TopicId,
-        holder: Holder,
+        holder: LeaseHolder,
         now: MonoMs,
         identity: impl FnOnce() -> Identity,
     ) {
@@ -120,18 +120,18 @@ impl Consumers {
     }
 
     /// Notes acks of a holder's leases.
-    pub fn acked(&mut self, topic: TopicId, holder: Holder, now: MonoMs, records: u64) {
+    pub fn record_acks(&mut self, topic: TopicId, holder: LeaseHolder, now: MonoMs, records: u64) {
         let entry = self.entry(topic, holder, now);
         let [before, latest] = entry.acks_at(now);
         entry.acks = (now.0 / WINDOW_MS, [before, latest + records]);
     }
 
     /// The consumers of a topic.
-    pub fn of(&self, topic: TopicId, now: MonoMs) -> impl Iterator<Item = (Holder, Sighting)> {
-        let entries = self.0.range((topic, Holder(0))..=(topic, Holder(u32::MAX)));
+    pub fn for_topic(&self, topic: TopicId, now: MonoMs) -> impl Iterator<Item = (LeaseHolder, ConsumerActivity)> {
+        let entries = self.0.range((topic, LeaseHolder(0))..=(topic, LeaseHolder(u32::MAX)));
         entries.map(move |((_, holder), entry)| {
             let acks: u64 = entry.acks_at(now).iter().sum();
-            let sighting = Sighting {
+            let sighting = ConsumerActivity {
                 identity: entry.identity.clone(),
                 idle_ms: now.since(entry.seen),
                 acks_per_s: acks as f64 * 1e3 / (WINDOW_MS + now.0 % WINDOW_MS) as f64,
@@ -151,9 +151,9 @@ mod tests {
     fn a_steady_rate_is_shown_and_fades() {
         let mut seen = Consumers::default();
         for ms in (0..22_000).step_by(100) {
-            seen.acked(TOPIC, Holder(7), MonoMs(ms), 5);
+            seen.record_acks(TOPIC, LeaseHolder(7), MonoMs(ms), 5);
         }
-        let rate = |ms| seen.of(TOPIC, MonoMs(ms)).next().unwrap().1.acks_per_s;
+        let rate = |ms| seen.for_topic(TOPIC, MonoMs(ms)).next().unwrap().1.acks_per_s;
         assert_eq!([rate(22_000), rate(30_000)], [50.0, 0.0]);
     }
 
@@ -162,9 +162,9 @@ mod tests {
         let mut seen = Consumers::default();
         for count in 0..5 * CONSUMERS_MAX as u32 {
             let now = MonoMs(count.into());
-            seen.called(TOPIC, Holder(count + 2), now, Identity::default);
+            seen.record_request(TOPIC, LeaseHolder(count + 2), now, Identity::default);
             if count % 1_000 == 0 {
-                seen.called(TOPIC, Holder(1), now, || {
+                seen.record_request(TOPIC, LeaseHolder(1), now, || {
                     (count == 0).then(Identity::default).unwrap()
                 });
             }
@@ -174,9 +174,9 @@ mod tests {
 
     #[test]
     fn each_part_of_an_identity_counts() {
-        let holder = Holder::named([b"a", b"b", b""]);
-        assert_ne!(holder, Holder::named([b"b", b"a", b""]));
-        assert_ne!(holder, Holder::named([b"a", b"b", b"c"]));
-        assert_eq!(Holder::of(holder.nonce(u64::MAX)), holder);
+        let holder = LeaseHolder::from_identity([b"a", b"b", b""]);
+        assert_ne!(holder, LeaseHolder::from_identity([b"b", b"a", b""]));
+        assert_ne!(holder, LeaseHolder::from_identity([b"a", b"b", b"c"]));
+        assert_eq!(LeaseHolder::from_nonce(holder.nonce(u64::MAX)), holder);
     }
 }

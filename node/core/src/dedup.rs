@@ -5,19 +5,19 @@
 //!
 //! Invariants: a duplicate is dropped only if the original is durable or in the same batch; the dedup window is
 //! measured between the times at which the two were accepted, however late either arrives. A table is used either with
-//! a window, or with ids that count [until their records are done](IdTable::admit_until_done).
+//! a window, or with ids that count [until their records are done](DedupTable::admit_until_done).
 
 mod until_done;
 
 use crate::budget::DEDUP_ID_BYTES;
 use crate::ids::{Offset, WallMs};
-use crate::leases::Run;
-pub use crate::meta::Scope;
+use crate::leases::OffsetRange;
+pub use crate::meta::DedupScope;
 use alloc::collections::{BTreeMap, VecDeque};
 use alloc::vec::Vec;
 
 /// Dedup ids are kept this many ms beyond their window, so that duplicates arriving from an ingress WAL still match.
-pub const SLACK_MS: u64 = 10_000;
+pub const EXPIRY_GRACE_MS: u64 = 10_000;
 /// After a record arrives unusually late, no dedup id expires for this many ms: more late records of its WAL will
 /// follow.
 const LATE_HOLD_MS: u64 = 30_000;
@@ -33,7 +33,7 @@ pub struct Id {
 
 /// The offset assigned to one record of a batch, and whether the record is a duplicate.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Slot {
+pub struct AssignedOffset {
     /// The record's offset, or the original's if it is a duplicate.
     pub offset: Offset,
     /// The record is a duplicate, and is left out of the append.
@@ -42,8 +42,8 @@ pub struct Slot {
 
 /// Why a batch cannot be appended now.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Obstacle {
-    /// The original of a duplicate is being written, and that may still fail. Ask again after [`IdTable::finish`].
+pub enum AdmitError {
+    /// The original of a duplicate is being written, and that may still fail. Ask again after [`DedupTable::finish_append`].
     Writing,
     /// The batch has new dedup ids, and there is no memory for them.
     NoRoom,
@@ -51,28 +51,28 @@ pub enum Obstacle {
     Uncertain,
 }
 
-/// A batch whose new dedup ids are in the table. The caller appends it at once, and then calls [`IdTable::finish`].
+/// A batch whose new dedup ids are in the table. The caller appends it at once, and then calls [`DedupTable::finish_append`].
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 #[must_use]
-pub struct Ticket {
-    run: Run,
+pub struct AdmittedBatch {
+    run: OffsetRange,
     ids: Vec<Id>,
 }
 
 /// The dedup ids against which a partition checks new records.
 #[derive(Clone, Debug, Hash)]
-pub struct IdTable {
+pub struct DedupTable {
     offsets: BTreeMap<Id, Offset>,
     /// The ids of durable records, about in the order of their times.
     expiry: VecDeque<Id>,
     /// The offsets of the appends in flight.
-    writing: Vec<Run>,
+    writing: Vec<OffsetRange>,
     /// Every visible record that was accepted at this time or later is known.
     since: WallMs,
     hold_until: WallMs,
 }
 
-impl IdTable {
+impl DedupTable {
     /// Creates an empty table. The caller then loads the id of every record accepted at `since` or later.
     #[must_use]
     pub const fn new(since: WallMs) -> Self {
@@ -87,13 +87,13 @@ impl IdTable {
 
     /// The start of the dedup window of a record that was accepted at this time.
     #[must_use]
-    pub const fn needed_since(accepted: WallMs, window_ms: u64) -> WallMs {
+    pub const fn window_start(accepted: WallMs, window_ms: u64) -> WallMs {
         WallMs(accepted.0.saturating_sub(window_ms))
     }
 
     /// Whether the table has the ids of all records accepted from this time on.
     #[must_use]
-    pub fn reaches(&self, since: WallMs) -> bool {
+    pub fn is_complete_since(&self, since: WallMs) -> bool {
         self.since <= since
     }
 
@@ -110,7 +110,7 @@ impl IdTable {
     }
 
     /// Loads the dedup id of a visible record from the log.
-    pub fn recall(&mut self, id: Id, offset: Offset) {
+    pub fn insert_from_log(&mut self, id: Id, offset: Offset) {
         if id.accepted >= self.since && !self.offsets.contains_key(&id) {
             self.offsets.insert(id, offset);
             self.expiry.push_back(id);
@@ -120,14 +120,14 @@ impl IdTable {
     /// Decides which records of a batch are appended, from `base` on. `ids` has `None` for a record without one.
     ///
     /// # Errors
-    /// [`Obstacle`]; nothing is changed then.
+    /// [`AdmitError`]; nothing is changed then.
     pub fn admit(
         &mut self,
         ids: &[Option<Id>],
         base: Offset,
         window_ms: u64,
         has_room: bool,
-    ) -> Result<(Vec<Slot>, Ticket), Obstacle> {
+    ) -> Result<(Vec<AssignedOffset>, AdmittedBatch), AdmitError> {
         let first_copy = |table: &mut Self, id| Ok(table.first_copy(id, window_ms));
         self.admit_by(ids, base, has_room, first_copy, |id, _| id)
     }
@@ -138,16 +138,16 @@ impl IdTable {
         ids: &[Option<Id>],
         base: Offset,
         has_room: bool,
-        first_copy: impl Fn(&mut Self, Id) -> Result<Option<Offset>, Obstacle>,
+        first_copy: impl Fn(&mut Self, Id) -> Result<Option<Offset>, AdmitError>,
         entry: impl Fn(Id, Offset) -> Id,
-    ) -> Result<(Vec<Slot>, Ticket), Obstacle> {
-        let run = Run {
+    ) -> Result<(Vec<AssignedOffset>, AdmittedBatch), AdmitError> {
+        let run = OffsetRange {
             from: base,
             to: base,
         };
         let (mut slots, mut ticket) = (
             Vec::with_capacity(ids.len()),
-            Ticket {
+            AdmittedBatch {
                 run,
                 ids: Vec::new(),
             },
@@ -157,15 +157,15 @@ impl IdTable {
             let first = first.inspect_err(|_| self.forget(&ticket))?;
             let is_writing = |at| self.writing.iter().any(|run| run.from <= at && at < run.to);
             let obstacle = match first {
-                Some(at) if is_writing(at) => Some(Obstacle::Writing),
-                None if id.is_some() && !has_room => Some(Obstacle::NoRoom),
+                Some(at) if is_writing(at) => Some(AdmitError::Writing),
+                None if id.is_some() && !has_room => Some(AdmitError::NoRoom),
                 Some(_) | None => None,
             };
             if let Some(obstacle) = obstacle {
                 self.forget(&ticket);
                 return Err(obstacle);
             }
-            slots.push(Slot {
+            slots.push(AssignedOffset {
                 offset: first.unwrap_or(ticket.run.to),
                 is_duplicate: first.is_some(),
             });
@@ -181,7 +181,7 @@ impl IdTable {
     }
 
     /// Ends an append. If it failed, its dedup ids are removed, so that a retry is not dropped as a duplicate.
-    pub fn finish(&mut self, ticket: Ticket, is_durable: bool) {
+    pub fn finish_append(&mut self, ticket: AdmittedBatch, is_durable: bool) {
         if let Some(at) = self.writing.iter().position(|run| *run == ticket.run) {
             self.writing.swap_remove(at);
         }
@@ -194,7 +194,7 @@ impl IdTable {
 
     /// Suspends the expiry of ids if this record arrives long after it was accepted.
     pub fn note_arrival(&mut self, accepted: WallMs, now: WallMs) {
-        if accepted.0.saturating_add(SLACK_MS / 2) < now.0 {
+        if accepted.0.saturating_add(EXPIRY_GRACE_MS / 2) < now.0 {
             self.hold_until = WallMs(now.0.saturating_add(LATE_HOLD_MS));
         }
     }
@@ -204,7 +204,7 @@ impl IdTable {
         if now < self.hold_until && !is_short {
             return;
         }
-        let before = Self::needed_since(now, window_ms.saturating_add(SLACK_MS));
+        let before = Self::window_start(now, window_ms.saturating_add(EXPIRY_GRACE_MS));
         for _ in 0..max {
             let Some(id) = self.expiry.pop_front_if(|id| id.accepted < before) else {
                 break;
@@ -237,7 +237,7 @@ impl IdTable {
             .map(|(_, offset)| *offset)
     }
 
-    fn forget(&mut self, ticket: &Ticket) {
+    fn forget(&mut self, ticket: &AdmittedBatch) {
         for id in &ticket.ids {
             self.offsets.remove(id);
         }
@@ -259,11 +259,11 @@ mod tests {
     }
 
     /// Each record's offset, negated for a repeat.
-    fn append(table: &mut IdTable, ids: &[Option<Id>], base: u64) -> Vec<i64> {
+    fn append(table: &mut DedupTable, ids: &[Option<Id>], base: u64) -> Vec<i64> {
         let (slots, ticket) = table.admit(ids, Offset(base), WINDOW, true).unwrap();
-        table.finish(ticket, true);
+        table.finish_append(ticket, true);
         let signed =
-            |slot: &Slot| slot.offset.0.cast_signed() * if slot.is_duplicate { -1 } else { 1 };
+            |slot: &AssignedOffset| slot.offset.0.cast_signed() * if slot.is_duplicate { -1 } else { 1 };
         slots.iter().map(signed).collect()
     }
 
@@ -281,7 +281,7 @@ mod tests {
         }
         let fed = |across_keys, key: &[u8], id: &[u8], accepted| {
             let (mut fed, cleared) = (Fed::default(), WallMs(10));
-            Scope {
+            DedupScope {
                 across_keys,
                 cleared,
             }
@@ -296,7 +296,7 @@ mod tests {
 
     #[test]
     fn the_window_counts_between_acceptances_in_either_direction() {
-        let mut table = IdTable::new(WallMs(0));
+        let mut table = DedupTable::new(WallMs(0));
         let batch = [id(1, 500), None, id(1, 500), None, id(2, 500)];
         assert_eq!(append(&mut table, &batch, 1), [1, 2, -1, 3, 4]);
         let batch = [id(1, 599), id(1, 600), id(1, 401), id(1, 400), id(1, 699)];
@@ -305,31 +305,31 @@ mod tests {
 
     #[test]
     fn a_repeat_waits_for_its_first_copy_and_is_new_if_that_fails() {
-        let mut table = IdTable::new(WallMs(0));
+        let mut table = DedupTable::new(WallMs(0));
         let (_, first) = table.admit(&[id(1, 0)], Offset(1), WINDOW, true).unwrap();
         let batch = [id(2, 0), id(1, 0)];
         assert_eq!(
             table.admit(&batch, Offset(2), WINDOW, true),
-            Err(Obstacle::Writing)
+            Err(AdmitError::Writing)
         );
         // The log has refused the first, and gives its offset to another record.
         assert_eq!(append(&mut table, &[id(3, 0)], 1), [1]);
         assert_eq!(
             table.admit(&batch, Offset(2), WINDOW, true),
-            Err(Obstacle::Writing)
+            Err(AdmitError::Writing)
         );
-        table.finish(first, false);
+        table.finish_append(first, false);
         assert_eq!(append(&mut table, &batch, 2), [2, 3]);
     }
 
     #[test]
     fn without_room_repeats_are_answered_and_no_window_shrinks() {
-        let mut table = IdTable::new(WallMs(0));
+        let mut table = DedupTable::new(WallMs(0));
         append(&mut table, &[id(1, 0)], 1);
-        table.expire(WallMs(WINDOW + SLACK_MS), WINDOW, true, 9);
+        table.expire(WallMs(WINDOW + EXPIRY_GRACE_MS), WINDOW, true, 9);
         assert_eq!(
             table.admit(&[id(2, 0)], Offset(2), WINDOW, false),
-            Err(Obstacle::NoRoom)
+            Err(AdmitError::NoRoom)
         );
         assert!(
             table
@@ -340,13 +340,13 @@ mod tests {
 
     #[test]
     fn a_table_says_what_it_has_forgotten_and_waits_for_a_late_wal() {
-        let (mut table, late) = (IdTable::new(WallMs(0)), WallMs(1_000_000));
+        let (mut table, late) = (DedupTable::new(WallMs(0)), WallMs(1_000_000));
         append(&mut table, &[id(1, 50)], 1);
         table.note_arrival(WallMs(60), late);
         table.expire(late, WINDOW, false, 9);
-        assert!(table.reaches(WallMs(0)));
+        assert!(table.is_complete_since(WallMs(0)));
         table.expire(WallMs(late.0 + LATE_HOLD_MS), WINDOW, false, 9);
-        assert!(!table.reaches(WallMs(50)) && table.reaches(WallMs(51)));
+        assert!(!table.is_complete_since(WallMs(50)) && table.is_complete_since(WallMs(51)));
         assert_eq!(table.memory_bytes(), 0);
     }
 }

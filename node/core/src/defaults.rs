@@ -57,10 +57,10 @@ pub const FREEZE_BUDGET_MS: u64 = 5;
 /// A freeze without progress of the target for this long is cancelled through Raft, in ms.
 pub const FREEZE_TTL_MS: u64 = 10_000;
 /// The maximum number of passes of a catch-up that fail to shrink the tail, counted from its shortest so far.
-pub const PASSES_MAX: u32 = 20;
+pub const CATCH_UP_PASSES_MAX: u32 = 20;
 /// A move converges if the write rate is at most this percentage of the copy bandwidth: the uncopied tail then shrinks
 /// by a tenth every two passes.
-pub const SLOWER_PERCENT: u64 = 95;
+pub const CONVERGING_WRITE_RATE_PERCENT: u64 = 95;
 /// A move's uncopied tail counts as a new minimum once it is at most this percentage of the previous minimum.
 pub const STALL_PERCENT: u64 = 90;
 /// While writes are slower than the copy, a growing tail below this many bytes counts as a burst, not as a stall.
@@ -93,9 +93,9 @@ pub const STAGING_RESERVE_BYTES: u64 = 1 << 30;
 /// Largest record (key and value) by default, in bytes.
 pub const RECORD_MAX_BYTES: u32 = 1 << 20;
 /// In an SQS queue, a key (the group id) of up to this many bytes does not count toward the record size limit.
-pub const FREE_KEY_BYTES: usize = 128;
+pub const UNCOUNTED_KEY_BYTES: usize = 128;
 /// The largest key and value that a log has to take, in bytes.
-pub const STORED_MAX_BYTES: usize = RECORD_MAX_BYTES as usize + FREE_KEY_BYTES;
+pub const STORED_MAX_BYTES: usize = RECORD_MAX_BYTES as usize + UNCOUNTED_KEY_BYTES;
 /// The default number of partitions: one for each node of the smallest cluster that survives a loss.
 pub const DEFAULT_PARTITIONS: u32 = 3;
 /// The maximum number of partitions of a topic.
@@ -129,7 +129,7 @@ pub const DELAY_MAX_MS: u64 = 365 * 24 * RETENTION_MARGIN_MS;
 /// How much longer than a delay the parent must keep records, so that a short outage on a full disk loses none.
 pub const RETENTION_MARGIN_MS: u64 = 60 * 60 * 1_000;
 /// The tolerance for wall clocks, in ms: clocks within it agree, and a smaller adjustment does not count as a jump.
-pub const LEAP_MS: u64 = 60_000;
+pub const CLOCK_JUMP_MS: u64 = 60_000;
 
 /// A process may stall this long without anything being mistaken for a death, in ms.
 const STALL_MS: u64 = 1_000;
@@ -149,5 +149,5 @@ const _: () = {
     assert!(PARTITIONS_MAX as usize <= ALL_PARTITIONS_MAX);
     // A move stops for lack of disk space well before appends are refused.
     assert!(STAGING_RESERVE_BYTES >= APPEND_RESERVE_BYTES + 3 * SEGMENT_BYTES);
-    assert!(STALL_PERCENT < SLOWER_PERCENT && SLOWER_PERCENT < 100 && PASSES_MAX > 0);
+    assert!(STALL_PERCENT < CONVERGING_WRITE_RATE_PERCENT && CONVERGING_WRITE_RATE_PERCENT < 100 && CATCH_UP_PASSES_MAX > 0);
 };

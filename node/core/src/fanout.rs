@@ -7,7 +7,7 @@
 //!
 //! Invariants: a cursor never advances past a record that its child topic should receive and does not have yet.
 
-use crate::defaults::LEAP_MS;
+use crate::defaults::CLOCK_JUMP_MS;
 pub use crate::defaults::{CHILDREN_MAX, DELAY_MAX_MS, DELAY_MIN_MS, RETENTION_MARGIN_MS};
 use crate::ids::{AttachEpoch, Offset, PartitionIndex, StreamId, TopicId, WalId, WalSeq, WallMs};
 use crate::meta::{Child, MetaState, Topic};
@@ -50,7 +50,7 @@ impl Cursor {
 
     /// The cursor after the log was truncated at `hwm`, so that later offsets may be reused.
     #[must_use]
-    pub fn cut(self, hwm: Offset) -> Self {
+    pub fn truncated_to(self, hwm: Offset) -> Self {
         Self {
             next: self.next.min(hwm),
             stream_end: self.stream_end.min(hwm),
@@ -75,34 +75,34 @@ impl Cursor {
 
 /// The cursor of an attachment.
 #[must_use]
-pub fn find(cursors: &[Cursor], epoch: AttachEpoch) -> Option<Cursor> {
+pub fn find_cursor(cursors: &[Cursor], epoch: AttachEpoch) -> Option<Cursor> {
     cursors.iter().find(|cursor| cursor.epoch == epoch).copied()
 }
 
 /// The cursors that a partition should have. A child without a known beginning gets none here: it begins at the first
-/// record stored since [`Child::owed_since`].
+/// record stored since [`Child::earliest_record_time`].
 #[must_use]
-pub fn converge(
+pub fn reconcile_cursors(
     cursors: &[Cursor],
     children: &[Arc<Child>],
     partition: PartitionIndex,
     hwm: Offset,
 ) -> Vec<Cursor> {
     let begin = |child: &Child| {
-        Some(Cursor::new(child.topic, child.epoch, child.begin(partition)?).cut(hwm))
+        Some(Cursor::new(child.topic, child.epoch, child.start_offset(partition)?).truncated_to(hwm))
     };
     children
         .iter()
-        .filter_map(|child| find(cursors, child.epoch).or_else(|| begin(child)))
+        .filter_map(|child| find_cursor(cursors, child.epoch).or_else(|| begin(child)))
         .collect()
 }
 
 /// The first offset that retention must leave for the children.
 #[must_use]
-pub fn held_from(cursors: &[Cursor], children: &[Arc<Child>]) -> Option<Offset> {
+pub fn first_offset_needed_by_children(cursors: &[Cursor], children: &[Arc<Child>]) -> Option<Offset> {
     children
         .iter()
-        .map(|child| find(cursors, child.epoch).map_or(Offset(0), |cursor| cursor.next))
+        .map(|child| find_cursor(cursors, child.epoch).map_or(Offset(0), |cursor| cursor.next))
         .min()
 }
 
@@ -114,7 +114,7 @@ pub const fn sequence(offset: Offset) -> WalSeq {
 
 /// Maps the records of one parent partition to the partitions of a child topic.
 #[derive(Clone, Copy, Debug)]
-pub struct Spread {
+pub struct PartitionMapping {
     /// The parent's partition.
     pub from: PartitionIndex,
     /// Partitions of the parent.
@@ -123,11 +123,11 @@ pub struct Spread {
     pub child_partitions: u32,
 }
 
-impl Spread {
+impl PartitionMapping {
     /// The child partition for a record. An unkeyed record goes to one that placement keeps off the parent partition's
     /// node.
     #[must_use]
-    pub fn home(self, offset: Offset, key: Option<&[u8]>) -> PartitionIndex {
+    pub fn child_partition(self, offset: Offset, key: Option<&[u8]>) -> PartitionIndex {
         if let Some(key) = key {
             return routing::partition_of(key, self.child_partitions);
         }
@@ -140,7 +140,7 @@ impl Spread {
     /// The sender id under which the child partition `home` deduplicates these records. It hashes every input of the
     /// mapping: a partition drops sequences below the highest seen from a sender, so a changed mapping needs a new id.
     #[must_use]
-    pub fn origin(self, cursor: &Cursor, home: PartitionIndex) -> WalId {
+    pub fn dedup_origin(self, cursor: &Cursor, home: PartitionIndex) -> WalId {
         let parts = [
             cursor.stream.0,
             self.from.0,
@@ -171,12 +171,12 @@ pub fn destination(
 
 /// When the records of one open log are due in a child.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Schedule {
+pub struct DelaySchedule {
     /// The records below this offset existed at this time.
     seen: (Offset, WallMs),
 }
 
-impl Schedule {
+impl DelaySchedule {
     /// When the record at `offset` is due in the child. A record without a `stored` time is from an older release and
     /// predates the attach. A time far in the future comes from a wrong clock and would block all later records, so
     /// the delay then counts from when the record was first seen.
@@ -189,7 +189,7 @@ impl Schedule {
         now: WallMs,
     ) -> WallMs {
         let mut stored = stored.unwrap_or(child.attached);
-        if stored.0 > now.0.saturating_add(LEAP_MS) && offset >= self.seen.0 {
+        if stored.0 > now.0.saturating_add(CLOCK_JUMP_MS) && offset >= self.seen.0 {
             self.seen = (hwm, now);
         }
         if offset < self.seen.0 {
@@ -242,13 +242,13 @@ mod tests {
         for (from, parent_partitions, child_partitions, homes) in
             [(1, 3, 3, &[1][..]), (1, 3, 8, &[1, 4, 7]), (5, 6, 2, &[1])]
         {
-            let spread = Spread {
+            let spread = PartitionMapping {
                 from: PartitionIndex(from),
                 parent_partitions,
                 child_partitions,
             };
             let found: BTreeSet<u32> = (0..9 * UNKEYED_RUN)
-                .map(|at| spread.home(Offset(at), None).0)
+                .map(|at| spread.child_partition(Offset(at), None).0)
                 .collect();
             assert!(found.iter().eq(homes), "{spread:?}: {found:?}");
         }
@@ -261,7 +261,7 @@ mod tests {
             attached: WallMs(7),
             ..Child::default()
         };
-        let mut schedule = Schedule::default();
+        let mut schedule = DelaySchedule::default();
         let mut due = |at, stored: Option<u64>, now| {
             schedule
                 .due(

@@ -27,7 +27,7 @@ pub enum Feature {
     /// Records with headers, a due time or a dedup id, in segments of format 2; the reasons of nacks; ordered topics.
     Extras,
     /// Topics that are paused, delete what is acked or only feed children; purge; the holders of leases.
-    QueueOrders,
+    QueueCommands,
     /// [`crate::meta::Queue`], and access keys.
     Sqs,
     /// Redrives with a [`crate::redrive::Report`], also of topics that are no queues of SQS.
@@ -54,7 +54,7 @@ impl Feature {
         (Self::DeliveryState, "delivery_state", [0, 5, 0]),
         (Self::Quotas, "quotas", [0, 5, 0]),
         (Self::Extras, "headers_and_delays", [0, 6, 0]),
-        (Self::QueueOrders, "queue_orders", [0, 7, 0]),
+        (Self::QueueCommands, "queue_orders", [0, 7, 0]),
         (Self::Sqs, "sqs", [0, 8, 0]),
         (Self::Redrives, "redrives", [0, 11, 0]),
         (Self::JobControl, "job_control", [0, 12, 0]),

@@ -27,7 +27,7 @@ pub enum FounderDisk {
 
 /// The bootstrap decision of a founder that has queried the others.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Verdict {
+pub enum BootstrapDecision {
     /// These founders have not responded yet.
     Ask(Vec<NodeId>),
     /// There is no cluster: it may be founded.
@@ -57,12 +57,12 @@ pub enum Verdict {
 /// Decides how `me`, which has no Raft log, bootstraps. `mine` is its own disk; `answers` has the founders that
 /// responded.
 #[must_use]
-pub fn judge(
+pub fn decide_bootstrap(
     me: &NodeId,
     mine: &FounderDisk,
     founders: &[NodeId],
     answers: &BTreeMap<NodeId, FounderDisk>,
-) -> Verdict {
+) -> BootstrapDecision {
     let runs = answers.iter().find_map(|(id, disk)| match disk {
         FounderDisk::Runs { voters } => Some((id, voters)),
         _ => None,
@@ -73,18 +73,18 @@ pub fn judge(
         let majority = voters.len() / 2 + 1;
         if voters.contains(me) && voters.len() - empty.len() < majority {
             let (at, voters) = (at.clone(), voters.len());
-            return Verdict::Lost { at, empty, voters };
+            return BootstrapDecision::Lost { at, empty, voters };
         }
-        return Verdict::Exists { at: at.clone() };
+        return BootstrapDecision::Exists { at: at.clone() };
     }
     if *mine == FounderDisk::Voted {
-        return Verdict::Voted { at: me.clone() };
+        return BootstrapDecision::Voted { at: me.clone() };
     }
     let voted = answers
         .iter()
         .find(|(_, disk)| **disk == FounderDisk::Voted);
     if let Some((at, _)) = voted {
-        return Verdict::Voted { at: at.clone() };
+        return BootstrapDecision::Voted { at: at.clone() };
     }
     let missing: Vec<NodeId> = founders
         .iter()
@@ -92,9 +92,9 @@ pub fn judge(
         .cloned()
         .collect();
     if missing.is_empty() {
-        Verdict::Found
+        BootstrapDecision::Found
     } else {
-        Verdict::Ask(missing)
+        BootstrapDecision::Ask(missing)
     }
 }
 
@@ -115,36 +115,36 @@ mod tests {
         }
     }
 
-    fn verdict(mine: &FounderDisk, answers: &[(u32, FounderDisk)]) -> Verdict {
+    fn verdict(mine: &FounderDisk, answers: &[(u32, FounderDisk)]) -> BootstrapDecision {
         let founders = [node(1), node(2), node(3)];
         let answers = answers
             .iter()
             .map(|(n, disk)| (node(*n), disk.clone()))
             .collect();
-        judge(&node(1), mine, &founders, &answers)
+        decide_bootstrap(&node(1), mine, &founders, &answers)
     }
 
     #[test]
     fn a_cluster_is_founded_only_when_all_say_that_there_is_none() {
-        assert_eq!(verdict(&Empty, &[]), Verdict::Ask(vec![node(2), node(3)]));
-        assert_eq!(verdict(&Empty, &[(2, Empty)]), Verdict::Ask(vec![node(3)]));
+        assert_eq!(verdict(&Empty, &[]), BootstrapDecision::Ask(vec![node(2), node(3)]));
+        assert_eq!(verdict(&Empty, &[(2, Empty)]), BootstrapDecision::Ask(vec![node(3)]));
         assert_eq!(
             verdict(&Empty, &[(2, Empty), (3, Founding)]),
-            Verdict::Found
+            BootstrapDecision::Found
         );
-        let alone = judge(&node(1), &Empty, &[node(1)], &BTreeMap::new());
-        assert_eq!(alone, Verdict::Found);
+        let alone = decide_bootstrap(&node(1), &Empty, &[node(1)], &BTreeMap::new());
+        assert_eq!(alone, BootstrapDecision::Found);
     }
 
     #[test]
     fn a_vote_without_a_log_is_the_trace_of_a_cluster() {
-        let two = Verdict::Voted { at: node(2) };
+        let two = BootstrapDecision::Voted { at: node(2) };
         assert_eq!(verdict(&Empty, &[(2, Voted), (3, Empty)]), two);
-        let own = Verdict::Voted { at: node(1) };
+        let own = BootstrapDecision::Voted { at: node(1) };
         assert_eq!(verdict(&Voted, &[(2, Empty), (3, Empty)]), own);
-        assert_eq!(judge(&node(1), &Voted, &[node(1)], &BTreeMap::new()), own);
+        assert_eq!(decide_bootstrap(&node(1), &Voted, &[node(1)], &BTreeMap::new()), own);
         // The cluster itself decides where it can be found.
-        let exists = Verdict::Exists { at: node(3) };
+        let exists = BootstrapDecision::Exists { at: node(3) };
         assert_eq!(
             verdict(&Voted, &[(2, Founding), (3, runs(&[1, 2, 3]))]),
             exists
@@ -154,14 +154,14 @@ mod tests {
     #[test]
     fn one_wiped_founder_is_the_clusters_business_and_two_of_three_are_its_loss() {
         let all = runs(&[1, 2, 3]);
-        let exists = Verdict::Exists { at: node(3) };
+        let exists = BootstrapDecision::Exists { at: node(3) };
         assert_eq!(verdict(&Empty, &[(3, all.clone())]), exists);
         assert_eq!(verdict(&Empty, &[(2, all.clone()), (3, all.clone())]), {
-            Verdict::Exists { at: node(2) }
+            BootstrapDecision::Exists { at: node(2) }
         });
         assert_eq!(
             verdict(&Empty, &[(2, Empty), (3, all.clone())]),
-            Verdict::Lost {
+            BootstrapDecision::Lost {
                 at: node(3),
                 empty: vec![node(1), node(2)],
                 voters: 3

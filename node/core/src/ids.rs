@@ -4,7 +4,7 @@
 //! milliseconds of one clock and of another) are different types, and every one of them has a stable text and JSON
 //! form.
 
-use crate::defaults::LEAP_MS;
+use crate::defaults::CLOCK_JUMP_MS;
 use alloc::string::String;
 use core::fmt;
 use serde::{Deserialize, Serialize};
@@ -309,14 +309,14 @@ impl BootTime {
 
     /// Computes the boot time from simultaneous readings of both clocks.
     #[must_use]
-    pub const fn of(wall: WallMs, mono: MonoMs) -> Self {
+    pub const fn from_clocks(wall: WallMs, mono: MonoMs) -> Self {
         Self(wall.0.wrapping_sub(mono.0) as i64)
     }
 
     /// Whether two boot times are close enough that the wall clock has not jumped between them.
     #[must_use]
-    pub const fn agrees(self, other: Self) -> bool {
-        self.0.abs_diff(other.0) <= LEAP_MS
+    pub const fn is_close_to(self, other: Self) -> bool {
+        self.0.abs_diff(other.0) <= CLOCK_JUMP_MS
     }
 }
 

@@ -14,8 +14,8 @@
 //! and the caller then grants, defers, gives back or skips each of them, even if its consumer has gone
 //! away.
 
-use crate::budget::{LEASE_BYTES, WAITING_BYTES};
-use crate::consumers::Holder;
+use crate::budget::{LEASE_BYTES, WAITING_RECORD_BYTES};
+use crate::consumers::LeaseHolder;
 use crate::defaults::{REASON_MAX_BYTES, WAITING_MAX};
 use crate::ids::{MonoMs, Nonce, Offset, WallMs};
 use alloc::collections::{BTreeMap, BTreeSet};
@@ -24,50 +24,50 @@ use alloc::vec::Vec;
 use serde::{Deserialize, Serialize};
 
 mod backlog;
-mod first;
+mod first_delivery;
 mod follow;
 mod handover;
 mod keys;
-mod orders;
+mod operator_commands;
 mod policy;
 mod queue_delay;
 mod ranges;
 mod runs;
 mod schedule;
 mod settle;
-mod spent;
+mod exhausted;
 mod tracker;
 mod update;
 mod waiting;
 
 pub use crate::meta::Backoff;
-pub use backlog::{Backlog, Block, in_order};
+pub use backlog::{Backlog, Block, are_valid_acked_ranges};
 pub use follow::Follower;
-pub use handover::{Handover, Stream};
-use keys::Keys;
-pub use orders::{JobState, Listed, NotGivenBack};
+pub use handover::{Handover, LeaseSyncCursor};
+use keys::KeyOrderIndex;
+pub use operator_commands::{JobState, UnfinishedJob, GiveBackError};
 pub use policy::Policy;
 use ranges::Ranges;
 pub use schedule::Clock;
 pub use settle::{Settle, StaleLease};
-pub use tracker::Call;
-use tracker::Tracker;
-pub use update::{Change, Hint, Update};
-use waiting::Waiting;
+pub use tracker::LeaseSyncRequest;
+use tracker::ChangeTracker;
+pub use update::{Change, JobSnapshot, Update};
+use waiting::WaitingJobs;
 
 /// Offsets `from..to`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-pub struct Run {
+pub struct OffsetRange {
     /// The first offset.
     pub from: Offset,
     /// The exclusive end.
     pub to: Offset,
 }
 
-impl Run {
+impl OffsetRange {
     /// The run of one record.
     #[must_use]
-    pub const fn of(offset: Offset) -> Self {
+    pub const fn single_offset(offset: Offset) -> Self {
         Self {
             from: offset,
             to: offset.plus(1),
@@ -76,12 +76,12 @@ impl Run {
 
     /// Joins ascending offsets into runs.
     #[must_use]
-    pub fn join(sorted: impl IntoIterator<Item = Offset>) -> Vec<Self> {
+    pub fn from_sorted_offsets(sorted: impl IntoIterator<Item = Offset>) -> Vec<Self> {
         let mut runs: Vec<Self> = Vec::new();
         for offset in sorted {
             match runs.last_mut() {
                 Some(run) if run.to == offset => run.to = offset.plus(1),
-                _ => runs.push(Self::of(offset)),
+                _ => runs.push(Self::single_offset(offset)),
             }
         }
         runs
@@ -97,7 +97,7 @@ const END: Offset = Offset(u64::MAX);
 
 /// A newly granted lease.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Grant {
+pub struct GrantedLease {
     /// The value that the consumer must present to settle the lease.
     pub nonce: Nonce,
     /// Deliveries of the record, this one included.
@@ -156,9 +156,9 @@ pub struct LeaseTable {
     /// Records that were never taken. The last range includes all future records.
     unseen: Ranges,
     /// Records that wait for their own due time. Unlike retries, they never count as leases.
-    scheduled: Waiting,
+    scheduled: WaitingJobs,
     /// The due times of unseen records that cannot be scheduled yet, since they are not known to be the first of their keys.
-    later: Waiting,
+    later: WaitingJobs,
     /// From where the due times may still be those of an earlier [queue's delay](Policy::queue_delay_ms).
     review_from: Option<Offset>,
     /// The wall clock by which those times were converted.
@@ -167,26 +167,26 @@ pub struct LeaseTable {
     /// The leases of `held`, ordered by when they expire.
     expiry: BTreeSet<(MonoMs, Offset)>,
     /// Records that wait for their next delivery.
-    waiting: Waiting,
+    waiting: WaitingJobs,
     /// Records that were returned from a same-key batch, and wait for an earlier record of their key.
-    behind: Waiting,
+    behind: WaitingJobs,
     /// Records that have used up their deliveries, and wait for the dead-letter topic.
-    spent: Waiting,
+    exhausted: WaitingJobs,
     /// The failure reasons that nacks gave for exhausted records.
     reasons: BTreeMap<Offset, String>,
     /// When records were first leased, where the owner notes that.
     first_leases: BTreeMap<Offset, WallMs>,
     /// Which unseen records may be delivered, in an ordered topic.
-    keys: Keys,
+    keys: KeyOrderIndex,
     policy: Policy,
     next_nonce: u64,
     /// The changes not yet sent to each [`Follower`].
-    trackers: [Option<Tracker>; 2],
+    trackers: [Option<ChangeTracker>; 2],
     /// Until the handover ends, the previous owner may have changed the records below this offset.
     uncertain_below: Option<Offset>,
     closed: bool,
     /// The node has no memory for further jobs of this table.
-    crowded: bool,
+    out_of_memory: bool,
 }
 
 impl LeaseTable {
@@ -196,24 +196,24 @@ impl LeaseTable {
     pub fn new(frontier: Offset, first_nonce: Nonce) -> Self {
         Self {
             unseen: Ranges::starting_at(frontier),
-            scheduled: Waiting::default(),
-            later: Waiting::default(),
+            scheduled: WaitingJobs::default(),
+            later: WaitingJobs::default(),
             review_from: None,
             clock: None,
             held: BTreeMap::new(),
             expiry: BTreeSet::new(),
-            waiting: Waiting::default(),
-            behind: Waiting::default(),
-            spent: Waiting::default(),
+            waiting: WaitingJobs::default(),
+            behind: WaitingJobs::default(),
+            exhausted: WaitingJobs::default(),
             first_leases: BTreeMap::new(),
             reasons: BTreeMap::new(),
-            keys: Keys::default(),
+            keys: KeyOrderIndex::default(),
             policy: Policy::default(),
             next_nonce: first_nonce.0,
             trackers: [None, None],
             uncertain_below: None,
             closed: false,
-            crowded: false,
+            out_of_memory: false,
         }
     }
 
@@ -222,14 +222,14 @@ impl LeaseTable {
     pub fn set_policy(&mut self, policy: Policy) {
         let before = core::mem::replace(&mut self.policy, policy);
         if before.queue_delay_ms != policy.queue_delay_ms {
-            self.review_anew();
+            self.restart_due_time_review();
         }
-        let limit = |policy: Policy| (policy.max_deliveries, policy.spent_by_receive);
+        let limit = |policy: Policy| (policy.max_deliveries, policy.exhausted_on_receive);
         if limit(before) == limit(policy) {
             return;
         }
-        let revived = self.spent.extract(|job| !policy.is_spent(job));
-        let spent = self.waiting.extract(|job| policy.is_spent(job));
+        let revived = self.exhausted.extract(|job| !policy.is_exhausted(job));
+        let spent = self.waiting.extract(|job| policy.is_exhausted(job));
         for job in &revived {
             self.reasons.remove(&job.offset);
         }
@@ -253,7 +253,7 @@ impl LeaseTable {
             self.scheduled.first_offset(),
             self.waiting.first_offset(),
             self.behind.first_offset(),
-            self.spent.first_offset(),
+            self.exhausted.first_offset(),
         ];
         firsts.into_iter().flatten().min().unwrap_or(END)
     }
@@ -261,36 +261,36 @@ impl LeaseTable {
     /// Records that are scheduled, reserved, leased, waiting or exhausted.
     #[must_use]
     pub fn outstanding(&self) -> usize {
-        let sets = [&self.scheduled, &self.waiting, &self.behind, &self.spent];
-        self.held.len() + sets.into_iter().map(Waiting::len).sum::<usize>()
+        let sets = [&self.scheduled, &self.waiting, &self.behind, &self.exhausted];
+        self.held.len() + sets.into_iter().map(WaitingJobs::len).sum::<usize>()
     }
 
     /// Whether so many records wait that no fresh one is delivered.
     #[must_use]
     pub fn is_full(&self) -> bool {
-        self.crowded || (self.outstanding() >= WAITING_MAX && self.room() > 0)
+        self.out_of_memory || (self.outstanding() >= WAITING_MAX && self.room() > 0)
     }
 
     /// About how much memory the table takes.
     #[must_use]
     pub fn memory_bytes(&self) -> u64 {
-        (self.outstanding() - self.held.len() + self.later.len()) as u64 * WAITING_BYTES
+        (self.outstanding() - self.held.len() + self.later.len()) as u64 * WAITING_RECORD_BYTES
             + self.held.len() as u64 * LEASE_BYTES
             + self.keys.memory_bytes()
-            + self.first_leases.len() as u64 * WAITING_BYTES
+            + self.first_leases.len() as u64 * WAITING_RECORD_BYTES
             + (self.reasons.len() * REASON_MAX_BYTES) as u64
     }
 
     /// Sets whether the node is out of memory for delivery state. If so, only retries are delivered, since they free
     /// memory.
-    pub fn set_crowded(&mut self, crowded: bool) {
-        self.crowded = crowded;
+    pub fn set_out_of_memory(&mut self, crowded: bool) {
+        self.out_of_memory = crowded;
     }
 
     /// The next time at which a record becomes deliverable, because its delay ends or its lease expires.
     #[must_use]
     pub fn next_due(&self) -> Option<MonoMs> {
-        let retry = self.next_to_be_due().and_then(Waiting::first_due);
+        let retry = self.next_to_be_due().and_then(WaitingJobs::first_due);
         retry.into_iter().chain(self.next_expiry()).min()
     }
 
@@ -332,7 +332,7 @@ impl LeaseTable {
         hwm: Offset,
         max: usize,
         is_empty: bool,
-    ) -> Vec<Run> {
+    ) -> Vec<OffsetRange> {
         let own = self.policy.max_leases;
         self.policy.max_leases = own.max(crate::defaults::LEASES_MAX as u32);
         let runs = self.take(now, hwm, max, is_empty);
@@ -342,18 +342,18 @@ impl LeaseTable {
 
     /// Reserves up to `max` records for delivery: first those due again, longest overdue first,
     /// then fresh ones below `hwm`. Returns runs in offset order. A record that has to run
-    /// [alone](Grant::alone) is taken by itself, and only if the answer `is_empty` so far.
-    pub fn take(&mut self, now: MonoMs, hwm: Offset, max: usize, is_empty: bool) -> Vec<Run> {
+    /// [alone](GrantedLease::alone) is taken by itself, and only if the answer `is_empty` so far.
+    pub fn take(&mut self, now: MonoMs, hwm: Offset, max: usize, is_empty: bool) -> Vec<OffsetRange> {
         self.expire(now);
         let mut retries = Vec::new();
         while retries.len() < max
             && let Some(job) = self.next_retry(now)
         {
-            if self.policy.is_used_up(&job) {
-                self.spend(job);
+            if self.policy.is_at_delivery_limit(&job) {
+                self.mark_exhausted(job);
                 continue;
             }
-            let alone = self.policy.runs_alone(&job);
+            let alone = self.policy.needs_isolated_delivery(&job);
             if alone && !(is_empty && retries.is_empty()) {
                 break;
             }
@@ -361,12 +361,12 @@ impl LeaseTable {
             self.held.insert(job.offset, Held { job, since: None });
             retries.push(job.offset);
             if alone {
-                return Run::join(retries);
+                return OffsetRange::from_sorted_offsets(retries);
             }
         }
         let mut left = (max - retries.len()) as u64;
         retries.sort_unstable();
-        let mut runs = Run::join(retries);
+        let mut runs = OffsetRange::from_sorted_offsets(retries);
         while let Some(run) = self.next_fresh(hwm, left) {
             self.unseen.remove(run);
             self.keys.take(run);
@@ -388,8 +388,8 @@ impl LeaseTable {
     /// # Panics
     /// When `offset` is leased, since it would get two leases.
     #[must_use]
-    pub fn grant(&mut self, offset: Offset, now: MonoMs, visibility_ms: u64) -> Option<Grant> {
-        let holder = Holder::of(Nonce(self.next_nonce));
+    pub fn grant(&mut self, offset: Offset, now: MonoMs, visibility_ms: u64) -> Option<GrantedLease> {
+        let holder = LeaseHolder::from_nonce(Nonce(self.next_nonce));
         self.grant_to(holder, offset, now, visibility_ms)
     }
 
@@ -397,22 +397,22 @@ impl LeaseTable {
     #[must_use]
     pub fn grant_to(
         &mut self,
-        holder: Holder,
+        holder: LeaseHolder,
         offset: Offset,
         now: MonoMs,
         visibility_ms: u64,
-    ) -> Option<Grant> {
-        if self.is_cut_off(offset) {
-            self.give_back(offset, now);
+    ) -> Option<GrantedLease> {
+        if self.is_predecessor_unleased(offset) {
+            self.release_reservation(offset, now);
             return None;
         }
         let held = self.held.get_mut(&offset).filter(|_| !self.closed)?;
         assert!(held.since.is_none(), "offset {offset} is not reserved");
-        let grant = Grant {
+        let grant = GrantedLease {
             nonce: holder.nonce(self.next_nonce),
             deliveries: held.job.deliveries.saturating_add(1),
             until: now.plus_ms(visibility_ms.max(1)),
-            alone: self.policy.runs_alone(&held.job),
+            alone: self.policy.needs_isolated_delivery(&held.job),
         };
         self.next_nonce = self.next_nonce.wrapping_add(1);
         held.since = Some(now);
@@ -428,13 +428,13 @@ impl LeaseTable {
             ..held.job
         };
         self.expiry.insert((grant.until, offset));
-        self.changed(Run::of(offset));
+        self.mark_changed(OffsetRange::single_offset(offset));
         Some(grant)
     }
 
     /// Gives a reserved record back undelivered, to be due at `at`. A record that was skipped
     /// meanwhile stays done.
-    pub fn give_back(&mut self, offset: Offset, at: MonoMs) {
+    pub fn release_reservation(&mut self, offset: Offset, at: MonoMs) {
         if let Some(Held { job, since: None }) = self.held.get(&offset).copied() {
             self.held.remove(&offset);
             self.wait(Job { due: at, ..job });
@@ -443,31 +443,31 @@ impl LeaseTable {
 
     /// Marks the records of `run` as done, whatever their state: they are corrupt, deleted, dead
     /// letters or were acked earlier.
-    pub fn skip(&mut self, run: Run) {
+    pub fn mark_done(&mut self, run: OffsetRange) {
         if run.from < run.to {
             self.keys.drop_unseen(run, &self.unseen);
             self.unseen.remove(run);
             self.remove_jobs(run);
             self.finish(run);
-            self.changed(run);
+            self.mark_changed(run);
         }
     }
 
     /// Drops the key index entries and first-lease times of finished records.
-    fn finish(&mut self, run: Run) {
-        self.free_keys(run);
+    fn finish(&mut self, run: OffsetRange) {
+        self.unblock_keys(run);
         self.forget_first_leases(run);
     }
 
     /// Skips everything below `start`, which retention has deleted. Returns how many of those
     /// records were not done before.
-    pub fn retained_from(&mut self, start: Offset) -> u64 {
+    pub fn mark_done_below(&mut self, start: Offset) -> u64 {
         let from = self.frontier();
         if start <= from {
             return 0;
         }
         let unfinished = self.unfinished_below(start);
-        self.skip(Run { from, to: start });
+        self.mark_done(OffsetRange { from, to: start });
         unfinished
     }
 
@@ -497,7 +497,7 @@ impl LeaseTable {
 
     /// How many more records may be delivered for the first time.
     fn fresh_room(&self) -> usize {
-        let retries = if self.policy.keeps_order() {
+        let retries = if self.policy.counts_retries_as_leases() {
             self.waiting.len()
         } else {
             0
@@ -506,7 +506,7 @@ impl LeaseTable {
     }
 
     /// The set whose first job is the next that a consumer may get, once it is due.
-    fn next_to_be_due(&self) -> Option<&Waiting> {
+    fn next_to_be_due(&self) -> Option<&WaitingJobs> {
         let may_release = self.fresh_room() > 0 && self.clock.is_none_or(|clock| clock.is_trusted);
         let sets = [
             (&self.waiting, self.room() > 0),
@@ -525,33 +525,33 @@ impl LeaseTable {
     }
 
     /// The next fresh records that the bounds allow, at most `max`.
-    fn next_fresh(&self, hwm: Offset, max: u64) -> Option<Run> {
+    fn next_fresh(&self, hwm: Offset, max: u64) -> Option<OffsetRange> {
         if self.policy.ordered {
             // The memory limit does not apply here: finishing a key's first record unblocks the others, which frees
             // memory.
             let max = max.min(self.fresh_room() as u64);
             return self
                 .keys
-                .next_free(hwm, max)
+                .next_deliverable(hwm, max)
                 .filter(|_| self.is_in_charge());
         }
-        if self.closed || self.crowded || (self.policy.keeps_order() && !self.is_in_charge()) {
+        if self.closed || self.out_of_memory || (self.policy.counts_retries_as_leases() && !self.is_in_charge()) {
             return None;
         }
         let room = self
             .fresh_room()
             .min(WAITING_MAX.saturating_sub(self.outstanding()));
         let certain = self.uncertain_below.unwrap_or_default();
-        let Run { from, to } = self.unseen.from(certain).next()?;
+        let OffsetRange { from, to } = self.unseen.from(certain).next()?;
         let to = to.min(hwm).min(from.plus(max.min(room as u64)));
-        (from < to).then_some(Run { from, to })
+        (from < to).then_some(OffsetRange { from, to })
     }
 
     fn wait(&mut self, job: Job) {
         if self.keys.is_follower(job.offset) {
             self.behind.insert(job);
-        } else if self.policy.is_spent(&job) {
-            self.spent.insert(job);
+        } else if self.policy.is_exhausted(&job) {
+            self.exhausted.insert(job);
         } else {
             self.waiting.insert(job);
         }
@@ -571,7 +571,7 @@ impl LeaseTable {
                 &mut self.waiting,
                 &mut self.scheduled,
                 &mut self.behind,
-                &mut self.spent,
+                &mut self.exhausted,
             ];
             return sets.into_iter().find_map(|set| set.remove(offset));
         };
@@ -579,7 +579,7 @@ impl LeaseTable {
         Some(held.job)
     }
 
-    fn remove_jobs(&mut self, run: Run) {
+    fn remove_jobs(&mut self, run: OffsetRange) {
         while let Some((&offset, _)) = self.held.range(run.from..run.to).next() {
             self.remove_job(offset);
         }
@@ -590,9 +590,14 @@ impl LeaseTable {
         self.later.remove_run(run);
         self.waiting.remove_run(run);
         self.behind.remove_run(run);
-        self.spent.remove_run(run);
+        self.exhausted.remove_run(run);
     }
 }
 
 #[cfg(test)]
 mod tests;
+
+// Programs written against earlier releases use these names.
+#[doc(hidden)]
+pub use self::{OffsetRange as Run};
+

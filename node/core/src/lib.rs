@@ -25,7 +25,7 @@ pub mod manifest;
 pub mod meta;
 pub mod moves;
 pub mod planner;
-pub mod reach;
+pub mod peer_addresses;
 pub mod reclaim;
 pub mod record;
 pub mod redrive;

@@ -16,7 +16,7 @@
 mod types;
 
 pub use types::{
-    BEATS_WAITING_MAX, BeatId, LivenessEffect, LivenessInput, PromoteHold, ProposalEnd, RoundId,
+    PENDING_HEARTBEATS_MAX, HeartbeatId, LivenessEffect, LivenessInput, PromotionRefusal, ProposalResult, QuorumRoundId,
     Timings,
 };
 
@@ -42,7 +42,7 @@ struct Watched {
 
 #[derive(Clone, Debug, Hash)]
 struct Waiting {
-    beat: BeatId,
+    beat: HeartbeatId,
     node: NodeId,
     incarnation: NodeIncarnation,
 }
@@ -53,7 +53,7 @@ struct Leadership {
     /// Heartbeats for which no quorum round has started yet.
     fresh: Vec<Waiting>,
     /// The round under way, when it started, and the beats that it confirms.
-    round: Option<(RoundId, MonoMs, Vec<Waiting>)>,
+    round: Option<(QuorumRoundId, MonoMs, Vec<Waiting>)>,
     /// Beats that are confirmed up to this index, which is not applied here yet.
     confirmed: Vec<(RaftIndex, Waiting)>,
     /// A round has failed; the next one waits for a tick.
@@ -115,26 +115,26 @@ impl Liveness {
     /// at the leader just before it proposes, whoever wants the promotion.
     ///
     /// # Errors
-    /// [`PromoteHold`] says why not.
+    /// [`PromotionRefusal`] says why not.
     pub fn may_promote(
         &self,
         now: MonoMs,
         owner: &NodeId,
         deaths: DeathGeneration,
-    ) -> Result<(), PromoteHold> {
+    ) -> Result<(), PromotionRefusal> {
         if self.leading.is_none() {
-            return Err(PromoteHold::NotLeading);
+            return Err(PromotionRefusal::NotLeading);
         }
         let Some(owner) = self.members.get(owner) else {
-            return Err(PromoteHold::NotDead);
+            return Err(PromotionRefusal::NotDead);
         };
         if owner.status != MemberStatus::Dead || owner.deaths != deaths {
-            return Err(PromoteHold::NotDead);
+            return Err(PromotionRefusal::NotDead);
         }
         let silent = now.since(owner.heard);
         if silent < self.timings.force_promote_after_ms {
             let left_ms = self.timings.force_promote_after_ms - silent;
-            return Err(PromoteHold::Wait { left_ms });
+            return Err(PromotionRefusal::Wait { left_ms });
         }
         Ok(())
     }
@@ -150,7 +150,7 @@ impl Liveness {
         if let Some(leading) = &mut machine.leading {
             leading.confirmed_at = leading.confirmed_at.rebased(now);
             if let Some((round, started, _)) = &mut leading.round {
-                (*round, *started) = (RoundId(0), started.rebased(now));
+                (*round, *started) = (QuorumRoundId(0), started.rebased(now));
             }
         }
         machine
@@ -241,17 +241,17 @@ impl Liveness {
     fn beat(
         &mut self,
         now: MonoMs,
-        beat: BeatId,
+        beat: HeartbeatId,
         node: &NodeId,
         incarnation: NodeIncarnation,
         effects: &mut Vec<LivenessEffect>,
     ) {
-        let waiting = self.beats_waiting();
+        let waiting = self.pending_heartbeats();
         let Some(leading) = self.leading.as_mut() else {
             effects.push(LivenessEffect::Refuse { beat, busy: false });
             return;
         };
-        if waiting >= BEATS_WAITING_MAX {
+        if waiting >= PENDING_HEARTBEATS_MAX {
             effects.push(LivenessEffect::Refuse { beat, busy: true });
             return;
         }
@@ -271,7 +271,7 @@ impl Liveness {
 
     /// Heartbeats that wait for their answer here.
     #[must_use]
-    pub fn beats_waiting(&self) -> usize {
+    pub fn pending_heartbeats(&self) -> usize {
         self.leading.as_ref().map_or(0, |leading| {
             let in_round = leading
                 .round
@@ -289,14 +289,14 @@ impl Liveness {
         if leading.round.is_some() || leading.resting || !wanted {
             return;
         }
-        let round = RoundId(self.next_round);
+        let round = QuorumRoundId(self.next_round);
         self.next_round += 1;
         let beats = core::mem::take(&mut leading.fresh);
         leading.round = Some((round, now, beats));
         effects.push(LivenessEffect::StartRound { round });
     }
 
-    fn round_ended(&mut self, now: MonoMs, round: RoundId, commit: Option<RaftIndex>) {
+    fn round_ended(&mut self, now: MonoMs, round: QuorumRoundId, commit: Option<RaftIndex>) {
         let Some(leading) = self.leading.as_mut() else {
             return;
         };
@@ -319,19 +319,19 @@ impl Liveness {
         }
     }
 
-    fn proposed(&mut self, node: &NodeId, end: ProposalEnd) {
+    fn proposed(&mut self, node: &NodeId, end: ProposalResult) {
         let applied = self.applied;
         let Some(member) = self.members.get_mut(node) else {
             return;
         };
         member.proposing = false;
         match end {
-            ProposalEnd::Logged(index) if index > applied => {
+            ProposalResult::Logged(index) if index > applied => {
                 member.settles_at = member.dying.then_some(index);
             }
-            ProposalEnd::Logged(_) | ProposalEnd::NotProposed => member.dying = false,
+            ProposalResult::Logged(_) | ProposalResult::NotProposed => member.dying = false,
             // The proposal may still commit, so the member gets no lease until a retry has a known outcome.
-            ProposalEnd::Unknown => {}
+            ProposalResult::Unknown => {}
         }
     }
 

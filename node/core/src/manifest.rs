@@ -5,7 +5,7 @@
 
 use crate::fanout::Cursor;
 use crate::ids::{Epoch, HandoffId, MoveId, Offset, Origin, WallMs};
-use crate::leases::Run;
+use crate::leases::OffsetRange;
 use alloc::vec::Vec;
 use serde::{Deserialize, Serialize};
 
@@ -92,7 +92,7 @@ pub struct Manifest {
     pub frontier: Offset,
     /// The ranges acked above the frontier. Older releases ignore this field and deliver those records again.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub acked: Vec<Run>,
+    pub acked: Vec<OffsetRange>,
     /// When the last record of each segment was stored. A segment without an entry counts as stored on arrival.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub stored: Vec<(SegmentId, WallMs)>,

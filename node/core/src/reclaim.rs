@@ -11,7 +11,7 @@ use crate::meta::{Assignment, EndedEpoch, EpochEnd, MetaState};
 
 /// The status of an installed partition copy, according to the metadata.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Standing {
+pub enum CopyStatus {
     /// The log that this node serves, or will.
     Ours,
     /// The copy's epoch has ended: salvage, then reclaim after a Raft read barrier once the new owner serves.
@@ -26,37 +26,37 @@ pub enum Standing {
 
 /// Classifies `copy` on the disk of node `me`. `install` is the mark that it carries, if any.
 #[must_use]
-pub fn standing(
+pub fn copy_status(
     me: &NodeId,
     state: &MetaState,
     copy: CopyId,
     install: Option<InstallMark>,
-) -> Standing {
+) -> CopyStatus {
     let Some(assignment) = state.assignment(copy.key) else {
         // Topic ids are log indexes, so an id above the applied index is unknown, not deleted. A topic lost in a
         // quorum recovery was not deleted either.
         return if state.is_deleted(copy.key.topic) {
-            Standing::TopicGone
-        } else if state.lost(copy.key.topic) {
-            Standing::Stray
+            CopyStatus::TopicGone
+        } else if state.is_topic_of_lost_quorum(copy.key.topic) {
+            CopyStatus::Stray
         } else {
-            Standing::Unknown
+            CopyStatus::Unknown
         };
     };
     if assignment.epoch == copy.epoch && assignment.owner == *me {
-        return Standing::Ours;
+        return CopyStatus::Ours;
     }
     let ended = assignment
         .ended
         .iter()
         .find(|ended| ended.epoch == copy.epoch && ended.owner == *me);
     if let Some(ended) = ended {
-        return Standing::Ended(ended.clone());
+        return CopyStatus::Ended(ended.clone());
     }
     if install.is_some() || copy.epoch > assignment.epoch {
-        return Standing::Unknown;
+        return CopyStatus::Unknown;
     }
-    Standing::Stray
+    CopyStatus::Stray
 }
 
 /// The offset from which an old copy may hold records that no other node has (R9). `frontier` is the copy's own.
@@ -69,10 +69,10 @@ pub const fn salvage_point(end: EpochEnd, frontier: Offset) -> Offset {
     }
 }
 
-impl Standing {
+impl CopyStatus {
     /// How the copy's epoch ended, if a completed move transferred all of its records up to `end`.
     #[must_use]
-    pub fn handed_over(&self, end: Offset) -> Option<EpochEnd> {
+    pub fn epoch_end_if_fully_moved(&self, end: Offset) -> Option<EpochEnd> {
         let whole = EpochEnd::Completed { captured_end: end };
         matches!(self, Self::Ended(ended) if ended.end == whole).then_some(whole)
     }
@@ -80,7 +80,7 @@ impl Standing {
 
 /// The steps completed so far toward deleting an old partition copy.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Retiring {
+pub struct ReclaimProgress {
     /// The records that only this copy held, given this end of its epoch, are durable in the ingress WAL.
     pub salvaged: Option<EpochEnd>,
     /// The copy's status was confirmed by a Raft read barrier after the salvage.
@@ -93,7 +93,7 @@ pub struct Retiring {
 
 /// What to do next with a copy that its node does not own any more.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum RetireStep {
+pub enum ReclaimStep {
     /// Keep the copy for now.
     Stay,
     /// Write the copy's visible records from its [`salvage_point`] on to the ingress WAL (R9). Earlier confirmations
@@ -119,24 +119,24 @@ pub enum RetireStep {
 /// The next step in reclaiming an old copy. Only this order loses nothing: salvage, barrier, ask the owner, delete.
 /// Recompute `standing` before every step; no append may be in flight on the copy (R8).
 #[must_use]
-pub fn retire(standing: &Standing, done: Retiring) -> RetireStep {
-    match standing {
+pub fn next_reclaim_step(standing: &CopyStatus, done: ReclaimProgress) -> ReclaimStep {
+    match copy_status {
         // Salvage again if a later owner was forgotten since, which changes the records that must be saved.
-        Standing::Ended(ended) if done.salvaged != Some(ended.end) => {
-            RetireStep::Salvage { end: ended.end }
+        CopyStatus::Ended(ended) if done.salvaged != Some(ended.end) => {
+            ReclaimStep::Salvage { end: ended.end }
         }
-        Standing::Ended(_) | Standing::TopicGone if !done.confirmed => RetireStep::Confirm,
-        Standing::Ended(_) if !done.served => RetireStep::AskOwner,
-        Standing::Ended(_) if done.damaged => RetireStep::SetAside,
-        Standing::Ended(_) => RetireStep::Delete { report: true },
-        Standing::TopicGone => RetireStep::Delete { report: false },
-        Standing::Ours | Standing::Unknown | Standing::Stray => RetireStep::Stay,
+        CopyStatus::Ended(_) | CopyStatus::TopicGone if !done.confirmed => ReclaimStep::Confirm,
+        CopyStatus::Ended(_) if !done.served => ReclaimStep::AskOwner,
+        CopyStatus::Ended(_) if done.damaged => ReclaimStep::SetAside,
+        CopyStatus::Ended(_) => ReclaimStep::Delete { report: true },
+        CopyStatus::TopicGone => ReclaimStep::Delete { report: false },
+        CopyStatus::Ours | CopyStatus::Unknown | CopyStatus::Stray => ReclaimStep::Stay,
     }
 }
 
 /// A partition's ended epochs at `me` that have no copy on disk, and must still be reported as reclaimed. `here` says
 /// whether an epoch has a copy.
-pub fn unreported<'a>(
+pub fn unreported_reclaimed_epochs<'a>(
     me: &'a NodeId,
     assignment: &'a Assignment,
     here: impl Fn(Epoch) -> bool + 'a,
@@ -147,7 +147,7 @@ pub fn unreported<'a>(
 
 /// Whether to keep or delete a partial (staged) copy that no running move uses.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum StagingFate {
+pub enum StagingCleanup {
     /// A move of the partition to this node is recorded.
     Keep,
     /// The staged copy is no longer needed.
@@ -164,21 +164,21 @@ pub enum StagingFate {
 
 /// What is to be done with bytes of the partition that are staged at `me`.
 #[must_use]
-pub fn staging_fate(me: &NodeId, state: &MetaState, key: PartitionKey) -> StagingFate {
+pub fn decide_staging_cleanup(me: &NodeId, state: &MetaState, key: PartitionKey) -> StagingCleanup {
     let Some(assignment) = state.assignment(key) else {
         return if state.is_deleted(key.topic) {
-            StagingFate::Delete
+            StagingCleanup::Delete
         } else {
-            StagingFate::Keep
+            StagingCleanup::Keep
         };
     };
     if assignment.target.as_ref().is_some_and(|t| t.node == *me) {
-        return StagingFate::Keep;
+        return StagingCleanup::Keep;
     }
     if assignment.owner == *me && assignment.opened {
-        return StagingFate::Delete;
+        return StagingCleanup::Delete;
     }
-    StagingFate::AskOwner {
+    StagingCleanup::AskOwner {
         owner: assignment.owner.clone(),
         epoch: assignment.epoch,
     }
@@ -267,8 +267,8 @@ mod tests {
         let me = node("a");
         let mut state = state("a", 1, Vec::new());
         assert_eq!(
-            standing(&me, &state, copy(15, 1), None),
-            Standing::TopicGone
+            copy_status(&me, &state, copy(15, 1), None),
+            CopyStatus::TopicGone
         );
         state.recoveries.push(Recovery {
             id: RecoveryId(1),
@@ -278,23 +278,23 @@ mod tests {
             },
         });
         assert_eq!(
-            standing(&me, &state, copy(11, 1), None),
-            Standing::TopicGone
+            copy_status(&me, &state, copy(11, 1), None),
+            CopyStatus::TopicGone
         );
-        assert_eq!(standing(&me, &state, copy(15, 1), None), Standing::Stray);
+        assert_eq!(copy_status(&me, &state, copy(15, 1), None), CopyStatus::Stray);
         let key = copy(15, 1).key;
-        assert_eq!(staging_fate(&me, &state, key), StagingFate::Keep);
+        assert_eq!(decide_staging_cleanup(&me, &state, key), StagingCleanup::Keep);
         let (new, next) = (
             state.topic_id_at(RaftIndex(15)),
             state.topic_id_at(RaftIndex(25)),
         );
         assert_eq!(
-            standing(&me, &state, copy(new.0, 1), None),
-            Standing::TopicGone
+            copy_status(&me, &state, copy(new.0, 1), None),
+            CopyStatus::TopicGone
         );
         assert_eq!(
-            standing(&me, &state, copy(next.0, 1), None),
-            Standing::Unknown
+            copy_status(&me, &state, copy(next.0, 1), None),
+            CopyStatus::Unknown
         );
     }
 
@@ -315,15 +315,15 @@ mod tests {
         };
         let moved = state("b", 2, vec![ended.clone()]);
         assert_eq!(
-            standing(&a, &moved, copy(3, 1), None),
-            Standing::Ended(ended)
+            copy_status(&a, &moved, copy(3, 1), None),
+            CopyStatus::Ended(ended)
         );
-        assert_eq!(standing(&a, &moved, copy(3, 2), None), Standing::Stray);
-        assert_eq!(standing(&a, &moved, copy(3, 2), mark), Standing::Unknown);
-        assert_eq!(standing(&a, &moved, copy(3, 3), None), Standing::Unknown);
+        assert_eq!(copy_status(&a, &moved, copy(3, 2), None), CopyStatus::Stray);
+        assert_eq!(copy_status(&a, &moved, copy(3, 2), mark), CopyStatus::Unknown);
+        assert_eq!(copy_status(&a, &moved, copy(3, 3), None), CopyStatus::Unknown);
         assert_eq!(
-            standing(&node("b"), &moved, copy(3, 2), mark),
-            Standing::Ours
+            copy_status(&node("b"), &moved, copy(3, 2), mark),
+            CopyStatus::Ours
         );
     }
 
@@ -331,12 +331,12 @@ mod tests {
     fn a_topic_above_what_is_applied_is_not_gone() {
         let state = state("a", 1, vec![]);
         assert_eq!(
-            standing(&node("a"), &state, copy(19, 1), None),
-            Standing::TopicGone
+            copy_status(&node("a"), &state, copy(19, 1), None),
+            CopyStatus::TopicGone
         );
         assert_eq!(
-            standing(&node("a"), &state, copy(21, 1), None),
-            Standing::Unknown
+            copy_status(&node("a"), &state, copy(21, 1), None),
+            CopyStatus::Unknown
         );
     }
 
@@ -360,39 +360,39 @@ mod tests {
             told_hwm: Offset(7),
         };
         let ended_by = |end| {
-            Standing::Ended(EndedEpoch {
+            CopyStatus::Ended(EndedEpoch {
                 epoch: Epoch(1),
                 owner: node("a"),
                 end,
             })
         };
         let ended = ended_by(end);
-        let mut done = Retiring::default();
-        assert_eq!(retire(&ended, done), RetireStep::Salvage { end });
+        let mut done = ReclaimProgress::default();
+        assert_eq!(next_reclaim_step(&ended, done), ReclaimStep::Salvage { end });
         done.salvaged = Some(end);
-        assert_eq!(retire(&ended, done), RetireStep::Confirm);
+        assert_eq!(next_reclaim_step(&ended, done), ReclaimStep::Confirm);
         done.confirmed = true;
-        assert_eq!(retire(&ended, done), RetireStep::AskOwner);
+        assert_eq!(next_reclaim_step(&ended, done), ReclaimStep::AskOwner);
         done.served = true;
-        let delete = RetireStep::Delete { report: true };
-        assert_eq!(retire(&ended, done), delete);
-        let damaged = Retiring {
+        let delete = ReclaimStep::Delete { report: true };
+        assert_eq!(next_reclaim_step(&ended, done), delete);
+        let damaged = ReclaimProgress {
             damaged: true,
             ..done
         };
-        assert_eq!(retire(&ended, damaged), RetireStep::SetAside);
+        assert_eq!(next_reclaim_step(&ended, damaged), ReclaimStep::SetAside);
         // What has changed meanwhile counts, whatever was done.
         let end = EpochEnd::Forgotten;
-        let salvage = RetireStep::Salvage { end };
-        assert_eq!(retire(&ended_by(end), done), salvage);
-        for now in [Standing::Ours, Standing::Unknown, Standing::Stray] {
-            assert_eq!(retire(&now, done), RetireStep::Stay);
+        let salvage = ReclaimStep::Salvage { end };
+        assert_eq!(next_reclaim_step(&ended_by(end), done), salvage);
+        for now in [CopyStatus::Ours, CopyStatus::Unknown, CopyStatus::Stray] {
+            assert_eq!(next_reclaim_step(&now, done), ReclaimStep::Stay);
         }
         // Of a topic that is gone nothing is saved, but it is confirmed all the same.
-        let gone = Standing::TopicGone;
-        assert_eq!(retire(&gone, Retiring::default()), RetireStep::Confirm);
-        let delete = RetireStep::Delete { report: false };
-        assert_eq!(retire(&gone, done), delete);
+        let gone = CopyStatus::TopicGone;
+        assert_eq!(next_reclaim_step(&gone, ReclaimProgress::default()), ReclaimStep::Confirm);
+        let delete = ReclaimStep::Delete { report: false };
+        assert_eq!(next_reclaim_step(&gone, done), delete);
     }
 
     #[test]
@@ -402,20 +402,20 @@ mod tests {
             topic: TopicId(topic),
             partition: PartitionIndex(0),
         };
-        let of = |state: &MetaState| staging_fate(&me, state, key(3));
-        assert_eq!(of(&moving("a", Some("b"), true)), StagingFate::Keep);
-        assert_eq!(of(&moving("b", None, true)), StagingFate::Delete);
-        let ask = StagingFate::AskOwner {
+        let of = |state: &MetaState| decide_staging_cleanup(&me, state, key(3));
+        assert_eq!(of(&moving("a", Some("b"), true)), StagingCleanup::Keep);
+        assert_eq!(of(&moving("b", None, true)), StagingCleanup::Delete);
+        let ask = StagingCleanup::AskOwner {
             owner: node("a"),
             epoch: Epoch(2),
         };
         assert_eq!(of(&moving("a", None, true)), ask);
         assert_eq!(of(&moving("a", Some("c"), true)), ask);
         let known = moving("a", None, true);
-        assert_eq!(staging_fate(&me, &known, key(4)), StagingFate::Delete);
+        assert_eq!(decide_staging_cleanup(&me, &known, key(4)), StagingCleanup::Delete);
         assert_eq!(
-            staging_fate(&me, &known, key(21)),
-            StagingFate::Keep,
+            decide_staging_cleanup(&me, &known, key(21)),
+            StagingCleanup::Keep,
             "a topic that is not applied here yet"
         );
     }

@@ -6,11 +6,11 @@ use core::time::Duration;
 
 mod extras;
 mod rules;
-mod story;
+mod dead_letter;
 
-pub use extras::{Extras, ExtrasRef, Fields, OWN_PREFIX};
-pub use rules::{Breach, EXTRAS_MAX_BYTES, Sender};
-pub use story::{Story, header};
+pub use extras::{Extras, ExtrasRef, Fields, RESERVED_HEADER_PREFIX};
+pub use rules::{InvalidExtras, EXTRAS_MAX_BYTES, Sender};
+pub use dead_letter::{DeadLetterHeaders, header};
 
 /// One record.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -83,7 +83,7 @@ impl Record {
     /// The same record as one to be produced again: it keeps its producer's headers, and loses its due time, its
     /// dedup id and the `narad.` headers.
     #[must_use]
-    pub fn renewed(mut self) -> Self {
+    pub fn without_delivery_metadata(mut self) -> Self {
         self.extras = Extras::new(Fields::default(), self.extras.as_ref().producers_headers());
         self
     }
@@ -156,3 +156,15 @@ impl<'a> RecordRef<'a> {
 
 #[cfg(test)]
 mod tests;
+
+// Programs written against earlier releases use these names.
+#[doc(hidden)]
+pub use self::{InvalidExtras as Breach, DeadLetterHeaders as Story};
+
+
+#[doc(hidden)]
+impl Record {
+#[must_use] pub fn renewed(self) -> Self { self.without_delivery_metadata() }
+#[must_use] pub fn with_story(self, headers: DeadLetterHeaders<'_>) -> Self { self.with_dead_letter_headers(headers) }
+#[must_use] pub fn returned(self) -> Self { self.for_redrive() }
+}

@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 /// The dead-letter headers alone are not trusted, because a consumer of the dead letters could forge them to have a
 /// record sent with another user's grants. Dead letters of early releases have no such headers.
 #[must_use]
-pub fn home<'a>(record: &Record, sources: &'a [String]) -> Option<&'a str> {
+pub fn source_topic<'a>(record: &Record, sources: &'a [String]) -> Option<&'a str> {
     let found = match record.origin() {
         Some((name, _)) => sources.iter().find(|source| *source == name),
         None => sources.first().filter(|_| sources.len() == 1),
@@ -22,7 +22,7 @@ pub fn home<'a>(record: &Record, sources: &'a [String]) -> Option<&'a str> {
 
 /// A dead letter as it is produced again.
 #[derive(Debug)]
-pub struct Redriven {
+pub struct RedriveRecord {
     /// The record without time, due time or dedup id. It has dead-letter headers only if it was dead-lettered twice.
     pub record: Record,
     /// The partition that the record has left, if the destination has that.
@@ -32,7 +32,7 @@ pub struct Redriven {
     pub needs_hand_over: bool,
 }
 
-impl Redriven {
+impl RedriveRecord {
     /// Prepares a dead letter for the topic `to`. `skips_delay`: that topic is a delayed child that gets its own dead
     /// letter back.
     #[must_use]
@@ -40,8 +40,8 @@ impl Redriven {
         let origin = letter.origin().filter(|(name, _)| *name == to);
         let partition = origin.map(|(_, index)| index);
         let mut record = match partition {
-            Some(_) => letter.returned(),
-            None => letter.renewed(),
+            Some(_) => letter.for_redrive(),
+            None => letter.without_delivery_metadata(),
         };
         record.time = WallMs(0);
         Self {

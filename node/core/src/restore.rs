@@ -10,13 +10,13 @@
 
 use crate::ids::{ClusterId, CopyId, Epoch, NodeId, NodeIncarnation};
 use crate::meta::{Assignment, Member, MetaState};
-use crate::reclaim::{Standing, standing};
+use crate::reclaim::{CopyStatus, copy_status};
 use alloc::sync::Arc;
 
 /// Whether a partition on the restored disk has moved away since, and was reclaimed on the original.
 #[must_use]
 pub fn moved_away(me: &NodeId, state: &MetaState, copy: CopyId) -> bool {
-    standing(me, state, copy, None) == Standing::Stray
+    copy_status(me, state, copy, None) == CopyStatus::Stray
         && state
             .assignment(copy.key)
             .is_some_and(|now| copy.epoch < now.epoch)
@@ -25,20 +25,20 @@ pub fn moved_away(me: &NodeId, state: &MetaState, copy: CopyId) -> bool {
 /// The epoch under which a copy that has [`moved_away`] is served again: its partition has come back, and no other
 /// disk has the records.
 #[must_use]
-pub fn moved_back(me: &NodeId, state: &MetaState, copy: CopyId) -> Option<Epoch> {
+pub fn epoch_if_moved_back(me: &NodeId, state: &MetaState, copy: CopyId) -> Option<Epoch> {
     let now = state.assignment(copy.key)?;
-    (now.owner == *me && begins_anew(now) && now.born <= copy.epoch).then_some(now.epoch)
+    (now.owner == *me && restarts_empty(now) && now.born <= copy.epoch).then_some(now.epoch)
 }
 
 /// Whether a partition that the restored disk lacks begins empty: no other node can still have its records.
 #[must_use]
-pub fn begins_anew(assignment: &Assignment) -> bool {
+pub fn restarts_empty(assignment: &Assignment) -> bool {
     assignment.ended.is_empty() && assignment.target.is_none()
 }
 
 /// The identity of a cluster that is restored under a new name. Every node derives the same one from its own backup.
 #[must_use]
-pub fn new_cluster(original: Option<ClusterId>, name: &str) -> ClusterId {
+pub fn derive_cluster_id(original: Option<ClusterId>, name: &str) -> ClusterId {
     let original = original.map_or(0, |cluster| cluster.0);
     let hash = crate::routing::hash(&[&original.to_le_bytes(), name.as_bytes()].concat());
     ClusterId(hash.max(1))
@@ -80,7 +80,7 @@ impl MetaState {
 
 /// The strongest sign of life from other nodes of the cluster that a starting node has seen.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Heard {
+pub enum PeerContact {
     /// No other node has made contact.
     #[default]
     Nothing,
@@ -93,8 +93,8 @@ pub enum Heard {
 /// Whether a restored node may ask the addresses in its copy for the leader. A call to the original's own address
 /// shows that the copy has taken the original's place.
 #[must_use]
-pub fn may_ask_saved_addresses(at_saved_address: bool, called: Heard) -> bool {
-    at_saved_address && called != Heard::Nothing
+pub fn may_ask_saved_addresses(at_saved_address: bool, called: PeerContact) -> bool {
+    at_saved_address && called != PeerContact::Nothing
 }
 
 /// What a node finds in its data directory when it starts.
@@ -110,7 +110,7 @@ pub struct Startup {
 
 /// How a starting node enters Raft.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Entry {
+pub enum RaftStartMode {
     /// Continue with the existing Raft log.
     Resume,
     /// Start as the sole voter, with metadata detached from the original cluster.
@@ -124,20 +124,20 @@ pub enum Entry {
 impl Startup {
     /// Decides how the node enters Raft. A sole voter listens for other nodes first.
     #[must_use]
-    pub const fn entry(self, heard: Heard) -> Entry {
+    pub const fn raft_start_mode(self, heard: PeerContact) -> RaftStartMode {
         match (self.restored, self.sole_voter, self.recovered, heard) {
-            (_, true, true, Heard::Leader) | (true, true, true, Heard::Candidate) => Entry::Refuse,
-            (false, ..) => Entry::Resume,
+            (_, true, true, PeerContact::Leader) | (true, true, true, PeerContact::Candidate) => RaftStartMode::Refuse,
+            (false, ..) => RaftStartMode::Resume,
             // A sole voter has made no Raft promises to other voters, so its restored log is safe to use.
-            (true, true, _, Heard::Nothing) => Entry::Detach,
-            (true, ..) => Entry::Rejoin,
+            (true, true, _, PeerContact::Nothing) => RaftStartMode::Detach,
+            (true, ..) => RaftStartMode::Rejoin,
         }
     }
 }
 
 /// How far a node takes part in Raft.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub enum Part {
+pub enum RaftParticipation {
     /// The node is restored, and the others still rely on its lost Raft state, so it responds to nothing.
     Silent,
     /// The node has rejoined with an empty log. It accepts entries, but does not vote.
@@ -146,16 +146,16 @@ pub enum Part {
     Whole,
 }
 
-impl Part {
+impl RaftParticipation {
     /// Whether the node accepts Raft entries and snapshots.
     #[must_use]
-    pub const fn follows(self) -> bool {
+    pub const fn accepts_entries(self) -> bool {
         !matches!(self, Self::Silent)
     }
 
     /// Whether the node votes and stands for election. A lagging candidate may still count a restored node as a voter.
     #[must_use]
-    pub const fn votes(self) -> bool {
+    pub const fn may_vote(self) -> bool {
         matches!(self, Self::Whole)
     }
 }

@@ -7,7 +7,7 @@
 //! Invariants: a clock that has jumped is trusted again only when it jumps back, most members' clocks agree with it,
 //! or the operator confirms it.
 
-pub use crate::defaults::LEAP_MS;
+pub use crate::defaults::CLOCK_JUMP_MS;
 use crate::fanout::{self, Cursor};
 pub use crate::ids::BootTime;
 use crate::ids::{Offset, WallMs};
@@ -30,8 +30,8 @@ pub enum ClockVerdict {
 /// Judges a clock that is not trusted: more than half of all `members` must agree with it, and a node that is alone
 /// cannot confirm itself. `awaited` members have not registered since a restore.
 #[must_use]
-pub fn judge(own: BootTime, others: &[BootTime], members: usize, awaited: usize) -> ClockVerdict {
-    let agreeing = 1 + others.iter().filter(|other| other.agrees(own)).count();
+pub fn check_clock_against_members(own: BootTime, others: &[BootTime], members: usize, awaited: usize) -> ClockVerdict {
+    let agreeing = 1 + others.iter().filter(|other| other.is_close_to(own)).count();
     let is_majority = |count: usize| members > 1 && 2 * count > members;
     if is_majority(agreeing) {
         ClockVerdict::Trusted
@@ -44,18 +44,18 @@ pub fn judge(own: BootTime, others: &[BootTime], members: usize, awaited: usize)
 
 /// The trust state of a node's wall clock, as last saved to disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct NotedClock {
+pub struct SavedClockState {
     /// The boot time that the node trusted.
     pub trusted: BootTime,
     /// The node's clock disagreed with the trusted boot time.
     pub doubted: bool,
 }
 
-impl NotedClock {
+impl SavedClockState {
     /// Whether the saved clock state is valid after a restore. The boot time of another machine says nothing about
     /// this clock.
     #[must_use]
-    pub const fn holds_for_copy(self, same_boot: bool) -> bool {
+    pub const fn is_valid_after_restore(self, same_boot: bool) -> bool {
         same_boot || self.doubted
     }
 }
@@ -63,7 +63,7 @@ impl NotedClock {
 /// The boot time that a node trusts at startup, before it can ask other members. After a reboot, a forward clock jump
 /// cannot be told from downtime.
 #[must_use]
-pub const fn trusted_at_start(noted: NotedClock, same_boot: bool, now: BootTime) -> BootTime {
+pub const fn trusted_boot_time_at_start(noted: SavedClockState, same_boot: bool, now: BootTime) -> BootTime {
     if same_boot {
         noted.trusted
     } else if noted.doubted || now.0 < noted.trusted.0 {
@@ -98,7 +98,7 @@ pub struct Expiring {
 
 /// An unfinished record is reported once it keeps this many acked bytes on disk. A partition should shrink below this
 /// size.
-pub const PINNED_MUCH_BYTES: u64 = 64 << 20;
+pub const PINNED_WARN_BYTES: u64 = 64 << 20;
 /// A partition that is written to waits for this many deletable bytes, or for [`DELETE_WAIT_MS`]. Deleting costs a new
 /// segment.
 const DELETE_BYTES: u64 = 8 << 20;
@@ -110,7 +110,7 @@ const DELETE_WAIT_MS: u64 = 60_000;
 /// barrier, and the `children` are read after it.
 #[must_use]
 pub fn deletable_end(frontier: Offset, cursors: &[Cursor], children: &[Arc<Child>]) -> Offset {
-    fanout::held_from(cursors, children).map_or(frontier, |held| held.min(frontier))
+    fanout::first_offset_needed_by_children(cursors, children).map_or(frontier, |held| held.min(frontier))
 }
 
 /// Whether deletable records are deleted now. A quiet partition has had no append since the last look.
@@ -152,30 +152,30 @@ mod tests {
     #[test]
     fn agreement_takes_more_than_half_and_somebody_else() {
         let [own, near, far] = [0, 60_000, -60_001].map(BootTime);
-        assert_eq!(judge(own, &[near, far], 3, 0), ClockVerdict::Trusted);
-        assert_eq!(judge(own, &[near, far], 4, 0), ClockVerdict::Doubted);
-        assert_eq!(judge(own, &[far], 3, 0), ClockVerdict::Doubted);
-        assert_eq!(judge(own, &[], 1, 0), ClockVerdict::Doubted);
+        assert_eq!(check_clock_against_members(own, &[near, far], 3, 0), ClockVerdict::Trusted);
+        assert_eq!(check_clock_against_members(own, &[near, far], 4, 0), ClockVerdict::Doubted);
+        assert_eq!(check_clock_against_members(own, &[far], 3, 0), ClockVerdict::Doubted);
+        assert_eq!(check_clock_against_members(own, &[], 1, 0), ClockVerdict::Doubted);
     }
 
     #[test]
     fn members_that_are_not_restored_yet_neither_confirm_nor_contradict() {
         let [own, far] = [0, 60_001].map(BootTime);
-        assert_eq!(judge(own, &[], 3, 2), ClockVerdict::Unconfirmed);
-        assert_eq!(judge(own, &[far], 3, 1), ClockVerdict::Unconfirmed);
-        assert_eq!(judge(own, &[far, far], 4, 1), ClockVerdict::Doubted);
+        assert_eq!(check_clock_against_members(own, &[], 3, 2), ClockVerdict::Unconfirmed);
+        assert_eq!(check_clock_against_members(own, &[far], 3, 1), ClockVerdict::Unconfirmed);
+        assert_eq!(check_clock_against_members(own, &[far, far], 4, 1), ClockVerdict::Doubted);
     }
 
     #[test]
     fn a_restart_ends_no_doubt() {
         let [earlier, before, later] = [0, 1_000_000, 2_000_000].map(BootTime);
-        let noted = |doubted| NotedClock {
+        let noted = |doubted| SavedClockState {
             trusted: before,
             doubted,
         };
-        assert_eq!(trusted_at_start(noted(false), true, later), before);
-        assert_eq!(trusted_at_start(noted(false), false, later), later);
-        assert!(!trusted_at_start(noted(false), false, earlier).agrees(earlier));
-        assert!(!trusted_at_start(noted(true), false, later).agrees(later));
+        assert_eq!(trusted_boot_time_at_start(noted(false), true, later), before);
+        assert_eq!(trusted_boot_time_at_start(noted(false), false, later), later);
+        assert!(!trusted_boot_time_at_start(noted(false), false, earlier).is_close_to(earlier));
+        assert!(!trusted_boot_time_at_start(noted(true), false, later).is_close_to(later));
     }
 }

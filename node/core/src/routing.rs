@@ -96,19 +96,19 @@ const IDLE_ROUNDS: u64 = 4;
 
 /// The partition that records without a key stick to. Each shard has one for each topic.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Sticky {
+pub struct StickyPartition {
     at: Option<PartitionIndex>,
     bytes: u64,
 }
 
-impl Sticky {
+impl StickyPartition {
     /// Adds bytes to the sticky partition's count that were not counted when their records were routed.
     pub const fn add(&mut self, bytes: u64) {
         self.bytes += bytes;
     }
 
     /// Makes the next unkeyed records go to the next partition.
-    pub fn end_turn(&mut self) {
+    pub fn force_rotation(&mut self) {
         self.bytes = self.bytes.max(STICKY_BYTES);
     }
 }
@@ -119,19 +119,19 @@ pub type Candidate = (PartitionIndex, ShardIndex);
 /// Round-robin state for a topic's unkeyed records: when each shard and partition last had a turn. A node's shards
 /// share it.
 #[derive(Debug, Default)]
-pub struct Turns {
+pub struct PartitionRotation {
     count: u64,
     by_shard: BTreeMap<ShardIndex, u64>,
     by_partition: BTreeMap<PartitionIndex, u64>,
 }
 
-impl Turns {
+impl PartitionRotation {
     /// Chooses the least recently used partition, the first in a tie. Another shard's partition costs a thread hop, so
     /// it is chosen only if that shard has no producer, or this shard has no partition.
     ///
     /// # Panics
     /// When `open` is empty.
-    pub fn take(&mut self, shard: ShardIndex, shards: u32, open: &[Candidate]) -> PartitionIndex {
+    pub fn next_partition(&mut self, shard: ShardIndex, shards: u32, open: &[Candidate]) -> PartitionIndex {
         let is_new = self.by_shard.insert(shard, self.count).is_none();
         let is_idle = |other| {
             let last = self.by_shard.get(&other);
@@ -165,14 +165,14 @@ pub struct RouteContext<'a> {
     /// Whether a partition accepts appends here now: owned, not frozen, not stopped, and holding
     /// the owner's lease if it needs one.
     pub open: &'a dyn Fn(PartitionIndex) -> bool,
-    /// Calls [`Turns::take`] with these partitions, under the node's lock.
+    /// Calls [`PartitionRotation::next_partition`] with these partitions, under the node's lock.
     pub take_turn: &'a dyn Fn(&[Candidate]) -> PartitionIndex,
 }
 
 impl RouteContext<'_> {
     /// Routes one record, or one batch of `bytes` bytes without keys.
     #[must_use]
-    pub fn route(&self, affinity: Affinity<'_>, bytes: u64, sticky: &mut Sticky) -> Route {
+    pub fn route(&self, affinity: Affinity<'_>, bytes: u64, sticky: &mut StickyPartition) -> Route {
         match affinity {
             Affinity::Pinned(partition) => self.pinned(partition),
             Affinity::Keyed(key) => self.keyed(key),
@@ -183,13 +183,13 @@ impl RouteContext<'_> {
     /// As [`Self::route`], but avoids the partitions that are `steered` here. Steering never causes
     /// a refusal: a record keeps its route if there is no sibling, or no WAL space to reach one.
     #[must_use]
-    pub fn route_around(
+    pub fn route_avoiding_steered(
         &self,
         steered: impl Fn(PartitionIndex) -> Option<Steer>,
         wal_has_room: impl FnOnce() -> bool,
         affinity: Affinity<'_>,
         bytes: u64,
-        sticky: &mut Sticky,
+        sticky: &mut StickyPartition,
     ) -> Route {
         let route = self.route(affinity, bytes, sticky);
         let Route::Append(partition) = route else {
@@ -259,7 +259,7 @@ impl RouteContext<'_> {
         }
     }
 
-    fn any(&self, bytes: u64, sticky: &mut Sticky) -> Route {
+    fn any(&self, bytes: u64, sticky: &mut StickyPartition) -> Route {
         if sticky.bytes < STICKY_BYTES
             && let Some(at) = sticky.at
             && self.is_open(at)
@@ -277,7 +277,7 @@ impl RouteContext<'_> {
             .into_iter()
             .map(|p| (p, shard_of(self.key(p), self.shards)));
         let partition = (self.take_turn)(&open.collect::<Vec<_>>());
-        *sticky = Sticky {
+        *sticky = StickyPartition {
             at: Some(partition),
             bytes,
         };
@@ -285,7 +285,7 @@ impl RouteContext<'_> {
     }
 
     /// No partition is open here, so any with a living owner will do. That includes a frozen local one.
-    fn any_by_wal(&self, bytes: u64, sticky: &mut Sticky) -> Route {
+    fn any_by_wal(&self, bytes: u64, sticky: &mut StickyPartition) -> Route {
         let alive = |p: &PartitionIndex| {
             self.state
                 .is_alive(&self.topic.partitions[p.0 as usize].owner)
@@ -310,7 +310,7 @@ impl RouteContext<'_> {
     }
 
     /// Round robin. Each shard starts at a different partition.
-    fn next_of(&self, choice: &[PartitionIndex], sticky: &Sticky) -> PartitionIndex {
+    fn next_of(&self, choice: &[PartitionIndex], sticky: &StickyPartition) -> PartitionIndex {
         let next = match sticky.at {
             Some(last) => choice.iter().copied().find(|p| *p > last),
             None => pick(choice, hash(&self.shard.0.to_le_bytes())),

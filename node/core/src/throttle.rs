@@ -15,8 +15,8 @@
 //! they return to normal priority for a while when copies fall far below their allowed rate.
 
 use alloc::collections::VecDeque;
-use peak::{Constraint, Peak};
-use queue::Queue;
+use peak::{Constraint, PeakCopyRate};
+use queue::IoQueueDepth;
 
 mod limits;
 mod peak;
@@ -25,7 +25,7 @@ mod wait_budget;
 
 pub use limits::{
     IN_FLIGHT_IDLE_BYTES, IN_FLIGHT_LOADED_MAX_BYTES, IN_FLIGHT_MIN_BYTES, IN_FLIGHT_STEP_BYTES,
-    Limits, WINDOW_MS, Window, piece_bytes,
+    Limits, WINDOW_MS, Window, disk_request_bytes,
 };
 pub use wait_budget::WaitBudget;
 
@@ -99,7 +99,7 @@ const _: () = {
 
 /// The throttle's state machine. Each node has one.
 #[derive(Clone, Debug, Default)]
-pub struct Adaptive {
+pub struct AdaptiveThrottle {
     /// The p99 of recent windows without copies.
     baseline_p99s_us: VecDeque<u64>,
     /// The p99 of recent windows with copies.
@@ -109,9 +109,9 @@ pub struct Adaptive {
     /// The current rate limit in bytes/s; `None` means unlimited.
     limit: Option<u64>,
     /// The limit on in-flight bytes.
-    queue: Queue,
+    queue: IoQueueDepth,
     /// The estimate of the unthrottled copy rate.
-    peak: Peak,
+    peak: PeakCopyRate,
     /// During a probe of the peak: the windows left, and the highest rate so far.
     probing: Option<(u32, u64)>,
     /// The peak has been measured at least once.
@@ -136,7 +136,7 @@ pub struct Adaptive {
     overridden: bool,
 }
 
-impl Adaptive {
+impl AdaptiveThrottle {
     /// The foreground's p99 without copies, once measured.
     #[must_use]
     pub fn baseline_us(&self) -> Option<u64> {
@@ -202,8 +202,8 @@ impl Adaptive {
     fn limits(&self, bytes_per_s: Option<u64>) -> Limits {
         Limits {
             bytes_per_s,
-            under_way_bytes: self.in_flight_bytes(),
-            gives_way: self.low_priority,
+            in_flight_max_bytes: self.in_flight_bytes(),
+            low_priority: self.low_priority,
         }
     }
 

@@ -9,7 +9,7 @@ use crate::mutation::Mutation;
 use crate::partition::{End, Event, Partition, START, Settings, Side};
 use crate::search::{Feature, Found, Offers, Suite, search};
 use narad_core::ids::{Epoch, Offset, WallMs};
-use narad_core::leases::{Run, Settle};
+use narad_core::leases::{OffsetRange, Settle};
 use narad_core::manifest::SegmentId;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -127,7 +127,7 @@ impl Model {
             if self.partition.due_time(record).is_some() {
                 return broken(Check::J4, format!("{offset} comes before its time"));
             } else if self.is_removed(offset.0) {
-                self.partition.owner.table.leases.skip(Run::of(offset));
+                self.partition.owner.table.leases.mark_done(OffsetRange::single_offset(offset));
             } else if acks && self.partition.settle(offset, grant.nonce, Settle::Ack) {
                 self.acked.insert(offset.0);
             }
@@ -153,7 +153,7 @@ impl Model {
             }
             Step::Rename => {
                 if self.partition.is_off(Mutation::CompactionRaisesFrontier) {
-                    self.partition.owner.table.leases.retained_from(file.end);
+                    self.partition.owner.table.leases.mark_done_below(file.end);
                 }
                 self.files.insert(id, file);
             }
@@ -210,7 +210,7 @@ impl Feature for Model {
         match action {
             Action::Deliver { acks } => self.deliver(acks)?,
             Action::Begin(first, end) => {
-                let kept = self.partition.owner.table.leases.unfinished_runs(Run {
+                let kept = self.partition.owner.table.leases.unfinished_runs(OffsetRange {
                     from: first.base,
                     to: end,
                 });

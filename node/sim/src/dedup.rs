@@ -9,14 +9,14 @@ use crate::disk::{Record, Segments};
 use crate::mutation::Mutation;
 use crate::partition::{End, Event, Partition, START};
 use crate::search::{Feature, Found, Offers, Suite, search};
-use narad_core::dedup::{Id, IdTable, Obstacle, SLACK_MS, Ticket};
+use narad_core::dedup::{Id, DedupTable, AdmitError, EXPIRY_GRACE_MS, AdmittedBatch};
 use narad_core::ids::{Offset, WallMs};
 use std::collections::{BTreeSet, VecDeque};
 
 const WINDOW_MS: u64 = 60_000;
 /// After one tick an id is within its window, and after two the table may forget it.
 const TICK_MS: u64 = 40_000;
-const _: () = assert!(TICK_MS < WINDOW_MS && WINDOW_MS + SLACK_MS < 2 * TICK_MS);
+const _: () = assert!(TICK_MS < WINDOW_MS && WINDOW_MS + EXPIRY_GRACE_MS < 2 * TICK_MS);
 /// A record is its id times this, plus the tick at which it was accepted.
 const ID: Record = 100;
 
@@ -125,9 +125,9 @@ struct Model {
     tick: u32,
     /// Deleted records stay below the log's start, for the checks.
     partition: Partition,
-    table: Option<IdTable>,
+    table: Option<DedupTable>,
     /// The appends in flight.
-    writing: VecDeque<(Call, Slots, Ticket)>,
+    writing: VecDeque<(Call, Slots, AdmittedBatch)>,
     /// The calls that wait for those.
     parked: Vec<Call>,
     has_failed: bool,
@@ -147,7 +147,7 @@ impl Model {
     }
 
     fn window_start(&self) -> WallMs {
-        IdTable::needed_since(time(self.tick), WINDOW_MS + SLACK_MS)
+        DedupTable::window_start(time(self.tick), WINDOW_MS + EXPIRY_GRACE_MS)
     }
 
     fn append(&mut self, call: Call, has_room: bool) -> Result<(), Violation> {
@@ -179,19 +179,19 @@ impl Model {
     }
 
     /// `None`: the table has to be read anew, after the appends in flight.
-    fn admit(&mut self, call: &Call) -> Option<Result<(Slots, Ticket), Obstacle>> {
+    fn admit(&mut self, call: &Call) -> Option<Result<(Slots, AdmittedBatch), AdmitError>> {
         let now = time(self.tick);
         let mut ids: Vec<_> = call.records.iter().map(|one| Some(id_of(*one))).collect();
         if self.partition.is_off(Mutation::WindowEndsAtArrival) {
             ids.iter_mut().flatten().for_each(|id| id.accepted = now);
         }
         let oldest = ids.iter().flatten().map(|id| id.accepted).min()?;
-        let since = IdTable::needed_since(oldest, WINDOW_MS);
+        let since = DedupTable::window_start(oldest, WINDOW_MS);
         match &self.table {
             Some(table)
-                if table.reaches(since) || self.partition.is_off(Mutation::IdsNotReadAgain) => {}
+                if table.is_complete_since(since) || self.partition.is_off(Mutation::IdsNotReadAgain) => {}
             Some(table) if !table.is_idle() => return None,
-            _ => self.load(WallMs(since.0 - SLACK_MS).min(self.window_start())),
+            _ => self.load(WallMs(since.0 - EXPIRY_GRACE_MS).min(self.window_start())),
         }
         let queued = self.writing.iter().flat_map(|(_, slots, _)| slots);
         let base = self.partition.owner.copy.end()
@@ -214,21 +214,21 @@ impl Model {
             true => copy.end(),
             false => copy.hwm,
         };
-        let table = self.table.insert(IdTable::new(since));
+        let table = self.table.insert(DedupTable::new(since));
         for (offset, record) in copy.segments.iter() {
             if (copy.start..end).contains(&offset) {
-                table.recall(id_of(record), Offset(offset));
+                table.insert_from_log(id_of(record), Offset(offset));
             }
         }
     }
 
-    fn finish(&mut self, ticket: Ticket, is_durable: bool) {
+    fn finish(&mut self, ticket: AdmittedBatch, is_durable: bool) {
         let table = self.table.as_mut().expect("a ticket has its table");
-        table.finish(ticket, is_durable);
+        table.finish_append(ticket, is_durable);
     }
 
     /// Puts the oldest append on the disk.
-    fn write(&mut self) -> (Call, Slots, Ticket) {
+    fn write(&mut self) -> (Call, Slots, AdmittedBatch) {
         let (call, slots, ticket) = self.writing.pop_front().expect("there is an append");
         for (record, (_, is_repeat)) in call.records.iter().zip(&slots) {
             if !is_repeat {

@@ -131,7 +131,7 @@ impl Model {
     fn learn(&mut self) {
         self.applied = self.committed.clone();
         let (children, hwm) = (&self.applied.children, Offset(self.hwm()));
-        self.cursors = fanout::converge(&self.cursors, children, PartitionIndex(0), hwm);
+        self.cursors = fanout::reconcile_cursors(&self.cursors, children, PartitionIndex(0), hwm);
     }
 
     /// A child without a cursor finds its beginning by the records' times.
@@ -286,7 +286,7 @@ impl Feature for Model {
             return broken(Check::Deletion, format!("{offset} {what}"));
         }
         for (child, (_, lacks)) in self.applied.children.iter().zip(&self.owed) {
-            if fanout::find(&self.cursors, child.epoch).is_some_and(|one| one.next.0 > *lacks) {
+            if fanout::find_cursor(&self.cursors, child.epoch).is_some_and(|one| one.next.0 > *lacks) {
                 return broken(Check::P10, format!("a cursor has passed {lacks}"));
             }
         }

@@ -9,7 +9,7 @@ use crate::limits::UPDATE_ENTRIES_MAX;
 use crate::mutation::Mutation;
 use narad_core::ids::{MonoMs, Nonce, Offset, WallMs};
 use narad_core::leases::{
-    Call, Change, Clock, Follower, Handover, LeaseTable, Policy, Run, Settle, Stream, Update,
+    LeaseSyncRequest, Change, Clock, Follower, Handover, LeaseTable, Policy, OffsetRange, Settle, LeaseSyncCursor, Update,
 };
 
 /// What an owner's table goes by.
@@ -57,7 +57,7 @@ pub struct Asking {
     /// When the source was last heard of.
     pub answered_at: MonoMs,
     /// Its calls.
-    pub stream: Stream,
+    pub stream: LeaseSyncCursor,
 }
 
 /// The table of an owner, or of a move's target.
@@ -80,7 +80,7 @@ pub struct Standby {
     /// The [`Table::opening`] that it follows.
     pub session: u64,
     /// Its calls.
-    pub stream: Stream,
+    pub stream: LeaseSyncCursor,
 }
 
 impl Standby {
@@ -94,14 +94,14 @@ impl Standby {
             _ => Self {
                 table: Table::new(Offset(0), drawn, rules),
                 session,
-                stream: Stream::new(drawn),
+                stream: LeaseSyncCursor::new(drawn),
             },
         }
     }
 
     /// Takes the answer to a call. Returns whether it was applied.
-    pub fn answered(&mut self, call: Call, update: &Update, now: MonoMs) -> bool {
-        let is_taken = self.stream.accept(call) || self.table.is_off(Mutation::LateAnswerApplied);
+    pub fn answered(&mut self, call: LeaseSyncRequest, update: &Update, now: MonoMs) -> bool {
+        let is_taken = self.stream.accept_response(call) || self.table.is_off(Mutation::LateAnswerApplied);
         if is_taken {
             self.table.leases.apply(update, Offset(u64::MAX), now, 0);
         }
@@ -148,11 +148,11 @@ impl Table {
             Some(standby) => (standby.table, standby.stream),
             None => (
                 Self::new(Offset(copy.frontier), drawn, rules),
-                Stream::new(drawn),
+                LeaseSyncCursor::new(drawn),
             ),
         };
         if !table.is_off(Mutation::StandbyNotCut) {
-            table.leases.cut(Offset(copy.hwm));
+            table.leases.truncate_to(Offset(copy.hwm));
         }
         table.set_clock(clock);
         let was_whole = table.restore(copy, now, clock.wall);
@@ -170,7 +170,7 @@ impl Table {
                 });
             }
             _ if table.is_off(Mutation::NoGrace) => {}
-            _ => table.leases.grant_grace(now),
+            _ => table.leases.extend_leases_by_grace(now),
         }
         table.leases.set_policy(rules.policy);
         table
@@ -185,16 +185,16 @@ impl Table {
         }
         let leases = &mut self.leases;
         let is_new = frames.is_empty() && leases.outstanding() == 0 && leases.acked_ahead() == 0;
-        leases.retained_from(Offset(copy.frontier));
-        copy.acked.iter().for_each(|run| leases.skip(*run));
+        leases.mark_done_below(Offset(copy.frontier));
+        copy.acked.iter().for_each(|run| leases.mark_done(*run));
         for frame in &frames {
             let age_ms = time.0.saturating_sub(frame.time.0);
             leases.apply(&frame.update, Offset(frame.hwm), now, age_ms);
         }
         let was_whole = frames.iter().any(|frame| frame.update.whole);
-        leases.follow(Follower::Journal);
+        leases.track_changes_for(Follower::Journal);
         if !is_new && !was_whole {
-            leases.follow_anew(Follower::Journal);
+            leases.start_full_sync(Follower::Journal);
         }
         was_whole
     }
@@ -202,19 +202,19 @@ impl Table {
     fn next_update(&mut self, follower: Follower, now: MonoMs) -> Update {
         let mut update = self
             .leases
-            .next_update_of(follower, now, UPDATE_ENTRIES_MAX);
+            .next_update_limited(follower, now, UPDATE_ENTRIES_MAX);
         if self.is_off(Mutation::UnlistedIsDone)
             && let Some(Change::Job(first)) = update.changes.first().cloned()
         {
             let (from, to) = (update.frontier, first.offset);
-            update.changes.push(Change::Done(Run { from, to }));
+            update.changes.push(Change::Done(OffsetRange { from, to }));
         }
         for change in &mut update.changes {
             if let Change::Job(hint) = change
                 && self.is_off(Mutation::ScheduledIsDone)
                 && hint.deliveries == 0
             {
-                *change = Change::Done(Run::of(hint.offset));
+                *change = Change::Done(OffsetRange::single_offset(hint.offset));
             }
         }
         update
@@ -239,25 +239,25 @@ impl Table {
     }
 
     /// The source's answer to a call, if it gives one.
-    pub fn answer(&mut self, mut call: Call, now: MonoMs) -> Option<Update> {
+    pub fn answer(&mut self, mut call: LeaseSyncRequest, now: MonoMs) -> Option<Update> {
         call.handover &= !self.is_off(Mutation::ServesAfterHandover);
         if self.is_off(Mutation::LostAnswerNotRepeated) {
             call.applied = call.seq - 1;
         }
-        let is_accepted = self.leases.accept_call(call);
+        let is_accepted = self.leases.accept_sync_request(call);
         is_accepted.then(|| self.next_update(Follower::Target, now))
     }
 
     /// Takes the answer to a handover call. Returns whether it was applied.
-    pub fn take_over(&mut self, call: Call, update: &Update, now: MonoMs) -> bool {
+    pub fn take_over(&mut self, call: LeaseSyncRequest, update: &Update, now: MonoMs) -> bool {
         let takes_any = self.is_off(Mutation::LateAnswerApplied);
         let Some(asking) = &mut self.asking else {
             return false;
         };
-        let is_taken = asking.stream.accept(call) || takes_any;
+        let is_taken = asking.stream.accept_response(call) || takes_any;
         if is_taken {
             asking.answered_at = now;
-            self.leases.take_over(update, now);
+            self.leases.apply_handover_update(update, now);
             self.asking.take_if(|_| !self.leases.awaits_handover());
         }
         is_taken
@@ -283,7 +283,7 @@ impl Table {
         }
         let is_valid = self.leases.settle(offset, nonce, how, now).is_ok();
         if !is_valid && how == Settle::Ack && self.is_off(Mutation::AckWithAnyNonce) {
-            self.leases.skip(Run::of(offset));
+            self.leases.mark_done(OffsetRange::single_offset(offset));
             return Some(true);
         }
         Some(is_valid)

@@ -5,7 +5,7 @@
 
 use narad_core::fanout::Cursor;
 use narad_core::ids::{Epoch, MoveId, Offset, Origin, WalId, WalSeq, WallMs};
-use narad_core::leases::{LeaseTable, Run, Update};
+use narad_core::leases::{LeaseTable, OffsetRange, Update};
 use narad_core::manifest::{InstallMark, Manifest, SegmentId, SegmentState};
 use std::collections::BTreeMap;
 
@@ -114,7 +114,7 @@ pub struct Copy {
     /// The frontier on the disk.
     pub frontier: u64,
     /// The ranges acked above it that came with a move.
-    pub acked: Vec<Run>,
+    pub acked: Vec<OffsetRange>,
     /// The saved updates of the lease table.
     pub journal: Vec<Frame>,
     /// The children's cursors on the disk.
@@ -243,7 +243,7 @@ pub struct WalRecord {
 
 /// A frontier, then the bounds of the ranges acked above it.
 #[must_use]
-pub fn acks(frontier: u64, acked: &[Run]) -> Vec<u64> {
+pub fn acks(frontier: u64, acked: &[OffsetRange]) -> Vec<u64> {
     let bounds = acked.iter().flat_map(|run| [run.from.0, run.to.0]);
     std::iter::once(frontier).chain(bounds).collect()
 }

@@ -8,7 +8,7 @@
 
 use narad_core::ids::{ClusterId, NodeId, NodeIncarnation, RaftIndex};
 use narad_core::meta::{Command, MetaState};
-use narad_core::restore::{Entry, Heard, Startup, may_ask_saved_addresses, new_cluster};
+use narad_core::restore::{RaftStartMode, PeerContact, Startup, may_ask_saved_addresses, derive_cluster_id};
 
 /// One rule that does not hold.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -80,7 +80,7 @@ impl World {
 
     fn identity(&self, off: Option<Mutation>) -> ClusterId {
         match self.renamed && off != Some(Mutation::KeepsIdentity) {
-            true => new_cluster(Some(ORIGINAL), "drill"),
+            true => derive_cluster_id(Some(ORIGINAL), "drill"),
             false => ORIGINAL,
         }
     }
@@ -101,15 +101,15 @@ impl World {
     }
 
     /// What copy `node` hears from the original cluster, which calls the addresses of its own members.
-    fn called(&self, node: usize, off: Option<Mutation>) -> Heard {
+    fn called(&self, node: usize, off: Option<Mutation>) -> PeerContact {
         if self.copies[node].addr != node || self.identity(off) != ORIGINAL {
-            Heard::Nothing
+            PeerContact::Nothing
         } else if self.original_has_leader() {
-            Heard::Leader
+            PeerContact::Leader
         } else if self.running.contains(&true) {
-            Heard::Candidate
+            PeerContact::Candidate
         } else {
-            Heard::Nothing
+            PeerContact::Nothing
         }
     }
 
@@ -118,8 +118,8 @@ impl World {
             && self.identity(off) == ORIGINAL
             && self.original_has_leader();
         let heard = match answers {
-            _ if off == Some(Mutation::IgnoresLeader) => Heard::Nothing,
-            true => Heard::Leader,
+            _ if off == Some(Mutation::IgnoresLeader) => PeerContact::Nothing,
+            true => PeerContact::Leader,
             false => self.called(0, off),
         };
         let startup = Startup {
@@ -127,7 +127,7 @@ impl World {
             sole_voter: true,
             recovered: true,
         };
-        if startup.entry(heard) == Entry::Refuse {
+        if startup.raft_start_mode(heard) == RaftStartMode::Refuse {
             self.copies[0].stage = Stage::Refused;
             return;
         }

@@ -8,7 +8,7 @@
 
 use narad_core::dispatch::is_new;
 use narad_core::ids::WalSeq;
-use narad_core::restore::{Entry, Heard, Part, Startup};
+use narad_core::restore::{RaftStartMode, PeerContact, RaftParticipation, Startup};
 use std::collections::BTreeSet;
 
 /// One rule that does not hold.
@@ -37,7 +37,7 @@ struct Voter {
     has: bool,
     durable: bool,
     confirmed: bool,
-    part: Part,
+    part: RaftParticipation,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -54,7 +54,7 @@ const AT_FIRST: Voter = Voter {
     has: false,
     durable: false,
     confirmed: false,
-    part: Part::Whole,
+    part: RaftParticipation::Whole,
 };
 
 impl Votes {
@@ -66,7 +66,7 @@ impl Votes {
                 next.nodes[n] = voter;
                 all.push(next);
             };
-            if node.part.follows() && node.term == 1 && self.nodes[0].durable | (n == 0) {
+            if node.part.accepts_entries() && node.term == 1 && self.nodes[0].durable | (n == 0) {
                 becomes(Voter { has: true, ..node });
             }
             if node.has && !node.durable {
@@ -86,9 +86,9 @@ impl Votes {
                 sole_voter: false,
                 recovered: false,
             };
-            let part = match startup.entry(Heard::Nothing) {
-                Entry::Resume | Entry::Detach => Part::Whole,
-                Entry::Rejoin | Entry::Refuse => Part::Silent,
+            let part = match startup.raft_start_mode(PeerContact::Nothing) {
+                RaftStartMode::Resume | RaftStartMode::Detach => RaftParticipation::Whole,
+                RaftStartMode::Rejoin | RaftStartMode::Refuse => RaftParticipation::Silent,
             };
             becomes(Voter {
                 part,
@@ -96,11 +96,11 @@ impl Votes {
                 ..AT_FIRST
             });
             match (node.part, self.leader_without(n)) {
-                (Part::Silent, Some(leader)) => {
+                (RaftParticipation::Silent, Some(leader)) => {
                     let part = if off == Some(Mutation::LearnerVotes) {
-                        Part::Whole
+                        RaftParticipation::Whole
                     } else {
-                        Part::Learning
+                        RaftParticipation::Learning
                     };
                     becomes(Voter {
                         term: leader.term,
@@ -109,7 +109,7 @@ impl Votes {
                         ..node
                     });
                 }
-                (Part::Learning, Some(leader)) => becomes(Voter {
+                (RaftParticipation::Learning, Some(leader)) => becomes(Voter {
                     durable: leader.has,
                     confirmed: node.confirmed,
                     ..leader
@@ -131,7 +131,7 @@ impl Votes {
             .filter(|other| *other != n)
             .map(|other| self.nodes[other]);
         others
-            .all(|other| other.part.votes() && other.term <= term)
+            .all(|other| other.part.may_vote() && other.term <= term)
             .then_some(self.nodes[leader])
     }
 
@@ -140,8 +140,8 @@ impl Votes {
         let term = candidate.term.max(voter.term) + 1;
         if n == by
             || term > TERMS
-            || !candidate.part.votes()
-            || !voter.part.votes()
+            || !candidate.part.may_vote()
+            || !voter.part.may_vote()
             || voter.has && !candidate.has
         {
             return None;

@@ -210,11 +210,11 @@ impl Model {
     fn move_spent(&mut self) {
         let keeps_key = self.partition.is_off(Mutation::DeadLetterKeepsKey);
         let (now, owner) = (self.partition.mono(Side::Owner), &mut self.partition.owner);
-        for run in owner.table.leases.take_spent(now, usize::MAX) {
+        for run in owner.table.leases.take_exhausted(now, usize::MAX) {
             let records = (run.from.0..run.to.0).map(|at| owner.record(Offset(at)));
             self.finished.extend(records);
             if !keeps_key {
-                owner.table.leases.skip(run);
+                owner.table.leases.mark_done(run);
             }
         }
     }
@@ -325,7 +325,7 @@ impl Feature for Model {
         for (index, lease) in self.leases.iter().enumerate() {
             offers.free(Ack(index), table.may_settle(lease.offset));
         }
-        offers.free(DeadLetters, table.next_spent().is_some());
+        offers.free(DeadLetters, table.next_exhausted_due().is_some());
         let is_open = !self.partition.is_frozen;
         offers.free(Dispatch, is_open && !self.wal.is_empty());
         offers.free(Salvage, is_open && !self.partition.unsalvaged.is_empty());

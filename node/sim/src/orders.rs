@@ -177,7 +177,7 @@ impl Model {
     }
 
     fn takes_orders(&self, at: usize) -> bool {
-        self.serves(at) && self.owner(at).table.leases.takes_orders()
+        self.serves(at) && self.owner(at).table.leases.accepts_operator_commands()
     }
 
     fn acknowledge(&mut self) -> Record {
@@ -284,7 +284,7 @@ impl Model {
             if is_off(Mutation::PurgeBeforeHandover) && leases.awaits_handover()
                 || is_off(Mutation::PurgeAfterHandover) && leases.is_closed()
             {
-                leases.retained_from(end);
+                leases.mark_done_below(end);
             } else if leases.purge(end).is_none() {
                 self.known_owner = HEIR;
                 continue;
@@ -429,7 +429,7 @@ impl Feature for Model {
             Action::GiveBack(at) => {
                 let now = self.partition().mono(Side::Owner);
                 // A refusal changes nothing.
-                let _ = self.leases(at).give_back_by_order(Offset(0), now);
+                let _ = self.leases(at).give_back_by_operator(Offset(0), now);
             }
             Action::Restart(at, end) => self.restart(at, end),
             Action::Salvage => {

@@ -15,7 +15,7 @@ use crate::disk::{Copy, Record};
 use crate::mutation::Mutation;
 use crate::shared::Shared;
 use narad_core::ids::{Epoch, MonoMs, NodeId, Offset, WallMs};
-use narad_core::leases::{Call, Clock, Handover, Update};
+use narad_core::leases::{LeaseSyncRequest, Clock, Handover, Update};
 
 /// The true time at which every model begins.
 pub(crate) const START: WallMs = WallMs(1_800_000_000_000);
@@ -132,8 +132,8 @@ pub(crate) struct Partition {
     /// The target's standby, and the log as it was at the freeze, or else when the session began.
     target: Option<(Shared<Standby>, Shared<Copy>)>,
     /// With the opening that it is meant for.
-    late_call: Option<(u64, Call)>,
-    late_answer: Option<Shared<(Call, Update, WallMs)>>,
+    late_call: Option<(u64, LeaseSyncRequest)>,
+    late_answer: Option<Shared<(LeaseSyncRequest, Update, WallMs)>>,
     /// Set by [`Mutation::RestoredJobGoesFirst`] from an opening until the next delivery.
     ignores_keys: bool,
     draws: u64,
@@ -247,7 +247,7 @@ impl Partition {
             Event::Save => self.save(Side::Owner, 1),
             Event::Restart(end) => self.restart(Side::Owner, end),
             Event::Follow(way) => {
-                let call = self.session().0.stream.call(false);
+                let call = self.session().0.stream.next_request(false);
                 self.send((self.owner.table.opening, call), way);
             }
             Event::Freeze => (self.session().1, self.is_frozen) = (self.capture(), true),
@@ -259,7 +259,7 @@ impl Partition {
             Event::Ask(way) => {
                 let opening = self.at(Side::Other).table.opening;
                 let asking = self.owner.table.asking.as_mut().expect("the owner asks");
-                let call = asking.stream.call(true);
+                let call = asking.stream.next_request(true);
                 self.send((opening, call), way);
             }
             Event::GiveUp => {
@@ -365,7 +365,7 @@ impl Partition {
         self.open(Side::Owner, Some(Standby::clone(&standby)));
     }
 
-    fn send(&mut self, (opening, call): (u64, Call), way: Way) {
+    fn send(&mut self, (opening, call): (u64, LeaseSyncRequest), way: Way) {
         if matches!(way, Way::LateCall | Way::Twice) {
             self.late_call = Some((opening, call));
         }
@@ -382,7 +382,7 @@ impl Partition {
         }
     }
 
-    fn receive(&mut self, (call, update, sent): &(Call, Update, WallMs)) {
+    fn receive(&mut self, (call, update, sent): &(LeaseSyncRequest, Update, WallMs)) {
         let (here, there) = (self.mono(Side::Owner), self.mono(Side::Other));
         let is_taken = match &mut self.target {
             _ if call.handover => self.owner.table.take_over(*call, update, here),

@@ -160,7 +160,7 @@ impl Play {
                 return self;
             }
             let worker = self.world.nodes[n].parts[0].worker.as_ref();
-            let owner = worker.map_or(n, |w| self.world.index_of(w.machine.from()));
+            let owner = worker.map_or(n, |w| self.world.index_of(w.machine.source_node()));
             let asked = worker.is_some_and(|w| w.asked);
             if asked && self.can(Action::Apply(owner)) {
                 self.act(Action::Apply(owner));

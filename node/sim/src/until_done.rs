@@ -9,7 +9,7 @@ use crate::disk::{Record, Segments};
 use crate::mutation::Mutation;
 use crate::partition::{End, Event, Owner, Partition, Side};
 use crate::search::{Feature, Found, Offers, Suite, search};
-use narad_core::dedup::{Id, IdTable};
+use narad_core::dedup::{Id, DedupTable};
 use narad_core::ids::{Offset, WallMs};
 use narad_core::leases::Settle;
 use std::collections::BTreeSet;
@@ -42,7 +42,7 @@ fn explore(bounds: Bounds, off: Option<Mutation>) -> Found {
     let mut first = Model::default();
     first.partition.settings.rules.off = off;
     first.partition.settings.former_serves = true;
-    first.table = Some(IdTable::new(WallMs(0)));
+    first.table = Some(DedupTable::new(WallMs(0)));
     search(&[first], bounds)
 }
 
@@ -53,10 +53,10 @@ fn fingerprint(id: u32) -> Id {
     }
 }
 
-fn read_ids(owner: &Owner, from: u64) -> IdTable {
-    let mut table = IdTable::new(WallMs(0));
+fn read_ids(owner: &Owner, from: u64) -> DedupTable {
+    let mut table = DedupTable::new(WallMs(0));
     for (offset, record) in (from..).zip(owner.copy.shown_from(from)) {
-        table.recall_unfinished(
+        table.insert_from_log_if_unfinished(
             fingerprint(record / ID),
             Offset(offset),
             &owner.table.leases,
@@ -91,7 +91,7 @@ enum Action {
 struct Model {
     partition: Partition,
     /// `None` while it is being read.
-    table: Option<IdTable>,
+    table: Option<DedupTable>,
     produced: u32,
     wal: Vec<Record>,
     /// The former owner has lost its partition to a promotion.
@@ -117,7 +117,7 @@ impl Model {
         let Ok((slots, ticket)) = table.admit_until_done(&[id], Offset(end), &leases, true) else {
             return Ok(false);
         };
-        table.finish(ticket, true);
+        table.finish_append(ticket, true);
         if slots[0].is_duplicate {
             let first = owner.record(slots[0].offset);
             if first / ID != record / ID
@@ -174,7 +174,7 @@ impl Model {
         let (now, owner) = (self.partition.mono(side), self.partition.at(side));
         let table = match (side, &mut self.table) {
             (Side::Owner, Some(table)) => table,
-            (Side::Owner, None) => &mut IdTable::new(WallMs(0)),
+            (Side::Owner, None) => &mut DedupTable::new(WallMs(0)),
             (Side::Other, _) => &mut read_ids(owner, 0),
         };
         let hwm = Offset(owner.copy.hwm);

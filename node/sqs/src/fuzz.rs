@@ -115,7 +115,7 @@ fn message(params: Params<'_>) {
     // The node refuses a header with Narad's own prefix.
     if !extras
         .headers()
-        .any(|(name, _)| name.starts_with(narad_core::record::OWN_PREFIX))
+        .any(|(name, _)| name.starts_with(narad_core::record::RESERVED_HEADER_PREFIX))
     {
         assert_eq!(
             got["MD5OfMessageAttributes"],

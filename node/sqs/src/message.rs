@@ -399,7 +399,7 @@ pub fn sent_at(extras: ExtrasRef<'_>) -> Option<WallMs> {
 pub fn moved(record: Record) -> Record {
     let Record {
         key, value, extras, ..
-    } = record.renewed();
+    } = record.without_delivery_metadata();
     let kept = extras
         .as_ref()
         .raw_headers()

@@ -11,7 +11,7 @@ use base64::prelude::{BASE64_STANDARD, Engine};
 use md5::{Digest, Md5};
 use narad_core::ids::{Offset, PartitionIndex, WallMs};
 use narad_core::meta::Topic;
-use narad_core::record::{OWN_PREFIX, RecordRef, header as story};
+use narad_core::record::{RESERVED_HEADER_PREFIX, RecordRef, header as story};
 use std::borrow::Cow;
 use std::collections::BTreeMap;
 
@@ -47,7 +47,7 @@ impl<'a> Wanted<'a> {
     /// A dead letter's story comes only by name, so that a worker which sends all attributes on is not refused.
     fn has(&self, name: &str) -> bool {
         self.attributes.iter().any(|wanted| match *wanted {
-            "All" | "*" | ".*" => !name.starts_with(OWN_PREFIX),
+            "All" | "*" | ".*" => !name.starts_with(RESERVED_HEADER_PREFIX),
             wanted => wanted
                 .strip_suffix(".*")
                 .map_or(wanted == name, |prefix| name.starts_with(prefix)),

@@ -8,8 +8,8 @@ use crate::consumers::owners;
 use crate::faults;
 use crate::lookup::lookup;
 use crate::messages::ReplayRange;
-use crate::messages::orders::Place;
-use crate::shard::limits::{ACCEPTED_WAIT_MS, LISTED_BYTES, PEER_STATS_MS, RECONCILE_RETRY_MS};
+use crate::messages::commands::RecordPosition;
+use crate::shard::limits::{WAL_DISPATCH_WAIT_MS, LIST_ITEM_COST_BYTES, PEER_STATS_MS, RECONCILE_RETRY_MS};
 use crate::shard::pause;
 use narad_core::access::Operation;
 use narad_core::features::Feature;
@@ -19,7 +19,7 @@ use narad_core::retention::Retention;
 use narad_sqs::attributes::Draft;
 use narad_sqs::received::message_id;
 use narad_wire::error::{ErrorCode, WireFault};
-use narad_wire::rpc::Share;
+use narad_wire::rpc::MemoryShare;
 use narad_wire::view::{PartitionView, PurgeView};
 use std::sync::Arc;
 
@@ -28,7 +28,7 @@ pub(super) const ATTEMPTS_MAX: usize = 64;
 
 /// Counts of an SQS queue's unacked records, summed over the partitions whose owners responded.
 #[derive(Default)]
-pub(crate) struct Counts {
+pub(crate) struct QueueCounts {
     /// Records that can be delivered now.
     pub(crate) visible: u64,
     /// Records that are leased or wait for a retry.
@@ -54,7 +54,7 @@ pub(super) fn edit_command(topic: &Topic, queue: Queue, wanted: &TopicSettings) 
     }
 }
 
-pub(super) const fn has_lost(reply: &Reply) -> bool {
+pub(super) const fn is_write_conflict(reply: &Reply) -> bool {
     matches!(
         reply,
         Reply::Refused {
@@ -65,7 +65,7 @@ pub(super) const fn has_lost(reply: &Reply) -> bool {
 
 impl Api {
     /// Looks up a topic, and authorises the caller for the operation on it.
-    pub(crate) async fn queue(
+    pub(crate) async fn authorized_queue(
         &self,
         operation: Operation,
         name: &str,
@@ -92,12 +92,12 @@ impl Api {
         self.catch_up().await?;
         let _room = self
             .line
-            .take(Share::Answers, max as u64 * LISTED_BYTES)
+            .reserve_memory(MemoryShare::Answers, max as u64 * LIST_ITEM_COST_BYTES)
             .await;
         let state = self.ctx().state();
         let all = crate::shard::upkeep::describe::by_name(&state);
         let shown = all.filter(|topic| {
-            topic.name.as_str() > after && is_wanted(topic) && self.sees(topic.name.as_str())
+            topic.name.as_str() > after && is_wanted(topic) && self.may_see_topic(topic.name.as_str())
         });
         Ok(shown.take(max).map(|topic| topic.name.0.clone()).collect())
     }
@@ -165,7 +165,7 @@ impl Api {
             let reply = self
                 .propose(edit_command(&topic, draft.queue, &draft.settings))
                 .await?;
-            if !has_lost(&reply) {
+            if !is_write_conflict(&reply) {
                 return Ok(self.done(reply).map(drop)?);
             }
         }
@@ -173,16 +173,16 @@ impl Api {
     }
 
     /// Waits for records just produced through this shard to reach their owners, so that a short poll finds them.
-    pub(crate) async fn await_own_records(&self, topic: &Topic) {
+    pub(crate) async fn await_local_dispatch(&self, topic: &Topic) {
         self.shard()
-            .await_accepted(topic.id, None, ACCEPTED_WAIT_MS)
+            .wait_for_wal_dispatch(topic.id, None, WAL_DISPATCH_WAIT_MS)
             .await;
     }
 
     /// Purges a topic, and has it forget its dedup ids.
     pub(crate) async fn purge_queue(&self, name: &str) -> Result<PurgeView, WireFault> {
         if self
-            .queue(Operation::ChangeTopic, name)
+            .authorized_queue(Operation::ChangeTopic, name)
             .await?
             .settings
             .ordered
@@ -199,7 +199,7 @@ impl Api {
     }
 
     /// Counts a queue's records. An owner that is away counts as empty, unless that would hide the whole queue.
-    pub(crate) async fn count(&self, topic: &Topic) -> Result<Counts, WireFault> {
+    pub(crate) async fn count_queue_records(&self, topic: &Topic) -> Result<QueueCounts, WireFault> {
         let _permit = self.enter(Operation::Look, topic.name.as_str()).await?;
         let until = mono_ms().plus_ms(PEER_STATS_MS);
         loop {
@@ -217,11 +217,11 @@ impl Api {
     }
 
     /// Also returns how many partitions are not counted, though their owner lives.
-    async fn count_once(&self, topic: TopicId) -> Result<(Counts, usize), WireFault> {
-        let view = self.described(&[topic], Retention::default()).await.pop();
+    async fn count_once(&self, topic: TopicId) -> Result<(QueueCounts, usize), WireFault> {
+        let view = self.describe_topics(&[topic], Retention::default()).await.pop();
         let all = view.ok_or_else(|| faults::topic_id_gone(topic))?.partitions;
         let (known, unknown): (Vec<_>, Vec<_>) = all.into_iter().partition(|one| one.known);
-        let mut counts = Counts::default();
+        let mut counts = QueueCounts::default();
         for one in &known {
             let backlog = &one.backlog;
             counts.visible += one
@@ -247,13 +247,13 @@ impl Api {
 
     /// The message id of the original record that a duplicate was dropped for. `None` if the original has been
     /// deleted.
-    pub(crate) async fn first_copys_id(
+    pub(crate) async fn original_message_id(
         &self,
         name: &str,
-        place: Place,
+        place: RecordPosition,
     ) -> Result<Option<String>, WireFault> {
         let _permit = self.enter(Operation::Produce, name).await?;
-        let batch = owners::replay(self.shard(), name, ReplayRange::of(place), false).await?;
+        let batch = owners::replay(self.shard(), name, ReplayRange::single_record(place), false).await?;
         Ok(batch
             .records
             .first()

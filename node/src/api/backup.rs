@@ -5,11 +5,11 @@
 //! has passed is then inside the cut of the log that it went to.
 
 use super::Api;
-use crate::data_dir::Volatile;
-use crate::data_dir::copying::Copying;
+use crate::data_dir::VolatileStorage;
+use crate::data_dir::copying::DirectoryCopy;
 use crate::faults;
 use crate::messages::UpkeepRequest;
-use crate::messages::{BackupHold, Files};
+use crate::messages::{BackupHold, SegmentFileList};
 use futures::future::try_join_all;
 use narad_core::access::Operation;
 use narad_core::meta::MetaState;
@@ -25,7 +25,7 @@ use tokio::sync::oneshot;
 pub(crate) struct Backup {
     api: Api,
     began: Arc<MetaState>,
-    parts: Cell<Option<(Copying, Vec<BackupHold>)>>,
+    parts: Cell<Option<(DirectoryCopy, Vec<BackupHold>)>>,
     /// Guards that block partition moves until the caller drops the backup, after all nodes have finished.
     holds: RefCell<Vec<Box<dyn std::any::Any>>>,
 }
@@ -53,7 +53,7 @@ async fn on_thread<T: Send + 'static>(
 }
 
 fn check_place(dir: &Path) -> io::Result<()> {
-    match Volatile::of(dir).filter(|danger| danger.refuses_backup()) {
+    match VolatileStorage::of(dir).filter(|danger| danger.refuses_backup()) {
         Some(danger) => Err(io::Error::other(format!("{} is {danger}", dir.display()))),
         None => Ok(()),
     }
@@ -77,7 +77,7 @@ impl Api {
         }
         let settled = || {
             let state = ctx.state();
-            let here = state.holdings().remove(&ctx.id).unwrap_or_default();
+            let here = state.partition_counts_by_node().remove(&ctx.id).unwrap_or_default();
             (here.inbound + here.outbound + here.ended == 0)
                 .then_some(state)
                 .ok_or_else(moving)
@@ -87,7 +87,7 @@ impl Api {
         let held = try_join_all(
             ctx.shards
                 .iter()
-                .map(async |shard| shard.ask(|answer| UpkeepRequest::Hold { answer }).await?),
+                .map(async |shard| shard.ask(|answer| UpkeepRequest::PinForBackup { answer }).await?),
         )
         .await?;
         // A move may have opened its copy session before the backup blocked moves.
@@ -97,11 +97,11 @@ impl Api {
         let dirs: Vec<PathBuf> = held.iter().flat_map(|shard| shard.dirs.clone()).collect();
         let copying = on_thread(move |_| {
             check_place(&to)?;
-            let copying = Copying::begin(&from, &to)?;
+            let copying = DirectoryCopy::begin(&from, &to)?;
             // A path with `..` behind a new directory shows only now where it leads.
             check_place(&copying.partial)?;
             for dir in dirs {
-                copying.small_files(&dir, |name| {
+                copying.copy_small_files(&dir, |name| {
                     ["meta", "acked", "segments.list", "identity"].contains(&name)
                         || narad_storage::format::journal::FILES.contains(&name)
                 })?;
@@ -128,7 +128,7 @@ impl Backup {
             .ok_or_else(|| faults::invalid("this backup is over", "begin another"))?;
         // The metadata must know every topic that a saved position of any node has fed.
         ctx.barrier().await?;
-        let (mut wals, mut logs, mut wal_holds) = (Files::new(), Files::new(), Vec::new());
+        let (mut wals, mut logs, mut wal_holds) = (SegmentFileList::new(), SegmentFileList::new(), Vec::new());
         for shard in held {
             let (answer, cut) = oneshot::channel();
             let _ = shard.list_files.send(answer).await;
@@ -141,9 +141,9 @@ impl Backup {
         let began = self.began.clone();
         on_thread(move |waits| {
             let root = &ctx.config.data_dir;
-            copying.check_room(wals.iter().chain(&logs).map(|(_, bytes)| *bytes))?;
-            copying.small_files(root, |name| name.ends_with(".json"))?;
-            copying.small_files(&root.join("raft"), |name| {
+            copying.check_free_space(wals.iter().chain(&logs).map(|(_, bytes)| *bytes))?;
+            copying.copy_small_files(root, |name| name.ends_with(".json"))?;
+            copying.copy_small_files(&root.join("raft"), |name| {
                 name != "spare" && !name.ends_with(".tmp")
             })?;
             let now = ctx.state();
@@ -156,15 +156,15 @@ impl Backup {
                 ));
             }
             wals.iter()
-                .try_for_each(|(path, bytes)| copying.file(path, *bytes, waits))?;
+                .try_for_each(|(path, bytes)| copying.copy_file(path, *bytes, waits))?;
             drop(wal_holds);
             logs.iter()
-                .try_for_each(|(path, bytes)| copying.file(path, *bytes, waits))?;
+                .try_for_each(|(path, bytes)| copying.copy_file(path, *bytes, waits))?;
             let logs = narad_storage::offline::verify(&copying.partial)
                 .map_err(io::Error::other)?
                 .logs;
-            crate::data_dir::contents::note(&copying.partial).map_err(io::Error::other)?;
-            let danger = Volatile::of(&copying.partial);
+            crate::data_dir::contents::save_totals(&copying.partial).map_err(io::Error::other)?;
+            let danger = VolatileStorage::of(&copying.partial);
             copying.finish()?;
             let damaged = logs.iter().filter_map(|log| {
                 Some(format!(

@@ -6,9 +6,9 @@
 use super::Api;
 use crate::clock::mono_ms;
 use crate::faults;
-use crate::lookup::{lookup, lookup_for};
-use crate::messages::orders::Order;
-use crate::shard::limits::{ACCEPTED_WAIT_MS, HANDOVER_PAUSE_MS, OPEN_WAIT_MS};
+use crate::lookup::{lookup, lookup_with_partition};
+use crate::messages::commands::QueueCommand;
+use crate::shard::limits::{WAL_DISPATCH_WAIT_MS, HANDOVER_PAUSE_MS, OPEN_WAIT_MS};
 use crate::shard::pause;
 use narad_core::access::Operation;
 use narad_core::defaults::RECORD_MAX_BYTES;
@@ -23,7 +23,7 @@ use serde_json::json;
 
 /// Refuses a key or an id that no record can have.
 fn check_bounds(key: Option<&[u8]>, dedup_id: &[u8]) -> Result<(), WireFault> {
-    faults::bounded(
+    faults::check_size_limit(
         "bytes of a key",
         key.map_or(0, <[u8]>::len),
         RECORD_MAX_BYTES as usize,
@@ -53,16 +53,16 @@ impl Api {
         dedup_id: Vec<u8>,
     ) -> Result<CancelOutcome, WireFault> {
         let _reservation =
-            self.charge_call(name.len() + key.as_ref().map_or(0, Vec::len) + dedup_id.len());
+            self.charge_call_memory(name.len() + key.as_ref().map_or(0, Vec::len) + dedup_id.len());
         let _permit = self.enter(Operation::Cancel, name).await?;
         check_bounds(key.as_deref(), &dedup_id)?;
         self.require(Feature::JobControl).await?;
         if !lookup(self.ctx(), name).await?.settings.dedup_until_done {
             self.catch_up().await?;
         }
-        let topic = lookup_for(self.ctx(), name, named).await?;
+        let topic = lookup_with_partition(self.ctx(), name, named).await?;
         if !topic.settings.dedup_until_done {
-            return Err(faults::not_until_done());
+            return Err(faults::cancel_needs_dedup_until_done());
         }
         let count = topic.partitions.len();
         let partition =
@@ -75,9 +75,9 @@ impl Api {
             json!({ "command": "cancel", "name": name, "partition": partition, "dedup_id": id }),
         );
         self.shard()
-            .await_accepted(topic.id, Some(partition), ACCEPTED_WAIT_MS)
+            .wait_for_wal_dispatch(topic.id, Some(partition), WAL_DISPATCH_WAIT_MS)
             .await;
-        let what = Order::Cancel {
+        let what = QueueCommand::Cancel {
             partition,
             key,
             dedup_id,
@@ -91,7 +91,7 @@ impl Api {
         &self,
         topic: &Topic,
         partition: PartitionIndex,
-        what: &Order,
+        what: &QueueCommand,
     ) -> Result<CancelOutcome, WireFault> {
         let home = PartitionKey {
             topic: topic.id,
@@ -103,7 +103,7 @@ impl Api {
             let now = state
                 .assignment(home)
                 .ok_or_else(|| faults::topic_gone(home))?;
-            let fault = match self.order_at(&now.owner, topic, what.clone()).await {
+            let fault = match self.send_command_to(&now.owner, topic, what.clone()).await {
                 Ok(outcome) => {
                     return outcome
                         .cancelled

@@ -57,7 +57,7 @@ impl Api {
             })
             .await?;
         if self.caller.who.user().is_some() {
-            self.note_creation(TopicId(attached.topic.id)).await?;
+            self.record_topic_creation(TopicId(attached.topic.id)).await?;
         }
         Ok(attached)
     }
@@ -106,12 +106,12 @@ impl Api {
             refusal::fault(&Refusal::Conflict {
                 detail: format!(
                     "{name} is not attached to {}",
-                    faults::shown(parent.unwrap_or("a parent"))
+                    faults::sanitized(parent.unwrap_or("a parent"))
                 ),
             })
         };
         state
-            .feeding(&topic)
+            .attached_parent(&topic)
             .filter(|(from, _)| parent.is_none_or(|parent| parent == from.name.as_str()))
             .map(|(from, child)| (from.id, child.clone()))
             .ok_or_else(unattached)
@@ -134,13 +134,13 @@ impl Api {
         })
         .await?;
         let state = self.ctx().state();
-        topic_of(&state, name).map(|topic| self.screen_topic(view(&state, &topic)))
+        topic_of(&state, name).map(|topic| self.redact_topic(view(&state, &topic)))
     }
 
     /// Catches up with the leader, and refuses while a member could not apply these commands.
     async fn confirm_fan_out(&self) -> Result<(), WireFault> {
         self.ctx().barrier().await?;
-        if self.ctx().state().all_know(Feature::FanOut) {
+        if self.ctx().state().all_members_support(Feature::FanOut) {
             return Ok(());
         }
         let fault = WireFault::new(
@@ -171,7 +171,7 @@ impl Api {
             let described = match attach.from_start {
                 true => None,
                 false => self
-                    .described(&[parent.id], Retention::default())
+                    .describe_topics(&[parent.id], Retention::default())
                     .await
                     .pop(),
             };
@@ -223,10 +223,10 @@ impl Api {
         let state = self.ctx().state();
         let topic = topic_of(&state, name)?;
         let (_, child) = state
-            .feeding(&topic)
+            .attached_parent(&topic)
             .ok_or_else(|| faults::internal("attach", "the child was detached at once"))?;
         Ok(AttachedView {
-            topic: self.screen_topic(view(&state, &topic)),
+            topic: self.redact_topic(view(&state, &topic)),
             epoch: child.epoch.0,
             begins: child
                 .begins

@@ -6,13 +6,13 @@
 
 use crate::faults;
 use crate::shard::limits::{
-    ANSWERS_BUILDING_BYTES, ANSWERS_OWED_MAX, CALLS_PER_CONNECTION, CALLS_WAITING_PER_CONNECTION,
-    LIST_BYTES, PARKED_PER_CONNECTION,
+    ANSWERS_BUILDING_BYTES, CONNECTION_UNSENT_MAX_BYTES, CALLS_PER_CONNECTION, CALLS_WAITING_PER_CONNECTION,
+    LIST_FIXED_COST_BYTES, PARKED_PER_CONNECTION,
 };
 use narad_core::defaults::RECORD_MAX_BYTES;
 use narad_wire::error::WireFault;
 use narad_wire::limits::READ_MAX_BYTES;
-use narad_wire::rpc::{Charge, Line, Share};
+use narad_wire::rpc::{MemoryReservation, ConnectionState, MemoryShare};
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 use std::sync::Arc;
@@ -23,11 +23,11 @@ const TOPICS_MAX: usize = 16;
 
 /// Limits the concurrent calls, long polls and response memory of one connection.
 #[derive(Clone)]
-pub(crate) struct Gate {
+pub(crate) struct CallLimiter {
     calls: Arc<Semaphore>,
     parked: Arc<Semaphore>,
     waiting: Rc<Cell<usize>>,
-    /// A byte budget for each kind of [`LargeAnswer`].
+    /// A byte budget for each kind of [`LargeResponseKind`].
     answer_budgets: Rc<[Arc<Semaphore>; 3]>,
     topics: Rc<RefCell<Vec<String>>>,
 }
@@ -35,7 +35,7 @@ pub(crate) struct Gate {
 /// The kinds of answers that may be large. Each has its own budget, so that a kind which waits for
 /// a silent node blocks no other.
 #[derive(Clone, Copy)]
-pub(crate) enum LargeAnswer {
+pub(crate) enum LargeResponseKind {
     Leases { max_bytes: usize },
     Replay { max_bytes: usize },
     List,
@@ -44,7 +44,7 @@ pub(crate) enum LargeAnswer {
 /// Admits a running call, a parked consumer or an answer under construction.
 pub(crate) struct Permit {
     _permit: OwnedSemaphorePermit,
-    _charge: Charge,
+    _charge: MemoryReservation,
 }
 
 struct WaiterGuard(Rc<Cell<usize>>);
@@ -55,7 +55,7 @@ impl Drop for WaiterGuard {
     }
 }
 
-impl Gate {
+impl CallLimiter {
     pub(crate) fn new() -> Self {
         Self {
             calls: Arc::new(Semaphore::new(CALLS_PER_CONNECTION)),
@@ -69,7 +69,7 @@ impl Gate {
     }
 
     /// Whether this is the connection's first produce to the topic.
-    pub(crate) fn is_new_to(&self, topic: &str) -> bool {
+    pub(crate) fn is_first_produce_to(&self, topic: &str) -> bool {
         let mut topics = self.topics.borrow_mut();
         let is_new = topics.len() < TOPICS_MAX && topics.iter().all(|known| known != topic);
         if is_new {
@@ -82,11 +82,11 @@ impl Gate {
     ///
     /// # Errors
     /// `busy` when too many calls of this connection wait already.
-    pub(crate) async fn enter(&self) -> Result<Permit, WireFault> {
+    pub(crate) async fn acquire_call_permit(&self) -> Result<Permit, WireFault> {
         if let Ok(permit) = self.calls.clone().try_acquire_owned() {
             return Ok(Permit {
                 _permit: permit,
-                _charge: Charge::NONE,
+                _charge: MemoryReservation::NONE,
             });
         }
         if self.waiting.get() >= CALLS_WAITING_PER_CONNECTION {
@@ -102,20 +102,20 @@ impl Gate {
             .map_err(|_| faults::shutting_down())?;
         Ok(Permit {
             _permit: permit,
-            _charge: Charge::NONE,
+            _charge: MemoryReservation::NONE,
         })
     }
 
     /// Waits until the answer fits its budget and the peer has read most of the earlier answers.
-    pub(crate) async fn reserve_answer(
+    pub(crate) async fn reserve_response_memory(
         &self,
-        answer: LargeAnswer,
-        line: &Line,
+        answer: LargeResponseKind,
+        line: &ConnectionState,
     ) -> Result<Permit, WireFault> {
         let (kind, bytes) = match answer {
-            LargeAnswer::Leases { max_bytes } => (0, max_bytes),
-            LargeAnswer::Replay { max_bytes } => (1, max_bytes),
-            LargeAnswer::List => (2, READ_MAX_BYTES),
+            LargeResponseKind::Leases { max_bytes } => (0, max_bytes),
+            LargeResponseKind::Replay { max_bytes } => (1, max_bytes),
+            LargeResponseKind::List => (2, READ_MAX_BYTES),
         };
         // The first record is sent whatever its size.
         let bytes = bytes.clamp(RECORD_MAX_BYTES as usize, READ_MAX_BYTES);
@@ -124,16 +124,16 @@ impl Gate {
             .acquire_many_owned(u32::try_from(bytes).expect("within the bound"))
             .await
             .map_err(|_| faults::shutting_down())?;
-        line.room(ANSWERS_OWED_MAX).await;
+        line.wait_for_write_capacity(CONNECTION_UNSENT_MAX_BYTES).await;
         // Lists of topics add what they need once their size is known.
-        let bytes = if matches!(answer, LargeAnswer::List) {
-            LIST_BYTES
+        let bytes = if matches!(answer, LargeResponseKind::List) {
+            LIST_FIXED_COST_BYTES
         } else {
             bytes as u64
         };
         Ok(Permit {
             _permit: permit,
-            _charge: line.take(Share::Answers, bytes).await,
+            _charge: line.reserve_memory(MemoryShare::Answers, bytes).await,
         })
     }
 
@@ -141,13 +141,13 @@ impl Gate {
     ///
     /// # Errors
     /// `busy` when too many are parked already.
-    pub(crate) fn park(&self, line: &Line, bytes: u64) -> Result<Permit, WireFault> {
+    pub(crate) fn acquire_poll_permit(&self, line: &ConnectionState, bytes: u64) -> Result<Permit, WireFault> {
         let permit = self
             .parked
             .clone()
             .try_acquire_owned()
             .map_err(|_| faults::busy("this connection's number of parked consumers"))?;
-        let charge = line.try_take(Share::Polls, bytes);
+        let charge = line.try_reserve_memory(MemoryShare::Polls, bytes);
         Ok(Permit {
             _permit: permit,
             _charge: charge
@@ -163,40 +163,40 @@ mod tests {
 
     #[test]
     fn large_answers_count_before_they_are_read_and_each_kind_apart() {
-        let (gate, line) = (Gate::new(), Line::default());
-        let reserve = |answer| gate.reserve_answer(answer, &line).now_or_never();
+        let (gate, line) = (CallLimiter::new(), ConnectionState::default());
+        let reserve = |answer| gate.reserve_response_memory(answer, &line).now_or_never();
         let all = |answer| {
             std::iter::from_fn(|| reserve(answer))
                 .take(1_000)
                 .collect::<Vec<_>>()
         };
-        let largest = LargeAnswer::Replay {
+        let largest = LargeResponseKind::Replay {
             max_bytes: usize::MAX,
         };
         let mut replays = all(largest);
         assert_eq!(replays.len() * READ_MAX_BYTES, ANSWERS_BUILDING_BYTES);
-        let leases = all(LargeAnswer::Leases { max_bytes: 1 }).len();
+        let leases = all(LargeResponseKind::Leases { max_bytes: 1 }).len();
         assert_eq!(leases * RECORD_MAX_BYTES as usize, ANSWERS_BUILDING_BYTES);
-        assert_eq!(all(LargeAnswer::List).len(), replays.len());
+        assert_eq!(all(LargeResponseKind::List).len(), replays.len());
         replays.pop();
         assert!(reserve(largest).is_some());
-        line.owe(ANSWERS_OWED_MAX);
-        assert!(reserve(largest).is_none() && reserve(LargeAnswer::List).is_none());
+        line.add_unsent_bytes(CONNECTION_UNSENT_MAX_BYTES);
+        assert!(reserve(largest).is_none() && reserve(LargeResponseKind::List).is_none());
     }
 
     #[test]
     fn calls_wait_in_order_and_are_refused_beyond_the_bound() {
-        let gate = Gate::new();
+        let gate = CallLimiter::new();
         let mut running: Vec<Permit> = (0..CALLS_PER_CONNECTION)
             .map(|_| {
-                gate.enter()
+                gate.acquire_call_permit()
                     .now_or_never()
                     .expect("no wait")
                     .expect("a permit")
             })
             .collect();
-        let mut first = Box::pin(gate.enter());
-        let mut second = Box::pin(gate.enter());
+        let mut first = Box::pin(gate.acquire_call_permit());
+        let mut second = Box::pin(gate.acquire_call_permit());
         assert!(first.as_mut().now_or_never().is_none());
         assert!(second.as_mut().now_or_never().is_none());
         running.pop();
@@ -205,17 +205,17 @@ mod tests {
 
         let waiting: Vec<_> = (1..CALLS_WAITING_PER_CONNECTION)
             .map(|_| {
-                let mut call = Box::pin(gate.enter());
+                let mut call = Box::pin(gate.acquire_call_permit());
                 assert!(call.as_mut().now_or_never().is_none());
                 call
             })
             .collect();
-        let refused = gate.enter().now_or_never().expect("an answer at once");
+        let refused = gate.acquire_call_permit().now_or_never().expect("an answer at once");
         assert!(refused.is_err());
         // Cancelled calls leave the queue.
         drop(waiting);
-        assert!(gate.enter().now_or_never().is_none());
+        assert!(gate.acquire_call_permit().now_or_never().is_none());
         // Parked consumers are counted separately.
-        assert!(gate.park(&Line::default(), 1).is_ok());
+        assert!(gate.acquire_poll_permit(&ConnectionState::default(), 1).is_ok());
     }
 }

@@ -10,7 +10,7 @@ use narad_wire::view::UserView;
 use std::collections::BTreeSet;
 
 /// The user of an access key.
-pub(crate) struct KeyHolder {
+pub(crate) struct AccessKeyUser {
     /// The user's session. Use it only for calls whose signatures were verified with `secret`.
     pub(crate) session: Api,
     pub(crate) secret: Secret,
@@ -31,17 +31,17 @@ impl Api {
         let _permit = self.enter(operation, name).await?;
         self.require(Feature::Sqs).await?;
         self.change_access(name, change).await?;
-        Ok((self.user_now(name)?, key))
+        Ok((self.local_user_view(name)?, key))
     }
 
     /// Finds the user of a key, and charges the connection to that user. A signature covers the body, so the key's id,
     /// which has 85 random bits, is the only credential available before the body is read. With `ask_leader`, a key
     /// that was just made through another node is found too.
-    pub(crate) async fn key_holder(
+    pub(crate) async fn find_access_key_user(
         &self,
         id: &str,
         ask_leader: bool,
-    ) -> Result<Option<KeyHolder>, WireFault> {
+    ) -> Result<Option<AccessKeyUser>, WireFault> {
         let _permit = self.enter(Operation::Greet, "").await?;
         let find = || {
             self.ctx()
@@ -63,7 +63,7 @@ impl Api {
         }
         let holder = find().map(|(who, secret)| {
             self.session(who)
-                .map(|session| KeyHolder { session, secret })
+                .map(|session| AccessKeyUser { session, secret })
         });
         holder.transpose()
     }

@@ -49,17 +49,17 @@ impl Api {
         if let Some(reason) =
             refusal.and_then(|fault| reasons.into_iter().find(|one| fault.detail == *one))
         {
-            self.report_login(name, reason);
+            self.report_failed_login(name, reason);
         }
         proved
     }
 
     /// Audits and counts a login that has failed.
-    pub(crate) fn report_login(&self, name: &str, reason: &'static str) {
+    pub(crate) fn report_failed_login(&self, name: &str, reason: &'static str) {
         // An unknown name may be a password in the wrong field.
         let known = self.ctx().state().access.users.contains_key(name);
         let what = serde_json::json!({ "user": known.then_some(name) });
-        audit::log_bounded("login", &self.caller.who, self.caller.from, what, reason);
+        audit::log_rate_limited("login", &self.caller.who, self.caller.from, what, reason);
         let denied = &self.ctx().metrics.access.denied;
         denied.get_or_create(&[("reason", reason)]).inc();
     }
@@ -88,7 +88,7 @@ impl Api {
             } else {
                 "wrong password or user"
             };
-            return Err(crate::caller::refusal(
+            return Err(crate::caller::denial_error(
                 denied::WRONG_SECRET,
                 message,
                 "an administrator can set a new one: narad user passwd NAME",
@@ -126,7 +126,7 @@ impl Api {
     }
 
     /// Waits for records for as long as the caller may consume the topic.
-    pub(super) async fn while_allowed<T>(
+    pub(super) async fn poll_while_authorized<T>(
         &self,
         topic: &str,
         wait: impl Future<Output = Result<T, WireFault>>,

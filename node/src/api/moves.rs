@@ -23,7 +23,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 /// Running and latest finished moves whose target is this node.
-pub(crate) async fn local(ctx: &NodeContext) -> MovesView {
+pub(crate) async fn inbound_moves(ctx: &NodeContext) -> MovesView {
     let (moves, finished) = ctx
         .mover
         .ask(|answer| MoverRequest::Moves { answer })
@@ -37,7 +37,7 @@ async fn all(shard: &Rc<Shard>) -> MovesView {
     let state = shard.ctx.state();
     let asked = state.members.values().map(|member| async move {
         if member.id == shard.ctx.id {
-            return local(&shard.ctx).await;
+            return inbound_moves(&shard.ctx).await;
         }
         if member.status == MemberStatus::Dead {
             return MovesView::default();
@@ -203,7 +203,7 @@ impl super::Api {
     /// Running and latest finished moves.
     pub(crate) async fn moves(&self) -> Result<MovesView, WireFault> {
         let _permit = self.enter(Operation::Look, "").await?;
-        Ok(self.screen_moves(all(self.shard()).await))
+        Ok(self.redact_moves(all(self.shard()).await))
     }
 
     /// Starts a move by hand.

@@ -20,9 +20,9 @@ impl Api {
         let topic = topic_of(&state, name)?;
         self.may_still_change(name)?;
         let topics = self
-            .described(&related(&state, &topic), Retention::default())
+            .describe_topics(&related(&state, &topic), Retention::default())
             .await;
-        Ok(self.screen_touches(TouchView::of_delete(named(&topics, name)?, &topics)))
+        Ok(self.redact_affected_topics(TouchView::of_delete(named(&topics, name)?, &topics)))
     }
 
     /// The topics that [`Self::detach_child`] would affect.
@@ -34,9 +34,9 @@ impl Api {
         let _permit = self.enter(Operation::ChangeTopic, name).await?;
         let (parent, child) = self.attachment(name, parent).await?;
         let topics = self
-            .described(&[parent, child.topic], Retention::default())
+            .describe_topics(&[parent, child.topic], Retention::default())
             .await;
-        Ok(self.screen_touches(TouchView::of_detach(named(&topics, name)?, &topics)))
+        Ok(self.redact_affected_topics(TouchView::of_detach(named(&topics, name)?, &topics)))
     }
 }
 

@@ -10,7 +10,7 @@ use narad_wire::view::{
 
 impl Api {
     /// Whether the caller may know of a topic of this name. Only administrators see `*`.
-    pub(crate) fn sees(&self, topic: &str) -> bool {
+    pub(crate) fn may_see_topic(&self, topic: &str) -> bool {
         let ctx = self.ctx();
         !ctx.config.security.private_topics || ctx.state().has_grant_on(&self.caller.who, topic)
     }
@@ -20,11 +20,11 @@ impl Api {
         let state = self.ctx().state();
         let words = text.split(|c: char| !c.is_ascii_alphanumeric() && !"._-".contains(c));
         let mut names = words.flat_map(|word| [word, word.trim_end_matches('.')]);
-        names.all(|name| state.names.get(name).is_none() || self.sees(name))
+        names.all(|name| state.names.get(name).is_none() || self.may_see_topic(name))
     }
 
     /// Redacts the names of hidden topics from a message.
-    pub(crate) fn screen_text(&self, text: &str) -> String {
+    pub(crate) fn redact_text(&self, text: &str) -> String {
         let shown = |word| {
             if self.may_read(word) {
                 word
@@ -36,12 +36,12 @@ impl Api {
     }
 
     /// A refusal without the names of hidden topics, such as that of a parent.
-    pub(super) fn screen_refusal(&self, mut fault: WireFault) -> WireFault {
-        if fault.code != ErrorCode::Refused || self.sees("*") {
+    pub(super) fn redact_refusal(&self, mut fault: WireFault) -> WireFault {
+        if fault.code != ErrorCode::Refused || self.may_see_topic("*") {
             return fault;
         }
         for text in [&mut fault.message, &mut fault.hint] {
-            *text = self.screen_text(text);
+            *text = self.redact_text(text);
         }
         if !self.may_read(&fault.detail) {
             fault.detail.clear();
@@ -50,31 +50,31 @@ impl Api {
     }
 
     /// Redacts the names of related topics that are hidden from the caller.
-    pub(super) fn screen_topic(&self, mut topic: TopicView) -> TopicView {
-        topic.children.retain(|child| self.sees(&child.name));
+    pub(super) fn redact_topic(&self, mut topic: TopicView) -> TopicView {
+        topic.children.retain(|child| self.may_see_topic(&child.name));
         let relatives = [
             &mut topic.parent,
             &mut topic.settings.dead_letter,
             &mut topic.all_settings.dead_letter,
         ];
         for name in relatives.into_iter().chain(&mut topic.dead_letter_sources) {
-            if !name.is_empty() && !self.sees(name) {
+            if !name.is_empty() && !self.may_see_topic(name) {
                 *name = HIDDEN_TOPIC.into();
             }
         }
         topic
     }
 
-    pub(super) fn screen_moves(&self, mut view: MovesView) -> MovesView {
+    pub(super) fn redact_moves(&self, mut view: MovesView) -> MovesView {
         for moves in [&mut view.moves, &mut view.finished] {
-            moves.retain(|one| self.sees(&one.topic));
+            moves.retain(|one| self.may_see_topic(&one.topic));
         }
         view
     }
 
-    pub(super) fn screen_plan(&self, mut plan: PlanView) -> PlanView {
+    pub(super) fn redact_plan(&self, mut plan: PlanView) -> PlanView {
         for steps in [&mut plan.steps, &mut plan.later] {
-            steps.retain(|step| self.sees(&step.topic));
+            steps.retain(|step| self.may_see_topic(&step.topic));
         }
         for notes in [&mut plan.notes, &mut plan.blocked] {
             notes.retain(|note| self.may_read(note));
@@ -82,14 +82,14 @@ impl Api {
         plan
     }
 
-    pub(super) fn screen_loss(&self, mut loss: LossView) -> LossView {
-        loss.partitions.retain(|one| self.sees(&one.topic));
-        loss.copies.retain(|one| self.sees(&one.topic));
+    pub(super) fn redact_loss_report(&self, mut loss: LossView) -> LossView {
+        loss.partitions.retain(|one| self.may_see_topic(&one.topic));
+        loss.copies.retain(|one| self.may_see_topic(&one.topic));
         loss.notes.retain(|note| self.may_read(note));
         loss
     }
 
-    pub(super) fn screen_members(&self, mut view: MembersView) -> MembersView {
+    pub(super) fn redact_members(&self, mut view: MembersView) -> MembersView {
         // These reasons name the partitions that hold a drain back.
         for member in view
             .members
@@ -102,9 +102,9 @@ impl Api {
     }
 
     /// A preview still says what would happen to hidden topics.
-    pub(super) fn screen_touches(&self, mut touches: Vec<TouchView>) -> Vec<TouchView> {
+    pub(super) fn redact_affected_topics(&self, mut touches: Vec<TouchView>) -> Vec<TouchView> {
         for touch in &mut touches {
-            if !self.sees(&touch.topic) {
+            if !self.may_see_topic(&touch.topic) {
                 touch.topic = HIDDEN_TOPIC.into();
             }
             if !self.may_read(&touch.note) {

@@ -4,12 +4,12 @@
 //! response lists every node that did not execute the command.
 
 use super::Api;
-use super::following::{is_changing_owner, past_moves};
+use super::move_retry::{is_changing_owner, retry_during_moves};
 use crate::faults;
-use crate::lookup::{lookup, short_barrier};
-use crate::messages::orders::{Order, Outcome, Place, QueueOrder};
-use crate::shard::limits::{ORDER_CALL_MS, PEER_STATS_MS, RECONCILE_RETRY_MS};
-use crate::shard::upkeep::orders;
+use crate::lookup::{lookup, read_barrier_with_timeout};
+use crate::messages::commands::{QueueCommand, QueueCommandOutcome, RecordPosition, QueueCommandRequest};
+use crate::shard::limits::{COMMAND_CALL_TIMEOUT_MS, PEER_STATS_MS, RECONCILE_RETRY_MS};
+use crate::shard::upkeep::commands;
 use crate::shard::{pause, peers};
 use futures::future::join_all;
 use narad_core::access::Operation;
@@ -30,7 +30,7 @@ use std::time::{Duration, Instant};
 const AGAIN_MS: u64 = RECONCILE_RETRY_MS / 10;
 
 /// The outcome of a purge.
-pub(crate) struct Purged {
+pub(crate) struct PurgeOutcome {
     pub(crate) view: PurgeView,
     /// Whether the dedup ids of purged records may still cause new records to be dropped as duplicates.
     pub(crate) ids_still_count: bool,
@@ -41,9 +41,9 @@ type Ends = BTreeMap<PartitionIndex, (Epoch, Offset)>;
 
 /// The nodes that did not execute a command, each with its first error.
 #[derive(Default)]
-pub(super) struct Missing(BTreeMap<NodeId, String>);
+pub(super) struct UnreachedNodes(BTreeMap<NodeId, String>);
 
-impl Missing {
+impl UnreachedNodes {
     pub(super) fn merge(&mut self, other: Self) {
         for (node, reason) in other.0 {
             self.add(&node, reason);
@@ -73,7 +73,7 @@ impl Missing {
     }
 
     /// Whether each partition with a log is in the outcome, or has an owner that is named here.
-    fn explains(&self, topic: &Topic, outcome: &Outcome) -> bool {
+    fn explains(&self, topic: &Topic, outcome: &QueueCommandOutcome) -> bool {
         silent(topic, outcome).all(|(_, owner)| self.0.contains_key(owner))
     }
 
@@ -89,7 +89,7 @@ impl Missing {
 /// The partitions that have a log and are not in the outcome, with their owners.
 fn silent<'a>(
     topic: &'a Topic,
-    outcome: &Outcome,
+    outcome: &QueueCommandOutcome,
 ) -> impl Iterator<Item = (PartitionIndex, &'a NodeId)> {
     let partitions = (0..).map(PartitionIndex).zip(topic.partitions.iter());
     partitions
@@ -114,26 +114,26 @@ fn owners(topic: &Topic) -> BTreeSet<NodeId> {
 
 impl Api {
     /// Sends a queue command to one node.
-    pub(super) async fn order_at(
+    pub(super) async fn send_command_to(
         &self,
         node: &NodeId,
         topic: &Topic,
-        what: Order,
-    ) -> Result<Outcome, WireFault> {
+        what: QueueCommand,
+    ) -> Result<QueueCommandOutcome, WireFault> {
         let state = self.ctx().state();
-        let order = QueueOrder {
+        let order = QueueCommandRequest {
             topic: topic.id,
             applied: state.applied,
             what,
         };
         match state.members.get(node) {
-            _ if *node == self.ctx().id => orders::on_all_shards(self.ctx(), &order).await,
+            _ if *node == self.ctx().id => commands::on_all_shards(self.ctx(), &order).await,
             Some(member) if state.is_alive(node) => {
                 let deadline = Duration::from_millis(match order.what {
-                    Order::Consumers | Order::Jobs { .. } => PEER_STATS_MS,
-                    _ => ORDER_CALL_MS,
+                    QueueCommand::Consumers | QueueCommand::Jobs { .. } => PEER_STATS_MS,
+                    _ => COMMAND_CALL_TIMEOUT_MS,
                 });
-                let asked = peers::queue_order(&self.shard().pool, member, &order, deadline);
+                let asked = peers::send_queue_command(&self.shard().pool, member, &order, deadline);
                 asked.await.map_err(WireError::into_fault)
             }
             _ => Err(
@@ -148,20 +148,20 @@ impl Api {
         &self,
         nodes: impl IntoIterator<Item = NodeId>,
         topic: &Topic,
-        what: &Order,
-        missing: &mut Missing,
-    ) -> Outcome {
+        what: &QueueCommand,
+        missing: &mut UnreachedNodes,
+    ) -> QueueCommandOutcome {
         let asked = nodes.into_iter().map(async |node| {
-            let outcome = self.order_at(&node, topic, what.clone()).await;
+            let outcome = self.send_command_to(&node, topic, what.clone()).await;
             (node, outcome)
         });
-        let mut all = Outcome::default();
+        let mut all = QueueCommandOutcome::default();
         for (node, outcome) in join_all(asked).await {
             match outcome {
-                Ok(Outcome {
+                Ok(QueueCommandOutcome {
                     records: left @ 1..,
                     ..
-                }) if matches!(what, Order::Ingress { wait: true }) => {
+                }) if matches!(what, QueueCommand::Ingress { wait: true }) => {
                     missing.add(
                         &node,
                         format!("its ingress WAL has {left} records that their owners do not take"),
@@ -178,9 +178,9 @@ impl Api {
     async fn name_silent(
         &self,
         topic: &Topic,
-        outcome: &Outcome,
+        outcome: &QueueCommandOutcome,
         wanted: impl Fn(PartitionIndex) -> bool,
-        missing: &mut Missing,
+        missing: &mut UnreachedNodes,
     ) {
         for (index, owner) in silent(topic, outcome).filter(|(index, _)| wanted(*index)) {
             if !missing.0.contains_key(owner) {
@@ -210,13 +210,13 @@ impl Api {
 
     /// Sends a command to the owners of the `wanted` partitions and to `others`. Retries for partitions that move
     /// meanwhile.
-    pub(super) async fn ask_owners(
+    pub(super) async fn send_command_to_owners(
         &self,
         topic: &Arc<Topic>,
-        what: &Order,
+        what: &QueueCommand,
         wanted: impl Fn(PartitionIndex) -> bool,
         others: &[NodeId],
-    ) -> (Outcome, Missing) {
+    ) -> (QueueCommandOutcome, UnreachedNodes) {
         let ask = async || {
             let now = self
                 .ctx()
@@ -230,15 +230,15 @@ impl Api {
                 .filter(|(index, _)| wanted(*index))
                 .map(|(_, one)| &one.owner);
             let nodes: BTreeSet<_> = owners.chain(others).cloned().collect();
-            let mut missing = Missing::default();
+            let mut missing = UnreachedNodes::default();
             let outcome = self.order_all(nodes, &now, what, &mut missing).await;
             (now, outcome, missing)
         };
-        let lacks = |(now, outcome, _): &(Arc<Topic>, Outcome, Missing)| {
+        let lacks = |(now, outcome, _): &(Arc<Topic>, QueueCommandOutcome, UnreachedNodes)| {
             let lacking = silent(now, outcome).filter(|(index, _)| wanted(*index));
             lacking.map(|(index, _)| key(now, index)).collect()
         };
-        let (now, outcome, mut missing) = past_moves(self.ctx(), ask, lacks).await;
+        let (now, outcome, mut missing) = retry_during_moves(self.ctx(), ask, lacks).await;
         self.name_silent(&now, &outcome, &wanted, &mut missing)
             .await;
         (outcome, missing)
@@ -246,7 +246,7 @@ impl Api {
 
     /// The topic as a leader has just confirmed it, for a caller who may change it.
     async fn confirmed(&self, name: &str) -> Result<Arc<Topic>, WireFault> {
-        let confirmed = short_barrier(self.ctx()).await;
+        let confirmed = read_barrier_with_timeout(self.ctx()).await;
         confirmed.map_err(|why| {
             WireFault::new(
                 ErrorCode::Unavailable,
@@ -256,7 +256,7 @@ impl Api {
         })?;
         let topic = lookup(self.ctx(), name).await?;
         self.may_still_change(name)?;
-        self.require(Feature::QueueOrders).await?;
+        self.require(Feature::QueueCommands).await?;
         Ok(topic)
     }
 
@@ -266,9 +266,9 @@ impl Api {
         name: &str,
         dry_run: bool,
         forget_ids: bool,
-    ) -> Result<Purged, WireFault> {
+    ) -> Result<PurgeOutcome, WireFault> {
         let _permit = self.enter(Operation::ChangeTopic, name).await?;
-        let (topic, mut missing) = (self.confirmed(name).await?, Missing::default());
+        let (topic, mut missing) = (self.confirmed(name).await?, UnreachedNodes::default());
         if forget_ids {
             self.require(Feature::JobControl).await?;
         }
@@ -276,7 +276,7 @@ impl Api {
             self.audit(json!({ "command": "purge_topic", "name": name }));
         }
         let members: Vec<_> = self.ctx().state().members.keys().cloned().collect();
-        let ingress = Order::Ingress { wait: !dry_run };
+        let ingress = QueueCommand::Ingress { wait: !dry_run };
         let mut outcome = self
             .order_all(members, &topic, &ingress, &mut missing)
             .await;
@@ -285,7 +285,7 @@ impl Api {
         // The WALs may have delivered to an owner that is not known here yet.
         self.confirmed(name).await?;
         let ends = RefCell::new(Ends::new());
-        let round = async |now: &Topic, outcome: &mut Outcome, missing: &mut Missing| {
+        let round = async |now: &Topic, outcome: &mut QueueCommandOutcome, missing: &mut UnreachedNodes| {
             let purged = self.purge_round(now, dry_run, outcome, missing).await;
             ends.borrow_mut().extend(purged);
         };
@@ -296,7 +296,7 @@ impl Api {
         if forget_ids && !now.settings.dedup_until_done {
             self.forget_ids(&now, ends.take(), &mut missing).await?;
         }
-        Ok(Purged {
+        Ok(PurgeOutcome {
             view: PurgeView {
                 records: outcome.records,
                 unreached: missing.into_views(),
@@ -310,7 +310,7 @@ impl Api {
         &self,
         topic: &Topic,
         ends: Ends,
-        missing: &mut Missing,
+        missing: &mut UnreachedNodes,
     ) -> Result<(), WireFault> {
         if ends.is_empty() {
             return Ok(());
@@ -342,14 +342,14 @@ impl Api {
 
     /// Waits until the partition owners have applied this node's metadata. Any later change of owner follows it in the
     /// Raft log.
-    async fn await_owners(&self, topic: &Topic, missing: &mut Missing) -> Result<(), WireFault> {
-        let round = async |now: &Topic, outcome: &mut Outcome, missing: &mut Missing| {
+    async fn await_owners(&self, topic: &Topic, missing: &mut UnreachedNodes) -> Result<(), WireFault> {
+        let round = async |now: &Topic, outcome: &mut QueueCommandOutcome, missing: &mut UnreachedNodes| {
             outcome.merge(
-                self.order_all(owners(now), now, &Order::Follow, missing)
+                self.order_all(owners(now), now, &QueueCommand::Follow, missing)
                     .await,
             );
         };
-        self.at_every_partition(topic, &mut Outcome::default(), missing, round)
+        self.at_every_partition(topic, &mut QueueCommandOutcome::default(), missing, round)
             .await
             .map(drop)
     }
@@ -359,11 +359,11 @@ impl Api {
     async fn at_every_partition(
         &self,
         topic: &Topic,
-        outcome: &mut Outcome,
-        missing: &mut Missing,
-        round: impl AsyncFn(&Topic, &mut Outcome, &mut Missing),
+        outcome: &mut QueueCommandOutcome,
+        missing: &mut UnreachedNodes,
+        round: impl AsyncFn(&Topic, &mut QueueCommandOutcome, &mut UnreachedNodes),
     ) -> Result<Arc<Topic>, WireFault> {
-        let until = Instant::now() + Duration::from_millis(ORDER_CALL_MS);
+        let until = Instant::now() + Duration::from_millis(COMMAND_CALL_TIMEOUT_MS);
         loop {
             let now = self.ctx().state().topics.get(&topic.id).cloned();
             let now = now.ok_or_else(|| faults::unknown_topic(topic.name.as_str()))?;
@@ -381,10 +381,10 @@ impl Api {
         &self,
         topic: &Topic,
         dry_run: bool,
-        outcome: &mut Outcome,
-        missing: &mut Missing,
+        outcome: &mut QueueCommandOutcome,
+        missing: &mut UnreachedNodes,
     ) -> Ends {
-        let described = self.described(&[topic.id], Retention::default()).await;
+        let described = self.describe_topics(&[topic.id], Retention::default()).await;
         let (mut ends, mut nodes) = (BTreeMap::new(), BTreeSet::new());
         for one in described.iter().flat_map(|view| &view.partitions) {
             let index = PartitionIndex(one.index);
@@ -399,7 +399,7 @@ impl Api {
                 nodes.insert(NodeId(one.owner.clone()));
             }
         }
-        let what = Order::Purge { ends: ends.clone() };
+        let what = QueueCommand::Purge { ends: ends.clone() };
         outcome.merge(self.order_all(nodes, topic, &what, missing).await);
         ends.retain(|index, _| outcome.partitions.contains(index));
         ends
@@ -423,7 +423,7 @@ impl Api {
             "resume_topic"
         };
         self.audit(json!({ "command": command, "name": name }));
-        let (topic, mut missing) = (lookup(self.ctx(), name).await?, Missing::default());
+        let (topic, mut missing) = (lookup(self.ctx(), name).await?, UnreachedNodes::default());
         self.await_owners(&topic, &mut missing).await?;
         Ok(PauseView {
             paused,
@@ -435,7 +435,7 @@ impl Api {
     pub(crate) async fn settle_job(
         &self,
         name: &str,
-        place: Place,
+        place: RecordPosition,
         action: JobAction,
     ) -> Result<(), WireFault> {
         let _permit = self.enter(Operation::ChangeTopic, name).await?;
@@ -463,11 +463,11 @@ impl Api {
     async fn settle_at_owner(
         &self,
         topic: &Topic,
-        place: Place,
+        place: RecordPosition,
         action: JobAction,
         by: String,
     ) -> Result<(), WireFault> {
-        let (index, what) = (place.0, Order::Settle { place, action, by });
+        let (index, what) = (place.0, QueueCommand::Settle { place, action, by });
         // Set if a former owner executed the command. The change then reaches the new owner with the lease table.
         let was_begun = Cell::new(false);
         let give = async || {
@@ -477,21 +477,21 @@ impl Api {
                 .assignment(key(topic, index))
                 .map(|now| now.owner.clone());
             let owner = owner.ok_or_else(|| faults::unknown_topic(topic.name.as_str()))?;
-            match self.order_at(&owner, topic, what.clone()).await {
+            match self.send_command_to(&owner, topic, what.clone()).await {
                 Ok(outcome) => {
                     was_begun.set(was_begun.get() || outcome.records > 0);
                     // A second give-back could end the lease of the record's next consumer.
                     let is_final = was_begun.get() && action == JobAction::GiveBack;
                     Ok(is_final || !outcome.partitions.is_empty())
                 }
-                Err(fault) if was_begun.get() && fault.detail == orders::DONE_ALREADY => Ok(true),
+                Err(fault) if was_begun.get() && fault.detail == commands::DONE_ALREADY => Ok(true),
                 Err(fault) => Err(fault),
             }
         };
         let lacks = |done: &Result<bool, WireFault>| {
             Vec::from_iter(matches!(done, Ok(false)).then(|| key(topic, index)))
         };
-        if past_moves(self.ctx(), give, lacks).await? {
+        if retry_during_moves(self.ctx(), give, lacks).await? {
             return Ok(());
         }
         let message = format!(

@@ -3,27 +3,27 @@
 //! While a call waits, its memory is charged to the caller instead of the request message's.
 
 use super::Api;
-use super::gate::LargeAnswer;
+use super::gate::LargeResponseKind;
 use crate::clock::mono_ms;
 use crate::consumers::{
-    self, Leased,
-    owners::{self, Settled},
+    self, LeasedRecords,
+    owners::{self, SettleResults},
 };
 use crate::faults::{self};
 use crate::lookup::lookup;
-use crate::messages::{LeaseRef, LeaseRequest, ReplayBatch, ReplayRange, Settle, Verdict};
+use crate::messages::{LeaseRef, LeaseRequest, ReplayBatch, ReplayRange, Settle, SettleAction};
 use crate::metrics::ConsumeOutcome;
-use crate::shard::limits::{LEASES_OWED_MAX, SETTLED_COST_BYTES};
+use crate::shard::limits::{STOP_LEASING_AT_UNSENT_BYTES, SETTLE_RESULT_COST_BYTES};
 use crate::shard::partition::read_failures::is_unreadable;
 use crate::shard::partition::stall::STALE_WINDOW_MS;
-use crate::shard::placed::Placed;
+use crate::shard::placed::RecordOutcome;
 pub(crate) use crate::shard::produce::Produce;
 use crate::shard::produce::produce;
 use crate::task;
 use futures::future::{Either, select};
 use narad_core::access::Operation;
 use narad_core::budget::poll_bytes;
-use narad_core::consumers::Holder;
+use narad_core::consumers::LeaseHolder;
 use narad_core::defaults::VISIBILITY_MAX_MS;
 use narad_core::features::Feature;
 use narad_core::ids::MonoMs;
@@ -31,13 +31,13 @@ use narad_core::meta::{MetaState, Refusal, TopicSettings};
 use narad_core::record::Sender;
 use narad_wire::error::{ErrorCode, WireFault};
 use narad_wire::limits::{BATCH_MAX_RECORDS, CALL_COST_BYTES, READ_MAX_BYTES, WAIT_MAX_MS};
-use narad_wire::rpc::{Charge, Share};
+use narad_wire::rpc::{MemoryReservation, MemoryShare};
 use std::pin::pin;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 /// A consume call. Its sizes and its wait are clamped to their limits.
-pub(crate) struct Consume {
+pub(crate) struct ConsumeCall {
     pub(crate) topic: String,
     /// The consumer name that the client chose.
     pub(crate) consumer: String,
@@ -66,7 +66,7 @@ fn check_quota(state: &MetaState, name: &str) -> Result<(), WireFault> {
     };
     let message = format!(
         "topic {name} has reached its quota of {}",
-        crate::units::size(quota_bytes)
+        crate::units::format_size(quota_bytes)
     );
     let hint = "let consumers finish and run narad topic trim, or ask an administrator for a larger --quota-bytes";
     Err(WireFault::new(ErrorCode::Refused, message)
@@ -75,22 +75,22 @@ fn check_quota(state: &MetaState, name: &str) -> Result<(), WireFault> {
 }
 
 impl Api {
-    pub(super) fn charge_call(&self, bytes: usize) -> Charge {
+    pub(super) fn charge_call_memory(&self, bytes: usize) -> MemoryReservation {
         self.line
-            .charge(Share::Requests, (bytes + CALL_COST_BYTES) as u64)
+            .charge(MemoryShare::Requests, (bytes + CALL_COST_BYTES) as u64)
     }
 
     /// Stores records durably, and returns one outcome for each.
-    pub(crate) async fn produce(&self, request: Produce) -> Result<Vec<Placed>, WireFault> {
+    pub(crate) async fn produce(&self, request: Produce) -> Result<Vec<RecordOutcome>, WireFault> {
         let mut placed = self
             .place(request)
             .await
-            .map_err(|fault| self.screen_refusal(fault))?;
-        self.advise_on_space(&mut placed).await;
+            .map_err(|fault| self.redact_refusal(fault))?;
+        self.add_disk_full_hints(&mut placed).await;
         Ok(placed)
     }
 
-    async fn place(&self, mut request: Produce) -> Result<Vec<Placed>, WireFault> {
+    async fn place(&self, mut request: Produce) -> Result<Vec<RecordOutcome>, WireFault> {
         let (topic, terms) = (&request.topic, &mut request.terms);
         // A delay child accepts forwarded records, so `hops` counts only from nodes and from users
         // who could detach the child anyway.
@@ -115,11 +115,11 @@ impl Api {
         if shard.ctx.closing.load(Ordering::Relaxed) {
             return Err(faults::shutting_down());
         }
-        let charge = self.line.charge(Share::Requests, request.cost_bytes);
+        let charge = self.line.charge(MemoryShare::Requests, request.cost_bytes);
         let producing = shard.produce.producing.clone();
         let _permit = self.enter(Operation::Produce, topic).await?;
-        if terms.named.is_none() && self.gate.is_new_to(topic) {
-            shard.end_turn(topic);
+        if terms.named.is_none() && self.gate.is_first_produce_to(topic) {
+            shard.rotate_sticky_partition(topic);
         }
         // Records that another node forwards have passed the quota check there.
         if terms.hops == 0 || self.caller.who.user().is_some() {
@@ -130,12 +130,12 @@ impl Api {
     }
 
     /// Leases records. They are given back if the answer is dropped before the caller has it.
-    pub(crate) async fn consume(&self, request: Consume) -> Result<Leased, WireFault> {
+    pub(crate) async fn consume(&self, request: ConsumeCall) -> Result<LeasedRecords, WireFault> {
         let (began, arrived_at) = (Instant::now(), mono_ms());
         let leasing = async {
             let visibility_ms = request.options.visibility_ms;
             let leased = self.lease(request, began).await?;
-            Ok(leased.renewed(self.shard(), began, visibility_ms).await)
+            Ok(leased.renew_if_stale(self.shard(), began, visibility_ms).await)
         };
         // A long poll must not delay closing the connection at shutdown.
         let leased = match select(pin!(leasing), pin!(self.line.closing())).await {
@@ -148,12 +148,12 @@ impl Api {
             Ok(_) => ConsumeOutcome::Delivered,
             Err(_) => ConsumeOutcome::Refused,
         };
-        self.ctx().metrics.consumed(outcome, began.elapsed());
+        self.ctx().metrics.observe_consume(outcome, began.elapsed());
         answer
     }
 
     /// Gives the leases back if their consumer is unlikely to get them.
-    fn check_deliverable(&self, leased: Leased, arrived_at: MonoMs) -> Result<Leased, WireFault> {
+    fn check_deliverable(&self, leased: LeasedRecords, arrived_at: MonoMs) -> Result<LeasedRecords, WireFault> {
         if leased.records.is_empty() {
             return Ok(leased);
         }
@@ -165,18 +165,18 @@ impl Api {
             return Err(fault.hint("ask again").retry_after_ms(STALE_WINDOW_MS));
         }
         // A long poll has reserved no memory for its response.
-        if self.line.owed() >= LEASES_OWED_MAX || self.line.try_take(Share::Answers, 0).is_none() {
+        if self.line.unsent_bytes() >= STOP_LEASING_AT_UNSENT_BYTES || self.line.try_reserve_memory(MemoryShare::Answers, 0).is_none() {
             return Err(faults::busy("this connection's room for unread answers"));
         }
         Ok(leased)
     }
 
-    async fn lease(&self, request: Consume, began: Instant) -> Result<Leased, WireFault> {
+    async fn lease(&self, request: ConsumeCall, began: Instant) -> Result<LeasedRecords, WireFault> {
         check_lease_time("visibilityMs", request.options.visibility_ms.into(), 0)?;
         if self.ctx().closing.load(Ordering::Relaxed) {
             return Err(faults::shutting_down());
         }
-        let reservation = self.charge_call(request.topic.len() + request.consumer.len());
+        let reservation = self.charge_call_memory(request.topic.len() + request.consumer.len());
         let permit = self.enter(Operation::Consume, &request.topic).await?;
         let topic = self.shard().topic(&request.topic, None).await?;
         if let Some(partition) = request.options.partition {
@@ -204,21 +204,21 @@ impl Api {
             ));
         }
         let mut spec = request.options;
-        if spec.holder == Holder(0) || self.caller.is_denied(self.ctx(), Operation::Peer, "") {
-            spec.holder = self.note_consumer(topic.id, &request.consumer, None)?;
+        if spec.holder == LeaseHolder(0) || self.caller.is_denied(self.ctx(), Operation::Peer, "") {
+            spec.holder = self.record_consumer_activity(topic.id, &request.consumer, None)?;
         }
         spec.topic = topic.id;
         spec.max_records = spec.max_records.clamp(1, BATCH_MAX_RECORDS);
         spec.max_bytes = spec.max_bytes.clamp(1, READ_MAX_BYTES);
         if !spec.local_only
-            && let Some(leased) = consumers::remote_turn(&self.router, &spec).await
+            && let Some(leased) = consumers::poll_remote_owners_if_due(&self.router, &spec).await
         {
             return Ok(leased);
         }
         let max_bytes = spec.max_bytes;
         let answer_permit = self
             .gate
-            .reserve_answer(LargeAnswer::Leases { max_bytes }, &self.line)
+            .reserve_response_memory(LargeResponseKind::Leases { max_bytes }, &self.line)
             .await?;
         drop(reservation);
         let until = began + Duration::from_millis(request.wait_ms.min(WAIT_MAX_MS).into());
@@ -227,9 +227,9 @@ impl Api {
         // slow, and they bound their own answers.
         let (shard, is_waiting) = (self.shard().clone(), std::sync::Arc::new(()));
         let caller = std::sync::Arc::downgrade(&is_waiting);
-        let mut leased = task::to_the_end("a consume", async move {
+        let mut leased = task::run_to_completion("a consume", async move {
             let _permit = answer_permit;
-            consumers::local_now(&shard, spec, caller).await
+            consumers::lease_from_local_shards(&shard, spec, caller).await
         })
         .await;
         // Unreadable records cause an error only if no other records can be delivered.
@@ -237,7 +237,7 @@ impl Api {
             return leased;
         }
         if !spec.local_only
-            && let Some(got) = Box::pin(consumers::remote_now(&self.router, &spec, waits)).await
+            && let Some(got) = Box::pin(consumers::short_poll_remote_owners(&self.router, &spec, waits)).await
         {
             return Ok(got);
         }
@@ -245,13 +245,13 @@ impl Api {
             drop(permit);
             let _parked = self
                 .gate
-                .park(&self.line, poll_bytes(self.ctx().config.shards))?;
-            let parked = consumers::parked(&self.router, &spec, until);
-            leased = Box::pin(self.while_allowed(&request.topic, parked)).await;
+                .acquire_poll_permit(&self.line, poll_bytes(self.ctx().config.shards))?;
+            let parked = consumers::long_poll_owners(&self.router, &spec, until);
+            leased = Box::pin(self.poll_while_authorized(&request.topic, parked)).await;
         }
         match spec.local_only {
             true => leased,
-            false => consumers::unless_unreadable(&self.router, &spec, leased?),
+            false => consumers::fail_if_empty_and_unreadable(&self.router, &spec, leased?),
         }
     }
 
@@ -265,11 +265,11 @@ impl Api {
     pub(crate) async fn settle(
         &self,
         topic: &str,
-        verdict: Verdict,
+        verdict: SettleAction,
         leases: Vec<LeaseRef>,
         local_only: bool,
         consumer: &str,
-    ) -> Result<Settled, WireFault> {
+    ) -> Result<SettleResults, WireFault> {
         match verdict.how {
             Settle::Nack { delay_ms } | Settle::Postpone { delay_ms } => {
                 check_lease_time("delayMs", delay_ms, 0)?
@@ -281,18 +281,18 @@ impl Api {
             | Settle::Abandon
             | Settle::Reject => {}
         }
-        let _reservation = self.charge_call(topic.len() + size_of_val(leases.as_slice()));
+        let _reservation = self.charge_call_memory(topic.len() + size_of_val(leases.as_slice()));
         let _permit = self.enter(Operation::Consume, topic).await?;
         if matches!(verdict.how, Settle::Postpone { .. } | Settle::Reject) {
             Box::pin(self.require(Feature::JobControl)).await?;
         }
         let _answer = self
             .line
-            .take(Share::Answers, leases.len() as u64 * SETTLED_COST_BYTES)
+            .reserve_memory(MemoryShare::Answers, leases.len() as u64 * SETTLE_RESULT_COST_BYTES)
             .await;
         let settled = owners::settle(self.shard(), topic, &verdict, &leases, local_only).await?;
         if let (Settle::Extend { .. }, Some(lease)) = (verdict.how, leases.first()) {
-            self.note_extension(topic, consumer, lease);
+            self.record_lease_extension(topic, consumer, lease);
         }
         Ok(settled)
     }
@@ -306,17 +306,17 @@ impl Api {
     ) -> Result<ReplayBatch, WireFault> {
         range.max_records = range.max_records.clamp(1, BATCH_MAX_RECORDS);
         range.max_bytes = range.max_bytes.clamp(1, READ_MAX_BYTES);
-        let _reservation = self.charge_call(topic.len());
+        let _reservation = self.charge_call_memory(topic.len());
         let _permit = self.enter(Operation::Consume, topic).await?;
         let max_bytes = range.max_bytes;
         let answer_permit = self
             .gate
-            .reserve_answer(LargeAnswer::Replay { max_bytes }, &self.line)
+            .reserve_response_memory(LargeResponseKind::Replay { max_bytes }, &self.line)
             .await?;
         let (shard, topic) = (self.shard().clone(), topic.to_owned());
-        task::to_the_end("a replay", async move {
+        task::run_to_completion("a replay", async move {
             let _permit = answer_permit;
-            super::following::replay(&shard, &topic, range, local_only).await
+            super::move_retry::replay(&shard, &topic, range, local_only).await
         })
         .await
     }

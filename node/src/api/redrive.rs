@@ -4,14 +4,14 @@
 //! fails.
 
 mod batch;
-mod leftovers;
+mod skipped_records;
 mod limits;
 mod runner;
 
 pub(crate) use runner::run_all;
 
 use super::Api;
-use super::attributes::{ATTEMPTS_MAX, edit_command, has_lost};
+use super::attributes::{ATTEMPTS_MAX, edit_command, is_write_conflict};
 use crate::clock::wall_ms;
 use crate::faults;
 use crate::lookup::lookup;
@@ -43,7 +43,7 @@ impl Api {
         let hint = "upgrade them first, or use narad topic redrive";
         let known = self.require(Feature::Redrives).await;
         known.map_err(|fault| fault.hint(hint))?;
-        if batch::sources(&self.ctx().state(), &from).is_empty() {
+        if batch::dead_letter_sources(&self.ctx().state(), &from).is_empty() {
             let message = format!("no topic sends its dead letters to {name}");
             let hint = "name the dead-letter topic, or use narad topic redrive --to";
             return Err(refused(message, hint));
@@ -70,7 +70,7 @@ impl Api {
     ) -> Result<[u64; 2], WireFault> {
         let from = self.dead_letters(name).await?;
         self.require(Feature::Sqs).await?;
-        if batch::sources(&self.ctx().state(), &from).is_empty() {
+        if batch::dead_letter_sources(&self.ctx().state(), &from).is_empty() {
             let message = format!("{name} is the dead-letter queue of no other");
             return Err(faults::invalid(message, "name it in a RedrivePolicy first"));
         }
@@ -134,8 +134,8 @@ impl Api {
         from: &Topic,
         records_per_s: Option<u32>,
     ) -> Result<(Redrive, Vec<String>), WireFault> {
-        self.await_own_records(from).await;
-        let counts = self.count(from).await?;
+        self.await_local_dispatch(from).await;
+        let counts = self.count_queue_records(from).await?;
         let mut ends = vec![Offset(0); counts.partitions.len() + counts.unknown.len()];
         for one in &counts.partitions {
             ends[one.index as usize] = Offset(one.hwm);
@@ -152,7 +152,7 @@ impl Api {
             status: RedriveStatus::Running,
             report: None,
         };
-        let why = |one: &PartitionView| faults::why_unknown(from.name.as_str(), one);
+        let why = |one: &PartitionView| faults::why_no_statistics(from.name.as_str(), one);
         let left_out = counts.unknown.iter().take(limits::REASONS_MAX).map(why);
         Ok((redrive, left_out.collect()))
     }
@@ -195,7 +195,7 @@ impl Api {
                 return Ok(edited);
             }
             let reply = propose(edit_command(&topic, queue, &topic.settings)).await?;
-            if !has_lost(&reply) {
+            if !is_write_conflict(&reply) {
                 return self.done(reply).map(|_| edited);
             }
         }

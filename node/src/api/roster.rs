@@ -1,7 +1,7 @@
 //! The member list that clients use to discover other nodes.
 
 use super::Api;
-use crate::control::views::registered;
+use crate::control::views::member_from_metadata;
 use narad_core::access::Operation;
 use narad_wire::client::MembersView;
 use narad_wire::error::WireFault;
@@ -9,11 +9,11 @@ use narad_wire::error::WireFault;
 impl Api {
     /// The members in this node's metadata, without statistics. Clients poll this often, so the leader is not
     /// contacted.
-    pub(crate) async fn roster(&self) -> Result<MembersView, WireFault> {
+    pub(crate) async fn local_member_list(&self) -> Result<MembersView, WireFault> {
         let _permit = self.enter(Operation::Look, "").await?;
         let state = self.ctx().state();
         Ok(MembersView {
-            members: state.members.values().map(|one| registered(one)).collect(),
+            members: state.members.values().map(|one| member_from_metadata(one)).collect(),
             applied: state.applied.0,
             local: true,
             ..MembersView::default()

@@ -1,24 +1,24 @@
 //! Topics: create, list, describe, alter, delete and locate.
 
 use super::Api;
-use super::following::past_moves;
+use super::move_retry::retry_during_moves;
 use crate::faults;
 use crate::lookup::lookup;
 use crate::messages::ReplayRange;
-use crate::shard::limits::LISTED_BYTES;
-use crate::shard::upkeep::describe::{Sources, bare_view, by_name, view};
+use crate::shard::limits::LIST_ITEM_COST_BYTES;
+use crate::shard::upkeep::describe::{DeadLetterSources, view_without_dead_letter_sources, by_name, view};
 use futures::StreamExt;
 use narad_core::access::{AccessChange, Operation};
 use narad_core::features::Feature;
 use narad_core::ids::{
     ClusterId, NodeId, Offset, PartitionIndex, PartitionKey, RecoveryId, TopicId, TopicName, WallMs,
 };
-use narad_core::meta::{Command, Holdings, Refusal, Reply};
+use narad_core::meta::{Command, PartitionCounts, Refusal, Reply};
 use narad_core::meta::{Member, MetaState, Setting, TopicSettings};
 use narad_core::retention::Retention;
 use narad_wire::client::MemberView;
 use narad_wire::error::{ErrorCode, WireFault};
-use narad_wire::rpc::{Charge, Share};
+use narad_wire::rpc::{MemoryReservation, MemoryShare};
 use narad_wire::view::{FarewellView, LocationView, TopicView};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -27,19 +27,19 @@ const READS_AT_ONCE: usize = 8;
 
 /// The level of detail for each topic in a listing.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Detail {
+pub(crate) enum ListDetail {
     /// No partitions.
     Settings,
     /// Where the partitions are.
     Placement,
     /// Placement, plus the statistics that the partition owners report.
-    Figures,
+    Statistics,
 }
 
 impl Api {
     /// The topics in the local metadata, sorted by name. Some may be missing while the node starts. See
-    /// [`Self::farewell`] for a confirmed list.
-    pub(crate) async fn topics(&self, detail: Detail) -> Result<Vec<TopicView>, WireFault> {
+    /// [`Self::removal_status_and_topics`] for a confirmed list.
+    pub(crate) async fn topics(&self, detail: ListDetail) -> Result<Vec<TopicView>, WireFault> {
         let (mut topics, _) = self.page_of_topics(detail, TopicId(0), usize::MAX).await?;
         topics.sort_unstable_by(|one, other| one.name.cmp(&other.name));
         Ok(topics)
@@ -48,7 +48,7 @@ impl Api {
     /// At most `limit` topics by incarnation, from `from` on, and where the next page begins.
     pub(crate) async fn page_of_topics(
         &self,
-        detail: Detail,
+        detail: ListDetail,
         from: TopicId,
         limit: usize,
     ) -> Result<(Vec<TopicView>, Option<TopicId>), WireFault> {
@@ -56,30 +56,30 @@ impl Api {
         let state = self.ctx().state();
         // An empty list during startup would look like data loss.
         if !*self.ctx().confirmed.borrow() && state.names.is_empty() {
-            return Err(faults::starting("the topics"));
+            return Err(faults::node_starting("the topics"));
         }
         let mut shown = state
             .topics
             .values()
-            .filter(|topic| topic.id >= from && self.sees(topic.name.as_str()));
+            .filter(|topic| topic.id >= from && self.may_see_topic(topic.name.as_str()));
         let ids: Vec<TopicId> = shown.by_ref().take(limit).map(|topic| topic.id).collect();
-        let views = if detail == Detail::Figures {
-            self.described(&ids, Retention::default()).await
+        let views = if detail == ListDetail::Statistics {
+            self.describe_topics(&ids, Retention::default()).await
         } else {
-            let placed = detail == Detail::Placement;
+            let placed = detail == ListDetail::Placement;
             let _charge = self.room_for(&ids, placed).await;
-            let sources = Sources::of(&state);
+            let sources = DeadLetterSources::of(&state);
             let topics = ids.iter().filter_map(|id| state.topics.get(id));
             topics
                 .map(|topic| sources.view_with(topic, placed))
                 .collect()
         };
-        let views = views.into_iter().map(|view| self.screen_topic(view));
+        let views = views.into_iter().map(|view| self.redact_topic(view));
         Ok((views.collect(), shown.next().map(|topic| topic.id)))
     }
 
     /// Waits for the memory that the views of these topics take.
-    async fn room_for(&self, ids: &[TopicId], with_partitions: bool) -> Charge {
+    async fn room_for(&self, ids: &[TopicId], with_partitions: bool) -> MemoryReservation {
         let state = self.ctx().state();
         let topics = ids.iter().filter_map(|id| state.topics.get(id));
         let items: usize = topics
@@ -88,12 +88,12 @@ impl Api {
             })
             .sum();
         self.line
-            .take(Share::Answers, items as u64 * LISTED_BYTES)
+            .reserve_memory(MemoryShare::Answers, items as u64 * LIST_ITEM_COST_BYTES)
             .await
     }
 
     /// Describes these topics with their partition statistics.
-    pub(super) async fn described(&self, ids: &[TopicId], retention: Retention) -> Vec<TopicView> {
+    pub(super) async fn describe_topics(&self, ids: &[TopicId], retention: Retention) -> Vec<TopicView> {
         let _charge = self.room_for(ids, true).await;
         let unknown = |views: &Vec<TopicView>| {
             let all = views
@@ -106,19 +106,19 @@ impl Api {
             }))
         };
         let describe = async || self.shard().describe(ids, retention).await;
-        past_moves(self.ctx(), describe, unknown).await
+        retry_during_moves(self.ctx(), describe, unknown).await
     }
 
     /// Returns whether a node was removed, and all topics. Reads after a Raft barrier, because the caller discards
     /// records of unlisted topics.
-    pub(crate) async fn farewell(
+    pub(crate) async fn removal_status_and_topics(
         &self,
         node: &NodeId,
         cluster: Option<ClusterId>,
         recovery: Option<RecoveryId>,
     ) -> Result<FarewellView, WireFault> {
         // The list must be complete, or the caller would discard the records of hidden topics.
-        let operation = if self.sees("*") {
+        let operation = if self.may_see_topic("*") {
             Operation::Locate
         } else {
             Operation::Order
@@ -128,7 +128,7 @@ impl Api {
         let state = self.ctx().state();
         Ok(FarewellView {
             removed: state.removed.contains_key(node),
-            lost: state.joined_in_lost(node, cluster, recovery),
+            lost: state.joined_only_lost_quorum(node, cluster, recovery),
             cluster: state.cluster.map_or(0, |cluster| cluster.0),
             topics: all(&state),
         })
@@ -160,22 +160,22 @@ impl Api {
             // A cluster has a leader a moment before its members have registered.
             Reply::Refused {
                 refusal: Refusal::NoReceiver,
-            } if starting => return Err(faults::starting("the members")),
+            } if starting => return Err(faults::node_starting("the members")),
             reply => self.done(reply)?,
         };
         let id = ctx.state().topic_id_at(index);
         if self.caller.who.user().is_some() {
-            self.note_creation(id).await?;
+            self.record_topic_creation(id).await?;
         }
         let state = ctx.state();
         let topic = state.topics.get(&id);
         topic
-            .map(|topic| self.screen_topic(view(&state, topic)))
+            .map(|topic| self.redact_topic(view(&state, topic)))
             .ok_or_else(|| faults::internal("create", "the topic was deleted at once"))
     }
 
     /// Notes when a new topic was made, and by which user.
-    pub(crate) async fn note_creation(&self, topic: TopicId) -> Result<(), WireFault> {
+    pub(crate) async fn record_topic_creation(&self, topic: TopicId) -> Result<(), WireFault> {
         let user = self.caller.who.user().unwrap_or_default();
         self.change_access(user, AccessChange::Created { topic })
             .await
@@ -216,7 +216,7 @@ impl Api {
     }
 
     /// The time of the first record of each partition that has one and answers.
-    pub(crate) async fn first_times(
+    pub(crate) async fn oldest_record_times(
         &self,
         topic: &TopicView,
     ) -> Result<BTreeMap<u32, WallMs>, WireFault> {
@@ -258,7 +258,7 @@ impl Api {
         let (topic, state) = (found.id, self.ctx().state());
         let stays_missing =
             state.lacks_dead_letter(&found) && !change.contains(&Setting::DeadLetter);
-        let held_back = stays_missing && !state.all_know(Feature::AlterWithoutDeadLetter);
+        let held_back = stays_missing && !state.all_members_support(Feature::AlterWithoutDeadLetter);
         let command = if stays_missing && !held_back {
             Command::AlterWithoutDeadLetter {
                 topic,
@@ -285,7 +285,7 @@ impl Api {
         let altered = state
             .topics
             .get(&topic)
-            .map(|topic| self.screen_topic(view(&state, topic)));
+            .map(|topic| self.redact_topic(view(&state, topic)));
         altered.ok_or_else(|| faults::unknown_topic(name))
     }
 
@@ -303,9 +303,9 @@ impl Api {
     ) -> Result<TopicView, WireFault> {
         let _permit = self.enter(Operation::Look, name).await?;
         let topic = lookup(self.ctx(), name).await?;
-        let described = self.described(&[topic.id], retention).await.pop();
+        let described = self.describe_topics(&[topic.id], retention).await.pop();
         described
-            .map(|view| self.screen_topic(view))
+            .map(|view| self.redact_topic(view))
             .ok_or_else(|| faults::unknown_topic(name))
     }
 
@@ -321,9 +321,9 @@ impl Api {
             .flat_map(|a| std::iter::once(&a.owner).chain(a.target.iter().map(|t| &t.node)))
             .collect();
         let members = ids.into_iter().filter_map(|id| state.members.get(id));
-        let holdings = state.holdings();
+        let holdings = state.partition_counts_by_node();
         Ok(LocationView {
-            topic: self.screen_topic(bare_view(&state, &topic, true)),
+            topic: self.redact_topic(view_without_dead_letter_sources(&state, &topic, true)),
             nodes: members
                 .map(|member| member_view(holdings[&member.id], member))
                 .collect(),
@@ -332,17 +332,17 @@ impl Api {
 }
 
 fn all(state: &MetaState) -> Vec<TopicView> {
-    let sources = Sources::of(state);
+    let sources = DeadLetterSources::of(state);
     by_name(state).map(|topic| sources.view(topic)).collect()
 }
 
 /// A member from the metadata alone.
-fn member_view(holdings: Holdings, member: &Member) -> MemberView {
+fn member_view(holdings: PartitionCounts, member: &Member) -> MemberView {
     let count = |n: usize| u32::try_from(n).unwrap_or(u32::MAX);
     MemberView {
         owned: count(holdings.owned),
         inbound: count(holdings.inbound),
         outbound: count(holdings.outbound),
-        ..crate::control::views::registered(member)
+        ..crate::control::views::member_from_metadata(member)
     }
 }

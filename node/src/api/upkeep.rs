@@ -3,10 +3,10 @@
 use super::Api;
 use crate::lookup::{barrier_to_delete, lookup};
 use crate::messages::UpkeepRequest;
-use crate::shard::placed::Placed;
+use crate::shard::placed::RecordOutcome;
 use crate::shard::upkeep::describe::local_stats;
 use narad_core::access::Operation;
-use narad_core::retention::{PINNED_MUCH_BYTES, Retention};
+use narad_core::retention::{PINNED_WARN_BYTES, Retention};
 use narad_wire::error::{ErrorCode, WireFault};
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
@@ -34,11 +34,11 @@ impl Api {
     }
 
     /// Adds a hint on how to free space to disk-full errors.
-    pub(super) async fn advise_on_space(&self, placed: &mut [Placed]) {
+    pub(super) async fn add_disk_full_hints(&self, placed: &mut [RecordOutcome]) {
         let mut full = placed
             .iter_mut()
             .filter_map(|one| match one {
-                Placed::Refused(fault) if fault.code == ErrorCode::DiskFull => Some(fault),
+                RecordOutcome::Refused(fault) if fault.code == ErrorCode::DiskFull => Some(fault),
                 _ => None,
             })
             .peekable();
@@ -50,7 +50,7 @@ impl Api {
         for stat in Box::pin(local_stats(self.ctx(), None, Retention::default())).await {
             let (key, figures) = (stat.copy.key, stat.figures.unwrap_or_default());
             let name = crate::control::plans::topic_name(&state, key);
-            if figures.backlog.pinned_bytes > worst.0 && self.sees(&name) {
+            if figures.backlog.pinned_bytes > worst.0 && self.may_see_topic(&name) {
                 worst = (
                     figures.backlog.pinned_bytes,
                     name.clone(),
@@ -62,18 +62,18 @@ impl Api {
         }
         // On a small disk, fewer pinned bytes already matter.
         let is_much = worst.0
-            >= PINNED_MUCH_BYTES
+            >= PINNED_WARN_BYTES
                 .min(sizes.values().sum::<u64>() / 4)
                 .max(1);
         let mut sizes: Vec<_> = sizes
             .into_iter()
-            .filter(|(name, _)| self.sees(name))
+            .filter(|(name, _)| self.may_see_topic(name))
             .collect();
         sizes.sort_by_key(|(_, bytes)| std::cmp::Reverse(*bytes));
         let largest: Vec<_> = sizes
             .iter()
             .take(LARGEST_NAMED)
-            .map(|(name, bytes)| format!("{name} {}", crate::units::size(*bytes)))
+            .map(|(name, bytes)| format!("{name} {}", crate::units::format_size(*bytes)))
             .collect();
         let mut advice = format!(
             "; narad topic trim TOPIC frees acknowledged records (largest on {}: {})",
@@ -88,7 +88,7 @@ impl Api {
             let (bytes, name, partition, offset) = worst;
             advice += &format!(
                 "; the unfinished record {offset} of {name}/{partition} keeps {} of acked records, see narad topic describe {name}",
-                crate::units::size(bytes)
+                crate::units::format_size(bytes)
             );
         }
         full.for_each(|fault| fault.hint.push_str(&advice));
@@ -117,10 +117,10 @@ impl Api {
         .into();
         let (settings, metrics) = (
             lines(format!("{:#?}", ctx.config)),
-            lines(ctx.scrape().await),
+            lines(ctx.render_metrics().await),
         );
         Ok(
-            json!({ "settings": settings, "machine": machine, "metrics": metrics, "log": crate::process::log::latest() }),
+            json!({ "settings": settings, "machine": machine, "metrics": metrics, "log": crate::process::log::recent_lines() }),
         )
     }
 }

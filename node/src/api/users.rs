@@ -13,7 +13,7 @@ use narad_wire::view::UserView;
 use std::collections::BTreeSet;
 
 /// Parses grants from their text form.
-pub(crate) fn grants(
+pub(crate) fn parse_grants(
     texts: impl IntoIterator<Item = impl AsRef<str>>,
 ) -> Result<BTreeSet<Grant>, WireFault> {
     texts
@@ -29,7 +29,7 @@ pub(crate) fn grants(
 fn view(name: &str, user: &User) -> UserView {
     UserView {
         name: name.into(),
-        login: secrets::kind(user.hash.as_ref()).into(),
+        login: secrets::login_method(user.hash.as_ref()).into(),
         grants: user.grants.iter().map(Grant::to_string).collect(),
         created_ms: user.created_ms,
         updated_ms: user.updated_ms,
@@ -54,7 +54,7 @@ impl Api {
     pub(crate) async fn user(&self, name: &str) -> Result<UserView, WireFault> {
         let _permit = self.enter(Operation::Account, name).await?;
         self.catch_up().await?;
-        self.user_now(name)
+        self.local_user_view(name)
     }
 
     /// Creates a user. Returns the user, and a token if one was requested.
@@ -68,7 +68,7 @@ impl Api {
         let (token, hash) = self.protect(name, secret).await?;
         self.change_access(name, AccessChange::Add { hash, grants })
             .await?;
-        Ok((self.user_now(name)?, token))
+        Ok((self.local_user_view(name)?, token))
     }
 
     /// Adds and revokes a user's grants. `None` for `revoke` revokes all.
@@ -81,7 +81,7 @@ impl Api {
         let _permit = self.enter(Operation::ManageUsers, name).await?;
         self.change_access(name, AccessChange::Grants { revoke, grant })
             .await?;
-        self.user_now(name)
+        self.local_user_view(name)
     }
 
     /// Replaces a user's secret. Returns a token if one was requested.
@@ -108,14 +108,14 @@ impl Api {
         let partitions = (partitions > 0).then_some(partitions);
         self.change_access(name, AccessChange::Quota { partitions })
             .await?;
-        self.user_now(name)
+        self.local_user_view(name)
     }
 
     /// Wraps a command that creates partitions so that they count against the caller's quota. Without one, the quota
     /// of a grown topic's creator counts, unless an administrator asks.
-    pub(super) fn within_quota(&self, command: Command) -> Command {
+    pub(super) fn with_partition_quota(&self, command: Command) -> Command {
         if let Command::WithQueue { queue, change } = command {
-            let change = Box::new(self.within_quota(*change));
+            let change = Box::new(self.with_partition_quota(*change));
             return Command::WithQueue { queue, change };
         }
         let state = self.ctx().state();
@@ -161,14 +161,14 @@ impl Api {
 
     pub(crate) async fn delete_user(&self, name: &str) -> Result<(), WireFault> {
         let _permit = self.enter(Operation::ManageUsers, name).await?;
-        let change = match self.ctx().state().all_know(Feature::Quotas) {
+        let change = match self.ctx().state().all_members_support(Feature::Quotas) {
             true => AccessChange::Retire,
             false => AccessChange::Delete,
         };
         self.change_access(name, change).await
     }
 
-    pub(super) fn user_now(&self, name: &str) -> Result<UserView, WireFault> {
+    pub(super) fn local_user_view(&self, name: &str) -> Result<UserView, WireFault> {
         self.ctx()
             .state()
             .access
@@ -213,7 +213,7 @@ impl Api {
                     faults::invalid(format!("a user's name {error}"), "choose another name")
                 })?)
             }
-            _ => drop(self.user_now(user)?),
+            _ => drop(self.local_user_view(user)?),
         }
         self.change(Command::ChangeAccess {
             user: user.into(),

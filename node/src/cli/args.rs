@@ -12,8 +12,8 @@ use super::rescue::{RecoverQuorumArgs, SalvageArgs};
 pub use super::settings::TopicSettingArgs;
 use super::units::{parse_ms, parse_rate, parse_seconds};
 use crate::config::ServeArgs;
-use crate::typed::path_parser;
-use crate::when::parse_time;
+use crate::user_input::path_parser;
+use crate::time_parsing::parse_time;
 use clap::{Args, Parser, Subcommand};
 use std::path::PathBuf;
 use std::time::Duration;
@@ -353,24 +353,24 @@ pub enum ClusterCommand {
         /// A rate of each node as in 50MiB/s, unlimited (also 0), or adaptive (the default: copies yield while produce
         /// suffers and take the rest); without it the limit is shown
         #[arg(value_name = "RATE|unlimited|adaptive", value_parser = parse_limit)]
-        rate: Option<Limit>,
+        rate: Option<ThrottleRate>,
     },
 }
 
 /// A rate limit on partition copies, as given on the command line.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Limit {
+pub enum ThrottleRate {
     /// Each node adapts it to its own produce latency.
     Adaptive,
     /// So many bytes/s a node; 0: none.
     Fixed(u64),
 }
 
-fn parse_limit(text: &str) -> Result<Limit, String> {
+fn parse_limit(text: &str) -> Result<ThrottleRate, String> {
     if text.trim().eq_ignore_ascii_case("adaptive") {
-        return Ok(Limit::Adaptive);
+        return Ok(ThrottleRate::Adaptive);
     }
-    parse_rate(text).map(Limit::Fixed)
+    parse_rate(text).map(ThrottleRate::Fixed)
 }
 
 /// `narad cluster members`.

@@ -2,9 +2,9 @@
 
 use super::connect::Session;
 use super::error::{CliError, CliResult};
-use super::output::{Progress, answer, render, table};
-use super::upkeep::at_node;
-use crate::typed::path_parser;
+use super::output::{Progress, print_result, render, table};
+use super::upkeep::error_at_node;
+use crate::user_input::path_parser;
 use crate::units;
 use futures::future::join_all;
 use narad_wire::client::Backup;
@@ -31,7 +31,7 @@ pub struct BackupArgs {
 
 fn failed_at(member: &MemberView, error: WireError) -> CliError {
     let (id, down) = (&member.id, error.fault().is_none());
-    let mut error = at_node(id, error);
+    let mut error = error_at_node(id, error);
     if down {
         error.hint = format!(
             "{id} does not answer, and a backup of the cluster needs every node: start it, or back up each of the \
@@ -76,14 +76,14 @@ pub(super) async fn run(session: &Session, args: BackupArgs) -> CliResult {
                 if matches!(error.code(), Some(ErrorCode::Busy | ErrorCode::Unavailable))
                     && began.elapsed() < args.wait =>
             {
-                progress.say(format!("waiting: {}", at_node(&member.id, error)));
+                progress.set_message(format!("waiting: {}", error_at_node(&member.id, error)));
                 tokio::time::sleep(Duration::from_secs(1)).await;
             }
             Err((member, error)) => return Err(failed_at(member, error)),
             Ok(backups) => break (members, backups),
         }
     };
-    progress.say("copying and verifying");
+    progress.set_message("copying and verifying");
     let finished = join_all(backups.iter().map(|backup| session.finish_backup(backup))).await;
     drop((progress, backups));
     let (mut rows, mut nodes) = (
@@ -98,12 +98,12 @@ pub(super) async fn run(session: &Session, args: BackupArgs) -> CliResult {
         rows.add_row([
             member.id.clone(),
             format!("{dir}/{}", member.id),
-            units::count(view.records),
-            units::size(view.bytes),
+            units::format_count(view.records),
+            units::format_size(view.bytes),
         ]);
         nodes.insert(&member.id, view);
     }
-    answer(
+    print_result(
         session.json,
         &json!({ "dir": dir, "nodes": nodes }),
         render(&rows),

@@ -81,7 +81,7 @@ pub(super) fn run(command: CertCommand, global: &GlobalArgs) -> CliResult {
         .certs_dir
         .as_deref()
         .unwrap_or(Path::new("certs"));
-    let note = |text: &str| Progress::new(global.json).note(text);
+    let note = |text: &str| Progress::new(global.json).print_notice(text);
     let most = match command {
         CertCommand::Node { .. } | CertCommand::User(_) => 1,
         CertCommand::Ca { .. } | CertCommand::List => usize::MAX,
@@ -89,10 +89,10 @@ pub(super) fn run(command: CertCommand, global: &GlobalArgs) -> CliResult {
     let files = match command {
         CertCommand::Ca { rotate, lifetime } => vec![authority(dir, rotate, lifetime, note)?],
         CertCommand::Node { leaves, host } => {
-            let mut hosts = crate::typed::list(&host);
+            let mut hosts = crate::user_input::split_list(&host);
             if let Some(wrong) = hosts
                 .iter()
-                .find(|host| !crate::typed::is_host(host.trim_start_matches("*.")))
+                .find(|host| !crate::user_input::is_host(host.trim_start_matches("*.")))
             {
                 return Err(CliError::usage(
                     format!("{wrong:?} is no host"),
@@ -242,7 +242,7 @@ fn show(files: &[PathBuf], most: usize, as_json: bool) -> CliResult {
     let (mut rows, mut all) = (table(&["file", "for", "expires"]), Vec::new());
     for path in files {
         let certificates = File::read(path)?.certificates().unwrap_or_else(|error| {
-            Progress::new(as_json).note(&error.to_string());
+            Progress::new(as_json).print_notice(&error.to_string());
             Vec::new()
         });
         for der in certificates.iter().take(most) {
@@ -252,13 +252,13 @@ fn show(files: &[PathBuf], most: usize, as_json: bool) -> CliResult {
                 Principal::Nobody if is_ca => "authority".into(),
                 holder => holder.to_string(),
             };
-            let expires = chain::date(parsed.as_ref().map_or(0, chain::ends_at));
+            let expires = chain::date(parsed.as_ref().map_or(0, chain::not_after));
             let file = path.display().to_string();
             all.push(serde_json::json!({ "file": file, "for": holder, "expires": expires }));
             rows.add_row([file, holder, expires]);
         }
     }
-    super::output::answer(
+    super::output::print_result(
         as_json,
         &serde_json::json!({ "certificates": all }),
         render(&rows),

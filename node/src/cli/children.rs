@@ -3,7 +3,7 @@
 use super::connect::Session;
 use super::error::CliResult;
 use super::interrupt::Interrupt;
-use super::output::{Out, render, table, wrap};
+use super::output::{BufferedStdout, render, table, wrap};
 use super::{screen, units};
 use clap::{Args, ValueEnum};
 use narad_wire::view::{Attach, AttachedView, ChildView};
@@ -11,7 +11,7 @@ use serde_json::json;
 
 /// Where a child begins in its parent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-pub enum Begin {
+pub enum ChildStart {
     /// With the next record
     Tail,
     /// With the oldest record that the parent still holds
@@ -26,21 +26,21 @@ pub struct FeedArgs {
     pub delay: Option<u64>,
     /// Where the child begins (default: tail)
     #[arg(long, value_name = "WHERE", requires = "parent")]
-    pub from: Option<Begin>,
+    pub from: Option<ChildStart>,
 }
 
 impl FeedArgs {
-    pub(super) fn by(&self, parent: String) -> Attach {
+    pub(super) fn to_attach_request(&self, parent: String) -> Attach {
         Attach {
             parent,
             delay_ms: self.delay.unwrap_or(0),
-            from_start: self.from == Some(Begin::Start),
+            from_start: self.from == Some(ChildStart::Start),
         }
     }
 }
 
 /// Prints where a newly attached child starts in its parent.
-pub(super) fn attached(session: &Session, view: &AttachedView, out: &mut Out) -> CliResult {
+pub(super) fn print_attached(session: &Session, view: &AttachedView, out: &mut BufferedStdout) -> CliResult {
     if session.json {
         return out.json(view);
     }
@@ -72,7 +72,7 @@ pub(super) async fn list(
     parent: &str,
     watch: bool,
     interrupt: &mut Interrupt,
-    out: &mut Out,
+    out: &mut BufferedStdout,
 ) -> CliResult {
     let look = async || {
         let children = session.describe_topic(parent).await?.children;
@@ -81,7 +81,7 @@ pub(super) async fn list(
         } else if children.is_empty() {
             format!("no children; narad topic create NAME --parent {parent} makes one")
         } else {
-            lags(&children)
+            lag_table(&children)
         })
     };
     if watch {
@@ -92,7 +92,7 @@ pub(super) async fn list(
 }
 
 /// The table of children.
-pub(super) fn lags(children: &[ChildView]) -> String {
+pub(super) fn lag_table(children: &[ChildView]) -> String {
     let mut rows = table(&[
         "child",
         ">epoch",
@@ -109,18 +109,18 @@ pub(super) fn lags(children: &[ChildView]) -> String {
             if ms == 0 {
                 "-".to_owned()
             } else {
-                units::millis(ms)
+                units::format_millis(ms)
             }
         };
         rows.add_row(vec![
             child.name.clone(),
             child.epoch.to_string(),
             time(child.delay_ms),
-            units::count(child.lag_records) + more,
-            units::size(child.lag_bytes) + more,
+            units::format_count(child.lag_records) + more,
+            units::format_size(child.lag_bytes) + more,
             time(child.lag_ms),
-            units::count(child.dropped_records),
-            units::count(child.not_due_records) + more,
+            units::format_count(child.dropped_records),
+            units::format_count(child.not_due_records) + more,
         ]);
     }
     let complete = children.iter().all(|child| child.lag_complete);

@@ -3,15 +3,15 @@
 //!
 //! Invariants: a command that changes something prints what it has started and how to watch it.
 
-use super::args::{ClusterCommand, Limit, PartitionName};
+use super::args::{ClusterCommand, ThrottleRate, PartitionName};
 use super::connect::Session;
 use super::decommission;
 use super::error::CliResult;
 use super::forget;
 use super::interrupt::Interrupt;
 use super::moves;
-use super::output::{Out, render, table, wrap};
-use super::plan::plan;
+use super::output::{BufferedStdout, render, table, wrap};
+use super::plan::format_plan;
 use super::screen;
 use super::units;
 use narad_core::ids::PartitionIndex;
@@ -27,7 +27,7 @@ pub async fn run(
     command: ClusterCommand,
     interrupt: &mut Interrupt,
 ) -> CliResult {
-    let mut out = Out::new();
+    let mut out = BufferedStdout::new();
     match command {
         ClusterCommand::Members(args) => {
             let look = async || {
@@ -47,7 +47,7 @@ pub async fn run(
         ClusterCommand::Moves(args) => moves::run(session, args, interrupt, &mut out).await?,
         ClusterCommand::Plan => {
             let view = session.plan().await?;
-            print(session, &mut out, &view, plan)?;
+            print(session, &mut out, &view, format_plan)?;
         }
         ClusterCommand::Move { partition, to } => {
             let id = session
@@ -77,7 +77,7 @@ pub async fn run(
             forget::run(session, &node, accept_loss, deaths, &mut out).await?;
             if !accept_loss && !dry_run {
                 out.flush()?;
-                return Err(forget::not_accepted(&node));
+                return Err(forget::loss_not_accepted_error(&node));
             }
         }
         ClusterCommand::ConfirmClock { node } => {
@@ -96,11 +96,11 @@ pub async fn run(
         }
         ClusterCommand::Throttle { rate } => {
             let set = rate.map(|rate| match rate {
-                Limit::Adaptive => (0, true),
-                Limit::Fixed(rate) => (rate, false),
+                ThrottleRate::Adaptive => (0, true),
+                ThrottleRate::Fixed(rate) => (rate, false),
             });
             let (bytes_per_s, adaptive) = session.copy_limit(set).await?;
-            if rate == Some(Limit::Fixed(0)) && !session.json {
+            if rate == Some(ThrottleRate::Fixed(0)) && !session.json {
                 eprintln!(
                     "narad: 0 and unlimited let copies run at full speed; narad cluster pause holds moves back"
                 );
@@ -116,7 +116,7 @@ pub async fn run(
             } else {
                 out.line(format_args!(
                     "each node copies at {} at most, in and out",
-                    units::rate(bytes_per_s)
+                    units::format_rate(bytes_per_s)
                 ))?;
             }
         }
@@ -124,7 +124,7 @@ pub async fn run(
     out.flush()
 }
 
-async fn cancel_move(session: &Session, partition: &PartitionName, out: &mut Out) -> CliResult {
+async fn cancel_move(session: &Session, partition: &PartitionName, out: &mut BufferedStdout) -> CliResult {
     let PartitionName { topic, index } = partition;
     let name = format!("{topic}/{index}");
     session.cancel_move(topic, PartitionIndex(*index)).await?;
@@ -171,7 +171,7 @@ fn cancelled(name: &str, paused: bool, drained: Option<&str>) -> String {
 
 fn print<V: serde::Serialize>(
     session: &Session,
-    out: &mut Out,
+    out: &mut BufferedStdout,
     view: &V,
     for_people: fn(&V) -> String,
 ) -> CliResult {
@@ -206,9 +206,9 @@ fn members(view: &MembersView) -> String {
             member.role.clone(),
             member.owned.to_string(),
             format!("{}/{}", member.inbound, member.outbound),
-            told(member.undispatched, units::count),
-            told(member.disk_used_bytes, units::size),
-            told(member.disk_free_bytes, units::size),
+            told(member.undispatched, units::format_count),
+            told(member.disk_used_bytes, units::format_size),
+            told(member.disk_free_bytes, units::format_size),
             member.shards.to_string(),
             member.version.clone(),
             member.addr.clone(),
@@ -246,7 +246,7 @@ fn notes(member: &MemberView) -> String {
     let (id, count, features) = (
         &member.id,
         member.failed_partitions,
-        member.holds_back().join(", "),
+        member.features_awaiting_upgrade().join(", "),
     );
     let failed = (count > 0).then(|| format!("{id} cannot serve {count} of its partitions (failed): its /readyz and its log name them"));
     let older =

@@ -4,7 +4,7 @@ use super::args::Cli;
 use super::connect::Session;
 use super::contexts::GlobalArgs;
 use super::error::CliResult;
-use super::output::Out;
+use super::output::BufferedStdout;
 use clap::{CommandFactory, FromArgMatches};
 use clap_complete::Shell;
 use narad_core::ids::TopicName;
@@ -34,7 +34,7 @@ const FISH: &str =
     "complete -c narad -a '(narad completions fish -- (commandline -opc) 2>/dev/null)'";
 
 pub(super) fn run(shell: Shell, words: Vec<String>) -> CliResult {
-    let mut out = Out::new();
+    let mut out = BufferedStdout::new();
     if words.is_empty() {
         let mut script = Vec::new();
         clap_complete::generate(shell, &mut Cli::command(), "narad", &mut script);
@@ -114,7 +114,7 @@ fn wanted(words: Vec<String>) -> Option<(GlobalArgs, bool)> {
     Some((GlobalArgs::from_arg_matches(&all).ok()?, nodes))
 }
 
-pub(super) fn manual(dir: &Path) -> CliResult {
+pub(super) fn write_man_pages(dir: &Path) -> CliResult {
     std::fs::create_dir_all(dir)
         .and_then(|()| clap_mangen::generate_to(Cli::command(), dir))
         .map_err(|error| super::files::unwritable(dir, &error))

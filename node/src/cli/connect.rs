@@ -6,7 +6,7 @@
 use super::contexts::GlobalArgs;
 use super::error::{CliError, CliResult};
 use super::output::Progress;
-use crate::typed;
+use crate::user_input;
 use narad_wire::client::{Client, ClientOptions};
 use narad_wire::runtime::Tokio;
 use std::ops::Deref;
@@ -81,16 +81,16 @@ impl Session {
     }
 
     /// Warns that a removed node's key remains valid.
-    pub(super) fn note_valid_key(&self, node: &str) {
+    pub(super) fn warn_key_still_valid(&self, node: &str) {
         if self.has_tls {
-            Progress::new(self.json).note(&format!("the key of {node} stays valid until the authority is rotated: wipe it, or see narad cert ca --rotate"));
+            Progress::new(self.json).print_notice(&format!("the key of {node} stays valid until the authority is rotated: wipe it, or see narad cert ca --rotate"));
         }
     }
 }
 
 /// `localhost` has two addresses, and a node serves one of them: says so if it is the other one.
 async fn other_family(client: &Client<Tokio>, server: &str) -> Option<String> {
-    let (host, port) = typed::host_and_port(server).ok()?;
+    let (host, port) = user_input::host_and_port(server).ok()?;
     let (other, family) = match host {
         "127.0.0.1" | "localhost" => (format!("[::1]:{port}"), "IPv6"),
         "[::1]" => (format!("127.0.0.1:{port}"), "IPv4"),

@@ -8,9 +8,9 @@ use super::args::ConsumeArgs;
 use super::connect::Session;
 use super::error::{CliError, CliResult};
 use super::interrupt::Interrupt;
-use super::output::{Out, Progress};
+use super::output::{BufferedStdout, Progress};
 use super::pipe::{Pipe, reader_is_gone};
-use super::remaining::{self, Remaining};
+use super::remaining::{self, RemainingRecords};
 use super::replay::record_json;
 use super::totals::Totals;
 use super::units;
@@ -54,7 +54,7 @@ struct Run<'a> {
     session: &'a Session,
     args: ConsumeArgs,
     interrupt: Interrupt,
-    out: Out,
+    out: BufferedStdout,
     pipe: Option<Pipe>,
     /// How long leases last.
     visibility_ms: u32,
@@ -74,7 +74,7 @@ pub async fn run(session: &Session, args: ConsumeArgs, interrupt: &mut Interrupt
     let visibility_ms = match args.visibility_ms {
         Some(ms @ 1..) => ms,
         _ => {
-            let topic = interrupt.asking(session.locate(&args.topic)).await?.topic;
+            let topic = interrupt.run_query(session.locate(&args.topic)).await?.topic;
             u32::try_from(topic.settings.visibility_ms).unwrap_or(u32::MAX)
         }
     };
@@ -87,7 +87,7 @@ pub async fn run(session: &Session, args: ConsumeArgs, interrupt: &mut Interrupt
         session,
         args,
         interrupt: interrupt.clone(),
-        out: Out::new(),
+        out: BufferedStdout::new(),
         pipe,
         visibility_ms,
         tally: Tally::default(),
@@ -109,14 +109,14 @@ pub async fn run(session: &Session, args: ConsumeArgs, interrupt: &mut Interrupt
         Err(error) if !error.quiet => None,
         _ => {
             interrupt
-                .unless(remaining::describe(session, &run.args.topic))
+                .unless_interrupted(remaining::describe(session, &run.args.topic))
                 .await
         }
     };
-    let remaining = remaining.map(|asked| asked.map(|topic| Remaining::of(&topic)));
+    let remaining = remaining.map(|asked| asked.map(|topic| RemainingRecords::of(&topic)));
     let unread = remaining
         .as_ref()
-        .and_then(|asked| asked.as_ref().ok()?.unread());
+        .and_then(|asked| asked.as_ref().ok()?.failed_partitions_error());
     report(session.json, run.args.no_ack, &run.tally, took, remaining);
     result?;
     let has_run_dry = !run.args.follow && run.args.count != Some(run.tally.printed);
@@ -139,7 +139,7 @@ fn report(
     no_ack: bool,
     tally: &Tally,
     took: Duration,
-    remaining: Option<CliResult<Remaining>>,
+    remaining: Option<CliResult<RemainingRecords>>,
 ) {
     let totals = Totals {
         records: tally.printed,
@@ -156,20 +156,20 @@ fn report(
         eprintln!("{totals}");
         return;
     }
-    let mut text = format!("{} records printed", units::count(tally.printed));
+    let mut text = format!("{} records printed", units::format_count(tally.printed));
     if !no_ack {
-        text.push_str(&format!(", {} acknowledged", units::count(tally.acked)));
+        text.push_str(&format!(", {} acknowledged", units::format_count(tally.acked)));
     }
-    text.push_str(&format!(" ({})", totals.volume()));
+    text.push_str(&format!(" ({})", totals.format_throughput()));
     if tally.again > 0 {
         text.push_str(&format!(
             "; {} will be delivered again: their lease had ended",
-            units::count(tally.again)
+            units::format_count(tally.again)
         ));
     }
     eprintln!("narad: {text}");
     match remaining {
-        Some(Ok(remaining)) => remaining.tell(),
+        Some(Ok(remaining)) => remaining.print_summary(),
         Some(Err(error)) => eprintln!("narad: whether records still wait is not known: {error}"),
         None => {}
     }
@@ -177,7 +177,7 @@ fn report(
 
 impl Run<'_> {
     async fn pump(&mut self) -> CliResult {
-        let progress = Progress::beside_results(self.session.json);
+        let progress = Progress::for_streaming_output(self.session.json);
         let began = Instant::now();
         let mut batch = if self.pipe.is_some() {
             PIPE_RECORDS
@@ -192,11 +192,11 @@ impl Run<'_> {
             if left == 0 {
                 return Ok(());
             }
-            if self.interrupt.wanted() {
+            if self.interrupt.is_requested() {
                 return self.interrupted();
             }
             if reader_is_gone() {
-                return Err(CliError::reader_gone());
+                return Err(CliError::broken_pipe());
             }
             let ask = ConsumeRequest {
                 max_records: u32::try_from(left).unwrap_or(u32::MAX).min(batch),
@@ -217,10 +217,10 @@ impl Run<'_> {
             }
             let turns = self.hand_over(&deliveries).await?;
             batch = (4 * batch / turns.max(1)).clamp(1, BATCH_RECORDS);
-            progress.show(format!(
+            progress.set_terminal_message(format!(
                 "{} records printed, {}",
-                units::count(self.tally.printed),
-                units::rate(units::per_second(self.tally.bytes, began.elapsed()))
+                units::format_count(self.tally.printed),
+                units::format_rate(units::per_second(self.tally.bytes, began.elapsed()))
             ));
         }
     }
@@ -244,10 +244,10 @@ impl Run<'_> {
         let (mut turns, mut renewed) = (0_u32, Instant::now());
         let mut last = false;
         while !rest.is_empty() && !last {
-            last = self.interrupt.wanted();
+            last = self.interrupt.is_requested();
             let (offered, turn) = match last {
                 false => (rest, PIPE_TURN),
-                true if self.pipe.as_ref().is_some_and(Pipe::holds_a_line) => {
+                true if self.pipe.as_ref().is_some_and(Pipe::has_unread_line) => {
                     (&rest[..1], LAST_TURN)
                 }
                 true => break,
@@ -296,7 +296,7 @@ impl Run<'_> {
                         one.record.value.clone()
                     }
                 };
-                if !pipe.hand(line, until)? {
+                if !pipe.offer_line(line, until)? {
                     break;
                 }
                 *count += 1;

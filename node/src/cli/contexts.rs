@@ -4,10 +4,10 @@
 //! default address may be another cluster.
 
 use super::error::{CliError, CliResult};
-use super::output::{Out, Progress, render, table};
+use super::output::{BufferedStdout, Progress, render, table};
 use super::units::parse_seconds;
-use crate::typed::spelling::{closest, suggestion};
-use crate::typed::{self, path_parser};
+use crate::user_input::spelling::{closest, suggestion};
+use crate::user_input::{self, path_parser};
 use clap::Args;
 use narad_core::ids::NodeId;
 use narad_wire::credentials::{Credentials, Secret, Sources, read_text};
@@ -121,7 +121,7 @@ fn load() -> CliResult<Saved> {
         )
     };
     let text = read_text(&path)?;
-    let table = typed::table(&text).map_err(wrong)?;
+    let table = user_input::parse_toml(&text).map_err(wrong)?;
     check_keys(&table, &Saved::default()).map_err(wrong)?;
     let contexts = table.get("contexts").and_then(toml::Value::as_table);
     for (name, context) in contexts.into_iter().flatten() {
@@ -240,7 +240,7 @@ fn merged(global: &GlobalArgs, saved: Context) -> CliResult<Context> {
     let server = [&global.server, &saved.server]
         .into_iter()
         .find(|list| !list.is_empty())
-        .map_or_else(|| vec![DEFAULT_SERVER.into()], |list| typed::list(list));
+        .map_or_else(|| vec![DEFAULT_SERVER.into()], |list| user_input::split_list(list));
     check_addresses(&server)?;
     Ok(Context { server, sources })
 }
@@ -259,7 +259,7 @@ pub(super) fn resolve(global: &GlobalArgs) -> CliResult<(Vec<String>, Credential
         // Other servers may be another cluster, which must not get the saved login unasked.
         Some((_, context))
             if named
-                || typed::list(&global.server)
+                || user_input::split_list(&global.server)
                     .iter()
                     .all(|one| context.server.contains(one)) =>
         {
@@ -271,9 +271,9 @@ pub(super) fn resolve(global: &GlobalArgs) -> CliResult<(Vec<String>, Credential
         && global.server.is_empty()
         && let Some(doubt) = saved.doubt()
     {
-        Progress::new(global.json).note(&doubt);
+        Progress::new(global.json).print_notice(&doubt);
     }
-    note_overridden_servers(global, named, &context.server);
+    warn_overridden_servers(global, named, &context.server);
     let Context { server, sources } = merged(global, context)?;
     let ask = |user: &str| {
         std::io::stderr().is_terminal().then(|| {
@@ -302,7 +302,7 @@ pub(super) fn run(command: ContextCommand, global: &GlobalArgs) -> CliResult {
             if let Some(old) = saved.contexts.insert(name.clone(), context) {
                 let servers = old.server.join(",");
                 let note = format!("this replaces the context {name:?}, which was for {servers}");
-                Progress::new(global.json).note(&note);
+                Progress::new(global.json).print_notice(&note);
             }
         }
         ContextCommand::Use { name } => {
@@ -328,7 +328,7 @@ pub(super) fn run(command: ContextCommand, global: &GlobalArgs) -> CliResult {
 }
 
 fn list(saved: &Saved, global: &GlobalArgs) -> CliResult {
-    let warn = |text: &str| Progress::new(global.json).note(text);
+    let warn = |text: &str| Progress::new(global.json).print_notice(text);
     let chosen = saved
         .chosen(global)
         .inspect_err(|error| warn(&error.message));
@@ -336,7 +336,7 @@ fn list(saved: &Saved, global: &GlobalArgs) -> CliResult {
     if in_use.is_some() && in_use != saved.current.as_deref() {
         warn("--context or NARAD_CONTEXT overrides the saved choice");
     }
-    let mut out = Out::new();
+    let mut out = BufferedStdout::new();
     let mut rows = table(&["context", "in use", "server", "user", "certificates"]);
     for (name, Context { server, sources }) in &saved.contexts {
         let used = if in_use == Some(name) { "yes" } else { "" };
@@ -395,12 +395,12 @@ fn parse_timeout(text: &str) -> Result<Duration, String> {
 }
 
 /// Warns when `NARAD_SERVER` overrides the servers of an explicitly named context.
-pub(super) fn note_overridden_servers(global: &GlobalArgs, is_named: bool, saved: &[String]) {
-    let servers = typed::list(&global.server);
+pub(super) fn warn_overridden_servers(global: &GlobalArgs, is_named: bool, saved: &[String]) {
+    let servers = user_input::split_list(&global.server);
     let from_variable =
-        std::env::var("NARAD_SERVER").is_ok_and(|value| typed::list(&[value]) == servers);
+        std::env::var("NARAD_SERVER").is_ok_and(|value| user_input::split_list(&[value]) == servers);
     if is_named && from_variable && servers.iter().any(|one| !saved.contains(one)) {
-        Progress::new(global.json).note(&format!(
+        Progress::new(global.json).print_notice(&format!(
             "NARAD_SERVER overrides the context: this goes to {}, not to {}",
             servers.join(","),
             saved.join(",")
@@ -421,5 +421,5 @@ pub(super) fn check_addresses(servers: &[String]) -> CliResult {
     }
     servers
         .iter()
-        .try_for_each(|server| typed::host_and_port(server).map(drop).map_err(wrong))
+        .try_for_each(|server| user_input::host_and_port(server).map(drop).map_err(wrong))
 }

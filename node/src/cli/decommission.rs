@@ -4,11 +4,11 @@
 
 use super::args::DecommissionArgs;
 use super::connect::Session;
-use super::departure::{end_of, left, left_before};
+use super::departure::{check_decommissioned, print_removed, print_already_removed};
 use super::draining;
 use super::error::{CliError, CliResult};
 use super::interrupt::Interrupt;
-use super::output::{Out, Progress};
+use super::output::{BufferedStdout, Progress};
 use super::precheck;
 use super::units;
 use narad_wire::client::{MembersView, MovesView, PlanView};
@@ -23,7 +23,7 @@ pub async fn run(
     session: &Session,
     args: DecommissionArgs,
     interrupt: &mut Interrupt,
-    out: &mut Out,
+    out: &mut BufferedStdout,
 ) -> CliResult {
     let node = &args.node;
     let progress = Progress::new(session.json);
@@ -31,8 +31,8 @@ pub async fn run(
         // A dry run comes first, so that blockers are reported before the drain starts.
         let checked = match session.decommission(node, false, true).await {
             Err(error) if !args.dry_run => {
-                end_of(node, error)?;
-                return left_before(session, node, out).await;
+                check_decommissioned(node, error)?;
+                return print_already_removed(session, node, out).await;
             }
             checked => checked?,
         };
@@ -42,7 +42,7 @@ pub async fn run(
             if session.json {
                 return out.json(&checked);
             }
-            out.line(super::plan::plan(&checked))?;
+            out.line(super::plan::format_plan(&checked))?;
             out.line(estimate)?;
             for why in &checked.blocked {
                 out.line(format_args!("will not end as things are: {why}"))?;
@@ -50,17 +50,17 @@ pub async fn run(
             return Ok(());
         }
         for note in &checked.notes {
-            progress.note(note);
+            progress.print_notice(note);
         }
-        progress.note(&estimate);
-        precheck::agreed(node, &checked.blocked, &args, &progress, interrupt).await?;
+        progress.print_notice(&estimate);
+        precheck::confirm_drain(node, &checked.blocked, &args, &progress, interrupt).await?;
     }
     let plan = match session.decommission(node, args.cancel, false).await {
         Err(error) if error.outcome_unknown() => found_out(session, &args, error).await?,
         // An empty node may leave between two requests.
         Err(error) if !args.cancel => {
-            end_of(node, error)?;
-            return left_before(session, node, out).await;
+            check_decommissioned(node, error)?;
+            return print_already_removed(session, node, out).await;
         }
         plan => plan?,
     };
@@ -76,7 +76,7 @@ pub async fn run(
     out.line(format_args!(
         "{node} is draining; narad cluster decommission {node} --wait shows how far it is"
     ))?;
-    out.line(super::plan::plan(&plan))
+    out.line(super::plan::format_plan(&plan))
 }
 
 /// After a lost response, checks the cluster's state to see whether the command took effect. The command is not
@@ -116,7 +116,7 @@ fn estimate(plan: &PlanView, moves: &MovesView, limit: u64) -> String {
     };
     let untold = plan.steps.iter().filter(|step| step.bytes == 0).count();
     let unknown = if plan.total_steps == 0 { untold } else { 0 };
-    let mut text = format!("{count} partitions to move, {}", units::size(bytes));
+    let mut text = format!("{count} partitions to move, {}", units::format_size(bytes));
     if unknown > 0 {
         text.push_str(&format!(" without {unknown} whose size is not told"));
     }
@@ -145,8 +145,8 @@ fn estimate(plan: &PlanView, moves: &MovesView, limit: u64) -> String {
             };
             text.push_str(&format!(
                 "; about {} one after the other, at the {} {why}",
-                units::millis(ms),
-                units::rate(pace)
+                units::format_millis(ms),
+                units::format_rate(pace)
             ));
         }
         None => text.push_str("; how fast copies are here is not known before the first one"),
@@ -158,13 +158,13 @@ async fn wait(
     session: &Session,
     node: &str,
     interrupt: &mut Interrupt,
-    out: &mut Out,
+    out: &mut BufferedStdout,
 ) -> CliResult {
     let progress = Progress::new(session.json);
     let began = Instant::now();
     let damaged = draining::watch(session, node, interrupt, &progress).await?;
     let took = u64::try_from(began.elapsed().as_millis()).unwrap_or(u64::MAX);
-    left(session, node, took, &damaged, out)
+    print_removed(session, node, took, &damaged, out)
 }
 
 #[cfg(test)]

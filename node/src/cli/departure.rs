@@ -6,7 +6,7 @@
 
 use super::connect::Session;
 use super::error::{CliError, CliResult};
-use super::output::Out;
+use super::output::BufferedStdout;
 use super::units;
 use crate::control::registration::refused;
 use narad_wire::error::WireError;
@@ -16,9 +16,9 @@ use std::collections::BTreeMap;
 
 /// The moves off a node that have found its disk damaged: the latest of each partition.
 #[derive(Default)]
-pub(super) struct Damaged(BTreeMap<(String, u32), MoveView>);
+pub(super) struct DamagedPartitions(BTreeMap<(String, u32), MoveView>);
 
-impl Damaged {
+impl DamagedPartitions {
     pub(super) fn add(&mut self, node: &str, view: &MovesView) {
         for one in view.finished.iter().chain(&view.moves) {
             if one.source == node && !one.damage.is_empty() {
@@ -29,30 +29,30 @@ impl Damaged {
     }
 
     /// Adds the moves in the targets' current history. Errors are ignored, since the node has left anyway.
-    pub(super) async fn and_latest(mut self, session: &Session, node: &str) -> Self {
+    pub(super) async fn with_latest_moves(mut self, session: &Session, node: &str) -> Self {
         if let Ok(view) = session.moves().await {
             self.add(node, &view);
         }
         self
     }
 
-    fn tell(&self, out: &mut Out) -> CliResult {
+    fn tell(&self, out: &mut BufferedStdout) -> CliResult {
         self.0
             .values()
-            .filter_map(super::moves::damage)
+            .filter_map(super::moves::describe_damage)
             .try_for_each(|line| out.line(line))
     }
 }
 
 /// Prints that the node was removed, and any damage found on its disk.
-pub(super) fn left(
+pub(super) fn print_removed(
     session: &Session,
     node: &str,
     took_ms: u64,
-    damaged: &Damaged,
-    out: &mut Out,
+    damaged: &DamagedPartitions,
+    out: &mut BufferedStdout,
 ) -> CliResult {
-    session.note_valid_key(node);
+    session.warn_key_still_valid(node);
     if session.json {
         let damaged: Vec<&MoveView> = damaged.0.values().collect();
         return out.json(
@@ -61,16 +61,16 @@ pub(super) fn left(
     }
     out.line(format_args!(
         "{node} is out of the cluster after {}",
-        units::millis(took_ms)
+        units::format_millis(took_ms)
     ))?;
     damaged.tell(out)
 }
 
 /// Prints that the node had already been removed, which counts as success.
-pub(super) async fn left_before(session: &Session, node: &str, out: &mut Out) -> CliResult {
-    let damaged = Damaged::default().and_latest(session, node).await;
+pub(super) async fn print_already_removed(session: &Session, node: &str, out: &mut BufferedStdout) -> CliResult {
+    let damaged = DamagedPartitions::default().with_latest_moves(session, node).await;
     if session.json {
-        return left(session, node, 0, &damaged, out);
+        return print_removed(session, node, 0, &damaged, out);
     }
     out.line(format_args!("{node} is out of the cluster already"))?;
     damaged.tell(out)
@@ -78,7 +78,7 @@ pub(super) async fn left_before(session: &Session, node: &str, out: &mut Out) ->
 
 /// Interprets a "not a member" error. Succeeds only if the node was decommissioned; in any other case its disk must
 /// not be wiped.
-pub(super) fn end_of(node: &str, error: WireError) -> CliResult {
+pub(super) fn check_decommissioned(node: &str, error: WireError) -> CliResult {
     match error.fault().map(|fault| fault.detail.as_str()) {
         Some(refused::REMOVED) => Ok(()),
         Some(refused::FORGOTTEN) => Err(CliError::new(
@@ -92,10 +92,10 @@ pub(super) fn end_of(node: &str, error: WireError) -> CliResult {
 
 /// For a node missing from the member list, checks after a Raft barrier whether it has left. False: it is still a
 /// member.
-pub(super) async fn confirmed_out(session: &Session, node: &str) -> Result<bool, CliError> {
+pub(super) async fn confirm_removed(session: &Session, node: &str) -> Result<bool, CliError> {
     match session.decommission(node, false, true).await {
         Ok(_) => Ok(false),
-        Err(error) => end_of(node, error).map(|()| true),
+        Err(error) => check_decommissioned(node, error).map(|()| true),
     }
 }
 
@@ -108,7 +108,7 @@ mod tests {
         use narad_wire::error::{ErrorCode, WireFault};
         let fault =
             |code, detail: &str| WireError::from(WireFault::new(code, "said").detail(detail));
-        let end = |code, detail| end_of("n5", fault(code, detail));
+        let end = |code, detail| check_decommissioned("n5", fault(code, detail));
         assert!(end(ErrorCode::NotMember, refused::REMOVED).is_ok());
         let forgotten = end(ErrorCode::NotMember, refused::FORGOTTEN).unwrap_err();
         assert!(forgotten.hint.contains("keep its disk"), "{forgotten}");

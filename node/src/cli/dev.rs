@@ -5,7 +5,7 @@ use crate::config::{Config, ServeArgs};
 use narad_wire::tls::TlsMode;
 
 /// Whether to run in dev mode, because no setting gives the node's identity or location.
-pub(super) fn is_wanted(args: &ServeArgs) -> bool {
+pub(super) fn is_dev_mode(args: &ServeArgs) -> bool {
     args.config.is_none()
         && args.node_id.is_none()
         && args.data_dir.is_none()
@@ -15,13 +15,13 @@ pub(super) fn is_wanted(args: &ServeArgs) -> bool {
 }
 
 /// Fills in the dev defaults for missing settings, unless a configuration file is given.
-pub(super) fn settings(args: ServeArgs) -> ServeArgs {
+pub(super) fn with_defaults(args: ServeArgs) -> ServeArgs {
     if args.config.is_some() {
         return args;
     }
     let id = args.node_id.clone().unwrap_or("dev".into());
     let listen = args.listen.clone().unwrap_or(DEFAULT_SERVER.into());
-    let http = crate::typed::host_and_port(&listen)
+    let http = crate::user_input::host_and_port(&listen)
         .ok()
         .and_then(|(host, port)| Some(format!("{host}:{}", port.checked_add(2)?)));
     let peers = args.join.is_none().then(|| vec![format!("{id}={listen}")]);
@@ -37,7 +37,7 @@ pub(super) fn settings(args: ServeArgs) -> ServeArgs {
     })
 }
 
-pub(super) fn greet(config: &Config) {
+pub(super) fn print_banner(config: &Config) {
     let (addr, http, dir) = (&config.addr, &config.http_addr, config.data_dir.display());
     let server = if addr == DEFAULT_SERVER {
         String::new()

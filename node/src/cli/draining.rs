@@ -5,14 +5,14 @@
 //! that no leader has confirmed is ignored.
 
 use super::connect::Session;
-use super::departure::{Damaged, confirmed_out};
+use super::departure::{DamagedPartitions, confirm_removed};
 use super::error::{CliError, CliResult};
 use super::interrupt::Interrupt;
-use super::moves::interrupted;
+use super::moves::interrupted_error;
 use super::output::Progress;
 use super::units;
 use narad_wire::client::{MemberView, MovesView};
-use narad_wire::view::{HoldKind, HoldView};
+use narad_wire::view::{HoldKind, DrainBlockerView};
 use std::time::{Duration, Instant};
 
 /// Polling interval.
@@ -100,7 +100,7 @@ fn judge(member: &MemberView) -> Look {
 }
 
 /// A snapshot of the values whose change shows that the drain is progressing.
-type Trace = (u32, u32, u32, u64, Vec<HoldView>, u64, u64);
+type Trace = (u32, u32, u32, u64, Vec<DrainBlockerView>, u64, u64);
 
 /// Least freed disk space that counts as progress. Old copies are deleted in steps but reported only when gone, so
 /// disk usage is the only sign until then.
@@ -125,7 +125,7 @@ struct Drain<'a> {
     node: &'a str,
     /// The current blocker, and the number of consecutive polls that have shown it.
     stuck: Option<(Stuck, u32)>,
-    holds: Vec<HoldView>,
+    holds: Vec<DrainBlockerView>,
     least_used: u64,
     last: Option<(Trace, Instant)>,
     /// Since when no leader has confirmed the cluster's state.
@@ -234,9 +234,9 @@ pub(super) async fn watch(
     node: &str,
     interrupt: &mut Interrupt,
     progress: &Progress,
-) -> CliResult<Damaged> {
+) -> CliResult<DamagedPartitions> {
     // Collected at every poll: a node remembers only its latest moves.
-    let mut damaged = Damaged::default();
+    let mut damaged = DamagedPartitions::default();
     let mut drain = Drain::of(node);
     let mut told = Instant::now();
     loop {
@@ -244,23 +244,23 @@ pub(super) async fn watch(
         let member = view.members.iter().find(|member| member.id == node);
         if view.local {
             drain.unconfirmed(Instant::now())?;
-            progress.show(format!("{node}: no leader confirms how far it is"));
+            progress.set_terminal_message(format!("{node}: no leader confirms how far it is"));
         } else if let Some(member) = member {
             let moves = session.moves().await?;
             damaged.add(node, &moves);
             let text = message(member, &moves);
             let news = drain.look(member, &moves, Instant::now());
             if matches!(news, Ok(true)) || told.elapsed() >= TELL_EVERY {
-                progress.note(&text);
+                progress.print_notice(&text);
                 told = Instant::now();
             }
-            progress.show(text);
+            progress.set_terminal_message(text);
             news?;
-        } else if confirmed_out(session, node).await? {
-            return Ok(damaged.and_latest(session, node).await);
+        } else if confirm_removed(session, node).await? {
+            return Ok(damaged.with_latest_moves(session, node).await);
         }
-        if interrupt.pause(LOOK_EVERY).await {
-            return Err(interrupted());
+        if interrupt.interruptible_sleep(LOOK_EVERY).await {
+            return Err(interrupted_error());
         }
     }
 }
@@ -277,7 +277,7 @@ fn message(member: &MemberView, moves: &MovesView) -> String {
         member.id,
         member.owned,
         member.outbound,
-        units::size(left)
+        units::format_size(left)
     );
     if !member.held.is_empty() {
         text.push_str("; held: ");

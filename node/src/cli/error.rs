@@ -69,7 +69,7 @@ impl CliError {
 
     /// The reader of our output has gone away.
     #[must_use]
-    pub fn reader_gone() -> Self {
+    pub fn broken_pipe() -> Self {
         Self {
             quiet: true,
             ..Self::new(
@@ -92,7 +92,7 @@ impl CliError {
             return;
         }
         let [message, hint] =
-            [&self.message, &self.hint].map(|text| crate::typed::without_tokens(text));
+            [&self.message, &self.hint].map(|text| crate::user_input::redact_tokens(text));
         if as_json {
             let body = json!({"error": {"code": self.code, "message": message, "hint": hint}});
             eprintln!("{body}");
@@ -105,7 +105,7 @@ impl CliError {
 impl From<io::Error> for CliError {
     fn from(error: io::Error) -> Self {
         if error.kind() == io::ErrorKind::BrokenPipe {
-            return Self::reader_gone();
+            return Self::broken_pipe();
         }
         Self::new(
             "output",

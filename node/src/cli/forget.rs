@@ -5,7 +5,7 @@
 
 use super::connect::Session;
 use super::error::{CliError, CliResult};
-use super::output::Out;
+use super::output::BufferedStdout;
 use super::units;
 use crate::control::registration::refused;
 use narad_wire::client::{LossView, LostCopyView, LostPartitionView};
@@ -22,7 +22,7 @@ pub(super) async fn run(
     node: &str,
     accept_loss: bool,
     deaths: Option<u64>,
-    out: &mut Out,
+    out: &mut BufferedStdout,
 ) -> CliResult {
     let listed = match session.forget(node, false, 0).await {
         Ok((loss, _)) => loss,
@@ -54,7 +54,7 @@ pub(super) async fn run(
             "try again, or name another node with --server",
         ));
     }
-    session.note_valid_key(node);
+    session.warn_key_still_valid(node);
     if session.json {
         out.json(&json!({"node": node, "forgotten": true, "loss": loss}))
     } else {
@@ -65,7 +65,7 @@ pub(super) async fn run(
 }
 
 /// The error for a run with neither --accept-loss nor --dry-run, which has only listed the loss.
-pub(super) fn not_accepted(node: &str) -> CliError {
+pub(super) fn loss_not_accepted_error(node: &str) -> CliError {
     CliError::new(
         "notForgotten",
         format!("{node} is not forgotten"),
@@ -80,7 +80,7 @@ fn given_up(error: &WireError) -> bool {
         .is_some_and(|fault| fault.detail == refused::FORGOTTEN)
 }
 
-fn already(session: &Session, node: &str, out: &mut Out) -> CliResult {
+fn already(session: &Session, node: &str, out: &mut BufferedStdout) -> CliResult {
     if session.json {
         out.json(&json!({"node": node, "forgotten": true, "loss": null}))
     } else {
@@ -110,7 +110,7 @@ fn text(node: &str, loss: &LossView) -> String {
     for one in &loss.partitions {
         text.push_str(&format!("\n    {}/{}", one.topic, one.partition));
         match one.bytes {
-            Some(bytes) => text.push_str(&format!(", {}", units::size(bytes))),
+            Some(bytes) => text.push_str(&format!(", {}", units::format_size(bytes))),
             None => text.push_str(", size not known"),
         }
         if !one.target.is_empty() {
@@ -119,7 +119,7 @@ fn text(node: &str, loss: &LossView) -> String {
     }
     text.push_str(&old_copies(&loss.copies));
     let told = if loss.told {
-        format!("{} accepted records", units::count(loss.undispatched))
+        format!("{} accepted records", units::format_count(loss.undispatched))
     } else {
         "accepted records, how many is not known".to_owned()
     };
@@ -133,7 +133,7 @@ fn text(node: &str, loss: &LossView) -> String {
 /// Formats the total size of the partitions, and how many have an unknown size.
 fn sizes(partitions: &[LostPartitionView]) -> String {
     let known: Vec<u64> = partitions.iter().filter_map(|one| one.bytes).collect();
-    let all = units::size(known.iter().sum());
+    let all = units::format_size(known.iter().sum());
     match partitions.len() - known.len() {
         0 => format!("{all} as last told"),
         n if n == partitions.len() => "size not known (the leader has not heard it)".to_owned(),

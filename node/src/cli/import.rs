@@ -14,8 +14,8 @@ mod target;
 use super::connect::Session;
 use super::error::{CliError, CliResult};
 use super::output::Progress;
-use crate::typed::path_parser;
-use copy::Copy;
+use crate::user_input::path_parser;
+use copy::PartitionImport;
 use narad_core::fanout::DELAY_MIN_MS;
 use narad_core::ids::TopicName;
 use narad_wire::error::ErrorCode;
@@ -25,11 +25,11 @@ use narad_wire::view::{PartitionView, TopicSettingsView, TopicView};
 use owners::Owners;
 use report::Report;
 use source::{Partition, Source, Topic};
-use state::{Position, State, key};
+use state::{PartitionCheckpoint, ImportState, key};
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
-use target::Target;
+use target::PartitionWriter;
 
 /// How long the partitions of a topic may take to open. Records for one that is not open could overtake each other.
 const OPENING: Duration = Duration::from_secs(5);
@@ -104,7 +104,7 @@ struct Import<'a> {
     args: &'a ImportArgs,
     from: Source,
     owners: Owners,
-    state: State,
+    state: ImportState,
     /// The ids of the destination's topics when the run began. Saved positions for other ids are ignored.
     incarnations: BTreeSet<u64>,
     /// The source's topics of this run, by their names at the destination.
@@ -116,10 +116,10 @@ struct Import<'a> {
 pub(super) async fn run(session: &Session, args: ImportArgs) -> CliResult {
     let (user, timeout) = (args.from_user.as_deref(), session.options().deadline);
     let from = Source::new(&args.from, user, args.authorities()?, timeout)?;
-    let mut state = State::open(&args.state, &from.url)?;
+    let mut state = ImportState::open(&args.state, &from.url)?;
     // Only this call tells a cluster's identity. The node that it asks about does not matter.
-    let cluster = session.farewell("import", None).await?;
-    state.bind(cluster.cluster)?;
+    let cluster = session.node_removal_status("import", None).await?;
+    state.bind_to_cluster(cluster.cluster)?;
     let mut names = Vec::new();
     for topic in &args.topics {
         names.push(match topic.split_once('=') {
@@ -131,7 +131,7 @@ pub(super) async fn run(session: &Session, args: ImportArgs) -> CliResult {
         });
     }
     if names.is_empty() {
-        names = from.names().await?;
+        names = from.topic_names().await?;
     }
     state.save()?;
     let mut import = Import {
@@ -167,16 +167,16 @@ fn lasting(result: CliResult) -> CliResult<Option<CliError>> {
 
 impl Import<'_> {
     async fn topic(&mut self, there: &str) -> CliResult {
-        let name = crate::lookup::topic_name(&self.state.name_here(there)).map_err(|fault| {
+        let name = crate::lookup::topic_name(&self.state.destination_name(there)).map_err(|fault| {
             fault.hint("import it under another name: narad import … -- OLD=NEW")
         })?;
         let Some(topic) = self.from.find(there).await? else {
-            let names = self.from.names().await?;
+            let names = self.from.topic_names().await?;
             self.abandon(|topic, _| topic == there);
-            return Err(self.from.lacks(there, &names));
+            return Err(self.from.unknown_topic_error(there, &names));
         };
-        self.abandon(|name, position| name == there && !position.is_of(topic.created_at));
-        let parent = TopicName::parse(&self.state.name_here(&topic.parent)).ok();
+        self.abandon(|name, position| name == there && !position.is_for_topic_created_at(topic.created_at));
+        let parent = TopicName::parse(&self.state.destination_name(&topic.parent)).ok();
         if parent.as_ref() == Some(&name) {
             return Err(CliError::new(
                 "refused",
@@ -187,7 +187,7 @@ impl Import<'_> {
         if let Some(other) = self.filled.insert(name.to_string(), there.into())
             && other != there
         {
-            self.progress.note(&format!(
+            self.progress.print_notice(&format!(
                 "{other:?} and {there:?} of the source are merged into {name}"
             ));
         }
@@ -206,7 +206,7 @@ impl Import<'_> {
         }
         let is_new = |index| self.state.position(&key(there, here.id, index)).is_none();
         if (0..topic.partitions).all(is_new) && here.partitions.iter().any(|one| one.hwm > 0) {
-            self.progress.note(&format!(
+            self.progress.print_notice(&format!(
                 "{name} has records already, and {} has no position for it: all records of the source are added",
                 self.args.state.display()
             ));
@@ -218,11 +218,11 @@ impl Import<'_> {
     }
 
     /// Lists the records that were left in the source's deleted topics.
-    fn abandon(&mut self, is_deleted: impl Fn(&str, &Position) -> bool) {
-        let abandoned = self.state.abandon(|there, incarnation, position| {
+    fn abandon(&mut self, is_deleted: impl Fn(&str, &PartitionCheckpoint) -> bool) {
+        let abandoned = self.state.abandon_deleted_partitions(|there, incarnation, position| {
             self.incarnations.contains(&incarnation) && is_deleted(there, position)
         });
-        self.report.skip_abandoned(abandoned);
+        self.report.add_deleted_partitions(abandoned);
     }
 
     fn advise_attach(&mut self, topic: &Topic, name: &TopicName, parent: &TopicName) {
@@ -231,7 +231,7 @@ impl Import<'_> {
             ms => format!(" --delay {}ms", ms.max(DELAY_MIN_MS)),
         };
         if (1..DELAY_MIN_MS).contains(&topic.fanout_delay_ms) {
-            self.progress.note(&format!(
+            self.progress.print_notice(&format!(
                 "{name} has a delay of {} ms at the source; the shortest here is {DELAY_MIN_MS} ms",
                 topic.fanout_delay_ms
             ));
@@ -241,14 +241,14 @@ impl Import<'_> {
     }
 
     /// The saved position, or the partition's start.
-    fn position(&self, topic: &Topic, partition: &Partition, here: &TopicView) -> Position {
+    fn position(&self, topic: &Topic, partition: &Partition, here: &TopicView) -> PartitionCheckpoint {
         let saved = self
             .state
             .position(&key(&topic.name, here.id, partition.index));
-        let saved = saved.filter(|saved| saved.is_of(topic.created_at));
-        saved.unwrap_or_else(|| Position {
+        let saved = saved.filter(|saved| saved.is_for_topic_created_at(topic.created_at));
+        saved.unwrap_or_else(|| PartitionCheckpoint {
             next: partition.oldest_offset,
-            ..Position::default()
+            ..PartitionCheckpoint::default()
         })
     }
 
@@ -297,7 +297,7 @@ impl Import<'_> {
             let mut position = self.position(topic, partition, here);
             position.next = position.next.max(partition.oldest_offset);
             position.end_there = partition.high_watermark;
-            position.left()
+            position.remaining_records()
         });
         match left.fold(0, u64::saturating_add) {
             0 => Ok(()),
@@ -368,13 +368,13 @@ impl Import<'_> {
         if let Some(known) = known.filter(|_| position.sent.is_empty()) {
             position.end_here = known.hwm;
         }
-        let mut copy = Copy {
+        let mut copy = PartitionImport {
             args: self.args,
             from: &self.from,
             owners: &mut self.owners,
             topic,
             partition,
-            target: Target {
+            target: PartitionWriter {
                 session: self.session,
                 topic: here,
                 index,
@@ -387,11 +387,11 @@ impl Import<'_> {
             progress: &self.progress,
         };
         let stop = lasting(copy.run().await)?;
-        let Target {
+        let PartitionWriter {
             position, stored, ..
         } = copy.target;
         self.report.records += stored;
-        self.report.skip_in(&topic.name, index, &position, stop);
+        self.report.add_partition_skips(&topic.name, index, &position, stop);
         Ok(())
     }
 }

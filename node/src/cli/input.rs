@@ -5,15 +5,15 @@ use super::lines::Batch;
 use super::units::{parse_rate, parse_size};
 use crate::clock::wall_ms;
 use crate::http::LINE_NAMES;
-use crate::http::extras::{merged, one_id_for_many};
+use crate::http::extras::{merge_with_defaults, shared_dedup_id_error};
 use crate::http::fields::{self, Reader};
 use crate::http::line::NewRecord;
-use crate::http::misread::Misread;
-use crate::typed::path_parser;
+use crate::http::input_error::InputError;
+use crate::user_input::path_parser;
 use clap::Args;
 use narad_core::ids::WallMs;
 use narad_core::record::{EXTRAS_MAX_BYTES, Extras, Fields, Record, Sender};
-use narad_wire::text::Wide;
+use narad_wire::text::WideEncoding;
 use narad_wire::view::TopicView;
 use std::path::PathBuf;
 
@@ -26,7 +26,7 @@ const JSON_FIELDS_BYTES: usize = 1 << 10;
 const BYTE_ORDER_MARK: &[u8] = "\u{feff}".as_bytes();
 
 /// A copied record keeps its time, or gets the oldest that the topic takes.
-pub(super) fn within_retention(mut record: Record, topic: &TopicView) -> Record {
+pub(super) fn clamp_time_to_retention(mut record: Record, topic: &TopicView) -> Record {
     if topic.settings.retention_ms > 0 && record.time > WallMs(0) {
         record.time = record.time.max(WallMs(
             wall_ms()
@@ -39,7 +39,7 @@ pub(super) fn within_retention(mut record: Record, topic: &TopicView) -> Record 
 
 /// Parses `NAME=VALUE`.
 pub(super) fn parse_header(text: &str) -> Result<(String, String), String> {
-    let (name, value) = crate::typed::header(text.as_bytes()).ok_or("write NAME=VALUE")?;
+    let (name, value) = crate::user_input::header(text.as_bytes()).ok_or("write NAME=VALUE")?;
     Ok((
         String::from_utf8_lossy(name).into(),
         String::from_utf8_lossy(value).into(),
@@ -81,7 +81,7 @@ pub struct ProduceArgs {
     #[arg(long, value_name = "TIME", value_parser = super::input::parse_delay, conflicts_with = "at")]
     pub delay: Option<u64>,
     /// Deliver them only from this time on, as in 2027-01-31T06:00:00Z
-    #[arg(long, value_name = "TIME", value_parser = crate::when::parse_due)]
+    #[arg(long, value_name = "TIME", value_parser = crate::time_parsing::parse_due)]
     pub at: Option<u64>,
     /// The id of the one record; within the topic's window, or until it is done, a repeat with this key and id is not stored
     #[arg(long, value_name = "ID")]
@@ -120,7 +120,7 @@ impl ProduceArgs {
     }
 
     /// Gives the records their random ids, or makes sure that `--dedup-id` goes to one alone. `used` says whether it has.
-    pub(super) fn check_ids(&self, records: &mut Vec<(u64, Record)>, used: &mut bool) -> CliResult {
+    pub(super) fn apply_dedup_ids(&self, records: &mut Vec<(u64, Record)>, used: &mut bool) -> CliResult {
         for (at, (number, record)) in records.iter_mut().enumerate() {
             let id = record.extras.dedup_id();
             if self.auto_dedup && id.is_none() {
@@ -129,7 +129,7 @@ impl ProduceArgs {
                 && id == self.dedup_id.as_deref().map(str::as_bytes)
                 && std::mem::replace(used, true)
             {
-                let Misread { message, hint } = one_id_for_many();
+                let InputError { message, hint } = shared_dedup_id_error();
                 let error = CliError::new(
                     "input",
                     format!("line {number}: {message}"),
@@ -157,14 +157,14 @@ impl ProduceArgs {
     }
 
     /// A warning if the first line has content that would be stored in the records, probably by mistake.
-    pub(super) fn stored_by_mistake(&self, first_line: &[u8]) -> Option<String> {
+    pub(super) fn first_line_warning(&self, first_line: &[u8]) -> Option<String> {
         if self.from_json {
             return None;
         }
         let marked = self.is_plain() && first_line.starts_with(BYTE_ORDER_MARK);
-        let (what, advice) = if let Some(name) = fields::compression(first_line) {
+        let (what, advice) = if let Some(name) = fields::detect_compression(first_line) {
             (format!("begins like {name}"), "decompress it".into())
-        } else if let Some(wide) = Wide::of(first_line) {
+        } else if let Some(wide) = WideEncoding::of(first_line) {
             (format!("begins like {}", wide.name), wide.advice())
         } else if first_line.trim_ascii_end().contains(&b'\r') && str::from_utf8(first_line).is_ok()
         {
@@ -213,31 +213,31 @@ impl ProduceArgs {
                 Some(separator) => split(line, separator),
                 None => self.parse(line, &mut reader),
             };
-            let record = record.map_err(|Misread { message, hint }| {
+            let record = record.map_err(|InputError { message, hint }| {
                 CliError::new(
                     "input",
                     format!("line {number}: {message}"),
                     format!("{hint}; the lines before it are stored, so go on from there"),
                 )
             })?;
-            let extras = merged(record.extras.as_ref(), extras.as_ref());
+            let extras = merge_with_defaults(record.extras.as_ref(), extras.as_ref());
             into.push((number, Record { extras, ..record }));
         }
         Ok(())
     }
 
-    fn parse(&self, line: &[u8], reader: &mut Reader) -> Result<Record, Misread> {
-        let line: NewRecord<'_> = reader.one(fields::text(line)?)?;
+    fn parse(&self, line: &[u8], reader: &mut Reader) -> Result<Record, InputError> {
+        let line: NewRecord<'_> = reader.parse_object(fields::text(line)?)?;
         Ok(line.decode(self.partition)?.as_ref().to_record())
     }
 }
 
-fn split(line: &[u8], separator: &str) -> Result<Record, Misread> {
+fn split(line: &[u8], separator: &str) -> Result<Record, InputError> {
     let separator = if separator == r"\t" { "\t" } else { separator };
     let at = line
         .windows(separator.len())
         .position(|part| part == separator.as_bytes())
-        .ok_or_else(|| Misread::new(format!("no {separator:?} after the key"), "correct it"))?;
+        .ok_or_else(|| InputError::new(format!("no {separator:?} after the key"), "correct it"))?;
     Ok(Record {
         key: (at > 0).then(|| line[..at].to_vec()),
         ..Record::new(&line[at + separator.len()..])

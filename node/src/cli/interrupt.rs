@@ -14,7 +14,7 @@ use std::time::{Duration, Instant};
 use tokio::sync::watch;
 
 /// Signals within this time of the first count as one: `timeout` signals a process and its group.
-pub(super) const ONE_WISH: Duration = Duration::from_secs(1);
+pub(super) const SIGNAL_DEBOUNCE: Duration = Duration::from_secs(1);
 /// Grace period after a signal for calls in progress, long enough for one poll of `consume` and its ack.
 pub(super) const GRACE: Duration = Duration::from_secs(2);
 /// How long after the signal the process ends, even if it hangs in a write to a reader that does not read.
@@ -49,7 +49,7 @@ impl Interrupt {
                     let first = *first.get_or_insert_with(Instant::now);
                     if sender.send_replace(Some(first)).is_none() {
                         std::thread::spawn(move || end_at_last(as_json));
-                    } else if first.elapsed() >= ONE_WISH {
+                    } else if first.elapsed() >= SIGNAL_DEBOUNCE {
                         std::process::exit(EXIT_AT_ONCE);
                     }
                 }
@@ -60,7 +60,7 @@ impl Interrupt {
 
     /// Whether a stop signal has arrived.
     #[must_use]
-    pub fn wanted(&self) -> bool {
+    pub fn is_requested(&self) -> bool {
         self.wanted.borrow().is_some()
     }
 
@@ -71,7 +71,7 @@ impl Interrupt {
         let mut woken = pin!(self.wanted.wait_for(Option::is_some));
         // A dropped sender counts as an interrupt too, since no signal could be delivered any more.
         poll_fn(|cx| {
-            if seen.wanted() {
+            if seen.is_requested() {
                 Poll::Ready(())
             } else {
                 woken.as_mut().poll(cx).map(drop)
@@ -81,16 +81,16 @@ impl Interrupt {
     }
 
     /// Sleeps; true when it was cut short by a signal.
-    pub async fn pause(&mut self, time: Duration) -> bool {
-        self.unless(tokio::time::sleep(time)).await.is_none()
+    pub async fn interruptible_sleep(&mut self, time: Duration) -> bool {
+        self.unless_interrupted(tokio::time::sleep(time)).await.is_none()
     }
 
     /// Runs something until it ends (Some) or a signal comes first (None, and it is dropped).
-    pub async fn unless<T>(&mut self, work: impl Future<Output = T>) -> Option<T> {
+    pub async fn unless_interrupted<T>(&mut self, work: impl Future<Output = T>) -> Option<T> {
         until(work, self.signalled()).await
     }
 
-    /// As [`Self::unless`], for a call whose outcome matters: after a signal it has a moment to end.
+    /// As [`Self::unless_interrupted`], for a call whose outcome matters: after a signal it has a moment to end.
     pub async fn with_grace<T>(&self, work: impl Future<Output = T>) -> Option<T> {
         let mut interrupt = self.clone();
         let over = async {
@@ -105,12 +105,12 @@ impl Interrupt {
     ///
     /// # Errors
     /// The error of `work`, or an interrupt error.
-    pub async fn asking<T, E: Into<CliError>>(
+    pub async fn run_query<T, E: Into<CliError>>(
         &mut self,
         work: impl Future<Output = Result<T, E>>,
     ) -> CliResult<T> {
         let stopped = || CliError::interrupted("nothing was changed", "run it again");
-        self.unless(work)
+        self.unless_interrupted(work)
             .await
             .ok_or_else(stopped)?
             .map_err(Into::into)
@@ -120,9 +120,9 @@ impl Interrupt {
     ///
     /// # Errors
     /// The error of `work`, or an interrupt error.
-    pub async fn ordering(&self, work: impl Future<Output = CliResult>) -> CliResult {
+    pub async fn run_command(&self, work: impl Future<Output = CliResult>) -> CliResult {
         let mut work = pin!(work);
-        let ended = self.clone().unless(&mut work).await;
+        let ended = self.clone().unless_interrupted(&mut work).await;
         // The signal may have come just after the command looked for it.
         let ended = ended.or_else(|| futures::FutureExt::now_or_never(work));
         ended.unwrap_or_else(|| Err(unanswered()))

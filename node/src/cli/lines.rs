@@ -5,7 +5,7 @@
 //! long is an error with its number, never cut. UTF-16 and UTF-32 are refused, since their line ends are not bytes.
 
 use super::error::{CliError, CliResult};
-use narad_wire::text::{self, Wide};
+use narad_wire::text::{self, WideEncoding};
 use std::fs::File;
 use std::io::{self, BufRead, BufReader, Read, Stdin};
 use std::path::Path;
@@ -58,7 +58,7 @@ pub enum Source {
 
 /// Size limits for input records and batches.
 #[derive(Clone, Copy, Debug)]
-pub struct Bounds {
+pub struct BatchLimits {
     /// Longest value.
     pub record_max: usize,
     /// A batch is closed when its records have so many bytes.
@@ -87,7 +87,7 @@ impl Source {
     /// # Panics
     /// When no thread can be made.
     #[must_use]
-    pub fn start(self, bounds: Bounds) -> mpsc::Receiver<CliResult<Batch>> {
+    pub fn start(self, bounds: BatchLimits) -> mpsc::Receiver<CliResult<Batch>> {
         let (sender, receiver) = mpsc::channel(BATCHES_AHEAD);
         let send = move |batch| sender.blocking_send(batch).is_ok();
         std::thread::Builder::new()
@@ -112,8 +112,8 @@ impl Source {
     }
 }
 
-fn too_long(line: u64, bounds: Bounds) -> CliError {
-    let Bounds {
+fn too_long(line: u64, bounds: BatchLimits) -> CliError {
+    let BatchLimits {
         record_max,
         key_bytes,
         ..
@@ -146,7 +146,7 @@ fn check_encoding(number: u64, line: &[u8], ahead: &[u8]) -> CliResult {
         return Ok(());
     }
     let sample = line.iter().chain(ahead).take(text::SAMPLE_BYTES);
-    match Wide::of(&sample.copied().collect::<Vec<u8>>()) {
+    match WideEncoding::of(&sample.copied().collect::<Vec<u8>>()) {
         Some(wide) if wide.certain => Err(CliError::new(
             "input",
             format!(
@@ -164,7 +164,7 @@ fn check_encoding(number: u64, line: &[u8], ahead: &[u8]) -> CliResult {
 
 fn read<R: Read>(
     mut input: BufReader<R>,
-    bounds: Bounds,
+    bounds: BatchLimits,
     mut send: impl FnMut(CliResult<Batch>) -> bool,
 ) {
     let mut batch = Batch {
@@ -225,7 +225,7 @@ fn read<R: Read>(
 fn generate(
     count: u64,
     size: usize,
-    bounds: Bounds,
+    bounds: BatchLimits,
     mut send: impl FnMut(CliResult<Batch>) -> bool,
 ) {
     if size > bounds.record_max {
@@ -269,8 +269,8 @@ fn generated(number: u64, size: usize) -> Vec<u8> {
 mod tests {
     use super::*;
 
-    fn bounds(record_max: usize, key_bytes: usize) -> Bounds {
-        Bounds {
+    fn bounds(record_max: usize, key_bytes: usize) -> BatchLimits {
+        BatchLimits {
             record_max,
             batch_bytes: BATCH_BYTES,
             key_bytes,

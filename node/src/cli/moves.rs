@@ -8,8 +8,8 @@ use super::args::MovesArgs;
 use super::connect::Session;
 use super::error::{CliError, CliResult};
 use super::interrupt::Interrupt;
-use super::output::{Out, Progress, render, table};
-use super::screen::{self, LOOK_EVERY};
+use super::output::{BufferedStdout, Progress, render, table};
+use super::screen::{self, REFRESH_INTERVAL};
 use super::units;
 use narad_wire::client::{MoveView, MovesView};
 use std::time::{Duration, Instant};
@@ -27,7 +27,7 @@ pub async fn run(
     session: &Session,
     args: MovesArgs,
     interrupt: &mut Interrupt,
-    out: &mut Out,
+    out: &mut BufferedStdout,
 ) -> CliResult {
     if args.wait {
         return wait(session, args.for_seconds, interrupt, out).await;
@@ -51,7 +51,7 @@ pub async fn run(
 }
 
 /// What a move has found damaged at its source, if anything.
-pub(super) fn damage(one: &MoveView) -> Option<String> {
+pub(super) fn describe_damage(one: &MoveView) -> Option<String> {
     let MoveView {
         topic,
         partition,
@@ -63,7 +63,7 @@ pub(super) fn damage(one: &MoveView) -> Option<String> {
 }
 
 fn history(view: &MovesView) -> String {
-    let lines = std::iter::once(history_table(view)).chain(view.finished.iter().filter_map(damage));
+    let lines = std::iter::once(history_table(view)).chain(view.finished.iter().filter_map(describe_damage));
     lines.collect::<Vec<_>>().join("\n")
 }
 
@@ -97,7 +97,7 @@ fn history_table(view: &MovesView) -> String {
             format!("{}/{}", one.topic, one.partition),
             format!("{} > {}", one.source, one.target),
             one.outcome.clone(),
-            units::millis(one.elapsed_ms),
+            units::format_millis(one.elapsed_ms),
             part(one.freeze_us),
             part(split.settle_us),
             part(split.drain_us),
@@ -114,7 +114,7 @@ async fn wait(
     session: &Session,
     patience: Option<Duration>,
     interrupt: &mut Interrupt,
-    out: &mut Out,
+    out: &mut BufferedStdout,
 ) -> CliResult {
     let began = Instant::now();
     let progress = Progress::new(session.json);
@@ -132,7 +132,7 @@ async fn wait(
         } else {
             quiet = 0;
         }
-        progress.say(summary(&view, planned));
+        progress.set_message(summary(&view, planned));
         if patience.is_some_and(|patience| began.elapsed() >= patience) {
             return Err(CliError::new(
                 "still_moving",
@@ -140,8 +140,8 @@ async fn wait(
                 "narad cluster moves shows what each move waits for",
             ));
         }
-        if interrupt.pause(LOOK_EVERY).await {
-            return Err(interrupted());
+        if interrupt.interruptible_sleep(REFRESH_INTERVAL).await {
+            return Err(interrupted_error());
         }
     };
     if session.json {
@@ -153,7 +153,7 @@ async fn wait(
 
 /// The failure of a command whose work goes on in the cluster after ctrl-c.
 #[must_use]
-pub fn interrupted() -> CliError {
+pub fn interrupted_error() -> CliError {
     CliError::new(
         "interrupted",
         "interrupted; the cluster goes on by itself",
@@ -169,8 +169,8 @@ pub fn summary(view: &MovesView, planned: usize) -> String {
     let mut text = format!(
         "{} moving, {planned} more planned, {} left at {}",
         view.moves.len(),
-        units::size(left),
-        units::rate(speed)
+        units::format_size(left),
+        units::format_rate(speed)
     );
     if let Some(stuck) = view.moves.iter().find(|one| !one.last_error.is_empty()) {
         text.push_str(&format!(
@@ -221,17 +221,17 @@ fn running(moves: &[MoveView]) -> String {
             one.target.clone(),
             one.phase.clone(),
             one.percent().map_or("-".to_owned(), |p| p.to_string()),
-            units::size(one.bytes_done),
-            units::size(one.bytes_left),
+            units::format_size(one.bytes_done),
+            units::format_size(one.bytes_left),
             pace(one),
             ratio(one),
             one.passes.to_string(),
-            one.eta_ms().map_or("-".to_owned(), units::millis),
+            one.eta_ms().map_or("-".to_owned(), units::format_millis),
         ];
         if frozen {
             row.push(match one.frozen_for_us {
                 0 => "-".to_owned(),
-                us => units::millis(us.div_ceil(1_000)),
+                us => units::format_millis(us.div_ceil(1_000)),
             });
         }
         row.push(one.last_error.clone());
@@ -265,18 +265,18 @@ fn finished(moves: &[MoveView]) -> String {
         let freeze = if one.freeze_us == 0 {
             "-".to_owned()
         } else {
-            units::micros(one.freeze_us)
+            units::format_micros(one.freeze_us)
         };
         rows.add_row(vec![
             format!("{}/{}", one.topic, one.partition),
             one.source.clone(),
             one.target.clone(),
             one.outcome.clone(),
-            units::size(one.bytes_done),
+            units::format_size(one.bytes_done),
             pace(one),
             ratio(one),
             one.passes.to_string(),
-            units::millis(one.elapsed_ms),
+            units::format_millis(one.elapsed_ms),
             freeze,
             note.to_owned(),
         ]);
@@ -288,7 +288,7 @@ fn finished(moves: &[MoveView]) -> String {
 fn pace(one: &MoveView) -> String {
     match one.bytes_per_s {
         0 => "-".to_owned(),
-        pace => units::rate(pace),
+        pace => units::format_rate(pace),
     }
 }
 

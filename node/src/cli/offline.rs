@@ -4,9 +4,9 @@
 //! removes it and no acknowledged record is in it.
 
 use super::error::{CliError, CliResult};
-use super::output::{Out, render, table};
+use super::output::{BufferedStdout, render, table};
 use super::units;
-use crate::typed::path_parser;
+use crate::user_input::path_parser;
 use clap::Args;
 use narad_storage::StorageError;
 use narad_storage::offline::{self, LogReport, Report};
@@ -26,7 +26,7 @@ pub fn verify(args: &VerifyArgs, as_json: bool) -> CliResult {
             "name a node's data directory (--data-dir), or one below it",
         ));
     }
-    let report = offline::verify(&args.dir).map_err(storage)?;
+    let report = offline::verify(&args.dir).map_err(storage_error)?;
     let known = ["node.json", "partitions", "shards", "raft"];
     if report.logs.is_empty() && !known.iter().any(|name| args.dir.join(name).exists()) {
         return Err(CliError::new(
@@ -35,14 +35,14 @@ pub fn verify(args: &VerifyArgs, as_json: bool) -> CliResult {
             "name the --data-dir of a node, the directory of one partition below it, or DIR/ID of narad backup DIR",
         ));
     }
-    let mut out = Out::new();
+    let mut out = BufferedStdout::new();
     if as_json {
         out.json(&report)?;
     } else {
         out.line(text(&report, &args.dir))?;
     }
     out.flush()?;
-    check_complete(&args.dir)?;
+    check_backup_complete(&args.dir)?;
     if report.is_clean() {
         if !as_json {
             eprintln!("narad: no damage found");
@@ -62,8 +62,8 @@ pub fn verify(args: &VerifyArgs, as_json: bool) -> CliResult {
 }
 
 /// Fails for a backup that lacks files which it was made with.
-pub(super) fn check_complete(dir: &Path) -> CliResult {
-    match crate::data_dir::contents::missing(dir) {
+pub(super) fn check_backup_complete(dir: &Path) -> CliResult {
+    match crate::data_dir::contents::describe_missing_files(dir) {
         None => Ok(()),
         Some(missing) => Err(CliError::new(
             "corrupt",
@@ -78,15 +78,15 @@ pub(super) fn check_complete(dir: &Path) -> CliResult {
 /// # Errors
 /// [`CliError`] when the file cannot be read or is none of ours.
 pub fn dump(args: &DumpArgs, as_json: bool) -> CliResult {
-    let mut out = Out::new();
+    let mut out = BufferedStdout::new();
     if as_json {
         let mut lines = JsonLines {
             out: out.writer(),
             line: Vec::new(),
         };
-        offline::dump(&args.file, &mut lines).map_err(storage)?;
+        offline::dump(&args.file, &mut lines).map_err(storage_error)?;
     } else {
-        offline::dump(&args.file, out.writer()).map_err(storage)?;
+        offline::dump(&args.file, out.writer()).map_err(storage_error)?;
     }
     out.flush()
 }
@@ -116,11 +116,11 @@ impl Write for JsonLines<'_> {
     }
 }
 
-pub(super) fn storage(error: StorageError) -> CliError {
+pub(super) fn storage_error(error: StorageError) -> CliError {
     if let StorageError::Io { source, .. } = &error
         && source.kind() == std::io::ErrorKind::BrokenPipe
     {
-        return CliError::reader_gone();
+        return CliError::broken_pipe();
     }
     CliError::new(
         "storage",
@@ -153,13 +153,13 @@ fn text(report: &Report, dir: &Path) -> String {
         rows.add_row(vec![
             name(log),
             log.segments.to_string(),
-            units::count(log.records),
-            units::size(log.bytes),
+            units::format_count(log.records),
+            units::format_size(log.bytes),
             log.start.to_string(),
             log.frontier.to_string(),
             log.end.to_string(),
-            units::count(log.missing),
-            units::size(log.torn_bytes),
+            units::format_count(log.missing),
+            units::format_size(log.torn_bytes),
         ]);
     }
     let mut text = render(&rows);

@@ -18,12 +18,12 @@ pub const MAX_WIDTH: u16 = 100;
 const MIN_WIDTH: u16 = 60;
 
 /// Standard output, buffered.
-pub struct Out {
+pub struct BufferedStdout {
     writer: BufWriter<StdoutLock<'static>>,
     terminal: bool,
 }
 
-impl Out {
+impl BufferedStdout {
     /// Takes standard output for the rest of the command.
     #[must_use]
     pub fn new() -> Self {
@@ -36,7 +36,7 @@ impl Out {
     /// One line of text.
     ///
     /// # Errors
-    /// When it cannot be written; a gone reader is [`super::error::CliError::reader_gone`].
+    /// When it cannot be written; a gone reader is [`super::error::CliError::broken_pipe`].
     pub fn line(&mut self, text: impl std::fmt::Display) -> CliResult {
         writeln!(self.writer, "{text}")?;
         Ok(())
@@ -45,10 +45,10 @@ impl Out {
     /// A record's bytes, then a newline: as they are, but escaped on a terminal.
     ///
     /// # Errors
-    /// As [`Out::line`].
+    /// As [`BufferedStdout::line`].
     pub fn raw_line(&mut self, bytes: &[u8]) -> CliResult {
         if self.terminal {
-            return self.line(as_text(bytes));
+            return self.line(escape_bytes(bytes));
         }
         self.writer.write_all(bytes)?;
         self.writer.write_all(b"\n")?;
@@ -58,7 +58,7 @@ impl Out {
     /// Writes bytes without escaping.
     ///
     /// # Errors
-    /// As [`Out::line`].
+    /// As [`BufferedStdout::line`].
     pub fn raw(&mut self, bytes: &[u8]) -> CliResult {
         self.writer.write_all(bytes)?;
         Ok(())
@@ -67,7 +67,7 @@ impl Out {
     /// One JSON document on one line.
     ///
     /// # Errors
-    /// As [`Out::line`].
+    /// As [`BufferedStdout::line`].
     pub fn json(&mut self, value: &impl Serialize) -> CliResult {
         if self.terminal {
             // JSON lets DEL and the C1 controls stand as they are.
@@ -87,7 +87,7 @@ impl Out {
     /// Flushes standard output.
     ///
     /// # Errors
-    /// As [`Out::line`].
+    /// As [`BufferedStdout::line`].
     pub fn flush(&mut self) -> CliResult {
         self.writer.flush()?;
         Ok(())
@@ -95,7 +95,7 @@ impl Out {
 }
 
 /// Bytes with control characters and what is not UTF-8 written as `\x1b`.
-pub(super) fn as_text(bytes: &[u8]) -> String {
+pub(super) fn escape_bytes(bytes: &[u8]) -> String {
     let escape = |c: char| c.to_string().as_bytes().escape_ascii().to_string();
     let parts = bytes
         .utf8_chunks()
@@ -115,7 +115,7 @@ fn escaped(text: &str, escape: impl Fn(char) -> String) -> String {
     out
 }
 
-impl Default for Out {
+impl Default for BufferedStdout {
     fn default() -> Self {
         Self::new()
     }
@@ -125,7 +125,7 @@ impl Default for Out {
 /// out wider loses its last columns there, and those say what went wrong.
 #[must_use]
 pub fn width() -> u16 {
-    let columns = u16::try_from(Size::of_stdout().columns).unwrap_or(MAX_WIDTH);
+    let columns = u16::try_from(TerminalSize::of_stdout().columns).unwrap_or(MAX_WIDTH);
     columns.clamp(MIN_WIDTH, MAX_WIDTH)
 }
 
@@ -220,7 +220,7 @@ impl Progress {
 
     /// Progress output for a command that streams results. It is hidden if those go to a terminal.
     #[must_use]
-    pub fn beside_results(as_json: bool) -> Self {
+    pub fn for_streaming_output(as_json: bool) -> Self {
         let progress = Self::new(as_json);
         if io::stdout().is_terminal() {
             progress.bar.set_draw_target(ProgressDrawTarget::hidden());
@@ -229,7 +229,7 @@ impl Progress {
     }
 
     /// Prints an important message at once on a permanent line; with `--json` as one JSON document.
-    pub fn note(&self, message: &str) {
+    pub fn print_notice(&self, message: &str) {
         self.bar.suspend(|| {
             if self.as_json {
                 eprintln!("{}", serde_json::json!({ "progress": message }));
@@ -243,7 +243,7 @@ impl Progress {
     }
 
     /// Updates the progress message.
-    pub fn say(&self, message: impl Into<String>) {
+    pub fn set_message(&self, message: impl Into<String>) {
         let message = message.into();
         if let Some(last) = &self.lines
             && last.get().elapsed() >= LOG_EVERY
@@ -251,11 +251,11 @@ impl Progress {
             last.set(Instant::now());
             eprintln!("narad: {message}");
         }
-        self.show(message);
+        self.set_terminal_message(message);
     }
 
     /// Updates the progress message only on a terminal.
-    pub fn show(&self, message: String) {
+    pub fn set_terminal_message(&self, message: String) {
         self.bar.set_message(message);
     }
 }
@@ -267,12 +267,12 @@ impl Drop for Progress {
 }
 
 /// Prints a command's result as JSON or as text.
-pub(super) fn answer(
+pub(super) fn print_result(
     as_json: bool,
     value: &impl Serialize,
     text: impl std::fmt::Display,
 ) -> CliResult {
-    let mut out = Out::new();
+    let mut out = BufferedStdout::new();
     if as_json {
         out.json(value)?;
     } else {
@@ -299,14 +299,14 @@ pub fn bytes_for_json(bytes: &[u8]) -> (&'static str, String) {
 
 /// The dimensions of a terminal.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Size {
+pub struct TerminalSize {
     /// Columns.
     pub columns: usize,
     /// Rows.
     pub rows: usize,
 }
 
-impl Size {
+impl TerminalSize {
     /// The current size of the terminal on standard output. It changes when the window is resized.
     #[must_use]
     pub fn of_stdout() -> Self {
@@ -335,7 +335,7 @@ impl Size {
     }
 
     /// The lines of `text` that there is room for. The last row is left to the cursor.
-    pub(super) fn cut(self, text: &str) -> Vec<String> {
+    pub(super) fn clip_lines(self, text: &str) -> Vec<String> {
         let all = text.lines().count();
         let room = self.rows.saturating_sub(1).max(1);
         let shown = if all > room { room - 1 } else { all };

@@ -5,10 +5,10 @@
 use super::args::PeekArgs;
 use super::connect::Session;
 use super::error::{CliError, CliResult};
-use super::output::{Out, as_text, render, table};
-use super::queues::{holder_cells, missing};
-use super::remaining::{self, Remaining};
-use super::replay::{all_readable, record_json};
+use super::output::{BufferedStdout, escape_bytes, render, table};
+use super::queues::{holder_cells, unreached_node_messages};
+use super::remaining::{self, RemainingRecords};
+use super::replay::{fail_if_skipped, record_json};
 use super::topic::check_partition;
 use super::totals::Totals;
 use super::units;
@@ -39,7 +39,7 @@ pub(super) async fn run(session: &Session, args: PeekArgs) -> CliResult {
         .retain(|one| args.partition.is_none_or(|index| index == one.index));
     let most = args.count.unwrap_or(u64::MAX);
     let (mut records, mut bytes, mut skipped) = (0, 0, 0);
-    let mut out = Out::new();
+    let mut out = BufferedStdout::new();
     for partition in topic
         .partitions
         .iter()
@@ -72,7 +72,7 @@ pub(super) async fn run(session: &Session, args: PeekArgs) -> CliResult {
         }
     }
     out.flush()?;
-    let remaining = Remaining::of(&topic);
+    let remaining = RemainingRecords::of(&topic);
     if session.json {
         let mut totals = Totals {
             records,
@@ -83,10 +83,10 @@ pub(super) async fn run(session: &Session, args: PeekArgs) -> CliResult {
         totals["remaining"] = serde_json::json!(remaining);
         eprintln!("{totals}");
     } else {
-        eprintln!("narad: {} records shown, none taken", units::count(records));
-        remaining.tell();
+        eprintln!("narad: {} records shown, none taken", units::format_count(records));
+        remaining.print_summary();
     }
-    all_readable(skipped)?;
+    fail_if_skipped(skipped)?;
     none_failed(&topic, &args)
 }
 
@@ -109,7 +109,7 @@ async fn jobs(session: &Session, args: &PeekArgs, state: JobState) -> CliResult 
         0,
         args.count.unwrap_or(u64::MAX),
     );
-    let (mut out, mut left_out) = (Out::new(), BTreeSet::new());
+    let (mut out, mut left_out) = (BufferedStdout::new(), BTreeSet::new());
     while let Some((partition, offset)) = next.filter(|_| records < most) {
         let query = JobsQuery {
             state,
@@ -126,7 +126,7 @@ async fn jobs(session: &Session, args: &PeekArgs, state: JobState) -> CliResult 
         } else if !page.jobs.is_empty() {
             out.line(jobs_table(&page.jobs, state))?;
         }
-        left_out.extend(missing(&page.unreached));
+        left_out.extend(unreached_node_messages(&page.unreached));
         (next, records) = (page.next, records + page.jobs.len() as u64);
     }
     out.flush()?;
@@ -138,7 +138,7 @@ async fn jobs(session: &Session, args: &PeekArgs, state: JobState) -> CliResult 
     } else {
         eprintln!(
             "narad: {} records shown, none taken; --json has their keys and headers",
-            units::count(records)
+            units::format_count(records)
         );
         left_out.iter().for_each(|line| eprintln!("narad: {line}"));
     }
@@ -172,13 +172,13 @@ fn jobs_table(jobs: &[JobView<FullRecord>], state: JobState) -> String {
             job.deliveries.to_string(),
         ];
         if state == JobState::InFlight {
-            row.extend([job.held_ms, job.due_in_ms].map(units::millis));
+            row.extend([job.held_ms, job.due_in_ms].map(units::format_millis));
             row.extend(holder_cells([&job.consumer, &job.user, &job.address]));
         } else {
-            row.push(units::millis(job.due_in_ms));
+            row.push(units::format_millis(job.due_in_ms));
         }
         let value = &job.record.value;
-        let text = as_text(&value[..value.len().min(4 * SHOWN_CHARS + 4)]).replace('\t', " ");
+        let text = escape_bytes(&value[..value.len().min(4 * SHOWN_CHARS + 4)]).replace('\t', " ");
         let more = if text.chars().count() > SHOWN_CHARS {
             "…"
         } else {

@@ -47,7 +47,7 @@ impl Pipe {
 
     /// Writes a line, and returns whether it was read before `until`. If not, the next call goes on with the same
     /// line.
-    pub(super) fn hand(
+    pub(super) fn offer_line(
         &mut self,
         line: impl FnOnce() -> Vec<u8>,
         until: Instant,
@@ -75,7 +75,7 @@ impl Pipe {
     }
 
     /// Whether a line was written, at least in part, that is not known to be read.
-    pub(super) fn holds_a_line(&self) -> bool {
+    pub(super) fn has_unread_line(&self) -> bool {
         self.written > 0
     }
 

@@ -6,7 +6,7 @@ use narad_wire::client::PlanView;
 
 /// The steps and notes of a plan, for people.
 #[must_use]
-pub(super) fn plan(view: &PlanView) -> String {
+pub(super) fn format_plan(view: &PlanView) -> String {
     let mut text = if view.steps.is_empty() && view.later.is_empty() {
         match view.total_steps {
             0 => "nothing to move".to_owned(),
@@ -20,7 +20,7 @@ pub(super) fn plan(view: &PlanView) -> String {
                 format!("{}/{}", step.topic, step.partition),
                 step.from.clone(),
                 step.to.clone(),
-                units::size(step.bytes),
+                units::format_size(step.bytes),
                 start.to_owned(),
                 step.reason.clone(),
             ]);
@@ -29,7 +29,7 @@ pub(super) fn plan(view: &PlanView) -> String {
         format!(
             "{}\n{total} partitions to move, {}",
             render(&rows),
-            units::size(view.total_bytes)
+            units::format_size(view.total_bytes)
         )
     };
     for note in &view.notes {
@@ -46,7 +46,7 @@ mod tests {
 
     #[test]
     fn a_plan_shows_steps_and_notes() {
-        assert_eq!(plan(&PlanView::default()), "nothing to move");
+        assert_eq!(format_plan(&PlanView::default()), "nothing to move");
         let view = PlanView {
             steps: vec![PlanStepView {
                 topic: "orders".into(),
@@ -66,7 +66,7 @@ mod tests {
             notes: vec!["n3 is dead: 2 partitions wait for it".into()],
             blocked: Vec::new(),
         };
-        let text = plan(&view);
+        let text = format_plan(&view);
         let row = |part: &str| {
             let row = text.lines().find(|line| line.contains(part));
             row.unwrap_or_else(|| panic!("{part}: {text}")).to_owned()

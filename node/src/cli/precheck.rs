@@ -30,7 +30,7 @@ fn step(blocked: bool, if_possible: bool, yes: bool, person: bool) -> Step {
 }
 
 /// Prints what blocks the drain of `node`. Fails if the drain should therefore not start.
-pub(super) async fn agreed(
+pub(super) async fn confirm_drain(
     node: &str,
     blocked: &[String],
     args: &DecommissionArgs,
@@ -38,7 +38,7 @@ pub(super) async fn agreed(
     interrupt: &mut Interrupt,
 ) -> CliResult {
     for why in blocked {
-        progress.note(&format!("will not end as things are: {why}"));
+        progress.print_notice(&format!("will not end as things are: {why}"));
     }
     let person = std::io::stdin().is_terminal() && std::io::stderr().is_terminal();
     match step(!blocked.is_empty(), args.if_possible, args.yes, person) {
@@ -49,10 +49,10 @@ pub(super) async fn agreed(
             "without --if-possible it is started and waits",
         )),
         Step::Ask => {
-            progress.note(&format!(
+            progress.print_notice(&format!(
                 "start it all the same? {node} stays until that is over [y/N]"
             ));
-            match interrupt.unless(answer()).await {
+            match interrupt.unless_interrupted(answer()).await {
                 Some(line) if is_yes(&line) => Ok(()),
                 _ => Err(not_started(node, blocked, "--yes starts it without asking")),
             }

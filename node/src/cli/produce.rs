@@ -7,9 +7,9 @@ use super::connect::Session;
 use super::error::{CliError, CliResult};
 use super::input::ProduceArgs;
 use super::interrupt::Interrupt;
-use super::lines::{BATCH_BYTES, Batch, Bounds, Source};
-use super::output::{Out, Progress};
-use super::refused::Refused;
+use super::lines::{BATCH_BYTES, Batch, BatchLimits, Source};
+use super::output::{BufferedStdout, Progress};
+use super::refused::RefusedRecords;
 use super::totals::Totals;
 use super::units;
 use futures::FutureExt;
@@ -17,7 +17,7 @@ use futures::future::select;
 use futures::stream::{FuturesUnordered, StreamExt};
 use narad_core::ids::PartitionIndex;
 use narad_core::record::Record;
-use narad_wire::client::{Produced, Spreader, Stored};
+use narad_wire::client::{Produced, RoundRobinProducer, Stored};
 use narad_wire::error::{ErrorCode, WireError, WireFault};
 use narad_wire::runtime::Tokio;
 use std::pin::pin;
@@ -46,7 +46,7 @@ struct Tally {
     duplicates: u64,
     sent_again: u64,
     in_doubt_from: Option<u64>,
-    refused: Refused,
+    refused: RefusedRecords,
     /// The number of the last record that was sent.
     last: u64,
 }
@@ -67,16 +67,16 @@ pub async fn run(session: &Session, args: ProduceArgs, interrupt: &mut Interrupt
     };
     // Detect an unknown topic before reading any input.
     let topic = interrupt
-        .asking(session.describe_topic(&args.topic))
+        .run_query(session.describe_topic(&args.topic))
         .await?;
     super::topic::check_partition(&topic, args.partition)?;
-    let info = interrupt.asking(session.info()).await?;
+    let info = interrupt.run_query(session.info()).await?;
     let record_max = match topic.settings.max_record_bytes {
         0 => info.max_record_bytes,
         limit => limit.min(info.max_record_bytes),
     };
     let key_bytes = args.key.as_ref().map_or(0, String::len);
-    let bounds = Bounds {
+    let bounds = BatchLimits {
         record_max: args.line_max((record_max as usize).saturating_sub(key_bytes)),
         batch_bytes: batch_bytes(args.rate),
         key_bytes,
@@ -107,14 +107,14 @@ async fn pump(
     session: &Session,
     (args, in_flight): (&ProduceArgs, usize),
     source: Source,
-    bounds: Bounds,
+    bounds: BatchLimits,
     interrupt: &mut Interrupt,
     tally: &mut Tally,
 ) -> CliResult {
     let progress = Progress::new(session.json);
     let began = Instant::now();
     let mut batches = source.start(bounds);
-    let spreader = session.spreader(&args.topic);
+    let spreader = session.round_robin_producer(&args.topic);
     let mut running = FuturesUnordered::new();
     let mut failure: Option<CliError> = None;
     let (mut reading, mut read_bytes, mut is_id_used) = (true, 0_u64, false);
@@ -125,12 +125,12 @@ async fn pump(
             Event::Read(Ok(batch)) => {
                 read_bytes += batch.bytes(bounds.key_bytes) as u64;
                 let first_line = batch.values.first().filter(|_| batch.first == 1);
-                if let Some(warning) = first_line.and_then(|line| args.stored_by_mistake(line)) {
-                    progress.note(&warning);
+                if let Some(warning) = first_line.and_then(|line| args.first_line_warning(line)) {
+                    progress.print_notice(&warning);
                 }
                 let mut records = Vec::with_capacity(batch.values.len());
                 let read = args.records(batch, &mut records);
-                if let Err(error) = args.check_ids(&mut records, &mut is_id_used).and(read) {
+                if let Err(error) = args.apply_dedup_ids(&mut records, &mut is_id_used).and(read) {
                     failure.get_or_insert(error);
                     reading = false;
                 }
@@ -155,10 +155,10 @@ async fn pump(
             Event::Sent(sent) => reading &= settle(sent, tally),
         }
         let speed = units::per_second(tally.bytes, began.elapsed());
-        progress.say(format!(
+        progress.set_message(format!(
             "{} records acknowledged, {}",
-            units::count(tally.records),
-            units::rate(speed)
+            units::format_count(tally.records),
+            units::format_rate(speed)
         ));
     }
     if let Some(error) = std::mem::take(&mut tally.refused).into_error(tally.last) {
@@ -243,7 +243,7 @@ async fn next_event<F: Future<Output = Sent>>(
             }
             batches.recv().await
         };
-        match interrupt.unless(next).await {
+        match interrupt.unless_interrupted(next).await {
             Some(Some(batch)) => Event::Read(batch),
             Some(None) => Event::End,
             None => Event::Interrupted,
@@ -284,7 +284,7 @@ struct Sent {
 
 async fn send(
     session: &Session,
-    spreader: &Spreader<Tokio>,
+    spreader: &RoundRobinProducer<Tokio>,
     args: &ProduceArgs,
     mut records: Vec<(u64, Record)>,
     mut interrupt: Interrupt,
@@ -324,7 +324,7 @@ async fn send(
         {
             eprintln!("narad: record {} is sent again: {error}", records[0].0);
         }
-        if interrupt.pause(pause).await {
+        if interrupt.interruptible_sleep(pause).await {
             break;
         }
         if error.outcome_unknown() {
@@ -384,7 +384,7 @@ fn report(as_json: bool, tally: &Tally, took: Duration) -> CliResult {
         took,
     };
     if as_json {
-        let mut out = Out::new();
+        let mut out = BufferedStdout::new();
         out.json(&totals.json(&[
             ("committed", tally.committed),
             ("accepted", tally.accepted),
@@ -395,25 +395,25 @@ fn report(as_json: bool, tally: &Tally, took: Duration) -> CliResult {
     }
     let mut text = format!(
         "{} records acknowledged ({})",
-        units::count(tally.records),
-        totals.volume()
+        units::format_count(tally.records),
+        totals.format_throughput()
     );
     if tally.accepted > 0 {
         text.push_str(&format!(
             "; {} of them are durable here and on their way to their partition",
-            units::count(tally.accepted)
+            units::format_count(tally.accepted)
         ));
     }
     if tally.duplicates > 0 {
         text.push_str(&format!(
             "; {} of them are repeats, and were not stored again",
-            units::count(tally.duplicates)
+            units::format_count(tally.duplicates)
         ));
     }
     if tally.sent_again > 0 {
         text.push_str(&format!(
             "; {} were sent again after a lost answer and may be there twice",
-            units::count(tally.sent_again)
+            units::format_count(tally.sent_again)
         ));
     }
     eprintln!("narad: {text}");

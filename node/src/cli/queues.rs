@@ -4,7 +4,7 @@
 use super::connect::Session;
 use super::error::{CliError, CliResult};
 use super::interrupt::Interrupt;
-use super::output::{Out, Progress, answer, as_text, render, table};
+use super::output::{BufferedStdout, Progress, print_result, escape_bytes, render, table};
 use super::{screen, units};
 use narad_wire::client::{CancelOutcome, ConsumersView, JobAction, PurgeView, Unreached};
 use serde_json::json;
@@ -56,7 +56,7 @@ pub struct RecordArgs {
 }
 
 /// A message for each node that did not execute the command.
-pub(super) fn missing(unreached: &[Unreached]) -> impl Iterator<Item = String> {
+pub(super) fn unreached_node_messages(unreached: &[Unreached]) -> impl Iterator<Item = String> {
     let sentence = |one: &Unreached| format!("{} is left out: {}", one.node, one.reason);
     unreached.iter().map(sentence)
 }
@@ -72,7 +72,7 @@ fn counted(view: &PurgeView) -> String {
     } else {
         "records"
     };
-    format!("{at_least}{} {records}", units::count(view.records))
+    format!("{at_least}{} {records}", units::format_count(view.records))
 }
 
 /// Says which ids and related records a purge leaves alone.
@@ -82,14 +82,14 @@ async fn note_relatives(session: &Session, name: &str, forget_ids: bool) -> CliR
         Progress::new(session.json),
     );
     if !forget_ids && !topic.all_settings.dedup_until_done {
-        progress.note("any dedup ids of purged records still count until their window ends; --forget-ids frees them");
+        progress.print_notice("any dedup ids of purged records still count until their window ends; --forget-ids frees them");
     }
     if topic.attached {
         let parent = &topic.parent;
-        progress.note(&format!("what {parent} has not fed to {name} yet, delayed records too, still comes; narad topic children {parent} counts it"));
+        progress.print_notice(&format!("what {parent} has not fed to {name} yet, delayed records too, still comes; narad topic children {parent} counts it"));
     }
     if !topic.children.is_empty() {
-        progress.note(&format!(
+        progress.print_notice(&format!(
             "the children of {name} keep their records, and still get the purged ones"
         ));
     }
@@ -97,14 +97,14 @@ async fn note_relatives(session: &Session, name: &str, forget_ids: bool) -> CliR
 }
 
 async fn confirm(session: &Session, name: &str, interrupt: &mut Interrupt) -> CliResult {
-    let view = interrupt.asking(session.purge_topic(name, true)).await?;
-    missing(&view.unreached).for_each(|line| eprintln!("narad: {line}"));
+    let view = interrupt.run_query(session.purge_topic(name, true)).await?;
+    unreached_node_messages(&view.unreached).for_each(|line| eprintln!("narad: {line}"));
     eprint!(
         "narad: end {} of {name}, leased and delayed ones too? [y/N] ",
         counted(&view)
     );
     let read = tokio::task::spawn_blocking(|| std::io::stdin().lines().next()?.ok());
-    let said = interrupt.unless(read).await.and_then(Result::ok).flatten();
+    let said = interrupt.unless_interrupted(read).await.and_then(Result::ok).flatten();
     match said.unwrap_or_default().trim().to_lowercase().as_str() {
         "y" | "yes" => Ok(()),
         _ => Err(CliError::new(
@@ -127,7 +127,7 @@ pub(super) async fn purge(
         forget_ids,
     } = args;
     interrupt
-        .asking(note_relatives(session, name, *forget_ids))
+        .run_query(note_relatives(session, name, *forget_ids))
         .await?;
     if !dry_run && !yes && std::io::stdin().is_terminal() {
         confirm(session, name, interrupt).await?;
@@ -144,7 +144,7 @@ pub(super) async fn purge(
         } else {
             ""
         };
-        answer(
+        print_result(
             session.json,
             &result,
             format_args!("the purge of {name} {ends} {}{ids}", counted(&view)),
@@ -154,7 +154,7 @@ pub(super) async fn purge(
         return Ok(());
     }
     let message = match dry_run {
-        true => Vec::from_iter(missing(&view.unreached)).join("; "),
+        true => Vec::from_iter(unreached_node_messages(&view.unreached)).join("; "),
         false => view.failure(),
     };
     Err(CliError::new("unavailable", message, PurgeView::HINT))
@@ -183,7 +183,7 @@ pub(super) async fn cancel(session: &Session, args: &CancelArgs) -> CliResult {
             ));
         }
     };
-    answer(
+    print_result(
         session.json,
         &json!({ "topic": name, "dedup_id": id, "outcome": outcome }),
         format_args!("job {id:?} of {name} was cancelled {when}"),
@@ -193,7 +193,7 @@ pub(super) async fn cancel(session: &Session, args: &CancelArgs) -> CliResult {
 pub(super) async fn pause(session: &Session, name: &str, paused: bool) -> CliResult {
     let view = session.pause_topic(name, paused).await?;
     for Unreached { node, reason } in &view.unreached {
-        Progress::new(session.json).note(&format!(
+        Progress::new(session.json).print_notice(&format!(
             "{node} follows only once it hears of this: {reason}"
         ));
     }
@@ -203,7 +203,7 @@ pub(super) async fn pause(session: &Session, name: &str, paused: bool) -> CliRes
         ),
         false => format!("topic {name} delivers again"),
     };
-    answer(session.json, &view, text)
+    print_result(session.json, &view, text)
 }
 
 pub(super) async fn settle(session: &Session, args: &RecordArgs, action: JobAction) -> CliResult {
@@ -220,7 +220,7 @@ pub(super) async fn settle(session: &Session, args: &RecordArgs, action: JobActi
         JobAction::DeadLetter => "is in the dead-letter topic",
         JobAction::Discard => "is acked",
     };
-    answer(
+    print_result(
         session.json,
         &json!({ "topic": name, "partition": partition, "offset": offset, "action": action }),
         format_args!(
@@ -236,7 +236,7 @@ pub(super) fn holder_cells([name, user, address]: [&str; 3]) -> [String; 3] {
         ("", _) => "(no name)",
         _ => name,
     };
-    [name, user, address].map(|text| as_text(text.as_bytes()))
+    [name, user, address].map(|text| escape_bytes(text.as_bytes()))
 }
 
 fn consumers_table(view: &ConsumersView) -> String {
@@ -254,15 +254,15 @@ fn consumers_table(view: &ConsumersView) -> String {
     let mut rows = table(&heads);
     for one in &view.consumers {
         let oldest = [
-            units::millis(one.oldest_lease_ms),
+            units::format_millis(one.oldest_lease_ms),
             one.oldest_partition.to_string(),
             one.oldest_offset.to_string(),
         ];
         let mut row = Vec::from(holder_cells([&one.name, &one.user, &one.address]));
-        row.push(units::count(one.held));
+        row.push(units::format_count(one.held));
         row.extend(oldest.map(|cell| if one.held > 0 { cell } else { "-".into() }));
         row.push(format!("{:.1}", one.acks_per_s));
-        row.push(units::millis(one.idle_ms));
+        row.push(units::format_millis(one.idle_ms));
         rows.add_row(row);
     }
     let listed = match view.consumers.is_empty() {
@@ -271,7 +271,7 @@ fn consumers_table(view: &ConsumersView) -> String {
     };
     let lines: Vec<_> = [listed]
         .into_iter()
-        .chain(missing(&view.unreached))
+        .chain(unreached_node_messages(&view.unreached))
         .collect();
     lines.join("\n")
 }
@@ -281,7 +281,7 @@ pub(super) async fn consumers(
     name: &str,
     watch: bool,
     interrupt: &mut Interrupt,
-    out: &mut Out,
+    out: &mut BufferedStdout,
 ) -> CliResult {
     let look = async || {
         let view = session.consumers(name).await?;

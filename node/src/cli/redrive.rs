@@ -9,14 +9,14 @@ mod withheld;
 
 use super::connect::Session;
 use super::error::{CliError, CliResult};
-use super::output::answer;
+use super::output::print_result;
 use narad_core::ids::PartitionIndex;
-use narad_core::record::{OWN_PREFIX, Record, header};
-use narad_core::redrive::Redriven;
+use narad_core::record::{RESERVED_HEADER_PREFIX, Record, header};
+use narad_core::redrive::RedriveRecord;
 use narad_wire::client::calls::{ConsumeRequest, Settle};
 use narad_wire::client::{Delivery, Lease, ProducerOptions};
 use narad_wire::view::{Count, HIDDEN_TOPIC, TopicView};
-use plan::{Fate, Plan};
+use plan::{RecordAction, Plan};
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
@@ -56,7 +56,7 @@ pub struct RedriveArgs {
 /// Parses a header filter. Refuses a mistyped `narad.` header name, which would match nothing.
 fn parse_filter(text: &str) -> Result<(String, String), String> {
     let (name, value) = super::input::parse_header(text)?;
-    if name.starts_with(OWN_PREFIX) && !header::ALL.contains(&name.as_str()) {
+    if name.starts_with(RESERVED_HEADER_PREFIX) && !header::ALL.contains(&name.as_str()) {
         return Err(format!(
             "a dead letter has no such header, but {}",
             header::ALL.join(", ")
@@ -123,16 +123,16 @@ async fn destinations(
 async fn store(
     session: &Session,
     plan: &Plan<'_>,
-    leased: Vec<(Fate, Delivery<Record>)>,
+    leased: Vec<(RecordAction, Delivery<Record>)>,
     moved: &mut [u64],
 ) -> CliResult {
     let (mut producers, mut receipts) = (BTreeMap::new(), Vec::new());
     let mut passed_on: BTreeMap<(&str, Option<PartitionIndex>), Vec<Record>> = BTreeMap::new();
     for (fate, Delivery { record, lease, .. }) in leased {
-        let (topic, partition, record, is_plain) = if let Fate::Move(index) = fate {
+        let (topic, partition, record, is_plain) = if let RecordAction::Move(index) = fate {
             moved[index] += 1;
             let to = &plan.to[index];
-            let one = Redriven::new(record, &to.name, to.partitions.len(), plan.skips_delay(to));
+            let one = RedriveRecord::new(record, &to.name, to.partitions.len(), plan.skips_delay(to));
             (to, one.partition, one.record, !one.needs_hand_over)
         } else {
             let is_plain = record.origin().is_none();
@@ -142,7 +142,7 @@ async fn store(
             (
                 &plan.from,
                 Some(lease.partition),
-                super::input::within_retention(record, &plan.from),
+                super::input::clamp_time_to_retention(record, &plan.from),
                 is_plain,
             )
         };
@@ -159,7 +159,7 @@ async fn store(
         }
     }
     for ((topic, partition), records) in passed_on {
-        let stored = session.hand_over_full(topic, &records, partition).await?;
+        let stored = session.produce_salvaged_full(topic, &records, partition).await?;
         stored.into_iter().try_for_each(|one| one.map(drop))?;
     }
     for receipt in receipts {
@@ -183,13 +183,13 @@ async fn drive(session: &Session, plan: &Plan<'_>, held: &mut Vec<Lease>) -> Cli
             }
         }
         let fate =
-            |one: &Delivery<Record>| plan.fate(one.lease.partition, one.lease.offset, &one.record);
+            |one: &Delivery<Record>| plan.action_for(one.lease.partition, one.lease.offset, &one.record);
         let (stay, go): (Vec<_>, Vec<_>) = session
             .consume_to_redrive(from, BATCH)
             .await?
             .into_iter()
             .map(|one| (fate(&one), one))
-            .partition(|(fate, _)| *fate == Fate::Hold);
+            .partition(|(fate, _)| *fate == RecordAction::Hold);
         if stay.is_empty() && go.is_empty() {
             break;
         }
@@ -223,7 +223,7 @@ fn check_complete(plan: &Plan<'_>, moved: u64) -> CliResult {
     if let Some(refusal) = plan
         .stuck
         .as_ref()
-        .or(plan.closed().map(|(refusal, _)| refusal).next())
+        .or(plan.refusing_destinations().map(|(refusal, _)| refusal).next())
     {
         return Err(refusal.clone());
     }
@@ -233,13 +233,13 @@ fn check_complete(plan: &Plan<'_>, moved: u64) -> CliResult {
             format!(
                 "{} more are too large for {}",
                 plan.too_large,
-                plan.names(|count| count.too_large)
+                plan.destination_names(|count| count.too_large)
             ),
             "narad topic alter --max-record-bytes raises its limit; then run it again",
         ));
     }
-    if plan.homeless > 0 {
-        let error = plan::no_destination(&plan.from, plan.homeless);
+    if plan.without_destination > 0 {
+        let error = plan::no_destination(&plan.from, plan.without_destination);
         return Err(CliError::new("incomplete", error.message, error.hint));
     }
     if plan.behind_key > 0 {
@@ -258,7 +258,7 @@ fn check_complete(plan: &Plan<'_>, moved: u64) -> CliResult {
             format!(
                 "{} more were not handed out: {}",
                 plan.wanted - moved,
-                withheld::causes(&plan.from)
+                withheld::explain_undelivered(&plan.from)
             ),
             "run it again later",
         ));
@@ -273,13 +273,13 @@ pub(super) async fn run(session: &Session, args: RedriveArgs) -> CliResult {
     }
     let to = destinations(session, &args, &from).await?;
     let plan = Plan::make(session, &args, from, to).await?;
-    if plan.wanted == 0 && plan.homeless > 0 {
-        return Err(plan::no_destination(&plan.from, plan.homeless));
+    if plan.wanted == 0 && plan.without_destination > 0 {
+        return Err(plan::no_destination(&plan.from, plan.without_destination));
     }
-    let touches = plan.touches();
-    super::removal::tell(session, &touches);
+    let touches = plan.side_effects();
+    super::removal::print_side_effects(session, &touches);
     let (moved, each, verb) = if args.dry_run {
-        let each = (0..plan.to.len()).map(|index| plan.expected_in(index).records());
+        let each = (0..plan.to.len()).map(|index| plan.expected_for_destination(index).records());
         (plan.expected, each.collect(), "would go")
     } else {
         let each = carry_out(session, &plan).await?;
@@ -290,8 +290,8 @@ pub(super) async fn run(session: &Session, args: RedriveArgs) -> CliResult {
         .zip(each)
         .filter(|(_, records)| *records > 0)
         .collect();
-    let (to, waiting) = (plan.names(|count| count.moves), plan.waiting);
-    answer(
+    let (to, waiting) = (plan.destination_names(|count| count.moves), plan.waiting);
+    print_result(
         session.json,
         &serde_json::json!({
             "to": to, "waiting": waiting, "records": moved.records(), "exact": matches!(moved, Count::Exactly(_)),

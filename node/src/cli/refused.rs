@@ -8,9 +8,9 @@ const NAMED_MAX: (usize, usize) = (5, 20);
 
 /// The refused records: each one's input number and error.
 #[derive(Debug, Default)]
-pub(super) struct Refused(pub(super) Vec<(u64, WireError)>);
+pub(super) struct RefusedRecords(pub(super) Vec<(u64, WireError)>);
 
-impl Refused {
+impl RefusedRecords {
     /// The error of a command that has sent the records up to number `last`.
     pub(super) fn into_error(mut self, last: u64) -> Option<CliError> {
         self.0.sort_by_key(|(number, _)| *number);

@@ -14,7 +14,7 @@ const NAMED_MAX: usize = 10;
 
 /// Sums over partitions; the names are those of `topic describe --json`.
 #[derive(Debug, Default, Serialize)]
-pub(super) struct Remaining {
+pub(super) struct RemainingRecords {
     /// A consumer would get these now.
     ready: u64,
     oldest_ready_ms: u64,
@@ -56,7 +56,7 @@ pub(super) async fn describe(session: &Session, topic: &str) -> CliResult<TopicV
     Ok(topic)
 }
 
-impl Remaining {
+impl RemainingRecords {
     pub(super) fn of(topic: &TopicView) -> Self {
         let mut sum = Self {
             paused: topic.all_settings.paused,
@@ -91,19 +91,19 @@ impl Remaining {
     }
 
     /// What owners say that they do not deliver now, a sentence for each reason.
-    pub(super) fn held_back(&self) -> Vec<String> {
+    pub(super) fn withheld_reasons(&self) -> Vec<String> {
         let awaited = match self.scheduled {
             0 => "a retry".into(),
             all if all == self.delayed => "the time that the producer gave".into(),
             some => format!(
                 "a retry or, {} of them, for the time that the producer gave",
-                units::count(some)
+                units::format_count(some)
             ),
         };
         let reasons = [
             (
                 self.in_flight,
-                format!("still out with consumers, {}; the oldest lease is {} old", until(self.in_flight_for_ms), units::millis(self.oldest_lease_ms)),
+                format!("still out with consumers, {}; the oldest lease is {} old", until(self.in_flight_for_ms), units::format_millis(self.oldest_lease_ms)),
             ),
             (
                 self.delayed,
@@ -130,7 +130,7 @@ impl Remaining {
     }
 
     /// The error of a command that has found no more records, where partitions have failed.
-    pub(super) fn unread(&self) -> Option<CliError> {
+    pub(super) fn failed_partitions_error(&self) -> Option<CliError> {
         let count = self.failed.len();
         let message = format!("there may be more records; partitions that cannot be read: {count}");
         let hint = "narad topic describe shows them; run it again when they are back";
@@ -138,18 +138,18 @@ impl Remaining {
     }
 
     /// Says all of it on standard error; nothing where nothing is left.
-    pub(super) fn tell(&self) {
+    pub(super) fn print_summary(&self) {
         self.lines().for_each(|line| eprintln!("narad: {line}"));
     }
 
-    /// The sentences of [`Self::tell`].
+    /// The sentences of [`Self::print_summary`].
     pub(super) fn lines(&self) -> impl Iterator<Item = String> {
         let ready = counted(self.ready, "waiting for a consumer");
         let unreachable = named(
             &self.unreachable,
             "cannot be reached; records may wait there (narad cluster members)",
         );
-        ready.into_iter().chain(self.held_back()).chain(unreachable)
+        ready.into_iter().chain(self.withheld_reasons()).chain(unreachable)
     }
 }
 
@@ -159,7 +159,7 @@ fn counted(count: u64, why: &str) -> Option<String> {
     } else {
         "records are"
     };
-    (count > 0).then(|| format!("{} {are} {why}", units::count(count)))
+    (count > 0).then(|| format!("{} {are} {why}", units::format_count(count)))
 }
 
 fn named(partitions: &[Absent], what: &str) -> Vec<String> {
@@ -182,5 +182,5 @@ fn named(partitions: &[Absent], what: &str) -> Vec<String> {
 fn until(ms: u64) -> String {
     let ms = ms.min(narad_core::fanout::DELAY_MAX_MS);
     let at = humantime::format_rfc3339_seconds(SystemTime::now() + Duration::from_millis(ms));
-    format!("until {at} ({} from now)", units::millis(ms))
+    format!("until {at} ({} from now)", units::format_millis(ms))
 }

@@ -4,7 +4,7 @@
 
 use super::connect::Session;
 use super::error::CliResult;
-use super::output::{Progress, answer};
+use super::output::{Progress, print_result};
 use narad_wire::error::{ErrorCode, WireError};
 use narad_wire::view::TouchView;
 use serde_json::json;
@@ -32,7 +32,7 @@ pub(super) async fn delete(session: &Session, args: &RemovalArgs) -> CliResult {
         session.delete_topic(name).await?;
     }
     let is = if *dry_run { "would be" } else { "is" };
-    answer(
+    print_result(
         session.json,
         &json!({"deleted": name, "dry_run": dry_run, "touches": touches}),
         format_args!("topic {name} {is} deleted"),
@@ -46,7 +46,7 @@ pub(super) async fn detach(session: &Session, args: &RemovalArgs) -> CliResult {
         session.detach_child(name).await?;
     }
     let is = if *dry_run { "would be" } else { "is" };
-    answer(
+    print_result(
         session.json,
         &json!({"detached": name, "dry_run": dry_run, "touches": touches}),
         format_args!("topic {name} {is} detached and keeps what it has received"),
@@ -67,7 +67,7 @@ async fn announce(
     };
     match asked {
         Ok(touches) => {
-            tell(session, &touches);
+            print_side_effects(session, &touches);
             Ok(Some(touches))
         }
         Err(error) if args.dry_run || is_refusal(&error) => Err(error.into()),
@@ -87,15 +87,15 @@ fn is_refusal(error: &WireError) -> bool {
 }
 
 /// Prints the notes on standard error. With `--json` they are a part of the result instead.
-pub(super) fn tell(session: &Session, touches: &[TouchView]) {
+pub(super) fn print_side_effects(session: &Session, touches: &[TouchView]) {
     if session.json {
         return;
     }
     let progress = Progress::new(false);
     for touch in touches.iter().take(NOTES_MAX) {
-        progress.note(&touch.note);
+        progress.print_notice(&touch.note);
     }
     if let more @ 1.. = touches.len().saturating_sub(NOTES_MAX) {
-        progress.note(&format!("and {more} more topics; --json lists all"));
+        progress.print_notice(&format!("and {more} more topics; --json lists all"));
     }
 }

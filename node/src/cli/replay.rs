@@ -7,7 +7,7 @@ use super::args::ReplayArgs;
 use super::connect::Session;
 use super::error::{CliError, CliResult};
 use super::interrupt::Interrupt;
-use super::output::{Out, Progress, bytes_for_json};
+use super::output::{BufferedStdout, Progress, bytes_for_json};
 use super::totals::Totals;
 use super::units;
 use narad_core::ids::{Offset, PartitionIndex, WallMs};
@@ -59,7 +59,7 @@ pub async fn run(session: &Session, args: ReplayArgs, interrupt: &mut Interrupt)
         Some(only) => only..=only,
         None => {
             0..=(interrupt
-                .asking(session.locate(&args.topic))
+                .run_query(session.locate(&args.topic))
                 .await?
                 .topic
                 .partitions
@@ -82,17 +82,17 @@ pub async fn run(session: &Session, args: ReplayArgs, interrupt: &mut Interrupt)
         began.elapsed(),
     );
     result?;
-    all_readable(tally.skipped)
+    fail_if_skipped(tally.skipped)
 }
 
 /// Fails if records were skipped.
-pub(super) fn all_readable(skipped: u64) -> CliResult {
+pub(super) fn fail_if_skipped(skipped: u64) -> CliResult {
     if skipped > 0 {
         return Err(CliError::new(
             "corrupt",
             format!(
                 "{} records could not be read (checksum)",
-                units::count(skipped)
+                units::format_count(skipped)
             ),
             "narad verify on the owner's data directory names the damaged frames",
         ));
@@ -107,8 +107,8 @@ async fn pump(
     interrupt: &mut Interrupt,
     tally: &mut Tally,
 ) -> CliResult {
-    let mut out = Out::new();
-    let progress = Progress::beside_results(session.json);
+    let mut out = BufferedStdout::new();
+    let progress = Progress::for_streaming_output(session.json);
     let began = Instant::now();
     let to = args.to.unwrap_or(u64::MAX);
     let mut from_time = WallMs(args.from_time.unwrap_or(0));
@@ -123,7 +123,7 @@ async fn pump(
             max_bytes,
         };
         let call = session.replay_once_full(&args.topic, ask);
-        let Some(batch) = interrupt.unless(call).await else {
+        let Some(batch) = interrupt.unless_interrupted(call).await else {
             out.flush()?;
             return Err(CliError::interrupted(
                 "the records counted above are printed, the ones behind them are not",
@@ -134,7 +134,7 @@ async fn pump(
         from_time = WallMs(0);
         if tally.at < batch.start.0 {
             let (from, before) = (tally.at, batch.start.0.min(to));
-            progress.note(&format!(
+            progress.print_notice(&format!(
                 "offsets {from} to {} are no longer kept (retention, trim or --delete-acked)",
                 before - 1
             ));
@@ -155,10 +155,10 @@ async fn pump(
         tally.skipped += batch.skipped;
         let stands = batch.next.0 <= tally.at;
         tally.at = batch.next.0.max(tally.at);
-        progress.show(format!(
+        progress.set_terminal_message(format!(
             "{} records printed, {}",
-            units::count(tally.printed),
-            units::rate(units::per_second(tally.bytes, began.elapsed()))
+            units::format_count(tally.printed),
+            units::format_rate(units::per_second(tally.bytes, began.elapsed()))
         ));
         if stands || batch.is_done(Offset(to)) {
             break;
@@ -182,8 +182,8 @@ fn report(as_json: bool, tally: &Tally, next: Option<u64>, took: Duration) {
     }
     eprintln!(
         "narad: {} records printed ({}){}",
-        units::count(tally.printed),
-        totals.volume(),
+        units::format_count(tally.printed),
+        totals.format_throughput(),
         next.map(|next| format!("; the next offset is {next}"))
             .unwrap_or_default()
     );
@@ -193,7 +193,7 @@ fn report(as_json: bool, tally: &Tally, next: Option<u64>, took: Duration) {
 pub(super) fn record_json(offset: u64, record: &Record) -> Value {
     let mut line = Map::new();
     line.insert("offset".into(), offset.into());
-    put_bytes(&mut line, record.key.as_deref(), &record.value);
+    insert_key_and_value(&mut line, record.key.as_deref(), &record.value);
     line.insert("time_ms".into(), record.time.0.into());
     if let Some(headers) = crate::http::extras::print_headers(record.extras.as_ref()) {
         line.insert("headers".into(), serde_json::json!(headers));
@@ -205,7 +205,7 @@ pub(super) fn record_json(offset: u64, record: &Record) -> Value {
 }
 
 /// Key and value as text, or as `key_hex` / `value_hex` when they are not UTF-8.
-pub fn put_bytes(line: &mut Map<String, Value>, key: Option<&[u8]>, value: &[u8]) {
+pub fn insert_key_and_value(line: &mut Map<String, Value>, key: Option<&[u8]>, value: &[u8]) {
     if let Some(key) = key {
         let (suffix, text) = bytes_for_json(key);
         line.insert(format!("key{suffix}"), text.into());

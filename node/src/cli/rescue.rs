@@ -5,12 +5,12 @@
 
 use super::contexts::GlobalArgs;
 use super::error::{CliError, CliResult};
-use super::output::Out;
+use super::output::BufferedStdout;
 use super::units;
 use crate::control;
 use crate::data_dir::{self, DataDir, DataDirError, restored};
-use crate::salvage::{self, SalvageError, What};
-use crate::typed::path_parser;
+use crate::salvage::{self, SalvageError, SalvageScope};
+use crate::user_input::path_parser;
 use clap::Args;
 use narad_core::ids::NodeIncarnation;
 use narad_raft::rescue::{self, RescueError, Standing};
@@ -43,7 +43,7 @@ fn write_as_owner_of(path: &Path) {
 fn hold(path: &Path) -> CliResult<DataDir> {
     write_as_owner_of(path);
     data_dir::private::restrict_new_files();
-    data_dir::hold(path).map_err(unusable)
+    data_dir::lock_existing(path).map_err(unusable)
 }
 
 fn unusable(error: DataDirError) -> CliError {
@@ -92,12 +92,12 @@ async fn refuse_beside_leader(
 async fn make_only_voter(dir: &DataDir) -> CliResult {
     let (root, id) = (dir.path(), dir.node_id().as_str());
     // Write the marker file first: it has no effect until the node is the only voter.
-    restored::note_recovered(root, true).map_err(unusable)?;
-    let note = |standing: &Standing| control::encode(&control::restore::recovered(standing));
+    restored::set_quorum_recovered(root, true).map_err(unusable)?;
+    let note = |standing: &Standing| control::encode(&control::restore::recovery_command(standing));
     rescue::make_only_voter(&root.join("raft"), id, note)
         .await
-        .map_err(refused)?;
-    restored::drop_set_aside(root).map_err(|error| {
+        .map_err(recovery_error)?;
+    restored::delete_old_raft_dir(root).map_err(|error| {
         CliError::new(
             "dataDir",
             error.to_string(),
@@ -118,17 +118,17 @@ pub fn recover_quorum(args: &RecoverQuorumArgs, global: &GlobalArgs) -> CliResul
             .await
             .map_err(|error| CliError::new("storage", error.to_string(), "look at the disk"))?;
         let standing = rescue::look(&dir.path().join("raft"), id).await;
-        let standing = standing.map_err(refused)?;
+        let standing = standing.map_err(recovery_error)?;
         if accept {
             if standing.members.voters.keys().eq([id]) {
-                return Err(refused(RescueError::Alone));
+                return Err(recovery_error(RescueError::Alone));
             }
             refuse_beside_leader(&dir, &standing, global).await?;
             make_only_voter(&dir).await?;
         }
         CliResult::Ok(standing)
     })?;
-    let mut out = Out::new();
+    let mut out = BufferedStdout::new();
     if as_json {
         out.json(&json!({
             "node": id,
@@ -144,7 +144,7 @@ pub fn recover_quorum(args: &RecoverQuorumArgs, global: &GlobalArgs) -> CliResul
     out.flush()
 }
 
-pub(super) fn refused(error: RescueError) -> CliError {
+pub(super) fn recovery_error(error: RescueError) -> CliError {
     let hint = match &error {
         RescueError::Store(_) | RescueError::Io(_) => {
             "narad verify checks the directory; where permission was denied, give every file in it to the directory's \
@@ -190,7 +190,7 @@ pub fn salvage(args: &SalvageArgs, global: &GlobalArgs) -> CliResult {
     let (as_json, (servers, credentials)) = (global.json, super::contexts::resolve(global)?);
     super::uring()?;
     let dir = hold(&args.dir)?;
-    let handed = salvage::run(&dir, servers, credentials, What::Everything).map_err(|error| {
+    let handed = salvage::run(&dir, servers, credentials, SalvageScope::Everything).map_err(|error| {
         let hint = match &error {
             SalvageError::Storage(_) => "narad verify tells what is damaged",
             SalvageError::Cluster(_) => "name living nodes with --server",
@@ -203,7 +203,7 @@ pub fn salvage(args: &SalvageArgs, global: &GlobalArgs) -> CliResult {
         };
         CliError::new("salvage", error.to_string(), hint)
     })?;
-    let mut out = Out::new();
+    let mut out = BufferedStdout::new();
     if as_json {
         out.json(&json!({
             "records": handed.records,
@@ -213,9 +213,9 @@ pub fn salvage(args: &SalvageArgs, global: &GlobalArgs) -> CliResult {
     } else {
         out.line(format_args!(
             "{} records handed to the cluster, {} of deleted topics left, {} lost to damage",
-            units::count(handed.records),
-            units::count(handed.unwanted),
-            units::count(handed.damaged)
+            units::format_count(handed.records),
+            units::format_count(handed.unwanted),
+            units::format_count(handed.damaged)
         ))?;
     }
     out.flush()

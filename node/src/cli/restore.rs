@@ -3,10 +3,10 @@
 //! Invariants: no node starts on the directory before it is whole and has its final identity.
 
 use super::error::{CliError, CliResult};
-use super::output::answer;
-use crate::data_dir::copying::{Copying, walk};
-use crate::data_dir::{self, DataDirError, Volatile, private, restored};
-use crate::typed::path_parser;
+use super::output::print_result;
+use crate::data_dir::copying::{DirectoryCopy, walk};
+use crate::data_dir::{self, DataDirError, VolatileStorage, private, restored};
+use crate::user_input::path_parser;
 use narad_core::ids::NodeId;
 use serde_json::json;
 use std::io;
@@ -47,29 +47,29 @@ fn not_restored(error: impl std::fmt::Display) -> CliError {
     )
 }
 
-fn copy(from: &Path, to: &Path) -> io::Result<Copying> {
+fn copy(from: &Path, to: &Path) -> io::Result<DirectoryCopy> {
     let mut entries = to.read_dir().into_iter().flatten().flatten();
     if entries.any(|entry| entry.file_name() != "lost+found") {
         return Err(io::Error::other(format!("{} is not empty", to.display())));
     }
-    let (copying, paths) = (Copying::begin(from, &to.join(STAGE))?, walk(from)?);
-    private::close_to_others(to);
+    let (copying, paths) = (DirectoryCopy::begin(from, &to.join(STAGE))?, walk(from)?);
+    private::restrict_to_owner(to);
     let files = paths.iter().flat_map(|path| path.metadata());
-    copying.check_room(files.map(|file| file.len()))?;
+    copying.check_free_space(files.map(|file| file.len()))?;
     for path in &paths {
         if path.is_dir() {
-            copying.directory(path)?;
+            copying.create_directory(path)?;
         } else {
-            copying.file(path, path.metadata()?.len(), &|| true)?;
+            copying.copy_file(path, path.metadata()?.len(), &|| true)?;
         }
     }
     Ok(copying)
 }
 
 fn mark_as_copy(dir: &Path, args: &RestoreArgs) -> Result<(), DataDirError> {
-    data_dir::contents::forget(dir)?;
-    restored::note(dir, true)?;
-    restored::note_recovered(dir, args.first)?;
+    data_dir::contents::clear_totals(dir)?;
+    restored::set_restored(dir, true)?;
+    restored::set_quorum_recovered(dir, args.first)?;
     match &args.new_cluster {
         Some(name) => restored::rename_cluster(dir, name),
         None => Ok(()),
@@ -78,19 +78,19 @@ fn mark_as_copy(dir: &Path, args: &RestoreArgs) -> Result<(), DataDirError> {
 
 /// Makes the node the only voter, so that the other restored nodes can join it.
 fn make_first(dir: &Path) -> CliResult {
-    let dir = data_dir::hold(dir).map_err(not_restored)?;
+    let dir = data_dir::lock_existing(dir).map_err(not_restored)?;
     super::executor("restore")?.run(async {
         narad_storage::prepare_executor(dir.path())
             .await
-            .map_err(super::offline::storage)?;
-        crate::control::restore::detach(dir.path(), dir.node_id(), dir.cluster())
+            .map_err(super::offline::storage_error)?;
+        crate::control::restore::make_sole_voter(dir.path(), dir.node_id(), dir.cluster())
             .await
-            .map_err(super::rescue::refused)
+            .map_err(super::rescue::recovery_error)
     })
 }
 
 /// Moves the copy into place. `node.json` comes last: without it no node takes the directory for its own.
-fn install(copying: &Copying, to: &Path, owner: &std::fs::Metadata) -> io::Result<()> {
+fn install(copying: &DirectoryCopy, to: &Path, owner: &std::fs::Metadata) -> io::Result<()> {
     if nix::unistd::geteuid().is_root() {
         let paths = walk(&copying.partial)?;
         for path in paths.iter().map(PathBuf::as_path).chain([to]) {
@@ -126,7 +126,7 @@ pub(super) fn run(args: &RestoreArgs, as_json: bool) -> CliResult {
             "copy a running node with narad backup",
         ));
     }
-    if let Some(danger) = Volatile::of(to).filter(|danger| danger.refuses_backup()) {
+    if let Some(danger) = VolatileStorage::of(to).filter(|danger| danger.refuses_backup()) {
         eprintln!("narad: warning: {} is {danger}", to.display());
     }
     private::restrict_new_files();
@@ -138,10 +138,10 @@ pub(super) fn run(args: &RestoreArgs, as_json: bool) -> CliResult {
         make_first(&copying.partial)?;
     }
     install(&copying, to, &owner).map_err(not_restored)?;
-    let complete = super::offline::check_complete(from);
+    let complete = super::offline::check_backup_complete(from);
     let clean = complete.is_ok()
         && narad_storage::offline::verify(to)
-            .map_err(super::offline::storage)?
+            .map_err(super::offline::storage_error)?
             .is_clean();
     let dir = to.display().to_string();
     let text = match &args.new_cluster {
@@ -153,7 +153,7 @@ pub(super) fn run(args: &RestoreArgs, as_json: bool) -> CliResult {
         }
     };
     let fields = json!({ "data_dir": dir, "first": args.first, "new_cluster": args.new_cluster, "clean": clean });
-    answer(as_json, &fields, text)?;
+    print_result(as_json, &fields, text)?;
     complete?;
     if clean {
         Ok(())

@@ -4,7 +4,7 @@
 
 use super::connect::Session;
 use super::error::{CliError, CliResult};
-use super::output::{Out, Progress};
+use super::output::{BufferedStdout, Progress};
 use super::units;
 use narad_wire::view::{Count, Expiring, Retention, Settings};
 use serde_json::json;
@@ -70,12 +70,12 @@ pub(super) async fn check_loss(
     }
     let mut loss = format!(
         "this retention deletes {} records ({}) now, {} of them unread",
-        units::count(sum(|of| of.records)),
-        units::size(sum(|of| of.bytes)),
-        units::count(sum(|of| of.unread))
+        units::format_count(sum(|of| of.records)),
+        units::format_size(sum(|of| of.bytes)),
+        units::format_count(sum(|of| of.unread))
     );
     if let not_due @ 1.. = sum(|of| of.not_due) {
-        loss.push_str(&format!(" and {} not due yet", units::count(not_due)));
+        loss.push_str(&format!(" and {} not due yet", units::format_count(not_due)));
     }
     if silent > 0 {
         loss.push_str(&format!(
@@ -89,12 +89,12 @@ pub(super) async fn check_loss(
             "nothing was changed; --accept-loss does it",
         ));
     }
-    Progress::new(session.json).note(&loss);
+    Progress::new(session.json).print_notice(&loss);
     Ok(())
 }
 
 /// `narad cluster confirm-clock`.
-pub(super) async fn confirm_clock(session: &Session, node: &str, out: &mut Out) -> CliResult {
+pub(super) async fn confirm_clock(session: &Session, node: &str, out: &mut BufferedStdout) -> CliResult {
     /// The last second of the year 9999, beyond which no date is written.
     const LAST_MS: u64 = 253_402_300_799_000;
     let members = session.members().await?.members;

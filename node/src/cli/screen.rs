@@ -6,25 +6,25 @@
 
 use super::error::{CliError, CliResult};
 use super::interrupt::Interrupt;
-use super::output::{Out, Size};
+use super::output::{BufferedStdout, TerminalSize};
 use std::io::IsTerminal;
 use std::time::{Duration, Instant};
 
 /// Refresh interval of `--watch`.
-pub const LOOK_EVERY: Duration = Duration::from_millis(1_000);
+pub const REFRESH_INTERVAL: Duration = Duration::from_millis(1_000);
 
 /// What a terminal shows.
 #[derive(Debug, Default)]
 pub struct Screen {
     lines: Vec<String>,
-    size: Size,
+    size: TerminalSize,
 }
 
 impl Screen {
     /// What to send so that a terminal of this size shows `text`, as far as it has room.
     #[must_use]
-    pub fn update(&mut self, text: &str, size: Size) -> String {
-        let lines = size.cut(text);
+    pub fn update(&mut self, text: &str, size: TerminalSize) -> String {
+        let lines = size.clip_lines(text);
         let mut sent = String::new();
         // A terminal that was resized has moved its lines about.
         if self.size != size {
@@ -71,13 +71,13 @@ impl Seen {
 pub async fn watch(
     json: bool,
     interrupt: &mut Interrupt,
-    out: &mut Out,
+    out: &mut BufferedStdout,
     mut look: impl AsyncFnMut() -> CliResult<String>,
 ) -> CliResult {
     let live = !json && std::io::stdout().is_terminal();
     let mut screen = Screen::default();
     let mut seen: Option<Seen> = None;
-    while let Some(looked) = interrupt.unless(look()).await {
+    while let Some(looked) = interrupt.unless_interrupted(look()).await {
         let (fresh, text) = match (looked, &seen) {
             (Ok(text), _) => (true, text),
             (Err(error), Some(seen)) if error.transient && live => (false, seen.since(&error)),
@@ -88,7 +88,7 @@ pub async fn watch(
             (Err(error), _) => return Err(error),
         };
         if live {
-            let sent = screen.update(&text, Size::of_stdout());
+            let sent = screen.update(&text, TerminalSize::of_stdout());
             out.raw(sent.as_bytes())?;
         } else if fresh {
             out.line(&text)?;
@@ -98,7 +98,7 @@ pub async fn watch(
             seen = Some(Seen { text, at });
         }
         out.flush()?;
-        if interrupt.pause(LOOK_EVERY).await {
+        if interrupt.interruptible_sleep(REFRESH_INTERVAL).await {
             break;
         }
     }
@@ -112,7 +112,7 @@ pub async fn watch(
 mod tests {
     use super::*;
 
-    const WINDOW: Size = Size {
+    const WINDOW: TerminalSize = TerminalSize {
         columns: 80,
         rows: 24,
     };
@@ -134,7 +134,7 @@ mod tests {
         assert!(second.contains('2') && !second.contains("one") && !second.contains("three"));
         let shorter = screen.update("one", WINDOW);
         assert!(shorter.contains("\x1b[2;1H\x1b[J"), "{shorter:?}");
-        let resized = Size { rows: 30, ..WINDOW };
+        let resized = TerminalSize { rows: 30, ..WINDOW };
         assert!(screen.update("one", resized).contains("one"), "drawn anew");
     }
 
@@ -145,16 +145,16 @@ mod tests {
             .collect();
         for rows in 1..50 {
             for columns in [1, 40, 80, 200] {
-                let lines = Size { columns, rows }.cut(&text);
+                let lines = TerminalSize { columns, rows }.clip_lines(&text);
                 assert!(lines.len() < rows.max(2), "{} of {rows}", lines.len());
                 assert!(lines.iter().all(|line| line.chars().count() <= columns));
             }
         }
-        let lines = WINDOW.cut(&text);
+        let lines = WINDOW.clip_lines(&text);
         assert!(lines[21].starts_with("21 x"), "{lines:?}");
         assert!(lines[22].starts_with("18 more rows"), "{lines:?}");
-        let high = Size { rows: 41, ..WINDOW };
-        assert!(high.cut(&text)[39].starts_with("39 x"), "all of it");
-        assert_eq!(WINDOW.cut("").len(), 0);
+        let high = TerminalSize { rows: 41, ..WINDOW };
+        assert!(high.clip_lines(&text)[39].starts_with("39 x"), "all of it");
+        assert_eq!(WINDOW.clip_lines("").len(), 0);
     }
 }

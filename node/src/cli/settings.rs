@@ -1,6 +1,6 @@
 //! The flags for a topic's settings.
 
-use crate::units::{parse_ms, parse_size, plain_backoff};
+use crate::units::{parse_ms, parse_size, normalize_backoff};
 use narad_core::meta::Setting;
 use narad_wire::view::Settings;
 

@@ -6,12 +6,12 @@ use super::args::{TopicAlterArgs, TopicCommand, TopicCreateArgs};
 use super::connect::Session;
 use super::error::{CliError, CliResult};
 use super::interrupt::Interrupt;
-use super::output::{Out, Progress, render, table, wrap};
-use super::remaining::Remaining;
+use super::output::{BufferedStdout, Progress, render, table, wrap};
+use super::remaining::RemainingRecords;
 use super::{children, queues, removal, units};
 use narad_core::defaults::{DEDUP_WINDOW_MS, DEFAULT_PARTITIONS};
 use narad_core::meta::Setting;
-use narad_core::retention::PINNED_MUCH_BYTES;
+use narad_core::retention::PINNED_WARN_BYTES;
 use narad_wire::client::{JobAction, PartitionView, TopicView};
 use narad_wire::view::Count;
 use serde_json::json;
@@ -25,7 +25,7 @@ const ORDER_COST: &str =
 /// # Errors
 /// [`CliError`] of the call or of the output.
 pub async fn run(session: &Session, command: TopicCommand, interrupt: &mut Interrupt) -> CliResult {
-    let mut out = Out::new();
+    let mut out = BufferedStdout::new();
     match command {
         TopicCommand::Create(args) => create(session, args, &mut out).await?,
         TopicCommand::List => list(session, &mut out).await?,
@@ -41,14 +41,14 @@ pub async fn run(session: &Session, command: TopicCommand, interrupt: &mut Inter
                     fed.retain(|child| child.id == topic.id);
                 }
                 if !fed.is_empty() {
-                    out.line(format_args!("\n{}", children::lags(&fed)))?;
+                    out.line(format_args!("\n{}", children::lag_table(&fed)))?;
                 }
             }
         }
         TopicCommand::Alter(args) => alter(session, args, &mut out).await?,
         TopicCommand::Attach { name, parent, feed } => {
-            let attached = session.attach_child(&name, &feed.by(parent)).await?;
-            children::attached(session, &attached, &mut out)?;
+            let attached = session.attach_child(&name, &feed.to_attach_request(parent)).await?;
+            children::print_attached(session, &attached, &mut out)?;
         }
         TopicCommand::Detach(args) => removal::detach(session, &args).await?,
         TopicCommand::Children { name, watch } => {
@@ -73,17 +73,17 @@ pub async fn run(session: &Session, command: TopicCommand, interrupt: &mut Inter
     out.flush()
 }
 
-async fn create(session: &Session, args: TopicCreateArgs, out: &mut Out) -> CliResult {
+async fn create(session: &Session, args: TopicCreateArgs, out: &mut BufferedStdout) -> CliResult {
     let (settings, _) = args.settings.named();
     if let Some(parent) = args.parent {
         let partitions = args.partitions.unwrap_or(0);
         let attached = session
-            .create_child_with(&args.name, partitions, &settings, &args.feed.by(parent))
+            .create_child_with(&args.name, partitions, &settings, &args.feed.to_attach_request(parent))
             .await?;
         if !session.json {
             created(&attached.topic, out)?;
         }
-        return children::attached(session, &attached, out);
+        return children::print_attached(session, &attached, out);
     }
     let topic = session
         .create_topic_with(
@@ -100,7 +100,7 @@ async fn create(session: &Session, args: TopicCreateArgs, out: &mut Out) -> CliR
     }
 }
 
-fn created(topic: &TopicView, out: &mut Out) -> CliResult {
+fn created(topic: &TopicView, out: &mut BufferedStdout) -> CliResult {
     let settings = &topic.all_settings;
     if settings.retention_ms == 0 && settings.retention_bytes == 0 && !settings.delete_acked {
         eprintln!(
@@ -132,11 +132,11 @@ fn created(topic: &TopicView, out: &mut Out) -> CliResult {
     ))
 }
 
-async fn alter(session: &Session, args: TopicAlterArgs, out: &mut Out) -> CliResult {
+async fn alter(session: &Session, args: TopicAlterArgs, out: &mut BufferedStdout) -> CliResult {
     let (wanted, change) = args.settings.named();
     super::retention::check_loss(session, &args.name, &wanted, args.accept_loss).await?;
     if change.contains(&Setting::DedupWindowMs) && wanted.dedup_window_ms == 0 {
-        Progress::new(session.json).note(
+        Progress::new(session.json).print_notice(
             "a dedup window of 0 is the default of 5m; only records without ids are never dropped",
         );
     }
@@ -157,7 +157,7 @@ async fn alter(session: &Session, args: TopicAlterArgs, out: &mut Out) -> CliRes
     // Add partitions last, because that cannot be undone.
     if let Some(partitions) = args.partitions {
         topic = Some(session.grow_topic(&args.name, partitions).await?);
-        Progress::new(session.json).note(&format!(
+        Progress::new(session.json).print_notice(&format!(
             "keys will hash over {partitions} partitions; stored records stay where they are, and a repeat of one with a dedup id may be stored once more"
         ));
     }
@@ -202,7 +202,7 @@ fn spread(topic: &TopicView) -> String {
     each.join(", ")
 }
 
-async fn list(session: &Session, out: &mut Out) -> CliResult {
+async fn list(session: &Session, out: &mut BufferedStdout) -> CliResult {
     if session.json {
         return out.json(&json!({"topics": session.describe_topics().await?}));
     }
@@ -224,7 +224,7 @@ async fn list(session: &Session, out: &mut Out) -> CliResult {
             topic.name.clone(),
             topic.partitions.len().to_string(),
             moving.count().to_string(),
-            units::count(topic.partitions.iter().map(PartitionView::waiting).sum())
+            units::format_count(topic.partitions.iter().map(PartitionView::waiting).sum())
                 + if topic.partitions.iter().all(|one| one.known) {
                     ""
                 } else {
@@ -240,7 +240,7 @@ async fn list(session: &Session, out: &mut Out) -> CliResult {
     out.line(render(&rows))
 }
 
-fn describe(topic: &TopicView, out: &mut Out) -> CliResult {
+fn describe(topic: &TopicView, out: &mut BufferedStdout) -> CliResult {
     out.line(format_args!(
         "topic       {} (incarnation {})",
         topic.name, topic.id
@@ -278,8 +278,8 @@ fn describe(topic: &TopicView, out: &mut Out) -> CliResult {
         rows.add_row(partition_row(partition));
     }
     out.line(render(&rows))?;
-    for reason in Remaining::of(topic)
-        .held_back()
+    for reason in RemainingRecords::of(topic)
+        .withheld_reasons()
         .into_iter()
         .chain(pinned(topic))
     {
@@ -314,7 +314,7 @@ fn pinned(topic: &TopicView) -> Vec<String> {
     /// Most records listed. More than this indicate a common cause.
     const NAMED_MAX: usize = 5;
     let mut partitions: Vec<_> = topic.partitions.iter().collect();
-    let much_bytes = if topic.at_quota { 1 } else { PINNED_MUCH_BYTES };
+    let much_bytes = if topic.at_quota { 1 } else { PINNED_WARN_BYTES };
     partitions.retain(|one| one.backlog.pinned_bytes >= much_bytes);
     partitions.sort_by_key(|one| std::cmp::Reverse(one.backlog.pinned_bytes));
     let sentence = |one: &&PartitionView| {
@@ -322,14 +322,14 @@ fn pinned(topic: &TopicView) -> Vec<String> {
         format!(
             "the unfinished record {offset} of {name}/{index} keeps {} of acked records on the disk: see narad peek \
              --in-flight and --delayed, or end it with narad topic discard {name} --partition {index} --offset {offset}",
-            units::size(one.backlog.pinned_bytes)
+            units::format_size(one.backlog.pinned_bytes)
         )
     };
     partitions.iter().take(NAMED_MAX).map(sentence).collect()
 }
 
 /// The settings that are on or off.
-fn switches(topic: &TopicView, out: &mut Out) -> CliResult {
+fn switches(topic: &TopicView, out: &mut BufferedStdout) -> CliResult {
     let settings = &topic.all_settings;
     let feeds = match topic.children.is_empty() {
         true => "feed only   it has no consumers; its records wait until it has a child",
@@ -364,7 +364,7 @@ fn dead_letter_loop(topic: &TopicView) -> Option<String> {
     })
 }
 
-fn settings(topic: &TopicView, out: &mut Out) -> CliResult {
+fn settings(topic: &TopicView, out: &mut BufferedStdout) -> CliResult {
     let settings = &topic.all_settings;
     let or_default = |value: u64, shown: String, without: &str| {
         if value == 0 {
@@ -374,26 +374,26 @@ fn settings(topic: &TopicView, out: &mut Out) -> CliResult {
         }
     };
     let visibility = settings.visibility_ms;
-    let visibility = or_default(visibility, units::millis(visibility), "default");
+    let visibility = or_default(visibility, units::format_millis(visibility), "default");
     out.line(format_args!("visibility  {visibility}"))?;
     let age = or_default(
         settings.retention_ms,
-        units::millis(settings.retention_ms),
+        units::format_millis(settings.retention_ms),
         "any age",
     );
     let bytes = settings.retention_bytes;
     let bytes = or_default(
         bytes,
-        format!("{} a partition", units::size(bytes)),
+        format!("{} a partition", units::format_size(bytes)),
         "any size",
     );
     out.line(format_args!("kept        {age}, {bytes}"))?;
     let record = u64::from(settings.max_record_bytes);
-    let record = or_default(record, units::size(record), "default");
+    let record = or_default(record, units::format_size(record), "default");
     out.line(format_args!("record max  {record}"))?;
     out.line(format_args!(
         "in flight   at most {} a partition",
-        units::count(settings.max_leases.into())
+        units::format_count(settings.max_leases.into())
     ))?;
     switches(topic, out)?;
     let duplicates = Count::sum(topic, |one| one.backlog.duplicates);
@@ -403,7 +403,7 @@ fn settings(topic: &TopicView, out: &mut Out) -> CliResult {
     {
         let span = match settings.dedup_until_done {
             true => "until done, whatever the window".into(),
-            false => format!("for {}", units::millis(settings.dedup_window_ms)),
+            false => format!("for {}", units::format_millis(settings.dedup_window_ms)),
         };
         out.line(format_args!(
             "dedup       {span}; {} dropped since the partitions were opened",
@@ -418,7 +418,7 @@ fn settings(topic: &TopicView, out: &mut Out) -> CliResult {
         };
         out.line(format_args!(
             "quota       {}{now}",
-            units::size(settings.quota_bytes)
+            units::format_size(settings.quota_bytes)
         ))?;
     }
     match settings.retry_backoff.split_once("..") {
@@ -448,13 +448,13 @@ fn settings(topic: &TopicView, out: &mut Out) -> CliResult {
 fn partition_row(partition: &PartitionView) -> Vec<String> {
     let figure = |value: u64| {
         if partition.known {
-            units::count(value)
+            units::format_count(value)
         } else {
             "?".to_owned()
         }
     };
     let bytes = if partition.known {
-        units::size(partition.bytes)
+        units::format_size(partition.bytes)
     } else {
         "?".to_owned()
     };

@@ -35,12 +35,12 @@ impl Totals {
 
     /// The totals as text: the bytes, the time and the speed.
     #[must_use]
-    pub fn volume(&self) -> String {
+    pub fn format_throughput(&self) -> String {
         format!(
             "{} in {}, {}",
-            units::size(self.bytes),
-            units::millis(self.elapsed_ms()),
-            units::rate(units::per_second(self.bytes, self.took))
+            units::format_size(self.bytes),
+            units::format_millis(self.elapsed_ms()),
+            units::format_rate(units::per_second(self.bytes, self.took))
         )
     }
 
@@ -69,6 +69,6 @@ mod tests {
             "skipped": 7,
         });
         assert_eq!(totals.json(&[("skipped", 7)]), told);
-        assert_eq!(totals.volume(), "4.0 KiB in 2.0 s, 2.0 KiB/s");
+        assert_eq!(totals.format_throughput(), "4.0 KiB in 2.0 s, 2.0 KiB/s");
     }
 }

@@ -2,7 +2,7 @@
 
 use super::connect::Session;
 use super::error::{CliError, CliResult};
-use super::output::answer;
+use super::output::print_result;
 use crate::clock::wall_ms;
 use crate::units;
 use futures::future::join_all;
@@ -13,7 +13,7 @@ use std::path::Path;
 
 pub(super) async fn ping(session: &Session) -> CliResult {
     let node = session.info().await?;
-    answer(
+    print_result(
         session.json,
         &node,
         format_args!("{} answers, version {}", node.id, node.version),
@@ -60,13 +60,13 @@ pub(super) async fn report(session: &Session, file: &Path) -> CliResult {
     });
     let report = serde_json::to_string_pretty(&report)?;
     if file == Path::new("-") {
-        let mut out = super::output::Out::new();
+        let mut out = super::output::BufferedStdout::new();
         out.raw_line(report.as_bytes())?;
         return out.flush();
     }
     super::files::replace(file, &report, 0o600)?;
     let file = file.display().to_string();
-    answer(
+    print_result(
         session.json,
         &json!({ "file": file }),
         format_args!(
@@ -89,7 +89,7 @@ pub(super) async fn trim(session: &Session, name: &str) -> CliResult {
         let nodes = session.locate(name).await?.nodes;
         let each = nodes.into_iter().map(async |node| {
             let outcome = session.trim_topic(&node.addr, name).await;
-            outcome.map_err(|error| at_node(&node.id, error))
+            outcome.map_err(|error| error_at_node(&node.id, error))
         });
         trimmed.retain(Result::is_ok);
         trimmed.extend(join_all(each).await);
@@ -104,11 +104,11 @@ pub(super) async fn trim(session: &Session, name: &str) -> CliResult {
         .fold((0, 0), |sum, one| (sum.0 + one.0, sum.1 + one.1));
     let text = format!(
         "{} acknowledged records are deleted ({}); a segment stays while a consumer or child lacks one of its records, or its dedup ids count",
-        units::count(records),
-        units::size(bytes)
+        units::format_count(records),
+        units::format_size(bytes)
     );
     if trimmed.iter().any(Result::is_ok) {
-        answer(
+        print_result(
             session.json,
             &json!({ "records": records, "bytes": bytes }),
             text,
@@ -119,7 +119,7 @@ pub(super) async fn trim(session: &Session, name: &str) -> CliResult {
         .try_for_each(|outcome| outcome.map(drop))
 }
 
-pub(super) fn at_node(id: &str, error: WireError) -> CliError {
+pub(super) fn error_at_node(id: &str, error: WireError) -> CliError {
     let error = CliError::from(error);
     CliError {
         message: format!("{id}: {}", error.message),

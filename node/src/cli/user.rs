@@ -187,5 +187,5 @@ pub(super) async fn run(session: &Session, command: UserCommand) -> CliResult {
         value["token"] = json!(token.0);
         text = token.0;
     }
-    super::output::answer(session.json, &value, text)
+    super::output::print_result(session.json, &value, text)
 }

@@ -11,16 +11,16 @@ mod program;
 use super::connect::Session;
 use super::contexts::GlobalArgs;
 use super::error::{CliError, CliResult};
-use super::interrupt::{ONE_WISH, until};
+use super::interrupt::{SIGNAL_DEBOUNCE, until};
 use super::pipe::reader_is_gone;
-use super::remaining::{self, Remaining};
+use super::remaining::{self, RemainingRecords};
 use super::totals::Totals;
 use super::units::{self, parse_ms, parse_seconds};
-use command::{Exit, NoStart, TERM_GRACE};
+use command::{Exit, SpawnError, TERM_GRACE};
 use futures::future::{join_all, pending};
 use narad_core::defaults::VISIBILITY_MAX_MS;
 use narad_wire::client::{
-    Failure, Task, Topics, Worked, WorkerOptions, default_consumer_name, set_consumer_name,
+    Failure, Task, Topics, WorkerStats, WorkerOptions, default_consumer_name, set_consumer_name,
 };
 use narad_wire::error::WireError;
 use narad_wire::limits::{WORKER_GRACE_MS, WORKER_LAST_CALL_MS};
@@ -201,7 +201,7 @@ impl Run<'_> {
         if result.is_ok() && *self.wish.borrow() == Wish::Work {
             let asking = self.topics.names().map(async |name| {
                 let topic = remaining::describe(session, name).await;
-                (name, topic.ok().as_ref().map(Remaining::of))
+                (name, topic.ok().as_ref().map(RemainingRecords::of))
             });
             remaining.extend(
                 until(join_all(asking), self.wished(Wish::Finish))
@@ -240,12 +240,12 @@ impl Run<'_> {
 
     async fn job(&self, task: Task) -> Result<(), Failure> {
         let started = match reader_is_gone() {
-            true => Err(NoStart::Program(CliError::reader_gone())),
+            true => Err(SpawnError::Program(CliError::broken_pipe())),
             false => self.program.start(&task),
         };
         let running = started.map_err(|why| match why {
-            NoStart::Record(failure) => failure,
-            NoStart::Program(error) => {
+            SpawnError::Record(failure) => failure,
+            SpawnError::Program(error) => {
                 self.obstacle.replace(Some(error));
                 Failure::cannot_start()
             }
@@ -283,11 +283,11 @@ impl Run<'_> {
                 .any(|code| exit.status.code() == Some((*code).into()))
         };
         let is_stopped = exit.is_by_stop_signal() && *self.wish.borrow() > Wish::Work;
-        Err(match self.program.loss() {
+        Err(match self.program.missing_file_reason() {
             Some(loss) => Failure::not_started(loss),
             None if is_in(&self.args.postpone_on) => Failure::postpone(self.args.postpone_for),
             None if is_in(&self.args.reject_on) && !is_stopped => Failure::reject(exit.reason()),
-            None if exit.is_no_start() => Failure::not_started(exit.reason()),
+            None if exit.is_spawn_failure() => Failure::not_started(exit.reason()),
             None => exit.reason().into(),
         })
     }
@@ -295,7 +295,7 @@ impl Run<'_> {
     fn explain(&self, error: WireError) -> CliError {
         match error {
             WireError::Fault(fault) if fault.detail == Failure::NOT_STARTED => {
-                self.program.refused(fault.message, &fault.hint)
+                self.program.cannot_start_error(fault.message, &fault.hint)
             }
             error => error.into(),
         }
@@ -358,7 +358,7 @@ fn take_signals(grace: Duration) -> watch::Receiver<Wish> {
             std::thread::sleep(grace);
             end_commands(timed)
         });
-        while signals.wait().is_ok() && first.elapsed() < ONE_WISH {}
+        while signals.wait().is_ok() && first.elapsed() < SIGNAL_DEBOUNCE {}
         end_commands(sender)
     });
     wish
@@ -377,8 +377,8 @@ fn note(as_json: bool, text: &str) {
 fn report(
     as_json: bool,
     totals: &Totals,
-    worked: Worked,
-    remaining: &BTreeMap<&str, Option<Remaining>>,
+    worked: WorkerStats,
+    remaining: &BTreeMap<&str, Option<RemainingRecords>>,
 ) {
     let has_several = remaining.len() > 1;
     if as_json {
@@ -403,8 +403,8 @@ fn report(
         worked.failed,
         worked.unsettled,
     ]
-    .map(units::count);
-    let volume = totals.volume();
+    .map(units::format_count);
+    let volume = totals.format_throughput();
     let mut text =
         format!("{records} records run, {acknowledged} acknowledged, {failed} failed ({volume})");
     for (count, what) in [
@@ -412,7 +412,7 @@ fn report(
         (worked.rejected, "rejected"),
     ] {
         if count > 0 {
-            text.push_str(&format!("; {} {what}", units::count(count)));
+            text.push_str(&format!("; {} {what}", units::format_count(count)));
         }
     }
     if worked.unsettled > 0 {
@@ -421,14 +421,14 @@ fn report(
         ));
     }
     if worked.given_back > 0 {
-        let count = units::count(worked.given_back);
+        let count = units::format_count(worked.given_back);
         text.push_str(&format!(
             "; {count} went back uncounted because of the stop"
         ));
     }
     note(false, &text);
     for (name, left) in remaining {
-        for line in left.iter().flat_map(Remaining::lines) {
+        for line in left.iter().flat_map(RemainingRecords::lines) {
             note(
                 false,
                 &if has_several {

@@ -2,18 +2,18 @@
 //!
 //! Invariants: an address that cannot lead to this node is refused before it is advertised.
 
-use super::place::Binds;
+use super::place::BindAddresses;
 use super::problems::Problems;
-use super::{ServeArgs, Start};
-use crate::typed;
+use super::{ServeArgs, BootstrapMode};
+use crate::user_input;
 use narad_core::ids::NodeId;
 use std::net::{IpAddr, SocketAddr, ToSocketAddrs, UdpSocket};
 
 /// `host:port` of the listener, the bulk channel and the admin port (or empty).
 pub(super) fn advertised(
     args: &ServeArgs,
-    binds: &Binds,
-    start: &Option<Start>,
+    binds: &BindAddresses,
+    start: &Option<BootstrapMode>,
     node_id: Option<&NodeId>,
     problems: &mut Problems,
 ) -> Option<(String, String, String)> {
@@ -71,15 +71,15 @@ pub(super) fn advertised(
 
 /// This node's address among the founders, and those of the other nodes that are named.
 fn members<'a>(
-    start: &'a Option<Start>,
+    start: &'a Option<BootstrapMode>,
     node_id: Option<&NodeId>,
 ) -> (Option<&'a str>, Vec<&'a str>) {
     let Some(start) = start else {
         return (None, Vec::new());
     };
     let own = match start {
-        Start::Found(founders) => founders.iter().find(|(id, _)| Some(id) == node_id),
-        Start::Join(_) | Start::Restart => None,
+        BootstrapMode::Found(founders) => founders.iter().find(|(id, _)| Some(id) == node_id),
+        BootstrapMode::Join(_) | BootstrapMode::Restart => None,
     };
     let own = own.map(|(_, addr)| addr.as_str());
     let mut others = start.addresses();
@@ -104,14 +104,14 @@ fn given(
         .is_ok()
     {
         Err(format!("{text:?} is only a port"))
-    } else if typed::is_host(text) {
+    } else if user_input::is_host(text) {
         Ok((text, bound))
     } else {
-        typed::host_and_port(text)
+        user_input::host_and_port(text)
     };
     let why = match parsed {
         Ok((host, _))
-            if typed::ip(host).is_some_and(|ip| ip.is_unspecified() || ip.is_multicast()) =>
+            if user_input::ip(host).is_some_and(|ip| ip.is_unspecified() || ip.is_multicast()) =>
         {
             format!("{host} is no address that others can connect to")
         }
@@ -134,7 +134,7 @@ fn check_reach(
     problems: &mut Problems,
 ) {
     let local = |ip: IpAddr| ip.to_canonical().is_loopback() || ip.is_unspecified();
-    let told_local = host.eq_ignore_ascii_case("localhost") || typed::ip(host).is_some_and(local);
+    let told_local = host.eq_ignore_ascii_case("localhost") || user_input::ip(host).is_some_and(local);
     if !told_local && !bind.ip().is_loopback() {
         return;
     }

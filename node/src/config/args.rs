@@ -5,8 +5,8 @@
 //! Invariants: a setting has one name everywhere (`--freeze-ttl-ms`,
 //! `NARAD_FREEZE_TTL_MS`, `freeze_ttl_ms`), and a flag beats a variable, which beats the file.
 
-use crate::typed::number::whole;
-use crate::typed::path_parser;
+use crate::user_input::number::parse_integer;
+use crate::user_input::path_parser;
 use crate::units::{parse_ms, parse_size, parse_speed};
 use clap::builder::BoolishValueParser;
 use serde::Deserialize;
@@ -63,7 +63,7 @@ serve_args! {
     #[arg(long, value_name = "HOST:PORT", value_delimiter = ',', help_heading = "Cluster", env = "NARAD_JOIN")]
     join: Option<Vec<String>>,
     /// Shard executors; default: one less than the CPUs, at least 1.
-    #[arg(long, value_name = "N", value_parser = whole::<u32>, help_heading = "Resources", env = "NARAD_SHARDS")]
+    #[arg(long, value_name = "N", value_parser = parse_integer::<u32>, help_heading = "Resources", env = "NARAD_SHARDS")]
     shards: Option<u32>,
     /// CPUs for the executors, the control core first ("0-3,6"), or "none" to pin nothing.
     #[arg(long, value_name = "LIST|none", help_heading = "Resources", env = "NARAD_CPUS")]
@@ -96,7 +96,7 @@ serve_args! {
     #[arg(long, value_name = "BYTES", value_parser = parse_size, help_heading = "Resources", env = "NARAD_MEMORY")]
     memory: Option<u64>,
     /// Topics that get metrics of their own, oldest first; the rest are summed. Default: 100, or 0 with private topics.
-    #[arg(long, value_name = "N", value_parser = whole::<usize>, help_heading = "Resources", env = "NARAD_METRICS_TOPICS")]
+    #[arg(long, value_name = "N", value_parser = parse_integer::<usize>, help_heading = "Resources", env = "NARAD_METRICS_TOPICS")]
     metrics_topics: Option<usize>,
     /// For one start: the data directory is older than what this node has done (a disk snapshot), or, with =false,
     /// a copy that is as new as its original. Default: copies of files are noticed.
@@ -139,29 +139,29 @@ serve_args! {
     #[arg(long, value_name = "BYTES", value_parser = parse_size, help_heading = "Moves", env = "NARAD_LAG_BOUND_MAX_BYTES")]
     lag_bound_max_bytes: Option<u64>,
     /// Most catch-up passes of a move that fail to shrink its tail.
-    #[arg(long, value_name = "N", value_parser = whole::<u32>, help_heading = "Moves", env = "NARAD_PASSES_MAX")]
+    #[arg(long, value_name = "N", value_parser = parse_integer::<u32>, help_heading = "Moves", env = "NARAD_PASSES_MAX")]
     passes_max: Option<u32>,
     /// Moves in flight in the whole cluster. Unless this or one of the next two is set, eight partitions below 1 MiB count as one.
-    #[arg(long, value_name = "N", value_parser = whole::<usize>, help_heading = "Moves", env = "NARAD_MAX_IN_FLIGHT_MOVES")]
+    #[arg(long, value_name = "N", value_parser = parse_integer::<usize>, help_heading = "Moves", env = "NARAD_MAX_IN_FLIGHT_MOVES")]
     max_in_flight_moves: Option<usize>,
     /// Moves in flight into one node.
-    #[arg(long, value_name = "N", value_parser = whole::<usize>, help_heading = "Moves", env = "NARAD_MAX_MOVES_IN")]
+    #[arg(long, value_name = "N", value_parser = parse_integer::<usize>, help_heading = "Moves", env = "NARAD_MAX_MOVES_IN")]
     max_moves_in: Option<usize>,
     /// Moves in flight out of one node.
-    #[arg(long, value_name = "N", value_parser = whole::<usize>, help_heading = "Moves", env = "NARAD_MAX_MOVES_OUT")]
+    #[arg(long, value_name = "N", value_parser = parse_integer::<usize>, help_heading = "Moves", env = "NARAD_MAX_MOVES_OUT")]
     max_moves_out: Option<usize>,
     /// Threads that receive moves, each move on one; at most --max-moves-in. Default: half of the CPUs, within that.
-    #[arg(long, value_name = "N", value_parser = whole::<usize>, help_heading = "Moves", env = "NARAD_MOVERS")]
+    #[arg(long, value_name = "N", value_parser = parse_integer::<usize>, help_heading = "Moves", env = "NARAD_MOVERS")]
     movers: Option<usize>,
     /// How segments are sent to other nodes: splice, read-send, or auto (splice where the kernel and the
     /// file system can).
     #[arg(long, value_name = "WAY", help_heading = "Moves", env = "NARAD_COPY_PATH")]
     copy_path: Option<String>,
     /// The cluster is never shrunk below this many voters.
-    #[arg(long, value_name = "N", value_parser = whole::<usize>, help_heading = "Cluster", env = "NARAD_MIN_VOTERS")]
+    #[arg(long, value_name = "N", value_parser = parse_integer::<usize>, help_heading = "Cluster", env = "NARAD_MIN_VOTERS")]
     min_voters: Option<usize>,
     /// Learners become voters while there are fewer voters than this.
-    #[arg(long, value_name = "N", value_parser = whole::<usize>, help_heading = "Cluster", env = "NARAD_MAX_VOTERS")]
+    #[arg(long, value_name = "N", value_parser = parse_integer::<usize>, help_heading = "Cluster", env = "NARAD_MAX_VOTERS")]
     max_voters: Option<usize>,
     /// Bytes after which a segment is sealed.
     #[arg(long, value_name = "BYTES", value_parser = parse_size, help_heading = "Storage", env = "NARAD_SEGMENT_BYTES")]
@@ -179,7 +179,7 @@ serve_args! {
     #[arg(long, value_name = "MS", value_parser = parse_ms::<u64>, help_heading = "Storage", env = "NARAD_SCRUB_EVERY_MS")]
     scrub_every_ms: Option<u64>,
     /// Changes of the metadata after which a snapshot of it takes their place in Raft's log; default: 4096.
-    #[arg(long, value_name = "N", value_parser = whole::<u64>, help_heading = "Storage", env = "NARAD_SNAPSHOT_ENTRIES")]
+    #[arg(long, value_name = "N", value_parser = parse_integer::<u64>, help_heading = "Storage", env = "NARAD_SNAPSHOT_ENTRIES")]
     snapshot_entries: Option<u64>,
 }
 

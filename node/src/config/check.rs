@@ -4,10 +4,10 @@
 //! that collide are reported), and each problem says what to do.
 
 use super::advertise::advertised;
-use super::place::{binds, executors, start};
+use super::place::{bind_addresses, executor_settings, bootstrap_mode};
 use super::problems::{ConfigErrors, Problems};
 use super::{Config, MoveSettings, ServeArgs, StorageSettings, Timings};
-use crate::{limits, typed, units};
+use crate::{limits, user_input, units};
 use narad_core::defaults;
 use narad_core::ids::NodeId;
 use narad_wire::bulk::CopyPath;
@@ -33,7 +33,7 @@ pub(super) fn resolve(args: ServeArgs) -> Result<Config, ConfigErrors> {
     // Make the path absolute, because the runtime does not open relative paths.
     let data_dir = args.data_dir.as_ref().map(|dir| {
         let absolute = |dir| std::path::absolute(dir).map_err(|error| error.to_string());
-        typed::path(dir.clone())
+        user_input::expand_tilde(dir.clone())
             .and_then(absolute)
             .unwrap_or_else(|error| {
                 problems.add("--data-dir", format!("is not a usable path: {error}"));
@@ -46,10 +46,10 @@ pub(super) fn resolve(args: ServeArgs) -> Result<Config, ConfigErrors> {
             "is missing: say where this node keeps its data",
         );
     }
-    let start = start(&args, &node_id, &mut problems);
+    let start = bootstrap_mode(&args, &node_id, &mut problems);
     let security = super::SecuritySettings::of(&args, &mut problems);
-    let binds = binds(&args, security.is_closed(), &mut problems);
-    let (shards, cpus, memory_bytes) = executors(&args, &mut problems);
+    let binds = bind_addresses(&args, security.requires_tls_and_login(), &mut problems);
+    let (shards, cpus, memory_bytes) = executor_settings(&args, &mut problems);
     let addrs = binds
         .as_ref()
         .and_then(|binds| advertised(&args, binds, &start, node_id.as_ref(), &mut problems));
@@ -101,7 +101,7 @@ fn read_file(path: &Path, problems: &mut Problems) -> Option<ServeArgs> {
         if file.take(most + 1).read_to_end(&mut bytes)? as u64 > most {
             return Err(io::Error::other(format!(
                 "it is larger than {}",
-                units::size(most)
+                units::format_size(most)
             )));
         }
         narad_wire::text::utf8(&bytes)
@@ -116,7 +116,7 @@ fn read_file(path: &Path, problems: &mut Problems) -> Option<ServeArgs> {
             return None;
         }
     };
-    let table = match typed::table(&text) {
+    let table = match user_input::parse_toml(&text) {
         Ok(table) => table,
         Err(why) => {
             problems.add("--config", format!("{name}: {why}"));
@@ -138,7 +138,7 @@ fn setting(key: &str, value: toml::Value) -> Result<ServeArgs, String> {
     let flags = <ServeArgs as clap::Args>::augment_args(clap::Command::default());
     let Some(flag) = flags.get_arguments().find(|flag| flag.get_id() == key) else {
         let keys = flags.get_arguments().map(|flag| flag.get_id().as_str());
-        let meant = typed::spelling::suggestion(key, keys);
+        let meant = user_input::spelling::suggestion(key, keys);
         return Err(format!(
             "there is no such setting (narad serve --help lists them){meant}"
         ));
@@ -152,12 +152,12 @@ fn setting(key: &str, value: toml::Value) -> Result<ServeArgs, String> {
     let kind = flag.get_value_names().and_then(<[_]>::first);
     let value = match (kind.map(clap::builder::Str::as_str), text) {
         (Some("N" | "MS" | "BYTES" | "BYTES/S"), Some(text)) => {
-            let number = units::parse_named(key, &text)?;
+            let number = units::parse_by_unit_suffix(key, &text)?;
             i64::try_from(number)
                 .map_err(|_| format!("{number} is too large"))?
                 .into()
         }
-        (Some("BOOL"), Some(text)) => typed::boolean(&text)
+        (Some("BOOL"), Some(text)) => user_input::parse_boolean(&text)
             .ok_or_else(|| format!("{text:?} is neither true nor false"))?
             .into(),
         (_, Some(text)) if flag.get_value_delimiter().is_some() => vec![text].into(),
@@ -283,7 +283,7 @@ fn moves(args: &ServeArgs, timings: &Timings, problems: &mut Problems) -> MoveSe
         lag_bound_max_bytes: args
             .lag_bound_max_bytes
             .unwrap_or(defaults::LAG_BOUND_MAX_BYTES),
-        passes_max: args.passes_max.unwrap_or(defaults::PASSES_MAX),
+        passes_max: args.passes_max.unwrap_or(defaults::CATCH_UP_PASSES_MAX),
         max_in_flight: args
             .max_in_flight_moves
             .unwrap_or(defaults::MAX_IN_FLIGHT_MOVES),

@@ -3,19 +3,19 @@
 //! Invariants: ports do not collide; nothing binds beyond loopback unless the operator said so.
 
 use super::problems::Problems;
-use super::{Cpus, ServeArgs, Start};
-use crate::{limits, typed};
-use narad_core::budget::least_bytes;
+use super::{Cpus, ServeArgs, BootstrapMode};
+use crate::{limits, user_input};
+use narad_core::budget::min_budget_bytes;
 use narad_core::ids::NodeId;
 use std::collections::BTreeSet;
 use std::net::{SocketAddr, ToSocketAddrs};
 
-pub(super) fn start(
+pub(super) fn bootstrap_mode(
     args: &ServeArgs,
     node_id: &Option<NodeId>,
     problems: &mut Problems,
-) -> Option<Start> {
-    let list = |items: &Option<Vec<String>>| items.as_deref().map(typed::list);
+) -> Option<BootstrapMode> {
+    let list = |items: &Option<Vec<String>>| items.as_deref().map(user_input::split_list);
     match (&list(&args.peers), &list(&args.join)) {
         (Some(_), Some(_)) => {
             problems.add(
@@ -24,7 +24,7 @@ pub(super) fn start(
             );
             None
         }
-        (None, None) => Some(Start::Restart),
+        (None, None) => Some(BootstrapMode::Restart),
         (None, Some(join)) => {
             problems.check(
                 (1..=limits::ADDRESSES_MAX).contains(&join.len()),
@@ -34,9 +34,9 @@ pub(super) fn start(
             for addr in join {
                 check_addr("--join", addr, problems);
             }
-            Some(Start::Join(join.clone()))
+            Some(BootstrapMode::Join(join.clone()))
         }
-        (Some(peers), None) => founders(peers, node_id, problems).map(Start::Found),
+        (Some(peers), None) => founders(peers, node_id, problems).map(BootstrapMode::Found),
     }
 }
 
@@ -87,12 +87,12 @@ fn founders(
 }
 
 fn check_addr(flag: &'static str, addr: &str, problems: &mut Problems) {
-    if let Err(why) = typed::host_and_port(addr) {
+    if let Err(why) = user_input::host_and_port(addr) {
         problems.add(flag, why);
     }
 }
 
-pub(super) struct Binds {
+pub(super) struct BindAddresses {
     pub(super) listen: SocketAddr,
     pub(super) bulk: SocketAddr,
     pub(super) http: Option<SocketAddr>,
@@ -117,13 +117,13 @@ fn bind_addr(flag: &'static str, text: &str, problems: &mut Problems) -> Option<
         }
         Ok(None) | Err(_) => {
             let unknown = format!("{text:?} is not a HOST:PORT that this machine can resolve");
-            problems.add(flag, typed::host_and_port(text).err().unwrap_or(unknown));
+            problems.add(flag, user_input::host_and_port(text).err().unwrap_or(unknown));
             None
         }
     }
 }
 
-pub(super) fn binds(args: &ServeArgs, closed: bool, problems: &mut Problems) -> Option<Binds> {
+pub(super) fn bind_addresses(args: &ServeArgs, closed: bool, problems: &mut Problems) -> Option<BindAddresses> {
     let listen = match &args.listen {
         None => {
             problems.add(
@@ -176,10 +176,10 @@ pub(super) fn binds(args: &ServeArgs, closed: bool, problems: &mut Problems) -> 
             format!("{http} is taken by {other}")
         });
     }
-    Some(Binds { listen, bulk, http })
+    Some(BindAddresses { listen, bulk, http })
 }
 
-pub(super) fn executors(args: &ServeArgs, problems: &mut Problems) -> (u32, Cpus, u64) {
+pub(super) fn executor_settings(args: &ServeArgs, problems: &mut Problems) -> (u32, Cpus, u64) {
     let cpus = match args.cpus.as_deref().map(str::trim) {
         None => Cpus::Auto,
         Some("none") => Cpus::None,
@@ -201,14 +201,14 @@ pub(super) fn executors(args: &ServeArgs, problems: &mut Problems) -> (u32, Cpus
         .unwrap_or_else(crate::process::memory::default_bytes);
     let fitting = (1..=default)
         .rev()
-        .find(|shards| least_bytes(*shards) <= memory);
+        .find(|shards| min_budget_bytes(*shards) <= memory);
     let shards = args.shards.or(fitting).unwrap_or(1);
     problems.check(
         (1..=limits::SHARDS_MAX).contains(&shards),
         "--shards",
         || format!("must be 1 to {}", limits::SHARDS_MAX),
     );
-    let least = least_bytes(shards.min(limits::SHARDS_MAX));
+    let least = min_budget_bytes(shards.min(limits::SHARDS_MAX));
     problems.check(args.memory.is_none() || memory >= least, "--memory", || {
         let least_mib = least.div_ceil(1 << 20);
         format!("must be at least {least_mib}MiB with --shards {shards}")

@@ -53,7 +53,7 @@ impl SecuritySettings {
             || "needs --access required, or callers without a login would see everything".into(),
         );
         let certs_dir = args.certs_dir.clone().filter(|_| on).and_then(|dir| {
-            crate::typed::path(dir)
+            crate::user_input::expand_tilde(dir)
                 .map_err(|why| problems.add("--certs-dir", why))
                 .ok()
         });
@@ -66,7 +66,7 @@ impl SecuritySettings {
         }
     }
 
-    pub(super) fn is_closed(&self) -> bool {
+    pub(super) fn requires_tls_and_login(&self) -> bool {
         self.tls == TlsMode::Required && self.access == AccessMode::Required
     }
 }

@@ -41,7 +41,7 @@ fn defaults_are_the_table_and_the_bulk_port_is_the_next() {
     assert_eq!(config.bulk, "127.0.0.1:7001".parse().unwrap());
     assert_eq!(config.addr, "127.0.0.1:7000");
     assert_eq!(config.http, None);
-    assert_eq!(config.start, Start::Restart);
+    assert_eq!(config.start, BootstrapMode::Restart);
     assert_eq!(
         config.timings.dead_after_ms,
         narad_core::defaults::DEAD_AFTER_MS
@@ -130,7 +130,7 @@ fn founders_name_this_node_where_it_listens() {
     ])))
     .expect("good");
     assert_eq!(config.addr, "localhost:7000");
-    assert!(matches!(config.start, Start::Found(founders) if founders.len() == 2));
+    assert!(matches!(config.start, BootstrapMode::Found(founders) if founders.len() == 2));
     assert_eq!(flags(&with(&["--peers", "b=localhost:7002"])), ["--peers"]);
     assert_eq!(flags(&with(&["--peers", "a=localhost:7009"])), ["--peers"]);
     // It moved to another machine, and the entry stayed: the others would look for it at the old one.

@@ -10,14 +10,14 @@
 //! receipt just like a caller that has read it, so those leases run until they expire.
 
 use crate::consumers::owners;
-use crate::limits::CLOSING_MAX_MS;
-use crate::messages::{Delivered, LeaseRef, Settle};
+use crate::limits::SHUTDOWN_CALL_WAIT_MS;
+use crate::messages::{DeliveredRecord, LeaseRef, Settle};
 use crate::shard::Shard;
 use crate::task;
 use narad_core::ids::TopicId;
 use narad_schema::client_capnp::receipt;
 use narad_wire::error::ErrorCode;
-use narad_wire::rpc::Line;
+use narad_wire::rpc::ConnectionState;
 use std::cell::RefCell;
 use std::rc::Rc;
 use std::sync::atomic::Ordering;
@@ -37,7 +37,7 @@ impl LeaseGuard {
     pub(crate) fn new(
         shard: &Rc<Shard>,
         topic: TopicId,
-        records: &[Delivered],
+        records: &[DeliveredRecord],
         receipt: Option<receipt::Client>,
     ) -> Self {
         Self {
@@ -78,7 +78,7 @@ impl LeaseGuard {
             let Some(topic) = shard.ctx.state().topics.get(&topic).cloned() else {
                 return;
             };
-            let given = owners::settle_following(&shard, &topic, &how.into(), &leases).await;
+            let given = owners::settle_at_current_owners(&shard, &topic, &how.into(), &leases).await;
             // The partition's owner takes the leases back if this node's connection ends first, as it does after this
             // node's removal. Otherwise the records are redelivered when their leases expire.
             if given
@@ -86,7 +86,7 @@ impl LeaseGuard {
                 .flat_map(|one| one.as_ref().err())
                 .any(|fault| fault.code == ErrorCode::ShuttingDown)
             {
-                glommio::timer::sleep(Duration::from_millis(3 * CLOSING_MAX_MS)).await;
+                glommio::timer::sleep(Duration::from_millis(3 * SHUTDOWN_CALL_WAIT_MS)).await;
             }
             drop(receipts);
         });
@@ -103,12 +103,12 @@ impl Drop for LeaseGuard {
 /// leases are given back.
 pub(crate) struct Receipt {
     guard: RefCell<Option<LeaseGuard>>,
-    line: Line,
+    line: ConnectionState,
 }
 
 impl Receipt {
     /// A receipt for leases that are sent over the connection `line`.
-    pub(crate) fn new(guard: LeaseGuard, line: Line) -> Self {
+    pub(crate) fn new(guard: LeaseGuard, line: ConnectionState) -> Self {
         line.receipt_sent();
         Self {
             guard: RefCell::new(Some(guard)),

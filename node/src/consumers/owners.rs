@@ -5,8 +5,8 @@
 //! stale only by its partition's owner, and every other error invites a retry.
 
 use crate::faults;
-use crate::lookup::{lookup_for, short_barrier};
-use crate::messages::{DeliverRequest, LeaseRef, ReplayBatch, ReplayRange, Verdict};
+use crate::lookup::{lookup_with_partition, read_barrier_with_timeout};
+use crate::messages::{DeliverRequest, LeaseRef, ReplayBatch, ReplayRange, SettleAction};
 use crate::shard::Shard;
 use crate::shard::limits::{PEER_APPEND_MS, PEER_CALL_MS, SETTLE_HOPS_MAX};
 use crate::shard::peers::{self};
@@ -20,7 +20,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 /// One result for each lease.
-pub(crate) type Settled = Vec<Result<(), WireFault>>;
+pub(crate) type SettleResults = Vec<Result<(), WireFault>>;
 
 /// The owner of a lease's partition: a shard of this node, or an index into a list of other
 /// members.
@@ -34,26 +34,26 @@ enum Owner {
 pub(crate) async fn settle(
     shard: &Rc<Shard>,
     name: &str,
-    settle: &Verdict,
+    settle: &SettleAction,
     leases: &[LeaseRef],
     local_only: bool,
-) -> Result<Settled, WireFault> {
+) -> Result<SettleResults, WireFault> {
     let topic = shard
         .topic(name, leases.iter().map(|lease| lease.partition).max())
         .await?;
     if local_only {
         return Ok(at_owners(shard, &topic, settle, leases, true).await);
     }
-    Ok(settle_following(shard, &topic, settle, leases).await)
+    Ok(settle_at_current_owners(shard, &topic, settle, leases).await)
 }
 
 /// As [`settle`], following partitions that have moved.
-pub(super) async fn settle_following(
+pub(super) async fn settle_at_current_owners(
     shard: &Rc<Shard>,
     topic: &Arc<Topic>,
-    settle: &Verdict,
+    settle: &SettleAction,
     leases: &[LeaseRef],
-) -> Settled {
+) -> SettleResults {
     let mut topic = topic.clone();
     let mut results = at_owners(shard, &topic, settle, leases, false).await;
     for hops in 0..=SETTLE_HOPS_MAX {
@@ -72,7 +72,7 @@ pub(super) async fn settle_following(
         };
         let has_moved = current().is_some_and(|now| epoch(&now) != epoch(&topic));
         let settled = if hops < SETTLE_HOPS_MAX
-            && (has_moved || Box::pin(short_barrier(&shard.ctx)).await.is_ok())
+            && (has_moved || Box::pin(read_barrier_with_timeout(&shard.ctx)).await.is_ok())
         {
             topic = current().unwrap_or(topic);
             at_owners(shard, &topic, settle, &again, false).await
@@ -98,10 +98,10 @@ pub(super) async fn settle_following(
 async fn at_owners(
     shard: &Rc<Shard>,
     topic: &Topic,
-    settle: &Verdict,
+    settle: &SettleAction,
     leases: &[LeaseRef],
     local_only: bool,
-) -> Settled {
+) -> SettleResults {
     let is_here = |lease: &LeaseRef| {
         let (partition, topic_id) = (lease.partition, topic.id);
         let owner = topic
@@ -109,7 +109,7 @@ async fn at_owners(
             .get(partition.0 as usize)
             .map(|one| &one.owner);
         owner == Some(&shard.ctx.id)
-            && shard.is_mine(PartitionKey {
+            && shard.hashes_to_this_shard(PartitionKey {
                 topic: topic_id,
                 partition,
             })
@@ -124,10 +124,10 @@ async fn at_owners(
 async fn at_several(
     shard: &Rc<Shard>,
     topic: &Topic,
-    settle: &Verdict,
+    settle: &SettleAction,
     leases: &[LeaseRef],
     local_only: bool,
-) -> Settled {
+) -> SettleResults {
     let (name, state) = (topic.name.0.as_str(), shard.state());
     let mut results: Vec<Option<Result<(), WireFault>>> = vec![None; leases.len()];
     let mut groups: BTreeMap<Owner, Vec<usize>> = BTreeMap::new();
@@ -143,7 +143,7 @@ async fn at_several(
             continue;
         };
         // A caller that names this node as the owner may have seen the ownership change first.
-        if assignment.owner == shard.ctx.id || (local_only && shard.is_receiving(&state, key)) {
+        if assignment.owner == shard.ctx.id || (local_only && shard.is_handoff_target(&state, key)) {
             let place = Owner::Shard(shard.ctx.shard_of(key));
             groups.entry(place).or_default().push(index);
             continue;
@@ -191,14 +191,14 @@ async fn settle_local(
     shard: &Rc<Shard>,
     to: ShardIndex,
     topic: &Topic,
-    settle: &Verdict,
+    settle: &SettleAction,
     leases: Vec<LeaseRef>,
-) -> Settled {
+) -> SettleResults {
     if to == shard.index {
         shard.settle_leases(topic.id, settle, &leases).await
     } else {
         shard
-            .mail(to)
+            .shard_handle(to)
             .ask(|answer| DeliverRequest::Settle {
                 topic: topic.id,
                 settle: settle.clone(),
@@ -214,9 +214,9 @@ async fn settle_remote(
     shard: &Rc<Shard>,
     member: &Member,
     topic: &Topic,
-    settle: &Verdict,
+    settle: &SettleAction,
     leases: Vec<LeaseRef>,
-) -> Settled {
+) -> SettleResults {
     let count = leases.len();
     let deadline = Duration::from_millis(PEER_CALL_MS);
     match peers::settle(
@@ -245,7 +245,7 @@ pub(crate) async fn replay(
     range: ReplayRange,
     local_only: bool,
 ) -> Result<ReplayBatch, WireFault> {
-    let topic = lookup_for(&shard.ctx, name, Some(range.partition)).await?;
+    let topic = lookup_with_partition(&shard.ctx, name, Some(range.partition)).await?;
     let key = PartitionKey {
         topic: topic.id,
         partition: range.partition,

@@ -4,10 +4,10 @@
 //! elsewhere, the poll goes on standby for the next consumer with the same request. Otherwise
 //! abandoned polls would pile up at the other node.
 //!
-//! A result goes to one waiter, or is cached for [`POLL_HOLD`] and then given back. Standby polls
+//! A result goes to one waiter, or is cached for [`POLL_RESULT_TTL`] and then given back. Standby polls
 //! and cached results are bounded.
 
-use crate::shard::limits::{POLL_HOLD_MS, STANDBY_POLLS_MAX};
+use crate::shard::limits::{POLL_RESULT_TTL_MS, STANDBY_POLLS_MAX};
 use crate::task;
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
@@ -18,7 +18,7 @@ use std::task::{Context, Poll, Waker};
 use std::time::{Duration, Instant};
 
 /// How long a result without a waiter is cached.
-pub(crate) const POLL_HOLD: Duration = Duration::from_millis(POLL_HOLD_MS);
+pub(crate) const POLL_RESULT_TTL: Duration = Duration::from_millis(POLL_RESULT_TTL_MS);
 
 /// The polls of one shard. `K` identifies the node and the request, and `T` is a poll's result.
 pub(crate) struct Polls<K, T> {
@@ -53,13 +53,13 @@ impl<K, T> Slot<K, T> {
 
 /// Waits for the result of its poll, or of another poll with the same key. Yields `None` if its
 /// poll ends empty. Dropping it early puts the poll on standby.
-pub(crate) struct Waiter<K: PartialEq + Clone + 'static, T: 'static> {
+pub(crate) struct PollWaiter<K: PartialEq + Clone + 'static, T: 'static> {
     polls: Rc<Polls<K, T>>,
     slot: Rc<Slot<K, T>>,
 }
 
 /// Completes a poll, in the task that calls the other node. Dropping it ends the poll empty.
-pub(crate) struct Completer<K: PartialEq + Clone + 'static, T: 'static> {
+pub(crate) struct PollCompleter<K: PartialEq + Clone + 'static, T: 'static> {
     polls: Rc<Polls<K, T>>,
     slot: Rc<Slot<K, T>>,
 }
@@ -86,7 +86,7 @@ impl<K: PartialEq + Clone + 'static, T: 'static> Polls<K, T> {
         self: &Rc<Self>,
         key: K,
         deadline: Instant,
-    ) -> (Waiter<K, T>, Completer<K, T>) {
+    ) -> (PollWaiter<K, T>, PollCompleter<K, T>) {
         let slot = Rc::new(Slot {
             key,
             deadline,
@@ -94,16 +94,16 @@ impl<K: PartialEq + Clone + 'static, T: 'static> Polls<K, T> {
             result: RefCell::new(None),
             waker: RefCell::new(None),
         });
-        let completer = Completer {
+        let completer = PollCompleter {
             polls: self.clone(),
             slot: slot.clone(),
         };
         (self.wait_for(slot), completer)
     }
 
-    fn wait_for(self: &Rc<Self>, slot: Rc<Slot<K, T>>) -> Waiter<K, T> {
+    fn wait_for(self: &Rc<Self>, slot: Rc<Slot<K, T>>) -> PollWaiter<K, T> {
         self.waiting.borrow_mut().push(slot.clone());
-        Waiter {
+        PollWaiter {
             polls: self.clone(),
             slot,
         }
@@ -119,7 +119,7 @@ impl<K: PartialEq + Clone + 'static, T: 'static> Polls<K, T> {
     }
 
     /// Becomes the waiter of a standby poll with this key.
-    pub(crate) fn take_over(self: &Rc<Self>, key: &K) -> Option<Waiter<K, T>> {
+    pub(crate) fn adopt_standby(self: &Rc<Self>, key: &K) -> Option<PollWaiter<K, T>> {
         let mut standby = self.standby.borrow_mut();
         standby.retain(|slot| slot.is_on_time());
         let at = standby.iter().position(|slot| slot.key == *key)?;
@@ -153,14 +153,14 @@ impl<K: PartialEq + Clone + 'static, T: 'static> Polls<K, T> {
         drop(too_many);
         let polls = self.clone();
         task::spawn("keeping what a poll has brought", async move {
-            glommio::timer::sleep(POLL_HOLD).await;
+            glommio::timer::sleep(POLL_RESULT_TTL).await;
             polls.expire(Instant::now());
         });
     }
 
-    /// Drops the cached results that are older than [`POLL_HOLD`].
+    /// Drops the cached results that are older than [`POLL_RESULT_TTL`].
     fn expire(&self, now: Instant) {
-        let late = |at: Instant| now.saturating_duration_since(at) >= POLL_HOLD;
+        let late = |at: Instant| now.saturating_duration_since(at) >= POLL_RESULT_TTL;
         loop {
             let mut cached = self.cached.borrow_mut();
             if !cached.front().is_some_and(|(_, _, at)| late(*at)) {
@@ -173,14 +173,14 @@ impl<K: PartialEq + Clone + 'static, T: 'static> Polls<K, T> {
     }
 }
 
-impl<K: PartialEq + Clone, T> Waiter<K, T> {
+impl<K: PartialEq + Clone, T> PollWaiter<K, T> {
     /// When the other node answers at the latest, with or without records.
     pub(crate) fn deadline(&self) -> Instant {
         self.slot.deadline
     }
 }
 
-impl<K: PartialEq + Clone, T> Future for Waiter<K, T> {
+impl<K: PartialEq + Clone, T> Future for PollWaiter<K, T> {
     type Output = Option<T>;
 
     fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<T>> {
@@ -193,7 +193,7 @@ impl<K: PartialEq + Clone, T> Future for Waiter<K, T> {
     }
 }
 
-impl<K: PartialEq + Clone + 'static, T: 'static> Drop for Waiter<K, T> {
+impl<K: PartialEq + Clone + 'static, T: 'static> Drop for PollWaiter<K, T> {
     fn drop(&mut self) {
         remove(&mut self.polls.waiting.borrow_mut(), &self.slot);
         self.slot.waker.take();
@@ -207,7 +207,7 @@ impl<K: PartialEq + Clone + 'static, T: 'static> Drop for Waiter<K, T> {
     }
 }
 
-impl<K: PartialEq + Clone + 'static, T: 'static> Completer<K, T> {
+impl<K: PartialEq + Clone + 'static, T: 'static> PollCompleter<K, T> {
     /// Ends the poll with a result.
     pub(crate) fn complete(self, result: T) {
         let slot = &self.slot;
@@ -225,7 +225,7 @@ impl<K: PartialEq + Clone + 'static, T: 'static> Completer<K, T> {
     }
 }
 
-impl<K: PartialEq + Clone + 'static, T: 'static> Drop for Completer<K, T> {
+impl<K: PartialEq + Clone + 'static, T: 'static> Drop for PollCompleter<K, T> {
     fn drop(&mut self) {
         self.slot.ended.set(true);
         let mut standby = self.polls.standby.borrow_mut();
@@ -244,8 +244,8 @@ mod tests {
     type Numbers = Rc<Polls<&'static str, Rc<u32>>>;
 
     type Begun = (
-        Waiter<&'static str, Rc<u32>>,
-        Completer<&'static str, Rc<u32>>,
+        PollWaiter<&'static str, Rc<u32>>,
+        PollCompleter<&'static str, Rc<u32>>,
     );
 
     fn begin(polls: &Numbers, key: &'static str) -> Begun {
@@ -262,8 +262,8 @@ mod tests {
             let (poll, completer) = begin(&polls, "a");
             drop(poll);
             assert!(polls.has_standby(&"a") && !polls.has_standby(&"b"));
-            assert!(polls.take_over(&"b").is_none());
-            let next = polls.take_over(&"a").expect("it stands by");
+            assert!(polls.adopt_standby(&"b").is_none());
+            let next = polls.adopt_standby(&"a").expect("it stands by");
             assert!(!polls.has_standby(&"a"), "one waiter has it");
             completer.complete(Rc::new(7));
             assert_eq!(next.await.as_deref(), Some(&7));
@@ -285,7 +285,7 @@ mod tests {
             assert!((&mut third).now_or_never().is_none());
             // The second waiter's own poll continues on standby.
             assert!(polls.has_standby(&"a"));
-            let next = polls.take_over(&"a").expect("it stands by");
+            let next = polls.adopt_standby(&"a").expect("it stands by");
             drop(other);
             assert!(next.await.is_none(), "it ended with nothing");
         });
@@ -301,14 +301,14 @@ mod tests {
                 drop(poll);
                 completer.complete(result.clone());
                 let taken = ["b", "a"].map(|key| polls.take_cached(&key).map(|got| *got));
-                (began.elapsed() < POLL_HOLD).then_some(taken)
+                (began.elapsed() < POLL_RESULT_TTL).then_some(taken)
             });
             assert_eq!(in_time, Some([None, Some(7)]));
             let (poll, completer) = begin(&polls, "a");
             completer.complete(result.clone());
             // The waiter is dropped with its result untaken.
             drop(poll);
-            polls.expire(Instant::now() + POLL_HOLD);
+            polls.expire(Instant::now() + POLL_RESULT_TTL);
             assert_eq!(Rc::strong_count(&result), 1, "dropped");
             assert!(polls.take_cached(&"a").is_none() && !polls.has_standby(&"a"));
         });
@@ -319,7 +319,7 @@ mod tests {
         run(async |polls| {
             let (poll, completer) = polls.begin("a", Instant::now());
             drop(poll);
-            assert!(!polls.has_standby(&"a") && polls.take_over(&"a").is_none());
+            assert!(!polls.has_standby(&"a") && polls.adopt_standby(&"a").is_none());
             // The late result still goes to a waiter.
             let (next, _other) = begin(&polls, "a");
             completer.complete(Rc::new(7));

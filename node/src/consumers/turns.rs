@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 /// One in this many consume requests tries other owners first, and as many try another shard first. That costs an
 /// extra hop, for the request and for the acks of its records.
-pub(super) const TURN_CALLS: u32 = 8;
+pub(super) const CONSUMES_PER_REMOTE_POLL: u32 = 8;
 /// The pause in trying other owners first after they had no records. Bounds the cost of an empty or hanging owner.
 const REST_MS: u64 = 1_000;
 /// Most topics whose consume requests a shard counts. Beyond that, all counts are cleared, which drops deleted topics.
@@ -13,26 +13,26 @@ const TOPICS_MAX: usize = 4_096;
 
 /// Per topic: the consume requests since other owners were last polled, and the earliest time of their next turn.
 #[derive(Default)]
-pub(super) struct Turns(BTreeMap<TopicId, (u32, MonoMs)>);
+pub(super) struct RemotePollSchedule(BTreeMap<TopicId, (u32, MonoMs)>);
 
-impl Turns {
+impl RemotePollSchedule {
     /// Counts a consume request, and returns whether it should try the other owners first.
     pub(super) fn is_due(&mut self, topic: TopicId, now: impl FnOnce() -> MonoMs) -> bool {
         if self.0.len() > TOPICS_MAX {
             self.0.clear();
         }
         let (calls, rest_until) = self.0.entry(topic).or_default();
-        *calls = (*calls + 1) % TURN_CALLS;
+        *calls = (*calls + 1) % CONSUMES_PER_REMOTE_POLL;
         *calls == 0 && now() >= *rest_until
     }
 
     /// Pauses the other owners' turns, because the last one returned no records.
-    pub(super) fn rest(&mut self, topic: TopicId, now: MonoMs) {
+    pub(super) fn back_off(&mut self, topic: TopicId, now: MonoMs) {
         self.0.insert(topic, (0, now.plus_ms(REST_MS)));
     }
 
     /// Resets the topic's count, because the other owners are being polled now.
-    pub(super) fn forget(&mut self, topic: TopicId) {
+    pub(super) fn reset(&mut self, topic: TopicId) {
         self.0.remove(&topic);
     }
 }
@@ -43,16 +43,16 @@ mod tests {
 
     #[test]
     fn each_topic_has_its_own_turns_and_rests() {
-        let mut turns = Turns::default();
-        let count = |turns: &mut Turns, now| {
+        let mut turns = RemotePollSchedule::default();
+        let count = |turns: &mut RemotePollSchedule, now| {
             let mut due = [0; 2];
-            for call in 0..6 * TURN_CALLS as usize {
+            for call in 0..6 * CONSUMES_PER_REMOTE_POLL as usize {
                 due[call % 2] += u32::from(turns.is_due(TopicId(call as u64 % 2), || MonoMs(now)));
             }
             due
         };
         assert_eq!(count(&mut turns, 0), [3, 3]);
-        turns.rest(TopicId(0), MonoMs(0));
+        turns.back_off(TopicId(0), MonoMs(0));
         assert_eq!(count(&mut turns, REST_MS - 1), [0, 3]);
         assert_eq!(count(&mut turns, REST_MS), [3, 3]);
     }

@@ -4,7 +4,7 @@
 
 use crate::clock::mono_ms;
 use crate::messages::LeaseRequest;
-use crate::shard::limits::REMOTE_FAULT_MS;
+use crate::shard::limits::REMOTE_READ_ERROR_TTL_MS;
 use narad_core::ids::{MonoMs, NodeId, PartitionIndex, TopicId};
 use narad_wire::error::WireFault;
 use std::collections::BTreeMap;
@@ -14,21 +14,21 @@ type Asked = (TopicId, Option<PartitionIndex>, NodeId);
 
 /// The errors of recent polls, each with its time.
 #[derive(Default)]
-pub(super) struct Unreadable(BTreeMap<Asked, (MonoMs, WireFault)>);
+pub(super) struct RemoteReadErrors(BTreeMap<Asked, (MonoMs, WireFault)>);
 
 fn asked(node: &NodeId, spec: &LeaseRequest) -> Asked {
     (spec.topic, spec.partition, node.clone())
 }
 
-impl Unreadable {
+impl RemoteReadErrors {
     pub(super) fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
     /// Caches the read error of a poll, or clears the cached error if the poll had none.
-    pub(super) fn note(&mut self, node: &NodeId, spec: &LeaseRequest, fault: Option<&WireFault>) {
+    pub(super) fn record(&mut self, node: &NodeId, spec: &LeaseRequest, fault: Option<&WireFault>) {
         let now = mono_ms();
-        self.0.retain(|_, (at, _)| now.since(*at) < REMOTE_FAULT_MS);
+        self.0.retain(|_, (at, _)| now.since(*at) < REMOTE_READ_ERROR_TTL_MS);
         match fault {
             Some(fault) => self.0.insert(asked(node, spec), (now, fault.clone())),
             None => self.0.remove(&asked(node, spec)),
@@ -37,6 +37,6 @@ impl Unreadable {
 
     pub(super) fn get(&self, node: &NodeId, spec: &LeaseRequest) -> Option<WireFault> {
         let (at, fault) = self.0.get(&asked(node, spec))?;
-        (mono_ms().since(*at) < REMOTE_FAULT_MS).then(|| fault.clone())
+        (mono_ms().since(*at) < REMOTE_READ_ERROR_TTL_MS).then(|| fault.clone())
     }
 }

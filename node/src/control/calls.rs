@@ -5,13 +5,13 @@
 
 use crate::caller::Caller;
 use crate::context::NodeContext;
-use crate::faults::{self, bounded, node_id};
-use crate::messages::{Beat, ControlRequest, JoinRequest, Sender};
-use crate::methods::{Handled, methods};
+use crate::faults::{self, check_size_limit, parse_node_id};
+use crate::messages::{NodeHeartbeat, ControlRequest, JoinRequest, PeerIdentity};
+use crate::methods::{RpcResult, methods};
 use crate::task;
 use narad_core::access::{Operation, Principal};
 use narad_core::ids::{ClusterId, NodeId, NodeIncarnation, RaftIndex, RaftTerm, RecoveryId};
-use narad_core::meta::{Command, Heritage, LogPoint, Stranger};
+use narad_core::meta::{Command, MetadataProvenance, LogPoint, ProvenanceMismatch};
 use narad_schema::client_capnp::node;
 use narad_schema::peer_capnp::peer;
 use narad_wire::convert::{read_partition_key, write_node};
@@ -43,10 +43,10 @@ fn who(ctx: &NodeContext) -> NodeView {
 }
 
 /// The refusal for a node of another cluster, which has this node's address by mistake.
-pub(crate) fn foreign(ctx: &NodeContext, cluster: Option<ClusterId>) -> Option<WireFault> {
+pub(crate) fn wrong_cluster_error(ctx: &NodeContext, cluster: Option<ClusterId>) -> Option<WireFault> {
     let (theirs, ours) = (cluster?, ctx.cluster()?);
     (theirs != ours).then(|| {
-        let stranger = Stranger::OtherCluster { theirs, ours };
+        let stranger = ProvenanceMismatch::OtherCluster { theirs, ours };
         WireFault::new(ErrorCode::Refused, format!("a node is refused: {stranger}"))
             .detail(crate::control::registration::refused::OTHER_CLUSTER)
             .hint("correct the address that leads here instead of to the node's own cluster")
@@ -54,11 +54,11 @@ pub(crate) fn foreign(ctx: &NodeContext, cluster: Option<ClusterId>) -> Option<W
 }
 
 /// Checks that the caller may use the node-to-node RPC interface, and returns its identity.
-pub(crate) fn admit(
+pub(crate) fn authorize_peer(
     ctx: &NodeContext,
     caller: &Caller,
     params: &node::PeerParams,
-) -> Result<Sender, WireFault> {
+) -> Result<PeerIdentity, WireFault> {
     // A node exits when it gets `refused`. Return `unavailable`, so that a node with wrong TLS settings retries.
     caller
         .check(ctx, Operation::Peer, "")
@@ -71,7 +71,7 @@ pub(crate) fn admit(
     let id = NodeId::parse(&node).map_err(|error| {
         WireFault::new(
             ErrorCode::Invalid,
-            format!("the node id {:?} {error}", crate::faults::shown(&node)),
+            format!("the node id {:?} {error}", crate::faults::sanitized(&node)),
         )
         .hint("a node names itself when it asks for the interface between nodes")
     })?;
@@ -79,13 +79,13 @@ pub(crate) fn admit(
         Principal::Node(id) => Some(id.clone()),
         _ => None,
     };
-    let sender = Sender {
+    let sender = PeerIdentity {
         node: id.clone(),
         incarnation: NodeIncarnation(params.get_incarnation()),
         certified,
     };
-    sender.may_speak_as(id.as_str())?;
-    if let Some(fault) = foreign(ctx, cluster(params.get_cluster())) {
+    sender.check_claimed_id(id.as_str())?;
+    if let Some(fault) = wrong_cluster_error(ctx, cluster(params.get_cluster())) {
         return Err(fault);
     }
     refuse_removed(ctx, &id)?;
@@ -114,12 +114,12 @@ fn refuse_removed(ctx: &NodeContext, id: &NodeId) -> Result<(), WireFault> {
 /// The control core's part of the interface between nodes.
 pub(crate) struct ControlCalls {
     ctx: Arc<NodeContext>,
-    pub(crate) sender: Arc<Sender>,
+    pub(crate) sender: Arc<PeerIdentity>,
 }
 
 impl ControlCalls {
     /// Creates the handler for one peer connection.
-    pub(crate) fn new(ctx: Arc<NodeContext>, sender: Sender) -> Self {
+    pub(crate) fn new(ctx: Arc<NodeContext>, sender: PeerIdentity) -> Self {
         Self {
             ctx,
             sender: Arc::new(sender),
@@ -134,15 +134,15 @@ impl ControlCalls {
         &self,
         params: peer::RaftParams,
         results: &mut peer::RaftResults,
-    ) -> Handled {
+    ) -> RpcResult {
         let params = params.get()?;
         let body = params.get_body()?;
-        bounded("bytes of a Raft message", body.len(), RAFT_BODY_MAX_BYTES)?;
+        check_size_limit("bytes of a Raft message", body.len(), RAFT_BODY_MAX_BYTES)?;
         if self.sender.certified.is_some()
             && let Some(named) = narad_raft::RaftMessageKind::from_number(params.get_kind())
                 .and_then(|kind| kind.sender(body))
         {
-            self.sender.may_speak_as(&named)?;
+            self.sender.check_claimed_id(&named)?;
         }
         let request = |answer| ControlRequest::Raft {
             sender: self.sender.clone(),
@@ -160,17 +160,17 @@ impl ControlCalls {
         &self,
         params: peer::ProposeParams,
         results: &mut peer::ProposeResults,
-    ) -> Handled {
+    ) -> RpcResult {
         let bytes = params.get()?.get_command()?;
-        bounded("bytes of a command", bytes.len(), RAFT_BODY_MAX_BYTES)?;
+        check_size_limit("bytes of a command", bytes.len(), RAFT_BODY_MAX_BYTES)?;
         let command: Command = serde_json::from_slice(bytes).map_err(|error| {
             faults::invalid(
                 format!("a command that cannot be read: {error}"),
                 "the other node may run a newer version; upgrade this one",
             )
         })?;
-        if let Some(named) = command.speaker() {
-            self.sender.may_speak_as(named.as_str())?;
+        if let Some(named) = command.required_sender() {
+            self.sender.check_claimed_id(named.as_str())?;
         } else if let Some(id) = &self.sender.certified {
             // The sender may have been removed from the cluster since it connected.
             refuse_removed(&self.ctx, id)?;
@@ -187,7 +187,7 @@ impl ControlCalls {
         &self,
         _: peer::ReadIndexParams,
         results: &mut peer::ReadIndexResults,
-    ) -> Handled {
+    ) -> RpcResult {
         let request = |answer| ControlRequest::ReadIndexHere { answer };
         let index = self.ctx.control.ask(request).await??;
         results.get().set_index(index.0);
@@ -198,9 +198,9 @@ impl ControlCalls {
         &self,
         params: peer::HeartbeatParams,
         results: &mut peer::HeartbeatResults,
-    ) -> Handled {
+    ) -> RpcResult {
         let (beat, sender) = (read_beat(&params)?, self.sender.clone());
-        sender.may_speak_as(beat.node.as_str())?;
+        sender.check_claimed_id(beat.node.as_str())?;
         let request = |answer| ControlRequest::Beat {
             sender,
             beat,
@@ -220,9 +220,9 @@ impl ControlCalls {
         &self,
         params: peer::JoinParams,
         results: &mut peer::JoinResults,
-    ) -> Handled {
+    ) -> RpcResult {
         let request = read_join(&params)?;
-        self.sender.may_speak_as(request.node.as_str())?;
+        self.sender.check_claimed_id(request.node.as_str())?;
         let request = |answer| ControlRequest::Join { request, answer };
         let index = self.ctx.control.ask(request).await??;
         let mut results = results.get();
@@ -235,7 +235,7 @@ impl ControlCalls {
         &self,
         params: peer::RestoredParams,
         results: &mut peer::RestoredResults,
-    ) -> Handled {
+    ) -> RpcResult {
         let (disk, sender) = (params.get()?.get_disk(), self.sender.clone());
         let request = |answer| ControlRequest::Restored {
             sender,
@@ -251,8 +251,8 @@ impl ControlCalls {
         &self,
         params: peer::TransferLeaderParams,
         _: &mut peer::TransferLeaderResults,
-    ) -> Handled {
-        let to = node_id(params.get()?.get_to()?.to_str()?)?;
+    ) -> RpcResult {
+        let to = parse_node_id(params.get()?.get_to()?.to_str()?)?;
         let request = |answer| ControlRequest::TransferLeader { to, answer };
         self.ctx.control.ask(request).await?
     }
@@ -274,13 +274,13 @@ macro_rules! control_methods {
 }
 pub(crate) use control_methods;
 
-fn read_beat(params: &peer::HeartbeatParams) -> Result<Beat, WireFault> {
+fn read_beat(params: &peer::HeartbeatParams) -> Result<NodeHeartbeat, WireFault> {
     let beat = params.get().and_then(|p| p.get_beat())?;
     let partitions = beat.get_partition_bytes()?;
-    bounded(
+    check_size_limit(
         "partitions in a heartbeat",
         partitions.len() as usize,
-        crate::limits::BEAT_PARTITIONS_MAX,
+        crate::limits::HEARTBEAT_PARTITIONS_MAX,
     )?;
     let mut partition_bytes = Vec::with_capacity(partitions.len() as usize);
     for one in partitions.iter() {
@@ -288,18 +288,18 @@ fn read_beat(params: &peer::HeartbeatParams) -> Result<Beat, WireFault> {
         partition_bytes.push((key, one.get_bytes()));
     }
     let waiting = beat.get_waiting_for()?;
-    bounded(
+    check_size_limit(
         "nodes in a heartbeat",
         waiting.len() as usize,
         narad_core::defaults::MEMBERS_MAX,
     )?;
     let mut waiting_for = Vec::with_capacity(waiting.len() as usize);
     for one in waiting.iter() {
-        waiting_for.push((node_id(one.get_node()?.to_str()?)?, one.get_records()));
+        waiting_for.push((parse_node_id(one.get_node()?.to_str()?)?, one.get_records()));
     }
-    Ok(Beat {
+    Ok(NodeHeartbeat {
         waiting_for,
-        node: node_id(beat.get_node()?.to_str()?)?,
+        node: parse_node_id(beat.get_node()?.to_str()?)?,
         incarnation: NodeIncarnation(beat.get_incarnation()),
         applied: RaftIndex(beat.get_applied()),
         undispatched: beat.get_undispatched(),
@@ -319,7 +319,7 @@ fn cluster(id: u64) -> Option<ClusterId> {
 fn read_join(params: &peer::JoinParams) -> Result<JoinRequest, WireFault> {
     let request = params.get().and_then(|p| p.get_request())?;
     Ok(JoinRequest {
-        node: node_id(request.get_node()?.to_str()?)?,
+        node: parse_node_id(request.get_node()?.to_str()?)?,
         addr: request.get_addr()?.to_string()?,
         bulk_addr: request.get_bulk_addr()?.to_string()?,
         http_addr: request.get_http_addr()?.to_string()?,
@@ -328,7 +328,7 @@ fn read_join(params: &peer::JoinParams) -> Result<JoinRequest, WireFault> {
         shards: request.get_shards(),
         version: request.get_version()?.to_string()?,
         founder: request.get_founder(),
-        heritage: Heritage {
+        heritage: MetadataProvenance {
             cluster: cluster(request.get_cluster()),
             has_log: request.get_has_log(),
             recovery: match request.get_recovery() {
@@ -366,8 +366,8 @@ async fn control_peer(
     bootstrap: &ControlBootstrap,
     params: node::PeerParams,
     results: &mut node::PeerResults,
-) -> Handled {
-    let sender = admit(&bootstrap.ctx, &bootstrap.caller, &params)?;
+) -> RpcResult {
+    let sender = authorize_peer(&bootstrap.ctx, &bootstrap.caller, &params)?;
     tracing::debug!(?sender, "a peer connects to the control core");
     let calls = ControlCalls::new(bootstrap.ctx.clone(), sender);
     results.get().set_peer(narad_wire::rpc::new_client(calls));
@@ -384,21 +384,21 @@ pub(crate) fn serve(ctx: Arc<NodeContext>, socket: OwnedFd) {
     task::spawn("a connection to the control core", async move {
         // SAFETY: the descriptor is a connected socket that nobody else owns from here on.
         let stream = unsafe { glommio::net::TcpStream::from_raw_fd(socket.into_raw_fd()) };
-        let seat = crate::memory::Seat::default();
+        let seat = crate::memory::ConnectionSlot::default();
         let bootstrap = |caller: Caller| {
             // Only cluster nodes may use the control endpoint.
             if caller.is_granted(&ctx, Operation::Peer, "") {
-                seat.line.allow(None);
+                seat.line.set_unauthenticated_byte_limit(None);
             }
             narad_wire::rpc::new_client(ControlBootstrap {
                 caller,
                 ctx: ctx.clone(),
             })
         };
-        crate::accept::bounded(
+        crate::accept::with_login_deadline(
             ctx.security.tls.is_some(),
             &seat.line,
-            crate::accept::rpc(&ctx, Endpoint::Control, stream, &seat, bootstrap),
+            crate::accept::serve_rpc(&ctx, Endpoint::Control, stream, &seat, bootstrap),
         )
         .await;
     });

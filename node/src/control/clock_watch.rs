@@ -3,13 +3,13 @@
 //! Invariants: after a start or a clock jump, a member trusts its clock only when most members agree with it; distrust
 //! survives a restart; while the clock is trusted, no peer is queried and nothing is written.
 
-use super::Core;
+use super::ControlCore;
 use super::peers::call_identity;
 use crate::clock::{boot_time, mono_ms, wall_ms};
 use narad_core::fanout::{CLOCK_SKEW_WARN_MS, clock_skew_ms};
 use narad_core::features::Feature;
 use narad_core::ids::WallMs;
-use narad_core::retention::{BootTime, ClockVerdict, NotedClock, judge, trusted_at_start};
+use narad_core::retention::{BootTime, ClockVerdict, SavedClockState, check_clock_against_members, trusted_boot_time_at_start};
 use serde::{Deserialize, Serialize};
 use std::rc::Rc;
 use std::time::{Duration, Instant};
@@ -21,11 +21,11 @@ const WARN_EVERY: Duration = Duration::from_secs(600);
 #[derive(Serialize, Deserialize)]
 struct Saved {
     boot_id: String,
-    clock: NotedClock,
+    clock: SavedClockState,
 }
 
 /// Spawns the task that monitors the wall clock until the process exits.
-pub(super) fn start(core: Rc<Core>) {
+pub(super) fn start(core: Rc<ControlCore>) {
     glommio::spawn_local(async move {
         if core.confirmed.subscribe().wait_for(|is| *is).await.is_ok() {
             watch(&core).await;
@@ -36,11 +36,11 @@ pub(super) fn start(core: Rc<Core>) {
 
 /// Reads the clock state saved by the previous run, and whether it is from the same boot. In a restored backup, the
 /// state may come from another machine.
-fn noted_before(core: &Core, boot_id: &str) -> Option<(NotedClock, bool)> {
+fn noted_before(core: &ControlCore, boot_id: &str) -> Option<(SavedClockState, bool)> {
     let path = core.ctx.config.data_dir.join(FILE);
     let saved: Saved = serde_json::from_slice(&std::fs::read(&path).ok()?).ok()?;
     let same_boot = saved.boot_id == boot_id;
-    if core.ctx.restored && !saved.clock.holds_for_copy(same_boot) {
+    if core.ctx.restored && !saved.clock.is_valid_after_restore(same_boot) {
         // Delete the file, since a later start would not know that the directory was restored.
         let _ = std::fs::remove_file(path);
         return None;
@@ -49,18 +49,18 @@ fn noted_before(core: &Core, boot_id: &str) -> Option<(NotedClock, bool)> {
 }
 
 /// Waits until the clock can be judged, which after a restore takes most of the members.
-async fn first_verdict(core: &Core, boot_id: &str) {
+async fn first_verdict(core: &ControlCore, boot_id: &str) {
     let (clock, noted) = (&core.ctx.clock, noted_before(core, boot_id));
     let mut told = false;
     // An operator may confirm the clock meanwhile.
-    while clock.trusted() == BootTime::UNKNOWN {
+    while clock.trusted_boot_time() == BootTime::UNKNOWN {
         let (state, now) = (core.state(), boot_time());
-        if state.members.len() == 1 || !state.all_know(Feature::StoredTimes) {
-            let trusted = noted.map(|(noted, same_boot)| trusted_at_start(noted, same_boot, now));
-            return clock.trust(trusted.unwrap_or(now));
+        if state.members.len() == 1 || !state.all_members_support(Feature::StoredTimes) {
+            let trusted = noted.map(|(noted, same_boot)| trusted_boot_time_at_start(noted, same_boot, now));
+            return clock.set_trusted_boot_time(trusted.unwrap_or(now));
         }
         match ask_others(core, now).await {
-            ClockVerdict::Trusted => return clock.trust(now),
+            ClockVerdict::Trusted => return clock.set_trusted_boot_time(now),
             ClockVerdict::Doubted => return,
             ClockVerdict::Unconfirmed if std::mem::replace(&mut told, true) => {}
             ClockVerdict::Unconfirmed => tracing::info!(
@@ -72,17 +72,17 @@ async fn first_verdict(core: &Core, boot_id: &str) {
     }
 }
 
-async fn watch(core: &Core) {
+async fn watch(core: &ControlCore) {
     let (clock, dir) = (&core.ctx.clock, &core.ctx.config.data_dir);
     let boot_id = std::fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default();
     first_verdict(core, &boot_id).await;
-    let (mut noted, mut warned) = (None::<NotedClock>, None::<Instant>);
+    let (mut noted, mut warned) = (None::<SavedClockState>, None::<Instant>);
     loop {
         let now = boot_time();
         let doubted =
-            !clock.trusted().agrees(now) && ask_others(core, now).await != ClockVerdict::Trusted;
+            !clock.trusted_boot_time().is_close_to(now) && ask_others(core, now).await != ClockVerdict::Trusted;
         if !doubted {
-            clock.trust(now);
+            clock.set_trusted_boot_time(now);
             if warned.take().is_some() {
                 tracing::info!("the clock is believed again; retention goes on");
             }
@@ -95,11 +95,11 @@ async fn watch(core: &Core) {
             );
         }
         core.ctx.metrics.clock_doubted.set(doubted.into());
-        let is = NotedClock {
-            trusted: clock.trusted(),
+        let is = SavedClockState {
+            trusted: clock.trusted_boot_time(),
             doubted,
         };
-        if noted.is_none_or(|was| was.doubted != doubted || !was.trusted.agrees(is.trusted)) {
+        if noted.is_none_or(|was| was.doubted != doubted || !was.trusted.is_close_to(is.trusted)) {
             let (dir, saved) = (
                 dir.clone(),
                 Saved {
@@ -107,7 +107,7 @@ async fn watch(core: &Core) {
                     clock: is,
                 },
             );
-            let write = move || crate::data_dir::replace(&dir, FILE, |_| Ok(saved));
+            let write = move || crate::data_dir::replace_json_file(&dir, FILE, |_| Ok(saved));
             // A failed write, as on a full disk, is retried in the next iteration.
             noted = narad_wire::runtime::wakers::blocking(write)
                 .await
@@ -119,7 +119,7 @@ async fn watch(core: &Core) {
 }
 
 /// Measures clock skew against the leader's time in the response to a heartbeat sent at `sent`, and warns about it.
-pub(super) fn compare(core: &Core, sent: WallMs, leader: WallMs) {
+pub(super) fn check_skew(core: &ControlCore, sent: WallMs, leader: WallMs) {
     if leader == WallMs(0) {
         return;
     }
@@ -143,7 +143,7 @@ pub(super) fn compare(core: &Core, sent: WallMs, leader: WallMs) {
     }
 }
 
-async fn ask_others(core: &Core, own: BootTime) -> ClockVerdict {
+async fn ask_others(core: &ControlCore, own: BootTime) -> ClockVerdict {
     let state = core.state();
     let others = state
         .members
@@ -151,7 +151,7 @@ async fn ask_others(core: &Core, own: BootTime) -> ClockVerdict {
         .filter(|member| member.id != *core.id());
     let asked = others.map(async |member| {
         let (id, time) = call_identity(&core.peers, &member.addr).await.ok()?;
-        (id == member.id).then_some(BootTime::of(time?, mono_ms()))
+        (id == member.id).then_some(BootTime::from_clocks(time?, mono_ms()))
     });
     let told: Vec<BootTime> = futures::future::join_all(asked)
         .await
@@ -159,5 +159,5 @@ async fn ask_others(core: &Core, own: BootTime) -> ClockVerdict {
         .flatten()
         .collect();
     let awaited = state.members.values().filter(|one| !one.has_address());
-    judge(own, &told, state.members.len(), awaited.count())
+    check_clock_against_members(own, &told, state.members.len(), awaited.count())
 }

@@ -4,7 +4,7 @@
 //! state it was planned on, and is refused if that has changed; passes never overlap; a pass follows every change of
 //! the metadata that the last plan did not expect, and a tick catches what was missed.
 
-use super::Core;
+use super::ControlCore;
 use crate::limits;
 use futures::future::{Either, join_all, select};
 use narad_core::defaults::{APPEND_RESERVE_BYTES, SEGMENT_BYTES};
@@ -19,7 +19,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 /// Runs passes for as long as this node leads, beginning at once.
-pub(super) async fn run(core: &Rc<Core>, term: u64) {
+pub(super) async fn run(core: &Rc<ControlCore>, term: u64) {
     let _quotas = glommio::spawn_local(watch_quotas(core.clone()));
     let tick = Duration::from_millis(core.ctx.config.timings.planner_tick_ms);
     let mut meta = core.ctx.meta.clone();
@@ -50,7 +50,7 @@ pub(super) async fn run(core: &Rc<Core>, term: u64) {
             let Some(steps) = queue.as_mut().and_then(|queue| queue.next(state.clone())) else {
                 break;
             };
-            core.beats.borrow_mut().keep(state.applied, &plan);
+            core.beats.borrow_mut().cache_plan(state.applied, &plan);
             if !set_targets(core, &steps).await {
                 break;
             }
@@ -59,7 +59,7 @@ pub(super) async fn run(core: &Rc<Core>, term: u64) {
 }
 
 /// Compares the sizes that the heartbeats bring with the topics' quotas, until it is dropped.
-async fn watch_quotas(core: Rc<Core>) {
+async fn watch_quotas(core: Rc<ControlCore>) {
     let mut meta = core.ctx.meta.clone();
     let has_quota = |state: &Arc<MetaState>| {
         state
@@ -73,7 +73,7 @@ async fn watch_quotas(core: Rc<Core>) {
         if !has_quota(&state) && meta.changed().await.is_err() {
             return;
         }
-        let changes = state.quota_changes(|key| core.beats.borrow().size(key));
+        let changes = state.quota_status_commands(|key| core.beats.borrow().partition_bytes(key));
         for command in changes {
             let told = tell(&core, command.clone()).await;
             if let Command::SetAtQuota {
@@ -106,7 +106,7 @@ async fn watch_quotas(core: Rc<Core>) {
 }
 
 /// Runs one controller pass, and returns its plan and the queued moves. `None` asks for an immediate retry.
-async fn pass(core: &Rc<Core>) -> Option<(Rc<Plan>, Option<Queue>)> {
+async fn pass(core: &Rc<ControlCore>) -> Option<(Rc<Plan>, Option<Queue>)> {
     if let Err(error) = core.raft.read_barrier().await {
         tracing::debug!(%error, "no pass: the state cannot be confirmed");
         glommio::timer::sleep(Duration::from_millis(limits::RETRY_MAX_MS)).await;
@@ -117,14 +117,14 @@ async fn pass(core: &Rc<Core>) -> Option<(Rc<Plan>, Option<Queue>)> {
     if state.cluster.is_none() {
         identify(core).await;
     }
-    let group = core.tend_group(&state);
+    let group = core.reconcile_raft_membership(&state);
     group.await;
     let began = Instant::now();
     let plan = Rc::new(core.plan_aside(state.clone()).await);
-    core.beats.borrow_mut().keep(state.applied, &plan);
+    core.beats.borrow_mut().cache_plan(state.applied, &plan);
     if plan.is_balanced() {
         // While many topics are created and opened, back-to-back passes with empty plans would use a whole CPU.
-        glommio::timer::sleep((began.elapsed() * limits::PLAN_REST).min(limits::PLAN_REST_MAX))
+        glommio::timer::sleep((began.elapsed() * limits::PLANNER_PAUSE_FACTOR).min(limits::PLANNER_PAUSE_MAX))
             .await;
     }
     let queue = if carry_out(core, &plan).await {
@@ -136,7 +136,7 @@ async fn pass(core: &Rc<Core>) -> Option<(Rc<Plan>, Option<Queue>)> {
 }
 
 /// Assigns the cluster id: at bootstrap, or after an upgrade from a release without cluster ids.
-async fn identify(core: &Rc<Core>) {
+async fn identify(core: &Rc<ControlCore>) {
     let noted = core.ctx.cluster.get();
     let cluster = noted.unwrap_or_else(|| ClusterId(rand::random::<u64>().max(1)));
     let done = tell(core, Command::IdentifyCluster { cluster }).await;
@@ -148,7 +148,7 @@ async fn identify(core: &Rc<Core>) {
 }
 
 /// Proposes a plan's cancellations and moves. Returns whether all its moves were started.
-async fn carry_out(core: &Rc<Core>, plan: &Plan) -> bool {
+async fn carry_out(core: &Rc<ControlCore>, plan: &Plan) -> bool {
     for cancel in plan.cancels.iter().take(limits::CONTROLLER_BATCH) {
         let done = tell(core, cancel.command()).await;
         tracing::info!(partition = %cancel.key, what = ?cancel.what, reason = %cancel.reason, outcome = outcome(&done), "taken back");
@@ -157,7 +157,7 @@ async fn carry_out(core: &Rc<Core>, plan: &Plan) -> bool {
 }
 
 /// Proposes planned moves together, so that they share a write of the Raft log. True when all were accepted.
-async fn set_targets(core: &Rc<Core>, steps: &[PlannedMove]) -> bool {
+async fn set_targets(core: &Rc<ControlCore>, steps: &[PlannedMove]) -> bool {
     let proposals = steps
         .iter()
         .take(limits::CONTROLLER_BATCH)
@@ -180,8 +180,8 @@ async fn set_targets(core: &Rc<Core>, steps: &[PlannedMove]) -> bool {
 }
 
 /// Proposes a command. The error is for the log.
-async fn tell(core: &Rc<Core>, command: Command) -> Result<(), String> {
-    match core.propose_here(&command).await {
+async fn tell(core: &Rc<ControlCore>, command: Command) -> Result<(), String> {
+    match core.propose_as_leader(&command).await {
         Ok((_, Reply::Done { .. })) => Ok(()),
         Ok((_, Reply::Refused { refusal })) => Err(format!("refused: {refusal}")),
         Err(error) => Err(error.to_string()),
@@ -192,7 +192,7 @@ fn outcome(proposed: &Result<(), String>) -> &str {
     proposed.as_ref().err().map_or("done", String::as_str)
 }
 
-impl Core {
+impl ControlCore {
     fn plan_limits(&self) -> PlanLimits {
         let moves = &self.ctx.config.moves;
         PlanLimits {
@@ -204,16 +204,16 @@ impl Core {
     }
 
     /// Computes the rebalance plan from `state` and the nodes' disk reports.
-    pub(super) fn plan(&self, state: &MetaState) -> Plan {
+    pub(super) fn plan_rebalance(&self, state: &MetaState) -> Plan {
         let beats = self.beats.borrow();
-        let known = beats.known();
+        let known = beats.disk_snapshot();
         planner::plan(state, Some(known.disks()), self.plan_limits())
     }
 
     /// Computes the plan on a helper thread, so that planning thousands of partitions does not prolong a move's
     /// freeze.
     async fn plan_aside(&self, state: Arc<MetaState>) -> Plan {
-        let (known, limits) = (self.beats.borrow().known(), self.plan_limits());
+        let (known, limits) = (self.beats.borrow().disk_snapshot(), self.plan_limits());
         narad_wire::runtime::wakers::blocking(move || {
             planner::plan(&state, Some(known.disks()), limits)
         })
@@ -221,28 +221,28 @@ impl Core {
     }
 
     /// Computes the plan for display, including later moves up to the display limit.
-    pub(super) fn plan_shown(&self, state: &MetaState) -> Plan {
+    pub(super) fn plan_for_display(&self, state: &MetaState) -> Plan {
         let beats = self.beats.borrow();
-        let known = beats.known();
+        let known = beats.disk_snapshot();
         let bounds = self.plan_limits();
         planner::plan_up_to(state, Some(known.disks()), bounds, limits::PLAN_STEPS_MAX)
     }
 
-    /// [`Core::plan`] for frequent callers: returns the controller's cached plan if it was computed from `state`.
-    pub(super) fn plan_found(&self, state: &MetaState) -> Rc<Plan> {
-        let found = self.beats.borrow().found(state.applied);
-        found.unwrap_or_else(|| Rc::new(self.plan(state)))
+    /// [`ControlCore::plan_rebalance`] for frequent callers: returns the controller's cached plan if it was computed from `state`.
+    pub(super) fn cached_or_new_plan(&self, state: &MetaState) -> Rc<Plan> {
+        let found = self.beats.borrow().cached_plan(state.applied);
+        found.unwrap_or_else(|| Rc::new(self.plan_rebalance(state)))
     }
 
     /// The whole plan as if `node` were draining.
-    pub(super) fn plan_drained(&self, state: &MetaState, node: &narad_core::ids::NodeId) -> Plan {
+    pub(super) fn preview_drain(&self, state: &MetaState, node: &narad_core::ids::NodeId) -> Plan {
         let beats = self.beats.borrow();
-        let known = beats.known();
-        planner::plan_drained(state, node, Some(known.disks()))
+        let known = beats.disk_snapshot();
+        planner::preview_drain(state, node, Some(known.disks()))
     }
 
     /// The refusal for a manual move whose target has reported too little disk space.
-    pub(super) fn refuses_room(&self, command: &Command) -> Option<Refusal> {
+    pub(super) fn refusal_if_target_full(&self, command: &Command) -> Option<Refusal> {
         let Command::SetTarget {
             key,
             target,
@@ -254,13 +254,13 @@ impl Core {
         };
         let state = self.state();
         let beats = self.beats.borrow();
-        let known = beats.known();
-        planner::no_room(&state, known.disks(), *key, target)
+        let known = beats.disk_snapshot();
+        planner::refuse_if_no_space(&state, known.disks(), *key, target)
     }
 
     /// Updates the disk figures from a command, before the controller pass that it triggers: a move cancelled for lack
     /// of space, or a newly created log.
-    pub(super) fn note_room(&self, command: &Command) {
+    pub(super) fn update_disk_usage(&self, command: &Command) {
         let state = self.state();
         let mut beats = self.beats.borrow_mut();
         match command {
@@ -272,29 +272,29 @@ impl Core {
                 let assignment = state.assignment(*key);
                 let target = assignment.and_then(|assignment| assignment.target.as_ref());
                 if let Some(target) = target.filter(|target| target.move_id == *move_id) {
-                    beats.had_no_room(*key, target.node.clone());
+                    beats.record_target_full(*key, target.node.clone());
                 }
             }
             Command::MarkOpened { key, .. }
                 if state.assignment(*key).is_some_and(|a| !has_log(a)) =>
             {
-                beats.made(*key);
+                beats.record_new_log(*key);
             }
             _ => {}
         }
     }
 }
 
-impl Core {
+impl ControlCore {
     /// Rewrites a command so that new partitions avoid disks without room for a segment, which only the leader knows.
-    pub(super) fn off_full_disks(&self, command: &Command) -> Option<Command> {
+    pub(super) fn avoid_full_disks(&self, command: &Command) -> Option<Command> {
         let mut command = match command.clone() {
             Command::WithinQuota {
                 user,
                 at_ms,
                 change: command,
             } => {
-                let command = Box::new(self.off_full_disks(&command)?);
+                let command = Box::new(self.avoid_full_disks(&command)?);
                 return Some(Command::WithinQuota {
                     user,
                     at_ms,
@@ -302,7 +302,7 @@ impl Core {
                 });
             }
             Command::WithQueue { queue, change } => {
-                let change = Box::new(self.off_full_disks(&change)?);
+                let change = Box::new(self.avoid_full_disks(&change)?);
                 return Some(Command::WithQueue { queue, change });
             }
             Command::CreateTopic {
@@ -325,16 +325,16 @@ impl Core {
         else {
             return None;
         };
-        let (state, beats, group) = (self.state(), self.beats.borrow(), self.group());
+        let (state, beats, group) = (self.state(), self.beats.borrow(), self.raft_group());
         let is_full = |id: &&NodeId| {
             beats
-                .told(id, &state)
+                .latest_report(id, &state)
                 .is_some_and(|told| told.disk_free_bytes <= APPEND_RESERVE_BYTES + SEGMENT_BYTES)
         };
         *full = state.members.keys().filter(is_full).cloned().collect();
         // A founding member that has not registered has not reported which features it supports.
         let registered = group.voters.iter().all(|id| state.members.contains_key(id));
-        (!full.is_empty() && registered && state.all_know(Feature::PlacementByRoom))
+        (!full.is_empty() && registered && state.all_members_support(Feature::PlacementByRoom))
             .then_some(command)
     }
 }

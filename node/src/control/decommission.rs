@@ -3,9 +3,9 @@
 //! Invariants: one change of Raft's membership at a time, each decided anew; a learner is promoted before a voter
 //! leaves; a drained node is removed only when the core crate finds no blocker, and never while it leads.
 
-use super::Core;
+use super::ControlCore;
 use crate::clock::mono_ms;
-use crate::failpoint::{self, Removal};
+use crate::failpoint::{self, NodeRemovalStep};
 use crate::limits;
 use futures::FutureExt;
 use narad_core::ids::NodeId;
@@ -17,14 +17,14 @@ use std::rc::Rc;
 use std::time::Duration;
 
 /// The Raft group by node id.
-pub(super) struct Group {
+pub(super) struct RaftGroup {
     pub(super) leader: NodeId,
     pub(super) voters: BTreeSet<NodeId>,
     pub(super) learners: BTreeSet<NodeId>,
     pub(super) min_voters: usize,
 }
 
-impl Group {
+impl RaftGroup {
     pub(super) fn view(&self) -> RaftView<'_> {
         RaftView {
             leader: &self.leader,
@@ -52,14 +52,14 @@ enum Change {
     Finish,
 }
 
-impl Core {
+impl ControlCore {
     /// Raft's group as this node knows it.
-    pub(super) fn group(&self) -> Group {
+    pub(super) fn raft_group(&self) -> RaftGroup {
         let membership = self.raft.membership();
         let ids = |side: &std::collections::BTreeMap<String, RaftPeer>| {
             side.keys().map(|id| NodeId(id.clone())).collect()
         };
-        Group {
+        RaftGroup {
             leader: self
                 .raft
                 .leader()
@@ -71,7 +71,7 @@ impl Core {
     }
 
     /// Makes at most one change to Raft's membership, or removes a drained node. `state` must follow a read barrier.
-    pub(super) async fn tend_group(self: &Rc<Self>, state: &MetaState) {
+    pub(super) async fn reconcile_raft_membership(self: &Rc<Self>, state: &MetaState) {
         if let Some(change) = self.wanted_change(state) {
             let leaves = || self.raft.membership().leaving.contains(self.id().as_str());
             if change == Change::Finish && leaves() {
@@ -167,14 +167,14 @@ impl Core {
                 tracing::info!(%id, "the learner votes now");
                 Ok(())
             }
-            Change::Expel(id) => self.expel(id).await,
+            Change::Expel(id) => self.remove_from_raft(id).await,
             Change::Finish => self.raft.finish_change().await,
         }?;
         self.replan.notify_one();
         Ok(())
     }
 
-    pub(super) async fn expel(&self, id: &NodeId) -> Result<(), MembershipError> {
+    pub(super) async fn remove_from_raft(&self, id: &NodeId) -> Result<(), MembershipError> {
         if self.raft.membership().voters.contains_key(id.as_str()) {
             self.raft.remove_voter(id.as_str()).await
         } else {
@@ -183,7 +183,7 @@ impl Core {
     }
 
     /// The blockers of a node's removal, as this leader sees them. With a plan, also why its partitions cannot move.
-    pub(super) fn holds(
+    pub(super) fn removal_blockers(
         &self,
         state: &MetaState,
         id: &NodeId,
@@ -193,14 +193,14 @@ impl Core {
         let told = self
             .beats
             .borrow_mut()
-            .told_for_removal(id, state, in_group);
+            .report_for_removal(id, state, in_group);
         let told = told.as_ref().map(|told| &told.drain);
-        drain_status(state, id, told, plan, self.group().view())
+        drain_status(state, id, told, plan, self.raft_group().view())
     }
 
     /// Removes a drained node when nothing blocks that. True when something was changed.
     async fn leave(self: &Rc<Self>, state: &MetaState, id: &NodeId) -> bool {
-        let holds = self.holds(state, id, None);
+        let holds = self.removal_blockers(state, id, None);
         let solvable =
             |hold: &DrainHold| matches!(hold, DrainHold::Leader | DrainHold::LearnerFirst(_));
         if !holds.iter().all(solvable) {
@@ -217,9 +217,9 @@ impl Core {
         if !holds.is_empty() {
             return self.give_leadership_away(id).await;
         }
-        failpoint::before_removal(Removal::Expel);
+        failpoint::before_removal(NodeRemovalStep::Expel);
         if self.raft.membership().contains(id.as_str())
-            && let Err(error) = self.expel(id).await
+            && let Err(error) = self.remove_from_raft(id).await
         {
             tracing::warn!(%id, %error, "the drained node is not out of Raft's membership yet");
             return false;
@@ -229,15 +229,15 @@ impl Core {
         let Some(member) = state.members.get(id) else {
             return true;
         };
-        if !self.holds(&state, id, None).is_empty() {
+        if !self.removal_blockers(&state, id, None).is_empty() {
             return true;
         }
         let remove = Command::RemoveMember {
             id: id.clone(),
             drain: member.draining_changed,
         };
-        failpoint::before_removal(Removal::Remove);
-        match self.propose_here(&remove).await {
+        failpoint::before_removal(NodeRemovalStep::Remove);
+        match self.propose_as_leader(&remove).await {
             Ok((index, Reply::Done { .. })) => {
                 tracing::info!(%id, %index, "the drained node has left the cluster");
                 self.replan.notify_one();
@@ -274,8 +274,8 @@ impl Core {
         let Some(to) = self.next_leader(Some(leaving)) else {
             return false;
         };
-        let limit = Duration::from_millis(limits::HAND_OVER_MS);
-        failpoint::before_removal(Removal::Transfer);
+        let limit = Duration::from_millis(limits::LEADERSHIP_TRANSFER_MS);
+        failpoint::before_removal(NodeRemovalStep::Transfer);
         match self.raft.transfer_leader(to.as_str(), limit).await {
             Ok(()) => {
                 tracing::info!(%leaving, %to, "leadership has been moved off the drained node");

@@ -4,10 +4,10 @@
 //! disk states; it accepts Raft messages only after writing the bootstrap entry, so it never votes without a log.
 //! Peers detect a wiped disk under a known id before its node votes.
 
-use super::{ControlError, Core};
-use crate::config::Start;
+use super::{ControlError, ControlCore};
+use crate::config::BootstrapMode;
 use crate::limits;
-use narad_core::founding::{FounderDisk, Verdict, judge};
+use narad_core::founding::{FounderDisk, BootstrapDecision, decide_bootstrap};
 use narad_core::ids::NodeId;
 use narad_raft::{RaftPeer, RaftStatus};
 use serde::{Deserialize, Serialize};
@@ -17,7 +17,7 @@ use std::time::Duration;
 
 /// The outcome of a founding member's bootstrap attempt.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Founding {
+pub(super) enum BootstrapOutcome {
     /// There is no cluster yet: this node has founded it with the others.
     Founded,
     /// The cluster runs already; it decides whether it knows this directory.
@@ -38,7 +38,7 @@ enum Answer {
 const FOUNDING_INDEX: u64 = 0;
 
 /// Classifies the Raft state on this node's disk, for the bootstrap decision.
-pub(super) fn own_disk(status: &RaftStatus) -> FounderDisk {
+pub(super) fn local_disk_state(status: &RaftStatus) -> FounderDisk {
     if status.snapshot.is_some()
         || status.purged.is_some()
         || status.last_log.is_some_and(|last| last > FOUNDING_INDEX)
@@ -56,30 +56,30 @@ pub(super) fn own_disk(status: &RaftStatus) -> FounderDisk {
     }
 }
 
-impl Core {
+impl ControlCore {
     /// Finds out whether the cluster exists; founds it when every founder says that it does not.
-    pub(super) async fn found(
+    pub(super) async fn bootstrap_cluster(
         self: &Rc<Self>,
         founders: &[(NodeId, String)],
-    ) -> Result<Founding, ControlError> {
+    ) -> Result<BootstrapOutcome, ControlError> {
         let mut answers = BTreeMap::new();
         let mut told = 0_u32;
         loop {
             self.ask_founders(founders, &mut answers).await;
             match self.judge_founders(founders, &answers) {
-                Verdict::Found => break,
-                Verdict::Exists { at } | Verdict::Lost { at, .. } => {
+                BootstrapDecision::Found => break,
+                BootstrapDecision::Exists { at } | BootstrapDecision::Lost { at, .. } => {
                     tracing::warn!(
                         "this node's disk is empty, but {at} has the metadata of a cluster: nothing is founded, \
                          and this node waits until that cluster has a leader and decides about it"
                     );
-                    return Ok(Founding::Exists);
+                    return Ok(BootstrapOutcome::Exists);
                 }
-                Verdict::Voted { at } if founders.len() == 1 => {
+                BootstrapDecision::Voted { at } if founders.len() == 1 => {
                     return Err(ControlError::LogLost(at.to_string()));
                 }
-                Verdict::Voted { at } => {
-                    if told.is_multiple_of(limits::FOUNDING_TELL_EVERY) {
+                BootstrapDecision::Voted { at } => {
+                    if told.is_multiple_of(limits::BOOTSTRAP_LOG_EVERY_ROUNDS) {
                         tracing::warn!(
                             "{at} has voted in some cluster and has no metadata log any more, so nothing is founded. \
                              Bring its raft directory back from where it went; if there never was a cluster, stop all \
@@ -87,8 +87,8 @@ impl Core {
                         );
                     }
                 }
-                Verdict::Ask(waits) => {
-                    if told.is_multiple_of(limits::FOUNDING_TELL_EVERY) {
+                BootstrapDecision::Ask(waits) => {
+                    if told.is_multiple_of(limits::BOOTSTRAP_LOG_EVERY_ROUNDS) {
                         let waits: Vec<&str> = waits.iter().map(NodeId::as_str).collect();
                         tracing::info!(
                             waiting_for = waits.join(","),
@@ -111,16 +111,16 @@ impl Core {
             .map_err(|error| ControlError::Refused(error.to_string()))?;
         self.open.set(true);
         tracing::info!(founders = founders.len(), "founding the cluster");
-        Ok(Founding::Founded)
+        Ok(BootstrapOutcome::Founded)
     }
 
     fn judge_founders(
         &self,
         founders: &[(NodeId, String)],
         answers: &BTreeMap<NodeId, FounderDisk>,
-    ) -> Verdict {
+    ) -> BootstrapDecision {
         let ids: Vec<NodeId> = founders.iter().map(|(id, _)| id.clone()).collect();
-        judge(self.id(), &own_disk(&self.raft.status()), &ids, answers)
+        decide_bootstrap(self.id(), &local_disk_state(&self.raft.status()), &ids, answers)
     }
 
     /// Queries each founder that is not yet known to be without a cluster. One that has only voted may get its log
@@ -143,18 +143,18 @@ impl Core {
 
     /// Whether so many founders have empty disks that the existing cluster has lost its quorum. Answers of different
     /// moments may contradict each other, so several rounds in a row must agree.
-    pub(super) async fn founders_lost(
+    pub(super) async fn detect_lost_quorum(
         &self,
         founders: &[(NodeId, String)],
     ) -> Option<ControlError> {
         let mut lost = None;
-        for _ in 0..limits::FOUNDING_LOST_ROUNDS {
+        for _ in 0..limits::BOOTSTRAP_NO_QUORUM_ROUNDS {
             let mut answers = BTreeMap::new();
             self.ask_founders(founders, &mut answers).await;
             self.ended_founders.borrow_mut().retain(|id| {
                 *answers.entry(id.clone()).or_insert(FounderDisk::Empty) == FounderDisk::Empty
             });
-            let Verdict::Lost { at, empty, voters } = self.judge_founders(founders, &answers)
+            let BootstrapDecision::Lost { at, empty, voters } = self.judge_founders(founders, &answers)
             else {
                 return None;
             };
@@ -169,7 +169,7 @@ impl Core {
         }
         // Announce this exit, so that other founders still count this disk as empty once the node is gone.
         for (id, addr) in founders.iter().filter(|(id, _)| id != self.id()) {
-            let _ = self.call_founding(id, addr, self.id().0.as_bytes()).await;
+            let _ = self.send_bootstrap_query(id, addr, self.id().0.as_bytes()).await;
         }
         lost
     }
@@ -186,7 +186,7 @@ impl Core {
             tracing::warn!(%id, addr, %answered, "another node answers at a founder's address; check --peers");
             return None;
         }
-        let answer = match self.call_founding(id, addr, &[]).await {
+        let answer = match self.send_bootstrap_query(id, addr, &[]).await {
             Ok(answer) => answer,
             Err(error) => {
                 tracing::info!(%id, addr, %error, "this founder does not tell what it has on its disk");
@@ -206,13 +206,13 @@ impl Core {
     }
 
     /// Reports this node's disk state to another founder. One that exits with an empty disk sends its id as `body`.
-    pub(super) fn founding_answer(&self, body: &[u8]) -> Vec<u8> {
-        if let Start::Found(founders) = &self.ctx.config.start
+    pub(super) fn answer_bootstrap_query(&self, body: &[u8]) -> Vec<u8> {
+        if let BootstrapMode::Found(founders) = &self.ctx.config.start
             && let Some((id, _)) = founders.iter().find(|(id, _)| id.0.as_bytes() == body)
         {
             self.ended_founders.borrow_mut().insert(id.clone());
         }
-        let answer = match own_disk(&self.raft.status()) {
+        let answer = match local_disk_state(&self.raft.status()) {
             FounderDisk::Runs { voters } => Answer::Runs { voters },
             FounderDisk::Voted => Answer::Voted,
             FounderDisk::Founding => Answer::Founding,

@@ -5,10 +5,10 @@
 //! came with it is applied here (R10; the core's lease machine decides); a slow answer or a slow shard never delays
 //! the next heartbeat.
 
-use super::Core;
+use super::ControlCore;
 use crate::clock::{mono_ms, wall_ms};
 use crate::limits;
-use crate::messages::{Beat, BeatAnswer, ShardSummary, UpkeepRequest};
+use crate::messages::{NodeHeartbeat, HeartbeatResponse, ShardSummary, UpkeepRequest};
 use futures::future::{Either, select};
 use narad_core::defaults::MEMBERS_MAX;
 use narad_core::ids::{MonoMs, NodeId, RaftIndex};
@@ -27,7 +27,7 @@ type Summaries = Rc<RefCell<Vec<ShardSummary>>>;
 type Lease = Rc<RefCell<MoveLease>>;
 
 /// Sends heartbeats for as long as the process runs.
-pub(super) fn start(core: Rc<Core>) {
+pub(super) fn start(core: Rc<ControlCore>) {
     let lease: Lease = Rc::default();
     follow_applied(core.clone(), lease.clone());
     let summaries: Summaries = Rc::new(RefCell::new(vec![
@@ -40,7 +40,7 @@ pub(super) fn start(core: Rc<Core>) {
     }
     glommio::spawn_local(async move {
         let every = Duration::from_millis(core.ctx.config.timings.heartbeat_ms);
-        let in_flight = Arc::new(Semaphore::new(limits::BEATS_IN_FLIGHT));
+        let in_flight = Arc::new(Semaphore::new(limits::HEARTBEATS_IN_FLIGHT));
         // Heartbeats are useless until this process has registered.
         let mut registered = core.registered.subscribe();
         let mut is_due = true;
@@ -66,7 +66,7 @@ pub(super) fn start(core: Rc<Core>) {
 }
 
 /// Feeds the applied index to the move lease, after the metadata was published to the shards.
-fn follow_applied(core: Rc<Core>, lease: Lease) {
+fn follow_applied(core: Rc<ControlCore>, lease: Lease) {
     glommio::spawn_local(async move {
         let mut watch = core.raft.watch();
         loop {
@@ -79,16 +79,16 @@ fn follow_applied(core: Rc<Core>, lease: Lease) {
     .detach();
 }
 
-fn apply_to(core: &Core, lease: &Lease) {
+fn apply_to(core: &ControlCore, lease: &Lease) {
     if let Some(applied) = core.raft.last_applied() {
         let mut lease = lease.borrow_mut();
-        lease.applied(RaftIndex(applied));
-        core.ctx.lease.extend(lease.until());
+        lease.record_applied_index(RaftIndex(applied));
+        core.ctx.lease.extend(lease.valid_until());
     }
 }
 
 /// Keeps the latest summary of one shard; a shard that does not answer keeps its last one.
-fn follow_shard(core: Rc<Core>, shard: usize, summaries: Summaries, urgent: Rc<Notify>) {
+fn follow_shard(core: Rc<ControlCore>, shard: usize, summaries: Summaries, urgent: Rc<Notify>) {
     glommio::spawn_local(async move {
         let every = Duration::from_millis(core.ctx.config.timings.heartbeat_ms);
         let mut is_urgent = false;
@@ -115,10 +115,10 @@ fn follow_shard(core: Rc<Core>, shard: usize, summaries: Summaries, urgent: Rc<N
 
 /// Waits for `time`, or returns `true` sooner if this node is drained and the metadata or the leader is not as `seen`.
 /// Its removal then waits for a fresh heartbeat.
-async fn pause(core: &Core, time: Duration, seen: (RaftIndex, Option<(NodeId, String)>)) -> bool {
+async fn pause(core: &ControlCore, time: Duration, seen: (RaftIndex, Option<(NodeId, String)>)) -> bool {
     let is_draining = (core.state().members.get(core.id())).is_some_and(|me| me.draining);
     let looks = if is_draining {
-        limits::DRAINED_LOOKS_PER_BEAT
+        limits::DRAIN_CHECKS_PER_HEARTBEAT
     } else {
         1
     };
@@ -132,7 +132,7 @@ async fn pause(core: &Core, time: Duration, seen: (RaftIndex, Option<(NodeId, St
     false
 }
 
-fn publish(core: &Core, summaries: &[ShardSummary]) {
+fn publish(core: &ControlCore, summaries: &[ShardSummary]) {
     let metrics = &core.ctx.metrics;
     let gauge = |n: u64| i64::try_from(n).unwrap_or(i64::MAX);
     metrics
@@ -154,18 +154,18 @@ fn failed(summaries: &[ShardSummary]) -> u32 {
     u32::try_from(count).unwrap_or(u32::MAX)
 }
 
-fn collect(core: &Core, summaries: &[ShardSummary]) -> Beat {
+fn collect(core: &ControlCore, summaries: &[ShardSummary]) -> NodeHeartbeat {
     let (disk_free_bytes, disk_used_bytes) = disk(core);
     let mut partition_bytes: Vec<_> = summaries
         .iter()
         .flat_map(|summary| summary.partition_bytes.iter().copied())
         .collect();
-    if partition_bytes.len() > limits::BEAT_PARTITIONS_MAX {
+    if partition_bytes.len() > limits::HEARTBEAT_PARTITIONS_MAX {
         // Partitions that do not fit are reported in later heartbeats.
-        let first = core.told_from.get() % partition_bytes.len();
-        core.told_from.set(first + limits::BEAT_PARTITIONS_MAX);
+        let first = core.next_reported_partition.get() % partition_bytes.len();
+        core.next_reported_partition.set(first + limits::HEARTBEAT_PARTITIONS_MAX);
         partition_bytes.rotate_left(first);
-        partition_bytes.truncate(limits::BEAT_PARTITIONS_MAX);
+        partition_bytes.truncate(limits::HEARTBEAT_PARTITIONS_MAX);
     }
     let mut waiting_for: BTreeMap<NodeId, u64> = BTreeMap::new();
     for (owner, records) in summaries.iter().flat_map(|summary| &summary.waiting_for) {
@@ -176,7 +176,7 @@ fn collect(core: &Core, summaries: &[ShardSummary]) -> Beat {
         .iter()
         .map(|summary| summary.applied)
         .fold(core.state().applied, RaftIndex::min);
-    Beat {
+    NodeHeartbeat {
         node: core.id().clone(),
         incarnation: core.ctx.incarnation,
         applied,
@@ -192,7 +192,7 @@ fn collect(core: &Core, summaries: &[ShardSummary]) -> Beat {
 }
 
 /// Free and used bytes of the file system that holds the data.
-fn disk(core: &Core) -> (u64, u64) {
+fn disk(core: &ControlCore) -> (u64, u64) {
     match nix::sys::statvfs::statvfs(&core.ctx.config.data_dir) {
         Ok(stat) => {
             let unit = stat.fragment_size();
@@ -212,24 +212,24 @@ fn disk(core: &Core) -> (u64, u64) {
     }
 }
 
-async fn beat_once(core: &Rc<Core>, lease: &Lease, summaries: &Summaries) {
+async fn beat_once(core: &Rc<ControlCore>, lease: &Lease, summaries: &Summaries) {
     let beat = collect(core, &summaries.borrow());
     let (sent, sent_wall) = (mono_ms(), wall_ms());
     match send(core, beat).await {
         Ok(answer) => {
-            core.hearing.set(core.hearing.get().heard(sent));
-            super::clock_watch::compare(core, sent_wall, answer.time);
+            core.leader_contact.set(core.leader_contact.get().heard(sent));
+            super::clock_watch::check_skew(core, sent_wall, answer.time);
             take_answer(core, lease, sent, answer);
         }
         Err(reason) => {
-            core.hearing.set(core.hearing.get().missed(sent));
+            core.leader_contact.set(core.leader_contact.get().missed(sent));
             core.ctx.metrics.heartbeats_failed.inc();
             tracing::debug!(reason, "no leader answered this heartbeat");
         }
     }
 }
 
-fn take_answer(core: &Rc<Core>, lease: &Lease, sent: MonoMs, answer: BeatAnswer) {
+fn take_answer(core: &Rc<ControlCore>, lease: &Lease, sent: MonoMs, answer: HeartbeatResponse) {
     if !answer.registered {
         core.registered.send_replace(false);
         return;
@@ -238,13 +238,13 @@ fn take_answer(core: &Rc<Core>, lease: &Lease, sent: MonoMs, answer: BeatAnswer)
         return;
     }
     let until = sent.plus_ms(u64::from(answer.lease_ms));
-    lease.borrow_mut().renewed(until, answer.commit);
+    lease.borrow_mut().record_renewal(until, answer.commit);
     apply_to(core, lease);
 }
 
 /// Whether the leader that Raft names answers heartbeats.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Hearing {
+pub(super) struct LeaderContact {
     /// Heartbeats sent.
     sent: usize,
     /// The send time of the latest heartbeat that a leader answered.
@@ -253,7 +253,7 @@ pub(super) struct Hearing {
     lost: bool,
 }
 
-impl Hearing {
+impl LeaderContact {
     fn heard(self, sent: MonoMs) -> Self {
         Self {
             heard: self.heard.max(sent),
@@ -281,11 +281,11 @@ impl Hearing {
 /// The first recipient of a heartbeat: normally Raft's leader. A node removed from Raft does not learn of new leaders,
 /// so while no leader responds, other members are tried in turn. They redirect to the leader, which reports the
 /// removal.
-fn first_asked(core: &Core) -> Option<(NodeId, String)> {
+fn first_asked(core: &ControlCore) -> Option<(NodeId, String)> {
     let leader = core.leader();
-    let mut hearing = core.hearing.get();
+    let mut hearing = core.leader_contact.get();
     let aside = hearing.next(leader.is_some());
-    core.hearing.set(hearing);
+    core.leader_contact.set(hearing);
     let Some(turn) = aside else {
         return leader;
     };
@@ -298,12 +298,12 @@ fn first_asked(core: &Core) -> Option<(NodeId, String)> {
 }
 
 /// Sends a heartbeat to the leader, following one redirect.
-async fn send(core: &Rc<Core>, beat: Beat) -> Result<BeatAnswer, String> {
+async fn send(core: &Rc<ControlCore>, beat: NodeHeartbeat) -> Result<HeartbeatResponse, String> {
     let (mut leader, mut addr) = first_asked(core).ok_or("no leader is known")?;
     for _ in 0..2 {
         if leader == *core.id() {
             return core
-                .take_beat(beat)
+                .handle_heartbeat(beat)
                 .await
                 .map_err(|error| error.to_string());
         }
@@ -332,8 +332,8 @@ mod tests {
 
     #[test]
     fn others_are_asked_while_the_leader_is_silent_and_it_keeps_every_second_beat() {
-        let mut hearing = Hearing::default();
-        let aside = |hearing: &mut Hearing, known| -> Vec<Option<usize>> {
+        let mut hearing = LeaderContact::default();
+        let aside = |hearing: &mut LeaderContact, known| -> Vec<Option<usize>> {
             (0..6).map(|_| hearing.next(known)).collect()
         };
         assert_eq!(aside(&mut hearing, true), [None; 6]);

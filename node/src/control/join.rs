@@ -3,11 +3,11 @@
 //! Invariants: a node that was removed, has a different disk or was replaced by a newer process is refused before it
 //! is added to Raft; a registered node is in Raft's membership, as a learner at least, at its current address.
 
-use super::Core;
+use super::ControlCore;
 use super::registration::refused;
 use crate::messages::{JoinRequest, ProposeError};
 use narad_core::ids::RaftIndex;
-use narad_core::meta::{Command, MetaState, Refusal, Reply, Stranger};
+use narad_core::meta::{Command, MetaState, Refusal, Reply, ProvenanceMismatch};
 use narad_raft::{MembershipError, RaftPeer};
 use narad_wire::error::{ErrorCode, WireFault};
 use std::rc::Rc;
@@ -17,7 +17,7 @@ const DIVERGED_HINT: &str = "give it up with narad cluster forget if it is liste
     salvage, and only then empty the disk and join under a new id";
 
 /// Converts a failed proposal into the error response for a peer.
-pub(super) fn unproposed(error: ProposeError) -> WireFault {
+pub(super) fn proposal_fault(error: ProposeError) -> WireFault {
     match error {
         ProposeError::NotLeader { leader } => {
             WireFault::new(ErrorCode::NotLeader, "this node does not lead")
@@ -58,26 +58,26 @@ fn register(request: &JoinRequest) -> Command {
     }
 }
 
-impl Core {
+impl ControlCore {
     /// Registers a process. Repeatable: the same incarnation again changes nothing.
-    pub(super) async fn take_join(
+    pub(super) async fn handle_join(
         self: &Rc<Self>,
         request: JoinRequest,
     ) -> Result<RaftIndex, WireFault> {
-        self.note_offer(&request);
+        self.record_advertised_address(&request);
         // Run a read barrier first: the checks below protect Raft's safety, so they need current metadata.
         self.raft
             .read_barrier()
             .await
-            .map_err(|error| unproposed(self.unconfirmed(error)))?;
+            .map_err(|error| proposal_fault(self.map_barrier_error(error)))?;
         self.refuse_stranger(&request)?;
         self.refuse_strange_founder(&request)?;
         self.refuse_replaced_original(&request).await?;
         self.part_with_old_disk(&request).await?;
         let (index, reply) = self
-            .propose_here(&register(&request))
+            .propose_as_leader(&register(&request))
             .await
-            .map_err(unproposed)?;
+            .map_err(proposal_fault)?;
         match reply {
             Reply::Done { .. } => {}
             Reply::Refused { refusal: why } => return Err(refusal(&self.state(), &request, &why)),
@@ -99,18 +99,18 @@ impl Core {
     fn refuse_stranger(&self, request: &JoinRequest) -> Result<(), WireFault> {
         let founded = self.raft.membership().contains(request.node.as_str());
         let state = self.state();
-        let checked = state.check_heritage(&request.node, request.disk, founded, &request.heritage);
+        let checked = state.check_provenance(&request.node, request.disk, founded, &request.heritage);
         let Err(stranger) = checked else {
             return Ok(());
         };
         let (detail, hint) = match stranger {
-            Stranger::OtherCluster { .. } | Stranger::NeverMember => (
+            ProvenanceMismatch::OtherCluster { .. } | ProvenanceMismatch::NeverMember => (
                 refused::OTHER_CLUSTER,
                 "correct the addresses that it joins by, so that it finds its own cluster; to make it a member of \
                  this one, start it under a new id with an empty data directory",
             ),
-            Stranger::OtherDisk => return Err(refusal(&state, request, &Refusal::OtherDisk)),
-            Stranger::Diverged => (refused::DIVERGED, DIVERGED_HINT),
+            ProvenanceMismatch::OtherDisk => return Err(refusal(&state, request, &Refusal::OtherDisk)),
+            ProvenanceMismatch::Diverged => (refused::DIVERGED, DIVERGED_HINT),
         };
         let text = format!("{} is refused: {stranger}", request.node);
         tracing::warn!(addr = request.addr, "{text}");
@@ -175,7 +175,7 @@ impl Core {
         if known.disk == request.disk || !membership.contains(id) {
             return Ok(());
         }
-        if !state.holdings()[&request.node].is_free() {
+        if !state.partition_counts_by_node()[&request.node].is_empty() {
             return Err(refusal(&state, request, &Refusal::OtherDisk));
         }
         let changed = if membership.voters.contains_key(id) {
@@ -194,7 +194,7 @@ impl Core {
         } else {
             self.raft.remove_learner(id).await
         };
-        changed.map_err(|error| not_changed(&error))
+        changed.map_err(|error| membership_change_fault(&error))
     }
 
     /// Makes the node part of Raft's membership, at this address.
@@ -220,7 +220,7 @@ impl Core {
 }
 
 /// Converts a failed or unconfirmed change of Raft's membership into an error response.
-pub(super) fn not_changed(error: &MembershipError) -> WireFault {
+pub(super) fn membership_change_fault(error: &MembershipError) -> WireFault {
     let code = match error {
         MembershipError::NotLeader { .. } => ErrorCode::NotLeader,
         MembershipError::InProgress(_) => ErrorCode::Busy,

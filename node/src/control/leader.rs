@@ -3,11 +3,11 @@
 //! Invariants: a leader's liveness timers restart with its term; when leadership is lost, all leader-only tasks stop
 //! and their state is discarded.
 
-use super::{ControlError, Core, controller};
+use super::{ControlError, ControlCore, controller};
 use crate::metrics::{Direction, DirectionLabel};
 use narad_core::ids::RaftTerm;
 use narad_core::liveness::LivenessInput;
-use narad_core::meta::{MemberStatus, MetaState, Share};
+use narad_core::meta::{MemberStatus, MetaState, NodePartitions};
 use narad_raft::{RaftRole, RaftStatus};
 use narad_wire::bulk::BulkServer;
 use std::rc::Rc;
@@ -15,7 +15,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 /// Spawns the tasks that react to changes of Raft's status.
-pub(super) fn start(core: Rc<Core>, bulk: Arc<BulkServer>) {
+pub(super) fn start(core: Rc<ControlCore>, bulk: Arc<BulkServer>) {
     follow_metadata(core.clone());
     tick(core.clone(), bulk);
     glommio::spawn_local(async move {
@@ -24,7 +24,7 @@ pub(super) fn start(core: Rc<Core>, bulk: Arc<BulkServer>) {
         loop {
             let status = watch.status();
             if let Some(reason) = status.fatal.clone() {
-                let newer = core.machine.borrow().unreadable().map(str::to_owned);
+                let newer = core.machine.borrow().parse_error().map(str::to_owned);
                 core.fail(newer.map_or(ControlError::Stopped(reason), ControlError::Newer));
                 return;
             }
@@ -36,7 +36,7 @@ pub(super) fn start(core: Rc<Core>, bulk: Arc<BulkServer>) {
                     None => {
                         tracing::info!(term = status.term, "this node follows");
                         core.beats.borrow_mut().clear();
-                        core.step(LivenessInput::Following);
+                        core.step_liveness(LivenessInput::Following);
                     }
                 }
             }
@@ -52,11 +52,11 @@ pub(super) fn start(core: Rc<Core>, bulk: Arc<BulkServer>) {
     .detach();
 }
 
-fn begin(core: &Rc<Core>, term: u64) {
+fn begin(core: &Rc<ControlCore>, term: u64) {
     tracing::info!(term, "this node leads");
     core.beats.borrow_mut().clear();
-    core.step(LivenessInput::Applied(&core.state()));
-    core.step(LivenessInput::Leading {
+    core.step_liveness(LivenessInput::Applied(&core.state()));
+    core.step_liveness(LivenessInput::Leading {
         term: RaftTerm(term),
     });
     let core = core.clone();
@@ -64,7 +64,7 @@ fn begin(core: &Rc<Core>, term: u64) {
 }
 
 /// Periodically ticks the liveness state machine and updates the metric of bytes sent for moves.
-fn tick(core: Rc<Core>, bulk: Arc<BulkServer>) {
+fn tick(core: Rc<ControlCore>, bulk: Arc<BulkServer>) {
     let every = Duration::from_millis((core.ctx.config.timings.heartbeat_ms / 2).max(10));
     glommio::spawn_local(async move {
         let mut stop = core.ctx.stop.clone();
@@ -79,7 +79,7 @@ fn tick(core: Rc<Core>, bulk: Arc<BulkServer>) {
             copied.inc_by(sent - counted);
             counted = sent;
             if core.leads() {
-                core.step(LivenessInput::Tick);
+                core.step_liveness(LivenessInput::Tick);
                 // Refresh the leader gauge here, since losing the other voters triggers no status change.
                 show(&core, &core.raft.status());
             }
@@ -90,7 +90,7 @@ fn tick(core: Rc<Core>, bulk: Arc<BulkServer>) {
 
 /// Updates the Raft gauges. This node is shown as leader only while a majority responds: after the longest election
 /// timeout, the other voters may have elected another.
-fn show(core: &Core, status: &RaftStatus) {
+fn show(core: &ControlCore, status: &RaftStatus) {
     let metrics = &core.ctx.metrics;
     metrics
         .term
@@ -100,14 +100,14 @@ fn show(core: &Core, status: &RaftStatus) {
 }
 
 /// Keeps the gauges that follow from the metadata.
-fn follow_metadata(core: Rc<Core>) {
+fn follow_metadata(core: Rc<ControlCore>) {
     glommio::spawn_local(async move {
         let mut meta = core.ctx.meta.clone();
-        let mut share = Share::default();
+        let mut share = NodePartitions::default();
         loop {
             let state = meta.borrow_and_update().clone();
-            core.step(LivenessInput::Applied(&state));
-            share.follow(core.id(), &state);
+            core.step_liveness(LivenessInput::Applied(&state));
+            share.update_from_metadata(core.id(), &state);
             count(&core, &state, &share);
             if let Some(cluster) = state.cluster {
                 core.remember(cluster).await;
@@ -120,7 +120,7 @@ fn follow_metadata(core: Rc<Core>) {
     .detach();
 }
 
-fn count(core: &Core, state: &MetaState, share: &Share) {
+fn count(core: &ControlCore, state: &MetaState, share: &NodePartitions) {
     let metrics = &core.ctx.metrics;
     let gauge = |n: usize| i64::try_from(n).unwrap_or(i64::MAX);
     metrics

@@ -4,7 +4,7 @@
 //! release is never skipped: the node stops before it.
 
 use narad_core::ids::{RaftIndex, RaftTerm};
-use narad_core::meta::{Command, LogPoint, MetaState, Reply, Stranger};
+use narad_core::meta::{Command, LogPoint, MetaState, Reply, ProvenanceMismatch};
 use narad_raft::rescue::Contents;
 use narad_raft::{Machine, MembershipView, Unfit};
 use std::sync::Arc;
@@ -33,7 +33,7 @@ impl MetaMachine {
 
 impl MetaMachine {
     /// The parse error of the log entry at which Raft stopped, if a newer release wrote one.
-    pub(super) fn unreadable(&self) -> Option<&str> {
+    pub(super) fn parse_error(&self) -> Option<&str> {
         self.unreadable.as_deref()
     }
 }
@@ -97,7 +97,7 @@ impl Machine for MetaMachine {
     fn applied(&mut self, _index: u64) {
         if std::mem::take(&mut self.changed) {
             let state = Arc::new(self.state.clone());
-            crate::names::follow(state.clone());
+            crate::names::set_metadata(state.clone());
             self.published.send_replace(state);
         }
     }
@@ -118,7 +118,7 @@ impl Machine for MetaMachine {
         if let (Some(theirs), Some(ours)) = (theirs.cluster, self.state.cluster)
             && theirs != ours
         {
-            let stranger = Stranger::OtherCluster {
+            let stranger = ProvenanceMismatch::OtherCluster {
                 theirs: ours,
                 ours: theirs,
             };
@@ -128,10 +128,10 @@ impl Machine for MetaMachine {
             term: RaftTerm(term),
             index: RaftIndex(index),
         };
-        if theirs.continues(self.state.recovery(), applied) {
+        if theirs.is_continuation_of_log(self.state.latest_quorum_recovery(), applied) {
             Ok(())
         } else {
-            Err(Unfit::Diverged(Stranger::Diverged.to_string()))
+            Err(Unfit::Diverged(ProvenanceMismatch::Diverged.to_string()))
         }
     }
 }
@@ -156,7 +156,7 @@ mod tests {
                 },
             },
         };
-        let latest_recovery = |contents: &Contents| replay(contents).map(|state| state.recovery());
+        let latest_recovery = |contents: &Contents| replay(contents).map(|state| state.latest_quorum_recovery());
         let mut contents = Contents::default();
         assert_eq!(latest_recovery(&contents), Ok(None));
         let mut state = MetaState::default();

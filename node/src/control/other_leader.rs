@@ -2,8 +2,8 @@
 //!
 //! Invariants: the probe changes nothing on the probed nodes.
 
-use super::peers::whoever_is_at;
-use super::{ControlError, Core};
+use super::peers::connect_and_identify;
+use super::{ControlError, ControlCore};
 use crate::limits;
 use narad_core::ids::NodeId;
 use narad_wire::error::{ErrorCode, WireError};
@@ -39,12 +39,12 @@ async fn follow(peers: &PeerPool, addr: &str) -> Option<String> {
 
 /// Whether this process answers at `addr`; `None` if no node does.
 pub(super) async fn is_self(peers: &PeerPool, addr: &str) -> Option<bool> {
-    let reach = Duration::from_millis(limits::JOIN_REACH_MS);
+    let reach = Duration::from_millis(limits::JOIN_CONNECT_TIMEOUT_MS);
     rpc::with_deadline(reach, peers.is_self(addr)).await.ok()
 }
 
 async fn confirm(peers: &PeerPool, addr: &str) -> Result<NodeId, WireError> {
-    let (node, peer) = whoever_is_at(peers, addr).await?;
+    let (node, peer) = connect_and_identify(peers, addr).await?;
     let limit = Duration::from_millis(limits::JOIN_CALL_MS);
     rpc::call(limit, peer.read_index_request().send(), |results| {
         convert::check(results.has_error(), results.get_error())?;
@@ -53,9 +53,9 @@ async fn confirm(peers: &PeerPool, addr: &str) -> Result<NodeId, WireError> {
     .await
 }
 
-impl Core {
+impl ControlCore {
     /// Whether this node is the sole voter of a restored cluster that still waits for members.
-    pub(super) fn is_restored_alone(&self) -> bool {
+    pub(super) fn is_sole_restored_voter(&self) -> bool {
         let voters = self.raft.membership().voters;
         voters.keys().eq([self.id().as_str()])
             && !self.state().members.values().all(|one| one.has_address())
@@ -64,16 +64,16 @@ impl Core {
 
 /// Keeps probing for another leader while this node is the sole voter of a restored cluster. The original cluster may
 /// have been unreachable at the start, or two nodes were restored with `--first`.
-pub(super) fn start(core: Rc<Core>) {
+pub(super) fn start(core: Rc<ControlCore>) {
     glommio::spawn_local(async move {
         if core.confirmed.subscribe().wait_for(|is| *is).await.is_err() {
             return;
         }
         let config = &core.ctx.config;
-        while core.is_restored_alone() {
+        while core.is_sole_restored_voter() {
             // A voter that was added during the probe may be the legitimate leader.
             if let Some(evidence) = find(&core.peers, &config.start.addresses()).await
-                && core.is_restored_alone()
+                && core.is_sole_restored_voter()
             {
                 let dir = config.data_dir.clone();
                 return core.fail(ControlError::ClusterRuns { dir, evidence });

@@ -3,8 +3,8 @@
 //! Invariants: the limit applies separately to outbound and inbound bytes; on an idle node, a check costs only a few
 //! atomic loads.
 
-use super::Core;
-use narad_core::throttle::{Adaptive, Limits, WINDOW_MS, Window};
+use super::ControlCore;
+use narad_core::throttle::{AdaptiveThrottle, Limits, WINDOW_MS, Window};
 use narad_wire::bulk::BulkServer;
 use std::rc::Rc;
 use std::sync::Arc;
@@ -18,7 +18,7 @@ pub(crate) const UNLIMITED: u64 = u64::MAX;
 const LOOK: Duration = Duration::from_millis(100);
 
 /// Spawns the task that updates the copy throttle until the node stops.
-pub(super) fn start(core: Rc<Core>, bulk: Arc<BulkServer>) {
+pub(super) fn start(core: Rc<ControlCore>, bulk: Arc<BulkServer>) {
     glommio::spawn_local(async move {
         let mut stop = core.ctx.stop.clone();
         let mut meta = core.ctx.meta.clone();
@@ -41,7 +41,7 @@ pub(super) fn start(core: Rc<Core>, bulk: Arc<BulkServer>) {
             apply(&core, &bulk, limits);
             // File deletion follows the adaptive limit, even if copies have a fixed one.
             narad_storage::set_low_priority_removal(Limits::protects_foreground(
-                adaptive.under_way_bytes,
+                adaptive.in_flight_max_bytes,
             ));
             // A new fixed limit applies at once, but does not end the measurement window: the metadata changes
             // constantly during moves, and a window of a few milliseconds is too noisy.
@@ -55,7 +55,7 @@ pub(super) fn start(core: Rc<Core>, bulk: Arc<BulkServer>) {
 
 /// The consecutive measurement windows that feed the adaptive throttle.
 struct Windows {
-    machine: Adaptive,
+    machine: AdaptiveThrottle,
     began: Instant,
     calls_before: Vec<u64>,
     /// Bytes sent and received before the current window.
@@ -67,7 +67,7 @@ struct Windows {
 }
 
 /// Bytes that this node has sent and received.
-fn copied(core: &Core, bulk: &BulkServer) -> (u64, u64) {
+fn copied(core: &ControlCore, bulk: &BulkServer) -> (u64, u64) {
     let received = core.ctx.pace.received_bytes.load(Ordering::Relaxed);
     (bulk.stats().sent_bytes, received)
 }
@@ -75,7 +75,7 @@ fn copied(core: &Core, bulk: &BulkServer) -> (u64, u64) {
 impl Windows {
     fn new() -> Self {
         Self {
-            machine: Adaptive::default(),
+            machine: AdaptiveThrottle::default(),
             began: Instant::now(),
             calls_before: Vec::new(),
             before: (0, 0),
@@ -102,7 +102,7 @@ impl Windows {
     }
 
     /// Whether the window ends early, because client requests have begun to compete with the copies.
-    fn are_met(&self, core: &Core, bulk: &BulkServer) -> bool {
+    fn are_met(&self, core: &ControlCore, bulk: &BulkServer) -> bool {
         let copied_bytes = self.copied_bytes(copied(core, bulk));
         copied_bytes > 0 && {
             let calls = core.ctx.pace.foreground.calls_since(&self.calls_before);
@@ -112,9 +112,9 @@ impl Windows {
 
     /// Ends the current window and starts the next. `set` is the metadata's limit; without one, the adaptive limit
     /// applies.
-    fn end(&mut self, core: &Core, bulk: &BulkServer, set: Option<u64>) -> Limits {
+    fn end(&mut self, core: &ControlCore, bulk: &BulkServer, set: Option<u64>) -> Limits {
         let pace = &core.ctx.pace;
-        let (samples, p99_us) = pace.foreground.since(&mut self.calls_before);
+        let (samples, p99_us) = pace.foreground.count_and_p99_since(&mut self.calls_before);
         let now = copied(core, bulk);
         let removed_bytes = narad_storage::removed_bytes();
         let elapsed = self.began.elapsed().as_millis();
@@ -143,14 +143,14 @@ impl Windows {
     }
 }
 
-fn apply(core: &Core, bulk: &BulkServer, limits: Limits) {
+fn apply(core: &ControlCore, bulk: &BulkServer, limits: Limits) {
     let pace = &core.ctx.pace;
     pace.in_flight_bytes
-        .store(limits.under_way_bytes, Ordering::Relaxed);
-    let spares = Limits::protects_foreground(limits.under_way_bytes);
-    bulk.set_read_limit(limits.under_way_bytes, spares);
-    pace.low_priority.store(limits.gives_way, Ordering::Relaxed);
-    bulk.set_low_priority(limits.gives_way);
+        .store(limits.in_flight_max_bytes, Ordering::Relaxed);
+    let spares = Limits::protects_foreground(limits.in_flight_max_bytes);
+    bulk.set_read_limit(limits.in_flight_max_bytes, spares);
+    pace.low_priority.store(limits.low_priority, Ordering::Relaxed);
+    bulk.set_low_priority(limits.low_priority);
     let limit = limits.bytes_per_s.unwrap_or(0);
     if pace.limit_bytes_per_s.swap(limit, Ordering::Relaxed) != limit {
         bulk.set_rate_bytes_per_s(limit);

@@ -2,9 +2,9 @@
 //!
 //! Invariants: each call has a deadline; a broken connection is dropped, so that the next call makes a new one.
 
-use super::Core;
+use super::ControlCore;
 use crate::limits;
-use crate::messages::{Beat, BeatAnswer, JoinRequest};
+use crate::messages::{NodeHeartbeat, HeartbeatResponse, JoinRequest};
 use narad_core::ids::{ClusterId, NodeId, RaftIndex, RaftTerm, WallMs};
 use narad_core::meta::{Command, Reply};
 use narad_schema::peer_capnp::{heartbeat, join_request, peer};
@@ -18,7 +18,7 @@ use std::time::Duration;
 
 /// The message kind of the bootstrap query for a founder's disk state, far from Raft's own kinds. Even a node that
 /// accepts no Raft messages yet answers it.
-pub(super) const ASK_KIND: u16 = 1_000;
+pub(super) const BOOTSTRAP_QUERY_KIND: u16 = 1_000;
 
 /// How long one call may take.
 fn deadline() -> Duration {
@@ -60,11 +60,11 @@ pub(super) async fn call_identity(
 
 /// Connects to the node at `addr`, unless it belongs to another cluster. The timeout is short, since other addresses
 /// can be tried.
-pub(super) async fn whoever_is_at(
+pub(super) async fn connect_and_identify(
     peers: &PeerPool,
     addr: &str,
 ) -> Result<(NodeId, peer::Client), WireError> {
-    let reach = Duration::from_millis(limits::JOIN_REACH_MS);
+    let reach = Duration::from_millis(limits::JOIN_CONNECT_TIMEOUT_MS);
     let reached = rpc::with_deadline(reach, async {
         let (node, _) = call_identity(peers, addr).await?;
         peers.peer(&node, addr).await.map(|peer| (node, peer))
@@ -72,7 +72,7 @@ pub(super) async fn whoever_is_at(
     noted(peers, addr, reached.await)
 }
 
-impl Core {
+impl ControlCore {
     /// The control core of another node.
     async fn peer(&self, node: &NodeId, addr: &str) -> Result<peer::Client, WireError> {
         self.peers.peer(node, addr).await
@@ -102,13 +102,13 @@ impl Core {
         &self,
         node: &NodeId,
         addr: &str,
-        beat: &Beat,
-    ) -> Result<BeatAnswer, WireError> {
+        beat: &NodeHeartbeat,
+    ) -> Result<HeartbeatResponse, WireError> {
         let mut call = self.peer(node, addr).await?.heartbeat_request();
         write_beat(call.get().init_beat(), beat);
         let answer = rpc::call(deadline(), call.send(), |results| {
             convert::check(results.has_error(), results.get_error())?;
-            Ok(BeatAnswer {
+            Ok(HeartbeatResponse {
                 commit: RaftIndex(results.get_commit_index()),
                 lease_ms: results.get_lease_ms(),
                 term: RaftTerm(results.get_term()),
@@ -125,7 +125,7 @@ impl Core {
         addr: &str,
         request: &JoinRequest,
     ) -> Result<(RaftIndex, Option<ClusterId>), WireError> {
-        let (_, peer) = whoever_is_at(&self.peers, addr).await?;
+        let (_, peer) = connect_and_identify(&self.peers, addr).await?;
         let mut call = peer.join_request();
         write_join(call.get().init_request(), request);
         // Joining is idempotent, so a request that times out is simply retried.
@@ -140,14 +140,14 @@ impl Core {
     }
 
     /// Fetches a founding member's disk state; see [`super::founding`].
-    pub(super) async fn call_founding(
+    pub(super) async fn send_bootstrap_query(
         &self,
         node: &NodeId,
         addr: &str,
         body: &[u8],
     ) -> Result<Vec<u8>, WireError> {
         let mut call = self.peer(node, addr).await?.raft_request();
-        call.get().set_kind(ASK_KIND);
+        call.get().set_kind(BOOTSTRAP_QUERY_KIND);
         call.get().set_body(body);
         let answer = rpc::call(deadline(), call.send(), |results| {
             convert::check(results.has_error(), results.get_error())?;
@@ -159,7 +159,7 @@ impl Core {
     /// The cluster as the node at `addr` sees it.
     pub(super) async fn call_members(&self, addr: &str) -> Result<MembersView, WireError> {
         let call = self.pool.node(addr).await?.members_request();
-        let limit = Duration::from_millis(limits::VIEW_CALL_MS);
+        let limit = Duration::from_millis(limits::STATUS_QUERY_TIMEOUT_MS);
         let answer = rpc::call(limit, call.send(), |results| {
             convert::check(results.has_error(), results.get_error())?;
             Ok(read_fields!(results, MembersView; members[member], leader, term, applied, local))
@@ -174,7 +174,7 @@ impl Core {
         draining: Option<&NodeId>,
     ) -> Result<PlanView, WireError> {
         let node = self.pool.node(addr).await?;
-        let limit = Duration::from_millis(limits::VIEW_CALL_MS);
+        let limit = Duration::from_millis(limits::STATUS_QUERY_TIMEOUT_MS);
         let answer = match draining {
             None => {
                 rpc::call(limit, node.plan_request().send(), |results| {
@@ -198,10 +198,10 @@ impl Core {
     }
 
     /// Fetches from the node at `addr` a preview of the data that forgetting the node `id` would lose.
-    pub(super) async fn call_loss(&self, addr: &str, id: &NodeId) -> Result<LossView, WireError> {
+    pub(super) async fn fetch_data_loss_preview(&self, addr: &str, id: &NodeId) -> Result<LossView, WireError> {
         let mut call = self.pool.node(addr).await?.forget_request();
         call.get().set_node(id.as_str());
-        let limit = Duration::from_millis(limits::VIEW_CALL_MS);
+        let limit = Duration::from_millis(limits::STATUS_QUERY_TIMEOUT_MS);
         let answer = rpc::call(limit, call.send(), |results| {
             convert::check(results.has_error(), results.get_error())?;
             convert::read_loss(results.get_loss()?)
@@ -210,7 +210,7 @@ impl Core {
     }
 }
 
-fn write_beat(mut builder: heartbeat::Builder<'_>, beat: &Beat) {
+fn write_beat(mut builder: heartbeat::Builder<'_>, beat: &NodeHeartbeat) {
     builder.set_node(beat.node.as_str());
     builder.set_incarnation(beat.incarnation.0);
     builder.set_applied(beat.applied.0);

@@ -3,7 +3,7 @@
 //! Invariants: only a leader shows a plan, because only it knows the disks; a truncated list states its total; topics
 //! are shown by name.
 
-use super::Core;
+use super::ControlCore;
 use crate::limits;
 use narad_core::ids::{NodeId, PartitionKey};
 use narad_core::meta::MetaState;
@@ -28,26 +28,26 @@ pub(super) fn no_leader() -> WireFault {
 }
 
 /// The error for a failed plan request: the leader's own error, or that the leader is unreachable.
-pub(super) fn unanswered(error: WireError) -> WireFault {
+pub(super) fn plan_request_fault(error: WireError) -> WireFault {
     match error {
         WireError::Fault(_) | WireError::Protocol { .. } => error.into_fault(),
         unreached => no_leader().detail(unreached.to_string()),
     }
 }
 
-impl Core {
+impl ControlCore {
     /// The plan for draining `node`, with everything that delays or blocks its removal.
     pub(super) fn drain_plan_view(&self, node: &NodeId) -> PlanView {
         let state = self.state();
-        let plan = self.plan_drained(&state, node);
+        let plan = self.preview_drain(&state, node);
         let beats = self.beats.borrow();
-        let mut view = describe(&state, &plan, beats.sizes());
+        let mut view = describe(&state, &plan, beats.partition_sizes());
         let mut drained = (*state).clone();
         if let Some(member) = drained.members.get_mut(node) {
             Arc::make_mut(member).draining = true;
         }
-        let told = beats.told(node, &state).map(|told| &told.drain);
-        let group = self.group();
+        let told = beats.latest_report(node, &state).map(|told| &told.drain);
+        let group = self.raft_group();
         let mut holds = drain_status(&drained, node, told, Some(&plan), group.view());
         let blocks = drain_blocks(&drained, node, &holds, group.view());
         view.blocked
@@ -59,10 +59,10 @@ impl Core {
                 DrainHold::Paused
                     | DrainHold::NoRoom { .. }
                     | DrainHold::NoPlace(_)
-                    | DrainHold::SizesUntold(_)
+                    | DrainHold::SizesUnreported(_)
             )
         });
-        let holds = shown(&holds);
+        let holds = describe_blockers(&holds);
         view.notes
             .extend(holds.iter().map(|hold| format!("{node} {hold}")));
         view
@@ -103,7 +103,7 @@ pub(super) fn describe(
         notes.push(format!("{more} more steps are not shown"));
     }
     let untold = plan.notes.iter().map(|note| match note {
-        PlanNote::Untold { partitions, .. } => *partitions,
+        PlanNote::Unreported { partitions, .. } => *partitions,
         _ => 0,
     });
     let more = plan.more + untold.sum::<usize>();
@@ -132,7 +132,7 @@ fn note(state: &MetaState, note: &PlanNote) -> String {
 }
 
 /// Describes the blockers of a drain. Leadership is transferred last, so it is listed only if nothing else blocks.
-pub(super) fn shown(holds: &[DrainHold]) -> Vec<String> {
+pub(super) fn describe_blockers(holds: &[DrainHold]) -> Vec<String> {
     let last = |hold: &DrainHold| matches!(hold, DrainHold::Leader);
     let only = holds.iter().all(last);
     holds
@@ -180,7 +180,7 @@ mod tests {
             later: steps(8, 2_992),
             more: 2_000,
             more_bytes: 20_000,
-            notes: vec![PlanNote::Untold {
+            notes: vec![PlanNote::Unreported {
                 node: NodeId("n3".into()),
                 partitions: 7,
             }],

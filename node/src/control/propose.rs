@@ -3,10 +3,10 @@
 //! Invariants: a command is sent again only while it certainly was not proposed; every other failure is reported as
 //! "unknown"; a successful command is applied on this node before the call returns.
 
-use super::Core;
+use super::ControlCore;
 use super::machine::{decode, encode};
 use crate::limits;
-use crate::messages::{ProposeError, Proposed};
+use crate::messages::{ProposeError, ProposeResult};
 use narad_core::ids::{NodeId, RaftIndex};
 use narad_core::meta::{Command, Reply};
 use narad_raft::{BarrierError, ProposeError as RaftProposeError};
@@ -51,9 +51,9 @@ impl Retry {
     }
 }
 
-impl Core {
+impl ControlCore {
     /// Proposes a command through the current leader, and waits until this node has applied it.
-    pub(super) async fn propose(self: &Rc<Self>, command: Command) -> Proposed {
+    pub(super) async fn propose(self: &Rc<Self>, command: Command) -> ProposeResult {
         let mut retry = Retry::within(limits::PROPOSE_RETRY_MS);
         let mut hint = None;
         loop {
@@ -78,7 +78,7 @@ impl Core {
         hint: Option<(NodeId, String)>,
     ) -> Result<(RaftIndex, Reply), Attempt> {
         if self.leads() {
-            return match self.propose_here(command).await {
+            return match self.propose_as_leader(command).await {
                 Ok(done) => Ok(done),
                 Err(ProposeError::NotLeader { leader }) => Err(Attempt::NotProposed {
                     reason: "leadership has just changed".into(),
@@ -145,13 +145,13 @@ impl Core {
     }
 
     /// Proposes as the leader; refused elsewhere.
-    pub(super) async fn propose_here(self: &Rc<Self>, command: &Command) -> Proposed {
+    pub(super) async fn propose_as_leader(self: &Rc<Self>, command: &Command) -> ProposeResult {
         self.may_propose(command)?;
-        if let Some(refusal) = self.refuses_room(command) {
+        if let Some(refusal) = self.refusal_if_target_full(command) {
             return Ok((self.state().applied, Reply::Refused { refusal }));
         }
-        self.note_room(command);
-        let placed = self.off_full_disks(command);
+        self.update_disk_usage(command);
+        let placed = self.avoid_full_disks(command);
         match self
             .raft
             .propose(encode(placed.as_ref().unwrap_or(command)))
@@ -195,21 +195,21 @@ impl Core {
         let limit = Duration::from_millis(limits::BARRIER_RETRY_MS);
         match self.raft.barrier(limit).await {
             Ok(index) => Ok(RaftIndex(index)),
-            Err(error) => Err(self.unconfirmed(error)),
+            Err(error) => Err(self.map_barrier_error(error)),
         }
     }
 
     /// The read index, at the leader.
-    pub(super) async fn read_index_here(&self) -> Result<RaftIndex, ProposeError> {
+    pub(super) async fn read_index_as_leader(&self) -> Result<RaftIndex, ProposeError> {
         match self.raft.leader_read_index().await {
             Ok(index) => Ok(RaftIndex(index)),
-            Err(error) => Err(self.unconfirmed(error)),
+            Err(error) => Err(self.map_barrier_error(error)),
         }
     }
 
     /// Converts a failed read barrier into the caller's error. A barrier changes nothing, so its outcome is never
     /// "unknown".
-    pub(super) fn unconfirmed(&self, error: BarrierError) -> ProposeError {
+    pub(super) fn map_barrier_error(&self, error: BarrierError) -> ProposeError {
         match error {
             BarrierError::NotLeader { leader } => ProposeError::NotLeader {
                 leader: leader.map(|(id, addr)| {

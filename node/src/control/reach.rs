@@ -1,14 +1,14 @@
-//! Finding members by id when their registered addresses fail; [`narad_core::reach`] decides.
+//! Finding members by id when their registered addresses fail; [`narad_core::peer_addresses`] decides.
 //!
 //! Invariants: no address is probed while all members respond; only responses from nodes of this cluster are trusted.
 
-use super::Core;
+use super::ControlCore;
 use crate::limits;
-use crate::messages::{JoinRequest, Sender};
+use crate::messages::{JoinRequest, PeerIdentity};
 use futures::future::join_all;
 use narad_core::ids::NodeId;
 use narad_core::meta::MetaState;
-use narad_core::reach::{Detours, may_speak};
+use narad_core::peer_addresses::{FallbackAddresses, accepts_raft_sender};
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
@@ -18,15 +18,15 @@ use tokio::sync::Notify;
 
 /// The addresses and connections by which other members are reached. Each map has at most one entry per member.
 #[derive(Default)]
-pub(super) struct Reach {
-    detours: RefCell<Detours>,
+pub(super) struct PeerAddresses {
+    detours: RefCell<FallbackAddresses>,
     /// Members that did not answer since the last search, with their registered addresses.
     missed: RefCell<BTreeMap<NodeId, String>>,
     wanted: Notify,
     /// Addresses with which members have tried to register: `--peers` does not list members that joined later.
     offered: RefCell<BTreeMap<NodeId, String>>,
     /// The connection of each member that was heard last, and when.
-    speakers: RefCell<BTreeMap<NodeId, (Weak<Sender>, Instant)>>,
+    speakers: RefCell<BTreeMap<NodeId, (Weak<PeerIdentity>, Instant)>>,
 }
 
 /// The address that a member registered, else the one that Raft knows, whose membership follows later.
@@ -34,7 +34,7 @@ fn registered<'a>(state: &'a MetaState, id: &NodeId, known: &'a str) -> &'a str 
     state.members.get(id).map_or(known, |member| &member.addr)
 }
 
-impl Reach {
+impl PeerAddresses {
     /// Where a member is reached now.
     pub(super) fn addr(&self, state: &MetaState, id: &str, known: &str) -> String {
         let id = NodeId(id.to_owned());
@@ -45,7 +45,7 @@ impl Reach {
     }
 
     /// Records that a message to a member has failed, which triggers a search for its address.
-    pub(super) fn missed(&self, state: &MetaState, id: &str, known: &str) {
+    pub(super) fn mark_unreachable(&self, state: &MetaState, id: &str, known: &str) {
         let id = NodeId(id.to_owned());
         let addr = registered(state, &id, known).to_owned();
         self.missed.borrow_mut().insert(id, addr);
@@ -54,7 +54,7 @@ impl Reach {
 }
 
 /// Searches for the addresses of unreachable members, for as long as the process runs.
-pub(super) fn start(core: Rc<Core>) {
+pub(super) fn start(core: Rc<ControlCore>) {
     glommio::spawn_local(async move {
         loop {
             core.reach.wanted.notified().await;
@@ -66,7 +66,7 @@ pub(super) fn start(core: Rc<Core>) {
     .detach();
 }
 
-impl Core {
+impl ControlCore {
     async fn search(&self) {
         let offered = self.reach.offered.borrow().clone();
         let mut addrs: BTreeSet<&str> = offered.values().map(String::as_str).collect();
@@ -74,7 +74,7 @@ impl Core {
         addrs.remove(self.ctx.config.addr.as_str());
         let asked = addrs.into_iter().map(async |addr| {
             Some((
-                super::peers::whoever_is_at(&self.peers, addr).await.ok()?.0,
+                super::peers::connect_and_identify(&self.peers, addr).await.ok()?.0,
                 addr,
             ))
         });
@@ -83,14 +83,14 @@ impl Core {
         for (id, registered) in self.reach.missed.take() {
             let answering = answers.iter().flatten().filter(|(who, _)| *who == id);
             let answering: Vec<&str> = answering.map(|(_, addr)| *addr).collect();
-            if detours.searched(&id, &registered, &answering) {
+            if detours.update_after_search(&id, &registered, &answering) {
                 tracing::info!(%id, registered, now = detours.addr(&id, &registered), "a member is tried at another address");
             }
         }
     }
 
     /// Remembers the address in a member's join request, even while there is no leader to register it.
-    pub(super) fn note_offer(&self, request: &JoinRequest) {
+    pub(super) fn record_advertised_address(&self, request: &JoinRequest) {
         if request.heritage.has_log
             && request.addr.len() <= narad_core::defaults::MEMBER_TEXT_MAX
             && self.raft.membership().contains(request.node.as_str())
@@ -108,7 +108,7 @@ impl Core {
     }
 
     /// Records a message from a peer process. Returns `false` while another process is active under the same node id.
-    pub(super) fn hear(&self, sender: &Arc<Sender>) -> bool {
+    pub(super) fn accept_sender(&self, sender: &Arc<PeerIdentity>) -> bool {
         let timings = &self.ctx.config.timings;
         // A living process sends a heartbeat or asks for votes within this time.
         let quiet = Duration::from_millis(timings.election_max_ms + timings.heartbeat_ms);
@@ -122,7 +122,7 @@ impl Core {
             .members
             .get(&sender.node)
             .map(|member| member.incarnation);
-        if !may_speak(sender.incarnation, speaker, registered) {
+        if !accepts_raft_sender(sender.incarnation, speaker, registered) {
             return false;
         }
         if speakers

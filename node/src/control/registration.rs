@@ -4,10 +4,10 @@
 //! applied nothing is confirmed, so no partition is opened for appending; a node that was removed, or whose disk is
 //! another one, ends with a clear error.
 
-use super::founding::Founding;
+use super::founding::BootstrapOutcome;
 use super::propose::Retry;
-use super::{ControlError, Core};
-use crate::config::Start;
+use super::{ControlError, ControlCore};
+use crate::config::BootstrapMode;
 use crate::limits;
 use crate::messages::JoinRequest;
 use narad_core::ids::RaftIndex;
@@ -35,7 +35,7 @@ pub(crate) mod refused {
 }
 
 /// Keeps this process registered for as long as it runs.
-pub(super) fn start(core: Rc<Core>) {
+pub(super) fn start(core: Rc<ControlCore>) {
     glommio::spawn_local(async move {
         if let Err(error) = keep_registered(&core).await {
             core.fail(error);
@@ -44,14 +44,14 @@ pub(super) fn start(core: Rc<Core>) {
     .detach();
 }
 
-async fn keep_registered(core: &Rc<Core>) -> Result<(), ControlError> {
+async fn keep_registered(core: &Rc<ControlCore>) -> Result<(), ControlError> {
     let founder = enter(core).await? == Entry::LateFounder;
     let mut registered = core.registered.subscribe();
     loop {
         let index = match register(core, founder).await {
             // The node was a member earlier in this run, so its decommission has completed.
             Err(ControlError::Removed(id)) if *core.confirmed.borrow() => {
-                return Err(ControlError::Left(id));
+                return Err(ControlError::Decommissioned(id));
             }
             other => other?,
         };
@@ -80,9 +80,9 @@ enum Entry {
 }
 
 /// Bootstraps the cluster if necessary, and decides whether this node may accept Raft messages.
-async fn enter(core: &Rc<Core>) -> Result<Entry, ControlError> {
+async fn enter(core: &Rc<ControlCore>) -> Result<Entry, ControlError> {
     // A restored node never bootstraps a cluster, and accepts Raft messages once it is registered.
-    if !core.part.get().votes() {
+    if !core.part.get().may_vote() {
         return Ok(Entry::Member);
     }
     let status = core.raft.status();
@@ -91,17 +91,17 @@ async fn enter(core: &Rc<Core>) -> Result<Entry, ControlError> {
         return Ok(Entry::Member);
     }
     match &core.ctx.config.start {
-        Start::Restart => Err(ControlError::NeverMember),
+        BootstrapMode::Restart => Err(ControlError::NeverMember),
         // A joining node accepts Raft messages once it has registered.
-        Start::Join(_) => Ok(Entry::Member),
-        Start::Found(founders) => match core.found(founders).await? {
-            Founding::Founded => Ok(Entry::Member),
-            Founding::Exists => Ok(Entry::LateFounder),
+        BootstrapMode::Join(_) => Ok(Entry::Member),
+        BootstrapMode::Found(founders) => match core.bootstrap_cluster(founders).await? {
+            BootstrapOutcome::Founded => Ok(Entry::Member),
+            BootstrapOutcome::Exists => Ok(Entry::LateFounder),
         },
     }
 }
 
-fn request(core: &Core, founder: bool) -> JoinRequest {
+fn request(core: &ControlCore, founder: bool) -> JoinRequest {
     let ctx = &core.ctx;
     JoinRequest {
         node: ctx.id.clone(),
@@ -118,7 +118,7 @@ fn request(core: &Core, founder: bool) -> JoinRequest {
 }
 
 /// Registers with the leader. Retries indefinitely, because an unregistered node can do nothing else.
-async fn register(core: &Rc<Core>, founder: bool) -> Result<RaftIndex, ControlError> {
+async fn register(core: &Rc<ControlCore>, founder: bool) -> Result<RaftIndex, ControlError> {
     let mut last_told = String::new();
     loop {
         let mut retry = Retry::within(limits::PROPOSE_RETRY_MS);
@@ -153,8 +153,8 @@ async fn register(core: &Rc<Core>, founder: bool) -> Result<RaftIndex, ControlEr
                 break;
             }
         }
-        if let (true, Start::Found(founders)) = (founder, &core.ctx.config.start)
-            && let Some(lost) = core.founders_lost(founders).await
+        if let (true, BootstrapMode::Found(founders)) = (founder, &core.ctx.config.start)
+            && let Some(lost) = core.detect_lost_quorum(founders).await
         {
             return Err(lost);
         }
@@ -162,21 +162,21 @@ async fn register(core: &Rc<Core>, founder: bool) -> Result<RaftIndex, ControlEr
 }
 
 /// Tries to register once at each address that may be the leader or redirect to it.
-async fn attempt(core: &Rc<Core>, request: &JoinRequest) -> Result<RaftIndex, WireError> {
+async fn attempt(core: &Rc<ControlCore>, request: &JoinRequest) -> Result<RaftIndex, WireError> {
     if core.leads() {
-        return Ok(core.take_join(request.clone()).await?);
+        return Ok(core.handle_join(request.clone()).await?);
     }
     let mut last = WireError::Fault(WireFault::new(
         ErrorCode::Unavailable,
         "no leader is known; a majority of the voters must run",
     ));
-    if core.is_restored_alone() {
+    if core.is_sole_restored_voter() {
         // This node is about to elect itself. Any other leader belongs to a second cluster.
         return Err(last);
     }
     let mut asked = BTreeSet::new();
     let mut refusal = None;
-    for addr in candidates(core) {
+    for addr in candidate_addresses(core) {
         let mut next = Some(addr);
         for _ in 0..limits::JOIN_HOPS {
             let Some(addr) = next.take().filter(|addr| asked.insert(addr.clone())) else {
@@ -218,7 +218,7 @@ fn strange(error: &WireError) -> bool {
 }
 
 /// The addresses at which to register, the likeliest leader first; never this node itself.
-pub(super) fn candidates(core: &Core) -> Vec<String> {
+pub(super) fn candidate_addresses(core: &ControlCore) -> Vec<String> {
     let mut list = Vec::new();
     list.extend(core.leader().map(|(_, addr)| addr));
     let state = core.state();
@@ -234,15 +234,15 @@ pub(super) fn candidates(core: &Core) -> Vec<String> {
         list.extend(stay.map(|(_, peer)| peer.addr.clone()));
     }
     match &core.ctx.config.start {
-        Start::Found(founders) => {
+        BootstrapMode::Found(founders) => {
             let stay = founders
                 .iter()
                 .filter(|(id, _)| !state.removed.contains_key(id));
             list.extend(stay.map(|(_, addr)| addr.clone()));
         }
 
-        Start::Join(addrs) => list.extend(addrs.iter().cloned()),
-        Start::Restart => {}
+        BootstrapMode::Join(addrs) => list.extend(addrs.iter().cloned()),
+        BootstrapMode::Restart => {}
     }
     list.extend(core.remembered.iter().cloned());
     let mut seen = BTreeSet::from([core.ctx.config.addr.clone(), String::new()]);
@@ -252,14 +252,14 @@ pub(super) fn candidates(core: &Core) -> Vec<String> {
 }
 
 /// The fatal error for a refused registration; `None` if the registration should be retried.
-fn verdict(core: &Core, fault: &WireFault) -> Option<ControlError> {
+fn verdict(core: &ControlCore, fault: &WireFault) -> Option<ControlError> {
     let id = core.id().to_string();
     match fault.detail.as_str() {
         refused::FORGOTTEN => Some(ControlError::Forgotten(id)),
         refused::REMOVED => Some(ControlError::Removed(id)),
         // Only removed nodes are refused as early as the connection setup.
         _ if fault.code == ErrorCode::NotMember => Some(ControlError::Removed(id)),
-        refused::OTHER_CLUSTER if !core.heritage().has_log => Some(ControlError::Stranger {
+        refused::OTHER_CLUSTER if !core.heritage().has_log => Some(ControlError::WrongCluster {
             id,
             reason: fault.to_string(),
         }),
@@ -278,14 +278,14 @@ fn verdict(core: &Core, fault: &WireFault) -> Option<ControlError> {
 }
 
 /// Confirms with a read barrier that this node's metadata is current. Returns `false` if that must be retried.
-async fn confirm(core: &Rc<Core>, registered: RaftIndex) -> bool {
+async fn confirm(core: &Rc<ControlCore>, registered: RaftIndex) -> bool {
     let limit = Duration::from_millis(limits::BARRIER_RETRY_MS);
     // A joiner receives the log only now.
     let caught_up = core.raft.wait_applied(registered.0, limit).await;
     if caught_up.is_ok() {
-        core.caught_up().await;
+        core.finish_rejoin().await;
     }
-    match caught_up.map_err(|error| core.unconfirmed(error)) {
+    match caught_up.map_err(|error| core.map_barrier_error(error)) {
         Ok(_) => match core.barrier().await {
             Ok(index) => {
                 if !core.confirmed.send_replace(true) {

@@ -3,11 +3,11 @@
 //! Invariants: requests never wait behind each other's network calls; Raft's own messages have a bound of their own,
 //! so that a flood of proposals cannot cost an election.
 
-use super::{ControlError, Core};
+use super::{ControlError, ControlCore};
 use crate::limits;
-use crate::messages::{Answer, ControlRequest, ProposeError};
+use crate::messages::{ReplySender, ControlRequest, ProposeError};
 use narad_core::ids::{ClusterId, NodeId};
-use narad_core::restore::Heard;
+use narad_core::restore::PeerContact;
 use narad_raft::{RaftHandleError, RaftMessage, RaftMessageKind, TransferError, Unfit};
 use narad_wire::error::{ErrorCode, WireFault};
 use std::future::Future;
@@ -17,7 +17,7 @@ use std::time::Duration;
 use tokio::sync::{Semaphore, mpsc};
 
 /// Serves requests until all senders are dropped.
-pub(super) fn start(core: Rc<Core>, mut requests: mpsc::Receiver<ControlRequest>) {
+pub(super) fn start(core: Rc<ControlCore>, mut requests: mpsc::Receiver<ControlRequest>) {
     let raft_calls = Arc::new(Semaphore::new(limits::RAFT_IN_FLIGHT));
     let calls = Arc::new(Semaphore::new(limits::CONTROL_IN_FLIGHT));
     glommio::spawn_local(async move {
@@ -56,7 +56,7 @@ pub(super) fn start(core: Rc<Core>, mut requests: mpsc::Receiver<ControlRequest>
 /// Refuses all requests until Raft has started, and records in `called` whether a leader or a candidate sent any.
 pub(super) async fn refuse_all(
     requests: &mut mpsc::Receiver<ControlRequest>,
-    called: &std::cell::Cell<Heard>,
+    called: &std::cell::Cell<PeerContact>,
 ) {
     while let Some(request) = requests.recv().await {
         if let ControlRequest::Raft { kind, .. } = &request {
@@ -65,9 +65,9 @@ pub(super) async fn refuse_all(
                     RaftMessageKind::AppendEntries
                     | RaftMessageKind::SnapshotChunk
                     | RaftMessageKind::TransferLeader,
-                ) => Heard::Leader,
-                Some(RaftMessageKind::Vote | RaftMessageKind::PreVote) => Heard::Candidate,
-                Some(RaftMessageKind::ReadIndex) | None => Heard::Nothing,
+                ) => PeerContact::Leader,
+                Some(RaftMessageKind::Vote | RaftMessageKind::PreVote) => PeerContact::Candidate,
+                Some(RaftMessageKind::ReadIndex) | None => PeerContact::Nothing,
             };
             called.set(called.get().max(caller));
         }
@@ -107,17 +107,17 @@ fn refuse(request: ControlRequest, why: &str) {
 }
 
 /// Sends a response, which is dropped if the requester has gone.
-fn send<T>(answer: Answer<T>, value: T) {
+fn send<T>(answer: ReplySender<T>, value: T) {
     let _ = answer.send(value);
 }
 
-async fn reply<T>(answer: Answer<T>, value: impl Future<Output = T>) {
+async fn reply<T>(answer: ReplySender<T>, value: impl Future<Output = T>) {
     send(answer, value.await);
 }
 
-async fn answer(core: &Rc<Core>, request: ControlRequest) {
+async fn answer(core: &Rc<ControlCore>, request: ControlRequest) {
     match request {
-        ControlRequest::Raft { sender, answer, .. } if !core.hear(&sender) => {
+        ControlRequest::Raft { sender, answer, .. } if !core.accept_sender(&sender) => {
             let why = format!("another process speaks as node {}", sender.node);
             let fault = WireFault::new(ErrorCode::Unavailable, why).hint("stop one of the two");
             send(answer, Err(fault));
@@ -131,10 +131,10 @@ async fn answer(core: &Rc<Core>, request: ControlRequest) {
         } => reply(answer, raft_message(core, kind, body, cluster)).await,
         ControlRequest::Propose { command, answer } => reply(answer, core.propose(command)).await,
         ControlRequest::ProposeHere { command, answer } => {
-            reply(answer, core.propose_here(&command)).await;
+            reply(answer, core.propose_as_leader(&command)).await;
         }
         ControlRequest::Barrier { answer } => reply(answer, core.barrier()).await,
-        ControlRequest::ReadIndexHere { answer } => reply(answer, core.read_index_here()).await,
+        ControlRequest::ReadIndexHere { answer } => reply(answer, core.read_index_as_leader()).await,
         ControlRequest::Beat {
             sender,
             beat,
@@ -142,8 +142,8 @@ async fn answer(core: &Rc<Core>, request: ControlRequest) {
         } => match core.foreign(beat.cluster) {
             None => {
                 // Always respond: the response tells a replaced process that it is no longer registered.
-                core.hear(&sender);
-                reply(answer, core.take_beat(beat)).await;
+                core.accept_sender(&sender);
+                reply(answer, core.handle_heartbeat(beat)).await;
             }
             Some(fault) => send(
                 answer,
@@ -152,17 +152,17 @@ async fn answer(core: &Rc<Core>, request: ControlRequest) {
                 }),
             ),
         },
-        ControlRequest::Join { request, answer } => reply(answer, core.take_join(request)).await,
+        ControlRequest::Join { request, answer } => reply(answer, core.handle_join(request)).await,
         ControlRequest::Restored {
             sender,
             disk,
             answer,
-        } => reply(answer, core.take_out(&sender, disk)).await,
+        } => reply(answer, core.remove_restored_node_from_raft(&sender, disk)).await,
         ControlRequest::Members { answer } => reply(answer, core.members()).await,
         ControlRequest::Plan { draining, answer } => {
             reply(answer, core.plan_view(draining)).await;
         }
-        ControlRequest::Loss { node, answer } => reply(answer, core.loss_view(node)).await,
+        ControlRequest::Loss { node, answer } => reply(answer, core.data_loss_preview(node)).await,
         ControlRequest::HandOver { answer } => reply(answer, hand_over(core)).await,
         ControlRequest::TransferLeader { to, answer } => {
             reply(answer, transfer(core, &to)).await;
@@ -174,13 +174,13 @@ async fn answer(core: &Rc<Core>, request: ControlRequest) {
 }
 
 async fn raft_message(
-    core: &Rc<Core>,
+    core: &Rc<ControlCore>,
     kind: u16,
     body: Vec<u8>,
     cluster: Option<ClusterId>,
 ) -> Result<Vec<u8>, WireFault> {
-    if kind == super::peers::ASK_KIND {
-        return Ok(core.founding_answer(&body));
+    if kind == super::peers::BOOTSTRAP_QUERY_KIND {
+        return Ok(core.answer_bootstrap_query(&body));
     }
     let Some(kind) = RaftMessageKind::from_number(kind) else {
         return Err(WireFault::new(
@@ -195,9 +195,9 @@ async fn raft_message(
     let allowed = match kind {
         RaftMessageKind::AppendEntries
         | RaftMessageKind::SnapshotChunk
-        | RaftMessageKind::ReadIndex => core.part.get().follows(),
+        | RaftMessageKind::ReadIndex => core.part.get().accepts_entries(),
         RaftMessageKind::Vote | RaftMessageKind::PreVote | RaftMessageKind::TransferLeader => {
-            core.part.get().votes()
+            core.part.get().may_vote()
         }
     };
     if !core.open.get() || !allowed {
@@ -224,7 +224,7 @@ async fn raft_message(
 }
 
 /// Gives leadership to any other voter that is alive.
-async fn hand_over(core: &Rc<Core>) {
+async fn hand_over(core: &Rc<ControlCore>) {
     if !core.leads() {
         return;
     }
@@ -237,8 +237,8 @@ async fn hand_over(core: &Rc<Core>) {
     }
 }
 
-async fn transfer(core: &Rc<Core>, to: &NodeId) -> Result<(), WireFault> {
-    let limit = Duration::from_millis(limits::HAND_OVER_MS);
+async fn transfer(core: &Rc<ControlCore>, to: &NodeId) -> Result<(), WireFault> {
+    let limit = Duration::from_millis(limits::LEADERSHIP_TRANSFER_MS);
     core.raft
         .transfer_leader(to.as_str(), limit)
         .await

@@ -4,18 +4,18 @@
 //! majority without this node, has removed the node from Raft; a leader does not do so while the original node is
 //! still active.
 
-use super::join::{not_changed, unproposed};
-use super::peers::whoever_is_at;
+use super::join::{membership_change_fault, proposal_fault};
+use super::peers::connect_and_identify;
 use super::registration::refused;
-use super::{ControlError, Core, other_leader};
+use super::{ControlError, ControlCore, other_leader};
 use crate::clock::mono_ms;
 use crate::context::NodeContext;
-use crate::data_dir::restored::{self, SET_ASIDE, drop_set_aside};
+use crate::data_dir::restored::{self, OLD_RAFT_DIR, delete_old_raft_dir};
 use crate::limits;
-use crate::messages::Sender;
+use crate::messages::PeerIdentity;
 use narad_core::ids::{ClusterId, NodeId, RaftIndex, RaftTerm, RecoveryId};
 use narad_core::meta::{Command, LogPoint, Recovery};
-use narad_core::restore::{Entry, Heard, Part, Startup, may_ask_saved_addresses};
+use narad_core::restore::{RaftStartMode, PeerContact, RaftParticipation, Startup, may_ask_saved_addresses};
 use narad_raft::MembershipView;
 use narad_raft::rescue::{self, RescueError, Standing};
 use narad_raft::store::StoreError;
@@ -29,9 +29,9 @@ use std::time::{Duration, Instant};
 
 /// A node's membership status before its Raft starts. Both cases carry addresses of members that its log does not
 /// name.
-pub(super) enum Entered {
+pub(super) enum StartupMembership {
     /// The node is a member, and participates in Raft to this extent.
-    Member(Part, Vec<String>),
+    Member(RaftParticipation, Vec<String>),
     /// The cluster has removed the node since the backup was made.
     Removed(ControlError, Vec<String>),
 }
@@ -42,15 +42,15 @@ fn failed(error: impl ToString) -> ControlError {
 
 /// Prepares the Raft directory for this start. `called` records the senders of the Raft messages that arrive
 /// meanwhile.
-pub(super) async fn enter(
+pub(super) async fn prepare_raft_dir(
     ctx: &NodeContext,
     peers: &PeerPool,
-    called: &Cell<Heard>,
-) -> Result<Entered, ControlError> {
+    called: &Cell<PeerContact>,
+) -> Result<StartupMembership, ControlError> {
     let (root, id) = (&ctx.config.data_dir, ctx.id.as_str());
     let (whole, recovered) = (
-        Entered::Member(Part::Whole, Vec::new()),
-        restored::is_recovered(root),
+        StartupMembership::Member(RaftParticipation::Whole, Vec::new()),
+        restored::is_quorum_recovered(root),
     );
     if !ctx.restored && !recovered {
         return Ok(whole);
@@ -78,28 +78,28 @@ pub(super) async fn enter(
         true => listen(ctx, peers, called).await,
         false => None,
     };
-    match startup.entry(leader.as_ref().map_or(called.get(), |_| Heard::Leader)) {
-        Entry::Refuse => {
+    match startup.raft_start_mode(leader.as_ref().map_or(called.get(), |_| PeerContact::Leader)) {
+        RaftStartMode::Refuse => {
             return Err(ControlError::ClusterRuns {
                 dir: root.clone(),
                 evidence: leader.unwrap_or_else(|| "other voters call this node".into()),
             });
         }
-        Entry::Rejoin => return rejoin(ctx, peers, called, &saved).await,
-        Entry::Detach => detach(root, &ctx.id, ctx.cluster.get())
+        RaftStartMode::Rejoin => return rejoin(ctx, peers, called, &saved).await,
+        RaftStartMode::Detach => make_sole_voter(root, &ctx.id, ctx.cluster.get())
             .await
             .map_err(failed)?,
-        Entry::Resume => {}
+        RaftStartMode::Resume => {}
     }
-    restored::note_recovered(root, false).map_err(failed)?;
+    restored::set_quorum_recovered(root, false).map_err(failed)?;
     Ok(whole)
 }
 
 /// Gives other voters the time for an election, and looks for their leader. They may have joined since the copy was made.
-async fn listen(ctx: &NodeContext, peers: &PeerPool, called: &Cell<Heard>) -> Option<String> {
+async fn listen(ctx: &NodeContext, peers: &PeerPool, called: &Cell<PeerContact>) -> Option<String> {
     let until = Instant::now() + 2 * Duration::from_millis(ctx.config.timings.election_max_ms);
     loop {
-        let last = Instant::now() >= until || called.get() == Heard::Leader;
+        let last = Instant::now() >= until || called.get() == PeerContact::Leader;
         let leader = other_leader::find(peers, &ctx.config.start.addresses()).await;
         if leader.is_some() || last {
             return leader;
@@ -110,14 +110,14 @@ async fn listen(ctx: &NodeContext, peers: &PeerPool, called: &Cell<Heard>) -> Op
 
 /// Makes the node of a restored directory the sole voter of metadata without addresses. As after a lost quorum, new
 /// topics get other ids, and a node that knows more does not follow.
-pub(crate) async fn detach(
+pub(crate) async fn make_sole_voter(
     root: &Path,
     id: &NodeId,
     cluster: Option<ClusterId>,
 ) -> Result<(), RescueError> {
     rescue::replace_by_snapshot(&root.join("raft"), id.as_str(), |standing, contents| {
         let mut state = super::replay(contents)?;
-        state.apply(RaftIndex(standing.last_index + 1), &recovered(standing));
+        state.apply(RaftIndex(standing.last_index + 1), &recovery_command(standing));
         state.detach_from_original(cluster);
         Ok(serde_json::to_vec(&state).expect("the metadata is JSON"))
     })
@@ -125,7 +125,7 @@ pub(crate) async fn detach(
 }
 
 /// Builds the command that records a quorum recovery, with the last log position that was kept.
-pub(crate) fn recovered(standing: &Standing) -> Command {
+pub(crate) fn recovery_command(standing: &Standing) -> Command {
     let kept = LogPoint {
         term: RaftTerm(standing.last_term),
         index: RaftIndex(standing.last_index),
@@ -139,9 +139,9 @@ pub(crate) fn recovered(standing: &Standing) -> Command {
 async fn rejoin(
     ctx: &NodeContext,
     peers: &PeerPool,
-    called: &Cell<Heard>,
+    called: &Cell<PeerContact>,
     saved: &MembershipView,
-) -> Result<Entered, ControlError> {
+) -> Result<StartupMembership, ControlError> {
     let (root, id) = (&ctx.config.data_dir, ctx.id.as_str());
     let named = ctx.config.start.addresses().into_iter();
     let mut addrs: BTreeSet<String> = named.map(String::from).collect();
@@ -158,22 +158,22 @@ async fn rejoin(
     let addrs = addrs.into_iter().collect();
     let (leader, term) = match taken_out {
         Err(why @ (ControlError::Removed(_) | ControlError::Forgotten(_))) => {
-            return Ok(Entered::Removed(why, addrs));
+            return Ok(StartupMembership::Removed(why, addrs));
         }
         other => other?,
     };
-    restored::note_recovered(root, false).map_err(failed)?;
-    std::fs::rename(root.join("raft"), root.join(SET_ASIDE)).map_err(failed)?;
+    restored::set_quorum_recovered(root, false).map_err(failed)?;
+    std::fs::rename(root.join("raft"), root.join(OLD_RAFT_DIR)).map_err(failed)?;
     rescue::begin_empty(&root.join("raft"), id, term, leader.as_str())
         .await
         .map_err(failed)?;
     tracing::info!(%leader, "the restored node was taken out of Raft and joins it anew");
-    Ok(Entered::Member(Part::Learning, addrs))
+    Ok(StartupMembership::Member(RaftParticipation::Learning, addrs))
 }
 
 /// Undoes an interrupted rejoin, whose new Raft log may end anywhere in the cluster's history.
 fn put_back(root: &Path) -> std::io::Result<()> {
-    let (aside, raft) = (root.join(SET_ASIDE), root.join("raft"));
+    let (aside, raft) = (root.join(OLD_RAFT_DIR), root.join("raft"));
     if !aside.exists() {
         return Ok(());
     }
@@ -250,7 +250,7 @@ async fn be_taken_out(
 }
 
 async fn ask(peers: &PeerPool, addr: &str, disk: u64) -> Result<(NodeId, u64), WireError> {
-    let (node, peer) = whoever_is_at(peers, addr).await?;
+    let (node, peer) = connect_and_identify(peers, addr).await?;
     let mut call = peer.restored_request();
     call.get().set_disk(disk);
     rpc::call(
@@ -264,12 +264,12 @@ async fn ask(peers: &PeerPool, addr: &str, disk: u64) -> Result<(NodeId, u64), W
     .await
 }
 
-impl Core {
+impl ControlCore {
     /// At the leader: takes a restored node out of Raft's membership, whatever `min_voters` says. Answers the term.
-    pub(super) async fn take_out(&self, sender: &Sender, disk: u64) -> Result<u64, WireFault> {
+    pub(super) async fn remove_restored_node_from_raft(&self, sender: &PeerIdentity, disk: u64) -> Result<u64, WireFault> {
         let id = &sender.node;
         let refuse = |why: String| Err(WireFault::new(ErrorCode::Refused, why));
-        let unconfirmed = |error| unproposed(self.unconfirmed(error));
+        let unconfirmed = |error| proposal_fault(self.map_barrier_error(error));
         self.raft.read_barrier().await.map_err(unconfirmed)?;
         match self.state().members.get(id) {
             Some(member) if member.disk != disk => {
@@ -295,7 +295,7 @@ impl Core {
             return Err(running);
         }
         // Do this even if the node is already removed: only a completed change proves that no other is half done.
-        self.expel(id).await.map_err(|error| not_changed(&error))?;
+        self.remove_from_raft(id).await.map_err(|error| membership_change_fault(&error))?;
         tracing::warn!(%id, "a node on a restored copy is taken out of Raft; it comes back as a learner");
         self.raft.confirm_leadership().await.map_err(unconfirmed)
     }
@@ -309,22 +309,22 @@ impl Core {
             let info = self.peers.node(&member.addr).await?.info_request().send();
             Ok::<_, WireError>(info.promise.await?.get()?.get_info()?.get_incarnation())
         };
-        let answer = rpc::with_deadline(Duration::from_millis(limits::JOIN_REACH_MS), asked).await;
+        let answer = rpc::with_deadline(Duration::from_millis(limits::JOIN_CONNECT_TIMEOUT_MS), asked).await;
         answer.is_ok_and(|incarnation| incarnation == member.incarnation.0)
     }
 
     /// Lets a restored node vote again. It has applied its own registration, and so every entry that the original node
     /// had acknowledged.
-    pub(super) async fn caught_up(&self) {
-        if self.part.get() != Part::Learning {
+    pub(super) async fn finish_rejoin(&self) {
+        if self.part.get() != RaftParticipation::Learning {
             return;
         }
         let root = self.ctx.config.data_dir.clone();
-        let removed = narad_wire::runtime::wakers::blocking(move || drop_set_aside(&root));
+        let removed = narad_wire::runtime::wakers::blocking(move || delete_old_raft_dir(&root));
         if let Err(error) = removed.await {
             return self.fail(ControlError::Raft(error.to_string()));
         }
-        self.part.set(Part::Whole);
+        self.part.set(RaftParticipation::Whole);
         self.raft.stand_for_election();
     }
 }

@@ -3,7 +3,7 @@
 //! Invariants: a message reaches only its intended node (the pool checks the peer's id), each within Raft's own
 //! deadline, and none is retried here.
 
-use super::reach::Reach;
+use super::reach::PeerAddresses;
 use crate::context::NodeContext;
 use futures::FutureExt;
 use futures::future::LocalBoxFuture;
@@ -12,7 +12,7 @@ use narad_raft::{RaftMessage, RaftTransport, TransportError};
 use narad_wire::convert::check;
 use narad_wire::error::WireError;
 use narad_wire::pool::PeerPool;
-use narad_wire::rpc::{self, records_room, with_room};
+use narad_wire::rpc::{self, records_message_bytes, with_message_capacity};
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,11 +21,11 @@ use std::time::Duration;
 pub(super) struct PeerTransport {
     ctx: Arc<NodeContext>,
     pool: PeerPool,
-    reach: Rc<Reach>,
+    reach: Rc<PeerAddresses>,
 }
 
 impl PeerTransport {
-    pub(super) fn new(ctx: Arc<NodeContext>, pool: PeerPool, reach: Rc<Reach>) -> Self {
+    pub(super) fn new(ctx: Arc<NodeContext>, pool: PeerPool, reach: Rc<PeerAddresses>) -> Self {
         Self { ctx, pool, reach }
     }
 
@@ -37,8 +37,8 @@ impl PeerTransport {
         deadline: Duration,
     ) -> Result<Vec<u8>, WireError> {
         let peer = self.pool.peer(&NodeId(target.to_owned()), addr).await?;
-        let room = records_room(0, request.body.len());
-        let mut call = with_room(room, || peer.raft_request());
+        let room = records_message_bytes(0, request.body.len());
+        let mut call = with_message_capacity(room, || peer.raft_request());
         call.get().set_kind(request.kind.number());
         call.get().set_body(&request.body);
         call.get()
@@ -69,7 +69,7 @@ impl Drop for Awaited<'_> {
         if !self.answered {
             self.transport
                 .reach
-                .missed(&self.transport.ctx.state(), self.target, self.known);
+                .mark_unreachable(&self.transport.ctx.state(), self.target, self.known);
         }
     }
 }

@@ -3,9 +3,9 @@
 //! Invariants: every node answers from its applied metadata; only the leader has the heartbeat reports, so other nodes
 //! forward requests that need them.
 
-use super::plans::{shown, topic_name};
+use super::plans::{describe_blockers, topic_name};
 use super::registration::refused;
-use super::{Core, plans};
+use super::{ControlCore, plans};
 use crate::context::NodeContext;
 use crate::limits;
 use crate::messages::ProposeError;
@@ -20,7 +20,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 /// Builds a member's view from its metadata entry alone.
-pub(crate) fn registered(member: &Member) -> MemberView {
+pub(crate) fn member_from_metadata(member: &Member) -> MemberView {
     MemberView {
         id: member.id.0.clone(),
         addr: member.addr.clone(),
@@ -38,7 +38,7 @@ pub(crate) fn registered(member: &Member) -> MemberView {
     }
 }
 
-impl Core {
+impl ControlCore {
     /// Lists the members, through the leader if there is one, since only the leader has the heartbeat reports.
     pub(super) async fn members(&self) -> Result<MembersView, WireFault> {
         if self.leads() {
@@ -59,7 +59,7 @@ impl Core {
     /// Whether a majority confirms this node's metadata: a partitioned leader still believes that it leads. Returns
     /// before the caller's request times out.
     async fn confirmed(&self) -> bool {
-        let limit = Duration::from_millis(limits::VIEW_CONFIRM_MS);
+        let limit = Duration::from_millis(limits::STATUS_QUORUM_TIMEOUT_MS);
         self.raft.barrier(limit).await.is_ok()
     }
 
@@ -80,7 +80,7 @@ impl Core {
     fn members_view(&self, local: bool) -> MembersView {
         let state = self.state();
         let status = self.raft.status();
-        let holdings = state.holdings();
+        let holdings = state.partition_counts_by_node();
         let leader = status.leader.map(|(id, _)| id).unwrap_or_default();
         // Do not show this node as leader if no majority confirms it.
         let leader = if local && leader == self.id().as_str() {
@@ -89,7 +89,7 @@ impl Core {
             leader
         };
         let drains = state.members.values().any(|member| member.draining);
-        let plan = (drains && self.leads()).then(|| self.plan_found(&state));
+        let plan = (drains && self.leads()).then(|| self.cached_or_new_plan(&state));
         let members = state
             .members
             .values()
@@ -123,10 +123,10 @@ impl Core {
     }
 
     fn member_view(&self, state: &MetaState, member: &Member, plan: Option<&Plan>) -> MemberView {
-        let told = self.beats.borrow().told(&member.id, state).cloned();
+        let told = self.beats.borrow().latest_report(&member.id, state).cloned();
         let told = told.as_ref();
         let holds = match member.draining {
-            true => self.holds(state, &member.id, plan),
+            true => self.removal_blockers(state, &member.id, plan),
             false => Vec::new(),
         };
         MemberView {
@@ -134,9 +134,9 @@ impl Core {
             disk_used_bytes: told.map(|told| told.disk_used_bytes),
             undispatched: told.map(|told| told.drain.undispatched),
             failed_partitions: told.map_or(0, |told| told.failed_partitions),
-            held: shown(&holds).join("; "),
+            held: describe_blockers(&holds).join("; "),
             holds: holds.iter().map(Into::into).collect(),
-            ..registered(member)
+            ..member_from_metadata(member)
         }
     }
 
@@ -146,11 +146,11 @@ impl Core {
         draining: Option<NodeId>,
     ) -> Result<PlanView, WireFault> {
         if let Some(node) = &draining {
-            known(&self.ctx, node, self.barrier()).await?;
+            require_member(&self.ctx, node, self.barrier()).await?;
         }
         if let Some((addr, _forwarded)) = self.whom_to_ask() {
             let asked = self.call_plan(&addr, draining.as_ref()).await;
-            return asked.map_err(plans::unanswered);
+            return asked.map_err(plans::plan_request_fault);
         }
         // Check leadership twice: to fail fast, and because the barrier may have gone through a new leader.
         if !self.leads() || !self.confirmed().await || !self.leads() {
@@ -160,35 +160,35 @@ impl Core {
             Some(node) => self.drain_plan_view(node),
             None => {
                 let state = self.state();
-                let plan = self.plan_shown(&state);
-                plans::describe(&state, &plan, self.beats.borrow().sizes())
+                let plan = self.plan_for_display(&state);
+                plans::describe(&state, &plan, self.beats.borrow().partition_sizes())
             }
         })
     }
 
     /// Previews the data that forgetting `node` would lose. Forwarded to the leader, which has the node's last report.
-    pub(super) async fn loss_view(self: &Rc<Self>, node: NodeId) -> Result<LossView, WireFault> {
+    pub(super) async fn data_loss_preview(self: &Rc<Self>, node: NodeId) -> Result<LossView, WireFault> {
         if let Some((addr, _forwarded)) = self.whom_to_ask() {
-            let asked = self.call_loss(&addr, &node).await;
+            let asked = self.fetch_data_loss_preview(&addr, &node).await;
             return asked.map_err(narad_wire::error::WireError::into_fault);
         }
-        known(&self.ctx, &node, self.barrier()).await?;
+        require_member(&self.ctx, &node, self.barrier()).await?;
         let state = self.state();
         let beats = self.beats.borrow();
-        let told = beats.told(&node, &state);
+        let told = beats.latest_report(&node, &state);
         let count = |n: usize| u32::try_from(n).unwrap_or(u32::MAX);
         let partitions = state.owned_by(&node).map(|(key, a)| LostPartitionView {
             topic: topic_name(&state, key),
             partition: key.partition.0,
             epoch: a.epoch.0,
-            bytes: beats.sizes().get(&key).copied(),
+            bytes: beats.partition_sizes().get(&key).copied(),
             target: a
                 .target
                 .as_ref()
                 .map_or_else(String::new, |t| t.node.0.clone()),
         });
         let partitions: Vec<LostPartitionView> = partitions.collect();
-        let holdings = state.holdings().remove(&node).unwrap_or_default();
+        let holdings = state.partition_counts_by_node().remove(&node).unwrap_or_default();
         Ok(LossView {
             copies: lost_copies(&state, &node),
             deaths: state.members.get(&node).map_or(0, |member| member.deaths.0),
@@ -203,7 +203,7 @@ impl Core {
 
 /// Fails if `node` is not a member. A removal is final, but an unknown id is rechecked after `barrier`, since a node
 /// that has just started or was partitioned may have stale metadata. `barrier` is awaited only in that case.
-pub(crate) async fn known(
+pub(crate) async fn require_member(
     ctx: &NodeContext,
     node: &NodeId,
     barrier: impl Future<Output = Result<impl Sized, ProposeError>>,
@@ -293,13 +293,13 @@ fn loss_notes(state: &MetaState, node: &NodeId, lost: &[LostPartitionView]) -> V
     {
         notes.push("no other member can take its partitions: start a node first".to_owned());
     }
-    notes.extend(heirless(state, node));
+    notes.extend(explain_unassignable_partitions(state, node));
     notes
 }
 
 /// Explains why `node` cannot be forgotten when no member may inherit one of its partitions, and what to do about it.
-pub(crate) fn heirless(state: &MetaState, node: &NodeId) -> Option<String> {
-    let keys = state.heirless(node);
+pub(crate) fn explain_unassignable_partitions(state: &MetaState, node: &NodeId) -> Option<String> {
+    let keys = state.partitions_without_next_owner(node);
     let first = keys.first()?;
     let more = match keys.len() {
         1 => String::new(),

@@ -6,12 +6,12 @@ use std::path::Path;
 
 /// Totals of the files of logs, WALs and Raft in a directory.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Contents {
+pub struct BackupTotals {
     files: u64,
     bytes: u64,
 }
 
-impl Contents {
+impl BackupTotals {
     fn of(dir: &Path) -> Result<Self, DataDirError> {
         let mut found = Self::default();
         let parts = ["partitions", "raft", "shards"].map(|name| dir.join(name));
@@ -31,14 +31,14 @@ impl Contents {
 }
 
 /// Stores a finished backup's file totals in its `node.json`.
-pub(crate) fn note(dir: &Path) -> Result<(), DataDirError> {
+pub(crate) fn save_totals(dir: &Path) -> Result<(), DataDirError> {
     let mut node = read_node_file(dir)?;
-    node.backup = Some(Contents::of(dir)?);
+    node.backup = Some(BackupTotals::of(dir)?);
     save_node(dir, &node)
 }
 
 /// Removes the stored file totals from a directory that is about to change.
-pub(crate) fn forget(dir: &Path) -> Result<(), DataDirError> {
+pub(crate) fn clear_totals(dir: &Path) -> Result<(), DataDirError> {
     let mut node = read_node_file(dir)?;
     match node.backup.take() {
         Some(_) => save_node(dir, &node),
@@ -47,8 +47,8 @@ pub(crate) fn forget(dir: &Path) -> Result<(), DataDirError> {
 }
 
 /// Describes the files missing from a backup. `None` if it is complete or has no stored totals.
-pub(crate) fn missing(dir: &Path) -> Option<String> {
-    let (noted, found) = (read_node_file(dir).ok()?.backup?, Contents::of(dir).ok()?);
+pub(crate) fn describe_missing_files(dir: &Path) -> Option<String> {
+    let (noted, found) = (read_node_file(dir).ok()?.backup?, BackupTotals::of(dir).ok()?);
     (found.files < noted.files || found.bytes < noted.bytes).then(|| {
         format!(
             "the backup is incomplete: it was made with {} files of {} bytes, and has {} of {}",

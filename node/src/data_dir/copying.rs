@@ -17,7 +17,7 @@ const CLONE_BYTES: u64 = 64 << 10;
 const READINGS_MAX: usize = 100;
 
 /// A directory copy in progress. Dropping it unfinished deletes the partial copy.
-pub(crate) struct Copying {
+pub(crate) struct DirectoryCopy {
     from: PathBuf,
     to: PathBuf,
     pub(crate) partial: PathBuf,
@@ -55,7 +55,7 @@ pub(crate) fn walk(dir: &Path) -> io::Result<Vec<PathBuf>> {
     Ok(all)
 }
 
-impl Copying {
+impl DirectoryCopy {
     /// Starts a copy in a temporary directory beside `to`, which must not exist.
     pub(crate) fn begin(from: &Path, to: &Path) -> io::Result<Self> {
         if to.exists() {
@@ -116,13 +116,13 @@ impl Copying {
             .join(path.strip_prefix(&self.from).map_err(io::Error::other)?))
     }
 
-    pub(crate) fn directory(&self, dir: &Path) -> io::Result<()> {
+    pub(crate) fn create_directory(&self, dir: &Path) -> io::Result<()> {
         fs::create_dir_all(self.place(dir)?)
     }
 
     /// Copies the `wanted` files of a directory that is being written to. They are read until two readings agree.
-    pub(crate) fn small_files(&self, dir: &Path, wanted: fn(&str) -> bool) -> io::Result<()> {
-        self.directory(dir)?;
+    pub(crate) fn copy_small_files(&self, dir: &Path, wanted: fn(&str) -> bool) -> io::Result<()> {
+        self.create_directory(dir)?;
         let read = || {
             let files = entries(dir)?.into_iter().filter(|path| {
                 path.is_file()
@@ -151,28 +151,28 @@ impl Copying {
     }
 
     /// Refuses files of these sizes unless they fit, and on the original's disk leave a tenth of what was free.
-    pub(crate) fn check_room(&self, sizes: impl IntoIterator<Item = u64>) -> io::Result<()> {
+    pub(crate) fn check_free_space(&self, sizes: impl IntoIterator<Item = u64>) -> io::Result<()> {
         let most = if self.clones { CLONE_BYTES } else { u64::MAX };
         let bytes: u64 = sizes.into_iter().map(|size| size.min(most)).sum();
         let free = self.free_bytes()?.saturating_sub(self.reserve_bytes);
         if bytes > free {
             return Err(at(&self.to)(io::Error::other(format!(
                 "it needs {}, and {} are free",
-                crate::units::size(bytes),
-                crate::units::size(free)
+                crate::units::format_size(bytes),
+                crate::units::format_size(free)
             ))));
         }
         Ok(())
     }
 
     /// Copies the first `bytes` of a file, unless nobody `waits` for it any more.
-    pub(crate) fn file(
+    pub(crate) fn copy_file(
         &self,
         path: &Path,
         mut bytes: u64,
         waits: &dyn Fn() -> bool,
     ) -> io::Result<()> {
-        path.parent().map_or(Ok(()), |dir| self.directory(dir))?;
+        path.parent().map_or(Ok(()), |dir| self.create_directory(dir))?;
         let (from, mut to) = (
             File::open(path).map_err(at(path))?,
             File::create_new(self.place(path)?)?,
@@ -182,7 +182,7 @@ impl Copying {
                 return Err(io::ErrorKind::Interrupted.into());
             }
             // Other writers use the disk too, and a file system may refuse to clone one file.
-            self.check_room([bytes])?;
+            self.check_free_space([bytes])?;
             match io::copy(&mut (&from).take(bytes.min(STEP_BYTES)), &mut to).map_err(at(path))? {
                 0 => return Err(at(path)(io::ErrorKind::UnexpectedEof.into())),
                 copied => bytes -= copied,
@@ -213,7 +213,7 @@ impl Copying {
     }
 }
 
-impl Drop for Copying {
+impl Drop for DirectoryCopy {
     fn drop(&mut self) {
         let _ = fs::remove_dir_all(&self.partial);
     }

@@ -25,7 +25,7 @@ pub(super) fn probe(addr: SocketAddr) -> Result<()> {
 }
 
 /// Binds `count` SO_REUSEPORT listeners to a port that no other process uses.
-pub(super) fn shared(addr: SocketAddr, count: u32) -> Result<Vec<std::net::TcpListener>> {
+pub(super) fn bind_reuseport(addr: SocketAddr, count: u32) -> Result<Vec<std::net::TcpListener>> {
     let addr = patiently(|| std::net::TcpListener::bind(addr))?.local_addr()?;
     let listener = |_| {
         let socket = sharing(addr)?;

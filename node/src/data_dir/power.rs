@@ -7,20 +7,20 @@ use std::io;
 
 /// Syncs the file system of an open file. A killed process or a `cp` leaves names and extents that are visible and not
 /// durable, and new records would depend on them.
-pub(super) fn sync_leftovers(file: &File) -> io::Result<()> {
+pub(super) fn sync_file_system(file: &File) -> io::Result<()> {
     // The first call also reports an earlier error of any file there.
     Ok(nix::unistd::syncfs(file).or_else(|_| nix::unistd::syncfs(file))?)
 }
 
 /// Why a sync on a mount does not make records durable.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum PowerRisk {
+pub(super) enum PowerLossRisk {
     NoBarriers { option: String },
     NoJournal,
     Untested { kind: String },
 }
 
-impl PowerRisk {
+impl PowerLossRisk {
     /// The risk of the mount that this line of proc_pid_mountinfo(5) describes.
     pub(super) fn of(mount: &str, device: (u32, u32)) -> Option<Self> {
         let has_cache = narad_storage::has_volatile_cache(device);
@@ -53,7 +53,7 @@ fn lacks_journal((major, minor): (u32, u32)) -> bool {
     task().is_some_and(|task| task.trim() == "<none>")
 }
 
-impl fmt::Display for PowerRisk {
+impl fmt::Display for PowerLossRisk {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::NoBarriers { option } => write!(
@@ -73,13 +73,13 @@ impl fmt::Display for PowerRisk {
 
 #[cfg(test)]
 mod tests {
-    use super::PowerRisk;
+    use super::PowerLossRisk;
 
     #[test]
     fn barriers_count_only_with_a_cache_and_other_file_systems_are_named() {
         let risk = |mount: &str, has_cache| {
             let line = format!("2 1 259:2 / /data rw - {mount}");
-            PowerRisk::judge(&line, has_cache, false).map(|risk| risk.to_string())
+            PowerLossRisk::judge(&line, has_cache, false).map(|risk| risk.to_string())
         };
         assert_eq!(risk("ext4 /dev/sda rw,data=ordered", true), None);
         assert_eq!(risk("xfs /dev/sda rw,attr2", true), None);

@@ -14,7 +14,7 @@ pub(crate) fn restrict_new_files() {
 }
 
 /// Makes a directory and the missing ones above it, and syncs each new name. All accounts may enter them until
-/// [`close_to_others`] is called, because root may restore for the node's account, and operators list their backups.
+/// [`restrict_to_owner`] is called, because root may restore for the node's account, and operators list their backups.
 pub(crate) fn create_dirs(dir: &Path) -> io::Result<()> {
     let dir = std::path::absolute(dir)?;
     let missing = dir.ancestors().take_while(|above| !above.exists()).count();
@@ -30,7 +30,7 @@ pub(crate) fn create_dirs(dir: &Path) -> io::Result<()> {
 
 /// Restricts a data directory to its owner if it is open to all accounts, as after `mkdir`. A mode that admits only
 /// the group is the operator's choice, and stays.
-pub(crate) fn close_to_others(dir: &Path) {
+pub(crate) fn restrict_to_owner(dir: &Path) {
     let Err(error) = close(dir) else {
         return;
     };

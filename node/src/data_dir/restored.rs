@@ -7,7 +7,7 @@
 //! Invariants: a directory stays marked as restored, across restarts, until its node has rejoined; a restored ingress
 //! WAL accepts no new records.
 
-use super::{DataDirError, io, replace, sync_dir};
+use super::{DataDirError, io, replace_json_file, sync_dir};
 use crate::limits::{NODE_FILE_MAX_BYTES, SHARDS_MAX};
 use serde::{Deserialize, Serialize};
 use std::fs::{self, File};
@@ -18,9 +18,9 @@ use std::time::UNIX_EPOCH;
 
 const WITNESS: &str = "start.json";
 /// Where the copy's own Raft directory is kept until its node has caught up.
-pub(crate) const SET_ASIDE: &str = "raft.restored";
+pub(crate) const OLD_RAFT_DIR: &str = "raft.restored";
 /// An empty file: an operator has made this node the sole voter, and it has not led since.
-pub(crate) const RECOVERED: &str = "recovered";
+pub(crate) const RECOVERED_MARKER_FILE: &str = "recovered";
 /// An empty file: the directory has a new cluster identity, which its Raft log may still lack.
 const RENAMED: &str = "renamed";
 
@@ -67,7 +67,7 @@ pub(super) fn prepare(dir: &Path, said: Option<bool>) -> Result<bool, DataDirErr
             "`restored` is meant for one start: take it out of the settings now"
         );
     }
-    match note(dir, restored) {
+    match set_restored(dir, restored) {
         // The disk may be full. The existing file records the same state, so the start continues.
         Err(error) if restored == copy => tracing::warn!(%error, "this start is not noted"),
         noted => noted?,
@@ -94,8 +94,8 @@ fn is_copy(path: &Path) -> std::io::Result<bool> {
 ///
 /// # Errors
 /// [`DataDirError`]; the earlier note stands then.
-pub fn note(dir: &Path, restored: bool) -> Result<(), DataDirError> {
-    replace(dir, WITNESS, |file| Witness::of(file, restored))?;
+pub fn set_restored(dir: &Path, restored: bool) -> Result<(), DataDirError> {
+    replace_json_file(dir, WITNESS, |file| Witness::of(file, restored))?;
     match restored {
         true => Ok(()),
         false => set_flag(dir, RENAMED, false),
@@ -111,18 +111,18 @@ pub(crate) fn is_restored(dir: &Path) -> Result<bool, DataDirError> {
 /// Gives a restored directory the identity of a new cluster.
 pub(crate) fn rename_cluster(dir: &Path, name: &str) -> Result<(), DataDirError> {
     let mut node = super::read_node_file(dir)?;
-    node.cluster = Some(narad_core::restore::new_cluster(node.cluster, name));
+    node.cluster = Some(narad_core::restore::derive_cluster_id(node.cluster, name));
     node.cluster_name = Some(name.to_owned());
     set_flag(dir, RENAMED, true)?;
     super::save_node(dir, &node)
 }
 
-pub(crate) fn is_recovered(dir: &Path) -> bool {
-    dir.join(RECOVERED).exists()
+pub(crate) fn is_quorum_recovered(dir: &Path) -> bool {
+    dir.join(RECOVERED_MARKER_FILE).exists()
 }
 
-pub(crate) fn note_recovered(dir: &Path, recovered: bool) -> Result<(), DataDirError> {
-    set_flag(dir, RECOVERED, recovered)
+pub(crate) fn set_quorum_recovered(dir: &Path, recovered: bool) -> Result<(), DataDirError> {
+    set_flag(dir, RECOVERED_MARKER_FILE, recovered)
 }
 
 fn set_flag(dir: &Path, name: &str, set: bool) -> Result<(), DataDirError> {
@@ -136,8 +136,8 @@ fn set_flag(dir: &Path, name: &str, set: bool) -> Result<(), DataDirError> {
 }
 
 /// Deletes the restored copy's old Raft directory, which makes the current one final.
-pub(crate) fn drop_set_aside(dir: &Path) -> Result<(), DataDirError> {
-    let (aside, gone) = (dir.join(SET_ASIDE), dir.join("raft.gone"));
+pub(crate) fn delete_old_raft_dir(dir: &Path) -> Result<(), DataDirError> {
+    let (aside, gone) = (dir.join(OLD_RAFT_DIR), dir.join("raft.gone"));
     if !aside.exists() {
         return Ok(());
     }

@@ -42,7 +42,7 @@ impl Place {
 fn a_directory_keeps_its_identity_and_admits_one_holder() {
     let place = Place::new();
     let first = open(&place.config("a", true)).unwrap();
-    assert!(first.fresh());
+    assert!(first.is_newly_created());
     let disk = first.disk();
     let again = open(&place.config("a", true)).unwrap_err();
     let DataDirError::InUse { pid, .. } = &again else {
@@ -52,7 +52,7 @@ fn a_directory_keeps_its_identity_and_admits_one_holder() {
     drop(first);
     // A restart needs neither --peers nor --join.
     let second = open(&place.config("a", false)).unwrap();
-    assert!(!second.fresh());
+    assert!(!second.is_newly_created());
     assert_eq!(second.disk(), disk);
 }
 
@@ -96,7 +96,7 @@ fn a_first_start_that_was_cut_off_can_be_repeated() {
     std::fs::create_dir(place.root.path().join("data")).unwrap();
     std::fs::write(place.root.path().join("data/LOCK"), "99").unwrap();
     std::fs::write(place.root.path().join("data/node.json.new"), "{").unwrap();
-    assert!(open(&place.config("a", true)).unwrap().fresh());
+    assert!(open(&place.config("a", true)).unwrap().is_newly_created());
 }
 
 #[test]
@@ -141,7 +141,7 @@ fn the_cluster_is_noted_once_and_stays() {
     assert_eq!(first.cluster(), None);
     let disk = first.disk();
     for id in [5, 6] {
-        remember_cluster(first.path(), ClusterId(id)).unwrap();
+        save_cluster_id(first.path(), ClusterId(id)).unwrap();
     }
     drop(first);
     let again = open(&place.config("a", false)).unwrap();

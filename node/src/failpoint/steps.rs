@@ -10,12 +10,12 @@ use futures::{AsyncReadExt, AsyncWriteExt};
 use narad_core::ids::{MoveId, NodeId, PartitionKey};
 use narad_core::meta::Command;
 use narad_core::moves::target::{ProposeOutcome, TargetEffect, TargetInput};
-use narad_core::reclaim::RetireStep;
+use narad_core::reclaim::ReclaimStep;
 use std::ffi::OsString;
 use std::sync::LazyLock;
 
 /// The error message of an injected failure.
-pub(crate) const ON_PURPOSE: &str = "a test made this step fail";
+pub(crate) const INJECTED_FAILURE: &str = "a test made this step fail";
 
 async fn fails(step: &str, key: PartitionKey, of: Option<(&NodeId, MoveId)>) -> bool {
     static SOCKET: LazyLock<Option<OsString>> =
@@ -76,7 +76,7 @@ fn name(effect: &TargetEffect) -> Option<(&'static str, Failure)> {
 }
 
 /// Runs one step of a move's target through `perform`, letting a test pause or fail it.
-pub(crate) async fn target<F: Future<Output = TargetInput>>(
+pub(crate) async fn run_target_step<F: Future<Output = TargetInput>>(
     key: PartitionKey,
     of: (&NodeId, MoveId),
     effect: TargetEffect,
@@ -86,12 +86,12 @@ pub(crate) async fn target<F: Future<Output = TargetInput>>(
         Some((step, failure)) if fails(step, key, Some(of)).await => Some(match failure {
             Failure::Local => {
                 return TargetInput::Failed {
-                    why: ON_PURPOSE.into(),
+                    why: INJECTED_FAILURE.into(),
                 };
             }
             Failure::Close => return TargetInput::SourceClosed,
             Failure::Call => TargetInput::SourceUnreachable {
-                why: ON_PURPOSE.into(),
+                why: INJECTED_FAILURE.into(),
             },
             Failure::Proposal => TargetInput::Proposed(ProposeOutcome::Unknown),
             Failure::Barrier => TargetInput::Barrier(None),
@@ -103,13 +103,13 @@ pub(crate) async fn target<F: Future<Output = TargetInput>>(
 }
 
 /// Whether a test fails this step of deleting a moved partition's old copy.
-pub(crate) async fn retiring_fails(key: PartitionKey, step: &RetireStep) -> bool {
+pub(crate) async fn retiring_fails(key: PartitionKey, step: &ReclaimStep) -> bool {
     let step = match step {
-        RetireStep::Salvage { .. } => "source_salvage",
-        RetireStep::Confirm => "source_confirm",
-        RetireStep::AskOwner => "source_ask",
-        RetireStep::Delete { .. } | RetireStep::SetAside => "source_delete",
-        RetireStep::Stay => return false,
+        ReclaimStep::Salvage { .. } => "source_salvage",
+        ReclaimStep::Confirm => "source_confirm",
+        ReclaimStep::AskOwner => "source_ask",
+        ReclaimStep::Delete { .. } | ReclaimStep::SetAside => "source_delete",
+        ReclaimStep::Stay => return false,
     };
     fails(step, key, None).await
 }

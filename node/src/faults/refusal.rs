@@ -9,7 +9,7 @@ use narad_core::planner::Size;
 use narad_wire::error::{ErrorCode, WireFault};
 
 /// The index of a command that took effect, or its refusal as a fault.
-pub(crate) fn done(reply: Reply) -> Result<RaftIndex, WireFault> {
+pub(crate) fn applied_index_or_fault(reply: Reply) -> Result<RaftIndex, WireFault> {
     match reply {
         Reply::Done { index } => Ok(index),
         Reply::Refused { refusal } => Err(fault(&refusal)),

@@ -2,11 +2,11 @@
 
 use super::bodies::{Batch, Lines};
 use super::call::Call;
-use super::line::{Decoded, NewRecord};
+use super::line::{DecodedRecord, NewRecord};
 use super::outcomes::{Outcome, Outcomes, answer};
 use super::records::{self, Destination, LeaseParams, Message};
-use super::reply::Answer;
-use crate::shard::placed::Placed;
+use super::reply::HandlerResult;
+use crate::shard::placed::RecordOutcome;
 use schemars::JsonSchema;
 use serde::Deserialize;
 
@@ -14,23 +14,23 @@ pub(super) async fn produce(
     call: &Call<'_>,
     to: Destination,
     body: Batch<NewRecord<'static>>,
-) -> Answer<Outcomes> {
+) -> HandlerResult<Outcomes> {
     let decoded = (1..)
         .zip(body.parse::<NewRecord<'_>>()?)
         .map(|(number, line)| {
             line.decode(to.partition)
-                .map_err(|why| why.at(format_args!("object {number}")))
+                .map_err(|why| why.with_location(format_args!("object {number}")))
         });
     let decoded = decoded.collect::<Result<Vec<_>, _>>()?;
-    let request = to.request(call, decoded.iter().map(Decoded::as_ref).collect())?;
+    let request = to.request(call, decoded.iter().map(DecodedRecord::as_ref).collect())?;
     drop(decoded);
     drop(body);
-    let placed = call.counted(
+    let placed = call.count_in_metrics(
         crate::metrics::Call::Produce,
         call.api().await?.produce(request).await,
     )?;
     let outcomes = placed.into_iter().map(|one| match one {
-        Placed::Committed {
+        RecordOutcome::Committed {
             partition,
             offset,
             is_duplicate,
@@ -39,8 +39,8 @@ pub(super) async fn produce(
             offset: offset.0,
             duplicate: is_duplicate.then_some(true),
         },
-        Placed::Accepted => Outcome::Done { ok: true },
-        Placed::Refused(fault) => Outcome::Refused {
+        RecordOutcome::Accepted => Outcome::Done { ok: true },
+        RecordOutcome::Refused(fault) => Outcome::Refused {
             error: (*fault).into(),
         },
     });
@@ -60,7 +60,7 @@ pub(super) struct LeasesQuery {
     max: usize,
 }
 
-pub(super) async fn consume(call: &Call<'_>, query: LeasesQuery, (): ()) -> Answer<Lines<Message>> {
+pub(super) async fn consume(call: &Call<'_>, query: LeasesQuery, (): ()) -> HandlerResult<Lines<Message>> {
     let leased = query.params.lease(call, query.max).await?;
     Ok(Lines::write(
         leased.iter().map(|one| Message::leased(call.args[0], one)),
@@ -82,7 +82,7 @@ pub(super) async fn replay(
     call: &Call<'_>,
     mut query: ReplayQuery,
     (): (),
-) -> Answer<Lines<Message>> {
+) -> HandlerResult<Lines<Message>> {
     loop {
         let batch = records::read(call, query.partition, query.offset..u64::MAX, query.max).await?;
         // Read on past damaged records, since an empty response means the end of the partition.

@@ -2,9 +2,9 @@
 
 use super::fields::{self, Reader};
 use super::limits;
-use super::line::PRINTED;
-use super::options::{Elsewhere, Names};
-use super::reply::{Answer, JSON, Problem, Reply, empty, json, reply};
+use super::line::OUTPUT_FIELDS;
+use super::options::{AllOptionsFn, AcceptedNames};
+use super::reply::{HandlerResult, JSON, Problem, Reply, empty, json, reply};
 use hyper::body::Bytes;
 use narad_wire::limits::BATCH_MAX_RECORDS;
 use schemars::{JsonSchema, SchemaGenerator};
@@ -19,10 +19,10 @@ pub(super) trait Input: Sized {
     /// `None` if the route takes no body.
     const MAX_BYTES: Option<usize>;
     /// The field names that this JSON body accepts.
-    fn names(elsewhere: Elsewhere) -> Names {
-        Names::of(&Value::Null, &[], elsewhere)
+    fn names(elsewhere: AllOptionsFn) -> AcceptedNames {
+        AcceptedNames::of(&Value::Null, &[], elsewhere)
     }
-    fn read(body: Bytes, names: &'static Names) -> Answer<Self>;
+    fn read(body: Bytes, names: &'static AcceptedNames) -> HandlerResult<Self>;
     /// OpenAPI's `content`.
     fn content(schemas: &mut SchemaGenerator) -> Value;
 }
@@ -44,7 +44,7 @@ pub(super) struct NoQuery {}
 impl Input for () {
     const MAX_BYTES: Option<usize> = None;
 
-    fn read(_: Bytes, _: &Names) -> Answer<Self> {
+    fn read(_: Bytes, _: &AcceptedNames) -> HandlerResult<Self> {
         Ok(())
     }
 
@@ -56,7 +56,7 @@ impl Input for () {
 impl Input for Bytes {
     const MAX_BYTES: Option<usize> = Some(narad_core::defaults::RECORD_MAX_BYTES as usize);
 
-    fn read(body: Bytes, _: &Names) -> Answer<Self> {
+    fn read(body: Bytes, _: &AcceptedNames) -> HandlerResult<Self> {
         Ok(body)
     }
 
@@ -70,13 +70,13 @@ pub(super) struct Json<T, const STATUS: u16 = 200>(pub(super) T);
 impl<T: DeserializeOwned + JsonSchema> Input for Json<T> {
     const MAX_BYTES: Option<usize> = Some(limits::JSON_MAX_BYTES);
 
-    fn names(elsewhere: Elsewhere) -> Names {
-        Names::of(schemars::schema_for!(T).as_value(), &[], elsewhere)
+    fn names(elsewhere: AllOptionsFn) -> AcceptedNames {
+        AcceptedNames::of(schemars::schema_for!(T).as_value(), &[], elsewhere)
     }
 
-    fn read(body: Bytes, names: &'static Names) -> Answer<Self> {
-        let object = fields::text(&body).and_then(|text| Reader::new(names).one(text));
-        Ok(Self(object.map_err(|why| why.at("the body"))?))
+    fn read(body: Bytes, names: &'static AcceptedNames) -> HandlerResult<Self> {
+        let object = fields::text(&body).and_then(|text| Reader::new(names).parse_object(text));
+        Ok(Self(object.map_err(|why| why.with_location("the body"))?))
     }
 
     fn content(schemas: &mut SchemaGenerator) -> Value {
@@ -110,21 +110,21 @@ impl<T, const STATUS: u16> Lines<T, STATUS> {
 
 /// A request body with many JSON `T`, as lines or as an array. It owns the bytes, so that parsed items can borrow
 /// them.
-pub(super) struct Batch<T>(Bytes, &'static Names, PhantomData<T>);
+pub(super) struct Batch<T>(Bytes, &'static AcceptedNames, PhantomData<T>);
 
 impl<T> Batch<T> {
-    /// A copy of the batch with invalid text in its nack reasons [repaired](super::mend).
-    pub(super) fn mended(&self) -> Option<Self> {
+    /// A copy of the batch with invalid text in its nack reasons [repaired](super::text_repair).
+    pub(super) fn with_repaired_text(&self) -> Option<Self> {
         Some(Self(
-            super::mend::mended(&self.0)?.into(),
+            super::text_repair::repair_text(&self.0)?.into(),
             self.1,
             PhantomData,
         ))
     }
 
-    pub(super) fn parse<'a, L: Deserialize<'a>>(&'a self) -> Answer<Vec<L>> {
-        let text = fields::text(&self.0).map_err(|why| why.at("the body"))?;
-        let lines = Reader::new(self.1).many(text, BATCH_MAX_RECORDS)?;
+    pub(super) fn parse<'a, L: Deserialize<'a>>(&'a self) -> HandlerResult<Vec<L>> {
+        let text = fields::text(&self.0).map_err(|why| why.with_location("the body"))?;
+        let lines = Reader::new(self.1).parse_objects(text, BATCH_MAX_RECORDS)?;
         if lines.len() > BATCH_MAX_RECORDS {
             return Err(Problem::new(
                 413,
@@ -140,11 +140,11 @@ impl<T> Batch<T> {
 impl<T: JsonSchema> Input for Batch<T> {
     const MAX_BYTES: Option<usize> = Some(limits::LINES_MAX_BYTES);
 
-    fn names(elsewhere: Elsewhere) -> Names {
-        Names::of(schemars::schema_for!(T).as_value(), PRINTED, elsewhere)
+    fn names(elsewhere: AllOptionsFn) -> AcceptedNames {
+        AcceptedNames::of(schemars::schema_for!(T).as_value(), OUTPUT_FIELDS, elsewhere)
     }
 
-    fn read(body: Bytes, names: &'static Names) -> Answer<Self> {
+    fn read(body: Bytes, names: &'static AcceptedNames) -> HandlerResult<Self> {
         Ok(Self(body, names, PhantomData))
     }
 

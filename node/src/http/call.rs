@@ -3,8 +3,8 @@
 use super::bodies::{Input, Output};
 use super::connection::Connection;
 use super::limits;
-use super::query::Takes;
-use super::reply::{Answer, Problem, Reply};
+use super::query::RouteInputs;
+use super::reply::{HandlerResult, Problem, Reply};
 use crate::api::Api;
 use http_body_util::{BodyExt, LengthLimitError, Limited};
 use hyper::HeaderMap;
@@ -13,7 +13,7 @@ use hyper::header::{CONTENT_ENCODING, TRANSFER_ENCODING};
 use hyper::http::request::Parts;
 use narad_core::access::Operation;
 use narad_wire::error::WireFault;
-use narad_wire::rpc::{Charge, Share};
+use narad_wire::rpc::{MemoryReservation, MemoryShare};
 use serde::de::DeserializeOwned;
 use std::rc::Rc;
 
@@ -40,9 +40,9 @@ impl Call<'_> {
     pub(super) async fn run<Q: DeserializeOwned, B: Input, R: Output>(
         &self,
         body: Incoming,
-        takes: &'static Takes,
-        handler: impl AsyncFn(&Call<'_>, Q, B) -> Answer<R>,
-    ) -> Answer<Reply> {
+        takes: &'static RouteInputs,
+        handler: impl AsyncFn(&Call<'_>, Q, B) -> HandlerResult<R>,
+    ) -> HandlerResult<Reply> {
         let is_small = body
             .size_hint()
             .upper()
@@ -60,11 +60,11 @@ impl Call<'_> {
             None => (
                 Bytes::new(),
                 read_parameters(body).await?,
-                Charge::default(),
+                MemoryReservation::default(),
             ),
         };
         self.body_unread.set(false);
-        self.connection.allow(None);
+        self.connection.set_client_timeout(None);
         if !body.is_empty() || !parameters.is_empty() {
             refuse_compression(&self.head.headers)?;
         }
@@ -75,8 +75,8 @@ impl Call<'_> {
     }
 
     /// Reads a body, once its caller may use the route and there is room for it.
-    async fn read(&self, body: Incoming, max_bytes: usize) -> Answer<(Bytes, Charge)> {
-        self.connection.allow(Some(limits::BODY));
+    async fn read(&self, body: Incoming, max_bytes: usize) -> HandlerResult<(Bytes, MemoryReservation)> {
+        self.connection.set_client_timeout(Some(limits::BODY_TIMEOUT));
         let api = self.api().await?;
         match (self.operation, self.args.first()) {
             // The body names the topic, or may ask for a dry run.
@@ -89,12 +89,12 @@ impl Call<'_> {
     }
 
     /// Counts a call of the data plane.
-    pub(super) fn counted<T>(
+    pub(super) fn count_in_metrics<T>(
         &self,
         call: crate::metrics::Call,
         outcome: Result<T, WireFault>,
-    ) -> Answer<T> {
-        self.connection.ctx.metrics.called(call, &outcome);
+    ) -> HandlerResult<T> {
+        self.connection.ctx.metrics.count_call(call, &outcome);
         Ok(outcome?)
     }
 }
@@ -104,13 +104,13 @@ pub(super) async fn read_body(
     api: &Api,
     mut body: Incoming,
     max_bytes: usize,
-) -> Answer<(Bytes, Charge)> {
-    let bounded = |bytes| crate::faults::bounded("the length of the body", bytes, max_bytes);
+) -> HandlerResult<(Bytes, MemoryReservation)> {
+    let bounded = |bytes| crate::faults::check_size_limit("the length of the body", bytes, max_bytes);
     bounded(body.size_hint().lower() as usize)?;
     // Reserve memory for the whole body at once. Uploads with partial reservations could deadlock.
     let most_bytes = body.size_hint().upper().unwrap_or(max_bytes as u64);
-    let mut charge = api.line.take(Share::Requests, most_bytes).await;
-    api.line.set_arriving(most_bytes);
+    let mut charge = api.line.reserve_memory(MemoryShare::Requests, most_bytes).await;
+    api.line.set_incoming_request_bytes(most_bytes);
     let read = async {
         let mut whole = Vec::new();
         while let Some(frame) = body.frame().await {
@@ -124,17 +124,17 @@ pub(super) async fn read_body(
             whole.reserve_exact(most_bytes as usize - whole.len());
             whole.extend_from_slice(&data);
         }
-        Answer::Ok(whole.into())
+        HandlerResult::Ok(whole.into())
     };
     let read = read.await;
-    api.line.set_arriving(0);
+    api.line.set_incoming_request_bytes(0);
     let whole = read?;
     charge.resize(whole.len() as u64);
     Ok((whole, charge))
 }
 
 /// The body of a route that takes only parameters.
-async fn read_parameters(body: Incoming) -> Answer<Bytes> {
+async fn read_parameters(body: Incoming) -> HandlerResult<Bytes> {
     if body.is_end_stream() {
         return Ok(Bytes::new());
     }
@@ -156,7 +156,7 @@ async fn read_parameters(body: Incoming) -> Answer<Bytes> {
 }
 
 /// A compressed record would be stored without the header that says so. Other values pass: some clients name a charset there.
-pub(super) fn refuse_compression(headers: &HeaderMap) -> Answer<()> {
+pub(super) fn refuse_compression(headers: &HeaderMap) -> HandlerResult<()> {
     const CODINGS: [&str; 10] = [
         "gzip",
         "deflate",

@@ -2,8 +2,8 @@
 
 use super::bodies::{Json, NoQuery};
 use super::call::Call;
-use super::reply::{Answer, Problem};
-use super::topics::{Topic, Touched, named};
+use super::reply::{HandlerResult, Problem};
+use super::topics::{Topic, AffectedTopics, describe_path_topic};
 use narad_core::meta::Refusal;
 use narad_wire::view::{Attach, ChildView};
 use schemars::JsonSchema;
@@ -23,8 +23,8 @@ pub(super) struct Children {
     children: Vec<Child>,
 }
 
-pub(super) async fn list(call: &Call<'_>, _: NoQuery, (): ()) -> Answer<Json<Children>> {
-    let parent = named(call).await?;
+pub(super) async fn list(call: &Call<'_>, _: NoQuery, (): ()) -> HandlerResult<Json<Children>> {
+    let parent = describe_path_topic(call).await?;
     Ok(Json(Children {
         parent: parent.name,
         children: parent
@@ -53,7 +53,7 @@ pub(super) async fn attach(
     call: &Call<'_>,
     _: NoQuery,
     Json(wanted): Json<AttachRequest>,
-) -> Answer<Json<Topic>> {
+) -> HandlerResult<Json<Topic>> {
     let attach = Attach {
         parent: call.args[0].into(),
         delay_ms: wanted.delay_ms,
@@ -63,13 +63,13 @@ pub(super) async fn attach(
         .await?
         .attach_child(&wanted.child, &attach)
         .await?;
-    Ok(Json(Topic::of(call, named(call).await?)))
+    Ok(Json(Topic::of(call, describe_path_topic(call).await?)))
 }
 
-pub(super) async fn detach(call: &Call<'_>, _: NoQuery, (): ()) -> Answer<Touched> {
+pub(super) async fn detach(call: &Call<'_>, _: NoQuery, (): ()) -> HandlerResult<AffectedTopics> {
     let (api, name, parent) = (call.api().await?, call.args[1], Some(call.args[0]));
     let detached = async {
-        let touched = Touched::of(api.preview_detach(name, parent).await)?;
+        let touched = AffectedTopics::of(api.preview_detach(name, parent).await)?;
         api.detach_child(name, parent).await.map(|()| touched)
     };
     match detached.await {

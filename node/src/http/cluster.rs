@@ -3,7 +3,7 @@
 use super::bodies::{Json, NoQuery};
 use super::call::{Call, header};
 use super::exposition;
-use super::reply::{Answer, Problem, Reply, reply};
+use super::reply::{HandlerResult, Problem, Reply, reply};
 use crate::control::registration::refused;
 use futures::future::Either;
 use hyper::Method;
@@ -22,14 +22,14 @@ pub(super) struct Health {
     warning: Option<String>,
 }
 
-pub(super) async fn health(_: &Call<'_>, _: NoQuery, (): ()) -> Answer<Json<Health>> {
+pub(super) async fn health(_: &Call<'_>, _: NoQuery, (): ()) -> HandlerResult<Json<Health>> {
     Ok(Json(Health {
         status: "ok",
         warning: None,
     }))
 }
 
-pub(super) async fn ready(call: &Call<'_>, _: NoQuery, (): ()) -> Answer<Json<Health>> {
+pub(super) async fn ready(call: &Call<'_>, _: NoQuery, (): ()) -> HandlerResult<Json<Health>> {
     let ctx = &call.connection.ctx;
     let warning = crate::faults::full_disk(&ctx.config.data_dir);
     let not_ready = |why| {
@@ -46,27 +46,27 @@ pub(super) async fn ready(call: &Call<'_>, _: NoQuery, (): ()) -> Answer<Json<He
     }))
 }
 
-pub(super) async fn metrics(call: &Call<'_>, _: NoQuery, (): ()) -> Answer<Reply> {
+pub(super) async fn metrics(call: &Call<'_>, _: NoQuery, (): ()) -> HandlerResult<Reply> {
     let (content_type, body) = exposition::negotiate(
         &header(&call.head.headers, "accept"),
-        call.connection.ctx.scrape().await,
+        call.connection.ctx.render_metrics().await,
     );
     Ok(reply(200, content_type, body))
 }
 
-pub(super) async fn members(call: &Call<'_>, _: NoQuery, (): ()) -> Answer<Json<MembersView>> {
+pub(super) async fn members(call: &Call<'_>, _: NoQuery, (): ()) -> HandlerResult<Json<MembersView>> {
     Ok(Json(call.api().await?.members().await?))
 }
 
-pub(super) async fn moves(call: &Call<'_>, _: NoQuery, (): ()) -> Answer<Json<MovesView>> {
+pub(super) async fn moves(call: &Call<'_>, _: NoQuery, (): ()) -> HandlerResult<Json<MovesView>> {
     Ok(Json(call.api().await?.moves().await?))
 }
 
-pub(super) async fn plan(call: &Call<'_>, _: NoQuery, (): ()) -> Answer<Json<PlanView>> {
+pub(super) async fn plan(call: &Call<'_>, _: NoQuery, (): ()) -> HandlerResult<Json<PlanView>> {
     Ok(Json(call.api().await?.plan(None).await?))
 }
 
-pub(super) async fn dry_run(call: &Call<'_>, _: NoQuery, (): ()) -> Answer<Json<PlanView>> {
+pub(super) async fn dry_run(call: &Call<'_>, _: NoQuery, (): ()) -> HandlerResult<Json<PlanView>> {
     Ok(Json(call.api().await?.plan(Some(node(call)?)).await?))
 }
 
@@ -90,7 +90,7 @@ pub(super) async fn decommission(
     call: &Call<'_>,
     query: DrainQuery,
     (): (),
-) -> Answer<Either<Json<Drain>, Json<Drain, 202>>> {
+) -> HandlerResult<Either<Json<Drain>, Json<Drain, 202>>> {
     let (api, id) = (call.api().await?, node(call)?);
     let drain = |removed: bool| Drain {
         draining: !removed,
@@ -99,7 +99,7 @@ pub(super) async fn decommission(
     };
     let removed = || Ok(Either::Left(Json(drain(true))));
     if query.if_possible {
-        let blocked = match api.plan_for(&id, true).await {
+        let blocked = match api.decommission_plan(&id, true).await {
             Err(fault) if fault.detail == refused::REMOVED => return removed(),
             plan => plan?.blocked,
         };
@@ -121,7 +121,7 @@ pub(super) async fn decommission(
     }
 }
 
-pub(super) async fn keep(call: &Call<'_>, _: NoQuery, (): ()) -> Answer<Json<Drain>> {
+pub(super) async fn keep(call: &Call<'_>, _: NoQuery, (): ()) -> HandlerResult<Json<Drain>> {
     let (api, id) = (call.api().await?, node(call)?);
     api.set_draining(&id, false).await.map_err(not_done)?;
     Ok(Json(Drain {
@@ -131,8 +131,8 @@ pub(super) async fn keep(call: &Call<'_>, _: NoQuery, (): ()) -> Answer<Json<Dra
     }))
 }
 
-pub(super) async fn loss(call: &Call<'_>, _: NoQuery, (): ()) -> Answer<Json<LossView>> {
-    Ok(Json(call.api().await?.loss(&node(call)?).await?))
+pub(super) async fn loss(call: &Call<'_>, _: NoQuery, (): ()) -> HandlerResult<Json<LossView>> {
+    Ok(Json(call.api().await?.preview_forget(&node(call)?).await?))
 }
 
 #[derive(Deserialize, JsonSchema)]
@@ -150,7 +150,7 @@ pub(super) struct Forgotten {
     id: String,
 }
 
-pub(super) async fn forget(call: &Call<'_>, query: ForgetQuery, (): ()) -> Answer<Json<Forgotten>> {
+pub(super) async fn forget(call: &Call<'_>, query: ForgetQuery, (): ()) -> HandlerResult<Json<Forgotten>> {
     let (api, id) = (call.api().await?, node(call)?);
     if !query.accept_loss {
         return Err(Problem::invalid(
@@ -166,7 +166,7 @@ pub(super) async fn forget(call: &Call<'_>, query: ForgetQuery, (): ()) -> Answe
             )
         })
     });
-    api.forget(&id, deaths.transpose()?)
+    api.forget_node(&id, deaths.transpose()?)
         .await
         .map_err(not_done)?;
     Ok(Json(Forgotten {
@@ -180,13 +180,13 @@ pub(super) struct Pause {
     paused: bool,
 }
 
-pub(super) async fn pause(call: &Call<'_>, _: NoQuery, (): ()) -> Answer<Json<Pause>> {
+pub(super) async fn pause(call: &Call<'_>, _: NoQuery, (): ()) -> HandlerResult<Json<Pause>> {
     let set = match call.head.method {
         Method::POST => Some(true),
         Method::DELETE => Some(false),
         _ => None,
     };
-    let paused = call.api().await?.pause(set).await.map_err(not_done)?;
+    let paused = call.api().await?.pause_rebalancing(set).await.map_err(not_done)?;
     Ok(Json(Pause { paused }))
 }
 
@@ -200,7 +200,7 @@ pub(super) struct Throttle {
     adaptive: bool,
 }
 
-async fn limit(call: &Call<'_>, set: Option<(u64, bool)>) -> Answer<Json<Throttle>> {
+async fn limit(call: &Call<'_>, set: Option<(u64, bool)>) -> HandlerResult<Json<Throttle>> {
     let (rate, adaptive) = call.api().await?.throttle(set).await.map_err(not_done)?;
     Ok(Json(Throttle {
         bytes_per_s: Some(rate),
@@ -208,7 +208,7 @@ async fn limit(call: &Call<'_>, set: Option<(u64, bool)>) -> Answer<Json<Throttl
     }))
 }
 
-pub(super) async fn throttle(call: &Call<'_>, _: NoQuery, (): ()) -> Answer<Json<Throttle>> {
+pub(super) async fn throttle(call: &Call<'_>, _: NoQuery, (): ()) -> HandlerResult<Json<Throttle>> {
     limit(call, None).await
 }
 
@@ -216,7 +216,7 @@ pub(super) async fn set_throttle(
     call: &Call<'_>,
     _: NoQuery,
     Json(wanted): Json<Throttle>,
-) -> Answer<Json<Throttle>> {
+) -> HandlerResult<Json<Throttle>> {
     match (wanted.bytes_per_s, wanted.adaptive) {
         (None | Some(0), true) => limit(call, Some((0, true))).await,
         (Some(rate), false) => limit(call, Some((rate, false))).await,

@@ -2,15 +2,15 @@
 
 use super::limits;
 use crate::api::Api;
-use crate::api::keys::KeyHolder;
-use crate::api::records::Consume;
+use crate::api::keys::AccessKeyUser;
+use crate::api::records::ConsumeCall;
 use crate::caller::Caller;
 use crate::config::AccessMode;
 use crate::consumers::Router;
 use crate::context::NodeContext;
 use crate::faults;
-use crate::memory::Seat;
-use crate::messages::Delivered;
+use crate::memory::ConnectionSlot;
+use crate::messages::DeliveredRecord;
 use crate::metrics::Call;
 use base64::prelude::{BASE64_STANDARD, Engine};
 use futures::channel::oneshot;
@@ -21,7 +21,7 @@ use narad_core::access::Access;
 use narad_core::ids::TopicId;
 use narad_sqs::signature::DayKey;
 use narad_wire::error::WireFault;
-use narad_wire::rpc::Line;
+use narad_wire::rpc::ConnectionState;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use std::cell::{Cell, OnceCell, RefCell};
 use std::os::fd::{BorrowedFd, RawFd};
@@ -32,32 +32,32 @@ use std::time::{Duration, Instant};
 use subtle::ConstantTimeEq;
 
 /// Resolves when the shard has opened its WALs.
-pub(super) type Opening = Shared<oneshot::Receiver<Router>>;
+pub(super) type ShardReady = Shared<oneshot::Receiver<Router>>;
 
 pub(super) struct Connection {
     pub(super) ctx: Arc<NodeContext>,
     pub(super) caller: Caller,
-    pub(super) line: Line,
-    seat: Rc<Seat>,
+    pub(super) line: ConnectionState,
+    seat: Rc<ConnectionSlot>,
     socket: RawFd,
-    opening: Opening,
+    opening: ShardReady,
     /// For requests without an `Authorization` header.
     anonymous: OnceCell<Rc<Api>>,
     /// The latest login, so that a password is hashed once a connection.
     session: RefCell<Option<(HeaderValue, Rc<Api>)>>,
     /// The access key of the latest call to SQS.
-    pub(super) signer: Cell<Option<Signer>>,
+    pub(super) signer: Cell<Option<CachedAccessKey>>,
     /// The deadline for the client's next step. `None` while the client waits for the server.
     deadline: Cell<Option<Instant>>,
 }
 
 /// A connection's cached lookup of the access key that signed its last SQS request.
-pub(super) struct Signer {
+pub(super) struct CachedAccessKey {
     pub(super) key_id: String,
     /// The snapshot of users in which the key was looked up.
     pub(super) access: Arc<Access>,
     /// The key's user and signing key. `None` if no user has the key.
-    pub(super) holder: Option<(KeyHolder, DayKey)>,
+    pub(super) holder: Option<(AccessKeyUser, DayKey)>,
 }
 
 /// The user and secret of an `Authorization` header.
@@ -79,9 +79,9 @@ impl Connection {
     pub(super) fn new(
         ctx: Arc<NodeContext>,
         caller: Caller,
-        seat: Rc<Seat>,
+        seat: Rc<ConnectionSlot>,
         socket: RawFd,
-        opening: Opening,
+        opening: ShardReady,
     ) -> Self {
         Self {
             ctx,
@@ -93,7 +93,7 @@ impl Connection {
             anonymous: OnceCell::new(),
             session: RefCell::default(),
             signer: Cell::default(),
-            deadline: Cell::new(Some(Instant::now() + limits::FIRST_REQUEST)),
+            deadline: Cell::new(Some(Instant::now() + limits::FIRST_REQUEST_TIMEOUT)),
         }
     }
 
@@ -151,8 +151,8 @@ impl Connection {
     pub(super) async fn lease(
         &self,
         api: &Api,
-        request: Consume,
-    ) -> Result<(TopicId, Vec<Delivered>), WireFault> {
+        request: ConsumeCall,
+    ) -> Result<(TopicId, Vec<DeliveredRecord>), WireFault> {
         // Only a call that has waited pays for a timer and for a look at the socket.
         let has_waited = Cell::new(false);
         let hung_up = async {
@@ -163,7 +163,7 @@ impl Connection {
         else {
             return Ok(Default::default());
         };
-        self.ctx.metrics.called(Call::Consume, &leased);
+        self.ctx.metrics.count_call(Call::Consume, &leased);
         let leased = leased?;
         // Dropping the records releases their leases.
         if leased.records.is_empty() || (has_waited.get() && self.has_hung_up()) {
@@ -176,7 +176,7 @@ impl Connection {
     /// Polls the socket until the client disconnects, since hyper does not read while a request is being handled.
     async fn until_hung_up(&self) {
         loop {
-            sleep(limits::HANG_UP_CHECK).await;
+            sleep(limits::DISCONNECT_CHECK_INTERVAL).await;
             if self.has_hung_up() {
                 return;
             }
@@ -184,14 +184,14 @@ impl Connection {
     }
 
     /// Sets the timeout for the client's next step.
-    pub(super) fn allow(&self, time: Option<Duration>) {
+    pub(super) fn set_client_timeout(&self, time: Option<Duration>) {
         self.deadline.set(time.map(|time| Instant::now() + time));
     }
 
     /// Delays shutdown until the current request has its response. A long poll returns at once.
-    pub(super) async fn answer_before_stop(&self) {
+    pub(super) async fn finish_request_before_shutdown(&self) {
         // Shutdown waits until this receiver is dropped.
-        let mut goodbye = self.ctx.goodbye.subscribe();
+        let mut goodbye = self.ctx.close_connections.subscribe();
         let _ = goodbye.wait_for(|now| *now).await;
         while self.deadline.get().is_none() {
             self.line.begin_closing();
@@ -199,7 +199,7 @@ impl Connection {
         }
     }
 
-    pub(super) async fn overdue(&self) {
+    pub(super) async fn wait_for_deadline(&self) {
         loop {
             let left = self.deadline.get().map_or(Duration::MAX, |at| {
                 at.saturating_duration_since(Instant::now())
@@ -208,7 +208,7 @@ impl Connection {
                 return;
             }
             // The deadline may move closer meanwhile.
-            sleep(left.min(limits::FIRST_REQUEST)).await;
+            sleep(left.min(limits::FIRST_REQUEST_TIMEOUT)).await;
         }
     }
 }

@@ -1,6 +1,6 @@
 //! Headers and due times in JSON and in queries. The command line reads and prints the same JSON.
 
-use super::misread::{Misread, agreed, quoted};
+use super::input_error::{InputError, merge_aliases, quoted};
 use super::payload::{Encoding, decode};
 use base64::prelude::{BASE64_STANDARD, Engine};
 use narad_core::ids::WallMs;
@@ -65,7 +65,7 @@ fn listed(item: &RawValue) -> Option<(String, Cow<'_, RawValue>)> {
         return Some((name, Cow::Borrowed(value)));
     }
     let line: String = serde_json::from_str(item.get()).ok()?;
-    let (name, value) = crate::typed::header(line.as_bytes())?;
+    let (name, value) = crate::user_input::header(line.as_bytes())?;
     let value = serde_json::value::to_raw_value(str::from_utf8(value).ok()?).ok()?;
     Some((str::from_utf8(name).ok()?.into(), Cow::Owned(value)))
 }
@@ -123,7 +123,7 @@ impl GivenHeaders<'_> {
         &self,
         fields: Fields<'_>,
         is_dropped: impl Fn(&str) -> bool,
-    ) -> Result<Extras, Misread> {
+    ) -> Result<Extras, InputError> {
         #[derive(Deserialize)]
         #[serde(deny_unknown_fields)]
         struct Bytes<'a> {
@@ -145,10 +145,10 @@ impl GivenHeaders<'_> {
             let place = || format!("header {}", quoted(name));
             Ok((
                 name,
-                value.map_err(|why| Misread::new(why, hint).at(place()))?,
+                value.map_err(|why| InputError::new(why, hint).with_location(place()))?,
             ))
         });
-        let decoded: Vec<(_, Cow<'_, [u8]>)> = decoded.collect::<Result<_, Misread>>()?;
+        let decoded: Vec<(_, Cow<'_, [u8]>)> = decoded.collect::<Result<_, InputError>>()?;
         let headers = decoded
             .iter()
             .map(|(name, value)| (name.as_bytes(), &**value));
@@ -157,25 +157,25 @@ impl GivenHeaders<'_> {
 }
 
 /// Parses a record's delay and due time. An empty string or 0 means unset.
-pub(super) fn timing(
+pub(super) fn parse_delay_and_due_time(
     (delay, delay_ms): (Option<&str>, Option<u64>),
     (at, at_ms): (Option<&str>, Option<u64>),
-) -> Result<Fields<'static>, Misread> {
+) -> Result<Fields<'static>, InputError> {
     let is_given = |text: &&str| !text.is_empty();
     let delay = delay.filter(is_given).map(|text| {
         let hint = "write it with its unit, as in 500ms, 10m or 2h30m";
-        crate::units::parse_with_unit(text).map_err(|why| Misread::new(why, hint).at("delay"))
+        crate::units::parse_with_unit(text).map_err(|why| InputError::new(why, hint).with_location("delay"))
     });
     let at = at.filter(is_given).map(|text| {
-        let parsed = crate::when::parse_due(text);
-        parsed.map_err(|why| Misread::new(why, "correct it, or give a delay").at("at"))
+        let parsed = crate::time_parsing::parse_due(text);
+        parsed.map_err(|why| InputError::new(why, "correct it, or give a delay").with_location("at"))
     });
     let is_set = |ms: &u64| *ms > 0;
-    let delay_ms = agreed([
+    let delay_ms = merge_aliases([
         ("delay", delay.transpose()?.filter(is_set)),
         ("delay_ms", delay_ms.filter(is_set)),
     ])?;
-    let at_ms = agreed([
+    let at_ms = merge_aliases([
         ("at", at.transpose()?.filter(is_set)),
         ("at_ms", at_ms.filter(is_set)),
     ])?;
@@ -187,7 +187,7 @@ pub(super) fn timing(
 }
 
 /// Merges a record's own headers and options over the request-wide defaults.
-pub(crate) fn merged(own: ExtrasRef<'_>, all: ExtrasRef<'_>) -> Extras {
+pub(crate) fn merge_with_defaults(own: ExtrasRef<'_>, all: ExtrasRef<'_>) -> Extras {
     let mut fields = own.fields();
     if fields.at.is_none() && fields.delay_ms == 0 {
         (fields.at, fields.delay_ms) = (all.fields().at, all.fields().delay_ms);
@@ -199,8 +199,8 @@ pub(crate) fn merged(own: ExtrasRef<'_>, all: ExtrasRef<'_>) -> Extras {
 }
 
 /// The error for one dedup id that is given to several records.
-pub(crate) fn one_id_for_many() -> Misread {
-    Misread::new(
+pub(crate) fn shared_dedup_id_error() -> InputError {
+    InputError::new(
         "one dedup id is given for several records, which would drop all but the first",
         "give each its own, as dedup_id in lines of JSON",
     )

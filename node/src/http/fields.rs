@@ -1,8 +1,8 @@
-//! Parses JSON objects in one pass, and checks each field name against the accepted [`Names`].
+//! Parses JSON objects in one pass, and checks each field name against the accepted [`AcceptedNames`].
 
 use super::limits::UNKNOWN_NAMES_MAX;
-use super::misread::Misread;
-use super::options::{Names, asks_nothing};
+use super::input_error::InputError;
+use super::options::{AcceptedNames, is_no_op_value};
 use narad_wire::text::NotUtf8;
 use serde::de::value::{MapAccessDeserializer, StrDeserializer};
 use serde::de::{DeserializeSeed, Error, IgnoredAny, MapAccess, SeqAccess, Visitor};
@@ -13,7 +13,7 @@ use std::collections::HashMap;
 use std::marker::PhantomData;
 
 /// Detects a compression format by its magic bytes.
-pub(crate) fn compression(bytes: &[u8]) -> Option<&'static str> {
+pub(crate) fn detect_compression(bytes: &[u8]) -> Option<&'static str> {
     match bytes {
         [0x1f, 0x8b, 8, ..] => Some("gzip"),
         [0x28, 0xb5, 0x2f, 0xfd, ..] => Some("zstd"),
@@ -22,9 +22,9 @@ pub(crate) fn compression(bytes: &[u8]) -> Option<&'static str> {
 }
 
 /// Bytes that must be JSON, as text.
-pub(crate) fn text(bytes: &[u8]) -> Result<&str, Misread> {
-    narad_wire::text::utf8(bytes).map_err(|why| match compression(bytes) {
-        Some(name) => Misread::new(
+pub(crate) fn text(bytes: &[u8]) -> Result<&str, InputError> {
+    narad_wire::text::utf8(bytes).map_err(|why| match detect_compression(bytes) {
+        Some(name) => InputError::new(
             format!("it is compressed with {name}"),
             "send it uncompressed",
         ),
@@ -33,7 +33,7 @@ pub(crate) fn text(bytes: &[u8]) -> Result<&str, Misread> {
                 NotUtf8::Other { line: 1 } => "it is not UTF-8".into(),
                 why => why.to_string(),
             };
-            Misread::new(message, "write JSON in UTF-8, and other bytes in base64")
+            InputError::new(message, "write JSON in UTF-8, and other bytes in base64")
         }
     })
 }
@@ -45,17 +45,17 @@ pub(super) fn skip_blanks(text: &str) -> &str {
 
 /// Reads the objects of one request or batch.
 pub(crate) struct Reader {
-    names: &'static Names,
+    names: &'static AcceptedNames,
     /// Caches whether each unknown field name is ignored or refused, since the lines of a batch repeat them.
-    seen: HashMap<String, Option<Misread>>,
+    seen: HashMap<String, Option<InputError>>,
     /// Why reading was stopped. Serde's own error carries only a text.
-    refusal: Option<Misread>,
+    refusal: Option<InputError>,
     /// The field whose value could not be read.
     field: Option<String>,
 }
 
 impl Reader {
-    pub(crate) fn new(names: &'static Names) -> Self {
+    pub(crate) fn new(names: &'static AcceptedNames) -> Self {
         Self {
             names,
             seen: HashMap::new(),
@@ -65,10 +65,10 @@ impl Reader {
     }
 
     /// Parses text that contains exactly one object.
-    pub(crate) fn one<'a, T: Deserialize<'a>>(&mut self, text: &'a str) -> Result<T, Misread> {
+    pub(crate) fn parse_object<'a, T: Deserialize<'a>>(&mut self, text: &'a str) -> Result<T, InputError> {
         let text = skip_blanks(text);
         if text.starts_with('[') {
-            return Err(Misread::new(
+            return Err(InputError::new(
                 "a JSON array is not taken here",
                 "send one object; jq -c '.[]' makes lines of an array",
             ));
@@ -88,18 +88,18 @@ impl Reader {
             Some('{') => "a second object",
             Some(_) => "text",
         };
-        Err(Misread::new(
+        Err(InputError::new(
             format!("more follows the object: {what}"),
             "send one object, with nothing behind it",
         ))
     }
 
     /// Objects, or arrays of them, with any white space between. Reading stops behind the first object beyond `most`.
-    pub(super) fn many<'a, T: Deserialize<'a>>(
+    pub(super) fn parse_objects<'a, T: Deserialize<'a>>(
         &mut self,
         text: &'a str,
         most: usize,
-    ) -> Result<Vec<T>, Misread> {
+    ) -> Result<Vec<T>, InputError> {
         let (mut all, mut rest) = (Vec::new(), skip_blanks(text));
         while !rest.is_empty() {
             let mut json = serde_json::Deserializer::from_str(rest);
@@ -114,7 +114,7 @@ impl Reader {
             }
             if let Err(error) = read {
                 let misread = self.explain(&error, &text[..text.len() - rest.len()], rest);
-                return Err(misread.at(format_args!("object {}", all.len() + 1)));
+                return Err(misread.with_location(format_args!("object {}", all.len() + 1)));
             }
             rest = skip_blanks(&rest[json.into_iter::<IgnoredAny>().byte_offset()..]);
         }
@@ -122,7 +122,7 @@ impl Reader {
     }
 
     /// Names the cause of an error in `text`, which follows `before`.
-    fn explain(&mut self, error: &serde_json::Error, before: &str, text: &str) -> Misread {
+    fn explain(&mut self, error: &serde_json::Error, before: &str, text: &str) -> InputError {
         if let Some(refusal) = self.refusal.take() {
             return refusal;
         }
@@ -140,7 +140,7 @@ impl Reader {
                 "it is form-encoded, not JSON".into()
             }
             _ if error.is_eof() => {
-                return Misread::new(
+                return InputError::new(
                     "the JSON is cut off, or goes on in further lines",
                     "send whole objects; jq -c puts each on one line",
                 );
@@ -158,7 +158,7 @@ impl Reader {
             }
         };
         let fields = self.names.list();
-        Misread::new(
+        InputError::new(
             cause,
             format!("send a JSON object; its fields are {fields}"),
         )
@@ -172,13 +172,13 @@ impl Reader {
                 self.names.refusal(name)
             } else {
                 let message = format!("more than {UNKNOWN_NAMES_MAX} different unknown fields");
-                Some(Misread::new(message, "leave them out"))
+                Some(InputError::new(message, "leave them out"))
             };
             self.seen.insert(name.into(), refusal);
         }
         let unset = matches!(value, "null" | "\"\"" | "{}" | "[]")
-            || asks_nothing(name, value.trim_matches('"'));
-        let ignorable = unset && !self.names.is_closed() && self.seen.len() <= UNKNOWN_NAMES_MAX;
+            || is_no_op_value(name, value.trim_matches('"'));
+        let ignorable = unset && !self.names.denies_unknown() && self.seen.len() <= UNKNOWN_NAMES_MAX;
         match &self.seen[name] {
             Some(refusal) if !ignorable => {
                 self.refusal = Some(refusal.clone());
@@ -254,7 +254,7 @@ impl<'de, A: MapAccess<'de>> MapAccess<'de> for Taken<'_, 'de, A> {
         seed: K,
     ) -> Result<Option<K::Value>, A::Error> {
         while let Some(Name(name)) = self.map.next_key()? {
-            if self.reader.names.takes(&name) {
+            if self.reader.names.accepts(&name) {
                 self.name = name;
                 return seed.deserialize(StrDeserializer::new(&self.name)).map(Some);
             }

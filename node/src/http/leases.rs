@@ -2,11 +2,11 @@
 
 use super::bodies::{Batch, Empty};
 use super::call::Call;
-use super::misread::quoted;
+use super::input_error::quoted;
 use super::outcomes::{Outcome, Outcomes, answer};
-use super::query::lease_millis;
-use super::reply::{Answer, Problem};
-use crate::consumers::owners::Settled;
+use super::query::parse_lease_ms;
+use super::reply::{HandlerResult, Problem};
+use crate::consumers::owners::SettleResults;
 use crate::messages::{self, LeaseRef, Settle};
 use crate::metrics::Call as Counted;
 use narad_core::ids::{Nonce, Offset, PartitionIndex};
@@ -14,7 +14,7 @@ use narad_wire::error::{ErrorCode, WireFault};
 use schemars::JsonSchema;
 use serde::Deserialize;
 
-fn lease(receipt_handle: &str) -> Answer<LeaseRef> {
+fn lease(receipt_handle: &str) -> HandlerResult<LeaseRef> {
     let parse = || {
         let (partition, rest) = receipt_handle.split_once(':')?;
         let (offset, nonce) = rest.split_once(':')?;
@@ -82,9 +82,9 @@ pub(super) struct Ack {
 }
 
 /// The parameters of a route that settles leases.
-pub(super) trait Verdict {
+pub(super) trait SettleParams {
     /// An extension by 0 ms stands for the topic's visibility.
-    fn how(&self) -> Answer<Settle>;
+    fn how(&self) -> HandlerResult<Settle>;
 
     /// Whether a delay is given, even one of 0.
     fn names_delay(&self) -> bool {
@@ -102,9 +102,9 @@ pub(super) trait Verdict {
     }
 }
 
-impl Verdict for Nack {
-    fn how(&self) -> Answer<Settle> {
-        let delay_ms = lease_millis("delay", self.delay.as_deref())?.into();
+impl SettleParams for Nack {
+    fn how(&self) -> HandlerResult<Settle> {
+        let delay_ms = parse_lease_ms("delay", self.delay.as_deref())?.into();
         Ok(Settle::Nack { delay_ms })
     }
 
@@ -117,10 +117,10 @@ impl Verdict for Nack {
     }
 }
 
-impl Verdict for Postpone {
-    fn how(&self) -> Answer<Settle> {
+impl SettleParams for Postpone {
+    fn how(&self) -> HandlerResult<Settle> {
         let given = self.delay.as_deref().filter(|text| !text.is_empty());
-        let delay_ms = lease_millis("delay", given.or(Some("5s")))?.into();
+        let delay_ms = parse_lease_ms("delay", given.or(Some("5s")))?.into();
         Ok(Settle::Postpone { delay_ms })
     }
 
@@ -129,8 +129,8 @@ impl Verdict for Postpone {
     }
 }
 
-impl Verdict for Reject {
-    fn how(&self) -> Answer<Settle> {
+impl SettleParams for Reject {
+    fn how(&self) -> HandlerResult<Settle> {
         Ok(Settle::Reject)
     }
 
@@ -140,20 +140,20 @@ impl Verdict for Reject {
 }
 
 impl Extend {
-    fn extension(&self) -> Answer<Settle> {
-        let visibility_ms = lease_millis("visibility", self.visibility.as_deref())?.into();
+    fn extension(&self) -> HandlerResult<Settle> {
+        let visibility_ms = parse_lease_ms("visibility", self.visibility.as_deref())?.into();
         Ok(Settle::Extend { visibility_ms })
     }
 }
 
-impl Verdict for Extend {
+impl SettleParams for Extend {
     fn consumer(&self) -> &str {
         &self.consumer
     }
 
     /// Other queues release a record for a visibility of 0, but `ack?extend=true` must keep treating 0 as the topic's
     /// default.
-    fn how(&self) -> Answer<Settle> {
+    fn how(&self) -> HandlerResult<Settle> {
         let is_given = self
             .visibility
             .as_ref()
@@ -168,14 +168,14 @@ impl Verdict for Extend {
     }
 }
 
-impl Verdict for Ack {
+impl SettleParams for Ack {
     fn consumer(&self) -> &str {
         &self.longer.consumer
     }
 
-    fn how(&self) -> Answer<Settle> {
+    fn how(&self) -> HandlerResult<Settle> {
         let hint = "extend is false to ack, true or 1 to extend, 0 to give back; visibility goes with extend=true, delay with extend=0";
-        let how = match (self.extend.as_str(), crate::typed::boolean(&self.extend)) {
+        let how = match (self.extend.as_str(), crate::user_input::parse_boolean(&self.extend)) {
             ("0", _) => self.later.how()?,
             ("", _) | (_, Some(false)) => Settle::Ack,
             (_, Some(true)) => self.longer.extension()?,
@@ -202,11 +202,11 @@ impl Verdict for Ack {
     }
 }
 
-async fn settle(call: &Call<'_>, verdict: &impl Verdict, lines: &[Line]) -> Answer<Settled> {
+async fn settle(call: &Call<'_>, verdict: &impl SettleParams, lines: &[Line]) -> HandlerResult<SettleResults> {
     let mut how = verdict.how()?;
     let (api, topic) = (call.api().await?, call.args[0]);
     let leases = lines.iter().map(|line| lease(&line.receipt_handle));
-    let mut leases = leases.collect::<Answer<Vec<_>>>()?.into_iter();
+    let mut leases = leases.collect::<HandlerResult<Vec<_>>>()?.into_iter();
     let counted = match &mut how {
         Settle::Ack | Settle::AckInTime => Counted::Ack,
         // To the owner, 0 asks for the topic's backoff.
@@ -235,10 +235,10 @@ async fn settle(call: &Call<'_>, verdict: &impl Verdict, lines: &[Line]) -> Answ
             .and_then(|line| line.reason.as_ref())
             .filter(|_| has_failed);
         let own = own.cloned().map(super::scalar::text_of);
-        let said = messages::Verdict::new(how, own.as_deref().unwrap_or(verdict.reason()))?;
+        let said = messages::SettleAction::new(how, own.as_deref().unwrap_or(verdict.reason()))?;
         let leases = leases.by_ref().take(run.len()).collect();
         let results = api.settle(topic, said, leases, false, verdict.consumer());
-        settled.extend(call.counted(counted, results.await)?);
+        settled.extend(call.count_in_metrics(counted, results.await)?);
     }
     let explained = settled
         .into_iter()
@@ -272,7 +272,7 @@ pub(super) struct One<V> {
     verdict: V,
 }
 
-pub(super) async fn one<V: Verdict>(call: &Call<'_>, query: One<V>, (): ()) -> Answer<Empty> {
+pub(super) async fn one<V: SettleParams>(call: &Call<'_>, query: One<V>, (): ()) -> HandlerResult<Empty> {
     let line = Line {
         receipt_handle: query.receipt_handle,
         reason: None,
@@ -283,7 +283,7 @@ pub(super) async fn one<V: Verdict>(call: &Call<'_>, query: One<V>, (): ()) -> A
 }
 
 /// Performs the ack that is piggybacked on a consume request.
-pub(super) async fn ack(call: &Call<'_>, receipt_handle: &str) -> Answer<()> {
+pub(super) async fn ack(call: &Call<'_>, receipt_handle: &str) -> HandlerResult<()> {
     let (api, topic) = (call.api().await?, call.args[0]);
     let acking = api.settle(
         topic,
@@ -299,17 +299,17 @@ pub(super) async fn ack(call: &Call<'_>, receipt_handle: &str) -> Answer<()> {
             .map_err(|fault| gone(fault, topic))
     });
     // Count only a failed ack here. Otherwise the metrics count the call when it leases.
-    acked.or_else(|fault| call.counted(Counted::Consume, Err(fault)))
+    acked.or_else(|fault| call.count_in_metrics(Counted::Consume, Err(fault)))
 }
 
-pub(super) async fn many<V: Verdict>(
+pub(super) async fn many<V: SettleParams>(
     call: &Call<'_>,
     verdict: V,
     body: Batch<Line>,
-) -> Answer<Outcomes> {
+) -> HandlerResult<Outcomes> {
     let lines = body.parse().or_else(|why| {
         let has_failed = matches!(verdict.how(), Ok(Settle::Nack { .. } | Settle::Reject));
-        let mended = has_failed.then(|| body.mended()).flatten();
+        let mended = has_failed.then(|| body.with_repaired_text()).flatten();
         mended.map_or(Err(why), |body| body.parse())
     })?;
     drop(body);

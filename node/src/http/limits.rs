@@ -7,7 +7,7 @@ pub(super) const HEAD_MAX_BYTES: usize = 8 << 10;
 /// Most headers of a request.
 pub(super) const HEADERS_MAX: usize = 64;
 /// How often a long poll checks whether its client has disconnected, which frees that user's memory share.
-pub(super) const HANG_UP_CHECK: Duration = Duration::from_secs(1);
+pub(super) const DISCONNECT_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Longest parser error message that a response quotes.
 pub(super) const REASON_MAX_BYTES: usize = 1 << 10;
 /// Largest read buffer of a connection, and so the most of an endless head that is read.
@@ -19,14 +19,14 @@ pub(super) const PARAMETERS_MAX: usize = 100;
 /// Most distinct unknown fields in a body. Each is compared with every option, which blocks the shard.
 pub(super) const UNKNOWN_NAMES_MAX: usize = 500;
 /// How long a new connection may take to send its first request.
-pub(super) const FIRST_REQUEST: Duration = Duration::from_secs(3);
+pub(super) const FIRST_REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long a client may take to read an answer and send its next request. Client pools close idle connections after 90 s.
-pub(super) const IDLE: Duration = Duration::from_secs(100);
+pub(super) const IDLE_TIMEOUT: Duration = Duration::from_secs(100);
 /// How long a client may take to send a body.
-pub(super) const BODY: Duration = Duration::from_secs(30);
+pub(super) const BODY_TIMEOUT: Duration = Duration::from_secs(30);
 /// Polling interval of a call that waits for the record at an offset: too short to notice, and ten reads a second cost
 /// little.
-pub(super) const READ_AGAIN: Duration = Duration::from_millis(100);
+pub(super) const OFFSET_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Largest JSON body.
 pub(super) const JSON_MAX_BYTES: usize = 1 << 20;
 /// Largest body of lines: the largest batch, with room for base64 and field names.
@@ -34,4 +34,4 @@ pub(super) const LINES_MAX_BYTES: usize = 2 * narad_wire::limits::BATCH_MAX_BYTE
 
 const _: () = assert!(HEAD_MAX_BYTES < BUFFER_MAX_BYTES);
 /// Initial buffer size for a JSON response: a usual record fits without a second allocation.
-pub(super) const JSON_ROOM_BYTES: usize = 2 << 10;
+pub(super) const JSON_INITIAL_CAPACITY_BYTES: usize = 2 << 10;

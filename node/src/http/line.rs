@@ -1,19 +1,19 @@
 //! A record as a line of JSON. The batch route and `narad produce --from-json` both read it, in HTTP's form and in the
 //! command line's.
 
-use super::extras::{GivenHeaders, timing};
-use super::misread::{Misread, agreed};
+use super::extras::{GivenHeaders, parse_delay_and_due_time};
+use super::input_error::{InputError, merge_aliases};
 use super::payload::{Encoding, decode};
-use crate::typed::number::whole;
+use crate::user_input::number::parse_integer;
 use narad_core::ids::WallMs;
-use narad_core::record::{Extras, Fields, OWN_PREFIX, RecordRef};
+use narad_core::record::{Extras, Fields, RESERVED_HEADER_PREFIX, RecordRef};
 use schemars::JsonSchema;
 use serde::{Deserialize, Deserializer};
 use serde_json::value::RawValue;
 use std::borrow::Cow;
 
 /// The fields of records that either interface prints. Such lines can be sent back as they are.
-pub(super) const PRINTED: &[&str] = &[
+pub(super) const OUTPUT_FIELDS: &[&str] = &[
     "topic",
     "partition",
     "offset",
@@ -97,7 +97,7 @@ fn even_null<'de, D: Deserializer<'de>>(from: D) -> Result<Option<&'de RawValue>
 }
 
 /// The record that a line stands for.
-pub(crate) struct Decoded<'a> {
+pub(crate) struct DecodedRecord<'a> {
     /// The record's timestamp; 0 if the line has none.
     pub(crate) time: WallMs,
     pub(crate) key: Option<Cow<'a, [u8]>>,
@@ -105,7 +105,7 @@ pub(crate) struct Decoded<'a> {
     pub(crate) extras: Extras,
 }
 
-impl Decoded<'_> {
+impl DecodedRecord<'_> {
     pub(crate) fn as_ref(&self) -> RecordRef<'_> {
         RecordRef {
             time: self.time,
@@ -122,19 +122,19 @@ fn from_json<'a>(
     name: &'static str,
     json: Option<&'a RawValue>,
     encoding: Option<Encoding>,
-) -> Result<Field<'a>, Misread> {
+) -> Result<Field<'a>, InputError> {
     let bytes = json.map(|json| decode(json, encoding)).transpose();
     let wrong = |why| {
-        Misread::new(
+        InputError::new(
             why,
             "write text as a JSON string, and other bytes in base64",
         )
-        .at(name)
+        .with_location(name)
     };
     Ok((name, bytes.map_err(wrong)?))
 }
 
-fn from_hex(name: &'static str, hex: Option<&str>) -> Result<Field<'static>, Misread> {
+fn from_hex(name: &'static str, hex: Option<&str>) -> Result<Field<'static>, InputError> {
     let byte = |pair: &[u8]| {
         let digit = |at: usize| char::from(*pair.get(at)?).to_digit(16);
         u8::try_from(digit(0)? << 4 | digit(1)?).ok()
@@ -142,50 +142,50 @@ fn from_hex(name: &'static str, hex: Option<&str>) -> Result<Field<'static>, Mis
     let bytes = hex.map(|hex| {
         let bytes: Option<Cow<'_, [u8]>> = hex.as_bytes().chunks(2).map(byte).collect();
         bytes
-            .ok_or_else(|| Misread::new("no hexadecimal bytes", "write two digits a byte").at(name))
+            .ok_or_else(|| InputError::new("no hexadecimal bytes", "write two digits a byte").with_location(name))
     });
     Ok((name, bytes.transpose()?))
 }
 
 impl<'a> NewRecord<'a> {
     /// `partition` is the one that the whole call names.
-    pub(crate) fn decode(&self, partition: Option<u32>) -> Result<Decoded<'a>, Misread> {
-        let time_ms = agreed([
+    pub(crate) fn decode(&self, partition: Option<u32>) -> Result<DecodedRecord<'a>, InputError> {
+        let time_ms = merge_aliases([
             ("timestamp_ms", self.timestamp_ms),
             ("time_ms", self.time_ms),
         ])?;
         if self.offset.is_none() {
             if self.partition.is_some_and(|named| {
-                partition.is_none() || whole(named.get().trim_matches('"')).ok() != partition
+                partition.is_none() || parse_integer(named.get().trim_matches('"')).ok() != partition
             }) {
-                return Err(Misread::new(
+                return Err(InputError::new(
                     "\"partition\" is not taken here",
                     "name one partition for all lines, with ?partition= or --partition",
                 ));
             }
             if self.timestamp.is_some() && time_ms.is_none() {
-                return Err(Misread::new(
+                return Err(InputError::new(
                     "\"timestamp\" is not taken here; did you mean timestamp_ms?",
                     "write timestamp_ms, in ms since 1970",
                 ));
             }
         }
-        let key = agreed([
+        let key = merge_aliases([
             from_json("key", self.key, self.key_encoding)?,
             from_hex("key_hex", self.key_hex.as_deref())?,
         ])?;
-        let value = agreed([
+        let value = merge_aliases([
             from_json("payload", self.payload, self.payload_encoding)?,
             from_json("value", self.value, self.payload_encoding)?,
             from_hex("value_hex", self.value_hex.as_deref())?,
         ])?;
         let missing = || {
-            Misread::new(
+            InputError::new(
                 "it has no payload, value or value_hex",
                 r#"write a record as {"payload":…}"#,
             )
         };
-        Ok(Decoded {
+        Ok(DecodedRecord {
             time: WallMs(time_ms.unwrap_or(0)),
             key,
             value: value.ok_or_else(missing)?,
@@ -193,13 +193,13 @@ impl<'a> NewRecord<'a> {
         })
     }
 
-    fn extras(&self) -> Result<Extras, Misread> {
+    fn extras(&self) -> Result<Extras, InputError> {
         let [(_, delay), (_, at)] = [
             from_json("delay", self.delay, None)?,
             from_json("at", self.at, None)?,
         ];
         let [delay, at] = [&delay, &at].map(|bytes| str::from_utf8(bytes.as_deref()?).ok());
-        let mut fields = timing((delay, self.delay_ms), (at, self.at_ms))?;
+        let mut fields = parse_delay_and_due_time((delay, self.delay_ms), (at, self.at_ms))?;
         // A re-submitted record has already served its delay, so the request-wide delay applies to it too.
         fields
             .at
@@ -215,7 +215,7 @@ impl<'a> NewRecord<'a> {
             ..fields
         };
         // The dead-letter headers of a re-submitted record are informational too, and are dropped.
-        let is_story = |name: &str| self.offset.is_some() && name.starts_with(OWN_PREFIX);
+        let is_story = |name: &str| self.offset.is_some() && name.starts_with(RESERVED_HEADER_PREFIX);
         match &self.headers {
             Some(headers) => headers.encode(fields, is_story),
             None if fields == Fields::default() => Ok(Extras::default()),

@@ -2,8 +2,8 @@
 
 use super::bodies::{Input, Output, content};
 use super::call::Call;
-use super::reply::{Answer, Failure, JSON};
-use narad_core::access::{Need, Operation};
+use super::reply::{HandlerResult, Failure, JSON};
+use narad_core::access::{RequiredPermission, Operation};
 use schemars::generate::SchemaSettings;
 use schemars::{JsonSchema, SchemaGenerator};
 use serde_json::{Value, json};
@@ -18,7 +18,7 @@ pub(super) struct Entry {
 
 pub(super) fn operation<Q: JsonSchema, B: Input, R: Output>(
     schemas: &mut SchemaGenerator,
-    _handler: impl AsyncFn(&Call<'_>, Q, B) -> Answer<R>,
+    _handler: impl AsyncFn(&Call<'_>, Q, B) -> HandlerResult<R>,
 ) -> Value {
     let body = B::MAX_BYTES.map(|max_bytes| json!({ "required": true, "description": format!("At most {max_bytes} bytes"), "content": B::content(schemas) }));
     assemble(
@@ -78,7 +78,7 @@ pub(super) fn build(routes: impl Iterator<Item = Entry>) -> Value {
         let way = format!("{} {}", route.method, route.path);
         if Operation::WAYS
             .iter()
-            .any(|(name, operation)| *name == way && operation.need() == Need::Nothing)
+            .any(|(name, operation)| *name == way && operation.need() == RequiredPermission::Nothing)
         {
             operation["security"] = json!([]);
         }

@@ -3,9 +3,9 @@
 //! A name that the place accepts is parsed. A name that is valid elsewhere, or a likely typo, is refused, since the
 //! client expects an effect. Any other name is ignored. The accepted names come from the handlers' types.
 
-use super::misread::{Misread, quoted};
+use super::input_error::{InputError, quoted};
 use super::scalar::Scalar;
-use crate::typed::spelling::{Difference, Spelling};
+use crate::user_input::spelling::{Difference, Spelling};
 
 /// Options that no route takes, or that need more advice than the routes which do.
 const ADVICE: &[(&[&str], &str)] = &[
@@ -233,15 +233,15 @@ const FAILURES: &[&str] = &[
 ];
 
 /// Whether an option's value is a no-op, so that ignoring it is safe. Typed clients send such values for unset fields.
-pub(super) fn asks_nothing(name: &str, value: &str) -> bool {
+pub(super) fn is_no_op_value(name: &str, value: &str) -> bool {
     match name {
         "delay" | "delay_ms" => matches!(value, "0" | "0s" | "0ms"),
         "countdown" | "priority" | "ttl" => value == "0",
         "auto_ack" | "dry_run" | "error" | "failed" | "if_empty" | "if_unused" | "multiple"
         | "postpone" | "reject" | "retry" | "snooze" | "unread" => {
-            crate::typed::boolean(value) == Some(false)
+            crate::user_input::parse_boolean(value) == Some(false)
         }
-        "success" => crate::typed::boolean(value) == Some(true),
+        "success" => crate::user_input::parse_boolean(value) == Some(true),
         // Workers note their results in the lines that they send back.
         "action" | "outcome" | "status" => {
             let value = value.to_ascii_lowercase();
@@ -252,14 +252,14 @@ pub(super) fn asks_nothing(name: &str, value: &str) -> bool {
 }
 
 /// Whether a name says that a job is not done. Ignoring it beside an `ack` would remove that job.
-pub(super) fn is_verdict(name: &str) -> bool {
-    let given = Spelling::given(name);
+pub(super) fn is_job_outcome_name(name: &str) -> bool {
+    let given = Spelling::of_user_input(name);
     let mut verdicts = VERDICTS.iter().chain(&["reason", "release", "renew"]);
-    verdicts.any(|verdict| Spelling::given(verdict).folded() == given.folded())
+    verdicts.any(|verdict| Spelling::of_user_input(verdict).folded() == given.folded())
 }
 
 /// A known option, against which unknown names are matched.
-pub(super) struct Known {
+pub(super) struct KnownOption {
     name: String,
     spelling: Spelling,
     /// Whether typos of this name are recognised.
@@ -267,11 +267,11 @@ pub(super) struct Known {
     hint: String,
 }
 
-impl Known {
+impl KnownOption {
     fn new(name: &str, hint: impl Into<String>) -> Self {
         Self {
             name: name.into(),
-            spelling: Spelling::known(name),
+            spelling: Spelling::of_known_name(name),
             slips: true,
             hint: hint.into(),
         }
@@ -279,19 +279,19 @@ impl Known {
 }
 
 /// Every option of the product. It is a function, because that list is made from the names of all routes.
-pub(super) type Elsewhere = fn() -> &'static [Known];
+pub(super) type AllOptionsFn = fn() -> &'static [KnownOption];
 
 /// Every option of the product, given the method, the path and the names of each place of a route.
-pub(super) fn all<'a>(places: impl Iterator<Item = (&'a str, &'a str, &'a Names)>) -> Vec<Known> {
+pub(super) fn all<'a>(places: impl Iterator<Item = (&'a str, &'a str, &'a AcceptedNames)>) -> Vec<KnownOption> {
     let advised = ADVICE
         .iter()
-        .flat_map(|(names, hint)| names.iter().map(|name| Known::new(name, *hint)));
-    let mut all: Vec<Known> = advised.collect();
+        .flat_map(|(names, hint)| names.iter().map(|name| KnownOption::new(name, *hint)));
+    let mut all: Vec<KnownOption> = advised.collect();
     for (method, path, names) in places {
         for name in &names.own {
             if !COMMON.contains(&name.as_str()) && all.iter().all(|known| known.name != *name) {
                 let hint = format!("leave it out; it is for routes such as {method} {path}");
-                all.push(Known::new(name, hint));
+                all.push(KnownOption::new(name, hint));
             }
         }
     }
@@ -302,34 +302,34 @@ pub(super) fn all<'a>(places: impl Iterator<Item = (&'a str, &'a str, &'a Names)
 }
 
 /// The names accepted in one part of a request: a route's query, its body, or a line.
-pub(crate) struct Names {
+pub(crate) struct AcceptedNames {
     own: Vec<String>,
     /// The accepted fields that are numbers or booleans.
     scalars: Vec<Scalar>,
     /// Names that are ignored although they are known.
     passed: &'static [&'static str],
     /// The own names, their synonyms, other queues' options for this place, and the names of the other part of the request.
-    near: Vec<Known>,
-    elsewhere: Elsewhere,
+    near: Vec<KnownOption>,
+    elsewhere: AllOptionsFn,
     /// Whether every other name is refused.
     closed: bool,
 }
 
-impl Names {
+impl AcceptedNames {
     /// The properties of an object's JSON Schema.
     pub(super) fn of(
         schema: &serde_json::Value,
         passed: &'static [&'static str],
-        elsewhere: Elsewhere,
+        elsewhere: AllOptionsFn,
     ) -> Self {
         let properties = || schema["properties"].as_object().into_iter().flatten();
         let own: Vec<String> = properties().map(|(name, _)| name.clone()).collect();
-        let known = |name: &str| Known::new(name, format!("write {name}"));
-        let mut near: Vec<Known> = own.iter().map(|name| known(name)).collect();
+        let known = |name: &str| KnownOption::new(name, format!("write {name}"));
+        let mut near: Vec<KnownOption> = own.iter().map(|name| known(name)).collect();
         for (name, synonyms) in SYNONYMS {
             if own.iter().any(|own| own == name) {
-                near.extend(synonyms.iter().map(|synonym| Known {
-                    spelling: Spelling::known(synonym),
+                near.extend(synonyms.iter().map(|synonym| KnownOption {
+                    spelling: Spelling::of_known_name(synonym),
                     slips: false,
                     ..known(name)
                 }));
@@ -337,9 +337,9 @@ impl Names {
         }
         for (marks, names, hint) in FOREIGN {
             if own.iter().any(|own| marks.contains(&own.as_str())) {
-                near.extend(names.iter().map(|name| Known {
+                near.extend(names.iter().map(|name| KnownOption {
                     slips: false,
-                    ..Known::new(name, *hint)
+                    ..KnownOption::new(name, *hint)
                 }));
             }
         }
@@ -354,12 +354,12 @@ impl Names {
     }
 
     /// Notes the names that the same route takes in another `place`.
-    pub(super) fn beside(&mut self, other: &Self, place: &str) {
-        let known = |name: &String| Known::new(name, format!("{name} belongs in {place}"));
+    pub(super) fn add_sibling_names(&mut self, other: &Self, place: &str) {
+        let known = |name: &String| KnownOption::new(name, format!("{name} belongs in {place}"));
         self.near.extend(other.own.iter().map(known));
     }
 
-    pub(super) fn takes(&self, name: &str) -> bool {
+    pub(super) fn accepts(&self, name: &str) -> bool {
         self.own.iter().any(|own| own == name) || self.passed.contains(&name)
     }
 
@@ -371,13 +371,13 @@ impl Names {
         self.own.join(", ")
     }
 
-    pub(super) fn is_closed(&self) -> bool {
+    pub(super) fn denies_unknown(&self) -> bool {
         self.closed
     }
 
     /// The error for a name that is not accepted. `None` if it can safely be ignored.
-    pub(super) fn refusal(&self, name: &str) -> Option<Misread> {
-        let given = Spelling::given(name);
+    pub(super) fn refusal(&self, name: &str) -> Option<InputError> {
+        let given = Spelling::of_user_input(name);
         let common = COMMON.contains(&given.folded());
         let elsewhere = (self.elsewhere)().iter().filter(|_| !common);
         let all = self.near.iter().map(|known| (false, known));
@@ -385,17 +385,17 @@ impl Names {
             .chain(elsewhere.map(|known| (true, known)))
             .filter_map(|(far, known)| {
                 let difference = given.difference(&known.spelling)?;
-                let slip = difference >= Difference::Slip;
+                let slip = difference >= Difference::Typo;
                 (known.slips || !slip).then_some(((slip, far, difference, known.name.len()), known))
             });
         let meant = ranked.min_by_key(|(rank, _)| *rank).map(|(_, known)| known);
         let refused = format!("{} is not taken here", quoted(name));
-        let Some(Known {
+        let Some(KnownOption {
             name: meant, hint, ..
         }) = meant
         else {
             let hint = || format!("the fields are {}", self.list());
-            return self.closed.then(|| Misread::new(refused, hint()));
+            return self.closed.then(|| InputError::new(refused, hint()));
         };
         let message = if self.own.contains(meant) {
             format!("{refused}; did you mean {meant}?")
@@ -404,6 +404,6 @@ impl Names {
         } else {
             format!("{refused}, and neither is {meant}")
         };
-        Some(Misread::new(message, hint))
+        Some(InputError::new(message, hint))
     }
 }

@@ -1,7 +1,7 @@
 //! The answer to a batch: one line for each line that was sent.
 
 use super::bodies::Lines;
-use super::reply::{Answer, Problem};
+use super::reply::{HandlerResult, Problem};
 use futures::future::Either;
 use schemars::JsonSchema;
 use serde::Serialize;
@@ -29,7 +29,7 @@ pub(super) enum Outcome {
 /// 207 if some lines were refused. If all were, the first refusal is the answer.
 pub(super) type Outcomes = Either<Lines<Outcome>, Lines<Outcome, 207>>;
 
-pub(super) fn answer(outcomes: Vec<Outcome>) -> Answer<Outcomes> {
+pub(super) fn answer(outcomes: Vec<Outcome>) -> HandlerResult<Outcomes> {
     let refused = outcomes
         .iter()
         .filter(|one| matches!(one, Outcome::Refused { .. }))

@@ -2,14 +2,14 @@
 
 use super::bodies::NoQuery;
 use super::call::Call;
-use super::reply::{Answer, Reply, reply};
+use super::reply::{HandlerResult, Reply, reply};
 use hyper::header::{CONTENT_SECURITY_POLICY, HeaderValue};
 
 /// The Content-Security-Policy: no external or inline code, so a record's content can never run.
 const POLICY: &str = "default-src 'self'; img-src data:; base-uri 'none'; form-action 'none'; frame-ancestors 'none'";
 const SCRIPT: &str = "text/javascript; charset=utf-8";
 
-pub(super) async fn file(call: &Call<'_>, _: NoQuery, (): ()) -> Answer<Reply> {
+pub(super) async fn file(call: &Call<'_>, _: NoQuery, (): ()) -> HandlerResult<Reply> {
     let (content_type, text) = match call.head.uri.path().rsplit('/').next() {
         Some("page.js") => (SCRIPT, include_str!("page/page.js")),
         Some("figures.js") => (SCRIPT, include_str!("page/figures.js")),

@@ -3,11 +3,11 @@
 use super::bodies::Input;
 use super::fields::{self, skip_blanks};
 use super::limits::PARAMETERS_MAX;
-use super::line::PRINTED;
-use super::mend::mended;
-use super::misread::{Misread, quoted};
-use super::options::{Elsewhere, Names, asks_nothing, is_verdict};
-use super::reply::{Answer, Problem};
+use super::line::OUTPUT_FIELDS;
+use super::text_repair::repair_text;
+use super::input_error::{InputError, quoted};
+use super::options::{AllOptionsFn, AcceptedNames, is_no_op_value, is_job_outcome_name};
+use super::reply::{HandlerResult, Problem};
 use super::scalar::text_of;
 use narad_core::defaults::VISIBILITY_MAX_MS;
 use schemars::JsonSchema;
@@ -18,9 +18,9 @@ use std::cell::RefCell;
 use std::time::Duration;
 
 /// The query parameters and body fields that a route accepts.
-pub(super) struct Takes {
-    pub(super) query: Names,
-    pub(super) body: Names,
+pub(super) struct RouteInputs {
+    pub(super) query: AcceptedNames,
+    pub(super) body: AcceptedNames,
     parameters: Vec<Parameter>,
     /// Whether the query denies unknown fields, because an ignored one could have narrowed what the route does.
     is_strict: bool,
@@ -55,7 +55,7 @@ pub(super) fn pairs(text: &str) -> impl Iterator<Item = (Cow<'_, str>, Option<Ve
 }
 
 /// A time as in `500ms` or `1m30s`; absent or empty is 0.
-pub(super) fn millis(name: &str, text: Option<&str>) -> Answer<u32> {
+pub(super) fn parse_duration_ms(name: &str, text: Option<&str>) -> HandlerResult<u32> {
     let Some(text) = text.filter(|text| !text.is_empty()) else {
         return Ok(0);
     };
@@ -76,8 +76,8 @@ pub(super) fn millis(name: &str, text: Option<&str>) -> Answer<u32> {
 }
 
 /// The length of a lease or of a nack's delay. The API's own refusal would quote the field of the RPC schema.
-pub(super) fn lease_millis(name: &str, text: Option<&str>) -> Answer<u32> {
-    let ms = millis(name, text)?;
+pub(super) fn parse_lease_ms(name: &str, text: Option<&str>) -> HandlerResult<u32> {
+    let ms = parse_duration_ms(name, text)?;
     if u64::from(ms) <= VISIBILITY_MAX_MS {
         return Ok(ms);
     }
@@ -97,11 +97,11 @@ impl Parameter {
         }
     }
 
-    fn read(&self, text: Option<&str>, names: &Names) -> Result<Value, Misread> {
+    fn read(&self, text: Option<&str>, names: &AcceptedNames) -> Result<Value, InputError> {
         let name = &self.name;
         // Some libraries write an unset parameter without `=`.
         let Some(text) = text.or(self.optional.then_some("")) else {
-            return Err(Misread::new(
+            return Err(InputError::new(
                 format!("{name} has no value"),
                 format!("write {name}=VALUE"),
             ));
@@ -114,12 +114,12 @@ impl Parameter {
     }
 }
 
-impl Takes {
-    pub(super) fn of<Q: JsonSchema, B: Input>(elsewhere: Elsewhere) -> Self {
+impl RouteInputs {
+    pub(super) fn of<Q: JsonSchema, B: Input>(elsewhere: AllOptionsFn) -> Self {
         let schema = schemars::schema_for!(Q).to_value();
-        let (mut query, mut body) = (Names::of(&schema, &[], elsewhere), B::names(elsewhere));
-        query.beside(&body, "the body");
-        body.beside(&query, "the query, where it counts for the whole request");
+        let (mut query, mut body) = (AcceptedNames::of(&schema, &[], elsewhere), B::names(elsewhere));
+        query.add_sibling_names(&body, "the body");
+        body.add_sibling_names(&query, "the query, where it counts for the whole request");
         let properties = schema["properties"].as_object().into_iter().flatten();
         Self {
             query,
@@ -131,7 +131,7 @@ impl Takes {
 
     /// Whether the route gives leases back, with a reason.
     pub(super) fn takes_reason(&self) -> bool {
-        self.query.takes("reason")
+        self.query.accepts("reason")
     }
 
     /// Parses the parameters from the query and `body`. `body` is empty if the route has a body type of its own.
@@ -139,41 +139,41 @@ impl Takes {
         &self,
         query: &str,
         body: &[u8],
-    ) -> Result<Q, Misread> {
+    ) -> Result<Q, InputError> {
         let mut all = self
             .gather(pairs(query))
-            .map_err(|why| why.at("the query"))?;
+            .map_err(|why| why.with_location("the query"))?;
         if !body.is_empty() {
             let given = self.of_body(body).or_else(|why| {
-                let mended = self.takes_reason().then(|| mended(body)).flatten();
+                let mended = self.takes_reason().then(|| repair_text(body)).flatten();
                 mended.map_or(Err(why), |text| self.of_body(text.as_bytes()))
             });
-            for (name, value) in given.map_err(|why| why.at("the body"))? {
+            for (name, value) in given.map_err(|why| why.with_location("the body"))? {
                 if *all.entry(&name).or_insert(value.clone()) != value {
                     let message = format!("the query and the body differ in {name}");
-                    return Err(Misread::new(message, "send it once"));
+                    return Err(InputError::new(message, "send it once"));
                 }
             }
         }
         if all.get("ack").is_some_and(|handle| handle != "")
-            && let Some(name) = all.keys().find(|name| !self.query.takes(name))
+            && let Some(name) = all.keys().find(|name| !self.query.accepts(name))
         {
-            return Err(Misread::new(
+            return Err(InputError::new(
                 format!("{} is not taken beside ack", quoted(name)),
                 "ack removes a record; POST /v1/topics/{topic}/nack gives it back and takes a reason",
             ));
         }
         serde_json::from_value(all.into()).map_err(|why| {
             let hint = format!("the parameters are {}", self.query.list());
-            Misread::new(why.to_string(), hint).at("the query")
+            InputError::new(why.to_string(), hint).with_location("the query")
         })
     }
 
     /// Parses parameters from a form or JSON body, where clients often send them instead of in the query.
-    fn of_body(&self, body: &[u8]) -> Result<Map<String, Value>, Misread> {
+    fn of_body(&self, body: &[u8]) -> Result<Map<String, Value>, InputError> {
         let text = skip_blanks(fields::text(body)?).trim_end();
         if text.starts_with("--") && text.contains('\n') {
-            return Err(Misread::new(
+            return Err(InputError::new(
                 "a multipart form is not taken",
                 "put the parameters into the query",
             ));
@@ -184,11 +184,11 @@ impl Takes {
         let Ok(Members(members)) = serde_json::from_str(text) else {
             let hint =
                 "put the parameters into the query; acks, nacks and extends take many leases";
-            return Err(Misread::new("it is not one JSON object", hint));
+            return Err(InputError::new("it is not one JSON object", hint));
         };
-        let is_lease = self.query.takes("receipt_handle");
+        let is_lease = self.query.accepts("receipt_handle");
         let asked = members.into_iter().filter(|(name, value)| {
-            let printed = is_lease && PRINTED.contains(&name.as_str()) && !self.query.takes(name);
+            let printed = is_lease && OUTPUT_FIELDS.contains(&name.as_str()) && !self.query.accepts(name);
             !printed && !value.is_null()
         });
         self.gather(asked.map(|(name, value)| (name.into(), Some(text_of(value).into_bytes()))))
@@ -197,17 +197,17 @@ impl Takes {
     fn gather<'a>(
         &self,
         given: impl Iterator<Item = (Cow<'a, str>, Option<Vec<u8>>)>,
-    ) -> Result<Map<String, Value>, Misread> {
+    ) -> Result<Map<String, Value>, InputError> {
         let mut all = Map::new();
         for (count, (name, value)) in (1..).zip(given) {
             if count > PARAMETERS_MAX {
-                return Err(Misread::new(
+                return Err(InputError::new(
                     format!("more than {PARAMETERS_MAX} parameters"),
                     "send fewer",
                 ));
             }
             let text = value.as_deref().map(String::from_utf8_lossy);
-            let asks = || !text.as_ref().is_some_and(|text| asks_nothing(&name, text));
+            let asks = || !text.as_ref().is_some_and(|text| is_no_op_value(&name, text));
             if let Some(parameter) = self.parameters.iter().find(|one| one.name == name) {
                 let value = parameter.read(text.as_deref(), &self.query)?;
                 if let (Some(Value::Array(list)), Value::Array(more)) =
@@ -215,7 +215,7 @@ impl Takes {
                 {
                     list.extend_from_slice(more);
                 } else if all.insert(name.into(), value).is_some() {
-                    return Err(Misread::new(
+                    return Err(InputError::new(
                         format!("{} is given twice", parameter.name),
                         "send it once",
                     ));
@@ -229,11 +229,11 @@ impl Takes {
                     true => "this route takes no parameters".into(),
                     false => format!("this route takes only {}", self.query.list()),
                 };
-                return Err(Misread::new(
+                return Err(InputError::new(
                     format!("{} is not taken", quoted(&name)),
                     hint,
                 ));
-            } else if self.query.takes("ack") && asks() && is_verdict(&name) {
+            } else if self.query.accepts("ack") && asks() && is_job_outcome_name(&name) {
                 // Kept until the query and the body have shown whether there is an ack.
                 all.insert(name.into(), Value::Null);
             }

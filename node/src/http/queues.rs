@@ -3,7 +3,7 @@
 use super::bodies::{Empty, Json, NoQuery};
 use super::call::Call;
 use super::records::{Message, raw_values};
-use super::reply::{Answer, Problem};
+use super::reply::{HandlerResult, Problem};
 use hyper::Method;
 use narad_core::ids::{Offset, PartitionIndex};
 use narad_wire::view::{
@@ -35,7 +35,7 @@ pub(super) struct Purged {
 }
 
 /// A purge that has missed a node is an error, so that `curl --fail` fails.
-pub(super) async fn purge(call: &Call<'_>, query: PurgeQuery, (): ()) -> Answer<Json<Purged>> {
+pub(super) async fn purge(call: &Call<'_>, query: PurgeQuery, (): ()) -> HandlerResult<Json<Purged>> {
     let api = call.api().await?;
     let purged = api
         .purge(call.args[0], query.dry_run, query.forget_ids)
@@ -71,7 +71,7 @@ pub(super) struct Cancelled {
     outcome: CancelOutcome,
 }
 
-pub(super) async fn cancel(call: &Call<'_>, which: WhichId, (): ()) -> Answer<Json<Cancelled>> {
+pub(super) async fn cancel(call: &Call<'_>, which: WhichId, (): ()) -> HandlerResult<Json<Cancelled>> {
     let bytes = |name, text: String| {
         raw_values(call, name)
             .find(|raw| !raw.is_empty())
@@ -86,7 +86,7 @@ pub(super) async fn cancel(call: &Call<'_>, which: WhichId, (): ()) -> Answer<Js
         bytes("dedup_id", which.dedup_id),
     );
     let found = call.api().await?.cancel(call.args[0], named, key, id).await;
-    match call.counted(crate::metrics::Call::Cancel, found)? {
+    match call.count_in_metrics(crate::metrics::Call::Cancel, found)? {
         CancelOutcome::NotFound => Err(Problem::new(
             404,
             "unknownJob",
@@ -102,14 +102,14 @@ pub(super) async fn cancel(call: &Call<'_>, which: WhichId, (): ()) -> Answer<Js
 #[serde(deny_unknown_fields)]
 pub(super) struct PauseQuery {}
 
-pub(super) async fn pause(call: &Call<'_>, _: PauseQuery, (): ()) -> Answer<Json<PauseView>> {
+pub(super) async fn pause(call: &Call<'_>, _: PauseQuery, (): ()) -> HandlerResult<Json<PauseView>> {
     let paused = call.head.method == Method::POST;
     Ok(Json(
         call.api().await?.pause_topic(call.args[0], paused).await?,
     ))
 }
 
-pub(super) async fn consumers(call: &Call<'_>, _: NoQuery, (): ()) -> Answer<Json<ConsumersView>> {
+pub(super) async fn consumers(call: &Call<'_>, _: NoQuery, (): ()) -> HandlerResult<Json<ConsumersView>> {
     Ok(Json(call.api().await?.consumers(call.args[0]).await?))
 }
 
@@ -148,7 +148,7 @@ pub(super) struct Jobs {
     unreached: Vec<Unreached>,
 }
 
-pub(super) async fn jobs(call: &Call<'_>, which: WhichJobs, (): ()) -> Answer<Json<Jobs>> {
+pub(super) async fn jobs(call: &Call<'_>, which: WhichJobs, (): ()) -> HandlerResult<Json<Jobs>> {
     let state = which.state.map_or(Ok(JobState::Waiting), |state| {
         serde_json::from_value(state.into())
     });
@@ -189,7 +189,7 @@ pub(super) async fn jobs(call: &Call<'_>, which: WhichJobs, (): ()) -> Answer<Js
             Offset(job.offset),
             job.record.get(),
         )
-        .counted(job.deliveries),
+        .with_delivery_count(job.deliveries),
         held_ms: job.held_ms,
         due_in_ms: job.due_in_ms,
         consumer: job.consumer,
@@ -212,7 +212,7 @@ pub(super) struct WhichRecord {
     offset: u64,
 }
 
-async fn settle(call: &Call<'_>, which: WhichRecord, action: JobAction) -> Answer<Empty> {
+async fn settle(call: &Call<'_>, which: WhichRecord, action: JobAction) -> HandlerResult<Empty> {
     let place = (PartitionIndex(which.partition), Offset(which.offset));
     call.api()
         .await?
@@ -221,14 +221,14 @@ async fn settle(call: &Call<'_>, which: WhichRecord, action: JobAction) -> Answe
     Ok(Empty)
 }
 
-pub(super) async fn give_back(call: &Call<'_>, which: WhichRecord, (): ()) -> Answer<Empty> {
+pub(super) async fn give_back(call: &Call<'_>, which: WhichRecord, (): ()) -> HandlerResult<Empty> {
     settle(call, which, JobAction::GiveBack).await
 }
 
-pub(super) async fn dead_letter(call: &Call<'_>, which: WhichRecord, (): ()) -> Answer<Empty> {
+pub(super) async fn dead_letter(call: &Call<'_>, which: WhichRecord, (): ()) -> HandlerResult<Empty> {
     settle(call, which, JobAction::DeadLetter).await
 }
 
-pub(super) async fn discard(call: &Call<'_>, which: WhichRecord, (): ()) -> Answer<Empty> {
+pub(super) async fn discard(call: &Call<'_>, which: WhichRecord, (): ()) -> HandlerResult<Empty> {
     settle(call, which, JobAction::Discard).await
 }

@@ -4,15 +4,15 @@
 use super::bodies::{Empty, Json, Output};
 use super::call::Call;
 use super::extras::{self, HeaderValue};
-use super::misread::quoted;
+use super::input_error::quoted;
 use super::payload::{Encoding, encode};
-use super::query::{lease_millis, millis};
-use super::reply::{Answer, Problem, Reply};
-use crate::api::records::{Consume, Produce};
+use super::query::{parse_lease_ms, parse_duration_ms};
+use super::reply::{HandlerResult, Problem, Reply};
+use crate::api::records::{ConsumeCall, Produce};
 use crate::faults;
-use crate::messages::{Delivered, LeaseRef, LeaseRequest, ReplayBatch, ReplayRange};
+use crate::messages::{DeliveredRecord, LeaseRef, LeaseRequest, ReplayBatch, ReplayRange};
 use crate::metrics::Call as Counted;
-use crate::shard::placed::Placed;
+use crate::shard::placed::RecordOutcome;
 use futures::future::Either;
 use hyper::body::Bytes;
 use narad_core::ids::{Offset, PartitionIndex, WallMs};
@@ -91,7 +91,7 @@ impl Message {
         }
     }
 
-    pub(super) fn leased(topic: &str, one: &Delivered) -> Self {
+    pub(super) fn leased(topic: &str, one: &DeliveredRecord) -> Self {
         let LeaseRef {
             partition,
             offset,
@@ -105,7 +105,7 @@ impl Message {
         }
     }
 
-    pub(super) fn counted(self, deliveries: u32) -> Self {
+    pub(super) fn with_delivery_count(self, deliveries: u32) -> Self {
         Self {
             deliveries: Some(deliveries),
             ..self
@@ -142,7 +142,7 @@ pub(super) struct Destination {
 
 impl Destination {
     /// Builds the produce request. Query parameters are the defaults for fields that a record does not set.
-    pub(super) fn request(&self, call: &Call<'_>, records: Vec<RecordRef<'_>>) -> Answer<Produce> {
+    pub(super) fn request(&self, call: &Call<'_>, records: Vec<RecordRef<'_>>) -> HandlerResult<Produce> {
         let key = self.key.as_ref().filter(|key| !key.is_empty());
         let key = key.and_then(|_| raw_values(call, "key").next());
         let all = self.extras(call)?;
@@ -150,15 +150,15 @@ impl Destination {
             .iter()
             .filter(|record| !record.extras.has_dedup_id());
         if all.as_ref().has_dedup_id() && without_id.nth(1).is_some() {
-            return Err(extras::one_id_for_many().into());
+            return Err(extras::shared_dedup_id_error().into());
         }
         let merged: Vec<Extras> = match all.as_ref().is_empty() {
             true => Vec::new(),
             false => {
                 let bytes = records.len() * all.as_ref().cost_bytes();
-                faults::bounded("bytes in a batch", bytes, BATCH_MAX_BYTES)?;
+                faults::check_size_limit("bytes in a batch", bytes, BATCH_MAX_BYTES)?;
                 let each = records.iter();
-                each.map(|record| extras::merged(record.extras, all.as_ref()))
+                each.map(|record| extras::merge_with_defaults(record.extras, all.as_ref()))
                     .collect()
             }
         };
@@ -183,13 +183,13 @@ impl Destination {
         )?)
     }
 
-    fn extras(&self, call: &Call<'_>) -> Answer<Extras> {
+    fn extras(&self, call: &Call<'_>) -> HandlerResult<Extras> {
         // An empty id, as from an unset variable, is refused with the record's other bounds.
         let given_id = self.dedup_id.as_deref().map(str::as_bytes);
         let id = given_id.and_then(|_| raw_values(call, "dedup_id").next());
         let fields = Fields {
             dedup_id: id.as_deref().or(given_id),
-            ..extras::timing((self.delay.as_deref(), None), (self.at.as_deref(), None))?
+            ..extras::parse_delay_and_due_time((self.delay.as_deref(), None), (self.at.as_deref(), None))?
         };
         if self.header.is_empty() && fields == Fields::default() {
             return Ok(Extras::default());
@@ -198,7 +198,7 @@ impl Destination {
             .filter(|text| !text.is_empty())
             .collect();
         let headers = given.iter().map(|text| {
-            crate::typed::header(text).ok_or_else(|| {
+            crate::user_input::header(text).ok_or_else(|| {
                 let message = format!(
                     "header={} has no value",
                     quoted(&String::from_utf8_lossy(text))
@@ -208,7 +208,7 @@ impl Destination {
         });
         Ok(Extras::new(
             fields,
-            headers.collect::<Answer<Vec<_>>>()?.into_iter(),
+            headers.collect::<HandlerResult<Vec<_>>>()?.into_iter(),
         ))
     }
 }
@@ -223,11 +223,11 @@ pub(super) fn raw_values<'a>(
 }
 
 /// 202 without a body. A repeat that is dropped has the header `Narad-Duplicate: true`.
-pub(super) struct Taken {
+pub(super) struct ProduceAccepted {
     is_duplicate: bool,
 }
 
-impl Output for Taken {
+impl Output for ProduceAccepted {
     fn into_reply(self) -> Reply {
         let mut reply = Empty::<202>.into_reply();
         if self.is_duplicate {
@@ -244,7 +244,7 @@ impl Output for Taken {
     }
 }
 
-pub(super) async fn produce(call: &Call<'_>, to: Destination, body: Bytes) -> Answer<Taken> {
+pub(super) async fn produce(call: &Call<'_>, to: Destination, body: Bytes) -> HandlerResult<ProduceAccepted> {
     if body.is_empty() {
         return Err(Problem::invalid(
             "the body is empty",
@@ -258,14 +258,14 @@ pub(super) async fn produce(call: &Call<'_>, to: Destination, body: Bytes) -> An
     let request = to.request(call, vec![record])?;
     drop(body);
     match call
-        .counted(Counted::Produce, call.api().await?.produce(request).await)?
+        .count_in_metrics(Counted::Produce, call.api().await?.produce(request).await)?
         .pop()
     {
-        Some(Placed::Refused(fault)) => Err((*fault).into()),
-        placed => Ok(Taken {
+        Some(RecordOutcome::Refused(fault)) => Err((*fault).into()),
+        placed => Ok(ProduceAccepted {
             is_duplicate: matches!(
                 placed,
-                Some(Placed::Committed {
+                Some(RecordOutcome::Committed {
                     is_duplicate: true,
                     ..
                 })
@@ -295,15 +295,15 @@ impl LeaseParams {
         &self,
         call: &Call<'_>,
         max_records: usize,
-    ) -> Answer<Vec<Delivered>> {
-        let request = Consume {
+    ) -> HandlerResult<Vec<DeliveredRecord>> {
+        let request = ConsumeCall {
             topic: call.args[0].into(),
-            wait_ms: millis("wait", self.wait.as_deref())?,
+            wait_ms: parse_duration_ms("wait", self.wait.as_deref())?,
             consumer: self.consumer.clone().unwrap_or_default(),
             options: LeaseRequest {
                 max_records,
                 max_bytes: READ_MAX_BYTES,
-                visibility_ms: lease_millis("visibility", self.visibility.as_deref())?,
+                visibility_ms: parse_lease_ms("visibility", self.visibility.as_deref())?,
                 partition: self.partition.map(PartitionIndex),
                 redrive: self.redrive.unwrap_or_default(),
                 ..LeaseRequest::default()
@@ -330,8 +330,8 @@ impl LeaseParams {
         call: &Call<'_>,
         partition: u32,
         offset: u64,
-    ) -> Answer<ReplayBatch> {
-        if millis("visibility", self.visibility.as_deref())? > 0 || self.ack().is_some() {
+    ) -> HandlerResult<ReplayBatch> {
+        if parse_duration_ms("visibility", self.visibility.as_deref())? > 0 || self.ack().is_some() {
             let name = if self.ack().is_some() {
                 "ack"
             } else {
@@ -342,7 +342,7 @@ impl LeaseParams {
                 "leave one of them out",
             ));
         }
-        let wait_ms = millis("wait", self.wait.as_deref())?.min(WAIT_MAX_MS);
+        let wait_ms = parse_duration_ms("wait", self.wait.as_deref())?.min(WAIT_MAX_MS);
         let until = Instant::now() + Duration::from_millis(wait_ms.into());
         loop {
             let batch = read(call, partition, offset..offset.saturating_add(1), 1).await?;
@@ -350,7 +350,7 @@ impl LeaseParams {
             if offset < batch.hwm.0 || left.is_zero() || call.connection.has_hung_up() {
                 return Ok(batch);
             }
-            glommio::timer::sleep(left.min(super::limits::READ_AGAIN)).await;
+            glommio::timer::sleep(left.min(super::limits::OFFSET_POLL_INTERVAL)).await;
         }
     }
 }
@@ -360,7 +360,7 @@ pub(super) async fn read(
     partition: u32,
     offsets: std::ops::Range<u64>,
     max_records: usize,
-) -> Answer<ReplayBatch> {
+) -> HandlerResult<ReplayBatch> {
     let range = ReplayRange {
         partition: PartitionIndex(partition),
         from: Offset(offsets.start),
@@ -370,7 +370,7 @@ pub(super) async fn read(
         max_bytes: READ_MAX_BYTES,
         waiting_only: false,
     };
-    call.counted(
+    call.count_in_metrics(
         Counted::Replay,
         call.api().await?.replay(call.args[0], range, false).await,
     )
@@ -388,7 +388,7 @@ pub(super) async fn consume(
     call: &Call<'_>,
     query: ConsumeQuery,
     (): (),
-) -> Answer<Either<Json<Message>, Empty>> {
+) -> HandlerResult<Either<Json<Message>, Empty>> {
     let topic = call.args[0];
     let message = match (query.offset, query.params.partition) {
         (None, _) => query

@@ -2,7 +2,7 @@
 
 use super::bodies::{Json, NoQuery};
 use super::call::Call;
-use super::reply::{Answer, Problem};
+use super::reply::{HandlerResult, Problem};
 use crate::api::Api;
 use narad_core::meta::{Redrive, RedriveStatus};
 use schemars::JsonSchema;
@@ -57,7 +57,7 @@ pub(super) struct LatestRedrive {
 }
 
 fn view(api: &Api, redrive: Redrive) -> RedriveView {
-    let screened = |text: String| api.screen_text(&text);
+    let screened = |text: String| api.redact_text(&text);
     let counts = |all: BTreeMap<String, u64>| {
         let mut shown = BTreeMap::<String, u64>::new();
         for (text, records) in all {
@@ -96,13 +96,13 @@ pub(super) async fn start(
     call: &Call<'_>,
     query: StartQuery,
     (): (),
-) -> Answer<Json<LatestRedrive, 202>> {
+) -> HandlerResult<Json<LatestRedrive, 202>> {
     let (api, rate) = (call.api().await?, query.records_per_s.map(NonZeroU32::get));
     let started = api.start_redrive(call.args[0], rate).await?;
     Ok(answer(&api, Some(started)))
 }
 
-pub(super) async fn latest(call: &Call<'_>, _: NoQuery, (): ()) -> Answer<Json<LatestRedrive>> {
+pub(super) async fn latest(call: &Call<'_>, _: NoQuery, (): ()) -> HandlerResult<Json<LatestRedrive>> {
     let api = call.api().await?;
     let latest = api.redrives(call.args[0]).await?.into_iter().next();
     Ok(answer(&api, latest))
@@ -112,7 +112,7 @@ pub(super) async fn cancel(
     call: &Call<'_>,
     _: NoQuery,
     (): (),
-) -> Answer<Json<LatestRedrive, 202>> {
+) -> HandlerResult<Json<LatestRedrive, 202>> {
     let (api, name) = (call.api().await?, call.args[0]);
     match api.cancel_redrive(name, None).await? {
         None => Err(Problem::new(

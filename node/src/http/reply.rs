@@ -1,6 +1,6 @@
 //! HTTP responses and errors. Every error is JSON with a stable code, a message and a hint.
 
-use super::misread::Misread;
+use super::input_error::InputError;
 use hyper::StatusCode;
 use hyper::body::Bytes;
 use hyper::header::{self, HeaderValue};
@@ -11,7 +11,7 @@ use serde::Serialize;
 
 pub(super) type Reply = hyper::Response<Bytes>;
 /// What a handler returns.
-pub(super) type Answer<T> = Result<T, Problem>;
+pub(super) type HandlerResult<T> = Result<T, Problem>;
 
 pub(super) const JSON: &str = "application/json";
 
@@ -36,7 +36,7 @@ pub(super) fn reply(status: u16, content_type: &'static str, body: impl Into<Byt
 }
 
 pub(super) fn json(status: u16, value: &impl Serialize) -> Reply {
-    let mut body = Vec::with_capacity(super::limits::JSON_ROOM_BYTES);
+    let mut body = Vec::with_capacity(super::limits::JSON_INITIAL_CAPACITY_BYTES);
     serde_json::to_writer(&mut body, value).expect("a view is JSON");
     body.push(b'\n');
     reply(status, JSON, body)
@@ -73,7 +73,7 @@ impl Problem {
             status,
             retry_after_ms: 0,
             code,
-            message: crate::typed::without_tokens(&message.into()),
+            message: crate::user_input::redact_tokens(&message.into()),
             hint: hint.into(),
         }
     }
@@ -144,8 +144,8 @@ const fn status(code: ErrorCode) -> u16 {
     }
 }
 
-impl From<Misread> for Problem {
-    fn from(misread: Misread) -> Self {
+impl From<InputError> for Problem {
+    fn from(misread: InputError) -> Self {
         Self::invalid(misread.message, misread.hint)
     }
 }

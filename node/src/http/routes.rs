@@ -4,10 +4,10 @@ use super::bodies::{Input, Json, NoQuery};
 use super::call::{Call, header, is_cross_origin};
 use super::connection::Connection;
 use super::leases::{self, Ack, Extend, Nack, Postpone, Reject};
-use super::line::{NewRecord, PRINTED};
-use super::options::{self, Known, Names};
-use super::query::Takes;
-use super::reply::{Answer, Problem, Reply};
+use super::line::{NewRecord, OUTPUT_FIELDS};
+use super::options::{self, KnownOption, AcceptedNames};
+use super::query::RouteInputs;
+use super::reply::{HandlerResult, Problem, Reply};
 use super::{
     batches, children, cluster, go, limits, openapi, page, queues, records, redrive, sqs, topics,
     users,
@@ -25,8 +25,8 @@ struct Route {
     summary: &'static str,
     operation: Operation,
     describe: fn(&mut schemars::SchemaGenerator) -> serde_json::Value,
-    takes: fn() -> &'static Takes,
-    run: for<'a> fn(&'a Call<'a>, Incoming, &'static Takes) -> LocalBoxFuture<'a, Answer<Reply>>,
+    takes: fn() -> &'static RouteInputs,
+    run: for<'a> fn(&'a Call<'a>, Incoming, &'static RouteInputs) -> LocalBoxFuture<'a, HandlerResult<Reply>>,
 }
 
 macro_rules! routes {
@@ -119,19 +119,19 @@ static ROUTES: &[Route] = routes! {
 };
 
 /// The field names accepted in a JSON record line outside HTTP, as in `narad produce --from-json`.
-pub(crate) static LINE_NAMES: LazyLock<Names> = LazyLock::new(|| {
+pub(crate) static LINE_NAMES: LazyLock<AcceptedNames> = LazyLock::new(|| {
     let schema = schemars::schema_for!(NewRecord<'_>);
-    Names::of(schema.as_value(), PRINTED, all_options)
+    AcceptedNames::of(schema.as_value(), OUTPUT_FIELDS, all_options)
 });
 
 fn takes<Q: schemars::JsonSchema, B: Input, R>(
-    _handler: impl AsyncFn(&Call<'_>, Q, B) -> Answer<R>,
-) -> Takes {
-    Takes::of::<Q, B>(all_options)
+    _handler: impl AsyncFn(&Call<'_>, Q, B) -> HandlerResult<R>,
+) -> RouteInputs {
+    RouteInputs::of::<Q, B>(all_options)
 }
 
-fn all_options() -> &'static [Known] {
-    static ALL: LazyLock<Vec<Known>> = LazyLock::new(|| {
+fn all_options() -> &'static [KnownOption] {
+    static ALL: LazyLock<Vec<KnownOption>> = LazyLock::new(|| {
         options::all(ROUTES.iter().flat_map(|route| {
             let takes = (route.takes)();
             [&takes.query, &takes.body].map(|names| (route.method, route.path, names))
@@ -140,7 +140,7 @@ fn all_options() -> &'static [Known] {
     &ALL
 }
 
-async fn document(_: &Call<'_>, _: NoQuery, (): ()) -> Answer<Json<&'static serde_json::Value>> {
+async fn document(_: &Call<'_>, _: NoQuery, (): ()) -> HandlerResult<Json<&'static serde_json::Value>> {
     static DOCUMENT: LazyLock<serde_json::Value> = LazyLock::new(|| {
         openapi::build(ROUTES.iter().map(|route| openapi::Entry {
             method: route.method,
@@ -226,7 +226,7 @@ pub(super) async fn answer(connection: &Connection, request: hyper::Request<Inco
         || header(&head.headers, "connection").contains("keep-alive");
     if !stays
         || call.body_unread.get()
-        || connection.line.allowance().is_some()
+        || connection.line.unauthenticated_bytes_left().is_some()
         || matches!(reply.status().as_u16(), 401 | 429)
     {
         reply
@@ -236,7 +236,7 @@ pub(super) async fn answer(connection: &Connection, request: hyper::Request<Inco
     reply
 }
 
-fn check(connection: &Connection, head: &Parts, is_safe: bool) -> Answer<()> {
+fn check(connection: &Connection, head: &Parts, is_safe: bool) -> HandlerResult<()> {
     let too_large = |message| {
         Err(Problem::new(
             431,
@@ -308,7 +308,7 @@ fn no_route(path: &str) -> Reply {
         return Problem::new(
             404,
             "unknownPath",
-            format!("there is nothing at {}", crate::faults::shown(path)),
+            format!("there is nothing at {}", crate::faults::sanitized(path)),
             hint,
         )
         .into_reply();

@@ -1,6 +1,6 @@
 //! Numbers and booleans, which a query, a JSON body and a line take in the same notations.
 
-use super::misread::{Misread, quoted};
+use super::input_error::{InputError, quoted};
 use serde_json::Value;
 use serde_json::value::RawValue;
 
@@ -33,15 +33,15 @@ impl Scalar {
         })
     }
 
-    pub(super) fn read(&self, text: &str) -> Result<Value, Misread> {
+    pub(super) fn read(&self, text: &str) -> Result<Value, InputError> {
         let name = &self.name;
-        let wrong = |why: &str, hint| Misread::new(format!("{name}={}: {why}", quoted(text)), hint);
+        let wrong = |why: &str, hint| InputError::new(format!("{name}={}: {why}", quoted(text)), hint);
         if self.optional && text.is_empty() {
             return Ok(Value::Null);
         }
         let Some(range) = &self.range else {
             let hint = || format!("write {name}=true or {name}=false");
-            let value = crate::typed::boolean(text).map(Value::from);
+            let value = crate::user_input::parse_boolean(text).map(Value::from);
             return value.ok_or_else(|| wrong("it is neither true nor false", hint()));
         };
         let hint = || {
@@ -51,14 +51,14 @@ impl Scalar {
                 range.end()
             )
         };
-        match crate::units::parse_named(name, text) {
+        match crate::units::parse_by_unit_suffix(name, text) {
             Ok(number) if range.contains(&number) => Ok(number.into()),
             Ok(_) => Err(wrong("it is out of range", hint())),
             Err(why) => Err(wrong(&why, hint())),
         }
     }
 
-    pub(super) fn read_json(&self, json: &RawValue) -> Result<Value, Misread> {
+    pub(super) fn read_json(&self, json: &RawValue) -> Result<Value, InputError> {
         match serde_json::from_str(json.get()) {
             // Typed clients send null for a switch that is not set.
             Ok(Value::Null) if !self.optional && self.range.is_none() => Ok(false.into()),

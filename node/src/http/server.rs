@@ -1,16 +1,16 @@
 //! Accepts HTTP connections, and hands their requests to the routes.
 
-use super::connection::{Connection, Opening};
+use super::connection::{Connection, ShardReady};
 use super::io::Io;
 use super::{limits, routes};
 use crate::accept;
 use crate::context::NodeContext;
-use crate::memory::{Memory, Seat};
+use crate::memory::{ShardMemory, ConnectionSlot};
 use futures::future::select;
 use glommio::net::{TcpListener, TcpStream};
 use hyper::body::{Body, Bytes, Frame, SizeHint};
 use hyper::server::conn::http1;
-use narad_wire::rpc::Watched;
+use narad_wire::rpc::MonitoredStream;
 use std::os::fd::AsRawFd;
 use std::pin::{Pin, pin};
 use std::rc::Rc;
@@ -42,13 +42,13 @@ impl Body for Pieces {
 }
 
 /// Accepts connections until the future is dropped.
-pub(crate) async fn listen(ctx: Arc<NodeContext>, opening: Opening, listener: TcpListener) {
-    accept::each(listener, |stream| {
+pub(crate) async fn listen(ctx: Arc<NodeContext>, opening: ShardReady, listener: TcpListener) {
+    accept::accept_loop(listener, |stream| {
         let (ctx, opening) = (ctx.clone(), opening.clone());
         async move {
-            let seat = Memory::here(&ctx).seat();
+            let seat = ShardMemory::for_current_shard(&ctx).register_connection();
             if let Ok(from) = stream.peer_addr() {
-                accept::seated(
+                accept::run_client_connection(
                     &ctx,
                     &seat,
                     from,
@@ -61,34 +61,34 @@ pub(crate) async fn listen(ctx: Arc<NodeContext>, opening: Opening, listener: Tc
     .await;
 }
 
-async fn serve(ctx: Arc<NodeContext>, opening: Opening, stream: TcpStream, seat: Rc<Seat>) {
+async fn serve(ctx: Arc<NodeContext>, opening: ShardReady, stream: TcpStream, seat: Rc<ConnectionSlot>) {
     let socket = stream.as_raw_fd();
-    let Some((stream, caller)) = accept::greet(&ctx, "http", stream, seat.credit.clone()).await
+    let Some((stream, caller)) = accept::negotiate_tls(&ctx, "http", stream, seat.credit.clone()).await
     else {
         return;
     };
-    accept::admit_known(&ctx, &seat, &caller);
+    accept::admit_if_authenticated(&ctx, &seat, &caller);
     let connection = Rc::new(Connection::new(ctx, caller, seat, socket, opening));
     // In a task of its own, a request does not poll the connection's deadlines. Dropping the task ends it.
     let answering = glommio::spawn_local(answer_all(connection.clone(), stream));
     let stopping = async {
-        connection.answer_before_stop().await;
+        connection.finish_request_before_shutdown().await;
         // Health probes still get answers.
         std::future::pending::<()>().await;
     };
     select(
         answering,
-        select(pin!(connection.overdue()), pin!(stopping)),
+        select(pin!(connection.wait_for_deadline()), pin!(stopping)),
     )
     .await;
 }
 
-async fn answer_all(connection: Rc<Connection>, mut stream: accept::Accepted) {
+async fn answer_all(connection: Rc<Connection>, mut stream: accept::AcceptedStream) {
     let connection = &*connection;
     let service = hyper::service::service_fn(|request| async move {
         let reply = routes::answer(connection, request).await;
-        connection.allow(Some(limits::IDLE));
-        connection.line.owe(reply.body().len() as u64);
+        connection.set_client_timeout(Some(limits::IDLE_TIMEOUT));
+        connection.line.add_unsent_bytes(reply.body().len() as u64);
         Ok::<_, std::convert::Infallible>(reply.map(Pieces))
     });
     let served = http1::Builder::new()
@@ -97,7 +97,7 @@ async fn answer_all(connection: Rc<Connection>, mut stream: accept::Accepted) {
         .header_read_timeout(None)
         .max_buf_size(limits::BUFFER_MAX_BYTES)
         .serve_connection(
-            Io(Watched::new(&mut stream, connection.line.clone())),
+            Io(MonitoredStream::new(&mut stream, connection.line.clone())),
             service,
         );
     if let Err(error) = served.await {

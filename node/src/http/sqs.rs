@@ -4,9 +4,9 @@
 //! is verified; an invalid signature closes the connection.
 
 use super::call::{read_body, refuse_compression};
-use super::connection::{Connection, Signer};
+use super::connection::{Connection, CachedAccessKey};
 use super::limits;
-use super::reply::{Answer, Problem, Reply, reply};
+use super::reply::{HandlerResult, Problem, Reply, reply};
 use crate::api::Api;
 use crate::clock::wall_ms;
 use crate::config::AccessMode;
@@ -67,7 +67,7 @@ pub(super) async fn answer(
     connection: &Connection,
     parts: &Parts,
     body: Incoming,
-    checked: Answer<()>,
+    checked: HandlerResult<()>,
 ) -> Reply {
     let headers: Vec<_> = parts
         .headers
@@ -117,7 +117,7 @@ impl Exchange<'_> {
 
     async fn run(&mut self, parts: &Parts, body: Incoming) -> Result<Vec<u8>, Failure> {
         let (connection, head) = (self.connection, self.head);
-        connection.allow(Some(limits::BODY));
+        connection.set_client_timeout(Some(limits::BODY_TIMEOUT));
         let signature = Signature::read(&head);
         let plain = connection
             .api(
@@ -137,13 +137,13 @@ impl Exchange<'_> {
         let (body, _charge) = read_body(api, body, REQUEST_MAX_BYTES)
             .await
             .map_err(Problem::into_sqs)?;
-        connection.allow(None);
+        connection.set_client_timeout(None);
         if let (Some(signature), Some((_, key))) = (&signature, holder)
             && let Err(error) = signature
                 .check(&head, wall_ms())
                 .and_then(|()| signature.verify(key, &head, &body))
         {
-            plain.report_login(
+            plain.report_failed_login(
                 api.caller.who.user().unwrap_or_default(),
                 denied::WRONG_SECRET,
             );
@@ -164,7 +164,7 @@ impl Exchange<'_> {
         &self,
         plain: &Api,
         signature: &Signature<'_>,
-    ) -> Result<Option<Signer>, Failure> {
+    ) -> Result<Option<CachedAccessKey>, Failure> {
         let (access, key_id) = (
             self.connection.ctx.state().access.clone(),
             signature.key_id(),
@@ -172,7 +172,7 @@ impl Exchange<'_> {
         if !self.needs_login() && access.users.is_empty() {
             return Ok(None);
         }
-        let is_current = |known: &Signer| {
+        let is_current = |known: &CachedAccessKey| {
             let has_scope = known
                 .holder
                 .as_ref()
@@ -182,9 +182,9 @@ impl Exchange<'_> {
         if let Some(known) = self.connection.signer.take().filter(is_current) {
             return Ok(Some(known));
         }
-        let holder = Box::pin(plain.key_holder(key_id, self.needs_login())).await?;
+        let holder = Box::pin(plain.find_access_key_user(key_id, self.needs_login())).await?;
         if holder.is_none() && self.needs_login() {
-            plain.report_login("", denied::WRONG_SECRET);
+            plain.report_failed_login("", denied::WRONG_SECRET);
             let message = "No user has this access key. An administrator can make one: narad user add NAME GRANT --access-key";
             return Err(Kind::InvalidClientTokenId.says(message).into());
         }
@@ -192,7 +192,7 @@ impl Exchange<'_> {
             let key = DayKey::new(&holder.secret.0, signature.scope());
             (holder, key)
         });
-        Ok(Some(Signer {
+        Ok(Some(CachedAccessKey {
             key_id: key_id.into(),
             access,
             holder,
@@ -273,7 +273,7 @@ impl Exchange<'_> {
         );
         let ours = |text: String| HeaderValue::try_from(text).expect("it is ASCII");
         let code = failed.filter(|_| self.protocol == Protocol::Json);
-        let closes = !self.may_stay || self.connection.line.allowance().is_some();
+        let closes = !self.may_stay || self.connection.line.unauthenticated_bytes_left().is_some();
         for (name, value) in [
             ("x-amzn-requestid", Some(ours(self.request_id))),
             (

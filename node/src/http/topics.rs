@@ -2,9 +2,9 @@
 
 use super::bodies::{Empty, Json, NoQuery};
 use super::call::Call;
-use super::misread::agreed;
-use super::reply::{Answer, Problem};
-use crate::api::topics::Detail;
+use super::input_error::merge_aliases;
+use super::reply::{HandlerResult, Problem};
+use crate::api::topics::ListDetail;
 use crate::lookup::topic_name;
 use narad_core::defaults::DEFAULT_PARTITIONS;
 use narad_core::ids::{PartitionIndex, TopicId};
@@ -62,7 +62,7 @@ impl Topic {
         let fed = state
             .topics
             .get(&TopicId(view.id))
-            .and_then(|topic| state.feeding(topic));
+            .and_then(|topic| state.attached_parent(topic));
         Self {
             retention_ms: view.settings.retention_ms,
             visibility_timeout_ms: view.settings.visibility_ms,
@@ -104,11 +104,11 @@ pub(super) struct Topics {
     next_page_token: String,
 }
 
-pub(super) async fn list(call: &Call<'_>, paging: Paging, (): ()) -> Answer<Json<Topics>> {
+pub(super) async fn list(call: &Call<'_>, paging: Paging, (): ()) -> HandlerResult<Json<Topics>> {
     let detail = if call.go {
-        Detail::Settings
+        ListDetail::Settings
     } else {
-        Detail::Figures
+        ListDetail::Statistics
     };
     let (from, limit) = (
         TopicId(paging.page_token.unwrap_or(0)),
@@ -129,7 +129,7 @@ pub(super) async fn list(call: &Call<'_>, paging: Paging, (): ()) -> Answer<Json
 }
 
 /// The topic that the path names, with its statistics.
-pub(super) async fn named(call: &Call<'_>) -> Answer<TopicView> {
+pub(super) async fn describe_path_topic(call: &Call<'_>) -> HandlerResult<TopicView> {
     let (name, hint) = (call.args[0], "see /v1/topics");
     call.api()
         .await?
@@ -153,8 +153,8 @@ pub(super) struct Which {
     partition: Option<u32>,
 }
 
-pub(super) async fn describe(call: &Call<'_>, which: Which, (): ()) -> Answer<Json<Topic>> {
-    let view = named(call).await?;
+pub(super) async fn describe(call: &Call<'_>, which: Which, (): ()) -> HandlerResult<Json<Topic>> {
+    let view = describe_path_topic(call).await?;
     if let Some(index) = which
         .partition
         .filter(|index| *index as usize >= view.partitions.len())
@@ -170,11 +170,11 @@ pub(super) async fn describe(call: &Call<'_>, which: Which, (): ()) -> Answer<Js
     let mut asked = (view.partitions.iter())
         .filter(|one| which.partition.is_none_or(|index| index == one.index));
     if let Some(unknown) = asked.find(|one| call.go && !one.known) {
-        let message = crate::faults::why_unknown(&view.name, unknown);
+        let message = crate::faults::why_no_statistics(&view.name, unknown);
         return Err(WireFault::new(ErrorCode::Unavailable, message).into());
     }
     let times = if call.go {
-        call.api().await?.first_times(&view).await?
+        call.api().await?.oldest_record_times(&view).await?
     } else {
         Default::default()
     };
@@ -206,8 +206,8 @@ pub(super) struct Age {
     unknown_partitions: usize,
 }
 
-pub(super) async fn age(call: &Call<'_>, _: NoQuery, (): ()) -> Answer<Json<Age>> {
-    let topic = named(call).await?;
+pub(super) async fn age(call: &Call<'_>, _: NoQuery, (): ()) -> HandlerResult<Json<Age>> {
+    let topic = describe_path_topic(call).await?;
     let due = topic
         .partitions
         .iter()
@@ -259,7 +259,7 @@ macro_rules! wanted {
 narad_core::topic_settings!(wanted);
 
 impl TopicRequest {
-    fn settings(&mut self) -> Answer<(TopicSettings, Vec<Setting>)> {
+    fn settings(&mut self) -> HandlerResult<(TopicSettings, Vec<Setting>)> {
         if self.schema.is_some() {
             return Err(Problem::new(
                 400,
@@ -268,18 +268,18 @@ impl TopicRequest {
                 "leave the schema out, and validate in the producer",
             ));
         }
-        self.visibility_ms = agreed([
+        self.visibility_ms = merge_aliases([
             ("visibility_ms", self.visibility_ms),
             ("visibility_timeout_ms", self.visibility_timeout_ms),
         ])?;
-        self.max_leases = agreed([
+        self.max_leases = merge_aliases([
             ("max_leases", self.max_leases),
             (
                 "max_in_flight_per_partition",
                 self.max_in_flight_per_partition,
             ),
         ])?;
-        self.max_acked_ahead = agreed([
+        self.max_acked_ahead = merge_aliases([
             ("max_acked_ahead", self.max_acked_ahead),
             (
                 "max_acked_ahead_per_partition",
@@ -287,7 +287,7 @@ impl TopicRequest {
             ),
         ])?;
         let (mut view, named) = self.named();
-        view.retry_backoff = crate::units::plain_backoff(&view.retry_backoff).map_err(|why| {
+        view.retry_backoff = crate::units::normalize_backoff(&view.retry_backoff).map_err(|why| {
             Problem::invalid(format!("retry_backoff: {why}"), "correct it and try again")
         })?;
         Ok((
@@ -301,7 +301,7 @@ pub(super) async fn create(
     call: &Call<'_>,
     _: NoQuery,
     Json(mut wanted): Json<TopicRequest>,
-) -> Answer<Json<Topic, 201>> {
+) -> HandlerResult<Json<Topic, 201>> {
     let (api, (settings, _)) = (call.api().await?, wanted.settings()?);
     let name = topic_name(&wanted.name.unwrap_or_default())?;
     let partitions = wanted.partitions.filter(|count| *count > 0);
@@ -341,7 +341,7 @@ pub(super) async fn create(
     };
     if api.caller.who.user().is_none() {
         // This only records `created_at`, and may fail while a member runs an older release.
-        let _ = api.note_creation(TopicId(view.id)).await;
+        let _ = api.record_topic_creation(TopicId(view.id)).await;
     }
     Ok(Json(Topic::of(call, view)))
 }
@@ -350,7 +350,7 @@ pub(super) async fn alter(
     call: &Call<'_>,
     _: NoQuery,
     Json(mut wanted): Json<TopicRequest>,
-) -> Answer<Json<Topic>> {
+) -> HandlerResult<Json<Topic>> {
     let (api, (settings, change)) = (call.api().await?, wanted.settings()?);
     if wanted.name.is_some() || wanted.parent.is_some() || wanted.fanout_delay_ms.is_some() {
         return Err(Problem::invalid(
@@ -391,9 +391,9 @@ pub(super) async fn alter(
 const TOUCHES_MAX_BYTES: usize = 2 << 10;
 
 /// A 204 response whose `Narad-Touches` header lists the topics that a delete or detach affected.
-pub(super) struct Touched(Vec<TouchView>);
+pub(super) struct AffectedTopics(Vec<TouchView>);
 
-impl Touched {
+impl AffectedTopics {
     /// Ignores a failed preview, unless the error is a refusal that the change itself would also get.
     pub(super) fn of(preview: Result<Vec<TouchView>, WireFault>) -> Result<Self, WireFault> {
         match preview {
@@ -403,7 +403,7 @@ impl Touched {
     }
 }
 
-impl super::bodies::Output for Touched {
+impl super::bodies::Output for AffectedTopics {
     fn into_reply(self) -> super::reply::Reply {
         let (mut reply, mut items, mut bytes) = (super::reply::empty(204), Vec::new(), 0);
         for one in &self.0 {
@@ -428,9 +428,9 @@ impl super::bodies::Output for Touched {
     }
 }
 
-pub(super) async fn delete(call: &Call<'_>, _: NoQuery, (): ()) -> Answer<Touched> {
+pub(super) async fn delete(call: &Call<'_>, _: NoQuery, (): ()) -> HandlerResult<AffectedTopics> {
     let (api, name) = (call.api().await?, call.args[0]);
-    let touched = Touched::of(api.preview_delete(name).await)?;
+    let touched = AffectedTopics::of(api.preview_delete(name).await)?;
     api.delete_topic(name).await?;
     Ok(touched)
 }

@@ -2,7 +2,7 @@
 
 use super::bodies::{Empty, Json, NoQuery};
 use super::call::Call;
-use super::reply::{Answer, Problem};
+use super::reply::{HandlerResult, Problem};
 use narad_core::access::{Action, Grant, Operation, Secret};
 use narad_wire::client::NewSecret;
 use narad_wire::error::WireFault;
@@ -21,7 +21,7 @@ struct Allowed {
 }
 
 fn grants(list: Option<Vec<Allowed>>) -> Result<BTreeSet<Grant>, WireFault> {
-    crate::api::users::grants(list.into_iter().flatten().flat_map(
+    crate::api::users::parse_grants(list.into_iter().flatten().flat_map(
         |Allowed { action, patterns }| {
             match patterns.filter(|patterns| !patterns.is_empty()) {
                 None => vec![action],
@@ -88,7 +88,7 @@ impl From<UserView> for User {
     }
 }
 
-pub(super) async fn list(call: &Call<'_>, _: NoQuery, (): ()) -> Answer<Json<Vec<User>>> {
+pub(super) async fn list(call: &Call<'_>, _: NoQuery, (): ()) -> HandlerResult<Json<Vec<User>>> {
     Ok(Json(
         call.api()
             .await?
@@ -100,7 +100,7 @@ pub(super) async fn list(call: &Call<'_>, _: NoQuery, (): ()) -> Answer<Json<Vec
     ))
 }
 
-pub(super) async fn describe(call: &Call<'_>, _: NoQuery, (): ()) -> Answer<Json<User>> {
+pub(super) async fn describe(call: &Call<'_>, _: NoQuery, (): ()) -> HandlerResult<Json<User>> {
     Ok(Json(call.api().await?.user(call.args[0]).await?.into()))
 }
 
@@ -122,7 +122,7 @@ pub(super) async fn add(
     call: &Call<'_>,
     _: NoQuery,
     Json(new): Json<NewUser>,
-) -> Answer<Json<User, 201>> {
+) -> HandlerResult<Json<User, 201>> {
     let secret = match (new.password, new.token, new.access_key) {
         (Some(password), false, false) => NewSecret::Password(Secret(password)),
         (None, true, false) => NewSecret::Token,
@@ -163,7 +163,7 @@ pub(super) async fn set_grants(
     call: &Call<'_>,
     _: NoQuery,
     Json(new): Json<NewGrants>,
-) -> Answer<Json<User>> {
+) -> HandlerResult<Json<User>> {
     Ok(Json(
         call.api()
             .await?
@@ -186,7 +186,7 @@ pub(super) async fn set_password(
     call: &Call<'_>,
     _: NoQuery,
     Json(new): Json<NewPassword>,
-) -> Answer<Empty> {
+) -> HandlerResult<Empty> {
     let (api, name) = (call.api().await?, call.args[0]);
     if api.caller.who.user() == Some(name)
         && api
@@ -200,7 +200,7 @@ pub(super) async fn set_password(
     Ok(Empty)
 }
 
-pub(super) async fn delete(call: &Call<'_>, _: NoQuery, (): ()) -> Answer<Empty> {
+pub(super) async fn delete(call: &Call<'_>, _: NoQuery, (): ()) -> HandlerResult<Empty> {
     call.api().await?.delete_user(call.args[0]).await?;
     Ok(Empty)
 }
@@ -216,7 +216,7 @@ pub(super) async fn set_quota(
     call: &Call<'_>,
     _: NoQuery,
     Json(new): Json<NewQuota>,
-) -> Answer<Json<User>> {
+) -> HandlerResult<Json<User>> {
     let user = call
         .api()
         .await?

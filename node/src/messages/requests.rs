@@ -2,17 +2,17 @@
 //!
 //! Invariants: only its own shard touches a partition, so other executors must send these requests.
 
-use super::Answer;
-use super::orders::{Outcome, QueueOrder};
+use super::ReplySender;
+use super::commands::{QueueCommandOutcome, QueueCommandRequest};
 use super::shard::{
-    AppendFailure, Appended, BackupHold, CaptureView, Delivered, LeaseRef, LeaseRequest,
-    LocalCopies, PartitionStat, Rechecked, ReplayBatch, ReplayRange, Sequenced, SessionView,
-    ShardSummary, Verdict,
+    AppendFailure, AppendedOffsets, BackupHold, FreezeSnapshot, DeliveredRecord, LeaseRef, LeaseRequest,
+    LocalCopies, PartitionStat, SegmentDamageReport, ReplayBatch, ReplayRange, SequencedBatch, CopySessionInfo,
+    ShardSummary, SettleAction,
 };
 use narad_core::ids::{
     CopyId, Epoch, HandoffId, MonoMs, MoveId, NodeId, Offset, PartitionKey, TopicId, WalId,
 };
-use narad_core::leases::Call;
+use narad_core::leases::LeaseSyncRequest;
 use narad_core::manifest::{SegmentId, SegmentState};
 use narad_core::retention::Retention;
 use narad_storage::{Batch, InstalledCopy};
@@ -39,7 +39,7 @@ pub enum ProduceRequest {
         /// The records.
         records: Batch,
         /// The offsets of the appended records.
-        answer: Answer<Result<Appended, AppendFailure>>,
+        answer: ReplySender<Result<AppendedOffsets, AppendFailure>>,
     },
     /// Append records from an ingress WAL. Those up to the last sequence seen from that WAL are duplicates.
     Dispatched {
@@ -50,9 +50,9 @@ pub enum ProduceRequest {
         /// The WAL that the records come from.
         wal: WalId,
         /// Records by sequence, ascending.
-        records: Sequenced,
+        records: SequencedBatch,
         /// The log's end and the number of duplicates.
-        answer: Answer<Result<(Offset, u32), WireFault>>,
+        answer: ReplySender<Result<(Offset, u32), WireFault>>,
     },
 }
 
@@ -71,7 +71,7 @@ pub enum DeliverRequest {
         /// Can be upgraded only while the consumer waits. The response channel cannot show that, as it lives longer.
         caller: std::sync::Weak<()>,
         /// The leased records.
-        answer: Answer<Result<Vec<Delivered>, WireFault>>,
+        answer: ReplySender<Result<Vec<DeliveredRecord>, WireFault>>,
     },
     /// As `Lease`, and wait for records. A caller that stops waiting closes the receiver and gives back any records it
     /// finds there.
@@ -81,18 +81,18 @@ pub enum DeliverRequest {
         /// When the wait ends.
         until: MonoMs,
         /// The leased records.
-        answer: Answer<Result<Vec<Delivered>, WireFault>>,
+        answer: ReplySender<Result<Vec<DeliveredRecord>, WireFault>>,
     },
     /// Ack, nack or extend leases.
     Settle {
         /// The topic.
         topic: TopicId,
         /// The operation.
-        settle: Verdict,
+        settle: SettleAction,
         /// The leases to apply it to.
         leases: Vec<LeaseRef>,
         /// One result for each lease, in order.
-        answer: Answer<Vec<Result<(), WireFault>>>,
+        answer: ReplySender<Vec<Result<(), WireFault>>>,
     },
     /// Read without leases.
     Replay {
@@ -101,7 +101,7 @@ pub enum DeliverRequest {
         /// The records to read.
         range: ReplayRange,
         /// The batch.
-        answer: Answer<Result<ReplayBatch, WireFault>>,
+        answer: ReplySender<Result<ReplayBatch, WireFault>>,
     },
 }
 
@@ -118,24 +118,24 @@ pub enum UpkeepRequest {
         /// The topic.
         topic: TopicId,
         /// The number of records and of bytes deleted.
-        answer: Answer<Result<(u64, u64), WireFault>>,
+        answer: ReplySender<Result<(u64, u64), WireFault>>,
     },
     /// Carry out an operator's command.
-    Order {
+    Command {
         /// The command.
-        order: QueueOrder,
+        order: QueueCommandRequest,
         /// This shard's part of the answer.
-        answer: Answer<Result<Outcome, WireFault>>,
+        answer: ReplySender<Result<QueueCommandOutcome, WireFault>>,
     },
     /// Pin every log for a backup.
-    Hold {
+    PinForBackup {
         /// The guard that keeps the logs pinned.
-        answer: Answer<Result<BackupHold, WireFault>>,
+        answer: ReplySender<Result<BackupHold, WireFault>>,
     },
     /// Update the topics' counters and report their depths.
     Depths {
         /// One for each open partition.
-        answer: Answer<Vec<(TopicId, crate::metrics::Depth)>>,
+        answer: ReplySender<Vec<(TopicId, crate::metrics::PartitionDepth)>>,
     },
     /// Report on this shard's partitions.
     Stats {
@@ -144,12 +144,12 @@ pub enum UpkeepRequest {
         /// A retention whose effect is to be previewed.
         retention: Retention,
         /// One report for each open or failed partition.
-        answer: Answer<Vec<PartitionStat>>,
+        answer: ReplySender<Vec<PartitionStat>>,
     },
     /// Report this shard's totals.
     Summary {
         /// The totals.
-        answer: Answer<ShardSummary>,
+        answer: ReplySender<ShardSummary>,
     },
 }
 
@@ -172,7 +172,7 @@ pub enum MoveRequest {
         /// The node that makes the copy.
         target: NodeId,
         /// The session's first manifest.
-        answer: Answer<Result<SessionView, WireFault>>,
+        answer: ReplySender<Result<CopySessionInfo, WireFault>>,
     },
     /// Get the current manifest, for the next pass.
     RefreshCopy {
@@ -183,7 +183,7 @@ pub enum MoveRequest {
         /// The records that the target asks to have steered away.
         steer: Option<narad_core::moves::Steer>,
         /// The current manifest.
-        answer: Answer<Result<SessionView, WireFault>>,
+        answer: ReplySender<Result<CopySessionInfo, WireFault>>,
     },
     /// Compare the target's prefix of a segment with the source's.
     CheckPrefix {
@@ -194,7 +194,7 @@ pub enum MoveRequest {
         /// Segment, length and digest at the target.
         segment: SegmentState,
         /// Whether they match.
-        answer: Answer<Result<bool, WireFault>>,
+        answer: ReplySender<Result<bool, WireFault>>,
     },
     /// Reread a segment from the disk, because the target has found it damaged.
     Recheck {
@@ -205,7 +205,7 @@ pub enum MoveRequest {
         /// The segment to reread.
         segment: SegmentId,
         /// The damage on the source's disk.
-        answer: Answer<Result<Rechecked, WireFault>>,
+        answer: ReplySender<Result<SegmentDamageReport, WireFault>>,
     },
     /// Stop appends, wait for those in flight, and return the log's final manifest.
     Freeze {
@@ -218,7 +218,7 @@ pub enum MoveRequest {
         /// The target's last segment. An older target names none, and gets no tail.
         staged: Option<SegmentState>,
         /// The frozen log's final manifest.
-        answer: Answer<Result<CaptureView, WireFault>>,
+        answer: ReplySender<Result<FreezeSnapshot, WireFault>>,
     },
     /// Renew a freeze, because the target is making progress on the tail.
     RenewFreeze {
@@ -227,7 +227,7 @@ pub enum MoveRequest {
         /// The handoff that permitted the freeze.
         handoff_id: HandoffId,
         /// Succeeds if the freeze still holds.
-        answer: Answer<Result<(), WireFault>>,
+        answer: ReplySender<Result<(), WireFault>>,
     },
     /// End the copy session.
     CloseCopy {
@@ -236,7 +236,7 @@ pub enum MoveRequest {
         /// The move.
         move_id: MoveId,
         /// Succeeds once the session is closed.
-        answer: Answer<Result<(), WireFault>>,
+        answer: ReplySender<Result<(), WireFault>>,
     },
     /// Bring this node's copy of a moving partition's lease table up to date.
     FollowLeases {
@@ -245,7 +245,7 @@ pub enum MoveRequest {
         /// Identifies the source's session.
         bulk_token: u64,
         /// Sent when the table has caught up, or the source has not answered.
-        answer: Answer<()>,
+        answer: ReplySender<()>,
     },
     /// Tell the target of a move the next changes of a lease table.
     LeaseUpdate {
@@ -254,23 +254,23 @@ pub enum MoveRequest {
         /// Identifies the session.
         bulk_token: u64,
         /// The target's position in the stream of lease table updates.
-        call: Call,
+        call: LeaseSyncRequest,
         /// The encoded update.
-        answer: Answer<Result<Vec<u8>, WireFault>>,
+        answer: ReplySender<Result<Vec<u8>, WireFault>>,
     },
     /// Ask whether this epoch's log is open here.
     Serves {
         /// The copy.
         copy: CopyId,
         /// True if the copy is open, serves consumers and needs nothing more of the previous owner.
-        answer: Answer<bool>,
+        answer: ReplySender<bool>,
     },
     /// Find this node's copies of a partition. The mover asks before staging and before an install.
     CheckLocal {
         /// The partition.
         key: PartitionKey,
         /// The copies found.
-        answer: Answer<LocalCopies>,
+        answer: ReplySender<LocalCopies>,
     },
     /// Describes a copy that the mover has installed, before it asks for the ownership change, so that opening the
     /// copy needs no scan of the disk.
@@ -287,14 +287,14 @@ pub enum MoveRequest {
         /// The move that installed it.
         move_id: MoveId,
         /// Succeeds if the copy is a staging again.
-        answer: Answer<Result<(), WireFault>>,
+        answer: ReplySender<Result<(), WireFault>>,
     },
     /// The mover has installed this copy and its ownership change is applied: open it and serve.
     Serve {
         /// The copy.
         copy: CopyId,
         /// When the copy was opened.
-        answer: Answer<Result<Instant, WireFault>>,
+        answer: ReplySender<Result<Instant, WireFault>>,
     },
 }
 

@@ -1,15 +1,15 @@
 //! The parameters and answers of a shard's requests.
 
-use super::Answer;
-use narad_core::consumers::Holder;
-use narad_core::dedup::Slot;
+use super::ReplySender;
+use narad_core::consumers::LeaseHolder;
+use narad_core::dedup::AssignedOffset;
 use narad_core::defaults::REASON_MAX_BYTES;
 use narad_core::fanout::Lag;
 use narad_core::ids::{
     CopyId, NodeId, Nonce, Offset, PartitionIndex, PartitionKey, RaftIndex, TopicId, WalSeq, WallMs,
 };
 pub use narad_core::leases::Settle;
-use narad_core::leases::{Backlog, Run};
+use narad_core::leases::{Backlog, OffsetRange};
 use narad_core::manifest::{Manifest, SegmentId};
 use narad_core::retention::Expiring;
 use narad_storage::{Batch, Record, RecordRef, StoredRecord};
@@ -29,7 +29,7 @@ pub struct LeaseRequest {
     /// Restricts the request to one partition.
     pub partition: Option<PartitionIndex>,
     /// The consumer that gets the leases.
-    pub holder: Holder,
+    pub holder: LeaseHolder,
     /// A key of a FIFO queue may give several records, which the caller runs in order.
     pub runs: bool,
     /// The caller only moves the records, so a low `max_leases` does not bound it.
@@ -47,7 +47,7 @@ pub struct LeaseRequest {
 
 impl LeaseRequest {
     /// Takes delivered records off the request. Returns whether more are wanted.
-    pub fn deduct(&mut self, delivered: &[Delivered]) -> bool {
+    pub fn deduct(&mut self, delivered: &[DeliveredRecord]) -> bool {
         let bytes = delivered.iter().map(|one| one.record.bytes()).sum();
         self.max_records = self.max_records.saturating_sub(delivered.len());
         self.max_bytes = self.max_bytes.saturating_sub(bytes);
@@ -71,14 +71,14 @@ pub struct LeaseRef {
 
 /// A consumer's ack, nack or other operation on leases, with an optional reason.
 #[derive(Clone, Debug)]
-pub struct Verdict {
+pub struct SettleAction {
     /// The operation to apply to the leases.
     pub how: Settle,
     /// Why the records are nacked or rejected.
     pub reason: Option<Arc<str>>,
 }
 
-impl Verdict {
+impl SettleAction {
     /// Ignores an empty reason and truncates a long one: refusing the nack would only delay the retry.
     ///
     /// # Errors
@@ -97,7 +97,7 @@ impl Verdict {
     }
 }
 
-impl From<Settle> for Verdict {
+impl From<Settle> for SettleAction {
     fn from(how: Settle) -> Self {
         Self { how, reason: None }
     }
@@ -126,7 +126,7 @@ pub struct ReplayRange {
 impl ReplayRange {
     /// The range of one record.
     #[must_use]
-    pub const fn of((partition, offset): (PartitionIndex, Offset)) -> Self {
+    pub const fn single_record((partition, offset): (PartitionIndex, Offset)) -> Self {
         Self {
             partition,
             from: offset,
@@ -141,7 +141,7 @@ impl ReplayRange {
 
 /// One record on its way to a consumer.
 #[derive(Clone, Debug)]
-pub struct Delivered {
+pub struct DeliveredRecord {
     /// The record's lease.
     pub lease: LeaseRef,
     /// The record.
@@ -183,7 +183,7 @@ pub struct PartitionStat {
     /// The partition and epoch.
     pub copy: CopyId,
     /// The partition's counters; `None` while it cannot be opened.
-    pub figures: Option<Figures>,
+    pub figures: Option<PartitionCounters>,
     /// Why the partition cannot be opened, written or read; empty when it can.
     pub failure: String,
     /// The lag of each child of its topic.
@@ -192,7 +192,7 @@ pub struct PartitionStat {
 
 /// Counters of one open partition.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Figures {
+pub struct PartitionCounters {
     /// Why records are not delivered now.
     pub backlog: Backlog,
     /// The data that the retention in the request would delete.
@@ -211,7 +211,7 @@ pub struct Figures {
 
 /// The answer to opening or refreshing a copy session.
 #[derive(Clone, Debug)]
-pub struct SessionView {
+pub struct CopySessionInfo {
     /// The partition's current manifest.
     pub manifest: Manifest,
     /// The partition's write rate, W.
@@ -222,16 +222,16 @@ pub struct SessionView {
 
 /// The result of rereading a segment from the owner's disk.
 #[derive(Clone, Debug, Default)]
-pub struct Rechecked {
+pub struct SegmentDamageReport {
     /// Offsets that cannot be read, in order.
-    pub damaged: Vec<Run>,
+    pub damaged: Vec<OffsetRange>,
     /// The segment's bytes differ from those that earlier manifests described.
     pub changed: bool,
 }
 
 /// The final state of a partition's log, taken while it is frozen for a move.
 #[derive(Clone, Debug)]
-pub struct CaptureView {
+pub struct FreezeSnapshot {
     /// The manifest at the freeze.
     pub manifest: Manifest,
     /// Time from the freeze until appends in flight had settled, in µs.
@@ -290,19 +290,19 @@ impl AppendFailure {
 
 /// The offsets that an append gave its records.
 #[derive(Clone, Debug)]
-pub enum Appended {
+pub enum AppendedOffsets {
     /// The records have consecutive offsets, starting at this one.
     From(Offset),
     /// One offset per record, since some may be duplicates of earlier records.
-    Each(Vec<Slot>),
+    Each(Vec<AssignedOffset>),
 }
 
-impl Appended {
+impl AppendedOffsets {
     /// The offset and duplicate flag of the record at this index in the batch.
     #[must_use]
-    pub fn slot(&self, index: usize) -> Slot {
+    pub fn slot(&self, index: usize) -> AssignedOffset {
         match self {
-            Self::From(base) => Slot {
+            Self::From(base) => AssignedOffset {
                 offset: base.plus(index as u64),
                 is_duplicate: false,
             },
@@ -312,14 +312,14 @@ impl Appended {
 }
 
 /// Dispatched records, ready to be appended.
-pub struct Sequenced {
+pub struct SequencedBatch {
     /// Each record's sequence number in the ingress WAL, ascending.
     pub seqs: Vec<WalSeq>,
     /// The records.
     pub batch: Batch,
 }
 
-impl Sequenced {
+impl SequencedBatch {
     /// Copies the records into one batch.
     #[must_use]
     pub fn of(records: &[(WalSeq, RecordRef<'_>)]) -> Self {
@@ -355,22 +355,22 @@ pub struct ShardSummary {
 }
 
 /// Segment files with their durable lengths.
-pub type Files = Vec<(std::path::PathBuf, u64)>;
+pub type SegmentFileList = Vec<(std::path::PathBuf, u64)>;
 
 /// A shard's part in a backup. The shard's logs stay pinned until `list_files` is dropped.
 pub struct BackupHold {
     /// The directories of the shard's logs and WALs.
     pub dirs: Vec<std::path::PathBuf>,
     /// Requests the current files of the WALs and of the partitions, in that order.
-    pub list_files: tokio::sync::mpsc::Sender<Answer<Result<[Files; 2], WireFault>>>,
+    pub list_files: tokio::sync::mpsc::Sender<ReplySender<Result<[SegmentFileList; 2], WireFault>>>,
     /// Dropping this lets the WALs delete segments again.
-    pub wal_guard: Answer<()>,
+    pub wal_guard: ReplySender<()>,
 }
 
-impl Rechecked {
+impl SegmentDamageReport {
     /// The number of lost records.
     #[must_use]
-    pub fn records(&self) -> u64 {
+    pub fn lost_records(&self) -> u64 {
         self.damaged.iter().fold(0, |sum, run| {
             sum.saturating_add(run.to.0.saturating_sub(run.from.0))
         })
@@ -388,7 +388,7 @@ impl Rechecked {
         let last = lost.next_back().unwrap_or(first).to;
         Some(format!(
             "{file}: {} records are lost from offset {} to before {last}",
-            self.records(),
+            self.lost_records(),
             first.from
         ))
     }

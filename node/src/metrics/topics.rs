@@ -5,7 +5,7 @@
 use narad_core::ids::TopicId;
 use narad_core::leases::Backlog;
 use narad_core::meta::MetaState;
-use narad_core::retention::PINNED_MUCH_BYTES;
+use narad_core::retention::PINNED_WARN_BYTES;
 use prometheus_client::metrics::{counter::Counter, family::Family, gauge::Gauge};
 use prometheus_client::registry::Registry;
 use std::cell::Cell;
@@ -19,7 +19,7 @@ type Label = [(&'static str, String); 1];
 
 /// Event counts of one topic on one shard.
 #[derive(Default)]
-pub struct Flow {
+pub struct TopicCounts {
     pub(crate) appended: Cell<u64>,
     pub(crate) acked: Cell<u64>,
     pub(crate) dead_letters: Cell<u64>,
@@ -28,7 +28,7 @@ pub struct Flow {
 
 /// The backlog statistics of one partition.
 #[derive(Clone, Copy, Default)]
-pub struct Depth {
+pub struct PartitionDepth {
     pub(crate) waiting: u64,
     pub(crate) ready: u64,
     pub(crate) backlog: Backlog,
@@ -40,7 +40,7 @@ pub struct Depth {
 }
 
 /// A gauge's name, its help, and the function that folds a partition into its value.
-type DepthGauge = (&'static str, &'static str, fn(u64, &Depth) -> u64);
+type DepthGauge = (&'static str, &'static str, fn(u64, &PartitionDepth) -> u64);
 
 const GAUGES: [DepthGauge; 13] = [
     (
@@ -155,7 +155,7 @@ impl TopicMetrics {
     }
 
     /// Creates series for the oldest `most` topics, and removes those of deleted topics.
-    pub(crate) fn choose(&self, state: &MetaState, most: usize) {
+    pub(crate) fn select_labelled_topics(&self, state: &MetaState, most: usize) {
         let chosen: HashMap<_, Label> = state
             .topics
             .values()
@@ -192,7 +192,7 @@ impl TopicMetrics {
     }
 
     /// Adds a shard's counts to the topic's counters.
-    pub(crate) fn count(&self, topic: TopicId, flow: &Flow) {
+    pub(crate) fn add_counts(&self, topic: TopicId, flow: &TopicCounts) {
         if let Some(label) = self.labels().get(&topic) {
             for (family, sum) in self.counters.iter().zip([
                 &flow.appended,
@@ -205,7 +205,7 @@ impl TopicMetrics {
         }
     }
 
-    pub(crate) fn publish(&self, depths: impl Iterator<Item = (TopicId, Depth)>) {
+    pub(crate) fn publish(&self, depths: impl Iterator<Item = (TopicId, PartitionDepth)>) {
         let labels = self.labels();
         let mut sums: HashMap<&Label, [u64; GAUGES.len()]> = labels
             .values()
@@ -214,7 +214,7 @@ impl TopicMetrics {
         let mut worst: HashMap<&Label, (u64, (u32, u64))> = HashMap::new();
         for (label, depth) in depths.filter_map(|(topic, depth)| Some((labels.get(&topic)?, depth)))
         {
-            if depth.backlog.pinned_bytes >= PINNED_MUCH_BYTES {
+            if depth.backlog.pinned_bytes >= PINNED_WARN_BYTES {
                 let most = worst.entry(label).or_default();
                 *most = (depth.backlog.pinned_bytes, depth.first_unfinished).max(*most);
             }

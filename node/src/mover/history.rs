@@ -29,7 +29,7 @@ pub(super) struct FreezeTimings {
 impl FreezeTimings {
     /// Records that the shard began serving at `since`. That can precede the mover learning of the ownership change,
     /// because applied metadata is published to all executors at once.
-    pub(super) fn served(&mut self, since: Instant) {
+    pub(super) fn record_serving_start(&mut self, since: Instant) {
         if let Some((began, known)) = self.flip {
             self.split.flip_us = us(known.min(since).saturating_duration_since(began));
             self.split.takeover_us = us(since.saturating_duration_since(known));
@@ -64,7 +64,7 @@ fn phase_name(phase: MovePhase) -> &'static str {
 }
 
 /// Measurements of a move that the shell keeps and the state machine lacks.
-pub(super) struct ShellStats<'a> {
+pub(super) struct MoveIoStats<'a> {
     pub(super) ctx: &'a NodeContext,
     pub(super) began: Instant,
     /// Bytes received by the copy in progress.
@@ -114,7 +114,7 @@ fn frozen_for_us(phase: MovePhase, freeze: &FreezeTimings) -> u64 {
 }
 
 /// Builds the view that `narad cluster moves` shows.
-pub(super) fn view(progress: &MoveProgress, stats: &ShellStats<'_>) -> MoveView {
+pub(super) fn view(progress: &MoveProgress, stats: &MoveIoStats<'_>) -> MoveView {
     let state = stats.ctx.state();
     let topic = state.topics.get(&progress.key.topic);
     let target = state

@@ -6,7 +6,7 @@
 use super::history::History;
 use super::limits::{HANDOFF_PERMITS, SMALL_PER_PERMIT};
 use super::throttle::Bucket;
-use crate::pace::Pace;
+use crate::pace::SharedThrottleState;
 use narad_core::ids::PartitionKey;
 use narad_core::moves::target::TargetMove;
 use narad_core::planner::slot_parts;
@@ -31,7 +31,7 @@ pub(super) struct Moves {
     pub(super) out_of_space: BTreeSet<PartitionKey>,
 }
 
-pub(super) struct Inbound {
+pub(super) struct InboundMoves {
     moves: Mutex<Moves>,
     /// One for each mover. The limit on running moves bounds them.
     queues: Vec<mpsc::UnboundedSender<TargetMove>>,
@@ -41,10 +41,10 @@ pub(super) struct Inbound {
     pub(super) ended: Notify,
 }
 
-impl Inbound {
+impl InboundMoves {
     pub(super) fn new(
         movers: usize,
-        pace: Arc<Pace>,
+        pace: Arc<SharedThrottleState>,
     ) -> (Arc<Self>, Vec<mpsc::UnboundedReceiver<TargetMove>>) {
         let (queues, receivers) = (0..movers).map(|_| mpsc::unbounded_channel()).unzip();
         let inbound = Self {
@@ -62,7 +62,7 @@ impl Inbound {
         self.moves.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    pub(super) fn hand_out(&self, worker: TargetMove, parts: usize) {
+    pub(super) fn assign_to_mover(&self, worker: TargetMove, parts: usize) {
         let mut moves = self.lock();
         let load = |mover: &usize| {
             moves
@@ -88,7 +88,7 @@ impl Inbound {
     }
 
     /// The concurrency that the running moves use, where one slot has `per_slot` parts.
-    pub(super) fn taken_parts(&self, per_slot: usize) -> usize {
+    pub(super) fn used_concurrency(&self, per_slot: usize) -> usize {
         let parts = |one: &RunningMove| {
             let bytes = one
                 .view
@@ -111,7 +111,7 @@ impl Inbound {
         self.bucket.set_busy_movers(busy.len());
     }
 
-    pub(super) fn publish(&self, key: PartitionKey, view: MoveView) {
+    pub(super) fn update_progress(&self, key: PartitionKey, view: MoveView) {
         if let Some(running) = self.lock().running.get_mut(&key) {
             running.view = Some(view);
         }

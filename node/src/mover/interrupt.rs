@@ -21,7 +21,7 @@ pub(super) struct Interrupt {
 
 impl Interrupt {
     /// Clears the signal for a new operation.
-    pub(super) fn arm(&self) {
+    pub(super) fn reset(&self) {
         self.stopped.set(false);
     }
 
@@ -32,7 +32,7 @@ impl Interrupt {
     }
 
     /// Runs `work` until it completes or is cancelled. Cancellation drops the future.
-    pub(super) async fn race<T>(&self, work: impl Future<Output = T>) -> Result<T, Stopped> {
+    pub(super) async fn run_until_stopped<T>(&self, work: impl Future<Output = T>) -> Result<T, Stopped> {
         let mut stop = pin!(self.notify.notified());
         // Register before reading the flag, so that a concurrent `stop` is not missed.
         stop.as_mut().enable();
@@ -55,15 +55,15 @@ mod tests {
     #[test]
     fn a_stop_ends_what_runs_and_what_begins_until_it_is_armed_again() {
         let interrupt = Interrupt::default();
-        let mut running = pin!(interrupt.race(pending::<()>()));
+        let mut running = pin!(interrupt.run_until_stopped(pending::<()>()));
         assert_eq!(running.as_mut().now_or_never(), None);
         interrupt.stop();
         assert_eq!(running.now_or_never(), Some(Err(Stopped)));
         assert_eq!(
-            interrupt.race(pending::<()>()).now_or_never(),
+            interrupt.run_until_stopped(pending::<()>()).now_or_never(),
             Some(Err(Stopped))
         );
-        interrupt.arm();
-        assert_eq!(interrupt.race(async { 7 }).now_or_never(), Some(Ok(7)));
+        interrupt.reset();
+        assert_eq!(interrupt.run_until_stopped(async { 7 }).now_or_never(), Some(Ok(7)));
     }
 }

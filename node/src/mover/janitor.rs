@@ -5,11 +5,11 @@
 //! move may adopt is kept.
 
 use super::limits::KEEP_STAGING_MS;
-use super::source::Source;
+use super::source::MoveSourceClient;
 use super::{Mover, report_file};
 use narad_core::ids::{Epoch, MoveId, NodeId, PartitionIndex, PartitionKey, TopicId};
 use narad_core::meta::MetaState;
-use narad_core::reclaim::{StagingFate, staging_fate};
+use narad_core::reclaim::{StagingCleanup, decide_staging_cleanup};
 use narad_storage::layout;
 use std::path::Path;
 use std::rc::Rc;
@@ -17,7 +17,7 @@ use std::time::{Duration, SystemTime};
 
 impl Mover {
     /// Starts a sweep of all staging in the background.
-    pub(super) fn sweep(self: Rc<Self>) {
+    pub(super) fn delete_unused_staging(self: Rc<Self>) {
         glommio::spawn_local(async move {
             if let Err(why) = self.sweep_now().await {
                 tracing::debug!(why, "left-over staging is looked at again later");
@@ -45,7 +45,7 @@ impl Mover {
             .collect();
         // A target that crashed after its install leaves no staging, only report files.
         let no_moves = self.inbound.lock().running.is_empty();
-        if left.is_empty() && asides.is_empty() && !(no_moves && report_file::any(&self.root).await)
+        if left.is_empty() && asides.is_empty() && !(no_moves && report_file::any_exists(&self.root).await)
         {
             return Ok(());
         }
@@ -80,15 +80,15 @@ impl Mover {
             .assignments()
             .filter_map(|(key, a)| Some((key, a.target.as_ref()?.move_id)))
             .collect();
-        report_file::forget_others(&self.root, recorded).await;
+        report_file::delete_all_except(&self.root, recorded).await;
         Ok(())
     }
 
     async fn may_delete(&self, state: &MetaState, key: PartitionKey, path: &Path) -> bool {
-        match staging_fate(&self.ctx.id, state, key) {
-            StagingFate::Keep => false,
-            StagingFate::Delete => true,
-            StagingFate::AskOwner { owner, epoch } => {
+        match decide_staging_cleanup(&self.ctx.id, state, key) {
+            StagingCleanup::Keep => false,
+            StagingCleanup::Delete => true,
+            StagingCleanup::AskOwner { owner, epoch } => {
                 let out_of_space = self.inbound.lock().out_of_space.contains(&key);
                 (out_of_space || old_enough(path)) && self.serves(key, owner, epoch).await
             }
@@ -96,14 +96,14 @@ impl Mover {
     }
 
     async fn serves(&self, key: PartitionKey, owner: NodeId, epoch: Epoch) -> bool {
-        let source = Source {
+        let source = MoveSourceClient {
             ctx: self.ctx.clone(),
             pool: self.pool.clone(),
             key,
             move_id: MoveId(0),
             owner,
         };
-        matches!(source.serves(epoch).await, Ok(true))
+        matches!(source.serves_epoch(epoch).await, Ok(true))
     }
 }
 

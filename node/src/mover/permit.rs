@@ -57,7 +57,7 @@ impl HandoffPermit {
     }
 
     /// Releases the permit unless the move's next effect is part of a handoff.
-    pub(super) fn before(&self, effect: &TargetEffect) {
+    pub(super) fn release_unless_needed_for(&self, effect: &TargetEffect) {
         let keeps = match effect {
             TargetEffect::RefreshSource
             | TargetEffect::SteerSource(_)
@@ -143,7 +143,7 @@ mod tests {
                 pass(SMALL_PASS_BYTES),
                 TargetEffect::QueryBarrier,
             ] {
-                first.before(&kept);
+                first.release_unless_needed_for(&kept);
                 assert_eq!(semaphore.available_permits(), 0);
             }
             let mut nonsense = pass(u64::MAX);
@@ -155,7 +155,7 @@ mod tests {
                 };
                 ranges.extend([ranges[0], backwards]);
             }
-            first.before(&nonsense);
+            first.release_unless_needed_for(&nonsense);
             assert!(waits.await, "the tail has grown");
             assert!(!second.acquire(0).await);
             drop(second);
@@ -174,7 +174,7 @@ mod tests {
             assert!(!first.acquire(0).await);
             assert!(second.acquire(0).await);
             assert!(!second.acquire(0).await, "it goes on without");
-            second.before(&TargetEffect::CloseSource);
+            second.release_unless_needed_for(&TargetEffect::CloseSource);
             drop(first);
             assert!(!second.acquire(0).await);
         });

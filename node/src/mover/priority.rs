@@ -4,10 +4,10 @@
 //! the freeze is requested until the new owner serves; otherwise it follows the throttle's decision
 //! at each chunk.
 
-use crate::pace::Pace;
+use crate::pace::SharedThrottleState;
 use narad_core::meta::Command;
 use narad_core::moves::target::TargetEffect;
-use narad_wire::runtime::{Behind, stand};
+use narad_wire::runtime::{PriorityReduction, set_priority_reduction};
 use std::cell::Cell;
 use std::rc::Rc;
 use std::sync::Arc;
@@ -15,13 +15,13 @@ use std::sync::atomic::Ordering;
 
 /// The thread's priority, shared by the moves of its mover.
 pub(super) struct CopyPriority {
-    pace: Arc<Pace>,
+    pace: Arc<SharedThrottleState>,
     /// The number of active [`PriorityBoost`]s.
     boosts: Cell<u32>,
 }
 
 impl CopyPriority {
-    pub(super) fn new(pace: Arc<Pace>) -> Self {
+    pub(super) fn new(pace: Arc<SharedThrottleState>) -> Self {
         Self {
             pace,
             boosts: Cell::new(0),
@@ -30,7 +30,7 @@ impl CopyPriority {
 
     /// Sets the thread's priority. Called before each chunk.
     pub(super) fn apply(&self) {
-        stand(self.is_lowered().then_some(Behind::Little));
+        set_priority_reduction(self.is_lowered().then_some(PriorityReduction::Little));
     }
 
     fn is_lowered(&self) -> bool {
@@ -89,7 +89,7 @@ impl PriorityBoost {
     }
 
     /// Raises or releases the boost for the move's next effect.
-    pub(super) fn before(&self, effect: &TargetEffect) {
+    pub(super) fn update_for_effect(&self, effect: &TargetEffect) {
         if let Some(urgent) = is_urgent(effect) {
             self.set(urgent);
         }
@@ -113,7 +113,7 @@ impl Drop for PriorityBoost {
     fn drop(&mut self) {
         self.set(false);
         // Remaining copies lower the priority again at their next chunk.
-        stand(None);
+        set_priority_reduction(None);
     }
 }
 
@@ -124,7 +124,7 @@ mod tests {
 
     #[test]
     fn one_handoff_keeps_all_copies_at_normal_priority() {
-        let pace = Arc::new(Pace::default());
+        let pace = Arc::new(SharedThrottleState::default());
         let priority = Rc::new(CopyPriority::new(pace.clone()));
         assert!(!priority.is_lowered());
         pace.low_priority.store(true, Ordering::Relaxed);
@@ -136,11 +136,11 @@ mod tests {
             PriorityBoost::new(priority.clone()),
             PriorityBoost::new(priority.clone()),
         );
-        first.before(&freeze);
-        first.before(&freeze);
-        second.before(&freeze);
-        second.before(&TargetEffect::QueryBarrier);
-        first.before(&TargetEffect::CloseSource);
+        first.update_for_effect(&freeze);
+        first.update_for_effect(&freeze);
+        second.update_for_effect(&freeze);
+        second.update_for_effect(&TargetEffect::QueryBarrier);
+        first.update_for_effect(&TargetEffect::CloseSource);
         assert!(!priority.is_lowered(), "the second one goes on");
         drop(first);
         drop(second);

@@ -7,7 +7,7 @@
 use super::interrupt::{Interrupt, Stopped};
 use super::limits::{CHECKPOINT_MS, CHUNK_BYTES, PIPELINE_DEPTH, RANGE_BYTES, RENEW_MS, STREAMS};
 use super::priority::CopyPriority;
-use super::source::{NotMember, Source};
+use super::source::{NotMember, MoveSourceClient};
 use super::throttle::Throttle;
 use crate::metrics::{Direction, DirectionLabel, Metrics};
 use narad_core::ids::{HandoffId, MoveId, PartitionKey};
@@ -53,7 +53,7 @@ pub(super) struct RangeCopy<'a> {
     pub(super) throttle: Option<&'a Throttle>,
     pub(super) priority: &'a CopyPriority,
     /// The frozen source, whose freeze is renewed as bytes arrive.
-    pub(super) renew: Option<(&'a Source, HandoffId)>,
+    pub(super) renew: Option<(&'a MoveSourceClient, HandoffId)>,
     pub(super) interrupt: &'a Interrupt,
     pub(super) live_bytes: &'a Cell<u64>,
     pub(super) metrics: &'a Metrics,
@@ -164,7 +164,7 @@ impl RangeCopy<'_> {
         while streams.len() < lanes {
             let stream = self
                 .interrupt
-                .race(BulkStream::connect_secure(self.addr, self.tls))
+                .run_until_stopped(BulkStream::connect_secure(self.addr, self.tls))
                 .await??;
             streams.push(stream);
         }
@@ -188,7 +188,7 @@ impl RangeCopy<'_> {
             let mut buffer = staging.buffer(want);
             let got = self
                 .interrupt
-                .race(stream.read_into(buffer.as_mut()))
+                .run_until_stopped(stream.read_into(buffer.as_mut()))
                 .await??;
             if got != want {
                 return Err(CopyError::Short { got, want });
@@ -199,7 +199,7 @@ impl RangeCopy<'_> {
             if let Some(throttle) = self.throttle {
                 // Each source paces its own output, so this limit binds only with several sources.
                 self.interrupt
-                    .race(throttle.take(got as u64, piece.len))
+                    .run_until_stopped(throttle.take(got as u64, piece.len))
                     .await?;
             }
             self.count(got);
@@ -242,7 +242,7 @@ impl RangeCopy<'_> {
         *renewed = Instant::now();
         let source = source.clone();
         glommio::spawn_local(async move {
-            if let Err(error) = source.renew(handoff_id).await {
+            if let Err(error) = source.renew_freeze(handoff_id).await {
                 tracing::debug!(key = %source.key, ?error, "freeze not renewed");
             }
         })

@@ -325,7 +325,7 @@ fn a_copy_that_is_stopped_or_cut_off_goes_on_where_it_was() {
             .expect("staging again");
         let staged: u64 = staging.progress().iter().map(|s| s.durable_len).sum();
         assert!(staged >= manifest.segments[0].durable_len);
-        target.interrupt.arm();
+        target.interrupt.reset();
         let rest = ranges_of(&manifest, &staging.progress());
         let copied = target
             .copy(&source.addr, &mut staging, &rest, None)

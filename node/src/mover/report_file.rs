@@ -145,7 +145,7 @@ pub(super) async fn save(
 ///
 /// # Errors
 /// An I/O error, after which a restart may find the report again.
-pub(super) async fn forget(root: &Path, key: PartitionKey, move_id: MoveId) -> io::Result<()> {
+pub(super) async fn delete_durably(root: &Path, key: PartitionKey, move_id: MoveId) -> io::Result<()> {
     let slots = [0, 1].map(|slot| path(root, key, move_id, slot));
     let dir = dir(root);
     blocking(move || {
@@ -173,13 +173,13 @@ pub(super) async fn discard(root: &Path, key: PartitionKey, move_id: MoveId) {
 }
 
 /// Whether any move has a report file.
-pub(super) async fn any(root: &Path) -> bool {
+pub(super) async fn any_exists(root: &Path) -> bool {
     let dir = dir(root);
     blocking(move || fs::read_dir(dir).is_ok_and(|mut files| files.next().is_some())).await
 }
 
 /// Deletes the report files of all moves except `running`.
-pub(super) async fn forget_others(root: &Path, running: Vec<(PartitionKey, MoveId)>) {
+pub(super) async fn delete_all_except(root: &Path, running: Vec<(PartitionKey, MoveId)>) {
     let keep: Vec<PathBuf> = running
         .into_iter()
         .flat_map(|(key, id)| [0, 1].map(|slot| path(root, key, id, slot)))
@@ -249,8 +249,8 @@ mod tests {
             }
             let stale = path(&base, key, MoveId(7), 0);
             let bytes = fs::read(&stale).expect("the slot of the second");
-            forget(&base, key, MoveId(7)).await.expect("forgets");
-            forget(&base, key, MoveId(7)).await.expect("once more");
+            delete_durably(&base, key, MoveId(7)).await.expect("forgets");
+            delete_durably(&base, key, MoveId(7)).await.expect("once more");
             assert_eq!(load(&base, key, MoveId(7)).await.report, None);
             // Even if a deleted slot reappears, a later report supersedes it.
             fs::write(&stale, bytes).expect("writes");

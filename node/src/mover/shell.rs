@@ -12,7 +12,7 @@ use super::interrupt::Interrupt;
 use super::permit::HandoffPermit;
 use super::priority::PriorityBoost;
 use super::report_file::SavedReport;
-use super::source::Source;
+use super::source::MoveSourceClient;
 use crate::messages::{LocalCopies, MoveRequest, ProposeError};
 use futures::future::join;
 use narad_core::ids::{CopyId, Epoch, HandoffId, MoveId, NodeId, PartitionKey};
@@ -21,7 +21,7 @@ use narad_core::meta::{Command, Reply};
 use narad_core::moves::Steer;
 use narad_core::moves::tail::Tail;
 use narad_core::moves::target::{
-    Confirmed, OwnerLiveness, ProposeOutcome, SourceReport, TargetEffect, TargetInput,
+    ConfirmedAssignment, OwnerLiveness, ProposeOutcome, SourceReport, TargetEffect, TargetInput,
 };
 use narad_storage::{InstalledCopy, Staging};
 use narad_wire::bulk::BulkStream;
@@ -31,12 +31,12 @@ use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 /// The I/O state of one move: its staging, streams, permit and measurements.
-pub(super) struct MoveShell {
+pub(super) struct MoveDriver {
     mover: Rc<Mover>,
     key: PartitionKey,
     move_id: MoveId,
     epoch: Epoch,
-    source: Source,
+    source: MoveSourceClient,
     /// Stays open between operations. An operation takes the staging and puts it back.
     staging: RefCell<Option<Staging>>,
     streams: RefCell<Vec<BulkStream>>,
@@ -82,7 +82,7 @@ fn total_bytes(segments: &[SegmentState]) -> u64 {
         .fold(0, u64::saturating_add)
 }
 
-impl MoveShell {
+impl MoveDriver {
     pub(super) fn new(
         mover: Rc<Mover>,
         key: PartitionKey,
@@ -90,7 +90,7 @@ impl MoveShell {
         epoch: Epoch,
         owner: NodeId,
     ) -> Self {
-        let source = Source {
+        let source = MoveSourceClient {
             ctx: mover.ctx.clone(),
             pool: mover.pool.clone(),
             key,
@@ -126,21 +126,21 @@ impl MoveShell {
     }
 
     /// Totals so far, including the copy in progress.
-    pub(super) fn copied(&self) -> CopyTotals {
+    pub(super) fn copy_totals(&self) -> CopyTotals {
         let running_us = self.copying.get().map_or(0, us_since);
         self.copied.get().plus(self.live_bytes.get(), running_us)
     }
 
     /// Performs an effect that needs an answer, and returns that answer.
     pub(super) async fn perform(&self, effect: TargetEffect) -> TargetInput {
-        self.permit.before(&effect);
-        self.boost.before(&effect);
+        self.permit.release_unless_needed_for(&effect);
+        self.boost.update_for_effect(&effect);
         match effect {
             TargetEffect::CheckLocal => self.check_local().await,
             TargetEffect::OpenStaging => self.open_staging().await,
             TargetEffect::SetAside { decayed } => self.start_over(true, &decayed).await,
             TargetEffect::ResetStaging { decayed } => self.start_over(false, &decayed).await,
-            TargetEffect::TrimStaging { keep } => self.trim(&keep).await,
+            TargetEffect::TrimStaging { keep } => self.trim_staging(&keep).await,
             TargetEffect::OpenSource => self.open_source().await,
             TargetEffect::CheckPrefixes { staged } => self.check_prefixes(&staged).await,
             TargetEffect::RefreshSource => self.refresh(None).await,
@@ -151,7 +151,7 @@ impl MoveShell {
                 renew,
                 report,
             } => self.copy(&ranges, throttled, renew, report).await,
-            TargetEffect::PrepareInstall { next, report } => self.prepare(next, report).await,
+            TargetEffect::PrepareInstall { next, report } => self.prepare_install(next, report).await,
             TargetEffect::Propose(command) => self.propose(command).await,
             TargetEffect::FreezeSource { handoff_id } => self.freeze_source(handoff_id).await,
             TargetEffect::FinishStaging {
@@ -169,7 +169,7 @@ impl MoveShell {
             }
             TargetEffect::Wait { ms } => {
                 let sleep = glommio::timer::sleep(Duration::from_millis(ms));
-                match self.interrupt.race(sleep).await {
+                match self.interrupt.run_until_stopped(sleep).await {
                     Ok(()) => TargetInput::Timer,
                     Err(_) => TargetInput::Interrupted,
                 }
@@ -201,12 +201,12 @@ impl MoveShell {
         let opening = async {
             let mut copy = self.source.open(self.epoch).await?;
             if self.recheck_suspects().await? {
-                (copy, _) = self.source.refresh(None).await?;
+                (copy, _) = self.source.refresh_manifest(None).await?;
             }
             self.follow_leases(copy.bulk_token).await;
             Ok::<_, super::source::CallError>(copy)
         };
-        match self.interrupt.race(opening).await {
+        match self.interrupt.run_until_stopped(opening).await {
             Ok(Ok(copy)) => {
                 self.note_source(&copy);
                 TargetInput::SourceOpened {
@@ -242,9 +242,9 @@ impl MoveShell {
         let refreshing = async {
             // Measure the uncopied tail of the log last, because it grows while the leases are copied.
             self.follow_leases(self.token.get()).await;
-            self.source.refresh(steer).await
+            self.source.refresh_manifest(steer).await
         };
-        match self.interrupt.race(refreshing).await {
+        match self.interrupt.run_until_stopped(refreshing).await {
             Ok(Ok((copy, steering))) => {
                 self.note_source(&copy);
                 let (manifest, write_bytes_per_s) = (copy.manifest, copy.write_bytes_per_s);
@@ -268,7 +268,7 @@ impl MoveShell {
     async fn check_prefixes(&self, staged: &[SegmentState]) -> TargetInput {
         let mut matching = Vec::new();
         for segment in staged {
-            match self.interrupt.race(self.source.matches(segment)).await {
+            match self.interrupt.run_until_stopped(self.source.prefix_matches(segment)).await {
                 Ok(Ok(true)) => matching.push(segment.id),
                 Ok(Ok(false)) => {}
                 Ok(Err(error)) => return error.into(),
@@ -338,7 +338,7 @@ impl MoveShell {
             .and_then(|staging| staging.progress().pop());
         match self
             .interrupt
-            .race(self.source.freeze(handoff_id, staged))
+            .run_until_stopped(self.source.freeze(handoff_id, staged))
             .await
         {
             Ok(Ok(capture)) => {
@@ -371,7 +371,7 @@ impl MoveShell {
                 status: member.status,
                 deaths: member.deaths,
             });
-        TargetInput::Barrier(Some(Confirmed { assignment, owner }))
+        TargetInput::Barrier(Some(ConfirmedAssignment { assignment, owner }))
     }
 
     async fn serve(&self, copy: CopyId) -> TargetInput {
@@ -384,7 +384,7 @@ impl MoveShell {
         match asked {
             Ok(Ok(since)) => {
                 let mut freeze = self.freeze.get();
-                freeze.served(since);
+                freeze.record_serving_start(since);
                 self.freeze.set(freeze);
                 TargetInput::Serving
             }

@@ -7,7 +7,7 @@ use super::limits::{
     CHECK_CALL_MS, FREEZE_CALL_MS, RECHECK_CALL_MS, SESSION_CALL_MS, SMALL_CALL_MS,
 };
 use crate::context::NodeContext;
-use crate::messages::{CaptureView, Rechecked};
+use crate::messages::{FreezeSnapshot, SegmentDamageReport};
 use narad_core::ids::{Epoch, HandoffId, MoveId, NodeId, PartitionKey, RaftIndex};
 use narad_core::manifest::{SegmentId, SegmentState};
 use narad_core::moves::tail::{TAIL_MAX_BYTES, Tail};
@@ -55,7 +55,7 @@ impl From<CallError> for TargetInput {
 
 /// A client for the owner of one moving partition.
 #[derive(Clone)]
-pub(super) struct Source {
+pub(super) struct MoveSourceClient {
     pub(super) ctx: Arc<NodeContext>,
     pub(super) pool: PeerPool,
     pub(super) key: PartitionKey,
@@ -63,7 +63,7 @@ pub(super) struct Source {
     pub(super) owner: NodeId,
 }
 
-impl Source {
+impl MoveSourceClient {
     pub(super) fn bulk_addr(&self) -> Result<String, NotMember> {
         let state = self.ctx.state();
         let member = state.members.get(&self.owner);
@@ -118,7 +118,7 @@ impl Source {
     }
 
     /// Asks the source to reread a segment from its disk.
-    pub(super) async fn recheck(&self, segment: SegmentId) -> Result<Rechecked, CallError> {
+    pub(super) async fn recheck_segment(&self, segment: SegmentId) -> Result<SegmentDamageReport, CallError> {
         let (peer, addr) = self.peer().await?;
         let mut request = peer.recheck_request();
         write_partition_key(request.get().init_partition(), self.key);
@@ -134,7 +134,7 @@ impl Source {
                 // One range for each hole, and one for a missing end.
                 let damaged =
                     read_ranges(answer.get_damaged()?, narad_storage::limits::MAX_HOLES + 1);
-                Ok(Rechecked {
+                Ok(SegmentDamageReport {
                     damaged,
                     changed: answer.get_changed(),
                 })
@@ -146,13 +146,13 @@ impl Source {
             .is_err_and(|error| error.code() == Some(ErrorCode::Unsupported))
         {
             tracing::warn!(key = %self.key, source = %self.owner, "a segment arrives damaged; if that goes on, upgrade its source, which cannot declare damage");
-            return Ok(Rechecked::default());
+            return Ok(SegmentDamageReport::default());
         }
         self.classify(&addr, result)
     }
 
     /// Fetches the current manifest, and whether the source steers as requested.
-    pub(super) async fn refresh(
+    pub(super) async fn refresh_manifest(
         &self,
         steer: Option<Steer>,
     ) -> Result<(CopyManifest, bool), CallError> {
@@ -172,7 +172,7 @@ impl Source {
     }
 
     /// Whether a staged prefix equals the source's bytes.
-    pub(super) async fn matches(&self, segment: &SegmentState) -> Result<bool, CallError> {
+    pub(super) async fn prefix_matches(&self, segment: &SegmentState) -> Result<bool, CallError> {
         let (peer, addr) = self.peer().await?;
         let mut request = peer.check_prefix_request();
         write_partition_key(request.get().init_partition(), self.key);
@@ -192,7 +192,7 @@ impl Source {
         &self,
         handoff_id: HandoffId,
         staged: Option<SegmentState>,
-    ) -> Result<CaptureView, CallError> {
+    ) -> Result<FreezeSnapshot, CallError> {
         let (peer, addr) = self.peer().await?;
         let mut request = peer.freeze_request();
         write_partition_key(request.get().init_partition(), self.key);
@@ -216,7 +216,7 @@ impl Source {
                 from: last.durable_len.saturating_sub(bytes.len() as u64),
                 bytes: bytes.to_vec(),
             });
-            Ok(CaptureView {
+            Ok(FreezeSnapshot {
                 manifest,
                 tail,
                 settle_us: answer.get_settle_us(),
@@ -227,7 +227,7 @@ impl Source {
     }
 
     /// Extends the freeze's time to live.
-    pub(super) async fn renew(&self, handoff_id: HandoffId) -> Result<(), CallError> {
+    pub(super) async fn renew_freeze(&self, handoff_id: HandoffId) -> Result<(), CallError> {
         let (peer, addr) = self.peer().await?;
         let mut request = peer.renew_freeze_request();
         write_partition_key(request.get().init_partition(), self.key);
@@ -262,7 +262,7 @@ impl Source {
     }
 
     /// Whether the owner says that it serves this epoch.
-    pub(super) async fn serves(&self, epoch: Epoch) -> Result<bool, CallError> {
+    pub(super) async fn serves_epoch(&self, epoch: Epoch) -> Result<bool, CallError> {
         let (peer, addr) = self.peer().await?;
         let mut request = peer.serves_request();
         write_partition_key(request.get().init_partition(), self.key);

@@ -5,9 +5,9 @@
 //! node saw it.
 
 use super::Mover;
-use super::history::{ShellStats, view};
+use super::history::{MoveIoStats, view};
 use super::limits::{ERROR_LOG_MS, TICK_MS};
-use super::shell::MoveShell;
+use super::shell::MoveDriver;
 use crate::clock::mono_ms;
 use crate::failpoint::steps;
 use futures::FutureExt;
@@ -32,9 +32,9 @@ fn applied(machine: &TargetMove, state: &MetaState) -> TargetInput {
 pub(super) async fn run(mover: Rc<Mover>, mut machine: TargetMove) {
     let began = Instant::now();
     let (key, move_id) = (machine.key(), machine.move_id());
-    tracing::info!(%key, %move_id, from = %machine.from(), mover = mover.index, "move into this node");
-    let owner = machine.from().clone();
-    let shell = MoveShell::new(mover.clone(), key, move_id, machine.epoch(), owner.clone());
+    tracing::info!(%key, %move_id, from = %machine.source_node(), mover = mover.index, "move into this node");
+    let owner = machine.source_node().clone();
+    let shell = MoveDriver::new(mover.clone(), key, move_id, machine.epoch(), owner.clone());
     let mut meta = mover.watchers.watch(key, mover.ctx.state());
     let mut owner_watch = OwnerWatch::new(mover.ctx.config.timings.force_promote_after_ms);
     let mut events = EventLog::default();
@@ -49,8 +49,8 @@ pub(super) async fn run(mover: Rc<Mover>, mut machine: TargetMove) {
                     TargetEffect::Interrupt => shell.interrupt.stop(),
                     TargetEffect::Done { outcome } => ended = Some(outcome),
                     wanted => {
-                        shell.interrupt.arm();
-                        let step = steps::target(key, (&owner, move_id), wanted, |effect| {
+                        shell.interrupt.reset();
+                        let step = steps::run_target_step(key, (&owner, move_id), wanted, |effect| {
                             shell.perform(effect)
                         });
                         operation = Some(step.boxed_local());
@@ -59,7 +59,7 @@ pub(super) async fn run(mover: Rc<Mover>, mut machine: TargetMove) {
             }
         }
         let view = current_view(&mover, &machine, &shell, began);
-        mover.inbound.publish(key, view);
+        mover.inbound.update_progress(key, view);
         if let Some(outcome) = ended {
             break outcome;
         }
@@ -114,14 +114,14 @@ async fn next(
 fn current_view(
     mover: &Mover,
     machine: &TargetMove,
-    shell: &MoveShell,
+    shell: &MoveDriver,
     began: Instant,
 ) -> MoveView {
-    let stats = ShellStats {
+    let stats = MoveIoStats {
         ctx: &mover.ctx,
         began,
         live_bytes: shell.live_bytes.get(),
-        copied: shell.copied(),
+        copied: shell.copy_totals(),
         freeze: shell.freeze.get(),
     };
     let (damaged_records, damage) = shell.damage.borrow().summary();
@@ -135,7 +135,7 @@ fn current_view(
 async fn finish(
     mover: &Mover,
     machine: &TargetMove,
-    shell: &MoveShell,
+    shell: &MoveDriver,
     began: Instant,
     outcome: MoveOutcome,
 ) {

@@ -8,7 +8,7 @@
 //! A reader that waits here slows its source through TCP backpressure.
 
 use super::limits::{CHUNK_BYTES, CHUNK_MIN_BYTES, THROTTLE_BURST_BYTES, THROTTLE_WAIT_MS};
-use crate::pace::Pace;
+use crate::pace::SharedThrottleState;
 use narad_core::throttle::Limits;
 use narad_storage::WriteGate;
 use std::rc::Rc;
@@ -18,7 +18,7 @@ use std::time::{Duration, Instant};
 
 /// The node's token bucket, which may go into debt by one request. Later requests wait until the debt is repaid.
 pub(super) struct Bucket {
-    pace: Arc<Pace>,
+    pace: Arc<SharedThrottleState>,
     level: Mutex<Level>,
     /// The movers that have a move.
     busy_movers: AtomicU64,
@@ -32,7 +32,7 @@ struct Level {
 
 impl Bucket {
     /// A bucket that follows the current limits in `pace`.
-    pub(super) fn new(pace: Arc<Pace>) -> Arc<Self> {
+    pub(super) fn new(pace: Arc<SharedThrottleState>) -> Arc<Self> {
         Arc::new(Self {
             pace,
             level: Mutex::new(Level {
@@ -72,7 +72,7 @@ pub(super) struct Throttle {
 
 impl Throttle {
     pub(super) fn new(bucket: Arc<Bucket>) -> Self {
-        let gate = WriteGate::new(Limits::NONE.under_way_bytes, bucket.pace.disk_lock.clone());
+        let gate = WriteGate::new(Limits::NONE.in_flight_max_bytes, bucket.pace.disk_lock.clone());
         Self { bucket, gate }
     }
 
@@ -90,7 +90,7 @@ impl Throttle {
 
     fn in_flight_bytes(&self) -> u64 {
         match self.bucket.pace.in_flight_bytes.load(Ordering::Relaxed) {
-            0 => Limits::NONE.under_way_bytes,
+            0 => Limits::NONE.in_flight_max_bytes,
             max_bytes => max_bytes,
         }
     }

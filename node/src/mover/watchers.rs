@@ -9,9 +9,9 @@ use tokio::sync::watch::{Receiver, Sender, channel};
 
 /// A metadata watch channel for each move of one mover.
 #[derive(Default)]
-pub(super) struct Watchers(RefCell<BTreeMap<PartitionKey, Sender<Arc<MetaState>>>>);
+pub(super) struct MetadataWatchers(RefCell<BTreeMap<PartitionKey, Sender<Arc<MetaState>>>>);
 
-impl Watchers {
+impl MetadataWatchers {
     /// The receiver begins with `now` as a change, since the move was made from an earlier version.
     pub(super) fn watch(&self, key: PartitionKey, now: Arc<MetaState>) -> Receiver<Arc<MetaState>> {
         let (sender, mut receiver) = channel(now);

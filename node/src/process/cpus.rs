@@ -10,13 +10,13 @@ use std::os::unix::net::{SocketAddr, UnixDatagram};
 
 /// Which CPU each executor gets.
 #[derive(Debug)]
-pub struct Placements {
+pub struct CpuAssignments {
     /// The pinned CPUs, the control core's first. Empty if nothing is pinned.
     cpus: Vec<usize>,
     _claims: Vec<UnixDatagram>,
 }
 
-impl Placements {
+impl CpuAssignments {
     /// Chooses CPUs from the configuration. They stay claimed for this node until the value is dropped.
     #[must_use]
     pub fn of(cpus: &Cpus, node: &str, shards: u32) -> Self {
@@ -124,7 +124,7 @@ mod tests {
     #[test]
     fn shards_share_the_control_core_s_cpu_only_where_there_is_no_other() {
         let of = |cpus: &[usize]| {
-            let placed = Placements {
+            let placed = CpuAssignments {
                 cpus: cpus.to_vec(),
                 _claims: Vec::new(),
             };

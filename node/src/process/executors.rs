@@ -7,7 +7,7 @@
 //! does not sleep while it has work is the matter of `node/hooks/src/parking.rs`.
 
 use super::cpus;
-use super::memlock::Budget;
+use super::memlock::MemlockBudget;
 use glommio::{
     CpuSet, ExecutorJoinHandle, GlommioError, LocalExecutorBuilder, Placement, PoolPlacement,
 };
@@ -23,7 +23,7 @@ const BLOCKING_THREADS: usize = 3;
 
 /// What an executor is for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Work {
+pub enum ExecutorWorkload {
     /// Serves latency-sensitive requests. On a shared CPU, its thread is scheduled promptly.
     Calls,
     /// Copies partitions in bulk, with registered buffers for that.
@@ -37,8 +37,8 @@ pub enum Work {
 pub fn start<F, T>(
     name: &str,
     cpu: Option<usize>,
-    work: Work,
-    memory: Budget,
+    work: ExecutorWorkload,
+    memory: MemlockBudget,
     run: impl FnOnce() -> F + Send + 'static,
 ) -> Result<ExecutorJoinHandle<T>, GlommioError<()>>
 where
@@ -58,8 +58,8 @@ where
     LocalExecutorBuilder::new(placement)
         .name(name)
         .io_memory(match work {
-            Work::Calls => memory.calls_bytes(),
-            Work::Copies => memory.copies_bytes(),
+            ExecutorWorkload::Calls => memory.call_buffer_bytes(),
+            ExecutorWorkload::Copies => memory.mover_buffer_bytes(),
         })
         .preempt_timer(PREEMPT)
         .blocking_thread_pool_placement(helpers)
@@ -67,8 +67,8 @@ where
             if let Err(error) = narad_storage::uring::confine_workers(&allowed) {
                 tracing::debug!(%error, "the kernel's workers may run on any CPU");
             }
-            if work == Work::Calls {
-                narad_wire::runtime::short_slices();
+            if work == ExecutorWorkload::Calls {
+                narad_wire::runtime::request_short_time_slices();
             }
             run()
         })

@@ -12,7 +12,7 @@ const USUAL: u64 = 1_024;
 
 /// The process's limit on open files.
 #[must_use]
-pub fn allowed() -> u64 {
+pub fn open_file_limit() -> u64 {
     getrlimit(Resource::RLIMIT_NOFILE).map_or(USUAL, |(soft, _)| soft)
 }
 
@@ -20,7 +20,7 @@ pub fn allowed() -> u64 {
 /// open files. The kernel assigns the lowest free number.
 #[must_use]
 pub fn is_reserved(descriptor: &impl std::os::fd::AsRawFd) -> bool {
-    u64::try_from(descriptor.as_raw_fd()).is_ok_and(|number| number >= allowed() / 4 * 3)
+    u64::try_from(descriptor.as_raw_fd()).is_ok_and(|number| number >= open_file_limit() / 4 * 3)
 }
 
 /// Raises the soft limit to the hard one.

@@ -17,7 +17,7 @@ impl Write for Writer {
     fn write(&mut self, given: &[u8]) -> io::Result<usize> {
         let text = String::from_utf8_lossy(given);
         // An audit line ends with its JSON.
-        let topic = crate::names::in_log_line(&text).filter(|_| !text.ends_with("}\n"));
+        let topic = crate::names::topic_in_log_line(&text).filter(|_| !text.ends_with("}\n"));
         let named = topic.map(|topic| format!("{} topic={topic}\n", text.trim_end()));
         let line = named.as_ref().map_or(given, String::as_bytes);
         let kept = String::from_utf8_lossy(&line[..line.len().min(LINE_BYTES)])
@@ -37,7 +37,7 @@ impl Write for Writer {
     }
 }
 
-pub(crate) fn latest() -> VecDeque<String> {
+pub(crate) fn recent_lines() -> VecDeque<String> {
     LATEST
         .lock()
         .unwrap_or_else(PoisonError::into_inner)

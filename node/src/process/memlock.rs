@@ -29,18 +29,18 @@ const _: () = assert!(COPIES_BYTES >= narad_storage::limits::HUGE_PAGES_FROM_BYT
 
 /// Why no executor can be made.
 #[derive(Debug, thiserror::Error)]
-pub enum NoExecutor {
+pub enum ExecutorSetupError {
     /// io_uring is refused.
     #[error(transparent)]
     Refused(UringError),
     /// Too little memory may be locked.
     #[error("{0}")]
-    Memory(Budget),
+    Memory(MemlockBudget),
 }
 
 /// The locked memory of a process. Shown as a sentence that says what is needed and how to allow it.
 #[derive(Clone, Copy, Debug)]
-pub struct Budget {
+pub struct MemlockBudget {
     executors: u64,
     /// How many of the executors are movers, which copy partitions.
     movers: u64,
@@ -48,12 +48,12 @@ pub struct Budget {
     exempt: bool,
 }
 
-impl Budget {
+impl MemlockBudget {
     /// Raises the soft limit to the hard one, and checks that io_uring works.
     ///
     /// # Errors
-    /// [`NoExecutor`], with the remedy.
-    pub fn for_executors(executors: u32) -> Result<Self, NoExecutor> {
+    /// [`ExecutorSetupError`], with the remedy.
+    pub fn for_executors(executors: u32) -> Result<Self, ExecutorSetupError> {
         let (soft, hard) = getrlimit(Resource::RLIMIT_MEMLOCK).unwrap_or_default();
         let raised = setrlimit(Resource::RLIMIT_MEMLOCK, hard, hard);
         let budget = Self {
@@ -64,8 +64,8 @@ impl Budget {
         };
         match uring::check() {
             Ok(()) if budget.limit_bytes >= RUNTIME_MIN_BYTES => Ok(budget),
-            Ok(()) | Err(UringError::LockedMemory) => Err(NoExecutor::Memory(budget)),
-            Err(refused) => Err(NoExecutor::Refused(refused)),
+            Ok(()) | Err(UringError::LockedMemory) => Err(ExecutorSetupError::Memory(budget)),
+            Err(refused) => Err(ExecutorSetupError::Refused(refused)),
         }
     }
 
@@ -77,7 +77,7 @@ impl Budget {
             movers: self.movers + 1,
             ..self
         };
-        match more.movers() <= wanted && !more.is_short() {
+        match more.movers() <= wanted && !more.is_insufficient() {
             true => more.with_movers(wanted),
             false => self,
         }
@@ -95,14 +95,14 @@ impl Budget {
 
     /// Whether less is allowed than is needed. The executors then register the least, and may still fit.
     #[must_use]
-    pub const fn is_short(self) -> bool {
+    pub const fn is_insufficient(self) -> bool {
         !self.exempt && self.limit_bytes < self.needed_bytes()
     }
 
     /// Bytes of io_uring buffers that a request-serving executor registers.
     #[must_use]
-    pub const fn calls_bytes(self) -> usize {
-        (if self.is_short() {
+    pub const fn call_buffer_bytes(self) -> usize {
+        (if self.is_insufficient() {
             LEAST_BYTES
         } else {
             CALLS_BYTES
@@ -111,7 +111,7 @@ impl Budget {
 
     /// Bytes of io_uring buffers that each mover registers.
     #[must_use]
-    pub fn copies_bytes(self) -> usize {
+    pub fn mover_buffer_bytes(self) -> usize {
         let limit = if self.exempt {
             u64::MAX
         } else {
@@ -119,11 +119,11 @@ impl Budget {
         };
         let left = limit.saturating_sub(self.needed_bytes()) / RINGS;
         let bytes = COPIES_BYTES.min(limit / COPIES_SHARE).min(left) / self.movers;
-        (bytes as usize).max(self.calls_bytes())
+        (bytes as usize).max(self.call_buffer_bytes())
     }
 }
 
-impl fmt::Display for Budget {
+impl fmt::Display for MemlockBudget {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let needed = self.needed_bytes();
         write!(
@@ -131,8 +131,8 @@ impl fmt::Display for Budget {
             "this node needs {} of locked memory for io_uring in total, and all processes of its user together may lock {}: \
              allow more with LimitMEMLOCK=infinity under systemd, `--ulimit memlock=-1` in a container, or \
              `ulimit -l {}` or more in a shell",
-            units::size(needed),
-            units::size(self.limit_bytes),
+            units::format_size(needed),
+            units::format_size(self.limit_bytes),
             needed >> 10
         )
     }
@@ -154,20 +154,20 @@ mod tests {
     fn what_is_registered_leaves_room_for_all_rings() {
         for executors in [3, 8, 17, 66] {
             for limit_bytes in (executors..600).map(|mib| mib << 20) {
-                let budget = Budget {
+                let budget = MemlockBudget {
                     executors,
                     movers: 1,
                     limit_bytes,
                     exempt: false,
                 }
                 .with_movers(4);
-                let Budget {
+                let MemlockBudget {
                     executors, movers, ..
                 } = budget;
                 assert_eq!(movers == 4, limit_bytes >= (executors + 4 - movers) << 20);
-                let buffers = (executors - movers) * budget.calls_bytes() as u64
-                    + movers * budget.copies_bytes() as u64;
-                assert!(!budget.is_short());
+                let buffers = (executors - movers) * budget.call_buffer_bytes() as u64
+                    + movers * budget.mover_buffer_bytes() as u64;
+                assert!(!budget.is_insufficient());
                 assert!(
                     RINGS * buffers + executors * RINGS_BYTES <= limit_bytes,
                     "{budget:?}"

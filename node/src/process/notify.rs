@@ -26,13 +26,13 @@ const BUSY_EVERY: Duration = Duration::from_secs(10);
 const _: () = assert!(BUSY_EVERY.as_micros() * 3 < BUSY_US as u128);
 
 /// Runs `work`, whose duration depends on the amount of data, while extending the service manager's timeout.
-pub fn while_busy<T>(status: &str, work: impl FnOnce() -> T) -> T {
+pub fn with_extended_timeout<T>(status: &str, work: impl FnOnce() -> T) -> T {
     let (busy, over) = mpsc::channel::<()>();
     std::thread::scope(|scope| {
         scope.spawn(move || {
-            tell(State::Busy, status);
+            send_state(State::Busy, status);
             while over.recv_timeout(BUSY_EVERY) == Err(RecvTimeoutError::Timeout) {
-                tell(State::Busy, status);
+                send_state(State::Busy, status);
             }
         });
         let done = work();
@@ -42,7 +42,7 @@ pub fn while_busy<T>(status: &str, work: impl FnOnce() -> T) -> T {
 }
 
 /// Sends the state to the service manager, if there is one.
-pub fn tell(state: State, status: &str) {
+pub fn send_state(state: State, status: &str) {
     let Some(socket) = std::env::var_os("NOTIFY_SOCKET").filter(|name| !name.is_empty()) else {
         return;
     };

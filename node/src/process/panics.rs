@@ -53,7 +53,7 @@ mod tests {
     use glommio::net::TcpListener;
     use glommio::{LocalExecutorBuilder, Placement, PoolPlacement};
     use narad_schema::client_capnp::node;
-    use narad_wire::rpc::{self, Line};
+    use narad_wire::rpc::{self, ConnectionState};
     use nix::sys::signal::Signal;
     use std::io;
     use std::os::unix::process::ExitStatusExt;
@@ -146,7 +146,7 @@ mod tests {
     async fn child(way: &str) {
         let bootstrap: node::Client = rpc::new_client(Broken);
         if way == "library" {
-            let served = rpc::serve_over_library(Impossible, bootstrap, Line::default()).await;
+            let served = rpc::serve_over_library(Impossible, bootstrap, ConnectionState::default()).await;
             served.expect_err("the connection is ended");
             return;
         }
@@ -154,7 +154,7 @@ mod tests {
         let addr = listener.local_addr().expect("an address").to_string();
         glommio::spawn_local(async move {
             let stream = listener.accept().await.expect("a connection");
-            let _ = rpc::serve_over_library(stream, bootstrap, Line::default()).await;
+            let _ = rpc::serve_over_library(stream, bootstrap, ConnectionState::default()).await;
         })
         .detach();
         let wait = Duration::from_secs(60);

@@ -2,7 +2,7 @@
 
 use crate::api::Api;
 use crate::lookup::topic_name;
-use crate::methods::Handled;
+use crate::methods::RpcResult;
 use narad_schema::client_capnp::node;
 use narad_wire::convert::{read_attach, read_settings, write_attached, write_topic};
 use narad_wire::error::WireFault;
@@ -11,7 +11,7 @@ pub(super) async fn create(
     api: &Api,
     params: node::CreateChildParams,
     results: &mut node::CreateChildResults,
-) -> Handled {
+) -> RpcResult {
     let params = params.get()?;
     let name = topic_name(params.get_name()?.to_str()?)?;
     let settings = read_settings(params.get_settings()?).map_err(WireFault::malformed)?;
@@ -27,7 +27,7 @@ pub(super) async fn attach(
     api: &Api,
     params: node::AttachChildParams,
     results: &mut node::AttachChildResults,
-) -> Handled {
+) -> RpcResult {
     let params = params.get()?;
     let attach = read_attach(params.get_attach()?).map_err(WireFault::malformed)?;
     let attached = api
@@ -41,7 +41,7 @@ pub(super) async fn detach(
     api: &Api,
     params: node::DetachChildParams,
     _: &mut node::DetachChildResults,
-) -> Handled {
+) -> RpcResult {
     api.detach_child(params.get()?.get_name()?.to_str()?, None)
         .await
 }
@@ -50,7 +50,7 @@ pub(super) async fn grow(
     api: &Api,
     params: node::GrowTopicParams,
     results: &mut node::GrowTopicResults,
-) -> Handled {
+) -> RpcResult {
     let params = params.get()?;
     let topic = api
         .grow_topic(params.get_name()?.to_str()?, params.get_partitions())

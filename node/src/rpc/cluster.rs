@@ -1,8 +1,8 @@
 //! RPC handlers for cluster status and operator commands.
 
 use crate::api::Api;
-use crate::faults::node_id;
-use crate::methods::Handled;
+use crate::faults::parse_node_id;
+use crate::methods::RpcResult;
 use narad_schema::client_capnp::node;
 use narad_wire::client::PlanView;
 use narad_wire::convert::write_loss;
@@ -12,9 +12,9 @@ pub(super) async fn members(
     api: &Api,
     params: node::MembersParams,
     results: &mut node::MembersResults,
-) -> Handled {
+) -> RpcResult {
     let view = match params.get()?.get_local() {
-        true => api.roster().await?,
+        true => api.local_member_list().await?,
         false => api.members().await?,
     };
     write_fields!(results.get(), view; members[member], leader, term, applied, local);
@@ -25,7 +25,7 @@ pub(super) async fn moves(
     api: &Api,
     _: node::MovesParams,
     results: &mut node::MovesResults,
-) -> Handled {
+) -> RpcResult {
     let view = api.moves().await?;
     write_fields!(results.get(), view; moves[move], finished[move]);
     Ok(())
@@ -35,7 +35,7 @@ pub(super) async fn plan(
     api: &Api,
     _: node::PlanParams,
     results: &mut node::PlanResults,
-) -> Handled {
+) -> RpcResult {
     let plan = api.plan(None).await?;
     write_fields!(results.get(), plan; steps[plan_step], later[plan_step], notes[], total_steps, total_bytes);
     Ok(())
@@ -45,10 +45,10 @@ pub(super) async fn move_to(
     api: &Api,
     params: node::MoveToParams,
     results: &mut node::MoveToResults,
-) -> Handled {
+) -> RpcResult {
     let params = params.get()?;
     let topic = params.get_topic()?.to_str()?;
-    let to = node_id(params.get_to()?.to_str()?)?;
+    let to = parse_node_id(params.get_to()?.to_str()?)?;
     let id = api
         .move_partition(topic, params.get_partition(), to)
         .await?;
@@ -60,7 +60,7 @@ pub(super) async fn cancel_move(
     api: &Api,
     params: node::CancelMoveParams,
     _: &mut node::CancelMoveResults,
-) -> Handled {
+) -> RpcResult {
     let params = params.get()?;
     let topic = params.get_topic()?.to_str()?;
     api.cancel_move(topic, params.get_partition()).await
@@ -70,14 +70,14 @@ pub(super) async fn decommission(
     api: &Api,
     params: node::DecommissionParams,
     results: &mut node::DecommissionResults,
-) -> Handled {
+) -> RpcResult {
     let params = params.get()?;
-    let id = node_id(params.get_node()?.to_str()?)?;
+    let id = parse_node_id(params.get_node()?.to_str()?)?;
     let (draining, dry_run) = (!params.get_cancel(), params.get_dry_run());
     if !dry_run {
         api.set_draining(&id, draining).await?;
     }
-    let plan = match api.plan_for(&id, draining).await {
+    let plan = match api.decommission_plan(&id, draining).await {
         Ok(plan) => plan,
         Err(fault) if dry_run => return Err(fault),
         // The command has taken effect, so the call must not report a failure.
@@ -94,7 +94,7 @@ pub(super) async fn throttle(
     api: &Api,
     params: node::ThrottleParams,
     results: &mut node::ThrottleResults,
-) -> Handled {
+) -> RpcResult {
     let params = params.get()?;
     let limit = (params.get_bytes_per_s(), params.get_adaptive());
     let (bytes_per_s, adaptive) = api.throttle(params.get_set().then_some(limit)).await?;
@@ -107,10 +107,10 @@ pub(super) async fn pause(
     api: &Api,
     params: node::PauseRebalanceParams,
     results: &mut node::PauseRebalanceResults,
-) -> Handled {
+) -> RpcResult {
     let params = params.get()?;
     let set = params.get_set().then(|| params.get_paused());
-    let paused = api.pause(set).await?;
+    let paused = api.pause_rebalancing(set).await?;
     results.get().set_paused(paused);
     Ok(())
 }
@@ -119,13 +119,13 @@ pub(super) async fn forget(
     api: &Api,
     params: node::ForgetParams,
     results: &mut node::ForgetResults,
-) -> Handled {
+) -> RpcResult {
     let params = params.get()?;
-    let id = node_id(params.get_node()?.to_str()?)?;
+    let id = parse_node_id(params.get_node()?.to_str()?)?;
     let deaths = Some(params.get_deaths()).filter(|deaths| *deaths != 0);
     let loss = match params.get_accept_loss() {
-        true => api.forget(&id, deaths).await?,
-        false => api.loss(&id).await?,
+        true => api.forget_node(&id, deaths).await?,
+        false => api.preview_forget(&id).await?,
     };
     results.get().set_done(params.get_accept_loss());
     write_loss(results.get().init_loss(), &loss);
@@ -136,7 +136,7 @@ pub(super) async fn confirm_clock(
     api: &Api,
     _: node::ConfirmClockParams,
     results: &mut node::ConfirmClockResults,
-) -> Handled {
+) -> RpcResult {
     let now = api.confirm_clock().await?;
     results.get().set_time_ms(now.0);
     Ok(())

@@ -2,7 +2,7 @@
 
 use crate::api::Api;
 use crate::consumers::Router;
-use crate::memory::Memory;
+use crate::memory::ShardMemory;
 use crate::messages::ControlRequest;
 use crate::shard::Shard;
 use glommio::net::{TcpListener, TcpStream};
@@ -29,24 +29,24 @@ async fn hand_on(shard: &Rc<Shard>, stream: &TcpStream) {
 
 /// Accepts connections until the future is dropped.
 pub(crate) async fn listen(router: Router, listener: TcpListener) {
-    crate::accept::each(listener, |stream| serve(router.clone(), stream)).await;
+    crate::accept::accept_loop(listener, |stream| serve(router.clone(), stream)).await;
 }
 
 async fn serve(router: Router, mut stream: TcpStream) {
     let (ctx, Ok(from)) = (&router.shard.ctx, stream.peer_addr()) else {
         return;
     };
-    let seat = Memory::here(ctx).seat();
+    let seat = ShardMemory::for_current_shard(ctx).register_connection();
     let api = |caller| {
-        crate::accept::admit_known(ctx, &seat, &caller);
+        crate::accept::admit_if_authenticated(ctx, &seat, &caller);
         narad_wire::rpc::new_client(Api::new(router.clone(), caller, seat.clone()))
     };
     let line = &seat.line;
-    crate::accept::seated(ctx, &seat, from, async {
+    crate::accept::run_client_connection(ctx, &seat, from, async {
         match Endpoint::read_preamble(&mut stream).await {
             Ok(Endpoint::Shard) => {
-                let served = crate::accept::rpc(ctx, Endpoint::Shard, stream, &seat, api);
-                crate::accept::until_goodbye(ctx, line, served).await;
+                let served = crate::accept::serve_rpc(ctx, Endpoint::Shard, stream, &seat, api);
+                crate::accept::run_until_shutdown(ctx, line, served).await;
             }
             Ok(Endpoint::Control) => hand_on(&router.shard, &stream).await,
             Err(error) => tracing::debug!(%error, "a connection ended before it began"),

@@ -4,7 +4,7 @@ use super::peer::PeerServer;
 use super::{children, cluster, queues, records, topics, upkeep, users};
 use crate::api::Api;
 use crate::control::calls;
-use crate::methods::{Handled, methods};
+use crate::methods::{RpcResult, methods};
 use narad_schema::client_capnp::node;
 use std::rc::Rc;
 
@@ -72,10 +72,10 @@ impl node::Server for Api {
     }
 }
 
-async fn peer(api: &Api, params: node::PeerParams, results: &mut node::PeerResults) -> Handled {
+async fn peer(api: &Api, params: node::PeerParams, results: &mut node::PeerResults) -> RpcResult {
     let server = PeerServer::new(
         api.shard().clone(),
-        calls::admit(api.ctx(), &api.caller, &params)?,
+        calls::authorize_peer(api.ctx(), &api.caller, &params)?,
         api.line.clone(),
     );
     results.get().set_peer(narad_wire::rpc::new_client(server));

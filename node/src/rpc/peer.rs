@@ -5,15 +5,15 @@
 
 mod copy_session;
 
-use crate::api::gate::Gate;
+use crate::api::gate::CallLimiter;
 use crate::api::moves;
 use crate::control::calls::{ControlCalls, control_methods};
-use crate::faults::bounded;
-use crate::messages::{MoveRequest, PartitionStat, ProduceRequest, Sender, Sequenced};
-use crate::methods::{Handled, methods};
+use crate::faults::check_size_limit;
+use crate::messages::{MoveRequest, PartitionStat, ProduceRequest, PeerIdentity, SequencedBatch};
+use crate::methods::{RpcResult, methods};
 use crate::shard::Shard;
 use crate::shard::limits::RECORD_COST_BYTES;
-use crate::shard::upkeep::{describe::local_stats, orders};
+use crate::shard::upkeep::{describe::local_stats, commands};
 use crate::{faults, task};
 use narad_core::ids::{CopyId, Epoch, PartitionKey, TopicId, WalId, WalSeq};
 use narad_core::retention::Retention;
@@ -23,20 +23,20 @@ use narad_wire::convert::{
 };
 use narad_wire::error::{ErrorCode, WireFault};
 use narad_wire::limits::{BATCH_MAX_BYTES, BATCH_MAX_RECORDS};
-use narad_wire::rpc::{Line, Share};
+use narad_wire::rpc::{ConnectionState, MemoryShare};
 use std::rc::Rc;
 
 /// The peer interface, given to one node.
 pub(crate) struct PeerServer {
     pub(crate) shard: Rc<Shard>,
-    pub(crate) gate: Gate,
-    line: Line,
+    pub(crate) gate: CallLimiter,
+    line: ConnectionState,
     calls: ControlCalls,
 }
 
 impl PeerServer {
     /// Creates the server for one peer's connection.
-    pub(crate) fn new(shard: Rc<Shard>, sender: Sender, line: Line) -> Self {
+    pub(crate) fn new(shard: Rc<Shard>, sender: PeerIdentity, line: ConnectionState) -> Self {
         // Without TLS, using the peer interface is what distinguishes a node from a client.
         line.account()
             .inspect(|account| account.is_privileged.set(true));
@@ -44,7 +44,7 @@ impl PeerServer {
         Self {
             calls: ControlCalls::new(shard.ctx.clone(), sender),
             shard,
-            gate: Gate::new(),
+            gate: CallLimiter::new(),
             line,
         }
     }
@@ -53,12 +53,12 @@ impl PeerServer {
         &self,
         params: peer::AppendParams,
         results: &mut peer::AppendResults,
-    ) -> Handled {
+    ) -> RpcResult {
         let (key, epoch, wal, records) = read_append(&params)?;
         drop(params);
         let cost = records.batch.bytes() + (records.seqs.len() + 1) * RECORD_COST_BYTES;
-        let room = self.line.charge(Share::Requests, cost as u64);
-        let _permit = self.gate.enter().await?;
+        let room = self.line.charge(MemoryShare::Requests, cost as u64);
+        let _permit = self.gate.acquire_call_permit().await?;
         let ctx = self.shard.ctx.clone();
         // Run in a separate task, so that the whole batch is appended even if the sender disconnects.
         let appended = task::run("a dispatched append", async move {
@@ -84,14 +84,14 @@ impl PeerServer {
     }
 }
 
-type Batch = (PartitionKey, Epoch, WalId, Sequenced);
+type Batch = (PartitionKey, Epoch, WalId, SequencedBatch);
 
 fn read_append(params: &peer::AppendParams) -> Result<Batch, WireFault> {
     let params = params.get()?;
     let key = read_partition_key(params.get_partition()?);
     let seqs = params.get_seqs()?;
     let list = params.get_records()?;
-    bounded("records in a batch", list.len() as usize, BATCH_MAX_RECORDS)?;
+    check_size_limit("records in a batch", list.len() as usize, BATCH_MAX_RECORDS)?;
     if seqs.len() != list.len() {
         return Err(faults::invalid(
             format!("{} sequences for {} records", seqs.len(), list.len()),
@@ -112,14 +112,14 @@ fn read_append(params: &peer::AppendParams) -> Result<Batch, WireFault> {
         }
         last = WalSeq(seq);
         bytes = bytes.saturating_add(record.bytes());
-        bounded("bytes in a batch", bytes, BATCH_MAX_BYTES)?;
+        check_size_limit("bytes in a batch", bytes, BATCH_MAX_BYTES)?;
         records.push((last, record));
     }
     Ok((
         key,
         Epoch(params.get_epoch()),
         WalId(params.get_wal()),
-        Sequenced::of(&records),
+        SequencedBatch::of(&records),
     ))
 }
 
@@ -162,14 +162,14 @@ async fn relay(
     server: &PeerServer,
     params: peer::RelayParams,
     results: &mut peer::RelayResults,
-) -> Handled {
+) -> RpcResult {
     let (key, batch) = read_relay(params)?;
     let count = batch.len();
     let cost = batch.bytes() + (count + 1) * RECORD_COST_BYTES;
-    let room = server.line.charge(Share::Requests, cost as u64);
-    let _permit = server.gate.enter().await?;
+    let room = server.line.charge(MemoryShare::Requests, cost as u64);
+    let _permit = server.gate.acquire_call_permit().await?;
     let shard = server.shard.clone();
-    let appended = task::to_the_end("a relayed append", async move {
+    let appended = task::run_to_completion("a relayed append", async move {
         let _room = room;
         shard.append_relayed(key, batch).await
     });
@@ -190,10 +190,10 @@ fn read_relay(
 ) -> Result<(PartitionKey, narad_storage::Batch), WireFault> {
     let key = read_partition_key(params.get()?.get_partition()?);
     let (list, mut extras) = (params.get()?.get_records()?, Vec::new());
-    bounded("records in a batch", list.len() as usize, BATCH_MAX_RECORDS)?;
+    check_size_limit("records in a batch", list.len() as usize, BATCH_MAX_RECORDS)?;
     let records = full_record_refs(list, &mut extras).map_err(WireFault::malformed)?;
     let bytes = records.iter().map(|record| record.bytes()).sum();
-    bounded("bytes in a batch", bytes, BATCH_MAX_BYTES)?;
+    check_size_limit("bytes in a batch", bytes, BATCH_MAX_BYTES)?;
     if records.is_empty() {
         return Err(faults::invalid(
             "a relay has no records",
@@ -207,7 +207,7 @@ async fn serves(
     server: &PeerServer,
     params: peer::ServesParams,
     results: &mut peer::ServesResults,
-) -> Handled {
+) -> RpcResult {
     let params = params.get()?;
     let copy = CopyId {
         key: read_partition_key(params.get_partition()?),
@@ -223,8 +223,8 @@ async fn local_moves(
     server: &PeerServer,
     _: peer::LocalMovesParams,
     results: &mut peer::LocalMovesResults,
-) -> Handled {
-    let view = moves::local(server.ctx()).await;
+) -> RpcResult {
+    let view = moves::inbound_moves(server.ctx()).await;
     let json = serde_json::to_vec(&view).map_err(|e| faults::internal("moves", e))?;
     results.get().set_moves(&json);
     Ok(())
@@ -234,7 +234,7 @@ async fn queue_order(
     server: &PeerServer,
     params: peer::QueueOrderParams,
     results: &mut peer::QueueOrderResults,
-) -> Handled {
+) -> RpcResult {
     let order = serde_json::from_slice(params.get()?.get_order()?).map_err(|error| {
         WireFault::new(
             ErrorCode::Unsupported,
@@ -242,8 +242,8 @@ async fn queue_order(
         )
         .hint("upgrade this node")
     })?;
-    let _permit = server.gate.enter().await?;
-    let outcome = orders::on_all_shards(server.ctx(), &order).await?;
+    let _permit = server.gate.acquire_call_permit().await?;
+    let outcome = commands::on_all_shards(server.ctx(), &order).await?;
     let json = serde_json::to_vec(&outcome).map_err(|e| faults::internal("an order", e))?;
     results.get().set_outcome(&json);
     Ok(())
@@ -253,7 +253,7 @@ async fn local_partitions(
     server: &PeerServer,
     params: peer::LocalPartitionsParams,
     results: &mut peer::LocalPartitionsResults,
-) -> Handled {
+) -> RpcResult {
     let params = params.get()?;
     let topic = TopicId(params.get_topic());
     let retention = Retention {

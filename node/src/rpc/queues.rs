@@ -1,11 +1,11 @@
 //! RPC handlers for purge, cancel, pause, consumers and jobs.
 
 use crate::api::Api;
-use crate::methods::Handled;
+use crate::methods::RpcResult;
 use narad_core::ids::{Offset, PartitionIndex};
 use narad_schema::client_capnp::{CancelOutcome as WireOutcome, node};
 use narad_wire::convert::{list_len, write_record};
-use narad_wire::rpc::{deliveries_room, with_room};
+use narad_wire::rpc::{deliveries_message_bytes, with_message_capacity};
 use narad_wire::view::{CancelOutcome, JobsQuery, PauseView};
 use narad_wire::{convert, write_fields};
 
@@ -13,7 +13,7 @@ pub(super) async fn purge(
     api: &Api,
     params: node::PurgeTopicParams,
     results: &mut node::PurgeTopicResults,
-) -> Handled {
+) -> RpcResult {
     let params = params.get()?;
     let purged = api
         .purge(params.get_name()?.to_str()?, params.get_dry_run(), false)
@@ -28,7 +28,7 @@ pub(super) async fn purge_with_ids(
     api: &Api,
     params: node::PurgeTopicAndIdsParams,
     results: &mut node::PurgeTopicAndIdsResults,
-) -> Handled {
+) -> RpcResult {
     let params = params.get()?;
     let purged = api
         .purge(params.get_name()?.to_str()?, params.get_dry_run(), true)
@@ -42,7 +42,7 @@ pub(super) async fn cancel(
     api: &Api,
     message: node::CancelParams,
     results: &mut node::CancelResults,
-) -> Handled {
+) -> RpcResult {
     let params = message.get()?;
     let (topic, id) = (
         params.get_topic()?.to_string()?,
@@ -64,7 +64,7 @@ pub(super) async fn pause(
     api: &Api,
     params: node::PauseTopicParams,
     results: &mut node::PauseTopicResults,
-) -> Handled {
+) -> RpcResult {
     let params = params.get()?;
     let view: PauseView = api
         .pause_topic(params.get_name()?.to_str()?, params.get_paused())
@@ -77,7 +77,7 @@ pub(super) async fn consumers(
     api: &Api,
     params: node::ListConsumersParams,
     results: &mut node::ListConsumersResults,
-) -> Handled {
+) -> RpcResult {
     let view = api.consumers(params.get()?.get_topic()?.to_str()?).await?;
     write_fields!(results.get(), view; consumers[consumer], unreached[unreached]);
     Ok(())
@@ -87,7 +87,7 @@ pub(super) async fn jobs(
     api: &Api,
     params: node::ListJobsParams,
     results: &mut node::ListJobsResults,
-) -> Handled {
+) -> RpcResult {
     let params = params.get()?;
     let query = JobsQuery {
         state: convert::job_state_from_wire(params.get_state().map_err(capnp::Error::from)?),
@@ -98,7 +98,7 @@ pub(super) async fn jobs(
     };
     let view = api.jobs(params.get_topic()?.to_str()?, query).await?;
     let bytes = view.jobs.iter().map(|job| job.record.bytes()).sum();
-    let mut answer = with_room(deliveries_room(view.jobs.len(), bytes), || results.get());
+    let mut answer = with_message_capacity(deliveries_message_bytes(view.jobs.len(), bytes), || results.get());
     write_fields!(answer.reborrow(), view; unreached[unreached]);
     if let Some((partition, offset)) = view.next {
         answer.set_more(true);
@@ -118,7 +118,7 @@ pub(super) async fn settle_job(
     api: &Api,
     params: node::SettleJobParams,
     _: &mut node::SettleJobResults,
-) -> Handled {
+) -> RpcResult {
     let params = params.get()?;
     let place = (
         PartitionIndex(params.get_partition()),

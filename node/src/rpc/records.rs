@@ -3,30 +3,30 @@
 //! A handler drops its message before it waits, so that only counted memory is held.
 
 use crate::api::Api;
-use crate::api::records::{Consume, Produce};
-use crate::consumers::{Leased, guard::Receipt, owners::Settled};
+use crate::api::records::{ConsumeCall, Produce};
+use crate::consumers::{LeasedRecords, guard::Receipt, owners::SettleResults};
 use crate::faults;
-use crate::messages::{LeaseRef, LeaseRequest, ReplayBatch, ReplayRange, Settle, Verdict};
-use crate::methods::Handled;
-use crate::shard::placed::Placed;
-use narad_core::consumers::Holder;
+use crate::messages::{LeaseRef, LeaseRequest, ReplayBatch, ReplayRange, Settle, SettleAction};
+use crate::methods::RpcResult;
+use crate::shard::placed::RecordOutcome;
+use narad_core::consumers::LeaseHolder;
 use narad_core::ids::{Nonce, Offset, PartitionIndex, WallMs};
 use narad_schema::client_capnp::{lease, lease_result, node};
 use narad_wire::convert::{full_record_refs, list_len, write_fault, write_record};
 use narad_wire::error::WireFault;
 use narad_wire::limits::BATCH_MAX_RECORDS;
-use narad_wire::rpc::{Line, outcomes_room};
-use narad_wire::rpc::{deliveries_room, with_room};
+use narad_wire::rpc::{ConnectionState, results_message_bytes};
+use narad_wire::rpc::{deliveries_message_bytes, with_message_capacity};
 
 pub(super) async fn produce(
     api: &Api,
     params: node::ProduceParams,
     results: &mut node::ProduceResults,
-) -> Handled {
+) -> RpcResult {
     let request = read_produce(params)?;
     let placed = api.produce(request).await?;
     fill_placed(
-        with_room(outcomes_room(placed.len()), || results.get()),
+        with_message_capacity(results_message_bytes(placed.len()), || results.get()),
         &placed,
     );
     Ok(())
@@ -37,10 +37,10 @@ pub(super) async fn produce_full(
     api: &Api,
     params: node::ProduceFullParams,
     results: &mut node::ProduceFullResults,
-) -> Handled {
+) -> RpcResult {
     let request = read_produce(node::ProduceParams::new(params.hook))?;
     let placed = api.produce(request).await?;
-    let answer = with_room(outcomes_room(placed.len()), || results.hook.get());
+    let answer = with_message_capacity(results_message_bytes(placed.len()), || results.hook.get());
     fill_placed(answer?.get_as()?, &placed);
     Ok(())
 }
@@ -61,7 +61,7 @@ fn read_produce(params: node::ProduceParams) -> Result<Produce, WireFault> {
     let params = params.get()?;
     let partition = named_partition(params.get_partition())?;
     let (list, mut extras) = (params.get_records()?, Vec::new());
-    faults::bounded("records in a batch", list.len() as usize, BATCH_MAX_RECORDS)?;
+    faults::check_size_limit("records in a batch", list.len() as usize, BATCH_MAX_RECORDS)?;
     let records = full_record_refs(list, &mut extras).map_err(WireFault::malformed)?;
     Produce::new(
         params.get_topic()?.to_string()?,
@@ -75,9 +75,9 @@ pub(super) async fn consume(
     api: &Api,
     message: node::ConsumeParams,
     results: &mut node::ConsumeResults,
-) -> Handled {
+) -> RpcResult {
     let params = message.get()?;
-    let request = Consume {
+    let request = ConsumeCall {
         topic: params.get_topic()?.to_string()?,
         wait_ms: params.get_wait_ms(),
         consumer: params.get_consumer()?.to_string()?,
@@ -89,7 +89,7 @@ pub(super) async fn consume(
                 .ok()
                 .map(PartitionIndex),
             local_only: params.get_local_only(),
-            holder: Holder(params.get_holder()),
+            holder: LeaseHolder(params.get_holder()),
             runs: params.get_runs(),
             redrive: params.get_redrive(),
             below: Some(Offset(params.get_below())).filter(|below| below.0 != 0),
@@ -109,8 +109,8 @@ pub(super) async fn consume(
         Err(_) if !acked.is_empty() => None,
         leased => Some(leased?),
     };
-    let room = leased.as_ref().map_or(0, Leased::answer_bytes) + outcomes_room(acked.len());
-    let mut answer = with_room(room, || results.get());
+    let room = leased.as_ref().map_or(0, LeasedRecords::answer_bytes) + results_message_bytes(acked.len());
+    let mut answer = with_message_capacity(room, || results.get());
     if !acked.is_empty() {
         fill_settled(answer.reborrow().init_acked(list_len(acked.len())), &acked);
     }
@@ -141,7 +141,7 @@ pub(super) async fn ack(
     api: &Api,
     params: node::AckParams,
     results: &mut node::AckResults,
-) -> Handled {
+) -> RpcResult {
     let how = match params.get()?.get_in_time() {
         true => Settle::AckInTime,
         false => Settle::Ack,
@@ -153,7 +153,7 @@ pub(super) async fn nack(
     api: &Api,
     params: node::NackParams,
     results: &mut node::NackResults,
-) -> Handled {
+) -> RpcResult {
     let how = match (
         params.get()?.get_unread(),
         params.get()?.get_delay_ms().into(),
@@ -169,7 +169,7 @@ pub(super) async fn nack(
         }
     };
     let reason = String::from_utf8_lossy(params.get()?.get_reason()?.as_bytes());
-    let verdict = Verdict::new(how, &reason)?;
+    let verdict = SettleAction::new(how, &reason)?;
     settle!(api, params, results, verdict, "")
 }
 
@@ -177,7 +177,7 @@ pub(super) async fn postpone(
     api: &Api,
     params: node::PostponeParams,
     results: &mut node::PostponeResults,
-) -> Handled {
+) -> RpcResult {
     let delay_ms = params.get()?.get_delay_ms().into();
     let verdict = Settle::Postpone { delay_ms }.into();
     settle!(api, params, results, verdict, "")
@@ -187,9 +187,9 @@ pub(super) async fn reject(
     api: &Api,
     params: node::RejectParams,
     results: &mut node::RejectResults,
-) -> Handled {
+) -> RpcResult {
     let reason = String::from_utf8_lossy(params.get()?.get_reason()?.as_bytes());
-    let verdict = Verdict::new(Settle::Reject, &reason)?;
+    let verdict = SettleAction::new(Settle::Reject, &reason)?;
     settle!(api, params, results, verdict, "")
 }
 
@@ -197,7 +197,7 @@ pub(super) async fn extend(
     api: &Api,
     params: node::ExtendParams,
     results: &mut node::ExtendResults,
-) -> Handled {
+) -> RpcResult {
     let visibility_ms = params.get()?.get_visibility_ms().into();
     let consumer = params.get()?.get_consumer()?.to_string()?;
     let verdict = Settle::Extend { visibility_ms }.into();
@@ -208,7 +208,7 @@ pub(super) async fn replay(
     api: &Api,
     message: node::ReplayParams,
     results: &mut node::ReplayResults,
-) -> Handled {
+) -> RpcResult {
     let params = message.get()?;
     let range = ReplayRange {
         partition: PartitionIndex(params.get_partition()),
@@ -222,18 +222,18 @@ pub(super) async fn replay(
     let (topic, local_only) = (params.get_topic()?.to_string()?, params.get_local_only());
     drop(message);
     let batch = api.replay(&topic, range, local_only).await?;
-    let room = deliveries_room(batch.records.len(), batch.bytes());
-    fill_replay(with_room(room, || results.get()), &batch);
+    let room = deliveries_message_bytes(batch.records.len(), batch.bytes());
+    fill_replay(with_message_capacity(room, || results.get()), &batch);
     Ok(())
 }
 
 /// Writes one result a record.
-fn fill_placed(builder: node::produce_results::Builder<'_>, placed: &[Placed]) {
+fn fill_placed(builder: node::produce_results::Builder<'_>, placed: &[RecordOutcome]) {
     let mut results = builder.init_results(list_len(placed.len()));
     for (index, one) in (0u32..).zip(placed) {
         let mut result = results.reborrow().get(index);
         match one {
-            Placed::Committed {
+            RecordOutcome::Committed {
                 partition,
                 offset,
                 is_duplicate,
@@ -243,15 +243,15 @@ fn fill_placed(builder: node::produce_results::Builder<'_>, placed: &[Placed]) {
                 committed.set_offset(offset.0);
                 committed.set_duplicate(*is_duplicate);
             }
-            Placed::Accepted => result.set_accepted(()),
-            Placed::Refused(fault) => write_fault(result.init_error(), fault),
+            RecordOutcome::Accepted => result.set_accepted(()),
+            RecordOutcome::Refused(fault) => write_fault(result.init_error(), fault),
         }
     }
 }
 
 /// Writes the leased records into the response. Until the client releases the receipt or the response, a disconnect
 /// returns the leases.
-fn fill_leased(mut builder: node::consume_results::Builder<'_>, got: Leased, line: &Line) {
+fn fill_leased(mut builder: node::consume_results::Builder<'_>, got: LeasedRecords, line: &ConnectionState) {
     if !got.guard.is_empty() {
         let receipt = Receipt::new(got.guard, line.clone());
         builder.set_receipt(narad_wire::rpc::new_client(receipt));
@@ -295,7 +295,7 @@ fn read_leases(
 /// Writes one result a lease.
 fn fill_settled(
     mut builder: capnp::struct_list::Builder<'_, lease_result::Owned>,
-    settled: &Settled,
+    settled: &SettleResults,
 ) {
     for (index, result) in (0u32..).zip(settled) {
         let mut one = builder.reborrow().get(index);

@@ -1,10 +1,10 @@
 //! RPC handlers for topic management.
 
 use crate::api::Api;
-use crate::api::topics::Detail;
-use crate::faults::{self, node_id};
+use crate::api::topics::ListDetail;
+use crate::faults::{self, parse_node_id};
 use crate::lookup::topic_name;
-use crate::methods::Handled;
+use crate::methods::RpcResult;
 use crate::shard::limits::SETTINGS_MAX;
 use narad_core::ids::{ClusterId, RecoveryId};
 use narad_core::retention::Retention;
@@ -17,7 +17,7 @@ pub(super) async fn create(
     api: &Api,
     params: node::CreateTopicParams,
     results: &mut node::CreateTopicResults,
-) -> Handled {
+) -> RpcResult {
     let params = params.get()?;
     let name = topic_name(params.get_name()?.to_str()?)?;
     let parent = match params.get_parent()?.to_str()? {
@@ -36,12 +36,12 @@ pub(super) async fn list(
     api: &Api,
     params: node::ListTopicsParams,
     results: &mut node::ListTopicsResults,
-) -> Handled {
+) -> RpcResult {
     let topics = api
         .topics(if params.get()?.get_figures() {
-            Detail::Figures
+            ListDetail::Statistics
         } else {
-            Detail::Placement
+            ListDetail::Placement
         })
         .await?;
     write_each(
@@ -56,7 +56,7 @@ pub(super) async fn describe(
     api: &Api,
     params: node::DescribeTopicParams,
     results: &mut node::DescribeTopicResults,
-) -> Handled {
+) -> RpcResult {
     let params = params.get()?;
     let retention = Retention {
         ms: params.get_retention_ms(),
@@ -71,7 +71,7 @@ pub(super) async fn alter(
     api: &Api,
     params: node::AlterTopicParams,
     results: &mut node::AlterTopicResults,
-) -> Handled {
+) -> RpcResult {
     let params = params.get()?;
     let name = params.get_name()?.to_str()?;
     let settings = read_settings(params.get_settings()?).map_err(WireFault::malformed)?;
@@ -98,7 +98,7 @@ pub(super) async fn delete(
     api: &Api,
     params: node::DeleteTopicParams,
     _: &mut node::DeleteTopicResults,
-) -> Handled {
+) -> RpcResult {
     api.delete_topic(params.get()?.get_name()?.to_str()?).await
 }
 
@@ -106,7 +106,7 @@ pub(super) async fn preview_removal(
     api: &Api,
     params: node::PreviewRemovalParams,
     results: &mut node::PreviewRemovalResults,
-) -> Handled {
+) -> RpcResult {
     let params = params.get()?;
     let name = params.get_name()?.to_str()?;
     let touches = if params.get_detach() {
@@ -123,7 +123,7 @@ pub(super) async fn locate(
     api: &Api,
     params: node::LocateParams,
     results: &mut node::LocateResults,
-) -> Handled {
+) -> RpcResult {
     let found = api.locate(params.get()?.get_topic()?.to_str()?).await?;
     write_fields!(results.get(), found; topic(topic), nodes[member]);
     Ok(())
@@ -133,12 +133,12 @@ pub(super) async fn farewell(
     api: &Api,
     params: node::FarewellParams,
     results: &mut node::FarewellResults,
-) -> Handled {
+) -> RpcResult {
     let params = params.get()?;
-    let node = node_id(params.get_node()?.to_str()?)?;
+    let node = parse_node_id(params.get_node()?.to_str()?)?;
     let cluster = Some(ClusterId(params.get_cluster())).filter(|id| id.0 != 0);
     let recovery = Some(RecoveryId(params.get_recovery())).filter(|id| id.0 != 0);
-    let view = api.farewell(&node, cluster, recovery).await?;
+    let view = api.removal_status_and_topics(&node, cluster, recovery).await?;
     write_fields!(results.get(), view; removed, lost, cluster, topics[topic]);
     Ok(())
 }

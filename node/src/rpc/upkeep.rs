@@ -1,14 +1,14 @@
 //! RPC handlers for trim, bug reports and backup.
 
 use crate::api::{Api, backup::Backup};
-use crate::methods::{Handled, methods};
+use crate::methods::{RpcResult, methods};
 use narad_schema::client_capnp::{backup, node};
 
 pub(super) async fn trim(
     api: &Api,
     params: node::TrimTopicParams,
     results: &mut node::TrimTopicResults,
-) -> Handled {
+) -> RpcResult {
     let (records, bytes) = api.trim(params.get()?.get_name()?.to_str()?).await?;
     results.get().set_records(records);
     results.get().set_bytes(bytes);
@@ -19,7 +19,7 @@ pub(super) async fn report(
     api: &Api,
     _: node::ReportParams,
     results: &mut node::ReportResults,
-) -> Handled {
+) -> RpcResult {
     let report = api.node_report().await?;
     results.get().set_json(report.to_string());
     Ok(())
@@ -29,7 +29,7 @@ pub(super) async fn backup(
     api: &Api,
     params: node::BackupParams,
     results: &mut node::BackupResults,
-) -> Handled {
+) -> RpcResult {
     let backup = api
         .begin_backup(params.get()?.get_dir()?.to_str()?.as_ref())
         .await?;
@@ -47,7 +47,7 @@ async fn finish(
     backup: &Backup,
     _: backup::FinishParams,
     results: &mut backup::FinishResults,
-) -> Handled {
+) -> RpcResult {
     let view = backup.complete().await?;
     narad_wire::write_fields!(results.get(), view; records, bytes, warning, damaged[]);
     Ok(())

@@ -1,8 +1,8 @@
 //! RPC handlers for login and user management.
 
 use crate::api::Api;
-use crate::api::users::grants;
-use crate::methods::Handled;
+use crate::api::users::parse_grants;
+use crate::methods::RpcResult;
 use narad_core::access::{Grant, Secret};
 use narad_schema::client_capnp::node;
 use narad_wire::client::NewSecret;
@@ -14,7 +14,7 @@ pub(super) async fn login(
     api: &Api,
     params: node::LoginParams,
     results: &mut node::LoginResults,
-) -> Handled {
+) -> RpcResult {
     let params = params.get()?;
     let session = api
         .login(params.get_user()?.to_str()?, params.get_secret()?.to_str()?)
@@ -27,7 +27,7 @@ pub(super) async fn login(
 
 fn read_grants(list: capnp::text_list::Reader<'_>) -> Result<BTreeSet<Grant>, WireFault> {
     let texts = list.iter().map(|text| Ok(text?.to_str()?));
-    grants(texts.collect::<Result<Vec<_>, WireFault>>()?)
+    parse_grants(texts.collect::<Result<Vec<_>, WireFault>>()?)
 }
 
 fn read_secret(password: String, token: bool) -> Result<NewSecret, WireFault> {
@@ -46,7 +46,7 @@ pub(super) async fn list(
     api: &Api,
     _: node::ListUsersParams,
     results: &mut node::ListUsersResults,
-) -> Handled {
+) -> RpcResult {
     let users = api.users().await?;
     write_each(
         results.get().init_users(list_len(users.len())),
@@ -60,7 +60,7 @@ pub(super) async fn add(
     api: &Api,
     params: node::AddUserParams,
     results: &mut node::AddUserResults,
-) -> Handled {
+) -> RpcResult {
     let params = params.get()?;
     let secret = read_secret(params.get_password()?.to_string()?, params.get_token())?;
     let grants = read_grants(params.get_grants()?)?;
@@ -76,7 +76,7 @@ pub(super) async fn change_grants(
     api: &Api,
     params: node::ChangeGrantsParams,
     results: &mut node::ChangeGrantsResults,
-) -> Handled {
+) -> RpcResult {
     let params = params.get()?;
     let (grant, revoke) = (
         read_grants(params.get_grant()?)?,
@@ -93,7 +93,7 @@ pub(super) async fn set_secret(
     api: &Api,
     params: node::SetSecretParams,
     results: &mut node::SetSecretResults,
-) -> Handled {
+) -> RpcResult {
     let params = params.get()?;
     let secret = read_secret(params.get_password()?.to_string()?, params.get_token())?;
     let token = api.set_secret(params.get_name()?.to_str()?, secret).await?;
@@ -105,7 +105,7 @@ pub(super) async fn set_access_key(
     api: &Api,
     params: node::SetAccessKeyParams,
     results: &mut node::SetAccessKeyResults,
-) -> Handled {
+) -> RpcResult {
     let params = params.get()?;
     let grants = read_grants(params.get_grants()?)?;
     if !params.get_add() && !grants.is_empty() {
@@ -128,7 +128,7 @@ pub(super) async fn delete(
     api: &Api,
     params: node::DeleteUserParams,
     _: &mut node::DeleteUserResults,
-) -> Handled {
+) -> RpcResult {
     api.delete_user(params.get()?.get_name()?.to_str()?).await
 }
 
@@ -136,7 +136,7 @@ pub(super) async fn set_quota(
     api: &Api,
     params: node::SetQuotaParams,
     results: &mut node::SetQuotaResults,
-) -> Handled {
+) -> RpcResult {
     let params = params.get()?;
     let user = api
         .set_quota(params.get_name()?.to_str()?, params.get_partitions())

@@ -18,7 +18,7 @@ pub(crate) fn log(event: &str, who: &Principal, from: SocketAddr, mut what: Valu
 }
 
 /// Logs an event that anybody can cause, unless there were too many in this second.
-pub(crate) fn log_bounded(
+pub(crate) fn log_rate_limited(
     event: &str,
     who: &Principal,
     from: SocketAddr,
@@ -48,7 +48,7 @@ fn has_room(count: &Cell<(u64, u32)>) -> bool {
 }
 
 /// Counts and logs a connection in clear text, or a handshake that failed for a reason.
-pub(crate) fn unproven(
+pub(crate) fn log_insecure_connection(
     metrics: &crate::metrics::AccessMetrics,
     port: &'static str,
     from: SocketAddr,
@@ -59,7 +59,7 @@ pub(crate) fn unproven(
         Some(why) => (&metrics.failed_handshakes, "handshake", why.to_string()),
     };
     family.get_or_create(&[("port", port)]).inc();
-    log_bounded(
+    log_rate_limited(
         event,
         &Principal::Nobody,
         from,

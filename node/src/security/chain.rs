@@ -47,9 +47,9 @@ impl Link<'_> {
             None => usage.is_some() || one.version() == X509Version::V1,
         };
         let path_length = constraints.and_then(|all| all.value.path_len_constraint);
-        let why = if ends_at(one) < now() {
-            format!("expired at {}", date(ends_at(one)))
-        } else if !has_begun(one) {
+        let why = if not_after(one) < now() {
+            format!("expired at {}", date(not_after(one)))
+        } else if !is_past_not_before(one) {
             "is not valid yet".into()
         } else if !is_ca {
             "lacks CA:TRUE".into()
@@ -107,7 +107,7 @@ impl<'a> Chain<'a> {
             }
         }
         let best = found.into_iter().max_by_key(|chain| {
-            let begun = chain.0.iter().all(|link| has_begun(&link.parsed));
+            let begun = chain.0.iter().all(|link| is_past_not_before(&link.parsed));
             (begun, chain.expires_at())
         });
         best.unwrap_or(Self(leaf))
@@ -115,7 +115,7 @@ impl<'a> Chain<'a> {
 
     /// The earliest expiry of a certificate in the chain, in seconds since 1970.
     pub(crate) fn expires_at(&self) -> i64 {
-        let ends = self.0.iter().map(|link| ends_at(&link.parsed));
+        let ends = self.0.iter().map(|link| not_after(&link.parsed));
         ends.min().unwrap_or(0)
     }
 
@@ -142,7 +142,7 @@ impl<'a> Chain<'a> {
     }
 
     /// The highest authority.
-    pub(crate) fn top(&self) -> Option<&'a CertificateDer<'a>> {
+    pub(crate) fn top_authority(&self) -> Option<&'a CertificateDer<'a>> {
         self.0.last().map(|link| link.der)
     }
 }
@@ -152,11 +152,11 @@ pub(crate) fn parse(der: &[u8]) -> Option<X509Certificate<'_>> {
 }
 
 /// The certificate's expiry, in seconds since 1970.
-pub(crate) fn ends_at(certificate: &X509Certificate<'_>) -> i64 {
+pub(crate) fn not_after(certificate: &X509Certificate<'_>) -> i64 {
     certificate.validity().not_after.timestamp()
 }
 
-pub(crate) fn has_begun(certificate: &X509Certificate<'_>) -> bool {
+pub(crate) fn is_past_not_before(certificate: &X509Certificate<'_>) -> bool {
     certificate.validity().not_before.timestamp() <= now()
 }
 

@@ -84,7 +84,7 @@ pub(crate) fn key_secret<'a>(stored: &'a Secret, id: &str) -> Option<&'a str> {
 }
 
 /// How a user with this hash logs in.
-pub(crate) fn kind(hash: Option<&Secret>) -> &'static str {
+pub(crate) fn login_method(hash: Option<&Secret>) -> &'static str {
     match hash {
         None => "certificate",
         Some(hash) if hash.0.starts_with(TOKEN_HASH_PREFIX) => "token",

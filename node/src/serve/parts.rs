@@ -4,16 +4,16 @@
 
 use super::ServeError;
 use crate::config::Config;
-use crate::context::{ClusterCell, Farewell, Handle, LeaseCell, NodeContext};
+use crate::context::{StoredClusterId, PendingSalvage, ExecutorHandle, MoveLeaseExpiry, NodeContext};
 use crate::control::{self, ControlSetup};
 use crate::data_dir::{DataDir, Listeners};
 use crate::limits;
 use crate::messages::{ControlRequest, MoverRequest, ShardRequest, UpkeepRequest};
 use crate::metrics::Metrics;
-use crate::pace::Pace;
-use crate::process::cpus::Placements;
-use crate::process::executors::{self, Work};
-use crate::process::memlock::Budget;
+use crate::pace::SharedThrottleState;
+use crate::process::cpus::CpuAssignments;
+use crate::process::executors::{self, ExecutorWorkload};
+use crate::process::memlock::MemlockBudget;
 use crate::process::notify;
 use crate::security::Security;
 use narad_core::ids::{NodeIncarnation, ShardIndex};
@@ -33,7 +33,7 @@ pub(super) enum Event {
     /// An executor has ended.
     Ended {
         /// The executor.
-        part: Part,
+        part: ExecutorRole,
         /// The executor's error, if it failed.
         error: Option<String>,
     },
@@ -41,13 +41,13 @@ pub(super) enum Event {
 
 /// An executor of the node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Part {
+pub(super) enum ExecutorRole {
     Control,
     Mover(usize),
     Shard(usize),
 }
 
-impl std::fmt::Display for Part {
+impl std::fmt::Display for ExecutorRole {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
             Self::Control => f.write_str("control core"),
@@ -59,63 +59,63 @@ impl std::fmt::Display for Part {
 }
 
 /// The node's running executors and its bulk server.
-pub(super) struct Parts {
+pub(super) struct NodeExecutors {
     stop: watch::Sender<bool>,
     stop_control: watch::Sender<bool>,
     bulk: Option<Arc<BulkServer>>,
     /// The shards and the movers that have not ended.
-    data: Vec<Part>,
+    data: Vec<ExecutorRole>,
     /// The control core has not ended.
     control_runs: bool,
     /// Reserves this node's CPUs, so that other nodes on the machine do not pin to them.
-    _placements: Placements,
+    _placements: CpuAssignments,
     ctx: Arc<NodeContext>,
 }
 
-impl Parts {
+impl NodeExecutors {
     /// Starts the bulk server, the control core, the shards and the movers.
     pub(super) fn start(
         config: Config,
         security: Security,
         dir: &DataDir,
         listeners: Listeners,
-        memory: Budget,
+        memory: MemlockBudget,
         events: &Sender<Event>,
     ) -> Result<Self, ServeError> {
         narad_wire::runtime::barrier::before_sleep(narad_storage::wake_copies);
         if let Err(error) = narad_storage::share_disk(dir.path()) {
             tracing::info!(%error, "copies let only this node's own durable writes go first, not those of others on its disk");
         }
-        let placements = Placements::of(&config.cpus, config.node_id.as_str(), config.shards);
+        let placements = CpuAssignments::of(&config.cpus, config.node_id.as_str(), config.shards);
         let (stop, stopping) = watch::channel(false);
         let (stop_control, control_stopping) = watch::channel(false);
         let (meta, meta_applied) = watch::channel(Arc::new(MetaState::default()));
         let (confirmed, confirmed_seen) = watch::channel(false);
-        let (control_handle, requests) = Handle::channel(limits::CONTROL_QUEUE);
+        let (control_handle, requests) = ExecutorHandle::channel(limits::CONTROL_QUEUE);
         let (shards, shard_receivers): (Vec<_>, Vec<_>) = (0..config.shards)
-            .map(|_| Handle::<ShardRequest>::channel(limits::SHARD_QUEUE))
+            .map(|_| ExecutorHandle::<ShardRequest>::channel(limits::SHARD_QUEUE))
             .unzip();
-        let (mover, mover_receiver) = Handle::<MoverRequest>::channel(limits::MOVER_QUEUE);
+        let (mover, mover_receiver) = ExecutorHandle::<MoverRequest>::channel(limits::MOVER_QUEUE);
         let sessions = Arc::new(SessionTable::new());
-        let pace = Arc::<Pace>::default();
+        let pace = Arc::<SharedThrottleState>::default();
         let metrics = Metrics::new();
         security
-            .watch(metrics.access.certificate_expiry.clone())
+            .watch_certificates(metrics.access.certificate_expiry.clone())
             .map_err(|error| ServeError::System {
                 action: "watch the certificates",
                 message: error.to_string(),
             })?;
         let ctx = Arc::new(NodeContext {
-            unkeyed_turns: Default::default(),
+            unkeyed_rotations: Default::default(),
             id: config.node_id.clone(),
             incarnation: NodeIncarnation(rand::random_range(1..limits::JSON_EXACT_BELOW)),
             disk: dir.disk(),
             restored: dir.restored(),
-            cluster: ClusterCell::new(dir.cluster()),
+            cluster: StoredClusterId::new(dir.cluster()),
             config,
             meta: meta_applied,
             confirmed: confirmed_seen,
-            lease: LeaseCell::default(),
+            lease: MoveLeaseExpiry::default(),
             steered: Default::default(),
             clock: Default::default(),
             full_of_delays: Default::default(),
@@ -128,8 +128,8 @@ impl Parts {
             pace,
             stop: stopping,
             closing: false.into(),
-            goodbye: watch::Sender::new(false),
-            farewell: std::sync::OnceLock::new(),
+            close_connections: watch::Sender::new(false),
+            pending_salvage: std::sync::OnceLock::new(),
         });
         let bulk = Arc::new(start_bulk(&ctx, listeners.bulk)?);
         let setup = ControlSetup {
@@ -139,7 +139,7 @@ impl Parts {
             requests,
             stop: control_stopping,
         };
-        spawn(events, Part::Control, placements.control(), memory, {
+        spawn(events, ExecutorRole::Control, placements.control(), memory, {
             let ctx = ctx.clone();
             move || control::run(ctx, setup)
         })?;
@@ -164,8 +164,8 @@ impl Parts {
     }
 
     /// The salvage to run after shutdown, if the node has been removed from the cluster.
-    pub(super) fn farewell(&self) -> Option<Farewell> {
-        self.ctx.farewell.get().cloned()
+    pub(super) fn pending_salvage(&self) -> Option<PendingSalvage> {
+        self.ctx.pending_salvage.get().cloned()
     }
 
     pub(super) fn announce_ready(&self, when_ready: fn(&Config)) {
@@ -173,8 +173,8 @@ impl Parts {
     }
 
     /// Records that an executor has ended.
-    pub(super) fn ended(&mut self, part: Part) {
-        self.control_runs &= part != Part::Control;
+    pub(super) fn mark_ended(&mut self, part: ExecutorRole) {
+        self.control_runs &= part != ExecutorRole::Control;
         self.data.retain(|other| *other != part);
     }
 
@@ -185,7 +185,7 @@ impl Parts {
         until: Instant,
         timeout: Duration,
     ) -> Result<(), ServeError> {
-        notify::tell(notify::State::Stopping, "stopping in order");
+        notify::send_state(notify::State::Stopping, "stopping in order");
         self.finish_produce(timeout);
         self.hand_over(until);
         self.say_goodbye(timeout);
@@ -204,12 +204,12 @@ impl Parts {
                             "ended badly while stopping"
                         );
                     }
-                    self.ended(part);
+                    self.mark_ended(part);
                 }
                 Err(RecvTimeoutError::Disconnected) => break,
                 Err(RecvTimeoutError::Timeout) => {
                     return Err(ServeError::StopTimeout {
-                        part: self.data.first().unwrap_or(&Part::Control).to_string(),
+                        part: self.data.first().unwrap_or(&ExecutorRole::Control).to_string(),
                         after_ms: u64::try_from(timeout.as_millis()).unwrap_or(u64::MAX),
                     });
                 }
@@ -222,7 +222,7 @@ impl Parts {
     }
 }
 
-impl Parts {
+impl NodeExecutors {
     /// Answers the produce calls that have begun, and refuses new ones. A cut connection would leave their outcome unknown.
     fn finish_produce(&self, timeout: Duration) {
         self.ctx
@@ -232,7 +232,7 @@ impl Parts {
             return;
         }
         let finished = async {
-            tokio::time::sleep(Duration::from_millis(limits::CLOSING_MS)).await;
+            tokio::time::sleep(Duration::from_millis(limits::SHUTDOWN_REDIRECT_MS)).await;
             for shard in &self.ctx.shards {
                 while shard
                     .ask(|answer| UpkeepRequest::Summary { answer })
@@ -243,16 +243,16 @@ impl Parts {
                 }
             }
         };
-        let most = Duration::from_millis(limits::CLOSING_MAX_MS).min(timeout / 4);
+        let most = Duration::from_millis(limits::SHUTDOWN_CALL_WAIT_MS).min(timeout / 4);
         let _ = block_on(async { tokio::time::timeout(most, finished).await });
     }
 
     /// Lets every connection answer its calls. A Cap'n Proto client is then told that none of its unanswered calls was
     /// started.
     fn say_goodbye(&self, timeout: Duration) {
-        self.ctx.goodbye.send_replace(true);
-        let most = Duration::from_millis(limits::CLOSING_MAX_MS).min(timeout / 4);
-        let _ = block_on(async { tokio::time::timeout(most, self.ctx.goodbye.closed()).await });
+        self.ctx.close_connections.send_replace(true);
+        let most = Duration::from_millis(limits::SHUTDOWN_CALL_WAIT_MS).min(timeout / 4);
+        let _ = block_on(async { tokio::time::timeout(most, self.ctx.close_connections.closed()).await });
     }
 
     /// Gives leadership away before anything closes, so that the cluster does not wait for an
@@ -266,7 +266,7 @@ impl Parts {
         {
             return;
         }
-        let until = until.min(Instant::now() + Duration::from_millis(limits::HAND_OVER_MS));
+        let until = until.min(Instant::now() + Duration::from_millis(limits::LEADERSHIP_TRANSFER_MS));
         while Instant::now() < until {
             match done.try_recv() {
                 Err(oneshot::error::TryRecvError::Empty) => {
@@ -295,7 +295,7 @@ fn start_bulk(
     };
     let metrics = ctx.metrics.access.clone();
     let unproven: narad_wire::bulk::OnUnauthenticated =
-        Arc::new(move |from, why| crate::security::audit::unproven(&metrics, "bulk", from, why));
+        Arc::new(move |from, why| crate::security::audit::log_insecure_connection(&metrics, "bulk", from, why));
     let bulk = BulkServer::start_secure(
         listener,
         ctx.sessions.clone(),
@@ -306,22 +306,22 @@ fn start_bulk(
         action: "start the bulk channel",
         message: error.to_string(),
     })?;
-    ctx.metrics.sends_by(bulk.path().as_str());
+    ctx.metrics.set_copy_path(bulk.path().as_str());
     Ok(bulk)
 }
 
 fn start_data(
     ctx: &Arc<NodeContext>,
-    placements: &Placements,
-    memory: Budget,
+    placements: &CpuAssignments,
+    memory: MemlockBudget,
     shards: Vec<mpsc::Receiver<ShardRequest>>,
     mover: mpsc::Receiver<MoverRequest>,
     mut http: Vec<std::net::TcpListener>,
     events: &Sender<Event>,
-) -> Result<Vec<Part>, ServeError> {
+) -> Result<Vec<ExecutorRole>, ServeError> {
     let mut parts = Vec::new();
     for (index, requests) in shards.into_iter().enumerate() {
-        let part = Part::Shard(index);
+        let part = ExecutorRole::Shard(index);
         let ctx = ctx.clone();
         let http = http.pop();
         let shard = ShardIndex(u32::try_from(index).expect("shards fit u32"));
@@ -330,11 +330,11 @@ fn start_data(
         })?;
         parts.push(part);
     }
-    for (index, mover) in crate::mover::all(ctx, mover).into_iter().enumerate() {
-        spawn(events, Part::Mover(index), None, memory, move || {
+    for (index, mover) in crate::mover::create_movers(ctx, mover).into_iter().enumerate() {
+        spawn(events, ExecutorRole::Mover(index), None, memory, move || {
             mover.run()
         })?;
-        parts.push(Part::Mover(index));
+        parts.push(ExecutorRole::Mover(index));
     }
     Ok(parts)
 }
@@ -342,9 +342,9 @@ fn start_data(
 /// Starts an executor, and sends an event to the main thread when it ends.
 fn spawn<F, E>(
     events: &Sender<Event>,
-    part: Part,
+    part: ExecutorRole,
     cpu: Option<usize>,
-    memory: Budget,
+    memory: MemlockBudget,
     run: impl FnOnce() -> F + Send + 'static,
 ) -> Result<(), ServeError>
 where
@@ -357,8 +357,8 @@ where
         message: format!("{name}: {message}"),
     };
     let work = match part {
-        Part::Mover(_) => Work::Copies,
-        Part::Control | Part::Shard(_) => Work::Calls,
+        ExecutorRole::Mover(_) => ExecutorWorkload::Copies,
+        ExecutorRole::Control | ExecutorRole::Shard(_) => ExecutorWorkload::Calls,
     };
     let handle = executors::start(name, cpu, work, memory, move || async move {
         let ended = run().await;
@@ -395,15 +395,15 @@ fn announce_ready(ctx: Arc<NodeContext>, when_ready: fn(&Config)) {
         .spawn(move || {
             while !*ctx.stop.borrow() {
                 // A failed partition does not keep `systemctl start` waiting: the others are served.
-                if block_on(crate::ready::started(&ctx)).is_ok() {
+                if block_on(crate::ready::check_startup_finished(&ctx)).is_ok() {
                     if ctx.restored
                         && let Err(error) =
-                            crate::data_dir::restored::note(&ctx.config.data_dir, false)
+                            crate::data_dir::restored::set_restored(&ctx.config.data_dir, false)
                     {
                         tracing::warn!(%error, "the next start counts as a restore again");
                     }
                     tracing::info!(node = %ctx.id, listen = %ctx.config.addr, "ready");
-                    notify::tell(notify::State::Ready, "serving");
+                    notify::send_state(notify::State::Ready, "serving");
                     when_ready(&ctx.config);
                     return;
                 }

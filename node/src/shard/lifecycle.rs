@@ -60,7 +60,7 @@ pub(crate) async fn run(shard: Rc<Shard>, requests: mpsc::Receiver<ShardRequest>
         glommio::spawn_local(trim::delete_acked(shard.clone())),
         glommio::spawn_local(super::upkeep::compaction::run(shard.clone())),
         glommio::spawn_local(idle_logs::trim_idle(shard.clone())),
-        glommio::spawn_local(idle_logs::bound_files(shard.clone())),
+        glommio::spawn_local(idle_logs::limit_open_files(shard.clone())),
         glommio::spawn_local(scrub::scrub(shard.clone())),
     ];
     shard.dispatchers.start(&shard);

@@ -19,12 +19,12 @@ pub(crate) const CALLS_WAITING_PER_CONNECTION: usize = 4_096;
 
 /// Content bytes at which a batch is split before it goes into a log. A part and its overhead fit
 /// one frame and one group commit.
-pub(crate) const PUT_BYTES: usize = 2 << 20;
+pub(crate) const APPEND_SPLIT_BYTES: usize = 2 << 20;
 /// Content size at which no more produce calls are merged into a log frame. Such a frame is written without a copy.
-pub(crate) const MERGED_BYTES: usize = narad_storage::limits::DIRECT_MIN_BYTES;
+pub(crate) const FRAME_MERGE_LIMIT_BYTES: usize = narad_storage::limits::DIRECT_MIN_BYTES;
 /// The longest that a keyed produce call waits for the previous batch of writes: a few syncs of a slow disk. A
 /// partition that is being opened then delays no other.
-pub(crate) const STEP_WAIT_MS: u64 = 50;
+pub(crate) const PRODUCE_BATCHING_WAIT_MS: u64 = 50;
 /// The most that a log or the ingress WAL adds to one record's content in a frame.
 pub(crate) const RECORD_OVERHEAD_BYTES: usize = 64;
 /// Nodes that a leaving node offers a batch to before it refuses the batch.
@@ -35,19 +35,19 @@ pub(crate) const FORWARD_HOPS_MAX: u8 = 2;
 /// Settings that one call may name; more than exist.
 pub(crate) const SETTINGS_MAX: u32 = 64;
 /// The memory of one lease's result while it is built and encoded, if that is an error with its texts.
-pub(crate) const SETTLED_COST_BYTES: u64 = 512;
+pub(crate) const SETTLE_RESULT_COST_BYTES: u64 = 512;
 /// The memory reserved for a list response, independent of the number of topics.
-pub(crate) const LIST_BYTES: u64 = 128 << 10;
+pub(crate) const LIST_FIXED_COST_BYTES: u64 = 128 << 10;
 /// The memory of one topic or partition in a list, as a view and as JSON.
-pub(crate) const LISTED_BYTES: u64 = 1 << 10;
+pub(crate) const LIST_ITEM_COST_BYTES: u64 = 1 << 10;
 /// Unwritten answer bytes of one connection at which calls with a large answer wait.
-pub(crate) const ANSWERS_OWED_MAX: u64 = 32 << 20;
+pub(crate) const CONNECTION_UNSENT_MAX_BYTES: u64 = 32 << 20;
 /// Bytes of large answers of one kind that one connection may have under construction: eight of the
 /// largest, which keeps a disk busy.
 pub(crate) const ANSWERS_BUILDING_BYTES: usize = 8 * READ_MAX_BYTES;
 /// Unwritten answer bytes of one connection at which it gets no more leases. The two bounds above do not cover
 /// long-polling consumers, which passed them long ago.
-pub(crate) const LEASES_OWED_MAX: u64 = ANSWERS_OWED_MAX + ANSWERS_BUILDING_BYTES as u64;
+pub(crate) const STOP_LEASING_AT_UNSENT_BYTES: u64 = CONNECTION_UNSENT_MAX_BYTES + ANSWERS_BUILDING_BYTES as u64;
 /// The memory that a pending record costs on top of its content.
 pub(crate) const RECORD_COST_BYTES: usize = 96;
 /// How far a record's time may be ahead of this node's clock: more than clock skew or a wrong time
@@ -65,7 +65,7 @@ pub(crate) const PARKED_PER_CONNECTION: usize = 1_024;
 /// records go through the ingress WAL.
 pub(crate) const OPEN_WAIT_MS: u64 = 2_000;
 /// How long the mover's request to serve a copy waits for the ownership change to be applied here.
-pub(crate) const FLIP_WAIT_MS: u64 = 5_000;
+pub(crate) const OWNER_CHANGE_WAIT_MS: u64 = 5_000;
 /// Logs opened at once when a shard starts.
 pub(crate) const OPENS_AT_ONCE: usize = 8;
 /// Pause before a failed open, salvage, reclaim or read for consumers is retried.
@@ -96,7 +96,7 @@ pub(crate) const SETTLE_HOPS_MAX: usize = 4;
 /// Pause before a new owner repeats a handover call, or looks whether it has saved the answer.
 pub(crate) const HANDOVER_PAUSE_MS: u64 = 10;
 /// Updates that one catch-up of a lease table applies: twice those of the largest table.
-pub(crate) const FOLLOW_UPDATES_MAX: usize =
+pub(crate) const LEASE_SYNC_UPDATES_MAX: usize =
     2 * narad_core::defaults::WAITING_MAX / narad_core::defaults::UPDATE_CHANGES_MAX;
 /// Frontiers written at once by one flush.
 pub(crate) const FLUSHES_AT_ONCE: usize = 16;
@@ -117,14 +117,14 @@ pub(crate) const COMPACTION_SAVES_MAX: usize = 64;
 /// The pause after a failed compaction, which keeps a damaged segment from filling the node's log.
 pub(crate) const COMPACTION_RETRY_MS: u64 = 20_000;
 /// How long an operator's command waits for its metadata to be applied.
-pub(crate) const ORDER_APPLY_MS: u64 = 2_000;
+pub(crate) const COMMAND_METADATA_WAIT_MS: u64 = 2_000;
 /// How long after its produce a cancel or a short poll of SQS waits for a record in the ingress WAL: enough to open a log at its owner.
-pub(crate) const ACCEPTED_WAIT_MS: u64 = 500;
+pub(crate) const WAL_DISPATCH_WAIT_MS: u64 = 500;
 /// How long a purge waits for an ingress WAL, and how often it looks: far beyond a freeze.
 pub(crate) const INGRESS_WAIT_MS: u64 = 3_000;
 pub(crate) const INGRESS_POLL_MS: u64 = 10;
 /// Timeout of an operator's command at another node. A purge sends two in sequence, within a client's timeout.
-pub(crate) const ORDER_CALL_MS: u64 = INGRESS_WAIT_MS + ORDER_APPLY_MS;
+pub(crate) const COMMAND_CALL_TIMEOUT_MS: u64 = INGRESS_WAIT_MS + COMMAND_METADATA_WAIT_MS;
 /// Interval of the search for idle logs. A log without activity for a whole interval is trimmed.
 pub(crate) const IDLE_TICK_MS: u64 = 10_000;
 /// Pause after closing files because too many were open. A file in use closes only when its append
@@ -152,17 +152,17 @@ pub(crate) const SALVAGE_RECORDS: usize = 4_096;
 pub(crate) const SALVAGE_BYTES: usize = 1 << 20;
 
 /// Shortest sleep of a long-polling consumer, so that a record that is due but undeliverable does not make it spin.
-pub(crate) const PARK_MIN_MS: u64 = 10;
+pub(crate) const LONG_POLL_SLEEP_MIN_MS: u64 = 10;
 /// Longest sleep of a long-polling consumer before it checks again. An expiring lease wakes it earlier.
-pub(crate) const PARK_SLICE_MS: u64 = 1_000;
+pub(crate) const LONG_POLL_SLEEP_MAX_MS: u64 = 1_000;
 /// Duration of one long poll of another node.
 pub(crate) const REMOTE_PARK_MS: u32 = 500;
 /// How long a poll's result without a waiter is cached for the next consumer: a few times the gap
 /// between a consumer's calls.
-pub(crate) const POLL_HOLD_MS: u64 = 10;
+pub(crate) const POLL_RESULT_TTL_MS: u64 = 10;
 /// How long before a consumer's call a poll may have begun, unless its leases are renewed. A busy
 /// consumer calls sooner, so it pays no further round trip.
-pub(crate) const POLL_HEAD_START_MS: u64 = 25;
+pub(crate) const POLL_AGE_BEFORE_RENEWAL_MS: u64 = 25;
 /// Most standby polls of a shard, and most cached results: one for each consumer that calls again
 /// at once.
 pub(crate) const STANDBY_POLLS_MAX: usize = 256;
@@ -170,9 +170,9 @@ pub(crate) const STANDBY_POLLS_MAX: usize = 256;
 /// than an answer from memory takes.
 pub(crate) const REMOTE_HEDGE_MS: u64 = 50;
 /// How long a non-waiting consume waits for answers after it has polled the last node.
-pub(crate) const REMOTE_NOW_MS: u64 = 1_000;
+pub(crate) const REMOTE_SHORT_POLL_TIMEOUT_MS: u64 = 1_000;
 /// How long another node's read error stays cached: until its next long poll must have returned.
-pub(crate) const REMOTE_FAULT_MS: u64 = 2 * REMOTE_PARK_MS as u64 + REMOTE_NOW_MS;
+pub(crate) const REMOTE_READ_ERROR_TTL_MS: u64 = 2 * REMOTE_PARK_MS as u64 + REMOTE_SHORT_POLL_TIMEOUT_MS;
 /// Most other nodes that one long-polling consumer polls at once.
 pub(crate) const REMOTE_POLLS_MAX: usize = 16;
 
@@ -190,38 +190,38 @@ pub(crate) const DISPATCH_READ_BYTES: usize = 4 << 20;
 pub(crate) const DISPATCH_WINDOW_BYTES: usize = 16 << 20;
 
 /// Appends to an ingress WAL whose time is remembered, for the dispatch lag.
-pub(crate) const AGES_MAX: usize = 16_384;
+pub(crate) const WAL_APPEND_TIMES_MAX: usize = 16_384;
 
 /// How long a delayed record waits for a starting node to verify its clock, in ms: one round of queries to its peers.
 pub(crate) const CLOCK_WAIT_MS: u64 = HEARTBEAT_MS;
 
 /// Records that are read at a time in the search for a ready one behind delayed ones, after their due times were lost.
-pub(crate) const SIFT_RECORDS: usize = 4_096;
+pub(crate) const DUE_SCAN_RECORDS: usize = 4_096;
 /// How long one consume call searches in one partition, in ms. The next call goes on from there.
-pub(crate) const SIFT_MS: u64 = 100;
+pub(crate) const DUE_SCAN_BUDGET_MS: u64 = 100;
 
 /// By how much a message's own time may lie before the time from which its queue's delay counts, in ms.
 pub(crate) const SENT_SLACK_MS: u64 = 5_000;
 
 /// New delayed records and dedup ids are refused once this percentage of the memory budget for delivery state is used.
 /// The rest is kept for deliveries.
-pub(crate) const PRODUCERS_PERCENT: u64 = 75;
+pub(crate) const PRODUCE_MEMORY_LIMIT_PERCENT: u64 = 75;
 /// Records that are read at a time to learn their keys, in an ordered topic.
 pub(crate) const INDEX_RECORDS: usize = 1_024;
 /// How long a produce waits for a partition's dedup ids to be read, in ms, before it takes the ingress WAL.
-pub(crate) const IDS_WAIT_MS: u64 = 200;
+pub(crate) const DEDUP_LOAD_WAIT_MS: u64 = 200;
 /// The dedup ids of unfinished records are read up to this percentage of the memory budget for delivery state: more
 /// than producers can have filled, and less than what stops deliveries.
-pub(crate) const IDS_READ_PERCENT: u64 = 90;
+pub(crate) const DEDUP_LOAD_MEMORY_PERCENT: u64 = 90;
 /// Pause before ids that did not fit into memory are read again, in ms. Each attempt reads much of a backlog.
-pub(crate) const IDS_RETRY_MS: u64 = 5 * RECONCILE_RETRY_MS;
+pub(crate) const DEDUP_LOAD_RETRY_MS: u64 = 5 * RECONCILE_RETRY_MS;
 /// How long a record with a dedup id waits for its owner on another node, in ms, before it takes the ingress WAL: far
-/// beyond a sync, and beyond [`IDS_WAIT_MS`].
+/// beyond a sync, and beyond [`DEDUP_LOAD_WAIT_MS`].
 pub(crate) const RELAY_WAIT_MS: u64 = 500;
 /// How long a record with a dedup id waits for earlier WAL records to reach its partition, in ms: several dispatches.
 pub(crate) const RELAY_BEHIND_WAL_MS: u64 = 100;
 /// Dedup ids expired in one batch: about a millisecond of a shard's time.
-pub(crate) const IDS_EXPIRED_MAX: usize = 4_096;
+pub(crate) const DEDUP_EXPIRY_BATCH: usize = 4_096;
 /// How long a produce to an ordered topic waits for a partition that moves or opens, in ms: far beyond a freeze, and
 /// within the deadline of a node that has forwarded it.
 pub(crate) const ORDERED_WAIT_MS: u64 = PEER_APPEND_MS / 4;
@@ -242,9 +242,9 @@ const _: () = {
     );
     assert!(DISPATCH_READ_BYTES <= DISPATCH_WINDOW_BYTES);
     // Every batch that a client may send, and every one that is dispatched, fits the logs' frames.
-    assert!(PUT_BYTES <= GROUP_BYTES && FULL_RECORD_BYTES <= PUT_BYTES);
+    assert!(APPEND_SPLIT_BYTES <= GROUP_BYTES && FULL_RECORD_BYTES <= APPEND_SPLIT_BYTES);
     assert!(
-        PUT_BYTES + BATCH_MAX_RECORDS * RECORD_OVERHEAD_BYTES <= MAX_FRAME_PAYLOAD_BYTES
+        APPEND_SPLIT_BYTES + BATCH_MAX_RECORDS * RECORD_OVERHEAD_BYTES <= MAX_FRAME_PAYLOAD_BYTES
             && BATCH_MAX_RECORDS <= MAX_FRAME_RECORDS
     );
     assert!(
@@ -258,11 +258,11 @@ const _: () = {
             <= MAX_FRAME_PAYLOAD_BYTES
     );
     assert!(SALVAGE_BYTES < READ_MAX_BYTES);
-    assert!(ANSWERS_OWED_MAX as usize >= 4 * READ_MAX_BYTES);
+    assert!(CONNECTION_UNSENT_MAX_BYTES as usize >= 4 * READ_MAX_BYTES);
     assert!(SOURCE_TICK_MS * 8 <= FREEZE_TTL_MS);
     assert!(PEER_CALL_MS > HEARTBEAT_MS);
     assert!((REMOTE_PARK_MS as u64) < PEER_CALL_MS);
-    assert!(REMOTE_HEDGE_MS < REMOTE_NOW_MS && REMOTE_NOW_MS < PEER_CALL_MS);
+    assert!(REMOTE_HEDGE_MS < REMOTE_SHORT_POLL_TIMEOUT_MS && REMOTE_SHORT_POLL_TIMEOUT_MS < PEER_CALL_MS);
 };
 
 /// Bytes of a batch for a child: as much as a log writes in one request without copying.

@@ -3,16 +3,16 @@
 //! Invariants: requests to one shard keep their order, and a full queue there makes their senders wait. That queue counts
 //! messages, so permits bound the requests in them.
 
-use crate::context::{Handle, NodeContext};
+use crate::context::{ExecutorHandle, NodeContext};
 use crate::limits::SHARD_QUEUE;
 use crate::messages::ShardRequest;
 use std::sync::Arc;
 use tokio::sync::Semaphore;
 
 /// Creates the calling shard's batching handle to each shard.
-pub(super) fn start(ctx: &Arc<NodeContext>) -> Vec<Handle<ShardRequest>> {
+pub(super) fn start(ctx: &Arc<NodeContext>) -> Vec<ExecutorHandle<ShardRequest>> {
     let for_shard = |index: usize| {
-        let ((handle, mut queue), ctx) = (Handle::channel(SHARD_QUEUE), ctx.clone());
+        let ((handle, mut queue), ctx) = (ExecutorHandle::channel(SHARD_QUEUE), ctx.clone());
         // The first request wakes this task, which runs after the tasks that are ready by then.
         crate::task::spawn("sending to a shard", async move {
             let (mut requests, room) = (Vec::new(), Arc::new(Semaphore::new(SHARD_QUEUE)));

@@ -10,9 +10,9 @@ use std::sync::Arc;
 use tokio::sync::watch;
 
 /// The applied metadata. The outer `Rc` lets a shard clone it without touching the shared atomic count.
-pub(crate) type Applied = Rc<Arc<MetaState>>;
+pub(crate) type AppliedMetadata = Rc<Arc<MetaState>>;
 
-pub(crate) struct Metadata(RefCell<(watch::Receiver<Arc<MetaState>>, Applied)>);
+pub(crate) struct Metadata(RefCell<(watch::Receiver<Arc<MetaState>>, AppliedMetadata)>);
 
 impl Metadata {
     pub(super) fn new(mut published: watch::Receiver<Arc<MetaState>>) -> Rc<Self> {
@@ -20,7 +20,7 @@ impl Metadata {
         Rc::new(Self(RefCell::new((published, Rc::new(newest)))))
     }
 
-    pub(super) fn get(&self) -> Applied {
+    pub(super) fn get(&self) -> AppliedMetadata {
         let (published, applied) = &mut *self.0.borrow_mut();
         if published.has_changed().unwrap_or(true) {
             let newest = published.borrow_and_update().clone();

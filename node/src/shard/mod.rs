@@ -28,12 +28,12 @@ mod reconcile_queue;
 mod requests;
 pub(crate) mod upkeep;
 
-use crate::context::{Handle, NodeContext};
+use crate::context::{ExecutorHandle, NodeContext};
 use crate::faults;
-use crate::memory::Memory;
+use crate::memory::ShardMemory;
 use crate::messages::ShardRequest;
 use limits::{OPENS_AT_ONCE, REPORT_EVERY_MS};
-use metadata::{Applied, Metadata};
+use metadata::{AppliedMetadata, Metadata};
 use narad_core::ids::{CopyId, MonoMs, Nonce, PartitionIndex, PartitionKey, ShardIndex, TopicId};
 use narad_core::manifest::InstallMark;
 use narad_core::meta::{Assignment, MetaState, Topic};
@@ -61,7 +61,7 @@ pub(crate) enum SlotState {
 }
 
 /// This shard's entry for one partition.
-pub(crate) struct Slot {
+pub(crate) struct PartitionSlot {
     key: PartitionKey,
     /// Locked while a copy of the partition is opened, retired or deleted.
     mutex: Mutex<()>,
@@ -78,7 +78,7 @@ pub(crate) struct Slot {
     turn: Mutex<()>,
 }
 
-impl Slot {
+impl PartitionSlot {
     pub(crate) fn open(&self) -> Option<Rc<Partition>> {
         match &*self.state.borrow() {
             SlotState::Open(partition) => Some(partition.clone()),
@@ -93,7 +93,7 @@ impl Slot {
     }
 
     /// As [`Self::usable`], unless a new call would overtake those that have waited for the log.
-    pub(crate) fn usable_at_once(&self) -> Option<Rc<Partition>> {
+    pub(crate) fn usable_if_no_waiters(&self) -> Option<Rc<Partition>> {
         self.usable().filter(|_| self.turn.try_lock().is_ok())
     }
 
@@ -116,7 +116,7 @@ struct Logs {
     busy: RefCell<HashSet<CopyId>>,
     /// Bounds the logs that are opened, or read ahead of their consumers, at once.
     opens: Rc<Semaphore>,
-    slots: RefCell<BTreeMap<PartitionKey, Rc<Slot>>>,
+    slots: RefCell<BTreeMap<PartitionKey, Rc<PartitionSlot>>>,
 }
 
 /// One shard executor's data plane.
@@ -129,10 +129,10 @@ pub(crate) struct Shard {
     pub(crate) pool: PeerPool,
     dispatchers: Dispatchers,
     metadata: Rc<Metadata>,
-    mail: Vec<Handle<ShardRequest>>,
+    mail: Vec<ExecutorHandle<ShardRequest>>,
     /// Rotates starting points, so that no partition is always served first.
     rotation: Cell<u32>,
-    pub(crate) memory: Rc<Memory>,
+    pub(crate) memory: Rc<ShardMemory>,
     logs: Logs,
     pub(crate) produce: produce::ProduceState,
     pub(crate) deliver: deliver::DeliverState,
@@ -157,7 +157,7 @@ impl Shard {
             metadata: Metadata::new(ctx.meta.clone()),
             mail: mail::start(&ctx),
             rotation: Cell::new(0),
-            memory: Memory::here(&ctx),
+            memory: ShardMemory::for_current_shard(&ctx),
             logs: Logs {
                 copies: RefCell::default(),
                 installed: RefCell::default(),
@@ -174,7 +174,7 @@ impl Shard {
     }
 
     /// The metadata as applied now.
-    pub(crate) fn state(&self) -> Applied {
+    pub(crate) fn state(&self) -> AppliedMetadata {
         self.metadata.get()
     }
 
@@ -190,7 +190,7 @@ impl Shard {
             .filter(|topic| partition.is_none_or(|at| (at.0 as usize) < topic.partitions.len()))
         {
             Some(topic) => Ok(topic.clone()),
-            None => Box::pin(crate::lookup::lookup_for(&self.ctx, name, partition)).await,
+            None => Box::pin(crate::lookup::lookup_with_partition(&self.ctx, name, partition)).await,
         }
     }
 
@@ -206,18 +206,18 @@ impl Shard {
     }
 
     /// The handle for a call's request to another shard.
-    pub(crate) fn mail(&self, to: ShardIndex) -> &Handle<ShardRequest> {
+    pub(crate) fn shard_handle(&self, to: ShardIndex) -> &ExecutorHandle<ShardRequest> {
         &self.mail[to.0 as usize]
     }
 
     /// This shard's ingress WAL. Recovery from a disk error replaces it, so callers must not cache
     /// it.
     pub(crate) fn wal(&self) -> Wal {
-        self.dispatchers.own()
+        self.dispatchers.own_wal()
     }
 
     /// Whether the partition hashes to this shard, regardless of which node owns it.
-    pub(crate) fn is_mine(&self, key: PartitionKey) -> bool {
+    pub(crate) fn hashes_to_this_shard(&self, key: PartitionKey) -> bool {
         self.ctx.shard_of(key) == self.index
     }
 
@@ -227,13 +227,13 @@ impl Shard {
     }
 
     /// The partition's slot, created on first use.
-    pub(crate) fn slot(&self, key: PartitionKey) -> Rc<Slot> {
+    pub(crate) fn slot(&self, key: PartitionKey) -> Rc<PartitionSlot> {
         self.logs
             .slots
             .borrow_mut()
             .entry(key)
             .or_insert_with(|| {
-                Rc::new(Slot {
+                Rc::new(PartitionSlot {
                     key,
                     mutex: Mutex::new(()),
                     state: RefCell::default(),
@@ -248,7 +248,7 @@ impl Shard {
     }
 
     /// The partition's slot, without creating one.
-    pub(crate) fn known_slot(&self, key: PartitionKey) -> Option<Rc<Slot>> {
+    pub(crate) fn existing_slot(&self, key: PartitionKey) -> Option<Rc<PartitionSlot>> {
         self.logs.slots.borrow().get(&key).cloned()
     }
 
@@ -258,19 +258,19 @@ impl Shard {
     }
 
     /// Open partitions of a topic, in partition order.
-    pub(crate) fn open_of_topic(&self, topic: TopicId) -> Vec<Rc<Partition>> {
+    pub(crate) fn open_partitions_of_topic(&self, topic: TopicId) -> Vec<Rc<Partition>> {
         self.map_slots(Some(topic), |slot| slot.open())
     }
 
     /// The slots of one topic, or of all topics.
-    fn slots_of(&self, topic: Option<TopicId>) -> Vec<Rc<Slot>> {
+    fn slots_of(&self, topic: Option<TopicId>) -> Vec<Rc<PartitionSlot>> {
         self.map_slots(topic, |slot| Some(slot.clone()))
     }
 
     fn map_slots<T>(
         &self,
         topic: Option<TopicId>,
-        pick: impl Fn(&Rc<Slot>) -> Option<T>,
+        pick: impl Fn(&Rc<PartitionSlot>) -> Option<T>,
     ) -> Vec<T> {
         let key = |or, index| PartitionKey {
             topic: topic.unwrap_or(TopicId(or)),
@@ -316,7 +316,7 @@ impl Shard {
             .flows
             .borrow_mut()
             .retain(|topic, _| keep(*topic));
-        self.ctx.unkeyed_turns().retain(|topic, _| keep(*topic));
+        self.ctx.unkeyed_rotations().retain(|topic, _| keep(*topic));
         self.logs.slots.borrow_mut().retain(|key, slot| {
             keep(key.topic) || slot.open().is_some() || Rc::strong_count(slot) > 1
         });
@@ -324,7 +324,7 @@ impl Shard {
 
     pub(crate) fn signals(&self, topic: TopicId) -> Signals {
         Signals {
-            arrivals: self.deliver.arrivals(topic),
+            arrivals: self.deliver.new_records_signal(topic),
             reconcile_queue: self.upkeep.reconcile_queue.clone(),
             flow: self
                 .upkeep
@@ -341,8 +341,8 @@ impl Shard {
     }
 
     /// The partition if it is open, or else the reason why not. Never opens or creates a log.
-    pub(crate) fn opened(&self, key: PartitionKey) -> Result<Rc<Partition>, WireFault> {
-        if let Some(slot) = self.known_slot(key) {
+    pub(crate) fn get_open_partition(&self, key: PartitionKey) -> Result<Rc<Partition>, WireFault> {
+        if let Some(slot) = self.existing_slot(key) {
             if let Some(partition) = slot.open() {
                 return Ok(partition);
             }
@@ -353,7 +353,7 @@ impl Shard {
         let state = self.ctx.state();
         match state.assignment(key) {
             None => Err(faults::unassigned(&state, key)),
-            Some(assignment) if self.owns(assignment) => Err(faults::opening(key)),
+            Some(assignment) if self.owns(assignment) => Err(faults::log_opening(key)),
             Some(_) => Err(faults::not_owner(&state, key)),
         }
     }

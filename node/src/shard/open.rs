@@ -8,12 +8,12 @@ use crate::clock::mono_ms;
 use crate::faults;
 use crate::shard::limits::{OPEN_WAIT_MS, RECONCILE_RETRY_MS};
 use crate::shard::partition::Partition;
-use crate::shard::{Shard, Slot, SlotState};
+use crate::shard::{Shard, PartitionSlot, SlotState};
 use crate::task;
 use futures::future::Either;
 use narad_core::ids::{CopyId, MoveId, PartitionKey};
 use narad_core::meta::{Assignment, Command, Reply};
-use narad_core::reclaim::{has_log, lacks_tail, may_open, standing};
+use narad_core::reclaim::{has_log, lacks_tail, may_open, copy_status};
 use narad_storage::{Log, layout};
 use narad_wire::error::{ErrorCode, WireFault};
 use std::rc::Rc;
@@ -27,7 +27,7 @@ impl Shard {
         self: &Rc<Self>,
         key: PartitionKey,
     ) -> Result<Rc<Partition>, WireFault> {
-        if let Some(partition) = self.known_slot(key).and_then(|slot| slot.usable_at_once()) {
+        if let Some(partition) = self.existing_slot(key).and_then(|slot| slot.usable_if_no_waiters()) {
             return Ok(partition);
         }
         let state = self.ctx.state();
@@ -61,10 +61,10 @@ impl Shard {
             return Ok(partition);
         }
         let refused = slot.open_error.borrow().clone().filter(|_| in_time);
-        Err(refused.unwrap_or_else(|| faults::opening(key)))
+        Err(refused.unwrap_or_else(|| faults::log_opening(key)))
     }
 
-    async fn open_usable(self: &Rc<Self>, slot: &Rc<Slot>) -> Result<(), WireFault> {
+    async fn open_usable(self: &Rc<Self>, slot: &Rc<PartitionSlot>) -> Result<(), WireFault> {
         let partition = self.open_slot(slot).await?;
         if !partition.marked_opened.get() {
             self.mark_opened(slot, &partition).await?;
@@ -75,10 +75,10 @@ impl Shard {
     /// Opens the copy of the current epoch, unless it is open already.
     pub(crate) async fn open_slot(
         self: &Rc<Self>,
-        slot: &Rc<Slot>,
+        slot: &Rc<PartitionSlot>,
     ) -> Result<Rc<Partition>, WireFault> {
         if !*self.ctx.confirmed.borrow() {
-            return Err(faults::opening(slot.key));
+            return Err(faults::log_opening(slot.key));
         }
         let _guard = slot.mutex.lock().await;
         let state = self.ctx.state();
@@ -98,7 +98,7 @@ impl Shard {
             }
             // The copy of an ended epoch is still in the slot and must be retired first.
             self.upkeep.reconcile_queue.add(slot.key);
-            return Err(faults::opening(slot.key));
+            return Err(faults::log_opening(slot.key));
         }
         let failed_at = slot.failed_at.get().plus_ms(RECONCILE_RETRY_MS);
         if let Some(fault) = slot.failure()
@@ -151,7 +151,7 @@ impl Shard {
         if may_open(assignment, mark) {
             Ok(())
         } else {
-            Err(faults::opening(copy.key))
+            Err(faults::log_opening(copy.key))
         }
     }
 
@@ -162,7 +162,7 @@ impl Shard {
         let _guard = slot.mutex.lock().await;
         self.logs.installed.borrow_mut().remove(&copy);
         if slot.open().is_some_and(|open| open.copy == copy) {
-            return Err(faults::opening(copy.key));
+            return Err(faults::log_opening(copy.key));
         }
         narad_storage::roll_back_install(&self.root, copy, move_id)
             .await
@@ -187,12 +187,12 @@ impl Shard {
                 .map_err(|error| faults::open_failed(copy, &error.to_string()))?;
             if lacks_tail(assignment, log.install_mark(), log.end()) {
                 log.abandon().await;
-                return Err(faults::without_tail(copy));
+                return Err(faults::outdated_copy(copy));
             }
             tracing::info!(%copy, ?report, elapsed_us = began.elapsed().as_micros(), "log opened");
             log
         } else if has_log(assignment) && !self.is_lost_to_a_restore(assignment) {
-            return Err(faults::missing(copy));
+            return Err(faults::log_missing(copy));
         } else {
             if has_log(assignment) {
                 tracing::error!(%copy, "the restored copy does not have this partition: any records that it has had are lost, it begins anew");
@@ -221,10 +221,10 @@ impl Shard {
             has_log(assignment),
         ));
         partition.leases_changed();
-        partition.load_ids_ahead();
+        partition.preload_dedup_ids();
         partition.read_ahead();
         if let Some(asking) = asking {
-            let work = self.clone().take_over(partition.clone(), asking);
+            let work = self.clone().take_over_leases(partition.clone(), asking);
             task::spawn("a handover", work);
         }
         Ok(partition)
@@ -234,7 +234,7 @@ impl Shard {
     fn is_lost_to_a_restore(&self, assignment: &Assignment) -> bool {
         self.ctx.restored
             && !self.upkeep.started.get()
-            && narad_core::restore::begins_anew(assignment)
+            && narad_core::restore::restarts_empty(assignment)
     }
 
     /// Clears the install mark, which a known ownership change makes unnecessary (R3). The write is not awaited: after
@@ -252,7 +252,7 @@ impl Shard {
     /// Records in Raft that the log of this epoch exists.
     pub(crate) async fn mark_opened(
         self: &Rc<Self>,
-        slot: &Rc<Slot>,
+        slot: &Rc<PartitionSlot>,
         partition: &Rc<Partition>,
     ) -> Result<(), WireFault> {
         let copy = partition.copy;
@@ -277,7 +277,7 @@ impl Shard {
             }
             Err(error) => {
                 tracing::warn!(%copy, %error, "a new log is not confirmed yet");
-                Err(faults::opening(slot.key))
+                Err(faults::log_opening(slot.key))
             }
         }
     }
@@ -305,10 +305,10 @@ impl Shard {
             key,
             epoch: assignment.epoch,
         };
-        let open = self.known_slot(key).and_then(|slot| slot.open());
+        let open = self.existing_slot(key).and_then(|slot| slot.open());
         match open {
             Some(partition) if partition.copy == copy => {
-                partition.follow_metadata();
+                partition.apply_latest_metadata();
                 self.feed_children(&partition);
                 if assignment.opened && partition.log.failed().is_none() {
                     return;
@@ -349,13 +349,13 @@ impl Shard {
     }
 
     /// Takes a copy out of its slot and closes it, after its appends have settled.
-    pub(crate) async fn close_slot(self: &Rc<Self>, slot: &Rc<Slot>, copy: CopyId) {
+    pub(crate) async fn close_slot(self: &Rc<Self>, slot: &Rc<PartitionSlot>, copy: CopyId) {
         let _guard = slot.mutex.lock().await;
         self.close_locked(slot, copy).await;
     }
 
     /// As [`Shard::close_slot`], for a caller that holds the slot's mutex.
-    pub(crate) async fn close_locked(self: &Rc<Self>, slot: &Rc<Slot>, copy: CopyId) {
+    pub(crate) async fn close_locked(self: &Rc<Self>, slot: &Rc<PartitionSlot>, copy: CopyId) {
         let Some(partition) = slot.open().filter(|open| open.copy == copy) else {
             return;
         };
@@ -365,9 +365,9 @@ impl Shard {
         partition.feeders.take();
         partition.leases.borrow_mut().close();
         self.keep_for_handover(&partition);
-        partition.settle_appends().await;
+        partition.wait_for_appends().await;
         let ended =
-            standing(&self.ctx.id, &self.ctx.state(), copy, None).handed_over(partition.log.end());
+            copy_status(&self.ctx.id, &self.ctx.state(), copy, None).epoch_end_if_fully_moved(partition.log.end());
         if let (Some(end), None) = (ended, partition.log.failed()) {
             self.moves.handed_over.borrow_mut().insert(copy, end);
             return partition.log.clone().abandon().await;
@@ -404,7 +404,7 @@ impl Shard {
 }
 
 /// Marks the end of an open and wakes its waiters, also after a panic.
-struct OpenGuard(Rc<Slot>);
+struct OpenGuard(Rc<PartitionSlot>);
 
 impl Drop for OpenGuard {
     fn drop(&mut self) {

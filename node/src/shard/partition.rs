@@ -18,13 +18,13 @@ pub(super) mod write_rate;
 use crate::clock::{mono_ms, wall_ms};
 use crate::context::NodeContext;
 use crate::faults;
-use crate::messages::{AppendFailure, Figures, ReplayBatch, ReplayRange, Sequenced};
+use crate::messages::{AppendFailure, PartitionCounters, ReplayBatch, ReplayRange, SequencedBatch};
 use crate::shard::reconcile_queue::ReconcileQueue;
 use deadlines::Deadlines;
 use dirty_frontier::DirtyFrontier;
 use narad_core::dispatch::is_new;
 use narad_core::ids::{CopyId, MonoMs, Offset, Origin, PartitionKey, RaftIndex, WalId, WallMs};
-use narad_core::leases::{Backlog, Follower, LeaseTable, Run};
+use narad_core::leases::{Backlog, Follower, LeaseTable, OffsetRange};
 use narad_core::moves::{AckRefusal, AppendRefusal, SourceInput, SourcePartition, StopReason};
 use narad_core::retention::{Retention, expired_before, pinned_bytes};
 use narad_storage::{AppendError, AppendedRange, Batch, Log};
@@ -44,7 +44,7 @@ use write_rate::RateMeter;
 #[derive(Clone)]
 pub(crate) struct Signals {
     /// The topic's counters.
-    pub(crate) flow: Rc<crate::metrics::Flow>,
+    pub(crate) flow: Rc<crate::metrics::TopicCounts>,
     /// Wakes the topic's long-polling consumers.
     pub(crate) arrivals: Rc<Notify>,
     pub(crate) reconcile_queue: Rc<ReconcileQueue>,
@@ -71,7 +71,7 @@ pub(crate) struct Partition {
     pub(crate) sessions: RefCell<Sessions>,
     pub(crate) writes: Rc<RefCell<RateMeter>>,
     pub(crate) signals: Signals,
-    pub(super) ids: dedup::Ids,
+    pub(super) ids: dedup::DedupState,
     pub(super) feeders: feeders::Feeders,
     pub(crate) dirty_frontier: DirtyFrontier,
     /// The partition's entry in the shard's [`Deadlines`].
@@ -79,7 +79,7 @@ pub(crate) struct Partition {
     /// The end of the latest stall for which the leases were prolonged.
     resumed_at: Cell<MonoMs>,
     /// A task moves the exhausted records to the dead-letter topic.
-    pub(super) moves_spent: Cell<bool>,
+    pub(super) is_moving_exhausted: Cell<bool>,
     /// A task is reading the keys or due times that the lease table needs before it can deliver.
     pub(super) reads_ahead: Cell<bool>,
     /// Due times were reviewed without a trusted clock, as just after a start, so their records count as due.
@@ -179,7 +179,7 @@ impl Partition {
             signals,
             deadline: Cell::default(),
             resumed_at: Cell::new(mono_ms()),
-            moves_spent: Cell::default(),
+            is_moving_exhausted: Cell::default(),
             reads_ahead: Cell::default(),
             was_reviewed_in_doubt: Cell::default(),
             save_failed: Cell::default(),
@@ -203,7 +203,7 @@ impl Partition {
     }
 
     /// Feeds the applied metadata to the lease table and the source state machine, if it has changed.
-    pub(crate) fn follow_metadata(self: &Rc<Self>) {
+    pub(crate) fn apply_latest_metadata(self: &Rc<Self>) {
         let state = self.signals.metadata.get();
         if state.applied == self.applied_index.get() {
             return;
@@ -230,9 +230,9 @@ impl Partition {
             .as_ref()
             .is_some_and(|a| a.epoch == self.copy.epoch && a.target.is_none())
         {
-            self.leases.borrow_mut().unfollow(Follower::Target);
+            self.leases.borrow_mut().stop_tracking_changes(Follower::Target);
         }
-        self.step(SourceInput::AssignmentApplied {
+        self.step_move_source(SourceInput::AssignmentApplied {
             index: state.applied,
             assignment,
         });
@@ -240,7 +240,7 @@ impl Partition {
 
     /// Whether consumers are served from here.
     pub(crate) fn may_consume(self: &Rc<Self>) -> bool {
-        self.follow_metadata();
+        self.apply_latest_metadata();
         self.source.borrow().may_consume() && !self.leases.borrow().is_closed()
     }
 
@@ -249,11 +249,11 @@ impl Partition {
         // Read the lease before the metadata: the control core publishes applied metadata before it
         // extends the lease that waited for that metadata (R10).
         let lease_until = self.ctx.lease.until();
-        self.follow_metadata();
+        self.apply_latest_metadata();
         let checked = self.source.borrow().may_append(mono_ms(), lease_until);
         match checked {
             Ok(()) if self.marked_opened.get() => Ok(()),
-            Ok(()) => Err(faults::opening(self.key())),
+            Ok(()) => Err(faults::log_opening(self.key())),
             Err(AppendRefusal::Frozen { .. }) => Err(faults::frozen(self.key())),
             Err(AppendRefusal::NotOwner) => Err(faults::not_owner(&self.ctx.state(), self.key())),
             Err(AppendRefusal::NoLease) => Err(faults::lease_lapsed(self.key())),
@@ -262,11 +262,11 @@ impl Partition {
 
     pub(super) fn check_ack(self: &Rc<Self>) -> Result<(), WireFault> {
         let lease_until = self.ctx.lease.until();
-        self.follow_metadata();
+        self.apply_latest_metadata();
         match self.source.borrow().may_ack(mono_ms(), lease_until) {
             Ok(()) => Ok(()),
             Err(AckRefusal::NotOwner | AckRefusal::NoLease) => {
-                Err(faults::unknown_append(self.key()))
+                Err(faults::append_outcome_unknown(self.key()))
             }
         }
     }
@@ -278,11 +278,11 @@ impl Partition {
         batch: Batch,
         origin: Option<Origin>,
     ) -> Result<AppendedRange, AppendFailure> {
-        self.append_noting(batch, origin, &mut false).await
+        self.append_reporting_durability(batch, origin, &mut false).await
     }
 
     /// As [`Self::append`]. A batch may be durable although its append has failed.
-    pub(super) async fn append_noting(
+    pub(super) async fn append_reporting_durability(
         self: &Rc<Self>,
         batch: Batch,
         origin: Option<Origin>,
@@ -310,7 +310,7 @@ impl Partition {
             AppendFailure::terminal(faults::append_failed(self.key(), &error))
         };
         // Record the storage time even without child topics: this node may not know of a newly attached child yet.
-        let batch = batch.stamped(self.ctx.clock.latest());
+        let batch = batch.stamped(self.ctx.clock.record_timestamp());
         let policy = self.leases.borrow().policy();
         let dues = due_times(&batch, &policy);
         let ticket = self.log.submit(batch, origin).map_err(failed)?;
@@ -341,7 +341,7 @@ impl Partition {
     pub(crate) async fn append_dispatched(
         self: &Rc<Self>,
         wal: WalId,
-        Sequenced { seqs, batch }: Sequenced,
+        SequencedBatch { seqs, batch }: SequencedBatch,
     ) -> Result<(Offset, u32), WireFault> {
         let lock = {
             let mut dispatching = self.dispatching.borrow_mut();
@@ -369,13 +369,13 @@ impl Partition {
             return Ok((self.log.end(), duplicates));
         }
         let origin = Origin { wal, seq: last };
-        let appended = self.append_once(fresh, Some(origin)).await;
+        let appended = self.append_deduplicated(fresh, Some(origin)).await;
         appended.map_err(|failure| *failure.fault)?;
         Ok((self.log.end(), duplicates))
     }
 
     /// Waits until no append is in flight. The caller has made sure that new appends are refused.
-    pub(crate) async fn settle_appends(&self) {
+    pub(crate) async fn wait_for_appends(&self) {
         loop {
             let idle = self.idle.notified();
             if self.in_flight.get() == 0 {
@@ -405,7 +405,7 @@ impl Partition {
             let waiting = self
                 .leases
                 .borrow()
-                .first_waiting(Run { from, to: upper }, mono_ms());
+                .first_waiting(OffsetRange { from, to: upper }, mono_ms());
             (from, upper) = (waiting.from, waiting.to);
         }
         let mut batch = ReplayBatch {
@@ -441,8 +441,8 @@ impl Partition {
     }
 
     /// The partition's counters, with a preview of what the retention `asked` would delete.
-    pub(crate) fn figures(&self, asked: Retention) -> Figures {
-        self.leases.borrow_mut().set_clock(self.ctx.clock.reading());
+    pub(crate) fn counters(&self, asked: Retention) -> PartitionCounters {
+        self.leases.borrow_mut().set_clock(self.ctx.clock.lease_clock());
         let expiring = (asked != Retention::default()).then(|| {
             // Records that the next retention tick would delete count as expiring.
             self.ctx.clock.now().inspect(|now| self.log.stamp(*now));
@@ -457,7 +457,7 @@ impl Partition {
             let end = self.log.start().plus(expiring.records);
             expiring.records = expiring
                 .records
-                .saturating_sub(self.log.removed_within(Run {
+                .saturating_sub(self.log.removed_within(OffsetRange {
                     from: self.log.start(),
                     to: end,
                 }));
@@ -470,14 +470,14 @@ impl Partition {
         let now = mono_ms();
         self.expire_leases(now);
         self.apply_log_start();
-        self.note_crowding();
+        self.update_memory_pressure();
         let mut backlog = self.leases.borrow().backlog(now, self.log.hwm());
         backlog.duplicates = self.ids.dropped.get();
-        backlog.oldest_ready_ms = backlog.oldest_ready_ms.max(self.fresh_age_ms());
+        backlog.oldest_ready_ms = backlog.oldest_ready_ms.max(self.oldest_undelivered_age_ms());
         let (state, hwm, mut frontier) = (self.ctx.state(), self.log.hwm(), self.log.frontier());
         match state.topics.get(&self.key().topic) {
             // A feed-only topic has no backlog: uncopied records count as its children's lag.
-            Some(topic) if topic.only_feeds() => {
+            Some(topic) if topic.only_feeds_children() => {
                 frontier = hwm;
                 backlog = Backlog {
                     duplicates: backlog.duplicates,
@@ -489,7 +489,7 @@ impl Partition {
                     self.log.bytes_from(frontier),
                     hwm.0.saturating_sub(frontier.0),
                 );
-                let removed = self.log.removed_within(Run {
+                let removed = self.log.removed_within(OffsetRange {
                     from: frontier,
                     to: hwm,
                 });
@@ -499,7 +499,7 @@ impl Partition {
             }
             _ => {}
         }
-        Figures {
+        PartitionCounters {
             expiring,
             backlog,
             start: self.log.start(),
@@ -521,7 +521,7 @@ impl Partition {
             self.ctx.metrics.expired_delayed_records.inc_by(not_due);
             tracing::warn!(copy = %self.copy, records = not_due, "the topic's retention_bytes has deleted delayed records before they were due");
         }
-        let unacked = self.leases.borrow_mut().retained_from(start);
+        let unacked = self.leases.borrow_mut().mark_done_below(start);
         if unacked > 0 {
             self.ctx.metrics.expired_records.inc_by(unacked);
             self.leases_changed();

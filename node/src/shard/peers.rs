@@ -3,17 +3,17 @@
 //! Invariants: every call has a deadline; a broken connection is dropped from the pool; a lost
 //! answer is reported as unknown, never as a refusal.
 
-use crate::messages::orders::{Outcome, QueueOrder};
+use crate::messages::commands::{QueueCommandOutcome, QueueCommandRequest};
 use crate::messages::{
-    Delivered, Figures, LeaseRef, LeaseRequest, PartitionStat, ReplayBatch, ReplayRange, Settle,
-    Verdict,
+    DeliveredRecord, PartitionCounters, LeaseRef, LeaseRequest, PartitionStat, ReplayBatch, ReplayRange, Settle,
+    SettleAction,
 };
-use crate::shard::placed::Placed;
-use narad_core::dedup::Slot;
+use crate::shard::placed::RecordOutcome;
+use narad_core::dedup::AssignedOffset;
 use narad_core::ids::{
     CopyId, Epoch, Nonce, Offset, PartitionIndex, PartitionKey, TopicId, WalId, WalSeq, WallMs,
 };
-use narad_core::leases::{Call, Update};
+use narad_core::leases::{LeaseSyncRequest, Update};
 use narad_core::meta::Member;
 use narad_core::record::{Record, RecordRef};
 use narad_schema::client_capnp::{node, receipt};
@@ -27,7 +27,7 @@ use narad_wire::convert::{
 };
 use narad_wire::error::{WireError, WireFault};
 use narad_wire::pool::PeerPool;
-use narad_wire::rpc::{call, records_room, with_room};
+use narad_wire::rpc::{call, records_message_bytes, with_message_capacity};
 use std::time::Duration;
 
 /// Sends a request and reads its answer, unless that has an error. A lost connection is dropped from the pool.
@@ -74,7 +74,7 @@ pub(crate) async fn lease_update(
     member: &Member,
     copy: CopyId,
     bulk_token: u64,
-    at: Call,
+    at: LeaseSyncRequest,
     deadline: Duration,
 ) -> Result<Update, WireError> {
     let mut request = peer_of(pool, member).await?.lease_update_request();
@@ -102,9 +102,9 @@ pub(crate) async fn append(
 ) -> Result<((Offset, u32), bool), WireError> {
     let bytes = records.iter().map(|(_, record)| record.bytes());
     // Each record also takes eight bytes for its sequence.
-    let room = records_room(records.len(), bytes.sum::<usize>() + 8 * records.len());
+    let room = records_message_bytes(records.len(), bytes.sum::<usize>() + 8 * records.len());
     let peer = peer_of(pool, member).await?;
-    let mut request = with_room(room, || peer.append_request());
+    let mut request = with_message_capacity(room, || peer.append_request());
     {
         let mut params = request.get();
         write_partition_key(params.reborrow().init_partition(), copy.key);
@@ -142,9 +142,9 @@ pub(crate) async fn relay(
     key: PartitionKey,
     records: &Batch,
     deadline: Duration,
-) -> Result<(Vec<Slot>, bool), WireError> {
+) -> Result<(Vec<AssignedOffset>, bool), WireError> {
     let (peer, count) = (peer_of(pool, member).await?, records.len());
-    let mut request = with_room(records_room(count, records.bytes()), || {
+    let mut request = with_message_capacity(records_message_bytes(count, records.bytes()), || {
         peer.relay_request()
     });
     write_partition_key(request.get().init_partition(), key);
@@ -158,7 +158,7 @@ pub(crate) async fn relay(
             let message = format!("{} slots for {count} records", slots.len());
             return Err(WireError::Protocol { message });
         }
-        let slots = slots.iter().map(|slot| Slot {
+        let slots = slots.iter().map(|slot| AssignedOffset {
             offset: Offset(slot.get_offset()),
             is_duplicate: slot.get_duplicate(),
         });
@@ -182,7 +182,7 @@ pub(crate) async fn produce(
     member: &Member,
     produce: Produce<'_>,
     deadline: Duration,
-) -> Result<Vec<Placed>, WireError> {
+) -> Result<Vec<RecordOutcome>, WireError> {
     let Produce {
         topic,
         named,
@@ -190,9 +190,9 @@ pub(crate) async fn produce(
         hops,
     } = produce;
     let bytes = records.iter().map(|record| record.bytes());
-    let room = records_room(records.len(), bytes.sum());
+    let room = records_message_bytes(records.len(), bytes.sum());
     let node = node_of(pool, member).await?;
-    let mut request = with_room(room, || node.produce_request());
+    let mut request = with_message_capacity(room, || node.produce_request());
     {
         let mut params = request.get();
         params.set_topic(topic);
@@ -212,16 +212,16 @@ pub(crate) async fn produce(
 
 fn read_placed(
     result: narad_schema::client_capnp::produce_result::Reader<'_>,
-) -> Result<Placed, WireError> {
+) -> Result<RecordOutcome, WireError> {
     use narad_schema::client_capnp::produce_result::Which;
     Ok(match result.which()? {
-        Which::Committed(committed) => Placed::Committed {
+        Which::Committed(committed) => RecordOutcome::Committed {
             partition: PartitionIndex(committed.get_partition()),
             offset: Offset(committed.get_offset()),
             is_duplicate: committed.get_duplicate(),
         },
-        Which::Accepted(()) => Placed::Accepted,
-        Which::Error(fault) => Placed::Refused(read_fault(fault?)?.into()),
+        Which::Accepted(()) => RecordOutcome::Accepted,
+        Which::Error(fault) => RecordOutcome::Refused(read_fault(fault?)?.into()),
     })
 }
 
@@ -234,7 +234,7 @@ fn read_stat(
         topic: asked.unwrap_or(TopicId(stat.get_topic())),
         partition: PartitionIndex(stat.get_index()),
     };
-    let figures = Figures {
+    let figures = PartitionCounters {
         expiring: stat
             .has_expiring()
             .then_some(read_expiring(stat.get_expiring()?)),
@@ -300,12 +300,12 @@ pub(crate) async fn local_moves(
 }
 
 /// Has every shard of a node carry out an operator's command.
-pub(crate) async fn queue_order(
+pub(crate) async fn send_queue_command(
     pool: &PeerPool,
     member: &Member,
-    order: &QueueOrder,
+    order: &QueueCommandRequest,
     deadline: Duration,
-) -> Result<Outcome, WireError> {
+) -> Result<QueueCommandOutcome, WireError> {
     let mut request = peer_of(pool, member).await?.queue_order_request();
     let json = serde_json::to_vec(order).expect("an order is JSON");
     request.get().set_order(&json);
@@ -324,7 +324,7 @@ pub(crate) async fn consume(
     (topic, wanted): (&str, &LeaseRequest),
     wait_ms: u32,
     deadline: Duration,
-) -> Result<(Vec<Delivered>, Option<receipt::Client>), WireError> {
+) -> Result<(Vec<DeliveredRecord>, Option<receipt::Client>), WireError> {
     let mut request = node_of(pool, member).await?.consume_request();
     {
         let mut params = request.get();
@@ -351,9 +351,9 @@ pub(crate) async fn consume(
 
 fn read_delivery(
     delivery: narad_schema::client_capnp::delivery::Reader<'_>,
-) -> Result<Delivered, WireError> {
+) -> Result<DeliveredRecord, WireError> {
     let lease = delivery.get_lease()?;
-    Ok(Delivered {
+    Ok(DeliveredRecord {
         lease: LeaseRef {
             partition: PartitionIndex(lease.get_partition()),
             offset: Offset(lease.get_offset()),
@@ -396,7 +396,7 @@ pub(crate) async fn settle(
     pool: &PeerPool,
     member: &Member,
     topic: &str,
-    verdict: &Verdict,
+    verdict: &SettleAction,
     leases: &[LeaseRef],
     deadline: Duration,
 ) -> Result<Vec<Result<(), WireFault>>, WireError> {

@@ -1,13 +1,13 @@
 //! Where a produced record has been stored.
 
-use crate::messages::Appended;
-use narad_core::dedup::Slot;
+use crate::messages::AppendedOffsets;
+use narad_core::dedup::AssignedOffset;
 use narad_core::ids::{Offset, PartitionIndex};
 use narad_wire::error::WireFault;
 
 /// The outcome of producing one record.
 #[derive(Clone, Debug)]
-pub(crate) enum Placed {
+pub(crate) enum RecordOutcome {
     /// Appended to a partition.
     Committed {
         partition: PartitionIndex,
@@ -22,10 +22,10 @@ pub(crate) enum Placed {
     Refused(Box<WireFault>),
 }
 
-impl Placed {
+impl RecordOutcome {
     /// The outcome of the record at this index in an append.
-    pub(super) fn of(partition: PartitionIndex, appended: &Appended, index: usize) -> Self {
-        let Slot {
+    pub(super) fn of(partition: PartitionIndex, appended: &AppendedOffsets, index: usize) -> Self {
+        let AssignedOffset {
             offset,
             is_duplicate,
         } = appended.slot(index);

@@ -33,7 +33,7 @@ async fn serve_all(shard: Rc<Shard>, mut requests: mpsc::Receiver<ShardRequest>)
                 ShardRequest::Produce(one) => start(permit, || produce::append::serve(shard, one)),
                 ShardRequest::Deliver(one) => start(permit, || deliver::serve(shard, one)),
                 ShardRequest::Upkeep(one) => start(permit, || upkeep::serve(shard, one)),
-                ShardRequest::Move(one) if moves::dropped_by_test(&one).await => {}
+                ShardRequest::Move(one) if moves::dropped_by_failpoint(&one).await => {}
                 ShardRequest::Move(one) => start(permit, || moves::serve(shard, one)),
             }
         }

@@ -5,7 +5,7 @@
 //! first.
 
 use crate::clock::mono_ms;
-use crate::messages::{Delivered, LeaseRef};
+use crate::messages::{DeliveredRecord, LeaseRef};
 use narad_core::ids::{MonoMs, TopicId, WallMs};
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -22,7 +22,7 @@ static KEPT: Mutex<Kept> = Mutex::new(Kept {
 });
 
 struct Kept {
-    by_key: BTreeMap<Key, (MonoMs, Attempt)>,
+    by_key: BTreeMap<Key, (MonoMs, ReceiveAttempt)>,
     by_age: VecDeque<(MonoMs, Key)>,
 }
 
@@ -37,26 +37,26 @@ impl Key {
 }
 
 /// What the receipts of one answer share: the topic, the time of the receive, and the visibility timeout in seconds.
-pub(super) type Terms = (TopicId, WallMs, u32);
+pub(super) type ReceiptFields = (TopicId, WallMs, u32);
 
 #[derive(Clone)]
-pub(super) struct Attempt {
+pub(super) struct ReceiveAttempt {
     /// Each lease with its record's delivery count and first delivery time.
     pub(super) leases: Vec<(LeaseRef, u32, Option<WallMs>)>,
-    pub(super) terms: Terms,
+    pub(super) terms: ReceiptFields,
 }
 
 fn kept() -> MutexGuard<'static, Kept> {
     KEPT.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-pub(super) fn find(key: &Key) -> Option<Attempt> {
+pub(super) fn find(key: &Key) -> Option<ReceiveAttempt> {
     let kept = kept();
     let (at, attempt) = kept.by_key.get(key)?;
     (mono_ms().since(*at) < KEPT_MS).then(|| attempt.clone())
 }
 
-pub(super) fn note(key: Key, leased: &[Delivered], terms: Terms) {
+pub(super) fn cache_response(key: Key, leased: &[DeliveredRecord], terms: ReceiptFields) {
     let leases = leased
         .iter()
         .map(|one| (one.lease, one.deliveries, one.first))
@@ -70,5 +70,5 @@ pub(super) fn note(key: Key, leased: &[Delivered], terms: Terms) {
         kept.by_key.remove(&oldest);
     }
     kept.by_age.push_back((now, key.clone()));
-    kept.by_key.insert(key, (now, Attempt { leases, terms }));
+    kept.by_key.insert(key, (now, ReceiveAttempt { leases, terms }));
 }

@@ -144,7 +144,7 @@ impl Call<'_> {
             .settings
             .dead_letter
             .as_mut()
-            .filter(|name| !self.api.sees(name.as_str()))
+            .filter(|name| !self.api.may_see_topic(name.as_str()))
         {
             *name = TopicName(HIDDEN_TOPIC.into());
         }
@@ -156,8 +156,8 @@ impl Call<'_> {
             return Err(unknown(name).into());
         }
         if COUNTS.into_iter().any(is_asked) {
-            self.api.await_own_records(&topic).await;
-            let counts = self.api.count(&topic).await?;
+            self.api.await_local_dispatch(&topic).await;
+            let counts = self.api.count_queue_records(&topic).await?;
             all.extend(
                 COUNTS.into_iter().zip(
                     [counts.visible, counts.hidden, counts.delayed]

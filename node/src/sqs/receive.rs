@@ -1,9 +1,9 @@
 //! `ReceiveMessage`.
 
 use super::{Call, Done, Lease, attempts};
-use crate::api::records::Consume;
+use crate::api::records::ConsumeCall;
 use crate::clock::wall_ms;
-use crate::messages::{Delivered, LeaseRequest, ReplayRange, Settle};
+use crate::messages::{DeliveredRecord, LeaseRequest, ReplayRange, Settle};
 use crate::shard::pause;
 use narad_core::access::Operation;
 use narad_core::meta::Topic;
@@ -19,12 +19,12 @@ pub(super) const CONSUMER: &str = "SQS";
 /// Response bytes per message, in addition to its record.
 const MESSAGE_COST_BYTES: usize = 256;
 
-/// A lease lasts at least 1 ms. So a timeout of 0 takes that one, and the answer [waits](outlast) for its end.
+/// A lease lasts at least 1 ms. So a timeout of 0 takes that one, and the answer [waits](wait_for_lease_expiry) for its end.
 pub(super) fn lease_ms(visibility_s: u32) -> u32 {
     (visibility_s * 1_000).max(1)
 }
 
-pub(super) async fn outlast(lease_ms: u64) {
+pub(super) async fn wait_for_lease_expiry(lease_ms: u64) {
     if lease_ms == 1 {
         pause(2).await;
     }
@@ -38,7 +38,7 @@ impl Call<'_> {
             params.number("VisibilityTimeout", VISIBILITY_S)?,
         );
         let wait_s = params.number("WaitTimeSeconds", WAIT_S)?;
-        let request = Consume {
+        let request = ConsumeCall {
             topic: topic.name.0.clone(),
             wait_ms: wait_s
                 .or(topic.queue.as_ref().map(|queue| queue.wait_s))
@@ -68,7 +68,7 @@ impl Call<'_> {
             Some(repeated) => repeated,
             None => {
                 if request.wait_ms == 0 {
-                    self.api.await_own_records(&topic).await;
+                    self.api.await_local_dispatch(&topic).await;
                 }
                 let (id, leased) = lease(request).await?;
                 (leased, (id, wall_ms(), visibility_ms / 1_000))
@@ -88,8 +88,8 @@ impl Call<'_> {
         if !leased.is_empty() {
             attempt
                 .into_iter()
-                .for_each(|key| attempts::note(key, &leased, receipt));
-            outlast(visibility_ms.into()).await;
+                .for_each(|key| attempts::cache_response(key, &leased, receipt));
+            wait_for_lease_expiry(visibility_ms.into()).await;
         }
         Ok(())
     }
@@ -99,9 +99,9 @@ impl Call<'_> {
     async fn repeat(
         &self,
         topic: &Topic,
-        earlier: attempts::Attempt,
+        earlier: attempts::ReceiveAttempt,
         visibility_ms: u32,
-    ) -> Done<Option<(Vec<Delivered>, attempts::Terms)>> {
+    ) -> Done<Option<(Vec<DeliveredRecord>, attempts::ReceiptFields)>> {
         let (name, how) = (
             topic.name.as_str(),
             Settle::Extend {
@@ -125,11 +125,11 @@ impl Call<'_> {
                 .api
                 .replay(
                     name,
-                    ReplayRange::of((lease.partition, lease.offset)),
+                    ReplayRange::single_record((lease.partition, lease.offset)),
                     false,
                 )
                 .await?;
-            leased.extend(read.records.into_iter().map(|(_, record)| Delivered {
+            leased.extend(read.records.into_iter().map(|(_, record)| DeliveredRecord {
                 lease,
                 record,
                 deliveries,
@@ -141,7 +141,7 @@ impl Call<'_> {
     }
 }
 
-fn received(one: &Delivered, (topic, received, visibility_s): attempts::Terms) -> Received<'_> {
+fn received(one: &DeliveredRecord, (topic, received, visibility_s): attempts::ReceiptFields) -> Received<'_> {
     Received {
         record: one.record.get(),
         receipt: Receipt {

@@ -2,9 +2,9 @@
 
 use super::{Call, Done, error};
 use crate::api::records::Produce;
-use crate::messages::orders::Place;
+use crate::messages::commands::RecordPosition;
 use crate::metrics::Call as Counted;
-use crate::shard::placed::Placed;
+use crate::shard::placed::RecordOutcome;
 use narad_core::access::Operation;
 use narad_core::meta::Topic;
 use narad_sqs::answer::Answer;
@@ -22,7 +22,7 @@ struct Sent<'a> {
     id: String,
     body_digest: String,
     /// The message's position in the log; set only in a FIFO queue.
-    place: Option<Place>,
+    place: Option<RecordPosition>,
 }
 
 impl Sent<'_> {
@@ -110,12 +110,12 @@ impl Call<'_> {
             .api
             .produce(Produce::new(name.into(), records.collect(), None, 0)?)
             .await;
-        self.api.ctx().metrics.called(Counted::Produce, &placed);
+        self.api.ctx().metrics.count_call(Counted::Produce, &placed);
         for (outcome, placed) in all.iter_mut().filter(|one| one.is_ok()).zip(placed?) {
             match (placed, outcome.as_mut()) {
-                (Placed::Refused(fault), _) => *outcome = Err(error(&fault)),
+                (RecordOutcome::Refused(fault), _) => *outcome = Err(error(&fault)),
                 (
-                    Placed::Committed {
+                    RecordOutcome::Committed {
                         partition,
                         offset,
                         is_duplicate,
@@ -125,12 +125,12 @@ impl Call<'_> {
                     sent.place = Some((partition, offset));
                     if is_duplicate
                         && let Some(id) =
-                            Box::pin(self.api.first_copys_id(name, (partition, offset))).await?
+                            Box::pin(self.api.original_message_id(name, (partition, offset))).await?
                     {
                         sent.id = id;
                     }
                 }
-                (Placed::Committed { .. } | Placed::Accepted, _) => {}
+                (RecordOutcome::Committed { .. } | RecordOutcome::Accepted, _) => {}
             }
         }
         Ok(all)

@@ -1,6 +1,6 @@
 //! `DeleteMessage` and `ChangeMessageVisibility`, of one message or of a batch.
 
-use super::receive::{CONSUMER, lease_ms, outlast};
+use super::receive::{CONSUMER, lease_ms, wait_for_lease_expiry};
 use super::{Call, Done, error};
 use crate::clock::wall_ms;
 use crate::messages::{LeaseRef, Settle};
@@ -132,12 +132,12 @@ impl Call<'_> {
                 .settle(topic.name.as_str(), how.into(), leases, false, CONSUMER)
                 .await;
             let counted = if let Settle::Extend { visibility_ms } = how {
-                outlast(visibility_ms).await;
+                wait_for_lease_expiry(visibility_ms).await;
                 Counted::Extend
             } else {
                 Counted::Ack
             };
-            self.api.ctx().metrics.called(counted, &settled);
+            self.api.ctx().metrics.count_call(counted, &settled);
             for ((at, wish), settled) in same.iter().zip(settled?) {
                 outcomes[*at] = wish.outcome(settled);
             }

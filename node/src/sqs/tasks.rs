@@ -39,7 +39,7 @@ impl Call<'_> {
             .text(DESTINATION)?
             .filter(|arn| !arn.is_empty());
         let to = to.map(|arn| names::in_arn(DESTINATION, arn)).transpose()?;
-        found(SOURCE, self.api.queue(Operation::Consume, source).await)?;
+        found(SOURCE, self.api.authorized_queue(Operation::Consume, source).await)?;
         let id = found(
             DESTINATION,
             self.api.start_move_task(source, to, rate).await,
@@ -76,12 +76,12 @@ impl Call<'_> {
             RedriveStatus::Cancelled => "CANCELLED",
             RedriveStatus::Completed => "COMPLETED",
             RedriveStatus::Failed(reason) => {
-                fields.text("FailureReason", &self.api.screen_text(reason));
+                fields.text("FailureReason", &self.api.redact_text(reason));
                 "FAILED"
             }
         };
         let to = task.to.as_ref().map(|to| {
-            if self.api.sees(to.as_str()) {
+            if self.api.may_see_topic(to.as_str()) {
                 to.as_str()
             } else {
                 HIDDEN_TOPIC

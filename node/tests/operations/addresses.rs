@@ -80,7 +80,7 @@ fn raft_messages_of_one_id_are_taken_from_one_process_at_a_time() {
     let second_is_heard = || {
         let addr = server.clone();
         with_client(Vec::new(), |_| async move {
-            let pool = PeerPool::of_control(NodeId("n2".into()), NodeIncarnation(7));
+            let pool = PeerPool::for_control_plane(NodeId("n2".into()), NodeIncarnation(7));
             let mut call = pool
                 .peer(&NodeId("n1".into()), &addr)
                 .await

@@ -172,7 +172,7 @@ fn what_two_leaving_nodes_pass_on_to_each_other_ends() {
         glommio::spawn_local(async move {
             while let Ok(stream) = listener.accept().await {
                 let served = capnp_rpc::new_client(Shared(serving.clone()));
-                let line = narad_wire::rpc::Line::default();
+                let line = narad_wire::rpc::ConnectionState::default();
                 glommio::spawn_local(async move {
                     let _ = narad_wire::rpc::serve(stream, served, line).await;
                 })

@@ -75,7 +75,7 @@ pub fn wait_for_priority_writes() -> Duration {
         let now = Instant::now();
         let worked = budget.last.map_or(Duration::ZERO, |last| now - last);
         budget.last = Some(now);
-        (now, budget.wait.worked(micros(worked)))
+        (now, budget.wait.credit_work_time(micros(worked)))
     };
     if max_wait_us == 0 || !member.is_busy() {
         return Duration::ZERO;
@@ -86,7 +86,7 @@ pub fn wait_for_priority_writes() -> Duration {
         member.clear_dead_members();
     }
     let end = Instant::now();
-    budget.wait.waited(micros(end - now));
+    budget.wait.charge_wait_time(micros(end - now));
     budget.last = Some(end);
     end - now
 }
@@ -97,7 +97,7 @@ pub fn wait_for_priority_writes() -> Duration {
 pub fn with_low_priority<T>(request: impl FnOnce() -> T) -> T {
     wait_for_priority_writes();
     let mut guard = member().lock_request();
-    let waits = budget().wait.worked(0) > 0;
+    let waits = budget().wait.credit_work_time(0) > 0;
     if waits && member().is_busy() {
         // A priority write began during the wait for the lock.
         drop(guard);

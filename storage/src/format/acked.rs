@@ -9,7 +9,7 @@ use super::{FormatError, put, u64_at};
 use crate::limits::{ACKED_SLOT_BYTES, PLAIN_VERSION};
 use narad_core::defaults::ACKED_AHEAD_MAX;
 use narad_core::ids::{Epoch, Offset};
-use narad_core::leases::{Run, in_order};
+use narad_core::leases::{OffsetRange, are_valid_acked_ranges};
 
 pub(crate) const FORMAT: SlotFormat = SlotFormat {
     even_slot: 1,
@@ -30,7 +30,7 @@ pub struct Acked {
     /// Counts the saves, from 1.
     pub generation: u64,
     /// Disjoint and non-adjacent, in offset order.
-    pub ranges: Vec<Run>,
+    pub ranges: Vec<OffsetRange>,
 }
 
 impl Acked {
@@ -52,14 +52,14 @@ impl Acked {
     /// The newest intact slot of this copy in a file of any length; an empty one if there is none.
     #[must_use]
     pub fn decode_file(bytes: &[u8], owner: Owner, epoch: Epoch) -> Self {
-        let run = |at: &[u8]| Run {
+        let run = |at: &[u8]| OffsetRange {
             from: Offset(u64_at(at, 0)),
             to: Offset(u64_at(at, 8)),
         };
         let slots = FORMAT.decode_file(bytes, |(generation, header, body)| {
-            let ranges: Vec<Run> = body.chunks(RANGE_BYTES).map(run).collect();
+            let ranges: Vec<OffsetRange> = body.chunks(RANGE_BYTES).map(run).collect();
             let ours = Owner::decode(header, 16) == Some(owner) && u64_at(header, 32) == epoch.0;
-            let usable = ours && generation <= MAX_END && in_order(&ranges, Offset(MAX_END));
+            let usable = ours && generation <= MAX_END && are_valid_acked_ranges(&ranges, Offset(MAX_END));
             let slot = usable.then_some(Self { generation, ranges });
             slot.ok_or(FormatError::Damaged("no acked ranges of this copy"))
         });

@@ -38,11 +38,11 @@ pub fn decode_update(bytes: &[u8]) -> Result<Update, BadUpdate> {
 mod tests {
     use super::*;
     use narad_core::ids::{Nonce, Offset};
-    use narad_core::leases::{Hint, Run};
+    use narad_core::leases::{JobSnapshot, OffsetRange};
 
     #[test]
     fn an_update_has_the_bytes_of_version_1() {
-        let leased = Hint {
+        let leased = JobSnapshot {
             offset: Offset(0),
             deliveries: 1,
             silences: 0,
@@ -50,14 +50,14 @@ mod tests {
             nonce: Some(Nonce(1_000)),
             held_ms: Some(5),
         };
-        let due = Hint {
+        let due = JobSnapshot {
             offset: Offset(2),
             due_in_ms: -1,
             nonce: None,
             held_ms: None,
             ..leased
         };
-        let done = Run {
+        let done = OffsetRange {
             from: Offset(1),
             to: Offset(2),
         };

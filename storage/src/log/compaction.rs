@@ -5,7 +5,7 @@ use crate::error::StorageError;
 use crate::store::compact::Compacted;
 use narad_core::compaction::{RecordSizes, SegmentUsage};
 use narad_core::ids::Offset;
-use narad_core::leases::Run;
+use narad_core::leases::OffsetRange;
 
 impl Log {
     /// The segments, with all their records counted as unfinished.
@@ -32,7 +32,7 @@ impl Log {
 
     /// The number of records that compaction has removed from the segments that overlap a range.
     #[must_use]
-    pub fn removed_within(&self, range: Run) -> u64 {
+    pub fn removed_within(&self, range: OffsetRange) -> u64 {
         let state = self.0.state.borrow();
         let within = state
             .segments
@@ -51,7 +51,7 @@ impl Log {
     ///
     /// # Errors
     /// The disk's error, or [`StorageError::Damaged`] if one of them cannot be read.
-    pub async fn record_sizes(&self, runs: &[Run]) -> Result<RecordSizes, StorageError> {
+    pub async fn record_sizes(&self, runs: &[OffsetRange]) -> Result<RecordSizes, StorageError> {
         self.0.record_sizes(runs).await
     }
 
@@ -63,8 +63,8 @@ impl Log {
     /// As [`Self::record_sizes`]. If the rename fails, the log stops.
     pub async fn compact(
         &self,
-        offsets: Run,
-        kept: &[Run],
+        offsets: OffsetRange,
+        kept: &[OffsetRange],
     ) -> Result<Option<Compacted>, StorageError> {
         self.0.compact(offsets, kept).await
     }

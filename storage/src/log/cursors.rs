@@ -17,7 +17,7 @@ impl Log {
     /// The cursor of one attachment.
     #[must_use]
     pub fn cursor(&self, epoch: AttachEpoch) -> Option<Cursor> {
-        fanout::find(&self.0.state.borrow().cursors, epoch)
+        fanout::find_cursor(&self.0.state.borrow().cursors, epoch)
     }
 
     /// Replaces all cursors; durable with the next [`Self::persist_meta`].

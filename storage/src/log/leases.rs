@@ -26,8 +26,8 @@ impl Log {
     pub async fn restore_leases(&self, table: &mut LeaseTable, now: (MonoMs, WallMs)) -> bool {
         let frames = std::mem::take(&mut self.0.state.borrow_mut().recovered);
         let is_new = frames.is_empty() && table.outstanding() == 0 && table.acked_ahead() == 0;
-        table.retained_from(self.frontier());
-        self.acked().into_iter().for_each(|run| table.skip(run));
+        table.mark_done_below(self.frontier());
+        self.acked().into_iter().for_each(|run| table.mark_done(run));
         for frame in frames {
             // The bytes were checked by the recovery.
             if let Ok(update) = decode_update(&frame.update) {
@@ -37,12 +37,12 @@ impl Log {
             glommio::yield_if_needed().await;
         }
         let state = self.0.state.borrow();
-        table.follow(Follower::Journal);
+        table.track_changes_for(Follower::Journal);
         let is_saved = |journal: crate::store::journal::Journal| {
             journal.whole_at.is_some() && !journal.is_due_for_compaction(false)
         };
         if !state.journal.map_or(is_new, is_saved) {
-            table.follow_anew(Follower::Journal);
+            table.start_full_sync(Follower::Journal);
         }
         state.was_whole
     }
@@ -76,7 +76,7 @@ impl Log {
         if journal().is_some_and(|journal| journal.is_due_for_compaction(pinned))
             && store.begin_journal_file().await.is_ok()
         {
-            table.borrow_mut().follow_anew(Follower::Journal);
+            table.borrow_mut().start_full_sync(Follower::Journal);
         }
         let (now, time) = clock();
         let update = table.borrow_mut().next_update(Follower::Journal, now);
@@ -96,7 +96,7 @@ impl Log {
             appended = store.append_journal(frame, whole, pinned).await;
         }
         if appended.is_err() {
-            table.borrow_mut().repeat(Follower::Journal);
+            table.borrow_mut().resend_last_update(Follower::Journal);
         }
         if self.meta_dirty() {
             store.persist_meta().await?;

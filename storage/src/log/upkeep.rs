@@ -4,7 +4,7 @@ use super::Log;
 use crate::error::StorageError;
 use crate::store::scrub::ScrubReport;
 use narad_core::ids::WallMs;
-use narad_core::leases::Run;
+use narad_core::leases::OffsetRange;
 use narad_core::manifest::SegmentId;
 use narad_core::retention::Expiring;
 
@@ -34,14 +34,14 @@ impl Log {
 
     /// The offsets of the segments that hold dedup ids and may have been written to at `since` or later.
     #[must_use]
-    pub fn with_ids(&self, since: WallMs) -> Vec<Run> {
+    pub fn with_ids(&self, since: WallMs) -> Vec<OffsetRange> {
         let state = self.0.state.borrow();
         let recent = state
             .segments
             .iter()
             .filter(|segment| segment.totals.has_ids && state.stored_at(segment) >= since);
         recent
-            .map(|segment| Run {
+            .map(|segment| OffsetRange {
                 from: segment.id.base,
                 to: segment.totals.end,
             })

@@ -7,7 +7,7 @@
 //! with eight chunks in flight each put 64 chunks ahead of it. One or two chunks already reach the disk's bandwidth.
 
 use crate::disk::{LowPriority, flush_file};
-use narad_core::throttle::piece_bytes;
+use narad_core::throttle::disk_request_bytes;
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -126,7 +126,7 @@ impl Permit {
             return None;
         }
         Some(LowPriority {
-            piece_bytes: piece_bytes(gate.max_bytes.get()),
+            piece_bytes: disk_request_bytes(gate.max_bytes.get()),
             copy_lock: gate.copy_lock.clone(),
             flush_file: gate.cache_flusher(dir).await,
         })

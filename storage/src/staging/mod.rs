@@ -28,7 +28,7 @@ use crate::options::Options;
 use checkpoint::Checkpoint;
 use finish::Prepared;
 use narad_core::ids::{MoveId, PartitionKey};
-use narad_core::leases::Run;
+use narad_core::leases::OffsetRange;
 use narad_core::manifest::{SegmentId, SegmentState};
 use narad_core::moves::target::SourceReport;
 use segment::{StagedSegment, Verdict};
@@ -49,7 +49,7 @@ pub struct Staging {
     pending: VecDeque<glommio::Task<Result<(), StorageError>>>,
     gate: Option<Rc<WriteGate>>,
     /// The offsets that the source has declared damaged on its own disk, in order.
-    declared: BTreeMap<SegmentId, Vec<Run>>,
+    declared: BTreeMap<SegmentId, Vec<OffsetRange>>,
     /// The counts of writes started and of writes ended.
     queued: u64,
     written: u64,
@@ -198,7 +198,7 @@ impl Staging {
 
     /// Accepts these offsets as damaged, after the source has confirmed the damage on its own disk. The declaration is
     /// not saved.
-    pub fn declare_damage(&mut self, segment: SegmentId, damaged: &[Run]) {
+    pub fn declare_damage(&mut self, segment: SegmentId, damaged: &[OffsetRange]) {
         self.declared.insert(segment, damaged.to_vec());
     }
 

@@ -16,7 +16,7 @@ use crate::store::index::{footer_at, write_footer};
 use crate::store::scanning::scan_file;
 use glommio::io::DmaBuffer;
 use narad_core::ids::{Offset, Origin};
-use narad_core::leases::Run;
+use narad_core::leases::OffsetRange;
 use narad_core::manifest::{SegmentId, SegmentState};
 use std::path::Path;
 use std::rc::Rc;
@@ -116,7 +116,7 @@ impl StagedSegment {
 
     /// Scans the next bytes. On bad bytes the segment is rewound to the last resume point before the chunk, because the
     /// damaged frame may have begun in an earlier chunk.
-    pub(super) fn verify(&mut self, bytes: &[u8], declared: &[Run]) -> Verdict {
+    pub(super) fn verify(&mut self, bytes: &[u8], declared: &[OffsetRange]) -> Verdict {
         let mut verdict = Verdict {
             bad: None,
             marks: Vec::new(),

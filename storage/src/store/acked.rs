@@ -8,13 +8,13 @@ use crate::disk;
 use crate::error::StorageError;
 use crate::format::acked::Acked;
 use crate::layout::ACKED_FILE;
-use narad_core::leases::in_order;
+use narad_core::leases::are_valid_acked_ranges;
 
 impl Store {
     /// Adopts the recovered ranges, or removes the file if they exceed the log.
     pub(super) async fn restore_acked(&self, found: Acked) -> Result<(), StorageError> {
         let hwm = self.state.borrow().hwm();
-        if !in_order(&found.ranges, hwm) {
+        if !are_valid_acked_ranges(&found.ranges, hwm) {
             disk::remove_file(&self.dir.join(ACKED_FILE)).await?;
             return disk::sync_dir(&self.dir).await;
         }

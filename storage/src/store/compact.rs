@@ -17,7 +17,7 @@ use crate::limits::{COMPACT_READ_RECORDS, IO_CHUNK_BYTES, RECORD_HEAD_BYTES, SPA
 use crate::scan::{FrameScanner, ScanEvent};
 use narad_core::compaction::RecordSizes;
 use narad_core::ids::{Offset, WallMs};
-use narad_core::leases::Run;
+use narad_core::leases::OffsetRange;
 use narad_core::manifest::SegmentId;
 use std::ops::Range;
 use std::path::Path;
@@ -136,7 +136,7 @@ impl SegmentWriter {
 
 impl State {
     /// The positions of the segments that cover exactly these offsets, if they are sealed, visible and not pinned.
-    fn replaceable(&self, offsets: Run) -> Option<Range<usize>> {
+    fn replaceable(&self, offsets: OffsetRange) -> Option<Range<usize>> {
         let sealed = &self.segments[..self.segments.len() - usize::from(self.active)];
         let [from, to] =
             [offsets.from, offsets.to].map(|at| sealed.partition_point(|one| one.id.base < at));
@@ -148,7 +148,7 @@ impl State {
     }
 
     /// The latest store time of those segments that hold a kept record. A segment without records may expire at once.
-    fn stored_of(&self, old: &[Segment], kept: &[Run]) -> WallMs {
+    fn stored_of(&self, old: &[Segment], kept: &[OffsetRange]) -> WallMs {
         let holds_kept = |one: &&Segment| {
             let next = kept.get(kept.partition_point(|run| run.to <= one.id.base));
             next.is_some_and(|run| run.from < one.totals.end)
@@ -164,16 +164,16 @@ impl Store {
     /// Visits the records of ascending runs. Damage to any of them is an error.
     async fn visit(
         &self,
-        runs: &[Run],
+        runs: &[OffsetRange],
         mut visit: impl AsyncFnMut(Offset, &StoredRecord) -> Result<(), StorageError>,
     ) -> Result<(), StorageError> {
-        for &Run { mut from, to } in runs {
+        for &OffsetRange { mut from, to } in runs {
             while from < to {
                 self.ensure_open()?;
                 let count = (to.0 - from.0).min(COMPACT_READ_RECORDS) as usize;
                 let batch = self.read(from, count, IO_CHUNK_BYTES).await?;
                 let wanted = &batch.records[..batch.records.partition_point(|(at, _)| *at < to)];
-                let read = Run {
+                let read = OffsetRange {
                     from,
                     to: batch.next.min(to),
                 };
@@ -192,7 +192,7 @@ impl Store {
     }
 
     /// See [`crate::Log::record_sizes`].
-    pub(crate) async fn record_sizes(&self, runs: &[Run]) -> Result<RecordSizes, StorageError> {
+    pub(crate) async fn record_sizes(&self, runs: &[OffsetRange]) -> Result<RecordSizes, StorageError> {
         let mut sizes = RecordSizes::default();
         let counted = self.visit(runs, async |_, record| {
             let bytes = (record.bytes() + RECORD_HEAD_BYTES) as u64;
@@ -207,8 +207,8 @@ impl Store {
     /// See [`crate::Log::compact`].
     pub(crate) async fn compact(
         self: &Rc<Self>,
-        offsets: Run,
-        kept: &[Run],
+        offsets: OffsetRange,
+        kept: &[OffsetRange],
     ) -> Result<Option<Compacted>, StorageError> {
         let retention_permit = self.lock_retention().await;
         self.ensure_open()?;
@@ -257,11 +257,11 @@ impl Store {
         &self,
         temporary: &Path,
         segment: Segment,
-        kept: &[Run],
+        kept: &[OffsetRange],
     ) -> Result<Option<(Vec<super::maintenance::DetachedSegment>, Compacted)>, StorageError> {
         let (path, end) = (self.path_of(segment.id), segment.totals.end);
         disk::rename(temporary, &path).await?;
-        let old = self.state.borrow().replaceable(Run {
+        let old = self.state.borrow().replaceable(OffsetRange {
             from: segment.id.base,
             to: end,
         });

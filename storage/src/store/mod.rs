@@ -42,7 +42,7 @@ use cache::Cache;
 use glommio::sync::Semaphore;
 use narad_core::fanout::Cursor;
 use narad_core::ids::{Epoch, Offset};
-use narad_core::leases::Run;
+use narad_core::leases::OffsetRange;
 use narad_core::manifest::{InstallMark, SegmentId};
 use queued::QueuedAppend;
 use read_ahead::ReadAhead;
@@ -147,7 +147,7 @@ pub(crate) struct State {
     pub(crate) start: Offset,
     pub(crate) frontier: Offset,
     /// The recovered ranges acked above the frontier.
-    pub(crate) acked: Vec<Run>,
+    pub(crate) acked: Vec<OffsetRange>,
     pub(crate) journal: Option<journal::Journal>,
     /// The journal's frames, from recovery until a lease table is restored from them.
     pub(crate) recovered: Vec<Frame>,

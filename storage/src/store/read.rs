@@ -9,7 +9,7 @@ use crate::error::StorageError;
 use crate::format::batch::{StoredRecord, compact_sparse_batches};
 use crate::limits::{OPEN_SEGMENTS, READ_AHEAD_BYTES};
 use narad_core::ids::{Offset, WallMs};
-use narad_core::leases::Run;
+use narad_core::leases::OffsetRange;
 use narad_core::manifest::SegmentId;
 
 /// The result of a read.
@@ -22,7 +22,7 @@ pub struct ReadBatch {
     /// Offsets below `next` whose records are damaged, missing or deleted.
     pub skipped: u64,
     /// Offsets below `next` whose records were acked and then removed by compaction, ascending.
-    pub removed: Vec<Run>,
+    pub removed: Vec<OffsetRange>,
 }
 
 /// The handling of read errors.
@@ -46,7 +46,7 @@ struct ReadLimits {
 impl ReadBatch {
     /// The number of offsets in a range that are not [removed](Self::removed).
     #[must_use]
-    pub fn not_removed(&self, Run { from, to }: Run) -> u64 {
+    pub fn not_removed(&self, OffsetRange { from, to }: OffsetRange) -> u64 {
         let later = &self.removed[self.removed.partition_point(|run| run.to <= from)..];
         let within = later.iter().take_while(|run| run.from < to);
         let removed: u64 = within
@@ -56,12 +56,12 @@ impl ReadBatch {
     }
 
     /// Passes the offsets before `until` that lie in intact sparse frames. The caller has no record for them.
-    fn pass_removed(&mut self, compacted: &[Run], until: Offset) {
+    fn pass_removed(&mut self, compacted: &[OffsetRange], until: Offset) {
         for frames in compacted {
             let (from, to) = (frames.from.max(self.next), frames.to.min(until));
             if from < to {
                 skip_to(self, from);
-                self.removed.push(Run { from, to });
+                self.removed.push(OffsetRange { from, to });
                 self.next = to;
             }
         }

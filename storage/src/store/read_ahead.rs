@@ -16,7 +16,7 @@ use crate::limits::{
 };
 use glommio::io::ReadResult;
 use narad_core::ids::Offset;
-use narad_core::leases::Run;
+use narad_core::leases::OffsetRange;
 use narad_core::manifest::SegmentId;
 use std::collections::VecDeque;
 use std::rc::Rc;
@@ -65,7 +65,7 @@ pub(crate) struct ReadAhead {
     /// Unreadable blocks were skipped, so records may be missing.
     pub(crate) skipped_bad_blocks: bool,
     /// The offsets that intact sparse frames cover. Those of them without a record were acked.
-    pub(crate) compacted: Vec<Run>,
+    pub(crate) compacted: Vec<OffsetRange>,
     partial: Vec<u8>,
     /// The length that `partial` must reach before it can be parsed.
     need: usize,
@@ -273,7 +273,7 @@ impl ReadAhead {
         self.records.extend(records);
         match self.compacted.last_mut() {
             Some(last) if last.to == from => last.to = to,
-            _ => self.compacted.push(Run { from, to }),
+            _ => self.compacted.push(OffsetRange { from, to }),
         }
         self.next = to;
     }

@@ -165,7 +165,7 @@ impl Store {
             .max(state.start)
             .min(hwm.max(state.start));
         let cursors = newest.iter().flat_map(|m| &m.cursors);
-        state.cursors = cursors.map(|cursor| cursor.cut(hwm)).collect();
+        state.cursors = cursors.map(|cursor| cursor.truncated_to(hwm)).collect();
         state.install = newest.and_then(|m| m.install);
         state.meta_generation = newest.map_or(0, |m| m.generation);
         state.marks = recovery.marks.clone();

@@ -160,7 +160,7 @@ pub async fn declare(
     segment: narad_core::manifest::SegmentId,
 ) {
     let damage = source.recheck(segment).await.unwrap().damage;
-    let runs = damage.iter().map(|hole| narad_core::leases::Run {
+    let runs = damage.iter().map(|hole| narad_core::leases::OffsetRange {
         from: hole.from,
         to: hole.until,
     });
@@ -182,7 +182,7 @@ pub(crate) async fn install(
 }
 
 /// Writes an `acked` file with one slot for each list of ranges, as releases before 0.5.0 did.
-pub fn write_acked(dir: &Path, saves: [Vec<narad_core::leases::Run>; 2]) {
+pub fn write_acked(dir: &Path, saves: [Vec<narad_core::leases::OffsetRange>; 2]) {
     use narad_storage::format::{acked::Acked, segment::Owner};
     let mut file = Vec::new();
     for (generation, ranges) in (1..).zip(saves) {

@@ -2,14 +2,14 @@
 
 use crate::common::*;
 use narad_core::ids::Offset;
-use narad_core::leases::Run;
+use narad_core::leases::OffsetRange;
 use narad_storage::Log;
 use narad_storage::limits::ACKED_SLOT_BYTES;
 use std::path::{Path, PathBuf};
 
-fn ranges(to: u64) -> Vec<Run> {
+fn ranges(to: u64) -> Vec<OffsetRange> {
     [(1, 3), (5, to)]
-        .map(|(from, to)| Run {
+        .map(|(from, to)| OffsetRange {
             from: Offset(from),
             to: Offset(to),
         })
@@ -25,7 +25,7 @@ async fn written(root: &Path) -> PathBuf {
     log.dir().to_owned()
 }
 
-async fn found(root: &Path) -> Vec<Run> {
+async fn found(root: &Path) -> Vec<OffsetRange> {
     let (log, _) = Log::open(root, copy(1), &options()).await.unwrap();
     log.clone().close().await.unwrap();
     log.acked()

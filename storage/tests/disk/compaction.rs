@@ -4,7 +4,7 @@ use crate::common::extras::{STORED, expect_spared, mixed};
 use crate::common::power::{Recorder, files_of, image, images, seeded_rng, store};
 use crate::common::*;
 use narad_core::ids::{HandoffId, MoveId, Offset, Origin, WalId, WalSeq, WallMs};
-use narad_core::leases::Run;
+use narad_core::leases::OffsetRange;
 use narad_core::manifest::InstallMark;
 use narad_storage::fault::{self, Op, Probe};
 use narad_storage::{Batch, Compacted, Log, Options, StageBuf, Staging, StorageError, offline};
@@ -57,12 +57,12 @@ async fn filled(root: &Path) -> Log {
 /// Compacts all segments but `spared` ones at each end, and keeps one record in `every`.
 async fn compact(log: &Log, spared: usize, every: u64) -> Result<Option<Compacted>, StorageError> {
     let all = log.usage();
-    let offsets = Run {
+    let offsets = OffsetRange {
         from: all[spared].id.base,
         to: all[all.len() - 1 - spared].end,
     };
     let kept = (offsets.from.0..offsets.to.0).filter(|n| n % every == 1);
-    log.compact(offsets, &Run::join(kept.map(Offset))).await
+    log.compact(offsets, &OffsetRange::from_sorted_offsets(kept.map(Offset))).await
 }
 
 /// Asserts that at least one record in `every` is there as it was, and that nothing is damaged. Returns the number of records.
@@ -243,7 +243,7 @@ fn tiny_and_large_records_cost_little_beside_their_bytes() {
         log.seal_below(log.hwm()).await;
         let (mut kept, _) = read_all(&log).await;
         kept.retain(|(n, _)| n % 2 == 1);
-        let runs = Run::join(kept.iter().map(|(n, _)| Offset(*n)));
+        let runs = OffsetRange::from_sorted_offsets(kept.iter().map(|(n, _)| Offset(*n)));
         let sizes = log.record_sizes(&runs).await.unwrap();
         assert!(compact(&log, 0, 2).await.unwrap().unwrap().written_bytes <= sizes.bytes);
         assert_eq!(read_all(&log).await, (kept, 0));

@@ -3,7 +3,7 @@
 use crate::common::*;
 use narad_core::fanout::Cursor;
 use narad_core::ids::{AttachEpoch, Nonce, Offset, StreamId, TopicId, WallMs};
-use narad_core::leases::{LeaseTable, Run};
+use narad_core::leases::{LeaseTable, OffsetRange};
 use narad_storage::{Batch, Log, offline};
 use std::path::Path;
 
@@ -68,7 +68,7 @@ fn records_that_a_child_lacks_count_as_unacked_for_a_salvage() {
         log.set_frontier(Offset(22));
         let mut table = LeaseTable::new(Offset(0), Nonce(0));
         log.restore_leases(&mut table, Default::default()).await;
-        table.skip(Run {
+        table.mark_done(OffsetRange {
             from: Offset(23),
             to: Offset(40),
         });

@@ -4,7 +4,7 @@ use crate::common::extras::{STORED, expect_mixed, expect_spared, mixed, stamped}
 use crate::common::*;
 use narad_core::ids::{HandoffId, MoveId, Offset, PartitionIndex, TopicId, WalSeq, WallMs};
 use narad_core::manifest::InstallMark;
-use narad_core::record::{Sender, Story};
+use narad_core::record::{Sender, DeadLetterHeaders};
 use narad_storage::format::list::SegmentList;
 use narad_storage::format::segment::SegmentHeader;
 use narad_storage::limits::MAX_RECORD_BYTES;
@@ -366,7 +366,7 @@ fn fullest(bytes: usize) -> Record {
         record.header(&format!("{n:0256}"), [n; 768])
     });
     let reason = "r".repeat(narad_core::defaults::REASON_MAX_BYTES);
-    let story = Story {
+    let story = DeadLetterHeaders {
         topic: "orders",
         partition: PartitionIndex(3),
         offset: Offset(u64::MAX),
@@ -374,7 +374,7 @@ fn fullest(bytes: usize) -> Record {
         dead_at: STORED,
         reason: Some(&reason),
     };
-    let full = full.with_story(story).at(due(12));
+    let full = full.with_dead_letter_headers(story).at(due(12));
     let checked = full.extras.as_ref().check(Sender::Forwarder);
     assert_eq!(checked, Ok(()));
     full

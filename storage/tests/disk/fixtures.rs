@@ -163,7 +163,7 @@ async fn write_extras(root: &Path) {
     let nonce = table.grant(first, NOW, 1).unwrap().nonce;
     let nack = Settle::Nack { delay_ms: 0 };
     table.settle(first, nonce, nack, NOW).unwrap();
-    table.note_reason(first, REASON);
+    table.record_failure_reason(first, REASON);
     let table = table.into();
     let saved = log.save_leases(&table, false, || (NOW, STORED));
     assert!(!saved.await.unwrap().more);

@@ -278,7 +278,7 @@ fn journal_of(frames: usize, records: usize) -> Vec<u8> {
     use narad_core::ids::{MonoMs, Nonce};
     use narad_core::leases::{Follower, LeaseTable, Settle};
     let (mut table, now, hwm) = (LeaseTable::new(Offset(2), Nonce(9)), MonoMs(5), Offset(100));
-    table.follow(Follower::Journal);
+    table.track_changes_for(Follower::Journal);
     let mut file = Vec::new();
     for _ in 0..frames {
         let hows = [

@@ -3,7 +3,7 @@
 use crate::common::power::{Recorder, acked, image, images, seeded_rng, store};
 use crate::common::*;
 use narad_core::ids::{MonoMs, Nonce, Offset, WallMs};
-use narad_core::leases::{LeaseTable, Run, Settle};
+use narad_core::leases::{LeaseTable, OffsetRange, Settle};
 use narad_storage::fault::{self, Op, Probe};
 use narad_storage::format::journal::FILES;
 use narad_storage::limits::{JOURNAL_GROWTH_BYTES, JOURNAL_SLACK_BYTES};
@@ -62,7 +62,7 @@ impl Queue {
     /// The numbers of waiting and of acked records. Fails if one counts as acked that was not.
     fn figures(&self) -> (u64, u64) {
         let table = self.table.borrow();
-        let is_odd = |run: Run| run.from.0 % 2 == 1 && run == Run::of(run.from);
+        let is_odd = |run: OffsetRange| run.from.0 % 2 == 1 && run == OffsetRange::single_offset(run.from);
         assert!(table.frontier() == Offset(0) && table.done_ranges().all(is_odd));
         let backlog = table.backlog(NOW, self.log.hwm());
         (backlog.delayed, backlog.acked_ahead)
@@ -119,7 +119,7 @@ fn records_that_are_acked_in_order_write_no_journal() {
     run("journal-none", |root| async move {
         let queue = Queue::open(&root).await;
         queue.log.append(records(0, 1, 20), None).await.unwrap();
-        queue.table.borrow_mut().retained_from(Offset(1));
+        queue.table.borrow_mut().mark_done_below(Offset(1));
         queue.save().await;
         assert_eq!(queue.files(), [None, None]);
         queue.log.abandon().await;
@@ -275,7 +275,7 @@ fn every_image_after_a_power_cut_has_what_was_saved_and_no_more_than_was_done() 
             queue
                 .table
                 .borrow_mut()
-                .follow_anew(narad_core::leases::Follower::Journal);
+                .start_full_sync(narad_core::leases::Follower::Journal);
             queue.save().await;
             events.acked(queue.log.hwm().0);
             compacted += u32::from(queue.files()[0].is_none() || compacted > 0);

@@ -5,14 +5,14 @@
 use crate::common::*;
 use narad_core::fanout::Cursor;
 use narad_core::ids::{AttachEpoch, Offset, TopicId};
-use narad_core::leases::Run;
+use narad_core::leases::OffsetRange;
 use narad_storage::limits::{ACKED_SLOT_BYTES, META_SLOT_BYTES};
 use narad_storage::{Log, StorageError};
 use std::fs;
 use std::path::{Path, PathBuf};
 
-fn acked(save: u64) -> Vec<Run> {
-    let run = |from, to| Run {
+fn acked(save: u64) -> Vec<OffsetRange> {
+    let run = |from, to| OffsetRange {
         from: Offset(from),
         to: Offset(to),
     };

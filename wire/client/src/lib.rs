@@ -15,7 +15,7 @@ use std::time::Duration;
 use tokio::sync::{Semaphore, mpsc, oneshot};
 
 pub use narad_wire::client::WallMs;
-pub use narad_wire::client::{CancelOutcome, Failure, SlotGuard, Task, Worked, WorkerOptions};
+pub use narad_wire::client::{CancelOutcome, Failure, SlotGuard, Task, WorkerStats, WorkerOptions};
 pub use narad_wire::client::{
     Credentials, FullRecord, Lease, Produced, Record, Stored, random_dedup_id, set_consumer_name,
 };
@@ -336,3 +336,8 @@ impl Client {
         .await
     }
 }
+
+// Programs written against earlier releases use this name.
+#[doc(hidden)]
+pub use narad_wire::client::Worked;
+

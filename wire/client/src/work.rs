@@ -1,7 +1,7 @@
 //! The worker loop. It runs on the client's thread and its handlers on the caller's runtime, so a handler that blocks
 //! loses no lease.
 
-use crate::{Client, Failure, Task, WireError, Worked, WorkerOptions};
+use crate::{Client, Failure, Task, WireError, WorkerStats, WorkerOptions};
 use std::future::poll_fn;
 use std::pin::pin;
 use std::sync::Arc;
@@ -25,7 +25,7 @@ impl Client {
         options: WorkerOptions,
         stop: impl Future<Output = ()>,
         handler: impl Fn(Task) -> F + Send + Sync + 'static,
-    ) -> Result<Worked, WireError> {
+    ) -> Result<WorkerStats, WireError> {
         let (topics, handler) = (topics.to_owned(), Arc::new(handler));
         let runtime = tokio::runtime::Handle::current();
         let spawn = async move |task: Task| {

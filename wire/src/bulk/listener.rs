@@ -5,12 +5,12 @@
 //! any core of the process, whichever thread started them; every thread ends when the server stops.
 
 use super::pacer::Pacer;
-use super::reads::{ReadGate, ReadScheduler};
+use super::reads::{DiskReadLimiter, ReadScheduler};
 use super::requests::{refuse_busy, serve};
 use super::secure::{BulkTls, Channel, OnUnauthenticated};
-use super::sender::{CopyPath, PipePool, probe};
+use super::sender::{CopyPath, PipePool, probe_splice};
 use super::session::SessionTable;
-use super::shared::Shared;
+use super::shared::BulkServerState;
 use crate::limits;
 use nix::sched::{CpuSet, sched_getaffinity, sched_setaffinity};
 use nix::unistd::Pid;
@@ -80,7 +80,7 @@ pub struct BulkStats {
 /// The sending side of the bulk channel. Stop it with [`BulkServer::stop`]; dropping it stops it
 /// as well.
 pub struct BulkServer {
-    shared: Arc<Shared>,
+    shared: Arc<BulkServerState>,
     listener: Arc<TcpListener>,
     accept: Option<JoinHandle<()>>,
 }
@@ -115,7 +115,7 @@ impl BulkServer {
         let cpus = sched_getaffinity(Pid::this())?;
         listener.set_nonblocking(false)?;
         let listener = Arc::new(listener);
-        let shared = Arc::new(Shared {
+        let shared = Arc::new(BulkServerState {
             sessions,
             path,
             idle: options.idle.max(Duration::from_millis(1)),
@@ -128,7 +128,7 @@ impl BulkServer {
             interrupted: AtomicU64::new(0),
             stopping: AtomicBool::new(false),
             pacer: Pacer::default(),
-            reads: ReadGate::new(options.disk_lock, options.schedule_read),
+            reads: DiskReadLimiter::new(options.disk_lock, options.schedule_read),
             low_priority: AtomicBool::new(false),
             streams: Mutex::default(),
             max_streams: options.max_streams.clamp(1, limits::BULK_MAX_STREAMS),
@@ -173,14 +173,14 @@ impl BulkServer {
 
     /// Limits all streams together, in bytes/s; 0 lifts the limit. Takes effect at the next chunk.
     pub fn set_rate_bytes_per_s(&self, bytes_per_s: u64) {
-        self.shared.pacer.set(bytes_per_s);
+        self.shared.pacer.set_rate(bytes_per_s);
     }
 
     /// Limits the bytes that all streams read from disk at once; a single larger chunk is still admitted. There is no
     /// limit before the first call, and none for a frozen partition's tail. With `protects_foreground`, each read also
     /// takes the [disk lock](BulkOptions::disk_lock).
     pub fn set_read_limit(&self, max_bytes: u64, protects_foreground: bool) {
-        self.shared.reads.set(max_bytes, protects_foreground);
+        self.shared.reads.set_limit(max_bytes, protects_foreground);
     }
 
     /// Sets whether serving threads run at low CPU priority. A frozen partition's tail is always sent at normal
@@ -227,7 +227,7 @@ impl Drop for BulkServer {
 }
 
 fn choose(options: &BulkOptions, pipes: &PipePool) -> CopyPath {
-    match probe(&options.dir, pipes) {
+    match probe_splice(&options.dir, pipes) {
         Ok(()) => CopyPath::Splice,
         Err(error) => {
             tracing::warn!(
@@ -241,7 +241,7 @@ fn choose(options: &BulkOptions, pipes: &PipePool) -> CopyPath {
 }
 
 fn accept_loop(
-    shared: &Arc<Shared>,
+    shared: &Arc<BulkServerState>,
     listener: &TcpListener,
     tls: Option<(BulkTls, OnUnauthenticated)>,
 ) {
@@ -265,7 +265,7 @@ fn accept_loop(
             return;
         }
         match accepted {
-            Ok((stream, _)) => start_stream(shared, Channel::clear(stream)),
+            Ok((stream, _)) => start_stream(shared, Channel::plaintext(stream)),
             Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
             Err(error) => {
                 tracing::warn!(%error, "cannot accept a bulk stream");
@@ -282,7 +282,7 @@ fn reset_affinity(cpus: &CpuSet) {
     }
 }
 
-fn start_stream(shared: &Arc<Shared>, stream: Channel) {
+fn start_stream(shared: &Arc<BulkServerState>, stream: Channel) {
     let mut streams = shared.streams();
     streams.threads.retain(|_, thread| !thread.is_finished());
     if streams.open.len() >= shared.max_streams {

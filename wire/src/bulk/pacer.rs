@@ -24,7 +24,7 @@ pub(super) struct Pacer {
 
 impl Pacer {
     /// The bytes to pace at once, at most `len`. A lower rate uses smaller pieces.
-    pub(super) fn quantum(&self, len: usize) -> usize {
+    pub(super) fn chunk_bytes(&self, len: usize) -> usize {
         let rate = self.bytes_per_s.load(Ordering::Relaxed);
         if rate == 0 {
             return len;
@@ -37,7 +37,7 @@ impl Pacer {
 
     /// Waits until the rate limit allows `bytes` more, the limit changes, or the server stops. `mid_range`: the bytes
     /// continue a range.
-    pub(super) fn pace(&self, bytes: usize, mid_range: bool, stopping: &AtomicBool) {
+    pub(super) fn wait_for_rate_limit(&self, bytes: usize, mid_range: bool, stopping: &AtomicBool) {
         let rate = self.bytes_per_s.load(Ordering::Relaxed);
         if rate == 0 {
             return;
@@ -69,7 +69,7 @@ impl Pacer {
     }
 
     /// Sets the limit, and releases threads that wait under the previous one.
-    pub(super) fn set(&self, bytes_per_s: u64) {
+    pub(super) fn set_rate(&self, bytes_per_s: u64) {
         let mut paid_at = self
             .paid_at
             .lock()
@@ -106,38 +106,38 @@ mod tests {
     #[test]
     fn pieces_follow_the_rate_and_are_never_longer_than_what_is_left() {
         let pacer = Pacer::default();
-        assert_eq!(pacer.quantum(1 << 20), 1 << 20);
-        pacer.set(16 << 20);
-        let piece = pacer.quantum(1 << 20);
+        assert_eq!(pacer.chunk_bytes(1 << 20), 1 << 20);
+        pacer.set_rate(16 << 20);
+        let piece = pacer.chunk_bytes(1 << 20);
         assert!(piece < 1 << 20 && piece.is_multiple_of(limits::BULK_QUANTUM_MIN_BYTES));
-        assert_eq!(pacer.quantum(512), 512);
-        pacer.set(1);
-        assert_eq!(pacer.quantum(1 << 20), limits::BULK_QUANTUM_MIN_BYTES);
-        pacer.set(u64::MAX);
-        assert_eq!(pacer.quantum(1 << 20), 1 << 20);
+        assert_eq!(pacer.chunk_bytes(512), 512);
+        pacer.set_rate(1);
+        assert_eq!(pacer.chunk_bytes(1 << 20), limits::BULK_QUANTUM_MIN_BYTES);
+        pacer.set_rate(u64::MAX);
+        assert_eq!(pacer.chunk_bytes(1 << 20), 1 << 20);
     }
 
     #[test]
     fn bytes_are_paid_for_before_they_leave_also_the_first() {
         let (pacer, stopping) = (Pacer::default(), AtomicBool::new(false));
-        pacer.set(1 << 20);
+        pacer.set_rate(1 << 20);
         let began = Instant::now();
-        pacer.pace(64 << 10, false, &stopping);
+        pacer.wait_for_rate_limit(64 << 10, false, &stopping);
         let first = began.elapsed();
         // A sixteenth of a second for a sixteenth of the bytes.
         assert!(first >= Duration::from_millis(62), "{first:?}");
-        pacer.pace(64 << 10, false, &stopping);
+        pacer.wait_for_rate_limit(64 << 10, false, &stopping);
         assert!(began.elapsed() >= Duration::from_millis(124));
     }
 
     #[test]
     fn a_pause_saves_up_a_burst_and_no_more() {
         let (pacer, stopping) = (Pacer::default(), AtomicBool::new(false));
-        pacer.set(1 << 20);
-        pacer.pace(4_096, false, &stopping);
+        pacer.set_rate(1 << 20);
+        pacer.wait_for_rate_limit(4_096, false, &stopping);
         std::thread::sleep(Duration::from_millis(100));
         let began = Instant::now();
-        pacer.pace(64 << 10, false, &stopping);
+        pacer.wait_for_rate_limit(64 << 10, false, &stopping);
         let least = Duration::from_micros(62_500 - limits::BULK_BURST_US);
         assert!(began.elapsed() >= least, "{:?}", began.elapsed());
     }
@@ -158,7 +158,7 @@ mod tests {
     #[test]
     fn a_stopping_server_waits_for_nothing() {
         let (pacer, stopping) = (Pacer::default(), AtomicBool::new(true));
-        pacer.set(1);
-        pacer.pace(1 << 20, true, &stopping);
+        pacer.set_rate(1);
+        pacer.wait_for_rate_limit(1 << 20, true, &stopping);
     }
 }

@@ -7,7 +7,7 @@
 //! A disk with sixteen large reads queued serves them before a later small durable write, and some
 //! schedulers prefer reads outright. One or two reads keep the disk just as busy.
 
-use narad_core::throttle::piece_bytes;
+use narad_core::throttle::disk_request_bytes;
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -17,7 +17,7 @@ use std::thread::Thread;
 pub type ReadScheduler = fn(&mut dyn FnMut());
 
 /// A FIFO semaphore over in-flight read bytes.
-pub(super) struct ReadGate {
+pub(super) struct DiskReadLimiter {
     max_bytes: AtomicU64,
     protects_foreground: AtomicBool,
     /// See [`BulkOptions::disk_lock`](super::listener::BulkOptions::disk_lock).
@@ -44,13 +44,13 @@ struct Waiter {
 
 /// A permit to read `bytes`, released on drop.
 pub(super) struct ReadPermit<'a> {
-    gate: &'a ReadGate,
+    gate: &'a DiskReadLimiter,
     bytes: u64,
     /// Released before the bytes, because the next admitted reader needs the lock.
     disk_guard: Option<MutexGuard<'a, ()>>,
 }
 
-impl ReadGate {
+impl DiskReadLimiter {
     /// Creates a gate without a limit.
     pub(super) fn new(disk_lock: Arc<Mutex<()>>, schedule_read: ReadScheduler) -> Self {
         Self {
@@ -83,7 +83,7 @@ impl ReadGate {
     }
 
     /// Sets the limit, effective immediately, and whether reads take the disk lock.
-    pub(super) fn set(&self, max_bytes: u64, protects_foreground: bool) {
+    pub(super) fn set_limit(&self, max_bytes: u64, protects_foreground: bool) {
         self.protects_foreground
             .store(protects_foreground, Ordering::Relaxed);
         if self.max_bytes.swap(max_bytes, Ordering::Relaxed) < max_bytes {
@@ -92,13 +92,13 @@ impl ReadGate {
     }
 
     /// The size of one read: at most `len`, and within the limit.
-    pub(super) fn piece(&self, len: usize) -> usize {
-        len.min(piece_bytes(self.max_bytes.load(Ordering::Relaxed)))
+    pub(super) fn max_read_bytes(&self, len: usize) -> usize {
+        len.min(disk_request_bytes(self.max_bytes.load(Ordering::Relaxed)))
     }
 
     /// Waits for a read permit, and for the disk lock if client latency is being protected. A stopping server ends the
     /// wait.
-    pub(super) fn enter(&self, bytes: usize, stopping: &AtomicBool) -> ReadPermit<'_> {
+    pub(super) fn acquire(&self, bytes: usize, stopping: &AtomicBool) -> ReadPermit<'_> {
         let mut permit = self.acquire_bytes(bytes as u64, stopping);
         if self.protects_foreground.load(Ordering::Relaxed) && !stopping.load(Ordering::Relaxed) {
             // The lock guards no data, so poisoning is harmless.
@@ -153,7 +153,7 @@ impl ReadGate {
 
 impl ReadPermit<'_> {
     /// Runs one read. Under the disk lock, the read first yields to more urgent I/O.
-    pub(super) fn piece<T>(&self, read: impl FnOnce() -> T) -> T {
+    pub(super) fn run_read<T>(&self, read: impl FnOnce() -> T) -> T {
         if self.disk_guard.is_none() {
             return read();
         }
@@ -181,27 +181,27 @@ mod tests {
 
     #[test]
     fn a_read_is_no_longer_than_the_bound() {
-        let gate = ReadGate::new(Arc::default(), |read| read());
-        assert_eq!(gate.piece(1 << 20), 1 << 20);
-        gate.set(300 << 10, false);
-        assert_eq!(gate.piece(1 << 20), 256 << 10);
-        assert_eq!(gate.piece(4096), 4096, "no more than is wanted");
-        gate.set(0, false);
-        assert_eq!(gate.piece(1 << 20), 64 << 10);
+        let gate = DiskReadLimiter::new(Arc::default(), |read| read());
+        assert_eq!(gate.max_read_bytes(1 << 20), 1 << 20);
+        gate.set_limit(300 << 10, false);
+        assert_eq!(gate.max_read_bytes(1 << 20), 256 << 10);
+        assert_eq!(gate.max_read_bytes(4096), 4096, "no more than is wanted");
+        gate.set_limit(0, false);
+        assert_eq!(gate.max_read_bytes(1 << 20), 64 << 10);
     }
 
     #[test]
     fn reads_are_let_in_in_the_order_in_which_they_came() {
-        let gate = Arc::new(ReadGate::new(Arc::default(), |read| read()));
-        gate.set(10, false);
-        let first = gate.enter(10, &AtomicBool::new(false));
+        let gate = Arc::new(DiskReadLimiter::new(Arc::default(), |read| read()));
+        gate.set_limit(10, false);
+        let first = gate.acquire(10, &AtomicBool::new(false));
         let (said, heard) = channel();
         for number in 0..4 {
             let (entered, said) = (gate.clone(), said.clone());
             std::thread::spawn(move || {
                 // The last waiter would fit long before the one ahead of it.
                 let bytes = if number == 3 { 1 } else { 10 };
-                let permit = entered.enter(bytes, &AtomicBool::new(false));
+                let permit = entered.acquire(bytes, &AtomicBool::new(false));
                 said.send(number).unwrap();
                 drop(permit);
             });
@@ -217,21 +217,21 @@ mod tests {
         assert_eq!(gate.lock().in_flight_bytes, 0);
     }
 
-    fn waiters(gate: &ReadGate) -> usize {
+    fn waiters(gate: &DiskReadLimiter) -> usize {
         gate.lock().waiters.len()
     }
 
     #[test]
     fn a_read_waits_for_room_for_a_wider_bound_and_for_a_stop() {
-        let gate = Arc::new(ReadGate::new(Arc::default(), |read| read()));
+        let gate = Arc::new(DiskReadLimiter::new(Arc::default(), |read| read()));
         let stopping = Arc::new(AtomicBool::new(false));
-        gate.set(10, false);
-        let first = gate.enter(100, &stopping);
+        gate.set_limit(10, false);
+        let first = gate.acquire(100, &stopping);
         let (said, heard) = channel();
         for _ in 0..3 {
             let (gate, stopping, said) = (gate.clone(), stopping.clone(), said.clone());
             std::thread::spawn(move || {
-                let permit = gate.enter(6, &stopping);
+                let permit = gate.acquire(6, &stopping);
                 said.send(()).unwrap();
                 std::mem::forget(permit);
             });
@@ -246,7 +246,7 @@ mod tests {
             Err(RecvTimeoutError::Timeout),
             "no more than the bound"
         );
-        gate.set(12, false);
+        gate.set_limit(12, false);
         heard.recv().expect("a wider bound counts at once");
         stopping.store(true, Ordering::Relaxed);
         gate.wake();

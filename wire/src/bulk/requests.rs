@@ -7,10 +7,10 @@
 use super::CopyPath;
 use super::header::{BulkStatus, HeaderError, REQUEST_BYTES, RangeRequest, Response};
 use super::secure::Channel;
-use super::sender::{ChunkReads, SendError, Sender, open_direct, send_in_block};
-use super::shared::Shared;
+use super::sender::{ChunkReads, SendError, Sender, open_direct, send_partial_block};
+use super::shared::BulkServerState;
 use crate::limits;
-use crate::runtime::{Behind, stand};
+use crate::runtime::{PriorityReduction, set_priority_reduction};
 use std::fs::File;
 use std::io::{self, Read, Write};
 use std::path::PathBuf;
@@ -90,7 +90,7 @@ struct OpenSegment {
 }
 
 /// Serves a stream until the receiver closes it, an error occurs, or it idles too long.
-pub(super) fn serve(shared: &Shared, stream: &Channel) -> Result<(), StreamEnd> {
+pub(super) fn serve(shared: &BulkServerState, stream: &Channel) -> Result<(), StreamEnd> {
     stream.socket.set_nodelay(true)?;
     stream.socket.set_read_timeout(Some(shared.idle))?;
     stream.socket.set_write_timeout(Some(shared.idle))?;
@@ -110,14 +110,14 @@ pub(super) fn serve(shared: &Shared, stream: &Channel) -> Result<(), StreamEnd> 
         }
     };
     if let Some(sender) = sender {
-        sender.recycle(&shared.pipes);
+        sender.return_pipe(&shared.pipes);
     }
     result
 }
 
 /// Answers one request; false ends the stream.
 fn answer(
-    shared: &Shared,
+    shared: &BulkServerState,
     stream: &Channel,
     header: &[u8; REQUEST_BYTES],
     opened: &mut Option<OpenSegment>,
@@ -142,7 +142,7 @@ fn answer(
         refuse(BulkStatus::Stopping, crc, request.from, 0)?;
         return Ok(false);
     }
-    let grant = match shared.sessions.grant(&request) {
+    let grant = match shared.sessions.authorize_range(&request) {
         Ok(grant) => grant,
         Err((status, durable_len)) => {
             *opened = None;
@@ -171,7 +171,7 @@ fn answer(
     )?;
     let sent = send_range(shared, stream, &request, file, sender, grant.unreadable);
     // Restore normal priority, because the next request may be for a frozen partition's tail.
-    stand(None);
+    set_priority_reduction(None);
     match &sent {
         Ok(()) => shared.ranges.fetch_add(1, Ordering::Relaxed),
         Err(_) => shared.interrupted.fetch_add(1, Ordering::Relaxed),
@@ -181,7 +181,7 @@ fn answer(
 
 /// Opens the file and creates the sender, or reuses those of the previous request.
 fn ready<'a>(
-    shared: &Shared,
+    shared: &BulkServerState,
     stream: &Channel,
     path: &Arc<PathBuf>,
     opened: &'a mut Option<OpenSegment>,
@@ -211,7 +211,7 @@ fn ready<'a>(
 }
 
 fn send_range(
-    shared: &Shared,
+    shared: &BulkServerState,
     stream: &Channel,
     request: &RangeRequest,
     opened: &OpenSegment,
@@ -231,27 +231,27 @@ fn send_range(
         let left = usize::try_from(len - sent).unwrap_or(usize::MAX);
         let from = request.from + sent;
         let mut chunk = match (from % block as u64) as usize {
-            0 if !unreadable => left.min(sender.chunk()),
+            0 if !unreadable => left.min(sender.max_chunk_bytes()),
             inside => left.min(block - inside),
         };
         let mut piece = chunk;
         if !request.drain {
-            piece = shared.piece(chunk);
+            piece = shared.max_read_bytes(chunk);
             // Several short reads are sent together, because waking the receiver for each costs
             // more than the bytes.
             let gathered = chunk.min(piece.max(limits::BULK_GATHER_BYTES));
-            chunk = shared.pace(sender.gather_len(gathered, piece), sent > 0);
+            chunk = shared.wait_for_rate_limit(sender.coalesced_len(gathered, piece), sent > 0);
         }
-        if sent > 0 && (shared.is_stopping() || shared.sessions.grant(request).is_err()) {
+        if sent > 0 && (shared.is_stopping() || shared.sessions.authorize_range(request).is_err()) {
             return Err(StreamEnd::Closed { sent, len });
         }
         let reads = ChunkReads {
             piece: whole_blocks(piece),
-            gate: (!request.drain).then(|| shared.read_gate()),
+            gate: (!request.drain).then(|| shared.read_limiter()),
         };
-        stand((!request.drain && shared.low_priority()).then_some(Behind::Much));
+        set_priority_reduction((!request.drain && shared.low_priority()).then_some(PriorityReduction::Much));
         let outcome = if chunk < block || unreadable {
-            send_in_block(file, block, from, chunk, unreadable, stream)
+            send_partial_block(file, block, from, chunk, unreadable, stream)
         } else {
             let chunk = whole_blocks(chunk);
             sender.send(file, from, chunk, chunk < left, stream, &reads)

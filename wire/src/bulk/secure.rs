@@ -41,7 +41,7 @@ pub(super) struct Channel {
 }
 
 impl Channel {
-    pub(super) fn clear(socket: TcpStream) -> Self {
+    pub(super) fn plaintext(socket: TcpStream) -> Self {
         Self {
             socket,
             session: None,
@@ -132,7 +132,7 @@ impl BulkTls {
         } else {
             (socket, None)
         };
-        let mut channel = Channel::clear(socket.into_std()?);
+        let mut channel = Channel::plaintext(socket.into_std()?);
         channel.socket.set_nonblocking(false)?;
         if let Some(rustls::Connection::Server(mut session)) = session {
             session.set_buffer_limit(Some(TLS_BUFFER_BYTES));

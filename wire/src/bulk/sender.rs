@@ -3,7 +3,7 @@
 //! Invariants: both bypass the page cache, read at most one chunk at a time, and send exactly the
 //! bytes of the range or report how many they sent; a pipe that still holds bytes is never reused.
 
-use super::reads::ReadGate;
+use super::reads::DiskReadLimiter;
 use super::secure::Channel;
 use crate::limits;
 use nix::fcntl::{FcntlArg, OFlag, SpliceFFlags, fcntl, splice};
@@ -166,7 +166,7 @@ pub(super) struct ChunkReads<'a> {
     pub(super) piece: usize,
     /// The read gate, and the stop flag that ends a wait there; `None` never waits. The permit is
     /// held until all pieces are read, but not during the send.
-    pub(super) gate: Option<(&'a ReadGate, &'a AtomicBool)>,
+    pub(super) gate: Option<(&'a DiskReadLimiter, &'a AtomicBool)>,
 }
 
 impl ChunkReads<'_> {
@@ -178,12 +178,12 @@ impl ChunkReads<'_> {
         mut read: impl FnMut(usize, usize) -> io::Result<usize>,
     ) -> io::Result<usize> {
         let first = self.piece.min(len);
-        let permit = self.gate.map(|(gate, stop)| gate.enter(first, stop));
+        let permit = self.gate.map(|(gate, stop)| gate.acquire(first, stop));
         let mut all = 0;
         while all < len {
             let wanted = self.piece.min(len - all);
             let got = match &permit {
-                Some(permit) => permit.piece(|| read(all, wanted)),
+                Some(permit) => permit.run_read(|| read(all, wanted)),
                 None => read(all, wanted),
             }?;
             all += got;
@@ -213,7 +213,7 @@ impl Sender {
     }
 
     /// Bytes that one [`Sender::send`] moves at most.
-    pub(super) fn chunk(&self) -> usize {
+    pub(super) fn max_chunk_bytes(&self) -> usize {
         match self {
             Self::Splice(pipe) => pipe.capacity.min(limits::BULK_CHUNK_BYTES),
             Self::Pread(_) => limits::BULK_CHUNK_BYTES,
@@ -222,7 +222,7 @@ impl Sender {
 
     /// How many of `len` bytes one [`Sender::send`] can move when they are read in pieces of
     /// `piece`.
-    pub(super) fn gather_len(&self, len: usize, piece: usize) -> usize {
+    pub(super) fn coalesced_len(&self, len: usize, piece: usize) -> usize {
         match self {
             // Splicing into a full pipe blocks, and only this thread drains the pipe. A piece
             // occupies whole pages, up to twice its size. If that might overflow, send one piece,
@@ -232,7 +232,7 @@ impl Sender {
         }
     }
 
-    /// Sends at most `len` bytes starting at `from`; `len` must be within [`Self::gather_len`].
+    /// Sends at most `len` bytes starting at `from`; `len` must be within [`Self::coalesced_len`].
     /// `more`: further bytes follow. Returns the bytes sent, which may be fewer than `len`.
     pub(super) fn send(
         &mut self,
@@ -243,7 +243,7 @@ impl Sender {
         socket: &Channel,
         reads: &ChunkReads<'_>,
     ) -> Result<usize, SendError> {
-        let len = len.min(self.chunk());
+        let len = len.min(self.max_chunk_bytes());
         match self {
             Self::Splice(pipe) => {
                 let got = fill(pipe, file, from, len, reads).map_err(SendError::Read)?;
@@ -264,7 +264,7 @@ impl Sender {
     }
 
     /// Gives a pipe back after a stream that ended between two ranges.
-    pub(super) fn recycle(self, pipes: &PipePool) {
+    pub(super) fn return_pipe(self, pipes: &PipePool) {
         if let Self::Splice(pipe) = self {
             pipes.put(pipe);
         }
@@ -274,7 +274,7 @@ impl Sender {
 /// Sends up to `len` bytes starting at `from`, within one block, and returns how many. Ranges are
 /// aligned to the disk that wrote the segment, and this disk may have larger blocks. With
 /// `or_zeros`, unreadable bytes are sent as zeros.
-pub(super) fn send_in_block(
+pub(super) fn send_partial_block(
     file: &File,
     block: usize,
     from: u64,
@@ -355,7 +355,7 @@ fn empty(pipe: &Pipe, mut left: usize, more: bool, socket: &TcpStream) -> io::Re
 
 /// Whether splice works on this kernel and on the file system of `dir`: a few real bytes go from a
 /// file through a pipe into a socket and are compared.
-pub(super) fn probe(dir: &Path, pipes: &PipePool) -> io::Result<()> {
+pub(super) fn probe_splice(dir: &Path, pipes: &PipePool) -> io::Result<()> {
     use std::io::Read;
     let path = dir.join(format!(".bulk-probe-{}", std::process::id()));
     let bytes: Vec<u8> = (0..8192u32).map(|i| (i % 251) as u8).collect();
@@ -391,7 +391,7 @@ pub(super) fn probe(dir: &Path, pipes: &PipePool) -> io::Result<()> {
 
 #[cfg(test)]
 mod tests {
-    use super::{ChunkReads, ReadGate};
+    use super::{ChunkReads, DiskReadLimiter};
     use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
     use std::sync::{Arc, Mutex};
 
@@ -399,11 +399,11 @@ mod tests {
     fn the_disk_lock_is_held_for_all_pieces_of_a_chunk_and_urgent_writes_go_before_each() {
         static LET_FIRST: AtomicUsize = AtomicUsize::new(0);
         let disk_lock = Arc::<Mutex<()>>::default();
-        let gate = ReadGate::new(disk_lock.clone(), |read| {
+        let gate = DiskReadLimiter::new(disk_lock.clone(), |read| {
             LET_FIRST.fetch_add(1, Ordering::Relaxed);
             read();
         });
-        gate.set(4096, true);
+        gate.set_limit(4096, true);
         let stop = AtomicBool::new(false);
         let reads = ChunkReads {
             piece: 4096,

@@ -28,7 +28,7 @@ struct Session {
 }
 
 /// A segment that a shard publishes: its id, path and durable length.
-pub type Published = (SegmentId, PathBuf, u64);
+pub type PublishedSegment = (SegmentId, PathBuf, u64);
 
 /// No more sessions can be opened on this node now; try again when a move has ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -37,7 +37,7 @@ pub struct TableFull(pub usize);
 
 /// Permission to send a requested byte range, with the segment file that holds it.
 #[derive(Clone, Debug)]
-pub(crate) struct Grant {
+pub(crate) struct AuthorizedRange {
     pub(crate) path: Arc<PathBuf>,
     pub(crate) durable_len: u64,
     /// Zeros are sent for blocks that cannot be read.
@@ -91,7 +91,7 @@ impl SessionTable {
     /// Publishes exactly these segments with their durable lengths. An omitted segment, which
     /// retention has deleted, is withdrawn. A length below the previous one is ignored, since
     /// durable bytes never shrink. Returns false if the session is not open.
-    pub fn publish(&self, key: PartitionKey, move_id: MoveId, segments: Vec<Published>) -> bool {
+    pub fn publish(&self, key: PartitionKey, move_id: MoveId, segments: Vec<PublishedSegment>) -> bool {
         let mut sessions = self.lock();
         let Some(session) = sessions.get_mut(&(key, move_id)) else {
             return false;
@@ -141,7 +141,7 @@ impl SessionTable {
     }
 
     /// Checks that this range may be sent. A refusal includes the durable length, or 0 if unknown.
-    pub(crate) fn grant(&self, request: &RangeRequest) -> Result<Grant, (BulkStatus, u64)> {
+    pub(crate) fn authorize_range(&self, request: &RangeRequest) -> Result<AuthorizedRange, (BulkStatus, u64)> {
         let aligned = request.from.is_multiple_of(limits::BULK_ALIGN)
             && request.len.is_multiple_of(limits::BULK_ALIGN);
         if !aligned || request.len == 0 || request.len > limits::RANGE_MAX_BYTES {
@@ -165,7 +165,7 @@ impl SessionTable {
         if end > file.durable_len {
             return Err((BulkStatus::BeyondDurable, file.durable_len));
         }
-        Ok(Grant {
+        Ok(AuthorizedRange {
             path: file.path.clone(),
             durable_len: file.durable_len,
             unreadable: session.unreadable.contains(&request.segment),
@@ -206,7 +206,7 @@ mod tests {
 
     fn status(table: &SessionTable, request: &RangeRequest) -> BulkStatus {
         table
-            .grant(request)
+            .authorize_range(request)
             .map_or_else(|(s, _)| s, |_| BulkStatus::Ok)
     }
 

@@ -1,7 +1,7 @@
 //! State that the threads of the bulk server share: sessions, limits and counters.
 
 use super::pacer::Pacer;
-use super::reads::ReadGate;
+use super::reads::DiskReadLimiter;
 use super::sender::{CopyPath, PipePool};
 use super::session::SessionTable;
 use nix::sched::CpuSet;
@@ -14,7 +14,7 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 /// State shared by the accept thread and the serving threads.
-pub(super) struct Shared {
+pub(super) struct BulkServerState {
     pub(super) sessions: Arc<SessionTable>,
     pub(super) path: CopyPath,
     pub(super) idle: Duration,
@@ -27,7 +27,7 @@ pub(super) struct Shared {
     pub(super) interrupted: AtomicU64,
     pub(super) stopping: AtomicBool,
     pub(super) pacer: Pacer,
-    pub(super) reads: ReadGate,
+    pub(super) reads: DiskReadLimiter,
     pub(super) low_priority: AtomicBool,
     pub(super) streams: Mutex<Streams>,
     pub(super) max_streams: usize,
@@ -41,26 +41,26 @@ pub(super) struct Streams {
     pub(super) threads: HashMap<u64, JoinHandle<()>>,
 }
 
-impl Shared {
+impl BulkServerState {
     pub(super) fn is_stopping(&self) -> bool {
         self.stopping.load(Ordering::SeqCst)
     }
 
     /// Waits until the rate limit admits up to `len` bytes, and returns how many. `mid_range`: the
     /// bytes continue a range.
-    pub(super) fn pace(&self, len: usize, mid_range: bool) -> usize {
-        let piece = self.pacer.quantum(len);
-        self.pacer.pace(piece, mid_range, &self.stopping);
+    pub(super) fn wait_for_rate_limit(&self, len: usize, mid_range: bool) -> usize {
+        let piece = self.pacer.chunk_bytes(len);
+        self.pacer.wait_for_rate_limit(piece, mid_range, &self.stopping);
         piece
     }
 
     /// The size of one disk read, at most `len`.
-    pub(super) fn piece(&self, len: usize) -> usize {
-        self.reads.piece(len)
+    pub(super) fn max_read_bytes(&self, len: usize) -> usize {
+        self.reads.max_read_bytes(len)
     }
 
     /// The gate for disk reads, and the stop flag that ends a wait there.
-    pub(super) fn read_gate(&self) -> (&ReadGate, &AtomicBool) {
+    pub(super) fn read_limiter(&self) -> (&DiskReadLimiter, &AtomicBool) {
         (&self.reads, &self.stopping)
     }
 

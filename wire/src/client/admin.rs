@@ -21,7 +21,7 @@ use narad_core::ids::{ClusterId, PartitionIndex, RecoveryId};
 use narad_core::meta::Setting;
 
 /// Checks that a new topic has the requested settings, because an older node ignores settings that it does not know.
-pub(super) fn check_adopted(wanted: &Settings, created: &TopicView) -> Result<(), WireError> {
+pub(super) fn check_settings_applied(wanted: &Settings, created: &TopicView) -> Result<(), WireError> {
     let has_backoff =
         |settings: &Settings| matches!(parse_backoff(&settings.retry_backoff), Ok(Some(_)));
     let got = &created.all_settings;
@@ -59,7 +59,7 @@ impl<R: Runtime> Client<R> {
     /// # Errors
     /// [`WireError`].
     pub async fn info(&self) -> Result<NodeView, WireError> {
-        self.question(async |node, _, time| {
+        self.run_query(async |node, _, time| {
             let request = node.info_request();
             call_on(self.runtime(), time, request.send(), |r| {
                 read_node(r.get_info()?)
@@ -97,7 +97,7 @@ impl<R: Runtime> Client<R> {
         settings: &Settings,
     ) -> Result<TopicView, WireError> {
         let created = self
-            .change(async |node, _, time| {
+            .run_command(async |node, _, time| {
                 let mut request = node.create_topic_request();
                 let mut params = request.get();
                 params.set_name(name);
@@ -107,7 +107,7 @@ impl<R: Runtime> Client<R> {
                 answer!(self, time, request, |r| read_topic(r.get_topic()?))
             })
             .await?;
-        check_adopted(settings, &created).map(|()| created)
+        check_settings_applied(settings, &created).map(|()| created)
     }
 
     /// Creates a topic unless it exists. One that exists is returned as it is, whatever its partitions and settings.
@@ -154,7 +154,7 @@ impl<R: Runtime> Client<R> {
         settings: &Settings,
         change: &[Setting],
     ) -> Result<TopicView, WireError> {
-        self.change(async |node, _, time| {
+        self.run_command(async |node, _, time| {
             let mut request = node.alter_topic_request();
             let mut params = request.get();
             params.set_name(name);
@@ -185,7 +185,7 @@ impl<R: Runtime> Client<R> {
     }
 
     async fn topics(&self, figures: bool) -> Result<Vec<TopicView>, WireError> {
-        self.question(async |node, _, time| {
+        self.run_query(async |node, _, time| {
             let mut request = node.list_topics_request();
             request.get().set_figures(figures);
             answer!(self, time, request, |r| r
@@ -203,12 +203,12 @@ impl<R: Runtime> Client<R> {
     ///
     /// # Errors
     /// [`WireError`]; the node's status is then unknown.
-    pub async fn farewell(
+    pub async fn node_removal_status(
         &self,
         node: &str,
         line: Option<(ClusterId, Option<RecoveryId>)>,
     ) -> Result<FarewellView, WireError> {
-        self.question(async |to, _, time| {
+        self.run_query(async |to, _, time| {
             let mut request = to.farewell_request();
             request.get().set_node(node);
             if let Some((cluster, recovery)) = line {
@@ -258,7 +258,7 @@ impl<R: Runtime> Client<R> {
         name: &str,
         retention: Retention,
     ) -> Result<TopicView, WireError> {
-        self.question(async |node, _, time| {
+        self.run_query(async |node, _, time| {
             let mut request = node.describe_topic_request();
             request.get().set_retention_ms(retention.ms);
             request.get().set_retention_bytes(retention.bytes);
@@ -273,7 +273,7 @@ impl<R: Runtime> Client<R> {
     /// # Errors
     /// [`WireError`]; when its outcome is unknown, look with [`Client::describe_topic`].
     pub async fn delete_topic(&self, name: &str) -> Result<(), WireError> {
-        self.change(async |node, _, time| {
+        self.run_command(async |node, _, time| {
             let mut request = node.delete_topic_request();
             request.get().set_name(name);
             answer!(self, time, request, |r| Ok(()))
@@ -287,14 +287,14 @@ impl<R: Runtime> Client<R> {
     /// [`WireError`].
     pub async fn members(&self) -> Result<MembersView, WireError> {
         let view = self
-            .question(async |node, _, time| {
+            .run_query(async |node, _, time| {
                 let request = node.members_request();
                 answer!(self, time, request, |r| {
                     Ok(read_fields!(r, MembersView; members[member], leader, term, applied, local))
                 })
             })
             .await?;
-        self.roster().learn(&view.members, true);
+        self.known_nodes().update_members(&view.members, true);
         Ok(view)
     }
 
@@ -303,7 +303,7 @@ impl<R: Runtime> Client<R> {
     /// # Errors
     /// [`WireError`].
     pub async fn moves(&self) -> Result<MovesView, WireError> {
-        self.question(async |node, _, time| {
+        self.run_query(async |node, _, time| {
             let request = node.moves_request();
             answer!(self, time, request, |r| {
                 Ok(read_fields!(r, MovesView; moves[move], finished[move]))
@@ -317,7 +317,7 @@ impl<R: Runtime> Client<R> {
     /// # Errors
     /// [`WireError`].
     pub async fn plan(&self) -> Result<PlanView, WireError> {
-        self.question(async |node, _, time| {
+        self.run_query(async |node, _, time| {
             let request = node.plan_request();
             answer!(self, time, request, |r| {
                 Ok(read_fields!(r, PlanView; steps[plan_step], later[plan_step], notes[], total_steps, total_bytes))
@@ -336,7 +336,7 @@ impl<R: Runtime> Client<R> {
         partition: PartitionIndex,
         to: &str,
     ) -> Result<u64, WireError> {
-        self.change(async |node, _, time| {
+        self.run_command(async |node, _, time| {
             let mut request = node.move_to_request();
             let mut params = request.get();
             params.set_topic(topic);
@@ -356,7 +356,7 @@ impl<R: Runtime> Client<R> {
         topic: &str,
         partition: PartitionIndex,
     ) -> Result<(), WireError> {
-        self.change(async |node, _, time| {
+        self.run_command(async |node, _, time| {
             let mut request = node.cancel_move_request();
             let mut params = request.get();
             params.set_topic(topic);
@@ -389,9 +389,9 @@ impl<R: Runtime> Client<R> {
             })
         };
         if dry_run {
-            self.question(op).await
+            self.run_query(op).await
         } else {
-            self.change(op).await
+            self.run_command(op).await
         }
     }
 
@@ -423,8 +423,8 @@ impl<R: Runtime> Client<R> {
             )))
         };
         match set {
-            Some(_) => self.change(op).await,
-            None => self.question(op).await,
+            Some(_) => self.run_command(op).await,
+            None => self.run_query(op).await,
         }
     }
 
@@ -441,8 +441,8 @@ impl<R: Runtime> Client<R> {
             answer!(self, time, request, |r| Ok(r.get_paused()))
         };
         match set {
-            Some(_) => self.change(op).await,
-            None => self.question(op).await,
+            Some(_) => self.run_command(op).await,
+            None => self.run_query(op).await,
         }
     }
 
@@ -469,9 +469,9 @@ impl<R: Runtime> Client<R> {
             )))
         };
         if accept_loss {
-            self.change(op).await
+            self.run_command(op).await
         } else {
-            self.question(op).await
+            self.run_query(op).await
         }
     }
 
@@ -481,11 +481,11 @@ impl<R: Runtime> Client<R> {
     /// [`WireError`].
     pub async fn locate(&self, topic: &str) -> Result<LocationView, WireError> {
         let view = self
-            .question(async |node, _, time| {
+            .run_query(async |node, _, time| {
                 super::calls::locate(self.runtime(), &node, time, topic).await
             })
             .await?;
-        self.roster().learn(&view.nodes, false);
+        self.known_nodes().update_members(&view.nodes, false);
         Ok(view)
     }
 }

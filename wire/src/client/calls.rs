@@ -10,7 +10,7 @@ use crate::convert::{
     read_topic, write_records,
 };
 use crate::error::{WireError, WireFault};
-use crate::rpc::{call_on, records_room, with_room};
+use crate::rpc::{call_on, records_message_bytes, with_message_capacity};
 use crate::runtime::Runtime;
 use narad_core::defaults::REASON_MAX_BYTES;
 use narad_core::ids::{Nonce, Offset, PartitionIndex, TopicId, WallMs};
@@ -84,13 +84,13 @@ pub async fn produce<'a, R: Runtime>(
     partition: Option<PartitionIndex>,
 ) -> Result<Vec<Result<Produced, WireFault>>, WireError> {
     let records = records.map(Into::into);
-    pass_on(runtime, node, deadline, topic, records, partition, 0)
+    produce_with_hops(runtime, node, deadline, topic, records, partition, 0)
         .await
-        .map(model::places)
+        .map(model::without_duplicate_flags)
 }
 
 /// As [`produce`], for records that have already been forwarded by `hops` nodes.
-pub(super) async fn pass_on<'a, R: Runtime>(
+pub(super) async fn produce_with_hops<'a, R: Runtime>(
     runtime: &R,
     node: &node::Client,
     deadline: Duration,
@@ -102,7 +102,7 @@ pub(super) async fn pass_on<'a, R: Runtime>(
     let count = records.len();
     let bytes = records.clone().map(|record| record.bytes()).sum();
     let has_extras = records.clone().any(|record| !record.extras.is_empty());
-    let mut request = with_room(records_room(count, bytes), || match has_extras {
+    let mut request = with_message_capacity(records_message_bytes(count, bytes), || match has_extras {
         // The two methods have the same parameters and results.
         true => capnp::capability::Request::new(node.produce_full_request().hook),
         false => node.produce_request(),
@@ -130,7 +130,7 @@ pub(super) async fn pass_on<'a, R: Runtime>(
     .await
     .map_err(|error| match error {
         WireError::Fault(fault) if has_extras => {
-            WireError::Fault(crate::error::without_extras(fault))
+            WireError::Fault(crate::error::explain_unsupported_headers(fault))
         }
         other => other,
     })
@@ -151,7 +151,7 @@ pub async fn consume<R: Runtime>(
     ask: ConsumeRequest,
 ) -> Result<Vec<Delivery>, WireError> {
     let leased = lease(runtime, node, addr, deadline, topic, (ask, &[])).await?;
-    Ok(model::plain(leased.records))
+    Ok(model::to_plain_records(leased.records))
 }
 
 /// As [`consume`], and acks finished jobs in the same call, as workers do. Returns one result per ack, and the
@@ -174,7 +174,7 @@ pub async fn ack_and_consume<R: Runtime>(
 }
 
 /// The answer to a consume call.
-pub(super) struct Leased {
+pub(super) struct ConsumeResponse {
     pub(super) records: Vec<Delivery<FullRecord>>,
     /// Whether the single record may be crashing its workers, and so must run while the consumer holds no other lease.
     pub(super) alone: bool,
@@ -190,12 +190,12 @@ pub(super) async fn lease<R: Runtime>(
     deadline: Duration,
     topic: &str,
     asked: (ConsumeRequest, &[Lease]),
-) -> Result<Leased, WireError> {
-    lease_for(runtime, node, addr, deadline, topic, asked, false).await
+) -> Result<ConsumeResponse, WireError> {
+    lease_with_redrive_flag(runtime, node, addr, deadline, topic, asked, false).await
 }
 
 /// As [`lease`]; `redrive` tells the node that the caller only moves dead letters back.
-pub(super) async fn lease_for<R: Runtime>(
+pub(super) async fn lease_with_redrive_flag<R: Runtime>(
     runtime: &R,
     node: &node::Client,
     addr: &Rc<str>,
@@ -203,7 +203,7 @@ pub(super) async fn lease_for<R: Runtime>(
     topic: &str,
     (ask, acks): (ConsumeRequest, &[Lease]),
     redrive: bool,
-) -> Result<Leased, WireError> {
+) -> Result<ConsumeResponse, WireError> {
     let mut request = node.consume_request();
     let mut params = request.get();
     params.set_redrive(redrive);
@@ -244,7 +244,7 @@ pub(super) async fn lease_for<R: Runtime>(
             true => read_settled(r.get_acked()?, acks.len())?,
             false => Vec::new(),
         };
-        Ok(Leased {
+        Ok(ConsumeResponse {
             records,
             alone,
             acked,
@@ -405,13 +405,13 @@ pub async fn replay<R: Runtime>(
     topic: &str,
     ask: ReplayRequest,
 ) -> Result<ReplayBatch, WireError> {
-    Ok(read(runtime, node, deadline, topic, ask, false)
+    Ok(replay_or_peek(runtime, node, deadline, topic, ask, false)
         .await?
-        .plain())
+        .into_plain_records())
 }
 
 /// As [`replay`]; `waiting_only` leaves out records that are acked or leased.
-pub(super) async fn read<R: Runtime>(
+pub(super) async fn replay_or_peek<R: Runtime>(
     runtime: &R,
     node: &node::Client,
     deadline: Duration,

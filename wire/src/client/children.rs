@@ -35,7 +35,7 @@ impl<R: Runtime> Client<R> {
         attach: &Attach,
     ) -> Result<AttachedView, WireError> {
         let created = self
-            .change(async |node, _, time| {
+            .run_command(async |node, _, time| {
                 let mut request = node.create_child_request();
                 request.get().set_name(name);
                 request.get().set_partitions(partitions);
@@ -44,7 +44,7 @@ impl<R: Runtime> Client<R> {
                 answer!(self, time, request, |r| read_attached(r.get_attached()?))
             })
             .await?;
-        super::admin::check_adopted(settings, &created.topic).map(|()| created)
+        super::admin::check_settings_applied(settings, &created.topic).map(|()| created)
     }
 
     /// Attaches a topic as a child, which receives every record that the parent commits from now on.
@@ -56,7 +56,7 @@ impl<R: Runtime> Client<R> {
         name: &str,
         attach: &Attach,
     ) -> Result<AttachedView, WireError> {
-        self.change(async |node, _, time| {
+        self.run_command(async |node, _, time| {
             let mut request = node.attach_child_request();
             request.get().set_name(name);
             write_attach(request.get().init_attach(), attach);
@@ -71,7 +71,7 @@ impl<R: Runtime> Client<R> {
     /// # Errors
     /// As [`Self::create_child`].
     pub async fn detach_child(&self, name: &str) -> Result<(), WireError> {
-        self.change(async |node, _, time| {
+        self.run_command(async |node, _, time| {
             let mut request = node.detach_child_request();
             request.get().set_name(name);
             answer!(self, time, request, |r| Ok(()))
@@ -84,7 +84,7 @@ impl<R: Runtime> Client<R> {
     /// # Errors
     /// [`WireError`]; when its outcome is unknown, doing it again is harmless.
     pub async fn grow_topic(&self, name: &str, partitions: u32) -> Result<TopicView, WireError> {
-        self.change(async |node, _, time| {
+        self.run_command(async |node, _, time| {
             let mut request = node.grow_topic_request();
             request.get().set_name(name);
             request.get().set_partitions(partitions);

@@ -5,22 +5,22 @@
 //! those that expired. A move, a lost connection or a stale lease is no error, since the records are redelivered.
 //! While a record that must run alone is prefetched or processed, no other lease is held.
 
-mod pace;
+mod prefetch;
 mod poll;
 pub(super) mod worker;
 
 use super::calls::Settle;
 use super::handle::Client;
-use super::locator::Locator;
+use super::locator::PartitionOwnerCache;
 use super::model::{self, Delivery, Lease};
-use super::settling::{Verdict, is_open};
+use super::settling::{SettleAction, is_retryable};
 use crate::convert::FullRecord;
 use crate::error::{ErrorCode, WireError};
 use crate::limits;
 use crate::runtime::Runtime;
 use futures::FutureExt;
 use futures::future::join_all;
-use pace::{Ask, Pace};
+use prefetch::{PollSize, PrefetchEstimator};
 use std::cell::{Cell, RefCell};
 use std::collections::{HashMap, HashSet, VecDeque};
 use std::rc::Rc;
@@ -75,13 +75,13 @@ struct Waiting {
 }
 
 struct Shared<R: Runtime> {
-    locator: Locator<R>,
+    locator: PartitionOwnerCache<R>,
     options: ConsumerOptions,
     /// The prefetched batches, at most one per poller.
     waiting: RefCell<VecDeque<Waiting>>,
     /// A permanent error, kept until it is returned to the application.
     error: RefCell<Option<WireError>>,
-    pace: Cell<Pace>,
+    pace: Cell<PrefetchEstimator>,
     /// The application works on a record that has to run alone.
     runs_alone: Cell<bool>,
     /// A record that must run alone has arrived, and the other prefetched records are being returned.
@@ -114,7 +114,7 @@ impl<R: Runtime> Shared<R> {
     fn visibility_ms(&self) -> u32 {
         let ms = match (
             self.options.visibility_ms,
-            self.locator.known().visibility_ms(),
+            self.locator.cached().visibility_ms(),
         ) {
             (0, 0) => narad_core::defaults::VISIBILITY_MS,
             (0, topic) => topic,
@@ -137,10 +137,10 @@ impl<R: Runtime> Shared<R> {
     }
 
     /// How many records the next poll may request.
-    fn ask(&self) -> Ask {
+    fn ask(&self) -> PollSize {
         let pollers = self.pollers.borrow().len();
         let most = self.options.max_records;
-        self.pace.get().ask(pollers, self.visibility(), most)
+        self.pace.get().poll_size(pollers, self.visibility(), most)
     }
 
     /// Whether the application is waiting and no batch is prefetched.
@@ -191,7 +191,7 @@ impl<R: Runtime> Client<R> {
     #[must_use]
     pub fn consumer(&self, topic: &str, options: ConsumerOptions) -> Consumer<R> {
         let consumer = self.consumer_without_polls(topic, options);
-        let manager = poll::manage(consumer.shared.clone());
+        let manager = poll::manage_pollers(consumer.shared.clone());
         self.runtime().spawn(manager.boxed_local());
         consumer
     }
@@ -203,11 +203,11 @@ impl<R: Runtime> Client<R> {
             ..options
         };
         let shared = Rc::new(Shared {
-            locator: Locator::new(self.clone(), topic),
+            locator: PartitionOwnerCache::new(self.clone(), topic),
             options,
             waiting: RefCell::default(),
             error: RefCell::default(),
-            pace: Cell::new(Pace::new()),
+            pace: Cell::new(PrefetchEstimator::new()),
             runs_alone: Cell::new(false),
             clearing: Cell::new(false),
             wanted: Cell::new(false),
@@ -242,7 +242,7 @@ impl<R: Runtime> Consumer<R> {
     /// # Errors
     /// A permanent [`WireError`], such as an unknown topic. Outages are retried.
     pub async fn next(&mut self) -> Result<Vec<Delivery>, WireError> {
-        self.next_full().await.map(model::plain)
+        self.next_full().await.map(model::to_plain_records)
     }
 
     /// As [`Self::next`], with the records' headers and due times.
@@ -253,7 +253,7 @@ impl<R: Runtime> Consumer<R> {
         self.shared.runs_alone.set(false);
         if let Some((at, records)) = self.handed.take() {
             let mut pace = self.shared.pace.get();
-            pace.took(self.shared.now().saturating_duration_since(at), records);
+            pace.record_processing_time(self.shared.now().saturating_duration_since(at), records);
             self.shared.pace.set(pace);
         }
         loop {
@@ -290,7 +290,7 @@ impl<R: Runtime> Consumer<R> {
         let (pace, most) = (self.shared.pace.get(), self.shared.visibility());
         let is_old = |batch: &Waiting| {
             let age = now.saturating_duration_since(batch.at);
-            age + pace.work(batch.records.len()) >= most / limits::CONSUMER_RENEW_PART
+            age + pace.estimated_processing_time(batch.records.len()) >= most / limits::CONSUMER_RENEW_PART
         };
         let leases: Vec<NodeLease> = {
             let waiting = self.shared.waiting.borrow();
@@ -301,7 +301,7 @@ impl<R: Runtime> Consumer<R> {
             return;
         }
         let visibility_ms = self.shared.visibility_ms();
-        let extend = Verdict::Settle(Settle::Extend { visibility_ms });
+        let extend = SettleAction::Settle(Settle::Extend { visibility_ms });
         let settled = settle_all(&self.shared, &leases, extend).await;
         let lost: HashSet<Lease> = leases
             .iter()
@@ -337,7 +337,7 @@ impl<R: Runtime> Consumer<R> {
         delay_ms: u32,
         reason: &str,
     ) -> Vec<Settled> {
-        let verdict = Verdict::Failed(delay_ms, reason.into());
+        let verdict = SettleAction::Failed(delay_ms, reason.into());
         settle_all(&self.shared, &held(deliveries), verdict).await
     }
 
@@ -350,7 +350,7 @@ impl<R: Runtime> Consumer<R> {
         deliveries: &[Delivery<T>],
         delay_ms: u32,
     ) -> Result<Vec<Settled>, WireError> {
-        self.try_settle(deliveries, Verdict::Postponed(delay_ms))
+        self.try_settle(deliveries, SettleAction::Postponed(delay_ms))
             .await
     }
 
@@ -363,7 +363,7 @@ impl<R: Runtime> Consumer<R> {
         deliveries: &[Delivery<T>],
         reason: &str,
     ) -> Result<Vec<Settled>, WireError> {
-        self.try_settle(deliveries, Verdict::Rejected(reason.into()))
+        self.try_settle(deliveries, SettleAction::Rejected(reason.into()))
             .await
     }
 
@@ -371,12 +371,12 @@ impl<R: Runtime> Consumer<R> {
     async fn try_settle<T>(
         &self,
         deliveries: &[Delivery<T>],
-        how: Verdict,
+        how: SettleAction,
     ) -> Result<Vec<Settled>, WireError> {
         let (locator, mut all) = (&self.shared.locator, Vec::new());
         for part in deliveries.chunks(limits::BATCH_MAX_RECORDS) {
             let leases = Vec::from_iter(part.iter().map(|one| one.lease));
-            let asked = locator.client().settle_patiently(
+            let asked = locator.client().settle_with_background_retry(
                 locator.topic(),
                 &leases,
                 how.clone(),
@@ -389,7 +389,7 @@ impl<R: Runtime> Consumer<R> {
                 results => {
                     for result in results? {
                         let outcome = settled(result.clone());
-                        if outcome == Settled::Unknown && !is_open(&result) {
+                        if outcome == Settled::Unknown && !is_retryable(&result) {
                             result?;
                         }
                         all.push(outcome);
@@ -410,7 +410,7 @@ impl<R: Runtime> Consumer<R> {
     /// unavailable, it retries as [`Client::settle_once`] does. Returns one result per delivery, in order; none is
     /// fatal to the consumer.
     pub async fn settle<T>(&self, deliveries: &[Delivery<T>], how: Settle) -> Vec<Settled> {
-        settle_all(&self.shared, &held(deliveries), Verdict::Settle(how)).await
+        settle_all(&self.shared, &held(deliveries), SettleAction::Settle(how)).await
     }
 
     /// Stops fetching and returns the prefetched records, so that other consumers get them at once. Polls in flight
@@ -419,7 +419,7 @@ impl<R: Runtime> Consumer<R> {
         self.shared.end();
         let waiting = self.shared.waiting.take();
         for batch in waiting {
-            settle_all(&self.shared, &held(&batch.records), Verdict::Unread).await;
+            settle_all(&self.shared, &held(&batch.records), SettleAction::Unread).await;
         }
     }
 }
@@ -435,7 +435,7 @@ fn held<T>(deliveries: &[Delivery<T>]) -> Vec<NodeLease> {
 async fn settle_all<R: Runtime>(
     shared: &Shared<R>,
     held: &[NodeLease],
-    how: Verdict,
+    how: SettleAction,
 ) -> Vec<Settled> {
     let mut by_node: HashMap<&Rc<str>, Vec<usize>> = HashMap::new();
     for (index, (node, _)) in held.iter().enumerate() {
@@ -466,7 +466,7 @@ async fn settle_at<R: Runtime>(
     shared: &Shared<R>,
     addr: &Rc<str>,
     leases: &[Lease],
-    how: &Verdict,
+    how: &SettleAction,
 ) -> Vec<Settled> {
     let (client, topic) = (shared.locator.client(), shared.locator.topic());
     let direct = async {
@@ -477,7 +477,7 @@ async fn settle_at<R: Runtime>(
     let (mut out, open): (_, Vec<usize>) = match direct.await {
         Ok(results) => {
             let open = (0..leases.len())
-                .filter(|at| is_open(&results[*at]))
+                .filter(|at| is_retryable(&results[*at]))
                 .collect();
             (results.into_iter().map(settled).collect(), open)
         }
@@ -492,10 +492,10 @@ async fn settle_at<R: Runtime>(
         }
     };
     if !open.is_empty() {
-        shared.locator.suspect();
+        shared.locator.mark_stale();
         let again: Vec<Lease> = open.iter().map(|at| leases[*at]).collect();
         let results = client
-            .settle_patiently(topic, &again, how.clone(), shared.patience())
+            .settle_with_background_retry(topic, &again, how.clone(), shared.patience())
             .await;
         for (at, result) in open.into_iter().zip(results.unwrap_or_default()) {
             out[at] = settled(result);

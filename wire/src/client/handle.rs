@@ -6,7 +6,7 @@
 use crate::credentials::Credentials;
 use crate::error::{ErrorCode, WireError};
 use crate::limits;
-use crate::pool::{NodePool, PoolOptions, Roster};
+use crate::pool::{NodePool, PoolOptions, KnownNodes};
 use crate::runtime::{DefaultRuntime, Runtime};
 use futures::future::{Either, select};
 use narad_schema::client_capnp::node;
@@ -41,10 +41,10 @@ impl ClientOptions {
     }
 }
 
-pub(super) struct Inner<R: Runtime> {
+pub(super) struct ClientState<R: Runtime> {
     pool: NodePool<R>,
     options: ClientOptions,
-    roster: Rc<RefCell<Roster>>,
+    roster: Rc<RefCell<KnownNodes>>,
     /// Whether the background task that refreshes the member list is running.
     pub(super) is_watching: Cell<bool>,
     /// The number of ack and nack calls that are being retried in the background.
@@ -53,7 +53,7 @@ pub(super) struct Inner<R: Runtime> {
 
 /// A client of a cluster. Clones share connections. Not `Send`: create one per executor.
 pub struct Client<R: Runtime = DefaultRuntime> {
-    pub(super) inner: Rc<Inner<R>>,
+    pub(super) inner: Rc<ClientState<R>>,
 }
 
 impl<R: Runtime> Clone for Client<R> {
@@ -74,9 +74,9 @@ impl Client<DefaultRuntime> {
 
 /// Whether a call is safe to repeat, which decides if it is retried after an unknown outcome.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Kind {
-    Question,
-    Change,
+pub(super) enum CallKind {
+    Query,
+    Command,
 }
 
 impl<R: Runtime> Client<R> {
@@ -89,10 +89,10 @@ impl<R: Runtime> Client<R> {
     /// A client that uses TLS or a login; see [`Credentials::from_env`].
     #[must_use]
     pub fn secure(runtime: R, options: ClientOptions, credentials: Credentials) -> Self {
-        let roster = Rc::new(RefCell::new(Roster::new(&options.servers)));
+        let roster = Rc::new(RefCell::new(KnownNodes::new(&options.servers)));
         Self {
-            inner: Rc::new(Inner {
-                pool: NodePool::of_cluster(
+            inner: Rc::new(ClientState {
+                pool: NodePool::with_membership_check(
                     runtime,
                     options.pool,
                     credentials,
@@ -137,22 +137,22 @@ impl<R: Runtime> Client<R> {
     /// The node addresses that the client uses, bootstrap servers first.
     #[must_use]
     pub fn servers(&self) -> Vec<Rc<str>> {
-        self.roster().servers().to_vec()
+        self.known_nodes().servers().to_vec()
     }
 
     /// Makes the next call start at the next node in the list.
-    pub(super) fn turn_to_next(&self) {
-        let mut roster = self.roster();
-        if let Some(next) = roster.nth(1) {
-            roster.turn_to(&next);
+    pub(super) fn prefer_next_node(&self) {
+        let mut roster = self.known_nodes();
+        if let Some(next) = roster.nth_from_preferred(1) {
+            roster.set_preferred(&next);
         }
     }
 
-    pub(super) fn repeating(&self) -> &Cell<usize> {
+    pub(super) fn background_retries(&self) -> &Cell<usize> {
         &self.inner.repeating
     }
 
-    pub(super) fn roster(&self) -> RefMut<'_, Roster> {
+    pub(super) fn known_nodes(&self) -> RefMut<'_, KnownNodes> {
         self.inner.roster.borrow_mut()
     }
 
@@ -175,26 +175,26 @@ impl<R: Runtime> Client<R> {
     }
 
     /// Runs a query with failover from node to node. `op` gets the node, its address and the attempt's timeout.
-    pub(super) async fn question<T>(
+    pub(super) async fn run_query<T>(
         &self,
         op: impl AsyncFn(node::Client, Rc<str>, Duration) -> Result<T, WireError>,
     ) -> Result<T, WireError> {
-        self.run(Kind::Question, self.inner.options.deadline, op)
+        self.call_with_failover(CallKind::Query, self.inner.options.deadline, op)
             .await
     }
 
     /// Sends a command to one node, and retries on another only if the command certainly had no effect.
-    pub(super) async fn change<T>(
+    pub(super) async fn run_command<T>(
         &self,
         op: impl AsyncFn(node::Client, Rc<str>, Duration) -> Result<T, WireError>,
     ) -> Result<T, WireError> {
-        self.run(Kind::Change, self.inner.options.deadline, op)
+        self.call_with_failover(CallKind::Command, self.inner.options.deadline, op)
             .await
     }
 
-    pub(super) async fn run<T>(
+    pub(super) async fn call_with_failover<T>(
         &self,
-        kind: Kind,
+        kind: CallKind,
         deadline: Duration,
         op: impl AsyncFn(node::Client, Rc<str>, Duration) -> Result<T, WireError>,
     ) -> Result<T, WireError> {
@@ -213,15 +213,15 @@ impl<R: Runtime> Client<R> {
                 None => (self.nth(tried)?, true),
             };
             let time = match kind {
-                Kind::Question => left.min(self.inner.options.attempt),
-                Kind::Change => left,
+                CallKind::Query => left.min(self.inner.options.attempt),
+                CallKind::Command => left,
             };
             let error = match self.attempt(&addr, time, &op).await {
                 Ok(value) => {
                     // Switch the preferred node only after a failover, or a finished long poll would switch back to a
                     // node that other calls have abandoned.
                     if is_in_turn && tried > 0 {
-                        self.roster().turn_to(&addr);
+                        self.known_nodes().set_preferred(&addr);
                     }
                     self.watch_members();
                     return Ok(value);
@@ -230,7 +230,7 @@ impl<R: Runtime> Client<R> {
             };
             let again = error.is_transient()
                 && !self.pool().is_closed()
-                && (kind == Kind::Question || !error.outcome_unknown())
+                && (kind == CallKind::Query || !error.outcome_unknown())
                 && error.code() != Some(ErrorCode::Refused);
             if !again {
                 return Err(whole(error, until, deadline));
@@ -249,7 +249,7 @@ impl<R: Runtime> Client<R> {
                 // Keep the earlier error, which is more informative than a timeout.
                 (WireError::Timeout { .. }, Some(told)) => told,
                 // Behind a proxy, members' advertised addresses are always unreachable, so keep the earlier error.
-                (WireError::Connect { .. }, Some(told)) if !self.roster().is_given(&addr) => told,
+                (WireError::Connect { .. }, Some(told)) if !self.known_nodes().is_bootstrap_address(&addr) => told,
                 (error, _) => whole(error, until, deadline),
             });
         }
@@ -257,7 +257,7 @@ impl<R: Runtime> Client<R> {
 
     /// Backs off after every known node has been tried without success.
     async fn pause(&self, tried: usize, error: &WireError, until: Instant) {
-        if !tried.is_multiple_of(self.roster().servers().len().max(1)) {
+        if !tried.is_multiple_of(self.known_nodes().servers().len().max(1)) {
             return;
         }
         let advised = match error {
@@ -272,7 +272,7 @@ impl<R: Runtime> Client<R> {
     }
 
     fn nth(&self, tried: usize) -> Result<Rc<str>, WireError> {
-        self.roster().nth(tried).ok_or_else(|| WireError::Connect {
+        self.known_nodes().nth_from_preferred(tried).ok_or_else(|| WireError::Connect {
             addr: String::new(),
             message: "no server was named".into(),
             retry_after_ms: 0,
@@ -286,7 +286,7 @@ impl<R: Runtime> Client<R> {
         op: impl AsyncFn(node::Client, Rc<str>, Duration) -> Result<T, WireError>,
     ) -> Result<T, WireError> {
         let started = Instant::now();
-        let patience = match self.roster().is_given(addr) {
+        let patience = match self.known_nodes().is_bootstrap_address(addr) {
             true => time,
             false => time.min(Duration::from_millis(limits::CLIENT_REACH_MS)),
         };

@@ -68,14 +68,14 @@ struct State {
 }
 
 /// Caches the partition owners of one topic. Clones share the cache.
-pub(super) struct Locator<R: Runtime> {
+pub(super) struct PartitionOwnerCache<R: Runtime> {
     client: Client<R>,
     topic: Rc<str>,
     state: Rc<RefCell<State>>,
     asking: Rc<tokio::sync::Mutex<()>>,
 }
 
-impl<R: Runtime> Clone for Locator<R> {
+impl<R: Runtime> Clone for PartitionOwnerCache<R> {
     fn clone(&self) -> Self {
         Self {
             client: self.client.clone(),
@@ -86,7 +86,7 @@ impl<R: Runtime> Clone for Locator<R> {
     }
 }
 
-impl<R: Runtime> Locator<R> {
+impl<R: Runtime> PartitionOwnerCache<R> {
     pub(super) fn new(client: Client<R>, topic: &str) -> Self {
         Self {
             client,
@@ -112,18 +112,18 @@ impl<R: Runtime> Locator<R> {
     }
 
     /// The cached partition owners, however old.
-    pub(super) fn known(&self) -> Rc<Placement> {
+    pub(super) fn cached(&self) -> Rc<Placement> {
         self.state.borrow().placement.clone()
     }
 
-    /// Marks the cached owners as stale, so that the next [`Locator::fresh`] looks them up again.
-    pub(super) fn suspect(&self) {
+    /// Marks the cached owners as stale, so that the next [`PartitionOwnerCache::get_or_refresh`] looks them up again.
+    pub(super) fn mark_stale(&self) {
         self.state.borrow_mut().stale = true;
     }
 
     /// Picks the node for `bytes` of keyless records. It rotates to the next partition after `turn_bytes`, so each
     /// node's share is proportional to its partitions.
-    pub(super) fn unkeyed_owner(&self, bytes: usize, turn_bytes: usize) -> Option<Rc<str>> {
+    pub(super) fn owner_for_unkeyed(&self, bytes: usize, turn_bytes: usize) -> Option<Rc<str>> {
         let State {
             placement,
             asked,
@@ -153,13 +153,13 @@ impl<R: Runtime> Locator<R> {
     }
 
     /// The partition owners, looked up again if the cache has expired, or is marked stale and was not just refreshed.
-    pub(super) async fn fresh(&self) -> Result<Rc<Placement>, WireError> {
+    pub(super) async fn get_or_refresh(&self) -> Result<Rc<Placement>, WireError> {
         if !self.due() {
-            return Ok(self.known());
+            return Ok(self.cached());
         }
         let _one = self.asking.lock().await;
         if !self.due() {
-            return Ok(self.known());
+            return Ok(self.cached());
         }
         let result = self.client.locate(&self.topic).await;
         let mut state = self.state.borrow_mut();

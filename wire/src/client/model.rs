@@ -37,7 +37,7 @@ impl From<Stored> for Produced {
 }
 
 /// Strips the duplicate flags from the results of a produce call.
-pub(super) fn places(results: Vec<Result<Stored, WireFault>>) -> Vec<Result<Produced, WireFault>> {
+pub(super) fn without_duplicate_flags(results: Vec<Result<Stored, WireFault>>) -> Vec<Result<Produced, WireFault>> {
     results
         .into_iter()
         .map(|one| one.map(Produced::from))
@@ -117,7 +117,7 @@ impl<T> ReplayBatch<T> {
 
 impl ReplayBatch<FullRecord> {
     /// Strips headers, due times and dedup ids from the batch's records.
-    pub(super) fn plain(self) -> ReplayBatch {
+    pub(super) fn into_plain_records(self) -> ReplayBatch {
         let plain = |one: Replayed<FullRecord>| Replayed {
             offset: one.offset,
             record: one.record.into(),
@@ -133,7 +133,7 @@ impl ReplayBatch<FullRecord> {
 }
 
 /// Strips headers, due times and dedup ids from delivered records.
-pub(super) fn plain(deliveries: Vec<Delivery<FullRecord>>) -> Vec<Delivery> {
+pub(super) fn to_plain_records(deliveries: Vec<Delivery<FullRecord>>) -> Vec<Delivery> {
     let plain = |one: Delivery<FullRecord>| Delivery {
         lease: one.lease,
         record: one.record.into(),

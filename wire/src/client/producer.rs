@@ -7,13 +7,13 @@
 mod deliver;
 
 use super::handle::Client;
-use super::locator::Locator;
+use super::locator::PartitionOwnerCache;
 use super::model::{Produced, Stored};
 use crate::convert::{FullRecord, Record};
 use crate::error::{ErrorCode, WireError, WireFault};
 use crate::limits;
 use crate::runtime::Runtime;
-use deliver::{Batch, Pending, deliver};
+use deliver::{Batch, PendingRecord, deliver};
 use futures::FutureExt;
 use futures::channel::oneshot;
 use futures::future::select;
@@ -106,13 +106,13 @@ const BLIND: Route = Route {
 
 #[derive(Default)]
 struct Queue {
-    waiting: VecDeque<Pending>,
+    waiting: VecDeque<PendingRecord>,
     bytes: usize,
     full: Rc<Notify>,
 }
 
 struct Shared<R: Runtime> {
-    locator: Locator<R>,
+    locator: PartitionOwnerCache<R>,
     options: ProducerOptions,
     queues: RefCell<HashMap<Route, Queue>>,
     room: Arc<Semaphore>,
@@ -154,7 +154,7 @@ impl<R: Runtime> Client<R> {
         Producer {
             gives_ids: false,
             shared: Rc::new(Shared {
-                locator: Locator::new(self.clone(), topic),
+                locator: PartitionOwnerCache::new(self.clone(), topic),
                 options,
                 queues: RefCell::default(),
                 room: Arc::new(Semaphore::new(options.pending_bytes)),
@@ -218,10 +218,10 @@ impl<R: Runtime> Producer<R> {
         let room = shared.room.clone().acquire_many_owned(cost).await;
         let room = room.expect("the semaphore is never closed");
         // While no partition owner is known, as for the first record, wait for the lookup.
-        let placement = if shared.locator.known().owners().is_empty() {
-            shared.locator.fresh().await.unwrap_or_default()
+        let placement = if shared.locator.cached().owners().is_empty() {
+            shared.locator.get_or_refresh().await.unwrap_or_default()
         } else {
-            shared.locator.known()
+            shared.locator.cached()
         };
         let key = record.as_ref().routing_key();
         let home = key.and_then(|key| placement.partition_of_key(key));
@@ -245,7 +245,7 @@ impl<R: Runtime> Producer<R> {
         };
         let (done, receipt) = oneshot::channel();
         shared.pending.set(shared.pending.get() + 1);
-        let pending = Pending {
+        let pending = PendingRecord {
             record,
             done,
             _room: room,
@@ -273,10 +273,10 @@ impl<R: Runtime> Producer<R> {
             ..
         } = self.shared.options;
         let share_bytes = bytes.max(batch_bytes / batch_records).max(1);
-        self.shared.locator.unkeyed_owner(share_bytes, batch_bytes)
+        self.shared.locator.owner_for_unkeyed(share_bytes, batch_bytes)
     }
 
-    fn enqueue(&self, route: Route, pending: Pending, bytes: usize) {
+    fn enqueue(&self, route: Route, pending: PendingRecord, bytes: usize) {
         let options = &self.shared.options;
         let mut queues = self.shared.queues.borrow_mut();
         let mut is_new = false;
@@ -382,7 +382,7 @@ async fn pump<R: Runtime>(shared: Rc<Shared<R>>, route: Route) {
             continue;
         }
         let owner = match route.partition {
-            Some(index) if route.is_serial => shared.locator.known().owner(index).cloned(),
+            Some(index) if route.is_serial => shared.locator.cached().owner(index).cloned(),
             _ => route.owner.clone(),
         };
         let batch = Batch {
@@ -392,7 +392,7 @@ async fn pump<R: Runtime>(shared: Rc<Shared<R>>, route: Route) {
         };
         let of = shared.clone();
         let task = async move {
-            let report = |pending: Pending, outcome| {
+            let report = |pending: PendingRecord, outcome| {
                 let _ = pending.done.send(outcome);
                 of.pending.set(of.pending.get() - 1);
             };
@@ -408,7 +408,7 @@ async fn pump<R: Runtime>(shared: Rc<Shared<R>>, route: Route) {
     }
 }
 
-fn take_batch<R: Runtime>(shared: &Shared<R>, route: &Route) -> Vec<Pending> {
+fn take_batch<R: Runtime>(shared: &Shared<R>, route: &Route) -> Vec<PendingRecord> {
     let mut queues = shared.queues.borrow_mut();
     let Some(queue) = queues.get_mut(route) else {
         return Vec::new();

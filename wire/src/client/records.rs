@@ -2,7 +2,7 @@
 //! headers and due times.
 
 use super::calls::{self, ConsumeRequest, ReplayRequest};
-use super::handle::{Client, Kind};
+use super::handle::{Client, CallKind};
 use super::model::{self, Delivery, Produced, ReplayBatch, Stored};
 use crate::convert::{FullRecord, FullRecordRef, Record};
 use crate::error::{WireError, WireFault};
@@ -11,7 +11,7 @@ use narad_core::ids::PartitionIndex;
 use std::time::Duration;
 
 /// One result per record, in order.
-pub(super) type Outcomes<T = Produced> = Result<Vec<Result<T, WireFault>>, WireError>;
+pub(super) type ProduceResults<T = Produced> = Result<Vec<Result<T, WireFault>>, WireError>;
 
 impl<R: Runtime> Client<R> {
     /// Produces one batch through any node. Records for partitions that the node does not own go through its ingress
@@ -25,10 +25,10 @@ impl<R: Runtime> Client<R> {
         topic: &str,
         records: &[Record],
         partition: Option<PartitionIndex>,
-    ) -> Outcomes {
+    ) -> ProduceResults {
         self.pass_on(topic, calls::refs(records).map(Into::into), partition, 0)
             .await
-            .map(model::places)
+            .map(model::without_duplicate_flags)
     }
 
     /// As [`Self::produce_once`], with headers and due times.
@@ -40,7 +40,7 @@ impl<R: Runtime> Client<R> {
         topic: &str,
         records: &[FullRecord],
         partition: Option<PartitionIndex>,
-    ) -> Outcomes<Stored> {
+    ) -> ProduceResults<Stored> {
         self.pass_on(topic, records.iter().map(FullRecord::as_ref), partition, 0)
             .await
     }
@@ -50,28 +50,28 @@ impl<R: Runtime> Client<R> {
     ///
     /// # Errors
     /// As [`Self::produce_once`].
-    pub async fn hand_over(
+    pub async fn produce_salvaged(
         &self,
         topic: &str,
         records: &[Record],
         partition: Option<PartitionIndex>,
-    ) -> Outcomes {
+    ) -> ProduceResults {
         self.pass_on(topic, calls::refs(records).map(Into::into), partition, 1)
             .await
-            .map(model::places)
+            .map(model::without_duplicate_flags)
     }
 
-    /// As [`Self::hand_over`], with headers and due times. Reserved `narad.` headers are accepted if the user may also
+    /// As [`Self::produce_salvaged`], with headers and due times. Reserved `narad.` headers are accepted if the user may also
     /// consume the topic.
     ///
     /// # Errors
     /// As [`Self::produce_once`].
-    pub async fn hand_over_full(
+    pub async fn produce_salvaged_full(
         &self,
         topic: &str,
         records: &[FullRecord],
         partition: Option<PartitionIndex>,
-    ) -> Outcomes<Stored> {
+    ) -> ProduceResults<Stored> {
         self.pass_on(topic, records.iter().map(FullRecord::as_ref), partition, 1)
             .await
     }
@@ -82,9 +82,9 @@ impl<R: Runtime> Client<R> {
         records: impl ExactSizeIterator<Item = FullRecordRef<'a>> + Clone,
         partition: Option<PartitionIndex>,
         hops: u8,
-    ) -> Outcomes<Stored> {
-        self.change(async |node, _, time| {
-            calls::pass_on(
+    ) -> ProduceResults<Stored> {
+        self.run_command(async |node, _, time| {
+            calls::produce_with_hops(
                 self.runtime(),
                 &node,
                 time,
@@ -108,7 +108,7 @@ impl<R: Runtime> Client<R> {
         topic: &str,
         ask: ConsumeRequest,
     ) -> Result<Vec<Delivery>, WireError> {
-        self.consume_once_full(topic, ask).await.map(model::plain)
+        self.consume_once_full(topic, ask).await.map(model::to_plain_records)
     }
 
     /// As [`Self::consume_once`], with headers and due times.
@@ -134,8 +134,8 @@ impl<R: Runtime> Client<R> {
         ask: ConsumeRequest,
     ) -> Result<Vec<Delivery<FullRecord>>, WireError> {
         let deadline = self.options().deadline + Duration::from_millis(ask.wait_ms.into());
-        let leased = self.run(Kind::Question, deadline, async |node, addr, time| {
-            calls::lease_for(self.runtime(), &node, &addr, time, topic, (ask, &[]), true).await
+        let leased = self.call_with_failover(CallKind::Query, deadline, async |node, addr, time| {
+            calls::lease_with_redrive_flag(self.runtime(), &node, &addr, time, topic, (ask, &[]), true).await
         });
         Ok(leased.await?.records)
     }
@@ -144,10 +144,10 @@ impl<R: Runtime> Client<R> {
         &self,
         topic: &str,
         ask: ConsumeRequest,
-    ) -> Result<calls::Leased, WireError> {
+    ) -> Result<calls::ConsumeResponse, WireError> {
         let wait = Duration::from_millis(ask.wait_ms.into());
         let deadline = self.options().deadline + wait;
-        self.run(Kind::Question, deadline, async |node, addr, time| {
+        self.call_with_failover(CallKind::Query, deadline, async |node, addr, time| {
             calls::lease(self.runtime(), &node, &addr, time, topic, (ask, &[])).await
         })
         .await
@@ -164,7 +164,7 @@ impl<R: Runtime> Client<R> {
     ) -> Result<ReplayBatch, WireError> {
         self.peek_once_full(topic, ask)
             .await
-            .map(ReplayBatch::plain)
+            .map(ReplayBatch::into_plain_records)
     }
 
     /// As [`Self::peek_once`], with headers and due times.
@@ -176,8 +176,8 @@ impl<R: Runtime> Client<R> {
         topic: &str,
         ask: ReplayRequest,
     ) -> Result<ReplayBatch<FullRecord>, WireError> {
-        self.question(async |node, _, time| {
-            calls::read(self.runtime(), &node, time, topic, ask, true).await
+        self.run_query(async |node, _, time| {
+            calls::replay_or_peek(self.runtime(), &node, time, topic, ask, true).await
         })
         .await
     }
@@ -193,7 +193,7 @@ impl<R: Runtime> Client<R> {
     ) -> Result<ReplayBatch, WireError> {
         self.replay_once_full(topic, ask)
             .await
-            .map(ReplayBatch::plain)
+            .map(ReplayBatch::into_plain_records)
     }
 
     /// As [`Self::replay_once`], with headers and due times.
@@ -205,8 +205,8 @@ impl<R: Runtime> Client<R> {
         topic: &str,
         ask: ReplayRequest,
     ) -> Result<ReplayBatch<FullRecord>, WireError> {
-        self.question(async |node, _, time| {
-            calls::read(self.runtime(), &node, time, topic, ask, false).await
+        self.run_query(async |node, _, time| {
+            calls::replay_or_peek(self.runtime(), &node, time, topic, ask, false).await
         })
         .await
     }

@@ -5,7 +5,7 @@
 
 use super::calls::{self, ReplayRequest};
 use super::handle::Client;
-use super::locator::Locator;
+use super::locator::PartitionOwnerCache;
 use super::model::ReplayBatch;
 use crate::convert::FullRecord;
 use crate::error::WireError;
@@ -15,7 +15,7 @@ use narad_core::ids::{Offset, PartitionIndex, WallMs};
 
 /// A cursor that reads a partition in batches, without consuming it.
 pub struct Replay<R: Runtime> {
-    locator: Locator<R>,
+    locator: PartitionOwnerCache<R>,
     ask: ReplayRequest,
     done: bool,
     skipped: u64,
@@ -32,7 +32,7 @@ impl<R: Runtime> Client<R> {
         to: Option<Offset>,
     ) -> Replay<R> {
         Replay {
-            locator: Locator::new(self.clone(), topic),
+            locator: PartitionOwnerCache::new(self.clone(), topic),
             ask: ReplayRequest {
                 partition,
                 from,
@@ -61,7 +61,7 @@ impl<R: Runtime> Replay<R> {
     /// # Errors
     /// [`WireError`] when neither the owner nor any other node could answer.
     pub async fn next(&mut self) -> Result<Option<ReplayBatch>, WireError> {
-        Ok(self.next_full().await?.map(ReplayBatch::plain))
+        Ok(self.next_full().await?.map(ReplayBatch::into_plain_records))
     }
 
     /// As [`Self::next`], with the records' headers and due times.
@@ -113,14 +113,14 @@ impl<R: Runtime> Replay<R> {
     /// Tries once to read from the partition's owner. On `None` the caller falls back to any node, which forwards the
     /// read.
     async fn at_owner(&self) -> Option<ReplayBatch<FullRecord>> {
-        let placement = self.locator.fresh().await.ok()?;
+        let placement = self.locator.get_or_refresh().await.ok()?;
         let addr = placement.owner(self.ask.partition)?;
         let client = self.locator.client();
         let asked = async {
             let node = client.pool().node(addr).await?;
             let deadline = client.options().attempt;
             let topic = self.locator.topic();
-            calls::read(client.runtime(), &node, deadline, topic, self.ask, false).await
+            calls::replay_or_peek(client.runtime(), &node, deadline, topic, self.ask, false).await
         };
         match asked.await {
             Ok(batch) => Some(batch),
@@ -128,7 +128,7 @@ impl<R: Runtime> Replay<R> {
                 if error.connection_lost() {
                     client.pool().failed(addr);
                 }
-                self.locator.suspect();
+                self.locator.mark_stale();
                 None
             }
         }

@@ -4,7 +4,7 @@
 //! because the second call finds the lease stale.
 
 use super::calls::{self, Settle};
-use super::handle::{Client, Kind};
+use super::handle::{Client, CallKind};
 use super::model::Lease;
 use crate::error::{WireError, WireFault, code_is_transient};
 use crate::limits;
@@ -19,7 +19,7 @@ type Results = Vec<Result<(), WireFault>>;
 
 /// A consumer's action on leases: ack, nack, extend, return, postpone or reject.
 #[derive(Clone)]
-pub(super) enum Verdict {
+pub(super) enum SettleAction {
     Settle(Settle),
     /// A nack with its delay in ms and its reason.
     Failed(u32, Rc<str>),
@@ -31,7 +31,7 @@ pub(super) enum Verdict {
     Rejected(Rc<str>),
 }
 
-impl Verdict {
+impl SettleAction {
     /// Sends the action to one node, which forwards it to the partition owners.
     pub(super) async fn send<R: Runtime>(
         &self,
@@ -65,7 +65,7 @@ impl Verdict {
 }
 
 /// Whether a lease with this result may still be valid.
-pub(super) fn is_open(result: &Result<(), WireFault>) -> bool {
+pub(super) fn is_retryable(result: &Result<(), WireFault>) -> bool {
     result
         .as_ref()
         .is_err_and(|fault| code_is_transient(fault.code))
@@ -85,7 +85,7 @@ impl<R: Runtime> Client<R> {
         leases: &[Lease],
         how: Settle,
     ) -> Result<Results, WireError> {
-        self.settle_patiently(topic, leases, Verdict::Settle(how), self.options().deadline)
+        self.settle_with_background_retry(topic, leases, SettleAction::Settle(how), self.options().deadline)
             .await
     }
 
@@ -100,8 +100,8 @@ impl<R: Runtime> Client<R> {
         delay_ms: u32,
         reason: &str,
     ) -> Result<Results, WireError> {
-        let verdict = Verdict::Failed(delay_ms, reason.into());
-        self.settle_patiently(topic, leases, verdict, self.options().deadline)
+        let verdict = SettleAction::Failed(delay_ms, reason.into());
+        self.settle_with_background_retry(topic, leases, verdict, self.options().deadline)
             .await
     }
 
@@ -110,7 +110,7 @@ impl<R: Runtime> Client<R> {
     /// # Errors
     /// As [`Self::settle_once`].
     pub async fn return_unread(&self, topic: &str, leases: &[Lease]) -> Result<Results, WireError> {
-        self.settle_patiently(topic, leases, Verdict::Unread, self.options().deadline)
+        self.settle_with_background_retry(topic, leases, SettleAction::Unread, self.options().deadline)
             .await
     }
 
@@ -124,8 +124,8 @@ impl<R: Runtime> Client<R> {
         leases: &[Lease],
         delay_ms: u32,
     ) -> Result<Results, WireError> {
-        let verdict = Verdict::Postponed(delay_ms);
-        self.settle_patiently(topic, leases, verdict, self.options().deadline)
+        let verdict = SettleAction::Postponed(delay_ms);
+        self.settle_with_background_retry(topic, leases, verdict, self.options().deadline)
             .await
     }
 
@@ -140,37 +140,37 @@ impl<R: Runtime> Client<R> {
         leases: &[Lease],
         reason: &str,
     ) -> Result<Results, WireError> {
-        let verdict = Verdict::Rejected(reason.into());
-        self.settle_patiently(topic, leases, verdict, self.options().deadline)
+        let verdict = SettleAction::Rejected(reason.into());
+        self.settle_with_background_retry(topic, leases, verdict, self.options().deadline)
             .await
     }
 
-    pub(super) async fn settle_patiently(
+    pub(super) async fn settle_with_background_retry(
         &self,
         topic: &str,
         leases: &[Lease],
-        verdict: Verdict,
+        verdict: SettleAction,
         patience: Duration,
     ) -> Result<Results, WireError> {
-        let repeating = self.repeating();
+        let repeating = self.background_retries();
         let patience = if repeating.get() == 0 {
             patience
         } else {
             Duration::ZERO
         };
-        let answer = self.settle_within(topic, leases, &verdict, patience).await;
+        let answer = self.settle_with_timeout(topic, leases, &verdict, patience).await;
         let open: Vec<Lease> = match &answer {
             Ok(results) => leases
                 .iter()
                 .zip(results)
-                .filter(|(_, result)| is_open(result))
+                .filter(|(_, result)| is_retryable(result))
                 .map(|(lease, _)| *lease)
                 .collect(),
             Err(error) if error.is_transient() => leases.to_vec(),
             Err(_) => Vec::new(),
         };
         // A late extension would prolong a lease that its consumer has given up.
-        let is_extend = matches!(verdict, Verdict::Settle(Settle::Extend { .. }));
+        let is_extend = matches!(verdict, SettleAction::Settle(Settle::Extend { .. }));
         if !open.is_empty() && !is_extend && repeating.get() < limits::SETTLES_REPEATED_MAX {
             repeating.update(|count| count + 1);
             let (client, topic) = (self.clone(), topic.to_owned());
@@ -178,20 +178,20 @@ impl<R: Runtime> Client<R> {
                 let patience = Duration::from_millis(limits::SETTLE_REPEAT_MS);
                 // If the background retries fail too, the records are redelivered.
                 let _ = client
-                    .settle_within(&topic, &open, &verdict, patience)
+                    .settle_with_timeout(&topic, &open, &verdict, patience)
                     .await;
-                client.repeating().update(|count| count - 1);
+                client.background_retries().update(|count| count - 1);
             };
             self.runtime().spawn(repeat.boxed_local());
         }
         answer
     }
 
-    pub(super) async fn settle_within(
+    pub(super) async fn settle_with_timeout(
         &self,
         topic: &str,
         leases: &[Lease],
-        verdict: &Verdict,
+        verdict: &SettleAction,
         patience: Duration,
     ) -> Result<Results, WireError> {
         let until = Instant::now() + patience;
@@ -199,7 +199,7 @@ impl<R: Runtime> Client<R> {
             let options = self.options();
             let left = until.saturating_duration_since(Instant::now());
             let deadline = left.max(options.attempt.min(options.deadline));
-            self.run(Kind::Question, deadline, async |node, _, time| {
+            self.call_with_failover(CallKind::Query, deadline, async |node, _, time| {
                 verdict
                     .send(self.runtime(), (&node, time), topic, leases)
                     .await
@@ -210,14 +210,14 @@ impl<R: Runtime> Client<R> {
         let mut pause = Duration::from_millis(limits::CLIENT_PAUSE_MS);
         loop {
             let open: Vec<usize> = (0..leases.len())
-                .filter(|at| is_open(&results[*at]))
+                .filter(|at| is_retryable(&results[*at]))
                 .collect();
             if open.is_empty() || Instant::now() + pause >= until {
                 return Ok(results);
             }
             self.runtime().sleep(pause).await;
             // This node may be the one that cannot reach the owner.
-            self.turn_to_next();
+            self.prefer_next_node();
             pause = (2 * pause).min(Duration::from_millis(limits::CLIENT_PAUSE_MAX_MS));
             let again: Vec<Lease> = open.iter().map(|at| leases[*at]).collect();
             for (at, result) in open.into_iter().zip(ask(&again).await.unwrap_or_default()) {

@@ -4,12 +4,12 @@
 
 use super::calls;
 use super::handle::Client;
-use super::locator::Locator;
+use super::locator::PartitionOwnerCache;
 use super::model::Stored;
-use super::records::Outcomes;
+use super::records::ProduceResults;
 use crate::convert::FullRecord;
 use crate::error::{WireError, code_is_transient};
-use crate::limits::{PRODUCER_BATCH_BYTES, SPREAD_REACH_MS, SPREAD_REST_MS};
+use crate::limits::{PRODUCER_BATCH_BYTES, OWNER_CONNECT_TIMEOUT_MS, FAILED_OWNER_COOLDOWN_MS};
 use crate::runtime::Runtime;
 use narad_schema::client_capnp::node;
 use std::cell::RefCell;
@@ -18,8 +18,8 @@ use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 /// Produces batches of one topic, each in one call. Not `Send`.
-pub struct Spreader<R: Runtime> {
-    locator: Locator<R>,
+pub struct RoundRobinProducer<R: Runtime> {
+    locator: PartitionOwnerCache<R>,
     /// Owners that are skipped after a failure, each with the end of its cooldown.
     resting: RefCell<HashMap<Rc<str>, Instant>>,
 }
@@ -27,21 +27,21 @@ pub struct Spreader<R: Runtime> {
 impl<R: Runtime> Client<R> {
     /// Creates a producer that load-balances ready-made batches over a topic's owners.
     #[must_use]
-    pub fn spreader(&self, topic: &str) -> Spreader<R> {
-        Spreader {
-            locator: Locator::new(self.clone(), topic),
+    pub fn round_robin_producer(&self, topic: &str) -> RoundRobinProducer<R> {
+        RoundRobinProducer {
+            locator: PartitionOwnerCache::new(self.clone(), topic),
             resting: RefCell::default(),
         }
     }
 }
 
-impl<R: Runtime> Spreader<R> {
+impl<R: Runtime> RoundRobinProducer<R> {
     /// As [`Client::produce_once_full`]. Batches without keys and dedup ids rotate over the partitions' owners, one
     /// MiB each, from a random start.
     ///
     /// # Errors
     /// As [`Client::produce_once`].
-    pub async fn produce_once(&self, records: &[FullRecord]) -> Outcomes<Stored> {
+    pub async fn produce_once(&self, records: &[FullRecord]) -> ProduceResults<Stored> {
         let (client, topic) = (self.locator.client(), self.locator.topic());
         if let Some(addr) = self.owner_for(records).await
             && let Some(node) = self.reach(&addr).await
@@ -50,7 +50,7 @@ impl<R: Runtime> Spreader<R> {
                 client.options().deadline,
                 records.iter().map(FullRecord::as_ref),
             );
-            let sent = calls::pass_on(client.runtime(), &node, time, topic, all, None, 0).await;
+            let sent = calls::produce_with_hops(client.runtime(), &node, time, topic, all, None, 0).await;
             let is_troubled = |outcomes: &Vec<_>| {
                 let mut faults = outcomes.iter().filter_map(|one| Result::as_ref(one).err());
                 faults.any(|fault: &crate::error::WireFault| code_is_transient(fault.code))
@@ -78,11 +78,11 @@ impl<R: Runtime> Spreader<R> {
         // If the lookup fails, use the cached owners, which at worst costs an extra hop.
         let placement = self
             .locator
-            .fresh()
+            .get_or_refresh()
             .await
-            .unwrap_or_else(|_| self.locator.known());
+            .unwrap_or_else(|_| self.locator.cached());
         let bytes = records.iter().map(FullRecord::bytes).sum();
-        let owner = self.locator.unkeyed_owner(bytes, PRODUCER_BATCH_BYTES);
+        let owner = self.locator.owner_for_unkeyed(bytes, PRODUCER_BATCH_BYTES);
         // With one owner there is nothing to spread, and a change of route would let records overtake others.
         owner.filter(|_| placement.owners().len() > 1)
     }
@@ -95,14 +95,14 @@ impl<R: Runtime> Spreader<R> {
         }
         let (client, time) = (
             self.locator.client(),
-            Duration::from_millis(SPREAD_REACH_MS),
+            Duration::from_millis(OWNER_CONNECT_TIMEOUT_MS),
         );
         let node = client.connect(addr, time).await;
         node.inspect_err(|_| self.rest(addr)).ok()
     }
 
     fn rest(&self, addr: &Rc<str>) {
-        let until = Instant::now() + Duration::from_millis(SPREAD_REST_MS);
+        let until = Instant::now() + Duration::from_millis(FAILED_OWNER_COOLDOWN_MS);
         self.resting.borrow_mut().insert(addr.clone(), until);
     }
 }

@@ -6,7 +6,7 @@ use narad_core::fanout::CHILDREN_MAX;
 use narad_core::ids::{
     Epoch, Offset, Origin, PartitionIndex, PartitionKey, TopicId, WalId, WalSeq, WallMs,
 };
-use narad_core::leases::{Backlog, Block, Run, in_order};
+use narad_core::leases::{Backlog, Block, OffsetRange, are_valid_acked_ranges};
 use narad_core::manifest::{Manifest, SegmentId, SegmentState};
 use narad_core::retention::Expiring;
 use narad_schema::common_capnp::{self, backlog, expiring, partition};
@@ -121,10 +121,10 @@ pub fn write_expiring(mut builder: expiring::Builder<'_>, expiring: Expiring) {
 
 /// Reads the first `most` ranges of offsets.
 #[must_use]
-pub fn read_ranges(list: capnp::struct_list::Reader<'_, range::Owned>, most: usize) -> Vec<Run> {
+pub fn read_ranges(list: capnp::struct_list::Reader<'_, range::Owned>, most: usize) -> Vec<OffsetRange> {
     list.iter()
         .take(most)
-        .map(|run| Run {
+        .map(|run| OffsetRange {
             from: Offset(run.get_from()),
             to: Offset(run.get_to()),
         })
@@ -132,7 +132,7 @@ pub fn read_ranges(list: capnp::struct_list::Reader<'_, range::Owned>, most: usi
 }
 
 /// Writes offset ranges into a list of the same length.
-pub fn write_ranges(mut list: capnp::struct_list::Builder<'_, range::Owned>, ranges: &[Run]) {
+pub fn write_ranges(mut list: capnp::struct_list::Builder<'_, range::Owned>, ranges: &[OffsetRange]) {
     for (index, run) in (0u32..).zip(ranges) {
         let mut range = list.reborrow().get(index);
         range.set_from(run.from.0);
@@ -222,7 +222,7 @@ pub fn read_manifest(reader: manifest::Reader<'_>) -> Result<Manifest, WireError
         .map(|s| s.id)
         .zip(reader.get_stored_ms()?.iter().map(WallMs))
         .collect();
-    if !in_order(&acked, Offset(reader.get_hwm())) {
+    if !are_valid_acked_ranges(&acked, Offset(reader.get_hwm())) {
         return Err(WireError::Protocol {
             message: "a manifest with impossible acked ranges".into(),
         });

@@ -4,7 +4,7 @@ use super::fields::mirror;
 use super::text;
 use crate::error::WireError;
 use crate::view::{
-    Backlog, ConsumerView, FreezeSplitView, HoldKind, HoldView, JobAction, JobState, LossView,
+    Backlog, ConsumerView, FreezeSplitView, HoldKind, DrainBlockerView, JobAction, JobState, LossView,
     LostCopyView, LostPartitionView, MemberView, MoveView, NodeView, PartitionView, PlanStepView,
     TopicView, TouchView, Unreached, UserView,
 };
@@ -149,7 +149,7 @@ pub fn read_member(reader: member::Reader<'_>) -> Result<MemberView, WireError> 
         disk_used_bytes: told(reader.get_disk_used_bytes()),
         undispatched: told(reader.get_undispatched()),
         held: text(reader.get_held()?)?,
-        holds: Vec::from_iter(reader.get_holds()?.iter().map(|hold| HoldView {
+        holds: Vec::from_iter(reader.get_holds()?.iter().map(|hold| DrainBlockerView {
             kind: hold.get_kind().unwrap_or(HoldKind::Other),
             count: hold.get_count(),
         })),

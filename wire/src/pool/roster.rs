@@ -23,7 +23,7 @@ struct Given {
 
 /// The bootstrap addresses and cluster members that one client knows.
 #[derive(Default)]
-pub(crate) struct Roster {
+pub(crate) struct KnownNodes {
     given: Vec<Given>,
     members: Vec<Member>,
     /// Whether `members` is the complete member list, and not only the owners of some topics.
@@ -36,7 +36,7 @@ pub(crate) struct Roster {
     current: usize,
 }
 
-impl Roster {
+impl KnownNodes {
     pub(crate) fn new(servers: &[String]) -> Self {
         let given = servers.iter().map(|addr| Given {
             addr: Rc::from(addr.as_str()),
@@ -54,24 +54,24 @@ impl Roster {
         &self.servers
     }
 
-    pub(crate) fn is_given(&self, addr: &str) -> bool {
+    pub(crate) fn is_bootstrap_address(&self, addr: &str) -> bool {
         self.given.iter().any(|one| *one.addr == *addr)
     }
 
     /// The server `places` positions after the preferred one, wrapping around.
-    pub(crate) fn nth(&self, places: usize) -> Option<Rc<str>> {
+    pub(crate) fn nth_from_preferred(&self, places: usize) -> Option<Rc<str>> {
         let at = (self.current + places).checked_rem(self.servers.len())?;
         Some(self.servers[at].clone())
     }
 
     /// Makes this server the one that calls try first.
-    pub(crate) fn turn_to(&mut self, addr: &str) {
+    pub(crate) fn set_preferred(&mut self, addr: &str) {
         let at = self.servers.iter().position(|one| **one == *addr);
         self.current = at.unwrap_or(0);
     }
 
     /// Merges `members` into the known members, or with `is_whole` replaces the list.
-    pub(crate) fn learn(&mut self, members: &[MemberView], is_whole: bool) {
+    pub(crate) fn update_members(&mut self, members: &[MemberView], is_whole: bool) {
         // Ignore an empty member list, which comes from a node that is still joining.
         if is_whole && !members.is_empty() {
             self.is_whole = true;
@@ -94,7 +94,7 @@ impl Roster {
 
     /// Whether the client may use the node that responded at `addr`. `cluster` is the cluster id that it reported, or
     /// 0.
-    pub(crate) fn admits(&mut self, addr: &str, node: &NodeView, cluster: u64) -> bool {
+    pub(crate) fn verify_membership(&mut self, addr: &str, node: &NodeView, cluster: u64) -> bool {
         let is_ours = self.is_ours(addr, node, cluster);
         let Some(at) = self.given.iter().position(|one| *one.addr == *addr) else {
             return is_ours;
@@ -123,14 +123,14 @@ impl Roster {
     }
 
     fn list_servers(&mut self) {
-        let current = self.nth(0);
+        let current = self.nth_from_preferred(0);
         self.servers = self.given.iter().map(|one| one.addr.clone()).collect();
         for Member { addr, .. } in &self.members {
             if !addr.is_empty() && !self.servers.contains(addr) {
                 self.servers.push(addr.clone());
             }
         }
-        self.turn_to(current.as_deref().unwrap_or_default());
+        self.set_preferred(current.as_deref().unwrap_or_default());
     }
 }
 
@@ -157,45 +157,45 @@ mod tests {
     }
 
     /// Was given `a1`, and has learned `a2` and `a3`.
-    fn roster(cluster: u64) -> Roster {
-        let mut roster = Roster::new(&["a1".into()]);
-        assert!(roster.admits("a1", &node(1), cluster));
-        roster.learn(&members(&[1, 2, 3]), true);
+    fn roster(cluster: u64) -> KnownNodes {
+        let mut roster = KnownNodes::new(&["a1".into()]);
+        assert!(roster.verify_membership("a1", &node(1), cluster));
+        roster.update_members(&members(&[1, 2, 3]), true);
         roster
     }
 
     #[test]
     fn members_come_and_go_and_the_given_address_stays() {
         let mut roster = roster(7);
-        roster.turn_to("a3");
-        roster.learn(&members(&[3, 4]), true);
-        roster.learn(&members(&[5]), false);
-        roster.learn(&[], true);
+        roster.set_preferred("a3");
+        roster.update_members(&members(&[3, 4]), true);
+        roster.update_members(&members(&[5]), false);
+        roster.update_members(&[], true);
         assert_eq!(roster.servers().join(" "), "a1 a3 a4 a5");
-        assert_eq!(roster.nth(0).as_deref(), Some("a3"));
+        assert_eq!(roster.nth_from_preferred(0).as_deref(), Some("a3"));
     }
 
     #[test]
     fn a_learned_address_must_show_the_cluster_or_else_an_incarnation() {
-        assert!(roster(7).admits("a2", &node(12), 7), "it has restarted");
-        assert!(!roster(7).admits("a2", &node(12), 8));
+        assert!(roster(7).verify_membership("a2", &node(12), 7), "it has restarted");
+        assert!(!roster(7).verify_membership("a2", &node(12), 8));
         for (ours, theirs) in [(0, 0), (7, 0), (0, 8)] {
             let mut roster = roster(ours);
-            assert!(roster.admits("a2", &node(2), theirs));
-            assert!(!roster.admits("a2", &node(12), theirs));
-            roster.learn(&members(&[12]), false);
-            assert!(roster.admits("a2", &node(12), theirs));
+            assert!(roster.verify_membership("a2", &node(2), theirs));
+            assert!(!roster.verify_membership("a2", &node(12), theirs));
+            roster.update_members(&members(&[12]), false);
+            assert!(roster.verify_membership("a2", &node(12), theirs));
         }
     }
 
     #[test]
     fn the_given_address_leads_to_a_new_cluster_unless_its_node_has_left_the_old_one() {
         let mut anew = roster(7);
-        assert!(anew.admits("a1", &node(11), 8));
+        assert!(anew.verify_membership("a1", &node(11), 8));
         assert_eq!(anew.servers().join(" "), "a1");
         let mut drained = roster(7);
-        drained.learn(&members(&[2, 3]), true);
-        assert!(!drained.admits("a1", &node(11), 8));
-        assert!(drained.admits("a1", &node(14), 7));
+        drained.update_members(&members(&[2, 3]), true);
+        assert!(!drained.verify_membership("a1", &node(11), 8));
+        assert!(drained.verify_membership("a1", &node(14), 7));
     }
 }

@@ -1,6 +1,6 @@
 //! The connection pool's state for each address: connected, connecting, or backing off after a failure.
 
-use super::Roster;
+use super::KnownNodes;
 use crate::convert::read_node;
 use crate::credentials::Credentials;
 use crate::error::{ErrorCode, WireError, WireFault};
@@ -96,7 +96,7 @@ struct Inner<R: Runtime> {
     credentials: Credentials,
     message_loop: Cell<MessageLoop>,
     /// A client's member list, against which each node is checked before the login is sent.
-    roster: Option<Rc<RefCell<Roster>>>,
+    roster: Option<Rc<RefCell<KnownNodes>>>,
     slots: RefCell<HashMap<String, Slot>>,
     hasher: RandomState,
     draws: Cell<u64>,
@@ -136,15 +136,15 @@ impl<R: Runtime> NodePool<R> {
     /// An empty pool whose connections use TLS or a login.
     #[must_use]
     pub fn secure(runtime: R, options: PoolOptions, credentials: Credentials) -> Self {
-        Self::of_cluster(runtime, options, credentials, None)
+        Self::with_membership_check(runtime, options, credentials, None)
     }
 
     /// As [`Self::secure`], but only uses nodes that `roster` accepts as members of the cluster.
-    pub(crate) fn of_cluster(
+    pub(crate) fn with_membership_check(
         runtime: R,
         options: PoolOptions,
         credentials: Credentials,
-        roster: Option<Rc<RefCell<Roster>>>,
+        roster: Option<Rc<RefCell<KnownNodes>>>,
     ) -> Self {
         Self {
             inner: Rc::new(Inner {
@@ -162,7 +162,7 @@ impl<R: Runtime> NodePool<R> {
     }
 
     /// Configures the pool for node-to-node calls, which use capnp-rpc's message loop.
-    pub(super) fn between_nodes(self) -> Self {
+    pub(super) fn for_peer_calls(self) -> Self {
         self.inner.message_loop.set(MessageLoop::Library);
         self
     }
@@ -289,7 +289,7 @@ impl<R: Runtime> NodePool<R> {
     /// Discards a connection that a caller found broken, so that the next caller reconnects. A very new connection
     /// that is still open is kept, because the caller saw its predecessor fail.
     pub fn failed(&self, addr: &str) {
-        let young = Duration::from_millis(limits::POOL_YOUNG_MS);
+        let young = Duration::from_millis(limits::NEW_CONNECTION_GRACE_MS);
         let removed = {
             let mut slots = self.inner.slots.borrow_mut();
             match slots.get_mut(addr) {
@@ -306,7 +306,7 @@ impl<R: Runtime> NodePool<R> {
     }
 
     /// Drops exactly this connection.
-    pub(crate) fn forget(&self, addr: &str, conn: &Rc<Conn>) {
+    pub(crate) fn drop_connection(&self, addr: &str, conn: &Rc<Conn>) {
         let mut slots = self.inner.slots.borrow_mut();
         let removed = match slots.get_mut(addr) {
             Some(slot) if matches!(&slot.state, State::Live(live) if Rc::ptr_eq(live, conn)) => {
@@ -344,7 +344,7 @@ impl<R: Runtime> NodePool<R> {
 
     /// Pings every connection, and returns a bounded wait for the responses. A node reads in order, so a response
     /// proves that it has seen the client confirm all earlier deliveries (by releasing their receipts).
-    pub(crate) fn confirm(&self) -> impl Future<Output = ()> {
+    pub(crate) fn confirm_received_responses(&self) -> impl Future<Output = ()> {
         let grace = Duration::from_millis(limits::CLOSE_GRACE_MS);
         let ask = |conn: Rc<Conn>| {
             within(
@@ -359,8 +359,8 @@ impl<R: Runtime> NodePool<R> {
     /// Confirms the responses received so far and no later ones, closes every connection, and refuses new ones.
     pub(crate) async fn close(&self) {
         self.inner.is_closed.set(true);
-        let confirmed = self.confirm();
-        self.connections().iter().for_each(|conn| conn.link.mute());
+        let confirmed = self.confirm_received_responses();
+        self.connections().iter().for_each(|conn| conn.link.stop_sending());
         confirmed.await;
         self.retain(|_| false);
     }
@@ -500,7 +500,7 @@ async fn establish_at<R: Runtime>(
         });
     }
     if let (Some(roster), Some(info)) = (&pool.roster, &info)
-        && !roster.borrow_mut().admits(addr, info, cluster)
+        && !roster.borrow_mut().verify_membership(addr, info, cluster)
     {
         return Err(WireError::Connect {
             addr: addr.to_owned(),

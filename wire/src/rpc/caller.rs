@@ -7,15 +7,15 @@
 mod capability;
 mod questions;
 
-use super::incoming::{Incoming, reader_options};
-use super::line::Line;
-use super::outgoing::Outgoing;
+use super::incoming::{MessageReader, reader_options};
+use super::connection_state::ConnectionState;
+use super::outgoing::CoalescingWriter;
 use capnp::Error;
 use capnp::capability::FromClientHook;
 use capnp_rpc::rpc_twoparty_capnp::Side;
 use futures::{AsyncRead, AsyncWrite};
 use narad_schema::client_capnp::node;
-use questions::Questions;
+use questions::OutstandingCalls;
 use std::cell::RefCell;
 use std::future::poll_fn;
 use std::pin::Pin;
@@ -23,21 +23,21 @@ use std::rc::Rc;
 use std::task::{Context, Poll, ready};
 
 /// Runs a connection. As a future, it gives the reason for the connection's end.
-pub(super) struct Caller<S> {
-    incoming: Incoming<Outgoing<S>>,
-    questions: Rc<RefCell<Questions>>,
+pub(super) struct ClientMessageLoop<S> {
+    incoming: MessageReader<CoalescingWriter<S>>,
+    questions: Rc<RefCell<OutstandingCalls>>,
 }
 
 fn closed_here() -> Error {
     Error::disconnected("the client has closed the connection".into())
 }
 
-impl<S: AsyncRead + AsyncWrite + Unpin> Caller<S> {
+impl<S: AsyncRead + AsyncWrite + Unpin> ClientMessageLoop<S> {
     /// Creates the message loop and the bootstrap capability, which can be called at once.
-    pub(super) fn new(stream: S, line: Line) -> (Self, node::Client) {
+    pub(super) fn new(stream: S, line: ConnectionState) -> (Self, node::Client) {
         let caller = Self {
-            incoming: Incoming::new(Outgoing::new(stream), reader_options(Side::Client)),
-            questions: Rc::new(RefCell::new(Questions::new(line))),
+            incoming: MessageReader::new(CoalescingWriter::new(stream), reader_options(Side::Client)),
+            questions: Rc::new(RefCell::new(OutstandingCalls::new(line))),
         };
         let node = node::Client::new(capability::bootstrap(&caller.questions));
         (caller, node)
@@ -62,21 +62,21 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Caller<S> {
     }
 }
 
-impl<S: AsyncRead + AsyncWrite + Unpin> Future for Caller<S> {
+impl<S: AsyncRead + AsyncWrite + Unpin> Future for ClientMessageLoop<S> {
     type Output = Error;
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Error> {
         let failure = ready!(self.poll_turn(cx)).err();
         let reason = failure.unwrap_or_else(|| Error::disconnected("Peer disconnected.".into()));
-        self.questions.borrow_mut().end(reason.clone());
+        self.questions.borrow_mut().fail_all(reason.clone());
         Poll::Ready(reason)
     }
 }
 
-impl<S> Drop for Caller<S> {
+impl<S> Drop for ClientMessageLoop<S> {
     fn drop(&mut self) {
         let mut questions = self.questions.borrow_mut();
-        questions.end(closed_here());
+        questions.fail_all(closed_here());
         questions.discard_unsent();
     }
 }

@@ -11,10 +11,10 @@
 //! "Serialization over a stream"): the count of segments less one and the length of each in words,
 //! as u32 and padded to a word, then the segments.
 
-mod unfinished;
+mod partial_messages;
 
-use self::unfinished::Unfinished;
-use super::{Charge, Share, memory};
+use self::partial_messages::PartialMessage;
+use super::{MemoryReservation, MemoryShare, buffer_pool};
 use crate::limits;
 use capnp::message::{Reader, ReaderOptions, ReaderSegments};
 use capnp::{Error, Result, Word};
@@ -45,7 +45,7 @@ pub(super) struct MessageBuffer {
     words: Vec<Word>,
     /// Where each segment begins and ends, in bytes.
     segments: Vec<(usize, usize)>,
-    charge: Charge,
+    charge: MemoryReservation,
 }
 
 impl ReaderSegments for MessageBuffer {
@@ -61,7 +61,7 @@ impl ReaderSegments for MessageBuffer {
 
 impl Drop for MessageBuffer {
     fn drop(&mut self) {
-        memory::give(std::mem::take(&mut self.words));
+        buffer_pool::recycle(std::mem::take(&mut self.words));
     }
 }
 
@@ -130,10 +130,10 @@ fn head(bytes: &[u8], options: &ReaderOptions) -> Result<Head> {
 }
 
 /// The reading half of a connection.
-pub(super) struct Incoming<R> {
+pub(super) struct MessageReader<R> {
     read: R,
     options: ReaderOptions,
-    unfinished: Option<Unfinished>,
+    unfinished: Option<PartialMessage>,
     /// The read buffer; empty while no bytes are buffered.
     words: Vec<Word>,
     /// The byte offset of the next message in the buffer; a multiple of 8.
@@ -142,14 +142,14 @@ pub(super) struct Incoming<R> {
     filled: usize,
     /// The previous message's length in bytes, as an estimate for the next one.
     last: usize,
-    pub(super) line: super::Line,
+    pub(super) line: super::ConnectionState,
     /// The next message's reservation in the memory budget, made once its length is known.
-    charge: Option<Charge>,
+    charge: Option<MemoryReservation>,
     /// The pending wait for that memory reservation, during which nothing is read.
-    charging: Option<LocalBoxFuture<'static, Charge>>,
+    charging: Option<LocalBoxFuture<'static, MemoryReservation>>,
 }
 
-impl<R: AsyncRead + Unpin> Incoming<R> {
+impl<R: AsyncRead + Unpin> MessageReader<R> {
     pub(super) fn new(read: R, options: ReaderOptions) -> Self {
         Self {
             read,
@@ -159,7 +159,7 @@ impl<R: AsyncRead + Unpin> Incoming<R> {
             at: 0,
             filled: 0,
             last: 0,
-            line: super::Line::default(),
+            line: super::ConnectionState::default(),
             charge: None,
             charging: None,
         }
@@ -196,7 +196,7 @@ impl<R: AsyncRead + Unpin> Incoming<R> {
         }
         loop {
             let read = &Word::words_to_bytes(&self.words)[self.at..self.filled];
-            let allowance = self.line.allowance();
+            let allowance = self.line.unauthenticated_bytes_left();
             let (head, read_len) = (head(read, &self.options)?, read.len());
             let needed = match head {
                 Head::Whole { len, .. } if allowance.is_some_and(|left| len > left) => {
@@ -210,11 +210,11 @@ impl<R: AsyncRead + Unpin> Incoming<R> {
                         self.charge = Some(ready!(self.poll_charge(cx, bytes)));
                     }
                     if read_len < len {
-                        self.line.set_arriving(len as u64);
+                        self.line.set_incoming_request_bytes(len as u64);
                         len
                     } else {
-                        self.line.allow(allowance.map(|left| left - len));
-                        self.line.set_arriving(0);
+                        self.line.set_unauthenticated_byte_limit(allowance.map(|left| left - len));
+                        self.line.set_incoming_request_bytes(0);
                         let mut buffer = self.take(segments, len);
                         buffer.charge = self.charge.take().unwrap_or_default();
                         return Poll::Ready(Ok(Some(Reader::new(buffer, self.options))));
@@ -228,7 +228,7 @@ impl<R: AsyncRead + Unpin> Incoming<R> {
                     self.rest();
                     let held = self.words.len() * 8;
                     self.unfinished = (held > limits::RPC_READ_BUFFER_BYTES)
-                        .then(|| Unfinished::new(held, cx.waker()));
+                        .then(|| PartialMessage::new(held, cx.waker()));
                     return Poll::Pending;
                 }
                 Poll::Ready(Ok(0)) if self.filled == self.at => {
@@ -245,14 +245,14 @@ impl<R: AsyncRead + Unpin> Incoming<R> {
         }
     }
 
-    fn poll_charge(&mut self, cx: &mut Context<'_>, bytes: u64) -> Poll<Charge> {
+    fn poll_charge(&mut self, cx: &mut Context<'_>, bytes: u64) -> Poll<MemoryReservation> {
         if self.charging.is_none()
-            && let Some(charge) = self.line.try_take(Share::Requests, bytes)
+            && let Some(charge) = self.line.try_reserve_memory(MemoryShare::Requests, bytes)
         {
             return Poll::Ready(charge);
         }
         let line = self.line.clone();
-        let wait = || async move { line.take(Share::Requests, bytes).await }.boxed_local();
+        let wait = || async move { line.reserve_memory(MemoryShare::Requests, bytes).await }.boxed_local();
         let charge = ready!(self.charging.get_or_insert_with(wait).poll_unpin(cx));
         self.charging = None;
         Poll::Ready(charge)
@@ -261,7 +261,7 @@ impl<R: AsyncRead + Unpin> Incoming<R> {
     /// Returns the read buffer to the pool if it holds no unread bytes.
     fn rest(&mut self) {
         if self.filled == self.at {
-            memory::give(std::mem::take(&mut self.words));
+            buffer_pool::recycle(std::mem::take(&mut self.words));
             (self.at, self.filled) = (0, 0);
         }
     }
@@ -273,9 +273,9 @@ impl<R: AsyncRead + Unpin> Incoming<R> {
         if self.at + needed <= space && self.filled < space {
             return;
         }
-        if needed > limits::RPC_READ_BUFFER_BYTES && !unfinished::has_room_ahead() {
+        if needed > limits::RPC_READ_BUFFER_BYTES && !partial_messages::may_preallocate() {
             if self.filled == space {
-                self.move_to(memory::take(needed.min(2 * read)));
+                self.move_to(buffer_pool::take(needed.min(2 * read)));
             }
             return;
         }
@@ -283,7 +283,7 @@ impl<R: AsyncRead + Unpin> Incoming<R> {
         // this for sizes that the buffer pool does not keep.
         let want = self.last + 8;
         let wanted = read == 0 && want <= limits::MESSAGE_KEPT_BYTES;
-        self.move_to(memory::take(if wanted { want.max(needed) } else { needed }));
+        self.move_to(buffer_pool::take(if wanted { want.max(needed) } else { needed }));
     }
 
     /// Moves the unread bytes into a new buffer, and returns the old one to the pool.
@@ -291,7 +291,7 @@ impl<R: AsyncRead + Unpin> Incoming<R> {
         let left = &Word::words_to_bytes(&self.words)[self.at..self.filled];
         Word::words_to_bytes_mut(&mut words)[..left.len()].copy_from_slice(left);
         let len = left.len();
-        memory::give(std::mem::replace(&mut self.words, words));
+        buffer_pool::recycle(std::mem::replace(&mut self.words, words));
         (self.at, self.filled) = (0, len);
     }
 
@@ -305,14 +305,14 @@ impl<R: AsyncRead + Unpin> Incoming<R> {
             let mut words = if len < limits::RPC_READ_BUFFER_BYTES / 2 {
                 Word::allocate_zeroed_vec(len / 8)
             } else {
-                memory::take(len)
+                buffer_pool::take(len)
             };
             Word::words_to_bytes_mut(&mut words)[..len].copy_from_slice(message);
             self.rest();
             return MessageBuffer {
                 words,
                 segments,
-                charge: Charge::NONE,
+                charge: MemoryReservation::NONE,
             };
         }
         for (from, to) in &mut segments {
@@ -322,7 +322,7 @@ impl<R: AsyncRead + Unpin> Incoming<R> {
         let words = std::mem::take(&mut self.words);
         let left = &Word::words_to_bytes(&words)[self.at..self.filled];
         if !left.is_empty() {
-            self.words = memory::take(left.len());
+            self.words = buffer_pool::take(left.len());
             Word::words_to_bytes_mut(&mut self.words)[..left.len()].copy_from_slice(left);
         }
         let left = left.len();
@@ -330,20 +330,20 @@ impl<R: AsyncRead + Unpin> Incoming<R> {
         MessageBuffer {
             words,
             segments,
-            charge: Charge::NONE,
+            charge: MemoryReservation::NONE,
         }
     }
 }
 
-impl<R> Drop for Incoming<R> {
+impl<R> Drop for MessageReader<R> {
     fn drop(&mut self) {
-        memory::give(std::mem::take(&mut self.words));
+        buffer_pool::recycle(std::mem::take(&mut self.words));
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::{Head, Incoming, head};
+    use super::{Head, MessageReader, head};
     use crate::limits;
     use capnp::message::{Builder, HeapAllocator, ReaderOptions};
     use capnp::serialize;
@@ -377,17 +377,17 @@ mod tests {
         }
     }
 
-    fn reader(bytes: Vec<u8>, piece: usize) -> Incoming<Pieces> {
+    fn reader(bytes: Vec<u8>, piece: usize) -> MessageReader<Pieces> {
         let pieces = Pieces {
             bytes,
             at: 0,
             piece,
             dry: false,
         };
-        Incoming::new(pieces, ReaderOptions::new())
+        MessageReader::new(pieces, ReaderOptions::new())
     }
 
-    fn next(incoming: &mut Incoming<Pieces>) -> capnp::Result<Option<Vec<u8>>> {
+    fn next(incoming: &mut MessageReader<Pieces>) -> capnp::Result<Option<Vec<u8>>> {
         let mut cx = Context::from_waker(Waker::noop());
         loop {
             if let Poll::Ready(result) = incoming.poll_next(&mut cx) {

@@ -1,8 +1,8 @@
 //! Runs the client's side of one connection, and tracks when it has ended.
 
-use super::caller::Caller;
-use super::caught::Caught;
-use super::line::Line;
+use super::caller::ClientMessageLoop;
+use super::panic_isolation::CatchLibraryPanic;
+use super::connection_state::ConnectionState;
 use super::network::Network;
 use crate::limits;
 use crate::runtime::Runtime;
@@ -85,7 +85,7 @@ impl Drop for ClosedFlag {
 /// [`WireError::Disconnected`](crate::error::WireError::Disconnected).
 pub struct Link {
     node: node::Client,
-    line: Line,
+    line: ConnectionState,
     closed: Rc<Cell<bool>>,
     close: Option<oneshot::Sender<Closing>>,
 }
@@ -104,9 +104,9 @@ impl Link {
         R: Runtime,
         S: AsyncRead + AsyncWrite + Unpin + 'static,
     {
-        let line = Line::default();
-        let (caller, node) = Caller::new(ReaderReports(stream), line.clone());
-        Self::driven(runtime, (node, line), caller, Caller::close)
+        let line = ConnectionState::default();
+        let (caller, node) = ClientMessageLoop::new(ReaderReports(stream), line.clone());
+        Self::driven(runtime, (node, line), caller, ClientMessageLoop::close)
     }
 
     /// As [`Self::over`], with capnp-rpc's message loop. Nodes call each other this way.
@@ -115,16 +115,16 @@ impl Link {
         R: Runtime,
         S: AsyncRead + AsyncWrite + Unpin + 'static,
     {
-        let network = Network::new(ReaderReports(stream), Side::Client, Line::default());
+        let network = Network::new(ReaderReports(stream), Side::Client, ConnectionState::default());
         let mut system = RpcSystem::new(Box::new(network), None);
         let node: node::Client = system.bootstrap(Side::Server);
         let disconnector = system.get_disconnector();
-        let system = Caught::new(system).map(|ended| {
+        let system = CatchLibraryPanic::new(system).map(|ended| {
             ended.map_err(|_| {
                 tracing::error!("a connection was ended because its peer's answer panicked")
             })
         });
-        Self::driven(runtime, (node, Line::default()), system, |system| {
+        Self::driven(runtime, (node, ConnectionState::default()), system, |system| {
             select(Box::pin(disconnector), system)
         })
     }
@@ -132,7 +132,7 @@ impl Link {
     /// The driver runs the message loop until it ends, or passes it to `end` when the link is dropped.
     fn driven<L: Future<Output: Debug> + Unpin + 'static, F: Future + 'static>(
         runtime: impl Runtime,
-        (node, line): (node::Client, Line),
+        (node, line): (node::Client, ConnectionState),
         message_loop: L,
         end: impl FnOnce(L) -> F + 'static,
     ) -> (Self, impl Future<Output = ()> + 'static) {
@@ -174,8 +174,8 @@ impl Link {
 
     /// Stops sending, except for messages already queued. Even the final `Abort` is suppressed, because the node would
     /// take it as confirming responses that the application never read.
-    pub(crate) fn mute(&self) {
-        self.line.mute();
+    pub(crate) fn stop_sending(&self) {
+        self.line.stop_sending();
     }
 
     /// Lets the connection live until the peer goes away.

@@ -8,33 +8,33 @@ use capnp::{Error, ErrorKind, Result};
 use capnp_rpc::rpc_capnp::{exception, message};
 
 /// A message that was read.
-pub(super) type Received = Reader<MessageBuffer>;
+pub(super) type ReceivedMessage = Reader<MessageBuffer>;
 /// A message that is being built, or waits to be written.
-pub(super) type Built = Builder<HeapAllocator>;
+pub(super) type MessageBuilder = Builder<HeapAllocator>;
 /// The capabilities of a message, by the index that its pointers hold.
 pub(super) type CapTable = Vec<Option<Box<dyn ClientHook>>>;
 
 /// The size of the first segment of a call or an answer: what [`with_room`](super::with_room) has asked for.
-pub(super) fn first_words() -> u32 {
-    super::room::take_words().max(MESSAGE_FIRST_WORDS)
+pub(super) fn first_segment_words() -> u32 {
+    super::capacity_hint::take_hint_words().max(MESSAGE_FIRST_WORDS)
 }
 
-pub(super) fn build(first_words: u32, fill: impl FnOnce(message::Builder<'_>)) -> Built {
+pub(super) fn build(first_words: u32, fill: impl FnOnce(message::Builder<'_>)) -> MessageBuilder {
     let mut built = Builder::new(HeapAllocator::new().first_segment_words(first_words));
     fill(built.init_root());
     built
 }
 
-pub(super) fn abort(error: &Error) -> Built {
+pub(super) fn abort(error: &Error) -> MessageBuilder {
     build(MESSAGE_FIRST_WORDS, |root| {
         write_exception(root.init_abort(), error);
     })
 }
 
 /// Builds the Unimplemented reply, which echoes a message of an unsupported kind as the protocol requires.
-pub(super) fn unimplemented(unknown: message::Reader<'_>) -> Result<Built> {
+pub(super) fn unimplemented(unknown: message::Reader<'_>) -> Result<MessageBuilder> {
     if unknown.total_size()?.word_count > UNKNOWN_MESSAGE_MAX_WORDS {
-        return Err(violation("a large message of a kind that is not served"));
+        return Err(protocol_violation("a large message of a kind that is not served"));
     }
     let mut copied = Ok(());
     let echo = build(MESSAGE_FIRST_WORDS, |mut root| {
@@ -44,7 +44,7 @@ pub(super) fn unimplemented(unknown: message::Reader<'_>) -> Result<Built> {
 }
 
 /// The error for a message that the protocol forbids.
-pub(super) fn violation(what: &str) -> Error {
+pub(super) fn protocol_violation(what: &str) -> Error {
     Error::failed(format!("the RPC protocol is broken by {what}"))
 }
 

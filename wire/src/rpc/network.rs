@@ -1,11 +1,11 @@
 //! A transport for the capnp-rpc crate's message loop, used for calls that a node makes and by its control core. The
 //! library implements the protocol; this crate reads and writes the bytes.
 
-use super::caught::Caught;
-use super::incoming::{Incoming, MessageBuffer, reader_options};
-use super::line::Line;
-use super::outgoing::Outgoing;
-use super::room;
+use super::panic_isolation::CatchLibraryPanic;
+use super::incoming::{MessageReader, MessageBuffer, reader_options};
+use super::connection_state::ConnectionState;
+use super::outgoing::CoalescingWriter;
+use super::capacity_hint;
 use crate::error::WireError;
 use capnp::capability::Promise;
 use capnp::message::Reader;
@@ -22,7 +22,7 @@ use std::rc::Rc;
 
 /// Holds the reading half between reads. A read takes it out, because unanswered calls keep the
 /// library's side of an ended connection alive, and the socket must not live as long as they do.
-type Resting<R> = Rc<RefCell<Option<Incoming<R>>>>;
+type Resting<R> = Rc<RefCell<Option<MessageReader<R>>>>;
 
 /// A connection over two halves of a stream.
 pub(super) struct Network<R> {
@@ -31,9 +31,9 @@ pub(super) struct Network<R> {
 }
 
 impl<S: AsyncRead + AsyncWrite + Unpin + 'static> Network<ReadHalf<S>> {
-    pub(super) fn new(stream: S, side: Side, line: Line) -> Self {
+    pub(super) fn new(stream: S, side: Side, line: ConnectionState) -> Self {
         let ((read, write), options) = (stream.split(), reader_options(side));
-        let (mut incoming, write) = (Incoming::new(read, options), Outgoing::new(write));
+        let (mut incoming, write) = (MessageReader::new(read, options), CoalescingWriter::new(write));
         incoming.line = line;
         Self {
             library: twoparty::VatNetwork::new(futures::io::empty(), write, side, options),
@@ -75,7 +75,7 @@ impl<R: AsyncRead + Unpin + 'static> Connection<Side> for End<R> {
     }
 
     fn new_outgoing_message(&mut self, first_segment_word_size: u32) -> Box<dyn OutgoingMessage> {
-        let words = match room::take_words() {
+        let words = match capacity_hint::take_hint_words() {
             0 => first_segment_word_size,
             asked => asked,
         };
@@ -115,7 +115,7 @@ impl IncomingMessage for Message {
 
 /// Disconnects when it is dropped. Running calls and the library's state hold each other, so dropping the system
 /// alone would free neither.
-struct DisconnectGuard(Caught<capnp_rpc::Disconnector<Side>>);
+struct DisconnectGuard(CatchLibraryPanic<capnp_rpc::Disconnector<Side>>);
 
 impl Drop for DisconnectGuard {
     fn drop(&mut self) {
@@ -131,7 +131,7 @@ impl Drop for DisconnectGuard {
 pub async fn serve_over_library<S>(
     stream: S,
     bootstrap: node::Client,
-    line: Line,
+    line: ConnectionState,
 ) -> Result<(), WireError>
 where
     S: AsyncRead + AsyncWrite + Unpin + 'static,
@@ -139,8 +139,8 @@ where
     let network = Network::new(stream, Side::Server, line);
     let system = RpcSystem::new(Box::new(network), Some(bootstrap.client));
     let disconnector = system.get_disconnector();
-    let mut system = Caught::new(system);
-    let _disconnect = DisconnectGuard(Caught::new(disconnector));
+    let mut system = CatchLibraryPanic::new(system);
+    let _disconnect = DisconnectGuard(CatchLibraryPanic::new(disconnector));
     // The RPC library panics on some impossible messages, which would take the whole executor down.
     // `Caught` confines the damage to this peer's connection.
     match (&mut system).await {
@@ -158,18 +158,18 @@ where
 
 #[cfg(test)]
 mod tests {
-    use super::{Line, Network, room};
+    use super::{ConnectionState, Network, capacity_hint};
     use capnp_rpc::VatNetwork;
     use capnp_rpc::rpc_twoparty_capnp::Side;
 
     #[test]
     fn a_message_that_room_was_asked_for_is_one_segment() {
         let stream = futures::io::Cursor::new(Vec::new());
-        let mut network = Network::new(stream, Side::Client, Line::default());
+        let mut network = Network::new(stream, Side::Client, ConnectionState::default());
         let mut line = network.connect(Side::Server).expect("the other side");
-        let records = room::records_room(100, 100 << 10);
+        let records = capacity_hint::records_message_bytes(100, 100 << 10);
         let mut segments = |bytes| {
-            let mut message = room::with_room(bytes, || line.new_outgoing_message(1_024));
+            let mut message = capacity_hint::with_message_capacity(bytes, || line.new_outgoing_message(1_024));
             for _ in 0..10 {
                 let body = message.get_body().unwrap();
                 body.initn_as::<capnp::data::Builder<'_>>(10 << 10);

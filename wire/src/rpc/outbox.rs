@@ -1,6 +1,6 @@
 //! A connection's queue of outgoing messages. Those of one loop iteration share a flush, and so a system call.
 
-use super::messages::Built;
+use super::messages::MessageBuilder;
 use futures::io::AsyncWrite;
 use std::collections::VecDeque;
 use std::io;
@@ -40,7 +40,7 @@ impl<M> Outbox<M> {
         &mut self,
         cx: &mut Context<'_>,
         stream: &mut (impl AsyncWrite + Unpin),
-        built: impl Fn(&M) -> &Built,
+        built: impl Fn(&M) -> &MessageBuilder,
     ) -> Poll<io::Result<()>> {
         while let Some(first) = self.queue.front() {
             let segments = built(first).get_segments_for_output();

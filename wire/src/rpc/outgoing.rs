@@ -12,7 +12,7 @@ use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
 /// The writing half of a connection.
-pub(super) struct Outgoing<W> {
+pub(super) struct CoalescingWriter<W> {
     write: W,
     gathered: Vec<u8>,
     /// How many of the buffered bytes are already written.
@@ -21,7 +21,7 @@ pub(super) struct Outgoing<W> {
     one_by_one: bool,
 }
 
-impl<W: AsyncWrite + Unpin> Outgoing<W> {
+impl<W: AsyncWrite + Unpin> CoalescingWriter<W> {
     pub(super) fn new(write: W) -> Self {
         Self {
             write,
@@ -85,7 +85,7 @@ impl<W: AsyncWrite + Unpin> Outgoing<W> {
 }
 
 /// Reads pass through, so that a loop which does both needs no lock for the two halves.
-impl<W: AsyncRead + Unpin> AsyncRead for Outgoing<W> {
+impl<W: AsyncRead + Unpin> AsyncRead for CoalescingWriter<W> {
     fn poll_read(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
@@ -95,7 +95,7 @@ impl<W: AsyncRead + Unpin> AsyncRead for Outgoing<W> {
     }
 }
 
-impl<W: AsyncWrite + Unpin> AsyncWrite for Outgoing<W> {
+impl<W: AsyncWrite + Unpin> AsyncWrite for CoalescingWriter<W> {
     fn poll_write(
         self: Pin<&mut Self>,
         cx: &mut Context<'_>,
@@ -129,7 +129,7 @@ impl<W: AsyncWrite + Unpin> AsyncWrite for Outgoing<W> {
 
 #[cfg(test)]
 mod tests {
-    use super::Outgoing;
+    use super::CoalescingWriter;
     use crate::limits;
     use futures::io::{AsyncWrite, AsyncWriteExt};
     use std::io::{self, IoSlice};
@@ -192,8 +192,8 @@ mod tests {
         }
     }
 
-    fn outgoing(most: usize, several: bool) -> Outgoing<Taking> {
-        Outgoing::new(Taking {
+    fn outgoing(most: usize, several: bool) -> CoalescingWriter<Taking> {
+        CoalescingWriter::new(Taking {
             taken: Vec::new(),
             most,
             several,
@@ -202,7 +202,7 @@ mod tests {
         })
     }
 
-    fn send(out: &mut Outgoing<Taking>, pieces: &[Vec<u8>]) {
+    fn send(out: &mut CoalescingWriter<Taking>, pieces: &[Vec<u8>]) {
         glommio::LocalExecutor::default().run(async {
             for piece in pieces {
                 out.write_all(piece).await.unwrap();

@@ -8,11 +8,11 @@
 mod answers;
 mod handler;
 
-use super::incoming::Incoming;
-use super::line::{Line, Watched};
-use super::outgoing::Outgoing;
+use super::incoming::MessageReader;
+use super::connection_state::{ConnectionState, MonitoredStream};
+use super::outgoing::CoalescingWriter;
 use crate::error::{GOODBYE, WireError};
-use answers::Answers;
+use answers::ServerCallTable;
 use capnp::{Error, ErrorKind};
 use capnp_rpc::rpc_twoparty_capnp::Side;
 use futures::future::LocalBoxFuture;
@@ -22,9 +22,9 @@ use std::future::poll_fn;
 use std::task::{Context, Poll, ready};
 
 struct Server<S> {
-    incoming: Incoming<Outgoing<Watched<S>>>,
-    answers: Answers,
-    line: Line,
+    incoming: MessageReader<CoalescingWriter<MonitoredStream<S>>>,
+    answers: ServerCallTable,
+    line: ConnectionState,
     /// Backpressure: pauses reading while the peer has too many unread responses.
     pause: Option<LocalBoxFuture<'static, ()>>,
 }
@@ -32,7 +32,7 @@ struct Server<S> {
 impl<S: AsyncRead + AsyncWrite + Unpin> Server<S> {
     /// Runs one iteration of the message loop. Returns `Ready` with the reason when the connection ends.
     fn poll(&mut self, cx: &mut Context<'_>) -> Poll<Error> {
-        self.line.wake_for_goodbye(cx.waker());
+        self.line.register_shutdown_waker(cx.waker());
         // Resume woken calls before reading new ones, so that new calls cannot overtake them.
         self.answers.poll_woken(cx);
         while let Poll::Ready(received) = self.poll_receive(cx) {
@@ -47,10 +47,10 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Server<S> {
     }
 
     fn poll_receive(&mut self, cx: &mut Context<'_>) -> Poll<capnp::Result<()>> {
-        if self.line.is_goodbye_due() {
+        if self.line.is_shutdown_notice_due() {
             return Poll::Ready(Err(Error::disconnected(GOODBYE.into())));
         }
-        if self.pause.is_none() && self.line.is_overdrawn() {
+        if self.pause.is_none() && self.line.exceeds_response_memory() {
             let line = self.line.clone();
             self.pause = Some(async move { line.until_readable().await }.boxed_local());
         }
@@ -70,14 +70,14 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Server<S> {
 ///
 /// # Errors
 /// [`WireError`] when the connection broke or the peer broke the protocol.
-pub async fn serve_over<S>(stream: S, bootstrap: node::Client, line: Line) -> Result<(), WireError>
+pub async fn serve_over<S>(stream: S, bootstrap: node::Client, line: ConnectionState) -> Result<(), WireError>
 where
     S: AsyncRead + AsyncWrite + Unpin + 'static,
 {
-    let stream = Outgoing::new(Watched::new(stream, line.clone()));
+    let stream = CoalescingWriter::new(MonitoredStream::new(stream, line.clone()));
     let mut server = Server {
-        incoming: Incoming::new(stream, super::incoming::reader_options(Side::Server)),
-        answers: Answers::new(bootstrap.client.hook, line.clone()),
+        incoming: MessageReader::new(stream, super::incoming::reader_options(Side::Server)),
+        answers: ServerCallTable::new(bootstrap.client.hook, line.clone()),
         line: line.clone(),
         pause: None,
     };

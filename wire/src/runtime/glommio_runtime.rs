@@ -1,6 +1,6 @@
 //! [`Runtime`] on glommio.
 
-use super::{Runtime, Socket, tune};
+use super::{Runtime, Socket, set_socket_options};
 use futures::future::{FutureExt, LocalBoxFuture};
 use glommio::net::TcpStream;
 use narad_hooks::wakers::{blocking, bounded};
@@ -61,7 +61,7 @@ pub(crate) async fn connect(addr: &str, deadline: Duration) -> io::Result<TcpStr
         }
         match bounded(TcpStream::connect_timeout(addr, left)).await {
             Ok(stream) => {
-                tune(&stream)?;
+                set_socket_options(&stream)?;
                 return Ok(stream);
             }
             Err(error) => last = Some(io::Error::from(error)),

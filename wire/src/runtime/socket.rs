@@ -22,7 +22,7 @@ impl Socket {
     /// # Errors
     /// If a socket option cannot be set.
     pub fn tuned(stream: TcpStream) -> io::Result<Self> {
-        super::tune(&stream)?;
+        super::set_socket_options(&stream)?;
         Ok(Self(stream))
     }
 }

@@ -1,6 +1,6 @@
 //! [`Runtime`] on tokio, for clients: it needs neither io_uring nor locked memory.
 
-use super::{Runtime, tune};
+use super::{Runtime, set_socket_options};
 use futures::future::{FutureExt, LocalBoxFuture};
 use std::io;
 use std::time::Duration;
@@ -22,7 +22,7 @@ impl Runtime for Tokio {
         let addr = addr.to_owned();
         async move {
             let stream = tokio::time::timeout(deadline, TcpStream::connect(addr)).await??;
-            tune(&stream)?;
+            set_socket_options(&stream)?;
             Ok(stream.compat())
         }
         .boxed_local()

@@ -2,7 +2,7 @@
 //!
 //! Files that do not fit together, as in the middle of a renewal, never replace ones that work.
 
-use super::verify::{Side, Unfit, put_first, verify};
+use super::verify::{Side, CertificateRejection, move_leaf_to_front, verify};
 use super::{CA_FILE, File, TlsError, TlsMode, files_of, provider};
 use narad_core::access::Principal;
 use rustls::client::Resumption;
@@ -37,7 +37,7 @@ impl Certificates {
     ///
     /// # Errors
     /// The reason why nodes would reject the certificate.
-    pub fn can_call(&self) -> Result<(), String> {
+    pub fn check_client_auth(&self) -> Result<(), String> {
         let Some((leaf, rest)) = self.chain.split_first() else {
             return Ok(());
         };
@@ -77,7 +77,7 @@ impl Tls {
         Self::load_with(dir, holder, mode, &[])
     }
 
-    /// As [`Self::load`], with checks for renewed files beside [`Certificates::can_call`].
+    /// As [`Self::load`], with checks for renewed files beside [`Certificates::check_client_auth`].
     ///
     /// # Errors
     /// [`TlsError`] names the file.
@@ -93,7 +93,7 @@ impl Tls {
             mode,
             dir: dir.to_owned(),
             holder,
-            checks: [&[Certificates::can_call as Check], checks].concat(),
+            checks: [&[Certificates::check_client_auth as Check], checks].concat(),
             current,
         }))
     }
@@ -179,14 +179,14 @@ fn identity(
     authorities: &[CertificateDer<'_>],
 ) -> Result<CertifiedKey, TlsError> {
     let mut chain = crt.certificates()?;
-    put_first(&mut chain, who).map_err(|why| crt.error(why))?;
+    move_leaf_to_front(&mut chain, who).map_err(|why| crt.error(why))?;
     let verified = |side| verify(&chain[0], &chain[1..], authorities, side, UnixTime::now());
     let unfit = match who {
         Principal::Node(_) => verified(Side::Server).err(),
         // With optional TLS the nodes may use clear text, so the user's certificate is not checked.
         _ if mode == TlsMode::Optional => None,
         // The nodes may trust authorities that a user's ca.crt lacks.
-        _ => verified(Side::Client).err().filter(Unfit::is_certain),
+        _ => verified(Side::Client).err().filter(CertificateRejection::applies_to_all_peers),
     };
     if let Some(unfit) = unfit {
         return Err(crt.error(unfit));

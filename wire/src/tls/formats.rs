@@ -28,7 +28,7 @@ impl File {
 
     /// An error about this file.
     pub fn error(&self, why: impl ToString) -> TlsError {
-        TlsError::at(&self.path)(why)
+        TlsError::for_path(&self.path)(why)
     }
 
     /// The file's text with every PEM boundary at the start of a line; `None` if it is not PEM.

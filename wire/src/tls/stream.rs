@@ -71,7 +71,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Stream<S> {
             io::ErrorKind::UnexpectedEof | io::ErrorKind::ConnectionReset => {
                 io::Error::other(NO_TLS)
             }
-            _ => explain(error),
+            _ => explain_tls_error(error),
         })?;
         Ok(Self::Tls(Box::new(shaken.into())))
     }
@@ -90,7 +90,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Stream<S> {
             .await
         {
             Ok(shaken) => Ok(Self::Tls(Box::new(shaken.into()))),
-            Err((error, stream)) => Err((explain(error), stream.into_inner())),
+            Err((error, stream)) => Err((explain_tls_error(error), stream.into_inner())),
         }
     }
 
@@ -141,7 +141,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncRead for Stream<S> {
             Self::Tls(stream) => Pin::new(stream).poll_read(cx, into).map(|read| match read {
                 // Every protocol above has its own lengths, so a missing close_notify hides nothing.
                 Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => Ok(0),
-                read => read.map_err(explain),
+                read => read.map_err(explain_tls_error),
             }),
         }
     }
@@ -175,7 +175,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for Stream<S> {
 
 const NO_TLS: &str = "the other side does not speak TLS";
 
-pub(crate) fn explain(error: io::Error) -> io::Error {
+pub(crate) fn explain_tls_error(error: io::Error) -> io::Error {
     match error.get_ref().and_then(|inner| inner.downcast_ref()) {
         Some(tls) => io::Error::new(io::ErrorKind::ConnectionAborted, words(tls)),
         None => error,

@@ -41,7 +41,7 @@ pub enum Side {
 
 /// Why peers refuse a certificate.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Unfit {
+pub struct CertificateRejection {
     error: Error,
     side: Side,
     /// Whether the fault is in the leaf certificate itself, regardless of the authority.
@@ -50,7 +50,7 @@ pub struct Unfit {
     extension: Option<&'static str>,
 }
 
-impl Unfit {
+impl CertificateRejection {
     /// No chain leads to one of the authorities.
     #[must_use]
     pub fn is_of_another_authority(&self) -> bool {
@@ -61,12 +61,12 @@ impl Unfit {
     }
 
     /// Whether peers reject the certificate even if they trust other authorities, or their clock is ahead.
-    pub(super) fn is_certain(&self) -> bool {
+    pub(super) fn applies_to_all_peers(&self) -> bool {
         self.in_leaf && !matches!(self.error, Error::CertNotValidYet { .. })
     }
 }
 
-impl std::fmt::Display for Unfit {
+impl std::fmt::Display for CertificateRejection {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let which = if self.in_leaf {
             "the certificate"
@@ -139,15 +139,15 @@ impl std::fmt::Display for Unfit {
 /// Verifies `leaf` for one side of a connection.
 ///
 /// # Errors
-/// [`Unfit`].
+/// [`CertificateRejection`].
 pub fn verify(
     leaf: &CertificateDer<'_>,
     intermediates: &[CertificateDer<'_>],
     authorities: &[CertificateDer<'_>],
     side: Side,
     now: UnixTime,
-) -> Result<(), Unfit> {
-    let unfit = |error, in_leaf| Unfit {
+) -> Result<(), CertificateRejection> {
+    let unfit = |error, in_leaf| CertificateRejection {
         error,
         side,
         in_leaf,
@@ -184,13 +184,13 @@ pub fn verify(
 }
 
 /// Moves the certificate of `who` to the front of a chain, since tools export chains in either order.
-pub(super) fn put_first(chain: &mut [CertificateDer<'_>], who: &Principal) -> Result<(), String> {
+pub(super) fn move_leaf_to_front(chain: &mut [CertificateDer<'_>], who: &Principal) -> Result<(), String> {
     if let Some(at) = chain.iter().position(|der| holder(der) == *who) {
         chain[..=at].rotate_right(1);
         return Ok(());
     }
     if let Err(error) = EndEntityCert::try_from(&chain[0]) {
-        let unreadable = Unfit {
+        let unreadable = CertificateRejection {
             error,
             side: Side::Client,
             in_leaf: true,

@@ -5,14 +5,14 @@ pub use narad_schema::client_capnp::hold::Kind as HoldKind;
 
 /// One reason why a draining node is not removed yet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct HoldView {
+pub struct DrainBlockerView {
     /// The kind of obstacle; only those that need an operator have their own kind.
     pub kind: HoldKind,
     /// The number of partitions, records or copies that block the removal. A changing count shows progress.
     pub count: u64,
 }
 
-impl From<&DrainHold> for HoldView {
+impl From<&DrainHold> for DrainBlockerView {
     fn from(hold: &DrainHold) -> Self {
         use DrainHold as H;
         let (kind, count) = match *hold {
@@ -23,7 +23,7 @@ impl From<&DrainHold> for HoldView {
                 partitions: count, ..
             }
             | H::NoPlace(count)
-            | H::SizesUntold(count)
+            | H::SizesUnreported(count)
             | H::Inbound(count)
             | H::InboundFromDead { moves: count, .. }
             | H::EndedCopies(count)
@@ -35,7 +35,7 @@ impl From<&DrainHold> for HoldView {
             | H::NotDraining
             | H::Dead
             | H::Paused
-            | H::Untold
+            | H::Unreported
             | H::Leader
             | H::LearnerFirst(_) => (HoldKind::Other, 0),
         };

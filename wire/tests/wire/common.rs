@@ -13,7 +13,7 @@ use glommio::net::TcpListener;
 use narad_wire::client::{Client, ClientOptions};
 use narad_wire::convert::Record;
 use narad_wire::error::{ErrorCode, WireError};
-use narad_wire::rpc::{Line, with_deadline};
+use narad_wire::rpc::{ConnectionState, with_deadline};
 use narad_wire::runtime::{Glommio, Runtime};
 use std::cell::{Cell, RefCell};
 use std::collections::{HashMap, VecDeque};
@@ -120,7 +120,7 @@ impl Cluster {
                     return;
                 };
                 cluster.connections.set(cluster.connections.get() + 1);
-                let line = Line::default();
+                let line = ConnectionState::default();
                 let node = TestNode::client(&cluster, index, line.clone());
                 let serve = glommio::spawn_local(async move {
                     let _ = narad_wire::rpc::serve(stream, node, line).await;

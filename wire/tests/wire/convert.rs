@@ -49,7 +49,7 @@ fn manifest() -> Manifest {
             ..Default::default()
         }],
         stored: Vec::new(),
-        acked: vec![narad_core::leases::Run {
+        acked: vec![narad_core::leases::OffsetRange {
             from: Offset(7),
             to: Offset(9),
         }],

@@ -10,6 +10,7 @@ mod common;
 mod consumer;
 mod convert;
 mod other_executor;
+mod old_names;
 mod protocol;
 mod rpc;
 

@@ -4,7 +4,7 @@ mod fuzz;
 mod rig;
 
 use futures::FutureExt;
-use narad_wire::rpc::{GOODBYE, Link, Share};
+use narad_wire::rpc::{GOODBYE, Link, MemoryShare};
 use narad_wire::runtime::Tokio;
 use rand::prelude::{Rng, SeedableRng, SmallRng};
 use rig::Method::{Consume, Info, Login, Poll};
@@ -74,7 +74,7 @@ fn an_early_finish_cancels_unless_a_call_is_pipelined() {
 fn a_receipt_is_charged_until_finish_and_release_and_is_lost_with_its_line() {
     let mut rig = Rig::new(false);
     let world = rig.world.clone();
-    let before = world.line.held_bytes(Share::Answers);
+    let before = world.line.held_bytes(MemoryShare::Answers);
     rig.call(1, Bootstrap, Consume)
         .call(2, Bootstrap, Consume)
         .finish(1, false)
@@ -82,9 +82,9 @@ fn a_receipt_is_charged_until_finish_and_release_and_is_lost_with_its_line() {
         .hear();
     assert_eq!(world.receipts.get(), 2);
     rig.finish(2, false).hear();
-    assert!(world.line.held_bytes(Share::Answers) > before);
+    assert!(world.line.held_bytes(MemoryShare::Answers) > before);
     rig.release(1).hear();
-    assert_eq!(world.line.held_bytes(Share::Answers), before);
+    assert_eq!(world.line.held_bytes(MemoryShare::Answers), before);
     rig.call(1, Bootstrap, Consume).hear();
     drop(rig);
     assert_eq!((world.receipts.get(), world.lost.get()), (0, 1));

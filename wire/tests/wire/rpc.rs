@@ -264,7 +264,7 @@ fn the_preamble_selects_the_endpoint_and_older_nodes_are_reached_without_it() {
         }
         // The nodes of this test take the preamble for a broken message.
         let cluster = Cluster::start(1, 1);
-        let pool = PeerPool::of_control(NodeId("me".into()), NodeIncarnation(1));
+        let pool = PeerPool::for_control_plane(NodeId("me".into()), NodeIncarnation(1));
         let peer = pool.peer(&NodeId("n0".into()), &cluster.addr(0)).await;
         if let Err(error) = peer {
             panic!("{error:?}");

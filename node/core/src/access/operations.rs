@@ -6,7 +6,7 @@ use super::Action::{self, Consume, Create, Produce};
 
 /// The permission that an operation requires.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Need {
+pub enum RequiredPermission {
     /// No login is required.
     Nothing,
     /// Any login.
@@ -45,26 +45,26 @@ macro_rules! operations {
 
 operations! {
     /// Probes, metrics, static files and the login itself.
-    Greet: Need::Nothing, [
+    Greet: RequiredPermission::Nothing, [
         "info", "login", "GET /healthz", "GET /readyz", "GET /metrics", "GET /v1/openapi.json",
         "GET /", "GET /page.js", "GET /page.css",
         "GET /figures.js", "GET /orders.js", "GET /parts.js", "GET /redrive.js", "GET /topic.js",
     ];
     /// Reads topics, members, moves and plans; never records.
-    Look: Need::Login, [
+    Look: RequiredPermission::Login, [
         "listTopics", "describeTopic", "members", "moves", "plan",
         "GET /v1/topics", "GET /v1/topics/{topic}", "GET /v1/topics/{topic}/age", "GET /v1/topics/{topic}/children",
         "GET /v1/cluster/members", "GET /v1/cluster/moves", "GET /v1/cluster/plan", "GET /v1/cluster/pause", "GET /v1/cluster/throttle",
         "GET /v1/cluster/members/{id}/decommission", "GET /v1/cluster/members/{id}/forget",
     ];
     /// Looks up the nodes that records should be sent to.
-    Locate: Need::Login, ["locate", "farewell"];
+    Locate: RequiredPermission::Login, ["locate", "farewell"];
     /// Stores records.
-    Produce: Need::Grant(Produce), ["produce", "produceFull", "POST /v1/topics/{topic}/produce", "POST /v1/topics/{topic}/records"];
+    Produce: RequiredPermission::Grant(Produce), ["produce", "produceFull", "POST /v1/topics/{topic}/produce", "POST /v1/topics/{topic}/records"];
     /// Ends a job by its dedup id. Unlike [`Self::Produce`], it is refused to removed nodes.
-    Cancel: Need::Grant(Produce), ["cancel", "POST /v1/topics/{topic}/cancel"];
+    Cancel: RequiredPermission::Grant(Produce), ["cancel", "POST /v1/topics/{topic}/cancel"];
     /// Reads records, settles leases, and sees who holds them. A redrive also needs [`Self::Produce`] for each record that it moves.
-    Consume: Need::Grant(Consume), [
+    Consume: RequiredPermission::Grant(Consume), [
         "consume", "ack", "nack", "extend", "postpone", "reject", "replay",
         "GET /v1/topics/{topic}/consume", "POST /v1/topics/{topic}/ack", "GET /v1/topics/{topic}/records",
         "POST /v1/topics/{topic}/leases", "POST /v1/topics/{topic}/acks",
@@ -74,9 +74,9 @@ operations! {
         "POST /v1/topics/{topic}/redrive", "GET /v1/topics/{topic}/redrive", "DELETE /v1/topics/{topic}/redrive",
     ];
     /// Creates a topic.
-    CreateTopic: Need::Grant(Create), ["createTopic", "createChild", "POST /v1/topics"];
+    CreateTopic: RequiredPermission::Grant(Create), ["createTopic", "createChild", "POST /v1/topics"];
     /// Alters, pauses, purges or deletes a topic, or settles others' records. Attaching needs this on both topics, and [`Self::Consume`] on the parent.
-    ChangeTopic: Need::Creator, [
+    ChangeTopic: RequiredPermission::Creator, [
         "alterTopic", "deleteTopic", "PATCH /v1/topics/{topic}", "DELETE /v1/topics/{topic}",
         "trimTopic", "growTopic", "attachChild", "detachChild", "previewRemoval",
         "POST /v1/topics/{topic}/children", "DELETE /v1/topics/{topic}/children/{child}",
@@ -85,7 +85,7 @@ operations! {
         "POST /v1/topics/{topic}/give-back", "POST /v1/topics/{topic}/dead-letter", "POST /v1/topics/{topic}/discard",
     ];
     /// Runs an operator's command on the cluster. A dry run counts as [`Self::Look`].
-    Order: Need::Admin, [
+    Order: RequiredPermission::Admin, [
         "moveTo", "cancelMove", "decommission", "throttle", "pauseRebalance", "forget", "confirmClock",
         "backup", "report",
         "POST /v1/cluster/members/{id}/decommission", "DELETE /v1/cluster/members/{id}/decommission",
@@ -93,14 +93,14 @@ operations! {
         "PUT /v1/cluster/throttle",
     ];
     /// Lists, adds and deletes users, and changes their grants.
-    ManageUsers: Need::Admin, [
+    ManageUsers: RequiredPermission::Admin, [
         "listUsers", "addUser", "changeGrants", "deleteUser", "setQuota", "PUT /v1/users/{username}/quota",
         "GET /v1/users", "POST /v1/users", "PUT /v1/users/{username}/grants", "DELETE /v1/users/{username}",
     ];
     /// Reads a user, or replaces a user's password or token.
-    Account: Need::SameUser, ["setSecret", "setAccessKey", "GET /v1/users/{username}", "PUT /v1/users/{username}/password"];
+    Account: RequiredPermission::SameUser, ["setSecret", "setAccessKey", "GET /v1/users/{username}", "PUT /v1/users/{username}/password"];
     /// Gets the interface between nodes.
-    Peer: Need::Node, ["peer"];
+    Peer: RequiredPermission::Node, ["peer"];
 }
 
 impl Operation {
@@ -109,7 +109,7 @@ impl Operation {
     /// # Panics
     /// When the table lacks it. In a constant, that is an error at compile time.
     #[must_use]
-    pub const fn of(way: &str) -> Self {
+    pub const fn for_method_or_route(way: &str) -> Self {
         let mut at = 0;
         while !Self::WAYS[at].0.eq_ignore_ascii_case(way) {
             at += 1;
@@ -125,7 +125,7 @@ impl Operation {
     }
 
     /// Whether a removed node needs this operation to learn of its removal and hand over its records.
-    pub(super) const fn hands_over(self) -> bool {
+    pub(super) const fn is_allowed_for_removed_node(self) -> bool {
         matches!(self, Self::Peer | Self::Locate | Self::Produce)
     }
 }

@@ -51,7 +51,7 @@ impl MetaState {
     }
 
     /// Notes the creator of the topic that the entry at `index` has made, if it has made one.
-    pub(crate) fn note_creator(&mut self, index: RaftIndex, user: &str, at_ms: u64) {
+    pub(crate) fn record_topic_creator(&mut self, index: RaftIndex, user: &str, at_ms: u64) {
         let topic = self.topic_id_at(index);
         // The error is ignored: an entry that only grew a topic has no creator to record.
         let _ = self.change_access(index, user, &AccessChange::Created { topic }, at_ms);
@@ -60,7 +60,7 @@ impl MetaState {
     /// The commands that mark topics as having reached their byte quota, or as being below it again. `size` gives a
     /// partition's bytes, if its owner has reported them.
     #[must_use]
-    pub fn quota_changes(&self, size: impl Fn(PartitionKey) -> Option<u64>) -> Vec<Command> {
+    pub fn quota_status_commands(&self, size: impl Fn(PartitionKey) -> Option<u64>) -> Vec<Command> {
         let changes = self.topics.values().filter_map(|topic| {
             let quota_bytes = topic.settings.quota_bytes?;
             let (mut bytes, mut is_known) = (0_u64, true);

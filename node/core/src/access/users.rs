@@ -72,7 +72,7 @@ impl MetaState {
                 known?;
                 let access = Arc::make_mut(&mut self.access);
                 access.users.remove(name);
-                if *change == AccessChange::Retire && !access.is_retired(name) {
+                if *change == AccessChange::Retire && !access.may_be_deleted_user(name) {
                     access.retired.insert(name.into());
                 }
                 // A later user of the same name inherits nothing.

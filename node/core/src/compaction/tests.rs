@@ -40,7 +40,7 @@ impl Log {
             .extend(offsets.filter(|at| stays(*at)).map(|at| (at, size(at))));
     }
 
-    fn sizes(&self, run: Run) -> RecordSizes {
+    fn sizes(&self, run: OffsetRange) -> RecordSizes {
         let sizes = self
             .unfinished
             .range(run.from.0..run.to.0)
@@ -70,7 +70,7 @@ impl Log {
         }
         let ahead = self.end - frontier - self.unfinished.len() as u64;
         self.planner
-            .look(&self.segments, Offset(frontier), ahead, self.conditions.now);
+            .observe_log(&self.segments, Offset(frontier), ahead, self.conditions.now);
         let candidates = self.planner.candidates(&self.segments, self.conditions);
         for segment in &self.segments {
             if self.planner.needs_sizes(segment, &candidates) {

@@ -6,9 +6,9 @@
 //! Invariants: the table has every unfinished record with an id, also several with one id; a duplicate is never
 //! dropped for a record that another owner may have finished.
 
-use super::{Id, IdTable, Obstacle, Slot, Ticket};
+use super::{Id, DedupTable, AdmitError, AssignedOffset, AdmittedBatch};
 use crate::ids::{MonoMs, Offset, WallMs};
-use crate::leases::{LeaseTable, Listed, Run};
+use crate::leases::{LeaseTable, UnfinishedJob, OffsetRange};
 use alloc::vec::Vec;
 
 /// The table key of a record. This mode needs no time, so that field holds the offset, which distinguishes records
@@ -20,29 +20,29 @@ const fn entry(id: Id, offset: Offset) -> Id {
     }
 }
 
-impl IdTable {
+impl DedupTable {
     /// Notes a visible record of the log, unless it is done.
-    pub fn recall_unfinished(&mut self, id: Id, offset: Offset, leases: &LeaseTable) {
+    pub fn insert_from_log_if_unfinished(&mut self, id: Id, offset: Offset, leases: &LeaseTable) {
         if !leases.is_done(offset) {
-            self.recall(entry(id, offset), offset);
+            self.insert_from_log(entry(id, offset), offset);
         }
     }
 
     /// As [`Self::admit`], but a record is a duplicate if any unfinished record has its id.
     ///
     /// # Errors
-    /// [`Obstacle`]; no id is noted then.
+    /// [`AdmitError`]; no id is noted then.
     pub fn admit_until_done(
         &mut self,
         ids: &[Option<Id>],
         base: Offset,
         leases: &LeaseTable,
         has_room: bool,
-    ) -> Result<(Vec<Slot>, Ticket), Obstacle> {
+    ) -> Result<(Vec<AssignedOffset>, AdmittedBatch), AdmitError> {
         // Sweeping more ids than are added keeps the ids of finished records a small fraction of the table.
         self.sweep(leases, 4 * ids.len());
         let first_copy = |table: &mut Self, id| match table.next_unfinished(id, leases) {
-            Some(at) if !leases.may_settle(at) => Err(Obstacle::Uncertain),
+            Some(at) if !leases.may_settle(at) => Err(AdmitError::Uncertain),
             first => Ok(first),
         };
         self.admit_by(ids, base, has_room, first_copy, entry)
@@ -57,11 +57,11 @@ impl IdTable {
         hwm: Offset,
         leases: &mut LeaseTable,
         now: MonoMs,
-    ) -> Option<Vec<Listed>> {
-        let mut ended = leases.takes_orders().then(Vec::new)?;
+    ) -> Option<Vec<UnfinishedJob>> {
+        let mut ended = leases.accepts_operator_commands().then(Vec::new)?;
         while let Some(at) = self.next_unfinished(id, leases).filter(|at| *at < hwm) {
-            ended.extend(leases.unfinished(Run::of(at), true, now));
-            leases.skip(Run::of(at));
+            ended.extend(leases.unfinished(OffsetRange::single_offset(at), true, now));
+            leases.mark_done(OffsetRange::single_offset(at));
         }
         Some(ended)
     }
@@ -108,7 +108,7 @@ mod tests {
     #[test]
     fn memory_follows_the_unfinished_records() {
         let mut leases = LeaseTable::new(Offset(0), Nonce(1));
-        let mut table = IdTable::new(WallMs(0));
+        let mut table = DedupTable::new(WallMs(0));
         for n in 0..10_000 {
             // One job in a hundred stays, and the others share a few ids.
             let stays = n % 100 == 0;
@@ -120,9 +120,9 @@ mod tests {
                 .admit_until_done(&[id, id], Offset(n), &leases, true)
                 .unwrap();
             assert!(!slots[0].is_duplicate && slots[1].is_duplicate);
-            table.finish(ticket, true);
+            table.finish_append(ticket, true);
             if !stays {
-                leases.skip(Run::of(Offset(n)));
+                leases.mark_done(OffsetRange::single_offset(Offset(n)));
             }
             assert!(table.sweep_len() < 150);
         }

@@ -121,7 +121,7 @@ impl Dispatch {
     /// Counts, by owner, the queued records that only a dead owner can take: pinned records, and
     /// all records of a topic without a living owner.
     #[must_use]
-    pub fn waiting_for_dead(&self) -> BTreeMap<NodeId, u64> {
+    pub fn records_waiting_for_dead_owners(&self) -> BTreeMap<NodeId, u64> {
         let mut waiting = BTreeMap::new();
         for (key, queue) in self.queues.iter().filter(|(_, queue)| !queue.is_empty()) {
             let Some(topic) = self.state.topics.get(&key.topic) else {
@@ -135,7 +135,7 @@ impl Dispatch {
             }
             let elsewhere = routing::live_sibling(&self.state, topic, key.partition, 0);
             let records = match elsewhere {
-                Some(_) => queue.pinned(),
+                Some(_) => queue.pinned_record_count(),
                 None => queue.len(),
             };
             if records > 0 {
@@ -164,11 +164,11 @@ impl Dispatch {
     /// A copy without timers, backoffs and the applied state, for model checks: two dispatchers
     /// that eventually do the same then compare equal. The model holds the applied state itself.
     #[must_use]
-    pub fn without_pacing(&self) -> Self {
+    pub fn without_timing_state(&self) -> Self {
         let mut same = self.clone();
         same.state = Arc::new(MetaState::default());
         (same.read_at, same.barrier_at) = (MonoMs(0), MonoMs(0));
-        same.queues.values_mut().for_each(Queue::forget_pacing);
+        same.queues.values_mut().for_each(Queue::clear_timing_state);
         same
     }
 
@@ -252,7 +252,7 @@ impl Dispatch {
             {
                 queue.reset_backoff();
             }
-            SendOutcome::Again { retry_after_ms } => queue.failed(now, retry_after_ms),
+            SendOutcome::Again { retry_after_ms } => queue.back_off_after_failure(now, retry_after_ms),
         }
         self.clean_up(key);
     }
@@ -278,7 +278,7 @@ impl Dispatch {
         } else if queue.attempt_state != OwnerState::of(&self.state, key) {
             queue.reset_backoff();
         } else {
-            queue.failed(now, 0);
+            queue.back_off_after_failure(now, 0);
         }
         self.clean_up(key);
     }
@@ -327,7 +327,7 @@ impl Dispatch {
         let Some(queue) = self.queues.get_mut(&key) else {
             return;
         };
-        self.refill |= queue.wants_more();
+        self.refill |= queue.needs_refill();
         // All records that the queue has seen are done, so a later read will not find them. A read
         // in flight still may, so the queue stays until that read ends.
         if queue.is_finished() && !self.reading {
@@ -386,7 +386,7 @@ impl Dispatch {
                 routing::live_sibling(&self.state, topic, key.partition, hash)
             });
             let Some(to) = to else {
-                queue.wait(now, OwnerState::of(&self.state, key));
+                queue.wait_for_metadata_change(now, OwnerState::of(&self.state, key));
                 return None;
             };
             queue.in_flight = Some(InFlight::Reroute { seqs: seqs.clone() });
@@ -424,7 +424,7 @@ impl Dispatch {
         if (self.unread || self.refill) && !self.reading && now >= self.read_at {
             // The cursor may go back only here, between reads, so that a read's entries follow on
             // from what each queue has seen.
-            for queue in self.queues.values_mut().filter(|q| q.wants_more()) {
+            for queue in self.queues.values_mut().filter(|q| q.needs_refill()) {
                 queue.overflowed = false;
                 self.cursor = self.cursor.min(queue.known_to);
             }

@@ -83,7 +83,7 @@ impl Queue {
     }
 
     /// Records that may go to this partition only.
-    pub(super) const fn pinned(&self) -> usize {
+    pub(super) const fn pinned_record_count(&self) -> usize {
         self.pinned
     }
 
@@ -98,7 +98,7 @@ impl Queue {
     }
 
     /// Whether the queue has overflowed and has room again.
-    pub(super) fn wants_more(&self) -> bool {
+    pub(super) fn needs_refill(&self) -> bool {
         self.overflowed && self.len() < QUEUE_LOW / 2
     }
 
@@ -155,7 +155,7 @@ impl Queue {
         before - self.len()
     }
 
-    pub(super) fn forget_pacing(&mut self) {
+    pub(super) fn clear_timing_state(&mut self) {
         (self.retry_at, self.backoff_ms, self.attempt_state) = (None, 0, None);
     }
 
@@ -165,14 +165,14 @@ impl Queue {
         self.retry_at = None;
     }
 
-    pub(super) fn failed(&mut self, now: MonoMs, advice_ms: u64) {
+    pub(super) fn back_off_after_failure(&mut self, now: MonoMs, advice_ms: u64) {
         self.backoff_ms = (self.backoff_ms * 2).clamp(RETRY_MIN_MS, RETRY_MAX_MS);
         let wait_ms = self.backoff_ms.max(advice_ms.min(RETRY_ADVICE_MAX_MS));
         self.retry_at = Some(now.plus_ms(wait_ms));
     }
 
     /// Waits for the metadata to change, with a slow periodic retry.
-    pub(super) fn wait(&mut self, now: MonoMs, attempt_state: Option<OwnerState>) {
+    pub(super) fn wait_for_metadata_change(&mut self, now: MonoMs, attempt_state: Option<OwnerState>) {
         self.attempt_state = attempt_state;
         self.retry_at = Some(now.plus_ms(RETRY_MAX_MS));
     }

@@ -228,10 +228,10 @@ fn a_dead_owners_records_go_to_a_living_sibling_but_for_named_partitions() {
     // The pinned record waits for its owner, and is reported as waiting.
     s.now += 60_000;
     assert!(s.step(DispatchInput::Tick).is_empty());
-    assert_eq!(s.d.waiting_for_dead(), [(node(1), 1)].into());
+    assert_eq!(s.d.records_waiting_for_dead_owners(), [(node(1), 1)].into());
     s.world.revive(1);
     assert_eq!(s.applied(), [s.send(0, &[2])]);
-    assert!(s.d.waiting_for_dead().is_empty());
+    assert!(s.d.records_waiting_for_dead_owners().is_empty());
 }
 
 #[test]
@@ -242,7 +242,7 @@ fn without_a_living_sibling_records_wait() {
     }
     s.applied();
     assert!(s.found(&[(1, 0, false)]).is_empty());
-    assert_eq!(s.d.waiting_for_dead(), [(node(1), 1)].into());
+    assert_eq!(s.d.records_waiting_for_dead_owners(), [(node(1), 1)].into());
     s.world.revive(2);
     assert!(matches!(
         s.applied()[..],

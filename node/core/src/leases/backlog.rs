@@ -2,7 +2,7 @@
 
 use super::follow::Entry;
 use super::schedule::UNKNOWN_DUE;
-use super::{END, LeaseTable, Run, Waiting};
+use super::{END, LeaseTable, OffsetRange, WaitingJobs};
 use crate::defaults::{ACKED_AHEAD_MAX, WAITING_MAX};
 use crate::ids::{MonoMs, Offset};
 use alloc::vec::Vec;
@@ -96,7 +96,7 @@ const ENTRIES_MAX: usize = 2 * ACKED_AHEAD_MAX;
 
 /// Whether `ranges` could be the [`LeaseTable::acked_ranges`] of a log that ends at `end`.
 #[must_use]
-pub fn in_order(ranges: &[Run], end: Offset) -> bool {
+pub fn are_valid_acked_ranges(ranges: &[OffsetRange], end: Offset) -> bool {
     ranges.len() <= ACKED_AHEAD_MAX
         && ranges.iter().all(|run| run.from < run.to && run.to <= end)
         && ranges.windows(2).all(|pair| pair[0].to < pair[1].from)
@@ -105,20 +105,20 @@ pub fn in_order(ranges: &[Run], end: Offset) -> bool {
 impl LeaseTable {
     /// The records from `from` on up to the first one that was ever taken. The run may be empty.
     #[must_use]
-    pub fn unseen_from(&self, from: Offset) -> Run {
+    pub fn undelivered_range_from(&self, from: Offset) -> OffsetRange {
         let unseen = self.unseen.from(from).next().filter(|run| run.from <= from);
         let to = unseen.map_or(from, |run| run.to);
-        Run { from, to }
+        OffsetRange { from, to }
     }
 
     /// The done ranges above the frontier, in offset order.
-    pub fn done_ranges(&self) -> impl Iterator<Item = Run> {
+    pub fn done_ranges(&self) -> impl Iterator<Item = OffsetRange> {
         gaps(self.frontier(), self.entries(Offset(0)))
     }
 
     /// The first [`Self::done_ranges`], for a manifest.
     #[must_use]
-    pub fn acked_ranges(&self) -> Vec<Run> {
+    pub fn acked_ranges(&self) -> Vec<OffsetRange> {
         if self.acked_ahead() == 0 {
             return Vec::new();
         }
@@ -129,8 +129,8 @@ impl LeaseTable {
 
     /// Marks the acked ranges of a manifest as done.
     #[must_use]
-    pub fn with_acked(mut self, ranges: &[Run]) -> Self {
-        ranges.iter().for_each(|run| self.skip(*run));
+    pub fn with_acked(mut self, ranges: &[OffsetRange]) -> Self {
+        ranges.iter().for_each(|run| self.mark_done(*run));
         self
     }
 
@@ -141,10 +141,10 @@ impl LeaseTable {
     }
 
     /// The records of a range that are not done, in offset order.
-    pub fn unfinished_runs(&self, within: Run) -> impl Iterator<Item = Run> {
+    pub fn unfinished_runs(&self, within: OffsetRange) -> impl Iterator<Item = OffsetRange> {
         let runs = self.entries(within.from).map(Entry::run);
         let runs = runs.take_while(move |run| run.from < within.to);
-        runs.map(move |run| Run {
+        runs.map(move |run| OffsetRange {
             to: run.to.min(within.to),
             ..run
         })
@@ -153,23 +153,23 @@ impl LeaseTable {
     /// The number of records below `end` that are not done.
     #[must_use]
     pub fn unfinished_below(&self, end: Offset) -> u64 {
-        self.unfinished_runs(Run {
+        self.unfinished_runs(OffsetRange {
             from: Offset(0),
             to: end,
         })
-        .map(Run::records)
+        .map(OffsetRange::records)
         .sum()
     }
 
     /// Why records below `hwm` are not delivered now. Call [`Self::expire`] first. The age leaves out
-    /// [fresh records](Self::first_fresh), whose times are in the log.
+    /// [fresh records](Self::first_undelivered), whose times are in the log.
     #[must_use]
     pub fn backlog(&self, now: MonoMs, hwm: Offset) -> Backlog {
         let scheduled = self.not_due_below(END, now);
-        let delayed = self.waiting.not_due(now, END) + scheduled;
-        let last_dues = [&self.waiting, &self.scheduled, &self.later].map(Waiting::last_due);
+        let delayed = self.waiting.count_not_due(now, END) + scheduled;
+        let last_dues = [&self.waiting, &self.scheduled, &self.later].map(WaitingJobs::last_due);
         let last_due = last_dues.into_iter().flatten().max().unwrap_or(now);
-        let first_dues = [&self.waiting, &self.scheduled].map(Waiting::first_due);
+        let first_dues = [&self.waiting, &self.scheduled].map(WaitingJobs::first_due);
         let first_due = first_dues
             .into_iter()
             .flatten()
@@ -177,8 +177,8 @@ impl LeaseTable {
             .min();
         let last_expiry = self.expiry.last().map_or(now, |(at, _)| *at);
         let oldest = self.held.values().filter_map(|held| held.since).min();
-        let behind_key = self.keys.behind() + self.behind.len() as u64
-            - self.later.not_due(now, self.keys.end());
+        let behind_key = self.keys.blocked_record_count() + self.behind.len() as u64
+            - self.later.count_not_due(now, self.keys.indexed_end());
         let mut backlog = Backlog {
             acked_ahead: self.acked_ahead(),
             in_flight: self.expiry.len() as u64,
@@ -189,7 +189,7 @@ impl LeaseTable {
             blocked: behind_key,
             blocked_by: (behind_key > 0).then_some(Block::Key),
             behind_key,
-            spent: self.spent.len() as u64,
+            spent: self.exhausted.len() as u64,
             duplicates: 0,
             pinned_bytes: 0,
             oldest_lease_ms: oldest.map_or(0, |since| now.since(since)),
@@ -208,7 +208,7 @@ impl LeaseTable {
 
     /// Why these due records are not delivered, although no earlier record of their key blocks them.
     fn block(&self, records: u64, now: MonoMs) -> Block {
-        let timed = self.scheduled.len() as u64 - self.scheduled.not_due(now, END);
+        let timed = self.scheduled.len() as u64 - self.scheduled.count_not_due(now, END);
         if self.policy.paused {
             Block::Paused
         } else if !self.is_in_charge() {
@@ -219,7 +219,7 @@ impl LeaseTable {
             Block::Retries
         } else if records == timed {
             Block::Clock
-        } else if self.crowded {
+        } else if self.out_of_memory {
             Block::Memory
         } else {
             Block::WaitingLimit
@@ -228,7 +228,7 @@ impl LeaseTable {
 
     /// The first record below `hwm` that no consumer has had. It has been due since it was stored.
     #[must_use]
-    pub fn first_fresh(&self, hwm: Offset) -> Option<Offset> {
+    pub fn first_undelivered(&self, hwm: Offset) -> Option<Offset> {
         let unread = self.waiting.earliest().filter(|job| job.deliveries == 0);
         let unseen = self.unseen.first().map(|run| run.from);
         let fresh = unseen.into_iter().chain(unread.map(|job| job.offset));
@@ -238,15 +238,15 @@ impl LeaseTable {
     /// The first run of records in `within` that are neither done nor leased, or its beginning. If
     /// there is none, returns an empty run at the end of `within`.
     #[must_use]
-    pub fn first_waiting(&self, within: Run, now: MonoMs) -> Run {
+    pub fn first_waiting(&self, within: OffsetRange, now: MonoMs) -> OffsetRange {
         let waiting = self.entries(within.from).filter_map(|entry| match entry {
             Entry::Job(job, Some(_)) if job.due > now => None,
             _ => Some(entry.run()),
         });
         let mut runs = waiting.take_while(|run| run.from < within.to);
         let end = within.to.max(within.from);
-        let Some(Run { from, mut to }) = runs.next() else {
-            return Run { from: end, to: end };
+        let Some(OffsetRange { from, mut to }) = runs.next() else {
+            return OffsetRange { from: end, to: end };
         };
         for next in runs.take(ENTRIES_MAX) {
             if next.from != to {
@@ -255,15 +255,15 @@ impl LeaseTable {
             to = next.to;
         }
         let to = to.min(end);
-        Run { from, to }
+        OffsetRange { from, to }
     }
 }
 
 /// The ranges from `at` on that lie between the entries.
-fn gaps<'a>(mut at: Offset, entries: impl Iterator<Item = Entry<'a>>) -> impl Iterator<Item = Run> {
+fn gaps<'a>(mut at: Offset, entries: impl Iterator<Item = Entry<'a>>) -> impl Iterator<Item = OffsetRange> {
     entries.filter_map(move |entry| {
         let (from, to) = (at, entry.run().from);
         at = entry.run().to;
-        (from < to).then_some(Run { from, to })
+        (from < to).then_some(OffsetRange { from, to })
     })
 }

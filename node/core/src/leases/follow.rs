@@ -4,7 +4,7 @@
 //! Invariants: an update's size is proportional to the changes, and bounded; records below the frontier are left out;
 //! a hint never revives a record that is done; nothing at or beyond a log's end is applied.
 
-use super::{Change, END, Held, Hint, Job, LeaseTable, Run, Tracker, Update};
+use super::{Change, END, Held, JobSnapshot, Job, LeaseTable, OffsetRange, ChangeTracker, Update};
 use crate::defaults::{LEASE_BOUND_MAX, LEASE_GRACE_MS, UPDATE_CHANGES_MAX, WAITING_MAX};
 use crate::ids::{MonoMs, Offset};
 use alloc::vec::Vec;
@@ -24,16 +24,16 @@ pub enum Follower {
 /// Records that are not done.
 #[derive(Clone, Copy)]
 pub(super) enum Entry<'a> {
-    Unseen(Run),
+    Unseen(OffsetRange),
     /// A job, and since when it is leased.
     Job(&'a Job, Option<MonoMs>),
 }
 
 impl Entry<'_> {
-    pub(super) const fn run(self) -> Run {
+    pub(super) const fn run(self) -> OffsetRange {
         match self {
             Self::Unseen(run) => run,
-            Self::Job(job, _) => Run::of(job.offset),
+            Self::Job(job, _) => OffsetRange::single_offset(job.offset),
         }
     }
 }
@@ -53,47 +53,47 @@ fn merge<'a>(
 
 impl LeaseTable {
     /// Starts to track changes for a follower that has the table as it is now.
-    pub fn follow(&mut self, follower: Follower) {
-        self.trackers[follower as usize] = Some(Tracker::default());
+    pub fn track_changes_for(&mut self, follower: Follower) {
+        self.trackers[follower as usize] = Some(ChangeTracker::default());
     }
 
     /// Starts sending the whole table to a follower, in addition to new changes.
-    pub fn follow_anew(&mut self, follower: Follower) {
+    pub fn start_full_sync(&mut self, follower: Follower) {
         let tracker = self.trackers[follower as usize].get_or_insert_default();
         tracker.scan = Some(Offset(0));
     }
 
     /// Stops tracking changes for a follower.
-    pub fn unfollow(&mut self, follower: Follower) {
+    pub fn stop_tracking_changes(&mut self, follower: Follower) {
         self.trackers[follower as usize] = None;
     }
 
     /// Whether there are changes that the follower has not been sent.
     #[must_use]
-    pub fn owes(&self, follower: Follower) -> bool {
+    pub fn has_unsent_changes(&self, follower: Follower) -> bool {
         let tracker = self.trackers[follower as usize].as_ref();
         tracker.is_some_and(|tracker| tracker.scan.is_some() || !tracker.dirty.is_empty())
     }
 
     /// Notes that the follower's last update may not have arrived.
-    pub fn repeat(&mut self, follower: Follower) {
+    pub fn resend_last_update(&mut self, follower: Follower) {
         if let Some(tracker) = &mut self.trackers[follower as usize] {
-            tracker.repeat();
+            tracker.resend_last_update();
         }
     }
 
     /// The follower's next update. Changes go first, so a long scan does not delay them.
     pub fn next_update(&mut self, follower: Follower, now: MonoMs) -> Update {
-        self.next_update_of(follower, now, UPDATE_CHANGES_MAX)
+        self.next_update_limited(follower, now, UPDATE_CHANGES_MAX)
     }
 
     /// As [`Self::next_update`], describing at most `budget` entries of the table.
-    pub fn next_update_of(&mut self, follower: Follower, now: MonoMs, mut budget: usize) -> Update {
+    pub fn next_update_limited(&mut self, follower: Follower, now: MonoMs, mut budget: usize) -> Update {
         let mut tracker = self.trackers[follower as usize].take().unwrap_or_default();
         let (frontier, mut changes) = (self.frontier(), Vec::new());
         let mut describe = |from: Offset, to| {
             let from = from.max(frontier).min(to);
-            self.describe(Run { from, to }, now, &mut budget, &mut changes)
+            self.describe(OffsetRange { from, to }, now, &mut budget, &mut changes)
         };
         tracker.sort();
         // If the source dies, the target must not have a key's later ack without the earlier one, or it would deliver
@@ -108,7 +108,7 @@ impl LeaseTable {
         let mut sent = Vec::new();
         tracker.dirty.retain_mut(|run| {
             let (from, to) = (run.from, describe(run.from, run.to));
-            sent.extend((from.max(frontier) < to).then_some(Run { from, to }));
+            sent.extend((from.max(frontier) < to).then_some(OffsetRange { from, to }));
             run.from = to;
             to < run.to
         });
@@ -120,7 +120,7 @@ impl LeaseTable {
         Update {
             frontier,
             whole,
-            more: self.owes(follower),
+            more: self.has_unsent_changes(follower),
             changes,
         }
     }
@@ -129,24 +129,24 @@ impl LeaseTable {
     /// The update was made `age_ms` before `now`.
     pub fn apply(&mut self, update: &Update, end: Offset, now: MonoMs, age_ms: u64) {
         let end = end.min(Offset(END.0 - 1));
-        self.retained_from(update.frontier.min(end));
+        self.mark_done_below(update.frontier.min(end));
         for change in &update.changes {
             match change {
-                &Change::Done(Run { from, to }) => self.skip(Run {
+                &Change::Done(OffsetRange { from, to }) => self.mark_done(OffsetRange {
                     from,
                     to: to.min(end),
                 }),
                 Change::Job(hint) if hint.offset < end => self.apply_hint(*hint, now, age_ms),
                 Change::Reason(offset, reason) if *offset < end => {
-                    self.keep_reason(*offset, reason)
+                    self.store_failure_reason(*offset, reason)
                 }
                 Change::Job(_) | Change::Reason(..) => {}
             }
         }
     }
 
-    fn apply_hint(&mut self, hint: Hint, now: MonoMs, age_ms: u64) {
-        let run = Run::of(hint.offset);
+    fn apply_hint(&mut self, hint: JobSnapshot, now: MonoMs, age_ms: u64) {
+        let run = OffsetRange::single_offset(hint.offset);
         let has_room = self.outstanding() < WAITING_MAX + LEASE_BOUND_MAX as usize;
         if !(has_room && self.unseen.remove(run)) && self.remove_job(hint.offset).is_none() {
             return;
@@ -167,17 +167,17 @@ impl LeaseTable {
             }
             None => self.wait(job),
         }
-        self.changed(run);
+        self.mark_changed(run);
     }
 
     /// Forgets everything about the records from `end` on, whose offsets may be used again.
-    pub fn cut(&mut self, end: Offset) {
-        self.remove_jobs(Run { from: end, to: END });
+    pub fn truncate_to(&mut self, end: Offset) {
+        self.remove_jobs(OffsetRange { from: end, to: END });
         self.unseen.add_from(end);
     }
 
     /// Makes every lease last at least [`LEASE_GRACE_MS`], after a time in which nobody could extend it.
-    pub fn grant_grace(&mut self, now: MonoMs) {
+    pub fn extend_leases_by_grace(&mut self, now: MonoMs) {
         let until = now.plus_ms(LEASE_GRACE_MS);
         while let Some(&(_, offset)) = self.expiry.first().filter(|(at, _)| *at < until) {
             let Held { job, since } = self.held[&offset];
@@ -186,9 +186,9 @@ impl LeaseTable {
         }
     }
 
-    pub(super) fn changed(&mut self, run: Run) {
+    pub(super) fn mark_changed(&mut self, run: OffsetRange) {
         for tracker in self.trackers.iter_mut().flatten() {
-            tracker.mark(run);
+            tracker.mark_changed(run);
         }
     }
 
@@ -208,13 +208,13 @@ impl LeaseTable {
                     self.waiting.from(at).map(waits),
                     self.behind.from(at).map(waits),
                 ),
-                self.spent.from(at).map(waits),
+                self.exhausted.from(at).map(waits),
             ),
         )
     }
 
     /// Describes the records of a run while the budget lasts, and returns how far it got.
-    fn describe(&self, run: Run, now: MonoMs, budget: &mut usize, out: &mut Vec<Change>) -> Offset {
+    fn describe(&self, run: OffsetRange, now: MonoMs, budget: &mut usize, out: &mut Vec<Change>) -> Offset {
         let mut at = run.from;
         if at == run.to || *budget == 0 {
             return at;
@@ -222,9 +222,9 @@ impl LeaseTable {
         for entry in self.entries(at) {
             *budget -= 1;
             let to = entry.run().from.min(run.to);
-            out.extend((at < to).then_some(Change::Done(Run { from: at, to })));
+            out.extend((at < to).then_some(Change::Done(OffsetRange { from: at, to })));
             if let (Entry::Job(job, since), true) = (entry, to < run.to) {
-                out.push(Change::Job(Hint {
+                out.push(Change::Job(JobSnapshot {
                     offset: job.offset,
                     deliveries: job.deliveries,
                     silences: job.silences,

@@ -6,20 +6,20 @@
 //! Invariants: at most one table grants or settles a lease of a record, unless the target gives up
 //! waiting; a lost, late or repeated call loses no change; the freeze does none of this work.
 
-use super::tracker::Call;
+use super::tracker::LeaseSyncRequest;
 use super::{Follower, LeaseTable, Update};
 use crate::ids::{Epoch, MonoMs, NodeId, Offset};
 use crate::meta::{Assignment, EpochEnd};
 
 /// The position of a move's target in the stream of the source's lease changes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub struct Stream(Call);
+pub struct LeaseSyncCursor(LeaseSyncRequest);
 
-impl Stream {
+impl LeaseSyncCursor {
     /// A stream for a table that knows nothing yet. `id` is drawn at random.
     #[must_use]
     pub const fn new(id: u64) -> Self {
-        Self(Call {
+        Self(LeaseSyncRequest {
             stream: id,
             seq: 0,
             applied: 0,
@@ -28,14 +28,14 @@ impl Stream {
     }
 
     /// Creates the next request. Responses to all earlier requests are ignored from now on.
-    pub fn call(&mut self, handover: bool) -> Call {
+    pub fn next_request(&mut self, handover: bool) -> LeaseSyncRequest {
         (self.0.seq, self.0.handover) = (self.0.seq + 1, handover);
         self.0
     }
 
     /// Whether the answer to `call` is to be applied. If so, the next call confirms it.
     #[must_use]
-    pub fn accept(&mut self, call: Call) -> bool {
+    pub fn accept_response(&mut self, call: LeaseSyncRequest) -> bool {
         let is_latest = call == self.0;
         if is_latest {
             self.0.applied = call.seq;
@@ -87,15 +87,15 @@ impl LeaseTable {
     /// false if the call gets no update: it is late, or it is a handover while this table still
     /// awaits its own.
     #[must_use]
-    pub fn accept_call(&mut self, call: Call) -> bool {
+    pub fn accept_sync_request(&mut self, call: LeaseSyncRequest) -> bool {
         let tracker = self.trackers[Follower::Target as usize].as_ref();
         let last = tracker.and_then(|tracker| tracker.call);
         match last.filter(|last| last.stream == call.stream) {
             _ if call.handover && self.awaits_handover() => return false,
             Some(last) if call.seq <= last.seq => return false,
-            Some(last) if call.applied != last.seq => self.repeat(Follower::Target),
+            Some(last) if call.applied != last.seq => self.resend_last_update(Follower::Target),
             Some(_) => {}
-            None => self.follow_anew(Follower::Target),
+            None => self.start_full_sync(Follower::Target),
         }
         if let Some(tracker) = &mut self.trackers[Follower::Target as usize] {
             tracker.call = Some(call);
@@ -116,7 +116,7 @@ impl LeaseTable {
     }
 
     /// Applies an answer to a handover call. The last one ends the handover.
-    pub fn take_over(&mut self, update: &Update, now: MonoMs) {
+    pub fn apply_handover_update(&mut self, update: &Update, now: MonoMs) {
         if let Some(end) = self.uncertain_below {
             self.apply(update, end, now, 0);
             self.uncertain_below = update.more.then_some(end);
@@ -127,6 +127,6 @@ impl LeaseTable {
     /// twice.
     pub fn give_up_handover(&mut self, now: MonoMs) {
         self.uncertain_below = None;
-        self.grant_grace(now);
+        self.extend_leases_by_grace(now);
     }
 }

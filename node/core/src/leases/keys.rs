@@ -1,14 +1,14 @@
 //! Enforces per-key delivery order in an ordered topic.
 //!
-//! The owner reads the log ahead of its consumers, and [indexes](LeaseTable::index) each unfinished record. The first of
+//! The owner reads the log ahead of its consumers, and [indexes](LeaseTable::index_key) each unfinished record. The first of
 //! a key is its *head*, and the others wait behind it. None of this is saved or moved: a new owner reads the log again,
 //! so lost state cannot put a record before an earlier one of its key.
 //!
 //! Invariants: only a key's head is delivered, or a [run](super::runs) that begins with it; a record stays the head
 //! until it is done; the key's other records were never taken, or are followers in such a run.
 
-use super::{END, Job, LeaseTable, Ranges, Run};
-use crate::budget::{BEHIND_KEY_BYTES, KEY_BYTES};
+use super::{END, Job, LeaseTable, Ranges, OffsetRange};
+use crate::budget::{KEY_BLOCKED_RECORD_BYTES, KEY_BYTES};
 use crate::defaults::WAITING_MAX;
 use crate::ids::Offset;
 use alloc::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -19,7 +19,7 @@ const UNREAD_MAX: u64 = 4_096;
 /// What is known about the keys of a partition's unfinished records. A key is a hash: two keys that share one only
 /// wait for each other.
 #[derive(Clone, Debug, Default, Hash)]
-pub(super) struct Keys {
+pub(super) struct KeyOrderIndex {
     /// Every unfinished record below this offset is indexed.
     end: Offset,
     /// The key of each head.
@@ -37,19 +37,19 @@ pub(super) struct Keys {
     followers: BTreeMap<Offset, (u64, Option<Offset>)>,
 }
 
-impl Keys {
+impl KeyOrderIndex {
     /// The number of unseen records behind the heads.
-    pub(super) fn behind(&self) -> u64 {
+    pub(super) fn blocked_record_count(&self) -> u64 {
         self.behind - self.dropped - self.followers.len() as u64
     }
 
     /// Every unfinished record below this offset is indexed.
-    pub(super) const fn end(&self) -> Offset {
+    pub(super) const fn indexed_end(&self) -> Offset {
         self.end
     }
 
     /// Notes that the unseen records of a run are about to be done.
-    pub(super) fn drop_unseen(&mut self, run: Run, unseen: &Ranges) {
+    pub(super) fn drop_unseen(&mut self, run: OffsetRange, unseen: &Ranges) {
         let end = run.to.min(self.end);
         let indexed = unseen.from(run.from).take_while(|one| one.from < end);
         let records: u64 = indexed.map(|one| one.to.min(end).0 - one.from.0).sum();
@@ -57,13 +57,13 @@ impl Keys {
     }
 
     /// Notes that a record has no job any more, and is unseen again.
-    pub(super) fn put_back(&mut self, offset: Offset) {
+    pub(super) fn mark_unseen(&mut self, offset: Offset) {
         if self.followers.remove(&offset).is_none() && self.is_indexed(offset) {
             self.free.insert(offset);
         }
     }
 
-    pub(super) fn is_free(&self, offset: Offset) -> bool {
+    pub(super) fn is_deliverable(&self, offset: Offset) -> bool {
         self.free.contains(&offset)
     }
 
@@ -71,7 +71,7 @@ impl Keys {
         self.followers.contains_key(&offset)
     }
 
-    pub(super) fn follow(&mut self, offset: Offset, key: u64, after: Option<Offset>) {
+    pub(super) fn add_follower(&mut self, offset: Offset, key: u64, after: Option<Offset>) {
         self.followers.insert(offset, (key, after));
     }
 
@@ -86,7 +86,7 @@ impl Keys {
     }
 
     /// Forgets the followers in a run that has become done.
-    fn drop_followers(&mut self, run: Run) {
+    fn drop_followers(&mut self, run: OffsetRange) {
         while let Some((&offset, &(key, _))) = self.followers.range(run.from..run.to).next() {
             self.followers.remove(&offset);
             let queue = self.queues.get_mut(&key).expect("a follower has its queue");
@@ -104,21 +104,21 @@ impl Keys {
 
     pub(super) fn memory_bytes(&self) -> u64 {
         (self.heads.len() + self.followers.len()) as u64 * KEY_BYTES
-            + self.behind * BEHIND_KEY_BYTES
+            + self.behind * KEY_BLOCKED_RECORD_BYTES
     }
 
     /// The first consecutive records that may be delivered, at most `max` and below `hwm`.
-    pub(super) fn next_free(&self, hwm: Offset, max: u64) -> Option<Run> {
+    pub(super) fn next_deliverable(&self, hwm: Offset, max: u64) -> Option<OffsetRange> {
         let max = max.min(hwm.0.saturating_sub(self.free.first()?.0));
         let from = *self.free.first().filter(|_| max > 0)?;
         let consecutive = (0..max)
             .zip(&self.free)
             .take_while(|(n, offset)| from.plus(*n) == **offset);
         let to = from.plus(consecutive.count() as u64);
-        Some(Run { from, to })
+        Some(OffsetRange { from, to })
     }
 
-    pub(super) fn take(&mut self, run: Run) {
+    pub(super) fn take(&mut self, run: OffsetRange) {
         while let Some(&offset) = self.free.range(run.from..run.to).next() {
             self.free.remove(&offset);
         }
@@ -126,14 +126,14 @@ impl Keys {
 }
 
 impl LeaseTable {
-    /// The offset from which the log is to be read and [indexed](Self::index), so that `wanted` records can be taken.
+    /// The offset from which the log is to be read and [indexed](Self::index_key), so that `wanted` records can be taken.
     #[must_use]
     pub fn next_to_index(&self, hwm: Offset, wanted: usize) -> Option<Offset> {
         if !self.policy.ordered || self.policy.paused || !self.is_in_charge() {
             return None;
         }
         let has_room =
-            !self.crowded && self.keys.behind + (self.outstanding() as u64) < WAITING_MAX as u64;
+            !self.out_of_memory && self.keys.behind + (self.outstanding() as u64) < WAITING_MAX as u64;
         let is_short = self.keys.free.len() < wanted.min(self.fresh_room());
         let next = self.entries(self.keys.end).next()?.run().from;
         (next < hwm && (self.has_unindexed_job() || (is_short && has_room))).then_some(next)
@@ -141,7 +141,7 @@ impl LeaseTable {
 
     /// Notes the hash of a record's key. The caller goes on from [`Self::next_to_index`] without a gap, and
     /// [skips](Self::skip) what cannot be read.
-    pub fn index(&mut self, offset: Offset, key: Option<u64>) {
+    pub fn index_key(&mut self, offset: Offset, key: Option<u64>) {
         if !self.policy.ordered || !self.is_in_charge() || self.keys.is_indexed(offset) {
             return;
         }
@@ -185,16 +185,16 @@ impl LeaseTable {
             self.keys.free.insert(offset);
             return;
         };
-        self.unseen.remove(Run::of(offset));
+        self.unseen.remove(OffsetRange::single_offset(offset));
         self.scheduled.insert(job);
-        self.changed(Run::of(offset));
+        self.mark_changed(OffsetRange::single_offset(offset));
     }
 
     /// Whether a record may be scheduled before its key is known. Every record before it has to be indexed then,
     /// whatever the memory, and no retry goes out meanwhile. So only a few may be left to read.
     pub(super) fn may_wait_unindexed(&self, offset: Offset) -> bool {
         let unseen = self.unseen.offsets().saturating_sub(END.0 - offset.0);
-        let unread = unseen.saturating_sub(self.keys.behind() + self.keys.free.len() as u64);
+        let unread = unseen.saturating_sub(self.keys.blocked_record_count() + self.keys.free.len() as u64);
         !self.policy.ordered || (!self.keys.is_indexed(offset) && unread <= UNREAD_MAX)
     }
 
@@ -208,7 +208,7 @@ impl LeaseTable {
     }
 
     /// Unblocks the next record of each key whose first record is in this finished range.
-    pub(super) fn free_keys(&mut self, run: Run) {
+    pub(super) fn unblock_keys(&mut self, run: OffsetRange) {
         self.keys.take(run);
         self.keys.drop_followers(run);
         while let Some((&head, &key)) = self.keys.heads.range(run.from..run.to).next() {

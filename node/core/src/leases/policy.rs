@@ -17,12 +17,12 @@ pub struct Policy {
     pub backoff: Option<Backoff>,
     /// A record is delivered only when the earlier ones of its key are done.
     pub ordered: bool,
-    /// In an ordered topic, a consumer may [take](super::LeaseTable::take_runs) several records of one key.
+    /// In an ordered topic, a consumer may [take](super::LeaseTable::take_key_batches) several records of one key.
     pub runs: bool,
     /// Nothing is delivered.
     pub paused: bool,
     /// In an SQS queue, a record whose last lease has run out is exhausted only when a consumer would get it.
-    pub spent_by_receive: bool,
+    pub exhausted_on_receive: bool,
     /// In an SQS FIFO queue: how long after they were sent its messages are due.
     pub queue_delay_ms: Option<u64>,
 }
@@ -36,7 +36,7 @@ impl Default for Policy {
             ordered: false,
             runs: false,
             paused: false,
-            spent_by_receive: false,
+            exhausted_on_receive: false,
             queue_delay_ms: None,
         }
     }
@@ -45,7 +45,7 @@ impl Default for Policy {
 impl Policy {
     /// Whether records that wait for a retry count toward the lease limit. A topic sets a low limit to get ordered
     /// delivery, which a new record overtaking a retry would break.
-    pub(super) const fn keeps_order(&self) -> bool {
+    pub(super) const fn counts_retries_as_leases(&self) -> bool {
         (self.max_leases as usize) < LEASES_MAX
     }
 
@@ -62,19 +62,19 @@ impl Policy {
     }
 
     /// Whether a job may have no further delivery.
-    pub(super) fn is_used_up(&self, job: &Job) -> bool {
+    pub(super) fn is_at_delivery_limit(&self, job: &Job) -> bool {
         self.max_deliveries
             .is_some_and(|max| job.deliveries >= max || job.is_rejected())
     }
 
     /// Whether a waiting job is exhausted and must go to the dead-letter topic.
-    pub(super) fn is_spent(&self, job: &Job) -> bool {
-        self.is_used_up(job) && !(self.spent_by_receive && job.unsettled)
+    pub(super) fn is_exhausted(&self, job: &Job) -> bool {
+        self.is_at_delivery_limit(job) && !(self.exhausted_on_receive && job.unsettled)
     }
 
     /// Whether a job is delivered in isolation, as a suspected poison message. One expired lease is common, as when a
     /// worker's machine fails, and isolation is slow. So it takes two, unless this is the job's last delivery.
-    pub(super) fn runs_alone(&self, job: &Job) -> bool {
+    pub(super) fn needs_isolated_delivery(&self, job: &Job) -> bool {
         self.max_deliveries.is_some_and(|max| {
             job.silences >= 2 || (job.silences == 1 && job.deliveries.saturating_add(1) >= max)
         })
@@ -82,7 +82,7 @@ impl Policy {
 
     /// The retry backoff of a failed job whose consumer gave no delay; 0 for an exhausted job.
     pub(super) fn backoff_ms(&self, job: &Job) -> u64 {
-        let backoff = self.backoff.filter(|_| !self.is_spent(job));
+        let backoff = self.backoff.filter(|_| !self.is_exhausted(job));
         backoff.map_or(0, |backoff| backoff.delay_ms(job.deliveries, job.nonce.0))
     }
 }
@@ -100,7 +100,7 @@ impl Topic {
             ordered: settings.ordered,
             runs: fifo.is_some(),
             paused: settings.paused,
-            spent_by_receive: self.sqs().is_some(),
+            exhausted_on_receive: self.sqs().is_some(),
             queue_delay_ms: fifo.map(|queue| u64::from(queue.delay_s) * 1_000),
         }
     }

@@ -33,20 +33,20 @@ impl LeaseTable {
     }
 
     /// Begins a review of all due times, in a FIFO queue.
-    pub fn review_anew(&mut self) {
+    pub fn restart_due_time_review(&mut self) {
         self.review_from = self.policy.queue_delay_ms.map(|_| Offset(0));
     }
 
     /// The offset at which rechecking due times continues, if a review is pending and may run now.
     #[must_use]
-    pub fn review(&self) -> Option<Offset> {
+    pub fn due_time_review_offset(&self) -> Option<Offset> {
         self.review_from.filter(|_| self.is_in_charge())
     }
 
     /// The next record to be read and [rescheduled](Self::reschedule): one that has a noted time, or any unfinished one from
     /// `recent` on. The records before `recent` were sent longer ago than the delay.
     #[must_use]
-    pub fn next_to_review(&self, recent: Offset) -> Offset {
+    pub fn next_due_time_to_review(&self, recent: Offset) -> Offset {
         let from = self.review_from.unwrap_or(END);
         let noted = [&self.scheduled, &self.later].map(|set| set.from(from).next());
         let noted = noted.into_iter().flatten().map(|job| job.offset);
@@ -56,7 +56,7 @@ impl LeaseTable {
     }
 
     /// Sets the offset at which rechecking due times continues. `None` ends the review.
-    pub const fn reviewed(&mut self, next: Option<Offset>) {
+    pub const fn set_due_time_review_offset(&mut self, next: Option<Offset>) {
         self.review_from = next;
     }
 
@@ -71,7 +71,7 @@ impl LeaseTable {
         if job.is_some_and(|job| !job.was_delivered()) {
             self.remove_job(offset);
             self.unseen.insert(offset);
-            self.keys.put_back(offset);
+            self.keys.mark_unseen(offset);
         }
         if let Some(at) = at {
             self.schedule(offset, at, clock);

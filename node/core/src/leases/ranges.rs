@@ -1,6 +1,6 @@
 //! A set of offsets, kept as ranges.
 
-use super::{END, Run};
+use super::{END, OffsetRange};
 use crate::ids::Offset;
 use alloc::collections::BTreeMap;
 
@@ -26,23 +26,23 @@ impl Ranges {
         self.offsets
     }
 
-    pub(super) fn first(&self) -> Option<Run> {
+    pub(super) fn first(&self) -> Option<OffsetRange> {
         let (&to, &from) = self.starts.first_key_value()?;
-        Some(Run { from, to })
+        Some(OffsetRange { from, to })
     }
 
     /// The part of the set at and above `at`.
-    pub(super) fn from(&self, at: Offset) -> impl Iterator<Item = Run> {
+    pub(super) fn from(&self, at: Offset) -> impl Iterator<Item = OffsetRange> {
         use core::ops::Bound::{Excluded, Unbounded};
         let later = self.starts.range((Excluded(at), Unbounded));
-        later.map(move |(&to, &from)| Run {
+        later.map(move |(&to, &from)| OffsetRange {
             from: from.max(at),
             to,
         })
     }
 
     /// Removes the offsets of a run, and returns whether the set had any of them.
-    pub(super) fn remove(&mut self, run: Run) -> bool {
+    pub(super) fn remove(&mut self, run: OffsetRange) -> bool {
         let before = self.offsets;
         loop {
             let next = self.from(run.from).next();
@@ -81,7 +81,7 @@ impl Ranges {
 
     /// Adds all offsets from `from` on.
     pub(super) fn add_from(&mut self, from: Offset) {
-        self.remove(Run { from, to: END });
+        self.remove(OffsetRange { from, to: END });
         let start = self.starts.remove(&from).unwrap_or(from);
         self.starts.insert(END, start);
         self.offsets += END.0 - from.0;

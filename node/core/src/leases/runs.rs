@@ -5,13 +5,13 @@
 //! Invariants: a follower is leased only in an answer that has every earlier unfinished record of its key; a follower
 //! that comes back waits until it is the head, or joins the head's next run.
 
-use super::{Held, Job, LeaseTable, Run};
+use super::{Held, Job, LeaseTable, OffsetRange};
 use crate::ids::{MonoMs, Offset};
 use alloc::vec::Vec;
 
 impl LeaseTable {
     /// As [`Self::take`]. Where the policy allows runs, each key gives as many records as it can before the next key does.
-    pub fn take_runs(&mut self, now: MonoMs, hwm: Offset, max: usize, is_empty: bool) -> Vec<Run> {
+    pub fn take_key_batches(&mut self, now: MonoMs, hwm: Offset, max: usize, is_empty: bool) -> Vec<OffsetRange> {
         if !self.policy.runs {
             return self.take(now, hwm, max, is_empty);
         }
@@ -20,14 +20,14 @@ impl LeaseTable {
             && let Some(head) = self.take(now, hwm, 1, is_empty && offsets.is_empty()).pop()
         {
             offsets.push(head.from);
-            if self.policy.runs_alone(&self.held[&head.from].job) {
+            if self.policy.needs_isolated_delivery(&self.held[&head.from].job) {
                 break;
             }
             let room = self.fresh_room().min(max - offsets.len());
             offsets.extend(self.reserve_followers(head.from, hwm, room, now));
         }
         offsets.sort_unstable();
-        Run::join(offsets)
+        OffsetRange::from_sorted_offsets(offsets)
     }
 
     /// Reserves the records behind a head, up to the first that is not ready.
@@ -42,7 +42,7 @@ impl LeaseTable {
             return Vec::new();
         };
         let is_ready = |job: &Job| {
-            job.due <= now && !self.policy.is_used_up(job) && !self.policy.runs_alone(job)
+            job.due <= now && !self.policy.is_at_delivery_limit(job) && !self.policy.needs_isolated_delivery(job)
         };
         let unfinished = queue.filter(|at| self.keys.is_follower(*at) || self.unseen.contains(*at));
         let ready = unfinished.map_while(|offset| match self.keys.is_follower(offset) {
@@ -54,11 +54,11 @@ impl LeaseTable {
         });
         let (jobs, mut before): (Vec<Job>, _) = (ready.take(max).collect(), head);
         for &job in &jobs {
-            self.unseen.remove(Run::of(job.offset));
+            self.unseen.remove(OffsetRange::single_offset(job.offset));
             self.later.remove(job.offset);
             self.behind.remove(job.offset);
             self.held.insert(job.offset, Held { job, since: None });
-            self.keys.follow(job.offset, key, Some(before));
+            self.keys.add_follower(job.offset, key, Some(before));
             before = job.offset;
         }
         jobs.iter().map(|job| job.offset).collect()
@@ -66,7 +66,7 @@ impl LeaseTable {
 
     /// Whether a reserved record must be withheld, because the previous record of its key was deferred, unreadable or
     /// did not fit the response.
-    pub(super) fn is_cut_off(&self, offset: Offset) -> bool {
+    pub(super) fn is_predecessor_unleased(&self, offset: Offset) -> bool {
         let is_leased = |at| self.held.get(&at).is_some_and(|held| held.since.is_some());
         self.keys.is_follower(offset) && !self.keys.reserved_after(offset).is_some_and(is_leased)
     }
@@ -78,9 +78,9 @@ impl LeaseTable {
         let is_kept = self.policy.runs
             && (waiting.is_some()
                 || self.held.contains_key(&offset)
-                || self.spent.get(offset).is_some());
+                || self.exhausted.get(offset).is_some());
         if is_kept {
-            self.keys.follow(offset, key, None);
+            self.keys.add_follower(offset, key, None);
             if let Some(job) = self.waiting.remove(offset) {
                 self.behind.insert(job);
             }

@@ -6,7 +6,7 @@
 //! Invariants: no delayed record is released while the wall clock is untrusted; when a trusted clock is adjusted,
 //! scheduled jobs shift with it.
 
-use super::{Held, Job, LeaseTable, Run};
+use super::{Held, Job, LeaseTable, OffsetRange};
 use crate::defaults::WAITING_MAX;
 use crate::ids::{BootTime, MonoMs, Offset, WallMs};
 
@@ -42,7 +42,7 @@ impl Clock {
     }
 
     const fn boot_time(self) -> BootTime {
-        BootTime::of(self.wall, self.mono)
+        BootTime::from_clocks(self.wall, self.mono)
     }
 }
 
@@ -60,15 +60,15 @@ impl LeaseTable {
             // A wrong shift would be saved and moved with the jobs, so in doubt their due times are reread from the
             // log.
             let step_ms = if is_sure { step_ms } else { i64::MAX };
-            self.scheduled.bring_forward(step_ms);
-            self.later.bring_forward(step_ms);
+            self.scheduled.shift_due_times_earlier(step_ms);
+            self.later.shift_due_times_earlier(step_ms);
         }
     }
 
     /// Notes the due time of a record that was never taken, so that no consumer has to read past it. Without room
     /// for it, [`Self::defer`] finds it later.
     pub fn schedule(&mut self, offset: Offset, at: WallMs, clock: Clock) {
-        let has_room = !self.crowded && self.outstanding() + self.later.len() < WAITING_MAX;
+        let has_room = !self.out_of_memory && self.outstanding() + self.later.len() < WAITING_MAX;
         let waits = has_room
             && !clock.has_passed(at)
             && self.may_settle(offset)
@@ -78,9 +78,9 @@ impl LeaseTable {
         }
         let job = Job::fresh(offset, clock.to_mono(at));
         self.later.remove(offset);
-        if self.keys.is_free(offset) || self.may_wait_unindexed(offset) {
-            self.unseen.remove(Run::of(offset));
-            self.keys.take(Run::of(offset));
+        if self.keys.is_deliverable(offset) || self.may_wait_unindexed(offset) {
+            self.unseen.remove(OffsetRange::single_offset(offset));
+            self.keys.take(OffsetRange::single_offset(offset));
             self.hold_back(job, clock);
         } else {
             self.set_clock(clock);
@@ -95,7 +95,7 @@ impl LeaseTable {
             return false;
         }
         if self.keys.is_follower(offset) {
-            self.give_back(offset, clock.mono);
+            self.release_reservation(offset, clock.mono);
             self.reschedule(offset, Some(at), clock);
         } else if let Some(Held { job, since: None }) = self.held.get(&offset).copied() {
             self.held.remove(&offset);
@@ -108,12 +108,12 @@ impl LeaseTable {
     fn hold_back(&mut self, job: Job, clock: Clock) {
         self.set_clock(clock);
         self.scheduled.insert(job);
-        self.changed(Run::of(job.offset));
+        self.mark_changed(OffsetRange::single_offset(job.offset));
     }
 
     /// The number of records below `end` that are known to wait for their own due time.
     #[must_use]
     pub fn not_due_below(&self, end: Offset, now: MonoMs) -> u64 {
-        self.scheduled.not_due(now, end) + self.later.not_due(now, end)
+        self.scheduled.count_not_due(now, end) + self.later.count_not_due(now, end)
     }
 }

@@ -3,7 +3,7 @@
 //! Invariants: a lease is settled only with its own nonce. That nonce stays valid after the lease
 //! has expired, until the record is reserved for somebody else. A delivery is taken off the count at most once.
 
-use super::{Held, Job, LeaseTable, REJECTED, Run};
+use super::{Held, Job, LeaseTable, REJECTED, OffsetRange};
 use crate::ids::{MonoMs, Nonce, Offset};
 use core::fmt;
 
@@ -98,7 +98,7 @@ impl LeaseTable {
             // The lease has expired, which already counted this delivery as unanswered.
             None if how == Settle::Abandon => None,
             None if how == Settle::AckInTime => None,
-            None => [&self.waiting, &self.behind, &self.spent]
+            None => [&self.waiting, &self.behind, &self.exhausted]
                 .into_iter()
                 .find_map(|set| Some((*set.get(offset)?, now))),
         };
@@ -111,10 +111,10 @@ impl LeaseTable {
             (job.nonce, job.deliveries) = (nonce, job.deliveries.saturating_add(1));
         }
         self.remove_job(offset);
-        self.changed(Run::of(offset));
+        self.mark_changed(OffsetRange::single_offset(offset));
         job.due = now;
         match how {
-            Settle::Ack | Settle::AckInTime => self.finish(Run::of(offset)),
+            Settle::Ack | Settle::AckInTime => self.finish(OffsetRange::single_offset(offset)),
             Settle::Extend { visibility_ms } => {
                 job.due = now.plus_ms(visibility_ms.max(1));
                 self.hold(job, since);
@@ -158,7 +158,7 @@ impl LeaseTable {
         {
             let job = self.remove_job(offset).expect("a lease has its job");
             self.fall_silent(job);
-            self.changed(Run::of(offset));
+            self.mark_changed(OffsetRange::single_offset(offset));
             expired += 1;
         }
         expired

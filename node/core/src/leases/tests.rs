@@ -19,14 +19,14 @@ fn table() -> LeaseTable {
     LeaseTable::new(Offset(0), Nonce(1_000))
 }
 
-fn run(from: u64, to: u64) -> Run {
-    Run {
+fn run(from: u64, to: u64) -> OffsetRange {
+    OffsetRange {
         from: Offset(from),
         to: Offset(to),
     }
 }
 
-fn offsets(runs: &[Run]) -> Vec<Offset> {
+fn offsets(runs: &[OffsetRange]) -> Vec<Offset> {
     runs.iter()
         .flat_map(|r| (r.from.0..r.to.0).map(Offset))
         .collect()
@@ -51,7 +51,7 @@ fn table_with(max_leases: usize, max_deliveries: Option<u32>) -> LeaseTable {
 }
 
 /// Takes and grants.
-fn deliver(t: &mut LeaseTable, now: u64, hwm: u64, max: usize) -> Vec<(Offset, Grant)> {
+fn deliver(t: &mut LeaseTable, now: u64, hwm: u64, max: usize) -> Vec<(Offset, GrantedLease)> {
     let runs = t.take(MonoMs(now), Offset(hwm), max, true);
     offsets(&runs)
         .into_iter()
@@ -135,7 +135,7 @@ fn nothing_at_or_above_the_high_watermark_goes_out() {
 fn a_record_given_back_counts_no_delivery_and_is_not_lost() {
     let mut t = table();
     for offset in offsets(&t.take(MonoMs(0), Offset(2), 10, true)) {
-        t.give_back(offset, MonoMs(0));
+        t.release_reservation(offset, MonoMs(0));
     }
     let got = deliver(&mut t, 0, 2, 10);
     assert_eq!(got.len(), 2);
@@ -155,14 +155,14 @@ fn unreadable_records_are_passed_over() {
     let mut t = table();
     let taken = t.take(MonoMs(0), Offset(10), 5, true);
     assert_eq!(taken, [run(0, 5)]);
-    t.skip(run(0, 3));
+    t.mark_done(run(0, 3));
     assert_eq!(t.frontier(), Offset(3));
-    t.give_back(Offset(1), MonoMs(0));
+    t.release_reservation(Offset(1), MonoMs(0));
     assert_eq!(t.outstanding(), 2, "a skipped record does not come back");
-    t.skip(run(6, 8));
+    t.mark_done(run(6, 8));
     let rest = t.take(MonoMs(0), Offset(10), 10, true);
     assert_eq!(rest, [run(5, 6), run(8, 10)]);
-    t.skip(run(0, 100));
+    t.mark_done(run(0, 100));
     assert_eq!(
         (t.frontier(), t.outstanding(), t.acked_ahead()),
         (Offset(100), 0, 0)
@@ -173,9 +173,9 @@ fn unreadable_records_are_passed_over() {
 fn a_run_of_unseen_records_ends_at_one_that_was_taken() {
     let mut t = table();
     deliver(&mut t, 0, 100, 2);
-    t.skip(run(7, 9));
+    t.mark_done(run(7, 9));
     for (from, to) in [(1, 1), (2, 7), (5, 7), (8, 8), (9, END.0)] {
-        assert_eq!(t.unseen_from(Offset(from)), run(from, to));
+        assert_eq!(t.undelivered_range_from(Offset(from)), run(from, to));
     }
 }
 
@@ -185,7 +185,7 @@ fn retention_takes_leases_along() {
     let got = deliver(&mut t, 0, 10, 10);
     t.settle(got[1].0, got[1].1.nonce, Settle::Ack, MonoMs(1))
         .unwrap();
-    assert_eq!(t.retained_from(Offset(4)), 3, "one of four was acked");
+    assert_eq!(t.mark_done_below(Offset(4)), 3, "one of four was acked");
     assert_eq!(t.frontier(), Offset(4));
     assert!(
         t.settle(got[3].0, got[3].1.nonce, Settle::Ack, MonoMs(1))
@@ -194,7 +194,7 @@ fn retention_takes_leases_along() {
     t.settle(got[4].0, got[4].1.nonce, Settle::Ack, MonoMs(1))
         .unwrap();
     assert_eq!(t.frontier(), Offset(5));
-    assert_eq!(t.retained_from(Offset(2)), 0);
+    assert_eq!(t.mark_done_below(Offset(2)), 0);
     assert_eq!(t.frontier(), Offset(5));
     t.settle(got[6].0, got[6].1.nonce, Settle::Ack, MonoMs(1))
         .unwrap();
@@ -203,17 +203,17 @@ fn retention_takes_leases_along() {
     t.settle(got[8].0, got[8].1.nonce, Settle::Ack, MonoMs(1))
         .unwrap();
     // The new start cuts an acked range. Records that were never taken count as unacked.
-    assert_eq!(t.retained_from(Offset(8)), 1);
-    assert_eq!(t.retained_from(Offset(12)), 3);
+    assert_eq!(t.mark_done_below(Offset(8)), 1);
+    assert_eq!(t.mark_done_below(Offset(12)), 3);
 }
 
 #[test]
 fn retention_may_pass_a_record_while_it_is_read() {
     let mut t = table();
     t.take(MonoMs(0), Offset(4), 4, true);
-    assert_eq!(t.retained_from(Offset(2)), 2);
+    assert_eq!(t.mark_done_below(Offset(2)), 2);
     assert_eq!(t.grant(Offset(1), MonoMs(0), VISIBLE), None);
-    t.give_back(Offset(1), MonoMs(0));
+    t.release_reservation(Offset(1), MonoMs(0));
     assert!(t.grant(Offset(2), MonoMs(0), VISIBLE).is_some());
     assert_eq!((t.frontier(), t.outstanding()), (Offset(2), 2));
 }
@@ -278,9 +278,9 @@ fn a_record_never_has_two_leases() {
 #[test]
 fn a_manifest_has_the_first_ranges_and_every_gap_between_them_is_delivered() {
     let mut t = table();
-    (0..2_000).for_each(|n| t.skip(run(2 * n + 1, 2 * n + 2)));
+    (0..2_000).for_each(|n| t.mark_done(run(2 * n + 1, 2 * n + 2)));
     let saved = t.acked_ranges();
-    assert!(in_order(&saved, Offset(2_048)) && !in_order(&saved, Offset(2_047)));
+    assert!(are_valid_acked_ranges(&saved, Offset(2_048)) && !are_valid_acked_ranges(&saved, Offset(2_047)));
     assert_eq!(
         (saved.len(), t.done_ranges().count()),
         (ACKED_AHEAD_MAX, 2_000)

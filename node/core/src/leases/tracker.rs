@@ -4,7 +4,7 @@
 //! Invariants: an offset is forgotten only once an update that describes it has arrived. Describing
 //! an offset too often does no harm, so the list may be made coarser to bound its memory.
 
-use super::Run;
+use super::OffsetRange;
 use crate::ids::Offset;
 use alloc::vec::Vec;
 
@@ -13,19 +13,19 @@ const RUNS_MAX: usize = 1 << 17;
 
 /// The changes not yet sent to one follower.
 #[derive(Clone, Debug, Default, Hash)]
-pub(super) struct Tracker {
+pub(super) struct ChangeTracker {
     /// Offsets that have changed, in any order.
-    pub(super) dirty: Vec<Run>,
+    pub(super) dirty: Vec<OffsetRange>,
     /// The offset at which sending the whole table continues.
     pub(super) scan: Option<Offset>,
     /// What the last update took from `dirty`, and where `scan` stood before it.
-    pub(super) sent: (Vec<Run>, Option<Offset>),
+    pub(super) sent: (Vec<OffsetRange>, Option<Offset>),
     /// The last call of a move's target.
-    pub(super) call: Option<Call>,
+    pub(super) call: Option<LeaseSyncRequest>,
 }
 
-impl Tracker {
-    pub(super) fn mark(&mut self, run: Run) {
+impl ChangeTracker {
+    pub(super) fn mark_changed(&mut self, run: OffsetRange) {
         match self.dirty.last_mut() {
             Some(last) if last.from <= run.from && run.from <= last.to => {
                 last.to = last.to.max(run.to);
@@ -35,7 +35,7 @@ impl Tracker {
         if self.dirty.len() >= RUNS_MAX {
             self.sort();
             if self.dirty.len() >= RUNS_MAX / 2 {
-                let joined = self.dirty.chunks(2).map(|pair| Run {
+                let joined = self.dirty.chunks(2).map(|pair| OffsetRange {
                     from: pair[0].from,
                     to: pair[pair.len() - 1].to,
                 });
@@ -57,16 +57,16 @@ impl Tracker {
     }
 
     /// Marks the offsets of the last update as unsent again.
-    pub(super) fn repeat(&mut self) {
+    pub(super) fn resend_last_update(&mut self) {
         let (runs, scan) = core::mem::take(&mut self.sent);
-        runs.into_iter().for_each(|run| self.mark(run));
+        runs.into_iter().for_each(|run| self.mark_changed(run));
         self.scan = scan.into_iter().chain(self.scan).min();
     }
 }
 
 /// One request of a target for the next update.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub struct Call {
+pub struct LeaseSyncRequest {
     /// Identifies the target's table.
     pub stream: u64,
     /// Counts the stream's calls, from 1.

@@ -5,7 +5,7 @@
 //! a hint, so an update that is lost or repeated costs at most a redelivery. Times are relative,
 //! because no two tables share a monotonic clock.
 
-use super::Run;
+use super::OffsetRange;
 use crate::ids::{Nonce, Offset};
 use alloc::string::String;
 use alloc::vec::Vec;
@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 
 /// The saved delivery state of an unfinished record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
-pub struct Hint {
+pub struct JobSnapshot {
     /// The record.
     pub offset: Offset,
     /// How often the record was delivered.
@@ -32,9 +32,9 @@ pub struct Hint {
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum Change {
     /// These records are done.
-    Done(Run),
+    Done(OffsetRange),
     /// This record is leased or waits.
-    Job(Hint),
+    Job(JobSnapshot),
     /// Why the last delivery of this record failed. It follows the record's [`Change::Job`].
     Reason(Offset, String),
 }

@@ -7,7 +7,7 @@
 //! only one; the first chunk's key is offset 0.
 
 use super::schedule::UNKNOWN_DUE;
-use super::{Job, Run};
+use super::{Job, OffsetRange};
 use crate::ids::{MonoMs, Offset};
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::vec::Vec;
@@ -31,7 +31,7 @@ struct Chunk {
 
 /// A set of jobs.
 #[derive(Clone, Debug, Default, Hash)]
-pub(super) struct Waiting {
+pub(super) struct WaitingJobs {
     /// A chunk has the jobs from its key up to the next key.
     chunks: BTreeMap<Offset, Chunk>,
     /// The first due time and the key of each chunk.
@@ -39,7 +39,7 @@ pub(super) struct Waiting {
     len: usize,
 }
 
-impl Waiting {
+impl WaitingJobs {
     pub(super) const fn len(&self) -> usize {
         self.len
     }
@@ -74,7 +74,7 @@ impl Waiting {
     }
 
     /// The number of jobs below `end` that are due after `now`.
-    pub(super) fn not_due(&self, now: MonoMs, end: Offset) -> u64 {
+    pub(super) fn count_not_due(&self, now: MonoMs, end: Offset) -> u64 {
         let chunks = self.chunks.range(..end).map(|(_, chunk)| chunk);
         let counts = chunks.filter(|chunk| chunk.last_due > now).map(|chunk| {
             let jobs = &chunk.jobs[..chunk.jobs.partition_point(|job| job.offset < end)];
@@ -126,11 +126,11 @@ impl Waiting {
 
     pub(super) fn remove(&mut self, offset: Offset) -> Option<Job> {
         let job = *self.get(offset)?;
-        self.remove_run(Run::of(offset));
+        self.remove_run(OffsetRange::single_offset(offset));
         Some(job)
     }
 
-    pub(super) fn remove_run(&mut self, run: Run) {
+    pub(super) fn remove_run(&mut self, run: OffsetRange) {
         loop {
             let next = self.from(run.from).next().map(|job| job.offset);
             let Some(first) = next.filter(|first| *first < run.to) else {
@@ -148,14 +148,14 @@ impl Waiting {
     pub(super) fn extract(&mut self, wanted: impl Fn(&Job) -> bool) -> Vec<Job> {
         let all = self.from(Offset(0));
         let found: Vec<Job> = all.filter(|job| wanted(job)).copied().collect();
-        for run in Run::join(found.iter().map(|job| job.offset)) {
+        for run in OffsetRange::from_sorted_offsets(found.iter().map(|job| job.offset)) {
             self.remove_run(run);
         }
         found
     }
 
     /// Makes every job due so much earlier, or later if that is negative.
-    pub(super) fn bring_forward(&mut self, ms: i64) {
+    pub(super) fn shift_due_times_earlier(&mut self, ms: i64) {
         let shift = |due: &mut MonoMs| {
             if *due != UNKNOWN_DUE {
                 due.0 = due.0.saturating_sub_signed(ms);

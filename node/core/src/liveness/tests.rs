@@ -49,7 +49,7 @@ impl Leader {
     fn beat(&mut self, number: u64) -> Vec<LivenessEffect> {
         let incarnation = self.world.state.members[&node(number)].incarnation;
         self.beats += 1;
-        let beat = BeatId(self.beats);
+        let beat = HeartbeatId(self.beats);
         self.step(LivenessInput::Beat {
             beat,
             node: &node(number),
@@ -124,7 +124,7 @@ impl Leader {
             other => panic!("{other:?}"),
         };
         self.world.done(command.clone());
-        let end = ProposalEnd::Logged(self.world.state.applied);
+        let end = ProposalResult::Logged(self.world.state.applied);
         self.step(LivenessInput::Proposed { node: number, end });
         self.applied();
     }
@@ -141,7 +141,7 @@ fn a_beat_is_answered_by_a_round_that_started_after_it() {
         effects[..],
         [
             LivenessEffect::Answer {
-                beat: BeatId(1),
+                beat: HeartbeatId(1),
                 lease_ms: 60,
                 registered: true,
                 term: RaftTerm(3),
@@ -154,7 +154,7 @@ fn a_beat_is_answered_by_a_round_that_started_after_it() {
     assert!(matches!(
         effects[..],
         [LivenessEffect::Answer {
-            beat: BeatId(2),
+            beat: HeartbeatId(2),
             ..
         }]
     ));
@@ -235,14 +235,14 @@ fn a_death_of_unknown_fate_is_repeated_and_gives_no_lease_meanwhile() {
     let deaths = l.pass(150, 2);
     assert_eq!(deaths.len(), 1);
     let id = node(2);
-    let end = ProposalEnd::Unknown;
+    let end = ProposalResult::Unknown;
     l.step(LivenessInput::Proposed {
         node: id.clone(),
         end,
     });
     assert_eq!(l.heard(2), 0);
     assert_eq!(l.proposals(), deaths, "the same command again");
-    let end = ProposalEnd::NotProposed;
+    let end = ProposalResult::NotProposed;
     l.step(LivenessInput::Proposed {
         node: id.clone(),
         end,
@@ -251,7 +251,7 @@ fn a_death_of_unknown_fate_is_repeated_and_gives_no_lease_meanwhile() {
     // In the log but not applied here yet: still none.
     let deaths = l.pass(150, 2);
     assert_eq!(deaths.len(), 1);
-    let end = ProposalEnd::Logged(RaftIndex(l.world.state.applied.0 + 1));
+    let end = ProposalResult::Logged(RaftIndex(l.world.state.applied.0 + 1));
     l.step(LivenessInput::Proposed { node: id, end });
     assert_eq!(l.heard(2), 0);
     assert!(l.proposals().is_empty());
@@ -265,7 +265,7 @@ fn strangers_and_former_processes_are_told_to_register() {
     let mut l = Leader::new(2);
     for (id, incarnation) in [(node(9), 1), (node(1), 99)] {
         let effects = l.step(LivenessInput::Beat {
-            beat: BeatId(77),
+            beat: HeartbeatId(77),
             node: &id,
             incarnation: NodeIncarnation(incarnation),
         });
@@ -284,7 +284,7 @@ fn strangers_and_former_processes_are_told_to_register() {
         l.now += 10;
         l.heard(1);
         let effects = l.step(LivenessInput::Beat {
-            beat: BeatId(78),
+            beat: HeartbeatId(78),
             node: &node(2),
             incarnation: NodeIncarnation(99),
         });
@@ -329,17 +329,17 @@ fn a_promotion_waits_for_this_leaders_own_clock() {
     let d = DeathGeneration(1);
     assert_eq!(
         l.live.may_promote(now(&l), &owner, d),
-        Err(PromoteHold::NotDead)
+        Err(PromotionRefusal::NotDead)
     );
     l.carry_out(&deaths[0]);
     l.pass(1_040, 2);
     assert_eq!(
         l.live.may_promote(now(&l), &owner, d),
-        Err(PromoteHold::Wait { left_ms: 10 })
+        Err(PromotionRefusal::Wait { left_ms: 10 })
     );
     assert_eq!(
         l.live.may_promote(now(&l), &owner, DeathGeneration(2)),
-        Err(PromoteHold::NotDead)
+        Err(PromotionRefusal::NotDead)
     );
     l.pass(10, 2);
     assert_eq!(l.live.may_promote(now(&l), &owner, d), Ok(()));
@@ -347,12 +347,12 @@ fn a_promotion_waits_for_this_leaders_own_clock() {
     l.step(LivenessInput::Leading { term: RaftTerm(4) });
     assert!(matches!(
         l.live.may_promote(now(&l), &owner, d),
-        Err(PromoteHold::Wait { left_ms: 1_200 })
+        Err(PromotionRefusal::Wait { left_ms: 1_200 })
     ));
     l.step(LivenessInput::Following);
     assert_eq!(
         l.live.may_promote(now(&l), &owner, d),
-        Err(PromoteHold::NotLeading)
+        Err(PromotionRefusal::NotLeading)
     );
     // A beat of the owner starts it anew.
     l.step(LivenessInput::Leading { term: RaftTerm(5) });
@@ -379,7 +379,7 @@ fn who_does_not_lead_refuses_and_drops_what_waited() {
 #[test]
 fn waiting_beats_are_bounded() {
     let mut l = Leader::new(1);
-    for _ in 0..BEATS_WAITING_MAX {
+    for _ in 0..PENDING_HEARTBEATS_MAX {
         l.beat(1);
     }
     assert!(matches!(

@@ -49,15 +49,15 @@ impl Timings {
 }
 
 /// The most heartbeats that may wait for a response: a few per member.
-pub const BEATS_WAITING_MAX: usize = 4 * MEMBERS_MAX;
+pub const PENDING_HEARTBEATS_MAX: usize = 4 * MEMBERS_MAX;
 
 /// The caller's id for a heartbeat that waits for its response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct BeatId(pub u64);
+pub struct HeartbeatId(pub u64);
 
 /// Identifies one quorum round, which confirms that this node is still the leader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct RoundId(pub u64);
+pub struct QuorumRoundId(pub u64);
 
 /// An event for the failure detector.
 #[derive(Debug)]
@@ -74,7 +74,7 @@ pub enum LivenessInput<'a> {
     /// A heartbeat has arrived.
     Beat {
         /// The id that the response refers to.
-        beat: BeatId,
+        beat: HeartbeatId,
         /// The sending node.
         node: &'a NodeId,
         /// The incarnation of the sender's process.
@@ -83,7 +83,7 @@ pub enum LivenessInput<'a> {
     /// A quorum round has ended.
     Round {
         /// The round's id.
-        round: RoundId,
+        round: QuorumRoundId,
         /// The read index that it confirmed; `None` when it failed.
         commit: Option<RaftIndex>,
     },
@@ -92,7 +92,7 @@ pub enum LivenessInput<'a> {
         /// The member that the proposal was about.
         node: NodeId,
         /// The proposal's outcome.
-        end: ProposalEnd,
+        end: ProposalResult,
     },
     /// Time passes; at least once a heartbeat interval.
     Tick,
@@ -100,7 +100,7 @@ pub enum LivenessInput<'a> {
 
 /// How a proposal has ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum ProposalEnd {
+pub enum ProposalResult {
     /// The proposal is in the log at this index: applied, or refused by a guard.
     Logged(RaftIndex),
     /// The proposal is certainly not in the log.
@@ -119,7 +119,7 @@ pub enum LivenessEffect {
     /// Answer a heartbeat.
     Answer {
         /// The heartbeat to answer.
-        beat: BeatId,
+        beat: HeartbeatId,
         /// Commit index that must be applied at the sender before the lease counts (R10).
         commit: RaftIndex,
         /// Lease from the sending of the beat, in ms; 0 renews nothing.
@@ -132,14 +132,14 @@ pub enum LivenessEffect {
     /// Refuse a heartbeat: this node does not lead, or too many wait.
     Refuse {
         /// The heartbeat to refuse.
-        beat: BeatId,
+        beat: HeartbeatId,
         /// This node leads; the sender should try again later.
         busy: bool,
     },
     /// Run a quorum round (a ReadIndex that starts now) and report its outcome.
     StartRound {
         /// The round's id.
-        round: RoundId,
+        round: QuorumRoundId,
     },
     /// Propose, as leader, to mark a member dead or alive, and report the outcome.
     Propose {
@@ -152,7 +152,7 @@ pub enum LivenessEffect {
 
 /// Why a copy may not be promoted now.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum PromoteHold {
+pub enum PromotionRefusal {
     /// This node does not lead.
     NotLeading,
     /// The owner is not marked dead, or has come back and died again since.
@@ -164,7 +164,7 @@ pub enum PromoteHold {
     },
 }
 
-impl fmt::Display for PromoteHold {
+impl fmt::Display for PromotionRefusal {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::NotLeading => f.write_str("this node does not lead"),

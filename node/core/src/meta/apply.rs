@@ -11,7 +11,7 @@ use alloc::string::String;
 use alloc::sync::Arc;
 
 /// The result of applying a command: the log index to reply with, or the refusal.
-pub(super) type Applied = Result<RaftIndex, Refusal>;
+pub(super) type ApplyResult = Result<RaftIndex, Refusal>;
 
 impl MetaState {
     /// Applies `command` at log index `index`.
@@ -24,7 +24,7 @@ impl MetaState {
             "log index {index} applied after {}",
             self.applied
         );
-        let applied = self.dispatch(index, command);
+        let applied = self.apply_by_kind(index, command);
         self.applied = index;
         match applied {
             Ok(index) => Reply::Done { index },
@@ -32,7 +32,7 @@ impl MetaState {
         }
     }
 
-    pub(super) fn dispatch(&mut self, index: RaftIndex, command: &Command) -> Applied {
+    pub(super) fn apply_by_kind(&mut self, index: RaftIndex, command: &Command) -> ApplyResult {
         match command {
             Command::Register { .. }
             | Command::MarkDead { .. }
@@ -72,11 +72,11 @@ impl MetaState {
                 change: command,
             } => {
                 self.check_quota(user, command)?;
-                let done = self.dispatch(index, command)?;
-                self.note_creator(index, user, *at_ms);
+                let done = self.apply_by_kind(index, command)?;
+                self.record_topic_creator(index, user, *at_ms);
                 Ok(done)
             }
-            Command::WithQueue { queue, change } => self.with_queue(index, queue, change),
+            Command::WithQueue { queue, change } => self.apply_with_queue_attributes(index, queue, change),
             Command::SetAtQuota {
                 topic,
                 quota_bytes,
@@ -91,12 +91,12 @@ impl MetaState {
                 }
                 Ok(index)
             }
-            Command::AllowExtras if !self.all_know(Feature::Extras) => Err(Refusal::WrongStatus),
+            Command::AllowExtras if !self.all_members_support(Feature::Extras) => Err(Refusal::WrongStatus),
             Command::AllowExtras => {
                 self.allows_extras = true;
                 Ok(index)
             }
-            Command::AllowCompaction if !self.all_know(Feature::Compaction) => {
+            Command::AllowCompaction if !self.all_members_support(Feature::Compaction) => {
                 Err(Refusal::WrongStatus)
             }
             Command::AllowCompaction => {
@@ -115,18 +115,18 @@ impl MetaState {
             } => self
                 .change_access(index, user, change, *at_ms)
                 .map(|()| index),
-            Command::IdentifyCluster { cluster } => self.identify(index, *cluster),
-            Command::Recovered { recovery } => self.recovered(index, *recovery),
+            Command::IdentifyCluster { cluster } => self.set_cluster_id(index, *cluster),
+            Command::Recovered { recovery } => self.record_quorum_recovery(index, *recovery),
         }
     }
 
     /// The assignment of a partition of a living topic.
-    pub(super) fn standing(&self, key: PartitionKey) -> Result<&Assignment, Refusal> {
+    pub(super) fn require_assignment(&self, key: PartitionKey) -> Result<&Assignment, Refusal> {
         self.assignment(key).ok_or(Refusal::UnknownTopic)
     }
 
     /// Changes a partition's assignment. The caller has checked that it exists.
-    pub(super) fn change(&mut self, key: PartitionKey, change: impl FnOnce(&mut Assignment)) {
+    pub(super) fn change_assignment(&mut self, key: PartitionKey, change: impl FnOnce(&mut Assignment)) {
         let topic = self
             .topics
             .get_mut(&key.topic)

@@ -4,7 +4,7 @@
 //! partition gets a living owner; the new epoch starts empty, and records in other nodes' old copies are dispatched
 //! into it; the forgotten node's state is never mistaken for a member's.
 
-use super::apply::Applied;
+use super::apply::ApplyResult;
 use crate::ids::{DeathGeneration, NodeId, Offset, PartitionKey, RaftIndex};
 use crate::meta::{Assignment, EpochEnd, MemberStatus, MetaState, Refusal};
 use alloc::collections::BTreeMap;
@@ -23,7 +23,7 @@ impl MetaState {
     /// (R1), in key order. Old copies are reclaimed only while an owner serves, so waiting does not help; adding a
     /// node does.
     #[must_use]
-    pub fn heirless(&self, node: &NodeId) -> Vec<PartitionKey> {
+    pub fn partitions_without_next_owner(&self, node: &NodeId) -> Vec<PartitionKey> {
         let receivers: Vec<&NodeId> = self
             .members
             .keys()
@@ -41,7 +41,7 @@ impl MetaState {
         index: RaftIndex,
         id: &NodeId,
         deaths: DeathGeneration,
-    ) -> Applied {
+    ) -> ApplyResult {
         let status = self.member_status(id)?;
         if self.members[id].deaths != deaths {
             return Err(Refusal::OtherDeath);
@@ -59,7 +59,7 @@ impl MetaState {
             if !touched {
                 continue;
             }
-            self.change(key, |a| {
+            self.change_assignment(key, |a| {
                 a.ended.retain(|ended| ended.owner != *id);
                 if a.target.as_ref().is_some_and(|t| t.node == *id) {
                     a.target = None;
@@ -79,7 +79,7 @@ impl MetaState {
             });
         }
         for key in owners.keys() {
-            self.cut_beginnings(*key, Offset(0));
+            self.clamp_child_start_offsets(*key, Offset(0));
         }
         self.members.remove(id);
         self.removed.insert(id.clone(), index);

@@ -4,7 +4,7 @@
 //! everything but its own cancelling and the removal; a member is removed only when it holds no needed data; a removed
 //! id or a wiped disk never rejoins unnoticed.
 
-use super::apply::{Applied, bad_settings};
+use super::apply::{ApplyResult, bad_settings};
 use crate::defaults::{MEMBER_TEXT_MAX, MEMBERS_MAX, PAST_INCARNATIONS};
 use crate::features::Feature;
 use crate::ids::{DeathGeneration, NodeId, NodeIncarnation, RaftIndex};
@@ -14,7 +14,7 @@ use alloc::sync::Arc;
 use alloc::vec::Vec;
 
 impl MetaState {
-    pub(super) fn apply_member(&mut self, index: RaftIndex, command: &Command) -> Applied {
+    pub(super) fn apply_member(&mut self, index: RaftIndex, command: &Command) -> ApplyResult {
         match command {
             Command::Register {
                 id,
@@ -129,9 +129,9 @@ impl MetaState {
         let uses = |settings: &TopicSettings| {
             settings
                 .chosen()
-                .any(|one| one.feature() == Some(Feature::QueueOrders))
+                .any(|one| one.feature() == Some(Feature::QueueCommands))
         };
-        if !Feature::QueueOrders.is_known_to(&new.version)
+        if !Feature::QueueCommands.is_known_to(&new.version)
             && self.topics.values().any(|topic| uses(&topic.settings))
         {
             return Err(bad_settings(format!(
@@ -151,7 +151,7 @@ impl MetaState {
         Ok(())
     }
 
-    fn register(&mut self, mut new: Member) -> Applied {
+    fn register(&mut self, mut new: Member) -> ApplyResult {
         let index = new.registered;
         check_member(&new)?;
         if self.removed.contains_key(&new.id) {
@@ -175,7 +175,7 @@ impl MetaState {
         if old.past.contains(&new.incarnation) {
             return Err(Refusal::OldIncarnation);
         }
-        if old.disk != new.disk && !self.holdings()[&new.id].is_free() {
+        if old.disk != new.disk && !self.partition_counts_by_node()[&new.id].is_empty() {
             return Err(Refusal::OtherDisk);
         }
         new.deaths = old.deaths;
@@ -190,7 +190,7 @@ impl MetaState {
         Ok(index)
     }
 
-    fn remove_member(&mut self, index: RaftIndex, id: &NodeId, drain: RaftIndex) -> Applied {
+    fn remove_member(&mut self, index: RaftIndex, id: &NodeId, drain: RaftIndex) -> ApplyResult {
         let status = self.member_status(id)?;
         let changed = self.members[id].draining_changed;
         if changed != drain {
@@ -201,7 +201,7 @@ impl MetaState {
         if status == MemberStatus::Dead || !self.members[id].draining {
             return Err(Refusal::WrongStatus);
         }
-        if !self.holdings()[id].is_free() {
+        if !self.partition_counts_by_node()[id].is_empty() {
             return Err(Refusal::StillHolds);
         }
         self.members.remove(id);

@@ -8,15 +8,15 @@
 //!
 //! Preconditions that can never hold again are checked first, so that a stale command gets a final refusal.
 
-use super::apply::Applied;
-use super::apply_topic::owns;
+use super::apply::ApplyResult;
+use super::apply_topic::check_owner;
 use crate::ids::{HandoffId, MoveId, NodeId, PartitionKey, RaftIndex};
 use crate::meta::{
     Assignment, Command, EndedEpoch, EpochEnd, MemberStatus, MetaState, MoveTarget, Refusal,
 };
 
 impl MetaState {
-    pub(super) fn apply_move(&mut self, index: RaftIndex, command: &Command) -> Applied {
+    pub(super) fn apply_move(&mut self, index: RaftIndex, command: &Command) -> ApplyResult {
         match command {
             Command::SetTarget { key, .. } => {
                 self.guard_set_target(command)?;
@@ -29,16 +29,16 @@ impl MetaState {
                     handoff: None,
                     manual: *manual,
                 };
-                self.change(*key, |a| a.target = Some(target));
+                self.change_assignment(*key, |a| a.target = Some(target));
                 self.changed(*key, index)
             }
             Command::ClearTarget { key, move_id, .. } => {
-                let now = self.standing(*key)?;
+                let now = self.require_assignment(*key)?;
                 if running(now, *move_id)?.handoff.is_some() {
                     return Err(Refusal::HandoffRecorded);
                 }
                 self.living_owner(now)?;
-                self.change(*key, |a| a.target = None);
+                self.change_assignment(*key, |a| a.target = None);
                 self.changed(*key, index)
             }
             Command::BeginHandoff {
@@ -52,7 +52,7 @@ impl MetaState {
                 self.changed(*key, index)
             }
             Command::CancelHandoff { key, handoff_id } => {
-                let now = self.standing(*key)?;
+                let now = self.require_assignment(*key)?;
                 let current = now.target.as_ref().and_then(|t| t.handoff);
                 if current != Some(*handoff_id) {
                     return Err(Refusal::OtherHandoff { current });
@@ -72,7 +72,7 @@ impl MetaState {
             }
             Command::ForcePromote { key, told_hwm, .. } => {
                 self.guard_promote(command)?;
-                self.cut_beginnings(*key, *told_hwm);
+                self.clamp_child_start_offsets(*key, *told_hwm);
                 let end = EpochEnd::Promoted {
                     told_hwm: *told_hwm,
                 };
@@ -96,8 +96,8 @@ impl MetaState {
         else {
             unreachable!("called for SetTarget alone")
         };
-        let now = self.standing(*key)?;
-        owns(now, owner, *epoch)?;
+        let now = self.require_assignment(*key)?;
+        check_owner(now, owner, *epoch)?;
         let current = now.target.as_ref().map(|t| t.move_id);
         if current != *replaces {
             return Err(Refusal::OtherMove { current });
@@ -131,8 +131,8 @@ impl MetaState {
         target: &NodeId,
         move_id: MoveId,
     ) -> Result<(), Refusal> {
-        let now = self.standing(key)?;
-        owns(now, owner, now.epoch)?;
+        let now = self.require_assignment(key)?;
+        check_owner(now, owner, now.epoch)?;
         let current = running_to(now, move_id, target)?;
         if current.handoff.is_some() {
             return Err(Refusal::HandoffRecorded);
@@ -158,8 +158,8 @@ impl MetaState {
         else {
             unreachable!("called for CompleteMove alone")
         };
-        let now = self.standing(*key)?;
-        owns(now, owner, now.epoch)?;
+        let now = self.require_assignment(*key)?;
+        check_owner(now, owner, now.epoch)?;
         let current = running_to(now, *move_id, target)?.handoff;
         if current != Some(*handoff_id) {
             return Err(Refusal::OtherHandoff { current });
@@ -181,8 +181,8 @@ impl MetaState {
         else {
             unreachable!("called for ForcePromote alone")
         };
-        let now = self.standing(*key)?;
-        owns(now, owner, *epoch)?;
+        let now = self.require_assignment(*key)?;
+        check_owner(now, owner, *epoch)?;
         running_to(now, *move_id, target)?;
         let member = &self.members[owner];
         if member.status != MemberStatus::Dead || member.deaths != *deaths {
@@ -203,19 +203,19 @@ impl MetaState {
     }
 
     fn set_handoff(&mut self, key: PartitionKey, handoff: Option<HandoffId>) {
-        self.change(key, |a| {
+        self.change_assignment(key, |a| {
             a.target.as_mut().expect("the guard found the move").handoff = handoff;
         });
     }
 
-    fn changed(&mut self, key: PartitionKey, index: RaftIndex) -> Applied {
-        self.change(key, |a| a.changed = index);
+    fn changed(&mut self, key: PartitionKey, index: RaftIndex) -> ApplyResult {
+        self.change_assignment(key, |a| a.changed = index);
         Ok(index)
     }
 
     /// The target becomes the owner; the old owner's copy waits for its reclaim.
     fn flip(&mut self, key: PartitionKey, end: EpochEnd) {
-        self.change(key, |a| {
+        self.change_assignment(key, |a| {
             let target = a.target.take().expect("the guard found the move");
             let old = core::mem::replace(&mut a.owner, target.node);
             a.ended.push(EndedEpoch {

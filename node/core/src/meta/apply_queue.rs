@@ -1,6 +1,6 @@
 //! Applies changes to a topic's SQS attributes, tags and redrives.
 
-use super::apply::{Applied, bad_settings};
+use super::apply::{ApplyResult, bad_settings};
 use super::queue::Queue;
 use super::{Command, MetaState, Refusal, TopicSettings};
 use crate::ids::{RaftIndex, TopicName};
@@ -12,13 +12,13 @@ use alloc::sync::Arc;
 const TEXTS_MAX_BYTES: usize = 8 << 20;
 
 impl MetaState {
-    pub(super) fn with_queue(
+    pub(super) fn apply_with_queue_attributes(
         &mut self,
         index: RaftIndex,
         queue: &Queue,
         change: &Command,
-    ) -> Applied {
-        if !self.all_know(queue.feature()) {
+    ) -> ApplyResult {
+        if !self.all_members_support(queue.feature()) {
             return Err(Refusal::WrongStatus);
         }
         let (id, old, partitions) = match change.without_quota() {
@@ -59,7 +59,7 @@ impl MetaState {
                 )));
             }
         }
-        self.dispatch(index, change)?;
+        self.apply_by_kind(index, change)?;
         let queue = Arc::new(Queue {
             changed: index,
             ..queue.clone()

@@ -4,7 +4,7 @@
 //! comes back; settings and partition counts are in range; a copy counts as reclaimed only for the owner and the ended
 //! epoch that it belonged to.
 
-use super::apply::{Applied, bad_settings};
+use super::apply::{ApplyResult, bad_settings};
 use super::children::check_retention;
 use super::placement;
 use crate::defaults::{
@@ -29,7 +29,7 @@ impl MetaState {
         named.is_some_and(|name| !self.names.contains_key(name))
     }
 
-    pub(super) fn apply_topic(&mut self, index: RaftIndex, command: &Command) -> Applied {
+    pub(super) fn apply_topic(&mut self, index: RaftIndex, command: &Command) -> ApplyResult {
         match command {
             Command::CreateTopic {
                 name,
@@ -84,17 +84,17 @@ impl MetaState {
                 full,
             } => self.grow_topic(index, *topic, *partitions, full),
             Command::DeleteTopic { topic } => {
-                self.unlink(*topic);
+                self.detach_parent_and_children(*topic);
                 self.at_quota.remove(topic);
                 let topic = self.topics.remove(topic).ok_or(Refusal::UnknownTopic)?;
                 self.names.remove(&topic.name);
                 Ok(index)
             }
             Command::MarkOpened { key, owner, epoch } => {
-                let now = self.standing(*key)?;
-                owns(now, owner, *epoch)?;
+                let now = self.require_assignment(*key)?;
+                check_owner(now, owner, *epoch)?;
                 if !now.opened {
-                    self.change(*key, |a| a.opened = true);
+                    self.change_assignment(*key, |a| a.opened = true);
                 }
                 Ok(index)
             }
@@ -113,7 +113,7 @@ impl MetaState {
         parent: Option<&TopicName>,
         settings: &TopicSettings,
         full: &[NodeId],
-    ) -> Applied {
+    ) -> ApplyResult {
         check_topic_name(name)?;
         if self.names.contains_key(name) {
             return Err(Refusal::TopicExists);
@@ -150,8 +150,8 @@ impl MetaState {
         index: RaftIndex,
         id: TopicId,
         purged: &[ForgottenIds],
-    ) -> Applied {
-        if !self.all_know(Feature::JobControl) {
+    ) -> ApplyResult {
+        if !self.all_members_support(Feature::JobControl) {
             return Err(Refusal::WrongStatus);
         }
         let topic = self.topics.get(&id).ok_or(Refusal::UnknownTopic)?;
@@ -171,7 +171,7 @@ impl MetaState {
         id: TopicId,
         partitions: u32,
         full: &[NodeId],
-    ) -> Applied {
+    ) -> ApplyResult {
         let topic = Topic::clone(self.topics.get(&id).ok_or(Refusal::UnknownTopic)?);
         if topic.partitions.len() == partitions as usize {
             return Ok(index);
@@ -202,7 +202,7 @@ impl MetaState {
                 "the topic has {has} partitions and can only grow"
             )));
         };
-        let all: usize = self.loads.of(&self.topics).values().sum();
+        let all: usize = self.loads.partitions_per_node(&self.topics).values().sum();
         if (has == 0 && self.topics.len() >= TOPICS_MAX) || all + more > ALL_PARTITIONS_MAX {
             return Err(bad_settings(format!(
                 "the cluster holds at most {TOPICS_MAX} topics and {ALL_PARTITIONS_MAX} partitions; \
@@ -219,8 +219,8 @@ impl MetaState {
         mut topic: Topic,
         partitions: u32,
         full: &[NodeId],
-    ) -> Applied {
-        let loads = self.loads.of(&self.topics).clone();
+    ) -> ApplyResult {
+        let loads = self.loads.partitions_per_node(&self.topics).clone();
         let owners = placement::place(
             self,
             &loads,
@@ -341,8 +341,8 @@ impl MetaState {
         key: PartitionKey,
         epoch: Epoch,
         owner: &NodeId,
-    ) -> Applied {
-        let now = self.standing(key)?;
+    ) -> ApplyResult {
+        let now = self.require_assignment(key)?;
         let not_owner = Refusal::NotOwner {
             owner: now.owner.clone(),
             epoch: now.epoch,
@@ -355,7 +355,7 @@ impl MetaState {
             None => Ok(index),
             Some(ended) if ended.owner != *owner => Err(not_owner),
             Some(_) => {
-                self.change(key, |a| a.ended.retain(|e| e.epoch != epoch));
+                self.change_assignment(key, |a| a.ended.retain(|e| e.epoch != epoch));
                 Ok(index)
             }
         }
@@ -379,7 +379,7 @@ fn check_change(now: &Topic, new: &TopicSettings) -> Result<(), Refusal> {
 }
 
 /// Refuses when the partition has another owner or epoch.
-pub(super) fn owns(now: &Assignment, owner: &NodeId, epoch: Epoch) -> Result<(), Refusal> {
+pub(super) fn check_owner(now: &Assignment, owner: &NodeId, epoch: Epoch) -> Result<(), Refusal> {
     if now.owner == *owner && now.epoch == epoch {
         return Ok(());
     }

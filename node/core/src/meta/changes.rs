@@ -41,7 +41,7 @@ impl MetaState {
 
 /// The partitions that one node owns, and those moving to or from it.
 #[derive(Debug, Default)]
-pub struct Share {
+pub struct NodePartitions {
     seen: Arc<MetaState>,
     /// Partitions that the node owns.
     pub owned: usize,
@@ -51,12 +51,12 @@ pub struct Share {
     pub outbound: BTreeSet<PartitionKey>,
 }
 
-impl Share {
+impl NodePartitions {
     /// Updates the partition count and sets to match `state`. `node` must be the same in every call.
-    pub fn follow(&mut self, node: &NodeId, state: &Arc<MetaState>) {
+    pub fn update_from_metadata(&mut self, node: &NodeId, state: &Arc<MetaState>) {
         let Some(changed) = state.changed_since(&self.seen) else {
             *self = Self::default();
-            return self.follow(node, state);
+            return self.update_from_metadata(node, state);
         };
         for key in changed {
             let owns = |state: &MetaState| state.assignment(key).is_some_and(|a| a.owner == *node);

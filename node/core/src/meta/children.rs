@@ -3,7 +3,7 @@
 //! Invariants: a child has one parent and no children; a parent keeps records for longer than its children's delays; a
 //! child's beginning is never above a record that was committed after its attach.
 
-use super::apply::{Applied, bad_settings};
+use super::apply::{ApplyResult, bad_settings};
 use super::state::{Attachment, Child};
 use super::{Command, MetaState, Refusal, Topic, TopicSettings};
 use crate::defaults::{CHILDREN_MAX, DELAY_MAX_MS, DELAY_MIN_MS, RETENTION_MARGIN_MS};
@@ -23,7 +23,7 @@ impl MetaState {
 
     /// A child topic's parent and its attachment, if it is attached.
     #[must_use]
-    pub fn feeding(&self, topic: &Topic) -> Option<(&Topic, &Child)> {
+    pub fn attached_parent(&self, topic: &Topic) -> Option<(&Topic, &Child)> {
         let parent = self.topic_by_name(topic.parent.as_ref()?)?;
         Some((
             parent,
@@ -34,7 +34,7 @@ impl MetaState {
         ))
     }
 
-    pub(super) fn apply_child(&mut self, index: RaftIndex, command: &Command) -> Applied {
+    pub(super) fn apply_child(&mut self, index: RaftIndex, command: &Command) -> ApplyResult {
         match command {
             Command::CreateChild {
                 name,
@@ -56,12 +56,12 @@ impl MetaState {
             Command::DetachChild { child, epoch } => {
                 let topic = self.topics.get(child).ok_or(Refusal::UnknownTopic)?;
                 if self
-                    .feeding(topic)
+                    .attached_parent(topic)
                     .is_none_or(|(_, now)| now.epoch != *epoch)
                 {
                     return Err(conflict(format!("{} was detached meanwhile", topic.name)));
                 }
-                self.unlink(*child);
+                self.detach_parent_and_children(*child);
             }
             _ => unreachable!("not a command about children"),
         }
@@ -74,7 +74,7 @@ impl MetaState {
             return Err(bad_settings("a topic cannot be its own child"));
         }
         check_unordered(&topic.settings)?;
-        if let Some((parent, _)) = self.feeding(topic) {
+        if let Some((parent, _)) = self.attached_parent(topic) {
             return Err(conflict(format!(
                 "{} is attached to {} already; detach it first",
                 topic.name, parent.name
@@ -94,7 +94,7 @@ impl MetaState {
             .topics
             .get(&attachment.parent)
             .ok_or(Refusal::UnknownTopic)?;
-        if let Some((above, _)) = self.feeding(parent) {
+        if let Some((above, _)) = self.attached_parent(parent) {
             return Err(conflict(format!(
                 "{} is a child and cannot have children; attach to {}",
                 parent.name, above.name
@@ -149,11 +149,11 @@ impl MetaState {
     }
 
     /// Detaches a topic from the parent that feeds it, and from its children.
-    pub(super) fn unlink(&mut self, id: TopicId) {
+    pub(super) fn detach_parent_and_children(&mut self, id: TopicId) {
         let Some(topic) = self.topics.get(&id).cloned() else {
             return;
         };
-        if let Some(parent) = self.feeding(&topic).map(|(parent, _)| parent.id) {
+        if let Some(parent) = self.attached_parent(&topic).map(|(parent, _)| parent.id) {
             self.change_topic(parent, |parent| {
                 parent.children.retain(|child| child.topic != id)
             });
@@ -162,16 +162,16 @@ impl MetaState {
         topic
             .children
             .iter()
-            .for_each(|child| self.unlink(child.topic));
+            .for_each(|child| self.detach_parent_and_children(child.topic));
     }
 
     /// Lowers the children's start offsets in a partition to `hwm`, because later offsets will be reused.
-    pub(super) fn cut_beginnings(&mut self, key: PartitionKey, hwm: Offset) {
+    pub(super) fn clamp_child_start_offsets(&mut self, key: PartitionKey, hwm: Offset) {
         self.change_topic(key.topic, |parent| {
             for child in parent
                 .children
                 .iter_mut()
-                .filter(|child| child.begin(key.partition) > Some(hwm))
+                .filter(|child| child.start_offset(key.partition) > Some(hwm))
             {
                 Arc::make_mut(child).begins[key.partition.0 as usize] = Some(hwm);
             }

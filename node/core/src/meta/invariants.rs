@@ -34,7 +34,7 @@ impl MetaState {
             if topic.id != *id || self.names.get(&topic.name) != Some(id) {
                 return Err(format!("topic {} is not under its name", topic.name));
             }
-            if topic.partitions.is_empty() || !self.covers(*id) {
+            if topic.partitions.is_empty() || !self.has_applied_creation_of(*id) {
                 return Err(format!("topic {} is empty or of the future", topic.name));
             }
         }

@@ -14,7 +14,7 @@ mod changes;
 mod children;
 mod chunks;
 mod command;
-mod heritage;
+mod provenance;
 mod invariants;
 mod placement;
 mod queue;
@@ -25,14 +25,14 @@ pub(crate) mod users;
 #[cfg(test)]
 pub(crate) mod tests;
 
-pub use changes::Share;
+pub use changes::NodePartitions;
 pub use chunks::{ChunkedList, ChunkedMap};
 pub use command::{Command, Refusal, Reply};
-pub use heritage::{Heritage, Stranger};
+pub use provenance::{MetadataProvenance, ProvenanceMismatch};
 pub use queue::{Queue, REDRIVES_MAX, Redrive, RedriveStatus};
-pub use settings::{Backoff, ForgottenIds, Scope, Setting, TopicSettings};
+pub use settings::{Backoff, ForgottenIds, DedupScope, Setting, TopicSettings};
 pub use state::loads::Loads;
 pub use state::{
-    Assignment, Attachment, Child, EndedEpoch, EpochEnd, Holdings, LogPoint, Member, MemberStatus,
+    Assignment, Attachment, Child, EndedEpoch, EpochEnd, PartitionCounts, LogPoint, Member, MemberStatus,
     MetaState, MoveTarget, Recovery, Topic,
 };

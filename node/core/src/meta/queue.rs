@@ -3,7 +3,7 @@
 //! Invariants: a queue changes in one entry with its topic's creation or settings, and only from the state that its
 //! proposer has seen; no member is of a release that does not know queues.
 
-use super::settings::Scope;
+use super::settings::DedupScope;
 use crate::features::Feature;
 use crate::ids::{Offset, RaftIndex, TopicName, WallMs};
 use crate::redrive::Report;
@@ -32,7 +32,7 @@ pub struct Queue {
     /// A message without a dedup id gets the hash of its body.
     pub dedup_by_content: bool,
     /// Which records are duplicates of each other.
-    pub dedup: Scope,
+    pub dedup: DedupScope,
     /// The topics that may name the queue as their dead-letter topic; `None` allows all.
     pub allowed_sources: Option<Vec<String>>,
     /// Attributes that read back as they were written, by name.

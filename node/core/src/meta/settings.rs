@@ -1,7 +1,7 @@
 //! The settings of a topic, defined once for metadata, the wire, JSON and the command line.
 
 use crate::defaults::{
-    ACKED_AHEAD_MAX, DEDUP_WINDOW_MS, LEAP_MS, LEASES_MAX, RECORD_MAX_BYTES, VISIBILITY_MS,
+    ACKED_AHEAD_MAX, DEDUP_WINDOW_MS, CLOCK_JUMP_MS, LEASES_MAX, RECORD_MAX_BYTES, VISIBILITY_MS,
 };
 use crate::features::Feature;
 use crate::ids::{Epoch, Offset, PartitionIndex, TopicName, WallMs};
@@ -118,7 +118,7 @@ impl Setting {
             Self::RetryBackoff => Some(Feature::DeliveryState),
             Self::QuotaBytes => Some(Feature::Quotas),
             Self::DedupWindowMs | Self::Ordered => Some(Feature::Extras),
-            Self::DeleteAcked | Self::FeedOnly | Self::Paused => Some(Feature::QueueOrders),
+            Self::DeleteAcked | Self::FeedOnly | Self::Paused => Some(Feature::QueueCommands),
             Self::DedupUntilDone => Some(Feature::JobControl),
         }
     }
@@ -153,14 +153,14 @@ impl Backoff {
 /// Which records with one dedup id are repeats of each other. By default, those with one key.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
-pub struct Scope {
+pub struct DedupScope {
     /// Their keys may differ.
     pub across_keys: bool,
     /// None that is accepted after this time repeats one that was accepted until then.
     pub cleared: WallMs,
 }
 
-impl Scope {
+impl DedupScope {
     /// Feeds a hasher with what makes a record's fingerprint.
     pub fn hash_id(
         self,
@@ -197,6 +197,6 @@ impl ForgottenIds {
     /// Whether a record is among them. One that is clearly younger has an offset that is used again, as after a promotion.
     #[must_use]
     pub fn covers(self, offset: Offset, accepted: WallMs) -> bool {
-        offset < self.end && accepted.0 <= self.at.0.saturating_add(LEAP_MS)
+        offset < self.end && accepted.0 <= self.at.0.saturating_add(CLOCK_JUMP_MS)
     }
 }

@@ -6,9 +6,9 @@
 
 pub(super) mod loads;
 
-use super::settings::{ForgottenIds, Scope};
+use super::settings::{ForgottenIds, DedupScope};
 use super::{ChunkedList, ChunkedMap, TopicSettings};
-use crate::defaults::{FREE_KEY_BYTES, LEAP_MS};
+use crate::defaults::{UNCOUNTED_KEY_BYTES, CLOCK_JUMP_MS};
 use crate::features::Feature;
 use crate::ids::{
     AttachEpoch, ClusterId, DeathGeneration, Epoch, HandoffId, MoveId, NodeId, NodeIncarnation,
@@ -173,7 +173,7 @@ pub struct Topic {
 
 /// The numbers of partitions that a node owns, receives, sends or keeps old copies of.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Holdings {
+pub struct PartitionCounts {
     /// Owned now.
     pub owned: usize,
     /// Moving to the node.
@@ -184,10 +184,10 @@ pub struct Holdings {
     pub ended: usize,
 }
 
-impl Holdings {
+impl PartitionCounts {
     /// Whether the node has no owned partition, inbound move or old copy.
     #[must_use]
-    pub const fn is_free(&self) -> bool {
+    pub const fn is_empty(&self) -> bool {
         self.owned == 0 && self.inbound == 0 && self.ended == 0
     }
 }
@@ -291,11 +291,11 @@ impl MetaState {
     /// What every node owns, receives, sends and still keeps of ended epochs. Members that hold
     /// nothing are in it too.
     #[must_use]
-    pub fn holdings(&self) -> BTreeMap<NodeId, Holdings> {
-        let mut all: BTreeMap<&NodeId, Holdings> = self
+    pub fn partition_counts_by_node(&self) -> BTreeMap<NodeId, PartitionCounts> {
+        let mut all: BTreeMap<&NodeId, PartitionCounts> = self
             .members
             .keys()
-            .map(|id| (id, Holdings::default()))
+            .map(|id| (id, PartitionCounts::default()))
             .collect();
         for (_, assignment) in self.assignments() {
             let owner = all.entry(&assignment.owner).or_default();
@@ -336,15 +336,15 @@ impl MetaState {
 
 impl MetaState {
     /// The members that do not know a feature.
-    pub fn holding_back(&self, feature: Feature) -> impl Iterator<Item = &Arc<Member>> {
+    pub fn members_lacking_feature(&self, feature: Feature) -> impl Iterator<Item = &Arc<Member>> {
         let members = self.members.values();
         members.filter(move |member| !feature.is_known_to(&member.version))
     }
 
     /// Whether every member knows a feature.
     #[must_use]
-    pub fn all_know(&self, feature: Feature) -> bool {
-        self.holding_back(feature).next().is_none()
+    pub fn all_members_support(&self, feature: Feature) -> bool {
+        self.members_lacking_feature(feature).next().is_none()
     }
 }
 
@@ -360,7 +360,7 @@ impl Topic {
 
     /// Whether the topic only passes records to its children. Without a child, records wait as in any topic.
     #[must_use]
-    pub fn only_feeds(&self) -> bool {
+    pub fn only_feeds_children(&self) -> bool {
         self.settings.feed_only && !self.children.is_empty()
     }
 }
@@ -392,7 +392,7 @@ pub struct Child {
     pub delay_ms: u64,
     /// When the child was attached.
     pub attached: WallMs,
-    /// See [`Self::begin`].
+    /// See [`Self::start_offset`].
     pub begins: Vec<Option<Offset>>,
 }
 
@@ -400,7 +400,7 @@ impl Child {
     /// The child's start offset in a partition of the parent; `None` if that partition's owner did not respond at the
     /// attach.
     #[must_use]
-    pub fn begin(&self, partition: PartitionIndex) -> Option<Offset> {
+    pub fn start_offset(&self, partition: PartitionIndex) -> Option<Offset> {
         self.begins
             .get(partition.0 as usize)
             .copied()
@@ -409,11 +409,11 @@ impl Child {
 
     /// The time before which stored records need not be copied to the child, allowing for clock skew.
     #[must_use]
-    pub fn owed_since(&self) -> WallMs {
+    pub fn earliest_record_time(&self) -> WallMs {
         if self.begins.is_empty() {
             WallMs(0)
         } else {
-            WallMs(self.attached.0.saturating_sub(LEAP_MS))
+            WallMs(self.attached.0.saturating_sub(CLOCK_JUMP_MS))
         }
     }
 }
@@ -448,7 +448,7 @@ impl Topic {
 
     /// Which of the topic's records are duplicates of each other.
     #[must_use]
-    pub fn dedup_scope(&self) -> Scope {
+    pub fn dedup_scope(&self) -> DedupScope {
         self.queue
             .as_ref()
             .map(|queue| queue.dedup)
@@ -465,8 +465,8 @@ impl Topic {
 
     /// The bytes of a record that [`TopicSettings::max_record_bytes`] limits.
     #[must_use]
-    pub fn limited_bytes(&self, key_bytes: usize, value_bytes: usize) -> usize {
-        match self.sqs().is_some() && key_bytes <= FREE_KEY_BYTES {
+    pub fn bytes_counted_toward_limit(&self, key_bytes: usize, value_bytes: usize) -> usize {
+        match self.sqs().is_some() && key_bytes <= UNCOUNTED_KEY_BYTES {
             true => value_bytes,
             false => key_bytes + value_bytes,
         }

@@ -155,7 +155,7 @@ impl Access {
     }
 
     /// Whether a certificate of this name may be that of a deleted user.
-    pub(crate) fn is_retired(&self, name: &str) -> bool {
+    pub(crate) fn may_be_deleted_user(&self, name: &str) -> bool {
         self.retired.len() >= RETIRED_MAX || self.retired.contains(name)
     }
 }

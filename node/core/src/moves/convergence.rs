@@ -9,7 +9,7 @@
 
 use super::Steer;
 use crate::defaults::{
-    FREEZE_BUDGET_MS, LAG_BOUND_MAX_BYTES, PASSES_MAX, SLOWER_PERCENT, STALL_GRACE_BYTES,
+    FREEZE_BUDGET_MS, LAG_BOUND_MAX_BYTES, CATCH_UP_PASSES_MAX, CONVERGING_WRITE_RATE_PERCENT, STALL_GRACE_BYTES,
     STALL_PERCENT, STEER_KEYED_MS, STEER_MS,
 };
 
@@ -93,7 +93,7 @@ impl Default for CatchUpLimits {
         Self {
             freeze_budget_ms: FREEZE_BUDGET_MS,
             lag_bound_max_bytes: LAG_BOUND_MAX_BYTES,
-            passes_max: PASSES_MAX,
+            passes_max: CATCH_UP_PASSES_MAX,
         }
     }
 }
@@ -156,12 +156,12 @@ impl Convergence {
     }
 
     /// Notes a pause between passes, so that the next tail does not count toward the trend.
-    pub fn waited(&mut self) {
+    pub fn record_pause(&mut self) {
         self.previous = None;
     }
 
     /// Drops the measurements, keeping only the stall and whether any pass was made.
-    pub(super) fn without_pacing(&self) -> Self {
+    pub(super) fn without_timing_state(&self) -> Self {
         Self {
             passes: self.passes.min(1),
             stalled: self.stalled,
@@ -246,12 +246,12 @@ impl Convergence {
 
     /// The steering to request from the source.
     #[must_use]
-    pub fn steer(&self) -> Option<Steer> {
+    pub fn steering_to_request(&self) -> Option<Steer> {
         self.stalled?.steer
     }
 
     /// Notes that the source answered without steering.
-    pub fn not_steered(&mut self) {
+    pub fn record_steering_declined(&mut self) {
         if let Some(stalled) = &mut self.stalled {
             stalled.steer = None;
         }
@@ -288,7 +288,7 @@ impl Convergence {
             );
             self.copied = self.copied.saturating_add(copied);
             self.written = self.written.saturating_add(written);
-            let flat = !at_most(written, copied, SLOWER_PERCENT);
+            let flat = !at_most(written, copied, CONVERGING_WRITE_RATE_PERCENT);
             let grew = at_most(copied, written, STALL_PERCENT);
             // A probe may fall between two bursts, so only a whole pass ends a trend.
             let kept = self.deferred > 0 && self.stalled.is_none();
@@ -326,7 +326,7 @@ impl Convergence {
         let has_shrunk =
             self.passes >= CLEAR_PASSES && self.is_well_above_shortest(self.first.unwrap_or(0));
         let writer_is_slower = self.copied >= SAMPLE_MIN_BYTES
-            && (has_shrunk || at_most(self.written, self.copied, SLOWER_PERCENT));
+            && (has_shrunk || at_most(self.written, self.copied, CONVERGING_WRITE_RATE_PERCENT));
         let burst = writer_is_slower && tail < STALL_GRACE_BYTES;
         let trend = self.flat_passes >= FLAT_PASSES || self.growing_passes >= GROWING_PASSES;
         if trend && !burst {

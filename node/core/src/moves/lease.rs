@@ -24,7 +24,7 @@ impl MoveLease {
 
     /// Records a heartbeat answer that grants a lease until `until` (sending time plus lease
     /// length), with the leader's commit index. Not called for answers without a lease.
-    pub fn renewed(&mut self, until: MonoMs, commit_index: RaftIndex) {
+    pub fn record_renewal(&mut self, until: MonoMs, commit_index: RaftIndex) {
         if commit_index <= self.applied {
             self.until = self.until.max(until);
             return;
@@ -38,7 +38,7 @@ impl MoveLease {
     }
 
     /// Records that metadata up to `index` is applied here and has been fed to every partition.
-    pub fn applied(&mut self, index: RaftIndex) {
+    pub fn record_applied_index(&mut self, index: RaftIndex) {
         self.applied = self.applied.max(index);
         if let Some((wanted, until)) = self.pending
             && wanted <= self.applied
@@ -51,7 +51,7 @@ impl MoveLease {
     /// The time until which the owner of a moving partition may append. Compare it with a clock
     /// that counts suspend.
     #[must_use]
-    pub fn until(&self) -> MonoMs {
+    pub fn valid_until(&self) -> MonoMs {
         self.until
     }
 
@@ -82,23 +82,23 @@ mod tests {
     #[test]
     fn a_lease_waits_for_its_commit_index() {
         let mut lease = MoveLease::new();
-        lease.applied(RaftIndex(5));
-        lease.renewed(MonoMs(100), RaftIndex(7));
-        assert_eq!(lease.until(), MonoMs(0));
-        lease.renewed(MonoMs(200), RaftIndex(9));
-        lease.applied(RaftIndex(7));
-        assert_eq!(lease.until(), MonoMs(100));
-        lease.renewed(MonoMs(300), RaftIndex(9));
-        assert_eq!(lease.until(), MonoMs(100));
-        lease.applied(RaftIndex(10));
-        assert_eq!(lease.until(), MonoMs(300));
+        lease.record_applied_index(RaftIndex(5));
+        lease.record_renewal(MonoMs(100), RaftIndex(7));
+        assert_eq!(lease.valid_until(), MonoMs(0));
+        lease.record_renewal(MonoMs(200), RaftIndex(9));
+        lease.record_applied_index(RaftIndex(7));
+        assert_eq!(lease.valid_until(), MonoMs(100));
+        lease.record_renewal(MonoMs(300), RaftIndex(9));
+        assert_eq!(lease.valid_until(), MonoMs(100));
+        lease.record_applied_index(RaftIndex(10));
+        assert_eq!(lease.valid_until(), MonoMs(300));
     }
 
     #[test]
     fn a_late_answer_never_shortens_a_lease() {
         let mut lease = MoveLease::new();
-        lease.renewed(MonoMs(300), RaftIndex(0));
-        lease.renewed(MonoMs(200), RaftIndex(0));
-        assert_eq!(lease.until(), MonoMs(300));
+        lease.record_renewal(MonoMs(300), RaftIndex(0));
+        lease.record_renewal(MonoMs(200), RaftIndex(0));
+        assert_eq!(lease.valid_until(), MonoMs(300));
     }
 }

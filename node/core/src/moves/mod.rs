@@ -22,7 +22,7 @@ pub use source::{
     StopReason,
 };
 pub use steering::Steering;
-pub use target::{FoundInstalled, MoveOutcome, TargetEffect, TargetInput, TargetMove};
+pub use target::{InstalledCopyAtStartup, MoveOutcome, TargetEffect, TargetInput, TargetMove};
 
 #[cfg(test)]
 mod explore;

@@ -126,7 +126,7 @@ impl SourcePartition {
         self.copy
     }
 
-    /// Checks that an append may begin. `lease_until` comes from [`super::MoveLease::until`].
+    /// Checks that an append may begin. `lease_until` comes from [`super::MoveLease::valid_until`].
     ///
     /// # Errors
     /// [`AppendRefusal`]; nothing was appended.

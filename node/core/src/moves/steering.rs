@@ -24,7 +24,7 @@ impl Steering {
     }
 
     /// Starts steering at the target's request. Repeated requests do not extend the deadlines.
-    pub fn ask(&mut self, now: MonoMs, steer: Steer) {
+    pub fn start(&mut self, now: MonoMs, steer: Steer) {
         if !self.saw_steerable {
             return;
         }
@@ -37,7 +37,7 @@ impl Steering {
     /// The steering in force at `now`. If the handoff is late, keyed records return while the
     /// others stay diverted.
     #[must_use]
-    pub fn at(self, now: MonoMs) -> Option<Steer> {
+    pub fn active_at(self, now: MonoMs) -> Option<Steer> {
         self.until.filter(|until| now < *until)?;
         match self.keyed_until {
             Some(until) if now < until => Some(Steer::All),
@@ -65,7 +65,7 @@ mod tests {
         for steer in [Steer::Unkeyed, Steer::All] {
             let mut steering = Steering::default();
             steering.note_steerable();
-            assert_eq!(steering.at(MonoMs(0)), None);
+            assert_eq!(steering.active_at(MonoMs(0)), None);
             for (now, expected) in [
                 (0, Some(steer)),
                 (STEER_KEYED_MS - 1, Some(steer)),
@@ -73,8 +73,8 @@ mod tests {
                 (STEER_MS - 1, Some(Steer::Unkeyed)),
                 (STEER_MS, None),
             ] {
-                steering.ask(MonoMs(now), steer);
-                assert_eq!(steering.at(MonoMs(now)), expected);
+                steering.start(MonoMs(now), steer);
+                assert_eq!(steering.active_at(MonoMs(now)), expected);
             }
         }
     }

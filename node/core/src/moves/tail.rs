@@ -54,7 +54,7 @@ impl Tail {
 
     /// What a target lacks of this segment, if all of that is here. `staged` is its last segment with its length.
     #[must_use]
-    pub fn after(&self, staged: (SegmentId, u64)) -> Option<Self> {
+    pub fn missing_after(&self, staged: (SegmentId, u64)) -> Option<Self> {
         let from = if staged.0 == self.segment {
             staged.1
         } else {
@@ -106,9 +106,9 @@ mod tests {
             tail = tail.followed_by(piece(0, end - 100_000, end));
             assert!(tail.bytes.len() <= 2 * TAIL_MAX_BYTES);
             let from = end.saturating_sub(TAIL_MAX_BYTES as u64);
-            assert!(tail.after((tail.segment, from)) == Some(piece(0, from, end)));
+            assert!(tail.missing_after((tail.segment, from)) == Some(piece(0, from, end)));
             for beyond in [from.wrapping_sub(1), end, end + 1] {
-                assert!(tail.after((tail.segment, beyond)).is_none());
+                assert!(tail.missing_after((tail.segment, beyond)).is_none());
             }
         }
     }
@@ -117,11 +117,11 @@ mod tests {
     fn a_gap_or_a_new_segment_begins_a_new_tail() {
         let (old, staged) = (piece(0, 0, 9), (piece(0, 0, 0).segment, 5));
         assert_eq!(
-            old.clone().followed_by(piece(0, 10, 20)).after(staged),
+            old.clone().followed_by(piece(0, 10, 20)).missing_after(staged),
             None
         );
         assert_eq!(
-            old.followed_by(piece(7, 0, 20)).after(staged),
+            old.followed_by(piece(7, 0, 20)).missing_after(staged),
             Some(piece(7, 0, 20))
         );
     }

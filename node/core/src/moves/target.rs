@@ -27,7 +27,7 @@ use steps::{
     LOCAL_RETRY_MS, NOT_YET_QUIET_RETRIES, ROOM_RETRIES, ROOM_RETRY_MS, SOURCE_RETRY_MS, State,
     Step, backoff,
 };
-pub use verdict::{Confirmed, OwnerLiveness, Verdict, flip_verdict};
+pub use verdict::{ConfirmedAssignment, OwnerLiveness, FlipVerdict, flip_verdict};
 
 use crate::ids::{CopyId, DeathGeneration, Epoch, MoveId, NodeId, Offset, PartitionKey, RaftIndex};
 use crate::manifest::{InstallMark, Manifest, SegmentId, SegmentState};
@@ -39,7 +39,7 @@ use alloc::vec::Vec;
 
 /// A copy that was found installed at startup, with its flip unknown (rule R3).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct FoundInstalled {
+pub struct InstalledCopyAtStartup {
     /// The installed copy.
     pub copy: CopyId,
     /// The mark that names the copy's move and handoff.
@@ -138,9 +138,9 @@ impl TargetMove {
     /// Creates the worker for a copy that was installed before a restart and whose flip is unknown
     /// (rule R3). `assignment` is the currently applied one.
     #[must_use]
-    pub fn found_installed(
+    pub fn resume_from_installed_copy(
         me: NodeId,
-        found: FoundInstalled,
+        found: InstalledCopyAtStartup,
         index: RaftIndex,
         assignment: Option<&Assignment>,
     ) -> Self {
@@ -193,7 +193,7 @@ impl TargetMove {
 
     /// The owner that the partition is taken from.
     #[must_use]
-    pub fn from(&self) -> &NodeId {
+    pub fn source_node(&self) -> &NodeId {
         &self.from
     }
 
@@ -205,7 +205,7 @@ impl TargetMove {
 
     /// Whether the worker has ended.
     #[must_use]
-    pub fn ended(&self) -> bool {
+    pub fn has_ended(&self) -> bool {
         self.state == State::Ended
     }
 
@@ -226,7 +226,7 @@ impl TargetMove {
     /// The same worker without backoff counters, pass measurements and progress. Model checks use
     /// this to merge states that differ only in those.
     #[must_use]
-    pub fn without_pacing(&self) -> Self {
+    pub fn without_timing_state(&self) -> Self {
         let progress = MoveProgress::new(self.key, self.move_id, self.from.clone());
         let mut attempt = self.attempt.clone();
         if let Some(attempt) = &mut attempt {
@@ -234,7 +234,7 @@ impl TargetMove {
         }
         Self {
             attempt,
-            convergence: self.convergence.without_pacing(),
+            convergence: self.convergence.without_timing_state(),
             last_pass: None,
             source_failures: 0,
             local_failures: 0,

@@ -1,12 +1,12 @@
 //! Selects which of a node's partitions the planner compares when it chooses the next move.
 
-use super::view::Item;
+use super::view::MovablePartition;
 use alloc::collections::VecDeque;
 use alloc::vec::Vec;
 
 /// The size of the largest item, if all are interchangeable. It remains an upper bound as items
 /// leave.
-pub(super) fn largest_interchangeable(items: &VecDeque<Item>) -> Option<u64> {
+pub(super) fn largest_interchangeable(items: &VecDeque<MovablePartition>) -> Option<u64> {
     items.iter().try_fold(0, |most, item| {
         item.interchangeable.then(|| item.bytes.max(most))
     })
@@ -18,7 +18,7 @@ pub(super) fn largest_interchangeable(items: &VecDeque<Item>) -> Option<u64> {
 /// with thousands of them costs one visit per item, not one per item and target. The scan stops
 /// after `topics` topics if `largest` ([`largest_interchangeable`]) fits everywhere.
 pub(super) fn candidates(
-    items: &VecDeque<Item>,
+    items: &VecDeque<MovablePartition>,
     largest: Option<u64>,
     everywhere: Option<u64>,
     mut topics: usize,
@@ -51,7 +51,7 @@ mod tests {
     #[test]
     fn the_scan_ends_early_only_where_it_misses_nothing() {
         for (interchangeable, bytes, scanned) in [(true, 9, 20), (true, 10, 100), (false, 1, 100)] {
-            let item = |n: u32| Item {
+            let item = |n: u32| MovablePartition {
                 key: PartitionKey {
                     topic: TopicId((n / 10).into()),
                     partition: PartitionIndex(n % 10),

@@ -6,7 +6,7 @@
 //! draining node would otherwise keep a partition that fits there. Later moves restore the balance.
 
 use super::candidates::{candidates, largest_interchangeable};
-use super::view::{Item, Obstacle, Step, View};
+use super::view::{MovablePartition, PlacementObstacle, Step, View};
 use super::{MoveReason, PlanNote};
 use crate::ids::PartitionKey;
 use alloc::vec;
@@ -144,7 +144,7 @@ const SCANNED_PER_COMPARISON: usize = 16;
 const DRAINED_TOPICS_MAX: usize = 16;
 
 #[derive(Default)]
-pub(super) struct Chosen {
+pub(super) struct ChosenSteps {
     pub(super) steps: Vec<Step>,
     /// The number of partitions that must move beyond these steps, and their known bytes.
     pub(super) more: (usize, u64),
@@ -154,10 +154,10 @@ pub(super) struct Chosen {
 
 /// Chooses up to `max_steps` steps and applies them to `view`. With `drains_first`, no balance step
 /// is chosen until every draining node is empty or stuck.
-pub(super) fn choose(view: &mut View<'_>, max_steps: usize, drains_first: bool) -> Chosen {
+pub(super) fn choose(view: &mut View<'_>, max_steps: usize, drains_first: bool) -> ChosenSteps {
     let unplaceable = remove_unplaceable(view);
     let Some(mut shares) = Shares::new(view) else {
-        return Chosen::default();
+        return ChosenSteps::default();
     };
     let mut steps = Vec::new();
     let mut stuck = vec![false; view.nodes.len()];
@@ -205,7 +205,7 @@ pub(super) fn choose(view: &mut View<'_>, max_steps: usize, drains_first: bool) 
     swap_targets(view, &mut steps);
     let may_block_drain = (0..view.nodes.len()).any(|n| stuck[n] && !view.receives[n])
         && steps.iter().any(|step| view.receives[step.item.owner]);
-    Chosen {
+    ChosenSteps {
         steps,
         more,
         may_block_drain,
@@ -214,7 +214,7 @@ pub(super) fn choose(view: &mut View<'_>, max_steps: usize, drains_first: bool) 
 
 /// Removes the partitions of draining nodes that fit nowhere, so that shares count only partitions
 /// that can be placed.
-fn remove_unplaceable(view: &mut View<'_>) -> Vec<Item> {
+fn remove_unplaceable(view: &mut View<'_>) -> Vec<MovablePartition> {
     let mut unplaceable = Vec::new();
     for source in 0..view.nodes.len() {
         if view.receives[source] {
@@ -303,9 +303,9 @@ fn best(view: &View<'_>, shares: &Shares, sources: &[usize]) -> Option<(ItemInde
     found.map(|(_, place, target)| (place, target))
 }
 
-fn cost(view: &View<'_>, item: &Item, target: usize) -> Cost {
+fn cost(view: &View<'_>, item: &MovablePartition, target: usize) -> Cost {
     (
-        view.family_cost(item, target),
+        view.parent_child_colocation_cost(item, target),
         view.spread_cost(item, target),
         item.replaces.is_none(),
         item.bytes,
@@ -436,11 +436,11 @@ struct Unplaced {
 }
 
 impl Unplaced {
-    fn add(&mut self, bytes: u64, obstacle: Obstacle) {
+    fn add(&mut self, bytes: u64, obstacle: PlacementObstacle) {
         match obstacle {
-            Obstacle::NoPlace => self.place += 1,
-            Obstacle::Unreported => self.unreported += 1,
-            Obstacle::NoRoom(node, room) => {
+            PlacementObstacle::NoPlace => self.place += 1,
+            PlacementObstacle::Unreported => self.unreported += 1,
+            PlacementObstacle::NoRoom(node, room) => {
                 self.room += 1;
                 self.largest = self.largest.max(bytes);
                 self.roomiest = self.roomiest.max(Some((room, node)));
@@ -456,7 +456,7 @@ impl Unplaced {
         }
         if self.unreported > 0 {
             let (node, partitions) = (node.clone(), self.unreported);
-            view.note(PlanNote::Untold { node, partitions });
+            view.note(PlanNote::Unreported { node, partitions });
         }
         if self.room > 0 {
             let roomiest = self.roomiest;
@@ -470,7 +470,7 @@ impl Unplaced {
     }
 }
 
-fn note_stuck(view: &mut View<'_>, shares: &Shares, stuck: &[bool], unplaceable: Vec<Item>) {
+fn note_stuck(view: &mut View<'_>, shares: &Shares, stuck: &[bool], unplaceable: Vec<MovablePartition>) {
     let mut unplaced: Vec<Unplaced> = Vec::new();
     unplaced.resize_with(view.nodes.len(), Unplaced::default);
     for item in unplaceable {
@@ -480,7 +480,7 @@ fn note_stuck(view: &mut View<'_>, shares: &Shares, stuck: &[bool], unplaceable:
     for node in (0..view.nodes.len()).filter(|n| stuck[*n]) {
         // Only movable items count: an inbound partition cannot leave yet, but does not lack a
         // target.
-        let mut items: Vec<&Item> = view.movable[node].iter().collect();
+        let mut items: Vec<&MovablePartition> = view.movable[node].iter().collect();
         items.sort_by_key(|item| (item.bytes, item.key));
         items.truncate(shares.surplus(view, node));
         for item in items {
@@ -500,17 +500,17 @@ fn swap_targets(view: &mut View<'_>, steps: &mut [Step]) {
     for one in 0..steps.len() {
         for two in 0..steps.len() {
             let (a, b) = (steps[one].target, steps[two].target);
-            let meets = view.relatives(steps[one].item.key, a);
+            let meets = view.related_partitions_on(steps[one].item.key, a);
             if meets == 0 {
                 break;
             }
             if a == b || !view.fits(&steps[one].item, b) || !view.fits(&steps[two].item, a) {
                 continue;
             }
-            let before = meets + view.relatives(steps[two].item.key, b);
+            let before = meets + view.related_partitions_on(steps[two].item.key, b);
             swap(view, steps, one, two);
             let after =
-                view.relatives(steps[one].item.key, b) + view.relatives(steps[two].item.key, a);
+                view.related_partitions_on(steps[one].item.key, b) + view.related_partitions_on(steps[two].item.key, a);
             if after >= before {
                 swap(view, steps, one, two);
             }

@@ -65,7 +65,7 @@ pub enum DrainHold {
     /// This many partitions have no eligible target until old copies are reclaimed.
     NoPlace(usize),
     /// This many partitions wait for sizes or free space to be reported to the leader.
-    SizesUntold(usize),
+    SizesUnreported(usize),
     /// This many partitions are moving to the node.
     Inbound(usize),
     /// Partitions are moving to the node from a dead source.
@@ -78,7 +78,7 @@ pub enum DrainHold {
     /// This many copies of ended epochs are not reclaimed.
     EndedCopies(usize),
     /// The node's current process has sent no [`DrainReport`] to this leader.
-    Untold,
+    Unreported,
     /// This many records in the node's ingress WALs are undelivered.
     Undispatched(u64),
     /// Records in the node's ingress WALs can be delivered only to a dead node.
@@ -143,7 +143,7 @@ impl fmt::Display for DrainHold {
                 f,
                 "has {n} partitions of which every other node still keeps an old copy"
             ),
-            Self::SizesUntold(n) => write!(
+            Self::SizesUnreported(n) => write!(
                 f,
                 "has {n} partitions that wait until sizes and disk room are told to the leader"
             ),
@@ -154,7 +154,7 @@ impl fmt::Display for DrainHold {
                  or give it up"
             ),
             Self::EndedCopies(n) => write!(f, "{n} old copies are not reclaimed yet"),
-            Self::Untold => f.write_str("has not told yet what it holds"),
+            Self::Unreported => f.write_str("has not told yet what it holds"),
             Self::Undispatched(n) => write!(f, "{n} accepted records are not delivered yet"),
             Self::WaitingFor { node, records } => write!(
                 f,
@@ -199,7 +199,7 @@ pub fn drain_status(
     if member.status == MemberStatus::Dead {
         holds.push(DrainHold::Dead);
     }
-    let holdings = state.holdings().remove(node).unwrap_or_default();
+    let holdings = state.partition_counts_by_node().remove(node).unwrap_or_default();
     if holdings.owned > 0 {
         let others = state.members.keys().filter(|id| *id != node);
         if !others.into_iter().any(|id| state.can_receive(id)) {
@@ -224,7 +224,7 @@ pub fn drain_status(
     }
     match report {
         Some(report) => report_holds(state, report, &mut holds),
-        None if member.status == MemberStatus::Alive => holds.push(DrainHold::Untold),
+        None if member.status == MemberStatus::Alive => holds.push(DrainHold::Unreported),
         None => {}
     }
     raft_holds(state, node, raft, &mut holds);
@@ -248,10 +248,10 @@ fn hold_for_note(node: &NodeId, note: &PlanNote) -> Option<DrainHold> {
             node: of,
             partitions,
         } if of == node => Some(DrainHold::NoPlace(*partitions)),
-        PlanNote::Untold {
+        PlanNote::Unreported {
             node: of,
             partitions,
-        } if of == node => Some(DrainHold::SizesUntold(*partitions)),
+        } if of == node => Some(DrainHold::SizesUnreported(*partitions)),
         _ => None,
     }
 }
@@ -362,10 +362,10 @@ impl DrainHold {
             Self::NotDraining
             | Self::Owned(_)
             | Self::NoPlace(_)
-            | Self::SizesUntold(_)
+            | Self::SizesUnreported(_)
             | Self::Inbound(_)
             | Self::EndedCopies(_)
-            | Self::Untold
+            | Self::Unreported
             | Self::Undispatched(_)
             | Self::HeldCopies(_)
             | Self::Leader

@@ -33,7 +33,7 @@ use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::sync::Arc;
 use alloc::vec::Vec;
 use core::fmt;
-use slots::Holder;
+use slots::MoveInSlot;
 use view::View;
 
 /// The maximum number of steps that one pass computes, however large the imbalance, because the pass runs on the
@@ -90,7 +90,7 @@ impl PlannedMove {
             let (owner, target, bytes) = (self.owner.clone(), self.target.clone(), self.bytes);
             slots.add(
                 self.key,
-                Holder {
+                MoveInSlot {
                     owner,
                     target,
                     bytes,
@@ -201,7 +201,7 @@ impl Plan {
 
 /// The nodes' reports about their disks.
 #[derive(Clone, Copy, Debug)]
-pub struct Disks<'a> {
+pub struct ReportedDiskUsage<'a> {
     /// Partition sizes in bytes, from their owners. A partition that has a log is not placed until
     /// its size is here.
     pub sizes: &'a BTreeMap<PartitionKey, u64>,
@@ -218,7 +218,7 @@ pub struct Disks<'a> {
 /// Computes a plan for `state`. Without `disks`, every partition fits everywhere. The target checks
 /// its own disk again before it copies.
 #[must_use]
-pub fn plan(state: &MetaState, disks: Option<Disks<'_>>, limits: PlanLimits) -> Plan {
+pub fn plan(state: &MetaState, disks: Option<ReportedDiskUsage<'_>>, limits: PlanLimits) -> Plan {
     // A pass visits every partition, so a larger cluster amortizes that over more steps.
     let partitions: usize = state
         .topics
@@ -238,7 +238,7 @@ pub fn plan(state: &MetaState, disks: Option<Disks<'_>>, limits: PlanLimits) -> 
 #[must_use]
 pub fn plan_up_to(
     state: &MetaState,
-    disks: Option<Disks<'_>>,
+    disks: Option<ReportedDiskUsage<'_>>,
     limits: PlanLimits,
     max_steps: usize,
 ) -> Plan {
@@ -258,7 +258,7 @@ pub fn plan_up_to(
         (plan.more, plan.more_bytes) = chosen.more;
         chosen.steps
     };
-    view.cancels(&chosen, &mut plan.cancels);
+    view.collect_cancellations(&chosen, &mut plan.cancels);
     let moving = view.holders.len();
     emit(&mut view, chosen, limits, &mut plan);
     if !plan.later.is_empty() {
@@ -281,9 +281,9 @@ pub fn plan_up_to(
 /// Refuses a move of `key` to `target` if the reports show too little space there. Without a report
 /// from the target or the owner, returns `None`: the target then checks its own disk.
 #[must_use]
-pub fn no_room(
+pub fn refuse_if_no_space(
     state: &MetaState,
-    disks: Disks<'_>,
+    disks: ReportedDiskUsage<'_>,
     key: PartitionKey,
     target: &NodeId,
 ) -> Option<Refusal> {
@@ -303,7 +303,7 @@ pub fn no_room(
 
 /// A dry run: the whole plan, without limits, as if `node` were draining.
 #[must_use]
-pub fn plan_drained(state: &MetaState, node: &NodeId, disks: Option<Disks<'_>>) -> Plan {
+pub fn preview_drain(state: &MetaState, node: &NodeId, disks: Option<ReportedDiskUsage<'_>>) -> Plan {
     let mut state = state.clone();
     if let Some(member) = state.members.get_mut(node) {
         Arc::make_mut(member).draining = true;

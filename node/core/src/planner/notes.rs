@@ -69,7 +69,7 @@ pub enum PlanNote {
     },
     /// Partitions should leave a node, but their sizes or the possible targets' free space have not
     /// been reported to this leader.
-    Untold {
+    Unreported {
         /// The current owner.
         node: NodeId,
         /// The number of partitions that wait for reports.
@@ -129,7 +129,7 @@ impl fmt::Display for PlanNote {
                     None => f.write_str("and there is no other node"),
                 }
             }
-            Self::Untold { node, partitions } => write!(
+            Self::Unreported { node, partitions } => write!(
                 f,
                 "{partitions} partitions of {node} wait until their sizes, and the room on other \
                  nodes, are told to this leader"

@@ -53,7 +53,7 @@ pub const fn slot_parts(bytes: u64, small_per_slot: usize) -> usize {
 
 /// A move that takes a slot, or a part of one.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Holder {
+pub(super) struct MoveInSlot {
     pub(super) owner: NodeId,
     pub(super) target: NodeId,
     pub(super) bytes: u64,
@@ -63,7 +63,7 @@ pub(super) struct Holder {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Slots {
     limits: PlanLimits,
-    pub(super) running: BTreeMap<PartitionKey, Holder>,
+    pub(super) running: BTreeMap<PartitionKey, MoveInSlot>,
     all: usize,
     inbound: BTreeMap<NodeId, usize>,
     outbound: BTreeMap<NodeId, usize>,
@@ -88,7 +88,7 @@ impl Slots {
             && fits(self.inbound.get(target), limits.max_in)
     }
 
-    pub(super) fn add(&mut self, key: PartitionKey, holder: Holder) {
+    pub(super) fn add(&mut self, key: PartitionKey, holder: MoveInSlot) {
         self.count(&holder, usize::saturating_add);
         self.running.insert(key, holder);
     }
@@ -99,7 +99,7 @@ impl Slots {
         }
     }
 
-    fn count(&mut self, holder: &Holder, change: fn(usize, usize) -> usize) {
+    fn count(&mut self, holder: &MoveInSlot, change: fn(usize, usize) -> usize) {
         let parts = slot_parts(holder.bytes, self.limits.small_per_slot);
         let inbound = self.inbound.entry(holder.target.clone()).or_default();
         let outbound = self.outbound.entry(holder.owner.clone()).or_default();

@@ -5,8 +5,8 @@
 //! nowhere; a node's room is its reported free space, less the staging reserve and all inbound
 //! partitions; a partition of unreported size fits nowhere.
 
-use super::slots::Holder;
-use super::{CancelReason, CancelScope, Disks, MoveReason, PlanNote, PlannedCancel};
+use super::slots::MoveInSlot;
+use super::{CancelReason, CancelScope, ReportedDiskUsage, MoveReason, PlanNote, PlannedCancel};
 use crate::defaults::STAGING_RESERVE_BYTES;
 use crate::ids::{Epoch, MoveId, NodeId, PartitionIndex, PartitionKey, RaftIndex, TopicId};
 use crate::meta::{Assignment, MetaState, MoveTarget};
@@ -18,7 +18,7 @@ use alloc::vec::Vec;
 
 /// A partition that may move.
 #[derive(Clone, Debug)]
-pub(super) struct Item {
+pub(super) struct MovablePartition {
     pub(super) key: PartitionKey,
     pub(super) owner: usize,
     pub(super) epoch: Epoch,
@@ -40,14 +40,14 @@ pub(super) struct Item {
 
 #[derive(Clone, Debug)]
 pub(super) struct Step {
-    pub(super) item: Item,
+    pub(super) item: MovablePartition,
     pub(super) target: usize,
     pub(super) reason: MoveReason,
 }
 
 /// Why a partition cannot be placed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Obstacle {
+pub(super) enum PlacementObstacle {
     /// There is no receiver, or each keeps an old copy.
     NoPlace,
     /// The partition's size, or an eligible node's room, has not been reported.
@@ -62,11 +62,11 @@ pub(super) struct View<'a> {
     pub(super) nodes: Vec<&'a NodeId>,
     pub(super) receives: Vec<bool>,
     pub(super) load: Vec<usize>,
-    pub(super) movable: Vec<VecDeque<Item>>,
-    pub(super) holders: Vec<(PartitionKey, Holder)>,
+    pub(super) movable: Vec<VecDeque<MovablePartition>>,
+    pub(super) holders: Vec<(PartitionKey, MoveInSlot)>,
     /// Bytes available to copies; `None` until the node has reported.
     room: Vec<Option<u64>>,
-    disks: Option<Disks<'a>>,
+    disks: Option<ReportedDiskUsage<'a>>,
     home: BTreeMap<PartitionKey, usize>,
     of_topic: BTreeMap<(TopicId, usize), i64>,
     parent: BTreeMap<PartitionKey, PartitionKey>,
@@ -77,7 +77,7 @@ pub(super) struct View<'a> {
 }
 
 impl<'a> View<'a> {
-    pub(super) fn new(state: &'a MetaState, disks: Option<Disks<'a>>) -> Self {
+    pub(super) fn new(state: &'a MetaState, disks: Option<ReportedDiskUsage<'a>>) -> Self {
         let nodes: Vec<&NodeId> = state.members.keys().collect();
         let count = nodes.len();
         let room = |id: &&NodeId| match disks {
@@ -212,7 +212,7 @@ impl<'a> View<'a> {
         let owner = self.index(&assignment.owner);
         let to = self.index(&target.node);
         if self.receives[to] {
-            let holder = Holder {
+            let holder = MoveInSlot {
                 owner: assignment.owner.clone(),
                 target: target.node.clone(),
                 bytes: self.bytes(key, assignment).unwrap_or(u64::MAX),
@@ -267,7 +267,7 @@ impl<'a> View<'a> {
         let related = self.parent.contains_key(&key) || self.children.contains_key(&key);
         let size_known = self.bytes(key, assignment).is_some();
         self.count_at(key, owner, bytes, false);
-        self.movable[owner].push_back(Item {
+        self.movable[owner].push_back(MovablePartition {
             key,
             owner,
             epoch: assignment.epoch,
@@ -319,17 +319,17 @@ impl<'a> View<'a> {
     }
 
     /// Whether the item may go to `node`, ignoring room.
-    pub(super) fn is_eligible(&self, item: &Item, node: usize) -> bool {
+    pub(super) fn is_eligible(&self, item: &MovablePartition, node: usize) -> bool {
         self.receives[node] && node != item.owner && !item.barred.contains(&node)
     }
 
     /// Whether the item may go to `node` and fits there.
-    pub(super) fn fits(&self, item: &Item, node: usize) -> bool {
+    pub(super) fn fits(&self, item: &MovablePartition, node: usize) -> bool {
         self.fits_without(item, node, 0)
     }
 
     /// Like [`View::fits`], but with `less` fewer bytes inbound to `node`.
-    pub(super) fn fits_without(&self, item: &Item, node: usize, less: u64) -> bool {
+    pub(super) fn fits_without(&self, item: &MovablePartition, node: usize, less: u64) -> bool {
         self.is_eligible(item, node)
             && item.size_known
             && !item.full.contains(&node)
@@ -337,14 +337,14 @@ impl<'a> View<'a> {
     }
 
     /// Why the item can go to none of `nodes`.
-    pub(super) fn obstacle(&self, item: &Item, nodes: impl Iterator<Item = usize>) -> Obstacle {
+    pub(super) fn obstacle(&self, item: &MovablePartition, nodes: impl Iterator<Item = usize>) -> PlacementObstacle {
         let eligible: Vec<usize> = nodes.filter(|node| self.is_eligible(item, *node)).collect();
         if eligible.is_empty() {
-            return Obstacle::NoPlace;
+            return PlacementObstacle::NoPlace;
         }
         let unreported = |node: &usize| self.room[*node].is_none() && !item.full.contains(node);
         if !item.size_known || eligible.iter().any(unreported) {
-            return Obstacle::Unreported;
+            return PlacementObstacle::Unreported;
         }
         let room = |node: usize| {
             // A node that ran out of space had less than it reported.
@@ -357,7 +357,7 @@ impl<'a> View<'a> {
         };
         let roomiest = eligible.into_iter().map(|node| (room(node), node)).max();
         let (room, node) = roomiest.expect("some could take it");
-        Obstacle::NoRoom(node, room)
+        PlacementObstacle::NoRoom(node, room)
     }
 
     /// Bytes available to further copies to a node; `None` while unknown.
@@ -366,11 +366,11 @@ impl<'a> View<'a> {
     }
 
     /// How many more of its parent and children the item meets at `node` than at its owner.
-    pub(super) fn family_cost(&self, item: &Item, node: usize) -> i64 {
-        self.relatives(item.key, node) - self.relatives(item.key, item.owner)
+    pub(super) fn parent_child_colocation_cost(&self, item: &MovablePartition, node: usize) -> i64 {
+        self.related_partitions_on(item.key, node) - self.related_partitions_on(item.key, item.owner)
     }
 
-    pub(super) fn relatives(&self, key: PartitionKey, node: usize) -> i64 {
+    pub(super) fn related_partitions_on(&self, key: PartitionKey, node: usize) -> i64 {
         let at = |relative: &PartitionKey| i64::from(self.home.get(relative) == Some(&node));
         let parent = self.parent.get(&key).map_or(0, at);
         let children: i64 = self.children.get(&key).into_iter().flatten().map(at).sum();
@@ -378,13 +378,13 @@ impl<'a> View<'a> {
     }
 
     /// How many more partitions of the item's topic are at `node` than at its owner.
-    pub(super) fn spread_cost(&self, item: &Item, node: usize) -> i64 {
+    pub(super) fn spread_cost(&self, item: &MovablePartition, node: usize) -> i64 {
         let of = |node| self.of_topic.get(&(item.key.topic, node)).copied();
         of(node).unwrap_or(0) - of(item.owner).unwrap_or(0)
     }
 
     /// Counts the item at `to` instead of `from`.
-    pub(super) fn relocate(&mut self, item: &Item, from: usize, to: usize) {
+    pub(super) fn relocate(&mut self, item: &MovablePartition, from: usize, to: usize) {
         self.home.insert(item.key, to);
         *self.of_topic.entry((item.key.topic, from)).or_default() -= 1;
         *self.of_topic.entry((item.key.topic, to)).or_default() += 1;
@@ -399,7 +399,7 @@ impl<'a> View<'a> {
     }
 
     /// Adds the handoffs to cancel, and the stale moves that no chosen step replaces.
-    pub(super) fn cancels(&self, chosen: &[Step], cancels: &mut Vec<PlannedCancel>) {
+    pub(super) fn collect_cancellations(&self, chosen: &[Step], cancels: &mut Vec<PlannedCancel>) {
         cancels.extend(&self.dead_handoffs);
         let moving: BTreeSet<PartitionKey> = chosen.iter().map(|step| step.item.key).collect();
         for (key, target, reason) in &self.stale {

@@ -15,7 +15,7 @@ const HAS_ACCEPTED: u8 = 8;
 /// headers within the size of a message.
 pub(super) const HEADER_COST_BYTES: usize = 32;
 /// Headers whose names begin with this are written by Narad.
-pub const OWN_PREFIX: &str = "narad.";
+pub const RESERVED_HEADER_PREFIX: &str = "narad.";
 
 /// A header's name and value, before anybody has checked that the name is text.
 type RawHeader<'a> = (&'a [u8], &'a [u8]);
@@ -212,7 +212,7 @@ impl<'a> ExtrasRef<'a> {
     /// The headers that a producer has given.
     pub(super) fn producers_headers(self) -> impl Iterator<Item = RawHeader<'a>> {
         self.raw_headers()
-            .filter(|(name, _)| !name.starts_with(OWN_PREFIX.as_bytes()))
+            .filter(|(name, _)| !name.starts_with(RESERVED_HEADER_PREFIX.as_bytes()))
     }
 
     /// The headers, in the order in which they were given.

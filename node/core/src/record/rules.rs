@@ -1,7 +1,7 @@
 //! Validates a record's headers, due time and dedup id on the node that accepts the record.
 
-use super::extras::{ExtrasRef, HEADER_COST_BYTES, OWN_PREFIX};
-use crate::defaults::{DELAY_MAX_MS, LEAP_MS};
+use super::extras::{ExtrasRef, HEADER_COST_BYTES, RESERVED_HEADER_PREFIX};
+use crate::defaults::{DELAY_MAX_MS, CLOCK_JUMP_MS};
 use crate::ids::WallMs;
 use alloc::string::String;
 use core::fmt;
@@ -34,7 +34,7 @@ pub enum Sender {
 
 /// Why a record is refused.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Breach {
+pub enum InvalidExtras {
     /// The record has more headers than the limit.
     Count {
         /// The limit.
@@ -49,7 +49,7 @@ pub enum Breach {
     },
     /// A name is empty, too long or not plain text.
     Name(String),
-    /// A name begins with [`OWN_PREFIX`].
+    /// A name begins with [`RESERVED_HEADER_PREFIX`].
     Reserved(String),
     /// Two headers have this name.
     Twice(String),
@@ -74,14 +74,14 @@ impl ExtrasRef<'_> {
     /// Checks the headers and the dedup id.
     ///
     /// # Errors
-    /// The first [`Breach`].
-    pub fn check(self, sender: Sender) -> Result<(), Breach> {
+    /// The first [`InvalidExtras`].
+    pub fn check(self, sender: Sender) -> Result<(), InvalidExtras> {
         if let Some(id) = self
             .fields()
             .dedup_id
             .filter(|id| !(1..=DEDUP_ID_MAX_BYTES).contains(&id.len()))
         {
-            return Err(Breach::DedupId(id.len()));
+            return Err(InvalidExtras::DedupId(id.len()));
         }
         let (mut producers, mut own) = ((0, 0), (0, 0));
         for (index, (name, value)) in self.raw_headers().enumerate() {
@@ -89,30 +89,30 @@ impl ExtrasRef<'_> {
             let is_text = name.iter().all(u8::is_ascii_graphic)
                 || str::from_utf8(name).is_ok_and(|name| !name.contains(char::is_control));
             if !is_text || !(1..=NAME_MAX_BYTES).contains(&name.len()) {
-                return Err(Breach::Name(shown()));
+                return Err(InvalidExtras::Name(shown()));
             }
             // Match the reserved prefix in any letter case: people and case-folding tools would take such a header for
             // Narad's.
-            let start = name.get(..OWN_PREFIX.len()).unwrap_or_default();
+            let start = name.get(..RESERVED_HEADER_PREFIX.len()).unwrap_or_default();
             let (used, (count_max, bytes_max)) = match sender {
-                _ if !start.eq_ignore_ascii_case(OWN_PREFIX.as_bytes()) => {
+                _ if !start.eq_ignore_ascii_case(RESERVED_HEADER_PREFIX.as_bytes()) => {
                     (&mut producers, HEADERS_MAX)
                 }
-                Sender::Forwarder if start == OWN_PREFIX.as_bytes() => (&mut own, OWN_HEADERS_MAX),
-                Sender::Forwarder | Sender::Producer => return Err(Breach::Reserved(shown())),
+                Sender::Forwarder if start == RESERVED_HEADER_PREFIX.as_bytes() => (&mut own, OWN_HEADERS_MAX),
+                Sender::Forwarder | Sender::Producer => return Err(InvalidExtras::Reserved(shown())),
             };
             *used = (used.0 + 1, used.1 + name.len() + value.len());
             if used.0 > count_max {
-                return Err(Breach::Count { limit: count_max });
+                return Err(InvalidExtras::Count { limit: count_max });
             } else if used.1 > bytes_max {
-                return Err(Breach::Size {
+                return Err(InvalidExtras::Size {
                     bytes: used.1,
                     limit: bytes_max,
                 });
             }
             let mut earlier = self.raw_headers().take(index);
             if earlier.any(|(other, _)| other == name) {
-                return Err(Breach::Twice(shown()));
+                return Err(InvalidExtras::Twice(shown()));
             }
         }
         Ok(())
@@ -121,31 +121,31 @@ impl ExtrasRef<'_> {
     /// When a record that is accepted at `now` is due.
     ///
     /// # Errors
-    /// [`Breach`].
+    /// [`InvalidExtras`].
     pub fn due(
         self,
         sender: Sender,
         now: WallMs,
         retention_ms: Option<u64>,
-    ) -> Result<Option<WallMs>, Breach> {
+    ) -> Result<Option<WallMs>, InvalidExtras> {
         let fields = self.fields();
         let (due, wait_ms) = match (fields.at, fields.delay_ms) {
             (None, 0) => return Ok(None),
             // Another node accepted the record, so allow for clock skew.
             (Some(at), 0) if sender == Sender::Forwarder => {
-                (at, at.0.saturating_sub(now.0 + LEAP_MS))
+                (at, at.0.saturating_sub(now.0 + CLOCK_JUMP_MS))
             }
-            (Some(at), 0) if at < AT_MIN => return Err(Breach::TooEarly),
+            (Some(at), 0) if at < AT_MIN => return Err(InvalidExtras::TooEarly),
             (Some(at), 0) => (at, at.0.saturating_sub(now.0)),
             // Add 1 ms, because `now` is rounded down and the record must not be early.
             (None, delay_ms) => (WallMs((now.0 + 1).saturating_add(delay_ms)), delay_ms),
-            (Some(_), _) => return Err(Breach::DelayAndTime),
+            (Some(_), _) => return Err(InvalidExtras::DelayAndTime),
         };
         // Forwarded records skip this check: retention may have been lowered since they were accepted, and still keeps
         // them.
         match retention_ms.filter(|_| sender == Sender::Producer) {
-            _ if wait_ms > DELAY_MAX_MS => Err(Breach::TooFar(wait_ms)),
-            Some(retention_ms) if wait_ms >= retention_ms => Err(Breach::BeyondRetention {
+            _ if wait_ms > DELAY_MAX_MS => Err(InvalidExtras::TooFar(wait_ms)),
+            Some(retention_ms) if wait_ms >= retention_ms => Err(InvalidExtras::BeyondRetention {
                 wait_ms,
                 retention_ms,
             }),
@@ -154,7 +154,7 @@ impl ExtrasRef<'_> {
     }
 }
 
-impl Breach {
+impl InvalidExtras {
     /// Whether a size is exceeded.
     #[must_use]
     pub const fn is_too_large(&self) -> bool {
@@ -185,7 +185,7 @@ impl Breach {
     }
 }
 
-impl fmt::Display for Breach {
+impl fmt::Display for InvalidExtras {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Count { limit } => write!(f, "a record has more than {limit} headers"),
@@ -196,7 +196,7 @@ impl fmt::Display for Breach {
             Self::Name(name) => write!(f, "{name:?} is no name for a header"),
             Self::Reserved(name) => write!(
                 f,
-                "the header {name:?} begins with {OWN_PREFIX}, as only those that Narad writes do"
+                "the header {name:?} begins with {RESERVED_HEADER_PREFIX}, as only those that Narad writes do"
             ),
             Self::Twice(name) => write!(f, "a record has the header {name:?} twice"),
             Self::DedupId(bytes) => write!(

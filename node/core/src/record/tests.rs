@@ -15,12 +15,12 @@ fn with_headers(count: usize, bytes: usize) -> Record {
     record.header("000", vec![0xff; bytes - 3 * count])
 }
 
-fn check(record: &Record, sender: Sender) -> Result<(), Breach> {
+fn check(record: &Record, sender: Sender) -> Result<(), InvalidExtras> {
     record.extras.as_ref().check(sender)
 }
 
-fn story(reason: Option<&str>) -> Story<'_> {
-    Story {
+fn story(reason: Option<&str>) -> DeadLetterHeaders<'_> {
+    DeadLetterHeaders {
         topic: "orders",
         partition: PartitionIndex(3),
         offset: Offset(u64::MAX),
@@ -55,55 +55,55 @@ fn the_bounds_of_headers_are_exact() {
     assert_eq!(check(&with_headers(64, 65_536), Sender::Producer), Ok(()));
     for sender in [Sender::Producer, Sender::Forwarder] {
         let refused = |record| check(&record, sender).unwrap_err();
-        assert_eq!(refused(with_headers(65, 999)), Breach::Count { limit: 64 });
+        assert_eq!(refused(with_headers(65, 999)), InvalidExtras::Count { limit: 64 });
         assert!(matches!(
             refused(with_headers(2, 65_537)),
-            Breach::Size { .. }
+            InvalidExtras::Size { .. }
         ));
         for name in ["", "a\nb", "a\u{85}", &"n".repeat(257)] {
             assert!(matches!(
                 refused(Record::new("").header(name, "")),
-                Breach::Name(_)
+                InvalidExtras::Name(_)
             ));
         }
         let folded = Record::new("").header("Narad.topic", "");
-        assert!(matches!(refused(folded), Breach::Reserved(_)));
+        assert!(matches!(refused(folded), InvalidExtras::Reserved(_)));
     }
     let named = Record::new("").header("größe x", "").header("narad", "");
     assert_eq!(check(&named, Sender::Producer), Ok(()));
     let twice = Extras::new(Fields::default(), [(&b"a"[..], &b""[..]); 2].into_iter());
     let refused = twice.as_ref().check(Sender::Producer);
-    assert_eq!(refused, Err(Breach::Twice("a".into())));
+    assert_eq!(refused, Err(InvalidExtras::Twice("a".into())));
 }
 
 #[test]
 fn the_fullest_record_can_become_a_dead_letter_twice() {
     let reason = "r".repeat(crate::defaults::REASON_MAX_BYTES);
     let full = with_headers(64, 65_536).at(NOW);
-    let dead = full.clone().with_story(story(Some(&reason)));
+    let dead = full.clone().with_dead_letter_headers(story(Some(&reason)));
     assert_eq!(check(&dead, Sender::Forwarder), Ok(()));
     assert!(dead.extras.as_ref().cost_bytes() <= EXTRAS_MAX_BYTES);
     assert!(matches!(
         check(&dead, Sender::Producer),
-        Err(Breach::Reserved(_))
+        Err(InvalidExtras::Reserved(_))
     ));
     assert_eq!(dead.origin(), Some(("orders", PartitionIndex(3))));
-    assert_eq!(dead.clone().returned().at(NOW), full);
-    let again = dead.with_story(Story {
+    assert_eq!(dead.clone().for_redrive().at(NOW), full);
+    let again = dead.with_dead_letter_headers(DeadLetterHeaders {
         topic: "dead",
         ..story(None)
     });
     assert_eq!(check(&again, Sender::Forwarder), Ok(()));
     assert_eq!(again.origin(), Some(("dead", PartitionIndex(3))));
     assert_eq!(
-        again.clone().returned().origin(),
+        again.clone().for_redrive().origin(),
         Some(("orders", PartitionIndex(3)))
     );
     assert_eq!(
         (again.extras.at(), again.extras.header(header::REASON)),
         (None, None)
     );
-    assert_eq!(again.renewed().at(NOW), full);
+    assert_eq!(again.without_delivery_metadata().at(NOW), full);
 }
 
 #[test]

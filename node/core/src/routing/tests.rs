@@ -90,7 +90,7 @@ impl Fixture {
         }
     }
 
-    fn route(&self, affinity: Affinity<'_>, sticky: &mut Sticky) -> Route {
+    fn route(&self, affinity: Affinity<'_>, sticky: &mut StickyPartition) -> Route {
         let open = |p| !self.closed.contains(&p);
         let context = RouteContext {
             state: &self.world.state,
@@ -101,7 +101,7 @@ impl Fixture {
             open: &open,
             take_turn: &|open| open[0].0,
         };
-        context.route_around(
+        context.route_avoiding_steered(
             |p| self.steer.filter(|_| p.0 == 0),
             || self.wal_has_room,
             affinity,
@@ -129,7 +129,7 @@ fn wal(partition: u32, pinned: bool) -> Route {
 fn a_named_partition_is_never_changed() {
     let mut fixture = Fixture::new();
     let to = |fixture: &Fixture, p| {
-        fixture.route(Affinity::Pinned(PartitionIndex(p)), &mut Sticky::default())
+        fixture.route(Affinity::Pinned(PartitionIndex(p)), &mut StickyPartition::default())
     };
     assert_eq!(to(&fixture, 2), Route::Append(PartitionIndex(2)));
     assert_eq!(to(&fixture, 3), wal(3, true));
@@ -145,7 +145,7 @@ fn a_key_stays_with_its_partition_until_it_is_frozen() {
     let mut fixture = Fixture::new();
     let (here, there) = (fixture.key_of(2), fixture.key_of(3));
     let to = |fixture: &Fixture, key: &str| {
-        fixture.route(Affinity::Keyed(key.as_bytes()), &mut Sticky::default())
+        fixture.route(Affinity::Keyed(key.as_bytes()), &mut StickyPartition::default())
     };
     assert_eq!(to(&fixture, &here), Route::Append(PartitionIndex(2)));
     assert_eq!(to(&fixture, &there), wal(3, false));
@@ -168,7 +168,7 @@ fn a_dead_owners_keys_go_to_siblings() {
     let there = fixture.key_of(3);
     fixture.world.kill(2);
     let to = |fixture: &Fixture| {
-        fixture.route(Affinity::Keyed(there.as_bytes()), &mut Sticky::default())
+        fixture.route(Affinity::Keyed(there.as_bytes()), &mut StickyPartition::default())
     };
     assert!(matches!(
         to(&fixture),
@@ -193,7 +193,7 @@ fn a_dead_owners_keys_go_to_siblings() {
 #[test]
 fn records_without_a_key_stick_to_an_open_local_partition_and_go_round() {
     let mut fixture = Fixture::new();
-    let mut sticky = Sticky::default();
+    let mut sticky = StickyPartition::default();
     let Route::Append(first) = fixture.route(Affinity::Any, &mut sticky) else {
         panic!("something is open here");
     };
@@ -209,7 +209,7 @@ fn records_without_a_key_stick_to_an_open_local_partition_and_go_round() {
     fixture.closed.clear();
     let mut counts = BTreeMap::new();
     for _ in 0..9 {
-        sticky.end_turn();
+        sticky.force_rotation();
         let Route::Append(at) = fixture.route(Affinity::Any, &mut sticky) else {
             panic!("something is open here");
         };
@@ -236,9 +236,9 @@ fn an_own_shards_partition_is_preferred() {
             shard: ShardIndex(shard),
             shards: 4,
             open: &|_| true,
-            take_turn: &|open| Turns::default().take(ShardIndex(shard), 4, open),
+            take_turn: &|open| PartitionRotation::default().next_partition(ShardIndex(shard), 4, open),
         };
-        let Route::Append(at) = context.route(Affinity::Any, 1, &mut Sticky::default()) else {
+        let Route::Append(at) = context.route(Affinity::Any, 1, &mut StickyPartition::default()) else {
             panic!("all are open");
         };
         assert_eq!(shard_of(key(id, at.0), 4), ShardIndex(shard));
@@ -251,10 +251,10 @@ fn partitions_of_idle_shards_get_turns_and_those_of_busy_ones_cost_no_hop() {
         .map(|p| (PartitionIndex(p), ShardIndex(p % 4)))
         .collect();
     for busy in 1..=4 {
-        let (mut turns, mut counts) = (Turns::default(), [0; 12]);
+        let (mut turns, mut counts) = (PartitionRotation::default(), [0; 12]);
         for turn in 0..1_200 {
             let shard = turn % busy;
-            let chosen = turns.take(ShardIndex(shard), 4, &open).0;
+            let chosen = turns.next_partition(ShardIndex(shard), 4, &open).0;
             counts[chosen as usize] += 1;
             assert!(
                 chosen % 4 == shard || chosen % 4 >= busy,
@@ -290,7 +290,7 @@ fn steered_records_go_to_a_stable_sibling_here_or_else_elsewhere() {
         .map(|affinity| {
             fixture.route(
                 affinity,
-                &mut Sticky {
+                &mut StickyPartition {
                     at: Some(home),
                     bytes: 0,
                 },

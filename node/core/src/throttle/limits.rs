@@ -28,7 +28,7 @@ const _: () = {
 
 /// The size of one disk request under an in-flight limit of `max_bytes`.
 #[must_use]
-pub fn piece_bytes(max_bytes: u64) -> usize {
+pub fn disk_request_bytes(max_bytes: u64) -> usize {
     let steps = (max_bytes / IN_FLIGHT_STEP_BYTES).max(1);
     usize::try_from(steps * IN_FLIGHT_STEP_BYTES).unwrap_or(usize::MAX)
 }
@@ -64,17 +64,17 @@ pub struct Limits {
     pub bytes_per_s: Option<u64>,
     /// The in-flight limit, for the disk writes of all inbound copies and for the disk reads of all
     /// outbound copies.
-    pub under_way_bytes: u64,
+    pub in_flight_max_bytes: u64,
     /// Whether copy threads run at low CPU priority, except for a frozen partition.
-    pub gives_way: bool,
+    pub low_priority: bool,
 }
 
 impl Limits {
     /// The limits without foreground load. A fixed rate uses the same in-flight limit and priority.
     pub const NONE: Self = Self {
         bytes_per_s: None,
-        under_way_bytes: IN_FLIGHT_IDLE_BYTES,
-        gives_way: false,
+        in_flight_max_bytes: IN_FLIGHT_IDLE_BYTES,
+        low_priority: false,
     };
 
     /// Whether copies under this in-flight limit leave gaps for foreground I/O: their reads and

@@ -25,7 +25,7 @@ pub(super) enum Constraint {
 }
 
 #[derive(Clone, Debug, Default)]
-pub(super) struct Peak {
+pub(super) struct PeakCopyRate {
     /// The estimate; 0 until the first sample.
     bytes_per_s: u64,
     /// Rates of recent unthrottled mid-copy windows, in bytes/s.
@@ -37,7 +37,7 @@ pub(super) struct Peak {
     pending_sample: Option<u64>,
 }
 
-impl Peak {
+impl PeakCopyRate {
     pub(super) const fn bytes_per_s(&self) -> u64 {
         self.bytes_per_s
     }

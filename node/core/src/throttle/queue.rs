@@ -38,7 +38,7 @@ struct Trial {
 }
 
 #[derive(Clone, Debug)]
-pub(super) struct Queue {
+pub(super) struct IoQueueDepth {
     /// The current in-flight limit.
     pub(super) bytes: u64,
     /// The shortest length that sufficed when copies were last throttled, at most
@@ -57,7 +57,7 @@ pub(super) struct Queue {
     idle_windows: u32,
 }
 
-impl Default for Queue {
+impl Default for IoQueueDepth {
     fn default() -> Self {
         Self {
             bytes: IN_FLIGHT_IDLE_BYTES,
@@ -72,7 +72,7 @@ impl Default for Queue {
     }
 }
 
-impl Queue {
+impl IoQueueDepth {
     pub(super) const fn is_idle(&self) -> bool {
         self.idle_windows >= IDLE_WINDOWS
     }

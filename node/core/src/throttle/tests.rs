@@ -21,7 +21,7 @@ fn window(p99_us: u64, copied_per_s: u64) -> Window {
 
 /// Models a foreground whose p99 is 1 ms plus `slower_us` for each MB/s copied. Returns the mean
 /// rate and the worst p99 of the second half of the run.
-fn play(machine: &mut Adaptive, wire: u64, windows: usize, slower_us: u64) -> (u64, u64) {
+fn play(machine: &mut AdaptiveThrottle, wire: u64, windows: usize, slower_us: u64) -> (u64, u64) {
     let (mut limit, mut copied, mut worst) = (machine.limit, 0, 0);
     for n in 0..windows {
         let speed = limit.unwrap_or(wire).min(wire);
@@ -35,8 +35,8 @@ fn play(machine: &mut Adaptive, wire: u64, windows: usize, slower_us: u64) -> (u
     (copied / (windows - windows / 2) as u64, worst)
 }
 
-fn with_baseline() -> Adaptive {
-    let mut machine = Adaptive::default();
+fn with_baseline() -> AdaptiveThrottle {
+    let mut machine = AdaptiveThrottle::default();
     for _ in 0..8 {
         assert_eq!(machine.rate(window(1_000, 0)), None);
     }
@@ -45,7 +45,7 @@ fn with_baseline() -> Adaptive {
 
 #[test]
 fn copies_are_unlimited_while_the_foreground_is_absent_or_unharmed() {
-    let mut machine = Adaptive::default();
+    let mut machine = AdaptiveThrottle::default();
     for _ in 0..50 {
         let idle = Window {
             samples: 0,
@@ -124,7 +124,7 @@ fn the_next_copy_starts_at_the_last_limit_until_that_is_stale() {
 
 #[test]
 fn a_foreground_that_starts_after_the_copy_gets_a_baseline_first() {
-    let mut machine = Adaptive::default();
+    let mut machine = AdaptiveThrottle::default();
     machine.rate(Window {
         samples: 0,
         ..window(0, 400 * MB)
@@ -147,7 +147,7 @@ fn windows_with_removals_stay_out_of_the_baseline() {
     }
     assert_eq!(machine.baseline_us(), Some(1_000));
     // Such a window does not become the first baseline either.
-    let mut machine = Adaptive::default();
+    let mut machine = AdaptiveThrottle::default();
     machine.step(Window {
         removing: true,
         ..window(7_000, 0)
@@ -169,22 +169,22 @@ fn the_queue_is_short_under_foreground_load() {
     let short = IN_FLIGHT_MIN_BYTES;
     let mut machine = with_baseline();
     let first = machine.step(window(1_000, 0));
-    assert_eq!(first.under_way_bytes, short, "a copy begins with that");
+    assert_eq!(first.in_flight_max_bytes, short, "a copy begins with that");
     // The disk reaches 160 MB/s with 128 KiB and 533 MB/s with 1 MiB.
     let mut limits = first;
     for _ in 0..10 * CALM_WINDOWS {
-        let queue = limits.under_way_bytes;
+        let queue = limits.in_flight_max_bytes;
         limits = machine.step(window(1_000, 800 * MB / (queue + MB / 2) * queue));
     }
     let everything = Limits {
         bytes_per_s: None,
-        gives_way: true,
+        low_priority: true,
         ..limits
     };
     assert_eq!(limits, everything);
-    assert!(limits.under_way_bytes > IN_FLIGHT_LOADED_MAX_BYTES / 4 * 3);
+    assert!(limits.in_flight_max_bytes > IN_FLIGHT_LOADED_MAX_BYTES / 4 * 3);
     assert!(
-        Limits::protects_foreground(limits.under_way_bytes),
+        Limits::protects_foreground(limits.in_flight_max_bytes),
         "they are there"
     );
     // Before the rate is limited, the queue shrinks to the length that the floor needs.
@@ -193,27 +193,27 @@ fn the_queue_is_short_under_foreground_load() {
     while limits == everything {
         limits = machine.step(window(2_000, 400 * MB));
     }
-    assert_eq!((limits.bytes_per_s, limits.under_way_bytes), (None, short));
+    assert_eq!((limits.bytes_per_s, limits.in_flight_max_bytes), (None, short));
     while limits.bytes_per_s.is_none() {
         limits = machine.step(window(2_000, 400 * MB));
     }
-    assert_eq!(limits.under_way_bytes, short);
+    assert_eq!(limits.in_flight_max_bytes, short);
     // The queue is long again once the foreground stops.
     let gone = Window {
         samples: 0,
         ..window(0, 400 * MB)
     };
-    assert_eq!(machine.step(gone).under_way_bytes, IN_FLIGHT_IDLE_BYTES);
+    assert_eq!(machine.step(gone).in_flight_max_bytes, IN_FLIGHT_IDLE_BYTES);
 }
 
 /// Models a disk that reaches half of its speed with `half` bytes in flight, and a foreground whose
 /// p99 is always high. Returns the final rate and in-flight limit, taken outside any retry of a
 /// shorter queue.
-fn run_under_pressure(machine: &mut Adaptive, half: u64, windows: usize) -> (u64, u64) {
+fn run_under_pressure(machine: &mut AdaptiveThrottle, half: u64, windows: usize) -> (u64, u64) {
     let mut limits = machine.step(window(9_000, 0));
     let mut speed = 0;
     for n in 0.. {
-        let queue = limits.under_way_bytes;
+        let queue = limits.in_flight_max_bytes;
         let able = 800 * MB / (queue + half) * queue;
         speed = limits.bytes_per_s.unwrap_or(able).min(able);
         let tried = machine.queue.too_short_bytes > 0 && queue <= machine.queue.too_short_bytes;
@@ -223,7 +223,7 @@ fn run_under_pressure(machine: &mut Adaptive, half: u64, windows: usize) -> (u64
         assert!(n < windows + 20, "a try ends");
         limits = machine.step(window(9_000, speed));
     }
-    (speed, limits.under_way_bytes)
+    (speed, limits.in_flight_max_bytes)
 }
 
 #[test]
@@ -239,7 +239,7 @@ fn the_queue_gets_as_short_as_half_of_the_speed_allows() {
         // The length carries over to the next move and stays throughout it.
         for _ in 0..5 {
             let between = machine.step(window(1_000, 0));
-            assert_eq!(between.under_way_bytes, in_flight);
+            assert_eq!(between.in_flight_max_bytes, in_flight);
         }
         let (_, again) = run_under_pressure(&mut machine, half, 30);
         assert_eq!(again, in_flight);
@@ -262,7 +262,7 @@ fn copies_keep_half_of_the_speed_on_every_disk_however_p99_goes_with_the_queue()
             let mut limits = machine.step(window(9_000, 0));
             let (mut all, mut windows, mut below, mut worst) = (0, 0, 0, u64::MAX);
             for n in 0..400 {
-                let kib = limits.under_way_bytes >> 10;
+                let kib = limits.in_flight_max_bytes >> 10;
                 let able = 800 * MB / (kib + half) * kib;
                 let speed = limits.bytes_per_s.unwrap_or(able).min(able);
                 limits = machine.step(window(p99_us(kib), speed));
@@ -308,10 +308,10 @@ fn the_sufficient_queue_length_survives_an_idle_period() {
         samples: 0,
         ..window(0, 400 * MB)
     };
-    assert_eq!(machine.step(idle).under_way_bytes, IN_FLIGHT_IDLE_BYTES);
+    assert_eq!(machine.step(idle).in_flight_max_bytes, IN_FLIGHT_IDLE_BYTES);
     // The foreground returns during the copy, with a high p99.
     let mut windows = 0;
-    while machine.step(window(9_000, 400 * MB)).under_way_bytes != sufficient_bytes {
+    while machine.step(window(9_000, 400 * MB)).in_flight_max_bytes != sufficient_bytes {
         windows += 1;
         assert!(windows < 2 * RECENT_WINDOWS, "at once, not step by step");
     }
@@ -347,7 +347,7 @@ fn the_peak_is_probed_with_the_longest_queue() {
         let limits = machine.step(window(9_000, machine.floor()));
         if machine.probing.is_some() {
             probed += 1;
-            assert_eq!(limits.under_way_bytes, IN_FLIGHT_IDLE_BYTES);
+            assert_eq!(limits.in_flight_max_bytes, IN_FLIGHT_IDLE_BYTES);
         }
     }
     assert!(probed > 0);
@@ -387,24 +387,24 @@ fn the_peak_is_probed_again_periodically() {
 
 #[test]
 fn copies_have_low_priority_only_under_foreground_load() {
-    let mut machine = Adaptive::default();
-    assert!(!machine.step(Window::default()).gives_way);
+    let mut machine = AdaptiveThrottle::default();
+    assert!(!machine.step(Window::default()).low_priority);
     let mut machine = with_baseline();
     assert!(
-        machine.step(window(1_000, 0)).gives_way,
+        machine.step(window(1_000, 0)).low_priority,
         "the next one begins so"
     );
     // The peak is probed at normal priority.
     let steps: Vec<bool> = (0..4)
-        .map(|_| machine.step(window(1_000, 400 * MB)).gives_way)
+        .map(|_| machine.step(window(1_000, 400 * MB)).low_priority)
         .collect();
     assert_eq!(steps, [false, true, true, true]);
     let idle = Window {
         samples: SAMPLES_MIN - 1,
         ..window(1_000, 400 * MB)
     };
-    assert!(!machine.step(idle).gives_way);
-    assert!(machine.step(window(1_000, 400 * MB)).gives_way);
+    assert!(!machine.step(idle).low_priority);
+    assert!(machine.step(window(1_000, 400 * MB)).low_priority);
 }
 
 #[test]
@@ -415,7 +415,7 @@ fn starved_copies_run_at_normal_priority_most_of_the_time() {
     }
     let mut starving = Vec::new();
     for _ in 0..3 * (STARVED_WINDOWS + BOOST_WINDOWS) {
-        starving.push(machine.step(window(1_000, MB)).gives_way);
+        starving.push(machine.step(window(1_000, MB)).low_priority);
     }
     let inside = starving.iter().filter(|gives_way| **gives_way).count();
     assert!(inside > 0, "it tries again");
@@ -427,7 +427,7 @@ fn starved_copies_run_at_normal_priority_most_of_the_time() {
     }
     for n in 0..40 {
         let speed = if n % 4 == 0 { 400 * MB } else { MB };
-        assert!(machine.step(window(1_000, speed)).gives_way, "{n}");
+        assert!(machine.step(window(1_000, speed)).low_priority, "{n}");
     }
 }
 
@@ -461,7 +461,7 @@ fn a_disk_that_was_slow_for_a_moment_is_no_slow_disk() {
     for _ in 0..6 {
         machine.observe(window(9_000, 400 * MB), true);
     }
-    let slow = |machine: &mut Adaptive, percent: u64, windows: u32| {
+    let slow = |machine: &mut AdaptiveThrottle, percent: u64, windows: u32| {
         for _ in 0..windows {
             let limit = machine.limit.unwrap_or(400 * MB);
             machine.step(window(9_000, limit / 100 * percent));
@@ -505,7 +505,7 @@ fn a_short_queue_without_a_rate_limit_does_not_hold_copies_below_the_floor() {
     let mut limits = machine.step(window(9_000, 600 * MB));
     let mut speed = 0;
     for n in 0..40 {
-        let queue = limits.under_way_bytes;
+        let queue = limits.in_flight_max_bytes;
         let able = 800 * MB / (queue + (512 << 10)) * queue;
         speed = limits.bytes_per_s.unwrap_or(able).min(able);
         limits = machine.step(window(if n < 3 { 9_000 } else { 1_200 }, speed));

@@ -25,14 +25,14 @@ impl WaitBudget {
     }
 
     /// Credits `us` µs of copying, and returns how many µs copies may wait.
-    pub fn worked(&mut self, us: u64) -> u64 {
+    pub fn credit_work_time(&mut self, us: u64) -> u64 {
         let earned = signed(us) / WORK_PER_WAIT;
         self.balance_us = self.balance_us.saturating_add(earned).min(BUDGET_MAX_US);
         u64::try_from(self.balance_us).unwrap_or(0)
     }
 
     /// Charges `us` µs of waiting.
-    pub fn waited(&mut self, us: u64) {
+    pub fn charge_wait_time(&mut self, us: u64) {
         self.balance_us = self.balance_us.saturating_sub(signed(us));
     }
 }
@@ -60,10 +60,10 @@ mod tests {
             let (mut budget, mut worked, mut waited) = (WaitBudget::new(), 0, 0);
             for _ in 0..100_000 {
                 worked += piece_us;
-                let allowed_us = budget.worked(piece_us);
+                let allowed_us = budget.credit_work_time(piece_us);
                 assert!(allowed_us <= BUDGET_MAX_US as u64);
                 if allowed_us > 0 {
-                    budget.waited(allowed_us + late_us);
+                    budget.charge_wait_time(allowed_us + late_us);
                     waited += allowed_us + late_us;
                 }
             }
@@ -80,10 +80,10 @@ mod tests {
         // 500 writes a second of 0.4 ms each, between pieces of 0.35 ms.
         for _ in 0..100 {
             for _ in 0..4 {
-                budget.worked(350);
+                budget.credit_work_time(350);
             }
-            assert!(budget.worked(200) >= 400);
-            budget.waited(400);
+            assert!(budget.credit_work_time(200) >= 400);
+            budget.charge_wait_time(400);
         }
     }
 }

@@ -9,7 +9,7 @@ use crate::delivery::Table;
 use crate::disk::{Copy, Record};
 use narad_core::defaults::LEASE_GRACE_MS;
 use narad_core::ids::{Epoch, MonoMs, Nonce, Offset};
-use narad_core::leases::{Grant, Run, Settle};
+use narad_core::leases::{GrantedLease, OffsetRange, Settle};
 use std::collections::BTreeMap;
 
 /// A lease that a consumer holds.
@@ -134,7 +134,7 @@ impl Ledger {
         &mut self,
         epoch: Epoch,
         (offset, record): (Offset, Record),
-        grant: Grant,
+        grant: GrantedLease,
     ) -> Lease {
         let history = self.records.entry((offset, record)).or_default();
         history.grants += 1;
@@ -285,10 +285,10 @@ impl Ledger {
         now: MonoMs,
     ) -> Result<(), Violation> {
         let (from, to) = (Offset(0), table.leases.frontier());
-        let done: Vec<Run> = table
+        let done: Vec<OffsetRange> = table
             .leases
             .done_ranges()
-            .chain([Run { from, to }])
+            .chain([OffsetRange { from, to }])
             .collect();
         if done.iter().any(|run| run.to.0 > copy.hwm) {
             let what = format!("offsets beyond the high-watermark {} are done", copy.hwm);
@@ -346,7 +346,7 @@ impl Ledger {
                 if covers(&runs, key.0) {
                     let grant = leases.grant(key.0, now, 1).expect("it is reserved");
                     history.check_delivery(key, epoch, grant.deliveries, now)?;
-                    leases.skip(Run::of(key.0));
+                    leases.mark_done(OffsetRange::single_offset(key.0));
                 } else if !is_served || leases.is_closed() {
                     // Another table is responsible for it.
                 } else if now < due_by(history) {
@@ -369,6 +369,6 @@ impl Ledger {
     }
 }
 
-fn covers(runs: &[Run], offset: Offset) -> bool {
+fn covers(runs: &[OffsetRange], offset: Offset) -> bool {
     runs.iter().any(|run| run.from <= offset && offset < run.to)
 }

@@ -8,10 +8,10 @@ use crate::check::{Check, Violation, broken};
 use crate::disk::Record;
 use crate::mutation::Mutation;
 use narad_core::ids::{Nonce, Offset, WallMs};
-use narad_core::leases::{Grant, Policy, Settle};
+use narad_core::leases::{GrantedLease, Policy, Settle};
 
 /// A record with its offset and its new lease.
-pub(crate) type Delivered = (Offset, Record, Grant);
+pub(crate) type Delivered = (Offset, Record, GrantedLease);
 
 impl Owner {
     pub(crate) fn record(&self, offset: Offset) -> Record {
@@ -97,7 +97,7 @@ impl Partition {
             }
             if !delivered.is_empty() || !(has_deferred || has_indexed) {
                 return Ok(delivered);
-            } else if !has_indexed && let Some(first) = self.at(side).table.leases.first_fresh(hwm)
+            } else if !has_indexed && let Some(first) = self.at(side).table.leases.first_undelivered(hwm)
             {
                 self.schedule_from(side, first);
             }
@@ -119,7 +119,7 @@ impl Partition {
             let record = self.at(side).record(offset);
             let (key, leases) = (self.key(record), &mut self.at(side).table.leases);
             leases.set_policy(Policy { runs, ..policy });
-            leases.index(offset, Some(key));
+            leases.index_key(offset, Some(key));
             leases.set_policy(policy);
         }
         true
@@ -141,7 +141,7 @@ impl Partition {
             leases.set_policy(unordered);
         }
         let fresh_end = Offset(if ignores_keys { 0 } else { copy.hwm });
-        let runs = leases.take_runs(clock.mono, fresh_end, max, true);
+        let runs = leases.take_key_batches(clock.mono, fresh_end, max, true);
         leases.set_policy(policy);
         let offsets = runs.iter().flat_map(|run| run.from.0..run.to.0);
         offsets.map(Offset).collect()
@@ -155,7 +155,7 @@ impl Partition {
         let (clock, off) = (self.clock(side), self.settings.rules.off);
         let leases = &mut self.at(side).table.leases;
         if off == Some(Mutation::NotDueWaitsAsRetry) && at > clock.wall {
-            leases.give_back(offset, clock.mono.plus_ms(at.0 - clock.wall.0));
+            leases.release_reservation(offset, clock.mono.plus_ms(at.0 - clock.wall.0));
             return true;
         }
         off != Some(Mutation::DueOnlyInTable) && leases.defer(offset, at, clock)

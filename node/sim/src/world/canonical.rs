@@ -58,7 +58,7 @@ impl World {
         }
         node.wal.hash(hash);
         (&node.wal_done, node.wal_next, &node.dispatches).hash(hash);
-        node.dispatch.without_pacing().hash(hash);
+        node.dispatch.without_timing_state().hash(hash);
         for part in &node.parts {
             self.hash_part(part, hash);
         }
@@ -79,7 +79,7 @@ impl World {
         match &part.worker {
             None => hash.write_u8(0),
             Some(worker) => {
-                worker.machine.without_pacing().hash(hash);
+                worker.machine.without_timing_state().hash(hash);
                 worker.watch.rebased(self.now).hash(hash);
                 std::mem::discriminant(&worker.pending).hash(hash);
                 if let Some(pending) = &worker.pending {

@@ -8,7 +8,7 @@ use crate::action::How;
 use crate::disk::{Copy, Record};
 use crate::mutation::Mutation;
 use narad_core::dispatch::is_new;
-use narad_core::fanout::{self, Cursor, Schedule, Spread};
+use narad_core::fanout::{self, Cursor, DelaySchedule, PartitionMapping};
 use narad_core::ids::{
     Offset, PartitionIndex, RaftIndex, StreamId, TopicId, WalId, WalSeq, WallMs,
 };
@@ -143,13 +143,13 @@ impl World {
         };
         let (key, hwm) = (self.keys[p], Offset(copy.hwm));
         let children = self.state_of(n).state.children(key.topic);
-        let mut cursors = fanout::converge(old, children, key.partition, hwm);
+        let mut cursors = fanout::reconcile_cursors(old, children, key.partition, hwm);
         for child in children {
-            if fanout::find(&cursors, child.epoch).is_none() {
+            if fanout::find_cursor(&cursors, child.epoch).is_none() {
                 let from = if self.off(Mutation::SilentOwnerBeginsAtTail) {
                     hwm
                 } else {
-                    self.stored_since(copy, child.owed_since())
+                    self.stored_since(copy, child.earliest_record_time())
                 };
                 cursors.push(Cursor::new(child.topic, child.epoch, from));
             }
@@ -196,7 +196,7 @@ impl World {
                 .get(record)
                 .copied()
                 .filter(|_| !self.off(Mutation::DelayFromAttach));
-            Schedule::default().due(child, Offset(*at), stored, hwm, now) <= now
+            DelaySchedule::default().due(child, Offset(*at), stored, hwm, now) <= now
         };
         let pending = copy
             .segments
@@ -211,26 +211,26 @@ impl World {
         let Some((mut cursor, records)) = self.batch(n, p, c) else {
             return;
         };
-        let spread = Spread {
+        let spread = PartitionMapping {
             from: self.keys[p].partition,
             parent_partitions: self.setup.partitions,
             child_partitions: 2 + self.ghost.sinks[&cursor.epoch].grown,
         };
         for (at, record) in records.iter().copied() {
-            let home = spread.home(Offset(at), Some(&record.to_le_bytes()));
+            let home = spread.child_partition(Offset(at), Some(&record.to_le_bytes()));
             let to = match (home.0, how) {
                 (0, How::Half) => continue,
                 (0, How::Fail) => PartitionIndex(1),
                 _ => home,
             };
             let origin = match self.setup.mutation {
-                Some(Mutation::OriginWithoutHome) => spread.origin(&cursor, to),
-                Some(Mutation::OriginWithoutCount) => Spread {
+                Some(Mutation::OriginWithoutHome) => spread.dedup_origin(&cursor, to),
+                Some(Mutation::OriginWithoutCount) => PartitionMapping {
                     child_partitions: 2,
                     ..spread
                 }
-                .origin(&cursor, home),
-                _ => spread.origin(&cursor, home),
+                .dedup_origin(&cursor, home),
+                _ => spread.dedup_origin(&cursor, home),
             };
             let sink = self.ghost().sinks.get_mut(&cursor.epoch).expect("attached");
             let (mark, seq) = (
@@ -257,7 +257,7 @@ impl World {
     pub(super) fn may_expire(&self, n: usize, p: usize) -> bool {
         self.serving(n, p).is_some_and(|(cursors, copy)| {
             let held =
-                fanout::held_from(cursors, self.state_of(n).state.children(self.keys[p].topic));
+                fanout::first_offset_needed_by_children(cursors, self.state_of(n).state.children(self.keys[p].topic));
             self.off(Mutation::RetentionPassesCursors)
                 || held.is_none_or(|from| copy.segments.0[1].0 <= from.0)
         })
@@ -272,8 +272,8 @@ impl World {
             .iter()
             .filter(|_| !self.off(Mutation::SalvageSkipsAcked));
         let lacks = |child: &Arc<Child>| {
-            fanout::find(&copy.cursors, child.epoch).map_or_else(
-                || self.stored_since(copy, child.owed_since()),
+            fanout::find_cursor(&copy.cursors, child.epoch).map_or_else(
+                || self.stored_since(copy, child.earliest_record_time()),
                 |cursor| cursor.next,
             )
         };

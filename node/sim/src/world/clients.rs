@@ -22,7 +22,7 @@ impl World {
         if !self.setup.deaths || session_only {
             return FOREVER;
         }
-        self.nodes[n].lease.until()
+        self.nodes[n].lease.valid_until()
     }
 
     /// Whether an append may begin here now.
@@ -158,7 +158,7 @@ impl World {
             return;
         };
         let taken = copy.retain();
-        source.table.leases.retained_from(Offset(copy.start));
+        source.table.leases.mark_done_below(Offset(copy.start));
         let ghost = self.ghost();
         for record in taken {
             ghost.acked.remove(&record);

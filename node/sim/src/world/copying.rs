@@ -32,7 +32,7 @@ impl World {
     /// The owner that the move is from, if a call gets through.
     fn source_of(&self, n: usize, p: usize, how: How) -> Option<usize> {
         let worker = self.nodes[n].parts[p].worker.as_ref()?;
-        let source = self.index_of(worker.machine.from());
+        let source = self.index_of(worker.machine.source_node());
         (source != n && how != How::Lost && self.reach(n, source)).then_some(source)
     }
 
@@ -117,10 +117,10 @@ impl World {
         };
         let source = self.part(from, p).source.as_mut().expect("it has answered");
         source.steering.note_steerable();
-        source.steering.ask(now, steer);
+        source.steering.start(now, steer);
         source
             .steering
-            .at(now)
+            .active_at(now)
             .map_or(answer, |_| TargetInput::Steered {
                 manifest,
                 write_bytes_per_s,

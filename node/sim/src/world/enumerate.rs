@@ -110,7 +110,7 @@ impl World {
         if allow.beat.contains(&n) && self.setup.deaths {
             for to in 0..self.nodes.len() {
                 let there = n == to || (self.reach(n, to) && !node.mute);
-                let waiting = self.nodes[to].liveness.beats_waiting();
+                let waiting = self.nodes[to].liveness.pending_heartbeats();
                 if self.nodes[to].leads && there && waiting < BEATS_WAITING {
                     self.push_all(out, &[How::Ok, How::NoReply, How::Late], |how| {
                         Action::Beat(n, to, how)
@@ -243,7 +243,7 @@ impl World {
         let Some(worker) = &self.nodes[n].parts[p].worker else {
             return false;
         };
-        let from = self.index_of(worker.machine.from());
+        let from = self.index_of(worker.machine.source_node());
         let source = self.nodes[from].parts[p].source.as_ref();
         !self.reach(n, from) || source.is_none_or(|s| s.settling.is_none())
     }

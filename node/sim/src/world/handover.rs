@@ -114,7 +114,7 @@ impl World {
         let source = self.table(from, p, epoch).expect("it is open");
         let mut standby = Standby::of(source, old.map(|(_, old)| *old), drawn, rules);
         loop {
-            let call = standby.stream.call(false);
+            let call = standby.stream.next_request(false);
             let update = source.answer(call, now).filter(|_| how != How::NoReply);
             if !update.is_some_and(|update| standby.answered(call, &update, now) && update.more) {
                 break;
@@ -152,7 +152,7 @@ impl World {
             .table(n, p, epoch)
             .and_then(|table| table.asking.as_mut());
         let asking = asking.expect("looked at above");
-        let (call, answered_at) = (asking.stream.call(true), asking.answered_at);
+        let (call, answered_at) = (asking.stream.next_request(true), asking.answered_at);
         let source = from
             .filter(|_| !is_silent)
             .and_then(|from| self.table(from, p, before));

@@ -16,7 +16,7 @@ use narad_core::dispatch::{Dispatch, DispatchInput};
 use narad_core::ids::{
     Epoch, MonoMs, NodeId, NodeIncarnation, PartitionKey, RaftIndex, RaftTerm, TopicName, WalSeq,
 };
-use narad_core::liveness::{BeatId, Liveness, LivenessEffect, LivenessInput, ProposalEnd, Timings};
+use narad_core::liveness::{HeartbeatId, Liveness, LivenessEffect, LivenessInput, ProposalResult, Timings};
 use narad_core::meta::{Command, MemberStatus, MetaState, Reply, TopicSettings};
 use narad_core::moves::{MoveLease, SourceInput};
 use std::sync::Arc;
@@ -174,7 +174,7 @@ impl World {
             self.follow_worker(n, p);
         }
         // Every partition has been told before the lease counts.
-        self.node(n).lease.applied(index);
+        self.node(n).lease.record_applied_index(index);
         self.feed_dispatch(n, DispatchInput::Applied(version.state.clone()));
     }
 
@@ -239,7 +239,7 @@ impl World {
         let state = self.state_of(n).state.clone();
         let node = self.node(n);
         node.up = true;
-        node.lease.applied(applied);
+        node.lease.record_applied_index(applied);
         node.dispatch = Dispatch::new(state);
         for part in &mut node.parts {
             part.found = part.copies.values().any(|copy| copy.mark.is_some());
@@ -339,12 +339,12 @@ impl World {
                 let revival = matches!(command, Command::MarkAlive { .. });
                 let end = if genuine && revival && self.late_revival {
                     self.pool.push(command);
-                    ProposalEnd::Unknown
+                    ProposalResult::Unknown
                 } else if genuine {
                     self.commit(&command);
-                    ProposalEnd::Logged(self.last().applied)
+                    ProposalResult::Logged(self.last().applied)
                 } else {
-                    ProposalEnd::NotProposed
+                    ProposalResult::NotProposed
                 };
                 let input = LivenessInput::Proposed { node, end };
                 let mut effects = self.node(at).liveness.step(now, input);
@@ -367,7 +367,7 @@ impl World {
     }
 
     /// Who sent a heartbeat and when, if its answer gets there.
-    fn asker(&self, beat: BeatId, at: usize) -> Option<(usize, MonoMs)> {
+    fn asker(&self, beat: HeartbeatId, at: usize) -> Option<(usize, MonoMs)> {
         let n = usize::try_from(beat.0 / 2 % 32).expect("small");
         let lost = beat.0 % 2 == 1;
         let there = self.reach(at, n) && (n == at || !self.nodes[n].mute);
@@ -383,7 +383,7 @@ impl World {
         }
         if lease_ms > 0 {
             let until = sent.plus_ms(lease_ms);
-            self.node(n).lease.renewed(until, commit);
+            self.node(n).lease.record_renewal(until, commit);
         }
     }
 
@@ -438,8 +438,8 @@ impl World {
 }
 
 /// Says who sent a heartbeat, when, and whether its answer gets lost.
-fn beat_id(now: MonoMs, n: usize, lost: bool) -> BeatId {
-    BeatId(now.0 * 64 + n as u64 * 2 + u64::from(lost))
+fn beat_id(now: MonoMs, n: usize, lost: bool) -> HeartbeatId {
+    HeartbeatId(now.0 * 64 + n as u64 * 2 + u64::from(lost))
 }
 
 fn incarnation(n: usize, life: u64) -> NodeIncarnation {

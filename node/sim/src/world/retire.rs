@@ -9,16 +9,16 @@ use crate::mutation::Mutation;
 use narad_core::ids::Epoch;
 use narad_core::meta::Command;
 use narad_core::reclaim::{
-    RetireStep, Retiring, Standing, retire, salvage_point, standing, unreported,
+    ReclaimStep, ReclaimProgress, CopyStatus, next_reclaim_step, salvage_point, copy_status, unreported_reclaimed_epochs,
 };
 
 impl World {
     /// What a copy on a disk is, by what the node has applied.
     #[must_use]
-    pub fn standing_of(&self, n: usize, p: usize, epoch: Epoch) -> Standing {
+    pub fn standing_of(&self, n: usize, p: usize, epoch: Epoch) -> CopyStatus {
         let node = &self.nodes[n];
         let mark = node.parts[p].copies.get(&epoch).and_then(|c| c.mark);
-        standing(
+        copy_status(
             &node.id,
             &self.state_of(n).state,
             self.copy_id(p, epoch),
@@ -45,8 +45,8 @@ impl World {
         part.copies.keys().copied().find(|epoch| {
             self.closed(n, p, *epoch)
                 && matches!(
-                    retire(&self.standing_of(n, p, *epoch), self.retiring(n, p, *epoch)),
-                    RetireStep::Salvage { .. }
+                    next_reclaim_step(&self.standing_of(n, p, *epoch), self.retiring(n, p, *epoch)),
+                    ReclaimStep::Salvage { .. }
                 )
         })
     }
@@ -56,7 +56,7 @@ impl World {
             return;
         };
         let standing = self.standing_of(n, p, epoch);
-        let RetireStep::Salvage { end } = retire(&standing, self.retiring(n, p, epoch)) else {
+        let ReclaimStep::Salvage { end } = next_reclaim_step(&copy_status, self.retiring(n, p, epoch)) else {
             return;
         };
         let copy = &self.nodes[n].parts[p].copies[&epoch];
@@ -77,11 +77,11 @@ impl World {
         let part = &node.parts[p];
         part.copies.keys().copied().find(|epoch| {
             self.closed(n, p, *epoch)
-                && match retire(&self.standing_of(n, p, *epoch), self.retiring(n, p, *epoch)) {
-                    RetireStep::Confirm => true,
+                && match next_reclaim_step(&self.standing_of(n, p, *epoch), self.retiring(n, p, *epoch)) {
+                    ReclaimStep::Confirm => true,
                     // Rules switched off.
-                    RetireStep::Stay => {
-                        let ours = self.standing_of(n, p, *epoch) == Standing::Ours;
+                    ReclaimStep::Stay => {
+                        let ours = self.standing_of(n, p, *epoch) == CopyStatus::Ours;
                         let unmarked = part.copies[epoch].mark.is_none();
                         let lax = self.off(Mutation::ReclaimOnLocalView)
                             || (self.off(Mutation::R3) && unmarked);
@@ -105,32 +105,32 @@ impl World {
         }
         self.catch_up(n);
         let standing = self.standing_of(n, p, epoch);
-        let mut done = Retiring {
+        let mut done = ReclaimProgress {
             confirmed: true,
             ..self.retiring(n, p, epoch)
         };
-        if retire(&standing, done) == RetireStep::AskOwner {
+        if next_reclaim_step(&copy_status, done) == ReclaimStep::AskOwner {
             done.served = self.owner_serves(n, p);
         }
-        match retire(&standing, done) {
-            RetireStep::Delete { report } => {
+        match next_reclaim_step(&copy_status, done) {
+            ReclaimStep::Delete { report } => {
                 self.delete_copy(n, p, epoch);
                 if report {
                     self.part(n, p).again = Some(epoch);
                     self.mark_reclaimed(n, p, epoch, how);
                 }
             }
-            RetireStep::Stay if standing == Standing::Unknown && self.off(Mutation::R3) => {
+            ReclaimStep::Stay if copy_status == CopyStatus::Unknown && self.off(Mutation::R3) => {
                 self.delete_copy(n, p, epoch);
             }
             _ => {}
         }
     }
 
-    fn retiring(&self, n: usize, p: usize, epoch: Epoch) -> Retiring {
-        Retiring {
+    fn retiring(&self, n: usize, p: usize, epoch: Epoch) -> ReclaimProgress {
+        ReclaimProgress {
             salvaged: self.nodes[n].parts[p].salvaged.get(&epoch).copied(),
-            ..Retiring::default()
+            ..ReclaimProgress::default()
         }
     }
 
@@ -183,7 +183,7 @@ impl World {
             return;
         }
         let there = self.nodes[n].parts[p].copies.contains_key(&epoch);
-        if there && matches!(self.standing_of(n, p, epoch), Standing::Ended(_)) {
+        if there && matches!(self.standing_of(n, p, epoch), CopyStatus::Ended(_)) {
             self.delete_copy(n, p, epoch);
         }
     }
@@ -197,7 +197,7 @@ impl World {
         }
         let view = self.view_of(n, p)?;
         let here = |epoch| node.parts[p].copies.contains_key(&epoch);
-        unreported(&node.id, view, here).find(|epoch| self.closed(n, p, *epoch))
+        unreported_reclaimed_epochs(&node.id, view, here).find(|epoch| self.closed(n, p, *epoch))
     }
 
     pub(crate) fn report(&mut self, n: usize, p: usize) {
@@ -205,7 +205,7 @@ impl World {
             return;
         };
         self.catch_up(n);
-        if matches!(self.standing_of(n, p, epoch), Standing::Ended(_)) {
+        if matches!(self.standing_of(n, p, epoch), CopyStatus::Ended(_)) {
             self.mark_reclaimed(n, p, epoch, How::Ok);
         }
     }

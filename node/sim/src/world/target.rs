@@ -9,9 +9,9 @@ use crate::mutation::Mutation;
 use narad_core::defaults::FORCE_PROMOTE_AFTER_MS;
 use narad_core::ids::Offset;
 use narad_core::moves::target::{
-    Confirmed, MovePhase, OwnerLiveness, ProposeOutcome, TargetEffect, TargetInput, TargetMove,
+    ConfirmedAssignment, MovePhase, OwnerLiveness, ProposeOutcome, TargetEffect, TargetInput, TargetMove,
 };
-use narad_core::moves::{FoundInstalled, MoveOutcome, OwnerWatch};
+use narad_core::moves::{InstalledCopyAtStartup, MoveOutcome, OwnerWatch};
 
 impl World {
     /// Tells the worker what is applied, or starts the one that is wanted.
@@ -33,13 +33,13 @@ impl World {
         let marked = part.copies.iter().find(|(_, copy)| copy.mark.is_some());
         let machine = match marked {
             Some((epoch, copy)) if part.found => {
-                let found = FoundInstalled {
+                let found = InstalledCopyAtStartup {
                     copy: self.copy_id(p, *epoch),
                     mark: copy.mark.expect("looked for"),
                     end: Offset(copy.end()),
                     hwm: Offset(copy.hwm),
                 };
-                TargetMove::found_installed(node.id.clone(), found, index, view)
+                TargetMove::resume_from_installed_copy(node.id.clone(), found, index, view)
             }
             _ => {
                 let Some(view) = view else { return };
@@ -236,7 +236,7 @@ impl World {
                 status: m.status,
                 deaths: m.deaths,
             });
-        TargetInput::Barrier(Some(Confirmed { assignment, owner }))
+        TargetInput::Barrier(Some(ConfirmedAssignment { assignment, owner }))
     }
 
     fn serve(&mut self, n: usize, p: usize, epoch: narad_core::ids::Epoch) -> TargetInput {

@@ -2,7 +2,7 @@
 
 use narad_core::defaults::LEASES_MAX;
 use narad_core::ids::{MonoMs, Nonce, Offset, WallMs};
-use narad_core::leases::{Clock, LeaseTable, Policy, Run};
+use narad_core::leases::{Clock, LeaseTable, Policy, OffsetRange};
 use narad_sim::delivery::both_clocks;
 use narad_sim::{dedup, deleting, due, jobs, ordered, orders, report};
 
@@ -67,17 +67,17 @@ fn a_delayed_record_behind_a_backlog_does_not_make_the_owner_read_it_all() {
             ordered: true,
             ..Policy::default()
         });
-        table.index(Offset(0), Some(0));
-        assert_eq!(table.take(mono, hwm, 1, true), [Run::of(Offset(0))]);
-        table.give_back(Offset(0), mono);
+        table.index_key(Offset(0), Some(0));
+        assert_eq!(table.take(mono, hwm, 1, true), [OffsetRange::single_offset(Offset(0))]);
+        table.release_reservation(Offset(0), mono);
         if has_delayed {
             table.schedule(Offset(hwm.0 - 1), WallMs(60_000), clock);
         }
-        table.set_crowded(true);
+        table.set_out_of_memory(true);
         let mut indexed = 0;
         while table.take(mono, hwm, 1, true).is_empty() {
             let next = table.next_to_index(hwm, 1).expect("the retry comes");
-            table.index(next, Some(0));
+            table.index_key(next, Some(0));
             indexed += 1;
         }
         indexed

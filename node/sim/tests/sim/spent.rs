@@ -49,7 +49,7 @@ impl World {
             self.table.set_policy(Policy {
                 max_leases: 1,
                 max_deliveries: knows.then_some(self.max_deliveries),
-                spent_by_receive: self.is_queue && self.off != Some(Mutation::SpentWithoutReceive),
+                exhausted_on_receive: self.is_queue && self.off != Some(Mutation::SpentWithoutReceive),
                 ..Policy::default()
             });
         }
@@ -68,12 +68,12 @@ impl World {
         if !self.has_topic && !is_off(Mutation::SkippedWithoutTopic) {
             return;
         }
-        for run in self.table.take_spent(NOW, 2) {
+        for run in self.table.take_exhausted(NOW, 2) {
             if durable && self.has_topic {
                 self.safe.extend((run.from.0..run.to.0).map(Offset));
             }
             if durable || is_off(Mutation::SkippedBeforeDurable) {
-                self.table.skip(run);
+                self.table.mark_done(run);
             }
         }
     }

@@ -6,62 +6,62 @@ use super::limits::{ACK_MAX_MS, IDLE_MS};
 use crate::api::Api;
 use crate::api::records::Produce;
 use crate::clock::mono_ms;
-use crate::consumers::owners::Settled;
+use crate::consumers::owners::SettleResults;
 use crate::faults;
-use crate::messages::{Delivered, LeaseRef, Settle};
+use crate::messages::{DeliveredRecord, LeaseRef, Settle};
 use crate::shard::pause;
-use crate::shard::placed::Placed;
+use crate::shard::placed::RecordOutcome;
 use narad_core::ids::PartitionIndex;
 use narad_core::meta::{MetaState, Redrive, Topic};
 use narad_core::record::Record;
-use narad_core::redrive::{Redriven, home};
+use narad_core::redrive::{RedriveRecord, source_topic};
 use narad_wire::error::{ErrorCode, WireFault, code_is_transient};
 use std::collections::BTreeMap;
 
 /// The destination that the records of one produce call share.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct Way {
+pub(super) struct RedriveDestination {
     pub(super) topic: String,
     partition: Option<PartitionIndex>,
     needs_hand_over: bool,
 }
 
 #[derive(Default)]
-pub(super) struct Sorted<'a> {
+pub(super) struct RoutedBatch<'a> {
     /// Each dead letter with the record that it becomes.
-    pub(super) going: BTreeMap<Way, Vec<(&'a Delivered, Record)>>,
-    pub(super) homeless: Vec<&'a Delivered>,
+    pub(super) going: BTreeMap<RedriveDestination, Vec<(&'a DeliveredRecord, Record)>>,
+    pub(super) homeless: Vec<&'a DeliveredRecord>,
 }
 
-/// The result of producing the records of one [`Way`].
-pub(super) struct Sent<'a> {
-    pub(super) way: Way,
-    pub(super) refused: Vec<(&'a Delivered, WireFault)>,
+/// The result of producing the records of one [`RedriveDestination`].
+pub(super) struct RedriveSendResult<'a> {
+    pub(super) way: RedriveDestination,
+    pub(super) refused: Vec<(&'a DeliveredRecord, WireFault)>,
     /// One ack result for each record that was stored.
-    pub(super) acks: Settled,
+    pub(super) acks: SettleResults,
 }
 
 /// The topics that send their dead letters to this one.
-pub(super) fn sources(state: &MetaState, from: &Topic) -> Vec<String> {
+pub(super) fn dead_letter_sources(state: &MetaState, from: &Topic) -> Vec<String> {
     let all = state.topics.values();
     all.filter(|topic| topic.settings.dead_letter.as_ref() == Some(&from.name))
         .map(|topic| topic.name.0.clone())
         .collect()
 }
 
-pub(super) fn sort<'a>(
+pub(super) fn group_by_destination<'a>(
     state: &MetaState,
     from: &Topic,
     redrive: &Redrive,
-    leased: Vec<&'a Delivered>,
-) -> Sorted<'a> {
-    let (sources, mut sorted) = (sources(state, from), Sorted::default());
+    leased: Vec<&'a DeliveredRecord>,
+) -> RoutedBatch<'a> {
+    let (sources, mut sorted) = (dead_letter_sources(state, from), RoutedBatch::default());
     for one in leased {
         let letter = one.record.to_record();
         let name = match &redrive.to {
             Some(to) => Some(to.as_str()),
             None if redrive.is_move_task() && letter.origin().is_none() => None,
-            None => home(&letter, &sources),
+            None => source_topic(&letter, &sources),
         };
         let Some(name) = name else {
             sorted.homeless.push(one);
@@ -69,18 +69,18 @@ pub(super) fn sort<'a>(
         };
         let to = state.names.get(name).and_then(|id| state.topics.get(id));
         let source = to.filter(|to| to.settings.dead_letter.as_ref() == Some(&from.name));
-        let feed = source.and_then(|source| state.feeding(source));
+        let feed = source.and_then(|source| state.attached_parent(source));
         let skips_delay = feed.is_some_and(|(_, child)| child.delay_ms > 0);
         let partitions = to.map_or(0, |to| to.partitions.len());
         let redriven = match redrive.is_move_task() {
-            true => Redriven {
+            true => RedriveRecord {
                 record: new_message(from, one, letter),
                 partition: None,
                 needs_hand_over: skips_delay,
             },
-            false => Redriven::new(letter, name, partitions, skips_delay),
+            false => RedriveRecord::new(letter, name, partitions, skips_delay),
         };
-        let way = Way {
+        let way = RedriveDestination {
             topic: name.into(),
             partition: redriven.partition,
             needs_hand_over: redriven.needs_hand_over,
@@ -95,7 +95,7 @@ pub(super) fn sort<'a>(
 }
 
 /// Builds the message for an SQS move task. A FIFO queue stores it only once, even if it is moved again after a crash.
-fn new_message(from: &Topic, one: &Delivered, letter: Record) -> Record {
+fn new_message(from: &Topic, one: &DeliveredRecord, letter: Record) -> Record {
     let (record, lease) = (narad_sqs::message::moved(letter), one.lease);
     match from.settings.ordered {
         true => record.dedup_id(format!("{}-{}-{}", from.id, lease.partition, lease.offset)),
@@ -104,13 +104,13 @@ fn new_message(from: &Topic, one: &Delivered, letter: Record) -> Record {
 }
 
 /// Why a move task fails at a message that has no destination.
-pub(super) fn homeless(state: &MetaState, from: &Topic, one: &Delivered) -> WireFault {
+pub(super) fn no_destination_error(state: &MetaState, from: &Topic, one: &DeliveredRecord) -> WireFault {
     let (letter, source) = (one.record.to_record(), &from.name);
     let message = match letter.origin() {
         None => format!("a message was sent to {source} directly"),
         Some((name, _)) if state.names.get(name).is_none() => format!(
             "a message came from {}, which does not exist any more",
-            faults::shown(name)
+            faults::sanitized(name)
         ),
         Some((name, _)) => {
             format!("a message came from {name}, whose dead letters no longer go to {source}")
@@ -122,8 +122,8 @@ pub(super) fn homeless(state: &MetaState, from: &Topic, one: &Delivered) -> Wire
 pub(super) async fn send<'a>(
     api: &Api,
     from: &Topic,
-    (way, going): (Way, Vec<(&'a Delivered, Record)>),
-) -> Sent<'a> {
+    (way, going): (RedriveDestination, Vec<(&'a DeliveredRecord, Record)>),
+) -> RedriveSendResult<'a> {
     let (letters, records): (Vec<_>, Vec<_>) = going.into_iter().unzip();
     let request = Produce::new(
         way.topic.clone(),
@@ -138,18 +138,18 @@ pub(super) async fn send<'a>(
         Ok(placed) => {
             for (one, placed) in letters.into_iter().zip(placed) {
                 match placed {
-                    Placed::Refused(fault) => refused.push((one, *fault)),
-                    Placed::Committed { .. } | Placed::Accepted => stored.push(one.lease),
+                    RecordOutcome::Refused(fault) => refused.push((one, *fault)),
+                    RecordOutcome::Committed { .. } | RecordOutcome::Accepted => stored.push(one.lease),
                 }
             }
         }
     }
     let acks = ack(api, from, stored).await;
-    Sent { way, refused, acks }
+    RedriveSendResult { way, refused, acks }
 }
 
 /// Acks moved records, retrying for a while, because an unacked record would be moved twice.
-async fn ack(api: &Api, from: &Topic, mut leases: Vec<LeaseRef>) -> Settled {
+async fn ack(api: &Api, from: &Topic, mut leases: Vec<LeaseRef>) -> SettleResults {
     let (until, mut acks) = (mono_ms().plus_ms(ACK_MAX_MS), Vec::new());
     while !leases.is_empty() {
         let asked = std::mem::take(&mut leases);
@@ -165,7 +165,7 @@ async fn ack(api: &Api, from: &Topic, mut leases: Vec<LeaseRef>) -> Settled {
             .unwrap_or_else(|fault| vec![Err(fault); asked.len()]);
         for (lease, outcome) in asked.into_iter().zip(settled) {
             match outcome {
-                Err(fault) if may_pass(&fault) && mono_ms() < until => leases.push(lease),
+                Err(fault) if is_transient(&fault) && mono_ms() < until => leases.push(lease),
                 outcome => acks.push(outcome),
             }
         }
@@ -177,6 +177,6 @@ async fn ack(api: &Api, from: &Topic, mut leases: Vec<LeaseRef>) -> Settled {
 }
 
 /// Whether an error is transient.
-pub(super) fn may_pass(fault: &WireFault) -> bool {
+pub(super) fn is_transient(fault: &WireFault) -> bool {
     code_is_transient(fault.code) || fault.code == ErrorCode::Dead
 }

@@ -11,22 +11,22 @@ pub(super) const ACK_MAX_MS: u64 = LEASE_MS as u64 / 3;
 /// The pause after a round that has found nothing, and so how long a cancellation may take.
 pub(super) const IDLE_MS: u64 = 500;
 /// Minimum interval between writes of a redrive's progress to the metadata.
-pub(super) const REPORT_MS: u64 = 500;
+pub(super) const PROGRESS_INTERVAL_MS: u64 = 500;
 /// Minimum interval between scans for active redrives, since each scan visits all topics.
-pub(super) const LOOK_MS: u64 = 100;
+pub(super) const SCAN_INTERVAL_MS: u64 = 100;
 /// The longest redrive, as in SQS.
-pub(super) const LIFE_MAX_MS: u64 = 36 * 3_600_000;
+pub(super) const DURATION_MAX_MS: u64 = 36 * 3_600_000;
 /// Produces of one batch that run at once, so that a batch for many partitions ends within its lease.
-pub(super) const SENDING_MAX: usize = 16;
+pub(super) const CONCURRENT_PRODUCES_MAX: usize = 16;
 /// How long a destination with a transient error is retried, which outlasts a restart. Then its records are skipped.
 pub(super) const RETRY_MAX_MS: u64 = 30_000;
 /// Empty polling rounds before a redrive ends. An owner delivers nothing for a moment while it loads keys or due
 /// times.
-pub(super) const QUIET_ROUNDS: u32 = 4;
+pub(super) const IDLE_ROUNDS_MAX: u32 = 4;
 /// Empty polling rounds before a redrive ends if more records may still come. They outlast a lost lease.
-pub(super) const DOUBTED_ROUNDS: u32 = LEASE_MS / IDLE_MS as u32 + 3 * QUIET_ROUNDS;
+pub(super) const UNCERTAIN_IDLE_ROUNDS_MAX: u32 = LEASE_MS / IDLE_MS as u32 + 3 * IDLE_ROUNDS_MAX;
 /// Most leases that a redrive holds on skipped records, about 100 bytes each. All are renewed at once.
-pub(super) const HELD_MAX: usize = 1 << 16;
+pub(super) const HELD_LEASES_MAX: usize = 1 << 16;
 /// Most distinct skip reasons in a redrive's report, which is stored in every metadata snapshot.
 pub(super) const REASONS_MAX: usize = 10;
 /// Most destinations in a redrive's report, which is stored in every metadata snapshot.

@@ -5,21 +5,21 @@
 //!
 //! Invariants: two nodes that both run a redrive for a moment lease different records.
 
-use super::batch::{self, Sent, Way, may_pass};
-use super::leftovers::Leftovers;
+use super::batch::{self, RedriveSendResult, RedriveDestination, is_transient};
+use super::skipped_records::SkippedRecords;
 use super::limits::{
-    BATCH_BYTES, BATCH_RECORDS, DESTINATIONS_MAX, HELD_MAX, IDLE_MS, LEASE_MS, LIFE_MAX_MS,
-    LOOK_MS, REASONS_MAX, REPORT_MS, RETRY_MAX_MS, RUNNING_MAX, SENDING_MAX,
+    BATCH_BYTES, BATCH_RECORDS, DESTINATIONS_MAX, HELD_LEASES_MAX, IDLE_MS, LEASE_MS, DURATION_MAX_MS,
+    SCAN_INTERVAL_MS, REASONS_MAX, PROGRESS_INTERVAL_MS, RETRY_MAX_MS, RUNNING_MAX, CONCURRENT_PRODUCES_MAX,
 };
 use crate::api::Api;
-use crate::api::records::Consume;
+use crate::api::records::ConsumeCall;
 use crate::caller::Caller;
 use crate::clock::{mono_ms, wall_ms};
 use crate::consumers::Router;
 use crate::context::NodeContext;
 use crate::faults;
-use crate::memory::Memory;
-use crate::messages::{Delivered, LeaseRequest};
+use crate::memory::ShardMemory;
+use crate::messages::{DeliveredRecord, LeaseRequest};
 use crate::shard::limits::RECONCILE_RETRY_MS;
 use crate::shard::partition::read_failures::is_unreadable;
 use crate::shard::pause;
@@ -75,7 +75,7 @@ pub(crate) async fn run_all(router: Router) {
         }
         drop(state);
         let changed = async {
-            pause(LOOK_MS).await;
+            pause(SCAN_INTERVAL_MS).await;
             meta.changed().await
         };
         let ended = async {
@@ -102,9 +102,9 @@ struct Runner {
     is_idle: bool,
     /// The partitions that had records from before the start when this round began.
     open: Vec<PartitionView>,
-    leftovers: Leftovers,
+    leftovers: SkippedRecords,
     /// When each destination began to fail with a transient error.
-    failing: BTreeMap<Way, MonoMs>,
+    failing: BTreeMap<RedriveDestination, MonoMs>,
     waits_for: Option<String>,
     /// Records moved since the last report, by destination.
     unreported: BTreeMap<String, u64>,
@@ -126,7 +126,7 @@ async fn run(router: &Router, id: TopicId) -> TopicId {
             }
         }
         let is_first = before == 0 && runner.redrive.moved > 0;
-        if end.is_some() || is_first || mono_ms().since(reported_at) >= REPORT_MS {
+        if end.is_some() || is_first || mono_ms().since(reported_at) >= PROGRESS_INTERVAL_MS {
             reported_at = mono_ms();
             runner.report(end.as_ref()).await;
         }
@@ -166,13 +166,13 @@ impl Runner {
             encrypted: true,
             who,
         };
-        let api = Api::new(router.clone(), caller, Memory::here(ctx).seat());
+        let api = Api::new(router.clone(), caller, ShardMemory::for_current_shard(ctx).register_connection());
         let is_resumed = redrive
             .report
             .as_ref()
             .is_some_and(|report| report.has_begun);
         Some(Self {
-            leftovers: Leftovers::new(router.shard.clone(), topic.clone(), is_resumed),
+            leftovers: SkippedRecords::new(router.shard.clone(), topic.clone(), is_resumed),
             api,
             topic,
             redrive,
@@ -196,12 +196,12 @@ impl Runner {
     async fn step(&mut self, status: &RedriveStatus) -> Option<RedriveStatus> {
         if *status == RedriveStatus::Cancelling {
             return Some(RedriveStatus::Cancelled);
-        } else if wall_ms().0.saturating_sub(self.redrive.started.0) > LIFE_MAX_MS {
+        } else if wall_ms().0.saturating_sub(self.redrive.started.0) > DURATION_MAX_MS {
             return Some(RedriveStatus::Failed(
                 "it has not ended within 36 hours; start another".into(),
             ));
         } else if self.leftovers.is_full() {
-            let why = format!("{HELD_MAX} records cannot go; use narad topic redrive");
+            let why = format!("{HELD_LEASES_MAX} records cannot go; use narad topic redrive");
             return Some(RedriveStatus::Failed(why));
         }
         self.leftovers.renew().await;
@@ -211,11 +211,11 @@ impl Runner {
         };
         match has_more {
             Ok(has_more) => (!has_more).then_some(RedriveStatus::Completed),
-            Err(fault) if may_pass(&fault) => {
+            Err(fault) if is_transient(&fault) => {
                 tracing::debug!(topic = %self.topic.name, %fault, "a redrive waits");
                 self.waits_for = Some(fault.message);
                 self.leftovers.may_have_lost_leases = true;
-                self.leftovers.wait_anew();
+                self.leftovers.reset_idle_rounds();
                 pause(RECONCILE_RETRY_MS).await;
                 None
             }
@@ -228,7 +228,7 @@ impl Runner {
 
     /// Finds the partitions that have records from before the start. Returns whether any may have.
     async fn begin_round(&mut self) -> Result<bool, WireFault> {
-        let (counts, ends) = (self.api.count(&self.topic).await?, &self.redrive.ends);
+        let (counts, ends) = (self.api.count_queue_records(&self.topic).await?, &self.redrive.ends);
         let end = |one: &PartitionView| ends.get(one.index as usize).map_or(0, |end| end.0);
         let later = |one: &PartitionView| one.hwm.saturating_sub(end(one)).min(one.waiting());
         self.leftovers.later = counts.partitions.iter().map(later).sum();
@@ -244,7 +244,7 @@ impl Runner {
         let is_task = self.redrive.is_move_task();
         self.check_stall(is_task && self.open.iter().any(|one| one.backlog.spent > 0))?;
         if let Some(one) = unknown {
-            let why = faults::why_unknown(self.topic.name.as_str(), one);
+            let why = faults::why_no_statistics(self.topic.name.as_str(), one);
             return Err(super::away(why));
         } else if !is_task && !self.leftovers.expects_more(&self.open, ends) {
             return Ok(false);
@@ -278,7 +278,7 @@ impl Runner {
     async fn move_batch(&mut self, partition: PartitionIndex) -> Result<(), WireFault> {
         let (is_task, rate) = (self.redrive.is_move_task(), self.redrive.records_per_s);
         let end = self.redrive.ends[partition.0 as usize];
-        let request = Consume {
+        let request = ConsumeCall {
             topic: self.topic.name.0.clone(),
             consumer: if is_task { "SQS move task" } else { "redrive" }.into(),
             wait_ms: 0,
@@ -310,13 +310,13 @@ impl Runner {
             return Ok(());
         }
         self.is_idle = false;
-        self.leftovers.wait_anew();
+        self.leftovers.reset_idle_rounds();
         // `below` does not filter redeliveries, so records newer than the redrive can still arrive.
-        let is_wanted = |one: &&Delivered| is_task || one.lease.offset < end;
+        let is_wanted = |one: &&DeliveredRecord| is_task || one.lease.offset < end;
         let (wanted, later): (Vec<_>, Vec<_>) = leased.records.iter().partition(is_wanted);
         let mut staying = self.send(wanted).await?;
         staying.extend(later.into_iter().map(|one| (one, None)));
-        self.leftovers.hold(staying);
+        self.leftovers.keep_leased(staying);
         leased.guard.disarm();
         self.round.push(partition);
         self.waits_for = None;
@@ -326,15 +326,15 @@ impl Runner {
     /// Sends the records that can go. Returns those that stay, each with the reason.
     async fn send<'a>(
         &mut self,
-        leased: Vec<&'a Delivered>,
-    ) -> Result<Vec<(&'a Delivered, Option<String>)>, WireFault> {
+        leased: Vec<&'a DeliveredRecord>,
+    ) -> Result<Vec<(&'a DeliveredRecord, Option<String>)>, WireFault> {
         let (state, is_task) = (self.api.ctx().state(), self.redrive.is_move_task());
-        let sorted = batch::sort(&state, &self.topic, &self.redrive, leased);
+        let sorted = batch::group_by_destination(&state, &self.topic, &self.redrive, leased);
         let sending = futures::stream::iter(sorted.going)
             .map(|going| batch::send(&self.api, &self.topic, going));
-        let sent: Vec<_> = sending.buffer_unordered(SENDING_MAX).collect().await;
+        let sent: Vec<_> = sending.buffer_unordered(CONCURRENT_PRODUCES_MAX).collect().await;
         let (mut staying, mut failure) = (Vec::new(), None);
-        for Sent { way, refused, acks } in sent {
+        for RedriveSendResult { way, refused, acks } in sent {
             if let moved @ 1.. = acks.iter().flatten().count() as u64 {
                 self.redrive.moved += moved;
                 *self.unreported.entry(way.topic.clone()).or_default() += moved;
@@ -356,7 +356,7 @@ impl Runner {
                     _ => &fault.message,
                 };
                 let message = format!("Not confirmed by {}: {cause}", way.topic);
-                if may_pass(&fault) && self.may_retry(&way) {
+                if is_transient(&fault) && self.may_retry(&way) {
                     failure.get_or_insert(WireFault { message, ..fault });
                 } else {
                     staying.push((one, Some(message)));
@@ -364,14 +364,14 @@ impl Runner {
             }
         }
         if let Some(one) = sorted.homeless.first().filter(|_| is_task) {
-            failure.get_or_insert(batch::homeless(&state, &self.topic, one));
+            failure.get_or_insert(batch::no_destination_error(&state, &self.topic, one));
         }
         let homeless = sorted.homeless.into_iter();
         staying.extend(homeless.map(|one| (one, Some(NO_STORY.into()))));
         failure.map_or(Ok(staying), Err)
     }
 
-    fn may_retry(&mut self, way: &Way) -> bool {
+    fn may_retry(&mut self, way: &RedriveDestination) -> bool {
         let since = *self.failing.entry(way.clone()).or_insert_with(mono_ms);
         mono_ms().since(since) < RETRY_MAX_MS
     }
@@ -381,7 +381,7 @@ impl Runner {
         let Redrive { wanted, moved, .. } = self.redrive;
         let open = (*end == RedriveStatus::Completed).then_some(&self.open[..]);
         self.leftovers
-            .count_rest(wanted.saturating_sub(moved), open);
+            .count_undelivered(wanted.saturating_sub(moved), open);
         self.leftovers.give_back().await;
         self.waits_for = None;
         tracing::info!(topic = %self.topic.name, moved, ?end, "a redrive has ended");

@@ -8,7 +8,7 @@ use narad_core::access::Principal;
 use narad_wire::tls::rustls::SignatureScheme;
 use narad_wire::tls::rustls::pki_types::{CertificateDer, UnixTime};
 use narad_wire::tls::rustls::sign::SigningKey;
-use narad_wire::tls::{self, CA_FILE, File, Side, TlsError, Unfit};
+use narad_wire::tls::{self, CA_FILE, File, Side, TlsError, CertificateRejection};
 use rcgen::{
     CertificateParams, ExtendedKeyUsagePurpose, IsCa, KeyIdMethod, KeyPair, KeyUsagePurpose,
     SanType, SignatureAlgorithm,
@@ -76,7 +76,7 @@ pub(super) struct Issuer {
 }
 
 /// A new certificate.
-pub(super) struct Issued {
+pub(super) struct IssuedCertificate {
     /// With the intermediates, for clients that have only the root.
     pub(super) chain_pem: String,
     pub(super) key_pem: String,
@@ -100,7 +100,7 @@ impl Issuer {
             .iter()
             .filter_map(|der| chain::parse(der))
             .filter(|ca| public.as_deref() == Some(ca.public_key().raw))
-            .max_by_key(|ca| (chain::has_begun(ca), chain::ends_at(ca)))
+            .max_by_key(|ca| (chain::is_past_not_before(ca), chain::not_after(ca)))
             .ok_or_else(|| key_file.error("it belongs to no certificate in ca.crt"))?;
         let &(scheme, algorithm) = ALGORITHMS
             .iter()
@@ -158,7 +158,7 @@ impl Issuer {
         holder: &Principal,
         hosts: &[String],
         lifetime: Duration,
-    ) -> CliResult<Issued> {
+    ) -> CliResult<IssuedCertificate> {
         let (sides, loopback): (&[Side], &[&[&str]]) = match holder {
             Principal::Node(_) => (&[Side::Server, Side::Client], &LOOPBACK),
             _ => (&[Side::Client], &[&[]]),
@@ -199,13 +199,13 @@ impl Issuer {
                 "left out, as the authority's name constraints demand: {left_out}"
             ));
         }
-        if chain::parse(&leaf).is_some_and(|leaf| chain.expires_at() < chain::ends_at(&leaf)) {
+        if chain::parse(&leaf).is_some_and(|leaf| chain.expires_at() < chain::not_after(&leaf)) {
             let end = chain::date(chain.expires_at());
             notes.push(format!(
                 "the authority expires first, at {end}; replace it before then"
             ));
         }
-        Ok(Issued {
+        Ok(IssuedCertificate {
             chain_pem: pem(&chain.without_root()),
             key_pem: key.serialize_pem(),
             notes,
@@ -218,9 +218,9 @@ impl Issuer {
         leaf: &CertificateDer<'static>,
         sides: &[Side],
         now: UnixTime,
-    ) -> Result<Option<Unfit>, Unfit> {
+    ) -> Result<Option<CertificateRejection>, CertificateRejection> {
         let chain = Chain::of(std::slice::from_ref(leaf), &self.authorities);
-        let (sent, root) = (chain.without_root(), Vec::from_iter(chain.top().cloned()));
+        let (sent, root) = (chain.without_root(), Vec::from_iter(chain.top_authority().cloned()));
         let against = |authorities: &[CertificateDer<'_>]| {
             let verify = |&side| tls::verify(leaf, &sent, authorities, side, now);
             sides.iter().try_for_each(verify)

@@ -1,12 +1,12 @@
 //! Copies one partition in order: first what earlier runs have left out, then what is new.
 
 use super::ImportArgs;
-use super::message::{Form, Message};
+use super::message::{PayloadFidelity, Message};
 use super::owners::{Owners, Route};
 use super::report::Report;
-use super::source::{CALLS_AT_ONCE, Partition, Read, Source, Topic};
-use super::state::Missing;
-use super::target::{Item, Target};
+use super::source::{CONCURRENT_CALLS, Partition, ReadOutcome, Source, Topic};
+use super::state::SkipReason;
+use super::target::{SourceRecord, PartitionWriter};
 use crate::cli::output::Progress;
 use crate::cli::{CliError, CliResult};
 use futures::StreamExt;
@@ -21,13 +21,13 @@ const MISSING_MAX: usize = 10_000;
 /// How often one step is read again because the partition has moved meanwhile.
 const MOVES_MAX: usize = 4;
 
-pub(super) struct Copy<'a> {
+pub(super) struct PartitionImport<'a> {
     pub(super) args: &'a ImportArgs,
     pub(super) from: &'a Source,
     pub(super) owners: &'a mut Owners,
     pub(super) topic: &'a Topic,
     pub(super) partition: &'a Partition,
-    pub(super) target: Target<'a>,
+    pub(super) target: PartitionWriter<'a>,
     pub(super) report: &'a mut Report,
     pub(super) progress: &'a Progress,
 }
@@ -40,10 +40,10 @@ fn looks_generated(key: &[u8]) -> bool {
     })
 }
 
-impl Copy<'_> {
+impl PartitionImport<'_> {
     pub(super) async fn run(&mut self) -> CliResult {
         if !self.target.position.sent.is_empty() {
-            self.target.resolve().await?;
+            self.target.resolve_unconfirmed().await?;
             self.target.save()?;
         }
         let (oldest, end) = (self.partition.oldest_offset, self.partition.high_watermark);
@@ -57,7 +57,7 @@ impl Copy<'_> {
                 hint: "if the partition's owner is starting, import again later; if the source has lost records, \
                        import this topic with another --state, which adds all its records again"
                     .into(),
-                ..self.from.failed(why)
+                ..self.from.request_error(why)
             });
         }
         position.end_there = end;
@@ -66,7 +66,7 @@ impl Copy<'_> {
         let again = position
             .missing
             .iter()
-            .filter(|(_, why)| **why != Missing::Key);
+            .filter(|(_, why)| **why != SkipReason::Key);
         let again: Vec<u64> = again.map(|(offset, _)| *offset).collect();
         let mut offsets = again.into_iter().chain(position.next..end).peekable();
         let mut owner = self.partition.owner_node.clone();
@@ -83,7 +83,7 @@ impl Copy<'_> {
                     "remove their cause, and run the same command again",
                 ));
             }
-            self.progress.say(format!(
+            self.progress.set_message(format!(
                 "{}/{}: {} of {end}; {} records in all",
                 self.target.topic.name,
                 self.partition.index,
@@ -99,8 +99,8 @@ impl Copy<'_> {
         &mut self,
         step: &[u64],
         owner: &mut String,
-    ) -> CliResult<(Vec<Read>, CliResult)> {
-        let is_json = |read: &Read| matches!(read, Read::Found(one) if one.form == Form::Json);
+    ) -> CliResult<(Vec<ReadOutcome>, CliResult)> {
+        let is_json = |read: &ReadOutcome| matches!(read, ReadOutcome::Found(one) if one.form == PayloadFidelity::Json);
         for _ in 0..MOVES_MAX {
             let route = self.owners.route(owner, self.topic).await?;
             let source = match &route {
@@ -137,14 +137,14 @@ impl Copy<'_> {
             }
             return Ok((reads, stop));
         }
-        Err(self.from.failed("the partition keeps moving"))
+        Err(self.from.request_error("the partition keeps moving"))
     }
 
-    async fn read_at(&self, source: &Source, step: &[u64]) -> (Vec<Read>, CliResult) {
+    async fn read_at(&self, source: &Source, step: &[u64]) -> (Vec<ReadOutcome>, CliResult) {
         let (name, index) = (&self.topic.name, self.partition.index);
         let mut answers = futures::stream::iter(step)
             .map(|&offset| source.record(name, index, offset, self.args.json_strings))
-            .buffered(CALLS_AT_ONCE);
+            .buffered(CONCURRENT_CALLS);
         let mut reads = Vec::new();
         while let Some(answer) = answers.next().await {
             match answer {
@@ -155,7 +155,7 @@ impl Copy<'_> {
         (reads, Ok(()))
     }
 
-    async fn store(&mut self, reads: impl Iterator<Item = (u64, Read)>) -> CliResult {
+    async fn store(&mut self, reads: impl Iterator<Item = (u64, ReadOutcome)>) -> CliResult {
         let (mut batch, mut bytes) = (Vec::new(), 0);
         for (offset, read) in reads {
             if let Some(item) = self.admit(offset, read) {
@@ -172,15 +172,15 @@ impl Copy<'_> {
     }
 
     /// Converts a source record for storing, or records in the position why it is skipped.
-    fn admit(&mut self, offset: u64, read: Read) -> Option<Item> {
+    fn admit(&mut self, offset: u64, read: ReadOutcome) -> Option<SourceRecord> {
         let missing = &mut self.target.position.missing;
         let Message { mut record, form } = match read {
-            Read::Found(message) => message,
-            Read::Failed => {
-                missing.insert(offset, Missing::Unreadable);
+            ReadOutcome::Found(message) => message,
+            ReadOutcome::Failed => {
+                missing.insert(offset, SkipReason::Unreadable);
                 return None;
             }
-            Read::Gone => {
+            ReadOutcome::Gone => {
                 self.report.skipped_and_gone += usize::from(missing.remove(&offset).is_some());
                 self.report.gone += 1;
                 return None;
@@ -195,7 +195,7 @@ impl Copy<'_> {
             limit => limit as usize,
         };
         if record.bytes() > limit {
-            missing.insert(offset, Missing::TooLarge);
+            missing.insert(offset, SkipReason::TooLarge);
             return None;
         }
         // A node refuses a time that is far ahead, and would replace 0, which the digest includes.
@@ -203,8 +203,8 @@ impl Copy<'_> {
         if record.time == WallMs(0) || record.time > now {
             record.time = now;
         }
-        self.report.ambiguous += usize::from(form == Form::Ambiguous);
-        Some(Item {
+        self.report.ambiguous += usize::from(form == PayloadFidelity::Ambiguous);
+        Some(SourceRecord {
             offset,
             record,
             lost_key,

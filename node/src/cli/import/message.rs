@@ -16,7 +16,7 @@ const GO_NESTING_MAX: usize = 10_000;
 
 /// How exactly a payload can be recovered from the response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Form {
+pub(super) enum PayloadFidelity {
     /// The exact bytes, whichever node responded.
     Exact,
     /// JSON, which is exact only from the partition's owner.
@@ -27,7 +27,7 @@ pub(super) enum Form {
 
 pub(super) struct Message {
     pub(super) record: Record,
-    pub(super) form: Form,
+    pub(super) form: PayloadFidelity,
 }
 
 impl Message {
@@ -54,12 +54,12 @@ fn from_go(answer: &[u8], json_strings: bool) -> Option<Message> {
     let (value, form) = match payload.strip_suffix(br#"","payload_encoding":"base64""#) {
         Some(quoted) => {
             let bytes = BASE64_STANDARD.decode(quoted.strip_prefix(b"\"")?);
-            (bytes.ok()?, Form::Exact)
+            (bytes.ok()?, PayloadFidelity::Exact)
         }
         None if !is_json(payload) => return None,
         None => match as_text(payload).filter(|_| !json_strings) {
-            Some(text) => (text.into_bytes(), Form::Ambiguous),
-            None => (payload.to_vec(), Form::Json),
+            Some(text) => (text.into_bytes(), PayloadFidelity::Ambiguous),
+            None => (payload.to_vec(), PayloadFidelity::Json),
         },
     };
     let time = WallMs(seconds.saturating_mul(1_000));
@@ -87,7 +87,7 @@ fn from_json(answer: &[u8]) -> Option<Message> {
             .ok()?
             .into(),
     };
-    let form = Form::Exact;
+    let form = PayloadFidelity::Exact;
     Some(Message { record, form })
 }
 

@@ -49,7 +49,7 @@ impl Owners {
 
     async fn find(&self, owner: &str, topic: &Topic) -> CliResult<Route> {
         if let Some(url) = self.named.get(owner) {
-            return self.from.sibling(url, topic).await.map(Route::Owner);
+            return self.from.connect_to_peer(url, topic).await.map(Route::Owner);
         }
         let members = self.from.members().await?;
         let Some(Member { addr, .. }) = members.iter().find(|member| member.id == owner) else {
@@ -59,7 +59,7 @@ impl Owners {
             return Ok(Route::Alone);
         }
         match member_url(&self.from.url, addr, self.from.has_login()) {
-            Ok(url) => self.from.sibling(&url, topic).await.map(Route::Owner),
+            Ok(url) => self.from.connect_to_peer(&url, topic).await.map(Route::Owner),
             Err(why) => Ok(Route::Forwarded(format!("its address {addr:?} {why}"))),
         }
     }
@@ -82,7 +82,7 @@ fn member_url(from: &str, addr: &str, has_login: bool) -> Result<String, &'stati
     // A node that binds every interface may not know its own host.
     let unspecified = host.is_empty() || ip(host).is_some_and(|ip| ip.is_unspecified());
     let host = if unspecified { from_host } else { host };
-    crate::typed::host_and_port(&format!("{host}:{port}")).map_err(|_| MALFORMED)?;
+    crate::user_input::host_and_port(&format!("{host}:{port}")).map_err(|_| MALFORMED)?;
     match (is_loopback(from_host), is_loopback(host)) {
         (false, true) => Err("would be this machine"),
         // A loopback `--from` may be a tunnel, which keeps the login off the network.

@@ -1,7 +1,7 @@
 //! What an import has done, and what it has left out.
 
-use super::state::{Abandoned, Missing, Position};
-use crate::cli::output::{Out, Progress};
+use super::state::{AbandonedPartition, SkipReason, PartitionCheckpoint};
+use crate::cli::output::{BufferedStdout, Progress};
 use crate::cli::{CliError, CliResult};
 use serde::Serialize;
 
@@ -75,7 +75,7 @@ impl Report {
         self.skipped.push(skipped);
     }
 
-    pub(super) fn skip_abandoned(&mut self, partitions: Vec<Abandoned>) {
+    pub(super) fn add_deleted_partitions(&mut self, partitions: Vec<AbandonedPartition>) {
         self.skipped
             .extend(partitions.into_iter().map(|one| Skipped {
                 partition: Some(one.index),
@@ -91,11 +91,11 @@ impl Report {
     }
 
     /// Lists what this run and earlier ones have left out of a partition.
-    pub(super) fn skip_in(
+    pub(super) fn add_partition_skips(
         &mut self,
         topic: &str,
         index: u32,
-        at: &Position,
+        at: &PartitionCheckpoint,
         stop: Option<CliError>,
     ) {
         let mut rest = at
@@ -105,19 +105,19 @@ impl Report {
             .map_or(at.next, |&first| first.min(at.next));
         for (&offset, why) in &at.missing {
             let (reason, hint) = match why {
-                Missing::NotStored => {
+                SkipReason::NotStored => {
                     rest = rest.min(offset);
                     continue;
                 }
-                Missing::Unreadable => (
+                SkipReason::Unreadable => (
                     "the source fails to answer with it",
                     "only its owner can give a binary key: see --from-node; every run tries it again",
                 ),
-                Missing::TooLarge => (
+                SkipReason::TooLarge => (
                     "key and payload together are larger than the topic's max_record_bytes",
                     "narad topic alter --max-record-bytes raises that up to 1MiB; every run tries it again",
                 ),
-                Missing::Key => (
+                SkipReason::Key => (
                     "its key, which looks generated; with the payload it is larger than 1 MiB",
                     "the payload is here, without a key",
                 ),
@@ -137,30 +137,30 @@ impl Report {
 
     fn notes(&self, progress: &Progress) {
         if self.topics > 0 {
-            progress.note(
+            progress.print_notice(
                 "keys hash to other partitions here: a new record may go to another partition \
                  than the imported records with its key",
             );
             // The source's description of a topic does not tell whether it has a JSON Schema.
-            progress.note(
+            progress.print_notice(
                 "JSON Schemas do not come over: if a topic has one at the source, its payloads are not checked here",
             );
         }
         if self.skipped_and_gone > 0 {
-            progress.note(&format!(
+            progress.print_notice(&format!(
                 "{} records that earlier runs skipped have aged out at the source, and will not come over",
                 self.skipped_and_gone
             ));
         }
         if self.ambiguous > 0 {
-            progress.note(&format!(
+            progress.print_notice(&format!(
                 "{} payloads are ambiguous: the source answers the text tea and the JSON string \"tea\" alike. \
                  They are stored as text; --json-strings keeps the quotes",
                 self.ambiguous
             ));
         }
         if self.rewritten > 0 {
-            progress.note(&format!(
+            progress.print_notice(&format!(
                 "{} JSON payloads were not read at their owner, and may differ in white space and escapes",
                 self.rewritten
             ));
@@ -183,7 +183,7 @@ impl Report {
     }
 
     fn print(&self, as_json: bool) -> CliResult {
-        let mut out = Out::new();
+        let mut out = BufferedStdout::new();
         if as_json {
             out.json(self)?;
             return out.flush();

@@ -2,7 +2,7 @@
 
 use super::message::Message;
 use crate::cli::{CliError, CliResult};
-use crate::typed::spelling::suggestion;
+use crate::user_input::spelling::suggestion;
 use base64::prelude::{BASE64_STANDARD, Engine};
 use narad_wire::tls::rustls::{self, pki_types::CertificateDer};
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
@@ -13,7 +13,7 @@ use ureq::http::Uri;
 use ureq::tls::{Certificate, RootCerts, TlsConfig};
 
 /// Concurrent requests to the source, which returns only one record per request.
-pub(super) const CALLS_AT_ONCE: usize = 16;
+pub(super) const CONCURRENT_CALLS: usize = 16;
 /// Tries of one call.
 const TRIES: u32 = 4;
 /// Retry delay, for a node that is busy or starting.
@@ -56,7 +56,7 @@ pub(super) struct Member {
 }
 
 /// The result of reading one offset at the source.
-pub(super) enum Read {
+pub(super) enum ReadOutcome {
     Found(Message),
     /// The record has expired or is damaged at the source.
     Gone,
@@ -124,8 +124,8 @@ impl Source {
             // A proxy that does not see the login for --from does not see it for the owners either.
             .proxy(ureq::Proxy::try_from_env().filter(|proxy| !proxy.is_no_proxy(&uri)))
             .timeout_global(Some(timeout))
-            .max_idle_connections(2 * CALLS_AT_ONCE)
-            .max_idle_connections_per_host(CALLS_AT_ONCE);
+            .max_idle_connections(2 * CONCURRENT_CALLS)
+            .max_idle_connections_per_host(CONCURRENT_CALLS);
         Ok(Self {
             agent: config.build().into(),
             url: url.trim_end_matches('/').into(),
@@ -145,7 +145,7 @@ impl Source {
     }
 
     /// Another node of the same cluster, which it proves by having the same `topic`.
-    pub(super) async fn sibling(&self, url: &str, topic: &Topic) -> CliResult<Self> {
+    pub(super) async fn connect_to_peer(&self, url: &str, topic: &Topic) -> CliResult<Self> {
         let mut sibling = Self {
             url: url.trim_end_matches('/').into(),
             is_first: false,
@@ -153,13 +153,13 @@ impl Source {
             ..self.clone()
         };
         if sibling.topic(&topic.name).await?.created_at != topic.created_at {
-            return Err(sibling.failed("it belongs to another cluster"));
+            return Err(sibling.request_error("it belongs to another cluster"));
         }
         sibling.tries = TRIES;
         Ok(sibling)
     }
 
-    pub(super) fn failed(&self, why: impl std::fmt::Display) -> CliError {
+    pub(super) fn request_error(&self, why: impl std::fmt::Display) -> CliError {
         CliError::new(
             "source",
             format!("{}: {why}", self.url),
@@ -168,7 +168,7 @@ impl Source {
     }
 
     fn unreachable(&self, error: &ureq::Error) -> CliError {
-        let mut failed = self.failed(error);
+        let mut failed = self.request_error(error);
         failed.transient = self.is_first;
         if is_untrusted(error) {
             failed.hint = "check the host's name, and name its authority with --from-ca".into();
@@ -180,7 +180,7 @@ impl Source {
         let body = String::from_utf8_lossy(body).replace(char::is_control, " ");
         CliError {
             transient: self.is_first && status == 401,
-            ..self.failed(format!("{path}: {status} {:.200}", body.trim_end()))
+            ..self.request_error(format!("{path}: {status} {:.200}", body.trim_end()))
         }
     }
 
@@ -202,7 +202,7 @@ impl Source {
             let (this, asked) = (self.clone(), path.to_owned());
             tries += 1;
             let answer = tokio::task::spawn_blocking(move || this.fetch(&asked)).await;
-            let pause = match answer.map_err(|error| self.failed(error))? {
+            let pause = match answer.map_err(|error| self.request_error(error))? {
                 Ok((500, _)) if tries < TRIES => SHORT_PAUSE,
                 // 204 and 421 come while a partition changes its owner.
                 Ok((204 | 421 | 429 | 501.., _)) if tries < TRIES => PAUSE,
@@ -221,13 +221,13 @@ impl Source {
     fn parse<T: DeserializeOwned>(&self, path: &str, answer: (u16, Vec<u8>)) -> CliResult<T> {
         match answer {
             (200, body) => serde_json::from_slice(&body).map_err(|why| {
-                self.failed(format!("{path} is not answered as by a Go Narad: {why}"))
+                self.request_error(format!("{path} is not answered as by a Go Narad: {why}"))
             }),
             (status, body) => Err(self.refused(path, status, &body)),
         }
     }
 
-    pub(super) async fn names(&self) -> CliResult<Vec<String>> {
+    pub(super) async fn topic_names(&self) -> CliResult<Vec<String>> {
         #[derive(Deserialize)]
         struct Named {
             name: String,
@@ -249,7 +249,7 @@ impl Source {
                 return Ok(names);
             }
         }
-        Err(self.failed("its list of topics does not end"))
+        Err(self.request_error("its list of topics does not end"))
     }
 
     pub(super) async fn members(&self) -> CliResult<Vec<Member>> {
@@ -261,15 +261,15 @@ impl Source {
     }
 
     pub(super) async fn topic(&self, name: &str) -> CliResult<Topic> {
-        self.find(name).await?.ok_or_else(|| self.lacks(name, &[]))
+        self.find(name).await?.ok_or_else(|| self.unknown_topic_error(name, &[]))
     }
 
     /// The error for a topic that is not among `names`.
-    pub(super) fn lacks(&self, name: &str, names: &[String]) -> CliError {
+    pub(super) fn unknown_topic_error(&self, name: &str, names: &[String]) -> CliError {
         let meant = suggestion(name, names.iter().map(String::as_str));
         CliError {
             hint: "check the name; without names, all topics are imported".into(),
-            ..self.failed(format!("it has no topic {name:?}{meant}"))
+            ..self.request_error(format!("it has no topic {name:?}{meant}"))
         }
     }
 
@@ -283,7 +283,7 @@ impl Source {
         topic.partition_stats.sort_by_key(|one| one.index);
         let indexes = topic.partition_stats.iter().map(|one| one.index);
         if topic.name != name || !indexes.eq(0..topic.partitions) {
-            return Err(self.failed(format!("it does not describe every partition of {name:?}")));
+            return Err(self.request_error(format!("it does not describe every partition of {name:?}")));
         }
         Ok(Some(topic))
     }
@@ -294,15 +294,15 @@ impl Source {
         partition: u32,
         offset: u64,
         json_strings: bool,
-    ) -> CliResult<Read> {
+    ) -> CliResult<ReadOutcome> {
         let topic = topic_path(topic);
         let path = format!("{topic}/consume?partition={partition}&offset={offset}");
         match self.call(&path).await? {
             (200, body) => {
-                Ok(Message::parse(&body, json_strings).map_or(Read::Failed, Read::Found))
+                Ok(Message::parse(&body, json_strings).map_or(ReadOutcome::Failed, ReadOutcome::Found))
             }
-            (410, _) => Ok(Read::Gone),
-            (500, _) => Ok(Read::Failed),
+            (410, _) => Ok(ReadOutcome::Gone),
+            (500, _) => Ok(ReadOutcome::Failed),
             (status, body) => Err(self.refused(&path, status, &body)),
         }
     }

@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 /// Why a source record is missing or incomplete at the destination.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub(super) enum Missing {
+pub(super) enum SkipReason {
     /// The record was sent and did not arrive.
     NotStored,
     /// The source returns an error for the record.
@@ -25,7 +25,7 @@ pub(super) enum Missing {
 /// `sent`.
 #[derive(Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
-pub(super) struct Position {
+pub(super) struct PartitionCheckpoint {
     #[serde(skip)]
     pub(super) next: u64,
     /// The source topic's creation time, which distinguishes it from an earlier topic of that name.
@@ -41,29 +41,29 @@ pub(super) struct Position {
     #[serde(skip)]
     pub(super) bare: bool,
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
-    pub(super) missing: BTreeMap<u64, Missing>,
+    pub(super) missing: BTreeMap<u64, SkipReason>,
     /// Digests of the records whose outcome is unknown.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub(super) sent: BTreeMap<u64, String>,
 }
 
-impl Position {
+impl PartitionCheckpoint {
     /// The number of source records that are not known to be imported.
-    pub(super) fn left(&self) -> u64 {
-        let skipped = self.missing.values().filter(|why| **why != Missing::Key);
+    pub(super) fn remaining_records(&self) -> u64 {
+        let skipped = self.missing.values().filter(|why| **why != SkipReason::Key);
         let unread = self.end_there.saturating_sub(self.next);
         unread.saturating_add((skipped.count() + self.sent.len()) as u64)
     }
 
     /// Whether this position belongs to the source's topic that was created at that time. A topic that was recreated
     /// has other records at the same offsets.
-    pub(super) fn is_of(&self, created_at: u64) -> bool {
+    pub(super) fn is_for_topic_created_at(&self, created_at: u64) -> bool {
         [0, created_at].contains(&self.created_at)
     }
 }
 
 /// A partition whose topic the source has deleted before all records were imported.
-pub(super) struct Abandoned {
+pub(super) struct AbandonedPartition {
     pub(super) topic: String,
     pub(super) index: u32,
     pub(super) records: u64,
@@ -90,13 +90,13 @@ struct Saved {
     next: BTreeMap<String, u64>,
     /// The full positions, with the same keys as `next`.
     #[serde(default)]
-    partitions: BTreeMap<String, Position>,
+    partitions: BTreeMap<String, PartitionCheckpoint>,
     /// Maps source topic names to destination names.
     #[serde(default)]
     renamed: BTreeMap<String, String>,
 }
 
-pub(super) struct State {
+pub(super) struct ImportState {
     path: PathBuf,
     directory: File,
     saved: Saved,
@@ -104,7 +104,7 @@ pub(super) struct State {
     _lock: File,
 }
 
-impl State {
+impl ImportState {
     pub(super) fn open(path: &Path, from: &str) -> CliResult<Self> {
         let wrong = |why: String| {
             CliError::new(
@@ -142,7 +142,7 @@ impl State {
 
     /// Refuses a cluster other than the one that the positions are for. Starting over in the same file would lose them,
     /// and would fill a restored copy a second time.
-    pub(super) fn bind(&mut self, cluster: u64) -> CliResult {
+    pub(super) fn bind_to_cluster(&mut self, cluster: u64) -> CliResult {
         if cluster == 0 {
             return Ok(());
         }
@@ -162,23 +162,23 @@ impl State {
 
     /// The incomplete partitions for which `is_deleted` holds, given the source's name and the incarnation here.
     /// Each is returned by one run only, since no later one could do anything for it.
-    pub(super) fn abandon(
+    pub(super) fn abandon_deleted_partitions(
         &mut self,
-        is_deleted: impl Fn(&str, u64, &Position) -> bool,
-    ) -> Vec<Abandoned> {
+        is_deleted: impl Fn(&str, u64, &PartitionCheckpoint) -> bool,
+    ) -> Vec<AbandonedPartition> {
         let mut all = Vec::new();
         for (key, position) in &mut self.saved.partitions {
             position.next = self.saved.next.get(key).copied().unwrap_or_default();
             if let Some((there, incarnation, index)) = parse_key(key)
                 && !position.abandoned
                 && is_deleted(there, incarnation, position)
-                && position.left() > 0
+                && position.remaining_records() > 0
             {
                 position.abandoned = true;
-                all.push(Abandoned {
+                all.push(AbandonedPartition {
                     topic: there.into(),
                     index,
-                    records: position.left(),
+                    records: position.remaining_records(),
                 });
             }
         }
@@ -189,20 +189,20 @@ impl State {
         self.saved.renamed.insert(there.into(), here.into());
     }
 
-    pub(super) fn name_here(&self, there: &str) -> String {
+    pub(super) fn destination_name(&self, there: &str) -> String {
         let renamed = self.saved.renamed.get(there);
         renamed.map_or(there, String::as_str).into()
     }
 
-    pub(super) fn position(&self, key: &str) -> Option<Position> {
-        Some(Position {
+    pub(super) fn position(&self, key: &str) -> Option<PartitionCheckpoint> {
+        Some(PartitionCheckpoint {
             next: *self.saved.next.get(key)?,
             bare: !self.saved.partitions.contains_key(key),
             ..self.saved.partitions.get(key).cloned().unwrap_or_default()
         })
     }
 
-    pub(super) fn set(&mut self, key: &str, position: &Position) -> CliResult {
+    pub(super) fn set(&mut self, key: &str, position: &PartitionCheckpoint) -> CliResult {
         self.saved.next.insert(key.into(), position.next);
         self.saved.partitions.insert(key.into(), position.clone());
         self.save()

@@ -3,9 +3,9 @@
 //! The digests of a batch are saved before it is sent. When its answer is lost, or the command was ended, the partition
 //! is searched for them, and only the records that are not there are sent again.
 
-use super::state::{Missing, Position, State};
+use super::state::{SkipReason, PartitionCheckpoint, ImportState};
 use crate::cli::connect::Session;
-use crate::cli::input::within_retention;
+use crate::cli::input::clamp_time_to_retention;
 use crate::cli::{CliError, CliResult};
 use base64::prelude::{BASE64_STANDARD, Engine};
 use narad_core::ids::{Offset, PartitionIndex};
@@ -25,20 +25,20 @@ const GIVE_UP: Duration = Duration::from_millis(PRODUCER_GIVE_UP_MS);
 const DIGEST_BYTES: usize = 12;
 
 /// A record to store.
-pub(super) struct Item {
+pub(super) struct SourceRecord {
     /// The record's offset at the source.
     pub(super) offset: u64,
     pub(super) record: Record,
     pub(super) lost_key: bool,
 }
 
-pub(super) struct Target<'a> {
+pub(super) struct PartitionWriter<'a> {
     pub(super) session: &'a Session,
     pub(super) topic: &'a TopicView,
     pub(super) index: u32,
-    pub(super) state: &'a mut State,
+    pub(super) state: &'a mut ImportState,
     pub(super) key: String,
-    pub(super) position: Position,
+    pub(super) position: PartitionCheckpoint,
     /// Records stored in this run.
     pub(super) stored: u64,
 }
@@ -53,22 +53,22 @@ fn digest(record: &Record) -> String {
     BASE64_STANDARD.encode(&sum.finish().as_ref()[..DIGEST_BYTES])
 }
 
-impl Target<'_> {
+impl PartitionWriter<'_> {
     pub(super) fn save(&mut self) -> CliResult {
         self.state.set(&self.key, &self.position)
     }
 
     /// Stores at most one call's worth of records, and saves the position.
-    pub(super) async fn store(&mut self, mut batch: Vec<Item>) -> CliResult {
+    pub(super) async fn store(&mut self, mut batch: Vec<SourceRecord>) -> CliResult {
         let until = Instant::now() + GIVE_UP;
         while !batch.is_empty() {
             for item in &mut batch {
                 let record = std::mem::replace(&mut item.record, Record::new([]));
-                item.record = within_retention(record.into(), self.topic).into();
+                item.record = clamp_time_to_retention(record.into(), self.topic).into();
                 self.position.sent.insert(item.offset, digest(&item.record));
                 self.position.missing.remove(&item.offset);
                 if item.lost_key {
-                    self.position.missing.insert(item.offset, Missing::Key);
+                    self.position.missing.insert(item.offset, SkipReason::Key);
                 }
             }
             self.save()?;
@@ -80,15 +80,15 @@ impl Target<'_> {
                 return Err(error.into());
             }
             tokio::time::sleep(PAUSE).await;
-            self.stored += self.resolve().await?;
+            self.stored += self.resolve_unconfirmed().await?;
             let missing = &self.position.missing;
-            batch.retain(|item| missing.get(&item.offset) == Some(&Missing::NotStored));
+            batch.retain(|item| missing.get(&item.offset) == Some(&SkipReason::NotStored));
         }
         self.save()
     }
 
     /// One attempt. Records with a known outcome leave `sent`. Returns one of the failures.
-    async fn send(&mut self, batch: &[Item]) -> CliResult<Option<WireError>> {
+    async fn send(&mut self, batch: &[SourceRecord]) -> CliResult<Option<WireError>> {
         let options = ProducerOptions {
             batch_bytes: BATCH_MAX_BYTES,
             // One call keeps the order, and the flush sends it.
@@ -118,7 +118,7 @@ impl Target<'_> {
                     continue;
                 }
                 Err(error) => {
-                    position.missing.insert(item.offset, Missing::NotStored);
+                    position.missing.insert(item.offset, SkipReason::NotStored);
                     failure = Some(error);
                 }
             }
@@ -128,7 +128,7 @@ impl Target<'_> {
     }
 
     /// Finds out which of the `sent` records have arrived, and returns how many.
-    pub(super) async fn resolve(&mut self) -> CliResult<u64> {
+    pub(super) async fn resolve_unconfirmed(&mut self) -> CliResult<u64> {
         let (count, until) = (self.position.sent.len(), Instant::now() + GIVE_UP);
         let mut first_look = None;
         while !self.position.sent.is_empty() {
@@ -149,7 +149,7 @@ impl Target<'_> {
         }
         let lost = std::mem::take(&mut self.position.sent);
         let arrived = count - lost.len();
-        let lost = lost.into_keys().map(|offset| (offset, Missing::NotStored));
+        let lost = lost.into_keys().map(|offset| (offset, SkipReason::NotStored));
         self.position.missing.extend(lost);
         Ok(arrived as u64)
     }

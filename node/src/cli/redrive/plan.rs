@@ -1,12 +1,12 @@
 //! What a redrive will do, worked out without taking a lease. A dry run prints this plan, and a real run follows it.
 
-use super::withheld::{blocked, unblock, why_blocked};
+use super::withheld::{blocked_records, ignore_lease_limit, why_blocked};
 use super::{BATCH, RedriveArgs};
 use crate::cli::connect::Session;
 use crate::cli::error::{CliError, CliResult};
 use narad_core::ids::{Offset, PartitionIndex, WallMs};
 use narad_core::record::{Record, header};
-use narad_core::redrive::home;
+use narad_core::redrive::source_topic;
 use narad_core::routing;
 use narad_wire::client::calls::ReplayRequest;
 use narad_wire::error::{ErrorCode, WireError};
@@ -18,7 +18,7 @@ const NAMED_MAX: usize = 10;
 
 /// What becomes of one leased record of the dead-letter topic.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Fate {
+pub(super) enum RecordAction {
     /// The record goes to the destination with this index.
     Move(usize),
     /// The record goes to the end of the dead-letter topic, which makes room for further leases.
@@ -47,7 +47,7 @@ struct Scan {
 
 /// The records that pass the filters and belong in one destination.
 #[derive(Clone, Copy, Default)]
-pub(super) struct Share {
+pub(super) struct DestinationCounts {
     pub(super) moves: u64,
     pub(super) too_large: u64,
     /// Records that are skipped because this destination refuses records while others accept them.
@@ -66,11 +66,11 @@ pub(super) struct Plan<'a> {
     /// The dead-letter topic.
     pub(super) from: TopicView,
     pub(super) to: Vec<TopicView>,
-    shares: Vec<Share>,
+    shares: Vec<DestinationCounts>,
     /// Each destination's refusal, if at least one other destination accepts records.
     closed: Vec<Option<CliError>>,
     /// Records that pass the filters, and whose destination is not known.
-    pub(super) homeless: u64,
+    pub(super) without_destination: u64,
     bounds: Vec<Bounds>,
     pub(super) waiting: u64,
     /// Records that pass the filters and fit the destination.
@@ -136,14 +136,14 @@ impl<'a> Plan<'a> {
         mut from: TopicView,
         to: Vec<TopicView>,
     ) -> CliResult<Self> {
-        unblock(&mut from);
+        ignore_lease_limit(&mut from);
         let mut plan = Self {
             args,
             from,
             shares: Vec::new(),
             closed: vec![None; to.len()],
             to,
-            homeless: 0,
+            without_destination: 0,
             bounds: Vec::new(),
             waiting: 0,
             wanted: 0,
@@ -163,7 +163,7 @@ impl<'a> Plan<'a> {
             .filter(|(index, _)| plan.shares[*index].moves > 0)
         {
             closed[index] = refusal(if plan.skips_delay(to) {
-                session.hand_over(&to.name, &[], None).await
+                session.produce_salvaged(&to.name, &[], None).await
             } else {
                 session.produce_once(&to.name, &[], None).await
             });
@@ -194,8 +194,8 @@ impl<'a> Plan<'a> {
     }
 
     async fn scan_all(&mut self, session: &Session) -> CliResult<Vec<Scan>> {
-        self.shares = vec![Share::default(); self.to.len()];
-        (self.homeless, self.too_large, self.behind_key) = (0, 0, 0);
+        self.shares = vec![DestinationCounts::default(); self.to.len()];
+        (self.without_destination, self.too_large, self.behind_key) = (0, 0, 0);
         let mut scans = Vec::new();
         for partition in self.from.partitions.clone() {
             scans.push(self.scan(session, &partition).await?);
@@ -204,7 +204,7 @@ impl<'a> Plan<'a> {
     }
 
     /// The refusals of single destinations, each with the records that stay for it.
-    pub(super) fn closed(&self) -> impl Iterator<Item = (&CliError, u64)> {
+    pub(super) fn refusing_destinations(&self) -> impl Iterator<Item = (&CliError, u64)> {
         let all = self.closed.iter().zip(&self.shares);
         all.filter_map(|(refusal, share)| Some((refusal.as_ref()?, share.stays)))
     }
@@ -217,12 +217,12 @@ impl<'a> Plan<'a> {
     /// The index of a record's destination.
     fn destination(&self, record: &Record) -> Option<usize> {
         let chosen = self.args.to.as_deref();
-        let name = chosen.or_else(|| home(record, &self.from.dead_letter_sources))?;
+        let name = chosen.or_else(|| source_topic(record, &self.from.dead_letter_sources))?;
         self.to.iter().position(|to| to.name == name)
     }
 
     /// The destinations that have any of these records, or else all of them.
-    pub(super) fn names(&self, records: fn(&Share) -> u64) -> String {
+    pub(super) fn destination_names(&self, records: fn(&DestinationCounts) -> u64) -> String {
         let has_none = self.shares.iter().all(|share| records(share) == 0);
         let all = self.to.iter().zip(&self.shares);
         let named = all.filter(|(_, share)| has_none || records(share) > 0);
@@ -230,7 +230,7 @@ impl<'a> Plan<'a> {
     }
 
     /// The part of [`Self::expected`] that goes to one destination.
-    pub(super) fn expected_in(&self, index: usize) -> Count {
+    pub(super) fn expected_for_destination(&self, index: usize) -> Count {
         match self.shares[index].moves {
             all if all == self.wanted => self.expected,
             some if self.expected == Count::Exactly(self.wanted) => Count::Exactly(some),
@@ -238,7 +238,7 @@ impl<'a> Plan<'a> {
         }
     }
 
-    pub(super) fn fate(&self, partition: PartitionIndex, offset: Offset, record: &Record) -> Fate {
+    pub(super) fn action_for(&self, partition: PartitionIndex, offset: Offset, record: &Record) -> RecordAction {
         // A partition that was added meanwhile has only later records.
         let bounds = self.bounds.get(partition.0 as usize).copied();
         let bounds = bounds.unwrap_or_default();
@@ -246,11 +246,11 @@ impl<'a> Plan<'a> {
             .destination(record)
             .filter(|to| self.closed[*to].is_none() && fits(record, &self.to[*to]));
         if let Some(to) = to.filter(|_| offset < bounds.move_below && self.args.wants(record)) {
-            Fate::Move(to)
+            RecordAction::Move(to)
         } else if offset < bounds.requeue_below && fits(record, &self.from) {
-            Fate::Requeue
+            RecordAction::Requeue
         } else {
-            Fate::Hold
+            RecordAction::Hold
         }
     }
 
@@ -259,7 +259,7 @@ impl<'a> Plan<'a> {
         if !partition.known {
             return Err(CliError::new(
                 "unavailable",
-                crate::faults::why_unknown(name, partition),
+                crate::faults::why_no_statistics(name, partition),
                 "see narad cluster members",
             ));
         }
@@ -295,7 +295,7 @@ impl<'a> Plan<'a> {
                     continue;
                 }
                 let Some(to) = self.destination(&one.record) else {
-                    self.homeless += 1;
+                    self.without_destination += 1;
                     continue;
                 };
                 if self.closed[to].is_some() {
@@ -347,7 +347,7 @@ impl<'a> Plan<'a> {
                 move_below,
                 requeue_below,
             });
-            let withheld = blocked(partition) + partition.backlog.delayed + partition.backlog.spent;
+            let withheld = blocked_records(partition) + partition.backlog.delayed + partition.backlog.spent;
             // Owners tell how many records they withhold, not which.
             exact &= withheld == 0 || moves == 0 || moves == scan.waiting;
             expected += moves.min(scan.waiting.saturating_sub(withheld));
@@ -362,13 +362,13 @@ impl<'a> Plan<'a> {
     }
 
     /// The redrive's side effects on other topics, and the records that it skips.
-    pub(super) fn touches(&self) -> Vec<TouchView> {
+    pub(super) fn side_effects(&self) -> Vec<TouchView> {
         let mut touches = self.left_out();
         if self.expected.records() == 0 {
             return touches;
         }
         for index in (0..self.to.len()).filter(|index| self.shares[*index].moves > 0) {
-            touches.extend(self.touches_of(&self.to[index], self.expected_in(index)));
+            touches.extend(self.touches_of(&self.to[index], self.expected_for_destination(index)));
         }
         let from = &self.from.name;
         let requeued = Count::Exactly(self.requeued);
@@ -431,7 +431,7 @@ impl<'a> Plan<'a> {
 
     /// The records that are not moved, by reason.
     fn left_out(&self) -> Vec<TouchView> {
-        let (from, to) = (&self.from.name, self.names(|share| share.too_large));
+        let (from, to) = (&self.from.name, self.destination_names(|share| share.too_large));
         let sum = |figure: fn(&PartitionView) -> u64| Count::sum(&self.from, figure).records();
         let unmoved = self.wanted - self.expected.records();
         let mut reasons = vec![
@@ -443,7 +443,7 @@ impl<'a> Plan<'a> {
                 sum(|one| one.backlog.delayed),
                 "they are delayed".to_owned(),
             ),
-            (sum(blocked), why_blocked(&self.from).to_owned()),
+            (sum(blocked_records), why_blocked(&self.from).to_owned()),
             (
                 self.too_large,
                 format!("they are larger than the --max-record-bytes of {to}"),
@@ -453,14 +453,14 @@ impl<'a> Plan<'a> {
                 "it is ordered, and an earlier record of their key stays".to_owned(),
             ),
             (
-                self.homeless,
+                self.without_destination,
                 "they need --to, since none of its sources is noted as their origin".to_owned(),
             ),
         ];
         let refusal = self.refused.as_ref().or(self.stuck.as_ref());
         reasons.extend(refusal.map(|error| (unmoved, error.message.clone())));
         reasons.extend(
-            self.closed()
+            self.refusing_destinations()
                 .map(|(error, records)| (records, error.message.clone())),
         );
         reasons.retain(|(records, _)| *records > 0);

@@ -4,7 +4,7 @@ use narad_core::defaults::LEASES_MAX;
 use narad_wire::view::{Count, PartitionView, TopicView};
 
 /// Stops counting records as blocked if only a low `max_leases` blocks them, since a redrive ignores that limit.
-pub(super) fn unblock(topic: &mut TopicView) {
+pub(super) fn ignore_lease_limit(topic: &mut TopicView) {
     let bound = u64::from(topic.settings.max_leases);
     if topic.all_settings.paused || bound >= LEASES_MAX as u64 {
         return;
@@ -17,12 +17,12 @@ pub(super) fn unblock(topic: &mut TopicView) {
 }
 
 /// Records that are due, and that their partition holds back for another cause than their key.
-pub(super) const fn blocked(partition: &PartitionView) -> u64 {
+pub(super) const fn blocked_records(partition: &PartitionView) -> u64 {
     let backlog = &partition.backlog;
     backlog.blocked.saturating_sub(backlog.behind_key)
 }
 
-/// The explanation printed for the [`blocked`] records.
+/// The explanation printed for the [`blocked_records`] records.
 pub(super) const fn why_blocked(topic: &TopicView) -> &'static str {
     match topic.all_settings.paused {
         true => "it is paused",
@@ -31,12 +31,12 @@ pub(super) const fn why_blocked(topic: &TopicView) -> &'static str {
 }
 
 /// Explains why selected records were not delivered, using the statistics from before the redrive.
-pub(super) fn causes(topic: &TopicView) -> String {
+pub(super) fn explain_undelivered(topic: &TopicView) -> String {
     let sum = |figure: fn(&PartitionView) -> u64| Count::sum(topic, figure).records();
     let all = [
         (sum(|one| one.backlog.delayed), "delayed"),
         (sum(|one| one.backlog.spent), "spent"),
-        (sum(blocked), "blocked"),
+        (sum(blocked_records), "blocked"),
         (sum(|one| one.backlog.in_flight), "leased"),
     ];
     let some = all.into_iter().filter(|(records, _)| *records > 0);

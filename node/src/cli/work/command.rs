@@ -35,17 +35,17 @@ const READ_BYTES: usize = 64 << 10;
 const F_SETSIG: libc::c_int = 10;
 
 /// Why no command runs for a record.
-pub(super) enum NoStart {
+pub(super) enum SpawnError {
     /// None would for any other.
     Program(CliError),
     Record(Failure),
 }
 
 impl Program {
-    pub(super) fn start(&self, task: &Task) -> Result<Running, NoStart> {
-        let path = self.locate().map_err(NoStart::Program)?;
-        let (variables, record_bytes) = environment::of(task);
-        let spawn = |by_shell| Running::spawn(self.exec(&path, by_shell, &variables)?, task);
+    pub(super) fn start(&self, task: &Task) -> Result<RunningCommand, SpawnError> {
+        let path = self.locate().map_err(SpawnError::Program)?;
+        let (variables, record_bytes) = environment::variables_for(task);
+        let spawn = |by_shell| RunningCommand::spawn(self.exec(&path, by_shell, &variables)?, task);
         let errno = |error: &io::Error| error.raw_os_error().map(Errno::from_raw);
         let started = spawn(false).or_else(|error| match errno(&error) {
             Some(Errno::ENOEXEC) if is_text(&path) => spawn(true),
@@ -56,7 +56,7 @@ impl Program {
                 // This program was started with the same arguments and limits, so the record makes the difference.
                 Some(Errno::E2BIG) if record_bytes > 0 => {
                     let why = format!("its key and headers, {record_bytes} bytes, do not fit into the environment");
-                    return NoStart::Record(why.into());
+                    return SpawnError::Record(why.into());
                 }
                 Some(Errno::ENOENT | Errno::EACCES) => {
                     "check that it is still there, and the interpreter in its #! line"
@@ -65,7 +65,7 @@ impl Program {
                 Some(Errno::ETXTBSY) => "it is being written; deploy it under another name, and rename it",
                 _ => "check the program, and the limits on processes and open files for this --concurrency",
             };
-            NoStart::Program(self.refused(error, hint))
+            SpawnError::Program(self.cannot_start_error(error, hint))
         })
     }
 }
@@ -110,7 +110,7 @@ impl Exit {
     }
 
     /// Whether it has the code with which shells, `env` and the dynamic loader say that they could not start a program.
-    pub(super) fn is_no_start(&self) -> bool {
+    pub(super) fn is_spawn_failure(&self) -> bool {
         matches!(self.status.code(), Some(126 | 127))
     }
 
@@ -128,7 +128,7 @@ impl Exit {
 }
 
 /// A command that has started. Dropping it kills its process group.
-pub(super) struct Running {
+pub(super) struct RunningCommand {
     group: Pid,
     /// See [`detach`].
     _leash: (PipeReader, PipeWriter),
@@ -136,7 +136,7 @@ pub(super) struct Running {
     last_line: oneshot::Receiver<String>,
 }
 
-impl Running {
+impl RunningCommand {
     fn spawn(exec: Exec, task: &Task) -> io::Result<Self> {
         // A file in memory needs no writer, so a command may read it late, in part or never.
         let input = File::from(memfd_create(c"narad-record", MFdFlags::MFD_CLOEXEC)?);

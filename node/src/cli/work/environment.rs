@@ -3,7 +3,7 @@
 //! What this file keeps true: no key or header makes a variable that Linux refuses; what does not fit is
 //! named; no variable of another record is inherited.
 
-use narad_core::record::{OWN_PREFIX, Record};
+use narad_core::record::{RESERVED_HEADER_PREFIX, Record};
 use narad_wire::client::Task;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;
@@ -14,7 +14,7 @@ const VALUE_MAX_BYTES: usize = 127 << 10;
 const OMITTED: &str = "NARAD_OMITTED";
 
 /// All variables of a command, and the bytes of those that the record's key and headers make.
-pub(super) fn of(task: &Task) -> (BTreeMap<OsString, OsString>, usize) {
+pub(super) fn variables_for(task: &Task) -> (BTreeMap<OsString, OsString>, usize) {
     let inherited = std::env::vars_os().filter(|(name, _)| {
         let begins = |start: &str| name.as_bytes().starts_with(start.as_bytes());
         !(name == "NARAD_KEY" || name == OMITTED || begins("NARAD_HEADER_") || begins("NARAD_HEX_"))
@@ -39,7 +39,7 @@ pub(super) fn of(task: &Task) -> (BTreeMap<OsString, OsString>, usize) {
 fn of_record(record: &Record) -> BTreeMap<String, OsString> {
     let mut headers: Vec<_> = record.extras.headers().collect();
     // A producer's `narad_reason` must not pass for `narad.reason`.
-    headers.sort_by_key(|(name, _)| !name.starts_with(OWN_PREFIX));
+    headers.sort_by_key(|(name, _)| !name.starts_with(RESERVED_HEADER_PREFIX));
     let headers = headers.into_iter().map(|(name, value)| {
         let name = name.replace(|one: char| !one.is_ascii_alphanumeric(), "_");
         (format!("HEADER_{}", name.to_ascii_uppercase()), value)

@@ -45,7 +45,7 @@ impl Program {
         };
         program.locate()?;
         match first.filter(|first| program.lacks_script(first)) {
-            Some(script) => Err(program.refused(
+            Some(script) => Err(program.cannot_start_error(
                 format_args!("there is no script {script:?}"),
                 "check its name, and the working directory",
             )),
@@ -99,17 +99,17 @@ impl Program {
                 "check its name; for pipes or variables, use -- sh -c 'COMMAND'",
             ),
         };
-        Err(self.refused(why, hint))
+        Err(self.cannot_start_error(why, hint))
     }
 
-    pub(super) fn refused(&self, why: impl std::fmt::Display, hint: &str) -> CliError {
+    pub(super) fn cannot_start_error(&self, why: impl std::fmt::Display, hint: &str) -> CliError {
         let message = format!("cannot run {:?}: {why}", self.name);
         CliError::new("command", message, hint)
     }
 
     /// Reports if the working directory or the script has disappeared since the start. An interpreter's exit code
     /// would not reveal that.
-    pub(super) fn loss(&self) -> Option<String> {
+    pub(super) fn missing_file_reason(&self) -> Option<String> {
         if self.had_directory && std::env::current_dir().is_err() {
             return Some("the working directory is gone".into());
         }

@@ -6,8 +6,8 @@
 //!
 //! Invariants: no damaged frame is staged unless the source has declared it.
 
-use super::MoveShell;
-use crate::messages::Rechecked;
+use super::MoveDriver;
+use crate::messages::SegmentDamageReport;
 use crate::mover::receive::CopyError;
 use crate::mover::source::CallError;
 use narad_core::manifest::{Manifest, SegmentId, SegmentState};
@@ -29,7 +29,7 @@ pub(in crate::mover) struct Damage {
     /// The segment and position of the last range that broke off, and its count of consecutive
     /// breaks.
     last_break: Option<((SegmentId, u64), u32)>,
-    declared: BTreeMap<SegmentId, Rechecked>,
+    declared: BTreeMap<SegmentId, SegmentDamageReport>,
 }
 
 impl Damage {
@@ -86,7 +86,7 @@ impl Damage {
         let records = self
             .declared
             .values()
-            .map(Rechecked::records)
+            .map(SegmentDamageReport::lost_records)
             .fold(0, u64::saturating_add);
         let mut all = self
             .declared
@@ -100,15 +100,15 @@ impl Damage {
     }
 }
 
-impl MoveShell {
+impl MoveDriver {
     /// Asks the source to reread the suspect segments. Returns whether there were any, in which
     /// case the manifest may have changed.
     pub(super) async fn recheck_suspects(&self) -> Result<bool, CallError> {
         let suspects = self.damage.borrow().suspects.clone();
         for segment in &suspects {
-            let mut found = self.source.recheck(*segment).await?;
+            let mut found = self.source.recheck_segment(*segment).await?;
             if let Some(damage) = found.describe_damage(*segment) {
-                tracing::error!(key = %self.key, records = found.records(), damage, "the source's disk has damaged a segment; it is taken as it is");
+                tracing::error!(key = %self.key, records = found.lost_records(), damage, "the source's disk has damaged a segment; it is taken as it is");
             }
             let mut damage = self.damage.borrow_mut();
             damage.suspects.remove(segment);
@@ -117,7 +117,7 @@ impl MoveShell {
                 .ctx
                 .metrics
                 .arrived_damaged_records
-                .inc_by(found.records().saturating_sub(known.records()));
+                .inc_by(found.lost_records().saturating_sub(known.lost_records()));
             found.changed |= known.changed;
             *known = found;
         }

@@ -4,7 +4,7 @@
 //! restart would find count as staged; the source's report and all staged bytes are durable before
 //! a freeze or a promotion.
 
-use super::{MoveShell, failed, total_bytes};
+use super::{MoveDriver, failed, total_bytes};
 use crate::messages::MoveRequest;
 use crate::mover::history::us_since;
 use crate::mover::limits::{REPORT_SAVE_MS, SMALL_PASS_BYTES};
@@ -37,7 +37,7 @@ impl From<CopyError> for CopyFailure {
     }
 }
 
-impl MoveShell {
+impl MoveDriver {
     /// Opens this move's staging, or adopts that of an earlier move of the partition.
     pub(super) async fn open_or_adopt(&self) -> Result<Staging, StageError> {
         let Mover { root, options, .. } = &*self.mover;
@@ -53,7 +53,7 @@ impl MoveShell {
         }
     }
 
-    pub(super) fn put(&self, staging: Staging) {
+    pub(super) fn put_back_staging(&self, staging: Staging) {
         self.staging.replace(Some(staging));
     }
 
@@ -62,7 +62,7 @@ impl MoveShell {
         match self.open_or_adopt().await {
             Ok(staging) => {
                 let staged = staging.progress();
-                self.put(staging);
+                self.put_back_staging(staging);
                 let saved = report_file::load(&self.mover.root, self.key, self.move_id).await;
                 let report = saved.report.clone();
                 self.saved.replace(saved);
@@ -94,12 +94,12 @@ impl MoveShell {
             Staging::open_or_create(root, self.key, self.move_id, options).await
         };
         match result.await {
-            Ok(staging) => self.ready(staging),
+            Ok(staging) => self.report_staging_ready(staging),
             Err(error) => failed(error),
         }
     }
 
-    pub(super) async fn trim(&self, keep: &[SegmentId]) -> TargetInput {
+    pub(super) async fn trim_staging(&self, keep: &[SegmentId]) -> TargetInput {
         let result = async {
             let mut staging = self.staging().await.map_err(|e| e.to_string())?;
             self.save_latest_report().await.map_err(|e| e.to_string())?;
@@ -107,14 +107,14 @@ impl MoveShell {
             Ok::<_, String>(staging)
         };
         match result.await {
-            Ok(staging) => self.ready(staging),
+            Ok(staging) => self.report_staging_ready(staging),
             Err(error) => failed(error),
         }
     }
 
-    pub(super) fn ready(&self, staging: Staging) -> TargetInput {
+    pub(super) fn report_staging_ready(&self, staging: Staging) -> TargetInput {
         let staged = staging.progress();
-        self.put(staging);
+        self.put_back_staging(staging);
         TargetInput::StagingReady {
             staged,
             report: self.saved.borrow().report.clone(),
@@ -122,7 +122,7 @@ impl MoveShell {
     }
 
     /// Saves `report` unless it is already saved.
-    pub(super) async fn save(&self, report: SourceReport) -> std::io::Result<()> {
+    pub(super) async fn save_source_report(&self, report: SourceReport) -> std::io::Result<()> {
         let saved = self.saved.borrow().clone();
         if saved.report.as_ref() != Some(&report) {
             let saved = report_file::save(&self.mover.root, self.key, &saved, report).await?;
@@ -137,7 +137,7 @@ impl MoveShell {
     async fn save_latest_report(&self) -> std::io::Result<()> {
         let latest_report = self.latest_report.borrow().clone();
         match latest_report {
-            Some(report) => self.save(report).await,
+            Some(report) => self.save_source_report(report).await,
             None => Ok(()),
         }
     }
@@ -147,7 +147,7 @@ impl MoveShell {
         let cleared = self.saved.borrow().cleared();
         self.saved.replace(cleared);
         self.latest_report.replace(None);
-        report_file::forget(&self.mover.root, self.key, self.move_id).await
+        report_file::delete_durably(&self.mover.root, self.key, self.move_id).await
     }
 
     /// Time until the next save of the report is due, so that quick passes do not each pay for one.
@@ -202,7 +202,7 @@ impl MoveShell {
         match copied {
             Ok(bytes) => {
                 let staged = staging.progress();
-                self.put(staging);
+                self.put_back_staging(staging);
                 TargetInput::Copied {
                     staged,
                     bytes,
@@ -238,7 +238,7 @@ impl MoveShell {
         match opened {
             Ok(staging) => {
                 let staged = staging.progress();
-                self.put(staging);
+                self.put_back_staging(staging);
                 match failure {
                     CopyFailure::NoRoom(why) => TargetInput::NoRoom { staged, why },
                     CopyFailure::Other(why) => TargetInput::CopyFailed { staged, why },
@@ -345,7 +345,7 @@ impl MoveShell {
         result
     }
 
-    pub(super) async fn prepare(&self, next: CopyId, report: SourceReport) -> TargetInput {
+    pub(super) async fn prepare_install(&self, next: CopyId, report: SourceReport) -> TargetInput {
         if self.permit.acquire(self.source_bytes.get()).await {
             return TargetInput::WaitedForPermit;
         }
@@ -366,7 +366,7 @@ impl MoveShell {
                 .await
             {
                 Ok(()) => {
-                    self.put(staging);
+                    self.put_back_staging(staging);
                     Ok(())
                 }
                 // The files cannot be trusted. Drop the staging; the worker asks to reopen it.
@@ -400,7 +400,7 @@ impl MoveShell {
         match finished {
             Ok(installed) => {
                 // Keep the staging, so that its files are closed after the freeze.
-                self.put(staging);
+                self.put_back_staging(staging);
                 self.installed.replace(Some((next, installed)));
                 TargetInput::Finished
             }
@@ -410,7 +410,7 @@ impl MoveShell {
                 | StageError::BadBytes { .. }
                 | StageError::NotContiguous { .. }),
             ) => {
-                self.put(staging);
+                self.put_back_staging(staging);
                 if let Err(error) = self.forget_report().await {
                     tracing::warn!(key = %self.key, %error, "what the source told is not forgotten");
                 }
@@ -436,7 +436,7 @@ impl MoveShell {
         };
         match result.await {
             Ok(staging) => {
-                self.put(staging);
+                self.put_back_staging(staging);
                 TargetInput::Installed
             }
             Err(error) => failed(error),

@@ -1,12 +1,12 @@
 //! RPC handlers for the source's side of a partition copy. Each call goes to the shard of its partition.
 
 use super::PeerServer;
-use crate::faults::node_id;
-use crate::messages::{MoveRequest, SessionView};
-use crate::methods::Handled;
+use crate::faults::parse_node_id;
+use crate::messages::{MoveRequest, CopySessionInfo};
+use crate::methods::RpcResult;
 use crate::metrics::{Direction, DirectionLabel};
 use narad_core::ids::{CopyId, Epoch, HandoffId, MoveId};
-use narad_core::leases::Call;
+use narad_core::leases::LeaseSyncRequest;
 use narad_core::moves::Steer;
 use narad_schema::peer_capnp::{manifest, peer};
 use narad_wire::convert::{
@@ -18,11 +18,11 @@ pub(in crate::rpc) async fn open(
     server: &PeerServer,
     params: peer::OpenCopyParams,
     results: &mut peer::OpenCopyResults,
-) -> Handled {
+) -> RpcResult {
     let params = params.get()?;
     let key = read_partition_key(params.get_partition()?);
-    let target = node_id(params.get_target()?.to_str()?)?;
-    server.sender.may_speak_as(target.as_str())?;
+    let target = parse_node_id(params.get_target()?.to_str()?)?;
+    server.sender.check_claimed_id(target.as_str())?;
     let request = |answer| MoveRequest::OpenCopy {
         key,
         epoch: Epoch(params.get_epoch()),
@@ -39,7 +39,7 @@ pub(in crate::rpc) async fn refresh(
     server: &PeerServer,
     params: peer::RefreshCopyParams,
     results: &mut peer::RefreshCopyResults,
-) -> Handled {
+) -> RpcResult {
     let params = params.get()?;
     let key = read_partition_key(params.get_partition()?);
     let request = |answer| MoveRequest::RefreshCopy {
@@ -55,12 +55,12 @@ pub(in crate::rpc) async fn refresh(
     let view = server.ctx().shard(key).ask(request).await??;
     results
         .get()
-        .set_steering(server.ctx().steered.now(key).is_some());
+        .set_steering(server.ctx().steered.current(key).is_some());
     fill(results.get().init_manifest(), view);
     Ok(())
 }
 
-fn fill(builder: manifest::Builder<'_>, view: SessionView) {
+fn fill(builder: manifest::Builder<'_>, view: CopySessionInfo) {
     let copy = CopyManifest {
         manifest: view.manifest,
         write_bytes_per_s: view.write_bytes_per_s,
@@ -73,7 +73,7 @@ pub(in crate::rpc) async fn check_prefix(
     server: &PeerServer,
     params: peer::CheckPrefixParams,
     results: &mut peer::CheckPrefixResults,
-) -> Handled {
+) -> RpcResult {
     let params = params.get()?;
     let key = read_partition_key(params.get_partition()?);
     let segment = read_segment(params.get_segment()?);
@@ -92,7 +92,7 @@ pub(in crate::rpc) async fn recheck(
     server: &PeerServer,
     params: peer::RecheckParams,
     results: &mut peer::RecheckResults,
-) -> Handled {
+) -> RpcResult {
     let params = params.get()?;
     let key = read_partition_key(params.get_partition()?);
     let segment = read_segment(params.get_segment()?).id;
@@ -113,7 +113,7 @@ pub(in crate::rpc) async fn freeze(
     server: &PeerServer,
     params: peer::FreezeParams,
     results: &mut peer::FreezeResults,
-) -> Handled {
+) -> RpcResult {
     let params = params.get()?;
     let key = read_partition_key(params.get_partition()?);
     let staged = params
@@ -145,7 +145,7 @@ pub(in crate::rpc) async fn renew(
     server: &PeerServer,
     params: peer::RenewFreezeParams,
     _: &mut peer::RenewFreezeResults,
-) -> Handled {
+) -> RpcResult {
     let params = params.get()?;
     let key = read_partition_key(params.get_partition()?);
     let request = |answer| MoveRequest::RenewFreeze {
@@ -160,7 +160,7 @@ pub(in crate::rpc) async fn close(
     server: &PeerServer,
     params: peer::CloseCopyParams,
     _: &mut peer::CloseCopyResults,
-) -> Handled {
+) -> RpcResult {
     let params = params.get()?;
     let key = read_partition_key(params.get_partition()?);
     let request = |answer| MoveRequest::CloseCopy {
@@ -175,7 +175,7 @@ pub(in crate::rpc) async fn lease_update(
     server: &PeerServer,
     params: peer::LeaseUpdateParams,
     results: &mut peer::LeaseUpdateResults,
-) -> Handled {
+) -> RpcResult {
     let params = params.get()?;
     let copy = CopyId {
         key: read_partition_key(params.get_partition()?),
@@ -184,7 +184,7 @@ pub(in crate::rpc) async fn lease_update(
     let request = |answer| MoveRequest::LeaseUpdate {
         copy,
         bulk_token: params.get_bulk_token(),
-        call: Call {
+        call: LeaseSyncRequest {
             stream: params.get_stream(),
             seq: params.get_seq(),
             applied: params.get_applied(),

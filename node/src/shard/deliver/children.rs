@@ -58,7 +58,7 @@ impl FeedPermits {
 pub(in crate::shard) fn converge_cursors(state: &MetaState, log: &Log) -> bool {
     let key = log.copy().key;
     let children = state.children(key.topic);
-    log.set_cursors(fanout::converge(
+    log.set_cursors(fanout::reconcile_cursors(
         &log.cursors(),
         children,
         key.partition,
@@ -66,7 +66,7 @@ pub(in crate::shard) fn converge_cursors(state: &MetaState, log: &Log) -> bool {
     ));
     children
         .iter()
-        .any(|child| child.begin(key.partition) > Some(log.hwm()))
+        .any(|child| child.start_offset(key.partition) > Some(log.hwm()))
 }
 
 impl Shard {
@@ -103,7 +103,7 @@ impl Shard {
 
 impl Partition {
     /// The lag of each child that has a cursor.
-    pub(in crate::shard) fn lags(&self) -> Vec<Lag> {
+    pub(in crate::shard) fn child_lags(&self) -> Vec<Lag> {
         let lag = |(epoch, handle): (&AttachEpoch, &FeederHandle)| {
             let next = self.log.cursor(*epoch)?.next;
             Some(Lag {
@@ -127,12 +127,12 @@ impl Partition {
     }
 
     /// Pins the records that children still lack against retention, unless the disk is nearly full.
-    pub(in crate::shard) async fn hold_for_children(
+    pub(in crate::shard) async fn pin_log_for_children(
         &self,
         topic: &Topic,
     ) -> Result<Option<Pin>, StorageError> {
         Ok(
-            match fanout::held_from(&self.log.cursors(), &topic.children) {
+            match fanout::first_offset_needed_by_children(&self.log.cursors(), &topic.children) {
                 Some(from) if from == self.log.hwm() || !self.log.is_near_reserve().await? => {
                     Some(self.log.pin(from))
                 }

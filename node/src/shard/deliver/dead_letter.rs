@@ -7,16 +7,16 @@
 use crate::clock::{mono_ms, wall_ms};
 use crate::shard::limits::{DEAD_LETTER_BATCH, RECONCILE_RETRY_MS, SALVAGE_BYTES};
 use crate::shard::partition::Partition;
-use crate::shard::placed::Placed;
+use crate::shard::placed::RecordOutcome;
 use crate::shard::produce::store;
 use crate::shard::{Shard, pause};
 use crate::task;
 use futures::future::select;
 use narad_core::features::Feature;
 use narad_core::ids::{MonoMs, Offset};
-use narad_core::leases::{Listed, Run};
+use narad_core::leases::{UnfinishedJob, OffsetRange};
 use narad_core::meta::Topic;
-use narad_core::record::Story;
+use narad_core::record::DeadLetterHeaders;
 use narad_storage::Record;
 use narad_wire::error::{ErrorCode, WireFault};
 use std::pin::pin;
@@ -41,8 +41,8 @@ impl Shard {
         partition: &Rc<Partition>,
         now: MonoMs,
     ) {
-        let due = partition.leases.borrow().next_spent();
-        if due.is_some_and(|due| due <= now) && !partition.moves_spent.replace(true) {
+        let due = partition.leases.borrow().next_exhausted_due();
+        if due.is_some_and(|due| due <= now) && !partition.is_moving_exhausted.replace(true) {
             let work = self.clone().move_all_spent(Rc::downgrade(partition));
             task::spawn("moving dead letters", work);
         }
@@ -57,7 +57,7 @@ impl Shard {
         let now = mono_ms();
         // Do not wait if the dead-letter topic is missing.
         let may_move = |one: &&Rc<Partition>| {
-            let due = one.leases.borrow().next_spent();
+            let due = one.leases.borrow().next_exhausted_due();
             due.is_some_and(|due| due <= now)
                 && one.may_consume()
                 && self.dead_letter_route(one).is_ok()
@@ -71,7 +71,7 @@ impl Shard {
                 let ended = partition.signals.arrivals.notified();
                 match until.since(mono_ms()) {
                     0 => return false,
-                    _ if !partition.moves_spent.get() => break,
+                    _ if !partition.is_moving_exhausted.get() => break,
                     left_ms => _ = select(pin!(ended), pin!(pause(left_ms))).await,
                 }
             }
@@ -83,7 +83,7 @@ impl Shard {
         let mut logged = None;
         while let Some(partition) = partition.upgrade() {
             let moved = self.move_spent_batch(&partition).await;
-            partition.moves_spent.set(moved != Ok(false));
+            partition.is_moving_exhausted.set(moved != Ok(false));
             partition.leases_changed();
             match moved {
                 Ok(false) => return partition.signals.arrivals.notify_waiters(),
@@ -107,7 +107,7 @@ impl Shard {
     ) -> Result<bool, Obstacle> {
         let tells_story = self.may_tell_stories().await?;
         let _moving = partition.dead_lettering.lock().await;
-        if !partition.may_consume() || partition.leases.borrow().next_spent().is_none() {
+        if !partition.may_consume() || partition.leases.borrow().next_exhausted_due().is_none() {
             return Ok(false);
         }
         let topics = self.dead_letter_route(partition)?;
@@ -117,7 +117,7 @@ impl Shard {
         let runs = partition
             .leases
             .borrow_mut()
-            .take_spent(now, DEAD_LETTER_BATCH);
+            .take_exhausted(now, DEAD_LETTER_BATCH);
         if runs.is_empty() {
             return Ok(false);
         }
@@ -132,16 +132,16 @@ impl Shard {
     }
 
     /// Makes a dead letter of an unfinished record. The caller holds the partition's lock for dead letters.
-    pub(in crate::shard) async fn dead_letter_by_order(
+    pub(in crate::shard) async fn dead_letter_by_operator(
         self: &Rc<Self>,
         partition: &Rc<Partition>,
-        job: &Listed,
+        job: &UnfinishedJob,
         by: &str,
     ) -> Result<(), WireFault> {
         let sent = async {
             let topics = self.dead_letter_route(partition)?;
             let failure = |_| Some((job.deliveries, Some(format!("ordered by {by}"))));
-            let (runs, tells_story) = (vec![Run::of(job.offset)], self.may_tell_stories().await?);
+            let (runs, tells_story) = (vec![OffsetRange::single_offset(job.offset)], self.may_tell_stories().await?);
             self.send_dead_letters(partition, &topics, runs, tells_story, failure)
                 .await
         };
@@ -166,7 +166,7 @@ impl Shard {
 
     /// Whether dead-letter headers can be added. Until all nodes are upgraded, dead letters are sent without them.
     async fn may_tell_stories(self: &Rc<Self>) -> Result<bool, Obstacle> {
-        let is_known = self.ctx.state().all_know(Feature::Extras);
+        let is_known = self.ctx.state().all_members_support(Feature::Extras);
         if is_known {
             let allowed = self.allow_extras().await;
             allowed.map_err(|fault| Obstacle::Other(fault.message))?;
@@ -198,14 +198,14 @@ impl Shard {
         self: &Rc<Self>,
         partition: &Partition,
         (source, topic): &(Arc<Topic>, Arc<Topic>),
-        runs: Vec<Run>,
+        runs: Vec<OffsetRange>,
         tells_story: bool,
         failure: impl Fn(Offset) -> Option<(u32, Option<String>)>,
     ) -> Result<(), Obstacle> {
         let (letters, mut result) = partition.read_spent(runs).await;
         let letters = letters.into_iter().filter_map(|(offset, record)| {
             let (deliveries, reason) = failure(offset)?;
-            let story = Story {
+            let story = DeadLetterHeaders {
                 topic: source.name.as_str(),
                 partition: partition.key().partition,
                 offset,
@@ -216,7 +216,7 @@ impl Shard {
             Some((
                 offset,
                 if tells_story {
-                    record.with_story(story)
+                    record.with_dead_letter_headers(story)
                 } else {
                     record
                 },
@@ -226,15 +226,15 @@ impl Shard {
         let mut offsets = Vec::with_capacity(read.len());
         for (index, placed) in store(self, topic, records).await.into_iter().enumerate() {
             match placed {
-                Placed::Refused(fault) => result = Err(Obstacle::Other(fault.message)),
-                Placed::Committed { .. } | Placed::Accepted => offsets.push(read[index]),
+                RecordOutcome::Refused(fault) => result = Err(Obstacle::Other(fault.message)),
+                RecordOutcome::Committed { .. } | RecordOutcome::Accepted => offsets.push(read[index]),
             }
         }
         offsets.sort_unstable();
         let moved = &partition.signals.flow.dead_letters;
         moved.update(|sum| sum + offsets.len() as u64);
-        for run in Run::join(offsets) {
-            partition.leases.borrow_mut().skip(run);
+        for run in OffsetRange::from_sorted_offsets(offsets) {
+            partition.leases.borrow_mut().mark_done(run);
         }
         // Dead-lettering a record unblocks the next record with the same key.
         partition.signals.arrivals.notify_waiters();
@@ -244,9 +244,9 @@ impl Shard {
 
 impl Partition {
     /// Reads as many exhausted records as one write takes. Those before a failed read are returned too.
-    async fn read_spent(&self, runs: Vec<Run>) -> (Vec<(Offset, Record)>, Result<(), Obstacle>) {
+    async fn read_spent(&self, runs: Vec<OffsetRange>) -> (Vec<(Offset, Record)>, Result<(), Obstacle>) {
         let (mut letters, mut bytes) = (Vec::new(), 0);
-        for Run { mut from, to } in runs {
+        for OffsetRange { mut from, to } in runs {
             while from < to && bytes < SALVAGE_BYTES {
                 let count = (to.0 - from.0) as usize;
                 let batch = match self.read(from, count, SALVAGE_BYTES - bytes).await {

@@ -16,7 +16,7 @@ use crate::shard::partition::Partition;
 use crate::shard::partition::feeders::Progress;
 use futures::{StreamExt, future::select, stream};
 use glommio::timer::sleep;
-use narad_core::fanout::{self, Cursor, Schedule, Spread};
+use narad_core::fanout::{self, Cursor, DelaySchedule, PartitionMapping};
 use narad_core::ids::{CopyId, Offset, PartitionKey, StreamId, WallMs};
 use narad_core::meta::Child;
 use narad_core::record::Extras;
@@ -55,7 +55,7 @@ struct Feeder {
     progress: Rc<Progress>,
     child_permits: Rc<Semaphore>,
     stream: StreamId,
-    schedule: Schedule,
+    schedule: DelaySchedule,
     /// How many records to read next. Small while most of them would be read in vain.
     read_records: usize,
 }
@@ -74,7 +74,7 @@ pub(super) async fn run(
         child,
         progress,
         stream: StreamId(rand::random()),
-        schedule: Schedule::default(),
+        schedule: DelaySchedule::default(),
         read_records: FEED_RECORDS_MIN,
     };
     let (mut retry_ms, mut searched_at) = (0, Instant::now());
@@ -124,7 +124,7 @@ impl Feeder {
             None => Cursor::new(
                 child.topic,
                 child.epoch,
-                log.stored_since(child.owed_since()).await?,
+                log.stored_since(child.earliest_record_time()).await?,
             ),
         };
         // For a child that begins at the log's start, records deleted before its first batch do not
@@ -193,7 +193,7 @@ impl Feeder {
         };
         self.send(&cursor, &read.records[..count]).await?;
         // Records that compaction removed before the child began do not count as dropped.
-        let owed = read.not_removed(narad_core::leases::Run {
+        let owed = read.not_removed(narad_core::leases::OffsetRange {
             from: cursor.next,
             to: next,
         });
@@ -220,7 +220,7 @@ impl Feeder {
                 .ok_or_else(|| WireError::Fault(faults::topic_gone(from)))
         };
         let child = topic(cursor.child)?;
-        let spread = Spread {
+        let spread = PartitionMapping {
             from: from.partition,
             parent_partitions: topic(from.topic)?.partitions.len() as u32,
             child_partitions: child.partitions.len() as u32,
@@ -239,7 +239,7 @@ impl Feeder {
                 .get(offset)
                 .map_or(record.extras, Extras::as_ref);
             parts
-                .entry(spread.home(*offset, record.key))
+                .entry(spread.child_partition(*offset, record.key))
                 .or_default()
                 .push((fanout::sequence(*offset), record));
         }
@@ -254,7 +254,7 @@ impl Feeder {
                 epoch: to.epoch,
             };
             self.shard
-                .append_at(&to.owner, copy, spread.origin(cursor, home), &part)
+                .append_at_owner(&to.owner, copy, spread.dedup_origin(cursor, home), &part)
                 .await?;
             Ok(())
         });

@@ -7,14 +7,14 @@
 
 use crate::clock::{mono_ms, wall_ms};
 use crate::faults;
-use crate::messages::{Answer, Delivered, LeaseRef, LeaseRequest, Settle};
+use crate::messages::{ReplySender, DeliveredRecord, LeaseRef, LeaseRequest, Settle};
 use crate::shard::Shard;
-use crate::shard::limits::{DEAD_LETTER_WAIT_MS, RECONCILE_RETRY_MS, SIFT_MS};
+use crate::shard::limits::{DEAD_LETTER_WAIT_MS, RECONCILE_RETRY_MS, DUE_SCAN_BUDGET_MS};
 use crate::shard::partition::Partition;
 use crate::shard::partition::read_failures::unreadable;
 use crate::shard::partition::scheduling::due_time;
 use narad_core::ids::{MonoMs, Offset, PartitionKey, TopicId};
-use narad_core::leases::{LeaseTable, Run};
+use narad_core::leases::{LeaseTable, OffsetRange};
 use narad_core::meta::Topic;
 use narad_core::reclaim::has_log;
 use narad_storage::{ReadBatch, StorageError};
@@ -25,7 +25,7 @@ use std::time::Duration;
 /// The result of reading and leasing one set of reserved offsets.
 #[derive(Default)]
 struct Taken {
-    delivered: Vec<Delivered>,
+    delivered: Vec<DeliveredRecord>,
     /// Some records were not due yet.
     has_deferred: bool,
     /// Some records are damaged, or were removed by compaction.
@@ -36,7 +36,7 @@ struct Taken {
 struct ReservedRuns<'a> {
     partition: &'a Partition,
     /// Each run's `from` advances as its offsets are handled.
-    runs: Vec<Run>,
+    runs: Vec<OffsetRange>,
 }
 
 impl Drop for ReservedRuns<'_> {
@@ -55,7 +55,7 @@ impl Partition {
             return;
         }
         // Records that retention or compaction has deleted do not count as damaged.
-        let damaged = read.not_removed(Run {
+        let damaged = read.not_removed(OffsetRange {
             from: from.max(self.log.start()),
             to,
         });
@@ -63,11 +63,11 @@ impl Partition {
             tracing::error!(copy = %self.copy, %from, %to, "corrupt records are passed over; narad verify lists them");
             self.ctx.metrics.skipped_records.inc_by(damaged);
         }
-        self.leases.borrow_mut().skip(Run { from, to });
+        self.leases.borrow_mut().mark_done(OffsetRange { from, to });
     }
 
     /// Leases ready records, and looks past those that are damaged, are not due or wait behind their key.
-    async fn deliver(self: &Rc<Self>, request: &LeaseRequest, topic: &Topic) -> Vec<Delivered> {
+    async fn deliver(self: &Rc<Self>, request: &LeaseRequest, topic: &Topic) -> Vec<DeliveredRecord> {
         let mut until = None;
         while self.may_consume() {
             let has_reviewed = self.review_due_times().await;
@@ -78,10 +78,10 @@ impl Partition {
             if !has_advanced || !taken.delivered.is_empty() {
                 return taken.delivered;
             } else if taken.has_deferred && !has_indexed {
-                self.sift().await;
+                self.scan_due_times().await;
             }
             glommio::yield_if_needed().await;
-            if mono_ms() >= *until.get_or_insert_with(|| mono_ms().plus_ms(SIFT_MS)) {
+            if mono_ms() >= *until.get_or_insert_with(|| mono_ms().plus_ms(DUE_SCAN_BUDGET_MS)) {
                 // Wake the long-polling consumers, which continue the search for a ready record.
                 self.signals.arrivals.notify_waiters();
                 break;
@@ -91,12 +91,12 @@ impl Partition {
     }
 
     async fn take(self: &Rc<Self>, request: &LeaseRequest, topic: &Topic) -> Taken {
-        let clock = self.ctx.clock.reading();
+        let clock = self.ctx.clock.lease_clock();
         let now = clock.mono;
         self.leases.borrow_mut().set_clock(clock);
         self.apply_log_start();
         self.expire_leases(now);
-        self.check_room();
+        self.check_lease_table_limits();
         let (hwm, max) = (
             self.log
                 .hwm()
@@ -104,7 +104,7 @@ impl Partition {
             request.max_records,
         );
         let take = if request.runs {
-            LeaseTable::take_runs
+            LeaseTable::take_key_batches
         } else if request.redrive {
             LeaseTable::take_to_redrive
         } else {
@@ -143,7 +143,7 @@ impl Partition {
     /// Leases the records read from the front of a reserved run, and returns their bytes.
     fn grant(
         &self,
-        run: &mut Run,
+        run: &mut OffsetRange,
         mut batch: ReadBatch,
         request: &LeaseRequest,
         topic: &Topic,
@@ -168,7 +168,7 @@ impl Partition {
                 && leases.defer(
                     offset,
                     at,
-                    *clock.get_or_insert_with(|| self.ctx.clock.reading()),
+                    *clock.get_or_insert_with(|| self.ctx.clock.lease_clock()),
                 )
             {
                 taken.has_deferred = true;
@@ -179,7 +179,7 @@ impl Partition {
                 // Retention deleted the record during the read, the partition was handed over, or a key's run has ended.
                 continue;
             };
-            taken.delivered.push(Delivered {
+            taken.delivered.push(DeliveredRecord {
                 lease: LeaseRef {
                     partition: self.key().partition,
                     offset,
@@ -188,7 +188,7 @@ impl Partition {
                 record,
                 deliveries: grant.deliveries,
                 alone: grant.alone,
-                first: noted_at.and_then(|now| leases.note_lease(offset, grant.deliveries, now)),
+                first: noted_at.and_then(|now| leases.track_first_lease_time(offset, grant.deliveries, now)),
             });
         }
         let next = batch.next.min(run.to);
@@ -196,17 +196,17 @@ impl Partition {
         run.from = run.from.max(next);
         // Skip the whole gap in the log, or a consumer of single records would need one read per lost record.
         if hole_end > run.to {
-            let rest = self.leases.borrow().unseen_from(run.to);
+            let rest = self.leases.borrow().undelivered_range_from(run.to);
             self.skip(&batch, run.to, rest.to.min(hole_end));
         }
         bytes
     }
 
     /// Gives back the rest of a reserved run, to be due again at `at`.
-    fn give_back(&self, run: &mut Run, at: MonoMs) {
+    fn give_back(&self, run: &mut OffsetRange, at: MonoMs) {
         let mut leases = self.leases.borrow_mut();
         for offset in run.from.0..run.to.0 {
-            leases.give_back(Offset(offset), at);
+            leases.release_reservation(Offset(offset), at);
         }
         run.from = run.to;
     }
@@ -230,14 +230,14 @@ impl Partition {
     pub(super) fn fail_consumers(&self, at: Offset, error: &StorageError) {
         self.record_read_failure(at, error);
         let fault = unreadable(faults::read_failed(self.key(), error));
-        self.read_failures.borrow_mut().tell(mono_ms(), at, fault);
+        self.read_failures.borrow_mut().set_consumer_error(mono_ms(), at, fault);
     }
 
     /// The error for a consumer that has got nothing, while unfinished records wait for their read to be repeated.
     fn read_fault(&self) -> Option<WireFault> {
         let (now, failures) = (mono_ms(), self.read_failures.borrow());
-        let (at, fault) = failures.told(now)?;
-        let from = Run {
+        let (at, fault) = failures.consumer_error(now)?;
+        let from = OffsetRange {
             from: at,
             to: self.log.hwm(),
         };
@@ -272,7 +272,7 @@ impl Shard {
         self: &Rc<Self>,
         request: LeaseRequest,
         has_left: &dyn Fn() -> bool,
-    ) -> Result<Vec<Delivered>, WireFault> {
+    ) -> Result<Vec<DeliveredRecord>, WireFault> {
         let state = self.state();
         let Some(topic) = state.topics.get(&request.topic) else {
             return Err(faults::topic_id_gone(request.topic));
@@ -282,7 +282,7 @@ impl Shard {
         }
         let is_asked =
             |key: PartitionKey| request.partition.is_none_or(|only| only == key.partition);
-        let mut partitions = self.open_of_topic(request.topic);
+        let mut partitions = self.open_partitions_of_topic(request.topic);
         partitions.retain(|partition| is_asked(partition.key()));
         let first = self.next_rotation(partitions.len());
         partitions.rotate_left(first);
@@ -315,7 +315,7 @@ impl Shard {
         fault.map_or(Ok(delivered), Err)
     }
 
-    fn count_delivered(&self, records: &[Delivered]) {
+    fn count_delivered(&self, records: &[DeliveredRecord]) {
         let metrics = &self.ctx.metrics;
         metrics.delivered_records.inc_by(records.len() as u64);
         for again in records.iter().filter(|one| one.deliveries > 1) {
@@ -329,8 +329,8 @@ impl Shard {
     pub(super) async fn send_answer(
         self: &Rc<Self>,
         topic: TopicId,
-        answer: Answer<Result<Vec<Delivered>, WireFault>>,
-        got: Result<Vec<Delivered>, WireFault>,
+        answer: ReplySender<Result<Vec<DeliveredRecord>, WireFault>>,
+        got: Result<Vec<DeliveredRecord>, WireFault>,
     ) {
         if let Err(Ok(untaken)) = answer.send(got) {
             let leases: Vec<LeaseRef> = untaken.iter().map(|one| one.lease).collect();
@@ -346,10 +346,10 @@ async fn deliver_from(
     topic: &Topic,
     mut request: LeaseRequest,
     has_left: &dyn Fn() -> bool,
-) -> Vec<Delivered> {
+) -> Vec<DeliveredRecord> {
     let (mut delivered, now) = (Vec::new(), mono_ms());
     for partition in partitions {
-        partition.follow_metadata();
+        partition.apply_latest_metadata();
         if partition
             .leases
             .borrow()

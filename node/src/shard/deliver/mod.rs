@@ -36,12 +36,12 @@ pub(crate) struct DeliverState {
     feed_permits: FeedPermits,
     pub(crate) consumers: RefCell<Consumers>,
     arrivals: RefCell<BTreeMap<TopicId, Rc<Notify>>>,
-    parked: parking::Queues,
+    parked: parking::LongPollQueues,
 }
 
 impl DeliverState {
     /// The signal that wakes the topic's long-polling consumers.
-    pub(super) fn arrivals(&self, topic: TopicId) -> Rc<Notify> {
+    pub(super) fn new_records_signal(&self, topic: TopicId) -> Rc<Notify> {
         self.arrivals.borrow_mut().entry(topic).or_default().clone()
     }
 

@@ -6,8 +6,8 @@
 //! Invariants: the first of a queue wakes for a new record, an expired lease and a newly opened partition.
 
 use crate::clock::mono_ms;
-use crate::messages::{Answer, Delivered, LeaseRequest};
-use crate::shard::limits::{PARK_MIN_MS, PARK_SLICE_MS};
+use crate::messages::{ReplySender, DeliveredRecord, LeaseRequest};
+use crate::shard::limits::{LONG_POLL_SLEEP_MIN_MS, LONG_POLL_SLEEP_MAX_MS};
 use crate::shard::partition::read_failures::is_unreadable;
 use crate::shard::{Shard, pause};
 use futures::FutureExt;
@@ -18,20 +18,20 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use tokio::sync::Mutex;
 
-type Outcome = Result<Vec<Delivered>, WireFault>;
+type Outcome = Result<Vec<DeliveredRecord>, WireFault>;
 /// The options that decide whether a consumer gets a record.
 type Kind = (TopicId, Option<PartitionIndex>, [bool; 3]);
 
 /// Queues of long-polling consumers, each a fair lock held by its first consumer. An empty queue has no entry.
 #[derive(Default)]
-pub(super) struct Queues(RefCell<BTreeMap<Kind, Rc<Mutex<()>>>>);
+pub(super) struct LongPollQueues(RefCell<BTreeMap<Kind, Rc<Mutex<()>>>>);
 
 /// Leases records, and waits for them until the time is over or the consumer has left.
 pub(super) async fn park(
     shard: &Rc<Shard>,
     request: LeaseRequest,
     until: MonoMs,
-    answer: &mut Answer<Outcome>,
+    answer: &mut ReplySender<Outcome>,
 ) -> Outcome {
     let flags = [request.runs, request.redrive, request.local_only];
     let (kind, queues) = (
@@ -56,9 +56,9 @@ async fn watch(
     shard: &Rc<Shard>,
     request: LeaseRequest,
     until: MonoMs,
-    answer: &mut Answer<Outcome>,
+    answer: &mut ReplySender<Outcome>,
 ) -> Outcome {
-    let arrivals = shard.deliver.arrivals(request.topic);
+    let arrivals = shard.deliver.new_records_signal(request.topic);
     while !answer.is_closed() {
         let arrived = arrivals.notified();
         let got = shard.lease(request, &|| answer.is_closed()).await;
@@ -83,11 +83,11 @@ async fn watch(
 /// How long a long-polling consumer sleeps unless it is woken: until the next record is due, within bounds.
 fn park_timeout_ms(shard: &Shard, topic: TopicId, now: MonoMs) -> u64 {
     shard
-        .open_of_topic(topic)
+        .open_partitions_of_topic(topic)
         .iter()
         .filter_map(|partition| partition.leases.borrow().next_due())
         .map(|due| due.since(now))
         .min()
-        .unwrap_or(PARK_SLICE_MS)
-        .clamp(PARK_MIN_MS, PARK_SLICE_MS)
+        .unwrap_or(LONG_POLL_SLEEP_MAX_MS)
+        .clamp(LONG_POLL_SLEEP_MIN_MS, LONG_POLL_SLEEP_MAX_MS)
 }

@@ -6,7 +6,7 @@
 //!
 //! Invariants: the partition's lock for deliveries is held for each read, so keys are indexed without a gap.
 
-use crate::shard::limits::{INDEX_RECORDS, SALVAGE_BYTES, SENT_SLACK_MS, SIFT_RECORDS};
+use crate::shard::limits::{INDEX_RECORDS, SALVAGE_BYTES, SENT_SLACK_MS, DUE_SCAN_RECORDS};
 use crate::shard::partition::Partition;
 use crate::shard::partition::scheduling::due_time;
 use crate::task;
@@ -19,7 +19,7 @@ impl Partition {
     /// Starts the read-ahead task, if the lease table needs keys or due times from the log before it can deliver.
     pub(in crate::shard) fn read_ahead(self: &Rc<Self>) {
         let table = self.leases.borrow();
-        let is_needed = table.review().is_some() || table.has_unindexed_job();
+        let is_needed = table.due_time_review_offset().is_some() || table.has_unindexed_job();
         drop(table);
         if is_needed && !self.reads_ahead.replace(true) {
             let work = Self::read_until_ready(Rc::downgrade(self));
@@ -37,7 +37,7 @@ impl Partition {
         while let Some(partition) = partition.upgrade() {
             let _permit = partition.signals.opens.acquire().await;
             let _guard = partition.delivery.lock().await;
-            partition.check_room();
+            partition.check_lease_table_limits();
             let has_advanced = partition.may_consume()
                 && (partition.review_due_times().await || partition.index_keys(end, 1).await);
             partition.leases_changed();
@@ -50,12 +50,12 @@ impl Partition {
     }
 
     /// Finishes a review of the due times, so that the counts are those of the queue's present delay.
-    pub(in crate::shard) async fn finish_review(self: &Rc<Self>) {
-        if self.was_reviewed_in_doubt.get() && self.ctx.clock.reading().is_trusted {
+    pub(in crate::shard) async fn finish_due_time_review(self: &Rc<Self>) {
+        if self.was_reviewed_in_doubt.get() && self.ctx.clock.lease_clock().is_trusted {
             self.was_reviewed_in_doubt.set(false);
-            self.leases.borrow_mut().review_anew();
+            self.leases.borrow_mut().restart_due_time_review();
         }
-        while self.may_consume() && self.leases.borrow().review().is_some() {
+        while self.may_consume() && self.leases.borrow().due_time_review_offset().is_some() {
             let _guard = self.delivery.lock().await;
             if !self.review_due_times().await {
                 return;
@@ -80,11 +80,11 @@ impl Partition {
             self.skip(&batch, at, *offset);
             self.leases
                 .borrow_mut()
-                .index(*offset, record.get().key.map(routing::hash));
+                .index_key(*offset, record.get().key.map(routing::hash));
             at = offset.plus(1);
         }
         self.skip(&batch, at, batch.next);
-        self.schedule_read(&batch);
+        self.schedule_due_times_of(&batch);
         batch.next > first
     }
 
@@ -93,7 +93,7 @@ impl Partition {
     pub(super) async fn review_due_times(&self) -> bool {
         let standing = || {
             let table = self.leases.borrow();
-            table.review().zip(table.policy().queue_delay_ms)
+            table.due_time_review_offset().zip(table.policy().queue_delay_ms)
         };
         let Some(began @ (from, delay_ms)) = standing() else {
             return false;
@@ -108,8 +108,8 @@ impl Partition {
         };
         // The delay may have changed once more during the read.
         if standing() == Some(began) {
-            self.check_room();
-            let (clock, mut table) = (self.ctx.clock.reading(), self.leases.borrow_mut());
+            self.check_lease_table_limits();
+            let (clock, mut table) = (self.ctx.clock.lease_clock(), self.leases.borrow_mut());
             self.was_reviewed_in_doubt
                 .update(|was| was || !clock.is_trusted);
             for (offset, record) in batch.iter().flat_map(|batch| &batch.records) {
@@ -117,7 +117,7 @@ impl Partition {
                 table.reschedule(*offset, at, clock);
             }
             let next = batch.map(|batch| batch.next);
-            table.reviewed(next.filter(|next| from < *next && *next < hwm));
+            table.set_due_time_review_offset(next.filter(|next| from < *next && *next < hwm));
             drop(table);
             self.leases_changed();
         }
@@ -129,15 +129,15 @@ impl Partition {
         delay_ms: u64,
         hwm: Offset,
     ) -> Result<Option<ReadBatch>, StorageError> {
-        let now = self.ctx.clock.reading().wall;
+        let now = self.ctx.clock.lease_clock().wall;
         let since = WallMs(now.0.saturating_sub(delay_ms + SENT_SLACK_MS));
         let recent = match delay_ms {
             0 => hwm,
             _ => self.log.offset_at(since).await?,
         };
-        let next = self.leases.borrow().next_to_review(recent);
+        let next = self.leases.borrow().next_due_time_to_review(recent);
         match next < hwm {
-            true => self.read(next, SIFT_RECORDS, SALVAGE_BYTES).await.map(Some),
+            true => self.read(next, DUE_SCAN_RECORDS, SALVAGE_BYTES).await.map(Some),
             false => Ok(None),
         }
     }

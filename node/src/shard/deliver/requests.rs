@@ -44,7 +44,7 @@ async fn replay(
     key: PartitionKey,
     range: ReplayRange,
 ) -> Result<ReplayBatch, WireFault> {
-    match shard.opened(key) {
+    match shard.get_open_partition(key) {
         Ok(partition) => partition.replay(range).await,
         Err(fault) => {
             let state = shard.ctx.state();

@@ -17,7 +17,7 @@ impl Partition {
     /// and schedules the next deadline.
     pub(crate) fn leases_changed(&self) {
         let table = self.leases.borrow();
-        if table.owes(Follower::Journal) {
+        if table.has_unsent_changes(Follower::Journal) {
             self.log.set_frontier(table.frontier());
             self.request_save();
         }
@@ -44,9 +44,9 @@ impl Shard {
     ) -> Result<bool, StorageError> {
         let Partition { log, leases, .. } = partition;
         for _ in 0..updates {
-            leases.borrow_mut().set_clock(self.ctx.clock.reading());
+            leases.borrow_mut().set_clock(self.ctx.clock.lease_clock());
             let pinned = self.upkeep.journal_pins.get() > 0;
-            let saved = log.save_leases(leases, pinned, || self.ctx.clock.believed());
+            let saved = log.save_leases(leases, pinned, || self.ctx.clock.mono_and_trusted_wall());
             let saved = saved.await;
             // A failed save must not block the removal of the partition's previous owner.
             let is_over = !leases.borrow().awaits_handover();

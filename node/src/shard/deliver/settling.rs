@@ -5,13 +5,13 @@
 
 use crate::clock::mono_ms;
 use crate::faults;
-use crate::lookup::short_barrier;
-use crate::messages::{LeaseRef, Settle, Verdict};
+use crate::lookup::read_barrier_with_timeout;
+use crate::messages::{LeaseRef, Settle, SettleAction};
 use crate::shard::Shard;
-use crate::shard::limits::{DEAD_LETTER_WAIT_MS, PARK_SLICE_MS, SETTLE_WAIT_MS};
+use crate::shard::limits::{DEAD_LETTER_WAIT_MS, LONG_POLL_SLEEP_MAX_MS, SETTLE_WAIT_MS};
 use crate::shard::partition::Partition;
 use futures::future::{join_all, select};
-use narad_core::consumers::Holder;
+use narad_core::consumers::LeaseHolder;
 use narad_core::features::Feature;
 use narad_core::ids::{MonoMs, PartitionKey, TopicId};
 use narad_core::meta::MetaState;
@@ -27,7 +27,7 @@ impl Shard {
     pub(crate) async fn settle_leases(
         self: &Rc<Self>,
         topic: TopicId,
-        verdict: &Verdict,
+        verdict: &SettleAction,
         leases: &[LeaseRef],
     ) -> Vec<Result<(), WireFault>> {
         if verdict.how == Settle::Reject
@@ -59,12 +59,12 @@ impl Shard {
             }
             // A long-polling consumer looks again within this time, so only a lease that now ends sooner has to wake
             // it.
-            Settle::Extend { visibility_ms } if visibility_ms < PARK_SLICE_MS => {}
+            Settle::Extend { visibility_ms } if visibility_ms < LONG_POLL_SLEEP_MAX_MS => {}
             Settle::Extend { .. } => return results,
         }
         // A long-polling consumer may be waiting for these records, or for the lease count to fall below its limit.
         if taken > 0 {
-            self.deliver.arrivals(topic).notify_waiters();
+            self.deliver.new_records_signal(topic).notify_waiters();
         }
         results
     }
@@ -95,14 +95,14 @@ impl Shard {
         };
         // The topic may just have been altered through another node.
         if check().is_err() {
-            let _ = short_barrier(&self.ctx).await;
+            let _ = read_barrier_with_timeout(&self.ctx).await;
         }
         check()
     }
 
     /// Waits briefly for the dead letters of these leases, so that their keys and ids are free after the answer.
     async fn move_rejected(self: &Rc<Self>, topic: TopicId, leases: &[LeaseRef]) {
-        let mut partitions = self.open_of_topic(topic);
+        let mut partitions = self.open_partitions_of_topic(topic);
         partitions.retain(|one| {
             leases
                 .iter()
@@ -114,11 +114,11 @@ impl Shard {
 
     fn count_acks(&self, topic: TopicId, leases: &[LeaseRef], results: &[Result<(), WireFault>]) {
         let (now, mut results) = (mono_ms(), results.iter());
-        let holder = |lease: &LeaseRef| Holder::of(lease.nonce);
+        let holder = |lease: &LeaseRef| LeaseHolder::from_nonce(lease.nonce);
         for run in leases.chunk_by(|one, next| holder(one) == holder(next)) {
             if let acks @ 1.. = results.by_ref().take(run.len()).flatten().count() {
                 let mut consumers = self.deliver.consumers.borrow_mut();
-                consumers.acked(topic, holder(&run[0]), now, acks as u64);
+                consumers.record_acks(topic, holder(&run[0]), now, acks as u64);
             }
         }
     }
@@ -126,7 +126,7 @@ impl Shard {
     async fn settle_group(
         &self,
         topic: TopicId,
-        verdict: &Verdict,
+        verdict: &SettleAction,
         leases: &[LeaseRef],
     ) -> Vec<Result<(), WireFault>> {
         let key = PartitionKey {
@@ -145,7 +145,7 @@ impl Shard {
             if fault.code != ErrorCode::Unavailable || now >= until || is_stopping {
                 return vec![Err(fault); leases.len()];
             }
-            let arrivals = self.deliver.arrivals(topic);
+            let arrivals = self.deliver.new_records_signal(topic);
             let timeout = glommio::timer::sleep(Duration::from_millis(until.since(now)));
             select(pin!(arrivals.notified()), pin!(timeout)).await;
         }
@@ -154,9 +154,9 @@ impl Shard {
     /// The open partition whose lease table can settle these leases now. The error `unavailable` is temporary.
     fn judge_of(&self, key: PartitionKey, leases: &[LeaseRef]) -> Result<Rc<Partition>, WireFault> {
         let state = self.state();
-        let partition = match self.opened(key) {
+        let partition = match self.get_open_partition(key) {
             Ok(partition) => partition,
-            Err(_) if self.is_receiving(&state, key) => return Err(faults::opening(key)),
+            Err(_) if self.is_handoff_target(&state, key) => return Err(faults::log_opening(key)),
             Err(fault) => {
                 let never_opened = state.assignment(key).is_some_and(|now| !has_log(now));
                 let is_known = fault.code == ErrorCode::Unavailable && *self.ctx.confirmed.borrow();
@@ -180,12 +180,12 @@ impl Shard {
         drop(table);
         knows
             .then_some(partition)
-            .ok_or_else(|| faults::opening(key))
+            .ok_or_else(|| faults::log_opening(key))
     }
 
     /// Whether this node is about to become the partition's owner by a move. Other nodes may already see it as the
     /// owner.
-    pub(crate) fn is_receiving(&self, state: &MetaState, key: PartitionKey) -> bool {
+    pub(crate) fn is_handoff_target(&self, state: &MetaState, key: PartitionKey) -> bool {
         let target = state.assignment(key).and_then(|now| now.target.as_ref());
         target.is_some_and(|target| target.node == self.ctx.id && target.handoff.is_some())
     }
@@ -194,19 +194,19 @@ impl Shard {
 impl Partition {
     fn settle(
         &self,
-        verdict: &Verdict,
+        verdict: &SettleAction,
         leases: &[LeaseRef],
         now: MonoMs,
     ) -> Vec<Result<(), WireFault>> {
         // Store reasons only once all members are upgraded: an older one could not parse the lease table's updates.
-        let is_known = |_: &&str| self.ctx.state().all_know(Feature::Extras);
+        let is_known = |_: &&str| self.ctx.state().all_members_support(Feature::Extras);
         let (how, reason) = (verdict.how, verdict.reason.as_deref().filter(is_known));
-        self.prolong_after_stall(now);
+        self.extend_leases_after_stall(now);
         let mut table = self.leases.borrow_mut();
         let settled = leases.iter().map(|lease| {
             let result = table.settle(lease.offset, lease.nonce, how, now);
             if let (Ok(()), Some(reason)) = (result, reason) {
-                table.note_reason(lease.offset, reason);
+                table.record_failure_reason(lease.offset, reason);
             }
             let acked = u64::from(matches!(how, Settle::Ack | Settle::AckInTime) && result.is_ok());
             self.signals.flow.acked.update(|sum| sum + acked);

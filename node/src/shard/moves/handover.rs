@@ -5,13 +5,13 @@
 //! table until its copy is reclaimed, which waits until the target has saved the handover.
 
 use crate::clock::mono_ms;
-use crate::shard::limits::{FOLLOW_UPDATES_MAX, HANDOVER_PAUSE_MS, PEER_CALL_MS, SETTLE_WAIT_MS};
+use crate::shard::limits::{LEASE_SYNC_UPDATES_MAX, HANDOVER_PAUSE_MS, PEER_CALL_MS, SETTLE_WAIT_MS};
 use crate::shard::partition::Partition;
 use crate::shard::{Shard, pause, peers};
 use narad_core::defaults::HANDOVER_WAIT_MS;
 use narad_core::features::Feature;
 use narad_core::ids::{CopyId, NodeId, Offset, PartitionKey};
-use narad_core::leases::{Call, Follower, Handover, LeaseTable, Stream, Update};
+use narad_core::leases::{LeaseSyncRequest, Follower, Handover, LeaseTable, LeaseSyncCursor, Update};
 use narad_core::meta::Assignment;
 use narad_storage::Log;
 use narad_storage::format::update::encode_update;
@@ -26,7 +26,7 @@ use tokio::sync::Mutex;
 struct Standby {
     source: CopyId,
     bulk_token: u64,
-    stream: Stream,
+    stream: LeaseSyncCursor,
     table: LeaseTable,
 }
 
@@ -35,12 +35,12 @@ type Leaving = (Rc<RefCell<LeaseTable>>, Rc<Mutex<()>>);
 
 /// A shard's lease tables that belong to no open partition.
 #[derive(Default)]
-pub(crate) struct Tables {
+pub(crate) struct HandoverLeaseTables {
     standbys: RefCell<HashMap<PartitionKey, Standby>>,
     left: RefCell<HashMap<CopyId, Leaving>>,
 }
 
-impl Tables {
+impl HandoverLeaseTables {
     /// Drops the table of a copy that has been reclaimed.
     pub(super) fn forget(&self, copy: CopyId) {
         self.left.borrow_mut().remove(&copy);
@@ -48,10 +48,10 @@ impl Tables {
 }
 
 /// The previous owner, from which a new owner fetches the lease table.
-pub(crate) struct Asking {
+pub(crate) struct HandoverSource {
     node: NodeId,
     source: CopyId,
-    stream: Stream,
+    stream: LeaseSyncCursor,
 }
 
 fn no_table(copy: CopyId) -> WireFault {
@@ -67,7 +67,7 @@ impl Shard {
         &self,
         (node, source): (&NodeId, CopyId),
         bulk_token: u64,
-        call: Call,
+        call: LeaseSyncRequest,
     ) -> Result<Update, WireFault> {
         let state = self.ctx.state();
         let member = state.members.get(node).filter(|_| state.is_alive(node));
@@ -81,7 +81,7 @@ impl Shard {
 
     /// Brings the standby table of an inbound move up to date. A failure only leaves more for the
     /// handover.
-    pub(crate) async fn follow_leases(&self, source: CopyId, bulk_token: u64) {
+    pub(crate) async fn sync_standby_leases(&self, source: CopyId, bulk_token: u64) {
         let (state, standbys) = (self.ctx.state(), &self.moves.tables.standbys);
         let is_ours =
             |standby: &Standby| (standby.source, standby.bulk_token) == (source, bulk_token);
@@ -89,13 +89,13 @@ impl Shard {
             let standby = Standby {
                 source,
                 bulk_token,
-                stream: Stream::new(rand::random()),
+                stream: LeaseSyncCursor::new(rand::random()),
                 table: self.new_table(source.key, Offset(0)),
             };
             standbys.borrow_mut().insert(source.key, standby);
         }
         let assignment = state.assignment(source.key);
-        let Some(assignment) = assignment.filter(|_| state.all_know(Feature::DeliveryState)) else {
+        let Some(assignment) = assignment.filter(|_| state.all_members_support(Feature::DeliveryState)) else {
             return;
         };
         // The partition may open, or a new session begin, while a call is on its way.
@@ -106,16 +106,16 @@ impl Shard {
                 .filter(|one| is_ours(one))
                 .map(work);
         };
-        for _ in 0..FOLLOW_UPDATES_MAX {
+        for _ in 0..LEASE_SYNC_UPDATES_MAX {
             let (mut call, mut more) = (None, false);
-            with_standby(&mut |standby| call = Some(standby.stream.call(false)));
+            with_standby(&mut |standby| call = Some(standby.stream.next_request(false)));
             let Some(call) = call else { return };
             match self
                 .ask_for_update((&assignment.owner, source), bulk_token, call)
                 .await
             {
                 Ok(update) => with_standby(&mut |standby| {
-                    if standby.stream.accept(call) {
+                    if standby.stream.accept_response(call) {
                         standby.table.apply(&update, Offset(u64::MAX), mono_ms(), 0);
                         more = update.more;
                     }
@@ -152,12 +152,12 @@ impl Shard {
     }
 
     /// Builds the table of a log that is being opened. If that table awaits a handover, the caller
-    /// runs [`Shard::take_over`].
+    /// runs [`Shard::take_over_leases`].
     pub(crate) async fn open_leases(
         &self,
         log: &Log,
         assignment: &Assignment,
-    ) -> (LeaseTable, Option<Asking>) {
+    ) -> (LeaseTable, Option<HandoverSource>) {
         let (copy, handover) = (log.copy(), Handover::of(assignment));
         let standby = self.moves.tables.standbys.borrow_mut().remove(&copy.key);
         let standby = standby
@@ -166,24 +166,24 @@ impl Shard {
             Some(standby) => (standby.table, standby.stream),
             None => (
                 self.new_table(copy.key, log.frontier()),
-                Stream::new(rand::random()),
+                LeaseSyncCursor::new(rand::random()),
             ),
         };
-        table.cut(log.hwm());
-        table.set_clock(self.ctx.clock.reading());
+        table.truncate_to(log.hwm());
+        table.set_clock(self.ctx.clock.lease_clock());
         let was_whole = log
-            .restore_leases(&mut table, self.ctx.clock.believed())
+            .restore_leases(&mut table, self.ctx.clock.mono_and_trusted_wall())
             .await;
         log.set_frontier(table.frontier());
         match handover {
             Handover::Ask { from, epoch, end }
-                if !was_whole && self.ctx.state().all_know(Feature::DeliveryState) =>
+                if !was_whole && self.ctx.state().all_members_support(Feature::DeliveryState) =>
             {
                 table.await_handover(end.min(log.hwm()));
                 let source = CopyId { epoch, ..copy };
                 return (
                     table,
-                    Some(Asking {
+                    Some(HandoverSource {
                         node: from,
                         source,
                         stream,
@@ -195,22 +195,22 @@ impl Shard {
             }
             Handover::Ask { .. } | Handover::Promoted | Handover::Nothing => {}
         }
-        table.grant_grace(mono_ms());
+        table.extend_leases_by_grace(mono_ms());
         (table, None)
     }
 
     /// Asks the previous owner for the last changes of its lease table.
-    pub(crate) async fn take_over(self: Rc<Self>, partition: Rc<Partition>, mut asking: Asking) {
+    pub(crate) async fn take_over_leases(self: Rc<Self>, partition: Rc<Partition>, mut asking: HandoverSource) {
         let (mut answered_at, mut failures, mut updates) = (mono_ms(), 0, 0);
         while partition.leases.borrow().awaits_handover() {
-            let call = asking.stream.call(true);
+            let call = asking.stream.next_request(true);
             let answer = self
                 .ask_for_update((&asking.node, asking.source), 0, call)
                 .await;
             let now = mono_ms();
             match answer {
-                Ok(update) if updates < FOLLOW_UPDATES_MAX && asking.stream.accept(call) => {
-                    partition.leases.borrow_mut().take_over(&update, now);
+                Ok(update) if updates < LEASE_SYNC_UPDATES_MAX && asking.stream.accept_response(call) => {
+                    partition.leases.borrow_mut().apply_handover_update(&update, now);
                     (answered_at, failures, updates) = (now, 0, updates + 1);
                     self.ctx
                         .metrics
@@ -258,9 +258,9 @@ impl Shard {
         &self,
         copy: CopyId,
         bulk_token: u64,
-        call: Call,
+        call: LeaseSyncRequest,
     ) -> Result<Vec<u8>, WireFault> {
-        let open = self.known_slot(copy.key).and_then(|slot| slot.open());
+        let open = self.existing_slot(copy.key).and_then(|slot| slot.open());
         let open = open.filter(|open| open.copy == copy);
         let may_ask = if call.handover {
             self.ctx.state().assignment(copy.key).is_some_and(|now| {
@@ -281,8 +281,8 @@ impl Shard {
             false => None,
         };
         let mut table = table.borrow_mut();
-        if !table.accept_call(call) {
-            return Err(crate::faults::opening(copy.key));
+        if !table.accept_sync_request(call) {
+            return Err(crate::faults::log_opening(copy.key));
         }
         Ok(encode_update(
             &table.next_update(Follower::Target, mono_ms()),
@@ -294,7 +294,7 @@ impl Shard {
     pub(crate) async fn serves(&self, copy: CopyId) -> bool {
         let until = mono_ms().plus_ms(SETTLE_WAIT_MS);
         loop {
-            let open = self.known_slot(copy.key).and_then(|slot| slot.open());
+            let open = self.existing_slot(copy.key).and_then(|slot| slot.open());
             match open.filter(|open| open.copy == copy && open.may_consume()) {
                 Some(open) if !open.needs_source.get() => return true,
                 Some(_) if mono_ms() < until => pause(HANDOVER_PAUSE_MS).await,

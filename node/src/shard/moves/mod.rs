@@ -11,9 +11,9 @@ mod retire;
 pub(super) mod session;
 mod steering;
 
-pub(super) use requests::{dropped_by_test, serve};
+pub(super) use requests::{dropped_by_failpoint, serve};
 
-use handover::Tables;
+use handover::HandoverLeaseTables;
 use narad_core::ids::{CopyId, Offset};
 use narad_core::meta::EpochEnd;
 use std::cell::RefCell;
@@ -34,5 +34,5 @@ pub(super) struct MoveState {
     /// Copies that the metadata does not account for, kept here so that each is logged once.
     strays: RefCell<HashSet<CopyId>>,
     /// Lease tables of partitions that are arriving or have left.
-    tables: Tables,
+    tables: HandoverLeaseTables,
 }

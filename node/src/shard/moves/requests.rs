@@ -3,10 +3,10 @@
 use crate::faults;
 use crate::messages::{LocalCopies, MoveRequest};
 use crate::shard::Shard;
-use crate::shard::limits::{FLIP_WAIT_MS, MOVE_WAIT_MS};
+use crate::shard::limits::{OWNER_CHANGE_WAIT_MS, MOVE_WAIT_MS};
 use crate::shard::partition::Partition;
 use narad_core::ids::{CopyId, MoveId, PartitionKey};
-use narad_core::reclaim::{Standing, standing};
+use narad_core::reclaim::{CopyStatus, copy_status};
 use narad_storage::layout;
 use narad_wire::error::WireFault;
 use std::rc::Rc;
@@ -20,7 +20,7 @@ pub(in crate::shard) async fn serve(shard: Rc<Shard>, request: MoveRequest) {
             move_id,
             steer,
             answer,
-        } => match shard.opened(key) {
+        } => match shard.get_open_partition(key) {
             Ok(partition) => partition.refresh_copy(move_id, steer, answer),
             Err(fault) => drop(answer.send(Err(fault))),
         },
@@ -30,7 +30,7 @@ pub(in crate::shard) async fn serve(shard: Rc<Shard>, request: MoveRequest) {
             handoff_id,
             staged,
             answer,
-        } => match shard.opened(key) {
+        } => match shard.get_open_partition(key) {
             Ok(partition) => partition.freeze(move_id, handoff_id, staged, answer),
             Err(fault) => drop(answer.send(Err(fault))),
         },
@@ -38,7 +38,7 @@ pub(in crate::shard) async fn serve(shard: Rc<Shard>, request: MoveRequest) {
             key,
             handoff_id,
             answer,
-        } => match shard.opened(key) {
+        } => match shard.get_open_partition(key) {
             Ok(partition) => partition.renew_freeze(handoff_id, answer),
             Err(fault) => drop(answer.send(Err(fault))),
         },
@@ -46,7 +46,7 @@ pub(in crate::shard) async fn serve(shard: Rc<Shard>, request: MoveRequest) {
             key,
             move_id,
             answer,
-        } => match shard.opened(key) {
+        } => match shard.get_open_partition(key) {
             Ok(partition) => partition.close_copy(move_id, answer),
             Err(fault) => drop(answer.send(Err(fault))),
         },
@@ -75,7 +75,7 @@ pub(in crate::shard) async fn serve(shard: Rc<Shard>, request: MoveRequest) {
             segment,
             answer,
         } => {
-            let result = match shard.opened(key) {
+            let result = match shard.get_open_partition(key) {
                 Ok(partition) => partition.check_prefix(move_id, segment).await,
                 Err(fault) => Err(fault),
             };
@@ -87,7 +87,7 @@ pub(in crate::shard) async fn serve(shard: Rc<Shard>, request: MoveRequest) {
             segment,
             answer,
         } => {
-            let rechecked = async { shard.opened(key)?.recheck(move_id, segment).await };
+            let rechecked = async { shard.get_open_partition(key)?.recheck(move_id, segment).await };
             let _ = answer.send(rechecked.await);
         }
         MoveRequest::FollowLeases {
@@ -95,7 +95,7 @@ pub(in crate::shard) async fn serve(shard: Rc<Shard>, request: MoveRequest) {
             bulk_token,
             answer,
         } => {
-            shard.follow_leases(copy, bulk_token).await;
+            shard.sync_standby_leases(copy, bulk_token).await;
             let _ = answer.send(());
         }
         MoveRequest::LeaseUpdate {
@@ -124,7 +124,7 @@ pub(in crate::shard) async fn serve(shard: Rc<Shard>, request: MoveRequest) {
 }
 
 /// Whether a failpoint makes the source of a move drop this request without an answer.
-pub(in crate::shard) async fn dropped_by_test(request: &MoveRequest) -> bool {
+pub(in crate::shard) async fn dropped_by_failpoint(request: &MoveRequest) -> bool {
     let (step, key) = match request {
         MoveRequest::OpenCopy { key, .. } => ("source_open", key),
         MoveRequest::CheckPrefix { key, .. } => ("source_check", key),
@@ -169,9 +169,9 @@ async fn check_local(shard: &Shard, key: PartitionKey) -> LocalCopies {
     let state = shard.ctx.state();
     match found.first() {
         None => LocalCopies::Clear,
-        Some(copy) => match standing(&shard.ctx.id, &state, copy.copy, copy.install) {
-            Standing::Unknown => LocalCopies::Unknown { copy: copy.copy },
-            Standing::Ours | Standing::Ended(_) | Standing::TopicGone | Standing::Stray => {
+        Some(copy) => match copy_status(&shard.ctx.id, &state, copy.copy, copy.install) {
+            CopyStatus::Unknown => LocalCopies::Unknown { copy: copy.copy },
+            CopyStatus::Ours | CopyStatus::Ended(_) | CopyStatus::TopicGone | CopyStatus::Stray => {
                 LocalCopies::Occupied { copy: copy.copy }
             }
         },
@@ -195,14 +195,14 @@ async fn open_for_move(
 /// because the reconcile loop may have opened it first.
 async fn serve_copy(shard: &Rc<Shard>, copy: CopyId) -> Result<Instant, WireFault> {
     if !shard
-        .applied_within(FLIP_WAIT_MS, |state| {
+        .applied_within(OWNER_CHANGE_WAIT_MS, |state| {
             state
                 .assignment(copy.key)
                 .is_none_or(|now| now.epoch >= copy.epoch)
         })
         .await
     {
-        return Err(faults::opening(copy.key));
+        return Err(faults::log_opening(copy.key));
     }
     let partition = shard.open_slot(&shard.slot(copy.key)).await?;
     if partition.copy == copy {

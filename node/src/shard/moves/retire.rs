@@ -16,7 +16,7 @@ use narad_core::manifest::InstallMark;
 use narad_core::meta::EpochEnd;
 use narad_core::meta::{Assignment, Command, MetaState, Reply};
 use narad_core::reclaim::{
-    RetireStep, Retiring, Standing, retire, salvage_point, standing, unreported,
+    ReclaimStep, ReclaimProgress, CopyStatus, next_reclaim_step, salvage_point, copy_status, unreported_reclaimed_epochs,
 };
 use narad_storage::{Log, WalEntry, layout};
 use narad_wire::error::{WireError, WireFault};
@@ -37,10 +37,10 @@ enum RetireError {
     #[error("its new owner does not serve yet")]
     NotServed,
     #[error("the leader's view is another one: {0:?}")]
-    Changed(Standing),
+    Changed(CopyStatus),
     #[error("{0}")]
     Fault(WireFault),
-    #[error("{}", steps::ON_PURPOSE)]
+    #[error("{}", steps::INJECTED_FAILURE)]
     Failpoint,
 }
 
@@ -67,13 +67,13 @@ impl Shard {
     fn retire_these(self: &Rc<Self>, copies: impl Iterator<Item = (CopyId, Option<InstallMark>)>) {
         let state = self.ctx.state();
         for (copy, install) in copies {
-            match standing(&self.ctx.id, &state, copy, install) {
-                Standing::Ours => {}
-                Standing::Ended(_) | Standing::TopicGone => {
+            match copy_status(&self.ctx.id, &state, copy, install) {
+                CopyStatus::Ours => {}
+                CopyStatus::Ended(_) | CopyStatus::TopicGone => {
                     self.spawn_once(copy, async move |shard| shard.retire(copy).await);
                 }
-                Standing::Unknown => self.forget_moved_away(copy),
-                Standing::Stray => {
+                CopyStatus::Unknown => self.forget_moved_away(copy),
+                CopyStatus::Stray => {
                     if self.moves.strays.borrow_mut().insert(copy) {
                         tracing::error!(%copy, "this copy is not accounted for by the metadata; it is kept and not served");
                     }
@@ -84,7 +84,7 @@ impl Shard {
 
     /// After a restore, sets aside the copies of partitions that have moved away since the backup.
     /// They would block every move to this node, and its drain.
-    pub(crate) async fn set_moved_aside(&self) {
+    pub(crate) async fn set_aside_moved_partitions(&self) {
         let state = self.ctx.state();
         let copies: Vec<CopyId> = self.logs.copies.borrow().keys().copied().collect();
         for copy in copies
@@ -93,7 +93,7 @@ impl Shard {
             .rev()
             .filter(|copy| narad_core::restore::moved_away(&self.ctx.id, &state, *copy))
         {
-            let back = narad_core::restore::moved_back(&self.ctx.id, &state, copy);
+            let back = narad_core::restore::epoch_if_moved_back(&self.ctx.id, &state, copy);
             let is_free = |epoch: &_| {
                 !self.logs.copies.borrow().contains_key(&CopyId {
                     epoch: *epoch,
@@ -140,7 +140,7 @@ impl Shard {
                 .borrow()
                 .contains_key(&CopyId { key, epoch })
         };
-        for epoch in unreported(&self.ctx.id, assignment, here) {
+        for epoch in unreported_reclaimed_epochs(&self.ctx.id, assignment, here) {
             let copy = CopyId { key, epoch };
             self.spawn_once(copy, async move |shard| {
                 if let Err(stays) = shard.report_gone(copy).await {
@@ -162,8 +162,8 @@ impl Shard {
             return Ok(());
         }
         self.ctx.barrier().await?;
-        match standing(&self.ctx.id, &self.ctx.state(), copy, None) {
-            Standing::Ended(_) => self.mark_reclaimed(copy).await,
+        match copy_status(&self.ctx.id, &self.ctx.state(), copy, None) {
+            CopyStatus::Ended(_) => self.mark_reclaimed(copy).await,
             other => Err(RetireError::Changed(other)),
         }
     }
@@ -203,39 +203,39 @@ impl Shard {
         let _guard = slot.mutex.lock().await;
         self.close_locked(&slot, copy).await;
         let install = self.logs.copies.borrow().get(&copy).copied().flatten();
-        let mut done = Retiring {
+        let mut done = ReclaimProgress {
             salvaged: self.moves.salvaged.borrow().get(&copy).copied(),
-            ..Retiring::default()
+            ..ReclaimProgress::default()
         };
         let mut barrier = None;
         loop {
             done.damaged = self.moves.damaged.borrow().contains(&copy);
             let state = self.ctx.state();
-            let now = standing(&self.ctx.id, &state, copy, install);
-            let step = retire(&now, done);
+            let now = copy_status(&self.ctx.id, &state, copy, install);
+            let step = next_reclaim_step(&now, done);
             if steps::retiring_fails(copy.key, &step).await {
                 return Err(RetireError::Failpoint);
             }
             match step {
-                RetireStep::Stay => return Err(RetireError::Changed(now)),
-                RetireStep::Salvage { end } => {
+                ReclaimStep::Stay => return Err(RetireError::Changed(now)),
+                ReclaimStep::Salvage { end } => {
                     self.salvage(copy, end).await?;
                     self.moves.salvaged.borrow_mut().insert(copy, end);
-                    done = Retiring {
+                    done = ReclaimProgress {
                         salvaged: Some(end),
-                        ..Retiring::default()
+                        ..ReclaimProgress::default()
                     };
                 }
-                RetireStep::Confirm => {
+                ReclaimStep::Confirm => {
                     Self::await_report_tick().await;
                     barrier = Some(self.ctx.barrier().await?);
                     done.confirmed = true;
                 }
-                RetireStep::AskOwner => {
+                ReclaimStep::AskOwner => {
                     self.owner_serves(&state, copy).await?;
                     done.served = true;
                 }
-                RetireStep::Delete { report } => {
+                ReclaimStep::Delete { report } => {
                     let barrier = barrier.expect("`Confirm` comes before `Delete`");
                     self.delete(barrier, copy).await?;
                     if report {
@@ -245,7 +245,7 @@ impl Shard {
                     self.forget_slot(copy.key);
                     return Ok(());
                 }
-                RetireStep::SetAside => {
+                ReclaimStep::SetAside => {
                     self.set_aside(copy).await?;
                     return self.mark_reclaimed(copy).await;
                 }
@@ -300,7 +300,7 @@ impl Shard {
         log.restore_acked().await;
         let children = state.children(copy.key.topic).iter();
         log.unack_for_children(
-            children.map(|child| (child.topic, child.epoch, child.owed_since())),
+            children.map(|child| (child.topic, child.epoch, child.earliest_record_time())),
         )
         .await?;
         let from = salvage_point(end, log.frontier());
@@ -366,13 +366,13 @@ impl Shard {
     async fn owner_serves(&self, state: &MetaState, copy: CopyId) -> Result<(), RetireError> {
         let assignment = state
             .assignment(copy.key)
-            .ok_or(RetireError::Changed(Standing::TopicGone))?;
+            .ok_or(RetireError::Changed(CopyStatus::TopicGone))?;
         let current = CopyId {
             key: copy.key,
             epoch: assignment.epoch,
         };
         if assignment.owner == self.ctx.id {
-            let open = self.known_slot(copy.key).and_then(|slot| slot.open());
+            let open = self.existing_slot(copy.key).and_then(|slot| slot.open());
             return match open {
                 Some(partition) if partition.copy == current => Ok(()),
                 _ => Err(RetireError::NotServed),

@@ -6,12 +6,12 @@
 
 use crate::clock::mono_ms;
 use crate::faults;
-use crate::messages::{Answer, CaptureView, Rechecked, SessionView};
+use crate::messages::{ReplySender, FreezeSnapshot, SegmentDamageReport, CopySessionInfo};
 use crate::shard::partition::Partition;
 use crate::shard::partition::sessions::{FreezeCall, OpenSession};
 use narad_core::features::Feature;
 use narad_core::ids::{Epoch, HandoffId, MoveId, NodeId};
-use narad_core::leases::Run;
+use narad_core::leases::OffsetRange;
 use narad_core::manifest::{Manifest, SegmentId, SegmentState};
 use narad_core::meta::{Command, Reply};
 use narad_core::moves::{SourceEffect, SourceInput, SourceRefusal, Steer};
@@ -26,14 +26,14 @@ const FREEZE_CALLS_MAX: usize = 16;
 enum Caller {
     None,
     /// A call that is answered with the manifest.
-    View(Answer<Result<SessionView, WireFault>>),
+    View(ReplySender<Result<CopySessionInfo, WireFault>>),
     /// A call that is answered with success.
-    Done(Answer<Result<(), WireFault>>),
+    Done(ReplySender<Result<(), WireFault>>),
 }
 
 impl Partition {
     /// Feeds the state machine an input that needs no answer.
-    pub(crate) fn step(self: &Rc<Self>, input: SourceInput) {
+    pub(crate) fn step_move_source(self: &Rc<Self>, input: SourceInput) {
         self.step_for(input, Caller::None);
     }
 
@@ -128,7 +128,7 @@ impl Partition {
             self.ctx.sessions.close(self.key(), open.move_id);
         }
         for call in calls {
-            let _ = call.answer.send(Err(faults::opening(self.key())));
+            let _ = call.answer.send(Err(faults::log_opening(self.key())));
         }
     }
 
@@ -156,19 +156,19 @@ impl Partition {
     fn manifest(&self) -> Manifest {
         let (mut manifest, state) = (self.log.manifest(), self.ctx.state());
         manifest.acked.clear();
-        if state.all_know(Feature::AckedRanges) {
+        if state.all_members_support(Feature::AckedRanges) {
             manifest.acked = self.leases.borrow().acked_ranges();
         }
-        if !state.all_know(Feature::StoredTimes) {
+        if !state.all_members_support(Feature::StoredTimes) {
             manifest.stored.clear();
         }
         manifest
     }
 
-    fn session_view(&self, move_id: MoveId) -> Result<SessionView, WireFault> {
+    fn session_view(&self, move_id: MoveId) -> Result<CopySessionInfo, WireFault> {
         let manifest = self.manifest();
         let bulk_token = self.publish(move_id, &manifest)?;
-        Ok(SessionView {
+        Ok(CopySessionInfo {
             manifest,
             write_bytes_per_s: self.writes.borrow_mut().bytes_per_s(mono_ms()),
             bulk_token,
@@ -179,11 +179,11 @@ impl Partition {
         let partition = self.clone();
         let began = Instant::now();
         glommio::spawn_local(async move {
-            partition.settle_appends().await;
+            partition.wait_for_appends().await;
             partition.sessions.borrow_mut().settle_us =
                 u64::try_from(began.elapsed().as_micros()).unwrap_or(u64::MAX);
-            partition.follow_metadata();
-            partition.step(SourceInput::Settled { handoff_id });
+            partition.apply_latest_metadata();
+            partition.step_move_source(SourceInput::Settled { handoff_id });
         })
         .detach();
     }
@@ -217,7 +217,7 @@ impl Partition {
         let published = move_id.map_or(Ok(0), |move_id| self.publish(move_id, &manifest));
         for call in calls {
             let _ = call.answer.send(published.clone().map(|_| {
-                CaptureView {
+                FreezeSnapshot {
                     manifest: manifest.clone(),
                     tail: call
                         .staged
@@ -293,9 +293,9 @@ impl Partition {
         epoch: Epoch,
         move_id: MoveId,
         target: NodeId,
-        answer: Answer<Result<SessionView, WireFault>>,
+        answer: ReplySender<Result<CopySessionInfo, WireFault>>,
     ) {
-        self.follow_metadata();
+        self.apply_latest_metadata();
         // A new catch-up starts without steering.
         self.end_steering();
         let input = SourceInput::OpenSession {
@@ -311,9 +311,9 @@ impl Partition {
         self: &Rc<Self>,
         move_id: MoveId,
         steer: Option<Steer>,
-        answer: Answer<Result<SessionView, WireFault>>,
+        answer: ReplySender<Result<CopySessionInfo, WireFault>>,
     ) {
-        self.follow_metadata();
+        self.apply_latest_metadata();
         if let Some(steer) = steer {
             self.steer(move_id, steer);
         }
@@ -327,7 +327,7 @@ impl Partition {
         move_id: MoveId,
         segment: SegmentState,
     ) -> Result<bool, WireFault> {
-        self.follow_metadata();
+        self.apply_latest_metadata();
         let session = self.source.borrow().in_session(move_id);
         session.map_err(|refusal| self.refused(&refusal))?;
         let digest = self
@@ -343,8 +343,8 @@ impl Partition {
         self: &Rc<Self>,
         move_id: MoveId,
         segment: SegmentId,
-    ) -> Result<Rechecked, WireFault> {
-        self.follow_metadata();
+    ) -> Result<SegmentDamageReport, WireFault> {
+        self.apply_latest_metadata();
         let session = self.source.borrow().in_session(move_id);
         session.map_err(|refusal| self.refused(&refusal))?;
         let report = self
@@ -363,11 +363,11 @@ impl Partition {
                 .sessions
                 .declare_unreadable(self.key(), move_id, segment);
         }
-        let damaged = report.damage.iter().map(|hole| Run {
+        let damaged = report.damage.iter().map(|hole| OffsetRange {
             from: hole.from,
             to: hole.until,
         });
-        let found = Rechecked {
+        let found = SegmentDamageReport {
             damaged: damaged.collect(),
             changed: !report.changed.is_empty(),
         };
@@ -376,7 +376,7 @@ impl Partition {
             .decayed_segments
             .inc_by(found.changed.into());
         if let Some(damage) = found.describe_damage(segment) {
-            tracing::error!(copy = %self.copy, records = found.records(), damage, "this disk has damaged a segment; it moves as it is");
+            tracing::error!(copy = %self.copy, records = found.lost_records(), damage, "this disk has damaged a segment; it moves as it is");
         }
         Ok(found)
     }
@@ -387,9 +387,9 @@ impl Partition {
         move_id: MoveId,
         handoff_id: HandoffId,
         staged: Option<SegmentState>,
-        answer: Answer<Result<CaptureView, WireFault>>,
+        answer: ReplySender<Result<FreezeSnapshot, WireFault>>,
     ) {
-        self.follow_metadata();
+        self.apply_latest_metadata();
         {
             let mut sessions = self.sessions.borrow_mut();
             if sessions.freezes.len() >= FREEZE_CALLS_MAX {
@@ -402,7 +402,7 @@ impl Partition {
                 answer,
             });
         }
-        self.step(SourceInput::Freeze {
+        self.step_move_source(SourceInput::Freeze {
             move_id,
             handoff_id,
         });
@@ -412,9 +412,9 @@ impl Partition {
     pub(crate) fn renew_freeze(
         self: &Rc<Self>,
         handoff_id: HandoffId,
-        answer: Answer<Result<(), WireFault>>,
+        answer: ReplySender<Result<(), WireFault>>,
     ) {
-        self.follow_metadata();
+        self.apply_latest_metadata();
         self.step_for(
             SourceInput::RenewFreeze { handoff_id },
             Caller::Done(answer),
@@ -425,18 +425,18 @@ impl Partition {
     pub(crate) fn close_copy(
         self: &Rc<Self>,
         move_id: MoveId,
-        answer: Answer<Result<(), WireFault>>,
+        answer: ReplySender<Result<(), WireFault>>,
     ) {
-        self.follow_metadata();
+        self.apply_latest_metadata();
         self.step_for(SourceInput::CloseSession { move_id }, Caller::Done(answer));
     }
 
     /// Ticks the state machine if one of its deadlines has passed.
-    pub(crate) fn tick(self: &Rc<Self>) {
-        self.follow_metadata();
+    pub(crate) fn tick_move_source(self: &Rc<Self>) {
+        self.apply_latest_metadata();
         let due = self.source.borrow().next_deadline();
         if due.is_some_and(|due| mono_ms() >= due) {
-            self.step(SourceInput::Tick);
+            self.step_move_source(SourceInput::Tick);
         }
     }
 }

@@ -22,14 +22,14 @@ impl Partition {
         {
             return self.end_steering();
         }
-        let before = self.ctx.steered.now(key);
+        let before = self.ctx.steered.current(key);
         self.ctx
             .steered
             .table()
             .entry(key)
             .or_default()
-            .ask(mono_ms(), steer);
-        if let Some(steer) = self.ctx.steered.now(key).filter(|now| Some(*now) != before) {
+            .start(mono_ms(), steer);
+        if let Some(steer) = self.ctx.steered.current(key).filter(|now| Some(*now) != before) {
             self.ctx
                 .metrics
                 .moves_steered
@@ -53,7 +53,7 @@ impl Partition {
             .source
             .borrow()
             .session()
-            .and_then(|_| self.ctx.steered.for_steerable(self.key()));
+            .and_then(|_| self.ctx.steered.current_for_steerable_record(self.key()));
         steered.map_or(Ok(()), |_| {
             Err(faults::busy("the tail of a moving partition"))
         })

@@ -28,7 +28,7 @@ impl Partition {
     /// Schedules the partition's next deadline, unless an earlier one is scheduled.
     pub(in crate::shard) fn arm_deadline(&self) {
         let table = self.leases.borrow();
-        let spent = table.next_spent().filter(|_| !self.moves_spent.get());
+        let spent = table.next_exhausted_due().filter(|_| !self.is_moving_exhausted.get());
         let Some(at) = spent.into_iter().chain(table.next_expiry()).min() else {
             return;
         };
@@ -45,19 +45,19 @@ impl Partition {
     }
 
     /// Gives the leases a grace period after this shard has stalled, since their extensions and acks are still unread.
-    pub(crate) fn prolong_after_stall(&self, now: MonoMs) {
+    pub(crate) fn extend_leases_after_stall(&self, now: MonoMs) {
         let stalls = &self.signals.deadlines.stalls;
         stalls.observe(now);
         let resumed_at = stalls.resumed_at.get();
         if self.resumed_at.replace(resumed_at) < resumed_at {
-            self.leases.borrow_mut().grant_grace(resumed_at);
+            self.leases.borrow_mut().extend_leases_by_grace(resumed_at);
             self.leases_changed();
         }
     }
 
     /// Ends the leases whose time is over.
     pub(crate) fn expire_leases(&self, now: MonoMs) {
-        self.prolong_after_stall(now);
+        self.extend_leases_after_stall(now);
         let expired = self.leases.borrow_mut().expire(now);
         if expired > 0 {
             self.ctx.metrics.expired_leases.inc_by(expired as u64);
@@ -81,7 +81,7 @@ pub(crate) async fn run(shard: Rc<Shard>) {
             continue;
         }
         deadlines.entries.borrow_mut().pop_first();
-        let open = shard.known_slot(key).and_then(|slot| slot.open());
+        let open = shard.existing_slot(key).and_then(|slot| slot.open());
         // The entry may be left from an earlier opening of the partition.
         if let Some(partition) = open.filter(|open| open.deadline.get() == Some(at)) {
             partition.deadline.set(None);

@@ -6,20 +6,20 @@
 mod until_done;
 
 use crate::faults;
-use crate::messages::{AppendFailure, Appended};
+use crate::messages::{AppendFailure, AppendedOffsets};
 use crate::shard::limits::{
-    HANDOVER_PAUSE_MS, IDS_EXPIRED_MAX, IDS_WAIT_MS, PRODUCERS_PERCENT, RECONCILE_RETRY_MS,
+    HANDOVER_PAUSE_MS, DEDUP_EXPIRY_BATCH, DEDUP_LOAD_WAIT_MS, PRODUCE_MEMORY_LIMIT_PERCENT, RECONCILE_RETRY_MS,
     SALVAGE_BYTES, SALVAGE_RECORDS,
 };
 use crate::shard::partition::Partition;
 use crate::shard::pause;
 use crate::task;
 use futures::future::select;
-use narad_core::dedup::{Id, IdTable, Obstacle, SLACK_MS, Scope, Slot, Ticket};
+use narad_core::dedup::{Id, DedupTable, AdmitError, EXPIRY_GRACE_MS, DedupScope, AssignedOffset, AdmittedBatch};
 use narad_core::defaults::DEDUP_WINDOW_MS;
 use narad_core::ids::{Offset, Origin, WallMs};
 use narad_core::meta::ForgottenIds;
-use narad_core::retention::LEAP_MS;
+use narad_core::retention::CLOCK_JUMP_MS;
 use narad_storage::{Batch, Pin, RecordRef, StorageError};
 use narad_wire::error::{ErrorCode, WireFault};
 use siphasher::sip128::{Hasher128, SipHasher13};
@@ -38,7 +38,7 @@ pub(crate) const NO_ROOM_FOR_IDS: &str = "dedup_ids";
 /// The rule for which dedup ids are still in force. The id table is reloaded when it changes.
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
 struct Rule {
-    scope: Scope,
+    scope: DedupScope,
     is_until_done: bool,
     forgotten: Option<ForgottenIds>,
     /// The end of the records that are hidden after a forced promotion. The next append shows them, and then they can
@@ -55,9 +55,9 @@ impl Rule {
 
 /// The dedup ids of one open partition.
 #[derive(Default)]
-pub(crate) struct Ids {
+pub(crate) struct DedupState {
     /// `None` until the id table has been read from the log.
-    table: RefCell<Option<IdTable>>,
+    table: RefCell<Option<DedupTable>>,
     /// The rule under which the id table was loaded.
     rule: Cell<Rule>,
     /// At the last attempt, the ids of the unfinished records did not fit into memory.
@@ -74,20 +74,20 @@ pub(crate) struct Ids {
     pub(crate) dropped: Cell<u64>,
 }
 
-impl Ids {
+impl DedupState {
     pub(crate) fn memory_bytes(&self) -> u64 {
         let table = self.table.borrow();
-        table.as_ref().map_or(0, IdTable::memory_bytes) + self.loading.get().unwrap_or(0)
+        table.as_ref().map_or(0, DedupTable::memory_bytes) + self.loading.get().unwrap_or(0)
     }
 }
 
-fn id_of(record: RecordRef<'_>, scope: Scope) -> Option<Id> {
+fn id_of(record: RecordRef<'_>, scope: DedupScope) -> Option<Id> {
     let fields = record.extras.fields();
     let accepted = fields.accepted.unwrap_or(record.time);
     Some(hashed(scope, record.key, fields.dedup_id?, accepted))
 }
 
-fn hashed(scope: Scope, key: Option<&[u8]>, id: &[u8], accepted: WallMs) -> Id {
+fn hashed(scope: DedupScope, key: Option<&[u8]>, id: &[u8], accepted: WallMs) -> Id {
     let mut hasher = SipHasher13::new_with_key(&HASH_KEY);
     scope.hash_id(key, id, accepted, &mut hasher);
     let hash = hasher.finish128();
@@ -130,28 +130,28 @@ impl Partition {
 
     /// The earliest time whose dedup ids are needed to check records that are accepted now.
     fn window_start(&self) -> WallMs {
-        IdTable::needed_since(self.ctx.clock.believed().1, self.window_ms() + SLACK_MS)
+        DedupTable::window_start(self.ctx.clock.mono_and_trusted_wall().1, self.window_ms() + EXPIRY_GRACE_MS)
     }
 
     /// Appends the records of a batch that are not duplicates.
-    pub(crate) async fn append_once(
+    pub(crate) async fn append_deduplicated(
         self: &Rc<Self>,
         batch: Batch,
         origin: Option<Origin>,
-    ) -> Result<Appended, AppendFailure> {
+    ) -> Result<AppendedOffsets, AppendFailure> {
         if !batch.has_ids() {
-            return Ok(Appended::From(self.append(batch, origin).await?.base));
+            return Ok(AppendedOffsets::From(self.append(batch, origin).await?.base));
         }
         // Run to completion even if the caller is dropped: the id table must learn the append's outcome.
         let work = self.clone().append_new(batch, origin);
-        task::to_the_end("an append with dedup ids", work).await
+        task::run_to_completion("an append with dedup ids", work).await
     }
 
     async fn append_new(
         self: Rc<Self>,
         batch: Batch,
         origin: Option<Origin>,
-    ) -> Result<Appended, AppendFailure> {
+    ) -> Result<AppendedOffsets, AppendFailure> {
         let (slots, ticket) = self.admit(&batch).await?;
         let repeats = slots.iter().filter(|slot| slot.is_duplicate).count();
         let (new, all) = match repeats {
@@ -171,12 +171,12 @@ impl Partition {
                 .check_ack()
                 .map_err(|fault| AppendFailure::reroutable(fault, Vec::new())),
             false => self
-                .append_noting(new, origin, &mut is_durable)
+                .append_reporting_durability(new, origin, &mut is_durable)
                 .await
                 .map(drop),
         };
         if let Some(table) = &mut *self.ids.table.borrow_mut() {
-            table.finish(ticket, is_durable);
+            table.finish_append(ticket, is_durable);
         }
         self.ids.changed.notify_waiters();
         self.leases_changed();
@@ -192,13 +192,13 @@ impl Partition {
             .flow
             .duplicates
             .update(|sum| sum + repeats as u64);
-        Ok(Appended::Each(slots))
+        Ok(AppendedOffsets::Each(slots))
     }
 
     /// Checks a batch for duplicates, after waiting for the id table to be ready.
-    async fn admit(self: &Rc<Self>, batch: &Batch) -> Result<(Vec<Slot>, Ticket), AppendFailure> {
+    async fn admit(self: &Rc<Self>, batch: &Batch) -> Result<(Vec<AssignedOffset>, AdmittedBatch), AppendFailure> {
         let elsewhere = |fault| AppendFailure::reroutable(fault, batch.to_records());
-        let until = crate::clock::mono_ms().plus_ms(IDS_WAIT_MS);
+        let until = crate::clock::mono_ms().plus_ms(DEDUP_LOAD_WAIT_MS);
         loop {
             let changed = self.ids.changed.notified();
             self.check_append().map_err(elsewhere)?;
@@ -217,7 +217,7 @@ impl Partition {
                 .map(|id| id.accepted)
                 .min()
                 .unwrap_or_default();
-            let since = IdTable::needed_since(oldest, self.window_ms());
+            let since = DedupTable::window_start(oldest, self.window_ms());
             let left_ms = until.since(crate::clock::mono_ms());
             if !self.knows_ids(rule, since) {
                 self.load_ids(since);
@@ -225,21 +225,21 @@ impl Partition {
                     return Err(AppendFailure::terminal(self.no_room_for_ids()));
                 }
                 if left_ms == 0 {
-                    return Err(elsewhere(faults::opening(self.key())));
+                    return Err(elsewhere(faults::log_opening(self.key())));
                 }
                 select(pin!(changed), pin!(pause(left_ms))).await;
                 continue;
             }
             let admitted = match rule.is_until_done {
-                true => self.admit_until_done(&ids),
+                true => self.dedup_against_unfinished(&ids),
                 false => self.try_admit(&ids, (oldest, since)),
             };
             match admitted {
                 Ok(admitted) => return Ok(admitted),
-                Err(Obstacle::Writing) => changed.await,
-                Err(Obstacle::Uncertain) if left_ms > 0 => pause(HANDOVER_PAUSE_MS).await,
-                Err(Obstacle::Uncertain) => return Err(elsewhere(faults::opening(self.key()))),
-                Err(Obstacle::NoRoom) => {
+                Err(AdmitError::Writing) => changed.await,
+                Err(AdmitError::Uncertain) if left_ms > 0 => pause(HANDOVER_PAUSE_MS).await,
+                Err(AdmitError::Uncertain) => return Err(elsewhere(faults::log_opening(self.key()))),
+                Err(AdmitError::NoRoom) => {
                     return Err(AppendFailure::terminal(self.no_room_for_ids()));
                 }
             }
@@ -253,19 +253,19 @@ impl Partition {
             && rule == self.ids.rule.get()
             && table
                 .as_ref()
-                .is_some_and(|table| has_tried || table.reaches(since))
+                .is_some_and(|table| has_tried || table.is_complete_since(since))
     }
 
     fn try_admit(
         &self,
         ids: &[Option<Id>],
         (oldest, since): (WallMs, WallMs),
-    ) -> Result<(Vec<Slot>, Ticket), Obstacle> {
-        let (clock, window_ms) = (self.ctx.clock.reading(), self.window_ms());
-        let has_room = self.has_memory(PRODUCERS_PERCENT);
+    ) -> Result<(Vec<AssignedOffset>, AdmittedBatch), AdmitError> {
+        let (clock, window_ms) = (self.ctx.clock.lease_clock(), self.window_ms());
+        let has_room = self.has_memory(PRODUCE_MEMORY_LIMIT_PERCENT);
         let mut table = self.ids.table.borrow_mut();
         let table = table.as_mut().expect("the ids are known");
-        let is_exact = table.reaches(since);
+        let is_exact = table.is_complete_since(since);
         let admitted = table.admit(ids, self.log.next(), window_ms, has_room);
         if admitted.is_ok() && !is_exact {
             self.ctx
@@ -300,7 +300,7 @@ impl Partition {
     }
 
     /// Preloads the dedup ids that are in force, so that the first produce after a start or a move finds them.
-    pub(crate) fn load_ids_ahead(self: &Rc<Self>) {
+    pub(crate) fn preload_dedup_ids(self: &Rc<Self>) {
         let since = match self.dedup_rule().is_until_done {
             true => WallMs(0),
             false => self.window_start(),
@@ -316,7 +316,7 @@ impl Partition {
             return;
         }
         self.ids.loading.set(Some(0));
-        let since = WallMs(since.0.saturating_sub(SLACK_MS)).min(self.window_start());
+        let since = WallMs(since.0.saturating_sub(EXPIRY_GRACE_MS)).min(self.window_start());
         let this = self.clone();
         task::spawn("reading dedup ids", async move {
             // Wait for appends in flight, so that their ids can be read from the log.
@@ -327,7 +327,7 @@ impl Partition {
                     .table
                     .borrow()
                     .as_ref()
-                    .is_none_or(IdTable::is_idle)
+                    .is_none_or(DedupTable::is_idle)
                 {
                     break;
                 }
@@ -353,10 +353,10 @@ impl Partition {
     }
 
     /// Builds the id table from the log. Returns `None` if the partition has moved away meanwhile.
-    async fn read_ids(self: &Rc<Self>, since: WallMs) -> Result<Option<IdTable>, StorageError> {
+    async fn read_ids(self: &Rc<Self>, since: WallMs) -> Result<Option<DedupTable>, StorageError> {
         // The accepting node's clock may be ahead of the one that stamped the log.
-        let stored = WallMs(since.0.saturating_sub(LEAP_MS));
-        let (mut table, runs) = (IdTable::new(since), self.log.with_ids(stored));
+        let stored = WallMs(since.0.saturating_sub(CLOCK_JUMP_MS));
+        let (mut table, runs) = (DedupTable::new(since), self.log.with_ids(stored));
         let mut at = match runs.is_empty() {
             true => return Ok(Some(table)),
             false => self.log.stored_since(stored).await.unwrap_or_default(),
@@ -374,12 +374,12 @@ impl Partition {
                     id_of(record.get(), rule.scope)
                         .filter(|id| !rule.forgets(*offset, id.accepted))
                         .into_iter()
-                        .for_each(|id| table.recall(id, *offset));
+                        .for_each(|id| table.insert_from_log(id, *offset));
                 }
                 at = batch.next.max(at.plus(1));
-                if !self.has_memory(PRODUCERS_PERCENT) {
+                if !self.has_memory(PRODUCE_MEMORY_LIMIT_PERCENT) {
                     table.expire(
-                        self.ctx.clock.believed().1,
+                        self.ctx.clock.mono_and_trusted_wall().1,
                         self.window_ms(),
                         true,
                         2 * SALVAGE_RECORDS,
@@ -390,7 +390,7 @@ impl Partition {
                 glommio::yield_if_needed().await;
             }
         }
-        let is_whole = table.reaches(since);
+        let is_whole = table.is_complete_since(since);
         self.ids.gave_up.set((!is_whole).then_some(since));
         if !is_whole {
             tracing::warn!(copy = %self.copy, "memory is too short for the dedup ids of records that have waited long in an ingress WAL: those may be stored twice");
@@ -399,15 +399,15 @@ impl Partition {
     }
 
     /// Frees the memory of expired dedup ids, also while nobody produces.
-    pub(crate) async fn expire_ids(&self) {
-        self.sweep_ids().await;
+    pub(crate) async fn expire_dedup_ids(&self) {
+        self.drop_finished_dedup_ids().await;
         let Some(now) = self.ctx.clock.now() else {
             return;
         };
         while !self.ids.rule.get().is_until_done {
-            let (before, is_short) = (self.ids.memory_bytes(), !self.has_memory(PRODUCERS_PERCENT));
+            let (before, is_short) = (self.ids.memory_bytes(), !self.has_memory(PRODUCE_MEMORY_LIMIT_PERCENT));
             if let Some(table) = &mut *self.ids.table.borrow_mut() {
-                table.expire(now, self.window_ms(), is_short, IDS_EXPIRED_MAX);
+                table.expire(now, self.window_ms(), is_short, DEDUP_EXPIRY_BATCH);
             }
             if self.ids.memory_bytes() == before {
                 return;
@@ -418,7 +418,7 @@ impl Partition {
     }
 
     /// The start of the first segment with ids inside the dedup window, even if their records are acked.
-    pub(crate) fn first_in_window(&self) -> Option<Offset> {
+    pub(crate) fn dedup_window_start_offset(&self) -> Option<Offset> {
         let rule = Some(self.dedup_rule()).filter(|rule| !rule.is_until_done)?;
         let since = self.window_start();
         let mut recent = self.log.with_ids(since).into_iter();
@@ -427,7 +427,7 @@ impl Partition {
     }
 
     /// Pins the segments with ids inside the dedup window, since the next owner rebuilds its id table from them.
-    pub(crate) fn hold_for_ids(&self) -> Option<Pin> {
-        self.first_in_window().map(|first| self.log.pin(first))
+    pub(crate) fn pin_log_for_dedup(&self) -> Option<Pin> {
+        self.dedup_window_start_offset().map(|first| self.log.pin(first))
     }
 }

@@ -5,7 +5,7 @@
 //! timer.
 
 use crate::shard::limits::{
-    PARK_MIN_MS, READ_FAILURE_OFFSETS_MAX, READ_FAILURE_RESET_MS, READ_GIVE_UP_MS,
+    LONG_POLL_SLEEP_MIN_MS, READ_FAILURE_OFFSETS_MAX, READ_FAILURE_RESET_MS, READ_GIVE_UP_MS,
     RECONCILE_RETRY_MS,
 };
 use narad_core::ids::{MonoMs, Offset};
@@ -35,7 +35,7 @@ pub(crate) struct ReadFailures {
     cause: String,
     streaks: BTreeMap<Offset, Streak>,
     /// The latest failed read for consumers: when, where, and their error.
-    told: Option<(MonoMs, Offset, WireFault)>,
+    consumer_error: Option<(MonoMs, Offset, WireFault)>,
 }
 
 struct Streak {
@@ -70,14 +70,14 @@ impl ReadFailures {
     }
 
     /// Keeps the error of a read for consumers that began at `at`.
-    pub(in crate::shard) fn tell(&mut self, now: MonoMs, at: Offset, fault: WireFault) {
-        self.told = Some((now, at, fault));
+    pub(in crate::shard) fn set_consumer_error(&mut self, now: MonoMs, at: Offset, fault: WireFault) {
+        self.consumer_error = Some((now, at, fault));
     }
 
     /// The offset and error of the latest failed read for consumers, until its retry is due.
-    pub(in crate::shard) fn told(&self, now: MonoMs) -> Option<(Offset, &WireFault)> {
-        let (failed, at, fault) = self.told.as_ref()?;
-        (now.since(*failed) <= RECONCILE_RETRY_MS + PARK_MIN_MS).then_some((*at, fault))
+    pub(in crate::shard) fn consumer_error(&self, now: MonoMs) -> Option<(Offset, &WireFault)> {
+        let (failed, at, fault) = self.consumer_error.as_ref()?;
+        (now.since(*failed) <= RECONCILE_RETRY_MS + LONG_POLL_SLEEP_MIN_MS).then_some((*at, fault))
     }
 
     /// The latest cause, while reads are failing.

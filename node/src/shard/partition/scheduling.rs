@@ -3,9 +3,9 @@
 //! Times are noted when their records are appended. After a loss of delivery state they are found again when a consumer
 //! meets the first such record. Either way this only saves reads: `leasing` checks every record before its lease.
 
-use crate::shard::limits::{PRODUCERS_PERCENT, RETENTION_TICK_MS, SALVAGE_BYTES, SIFT_RECORDS};
+use crate::shard::limits::{PRODUCE_MEMORY_LIMIT_PERCENT, RETENTION_TICK_MS, SALVAGE_BYTES, DUE_SCAN_RECORDS};
 use crate::shard::partition::Partition;
-use narad_core::budget::{Shares, Standing};
+use narad_core::budget::{MemoryShares, ShareUsage};
 use narad_core::defaults::DELAYED_MAX;
 use narad_core::ids::{Offset, WallMs};
 use narad_core::leases::{LeaseTable, Policy};
@@ -13,7 +13,7 @@ use narad_sqs::message::sent_at;
 use narad_storage::{Batch, ReadBatch, StoredRecord};
 use std::rc::Rc;
 
-const _: () = assert!(RETENTION_TICK_MS < crate::delays::NOTE_MS);
+const _: () = assert!(RETENTION_TICK_MS < crate::delays::FULL_MARK_TTL_MS);
 
 /// The time before which a table's record is not delivered.
 pub(in crate::shard) fn due_time(
@@ -49,7 +49,7 @@ impl Partition {
         queue_delay_ms: Option<u64>,
     ) {
         if self.leases.borrow().policy().queue_delay_ms != queue_delay_ms {
-            self.leases.borrow_mut().review_anew();
+            self.leases.borrow_mut().restart_due_time_review();
             self.read_ahead();
         } else if !dues.is_empty() {
             self.schedule(dues.into_iter().map(|(index, at)| (base.plus(index), at)));
@@ -57,7 +57,7 @@ impl Partition {
     }
 
     /// Notes the due times of records that were read.
-    pub(in crate::shard) fn schedule_read(&self, batch: &ReadBatch) {
+    pub(in crate::shard) fn schedule_due_times_of(&self, batch: &ReadBatch) {
         let table = self.leases.borrow();
         let records = batch.records.iter();
         let dues = records.filter_map(|(at, record)| Some((*at, due_time(&table, *at, record)?)));
@@ -70,65 +70,65 @@ impl Partition {
 
     /// Holds back the records that are not due yet.
     fn schedule(&self, dues: impl Iterator<Item = (Offset, WallMs)>) {
-        self.check_room();
-        let (clock, mut table) = (self.ctx.clock.reading(), self.leases.borrow_mut());
+        self.check_lease_table_limits();
+        let (clock, mut table) = (self.ctx.clock.lease_clock(), self.leases.borrow_mut());
         for (offset, at) in dues {
             table.schedule(offset, at, clock);
         }
         drop(table);
         self.leases_changed();
-        self.note_room_for_delays();
+        self.update_delayed_backpressure();
     }
 
     /// Reads ahead and schedules the due times of undelivered records, so that the next ready one takes few reads.
-    pub(in crate::shard) async fn sift(&self) {
-        let first = self.leases.borrow().first_fresh(self.log.hwm());
+    pub(in crate::shard) async fn scan_due_times(&self) {
+        let first = self.leases.borrow().first_undelivered(self.log.hwm());
         // A read that fails is reported when a consumer meets it.
         if let Some(first) = first
-            && let Ok(batch) = self.read(first, SIFT_RECORDS, SALVAGE_BYTES).await
+            && let Ok(batch) = self.read(first, DUE_SCAN_RECORDS, SALVAGE_BYTES).await
         {
             for run in &batch.removed {
-                self.leases.borrow_mut().skip(*run);
+                self.leases.borrow_mut().mark_done(*run);
             }
-            self.schedule_read(&batch);
+            self.schedule_due_times_of(&batch);
         }
     }
 
     /// Whether this partition's tables may grow within `percent` of the node's memory budget for delivery state.
     pub(in crate::shard) fn has_memory(&self, percent: u64) -> bool {
         let config = &self.ctx.config;
-        let standing = Standing {
-            limit: Shares::of(config.memory_bytes, config.shards).delivery / 100 * percent,
+        let standing = ShareUsage {
+            limit: MemoryShares::from_budget(config.memory_bytes, config.shards).delivery / 100 * percent,
             used: self.ctx.metrics.memory.delivery_bytes.get() as u64,
             held: self.counted_bytes.get(),
             is_privileged: false,
         };
         // A partition that uses no memory yet is always allowed one batch.
-        standing.held == 0 || standing.admits(0)
+        standing.held == 0 || standing.may_reserve(0)
     }
 
     /// Makes the node refuse new delayed records well before the waiting ones would block the delivery of ready ones.
-    pub(crate) fn note_room_for_delays(&self) {
+    pub(crate) fn update_delayed_backpressure(&self) {
         let records = self.leases.borrow().outstanding();
         let reached = match records >= DELAYED_MAX {
-            true => Some(crate::delays::Bound::Records),
-            false => (!self.has_memory(PRODUCERS_PERCENT)).then_some(crate::delays::Bound::Memory),
+            true => Some(crate::delays::DelayLimit::Records),
+            false => (!self.has_memory(PRODUCE_MEMORY_LIMIT_PERCENT)).then_some(crate::delays::DelayLimit::Memory),
         };
-        if self.ctx.full_of_delays.note(self.key(), reached) {
+        if self.ctx.full_of_delays.set_limit_reached(self.key(), reached) {
             tracing::warn!(copy = %self.copy, records, "so many records wait that new delayed ones are refused");
         }
     }
 
     /// Updates and returns the lease table's flag that the node's memory for delivery state is used up.
-    pub(in crate::shard) fn note_crowding(&self) -> bool {
+    pub(in crate::shard) fn update_memory_pressure(&self) -> bool {
         let is_crowded = !self.has_memory(100);
-        self.leases.borrow_mut().set_crowded(is_crowded);
+        self.leases.borrow_mut().set_out_of_memory(is_crowded);
         is_crowded
     }
 
     /// Stops first deliveries while the lease table is out of memory, and warns when it hits its memory or size limit.
-    pub(in crate::shard) fn check_room(&self) {
-        let is_crowded = self.note_crowding();
+    pub(in crate::shard) fn check_lease_table_limits(&self) {
+        let is_crowded = self.update_memory_pressure();
         let table = self.leases.borrow();
         if is_crowded {
             let shortages = &self.ctx.metrics.memory.shortages;

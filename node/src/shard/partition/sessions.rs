@@ -1,6 +1,6 @@
 //! The state of a partition's copy session, which `moves::session` drives.
 
-use crate::messages::{Answer, CaptureView};
+use crate::messages::{ReplySender, FreezeSnapshot};
 use narad_core::ids::{HandoffId, MoveId};
 use narad_core::manifest::SegmentState;
 use narad_storage::Pin;
@@ -35,5 +35,5 @@ pub(in crate::shard) struct OpenSession {
 pub(in crate::shard) struct FreezeCall {
     pub(in crate::shard) handoff_id: HandoffId,
     pub(in crate::shard) staged: Option<SegmentState>,
-    pub(in crate::shard) answer: Answer<Result<CaptureView, WireFault>>,
+    pub(in crate::shard) answer: ReplySender<Result<FreezeSnapshot, WireFault>>,
 }

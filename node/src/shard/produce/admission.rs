@@ -1,7 +1,7 @@
 //! Validates produced records. A refused record has no side effects and does not fail the rest of its batch.
 
-use super::call::{Admitted, Call};
-use super::request::{Produce, Records, Terms};
+use super::call::{ValidatedRecords, PendingProduce};
+use super::request::{Produce, Records, ProduceCallOptions};
 use super::{extras, timestamps};
 use crate::faults;
 use crate::shard::Shard;
@@ -13,8 +13,8 @@ use narad_wire::error::{ErrorCode, WireFault};
 use std::rc::Rc;
 
 /// Refuses a partition that the topic lacks, and clients' records for a delay child.
-pub(super) fn check_topic(state: &MetaState, topic: &Topic, terms: Terms) -> Result<(), WireFault> {
-    if let Some((parent, child)) = state.feeding(topic)
+pub(super) fn check_topic(state: &MetaState, topic: &Topic, terms: ProduceCallOptions) -> Result<(), WireFault> {
+    if let Some((parent, child)) = state.attached_parent(topic)
         && child.delay_ms > 0
         && terms.hops == 0
     {
@@ -33,19 +33,19 @@ pub(super) fn check_topic(state: &MetaState, topic: &Topic, terms: Terms) -> Res
 }
 
 /// The times and permissions against which a produce call's records are validated.
-pub(super) struct Checks {
+pub(super) struct RecordValidator {
     now: WallMs,
     /// If a record has headers, a delay or a dedup id: the clock to check them with, or why they are refused.
     extras: Option<Result<Clock, Box<WireFault>>>,
 }
 
-impl Checks {
+impl RecordValidator {
     pub(super) async fn prepare(shard: &Shard, request: &Produce) -> Self {
         let mut extras = None;
         if request.has_extras {
             let allowed = shard.allow_extras().await.map_err(Box::new);
             let clock = match &request.records {
-                Records::Encoded(_) => shard.ctx.clock.reading(),
+                Records::Encoded(_) => shard.ctx.clock.lease_clock(),
                 Records::Unchecked(records) => shard.clock_for(records).await,
             };
             extras = Some(allowed.map(|()| clock));
@@ -55,7 +55,7 @@ impl Checks {
     }
 
     /// Returns the records that pass, and refuses the others in their call.
-    pub(super) fn admit(&self, call: Rc<Call>, records: Records) -> Admitted {
+    pub(super) fn admit(&self, call: Rc<PendingProduce>, records: Records) -> ValidatedRecords {
         let (batch, indexes) = match records {
             Records::Encoded(batch) if self.passes_whole(&call.topic, &batch) => (batch, None),
             records => {
@@ -72,7 +72,7 @@ impl Checks {
                 (batch, Some(indexes).filter(|passed| passed.len() < count))
             }
         };
-        Admitted {
+        ValidatedRecords {
             call,
             batch,
             indexes,
@@ -89,10 +89,10 @@ impl Checks {
     }
 
     /// Refuses a record that exceeds the topic's size limit, has an implausible time, or extras that are not allowed.
-    pub(super) fn check(&self, call: &Call, record: Record) -> Result<Record, WireFault> {
+    pub(super) fn check(&self, call: &PendingProduce, record: Record) -> Result<Record, WireFault> {
         let (topic, now) = (&call.topic, self.now);
         let (size, limit) = (
-            topic.limited_bytes(record.key.as_ref().map_or(0, Vec::len), record.value.len()),
+            topic.bytes_counted_toward_limit(record.key.as_ref().map_or(0, Vec::len), record.value.len()),
             topic.settings.max_record_bytes as usize,
         );
         if size > limit {

@@ -1,9 +1,9 @@
 //! Appends to a partition of this node, on whichever shard has it.
 
 use crate::faults;
-use crate::messages::{AppendFailure, Appended, ProduceRequest};
+use crate::messages::{AppendFailure, AppendedOffsets, ProduceRequest};
 use crate::shard::Shard;
-use crate::shard::limits::PUT_BYTES;
+use crate::shard::limits::APPEND_SPLIT_BYTES;
 use narad_core::ids::PartitionKey;
 use narad_storage::Batch;
 use narad_wire::limits::BATCH_MAX_RECORDS;
@@ -14,18 +14,18 @@ pub(super) async fn append_to(
     shard: &Rc<Shard>,
     key: PartitionKey,
     records: Batch,
-) -> Result<Appended, AppendFailure> {
-    if !shard.is_mine(key) {
+) -> Result<AppendedOffsets, AppendFailure> {
+    if !shard.hashes_to_this_shard(key) {
         let request = |answer| ProduceRequest::Append {
             key,
             records,
             answer,
         };
-        let asked = Box::pin(shard.mail(shard.ctx.shard_of(key)).ask(request)).await;
+        let asked = Box::pin(shard.shard_handle(shard.ctx.shard_of(key)).ask(request)).await;
         return asked.unwrap_or_else(|_| Err(AppendFailure::terminal(faults::shutting_down())));
     }
     match shard.open_for_use(key).await {
-        Ok(partition) => partition.append_once(records, None).await,
+        Ok(partition) => partition.append_deduplicated(records, None).await,
         Err(fault) => Err(AppendFailure::reroutable(fault, records.to_records())),
     }
 }
@@ -58,7 +58,7 @@ pub(in crate::shard) async fn serve(shard: Rc<Shard>, request: ProduceRequest) {
     }
 }
 
-/// Splits the records for one log into ordered parts of at most [`PUT_BYTES`] of content. A larger
+/// Splits the records for one log into ordered parts of at most [`APPEND_SPLIT_BYTES`] of content. A larger
 /// record forms a part of its own, which the log refuses.
 pub(super) fn split<T>(items: Vec<T>, bytes: impl Fn(&T) -> usize) -> Vec<Vec<T>> {
     let mut parts = Vec::new();
@@ -66,7 +66,7 @@ pub(super) fn split<T>(items: Vec<T>, bytes: impl Fn(&T) -> usize) -> Vec<Vec<T>
     let mut filled = 0;
     for item in items {
         let size = bytes(&item);
-        if !part.is_empty() && (filled + size > PUT_BYTES || part.len() >= BATCH_MAX_RECORDS) {
+        if !part.is_empty() && (filled + size > APPEND_SPLIT_BYTES || part.len() >= BATCH_MAX_RECORDS) {
             parts.push(std::mem::take(&mut part));
             filled = 0;
         }
@@ -90,12 +90,12 @@ mod tests {
         assert_eq!(split(vec![mib; 4], |n| *n), [vec![mib; 2], vec![mib; 2]]);
         let numbered: Vec<usize> = (0..10_000).collect();
         let parts = split(numbered.clone(), |_| 408);
-        assert!(parts.len() > 1 && parts.iter().all(|part| part.len() * 408 <= PUT_BYTES));
+        assert!(parts.len() > 1 && parts.iter().all(|part| part.len() * 408 <= APPEND_SPLIT_BYTES));
         assert_eq!(parts.concat(), numbered);
         // Empty records are bounded by their number.
         let parts = split(vec![0; BATCH_MAX_RECORDS + 1], |n| *n);
         assert_eq!(parts[0].len(), BATCH_MAX_RECORDS);
         // An oversized record is isolated, so that its refusal affects no other record.
-        assert_eq!(split(vec![1, PUT_BYTES + 1, 1], |n| *n).len(), 3);
+        assert_eq!(split(vec![1, APPEND_SPLIT_BYTES + 1, 1], |n| *n).len(), 3);
     }
 }

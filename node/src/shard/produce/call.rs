@@ -4,16 +4,16 @@
 //! drop answers it. So a call waits only for its own partitions, and its memory stays charged until its writes end,
 //! also after a cancellation.
 
-use super::request::Terms;
+use super::request::ProduceCallOptions;
 use crate::faults;
 use crate::metrics::ProduceOutcome;
 use crate::shard::Shard;
-use crate::shard::placed::Placed;
-use crate::turns::Unsynced;
+use crate::shard::placed::RecordOutcome;
+use crate::fair_scheduling::UnsyncedBytesGuard;
 use narad_core::meta::Topic;
 use narad_storage::Batch;
 use narad_wire::error::WireFault;
-use narad_wire::rpc::Charge;
+use narad_wire::rpc::MemoryReservation;
 use std::cell::RefCell;
 use std::rc::Rc;
 use std::sync::Arc;
@@ -22,32 +22,32 @@ use tokio::sync::oneshot;
 
 /// Held by a produce call until its writes end: its memory charge, its unsynced bytes, and a guard that delays
 /// shutdown.
-pub(crate) type Reservation = (Charge, Option<Unsynced>, Rc<()>);
+pub(crate) type Reservation = (MemoryReservation, Option<UnsyncedBytesGuard>, Rc<()>);
 
 /// The data for a produce call's metrics, which are recorded when the call ends.
-pub(super) struct Metered {
+pub(super) struct ProduceCallMetrics {
     pub(super) shard: Rc<Shard>,
     pub(super) began: Instant,
     pub(super) sizes: Vec<usize>,
     pub(super) _reservation: Reservation,
 }
 
-pub(super) struct Call {
+pub(super) struct PendingProduce {
     pub(super) topic: Arc<Topic>,
-    pub(super) terms: Terms,
-    outcomes: RefCell<Vec<Option<Placed>>>,
-    answer: Option<oneshot::Sender<Vec<Placed>>>,
-    metered: Option<Metered>,
+    pub(super) terms: ProduceCallOptions,
+    outcomes: RefCell<Vec<Option<RecordOutcome>>>,
+    answer: Option<oneshot::Sender<Vec<RecordOutcome>>>,
+    metered: Option<ProduceCallMetrics>,
 }
 
-impl Call {
+impl PendingProduce {
     /// Creates the call, and a future that resolves to the outcome of each record.
     pub(super) fn begin(
         topic: Arc<Topic>,
-        terms: Terms,
+        terms: ProduceCallOptions,
         records: usize,
-        metered: Option<Metered>,
-    ) -> (Rc<Self>, impl Future<Output = Vec<Placed>>) {
+        metered: Option<ProduceCallMetrics>,
+    ) -> (Rc<Self>, impl Future<Output = Vec<RecordOutcome>>) {
         let (answer, answered) = oneshot::channel();
         let call = Self {
             topic,
@@ -62,19 +62,19 @@ impl Call {
     }
 
     /// Notes the outcome of the record at this index in the call.
-    pub(super) fn set(&self, index: usize, outcome: Placed) {
+    pub(super) fn set_outcome(&self, index: usize, outcome: RecordOutcome) {
         self.outcomes.borrow_mut()[index] = Some(outcome);
     }
 
     pub(super) fn refuse(&self, index: usize, fault: WireFault) {
-        self.set(index, Placed::Refused(fault.into()));
+        self.set_outcome(index, RecordOutcome::Refused(fault.into()));
     }
 }
 
-impl Drop for Call {
+impl Drop for PendingProduce {
     fn drop(&mut self) {
         let missing =
-            || Placed::Refused(faults::internal("produce", "a record has no outcome").into());
+            || RecordOutcome::Refused(faults::internal("produce", "a record has no outcome").into());
         let outcomes = self.outcomes.take().into_iter();
         let placed: Vec<_> = outcomes.map(|one| one.unwrap_or_else(missing)).collect();
         if let Some(metered) = &self.metered {
@@ -84,19 +84,19 @@ impl Drop for Call {
     }
 }
 
-impl Metered {
-    fn count(&self, placed: &[Placed]) {
+impl ProduceCallMetrics {
+    fn count(&self, placed: &[RecordOutcome]) {
         let ctx = &self.shard.ctx;
-        let kind = |one: &Placed| match one {
-            Placed::Committed { .. } => ProduceOutcome::Committed,
-            Placed::Accepted => ProduceOutcome::Accepted,
-            Placed::Refused(_) => ProduceOutcome::Refused,
+        let kind = |one: &RecordOutcome| match one {
+            RecordOutcome::Committed { .. } => ProduceOutcome::Committed,
+            RecordOutcome::Accepted => ProduceOutcome::Accepted,
+            RecordOutcome::Refused(_) => ProduceOutcome::Refused,
         };
         for run in placed.chunk_by(|one, next| kind(one) == kind(next)) {
-            ctx.metrics.produced(kind(&run[0]), run.len() as u64);
+            ctx.metrics.count_produced(kind(&run[0]), run.len() as u64);
         }
         let stored = placed.iter().zip(&self.sizes);
-        let stored = stored.filter(|(one, _)| !matches!(one, Placed::Refused(_)));
+        let stored = stored.filter(|(one, _)| !matches!(one, RecordOutcome::Refused(_)));
         let (bytes, took) = (stored.map(|(_, bytes)| *bytes as u64), self.began.elapsed());
         ctx.metrics.produced_bytes.inc_by(bytes.sum());
         ctx.metrics.produce_seconds.observe(took);
@@ -106,8 +106,8 @@ impl Metered {
 }
 
 /// Validated records of a produce call that are not routed to a partition yet.
-pub(super) struct Admitted {
-    pub(super) call: Rc<Call>,
+pub(super) struct ValidatedRecords {
+    pub(super) call: Rc<PendingProduce>,
     pub(super) batch: Batch,
     /// The index of each record in the call; `None` if the batch has them all.
     pub(super) indexes: Option<Vec<usize>>,

@@ -9,7 +9,7 @@ mod send;
 use crate::clock::mono_ms;
 use crate::shard::Shard;
 use crate::shard::limits::{
-    AGES_MAX, DISPATCH_READ_BYTES, DISPATCH_WINDOW_BYTES, PARK_SLICE_MS, WAL_CHECKPOINT_MS,
+    WAL_APPEND_TIMES_MAX, DISPATCH_READ_BYTES, DISPATCH_WINDOW_BYTES, LONG_POLL_SLEEP_MAX_MS, WAL_CHECKPOINT_MS,
 };
 use crate::task;
 use futures::FutureExt;
@@ -73,7 +73,7 @@ impl Ages {
         if self.0.back().is_some_and(|(last, _)| *last >= first) {
             return;
         }
-        if self.0.len() >= AGES_MAX {
+        if self.0.len() >= WAL_APPEND_TIMES_MAX {
             self.0.pop_front();
         }
         self.0.push_back((first, at));
@@ -122,10 +122,10 @@ impl Dispatcher {
                     self.perform(&shard, effect);
                 }
             }
-            self.waiting_for_dead.replace(machine.waiting_for_dead());
+            self.waiting_for_dead.replace(machine.records_waiting_for_dead_owners());
             let pause = machine
                 .next_wake()
-                .map_or(PARK_SLICE_MS * 10, |at| at.since(mono_ms()).max(1));
+                .map_or(LONG_POLL_SLEEP_MAX_MS * 10, |at| at.since(mono_ms()).max(1));
             futures::select_biased! {
                 () = Box::pin(woken).fuse() => {}
                 () = Box::pin(glommio::timer::sleep(Duration::from_millis(pause))).fuse() => {}
@@ -134,7 +134,7 @@ impl Dispatcher {
     }
 
     /// Counts, by owner, the records that only a dead owner can take.
-    pub(crate) fn waiting_for_dead(&self) -> BTreeMap<NodeId, u64> {
+    pub(crate) fn records_waiting_for_dead_owners(&self) -> BTreeMap<NodeId, u64> {
         self.waiting_for_dead.borrow().clone()
     }
 
@@ -149,7 +149,7 @@ impl Dispatcher {
     }
 
     /// Reports that records from sequence `first` on, accepted at `at`, are durable in the WAL.
-    pub(crate) fn arrived(&self, first: WalSeq, at: MonoMs) {
+    pub(crate) fn record_wal_append(&self, first: WalSeq, at: MonoMs) {
         self.ages.borrow_mut().arrived(first, at);
         self.notify_appended();
     }
@@ -337,7 +337,7 @@ impl Dispatcher {
         match shard.wal().append_rerouted(entries).await {
             Ok(_) => {
                 tracing::info!(%key, %to, records = count, "records of a dead owner's partition go to another one");
-                shard.dispatchers.rerouted();
+                shard.dispatchers.record_reroute();
                 true
             }
             Err(error) => {
@@ -348,7 +348,7 @@ impl Dispatcher {
     }
 
     /// Periodically writes the WAL's checkpoint, if records were dispatched since the last one.
-    pub(crate) async fn checkpoints(self: Rc<Self>) {
+    pub(crate) async fn run_checkpoints(self: Rc<Self>) {
         loop {
             glommio::timer::sleep(Duration::from_millis(WAL_CHECKPOINT_MS)).await;
             if !self.dirty.replace(false) || self.wal.failed().is_some() {

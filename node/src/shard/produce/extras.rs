@@ -5,14 +5,14 @@
 
 use crate::clock::{mono_ms, wall_ms};
 use crate::faults::refusal;
-use crate::lookup::require;
+use crate::lookup::require_feature;
 use crate::shard::limits::{CLOCK_WAIT_MS, RECONCILE_RETRY_MS};
 use crate::shard::{Shard, pause};
 use narad_core::features::Feature;
 use narad_core::ids::PartitionKey;
 use narad_core::leases::Clock;
 use narad_core::meta::{Command, TopicSettings};
-use narad_core::record::{Breach, Record, RecordRef, Sender};
+use narad_core::record::{InvalidExtras, Record, RecordRef, Sender};
 use narad_core::retention::BootTime;
 use narad_wire::error::{ErrorCode, WireFault};
 
@@ -31,7 +31,7 @@ impl Shard {
 
     async fn propose_extras(&self) -> Result<(), WireFault> {
         let _alone = self.produce.allowing_extras.lock().await;
-        let require = || require(&self.ctx, Feature::Extras, "headers, delays and dedup ids");
+        let require = || require_feature(&self.ctx, Feature::Extras, "headers, delays and dedup ids");
         if self.ctx.state().allows_extras {
             return Ok(());
         }
@@ -49,7 +49,7 @@ impl Shard {
                     .hint("try again; narad cluster members shows who is away")
             })?;
         require().await?;
-        refusal::done(reply)?;
+        refusal::applied_index_or_fault(reply)?;
         tracing::info!(
             "records may have headers and delays from now on; releases before 0.6.0 cannot join any more"
         );
@@ -72,13 +72,13 @@ impl Shard {
     pub(super) async fn clock_for(&self, records: &[Record]) -> Clock {
         let (clock, until) = (&self.ctx.clock, mono_ms().plus_ms(CLOCK_WAIT_MS));
         let is_delayed = |record: &Record| record.extras.as_ref().fields().delay_ms > 0;
-        while clock.trusted() == BootTime::UNKNOWN
+        while clock.trusted_boot_time() == BootTime::UNKNOWN
             && mono_ms() < until
             && records.iter().any(is_delayed)
         {
             pause(CLOCK_POLL_MS).await;
         }
-        clock.reading()
+        clock.lease_clock()
     }
 }
 
@@ -115,7 +115,7 @@ pub(super) fn admit(
     Ok(record)
 }
 
-fn refuse(breach: Breach) -> WireFault {
+fn refuse(breach: InvalidExtras) -> WireFault {
     let code = match breach.is_too_large() {
         true => ErrorCode::TooLarge,
         false => ErrorCode::Invalid,

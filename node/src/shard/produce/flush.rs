@@ -12,7 +12,7 @@ use narad_storage::{StorageError, Wal};
 use narad_wire::error::WireFault;
 
 /// A partition's latest record in the WAL, and when it was accepted.
-pub(super) type Accepted = Option<(WalSeq, MonoMs)>;
+pub(super) type LastWalEntry = Option<(WalSeq, MonoMs)>;
 
 /// Counts the topic's entries from `from` to the WAL's present end that are not delivered by `until`.
 async fn undelivered(
@@ -43,7 +43,7 @@ async fn undelivered(
 
 impl Shard {
     /// Notes that the WAL has records for these partitions, from `first` on.
-    pub(super) fn note_accepted(
+    pub(super) fn record_last_wal_entries(
         &self,
         topic: TopicId,
         first: WalSeq,
@@ -60,7 +60,7 @@ impl Shard {
 
     /// Waits until the record that this shard has last accepted for a topic, or for one partition of it, is at its owner
     /// or is `age_ms` old.
-    pub(crate) async fn await_accepted(
+    pub(crate) async fn wait_for_wal_dispatch(
         &self,
         topic: TopicId,
         partition: Option<PartitionIndex>,
@@ -87,7 +87,7 @@ impl Shard {
     }
 
     /// The number of the topic's records in this shard's ingress WALs. With `wait`, they get time to leave first.
-    pub(in crate::shard) async fn ingress_of(
+    pub(in crate::shard) async fn count_undispatched(
         &self,
         topic: TopicId,
         wait: bool,
@@ -97,12 +97,12 @@ impl Shard {
         let mut cursors: Vec<_> = wals.iter().map(|one| (&one.wal, WalSeq(1))).collect();
         let mut records = 0;
         loop {
-            let reroutes = self.dispatchers.reroutes();
+            let reroutes = self.dispatchers.reroute_count();
             for (wal, from) in &mut cursors {
                 let left = undelivered(wal, topic, from, until).await;
                 records += left.map_err(|error| faults::wal_recovering(&error.to_string()))?;
             }
-            if records > 0 || reroutes == self.dispatchers.reroutes() {
+            if records > 0 || reroutes == self.dispatchers.reroute_count() {
                 break;
             }
         }

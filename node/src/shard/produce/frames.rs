@@ -1,11 +1,11 @@
 //! Groups the records of concurrent produce calls into log frames, by partition.
 //!
 //! Invariants: the frames of a partition keep the order of calls and records. A frame is the unit of damage, so it takes
-//! no further call once it has [`MERGED_BYTES`]. A call with dedup ids shares no frame, because the ids may be refused or
+//! no further call once it has [`FRAME_MERGE_LIMIT_BYTES`]. A call with dedup ids shares no frame, because the ids may be refused or
 //! have to wait. For the same reason its frames for one partition are appended in turn.
 
-use super::call::{Admitted, Call};
-use crate::shard::limits::{MERGED_BYTES, PUT_BYTES};
+use super::call::{ValidatedRecords, PendingProduce};
+use crate::shard::limits::{FRAME_MERGE_LIMIT_BYTES, APPEND_SPLIT_BYTES};
 use narad_core::ids::PartitionIndex;
 use narad_storage::{Batch, Record, RecordRef};
 use narad_wire::limits::BATCH_MAX_RECORDS;
@@ -16,34 +16,34 @@ use tokio::sync::Mutex;
 
 /// The call of each record of a frame, and the record's index in that call.
 #[derive(Default)]
-pub(super) struct Callers(Vec<(Rc<Call>, Range<usize>)>);
+pub(super) struct Callers(Vec<(Rc<PendingProduce>, Range<usize>)>);
 
 impl Callers {
-    fn ends_with(&self, call: &Rc<Call>) -> bool {
+    fn ends_with(&self, call: &Rc<PendingProduce>) -> bool {
         self.0
             .last()
             .is_some_and(|(last, _)| Rc::ptr_eq(last, call))
     }
 
-    fn push(&mut self, call: &Rc<Call>, index: usize) {
+    fn push(&mut self, call: &Rc<PendingProduce>, index: usize) {
         match self.0.last_mut() {
             Some((last, run)) if Rc::ptr_eq(last, call) && run.end == index => run.end += 1,
             _ => self.0.push((call.clone(), index..index + 1)),
         }
     }
 
-    pub(super) fn iter(&self) -> impl Iterator<Item = (&Call, usize)> {
+    pub(super) fn iter(&self) -> impl Iterator<Item = (&PendingProduce, usize)> {
         let runs = self.0.iter();
         runs.flat_map(|(call, run)| run.clone().map(|index| (&**call, index)))
     }
 
     /// Gives the records of a refused frame back to their calls.
-    pub(super) fn divide(self, records: &[Record]) -> Vec<Admitted> {
+    pub(super) fn split_by_call(self, records: &[Record]) -> Vec<ValidatedRecords> {
         let mut records = records.iter().map(Record::as_ref);
         let calls = self.0.chunk_by(|one, next| Rc::ptr_eq(&one.0, &next.0));
         let divided = calls.map(|runs| {
             let indexes: Vec<_> = runs.iter().flat_map(|(_, run)| run.clone()).collect();
-            Admitted {
+            ValidatedRecords {
                 call: runs[0].0.clone(),
                 batch: records.by_ref().take(indexes.len()).collect(),
                 indexes: Some(indexes),
@@ -83,7 +83,7 @@ pub(super) struct Frames<'a> {
 
 impl<'a> Frames<'a> {
     /// Makes a batch a frame of its own, without a copy.
-    pub(super) fn add_whole(&mut self, partition: PartitionIndex, call: &Rc<Call>, batch: Batch) {
+    pub(super) fn add_whole(&mut self, partition: PartitionIndex, call: &Rc<PendingProduce>, batch: Batch) {
         self.open.remove(&partition);
         self.drafts.push(Draft {
             partition,
@@ -97,14 +97,14 @@ impl<'a> Frames<'a> {
     pub(super) fn add(
         &mut self,
         partition: PartitionIndex,
-        (call, index): (&Rc<Call>, usize),
+        (call, index): (&Rc<PendingProduce>, usize),
         record: RecordRef<'a>,
         has_ids: bool,
     ) {
         let fits = |draft: &Draft<'_>| {
-            let is_shared = draft.bytes < MERGED_BYTES && !draft.has_ids && !has_ids;
+            let is_shared = draft.bytes < FRAME_MERGE_LIMIT_BYTES && !draft.has_ids && !has_ids;
             (is_shared || draft.callers.ends_with(call))
-                && draft.bytes + record.bytes() <= PUT_BYTES
+                && draft.bytes + record.bytes() <= APPEND_SPLIT_BYTES
                 && draft.records.len() < BATCH_MAX_RECORDS
         };
         let open = self.open.entry(partition).or_insert(self.drafts.len());

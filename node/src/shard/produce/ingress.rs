@@ -5,15 +5,15 @@
 //! WAL; records that one node may have stored are never offered to a second node.
 
 use super::append::split;
-use super::call::Call;
-use super::request::Terms;
+use super::call::PendingProduce;
+use super::request::ProduceCallOptions;
 use crate::clock::mono_ms;
 use crate::faults;
 use crate::messages::ShardSummary;
 use crate::shard::Shard;
 use crate::shard::limits::{FORWARD_HOPS_MAX, FORWARDS_MAX, PEER_APPEND_MS};
 use crate::shard::peers;
-use crate::shard::placed::Placed;
+use crate::shard::placed::RecordOutcome;
 use narad_core::ids::{PartitionIndex, WalSeq};
 use narad_core::meta::{Member, Topic};
 use narad_storage::{AppendError, Record, WalEntry};
@@ -55,7 +55,7 @@ impl Shard {
         let _in_flight = WalAppendGuard::begin(&self.produce.wal_in_flight, entries.len());
         let at = mono_ms();
         let first = self.wal().append(entries).await?;
-        self.dispatchers.arrived(first, at);
+        self.dispatchers.record_wal_append(first, at);
         Ok(first)
     }
 
@@ -81,10 +81,10 @@ impl Shard {
             lags: self
                 .open_partitions()
                 .iter()
-                .flat_map(|open| open.lags())
+                .flat_map(|open| open.child_lags())
                 .collect(),
             undispatched: self.dispatchers.pending_records() + self.produce.wal_in_flight.get(),
-            waiting_for: self.dispatchers.waiting_for_dead(),
+            waiting_for: self.dispatchers.records_waiting_for_dead_owners(),
             held_copies: u32::try_from(held).unwrap_or(u32::MAX),
             partition_bytes: self
                 .open_partitions()
@@ -103,12 +103,12 @@ impl Shard {
         named: Option<PartitionIndex>,
         records: &[Record],
         hops: u8,
-    ) -> Vec<Placed> {
+    ) -> Vec<RecordOutcome> {
         let nodes = self.receivers();
         if hops >= FORWARD_HOPS_MAX {
             // Leaving nodes with stale views of each other would otherwise forward in a loop.
             return refused(
-                &faults::leaving(nodes.first().map(|node| &**node)),
+                &faults::node_draining(nodes.first().map(|node| &**node)),
                 records.len(),
             );
         }
@@ -144,12 +144,12 @@ impl Shard {
                 }
                 Err(WireError::Fault(fault)) => return refused(&fault, records.len()),
                 Err(error) => {
-                    let fault = faults::unknown_forward(&member.addr, &error);
+                    let fault = faults::forward_outcome_unknown(&member.addr, &error);
                     return refused(&fault, records.len());
                 }
             }
         }
-        let fault = faults::leaving(node.as_deref());
+        let fault = faults::node_draining(node.as_deref());
         refused(&fault, records.len())
     }
 
@@ -170,20 +170,20 @@ impl Shard {
 }
 
 /// Puts records into the ingress WAL, or forwards them to another node if this one is leaving. Each has its index in the call.
-pub(super) async fn accept(shard: Rc<Shard>, call: Rc<Call>, entries: Vec<(usize, WalEntry)>) {
+pub(super) async fn accept(shard: Rc<Shard>, call: Rc<PendingProduce>, entries: Vec<(usize, WalEntry)>) {
     for part in split(entries, |(_, entry)| entry.record.bytes()) {
         let (indexes, entries): (Vec<usize>, Vec<WalEntry>) = part.into_iter().unzip();
         let placed = accept_part(&shard, &call.topic, call.terms, entries).await;
-        std::iter::zip(indexes, placed).for_each(|(index, one)| call.set(index, one));
+        std::iter::zip(indexes, placed).for_each(|(index, one)| call.set_outcome(index, one));
     }
 }
 
 async fn accept_part(
     shard: &Rc<Shard>,
     topic: &Topic,
-    terms: Terms,
+    terms: ProduceCallOptions,
     entries: Vec<WalEntry>,
-) -> Vec<Placed> {
+) -> Vec<RecordOutcome> {
     let count = entries.len();
     if shard.is_leaving() {
         let records: Vec<Record> = entries.into_iter().map(|entry| entry.record).collect();
@@ -196,18 +196,18 @@ async fn accept_part(
     let partitions: Vec<_> = entries.iter().map(|entry| entry.partition).collect();
     let outcome = match shard.put_into_wal(entries).await {
         Ok(first) => {
-            shard.note_accepted(topic.id, first, &partitions);
-            Placed::Accepted
+            shard.record_last_wal_entries(topic.id, first, &partitions);
+            RecordOutcome::Accepted
         }
         Err(error) => {
-            Placed::Refused(faults::wal_failed(&error, &shard.ctx.config.data_dir).into())
+            RecordOutcome::Refused(faults::wal_failed(&error, &shard.ctx.config.data_dir).into())
         }
     };
     vec![outcome; count]
 }
 
-fn refused(fault: &WireFault, records: usize) -> Vec<Placed> {
-    vec![Placed::Refused(Box::new(fault.clone())); records]
+fn refused(fault: &WireFault, records: usize) -> Vec<RecordOutcome> {
+    vec![RecordOutcome::Refused(Box::new(fault.clone())); records]
 }
 
 /// Whether the error proves that the other node stored none of the records.

@@ -30,7 +30,7 @@ pub(super) use placement::store;
 pub(crate) use request::Produce;
 
 use narad_core::ids::{NodeId, TopicId};
-use narad_core::routing::Sticky;
+use narad_core::routing::StickyPartition;
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
@@ -39,10 +39,10 @@ use std::rc::Rc;
 #[derive(Default)]
 pub(crate) struct ProduceState {
     /// Each topic's current partition for records without a key.
-    sticky: RefCell<BTreeMap<TopicId, Sticky>>,
-    steps: RefCell<BTreeMap<TopicId, Rc<steps::Steps>>>,
+    sticky: RefCell<BTreeMap<TopicId, StickyPartition>>,
+    steps: RefCell<BTreeMap<TopicId, Rc<steps::ProduceBatcher>>>,
     /// For each topic, by partition: the latest record in this shard's WAL, and when it was accepted.
-    accepted: RefCell<BTreeMap<TopicId, Vec<flush::Accepted>>>,
+    accepted: RefCell<BTreeMap<TopicId, Vec<flush::LastWalEntry>>>,
     /// The nodes whose response to a relayed append is overdue.
     overdue: RefCell<BTreeSet<NodeId>>,
     /// Records being appended to the WAL, which does not count them yet.

@@ -3,16 +3,16 @@
 //! Invariants: such a record is answered once its partition has it, and never takes the ingress WAL or a sibling; it is
 //! sent again only where it is known not to be stored; after a failure, no later record of the call goes to that partition.
 
-use super::admission::Checks;
+use super::admission::RecordValidator;
 use super::append::{append_to, split};
-use super::call::Call;
-use super::request::Terms;
+use super::call::PendingProduce;
+use super::request::ProduceCallOptions;
 use crate::clock::mono_ms;
 use crate::faults::{self, refusal};
 use crate::messages::AppendFailure;
 use crate::shard::limits::{ORDERED_RETRY_MS, ORDERED_WAIT_MS, PEER_APPEND_MS};
 use crate::shard::peers;
-use crate::shard::placed::Placed;
+use crate::shard::placed::RecordOutcome;
 use crate::shard::produce::ingress::stored_nothing;
 use crate::shard::{Shard, pause};
 use futures::future::{join_all, select};
@@ -31,17 +31,17 @@ const FORWARDED_HOPS: u8 = 2;
 
 /// The outcome of one attempt to store records at their owner.
 enum Attempt {
-    Over(Vec<Placed>),
+    Over(Vec<RecordOutcome>),
     /// Nothing was stored, and a retry may succeed soon.
     Again(Vec<Record>, WireFault),
 }
 
 fn refused(fault: WireFault, records: usize) -> Attempt {
-    Attempt::Over(vec![Placed::Refused(fault.into()); records])
+    Attempt::Over(vec![RecordOutcome::Refused(fault.into()); records])
 }
 
 /// The partition that a record has to go to.
-fn home(topic: &Topic, record: &Record, terms: &Terms) -> Result<PartitionIndex, WireFault> {
+fn home(topic: &Topic, record: &Record, terms: &ProduceCallOptions) -> Result<PartitionIndex, WireFault> {
     let home = record
         .key
         .as_ref()
@@ -68,7 +68,7 @@ fn home(topic: &Topic, record: &Record, terms: &Terms) -> Result<PartitionIndex,
 }
 
 /// Stores the records of a call that pass the checks.
-pub(super) async fn place(shard: Rc<Shard>, call: Rc<Call>, records: Vec<Record>, checks: Checks) {
+pub(super) async fn place(shard: Rc<Shard>, call: Rc<PendingProduce>, records: Vec<Record>, checks: RecordValidator) {
     let (shard, topic, terms) = (&shard, &*call.topic, &call.terms);
     let admit = |record| {
         let record = checks.check(&call, record)?;
@@ -114,9 +114,9 @@ pub(super) async fn place(shard: Rc<Shard>, call: Rc<Call>, records: Vec<Record>
             };
             failure = placed
                 .iter()
-                .find(|one| matches!(one, Placed::Refused(_)))
+                .find(|one| matches!(one, RecordOutcome::Refused(_)))
                 .cloned();
-            std::iter::zip(indexes, placed).for_each(|(index, one)| call.set(index, one));
+            std::iter::zip(indexes, placed).for_each(|(index, one)| call.set_outcome(index, one));
         }
     });
     join_all(each).await;
@@ -128,7 +128,7 @@ async fn store(
     (topic, key): (&Topic, PartitionKey),
     mut records: Vec<Record>,
     hops: u8,
-) -> Vec<Placed> {
+) -> Vec<RecordOutcome> {
     let (until, mut meta) = (mono_ms().plus_ms(ORDERED_WAIT_MS), shard.ctx.meta.clone());
     loop {
         let state = meta.borrow_and_update().clone();
@@ -145,8 +145,8 @@ async fn store(
                 forward(shard, (topic, key), owner, records).await
             }
             // The forwarding node has learnt before this one that this node is the new owner.
-            Some(_) if shard.is_receiving(&state, key) => {
-                Attempt::Again(records, faults::opening(key))
+            Some(_) if shard.is_handoff_target(&state, key) => {
+                Attempt::Again(records, faults::log_opening(key))
             }
             Some(_) => refused(faults::not_owner(&state, key), records.len()),
         };
@@ -156,7 +156,7 @@ async fn store(
                 if mono_ms() >= until
                     || shard.ctx.closing.load(std::sync::atomic::Ordering::Relaxed) =>
             {
-                return vec![Placed::Refused(fault.into()); left.len()];
+                return vec![RecordOutcome::Refused(fault.into()); left.len()];
             }
             Attempt::Again(left, _) => records = left,
         }
@@ -169,7 +169,7 @@ async fn append(shard: &Rc<Shard>, key: PartitionKey, records: Vec<Record>) -> A
     match append_to(shard, key, records.into()).await {
         Ok(appended) => Attempt::Over(
             (0..count)
-                .map(|n| Placed::of(key.partition, &appended, n))
+                .map(|n| RecordOutcome::of(key.partition, &appended, n))
                 .collect(),
         ),
         // Records with an unknown outcome are returned too, but only their producer may decide to retry them.
@@ -195,17 +195,17 @@ async fn forward(
     };
     let deadline = Duration::from_millis(PEER_APPEND_MS);
     let has_moved =
-        |one: &Placed| matches!(one, Placed::Refused(fault) if fault.code == ErrorCode::NotOwner);
+        |one: &RecordOutcome| matches!(one, RecordOutcome::Refused(fault) if fault.code == ErrorCode::NotOwner);
     match peers::produce(&shard.pool, owner, request, deadline).await {
         Ok(placed) if placed.len() != records.len() => refused(
             faults::internal("forwarding", "not one outcome a record"),
             records.len(),
         ),
-        Ok(placed) if placed.iter().all(has_moved) => Attempt::Again(records, faults::opening(key)),
+        Ok(placed) if placed.iter().all(has_moved) => Attempt::Again(records, faults::log_opening(key)),
         Ok(placed) => Attempt::Over(placed),
         Err(error) if stored_nothing(&error) => Attempt::Again(records, error.into_fault()),
         Err(WireError::Fault(fault)) => refused(fault, records.len()),
-        Err(error) => refused(faults::unknown_forward(&owner.addr, &error), records.len()),
+        Err(error) => refused(faults::forward_outcome_unknown(&owner.addr, &error), records.len()),
     }
 }
 

@@ -7,17 +7,17 @@
 //! carry its records, so a client that disconnects never splits it. A task runs at once up to its first wait, which keeps
 //! the order of frames.
 
-use super::admission::{Checks, check_topic};
+use super::admission::{RecordValidator, check_topic};
 use super::append::append_to;
-use super::call::{Admitted, Call, Metered, Reservation};
+use super::call::{ValidatedRecords, PendingProduce, ProduceCallMetrics, Reservation};
 use super::frames::{Frame, Frames};
-use super::request::{Produce, Terms};
-use super::steps::Steps;
+use super::request::{Produce, ProduceCallOptions};
+use super::steps::ProduceBatcher;
 use super::{ingress, ordered, relay, routing};
 use crate::messages::AppendFailure;
 use crate::shard::Shard;
-use crate::shard::limits::{MERGED_BYTES, PUT_BYTES};
-use crate::shard::placed::Placed;
+use crate::shard::limits::{FRAME_MERGE_LIMIT_BYTES, APPEND_SPLIT_BYTES};
+use crate::shard::placed::RecordOutcome;
 use crate::task;
 use futures::future::OptionFuture;
 use narad_core::ids::{PartitionIndex, PartitionKey, TopicId};
@@ -35,24 +35,24 @@ pub(crate) async fn produce(
     shard: &Rc<Shard>,
     request: Produce,
     reservation: Reservation,
-) -> Result<Vec<Placed>, WireFault> {
+) -> Result<Vec<RecordOutcome>, WireFault> {
     let began = Instant::now();
     let topic = shard.topic(&request.topic, request.terms.named).await?;
     check_topic(&shard.state(), &topic, request.terms)?;
-    let checks = Checks::prepare(shard, &request).await;
+    let checks = RecordValidator::prepare(shard, &request).await;
     let (id, count) = (topic.id, request.sizes.len());
-    let metered = Metered {
+    let metered = ProduceCallMetrics {
         shard: shard.clone(),
         began,
         sizes: request.sizes,
         _reservation: reservation,
     };
-    let (call, outcomes) = Call::begin(topic, request.terms, count, Some(metered));
+    let (call, outcomes) = PendingProduce::begin(topic, request.terms, count, Some(metered));
     if call.topic.settings.ordered {
         let work = ordered::place(shard.clone(), call, request.records.into_vec(), checks);
         task::spawn("an ordered produce", work);
     } else if let Some(step) =
-        steps(shard, id).join(checks.admit(call, request.records), request.scatters)
+        steps(shard, id).add_call(checks.admit(call, request.records), request.scatters)
     {
         let shard = shard.clone();
         task::spawn("a step of produces", async move {
@@ -67,14 +67,14 @@ pub(in crate::shard) async fn store(
     shard: &Rc<Shard>,
     topic: &Arc<Topic>,
     records: Vec<Record>,
-) -> Vec<Placed> {
-    let terms = Terms {
+) -> Vec<RecordOutcome> {
+    let terms = ProduceCallOptions {
         named: None,
         hops: 0,
         sender: Sender::Forwarder,
     };
-    let (call, outcomes) = Call::begin(topic.clone(), terms, records.len(), None);
-    let admitted = Admitted {
+    let (call, outcomes) = PendingProduce::begin(topic.clone(), terms, records.len(), None);
+    let admitted = ValidatedRecords {
         call,
         batch: records.into(),
         indexes: None,
@@ -83,7 +83,7 @@ pub(in crate::shard) async fn store(
     outcomes.await
 }
 
-fn steps(shard: &Shard, topic: TopicId) -> Rc<Steps> {
+fn steps(shard: &Shard, topic: TopicId) -> Rc<ProduceBatcher> {
     shard
         .produce
         .steps
@@ -95,19 +95,19 @@ fn steps(shard: &Shard, topic: TopicId) -> Rc<Steps> {
 
 /// Routes a batch of produce calls and starts their writes. The partitions in `closed` have refused these records
 /// already.
-fn place(shard: &Rc<Shard>, topic: TopicId, mut calls: Vec<Admitted>, closed: &[PartitionIndex]) {
+fn place(shard: &Rc<Shard>, topic: TopicId, mut calls: Vec<ValidatedRecords>, closed: &[PartitionIndex]) {
     let (state, is_alone) = (shard.state(), calls.len() == 1);
     let (mut frames, mut routes) = (Frames::default(), Vec::new());
     for admitted in &mut calls {
         routing::route(shard, &state, admitted, closed, &mut routes);
-        let Admitted {
+        let ValidatedRecords {
             call,
             batch,
             indexes,
         } = admitted;
         if let [first @ Some(Route::Append(partition)), rest @ ..] = &routes[..]
-            && (is_alone || batch.bytes() >= MERGED_BYTES)
-            && batch.bytes() <= PUT_BYTES
+            && (is_alone || batch.bytes() >= FRAME_MERGE_LIMIT_BYTES)
+            && batch.bytes() <= APPEND_SPLIT_BYTES
             && indexes.is_none()
             && rest.iter().all(|route| route == first)
         {
@@ -161,10 +161,10 @@ async fn push(shard: Rc<Shard>, topic: TopicId, frame: Frame, mut closed: Vec<Pa
     let key = PartitionKey { topic, partition };
     let _turn = OptionFuture::from(frame.turn.as_ref().map(|turn| turn.lock())).await;
     let append = std::pin::pin!(append_to(&shard, key, frame.batch));
-    match steps(&shard, key.topic).counting(append).await {
+    match steps(&shard, key.topic).track_in_flight(append).await {
         Ok(appended) => {
             for (nth, (call, index)) in callers.iter().enumerate() {
-                call.set(index, Placed::of(key.partition, &appended, nth));
+                call.set_outcome(index, RecordOutcome::of(key.partition, &appended, nth));
             }
         }
         Err(AppendFailure {
@@ -172,7 +172,7 @@ async fn push(shard: Rc<Shard>, topic: TopicId, frame: Frame, mut closed: Vec<Pa
             records: None,
         }) => {
             for (call, index) in callers.iter() {
-                call.set(index, Placed::Refused(fault.clone()));
+                call.set_outcome(index, RecordOutcome::Refused(fault.clone()));
             }
         }
         Err(AppendFailure {
@@ -186,7 +186,7 @@ async fn push(shard: Rc<Shard>, topic: TopicId, frame: Frame, mut closed: Vec<Pa
                 .rerouted_records
                 .inc_by(records.len() as u64);
             closed.push(key.partition);
-            place(&shard, key.topic, callers.divide(&records), &closed);
+            place(&shard, key.topic, callers.split_by_call(&records), &closed);
         }
     }
 }

@@ -5,13 +5,13 @@
 //! before the second copy arrives. Nothing is sent to a node while one of its answers is overdue.
 
 use super::append::{append_to, split};
-use super::call::Call;
+use super::call::PendingProduce;
 use super::ingress;
-use crate::delays::Bound;
-use crate::messages::Appended;
+use crate::delays::DelayLimit;
+use crate::messages::AppendedOffsets;
 use crate::shard::limits::{PEER_APPEND_MS, PEER_CALL_MS, RELAY_BEHIND_WAL_MS, RELAY_WAIT_MS};
 use crate::shard::partition::dedup::NO_ROOM_FOR_IDS;
-use crate::shard::placed::Placed;
+use crate::shard::placed::RecordOutcome;
 use crate::shard::{Shard, pause, peers};
 use crate::{faults, task};
 use futures::future::{Either, select};
@@ -32,8 +32,8 @@ type Entries = Vec<(usize, WalEntry)>;
 
 /// Starts the relays of a call, and returns the entries that are left for the WAL. A partition's records stay together,
 /// with or without ids, so that they keep their order.
-pub(super) fn start(shard: &Rc<Shard>, call: &Rc<Call>, entries: Entries) -> Entries {
-    if entries.is_empty() || !shard.state().all_know(Feature::JobControl) {
+pub(super) fn start(shard: &Rc<Shard>, call: &Rc<PendingProduce>, entries: Entries) -> Entries {
+    if entries.is_empty() || !shard.state().all_members_support(Feature::JobControl) {
         return entries;
     }
     let (mut groups, mut left) = (BTreeMap::<_, Entries>::new(), Vec::new());
@@ -56,9 +56,9 @@ pub(super) fn start(shard: &Rc<Shard>, call: &Rc<Call>, entries: Entries) -> Ent
     left
 }
 
-async fn relay(shard: Rc<Shard>, call: Rc<Call>, key: PartitionKey, entries: Entries) {
+async fn relay(shard: Rc<Shard>, call: Rc<PendingProduce>, key: PartitionKey, entries: Entries) {
     shard
-        .await_accepted(key.topic, Some(key.partition), RELAY_BEHIND_WAL_MS)
+        .wait_for_wal_dispatch(key.topic, Some(key.partition), RELAY_BEHIND_WAL_MS)
         .await;
     let mut parts = split(entries, |(_, entry)| entry.record.bytes()).into_iter();
     while let Some(part) = parts.next() {
@@ -73,7 +73,7 @@ async fn relay(shard: Rc<Shard>, call: Rc<Call>, key: PartitionKey, entries: Ent
         };
         for (nth, (index, _)) in part.iter().enumerate() {
             match &answer {
-                Ok(appended) => call.set(*index, Placed::of(key.partition, appended, nth)),
+                Ok(appended) => call.set_outcome(*index, RecordOutcome::of(key.partition, appended, nth)),
                 Err(fault) => call.refuse(*index, fault.clone()),
             }
         }
@@ -98,7 +98,7 @@ impl Shard {
         key: PartitionKey,
         batch: Batch,
         is_until_done: bool,
-    ) -> Option<Result<Appended, WireFault>> {
+    ) -> Option<Result<AppendedOffsets, WireFault>> {
         let (owner, deadline) = (
             self.prompt_owner(key)?,
             Duration::from_millis(PEER_APPEND_MS),
@@ -117,13 +117,13 @@ impl Shard {
             Ok((slots, is_full)) => {
                 self.ctx
                     .full_of_delays
-                    .note(key, is_full.then_some(Bound::OfOwner));
+                    .set_limit_reached(key, is_full.then_some(DelayLimit::ReportedByOwner));
                 self.ctx.metrics.relayed_records.inc_by(slots.len() as u64);
-                Some(Ok(Appended::Each(slots)))
+                Some(Ok(AppendedOffsets::Each(slots)))
             }
             Err(WireError::Fault(fault)) if fault.detail == NO_ROOM_FOR_IDS => Some(Err(fault)),
             Err(error) if is_until_done && error.outcome_unknown() => {
-                Some(Err(faults::unknown_forward(&owner.addr, &error)))
+                Some(Err(faults::forward_outcome_unknown(&owner.addr, &error)))
             }
             Err(_) => None,
         }
@@ -155,7 +155,7 @@ impl Shard {
         self: &Rc<Self>,
         key: PartitionKey,
         batch: Batch,
-    ) -> Result<Appended, WireFault> {
+    ) -> Result<AppendedOffsets, WireFault> {
         if self.ctx.closing.load(Ordering::Relaxed) {
             return Err(faults::shutting_down());
         }
@@ -164,7 +164,7 @@ impl Shard {
             .state()
             .assignment(key)
             .is_some_and(|now| now.target.is_some());
-        if is_moving && self.ctx.steered.for_steerable(key).is_some() {
+        if is_moving && self.ctx.steered.current_for_steerable_record(key).is_some() {
             return Err(faults::busy("the tail of a moving partition"));
         }
         append_to(self, key, batch).await.map_err(|mut failure| {

@@ -1,7 +1,7 @@
 //! A produce call, copied out of its message.
 
 use crate::clock::wall_ms;
-use crate::faults::bounded;
+use crate::faults::check_size_limit;
 use crate::shard::limits::RECORD_COST_BYTES;
 use narad_core::ids::{PartitionIndex, WallMs};
 use narad_core::record::{Fields, Sender};
@@ -27,7 +27,7 @@ impl Records {
 
 /// The options that apply to all records of a produce call.
 #[derive(Clone, Copy)]
-pub(crate) struct Terms {
+pub(crate) struct ProduceCallOptions {
     /// The partition that the client named.
     pub(crate) named: Option<PartitionIndex>,
     /// The number of nodes that have forwarded the records.
@@ -38,7 +38,7 @@ pub(crate) struct Terms {
 /// The records of a produce call, and where they are to go.
 pub(crate) struct Produce {
     pub(crate) topic: String,
-    pub(crate) terms: Terms,
+    pub(crate) terms: ProduceCallOptions,
     /// The memory of the call until it is answered.
     pub(crate) cost_bytes: u64,
     pub(super) records: Records,
@@ -61,7 +61,7 @@ impl Produce {
         let (mut bytes, mut has_keys, mut has_extras, mut is_simple) = (0usize, false, false, true);
         for record in &mut records {
             bytes = bytes.saturating_add(record.bytes());
-            bounded("bytes in a batch", bytes, BATCH_MAX_BYTES)?;
+            check_size_limit("bytes in a batch", bytes, BATCH_MAX_BYTES)?;
             has_keys |= record.key.is_some();
             if record.time == WallMs(0) {
                 record.time = arrived;
@@ -79,7 +79,7 @@ impl Produce {
         };
         Ok(Self {
             topic,
-            terms: Terms {
+            terms: ProduceCallOptions {
                 named,
                 hops,
                 sender,

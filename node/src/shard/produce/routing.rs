@@ -1,6 +1,6 @@
 //! Chooses a partition or the ingress WAL for each record: the I/O layer around [`narad_core::routing`].
 
-use super::call::Admitted;
+use super::call::ValidatedRecords;
 use crate::shard::Shard;
 use crate::shard::limits::REROUTES_MAX;
 use narad_core::ids::{PartitionIndex, PartitionKey, WallMs};
@@ -12,11 +12,11 @@ use narad_storage::RecordRef;
 pub(super) fn route(
     shard: &Shard,
     state: &MetaState,
-    Admitted {
+    ValidatedRecords {
         call,
         batch,
         indexes,
-    }: &Admitted,
+    }: &ValidatedRecords,
     closed: &[PartitionIndex],
     routes: &mut Vec<Option<Route>>,
 ) {
@@ -72,11 +72,11 @@ pub(super) fn route(
 impl Shard {
     /// Advances a topic's sticky partition for records without a key. Called for each new producer, since producers
     /// that send little would otherwise fill one partition for a long time.
-    pub(crate) fn end_turn(&self, name: &str) {
+    pub(crate) fn rotate_sticky_partition(&self, name: &str) {
         if let Some(topic) = self.ctx.state().names.get(name)
             && let Some(sticky) = self.produce.sticky.borrow_mut().get_mut(topic)
         {
-            sticky.end_turn();
+            sticky.force_rotation();
         }
     }
 
@@ -99,11 +99,11 @@ impl Shard {
             shard: self.index,
             shards,
             take_turn: &|open| {
-                let mut turns = self.ctx.unkeyed_turns();
+                let mut turns = self.ctx.unkeyed_rotations();
                 turns
                     .entry(topic.id)
                     .or_default()
-                    .take(self.index, shards, open)
+                    .next_partition(self.index, shards, open)
             },
             open: &|index| {
                 usable(index) && target(index).is_none_or(|target| target.handoff.is_none())
@@ -117,12 +117,12 @@ impl Shard {
                     partition,
                 };
                 match affinity {
-                    Affinity::Any => self.ctx.steered.for_steerable(key),
-                    Affinity::Keyed(_) | Affinity::Pinned(_) => self.ctx.steered.now(key),
+                    Affinity::Any => self.ctx.steered.current_for_steerable_record(key),
+                    Affinity::Keyed(_) | Affinity::Pinned(_) => self.ctx.steered.current(key),
                 }
             })
         };
-        context.route_around(
+        context.route_avoiding_steered(
             steered,
             || self.wal().has_spare_room(bytes),
             affinity,

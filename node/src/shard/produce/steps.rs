@@ -1,12 +1,12 @@
 //! Batches a topic's concurrent produce calls into steps: groups of calls that share log frames.
 //!
 //! A call of 100 keys has one or two records for each partition, and each log would write a few KiB at a time. So such
-//! calls also wait for the frames in flight, but no longer than [`STEP_WAIT_MS`].
+//! calls also wait for the frames in flight, but no longer than [`PRODUCE_BATCHING_WAIT_MS`].
 //!
-//! Invariants: calls keep their order; a step has at most one call beyond [`PUT_BYTES`] or [`BATCH_MAX_RECORDS`].
+//! Invariants: calls keep their order; a step has at most one call beyond [`APPEND_SPLIT_BYTES`] or [`BATCH_MAX_RECORDS`].
 
-use super::call::Admitted;
-use crate::shard::limits::{PUT_BYTES, STEP_WAIT_MS};
+use super::call::ValidatedRecords;
+use crate::shard::limits::{APPEND_SPLIT_BYTES, PRODUCE_BATCHING_WAIT_MS};
 use crate::shard::pause;
 use futures::future::select;
 use narad_wire::limits::BATCH_MAX_RECORDS;
@@ -25,7 +25,7 @@ enum Start {
 
 #[derive(Default)]
 struct Step {
-    calls: Vec<Admitted>,
+    calls: Vec<ValidatedRecords>,
     records: usize,
     bytes: usize,
     start: Option<Start>,
@@ -33,26 +33,26 @@ struct Step {
 
 /// Batches the produce calls for one topic on one shard.
 #[derive(Default)]
-pub(super) struct Steps {
+pub(super) struct ProduceBatcher {
     next: RefCell<Step>,
     started: Cell<u64>,
     in_flight: Cell<usize>,
     landed: Notify,
 }
 
-impl Steps {
+impl ProduceBatcher {
     /// Adds a call to the next batch. If that makes the batch start sooner, returns a future for its calls, which
     /// yields none if a later future has taken them.
-    pub(super) fn join(
+    pub(super) fn add_call(
         self: &Rc<Self>,
-        call: Admitted,
+        call: ValidatedRecords,
         scatters: bool,
-    ) -> Option<impl Future<Output = Vec<Admitted>> + use<>> {
+    ) -> Option<impl Future<Output = Vec<ValidatedRecords>> + use<>> {
         let mut next = self.next.borrow_mut();
         next.records += call.batch.len();
         next.bytes += call.batch.bytes();
         next.calls.push(call);
-        let start = if next.bytes >= PUT_BYTES || next.records >= BATCH_MAX_RECORDS {
+        let start = if next.bytes >= APPEND_SPLIT_BYTES || next.records >= BATCH_MAX_RECORDS {
             Start::Now
         } else if scatters && self.in_flight.get() > 0 {
             Start::AfterFramesInFlight
@@ -65,12 +65,12 @@ impl Steps {
         })
     }
 
-    async fn take(self: Rc<Self>, start: Start, number: u64) -> Vec<Admitted> {
+    async fn take(self: Rc<Self>, start: Start, number: u64) -> Vec<ValidatedRecords> {
         match start {
             Start::Now => {}
             Start::AfterTurn => glommio::executor().yield_now().await,
             Start::AfterFramesInFlight => {
-                select(pin!(self.landed.notified()), pin!(pause(STEP_WAIT_MS))).await;
+                select(pin!(self.landed.notified()), pin!(pause(PRODUCE_BATCHING_WAIT_MS))).await;
             }
         }
         if self.started.get() != number {
@@ -81,7 +81,7 @@ impl Steps {
     }
 
     /// Counts a frame as in flight while it is appended.
-    pub(super) async fn counting<T>(&self, append: impl Future<Output = T>) -> T {
+    pub(super) async fn track_in_flight<T>(&self, append: impl Future<Output = T>) -> T {
         self.in_flight.update(|frames| frames + 1);
         let appended = append.await;
         self.in_flight.update(|frames| frames - 1);

@@ -209,24 +209,24 @@ impl Dispatchers {
     }
 
     /// The shard's own WAL. A recovery replaces it.
-    pub(crate) fn own(&self) -> Wal {
+    pub(crate) fn own_wal(&self) -> Wal {
         self.all[0].borrow().dispatcher.wal.clone()
     }
 
     /// Reports that records from sequence `first` on, accepted at `at`, are durable in the shard's
     /// own WAL.
-    pub(crate) fn arrived(&self, first: WalSeq, at: MonoMs) {
-        self.all[0].borrow().dispatcher.arrived(first, at);
+    pub(crate) fn record_wal_append(&self, first: WalSeq, at: MonoMs) {
+        self.all[0].borrow().dispatcher.record_wal_append(first, at);
     }
 
     /// Reports that rerouted records were appended to the shard's own WAL.
-    pub(crate) fn rerouted(&self) {
+    pub(crate) fn record_reroute(&self) {
         self.reroutes.update(|count| count + 1);
         self.all[0].borrow().dispatcher.notify_appended();
     }
 
     /// The number of reroutes into the shard's own WAL so far.
-    pub(crate) fn reroutes(&self) -> u64 {
+    pub(crate) fn reroute_count(&self) -> u64 {
         self.reroutes.get()
     }
 
@@ -238,10 +238,10 @@ impl Dispatchers {
     }
 
     /// Counts, by owner and over all WALs, the records that only a dead owner can take.
-    pub(crate) fn waiting_for_dead(&self) -> BTreeMap<NodeId, u64> {
+    pub(crate) fn records_waiting_for_dead_owners(&self) -> BTreeMap<NodeId, u64> {
         let mut all = BTreeMap::new();
         for running in &self.all {
-            for (owner, records) in running.borrow().dispatcher.waiting_for_dead() {
+            for (owner, records) in running.borrow().dispatcher.records_waiting_for_dead_owners() {
                 *all.entry(owner).or_default() += records;
             }
         }
@@ -281,7 +281,7 @@ impl RunningDispatcher {
         let dispatcher = &self.dispatcher;
         self.tasks = vec![
             glommio::spawn_local(dispatcher.clone().run(shard.clone())),
-            glommio::spawn_local(dispatcher.clone().checkpoints()),
+            glommio::spawn_local(dispatcher.clone().run_checkpoints()),
         ];
     }
 }

@@ -1,7 +1,7 @@
 //! A shard's part in a backup. While the backup runs, no segment of its logs is deleted and no copy session opens.
 
 use crate::faults;
-use crate::messages::{Answer, BackupHold, Files};
+use crate::messages::{ReplySender, BackupHold, SegmentFileList};
 use crate::shard::Shard;
 use crate::shard::partition::Partition;
 use narad_core::ids::Offset;
@@ -34,7 +34,7 @@ impl Drop for JournalPin<'_> {
 
 impl Shard {
     /// Answers with a [`BackupHold`], and keeps the logs pinned until that is dropped.
-    pub(in crate::shard) async fn hold(&self, answer: Answer<Result<BackupHold, WireFault>>) {
+    pub(in crate::shard) async fn pin_logs_for_backup(&self, answer: ReplySender<Result<BackupHold, WireFault>>) {
         self.upkeep.backups.update(|count| count + 1);
         self.run_hold(answer).await;
         self.upkeep.backups.update(|count| count - 1);
@@ -45,12 +45,12 @@ impl Shard {
         let state = self.ctx.state();
         state
             .owned_by(&self.ctx.id)
-            .filter(|(key, now)| self.is_mine(*key) && has_log(now))
-            .map(|(key, _)| self.opened(key))
+            .filter(|(key, now)| self.hashes_to_this_shard(*key) && has_log(now))
+            .map(|(key, _)| self.get_open_partition(key))
             .collect()
     }
 
-    async fn run_hold(&self, answer: Answer<Result<BackupHold, WireFault>>) {
+    async fn run_hold(&self, answer: ReplySender<Result<BackupHold, WireFault>>) {
         let partitions = match self.owned_logs() {
             Ok(partitions) => partitions,
             Err(fault) => return drop(answer.send(Err(fault))),
@@ -110,7 +110,7 @@ impl Shard {
                         dispatchers
                             .iter()
                             .flat_map(|one| one.wal.durable_files())
-                            .collect::<Files>(),
+                            .collect::<SegmentFileList>(),
                         logs.iter()
                             .flat_map(|open| open.log.durable_files())
                             .collect(),

@@ -5,7 +5,7 @@
 
 use crate::barrier::Barrier;
 use crate::clock::mono_ms;
-use crate::lookup::short_barrier;
+use crate::lookup::read_barrier_with_timeout;
 use crate::shard::limits::{
     COMPACTION_RETRY_MS, COMPACTION_SAVES_MAX, DELETE_ACKED_TICK_MS, DELETIONS_AT_ONCE,
 };
@@ -15,7 +15,7 @@ use crate::task;
 use narad_core::compaction::{CompactionPlanner, Conditions, SegmentUsage};
 use narad_core::features::Feature;
 use narad_core::ids::{CopyId, MonoMs, Offset};
-use narad_core::leases::Run;
+use narad_core::leases::OffsetRange;
 use narad_core::meta::Command;
 use narad_storage::StorageError;
 use std::collections::HashMap;
@@ -48,7 +48,7 @@ impl Partition {
         segments
     }
 
-    fn unfinished_runs(&self, within: Run) -> Vec<Run> {
+    fn unfinished_runs(&self, within: OffsetRange) -> Vec<OffsetRange> {
         self.leases.borrow().unfinished_runs(within).collect()
     }
 
@@ -67,7 +67,7 @@ impl Partition {
             .settings
             .retention_bytes
             .is_some_and(|max| self.log.stats().bytes > max / 2);
-        let _pin = self.hold_for_ids();
+        let _pin = self.pin_log_for_dedup();
         (topic.settings.delete_acked && !is_moving && self.may_consume()).then(|| Conditions {
             now,
             held_from: self.deletable_end(topic, end).min(self.log.pinned_from()),
@@ -90,7 +90,7 @@ impl Partition {
             let table = self.leases.borrow();
             (table.frontier(), table.acked_ahead())
         };
-        planner.look(&segments, frontier, acked_ahead, now);
+        planner.observe_log(&segments, frontier, acked_ahead, now);
         let conditions = self.conditions(self.log.hwm(), now, is_disk_full)?;
         let (last, candidates) = (segments.last()?, planner.candidates(&segments, conditions));
         if planner.should_seal(last) || candidates.last() == Some(&last.id) {
@@ -112,13 +112,13 @@ impl Shard {
     /// Enables compaction through Raft if necessary, then runs a read barrier. Older releases stop at that Raft entry.
     async fn barrier_to_compact(&self) -> Option<Barrier> {
         if !self.ctx.state().allows_compaction
-            && matches!(self.ctx.propose(Command::AllowCompaction).await, Ok((_, reply)) if crate::faults::refusal::done(reply.clone()).is_ok())
+            && matches!(self.ctx.propose(Command::AllowCompaction).await, Ok((_, reply)) if crate::faults::refusal::applied_index_or_fault(reply.clone()).is_ok())
         {
             tracing::info!(
                 "segments may be compacted from now on; releases before 0.12.0 cannot join any more"
             );
         }
-        let barrier = short_barrier(&self.ctx).await.ok();
+        let barrier = read_barrier_with_timeout(&self.ctx).await.ok();
         barrier.filter(|_| self.ctx.state().allows_compaction)
     }
 
@@ -170,7 +170,7 @@ impl Shard {
         &self,
         partition: &Partition,
         barrier: Barrier,
-        offsets: Run,
+        offsets: OffsetRange,
     ) -> Result<(), StorageError> {
         let kept = partition.unfinished_runs(offsets);
         // Save the acks first: after a crash, a key's earlier record must not be redelivered once a later one is gone.
@@ -198,16 +198,16 @@ pub(crate) async fn run(shard: Rc<Shard>) {
     loop {
         pause(DELETE_ACKED_TICK_MS).await;
         let (state, mut before) = (shard.ctx.state(), std::mem::take(&mut compactors));
-        if !state.all_know(Feature::Compaction) {
+        if !state.all_members_support(Feature::Compaction) {
             continue;
         }
         let topics = state
             .topics
             .values()
             .filter(|topic| topic.settings.delete_acked);
-        let partitions = topics.flat_map(|topic| shard.open_of_topic(topic.id));
+        let partitions = topics.flat_map(|topic| shard.open_partitions_of_topic(topic.id));
         let partitions: Vec<_> = partitions
-            .filter(|one| CompactionPlanner::concerns(one.log.stats().bytes))
+            .filter(|one| CompactionPlanner::is_log_large_enough(one.log.stats().bytes))
             .collect();
         let Some(any) = partitions.first() else {
             continue;

@@ -2,7 +2,7 @@
 //! request.
 
 use crate::clock::wall_ms;
-use crate::metrics::Depth;
+use crate::metrics::PartitionDepth;
 use crate::shard::Shard;
 use crate::shard::partition::Partition;
 use crate::shard::partition::scheduling::due_time;
@@ -18,11 +18,11 @@ const READING: Duration = Duration::from_millis(crate::shard::limits::PEER_STATS
 
 impl Partition {
     fn first_fresh(&self) -> Option<Offset> {
-        self.leases.borrow().first_fresh(self.log.hwm())
+        self.leases.borrow().first_undelivered(self.log.hwm())
     }
 
     /// The age of the first never-delivered record; 0 if it is not known.
-    pub(in crate::shard) fn fresh_age_ms(&self) -> u64 {
+    pub(in crate::shard) fn oldest_undelivered_age_ms(&self) -> u64 {
         let known = self.first_stored.get();
         let known = known.filter(|(offset, _)| Some(*offset) == self.first_fresh());
         known.map_or(0, |(_, stored)| wall_ms().0.saturating_sub(stored.0))
@@ -50,7 +50,7 @@ impl Partition {
 pub(in crate::shard) async fn read_ages(partitions: &[Rc<Partition>]) {
     let reading = async {
         for partition in partitions {
-            partition.finish_review().await;
+            partition.finish_due_time_review().await;
             partition.read_first_stored().await;
             glommio::yield_if_needed().await;
         }
@@ -60,23 +60,23 @@ pub(in crate::shard) async fn read_ages(partitions: &[Rc<Partition>]) {
 }
 
 impl Shard {
-    pub(in crate::shard) async fn depths(&self) -> Vec<(TopicId, Depth)> {
+    pub(in crate::shard) async fn depths(&self) -> Vec<(TopicId, PartitionDepth)> {
         for (topic, flow) in self.upkeep.flows.borrow().iter() {
-            self.ctx.metrics.topics.count(*topic, flow);
+            self.ctx.metrics.topics.add_counts(*topic, flow);
         }
-        self.memory.publish(&self.ctx);
+        self.memory.publish_metrics(&self.ctx);
         self.ctx.metrics.work.publish();
         let (partitions, mut depths) = (self.open_partitions(), Vec::new());
         read_ages(&partitions).await;
         for partition in partitions.iter().filter(|one| one.may_consume()) {
-            let figures = partition.figures(Retention::default());
+            let figures = partition.counters(Retention::default());
             let view = PartitionView {
                 hwm: figures.hwm.0,
                 frontier: figures.frontier.0,
                 backlog: figures.backlog,
                 ..PartitionView::default()
             };
-            let depth = Depth {
+            let depth = PartitionDepth {
                 waiting: view.waiting(),
                 ready: view.ready(),
                 backlog: figures.backlog,

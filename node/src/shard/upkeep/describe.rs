@@ -23,12 +23,12 @@ use std::time::Duration;
 const ASKED_APART_MAX: usize = 8;
 
 /// The topics that send dead letters, by the name of their dead-letter topic. One pass serves the views of all topics.
-pub(crate) struct Sources<'a> {
+pub(crate) struct DeadLetterSources<'a> {
     state: &'a MetaState,
     by_dead_letter: HashMap<&'a str, Vec<&'a str>>,
 }
 
-impl<'a> Sources<'a> {
+impl<'a> DeadLetterSources<'a> {
     pub(crate) fn of(state: &'a MetaState) -> Self {
         let mut by_dead_letter: HashMap<_, Vec<_>> = HashMap::new();
         for topic in state.topics.values() {
@@ -54,18 +54,18 @@ impl<'a> Sources<'a> {
         let sources = sources.into_iter().flatten();
         TopicView {
             dead_letter_sources: sources.map(|name| (*name).to_owned()).collect(),
-            ..bare_view(self.state, topic, partitions)
+            ..view_without_dead_letter_sources(self.state, topic, partitions)
         }
     }
 }
 
 /// A topic's view from the metadata alone.
 pub(crate) fn view(state: &MetaState, topic: &Topic) -> TopicView {
-    Sources::of(state).view(topic)
+    DeadLetterSources::of(state).view(topic)
 }
 
 /// As [`view`], without the dead-letter sources, which cost a pass over all topics.
-pub(crate) fn bare_view(state: &MetaState, topic: &Topic, with_partitions: bool) -> TopicView {
+pub(crate) fn view_without_dead_letter_sources(state: &MetaState, topic: &Topic, with_partitions: bool) -> TopicView {
     let partitions = (0..)
         .zip(topic.partitions.iter())
         .take_while(|_| with_partitions)
@@ -90,10 +90,10 @@ pub(crate) fn bare_view(state: &MetaState, topic: &Topic, with_partitions: bool)
             .unwrap_or_default(),
         epoch: child.epoch.0,
         delay_ms: child.delay_ms,
-        owed_since_ms: child.owed_since().0,
+        owed_since_ms: child.earliest_record_time().0,
         ..ChildView::default()
     });
-    let (fed, all_settings) = (state.feeding(topic), settings_to_view(&topic.settings));
+    let (fed, all_settings) = (state.attached_parent(topic), settings_to_view(&topic.settings));
     TopicView {
         attached: fed.is_some(),
         delay_ms: fed.map_or(0, |(_, child)| child.delay_ms),
@@ -154,7 +154,7 @@ impl Shard {
             .flatten()
             .map(|stat| (stat.copy, stat))
             .collect();
-        let sources = Sources::of(&state);
+        let sources = DeadLetterSources::of(&state);
         topics
             .into_iter()
             .map(|topic| with_figures(sources.view(topic), topic, &stats, confirmed))

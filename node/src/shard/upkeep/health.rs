@@ -5,14 +5,14 @@
 
 use crate::clock::mono_ms;
 use crate::messages::PartitionStat;
-use crate::shard::{Shard, Slot, SlotState};
+use crate::shard::{Shard, PartitionSlot, SlotState};
 use narad_core::ids::{CopyId, PartitionKey, TopicId};
 use narad_core::reclaim::has_log;
 use narad_core::retention::Retention;
 use std::rc::Rc;
 
 /// Why a partition cannot be opened, written or read.
-fn failure(slot: &Slot) -> Option<String> {
+fn failure(slot: &PartitionSlot) -> Option<String> {
     match &*slot.state.borrow() {
         SlotState::Idle => None,
         SlotState::Failed(fault) => Some(fault.message.clone()),
@@ -24,7 +24,7 @@ fn failure(slot: &Slot) -> Option<String> {
 }
 
 impl Shard {
-    fn owned_slots(&self, topic: Option<TopicId>) -> impl Iterator<Item = (CopyId, Rc<Slot>)> {
+    fn owned_slots(&self, topic: Option<TopicId>) -> impl Iterator<Item = (CopyId, Rc<PartitionSlot>)> {
         let state = self.ctx.state();
         self.slots_of(topic).into_iter().filter_map(move |slot| {
             let epoch = state
@@ -55,9 +55,9 @@ impl Shard {
             figures: slot
                 .open()
                 .filter(|open| open.copy == copy)
-                .map(|open| open.figures(retention)),
+                .map(|open| open.counters(retention)),
             failure: failure(&slot).unwrap_or_default(),
-            lags: slot.open().map(|open| open.lags()).unwrap_or_default(),
+            lags: slot.open().map(|open| open.child_lags()).unwrap_or_default(),
         });
         stats
             .filter(|stat| stat.figures.is_some() || !stat.failure.is_empty())
@@ -69,17 +69,17 @@ impl Shard {
     pub(crate) fn has_started(&self) -> bool {
         if !self.upkeep.started.get() && *self.ctx.confirmed.borrow() {
             let state = self.ctx.state();
-            let tried = |slot: Rc<Slot>| match &*slot.state.borrow() {
+            let tried = |slot: Rc<PartitionSlot>| match &*slot.state.borrow() {
                 SlotState::Idle => false,
                 SlotState::Failed(_) => true,
                 SlotState::Open(open) => !open.reads_ahead.get(),
             };
             let mut logs = state
                 .owned_by(&self.ctx.id)
-                .filter(|(key, now)| self.is_mine(*key) && has_log(now));
+                .filter(|(key, now)| self.hashes_to_this_shard(*key) && has_log(now));
             self.upkeep
                 .started
-                .set(logs.all(|(key, _)| self.known_slot(key).is_some_and(tried)));
+                .set(logs.all(|(key, _)| self.existing_slot(key).is_some_and(tried)));
         }
         self.upkeep.started.get()
     }

@@ -36,10 +36,10 @@ pub(crate) async fn trim_idle(shard: Rc<Shard>) {
 
 /// Keeps this shard's open log files within its share of the process's limit. Beyond it, idle logs
 /// close their files first.
-pub(crate) async fn bound_files(shard: Rc<Shard>) {
+pub(crate) async fn limit_open_files(shard: Rc<Shard>) {
     let shards = u64::from(shard.ctx.config.shards).max(1);
     // The other half is for connections, copies and Raft.
-    let most = crate::process::files::allowed() / (2 * shards);
+    let most = crate::process::files::open_file_limit() / (2 * shards);
     let mut before: BTreeMap<CopyId, u64> = BTreeMap::new();
     loop {
         narad_storage::more_open_files_than(most).await;

@@ -14,7 +14,7 @@ pub(super) mod depth;
 pub(crate) mod describe;
 mod health;
 pub(super) mod idle_logs;
-pub(crate) mod orders;
+pub(crate) mod commands;
 pub(super) mod reconcile;
 pub(super) mod retention;
 pub(super) mod scrub;
@@ -37,7 +37,7 @@ pub(super) struct UpkeepState {
     /// How many of them are copying the journals.
     pub(super) journal_pins: Cell<u32>,
     /// Each topic's counts since the metrics were last read.
-    pub(super) flows: RefCell<HashMap<TopicId, Rc<crate::metrics::Flow>>>,
+    pub(super) flows: RefCell<HashMap<TopicId, Rc<crate::metrics::TopicCounts>>>,
     /// The shard has tried to open every owned log since startup.
     pub(super) started: Cell<bool>,
     pub(super) reconcile_queue: Rc<ReconcileQueue>,
@@ -58,14 +58,14 @@ pub(super) async fn serve(shard: Rc<Shard>, request: UpkeepRequest) {
             answer,
         } => {
             if let Some(topic) = topic {
-                depth::read_ages(&shard.open_of_topic(topic)).await;
+                depth::read_ages(&shard.open_partitions_of_topic(topic)).await;
             }
             let _ = answer.send(shard.stats(topic, retention));
         }
         UpkeepRequest::Summary { answer } => drop(answer.send(shard.summary())),
         UpkeepRequest::Trim { topic, answer } => drop(answer.send(shard.trim(topic).await)),
-        UpkeepRequest::Order { order, answer } => drop(answer.send(shard.obey(order).await)),
-        UpkeepRequest::Hold { answer } => shard.hold(answer).await,
+        UpkeepRequest::Command { order, answer } => drop(answer.send(shard.run_queue_command(order).await)),
+        UpkeepRequest::PinForBackup { answer } => shard.pin_logs_for_backup(answer).await,
         UpkeepRequest::Depths { answer } => drop(answer.send(shard.depths().await)),
     }
 }

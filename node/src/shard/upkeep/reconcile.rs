@@ -22,7 +22,7 @@ pub(crate) async fn run(shard: Rc<Shard>) {
     }
     find_copies(&shard).await;
     if shard.ctx.restored {
-        shard.set_moved_aside().await;
+        shard.set_aside_moved_partitions().await;
     }
     let mut meta = shard.ctx.meta.clone();
     let tick = Duration::from_millis(RECONCILE_TICK_MS);
@@ -36,7 +36,7 @@ pub(crate) async fn run(shard: Rc<Shard>) {
         let changed = seen.as_ref().and_then(|seen| state.changed_since(seen));
         match changed.filter(|_| Instant::now() < full_pass_at) {
             Some(changed) => {
-                keys.extend(changed.into_iter().filter(|key| shard.is_mine(*key)));
+                keys.extend(changed.into_iter().filter(|key| shard.hashes_to_this_shard(*key)));
                 keys.iter()
                     .for_each(|key| reconcile_one(&shard, &state, *key));
                 shard.dispatchers.metadata_changed();
@@ -73,7 +73,7 @@ async fn find_copies(shard: &Rc<Shard>) {
                 }
                 let mut copies = shard.logs.copies.borrow_mut();
                 for found in found.copies {
-                    if shard.is_mine(found.copy.key) {
+                    if shard.hashes_to_this_shard(found.copy.key) {
                         copies.insert(found.copy, found.install);
                     }
                 }
@@ -90,8 +90,8 @@ async fn find_copies(shard: &Rc<Shard>) {
 
 fn reconcile_one(shard: &Rc<Shard>, state: &MetaState, key: PartitionKey) {
     // The source state machine must see the applied metadata before any other check.
-    if let Some(partition) = shard.known_slot(key).and_then(|slot| slot.open()) {
-        partition.follow_metadata();
+    if let Some(partition) = shard.existing_slot(key).and_then(|slot| slot.open()) {
+        partition.apply_latest_metadata();
         shard.retire_if_stopped(&partition);
     }
     if let Some(assignment) = state.assignment(key) {
@@ -104,20 +104,20 @@ fn reconcile_one(shard: &Rc<Shard>, state: &MetaState, key: PartitionKey) {
 fn reconcile_all(shard: &Rc<Shard>) {
     // The source state machines must see the applied metadata before any other check.
     for partition in shard.open_partitions() {
-        partition.follow_metadata();
+        partition.apply_latest_metadata();
     }
     for partition in shard.open_partitions() {
         shard.retire_if_stopped(&partition);
     }
     let state = shard.ctx.state();
     for (key, assignment) in state.assignments() {
-        if shard.is_mine(key) {
+        if shard.hashes_to_this_shard(key) {
             shard.open_if_owned(key, assignment);
         }
     }
     shard.retire_copies();
     for (key, assignment) in state.assignments() {
-        if shard.is_mine(key) {
+        if shard.hashes_to_this_shard(key) {
             shard.report_reclaimed(key, assignment);
         }
     }

@@ -4,7 +4,7 @@
 //! it. An owner that is cut off may not know that the retention was raised.
 
 use crate::barrier::Barrier;
-use crate::lookup::short_barrier;
+use crate::lookup::read_barrier_with_timeout;
 use crate::shard::limits::RETENTION_TICK_MS;
 use crate::shard::partition::Partition;
 use crate::shard::{Shard, pause};
@@ -30,11 +30,11 @@ impl Partition {
             return false;
         };
         if state.allows_extras {
-            self.note_room_for_delays();
+            self.update_delayed_backpressure();
         }
         // Stamp even without a retention, because one may be set later.
         let now = self.ctx.clock.now().inspect(|now| self.log.stamp(*now));
-        self.expire_ids().await;
+        self.expire_dedup_ids().await;
         let (stored_before, max_bytes) = limits(topic, now);
         self.log.expiring(stored_before, max_bytes).bytes > 0
     }
@@ -46,8 +46,8 @@ impl Partition {
             return Ok(());
         };
         let (stored_before, max_bytes) = limits(topic, self.ctx.clock.now());
-        let for_children = self.hold_for_children(topic).await?;
-        let _pins = (for_children, self.hold_for_ids(), self.log.pin(hwm));
+        let for_children = self.pin_log_for_children(topic).await?;
+        let _pins = (for_children, self.pin_log_for_dedup(), self.log.pin(hwm));
         let deleted = barrier.apply_retention(&self.log, stored_before, max_bytes);
         // The log's start may have risen before a failure.
         let deleted = deleted.await;
@@ -70,7 +70,7 @@ pub(crate) async fn retain(shard: Rc<Shard>) {
         if due.is_empty() {
             continue;
         }
-        let barrier = match short_barrier(&shard.ctx).await {
+        let barrier = match read_barrier_with_timeout(&shard.ctx).await {
             Ok(barrier) => barrier,
             Err(why) => {
                 tracing::warn!(why, "retention deletes nothing until a leader confirms it");

@@ -79,7 +79,7 @@ async fn scrub_one(shard: &Shard, partition: &Rc<Partition>, rate: u64) {
 }
 
 fn is_open(shard: &Shard, partition: &Rc<Partition>) -> bool {
-    let slot = shard.known_slot(partition.key());
+    let slot = shard.existing_slot(partition.key());
     slot.and_then(|slot| slot.open())
         .is_some_and(|open| Rc::ptr_eq(&open, partition))
 }

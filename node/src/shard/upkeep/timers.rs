@@ -6,7 +6,7 @@ use std::rc::Rc;
 
 /// Ticks the source state machines of moving partitions, and the stall detector.
 pub(crate) async fn tick_sources(shard: Rc<Shard>) {
-    let mut share = narad_core::meta::Share::default();
+    let mut share = narad_core::meta::NodePartitions::default();
     loop {
         shard
             .deliver
@@ -16,13 +16,13 @@ pub(crate) async fn tick_sources(shard: Rc<Shard>) {
         pause(SOURCE_TICK_MS).await;
         shard.drop_unwanted_standbys();
         // Only a moving partition has deadlines.
-        share.follow(&shard.ctx.id, &shard.ctx.state());
+        share.update_from_metadata(&shard.ctx.id, &shard.ctx.state());
         for partition in share
             .outbound
             .iter()
-            .filter_map(|key| shard.known_slot(*key)?.open())
+            .filter_map(|key| shard.existing_slot(*key)?.open())
         {
-            partition.tick();
+            partition.tick_move_source();
         }
     }
 }

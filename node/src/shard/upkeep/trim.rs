@@ -6,7 +6,7 @@
 use crate::barrier::Barrier;
 use crate::clock::mono_ms;
 use crate::faults;
-use crate::lookup::{barrier_to_delete, short_barrier};
+use crate::lookup::{barrier_to_delete, read_barrier_with_timeout};
 use crate::shard::limits::{DELETE_ACKED_TICK_MS, DELETIONS_AT_ONCE};
 use crate::shard::partition::Partition;
 use crate::shard::{Shard, pause};
@@ -28,7 +28,7 @@ impl Partition {
 
     /// Deletes the segments below `end`, and returns the number of their records.
     async fn delete_before(&self, barrier: Barrier, end: Offset) -> Result<u64, StorageError> {
-        let _pin = self.hold_for_ids();
+        let _pin = self.pin_log_for_dedup();
         let records = barrier.delete_before(&self.log, end).await?;
         self.apply_log_start();
         Ok(records)
@@ -36,11 +36,11 @@ impl Partition {
 
     /// The end of the records below `hwm` that count as acked because the topic only feeds its children.
     fn fed_end(&self, topic: &Topic, hwm: Offset) -> Option<Offset> {
-        topic.only_feeds().then(|| self.deletable_end(topic, hwm))
+        topic.only_feeds_children().then(|| self.deletable_end(topic, hwm))
     }
 
     /// Acks and deletes what the topic's settings allow of the records below `hwm`.
-    async fn let_go(
+    async fn reclaim_acked(
         self: &Rc<Self>,
         barrier: Barrier,
         hwm: Offset,
@@ -72,7 +72,7 @@ impl Partition {
 impl Shard {
     /// Deletes a topic's acked records, and returns how many records and bytes were deleted.
     pub(in crate::shard) async fn trim(&self, topic: TopicId) -> Result<(u64, u64), WireFault> {
-        let open = self.open_of_topic(topic);
+        let open = self.open_partitions_of_topic(topic);
         // Read the ends first: a child topic attached after the barrier may need the records stored from now on.
         let ends: Vec<_> = open.iter().map(|one| one.log.hwm()).collect();
         let barrier = barrier_to_delete(&self.ctx).await?;
@@ -87,7 +87,7 @@ impl Shard {
             let end = partition.deletable_end(topic, partition.log.frontier().min(hwm));
             let records = match partition.delete_before(barrier, end).await {
                 // A move has closed the log. The caller goes on at the next owner.
-                Err(_) if partition.has_left() => continue,
+                Err(_) if partition.has_moved_or_been_deleted() => continue,
                 deleted => deleted.map_err(|error| faults::internal("trim", error))?,
             };
             let gone = before.iter().filter(|one| one.end <= partition.log.start());
@@ -108,8 +108,8 @@ pub(crate) async fn delete_acked(shard: Rc<Shard>) {
         let (state, now, before) = (shard.ctx.state(), mono_ms(), std::mem::take(&mut looks));
         let topics = state.topics.values();
         let mut due = Vec::new();
-        for topic in topics.filter(|topic| topic.settings.delete_acked || topic.only_feeds()) {
-            for partition in shard.open_of_topic(topic.id) {
+        for topic in topics.filter(|topic| topic.settings.delete_acked || topic.only_feeds_children()) {
+            for partition in shard.open_partitions_of_topic(topic.id) {
                 let (log, hwm) = (&partition.log, partition.log.hwm());
                 let (last_hwm, since) = before
                     .get(&partition.copy)
@@ -133,7 +133,7 @@ pub(crate) async fn delete_acked(shard: Rc<Shard>) {
         if due.is_empty() {
             continue;
         }
-        let Ok(barrier) = short_barrier(&shard.ctx).await else {
+        let Ok(barrier) = read_barrier_with_timeout(&shard.ctx).await else {
             continue;
         };
         for (partition, hwm, deletes) in due {
@@ -141,7 +141,7 @@ pub(crate) async fn delete_acked(shard: Rc<Shard>) {
             let permit = permits.clone().acquire_owned().await;
             task::spawn("deleting acked records", async move {
                 let _permit = permit;
-                match partition.let_go(barrier, hwm, deletes).await {
+                match partition.reclaim_acked(barrier, hwm, deletes).await {
                     Ok(()) | Err(StorageError::Closed { .. }) => {}
                     Err(error) => {
                         tracing::warn!(copy = %partition.copy, %error, "acked records are not deleted; tried again")

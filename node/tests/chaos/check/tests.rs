@@ -172,7 +172,7 @@ fn a_record_that_lacks_any_of_its_extras_is_named() {
         |record| Record::from(record).into(),
         |record| Record::from(record).at(WallMs(7)),
         |record| record.header("h2-ü", "other"),
-        FullRecord::renewed,
+        FullRecord::without_delivery_metadata,
     ];
     for at in [None, Some(WallMs(7))] {
         assert_eq!(shown(at, |record| record), "");

@@ -1,7 +1,7 @@
 //! Every RPC method and HTTP route: in clear text, as nobody, as a user without the grant, and with it.
 
 use super::{Secure, node, on_tokio};
-use narad_core::access::{Need, Operation, Principal};
+use narad_core::access::{RequiredPermission, Operation, Principal};
 use narad_schema::client_capnp::{Setting, node};
 use narad_wire::error::denied;
 use std::collections::BTreeSet;
@@ -159,7 +159,7 @@ fn every_method_and_route_needs_what_the_table_says() {
         assert_eq!(ask(way, None, ""), denied::TLS_REQUIRED, "{way}");
         assert_eq!(
             ask(way, Some(Principal::Nobody), ""),
-            if need == Need::Nothing {
+            if need == RequiredPermission::Nothing {
                 ""
             } else {
                 denied::NO_LOGIN
@@ -170,13 +170,13 @@ fn every_method_and_route_needs_what_the_table_says() {
         for (grant, token) in &tokens {
             let admin = grant.starts_with("admin");
             let may = match need {
-                Need::Nothing | Need::Login => true,
+                RequiredPermission::Nothing | RequiredPermission::Login => true,
                 // A child also needs `produce`.
-                Need::Grant(_) if *way == "createChild" => admin,
-                Need::Grant(action) => admin || grant.starts_with(action.as_str()),
-                Need::Creator => admin,
-                Need::SameUser | Need::Admin => *grant == "admin",
-                Need::Node => false,
+                RequiredPermission::Grant(_) if *way == "createChild" => admin,
+                RequiredPermission::Grant(action) => admin || grant.starts_with(action.as_str()),
+                RequiredPermission::Creator => admin,
+                RequiredPermission::SameUser | RequiredPermission::Admin => *grant == "admin",
+                RequiredPermission::Node => false,
             };
             assert_eq!(
                 ask(way, Some(Principal::Nobody), token),

@@ -4,9 +4,9 @@
 //! is prefetched. If even one record per node would exceed the prefetch limit, nodes are polled in turn, and only
 //! while the application waits. Records that the application will not take are returned.
 
-use super::{Ask, Shared, Waiting, held, settle_all};
-use crate::client::calls::{self, ConsumeRequest, Leased};
-use crate::client::settling::Verdict;
+use super::{PollSize, Shared, Waiting, held, settle_all};
+use crate::client::calls::{self, ConsumeRequest, ConsumeResponse};
+use crate::client::settling::SettleAction;
 use crate::error::WireError;
 use crate::limits;
 use crate::runtime::Runtime;
@@ -23,10 +23,10 @@ use tokio::sync::SemaphorePermit;
 const ANY_NODE: &str = "*";
 
 /// Keeps one poller per partition owner, and one that polls any node while an owner is unreachable.
-pub(super) async fn manage<R: Runtime>(shared: Rc<Shared<R>>) {
+pub(super) async fn manage_pollers<R: Runtime>(shared: Rc<Shared<R>>) {
     let runtime = shared.locator.client().runtime().clone();
     while !shared.closing.get() {
-        match shared.locator.fresh().await {
+        match shared.locator.get_or_refresh().await {
             Ok(placement) => arrange(&shared, placement.owners()),
             // The lookup of owners has failed for now, so the current pollers keep running.
             Err(error) if error.is_transient() => {
@@ -36,17 +36,17 @@ pub(super) async fn manage<R: Runtime>(shared: Rc<Shared<R>>) {
             }
             Err(error) => shared.fail(error),
         }
-        let look = runtime.sleep(Duration::from_millis(limits::CONSUMER_LOOK_MS));
+        let look = runtime.sleep(Duration::from_millis(limits::CONSUMER_OWNER_REFRESH_MS));
         let _ = select(pin!(shared.look.notified()), look).await;
         // Clients are not notified of partition moves, so look the owners up again; that is cheap for a node.
-        shared.locator.suspect();
+        shared.locator.mark_stale();
     }
     for end in shared.pollers.borrow().values() {
         end.set(true);
     }
     // Return the records that were still prefetched when the consumer was dropped.
     for batch in shared.waiting.take() {
-        settle_all(&shared, &held(&batch.records), Verdict::Unread).await;
+        settle_all(&shared, &held(&batch.records), SettleAction::Unread).await;
     }
 }
 
@@ -93,7 +93,7 @@ fn arrange<R: Runtime>(shared: &Rc<Shared<R>>, owners: &[Rc<str>]) {
 }
 
 /// Permission for one poll, with its record count and wait.
-struct Leave<'a> {
+struct PollPermit<'a> {
     records: u32,
     /// The long-poll timeout, in ms.
     wait_ms: u32,
@@ -106,8 +106,8 @@ async fn leave<'a, R: Runtime>(
     node: &Rc<str>,
     end: &Cell<bool>,
     failing: bool,
-) -> Option<Leave<'a>> {
-    let parked = |records| Leave {
+) -> Option<PollPermit<'a>> {
+    let parked = |records| PollPermit {
         records,
         wait_ms: shared.options.wait_ms,
         turn: None,
@@ -123,14 +123,14 @@ async fn leave<'a, R: Runtime>(
         let idle = shared.empty_turns.get() >= shared.pollers.borrow().len();
         match shared.ask() {
             _ if has_one || shared.is_isolating() => shared.changed.notified().await,
-            Ask::Share(records) => return Some(parked(records)),
-            Ask::Sequential(_) if !short => shared.changed.notified().await,
+            PollSize::Concurrent(records) => return Some(parked(records)),
+            PollSize::Sequential(_) if !short => shared.changed.notified().await,
             // A failing node polls without the turn lock, so that it cannot block the polls of other nodes.
-            Ask::Sequential(_) if idle || failing => return Some(parked(1)),
-            Ask::Sequential(records) => {
+            PollSize::Sequential(_) if idle || failing => return Some(parked(1)),
+            PollSize::Sequential(records) => {
                 let turn = shared.turn.acquire().await.ok()?;
                 if shared.is_short() && !end.get() {
-                    return Some(Leave {
+                    return Some(PollPermit {
                         records,
                         wait_ms: 0,
                         turn: Some(turn),
@@ -181,7 +181,7 @@ async fn poll<R: Runtime>(shared: &Shared<R>, node: &Rc<str>, end: &Cell<bool>) 
                     shared.unreachable.borrow_mut().insert(node.clone());
                 }
                 drop(leave);
-                shared.locator.suspect();
+                shared.locator.mark_stale();
                 shared.look.notify_one();
                 let grown = limits::CLIENT_PAUSE_MS << failures.min(8);
                 let pause = grown.min(limits::CLIENT_PAUSE_MAX_MS);
@@ -202,10 +202,10 @@ async fn poll<R: Runtime>(shared: &Shared<R>, node: &Rc<str>, end: &Cell<bool>) 
 async fn keep<R: Runtime>(
     shared: &Shared<R>,
     node: &Rc<str>,
-    Leased { records, alone, .. }: Leased,
+    ConsumeResponse { records, alone, .. }: ConsumeResponse,
 ) {
     if shared.closing.get() || shared.is_isolating() {
-        settle_all(shared, &held(&records), Verdict::Unread).await;
+        settle_all(shared, &held(&records), SettleAction::Unread).await;
         return;
     }
     if alone {
@@ -215,7 +215,7 @@ async fn keep<R: Runtime>(
             .flat_map(|batch| held(&batch.records))
             .collect();
         shared.clearing.set(true);
-        settle_all(shared, &others, Verdict::Unread).await;
+        settle_all(shared, &others, SettleAction::Unread).await;
         shared.clearing.set(false);
     }
     shared.waiting.borrow_mut().push_back(Waiting {
@@ -236,7 +236,7 @@ async fn fetch<R: Runtime>(
     node: &Rc<str>,
     max_records: u32,
     wait_ms: u32,
-) -> Result<Leased, WireError> {
+) -> Result<ConsumeResponse, WireError> {
     let client = shared.locator.client();
     let topic = shared.locator.topic();
     let mut ask = ConsumeRequest {

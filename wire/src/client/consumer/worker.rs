@@ -4,11 +4,11 @@
 //! must run alone. After a stop request, every wait is bounded.
 
 mod acks;
-mod empty;
+mod empty_check;
 mod failure;
 mod job;
 mod polls;
-mod starts;
+mod start_failures;
 mod task;
 mod topics;
 
@@ -18,7 +18,7 @@ pub use topics::Topics;
 
 use super::{Consumer, ConsumerOptions};
 use crate::client::handle::Client;
-use crate::client::locator::Locator;
+use crate::client::locator::PartitionOwnerCache;
 use crate::client::model::Lease;
 use crate::error::{ErrorCode, WireError, WireFault};
 use crate::limits;
@@ -83,7 +83,7 @@ impl WorkerOptions {
 /// A worker's job counts by outcome. Each started job is counted once.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
-pub struct Worked {
+pub struct WorkerStats {
     /// Jobs that succeeded and were acked.
     pub acknowledged: u64,
     /// Jobs that failed and were nacked with a reason.
@@ -131,7 +131,7 @@ struct Source<R: Runtime> {
 }
 
 impl<R: Runtime> Source<R> {
-    fn locator(&self) -> &Locator<R> {
+    fn locator(&self) -> &PartitionOwnerCache<R> {
         &self.consumer.shared.locator
     }
 }
@@ -156,9 +156,9 @@ pub struct Worker<R: Runtime> {
     phase: watch::Sender<Phase>,
     /// The leased, unsettled records, in arrival order.
     held: watch::Sender<BTreeMap<u64, Held>>,
-    acks: acks::Acks,
-    starts: starts::Starts,
-    worked: RefCell<Worked>,
+    acks: acks::PiggybackAcks,
+    starts: start_failures::StartFailures,
+    worked: RefCell<WorkerStats>,
     /// Handlers that are past the time limit, and may still run.
     overrunning: Cell<usize>,
 }
@@ -194,8 +194,8 @@ impl<R: Runtime> Client<R> {
             warn: Box::new(|text| tracing::warn!("{text}")),
             phase: watch::Sender::new(Phase::Working),
             held: watch::Sender::default(),
-            acks: acks::Acks::default(),
-            starts: starts::Starts::default(),
+            acks: acks::PiggybackAcks::default(),
+            starts: start_failures::StartFailures::default(),
             worked: RefCell::default(),
             overrunning: Cell::new(0),
         }
@@ -226,10 +226,10 @@ impl<R: Runtime> Worker<R> {
         self,
         handler: impl AsyncFn(Task) -> Result<(), Failure>,
         stop: impl Future<Output = ()>,
-    ) -> (Worked, Result<(), WireError>) {
+    ) -> (WorkerStats, Result<(), WireError>) {
         let (arrivals, jobs) = mpsc::unbounded();
         let fetching = self.fetch(arrivals).inspect(|result| {
-            self.acks.close();
+            self.acks.disable();
             self.long_polls.send_modify(|polls| polls.are_over = true);
             if let Err(error) = result {
                 self.enter(Phase::Stopping);
@@ -240,7 +240,7 @@ impl<R: Runtime> Worker<R> {
                 }
             }
         });
-        let working = jobs.for_each_concurrent(None, |job| self.carry(job, &handler));
+        let working = jobs.for_each_concurrent(None, |job| self.run_job(job, &handler));
         let stopping = async {
             until(stop, self.reached(Phase::Stopping)).await;
             self.enter(Phase::Stopping);
@@ -254,22 +254,22 @@ impl<R: Runtime> Worker<R> {
             Either::Left((never, _)) => match never {},
             Either::Right(((result, ..), _)) => result,
         };
-        self.client.pool().confirm().await;
+        self.client.pool().confirm_received_responses().await;
         let obstacle = self.starts.obstacle.take();
         (self.worked.take(), obstacle.map_or(result, Err))
     }
 
     async fn fetch(&self, arrivals: mpsc::UnboundedSender<Job>) -> Result<(), WireError> {
         self.options.check()?;
-        let mut schedule = topics::Schedule::new(&self.topics.clone()?);
+        let mut schedule = topics::TopicScheduler::new(&self.topics.clone()?);
         let (count, mut number) = (self.options.count.unwrap_or(u64::MAX), 0);
-        let mut stall = empty::Stall::default();
+        let mut stall = empty_check::Stall::default();
         while number < count {
             until(self.when_free(), self.reached(Phase::Stopping)).await;
             if self.is_stopping() {
                 break;
             }
-            let room = self.room(&self.held.borrow()).min(count - number);
+            let room = self.free_slots(&self.held.borrow()).min(count - number);
             let acks = self.acks.take();
             let parks = acks.is_empty();
             if parks && self.options.until_empty {
@@ -281,14 +281,14 @@ impl<R: Runtime> Worker<R> {
             match until(self.poll(room, acks, &mut schedule), self.last_call()).await {
                 None => break,
                 Some(Ok(Some(batch))) => {
-                    stall = empty::Stall::default();
+                    stall = empty_check::Stall::default();
                     number = self.admit(batch, number, &arrivals);
                 }
                 Some(Ok(None)) if !parks => {}
                 Some(Ok(None)) => {
                     if may_end {
                         let looked =
-                            until(self.are_empty(&mut stall), self.reached(Phase::Stopping));
+                            until(self.topics_are_empty(&mut stall), self.reached(Phase::Stopping));
                         if looked.await.unwrap_or(Ok(true))? {
                             break;
                         }
@@ -298,7 +298,7 @@ impl<R: Runtime> Worker<R> {
                 }
                 Some(Err(error)) if may_end || !polls::is_outage(&error) => return Err(error),
                 Some(Err(_)) => {
-                    self.acks.close();
+                    self.acks.disable();
                     let pause = self.sleep(limits::CLIENT_PAUSE_MAX_MS);
                     until(pause, self.reached(Phase::Stopping)).await;
                 }
@@ -320,7 +320,7 @@ impl<R: Runtime> Worker<R> {
         arrivals: &mpsc::UnboundedSender<Job>,
     ) -> u64 {
         let source = batch.source;
-        let is_ordered = self.sources[source].locator().known().is_ordered;
+        let is_ordered = self.sources[source].locator().cached().is_ordered;
         for delivery in batch.leased.records {
             let key = delivery.record.key.as_ref().filter(|_| is_ordered);
             let one = Held {
@@ -350,18 +350,18 @@ impl<R: Runtime> Worker<R> {
     async fn when_free(&self) {
         // Acks are piggybacked only with a single topic, since otherwise the next poll may be for another topic.
         if self.sources.len() == 1 {
-            self.acks.open();
+            self.acks.enable();
         }
-        self.when_held(|held| self.room(held) > 0 || self.acks.are_waiting())
+        self.when_held(|held| self.free_slots(held) > 0 || self.acks.are_waiting())
             .await;
-        if self.room(&self.held.borrow()) == 0 {
-            self.acks.close();
-            self.when_held(|held| self.room(held) > 0).await;
+        if self.free_slots(&self.held.borrow()) == 0 {
+            self.acks.disable();
+            self.when_held(|held| self.free_slots(held) > 0).await;
         }
     }
 
     /// The number of free concurrency slots.
-    fn room(&self, held: &BTreeMap<u64, Held>) -> u64 {
+    fn free_slots(&self, held: &BTreeMap<u64, Held>) -> u64 {
         if held.values().any(|one| one.alone && !one.is_slow) {
             return 0;
         }
@@ -374,7 +374,7 @@ impl<R: Runtime> Worker<R> {
         u64::from(self.options.concurrency).saturating_sub((busy + self.overrunning.get()) as u64)
     }
 
-    fn tell(&self, id: JobId, what: &str) {
+    fn warn_about_job(&self, id: JobId, what: &str) {
         let topic = &self.sources[id.source].topic;
         let (partition, offset) = (id.lease.partition.0, id.lease.offset.0);
         (self.warn)(&format!("{topic}/{partition}@{offset} {what}"));

@@ -7,7 +7,7 @@
 use super::ProducerOptions;
 use crate::client::calls;
 use crate::client::handle::Client;
-use crate::client::locator::Locator;
+use crate::client::locator::PartitionOwnerCache;
 use crate::client::model::{Produced, Stored};
 use crate::convert::FullRecord;
 use crate::error::{ErrorCode, WireError};
@@ -21,7 +21,7 @@ use std::time::{Duration, Instant};
 use tokio::sync::OwnedSemaphorePermit;
 
 /// A produced record that has no result yet.
-pub(in crate::client) struct Pending {
+pub(in crate::client) struct PendingRecord {
     pub(in crate::client) record: FullRecord,
     pub(in crate::client) done: oneshot::Sender<Result<Stored, WireError>>,
     /// The record's share of the producer's buffer, released with its result.
@@ -29,17 +29,17 @@ pub(in crate::client) struct Pending {
 }
 
 pub(in crate::client) struct Batch {
-    pub(in crate::client) records: Vec<Pending>,
+    pub(in crate::client) records: Vec<PendingRecord>,
     pub(in crate::client) owner: Option<Rc<str>>,
     pub(in crate::client) partition: Option<PartitionIndex>,
 }
 
 /// Delivers a batch; `report` gets each record with its outcome, exactly once.
 pub(in crate::client) async fn deliver<R: Runtime>(
-    locator: &Locator<R>,
+    locator: &PartitionOwnerCache<R>,
     options: &ProducerOptions,
     batch: Batch,
-    report: impl Fn(Pending, Result<Stored, WireError>),
+    report: impl Fn(PendingRecord, Result<Stored, WireError>),
 ) {
     let Batch {
         records: mut left,
@@ -67,7 +67,7 @@ pub(in crate::client) async fn deliver<R: Runtime>(
                 Some(error) => error,
                 None => {
                     // This looks the owners up only if the cache is stale or has expired.
-                    let _ = locator.fresh().await;
+                    let _ = locator.get_or_refresh().await;
                     return;
                 }
             },
@@ -102,7 +102,7 @@ pub(in crate::client) async fn deliver<R: Runtime>(
             return;
         }
         tracing::debug!(%error, attempt, records = left.len(), "a batch is sent again");
-        locator.suspect();
+        locator.mark_stale();
         (attempt, failed) = (attempt + 1, addr);
         pause(client, &error, attempt).await;
         if attempt == 1 {
@@ -112,10 +112,10 @@ pub(in crate::client) async fn deliver<R: Runtime>(
 }
 
 async fn send<R: Runtime>(
-    locator: &Locator<R>,
+    locator: &PartitionOwnerCache<R>,
     options: &ProducerOptions,
     addr: &Rc<str>,
-    left: &[Pending],
+    left: &[PendingRecord],
     partition: Option<PartitionIndex>,
 ) -> Result<Vec<Result<Stored, crate::error::WireFault>>, WireError> {
     let client = locator.client();
@@ -123,7 +123,7 @@ async fn send<R: Runtime>(
     let records = left.iter().map(|pending| pending.record.as_ref());
     let runtime = client.runtime();
     let topic = locator.topic();
-    let sent = calls::pass_on(
+    let sent = calls::produce_with_hops(
         runtime,
         &node,
         options.attempt,
@@ -141,10 +141,10 @@ async fn send<R: Runtime>(
 
 /// Reports final results and keeps retryable records in `left`. Returns one of their errors.
 fn sort<R: Runtime>(
-    left: &mut Vec<Pending>,
+    left: &mut Vec<PendingRecord>,
     outcomes: Vec<Result<Stored, crate::error::WireFault>>,
-    locator: &Locator<R>,
-    report: impl Fn(Pending, Result<Stored, WireError>),
+    locator: &PartitionOwnerCache<R>,
+    report: impl Fn(PendingRecord, Result<Stored, WireError>),
 ) -> Option<WireError> {
     let mut again = Vec::new();
     let mut reason = None;
@@ -153,7 +153,7 @@ fn sort<R: Runtime>(
             Ok(produced) => {
                 // The record went through an ingress WAL, so the cached owners are probably stale.
                 if produced.place == Produced::Accepted {
-                    locator.suspect();
+                    locator.mark_stale();
                 }
                 report(pending, Ok(produced));
             }
@@ -174,11 +174,11 @@ fn sort<R: Runtime>(
 
 /// Refreshes the owners, and returns the node that owns the partitions of all remaining records, if there is one.
 async fn relocate<R: Runtime>(
-    locator: &Locator<R>,
-    left: &[Pending],
+    locator: &PartitionOwnerCache<R>,
+    left: &[PendingRecord],
     partition: Option<PartitionIndex>,
 ) -> Option<Rc<str>> {
-    let placement = locator.fresh().await.ok()?;
+    let placement = locator.get_or_refresh().await.ok()?;
     if let Some(partition) = partition {
         return placement.owner(partition).cloned();
     }
@@ -197,7 +197,7 @@ fn any_node<R: Runtime>(
     turns: &mut RangeFrom<usize>,
     failed: Option<&Rc<str>>,
 ) -> Option<Rc<str>> {
-    let mut next = || client.roster().nth(turns.next()?);
+    let mut next = || client.known_nodes().nth_from_preferred(turns.next()?);
     next().filter(|addr| Some(addr) != failed).or_else(next)
 }
 

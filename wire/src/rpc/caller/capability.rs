@@ -1,8 +1,8 @@
 //! Implements the capability, request and response hooks through which generated Cap'n Proto code calls a node.
 
-use super::questions::{Question, Questions};
+use super::questions::{OutstandingCall, OutstandingCalls};
 use crate::limits::MESSAGE_FIRST_WORDS;
-use crate::rpc::messages::{self, Built, CapTable, Received, violation};
+use crate::rpc::messages::{self, MessageBuilder, CapTable, ReceivedMessage, protocol_violation};
 use capnp::capability::{self, Promise, RemotePromise};
 use capnp::private::capability::{
     ClientHook, ParamsHook, PipelineHook, PipelineOp, RequestHook, ResponseHook, ResultsHook,
@@ -19,8 +19,8 @@ use std::task::{Context, Poll, Waker};
 /// Maximum capabilities in a response. No method of the interface returns more than one.
 const CAPABILITIES_MAX: u32 = 64;
 
-pub(super) fn bootstrap(table: &Rc<RefCell<Questions>>) -> Box<dyn ClientHook> {
-    let question = Question::ask(table, |id| {
+pub(super) fn bootstrap(table: &Rc<RefCell<OutstandingCalls>>) -> Box<dyn ClientHook> {
+    let question = OutstandingCall::start(table, |id| {
         messages::build(MESSAGE_FIRST_WORDS, |root| {
             root.init_bootstrap().set_question_id(id);
         })
@@ -39,10 +39,10 @@ enum Address {
 
 /// A capability in the answer to a question.
 #[derive(Clone)]
-struct Capability(Rc<(Rc<Question>, Address)>);
+struct Capability(Rc<(Rc<OutstandingCall>, Address)>);
 
 impl Capability {
-    fn hook(question: &Rc<Question>, address: Address) -> Box<dyn ClientHook> {
+    fn hook(question: &Rc<OutstandingCall>, address: Address) -> Box<dyn ClientHook> {
         Box::new(Self(Rc::new((question.clone(), address))))
     }
 
@@ -85,7 +85,7 @@ impl ClientHook for Capability {
         method: u16,
         _: Option<MessageSize>,
     ) -> capability::Request<any_pointer::Owned, any_pointer::Owned> {
-        let built = messages::build(messages::first_words(), |root| {
+        let built = messages::build(messages::first_segment_words(), |root| {
             let mut call = root.init_call();
             call.set_interface_id(interface);
             call.set_method_id(method);
@@ -139,7 +139,7 @@ impl ClientHook for Capability {
     }
 }
 
-struct Pipeline(Rc<Question>);
+struct Pipeline(Rc<OutstandingCall>);
 
 impl PipelineHook for Pipeline {
     fn add_ref(&self) -> Box<dyn PipelineHook> {
@@ -152,12 +152,12 @@ impl PipelineHook for Pipeline {
 }
 
 struct Request {
-    built: Built,
+    built: MessageBuilder,
     /// Keeps the target capability alive, so that its Finish message is sent after this call.
-    target: Rc<Question>,
+    target: Rc<OutstandingCall>,
 }
 
-fn call_of(request: &mut Built) -> call::Builder<'_> {
+fn call_of(request: &mut MessageBuilder) -> call::Builder<'_> {
     match request.get_root().map(message::Builder::which) {
         Ok(Ok(message::Call(Ok(call)))) => call,
         _ => unreachable!("a request is built as a Call"),
@@ -176,7 +176,7 @@ impl RequestHook for Request {
 
     fn send(self: Box<Self>) -> RemotePromise<any_pointer::Owned> {
         let Self { mut built, target } = *self;
-        let question = Question::ask(&target.table, |id| {
+        let question = OutstandingCall::start(&target.table, |id| {
             call_of(&mut built).set_question_id(id);
             built
         });
@@ -200,18 +200,18 @@ impl RequestHook for Request {
 }
 
 struct Response {
-    message: Received,
+    message: ReceivedMessage,
     caps: CapTable,
 }
 
-fn results_of(message: &Received) -> Result<payload::Reader<'_>> {
+fn results_of(message: &ReceivedMessage) -> Result<payload::Reader<'_>> {
     let message::Return(answer) = message.get_root::<message::Reader<'_>>()?.which()? else {
         unreachable!("only a Return answers a question");
     };
     match answer?.which()? {
         return_::Results(payload) => payload,
         return_::Exception(exception) => Err(messages::read_exception(exception?)),
-        _ => Err(violation("a Return with neither results nor an exception")),
+        _ => Err(protocol_violation("a Return with neither results nor an exception")),
     }
 }
 
@@ -222,7 +222,7 @@ fn export_of(descriptor: cap_descriptor::Reader<'_>) -> Option<u32> {
     }
 }
 
-fn first_export(message: &Received) -> Option<u32> {
+fn first_export(message: &ReceivedMessage) -> Option<u32> {
     export_of(
         results_of(message)
             .ok()?
@@ -234,10 +234,10 @@ fn first_export(message: &Received) -> Option<u32> {
 }
 
 impl Response {
-    fn new(message: Received, question: Rc<Question>) -> Result<Self> {
+    fn new(message: ReceivedMessage, question: Rc<OutstandingCall>) -> Result<Self> {
         let table = results_of(&message)?.get_cap_table()?;
         if table.len() > CAPABILITIES_MAX {
-            return Err(violation("an answer with too many capabilities"));
+            return Err(protocol_violation("an answer with too many capabilities"));
         }
         let hook = |id| Capability::hook(&question, Address::Export(id));
         let caps = table.iter().map(|one| export_of(one).map(hook)).collect();

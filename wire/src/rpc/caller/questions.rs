@@ -1,10 +1,10 @@
 //! The outstanding calls of one client connection, which Cap'n Proto calls its question table.
 //!
-//! Invariants: an id is used again only after its Return has come and its [`Question`] is dropped. The capabilities of an
+//! Invariants: an id is used again only after its Return has come and its [`OutstandingCall`] is dropped. The capabilities of an
 //! answer hold its question, so one Finish releases them all and no import table is needed.
 
-use crate::rpc::line::Line;
-use crate::rpc::messages::{self, Built, Received, violation};
+use crate::rpc::connection_state::ConnectionState;
+use crate::rpc::messages::{self, MessageBuilder, ReceivedMessage, protocol_violation};
 use crate::rpc::outbox::Outbox;
 use capnp::{Error, Result};
 use capnp_rpc::rpc_capnp::message;
@@ -23,22 +23,22 @@ enum Slot {
     Cancelled,
     Returned {
         /// The Return message; `None` once the caller has taken it.
-        message: Option<Received>,
+        message: Option<ReceivedMessage>,
         needs_finish: bool,
     },
 }
 
-pub(super) struct Questions {
+pub(super) struct OutstandingCalls {
     slots: Vec<Slot>,
     free: Vec<u32>,
-    outbox: Outbox<Built>,
+    outbox: Outbox<MessageBuilder>,
     writer: Option<Waker>,
     ended: Option<Error>,
-    line: Line,
+    line: ConnectionState,
 }
 
-impl Questions {
-    pub(super) fn new(line: Line) -> Self {
+impl OutstandingCalls {
+    pub(super) fn new(line: ConnectionState) -> Self {
         Self {
             slots: Vec::new(),
             free: Vec::new(),
@@ -49,8 +49,8 @@ impl Questions {
         }
     }
 
-    fn send(&mut self, message: Built) {
-        if self.ended.is_none() && !self.line.is_muted() {
+    fn send(&mut self, message: MessageBuilder) {
+        if self.ended.is_none() && !self.line.has_stopped_sending() {
             self.outbox.push(message);
             self.writer.take().into_iter().for_each(Waker::wake);
         }
@@ -66,12 +66,12 @@ impl Questions {
     }
 
     /// Acts on one message. An error ends the connection.
-    pub(super) fn receive(&mut self, message: Received) -> Result<()> {
+    pub(super) fn receive(&mut self, message: ReceivedMessage) -> Result<()> {
         let root = message.get_root::<message::Reader<'_>>()?;
         let answer = match root.which() {
             Ok(message::Return(answer)) => answer?,
             Ok(message::Abort(reason)) => return Err(messages::read_exception(reason?)),
-            Ok(message::Unimplemented(_)) => return Err(violation("a refusal of a Call")),
+            Ok(message::Unimplemented(_)) => return Err(protocol_violation("a refusal of a Call")),
             _ => return messages::unimplemented(root).map(|echo| self.send(echo)),
         };
         let (id, needs_finish) = (answer.get_answer_id(), !answer.get_no_finish_needed());
@@ -84,7 +84,7 @@ impl Questions {
                 };
             }
             Some(Slot::Cancelled) => self.free(id),
-            _ => return Err(violation("a Return without a question")),
+            _ => return Err(protocol_violation("a Return without a question")),
         }
         Ok(())
     }
@@ -97,11 +97,11 @@ impl Questions {
     /// Sends an Abort message, which tells the node that the client closes the connection cleanly.
     pub(super) fn abort(&mut self, reason: Error) {
         self.send(messages::abort(&reason));
-        self.end(reason);
+        self.fail_all(reason);
     }
 
     /// Fails the waiting calls and all later ones. Answers that have come can still be read.
-    pub(super) fn end(&mut self, reason: Error) {
+    pub(super) fn fail_all(&mut self, reason: Error) {
         self.ended.get_or_insert(reason);
         for slot in &mut self.slots {
             if let Slot::Asked(caller) = slot {
@@ -116,16 +116,16 @@ impl Questions {
 }
 
 /// A handle on one outstanding call. Dropping it cancels the call, or releases its results.
-pub(super) struct Question {
-    pub(super) table: Rc<RefCell<Questions>>,
+pub(super) struct OutstandingCall {
+    pub(super) table: Rc<RefCell<OutstandingCalls>>,
     pub(super) id: u32,
 }
 
-impl Question {
+impl OutstandingCall {
     /// Allocates a question id, and sends the message that `with_id` builds for it.
-    pub(super) fn ask(
-        table: &Rc<RefCell<Questions>>,
-        with_id: impl FnOnce(u32) -> Built,
+    pub(super) fn start(
+        table: &Rc<RefCell<OutstandingCalls>>,
+        with_id: impl FnOnce(u32) -> MessageBuilder,
     ) -> Rc<Self> {
         let mut questions = table.borrow_mut();
         let id = questions.free.pop().unwrap_or_else(|| {
@@ -138,7 +138,7 @@ impl Question {
         Rc::new(Self { table, id })
     }
 
-    pub(super) fn poll_return(&self, cx: &Context<'_>) -> Poll<Result<Received>> {
+    pub(super) fn poll_return(&self, cx: &Context<'_>) -> Poll<Result<ReceivedMessage>> {
         let questions = &mut *self.table.borrow_mut();
         match (&mut questions.slots[self.id as usize], &questions.ended) {
             (Slot::Returned { message, .. }, _) => {
@@ -153,7 +153,7 @@ impl Question {
     }
 }
 
-impl Drop for Question {
+impl Drop for OutstandingCall {
     fn drop(&mut self) {
         let mut questions = self.table.borrow_mut();
         let slot = std::mem::replace(&mut questions.slots[self.id as usize], Slot::Cancelled);

@@ -5,10 +5,10 @@
 //! Every call gets one Return, and `canceled` only after its Finish. A capability lives until both its answer's Finish
 //! and its release. Every entry that the peer can cause counts against the connection's memory budget.
 
-use super::handler::{Handler, Reply, Request, Woken, payload_of, return_of};
+use super::handler::{Handler, Reply, Request, WokenCalls, payload_of, return_of};
 use crate::limits::{ANSWER_COST_BYTES, EXPORT_COST_BYTES, MESSAGE_FIRST_WORDS, NESTING_LIMIT};
-use crate::rpc::line::{Kept, Line};
-use crate::rpc::messages::{self, Built, CapTable, Received, violation};
+use crate::rpc::connection_state::{ResponseMemoryGuard, ConnectionState};
+use crate::rpc::messages::{self, MessageBuilder, CapTable, ReceivedMessage, protocol_violation};
 use crate::rpc::outbox::Outbox;
 use capnp::private::capability::{ClientHook, PipelineOp};
 use capnp::serialize::compute_serialized_size_in_words;
@@ -25,8 +25,8 @@ type Target = Result<Box<dyn ClientHook>>;
 
 /// An outgoing message, whose memory is counted until it is written and no pipelined call can refer to it.
 struct Sent {
-    built: Built,
-    _kept: Kept,
+    built: MessageBuilder,
+    _kept: ResponseMemoryGuard,
 }
 
 /// What a Call is addressed to.
@@ -59,31 +59,31 @@ struct Returned {
     exports: Vec<u32>,
 }
 
-pub(super) struct Answers {
-    line: Line,
+pub(super) struct ServerCallTable {
+    line: ConnectionState,
     bootstrap: Box<dyn ClientHook>,
     pending: BTreeMap<u32, Pending>,
     returned: BTreeMap<u32, Returned>,
     /// A capability gets a new id each time it is sent, so an export has one reference.
-    exports: BTreeMap<u32, (Box<dyn ClientHook>, Kept)>,
+    exports: BTreeMap<u32, (Box<dyn ClientHook>, ResponseMemoryGuard)>,
     next_export: u32,
     /// Pipelined calls whose target is resolved. They are queued to avoid recursion, because the peer controls a
     /// chain's length.
     resolved: VecDeque<(Target, Request)>,
-    woken: Arc<Woken>,
+    woken: Arc<WokenCalls>,
     /// An empty vector that is reused for the ids of woken calls, to save an allocation per iteration.
     spare: Vec<u32>,
     outbox: Outbox<Rc<Sent>>,
 }
 
-impl Drop for Answers {
+impl Drop for ServerCallTable {
     fn drop(&mut self) {
-        self.line.end();
+        self.line.mark_ended();
     }
 }
 
-impl Answers {
-    pub(super) fn new(bootstrap: Box<dyn ClientHook>, line: Line) -> Self {
+impl ServerCallTable {
+    pub(super) fn new(bootstrap: Box<dyn ClientHook>, line: ConnectionState) -> Self {
         Self {
             line,
             bootstrap,
@@ -102,7 +102,7 @@ impl Answers {
     pub(super) fn poll_woken(&mut self, cx: &Context<'_>) {
         self.woken.task.register(cx.waker());
         let mut questions = std::mem::take(&mut self.spare);
-        std::mem::swap(&mut questions, &mut self.woken.questions());
+        std::mem::swap(&mut questions, &mut self.woken.call_ids());
         for question in questions.drain(..) {
             let pending = self.pending.get_mut(&question);
             let handler = pending.and_then(|one| one.handler.as_mut());
@@ -127,7 +127,7 @@ impl Answers {
     }
 
     /// Acts on one message. An error ends the connection.
-    pub(super) fn receive(&mut self, message: Received) -> Result<()> {
+    pub(super) fn receive(&mut self, message: ReceivedMessage) -> Result<()> {
         let root = message.get_root::<message::Reader<'_>>()?;
         match root.which() {
             Ok(message::Call(call)) => {
@@ -166,7 +166,7 @@ impl Answers {
                 let extra = "the peer has aborted".into();
                 return Err(Error { kind, extra });
             }
-            Ok(message::Unimplemented(_)) => return Err(violation("a refusal of a Return")),
+            Ok(message::Unimplemented(_)) => return Err(protocol_violation("a refusal of a Return")),
             _ => drop(self.send(messages::unimplemented(root)?, 0)),
         }
         Ok(())
@@ -174,7 +174,7 @@ impl Answers {
 
     /// Ends all calls and capabilities, and tells the peer why.
     pub(super) fn abort(&mut self, reason: &Error) {
-        self.line.end();
+        self.line.mark_ended();
         self.clear();
         self.send(messages::abort(reason), 0);
     }
@@ -187,9 +187,9 @@ impl Answers {
 
     fn open(&self, question: u32) -> Result<u32> {
         if self.pending.contains_key(&question) || self.returned.contains_key(&question) {
-            return Err(violation("a question id that is in use"));
+            return Err(protocol_violation("a question id that is in use"));
         }
-        self.line.call_read();
+        self.line.count_call_received();
         Ok(question)
     }
 
@@ -197,7 +197,7 @@ impl Answers {
         let target = match address {
             Address::Export(id) => match self.exports.get(&id) {
                 Some((cap, _)) => Ok(cap.add_ref()),
-                None => return Err(violation("a call on an unknown export")),
+                None => return Err(protocol_violation("a call on an unknown export")),
             },
             Address::Answer(base, path) => {
                 match (self.returned.get(&base), self.pending.get_mut(&base)) {
@@ -265,7 +265,7 @@ impl Answers {
 
     fn release(&mut self, id: u32) -> Result<()> {
         let released = self.exports.remove(&id).map(drop);
-        released.ok_or_else(|| violation("a release of an unknown export"))
+        released.ok_or_else(|| protocol_violation("a release of an unknown export"))
     }
 
     fn export(&mut self, cap: Box<dyn ClientHook>) -> u32 {
@@ -273,7 +273,7 @@ impl Answers {
             let id = self.next_export;
             self.next_export = id.wrapping_add(1);
             if let std::collections::btree_map::Entry::Vacant(free) = self.exports.entry(id) {
-                free.insert((cap, self.line.keep(EXPORT_COST_BYTES)));
+                free.insert((cap, self.line.hold_response_memory(EXPORT_COST_BYTES)));
                 return id;
             }
         }
@@ -304,7 +304,7 @@ impl Answers {
                 },
             );
         }
-        self.line.call_answered();
+        self.line.count_call_answered();
     }
 
     /// Returns an exception, or `canceled` without one.
@@ -318,14 +318,14 @@ impl Answers {
             }
         });
         self.send(built, 0);
-        self.line.call_answered();
+        self.line.count_call_answered();
     }
 
-    fn send(&mut self, built: Built, first_words: u32) -> Rc<Sent> {
+    fn send(&mut self, built: MessageBuilder, first_words: u32) -> Rc<Sent> {
         let bytes = compute_serialized_size_in_words(&built) as u64 * 8;
-        self.line.owe(bytes);
+        self.line.add_unsent_bytes(bytes);
         let memory_bytes = bytes.max(u64::from(first_words) * 8) + ANSWER_COST_BYTES;
-        let _kept = self.line.keep(memory_bytes);
+        let _kept = self.line.hold_response_memory(memory_bytes);
         let sent = Rc::new(Sent { built, _kept });
         self.outbox.push(sent.clone());
         sent
@@ -338,7 +338,7 @@ fn no_capability() -> Error {
 
 fn read_address(call: call::Reader<'_>) -> Result<Address> {
     let call::send_results_to::Caller(()) = call.get_send_results_to().which()? else {
-        return Err(violation("results that are not for the caller"));
+        return Err(protocol_violation("results that are not for the caller"));
     };
     let promised = match call.get_target()?.which()? {
         message_target::ImportedCap(id) => return Ok(Address::Export(id)),
@@ -346,7 +346,7 @@ fn read_address(call: call::Reader<'_>) -> Result<Address> {
     };
     let (steps, mut path) = (promised.get_transform()?, Vec::new());
     if steps.len() > NESTING_LIMIT.unsigned_abs() {
-        return Err(violation("a path that is deeper than any answer"));
+        return Err(protocol_violation("a path that is deeper than any answer"));
     }
     for step in steps {
         if let promised_answer::op::GetPointerField(index) = step.which()? {
@@ -357,7 +357,7 @@ fn read_address(call: call::Reader<'_>) -> Result<Address> {
 }
 
 /// The capability at a path in the results of a Return.
-fn capability(reply: &Built, caps: &CapTable, path: &[PipelineOp]) -> Target {
+fn capability(reply: &MessageBuilder, caps: &CapTable, path: &[PipelineOp]) -> Target {
     if let message::Return(answer) = reply.get_root_as_reader::<message::Reader<'_>>()?.which()?
         && let return_::Results(payload) = answer?.which()?
     {

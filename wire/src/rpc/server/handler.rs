@@ -1,6 +1,6 @@
 //! One running call: its parameters and results as the generated code takes them, and its waker.
 
-use crate::rpc::messages::{self, Built, CapTable, Received};
+use crate::rpc::messages::{self, MessageBuilder, CapTable, ReceivedMessage};
 use capnp::capability::Promise;
 use capnp::private::capability::{ClientHook, ParamsHook, PipelineHook, RequestHook, ResultsHook};
 use capnp::traits::ImbueMut;
@@ -16,13 +16,13 @@ use std::task::{Context, Poll, Wake, Waker, ready};
 
 /// The ids of a connection's calls whose handlers are ready to be polled. Other threads may wake them too.
 #[derive(Default)]
-pub(super) struct Woken {
+pub(super) struct WokenCalls {
     questions: Mutex<Vec<u32>>,
     pub(super) task: AtomicWaker,
 }
 
-impl Woken {
-    pub(super) fn questions(&self) -> MutexGuard<'_, Vec<u32>> {
+impl WokenCalls {
+    pub(super) fn call_ids(&self) -> MutexGuard<'_, Vec<u32>> {
         (self.questions.lock()).unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -30,13 +30,13 @@ impl Woken {
 struct CallWaker {
     question: u32,
     is_listed: AtomicBool,
-    woken: Arc<Woken>,
+    woken: Arc<WokenCalls>,
 }
 
 impl Wake for CallWaker {
     fn wake(self: Arc<Self>) {
         if !self.is_listed.swap(true, Ordering::AcqRel) {
-            self.woken.questions().push(self.question);
+            self.woken.call_ids().push(self.question);
             self.woken.task.wake();
         }
     }
@@ -44,14 +44,14 @@ impl Wake for CallWaker {
 
 /// A Return with results, before its capabilities are exported.
 pub(super) struct Reply {
-    pub(super) built: Built,
+    pub(super) built: MessageBuilder,
     pub(super) caps: CapTable,
     pub(super) first_words: u32,
 }
 
 impl Default for Reply {
     fn default() -> Self {
-        let first_words = messages::first_words();
+        let first_words = messages::first_segment_words();
         Self {
             built: messages::build(first_words, |root| {
                 root.init_return().init_results();
@@ -70,7 +70,7 @@ impl Reply {
     }
 }
 
-pub(super) fn return_of(reply: &mut Built) -> return_::Builder<'_> {
+pub(super) fn return_of(reply: &mut MessageBuilder) -> return_::Builder<'_> {
     match reply.get_root().map(message::Builder::which) {
         Ok(Ok(message::Return(Ok(answer)))) => answer,
         _ => unreachable!("a reply is built as a Return"),
@@ -85,7 +85,7 @@ pub(super) fn payload_of(reply: return_::Builder<'_>) -> payload::Builder<'_> {
 }
 
 /// Reads the Call in a message. Each read counts towards the traversal limit, so a repeated one may fail.
-fn call_of(message: &Received) -> Result<call::Reader<'_>> {
+fn call_of(message: &ReceivedMessage) -> Result<call::Reader<'_>> {
     match message.get_root::<message::Reader<'_>>()?.which()? {
         message::Call(call) => call,
         _ => unreachable!("only a Call is started"),
@@ -97,10 +97,10 @@ pub(super) struct Request {
     pub(super) question: u32,
     /// The ids of the interface and of its method.
     pub(super) method: (u64, u16),
-    pub(super) message: Received,
+    pub(super) message: ReceivedMessage,
 }
 
-struct Params(Received);
+struct Params(ReceivedMessage);
 
 impl ParamsHook for Params {
     fn get(&self) -> Result<any_pointer::Reader<'_>> {
@@ -157,7 +157,7 @@ pub(super) struct Handler {
 }
 
 impl Handler {
-    pub(super) fn new(target: &dyn ClientHook, request: Request, woken: &Arc<Woken>) -> Self {
+    pub(super) fn new(target: &dyn ClientHook, request: Request, woken: &Arc<WokenCalls>) -> Self {
         let ((interface, method), message) = (request.method, request.message);
         let waker = Arc::new(CallWaker {
             question: request.question,

@@ -9,7 +9,7 @@ use narad_schema::peer_capnp::peer;
 use narad_wire::client::{Lease, MemberView, NodeView, PartitionView, PlanStepView, TopicView};
 use narad_wire::convert::{self, Record};
 use narad_wire::error::{ErrorCode, WireFault};
-use narad_wire::rpc::Line;
+use narad_wire::rpc::ConnectionState;
 use std::cell::RefCell;
 use std::rc::{Rc, Weak};
 use std::time::Duration;
@@ -17,10 +17,10 @@ use std::time::Duration;
 pub struct TestNode {
     cluster: Weak<Cluster>,
     index: usize,
-    line: Line,
+    line: ConnectionState,
 }
 
-struct Receipt(Line, Rc<RefCell<Vec<bool>>>);
+struct Receipt(ConnectionState, Rc<RefCell<Vec<bool>>>);
 
 impl receipt::Server for Receipt {}
 
@@ -33,7 +33,7 @@ impl Drop for Receipt {
 type Outcome = Result<(), capnp::Error>;
 
 impl TestNode {
-    pub fn client(cluster: &Rc<Cluster>, index: usize, line: Line) -> node::Client {
+    pub fn client(cluster: &Rc<Cluster>, index: usize, line: ConnectionState) -> node::Client {
         capnp_rpc::new_client(Self {
             cluster: Rc::downgrade(cluster),
             index,

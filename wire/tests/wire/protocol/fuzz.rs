@@ -1,7 +1,7 @@
 //! What the suite checks with seeded bytes, and `scripts/fuzz.sh rpc` with guided ones.
 
 use super::rig::{End, Method, Rig, Said, Target, Task};
-use narad_wire::rpc::{Link, Share};
+use narad_wire::rpc::{Link, MemoryShare};
 use narad_wire::runtime::Tokio;
 use std::rc::Rc;
 
@@ -133,7 +133,7 @@ fn serve_any(bytes: &[u8]) {
     rig.open_gate().hear();
     drop(rig.server);
     assert_eq!(Rc::strong_count(&rig.world), 1);
-    assert_eq!(rig.world.line.held_bytes(Share::Answers), 0);
+    assert_eq!(rig.world.line.held_bytes(MemoryShare::Answers), 0);
 }
 
 /// Whatever a node answers, every call ends with its connection at the latest.

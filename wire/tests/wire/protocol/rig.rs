@@ -6,7 +6,7 @@ use capnp_rpc::rpc_capnp::{cap_descriptor, message, return_};
 use futures::future::LocalBoxFuture;
 use futures::{AsyncRead, AsyncWrite, FutureExt};
 use narad_schema::client_capnp::{node, receipt};
-use narad_wire::rpc::{Line, new_client, serve_over, serve_over_library};
+use narad_wire::rpc::{ConnectionState, new_client, serve_over, serve_over_library};
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
 use std::io::{self, Read};
@@ -98,7 +98,7 @@ impl Task {
 
 #[derive(Default)]
 pub(crate) struct World {
-    pub(crate) line: Line,
+    pub(crate) line: ConnectionState,
     /// Logins and long polls wait for it.
     pub(crate) gate: Notify,
     /// The user and the tag of each consume that has begun.

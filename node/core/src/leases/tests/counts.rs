@@ -78,19 +78,19 @@ impl History {
 
     /// Reads as an owner does.
     fn read(&mut self) {
-        while self.table.review().is_some() {
+        while self.table.due_time_review_offset().is_some() {
             let since = self.now - self.table.policy().queue_delay_ms.unwrap();
             let is_recent = |one: &Record| one.sent >= Some(WallMs(since));
             let recent = self.log.iter().position(is_recent);
             let recent = recent.map_or(self.hwm(), |at| Offset(at as u64));
-            let next = Some(self.table.next_to_review(recent)).filter(|next| *next < self.hwm());
+            let next = Some(self.table.next_due_time_to_review(recent)).filter(|next| *next < self.hwm());
             if let Some(next) = next {
                 self.table.reschedule(next, self.due(next), clock(self.now));
             }
-            self.table.reviewed(next.map(|next| next.plus(1)));
+            self.table.set_due_time_review_offset(next.map(|next| next.plus(1)));
         }
         while let Some(at) = self.table.next_to_index(self.hwm(), usize::MAX) {
-            self.table.index(at, Some(self.log[at.0 as usize].key));
+            self.table.index_key(at, Some(self.log[at.0 as usize].key));
             self.note_due(at);
         }
     }
@@ -98,12 +98,12 @@ impl History {
     fn take(&mut self) {
         self.read();
         let (clock, max) = (clock(self.now), 1 + self.rng.below(4));
-        for offset in offsets(&self.table.take_runs(clock.mono, self.hwm(), max, true)) {
+        for offset in offsets(&self.table.take_key_batches(clock.mono, self.hwm(), max, true)) {
             let (at, due) = (offset.0 as usize, self.due(offset));
             if due.is_some_and(|due| self.table.defer(offset, due, clock)) {
                 continue;
             } else if self.rng.chance(10) {
-                self.table.give_back(offset, clock.mono);
+                self.table.release_reservation(offset, clock.mono);
             } else if let Some(grant) = self.table.grant(offset, clock.mono, 1 << 30) {
                 assert!(self.waits_until(&self.log[at]) <= self.now, "early");
                 self.log[at].state = State::Leased(grant.nonce);
@@ -111,7 +111,7 @@ impl History {
         }
     }
 
-    fn end(&mut self, ended: Run) {
+    fn end(&mut self, ended: OffsetRange) {
         let records = &mut self.log[ended.from.0 as usize..ended.to.0 as usize];
         records.iter_mut().for_each(|one| one.state = State::Done);
     }
@@ -138,8 +138,8 @@ impl History {
             7..=9 => self.now += self.rng.below(40) as u64,
             10..=14 => self.take(),
             15..=17 => {
-                self.table.skip(Run::of(one));
-                self.end(Run::of(one));
+                self.table.mark_done(OffsetRange::single_offset(one));
+                self.end(OffsetRange::single_offset(one));
             }
             18 if self.rng.chance(30) => {
                 self.table.purge(one).unwrap();
@@ -176,7 +176,7 @@ impl History {
         assert_eq!(told_counts, counts, "at {now:?}: {:?}", self.log);
         assert_eq!(told.blocked_by, (told.blocked > 0).then_some(Block::Key));
         let listed = self.table.unfinished(run(0, hwm.0), false, now);
-        let is_scheduled = |job: &Listed| job.state == JobState::Delayed && job.deliveries == 0;
+        let is_scheduled = |job: &UnfinishedJob| job.state == JobState::Delayed && job.deliveries == 0;
         assert_eq!(listed.filter(is_scheduled).count() as u64, told.scheduled);
     }
 }
@@ -205,7 +205,7 @@ fn the_counts_are_those_of_a_recount_after_orders_restarts_and_changes_of_the_de
                 history.check();
             }
         }
-        history.table.skip(run(0, history.hwm().0));
+        history.table.mark_done(run(0, history.hwm().0));
         assert_eq!(history.table.memory_bytes(), 0);
     }
 }
@@ -220,7 +220,7 @@ fn a_block_names_its_cause() {
     t.settle(at, grant.nonce, nack(99), MonoMs(0)).unwrap();
     assert_eq!(cause(&t, 3), Some(Block::Retries));
     t.set_policy(Policy::default());
-    t.set_crowded(true);
+    t.set_out_of_memory(true);
     assert_eq!(cause(&t, 3), Some(Block::Memory));
     t.await_handover(Offset(3));
     assert_eq!(cause(&t, 3), Some(Block::Handover));

@@ -25,8 +25,8 @@ const EVENTS: [Event; 7] = [
 pub(super) fn restored(t: &mut LeaseTable, now: u64) -> LeaseTable {
     let mut next = LeaseTable::new(Offset(0), Nonce(t.next_nonce));
     next.set_policy(t.policy());
-    t.follow_anew(Follower::Journal);
-    while t.owes(Follower::Journal) {
+    t.start_full_sync(Follower::Journal);
+    while t.has_unsent_changes(Follower::Journal) {
         let update = t.next_update(Follower::Journal, MonoMs(now));
         next.apply(&update, END, MonoMs(now), 0);
     }
@@ -54,7 +54,7 @@ fn a_delivery_is_taken_off_at_most_once_in_every_order() {
                     now += VISIBLE;
                     t.expire(MonoMs(now));
                 }
-                Event::Order => drop(t.give_back_by_order(at, MonoMs(now))),
+                Event::Order => drop(t.give_back_by_operator(at, MonoMs(now))),
                 Event::Restart => t = restored(&mut t, now),
             }
         }
@@ -80,19 +80,19 @@ fn a_queue_spends_a_message_when_a_consumer_would_get_it_and_a_nack_spends_it_at
     let (mut t, now) = (table(), MonoMs(VISIBLE));
     t.set_policy(Policy {
         max_deliveries: Some(1),
-        spent_by_receive: true,
+        exhausted_on_receive: true,
         ..Policy::default()
     });
     let got = deliver(&mut t, 0, 4, 4);
     let settles =
         |t: &mut LeaseTable, at: usize, how| t.settle(got[at].0, got[at].1.nonce, how, now).is_ok();
-    assert_eq!(t.take_spent(now, 9), []);
+    assert_eq!(t.take_exhausted(now, 9), []);
     let mut t = restored(&mut t, now.0);
     assert!(settles(&mut t, 0, Settle::Ack) && settles(&mut t, 1, extend(9)));
     assert!(settles(&mut t, 2, nack(0)));
-    assert_eq!(t.take_spent(now, 9), [run(2, 3)]);
+    assert_eq!(t.take_exhausted(now, 9), [run(2, 3)]);
     assert_eq!(t.take(now, Offset(5), 1, true), [run(4, 5)]);
     let mut t = restored(&mut t, now.0);
     assert!(!settles(&mut t, 3, Settle::Ack));
-    assert_eq!(t.take_spent(now, 9), [run(2, 4)]);
+    assert_eq!(t.take_exhausted(now, 9), [run(2, 4)]);
 }

@@ -37,9 +37,9 @@ fn scheduled(mut t: LeaseTable, dues: &[u64]) -> LeaseTable {
 }
 
 fn copy(t: &mut LeaseTable, mut into: LeaseTable) -> LeaseTable {
-    t.follow_anew(Follower::Journal);
-    while t.owes(Follower::Journal) {
-        let update = t.next_update_of(Follower::Journal, MonoMs(0), 2);
+    t.start_full_sync(Follower::Journal);
+    while t.has_unsent_changes(Follower::Journal) {
+        let update = t.next_update_limited(Follower::Journal, MonoMs(0), 2);
         into.apply(&update, Offset(99), MonoMs(0), 0);
     }
     into
@@ -109,7 +109,7 @@ fn only_the_last_failure_has_a_reason_and_it_moves_with_the_table() {
         for ((offset, grant), reason) in deliver(&mut t, 0, 3, 3).into_iter().zip(reasons) {
             if !reason.is_empty() {
                 t.settle(offset, grant.nonce, nack(0), MonoMs(0)).unwrap();
-                t.note_reason(offset, reason);
+                t.record_failure_reason(offset, reason);
             }
         }
     }
@@ -129,7 +129,7 @@ fn only_the_last_failure_has_a_reason_and_it_moves_with_the_table() {
                 .unwrap()
                 .contains("lease ended")
         );
-        t.skip(run(0, 3));
+        t.mark_done(run(0, 3));
         assert_eq!(t.memory_bytes(), 0);
     }
 }

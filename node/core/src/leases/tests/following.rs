@@ -8,7 +8,7 @@ const NOW: MonoMs = MonoMs(0);
 #[test]
 fn an_update_costs_what_has_changed() {
     let mut t = table();
-    t.follow(Follower::Journal);
+    t.track_changes_for(Follower::Journal);
     for (offset, grant) in deliver(&mut t, 0, 100, 100) {
         t.settle(offset, grant.nonce, Settle::Ack, NOW).unwrap();
     }
@@ -30,14 +30,14 @@ fn an_update_costs_what_has_changed() {
     );
     deliver(&mut t, 9, u64::MAX, 1);
     assert_eq!(t.next_update(Follower::Journal, NOW).changes.len(), 1);
-    assert!(!t.owes(Follower::Journal));
+    assert!(!t.has_unsent_changes(Follower::Journal));
 }
 
 #[test]
 fn a_follower_that_stalls_costs_bounded_memory_and_misses_nothing() {
     let (mut t, mut copy) = (table(), table());
-    t.follow(Follower::Target);
-    (0..300_000).for_each(|n| t.skip(run(2 * n + 1, 2 * n + 2)));
+    t.track_changes_for(Follower::Target);
+    (0..300_000).for_each(|n| t.mark_done(run(2 * n + 1, 2 * n + 2)));
     assert!(
         t.trackers[Follower::Target as usize]
             .as_ref()
@@ -46,7 +46,7 @@ fn a_follower_that_stalls_costs_bounded_memory_and_misses_nothing() {
             .len()
             < 150_000
     );
-    while t.owes(Follower::Target) {
+    while t.has_unsent_changes(Follower::Target) {
         copy.apply(&t.next_update(Follower::Target, NOW), END, NOW, 0);
     }
     assert!(copy.done_ranges().eq(t.done_ranges()));
@@ -55,7 +55,7 @@ fn a_follower_that_stalls_costs_bounded_memory_and_misses_nothing() {
 #[test]
 fn time_passes_while_a_table_is_saved_and_leases_get_a_grace() {
     let mut t = table();
-    t.follow(Follower::Journal);
+    t.track_changes_for(Follower::Journal);
     let got = deliver(&mut t, 0, 2, 2);
     t.settle(got[1].0, got[1].1.nonce, nack(60_000), NOW)
         .unwrap();
@@ -66,7 +66,7 @@ fn time_passes_while_a_table_is_saved_and_leases_get_a_grace() {
         now,
         20_000,
     );
-    later.grant_grace(now);
+    later.extend_leases_by_grace(now);
     let backlog = later.backlog(now, Offset(2));
     assert_eq!(
         (backlog.in_flight_for_ms, backlog.oldest_lease_ms),
@@ -77,19 +77,19 @@ fn time_passes_while_a_table_is_saved_and_leases_get_a_grace() {
 
 #[test]
 fn a_new_owner_delivers_only_new_records_until_the_handover() {
-    let (mut source, mut target, mut stream) = (table(), table(), Stream::new(9));
+    let (mut source, mut target, mut stream) = (table(), table(), LeaseSyncCursor::new(9));
     let (offset, grant) = deliver(&mut source, 0, 3, 1)[0];
     target.await_handover(Offset(3));
     assert_eq!(deliver(&mut target, 0, 4, 9)[0].0, Offset(3));
     assert!(!target.may_settle(offset) && target.may_settle(Offset(3)));
     source.take(NOW, Offset(3), 1, true);
-    let (lost, call) = (stream.call(true), stream.call(true));
-    assert!(source.accept_call(lost));
+    let (lost, call) = (stream.next_request(true), stream.next_request(true));
+    assert!(source.accept_sync_request(lost));
     source.next_update(Follower::Target, NOW);
     assert_eq!(source.grant(Offset(1), NOW, VISIBLE), None);
-    assert!(source.accept_call(call) && !source.accept_call(lost) && !source.may_settle(offset));
-    assert!(!stream.accept(lost) && stream.accept(call));
-    target.take_over(&source.next_update(Follower::Target, NOW), NOW);
+    assert!(source.accept_sync_request(call) && !source.accept_sync_request(lost) && !source.may_settle(offset));
+    assert!(!stream.accept_response(lost) && stream.accept_response(call));
+    target.apply_handover_update(&source.next_update(Follower::Target, NOW), NOW);
     assert_eq!(target.take(NOW, Offset(4), 9, true), [run(1, 3)]);
     target
         .settle(offset, grant.nonce, Settle::Ack, NOW)

@@ -16,7 +16,7 @@ fn ordered() -> LeaseTable {
 fn ready(t: &mut LeaseTable, keys: &[u8], now: u64) -> Vec<(u64, Nonce)> {
     let hwm = keys.len() as u64;
     while let Some(at) = t.next_to_index(Offset(hwm), keys.len()) {
-        t.index(at, Some(keys[at.0 as usize].into()));
+        t.index_key(at, Some(keys[at.0 as usize].into()));
     }
     let got = deliver(t, now, hwm, keys.len()).into_iter();
     got.map(|(offset, grant)| (offset.0, grant.nonce)).collect()
@@ -43,9 +43,9 @@ fn a_key_waits_for_its_retry_and_is_freed_by_an_ack_or_a_dead_letter() {
     assert_eq!(places(&again), [0]);
     settle(&mut t, again[0], nack(0));
     assert_eq!(ready(&mut t, keys, 20), []);
-    assert_eq!(t.take_spent(MonoMs(20), 9), [run(0, 1)]);
+    assert_eq!(t.take_exhausted(MonoMs(20), 9), [run(0, 1)]);
     assert_eq!(ready(&mut t, keys, 20), []);
-    t.skip(run(0, 1));
+    t.mark_done(run(0, 1));
     assert_eq!(places(&ready(&mut t, keys, 20)), [1]);
 }
 
@@ -53,7 +53,7 @@ fn a_key_waits_for_its_retry_and_is_freed_by_an_ack_or_a_dead_letter() {
 fn retention_frees_a_key_and_finished_keys_cost_nothing() {
     let (mut t, keys) = (ordered(), b"aaaab");
     let first = ready(&mut t, keys, 0);
-    t.skip(run(0, 3));
+    t.mark_done(run(0, 3));
     let next = ready(&mut t, keys, 0);
     assert_eq!(places(&next), [3]);
     settle(&mut t, next[0], Settle::Ack);

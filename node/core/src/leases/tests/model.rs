@@ -54,7 +54,7 @@ impl History {
             assert!(self.available(at), "{offset} {:?}", self.model[at]);
             let before = core::mem::replace(&mut self.model[at].0, Model::Reserved);
             if before == Model::Free && self.rng.chance(10) {
-                self.table.give_back(offset, now);
+                self.table.release_reservation(offset, now);
                 self.model[at].0 = Model::Free;
                 continue;
             }
@@ -89,9 +89,9 @@ impl History {
 
     fn save(&mut self) -> bool {
         let (now, budget) = (MonoMs(self.now), 1 + self.rng.below(30));
-        let update = self.table.next_update_of(Follower::Journal, now, budget);
+        let update = self.table.next_update_limited(Follower::Journal, now, budget);
         if self.rng.chance(20) {
-            self.table.repeat(Follower::Journal);
+            self.table.resend_last_update(Follower::Journal);
             return true;
         }
         self.saved.apply(&update, END, now, 0);
@@ -112,7 +112,7 @@ impl History {
         while self.save() {}
         self.saved.next_nonce = self.table.next_nonce;
         self.table = core::mem::replace(&mut self.saved, table());
-        self.table.follow_anew(Follower::Journal);
+        self.table.start_full_sync(Follower::Journal);
     }
 
     fn check(&mut self) {
@@ -160,7 +160,7 @@ impl History {
             10 if !self.model.is_empty() => {
                 let from = self.rng.below(self.model.len());
                 let to = (from + self.rng.below(4)).min(self.model.len());
-                self.table.skip(run(from as u64, to as u64));
+                self.table.mark_done(run(from as u64, to as u64));
                 self.model[from..to].fill((Model::Done, 0));
             }
             11 | 12 => drop(self.save()),
@@ -188,7 +188,7 @@ fn random_histories_agree_with_the_model_and_lose_nothing() {
             leases: Vec::new(),
             delay_ms,
         };
-        history.table.follow(Follower::Journal);
+        history.table.track_changes_for(Follower::Journal);
         (0..steps).for_each(|_| history.step());
         history.now += 10_000;
         while history.table.frontier().0 < history.model.len() as u64 {

@@ -17,7 +17,7 @@ fn a_paused_table_delivers_neither_fresh_records_nor_retries_and_takes_acks() {
             ordered,
             ..Policy::default()
         });
-        (0..4).for_each(|at| t.index(Offset(at), Some(at)));
+        (0..4).for_each(|at| t.index_key(Offset(at), Some(at)));
         let got = deliver(&mut t, 0, 4, 2);
         pause(&mut t, true);
         t.settle(got[0].0, got[0].1.nonce, Settle::Ack, MonoMs(1))
@@ -60,10 +60,10 @@ fn a_purge_ends_records_in_every_state_but_only_in_a_table_that_is_in_charge() {
 #[test]
 fn a_lease_names_its_holder_also_in_a_follower_and_nonces_still_differ() {
     let mut t = table();
-    t.follow_anew(Follower::Target);
+    t.start_full_sync(Follower::Target);
     let taken = offsets(&t.take(MonoMs(0), Offset(3), 2, true));
     let nonces = taken.iter().map(|at| {
-        t.grant_to(Holder(7), *at, MonoMs(0), VISIBLE)
+        t.grant_to(LeaseHolder(7), *at, MonoMs(0), VISIBLE)
             .unwrap()
             .nonce
     });
@@ -82,7 +82,7 @@ fn a_lease_names_its_holder_also_in_a_follower_and_nonces_still_differ() {
     assert_eq!(
         listed,
         [
-            (JobState::InFlight, Some(Holder(7)), 30, 70),
+            (JobState::InFlight, Some(LeaseHolder(7)), 30, 70),
             (JobState::Waiting, None, 0, 0)
         ]
     );
@@ -92,7 +92,7 @@ fn a_lease_names_its_holder_also_in_a_follower_and_nonces_still_differ() {
 fn a_last_delivery_that_an_operator_gives_back_makes_no_dead_letter() {
     let mut t = table_with(LEASES_MAX, Some(1));
     let (offset, grant) = deliver(&mut t, 0, 1, 1)[0];
-    assert_eq!(t.give_back_by_order(offset, MonoMs(1)), Ok(()));
+    assert_eq!(t.give_back_by_operator(offset, MonoMs(1)), Ok(()));
     assert!(
         t.settle(offset, grant.nonce, Settle::Ack, MonoMs(1))
             .is_err()
@@ -100,7 +100,7 @@ fn a_last_delivery_that_an_operator_gives_back_makes_no_dead_letter() {
     assert_eq!(deliver(&mut t, 1, 1, 1)[0].1.deliveries, 1);
     t.expire(MonoMs(2 * VISIBLE));
     assert_eq!(
-        t.give_back_by_order(offset, MonoMs(2 * VISIBLE)),
-        Err(NotGivenBack::Spent)
+        t.give_back_by_operator(offset, MonoMs(2 * VISIBLE)),
+        Err(GiveBackError::Exhausted)
     );
 }

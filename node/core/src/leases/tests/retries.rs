@@ -54,7 +54,7 @@ fn the_most_waiting_records_fit_64_bytes_each_and_further_ones_are_kept() {
     t.settle(offset, grant.nonce, Settle::Ack, NOW).unwrap();
     assert_eq!(deliver(&mut t, 0, hwm, 5)[0].0, Offset(2 * most));
     // Memory goes back as the jobs do, however they are scattered.
-    (0..most / 20).for_each(|n| t.skip(run(40 * n, 40 * n + 38)));
+    (0..most / 20).for_each(|n| t.mark_done(run(40 * n, 40 * n + 38)));
     assert!(t.waiting.memory_bytes() <= 56 * t.waiting.len());
 }
 
@@ -104,7 +104,7 @@ fn a_backoff_is_for_expiries_and_nacks_without_a_delay_but_not_for_the_last() {
         assert_eq!(t.next_due(), Some(MonoMs(now)), "{how:?}");
     }
     deliver(&mut t, now, 1, 1);
-    assert_eq!(t.take_spent(MonoMs(now + VISIBLE), 9), [run(0, 1)]);
+    assert_eq!(t.take_exhausted(MonoMs(now + VISIBLE), 9), [run(0, 1)]);
 }
 
 #[test]
@@ -117,12 +117,12 @@ fn spent_records_hold_the_frontier_and_no_other_record() {
     );
     let backlog = t.backlog(NOW, Offset(100));
     assert_eq!((backlog.spent, backlog.blocked), (50, 0));
-    assert_eq!((t.next_due(), t.next_spent()), (None, Some(NOW)));
-    assert_eq!(t.retained_from(Offset(3)), 2);
-    let spent = t.take_spent(NOW, 100);
+    assert_eq!((t.next_due(), t.next_exhausted_due()), (None, Some(NOW)));
+    assert_eq!(t.mark_done_below(Offset(3)), 2);
+    let spent = t.take_exhausted(NOW, 100);
     assert_eq!((spent.len(), t.frontier()), (48, Offset(4)));
-    assert_eq!(t.take_spent(NOW, 100), spent, "until they are durable");
-    spent.into_iter().for_each(|run| t.skip(run));
+    assert_eq!(t.take_exhausted(NOW, 100), spent, "until they are durable");
+    spent.into_iter().for_each(|run| t.mark_done(run));
     assert_eq!(t.frontier(), Offset(100));
 }
 
@@ -131,11 +131,11 @@ fn a_changed_limit_applies_to_records_that_wait_already() {
     let mut t = table_with(4, Some(1));
     work(&mut t, 10, |_| nack(0));
     t.set_policy(table_with(4, Some(2)).policy);
-    assert!(t.take_spent(NOW, 10).is_empty());
+    assert!(t.take_exhausted(NOW, 10).is_empty());
     let got = deliver(&mut t, 0, 11, 10);
     assert_eq!((got.len(), got[0].1.deliveries), (4, 2));
     t.set_policy(table_with(4, Some(1)).policy);
-    assert_eq!(t.take_spent(NOW, 10), [run(4, 10)]);
+    assert_eq!(t.take_exhausted(NOW, 10), [run(4, 10)]);
 }
 
 #[test]
@@ -143,7 +143,7 @@ fn a_dead_letter_on_its_way_takes_no_late_ack() {
     let mut t = table_with(4, Some(1));
     let (offset, grant) = deliver(&mut t, 0, 1, 1)[0];
     let now = MonoMs(VISIBLE);
-    assert_eq!(t.take_spent(now, 1), [run(0, 1)]);
+    assert_eq!(t.take_exhausted(now, 1), [run(0, 1)]);
     assert!(t.settle(offset, grant.nonce, Settle::Ack, now).is_err());
 }
 
@@ -165,7 +165,7 @@ fn only_the_record_that_kills_its_consumers_is_spent() {
             assert!(now < 100 * VISIBLE);
         }
         assert_eq!(
-            t.take_spent(MonoMs(now), 8),
+            t.take_exhausted(MonoMs(now), 8),
             [run(poison, poison + 1)],
             "{max}"
         );

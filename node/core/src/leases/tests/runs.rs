@@ -19,9 +19,9 @@ fn fifo() -> LeaseTable {
 fn reserve(t: &mut LeaseTable, keys: &[u8], now: u64, max: usize) -> Vec<Offset> {
     let hwm = Offset(keys.len() as u64);
     while let Some(at) = t.next_to_index(hwm, keys.len()) {
-        t.index(at, Some(keys[at.0 as usize].into()));
+        t.index_key(at, Some(keys[at.0 as usize].into()));
     }
-    offsets(&t.take_runs(MonoMs(now), hwm, max, true))
+    offsets(&t.take_key_batches(MonoMs(now), hwm, max, true))
 }
 
 fn receive(t: &mut LeaseTable, keys: &[u8], now: u64, max: usize) -> Vec<Lease> {
@@ -49,7 +49,7 @@ fn an_answer_fills_up_from_one_key_and_that_key_waits_for_all_of_it() {
     assert_eq!(places(&receive(&mut t, keys, 0, 9)), [1, 5]);
     assert!(settles(&mut t, first[1], Settle::Ack, 0));
     assert_eq!(places(&receive(&mut t, keys, 0, 9)), [4]);
-    t.skip(run(0, 6));
+    t.mark_done(run(0, 6));
     assert_eq!(t.memory_bytes(), 0);
 }
 
@@ -118,10 +118,10 @@ fn only_an_ack_in_time_minds_that_its_lease_has_expired() {
 #[test]
 fn the_time_of_the_first_lease_stays_until_the_record_is_done() {
     let mut t = table();
-    assert_eq!(t.note_lease(Offset(0), 1, WallMs(5)), Some(WallMs(5)));
-    assert_eq!(t.note_lease(Offset(0), 2, WallMs(9)), Some(WallMs(5)));
-    assert_eq!(t.note_lease(Offset(1), 2, WallMs(9)), None);
-    t.skip(run(0, 1));
+    assert_eq!(t.track_first_lease_time(Offset(0), 1, WallMs(5)), Some(WallMs(5)));
+    assert_eq!(t.track_first_lease_time(Offset(0), 2, WallMs(9)), Some(WallMs(5)));
+    assert_eq!(t.track_first_lease_time(Offset(1), 2, WallMs(9)), None);
+    t.mark_done(run(0, 1));
     assert_eq!(t.memory_bytes(), 0);
 }
 
@@ -134,7 +134,7 @@ fn random_histories_keep_each_keys_order_and_come_to_an_end() {
         let keys: Vec<u8> = (0..24).map(|_| rng.random_range(0..3)).collect();
         let (mut t, mut now, mut leases) = (fifo(), 0, Vec::<Lease>::new());
         let is_done = |t: &LeaseTable, at: u64| {
-            t.unfinished(Run::of(Offset(at)), true, MonoMs(0))
+            t.unfinished(OffsetRange::single_offset(Offset(at)), true, MonoMs(0))
                 .next()
                 .is_none()
         };
@@ -143,9 +143,9 @@ fn random_histories_keep_each_keys_order_and_come_to_an_end() {
             match rng.random_range(0..12) {
                 _ if t.frontier() == Offset(24) => break,
                 0 => now += VISIBLE,
-                1 => t.skip(Run::of(Offset(rng.random_range(0..24)))),
+                1 => t.mark_done(OffsetRange::single_offset(Offset(rng.random_range(0..24)))),
                 2 => {
-                    t.follow_anew(Follower::Journal);
+                    t.start_full_sync(Follower::Journal);
                     let update = t.next_update(Follower::Journal, MonoMs(now));
                     let mut restored = LeaseTable::new(Offset(0), Nonce(step << 8));
                     restored.apply(&update, Offset(24), MonoMs(now), 0);
@@ -156,7 +156,7 @@ fn random_histories_keep_each_keys_order_and_come_to_an_end() {
                     let mut answer: Vec<u64> = Vec::new();
                     for at in reserve(&mut t, &keys, now, rng.random_range(1..9)) {
                         if rng.random_bool(0.1) {
-                            t.give_back(at, MonoMs(now));
+                            t.release_reservation(at, MonoMs(now));
                         } else if let Some(grant) = t.grant(at, MonoMs(now), VISIBLE) {
                             let mut earlier =
                                 (0..at.0).filter(|one| keys[*one as usize] == keys[at.0 as usize]);

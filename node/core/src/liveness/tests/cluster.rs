@@ -16,10 +16,10 @@ struct Cluster {
     real: usize,
     since: u64,
     /// Rounds under way: leader, round, start.
-    rounds: Vec<(usize, RoundId, u64)>,
+    rounds: Vec<(usize, QuorumRoundId, u64)>,
     /// Beats under way: leader, arrives at, sent at, sender.
     beats: Vec<(usize, u64, u64, u64)>,
-    waiting: alloc::collections::BTreeMap<(usize, BeatId), (u64, u64)>,
+    waiting: alloc::collections::BTreeMap<(usize, HeartbeatId), (u64, u64)>,
     proposals: Vec<(usize, NodeId, Command)>,
     leases: [u64; 4],
     next_beat: u64,
@@ -116,9 +116,9 @@ impl Cluster {
             self.deaths += u64::from(done && matches!(command, Command::MarkDead { .. }));
         }
         let end = match (logged, self.rng.chance(80)) {
-            (_, false) => ProposalEnd::Unknown,
-            (true, true) => ProposalEnd::Logged(self.world.state.applied),
-            (false, true) => ProposalEnd::NotProposed,
+            (_, false) => ProposalResult::Unknown,
+            (true, true) => ProposalResult::Logged(self.world.state.applied),
+            (false, true) => ProposalResult::NotProposed,
         };
         self.feed(leader, LivenessInput::Proposed { node: id, end });
     }
@@ -135,7 +135,7 @@ impl Cluster {
         while let Some(at) = self.beats.iter().position(|b| b.1 <= self.now) {
             let (to, _, sent, sender) = self.beats.swap_remove(at);
             self.next_beat += 1;
-            let beat = BeatId(self.next_beat);
+            let beat = HeartbeatId(self.next_beat);
             self.waiting.insert((to, beat), (sent, sender));
             let incarnation = NodeIncarnation(sender * 100);
             let node = &node(sender);

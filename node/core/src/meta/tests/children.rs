@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::defaults::{CHILDREN_MAX, DELAY_MAX_MS, RETENTION_MARGIN_MS};
-use crate::reclaim::{StagingFate, Standing, staging_fate, standing};
+use crate::reclaim::{StagingCleanup, CopyStatus, decide_staging_cleanup, copy_status};
 use alloc::vec;
 
 fn to(parent: TopicId, delay_ms: u64) -> Attachment {
@@ -104,12 +104,12 @@ fn growing_keeps_balance_and_a_child_off_its_parents_nodes() {
             epoch: Epoch(1),
         };
         assert_eq!(
-            standing(&node(1), &world.state, copy, None),
-            Standing::Unknown
+            copy_status(&node(1), &world.state, copy, None),
+            CopyStatus::Unknown
         );
         assert_eq!(
-            staging_fate(&node(1), &world.state, copy.key),
-            StagingFate::Keep
+            decide_staging_cleanup(&node(1), &world.state, copy.key),
+            StagingCleanup::Keep
         );
         for topic in order.map(|at| topics[at]) {
             let before = world.owners(topic);
@@ -120,7 +120,7 @@ fn growing_keeps_balance_and_a_child_off_its_parents_nodes() {
             world.done(grow(topic, 9));
             assert_eq!(world.owners(topic)[..3], before);
         }
-        assert!(world.state.holdings().values().all(|held| held.owned == 6));
+        assert!(world.state.partition_counts_by_node().values().all(|held| held.owned == 6));
         assert!(
             world
                 .owners(topics[0])

@@ -41,53 +41,53 @@ fn a_cluster_has_one_identity_for_ever() {
 #[test]
 fn a_node_of_another_cluster_and_one_that_was_never_a_member_are_strangers() {
     let mut world = World::new(2);
-    let heritage = |cluster| Heritage {
+    let heritage = |cluster| MetadataProvenance {
         cluster,
         has_log: true,
-        ..Heritage::default()
+        ..MetadataProvenance::default()
     };
     // Before there are identities, the id alone tells.
     assert_eq!(
         world
             .state
-            .check_heritage(&node(1), 1, false, &heritage(Some(B))),
+            .check_provenance(&node(1), 1, false, &heritage(Some(B))),
         Ok(())
     );
     world.done(identify(A));
-    let other = Stranger::OtherCluster { theirs: B, ours: A };
+    let other = ProvenanceMismatch::OtherCluster { theirs: B, ours: A };
     for (id, has_log) in [(1, true), (1, false), (9, false)] {
-        let heritage = Heritage {
+        let heritage = MetadataProvenance {
             has_log,
             ..heritage(Some(B))
         };
         assert_eq!(
-            world.state.check_heritage(&node(id), id, false, &heritage),
+            world.state.check_provenance(&node(id), id, false, &heritage),
             Err(other)
         );
     }
     for cluster in [None, Some(A)] {
         let heritage = heritage(cluster);
         assert_eq!(
-            world.state.check_heritage(&node(1), 1, false, &heritage),
+            world.state.check_provenance(&node(1), 1, false, &heritage),
             Ok(())
         );
         // One of this cluster may have joined in what a replaced quorum lost: its log tells.
-        let unknown = world.state.check_heritage(&node(9), 9, false, &heritage);
-        let expected = cluster.map_or(Err(Stranger::NeverMember), |_| Ok(()));
+        let unknown = world.state.check_provenance(&node(9), 9, false, &heritage);
+        let expected = cluster.map_or(Err(ProvenanceMismatch::NeverMember), |_| Ok(()));
         assert_eq!(unknown, expected);
         assert_eq!(
-            world.state.check_heritage(&node(9), 9, true, &heritage),
+            world.state.check_provenance(&node(9), 9, true, &heritage),
             Ok(()),
             "a founder"
         );
     }
     let told = world
         .state
-        .check_heritage(&node(1), 77, false, &heritage(None));
-    assert_eq!(told, Err(Stranger::OtherDisk));
-    let empty = Heritage::default();
+        .check_provenance(&node(1), 77, false, &heritage(None));
+    assert_eq!(told, Err(ProvenanceMismatch::OtherDisk));
+    let empty = MetadataProvenance::default();
     assert_eq!(
-        world.state.check_heritage(&node(9), 9, false, &empty),
+        world.state.check_provenance(&node(9), 9, false, &empty),
         Ok(()),
         "a joiner"
     );
@@ -98,10 +98,10 @@ fn a_log_with_more_than_a_replaced_quorum_kept_is_not_continued() {
     let mut world = World::new(3);
     let all = [point(1, 5), point(2, 9), point(3, 4), point(3, 12)];
     for committed in all {
-        assert!(world.state.continues(None, committed), "nothing was lost");
+        assert!(world.state.is_continuation_of_log(None, committed), "nothing was lost");
     }
     assert!(
-        !world.state.continues(Some(RecoveryId(7)), point(1, 1)),
+        !world.state.is_continuation_of_log(Some(RecoveryId(7)), point(1, 1)),
         "of a later one"
     );
     world.state.applied = RaftIndex(50);
@@ -111,7 +111,7 @@ fn a_log_with_more_than_a_replaced_quorum_kept_is_not_continued() {
     world.done(recovered(8, 5, 40));
     world.done(recovered(7, 2, 9));
     assert_eq!(world.state.recoveries.len(), 2, "once each");
-    let fits = |recovery, committed| world.state.continues(recovery, committed);
+    let fits = |recovery, committed| world.state.is_continuation_of_log(recovery, committed);
     assert_eq!(
         all.map(|committed| fits(None, committed)),
         [true, true, false, false]
@@ -123,13 +123,13 @@ fn a_log_with_more_than_a_replaced_quorum_kept_is_not_continued() {
         !fits(Some(RecoveryId(9)), point(1, 1)),
         "recovered twice, side by side"
     );
-    let heritage = Heritage {
+    let heritage = MetadataProvenance {
         has_log: true,
         applied: point(3, 4),
-        ..Heritage::default()
+        ..MetadataProvenance::default()
     };
-    let told = world.state.check_heritage(&node(1), 1, false, &heritage);
-    assert_eq!(told, Err(Stranger::Diverged));
+    let told = world.state.check_provenance(&node(1), 1, false, &heritage);
+    assert_eq!(told, Err(ProvenanceMismatch::Diverged));
 }
 
 #[test]
@@ -138,7 +138,7 @@ fn one_that_joined_in_what_a_replaced_quorum_lost_is_told_from_a_stranger() {
     world.done(identify(A));
     let lost = |world: &World, id: u64, cluster, recovery: Option<u64>| {
         let recovery = recovery.map(RecoveryId);
-        world.state.joined_in_lost(&node(id), cluster, recovery)
+        world.state.joined_only_lost_quorum(&node(id), cluster, recovery)
     };
     assert!(!lost(&world, 9, Some(A), None), "nothing was lost");
     let end = world.state.applied.0;
@@ -168,10 +168,10 @@ fn topics_are_not_given_the_identity_of_one_that_was_lost() {
     let again = world.topic("b", 1, None);
     assert_ne!(again, gone);
     assert_eq!(world.state.topic_id_at(world.state.applied), again);
-    assert!(world.state.covers(kept) && world.state.covers(again));
-    assert!(!world.state.covers(gone) && world.state.lost(gone));
-    assert!(!world.state.covers(future) && !world.state.lost(future));
+    assert!(world.state.has_applied_creation_of(kept) && world.state.has_applied_creation_of(again));
+    assert!(!world.state.has_applied_creation_of(gone) && world.state.is_topic_of_lost_quorum(gone));
+    assert!(!world.state.has_applied_creation_of(future) && !world.state.is_topic_of_lost_quorum(future));
     let before = [kept, again];
-    assert!(before.iter().all(|topic| !world.state.lost(*topic)));
+    assert!(before.iter().all(|topic| !world.state.is_topic_of_lost_quorum(*topic)));
     assert!(again.0 < 1 << 53, "exact in every JSON reader");
 }

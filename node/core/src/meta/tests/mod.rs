@@ -51,18 +51,18 @@ impl World {
         );
         let counted = self
             .state
-            .holdings()
+            .partition_counts_by_node()
             .into_iter()
             .map(|(node, held)| (node, held.owned + held.inbound - held.outbound));
         assert_eq!(
-            *self.state.loads.clone().of(&self.state.topics),
+            *self.state.loads.clone().partitions_per_node(&self.state.topics),
             counted.filter(|(_, count)| *count > 0).collect()
         );
-        let mut share = Share::default();
+        let mut share = NodePartitions::default();
         for state in [&before, &self.state] {
-            share.follow(&node(1), &alloc::sync::Arc::new(state.clone()));
+            share.update_from_metadata(&node(1), &alloc::sync::Arc::new(state.clone()));
         }
-        let held = self.state.holdings().remove(&node(1)).unwrap_or_default();
+        let held = self.state.partition_counts_by_node().remove(&node(1)).unwrap_or_default();
         assert_eq!(
             (share.owned, share.inbound.len(), share.outbound.len()),
             (held.owned, held.inbound, held.outbound)

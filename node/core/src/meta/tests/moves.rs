@@ -317,5 +317,5 @@ fn a_deleted_topic_ends_its_moves() {
     let complete = world.complete(key, 9);
     world.done(Command::DeleteTopic { topic: key.topic });
     assert_eq!(world.refused(&complete), Refusal::UnknownTopic);
-    assert!(world.state.holdings()[&node(1)].is_free());
+    assert!(world.state.partition_counts_by_node()[&node(1)].is_empty());
 }

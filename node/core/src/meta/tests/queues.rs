@@ -144,7 +144,7 @@ fn a_redrive_makes_no_queue_and_never_meets_an_older_member() {
             .get(&id)
             .unwrap()
             .policy()
-            .spent_by_receive
+            .exhausted_on_receive
     );
     assert!(is_bad(world.refused(&member(2, "0.10.0")), "a redrive"));
 

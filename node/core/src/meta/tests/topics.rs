@@ -36,7 +36,7 @@ fn a_topic_is_spread_and_the_cluster_stays_balanced() {
             .unwrap();
         assert!(most - least <= 1, "{spread:?}");
         let owned: alloc::vec::Vec<usize> =
-            world.state.holdings().values().map(|h| h.owned).collect();
+            world.state.partition_counts_by_node().values().map(|h| h.owned).collect();
         assert!(
             owned.iter().max().unwrap() - owned.iter().min().unwrap() <= 1,
             "{owned:?}"

@@ -24,7 +24,7 @@ fn catch_up(
                 assert!(c.passes() < 500);
             }
             Decision::Steer { .. } if steers => {}
-            Decision::Steer { .. } => c.not_steered(),
+            Decision::Steer { .. } => c.record_steering_declined(),
             end => return (end, tail, c),
         }
     }
@@ -91,12 +91,12 @@ fn a_writer_that_is_faster_after_a_lull_is_not_taken_for_a_burst() {
 fn bursts_that_come_again_and_again_do_not_put_the_end_off_for_ever() {
     let (end, _, c) = catch_up(100 * MIB, false, |c| match c.passes() {
         0 => 1,
-        pass if pass < PASSES_MAX => 100,
+        pass if pass < CATCH_UP_PASSES_MAX => 100,
         _ if c.probe_next && c.previous > Some(MIB) => 25,
         _ => 400,
     });
     let capped = Decision::NotConverged { why: Stall::Passes };
-    assert_eq!((end, c.passes()), (capped, 2 * PASSES_MAX + 1));
+    assert_eq!((end, c.passes()), (capped, 2 * CATCH_UP_PASSES_MAX + 1));
 }
 
 #[test]
@@ -115,7 +115,7 @@ fn a_faster_writer_ends_the_catch_up_as_soon_as_it_is_a_trend() {
 fn bursts_and_sawteeth_end_at_the_cap_on_passes() {
     let capped = Decision::NotConverged { why: Stall::Passes };
     let (end, _, c) = catch_up(100 * MIB, false, |c| if c.passes() == 0 { 4 } else { 100 });
-    assert_eq!((end, c.passes()), (capped, PASSES_MAX + 1));
+    assert_eq!((end, c.passes()), (capped, CATCH_UP_PASSES_MAX + 1));
     assert_eq!(
         catch_up(20 * MIB, false, |c| if c.passes() % 2 == 0 {
             200
@@ -129,7 +129,7 @@ fn bursts_and_sawteeth_end_at_the_cap_on_passes() {
 
 #[test]
 fn steering_converges_and_takes_keyed_records_only_at_the_end() {
-    let (end, _, c) = catch_up(64 * MIB, true, |c| match c.steer() {
+    let (end, _, c) = catch_up(64 * MIB, true, |c| match c.steering_to_request() {
         None => 200,
         Some(Steer::Unkeyed) => 80,
         Some(Steer::All) => {
@@ -138,7 +138,7 @@ fn steering_converges_and_takes_keyed_records_only_at_the_end() {
         }
     });
     assert_eq!(
-        (end, c.steer(), c.unthrottled()),
+        (end, c.steering_to_request(), c.unthrottled()),
         (Decision::Converged, Some(Steer::All), false)
     );
 }

@@ -81,6 +81,6 @@ impl World {
         owner
             .source
             .as_ref()
-            .is_some_and(|s| s.side.may_append(self.now, owner.lease.until()).is_ok())
+            .is_some_and(|s| s.side.may_append(self.now, owner.lease.valid_until()).is_ok())
     }
 }

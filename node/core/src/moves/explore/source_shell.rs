@@ -46,7 +46,7 @@ impl World {
         if !node.up {
             return;
         }
-        let lease = node.lease.until();
+        let lease = node.lease.valid_until();
         if let Some(source) = &mut node.source
             && source.side.may_append(now, lease).is_ok()
             && source.inflight.len() < 3
@@ -60,7 +60,7 @@ impl World {
     pub(super) fn end_append(&mut self, at: usize) {
         let now = self.now;
         let node = &mut self.nodes[at];
-        let lease = node.lease.until();
+        let lease = node.lease.valid_until();
         let Some(source) = &mut node.source else {
             return;
         };

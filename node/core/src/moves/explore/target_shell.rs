@@ -7,7 +7,7 @@ use crate::ids::{CopyId, DeathGeneration, HandoffId, MonoMs, Offset, RaftIndex};
 use crate::meta::{Assignment, MemberStatus, Reply};
 use crate::moves::source::SourceInput;
 use crate::moves::target::{
-    Confirmed, FoundInstalled, OwnerLiveness, ProposeOutcome, TargetEffect, TargetInput, TargetMove,
+    ConfirmedAssignment, InstalledCopyAtStartup, OwnerLiveness, ProposeOutcome, TargetEffect, TargetInput, TargetMove,
 };
 
 impl World {
@@ -38,13 +38,13 @@ impl World {
         let node = &self.nodes[at];
         let marked = node.copies.iter().find(|(_, copy)| copy.mark.is_some());
         let machine = if let Some((epoch, copy)) = marked {
-            let found = FoundInstalled {
+            let found = InstalledCopyAtStartup {
                 copy: self.copy_id(*epoch),
                 mark: copy.mark.expect("found by it"),
                 end: Offset(copy.records.len() as u64),
                 hwm: Offset(copy.hwm as u64),
             };
-            TargetMove::found_installed(node.id.clone(), found, index, assignment)
+            TargetMove::resume_from_installed_copy(node.id.clone(), found, index, assignment)
         } else {
             let Some(view) = assignment else { return };
             let Some(target) = view.target.as_ref().filter(|t| t.node == node.id) else {
@@ -352,7 +352,7 @@ impl World {
                 status: m.status,
                 deaths: m.deaths,
             });
-        TargetInput::Barrier(Some(Confirmed {
+        TargetInput::Barrier(Some(ConfirmedAssignment {
             assignment: Some(assignment),
             owner,
         }))

@@ -295,7 +295,7 @@ impl World {
         }
         let commit = self.last().applied;
         let until = self.now.plus_ms(MOVE_LEASE_MS);
-        self.nodes[at].lease.renewed(until, commit);
+        self.nodes[at].lease.record_renewal(until, commit);
     }
 
     fn mark_dead(&mut self) {
@@ -348,7 +348,7 @@ impl World {
                 assignment: assignment.clone(),
             },
         );
-        self.nodes[at].lease.applied(index);
+        self.nodes[at].lease.record_applied_index(index);
         self.open_source(at);
         self.worker_applied(at, index, assignment);
     }

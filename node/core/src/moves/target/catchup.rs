@@ -40,7 +40,7 @@ impl TargetMove {
                 manifest,
                 write_bytes_per_s,
             } if step == Step::Refresh => {
-                self.convergence.not_steered();
+                self.convergence.record_steering_declined();
                 self.refreshed(manifest, write_bytes_per_s, out);
             }
             TargetInput::Steered {
@@ -113,7 +113,7 @@ impl TargetMove {
                 self.reset(out);
             }
             Comparison::Diverged => {
-                self.set_aside(staged::decayed(&self.manifest, &self.staged), out)
+                self.set_aside(staged::lost_or_changed_at_source(&self.manifest, &self.staged), out)
             }
             Comparison::Stale => self.enter(Step::Trim, out),
             Comparison::Prefix { ask } if ask > 0 && !self.compared => {
@@ -125,7 +125,7 @@ impl TargetMove {
 
     /// Copies again from the start.
     fn reset(&mut self, out: &mut Vec<TargetEffect>) {
-        self.decayed = staged::decayed(&self.manifest, &self.staged);
+        self.decayed = staged::lost_or_changed_at_source(&self.manifest, &self.staged);
         self.enter(Step::Reset, out);
     }
 
@@ -138,7 +138,7 @@ impl TargetMove {
     }
 
     fn prefixes(&mut self, matching: &[SegmentId], out: &mut Vec<TargetEffect>) {
-        let asked = staged::to_ask(&self.manifest, &self.staged);
+        let asked = staged::prefixes_to_verify(&self.manifest, &self.staged);
         let mut others = asked
             .iter()
             .filter(|s| !matching.contains(&s.id))
@@ -284,7 +284,7 @@ impl TargetMove {
                 .manifest
                 .cursors
                 .iter()
-                .map(|cursor| cursor.cut(told_hwm))
+                .map(|cursor| cursor.truncated_to(told_hwm))
                 .collect(),
             fence: hidden,
             ..report.manifest

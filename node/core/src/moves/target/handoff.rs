@@ -5,7 +5,7 @@
 //! (R15); after the rename, only metadata confirmed by a Raft read barrier decides the copy's fate.
 
 use super::catchup::refusal_text;
-use super::verdict::{Confirmed, Verdict, flip_verdict};
+use super::verdict::{ConfirmedAssignment, FlipVerdict, flip_verdict};
 use super::{
     Attempt, CopyStage, FREEZE_ASKS_MAX, FREEZE_RETRY_MS, HANDOFF_RETRY_MS, MoveOutcome,
     ProposeOutcome, SourceReport, Step, TargetEffect, TargetInput, TargetMove, backoff,
@@ -47,7 +47,7 @@ impl TargetMove {
             .expect("the step is entered with a capture")
     }
 
-    pub(super) fn mark(&self) -> InstallMark {
+    pub(super) fn install_mark(&self) -> InstallMark {
         InstallMark {
             move_id: self.move_id,
             handoff_id: self.attempt.as_ref().and_then(|a| a.handoff_id),
@@ -152,7 +152,7 @@ impl TargetMove {
         if self.attempt.is_some() || matches!(self.ending, Some(Err(_))) {
             self.enter(Step::Prepare, out);
         } else {
-            self.convergence.waited();
+            self.convergence.record_pause();
             self.enter(Step::Refresh, out);
         }
     }
@@ -198,7 +198,7 @@ impl TargetMove {
     fn installed(&mut self, out: &mut Vec<TargetEffect>) {
         if self.move_is_over() || self.attempt_lost() {
             self.abandon_attempt("the permission to flip is over".into(), out);
-        } else if self.mark().handoff_id.is_some() {
+        } else if self.install_mark().handoff_id.is_some() {
             self.enter(Step::Freeze, out);
         } else {
             self.enter(Step::Finish, out);
@@ -213,7 +213,7 @@ impl TargetMove {
         self.enter(if lost { Step::AskFlip } else { Step::Flip }, out);
     }
 
-    fn handoff_asked(&mut self, confirmed: Option<Confirmed>, out: &mut Vec<TargetEffect>) {
+    fn handoff_asked(&mut self, confirmed: Option<ConfirmedAssignment>, out: &mut Vec<TargetEffect>) {
         let Some(confirmed) = confirmed else {
             self.retry_leader(Step::AskHandoff, out);
             return;
@@ -358,27 +358,27 @@ impl TargetMove {
         }
     }
 
-    fn flip_asked(&mut self, confirmed: &Confirmed, out: &mut Vec<TargetEffect>) {
+    fn flip_asked(&mut self, confirmed: &ConfirmedAssignment, out: &mut Vec<TargetEffect>) {
         let mark = match self.stage() {
-            CopyStage::Captured => self.mark(),
+            CopyStage::Captured => self.install_mark(),
             CopyStage::Staged | CopyStage::Installed => InstallMark::no_capture(self.move_id),
         };
         match flip_verdict(confirmed, &self.me, self.next_copy(), mark) {
-            Verdict::Flipped => self.enter(Step::Serve, out),
-            Verdict::FlippedAndEnded => {
+            FlipVerdict::Flipped => self.enter(Step::Serve, out),
+            FlipVerdict::FlippedAndEnded => {
                 self.outcome = MoveOutcome::FlippedAndEnded;
                 self.enter(Step::Close, out);
             }
-            Verdict::Refused | Verdict::TopicGone => {
+            FlipVerdict::Refused | FlipVerdict::TopicGone => {
                 self.view.clone_from(&confirmed.assignment);
                 self.enter(Step::RollBack, out);
             }
-            Verdict::Open => self.flip_again(confirmed, out),
+            FlipVerdict::Open => self.flip_again(confirmed, out),
         }
     }
 
     /// Proposes the change of owner again while its outcome is undecided. Its preconditions let it apply only once.
-    fn flip_again(&mut self, confirmed: &Confirmed, out: &mut Vec<TargetEffect>) {
+    fn flip_again(&mut self, confirmed: &ConfirmedAssignment, out: &mut Vec<TargetEffect>) {
         if let Some(view) = &confirmed.assignment {
             self.from.clone_from(&view.owner);
         }

@@ -3,7 +3,7 @@
 //! Invariants: every effect that needs an answer gets exactly one input, listed at the effect; a
 //! lost answer is an input too.
 
-use super::verdict::Confirmed;
+use super::verdict::ConfirmedAssignment;
 use crate::ids::{CopyId, DeathGeneration, HandoffId, MoveId, Offset, RaftIndex};
 use crate::manifest::{InstallMark, Manifest, SegmentId, SegmentState};
 use crate::meta::{Assignment, Command, Refusal};
@@ -151,7 +151,7 @@ pub enum TargetInput {
     /// Answers Install.
     Installed,
     /// Answers QueryBarrier; `None` if no leader confirmed the barrier.
-    Barrier(Option<Confirmed>),
+    Barrier(Option<ConfirmedAssignment>),
     /// Answers RollBack.
     RolledBack,
     /// Answers Serve.

@@ -65,7 +65,7 @@ pub(super) fn is_sealed(manifest: &Manifest, id: SegmentId) -> bool {
 
 /// Staged segments that the source has lost, or has sealed with other contents. The source's disk
 /// may have lost data that is staged here.
-pub(super) fn decayed(manifest: &Manifest, staged: &[SegmentState]) -> Vec<SegmentId> {
+pub(super) fn lost_or_changed_at_source(manifest: &Manifest, staged: &[SegmentState]) -> Vec<SegmentId> {
     let contradicts = |s: &&SegmentState| match find(manifest, s.id) {
         None => !is_stale(manifest, s),
         Some(own) if own.sealed => {
@@ -79,7 +79,7 @@ pub(super) fn decayed(manifest: &Manifest, staged: &[SegmentState]) -> Vec<Segme
 }
 
 /// Staged prefixes that are shorter than the source's.
-pub(super) fn to_ask(manifest: &Manifest, staged: &[SegmentState]) -> Vec<SegmentState> {
+pub(super) fn prefixes_to_verify(manifest: &Manifest, staged: &[SegmentState]) -> Vec<SegmentState> {
     staged
         .iter()
         .filter(|s| s.durable_len > 0)
@@ -89,7 +89,7 @@ pub(super) fn to_ask(manifest: &Manifest, staged: &[SegmentState]) -> Vec<Segmen
 }
 
 /// Staged segments that the source still keeps.
-pub(super) fn kept(manifest: &Manifest, staged: &[SegmentState]) -> Vec<SegmentId> {
+pub(super) fn retained_by_source(manifest: &Manifest, staged: &[SegmentState]) -> Vec<SegmentId> {
     staged
         .iter()
         .filter(|s| !is_stale(manifest, s))
@@ -105,7 +105,7 @@ fn staged_len(staged: &[SegmentState], id: SegmentId) -> u64 {
 }
 
 /// The ranges left to copy, in order.
-pub(super) fn ranges(manifest: &Manifest, staged: &[SegmentState]) -> Vec<CopyRange> {
+pub(super) fn ranges_to_copy(manifest: &Manifest, staged: &[SegmentState]) -> Vec<CopyRange> {
     manifest
         .segments
         .iter()
@@ -119,7 +119,7 @@ pub(super) fn ranges(manifest: &Manifest, staged: &[SegmentState]) -> Vec<CopyRa
 }
 
 /// Keeps the first `max_bytes` of the ranges.
-pub(super) fn cut(ranges: &mut Vec<CopyRange>, mut max_bytes: u64) {
+pub(super) fn truncate_ranges(ranges: &mut Vec<CopyRange>, mut max_bytes: u64) {
     ranges.retain_mut(|range| {
         let len = max_bytes.min(range.to - range.from);
         range.to = range.from + len;
@@ -130,7 +130,7 @@ pub(super) fn cut(ranges: &mut Vec<CopyRange>, mut max_bytes: u64) {
 
 /// Bytes left to copy. The lengths come from a peer, so their sum may overflow.
 pub(super) fn tail_bytes(manifest: &Manifest, staged: &[SegmentState]) -> u64 {
-    let ranges = ranges(manifest, staged);
+    let ranges = ranges_to_copy(manifest, staged);
     let lens = ranges.iter().map(|range| range.to - range.from);
     lens.fold(0, u64::saturating_add)
 }
@@ -187,10 +187,10 @@ mod tests {
         let m = manifest(0, vec![segment(0, 100, 7, 10), segment(10, 80, 8, 14)]);
         let staged = [segment(0, 100, 7, 10), segment(10, 40, 99, 12)];
         assert_eq!(compare(&m, &staged), Comparison::Prefix { ask: 1 });
-        assert_eq!(to_ask(&m, &staged), vec![staged[1]]);
+        assert_eq!(prefixes_to_verify(&m, &staged), vec![staged[1]]);
         assert_eq!(tail_bytes(&m, &staged), 40);
         assert_eq!(
-            ranges(&m, &staged),
+            ranges_to_copy(&m, &staged),
             vec![CopyRange {
                 segment: staged[1].id,
                 from: 40,
@@ -208,11 +208,11 @@ mod tests {
         };
         let m = manifest(0, vec![staged[0], compacted, staged[3]]);
         assert_eq!(
-            (compare(&m, &staged), decayed(&m, &staged)),
+            (compare(&m, &staged), lost_or_changed_at_source(&m, &staged)),
             (Comparison::Stale, vec![])
         );
         let left = [staged[0], staged[3]];
-        assert_eq!(kept(&m, &staged), left.map(|one| one.id));
+        assert_eq!(retained_by_source(&m, &staged), left.map(|one| one.id));
         assert_eq!(
             (tail_bytes(&m, &left), covered_end(m.start, &left)),
             (8, None)
@@ -251,7 +251,7 @@ mod tests {
         ];
         // A shorter prefix needs the source's check, and the active segment may have been truncated
         // and rewritten. A segment missing from the manifest is lost at the source.
-        assert_eq!(decayed(&m, &staged), vec![staged[1].id, staged[4].id]);
+        assert_eq!(lost_or_changed_at_source(&m, &staged), vec![staged[1].id, staged[4].id]);
         assert!(is_sealed(&m, staged[2].id) && !is_sealed(&m, staged[3].id));
     }
 
@@ -260,7 +260,7 @@ mod tests {
         let m = manifest(10, vec![segment(10, 50, 7, 20)]);
         let staged = [segment(0, 100, 6, 10), segment(10, 50, 7, 20)];
         assert_eq!(compare(&m, &staged), Comparison::Stale);
-        assert_eq!(kept(&m, &staged), vec![staged[1].id]);
+        assert_eq!(retained_by_source(&m, &staged), vec![staged[1].id]);
     }
 
     #[test]

@@ -155,7 +155,7 @@ impl TargetMove {
             Step::OpenStaging => TargetEffect::OpenStaging,
             Step::OpenSource => TargetEffect::OpenSource,
             Step::CheckPrefixes => TargetEffect::CheckPrefixes {
-                staged: staged::to_ask(&self.manifest, &self.staged),
+                staged: staged::prefixes_to_verify(&self.manifest, &self.staged),
             },
             Step::SetAside => TargetEffect::SetAside {
                 decayed: self.decayed.clone(),
@@ -164,11 +164,11 @@ impl TargetMove {
                 decayed: self.decayed.clone(),
             },
             Step::Trim => TargetEffect::TrimStaging {
-                keep: staged::kept(&self.manifest, &self.staged),
+                keep: staged::retained_by_source(&self.manifest, &self.staged),
             },
             Step::Pass => self.copy_effect(None),
             Step::Drain => self.copy_effect(self.attempt.as_ref().and_then(|a| a.handoff_id)),
-            Step::Refresh => match self.convergence.steer() {
+            Step::Refresh => match self.convergence.steering_to_request() {
                 Some(steer) => TargetEffect::SteerSource(steer),
                 None => TargetEffect::RefreshSource,
             },
@@ -188,7 +188,7 @@ impl TargetMove {
             },
             Step::Finish => TargetEffect::FinishStaging {
                 capture: self.capture(),
-                mark: self.mark(),
+                mark: self.install_mark(),
                 next: self.next_copy(),
             },
             Step::Install => TargetEffect::Install {
@@ -229,9 +229,9 @@ impl TargetMove {
     }
 
     pub(super) fn copy_effect(&self, renew: Option<HandoffId>) -> TargetEffect {
-        let mut ranges = staged::ranges(&self.manifest, &self.staged);
+        let mut ranges = staged::ranges_to_copy(&self.manifest, &self.staged);
         if let (None, Some(most)) = (renew, self.convergence.pass_max_bytes()) {
-            staged::cut(&mut ranges, most);
+            staged::truncate_ranges(&mut ranges, most);
         }
         TargetEffect::CopyRanges {
             ranges,

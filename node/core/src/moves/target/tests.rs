@@ -247,7 +247,7 @@ impl Worker {
 }
 
 fn confirmed(assignment: Option<Assignment>) -> TargetInput {
-    TargetInput::Barrier(Some(Confirmed {
+    TargetInput::Barrier(Some(ConfirmedAssignment {
         assignment,
         owner: Some(OwnerLiveness {
             status: MemberStatus::Alive,
@@ -308,7 +308,7 @@ fn a_move_goes_through() {
             outcome: MoveOutcome::Flipped
         }
     );
-    assert!(w.0.ended());
+    assert!(w.0.has_ended());
 }
 
 #[test]

@@ -18,7 +18,7 @@ pub struct OwnerLiveness {
 
 /// The metadata that concerns one move, confirmed by a Raft read barrier through the leader.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Confirmed {
+pub struct ConfirmedAssignment {
     /// The partition's assignment; `None` if its topic is gone.
     pub assignment: Option<Assignment>,
     /// The liveness of that assignment's owner, if it is a member.
@@ -27,7 +27,7 @@ pub struct Confirmed {
 
 /// The outcome of a proposed change of owner.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Verdict {
+pub enum FlipVerdict {
     /// This node owns the installed copy.
     Flipped,
     /// This node owned the copy, and the partition has since moved on, so the copy is an ended one.
@@ -43,19 +43,19 @@ pub enum Verdict {
 /// Judges the flip that would make `me` the owner of `copy`, installed under `mark`.
 #[must_use]
 pub fn flip_verdict(
-    confirmed: &Confirmed,
+    confirmed: &ConfirmedAssignment,
     me: &NodeId,
     copy: CopyId,
     mark: InstallMark,
-) -> Verdict {
+) -> FlipVerdict {
     let Some(view) = &confirmed.assignment else {
-        return Verdict::TopicGone;
+        return FlipVerdict::TopicGone;
     };
     if view.epoch == copy.epoch && view.owner == *me {
         return if crate::reclaim::may_open(view, Some(mark)) {
-            Verdict::Flipped
+            FlipVerdict::Flipped
         } else {
-            Verdict::Refused
+            FlipVerdict::Refused
         };
     }
     if view
@@ -63,30 +63,30 @@ pub fn flip_verdict(
         .iter()
         .any(|ended| ended.epoch == copy.epoch && ended.owner == *me)
     {
-        return Verdict::FlippedAndEnded;
+        return FlipVerdict::FlippedAndEnded;
     }
     if view.epoch.next() != copy.epoch {
-        return Verdict::Refused;
+        return FlipVerdict::Refused;
     }
     let Some(target) = view
         .target
         .as_ref()
         .filter(|t| t.move_id == mark.move_id && t.node == *me)
     else {
-        return Verdict::Refused;
+        return FlipVerdict::Refused;
     };
     if mark.handoff_id.is_some() {
         return if target.handoff == mark.handoff_id {
-            Verdict::Open
+            FlipVerdict::Open
         } else {
-            Verdict::Refused
+            FlipVerdict::Refused
         };
     }
     // A forced promotion is valid only for the owner's current death, so it can never apply once the owner is alive
     // (rule R6).
     match confirmed.owner {
-        Some(liveness) if liveness.status == MemberStatus::Dead => Verdict::Open,
-        Some(_) | None => Verdict::Refused,
+        Some(liveness) if liveness.status == MemberStatus::Dead => FlipVerdict::Open,
+        Some(_) | None => FlipVerdict::Refused,
     }
 }
 
@@ -130,8 +130,8 @@ mod tests {
         }
     }
 
-    fn judge(view: Option<Assignment>, status: MemberStatus, handoff: Option<u64>) -> Verdict {
-        let confirmed = Confirmed {
+    fn judge(view: Option<Assignment>, status: MemberStatus, handoff: Option<u64>) -> FlipVerdict {
+        let confirmed = ConfirmedAssignment {
             assignment: view,
             owner: Some(OwnerLiveness {
                 status,
@@ -149,11 +149,11 @@ mod tests {
     fn a_handoff_that_is_still_recorded_is_not_known_yet() {
         let alive = MemberStatus::Alive;
         let ask = |view| judge(Some(view), alive, Some(12));
-        assert_eq!(ask(view(10, Some(12))), Verdict::Open);
-        assert_eq!(ask(view(10, None)), Verdict::Refused);
-        assert_eq!(ask(view(10, Some(14))), Verdict::Refused);
-        assert_eq!(ask(view(11, Some(12))), Verdict::Refused);
-        assert_eq!(judge(None, alive, Some(12)), Verdict::TopicGone);
+        assert_eq!(ask(view(10, Some(12))), FlipVerdict::Open);
+        assert_eq!(ask(view(10, None)), FlipVerdict::Refused);
+        assert_eq!(ask(view(10, Some(14))), FlipVerdict::Refused);
+        assert_eq!(ask(view(11, Some(12))), FlipVerdict::Refused);
+        assert_eq!(judge(None, alive, Some(12)), FlipVerdict::TopicGone);
     }
 
     #[test]
@@ -165,12 +165,12 @@ mod tests {
         let alive = MemberStatus::Alive;
         assert_eq!(
             judge(Some(flipped.clone()), alive, Some(12)),
-            Verdict::Flipped
+            FlipVerdict::Flipped
         );
         flipped.owner = node("c");
         assert_eq!(
             judge(Some(flipped.clone()), alive, Some(12)),
-            Verdict::Refused
+            FlipVerdict::Refused
         );
         flipped.epoch = Epoch(6);
         flipped.ended.push(EndedEpoch {
@@ -182,7 +182,7 @@ mod tests {
         });
         assert_eq!(
             judge(Some(flipped), alive, Some(12)),
-            Verdict::FlippedAndEnded
+            FlipVerdict::FlippedAndEnded
         );
     }
 
@@ -190,11 +190,11 @@ mod tests {
     fn a_promotion_is_over_when_the_owner_lives() {
         assert_eq!(
             judge(Some(view(10, None)), MemberStatus::Dead, None),
-            Verdict::Open
+            FlipVerdict::Open
         );
         assert_eq!(
             judge(Some(view(10, None)), MemberStatus::Alive, None),
-            Verdict::Refused
+            FlipVerdict::Refused
         );
     }
 }

@@ -79,7 +79,7 @@ fn limits_hold_per_node_and_in_all() {
     assert_eq!(plan.later.len(), 26);
     carry_out(&mut world, &plan);
     for number in 2..=4 {
-        assert!(world.state.holdings()[&node(number)].inbound <= 2);
+        assert!(world.state.partition_counts_by_node()[&node(number)].inbound <= 2);
     }
     let again = super::plan(&world.state, None, limits);
     assert!(again.steps.is_empty());
@@ -99,7 +99,7 @@ fn a_draining_node_sheds_everything_and_receives_nothing() {
         assert_eq!((&step.owner, step.reason), (&node(3), MoveReason::Drain));
         assert_ne!(step.target, node(3));
     }
-    let dry = plan_drained(&world.state, &node(2), None);
+    let dry = preview_drain(&world.state, &node(2), None);
     assert_eq!(dry.steps.len(), 4, "n2 and n3 together");
     assert!(!world.state.members[&node(2)].draining, "only a dry run");
 }
@@ -456,7 +456,7 @@ fn scanned_items_count_toward_the_budget() {
     for number in 2..=3 {
         world.done(drain(number, false));
     }
-    let plan = plan_drained(&world.state, &node(1), None);
+    let plan = preview_drain(&world.state, &node(1), None);
     assert!(
         (64..1_000).contains(&plan.steps.len()),
         "{}",

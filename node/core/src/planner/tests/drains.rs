@@ -83,7 +83,7 @@ fn each_reason_is_named() {
         holds(&world, 4, None, &group),
         [
             DrainHold::Owned(1),
-            DrainHold::Untold,
+            DrainHold::Unreported,
             DrainHold::LearnerFirst(node(3))
         ]
     );
@@ -162,7 +162,7 @@ fn only_holds_that_need_an_operator_block_a_drain() {
     let blocks = |world: &World, room: &[(u64, u64)], group: &Group| {
         let sizes = keys(world).into_iter().map(|key| (key, 100));
         let reports = DiskReports::new(sizes, room.iter().copied());
-        let plan = plan_drained(&world.state, &node(4), reports.disks());
+        let plan = preview_drain(&world.state, &node(4), reports.disks());
         let leader = node(group.leader);
         let raft = group.view(&leader);
         let reports = DrainReport {

@@ -42,7 +42,7 @@ fn a_rebalance_needs_each_planned_move_once_whatever_the_order_of_completion() {
             carry_out(&mut world, &plan);
             let running = moving(&world.state);
             assert!(running.len() <= limits.max_in_flight);
-            for holdings in world.state.holdings().values() {
+            for holdings in world.state.partition_counts_by_node().values() {
                 assert!(holdings.inbound <= limits.max_in && holdings.outbound <= limits.max_out);
             }
             let now = distance(&world);

@@ -43,9 +43,9 @@ impl DiskReports {
         }
     }
 
-    fn disks(&self) -> Option<Disks<'_>> {
+    fn disks(&self) -> Option<ReportedDiskUsage<'_>> {
         let Self { sizes, free, full } = self;
-        Some(Disks { sizes, free, full })
+        Some(ReportedDiskUsage { sizes, free, full })
     }
 }
 

@@ -57,7 +57,7 @@ fn room_excludes_the_reserve_and_inbound_partitions() {
 fn nothing_is_placed_without_reports() {
     // A new leader has no reports.
     let (world, reports) = sized(3, &[(1, 9), (1, 9), (1, 9)], &[(1, 50), (2, 50), (3, 50)]);
-    let untold = PlanNote::Untold {
+    let untold = PlanNote::Unreported {
         node: node(1),
         partitions: 2,
     };
@@ -138,7 +138,7 @@ fn an_operators_move_to_a_node_without_room_is_refused_before_it_begins() {
     let (mut world, reports) = sized(2, &[(1, 100), (1, 60)], &[(1, 0), (2, 150)]);
     let keys = keys(&world);
     let asked = |world: &World, reports: &DiskReports, key| {
-        no_room(
+        refuse_if_no_space(
             &world.state,
             reports.disks().expect("reports"),
             key,

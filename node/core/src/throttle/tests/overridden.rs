@@ -21,7 +21,7 @@ fn a_fixed_limit_says_nothing_about_the_queue() {
             }
             let limits = machine.step(window(9_000, 0));
             assert_eq!(
-                limits.under_way_bytes, sufficient_bytes,
+                limits.in_flight_max_bytes, sufficient_bytes,
                 "what was found out stays"
             );
             assert!(machine.queue.too_short_bytes <= too_short_bytes);
@@ -79,9 +79,9 @@ fn the_last_limits_return_when_a_fixed_limit_is_lifted() {
     // pause.
     for n in 0..FORGET_WINDOWS {
         let limits = machine.observe(window(2_000, 20 * MB), false);
-        let (rate, queue) = (limits.bytes_per_s, limits.under_way_bytes);
+        let (rate, queue) = (limits.bytes_per_s, limits.in_flight_max_bytes);
         assert_eq!(
-            (rate, queue, limits.gives_way),
+            (rate, queue, limits.low_priority),
             (last_limit, sufficient_bytes, true),
             "{n}"
         );
@@ -94,8 +94,8 @@ fn the_last_limits_return_when_a_fixed_limit_is_lifted() {
         ..window(0, 20 * MB)
     };
     let unloaded = machine.observe(idle, false);
-    assert_eq!(unloaded.under_way_bytes, IN_FLIGHT_IDLE_BYTES);
-    assert!(!unloaded.gives_way);
+    assert_eq!(unloaded.in_flight_max_bytes, IN_FLIGHT_IDLE_BYTES);
+    assert!(!unloaded.low_priority);
 }
 
 #[test]
@@ -144,7 +144,7 @@ fn a_limit_that_changes_within_a_window_does_not_lower_the_peak() {
 
 #[test]
 fn small_unthrottled_copies_do_not_prevent_a_higher_peak() {
-    let mut machine = Adaptive::default();
+    let mut machine = AdaptiveThrottle::default();
     for mbs in [30, 30, 30, 0] {
         machine.observe(window(1_000, mbs * MB), true);
     }

@@ -9,7 +9,7 @@ fn a_queue_that_brings_nothing_is_not_made_longer() {
     let mut longer = 0;
     for _ in 0..200 {
         let limits = machine.step(window(1_000, 400 * MB));
-        longer += u32::from(limits.under_way_bytes > IN_FLIGHT_MIN_BYTES);
+        longer += u32::from(limits.in_flight_max_bytes > IN_FLIGHT_MIN_BYTES);
     }
     assert!(longer > 0 && longer * 7 < 200, "{longer}");
     // p99 is high, and copies miss the floor with any queue.
@@ -23,7 +23,7 @@ fn a_queue_that_brings_nothing_is_not_made_longer() {
         let speed = if n < 20 { speed } else { speed.min(150 * MB) };
         let limits = machine.step(window(9_000, speed));
         limit = limits.bytes_per_s;
-        longer += u32::from(n > 20 && limits.under_way_bytes > IN_FLIGHT_MIN_BYTES);
+        longer += u32::from(n > 20 && limits.in_flight_max_bytes > IN_FLIGHT_MIN_BYTES);
     }
     assert!(longer > 0 && longer * 7 < 200, "{longer}");
 }
@@ -54,13 +54,13 @@ fn unlimited_copies_are_throttled_as_soon_as_a_foreground_starts() {
     });
     assert!(!machine.ends_window_early(SAMPLES_MIN, 1), "once");
     assert_eq!(limits.bytes_per_s, Some(machine.floor()));
-    assert_eq!(limits.under_way_bytes, IN_FLIGHT_MIN_BYTES);
+    assert_eq!(limits.in_flight_max_bytes, IN_FLIGHT_MIN_BYTES);
 }
 
 /// Runs copies on a disk that reaches `able(queue)` MB/s. Returns the last window's rate and
 /// limits.
 fn copies(
-    machine: &mut Adaptive,
+    machine: &mut AdaptiveThrottle,
     p99_us: u64,
     windows: u32,
     able: impl Fn(u64) -> u64,

@@ -7,7 +7,7 @@
 use crate::check::Check;
 use crate::world::World;
 use narad_core::ids::{PartitionIndex, ShardIndex};
-use narad_core::routing::{Affinity, Route, RouteContext, Sticky};
+use narad_core::routing::{Affinity, Route, RouteContext, StickyPartition};
 
 impl World {
     /// At every moment.
@@ -41,17 +41,17 @@ impl World {
                         topic: topic.id,
                         partition,
                     });
-                    node.parts[p].source.as_ref()?.steering.at(self.now)
+                    node.parts[p].source.as_ref()?.steering.active_at(self.now)
                 };
                 let pinned =
                     (0..self.setup.partitions).map(|p| Affinity::Pinned(PartitionIndex(p)));
                 for affinity in pinned.chain([Affinity::Any, Affinity::Keyed(b"k")]) {
-                    let stuck = match context.route_around(
+                    let stuck = match context.route_avoiding_steered(
                         steered,
                         || true,
                         affinity,
                         1,
-                        &mut Sticky::default(),
+                        &mut StickyPartition::default(),
                     ) {
                         Route::Append(partition) => !open(partition),
                         Route::Wal { .. } => false,

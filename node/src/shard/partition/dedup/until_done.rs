@@ -6,15 +6,15 @@
 use super::{NO_ROOM_FOR_IDS, hashed, id_of};
 use crate::clock::mono_ms;
 use crate::shard::limits::{
-    IDS_EXPIRED_MAX, IDS_READ_PERCENT, IDS_RETRY_MS, PRODUCERS_PERCENT, SALVAGE_BYTES,
+    DEDUP_EXPIRY_BATCH, DEDUP_LOAD_MEMORY_PERCENT, DEDUP_LOAD_RETRY_MS, PRODUCE_MEMORY_LIMIT_PERCENT, SALVAGE_BYTES,
     SALVAGE_RECORDS,
 };
 use crate::shard::partition::{InFlight, Partition};
 use crate::shard::pause;
 use crate::{faults, names};
-use narad_core::dedup::{Id, IdTable, Obstacle, Slot, Ticket};
+use narad_core::dedup::{Id, DedupTable, AdmitError, AssignedOffset, AdmittedBatch};
 use narad_core::ids::{Offset, WallMs};
-use narad_core::leases::{JobState, Listed, Run};
+use narad_core::leases::{JobState, UnfinishedJob, OffsetRange};
 use narad_storage::StorageError;
 use narad_wire::error::{ErrorCode, WireFault};
 use narad_wire::view::CancelOutcome;
@@ -24,24 +24,24 @@ use std::rc::Rc;
 const SWEEP_RATIO: u64 = 8;
 
 impl Partition {
-    pub(super) fn admit_until_done(
+    pub(super) fn dedup_against_unfinished(
         &self,
         ids: &[Option<Id>],
-    ) -> Result<(Vec<Slot>, Ticket), Obstacle> {
+    ) -> Result<(Vec<AssignedOffset>, AdmittedBatch), AdmitError> {
         self.apply_log_start();
-        if !self.has_memory(PRODUCERS_PERCENT) {
+        if !self.has_memory(PRODUCE_MEMORY_LIMIT_PERCENT) {
             self.sweep_some();
         }
-        let has_room = self.has_memory(PRODUCERS_PERCENT);
+        let has_room = self.has_memory(PRODUCE_MEMORY_LIMIT_PERCENT);
         let mut table = self.ids.table.borrow_mut();
         let table = table.as_mut().expect("the ids are known");
         table.admit_until_done(ids, self.log.next(), &self.leases.borrow(), has_room)
     }
 
-    fn next_unfinished(&self, run: Run) -> Option<Offset> {
+    fn next_unfinished(&self, run: OffsetRange) -> Option<Offset> {
         let to = run.to.min(self.log.hwm());
         let leases = self.leases.borrow();
-        let next = leases.unfinished(Run { to, ..run }, true, mono_ms()).next();
+        let next = leases.unfinished(OffsetRange { to, ..run }, true, mono_ms()).next();
         next.map(|job| job.offset)
     }
 
@@ -49,15 +49,15 @@ impl Partition {
     /// memory.
     pub(super) async fn read_unfinished_ids(
         self: &Rc<Self>,
-    ) -> Result<Option<IdTable>, StorageError> {
-        let (mut table, scope) = (IdTable::new(WallMs(0)), self.ids.rule.get().scope);
+    ) -> Result<Option<DedupTable>, StorageError> {
+        let (mut table, scope) = (DedupTable::new(WallMs(0)), self.ids.rule.get().scope);
         for mut run in self.log.with_ids(WallMs(0)) {
             while let Some(at) = self.next_unfinished(run) {
                 if !self.may_consume() {
                     return Ok(None);
                 }
                 // Keep loading a small id table even if other partitions have used up the memory.
-                if table.sweep_len() > SALVAGE_RECORDS && !self.has_memory(IDS_READ_PERCENT) {
+                if table.sweep_len() > SALVAGE_RECORDS && !self.has_memory(DEDUP_LOAD_MEMORY_PERCENT) {
                     drop(table);
                     self.give_up_reading().await;
                     return Ok(None);
@@ -66,7 +66,7 @@ impl Partition {
                 let batch = read.inspect_err(|error| self.record_read_failure(at, error))?;
                 for (offset, record) in &batch.records {
                     if let Some(id) = id_of(record.get(), scope) {
-                        table.recall_unfinished(id, *offset, &self.leases.borrow());
+                        table.insert_from_log_if_unfinished(id, *offset, &self.leases.borrow());
                     }
                 }
                 run.from = batch.next.max(at.plus(1));
@@ -86,20 +86,20 @@ impl Partition {
         self.ids.loading.set(Some(0));
         self.leases_changed();
         self.ids.changed.notify_waiters();
-        pause(IDS_RETRY_MS).await;
+        pause(DEDUP_LOAD_RETRY_MS).await;
     }
 
     fn sweep_some(&self) {
         if self.ids.rule.get().is_until_done
             && let Some(table) = &mut *self.ids.table.borrow_mut()
         {
-            table.sweep(&self.leases.borrow(), IDS_EXPIRED_MAX);
+            table.sweep(&self.leases.borrow(), DEDUP_EXPIRY_BATCH);
         }
         self.leases_changed();
     }
 
     /// Frees the memory of ids whose records are done.
-    pub(super) async fn sweep_ids(&self) {
+    pub(super) async fn drop_finished_dedup_ids(&self) {
         if !self.ids.rule.get().is_until_done {
             return;
         }
@@ -108,13 +108,13 @@ impl Partition {
             .table
             .borrow()
             .as_ref()
-            .map_or(0, IdTable::sweep_len);
+            .map_or(0, DedupTable::sweep_len);
         let done = self.leases.borrow().frontier().0 + self.leases.borrow().acked_ahead();
         if done.saturating_sub(self.ids.swept_at.get()) < (ids as u64).div_ceil(SWEEP_RATIO) {
             return;
         }
         self.ids.swept_at.set(done);
-        for _ in 0..ids.div_ceil(IDS_EXPIRED_MAX) {
+        for _ in 0..ids.div_ceil(DEDUP_EXPIRY_BATCH) {
             self.sweep_some();
             glommio::yield_if_needed().await;
         }
@@ -154,10 +154,10 @@ impl Partition {
         Ok(outcomes.max().unwrap_or_default())
     }
 
-    fn end_by_id(self: &Rc<Self>, key: Option<&[u8]>, id: &[u8]) -> Result<Vec<Listed>, WireFault> {
+    fn end_by_id(self: &Rc<Self>, key: Option<&[u8]>, id: &[u8]) -> Result<Vec<UnfinishedJob>, WireFault> {
         let (rule, now) = (self.dedup_rule(), mono_ms());
         if !rule.is_until_done {
-            return Err(faults::not_until_done());
+            return Err(faults::cancel_needs_dedup_until_done());
         }
         if !self.knows_ids(rule, WallMs(0)) {
             self.load_ids(WallMs(0));
@@ -181,6 +181,6 @@ impl Partition {
         let table = table.as_mut().expect("the ids are known");
         let id = hashed(rule.scope, key, id, WallMs(0));
         let ended = table.cancel(id, self.log.hwm(), &mut leases, now);
-        ended.ok_or_else(|| faults::opening(self.key()))
+        ended.ok_or_else(|| faults::log_opening(self.key()))
     }
 }

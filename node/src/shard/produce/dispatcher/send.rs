@@ -5,7 +5,7 @@
 //! WAL and sequence.
 
 use crate::faults;
-use crate::messages::{ProduceRequest, Sequenced};
+use crate::messages::{ProduceRequest, SequencedBatch};
 use crate::shard::Shard;
 use crate::shard::limits::PEER_APPEND_MS;
 use crate::shard::peers;
@@ -49,7 +49,7 @@ pub(crate) async fn send(dispatcher: &Dispatcher, shard: &Rc<Shard>, batch: Batc
         epoch: batch.epoch,
     };
     match shard
-        .append_at(&batch.to, copy, dispatcher.wal.id(), &records)
+        .append_at_owner(&batch.to, copy, dispatcher.wal.id(), &records)
         .await
     {
         Ok((_, duplicates)) => {
@@ -75,7 +75,7 @@ pub(crate) async fn send(dispatcher: &Dispatcher, shard: &Rc<Shard>, batch: Batc
 impl Shard {
     /// Appends records of one origin at a partition's owner, which drops duplicates. Returns the
     /// log's end and the number of duplicates.
-    pub(in crate::shard) async fn append_at(
+    pub(in crate::shard) async fn append_at_owner(
         &self,
         owner: &NodeId,
         copy: CopyId,
@@ -88,7 +88,7 @@ impl Shard {
                 key,
                 epoch,
                 wal,
-                records: Sequenced::of(records),
+                records: SequencedBatch::of(records),
                 answer,
             };
             let answered = self.ctx.shard(key).ask(request).await;
@@ -112,7 +112,7 @@ impl Shard {
         .await?;
         self.ctx
             .full_of_delays
-            .note(key, is_full.then_some(crate::delays::Bound::OfOwner));
+            .set_limit_reached(key, is_full.then_some(crate::delays::DelayLimit::ReportedByOwner));
         Ok(appended)
     }
 }

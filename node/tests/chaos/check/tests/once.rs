@@ -87,7 +87,7 @@ fn a_topic_shows_an_id_and_its_child_does_not() {
     };
     assert_eq!([1, 2].map(|topic| shown(topic, |record| record)), [0, 1]);
     assert_eq!(
-        [1, 2].map(|topic| shown(topic, FullRecord::renewed)),
+        [1, 2].map(|topic| shown(topic, FullRecord::without_delivery_metadata)),
         [1, 0]
     );
 }

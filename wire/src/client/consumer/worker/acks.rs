@@ -4,11 +4,11 @@
 //! the poll brings no final result for an ack, its job sends it again.
 
 use super::Worker;
-use crate::client::calls::{self, ConsumeRequest, Leased};
-use crate::client::handle::Kind;
+use crate::client::calls::{self, ConsumeRequest, ConsumeResponse};
+use crate::client::handle::CallKind;
 use crate::client::model::Lease;
 use crate::error::{ErrorCode, WireError, WireFault};
-use crate::limits::WORKER_ACK_DETOURS;
+use crate::limits::WORKER_ACKS_WITHOUT_PIGGYBACK;
 use crate::runtime::Runtime;
 use futures::channel::oneshot;
 use narad_core::ids::PartitionIndex;
@@ -17,13 +17,13 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 type Acked = Result<(), WireFault>;
-pub(super) type Queued = Vec<(Lease, oneshot::Sender<Acked>)>;
+pub(super) type QueuedAcks = Vec<(Lease, oneshot::Sender<Acked>)>;
 
 #[derive(Default)]
-pub(super) struct Acks {
+pub(super) struct PiggybackAcks {
     /// Acks that wait for the next poll; `None` while piggybacking is off. The worker's leased records bound the
     /// queue.
-    queue: RefCell<Option<Queued>>,
+    queue: RefCell<Option<QueuedAcks>>,
     /// For each partition whose piggybacked ack failed: how many of its next acks are sent separately.
     detours: RefCell<BTreeMap<PartitionIndex, u32>>,
 }
@@ -35,8 +35,8 @@ fn is_final(acked: &Acked) -> bool {
         .is_none_or(|fault| fault.code == ErrorCode::StaleLease)
 }
 
-impl Acks {
-    pub(super) fn open(&self) {
+impl PiggybackAcks {
+    pub(super) fn enable(&self) {
         self.queue.borrow_mut().get_or_insert_default();
     }
 
@@ -48,15 +48,15 @@ impl Acks {
     }
 
     /// Turns piggybacking off, so that jobs send queued and later acks themselves.
-    pub(super) fn close(&self) {
+    pub(super) fn disable(&self) {
         self.queue.take();
     }
 
     /// Takes the acks for the next poll. If there are none, that poll is a long poll, so piggybacking is turned off.
-    pub(super) fn take(&self) -> Queued {
+    pub(super) fn take(&self) -> QueuedAcks {
         let queued = self.queue.take().unwrap_or_default();
         if !queued.is_empty() {
-            self.open();
+            self.enable();
         }
         queued
     }
@@ -89,15 +89,15 @@ impl<R: Runtime> Worker<R> {
         &self,
         topic: &str,
         ask: ConsumeRequest,
-        acks: Queued,
-    ) -> Result<Leased, WireError> {
+        acks: QueuedAcks,
+    ) -> Result<ConsumeResponse, WireError> {
         let (client, acks) = (&self.client, RefCell::new(acks));
         let deadline = client.options().deadline + Duration::from_millis(ask.wait_ms.into());
         let attempt = async |node, addr, time| {
             let (leases, senders): (Vec<_>, Vec<_>) = acks.take().into_iter().unzip();
             let asked = (ask, &leases[..]);
             let leased = calls::lease(client.runtime(), &node, &addr, time, topic, asked).await;
-            let mut leased = leased.inspect_err(|_| self.acks.close())?;
+            let mut leased = leased.inspect_err(|_| self.acks.disable())?;
             let mut results = std::mem::take(&mut leased.acked).into_iter();
             for (lease, sender) in leases.iter().zip(senders) {
                 match results.next().filter(is_final) {
@@ -107,12 +107,12 @@ impl<R: Runtime> Worker<R> {
                         self.acks
                             .detours
                             .borrow_mut()
-                            .insert(lease.partition, WORKER_ACK_DETOURS),
+                            .insert(lease.partition, WORKER_ACKS_WITHOUT_PIGGYBACK),
                     ),
                 }
             }
             Ok(leased)
         };
-        client.run(Kind::Question, deadline, attempt).await
+        client.call_with_failover(CallKind::Query, deadline, attempt).await
     }
 }

@@ -3,13 +3,13 @@
 //! Invariants: the lease is extended while the job waits or runs; only a handler's `Ok` is acked; a record is returned
 //! without counting the delivery if no handler saw it, or if the worker's shutdown may have caused its failure.
 
-use super::failure::Cause;
+use super::failure::FailureKind;
 use super::task::TaskState;
 use super::{Failure, JobId, Phase, Task, Worker, until};
 use crate::client::calls::Settle;
 use crate::client::consumer::{Settled, settled};
 use crate::client::model::Delivery;
-use crate::client::settling::Verdict;
+use crate::client::settling::SettleAction;
 use crate::convert::FullRecord;
 use crate::error::WireError;
 use crate::limits;
@@ -29,7 +29,7 @@ pub(super) struct Job {
 }
 
 impl<R: Runtime> Worker<R> {
-    pub(super) async fn carry(
+    pub(super) async fn run_job(
         &self,
         mut job: Job,
         handler: &impl AsyncFn(Task) -> Result<(), Failure>,
@@ -43,13 +43,13 @@ impl<R: Runtime> Worker<R> {
             state: state.clone(),
         };
         let handling = self.handle(id, task, handler);
-        let handled = until(handling, self.keep(&job, &state.is_lost)).await;
+        let handled = until(handling, self.keep_lease_alive(&job, &state.is_lost)).await;
         let handled = handled.expect("a lease is kept for ever");
         let has_begun = handled.is_some();
         let taken = match state.is_lost.load(Ordering::Relaxed) {
             true => None,
             false => {
-                self.settle(id, deliveries, handled.unwrap_or(Verdict::Unread))
+                self.settle(id, deliveries, handled.unwrap_or(SettleAction::Unread))
                     .await
             }
         };
@@ -57,11 +57,11 @@ impl<R: Runtime> Worker<R> {
             let mut worked = self.worked.borrow_mut();
             match taken {
                 None => worked.unsettled += 1,
-                Some(Verdict::Unread) => worked.given_back += 1,
-                Some(Verdict::Failed(..)) => worked.failed += 1,
-                Some(Verdict::Postponed(_)) => worked.postponed += 1,
-                Some(Verdict::Rejected(_)) => worked.rejected += 1,
-                Some(Verdict::Settle(_)) => worked.acknowledged += 1,
+                Some(SettleAction::Unread) => worked.given_back += 1,
+                Some(SettleAction::Failed(..)) => worked.failed += 1,
+                Some(SettleAction::Postponed(_)) => worked.postponed += 1,
+                Some(SettleAction::Rejected(_)) => worked.rejected += 1,
+                Some(SettleAction::Settle(_)) => worked.acknowledged += 1,
             }
         }
         self.held.send_modify(|held| drop(held.remove(&id.number)));
@@ -91,7 +91,7 @@ impl<R: Runtime> Worker<R> {
     /// Frees the slot of a job that has timed out, once its threads have ended. The worker's end does not wait for them.
     async fn free_slot(&self, id: JobId, state: &TaskState) {
         if state.holds_slot() {
-            self.tell(id, "is past its time limit, but its handler cannot be stopped, and keeps its slot until it ends");
+            self.warn_about_job(id, "is past its time limit, but its handler cannot be stopped, and keeps its slot until it ends");
         }
         while state.holds_slot() && !self.long_polls.borrow().are_over {
             self.sleep(limits::CLIENT_PAUSE_MS).await;
@@ -106,7 +106,7 @@ impl<R: Runtime> Worker<R> {
         id: JobId,
         task: Task,
         handler: &impl AsyncFn(Task) -> Result<(), Failure>,
-    ) -> Option<Verdict> {
+    ) -> Option<SettleAction> {
         let (number, deliveries) = (id.number, task.deliveries);
         until(self.turn(number), self.reached(Phase::Stopping)).await;
         if self.is_stopping() || task.lease_lost() {
@@ -115,43 +115,43 @@ impl<R: Runtime> Worker<R> {
         let running = AssertUnwindSafe(self.run_in_time(task, handler)).catch_unwind();
         let failure = match until(running, self.reached(Phase::Over)).await {
             Some(Ok(Ok(()))) => {
-                self.starts.has_begun(number);
-                return Some(Verdict::Settle(Settle::Ack));
+                self.starts.mark_started(number);
+                return Some(SettleAction::Settle(Settle::Ack));
             }
             Some(Ok(Err(failure))) => failure,
             Some(Err(panic)) => Failure::of_panic(&*panic),
             None => Failure::stopped(),
         };
         match failure.cause {
-            Cause::CannotStart => {
+            FailureKind::CannotStart => {
                 self.enter(Phase::Stopping);
                 return None;
             }
-            Cause::NotStarted if !self.starts.blames(id) => {
-                self.try_others(id, &failure.reason).await;
+            FailureKind::NotStarted if !self.starts.is_record_at_fault(id) => {
+                self.diagnose_start_failure(id, &failure.reason).await;
                 return None;
             }
-            Cause::Job => self.starts.has_begun(number),
-            Cause::Postpone => {
-                self.starts.has_begun(number);
-                return failure.delay_ms().map(Verdict::Postponed);
+            FailureKind::Job => self.starts.mark_started(number),
+            FailureKind::Postpone => {
+                self.starts.mark_started(number);
+                return failure.delay_ms().map(SettleAction::Postponed);
             }
-            Cause::Reject => {
-                self.starts.has_begun(number);
-                return Some(Verdict::Rejected(failure.reason.into()));
+            FailureKind::Reject => {
+                self.starts.mark_started(number);
+                return Some(SettleAction::Rejected(failure.reason.into()));
             }
-            Cause::NotStarted | Cause::Stop => {}
+            FailureKind::NotStarted | FailureKind::Stop => {}
         }
         let reason = &failure.reason;
         let Some(delay_ms) = self.delay_unless_stopped(id, deliveries, &failure).await else {
-            self.tell(
+            self.warn_about_job(
                 id,
                 &format!("goes back uncounted because of the stop: {reason}"),
             );
-            return Some(Verdict::Unread);
+            return Some(SettleAction::Unread);
         };
-        self.tell(id, &format!("failed in delivery {deliveries}: {reason}"));
-        Some(Verdict::Failed(delay_ms, failure.reason.into()))
+        self.warn_about_job(id, &format!("failed in delivery {deliveries}: {reason}"));
+        Some(SettleAction::Failed(delay_ms, failure.reason.into()))
     }
 
     /// The retry delay for a failed job, or `None` if a shutdown may have caused the failure. A stop signal can kill a
@@ -163,7 +163,7 @@ impl<R: Runtime> Worker<R> {
         deliveries: u32,
         failure: &Failure,
     ) -> Option<u32> {
-        if failure.cause == Cause::Stop {
+        if failure.cause == FailureKind::Stop {
             return None;
         }
         let delay_ms = match failure.delay_ms() {
@@ -171,12 +171,12 @@ impl<R: Runtime> Worker<R> {
             None => self.retry_delay_ms(id, deliveries).await,
         };
         let doubt_ms = match (failure.delay, delay_ms) {
-            _ if self.is_last(id, deliveries) => limits::WORKER_DOUBT_LAST_MS,
+            _ if self.is_last(id, deliveries) => limits::WORKER_STOP_SIGNAL_WAIT_LAST_DELIVERY_MS,
             // Keep the handler's explicit delay: treating the failure as a shutdown would redeliver the record at
             // once.
             (Some(_), _) => return Some(delay_ms),
-            (None, 0) => limits::WORKER_DOUBT_BACKOFF_MS,
-            (None, _) => limits::WORKER_DOUBT_MS,
+            (None, 0) => limits::WORKER_STOP_SIGNAL_WAIT_WITH_BACKOFF_MS,
+            (None, _) => limits::WORKER_STOP_SIGNAL_WAIT_MS,
         };
         self.change_held(id.number, |one| one.is_slow = !one.alone);
         let stopped = until(self.reached(Phase::Stopping), self.sleep(doubt_ms.into()));
@@ -199,16 +199,16 @@ impl<R: Runtime> Worker<R> {
     }
 
     fn is_last(&self, id: JobId, deliveries: u32) -> bool {
-        (1..=deliveries).contains(&self.sources[id.source].locator().known().max_deliveries)
+        (1..=deliveries).contains(&self.sources[id.source].locator().cached().max_deliveries)
     }
 
     /// The worker's own retry delay; 0 if the topic has a backoff or this was the last delivery. The topic's settings
     /// are fetched at each failure, since they can change.
     async fn retry_delay_ms(&self, id: JobId, deliveries: u32) -> u32 {
         let locator = self.sources[id.source].locator();
-        locator.suspect();
-        until(locator.fresh(), self.sleep(limits::WORKER_LOOKUP_MS)).await;
-        if locator.known().has_backoff || self.is_last(id, deliveries) {
+        locator.mark_stale();
+        until(locator.get_or_refresh(), self.sleep(limits::WORKER_LOOKUP_MS)).await;
+        if locator.cached().has_backoff || self.is_last(id, deliveries) {
             return 0;
         }
         let doublings = deliveries.saturating_sub(1);
@@ -217,7 +217,7 @@ impl<R: Runtime> Worker<R> {
 
     /// Extends the lease periodically, and never completes. While the partition's owner is unavailable the lease is
     /// not lost, since no other consumer can get the record.
-    async fn keep(&self, job: &Job, lost: &AtomicBool) {
+    async fn keep_lease_alive(&self, job: &Job, lost: &AtomicBool) {
         let every_ms = u64::from(job.visibility_ms / limits::WORKER_EXTENSIONS)
             .clamp(1, limits::WORKER_EXTEND_MAX_MS);
         let (id, one) = (job.id, std::slice::from_ref(&job.delivery));
@@ -236,7 +236,7 @@ impl<R: Runtime> Worker<R> {
                 Settled::Unknown if is_away => {}
                 Settled::Unknown => {
                     is_away = true;
-                    self.tell(id, "cannot have its lease extended, still trying");
+                    self.warn_about_job(id, "cannot have its lease extended, still trying");
                 }
                 Settled::Stale => break,
             }
@@ -245,7 +245,7 @@ impl<R: Runtime> Worker<R> {
         // An operator may have revoked the lease because the handler hangs, so stop blocking later records with its
         // key.
         self.change_held(id.number, |one| one.key = None);
-        self.tell(
+        self.warn_about_job(
             id,
             "has lost its lease: it ran out, or an operator or a cancel has ended it",
         );
@@ -254,12 +254,12 @@ impl<R: Runtime> Worker<R> {
 
     /// Settles a job's lease, and returns the action that the owner applied. A refused postpone or reject becomes a
     /// nack.
-    async fn settle(&self, id: JobId, deliveries: u32, mut verdict: Verdict) -> Option<Verdict> {
+    async fn settle(&self, id: JobId, deliveries: u32, mut verdict: SettleAction) -> Option<SettleAction> {
         let why = loop {
             let error = match self.send(id, &verdict).await {
                 Some(Ok(())) => {
-                    if let Verdict::Rejected(reason) = &verdict {
-                        self.tell(
+                    if let SettleAction::Rejected(reason) = &verdict {
+                        self.warn_about_job(
                             id,
                             &format!("is rejected, and becomes a dead letter: {reason}"),
                         );
@@ -276,28 +276,28 @@ impl<R: Runtime> Worker<R> {
                 // A stale lease may mean success: the client retries after a lost response, and the retry finds the
                 // lease settled.
                 let told = "has no lease any more; it is delivered again, unless a cancel or an earlier try has settled it";
-                self.tell(id, told);
+                self.warn_about_job(id, told);
                 return None;
             }
             verdict = match verdict {
-                Verdict::Postponed(delay_ms) if !error.is_transient() => {
-                    self.tell(
+                SettleAction::Postponed(delay_ms) if !error.is_transient() => {
+                    self.warn_about_job(
                         id,
                         &format!("cannot be postponed, so its delivery counts: {error}"),
                     );
-                    Verdict::Failed(delay_ms, "postponed".into())
+                    SettleAction::Failed(delay_ms, "postponed".into())
                 }
-                Verdict::Rejected(reason) if !error.is_transient() => {
-                    self.tell(
+                SettleAction::Rejected(reason) if !error.is_transient() => {
+                    self.warn_about_job(
                         id,
                         &format!("cannot be rejected ({reason}), so it is retried: {error}"),
                     );
-                    Verdict::Failed(self.retry_delay_ms(id, deliveries).await, reason)
+                    SettleAction::Failed(self.retry_delay_ms(id, deliveries).await, reason)
                 }
                 _ => break error.to_string(),
             };
         };
-        self.tell(
+        self.warn_about_job(
             id,
             &format!("is not settled, and may be delivered again: {why}"),
         );
@@ -305,7 +305,7 @@ impl<R: Runtime> Worker<R> {
     }
 
     /// The owner's answer, or `None` if the worker cannot wait for it any longer.
-    async fn send(&self, id: JobId, verdict: &Verdict) -> Option<Result<(), WireError>> {
+    async fn send(&self, id: JobId, verdict: &SettleAction) -> Option<Result<(), WireError>> {
         let JobId {
             number,
             source,
@@ -314,13 +314,13 @@ impl<R: Runtime> Worker<R> {
         let patience = Duration::from_millis(limits::SETTLE_REPEAT_MS);
         let leases = [lease];
         let asking = async {
-            if matches!(verdict, Verdict::Settle(Settle::Ack))
+            if matches!(verdict, SettleAction::Settle(Settle::Ack))
                 && let Some(acked) = self.ack_with_poll(number, lease).await
             {
                 return Ok(vec![acked]);
             }
             self.client
-                .settle_within(&self.sources[source].topic, &leases, verdict, patience)
+                .settle_with_timeout(&self.sources[source].topic, &leases, verdict, patience)
                 .await
         };
         // Keep trying through the grace period: the owner may be restarting too, and an unsettled job runs again.

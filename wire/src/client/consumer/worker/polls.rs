@@ -5,11 +5,11 @@
 //! run to their end, since cancelling one could strand a lease; their records are returned without counting a
 //! delivery.
 
-use super::topics::Schedule;
+use super::topics::TopicScheduler;
 use super::{Phase, Source, Worker, acks, until};
-use crate::client::calls::{self, ConsumeRequest, Leased};
-use crate::client::handle::Kind;
-use crate::client::settling::Verdict;
+use crate::client::calls::{self, ConsumeRequest, ConsumeResponse};
+use crate::client::handle::CallKind;
+use crate::client::settling::SettleAction;
 use crate::error::{ErrorCode, WireError};
 use crate::limits;
 use crate::runtime::Runtime;
@@ -24,7 +24,7 @@ const UNREADABLE: &str = "unreadable";
 pub(super) struct Batch {
     /// The topic's index.
     pub(super) source: usize,
-    pub(super) leased: Leased,
+    pub(super) leased: ConsumeResponse,
     pub(super) visibility_ms: u32,
 }
 
@@ -62,7 +62,7 @@ impl<R: Runtime> Source<R> {
         }
     }
 
-    fn batch(&self, ask: ConsumeRequest, leased: Leased) -> Option<Batch> {
+    fn batch(&self, ask: ConsumeRequest, leased: ConsumeResponse) -> Option<Batch> {
         (!leased.records.is_empty()).then_some(Batch {
             source: self.index,
             leased,
@@ -76,12 +76,12 @@ impl<R: Runtime> Worker<R> {
     pub(super) async fn poll(
         &self,
         room: u64,
-        acks: acks::Queued,
-        schedule: &mut Schedule,
+        acks: acks::QueuedAcks,
+        schedule: &mut TopicScheduler,
     ) -> Result<Option<Batch>, WireError> {
         // Look up every topic, which also detects a misspelt one that a busy higher-priority topic would hide.
         for source in &self.sources {
-            let located = source.locator().fresh().await;
+            let located = source.locator().get_or_refresh().await;
             located.inspect_err(|error| self.report_outage(source, Some(error)))?;
         }
         if let [source] = &self.sources[..] {
@@ -97,10 +97,10 @@ impl<R: Runtime> Worker<R> {
             self.report_outage(source, leased.as_ref().err());
             return Ok(source.batch(ask, leased?));
         }
-        for (index, records) in schedule.plan(room) {
+        for (index, records) in schedule.poll_order(room) {
             self.when_long_polls(|polls| polls.returning == 0).await;
             if let Some(batch) = self.probe(&self.sources[index], records).await? {
-                schedule.charge(index, batch.leased.records.len());
+                schedule.count_deliveries(index, batch.leased.records.len());
                 return Ok(Some(batch));
             }
         }
@@ -140,7 +140,7 @@ impl<R: Runtime> Worker<R> {
         if began.elapsed() >= ms(limits::WORKER_SLOW_PROBE_MS) {
             source
                 .hurry_until
-                .set(Some(began + ms(limits::WORKER_HURRY_MS)));
+                .set(Some(began + ms(limits::WORKER_SKIP_SLOW_OWNERS_MS)));
         }
         match leased {
             Err(error) if is_unreadable(&error) => Ok(None),
@@ -169,7 +169,7 @@ impl<R: Runtime> Worker<R> {
             Err(error) if !is_final(&error) => Err(error),
             answer => Ok(answer),
         };
-        let leased = client.run(Kind::Question, client.options().deadline, attempt);
+        let leased = client.call_with_failover(CallKind::Query, client.options().deadline, attempt);
         Ok(source.batch(ask, leased.await??))
     }
 
@@ -183,7 +183,7 @@ impl<R: Runtime> Worker<R> {
                 false => pending().await,
             }
         };
-        let full = self.when_held(|held| self.room(held) == 0);
+        let full = self.when_held(|held| self.free_slots(held) == 0);
         let batch = until(
             woken,
             until(enough, until(full, self.reached(Phase::Stopping))),
@@ -213,7 +213,7 @@ impl<R: Runtime> Worker<R> {
     async fn long_poll(&self, source: &Source<R>) {
         let began = Instant::now();
         let polled = async {
-            source.locator().fresh().await?;
+            source.locator().get_or_refresh().await?;
             // The long poll is not retried: after an outage, the first topic to respond need not be the most urgent.
             self.lease(source, source.request(1, limits::WORKER_WAIT_MS), |_| true)
                 .await
@@ -238,7 +238,7 @@ impl<R: Runtime> Worker<R> {
             // While the owner is away, the client repeats this in the background.
             let _ = self
                 .client
-                .settle_patiently(&source.topic, &leases, Verdict::Unread, Duration::ZERO)
+                .settle_with_background_retry(&source.topic, &leases, SettleAction::Unread, Duration::ZERO)
                 .await;
             self.long_polls.send_modify(|polls| polls.returning -= 1);
         }

@@ -61,13 +61,13 @@ impl FromStr for Topics {
 
 /// Shares jobs among topics by stride scheduling: each job advances its topic's virtual time by the inverse of the
 /// weight, and the topic with the earliest time is asked first.
-pub(super) struct Schedule {
+pub(super) struct TopicScheduler {
     /// Each topic's weight; `None` for strict priority order.
     weights: Option<Vec<u64>>,
     times: Vec<u128>,
 }
 
-impl Schedule {
+impl TopicScheduler {
     pub(super) fn new(Topics(topics): &Topics) -> Self {
         let has_weights = topics.iter().any(|(_, weight)| weight.is_some());
         let weights = topics.iter().map(|(_, weight)| weight.unwrap_or(1).into());
@@ -78,7 +78,7 @@ impl Schedule {
     }
 
     /// Each topic's index, with the records to ask it for if the topics before it are empty.
-    pub(super) fn plan(&self, room: u64) -> Vec<(usize, u64)> {
+    pub(super) fn poll_order(&self, room: u64) -> Vec<(usize, u64)> {
         let mut plan = Vec::from_iter((0..self.times.len()).map(|index| (index, room)));
         if let Some(weights) = &self.weights {
             plan.sort_by_key(|(index, _)| (self.times[*index], Reverse(weights[*index])));
@@ -92,7 +92,7 @@ impl Schedule {
     }
 
     /// Counts the records that a topic has delivered. Topics that were empty save up no turns.
-    pub(super) fn charge(&mut self, index: usize, records: usize) {
+    pub(super) fn count_deliveries(&mut self, index: usize, records: usize) {
         if let Some(weights) = &self.weights {
             let now = self.times[index];
             self.times
@@ -108,13 +108,13 @@ mod tests {
     use super::*;
 
     /// The jobs of each topic among at least 6,000.
-    fn shares(schedule: &mut Schedule, room: u64, has_jobs: [bool; 3]) -> [u64; 3] {
+    fn shares(schedule: &mut TopicScheduler, room: u64, has_jobs: [bool; 3]) -> [u64; 3] {
         let mut jobs = [0; 3];
         while jobs.iter().sum::<u64>() < 6_000 {
-            let mut plan = schedule.plan(room).into_iter();
+            let mut plan = schedule.poll_order(room).into_iter();
             let (index, records) = plan.find(|(index, _)| has_jobs[*index]).unwrap();
             assert!((1..=room).contains(&records));
-            schedule.charge(index, records as usize);
+            schedule.count_deliveries(index, records as usize);
             jobs[index] += records;
         }
         jobs
@@ -123,7 +123,7 @@ mod tests {
     #[test]
     fn weights_share_the_jobs_and_an_empty_topic_saves_up_nothing() {
         for room in [1, 2, 7, 100] {
-            let mut schedule = Schedule::new(&"a=3, b = 2,c".parse().unwrap());
+            let mut schedule = TopicScheduler::new(&"a=3, b = 2,c".parse().unwrap());
             for wanted in [[0, 4_000, 2_000], [3_000, 2_000, 1_000], [0, 0, 6_000]] {
                 let jobs = shares(&mut schedule, room, wanted.map(|jobs| jobs > 0));
                 let is_near = |at: usize| jobs[at].abs_diff(wanted[at]) <= 2 * room;

@@ -129,13 +129,13 @@ fn an_heir_takes_a_copy_without_a_capture_back_behind_a_barrier() {
 #[test]
 fn a_start_that_finds_no_capture_never_proposes_the_flip() {
     let start = || {
-        let found = FoundInstalled {
+        let found = InstalledCopyAtStartup {
             copy: next(),
             mark: InstallMark::no_capture(MoveId(10)),
             end: Offset(100),
             hwm: Offset(100),
         };
-        let mut w = Worker(TargetMove::found_installed(
+        let mut w = Worker(TargetMove::resume_from_installed_copy(
             node("b"),
             found,
             RaftIndex(20),

@@ -116,7 +116,7 @@ fn a_deleted_topic_takes_the_installed_copy_back_and_ends() {
 
 #[test]
 fn a_start_with_an_installed_copy_asks_before_anything_else() {
-    let found = FoundInstalled {
+    let found = InstalledCopyAtStartup {
         copy: next(),
         mark: InstallMark {
             move_id: MoveId(10),
@@ -126,7 +126,7 @@ fn a_start_with_an_installed_copy_asks_before_anything_else() {
         hwm: Offset(104),
     };
     let make = || {
-        Worker(TargetMove::found_installed(
+        Worker(TargetMove::resume_from_installed_copy(
             node("b"),
             found,
             RaftIndex(20),

@@ -98,7 +98,7 @@ fn a_promotion_installs_first_and_names_the_death() {
     );
     // The leader has not waited long enough itself, which is no definite refusal.
     w.one(TargetInput::Proposed(ProposeOutcome::NotProposed));
-    let wait = w.one(TargetInput::Barrier(Some(Confirmed {
+    let wait = w.one(TargetInput::Barrier(Some(ConfirmedAssignment {
         assignment: Some(view(None)),
         owner: Some(OwnerLiveness {
             status: MemberStatus::Dead,

@@ -1,0 +1,74 @@
+//! Records that have used up their deliveries, on their way to the dead-letter topic.
+//!
+//! Invariants: failure reasons are kept only for exhausted records, so they add no memory to records that wait for a
+//! retry.
+
+use super::{Job, LeaseTable, OffsetRange};
+use crate::defaults::{REASON_MAX_BYTES, REASONS_MAX};
+use crate::ids::{MonoMs, Offset};
+use alloc::vec::Vec;
+
+/// The failure reason of a delivery that was neither acked nor nacked.
+const SILENCE: &str = "the lease ended without an ack or a nack";
+/// The default failure reason of a reject.
+const REJECT: &str = "rejected by its consumer";
+
+impl LeaseTable {
+    /// When the owner next has to call [`Self::take_exhausted`].
+    #[must_use]
+    pub fn next_exhausted_due(&self) -> Option<MonoMs> {
+        self.exhausted.first_due().filter(|_| self.is_in_charge())
+    }
+
+    /// Up to `max` due records that have used up their deliveries, in offset order. They stay in the
+    /// table, but take no late ack any more. The caller makes them durable in the dead-letter topic,
+    /// and then [skips](Self::skip) them.
+    pub fn take_exhausted(&mut self, now: MonoMs, max: usize) -> Vec<OffsetRange> {
+        self.expire(now);
+        if !self.is_in_charge() {
+            return Vec::new();
+        }
+        let mut offsets = self.exhausted.settle_due(now, max);
+        offsets.sort_unstable();
+        OffsetRange::from_sorted_offsets(offsets)
+    }
+
+    /// Marks a due job as exhausted instead of delivering it. Late acks are refused from now on.
+    pub(super) fn mark_exhausted(&mut self, job: Job) {
+        self.remove_job(job.offset);
+        self.exhausted.insert(Job {
+            unsettled: false,
+            ..job
+        });
+        self.mark_changed(OffsetRange::single_offset(job.offset));
+    }
+
+    /// Keeps the reason that a nack or a reject has just given, if that was the record's last delivery.
+    pub fn record_failure_reason(&mut self, offset: Offset, reason: &str) {
+        if self.exhausted.get(offset).is_some() {
+            self.store_failure_reason(offset, reason);
+        }
+    }
+
+    /// A table is restored before it has its policy, so an exhausted record may still be among the waiting ones.
+    pub(super) fn store_failure_reason(&mut self, offset: Offset, reason: &str) {
+        let job = self.exhausted.get(offset).or(self.waiting.get(offset));
+        if job.is_some() && self.reasons.len() < REASONS_MAX {
+            let reason = &reason[..reason.floor_char_boundary(REASON_MAX_BYTES)];
+            self.reasons.insert(offset, reason.into());
+        }
+    }
+
+    /// How often an exhausted record was delivered, and why that failed the last time.
+    #[must_use]
+    pub fn last_failure(&self, offset: Offset) -> Option<(u32, Option<&str>)> {
+        let job = self.exhausted.get(offset)?;
+        let given = self.reasons.get(&offset).map(|reason| reason.as_str());
+        Some((
+            job.deliveries,
+            given
+                .or(job.is_rejected().then_some(REJECT))
+                .or((job.silences > 0).then_some(SILENCE)),
+        ))
+    }
+}

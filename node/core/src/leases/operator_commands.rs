@@ -1,0 +1,168 @@
+//! Operator commands on a lease table: listing unfinished jobs, purging, and giving a job back.
+//!
+//! Invariants: no command is accepted during a handover, which could undo it; a purge ends below an offset that was
+//! read before it was requested; no command delivers a record before its own due time.
+
+use super::follow::Entry;
+use super::{Held, Job, LeaseTable, OffsetRange};
+use crate::consumers::LeaseHolder;
+use crate::ids::{MonoMs, Offset};
+use serde::{Deserialize, Serialize};
+
+/// The delivery state of an unfinished record.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum JobState {
+    /// The record is due, or on its way to the dead-letter topic.
+    Waiting,
+    /// The record is leased to a consumer.
+    InFlight,
+    /// The record waits for a retry, or for its own due time.
+    Delayed,
+}
+
+/// One unfinished record.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct UnfinishedJob {
+    /// The record.
+    pub offset: Offset,
+    /// The record's delivery state.
+    pub state: JobState,
+    /// How often the record was delivered.
+    pub deliveries: u32,
+    /// The consumer that holds the lease.
+    pub holder: Option<LeaseHolder>,
+    /// How long the record has been held.
+    pub held_ms: u64,
+    /// Time until its lease ends or it is due.
+    pub due_in_ms: u64,
+}
+
+/// Why a record cannot be given back.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum GiveBackError {
+    /// The record is done.
+    Done,
+    /// The record waits for a consumer already.
+    Due,
+    /// The record's own due time has not come.
+    Scheduled,
+    /// The record has used up its deliveries.
+    Exhausted,
+}
+
+fn listed(job: &Job, since: Option<MonoMs>, now: MonoMs) -> UnfinishedJob {
+    UnfinishedJob {
+        offset: job.offset,
+        state: match since {
+            Some(_) => JobState::InFlight,
+            None if job.due > now => JobState::Delayed,
+            None => JobState::Waiting,
+        },
+        deliveries: job.deliveries,
+        holder: since.map(|_| LeaseHolder::from_nonce(job.nonce)),
+        held_ms: since.map_or(0, |since| now.since(since)),
+        due_in_ms: job.due.since(now),
+    }
+}
+
+impl LeaseTable {
+    /// Whether the table accepts operator commands. It does not while the partition is changing owners.
+    #[must_use]
+    pub const fn accepts_operator_commands(&self) -> bool {
+        self.is_in_charge()
+    }
+
+    /// The leases, in offset order.
+    pub fn in_flight(&self, from: Offset, now: MonoMs) -> impl Iterator<Item = UnfinishedJob> {
+        let leases = self.held.range(from..).map(|(_, held)| held);
+        leases.filter_map(move |held| Some(listed(&held.job, Some(held.since?), now)))
+    }
+
+    /// The unfinished records of a run, in offset order. Records without any delivery state are left out unless
+    /// `with_fresh`.
+    pub fn unfinished(
+        &self,
+        within: OffsetRange,
+        with_fresh: bool,
+        now: MonoMs,
+    ) -> impl Iterator<Item = UnfinishedJob> {
+        let entries = self.entries(within.from);
+        let entries = entries.take_while(move |entry| entry.run().from < within.to);
+        entries.flat_map(move |entry| {
+            let (job, unseen) = match entry {
+                Entry::Job(job, since) => (Some(listed(job, since, now)), 0..0),
+                Entry::Unseen(run) => (None, run.from.max(within.from).0..run.to.min(within.to).0),
+            };
+            let (fresh, noted) = match with_fresh {
+                true => (unseen, 0..0),
+                false => (0..0, unseen),
+            };
+            let fresh = fresh.map(Offset).map(move |offset| {
+                let noted = self.later.get(offset).copied();
+                noted.unwrap_or(Job::fresh(offset, now))
+            });
+            let later = self.later.from(Offset(noted.start)).copied();
+            let unseen = fresh.chain(later.take_while(move |job| job.offset.0 < noted.end));
+            job.into_iter()
+                .chain(unseen.map(move |job| listed(&job, None, now)))
+        })
+    }
+
+    /// Whether a record is done.
+    #[must_use]
+    pub fn is_done(&self, offset: Offset) -> bool {
+        let sets = [&self.scheduled, &self.waiting, &self.behind, &self.exhausted];
+        !self.unseen.contains(offset)
+            && !self.held.contains_key(&offset)
+            && sets.iter().all(|set| set.get(offset).is_none())
+    }
+
+    /// Ends every record below `end`, whatever its state, and returns how many were not done. `None` unless the table
+    /// [accepts commands](Self::accepts_operator_commands).
+    #[must_use]
+    pub fn purge(&mut self, end: Offset) -> Option<u64> {
+        self.accepts_operator_commands().then(|| self.mark_done_below(end))
+    }
+
+    /// Makes a record due now that is leased or waits for a retry. An ended lease does not count as a delivery, and takes
+    /// no ack any more.
+    ///
+    /// # Errors
+    /// [`GiveBackError`]; nothing has changed then.
+    ///
+    /// # Panics
+    /// Unless the table [accepts commands](Self::accepts_operator_commands).
+    pub fn give_back_by_operator(&mut self, offset: Offset, now: MonoMs) -> Result<(), GiveBackError> {
+        assert!(self.accepts_operator_commands(), "another table may have the record");
+        let job = match (self.held.get(&offset), self.waiting.get(offset)) {
+            (
+                Some(Held {
+                    job,
+                    since: Some(_),
+                }),
+                _,
+            ) => Job {
+                deliveries: job.deliveries.saturating_sub(1),
+                ..*job
+            },
+            (_, Some(job)) if job.due > now => *job,
+            _ if self.exhausted.get(offset).is_some() => return Err(GiveBackError::Exhausted),
+            _ => {
+                let found = self.unfinished(OffsetRange::single_offset(offset), true, now).next();
+                return Err(found.map_or(GiveBackError::Done, |job| match job.state {
+                    JobState::Delayed => GiveBackError::Scheduled,
+                    JobState::Waiting | JobState::InFlight => GiveBackError::Due,
+                }));
+            }
+        };
+        self.remove_job(offset);
+        self.wait(Job {
+            due: now,
+            unsettled: false,
+            ..job
+        });
+        self.mark_changed(OffsetRange::single_offset(offset));
+        Ok(())
+    }
+}

@@ -1,0 +1,153 @@
+//! Operator commands for the cluster, and their status views. Manual moves are in [`super::moves`].
+
+use super::Api;
+use crate::control::pacing::UNLIMITED;
+use crate::control::views;
+use crate::faults::refusal;
+use crate::messages::ControlRequest;
+use narad_core::access::Operation;
+use narad_core::ids::{DeathGeneration, NodeId, WallMs};
+use narad_core::meta::{Command, Refusal, Reply};
+use narad_wire::client::{LossView, MembersView, PlanView};
+use narad_wire::error::WireFault;
+
+/// The rate limit on partition copies: bytes/s (0: no fixed limit) and whether it is adaptive.
+pub(crate) type CopyRateLimit = (u64, bool);
+
+impl Api {
+    pub(crate) async fn members(&self) -> Result<MembersView, WireFault> {
+        let _permit = self.enter(Operation::Look, "").await?;
+        let request = |answer| ControlRequest::Members { answer };
+        Ok(self.redact_members(self.ctx().control.ask(request).await??))
+    }
+
+    /// What the planner would do now, or if `draining` were draining.
+    pub(crate) async fn plan(&self, draining: Option<NodeId>) -> Result<PlanView, WireFault> {
+        let _permit = self.enter(Operation::Look, "").await?;
+        let request = |answer| ControlRequest::Plan { draining, answer };
+        Ok(self.redact_plan(self.ctx().control.ask(request).await??))
+    }
+
+    /// The plan that goes with [`Self::set_draining`].
+    pub(crate) async fn decommission_plan(
+        &self,
+        id: &NodeId,
+        draining: bool,
+    ) -> Result<PlanView, WireFault> {
+        let plan = self.plan(draining.then(|| id.clone())).await?;
+        if !draining {
+            self.known(id).await?;
+        }
+        Ok(plan)
+    }
+
+    async fn known(&self, id: &NodeId) -> Result<(), WireFault> {
+        views::require_member(self.ctx(), id, self.ctx().barrier()).await
+    }
+
+    /// Starts or cancels a decommission.
+    pub(crate) async fn set_draining(&self, id: &NodeId, draining: bool) -> Result<(), WireFault> {
+        let _permit = self.enter(Operation::Order, "").await?;
+        self.known(id).await?;
+        let reply = self
+            .propose(Command::SetDraining {
+                id: id.clone(),
+                draining,
+            })
+            .await?;
+        if let Err(fault) = refusal::applied_index_or_fault(reply) {
+            // The node may have left meanwhile, which callers count as done.
+            self.known(id).await?;
+            return Err(fault);
+        }
+        Ok(())
+    }
+
+    /// Reads the rate limit on partition copies, after setting it if one is given.
+    pub(crate) async fn throttle(&self, set: Option<CopyRateLimit>) -> Result<CopyRateLimit, WireFault> {
+        let _permit = self
+            .enter(set.map_or(Operation::Look, |_| Operation::Order), "")
+            .await?;
+        if let Some(limit) = set {
+            let bytes_per_s = match limit {
+                (_, true) => None,
+                (0, false) => Some(UNLIMITED),
+                (rate, false) => Some(rate),
+            };
+            self.change(Command::SetThrottle { bytes_per_s }).await?;
+        }
+        Ok(match self.ctx().state().throttle_bytes_per_s {
+            None => (0, true),
+            Some(UNLIMITED) => (0, false),
+            Some(rate) => (rate, false),
+        })
+    }
+
+    /// Whether rebalancing is paused, after setting that if it is given.
+    pub(crate) async fn pause_rebalancing(&self, set: Option<bool>) -> Result<bool, WireFault> {
+        let _permit = self
+            .enter(set.map_or(Operation::Look, |_| Operation::Order), "")
+            .await?;
+        if let Some(paused) = set {
+            self.change(Command::SetRebalancePaused { paused }).await?;
+        }
+        Ok(self.ctx().state().rebalance_paused)
+    }
+
+    /// The data that would be lost by forgetting a dead node, according to the leader.
+    pub(crate) async fn preview_forget(&self, id: &NodeId) -> Result<LossView, WireFault> {
+        let _permit = self.enter(Operation::Look, "").await?;
+        Ok(self.redact_loss_report(self.ask_loss(id.clone()).await?))
+    }
+
+    async fn ask_loss(&self, node: NodeId) -> Result<LossView, WireFault> {
+        let request = |answer| ControlRequest::Loss { node, answer };
+        self.ctx().control.ask(request).await?
+    }
+
+    /// Forgets a dead node permanently. With `deaths`, only if the node has not been alive since that loss report.
+    pub(crate) async fn forget_node(
+        &self,
+        id: &NodeId,
+        deaths: Option<u64>,
+    ) -> Result<LossView, WireFault> {
+        let _permit = self.enter(Operation::Order, "").await?;
+        let loss = self.ask_loss(id.clone()).await?;
+        let command = Command::ForgetMember {
+            id: id.clone(),
+            deaths: DeathGeneration(deaths.unwrap_or(loss.deaths)),
+        };
+        let Reply::Refused { refusal } = self.propose(command).await? else {
+            return Ok(loss);
+        };
+        let fault = refusal::fault(&refusal);
+        Err(match refusal {
+            // The usual advice for an old copy is to wait, which does not help here.
+            Refusal::TargetHoldsOldCopy => match views::explain_unassignable_partitions(&self.ctx().state(), id) {
+                Some(message) => {
+                    WireFault { message, ..fault }.hint("see narad cluster forget ID --dry-run")
+                }
+                None => fault.hint("try again: it has changed since"),
+            },
+            Refusal::WrongStatus => {
+                let message = format!("{id} is alive, and only a dead node can be given up");
+                WireFault { message, ..fault }.hint("decommission it instead, which loses nothing")
+            }
+            Refusal::OtherDeath => {
+                let message =
+                    format!("{id} was heard since its loss was listed: nothing was changed");
+                WireFault { message, ..fault }
+                    .hint("list what would be lost now: narad cluster forget ID --dry-run")
+            }
+            _ => fault,
+        })
+    }
+
+    /// Trusts this node's wall clock again after a jump, and returns its time.
+    pub(crate) async fn confirm_clock(&self) -> Result<WallMs, WireFault> {
+        let _permit = self.enter(Operation::Order, "").await?;
+        self.audit(serde_json::json!({ "command": "confirm_clock" }));
+        self.ctx().clock.set_trusted_boot_time(crate::clock::boot_time());
+        Ok(crate::clock::wall_ms())
+    }
+}

@@ -1,0 +1,69 @@
+//! Retries a read request at the new owner when its partition is in the middle of a move.
+//!
+//! Invariants: only a move makes a call wait here, and for a bounded time.
+
+use crate::consumers::owners;
+use crate::context::NodeContext;
+use crate::lookup::topic_of;
+use crate::messages::{ReplayBatch, ReplayRange};
+use crate::shard::limits::{HANDOVER_PAUSE_MS, OPEN_WAIT_MS, PEER_STATS_MS};
+use crate::shard::{Shard, pause};
+use narad_core::ids::PartitionKey;
+use narad_core::meta::{EpochEnd, MetaState};
+use narad_wire::error::{ErrorCode, WireFault};
+use std::time::{Duration, Instant};
+
+/// Whether a partition is moving away from a living owner, or has just moved to one.
+pub(super) fn is_changing_owner(state: &MetaState, key: PartitionKey) -> bool {
+    state.assignment(key).is_some_and(|now| {
+        let mut ends = now.ended.iter().map(|ended| &ended.end);
+        let has_moved = ends.any(|end| matches!(end, EpochEnd::Completed { .. }));
+        state.is_alive(&now.owner) && (now.target.is_some() || has_moved)
+    })
+}
+
+/// Retries a request while a partition that the response `lacks` is changing its owner.
+pub(super) async fn retry_during_moves<T>(
+    ctx: &NodeContext,
+    ask: impl AsyncFn() -> T,
+    lacks: impl Fn(&T) -> Vec<PartitionKey>,
+) -> T {
+    let began = Instant::now();
+    loop {
+        let (before, asked) = (ctx.state(), Instant::now());
+        let answer = ask().await;
+        let now = ctx.state();
+        let is_changing = |key| is_changing_owner(&before, key) || is_changing_owner(&now, key);
+        // Do not retry after a timeout: that owner would time out again.
+        if !lacks(&answer).into_iter().any(is_changing)
+            || asked.elapsed() >= Duration::from_millis(PEER_STATS_MS)
+            || began.elapsed() >= Duration::from_millis(OPEN_WAIT_MS)
+        {
+            return answer;
+        }
+        pause(HANDOVER_PAUSE_MS).await;
+    }
+}
+
+/// Reads records at the partition's owner. With `local_only`, the caller must itself retry after a move.
+pub(super) async fn replay(
+    shard: &Shard,
+    name: &str,
+    range: ReplayRange,
+    local_only: bool,
+) -> Result<ReplayBatch, WireFault> {
+    let lacks = |read: &Result<ReplayBatch, WireFault>| {
+        let code = read.as_ref().err().map(|fault| fault.code);
+        if local_only || !matches!(code, Some(ErrorCode::NotOwner | ErrorCode::Unavailable)) {
+            return Vec::new();
+        }
+        Vec::from_iter(
+            topic_of(&shard.ctx.state(), name).map(|topic| PartitionKey {
+                topic: topic.id,
+                partition: range.partition,
+            }),
+        )
+    };
+    let read = async || owners::replay(shard, name, range, local_only).await;
+    retry_during_moves(&shard.ctx, read, lacks).await
+}

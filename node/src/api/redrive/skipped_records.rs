@@ -1,0 +1,168 @@
+//! The records that a redrive leaves in the dead-letter topic, and when it stops waiting for more.
+//!
+//! A record that cannot be moved stays leased until the redrive ends. Released at once, it would be delivered again
+//! next; and in an ordered topic its lease holds back later records of its key. Releasing it does not count as a
+//! delivery.
+
+use super::limits::{UNCERTAIN_IDLE_ROUNDS_MAX, HELD_LEASES_MAX, LEASE_MS, IDLE_ROUNDS_MAX, REASONS_MAX};
+use crate::clock::mono_ms;
+use crate::consumers::{guard::LeaseGuard, owners};
+use crate::messages::{DeliveredRecord, LeaseRef, Settle};
+use crate::shard::Shard;
+use narad_core::ids::{MonoMs, Offset, PartitionIndex};
+use narad_core::leases::Block;
+use narad_core::meta::Topic;
+use narad_wire::limits::BATCH_MAX_RECORDS;
+use narad_wire::view::PartitionView;
+use std::collections::BTreeMap;
+use std::rc::Rc;
+use std::sync::Arc;
+
+const PUT_BACK: &str = "Another consumer took them, and may have put them at the end, as a filtered narad topic redrive does. Start again.";
+
+pub(super) struct SkippedRecords {
+    shard: Rc<Shard>,
+    topic: Arc<Topic>,
+    held: BTreeMap<(PartitionIndex, Offset), LeaseRef>,
+    /// Guards that release the leases if the node stops.
+    guards: Vec<LeaseGuard>,
+    renewed_at: MonoMs,
+    /// The held records by reason.
+    pub(super) reasons: BTreeMap<String, u64>,
+    /// An earlier runner or a failed call may have left leases, which only their timeout ends.
+    pub(super) may_have_lost_leases: bool,
+    /// Number of waiting records that arrived after the redrive began.
+    pub(super) later: u64,
+    /// Rounds since the last record came.
+    idle_rounds: u32,
+    /// The latest idle rounds in which nothing suggested that more records would come.
+    quiet_rounds: u32,
+}
+
+impl SkippedRecords {
+    pub(super) fn new(shard: Rc<Shard>, topic: Arc<Topic>, is_resumed: bool) -> Self {
+        Self {
+            shard,
+            topic,
+            held: BTreeMap::new(),
+            guards: Vec::new(),
+            renewed_at: mono_ms(),
+            reasons: BTreeMap::new(),
+            may_have_lost_leases: is_resumed,
+            later: 0,
+            idle_rounds: 0,
+            quiet_rounds: 0,
+        }
+    }
+
+    /// Keeps records leased. A record without a reason arrived after the redrive began, and is not counted.
+    pub(super) fn keep_leased(&mut self, staying: Vec<(&DeliveredRecord, Option<String>)>) {
+        let mut records = Vec::new();
+        for (one, why) in staying {
+            records.push(one.clone());
+            let place = (one.lease.partition, one.lease.offset);
+            if let (None, Some(mut why)) = (self.held.insert(place, one.lease), why) {
+                if self.reasons.len() >= REASONS_MAX && !self.reasons.contains_key(&why) {
+                    why = "There were further reasons.".into();
+                }
+                *self.reasons.entry(why).or_default() += 1;
+            }
+        }
+        if !records.is_empty() {
+            let guard = LeaseGuard::new(&self.shard, self.topic.id, &records, None);
+            self.guards.push(guard);
+        }
+    }
+
+    pub(super) fn is_full(&self) -> bool {
+        self.held.len().max(self.guards.len()) >= HELD_LEASES_MAX
+    }
+
+    /// Settles the held leases without authorisation, since the user may have lost the grant. A missed lease simply
+    /// expires.
+    async fn settle(&self, how: Settle) {
+        let (name, verdict) = (self.topic.name.as_str(), how.into());
+        for leases in Vec::from_iter(self.held.values().copied()).chunks(BATCH_MAX_RECORDS) {
+            drop(owners::settle(&self.shard, name, &verdict, leases, false).await);
+        }
+    }
+
+    pub(super) async fn renew(&mut self) {
+        let visibility_ms = u64::from(LEASE_MS);
+        if mono_ms().since(self.renewed_at) >= visibility_ms / 3 {
+            self.renewed_at = mono_ms();
+            self.settle(Settle::Extend { visibility_ms }).await;
+        }
+    }
+
+    pub(super) async fn give_back(&mut self) {
+        self.settle(Settle::Undeliver).await;
+        self.held.clear();
+        self.guards.drain(..).for_each(LeaseGuard::disarm);
+    }
+
+    fn with_others(&self, partition: &PartitionView) -> u64 {
+        let index = PartitionIndex(partition.index);
+        let held = self
+            .held
+            .range((index, Offset(0))..=(index, Offset(u64::MAX)));
+        partition
+            .backlog
+            .in_flight
+            .saturating_sub(held.count() as u64)
+    }
+
+    pub(super) const fn reset_idle_rounds(&mut self) {
+        (self.idle_rounds, self.quiet_rounds) = (0, 0);
+    }
+
+    /// Counts a round that has brought no record, and says whether another is worth the wait.
+    pub(super) fn expects_more(&mut self, open: &[PartitionView], ends: &[Offset]) -> bool {
+        let is_in_doubt = open.iter().any(|one| {
+            let later = one.hwm.saturating_sub(ends[one.index as usize].0);
+            one.ready() > later
+                || one.backlog.blocked_by == Some(Block::Handover)
+                || (self.may_have_lost_leases && self.with_others(one) > 0)
+        });
+        self.idle_rounds += 1;
+        self.quiet_rounds = if is_in_doubt {
+            0
+        } else {
+            self.quiet_rounds + 1
+        };
+        self.quiet_rounds < IDLE_ROUNDS_MAX && self.idle_rounds < UNCERTAIN_IDLE_ROUNDS_MAX
+    }
+
+    /// Counts the records that were never handed out, of the `unmoved` ones. `open` is `None` after an early end.
+    pub(super) fn count_undelivered(&mut self, unmoved: u64, open: Option<&[PartitionView]>) {
+        let mut rest = unmoved.saturating_sub(self.reasons.values().sum());
+        let mut why = "The redrive stopped early.".to_owned();
+        if let Some(open) = open {
+            let sum = |figure: &dyn Fn(&PartitionView) -> u64| open.iter().map(figure).sum::<u64>();
+            let leased = sum(&|one| self.with_others(one));
+            // Other consumers or a purge may have acked some of the records.
+            let gone = rest.saturating_sub(leased + sum(&PartitionView::waiting));
+            rest -= gone;
+            if let records @ 1.. = gone.min(self.later) {
+                self.reasons.insert(PUT_BACK.into(), records);
+            }
+            let (mut unexplained, mut causes) = (rest, Vec::new());
+            for (records, cause) in [
+                (leased, "with consumers"),
+                (sum(&|one| one.backlog.delayed), "delayed"),
+                (sum(&|one| one.backlog.spent), "spent"),
+                (rest, "held back by earlier records"),
+            ] {
+                if let records @ 1.. = records.min(unexplained) {
+                    unexplained -= records;
+                    causes.push(format!("{records} {cause}"));
+                }
+            }
+            let causes = causes.join(", ");
+            why = format!("Not available: {causes}. Start again later.");
+        }
+        if rest > 0 {
+            self.reasons.insert(why, rest);
+        }
+    }
+}

@@ -1,0 +1,490 @@
+//! The leader's side of heartbeats: failure detection (decided in the core crate) and each node's latest report.
+//!
+//! Invariants: a heartbeat counts only when a quorum round that began after its arrival has confirmed this leader;
+//! reports from an earlier term, or from a node's earlier process, are discarded.
+
+use super::ControlCore;
+use crate::clock::mono_ms;
+use crate::config::Timings;
+use crate::limits;
+use crate::messages::{NodeHeartbeat, HeartbeatResponse, ProposeError};
+use narad_core::ids::{MonoMs, NodeId, NodeIncarnation, PartitionKey, RaftIndex};
+use narad_core::liveness::{
+    HeartbeatId, Liveness, LivenessEffect, LivenessInput, PromotionRefusal, ProposalResult, QuorumRoundId,
+};
+use narad_core::meta::{Command, MetaState};
+use narad_core::planner::{ReportedDiskUsage, DrainReport, Plan};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::rc::Rc;
+use std::sync::Arc;
+use tokio::sync::oneshot;
+
+/// The status that a node reported in its latest heartbeat.
+#[derive(Clone, Debug)]
+pub(super) struct NodeReport {
+    incarnation: NodeIncarnation,
+    /// The metadata index at which the node computed this report.
+    pub(super) applied: RaftIndex,
+    /// The records and old copies that would block the node's removal.
+    pub(super) drain: DrainReport,
+    pub(super) disk_free_bytes: u64,
+    pub(super) disk_used_bytes: u64,
+    pub(super) failed_partitions: u32,
+}
+
+/// The heartbeat reports that the leader keeps; empty on a follower.
+#[derive(Default)]
+pub(super) struct HeartbeatReports {
+    reports: BTreeMap<NodeId, NodeReport>,
+    sizes: Arc<BTreeMap<PartitionKey, u64>>,
+    no_room: NoRoom,
+    /// For each leaving node, the metadata index at which this leader first saw it leaving.
+    leaving: BTreeMap<NodeId, RaftIndex>,
+    /// The controller's latest plan, and the metadata index that it was computed from.
+    found: Option<(RaftIndex, Rc<Plan>)>,
+}
+
+impl HeartbeatReports {
+    /// Discards all reports, because this node has gained or lost leadership.
+    pub(super) fn clear(&mut self) {
+        self.reports.clear();
+        Arc::make_mut(&mut self.sizes).clear();
+        self.leaving.clear();
+        self.no_room = NoRoom::default();
+        self.found = None;
+    }
+
+    /// A partition's size in bytes, as its owner last reported it.
+    pub(super) fn partition_bytes(&self, key: PartitionKey) -> Option<u64> {
+        self.sizes.get(&key).copied()
+    }
+
+    /// Caches the rebalance plan that was computed at the metadata index `applied`.
+    pub(super) fn cache_plan(&mut self, applied: RaftIndex, plan: &Rc<Plan>) {
+        self.found = Some((applied, plan.clone()));
+    }
+
+    /// The cached plan, if it is for the same metadata and no node or partition has had its first report since. Its
+    /// disk figures may be stale, but so are the controller's until the next tick.
+    pub(super) fn cached_plan(&self, applied: RaftIndex) -> Option<Rc<Plan>> {
+        let (over, plan) = self.found.as_ref()?;
+        (*over == applied).then(|| plan.clone())
+    }
+
+    /// As [`HeartbeatReports::reports`], for deciding whether a drained node may be removed. A leaving node's report counts only if
+    /// the node knew that it was leaving, because until then it accepted records. A node outside the Raft group gets
+    /// no new metadata; the report that got it removed stays valid unless its drain was cancelled since.
+    pub(super) fn report_for_removal(
+        &mut self,
+        id: &NodeId,
+        state: &MetaState,
+        in_group: bool,
+    ) -> Option<NodeReport> {
+        let told = self.latest_report(id, state).cloned();
+        if !state.is_leaving(id) {
+            self.leaving.remove(id);
+            return told;
+        }
+        let seen = *self.leaving.entry(id.clone()).or_insert(state.applied);
+        let changed = state.members.get(id)?.draining_changed;
+        let since = if in_group { seen.max(changed) } else { changed };
+        told.filter(|told| told.applied >= since)
+    }
+
+    /// The latest heartbeat report from a node's currently registered process.
+    pub(super) fn latest_report(&self, id: &NodeId, state: &MetaState) -> Option<&NodeReport> {
+        let member = state.members.get(id)?;
+        let told = self.reports.get(id)?;
+        (told.incarnation == member.incarnation).then_some(told)
+    }
+
+    /// A snapshot of partition sizes and free disk space, for the planner.
+    pub(super) fn disk_snapshot(&self) -> DiskSnapshot {
+        let told = self.reports.iter();
+        DiskSnapshot {
+            sizes: self.sizes.clone(),
+            free: told
+                .map(|(id, told)| (id.clone(), told.disk_free_bytes))
+                .collect(),
+            full: self.no_room.now(mono_ms()),
+        }
+    }
+
+    /// Records a newly created log as empty until its owner reports a size.
+    pub(super) fn record_new_log(&mut self, key: PartitionKey) {
+        Arc::make_mut(&mut self.sizes).entry(key).or_insert(0);
+        self.found = None;
+    }
+
+    /// Records that a target cancelled a partition's move for lack of disk space.
+    pub(super) fn record_target_full(&mut self, key: PartitionKey, target: NodeId) {
+        self.no_room.note(mono_ms(), key, target);
+        self.found = None;
+    }
+
+    /// Partition sizes in bytes, as their owners reported them.
+    pub(super) fn partition_sizes(&self) -> &BTreeMap<PartitionKey, u64> {
+        &self.sizes
+    }
+
+    /// Stores a heartbeat's report, and returns which of the controller's decisions it may affect.
+    fn note(&mut self, beat: &NodeHeartbeat, state: &MetaState) -> News {
+        self.reports.retain(|id, _| state.members.contains_key(id));
+        self.leaving.retain(|id, _| state.members.contains_key(id));
+        Arc::make_mut(&mut self.sizes).retain(|key, _| state.topics.contains_key(&key.topic));
+        let drain = DrainReport {
+            undispatched: beat.undispatched,
+            waiting_for: beat.waiting_for.iter().cloned().collect(),
+            held_copies: u64::from(beat.held_copies),
+        };
+        let before = self.reports.insert(
+            beat.node.clone(),
+            NodeReport {
+                incarnation: beat.incarnation,
+                applied: beat.applied,
+                drain: drain.clone(),
+                disk_free_bytes: beat.disk_free_bytes,
+                disk_used_bytes: beat.disk_used_bytes,
+                failed_partitions: beat.failed_partitions,
+            },
+        );
+        let mut news = News {
+            for_planner: before.is_none(),
+            for_removal: before.is_none_or(|before| {
+                before.incarnation != beat.incarnation
+                    || before.drain != drain
+                    || before.applied != beat.applied
+            }),
+        };
+        let told = beat
+            .partition_bytes
+            .iter()
+            .take(limits::HEARTBEAT_PARTITIONS_MAX);
+        for &(key, bytes) in told {
+            // Only its owner knows how large a partition is.
+            if state.assignment(key).is_some_and(|a| a.owner == beat.node) {
+                news.for_planner |= Arc::make_mut(&mut self.sizes).insert(key, bytes).is_none();
+            }
+        }
+        if news.for_planner {
+            self.found = None;
+        }
+        news
+    }
+}
+
+/// Which of the controller's decisions a heartbeat may affect.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct News {
+    /// The report has changed in a way that may allow its sender's removal.
+    for_removal: bool,
+    /// The planner has learnt this node's free space, or a partition's size, for the first time.
+    for_planner: bool,
+}
+
+/// Partition sizes and free disk space, as reported to the leader.
+pub(super) struct DiskSnapshot {
+    sizes: Arc<BTreeMap<PartitionKey, u64>>,
+    free: BTreeMap<NodeId, u64>,
+    full: BTreeSet<(PartitionKey, NodeId)>,
+}
+
+impl DiskSnapshot {
+    pub(super) fn disks(&self) -> ReportedDiskUsage<'_> {
+        ReportedDiskUsage {
+            sizes: &self.sizes,
+            free: &self.free,
+            full: &self.full,
+        }
+    }
+}
+
+/// Targets that cancelled a move for lack of disk space, and when; bounded in time and number.
+#[derive(Default)]
+struct NoRoom(VecDeque<(MonoMs, PartitionKey, NodeId)>);
+
+impl NoRoom {
+    fn note(&mut self, now: MonoMs, key: PartitionKey, target: NodeId) {
+        self.0
+            .retain(|(_, other, at)| (other, at) != (&key, &target));
+        if self.0.len() >= limits::FULL_TARGETS_MAX {
+            self.0.pop_front();
+        }
+        self.0.push_back((now, key, target));
+    }
+
+    fn now(&self, now: MonoMs) -> BTreeSet<(PartitionKey, NodeId)> {
+        let since = now.0.saturating_sub(limits::FULL_TARGET_BACKOFF_MS);
+        let recent = self.0.iter().filter(|(at, ..)| at.0 >= since);
+        recent
+            .map(|(_, key, target)| (*key, target.clone()))
+            .collect()
+    }
+}
+
+/// The leader's liveness state machine, and the heartbeats that await its response.
+pub(super) struct FailureDetector {
+    machine: Liveness,
+    waiting: BTreeMap<HeartbeatId, oneshot::Sender<Result<HeartbeatResponse, ProposeError>>>,
+    next_beat: u64,
+}
+
+impl FailureDetector {
+    pub(super) fn new(timings: &Timings) -> Self {
+        Self {
+            machine: Liveness::new(narad_core::liveness::Timings {
+                heartbeat_ms: timings.heartbeat_ms,
+                lease_ms: timings.move_lease_ms,
+                drift_ms: timings.clock_drift_ms,
+                dead_after_ms: timings.dead_after_ms,
+                force_promote_after_ms: timings.force_promote_after_ms,
+            }),
+            waiting: BTreeMap::new(),
+            next_beat: 1,
+        }
+    }
+
+    /// For how long this leader has not heard a member, in ms.
+    pub(super) fn silent_ms(&self, now: MonoMs, node: &NodeId) -> Option<u64> {
+        self.machine.silent_ms(now, node)
+    }
+}
+
+impl ControlCore {
+    /// Handles a heartbeat from any node, this one included.
+    pub(super) async fn handle_heartbeat(self: &Rc<Self>, beat: NodeHeartbeat) -> Result<HeartbeatResponse, ProposeError> {
+        let (answer, answered) = oneshot::channel();
+        let id = {
+            let mut clock = self.clock.borrow_mut();
+            let id = HeartbeatId(clock.next_beat);
+            clock.next_beat += 1;
+            clock.waiting.insert(id, answer);
+            id
+        };
+        self.step_liveness(LivenessInput::Beat {
+            beat: id,
+            node: &beat.node,
+            incarnation: beat.incarnation,
+        });
+        let answer = answered.await.unwrap_or_else(|_| {
+            Err(ProposeError::Unavailable {
+                reason: "the node is shutting down".into(),
+            })
+        })?;
+        if answer.registered {
+            let state = self.state();
+            let news = self.beats.borrow_mut().note(&beat, &state);
+            // This report may unblock the sender's removal, or a move.
+            if news.for_planner || (news.for_removal && state.is_leaving(&beat.node)) {
+                self.replan.notify_one();
+            }
+        }
+        Ok(answer)
+    }
+
+    /// Feeds an input to the liveness state machine and performs its effects.
+    pub(super) fn step_liveness(self: &Rc<Self>, input: LivenessInput<'_>) {
+        let effects = self.clock.borrow_mut().machine.step(mono_ms(), input);
+        for effect in effects {
+            match effect {
+                LivenessEffect::Answer {
+                    beat,
+                    commit,
+                    lease_ms,
+                    term,
+                    registered,
+                } => self.answer(
+                    beat,
+                    Ok(HeartbeatResponse {
+                        time: crate::clock::wall_ms(),
+                        commit,
+                        lease_ms: u32::try_from(lease_ms).unwrap_or(u32::MAX),
+                        term,
+                        registered,
+                    }),
+                ),
+                LivenessEffect::Refuse { beat, busy: true } => self.answer(
+                    beat,
+                    Err(ProposeError::Unavailable {
+                        reason: "too many heartbeats wait for a quorum".into(),
+                    }),
+                ),
+                LivenessEffect::Refuse { beat, busy: false } => self.answer(
+                    beat,
+                    Err(ProposeError::NotLeader {
+                        leader: self.leader(),
+                    }),
+                ),
+                LivenessEffect::StartRound { round } => {
+                    let core = self.clone();
+                    glommio::spawn_local(async move { core.run_round(round).await }).detach();
+                }
+                LivenessEffect::Propose { node, command } => {
+                    let core = self.clone();
+                    glommio::spawn_local(async move { core.propose_life(node, command).await })
+                        .detach();
+                }
+            }
+        }
+    }
+
+    fn answer(&self, beat: HeartbeatId, answer: Result<HeartbeatResponse, ProposeError>) {
+        if let Some(waiting) = self.clock.borrow_mut().waiting.remove(&beat) {
+            // The heartbeat's sender may have timed out.
+            let _ = waiting.send(answer);
+        }
+    }
+
+    /// Asks a quorum to confirm this node's leadership, and feeds the result to the liveness state machine.
+    async fn run_round(self: &Rc<Self>, round: QuorumRoundId) {
+        let term = self.raft.term();
+        let confirmed = self.raft.read_barrier().await;
+        // If this node led in the same term before and after the round, the round belongs to that term.
+        let commit = match confirmed {
+            Ok(_) if self.leads() && self.raft.term() == term => {
+                // Entries of Raft itself change no metadata, so the last command that is applied
+                // here stands for everything that the round covers.
+                let state = self.state();
+                self.step_liveness(LivenessInput::Applied(&state));
+                Some(state.applied)
+            }
+            Ok(_) => None,
+            Err(error) => {
+                tracing::debug!(%error, "a quorum round failed");
+                None
+            }
+        };
+        self.step_liveness(LivenessInput::Round { round, commit });
+    }
+
+    /// Proposes a command that marks a member dead, or alive again.
+    async fn propose_life(self: &Rc<Self>, node: NodeId, command: Command) {
+        let end = match self.propose_as_leader(&command).await {
+            Ok((index, reply)) => {
+                tracing::info!(?command, %index, ?reply, "a member's life");
+                let state = self.state();
+                self.step_liveness(LivenessInput::Applied(&state));
+                ProposalResult::Logged(index)
+            }
+            Err(error) => {
+                tracing::info!(?command, %error, "a member's life");
+                match error {
+                    ProposeError::Unknown { .. } => ProposalResult::Unknown,
+                    ProposeError::Unavailable { .. } | ProposeError::NotLeader { .. } => {
+                        ProposalResult::NotProposed
+                    }
+                }
+            }
+        };
+        self.step_liveness(LivenessInput::Proposed { node, end });
+    }
+
+    /// Whether this leader may propose a command. For a forced promotion, it must itself have seen the owner silent
+    /// for the full timeout.
+    pub(super) fn may_propose(self: &Rc<Self>, command: &Command) -> Result<(), ProposeError> {
+        let Command::ForcePromote { owner, deaths, .. } = command else {
+            return Ok(());
+        };
+        self.step_liveness(LivenessInput::Applied(&self.state()));
+        let held = self
+            .clock
+            .borrow()
+            .machine
+            .may_promote(mono_ms(), owner, *deaths);
+        match held {
+            Ok(()) => Ok(()),
+            // The state machine refuses the promotion, with the reason that the target acts upon.
+            Err(PromotionRefusal::NotDead) => Ok(()),
+            Err(PromotionRefusal::NotLeading) => Err(ProposeError::NotLeader {
+                leader: self.leader(),
+            }),
+            Err(hold @ PromotionRefusal::Wait { .. }) => Err(ProposeError::Unavailable {
+                reason: hold.to_string(),
+            }),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use narad_core::ids::{PartitionIndex, TopicId};
+
+    fn key(partition: u32) -> PartitionKey {
+        PartitionKey {
+            topic: TopicId(1),
+            partition: PartitionIndex(partition),
+        }
+    }
+
+    #[test]
+    fn what_a_pass_found_is_shown_until_something_new_is_known() {
+        let mut state = MetaState::default();
+        let n1 = NodeId("n1".into());
+        let register = Command::Register {
+            id: n1.clone(),
+            addr: "n1:1".into(),
+            bulk_addr: "n1:2".into(),
+            http_addr: String::new(),
+            incarnation: NodeIncarnation(1),
+            disk: 1,
+            shards: 1,
+            version: "1".into(),
+        };
+        state.apply(RaftIndex(1), &register);
+        let beat = |disk_free_bytes| NodeHeartbeat {
+            node: n1.clone(),
+            incarnation: NodeIncarnation(1),
+            applied: RaftIndex(7),
+            undispatched: 0,
+            held_copies: 0,
+            disk_free_bytes,
+            disk_used_bytes: 0,
+            failed_partitions: 0,
+            partition_bytes: Vec::new(),
+            cluster: None,
+            waiting_for: Vec::new(),
+        };
+        let plan = Rc::new(Plan::default());
+        let mut beats = HeartbeatReports::default();
+        let news: [fn(&mut HeartbeatReports); 3] = [
+            HeartbeatReports::clear,
+            |beats| beats.record_new_log(key(1)),
+            |beats| beats.record_target_full(key(1), NodeId("n1".into())),
+        ];
+        for news in news {
+            beats.cache_plan(RaftIndex(7), &plan);
+            assert!(beats.cached_plan(RaftIndex(7)).is_some());
+            assert!(beats.cached_plan(RaftIndex(8)).is_none(), "of newer metadata");
+            news(&mut beats);
+            assert!(beats.cached_plan(RaftIndex(7)).is_none());
+        }
+        beats.cache_plan(RaftIndex(7), &plan);
+        beats.note(&beat(1 << 30), &state);
+        let heard = "its room was not known";
+        assert!(beats.cached_plan(RaftIndex(7)).is_none(), "{heard}");
+        beats.cache_plan(RaftIndex(7), &plan);
+        beats.note(&beat(1 << 29), &state);
+        assert!(beats.cached_plan(RaftIndex(7)).is_some(), "a pass at the latest");
+    }
+
+    #[test]
+    fn a_target_without_room_is_remembered_for_a_while_and_not_without_a_bound() {
+        let n1 = NodeId("n1".into());
+        let mut full = NoRoom::default();
+        full.note(MonoMs(1_000), key(1), n1.clone());
+        full.note(MonoMs(1_000), key(2), n1.clone());
+        let end = MonoMs(1_000 + limits::FULL_TARGET_BACKOFF_MS);
+        assert_eq!(full.now(end).len(), 2);
+        // Again: from then on.
+        full.note(MonoMs(1_001), key(2), n1.clone());
+        let later = MonoMs(end.0 + 1);
+        assert_eq!(full.now(later), [(key(2), n1.clone())].into());
+        for partition in 0..3_000 {
+            full.note(later, key(partition), n1.clone());
+        }
+        let now = full.now(later);
+        assert_eq!(now.len(), limits::FULL_TARGETS_MAX);
+        assert!(now.contains(&(key(2_999), n1)), "the newest stay");
+    }
+}

@@ -1,0 +1,49 @@
+//! The error for a request or input line that cannot be parsed.
+
+/// Characters of a user's text that a message quotes.
+const QUOTED_CHARS: usize = 64;
+
+/// A parse error, with a hint on how to fix the input.
+#[derive(Clone)]
+pub(crate) struct InputError {
+    pub(crate) message: String,
+    pub(crate) hint: String,
+}
+
+impl InputError {
+    pub(crate) fn new(message: impl Into<String>, hint: impl Into<String>) -> Self {
+        Self {
+            message: message.into(),
+            hint: hint.into(),
+        }
+    }
+
+    /// Adds the error's location in the input to the message.
+    pub(super) fn with_location(mut self, place: impl std::fmt::Display) -> Self {
+        self.message = format!("{place}: {}", self.message);
+        self
+    }
+}
+
+pub(super) fn quoted(text: &str) -> String {
+    format!("{:?}", text.chars().take(QUOTED_CHARS).collect::<String>())
+}
+
+/// Returns the value of a group of alias fields. Fails if they conflict.
+pub(super) fn merge_aliases<T: PartialEq, const N: usize>(
+    fields: [(&str, Option<T>); N],
+) -> Result<Option<T>, InputError> {
+    let mut given = fields
+        .into_iter()
+        .filter_map(|(name, value)| Some((name, value?)));
+    let Some((name, value)) = given.next() else {
+        return Ok(None);
+    };
+    match given.find(|(_, other)| *other != value) {
+        Some((other, _)) => Err(InputError::new(
+            format!("{name} and {other} mean the same, and differ"),
+            "send only one of them",
+        )),
+        None => Ok(Some(value)),
+    }
+}

@@ -1,0 +1,54 @@
+//! Repairs invalid text in a nack's body. The reason may be any output of a failed job, and must not make the nack
+//! fail.
+
+use super::fields::{detect_compression, skip_blanks};
+use narad_wire::text::{NotUtf8, utf8};
+use std::fmt::Write;
+
+/// Returns the body with invalid characters replaced by U+FFFD. In the strings of JSON, control characters are
+/// escaped. `None` if all of it is in another encoding.
+pub(super) fn repair_text(body: &[u8]) -> Option<String> {
+    if detect_compression(body).is_some() || matches!(utf8(body), Err(NotUtf8::Wide(_))) {
+        return None;
+    }
+    let text = String::from_utf8_lossy(body);
+    if !skip_blanks(&text).starts_with(['{', '[']) {
+        return Some(text.into_owned());
+    }
+    let (mut all, mut rest, mut is_in_string) = (String::with_capacity(text.len()), &*text, false);
+    while let Some(next) = rest.chars().next() {
+        let mut length = next.len_utf8();
+        match next {
+            '\\' if is_in_string => {
+                let (taken, kept) = escape(rest);
+                length = taken;
+                all += kept;
+            }
+            '\0'..' ' if is_in_string => write!(all, "\\u{:04x}", u32::from(next)).ok()?,
+            _ => {
+                is_in_string ^= next == '"';
+                all.push(next);
+            }
+        }
+        rest = &rest[length..];
+    }
+    Some(all)
+}
+
+/// The length of the escape that a text begins with, and what is written for it.
+fn escape(text: &str) -> (usize, &str) {
+    let unit = |at: usize| {
+        let digits = text.get(at..at + 6)?.strip_prefix("\\u")?;
+        u16::from_str_radix(digits, 16)
+            .ok()
+            .filter(|_| !digits.starts_with('+'))
+    };
+    match (unit(0), unit(6)) {
+        (Some(0xd800..0xdc00), Some(0xdc00..0xe000)) => (12, &text[..12]),
+        (Some(0xd800..0xe000), _) => (6, "\u{fffd}"),
+        (Some(_), _) => (6, &text[..6]),
+        _ if text[1..].starts_with(['"', '\\', '/', 'b', 'f', 'n', 'r', 't']) => (2, &text[..2]),
+        // A backslash that escapes nothing stands for itself.
+        _ => (1, "\\\\"),
+    }
+}

@@ -1,0 +1,155 @@
+//! An operator's queries and commands for one topic, which are sent to every shard of the cluster.
+//!
+//! They cross the wire as JSON, so names here are an interface between releases: fields are only added.
+
+use narad_core::consumers::{CONSUMERS_MAX, LeaseHolder, ConsumerActivity};
+use narad_core::ids::{Epoch, Offset, PartitionIndex, RaftIndex, TopicId};
+use narad_core::leases::{JobState, UnfinishedJob};
+use narad_wire::view::{CancelOutcome, JobAction};
+use serde::{Deserialize, Serialize};
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
+
+/// Most jobs in one response; a web page or a terminal shows fewer.
+pub(crate) const JOBS_MAX: usize = 1_000;
+
+/// A record's partition and offset.
+pub type RecordPosition = (PartitionIndex, Offset);
+
+/// An operator's command, with the topic that it applies to.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct QueueCommandRequest {
+    /// The topic.
+    pub topic: TopicId,
+    /// The shard waits until this metadata index is applied before it runs the command.
+    pub applied: RaftIndex,
+    /// The command.
+    pub what: QueueCommand,
+}
+
+/// An operator's command or query that a shard runs on a topic.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum QueueCommand {
+    /// Wait for the deliveries that began under the topic's earlier settings to finish.
+    Follow,
+    /// Count the topic's records in the ingress WALs. With `wait`, count only those that are not delivered in time.
+    Ingress {
+        /// Whether to wait for their delivery.
+        wait: bool,
+    },
+    /// Ack all records below these offsets. A delayed command therefore cannot purge newer records.
+    Purge {
+        /// Each partition's epoch and end.
+        ends: BTreeMap<PartitionIndex, (Epoch, Offset)>,
+    },
+    /// List the recent consumers and the leases that each holds.
+    Consumers,
+    /// List unfinished records.
+    Jobs {
+        /// Only records in this state.
+        state: JobState,
+        /// The partition and offset at which the list starts.
+        from: RecordPosition,
+        /// The last partition.
+        last: PartitionIndex,
+        /// Most records.
+        max: usize,
+    },
+    /// Settle one record.
+    Settle {
+        /// The record.
+        place: RecordPosition,
+        /// The action to apply to the record.
+        action: JobAction,
+        /// The user who gave the command, for the dead-letter headers.
+        by: String,
+    },
+    /// Cancel the unfinished records with a given dedup id.
+    Cancel {
+        /// The records' partition.
+        partition: PartitionIndex,
+        /// The records' key.
+        key: Option<Vec<u8>>,
+        /// The id.
+        dedup_id: Vec<u8>,
+    },
+}
+
+/// A summary of the leases that one consumer holds.
+#[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
+pub struct HeldLeases {
+    /// The number of leases.
+    pub records: u64,
+    /// The oldest lease's age in ms, and its partition and offset.
+    pub oldest: (u64, RecordPosition),
+}
+
+/// A shard's response to an operator's command. Responses of several shards are merged.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct QueueCommandOutcome {
+    /// The partitions on which the command has run.
+    pub partitions: BTreeSet<PartitionIndex>,
+    /// Records that were purged, or are in ingress WALs.
+    pub records: u64,
+    /// Consumers that have called or acked.
+    pub seen: BTreeMap<LeaseHolder, ConsumerActivity>,
+    /// The leases of each consumer.
+    pub held: BTreeMap<LeaseHolder, HeldLeases>,
+    /// The first matching jobs, sorted by partition and offset.
+    pub jobs: Vec<(PartitionIndex, UnfinishedJob)>,
+    /// The state in which a cancel found its job.
+    pub cancelled: Option<CancelOutcome>,
+    /// Dedup ids of purged records may still be within their window.
+    pub has_ids: bool,
+}
+
+impl QueueCommandOutcome {
+    pub(crate) fn add_leases(&mut self, holder: LeaseHolder, more: HeldLeases) {
+        let all = self
+            .held
+            .entry(holder)
+            .or_insert(HeldLeases { records: 0, ..more });
+        all.records = all.records.saturating_add(more.records);
+        // Of leases that were granted together, the first record is the one that keeps the frontier back.
+        all.oldest = std::cmp::max_by_key(all.oldest, more.oldest, |(age_ms, place)| {
+            (*age_ms, Reverse(*place))
+        });
+    }
+
+    /// Merges another response into this one. Over the size limit, the consumers that are idle longest and those with
+    /// the newest leases are dropped.
+    pub(crate) fn merge(&mut self, other: Self) {
+        self.partitions.extend(other.partitions);
+        self.records = self.records.saturating_add(other.records);
+        self.cancelled = self.cancelled.max(other.cancelled);
+        self.has_ids |= other.has_ids;
+        for (holder, more) in other.seen {
+            let all = self.seen.entry(holder).or_insert(ConsumerActivity {
+                idle_ms: u64::MAX,
+                ..ConsumerActivity::default()
+            });
+            all.identity = all.identity.take().or(more.identity);
+            all.idle_ms = all.idle_ms.min(more.idle_ms);
+            all.acks_per_s += more.acks_per_s;
+        }
+        for (holder, more) in other.held {
+            self.add_leases(holder, more);
+        }
+        keep_first(&mut self.seen, |one| one.idle_ms);
+        keep_first(&mut self.held, |one| u64::MAX - one.oldest.0);
+        self.jobs.extend(other.jobs);
+        self.jobs
+            .sort_by_key(|(partition, job)| (*partition, job.offset));
+        self.jobs.truncate(JOBS_MAX + 1);
+    }
+}
+
+fn keep_first<T>(map: &mut BTreeMap<LeaseHolder, T>, rank: impl Fn(&T) -> u64) {
+    let mut ranks: Vec<_> = map.iter().map(|(key, one)| (rank(one), *key)).collect();
+    ranks.sort_unstable();
+    for (_, key) in ranks.iter().skip(CONSUMERS_MAX) {
+        map.remove(key);
+    }
+}

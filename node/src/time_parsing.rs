@@ -1,0 +1,189 @@
+//! Parses user-typed timestamps and ages.
+//!
+//! Invariants: a bare number counts from 1970, in seconds or ms, which differ by their digits; a number with a unit is
+//! an age, and a date carries its `Z` or offset: nobody's time zone is assumed.
+
+use crate::names::sanitized;
+use crate::user_input::number;
+use chrono::{DateTime, Datelike, NaiveDate};
+use std::time::{SystemTime, UNIX_EPOCH};
+
+/// Numbers that count as seconds: as such they are the years 2001 to 5138, as ms they would be 1970 to 1973.
+const SECONDS: std::ops::Range<u64> = 1_000_000_000..100_000_000_000;
+
+/// Record times begin in 1970, and a year has four digits.
+const YEARS: std::ops::RangeInclusive<i32> = 1970..=9999;
+
+/// Parses `2026-11-29T14:30:00Z`, seconds or ms since 1970, or an age as `15m`; ms since 1970.
+///
+/// # Errors
+/// A sentence for the user when it is none of these.
+pub fn parse_time(text: &str) -> Result<u64, String> {
+    let now = SystemTime::now().duration_since(UNIX_EPOCH);
+    let now = now.map_or(0, |since| {
+        u64::try_from(since.as_millis()).unwrap_or(u64::MAX)
+    });
+    parse_at(text.trim(), now).ok_or_else(|| {
+        refusal(
+            text.trim(),
+            "2026-11-29T14:30:00Z, an age as 15m or 2h, or seconds or ms since 1970",
+        )
+    })
+}
+
+/// Parses the time at which a record is to run; ms since 1970.
+///
+/// # Errors
+/// A sentence for the user.
+pub fn parse_due(text: &str) -> Result<u64, String> {
+    let text = text.trim();
+    if number::normalize(text, true)?.is_none() && crate::units::parse_ms::<u64>(text).is_ok() {
+        return Err(format!(
+            "'{}' is a length of time; give it as a delay",
+            sanitized(text)
+        ));
+    }
+    parse_at(text, 0).ok_or_else(|| {
+        refusal(
+            text,
+            "2026-11-29T14:30:00Z, with Z or an offset such as +01:00, or seconds or ms since 1970",
+        )
+    })
+}
+
+/// The error message for text that is not a valid time.
+fn refusal(text: &str, forms: &str) -> String {
+    let is_day = |format| NaiveDate::parse_from_str(text, format).is_ok();
+    let cause = if number::parse_rounded_up(text, 0).is_ok_and(|number| number >= SECONDS.end * 1_000) {
+        "has too many digits for ms"
+    } else if is_day("%Y-%m-%d") || is_day("%Y%m%d") {
+        "has no time of day"
+    } else if date(&format!("{text}Z")).is_some() {
+        "has no time zone"
+    } else {
+        "is no time"
+    };
+    format!("'{}' {cause}; write {forms}", sanitized(text))
+}
+
+fn parse_at(text: &str, now: u64) -> Option<u64> {
+    if let Some(digits) = number::normalize(text, true).ok()? {
+        // 20261129 is meant as a day. As ms it is in 1970, and would find everything.
+        let day = NaiveDate::parse_from_str(&format!("{digits:0>8}"), "%Y%m%d");
+        if day.is_ok_and(|day| YEARS.contains(&day.year())) {
+            return None;
+        }
+        let number = number::parse_rounded_up(&digits, SECONDS.start).ok()?;
+        // Python's `time.time()` has a fraction.
+        let ms = match SECONDS.contains(&number) {
+            true => number::parse_rounded_up(&format!("{digits}e3"), 0).ok()?,
+            false => number,
+        };
+        // Refuse microseconds and nanoseconds, which would silently match no record.
+        return (ms < SECONDS.end * 1_000).then_some(ms);
+    }
+    if let Ok(age) = crate::units::parse_ms(text) {
+        return Some(now.saturating_sub(age));
+    }
+    date(text)
+}
+
+/// A date with its zone: `YYYY-MM-DDThh:mm[:ss[.fff]]` with `Z`, `UTC` or an offset, or as in mail and HTTP.
+fn date(text: &str) -> Option<u64> {
+    // Java and Go add the zone's name to its offset.
+    let text = text.split_once('[').map_or(text, |(time, _)| time);
+    let iso = text.to_ascii_uppercase().replace(',', ".");
+    let iso = match iso.split_once('T').filter(|(day, _)| !day.contains(' ')) {
+        Some(_) => iso,
+        None => iso.replacen(' ', "T", 1),
+    };
+    let mut words = iso.split_whitespace();
+    let iso = match (words.next()?, words.next(), words.next()) {
+        (time, None, _) => time.replace("UTC", "Z"),
+        (time, Some("Z" | "UTC" | "GMT"), None) => format!("{time}Z"),
+        (time, Some(offset), _) if offset.starts_with(['+', '-']) => format!("{time}{offset}"),
+        // An unescaped + in a query arrives as a blank.
+        (time, Some(offset), _) => format!("{time}+{offset}"),
+    };
+    let formats = [
+        "%Y-%m-%dT%H:%M:%S%.f%#z",
+        "%Y-%m-%dT%H:%M%#z",
+        "%Y%m%dT%H%M%S%.f%#z",
+    ];
+    let parsed = formats
+        .iter()
+        .flat_map(|format| DateTime::parse_from_str(&iso, format));
+    let mut parsed = parsed.chain(DateTime::parse_from_rfc2822(text));
+    let time = parsed.find(|time| YEARS.contains(&time.year()))?;
+    Some(u64::try_from(time.timestamp_millis()).unwrap_or(0))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn seconds_and_ms_since_1970_name_the_same_time() {
+        assert_eq!(parse_at("1700000000", 0), Some(1_700_000_000_000));
+        assert_eq!(parse_at("1700000000000", 0), Some(1_700_000_000_000));
+        assert_eq!(parse_at("1700000000000000", 0), None);
+        for text in ["1700000000.25", "1.70000000025e9", "1700000000249.5"] {
+            assert_eq!(parse_due(text), Ok(1_700_000_000_250), "{text}");
+        }
+        for (text, cause) in [
+            ("1700000000000000", "too many digits"),
+            ("2026-11-29", "no time of day"),
+            ("2026-11-29 14:30:00", "no time zone"),
+            ("PT5M", "as a delay"),
+        ] {
+            assert!(parse_due(text).unwrap_err().contains(cause), "{text}");
+        }
+    }
+
+    #[test]
+    fn times_are_taken_as_they_are_meant() {
+        let now = 1_000_000_000;
+        let parse = |text| parse_at(text, now);
+        assert_eq!(parse("1234"), Some(1_234));
+        assert_eq!(parse("15m"), Some(now - 15 * 60_000));
+        assert_eq!(parse("2h"), Some(now - 7_200_000));
+        assert_eq!(parse("99999d"), Some(0), "older than everything");
+        assert_eq!(parse("1970-01-01T00:00:00Z"), Some(0));
+        for same in [
+            "2000-03-01T05:30:00+05:30",
+            "2000-02-29T16:00:00-0800",
+            "2000-03-01T05:30+05:30",
+            "2000-03-01T05:30:00 05:30",
+            "2000-03-01 05:30:00  0530",
+            "2000-03-01 01:00:00+01",
+            "2000-03-01t00:00:00z",
+            "2000-03-01 00:00:00 UTC",
+            "2000-02-29 19:00:00 -0500 EST m=+0.001",
+            "2000-03-01T01:00+01:00[Europe/Paris]",
+            "20000301T000000Z",
+            "Wed, 01 Mar 2000 00:00:00 GMT",
+            "2000-03-01T00:00:00,000000001+00:00",
+        ] {
+            assert_eq!(parse(same), Some(951_868_800_000), "{same}");
+        }
+        assert_eq!(parse("2000-03-01T00:00:00Z"), Some(951_868_800_000));
+        assert_eq!(parse("2026-11-29T14:30:05.25Z"), Some(1_795_962_605_250));
+        for wrong in [
+            "",
+            "yesterday",
+            "5 parsecs",
+            "2026-11-29",
+            "20261129",
+            "2026-11-29T14:30.5Z",
+            "2026-11-29 14:30",
+            "2026-11-29 02:30:00 PM +0100",
+            "2026-11-29 14:30:00 CET",
+            "2026-11-29T14:30:00",
+            "2026-02-29T00:00:00Z",
+            "2026-13-01T00:00:00Z",
+            "2026-11-29T24:00:00Z",
+        ] {
+            assert_eq!(parse(wrong), None, "{wrong}");
+        }
+    }
+}

@@ -1,0 +1,67 @@
+//! Durations in the notations of other tools, rewritten as numbers with units.
+
+use super::number;
+use crate::names::sanitized;
+
+/// Rewrites a length of time that has units, as `1h 30M 0s`, `PT1H30M` or `1:30:00`, for
+/// [`narad_wire::duration::parse_duration`]. That refuses whatever is left as it is here.
+pub(crate) fn normalize_duration(text: &str) -> Result<String, String> {
+    let text = text.trim();
+    // Refuse here, because the duration parser's error would quote overlong text or a token.
+    if sanitized(text) != text {
+        return Err(format!("'{}' is not a length of time", sanitized(text)));
+    }
+    let rewritten = match text.strip_prefix(['P', 'p']) {
+        Some(period) => iso(&period.to_ascii_lowercase())?,
+        None => clock(text),
+    };
+    let (mut rest, mut all) = (rewritten.as_deref().unwrap_or(text), String::new());
+    while !rest.is_empty() {
+        let (digits, after) = rest.split_at(number::numeric_prefix_len(rest));
+        let after = after.trim_start();
+        let (unit, after) = after.split_at(
+            after
+                .find(|c: char| !c.is_alphabetic())
+                .unwrap_or(after.len()),
+        );
+        let Some(digits) = number::normalize(digits, false)?.filter(|_| !unit.is_empty()) else {
+            return Ok(text.into());
+        };
+        if unit == "M" {
+            return Err(format!(
+                "'{}' may be minutes or months; write m for minutes, or days as d",
+                sanitized(text)
+            ));
+        }
+        all += &(digits + &unit.to_lowercase().replace(['µ', 'μ'], "u"));
+        rest = after.trim_start_matches([' ', ',']);
+    }
+    Ok(all)
+}
+
+/// What follows the `P` of ISO 8601, where an `m` before the `t` is a month.
+fn iso(period: &str) -> Result<Option<String>, String> {
+    let (days, time) = period.split_once('t').unwrap_or((period, ""));
+    if !period.starts_with(|c: char| c == 't' || c.is_ascii_digit()) {
+        return Ok(None);
+    }
+    // Some libraries write every part, as in P0Y0M0DT0H5M0S.
+    let days = days.trim_start_matches("0y").trim_start_matches("0m");
+    if days.contains(['y', 'm']) {
+        return Err(
+            "months and years have no fixed length; write days, as in P30D, or minutes, as in PT5M"
+                .into(),
+        );
+    }
+    Ok(Some(format!("{days}{time}").replace(',', ".")))
+}
+
+/// `H:MM:SS`, as Python and .NET print it, with their days in front: `2 days, 0:05:00` and `2.00:05:00`.
+fn clock(text: &str) -> Option<String> {
+    let [front, minutes, seconds] = text.split(':').collect::<Vec<_>>()[..] else {
+        return None;
+    };
+    let is_sexagesimal = |part: &str| part.split('.').next().is_some_and(|whole| whole.len() == 2);
+    (is_sexagesimal(minutes) && is_sexagesimal(seconds))
+        .then(|| format!("{}h{minutes}m{seconds}s", front.replacen('.', "d", 1)))
+}

@@ -1,0 +1,111 @@
+//! Decides whether a worker's topics are empty, for the `until_empty` option.
+//!
+//! Invariants: an empty poll is no proof. The owners of all partitions must say that no record is due.
+
+use super::{Source, Worker};
+use crate::error::{ErrorCode, WireError, WireFault};
+use crate::runtime::Runtime;
+use crate::view::{PartitionView, TopicView};
+use narad_core::ids::PartitionIndex;
+use std::time::Instant;
+
+/// What it takes to unblock a partition's records, with the most persistent case first.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Passes {
+    WithACommand,
+    Perhaps,
+    WithOthersJobs,
+}
+
+/// What keeps a partition's due records from a consumer whose poll was empty.
+fn obstacle(topic: &TopicView, one: &PartitionView, is_alive: bool) -> Option<(Passes, String)> {
+    let (index, owner, backlog) = (one.index, &one.owner, one.backlog);
+    let place = format!("partition {index} on {owner}");
+    if !one.failure.is_empty() {
+        return Some((
+            Passes::Perhaps,
+            format!("{place} has failed: {}", one.failure),
+        ));
+    }
+    if !one.known || !is_alive {
+        return Some((Passes::Perhaps, format!("{place} cannot be reached")));
+    }
+    let due = one.ready().saturating_add(backlog.blocked);
+    let named = backlog.blocked_by.map_or_else(
+        || "their owner does not deliver them".to_owned(),
+        |cause| format!("they are {cause}"),
+    );
+    let (passes, why) = match (backlog.blocked, backlog.in_flight, backlog.behind_key) {
+        _ if due == 0 => return None,
+        _ if topic.all_settings.paused => (Passes::WithACommand, "the topic is paused"),
+        (1.., 1.., _) => (
+            Passes::WithOthersJobs,
+            "they wait for records that other consumers hold",
+        ),
+        (_, _, 1..) => (
+            Passes::Perhaps,
+            "they wait for an earlier record of their key",
+        ),
+        _ => (Passes::Perhaps, &*named),
+    };
+    Some((
+        passes,
+        format!("{place} has due records ({due}), but {why}"),
+    ))
+}
+
+/// Tracks how long polls have been empty although due records may remain.
+#[derive(Default)]
+pub(super) struct Stall {
+    since: Option<Instant>,
+    has_warned: bool,
+}
+
+impl<R: Runtime> Worker<R> {
+    pub(super) async fn topics_are_empty(&self, stall: &mut Stall) -> Result<bool, WireError> {
+        // A record that a long poll is giving back would not count as due.
+        self.long_polls_ended().await;
+        for source in &self.sources {
+            if !self.is_empty(source, stall).await? {
+                return Ok(false);
+            }
+        }
+        Ok(true)
+    }
+
+    /// Whether the topic has no due record. Waits indefinitely for other consumers' jobs, and fails if another
+    /// obstacle outlasts the client's deadline.
+    async fn is_empty(&self, source: &Source<R>, stall: &mut Stall) -> Result<bool, WireError> {
+        let (locator, name) = (source.locator(), &source.topic);
+        locator.mark_stale();
+        let (topic, placement) =
+            futures::try_join!(self.client.describe_topic(name), locator.get_or_refresh())?;
+        // Records for a dead owner wait on other nodes, even if its partition has no log yet.
+        let is_alive = |one: &PartitionView| placement.owner(PartitionIndex(one.index)).is_some();
+        let partitions = topic.partitions.iter();
+        let obstacles = partitions.filter_map(|one| obstacle(&topic, one, is_alive(one)));
+        let Some((passes, why)) = obstacles.min() else {
+            return Ok(true);
+        };
+        // The first check does not warn, because it may have seen a record that arrived just after the poll.
+        let is_first = stall.since.is_none();
+        if is_first || passes == Passes::WithOthersJobs {
+            stall.since = Some(Instant::now());
+        }
+        let deadline = self.client.options().deadline;
+        let is_overdue = stall.since.is_some_and(|since| since.elapsed() >= deadline);
+        if is_overdue || passes == Passes::WithACommand {
+            let message = format!("{name} is not known to be empty: {why}");
+            let hint = format!(
+                "narad topic describe {name} shows what is left; run the worker again later"
+            );
+            return Err(WireFault::new(ErrorCode::Unavailable, message)
+                .hint(hint)
+                .into());
+        }
+        if !is_first && !std::mem::replace(&mut stall.has_warned, true) {
+            (self.warn)(&format!("waiting for {name}: {why}"));
+        }
+        Ok(false)
+    }
+}

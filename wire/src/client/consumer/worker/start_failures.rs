@@ -1,0 +1,94 @@
+//! Decides whether a job failed to start because of its record or because the worker's deployment is broken.
+//!
+//! Invariants: a start failure counts against a record only after a later record has started. Until then the record
+//! keeps its lease, or it would be the next one delivered.
+
+use super::{Failure, Held, JobId, Phase, Worker, until};
+use crate::error::{ErrorCode, WireError, WireFault};
+use crate::limits::{WORKER_UNSTARTABLE_RECORDS_MAX, WORKER_START_FAILURE_WAIT_MS, WORKER_START_FAILURES_HELD_MAX};
+use crate::runtime::Runtime;
+use narad_core::ids::{Offset, PartitionIndex};
+use std::cell::RefCell;
+use std::collections::{BTreeMap, VecDeque};
+use tokio::sync::watch;
+
+#[derive(Default)]
+pub(super) struct StartFailures {
+    /// The highest sequence number of a job that has started.
+    latest: watch::Sender<u64>,
+    /// Records that failed to start although a later one started, newest first.
+    blamed: RefCell<VecDeque<(usize, PartitionIndex, Offset)>>,
+    /// Why the worker has given up.
+    pub(super) obstacle: RefCell<Option<WireError>>,
+}
+
+impl StartFailures {
+    pub(super) fn mark_started(&self, number: u64) {
+        self.latest
+            .send_modify(|latest| *latest = number.max(*latest));
+    }
+
+    pub(super) fn is_record_at_fault(&self, id: JobId) -> bool {
+        let blamed = self.blamed.borrow();
+        blamed.contains(&(id.source, id.lease.partition, id.lease.offset))
+    }
+}
+
+fn on_trial(held: &BTreeMap<u64, Held>) -> usize {
+    held.values().filter(|one| one.is_on_trial).count()
+}
+
+impl<R: Runtime> Worker<R> {
+    /// Keeps the lease of a job that failed to start, until other jobs show whether the record or the deployment is at
+    /// fault.
+    pub(super) async fn diagnose_start_failure(&self, id: JobId, reason: &str) {
+        let is_first = on_trial(&self.held.borrow()) == 0;
+        if is_first {
+            self.warn_about_job(
+                id,
+                &format!("did not start, which does not count until another record does: {reason}"),
+            );
+        }
+        let has_room = on_trial(&self.held.borrow()) < WORKER_START_FAILURES_HELD_MAX;
+        self.change_held(id.number, |one| {
+            (one.is_on_trial, one.is_slow) = (true, has_room);
+        });
+        let mut latest = self.starts.latest.subscribe();
+        let later_began = async { drop(latest.wait_for(|latest| *latest > id.number).await) };
+        let judged = until(later_began, self.nothing_else_comes());
+        match until(judged, self.reached(Phase::Stopping)).await {
+            Some(Some(())) => {
+                let mut blamed = self.starts.blamed.borrow_mut();
+                blamed.push_front((id.source, id.lease.partition, id.lease.offset));
+                blamed.truncate(WORKER_UNSTARTABLE_RECORDS_MAX);
+            }
+            Some(None) => self.give_up(reason),
+            None => {}
+        }
+    }
+
+    async fn nothing_else_comes(&self) {
+        loop {
+            self.when_held(|held| on_trial(held) == held.len()).await;
+            let another = self.when_held(|held| on_trial(held) < held.len());
+            if until(another, self.sleep(WORKER_START_FAILURE_WAIT_MS)).await.is_none() {
+                return;
+            }
+        }
+    }
+
+    /// Stops the worker because no job starts. A single record is no proof, so a worker without an exit condition
+    /// retries it instead.
+    fn give_up(&self, reason: &str) {
+        let records = on_trial(&self.held.borrow());
+        if records == 1 && !self.options.until_empty && self.options.count.is_none() {
+            return;
+        }
+        let message = format!("the work does not start (records tried: {records}): {reason}");
+        let fault = WireFault::new(ErrorCode::Refused, message)
+            .hint("mend what the worker runs; no delivery was counted")
+            .detail(Failure::NOT_STARTED);
+        self.starts.obstacle.replace(Some(fault.into()));
+        self.enter(Phase::Stopping);
+    }
+}

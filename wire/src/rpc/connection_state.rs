@@ -1,0 +1,292 @@
+//! The state of a connection, shared with the code that serves it.
+//!
+//! Invariants: a capability that the peer releases is dropped while the connection is marked open, and one lost in a
+//! disconnect after it is marked ended, so a destructor can tell the two apart. Queued bytes are counted until they
+//! are written, so a peer that sends requests without reading responses is noticed.
+
+mod meter;
+
+pub(super) use meter::ResponseMemoryGuard;
+
+use futures::io::{AsyncRead, AsyncWrite};
+use std::cell::{Cell, RefCell};
+use std::io::{self, IoSlice};
+use std::pin::Pin;
+use std::rc::Rc;
+use std::task::{Context, Poll, Waker, ready};
+use tokio::sync::Notify;
+
+#[derive(Debug, Default)]
+struct ConnectionShared {
+    ended: Cell<bool>,
+    /// Bytes written to the connection.
+    written: Cell<u64>,
+    /// The value that `written` will have once all sent messages are written.
+    owed_to: Cell<u64>,
+    moved: Notify,
+    /// Bytes of messages that an unauthenticated caller may still send; `None` for a trusted
+    /// caller.
+    allowance: Cell<Option<usize>>,
+    /// Calls that were read and have no answer yet.
+    unanswered: Cell<usize>,
+    /// The number of outstanding receipts: capabilities that the peer releases to confirm that it got a response.
+    receipts: Cell<usize>,
+    closing: Cell<bool>,
+    goodbye: Cell<bool>,
+    /// Wakes waiters after each change of these four fields, once `closing` is set.
+    closing_changed: Notify,
+    /// Wakes the message loop, so that it sends the shutdown notice.
+    server: RefCell<Option<Waker>>,
+    /// Whether new messages are discarded instead of sent.
+    muted: Cell<bool>,
+    meter: meter::MemoryMeter,
+}
+
+/// A handle on the state of one connection. Clones share the state.
+#[derive(Clone, Debug, Default)]
+pub struct ConnectionState(Rc<ConnectionShared>);
+
+impl ConnectionState {
+    pub(super) fn memory_meter(&self) -> &meter::MemoryMeter {
+        &self.0.meter
+    }
+
+    /// Whether the connection has ended.
+    #[must_use]
+    pub fn has_ended(&self) -> bool {
+        self.0.ended.get()
+    }
+
+    /// Limits the peer to `bytes` more bytes of messages; the message that exceeds them ends the
+    /// connection. `None` lifts the limit.
+    pub fn set_unauthenticated_byte_limit(&self, bytes: Option<usize>) {
+        self.0.allowance.set(bytes);
+    }
+
+    /// The bytes that are left of the limit set by [`Self::set_unauthenticated_byte_limit`].
+    #[must_use]
+    pub fn unauthenticated_bytes_left(&self) -> Option<usize> {
+        self.0.allowance.get()
+    }
+
+    /// Counts `bytes` as queued for writing. The connection calls this for each message that it
+    /// sends.
+    pub fn add_unsent_bytes(&self, bytes: u64) {
+        let from = self.0.owed_to.get().max(self.0.written.get());
+        self.0.owed_to.set(from.saturating_add(bytes));
+        self.update_response_memory();
+    }
+
+    /// Bytes of messages that are queued and not written yet.
+    #[must_use]
+    pub fn unsent_bytes(&self) -> u64 {
+        self.0.owed_to.get().saturating_sub(self.0.written.get())
+    }
+
+    /// Waits until fewer than `bytes` are queued for writing, or the connection has ended.
+    pub async fn wait_for_write_capacity(&self, bytes: u64) {
+        while self.unsent_bytes() >= bytes && !self.has_ended() {
+            let moved = self.0.moved.notified();
+            if self.unsent_bytes() < bytes || self.has_ended() {
+                return;
+            }
+            moved.await;
+        }
+    }
+
+    /// Announces the end of the connection; see [`Self::is_closing`].
+    pub fn begin_closing(&self) {
+        self.0.closing.set(true);
+        self.0.closing_changed.notify_waiters();
+    }
+
+    /// Whether [`Self::begin_closing`] was called. New calls should then be refused, so that the connection can close
+    /// soon.
+    #[must_use]
+    pub fn is_closing(&self) -> bool {
+        self.0.closing.get()
+    }
+
+    /// Waits until [`Self::begin_closing`] is called.
+    pub async fn closing(&self) {
+        while !self.is_closing() {
+            self.0.closing_changed.notified().await;
+        }
+    }
+
+    /// Waits until every call that was read has its answer. Call it after [`Self::begin_closing`].
+    pub async fn answered(&self) {
+        while self.0.unanswered.get() > 0 {
+            self.0.closing_changed.notified().await;
+        }
+    }
+
+    /// Waits until the peer has confirmed every delivery by releasing its receipt. Call it after
+    /// [`Self::begin_closing`].
+    pub async fn receipts_released(&self) {
+        while self.0.receipts.get() > 0 {
+            self.0.closing_changed.notified().await;
+        }
+    }
+
+    /// Ends the connection with [`GOODBYE`](crate::error::GOODBYE) as soon as no call is left unanswered.
+    pub fn say_goodbye(&self) {
+        self.0.goodbye.set(true);
+        self.begin_closing();
+        self.0.server.take().into_iter().for_each(Waker::wake);
+    }
+
+    pub(super) fn register_shutdown_waker(&self, server: &Waker) {
+        let mut known = self.0.server.borrow_mut();
+        known
+            .get_or_insert_with(|| server.clone())
+            .clone_from(server);
+    }
+
+    pub(super) fn is_shutdown_notice_due(&self) -> bool {
+        self.0.goodbye.get() && self.0.unanswered.get() == 0
+    }
+
+    /// Counts a receipt: a capability sent with a response, which the peer releases to confirm that the response
+    /// arrived.
+    pub fn receipt_sent(&self) {
+        self.0.receipts.update(|receipts| receipts + 1);
+    }
+
+    /// Records that a delivery receipt is no longer outstanding.
+    pub fn receipt_released(&self) {
+        self.count_down(&self.0.receipts);
+    }
+
+    pub(super) fn stop_sending(&self) {
+        self.0.muted.set(true);
+    }
+
+    pub(super) fn has_stopped_sending(&self) -> bool {
+        self.0.muted.get()
+    }
+
+    pub(super) fn count_call_received(&self) {
+        self.0.unanswered.update(|calls| calls + 1);
+    }
+
+    pub(super) fn count_call_answered(&self) {
+        self.count_down(&self.0.unanswered);
+    }
+
+    fn count_down(&self, count: &Cell<usize>) {
+        count.update(|count| count.saturating_sub(1));
+        if self.is_closing() {
+            self.0.closing_changed.notify_waiters();
+        }
+    }
+
+    pub(super) fn mark_ended(&self) {
+        self.0.server.take();
+        self.0.ended.set(true);
+        self.0.moved.notify_waiters();
+    }
+
+    fn wrote(&self, bytes: usize) {
+        self.0.written.set(self.0.written.get() + bytes as u64);
+        self.add_progress_bytes(bytes as u64);
+        self.update_response_memory();
+        self.0.moved.notify_waiters();
+    }
+}
+
+/// A stream that reports its written bytes and its end to a [`ConnectionState`].
+pub struct MonitoredStream<S> {
+    stream: S,
+    line: ConnectionState,
+}
+
+impl<S> MonitoredStream<S> {
+    /// Wraps a stream, so that it reports to `line`.
+    pub fn new(stream: S, line: ConnectionState) -> Self {
+        Self { stream, line }
+    }
+
+    fn note<T>(&self, result: io::Result<T>) -> Poll<io::Result<T>> {
+        if let Err(error) = &result
+            && error.kind() != io::ErrorKind::Interrupted
+        {
+            self.line.mark_ended();
+        }
+        Poll::Ready(result)
+    }
+}
+
+impl<S: AsyncRead + Unpin> AsyncRead for MonitoredStream<S> {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        into: &mut [u8],
+    ) -> Poll<io::Result<usize>> {
+        let result = ready!(Pin::new(&mut self.stream).poll_read(cx, into));
+        self.line.add_progress_bytes(*result.as_ref().unwrap_or(&0) as u64);
+        if matches!(result, Ok(0)) && !into.is_empty() {
+            self.line.mark_ended();
+        }
+        self.note(result)
+    }
+}
+
+impl<S: AsyncWrite + Unpin> AsyncWrite for MonitoredStream<S> {
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        from: &[u8],
+    ) -> Poll<io::Result<usize>> {
+        let result = ready!(Pin::new(&mut self.stream).poll_write(cx, from));
+        self.line.wrote(*result.as_ref().unwrap_or(&0));
+        self.note(result)
+    }
+
+    fn poll_write_vectored(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        from: &[IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        let result = ready!(Pin::new(&mut self.stream).poll_write_vectored(cx, from));
+        self.line.wrote(*result.as_ref().unwrap_or(&0));
+        self.note(result)
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        let result = ready!(Pin::new(&mut self.stream).poll_flush(cx));
+        self.note(result)
+    }
+
+    fn poll_close(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        let result = ready!(Pin::new(&mut self.stream).poll_close(cx));
+        self.note(result)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::ConnectionState;
+    use futures::FutureExt;
+
+    #[test]
+    fn a_peer_that_does_not_read_is_noticed_and_one_that_reads_is_not() {
+        let line = ConnectionState::default();
+        line.wait_for_write_capacity(100).now_or_never().expect("nothing is owed");
+        line.add_unsent_bytes(60);
+        line.add_unsent_bytes(60);
+        let mut waits = Box::pin(line.wait_for_write_capacity(100));
+        assert!(waits.as_mut().now_or_never().is_none());
+        line.wrote(21);
+        waits.as_mut().now_or_never().expect("99 are owed");
+        // Bytes written beyond those owed give no credit for later messages.
+        line.wrote(1_000);
+        assert_eq!(line.unsent_bytes(), 0);
+        line.add_unsent_bytes(100);
+        let mut waits = Box::pin(line.wait_for_write_capacity(100));
+        assert!(waits.as_mut().now_or_never().is_none());
+        line.mark_ended();
+        waits.as_mut().now_or_never().expect("the line has ended");
+        assert!(line.has_ended());
+    }
+}
