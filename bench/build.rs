@@ -1,7 +1,7 @@
 //! Notes the commit that is built, so that every report can name it; links the program with its own
 //! versions of some functions of glommio's liburing (see `narad-hooks`).
 //!
-//! What this file keeps true: a build outside a repository works; its reports say `unknown`.
+//! Invariants: a build outside a repository works; its reports say `unknown`.
 
 use std::process::Command;
 

@@ -1,6 +1,6 @@
 //! Generates the Rust modules from `schema.cgr`.
 //!
-//! What it keeps true: the build reads nothing but the checked-in request, so it works without a
+//! Invariants: the build reads nothing but the checked-in request, so it works without a
 //! `capnp` binary and gives the same code everywhere.
 
 fn main() {

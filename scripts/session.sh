@@ -173,7 +173,7 @@ event "the drain of $LEAVES ends"
 gone "$LEAVES" || narad cluster decommission "$LEAVES" --wait
 wait_until "$LEAVES is out" gone "$LEAVES"
 wait_until "$LEAVES ends" has_ended "$LEAVES"
-wait "${PID[$LEAVES]}" || die "$LEAVES did not end in order"
+wait "${PID[$LEAVES]}" || die "$LEAVES did not stop cleanly"
 unset "PID[$LEAVES]"
 at_rest
 narad cluster members

@@ -1,6 +1,6 @@
 //! `narad-bench check`: load on a running cluster until told to stop, then proof by content.
 //!
-//! What this file keeps true: the last line is `lost: N`, and the exit is a failure when a record is
+//! Invariants: the last line is `lost: N`, and the exit is a failure when a record is
 //! lost, wrong, early, out of order, stored twice in spite of its id, or cannot be accounted for; moves that happen
 //! meanwhile are reported with their freezes.
 

@@ -1,6 +1,6 @@
 //! Processor time of processes and threads, and what a virtual machine did not get of its own.
 //!
-//! What this file keeps true: the time of a process is all of it, with its kernel's helpers and the
+//! Invariants: the time of a process is all of it, with its kernel's helpers and the
 //! threads that have ended.
 
 use nix::sys::resource::{UsageWho, getrusage};

@@ -1,6 +1,6 @@
 //! `narad-bench extras`: what headers and due times cost, and how punctual a delayed record is.
 //!
-//! What this file keeps true: each part has a new node; both sides of a pair get the same calls on a new topic.
+//! Invariants: each part has a new node; both sides of a pair get the same calls on a new topic.
 
 mod delays;
 

@@ -1,6 +1,6 @@
 //! `narad-bench flow`: produce, consume and ack together, against produce alone; and what moves cost others.
 //!
-//! What this file keeps true: a flow ends when every record that it produced is acked; a record that does
+//! Invariants: a flow ends when every record that it produced is acked; a record that does
 //! not come is a failed run, not a slow one.
 
 mod baseline;

@@ -1,6 +1,6 @@
 //! `narad-bench jobs`: what waiting records cost in memory and time, and how fast dead letters are moved.
 //!
-//! What this file keeps true: each figure of memory is of a new process; a restart or a move counts until a fresh
+//! Invariants: each figure of memory is of a new process; a restart or a move counts until a fresh
 //! record is delivered, and fails the run if a waiting one comes instead.
 
 use crate::limits::PAIRS_MIN;

@@ -1,6 +1,6 @@
 //! The content ledger: what was sent, what was acknowledged, what came back, record by record.
 //!
-//! What this file keeps true: a record counts as delivered only when its whole content (key and
+//! Invariants: a record counts as delivered only when its whole content (key and
 //! value) is what was sent under its number; an acknowledged record that never came back is lost,
 //! whatever the counters of the cluster say.
 

@@ -1,6 +1,6 @@
 //! Measures and checks a running cluster from outside, as any client sees it.
 //!
-//! What this crate keeps true: it imports nothing of the node; figures come from histograms of every
+//! Invariants: it imports nothing of the node; figures come from histograms of every
 //! sample; a run that loses a record fails.
 
 pub mod check;

@@ -1,6 +1,6 @@
 //! Every bound of this crate, with its reason.
 //!
-//! What this file keeps true: no buffer, queue or wait of the crate is without a number here.
+//! Invariants: no buffer, queue or wait of the crate is without a number here.
 
 use std::time::Duration;
 

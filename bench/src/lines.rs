@@ -1,7 +1,7 @@
 //! Real text as records: the lines of a file or of all text files below a directory, again from the
 //! beginning when they are used up.
 //!
-//! What this file keeps true: lines are handed out as the bytes that stand in the file; memory is
+//! Invariants: lines are handed out as the bytes that stand in the file; memory is
 //! bounded by [`TEXT_MAX_BYTES`].
 
 use crate::limits::{LINE_MAX_BYTES, TEXT_MAX_BYTES};

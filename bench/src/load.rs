@@ -1,6 +1,6 @@
 //! Load with a content ledger: one producer, some consumers, and what they have seen.
 //!
-//! What this file keeps true: a record is in the ledger before it is sent; an answer that was lost
+//! Invariants: a record is in the ledger before it is sent; an answer that was lost
 //! leaves it unknown and it is sent again; consumers acknowledge only what the ledger has seen.
 
 mod repeats;

@@ -1,6 +1,6 @@
 //! The `narad-bench` program.
 //!
-//! What this file keeps true: 0 when the run is good, 1 when a record is lost or the run failed, 2
+//! Invariants: 0 when the run is good, 1 when a record is lost or the run failed, 2
 //! for wrong usage.
 
 use clap::{Parser, Subcommand};

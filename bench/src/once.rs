@@ -1,6 +1,6 @@
 //! `narad-bench once`: what dedup ids and ordered keys cost.
 //!
-//! What this file keeps true: each part has new nodes; both sides of a pair get the same calls on a new topic; a record
+//! Invariants: each part has new nodes; both sides of a pair get the same calls on a new topic; a record
 //! counts only if it is in a log.
 
 mod moving;

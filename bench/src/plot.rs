@@ -1,6 +1,6 @@
 //! Charts as SVG and PNG.
 //!
-//! What this file keeps true: both files show the same; lines differ in their marks and dashes as well as
+//! Invariants: both files show the same; lines differ in their marks and dashes as well as
 //! in their colours, so that a print in black and white can be read; text needs no font of the machine.
 
 use plotters::coord::Shift;

@@ -1,6 +1,6 @@
 //! What the disk, the wire and the processor give by themselves.
 //!
-//! What this file keeps true: the disk is read and written past the page cache; written bytes are synced
+//! Invariants: the disk is read and written past the page cache; written bytes are synced
 //! before the clock stops; what is written is removed.
 
 use crate::cpu;

@@ -1,6 +1,6 @@
 //! Reading whole partitions back, to find every acknowledged record in a log by its content.
 //!
-//! What this file keeps true: a partition is read to the high-watermark that it has when the
+//! Invariants: a partition is read to the high-watermark that it has when the
 //! reading reaches it; records that the cluster cannot read are counted.
 
 use crate::load::{Load, LoadError};

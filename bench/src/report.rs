@@ -1,6 +1,6 @@
 //! Figures of a run for people and for programs: freezes, bandwidth, and tables of them.
 //!
-//! What this file keeps true: quantiles come from histograms of every sample, never from averages;
+//! Invariants: quantiles come from histograms of every sample, never from averages;
 //! an empty sample is shown as `-`, not as 0. [`bars`] has what every benchmark with bounds prints.
 
 pub mod bars;

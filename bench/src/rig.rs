@@ -1,7 +1,7 @@
 //! What `produce`, `flow` and `throttle` are made of: ways to send calls, clocks, and the two measures, the bare
 //! echo and the bare disk.
 //!
-//! What this module keeps true: both sides of a comparison are driven by the same code, over as many
+//! Invariants: both sides of a comparison are driven by the same code, over as many
 //! connections, with the same number of calls at a time.
 
 pub mod bench_cluster;

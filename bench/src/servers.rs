@@ -1,7 +1,7 @@
 //! How the bench talks to a cluster: one client a server address, used in turn, so that every node
 //! takes produce and consume calls for every partition.
 //!
-//! What this file keeps true: a server that cannot be reached is passed over, not waited for.
+//! Invariants: a server that cannot be reached is passed over, not waited for.
 
 use crate::limits::CALL_DEADLINE;
 use narad_core::ids::PartitionIndex;

@@ -1,6 +1,6 @@
 //! Ctrl-c and SIGTERM: the first asks a run to come to its end, the second ends the process.
 //!
-//! What this file keeps true: signals are blocked before any other thread exists and taken by one
+//! Invariants: signals are blocked before any other thread exists and taken by one
 //! thread only.
 
 use nix::sys::signal::{SigSet, Signal};

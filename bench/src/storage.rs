@@ -1,6 +1,6 @@
 //! `narad-bench storage`: the log on this disk, against a raw io_uring loop on the same disk.
 //!
-//! What this file keeps true: every bar of a ratio is the median of pairs that took turns in this run;
+//! Invariants: every bar of a ratio is the median of pairs that took turns in this run;
 //! the raw loop's space is in the state that the bar's name says; everything written is removed.
 
 pub mod append;

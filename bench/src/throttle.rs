@@ -1,6 +1,6 @@
 //! `narad-bench throttle`: what moves cost others while copies adapt to them, and what that costs the moves.
 //!
-//! What this file keeps true: no moves, adaptive moves and unthrottled moves take turns within one run, under
+//! Invariants: no moves, adaptive moves and unthrottled moves take turns within one run, under
 //! one load that goes on all the time; a ratio is of slots of one turn; a record that does not come is a
 //! failed run.
 

@@ -1,6 +1,6 @@
 //! Sizes and rates on the command line.
 //!
-//! What this file keeps true: a unit is never guessed; what is not understood is refused.
+//! Invariants: a unit is never guessed; what is not understood is refused.
 
 /// Parses `4096`, `64KiB`, `16MiB`, `1GiB`, and rates as `2MiB/s`; bytes.
 ///

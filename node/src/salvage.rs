@@ -375,7 +375,7 @@ impl Salvage {
                     .await
             }
             Err(error) => {
-                tracing::warn!(error, "the metadata on this disk does not tell whose it is");
+                tracing::warn!(error, "the metadata on this disk does not name its node");
                 Ok(view)
             }
         }

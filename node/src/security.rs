@@ -37,7 +37,7 @@ impl Security {
         })?;
         if tls.is_some() && !settings.bulk_tls {
             tracing::warn!(
-                "bulk_tls is false: whoever is on the bulk network can read and alter the records of moving partitions"
+                "bulk_tls is false: anyone on the bulk network can read and alter the records of moving partitions"
             );
         }
         Ok(Self {

@@ -1,6 +1,6 @@
 //! Who may import whom, and that the decisions know nothing of the machine.
 //!
-//! What this file keeps true: the table in `node/docs/ARCHITECTURE.md` is what the manifests say; a
+//! Invariants: the table in `node/docs/ARCHITECTURE.md` is what the manifests say; a
 //! new arrow is a decision that somebody makes here, not an accident.
 
 use std::collections::{BTreeMap, BTreeSet};

@@ -1,6 +1,6 @@
 //! The Cap'n Proto interfaces of Narad as Rust types.
 //!
-//! What this crate keeps true: the modules are generated at build time from `schema.cgr`, the
+//! Invariants: the modules are generated at build time from `schema.cgr`, the
 //! compiled form of the `.capnp` files beside it, so building needs no `capnp` binary; a test
 //! compares the two where the binary exists. `README.md` tells how to change an interface.
 //!

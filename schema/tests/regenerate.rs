@@ -1,6 +1,6 @@
 //! The checked-in `schema.cgr` says the same as the `.capnp` files beside it.
 //!
-//! What it keeps true: an interface cannot be edited without its generated code following. The
+//! Invariants: an interface cannot be edited without its generated code following. The
 //! Rust code is compared, not the request's bytes, because versions of the `capnp` compiler lay
 //! the request out differently. Needs the `capnp` binary, which `scripts/test.sh` installs.
 

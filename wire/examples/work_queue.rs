@@ -4,7 +4,7 @@
 //! cargo run -p narad-wire --example work_queue -- 127.0.0.1:7420
 //! ```
 //!
-//! What this file keeps true: it ends well only when every job was done and nothing was lost.
+//! Invariants: it ends well only when every job was done and nothing was lost.
 
 use narad_core::ids::{Offset, PartitionIndex};
 use narad_wire::client::{

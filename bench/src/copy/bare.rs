@@ -1,7 +1,7 @@
 //! A copy without the product: the same streams, the same disk at both ends, the same writes at the
 //! receiver, and nothing that looks at the bytes.
 //!
-//! What this file keeps true: sending threads splice, or read and send, as the product's do; the receiver
+//! Invariants: sending threads splice, or read and send, as the product's do; the receiver
 //! takes the streams on one executor into aligned buffers and writes past the page cache with as
 //! many writes in flight; the clock stops after the sync.
 

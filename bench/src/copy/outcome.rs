@@ -1,6 +1,6 @@
 //! What a run of `copy` came to.
 //!
-//! What this file keeps true: ratios are of one round; a figure that was not measured is `-`.
+//! Invariants: ratios are of one round; a figure that was not measured is `-`.
 
 use super::CopyArgs;
 use super::bare::Copied;

@@ -1,6 +1,6 @@
 //! Delayed records: how late they come, what they cost until they are due, and how fast many of them leave.
 //!
-//! What this file keeps true: a delay counts from before the produce call; a consumer parks for so long that only
+//! Invariants: a delay counts from before the produce call; a consumer parks for so long that only
 //! the node can wake it in time.
 
 use super::{ExtrasArgs, TOPIC};

@@ -1,6 +1,6 @@
 //! The server's processor time for a record that is produced, consumed and acked, against another program's.
 //!
-//! What this file keeps true: both programs run side by side and get the same flows in turns; the time counts
+//! Invariants: both programs run side by side and get the same flows in turns; the time counts
 //! until the last ack.
 
 use super::{FlowArgs, PARTITIONS, TOPIC, flow};

@@ -1,6 +1,6 @@
 //! What a child costs its parent's producers, and how fast it catches up.
 //!
-//! What this file keeps true: a measurement with a child ends only when the child has every record.
+//! Invariants: a measurement with a child ends only when the child has every record.
 
 use super::{
     BATCH, FlowArgs, Marks, PARTITIONS, PRODUCERS, RECORD_BYTES, STALLED_AFTER, TOPIC, produce,

@@ -1,6 +1,6 @@
 //! What a produce and a consume on other partitions cost while eight partitions move at full speed.
 //!
-//! What this file keeps true: the same load on the same cluster, before and while; copies are not limited, and
+//! Invariants: the same load on the same cluster, before and while; copies are not limited, and
 //! the limit that was in force is told; the moves are waited for through the client interface, and what is
 //! told of them is what their target says.
 

@@ -1,7 +1,7 @@
 //! The steps of a freeze without the product around them: the same round trips, syncs, renames and one
 //! Raft write, on the same disk and over loopback.
 //!
-//! What this file keeps true: nothing is done here that a freeze with an empty tail does not do, and
+//! Invariants: nothing is done here that a freeze with an empty tail does not do, and
 //! what can go side by side there goes side by side here.
 //!
 //! One replay is: the round trip of the freeze; list and meta file written over and synced, side by side;

@@ -1,6 +1,6 @@
 //! What the freeze has to keep.
 //!
-//! What this file keeps true: ratios are of moves of the same round; what was not measured in this run
+//! Invariants: ratios are of moves of the same round; what was not measured in this run
 //! has no bar.
 
 use super::point::{Point, lag_bound};

@@ -1,6 +1,6 @@
 //! Moves of a partition with leases and waiting records, in turns with one that has none.
 //!
-//! What this file keeps true: both partitions have the same log and the same worker; a lease that a move has
+//! Invariants: both partitions have the same log and the same worker; a lease that a move has
 //! lost fails the run, and so does a record that comes twice.
 
 use super::{FreezeArgs, FreezeError, Mover, REST};

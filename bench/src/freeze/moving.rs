@@ -1,6 +1,6 @@
 //! Ordering moves and waiting for them, as any client can.
 //!
-//! What this file keeps true: a move that does not end is an error that says where it stands; what is
+//! Invariants: a move that does not end is an error that says where it stands; what is
 //! refused for a moment, because an old copy is still being reclaimed, is ordered again.
 
 use super::{FreezeError, call};

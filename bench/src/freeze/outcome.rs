@@ -1,6 +1,6 @@
 //! What a run of `freeze` came to: its points, as a table, as JSON and as plots.
 //!
-//! What this file keeps true: quantiles come from every sample; the model stands beside what was measured;
+//! Invariants: quantiles come from every sample; the model stands beside what was measured;
 //! a figure that has no samples is shown as `-`.
 
 use super::jobs::Compared;

@@ -1,6 +1,6 @@
 //! One partition that is moved again and again at one W/B: filled, written to, consumed, checked.
 //!
-//! What this file keeps true: a partition that the writer has made larger than half as much again is made
+//! Invariants: a partition that the writer has made larger than half as much again is made
 //! anew, so that the moves of a point compare; what clients saw during a move is kept apart from what
 //! they saw before it; before a partition is dropped, every acknowledged record is looked up in it.
 

@@ -1,6 +1,6 @@
 //! The headers, due times and dedup ids of a ledger's records.
 //!
-//! What this file keeps true: all follow from a record's identity; a delay counts from a time taken before the
+//! Invariants: all follow from a record's identity; a delay counts from a time taken before the
 //! produce call, so only a record that really came too soon is early.
 
 use super::Ledger;

@@ -1,6 +1,6 @@
 //! The order of the keys of a ledger's records.
 //!
-//! What this file keeps true: a key belongs to one lane, which has one call under way, so its records are acknowledged
+//! Invariants: a key belongs to one lane, which has one call under way, so its records are acknowledged
 //! in the order of their numbers; only first deliveries are judged, since a crash may bring done records back.
 
 use super::Ledger;

@@ -1,6 +1,6 @@
 //! The records that a load with dedup ids sends again on purpose.
 //!
-//! What this file keeps true: a record is repeated at most once, so what waits here is a fraction of a few seconds' load;
+//! Invariants: a record is repeated at most once, so what waits here is a fraction of a few seconds' load;
 //! a later repeat follows an acknowledged record only, so it cannot overtake the previous one of its key.
 
 use crate::limits::{BATCH_BYTES, BATCH_RECORDS, REPEAT_AFTER, REPEAT_EVERY};

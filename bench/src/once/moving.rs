@@ -1,6 +1,6 @@
 //! Moves of a partition with dedup ids in its window, in turns with one that has none.
 //!
-//! What this file keeps true: both logs have as many records and about as many bytes; a new owner that stores a repeat
+//! Invariants: both logs have as many records and about as many bytes; a new owner that stores a repeat
 //! fails the run.
 
 use super::{OnceArgs, check_stored};

@@ -1,6 +1,6 @@
 //! The bars of produce.
 //!
-//! What this file keeps true: both sides of a pair are measured back to back, and who goes first changes
+//! Invariants: both sides of a pair are measured back to back, and who goes first changes
 //! from pair to pair; what is compared with the disk is compared for the same number of bytes.
 
 use super::{Bench, PARTITIONS, TOPIC};

@@ -1,7 +1,7 @@
 //! The table of rates: records a second for numbers of clients and batch sizes, and times of calls at half
 //! of each rate.
 //!
-//! What this file keeps true: a rate is the median of several runs with its spread; times are taken at a
+//! Invariants: a rate is the median of several runs with its spread; times are taken at a
 //! fixed rate, from when each call was due.
 
 use super::{Bench, PARTITIONS, TOPIC};

@@ -1,6 +1,6 @@
 //! Where a benchmark ran: host, kernel, processor, disk, and which commit was measured.
 //!
-//! What this file keeps true: what cannot be found out is said to be `unknown`, never guessed; looking
+//! Invariants: what cannot be found out is said to be `unknown`, never guessed; looking
 //! changes nothing.
 
 use serde::Serialize;

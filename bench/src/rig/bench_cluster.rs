@@ -1,6 +1,6 @@
 //! The cluster that a run measures: one of its own, or one that runs already.
 //!
-//! What this file keeps true: topics that a run makes are its own and are deleted; a cluster of its own is
+//! Invariants: topics that a run makes are its own and are deleted; a cluster of its own is
 //! ended with the run.
 
 use super::cpu::Cpu;

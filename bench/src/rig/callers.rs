@@ -1,6 +1,6 @@
 //! What is called: the echo, and a node's produce.
 //!
-//! What this file keeps true: connections are made before anything is measured; an answer counts only when
+//! Invariants: connections are made before anything is measured; an answer counts only when
 //! it says that the call did what it was for.
 
 use crate::limits::CALL_DEADLINE;

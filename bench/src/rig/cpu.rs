@@ -1,6 +1,6 @@
 //! Processor time of other processes.
 //!
-//! What this file keeps true: user and system time of all threads, to the nanosecond, as the kernel
+//! Invariants: user and system time of all threads, to the nanosecond, as the kernel
 //! counts it; a process that cannot be asked is `None`, never 0.
 
 use crate::cpu::process;

@@ -1,6 +1,6 @@
 //! The bare disk: how fast it takes bytes, and how long one small durable write takes.
 //!
-//! What this file keeps true: O_DIRECT into preallocated space, as the product writes; what is measured
+//! Invariants: O_DIRECT into preallocated space, as the product writes; what is measured
 //! includes the sync that makes it durable and nothing else; the file is removed.
 
 use super::raw::{Aligned, RawFile, Space};

@@ -1,6 +1,6 @@
 //! Driving calls: as many at a time as wanted, or as many a second.
 //!
-//! What this file keeps true: at a wanted rate the time of a call counts from when it was due, not from
+//! Invariants: at a wanted rate the time of a call counts from when it was due, not from
 //! when there was room to send it, so a server that stalls cannot hide it by being asked less often.
 
 use super::RigError;

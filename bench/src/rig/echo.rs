@@ -4,7 +4,7 @@
 //! There are two. The bare one is what anybody gets from the RPC library and glommio as they come: what a node is
 //! compared with. The other one has a node's own connection code and rings: the most that a node could carry.
 //!
-//! What this file keeps true: the bare one has nothing of the project's in it, so that it does not become faster with a
+//! Invariants: the bare one has nothing of the project's in it, so that it does not become faster with a
 //! node. The process ends when the run does, also when that is killed: it reads its standard input to the end.
 
 use capnp::capability::Rc;

@@ -1,6 +1,6 @@
 //! Moving all partitions of a topic at once, and waiting for that, as any client can.
 //!
-//! What this file keeps true: what is told of a move is what its target says; a move that does not end, or
+//! Invariants: what is told of a move is what its target says; a move that does not end, or
 //! that ends without a new owner, is an error and no figure.
 
 use super::bench_cluster::Measured;

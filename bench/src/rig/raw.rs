@@ -1,6 +1,6 @@
 //! The measure: a plain io_uring loop on an O_DIRECT file, with nothing in it but requests.
 //!
-//! What this file keeps true: every request is whole or the run fails; a buffer outlives its requests,
+//! Invariants: every request is whole or the run fails; a buffer outlives its requests,
 //! because every call waits for all that it has submitted before it returns, failed or not.
 
 use io_uring::{IoUring, opcode, squeue, types};

@@ -1,6 +1,6 @@
 //! A topic of one partition whose records are put into a wanted state: ready, leased, waiting or acked.
 //!
-//! What this file keeps true: a record that is refused or does not come is an error, so no figure is of fewer
+//! Invariants: a record that is refused or does not come is an error, so no figure is of fewer
 //! records than it says.
 
 use super::callers::value;

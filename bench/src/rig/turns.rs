@@ -1,6 +1,6 @@
 //! Two sides that are measured in turns, and the bar of their ratio.
 //!
-//! What this file keeps true: whatever else the machine does meets both sides alike.
+//! Invariants: whatever else the machine does meets both sides alike.
 
 use super::RigError;
 use crate::limits::PAIRS_MIN;

@@ -1,6 +1,6 @@
 //! Opening: the counted work of opening a large partition against a small one, after a crash.
 //!
-//! What this file keeps true: both have an active segment of the same length that nothing describes yet;
+//! Invariants: both have an active segment of the same length that nothing describes yet;
 //! what is counted is what recovery itself says it has read.
 
 use super::append::RECORD_BYTES;

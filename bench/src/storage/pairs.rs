@@ -1,6 +1,6 @@
 //! Two sides that take turns: the log and the raw loop.
 //!
-//! What this file keeps true: each pair is measured back to back; who goes first changes from pair to
+//! Invariants: each pair is measured back to back; who goes first changes from pair to
 //! pair; the first pair warms up and is not counted.
 
 use serde::Serialize;

@@ -1,6 +1,6 @@
 //! The directory of a run: partitions in it, and making sure that it goes away.
 //!
-//! What this file keeps true: nothing outside a directory that the run has made is touched.
+//! Invariants: nothing outside a directory that the run has made is touched.
 
 use crate::rig::place::temp_dir_in;
 use narad_core::ids::{CopyId, Epoch, PartitionIndex, PartitionKey, TopicId, WallMs};

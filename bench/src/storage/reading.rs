@@ -1,6 +1,6 @@
 //! Sequential reads: a replay of a whole log against a raw loop over the same files.
 //!
-//! What this file keeps true: both sides read the same segment files; the log has nothing of them in
+//! Invariants: both sides read the same segment files; the log has nothing of them in
 //! memory, checks every frame and hands out every record; both see every byte.
 
 use super::append::RECORD_BYTES;

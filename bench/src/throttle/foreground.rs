@@ -1,7 +1,7 @@
 //! The load that must not notice that things move: produce calls at a fixed rate, and consumers that lease
 //! and ack what they bring.
 //!
-//! What this file keeps true: a record carries which slot it belongs to and when it was sent, so that a
+//! Invariants: a record carries which slot it belongs to and when it was sent, so that a
 //! delivery counts for the slot in which its record was sent, however late it comes; the first delivery of a
 //! record counts, and a slot ends only when every acknowledged record has been delivered.
 

@@ -25,6 +25,7 @@ pub mod manifest;
 pub mod meta;
 pub mod moves;
 pub mod planner;
+pub mod plural;
 pub mod peer_addresses;
 pub mod reclaim;
 pub mod record;

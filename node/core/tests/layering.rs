@@ -1,6 +1,6 @@
 //! Which outside crate may be used where, and that the decisions name no clock, socket or file.
 //!
-//! What this file keeps true: Raft stays in the node, Cap'n Proto in schema, wire and node, the
+//! Invariants: Raft stays in the node, Cap'n Proto in schema, wire and node, the
 //! executor out of the core and the schema; nothing of `narad-core` reaches the machine, whatever
 //! another crate that it is compiled with would allow.
 

@@ -11,7 +11,7 @@
 //!
 //! Since the barrier tells when an executor goes to sleep, what else is to be done then is done here ([`before_sleep`]).
 //!
-//! What this file keeps true: on other processors, and for every other system call, everything is as it was.
+//! Invariants: on other processors, and for every other system call, everything is as it was.
 //!
 //! A program gets this with [`runtime_hooks!`](crate::runtime_hooks).
 

@@ -4,7 +4,7 @@
 //! another disk, or a partition, over which it panics. Where it finds nothing it still uses O_DIRECT, and does not poll
 //! the device. The storage layer asks for a file's block size by itself.
 //!
-//! What this file keeps true: only that look-up is hidden; every other path resolves as usual.
+//! Invariants: only that look-up is hidden; every other path resolves as usual.
 
 use nix::errno::Errno;
 use std::ffi::CStr;

@@ -8,7 +8,7 @@
 //! disk: one in about 60 slept for good, and with this one in 60 was kept from a sleep. (Found upstream too, and
 //! mended there in a version that is not released: a turn that was cut short no longer ends in a sleep.)
 //!
-//! What this file keeps true: the sleep after a turn in which no queue of tasks was even looked at is refused, as if
+//! Invariants: the sleep after a turn in which no queue of tasks was even looked at is refused, as if
 //! a signal had come; every other sleep is as it was.
 //!
 //! How it is told: each look at the rings makes one timer that counts completions, and there is one look before the

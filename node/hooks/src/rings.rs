@@ -6,7 +6,7 @@
 //! at the thread's next entry, whatever that is for, and raises a flag until then. Every turn of an executor enters
 //! the kernel if that flag is up ([`chores`](crate::chores)).
 //!
-//! What this file keeps true: a ring that polls its device is made as it was asked for; a kernel
+//! Invariants: a ring that polls its device is made as it was asked for; a kernel
 //! that does not know the flag makes the ring without it.
 //!
 //! A program gets this with [`runtime_hooks!`](crate::runtime_hooks).

@@ -55,7 +55,7 @@ pub enum TransferError {
         lag: Option<u64>,
     },
     /// It was asked to take over, and somebody else (or nobody yet) leads.
-    #[error("{to} was told to take over, but the leader now is {leader:?}")]
+    #[error("{to} was asked to take over, but the leader now is {leader:?}")]
     NotTaken {
         /// The target.
         to: String,

@@ -1,6 +1,6 @@
 //! What can happen in the world: one closed enum. A run is a list of these and nothing else.
 //!
-//! What this file keeps true: an action names everything that it depends on, so the same list does
+//! Invariants: an action names everything that it depends on, so the same list does
 //! the same on every machine, and an action left out of a list leaves the others meaningful.
 
 use std::fmt;

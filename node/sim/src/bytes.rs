@@ -1,7 +1,7 @@
 //! The bytes of the segment that is being written to when a process dies, and what the storage's own
 //! recovery makes of them.
 //!
-//! What this file keeps true: bytes that were synced are whole; of the group that was on its way any
+//! Invariants: bytes that were synced are whole; of the group that was on its way any
 //! set of blocks may have reached the disk, and the others read as zeros or as what was in the block
 //! in an earlier life. What survives is decided by the real verifier and the real rule for torn
 //! tails, and by nothing here.

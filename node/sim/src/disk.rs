@@ -1,6 +1,6 @@
 //! The disk of a node: copies by their identity, a staging, what a source told, the ingress WAL.
 //!
-//! What this file keeps true: what a crash takes is what was not synced; a record is a number that
+//! Invariants: what a crash takes is what was not synced; a record is a number that
 //! no other record has.
 
 use narad_core::fanout::Cursor;

@@ -3,7 +3,7 @@
 //! The original has three nodes, which stop and start. Node 0 is restored with `--first` and node 1 without it. Each
 //! copy listens at a new address or at its original's, and its settings name copies, originals or no node.
 //!
-//! What this file keeps true: the metadata of the copy, its identity and its way into Raft come from the code that a
+//! Invariants: the metadata of the copy, its identity and its way into Raft come from the code that a
 //! node runs; the network and elections are a model.
 
 use narad_core::ids::{ClusterId, NodeId, NodeIncarnation, RaftIndex};

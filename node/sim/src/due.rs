@@ -1,7 +1,7 @@
 //! Records with a due time, in every order, on two nodes whose clocks differ. J4 is checked at every delivery, and J1
 //! and J3 after every step.
 //!
-//! What this file keeps true: the checks know a due time only from the producer, and look ahead only in a copy of the model.
+//! Invariants: the checks know a due time only from the producer, and look ahead only in a copy of the model.
 
 use crate::bound::{Bound, Bound::*, Bounds};
 use crate::check::{Check, Violation, broken};

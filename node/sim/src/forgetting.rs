@@ -3,7 +3,7 @@
 //! The world of the move takes Raft's log as given. Here three voters commit one entry, crash and are restored from a
 //! copy; and one ingress WAL dispatches to one partition across a restore.
 //!
-//! What this file keeps true: a restored node's part and a partition's duplicates are decided by the code that a node
+//! Invariants: a restored node's part and a partition's duplicates are decided by the code that a node
 //! runs; elections are a model of Raft.
 
 use narad_core::dispatch::is_new;

@@ -1,6 +1,6 @@
 //! A 128-bit hash of states, the same on every machine and in every run.
 //!
-//! What this file keeps true: nothing random goes in, so a state's number is a fact about it; at
+//! Invariants: nothing random goes in, so a state's number is a fact about it; at
 //! ten million states the chance that any two share one is below 10^-24.
 
 use std::hash::{Hash, Hasher};

@@ -1,7 +1,7 @@
 //! Delivery state alone, in every order, with J1 to J3 checked after every step: calls and answers come late or twice,
 //! a former owner goes on serving, and a log may lose a record that it has shown.
 //!
-//! What this file keeps true: a consumer may settle its lease at any time, and at either owner.
+//! Invariants: a consumer may settle its lease at any time, and at either owner.
 
 use crate::bound::{Bound, Bound::*, Bounds};
 use crate::check::{Check, Lease, Ledger, Violation};

@@ -1,6 +1,6 @@
 //! Where each mutation is looked for: in a model of the move, in a model of a feature, or in the scenarios.
 //!
-//! What this file keeps true: the same place without the mutation breaks nothing.
+//! Invariants: the same place without the mutation breaks nothing.
 
 use crate::check::Violation;
 use crate::explore::{Limits, explore};

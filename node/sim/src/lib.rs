@@ -1,7 +1,7 @@
 //! Deterministic simulator and model checks of Narad: the real decision code of `narad-core` in a
 //! world of modelled disks, networks and clocks, with the promises P1 to P10 and J1 to J6 checked.
 //!
-//! What this crate keeps true: no randomness, clock or thread decides anything inside the world;
+//! Invariants: no randomness, clock or thread decides anything inside the world;
 //! a run is a setup and a list of actions.
 
 pub mod action;

@@ -1,6 +1,6 @@
 //! Every bound of the simulator.
 //!
-//! What this file keeps true: a run ends.
+//! Invariants: a run ends.
 
 /// Rounds of a fair continuation: a move takes about ten, and a handoff that nobody finishes runs
 /// out after ten seconds, one a round.

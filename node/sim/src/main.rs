@@ -1,6 +1,6 @@
 //! `narad-sim`: walks by seed, soaks, and the models.
 //!
-//! What this file keeps true: a failure is printed with its seed and a shrunk list of actions, and
+//! Invariants: a failure is printed with its seed and a shrunk list of actions, and
 //! ends with exit 1.
 
 use clap::{Parser, Subcommand};

@@ -1,7 +1,7 @@
 //! The models: small worlds that are explored to their last state, and the larger ones in which
 //! walks go at random.
 //!
-//! What this file keeps true: each says what it bounds; together they cover the move, its
+//! Invariants: each says what it bounds; together they cover the move, its
 //! cancelling, promotion, moving back, leaders, drains and topics.
 
 use crate::action::Span;

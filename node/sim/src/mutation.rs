@@ -1,6 +1,6 @@
 //! Rules that can be switched off, one at a time, to prove that the checks would notice.
 //!
-//! What this file keeps true: the real decision code is not touched; a rule is switched off where
+//! Invariants: the real decision code is not touched; a rule is switched off where
 //! the world hands something to it or carries out what it asked for.
 
 use std::fmt;

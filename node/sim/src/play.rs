@@ -1,6 +1,6 @@
 //! Scenarios: the hard cases, played step by step.
 //!
-//! What this file keeps true: a scenario is a list of actions like any other; a step that is not
+//! Invariants: a scenario is a list of actions like any other; a step that is not
 //! possible in the world as it is ends the scenario with a panic, unless a rule is switched off.
 
 use crate::action::{Action, How, Span};

@@ -1,6 +1,6 @@
 //! What a run shows: tables of models, mutations and coverage.
 //!
-//! What this file keeps true: it judges nothing itself.
+//! Invariants: it judges nothing itself.
 
 use crate::action::{Action, FaultKind};
 use crate::check::Violation;

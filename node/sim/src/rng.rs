@@ -1,6 +1,6 @@
 //! The one source of randomness: it picks actions, nothing else.
 //!
-//! What this file keeps true: the same seed gives the same numbers on every machine.
+//! Invariants: the same seed gives the same numbers on every machine.
 
 /// SplitMix64.
 #[derive(Clone, Debug)]

@@ -1,6 +1,6 @@
 //! The hard cases by name.
 //!
-//! What this file keeps true: with every rule on each of them keeps every promise to its end; each
+//! Invariants: with every rule on each of them keeps every promise to its end; each
 //! rule that one is about is needed in it.
 
 use crate::action::{Action, How, Left, Span};

@@ -1,6 +1,6 @@
 //! Takes the actions of a feature and the events of its partition in every order.
 //!
-//! What this file keeps true: every state is audited once, and the way to a broken promise is a shortest one.
+//! Invariants: every state is audited once, and the way to a broken promise is a shortest one.
 
 use crate::bound::{Bound, Bounds};
 use crate::check::{Check, Violation};

@@ -1,6 +1,6 @@
 //! What a world is made of and what may happen in it: the bounds of a model or of a walk.
 //!
-//! What this file keeps true: whatever bounds a run is here and can be printed; nothing else is
+//! Invariants: whatever bounds a run is here and can be printed; nothing else is
 //! left out of it.
 
 use crate::action::Span;

@@ -1,6 +1,6 @@
 //! A part of a state that the state's successors share until they change it.
 //!
-//! What this file keeps true: a step copies and hashes only the parts that it has borrowed mutably.
+//! Invariants: a step copies and hashes only the parts that it has borrowed mutably.
 
 use crate::hash::Hash128;
 use std::cell::OnceCell;

@@ -1,7 +1,7 @@
 //! Random walks: one seed, one setup, one list of actions; and what is left of a failing list when
 //! everything is taken out that does not matter.
 //!
-//! What this file keeps true: a walk's actions are all that happened, so the list alone repeats it.
+//! Invariants: a walk's actions are all that happened, so the list alone repeats it.
 
 use crate::action::{Action, FaultKind, How, Span};
 use crate::check::Violation;

@@ -1,6 +1,6 @@
 //! The world: nodes, their disks, the log of the metadata, the network, one virtual clock.
 //!
-//! What this file keeps true: a world is a value; [`World::step`] is a function of the world and the
+//! Invariants: a world is a value; [`World::step`] is a function of the world and the
 //! action alone; the decisions in it are the real ones of `narad-core`, the world only carries them
 //! out as the node's shells do.
 

@@ -86,7 +86,7 @@ fn add_untold(state: &MetaState, all: &mut MovesView) {
             phase: "waiting".into(),
             manual: target.manual,
             last_error: if alive {
-                "the target has not told anything about it yet".into()
+                "the target has not reported on it yet".into()
             } else {
                 "the target is dead".into()
             },
@@ -190,11 +190,11 @@ fn overtaken(
         WireFault::new(
             ErrorCode::Refused,
             format!(
-                "{topic}/{} was changed while this was ordered: {place}",
+                "{topic}/{} was changed while this command ran: {place}",
                 key.partition
             ),
         )
-        .hint("order it once more if it is still wanted; pause rebalancing to keep the planner off")
+        .hint("repeat the command if it is still wanted; pause rebalancing to keep the planner off")
         .detail(serde_json::to_string(&changed).unwrap_or_default()),
     )
 }

@@ -3,6 +3,7 @@
 //! Invariants: a purge reads each log's end after the ingress WALs have delivered, and acks only below it; the
 //! response lists every node that did not execute the command.
 
+use narad_core::plural::counted;
 use super::Api;
 use super::move_retry::{is_changing_owner, retry_during_moves};
 use crate::faults;
@@ -164,7 +165,7 @@ impl Api {
                 }) if matches!(what, QueueCommand::Ingress { wait: true }) => {
                     missing.add(
                         &node,
-                        format!("its ingress WAL has {left} records that their owners do not take"),
+                        format!("its ingress WAL has {} not take", counted(left, "record that its owner does", "records that their owners do")),
                     );
                 }
                 Ok(outcome) => all.merge(outcome),
@@ -504,7 +505,7 @@ impl Api {
             false => ErrorCode::Unavailable,
         };
         Err(WireFault::new(code, message)
-            .hint("give the order again once narad topic describe shows the partition's figures")
+            .hint("repeat the command once narad topic describe shows the partition's statistics")
             .retry_after_ms(100))
     }
 }

@@ -4,6 +4,7 @@
 //! interrupts, the remaining leases are released. Records left in the topic are reported. An interrupt counts as
 //! success only with --follow.
 
+use narad_core::plural::counted;
 use super::args::ConsumeArgs;
 use super::connect::Session;
 use super::error::{CliError, CliResult};
@@ -156,7 +157,7 @@ fn report(
         eprintln!("{totals}");
         return;
     }
-    let mut text = format!("{} records printed", units::format_count(tally.printed));
+    let mut text = format!("{} printed", counted(units::format_count(tally.printed), "record", "records"));
     if !no_ack {
         text.push_str(&format!(", {} acknowledged", units::format_count(tally.acked)));
     }
@@ -218,10 +219,7 @@ impl Run<'_> {
             let turns = self.hand_over(&deliveries).await?;
             batch = (4 * batch / turns.max(1)).clamp(1, BATCH_RECORDS);
             progress.set_terminal_message(format!(
-                "{} records printed, {}",
-                units::format_count(self.tally.printed),
-                units::format_rate(units::per_second(self.tally.bytes, began.elapsed()))
-            ));
+                "{} printed, {}", counted(units::format_count(self.tally.printed), "record", "records"), units::format_rate(units::per_second(self.tally.bytes, began.elapsed()))));
         }
     }
 

@@ -2,6 +2,7 @@
 //!
 //! Invariants: the planned moves, their estimated duration and any blockers are printed before the drain starts.
 
+use narad_core::plural::counted;
 use super::args::DecommissionArgs;
 use super::connect::Session;
 use super::departure::{check_decommissioned, print_removed, print_already_removed};
@@ -116,9 +117,9 @@ fn estimate(plan: &PlanView, moves: &MovesView, limit: u64) -> String {
     };
     let untold = plan.steps.iter().filter(|step| step.bytes == 0).count();
     let unknown = if plan.total_steps == 0 { untold } else { 0 };
-    let mut text = format!("{count} partitions to move, {}", units::format_size(bytes));
+    let mut text = format!("{} to move, {}", counted(count, "partition", "partitions"), units::format_size(bytes));
     if unknown > 0 {
-        text.push_str(&format!(" without {unknown} whose size is not told"));
+        text.push_str(&format!(" without {unknown} whose size is unknown"));
     }
     let mut paces: Vec<u64> = moves
         .moves

@@ -83,7 +83,7 @@ pub(super) fn check_decommissioned(node: &str, error: WireError) -> CliResult {
         Some(refused::REMOVED) => Ok(()),
         Some(refused::FORGOTTEN) => Err(CliError::new(
             "forgotten",
-            format!("{node} has not left in order: somebody gave it up while it was dead"),
+            format!("{node} has not left cleanly: somebody gave it up while it was dead"),
             "keep its disk until what only it holds is handed over: start the node once more, or narad salvage",
         )),
         _ => Err(error.into()),

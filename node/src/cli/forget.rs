@@ -3,6 +3,7 @@
 //! Invariants: the loss is listed before the node is forgotten, and only that loss is accepted; an unknown size is not
 //! shown as zero; an unknown outcome is not a success.
 
+use narad_core::plural::counted;
 use super::connect::Session;
 use super::error::{CliError, CliResult};
 use super::output::BufferedStdout;
@@ -103,10 +104,7 @@ fn offer(node: &str, loss: &LossView) -> String {
 fn text(node: &str, loss: &LossView) -> String {
     let mut text = format!("giving {node} up loses:");
     text.push_str(&format!(
-        "\n  {} partitions, {}",
-        loss.partitions.len(),
-        sizes(&loss.partitions)
-    ));
+        "\n  {}, {}", counted(loss.partitions.len(), "partition", "partitions"), sizes(&loss.partitions)));
     for one in &loss.partitions {
         text.push_str(&format!("\n    {}/{}", one.topic, one.partition));
         match one.bytes {
@@ -119,7 +117,7 @@ fn text(node: &str, loss: &LossView) -> String {
     }
     text.push_str(&old_copies(&loss.copies));
     let told = if loss.told {
-        format!("{} accepted records", units::format_count(loss.undispatched))
+        format!("{}", counted(units::format_count(loss.undispatched), "accepted record", "accepted records"))
     } else {
         "accepted records, how many is not known".to_owned()
     };
@@ -135,9 +133,9 @@ fn sizes(partitions: &[LostPartitionView]) -> String {
     let known: Vec<u64> = partitions.iter().filter_map(|one| one.bytes).collect();
     let all = units::format_size(known.iter().sum());
     match partitions.len() - known.len() {
-        0 => format!("{all} as last told"),
+        0 => format!("{all} as last reported"),
         n if n == partitions.len() => "size not known (the leader has not heard it)".to_owned(),
-        n => format!("{all} as last told, and {n} of a size that is not known"),
+        n => format!("{all} as last reported, and {n} of a size that is not known"),
     }
 }
 
@@ -187,8 +185,8 @@ mod tests {
     #[test]
     fn a_size_that_nobody_told_is_not_shown_as_none() {
         assert!(sizes(&[lost(0, None)]).starts_with("size not known"));
-        assert_eq!(sizes(&[]), "0 B as last told");
-        assert_eq!(sizes(&[lost(0, Some(0))]), "0 B as last told");
+        assert_eq!(sizes(&[]), "0 B as last reported");
+        assert_eq!(sizes(&[lost(0, Some(0))]), "0 B as last reported");
         let some = sizes(&[lost(0, Some(2 << 20)), lost(1, None)]);
         assert!(
             some.contains("2.0 MiB") && some.contains("1 of a size"),

@@ -11,6 +11,7 @@ mod source;
 mod state;
 mod target;
 
+use narad_core::plural::counted;
 use super::connect::Session;
 use super::error::{CliError, CliResult};
 use super::output::Progress;
@@ -304,9 +305,7 @@ impl Import<'_> {
             left => Err(CliError::new(
                 "refused",
                 format!(
-                    "{} feeds it here, so {left} records are left out that it could get twice",
-                    here.parent
-                ),
+                    "{} feeds it here, so {} left out that it could get twice", here.parent, counted(left, "record is", "records are")),
                 format!(
                     "if all are copies of the parent's, nothing is missing: name only the other topics; \
                      otherwise detach {}, import again, and attach it",

@@ -3,6 +3,7 @@
 //! Invariants: nothing on the disk is changed; damage is a failure with exit code 1, a torn tail is not: recovery
 //! removes it and no acknowledged record is in it.
 
+use narad_core::plural::counted;
 use super::error::{CliError, CliResult};
 use super::output::{BufferedStdout, render, table};
 use super::units;
@@ -56,7 +57,7 @@ pub fn verify(args: &VerifyArgs, as_json: bool) -> CliResult {
         .count();
     Err(CliError::new(
         "corrupt",
-        format!("{damaged} of {} logs are damaged", report.logs.len()),
+        format!("damage in {damaged} of {}", counted(report.logs.len(), "log", "logs")),
         "the readable records are still served; keep the directory, and look at the disk (kernel log, SMART)",
     ))
 }

@@ -4,6 +4,7 @@
 //! columns. A reader that goes away ends the command quietly. On a terminal, control characters in records are
 //! escaped.
 
+use narad_core::plural::counted;
 use super::error::CliResult;
 use comfy_table::{CellAlignment, ContentArrangement, Table, presets};
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
@@ -344,8 +345,7 @@ impl TerminalSize {
         if shown < all {
             let hidden = all - shown;
             lines.push(line(&format!(
-                "{hidden} more rows are not shown: the window is too low"
-            )));
+                "{} not shown: the window is too low", counted(hidden, "more row is", "more rows are"))));
         }
         lines
     }

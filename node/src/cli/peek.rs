@@ -2,6 +2,7 @@
 //!
 //! Invariants: nothing is leased and no delivery is counted; records produced after the command started are not shown.
 
+use narad_core::plural::counted;
 use super::args::PeekArgs;
 use super::connect::Session;
 use super::error::{CliError, CliResult};
@@ -83,7 +84,7 @@ pub(super) async fn run(session: &Session, args: PeekArgs) -> CliResult {
         totals["remaining"] = serde_json::json!(remaining);
         eprintln!("{totals}");
     } else {
-        eprintln!("narad: {} records shown, none taken", units::format_count(records));
+        eprintln!("narad: {} shown, none taken", counted(units::format_count(records), "record", "records"));
         remaining.print_summary();
     }
     fail_if_skipped(skipped)?;
@@ -137,9 +138,7 @@ async fn jobs(session: &Session, args: &PeekArgs, state: JobState) -> CliResult 
         );
     } else {
         eprintln!(
-            "narad: {} records shown, none taken; --json has their keys and headers",
-            units::format_count(records)
-        );
+            "narad: {} shown, none taken; --json has their keys and headers", counted(units::format_count(records), "record", "records"));
         left_out.iter().for_each(|line| eprintln!("narad: {line}"));
     }
     match left_out.is_empty() {

@@ -1,5 +1,6 @@
 //! A plan of moves, as a table with its notes.
 
+use narad_core::plural::counted;
 use super::output::{render, table};
 use super::units;
 use narad_wire::client::PlanView;
@@ -27,10 +28,7 @@ pub(super) fn format_plan(view: &PlanView) -> String {
         }
         let total = view.total_steps.max(view.steps.len() as u64);
         format!(
-            "{}\n{total} partitions to move, {}",
-            render(&rows),
-            units::format_size(view.total_bytes)
-        )
+            "{}\n{} to move, {}", render(&rows), counted(total, "partition", "partitions"), units::format_size(view.total_bytes))
     };
     for note in &view.notes {
         text.push_str("\nnote: ");

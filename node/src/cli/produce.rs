@@ -3,6 +3,7 @@
 //! Invariants: every record that was read is acknowledged, or the command fails and names those that are not. A batch
 //! whose answer was lost is sent again (at least once), and that is reported.
 
+use narad_core::plural::counted;
 use super::connect::Session;
 use super::error::{CliError, CliResult};
 use super::input::ProduceArgs;
@@ -156,10 +157,7 @@ async fn pump(
         }
         let speed = units::per_second(tally.bytes, began.elapsed());
         progress.set_message(format!(
-            "{} records acknowledged, {}",
-            units::format_count(tally.records),
-            units::format_rate(speed)
-        ));
+            "{} acknowledged, {}", counted(units::format_count(tally.records), "record", "records"), units::format_rate(speed)));
     }
     if let Some(error) = std::mem::take(&mut tally.refused).into_error(tally.last) {
         return Err(error);
@@ -394,27 +392,18 @@ fn report(as_json: bool, tally: &Tally, took: Duration) -> CliResult {
         return out.flush();
     }
     let mut text = format!(
-        "{} records acknowledged ({})",
-        units::format_count(tally.records),
-        totals.format_throughput()
-    );
+        "{} acknowledged ({})", counted(units::format_count(tally.records), "record", "records"), totals.format_throughput());
     if tally.accepted > 0 {
         text.push_str(&format!(
-            "; {} of them are durable here and on their way to their partition",
-            units::format_count(tally.accepted)
-        ));
+            "; {} partition", counted(units::format_count(tally.accepted), "of them is durable here and on its way to its", "of them are durable here and on their way to their")));
     }
     if tally.duplicates > 0 {
         text.push_str(&format!(
-            "; {} of them are repeats, and were not stored again",
-            units::format_count(tally.duplicates)
-        ));
+            "; {} not stored again", counted(units::format_count(tally.duplicates), "of them is a repeat, and was", "of them are repeats, and were")));
     }
     if tally.sent_again > 0 {
         text.push_str(&format!(
-            "; {} were sent again after a lost answer and may be there twice",
-            units::format_count(tally.sent_again)
-        ));
+            "; {} sent again after a lost answer and may be there twice", counted(units::format_count(tally.sent_again), "was", "were")));
     }
     eprintln!("narad: {text}");
     Ok(())

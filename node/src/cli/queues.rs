@@ -1,6 +1,7 @@
 //! The commands that manage a queue: `topic purge`, `cancel`, `pause`, `resume`, `consumers`, and those that settle
 //! one record.
 
+use narad_core::plural::counted;
 use super::connect::Session;
 use super::error::{CliError, CliResult};
 use super::interrupt::Interrupt;
@@ -61,18 +62,13 @@ pub(super) fn unreached_node_messages(unreached: &[Unreached]) -> impl Iterator<
     unreached.iter().map(sentence)
 }
 
-fn counted(view: &PurgeView) -> String {
+fn purged_records(view: &PurgeView) -> String {
     let at_least = if view.unreached.is_empty() {
         ""
     } else {
         "at least "
     };
-    let records = if view.records == 1 {
-        "record"
-    } else {
-        "records"
-    };
-    format!("{at_least}{} {records}", units::format_count(view.records))
+        format!("{at_least}{}", counted(units::format_count(view.records), "record", "records"))
 }
 
 /// Says which ids and related records a purge leaves alone.
@@ -101,7 +97,7 @@ async fn confirm(session: &Session, name: &str, interrupt: &mut Interrupt) -> Cl
     unreached_node_messages(&view.unreached).for_each(|line| eprintln!("narad: {line}"));
     eprint!(
         "narad: end {} of {name}, leased and delayed ones too? [y/N] ",
-        counted(&view)
+        purged_records(&view)
     );
     let read = tokio::task::spawn_blocking(|| std::io::stdin().lines().next()?.ok());
     let said = interrupt.unless_interrupted(read).await.and_then(Result::ok).flatten();
@@ -147,7 +143,7 @@ pub(super) async fn purge(
         print_result(
             session.json,
             &result,
-            format_args!("the purge of {name} {ends} {}{ids}", counted(&view)),
+            format_args!("the purge of {name} {ends} {}{ids}", purged_records(&view)),
         )?;
     }
     if view.unreached.is_empty() {

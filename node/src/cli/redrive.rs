@@ -7,6 +7,7 @@
 mod plan;
 mod withheld;
 
+use narad_core::plural::counted;
 use super::connect::Session;
 use super::error::{CliError, CliResult};
 use super::output::print_result;
@@ -231,10 +232,7 @@ fn check_complete(plan: &Plan<'_>, moved: u64) -> CliResult {
         return Err(CliError::new(
             "tooLarge",
             format!(
-                "{} more are too large for {}",
-                plan.too_large,
-                plan.destination_names(|count| count.too_large)
-            ),
+                "{} too large for {}", counted(plan.too_large, "more is", "more are"), plan.destination_names(|count| count.too_large)),
             "narad topic alter --max-record-bytes raises its limit; then run it again",
         ));
     }
@@ -246,9 +244,7 @@ fn check_complete(plan: &Plan<'_>, moved: u64) -> CliResult {
         return Err(CliError::new(
             "incomplete",
             format!(
-                "{} more wait behind a record of their key that stays",
-                plan.behind_key
-            ),
+                "{} key that stays", counted(plan.behind_key, "more waits behind a record of its", "more wait behind a record of their")),
             "--key redrives all records of a key, in order",
         ));
     }
@@ -256,10 +252,7 @@ fn check_complete(plan: &Plan<'_>, moved: u64) -> CliResult {
         return Err(CliError::new(
             "incomplete",
             format!(
-                "{} more were not handed out: {}",
-                plan.wanted - moved,
-                withheld::explain_undelivered(&plan.from)
-            ),
+                "{} not handed out: {}", counted(plan.wanted - moved, "more was", "more were"), withheld::explain_undelivered(&plan.from)),
             "run it again later",
         ));
     }

@@ -1,7 +1,8 @@
 //! What is left in a topic, and why a consumer does not get it.
 //!
-//! What this file keeps true: a partition of which nothing is known is named, never counted as empty.
+//! Invariants: a partition of which nothing is known is named, never counted as empty.
 
+use narad_core::plural::counted;
 use super::connect::Session;
 use super::error::{CliError, CliResult};
 use super::units;
@@ -115,16 +116,16 @@ impl RemainingRecords {
             ),
             (
                 self.spent,
-                "spent, and on the way to the dead-letter topic; they wait while that is missing, or for a retry's time"
+                "exhausted, and on the way to the dead-letter topic; such records wait while that is missing, or for a retry's time"
                     .into(),
             ),
         ];
         let mut lines: Vec<String> = reasons
             .iter()
-            .filter_map(|(count, why)| counted(*count, why))
+            .filter_map(|(count, why)| describe_records(*count, why))
             .collect();
         let blocks = self.blocked_by.iter();
-        lines.extend(blocks.filter_map(|(cause, count)| counted(*count, &cause.to_string())));
+        lines.extend(blocks.filter_map(|(cause, count)| describe_records(*count, &cause.to_string())));
         lines.extend(named(&self.failed, "has failed, and its records wait: "));
         lines
     }
@@ -144,7 +145,7 @@ impl RemainingRecords {
 
     /// The sentences of [`Self::print_summary`].
     pub(super) fn lines(&self) -> impl Iterator<Item = String> {
-        let ready = counted(self.ready, "waiting for a consumer");
+        let ready = describe_records(self.ready, "waiting for a consumer");
         let unreachable = named(
             &self.unreachable,
             "cannot be reached; records may wait there (narad cluster members)",
@@ -153,13 +154,8 @@ impl RemainingRecords {
     }
 }
 
-fn counted(count: u64, why: &str) -> Option<String> {
-    let are = if count == 1 {
-        "record is"
-    } else {
-        "records are"
-    };
-    (count > 0).then(|| format!("{} {are} {why}", units::format_count(count)))
+fn describe_records(count: u64, why: &str) -> Option<String> {
+        (count > 0).then(|| format!("{} {why}", counted(units::format_count(count), "record is", "records are")))
 }
 
 fn named(partitions: &[Absent], what: &str) -> Vec<String> {
@@ -170,7 +166,7 @@ fn named(partitions: &[Absent], what: &str) -> Vec<String> {
         )
     };
     let more = partitions.len().saturating_sub(NAMED_MAX);
-    let more = (more > 0).then(|| format!("and {more} more partitions; --json lists all"));
+    let more = (more > 0).then(|| format!("and {}; --json lists all", counted(more, "more partition", "more partitions")));
     partitions
         .iter()
         .take(NAMED_MAX)

@@ -3,6 +3,7 @@
 //! Invariants: offsets are printed as they are in the log; records that can no longer be read are counted and
 //! reported, never silently skipped; output that ends early is a failure, and its totals say how far it goes.
 
+use narad_core::plural::counted;
 use super::args::ReplayArgs;
 use super::connect::Session;
 use super::error::{CliError, CliResult};
@@ -91,9 +92,7 @@ pub(super) fn fail_if_skipped(skipped: u64) -> CliResult {
         return Err(CliError::new(
             "corrupt",
             format!(
-                "{} records could not be read (checksum)",
-                units::format_count(skipped)
-            ),
+                "{} could not be read (checksum)", counted(units::format_count(skipped), "record", "records")),
             "narad verify on the owner's data directory names the damaged frames",
         ));
     }
@@ -156,10 +155,7 @@ async fn pump(
         let stands = batch.next.0 <= tally.at;
         tally.at = batch.next.0.max(tally.at);
         progress.set_terminal_message(format!(
-            "{} records printed, {}",
-            units::format_count(tally.printed),
-            units::format_rate(units::per_second(tally.bytes, began.elapsed()))
-        ));
+            "{} printed, {}", counted(units::format_count(tally.printed), "record", "records"), units::format_rate(units::per_second(tally.bytes, began.elapsed()))));
         if stands || batch.is_done(Offset(to)) {
             break;
         }
@@ -181,12 +177,8 @@ fn report(as_json: bool, tally: &Tally, next: Option<u64>, took: Duration) {
         return;
     }
     eprintln!(
-        "narad: {} records printed ({}){}",
-        units::format_count(tally.printed),
-        totals.format_throughput(),
-        next.map(|next| format!("; the next offset is {next}"))
-            .unwrap_or_default()
-    );
+        "narad: {} printed ({}){}", counted(units::format_count(tally.printed), "record", "records"), totals.format_throughput(), next.map(|next| format!("; the next offset is {next}"))
+            .unwrap_or_default());
 }
 
 /// A record as a JSON line.

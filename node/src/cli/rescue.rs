@@ -3,6 +3,7 @@
 //! Invariants: recovery without `--accept-loss` only prints what would be done and lost; the directory of a running
 //! node is refused; the node's account can open all files written there.
 
+use narad_core::plural::counted;
 use super::contexts::GlobalArgs;
 use super::error::{CliError, CliResult};
 use super::output::BufferedStdout;
@@ -174,12 +175,10 @@ fn text(id: &str, standing: &Standing, done: bool) -> String {
         );
     }
     format!(
-        "{facts}\nnothing was changed. A quorum needs {needed} of these {} voters: if so many can be started, \
+        "{facts}\nnothing was changed. A quorum needs {needed} of the {}: if so many can be started, \
          start them instead (a restored copy does not count).\nOtherwise look at every survivor like this, take the one with the highest term, \
          then index, and on it alone\nadd --accept-loss: changes of the metadata that only the lost voters had \
-         are lost",
-        voters.len()
-    )
+         are lost", counted(voters.len(), "voter", "voters"))
 }
 
 /// Runs `narad salvage`.
@@ -192,7 +191,7 @@ pub fn salvage(args: &SalvageArgs, global: &GlobalArgs) -> CliResult {
     let dir = hold(&args.dir)?;
     let handed = salvage::run(&dir, servers, credentials, SalvageScope::Everything).map_err(|error| {
         let hint = match &error {
-            SalvageError::Storage(_) => "narad verify tells what is damaged",
+            SalvageError::Storage(_) => "narad verify shows what is damaged",
             SalvageError::Cluster(_) => "name living nodes with --server",
             SalvageError::NotRemoved { .. } | SalvageError::OtherCluster { .. } => {
                 "name nodes of the cluster that it was a member of; if it is a member still, start it, or \
@@ -212,11 +211,7 @@ pub fn salvage(args: &SalvageArgs, global: &GlobalArgs) -> CliResult {
         }))?;
     } else {
         out.line(format_args!(
-            "{} records handed to the cluster, {} of deleted topics left, {} lost to damage",
-            units::format_count(handed.records),
-            units::format_count(handed.unwanted),
-            units::format_count(handed.damaged)
-        ))?;
+            "{} handed to the cluster, {} of deleted topics left, {} lost to damage", counted(units::format_count(handed.records), "record", "records"), units::format_count(handed.unwanted), units::format_count(handed.damaged)))?;
     }
     out.flush()
 }

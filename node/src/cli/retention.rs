@@ -2,6 +2,7 @@
 //!
 //! Invariants: the records that a lower retention would delete are reported first; an unknown amount counts as a loss.
 
+use narad_core::plural::counted;
 use super::connect::Session;
 use super::error::{CliError, CliResult};
 use super::output::{BufferedStdout, Progress};
@@ -69,18 +70,13 @@ pub(super) async fn check_loss(
         return Ok(());
     }
     let mut loss = format!(
-        "this retention deletes {} records ({}) now, {} of them unread",
-        units::format_count(sum(|of| of.records)),
-        units::format_size(sum(|of| of.bytes)),
-        units::format_count(sum(|of| of.unread))
-    );
+        "this retention deletes {} ({}) now, {} of them unread", counted(units::format_count(sum(|of| of.records)), "record", "records"), units::format_size(sum(|of| of.bytes)), units::format_count(sum(|of| of.unread)));
     if let not_due @ 1.. = sum(|of| of.not_due) {
         loss.push_str(&format!(" and {} not due yet", units::format_count(not_due)));
     }
     if silent > 0 {
         loss.push_str(&format!(
-            ", and perhaps more in {silent} partitions whose owners do not tell"
-        ));
+            ", and perhaps more in {} not report", counted(silent, "partition whose owner does", "partitions whose owners do")));
     }
     if !accepted {
         return Err(CliError::new(

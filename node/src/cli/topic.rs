@@ -2,6 +2,7 @@
 //!
 //! Invariants: statistics that no owner has reported are shown as unknown, not as zero.
 
+use narad_core::plural::counted;
 use super::args::{TopicAlterArgs, TopicCommand, TopicCreateArgs};
 use super::connect::Session;
 use super::error::{CliError, CliResult};
@@ -125,11 +126,7 @@ fn created(topic: &TopicView, out: &mut BufferedStdout) -> CliResult {
         );
     }
     out.line(format_args!(
-        "topic {} is created: {} partitions, {}",
-        topic.name,
-        topic.partitions.len(),
-        spread(topic)
-    ))
+        "topic {} is created: {}, {}", topic.name, counted(topic.partitions.len(), "partition", "partitions"), spread(topic)))
 }
 
 async fn alter(session: &Session, args: TopicAlterArgs, out: &mut BufferedStdout) -> CliResult {
@@ -291,7 +288,7 @@ fn describe(topic: &TopicView, out: &mut BufferedStdout) -> CliResult {
     if topic.dead_letter_missing {
         let missing = &topic.settings.dead_letter;
         out.line(wrap(&format!(
-            "the dead-letter topic {missing} does not exist, so spent records wait here ({} now): create it, or \
+            "the dead-letter topic {missing} does not exist, so exhausted records wait here ({} now): create it, or \
              name another with narad topic alter {} --dead-letter",
             Count::sum(topic, |one| one.backlog.spent),
             topic.name

@@ -1,5 +1,6 @@
 //! `narad ping`, `narad report` and `narad topic trim`.
 
+use narad_core::plural::counted;
 use super::connect::Session;
 use super::error::{CliError, CliResult};
 use super::output::print_result;
@@ -103,10 +104,7 @@ pub(super) async fn trim(session: &Session, name: &str) -> CliResult {
         .flatten()
         .fold((0, 0), |sum, one| (sum.0 + one.0, sum.1 + one.1));
     let text = format!(
-        "{} acknowledged records are deleted ({}); a segment stays while a consumer or child lacks one of its records, or its dedup ids count",
-        units::format_count(records),
-        units::format_size(bytes)
-    );
+        "{} deleted ({}); a segment stays while a consumer or child lacks one of its records, or its dedup ids count", counted(units::format_count(records), "acknowledged record is", "acknowledged records are"), units::format_size(bytes));
     if trimmed.iter().any(Result::is_ok) {
         print_result(
             session.json,

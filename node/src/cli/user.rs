@@ -1,5 +1,6 @@
 //! `narad user`. A password is never passed on the command line.
 
+use narad_core::plural::counted;
 use super::connect::Session;
 use super::error::{CliError, CliResult};
 use super::output::{render, table};
@@ -119,7 +120,7 @@ fn listed(users: &[UserView]) -> String {
     for user in users {
         let mut grants = user.grants.join(" ");
         if user.quota_partitions > 0 {
-            grants += &format!(" (quota: {} partitions)", user.quota_partitions);
+            grants += &format!(" (quota: {})", counted(user.quota_partitions, "partition", "partitions"));
         }
         rows.add_row([&user.name, &user.login, &grants]);
     }

@@ -1,6 +1,6 @@
 //! `narad work`: runs a command for each record.
 //!
-//! What this file keeps true: only exit code 0 acknowledges; a command that cannot be started, or that a stop
+//! Invariants: only exit code 0 acknowledges; a command that cannot be started, or that a stop
 //! cuts short, costs no delivery; the first signal lets running commands finish, and the second or the end of the
 //! grace ends them.
 
@@ -8,6 +8,7 @@ mod command;
 mod environment;
 mod program;
 
+use narad_core::plural::counted;
 use super::connect::Session;
 use super::contexts::GlobalArgs;
 use super::error::{CliError, CliResult};
@@ -406,7 +407,7 @@ fn report(
     .map(units::format_count);
     let volume = totals.format_throughput();
     let mut text =
-        format!("{records} records run, {acknowledged} acknowledged, {failed} failed ({volume})");
+        format!("{} run, {acknowledged} acknowledged, {failed} failed ({volume})", counted(records, "record", "records"));
     for (count, what) in [
         (worked.postponed, "postponed"),
         (worked.rejected, "rejected"),
@@ -417,8 +418,7 @@ fn report(
     }
     if worked.unsettled > 0 {
         text.push_str(&format!(
-            "; {unsettled} were not settled, and may be delivered again"
-        ));
+            "; {} not settled, and may be delivered again", counted(unsettled, "was", "were")));
     }
     if worked.given_back > 0 {
         let count = units::format_count(worked.given_back);

@@ -142,7 +142,7 @@ fn check_reach(
         Some(other) if told_local => problems.add(
             flag,
             format!(
-                "others would be told {host}, which leads to their own loopback, and {other} is on another machine: \
+                "others would be given {host}, which leads to their own loopback, and {other} is on another machine: \
                  listen on an address that it can reach, and advertise that"
             ),
         ),

@@ -111,7 +111,7 @@ fn bind_addr(flag: &'static str, text: &str, problems: &mut Problems) -> Option<
         Ok(Some(_)) => {
             problems.add(
                 flag,
-                "needs a port of 1 to 65535: others are told this address",
+                "needs a port of 1 to 65535: this address is advertised to others",
             );
             None
         }

@@ -189,7 +189,7 @@ impl ControlCore {
         let answer = match self.send_bootstrap_query(id, addr, &[]).await {
             Ok(answer) => answer,
             Err(error) => {
-                tracing::info!(%id, addr, %error, "this founder does not tell what it has on its disk");
+                tracing::info!(%id, addr, %error, "this founder does not report what it has on its disk");
                 return None;
             }
         };

@@ -3,6 +3,7 @@
 //! Invariants: a node that was removed, has a different disk or was replaced by a newer process is refused before it
 //! is added to Raft; a registered node is in Raft's membership, as a learner at least, at its current address.
 
+use narad_core::plural::counted;
 use super::ControlCore;
 use super::registration::refused;
 use crate::messages::{JoinRequest, ProposeError};
@@ -183,9 +184,7 @@ impl ControlCore {
                 return Err(WireFault::new(
                     ErrorCode::Refused,
                     format!(
-                        "{id} is a voter whose disk is another one now, and only {} voters would be left",
-                        membership.voters.len() - 1
-                    ),
+                        "{id} is a voter whose disk is another one now, and only {} would be left", counted(membership.voters.len() - 1, "voter", "voters")),
                 )
                 .hint("join with a new id, then decommission the old one")
                 .detail(refused::OTHER_DISK));

@@ -3,6 +3,7 @@
 //! Invariants: only a leader shows a plan, because only it knows the disks; a truncated list states its total; topics
 //! are shown by name.
 
+use narad_core::plural::counted;
 use super::ControlCore;
 use crate::limits;
 use narad_core::ids::{NodeId, PartitionKey};
@@ -100,7 +101,7 @@ pub(super) fn describe(
     let worked_out = plan.steps.len() + plan.later.len();
     if worked_out > limits::PLAN_STEPS_MAX {
         let more = worked_out - limits::PLAN_STEPS_MAX;
-        notes.push(format!("{more} more steps are not shown"));
+        notes.push(format!("{} not shown", counted(more, "more step is", "more steps are")));
     }
     let untold = plan.notes.iter().map(|note| match note {
         PlanNote::Unreported { partitions, .. } => *partitions,

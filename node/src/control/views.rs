@@ -3,6 +3,7 @@
 //! Invariants: every node answers from its applied metadata; only the leader has the heartbeat reports, so other nodes
 //! forward requests that need them.
 
+use narad_core::plural::counted;
 use super::plans::{describe_blockers, topic_name};
 use super::registration::refused;
 use super::{ControlCore, plans};
@@ -280,10 +281,9 @@ fn loss_notes(state: &MetaState, node: &NodeId, lost: &[LostPartitionView]) -> V
     let copied = lost.iter().filter(|one| !one.target.is_empty()).count();
     if copied > 0 {
         notes.push(format!(
-            "{copied} of its partitions were moving: where the copy is complete its target takes over by \
+            "{} moving: where the copy is complete its target takes over by \
              itself after a while (narad cluster moves shows it); giving the node up now gives those copies \
-             up too"
-        ));
+             up too", counted(copied, "of its partitions was", "of its partitions were")));
     }
     if !lost.is_empty()
         && !state

@@ -1,5 +1,6 @@
 //! Records a backup's file totals, so that an incomplete copy of the backup is detected.
 
+use narad_core::plural::counted;
 use super::{DataDirError, copying::walk, io, read_node_file, save_node};
 use serde::{Deserialize, Serialize};
 use std::path::Path;
@@ -51,8 +52,6 @@ pub(crate) fn describe_missing_files(dir: &Path) -> Option<String> {
     let (noted, found) = (read_node_file(dir).ok()?.backup?, BackupTotals::of(dir).ok()?);
     (found.files < noted.files || found.bytes < noted.bytes).then(|| {
         format!(
-            "the backup is incomplete: it was made with {} files of {} bytes, and has {} of {}",
-            noted.files, noted.bytes, found.files, found.bytes
-        )
+            "the backup is incomplete: it was made with {} of {} bytes, and has {} of {}", counted(noted.files, "file", "files"), noted.bytes, found.files, found.bytes)
     })
 }

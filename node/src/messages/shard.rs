@@ -1,5 +1,6 @@
 //! The parameters and answers of a shard's requests.
 
+use narad_core::plural::counted;
 use super::ReplySender;
 use narad_core::consumers::LeaseHolder;
 use narad_core::dedup::AssignedOffset;
@@ -387,9 +388,6 @@ impl SegmentDamageReport {
         };
         let last = lost.next_back().unwrap_or(first).to;
         Some(format!(
-            "{file}: {} records are lost from offset {} to before {last}",
-            self.lost_records(),
-            first.from
-        ))
+            "{file}: {} lost from offset {} to before {last}", counted(self.lost_records(), "record is", "records are"), first.from))
     }
 }

@@ -55,7 +55,7 @@ const GAUGES: [DepthGauge; 13] = [
     ),
     (
         "topic_waiting_records",
-        "Records that are neither acked nor in flight: ready, scheduled, for a retry, blocked or spent",
+        "Records that are neither acked nor in flight: ready, scheduled, for a retry, blocked or exhausted",
         |sum, one| sum + one.waiting,
     ),
     (

@@ -63,6 +63,6 @@ pub fn send_state(state: State, status: &str) {
         from.send_to_addr(format!("{state}\nSTATUS={status}\n").as_bytes(), &addr)
     });
     if let Err(error) = sent {
-        tracing::warn!(%error, "the service manager cannot be told how the node is");
+        tracing::warn!(%error, "cannot report the node's state to the service manager");
     }
 }

@@ -5,6 +5,7 @@
 
 mod copy_session;
 
+use narad_core::plural::counted;
 use crate::api::gate::CallLimiter;
 use crate::api::moves;
 use crate::control::calls::{ControlCalls, control_methods};
@@ -94,7 +95,7 @@ fn read_append(params: &peer::AppendParams) -> Result<Batch, WireFault> {
     check_size_limit("records in a batch", list.len() as usize, BATCH_MAX_RECORDS)?;
     if seqs.len() != list.len() {
         return Err(faults::invalid(
-            format!("{} sequences for {} records", seqs.len(), list.len()),
+            format!("{} for {}", counted(seqs.len(), "sequence", "sequences"), counted(list.len(), "record", "records")),
             "send one sequence a record",
         ));
     }
@@ -238,13 +239,13 @@ async fn queue_order(
     let order = serde_json::from_slice(params.get()?.get_order()?).map_err(|error| {
         WireFault::new(
             ErrorCode::Unsupported,
-            format!("this order is not known: {error}"),
+            format!("this command is not known: {error}"),
         )
         .hint("upgrade this node")
     })?;
     let _permit = server.gate.acquire_call_permit().await?;
     let outcome = commands::on_all_shards(server.ctx(), &order).await?;
-    let json = serde_json::to_vec(&outcome).map_err(|e| faults::internal("an order", e))?;
+    let json = serde_json::to_vec(&outcome).map_err(|e| faults::internal("a command", e))?;
     results.get().set_outcome(&json);
     Ok(())
 }

@@ -185,7 +185,7 @@ impl NodeExecutors {
         until: Instant,
         timeout: Duration,
     ) -> Result<(), ServeError> {
-        notify::send_state(notify::State::Stopping, "stopping in order");
+        notify::send_state(notify::State::Stopping, "stopping cleanly");
         self.finish_produce(timeout);
         self.hand_over(until);
         self.say_goodbye(timeout);
@@ -411,6 +411,6 @@ fn announce_ready(ctx: Arc<NodeContext>, when_ready: fn(&Config)) {
             }
         });
     if let Err(error) = spawned {
-        tracing::warn!(%error, "cannot announce readiness; /readyz tells it");
+        tracing::warn!(%error, "cannot announce readiness; /readyz shows it");
     }
 }

@@ -3,6 +3,7 @@
 //! Invariants: every call has a deadline; a broken connection is dropped from the pool; a lost
 //! answer is reported as unknown, never as a refusal.
 
+use narad_core::plural::counted;
 use crate::messages::commands::{QueueCommandOutcome, QueueCommandRequest};
 use crate::messages::{
     DeliveredRecord, PartitionCounters, LeaseRef, LeaseRequest, PartitionStat, ReplayBatch, ReplayRange, Settle,
@@ -155,7 +156,7 @@ pub(crate) async fn relay(
     ask!(pool, member, deadline, request, |answer| {
         let slots = answer.get_slots()?;
         if slots.len() as usize != count {
-            let message = format!("{} slots for {count} records", slots.len());
+            let message = format!("{} for {}", counted(slots.len(), "slot", "slots"), counted(count, "record", "records"));
             return Err(WireError::Protocol { message });
         }
         let slots = slots.iter().map(|slot| AssignedOffset {
@@ -307,7 +308,7 @@ pub(crate) async fn send_queue_command(
     deadline: Duration,
 ) -> Result<QueueCommandOutcome, WireError> {
     let mut request = peer_of(pool, member).await?.queue_order_request();
-    let json = serde_json::to_vec(order).expect("an order is JSON");
+    let json = serde_json::to_vec(order).expect("a command is JSON");
     request.get().set_order(&json);
     ask!(pool, member, deadline, request, |answer| {
         serde_json::from_slice(answer.get_outcome()?).map_err(|error| WireError::Protocol {

@@ -1,6 +1,6 @@
 //! A drive, usually with a volatile write cache, under a real file system: a file served by FUSE, on a loop device.
 //!
-//! What this file keeps true: a write, direct or not, outlasts a power cut for certain only after the kernel has flushed the drive.
+//! Invariants: a write, direct or not, outlasts a power cut for certain only after the kernel has flushed the drive.
 
 use crate::sandbox::{command, run, sleep_ms};
 use crate::support::wait_for;

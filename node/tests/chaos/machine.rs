@@ -1,6 +1,6 @@
 //! One machine: its disk, its clock, its node, and somebody who looks after it as the handbook says.
 //!
-//! What this file keeps true: a node that ends without a cause that the test gave it is a violation.
+//! Invariants: a node that ends without a cause that the test gave it is a violation.
 
 use crate::disk::{Disk, list, name};
 use crate::history::{Excuse, Key, ORDERLY, Recorder, Span, Time, now, say};

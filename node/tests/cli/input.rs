@@ -119,7 +119,7 @@ fn an_option_in_a_line_is_refused_by_name() {
     ends(
         produce(r#"{"payload":{"n":1},"order_id":7,"headers":null}"#),
         0,
-        "1 records",
+        "1 record ",
     );
     assert_eq!(ok(&server, &["replay", "t"]), "{\"n\":1}\n");
 }

@@ -1,6 +1,6 @@
 //! The command line against real nodes: what it prints, how it fails, how it ends.
 //!
-//! What this file keeps true: exit codes, hints and JSON fields are an interface; a command that is
+//! Invariants: exit codes, hints and JSON fields are an interface; a command that is
 //! refused leaves nothing behind.
 
 #[path = "../support/mod.rs"]

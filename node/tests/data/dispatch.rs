@@ -1,6 +1,6 @@
 //! A dispatch that comes again: its answer was lost, or its partition has moved since.
 //!
-//! What this file keeps true: this test speaks as a node would, over the interface between nodes; what
+//! Invariants: this test speaks as a node would, over the interface between nodes; what
 //! an owner has is recognised by WAL and sequence, wherever the partition has gone.
 
 use crate::client::{eventually, only_if, text, three_nodes, topic, with_client};

@@ -1,7 +1,7 @@
 //! Connections that do not end well: leases whose answer does not reach anybody are delivered to others
 //! at once, and damaged messages end nothing but their connection.
 //!
-//! What this file keeps true: visibility is far longer than any test waits, so nothing that is seen
+//! Invariants: visibility is far longer than any test waits, so nothing that is seen
 //! here comes back by its timeout.
 
 use crate::client::{ask, leases, one_node, text, three_nodes, topic, value, with_client};

@@ -323,7 +323,7 @@ def test_a_child_that_is_fed_here_gets_no_record_twice(node: Node, go: GoNarad, 
     for topic in go.topics.values():
         topic.partitions[0][1] = Record(b"b")
     report = imported(node, go, exit_code=1)
-    assert report["records"] == 1 and f"{name} feeds it here, so 1 records" in report["skipped"][0]["reason"]
+    assert report["records"] == 1 and f"{name} feeds it here, so 1 record is" in report["skipped"][0]["reason"]
     assert payloads(node, child, 2) == [b"a", b"b"]
 
 
@@ -345,7 +345,7 @@ def test_skipped_records_of_a_deleted_topic_are_listed_once(
     if made_anew:
         go.topics[deleted] = Topic([{}], {"created_at": 2})
     [lost] = skipped(node, go)
-    assert lost["topic"] == deleted and "deleted the topic, with 1 records" in lost["reason"]
+    assert lost["topic"] == deleted and "deleted the topic, with 1 record that" in lost["reason"]
     imported(node, go)
 
 

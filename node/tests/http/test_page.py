@@ -65,7 +65,7 @@ def test_from_an_empty_node_through_a_move_to_an_outage(browser: Browser, tmp_pa
             expect(cell(page, "moves", "orders/0", "Phase")).to_contain_text("done")
             expect(cell(page, "moves", "orders/0", "Freeze")).to_have_text(re.compile(r"\d m?s"))
             expect(cell(page, "moves", "orders/0", "Passes")).to_have_text(re.compile(r"^[1-9]"))
-        expect(page.locator("#topics")).to_contain_text("1 of 1 partitions unavailable")
+        expect(page.locator("#topics")).to_contain_text("1 of 1 partition unavailable")
         expect(page.locator("#summary")).to_contain_text("≥ 0")
         node.process.kill()
         expect(page.get_by_role("alert")).to_contain_text("does not answer")

@@ -1,6 +1,6 @@
 //! One partition that takes nothing for ten seconds: nobody else waits for it.
 //!
-//! What this file keeps true: what others are served is compared by count with what they were served
+//! Invariants: what others are served is compared by count with what they were served
 //! before, in as many steps of the same length; nothing is said about how long anything takes.
 
 use crate::client::{text, with_client};

@@ -1,6 +1,6 @@
 //! The stage on which moves are played: clusters, a topic, the planned move, and its end.
 //!
-//! What this file keeps true: what was acknowledged is remembered by name and looked for at the end;
+//! Invariants: what was acknowledged is remembered by name and looked for at the end;
 //! every wait has a generous bound.
 
 use crate::client::{drain, eventually, only_if, text, three_nodes, topic, with_client};

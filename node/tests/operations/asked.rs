@@ -1,7 +1,7 @@
 //! Decommissions that cannot end as things are: what is said and asked before one begins, and that nothing
 //! has begun when the answer is no.
 //!
-//! What this file keeps true: a person at a terminal is asked, scripts are not; over HTTP and on the command
+//! Invariants: a person at a terminal is asked, scripts are not; over HTTP and on the command
 //! line a drain can be made to begin only if it can end.
 
 use crate::support::{Cluster, started, wait_for};

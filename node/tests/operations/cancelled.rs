@@ -2,7 +2,7 @@
 //! something is copied, frozen, installed or being served, after the last move, while leadership is
 //! handed over, and in the middle of the removal.
 //!
-//! What this file keeps true: however far it was, the node stays and gets its share again, every
+//! Invariants: however far it was, the node stays and gets its share again, every
 //! node shows the same, and every record that was acknowledged comes.
 
 use crate::support::{Cluster, founders, votes, wait_for};

@@ -122,7 +122,7 @@ fn spent_records_wait_for_a_deleted_dead_letter_topic_and_block_nothing() {
         cluster
             .node("n2")
             .log()
-            .matches("spent records wait")
+            .matches("exhausted records wait")
             .count(),
         1
     );
@@ -223,7 +223,7 @@ fn delete_and_detach_count_what_each_neighbour_loses() {
             ["last", "dead_letter", 2],
         ])
     );
-    says(&notes, &["sends any that have no story to mail"]);
+    says(&notes, &["sends any that have no dead-letter headers to mail"]);
     run(server, "topic create t --partitions 1");
     let again = ask(server, "topic describe t");
     assert_eq!(again["children"], json!([]));

@@ -281,7 +281,7 @@ fn a_filtered_redrive_keeps_the_order_of_what_stays() {
         &keyed("a1 a2x a3 b1x b2x b3"),
     );
     let told = fails(&server, &words("topic redrive t --to u --contains x"));
-    says(&told, &["2 of 6", "1 more wait behind"]);
+    says(&told, &["2 of 6", "1 more waits behind"]);
     assert_eq!(run(&server, "replay u"), "b1x\nb2x\n");
     assert_eq!(run(&server, "peek t"), "a1\na2x\na3\nb3\n");
     let (_, notes) = crate::lines_and_notes(&server, &words("topic redrive t --to u"));

@@ -1,6 +1,6 @@
 //! Metadata that is longer than Raft's log: snapshots on real nodes.
 //!
-//! What this file keeps true: a node that joins when the beginning of the log is gone gets a snapshot; all
+//! Invariants: a node that joins when the beginning of the log is gone gets a snapshot; all
 //! nodes show the same afterwards, also after a restart, and their logs stay short.
 
 use crate::support::{Cluster, started, wait_for};

@@ -1,6 +1,6 @@
 //! A client for tests, on an executor of its own, and the clusters that most tests want.
 //!
-//! What this file keeps true: records of tests are text; whatever waits has a generous bound.
+//! Invariants: records of tests are text; whatever waits has a generous bound.
 #![allow(
     dead_code,
     unreachable_pub,

@@ -12,7 +12,7 @@
 // WaitScope on; example.cc shows it. Typed errors can then be C++ exceptions, which a kj::Promise
 // could not carry. One Client belongs to one thread.
 //
-// What this file keeps true:
+// Invariants:
 //  * every call ends: with an answer, or with `Error` after `Options::giveUp`;
 //  * what the interface allows to be sent again is sent again, after the pause that the node asks
 //    for, and what it does not allow is not;

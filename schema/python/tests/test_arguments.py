@@ -7,12 +7,17 @@ from uuid import UUID
 
 from support import Case, numbered
 
-from narad import Record, Retry
+from narad import NaradError, ProduceError, Record, Retry
 
 MINUTE = timedelta(minutes=1)
 
 
 class Arguments(Case):
+    def test_a_count_of_one_is_singular(self):
+        error = NaradError("unavailable", "why", "")
+        self.assertIn("1 of 1 record failed", ProduceError([error]).message)
+        self.assertIn("2 of 2 records failed", ProduceError([error, error]).message)
+
     def test_retry_takes_a_delay_and_a_reason_in_any_order(self):
         for retry, delay_ms, reason in (
             (Retry("why"), 0, "why"),

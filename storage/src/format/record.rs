@@ -1,6 +1,6 @@
 //! Records inside a frame's payload.
 //!
-//! What this file keeps true: decoding a payload of any content ends with records or an error, and
+//! Invariants: decoding a payload of any content ends with records or an error, and
 //! what was encoded is decoded to the same records.
 
 use crate::limits::RECORD_HEAD_MAX_BYTES;

@@ -2,6 +2,7 @@
 //!
 //! Invariants: a file is printed as far as it can be read, with damage shown at its position.
 
+use narad_core::plural::counted;
 use super::{owner_of, scan};
 use crate::disk::read_small_blocking;
 use crate::error::StorageError;
@@ -108,18 +109,7 @@ fn dump_list(path: &Path, out: &mut dyn Write) -> io::Result<()> {
                 let state = if e.active { "active" } else { "sealed" };
                 writeln!(
                     out,
-                    "{} {} {state}: offsets {}..{}, {} records, {} missing, {} bytes, digest {:08x}, times {}..{}",
-                    e.id.base,
-                    crate::format::segment::made_in(e.id),
-                    e.id.base,
-                    t.end,
-                    t.records,
-                    t.missing,
-                    t.len,
-                    t.digest,
-                    t.first_time,
-                    t.last_time
-                )?;
+                    "{} {} {state}: offsets {}..{}, {}, {} missing, {} bytes, digest {:08x}, times {}..{}", e.id.base, crate::format::segment::made_in(e.id), e.id.base, t.end, counted(t.records, "record", "records"), t.missing, t.len, t.digest, t.first_time, t.last_time)?;
             }
             for (wal, (seq, end)) in &list.marks {
                 writeln!(out, "mark: WAL {:016x} up to {seq} (offset {end})", wal.0)?;
@@ -179,9 +169,7 @@ fn dump_segment(path: &Path, out: &mut dyn Write) -> Result<(), StorageError> {
     let t = scanner.edge();
     writeln!(
         out,
-        "{} records, {} missing, offsets up to {}, {} bytes with digest {:08x}, file {len} bytes",
-        t.records, t.missing, t.end, t.len, t.digest
-    )
+        "{}, {} missing, offsets up to {}, {} bytes with digest {:08x}, file {len} bytes", counted(t.records, "record", "records"), t.missing, t.end, t.len, t.digest)
     .map_err(fail)
 }
 

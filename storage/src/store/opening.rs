@@ -2,6 +2,7 @@
 //!
 //! Invariants: no acked record is cut. A cut lies at or above every known durable end, and is reported like damage.
 
+use narad_core::plural::counted;
 use super::append::{push_point, raise_mark};
 use super::index::footer_at;
 use super::report::{Cut, Damage, RecoveryReport};
@@ -72,7 +73,7 @@ impl Recovery<'_> {
             return Err(self.foreign(META_FILE, meta.owner));
         }
         if let damaged @ 1.. = file.damaged.len() {
-            self.report.note(format!("meta: {damaged} damaged slot(s)"));
+            self.report.note(format!("meta: {}", counted(damaged, "damaged slot", "damaged slots")));
         }
         if file.newest.is_none() && used {
             self.report
@@ -269,9 +270,7 @@ impl Recovery<'_> {
         }
         if repeated > 0 {
             self.report.note(format!(
-                "{}: {repeated} frame(s) repeat offsets, not used",
-                file_name(id)
-            ));
+                "{}: {} offsets, not used", file_name(id), counted(repeated, "frame repeats", "frames repeat")));
         }
         Ok(out)
     }

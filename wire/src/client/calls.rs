@@ -4,6 +4,7 @@
 //! Invariants: every call has a deadline and returns owned data; a node's typed error is [`WireError::Fault`].
 //! Dropping a call's future cancels its handler on the node at an unknown point.
 
+use narad_core::plural::counted;
 use super::model::{self, Delivery, Lease, Produced, ReplayBatch, Replayed, Stored};
 use crate::convert::{
     FullRecord, FullRecordRef, Record, RecordRef, check, list_len, read_fault, read_full_record,
@@ -117,7 +118,7 @@ pub(super) async fn produce_with_hops<'a, R: Runtime>(
         let results = r.get_results()?;
         if results.len() as usize != count {
             return Err(WireError::Protocol {
-                message: format!("{} results for {count} records", results.len()),
+                message: format!("{} for {}", counted(results.len(), "result", "results"), counted(count, "record", "records")),
             });
         }
         // Preallocate, because `collect` into a `Result` has no size hint.
@@ -271,7 +272,7 @@ fn read_settled(
 ) -> Result<Vec<Result<(), WireFault>>, WireError> {
     if results.len() as usize != count {
         return Err(WireError::Protocol {
-            message: format!("{} results for {count} leases", results.len()),
+            message: format!("{} for {}", counted(results.len(), "result", "results"), counted(count, "lease", "leases")),
         });
     }
     results

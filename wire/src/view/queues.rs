@@ -1,5 +1,6 @@
 //! What an operator sees of a queue: its consumers, its unfinished records, and the results of commands.
 
+use narad_core::plural::counted;
 use narad_core::leases::JobState;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -35,10 +36,7 @@ impl PurgeView {
             .map(|one| format!("{} ({})", one.node, one.reason))
             .collect();
         format!(
-            "{} records are purged for certain, but these nodes may keep theirs: {}",
-            self.records,
-            nodes.join(", ")
-        )
+            "{} purged for certain, but these nodes may keep theirs: {}", counted(self.records, "record is", "records are"), nodes.join(", "))
     }
 }
 

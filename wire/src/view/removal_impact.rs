@@ -195,7 +195,7 @@ fn deprived(source: &TopicView, dead_letter: &str) -> TouchView {
     let spent = Count::sum(source, |one| one.backlog.spent);
     let limited = settings.retention_ms > 0 || settings.retention_bytes > 0;
     let note = format!(
-        "{name} loses its dead-letter topic. Its spent records ({spent} now) wait there{} until {dead_letter} is created \
+        "{name} loses its dead-letter topic. Its exhausted records ({spent} now) wait there{} until {dead_letter} is created \
          again or {name} gets another --dead-letter",
         if limited {
             ", as long as its retention keeps them,"
@@ -216,7 +216,7 @@ fn left_behind(topic: &TopicView, topics: &[TopicView]) -> Option<TouchView> {
         .collect();
     let redrive = match others[..] {
         [only] => format!(
-            "a redrive without --to leaves those of {}, and sends any that have no story to {}",
+            "a redrive without --to leaves those of {}, and sends any that have no dead-letter headers to {}",
             topic.name, only.name
         ),
         _ => format!("a redrive needs --to for those of {}", topic.name),

@@ -1,6 +1,6 @@
 //! Ranges of the bulk channel on real files (O_DIRECT, a real disk) and real sockets.
 //!
-//! What this file keeps true: a copy is byte-exact, leaves the page cache alone, and nothing is
+//! Invariants: a copy is byte-exact, leaves the page cache alone, and nothing is
 //! sent that the session does not allow.
 
 use crate::bulk_source::{

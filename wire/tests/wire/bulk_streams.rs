@@ -1,6 +1,6 @@
 //! How streams of the bulk channel end, are turned away and are slowed down.
 //!
-//! What this file keeps true: a closed session, a silent side, a full server and a stop all end a
+//! Invariants: a closed session, a silent side, a full server and a stop all end a
 //! stream with a typed error, and no thread stays behind.
 
 use crate::bulk_source::{MOVE, Source, answer_to_garbage, bytes, copy, key, range, refused};

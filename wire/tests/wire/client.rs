@@ -1,7 +1,7 @@
 //! Admin calls and the producer against a small cluster over loopback, with moves, deaths, stalls
 //! and lost answers.
 //!
-//! What this file keeps true: no record is lost, whatever a node does; what may have been stored
+//! Invariants: no record is lost, whatever a node does; what may have been stored
 //! is sent again; what cannot succeed is reported; an order is given once.
 
 use crate::common::{Cluster, Mood, PATIENCE, Refusal, TOPIC, client, run, until, value};

@@ -1,7 +1,7 @@
 //! A small cluster for the client's tests: real listeners, real connections, the real interface;
 //! one topic whose partitions are plain vectors that the tests move between nodes.
 //!
-//! What this file keeps true: each record is counted where it is stored, so that a test can tell
+//! Invariants: each record is counted where it is stored, so that a test can tell
 //! loss from repetition; nodes can be cut off, stalled and made to refuse.
 
 #![allow(unreachable_pub)]

@@ -1,6 +1,6 @@
 //! The consumer and replay against a small cluster over loopback, with moves and deaths.
 //!
-//! What this file keeps true: every record comes, whatever happens to its owner; a lease that a
+//! Invariants: every record comes, whatever happens to its owner; a lease that a
 //! move left behind is no error; what was fetched in vain is given back; a slow application is not
 //! handed leases that have ended.
 

@@ -1,7 +1,7 @@
 //! The client on an executor that is not glommio: a loop over boxed futures whose connections are
 //! a pair of plain threads. The node runs on glommio in another thread.
 //!
-//! What this file keeps true: nothing in RPC, pool and client needs glommio.
+//! Invariants: nothing in RPC, pool and client needs glommio.
 
 use crate::common::{Cluster, PATIENCE, TOPIC, join, run, value};
 use futures::channel::{mpsc, oneshot};

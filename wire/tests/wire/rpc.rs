@@ -1,6 +1,6 @@
 //! Connections and the pool over loopback.
 //!
-//! What this file keeps true: large messages do not end a connection, one connection an address
+//! Invariants: large messages do not end a connection, one connection an address
 //! serves everybody, ends are noticed at once, and outcomes are told apart.
 
 use crate::common::{Cluster, Mood, join, run};

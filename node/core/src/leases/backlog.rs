@@ -77,7 +77,7 @@ impl fmt::Display for Block {
             Self::MaxLeases => "waiting behind those in flight: their partition is at --max-leases",
             Self::Retries => "waiting behind retries, which count as in flight under a low --max-leases",
             Self::Memory => "waiting because their node's memory for delivery state is used up; finish the records that wait, or raise its --memory",
-            Self::WaitingLimit => return write!(f, "waiting because their partition has its limit of {WAITING_MAX} records that are delayed, spent or behind their key"),
+            Self::WaitingLimit => return write!(f, "waiting because their partition has its limit of {WAITING_MAX} records that are delayed, exhausted or behind their key"),
             Self::Clock => "waiting because their node doubts its clock; set it right, or run narad cluster confirm-clock",
         })
     }

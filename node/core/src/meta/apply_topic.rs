@@ -4,6 +4,7 @@
 //! comes back; settings and partition counts are in range; a copy counts as reclaimed only for the owner and the ended
 //! epoch that it belonged to.
 
+use crate::plural::counted;
 use super::apply::{ApplyResult, bad_settings};
 use super::children::check_retention;
 use super::placement;
@@ -199,8 +200,7 @@ impl MetaState {
         }
         let Some(more) = (partitions as usize).checked_sub(has) else {
             return Err(bad_settings(format!(
-                "the topic has {has} partitions and can only grow"
-            )));
+                "the topic has {} and can only grow", counted(has, "partition", "partitions"))));
         };
         let all: usize = self.loads.partitions_per_node(&self.topics).values().sum();
         if (has == 0 && self.topics.len() >= TOPICS_MAX) || all + more > ALL_PARTITIONS_MAX {

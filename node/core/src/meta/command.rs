@@ -3,6 +3,7 @@
 //! Invariants: a command carries every value that its guard (its precondition) checks, so that it means the same
 //! whenever it is applied.
 
+use crate::plural::counted;
 use crate::ids::{
     AttachEpoch, ClusterId, DeathGeneration, Epoch, HandoffId, MoveId, NodeId, NodeIncarnation,
     Offset, PartitionKey, RaftIndex, TopicId, TopicName,
@@ -486,7 +487,7 @@ impl Refusal {
 impl fmt::Display for Refusal {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::OverQuota { quota, partitions } => write!(f, "the user's topics would have {partitions} partitions, and the quota is {quota}"),
+            Self::OverQuota { quota, partitions } => write!(f, "the user's topics would have {}, and the quota is {quota}", counted(partitions, "partition", "partitions")),
             Self::UnknownUser => f.write_str("there is no such user"),
             Self::UserExists => f.write_str("a user of this name exists"),
             Self::UnknownMember => f.write_str("no such member; see `narad cluster members`"),

@@ -5,6 +5,7 @@
 //! reason that applies is listed, in the order in which an operator meets them, and names the other
 //! nodes involved.
 
+use crate::plural::counted;
 use super::notes::Size;
 use super::{Plan, PlanNote};
 use crate::ids::NodeId;
@@ -121,7 +122,7 @@ impl fmt::Display for DrainHold {
             Self::NoReceiver => f.write_str(
                 "no other living member takes partitions: start a node or cancel a decommission",
             ),
-            Self::Owned(n) => write!(f, "owns {n} partitions"),
+            Self::Owned(n) => write!(f, "owns {}", counted(n, "partition", "partitions")),
             Self::Paused => f.write_str("is not drained while rebalancing is paused: resume it"),
             Self::NoRoom {
                 partitions,
@@ -130,10 +131,8 @@ impl fmt::Display for DrainHold {
             } => {
                 write!(
                     f,
-                    "has {partitions} partitions for which no other node has disk room: the largest \
-                     needs {}",
-                    Size(*largest)
-                )?;
+                    "has {} for which no other node has disk room: the largest \
+                     needs {}", counted(partitions, "partition", "partitions"), Size(*largest))?;
                 if let Some((at, room)) = roomiest {
                     write!(f, ", the most room is {} on {at}", Size(*room))?;
                 }
@@ -141,34 +140,28 @@ impl fmt::Display for DrainHold {
             }
             Self::NoPlace(n) => write!(
                 f,
-                "has {n} partitions of which every other node still keeps an old copy"
-            ),
+                "has {} of which every other node still keeps an old copy", counted(n, "partition", "partitions")),
             Self::SizesUnreported(n) => write!(
                 f,
-                "has {n} partitions that wait until sizes and disk room are told to the leader"
-            ),
-            Self::Inbound(n) => write!(f, "{n} partitions are moving to it"),
+                "has {} waiting until sizes and free space are reported to the leader", counted(n, "partition", "partitions")),
+            Self::Inbound(n) => write!(f, "{} moving to it", counted(n, "partition is", "partitions are")),
             Self::InboundFromDead { node, moves } => write!(
                 f,
-                "{moves} partitions are moving to it from {node}, which is dead: start {node} again, \
-                 or give it up"
-            ),
-            Self::EndedCopies(n) => write!(f, "{n} old copies are not reclaimed yet"),
-            Self::Unreported => f.write_str("has not told yet what it holds"),
-            Self::Undispatched(n) => write!(f, "{n} accepted records are not delivered yet"),
+                "{} moving to it from {node}, which is dead: start {node} again, \
+                 or give it up", counted(moves, "partition is", "partitions are")),
+            Self::EndedCopies(n) => write!(f, "{} not reclaimed yet", counted(n, "old copy is", "old copies are")),
+            Self::Unreported => f.write_str("has not yet reported what it holds"),
+            Self::Undispatched(n) => write!(f, "{} not delivered yet", counted(n, "accepted record is", "accepted records are")),
             Self::WaitingFor { node, records } => write!(
                 f,
-                "{records} accepted records wait for {node}, which is dead: start {node} again, or \
-                 give it up"
-            ),
-            Self::HeldCopies(n) => write!(f, "{n} copies on its disk are not salvaged yet"),
+                "{} for {node}, which is dead: start {node} again, or \
+                 give it up", counted(records, "accepted record waits", "accepted records wait")),
+            Self::HeldCopies(n) => write!(f, "{} not salvaged yet", counted(n, "copy on its disk is", "copies on its disk are")),
             Self::Leader => f.write_str("leads; leadership is being moved away"),
             Self::LearnerFirst(id) => write!(f, "learner {id} is being made a voter first"),
             Self::MinVoters { voters, min } => write!(
                 f,
-                "MinVoters: {} voters would be left, and at least {min} must stay: add a node",
-                voters - 1
-            ),
+                "MinVoters: {} would be left, and at least {min} must stay: add a node", counted(voters - 1, "voter", "voters")),
             Self::Quorum { alive, needed } => write!(
                 f,
                 "{alive} living voters would be left of the {needed} that a quorum needs: start \
@@ -331,7 +324,7 @@ impl fmt::Display for DrainBlock {
         match self {
             Self::Hold(hold) => hold.fmt(f),
             Self::OtherDrains { others, left, min } => {
-                write!(f, "MinVoters: {left} voters would be left without it and")?;
+                write!(f, "MinVoters: {} would be left without it and", counted(left, "voter", "voters"))?;
                 for (at, id) in others.iter().enumerate() {
                     let join = if at == 0 { "" } else { "," };
                     write!(f, "{join} {id}")?;

@@ -3,6 +3,7 @@
 //! Invariants: a note carries all the nodes, counts and bytes that its text needs. A caller may
 //! replace partition keys with names, but needs no other lookup.
 
+use crate::plural::counted;
 use crate::ids::{NodeId, PartitionKey};
 use core::fmt;
 
@@ -85,34 +86,28 @@ impl fmt::Display for PlanNote {
             }
             Self::Balanced { moving } => write!(
                 f,
-                "{moving} moves are running; counted at their targets, owned counts are within one \
-                 of each other"
-            ),
+                "{}, owned counts are within one \
+                 of each other", counted(moving, "move is running; counted at its target", "moves are running; counted at their targets")),
             Self::Paused => f.write_str("rebalancing is paused; no move is started"),
             Self::NoReceiver => f.write_str(
                 "no member is alive and not draining; start a node or cancel a decommission",
             ),
             Self::OwnerDead { node, partitions } => write!(
                 f,
-                "{partitions} partitions stay on {node}, which is dead: their data is on its disk \
-                 alone; start it again"
-            ),
+                "{} on {node}, which is dead: the data is on its disk \
+                 alone; start it again", counted(partitions, "partition stays", "partitions stay")),
             Self::SourceDead { node, moves } => write!(
                 f,
-                "{moves} moves wait for their source {node}, which is dead, or for their target to \
-                 promote a complete copy"
-            ),
+                "{} source {node}, which is dead, or for the target to \
+                 promote a complete copy", counted(moves, "move waits for its", "moves wait for their")),
             Self::ManualTargetDead { key, target } => manual_target_dead(f, key, target),
-            Self::Waiting { steps } => write!(f, "{steps} more moves wait for running ones to end"),
+            Self::Waiting { steps } => write!(f, "{} for running ones to end", counted(steps, "more move waits", "more moves wait")),
             Self::More { partitions } => write!(
                 f,
-                "{partitions} more partitions have to move; where to is worked out later"
-            ),
+                "{} to move; where to is worked out later", counted(partitions, "more partition has", "more partitions have")),
             Self::NoPlace { node, partitions } => write!(
                 f,
-                "{partitions} partitions of {node} fit nowhere now: the other nodes still keep old \
-                 copies of them"
-            ),
+                "{} of {node} can go nowhere now: the other nodes still keep old copies", counted(partitions, "partition", "partitions")),
             Self::NoRoom {
                 node,
                 partitions,
@@ -121,9 +116,7 @@ impl fmt::Display for PlanNote {
             } => {
                 write!(
                     f,
-                    "no node has room for {partitions} partitions of {node}: the largest needs {}, ",
-                    Size(*largest)
-                )?;
+                    "no node has room for {} of {node}: the largest needs {}, ", counted(partitions, "partition", "partitions"), Size(*largest))?;
                 match roomiest {
                     Some((at, room)) => write!(f, "the most room is {} on {at}", Size(*room)),
                     None => f.write_str("and there is no other node"),
@@ -131,9 +124,7 @@ impl fmt::Display for PlanNote {
             }
             Self::Unreported { node, partitions } => write!(
                 f,
-                "{partitions} partitions of {node} wait until their sizes, and the room on other \
-                 nodes, are told to this leader"
-            ),
+                "{} of {node} must wait until sizes and free space are reported to this leader", counted(partitions, "partition", "partitions")),
         }
     }
 }

@@ -1,6 +1,6 @@
 //! J1 to J3: what consumers were told about the records of one partition, and what follows from it.
 //!
-//! What this file keeps true: the ledger learns from grants, settlements and faults, never from a
+//! Invariants: the ledger learns from grants, settlements and faults, never from a
 //! table. A record is expected exactly as it was left, unless a fault may have lost its last change.
 //! Then it may come again, early or with a lower count, until its next lease makes it exact again.
 

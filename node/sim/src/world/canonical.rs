@@ -1,6 +1,6 @@
 //! One number for a state: two states that no rule tells apart have the same.
 //!
-//! What this file keeps true: instants count by their distance from now, pacing and texts do not
+//! Invariants: instants count by their distance from now, pacing and texts do not
 //! count, everything else does.
 
 use super::{Node, Part, World};

@@ -1,6 +1,6 @@
 //! Clients that send, and retention.
 //!
-//! What this file keeps true: an append is checked when it begins and again before its ack (R8), at
+//! Invariants: an append is checked when it begins and again before its ack (R8), at
 //! the real owner's side; a record that no log takes here is durable in the WAL before its ack.
 
 use super::World;

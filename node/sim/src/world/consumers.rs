@@ -1,7 +1,7 @@
 //! Consumers: they take records under leases of the real table, and ack or give them back, late and
 //! at the wrong node as well.
 //!
-//! What this file keeps true: a record counts as consumed only when the table took its ack; leases
+//! Invariants: a record counts as consumed only when the table took its ack; leases
 //! outlive the owner that gave them, as consumers do.
 
 use super::{ConsumerLease, World};

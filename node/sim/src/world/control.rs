@@ -1,6 +1,6 @@
 //! The controller and the operator.
 //!
-//! What this file keeps true: what is planned is what the real planner plans on the newest version
+//! Invariants: what is planned is what the real planner plans on the newest version
 //! (a barrier comes first); a drained node is removed only when the real rule holds nothing back.
 
 use super::World;

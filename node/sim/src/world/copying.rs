@@ -1,6 +1,6 @@
 //! Sessions and copies: the target's operations on its staging and its calls to the source.
 //!
-//! What this file keeps true: a call that got no answer is "unreachable", never a refusal; what is
+//! Invariants: a call that got no answer is "unreachable", never a refusal; what is
 //! copied in the freeze is durable only once it is finished; an install replaces nothing.
 
 use super::World;

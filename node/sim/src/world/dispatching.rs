@@ -1,6 +1,6 @@
 //! The ingress WAL and the real dispatcher that empties it.
 //!
-//! What this file keeps true: a record is in the WAL until the dispatcher says that it is done with;
+//! Invariants: a record is in the WAL until the dispatcher says that it is done with;
 //! what a crash undoes of that comes again; a send whose answer is lost counts as not answered,
 //! never as refused.
 

@@ -1,6 +1,6 @@
 //! What may happen next.
 //!
-//! What this file keeps true: the order is fixed, so a walk that picks by number is the same on
+//! Invariants: the order is fixed, so a walk that picks by number is the same on
 //! every machine; every action listed is possible, and what faults, clients and time may still do
 //! is bounded by the setup.
 

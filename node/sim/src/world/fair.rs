@@ -1,6 +1,6 @@
 //! The fair continuation: the faults stop, everybody does what is due, time goes on.
 //!
-//! What this file keeps true: nothing here helps a move along but time and the network being whole;
+//! Invariants: nothing here helps a move along but time and the network being whole;
 //! what is still on its way arrives first, so that a continuation is no easier than it may be.
 
 use super::World;

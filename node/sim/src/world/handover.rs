@@ -1,6 +1,6 @@
 //! The lease tables of a node: their opening, saving and closing, the standby and the handover.
 //!
-//! What this file keeps true: whatever changes a table tells the ledger, and has J1 to J3 checked.
+//! Invariants: whatever changes a table tells the ledger, and has J1 to J3 checked.
 //! Without consumers there is nothing to save or to hand over, so those worlds have no more states
 //! for it.
 

@@ -1,6 +1,6 @@
 //! Lives of nodes: the beginning, what they apply, crashes and restarts, heartbeats, leaders, time.
 //!
-//! What this file keeps true: versions are applied in order; a node that starts appends nothing
+//! Invariants: versions are applied in order; a node that starts appends nothing
 //! before a barrier; heartbeats and deaths are decided by the real leader's clocks.
 
 use super::children::DELAYS_MS;

@@ -1,6 +1,6 @@
 //! The checkers of P1 to P10, one file each.
 //!
-//! What this file keeps true: a checker only looks; the first promise that is broken ends the run.
+//! Invariants: a checker only looks; the first promise that is broken ends the run.
 
 mod p1;
 mod p10;

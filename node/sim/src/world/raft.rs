@@ -1,6 +1,6 @@
 //! Raft as a committed log: proposals that are applied, late, repeated or lost, and leaders.
 //!
-//! What this file keeps true: the log has one order; a proposal is applied only while somebody leads
+//! Invariants: the log has one order; a proposal is applied only while somebody leads
 //! with a quorum; every guard is the real one of the metadata machine. Rules of the metadata are
 //! switched off by changing the command, or the state for the moment of its application.
 

@@ -1,6 +1,6 @@
 //! Copies of ended epochs: salvage, reclaim, report, as the shard does it.
 //!
-//! What this file keeps true: what only such a copy holds is durable in the WAL before it goes; it
+//! Invariants: what only such a copy holds is durable in the WAL before it goes; it
 //! goes by its identity (R2), behind a barrier, once the new owner serves.
 
 use super::World;

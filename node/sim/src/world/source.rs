@@ -1,6 +1,6 @@
 //! The owner's shell: opening a copy, feeding the real owner's side, carrying out its effects.
 //!
-//! What this file keeps true: the applied metadata is fed before anything else is asked; a copy of
+//! Invariants: the applied metadata is fed before anything else is asked; a copy of
 //! an ended epoch is closed only when nothing is in flight (R8).
 
 use super::{Source, World};

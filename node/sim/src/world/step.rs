@@ -1,6 +1,6 @@
 //! One step.
 //!
-//! What this file keeps true: an action that is not possible does nothing, so that a shrunk list of
+//! Invariants: an action that is not possible does nothing, so that a shrunk list of
 //! actions is still a run; what an action costs is taken before its effects.
 
 use super::World;

@@ -1,6 +1,6 @@
 //! The mover: workers of moves into a node, and what the world does for them.
 //!
-//! What this file keeps true: one operation at a time, each answered by exactly one input; a start
+//! Invariants: one operation at a time, each answered by exactly one input; a start
 //! that finds an installed copy with its mark begins there (R3).
 
 use super::{Part, Worker, World};

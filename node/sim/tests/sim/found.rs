@@ -1,6 +1,6 @@
 //! What walks have found, each as the smallest list of actions that led there.
 //!
-//! What this file keeps true: none of it breaks a promise any more.
+//! Invariants: none of it breaks a promise any more.
 
 use narad_sim::action::{Action, How, Left, Span};
 use narad_sim::models;

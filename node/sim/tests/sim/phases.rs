@@ -1,6 +1,6 @@
 //! Every disturbance at every phase of a move, and every pair of them.
 //!
-//! What this file keeps true: whatever disturbs a move wherever, and whatever comes on top of it a
+//! Invariants: whatever disturbs a move wherever, and whatever comes on top of it a
 //! few steps later, no promise is broken and the move ends.
 
 use narad_sim::action::{Action, How, Left, Span};

@@ -1,5 +1,6 @@
 //! Copies one partition in order: first what earlier runs have left out, then what is new.
 
+use narad_core::plural::counted;
 use super::ImportArgs;
 use super::message::{PayloadFidelity, Message};
 use super::owners::{Owners, Route};
@@ -84,12 +85,7 @@ impl PartitionImport<'_> {
                 ));
             }
             self.progress.set_message(format!(
-                "{}/{}: {} of {end}; {} records in all",
-                self.target.topic.name,
-                self.partition.index,
-                position.next,
-                self.report.records + self.target.stored
-            ));
+                "{}/{}: {} of {end}; {} in all", self.target.topic.name, self.partition.index, position.next, counted(self.report.records + self.target.stored, "record", "records")));
         }
         Ok(())
     }

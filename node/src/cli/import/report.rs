@@ -1,5 +1,6 @@
 //! What an import has done, and what it has left out.
 
+use narad_core::plural::counted;
 use super::state::{AbandonedPartition, SkipReason, PartitionCheckpoint};
 use crate::cli::output::{BufferedStdout, Progress};
 use crate::cli::{CliError, CliResult};
@@ -82,9 +83,7 @@ impl Report {
                 ..Skipped::new(
                     &one.topic,
                     format!(
-                        "the source has deleted the topic, with {} records that had not come over",
-                        one.records
-                    ),
+                        "the source has deleted the topic, with {} that had not come over", counted(one.records, "record", "records")),
                     "they cannot be imported any more, and later runs do not list them",
                 )
             }));
@@ -148,22 +147,16 @@ impl Report {
         }
         if self.skipped_and_gone > 0 {
             progress.print_notice(&format!(
-                "{} records that earlier runs skipped have aged out at the source, and will not come over",
-                self.skipped_and_gone
-            ));
+                "{} aged out at the source, and will not come over", counted(self.skipped_and_gone, "record that an earlier run skipped has", "records that earlier runs skipped have")));
         }
         if self.ambiguous > 0 {
             progress.print_notice(&format!(
-                "{} payloads are ambiguous: the source answers the text tea and the JSON string \"tea\" alike. \
-                 They are stored as text; --json-strings keeps the quotes",
-                self.ambiguous
-            ));
+                "{} ambiguous: the source answers the text tea and the JSON string \"tea\" alike. \
+                 Such payloads are stored as text; --json-strings keeps the quotes", counted(self.ambiguous, "payload is", "payloads are")));
         }
         if self.rewritten > 0 {
             progress.print_notice(&format!(
-                "{} JSON payloads were not read at their owner, and may differ in white space and escapes",
-                self.rewritten
-            ));
+                "{} owner, and may differ in white space and escapes", counted(self.rewritten, "JSON payload was not read at its", "JSON payloads were not read at their")));
         }
     }
 
@@ -189,9 +182,7 @@ impl Report {
             return out.flush();
         }
         out.line(format_args!(
-            "{} records of {} topics are imported; {} had aged out or were unreadable there",
-            self.records, self.topics, self.gone
-        ))?;
+            "{} of {} imported; {} aged out or unreadable there", counted(self.records, "record", "records"), counted(self.topics, "topic", "topics"), self.gone))?;
         for alike in self.skipped.chunk_by(|one, next| one.hint == next.hint) {
             for one in alike {
                 out.line(format_args!("skipped {one}"))?;

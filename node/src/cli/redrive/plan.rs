@@ -117,9 +117,9 @@ pub(super) fn no_destination(from: &TopicView, records: u64) -> CliError {
     }
     if records > 0 {
         let count = Count::Exactly(records).of("record");
-        message += &format!("; {count} there lack a story that names one of them");
+        message += &format!("; no dead-letter header names one of them in {count} there");
     }
-    let hint = "say where they go with --to TOPIC; peek --json shows their stories, and --header narad.topic=NAME chooses those of one topic";
+    let hint = "say where they go with --to TOPIC; peek --json shows their headers, and --header narad.topic=NAME chooses those of one topic";
     CliError::usage(message, hint)
 }
 
@@ -474,7 +474,7 @@ impl<'a> Plan<'a> {
             let (count, next) = (Count::Exactly(spent), &self.from.settings.dead_letter);
             let note = format!(
                 "{from} has {} for its own dead-letter topic {next}; redrive them from there",
-                count.of("spent record")
+                count.of("exhausted record")
             );
             touches.push(TouchView::new(next, Relation::DeadLetter, count, note));
         }

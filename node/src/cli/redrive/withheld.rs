@@ -35,7 +35,7 @@ pub(super) fn explain_undelivered(topic: &TopicView) -> String {
     let sum = |figure: fn(&PartitionView) -> u64| Count::sum(topic, figure).records();
     let all = [
         (sum(|one| one.backlog.delayed), "delayed"),
-        (sum(|one| one.backlog.spent), "spent"),
+        (sum(|one| one.backlog.spent), "exhausted"),
         (sum(blocked_records), "blocked"),
         (sum(|one| one.backlog.in_flight), "leased"),
     ];

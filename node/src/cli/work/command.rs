@@ -1,6 +1,6 @@
 //! The process that works on one record.
 //!
-//! What this file keeps true: a command has a session of its own, so the terminal's signals do not reach it; no
+//! Invariants: a command has a session of its own, so the terminal's signals do not reach it; no
 //! process of its group outlives its job or this program; whatever it reads or writes, memory stays bounded.
 
 use super::program::{Exec, Program, is_text};

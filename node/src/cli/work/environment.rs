@@ -1,6 +1,6 @@
 //! The variables in which a command learns about its record.
 //!
-//! What this file keeps true: no key or header makes a variable that Linux refuses; what does not fit is
+//! Invariants: no key or header makes a variable that Linux refuses; what does not fit is
 //! named; no variable of another record is inherited.
 
 use narad_core::record::{RESERVED_HEADER_PREFIX, Record};

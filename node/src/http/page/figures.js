@@ -8,7 +8,7 @@ const HISTORY_MS = 5 * MINUTE_MS;
 const POINTS_MAX = 200;
 // Points that are further apart, as when the tab was hidden, are not joined.
 const JOINED_MS = 30_000;
-// Over less time, as in the refresh after an order, one batch would look like a burst.
+// Over less time, as in the refresh after a command, one batch would look like a burst.
 const RATE_MIN_MS = 1_000;
 // A topic that deletes what is acked stays under this a partition, unless a record holds it back.
 const PINNED_BYTES = 64 * 1024 ** 2;

@@ -1,4 +1,4 @@
-// The orders that the page gives, each behind a confirmation.
+// The commands that the page gives, each behind a confirmation.
 
 import { skipRates } from "./figures.js";
 import { ask, askAfter, counted, element, field, json, lines, note, request, topicPath, unreachedNotes } from "./parts.js";
@@ -73,7 +73,7 @@ export function askPause({ name, settings: { paused } }) {
   });
 }
 
-// By route: the button's text, and what the order does.
+// By route: the button's text, and what the command does.
 export const RECORD_ORDERS = {
   "give-back": ["Give back", "It is due at once. A consumer that holds it loses its lease, but may still be working on it."],
   "dead-letter": ["Dead-letter", "It moves to the dead-letter topic, whoever holds it. A redrive brings it back."],

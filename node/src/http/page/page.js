@@ -3,7 +3,7 @@
 import { ALL_TOPICS, charts, pinnedText, pinning, sample, sampleNothing } from "./figures.js";
 import { askRebalancing, askThrottle } from "./orders.js";
 import {
-  $, UNKNOWN, atLeast, badge, count, duration, element, enable, gauge, getJson, note, show, size, small, sum, table, topicPath,
+  $, UNKNOWN, atLeast, badge, count, counted, duration, element, enable, gauge, getJson, note, show, size, small, sum, table, topicPath,
 } from "./parts.js";
 import { followAddress, marks, showTopic } from "./topic.js";
 
@@ -78,7 +78,7 @@ function showMoves() {
     rows.length && table(["Partition", "Phase", "Copied", ">Speed", ">Time", ">Passes", ">Freeze"], rows));
 }
 
-// These need a leader, so the refresh does not wait for them, and their failure is told only here.
+// These need a leader, so the refresh does not wait for them, and their failure is shown only here.
 async function askPlanner() {
   if (state.askingPlanner) return;
   state.askingPlanner = true;
@@ -108,8 +108,8 @@ function topicRow(topic) {
       pinning(topic).slice(0, 1).map((one) => small(pinnedText(one), "warn")),
       topic.attached && small(`fed by ${topic.parent}${delayMs ? ` after ${duration(delayMs)}` : ""}`),
       topic.dead_letter_missing && small(
-        `dead-letter topic ${topic.settings.dead_letter} is missing; spent records waiting: ${atLeast(topic.spent, unavailable)}`, "bad"),
-      unavailable && small(`${unavailable} of ${topic.partitions.length} partitions unavailable`, "bad"),
+        `dead-letter topic ${topic.settings.dead_letter} is missing; exhausted records waiting: ${atLeast(topic.spent, unavailable)}`, "bad"),
+      unavailable && small(`${unavailable} of ${counted(topic.partitions.length, "partition")} unavailable`, "bad"),
     ],
     atLeast(topic.waiting, unavailable),
     count(topic.ready),
@@ -241,7 +241,7 @@ $("pause").onclick = () => {
   show("pause", state.paused ? "Resume updates" : "Pause updates");
   refreshIfWatched();
 };
-// A refresh that is running may have begun before the order.
+// A refresh that is running may have begun before the command.
 document.addEventListener("changed", () => {
   state.isOutdated = true;
   refresh();

@@ -3,7 +3,7 @@
 // Longer than a node waits for an owner or a leader.
 const TIMEOUT_MS = 20_000;
 // A purge waits for the ingress WALs, and then for each owner.
-const ORDER_TIMEOUT_MS = 90_000;
+const COMMAND_TIMEOUT_MS = 90_000;
 export const UNKNOWN = "–";
 
 // Keeps a proxy's prefix. Drops a login, which fetch refuses in a URL, and /go, whose topics have no figures.
@@ -106,7 +106,7 @@ let isLoggedIn = false;
 export async function request(method, path, body) {
   let response, answer;
   try {
-    const signal = isLoggedIn ? AbortSignal.timeout(method === "GET" ? TIMEOUT_MS : ORDER_TIMEOUT_MS) : null;
+    const signal = isLoggedIn ? AbortSignal.timeout(method === "GET" ? TIMEOUT_MS : COMMAND_TIMEOUT_MS) : null;
     response = await fetch(new URL(`v1/${path}`, BASE), { method, body, signal });
     answer = await response.text();
   } catch {
@@ -178,7 +178,7 @@ async function carryOut(event) {
   document.dispatchEvent(new Event("changed"));
 }
 
-// An order that is on its way keeps the dialog open, to say how it has ended.
+// A command that is on its way keeps the dialog open, to say how it has ended.
 export function dismiss(event) {
   event?.preventDefault();
   if (!asking.running) $("ask").close();

@@ -57,7 +57,7 @@ export const askRedrive = (name) => askAfter(`Redrive ${name}?`, async () => {
       note(`This sends up to ${counted(records, "waiting record")} back, each to the topic that it came from: ${
         sources.length > NAMED_MAX ? `one of ${count(sources.length)}` : sources.join(", ")}. They keep their keys and their producers' headers.`, ""),
       warned.slice(0, NAMED_MAX).map((text) => note(text, "warn")),
-      warned.length > NAMED_MAX && note(`There are ${count(warned.length - NAMED_MAX)} more such warnings.`, "warn"),
+      warned.length > NAMED_MAX && note(`${counted(warned.length - NAMED_MAX, "more such warning is", "more such warnings are")} not shown.`, "warn"),
       note(["It goes on if this tab is closed. To choose records or another destination, use ", code("narad topic redrive"), "."]),
     ],
     act: async () => {

@@ -54,7 +54,7 @@ function notices(topic) {
     settings.paused && note("It is paused: consumers get no records. Produce and acks go on.", "warn"),
     pinning(topic).slice(0, PINNING_MAX).map((one) =>
       note([`The ${pinnedText(one)}. `, finder(`pinning-${one.index}`, "Show it", one.index, one.frontier)], "warn")),
-    topic.dead_letter_missing && note(`Its dead-letter topic ${settings.dead_letter} is missing, so spent records wait here.`, "bad"),
+    topic.dead_letter_missing && note(`Its dead-letter topic ${settings.dead_letter} is missing, so exhausted records wait here.`, "bad"),
     note([
       settings.dead_letter && !topic.dead_letter_missing && ["Its dead letters go to ", link(settings.dead_letter), ". "],
       sources.length && ["It gets the dead letters of ", links(sources), ". "],
@@ -172,7 +172,7 @@ function standing({ state, headers, deliveries, consumer, user, address, held_ms
   ], "");
 }
 
-function story(headers) {
+function deadLetterHeaders(headers) {
   const [topic, reason, deliveries, atMs] = ["topic", "reason", "deliveries", "dead_at_ms"].map((name) => headers[`narad.${name}`]);
   if (!topic) return null;
   return note([
@@ -204,7 +204,7 @@ function recordCard(record, settings) {
           payload.length > TEXT_MAX_CHARS && ` · cut from ${count(payload.length)} characters`,
           key && [record.key_encoding ? " · key in base64 " : " · key ", code(cut(key))],
         ]),
-        story(headers),
+        deadLetterHeaders(headers),
         state && standing(record)),
       state && element("div", { class: "buttons" }, orderButtons(record, settings))),
     payload && element("pre", {}, cut(payload)),

@@ -6,6 +6,7 @@
 //!
 //! Invariants: no damaged frame is staged unless the source has declared it.
 
+use narad_core::plural::counted;
 use super::MoveDriver;
 use crate::messages::SegmentDamageReport;
 use crate::mover::receive::CopyError;
@@ -94,7 +95,7 @@ impl Damage {
             .filter_map(|(segment, found)| found.describe_damage(*segment));
         let mut named: Vec<String> = all.by_ref().take(LISTED_SEGMENTS_MAX).collect();
         if let more @ 1.. = all.count() {
-            named.push(format!("and {more} more segments"));
+            named.push(format!("and {}", counted(more, "more segment", "more segments")));
         }
         (records, named.join("; "))
     }

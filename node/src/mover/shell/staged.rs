@@ -224,7 +224,7 @@ impl MoveDriver {
                 }
             }
             Err(error) => {
-                tracing::warn!(key = %self.key, %error, "what the source told is not saved");
+                tracing::warn!(key = %self.key, %error, "the source's report is not saved");
                 staging.wait_idle().await;
             }
         }
@@ -277,7 +277,7 @@ impl MoveDriver {
             Either::Right(((), _)) => join(copying, self.save_latest_report()).await,
         };
         saved.map_err(|error| {
-            CopyFailure::Other(format!("cannot save what the source told: {error}"))
+            CopyFailure::Other(format!("cannot save the source's report: {error}"))
         })?;
         copied.map_err(CopyFailure::from)
     }
@@ -412,7 +412,7 @@ impl MoveDriver {
             ) => {
                 self.put_back_staging(staging);
                 if let Err(error) = self.forget_report().await {
-                    tracing::warn!(key = %self.key, %error, "what the source told is not forgotten");
+                    tracing::warn!(key = %self.key, %error, "the source's report is not deleted");
                 }
                 TargetInput::Mismatch {
                     why: error.to_string(),

@@ -90,7 +90,7 @@ impl Shard {
                 Ok(true) => glommio::yield_if_needed().await,
                 Err(obstacle) => {
                     if logged.as_ref() != Some(&obstacle) {
-                        tracing::warn!(copy = %partition.copy, %obstacle, "spent records wait: they cannot go to the dead-letter topic yet");
+                        tracing::warn!(copy = %partition.copy, %obstacle, "exhausted records wait: they cannot go to the dead-letter topic yet");
                     }
                     logged = Some(obstacle);
                     drop(partition);

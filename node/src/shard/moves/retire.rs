@@ -270,7 +270,7 @@ impl Shard {
     async fn set_aside(&self, copy: CopyId) -> Result<(), RetireError> {
         match layout::set_copy_aside(&self.root, copy).await {
             Ok(path) => {
-                tracing::error!(%copy, kept = %path.display(), "records that only this copy held are damaged; it is kept, narad verify tells what is damaged");
+                tracing::error!(%copy, kept = %path.display(), "records that only this copy held are damaged; it is kept, narad verify shows what is damaged");
             }
             // An interrupted attempt has set it aside already.
             Err(narad_storage::StorageError::NoSuchCopy { .. }) => {}

@@ -4,6 +4,7 @@
 //! it, so no summary misses it; a node that knows it is leaving accepts no more records into its
 //! WAL; records that one node may have stored are never offered to a second node.
 
+use narad_core::plural::counted;
 use super::append::split;
 use super::call::PendingProduce;
 use super::request::ProduceCallOptions;
@@ -130,11 +131,7 @@ impl Shard {
                     let fault = faults::internal(
                         "forwarding",
                         format!(
-                            "{} outcomes for {} records from {}",
-                            placed.len(),
-                            records.len(),
-                            member.id
-                        ),
+                            "{} for {} from {}", counted(placed.len(), "outcome", "outcomes"), counted(records.len(), "record", "records"), member.id),
                     );
                     return refused(&fault, records.len());
                 }

@@ -291,7 +291,7 @@ impl Shard {
             Err(error) => error.to_string(),
         };
         let place = names::partition(partition.key());
-        let message = format!("the order is carried out in {place}, but is not saved: {cause}");
+        let message = format!("the command is carried out in {place}, but is not saved: {cause}");
         Err(WireFault::new(ErrorCode::UnknownOutcome, message)
             .hint("give it again; see the node's log"))
     }

@@ -21,7 +21,7 @@ from ._batching import CALL_MAX_BYTES, Attempt, Joiner, size_bytes, split
 from ._connection import TOO_OLD, Line, Send
 from ._contexts import resolve
 from ._credentials import Credentials
-from ._errors import ELSEWHERE, TRANSIENT, TRY_AGAIN, UNKNOWN, NaradError, ProduceError, Reason, read_reason
+from ._errors import ELSEWHERE, TRANSIENT, TRY_AGAIN, UNKNOWN, NaradError, ProduceError, Reason, counted, read_reason
 from ._extras import Text, give_id, give_random_ids, id_bytes
 from ._floor import Floor
 from ._name import chosen_name, process_name
@@ -390,7 +390,8 @@ class Client:
         if unreached:
             done = "counted" if dry_run else "purged"
             missing = "; ".join(f"{one.node} is left out: {one.reason}" for one in unreached)
-            raise NaradError("unavailable", f"{records} records are {done}, but {missing}", "repeat it later")
+            message = f"{counted(records, 'record is', 'records are')} {done}, but {missing}"
+            raise NaradError("unavailable", message, "repeat it later")
         return records
 
     async def pause_topic(self, topic: str) -> list[Unreached]:

@@ -28,6 +28,11 @@ Reason = Union[str, bytes, BaseException]
 _REASONS = (str, bytes, bytearray, BaseException)
 
 
+def counted(count: int, one: str, many: str) -> str:
+    """A count with the words that agree with it, as in "1 record is" and "2 records are"."""
+    return f"{count} {one if count == 1 else many}"
+
+
 class NaradError(Exception):
     """A call has failed. `code` is an `ErrorCode` of common.capnp; `detail` tells refusals apart."""
 
@@ -60,7 +65,8 @@ class ProduceError(NaradError):
     def __init__(self, results: list[Placed | NaradError]) -> None:
         failed = [one for one in results if isinstance(one, NaradError)]
         first = failed[0]
-        message = f"{len(failed)} of {len(results)} records failed, the first because: {first.message}"
+        records = counted(len(results), "record", "records")
+        message = f"{len(failed)} of {records} failed, the first because: {first.message}"
         super().__init__(first.code, message, first.hint, first.retry_after_ms, first.detail)
         self.results = results
 

@@ -263,7 +263,7 @@ impl TargetMove {
         let Some(staged_end) = covered.filter(|end| *end >= told_hwm) else {
             let why = format!(
                 "the owner is dead and the staged copy does not reach the high-watermark {told_hwm} \
-                 that it had told; waiting for it to come back"
+                 that it had reported; waiting for it to come back"
             );
             self.note_error(why, out);
             return false;

@@ -39,7 +39,7 @@ fn room_excludes_the_reserve_and_inbound_partitions() {
     assert_eq!((plan.steps.len(), plan.later.len()), (0, 0));
     assert_eq!(plan.notes, [lacks_room(1, 1, 100, 99, 2)]);
     let said = plan.notes[0].to_string();
-    let all = "no node has room for 1 partitions of n1: the largest needs 100 B, the most room is 99 B on n2";
+    let all = "no node has room for 1 partition of n1: the largest needs 100 B, the most room is 99 B on n2";
     assert_eq!(said, all);
     // There is room for one of two partitions, and the first takes it.
     let (mut world, reports) = sized(2, &[(1, 100), (1, 100)], &[(1, 0), (2, 150)]);

@@ -1,6 +1,6 @@
 //! P1: no acked record is lost.
 //!
-//! What this file keeps true: at every moment each acked record is where it can still come back
+//! Invariants: at every moment each acked record is where it can still come back
 //! from: at the owner, in a WAL, in an ended copy at or above its salvage point, or on the disk of a
 //! node that was given up; at rest it is readable at the owner.
 

@@ -1,6 +1,6 @@
 //! P2: one appender a partition and epoch.
 //!
-//! What this file keeps true: it is counted at the last check before an ack: whoever acks owns the
+//! Invariants: it is counted at the last check before an ack: whoever acks owns the
 //! partition in the newest version of the metadata, and nobody else has acked under that epoch.
 
 use crate::check::Check;

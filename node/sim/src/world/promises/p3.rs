@@ -1,6 +1,6 @@
 //! P3: the copy's HWM is the source's, and a move exposes nothing that was hidden.
 //!
-//! What this file keeps true: a flip makes exactly what was captured (or told) the new log; what a
+//! Invariants: a flip makes exactly what was captured (or told) the new log; what a
 //! salvage puts into the WAL is not what the new owner keeps hidden behind a fence.
 
 use crate::check::Check;

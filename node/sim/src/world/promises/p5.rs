@@ -1,6 +1,6 @@
 //! P5: every move ends.
 //!
-//! What this file keeps true: while nothing fails, no freeze outlasts its time to live; at rest no move runs, no freeze stands, and whoever owns a partition
+//! Invariants: while nothing fails, no freeze outlasts its time to live; at rest no move runs, no freeze stands, and whoever owns a partition
 //! takes appends to it. That a state comes to rest at all is looked at by
 //! [`World::finish`](crate::world::World::finish).
 

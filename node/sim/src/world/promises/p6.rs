@@ -1,6 +1,6 @@
 //! P6: a plan never undoes or repeats a running one, and reaches a fixpoint.
 //!
-//! What this file keeps true: only a move whose target cannot receive, or whose owner or target is
+//! Invariants: only a move whose target cannot receive, or whose owner or target is
 //! dead, is touched by a plan; at rest nothing is planned and the counts are within one.
 
 use crate::check::Check;

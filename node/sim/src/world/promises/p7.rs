@@ -1,6 +1,6 @@
 //! P7: a drained node leaves with nothing.
 //!
-//! What this file keeps true: at the moment of its removal it owns nothing, nothing moves to it, no
+//! Invariants: at the moment of its removal it owns nothing, nothing moves to it, no
 //! copy and no undelivered record is on its disk, and it does not lead.
 
 use crate::check::Check;

@@ -1,6 +1,6 @@
 //! P8: no produce fails or waits because of a move.
 //!
-//! What this file keeps true: on every confirmed node, for every partition of a topic that it
+//! Invariants: on every confirmed node, for every partition of a topic that it
 //! knows, the real routing answers with an open partition or the WAL, and never with one that is
 //! frozen or fenced.
 

@@ -1,6 +1,6 @@
 //! P9: nothing is deleted while it is the only copy.
 //!
-//! What this file keeps true: a copy that the newest version of the metadata gives to its node is
+//! Invariants: a copy that the newest version of the metadata gives to its node is
 //! never deleted, nor one whose acked records are nowhere else.
 
 use crate::check::Check;
