@@ -8,16 +8,16 @@ mod send_batching;
 
 use crate::caller::Caller;
 use crate::context::NodeContext;
-use crate::memory::{ShardMemory, ConnectionSlot};
+use crate::fair_scheduling::{Credit, MeteredSocket, throttled_handshake};
+use crate::memory::{ConnectionSlot, ShardMemory};
 use crate::security::audit;
 use crate::task;
-use crate::fair_scheduling::{Credit, MeteredSocket, throttled_handshake};
 use futures::future::select;
 use futures::{AsyncRead, AsyncWrite, AsyncWriteExt};
 use glommio::net::{TcpListener, TcpStream};
 use glommio::timer::sleep;
 use narad_core::access::Principal;
-use narad_wire::rpc::{Endpoint, ConnectionState, serve_over, serve_over_library};
+use narad_wire::rpc::{ConnectionState, Endpoint, serve_over, serve_over_library};
 use narad_wire::runtime::Socket;
 use narad_wire::tls::{Stream, starts_handshake};
 use send_batching::BatchedSocket;
@@ -87,8 +87,10 @@ pub(crate) async fn run_client_connection(
         encrypted: false,
         who: Principal::Nobody,
     };
-    let is_admitted =
-        ctx.security.tls.is_none() && ShardMemory::for_current_shard(ctx).admit(ctx, seat, &anybody).is_ok();
+    let is_admitted = ctx.security.tls.is_none()
+        && ShardMemory::for_current_shard(ctx)
+            .admit(ctx, seat, &anybody)
+            .is_ok();
     select(
         pin!(with_login_deadline(!is_admitted, &seat.line, connection)),
         pin!(seat.closing.notified()),
@@ -97,7 +99,11 @@ pub(crate) async fn run_client_connection(
 }
 
 /// Admits a connection whose certificate is enough, or that needs none. Others wait for their login.
-pub(crate) fn admit_if_authenticated(ctx: &Arc<NodeContext>, seat: &ConnectionSlot, caller: &Caller) {
+pub(crate) fn admit_if_authenticated(
+    ctx: &Arc<NodeContext>,
+    seat: &ConnectionSlot,
+    caller: &Caller,
+) {
     if !seat.is_admitted() && caller.is_authenticated(ctx) {
         // Over the connection limit, the client keeps the unauthenticated limits, and its calls fail with the reason.
         let _ = ShardMemory::for_current_shard(ctx).admit(ctx, seat, caller);
@@ -106,14 +112,20 @@ pub(crate) fn admit_if_authenticated(ctx: &Arc<NodeContext>, seat: &ConnectionSl
 
 /// Runs a connection, and closes it if the client does not authenticate in time. The client counts as authenticated
 /// once the byte allowance of `line` is lifted.
-pub(crate) async fn with_login_deadline(is_stranger: bool, line: &ConnectionState, connection: impl Future<Output = ()>) {
+pub(crate) async fn with_login_deadline(
+    is_stranger: bool,
+    line: &ConnectionState,
+    connection: impl Future<Output = ()>,
+) {
     if !is_stranger {
         return connection.await;
     }
     line.set_unauthenticated_byte_limit(Some(STRANGER_BYTES));
     let (place, evicted) = oneshot::channel();
     STRANGERS.with_borrow_mut(|all| {
-        all.retain(|(line, place)| line.unauthenticated_bytes_left().is_some() && !place.is_closed());
+        all.retain(|(line, place)| {
+            line.unauthenticated_bytes_left().is_some() && !place.is_closed()
+        });
         if all.len() >= STRANGERS_MAX {
             all.pop_front();
         }

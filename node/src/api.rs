@@ -8,13 +8,13 @@ mod attributes;
 pub(crate) mod backup;
 mod cancel;
 mod children;
-mod move_retry;
-pub(crate) mod gate;
-mod lease_holders;
-pub(crate) mod keys;
-mod login;
-pub(crate) mod moves;
 mod cluster_commands;
+pub(crate) mod gate;
+pub(crate) mod keys;
+mod lease_holders;
+mod login;
+mod move_retry;
+pub(crate) mod moves;
 mod previews;
 mod privacy;
 mod queues;
@@ -110,7 +110,9 @@ impl Api {
             // Producers wait for this call, so it does not queue behind lists. It is answered from
             // memory.
             Operation::Locate => {
-                self.line.wait_for_write_capacity(CONNECTION_UNSENT_MAX_BYTES).await;
+                self.line
+                    .wait_for_write_capacity(CONNECTION_UNSENT_MAX_BYTES)
+                    .await;
                 None
             }
             _ => None,
@@ -169,7 +171,9 @@ impl Api {
     /// through another node.
     async fn catch_up(&self) -> Result<(), WireFault> {
         match crate::lookup::read_barrier_with_timeout(self.ctx()).await {
-            Err(_) if !*self.ctx().confirmed.borrow() => Err(crate::faults::node_starting("all users")),
+            Err(_) if !*self.ctx().confirmed.borrow() => {
+                Err(crate::faults::node_starting("all users"))
+            }
             _ => Ok(()),
         }
     }

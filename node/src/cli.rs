@@ -73,7 +73,9 @@ pub fn run() -> ExitCode {
         }
         Command::Serve { args, check: true } => check(*args, cli.global.json),
         Command::Serve { args, .. } if !dev::is_dev_mode(&args) => serve(*args, |_| ()),
-        Command::Serve { args, .. } | Command::Dev(args) => serve(dev::with_defaults(*args), dev::print_banner),
+        Command::Serve { args, .. } | Command::Dev(args) => {
+            serve(dev::with_defaults(*args), dev::print_banner)
+        }
         Command::Completions { shell, words } => finish(completions::run(shell, words), false),
         Command::Man { dir } => finish(completions::write_man_pages(&dir), cli.global.json),
         Command::Restore(args) => finish(restore::run(&args, cli.global.json), cli.global.json),

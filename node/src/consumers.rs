@@ -15,14 +15,14 @@ mod unreadable;
 use crate::clock::mono_ms;
 use crate::consumers::guard::LeaseGuard;
 use crate::consumers::hedge::first_of;
-use crate::consumers::polls::{Polls, PollWaiter};
+use crate::consumers::polls::{PollWaiter, Polls};
 use crate::consumers::turns::{CONSUMES_PER_REMOTE_POLL, RemotePollSchedule};
 use crate::consumers::unreadable::RemoteReadErrors;
-use crate::messages::{ReplySender, DeliverRequest, DeliveredRecord, LeaseRequest, Settle};
+use crate::messages::{DeliverRequest, DeliveredRecord, LeaseRequest, ReplySender, Settle};
 use crate::shard::Shard;
 use crate::shard::limits::{
-    PEER_CALL_MS, POLL_AGE_BEFORE_RENEWAL_MS, REMOTE_HEDGE_MS, REMOTE_SHORT_POLL_TIMEOUT_MS, REMOTE_PARK_MS,
-    REMOTE_POLLS_MAX,
+    PEER_CALL_MS, POLL_AGE_BEFORE_RENEWAL_MS, REMOTE_HEDGE_MS, REMOTE_PARK_MS, REMOTE_POLLS_MAX,
+    REMOTE_SHORT_POLL_TIMEOUT_MS,
 };
 use crate::shard::partition::read_failures::is_unreadable;
 use crate::shard::{deliver, peers};
@@ -101,7 +101,10 @@ impl LeasedRecords {
         let visibility_ms = topic.lease_ms(visibility_ms);
         let leases: Vec<_> = self.records.iter().map(|one| one.lease).collect();
         let verdict = Settle::Extend { visibility_ms }.into();
-        let results = Box::pin(owners::settle_at_current_owners(shard, &topic, &verdict, &leases)).await;
+        let results = Box::pin(owners::settle_at_current_owners(
+            shard, &topic, &verdict, &leases,
+        ))
+        .await;
         match results.iter().all(Result::is_ok) {
             true => self,
             false => Self::nothing(shard, self.topic),
@@ -321,7 +324,10 @@ pub(crate) fn fail_if_empty_and_unreadable(
 }
 
 /// Polls the topic's other owners before the local shards if it is their turn, so their records are not starved.
-pub(crate) async fn poll_remote_owners_if_due(router: &Router, spec: &LeaseRequest) -> Option<LeasedRecords> {
+pub(crate) async fn poll_remote_owners_if_due(
+    router: &Router,
+    spec: &LeaseRequest,
+) -> Option<LeasedRecords> {
     if spec.partition.is_some() || !router.turns.borrow_mut().is_due(spec.topic, mono_ms) {
         return None;
     }
@@ -406,7 +412,11 @@ pub(crate) async fn long_poll_owners(
 /// Polls the other owners repeatedly. Polls are short and the owners are looked up each time,
 /// because partitions move. Each owner is polled again as soon as its own poll ends, independently
 /// of the others.
-async fn parked_elsewhere(router: &Router, spec: &LeaseRequest, until: Instant) -> Option<LeasedRecords> {
+async fn parked_elsewhere(
+    router: &Router,
+    spec: &LeaseRequest,
+    until: Instant,
+) -> Option<LeasedRecords> {
     let mut polls = FuturesUnordered::new();
     let mut asked = BTreeSet::new();
     loop {

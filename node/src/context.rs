@@ -5,7 +5,8 @@
 
 use crate::config::Config;
 use crate::messages::{
-    ReplySender, ControlRequest, MoverRequest, ProposeError, ProposeResult, ShardRequest, UpkeepRequest,
+    ControlRequest, MoverRequest, ProposeError, ProposeResult, ReplySender, ShardRequest,
+    UpkeepRequest,
 };
 use narad_core::ids::{
     ClusterId, MonoMs, NodeId, NodeIncarnation, PartitionKey, ShardIndex, TopicId,
@@ -229,7 +230,9 @@ pub struct PendingSalvage {
 }
 
 impl NodeContext {
-    pub(crate) fn unkeyed_rotations(&self) -> std::sync::MutexGuard<'_, BTreeMap<TopicId, PartitionRotation>> {
+    pub(crate) fn unkeyed_rotations(
+        &self,
+    ) -> std::sync::MutexGuard<'_, BTreeMap<TopicId, PartitionRotation>> {
         let locked = self.unkeyed_rotations.lock();
         locked.unwrap_or_else(std::sync::PoisonError::into_inner)
     }
@@ -268,11 +271,11 @@ impl NodeContext {
                 .iter()
                 .map(|shard| shard.ask(|answer| UpkeepRequest::Depths { answer })),
         );
-        if let Ok(Ok(depths)) =
-            glommio::timer::timeout(Duration::from_millis(crate::limits::STATUS_QUERY_TIMEOUT_MS), async {
-                Ok(asked.await)
-            })
-            .await
+        if let Ok(Ok(depths)) = glommio::timer::timeout(
+            Duration::from_millis(crate::limits::STATUS_QUERY_TIMEOUT_MS),
+            async { Ok(asked.await) },
+        )
+        .await
         {
             self.metrics.topics.publish(depths.into_iter().flatten());
         }

@@ -5,13 +5,13 @@
 //! an unknown outcome is never reported as a failure; the decisions (who is dead, what moves where) are made in the
 //! core crate. `Core` lives on the control executor, and no borrow of it is held across an await.
 
-mod heartbeat_reports;
 pub(crate) mod calls;
 mod clock_watch;
 mod controller;
 mod decommission;
 mod founding;
 mod heartbeat;
+mod heartbeat_reports;
 mod join;
 mod leader;
 mod machine;
@@ -31,16 +31,16 @@ pub use machine::MetaMachine;
 pub(crate) use machine::{encode, replay};
 
 use crate::context::SalvageScope;
-use crate::context::{PendingSalvage, NodeContext};
+use crate::context::{NodeContext, PendingSalvage};
 use crate::data_dir::restored::RECOVERED_MARKER_FILE;
 use crate::limits;
 use crate::messages::ControlRequest;
-use heartbeat_reports::{HeartbeatReports, FailureDetector};
 use futures::FutureExt;
 use futures::future::Either;
 use heartbeat::LeaderContact;
+use heartbeat_reports::{FailureDetector, HeartbeatReports};
 use narad_core::ids::{ClusterId, NodeId, RaftIndex, RaftTerm};
-use narad_core::meta::{MetadataProvenance, LogPoint, MetaState, ProvenanceMismatch};
+use narad_core::meta::{LogPoint, MetaState, MetadataProvenance, ProvenanceMismatch};
 use narad_core::restore::RaftParticipation;
 use narad_raft::{RaftNode, RaftOptions};
 use narad_wire::bulk::BulkServer;
@@ -177,7 +177,7 @@ pub enum ControlError {
     #[error(
         "{dir} was made the only voter (restore --first, or recover-quorum), but its cluster is running: {evidence}. \
          To replace that cluster, stop all its nodes first. To try a backup beside it, restore every node with \
-         --new-cluster NAME. To return this one node to it, delete {dir}/{RECOVERED} if that exists, and start once \
+         --new-cluster NAME. To return this one node to it, delete {dir}/{RECOVERED_MARKER_FILE} if that exists, and start once \
          with --restored",
         dir = dir.display()
     )]
@@ -266,7 +266,10 @@ pub async fn run(ctx: Arc<NodeContext>, setup: ControlSetup) -> Result<(), Contr
             Either::Right((error, _)) => error,
         }
     };
-    let (servers, has_log) = (registration::candidate_addresses(&core), core.heritage().has_log);
+    let (servers, has_log) = (
+        registration::candidate_addresses(&core),
+        core.heritage().has_log,
+    );
     core.raft.shutdown().await;
     outcome(&core.ctx, ended, servers, has_log)
 }
@@ -279,13 +282,18 @@ fn outcome(
     has_log: bool,
 ) -> Result<(), ControlError> {
     let what = match &ended {
-        Some(ControlError::Decommissioned(_) | ControlError::Removed(_)) => Some(SalvageScope::Undispatched),
+        Some(ControlError::Decommissioned(_) | ControlError::Removed(_)) => {
+            Some(SalvageScope::Undispatched)
+        }
         Some(ControlError::Forgotten(_)) => Some(SalvageScope::Everything),
         _ => None,
     };
     if let Some(what) = what {
         // This is the only place that sets the cell, so it cannot fail.
-        let _ = ctx.pending_salvage.set(PendingSalvage { scope: what, servers });
+        let _ = ctx.pending_salvage.set(PendingSalvage {
+            scope: what,
+            servers,
+        });
     }
     match ended {
         None => Ok(()),

@@ -17,7 +17,7 @@ pub use persistence::warn_unless_persistent;
 use power::sync_file_system;
 
 use crate::clock::wall_ms;
-use crate::config::{Config, BootstrapMode};
+use crate::config::{BootstrapMode, Config};
 use crate::limits;
 use narad_core::ids::{ClusterId, NodeId, WallMs};
 use serde::{Deserialize, Serialize};

@@ -41,7 +41,9 @@ impl PartitionsAtDelayLimit {
             return false;
         };
         notes.retain(|_, (until, _)| *until > now);
-        notes.insert(key, (now.plus_ms(FULL_MARK_TTL_MS), bound)).is_none()
+        notes
+            .insert(key, (now.plus_ms(FULL_MARK_TTL_MS), bound))
+            .is_none()
     }
 
     /// The refusal of a delayed record for this partition, if it is full.

@@ -412,7 +412,11 @@ pub(crate) fn unassigned(state: &MetaState, key: PartitionKey) -> WireFault {
 }
 
 /// Refuses `what` while some member's release does not know its feature, and names those members.
-pub(crate) fn require_feature(state: &MetaState, feature: Feature, what: &str) -> Result<(), WireFault> {
+pub(crate) fn require_feature(
+    state: &MetaState,
+    feature: Feature,
+    what: &str,
+) -> Result<(), WireFault> {
     /// Members that the message names.
     const NAMED_MAX: usize = 20;
     let old = state.members_lacking_feature(feature);

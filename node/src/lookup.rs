@@ -4,7 +4,6 @@
 //! is found; a known name never waits; "unknown topic" makes producers drop records, so it is returned only after the
 //! leader has confirmed it.
 
-use narad_core::plural::counted;
 use crate::barrier::Barrier;
 use crate::context::NodeContext;
 use crate::faults;
@@ -14,6 +13,7 @@ use glommio::timer::sleep;
 use narad_core::features::Feature;
 use narad_core::ids::{PartitionIndex, TopicName};
 use narad_core::meta::{MetaState, Topic};
+use narad_core::plural::counted;
 use narad_wire::error::{ErrorCode, WireFault};
 use std::pin::pin;
 use std::sync::Arc;
@@ -103,8 +103,12 @@ pub(crate) async fn lookup_with_partition(
     }
     read_barrier_with_timeout(ctx).await.map_err(|why| {
         let known = topic.partitions.len();
-        let message = format!("{name} has {} here, and no leader confirms that it has not grown: {why}", counted(known, "partition", "partitions"));
-        WireFault::new(ErrorCode::Unavailable, message).hint("try again shortly, or at another node")
+        let message = format!(
+            "{name} has {} here, and no leader confirms that it has not grown: {why}",
+            counted(known, "partition", "partitions")
+        );
+        WireFault::new(ErrorCode::Unavailable, message)
+            .hint("try again shortly, or at another node")
     })?;
     topic_of(&ctx.state(), name)
 }

@@ -13,7 +13,7 @@ use narad_core::access::{Operation, Principal};
 use narad_core::budget::{CONNECTION_BYTES, MemoryShares};
 use narad_storage::memory::return_freed;
 use narad_wire::error::WireFault;
-use narad_wire::rpc::{MemoryAccount, MemoryReservation, ConnectionState, Pool, MemoryShare};
+use narad_wire::rpc::{ConnectionState, MemoryAccount, MemoryReservation, MemoryShare, Pool};
 use std::cell::{Cell, OnceCell, RefCell};
 use std::collections::HashMap;
 use std::net::SocketAddr;
@@ -78,7 +78,8 @@ impl ShardMemory {
     fn start(ctx: &Arc<NodeContext>) -> Rc<Self> {
         let config = &ctx.config;
         let mut shares = MemoryShares::from_budget(config.memory_bytes, config.shards);
-        let descriptors = crate::process::files::open_file_limit() / 4 * 3 / u64::from(config.shards);
+        let descriptors =
+            crate::process::files::open_file_limit() / 4 * 3 / u64::from(config.shards);
         shares.connections = shares.connections.min(descriptors * CONNECTION_BYTES);
         narad_storage::limit_caches(shares.caches);
         let memory = Rc::new(Self {
@@ -218,7 +219,8 @@ impl ShardMemory {
 
     /// Wakes waiters, reports shortages, and closes connections that keep others waiting.
     async fn keep(self: Rc<Self>, ctx: Arc<NodeContext>) {
-        let (mut looked_at, mut logged_at) = (None::<Instant>, [None::<Instant>; MemoryShare::ALL.len()]);
+        let (mut looked_at, mut logged_at) =
+            (None::<Instant>, [None::<Instant>; MemoryShare::ALL.len()]);
         let mut trimmed_at = Instant::now();
         loop {
             self.pool.short.notified().await;
@@ -254,7 +256,9 @@ impl ShardMemory {
     }
 
     fn log_shortage(&self, share: MemoryShare, name: &str) {
-        let held = |seat: &Rc<ConnectionSlot>| seat.line.account().map_or(0, |account| account.held(share));
+        let held = |seat: &Rc<ConnectionSlot>| {
+            seat.line.account().map_or(0, |account| account.held(share))
+        };
         let largest = self.seats().into_iter().max_by_key(held);
         let holder = largest.as_deref().map(ConnectionSlot::describe);
         let (used_bytes, limit_bytes) = (self.pool.used(share), self.pool.limit(share));

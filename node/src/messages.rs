@@ -17,9 +17,10 @@ mod shard;
 
 pub use requests::{DeliverRequest, MoveRequest, ProduceRequest, ShardRequest, UpkeepRequest};
 pub use shard::{
-    AppendFailure, AppendedOffsets, BackupHold, FreezeSnapshot, DeliveredRecord, PartitionCounters, SegmentFileList, LeaseRef,
-    LeaseRequest, LocalCopies, PartitionStat, SegmentDamageReport, ReplayBatch, ReplayRange, SequencedBatch,
-    CopySessionInfo, Settle, ShardSummary, SettleAction,
+    AppendFailure, AppendedOffsets, BackupHold, CopySessionInfo, DeliveredRecord, FreezeSnapshot,
+    LeaseRef, LeaseRequest, LocalCopies, PartitionCounters, PartitionStat, ReplayBatch,
+    ReplayRange, SegmentDamageReport, SegmentFileList, SequencedBatch, Settle, SettleAction,
+    ShardSummary,
 };
 
 /// The channel for a request's response.

@@ -15,7 +15,7 @@ macro_rules! methods {
                 mut results: $interface::[<$method:camel Results>],
             ) -> Result<(), capnp::Error> {
                 let handled = $handler(&self, params, &mut results).await;
-                $(self.ctx().metrics.called($crate::metrics::Call::$call, &handled);)?
+                $(self.ctx().metrics.count_call($crate::metrics::Call::$call, &handled);)?
                 if let Err(fault) = handled {
                     narad_wire::convert::write_fault(results.get().init_error(), &fault);
                 }

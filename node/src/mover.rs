@@ -76,7 +76,10 @@ pub struct UnstartedMover {
 
 /// The node's movers.
 #[must_use]
-pub fn create_movers(ctx: &Arc<NodeContext>, requests: mpsc::Receiver<MoverRequest>) -> Vec<UnstartedMover> {
+pub fn create_movers(
+    ctx: &Arc<NodeContext>,
+    requests: mpsc::Receiver<MoverRequest>,
+) -> Vec<UnstartedMover> {
     let (inbound, queues) = InboundMoves::new(ctx.config.movers, ctx.pace.clone());
     let mut requests = Some(requests);
     let movers = queues
@@ -235,8 +238,9 @@ impl Mover {
         for found in unresolved {
             let assignment = state.assignment(found.copy.key);
             let id = self.ctx.id.clone();
-            let worker = TargetMove::resume_from_installed_copy(id, found, state.applied, assignment)
-                .with_limits(self.limits());
+            let worker =
+                TargetMove::resume_from_installed_copy(id, found, state.applied, assignment)
+                    .with_limits(self.limits());
             self.inbound.assign_to_mover(worker, per_slot);
         }
         for (key, assignment) in inbound
@@ -252,7 +256,8 @@ impl Mover {
             // The leader has already checked a planned move's size against the concurrency limit. This node learns the
             // size only from the source.
             let parts = if target.manual { per_slot } else { 1 };
-            if self.inbound.used_concurrency(per_slot) + parts > self.ctx.config.moves.max_in * per_slot
+            if self.inbound.used_concurrency(per_slot) + parts
+                > self.ctx.config.moves.max_in * per_slot
             {
                 // Reconciliation runs again when a running move ends.
                 break;

@@ -108,7 +108,11 @@ mod tests {
         let (count, p99) = histogram.count_and_p99_since(&mut before);
         assert_eq!(count, 1_000);
         assert!((9_900..=9_900 * 17 / 16 + 1).contains(&p99), "{p99}");
-        assert_eq!(histogram.count_and_p99_since(&mut before), (0, 0), "only what came since");
+        assert_eq!(
+            histogram.count_and_p99_since(&mut before),
+            (0, 0),
+            "only what came since"
+        );
         for us in [0, 1, 3, 15, 16, 17, 1_000, 1_000_000, u64::MAX / 2] {
             let at = bucket(us);
             assert!(at < BUCKETS);

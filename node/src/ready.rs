@@ -35,7 +35,9 @@ pub(crate) async fn check(ctx: &NodeContext) -> Result<(), String> {
 }
 
 /// Returns the failed partitions once startup has finished, or else what startup is waiting for.
-pub(crate) async fn check_startup_finished(ctx: &NodeContext) -> Result<Vec<(PartitionKey, String)>, String> {
+pub(crate) async fn check_startup_finished(
+    ctx: &NodeContext,
+) -> Result<Vec<(PartitionKey, String)>, String> {
     if *ctx.stop.borrow() {
         return Err("the node is stopping".into());
     }

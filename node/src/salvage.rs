@@ -307,7 +307,10 @@ impl Salvage {
             .map(|record| record.salvaged(is_ordered))
             .collect();
         while !records.is_empty() {
-            let produced = self.client.produce_salvaged_full(&name, &records, named).await;
+            let produced = self
+                .client
+                .produce_salvaged_full(&name, &records, named)
+                .await;
             let error = match produced {
                 Ok(outcomes) => match keep_untaken(&mut records, outcomes) {
                     None => break,

@@ -4,7 +4,7 @@ pub(crate) mod audit;
 pub(crate) mod chain;
 pub(crate) mod secrets;
 
-use crate::config::{Config, ConfigErrors, ConfigProblem, BootstrapMode};
+use crate::config::{BootstrapMode, Config, ConfigErrors, ConfigProblem};
 use chain::Chain;
 use narad_core::access::Principal;
 use narad_wire::bulk::BulkTls;

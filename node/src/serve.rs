@@ -11,7 +11,7 @@ pub use crate::config::ServeArgs;
 use crate::config::{Config, ConfigErrors};
 use crate::context::PendingSalvage;
 use crate::data_dir::{self, DataDir, DataDirError};
-use crate::process::memlock::{MemlockBudget, ExecutorSetupError};
+use crate::process::memlock::{ExecutorSetupError, MemlockBudget};
 use crate::process::{files, notify, panics, signals};
 use crate::salvage::{self, SalvageError, SalvageScope};
 use crate::security::Security;
@@ -199,7 +199,10 @@ fn take_leave(
     farewell: PendingSalvage,
     credentials: Credentials,
 ) -> Result<bool, ServeError> {
-    let PendingSalvage { scope: what, servers } = farewell;
+    let PendingSalvage {
+        scope: what,
+        servers,
+    } = farewell;
     let handing = || salvage::run(dir, servers, credentials, what);
     let handed = notify::with_extended_timeout("handing over what only this disk holds", handing)
         .map_err(ServeError::Salvage)?;

@@ -92,7 +92,10 @@ pub(crate) trait Lease:
 {
 }
 
-impl<F: AsyncFnOnce(ConsumeCall) -> Result<(TopicId, Vec<DeliveredRecord>), WireFault>> Lease for F {}
+impl<F: AsyncFnOnce(ConsumeCall) -> Result<(TopicId, Vec<DeliveredRecord>), WireFault>> Lease
+    for F
+{
+}
 
 /// One SQS request.
 pub(crate) struct Call<'a> {
@@ -158,6 +161,9 @@ impl Call<'_> {
 
     /// Looks up the request's queue, and authorises the caller for the operation.
     async fn topic(&self, operation: Operation) -> Done<Arc<Topic>> {
-        Ok(self.api.authorized_queue(operation, self.request.queue()?).await?)
+        Ok(self
+            .api
+            .authorized_queue(operation, self.request.queue()?)
+            .await?)
     }
 }

@@ -54,15 +54,16 @@ pub fn parse_due(text: &str) -> Result<u64, String> {
 /// The error message for text that is not a valid time.
 fn refusal(text: &str, forms: &str) -> String {
     let is_day = |format| NaiveDate::parse_from_str(text, format).is_ok();
-    let cause = if number::parse_rounded_up(text, 0).is_ok_and(|number| number >= SECONDS.end * 1_000) {
-        "has too many digits for ms"
-    } else if is_day("%Y-%m-%d") || is_day("%Y%m%d") {
-        "has no time of day"
-    } else if date(&format!("{text}Z")).is_some() {
-        "has no time zone"
-    } else {
-        "is no time"
-    };
+    let cause =
+        if number::parse_rounded_up(text, 0).is_ok_and(|number| number >= SECONDS.end * 1_000) {
+            "has too many digits for ms"
+        } else if is_day("%Y-%m-%d") || is_day("%Y%m%d") {
+            "has no time of day"
+        } else if date(&format!("{text}Z")).is_some() {
+            "has no time zone"
+        } else {
+            "is no time"
+        };
     format!("'{}' {cause}; write {forms}", sanitized(text))
 }
 

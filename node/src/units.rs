@@ -41,7 +41,9 @@ pub fn parse_size(text: &str) -> Result<u64, String> {
             sanitized(text)
         )
     };
-    let (digits, unit) = text.trim().split_at(number::numeric_prefix_len(text.trim()));
+    let (digits, unit) = text
+        .trim()
+        .split_at(number::numeric_prefix_len(text.trim()));
     let unit = unit.trim().to_ascii_lowercase();
     if unit.is_empty() && !digits.is_empty() {
         return number::parse_integer(digits);
@@ -139,7 +141,10 @@ pub fn parse_with_unit(text: &str) -> Result<u64, String> {
 pub fn normalize_backoff(text: &str) -> Result<String, String> {
     // With three dots, the third would otherwise be parsed as the maximum's decimal point.
     let mark = if text.contains("...") { "..." } else { ".." };
-    let ends: Result<Vec<_>, _> = text.split(mark).map(durations::normalize_duration).collect();
+    let ends: Result<Vec<_>, _> = text
+        .split(mark)
+        .map(durations::normalize_duration)
+        .collect();
     let plain = ends?.join(mark);
     parse_backoff(&plain).map(|_| plain)
 }
@@ -154,7 +159,9 @@ pub fn parse_by_unit_suffix(name: &str, text: &str) -> Result<u64, String> {
     }
     match name {
         _ if text.trim_start().starts_with('-') => number::parse_integer(text),
-        "at_ms" | "time_ms" | "timestamp_ms" => number::parse_rounded_up(text, POINT_FRACTIONS_FROM),
+        "at_ms" | "time_ms" | "timestamp_ms" => {
+            number::parse_rounded_up(text, POINT_FRACTIONS_FROM)
+        }
         _ if name.ends_with("_ms") => parse_ms(text),
         _ if name.ends_with("_bytes") || name == "memory" => parse_size(text),
         "bytes_per_s" => parse_rate(text),
@@ -289,7 +296,10 @@ mod tests {
             (parse_size("2G"), "2GiB"),
             (parse_size("1,024MiB"), "1024 or 1.024"),
             (parse_rate("100Mbps"), "bits"),
-            (parse_by_unit_suffix("at_ms", "1700000000.5"), "not a whole number"),
+            (
+                parse_by_unit_suffix("at_ms", "1700000000.5"),
+                "not a whole number",
+            ),
         ] {
             assert!(
                 parsed.as_ref().is_err_and(|why| why.contains(cause)),

@@ -34,5 +34,4 @@ pub use stream::{BulkError, BulkStream};
 
 // Programs written against earlier releases use these names.
 #[doc(hidden)]
-pub use self::{PublishedSegment as Published};
-
+pub use self::PublishedSegment as Published;

@@ -32,6 +32,7 @@ mod children;
 mod consumer;
 mod handle;
 mod locator;
+mod maintenance;
 mod members;
 mod model;
 mod name;
@@ -42,7 +43,6 @@ mod records;
 mod replayer;
 mod settling;
 mod spreader;
-mod maintenance;
 mod users;
 
 pub use crate::convert::{FullRecord, Record};
@@ -54,19 +54,18 @@ pub use crate::view::{
     PauseView, PlanStepView, PlanView, PurgeView, Settings, TopicSettingsView, TopicView,
     TouchView, Unreached,
 };
-pub use consumer::worker::{Failure, SlotGuard, Task, Topics, WorkerStats, Worker, WorkerOptions};
+pub use consumer::worker::{Failure, SlotGuard, Task, Topics, Worker, WorkerOptions, WorkerStats};
 pub use consumer::{Consumer, ConsumerOptions, Settled};
 pub use handle::{Client, ClientOptions};
+pub use maintenance::{Backup, BackupView};
 pub use model::{Delivery, Lease, Produced, ReplayBatch, Replayed, Stored};
 pub use name::{default_consumer_name, set_consumer_name};
 pub use narad_core::ids::WallMs;
 pub use producer::{Producer, ProducerOptions, Receipt, random_dedup_id};
 pub use replayer::Replay;
 pub use spreader::RoundRobinProducer;
-pub use maintenance::{Backup, BackupView};
 pub use users::{AccessKey, NewSecret};
 
 // Programs written against earlier releases use these names.
 #[doc(hidden)]
-pub use self::{WorkerStats as Worked, RoundRobinProducer as Spreader};
-
+pub use self::{RoundRobinProducer as Spreader, WorkerStats as Worked};

@@ -77,7 +77,9 @@ pub fn read_secret(path: &Path) -> Result<Secret, TlsError> {
         .filter(|line| !line.trim().is_empty());
     let line = lines.next().unwrap_or_default();
     if line.is_empty() || line.contains('\0') || lines.next().is_some() {
-        return Err(TlsError::for_path(path)("it must have one line of UTF-8 text"));
+        return Err(TlsError::for_path(path)(
+            "it must have one line of UTF-8 text",
+        ));
     }
     Ok(Secret(line.into()))
 }

@@ -6,35 +6,43 @@
 //! Cancellation: dropping the future of a call cancels the handler at the server at an unknown
 //! point. Handlers whose work must not be cut in half run it in a task of their own.
 
+mod buffer_pool;
 mod caller;
-mod panic_isolation;
+mod capacity_hint;
+mod connection_state;
 mod endpoint;
 mod incoming;
-mod connection_state;
 mod link;
-mod buffer_pool;
+mod memory_budget;
 mod messages;
 mod network;
 mod outbox;
 mod outgoing;
-mod capacity_hint;
+mod panic_isolation;
 mod server;
-mod memory_budget;
 
 pub use crate::error::GOODBYE;
-pub use panic_isolation::{PanicBoundaryDispatch, new_client, panic_is_caught};
+pub use capacity_hint::{
+    deliveries_message_bytes, records_message_bytes, results_message_bytes, with_message_capacity,
+};
+pub use connection_state::{ConnectionState, MonitoredStream};
 pub use endpoint::Endpoint;
 pub use incoming::reader_options;
-pub use connection_state::{ConnectionState, MonitoredStream};
 pub use link::Link;
+pub use memory_budget::{MemoryAccount, MemoryReservation, MemoryShare, Pool};
 pub use network::serve_over_library;
-pub use capacity_hint::{deliveries_message_bytes, results_message_bytes, records_message_bytes, with_message_capacity};
+pub use panic_isolation::{PanicBoundaryDispatch, new_client, panic_is_caught};
 pub use server::serve_over;
-pub use memory_budget::{MemoryAccount, MemoryReservation, Pool, MemoryShare};
 
 // Programs written against earlier releases use these names.
 #[doc(hidden)]
-pub use self::{Endpoint as Door, connect_endpoint as connect_door, PanicBoundaryDispatch as OwnDispatch, ConnectionState as Line, MonitoredStream as Watched, records_message_bytes as records_room, deliveries_message_bytes as deliveries_room, results_message_bytes as outcomes_room, with_message_capacity as with_room, MemoryShare as Share, MemoryAccount as Account, MemoryReservation as Charge};
+pub use self::{
+    ConnectionState as Line, Endpoint as Door, MemoryAccount as Account,
+    MemoryReservation as Charge, MemoryShare as Share, MonitoredStream as Watched,
+    PanicBoundaryDispatch as OwnDispatch, connect_endpoint as connect_door,
+    deliveries_message_bytes as deliveries_room, records_message_bytes as records_room,
+    results_message_bytes as outcomes_room, with_message_capacity as with_room,
+};
 
 use crate::error::WireError;
 use crate::runtime::{Runtime, within};

@@ -11,9 +11,9 @@ use std::pin::pin;
 use std::time::{Duration, Instant};
 
 #[cfg(feature = "glommio")]
-mod glommio_runtime;
-#[cfg(feature = "glommio")]
 mod cpu_priority;
+#[cfg(feature = "glommio")]
+mod glommio_runtime;
 #[cfg(feature = "glommio")]
 mod socket;
 mod tokio_runtime;
@@ -23,9 +23,11 @@ pub(crate) use glommio_runtime::connect;
 pub use tokio_runtime::Tokio;
 #[cfg(feature = "glommio")]
 pub use {
+    cpu_priority::{
+        PriorityReduction, SHORT_SLICE_US, request_short_time_slices, set_priority_reduction,
+    },
     glommio_runtime::Glommio,
     narad_hooks::{barrier, counting_hooks, counts, devices, parking, rings, wakers},
-    cpu_priority::{PriorityReduction, SHORT_SLICE_US, request_short_time_slices, set_priority_reduction},
     socket::Socket,
 };
 
@@ -100,5 +102,7 @@ where
 // Programs written against earlier releases use these names.
 #[cfg(feature = "glommio")]
 #[doc(hidden)]
-pub use self::{PriorityReduction as Behind, set_priority_reduction as stand, request_short_time_slices as short_slices};
-
+pub use self::{
+    PriorityReduction as Behind, request_short_time_slices as short_slices,
+    set_priority_reduction as stand,
+};

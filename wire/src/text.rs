@@ -129,5 +129,4 @@ pub fn utf8(bytes: &[u8]) -> Result<&str, NotUtf8> {
 
 // Programs written against earlier releases use these names.
 #[doc(hidden)]
-pub use self::{WideEncoding as Wide};
-
+pub use self::WideEncoding as Wide;

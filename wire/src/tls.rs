@@ -14,7 +14,7 @@ pub use rustls;
 #[cfg(feature = "glommio")]
 pub use stream::starts_handshake;
 pub use stream::{Stream, is_hello};
-pub use verify::{Side, CertificateRejection, verify};
+pub use verify::{CertificateRejection, Side, verify};
 
 use narad_core::access::Principal;
 use narad_core::ids::NodeId;
@@ -142,5 +142,4 @@ impl TlsError {
 
 // Programs written against earlier releases use these names.
 #[doc(hidden)]
-pub use self::{CertificateRejection as Unfit};
-
+pub use self::CertificateRejection as Unfit;

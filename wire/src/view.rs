@@ -8,17 +8,17 @@ mod children;
 pub use children::{Attach, AttachedView, ChildView};
 mod holds;
 mod queues;
+mod removal_impact;
 mod schemas;
 mod settings;
-mod removal_impact;
 
-pub use holds::{HoldKind, DrainBlockerView};
+pub use holds::{DrainBlockerView, HoldKind};
 pub use queues::{
     CancelOutcome, ConsumerView, ConsumersView, JobAction, JobView, JobsQuery, JobsView, PauseView,
     PurgeView, Unreached,
 };
-pub use settings::{Settings, TopicSettingsView};
 pub use removal_impact::{Count, Relation, TouchView};
+pub use settings::{Settings, TopicSettingsView};
 
 pub use narad_core::leases::{Backlog, Block, JobState};
 pub use narad_core::retention::{Expiring, Retention};
@@ -256,7 +256,7 @@ impl MemberView {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct MembersView {
     /// Members by id; in JSON each has `holds_back` as well.
-    #[serde(serialize_with = "schemas::members")]
+    #[serde(serialize_with = "schemas::serialize_members")]
     #[schemars(with = "Vec<schemas::Member>")]
     pub members: Vec<MemberView>,
     /// The leader's id; empty while there is none.
@@ -382,7 +382,7 @@ impl MoveView {
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 pub struct MovesView {
     /// Running; in JSON each has `percent` and `eta_ms` as well, `null` while they are not known.
-    #[serde(serialize_with = "schemas::running")]
+    #[serde(serialize_with = "schemas::serialize_running_moves")]
     #[schemars(with = "Vec<schemas::RunningMove>")]
     pub moves: Vec<MoveView>,
     /// Finished, latest last; a bounded history.
@@ -508,5 +508,4 @@ pub struct LossView {
 
 // Programs written against earlier releases use these names.
 #[doc(hidden)]
-pub use self::{DrainBlockerView as HoldView};
-
+pub use self::DrainBlockerView as HoldView;

@@ -2,7 +2,7 @@
 
 use crate::load::Timings;
 use crate::report::{MoveFigures, Spread};
-use narad_core::defaults::{FREEZE_BUDGET_MS, LAG_BOUND_MAX_BYTES, CATCH_UP_PASSES_MAX};
+use narad_core::defaults::{CATCH_UP_PASSES_MAX, FREEZE_BUDGET_MS, LAG_BOUND_MAX_BYTES};
 use narad_core::moves::CatchUpLimits;
 use narad_core::moves::convergence::Convergence;
 use narad_wire::client::MoveView;

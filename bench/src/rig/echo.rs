@@ -97,7 +97,8 @@ pub async fn serve(kind: EchoKind) -> io::Result<()> {
                 EchoKind::Bare => serve_bare(stream).await.map_err(|e| e.to_string()),
                 EchoKind::Own => {
                     let bootstrap = capnp_rpc::new_client(Echo);
-                    let served = narad_wire::rpc::serve(stream, bootstrap, ConnectionState::default());
+                    let served =
+                        narad_wire::rpc::serve(stream, bootstrap, ConnectionState::default());
                     served.await.map_err(|e| e.to_string())
                 }
             };

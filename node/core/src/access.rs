@@ -9,7 +9,7 @@ mod tests;
 mod users;
 
 pub use crate::meta::users::{Access, AccessChange, Action, Creation, Grant, Secret, User};
-pub use operations::{RequiredPermission, Operation};
+pub use operations::{Operation, RequiredPermission};
 
 use crate::ids::{NodeId, RaftIndex};
 use crate::meta::{Command, MetaState};
@@ -82,7 +82,9 @@ impl MetaState {
         let (user_name, secret) = match who {
             _ if need == RequiredPermission::Nothing => return Ok(()),
             Principal::Nobody => return Err(Denial::NoLogin),
-            Principal::Node(id) if self.removed.contains_key(id) && !operation.is_allowed_for_removed_node() => {
+            Principal::Node(id)
+                if self.removed.contains_key(id) && !operation.is_allowed_for_removed_node() =>
+            {
                 return Err(Denial::LoginEnded);
             }
             Principal::Node(_) => return Ok(()),

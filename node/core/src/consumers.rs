@@ -127,8 +127,14 @@ impl Consumers {
     }
 
     /// The consumers of a topic.
-    pub fn for_topic(&self, topic: TopicId, now: MonoMs) -> impl Iterator<Item = (LeaseHolder, ConsumerActivity)> {
-        let entries = self.0.range((topic, LeaseHolder(0))..=(topic, LeaseHolder(u32::MAX)));
+    pub fn for_topic(
+        &self,
+        topic: TopicId,
+        now: MonoMs,
+    ) -> impl Iterator<Item = (LeaseHolder, ConsumerActivity)> {
+        let entries = self
+            .0
+            .range((topic, LeaseHolder(0))..=(topic, LeaseHolder(u32::MAX)));
         entries.map(move |((_, holder), entry)| {
             let acks: u64 = entry.acks_at(now).iter().sum();
             let sighting = ConsumerActivity {
@@ -153,7 +159,13 @@ mod tests {
         for ms in (0..22_000).step_by(100) {
             seen.record_acks(TOPIC, LeaseHolder(7), MonoMs(ms), 5);
         }
-        let rate = |ms| seen.for_topic(TOPIC, MonoMs(ms)).next().unwrap().1.acks_per_s;
+        let rate = |ms| {
+            seen.for_topic(TOPIC, MonoMs(ms))
+                .next()
+                .unwrap()
+                .1
+                .acks_per_s
+        };
         assert_eq!([rate(22_000), rate(30_000)], [50.0, 0.0]);
     }
 

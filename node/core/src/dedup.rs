@@ -262,8 +262,9 @@ mod tests {
     fn append(table: &mut DedupTable, ids: &[Option<Id>], base: u64) -> Vec<i64> {
         let (slots, ticket) = table.admit(ids, Offset(base), WINDOW, true).unwrap();
         table.finish_append(ticket, true);
-        let signed =
-            |slot: &AssignedOffset| slot.offset.0.cast_signed() * if slot.is_duplicate { -1 } else { 1 };
+        let signed = |slot: &AssignedOffset| {
+            slot.offset.0.cast_signed() * if slot.is_duplicate { -1 } else { 1 }
+        };
         slots.iter().map(signed).collect()
     }
 

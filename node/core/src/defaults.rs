@@ -149,5 +149,9 @@ const _: () = {
     assert!(PARTITIONS_MAX as usize <= ALL_PARTITIONS_MAX);
     // A move stops for lack of disk space well before appends are refused.
     assert!(STAGING_RESERVE_BYTES >= APPEND_RESERVE_BYTES + 3 * SEGMENT_BYTES);
-    assert!(STALL_PERCENT < CONVERGING_WRITE_RATE_PERCENT && CONVERGING_WRITE_RATE_PERCENT < 100 && CATCH_UP_PASSES_MAX > 0);
+    assert!(
+        STALL_PERCENT < CONVERGING_WRITE_RATE_PERCENT
+            && CONVERGING_WRITE_RATE_PERCENT < 100
+            && CATCH_UP_PASSES_MAX > 0
+    );
 };

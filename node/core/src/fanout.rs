@@ -89,7 +89,9 @@ pub fn reconcile_cursors(
     hwm: Offset,
 ) -> Vec<Cursor> {
     let begin = |child: &Child| {
-        Some(Cursor::new(child.topic, child.epoch, child.start_offset(partition)?).truncated_to(hwm))
+        Some(
+            Cursor::new(child.topic, child.epoch, child.start_offset(partition)?).truncated_to(hwm),
+        )
     };
     children
         .iter()
@@ -99,7 +101,10 @@ pub fn reconcile_cursors(
 
 /// The first offset that retention must leave for the children.
 #[must_use]
-pub fn first_offset_needed_by_children(cursors: &[Cursor], children: &[Arc<Child>]) -> Option<Offset> {
+pub fn first_offset_needed_by_children(
+    cursors: &[Cursor],
+    children: &[Arc<Child>],
+) -> Option<Offset> {
     children
         .iter()
         .map(|child| find_cursor(cursors, child.epoch).map_or(Offset(0), |cursor| cursor.next))

@@ -126,8 +126,14 @@ mod tests {
 
     #[test]
     fn a_cluster_is_founded_only_when_all_say_that_there_is_none() {
-        assert_eq!(verdict(&Empty, &[]), BootstrapDecision::Ask(vec![node(2), node(3)]));
-        assert_eq!(verdict(&Empty, &[(2, Empty)]), BootstrapDecision::Ask(vec![node(3)]));
+        assert_eq!(
+            verdict(&Empty, &[]),
+            BootstrapDecision::Ask(vec![node(2), node(3)])
+        );
+        assert_eq!(
+            verdict(&Empty, &[(2, Empty)]),
+            BootstrapDecision::Ask(vec![node(3)])
+        );
         assert_eq!(
             verdict(&Empty, &[(2, Empty), (3, Founding)]),
             BootstrapDecision::Found
@@ -142,7 +148,10 @@ mod tests {
         assert_eq!(verdict(&Empty, &[(2, Voted), (3, Empty)]), two);
         let own = BootstrapDecision::Voted { at: node(1) };
         assert_eq!(verdict(&Voted, &[(2, Empty), (3, Empty)]), own);
-        assert_eq!(decide_bootstrap(&node(1), &Voted, &[node(1)], &BTreeMap::new()), own);
+        assert_eq!(
+            decide_bootstrap(&node(1), &Voted, &[node(1)], &BTreeMap::new()),
+            own
+        );
         // The cluster itself decides where it can be found.
         let exists = BootstrapDecision::Exists { at: node(3) };
         assert_eq!(

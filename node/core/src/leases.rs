@@ -24,6 +24,7 @@ use alloc::vec::Vec;
 use serde::{Deserialize, Serialize};
 
 mod backlog;
+mod exhausted;
 mod first_delivery;
 mod follow;
 mod handover;
@@ -35,7 +36,6 @@ mod ranges;
 mod runs;
 mod schedule;
 mod settle;
-mod exhausted;
 mod tracker;
 mod update;
 mod waiting;
@@ -45,13 +45,13 @@ pub use backlog::{Backlog, Block, are_valid_acked_ranges};
 pub use follow::Follower;
 pub use handover::{Handover, LeaseSyncCursor};
 use keys::KeyOrderIndex;
-pub use operator_commands::{JobState, UnfinishedJob, GiveBackError};
+pub use operator_commands::{GiveBackError, JobState, UnfinishedJob};
 pub use policy::Policy;
 use ranges::Ranges;
 pub use schedule::Clock;
 pub use settle::{Settle, StaleLease};
-pub use tracker::LeaseSyncRequest;
 use tracker::ChangeTracker;
+pub use tracker::LeaseSyncRequest;
 pub use update::{Change, JobSnapshot, Update};
 use waiting::WaitingJobs;
 
@@ -261,7 +261,12 @@ impl LeaseTable {
     /// Records that are scheduled, reserved, leased, waiting or exhausted.
     #[must_use]
     pub fn outstanding(&self) -> usize {
-        let sets = [&self.scheduled, &self.waiting, &self.behind, &self.exhausted];
+        let sets = [
+            &self.scheduled,
+            &self.waiting,
+            &self.behind,
+            &self.exhausted,
+        ];
         self.held.len() + sets.into_iter().map(WaitingJobs::len).sum::<usize>()
     }
 
@@ -343,7 +348,13 @@ impl LeaseTable {
     /// Reserves up to `max` records for delivery: first those due again, longest overdue first,
     /// then fresh ones below `hwm`. Returns runs in offset order. A record that has to run
     /// [alone](GrantedLease::alone) is taken by itself, and only if the answer `is_empty` so far.
-    pub fn take(&mut self, now: MonoMs, hwm: Offset, max: usize, is_empty: bool) -> Vec<OffsetRange> {
+    pub fn take(
+        &mut self,
+        now: MonoMs,
+        hwm: Offset,
+        max: usize,
+        is_empty: bool,
+    ) -> Vec<OffsetRange> {
         self.expire(now);
         let mut retries = Vec::new();
         while retries.len() < max
@@ -388,7 +399,12 @@ impl LeaseTable {
     /// # Panics
     /// When `offset` is leased, since it would get two leases.
     #[must_use]
-    pub fn grant(&mut self, offset: Offset, now: MonoMs, visibility_ms: u64) -> Option<GrantedLease> {
+    pub fn grant(
+        &mut self,
+        offset: Offset,
+        now: MonoMs,
+        visibility_ms: u64,
+    ) -> Option<GrantedLease> {
         let holder = LeaseHolder::from_nonce(Nonce(self.next_nonce));
         self.grant_to(holder, offset, now, visibility_ms)
     }
@@ -535,7 +551,10 @@ impl LeaseTable {
                 .next_deliverable(hwm, max)
                 .filter(|_| self.is_in_charge());
         }
-        if self.closed || self.out_of_memory || (self.policy.counts_retries_as_leases() && !self.is_in_charge()) {
+        if self.closed
+            || self.out_of_memory
+            || (self.policy.counts_retries_as_leases() && !self.is_in_charge())
+        {
             return None;
         }
         let room = self
@@ -599,5 +618,4 @@ mod tests;
 
 // Programs written against earlier releases use these names.
 #[doc(hidden)]
-pub use self::{OffsetRange as Run};
-
+pub use self::OffsetRange as Run;

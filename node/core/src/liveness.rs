@@ -16,8 +16,8 @@
 mod types;
 
 pub use types::{
-    PENDING_HEARTBEATS_MAX, HeartbeatId, LivenessEffect, LivenessInput, PromotionRefusal, ProposalResult, QuorumRoundId,
-    Timings,
+    HeartbeatId, LivenessEffect, LivenessInput, PENDING_HEARTBEATS_MAX, PromotionRefusal,
+    ProposalResult, QuorumRoundId, Timings,
 };
 
 use crate::ids::{DeathGeneration, MonoMs, NodeId, NodeIncarnation, RaftIndex, RaftTerm};

@@ -28,7 +28,12 @@ impl FallbackAddresses {
     }
 
     /// Records which addresses respond with the id of an unreachable member. Returns whether its address has changed.
-    pub fn update_after_search(&mut self, id: &NodeId, registered: &str, answering: &[&str]) -> bool {
+    pub fn update_after_search(
+        &mut self,
+        id: &NodeId,
+        registered: &str,
+        answering: &[&str],
+    ) -> bool {
         // If two processes respond with the same node id, keep the one already in use.
         if answering.contains(&self.addr(id, registered)) {
             return false;

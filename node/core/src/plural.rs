@@ -1,6 +1,8 @@
 //! Singular and plural in messages.
 
-use std::fmt::Display;
+use alloc::format;
+use alloc::string::{String, ToString};
+use core::fmt::Display;
 
 /// Formats a count with the words that agree with it, as in `1 record is` and `2 records are`. The count may be
 /// formatted already, such as `1,000`.

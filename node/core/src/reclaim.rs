@@ -120,7 +120,7 @@ pub enum ReclaimStep {
 /// Recompute `standing` before every step; no append may be in flight on the copy (R8).
 #[must_use]
 pub fn next_reclaim_step(standing: &CopyStatus, done: ReclaimProgress) -> ReclaimStep {
-    match copy_status {
+    match standing {
         // Salvage again if a later owner was forgotten since, which changes the records that must be saved.
         CopyStatus::Ended(ended) if done.salvaged != Some(ended.end) => {
             ReclaimStep::Salvage { end: ended.end }
@@ -281,9 +281,15 @@ mod tests {
             copy_status(&me, &state, copy(11, 1), None),
             CopyStatus::TopicGone
         );
-        assert_eq!(copy_status(&me, &state, copy(15, 1), None), CopyStatus::Stray);
+        assert_eq!(
+            copy_status(&me, &state, copy(15, 1), None),
+            CopyStatus::Stray
+        );
         let key = copy(15, 1).key;
-        assert_eq!(decide_staging_cleanup(&me, &state, key), StagingCleanup::Keep);
+        assert_eq!(
+            decide_staging_cleanup(&me, &state, key),
+            StagingCleanup::Keep
+        );
         let (new, next) = (
             state.topic_id_at(RaftIndex(15)),
             state.topic_id_at(RaftIndex(25)),
@@ -319,8 +325,14 @@ mod tests {
             CopyStatus::Ended(ended)
         );
         assert_eq!(copy_status(&a, &moved, copy(3, 2), None), CopyStatus::Stray);
-        assert_eq!(copy_status(&a, &moved, copy(3, 2), mark), CopyStatus::Unknown);
-        assert_eq!(copy_status(&a, &moved, copy(3, 3), None), CopyStatus::Unknown);
+        assert_eq!(
+            copy_status(&a, &moved, copy(3, 2), mark),
+            CopyStatus::Unknown
+        );
+        assert_eq!(
+            copy_status(&a, &moved, copy(3, 3), None),
+            CopyStatus::Unknown
+        );
         assert_eq!(
             copy_status(&node("b"), &moved, copy(3, 2), mark),
             CopyStatus::Ours
@@ -368,7 +380,10 @@ mod tests {
         };
         let ended = ended_by(end);
         let mut done = ReclaimProgress::default();
-        assert_eq!(next_reclaim_step(&ended, done), ReclaimStep::Salvage { end });
+        assert_eq!(
+            next_reclaim_step(&ended, done),
+            ReclaimStep::Salvage { end }
+        );
         done.salvaged = Some(end);
         assert_eq!(next_reclaim_step(&ended, done), ReclaimStep::Confirm);
         done.confirmed = true;
@@ -390,7 +405,10 @@ mod tests {
         }
         // Of a topic that is gone nothing is saved, but it is confirmed all the same.
         let gone = CopyStatus::TopicGone;
-        assert_eq!(next_reclaim_step(&gone, ReclaimProgress::default()), ReclaimStep::Confirm);
+        assert_eq!(
+            next_reclaim_step(&gone, ReclaimProgress::default()),
+            ReclaimStep::Confirm
+        );
         let delete = ReclaimStep::Delete { report: false };
         assert_eq!(next_reclaim_step(&gone, done), delete);
     }
@@ -412,7 +430,10 @@ mod tests {
         assert_eq!(of(&moving("a", None, true)), ask);
         assert_eq!(of(&moving("a", Some("c"), true)), ask);
         let known = moving("a", None, true);
-        assert_eq!(decide_staging_cleanup(&me, &known, key(4)), StagingCleanup::Delete);
+        assert_eq!(
+            decide_staging_cleanup(&me, &known, key(4)),
+            StagingCleanup::Delete
+        );
         assert_eq!(
             decide_staging_cleanup(&me, &known, key(21)),
             StagingCleanup::Keep,

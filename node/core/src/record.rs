@@ -4,13 +4,13 @@ use crate::ids::WallMs;
 use alloc::vec::Vec;
 use core::time::Duration;
 
+mod dead_letter;
 mod extras;
 mod rules;
-mod dead_letter;
 
-pub use extras::{Extras, ExtrasRef, Fields, RESERVED_HEADER_PREFIX};
-pub use rules::{InvalidExtras, EXTRAS_MAX_BYTES, Sender};
 pub use dead_letter::{DeadLetterHeaders, header};
+pub use extras::{Extras, ExtrasRef, Fields, RESERVED_HEADER_PREFIX};
+pub use rules::{EXTRAS_MAX_BYTES, InvalidExtras, Sender};
 
 /// One record.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -159,12 +159,20 @@ mod tests;
 
 // Programs written against earlier releases use these names.
 #[doc(hidden)]
-pub use self::{InvalidExtras as Breach, DeadLetterHeaders as Story};
-
+pub use self::{DeadLetterHeaders as Story, InvalidExtras as Breach};
 
 #[doc(hidden)]
 impl Record {
-#[must_use] pub fn renewed(self) -> Self { self.without_delivery_metadata() }
-#[must_use] pub fn with_story(self, headers: DeadLetterHeaders<'_>) -> Self { self.with_dead_letter_headers(headers) }
-#[must_use] pub fn returned(self) -> Self { self.for_redrive() }
+    #[must_use]
+    pub fn renewed(self) -> Self {
+        self.without_delivery_metadata()
+    }
+    #[must_use]
+    pub fn with_story(self, headers: DeadLetterHeaders<'_>) -> Self {
+        self.with_dead_letter_headers(headers)
+    }
+    #[must_use]
+    pub fn returned(self) -> Self {
+        self.for_redrive()
+    }
 }

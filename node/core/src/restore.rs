@@ -126,7 +126,9 @@ impl Startup {
     #[must_use]
     pub const fn raft_start_mode(self, heard: PeerContact) -> RaftStartMode {
         match (self.restored, self.sole_voter, self.recovered, heard) {
-            (_, true, true, PeerContact::Leader) | (true, true, true, PeerContact::Candidate) => RaftStartMode::Refuse,
+            (_, true, true, PeerContact::Leader) | (true, true, true, PeerContact::Candidate) => {
+                RaftStartMode::Refuse
+            }
             (false, ..) => RaftStartMode::Resume,
             // A sole voter has made no Raft promises to other voters, so its restored log is safe to use.
             (true, true, _, PeerContact::Nothing) => RaftStartMode::Detach,

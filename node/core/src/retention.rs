@@ -30,7 +30,12 @@ pub enum ClockVerdict {
 /// Judges a clock that is not trusted: more than half of all `members` must agree with it, and a node that is alone
 /// cannot confirm itself. `awaited` members have not registered since a restore.
 #[must_use]
-pub fn check_clock_against_members(own: BootTime, others: &[BootTime], members: usize, awaited: usize) -> ClockVerdict {
+pub fn check_clock_against_members(
+    own: BootTime,
+    others: &[BootTime],
+    members: usize,
+    awaited: usize,
+) -> ClockVerdict {
     let agreeing = 1 + others.iter().filter(|other| other.is_close_to(own)).count();
     let is_majority = |count: usize| members > 1 && 2 * count > members;
     if is_majority(agreeing) {
@@ -63,7 +68,11 @@ impl SavedClockState {
 /// The boot time that a node trusts at startup, before it can ask other members. After a reboot, a forward clock jump
 /// cannot be told from downtime.
 #[must_use]
-pub const fn trusted_boot_time_at_start(noted: SavedClockState, same_boot: bool, now: BootTime) -> BootTime {
+pub const fn trusted_boot_time_at_start(
+    noted: SavedClockState,
+    same_boot: bool,
+    now: BootTime,
+) -> BootTime {
     if same_boot {
         noted.trusted
     } else if noted.doubted || now.0 < noted.trusted.0 {
@@ -110,7 +119,8 @@ const DELETE_WAIT_MS: u64 = 60_000;
 /// barrier, and the `children` are read after it.
 #[must_use]
 pub fn deletable_end(frontier: Offset, cursors: &[Cursor], children: &[Arc<Child>]) -> Offset {
-    fanout::first_offset_needed_by_children(cursors, children).map_or(frontier, |held| held.min(frontier))
+    fanout::first_offset_needed_by_children(cursors, children)
+        .map_or(frontier, |held| held.min(frontier))
 }
 
 /// Whether deletable records are deleted now. A quiet partition has had no append since the last look.
@@ -152,18 +162,39 @@ mod tests {
     #[test]
     fn agreement_takes_more_than_half_and_somebody_else() {
         let [own, near, far] = [0, 60_000, -60_001].map(BootTime);
-        assert_eq!(check_clock_against_members(own, &[near, far], 3, 0), ClockVerdict::Trusted);
-        assert_eq!(check_clock_against_members(own, &[near, far], 4, 0), ClockVerdict::Doubted);
-        assert_eq!(check_clock_against_members(own, &[far], 3, 0), ClockVerdict::Doubted);
-        assert_eq!(check_clock_against_members(own, &[], 1, 0), ClockVerdict::Doubted);
+        assert_eq!(
+            check_clock_against_members(own, &[near, far], 3, 0),
+            ClockVerdict::Trusted
+        );
+        assert_eq!(
+            check_clock_against_members(own, &[near, far], 4, 0),
+            ClockVerdict::Doubted
+        );
+        assert_eq!(
+            check_clock_against_members(own, &[far], 3, 0),
+            ClockVerdict::Doubted
+        );
+        assert_eq!(
+            check_clock_against_members(own, &[], 1, 0),
+            ClockVerdict::Doubted
+        );
     }
 
     #[test]
     fn members_that_are_not_restored_yet_neither_confirm_nor_contradict() {
         let [own, far] = [0, 60_001].map(BootTime);
-        assert_eq!(check_clock_against_members(own, &[], 3, 2), ClockVerdict::Unconfirmed);
-        assert_eq!(check_clock_against_members(own, &[far], 3, 1), ClockVerdict::Unconfirmed);
-        assert_eq!(check_clock_against_members(own, &[far, far], 4, 1), ClockVerdict::Doubted);
+        assert_eq!(
+            check_clock_against_members(own, &[], 3, 2),
+            ClockVerdict::Unconfirmed
+        );
+        assert_eq!(
+            check_clock_against_members(own, &[far], 3, 1),
+            ClockVerdict::Unconfirmed
+        );
+        assert_eq!(
+            check_clock_against_members(own, &[far, far], 4, 1),
+            ClockVerdict::Doubted
+        );
     }
 
     #[test]
@@ -173,8 +204,14 @@ mod tests {
             trusted: before,
             doubted,
         };
-        assert_eq!(trusted_boot_time_at_start(noted(false), true, later), before);
-        assert_eq!(trusted_boot_time_at_start(noted(false), false, later), later);
+        assert_eq!(
+            trusted_boot_time_at_start(noted(false), true, later),
+            before
+        );
+        assert_eq!(
+            trusted_boot_time_at_start(noted(false), false, later),
+            later
+        );
         assert!(!trusted_boot_time_at_start(noted(false), false, earlier).is_close_to(earlier));
         assert!(!trusted_boot_time_at_start(noted(true), false, later).is_close_to(later));
     }

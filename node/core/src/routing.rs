@@ -131,7 +131,12 @@ impl PartitionRotation {
     ///
     /// # Panics
     /// When `open` is empty.
-    pub fn next_partition(&mut self, shard: ShardIndex, shards: u32, open: &[Candidate]) -> PartitionIndex {
+    pub fn next_partition(
+        &mut self,
+        shard: ShardIndex,
+        shards: u32,
+        open: &[Candidate],
+    ) -> PartitionIndex {
         let is_new = self.by_shard.insert(shard, self.count).is_none();
         let is_idle = |other| {
             let last = self.by_shard.get(&other);

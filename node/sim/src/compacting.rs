@@ -127,7 +127,11 @@ impl Model {
             if self.partition.due_time(record).is_some() {
                 return broken(Check::J4, format!("{offset} comes before its time"));
             } else if self.is_removed(offset.0) {
-                self.partition.owner.table.leases.mark_done(OffsetRange::single_offset(offset));
+                self.partition
+                    .owner
+                    .table
+                    .leases
+                    .mark_done(OffsetRange::single_offset(offset));
             } else if acks && self.partition.settle(offset, grant.nonce, Settle::Ack) {
                 self.acked.insert(offset.0);
             }
@@ -210,10 +214,15 @@ impl Feature for Model {
         match action {
             Action::Deliver { acks } => self.deliver(acks)?,
             Action::Begin(first, end) => {
-                let kept = self.partition.owner.table.leases.unfinished_runs(OffsetRange {
-                    from: first.base,
-                    to: end,
-                });
+                let kept = self
+                    .partition
+                    .owner
+                    .table
+                    .leases
+                    .unfinished_runs(OffsetRange {
+                        from: first.base,
+                        to: end,
+                    });
                 let records = kept
                     .flat_map(|run| run.from.0..run.to.0)
                     .filter(|at| !self.is_removed(*at))

@@ -9,7 +9,7 @@ use crate::disk::{Record, Segments};
 use crate::mutation::Mutation;
 use crate::partition::{End, Event, Partition, START};
 use crate::search::{Feature, Found, Offers, Suite, search};
-use narad_core::dedup::{Id, DedupTable, AdmitError, EXPIRY_GRACE_MS, AdmittedBatch};
+use narad_core::dedup::{AdmitError, AdmittedBatch, DedupTable, EXPIRY_GRACE_MS, Id};
 use narad_core::ids::{Offset, WallMs};
 use std::collections::{BTreeSet, VecDeque};
 
@@ -189,7 +189,8 @@ impl Model {
         let since = DedupTable::window_start(oldest, WINDOW_MS);
         match &self.table {
             Some(table)
-                if table.is_complete_since(since) || self.partition.is_off(Mutation::IdsNotReadAgain) => {}
+                if table.is_complete_since(since)
+                    || self.partition.is_off(Mutation::IdsNotReadAgain) => {}
             Some(table) if !table.is_idle() => return None,
             _ => self.load(WallMs(since.0 - EXPIRY_GRACE_MS).min(self.window_start())),
         }

@@ -286,7 +286,9 @@ impl Feature for Model {
             return broken(Check::Deletion, format!("{offset} {what}"));
         }
         for (child, (_, lacks)) in self.applied.children.iter().zip(&self.owed) {
-            if fanout::find_cursor(&self.cursors, child.epoch).is_some_and(|one| one.next.0 > *lacks) {
+            if fanout::find_cursor(&self.cursors, child.epoch)
+                .is_some_and(|one| one.next.0 > *lacks)
+            {
                 return broken(Check::P10, format!("a cursor has passed {lacks}"));
             }
         }

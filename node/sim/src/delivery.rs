@@ -9,7 +9,8 @@ use crate::limits::UPDATE_ENTRIES_MAX;
 use crate::mutation::Mutation;
 use narad_core::ids::{MonoMs, Nonce, Offset, WallMs};
 use narad_core::leases::{
-    LeaseSyncRequest, Change, Clock, Follower, Handover, LeaseTable, Policy, OffsetRange, Settle, LeaseSyncCursor, Update,
+    Change, Clock, Follower, Handover, LeaseSyncCursor, LeaseSyncRequest, LeaseTable, OffsetRange,
+    Policy, Settle, Update,
 };
 
 /// What an owner's table goes by.
@@ -101,7 +102,8 @@ impl Standby {
 
     /// Takes the answer to a call. Returns whether it was applied.
     pub fn answered(&mut self, call: LeaseSyncRequest, update: &Update, now: MonoMs) -> bool {
-        let is_taken = self.stream.accept_response(call) || self.table.is_off(Mutation::LateAnswerApplied);
+        let is_taken =
+            self.stream.accept_response(call) || self.table.is_off(Mutation::LateAnswerApplied);
         if is_taken {
             self.table.leases.apply(update, Offset(u64::MAX), now, 0);
         }

@@ -8,7 +8,9 @@
 
 use narad_core::ids::{ClusterId, NodeId, NodeIncarnation, RaftIndex};
 use narad_core::meta::{Command, MetaState};
-use narad_core::restore::{RaftStartMode, PeerContact, Startup, may_ask_saved_addresses, derive_cluster_id};
+use narad_core::restore::{
+    PeerContact, RaftStartMode, Startup, derive_cluster_id, may_ask_saved_addresses,
+};
 
 /// One rule that does not hold.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -8,7 +8,7 @@
 
 use narad_core::dispatch::is_new;
 use narad_core::ids::WalSeq;
-use narad_core::restore::{RaftStartMode, PeerContact, RaftParticipation, Startup};
+use narad_core::restore::{PeerContact, RaftParticipation, RaftStartMode, Startup};
 use std::collections::BTreeSet;
 
 /// One rule that does not hold.

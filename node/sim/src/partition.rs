@@ -15,7 +15,7 @@ use crate::disk::{Copy, Record};
 use crate::mutation::Mutation;
 use crate::shared::Shared;
 use narad_core::ids::{Epoch, MonoMs, NodeId, Offset, WallMs};
-use narad_core::leases::{LeaseSyncRequest, Clock, Handover, Update};
+use narad_core::leases::{Clock, Handover, LeaseSyncRequest, Update};
 
 /// The true time at which every model begins.
 pub(crate) const START: WallMs = WallMs(1_800_000_000_000);

@@ -9,7 +9,7 @@ use crate::disk::{Record, Segments};
 use crate::mutation::Mutation;
 use crate::partition::{End, Event, Owner, Partition, Side};
 use crate::search::{Feature, Found, Offers, Suite, search};
-use narad_core::dedup::{Id, DedupTable};
+use narad_core::dedup::{DedupTable, Id};
 use narad_core::ids::{Offset, WallMs};
 use narad_core::leases::Settle;
 use std::collections::BTreeSet;

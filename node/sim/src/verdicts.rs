@@ -157,7 +157,11 @@ impl Feature for Model {
         let must_be_dead =
             self.has_dead_letter() && (self.is_rejected || self.counted >= MAX_DELIVERIES);
         let what = match leases
-            .unfinished(narad_core::leases::OffsetRange::single_offset(RECORD), true, now)
+            .unfinished(
+                narad_core::leases::OffsetRange::single_offset(RECORD),
+                true,
+                now,
+            )
             .next()
         {
             None => "the record is dropped".into(),

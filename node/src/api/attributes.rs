@@ -9,7 +9,9 @@ use crate::faults;
 use crate::lookup::lookup;
 use crate::messages::ReplayRange;
 use crate::messages::commands::RecordPosition;
-use crate::shard::limits::{WAL_DISPATCH_WAIT_MS, LIST_ITEM_COST_BYTES, PEER_STATS_MS, RECONCILE_RETRY_MS};
+use crate::shard::limits::{
+    LIST_ITEM_COST_BYTES, PEER_STATS_MS, RECONCILE_RETRY_MS, WAL_DISPATCH_WAIT_MS,
+};
 use crate::shard::pause;
 use narad_core::access::Operation;
 use narad_core::features::Feature;
@@ -97,7 +99,9 @@ impl Api {
         let state = self.ctx().state();
         let all = crate::shard::upkeep::describe::by_name(&state);
         let shown = all.filter(|topic| {
-            topic.name.as_str() > after && is_wanted(topic) && self.may_see_topic(topic.name.as_str())
+            topic.name.as_str() > after
+                && is_wanted(topic)
+                && self.may_see_topic(topic.name.as_str())
         });
         Ok(shown.take(max).map(|topic| topic.name.0.clone()).collect())
     }
@@ -199,7 +203,10 @@ impl Api {
     }
 
     /// Counts a queue's records. An owner that is away counts as empty, unless that would hide the whole queue.
-    pub(crate) async fn count_queue_records(&self, topic: &Topic) -> Result<QueueCounts, WireFault> {
+    pub(crate) async fn count_queue_records(
+        &self,
+        topic: &Topic,
+    ) -> Result<QueueCounts, WireFault> {
         let _permit = self.enter(Operation::Look, topic.name.as_str()).await?;
         let until = mono_ms().plus_ms(PEER_STATS_MS);
         loop {
@@ -218,7 +225,10 @@ impl Api {
 
     /// Also returns how many partitions are not counted, though their owner lives.
     async fn count_once(&self, topic: TopicId) -> Result<(QueueCounts, usize), WireFault> {
-        let view = self.describe_topics(&[topic], Retention::default()).await.pop();
+        let view = self
+            .describe_topics(&[topic], Retention::default())
+            .await
+            .pop();
         let all = view.ok_or_else(|| faults::topic_id_gone(topic))?.partitions;
         let (known, unknown): (Vec<_>, Vec<_>) = all.into_iter().partition(|one| one.known);
         let mut counts = QueueCounts::default();
@@ -253,7 +263,8 @@ impl Api {
         place: RecordPosition,
     ) -> Result<Option<String>, WireFault> {
         let _permit = self.enter(Operation::Produce, name).await?;
-        let batch = owners::replay(self.shard(), name, ReplayRange::single_record(place), false).await?;
+        let batch =
+            owners::replay(self.shard(), name, ReplayRange::single_record(place), false).await?;
         Ok(batch
             .records
             .first()

@@ -77,18 +77,21 @@ impl Api {
         }
         let settled = || {
             let state = ctx.state();
-            let here = state.partition_counts_by_node().remove(&ctx.id).unwrap_or_default();
+            let here = state
+                .partition_counts_by_node()
+                .remove(&ctx.id)
+                .unwrap_or_default();
             (here.inbound + here.outbound + here.ended == 0)
                 .then_some(state)
                 .ok_or_else(moving)
         };
         ctx.barrier().await?;
         settled()?;
-        let held = try_join_all(
-            ctx.shards
-                .iter()
-                .map(async |shard| shard.ask(|answer| UpkeepRequest::PinForBackup { answer }).await?),
-        )
+        let held = try_join_all(ctx.shards.iter().map(async |shard| {
+            shard
+                .ask(|answer| UpkeepRequest::PinForBackup { answer })
+                .await?
+        }))
         .await?;
         // A move may have opened its copy session before the backup blocked moves.
         let began = settled()?;
@@ -128,7 +131,8 @@ impl Backup {
             .ok_or_else(|| faults::invalid("this backup is over", "begin another"))?;
         // The metadata must know every topic that a saved position of any node has fed.
         ctx.barrier().await?;
-        let (mut wals, mut logs, mut wal_holds) = (SegmentFileList::new(), SegmentFileList::new(), Vec::new());
+        let (mut wals, mut logs, mut wal_holds) =
+            (SegmentFileList::new(), SegmentFileList::new(), Vec::new());
         for shard in held {
             let (answer, cut) = oneshot::channel();
             let _ = shard.list_files.send(answer).await;

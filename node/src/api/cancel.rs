@@ -8,7 +8,7 @@ use crate::clock::mono_ms;
 use crate::faults;
 use crate::lookup::{lookup, lookup_with_partition};
 use crate::messages::commands::QueueCommand;
-use crate::shard::limits::{WAL_DISPATCH_WAIT_MS, HANDOVER_PAUSE_MS, OPEN_WAIT_MS};
+use crate::shard::limits::{HANDOVER_PAUSE_MS, OPEN_WAIT_MS, WAL_DISPATCH_WAIT_MS};
 use crate::shard::pause;
 use narad_core::access::Operation;
 use narad_core::defaults::RECORD_MAX_BYTES;

@@ -57,7 +57,8 @@ impl Api {
             })
             .await?;
         if self.caller.who.user().is_some() {
-            self.record_topic_creation(TopicId(attached.topic.id)).await?;
+            self.record_topic_creation(TopicId(attached.topic.id))
+                .await?;
         }
         Ok(attached)
     }

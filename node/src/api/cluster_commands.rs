@@ -64,7 +64,10 @@ impl Api {
     }
 
     /// Reads the rate limit on partition copies, after setting it if one is given.
-    pub(crate) async fn throttle(&self, set: Option<CopyRateLimit>) -> Result<CopyRateLimit, WireFault> {
+    pub(crate) async fn throttle(
+        &self,
+        set: Option<CopyRateLimit>,
+    ) -> Result<CopyRateLimit, WireFault> {
         let _permit = self
             .enter(set.map_or(Operation::Look, |_| Operation::Order), "")
             .await?;
@@ -123,12 +126,14 @@ impl Api {
         let fault = refusal::fault(&refusal);
         Err(match refusal {
             // The usual advice for an old copy is to wait, which does not help here.
-            Refusal::TargetHoldsOldCopy => match views::explain_unassignable_partitions(&self.ctx().state(), id) {
-                Some(message) => {
-                    WireFault { message, ..fault }.hint("see narad cluster forget ID --dry-run")
+            Refusal::TargetHoldsOldCopy => {
+                match views::explain_unassignable_partitions(&self.ctx().state(), id) {
+                    Some(message) => {
+                        WireFault { message, ..fault }.hint("see narad cluster forget ID --dry-run")
+                    }
+                    None => fault.hint("try again: it has changed since"),
                 }
-                None => fault.hint("try again: it has changed since"),
-            },
+            }
             Refusal::WrongStatus => {
                 let message = format!("{id} is alive, and only a dead node can be given up");
                 WireFault { message, ..fault }.hint("decommission it instead, which loses nothing")
@@ -147,7 +152,9 @@ impl Api {
     pub(crate) async fn confirm_clock(&self) -> Result<WallMs, WireFault> {
         let _permit = self.enter(Operation::Order, "").await?;
         self.audit(serde_json::json!({ "command": "confirm_clock" }));
-        self.ctx().clock.set_trusted_boot_time(crate::clock::boot_time());
+        self.ctx()
+            .clock
+            .set_trusted_boot_time(crate::clock::boot_time());
         Ok(crate::clock::wall_ms())
     }
 }

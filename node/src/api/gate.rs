@@ -6,13 +6,13 @@
 
 use crate::faults;
 use crate::shard::limits::{
-    ANSWERS_BUILDING_BYTES, CONNECTION_UNSENT_MAX_BYTES, CALLS_PER_CONNECTION, CALLS_WAITING_PER_CONNECTION,
-    LIST_FIXED_COST_BYTES, PARKED_PER_CONNECTION,
+    ANSWERS_BUILDING_BYTES, CALLS_PER_CONNECTION, CALLS_WAITING_PER_CONNECTION,
+    CONNECTION_UNSENT_MAX_BYTES, LIST_FIXED_COST_BYTES, PARKED_PER_CONNECTION,
 };
 use narad_core::defaults::RECORD_MAX_BYTES;
 use narad_wire::error::WireFault;
 use narad_wire::limits::READ_MAX_BYTES;
-use narad_wire::rpc::{MemoryReservation, ConnectionState, MemoryShare};
+use narad_wire::rpc::{ConnectionState, MemoryReservation, MemoryShare};
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 use std::sync::Arc;
@@ -124,7 +124,8 @@ impl CallLimiter {
             .acquire_many_owned(u32::try_from(bytes).expect("within the bound"))
             .await
             .map_err(|_| faults::shutting_down())?;
-        line.wait_for_write_capacity(CONNECTION_UNSENT_MAX_BYTES).await;
+        line.wait_for_write_capacity(CONNECTION_UNSENT_MAX_BYTES)
+            .await;
         // Lists of topics add what they need once their size is known.
         let bytes = if matches!(answer, LargeResponseKind::List) {
             LIST_FIXED_COST_BYTES
@@ -141,7 +142,11 @@ impl CallLimiter {
     ///
     /// # Errors
     /// `busy` when too many are parked already.
-    pub(crate) fn acquire_poll_permit(&self, line: &ConnectionState, bytes: u64) -> Result<Permit, WireFault> {
+    pub(crate) fn acquire_poll_permit(
+        &self,
+        line: &ConnectionState,
+        bytes: u64,
+    ) -> Result<Permit, WireFault> {
         let permit = self
             .parked
             .clone()
@@ -210,12 +215,18 @@ mod tests {
                 call
             })
             .collect();
-        let refused = gate.acquire_call_permit().now_or_never().expect("an answer at once");
+        let refused = gate
+            .acquire_call_permit()
+            .now_or_never()
+            .expect("an answer at once");
         assert!(refused.is_err());
         // Cancelled calls leave the queue.
         drop(waiting);
         assert!(gate.acquire_call_permit().now_or_never().is_none());
         // Parked consumers are counted separately.
-        assert!(gate.acquire_poll_permit(&ConnectionState::default(), 1).is_ok());
+        assert!(
+            gate.acquire_poll_permit(&ConnectionState::default(), 1)
+                .is_ok()
+        );
     }
 }

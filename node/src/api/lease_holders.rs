@@ -10,7 +10,7 @@ use crate::messages::commands::{JOBS_MAX, QueueCommand, QueueCommandOutcome, Rec
 use crate::messages::{LeaseRef, ReplayRange};
 use crate::security::audit;
 use narad_core::access::Operation;
-use narad_core::consumers::{LeaseHolder, Identity, IDLE_CONSUMER_LISTED_MS, NAME_MAX_BYTES};
+use narad_core::consumers::{IDLE_CONSUMER_LISTED_MS, Identity, LeaseHolder, NAME_MAX_BYTES};
 use narad_core::features::Feature;
 use narad_core::ids::{Offset, PartitionIndex, TopicId, WallMs};
 use narad_core::leases::{JobState, UnfinishedJob};
@@ -59,11 +59,12 @@ impl Api {
                 user: user.into(),
                 address: ip.to_string(),
             };
-            self.shard()
-                .deliver
-                .consumers
-                .borrow_mut()
-                .record_request(topic, holder, mono_ms(), identity);
+            self.shard().deliver.consumers.borrow_mut().record_request(
+                topic,
+                holder,
+                mono_ms(),
+                identity,
+            );
         }
         Ok(holder)
     }
@@ -72,7 +73,11 @@ impl Api {
     pub(super) fn record_lease_extension(&self, topic: &str, name: &str, lease: &LeaseRef) {
         if let Ok(topic) = topic_of(&self.ctx().state(), topic) {
             // An invalid consumer name cannot hold leases, so the error is ignored.
-            drop(self.record_consumer_activity(topic.id, name, Some(LeaseHolder::from_nonce(lease.nonce))));
+            drop(self.record_consumer_activity(
+                topic.id,
+                name,
+                Some(LeaseHolder::from_nonce(lease.nonce)),
+            ));
         }
     }
 
@@ -113,7 +118,10 @@ impl Api {
             .reserve_response_memory(LargeResponseKind::List, &self.line)
             .await?;
         let (mut found, missing) = self.sightings(&topic, |_| true).await;
-        let recent = found.seen.iter().filter(|(_, one)| one.idle_ms < IDLE_CONSUMER_LISTED_MS);
+        let recent = found
+            .seen
+            .iter()
+            .filter(|(_, one)| one.idle_ms < IDLE_CONSUMER_LISTED_MS);
         let holders: BTreeSet<LeaseHolder> = recent
             .map(|(holder, _)| holder)
             .chain(found.held.keys())
@@ -184,7 +192,9 @@ impl Api {
             last,
             max: max + 1,
         };
-        let (found, mut missing) = self.send_command_to_owners(&topic, &order, wanted, &[]).await;
+        let (found, mut missing) = self
+            .send_command_to_owners(&topic, &order, wanted, &[])
+            .await;
         let seen = match state {
             JobState::InFlight if !found.jobs.is_empty() => {
                 let (sighted, unreached) = self.sightings(&topic, wanted).await;
@@ -228,7 +238,13 @@ impl Api {
         name: &str,
         jobs: &[(PartitionIndex, UnfinishedJob)],
         max: usize,
-    ) -> Result<(Vec<(PartitionIndex, UnfinishedJob, StoredRecord)>, Option<RecordPosition>), WireFault> {
+    ) -> Result<
+        (
+            Vec<(PartitionIndex, UnfinishedJob, StoredRecord)>,
+            Option<RecordPosition>,
+        ),
+        WireFault,
+    > {
         let (mut read, mut at, mut bytes, began) = (Vec::new(), 0, 0, Instant::now());
         let wanted = &jobs[..max.min(jobs.len())];
         while at < wanted.len() && bytes < READ_MAX_BYTES / 2 && began.elapsed() < READING {

@@ -51,7 +51,9 @@ impl Api {
 
     /// Redacts the names of related topics that are hidden from the caller.
     pub(super) fn redact_topic(&self, mut topic: TopicView) -> TopicView {
-        topic.children.retain(|child| self.may_see_topic(&child.name));
+        topic
+            .children
+            .retain(|child| self.may_see_topic(&child.name));
         let relatives = [
             &mut topic.parent,
             &mut topic.settings.dead_letter,

@@ -3,12 +3,13 @@
 //! Invariants: a purge reads each log's end after the ingress WALs have delivered, and acks only below it; the
 //! response lists every node that did not execute the command.
 
-use narad_core::plural::counted;
 use super::Api;
 use super::move_retry::{is_changing_owner, retry_during_moves};
 use crate::faults;
 use crate::lookup::{lookup, read_barrier_with_timeout};
-use crate::messages::commands::{QueueCommand, QueueCommandOutcome, RecordPosition, QueueCommandRequest};
+use crate::messages::commands::{
+    QueueCommand, QueueCommandOutcome, QueueCommandRequest, RecordPosition,
+};
 use crate::shard::limits::{COMMAND_CALL_TIMEOUT_MS, PEER_STATS_MS, RECONCILE_RETRY_MS};
 use crate::shard::upkeep::commands;
 use crate::shard::{pause, peers};
@@ -17,6 +18,7 @@ use narad_core::access::Operation;
 use narad_core::features::Feature;
 use narad_core::ids::{Epoch, NodeId, Offset, PartitionIndex, PartitionKey};
 use narad_core::meta::{Command, EpochEnd, ForgottenIds, Setting, Topic, TopicSettings};
+use narad_core::plural::counted;
 use narad_core::reclaim::has_log;
 use narad_core::retention::Retention;
 use narad_wire::error::{ErrorCode, WireError, WireFault};
@@ -165,7 +167,14 @@ impl Api {
                 }) if matches!(what, QueueCommand::Ingress { wait: true }) => {
                     missing.add(
                         &node,
-                        format!("its ingress WAL has {} not take", counted(left, "record that its owner does", "records that their owners do")),
+                        format!(
+                            "its ingress WAL has {} not take",
+                            counted(
+                                left,
+                                "record that its owner does",
+                                "records that their owners do"
+                            )
+                        ),
                     );
                 }
                 Ok(outcome) => all.merge(outcome),
@@ -286,10 +295,11 @@ impl Api {
         // The WALs may have delivered to an owner that is not known here yet.
         self.confirmed(name).await?;
         let ends = RefCell::new(Ends::new());
-        let round = async |now: &Topic, outcome: &mut QueueCommandOutcome, missing: &mut UnreachedNodes| {
-            let purged = self.purge_round(now, dry_run, outcome, missing).await;
-            ends.borrow_mut().extend(purged);
-        };
+        let round =
+            async |now: &Topic, outcome: &mut QueueCommandOutcome, missing: &mut UnreachedNodes| {
+                let purged = self.purge_round(now, dry_run, outcome, missing).await;
+                ends.borrow_mut().extend(purged);
+            };
         let now = self
             .at_every_partition(&topic, &mut outcome, &mut missing, round)
             .await?;
@@ -343,13 +353,18 @@ impl Api {
 
     /// Waits until the partition owners have applied this node's metadata. Any later change of owner follows it in the
     /// Raft log.
-    async fn await_owners(&self, topic: &Topic, missing: &mut UnreachedNodes) -> Result<(), WireFault> {
-        let round = async |now: &Topic, outcome: &mut QueueCommandOutcome, missing: &mut UnreachedNodes| {
-            outcome.merge(
-                self.order_all(owners(now), now, &QueueCommand::Follow, missing)
-                    .await,
-            );
-        };
+    async fn await_owners(
+        &self,
+        topic: &Topic,
+        missing: &mut UnreachedNodes,
+    ) -> Result<(), WireFault> {
+        let round =
+            async |now: &Topic, outcome: &mut QueueCommandOutcome, missing: &mut UnreachedNodes| {
+                outcome.merge(
+                    self.order_all(owners(now), now, &QueueCommand::Follow, missing)
+                        .await,
+                );
+            };
         self.at_every_partition(topic, &mut QueueCommandOutcome::default(), missing, round)
             .await
             .map(drop)
@@ -385,7 +400,9 @@ impl Api {
         outcome: &mut QueueCommandOutcome,
         missing: &mut UnreachedNodes,
     ) -> Ends {
-        let described = self.describe_topics(&[topic.id], Retention::default()).await;
+        let described = self
+            .describe_topics(&[topic.id], Retention::default())
+            .await;
         let (mut ends, mut nodes) = (BTreeMap::new(), BTreeSet::new());
         for one in described.iter().flat_map(|view| &view.partitions) {
             let index = PartitionIndex(one.index);

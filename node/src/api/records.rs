@@ -13,7 +13,7 @@ use crate::faults::{self};
 use crate::lookup::lookup;
 use crate::messages::{LeaseRef, LeaseRequest, ReplayBatch, ReplayRange, Settle, SettleAction};
 use crate::metrics::ConsumeOutcome;
-use crate::shard::limits::{STOP_LEASING_AT_UNSENT_BYTES, SETTLE_RESULT_COST_BYTES};
+use crate::shard::limits::{SETTLE_RESULT_COST_BYTES, STOP_LEASING_AT_UNSENT_BYTES};
 use crate::shard::partition::read_failures::is_unreadable;
 use crate::shard::partition::stall::STALE_WINDOW_MS;
 use crate::shard::placed::RecordOutcome;
@@ -135,7 +135,9 @@ impl Api {
         let leasing = async {
             let visibility_ms = request.options.visibility_ms;
             let leased = self.lease(request, began).await?;
-            Ok(leased.renew_if_stale(self.shard(), began, visibility_ms).await)
+            Ok(leased
+                .renew_if_stale(self.shard(), began, visibility_ms)
+                .await)
         };
         // A long poll must not delay closing the connection at shutdown.
         let leased = match select(pin!(leasing), pin!(self.line.closing())).await {
@@ -153,7 +155,11 @@ impl Api {
     }
 
     /// Gives the leases back if their consumer is unlikely to get them.
-    fn check_deliverable(&self, leased: LeasedRecords, arrived_at: MonoMs) -> Result<LeasedRecords, WireFault> {
+    fn check_deliverable(
+        &self,
+        leased: LeasedRecords,
+        arrived_at: MonoMs,
+    ) -> Result<LeasedRecords, WireFault> {
         if leased.records.is_empty() {
             return Ok(leased);
         }
@@ -165,13 +171,22 @@ impl Api {
             return Err(fault.hint("ask again").retry_after_ms(STALE_WINDOW_MS));
         }
         // A long poll has reserved no memory for its response.
-        if self.line.unsent_bytes() >= STOP_LEASING_AT_UNSENT_BYTES || self.line.try_reserve_memory(MemoryShare::Answers, 0).is_none() {
+        if self.line.unsent_bytes() >= STOP_LEASING_AT_UNSENT_BYTES
+            || self
+                .line
+                .try_reserve_memory(MemoryShare::Answers, 0)
+                .is_none()
+        {
             return Err(faults::busy("this connection's room for unread answers"));
         }
         Ok(leased)
     }
 
-    async fn lease(&self, request: ConsumeCall, began: Instant) -> Result<LeasedRecords, WireFault> {
+    async fn lease(
+        &self,
+        request: ConsumeCall,
+        began: Instant,
+    ) -> Result<LeasedRecords, WireFault> {
         check_lease_time("visibilityMs", request.options.visibility_ms.into(), 0)?;
         if self.ctx().closing.load(Ordering::Relaxed) {
             return Err(faults::shutting_down());
@@ -237,7 +252,12 @@ impl Api {
             return leased;
         }
         if !spec.local_only
-            && let Some(got) = Box::pin(consumers::short_poll_remote_owners(&self.router, &spec, waits)).await
+            && let Some(got) = Box::pin(consumers::short_poll_remote_owners(
+                &self.router,
+                &spec,
+                waits,
+            ))
+            .await
         {
             return Ok(got);
         }
@@ -288,7 +308,10 @@ impl Api {
         }
         let _answer = self
             .line
-            .reserve_memory(MemoryShare::Answers, leases.len() as u64 * SETTLE_RESULT_COST_BYTES)
+            .reserve_memory(
+                MemoryShare::Answers,
+                leases.len() as u64 * SETTLE_RESULT_COST_BYTES,
+            )
             .await;
         let settled = owners::settle(self.shard(), topic, &verdict, &leases, local_only).await?;
         if let (Settle::Extend { .. }, Some(lease)) = (verdict.how, leases.first()) {

@@ -4,9 +4,9 @@
 //! fails.
 
 mod batch;
-mod skipped_records;
 mod limits;
 mod runner;
+mod skipped_records;
 
 pub(crate) use runner::run_all;
 

@@ -13,7 +13,11 @@ impl Api {
         let _permit = self.enter(Operation::Look, "").await?;
         let state = self.ctx().state();
         Ok(MembersView {
-            members: state.members.values().map(|one| member_from_metadata(one)).collect(),
+            members: state
+                .members
+                .values()
+                .map(|one| member_from_metadata(one))
+                .collect(),
             applied: state.applied.0,
             local: true,
             ..MembersView::default()

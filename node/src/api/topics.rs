@@ -6,7 +6,9 @@ use crate::faults;
 use crate::lookup::lookup;
 use crate::messages::ReplayRange;
 use crate::shard::limits::LIST_ITEM_COST_BYTES;
-use crate::shard::upkeep::describe::{DeadLetterSources, view_without_dead_letter_sources, by_name, view};
+use crate::shard::upkeep::describe::{
+    DeadLetterSources, by_name, view, view_without_dead_letter_sources,
+};
 use futures::StreamExt;
 use narad_core::access::{AccessChange, Operation};
 use narad_core::features::Feature;
@@ -93,7 +95,11 @@ impl Api {
     }
 
     /// Describes these topics with their partition statistics.
-    pub(super) async fn describe_topics(&self, ids: &[TopicId], retention: Retention) -> Vec<TopicView> {
+    pub(super) async fn describe_topics(
+        &self,
+        ids: &[TopicId],
+        retention: Retention,
+    ) -> Vec<TopicView> {
         let _charge = self.room_for(ids, true).await;
         let unknown = |views: &Vec<TopicView>| {
             let all = views
@@ -258,7 +264,8 @@ impl Api {
         let (topic, state) = (found.id, self.ctx().state());
         let stays_missing =
             state.lacks_dead_letter(&found) && !change.contains(&Setting::DeadLetter);
-        let held_back = stays_missing && !state.all_members_support(Feature::AlterWithoutDeadLetter);
+        let held_back =
+            stays_missing && !state.all_members_support(Feature::AlterWithoutDeadLetter);
         let command = if stays_missing && !held_back {
             Command::AlterWithoutDeadLetter {
                 topic,

@@ -40,7 +40,11 @@ impl FeedArgs {
 }
 
 /// Prints where a newly attached child starts in its parent.
-pub(super) fn print_attached(session: &Session, view: &AttachedView, out: &mut BufferedStdout) -> CliResult {
+pub(super) fn print_attached(
+    session: &Session,
+    view: &AttachedView,
+    out: &mut BufferedStdout,
+) -> CliResult {
     if session.json {
         return out.json(view);
     }

@@ -3,7 +3,7 @@
 //!
 //! Invariants: a command that changes something prints what it has started and how to watch it.
 
-use super::args::{ClusterCommand, ThrottleRate, PartitionName};
+use super::args::{ClusterCommand, PartitionName, ThrottleRate};
 use super::connect::Session;
 use super::decommission;
 use super::error::CliResult;
@@ -124,7 +124,11 @@ pub async fn run(
     out.flush()
 }
 
-async fn cancel_move(session: &Session, partition: &PartitionName, out: &mut BufferedStdout) -> CliResult {
+async fn cancel_move(
+    session: &Session,
+    partition: &PartitionName,
+    out: &mut BufferedStdout,
+) -> CliResult {
     let PartitionName { topic, index } = partition;
     let name = format!("{topic}/{index}");
     session.cancel_move(topic, PartitionIndex(*index)).await?;

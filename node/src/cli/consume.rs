@@ -4,7 +4,6 @@
 //! interrupts, the remaining leases are released. Records left in the topic are reported. An interrupt counts as
 //! success only with --follow.
 
-use narad_core::plural::counted;
 use super::args::ConsumeArgs;
 use super::connect::Session;
 use super::error::{CliError, CliResult};
@@ -15,6 +14,7 @@ use super::remaining::{self, RemainingRecords};
 use super::replay::record_json;
 use super::totals::Totals;
 use super::units;
+use narad_core::plural::counted;
 use narad_wire::client::calls::{ConsumeRequest, Settle};
 use narad_wire::client::{self, FullRecord, Lease};
 use serde_json::Value;
@@ -75,7 +75,10 @@ pub async fn run(session: &Session, args: ConsumeArgs, interrupt: &mut Interrupt
     let visibility_ms = match args.visibility_ms {
         Some(ms @ 1..) => ms,
         _ => {
-            let topic = interrupt.run_query(session.locate(&args.topic)).await?.topic;
+            let topic = interrupt
+                .run_query(session.locate(&args.topic))
+                .await?
+                .topic;
             u32::try_from(topic.settings.visibility_ms).unwrap_or(u32::MAX)
         }
     };
@@ -157,9 +160,15 @@ fn report(
         eprintln!("{totals}");
         return;
     }
-    let mut text = format!("{} printed", counted(units::format_count(tally.printed), "record", "records"));
+    let mut text = format!(
+        "{} printed",
+        counted(units::format_count(tally.printed), "record", "records")
+    );
     if !no_ack {
-        text.push_str(&format!(", {} acknowledged", units::format_count(tally.acked)));
+        text.push_str(&format!(
+            ", {} acknowledged",
+            units::format_count(tally.acked)
+        ));
     }
     text.push_str(&format!(" ({})", totals.format_throughput()));
     if tally.again > 0 {
@@ -219,7 +228,10 @@ impl Run<'_> {
             let turns = self.hand_over(&deliveries).await?;
             batch = (4 * batch / turns.max(1)).clamp(1, BATCH_RECORDS);
             progress.set_terminal_message(format!(
-                "{} printed, {}", counted(units::format_count(self.tally.printed), "record", "records"), units::format_rate(units::per_second(self.tally.bytes, began.elapsed()))));
+                "{} printed, {}",
+                counted(units::format_count(self.tally.printed), "record", "records"),
+                units::format_rate(units::per_second(self.tally.bytes, began.elapsed()))
+            ));
         }
     }
 

@@ -240,7 +240,10 @@ fn merged(global: &GlobalArgs, saved: Context) -> CliResult<Context> {
     let server = [&global.server, &saved.server]
         .into_iter()
         .find(|list| !list.is_empty())
-        .map_or_else(|| vec![DEFAULT_SERVER.into()], |list| user_input::split_list(list));
+        .map_or_else(
+            || vec![DEFAULT_SERVER.into()],
+            |list| user_input::split_list(list),
+        );
     check_addresses(&server)?;
     Ok(Context { server, sources })
 }
@@ -397,8 +400,8 @@ fn parse_timeout(text: &str) -> Result<Duration, String> {
 /// Warns when `NARAD_SERVER` overrides the servers of an explicitly named context.
 pub(super) fn warn_overridden_servers(global: &GlobalArgs, is_named: bool, saved: &[String]) {
     let servers = user_input::split_list(&global.server);
-    let from_variable =
-        std::env::var("NARAD_SERVER").is_ok_and(|value| user_input::split_list(&[value]) == servers);
+    let from_variable = std::env::var("NARAD_SERVER")
+        .is_ok_and(|value| user_input::split_list(&[value]) == servers);
     if is_named && from_variable && servers.iter().any(|one| !saved.contains(one)) {
         Progress::new(global.json).print_notice(&format!(
             "NARAD_SERVER overrides the context: this goes to {}, not to {}",

@@ -2,16 +2,16 @@
 //!
 //! Invariants: the planned moves, their estimated duration and any blockers are printed before the drain starts.
 
-use narad_core::plural::counted;
 use super::args::DecommissionArgs;
 use super::connect::Session;
-use super::departure::{check_decommissioned, print_removed, print_already_removed};
+use super::departure::{check_decommissioned, print_already_removed, print_removed};
 use super::draining;
 use super::error::{CliError, CliResult};
 use super::interrupt::Interrupt;
 use super::output::{BufferedStdout, Progress};
 use super::precheck;
 use super::units;
+use narad_core::plural::counted;
 use narad_wire::client::{MembersView, MovesView, PlanView};
 use narad_wire::error::WireError;
 use std::time::Instant;
@@ -117,7 +117,11 @@ fn estimate(plan: &PlanView, moves: &MovesView, limit: u64) -> String {
     };
     let untold = plan.steps.iter().filter(|step| step.bytes == 0).count();
     let unknown = if plan.total_steps == 0 { untold } else { 0 };
-    let mut text = format!("{} to move, {}", counted(count, "partition", "partitions"), units::format_size(bytes));
+    let mut text = format!(
+        "{} to move, {}",
+        counted(count, "partition", "partitions"),
+        units::format_size(bytes)
+    );
     if unknown > 0 {
         text.push_str(&format!(" without {unknown} whose size is unknown"));
     }

@@ -67,8 +67,14 @@ pub(super) fn print_removed(
 }
 
 /// Prints that the node had already been removed, which counts as success.
-pub(super) async fn print_already_removed(session: &Session, node: &str, out: &mut BufferedStdout) -> CliResult {
-    let damaged = DamagedPartitions::default().with_latest_moves(session, node).await;
+pub(super) async fn print_already_removed(
+    session: &Session,
+    node: &str,
+    out: &mut BufferedStdout,
+) -> CliResult {
+    let damaged = DamagedPartitions::default()
+        .with_latest_moves(session, node)
+        .await;
     if session.json {
         return print_removed(session, node, 0, &damaged, out);
     }

@@ -12,7 +12,7 @@ use super::moves::interrupted_error;
 use super::output::Progress;
 use super::units;
 use narad_wire::client::{MemberView, MovesView};
-use narad_wire::view::{HoldKind, DrainBlockerView};
+use narad_wire::view::{DrainBlockerView, HoldKind};
 use std::time::{Duration, Instant};
 
 /// Polling interval.

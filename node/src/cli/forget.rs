@@ -3,12 +3,12 @@
 //! Invariants: the loss is listed before the node is forgotten, and only that loss is accepted; an unknown size is not
 //! shown as zero; an unknown outcome is not a success.
 
-use narad_core::plural::counted;
 use super::connect::Session;
 use super::error::{CliError, CliResult};
 use super::output::BufferedStdout;
 use super::units;
 use crate::control::registration::refused;
+use narad_core::plural::counted;
 use narad_wire::client::{LossView, LostCopyView, LostPartitionView};
 use narad_wire::error::WireError;
 use serde_json::json;
@@ -104,7 +104,10 @@ fn offer(node: &str, loss: &LossView) -> String {
 fn text(node: &str, loss: &LossView) -> String {
     let mut text = format!("giving {node} up loses:");
     text.push_str(&format!(
-        "\n  {}, {}", counted(loss.partitions.len(), "partition", "partitions"), sizes(&loss.partitions)));
+        "\n  {}, {}",
+        counted(loss.partitions.len(), "partition", "partitions"),
+        sizes(&loss.partitions)
+    ));
     for one in &loss.partitions {
         text.push_str(&format!("\n    {}/{}", one.topic, one.partition));
         match one.bytes {
@@ -117,7 +120,14 @@ fn text(node: &str, loss: &LossView) -> String {
     }
     text.push_str(&old_copies(&loss.copies));
     let told = if loss.told {
-        format!("{}", counted(units::format_count(loss.undispatched), "accepted record", "accepted records"))
+        format!(
+            "{}",
+            counted(
+                units::format_count(loss.undispatched),
+                "accepted record",
+                "accepted records"
+            )
+        )
     } else {
         "accepted records, how many is not known".to_owned()
     };

@@ -11,7 +11,6 @@ mod source;
 mod state;
 mod target;
 
-use narad_core::plural::counted;
 use super::connect::Session;
 use super::error::{CliError, CliResult};
 use super::output::Progress;
@@ -19,6 +18,7 @@ use crate::user_input::path_parser;
 use copy::PartitionImport;
 use narad_core::fanout::DELAY_MIN_MS;
 use narad_core::ids::TopicName;
+use narad_core::plural::counted;
 use narad_wire::error::ErrorCode;
 use narad_wire::tls::rustls::pki_types::CertificateDer;
 use narad_wire::tls::{CA_FILE, File};
@@ -26,7 +26,7 @@ use narad_wire::view::{PartitionView, TopicSettingsView, TopicView};
 use owners::Owners;
 use report::Report;
 use source::{Partition, Source, Topic};
-use state::{PartitionCheckpoint, ImportState, key};
+use state::{ImportState, PartitionCheckpoint, key};
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
@@ -168,15 +168,18 @@ fn lasting(result: CliResult) -> CliResult<Option<CliError>> {
 
 impl Import<'_> {
     async fn topic(&mut self, there: &str) -> CliResult {
-        let name = crate::lookup::topic_name(&self.state.destination_name(there)).map_err(|fault| {
-            fault.hint("import it under another name: narad import … -- OLD=NEW")
-        })?;
+        let name =
+            crate::lookup::topic_name(&self.state.destination_name(there)).map_err(|fault| {
+                fault.hint("import it under another name: narad import … -- OLD=NEW")
+            })?;
         let Some(topic) = self.from.find(there).await? else {
             let names = self.from.topic_names().await?;
             self.abandon(|topic, _| topic == there);
             return Err(self.from.unknown_topic_error(there, &names));
         };
-        self.abandon(|name, position| name == there && !position.is_for_topic_created_at(topic.created_at));
+        self.abandon(|name, position| {
+            name == there && !position.is_for_topic_created_at(topic.created_at)
+        });
         let parent = TopicName::parse(&self.state.destination_name(&topic.parent)).ok();
         if parent.as_ref() == Some(&name) {
             return Err(CliError::new(
@@ -220,9 +223,11 @@ impl Import<'_> {
 
     /// Lists the records that were left in the source's deleted topics.
     fn abandon(&mut self, is_deleted: impl Fn(&str, &PartitionCheckpoint) -> bool) {
-        let abandoned = self.state.abandon_deleted_partitions(|there, incarnation, position| {
-            self.incarnations.contains(&incarnation) && is_deleted(there, position)
-        });
+        let abandoned = self
+            .state
+            .abandon_deleted_partitions(|there, incarnation, position| {
+                self.incarnations.contains(&incarnation) && is_deleted(there, position)
+            });
         self.report.add_deleted_partitions(abandoned);
     }
 
@@ -242,7 +247,12 @@ impl Import<'_> {
     }
 
     /// The saved position, or the partition's start.
-    fn position(&self, topic: &Topic, partition: &Partition, here: &TopicView) -> PartitionCheckpoint {
+    fn position(
+        &self,
+        topic: &Topic,
+        partition: &Partition,
+        here: &TopicView,
+    ) -> PartitionCheckpoint {
         let saved = self
             .state
             .position(&key(&topic.name, here.id, partition.index));
@@ -305,7 +315,10 @@ impl Import<'_> {
             left => Err(CliError::new(
                 "refused",
                 format!(
-                    "{} feeds it here, so {} left out that it could get twice", here.parent, counted(left, "record is", "records are")),
+                    "{} feeds it here, so {} left out that it could get twice",
+                    here.parent,
+                    counted(left, "record is", "records are")
+                ),
                 format!(
                     "if all are copies of the parent's, nothing is missing: name only the other topics; \
                      otherwise detach {}, import again, and attach it",
@@ -390,7 +403,8 @@ impl Import<'_> {
             position, stored, ..
         } = copy.target;
         self.report.records += stored;
-        self.report.add_partition_skips(&topic.name, index, &position, stop);
+        self.report
+            .add_partition_skips(&topic.name, index, &position, stop);
         Ok(())
     }
 }

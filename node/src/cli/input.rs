@@ -7,8 +7,8 @@ use crate::clock::wall_ms;
 use crate::http::LINE_NAMES;
 use crate::http::extras::{merge_with_defaults, shared_dedup_id_error};
 use crate::http::fields::{self, Reader};
-use crate::http::line::NewRecord;
 use crate::http::input_error::InputError;
+use crate::http::line::NewRecord;
 use crate::user_input::path_parser;
 use clap::Args;
 use narad_core::ids::WallMs;
@@ -120,7 +120,11 @@ impl ProduceArgs {
     }
 
     /// Gives the records their random ids, or makes sure that `--dedup-id` goes to one alone. `used` says whether it has.
-    pub(super) fn apply_dedup_ids(&self, records: &mut Vec<(u64, Record)>, used: &mut bool) -> CliResult {
+    pub(super) fn apply_dedup_ids(
+        &self,
+        records: &mut Vec<(u64, Record)>,
+        used: &mut bool,
+    ) -> CliResult {
         for (at, (number, record)) in records.iter_mut().enumerate() {
             let id = record.extras.dedup_id();
             if self.auto_dedup && id.is_none() {

@@ -82,7 +82,9 @@ impl Interrupt {
 
     /// Sleeps; true when it was cut short by a signal.
     pub async fn interruptible_sleep(&mut self, time: Duration) -> bool {
-        self.unless_interrupted(tokio::time::sleep(time)).await.is_none()
+        self.unless_interrupted(tokio::time::sleep(time))
+            .await
+            .is_none()
     }
 
     /// Runs something until it ends (Some) or a signal comes first (None, and it is dropped).

@@ -63,7 +63,8 @@ pub(super) fn describe_damage(one: &MoveView) -> Option<String> {
 }
 
 fn history(view: &MovesView) -> String {
-    let lines = std::iter::once(history_table(view)).chain(view.finished.iter().filter_map(describe_damage));
+    let lines = std::iter::once(history_table(view))
+        .chain(view.finished.iter().filter_map(describe_damage));
     lines.collect::<Vec<_>>().join("\n")
 }
 

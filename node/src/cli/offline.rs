@@ -3,12 +3,12 @@
 //! Invariants: nothing on the disk is changed; damage is a failure with exit code 1, a torn tail is not: recovery
 //! removes it and no acknowledged record is in it.
 
-use narad_core::plural::counted;
 use super::error::{CliError, CliResult};
 use super::output::{BufferedStdout, render, table};
 use super::units;
 use crate::user_input::path_parser;
 use clap::Args;
+use narad_core::plural::counted;
 use narad_storage::StorageError;
 use narad_storage::offline::{self, LogReport, Report};
 use serde_json::json;
@@ -57,7 +57,10 @@ pub fn verify(args: &VerifyArgs, as_json: bool) -> CliResult {
         .count();
     Err(CliError::new(
         "corrupt",
-        format!("damage in {damaged} of {}", counted(report.logs.len(), "log", "logs")),
+        format!(
+            "damage in {damaged} of {}",
+            counted(report.logs.len(), "log", "logs")
+        ),
         "the readable records are still served; keep the directory, and look at the disk (kernel log, SMART)",
     ))
 }

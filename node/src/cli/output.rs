@@ -4,10 +4,10 @@
 //! columns. A reader that goes away ends the command quietly. On a terminal, control characters in records are
 //! escaped.
 
-use narad_core::plural::counted;
 use super::error::CliResult;
 use comfy_table::{CellAlignment, ContentArrangement, Table, presets};
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
+use narad_core::plural::counted;
 use serde::Serialize;
 use std::cell::Cell;
 use std::io::{self, BufWriter, IsTerminal, StdoutLock, Write};
@@ -345,7 +345,9 @@ impl TerminalSize {
         if shown < all {
             let hidden = all - shown;
             lines.push(line(&format!(
-                "{} not shown: the window is too low", counted(hidden, "more row is", "more rows are"))));
+                "{} not shown: the window is too low",
+                counted(hidden, "more row is", "more rows are")
+            )));
         }
         lines
     }

@@ -2,7 +2,6 @@
 //!
 //! Invariants: nothing is leased and no delivery is counted; records produced after the command started are not shown.
 
-use narad_core::plural::counted;
 use super::args::PeekArgs;
 use super::connect::Session;
 use super::error::{CliError, CliResult};
@@ -14,6 +13,7 @@ use super::topic::check_partition;
 use super::totals::Totals;
 use super::units;
 use narad_core::ids::{Offset, PartitionIndex, WallMs};
+use narad_core::plural::counted;
 use narad_wire::client::calls::ReplayRequest;
 use narad_wire::client::{FullRecord, JobState, JobView, JobsQuery, TopicView};
 use std::collections::BTreeSet;
@@ -84,7 +84,10 @@ pub(super) async fn run(session: &Session, args: PeekArgs) -> CliResult {
         totals["remaining"] = serde_json::json!(remaining);
         eprintln!("{totals}");
     } else {
-        eprintln!("narad: {} shown, none taken", counted(units::format_count(records), "record", "records"));
+        eprintln!(
+            "narad: {} shown, none taken",
+            counted(units::format_count(records), "record", "records")
+        );
         remaining.print_summary();
     }
     fail_if_skipped(skipped)?;
@@ -138,7 +141,9 @@ async fn jobs(session: &Session, args: &PeekArgs, state: JobState) -> CliResult 
         );
     } else {
         eprintln!(
-            "narad: {} shown, none taken; --json has their keys and headers", counted(units::format_count(records), "record", "records"));
+            "narad: {} shown, none taken; --json has their keys and headers",
+            counted(units::format_count(records), "record", "records")
+        );
         left_out.iter().for_each(|line| eprintln!("narad: {line}"));
     }
     match left_out.is_empty() {

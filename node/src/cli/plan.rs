@@ -1,8 +1,8 @@
 //! A plan of moves, as a table with its notes.
 
-use narad_core::plural::counted;
 use super::output::{render, table};
 use super::units;
+use narad_core::plural::counted;
 use narad_wire::client::PlanView;
 
 /// The steps and notes of a plan, for people.
@@ -28,7 +28,11 @@ pub(super) fn format_plan(view: &PlanView) -> String {
         }
         let total = view.total_steps.max(view.steps.len() as u64);
         format!(
-            "{}\n{} to move, {}", render(&rows), counted(total, "partition", "partitions"), units::format_size(view.total_bytes))
+            "{}\n{} to move, {}",
+            render(&rows),
+            counted(total, "partition", "partitions"),
+            units::format_size(view.total_bytes)
+        )
     };
     for note in &view.notes {
         text.push_str("\nnote: ");

@@ -3,7 +3,6 @@
 //! Invariants: every record that was read is acknowledged, or the command fails and names those that are not. A batch
 //! whose answer was lost is sent again (at least once), and that is reported.
 
-use narad_core::plural::counted;
 use super::connect::Session;
 use super::error::{CliError, CliResult};
 use super::input::ProduceArgs;
@@ -17,6 +16,7 @@ use futures::FutureExt;
 use futures::future::select;
 use futures::stream::{FuturesUnordered, StreamExt};
 use narad_core::ids::PartitionIndex;
+use narad_core::plural::counted;
 use narad_core::record::Record;
 use narad_wire::client::{Produced, RoundRobinProducer, Stored};
 use narad_wire::error::{ErrorCode, WireError, WireFault};
@@ -131,7 +131,10 @@ async fn pump(
                 }
                 let mut records = Vec::with_capacity(batch.values.len());
                 let read = args.records(batch, &mut records);
-                if let Err(error) = args.apply_dedup_ids(&mut records, &mut is_id_used).and(read) {
+                if let Err(error) = args
+                    .apply_dedup_ids(&mut records, &mut is_id_used)
+                    .and(read)
+                {
                     failure.get_or_insert(error);
                     reading = false;
                 }
@@ -157,7 +160,10 @@ async fn pump(
         }
         let speed = units::per_second(tally.bytes, began.elapsed());
         progress.set_message(format!(
-            "{} acknowledged, {}", counted(units::format_count(tally.records), "record", "records"), units::format_rate(speed)));
+            "{} acknowledged, {}",
+            counted(units::format_count(tally.records), "record", "records"),
+            units::format_rate(speed)
+        ));
     }
     if let Some(error) = std::mem::take(&mut tally.refused).into_error(tally.last) {
         return Err(error);
@@ -392,18 +398,35 @@ fn report(as_json: bool, tally: &Tally, took: Duration) -> CliResult {
         return out.flush();
     }
     let mut text = format!(
-        "{} acknowledged ({})", counted(units::format_count(tally.records), "record", "records"), totals.format_throughput());
+        "{} acknowledged ({})",
+        counted(units::format_count(tally.records), "record", "records"),
+        totals.format_throughput()
+    );
     if tally.accepted > 0 {
         text.push_str(&format!(
-            "; {} partition", counted(units::format_count(tally.accepted), "of them is durable here and on its way to its", "of them are durable here and on their way to their")));
+            "; {} partition",
+            counted(
+                units::format_count(tally.accepted),
+                "of them is durable here and on its way to its",
+                "of them are durable here and on their way to their"
+            )
+        ));
     }
     if tally.duplicates > 0 {
         text.push_str(&format!(
-            "; {} not stored again", counted(units::format_count(tally.duplicates), "of them is a repeat, and was", "of them are repeats, and were")));
+            "; {} not stored again",
+            counted(
+                units::format_count(tally.duplicates),
+                "of them is a repeat, and was",
+                "of them are repeats, and were"
+            )
+        ));
     }
     if tally.sent_again > 0 {
         text.push_str(&format!(
-            "; {} sent again after a lost answer and may be there twice", counted(units::format_count(tally.sent_again), "was", "were")));
+            "; {} sent again after a lost answer and may be there twice",
+            counted(units::format_count(tally.sent_again), "was", "were")
+        ));
     }
     eprintln!("narad: {text}");
     Ok(())

@@ -1,12 +1,12 @@
 //! The commands that manage a queue: `topic purge`, `cancel`, `pause`, `resume`, `consumers`, and those that settle
 //! one record.
 
-use narad_core::plural::counted;
 use super::connect::Session;
 use super::error::{CliError, CliResult};
 use super::interrupt::Interrupt;
-use super::output::{BufferedStdout, Progress, print_result, escape_bytes, render, table};
+use super::output::{BufferedStdout, Progress, escape_bytes, print_result, render, table};
 use super::{screen, units};
+use narad_core::plural::counted;
 use narad_wire::client::{CancelOutcome, ConsumersView, JobAction, PurgeView, Unreached};
 use serde_json::json;
 use std::io::IsTerminal;
@@ -68,7 +68,10 @@ fn purged_records(view: &PurgeView) -> String {
     } else {
         "at least "
     };
-        format!("{at_least}{}", counted(units::format_count(view.records), "record", "records"))
+    format!(
+        "{at_least}{}",
+        counted(units::format_count(view.records), "record", "records")
+    )
 }
 
 /// Says which ids and related records a purge leaves alone.
@@ -100,7 +103,11 @@ async fn confirm(session: &Session, name: &str, interrupt: &mut Interrupt) -> Cl
         purged_records(&view)
     );
     let read = tokio::task::spawn_blocking(|| std::io::stdin().lines().next()?.ok());
-    let said = interrupt.unless_interrupted(read).await.and_then(Result::ok).flatten();
+    let said = interrupt
+        .unless_interrupted(read)
+        .await
+        .and_then(Result::ok)
+        .flatten();
     match said.unwrap_or_default().trim().to_lowercase().as_str() {
         "y" | "yes" => Ok(()),
         _ => Err(CliError::new(

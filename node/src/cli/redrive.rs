@@ -7,17 +7,17 @@
 mod plan;
 mod withheld;
 
-use narad_core::plural::counted;
 use super::connect::Session;
 use super::error::{CliError, CliResult};
 use super::output::print_result;
 use narad_core::ids::PartitionIndex;
+use narad_core::plural::counted;
 use narad_core::record::{RESERVED_HEADER_PREFIX, Record, header};
 use narad_core::redrive::RedriveRecord;
 use narad_wire::client::calls::{ConsumeRequest, Settle};
 use narad_wire::client::{Delivery, Lease, ProducerOptions};
 use narad_wire::view::{Count, HIDDEN_TOPIC, TopicView};
-use plan::{RecordAction, Plan};
+use plan::{Plan, RecordAction};
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
@@ -133,7 +133,8 @@ async fn store(
         let (topic, partition, record, is_plain) = if let RecordAction::Move(index) = fate {
             moved[index] += 1;
             let to = &plan.to[index];
-            let one = RedriveRecord::new(record, &to.name, to.partitions.len(), plan.skips_delay(to));
+            let one =
+                RedriveRecord::new(record, &to.name, to.partitions.len(), plan.skips_delay(to));
             (to, one.partition, one.record, !one.needs_hand_over)
         } else {
             let is_plain = record.origin().is_none();
@@ -160,7 +161,9 @@ async fn store(
         }
     }
     for ((topic, partition), records) in passed_on {
-        let stored = session.produce_salvaged_full(topic, &records, partition).await?;
+        let stored = session
+            .produce_salvaged_full(topic, &records, partition)
+            .await?;
         stored.into_iter().try_for_each(|one| one.map(drop))?;
     }
     for receipt in receipts {
@@ -183,8 +186,9 @@ async fn drive(session: &Session, plan: &Plan<'_>, held: &mut Vec<Lease>) -> Cli
                 session.settle_once(from, leases, extend).await?;
             }
         }
-        let fate =
-            |one: &Delivery<Record>| plan.action_for(one.lease.partition, one.lease.offset, &one.record);
+        let fate = |one: &Delivery<Record>| {
+            plan.action_for(one.lease.partition, one.lease.offset, &one.record)
+        };
         let (stay, go): (Vec<_>, Vec<_>) = session
             .consume_to_redrive(from, BATCH)
             .await?
@@ -221,10 +225,10 @@ async fn carry_out(session: &Session, plan: &Plan<'_>) -> CliResult<Vec<u64>> {
 
 /// Fails if any selected records were not moved.
 fn check_complete(plan: &Plan<'_>, moved: u64) -> CliResult {
-    if let Some(refusal) = plan
-        .stuck
-        .as_ref()
-        .or(plan.refusing_destinations().map(|(refusal, _)| refusal).next())
+    if let Some(refusal) = plan.stuck.as_ref().or(plan
+        .refusing_destinations()
+        .map(|(refusal, _)| refusal)
+        .next())
     {
         return Err(refusal.clone());
     }
@@ -232,7 +236,10 @@ fn check_complete(plan: &Plan<'_>, moved: u64) -> CliResult {
         return Err(CliError::new(
             "tooLarge",
             format!(
-                "{} too large for {}", counted(plan.too_large, "more is", "more are"), plan.destination_names(|count| count.too_large)),
+                "{} too large for {}",
+                counted(plan.too_large, "more is", "more are"),
+                plan.destination_names(|count| count.too_large)
+            ),
             "narad topic alter --max-record-bytes raises its limit; then run it again",
         ));
     }
@@ -244,7 +251,13 @@ fn check_complete(plan: &Plan<'_>, moved: u64) -> CliResult {
         return Err(CliError::new(
             "incomplete",
             format!(
-                "{} key that stays", counted(plan.behind_key, "more waits behind a record of its", "more wait behind a record of their")),
+                "{} key that stays",
+                counted(
+                    plan.behind_key,
+                    "more waits behind a record of its",
+                    "more wait behind a record of their"
+                )
+            ),
             "--key redrives all records of a key, in order",
         ));
     }
@@ -252,7 +265,10 @@ fn check_complete(plan: &Plan<'_>, moved: u64) -> CliResult {
         return Err(CliError::new(
             "incomplete",
             format!(
-                "{} not handed out: {}", counted(plan.wanted - moved, "more was", "more were"), withheld::explain_undelivered(&plan.from)),
+                "{} not handed out: {}",
+                counted(plan.wanted - moved, "more was", "more were"),
+                withheld::explain_undelivered(&plan.from)
+            ),
             "run it again later",
         ));
     }

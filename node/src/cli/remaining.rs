@@ -2,10 +2,10 @@
 //!
 //! Invariants: a partition of which nothing is known is named, never counted as empty.
 
-use narad_core::plural::counted;
 use super::connect::Session;
 use super::error::{CliError, CliResult};
 use super::units;
+use narad_core::plural::counted;
 use narad_wire::client::TopicView;
 use serde::Serialize;
 use std::time::{Duration, SystemTime};
@@ -125,7 +125,9 @@ impl RemainingRecords {
             .filter_map(|(count, why)| describe_records(*count, why))
             .collect();
         let blocks = self.blocked_by.iter();
-        lines.extend(blocks.filter_map(|(cause, count)| describe_records(*count, &cause.to_string())));
+        lines.extend(
+            blocks.filter_map(|(cause, count)| describe_records(*count, &cause.to_string())),
+        );
         lines.extend(named(&self.failed, "has failed, and its records wait: "));
         lines
     }
@@ -150,12 +152,20 @@ impl RemainingRecords {
             &self.unreachable,
             "cannot be reached; records may wait there (narad cluster members)",
         );
-        ready.into_iter().chain(self.withheld_reasons()).chain(unreachable)
+        ready
+            .into_iter()
+            .chain(self.withheld_reasons())
+            .chain(unreachable)
     }
 }
 
 fn describe_records(count: u64, why: &str) -> Option<String> {
-        (count > 0).then(|| format!("{} {why}", counted(units::format_count(count), "record is", "records are")))
+    (count > 0).then(|| {
+        format!(
+            "{} {why}",
+            counted(units::format_count(count), "record is", "records are")
+        )
+    })
 }
 
 fn named(partitions: &[Absent], what: &str) -> Vec<String> {
@@ -166,7 +176,12 @@ fn named(partitions: &[Absent], what: &str) -> Vec<String> {
         )
     };
     let more = partitions.len().saturating_sub(NAMED_MAX);
-    let more = (more > 0).then(|| format!("and {}; --json lists all", counted(more, "more partition", "more partitions")));
+    let more = (more > 0).then(|| {
+        format!(
+            "and {}; --json lists all",
+            counted(more, "more partition", "more partitions")
+        )
+    });
     partitions
         .iter()
         .take(NAMED_MAX)

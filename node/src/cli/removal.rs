@@ -2,10 +2,10 @@
 //!
 //! A dry run and a real run request the same preview and print the same notes.
 
-use narad_core::plural::counted;
 use super::connect::Session;
 use super::error::CliResult;
 use super::output::{Progress, print_result};
+use narad_core::plural::counted;
 use narad_wire::error::{ErrorCode, WireError};
 use narad_wire::view::TouchView;
 use serde_json::json;
@@ -97,6 +97,9 @@ pub(super) fn print_side_effects(session: &Session, touches: &[TouchView]) {
         progress.print_notice(&touch.note);
     }
     if let more @ 1.. = touches.len().saturating_sub(NOTES_MAX) {
-        progress.print_notice(&format!("and {}; --json lists all", counted(more, "more topic", "more topics")));
+        progress.print_notice(&format!(
+            "and {}; --json lists all",
+            counted(more, "more topic", "more topics")
+        ));
     }
 }

@@ -3,7 +3,6 @@
 //! Invariants: offsets are printed as they are in the log; records that can no longer be read are counted and
 //! reported, never silently skipped; output that ends early is a failure, and its totals say how far it goes.
 
-use narad_core::plural::counted;
 use super::args::ReplayArgs;
 use super::connect::Session;
 use super::error::{CliError, CliResult};
@@ -12,6 +11,7 @@ use super::output::{BufferedStdout, Progress, bytes_for_json};
 use super::totals::Totals;
 use super::units;
 use narad_core::ids::{Offset, PartitionIndex, WallMs};
+use narad_core::plural::counted;
 use narad_core::record::Record;
 use narad_wire::client::calls::ReplayRequest;
 use narad_wire::limits::READ_MAX_BYTES;
@@ -92,7 +92,9 @@ pub(super) fn fail_if_skipped(skipped: u64) -> CliResult {
         return Err(CliError::new(
             "corrupt",
             format!(
-                "{} could not be read (checksum)", counted(units::format_count(skipped), "record", "records")),
+                "{} could not be read (checksum)",
+                counted(units::format_count(skipped), "record", "records")
+            ),
             "narad verify on the owner's data directory names the damaged frames",
         ));
     }
@@ -155,7 +157,10 @@ async fn pump(
         let stands = batch.next.0 <= tally.at;
         tally.at = batch.next.0.max(tally.at);
         progress.set_terminal_message(format!(
-            "{} printed, {}", counted(units::format_count(tally.printed), "record", "records"), units::format_rate(units::per_second(tally.bytes, began.elapsed()))));
+            "{} printed, {}",
+            counted(units::format_count(tally.printed), "record", "records"),
+            units::format_rate(units::per_second(tally.bytes, began.elapsed()))
+        ));
         if stands || batch.is_done(Offset(to)) {
             break;
         }
@@ -177,8 +182,12 @@ fn report(as_json: bool, tally: &Tally, next: Option<u64>, took: Duration) {
         return;
     }
     eprintln!(
-        "narad: {} printed ({}){}", counted(units::format_count(tally.printed), "record", "records"), totals.format_throughput(), next.map(|next| format!("; the next offset is {next}"))
-            .unwrap_or_default());
+        "narad: {} printed ({}){}",
+        counted(units::format_count(tally.printed), "record", "records"),
+        totals.format_throughput(),
+        next.map(|next| format!("; the next offset is {next}"))
+            .unwrap_or_default()
+    );
 }
 
 /// A record as a JSON line.

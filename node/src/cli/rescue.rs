@@ -3,7 +3,6 @@
 //! Invariants: recovery without `--accept-loss` only prints what would be done and lost; the directory of a running
 //! node is refused; the node's account can open all files written there.
 
-use narad_core::plural::counted;
 use super::contexts::GlobalArgs;
 use super::error::{CliError, CliResult};
 use super::output::BufferedStdout;
@@ -14,6 +13,7 @@ use crate::salvage::{self, SalvageError, SalvageScope};
 use crate::user_input::path_parser;
 use clap::Args;
 use narad_core::ids::NodeIncarnation;
+use narad_core::plural::counted;
 use narad_raft::rescue::{self, RescueError, Standing};
 use narad_wire::pool::PeerPool;
 use serde_json::json;
@@ -178,7 +178,9 @@ fn text(id: &str, standing: &Standing, done: bool) -> String {
         "{facts}\nnothing was changed. A quorum needs {needed} of the {}: if so many can be started, \
          start them instead (a restored copy does not count).\nOtherwise look at every survivor like this, take the one with the highest term, \
          then index, and on it alone\nadd --accept-loss: changes of the metadata that only the lost voters had \
-         are lost", counted(voters.len(), "voter", "voters"))
+         are lost",
+        counted(voters.len(), "voter", "voters")
+    )
 }
 
 /// Runs `narad salvage`.
@@ -211,7 +213,11 @@ pub fn salvage(args: &SalvageArgs, global: &GlobalArgs) -> CliResult {
         }))?;
     } else {
         out.line(format_args!(
-            "{} handed to the cluster, {} of deleted topics left, {} lost to damage", counted(units::format_count(handed.records), "record", "records"), units::format_count(handed.unwanted), units::format_count(handed.damaged)))?;
+            "{} handed to the cluster, {} of deleted topics left, {} lost to damage",
+            counted(units::format_count(handed.records), "record", "records"),
+            units::format_count(handed.unwanted),
+            units::format_count(handed.damaged)
+        ))?;
     }
     out.flush()
 }

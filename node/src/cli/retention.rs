@@ -2,11 +2,11 @@
 //!
 //! Invariants: the records that a lower retention would delete are reported first; an unknown amount counts as a loss.
 
-use narad_core::plural::counted;
 use super::connect::Session;
 use super::error::{CliError, CliResult};
 use super::output::{BufferedStdout, Progress};
 use super::units;
+use narad_core::plural::counted;
 use narad_wire::view::{Count, Expiring, Retention, Settings};
 use serde_json::json;
 use std::time::{Duration, UNIX_EPOCH};
@@ -70,13 +70,30 @@ pub(super) async fn check_loss(
         return Ok(());
     }
     let mut loss = format!(
-        "this retention deletes {} ({}) now, {} of them unread", counted(units::format_count(sum(|of| of.records)), "record", "records"), units::format_size(sum(|of| of.bytes)), units::format_count(sum(|of| of.unread)));
+        "this retention deletes {} ({}) now, {} of them unread",
+        counted(
+            units::format_count(sum(|of| of.records)),
+            "record",
+            "records"
+        ),
+        units::format_size(sum(|of| of.bytes)),
+        units::format_count(sum(|of| of.unread))
+    );
     if let not_due @ 1.. = sum(|of| of.not_due) {
-        loss.push_str(&format!(" and {} not due yet", units::format_count(not_due)));
+        loss.push_str(&format!(
+            " and {} not due yet",
+            units::format_count(not_due)
+        ));
     }
     if silent > 0 {
         loss.push_str(&format!(
-            ", and perhaps more in {} not report", counted(silent, "partition whose owner does", "partitions whose owners do")));
+            ", and perhaps more in {} not report",
+            counted(
+                silent,
+                "partition whose owner does",
+                "partitions whose owners do"
+            )
+        ));
     }
     if !accepted {
         return Err(CliError::new(
@@ -90,7 +107,11 @@ pub(super) async fn check_loss(
 }
 
 /// `narad cluster confirm-clock`.
-pub(super) async fn confirm_clock(session: &Session, node: &str, out: &mut BufferedStdout) -> CliResult {
+pub(super) async fn confirm_clock(
+    session: &Session,
+    node: &str,
+    out: &mut BufferedStdout,
+) -> CliResult {
     /// The last second of the year 9999, beyond which no date is written.
     const LAST_MS: u64 = 253_402_300_799_000;
     let members = session.members().await?.members;

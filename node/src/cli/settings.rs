@@ -1,6 +1,6 @@
 //! The flags for a topic's settings.
 
-use crate::units::{parse_ms, parse_size, normalize_backoff};
+use crate::units::{normalize_backoff, parse_ms, parse_size};
 use narad_core::meta::Setting;
 use narad_wire::view::Settings;
 
@@ -25,10 +25,10 @@ macro_rules! parser {
         size::<$sent>
     };
     (RANGE, $sent:ty) => {
-        plain_backoff
+        normalize_backoff
     };
     (N, $sent:ty) => {
-        crate::typed::number::whole::<$sent>
+        crate::user_input::number::parse_integer::<$sent>
     };
     (BOOL, $sent:ty) => {
         clap::builder::BoolishValueParser::new()

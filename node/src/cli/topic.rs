@@ -2,7 +2,6 @@
 //!
 //! Invariants: statistics that no owner has reported are shown as unknown, not as zero.
 
-use narad_core::plural::counted;
 use super::args::{TopicAlterArgs, TopicCommand, TopicCreateArgs};
 use super::connect::Session;
 use super::error::{CliError, CliResult};
@@ -12,6 +11,7 @@ use super::remaining::RemainingRecords;
 use super::{children, queues, removal, units};
 use narad_core::defaults::{DEDUP_WINDOW_MS, DEFAULT_PARTITIONS};
 use narad_core::meta::Setting;
+use narad_core::plural::counted;
 use narad_core::retention::PINNED_WARN_BYTES;
 use narad_wire::client::{JobAction, PartitionView, TopicView};
 use narad_wire::view::Count;
@@ -48,7 +48,9 @@ pub async fn run(session: &Session, command: TopicCommand, interrupt: &mut Inter
         }
         TopicCommand::Alter(args) => alter(session, args, &mut out).await?,
         TopicCommand::Attach { name, parent, feed } => {
-            let attached = session.attach_child(&name, &feed.to_attach_request(parent)).await?;
+            let attached = session
+                .attach_child(&name, &feed.to_attach_request(parent))
+                .await?;
             children::print_attached(session, &attached, &mut out)?;
         }
         TopicCommand::Detach(args) => removal::detach(session, &args).await?,
@@ -79,7 +81,12 @@ async fn create(session: &Session, args: TopicCreateArgs, out: &mut BufferedStdo
     if let Some(parent) = args.parent {
         let partitions = args.partitions.unwrap_or(0);
         let attached = session
-            .create_child_with(&args.name, partitions, &settings, &args.feed.to_attach_request(parent))
+            .create_child_with(
+                &args.name,
+                partitions,
+                &settings,
+                &args.feed.to_attach_request(parent),
+            )
             .await?;
         if !session.json {
             created(&attached.topic, out)?;
@@ -126,7 +133,11 @@ fn created(topic: &TopicView, out: &mut BufferedStdout) -> CliResult {
         );
     }
     out.line(format_args!(
-        "topic {} is created: {}, {}", topic.name, counted(topic.partitions.len(), "partition", "partitions"), spread(topic)))
+        "topic {} is created: {}, {}",
+        topic.name,
+        counted(topic.partitions.len(), "partition", "partitions"),
+        spread(topic)
+    ))
 }
 
 async fn alter(session: &Session, args: TopicAlterArgs, out: &mut BufferedStdout) -> CliResult {

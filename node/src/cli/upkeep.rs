@@ -1,12 +1,12 @@
 //! `narad ping`, `narad report` and `narad topic trim`.
 
-use narad_core::plural::counted;
 use super::connect::Session;
 use super::error::{CliError, CliResult};
 use super::output::print_result;
 use crate::clock::wall_ms;
 use crate::units;
 use futures::future::join_all;
+use narad_core::plural::counted;
 use narad_wire::error::WireError;
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
@@ -104,7 +104,14 @@ pub(super) async fn trim(session: &Session, name: &str) -> CliResult {
         .flatten()
         .fold((0, 0), |sum, one| (sum.0 + one.0, sum.1 + one.1));
     let text = format!(
-        "{} deleted ({}); a segment stays while a consumer or child lacks one of its records, or its dedup ids count", counted(units::format_count(records), "acknowledged record is", "acknowledged records are"), units::format_size(bytes));
+        "{} deleted ({}); a segment stays while a consumer or child lacks one of its records, or its dedup ids count",
+        counted(
+            units::format_count(records),
+            "acknowledged record is",
+            "acknowledged records are"
+        ),
+        units::format_size(bytes)
+    );
     if trimmed.iter().any(Result::is_ok) {
         print_result(
             session.json,

@@ -1,10 +1,10 @@
 //! `narad user`. A password is never passed on the command line.
 
-use narad_core::plural::counted;
 use super::connect::Session;
 use super::error::{CliError, CliResult};
 use super::output::{render, table};
 use narad_core::access::{Grant, Secret};
+use narad_core::plural::counted;
 use narad_wire::client::{AccessKey, NewSecret};
 use narad_wire::view::UserView;
 use serde_json::{Value, json};
@@ -120,7 +120,10 @@ fn listed(users: &[UserView]) -> String {
     for user in users {
         let mut grants = user.grants.join(" ");
         if user.quota_partitions > 0 {
-            grants += &format!(" (quota: {})", counted(user.quota_partitions, "partition", "partitions"));
+            grants += &format!(
+                " (quota: {})",
+                counted(user.quota_partitions, "partition", "partitions")
+            );
         }
         rows.add_row([&user.name, &user.login, &grants]);
     }

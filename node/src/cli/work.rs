@@ -8,7 +8,6 @@ mod command;
 mod environment;
 mod program;
 
-use narad_core::plural::counted;
 use super::connect::Session;
 use super::contexts::GlobalArgs;
 use super::error::{CliError, CliResult};
@@ -20,8 +19,9 @@ use super::units::{self, parse_ms, parse_seconds};
 use command::{Exit, SpawnError, TERM_GRACE};
 use futures::future::{join_all, pending};
 use narad_core::defaults::VISIBILITY_MAX_MS;
+use narad_core::plural::counted;
 use narad_wire::client::{
-    Failure, Task, Topics, WorkerStats, WorkerOptions, default_consumer_name, set_consumer_name,
+    Failure, Task, Topics, WorkerOptions, WorkerStats, default_consumer_name, set_consumer_name,
 };
 use narad_wire::error::WireError;
 use narad_wire::limits::{WORKER_GRACE_MS, WORKER_LAST_CALL_MS};
@@ -406,8 +406,10 @@ fn report(
     ]
     .map(units::format_count);
     let volume = totals.format_throughput();
-    let mut text =
-        format!("{} run, {acknowledged} acknowledged, {failed} failed ({volume})", counted(records, "record", "records"));
+    let mut text = format!(
+        "{} run, {acknowledged} acknowledged, {failed} failed ({volume})",
+        counted(records, "record", "records")
+    );
     for (count, what) in [
         (worked.postponed, "postponed"),
         (worked.rejected, "rejected"),
@@ -418,7 +420,9 @@ fn report(
     }
     if worked.unsettled > 0 {
         text.push_str(&format!(
-            "; {} not settled, and may be delivered again", counted(unsettled, "was", "were")));
+            "; {} not settled, and may be delivered again",
+            counted(unsettled, "was", "were")
+        ));
     }
     if worked.given_back > 0 {
         let count = units::format_count(worked.given_back);

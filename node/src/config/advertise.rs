@@ -4,7 +4,7 @@
 
 use super::place::BindAddresses;
 use super::problems::Problems;
-use super::{ServeArgs, BootstrapMode};
+use super::{BootstrapMode, ServeArgs};
 use crate::user_input;
 use narad_core::ids::NodeId;
 use std::net::{IpAddr, SocketAddr, ToSocketAddrs, UdpSocket};
@@ -134,7 +134,8 @@ fn check_reach(
     problems: &mut Problems,
 ) {
     let local = |ip: IpAddr| ip.to_canonical().is_loopback() || ip.is_unspecified();
-    let told_local = host.eq_ignore_ascii_case("localhost") || user_input::ip(host).is_some_and(local);
+    let told_local =
+        host.eq_ignore_ascii_case("localhost") || user_input::ip(host).is_some_and(local);
     if !told_local && !bind.ip().is_loopback() {
         return;
     }

@@ -5,9 +5,9 @@
 //! Invariants: a setting has one name everywhere (`--freeze-ttl-ms`,
 //! `NARAD_FREEZE_TTL_MS`, `freeze_ttl_ms`), and a flag beats a variable, which beats the file.
 
+use crate::units::{parse_ms, parse_size, parse_speed};
 use crate::user_input::number::parse_integer;
 use crate::user_input::path_parser;
-use crate::units::{parse_ms, parse_size, parse_speed};
 use clap::builder::BoolishValueParser;
 use serde::Deserialize;
 use std::path::PathBuf;

@@ -4,10 +4,10 @@
 //! that collide are reported), and each problem says what to do.
 
 use super::advertise::advertised;
-use super::place::{bind_addresses, executor_settings, bootstrap_mode};
+use super::place::{bind_addresses, bootstrap_mode, executor_settings};
 use super::problems::{ConfigErrors, Problems};
 use super::{Config, MoveSettings, ServeArgs, StorageSettings, Timings};
-use crate::{limits, user_input, units};
+use crate::{limits, units, user_input};
 use narad_core::defaults;
 use narad_core::ids::NodeId;
 use narad_wire::bulk::CopyPath;

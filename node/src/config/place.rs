@@ -3,7 +3,7 @@
 //! Invariants: ports do not collide; nothing binds beyond loopback unless the operator said so.
 
 use super::problems::Problems;
-use super::{Cpus, ServeArgs, BootstrapMode};
+use super::{BootstrapMode, Cpus, ServeArgs};
 use crate::{limits, user_input};
 use narad_core::budget::min_budget_bytes;
 use narad_core::ids::NodeId;
@@ -117,13 +117,20 @@ fn bind_addr(flag: &'static str, text: &str, problems: &mut Problems) -> Option<
         }
         Ok(None) | Err(_) => {
             let unknown = format!("{text:?} is not a HOST:PORT that this machine can resolve");
-            problems.add(flag, user_input::host_and_port(text).err().unwrap_or(unknown));
+            problems.add(
+                flag,
+                user_input::host_and_port(text).err().unwrap_or(unknown),
+            );
             None
         }
     }
 }
 
-pub(super) fn bind_addresses(args: &ServeArgs, closed: bool, problems: &mut Problems) -> Option<BindAddresses> {
+pub(super) fn bind_addresses(
+    args: &ServeArgs,
+    closed: bool,
+    problems: &mut Problems,
+) -> Option<BindAddresses> {
     let listen = match &args.listen {
         None => {
             problems.add(

@@ -78,7 +78,8 @@ impl LeaseGuard {
             let Some(topic) = shard.ctx.state().topics.get(&topic).cloned() else {
                 return;
             };
-            let given = owners::settle_at_current_owners(&shard, &topic, &how.into(), &leases).await;
+            let given =
+                owners::settle_at_current_owners(&shard, &topic, &how.into(), &leases).await;
             // The partition's owner takes the leases back if this node's connection ends first, as it does after this
             // node's removal. Otherwise the records are redelivered when their leases expire.
             if given

@@ -72,7 +72,10 @@ pub(super) async fn settle_at_current_owners(
         };
         let has_moved = current().is_some_and(|now| epoch(&now) != epoch(&topic));
         let settled = if hops < SETTLE_HOPS_MAX
-            && (has_moved || Box::pin(read_barrier_with_timeout(&shard.ctx)).await.is_ok())
+            && (has_moved
+                || Box::pin(read_barrier_with_timeout(&shard.ctx))
+                    .await
+                    .is_ok())
         {
             topic = current().unwrap_or(topic);
             at_owners(shard, &topic, settle, &again, false).await
@@ -143,7 +146,8 @@ async fn at_several(
             continue;
         };
         // A caller that names this node as the owner may have seen the ownership change first.
-        if assignment.owner == shard.ctx.id || (local_only && shard.is_handoff_target(&state, key)) {
+        if assignment.owner == shard.ctx.id || (local_only && shard.is_handoff_target(&state, key))
+        {
             let place = Owner::Shard(shard.ctx.shard_of(key));
             groups.entry(place).or_default().push(index);
             continue;

@@ -28,7 +28,8 @@ impl RemoteReadErrors {
     /// Caches the read error of a poll, or clears the cached error if the poll had none.
     pub(super) fn record(&mut self, node: &NodeId, spec: &LeaseRequest, fault: Option<&WireFault>) {
         let now = mono_ms();
-        self.0.retain(|_, (at, _)| now.since(*at) < REMOTE_READ_ERROR_TTL_MS);
+        self.0
+            .retain(|_, (at, _)| now.since(*at) < REMOTE_READ_ERROR_TTL_MS);
         match fault {
             Some(fault) => self.0.insert(asked(node, spec), (now, fault.clone())),
             None => self.0.remove(&asked(node, spec)),

@@ -6,12 +6,12 @@
 use crate::caller::Caller;
 use crate::context::NodeContext;
 use crate::faults::{self, check_size_limit, parse_node_id};
-use crate::messages::{NodeHeartbeat, ControlRequest, JoinRequest, PeerIdentity};
+use crate::messages::{ControlRequest, JoinRequest, NodeHeartbeat, PeerIdentity};
 use crate::methods::{RpcResult, methods};
 use crate::task;
 use narad_core::access::{Operation, Principal};
 use narad_core::ids::{ClusterId, NodeId, NodeIncarnation, RaftIndex, RaftTerm, RecoveryId};
-use narad_core::meta::{Command, MetadataProvenance, LogPoint, ProvenanceMismatch};
+use narad_core::meta::{Command, LogPoint, MetadataProvenance, ProvenanceMismatch};
 use narad_schema::client_capnp::node;
 use narad_schema::peer_capnp::peer;
 use narad_wire::convert::{read_partition_key, write_node};
@@ -43,7 +43,10 @@ fn who(ctx: &NodeContext) -> NodeView {
 }
 
 /// The refusal for a node of another cluster, which has this node's address by mistake.
-pub(crate) fn wrong_cluster_error(ctx: &NodeContext, cluster: Option<ClusterId>) -> Option<WireFault> {
+pub(crate) fn wrong_cluster_error(
+    ctx: &NodeContext,
+    cluster: Option<ClusterId>,
+) -> Option<WireFault> {
     let (theirs, ours) = (cluster?, ctx.cluster()?);
     (theirs != ours).then(|| {
         let stranger = ProvenanceMismatch::OtherCluster { theirs, ours };

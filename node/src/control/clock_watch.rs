@@ -9,7 +9,10 @@ use crate::clock::{boot_time, mono_ms, wall_ms};
 use narad_core::fanout::{CLOCK_SKEW_WARN_MS, clock_skew_ms};
 use narad_core::features::Feature;
 use narad_core::ids::WallMs;
-use narad_core::retention::{BootTime, ClockVerdict, SavedClockState, check_clock_against_members, trusted_boot_time_at_start};
+use narad_core::retention::{
+    BootTime, ClockVerdict, SavedClockState, check_clock_against_members,
+    trusted_boot_time_at_start,
+};
 use serde::{Deserialize, Serialize};
 use std::rc::Rc;
 use std::time::{Duration, Instant};
@@ -56,7 +59,8 @@ async fn first_verdict(core: &ControlCore, boot_id: &str) {
     while clock.trusted_boot_time() == BootTime::UNKNOWN {
         let (state, now) = (core.state(), boot_time());
         if state.members.len() == 1 || !state.all_members_support(Feature::StoredTimes) {
-            let trusted = noted.map(|(noted, same_boot)| trusted_boot_time_at_start(noted, same_boot, now));
+            let trusted =
+                noted.map(|(noted, same_boot)| trusted_boot_time_at_start(noted, same_boot, now));
             return clock.set_trusted_boot_time(trusted.unwrap_or(now));
         }
         match ask_others(core, now).await {
@@ -79,8 +83,8 @@ async fn watch(core: &ControlCore) {
     let (mut noted, mut warned) = (None::<SavedClockState>, None::<Instant>);
     loop {
         let now = boot_time();
-        let doubted =
-            !clock.trusted_boot_time().is_close_to(now) && ask_others(core, now).await != ClockVerdict::Trusted;
+        let doubted = !clock.trusted_boot_time().is_close_to(now)
+            && ask_others(core, now).await != ClockVerdict::Trusted;
         if !doubted {
             clock.set_trusted_boot_time(now);
             if warned.take().is_some() {

@@ -124,8 +124,10 @@ async fn pass(core: &Rc<ControlCore>) -> Option<(Rc<Plan>, Option<Queue>)> {
     core.beats.borrow_mut().cache_plan(state.applied, &plan);
     if plan.is_balanced() {
         // While many topics are created and opened, back-to-back passes with empty plans would use a whole CPU.
-        glommio::timer::sleep((began.elapsed() * limits::PLANNER_PAUSE_FACTOR).min(limits::PLANNER_PAUSE_MAX))
-            .await;
+        glommio::timer::sleep(
+            (began.elapsed() * limits::PLANNER_PAUSE_FACTOR).min(limits::PLANNER_PAUSE_MAX),
+        )
+        .await;
     }
     let queue = if carry_out(core, &plan).await {
         Queue::new(state, &plan)

@@ -4,10 +4,10 @@
 //! disk states; it accepts Raft messages only after writing the bootstrap entry, so it never votes without a log.
 //! Peers detect a wiped disk under a known id before its node votes.
 
-use super::{ControlError, ControlCore};
+use super::{ControlCore, ControlError};
 use crate::config::BootstrapMode;
 use crate::limits;
-use narad_core::founding::{FounderDisk, BootstrapDecision, decide_bootstrap};
+use narad_core::founding::{BootstrapDecision, FounderDisk, decide_bootstrap};
 use narad_core::ids::NodeId;
 use narad_raft::{RaftPeer, RaftStatus};
 use serde::{Deserialize, Serialize};
@@ -120,7 +120,12 @@ impl ControlCore {
         answers: &BTreeMap<NodeId, FounderDisk>,
     ) -> BootstrapDecision {
         let ids: Vec<NodeId> = founders.iter().map(|(id, _)| id.clone()).collect();
-        decide_bootstrap(self.id(), &local_disk_state(&self.raft.status()), &ids, answers)
+        decide_bootstrap(
+            self.id(),
+            &local_disk_state(&self.raft.status()),
+            &ids,
+            answers,
+        )
     }
 
     /// Queries each founder that is not yet known to be without a cluster. One that has only voted may get its log
@@ -154,7 +159,8 @@ impl ControlCore {
             self.ended_founders.borrow_mut().retain(|id| {
                 *answers.entry(id.clone()).or_insert(FounderDisk::Empty) == FounderDisk::Empty
             });
-            let BootstrapDecision::Lost { at, empty, voters } = self.judge_founders(founders, &answers)
+            let BootstrapDecision::Lost { at, empty, voters } =
+                self.judge_founders(founders, &answers)
             else {
                 return None;
             };
@@ -169,7 +175,9 @@ impl ControlCore {
         }
         // Announce this exit, so that other founders still count this disk as empty once the node is gone.
         for (id, addr) in founders.iter().filter(|(id, _)| id != self.id()) {
-            let _ = self.send_bootstrap_query(id, addr, self.id().0.as_bytes()).await;
+            let _ = self
+                .send_bootstrap_query(id, addr, self.id().0.as_bytes())
+                .await;
         }
         lost
     }

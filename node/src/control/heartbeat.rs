@@ -8,7 +8,7 @@
 use super::ControlCore;
 use crate::clock::{mono_ms, wall_ms};
 use crate::limits;
-use crate::messages::{NodeHeartbeat, HeartbeatResponse, ShardSummary, UpkeepRequest};
+use crate::messages::{HeartbeatResponse, NodeHeartbeat, ShardSummary, UpkeepRequest};
 use futures::future::{Either, select};
 use narad_core::defaults::MEMBERS_MAX;
 use narad_core::ids::{MonoMs, NodeId, RaftIndex};
@@ -115,7 +115,11 @@ fn follow_shard(core: Rc<ControlCore>, shard: usize, summaries: Summaries, urgen
 
 /// Waits for `time`, or returns `true` sooner if this node is drained and the metadata or the leader is not as `seen`.
 /// Its removal then waits for a fresh heartbeat.
-async fn pause(core: &ControlCore, time: Duration, seen: (RaftIndex, Option<(NodeId, String)>)) -> bool {
+async fn pause(
+    core: &ControlCore,
+    time: Duration,
+    seen: (RaftIndex, Option<(NodeId, String)>),
+) -> bool {
     let is_draining = (core.state().members.get(core.id())).is_some_and(|me| me.draining);
     let looks = if is_draining {
         limits::DRAIN_CHECKS_PER_HEARTBEAT
@@ -163,7 +167,8 @@ fn collect(core: &ControlCore, summaries: &[ShardSummary]) -> NodeHeartbeat {
     if partition_bytes.len() > limits::HEARTBEAT_PARTITIONS_MAX {
         // Partitions that do not fit are reported in later heartbeats.
         let first = core.next_reported_partition.get() % partition_bytes.len();
-        core.next_reported_partition.set(first + limits::HEARTBEAT_PARTITIONS_MAX);
+        core.next_reported_partition
+            .set(first + limits::HEARTBEAT_PARTITIONS_MAX);
         partition_bytes.rotate_left(first);
         partition_bytes.truncate(limits::HEARTBEAT_PARTITIONS_MAX);
     }
@@ -217,12 +222,14 @@ async fn beat_once(core: &Rc<ControlCore>, lease: &Lease, summaries: &Summaries)
     let (sent, sent_wall) = (mono_ms(), wall_ms());
     match send(core, beat).await {
         Ok(answer) => {
-            core.leader_contact.set(core.leader_contact.get().heard(sent));
+            core.leader_contact
+                .set(core.leader_contact.get().heard(sent));
             super::clock_watch::check_skew(core, sent_wall, answer.time);
             take_answer(core, lease, sent, answer);
         }
         Err(reason) => {
-            core.leader_contact.set(core.leader_contact.get().missed(sent));
+            core.leader_contact
+                .set(core.leader_contact.get().missed(sent));
             core.ctx.metrics.heartbeats_failed.inc();
             tracing::debug!(reason, "no leader answered this heartbeat");
         }

@@ -7,13 +7,14 @@ use super::ControlCore;
 use crate::clock::mono_ms;
 use crate::config::Timings;
 use crate::limits;
-use crate::messages::{NodeHeartbeat, HeartbeatResponse, ProposeError};
+use crate::messages::{HeartbeatResponse, NodeHeartbeat, ProposeError};
 use narad_core::ids::{MonoMs, NodeId, NodeIncarnation, PartitionKey, RaftIndex};
 use narad_core::liveness::{
-    HeartbeatId, Liveness, LivenessEffect, LivenessInput, PromotionRefusal, ProposalResult, QuorumRoundId,
+    HeartbeatId, Liveness, LivenessEffect, LivenessInput, PromotionRefusal, ProposalResult,
+    QuorumRoundId,
 };
 use narad_core::meta::{Command, MetaState};
-use narad_core::planner::{ReportedDiskUsage, DrainReport, Plan};
+use narad_core::planner::{DrainReport, Plan, ReportedDiskUsage};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::rc::Rc;
 use std::sync::Arc;
@@ -252,7 +253,10 @@ impl FailureDetector {
 
 impl ControlCore {
     /// Handles a heartbeat from any node, this one included.
-    pub(super) async fn handle_heartbeat(self: &Rc<Self>, beat: NodeHeartbeat) -> Result<HeartbeatResponse, ProposeError> {
+    pub(super) async fn handle_heartbeat(
+        self: &Rc<Self>,
+        beat: NodeHeartbeat,
+    ) -> Result<HeartbeatResponse, ProposeError> {
         let (answer, answered) = oneshot::channel();
         let id = {
             let mut clock = self.clock.borrow_mut();
@@ -455,7 +459,10 @@ mod tests {
         for news in news {
             beats.cache_plan(RaftIndex(7), &plan);
             assert!(beats.cached_plan(RaftIndex(7)).is_some());
-            assert!(beats.cached_plan(RaftIndex(8)).is_none(), "of newer metadata");
+            assert!(
+                beats.cached_plan(RaftIndex(8)).is_none(),
+                "of newer metadata"
+            );
             news(&mut beats);
             assert!(beats.cached_plan(RaftIndex(7)).is_none());
         }
@@ -465,7 +472,10 @@ mod tests {
         assert!(beats.cached_plan(RaftIndex(7)).is_none(), "{heard}");
         beats.cache_plan(RaftIndex(7), &plan);
         beats.note(&beat(1 << 29), &state);
-        assert!(beats.cached_plan(RaftIndex(7)).is_some(), "a pass at the latest");
+        assert!(
+            beats.cached_plan(RaftIndex(7)).is_some(),
+            "a pass at the latest"
+        );
     }
 
     #[test]

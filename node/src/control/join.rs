@@ -3,12 +3,12 @@
 //! Invariants: a node that was removed, has a different disk or was replaced by a newer process is refused before it
 //! is added to Raft; a registered node is in Raft's membership, as a learner at least, at its current address.
 
-use narad_core::plural::counted;
 use super::ControlCore;
 use super::registration::refused;
 use crate::messages::{JoinRequest, ProposeError};
 use narad_core::ids::RaftIndex;
-use narad_core::meta::{Command, MetaState, Refusal, Reply, ProvenanceMismatch};
+use narad_core::meta::{Command, MetaState, ProvenanceMismatch, Refusal, Reply};
+use narad_core::plural::counted;
 use narad_raft::{MembershipError, RaftPeer};
 use narad_wire::error::{ErrorCode, WireFault};
 use std::rc::Rc;
@@ -100,7 +100,8 @@ impl ControlCore {
     fn refuse_stranger(&self, request: &JoinRequest) -> Result<(), WireFault> {
         let founded = self.raft.membership().contains(request.node.as_str());
         let state = self.state();
-        let checked = state.check_provenance(&request.node, request.disk, founded, &request.heritage);
+        let checked =
+            state.check_provenance(&request.node, request.disk, founded, &request.heritage);
         let Err(stranger) = checked else {
             return Ok(());
         };
@@ -110,7 +111,9 @@ impl ControlCore {
                 "correct the addresses that it joins by, so that it finds its own cluster; to make it a member of \
                  this one, start it under a new id with an empty data directory",
             ),
-            ProvenanceMismatch::OtherDisk => return Err(refusal(&state, request, &Refusal::OtherDisk)),
+            ProvenanceMismatch::OtherDisk => {
+                return Err(refusal(&state, request, &Refusal::OtherDisk));
+            }
             ProvenanceMismatch::Diverged => (refused::DIVERGED, DIVERGED_HINT),
         };
         let text = format!("{} is refused: {stranger}", request.node);
@@ -184,7 +187,9 @@ impl ControlCore {
                 return Err(WireFault::new(
                     ErrorCode::Refused,
                     format!(
-                        "{id} is a voter whose disk is another one now, and only {} would be left", counted(membership.voters.len() - 1, "voter", "voters")),
+                        "{id} is a voter whose disk is another one now, and only {} would be left",
+                        counted(membership.voters.len() - 1, "voter", "voters")
+                    ),
                 )
                 .hint("join with a new id, then decommission the old one")
                 .detail(refused::OTHER_DISK));

@@ -4,7 +4,7 @@
 //! release is never skipped: the node stops before it.
 
 use narad_core::ids::{RaftIndex, RaftTerm};
-use narad_core::meta::{Command, LogPoint, MetaState, Reply, ProvenanceMismatch};
+use narad_core::meta::{Command, LogPoint, MetaState, ProvenanceMismatch, Reply};
 use narad_raft::rescue::Contents;
 use narad_raft::{Machine, MembershipView, Unfit};
 use std::sync::Arc;
@@ -156,7 +156,8 @@ mod tests {
                 },
             },
         };
-        let latest_recovery = |contents: &Contents| replay(contents).map(|state| state.latest_quorum_recovery());
+        let latest_recovery =
+            |contents: &Contents| replay(contents).map(|state| state.latest_quorum_recovery());
         let mut contents = Contents::default();
         assert_eq!(latest_recovery(&contents), Ok(None));
         let mut state = MetaState::default();

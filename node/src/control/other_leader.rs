@@ -3,7 +3,7 @@
 //! Invariants: the probe changes nothing on the probed nodes.
 
 use super::peers::connect_and_identify;
-use super::{ControlError, ControlCore};
+use super::{ControlCore, ControlError};
 use crate::limits;
 use narad_core::ids::NodeId;
 use narad_wire::error::{ErrorCode, WireError};

@@ -149,7 +149,8 @@ fn apply(core: &ControlCore, bulk: &BulkServer, limits: Limits) {
         .store(limits.in_flight_max_bytes, Ordering::Relaxed);
     let spares = Limits::protects_foreground(limits.in_flight_max_bytes);
     bulk.set_read_limit(limits.in_flight_max_bytes, spares);
-    pace.low_priority.store(limits.low_priority, Ordering::Relaxed);
+    pace.low_priority
+        .store(limits.low_priority, Ordering::Relaxed);
     bulk.set_low_priority(limits.low_priority);
     let limit = limits.bytes_per_s.unwrap_or(0);
     if pace.limit_bytes_per_s.swap(limit, Ordering::Relaxed) != limit {

@@ -4,7 +4,7 @@
 
 use super::ControlCore;
 use crate::limits;
-use crate::messages::{NodeHeartbeat, HeartbeatResponse, JoinRequest};
+use crate::messages::{HeartbeatResponse, JoinRequest, NodeHeartbeat};
 use narad_core::ids::{ClusterId, NodeId, RaftIndex, RaftTerm, WallMs};
 use narad_core::meta::{Command, Reply};
 use narad_schema::peer_capnp::{heartbeat, join_request, peer};
@@ -198,7 +198,11 @@ impl ControlCore {
     }
 
     /// Fetches from the node at `addr` a preview of the data that forgetting the node `id` would lose.
-    pub(super) async fn fetch_data_loss_preview(&self, addr: &str, id: &NodeId) -> Result<LossView, WireError> {
+    pub(super) async fn fetch_data_loss_preview(
+        &self,
+        addr: &str,
+        id: &NodeId,
+    ) -> Result<LossView, WireError> {
         let mut call = self.pool.node(addr).await?.forget_request();
         call.get().set_node(id.as_str());
         let limit = Duration::from_millis(limits::STATUS_QUERY_TIMEOUT_MS);

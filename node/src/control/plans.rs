@@ -3,7 +3,6 @@
 //! Invariants: only a leader shows a plan, because only it knows the disks; a truncated list states its total; topics
 //! are shown by name.
 
-use narad_core::plural::counted;
 use super::ControlCore;
 use crate::limits;
 use narad_core::ids::{NodeId, PartitionKey};
@@ -11,6 +10,7 @@ use narad_core::meta::MetaState;
 use narad_core::planner::{
     DrainHold, Plan, PlanNote, PlannedMove, drain_blocks, drain_status, manual_target_dead,
 };
+use narad_core::plural::counted;
 use narad_wire::client::{PlanStepView, PlanView};
 use narad_wire::error::{ErrorCode, WireError, WireFault};
 use std::collections::BTreeMap;
@@ -101,7 +101,10 @@ pub(super) fn describe(
     let worked_out = plan.steps.len() + plan.later.len();
     if worked_out > limits::PLAN_STEPS_MAX {
         let more = worked_out - limits::PLAN_STEPS_MAX;
-        notes.push(format!("{} not shown", counted(more, "more step is", "more steps are")));
+        notes.push(format!(
+            "{} not shown",
+            counted(more, "more step is", "more steps are")
+        ));
     }
     let untold = plan.notes.iter().map(|note| match note {
         PlanNote::Unreported { partitions, .. } => *partitions,

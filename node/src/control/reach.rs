@@ -74,7 +74,10 @@ impl ControlCore {
         addrs.remove(self.ctx.config.addr.as_str());
         let asked = addrs.into_iter().map(async |addr| {
             Some((
-                super::peers::connect_and_identify(&self.peers, addr).await.ok()?.0,
+                super::peers::connect_and_identify(&self.peers, addr)
+                    .await
+                    .ok()?
+                    .0,
                 addr,
             ))
         });

@@ -6,7 +6,7 @@
 
 use super::founding::BootstrapOutcome;
 use super::propose::Retry;
-use super::{ControlError, ControlCore};
+use super::{ControlCore, ControlError};
 use crate::config::BootstrapMode;
 use crate::limits;
 use crate::messages::JoinRequest;

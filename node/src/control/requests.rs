@@ -3,9 +3,9 @@
 //! Invariants: requests never wait behind each other's network calls; Raft's own messages have a bound of their own,
 //! so that a flood of proposals cannot cost an election.
 
-use super::{ControlError, ControlCore};
+use super::{ControlCore, ControlError};
 use crate::limits;
-use crate::messages::{ReplySender, ControlRequest, ProposeError};
+use crate::messages::{ControlRequest, ProposeError, ReplySender};
 use narad_core::ids::{ClusterId, NodeId};
 use narad_core::restore::PeerContact;
 use narad_raft::{RaftHandleError, RaftMessage, RaftMessageKind, TransferError, Unfit};
@@ -134,7 +134,9 @@ async fn answer(core: &Rc<ControlCore>, request: ControlRequest) {
             reply(answer, core.propose_as_leader(&command)).await;
         }
         ControlRequest::Barrier { answer } => reply(answer, core.barrier()).await,
-        ControlRequest::ReadIndexHere { answer } => reply(answer, core.read_index_as_leader()).await,
+        ControlRequest::ReadIndexHere { answer } => {
+            reply(answer, core.read_index_as_leader()).await
+        }
         ControlRequest::Beat {
             sender,
             beat,

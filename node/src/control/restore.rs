@@ -7,7 +7,7 @@
 use super::join::{membership_change_fault, proposal_fault};
 use super::peers::connect_and_identify;
 use super::registration::refused;
-use super::{ControlError, ControlCore, other_leader};
+use super::{ControlCore, ControlError, other_leader};
 use crate::clock::mono_ms;
 use crate::context::NodeContext;
 use crate::data_dir::restored::{self, OLD_RAFT_DIR, delete_old_raft_dir};
@@ -15,7 +15,9 @@ use crate::limits;
 use crate::messages::PeerIdentity;
 use narad_core::ids::{ClusterId, NodeId, RaftIndex, RaftTerm, RecoveryId};
 use narad_core::meta::{Command, LogPoint, Recovery};
-use narad_core::restore::{RaftStartMode, PeerContact, RaftParticipation, Startup, may_ask_saved_addresses};
+use narad_core::restore::{
+    PeerContact, RaftParticipation, RaftStartMode, Startup, may_ask_saved_addresses,
+};
 use narad_raft::MembershipView;
 use narad_raft::rescue::{self, RescueError, Standing};
 use narad_raft::store::StoreError;
@@ -78,7 +80,11 @@ pub(super) async fn prepare_raft_dir(
         true => listen(ctx, peers, called).await,
         false => None,
     };
-    match startup.raft_start_mode(leader.as_ref().map_or(called.get(), |_| PeerContact::Leader)) {
+    match startup.raft_start_mode(
+        leader
+            .as_ref()
+            .map_or(called.get(), |_| PeerContact::Leader),
+    ) {
         RaftStartMode::Refuse => {
             return Err(ControlError::ClusterRuns {
                 dir: root.clone(),
@@ -117,7 +123,10 @@ pub(crate) async fn make_sole_voter(
 ) -> Result<(), RescueError> {
     rescue::replace_by_snapshot(&root.join("raft"), id.as_str(), |standing, contents| {
         let mut state = super::replay(contents)?;
-        state.apply(RaftIndex(standing.last_index + 1), &recovery_command(standing));
+        state.apply(
+            RaftIndex(standing.last_index + 1),
+            &recovery_command(standing),
+        );
         state.detach_from_original(cluster);
         Ok(serde_json::to_vec(&state).expect("the metadata is JSON"))
     })
@@ -168,7 +177,10 @@ async fn rejoin(
         .await
         .map_err(failed)?;
     tracing::info!(%leader, "the restored node was taken out of Raft and joins it anew");
-    Ok(StartupMembership::Member(RaftParticipation::Learning, addrs))
+    Ok(StartupMembership::Member(
+        RaftParticipation::Learning,
+        addrs,
+    ))
 }
 
 /// Undoes an interrupted rejoin, whose new Raft log may end anywhere in the cluster's history.
@@ -266,7 +278,11 @@ async fn ask(peers: &PeerPool, addr: &str, disk: u64) -> Result<(NodeId, u64), W
 
 impl ControlCore {
     /// At the leader: takes a restored node out of Raft's membership, whatever `min_voters` says. Answers the term.
-    pub(super) async fn remove_restored_node_from_raft(&self, sender: &PeerIdentity, disk: u64) -> Result<u64, WireFault> {
+    pub(super) async fn remove_restored_node_from_raft(
+        &self,
+        sender: &PeerIdentity,
+        disk: u64,
+    ) -> Result<u64, WireFault> {
         let id = &sender.node;
         let refuse = |why: String| Err(WireFault::new(ErrorCode::Refused, why));
         let unconfirmed = |error| proposal_fault(self.map_barrier_error(error));
@@ -295,7 +311,9 @@ impl ControlCore {
             return Err(running);
         }
         // Do this even if the node is already removed: only a completed change proves that no other is half done.
-        self.remove_from_raft(id).await.map_err(|error| membership_change_fault(&error))?;
+        self.remove_from_raft(id)
+            .await
+            .map_err(|error| membership_change_fault(&error))?;
         tracing::warn!(%id, "a node on a restored copy is taken out of Raft; it comes back as a learner");
         self.raft.confirm_leadership().await.map_err(unconfirmed)
     }
@@ -309,7 +327,11 @@ impl ControlCore {
             let info = self.peers.node(&member.addr).await?.info_request().send();
             Ok::<_, WireError>(info.promise.await?.get()?.get_info()?.get_incarnation())
         };
-        let answer = rpc::with_deadline(Duration::from_millis(limits::JOIN_CONNECT_TIMEOUT_MS), asked).await;
+        let answer = rpc::with_deadline(
+            Duration::from_millis(limits::JOIN_CONNECT_TIMEOUT_MS),
+            asked,
+        )
+        .await;
         answer.is_ok_and(|incarnation| incarnation == member.incarnation.0)
     }
 

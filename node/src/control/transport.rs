@@ -67,9 +67,11 @@ struct Awaited<'a> {
 impl Drop for Awaited<'_> {
     fn drop(&mut self) {
         if !self.answered {
-            self.transport
-                .reach
-                .mark_unreachable(&self.transport.ctx.state(), self.target, self.known);
+            self.transport.reach.mark_unreachable(
+                &self.transport.ctx.state(),
+                self.target,
+                self.known,
+            );
         }
     }
 }

@@ -3,7 +3,6 @@
 //! Invariants: every node answers from its applied metadata; only the leader has the heartbeat reports, so other nodes
 //! forward requests that need them.
 
-use narad_core::plural::counted;
 use super::plans::{describe_blockers, topic_name};
 use super::registration::refused;
 use super::{ControlCore, plans};
@@ -13,6 +12,7 @@ use crate::messages::ProposeError;
 use narad_core::ids::NodeId;
 use narad_core::meta::{EpochEnd, Member, MemberStatus, MetaState};
 use narad_core::planner::Plan;
+use narad_core::plural::counted;
 use narad_wire::client::{
     LossView, LostCopyView, LostPartitionView, MemberView, MembersView, PlanView,
 };
@@ -124,7 +124,11 @@ impl ControlCore {
     }
 
     fn member_view(&self, state: &MetaState, member: &Member, plan: Option<&Plan>) -> MemberView {
-        let told = self.beats.borrow().latest_report(&member.id, state).cloned();
+        let told = self
+            .beats
+            .borrow()
+            .latest_report(&member.id, state)
+            .cloned();
         let told = told.as_ref();
         let holds = match member.draining {
             true => self.removal_blockers(state, &member.id, plan),
@@ -168,7 +172,10 @@ impl ControlCore {
     }
 
     /// Previews the data that forgetting `node` would lose. Forwarded to the leader, which has the node's last report.
-    pub(super) async fn data_loss_preview(self: &Rc<Self>, node: NodeId) -> Result<LossView, WireFault> {
+    pub(super) async fn data_loss_preview(
+        self: &Rc<Self>,
+        node: NodeId,
+    ) -> Result<LossView, WireFault> {
         if let Some((addr, _forwarded)) = self.whom_to_ask() {
             let asked = self.fetch_data_loss_preview(&addr, &node).await;
             return asked.map_err(narad_wire::error::WireError::into_fault);
@@ -189,7 +196,10 @@ impl ControlCore {
                 .map_or_else(String::new, |t| t.node.0.clone()),
         });
         let partitions: Vec<LostPartitionView> = partitions.collect();
-        let holdings = state.partition_counts_by_node().remove(&node).unwrap_or_default();
+        let holdings = state
+            .partition_counts_by_node()
+            .remove(&node)
+            .unwrap_or_default();
         Ok(LossView {
             copies: lost_copies(&state, &node),
             deaths: state.members.get(&node).map_or(0, |member| member.deaths.0),

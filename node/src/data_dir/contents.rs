@@ -1,7 +1,7 @@
 //! Records a backup's file totals, so that an incomplete copy of the backup is detected.
 
-use narad_core::plural::counted;
 use super::{DataDirError, copying::walk, io, read_node_file, save_node};
+use narad_core::plural::counted;
 use serde::{Deserialize, Serialize};
 use std::path::Path;
 
@@ -49,9 +49,17 @@ pub(crate) fn clear_totals(dir: &Path) -> Result<(), DataDirError> {
 
 /// Describes the files missing from a backup. `None` if it is complete or has no stored totals.
 pub(crate) fn describe_missing_files(dir: &Path) -> Option<String> {
-    let (noted, found) = (read_node_file(dir).ok()?.backup?, BackupTotals::of(dir).ok()?);
+    let (noted, found) = (
+        read_node_file(dir).ok()?.backup?,
+        BackupTotals::of(dir).ok()?,
+    );
     (found.files < noted.files || found.bytes < noted.bytes).then(|| {
         format!(
-            "the backup is incomplete: it was made with {} of {} bytes, and has {} of {}", counted(noted.files, "file", "files"), noted.bytes, found.files, found.bytes)
+            "the backup is incomplete: it was made with {} of {} bytes, and has {} of {}",
+            counted(noted.files, "file", "files"),
+            noted.bytes,
+            found.files,
+            found.bytes
+        )
     })
 }

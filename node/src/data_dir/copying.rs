@@ -172,7 +172,8 @@ impl DirectoryCopy {
         mut bytes: u64,
         waits: &dyn Fn() -> bool,
     ) -> io::Result<()> {
-        path.parent().map_or(Ok(()), |dir| self.create_directory(dir))?;
+        path.parent()
+            .map_or(Ok(()), |dir| self.create_directory(dir))?;
         let (from, mut to) = (
             File::open(path).map_err(at(path))?,
             File::create_new(self.place(path)?)?,

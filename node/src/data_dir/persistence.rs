@@ -67,8 +67,9 @@ pub fn warn_unless_persistent(dir: &Path) {
     if let Some(danger) = VolatileStorage::of(dir) {
         tracing::warn!(data_dir = %dir.display(), "the data directory is {danger}");
     }
-    let risk = locate(dir)
-        .and_then(|(real, device, mounts)| PowerLossRisk::of(nearest_mount(&real, &mounts)?, device));
+    let risk = locate(dir).and_then(|(real, device, mounts)| {
+        PowerLossRisk::of(nearest_mount(&real, &mounts)?, device)
+    });
     if let Some(risk) = risk {
         tracing::warn!(data_dir = %dir.display(), "a power cut can lose acknowledged records: the data directory is {risk}");
     }
@@ -119,10 +120,16 @@ mod tests {
         let told = |dir, device| danger(Path::new(dir), device, mounts);
         assert_eq!(told("/data", "259:2"), None);
         assert_eq!(told("/tmpdata", "8:1"), None);
-        assert_eq!(told("/var/lib/narad", "0:40"), Some(VolatileStorage::Overlay));
+        assert_eq!(
+            told("/var/lib/narad", "0:40"),
+            Some(VolatileStorage::Overlay)
+        );
         assert_eq!(told("/fast", "252:0"), Some(VolatileStorage::RamDisk));
         assert_eq!(told("/tmp/a", "259:2"), Some(VolatileStorage::Tmp));
-        assert_eq!(told("/var/tmp/a", "259:2"), Some(VolatileStorage::PrivateTmp));
+        assert_eq!(
+            told("/var/tmp/a", "259:2"),
+            Some(VolatileStorage::PrivateTmp)
+        );
         assert_eq!(told("/var/tmp/my disk/a", "259:2"), None);
     }
 }

@@ -60,7 +60,11 @@ pub(super) struct LeasesQuery {
     max: usize,
 }
 
-pub(super) async fn consume(call: &Call<'_>, query: LeasesQuery, (): ()) -> HandlerResult<Lines<Message>> {
+pub(super) async fn consume(
+    call: &Call<'_>,
+    query: LeasesQuery,
+    (): (),
+) -> HandlerResult<Lines<Message>> {
     let leased = query.params.lease(call, query.max).await?;
     Ok(Lines::write(
         leased.iter().map(|one| Message::leased(call.args[0], one)),

@@ -3,7 +3,7 @@
 use super::fields::{self, Reader};
 use super::limits;
 use super::line::OUTPUT_FIELDS;
-use super::options::{AllOptionsFn, AcceptedNames};
+use super::options::{AcceptedNames, AllOptionsFn};
 use super::reply::{HandlerResult, JSON, Problem, Reply, empty, json, reply};
 use hyper::body::Bytes;
 use narad_wire::limits::BATCH_MAX_RECORDS;
@@ -141,7 +141,11 @@ impl<T: JsonSchema> Input for Batch<T> {
     const MAX_BYTES: Option<usize> = Some(limits::LINES_MAX_BYTES);
 
     fn names(elsewhere: AllOptionsFn) -> AcceptedNames {
-        AcceptedNames::of(schemars::schema_for!(T).as_value(), OUTPUT_FIELDS, elsewhere)
+        AcceptedNames::of(
+            schemars::schema_for!(T).as_value(),
+            OUTPUT_FIELDS,
+            elsewhere,
+        )
     }
 
     fn read(body: Bytes, names: &'static AcceptedNames) -> HandlerResult<Self> {

@@ -75,8 +75,13 @@ impl Call<'_> {
     }
 
     /// Reads a body, once its caller may use the route and there is room for it.
-    async fn read(&self, body: Incoming, max_bytes: usize) -> HandlerResult<(Bytes, MemoryReservation)> {
-        self.connection.set_client_timeout(Some(limits::BODY_TIMEOUT));
+    async fn read(
+        &self,
+        body: Incoming,
+        max_bytes: usize,
+    ) -> HandlerResult<(Bytes, MemoryReservation)> {
+        self.connection
+            .set_client_timeout(Some(limits::BODY_TIMEOUT));
         let api = self.api().await?;
         match (self.operation, self.args.first()) {
             // The body names the topic, or may ask for a dry run.
@@ -105,11 +110,15 @@ pub(super) async fn read_body(
     mut body: Incoming,
     max_bytes: usize,
 ) -> HandlerResult<(Bytes, MemoryReservation)> {
-    let bounded = |bytes| crate::faults::check_size_limit("the length of the body", bytes, max_bytes);
+    let bounded =
+        |bytes| crate::faults::check_size_limit("the length of the body", bytes, max_bytes);
     bounded(body.size_hint().lower() as usize)?;
     // Reserve memory for the whole body at once. Uploads with partial reservations could deadlock.
     let most_bytes = body.size_hint().upper().unwrap_or(max_bytes as u64);
-    let mut charge = api.line.reserve_memory(MemoryShare::Requests, most_bytes).await;
+    let mut charge = api
+        .line
+        .reserve_memory(MemoryShare::Requests, most_bytes)
+        .await;
     api.line.set_incoming_request_bytes(most_bytes);
     let read = async {
         let mut whole = Vec::new();

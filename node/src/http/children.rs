@@ -3,7 +3,7 @@
 use super::bodies::{Json, NoQuery};
 use super::call::Call;
 use super::reply::{HandlerResult, Problem};
-use super::topics::{Topic, AffectedTopics, describe_path_topic};
+use super::topics::{AffectedTopics, Topic, describe_path_topic};
 use narad_core::meta::Refusal;
 use narad_wire::view::{Attach, ChildView};
 use schemars::JsonSchema;

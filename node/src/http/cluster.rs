@@ -54,7 +54,11 @@ pub(super) async fn metrics(call: &Call<'_>, _: NoQuery, (): ()) -> HandlerResul
     Ok(reply(200, content_type, body))
 }
 
-pub(super) async fn members(call: &Call<'_>, _: NoQuery, (): ()) -> HandlerResult<Json<MembersView>> {
+pub(super) async fn members(
+    call: &Call<'_>,
+    _: NoQuery,
+    (): (),
+) -> HandlerResult<Json<MembersView>> {
     Ok(Json(call.api().await?.members().await?))
 }
 
@@ -150,7 +154,11 @@ pub(super) struct Forgotten {
     id: String,
 }
 
-pub(super) async fn forget(call: &Call<'_>, query: ForgetQuery, (): ()) -> HandlerResult<Json<Forgotten>> {
+pub(super) async fn forget(
+    call: &Call<'_>,
+    query: ForgetQuery,
+    (): (),
+) -> HandlerResult<Json<Forgotten>> {
     let (api, id) = (call.api().await?, node(call)?);
     if !query.accept_loss {
         return Err(Problem::invalid(
@@ -186,7 +194,12 @@ pub(super) async fn pause(call: &Call<'_>, _: NoQuery, (): ()) -> HandlerResult<
         Method::DELETE => Some(false),
         _ => None,
     };
-    let paused = call.api().await?.pause_rebalancing(set).await.map_err(not_done)?;
+    let paused = call
+        .api()
+        .await?
+        .pause_rebalancing(set)
+        .await
+        .map_err(not_done)?;
     Ok(Json(Pause { paused }))
 }
 

@@ -164,11 +164,13 @@ pub(super) fn parse_delay_and_due_time(
     let is_given = |text: &&str| !text.is_empty();
     let delay = delay.filter(is_given).map(|text| {
         let hint = "write it with its unit, as in 500ms, 10m or 2h30m";
-        crate::units::parse_with_unit(text).map_err(|why| InputError::new(why, hint).with_location("delay"))
+        crate::units::parse_with_unit(text)
+            .map_err(|why| InputError::new(why, hint).with_location("delay"))
     });
     let at = at.filter(is_given).map(|text| {
         let parsed = crate::time_parsing::parse_due(text);
-        parsed.map_err(|why| InputError::new(why, "correct it, or give a delay").with_location("at"))
+        parsed
+            .map_err(|why| InputError::new(why, "correct it, or give a delay").with_location("at"))
     });
     let is_set = |ms: &u64| *ms > 0;
     let delay_ms = merge_aliases([

@@ -1,7 +1,7 @@
 //! Parses JSON objects in one pass, and checks each field name against the accepted [`AcceptedNames`].
 
-use super::limits::UNKNOWN_NAMES_MAX;
 use super::input_error::InputError;
+use super::limits::UNKNOWN_NAMES_MAX;
 use super::options::{AcceptedNames, is_no_op_value};
 use narad_wire::text::NotUtf8;
 use serde::de::value::{MapAccessDeserializer, StrDeserializer};
@@ -65,7 +65,10 @@ impl Reader {
     }
 
     /// Parses text that contains exactly one object.
-    pub(crate) fn parse_object<'a, T: Deserialize<'a>>(&mut self, text: &'a str) -> Result<T, InputError> {
+    pub(crate) fn parse_object<'a, T: Deserialize<'a>>(
+        &mut self,
+        text: &'a str,
+    ) -> Result<T, InputError> {
         let text = skip_blanks(text);
         if text.starts_with('[') {
             return Err(InputError::new(
@@ -178,7 +181,8 @@ impl Reader {
         }
         let unset = matches!(value, "null" | "\"\"" | "{}" | "[]")
             || is_no_op_value(name, value.trim_matches('"'));
-        let ignorable = unset && !self.names.denies_unknown() && self.seen.len() <= UNKNOWN_NAMES_MAX;
+        let ignorable =
+            unset && !self.names.denies_unknown() && self.seen.len() <= UNKNOWN_NAMES_MAX;
         match &self.seen[name] {
             Some(refusal) if !ignorable => {
                 self.refusal = Some(refusal.clone());

@@ -175,7 +175,10 @@ impl SettleParams for Ack {
 
     fn how(&self) -> HandlerResult<Settle> {
         let hint = "extend is false to ack, true or 1 to extend, 0 to give back; visibility goes with extend=true, delay with extend=0";
-        let how = match (self.extend.as_str(), crate::user_input::parse_boolean(&self.extend)) {
+        let how = match (
+            self.extend.as_str(),
+            crate::user_input::parse_boolean(&self.extend),
+        ) {
             ("0", _) => self.later.how()?,
             ("", _) | (_, Some(false)) => Settle::Ack,
             (_, Some(true)) => self.longer.extension()?,
@@ -202,7 +205,11 @@ impl SettleParams for Ack {
     }
 }
 
-async fn settle(call: &Call<'_>, verdict: &impl SettleParams, lines: &[Line]) -> HandlerResult<SettleResults> {
+async fn settle(
+    call: &Call<'_>,
+    verdict: &impl SettleParams,
+    lines: &[Line],
+) -> HandlerResult<SettleResults> {
     let mut how = verdict.how()?;
     let (api, topic) = (call.api().await?, call.args[0]);
     let leases = lines.iter().map(|line| lease(&line.receipt_handle));
@@ -272,7 +279,11 @@ pub(super) struct One<V> {
     verdict: V,
 }
 
-pub(super) async fn one<V: SettleParams>(call: &Call<'_>, query: One<V>, (): ()) -> HandlerResult<Empty> {
+pub(super) async fn one<V: SettleParams>(
+    call: &Call<'_>,
+    query: One<V>,
+    (): (),
+) -> HandlerResult<Empty> {
     let line = Line {
         receipt_handle: query.receipt_handle,
         reason: None,

@@ -141,8 +141,9 @@ fn from_hex(name: &'static str, hex: Option<&str>) -> Result<Field<'static>, Inp
     };
     let bytes = hex.map(|hex| {
         let bytes: Option<Cow<'_, [u8]>> = hex.as_bytes().chunks(2).map(byte).collect();
-        bytes
-            .ok_or_else(|| InputError::new("no hexadecimal bytes", "write two digits a byte").with_location(name))
+        bytes.ok_or_else(|| {
+            InputError::new("no hexadecimal bytes", "write two digits a byte").with_location(name)
+        })
     });
     Ok((name, bytes.transpose()?))
 }
@@ -156,7 +157,8 @@ impl<'a> NewRecord<'a> {
         ])?;
         if self.offset.is_none() {
             if self.partition.is_some_and(|named| {
-                partition.is_none() || parse_integer(named.get().trim_matches('"')).ok() != partition
+                partition.is_none()
+                    || parse_integer(named.get().trim_matches('"')).ok() != partition
             }) {
                 return Err(InputError::new(
                     "\"partition\" is not taken here",
@@ -215,7 +217,8 @@ impl<'a> NewRecord<'a> {
             ..fields
         };
         // The dead-letter headers of a re-submitted record are informational too, and are dropped.
-        let is_story = |name: &str| self.offset.is_some() && name.starts_with(RESERVED_HEADER_PREFIX);
+        let is_story =
+            |name: &str| self.offset.is_some() && name.starts_with(RESERVED_HEADER_PREFIX);
         match &self.headers {
             Some(headers) => headers.encode(fields, is_story),
             None if fields == Fields::default() => Ok(Extras::default()),

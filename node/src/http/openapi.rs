@@ -2,8 +2,8 @@
 
 use super::bodies::{Input, Output, content};
 use super::call::Call;
-use super::reply::{HandlerResult, Failure, JSON};
-use narad_core::access::{RequiredPermission, Operation};
+use super::reply::{Failure, HandlerResult, JSON};
+use narad_core::access::{Operation, RequiredPermission};
 use schemars::generate::SchemaSettings;
 use schemars::{JsonSchema, SchemaGenerator};
 use serde_json::{Value, json};
@@ -76,10 +76,9 @@ pub(super) fn build(routes: impl Iterator<Item = Entry>) -> Value {
         operation["responses"]["default"] =
             json!({ "description": "An error", "content": content::<Failure>(JSON, &mut schemas) });
         let way = format!("{} {}", route.method, route.path);
-        if Operation::WAYS
-            .iter()
-            .any(|(name, operation)| *name == way && operation.need() == RequiredPermission::Nothing)
-        {
+        if Operation::WAYS.iter().any(|(name, operation)| {
+            *name == way && operation.need() == RequiredPermission::Nothing
+        }) {
             operation["security"] = json!([]);
         }
         let names = route

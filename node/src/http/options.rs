@@ -282,7 +282,9 @@ impl KnownOption {
 pub(super) type AllOptionsFn = fn() -> &'static [KnownOption];
 
 /// Every option of the product, given the method, the path and the names of each place of a route.
-pub(super) fn all<'a>(places: impl Iterator<Item = (&'a str, &'a str, &'a AcceptedNames)>) -> Vec<KnownOption> {
+pub(super) fn all<'a>(
+    places: impl Iterator<Item = (&'a str, &'a str, &'a AcceptedNames)>,
+) -> Vec<KnownOption> {
     let advised = ADVICE
         .iter()
         .flat_map(|(names, hint)| names.iter().map(|name| KnownOption::new(name, *hint)));

@@ -2,13 +2,13 @@
 
 use super::bodies::Input;
 use super::fields::{self, skip_blanks};
+use super::input_error::{InputError, quoted};
 use super::limits::PARAMETERS_MAX;
 use super::line::OUTPUT_FIELDS;
-use super::text_repair::repair_text;
-use super::input_error::{InputError, quoted};
-use super::options::{AllOptionsFn, AcceptedNames, is_no_op_value, is_job_outcome_name};
+use super::options::{AcceptedNames, AllOptionsFn, is_job_outcome_name, is_no_op_value};
 use super::reply::{HandlerResult, Problem};
 use super::scalar::text_of;
+use super::text_repair::repair_text;
 use narad_core::defaults::VISIBILITY_MAX_MS;
 use schemars::JsonSchema;
 use serde::de::DeserializeOwned;
@@ -117,7 +117,10 @@ impl Parameter {
 impl RouteInputs {
     pub(super) fn of<Q: JsonSchema, B: Input>(elsewhere: AllOptionsFn) -> Self {
         let schema = schemars::schema_for!(Q).to_value();
-        let (mut query, mut body) = (AcceptedNames::of(&schema, &[], elsewhere), B::names(elsewhere));
+        let (mut query, mut body) = (
+            AcceptedNames::of(&schema, &[], elsewhere),
+            B::names(elsewhere),
+        );
         query.add_sibling_names(&body, "the body");
         body.add_sibling_names(&query, "the query, where it counts for the whole request");
         let properties = schema["properties"].as_object().into_iter().flatten();
@@ -188,7 +191,8 @@ impl RouteInputs {
         };
         let is_lease = self.query.accepts("receipt_handle");
         let asked = members.into_iter().filter(|(name, value)| {
-            let printed = is_lease && OUTPUT_FIELDS.contains(&name.as_str()) && !self.query.accepts(name);
+            let printed =
+                is_lease && OUTPUT_FIELDS.contains(&name.as_str()) && !self.query.accepts(name);
             !printed && !value.is_null()
         });
         self.gather(asked.map(|(name, value)| (name.into(), Some(text_of(value).into_bytes()))))
@@ -207,7 +211,11 @@ impl RouteInputs {
                 ));
             }
             let text = value.as_deref().map(String::from_utf8_lossy);
-            let asks = || !text.as_ref().is_some_and(|text| is_no_op_value(&name, text));
+            let asks = || {
+                !text
+                    .as_ref()
+                    .is_some_and(|text| is_no_op_value(&name, text))
+            };
             if let Some(parameter) = self.parameters.iter().find(|one| one.name == name) {
                 let value = parameter.read(text.as_deref(), &self.query)?;
                 if let (Some(Value::Array(list)), Value::Array(more)) =

@@ -35,7 +35,11 @@ pub(super) struct Purged {
 }
 
 /// A purge that has missed a node is an error, so that `curl --fail` fails.
-pub(super) async fn purge(call: &Call<'_>, query: PurgeQuery, (): ()) -> HandlerResult<Json<Purged>> {
+pub(super) async fn purge(
+    call: &Call<'_>,
+    query: PurgeQuery,
+    (): (),
+) -> HandlerResult<Json<Purged>> {
     let api = call.api().await?;
     let purged = api
         .purge(call.args[0], query.dry_run, query.forget_ids)
@@ -71,7 +75,11 @@ pub(super) struct Cancelled {
     outcome: CancelOutcome,
 }
 
-pub(super) async fn cancel(call: &Call<'_>, which: WhichId, (): ()) -> HandlerResult<Json<Cancelled>> {
+pub(super) async fn cancel(
+    call: &Call<'_>,
+    which: WhichId,
+    (): (),
+) -> HandlerResult<Json<Cancelled>> {
     let bytes = |name, text: String| {
         raw_values(call, name)
             .find(|raw| !raw.is_empty())
@@ -102,14 +110,22 @@ pub(super) async fn cancel(call: &Call<'_>, which: WhichId, (): ()) -> HandlerRe
 #[serde(deny_unknown_fields)]
 pub(super) struct PauseQuery {}
 
-pub(super) async fn pause(call: &Call<'_>, _: PauseQuery, (): ()) -> HandlerResult<Json<PauseView>> {
+pub(super) async fn pause(
+    call: &Call<'_>,
+    _: PauseQuery,
+    (): (),
+) -> HandlerResult<Json<PauseView>> {
     let paused = call.head.method == Method::POST;
     Ok(Json(
         call.api().await?.pause_topic(call.args[0], paused).await?,
     ))
 }
 
-pub(super) async fn consumers(call: &Call<'_>, _: NoQuery, (): ()) -> HandlerResult<Json<ConsumersView>> {
+pub(super) async fn consumers(
+    call: &Call<'_>,
+    _: NoQuery,
+    (): (),
+) -> HandlerResult<Json<ConsumersView>> {
     Ok(Json(call.api().await?.consumers(call.args[0]).await?))
 }
 
@@ -225,7 +241,11 @@ pub(super) async fn give_back(call: &Call<'_>, which: WhichRecord, (): ()) -> Ha
     settle(call, which, JobAction::GiveBack).await
 }
 
-pub(super) async fn dead_letter(call: &Call<'_>, which: WhichRecord, (): ()) -> HandlerResult<Empty> {
+pub(super) async fn dead_letter(
+    call: &Call<'_>,
+    which: WhichRecord,
+    (): (),
+) -> HandlerResult<Empty> {
     settle(call, which, JobAction::DeadLetter).await
 }
 

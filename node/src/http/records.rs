@@ -6,7 +6,7 @@ use super::call::Call;
 use super::extras::{self, HeaderValue};
 use super::input_error::quoted;
 use super::payload::{Encoding, encode};
-use super::query::{parse_lease_ms, parse_duration_ms};
+use super::query::{parse_duration_ms, parse_lease_ms};
 use super::reply::{HandlerResult, Problem, Reply};
 use crate::api::records::{ConsumeCall, Produce};
 use crate::faults;
@@ -142,7 +142,11 @@ pub(super) struct Destination {
 
 impl Destination {
     /// Builds the produce request. Query parameters are the defaults for fields that a record does not set.
-    pub(super) fn request(&self, call: &Call<'_>, records: Vec<RecordRef<'_>>) -> HandlerResult<Produce> {
+    pub(super) fn request(
+        &self,
+        call: &Call<'_>,
+        records: Vec<RecordRef<'_>>,
+    ) -> HandlerResult<Produce> {
         let key = self.key.as_ref().filter(|key| !key.is_empty());
         let key = key.and_then(|_| raw_values(call, "key").next());
         let all = self.extras(call)?;
@@ -189,7 +193,10 @@ impl Destination {
         let id = given_id.and_then(|_| raw_values(call, "dedup_id").next());
         let fields = Fields {
             dedup_id: id.as_deref().or(given_id),
-            ..extras::parse_delay_and_due_time((self.delay.as_deref(), None), (self.at.as_deref(), None))?
+            ..extras::parse_delay_and_due_time(
+                (self.delay.as_deref(), None),
+                (self.at.as_deref(), None),
+            )?
         };
         if self.header.is_empty() && fields == Fields::default() {
             return Ok(Extras::default());
@@ -244,7 +251,11 @@ impl Output for ProduceAccepted {
     }
 }
 
-pub(super) async fn produce(call: &Call<'_>, to: Destination, body: Bytes) -> HandlerResult<ProduceAccepted> {
+pub(super) async fn produce(
+    call: &Call<'_>,
+    to: Destination,
+    body: Bytes,
+) -> HandlerResult<ProduceAccepted> {
     if body.is_empty() {
         return Err(Problem::invalid(
             "the body is empty",
@@ -331,7 +342,8 @@ impl LeaseParams {
         partition: u32,
         offset: u64,
     ) -> HandlerResult<ReplayBatch> {
-        if parse_duration_ms("visibility", self.visibility.as_deref())? > 0 || self.ack().is_some() {
+        if parse_duration_ms("visibility", self.visibility.as_deref())? > 0 || self.ack().is_some()
+        {
             let name = if self.ack().is_some() {
                 "ack"
             } else {

@@ -102,7 +102,11 @@ pub(super) async fn start(
     Ok(answer(&api, Some(started)))
 }
 
-pub(super) async fn latest(call: &Call<'_>, _: NoQuery, (): ()) -> HandlerResult<Json<LatestRedrive>> {
+pub(super) async fn latest(
+    call: &Call<'_>,
+    _: NoQuery,
+    (): (),
+) -> HandlerResult<Json<LatestRedrive>> {
     let api = call.api().await?;
     let latest = api.redrives(call.args[0]).await?.into_iter().next();
     Ok(answer(&api, latest))

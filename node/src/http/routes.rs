@@ -5,7 +5,7 @@ use super::call::{Call, header, is_cross_origin};
 use super::connection::Connection;
 use super::leases::{self, Ack, Extend, Nack, Postpone, Reject};
 use super::line::{NewRecord, OUTPUT_FIELDS};
-use super::options::{self, KnownOption, AcceptedNames};
+use super::options::{self, AcceptedNames, KnownOption};
 use super::query::RouteInputs;
 use super::reply::{HandlerResult, Problem, Reply};
 use super::{
@@ -26,7 +26,11 @@ struct Route {
     operation: Operation,
     describe: fn(&mut schemars::SchemaGenerator) -> serde_json::Value,
     takes: fn() -> &'static RouteInputs,
-    run: for<'a> fn(&'a Call<'a>, Incoming, &'static RouteInputs) -> LocalBoxFuture<'a, HandlerResult<Reply>>,
+    run: for<'a> fn(
+        &'a Call<'a>,
+        Incoming,
+        &'static RouteInputs,
+    ) -> LocalBoxFuture<'a, HandlerResult<Reply>>,
 }
 
 macro_rules! routes {
@@ -35,10 +39,10 @@ macro_rules! routes {
             method: stringify!($method),
             path: $path,
             summary: $summary,
-            operation: Operation::of(concat!(stringify!($method), " ", $path)),
+            operation: Operation::for_method_or_route(concat!(stringify!($method), " ", $path)),
             describe: |schemas| openapi::operation(schemas, $handler),
             takes: || {
-                static TAKES: LazyLock<Takes> = LazyLock::new(|| takes($handler));
+                static TAKES: LazyLock<RouteInputs> = LazyLock::new(|| takes($handler));
                 &TAKES
             },
             run: |call, body, takes| Box::pin(call.run(body, takes, $handler)),
@@ -140,7 +144,11 @@ fn all_options() -> &'static [KnownOption] {
     &ALL
 }
 
-async fn document(_: &Call<'_>, _: NoQuery, (): ()) -> HandlerResult<Json<&'static serde_json::Value>> {
+async fn document(
+    _: &Call<'_>,
+    _: NoQuery,
+    (): (),
+) -> HandlerResult<Json<&'static serde_json::Value>> {
     static DOCUMENT: LazyLock<serde_json::Value> = LazyLock::new(|| {
         openapi::build(ROUTES.iter().map(|route| openapi::Entry {
             method: route.method,

@@ -35,7 +35,8 @@ impl Scalar {
 
     pub(super) fn read(&self, text: &str) -> Result<Value, InputError> {
         let name = &self.name;
-        let wrong = |why: &str, hint| InputError::new(format!("{name}={}: {why}", quoted(text)), hint);
+        let wrong =
+            |why: &str, hint| InputError::new(format!("{name}={}: {why}", quoted(text)), hint);
         if self.optional && text.is_empty() {
             return Ok(Value::Null);
         }

@@ -5,7 +5,7 @@ use super::io::Io;
 use super::{limits, routes};
 use crate::accept;
 use crate::context::NodeContext;
-use crate::memory::{ShardMemory, ConnectionSlot};
+use crate::memory::{ConnectionSlot, ShardMemory};
 use futures::future::select;
 use glommio::net::{TcpListener, TcpStream};
 use hyper::body::{Body, Bytes, Frame, SizeHint};
@@ -61,9 +61,15 @@ pub(crate) async fn listen(ctx: Arc<NodeContext>, opening: ShardReady, listener:
     .await;
 }
 
-async fn serve(ctx: Arc<NodeContext>, opening: ShardReady, stream: TcpStream, seat: Rc<ConnectionSlot>) {
+async fn serve(
+    ctx: Arc<NodeContext>,
+    opening: ShardReady,
+    stream: TcpStream,
+    seat: Rc<ConnectionSlot>,
+) {
     let socket = stream.as_raw_fd();
-    let Some((stream, caller)) = accept::negotiate_tls(&ctx, "http", stream, seat.credit.clone()).await
+    let Some((stream, caller)) =
+        accept::negotiate_tls(&ctx, "http", stream, seat.credit.clone()).await
     else {
         return;
     };

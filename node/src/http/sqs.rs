@@ -4,7 +4,7 @@
 //! is verified; an invalid signature closes the connection.
 
 use super::call::{read_body, refuse_compression};
-use super::connection::{Connection, CachedAccessKey};
+use super::connection::{CachedAccessKey, Connection};
 use super::limits;
 use super::reply::{HandlerResult, Problem, Reply, reply};
 use crate::api::Api;

@@ -287,9 +287,10 @@ impl TopicRequest {
             ),
         ])?;
         let (mut view, named) = self.named();
-        view.retry_backoff = crate::units::normalize_backoff(&view.retry_backoff).map_err(|why| {
-            Problem::invalid(format!("retry_backoff: {why}"), "correct it and try again")
-        })?;
+        view.retry_backoff =
+            crate::units::normalize_backoff(&view.retry_backoff).map_err(|why| {
+                Problem::invalid(format!("retry_backoff: {why}"), "correct it and try again")
+            })?;
         Ok((
             settings_from_view(&view).map_err(WireFault::malformed)?,
             named,

@@ -2,7 +2,7 @@
 //!
 //! They cross the wire as JSON, so names here are an interface between releases: fields are only added.
 
-use narad_core::consumers::{CONSUMERS_MAX, LeaseHolder, ConsumerActivity};
+use narad_core::consumers::{CONSUMERS_MAX, ConsumerActivity, LeaseHolder};
 use narad_core::ids::{Epoch, Offset, PartitionIndex, RaftIndex, TopicId};
 use narad_core::leases::{JobState, UnfinishedJob};
 use narad_wire::view::{CancelOutcome, JobAction};

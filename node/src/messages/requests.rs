@@ -5,9 +5,9 @@
 use super::ReplySender;
 use super::commands::{QueueCommandOutcome, QueueCommandRequest};
 use super::shard::{
-    AppendFailure, AppendedOffsets, BackupHold, FreezeSnapshot, DeliveredRecord, LeaseRef, LeaseRequest,
-    LocalCopies, PartitionStat, SegmentDamageReport, ReplayBatch, ReplayRange, SequencedBatch, CopySessionInfo,
-    ShardSummary, SettleAction,
+    AppendFailure, AppendedOffsets, BackupHold, CopySessionInfo, DeliveredRecord, FreezeSnapshot,
+    LeaseRef, LeaseRequest, LocalCopies, PartitionStat, ReplayBatch, ReplayRange,
+    SegmentDamageReport, SequencedBatch, SettleAction, ShardSummary,
 };
 use narad_core::ids::{
     CopyId, Epoch, HandoffId, MonoMs, MoveId, NodeId, Offset, PartitionKey, TopicId, WalId,

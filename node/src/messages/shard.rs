@@ -1,6 +1,5 @@
 //! The parameters and answers of a shard's requests.
 
-use narad_core::plural::counted;
 use super::ReplySender;
 use narad_core::consumers::LeaseHolder;
 use narad_core::dedup::AssignedOffset;
@@ -12,6 +11,7 @@ use narad_core::ids::{
 pub use narad_core::leases::Settle;
 use narad_core::leases::{Backlog, OffsetRange};
 use narad_core::manifest::{Manifest, SegmentId};
+use narad_core::plural::counted;
 use narad_core::retention::Expiring;
 use narad_storage::{Batch, Record, RecordRef, StoredRecord};
 use narad_wire::error::{ErrorCode, WireFault};
@@ -388,6 +388,9 @@ impl SegmentDamageReport {
         };
         let last = lost.next_back().unwrap_or(first).to;
         Some(format!(
-            "{file}: {} lost from offset {} to before {last}", counted(self.lost_records(), "record is", "records are"), first.from))
+            "{file}: {} lost from offset {} to before {last}",
+            counted(self.lost_records(), "record is", "records are"),
+            first.from
+        ))
     }
 }

@@ -32,7 +32,10 @@ impl Interrupt {
     }
 
     /// Runs `work` until it completes or is cancelled. Cancellation drops the future.
-    pub(super) async fn run_until_stopped<T>(&self, work: impl Future<Output = T>) -> Result<T, Stopped> {
+    pub(super) async fn run_until_stopped<T>(
+        &self,
+        work: impl Future<Output = T>,
+    ) -> Result<T, Stopped> {
         let mut stop = pin!(self.notify.notified());
         // Register before reading the flag, so that a concurrent `stop` is not missed.
         stop.as_mut().enable();
@@ -64,6 +67,9 @@ mod tests {
             Some(Err(Stopped))
         );
         interrupt.reset();
-        assert_eq!(interrupt.run_until_stopped(async { 7 }).now_or_never(), Some(Ok(7)));
+        assert_eq!(
+            interrupt.run_until_stopped(async { 7 }).now_or_never(),
+            Some(Ok(7))
+        );
     }
 }

@@ -45,7 +45,9 @@ impl Mover {
             .collect();
         // A target that crashed after its install leaves no staging, only report files.
         let no_moves = self.inbound.lock().running.is_empty();
-        if left.is_empty() && asides.is_empty() && !(no_moves && report_file::any_exists(&self.root).await)
+        if left.is_empty()
+            && asides.is_empty()
+            && !(no_moves && report_file::any_exists(&self.root).await)
         {
             return Ok(());
         }

@@ -7,7 +7,7 @@
 use super::interrupt::{Interrupt, Stopped};
 use super::limits::{CHECKPOINT_MS, CHUNK_BYTES, PIPELINE_DEPTH, RANGE_BYTES, RENEW_MS, STREAMS};
 use super::priority::CopyPriority;
-use super::source::{NotMember, MoveSourceClient};
+use super::source::{MoveSourceClient, NotMember};
 use super::throttle::Throttle;
 use crate::metrics::{Direction, DirectionLabel, Metrics};
 use narad_core::ids::{HandoffId, MoveId, PartitionKey};

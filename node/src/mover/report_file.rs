@@ -145,7 +145,11 @@ pub(super) async fn save(
 ///
 /// # Errors
 /// An I/O error, after which a restart may find the report again.
-pub(super) async fn delete_durably(root: &Path, key: PartitionKey, move_id: MoveId) -> io::Result<()> {
+pub(super) async fn delete_durably(
+    root: &Path,
+    key: PartitionKey,
+    move_id: MoveId,
+) -> io::Result<()> {
     let slots = [0, 1].map(|slot| path(root, key, move_id, slot));
     let dir = dir(root);
     blocking(move || {
@@ -249,8 +253,12 @@ mod tests {
             }
             let stale = path(&base, key, MoveId(7), 0);
             let bytes = fs::read(&stale).expect("the slot of the second");
-            delete_durably(&base, key, MoveId(7)).await.expect("forgets");
-            delete_durably(&base, key, MoveId(7)).await.expect("once more");
+            delete_durably(&base, key, MoveId(7))
+                .await
+                .expect("forgets");
+            delete_durably(&base, key, MoveId(7))
+                .await
+                .expect("once more");
             assert_eq!(load(&base, key, MoveId(7)).await.report, None);
             // Even if a deleted slot reappears, a later report supersedes it.
             fs::write(&stale, bytes).expect("writes");

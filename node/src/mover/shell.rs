@@ -151,7 +151,9 @@ impl MoveDriver {
                 renew,
                 report,
             } => self.copy(&ranges, throttled, renew, report).await,
-            TargetEffect::PrepareInstall { next, report } => self.prepare_install(next, report).await,
+            TargetEffect::PrepareInstall { next, report } => {
+                self.prepare_install(next, report).await
+            }
             TargetEffect::Propose(command) => self.propose(command).await,
             TargetEffect::FreezeSource { handoff_id } => self.freeze_source(handoff_id).await,
             TargetEffect::FinishStaging {
@@ -268,7 +270,11 @@ impl MoveDriver {
     async fn check_prefixes(&self, staged: &[SegmentState]) -> TargetInput {
         let mut matching = Vec::new();
         for segment in staged {
-            match self.interrupt.run_until_stopped(self.source.prefix_matches(segment)).await {
+            match self
+                .interrupt
+                .run_until_stopped(self.source.prefix_matches(segment))
+                .await
+            {
                 Ok(Ok(true)) => matching.push(segment.id),
                 Ok(Ok(false)) => {}
                 Ok(Err(error)) => return error.into(),

@@ -118,7 +118,10 @@ impl MoveSourceClient {
     }
 
     /// Asks the source to reread a segment from its disk.
-    pub(super) async fn recheck_segment(&self, segment: SegmentId) -> Result<SegmentDamageReport, CallError> {
+    pub(super) async fn recheck_segment(
+        &self,
+        segment: SegmentId,
+    ) -> Result<SegmentDamageReport, CallError> {
         let (peer, addr) = self.peer().await?;
         let mut request = peer.recheck_request();
         write_partition_key(request.get().init_partition(), self.key);

@@ -50,9 +50,10 @@ pub(super) async fn run(mover: Rc<Mover>, mut machine: TargetMove) {
                     TargetEffect::Done { outcome } => ended = Some(outcome),
                     wanted => {
                         shell.interrupt.reset();
-                        let step = steps::run_target_step(key, (&owner, move_id), wanted, |effect| {
-                            shell.perform(effect)
-                        });
+                        let step =
+                            steps::run_target_step(key, (&owner, move_id), wanted, |effect| {
+                                shell.perform(effect)
+                            });
                         operation = Some(step.boxed_local());
                     }
                 }

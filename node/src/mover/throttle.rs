@@ -72,7 +72,10 @@ pub(super) struct Throttle {
 
 impl Throttle {
     pub(super) fn new(bucket: Arc<Bucket>) -> Self {
-        let gate = WriteGate::new(Limits::NONE.in_flight_max_bytes, bucket.pace.disk_lock.clone());
+        let gate = WriteGate::new(
+            Limits::NONE.in_flight_max_bytes,
+            bucket.pace.disk_lock.clone(),
+        );
         Self { bucket, gate }
     }
 

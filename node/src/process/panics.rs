@@ -146,7 +146,8 @@ mod tests {
     async fn child(way: &str) {
         let bootstrap: node::Client = rpc::new_client(Broken);
         if way == "library" {
-            let served = rpc::serve_over_library(Impossible, bootstrap, ConnectionState::default()).await;
+            let served =
+                rpc::serve_over_library(Impossible, bootstrap, ConnectionState::default()).await;
             served.expect_err("the connection is ended");
             return;
         }

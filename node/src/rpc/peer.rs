@@ -5,18 +5,18 @@
 
 mod copy_session;
 
-use narad_core::plural::counted;
 use crate::api::gate::CallLimiter;
 use crate::api::moves;
 use crate::control::calls::{ControlCalls, control_methods};
 use crate::faults::check_size_limit;
-use crate::messages::{MoveRequest, PartitionStat, ProduceRequest, PeerIdentity, SequencedBatch};
+use crate::messages::{MoveRequest, PartitionStat, PeerIdentity, ProduceRequest, SequencedBatch};
 use crate::methods::{RpcResult, methods};
 use crate::shard::Shard;
 use crate::shard::limits::RECORD_COST_BYTES;
-use crate::shard::upkeep::{describe::local_stats, commands};
+use crate::shard::upkeep::{commands, describe::local_stats};
 use crate::{faults, task};
 use narad_core::ids::{CopyId, Epoch, PartitionKey, TopicId, WalId, WalSeq};
+use narad_core::plural::counted;
 use narad_core::retention::Retention;
 use narad_schema::peer_capnp::{partition_stat, peer};
 use narad_wire::convert::{
@@ -95,7 +95,11 @@ fn read_append(params: &peer::AppendParams) -> Result<Batch, WireFault> {
     check_size_limit("records in a batch", list.len() as usize, BATCH_MAX_RECORDS)?;
     if seqs.len() != list.len() {
         return Err(faults::invalid(
-            format!("{} for {}", counted(seqs.len(), "sequence", "sequences"), counted(list.len(), "record", "records")),
+            format!(
+                "{} for {}",
+                counted(seqs.len(), "sequence", "sequences"),
+                counted(list.len(), "record", "records")
+            ),
             "send one sequence a record",
         ));
     }

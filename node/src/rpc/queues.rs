@@ -98,7 +98,10 @@ pub(super) async fn jobs(
     };
     let view = api.jobs(params.get_topic()?.to_str()?, query).await?;
     let bytes = view.jobs.iter().map(|job| job.record.bytes()).sum();
-    let mut answer = with_message_capacity(deliveries_message_bytes(view.jobs.len(), bytes), || results.get());
+    let mut answer =
+        with_message_capacity(deliveries_message_bytes(view.jobs.len(), bytes), || {
+            results.get()
+        });
     write_fields!(answer.reborrow(), view; unreached[unreached]);
     if let Some((partition, offset)) = view.next {
         answer.set_more(true);

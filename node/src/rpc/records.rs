@@ -109,7 +109,8 @@ pub(super) async fn consume(
         Err(_) if !acked.is_empty() => None,
         leased => Some(leased?),
     };
-    let room = leased.as_ref().map_or(0, LeasedRecords::answer_bytes) + results_message_bytes(acked.len());
+    let room =
+        leased.as_ref().map_or(0, LeasedRecords::answer_bytes) + results_message_bytes(acked.len());
     let mut answer = with_message_capacity(room, || results.get());
     if !acked.is_empty() {
         fill_settled(answer.reborrow().init_acked(list_len(acked.len())), &acked);
@@ -251,7 +252,11 @@ fn fill_placed(builder: node::produce_results::Builder<'_>, placed: &[RecordOutc
 
 /// Writes the leased records into the response. Until the client releases the receipt or the response, a disconnect
 /// returns the leases.
-fn fill_leased(mut builder: node::consume_results::Builder<'_>, got: LeasedRecords, line: &ConnectionState) {
+fn fill_leased(
+    mut builder: node::consume_results::Builder<'_>,
+    got: LeasedRecords,
+    line: &ConnectionState,
+) {
     if !got.guard.is_empty() {
         let receipt = Receipt::new(got.guard, line.clone());
         builder.set_receipt(narad_wire::rpc::new_client(receipt));

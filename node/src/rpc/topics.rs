@@ -138,7 +138,9 @@ pub(super) async fn farewell(
     let node = parse_node_id(params.get_node()?.to_str()?)?;
     let cluster = Some(ClusterId(params.get_cluster())).filter(|id| id.0 != 0);
     let recovery = Some(RecoveryId(params.get_recovery())).filter(|id| id.0 != 0);
-    let view = api.removal_status_and_topics(&node, cluster, recovery).await?;
+    let view = api
+        .removal_status_and_topics(&node, cluster, recovery)
+        .await?;
     write_fields!(results.get(), view; removed, lost, cluster, topics[topic]);
     Ok(())
 }

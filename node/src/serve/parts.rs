@@ -4,7 +4,9 @@
 
 use super::ServeError;
 use crate::config::Config;
-use crate::context::{StoredClusterId, PendingSalvage, ExecutorHandle, MoveLeaseExpiry, NodeContext};
+use crate::context::{
+    ExecutorHandle, MoveLeaseExpiry, NodeContext, PendingSalvage, StoredClusterId,
+};
 use crate::control::{self, ControlSetup};
 use crate::data_dir::{DataDir, Listeners};
 use crate::limits;
@@ -139,10 +141,16 @@ impl NodeExecutors {
             requests,
             stop: control_stopping,
         };
-        spawn(events, ExecutorRole::Control, placements.control(), memory, {
-            let ctx = ctx.clone();
-            move || control::run(ctx, setup)
-        })?;
+        spawn(
+            events,
+            ExecutorRole::Control,
+            placements.control(),
+            memory,
+            {
+                let ctx = ctx.clone();
+                move || control::run(ctx, setup)
+            },
+        )?;
         let data = start_data(
             &ctx,
             &placements,
@@ -209,7 +217,11 @@ impl NodeExecutors {
                 Err(RecvTimeoutError::Disconnected) => break,
                 Err(RecvTimeoutError::Timeout) => {
                     return Err(ServeError::StopTimeout {
-                        part: self.data.first().unwrap_or(&ExecutorRole::Control).to_string(),
+                        part: self
+                            .data
+                            .first()
+                            .unwrap_or(&ExecutorRole::Control)
+                            .to_string(),
                         after_ms: u64::try_from(timeout.as_millis()).unwrap_or(u64::MAX),
                     });
                 }
@@ -252,7 +264,9 @@ impl NodeExecutors {
     fn say_goodbye(&self, timeout: Duration) {
         self.ctx.close_connections.send_replace(true);
         let most = Duration::from_millis(limits::SHUTDOWN_CALL_WAIT_MS).min(timeout / 4);
-        let _ = block_on(async { tokio::time::timeout(most, self.ctx.close_connections.closed()).await });
+        let _ = block_on(async {
+            tokio::time::timeout(most, self.ctx.close_connections.closed()).await
+        });
     }
 
     /// Gives leadership away before anything closes, so that the cluster does not wait for an
@@ -266,7 +280,8 @@ impl NodeExecutors {
         {
             return;
         }
-        let until = until.min(Instant::now() + Duration::from_millis(limits::LEADERSHIP_TRANSFER_MS));
+        let until =
+            until.min(Instant::now() + Duration::from_millis(limits::LEADERSHIP_TRANSFER_MS));
         while Instant::now() < until {
             match done.try_recv() {
                 Err(oneshot::error::TryRecvError::Empty) => {
@@ -294,8 +309,9 @@ fn start_bulk(
         ..BulkOptions::new(&ctx.config.data_dir)
     };
     let metrics = ctx.metrics.access.clone();
-    let unproven: narad_wire::bulk::OnUnauthenticated =
-        Arc::new(move |from, why| crate::security::audit::log_insecure_connection(&metrics, "bulk", from, why));
+    let unproven: narad_wire::bulk::OnUnauthenticated = Arc::new(move |from, why| {
+        crate::security::audit::log_insecure_connection(&metrics, "bulk", from, why)
+    });
     let bulk = BulkServer::start_secure(
         listener,
         ctx.sessions.clone(),
@@ -330,10 +346,17 @@ fn start_data(
         })?;
         parts.push(part);
     }
-    for (index, mover) in crate::mover::create_movers(ctx, mover).into_iter().enumerate() {
-        spawn(events, ExecutorRole::Mover(index), None, memory, move || {
-            mover.run()
-        })?;
+    for (index, mover) in crate::mover::create_movers(ctx, mover)
+        .into_iter()
+        .enumerate()
+    {
+        spawn(
+            events,
+            ExecutorRole::Mover(index),
+            None,
+            memory,
+            move || mover.run(),
+        )?;
         parts.push(ExecutorRole::Mover(index));
     }
     Ok(parts)

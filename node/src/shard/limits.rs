@@ -47,7 +47,8 @@ pub(crate) const CONNECTION_UNSENT_MAX_BYTES: u64 = 32 << 20;
 pub(crate) const ANSWERS_BUILDING_BYTES: usize = 8 * READ_MAX_BYTES;
 /// Unwritten answer bytes of one connection at which it gets no more leases. The two bounds above do not cover
 /// long-polling consumers, which passed them long ago.
-pub(crate) const STOP_LEASING_AT_UNSENT_BYTES: u64 = CONNECTION_UNSENT_MAX_BYTES + ANSWERS_BUILDING_BYTES as u64;
+pub(crate) const STOP_LEASING_AT_UNSENT_BYTES: u64 =
+    CONNECTION_UNSENT_MAX_BYTES + ANSWERS_BUILDING_BYTES as u64;
 /// The memory that a pending record costs on top of its content.
 pub(crate) const RECORD_COST_BYTES: usize = 96;
 /// How far a record's time may be ahead of this node's clock: more than clock skew or a wrong time
@@ -172,7 +173,8 @@ pub(crate) const REMOTE_HEDGE_MS: u64 = 50;
 /// How long a non-waiting consume waits for answers after it has polled the last node.
 pub(crate) const REMOTE_SHORT_POLL_TIMEOUT_MS: u64 = 1_000;
 /// How long another node's read error stays cached: until its next long poll must have returned.
-pub(crate) const REMOTE_READ_ERROR_TTL_MS: u64 = 2 * REMOTE_PARK_MS as u64 + REMOTE_SHORT_POLL_TIMEOUT_MS;
+pub(crate) const REMOTE_READ_ERROR_TTL_MS: u64 =
+    2 * REMOTE_PARK_MS as u64 + REMOTE_SHORT_POLL_TIMEOUT_MS;
 /// Most other nodes that one long-polling consumer polls at once.
 pub(crate) const REMOTE_POLLS_MAX: usize = 16;
 
@@ -262,7 +264,10 @@ const _: () = {
     assert!(SOURCE_TICK_MS * 8 <= FREEZE_TTL_MS);
     assert!(PEER_CALL_MS > HEARTBEAT_MS);
     assert!((REMOTE_PARK_MS as u64) < PEER_CALL_MS);
-    assert!(REMOTE_HEDGE_MS < REMOTE_SHORT_POLL_TIMEOUT_MS && REMOTE_SHORT_POLL_TIMEOUT_MS < PEER_CALL_MS);
+    assert!(
+        REMOTE_HEDGE_MS < REMOTE_SHORT_POLL_TIMEOUT_MS
+            && REMOTE_SHORT_POLL_TIMEOUT_MS < PEER_CALL_MS
+    );
 };
 
 /// Bytes of a batch for a child: as much as a log writes in one request without copying.

@@ -190,7 +190,12 @@ impl Shard {
             .filter(|topic| partition.is_none_or(|at| (at.0 as usize) < topic.partitions.len()))
         {
             Some(topic) => Ok(topic.clone()),
-            None => Box::pin(crate::lookup::lookup_with_partition(&self.ctx, name, partition)).await,
+            None => {
+                Box::pin(crate::lookup::lookup_with_partition(
+                    &self.ctx, name, partition,
+                ))
+                .await
+            }
         }
     }
 

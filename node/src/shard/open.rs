@@ -8,12 +8,12 @@ use crate::clock::mono_ms;
 use crate::faults;
 use crate::shard::limits::{OPEN_WAIT_MS, RECONCILE_RETRY_MS};
 use crate::shard::partition::Partition;
-use crate::shard::{Shard, PartitionSlot, SlotState};
+use crate::shard::{PartitionSlot, Shard, SlotState};
 use crate::task;
 use futures::future::Either;
 use narad_core::ids::{CopyId, MoveId, PartitionKey};
 use narad_core::meta::{Assignment, Command, Reply};
-use narad_core::reclaim::{has_log, lacks_tail, may_open, copy_status};
+use narad_core::reclaim::{copy_status, has_log, lacks_tail, may_open};
 use narad_storage::{Log, layout};
 use narad_wire::error::{ErrorCode, WireFault};
 use std::rc::Rc;
@@ -27,7 +27,10 @@ impl Shard {
         self: &Rc<Self>,
         key: PartitionKey,
     ) -> Result<Rc<Partition>, WireFault> {
-        if let Some(partition) = self.existing_slot(key).and_then(|slot| slot.usable_if_no_waiters()) {
+        if let Some(partition) = self
+            .existing_slot(key)
+            .and_then(|slot| slot.usable_if_no_waiters())
+        {
             return Ok(partition);
         }
         let state = self.ctx.state();
@@ -366,8 +369,8 @@ impl Shard {
         partition.leases.borrow_mut().close();
         self.keep_for_handover(&partition);
         partition.wait_for_appends().await;
-        let ended =
-            copy_status(&self.ctx.id, &self.ctx.state(), copy, None).epoch_end_if_fully_moved(partition.log.end());
+        let ended = copy_status(&self.ctx.id, &self.ctx.state(), copy, None)
+            .epoch_end_if_fully_moved(partition.log.end());
         if let (Some(end), None) = (ended, partition.log.failed()) {
             self.moves.handed_over.borrow_mut().insert(copy, end);
             return partition.log.clone().abandon().await;

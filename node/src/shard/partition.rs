@@ -230,7 +230,9 @@ impl Partition {
             .as_ref()
             .is_some_and(|a| a.epoch == self.copy.epoch && a.target.is_none())
         {
-            self.leases.borrow_mut().stop_tracking_changes(Follower::Target);
+            self.leases
+                .borrow_mut()
+                .stop_tracking_changes(Follower::Target);
         }
         self.step_move_source(SourceInput::AssignmentApplied {
             index: state.applied,
@@ -278,7 +280,8 @@ impl Partition {
         batch: Batch,
         origin: Option<Origin>,
     ) -> Result<AppendedRange, AppendFailure> {
-        self.append_reporting_durability(batch, origin, &mut false).await
+        self.append_reporting_durability(batch, origin, &mut false)
+            .await
     }
 
     /// As [`Self::append`]. A batch may be durable although its append has failed.
@@ -442,7 +445,9 @@ impl Partition {
 
     /// The partition's counters, with a preview of what the retention `asked` would delete.
     pub(crate) fn counters(&self, asked: Retention) -> PartitionCounters {
-        self.leases.borrow_mut().set_clock(self.ctx.clock.lease_clock());
+        self.leases
+            .borrow_mut()
+            .set_clock(self.ctx.clock.lease_clock());
         let expiring = (asked != Retention::default()).then(|| {
             // Records that the next retention tick would delete count as expiring.
             self.ctx.clock.now().inspect(|now| self.log.stamp(*now));
@@ -455,12 +460,13 @@ impl Partition {
                 .log
                 .expiring(before, (asked.bytes > 0).then_some(asked.bytes));
             let end = self.log.start().plus(expiring.records);
-            expiring.records = expiring
-                .records
-                .saturating_sub(self.log.removed_within(OffsetRange {
-                    from: self.log.start(),
-                    to: end,
-                }));
+            expiring.records =
+                expiring
+                    .records
+                    .saturating_sub(self.log.removed_within(OffsetRange {
+                        from: self.log.start(),
+                        to: end,
+                    }));
             expiring.unread = self.leases.borrow().unfinished_below(end);
             // By age, a record is deleted only after it is due.
             let end = if asked.bytes > 0 { end } else { Offset(0) };
@@ -473,7 +479,9 @@ impl Partition {
         self.update_memory_pressure();
         let mut backlog = self.leases.borrow().backlog(now, self.log.hwm());
         backlog.duplicates = self.ids.dropped.get();
-        backlog.oldest_ready_ms = backlog.oldest_ready_ms.max(self.oldest_undelivered_age_ms());
+        backlog.oldest_ready_ms = backlog
+            .oldest_ready_ms
+            .max(self.oldest_undelivered_age_ms());
         let (state, hwm, mut frontier) = (self.ctx.state(), self.log.hwm(), self.log.frontier());
         match state.topics.get(&self.key().topic) {
             // A feed-only topic has no backlog: uncopied records count as its children's lag.

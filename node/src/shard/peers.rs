@@ -3,11 +3,10 @@
 //! Invariants: every call has a deadline; a broken connection is dropped from the pool; a lost
 //! answer is reported as unknown, never as a refusal.
 
-use narad_core::plural::counted;
 use crate::messages::commands::{QueueCommandOutcome, QueueCommandRequest};
 use crate::messages::{
-    DeliveredRecord, PartitionCounters, LeaseRef, LeaseRequest, PartitionStat, ReplayBatch, ReplayRange, Settle,
-    SettleAction,
+    DeliveredRecord, LeaseRef, LeaseRequest, PartitionCounters, PartitionStat, ReplayBatch,
+    ReplayRange, Settle, SettleAction,
 };
 use crate::shard::placed::RecordOutcome;
 use narad_core::dedup::AssignedOffset;
@@ -16,6 +15,7 @@ use narad_core::ids::{
 };
 use narad_core::leases::{LeaseSyncRequest, Update};
 use narad_core::meta::Member;
+use narad_core::plural::counted;
 use narad_core::record::{Record, RecordRef};
 use narad_schema::client_capnp::{node, receipt};
 use narad_schema::peer_capnp::peer;
@@ -156,7 +156,11 @@ pub(crate) async fn relay(
     ask!(pool, member, deadline, request, |answer| {
         let slots = answer.get_slots()?;
         if slots.len() as usize != count {
-            let message = format!("{} for {}", counted(slots.len(), "slot", "slots"), counted(count, "record", "records"));
+            let message = format!(
+                "{} for {}",
+                counted(slots.len(), "slot", "slots"),
+                counted(count, "record", "records")
+            );
             return Err(WireError::Protocol { message });
         }
         let slots = slots.iter().map(|slot| AssignedOffset {

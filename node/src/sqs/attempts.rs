@@ -70,5 +70,6 @@ pub(super) fn cache_response(key: Key, leased: &[DeliveredRecord], terms: Receip
         kept.by_key.remove(&oldest);
     }
     kept.by_age.push_back((now, key.clone()));
-    kept.by_key.insert(key, (now, ReceiveAttempt { leases, terms }));
+    kept.by_key
+        .insert(key, (now, ReceiveAttempt { leases, terms }));
 }

@@ -141,7 +141,10 @@ impl Call<'_> {
     }
 }
 
-fn received(one: &DeliveredRecord, (topic, received, visibility_s): attempts::ReceiptFields) -> Received<'_> {
+fn received(
+    one: &DeliveredRecord,
+    (topic, received, visibility_s): attempts::ReceiptFields,
+) -> Received<'_> {
     Received {
         record: one.record.get(),
         receipt: Receipt {

@@ -125,7 +125,8 @@ impl Call<'_> {
                     sent.place = Some((partition, offset));
                     if is_duplicate
                         && let Some(id) =
-                            Box::pin(self.api.original_message_id(name, (partition, offset))).await?
+                            Box::pin(self.api.original_message_id(name, (partition, offset)))
+                                .await?
                     {
                         sent.id = id;
                     }

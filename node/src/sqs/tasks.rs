@@ -39,7 +39,10 @@ impl Call<'_> {
             .text(DESTINATION)?
             .filter(|arn| !arn.is_empty());
         let to = to.map(|arn| names::in_arn(DESTINATION, arn)).transpose()?;
-        found(SOURCE, self.api.authorized_queue(Operation::Consume, source).await)?;
+        found(
+            SOURCE,
+            self.api.authorized_queue(Operation::Consume, source).await,
+        )?;
         let id = found(
             DESTINATION,
             self.api.start_move_task(source, to, rate).await,

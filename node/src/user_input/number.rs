@@ -72,10 +72,12 @@ pub(crate) fn parse_rounded_up(text: &str, fractions_from: u64) -> Result<u64, S
     }
     let wrong = |what| format!("'{}' {what}", sanitized(text.trim()));
     let Some(digits) = normalize(text, true)? else {
-        return Err(wrong(match text.trim().strip_prefix('-').map(numeric_prefix_len) {
-            Some(1..) => "is negative",
-            _ => "is not a number",
-        }));
+        return Err(wrong(
+            match text.trim().strip_prefix('-').map(numeric_prefix_len) {
+                Some(1..) => "is negative",
+                _ => "is not a number",
+            },
+        ));
     };
     let whole = digits
         .split('.')
@@ -120,7 +122,10 @@ mod tests {
             ("inf", "not a number"),
             ("", "not a number"),
         ] {
-            assert!(parse_integer::<u32>(text).unwrap_err().contains(cause), "{text}");
+            assert!(
+                parse_integer::<u32>(text).unwrap_err().contains(cause),
+                "{text}"
+            );
         }
     }
 }

@@ -126,9 +126,13 @@ pub(crate) fn closest<'a>(
     known: impl IntoIterator<Item = &'a str>,
 ) -> Option<&'a str> {
     let given = Spelling::of_user_input(given);
-    let near = known
-        .into_iter()
-        .filter_map(|name| Some((given.difference(&Spelling::of_known_name(name))?, name.len(), name)));
+    let near = known.into_iter().filter_map(|name| {
+        Some((
+            given.difference(&Spelling::of_known_name(name))?,
+            name.len(),
+            name,
+        ))
+    });
     near.min().map(|(.., name)| name)
 }
 

@@ -223,7 +223,10 @@ fn delete_and_detach_count_what_each_neighbour_loses() {
             ["last", "dead_letter", 2],
         ])
     );
-    says(&notes, &["sends any that have no dead-letter headers to mail"]);
+    says(
+        &notes,
+        &["sends any that have no dead-letter headers to mail"],
+    );
     run(server, "topic create t --partitions 1");
     let again = ask(server, "topic describe t");
     assert_eq!(again["children"], json!([]));

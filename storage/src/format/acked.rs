@@ -59,7 +59,8 @@ impl Acked {
         let slots = FORMAT.decode_file(bytes, |(generation, header, body)| {
             let ranges: Vec<OffsetRange> = body.chunks(RANGE_BYTES).map(run).collect();
             let ours = Owner::decode(header, 16) == Some(owner) && u64_at(header, 32) == epoch.0;
-            let usable = ours && generation <= MAX_END && are_valid_acked_ranges(&ranges, Offset(MAX_END));
+            let usable =
+                ours && generation <= MAX_END && are_valid_acked_ranges(&ranges, Offset(MAX_END));
             let slot = usable.then_some(Self { generation, ranges });
             slot.ok_or(FormatError::Damaged("no acked ranges of this copy"))
         });

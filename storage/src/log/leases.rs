@@ -27,7 +27,9 @@ impl Log {
         let frames = std::mem::take(&mut self.0.state.borrow_mut().recovered);
         let is_new = frames.is_empty() && table.outstanding() == 0 && table.acked_ahead() == 0;
         table.mark_done_below(self.frontier());
-        self.acked().into_iter().for_each(|run| table.mark_done(run));
+        self.acked()
+            .into_iter()
+            .for_each(|run| table.mark_done(run));
         for frame in frames {
             // The bytes were checked by the recovery.
             if let Ok(update) = decode_update(&frame.update) {

@@ -2,7 +2,6 @@
 //!
 //! Invariants: a file is printed as far as it can be read, with damage shown at its position.
 
-use narad_core::plural::counted;
 use super::{owner_of, scan};
 use crate::disk::read_small_blocking;
 use crate::error::StorageError;
@@ -16,6 +15,7 @@ use crate::layout::META_FILE;
 use crate::limits::{FRAME_HEADER_BYTES, JOURNAL_MAX_BYTES, MAX_LIST_BYTES, META_SLOT_BYTES};
 use crate::scan::ScanEvent;
 use narad_core::leases::Change;
+use narad_core::plural::counted;
 use narad_core::record::ExtrasRef;
 use std::fs::File;
 use std::io::{self, Read as _, Write};
@@ -109,7 +109,18 @@ fn dump_list(path: &Path, out: &mut dyn Write) -> io::Result<()> {
                 let state = if e.active { "active" } else { "sealed" };
                 writeln!(
                     out,
-                    "{} {} {state}: offsets {}..{}, {}, {} missing, {} bytes, digest {:08x}, times {}..{}", e.id.base, crate::format::segment::made_in(e.id), e.id.base, t.end, counted(t.records, "record", "records"), t.missing, t.len, t.digest, t.first_time, t.last_time)?;
+                    "{} {} {state}: offsets {}..{}, {}, {} missing, {} bytes, digest {:08x}, times {}..{}",
+                    e.id.base,
+                    crate::format::segment::made_in(e.id),
+                    e.id.base,
+                    t.end,
+                    counted(t.records, "record", "records"),
+                    t.missing,
+                    t.len,
+                    t.digest,
+                    t.first_time,
+                    t.last_time
+                )?;
             }
             for (wal, (seq, end)) in &list.marks {
                 writeln!(out, "mark: WAL {:016x} up to {seq} (offset {end})", wal.0)?;
@@ -169,7 +180,13 @@ fn dump_segment(path: &Path, out: &mut dyn Write) -> Result<(), StorageError> {
     let t = scanner.edge();
     writeln!(
         out,
-        "{}, {} missing, offsets up to {}, {} bytes with digest {:08x}, file {len} bytes", counted(t.records, "record", "records"), t.missing, t.end, t.len, t.digest)
+        "{}, {} missing, offsets up to {}, {} bytes with digest {:08x}, file {len} bytes",
+        counted(t.records, "record", "records"),
+        t.missing,
+        t.end,
+        t.len,
+        t.digest
+    )
     .map_err(fail)
 }
 

@@ -3,7 +3,6 @@
 //! Invariants: a healthy directory has no problems. A torn tail, which recovery removes, is distinguished from damage,
 //! which stays.
 
-use narad_core::plural::counted;
 use super::{owner_of, scan};
 use crate::disk::{list_dir_blocking, read_small_blocking};
 use crate::error::StorageError;
@@ -18,6 +17,7 @@ use crate::scan::{Hole, ScanEvent};
 use crate::wal::DAMAGED;
 use narad_core::ids::Offset;
 use narad_core::manifest::SegmentId;
+use narad_core::plural::counted;
 use serde::Serialize;
 use std::path::{Path, PathBuf};
 
@@ -111,7 +111,10 @@ fn read_meta(dir: &Path, out: &mut LogReport) -> Result<Option<Meta>, StorageErr
     let file = meta::decode_file(&bytes.unwrap_or_default()).map_err(|v| newer(&path, v))?;
     if let damaged @ 1.. = file.damaged.len() {
         // A crash during a save tears one slot and leaves the other, so this is no problem.
-        out.notes.push(format!("meta: {}", counted(damaged, "damaged slot", "damaged slots")));
+        out.notes.push(format!(
+            "meta: {}",
+            counted(damaged, "damaged slot", "damaged slots")
+        ));
     }
     Ok(file.newest)
 }
@@ -299,8 +302,10 @@ fn verify_segment(
         out.problems.push(format!("{name}: damaged header"));
     }
     if repeated > 0 {
-        out.problems
-            .push(format!("{name}: {} offsets", counted(repeated, "frame repeats", "frames repeat")));
+        out.problems.push(format!(
+            "{name}: {} offsets",
+            counted(repeated, "frame repeats", "frames repeat")
+        ));
     }
     let newest = next.is_none() && sealed.is_none() && !id.is_compacted();
     let torn = holes

@@ -192,7 +192,10 @@ impl Store {
     }
 
     /// See [`crate::Log::record_sizes`].
-    pub(crate) async fn record_sizes(&self, runs: &[OffsetRange]) -> Result<RecordSizes, StorageError> {
+    pub(crate) async fn record_sizes(
+        &self,
+        runs: &[OffsetRange],
+    ) -> Result<RecordSizes, StorageError> {
         let mut sizes = RecordSizes::default();
         let counted = self.visit(runs, async |_, record| {
             let bytes = (record.bytes() + RECORD_HEAD_BYTES) as u64;

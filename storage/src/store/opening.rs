@@ -2,7 +2,6 @@
 //!
 //! Invariants: no acked record is cut. A cut lies at or above every known durable end, and is reported like damage.
 
-use narad_core::plural::counted;
 use super::append::{push_point, raise_mark};
 use super::index::footer_at;
 use super::report::{Cut, Damage, RecoveryReport};
@@ -19,6 +18,7 @@ use crate::limits::MAX_HOLES;
 use crate::scan::{Hole, ScanEvent, torn_tail};
 use narad_core::ids::{Epoch, Offset, Origin};
 use narad_core::manifest::SegmentId;
+use narad_core::plural::counted;
 use std::path::Path;
 use std::rc::Rc;
 
@@ -73,7 +73,10 @@ impl Recovery<'_> {
             return Err(self.foreign(META_FILE, meta.owner));
         }
         if let damaged @ 1.. = file.damaged.len() {
-            self.report.note(format!("meta: {}", counted(damaged, "damaged slot", "damaged slots")));
+            self.report.note(format!(
+                "meta: {}",
+                counted(damaged, "damaged slot", "damaged slots")
+            ));
         }
         if file.newest.is_none() && used {
             self.report
@@ -270,7 +273,10 @@ impl Recovery<'_> {
         }
         if repeated > 0 {
             self.report.note(format!(
-                "{}: {} offsets, not used", file_name(id), counted(repeated, "frame repeats", "frames repeat")));
+                "{}: {} offsets, not used",
+                file_name(id),
+                counted(repeated, "frame repeats", "frames repeat")
+            ));
         }
         Ok(out)
     }

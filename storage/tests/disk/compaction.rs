@@ -62,7 +62,8 @@ async fn compact(log: &Log, spared: usize, every: u64) -> Result<Option<Compacte
         to: all[all.len() - 1 - spared].end,
     };
     let kept = (offsets.from.0..offsets.to.0).filter(|n| n % every == 1);
-    log.compact(offsets, &OffsetRange::from_sorted_offsets(kept.map(Offset))).await
+    log.compact(offsets, &OffsetRange::from_sorted_offsets(kept.map(Offset)))
+        .await
 }
 
 /// Asserts that at least one record in `every` is there as it was, and that nothing is damaged. Returns the number of records.

@@ -4,7 +4,7 @@ use crate::common::extras::{STORED, expect_mixed, expect_spared, mixed, stamped}
 use crate::common::*;
 use narad_core::ids::{HandoffId, MoveId, Offset, PartitionIndex, TopicId, WalSeq, WallMs};
 use narad_core::manifest::InstallMark;
-use narad_core::record::{Sender, DeadLetterHeaders};
+use narad_core::record::{DeadLetterHeaders, Sender};
 use narad_storage::format::list::SegmentList;
 use narad_storage::format::segment::SegmentHeader;
 use narad_storage::limits::MAX_RECORD_BYTES;

@@ -62,7 +62,8 @@ impl Queue {
     /// The numbers of waiting and of acked records. Fails if one counts as acked that was not.
     fn figures(&self) -> (u64, u64) {
         let table = self.table.borrow();
-        let is_odd = |run: OffsetRange| run.from.0 % 2 == 1 && run == OffsetRange::single_offset(run.from);
+        let is_odd =
+            |run: OffsetRange| run.from.0 % 2 == 1 && run == OffsetRange::single_offset(run.from);
         assert!(table.frontier() == Offset(0) && table.done_ranges().all(is_odd));
         let backlog = table.backlog(NOW, self.log.hwm());
         (backlog.delayed, backlog.acked_ahead)

@@ -15,7 +15,7 @@ use std::time::Duration;
 use tokio::sync::{Semaphore, mpsc, oneshot};
 
 pub use narad_wire::client::WallMs;
-pub use narad_wire::client::{CancelOutcome, Failure, SlotGuard, Task, WorkerStats, WorkerOptions};
+pub use narad_wire::client::{CancelOutcome, Failure, SlotGuard, Task, WorkerOptions, WorkerStats};
 pub use narad_wire::client::{
     Credentials, FullRecord, Lease, Produced, Record, Stored, random_dedup_id, set_consumer_name,
 };
@@ -340,4 +340,3 @@ impl Client {
 // Programs written against earlier releases use this name.
 #[doc(hidden)]
 pub use narad_wire::client::Worked;
-

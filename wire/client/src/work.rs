@@ -1,7 +1,7 @@
 //! The worker loop. It runs on the client's thread and its handlers on the caller's runtime, so a handler that blocks
 //! loses no lease.
 
-use crate::{Client, Failure, Task, WireError, WorkerStats, WorkerOptions};
+use crate::{Client, Failure, Task, WireError, WorkerOptions, WorkerStats};
 use std::future::poll_fn;
 use std::pin::pin;
 use std::sync::Arc;

@@ -249,7 +249,9 @@ fn send_range(
             piece: whole_blocks(piece),
             gate: (!request.drain).then(|| shared.read_limiter()),
         };
-        set_priority_reduction((!request.drain && shared.low_priority()).then_some(PriorityReduction::Much));
+        set_priority_reduction(
+            (!request.drain && shared.low_priority()).then_some(PriorityReduction::Much),
+        );
         let outcome = if chunk < block || unreadable {
             send_partial_block(file, block, from, chunk, unreadable, stream)
         } else {

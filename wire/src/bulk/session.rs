@@ -91,7 +91,12 @@ impl SessionTable {
     /// Publishes exactly these segments with their durable lengths. An omitted segment, which
     /// retention has deleted, is withdrawn. A length below the previous one is ignored, since
     /// durable bytes never shrink. Returns false if the session is not open.
-    pub fn publish(&self, key: PartitionKey, move_id: MoveId, segments: Vec<PublishedSegment>) -> bool {
+    pub fn publish(
+        &self,
+        key: PartitionKey,
+        move_id: MoveId,
+        segments: Vec<PublishedSegment>,
+    ) -> bool {
         let mut sessions = self.lock();
         let Some(session) = sessions.get_mut(&(key, move_id)) else {
             return false;
@@ -141,7 +146,10 @@ impl SessionTable {
     }
 
     /// Checks that this range may be sent. A refusal includes the durable length, or 0 if unknown.
-    pub(crate) fn authorize_range(&self, request: &RangeRequest) -> Result<AuthorizedRange, (BulkStatus, u64)> {
+    pub(crate) fn authorize_range(
+        &self,
+        request: &RangeRequest,
+    ) -> Result<AuthorizedRange, (BulkStatus, u64)> {
         let aligned = request.from.is_multiple_of(limits::BULK_ALIGN)
             && request.len.is_multiple_of(limits::BULK_ALIGN);
         if !aligned || request.len == 0 || request.len > limits::RANGE_MAX_BYTES {

@@ -50,7 +50,8 @@ impl BulkServerState {
     /// bytes continue a range.
     pub(super) fn wait_for_rate_limit(&self, len: usize, mid_range: bool) -> usize {
         let piece = self.pacer.chunk_bytes(len);
-        self.pacer.wait_for_rate_limit(piece, mid_range, &self.stopping);
+        self.pacer
+            .wait_for_rate_limit(piece, mid_range, &self.stopping);
         piece
     }
 

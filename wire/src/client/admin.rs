@@ -21,7 +21,10 @@ use narad_core::ids::{ClusterId, PartitionIndex, RecoveryId};
 use narad_core::meta::Setting;
 
 /// Checks that a new topic has the requested settings, because an older node ignores settings that it does not know.
-pub(super) fn check_settings_applied(wanted: &Settings, created: &TopicView) -> Result<(), WireError> {
+pub(super) fn check_settings_applied(
+    wanted: &Settings,
+    created: &TopicView,
+) -> Result<(), WireError> {
     let has_backoff =
         |settings: &Settings| matches!(parse_backoff(&settings.retry_backoff), Ok(Some(_)));
     let got = &created.all_settings;

@@ -4,7 +4,6 @@
 //! Invariants: every call has a deadline and returns owned data; a node's typed error is [`WireError::Fault`].
 //! Dropping a call's future cancels its handler on the node at an unknown point.
 
-use narad_core::plural::counted;
 use super::model::{self, Delivery, Lease, Produced, ReplayBatch, Replayed, Stored};
 use crate::convert::{
     FullRecord, FullRecordRef, Record, RecordRef, check, list_len, read_fault, read_full_record,
@@ -15,6 +14,7 @@ use crate::rpc::{call_on, records_message_bytes, with_message_capacity};
 use crate::runtime::Runtime;
 use narad_core::defaults::REASON_MAX_BYTES;
 use narad_core::ids::{Nonce, Offset, PartitionIndex, TopicId, WallMs};
+use narad_core::plural::counted;
 use narad_schema::client_capnp::{lease_result, node, produce_result};
 use std::rc::Rc;
 use std::time::Duration;
@@ -103,11 +103,12 @@ pub(super) async fn produce_with_hops<'a, R: Runtime>(
     let count = records.len();
     let bytes = records.clone().map(|record| record.bytes()).sum();
     let has_extras = records.clone().any(|record| !record.extras.is_empty());
-    let mut request = with_message_capacity(records_message_bytes(count, bytes), || match has_extras {
-        // The two methods have the same parameters and results.
-        true => capnp::capability::Request::new(node.produce_full_request().hook),
-        false => node.produce_request(),
-    });
+    let mut request =
+        with_message_capacity(records_message_bytes(count, bytes), || match has_extras {
+            // The two methods have the same parameters and results.
+            true => capnp::capability::Request::new(node.produce_full_request().hook),
+            false => node.produce_request(),
+        });
     let mut params = request.get();
     params.set_topic(topic);
     params.set_hops(hops);
@@ -118,7 +119,11 @@ pub(super) async fn produce_with_hops<'a, R: Runtime>(
         let results = r.get_results()?;
         if results.len() as usize != count {
             return Err(WireError::Protocol {
-                message: format!("{} for {}", counted(results.len(), "result", "results"), counted(count, "record", "records")),
+                message: format!(
+                    "{} for {}",
+                    counted(results.len(), "result", "results"),
+                    counted(count, "record", "records")
+                ),
             });
         }
         // Preallocate, because `collect` into a `Result` has no size hint.
@@ -272,7 +277,11 @@ fn read_settled(
 ) -> Result<Vec<Result<(), WireFault>>, WireError> {
     if results.len() as usize != count {
         return Err(WireError::Protocol {
-            message: format!("{} for {}", counted(results.len(), "result", "results"), counted(count, "lease", "leases")),
+            message: format!(
+                "{} for {}",
+                counted(results.len(), "result", "results"),
+                counted(count, "lease", "leases")
+            ),
         });
     }
     results

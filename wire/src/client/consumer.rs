@@ -5,8 +5,8 @@
 //! those that expired. A move, a lost connection or a stale lease is no error, since the records are redelivered.
 //! While a record that must run alone is prefetched or processed, no other lease is held.
 
-mod prefetch;
 mod poll;
+mod prefetch;
 pub(super) mod worker;
 
 use super::calls::Settle;
@@ -290,7 +290,8 @@ impl<R: Runtime> Consumer<R> {
         let (pace, most) = (self.shared.pace.get(), self.shared.visibility());
         let is_old = |batch: &Waiting| {
             let age = now.saturating_duration_since(batch.at);
-            age + pace.estimated_processing_time(batch.records.len()) >= most / limits::CONSUMER_RENEW_PART
+            age + pace.estimated_processing_time(batch.records.len())
+                >= most / limits::CONSUMER_RENEW_PART
         };
         let leases: Vec<NodeLease> = {
             let waiting = self.shared.waiting.borrow();

@@ -6,7 +6,7 @@
 use crate::credentials::Credentials;
 use crate::error::{ErrorCode, WireError};
 use crate::limits;
-use crate::pool::{NodePool, PoolOptions, KnownNodes};
+use crate::pool::{KnownNodes, NodePool, PoolOptions};
 use crate::runtime::{DefaultRuntime, Runtime};
 use futures::future::{Either, select};
 use narad_schema::client_capnp::node;
@@ -249,7 +249,11 @@ impl<R: Runtime> Client<R> {
                 // Keep the earlier error, which is more informative than a timeout.
                 (WireError::Timeout { .. }, Some(told)) => told,
                 // Behind a proxy, members' advertised addresses are always unreachable, so keep the earlier error.
-                (WireError::Connect { .. }, Some(told)) if !self.known_nodes().is_bootstrap_address(&addr) => told,
+                (WireError::Connect { .. }, Some(told))
+                    if !self.known_nodes().is_bootstrap_address(&addr) =>
+                {
+                    told
+                }
                 (error, _) => whole(error, until, deadline),
             });
         }
@@ -272,11 +276,13 @@ impl<R: Runtime> Client<R> {
     }
 
     fn nth(&self, tried: usize) -> Result<Rc<str>, WireError> {
-        self.known_nodes().nth_from_preferred(tried).ok_or_else(|| WireError::Connect {
-            addr: String::new(),
-            message: "no server was named".into(),
-            retry_after_ms: 0,
-        })
+        self.known_nodes()
+            .nth_from_preferred(tried)
+            .ok_or_else(|| WireError::Connect {
+                addr: String::new(),
+                message: "no server was named".into(),
+                retry_after_ms: 0,
+            })
     }
 
     async fn attempt<T>(

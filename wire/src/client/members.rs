@@ -1,6 +1,6 @@
 //! Refreshes a client's list of cluster members, so that the client keeps working after its bootstrap nodes are gone.
 
-use super::handle::{Client, CallKind, answer};
+use super::handle::{CallKind, Client, answer};
 use crate::convert::read_member;
 use crate::error::WireError;
 use crate::limits;
@@ -47,7 +47,9 @@ impl<R: Runtime> Client<R> {
             })
         };
         let deadline = self.options().deadline;
-        let (members, is_local) = self.call_with_failover(CallKind::Query, deadline, ask).await?;
+        let (members, is_local) = self
+            .call_with_failover(CallKind::Query, deadline, ask)
+            .await?;
         self.known_nodes().update_members(&members, true);
         Ok(is_local)
     }

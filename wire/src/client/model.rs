@@ -37,7 +37,9 @@ impl From<Stored> for Produced {
 }
 
 /// Strips the duplicate flags from the results of a produce call.
-pub(super) fn without_duplicate_flags(results: Vec<Result<Stored, WireFault>>) -> Vec<Result<Produced, WireFault>> {
+pub(super) fn without_duplicate_flags(
+    results: Vec<Result<Stored, WireFault>>,
+) -> Vec<Result<Produced, WireFault>> {
     results
         .into_iter()
         .map(|one| one.map(Produced::from))

@@ -273,7 +273,9 @@ impl<R: Runtime> Producer<R> {
             ..
         } = self.shared.options;
         let share_bytes = bytes.max(batch_bytes / batch_records).max(1);
-        self.shared.locator.owner_for_unkeyed(share_bytes, batch_bytes)
+        self.shared
+            .locator
+            .owner_for_unkeyed(share_bytes, batch_bytes)
     }
 
     fn enqueue(&self, route: Route, pending: PendingRecord, bytes: usize) {

@@ -2,7 +2,7 @@
 //! headers and due times.
 
 use super::calls::{self, ConsumeRequest, ReplayRequest};
-use super::handle::{Client, CallKind};
+use super::handle::{CallKind, Client};
 use super::model::{self, Delivery, Produced, ReplayBatch, Stored};
 use crate::convert::{FullRecord, FullRecordRef, Record};
 use crate::error::{WireError, WireFault};
@@ -108,7 +108,9 @@ impl<R: Runtime> Client<R> {
         topic: &str,
         ask: ConsumeRequest,
     ) -> Result<Vec<Delivery>, WireError> {
-        self.consume_once_full(topic, ask).await.map(model::to_plain_records)
+        self.consume_once_full(topic, ask)
+            .await
+            .map(model::to_plain_records)
     }
 
     /// As [`Self::consume_once`], with headers and due times.
@@ -134,9 +136,19 @@ impl<R: Runtime> Client<R> {
         ask: ConsumeRequest,
     ) -> Result<Vec<Delivery<FullRecord>>, WireError> {
         let deadline = self.options().deadline + Duration::from_millis(ask.wait_ms.into());
-        let leased = self.call_with_failover(CallKind::Query, deadline, async |node, addr, time| {
-            calls::lease_with_redrive_flag(self.runtime(), &node, &addr, time, topic, (ask, &[]), true).await
-        });
+        let leased =
+            self.call_with_failover(CallKind::Query, deadline, async |node, addr, time| {
+                calls::lease_with_redrive_flag(
+                    self.runtime(),
+                    &node,
+                    &addr,
+                    time,
+                    topic,
+                    (ask, &[]),
+                    true,
+                )
+                .await
+            });
         Ok(leased.await?.records)
     }
 

@@ -4,7 +4,7 @@
 //! because the second call finds the lease stale.
 
 use super::calls::{self, Settle};
-use super::handle::{Client, CallKind};
+use super::handle::{CallKind, Client};
 use super::model::Lease;
 use crate::error::{WireError, WireFault, code_is_transient};
 use crate::limits;
@@ -85,8 +85,13 @@ impl<R: Runtime> Client<R> {
         leases: &[Lease],
         how: Settle,
     ) -> Result<Results, WireError> {
-        self.settle_with_background_retry(topic, leases, SettleAction::Settle(how), self.options().deadline)
-            .await
+        self.settle_with_background_retry(
+            topic,
+            leases,
+            SettleAction::Settle(how),
+            self.options().deadline,
+        )
+        .await
     }
 
     /// Nacks as [`Self::settle_once`] does, and says why. A record's dead letter has the reason of its last delivery.
@@ -110,8 +115,13 @@ impl<R: Runtime> Client<R> {
     /// # Errors
     /// As [`Self::settle_once`].
     pub async fn return_unread(&self, topic: &str, leases: &[Lease]) -> Result<Results, WireError> {
-        self.settle_with_background_retry(topic, leases, SettleAction::Unread, self.options().deadline)
-            .await
+        self.settle_with_background_retry(
+            topic,
+            leases,
+            SettleAction::Unread,
+            self.options().deadline,
+        )
+        .await
     }
 
     /// Gives records back for delivery after `delay_ms`, at most 12 h. Unlike a nack, it uses up no delivery.
@@ -158,7 +168,9 @@ impl<R: Runtime> Client<R> {
         } else {
             Duration::ZERO
         };
-        let answer = self.settle_with_timeout(topic, leases, &verdict, patience).await;
+        let answer = self
+            .settle_with_timeout(topic, leases, &verdict, patience)
+            .await;
         let open: Vec<Lease> = match &answer {
             Ok(results) => leases
                 .iter()

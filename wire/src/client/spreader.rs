@@ -9,7 +9,7 @@ use super::model::Stored;
 use super::records::ProduceResults;
 use crate::convert::FullRecord;
 use crate::error::{WireError, code_is_transient};
-use crate::limits::{PRODUCER_BATCH_BYTES, OWNER_CONNECT_TIMEOUT_MS, FAILED_OWNER_COOLDOWN_MS};
+use crate::limits::{FAILED_OWNER_COOLDOWN_MS, OWNER_CONNECT_TIMEOUT_MS, PRODUCER_BATCH_BYTES};
 use crate::runtime::Runtime;
 use narad_schema::client_capnp::node;
 use std::cell::RefCell;
@@ -50,7 +50,8 @@ impl<R: Runtime> RoundRobinProducer<R> {
                 client.options().deadline,
                 records.iter().map(FullRecord::as_ref),
             );
-            let sent = calls::produce_with_hops(client.runtime(), &node, time, topic, all, None, 0).await;
+            let sent =
+                calls::produce_with_hops(client.runtime(), &node, time, topic, all, None, 0).await;
             let is_troubled = |outcomes: &Vec<_>| {
                 let mut faults = outcomes.iter().filter_map(|one| Result::as_ref(one).err());
                 faults.any(|fault: &crate::error::WireFault| code_is_transient(fault.code))

@@ -121,7 +121,10 @@ pub fn write_expiring(mut builder: expiring::Builder<'_>, expiring: Expiring) {
 
 /// Reads the first `most` ranges of offsets.
 #[must_use]
-pub fn read_ranges(list: capnp::struct_list::Reader<'_, range::Owned>, most: usize) -> Vec<OffsetRange> {
+pub fn read_ranges(
+    list: capnp::struct_list::Reader<'_, range::Owned>,
+    most: usize,
+) -> Vec<OffsetRange> {
     list.iter()
         .take(most)
         .map(|run| OffsetRange {
@@ -132,7 +135,10 @@ pub fn read_ranges(list: capnp::struct_list::Reader<'_, range::Owned>, most: usi
 }
 
 /// Writes offset ranges into a list of the same length.
-pub fn write_ranges(mut list: capnp::struct_list::Builder<'_, range::Owned>, ranges: &[OffsetRange]) {
+pub fn write_ranges(
+    mut list: capnp::struct_list::Builder<'_, range::Owned>,
+    ranges: &[OffsetRange],
+) {
     for (index, run) in (0u32..).zip(ranges) {
         let mut range = list.reborrow().get(index);
         range.set_from(run.from.0);

@@ -4,9 +4,9 @@ use super::fields::mirror;
 use super::text;
 use crate::error::WireError;
 use crate::view::{
-    Backlog, ConsumerView, FreezeSplitView, HoldKind, DrainBlockerView, JobAction, JobState, LossView,
-    LostCopyView, LostPartitionView, MemberView, MoveView, NodeView, PartitionView, PlanStepView,
-    TopicView, TouchView, Unreached, UserView,
+    Backlog, ConsumerView, DrainBlockerView, FreezeSplitView, HoldKind, JobAction, JobState,
+    LossView, LostCopyView, LostPartitionView, MemberView, MoveView, NodeView, PartitionView,
+    PlanStepView, TopicView, TouchView, Unreached, UserView,
 };
 use crate::{read_fields, write_fields};
 use narad_schema::client_capnp::{

@@ -177,7 +177,10 @@ mod tests {
 
     #[test]
     fn a_learned_address_must_show_the_cluster_or_else_an_incarnation() {
-        assert!(roster(7).verify_membership("a2", &node(12), 7), "it has restarted");
+        assert!(
+            roster(7).verify_membership("a2", &node(12), 7),
+            "it has restarted"
+        );
         assert!(!roster(7).verify_membership("a2", &node(12), 8));
         for (ours, theirs) in [(0, 0), (7, 0), (0, 8)] {
             let mut roster = roster(ours);

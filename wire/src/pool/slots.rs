@@ -360,7 +360,9 @@ impl<R: Runtime> NodePool<R> {
     pub(crate) async fn close(&self) {
         self.inner.is_closed.set(true);
         let confirmed = self.confirm_received_responses();
-        self.connections().iter().for_each(|conn| conn.link.stop_sending());
+        self.connections()
+            .iter()
+            .for_each(|conn| conn.link.stop_sending());
         confirmed.await;
         self.retain(|_| false);
     }

@@ -7,8 +7,8 @@
 mod capability;
 mod questions;
 
-use super::incoming::{MessageReader, reader_options};
 use super::connection_state::ConnectionState;
+use super::incoming::{MessageReader, reader_options};
 use super::outgoing::CoalescingWriter;
 use capnp::Error;
 use capnp::capability::FromClientHook;
@@ -36,7 +36,10 @@ impl<S: AsyncRead + AsyncWrite + Unpin> ClientMessageLoop<S> {
     /// Creates the message loop and the bootstrap capability, which can be called at once.
     pub(super) fn new(stream: S, line: ConnectionState) -> (Self, node::Client) {
         let caller = Self {
-            incoming: MessageReader::new(CoalescingWriter::new(stream), reader_options(Side::Client)),
+            incoming: MessageReader::new(
+                CoalescingWriter::new(stream),
+                reader_options(Side::Client),
+            ),
             questions: Rc::new(RefCell::new(OutstandingCalls::new(line))),
         };
         let node = node::Client::new(capability::bootstrap(&caller.questions));

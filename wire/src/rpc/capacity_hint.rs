@@ -39,7 +39,9 @@ pub fn with_message_capacity<T>(bytes: usize, make: impl FnOnce() -> T) -> T {
             WORDS.set(0);
         }
     }
-    let words = bytes.min(limits::MESSAGE_PREALLOCATION_MAX_BYTES).div_ceil(8);
+    let words = bytes
+        .min(limits::MESSAGE_PREALLOCATION_MAX_BYTES)
+        .div_ceil(8);
     WORDS.set(u32::try_from(words).expect("within the bound"));
     let _cleared = Cleared;
     make()
@@ -58,7 +60,10 @@ mod tests {
     #[test]
     fn room_serves_one_message_and_is_bounded() {
         assert_eq!(take_hint_words(), 0);
-        assert_eq!(with_message_capacity(801, || (take_hint_words(), take_hint_words())), (101, 0));
+        assert_eq!(
+            with_message_capacity(801, || (take_hint_words(), take_hint_words())),
+            (101, 0)
+        );
         with_message_capacity(800, || ());
         assert_eq!(take_hint_words(), 0, "nobody made a message");
         let most = with_message_capacity(usize::MAX, take_hint_words);

@@ -224,7 +224,8 @@ impl<S: AsyncRead + Unpin> AsyncRead for MonitoredStream<S> {
         into: &mut [u8],
     ) -> Poll<io::Result<usize>> {
         let result = ready!(Pin::new(&mut self.stream).poll_read(cx, into));
-        self.line.add_progress_bytes(*result.as_ref().unwrap_or(&0) as u64);
+        self.line
+            .add_progress_bytes(*result.as_ref().unwrap_or(&0) as u64);
         if matches!(result, Ok(0)) && !into.is_empty() {
             self.line.mark_ended();
         }
@@ -272,7 +273,9 @@ mod tests {
     #[test]
     fn a_peer_that_does_not_read_is_noticed_and_one_that_reads_is_not() {
         let line = ConnectionState::default();
-        line.wait_for_write_capacity(100).now_or_never().expect("nothing is owed");
+        line.wait_for_write_capacity(100)
+            .now_or_never()
+            .expect("nothing is owed");
         line.add_unsent_bytes(60);
         line.add_unsent_bytes(60);
         let mut waits = Box::pin(line.wait_for_write_capacity(100));

@@ -213,7 +213,8 @@ impl<R: AsyncRead + Unpin> MessageReader<R> {
                         self.line.set_incoming_request_bytes(len as u64);
                         len
                     } else {
-                        self.line.set_unauthenticated_byte_limit(allowance.map(|left| left - len));
+                        self.line
+                            .set_unauthenticated_byte_limit(allowance.map(|left| left - len));
                         self.line.set_incoming_request_bytes(0);
                         let mut buffer = self.take(segments, len);
                         buffer.charge = self.charge.take().unwrap_or_default();
@@ -252,7 +253,8 @@ impl<R: AsyncRead + Unpin> MessageReader<R> {
             return Poll::Ready(charge);
         }
         let line = self.line.clone();
-        let wait = || async move { line.reserve_memory(MemoryShare::Requests, bytes).await }.boxed_local();
+        let wait =
+            || async move { line.reserve_memory(MemoryShare::Requests, bytes).await }.boxed_local();
         let charge = ready!(self.charging.get_or_insert_with(wait).poll_unpin(cx));
         self.charging = None;
         Poll::Ready(charge)
@@ -283,7 +285,11 @@ impl<R: AsyncRead + Unpin> MessageReader<R> {
         // this for sizes that the buffer pool does not keep.
         let want = self.last + 8;
         let wanted = read == 0 && want <= limits::MESSAGE_KEPT_BYTES;
-        self.move_to(buffer_pool::take(if wanted { want.max(needed) } else { needed }));
+        self.move_to(buffer_pool::take(if wanted {
+            want.max(needed)
+        } else {
+            needed
+        }));
     }
 
     /// Moves the unread bytes into a new buffer, and returns the old one to the pool.

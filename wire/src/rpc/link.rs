@@ -1,9 +1,9 @@
 //! Runs the client's side of one connection, and tracks when it has ended.
 
 use super::caller::ClientMessageLoop;
-use super::panic_isolation::CatchLibraryPanic;
 use super::connection_state::ConnectionState;
 use super::network::Network;
+use super::panic_isolation::CatchLibraryPanic;
 use crate::limits;
 use crate::runtime::Runtime;
 use capnp_rpc::RpcSystem;
@@ -115,7 +115,11 @@ impl Link {
         R: Runtime,
         S: AsyncRead + AsyncWrite + Unpin + 'static,
     {
-        let network = Network::new(ReaderReports(stream), Side::Client, ConnectionState::default());
+        let network = Network::new(
+            ReaderReports(stream),
+            Side::Client,
+            ConnectionState::default(),
+        );
         let mut system = RpcSystem::new(Box::new(network), None);
         let node: node::Client = system.bootstrap(Side::Server);
         let disconnector = system.get_disconnector();
@@ -124,9 +128,12 @@ impl Link {
                 tracing::error!("a connection was ended because its peer's answer panicked")
             })
         });
-        Self::driven(runtime, (node, ConnectionState::default()), system, |system| {
-            select(Box::pin(disconnector), system)
-        })
+        Self::driven(
+            runtime,
+            (node, ConnectionState::default()),
+            system,
+            |system| select(Box::pin(disconnector), system),
+        )
     }
 
     /// The driver runs the message loop until it ends, or passes it to `end` when the link is dropped.

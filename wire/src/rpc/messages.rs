@@ -34,7 +34,9 @@ pub(super) fn abort(error: &Error) -> MessageBuilder {
 /// Builds the Unimplemented reply, which echoes a message of an unsupported kind as the protocol requires.
 pub(super) fn unimplemented(unknown: message::Reader<'_>) -> Result<MessageBuilder> {
     if unknown.total_size()?.word_count > UNKNOWN_MESSAGE_MAX_WORDS {
-        return Err(protocol_violation("a large message of a kind that is not served"));
+        return Err(protocol_violation(
+            "a large message of a kind that is not served",
+        ));
     }
     let mut copied = Ok(());
     let echo = build(MESSAGE_FIRST_WORDS, |mut root| {

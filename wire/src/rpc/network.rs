@@ -1,11 +1,11 @@
 //! A transport for the capnp-rpc crate's message loop, used for calls that a node makes and by its control core. The
 //! library implements the protocol; this crate reads and writes the bytes.
 
-use super::panic_isolation::CatchLibraryPanic;
-use super::incoming::{MessageReader, MessageBuffer, reader_options};
-use super::connection_state::ConnectionState;
-use super::outgoing::CoalescingWriter;
 use super::capacity_hint;
+use super::connection_state::ConnectionState;
+use super::incoming::{MessageBuffer, MessageReader, reader_options};
+use super::outgoing::CoalescingWriter;
+use super::panic_isolation::CatchLibraryPanic;
 use crate::error::WireError;
 use capnp::capability::Promise;
 use capnp::message::Reader;
@@ -33,7 +33,10 @@ pub(super) struct Network<R> {
 impl<S: AsyncRead + AsyncWrite + Unpin + 'static> Network<ReadHalf<S>> {
     pub(super) fn new(stream: S, side: Side, line: ConnectionState) -> Self {
         let ((read, write), options) = (stream.split(), reader_options(side));
-        let (mut incoming, write) = (MessageReader::new(read, options), CoalescingWriter::new(write));
+        let (mut incoming, write) = (
+            MessageReader::new(read, options),
+            CoalescingWriter::new(write),
+        );
         incoming.line = line;
         Self {
             library: twoparty::VatNetwork::new(futures::io::empty(), write, side, options),
@@ -169,7 +172,8 @@ mod tests {
         let mut line = network.connect(Side::Server).expect("the other side");
         let records = capacity_hint::records_message_bytes(100, 100 << 10);
         let mut segments = |bytes| {
-            let mut message = capacity_hint::with_message_capacity(bytes, || line.new_outgoing_message(1_024));
+            let mut message =
+                capacity_hint::with_message_capacity(bytes, || line.new_outgoing_message(1_024));
             for _ in 0..10 {
                 let body = message.get_body().unwrap();
                 body.initn_as::<capnp::data::Builder<'_>>(10 << 10);

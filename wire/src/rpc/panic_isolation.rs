@@ -238,7 +238,9 @@ mod tests {
             let _tells = tells;
             panic!("an impossible message");
         };
-        let ended: Result<(), _> = CatchLibraryPanic::new(system).now_or_never().expect("it ends");
+        let ended: Result<(), _> = CatchLibraryPanic::new(system)
+            .now_or_never()
+            .expect("it ends");
         assert!(ended.is_err() && !panic_is_caught());
         assert_eq!(dropped.get(), Some(true));
     }

@@ -8,8 +8,8 @@
 mod answers;
 mod handler;
 
-use super::incoming::MessageReader;
 use super::connection_state::{ConnectionState, MonitoredStream};
+use super::incoming::MessageReader;
 use super::outgoing::CoalescingWriter;
 use crate::error::{GOODBYE, WireError};
 use answers::ServerCallTable;
@@ -70,7 +70,11 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Server<S> {
 ///
 /// # Errors
 /// [`WireError`] when the connection broke or the peer broke the protocol.
-pub async fn serve_over<S>(stream: S, bootstrap: node::Client, line: ConnectionState) -> Result<(), WireError>
+pub async fn serve_over<S>(
+    stream: S,
+    bootstrap: node::Client,
+    line: ConnectionState,
+) -> Result<(), WireError>
 where
     S: AsyncRead + AsyncWrite + Unpin + 'static,
 {

@@ -2,7 +2,7 @@
 //!
 //! Files that do not fit together, as in the middle of a renewal, never replace ones that work.
 
-use super::verify::{Side, CertificateRejection, move_leaf_to_front, verify};
+use super::verify::{CertificateRejection, Side, move_leaf_to_front, verify};
 use super::{CA_FILE, File, TlsError, TlsMode, files_of, provider};
 use narad_core::access::Principal;
 use rustls::client::Resumption;
@@ -186,7 +186,9 @@ fn identity(
         // With optional TLS the nodes may use clear text, so the user's certificate is not checked.
         _ if mode == TlsMode::Optional => None,
         // The nodes may trust authorities that a user's ca.crt lacks.
-        _ => verified(Side::Client).err().filter(CertificateRejection::applies_to_all_peers),
+        _ => verified(Side::Client)
+            .err()
+            .filter(CertificateRejection::applies_to_all_peers),
     };
     if let Some(unfit) = unfit {
         return Err(crt.error(unfit));

@@ -184,7 +184,10 @@ pub fn verify(
 }
 
 /// Moves the certificate of `who` to the front of a chain, since tools export chains in either order.
-pub(super) fn move_leaf_to_front(chain: &mut [CertificateDer<'_>], who: &Principal) -> Result<(), String> {
+pub(super) fn move_leaf_to_front(
+    chain: &mut [CertificateDer<'_>],
+    who: &Principal,
+) -> Result<(), String> {
     if let Some(at) = chain.iter().position(|der| holder(der) == *who) {
         chain[..=at].rotate_right(1);
         return Ok(());

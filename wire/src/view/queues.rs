@@ -1,7 +1,7 @@
 //! What an operator sees of a queue: its consumers, its unfinished records, and the results of commands.
 
-use narad_core::plural::counted;
 use narad_core::leases::JobState;
+use narad_core::plural::counted;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
@@ -36,7 +36,10 @@ impl PurgeView {
             .map(|one| format!("{} ({})", one.node, one.reason))
             .collect();
         format!(
-            "{} purged for certain, but these nodes may keep theirs: {}", counted(self.records, "record is", "records are"), nodes.join(", "))
+            "{} purged for certain, but these nodes may keep theirs: {}",
+            counted(self.records, "record is", "records are"),
+            nodes.join(", ")
+        )
     }
 }
 

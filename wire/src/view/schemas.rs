@@ -16,7 +16,10 @@ pub(super) struct Member<'a> {
     outbound_moves: u32,
 }
 
-pub(super) fn serialize_members<S: Serializer>(members: &[MemberView], to: S) -> Result<S::Ok, S::Error> {
+pub(super) fn serialize_members<S: Serializer>(
+    members: &[MemberView],
+    to: S,
+) -> Result<S::Ok, S::Error> {
     to.collect_seq(members.iter().map(|one| Member {
         one,
         holds_back: one.features_awaiting_upgrade(),
@@ -36,7 +39,10 @@ pub(super) struct RunningMove<'a> {
     to: &'a str,
 }
 
-pub(super) fn serialize_running_moves<S: Serializer>(moves: &[MoveView], to: S) -> Result<S::Ok, S::Error> {
+pub(super) fn serialize_running_moves<S: Serializer>(
+    moves: &[MoveView],
+    to: S,
+) -> Result<S::Ok, S::Error> {
     to.collect_seq(moves.iter().map(|one| RunningMove {
         one,
         percent: one.percent(),

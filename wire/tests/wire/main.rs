@@ -9,8 +9,8 @@ mod close;
 mod common;
 mod consumer;
 mod convert;
-mod other_executor;
 mod old_names;
+mod other_executor;
 mod protocol;
 mod rpc;
 

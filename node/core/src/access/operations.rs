@@ -36,7 +36,7 @@ macro_rules! operations {
 
             /// The permission that this operation requires.
             #[must_use]
-            pub const fn need(self) -> Need {
+            pub const fn need(self) -> RequiredPermission {
                 match self { $(Self::$name => $need,)* }
             }
         }

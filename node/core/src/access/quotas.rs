@@ -60,7 +60,10 @@ impl MetaState {
     /// The commands that mark topics as having reached their byte quota, or as being below it again. `size` gives a
     /// partition's bytes, if its owner has reported them.
     #[must_use]
-    pub fn quota_status_commands(&self, size: impl Fn(PartitionKey) -> Option<u64>) -> Vec<Command> {
+    pub fn quota_status_commands(
+        &self,
+        size: impl Fn(PartitionKey) -> Option<u64>,
+    ) -> Vec<Command> {
         let changes = self.topics.values().filter_map(|topic| {
             let quota_bytes = topic.settings.quota_bytes?;
             let (mut bytes, mut is_known) = (0_u64, true);

@@ -6,9 +6,9 @@
 //! Invariants: the table has every unfinished record with an id, also several with one id; a duplicate is never
 //! dropped for a record that another owner may have finished.
 
-use super::{Id, DedupTable, AdmitError, AssignedOffset, AdmittedBatch};
+use super::{AdmitError, AdmittedBatch, AssignedOffset, DedupTable, Id};
 use crate::ids::{MonoMs, Offset, WallMs};
-use crate::leases::{LeaseTable, UnfinishedJob, OffsetRange};
+use crate::leases::{LeaseTable, OffsetRange, UnfinishedJob};
 use alloc::vec::Vec;
 
 /// The table key of a record. This mode needs no time, so that field holds the offset, which distinguishes records

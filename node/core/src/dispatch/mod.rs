@@ -252,7 +252,9 @@ impl Dispatch {
             {
                 queue.reset_backoff();
             }
-            SendOutcome::Again { retry_after_ms } => queue.back_off_after_failure(now, retry_after_ms),
+            SendOutcome::Again { retry_after_ms } => {
+                queue.back_off_after_failure(now, retry_after_ms)
+            }
         }
         self.clean_up(key);
     }

@@ -172,7 +172,11 @@ impl Queue {
     }
 
     /// Waits for the metadata to change, with a slow periodic retry.
-    pub(super) fn wait_for_metadata_change(&mut self, now: MonoMs, attempt_state: Option<OwnerState>) {
+    pub(super) fn wait_for_metadata_change(
+        &mut self,
+        now: MonoMs,
+        attempt_state: Option<OwnerState>,
+    ) {
         self.attempt_state = attempt_state;
         self.retry_at = Some(now.plus_ms(RETRY_MAX_MS));
     }

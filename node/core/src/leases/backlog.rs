@@ -260,7 +260,10 @@ impl LeaseTable {
 }
 
 /// The ranges from `at` on that lie between the entries.
-fn gaps<'a>(mut at: Offset, entries: impl Iterator<Item = Entry<'a>>) -> impl Iterator<Item = OffsetRange> {
+fn gaps<'a>(
+    mut at: Offset,
+    entries: impl Iterator<Item = Entry<'a>>,
+) -> impl Iterator<Item = OffsetRange> {
     entries.filter_map(move |entry| {
         let (from, to) = (at, entry.run().from);
         at = entry.run().to;

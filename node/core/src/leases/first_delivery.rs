@@ -7,7 +7,12 @@ use crate::ids::{Offset, WallMs};
 
 impl LeaseTable {
     /// Records a lease granted at `now`. Returns the time of the record's first lease, if this table granted that.
-    pub fn track_first_lease_time(&mut self, offset: Offset, deliveries: u32, now: WallMs) -> Option<WallMs> {
+    pub fn track_first_lease_time(
+        &mut self,
+        offset: Offset,
+        deliveries: u32,
+        now: WallMs,
+    ) -> Option<WallMs> {
         if deliveries == 1 {
             self.first_leases.insert(offset, now);
         }

@@ -4,7 +4,7 @@
 //! Invariants: an update's size is proportional to the changes, and bounded; records below the frontier are left out;
 //! a hint never revives a record that is done; nothing at or beyond a log's end is applied.
 
-use super::{Change, END, Held, JobSnapshot, Job, LeaseTable, OffsetRange, ChangeTracker, Update};
+use super::{Change, ChangeTracker, END, Held, Job, JobSnapshot, LeaseTable, OffsetRange, Update};
 use crate::defaults::{LEASE_BOUND_MAX, LEASE_GRACE_MS, UPDATE_CHANGES_MAX, WAITING_MAX};
 use crate::ids::{MonoMs, Offset};
 use alloc::vec::Vec;
@@ -88,7 +88,12 @@ impl LeaseTable {
     }
 
     /// As [`Self::next_update`], describing at most `budget` entries of the table.
-    pub fn next_update_limited(&mut self, follower: Follower, now: MonoMs, mut budget: usize) -> Update {
+    pub fn next_update_limited(
+        &mut self,
+        follower: Follower,
+        now: MonoMs,
+        mut budget: usize,
+    ) -> Update {
         let mut tracker = self.trackers[follower as usize].take().unwrap_or_default();
         let (frontier, mut changes) = (self.frontier(), Vec::new());
         let mut describe = |from: Offset, to| {
@@ -214,7 +219,13 @@ impl LeaseTable {
     }
 
     /// Describes the records of a run while the budget lasts, and returns how far it got.
-    fn describe(&self, run: OffsetRange, now: MonoMs, budget: &mut usize, out: &mut Vec<Change>) -> Offset {
+    fn describe(
+        &self,
+        run: OffsetRange,
+        now: MonoMs,
+        budget: &mut usize,
+        out: &mut Vec<Change>,
+    ) -> Offset {
         let mut at = run.from;
         if at == run.to || *budget == 0 {
             return at;

@@ -7,7 +7,7 @@
 //! Invariants: only a key's head is delivered, or a [run](super::runs) that begins with it; a record stays the head
 //! until it is done; the key's other records were never taken, or are followers in such a run.
 
-use super::{END, Job, LeaseTable, Ranges, OffsetRange};
+use super::{END, Job, LeaseTable, OffsetRange, Ranges};
 use crate::budget::{KEY_BLOCKED_RECORD_BYTES, KEY_BYTES};
 use crate::defaults::WAITING_MAX;
 use crate::ids::Offset;
@@ -132,8 +132,8 @@ impl LeaseTable {
         if !self.policy.ordered || self.policy.paused || !self.is_in_charge() {
             return None;
         }
-        let has_room =
-            !self.out_of_memory && self.keys.behind + (self.outstanding() as u64) < WAITING_MAX as u64;
+        let has_room = !self.out_of_memory
+            && self.keys.behind + (self.outstanding() as u64) < WAITING_MAX as u64;
         let is_short = self.keys.free.len() < wanted.min(self.fresh_room());
         let next = self.entries(self.keys.end).next()?.run().from;
         (next < hwm && (self.has_unindexed_job() || (is_short && has_room))).then_some(next)
@@ -194,7 +194,8 @@ impl LeaseTable {
     /// whatever the memory, and no retry goes out meanwhile. So only a few may be left to read.
     pub(super) fn may_wait_unindexed(&self, offset: Offset) -> bool {
         let unseen = self.unseen.offsets().saturating_sub(END.0 - offset.0);
-        let unread = unseen.saturating_sub(self.keys.blocked_record_count() + self.keys.free.len() as u64);
+        let unread =
+            unseen.saturating_sub(self.keys.blocked_record_count() + self.keys.free.len() as u64);
         !self.policy.ordered || (!self.keys.is_indexed(offset) && unread <= UNREAD_MAX)
     }
 

@@ -112,7 +112,12 @@ impl LeaseTable {
     /// Whether a record is done.
     #[must_use]
     pub fn is_done(&self, offset: Offset) -> bool {
-        let sets = [&self.scheduled, &self.waiting, &self.behind, &self.exhausted];
+        let sets = [
+            &self.scheduled,
+            &self.waiting,
+            &self.behind,
+            &self.exhausted,
+        ];
         !self.unseen.contains(offset)
             && !self.held.contains_key(&offset)
             && sets.iter().all(|set| set.get(offset).is_none())
@@ -122,7 +127,8 @@ impl LeaseTable {
     /// [accepts commands](Self::accepts_operator_commands).
     #[must_use]
     pub fn purge(&mut self, end: Offset) -> Option<u64> {
-        self.accepts_operator_commands().then(|| self.mark_done_below(end))
+        self.accepts_operator_commands()
+            .then(|| self.mark_done_below(end))
     }
 
     /// Makes a record due now that is leased or waits for a retry. An ended lease does not count as a delivery, and takes
@@ -133,8 +139,15 @@ impl LeaseTable {
     ///
     /// # Panics
     /// Unless the table [accepts commands](Self::accepts_operator_commands).
-    pub fn give_back_by_operator(&mut self, offset: Offset, now: MonoMs) -> Result<(), GiveBackError> {
-        assert!(self.accepts_operator_commands(), "another table may have the record");
+    pub fn give_back_by_operator(
+        &mut self,
+        offset: Offset,
+        now: MonoMs,
+    ) -> Result<(), GiveBackError> {
+        assert!(
+            self.accepts_operator_commands(),
+            "another table may have the record"
+        );
         let job = match (self.held.get(&offset), self.waiting.get(offset)) {
             (
                 Some(Held {
@@ -149,7 +162,9 @@ impl LeaseTable {
             (_, Some(job)) if job.due > now => *job,
             _ if self.exhausted.get(offset).is_some() => return Err(GiveBackError::Exhausted),
             _ => {
-                let found = self.unfinished(OffsetRange::single_offset(offset), true, now).next();
+                let found = self
+                    .unfinished(OffsetRange::single_offset(offset), true, now)
+                    .next();
                 return Err(found.map_or(GiveBackError::Done, |job| match job.state {
                     JobState::Delayed => GiveBackError::Scheduled,
                     JobState::Waiting | JobState::InFlight => GiveBackError::Due,

@@ -11,7 +11,13 @@ use alloc::vec::Vec;
 
 impl LeaseTable {
     /// As [`Self::take`]. Where the policy allows runs, each key gives as many records as it can before the next key does.
-    pub fn take_key_batches(&mut self, now: MonoMs, hwm: Offset, max: usize, is_empty: bool) -> Vec<OffsetRange> {
+    pub fn take_key_batches(
+        &mut self,
+        now: MonoMs,
+        hwm: Offset,
+        max: usize,
+        is_empty: bool,
+    ) -> Vec<OffsetRange> {
         if !self.policy.runs {
             return self.take(now, hwm, max, is_empty);
         }
@@ -20,7 +26,10 @@ impl LeaseTable {
             && let Some(head) = self.take(now, hwm, 1, is_empty && offsets.is_empty()).pop()
         {
             offsets.push(head.from);
-            if self.policy.needs_isolated_delivery(&self.held[&head.from].job) {
+            if self
+                .policy
+                .needs_isolated_delivery(&self.held[&head.from].job)
+            {
                 break;
             }
             let room = self.fresh_room().min(max - offsets.len());
@@ -42,7 +51,9 @@ impl LeaseTable {
             return Vec::new();
         };
         let is_ready = |job: &Job| {
-            job.due <= now && !self.policy.is_at_delivery_limit(job) && !self.policy.needs_isolated_delivery(job)
+            job.due <= now
+                && !self.policy.is_at_delivery_limit(job)
+                && !self.policy.needs_isolated_delivery(job)
         };
         let unfinished = queue.filter(|at| self.keys.is_follower(*at) || self.unseen.contains(*at));
         let ready = unfinished.map_while(|offset| match self.keys.is_follower(offset) {

@@ -3,7 +3,7 @@
 //! Invariants: a lease is settled only with its own nonce. That nonce stays valid after the lease
 //! has expired, until the record is reserved for somebody else. A delivery is taken off the count at most once.
 
-use super::{Held, Job, LeaseTable, REJECTED, OffsetRange};
+use super::{Held, Job, LeaseTable, OffsetRange, REJECTED};
 use crate::ids::{MonoMs, Nonce, Offset};
 use core::fmt;
 

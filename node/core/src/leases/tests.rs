@@ -280,7 +280,10 @@ fn a_manifest_has_the_first_ranges_and_every_gap_between_them_is_delivered() {
     let mut t = table();
     (0..2_000).for_each(|n| t.mark_done(run(2 * n + 1, 2 * n + 2)));
     let saved = t.acked_ranges();
-    assert!(are_valid_acked_ranges(&saved, Offset(2_048)) && !are_valid_acked_ranges(&saved, Offset(2_047)));
+    assert!(
+        are_valid_acked_ranges(&saved, Offset(2_048))
+            && !are_valid_acked_ranges(&saved, Offset(2_047))
+    );
     assert_eq!(
         (saved.len(), t.done_ranges().count()),
         (ACKED_AHEAD_MAX, 2_000)

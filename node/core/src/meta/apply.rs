@@ -76,7 +76,9 @@ impl MetaState {
                 self.record_topic_creator(index, user, *at_ms);
                 Ok(done)
             }
-            Command::WithQueue { queue, change } => self.apply_with_queue_attributes(index, queue, change),
+            Command::WithQueue { queue, change } => {
+                self.apply_with_queue_attributes(index, queue, change)
+            }
             Command::SetAtQuota {
                 topic,
                 quota_bytes,
@@ -91,7 +93,9 @@ impl MetaState {
                 }
                 Ok(index)
             }
-            Command::AllowExtras if !self.all_members_support(Feature::Extras) => Err(Refusal::WrongStatus),
+            Command::AllowExtras if !self.all_members_support(Feature::Extras) => {
+                Err(Refusal::WrongStatus)
+            }
             Command::AllowExtras => {
                 self.allows_extras = true;
                 Ok(index)
@@ -126,7 +130,11 @@ impl MetaState {
     }
 
     /// Changes a partition's assignment. The caller has checked that it exists.
-    pub(super) fn change_assignment(&mut self, key: PartitionKey, change: impl FnOnce(&mut Assignment)) {
+    pub(super) fn change_assignment(
+        &mut self,
+        key: PartitionKey,
+        change: impl FnOnce(&mut Assignment),
+    ) {
         let topic = self
             .topics
             .get_mut(&key.topic)

@@ -4,7 +4,6 @@
 //! comes back; settings and partition counts are in range; a copy counts as reclaimed only for the owner and the ended
 //! epoch that it belonged to.
 
-use crate::plural::counted;
 use super::apply::{ApplyResult, bad_settings};
 use super::children::check_retention;
 use super::placement;
@@ -17,6 +16,7 @@ use crate::ids::{Epoch, NodeId, PartitionKey, RaftIndex, TopicId, TopicName};
 use crate::meta::{
     Assignment, Backoff, Command, ForgottenIds, MetaState, Refusal, Topic, TopicSettings,
 };
+use crate::plural::counted;
 use alloc::format;
 use alloc::sync::Arc;
 use alloc::vec::Vec;
@@ -200,7 +200,9 @@ impl MetaState {
         }
         let Some(more) = (partitions as usize).checked_sub(has) else {
             return Err(bad_settings(format!(
-                "the topic has {} and can only grow", counted(has, "partition", "partitions"))));
+                "the topic has {} and can only grow",
+                counted(has, "partition", "partitions")
+            )));
         };
         let all: usize = self.loads.partitions_per_node(&self.topics).values().sum();
         if (has == 0 && self.topics.len() >= TOPICS_MAX) || all + more > ALL_PARTITIONS_MAX {

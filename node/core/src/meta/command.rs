@@ -3,12 +3,12 @@
 //! Invariants: a command carries every value that its guard (its precondition) checks, so that it means the same
 //! whenever it is applied.
 
-use crate::plural::counted;
 use crate::ids::{
     AttachEpoch, ClusterId, DeathGeneration, Epoch, HandoffId, MoveId, NodeId, NodeIncarnation,
     Offset, PartitionKey, RaftIndex, TopicId, TopicName,
 };
 use crate::meta::{Attachment, Recovery, Setting, TopicSettings};
+use crate::plural::counted;
 use alloc::string::String;
 use alloc::vec::Vec;
 use core::fmt;

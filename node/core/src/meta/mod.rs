@@ -14,9 +14,9 @@ mod changes;
 mod children;
 mod chunks;
 mod command;
-mod provenance;
 mod invariants;
 mod placement;
+mod provenance;
 mod queue;
 mod settings;
 mod state;
@@ -30,9 +30,9 @@ pub use chunks::{ChunkedList, ChunkedMap};
 pub use command::{Command, Refusal, Reply};
 pub use provenance::{MetadataProvenance, ProvenanceMismatch};
 pub use queue::{Queue, REDRIVES_MAX, Redrive, RedriveStatus};
-pub use settings::{Backoff, ForgottenIds, DedupScope, Setting, TopicSettings};
+pub use settings::{Backoff, DedupScope, ForgottenIds, Setting, TopicSettings};
 pub use state::loads::Loads;
 pub use state::{
-    Assignment, Attachment, Child, EndedEpoch, EpochEnd, PartitionCounts, LogPoint, Member, MemberStatus,
-    MetaState, MoveTarget, Recovery, Topic,
+    Assignment, Attachment, Child, EndedEpoch, EpochEnd, LogPoint, Member, MemberStatus, MetaState,
+    MoveTarget, PartitionCounts, Recovery, Topic,
 };

@@ -82,7 +82,11 @@ impl MetaState {
         }
     }
 
-    pub(super) fn record_quorum_recovery(&mut self, index: RaftIndex, recovery: Recovery) -> ApplyResult {
+    pub(super) fn record_quorum_recovery(
+        &mut self,
+        index: RaftIndex,
+        recovery: Recovery,
+    ) -> ApplyResult {
         if self.recoveries.iter().any(|known| known.id == recovery.id) {
             return Ok(index);
         }

@@ -1,7 +1,7 @@
 //! The settings of a topic, defined once for metadata, the wire, JSON and the command line.
 
 use crate::defaults::{
-    ACKED_AHEAD_MAX, DEDUP_WINDOW_MS, CLOCK_JUMP_MS, LEASES_MAX, RECORD_MAX_BYTES, VISIBILITY_MS,
+    ACKED_AHEAD_MAX, CLOCK_JUMP_MS, DEDUP_WINDOW_MS, LEASES_MAX, RECORD_MAX_BYTES, VISIBILITY_MS,
 };
 use crate::features::Feature;
 use crate::ids::{Epoch, Offset, PartitionIndex, TopicName, WallMs};

@@ -6,9 +6,9 @@
 
 pub(super) mod loads;
 
-use super::settings::{ForgottenIds, DedupScope};
+use super::settings::{DedupScope, ForgottenIds};
 use super::{ChunkedList, ChunkedMap, TopicSettings};
-use crate::defaults::{UNCOUNTED_KEY_BYTES, CLOCK_JUMP_MS};
+use crate::defaults::{CLOCK_JUMP_MS, UNCOUNTED_KEY_BYTES};
 use crate::features::Feature;
 use crate::ids::{
     AttachEpoch, ClusterId, DeathGeneration, Epoch, HandoffId, MoveId, NodeId, NodeIncarnation,

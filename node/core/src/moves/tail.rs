@@ -117,7 +117,9 @@ mod tests {
     fn a_gap_or_a_new_segment_begins_a_new_tail() {
         let (old, staged) = (piece(0, 0, 9), (piece(0, 0, 0).segment, 5));
         assert_eq!(
-            old.clone().followed_by(piece(0, 10, 20)).missing_after(staged),
+            old.clone()
+                .followed_by(piece(0, 10, 20))
+                .missing_after(staged),
             None
         );
         assert_eq!(

@@ -27,7 +27,7 @@ use steps::{
     LOCAL_RETRY_MS, NOT_YET_QUIET_RETRIES, ROOM_RETRIES, ROOM_RETRY_MS, SOURCE_RETRY_MS, State,
     Step, backoff,
 };
-pub use verdict::{ConfirmedAssignment, OwnerLiveness, FlipVerdict, flip_verdict};
+pub use verdict::{ConfirmedAssignment, FlipVerdict, OwnerLiveness, flip_verdict};
 
 use crate::ids::{CopyId, DeathGeneration, Epoch, MoveId, NodeId, Offset, PartitionKey, RaftIndex};
 use crate::manifest::{InstallMark, Manifest, SegmentId, SegmentState};

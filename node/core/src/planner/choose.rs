@@ -470,7 +470,12 @@ impl Unplaced {
     }
 }
 
-fn note_stuck(view: &mut View<'_>, shares: &Shares, stuck: &[bool], unplaceable: Vec<MovablePartition>) {
+fn note_stuck(
+    view: &mut View<'_>,
+    shares: &Shares,
+    stuck: &[bool],
+    unplaceable: Vec<MovablePartition>,
+) {
     let mut unplaced: Vec<Unplaced> = Vec::new();
     unplaced.resize_with(view.nodes.len(), Unplaced::default);
     for item in unplaceable {
@@ -509,8 +514,8 @@ fn swap_targets(view: &mut View<'_>, steps: &mut [Step]) {
             }
             let before = meets + view.related_partitions_on(steps[two].item.key, b);
             swap(view, steps, one, two);
-            let after =
-                view.related_partitions_on(steps[one].item.key, b) + view.related_partitions_on(steps[two].item.key, a);
+            let after = view.related_partitions_on(steps[one].item.key, b)
+                + view.related_partitions_on(steps[two].item.key, a);
             if after >= before {
                 swap(view, steps, one, two);
             }

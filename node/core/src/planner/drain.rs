@@ -5,11 +5,11 @@
 //! reason that applies is listed, in the order in which an operator meets them, and names the other
 //! nodes involved.
 
-use crate::plural::counted;
 use super::notes::Size;
 use super::{Plan, PlanNote};
 use crate::ids::NodeId;
 use crate::meta::{MemberStatus, MetaState};
+use crate::plural::counted;
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::vec::Vec;
 use core::fmt;
@@ -132,7 +132,10 @@ impl fmt::Display for DrainHold {
                 write!(
                     f,
                     "has {} for which no other node has disk room: the largest \
-                     needs {}", counted(partitions, "partition", "partitions"), Size(*largest))?;
+                     needs {}",
+                    counted(partitions, "partition", "partitions"),
+                    Size(*largest)
+                )?;
                 if let Some((at, room)) = roomiest {
                     write!(f, ", the most room is {} on {at}", Size(*room))?;
                 }
@@ -140,28 +143,54 @@ impl fmt::Display for DrainHold {
             }
             Self::NoPlace(n) => write!(
                 f,
-                "has {} of which every other node still keeps an old copy", counted(n, "partition", "partitions")),
+                "has {} of which every other node still keeps an old copy",
+                counted(n, "partition", "partitions")
+            ),
             Self::SizesUnreported(n) => write!(
                 f,
-                "has {} waiting until sizes and free space are reported to the leader", counted(n, "partition", "partitions")),
-            Self::Inbound(n) => write!(f, "{} moving to it", counted(n, "partition is", "partitions are")),
+                "has {} waiting until sizes and free space are reported to the leader",
+                counted(n, "partition", "partitions")
+            ),
+            Self::Inbound(n) => write!(
+                f,
+                "{} moving to it",
+                counted(n, "partition is", "partitions are")
+            ),
             Self::InboundFromDead { node, moves } => write!(
                 f,
                 "{} moving to it from {node}, which is dead: start {node} again, \
-                 or give it up", counted(moves, "partition is", "partitions are")),
-            Self::EndedCopies(n) => write!(f, "{} not reclaimed yet", counted(n, "old copy is", "old copies are")),
+                 or give it up",
+                counted(moves, "partition is", "partitions are")
+            ),
+            Self::EndedCopies(n) => write!(
+                f,
+                "{} not reclaimed yet",
+                counted(n, "old copy is", "old copies are")
+            ),
             Self::Unreported => f.write_str("has not yet reported what it holds"),
-            Self::Undispatched(n) => write!(f, "{} not delivered yet", counted(n, "accepted record is", "accepted records are")),
+            Self::Undispatched(n) => write!(
+                f,
+                "{} not delivered yet",
+                counted(n, "accepted record is", "accepted records are")
+            ),
             Self::WaitingFor { node, records } => write!(
                 f,
                 "{} for {node}, which is dead: start {node} again, or \
-                 give it up", counted(records, "accepted record waits", "accepted records wait")),
-            Self::HeldCopies(n) => write!(f, "{} not salvaged yet", counted(n, "copy on its disk is", "copies on its disk are")),
+                 give it up",
+                counted(records, "accepted record waits", "accepted records wait")
+            ),
+            Self::HeldCopies(n) => write!(
+                f,
+                "{} not salvaged yet",
+                counted(n, "copy on its disk is", "copies on its disk are")
+            ),
             Self::Leader => f.write_str("leads; leadership is being moved away"),
             Self::LearnerFirst(id) => write!(f, "learner {id} is being made a voter first"),
             Self::MinVoters { voters, min } => write!(
                 f,
-                "MinVoters: {} would be left, and at least {min} must stay: add a node", counted(voters - 1, "voter", "voters")),
+                "MinVoters: {} would be left, and at least {min} must stay: add a node",
+                counted(voters - 1, "voter", "voters")
+            ),
             Self::Quorum { alive, needed } => write!(
                 f,
                 "{alive} living voters would be left of the {needed} that a quorum needs: start \
@@ -192,7 +221,10 @@ pub fn drain_status(
     if member.status == MemberStatus::Dead {
         holds.push(DrainHold::Dead);
     }
-    let holdings = state.partition_counts_by_node().remove(node).unwrap_or_default();
+    let holdings = state
+        .partition_counts_by_node()
+        .remove(node)
+        .unwrap_or_default();
     if holdings.owned > 0 {
         let others = state.members.keys().filter(|id| *id != node);
         if !others.into_iter().any(|id| state.can_receive(id)) {
@@ -324,7 +356,11 @@ impl fmt::Display for DrainBlock {
         match self {
             Self::Hold(hold) => hold.fmt(f),
             Self::OtherDrains { others, left, min } => {
-                write!(f, "MinVoters: {} would be left without it and", counted(left, "voter", "voters"))?;
+                write!(
+                    f,
+                    "MinVoters: {} would be left without it and",
+                    counted(left, "voter", "voters")
+                )?;
                 for (at, id) in others.iter().enumerate() {
                     let join = if at == 0 { "" } else { "," };
                     write!(f, "{join} {id}")?;

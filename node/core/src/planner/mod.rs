@@ -303,7 +303,11 @@ pub fn refuse_if_no_space(
 
 /// A dry run: the whole plan, without limits, as if `node` were draining.
 #[must_use]
-pub fn preview_drain(state: &MetaState, node: &NodeId, disks: Option<ReportedDiskUsage<'_>>) -> Plan {
+pub fn preview_drain(
+    state: &MetaState,
+    node: &NodeId,
+    disks: Option<ReportedDiskUsage<'_>>,
+) -> Plan {
     let mut state = state.clone();
     if let Some(member) = state.members.get_mut(node) {
         Arc::make_mut(member).draining = true;

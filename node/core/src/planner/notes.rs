@@ -3,8 +3,8 @@
 //! Invariants: a note carries all the nodes, counts and bytes that its text needs. A caller may
 //! replace partition keys with names, but needs no other lookup.
 
-use crate::plural::counted;
 use crate::ids::{NodeId, PartitionKey};
+use crate::plural::counted;
 use core::fmt;
 
 /// A remark on a plan, for operators.
@@ -87,7 +87,13 @@ impl fmt::Display for PlanNote {
             Self::Balanced { moving } => write!(
                 f,
                 "{}, owned counts are within one \
-                 of each other", counted(moving, "move is running; counted at its target", "moves are running; counted at their targets")),
+                 of each other",
+                counted(
+                    moving,
+                    "move is running; counted at its target",
+                    "moves are running; counted at their targets"
+                )
+            ),
             Self::Paused => f.write_str("rebalancing is paused; no move is started"),
             Self::NoReceiver => f.write_str(
                 "no member is alive and not draining; start a node or cancel a decommission",
@@ -95,19 +101,31 @@ impl fmt::Display for PlanNote {
             Self::OwnerDead { node, partitions } => write!(
                 f,
                 "{} on {node}, which is dead: the data is on its disk \
-                 alone; start it again", counted(partitions, "partition stays", "partitions stay")),
+                 alone; start it again",
+                counted(partitions, "partition stays", "partitions stay")
+            ),
             Self::SourceDead { node, moves } => write!(
                 f,
                 "{} source {node}, which is dead, or for the target to \
-                 promote a complete copy", counted(moves, "move waits for its", "moves wait for their")),
+                 promote a complete copy",
+                counted(moves, "move waits for its", "moves wait for their")
+            ),
             Self::ManualTargetDead { key, target } => manual_target_dead(f, key, target),
-            Self::Waiting { steps } => write!(f, "{} for running ones to end", counted(steps, "more move waits", "more moves wait")),
+            Self::Waiting { steps } => write!(
+                f,
+                "{} for running ones to end",
+                counted(steps, "more move waits", "more moves wait")
+            ),
             Self::More { partitions } => write!(
                 f,
-                "{} to move; where to is worked out later", counted(partitions, "more partition has", "more partitions have")),
+                "{} to move; where to is worked out later",
+                counted(partitions, "more partition has", "more partitions have")
+            ),
             Self::NoPlace { node, partitions } => write!(
                 f,
-                "{} of {node} can go nowhere now: the other nodes still keep old copies", counted(partitions, "partition", "partitions")),
+                "{} of {node} can go nowhere now: the other nodes still keep old copies",
+                counted(partitions, "partition", "partitions")
+            ),
             Self::NoRoom {
                 node,
                 partitions,
@@ -116,7 +134,10 @@ impl fmt::Display for PlanNote {
             } => {
                 write!(
                     f,
-                    "no node has room for {} of {node}: the largest needs {}, ", counted(partitions, "partition", "partitions"), Size(*largest))?;
+                    "no node has room for {} of {node}: the largest needs {}, ",
+                    counted(partitions, "partition", "partitions"),
+                    Size(*largest)
+                )?;
                 match roomiest {
                     Some((at, room)) => write!(f, "the most room is {} on {at}", Size(*room)),
                     None => f.write_str("and there is no other node"),
@@ -124,7 +145,9 @@ impl fmt::Display for PlanNote {
             }
             Self::Unreported { node, partitions } => write!(
                 f,
-                "{} of {node} must wait until sizes and free space are reported to this leader", counted(partitions, "partition", "partitions")),
+                "{} of {node} must wait until sizes and free space are reported to this leader",
+                counted(partitions, "partition", "partitions")
+            ),
         }
     }
 }

@@ -6,7 +6,7 @@
 //! partitions; a partition of unreported size fits nowhere.
 
 use super::slots::MoveInSlot;
-use super::{CancelReason, CancelScope, ReportedDiskUsage, MoveReason, PlanNote, PlannedCancel};
+use super::{CancelReason, CancelScope, MoveReason, PlanNote, PlannedCancel, ReportedDiskUsage};
 use crate::defaults::STAGING_RESERVE_BYTES;
 use crate::ids::{Epoch, MoveId, NodeId, PartitionIndex, PartitionKey, RaftIndex, TopicId};
 use crate::meta::{Assignment, MetaState, MoveTarget};
@@ -337,7 +337,11 @@ impl<'a> View<'a> {
     }
 
     /// Why the item can go to none of `nodes`.
-    pub(super) fn obstacle(&self, item: &MovablePartition, nodes: impl Iterator<Item = usize>) -> PlacementObstacle {
+    pub(super) fn obstacle(
+        &self,
+        item: &MovablePartition,
+        nodes: impl Iterator<Item = usize>,
+    ) -> PlacementObstacle {
         let eligible: Vec<usize> = nodes.filter(|node| self.is_eligible(item, *node)).collect();
         if eligible.is_empty() {
             return PlacementObstacle::NoPlace;
@@ -367,7 +371,8 @@ impl<'a> View<'a> {
 
     /// How many more of its parent and children the item meets at `node` than at its owner.
     pub(super) fn parent_child_colocation_cost(&self, item: &MovablePartition, node: usize) -> i64 {
-        self.related_partitions_on(item.key, node) - self.related_partitions_on(item.key, item.owner)
+        self.related_partitions_on(item.key, node)
+            - self.related_partitions_on(item.key, item.owner)
     }
 
     pub(super) fn related_partitions_on(&self, key: PartitionKey, node: usize) -> i64 {

@@ -1,7 +1,7 @@
 //! Validates a record's headers, due time and dedup id on the node that accepts the record.
 
 use super::extras::{ExtrasRef, HEADER_COST_BYTES, RESERVED_HEADER_PREFIX};
-use crate::defaults::{DELAY_MAX_MS, CLOCK_JUMP_MS};
+use crate::defaults::{CLOCK_JUMP_MS, DELAY_MAX_MS};
 use crate::ids::WallMs;
 use alloc::string::String;
 use core::fmt;
@@ -98,8 +98,12 @@ impl ExtrasRef<'_> {
                 _ if !start.eq_ignore_ascii_case(RESERVED_HEADER_PREFIX.as_bytes()) => {
                     (&mut producers, HEADERS_MAX)
                 }
-                Sender::Forwarder if start == RESERVED_HEADER_PREFIX.as_bytes() => (&mut own, OWN_HEADERS_MAX),
-                Sender::Forwarder | Sender::Producer => return Err(InvalidExtras::Reserved(shown())),
+                Sender::Forwarder if start == RESERVED_HEADER_PREFIX.as_bytes() => {
+                    (&mut own, OWN_HEADERS_MAX)
+                }
+                Sender::Forwarder | Sender::Producer => {
+                    return Err(InvalidExtras::Reserved(shown()));
+                }
             };
             *used = (used.0 + 1, used.1 + name.len() + value.len());
             if used.0 > count_max {

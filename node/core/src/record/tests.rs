@@ -55,7 +55,10 @@ fn the_bounds_of_headers_are_exact() {
     assert_eq!(check(&with_headers(64, 65_536), Sender::Producer), Ok(()));
     for sender in [Sender::Producer, Sender::Forwarder] {
         let refused = |record| check(&record, sender).unwrap_err();
-        assert_eq!(refused(with_headers(65, 999)), InvalidExtras::Count { limit: 64 });
+        assert_eq!(
+            refused(with_headers(65, 999)),
+            InvalidExtras::Count { limit: 64 }
+        );
         assert!(matches!(
             refused(with_headers(2, 65_537)),
             InvalidExtras::Size { .. }

@@ -129,7 +129,10 @@ fn wal(partition: u32, pinned: bool) -> Route {
 fn a_named_partition_is_never_changed() {
     let mut fixture = Fixture::new();
     let to = |fixture: &Fixture, p| {
-        fixture.route(Affinity::Pinned(PartitionIndex(p)), &mut StickyPartition::default())
+        fixture.route(
+            Affinity::Pinned(PartitionIndex(p)),
+            &mut StickyPartition::default(),
+        )
     };
     assert_eq!(to(&fixture, 2), Route::Append(PartitionIndex(2)));
     assert_eq!(to(&fixture, 3), wal(3, true));
@@ -145,7 +148,10 @@ fn a_key_stays_with_its_partition_until_it_is_frozen() {
     let mut fixture = Fixture::new();
     let (here, there) = (fixture.key_of(2), fixture.key_of(3));
     let to = |fixture: &Fixture, key: &str| {
-        fixture.route(Affinity::Keyed(key.as_bytes()), &mut StickyPartition::default())
+        fixture.route(
+            Affinity::Keyed(key.as_bytes()),
+            &mut StickyPartition::default(),
+        )
     };
     assert_eq!(to(&fixture, &here), Route::Append(PartitionIndex(2)));
     assert_eq!(to(&fixture, &there), wal(3, false));
@@ -168,7 +174,10 @@ fn a_dead_owners_keys_go_to_siblings() {
     let there = fixture.key_of(3);
     fixture.world.kill(2);
     let to = |fixture: &Fixture| {
-        fixture.route(Affinity::Keyed(there.as_bytes()), &mut StickyPartition::default())
+        fixture.route(
+            Affinity::Keyed(there.as_bytes()),
+            &mut StickyPartition::default(),
+        )
     };
     assert!(matches!(
         to(&fixture),
@@ -236,9 +245,12 @@ fn an_own_shards_partition_is_preferred() {
             shard: ShardIndex(shard),
             shards: 4,
             open: &|_| true,
-            take_turn: &|open| PartitionRotation::default().next_partition(ShardIndex(shard), 4, open),
+            take_turn: &|open| {
+                PartitionRotation::default().next_partition(ShardIndex(shard), 4, open)
+            },
         };
-        let Route::Append(at) = context.route(Affinity::Any, 1, &mut StickyPartition::default()) else {
+        let Route::Append(at) = context.route(Affinity::Any, 1, &mut StickyPartition::default())
+        else {
             panic!("all are open");
         };
         assert_eq!(shard_of(key(id, at.0), 4), ShardIndex(shard));

@@ -193,7 +193,10 @@ fn the_queue_is_short_under_foreground_load() {
     while limits == everything {
         limits = machine.step(window(2_000, 400 * MB));
     }
-    assert_eq!((limits.bytes_per_s, limits.in_flight_max_bytes), (None, short));
+    assert_eq!(
+        (limits.bytes_per_s, limits.in_flight_max_bytes),
+        (None, short)
+    );
     while limits.bytes_per_s.is_none() {
         limits = machine.step(window(2_000, 400 * MB));
     }

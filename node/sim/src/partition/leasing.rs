@@ -97,7 +97,8 @@ impl Partition {
             }
             if !delivered.is_empty() || !(has_deferred || has_indexed) {
                 return Ok(delivered);
-            } else if !has_indexed && let Some(first) = self.at(side).table.leases.first_undelivered(hwm)
+            } else if !has_indexed
+                && let Some(first) = self.at(side).table.leases.first_undelivered(hwm)
             {
                 self.schedule_from(side, first);
             }

@@ -256,8 +256,10 @@ impl World {
     /// Whether retention may take the oldest segment while the disk has room.
     pub(super) fn may_expire(&self, n: usize, p: usize) -> bool {
         self.serving(n, p).is_some_and(|(cursors, copy)| {
-            let held =
-                fanout::first_offset_needed_by_children(cursors, self.state_of(n).state.children(self.keys[p].topic));
+            let held = fanout::first_offset_needed_by_children(
+                cursors,
+                self.state_of(n).state.children(self.keys[p].topic),
+            );
             self.off(Mutation::RetentionPassesCursors)
                 || held.is_none_or(|from| copy.segments.0[1].0 <= from.0)
         })

@@ -16,7 +16,9 @@ use narad_core::dispatch::{Dispatch, DispatchInput};
 use narad_core::ids::{
     Epoch, MonoMs, NodeId, NodeIncarnation, PartitionKey, RaftIndex, RaftTerm, TopicName, WalSeq,
 };
-use narad_core::liveness::{HeartbeatId, Liveness, LivenessEffect, LivenessInput, ProposalResult, Timings};
+use narad_core::liveness::{
+    HeartbeatId, Liveness, LivenessEffect, LivenessInput, ProposalResult, Timings,
+};
 use narad_core::meta::{Command, MemberStatus, MetaState, Reply, TopicSettings};
 use narad_core::moves::{MoveLease, SourceInput};
 use std::sync::Arc;

@@ -9,7 +9,8 @@ use crate::mutation::Mutation;
 use narad_core::ids::Epoch;
 use narad_core::meta::Command;
 use narad_core::reclaim::{
-    ReclaimStep, ReclaimProgress, CopyStatus, next_reclaim_step, salvage_point, copy_status, unreported_reclaimed_epochs,
+    CopyStatus, ReclaimProgress, ReclaimStep, copy_status, next_reclaim_step, salvage_point,
+    unreported_reclaimed_epochs,
 };
 
 impl World {
@@ -56,7 +57,8 @@ impl World {
             return;
         };
         let standing = self.standing_of(n, p, epoch);
-        let ReclaimStep::Salvage { end } = next_reclaim_step(&copy_status, self.retiring(n, p, epoch)) else {
+        let ReclaimStep::Salvage { end } = next_reclaim_step(&standing, self.retiring(n, p, epoch))
+        else {
             return;
         };
         let copy = &self.nodes[n].parts[p].copies[&epoch];
@@ -77,7 +79,10 @@ impl World {
         let part = &node.parts[p];
         part.copies.keys().copied().find(|epoch| {
             self.closed(n, p, *epoch)
-                && match next_reclaim_step(&self.standing_of(n, p, *epoch), self.retiring(n, p, *epoch)) {
+                && match next_reclaim_step(
+                    &self.standing_of(n, p, *epoch),
+                    self.retiring(n, p, *epoch),
+                ) {
                     ReclaimStep::Confirm => true,
                     // Rules switched off.
                     ReclaimStep::Stay => {
@@ -109,10 +114,10 @@ impl World {
             confirmed: true,
             ..self.retiring(n, p, epoch)
         };
-        if next_reclaim_step(&copy_status, done) == ReclaimStep::AskOwner {
+        if next_reclaim_step(&standing, done) == ReclaimStep::AskOwner {
             done.served = self.owner_serves(n, p);
         }
-        match next_reclaim_step(&copy_status, done) {
+        match next_reclaim_step(&standing, done) {
             ReclaimStep::Delete { report } => {
                 self.delete_copy(n, p, epoch);
                 if report {
@@ -120,7 +125,7 @@ impl World {
                     self.mark_reclaimed(n, p, epoch, how);
                 }
             }
-            ReclaimStep::Stay if copy_status == CopyStatus::Unknown && self.off(Mutation::R3) => {
+            ReclaimStep::Stay if standing == CopyStatus::Unknown && self.off(Mutation::R3) => {
                 self.delete_copy(n, p, epoch);
             }
             _ => {}

@@ -9,7 +9,8 @@ use crate::mutation::Mutation;
 use narad_core::defaults::FORCE_PROMOTE_AFTER_MS;
 use narad_core::ids::Offset;
 use narad_core::moves::target::{
-    ConfirmedAssignment, MovePhase, OwnerLiveness, ProposeOutcome, TargetEffect, TargetInput, TargetMove,
+    ConfirmedAssignment, MovePhase, OwnerLiveness, ProposeOutcome, TargetEffect, TargetInput,
+    TargetMove,
 };
 use narad_core::moves::{InstalledCopyAtStartup, MoveOutcome, OwnerWatch};
 

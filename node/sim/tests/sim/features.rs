@@ -2,7 +2,7 @@
 
 use narad_core::defaults::LEASES_MAX;
 use narad_core::ids::{MonoMs, Nonce, Offset, WallMs};
-use narad_core::leases::{Clock, LeaseTable, Policy, OffsetRange};
+use narad_core::leases::{Clock, LeaseTable, OffsetRange, Policy};
 use narad_sim::delivery::both_clocks;
 use narad_sim::{dedup, deleting, due, jobs, ordered, orders, report};
 
@@ -68,7 +68,10 @@ fn a_delayed_record_behind_a_backlog_does_not_make_the_owner_read_it_all() {
             ..Policy::default()
         });
         table.index_key(Offset(0), Some(0));
-        assert_eq!(table.take(mono, hwm, 1, true), [OffsetRange::single_offset(Offset(0))]);
+        assert_eq!(
+            table.take(mono, hwm, 1, true),
+            [OffsetRange::single_offset(Offset(0))]
+        );
         table.release_reservation(Offset(0), mono);
         if has_delayed {
             table.schedule(Offset(hwm.0 - 1), WallMs(60_000), clock);

@@ -49,7 +49,8 @@ impl World {
             self.table.set_policy(Policy {
                 max_leases: 1,
                 max_deliveries: knows.then_some(self.max_deliveries),
-                exhausted_on_receive: self.is_queue && self.off != Some(Mutation::SpentWithoutReceive),
+                exhausted_on_receive: self.is_queue
+                    && self.off != Some(Mutation::SpentWithoutReceive),
                 ..Policy::default()
             });
         }

@@ -104,7 +104,11 @@ fn new_message(from: &Topic, one: &DeliveredRecord, letter: Record) -> Record {
 }
 
 /// Why a move task fails at a message that has no destination.
-pub(super) fn no_destination_error(state: &MetaState, from: &Topic, one: &DeliveredRecord) -> WireFault {
+pub(super) fn no_destination_error(
+    state: &MetaState,
+    from: &Topic,
+    one: &DeliveredRecord,
+) -> WireFault {
     let (letter, source) = (one.record.to_record(), &from.name);
     let message = match letter.origin() {
         None => format!("a message was sent to {source} directly"),
@@ -139,7 +143,9 @@ pub(super) async fn send<'a>(
             for (one, placed) in letters.into_iter().zip(placed) {
                 match placed {
                     RecordOutcome::Refused(fault) => refused.push((one, *fault)),
-                    RecordOutcome::Committed { .. } | RecordOutcome::Accepted => stored.push(one.lease),
+                    RecordOutcome::Committed { .. } | RecordOutcome::Accepted => {
+                        stored.push(one.lease)
+                    }
                 }
             }
         }

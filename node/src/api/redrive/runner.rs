@@ -5,12 +5,13 @@
 //!
 //! Invariants: two nodes that both run a redrive for a moment lease different records.
 
-use super::batch::{self, RedriveSendResult, RedriveDestination, is_transient};
-use super::skipped_records::SkippedRecords;
+use super::batch::{self, RedriveDestination, RedriveSendResult, is_transient};
 use super::limits::{
-    BATCH_BYTES, BATCH_RECORDS, DESTINATIONS_MAX, HELD_LEASES_MAX, IDLE_MS, LEASE_MS, DURATION_MAX_MS,
-    SCAN_INTERVAL_MS, REASONS_MAX, PROGRESS_INTERVAL_MS, RETRY_MAX_MS, RUNNING_MAX, CONCURRENT_PRODUCES_MAX,
+    BATCH_BYTES, BATCH_RECORDS, CONCURRENT_PRODUCES_MAX, DESTINATIONS_MAX, DURATION_MAX_MS,
+    HELD_LEASES_MAX, IDLE_MS, LEASE_MS, PROGRESS_INTERVAL_MS, REASONS_MAX, RETRY_MAX_MS,
+    RUNNING_MAX, SCAN_INTERVAL_MS,
 };
+use super::skipped_records::SkippedRecords;
 use crate::api::Api;
 use crate::api::records::ConsumeCall;
 use crate::caller::Caller;
@@ -166,7 +167,11 @@ impl Runner {
             encrypted: true,
             who,
         };
-        let api = Api::new(router.clone(), caller, ShardMemory::for_current_shard(ctx).register_connection());
+        let api = Api::new(
+            router.clone(),
+            caller,
+            ShardMemory::for_current_shard(ctx).register_connection(),
+        );
         let is_resumed = redrive
             .report
             .as_ref()
@@ -228,7 +233,10 @@ impl Runner {
 
     /// Finds the partitions that have records from before the start. Returns whether any may have.
     async fn begin_round(&mut self) -> Result<bool, WireFault> {
-        let (counts, ends) = (self.api.count_queue_records(&self.topic).await?, &self.redrive.ends);
+        let (counts, ends) = (
+            self.api.count_queue_records(&self.topic).await?,
+            &self.redrive.ends,
+        );
         let end = |one: &PartitionView| ends.get(one.index as usize).map_or(0, |end| end.0);
         let later = |one: &PartitionView| one.hwm.saturating_sub(end(one)).min(one.waiting());
         self.leftovers.later = counts.partitions.iter().map(later).sum();
@@ -332,7 +340,10 @@ impl Runner {
         let sorted = batch::group_by_destination(&state, &self.topic, &self.redrive, leased);
         let sending = futures::stream::iter(sorted.going)
             .map(|going| batch::send(&self.api, &self.topic, going));
-        let sent: Vec<_> = sending.buffer_unordered(CONCURRENT_PRODUCES_MAX).collect().await;
+        let sent: Vec<_> = sending
+            .buffer_unordered(CONCURRENT_PRODUCES_MAX)
+            .collect()
+            .await;
         let (mut staying, mut failure) = (Vec::new(), None);
         for RedriveSendResult { way, refused, acks } in sent {
             if let moved @ 1.. = acks.iter().flatten().count() as u64 {

@@ -4,7 +4,9 @@
 //! next; and in an ordered topic its lease holds back later records of its key. Releasing it does not count as a
 //! delivery.
 
-use super::limits::{UNCERTAIN_IDLE_ROUNDS_MAX, HELD_LEASES_MAX, LEASE_MS, IDLE_ROUNDS_MAX, REASONS_MAX};
+use super::limits::{
+    HELD_LEASES_MAX, IDLE_ROUNDS_MAX, LEASE_MS, REASONS_MAX, UNCERTAIN_IDLE_ROUNDS_MAX,
+};
 use crate::clock::mono_ms;
 use crate::consumers::{guard::LeaseGuard, owners};
 use crate::messages::{DeliveredRecord, LeaseRef, Settle};

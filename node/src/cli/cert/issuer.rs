@@ -8,7 +8,7 @@ use narad_core::access::Principal;
 use narad_wire::tls::rustls::SignatureScheme;
 use narad_wire::tls::rustls::pki_types::{CertificateDer, UnixTime};
 use narad_wire::tls::rustls::sign::SigningKey;
-use narad_wire::tls::{self, CA_FILE, File, Side, TlsError, CertificateRejection};
+use narad_wire::tls::{self, CA_FILE, CertificateRejection, File, Side, TlsError};
 use rcgen::{
     CertificateParams, ExtendedKeyUsagePurpose, IsCa, KeyIdMethod, KeyPair, KeyUsagePurpose,
     SanType, SignatureAlgorithm,
@@ -220,7 +220,10 @@ impl Issuer {
         now: UnixTime,
     ) -> Result<Option<CertificateRejection>, CertificateRejection> {
         let chain = Chain::of(std::slice::from_ref(leaf), &self.authorities);
-        let (sent, root) = (chain.without_root(), Vec::from_iter(chain.top_authority().cloned()));
+        let (sent, root) = (
+            chain.without_root(),
+            Vec::from_iter(chain.top_authority().cloned()),
+        );
         let against = |authorities: &[CertificateDer<'_>]| {
             let verify = |&side| tls::verify(leaf, &sent, authorities, side, now);
             sides.iter().try_for_each(verify)

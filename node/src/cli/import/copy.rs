@@ -1,18 +1,18 @@
 //! Copies one partition in order: first what earlier runs have left out, then what is new.
 
-use narad_core::plural::counted;
 use super::ImportArgs;
-use super::message::{PayloadFidelity, Message};
+use super::message::{Message, PayloadFidelity};
 use super::owners::{Owners, Route};
 use super::report::Report;
 use super::source::{CONCURRENT_CALLS, Partition, ReadOutcome, Source, Topic};
 use super::state::SkipReason;
-use super::target::{SourceRecord, PartitionWriter};
+use super::target::{PartitionWriter, SourceRecord};
 use crate::cli::output::Progress;
 use crate::cli::{CliError, CliResult};
 use futures::StreamExt;
 use narad_core::defaults::RECORD_MAX_BYTES;
 use narad_core::ids::WallMs;
+use narad_core::plural::counted;
 use narad_wire::limits::BATCH_MAX_BYTES;
 
 /// Records between two saved positions. They are in memory together.
@@ -85,7 +85,16 @@ impl PartitionImport<'_> {
                 ));
             }
             self.progress.set_message(format!(
-                "{}/{}: {} of {end}; {} in all", self.target.topic.name, self.partition.index, position.next, counted(self.report.records + self.target.stored, "record", "records")));
+                "{}/{}: {} of {end}; {} in all",
+                self.target.topic.name,
+                self.partition.index,
+                position.next,
+                counted(
+                    self.report.records + self.target.stored,
+                    "record",
+                    "records"
+                )
+            ));
         }
         Ok(())
     }

@@ -49,7 +49,11 @@ impl Owners {
 
     async fn find(&self, owner: &str, topic: &Topic) -> CliResult<Route> {
         if let Some(url) = self.named.get(owner) {
-            return self.from.connect_to_peer(url, topic).await.map(Route::Owner);
+            return self
+                .from
+                .connect_to_peer(url, topic)
+                .await
+                .map(Route::Owner);
         }
         let members = self.from.members().await?;
         let Some(Member { addr, .. }) = members.iter().find(|member| member.id == owner) else {
@@ -59,7 +63,11 @@ impl Owners {
             return Ok(Route::Alone);
         }
         match member_url(&self.from.url, addr, self.from.has_login()) {
-            Ok(url) => self.from.connect_to_peer(&url, topic).await.map(Route::Owner),
+            Ok(url) => self
+                .from
+                .connect_to_peer(&url, topic)
+                .await
+                .map(Route::Owner),
             Err(why) => Ok(Route::Forwarded(format!("its address {addr:?} {why}"))),
         }
     }

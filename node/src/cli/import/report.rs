@@ -1,9 +1,9 @@
 //! What an import has done, and what it has left out.
 
-use narad_core::plural::counted;
-use super::state::{AbandonedPartition, SkipReason, PartitionCheckpoint};
+use super::state::{AbandonedPartition, PartitionCheckpoint, SkipReason};
 use crate::cli::output::{BufferedStdout, Progress};
 use crate::cli::{CliError, CliResult};
+use narad_core::plural::counted;
 use serde::Serialize;
 
 /// Something that was not imported: a topic, the rest of a partition, or a record.
@@ -83,7 +83,9 @@ impl Report {
                 ..Skipped::new(
                     &one.topic,
                     format!(
-                        "the source has deleted the topic, with {} that had not come over", counted(one.records, "record", "records")),
+                        "the source has deleted the topic, with {} that had not come over",
+                        counted(one.records, "record", "records")
+                    ),
                     "they cannot be imported any more, and later runs do not list them",
                 )
             }));
@@ -147,16 +149,30 @@ impl Report {
         }
         if self.skipped_and_gone > 0 {
             progress.print_notice(&format!(
-                "{} aged out at the source, and will not come over", counted(self.skipped_and_gone, "record that an earlier run skipped has", "records that earlier runs skipped have")));
+                "{} aged out at the source, and will not come over",
+                counted(
+                    self.skipped_and_gone,
+                    "record that an earlier run skipped has",
+                    "records that earlier runs skipped have"
+                )
+            ));
         }
         if self.ambiguous > 0 {
             progress.print_notice(&format!(
                 "{} ambiguous: the source answers the text tea and the JSON string \"tea\" alike. \
-                 Such payloads are stored as text; --json-strings keeps the quotes", counted(self.ambiguous, "payload is", "payloads are")));
+                 Such payloads are stored as text; --json-strings keeps the quotes",
+                counted(self.ambiguous, "payload is", "payloads are")
+            ));
         }
         if self.rewritten > 0 {
             progress.print_notice(&format!(
-                "{} owner, and may differ in white space and escapes", counted(self.rewritten, "JSON payload was not read at its", "JSON payloads were not read at their")));
+                "{} owner, and may differ in white space and escapes",
+                counted(
+                    self.rewritten,
+                    "JSON payload was not read at its",
+                    "JSON payloads were not read at their"
+                )
+            ));
         }
     }
 
@@ -182,7 +198,11 @@ impl Report {
             return out.flush();
         }
         out.line(format_args!(
-            "{} of {} imported; {} aged out or unreadable there", counted(self.records, "record", "records"), counted(self.topics, "topic", "topics"), self.gone))?;
+            "{} of {} imported; {} aged out or unreadable there",
+            counted(self.records, "record", "records"),
+            counted(self.topics, "topic", "topics"),
+            self.gone
+        ))?;
         for alike in self.skipped.chunk_by(|one, next| one.hint == next.hint) {
             for one in alike {
                 out.line(format_args!("skipped {one}"))?;

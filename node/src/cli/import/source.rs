@@ -261,7 +261,9 @@ impl Source {
     }
 
     pub(super) async fn topic(&self, name: &str) -> CliResult<Topic> {
-        self.find(name).await?.ok_or_else(|| self.unknown_topic_error(name, &[]))
+        self.find(name)
+            .await?
+            .ok_or_else(|| self.unknown_topic_error(name, &[]))
     }
 
     /// The error for a topic that is not among `names`.
@@ -283,7 +285,9 @@ impl Source {
         topic.partition_stats.sort_by_key(|one| one.index);
         let indexes = topic.partition_stats.iter().map(|one| one.index);
         if topic.name != name || !indexes.eq(0..topic.partitions) {
-            return Err(self.request_error(format!("it does not describe every partition of {name:?}")));
+            return Err(
+                self.request_error(format!("it does not describe every partition of {name:?}"))
+            );
         }
         Ok(Some(topic))
     }
@@ -299,7 +303,8 @@ impl Source {
         let path = format!("{topic}/consume?partition={partition}&offset={offset}");
         match self.call(&path).await? {
             (200, body) => {
-                Ok(Message::parse(&body, json_strings).map_or(ReadOutcome::Failed, ReadOutcome::Found))
+                Ok(Message::parse(&body, json_strings)
+                    .map_or(ReadOutcome::Failed, ReadOutcome::Found))
             }
             (410, _) => Ok(ReadOutcome::Gone),
             (500, _) => Ok(ReadOutcome::Failed),

@@ -3,7 +3,7 @@
 //! The digests of a batch are saved before it is sent. When its answer is lost, or the command was ended, the partition
 //! is searched for them, and only the records that are not there are sent again.
 
-use super::state::{SkipReason, PartitionCheckpoint, ImportState};
+use super::state::{ImportState, PartitionCheckpoint, SkipReason};
 use crate::cli::connect::Session;
 use crate::cli::input::clamp_time_to_retention;
 use crate::cli::{CliError, CliResult};
@@ -149,7 +149,9 @@ impl PartitionWriter<'_> {
         }
         let lost = std::mem::take(&mut self.position.sent);
         let arrived = count - lost.len();
-        let lost = lost.into_keys().map(|offset| (offset, SkipReason::NotStored));
+        let lost = lost
+            .into_keys()
+            .map(|offset| (offset, SkipReason::NotStored));
         self.position.missing.extend(lost);
         Ok(arrived as u64)
     }

@@ -238,7 +238,12 @@ impl<'a> Plan<'a> {
         }
     }
 
-    pub(super) fn action_for(&self, partition: PartitionIndex, offset: Offset, record: &Record) -> RecordAction {
+    pub(super) fn action_for(
+        &self,
+        partition: PartitionIndex,
+        offset: Offset,
+        record: &Record,
+    ) -> RecordAction {
         // A partition that was added meanwhile has only later records.
         let bounds = self.bounds.get(partition.0 as usize).copied();
         let bounds = bounds.unwrap_or_default();
@@ -347,7 +352,8 @@ impl<'a> Plan<'a> {
                 move_below,
                 requeue_below,
             });
-            let withheld = blocked_records(partition) + partition.backlog.delayed + partition.backlog.spent;
+            let withheld =
+                blocked_records(partition) + partition.backlog.delayed + partition.backlog.spent;
             // Owners tell how many records they withhold, not which.
             exact &= withheld == 0 || moves == 0 || moves == scan.waiting;
             expected += moves.min(scan.waiting.saturating_sub(withheld));
@@ -431,7 +437,10 @@ impl<'a> Plan<'a> {
 
     /// The records that are not moved, by reason.
     fn left_out(&self) -> Vec<TouchView> {
-        let (from, to) = (&self.from.name, self.destination_names(|share| share.too_large));
+        let (from, to) = (
+            &self.from.name,
+            self.destination_names(|share| share.too_large),
+        );
         let sum = |figure: fn(&PartitionView) -> u64| Count::sum(&self.from, figure).records();
         let unmoved = self.wanted - self.expected.records();
         let mut reasons = vec![

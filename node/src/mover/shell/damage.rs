@@ -6,12 +6,12 @@
 //!
 //! Invariants: no damaged frame is staged unless the source has declared it.
 
-use narad_core::plural::counted;
 use super::MoveDriver;
 use crate::messages::SegmentDamageReport;
 use crate::mover::receive::CopyError;
 use crate::mover::source::CallError;
 use narad_core::manifest::{Manifest, SegmentId, SegmentState};
+use narad_core::plural::counted;
 use narad_storage::{StageError, Staging};
 use narad_wire::bulk::BulkError;
 use std::collections::{BTreeMap, BTreeSet};
@@ -95,7 +95,10 @@ impl Damage {
             .filter_map(|(segment, found)| found.describe_damage(*segment));
         let mut named: Vec<String> = all.by_ref().take(LISTED_SEGMENTS_MAX).collect();
         if let more @ 1.. = all.count() {
-            named.push(format!("and {}", counted(more, "more segment", "more segments")));
+            named.push(format!(
+                "and {}",
+                counted(more, "more segment", "more segments")
+            ));
         }
         (records, named.join("; "))
     }

@@ -2,7 +2,7 @@
 
 use super::PeerServer;
 use crate::faults::parse_node_id;
-use crate::messages::{MoveRequest, CopySessionInfo};
+use crate::messages::{CopySessionInfo, MoveRequest};
 use crate::methods::RpcResult;
 use crate::metrics::{Direction, DirectionLabel};
 use narad_core::ids::{CopyId, Epoch, HandoffId, MoveId};

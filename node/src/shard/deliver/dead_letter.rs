@@ -14,7 +14,7 @@ use crate::task;
 use futures::future::select;
 use narad_core::features::Feature;
 use narad_core::ids::{MonoMs, Offset};
-use narad_core::leases::{UnfinishedJob, OffsetRange};
+use narad_core::leases::{OffsetRange, UnfinishedJob};
 use narad_core::meta::Topic;
 use narad_core::record::DeadLetterHeaders;
 use narad_storage::Record;
@@ -141,7 +141,10 @@ impl Shard {
         let sent = async {
             let topics = self.dead_letter_route(partition)?;
             let failure = |_| Some((job.deliveries, Some(format!("ordered by {by}"))));
-            let (runs, tells_story) = (vec![OffsetRange::single_offset(job.offset)], self.may_tell_stories().await?);
+            let (runs, tells_story) = (
+                vec![OffsetRange::single_offset(job.offset)],
+                self.may_tell_stories().await?,
+            );
             self.send_dead_letters(partition, &topics, runs, tells_story, failure)
                 .await
         };
@@ -227,7 +230,9 @@ impl Shard {
         for (index, placed) in store(self, topic, records).await.into_iter().enumerate() {
             match placed {
                 RecordOutcome::Refused(fault) => result = Err(Obstacle::Other(fault.message)),
-                RecordOutcome::Committed { .. } | RecordOutcome::Accepted => offsets.push(read[index]),
+                RecordOutcome::Committed { .. } | RecordOutcome::Accepted => {
+                    offsets.push(read[index])
+                }
             }
         }
         offsets.sort_unstable();
@@ -244,7 +249,10 @@ impl Shard {
 
 impl Partition {
     /// Reads as many exhausted records as one write takes. Those before a failed read are returned too.
-    async fn read_spent(&self, runs: Vec<OffsetRange>) -> (Vec<(Offset, Record)>, Result<(), Obstacle>) {
+    async fn read_spent(
+        &self,
+        runs: Vec<OffsetRange>,
+    ) -> (Vec<(Offset, Record)>, Result<(), Obstacle>) {
         let (mut letters, mut bytes) = (Vec::new(), 0);
         for OffsetRange { mut from, to } in runs {
             while from < to && bytes < SALVAGE_BYTES {

@@ -7,9 +7,9 @@
 
 use crate::clock::{mono_ms, wall_ms};
 use crate::faults;
-use crate::messages::{ReplySender, DeliveredRecord, LeaseRef, LeaseRequest, Settle};
+use crate::messages::{DeliveredRecord, LeaseRef, LeaseRequest, ReplySender, Settle};
 use crate::shard::Shard;
-use crate::shard::limits::{DEAD_LETTER_WAIT_MS, RECONCILE_RETRY_MS, DUE_SCAN_BUDGET_MS};
+use crate::shard::limits::{DEAD_LETTER_WAIT_MS, DUE_SCAN_BUDGET_MS, RECONCILE_RETRY_MS};
 use crate::shard::partition::Partition;
 use crate::shard::partition::read_failures::unreadable;
 use crate::shard::partition::scheduling::due_time;
@@ -67,7 +67,11 @@ impl Partition {
     }
 
     /// Leases ready records, and looks past those that are damaged, are not due or wait behind their key.
-    async fn deliver(self: &Rc<Self>, request: &LeaseRequest, topic: &Topic) -> Vec<DeliveredRecord> {
+    async fn deliver(
+        self: &Rc<Self>,
+        request: &LeaseRequest,
+        topic: &Topic,
+    ) -> Vec<DeliveredRecord> {
         let mut until = None;
         while self.may_consume() {
             let has_reviewed = self.review_due_times().await;
@@ -188,7 +192,8 @@ impl Partition {
                 record,
                 deliveries: grant.deliveries,
                 alone: grant.alone,
-                first: noted_at.and_then(|now| leases.track_first_lease_time(offset, grant.deliveries, now)),
+                first: noted_at
+                    .and_then(|now| leases.track_first_lease_time(offset, grant.deliveries, now)),
             });
         }
         let next = batch.next.min(run.to);
@@ -230,7 +235,9 @@ impl Partition {
     pub(super) fn fail_consumers(&self, at: Offset, error: &StorageError) {
         self.record_read_failure(at, error);
         let fault = unreadable(faults::read_failed(self.key(), error));
-        self.read_failures.borrow_mut().set_consumer_error(mono_ms(), at, fault);
+        self.read_failures
+            .borrow_mut()
+            .set_consumer_error(mono_ms(), at, fault);
     }
 
     /// The error for a consumer that has got nothing, while unfinished records wait for their read to be repeated.

@@ -6,8 +6,8 @@
 //! Invariants: the first of a queue wakes for a new record, an expired lease and a newly opened partition.
 
 use crate::clock::mono_ms;
-use crate::messages::{ReplySender, DeliveredRecord, LeaseRequest};
-use crate::shard::limits::{LONG_POLL_SLEEP_MIN_MS, LONG_POLL_SLEEP_MAX_MS};
+use crate::messages::{DeliveredRecord, LeaseRequest, ReplySender};
+use crate::shard::limits::{LONG_POLL_SLEEP_MAX_MS, LONG_POLL_SLEEP_MIN_MS};
 use crate::shard::partition::read_failures::is_unreadable;
 use crate::shard::{Shard, pause};
 use futures::FutureExt;

@@ -6,7 +6,7 @@
 //!
 //! Invariants: the partition's lock for deliveries is held for each read, so keys are indexed without a gap.
 
-use crate::shard::limits::{INDEX_RECORDS, SALVAGE_BYTES, SENT_SLACK_MS, DUE_SCAN_RECORDS};
+use crate::shard::limits::{DUE_SCAN_RECORDS, INDEX_RECORDS, SALVAGE_BYTES, SENT_SLACK_MS};
 use crate::shard::partition::Partition;
 use crate::shard::partition::scheduling::due_time;
 use crate::task;
@@ -93,7 +93,9 @@ impl Partition {
     pub(super) async fn review_due_times(&self) -> bool {
         let standing = || {
             let table = self.leases.borrow();
-            table.due_time_review_offset().zip(table.policy().queue_delay_ms)
+            table
+                .due_time_review_offset()
+                .zip(table.policy().queue_delay_ms)
         };
         let Some(began @ (from, delay_ms)) = standing() else {
             return false;
@@ -137,7 +139,10 @@ impl Partition {
         };
         let next = self.leases.borrow().next_due_time_to_review(recent);
         match next < hwm {
-            true => self.read(next, DUE_SCAN_RECORDS, SALVAGE_BYTES).await.map(Some),
+            true => self
+                .read(next, DUE_SCAN_RECORDS, SALVAGE_BYTES)
+                .await
+                .map(Some),
             false => Ok(None),
         }
     }

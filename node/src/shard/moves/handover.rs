@@ -5,13 +5,17 @@
 //! table until its copy is reclaimed, which waits until the target has saved the handover.
 
 use crate::clock::mono_ms;
-use crate::shard::limits::{LEASE_SYNC_UPDATES_MAX, HANDOVER_PAUSE_MS, PEER_CALL_MS, SETTLE_WAIT_MS};
+use crate::shard::limits::{
+    HANDOVER_PAUSE_MS, LEASE_SYNC_UPDATES_MAX, PEER_CALL_MS, SETTLE_WAIT_MS,
+};
 use crate::shard::partition::Partition;
 use crate::shard::{Shard, pause, peers};
 use narad_core::defaults::HANDOVER_WAIT_MS;
 use narad_core::features::Feature;
 use narad_core::ids::{CopyId, NodeId, Offset, PartitionKey};
-use narad_core::leases::{LeaseSyncRequest, Follower, Handover, LeaseTable, LeaseSyncCursor, Update};
+use narad_core::leases::{
+    Follower, Handover, LeaseSyncCursor, LeaseSyncRequest, LeaseTable, Update,
+};
 use narad_core::meta::Assignment;
 use narad_storage::Log;
 use narad_storage::format::update::encode_update;
@@ -95,7 +99,9 @@ impl Shard {
             standbys.borrow_mut().insert(source.key, standby);
         }
         let assignment = state.assignment(source.key);
-        let Some(assignment) = assignment.filter(|_| state.all_members_support(Feature::DeliveryState)) else {
+        let Some(assignment) =
+            assignment.filter(|_| state.all_members_support(Feature::DeliveryState))
+        else {
             return;
         };
         // The partition may open, or a new session begin, while a call is on its way.
@@ -200,7 +206,11 @@ impl Shard {
     }
 
     /// Asks the previous owner for the last changes of its lease table.
-    pub(crate) async fn take_over_leases(self: Rc<Self>, partition: Rc<Partition>, mut asking: HandoverSource) {
+    pub(crate) async fn take_over_leases(
+        self: Rc<Self>,
+        partition: Rc<Partition>,
+        mut asking: HandoverSource,
+    ) {
         let (mut answered_at, mut failures, mut updates) = (mono_ms(), 0, 0);
         while partition.leases.borrow().awaits_handover() {
             let call = asking.stream.next_request(true);
@@ -209,8 +219,13 @@ impl Shard {
                 .await;
             let now = mono_ms();
             match answer {
-                Ok(update) if updates < LEASE_SYNC_UPDATES_MAX && asking.stream.accept_response(call) => {
-                    partition.leases.borrow_mut().apply_handover_update(&update, now);
+                Ok(update)
+                    if updates < LEASE_SYNC_UPDATES_MAX && asking.stream.accept_response(call) =>
+                {
+                    partition
+                        .leases
+                        .borrow_mut()
+                        .apply_handover_update(&update, now);
                     (answered_at, failures, updates) = (now, 0, updates + 1);
                     self.ctx
                         .metrics

@@ -3,7 +3,7 @@
 use crate::faults;
 use crate::messages::{LocalCopies, MoveRequest};
 use crate::shard::Shard;
-use crate::shard::limits::{OWNER_CHANGE_WAIT_MS, MOVE_WAIT_MS};
+use crate::shard::limits::{MOVE_WAIT_MS, OWNER_CHANGE_WAIT_MS};
 use crate::shard::partition::Partition;
 use narad_core::ids::{CopyId, MoveId, PartitionKey};
 use narad_core::reclaim::{CopyStatus, copy_status};
@@ -87,7 +87,12 @@ pub(in crate::shard) async fn serve(shard: Rc<Shard>, request: MoveRequest) {
             segment,
             answer,
         } => {
-            let rechecked = async { shard.get_open_partition(key)?.recheck(move_id, segment).await };
+            let rechecked = async {
+                shard
+                    .get_open_partition(key)?
+                    .recheck(move_id, segment)
+                    .await
+            };
             let _ = answer.send(rechecked.await);
         }
         MoveRequest::FollowLeases {

@@ -16,7 +16,8 @@ use narad_core::manifest::InstallMark;
 use narad_core::meta::EpochEnd;
 use narad_core::meta::{Assignment, Command, MetaState, Reply};
 use narad_core::reclaim::{
-    ReclaimStep, ReclaimProgress, CopyStatus, next_reclaim_step, salvage_point, copy_status, unreported_reclaimed_epochs,
+    CopyStatus, ReclaimProgress, ReclaimStep, copy_status, next_reclaim_step, salvage_point,
+    unreported_reclaimed_epochs,
 };
 use narad_storage::{Log, WalEntry, layout};
 use narad_wire::error::{WireError, WireFault};

@@ -6,7 +6,7 @@
 
 use crate::clock::mono_ms;
 use crate::faults;
-use crate::messages::{ReplySender, FreezeSnapshot, SegmentDamageReport, CopySessionInfo};
+use crate::messages::{CopySessionInfo, FreezeSnapshot, ReplySender, SegmentDamageReport};
 use crate::shard::partition::Partition;
 use crate::shard::partition::sessions::{FreezeCall, OpenSession};
 use narad_core::features::Feature;

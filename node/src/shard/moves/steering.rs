@@ -29,7 +29,12 @@ impl Partition {
             .entry(key)
             .or_default()
             .start(mono_ms(), steer);
-        if let Some(steer) = self.ctx.steered.current(key).filter(|now| Some(*now) != before) {
+        if let Some(steer) = self
+            .ctx
+            .steered
+            .current(key)
+            .filter(|now| Some(*now) != before)
+        {
             self.ctx
                 .metrics
                 .moves_steered

@@ -28,7 +28,9 @@ impl Partition {
     /// Schedules the partition's next deadline, unless an earlier one is scheduled.
     pub(in crate::shard) fn arm_deadline(&self) {
         let table = self.leases.borrow();
-        let spent = table.next_exhausted_due().filter(|_| !self.is_moving_exhausted.get());
+        let spent = table
+            .next_exhausted_due()
+            .filter(|_| !self.is_moving_exhausted.get());
         let Some(at) = spent.into_iter().chain(table.next_expiry()).min() else {
             return;
         };

@@ -8,14 +8,16 @@ mod until_done;
 use crate::faults;
 use crate::messages::{AppendFailure, AppendedOffsets};
 use crate::shard::limits::{
-    HANDOVER_PAUSE_MS, DEDUP_EXPIRY_BATCH, DEDUP_LOAD_WAIT_MS, PRODUCE_MEMORY_LIMIT_PERCENT, RECONCILE_RETRY_MS,
-    SALVAGE_BYTES, SALVAGE_RECORDS,
+    DEDUP_EXPIRY_BATCH, DEDUP_LOAD_WAIT_MS, HANDOVER_PAUSE_MS, PRODUCE_MEMORY_LIMIT_PERCENT,
+    RECONCILE_RETRY_MS, SALVAGE_BYTES, SALVAGE_RECORDS,
 };
 use crate::shard::partition::Partition;
 use crate::shard::pause;
 use crate::task;
 use futures::future::select;
-use narad_core::dedup::{Id, DedupTable, AdmitError, EXPIRY_GRACE_MS, DedupScope, AssignedOffset, AdmittedBatch};
+use narad_core::dedup::{
+    AdmitError, AdmittedBatch, AssignedOffset, DedupScope, DedupTable, EXPIRY_GRACE_MS, Id,
+};
 use narad_core::defaults::DEDUP_WINDOW_MS;
 use narad_core::ids::{Offset, Origin, WallMs};
 use narad_core::meta::ForgottenIds;
@@ -130,7 +132,10 @@ impl Partition {
 
     /// The earliest time whose dedup ids are needed to check records that are accepted now.
     fn window_start(&self) -> WallMs {
-        DedupTable::window_start(self.ctx.clock.mono_and_trusted_wall().1, self.window_ms() + EXPIRY_GRACE_MS)
+        DedupTable::window_start(
+            self.ctx.clock.mono_and_trusted_wall().1,
+            self.window_ms() + EXPIRY_GRACE_MS,
+        )
     }
 
     /// Appends the records of a batch that are not duplicates.
@@ -140,7 +145,9 @@ impl Partition {
         origin: Option<Origin>,
     ) -> Result<AppendedOffsets, AppendFailure> {
         if !batch.has_ids() {
-            return Ok(AppendedOffsets::From(self.append(batch, origin).await?.base));
+            return Ok(AppendedOffsets::From(
+                self.append(batch, origin).await?.base,
+            ));
         }
         // Run to completion even if the caller is dropped: the id table must learn the append's outcome.
         let work = self.clone().append_new(batch, origin);
@@ -196,7 +203,10 @@ impl Partition {
     }
 
     /// Checks a batch for duplicates, after waiting for the id table to be ready.
-    async fn admit(self: &Rc<Self>, batch: &Batch) -> Result<(Vec<AssignedOffset>, AdmittedBatch), AppendFailure> {
+    async fn admit(
+        self: &Rc<Self>,
+        batch: &Batch,
+    ) -> Result<(Vec<AssignedOffset>, AdmittedBatch), AppendFailure> {
         let elsewhere = |fault| AppendFailure::reroutable(fault, batch.to_records());
         let until = crate::clock::mono_ms().plus_ms(DEDUP_LOAD_WAIT_MS);
         loop {
@@ -238,7 +248,9 @@ impl Partition {
                 Ok(admitted) => return Ok(admitted),
                 Err(AdmitError::Writing) => changed.await,
                 Err(AdmitError::Uncertain) if left_ms > 0 => pause(HANDOVER_PAUSE_MS).await,
-                Err(AdmitError::Uncertain) => return Err(elsewhere(faults::log_opening(self.key()))),
+                Err(AdmitError::Uncertain) => {
+                    return Err(elsewhere(faults::log_opening(self.key())));
+                }
                 Err(AdmitError::NoRoom) => {
                     return Err(AppendFailure::terminal(self.no_room_for_ids()));
                 }
@@ -405,7 +417,10 @@ impl Partition {
             return;
         };
         while !self.ids.rule.get().is_until_done {
-            let (before, is_short) = (self.ids.memory_bytes(), !self.has_memory(PRODUCE_MEMORY_LIMIT_PERCENT));
+            let (before, is_short) = (
+                self.ids.memory_bytes(),
+                !self.has_memory(PRODUCE_MEMORY_LIMIT_PERCENT),
+            );
             if let Some(table) = &mut *self.ids.table.borrow_mut() {
                 table.expire(now, self.window_ms(), is_short, DEDUP_EXPIRY_BATCH);
             }
@@ -428,6 +443,7 @@ impl Partition {
 
     /// Pins the segments with ids inside the dedup window, since the next owner rebuilds its id table from them.
     pub(crate) fn pin_log_for_dedup(&self) -> Option<Pin> {
-        self.dedup_window_start_offset().map(|first| self.log.pin(first))
+        self.dedup_window_start_offset()
+            .map(|first| self.log.pin(first))
     }
 }

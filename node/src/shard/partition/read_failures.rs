@@ -70,7 +70,12 @@ impl ReadFailures {
     }
 
     /// Keeps the error of a read for consumers that began at `at`.
-    pub(in crate::shard) fn set_consumer_error(&mut self, now: MonoMs, at: Offset, fault: WireFault) {
+    pub(in crate::shard) fn set_consumer_error(
+        &mut self,
+        now: MonoMs,
+        at: Offset,
+        fault: WireFault,
+    ) {
         self.consumer_error = Some((now, at, fault));
     }
 

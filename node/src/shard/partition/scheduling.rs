@@ -3,7 +3,9 @@
 //! Times are noted when their records are appended. After a loss of delivery state they are found again when a consumer
 //! meets the first such record. Either way this only saves reads: `leasing` checks every record before its lease.
 
-use crate::shard::limits::{PRODUCE_MEMORY_LIMIT_PERCENT, RETENTION_TICK_MS, SALVAGE_BYTES, DUE_SCAN_RECORDS};
+use crate::shard::limits::{
+    DUE_SCAN_RECORDS, PRODUCE_MEMORY_LIMIT_PERCENT, RETENTION_TICK_MS, SALVAGE_BYTES,
+};
 use crate::shard::partition::Partition;
 use narad_core::budget::{MemoryShares, ShareUsage};
 use narad_core::defaults::DELAYED_MAX;
@@ -98,7 +100,8 @@ impl Partition {
     pub(in crate::shard) fn has_memory(&self, percent: u64) -> bool {
         let config = &self.ctx.config;
         let standing = ShareUsage {
-            limit: MemoryShares::from_budget(config.memory_bytes, config.shards).delivery / 100 * percent,
+            limit: MemoryShares::from_budget(config.memory_bytes, config.shards).delivery / 100
+                * percent,
             used: self.ctx.metrics.memory.delivery_bytes.get() as u64,
             held: self.counted_bytes.get(),
             is_privileged: false,
@@ -112,9 +115,14 @@ impl Partition {
         let records = self.leases.borrow().outstanding();
         let reached = match records >= DELAYED_MAX {
             true => Some(crate::delays::DelayLimit::Records),
-            false => (!self.has_memory(PRODUCE_MEMORY_LIMIT_PERCENT)).then_some(crate::delays::DelayLimit::Memory),
+            false => (!self.has_memory(PRODUCE_MEMORY_LIMIT_PERCENT))
+                .then_some(crate::delays::DelayLimit::Memory),
         };
-        if self.ctx.full_of_delays.set_limit_reached(self.key(), reached) {
+        if self
+            .ctx
+            .full_of_delays
+            .set_limit_reached(self.key(), reached)
+        {
             tracing::warn!(copy = %self.copy, records, "so many records wait that new delayed ones are refused");
         }
     }

@@ -1,7 +1,7 @@
 //! Validates produced records. A refused record has no side effects and does not fail the rest of its batch.
 
-use super::call::{ValidatedRecords, PendingProduce};
-use super::request::{Produce, Records, ProduceCallOptions};
+use super::call::{PendingProduce, ValidatedRecords};
+use super::request::{Produce, ProduceCallOptions, Records};
 use super::{extras, timestamps};
 use crate::faults;
 use crate::shard::Shard;
@@ -13,7 +13,11 @@ use narad_wire::error::{ErrorCode, WireFault};
 use std::rc::Rc;
 
 /// Refuses a partition that the topic lacks, and clients' records for a delay child.
-pub(super) fn check_topic(state: &MetaState, topic: &Topic, terms: ProduceCallOptions) -> Result<(), WireFault> {
+pub(super) fn check_topic(
+    state: &MetaState,
+    topic: &Topic,
+    terms: ProduceCallOptions,
+) -> Result<(), WireFault> {
     if let Some((parent, child)) = state.attached_parent(topic)
         && child.delay_ms > 0
         && terms.hops == 0
@@ -92,7 +96,10 @@ impl RecordValidator {
     pub(super) fn check(&self, call: &PendingProduce, record: Record) -> Result<Record, WireFault> {
         let (topic, now) = (&call.topic, self.now);
         let (size, limit) = (
-            topic.bytes_counted_toward_limit(record.key.as_ref().map_or(0, Vec::len), record.value.len()),
+            topic.bytes_counted_toward_limit(
+                record.key.as_ref().map_or(0, Vec::len),
+                record.value.len(),
+            ),
             topic.settings.max_record_bytes as usize,
         );
         if size > limit {

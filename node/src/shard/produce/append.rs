@@ -66,7 +66,9 @@ pub(super) fn split<T>(items: Vec<T>, bytes: impl Fn(&T) -> usize) -> Vec<Vec<T>
     let mut filled = 0;
     for item in items {
         let size = bytes(&item);
-        if !part.is_empty() && (filled + size > APPEND_SPLIT_BYTES || part.len() >= BATCH_MAX_RECORDS) {
+        if !part.is_empty()
+            && (filled + size > APPEND_SPLIT_BYTES || part.len() >= BATCH_MAX_RECORDS)
+        {
             parts.push(std::mem::take(&mut part));
             filled = 0;
         }
@@ -90,7 +92,12 @@ mod tests {
         assert_eq!(split(vec![mib; 4], |n| *n), [vec![mib; 2], vec![mib; 2]]);
         let numbered: Vec<usize> = (0..10_000).collect();
         let parts = split(numbered.clone(), |_| 408);
-        assert!(parts.len() > 1 && parts.iter().all(|part| part.len() * 408 <= APPEND_SPLIT_BYTES));
+        assert!(
+            parts.len() > 1
+                && parts
+                    .iter()
+                    .all(|part| part.len() * 408 <= APPEND_SPLIT_BYTES)
+        );
         assert_eq!(parts.concat(), numbered);
         // Empty records are bounded by their number.
         let parts = split(vec![0; BATCH_MAX_RECORDS + 1], |n| *n);

@@ -5,11 +5,11 @@
 //! also after a cancellation.
 
 use super::request::ProduceCallOptions;
+use crate::fair_scheduling::UnsyncedBytesGuard;
 use crate::faults;
 use crate::metrics::ProduceOutcome;
 use crate::shard::Shard;
 use crate::shard::placed::RecordOutcome;
-use crate::fair_scheduling::UnsyncedBytesGuard;
 use narad_core::meta::Topic;
 use narad_storage::Batch;
 use narad_wire::error::WireFault;
@@ -73,8 +73,9 @@ impl PendingProduce {
 
 impl Drop for PendingProduce {
     fn drop(&mut self) {
-        let missing =
-            || RecordOutcome::Refused(faults::internal("produce", "a record has no outcome").into());
+        let missing = || {
+            RecordOutcome::Refused(faults::internal("produce", "a record has no outcome").into())
+        };
         let outcomes = self.outcomes.take().into_iter();
         let placed: Vec<_> = outcomes.map(|one| one.unwrap_or_else(missing)).collect();
         if let Some(metered) = &self.metered {

@@ -9,7 +9,8 @@ mod send;
 use crate::clock::mono_ms;
 use crate::shard::Shard;
 use crate::shard::limits::{
-    WAL_APPEND_TIMES_MAX, DISPATCH_READ_BYTES, DISPATCH_WINDOW_BYTES, LONG_POLL_SLEEP_MAX_MS, WAL_CHECKPOINT_MS,
+    DISPATCH_READ_BYTES, DISPATCH_WINDOW_BYTES, LONG_POLL_SLEEP_MAX_MS, WAL_APPEND_TIMES_MAX,
+    WAL_CHECKPOINT_MS,
 };
 use crate::task;
 use futures::FutureExt;
@@ -122,7 +123,8 @@ impl Dispatcher {
                     self.perform(&shard, effect);
                 }
             }
-            self.waiting_for_dead.replace(machine.records_waiting_for_dead_owners());
+            self.waiting_for_dead
+                .replace(machine.records_waiting_for_dead_owners());
             let pause = machine
                 .next_wake()
                 .map_or(LONG_POLL_SLEEP_MAX_MS * 10, |at| at.since(mono_ms()).max(1));

@@ -31,7 +31,8 @@ impl Shard {
 
     async fn propose_extras(&self) -> Result<(), WireFault> {
         let _alone = self.produce.allowing_extras.lock().await;
-        let require = || require_feature(&self.ctx, Feature::Extras, "headers, delays and dedup ids");
+        let require =
+            || require_feature(&self.ctx, Feature::Extras, "headers, delays and dedup ids");
         if self.ctx.state().allows_extras {
             return Ok(());
         }

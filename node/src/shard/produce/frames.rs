@@ -4,8 +4,8 @@
 //! no further call once it has [`FRAME_MERGE_LIMIT_BYTES`]. A call with dedup ids shares no frame, because the ids may be refused or
 //! have to wait. For the same reason its frames for one partition are appended in turn.
 
-use super::call::{ValidatedRecords, PendingProduce};
-use crate::shard::limits::{FRAME_MERGE_LIMIT_BYTES, APPEND_SPLIT_BYTES};
+use super::call::{PendingProduce, ValidatedRecords};
+use crate::shard::limits::{APPEND_SPLIT_BYTES, FRAME_MERGE_LIMIT_BYTES};
 use narad_core::ids::PartitionIndex;
 use narad_storage::{Batch, Record, RecordRef};
 use narad_wire::limits::BATCH_MAX_RECORDS;
@@ -83,7 +83,12 @@ pub(super) struct Frames<'a> {
 
 impl<'a> Frames<'a> {
     /// Makes a batch a frame of its own, without a copy.
-    pub(super) fn add_whole(&mut self, partition: PartitionIndex, call: &Rc<PendingProduce>, batch: Batch) {
+    pub(super) fn add_whole(
+        &mut self,
+        partition: PartitionIndex,
+        call: &Rc<PendingProduce>,
+        batch: Batch,
+    ) {
         self.open.remove(&partition);
         self.drafts.push(Draft {
             partition,

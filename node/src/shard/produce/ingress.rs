@@ -4,7 +4,6 @@
 //! it, so no summary misses it; a node that knows it is leaving accepts no more records into its
 //! WAL; records that one node may have stored are never offered to a second node.
 
-use narad_core::plural::counted;
 use super::append::split;
 use super::call::PendingProduce;
 use super::request::ProduceCallOptions;
@@ -17,6 +16,7 @@ use crate::shard::peers;
 use crate::shard::placed::RecordOutcome;
 use narad_core::ids::{PartitionIndex, WalSeq};
 use narad_core::meta::{Member, Topic};
+use narad_core::plural::counted;
 use narad_storage::{AppendError, Record, WalEntry};
 use narad_wire::error::{ErrorCode, WireError, WireFault};
 use std::cell::Cell;
@@ -131,7 +131,11 @@ impl Shard {
                     let fault = faults::internal(
                         "forwarding",
                         format!(
-                            "{} for {} from {}", counted(placed.len(), "outcome", "outcomes"), counted(records.len(), "record", "records"), member.id),
+                            "{} for {} from {}",
+                            counted(placed.len(), "outcome", "outcomes"),
+                            counted(records.len(), "record", "records"),
+                            member.id
+                        ),
                     );
                     return refused(&fault, records.len());
                 }
@@ -167,7 +171,11 @@ impl Shard {
 }
 
 /// Puts records into the ingress WAL, or forwards them to another node if this one is leaving. Each has its index in the call.
-pub(super) async fn accept(shard: Rc<Shard>, call: Rc<PendingProduce>, entries: Vec<(usize, WalEntry)>) {
+pub(super) async fn accept(
+    shard: Rc<Shard>,
+    call: Rc<PendingProduce>,
+    entries: Vec<(usize, WalEntry)>,
+) {
     for part in split(entries, |(_, entry)| entry.record.bytes()) {
         let (indexes, entries): (Vec<usize>, Vec<WalEntry>) = part.into_iter().unzip();
         let placed = accept_part(&shard, &call.topic, call.terms, entries).await;

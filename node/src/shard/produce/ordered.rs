@@ -41,7 +41,11 @@ fn refused(fault: WireFault, records: usize) -> Attempt {
 }
 
 /// The partition that a record has to go to.
-fn home(topic: &Topic, record: &Record, terms: &ProduceCallOptions) -> Result<PartitionIndex, WireFault> {
+fn home(
+    topic: &Topic,
+    record: &Record,
+    terms: &ProduceCallOptions,
+) -> Result<PartitionIndex, WireFault> {
     let home = record
         .key
         .as_ref()
@@ -68,7 +72,12 @@ fn home(topic: &Topic, record: &Record, terms: &ProduceCallOptions) -> Result<Pa
 }
 
 /// Stores the records of a call that pass the checks.
-pub(super) async fn place(shard: Rc<Shard>, call: Rc<PendingProduce>, records: Vec<Record>, checks: RecordValidator) {
+pub(super) async fn place(
+    shard: Rc<Shard>,
+    call: Rc<PendingProduce>,
+    records: Vec<Record>,
+    checks: RecordValidator,
+) {
     let (shard, topic, terms) = (&shard, &*call.topic, &call.terms);
     let admit = |record| {
         let record = checks.check(&call, record)?;
@@ -194,18 +203,22 @@ async fn forward(
         hops: FORWARDED_HOPS,
     };
     let deadline = Duration::from_millis(PEER_APPEND_MS);
-    let has_moved =
-        |one: &RecordOutcome| matches!(one, RecordOutcome::Refused(fault) if fault.code == ErrorCode::NotOwner);
+    let has_moved = |one: &RecordOutcome| matches!(one, RecordOutcome::Refused(fault) if fault.code == ErrorCode::NotOwner);
     match peers::produce(&shard.pool, owner, request, deadline).await {
         Ok(placed) if placed.len() != records.len() => refused(
             faults::internal("forwarding", "not one outcome a record"),
             records.len(),
         ),
-        Ok(placed) if placed.iter().all(has_moved) => Attempt::Again(records, faults::log_opening(key)),
+        Ok(placed) if placed.iter().all(has_moved) => {
+            Attempt::Again(records, faults::log_opening(key))
+        }
         Ok(placed) => Attempt::Over(placed),
         Err(error) if stored_nothing(&error) => Attempt::Again(records, error.into_fault()),
         Err(WireError::Fault(fault)) => refused(fault, records.len()),
-        Err(error) => refused(faults::forward_outcome_unknown(&owner.addr, &error), records.len()),
+        Err(error) => refused(
+            faults::forward_outcome_unknown(&owner.addr, &error),
+            records.len(),
+        ),
     }
 }
 

@@ -9,14 +9,14 @@
 
 use super::admission::{RecordValidator, check_topic};
 use super::append::append_to;
-use super::call::{ValidatedRecords, PendingProduce, ProduceCallMetrics, Reservation};
+use super::call::{PendingProduce, ProduceCallMetrics, Reservation, ValidatedRecords};
 use super::frames::{Frame, Frames};
 use super::request::{Produce, ProduceCallOptions};
 use super::steps::ProduceBatcher;
 use super::{ingress, ordered, relay, routing};
 use crate::messages::AppendFailure;
 use crate::shard::Shard;
-use crate::shard::limits::{FRAME_MERGE_LIMIT_BYTES, APPEND_SPLIT_BYTES};
+use crate::shard::limits::{APPEND_SPLIT_BYTES, FRAME_MERGE_LIMIT_BYTES};
 use crate::shard::placed::RecordOutcome;
 use crate::task;
 use futures::future::OptionFuture;
@@ -95,7 +95,12 @@ fn steps(shard: &Shard, topic: TopicId) -> Rc<ProduceBatcher> {
 
 /// Routes a batch of produce calls and starts their writes. The partitions in `closed` have refused these records
 /// already.
-fn place(shard: &Rc<Shard>, topic: TopicId, mut calls: Vec<ValidatedRecords>, closed: &[PartitionIndex]) {
+fn place(
+    shard: &Rc<Shard>,
+    topic: TopicId,
+    mut calls: Vec<ValidatedRecords>,
+    closed: &[PartitionIndex],
+) {
     let (state, is_alone) = (shard.state(), calls.len() == 1);
     let (mut frames, mut routes) = (Frames::default(), Vec::new());
     for admitted in &mut calls {

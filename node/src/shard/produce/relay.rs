@@ -73,7 +73,9 @@ async fn relay(shard: Rc<Shard>, call: Rc<PendingProduce>, key: PartitionKey, en
         };
         for (nth, (index, _)) in part.iter().enumerate() {
             match &answer {
-                Ok(appended) => call.set_outcome(*index, RecordOutcome::of(key.partition, appended, nth)),
+                Ok(appended) => {
+                    call.set_outcome(*index, RecordOutcome::of(key.partition, appended, nth))
+                }
                 Err(fault) => call.refuse(*index, fault.clone()),
             }
         }

@@ -70,7 +70,11 @@ impl ProduceBatcher {
             Start::Now => {}
             Start::AfterTurn => glommio::executor().yield_now().await,
             Start::AfterFramesInFlight => {
-                select(pin!(self.landed.notified()), pin!(pause(PRODUCE_BATCHING_WAIT_MS))).await;
+                select(
+                    pin!(self.landed.notified()),
+                    pin!(pause(PRODUCE_BATCHING_WAIT_MS)),
+                )
+                .await;
             }
         }
         if self.started.get() != number {

@@ -241,7 +241,11 @@ impl Dispatchers {
     pub(crate) fn records_waiting_for_dead_owners(&self) -> BTreeMap<NodeId, u64> {
         let mut all = BTreeMap::new();
         for running in &self.all {
-            for (owner, records) in running.borrow().dispatcher.records_waiting_for_dead_owners() {
+            for (owner, records) in running
+                .borrow()
+                .dispatcher
+                .records_waiting_for_dead_owners()
+            {
                 *all.entry(owner).or_default() += records;
             }
         }

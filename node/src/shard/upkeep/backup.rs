@@ -1,7 +1,7 @@
 //! A shard's part in a backup. While the backup runs, no segment of its logs is deleted and no copy session opens.
 
 use crate::faults;
-use crate::messages::{ReplySender, BackupHold, SegmentFileList};
+use crate::messages::{BackupHold, ReplySender, SegmentFileList};
 use crate::shard::Shard;
 use crate::shard::partition::Partition;
 use narad_core::ids::Offset;
@@ -34,7 +34,10 @@ impl Drop for JournalPin<'_> {
 
 impl Shard {
     /// Answers with a [`BackupHold`], and keeps the logs pinned until that is dropped.
-    pub(in crate::shard) async fn pin_logs_for_backup(&self, answer: ReplySender<Result<BackupHold, WireFault>>) {
+    pub(in crate::shard) async fn pin_logs_for_backup(
+        &self,
+        answer: ReplySender<Result<BackupHold, WireFault>>,
+    ) {
         self.upkeep.backups.update(|count| count + 1);
         self.run_hold(answer).await;
         self.upkeep.backups.update(|count| count - 1);

@@ -7,15 +7,17 @@
 use crate::clock::mono_ms;
 use crate::context::NodeContext;
 use crate::messages::UpkeepRequest;
-use crate::messages::commands::{HeldLeases, JOBS_MAX, QueueCommand, QueueCommandOutcome, RecordPosition, QueueCommandRequest};
+use crate::messages::commands::{
+    HeldLeases, JOBS_MAX, QueueCommand, QueueCommandOutcome, QueueCommandRequest, RecordPosition,
+};
 use crate::shard::Shard;
-use crate::shard::limits::{FLUSHES_AT_ONCE, COMMAND_METADATA_WAIT_MS};
+use crate::shard::limits::{COMMAND_METADATA_WAIT_MS, FLUSHES_AT_ONCE};
 use crate::shard::partition::Partition;
 use crate::{faults, names};
 use futures::future::join_all;
 use futures::stream::{self, StreamExt};
 use narad_core::ids::{Epoch, Offset, PartitionIndex, PartitionKey, TopicId};
-use narad_core::leases::{JobState, GiveBackError, OffsetRange};
+use narad_core::leases::{GiveBackError, JobState, OffsetRange};
 use narad_wire::error::{ErrorCode, WireFault};
 use narad_wire::view::JobAction;
 use std::collections::BTreeMap;
@@ -52,10 +54,12 @@ fn not_given_back(why: GiveBackError, partition: &Partition, offset: Offset) -> 
     let (what, hint) = match why {
         GiveBackError::Done => ("is done already", "narad peek shows the unfinished records"),
         GiveBackError::Due => ("waits for a consumer already", "nothing needs to be done"),
-        GiveBackError::Scheduled if partition.leases.borrow().policy().queue_delay_ms > Some(0) => (
-            "waits for its queue's DelaySeconds",
-            "lower that, which applies to all messages of the queue",
-        ),
+        GiveBackError::Scheduled if partition.leases.borrow().policy().queue_delay_ms > Some(0) => {
+            (
+                "waits for its queue's DelaySeconds",
+                "lower that, which applies to all messages of the queue",
+            )
+        }
         GiveBackError::Scheduled => (
             "waits for the time that its producer gave",
             "produce it again without a delay, and discard this one",
@@ -108,7 +112,10 @@ impl Shard {
         {
             return Err(faults::node_starting("the latest metadata"));
         }
-        let (mut partitions, mut outcome) = (self.open_partitions_of_topic(topic), QueueCommandOutcome::default());
+        let (mut partitions, mut outcome) = (
+            self.open_partitions_of_topic(topic),
+            QueueCommandOutcome::default(),
+        );
         partitions.retain(Partition::accepts_operator_commands);
         match what {
             QueueCommand::Follow => {
@@ -116,7 +123,9 @@ impl Shard {
                     drop(partition.delivery.lock().await);
                 }
             }
-            QueueCommand::Ingress { wait } => outcome.records = self.count_undispatched(topic, wait).await?,
+            QueueCommand::Ingress { wait } => {
+                outcome.records = self.count_undispatched(topic, wait).await?
+            }
             QueueCommand::Purge { ends } => return self.purge(partitions, &ends).await,
             QueueCommand::Cancel {
                 partition,
@@ -269,7 +278,11 @@ impl Shard {
     }
 
     /// Makes the effect of an operator's command durable. `records` is the number of records that it changed.
-    async fn save_command(&self, partition: &Partition, records: u64) -> Result<QueueCommandOutcome, WireFault> {
+    async fn save_command(
+        &self,
+        partition: &Partition,
+        records: u64,
+    ) -> Result<QueueCommandOutcome, WireFault> {
         partition.leases_changed();
         partition.signals.arrivals.notify_waiters();
         let saved = async {
@@ -298,7 +311,13 @@ impl Shard {
 }
 
 impl Partition {
-    fn list_jobs(&self, state: JobState, (first, from): RecordPosition, max: usize, into: &mut QueueCommandOutcome) {
+    fn list_jobs(
+        &self,
+        state: JobState,
+        (first, from): RecordPosition,
+        max: usize,
+        into: &mut QueueCommandOutcome,
+    ) {
         let (index, now) = (self.key().partition, mono_ms());
         self.expire_leases(now);
         let table = self.leases.borrow();

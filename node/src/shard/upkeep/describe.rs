@@ -65,7 +65,11 @@ pub(crate) fn view(state: &MetaState, topic: &Topic) -> TopicView {
 }
 
 /// As [`view`], without the dead-letter sources, which cost a pass over all topics.
-pub(crate) fn view_without_dead_letter_sources(state: &MetaState, topic: &Topic, with_partitions: bool) -> TopicView {
+pub(crate) fn view_without_dead_letter_sources(
+    state: &MetaState,
+    topic: &Topic,
+    with_partitions: bool,
+) -> TopicView {
     let partitions = (0..)
         .zip(topic.partitions.iter())
         .take_while(|_| with_partitions)
@@ -93,7 +97,10 @@ pub(crate) fn view_without_dead_letter_sources(state: &MetaState, topic: &Topic,
         owed_since_ms: child.earliest_record_time().0,
         ..ChildView::default()
     });
-    let (fed, all_settings) = (state.attached_parent(topic), settings_to_view(&topic.settings));
+    let (fed, all_settings) = (
+        state.attached_parent(topic),
+        settings_to_view(&topic.settings),
+    );
     TopicView {
         attached: fed.is_some(),
         delay_ms: fed.map_or(0, |(_, child)| child.delay_ms),

@@ -5,7 +5,7 @@
 
 use crate::clock::mono_ms;
 use crate::messages::PartitionStat;
-use crate::shard::{Shard, PartitionSlot, SlotState};
+use crate::shard::{PartitionSlot, Shard, SlotState};
 use narad_core::ids::{CopyId, PartitionKey, TopicId};
 use narad_core::reclaim::has_log;
 use narad_core::retention::Retention;
@@ -24,7 +24,10 @@ fn failure(slot: &PartitionSlot) -> Option<String> {
 }
 
 impl Shard {
-    fn owned_slots(&self, topic: Option<TopicId>) -> impl Iterator<Item = (CopyId, Rc<PartitionSlot>)> {
+    fn owned_slots(
+        &self,
+        topic: Option<TopicId>,
+    ) -> impl Iterator<Item = (CopyId, Rc<PartitionSlot>)> {
         let state = self.ctx.state();
         self.slots_of(topic).into_iter().filter_map(move |slot| {
             let epoch = state
@@ -57,7 +60,10 @@ impl Shard {
                 .filter(|open| open.copy == copy)
                 .map(|open| open.counters(retention)),
             failure: failure(&slot).unwrap_or_default(),
-            lags: slot.open().map(|open| open.child_lags()).unwrap_or_default(),
+            lags: slot
+                .open()
+                .map(|open| open.child_lags())
+                .unwrap_or_default(),
         });
         stats
             .filter(|stat| stat.figures.is_some() || !stat.failure.is_empty())

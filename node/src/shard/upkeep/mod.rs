@@ -9,12 +9,12 @@
 //! owners into topic views, and `depth` computes the queue depths for the metrics.
 
 pub(super) mod backup;
+pub(crate) mod commands;
 pub(super) mod compaction;
 pub(super) mod depth;
 pub(crate) mod describe;
 mod health;
 pub(super) mod idle_logs;
-pub(crate) mod commands;
 pub(super) mod reconcile;
 pub(super) mod retention;
 pub(super) mod scrub;
@@ -64,7 +64,9 @@ pub(super) async fn serve(shard: Rc<Shard>, request: UpkeepRequest) {
         }
         UpkeepRequest::Summary { answer } => drop(answer.send(shard.summary())),
         UpkeepRequest::Trim { topic, answer } => drop(answer.send(shard.trim(topic).await)),
-        UpkeepRequest::Command { order, answer } => drop(answer.send(shard.run_queue_command(order).await)),
+        UpkeepRequest::Command { order, answer } => {
+            drop(answer.send(shard.run_queue_command(order).await))
+        }
         UpkeepRequest::PinForBackup { answer } => shard.pin_logs_for_backup(answer).await,
         UpkeepRequest::Depths { answer } => drop(answer.send(shard.depths().await)),
     }

@@ -36,7 +36,11 @@ pub(crate) async fn run(shard: Rc<Shard>) {
         let changed = seen.as_ref().and_then(|seen| state.changed_since(seen));
         match changed.filter(|_| Instant::now() < full_pass_at) {
             Some(changed) => {
-                keys.extend(changed.into_iter().filter(|key| shard.hashes_to_this_shard(*key)));
+                keys.extend(
+                    changed
+                        .into_iter()
+                        .filter(|key| shard.hashes_to_this_shard(*key)),
+                );
                 keys.iter()
                     .for_each(|key| reconcile_one(&shard, &state, *key));
                 shard.dispatchers.metadata_changed();

@@ -36,7 +36,9 @@ impl Partition {
 
     /// The end of the records below `hwm` that count as acked because the topic only feeds its children.
     fn fed_end(&self, topic: &Topic, hwm: Offset) -> Option<Offset> {
-        topic.only_feeds_children().then(|| self.deletable_end(topic, hwm))
+        topic
+            .only_feeds_children()
+            .then(|| self.deletable_end(topic, hwm))
     }
 
     /// Acks and deletes what the topic's settings allow of the records below `hwm`.
@@ -108,7 +110,9 @@ pub(crate) async fn delete_acked(shard: Rc<Shard>) {
         let (state, now, before) = (shard.ctx.state(), mono_ms(), std::mem::take(&mut looks));
         let topics = state.topics.values();
         let mut due = Vec::new();
-        for topic in topics.filter(|topic| topic.settings.delete_acked || topic.only_feeds_children()) {
+        for topic in
+            topics.filter(|topic| topic.settings.delete_acked || topic.only_feeds_children())
+        {
             for partition in shard.open_partitions_of_topic(topic.id) {
                 let (log, hwm) = (&partition.log, partition.log.hwm());
                 let (last_hwm, since) = before

@@ -1,7 +1,7 @@
 //! Every RPC method and HTTP route: in clear text, as nobody, as a user without the grant, and with it.
 
 use super::{Secure, node, on_tokio};
-use narad_core::access::{RequiredPermission, Operation, Principal};
+use narad_core::access::{Operation, Principal, RequiredPermission};
 use narad_schema::client_capnp::{Setting, node};
 use narad_wire::error::denied;
 use std::collections::BTreeSet;

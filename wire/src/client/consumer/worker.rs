@@ -287,8 +287,10 @@ impl<R: Runtime> Worker<R> {
                 Some(Ok(None)) if !parks => {}
                 Some(Ok(None)) => {
                     if may_end {
-                        let looked =
-                            until(self.topics_are_empty(&mut stall), self.reached(Phase::Stopping));
+                        let looked = until(
+                            self.topics_are_empty(&mut stall),
+                            self.reached(Phase::Stopping),
+                        );
                         if looked.await.unwrap_or(Ok(true))? {
                             break;
                         }

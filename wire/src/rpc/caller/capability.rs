@@ -2,7 +2,7 @@
 
 use super::questions::{OutstandingCall, OutstandingCalls};
 use crate::limits::MESSAGE_FIRST_WORDS;
-use crate::rpc::messages::{self, MessageBuilder, CapTable, ReceivedMessage, protocol_violation};
+use crate::rpc::messages::{self, CapTable, MessageBuilder, ReceivedMessage, protocol_violation};
 use capnp::capability::{self, Promise, RemotePromise};
 use capnp::private::capability::{
     ClientHook, ParamsHook, PipelineHook, PipelineOp, RequestHook, ResponseHook, ResultsHook,
@@ -211,7 +211,9 @@ fn results_of(message: &ReceivedMessage) -> Result<payload::Reader<'_>> {
     match answer?.which()? {
         return_::Results(payload) => payload,
         return_::Exception(exception) => Err(messages::read_exception(exception?)),
-        _ => Err(protocol_violation("a Return with neither results nor an exception")),
+        _ => Err(protocol_violation(
+            "a Return with neither results nor an exception",
+        )),
     }
 }
 

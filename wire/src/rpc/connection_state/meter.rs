@@ -27,7 +27,9 @@ impl ConnectionState {
     /// Charges this connection's memory to an account from now on.
     pub fn charge_to(&self, account: Rc<MemoryAccount>) {
         let meter = self.memory_meter();
-        meter.answers.replace(account.charge(MemoryShare::Answers, 0));
+        meter
+            .answers
+            .replace(account.charge(MemoryShare::Answers, 0));
         meter.account.replace(Some(account));
         self.update_response_memory();
     }
@@ -42,9 +44,9 @@ impl ConnectionState {
     #[must_use]
     pub fn charge(&self, share: MemoryShare, bytes: u64) -> MemoryReservation {
         let account = self.memory_meter().account.borrow();
-        account
-            .as_ref()
-            .map_or(MemoryReservation::NONE, |account| account.charge(share, bytes))
+        account.as_ref().map_or(MemoryReservation::NONE, |account| {
+            account.charge(share, bytes)
+        })
     }
 
     fn admits(&self, share: MemoryShare, bytes: u64) -> bool {
@@ -93,13 +95,15 @@ impl ConnectionState {
             // Calls are held back at a lower threshold, so a peer that keeps up can still send its `Finish`.
             let is_beyond =
                 pool.used(share) > pool.limit(share) / 10 * 8 && !account.admits(share, 0);
-            self.unsent_bytes() >= UNSENT_RESPONSES_MAX_BYTES || (is_beyond && self.held_bytes(share) > 0)
+            self.unsent_bytes() >= UNSENT_RESPONSES_MAX_BYTES
+                || (is_beyond && self.held_bytes(share) > 0)
         })
     }
 
     /// Waits while [`Self::exceeds_response_memory`] holds.
     pub(in crate::rpc) async fn until_readable(&self) {
-        self.wait_for_write_capacity(UNSENT_RESPONSES_MAX_BYTES).await;
+        self.wait_for_write_capacity(UNSENT_RESPONSES_MAX_BYTES)
+            .await;
         let Some(account) = self.account().filter(|_| self.exceeds_response_memory()) else {
             return;
         };

@@ -3,7 +3,7 @@
 //! Invariants: the total stays within [`PARTIAL_MESSAGES_MAX_BYTES`]; beyond that, the connection that has stalled longest
 //! is closed.
 
-use crate::limits::{PARTIAL_MESSAGES_PREALLOCATION_BYTES, PARTIAL_MESSAGES_MAX_BYTES};
+use crate::limits::{PARTIAL_MESSAGES_MAX_BYTES, PARTIAL_MESSAGES_PREALLOCATION_BYTES};
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::task::Waker;

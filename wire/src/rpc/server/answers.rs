@@ -7,8 +7,8 @@
 
 use super::handler::{Handler, Reply, Request, WokenCalls, payload_of, return_of};
 use crate::limits::{ANSWER_COST_BYTES, EXPORT_COST_BYTES, MESSAGE_FIRST_WORDS, NESTING_LIMIT};
-use crate::rpc::connection_state::{ResponseMemoryGuard, ConnectionState};
-use crate::rpc::messages::{self, MessageBuilder, CapTable, ReceivedMessage, protocol_violation};
+use crate::rpc::connection_state::{ConnectionState, ResponseMemoryGuard};
+use crate::rpc::messages::{self, CapTable, MessageBuilder, ReceivedMessage, protocol_violation};
 use crate::rpc::outbox::Outbox;
 use capnp::private::capability::{ClientHook, PipelineOp};
 use capnp::serialize::compute_serialized_size_in_words;
@@ -166,7 +166,9 @@ impl ServerCallTable {
                 let extra = "the peer has aborted".into();
                 return Err(Error { kind, extra });
             }
-            Ok(message::Unimplemented(_)) => return Err(protocol_violation("a refusal of a Return")),
+            Ok(message::Unimplemented(_)) => {
+                return Err(protocol_violation("a refusal of a Return"));
+            }
             _ => drop(self.send(messages::unimplemented(root)?, 0)),
         }
         Ok(())

@@ -1,6 +1,6 @@
 //! One running call: its parameters and results as the generated code takes them, and its waker.
 
-use crate::rpc::messages::{self, MessageBuilder, CapTable, ReceivedMessage};
+use crate::rpc::messages::{self, CapTable, MessageBuilder, ReceivedMessage};
 use capnp::capability::Promise;
 use capnp::private::capability::{ClientHook, ParamsHook, PipelineHook, RequestHook, ResultsHook};
 use capnp::traits::ImbueMut;

@@ -83,11 +83,13 @@ impl History {
             let is_recent = |one: &Record| one.sent >= Some(WallMs(since));
             let recent = self.log.iter().position(is_recent);
             let recent = recent.map_or(self.hwm(), |at| Offset(at as u64));
-            let next = Some(self.table.next_due_time_to_review(recent)).filter(|next| *next < self.hwm());
+            let next =
+                Some(self.table.next_due_time_to_review(recent)).filter(|next| *next < self.hwm());
             if let Some(next) = next {
                 self.table.reschedule(next, self.due(next), clock(self.now));
             }
-            self.table.set_due_time_review_offset(next.map(|next| next.plus(1)));
+            self.table
+                .set_due_time_review_offset(next.map(|next| next.plus(1)));
         }
         while let Some(at) = self.table.next_to_index(self.hwm(), usize::MAX) {
             self.table.index_key(at, Some(self.log[at.0 as usize].key));
@@ -98,7 +100,11 @@ impl History {
     fn take(&mut self) {
         self.read();
         let (clock, max) = (clock(self.now), 1 + self.rng.below(4));
-        for offset in offsets(&self.table.take_key_batches(clock.mono, self.hwm(), max, true)) {
+        for offset in offsets(
+            &self
+                .table
+                .take_key_batches(clock.mono, self.hwm(), max, true),
+        ) {
             let (at, due) = (offset.0 as usize, self.due(offset));
             if due.is_some_and(|due| self.table.defer(offset, due, clock)) {
                 continue;
@@ -176,7 +182,8 @@ impl History {
         assert_eq!(told_counts, counts, "at {now:?}: {:?}", self.log);
         assert_eq!(told.blocked_by, (told.blocked > 0).then_some(Block::Key));
         let listed = self.table.unfinished(run(0, hwm.0), false, now);
-        let is_scheduled = |job: &UnfinishedJob| job.state == JobState::Delayed && job.deliveries == 0;
+        let is_scheduled =
+            |job: &UnfinishedJob| job.state == JobState::Delayed && job.deliveries == 0;
         assert_eq!(listed.filter(is_scheduled).count() as u64, told.scheduled);
     }
 }

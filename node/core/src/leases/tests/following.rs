@@ -87,7 +87,11 @@ fn a_new_owner_delivers_only_new_records_until_the_handover() {
     assert!(source.accept_sync_request(lost));
     source.next_update(Follower::Target, NOW);
     assert_eq!(source.grant(Offset(1), NOW, VISIBLE), None);
-    assert!(source.accept_sync_request(call) && !source.accept_sync_request(lost) && !source.may_settle(offset));
+    assert!(
+        source.accept_sync_request(call)
+            && !source.accept_sync_request(lost)
+            && !source.may_settle(offset)
+    );
     assert!(!stream.accept_response(lost) && stream.accept_response(call));
     target.apply_handover_update(&source.next_update(Follower::Target, NOW), NOW);
     assert_eq!(target.take(NOW, Offset(4), 9, true), [run(1, 3)]);

@@ -89,7 +89,9 @@ impl History {
 
     fn save(&mut self) -> bool {
         let (now, budget) = (MonoMs(self.now), 1 + self.rng.below(30));
-        let update = self.table.next_update_limited(Follower::Journal, now, budget);
+        let update = self
+            .table
+            .next_update_limited(Follower::Journal, now, budget);
         if self.rng.chance(20) {
             self.table.resend_last_update(Follower::Journal);
             return true;

@@ -118,8 +118,14 @@ fn only_an_ack_in_time_minds_that_its_lease_has_expired() {
 #[test]
 fn the_time_of_the_first_lease_stays_until_the_record_is_done() {
     let mut t = table();
-    assert_eq!(t.track_first_lease_time(Offset(0), 1, WallMs(5)), Some(WallMs(5)));
-    assert_eq!(t.track_first_lease_time(Offset(0), 2, WallMs(9)), Some(WallMs(5)));
+    assert_eq!(
+        t.track_first_lease_time(Offset(0), 1, WallMs(5)),
+        Some(WallMs(5))
+    );
+    assert_eq!(
+        t.track_first_lease_time(Offset(0), 2, WallMs(9)),
+        Some(WallMs(5))
+    );
     assert_eq!(t.track_first_lease_time(Offset(1), 2, WallMs(9)), None);
     t.mark_done(run(0, 1));
     assert_eq!(t.memory_bytes(), 0);

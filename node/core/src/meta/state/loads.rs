@@ -16,7 +16,10 @@ pub struct Loads(Arc<(Topics, BTreeMap<NodeId, usize>)>);
 
 impl Loads {
     /// The partitions of each node, a moving one at its target. Costs what has changed since the last call.
-    pub(in crate::meta) fn partitions_per_node(&mut self, topics: &Topics) -> &BTreeMap<NodeId, usize> {
+    pub(in crate::meta) fn partitions_per_node(
+        &mut self,
+        topics: &Topics,
+    ) -> &BTreeMap<NodeId, usize> {
         let (seen, counts) = Arc::make_mut(&mut self.0);
         for node in only_in(topics, seen) {
             *counts.entry(node.clone()).or_default() += 1;

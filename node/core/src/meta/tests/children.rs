@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::defaults::{CHILDREN_MAX, DELAY_MAX_MS, RETENTION_MARGIN_MS};
-use crate::reclaim::{StagingCleanup, CopyStatus, decide_staging_cleanup, copy_status};
+use crate::reclaim::{CopyStatus, StagingCleanup, copy_status, decide_staging_cleanup};
 use alloc::vec;
 
 fn to(parent: TopicId, delay_ms: u64) -> Attachment {
@@ -120,7 +120,13 @@ fn growing_keeps_balance_and_a_child_off_its_parents_nodes() {
             world.done(grow(topic, 9));
             assert_eq!(world.owners(topic)[..3], before);
         }
-        assert!(world.state.partition_counts_by_node().values().all(|held| held.owned == 6));
+        assert!(
+            world
+                .state
+                .partition_counts_by_node()
+                .values()
+                .all(|held| held.owned == 6)
+        );
         assert!(
             world
                 .owners(topics[0])

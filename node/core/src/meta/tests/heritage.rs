@@ -61,7 +61,9 @@ fn a_node_of_another_cluster_and_one_that_was_never_a_member_are_strangers() {
             ..heritage(Some(B))
         };
         assert_eq!(
-            world.state.check_provenance(&node(id), id, false, &heritage),
+            world
+                .state
+                .check_provenance(&node(id), id, false, &heritage),
             Err(other)
         );
     }
@@ -98,10 +100,15 @@ fn a_log_with_more_than_a_replaced_quorum_kept_is_not_continued() {
     let mut world = World::new(3);
     let all = [point(1, 5), point(2, 9), point(3, 4), point(3, 12)];
     for committed in all {
-        assert!(world.state.is_continuation_of_log(None, committed), "nothing was lost");
+        assert!(
+            world.state.is_continuation_of_log(None, committed),
+            "nothing was lost"
+        );
     }
     assert!(
-        !world.state.is_continuation_of_log(Some(RecoveryId(7)), point(1, 1)),
+        !world
+            .state
+            .is_continuation_of_log(Some(RecoveryId(7)), point(1, 1)),
         "of a later one"
     );
     world.state.applied = RaftIndex(50);
@@ -138,7 +145,9 @@ fn one_that_joined_in_what_a_replaced_quorum_lost_is_told_from_a_stranger() {
     world.done(identify(A));
     let lost = |world: &World, id: u64, cluster, recovery: Option<u64>| {
         let recovery = recovery.map(RecoveryId);
-        world.state.joined_only_lost_quorum(&node(id), cluster, recovery)
+        world
+            .state
+            .joined_only_lost_quorum(&node(id), cluster, recovery)
     };
     assert!(!lost(&world, 9, Some(A), None), "nothing was lost");
     let end = world.state.applied.0;
@@ -168,10 +177,21 @@ fn topics_are_not_given_the_identity_of_one_that_was_lost() {
     let again = world.topic("b", 1, None);
     assert_ne!(again, gone);
     assert_eq!(world.state.topic_id_at(world.state.applied), again);
-    assert!(world.state.has_applied_creation_of(kept) && world.state.has_applied_creation_of(again));
-    assert!(!world.state.has_applied_creation_of(gone) && world.state.is_topic_of_lost_quorum(gone));
-    assert!(!world.state.has_applied_creation_of(future) && !world.state.is_topic_of_lost_quorum(future));
+    assert!(
+        world.state.has_applied_creation_of(kept) && world.state.has_applied_creation_of(again)
+    );
+    assert!(
+        !world.state.has_applied_creation_of(gone) && world.state.is_topic_of_lost_quorum(gone)
+    );
+    assert!(
+        !world.state.has_applied_creation_of(future)
+            && !world.state.is_topic_of_lost_quorum(future)
+    );
     let before = [kept, again];
-    assert!(before.iter().all(|topic| !world.state.is_topic_of_lost_quorum(*topic)));
+    assert!(
+        before
+            .iter()
+            .all(|topic| !world.state.is_topic_of_lost_quorum(*topic))
+    );
     assert!(again.0 < 1 << 53, "exact in every JSON reader");
 }

@@ -55,14 +55,22 @@ impl World {
             .into_iter()
             .map(|(node, held)| (node, held.owned + held.inbound - held.outbound));
         assert_eq!(
-            *self.state.loads.clone().partitions_per_node(&self.state.topics),
+            *self
+                .state
+                .loads
+                .clone()
+                .partitions_per_node(&self.state.topics),
             counted.filter(|(_, count)| *count > 0).collect()
         );
         let mut share = NodePartitions::default();
         for state in [&before, &self.state] {
             share.update_from_metadata(&node(1), &alloc::sync::Arc::new(state.clone()));
         }
-        let held = self.state.partition_counts_by_node().remove(&node(1)).unwrap_or_default();
+        let held = self
+            .state
+            .partition_counts_by_node()
+            .remove(&node(1))
+            .unwrap_or_default();
         assert_eq!(
             (share.owned, share.inbound.len(), share.outbound.len()),
             (held.owned, held.inbound, held.outbound)

@@ -35,8 +35,12 @@ fn a_topic_is_spread_and_the_cluster_stays_balanced() {
             .min()
             .unwrap();
         assert!(most - least <= 1, "{spread:?}");
-        let owned: alloc::vec::Vec<usize> =
-            world.state.partition_counts_by_node().values().map(|h| h.owned).collect();
+        let owned: alloc::vec::Vec<usize> = world
+            .state
+            .partition_counts_by_node()
+            .values()
+            .map(|h| h.owned)
+            .collect();
         assert!(
             owned.iter().max().unwrap() - owned.iter().min().unwrap() <= 1,
             "{owned:?}"

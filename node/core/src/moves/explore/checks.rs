@@ -78,9 +78,10 @@ impl World {
 
     fn appendable(&self) -> bool {
         let owner = &self.nodes[self.index_of(&self.view().owner)];
-        owner
-            .source
-            .as_ref()
-            .is_some_and(|s| s.side.may_append(self.now, owner.lease.valid_until()).is_ok())
+        owner.source.as_ref().is_some_and(|s| {
+            s.side
+                .may_append(self.now, owner.lease.valid_until())
+                .is_ok()
+        })
     }
 }

@@ -7,7 +7,8 @@ use crate::ids::{CopyId, DeathGeneration, HandoffId, MonoMs, Offset, RaftIndex};
 use crate::meta::{Assignment, MemberStatus, Reply};
 use crate::moves::source::SourceInput;
 use crate::moves::target::{
-    ConfirmedAssignment, InstalledCopyAtStartup, OwnerLiveness, ProposeOutcome, TargetEffect, TargetInput, TargetMove,
+    ConfirmedAssignment, InstalledCopyAtStartup, OwnerLiveness, ProposeOutcome, TargetEffect,
+    TargetInput, TargetMove,
 };
 
 impl World {

@@ -112,9 +112,10 @@ impl TargetMove {
                 self.note_error(why.into(), out);
                 self.reset(out);
             }
-            Comparison::Diverged => {
-                self.set_aside(staged::lost_or_changed_at_source(&self.manifest, &self.staged), out)
-            }
+            Comparison::Diverged => self.set_aside(
+                staged::lost_or_changed_at_source(&self.manifest, &self.staged),
+                out,
+            ),
             Comparison::Stale => self.enter(Step::Trim, out),
             Comparison::Prefix { ask } if ask > 0 && !self.compared => {
                 self.enter(Step::CheckPrefixes, out);

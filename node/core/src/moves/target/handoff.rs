@@ -213,7 +213,11 @@ impl TargetMove {
         self.enter(if lost { Step::AskFlip } else { Step::Flip }, out);
     }
 
-    fn handoff_asked(&mut self, confirmed: Option<ConfirmedAssignment>, out: &mut Vec<TargetEffect>) {
+    fn handoff_asked(
+        &mut self,
+        confirmed: Option<ConfirmedAssignment>,
+        out: &mut Vec<TargetEffect>,
+    ) {
         let Some(confirmed) = confirmed else {
             self.retry_leader(Step::AskHandoff, out);
             return;

@@ -65,7 +65,10 @@ pub(super) fn is_sealed(manifest: &Manifest, id: SegmentId) -> bool {
 
 /// Staged segments that the source has lost, or has sealed with other contents. The source's disk
 /// may have lost data that is staged here.
-pub(super) fn lost_or_changed_at_source(manifest: &Manifest, staged: &[SegmentState]) -> Vec<SegmentId> {
+pub(super) fn lost_or_changed_at_source(
+    manifest: &Manifest,
+    staged: &[SegmentState],
+) -> Vec<SegmentId> {
     let contradicts = |s: &&SegmentState| match find(manifest, s.id) {
         None => !is_stale(manifest, s),
         Some(own) if own.sealed => {
@@ -79,7 +82,10 @@ pub(super) fn lost_or_changed_at_source(manifest: &Manifest, staged: &[SegmentSt
 }
 
 /// Staged prefixes that are shorter than the source's.
-pub(super) fn prefixes_to_verify(manifest: &Manifest, staged: &[SegmentState]) -> Vec<SegmentState> {
+pub(super) fn prefixes_to_verify(
+    manifest: &Manifest,
+    staged: &[SegmentState],
+) -> Vec<SegmentState> {
     staged
         .iter()
         .filter(|s| s.durable_len > 0)
@@ -251,7 +257,10 @@ mod tests {
         ];
         // A shorter prefix needs the source's check, and the active segment may have been truncated
         // and rewritten. A segment missing from the manifest is lost at the source.
-        assert_eq!(lost_or_changed_at_source(&m, &staged), vec![staged[1].id, staged[4].id]);
+        assert_eq!(
+            lost_or_changed_at_source(&m, &staged),
+            vec![staged[1].id, staged[4].id]
+        );
         assert!(is_sealed(&m, staged[2].id) && !is_sealed(&m, staged[3].id));
     }
 

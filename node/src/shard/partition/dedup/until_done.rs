@@ -6,15 +6,15 @@
 use super::{NO_ROOM_FOR_IDS, hashed, id_of};
 use crate::clock::mono_ms;
 use crate::shard::limits::{
-    DEDUP_EXPIRY_BATCH, DEDUP_LOAD_MEMORY_PERCENT, DEDUP_LOAD_RETRY_MS, PRODUCE_MEMORY_LIMIT_PERCENT, SALVAGE_BYTES,
-    SALVAGE_RECORDS,
+    DEDUP_EXPIRY_BATCH, DEDUP_LOAD_MEMORY_PERCENT, DEDUP_LOAD_RETRY_MS,
+    PRODUCE_MEMORY_LIMIT_PERCENT, SALVAGE_BYTES, SALVAGE_RECORDS,
 };
 use crate::shard::partition::{InFlight, Partition};
 use crate::shard::pause;
 use crate::{faults, names};
-use narad_core::dedup::{Id, DedupTable, AdmitError, AssignedOffset, AdmittedBatch};
+use narad_core::dedup::{AdmitError, AdmittedBatch, AssignedOffset, DedupTable, Id};
 use narad_core::ids::{Offset, WallMs};
-use narad_core::leases::{JobState, UnfinishedJob, OffsetRange};
+use narad_core::leases::{JobState, OffsetRange, UnfinishedJob};
 use narad_storage::StorageError;
 use narad_wire::error::{ErrorCode, WireFault};
 use narad_wire::view::CancelOutcome;
@@ -41,7 +41,9 @@ impl Partition {
     fn next_unfinished(&self, run: OffsetRange) -> Option<Offset> {
         let to = run.to.min(self.log.hwm());
         let leases = self.leases.borrow();
-        let next = leases.unfinished(OffsetRange { to, ..run }, true, mono_ms()).next();
+        let next = leases
+            .unfinished(OffsetRange { to, ..run }, true, mono_ms())
+            .next();
         next.map(|job| job.offset)
     }
 
@@ -57,7 +59,9 @@ impl Partition {
                     return Ok(None);
                 }
                 // Keep loading a small id table even if other partitions have used up the memory.
-                if table.sweep_len() > SALVAGE_RECORDS && !self.has_memory(DEDUP_LOAD_MEMORY_PERCENT) {
+                if table.sweep_len() > SALVAGE_RECORDS
+                    && !self.has_memory(DEDUP_LOAD_MEMORY_PERCENT)
+                {
                     drop(table);
                     self.give_up_reading().await;
                     return Ok(None);
@@ -154,7 +158,11 @@ impl Partition {
         Ok(outcomes.max().unwrap_or_default())
     }
 
-    fn end_by_id(self: &Rc<Self>, key: Option<&[u8]>, id: &[u8]) -> Result<Vec<UnfinishedJob>, WireFault> {
+    fn end_by_id(
+        self: &Rc<Self>,
+        key: Option<&[u8]>,
+        id: &[u8],
+    ) -> Result<Vec<UnfinishedJob>, WireFault> {
         let (rule, now) = (self.dedup_rule(), mono_ms());
         if !rule.is_until_done {
             return Err(faults::cancel_needs_dedup_until_done());

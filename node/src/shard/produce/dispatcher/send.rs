@@ -110,9 +110,10 @@ impl Shard {
             Duration::from_millis(PEER_APPEND_MS),
         )
         .await?;
-        self.ctx
-            .full_of_delays
-            .set_limit_reached(key, is_full.then_some(crate::delays::DelayLimit::ReportedByOwner));
+        self.ctx.full_of_delays.set_limit_reached(
+            key,
+            is_full.then_some(crate::delays::DelayLimit::ReportedByOwner),
+        );
         Ok(appended)
     }
 }

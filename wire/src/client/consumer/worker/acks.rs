@@ -113,6 +113,8 @@ impl<R: Runtime> Worker<R> {
             }
             Ok(leased)
         };
-        client.call_with_failover(CallKind::Query, deadline, attempt).await
+        client
+            .call_with_failover(CallKind::Query, deadline, attempt)
+            .await
     }
 }

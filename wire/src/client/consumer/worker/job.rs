@@ -207,7 +207,11 @@ impl<R: Runtime> Worker<R> {
     async fn retry_delay_ms(&self, id: JobId, deliveries: u32) -> u32 {
         let locator = self.sources[id.source].locator();
         locator.mark_stale();
-        until(locator.get_or_refresh(), self.sleep(limits::WORKER_LOOKUP_MS)).await;
+        until(
+            locator.get_or_refresh(),
+            self.sleep(limits::WORKER_LOOKUP_MS),
+        )
+        .await;
         if locator.cached().has_backoff || self.is_last(id, deliveries) {
             return 0;
         }
@@ -254,7 +258,12 @@ impl<R: Runtime> Worker<R> {
 
     /// Settles a job's lease, and returns the action that the owner applied. A refused postpone or reject becomes a
     /// nack.
-    async fn settle(&self, id: JobId, deliveries: u32, mut verdict: SettleAction) -> Option<SettleAction> {
+    async fn settle(
+        &self,
+        id: JobId,
+        deliveries: u32,
+        mut verdict: SettleAction,
+    ) -> Option<SettleAction> {
         let why = loop {
             let error = match self.send(id, &verdict).await {
                 Some(Ok(())) => {

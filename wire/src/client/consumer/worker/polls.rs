@@ -238,7 +238,12 @@ impl<R: Runtime> Worker<R> {
             // While the owner is away, the client repeats this in the background.
             let _ = self
                 .client
-                .settle_with_background_retry(&source.topic, &leases, SettleAction::Unread, Duration::ZERO)
+                .settle_with_background_retry(
+                    &source.topic,
+                    &leases,
+                    SettleAction::Unread,
+                    Duration::ZERO,
+                )
                 .await;
             self.long_polls.send_modify(|polls| polls.returning -= 1);
         }

@@ -5,7 +5,9 @@
 
 use super::{Failure, Held, JobId, Phase, Worker, until};
 use crate::error::{ErrorCode, WireError, WireFault};
-use crate::limits::{WORKER_UNSTARTABLE_RECORDS_MAX, WORKER_START_FAILURE_WAIT_MS, WORKER_START_FAILURES_HELD_MAX};
+use crate::limits::{
+    WORKER_START_FAILURE_WAIT_MS, WORKER_START_FAILURES_HELD_MAX, WORKER_UNSTARTABLE_RECORDS_MAX,
+};
 use crate::runtime::Runtime;
 use narad_core::ids::{Offset, PartitionIndex};
 use std::cell::RefCell;
@@ -71,7 +73,10 @@ impl<R: Runtime> Worker<R> {
         loop {
             self.when_held(|held| on_trial(held) == held.len()).await;
             let another = self.when_held(|held| on_trial(held) < held.len());
-            if until(another, self.sleep(WORKER_START_FAILURE_WAIT_MS)).await.is_none() {
+            if until(another, self.sleep(WORKER_START_FAILURE_WAIT_MS))
+                .await
+                .is_none()
+            {
                 return;
             }
         }
