@@ -9,7 +9,7 @@ using Peer = import "peer.capnp";
 
 interface Node {
   info @0 () -> (info :NodeInfo, timeMs :UInt64, cluster :UInt64);
-  # Who answers: id, version, limits; its wall clock and the id of its cluster (each 0: not told).
+  # Who answers: id, version, limits; its wall clock and the id of its cluster (each 0: not reported).
 
   produce @1 (topic :Text, records :List(Common.Record), partition :Int32 = -1, hops :UInt8 = 0)
       -> (results :List(ProduceResult), error :Common.Error);
@@ -72,7 +72,7 @@ interface Node {
     -> (topic :Topic, error :Common.Error);
   # With a retention that is not 0, each partition says what that would delete. Nothing is changed.
   deleteTopic @10 (name :Text) -> (error :Common.Error);
-  # Detaches its children. Topics whose dead-letter topic it is keep their spent records. See previewRemoval.
+  # Detaches its children. Topics whose dead-letter topic it is keep their exhausted records. See previewRemoval.
 
   members @11 (local :Bool = false)
       -> (members :List(Member), leader :Text, term :UInt64, applied :UInt64, error :Common.Error, local :Bool);
@@ -125,7 +125,7 @@ interface Node {
   # that node, and all topics, without figures. Both as a leader has just confirmed them; unavailable
   # where none has. lost: it was a member only in what a replaced quorum alone knew, as the cluster that the
   # disk names and the latest replacement in its log say (each 0: none). The result's cluster is the one that
-  # answers (0: not told).
+  # answers (0: not reported).
 
   confirmClock @24 () -> (timeMs :UInt64, error :Common.Error);
   # The operator says that the clock of this very node is right, after it has leapt; answers its time.
@@ -398,7 +398,7 @@ struct Topic {
   attached @5 :Bool;       # the parent feeds it; otherwise that one counts for placement only
   delayMs @6 :UInt64;      # of an attached topic; 0: none
   children @7 :List(Child);
-  deadLetterMissing @8 :Bool;        # settings.deadLetter names no topic, so spent records wait in their partitions
+  deadLetterMissing @8 :Bool;        # settings.deadLetter names no topic, so exhausted records wait in their partitions
   deadLetterSources @9 :List(Text);  # the topics whose dead-letter topic it is; locate leaves them out
   atQuota @10 :Bool;                 # it holds settings.quotaBytes, so produce is refused
 }
@@ -463,11 +463,11 @@ struct Member {
   version @11 :Text;
   diskFreeBytes @12 :UInt64;
   diskUsedBytes @13 :UInt64;
-  undispatched @14 :UInt64;   # records in its ingress WALs, as last told; at the leader only
+  undispatched @14 :UInt64;   # records in its ingress WALs, as last reported; at the leader only
   held @15 :Text;          # what holds its removal back; empty when nothing does
   incarnation @16 :UInt64;
   untold @17 :Bool;        # it has told the present leader nothing yet: disk bytes and undispatched are not known
-  failedPartitions @18 :UInt32;  # that it owns and cannot open, write or read, as last told
+  failedPartitions @18 :UInt32;  # that it owns and cannot open, write or read, as last reported
   holds @19 :List(Hold);   # `held` for programs; older nodes leave it empty
 }
 
@@ -559,5 +559,5 @@ struct LostPartition {
   epoch @2 :UInt64;
   bytes @3 :UInt64;        # as told last; 0: unknown, unless bytesTold
   target @4 :Text;         # where a copy of it is under way, which would be given up too; else empty
-  bytesTold @5 :Bool;      # its size was told to the present leader
+  bytesTold @5 :Bool;      # its size was reported to the present leader
 }

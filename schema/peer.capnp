@@ -20,7 +20,7 @@ interface Peer {
   heartbeat @3 (beat :Heartbeat) -> (commitIndex :UInt64, leaseMs :UInt32, term :UInt64,
                                       registered :Bool,
           error :Common.Error, timeMs :UInt64);
-  # timeMs: the leader's wall clock; 0: not told.
+  # timeMs: the leader's wall clock; 0: not reported.
   # At the leader. leaseMs 0: this answer renews no lease (the node is marked dead, or unknown).
   # A lease counts from the sending of the beat, once commitIndex is applied at the sender.
 
@@ -83,7 +83,7 @@ interface Peer {
   # stops serving consumers for good. refused: this node does not have the table, or the call is late.
 
   queueOrder @19 (order :Data) -> (outcome :Data, error :Common.Error);
-  # JSON: an operator's question or order about one topic, for every shard of this node (node/src/messages/orders.rs).
+  # JSON: an operator's question or order about one topic, for every shard of this node (node/src/messages/commands.rs).
 
   relay @20 (partition :Common.Partition, records :List(Common.Record))
     -> (slots :List(Slot), error :Common.Error, fullOfDelays :Bool);
@@ -157,7 +157,7 @@ struct Manifest {
   writeBytesPerS @7 :UInt64;   # W, as the owner measures it
   bulkToken @8 :UInt64;        # what the bulk channel wants to see for this session
   acked @9 :List(Range);     # above the frontier: in order, apart, below hwm, at most 1024
-  storedMs @10 :List(UInt64);  # when each segment's last record was stored; empty: not told
+  storedMs @10 :List(UInt64);  # when each segment's last record was stored; empty: not reported
   cursors @11 :List(Cursor);   # at most 108
 }
 

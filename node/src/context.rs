@@ -128,7 +128,7 @@ impl SteeringTable {
         self.table().get(&key)?.active_at(crate::clock::mono_ms())
     }
 
-    /// As `now`, for a record that any steering would divert. Also records that the partition receives such records.
+    /// As `current`, for a record that any steering would divert. Also records that the partition receives such records.
     pub(crate) fn current_for_steerable_record(&self, key: PartitionKey) -> Option<Steer> {
         let mut table = self.table();
         let steering = table.entry(key).or_default();

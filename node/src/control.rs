@@ -3,7 +3,7 @@
 //!
 //! Invariants: nothing is destroyed, planned or promoted on a local view (a barrier through the leader comes first);
 //! an unknown outcome is never reported as a failure; the decisions (who is dead, what moves where) are made in the
-//! core crate. `Core` lives on the control executor, and no borrow of it is held across an await.
+//! core crate. `ControlCore` lives on the control executor, and no borrow of it is held across an await.
 
 pub(crate) mod calls;
 mod clock_watch;

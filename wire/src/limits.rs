@@ -238,7 +238,7 @@ pub const LOCATE_MAX_AGE_MS: u64 = 30_000;
 /// The maximum age of cached owners while keyless records are spread, in ms. It is shorter, because no produce
 /// response reveals a new owner.
 pub const LOCATE_SPREAD_AGE_MS: u64 = 1_000;
-/// How long a [`Spreader`](crate::client::Spreader) waits to connect to an owner, in ms, before it sends the batch to
+/// How long a [`RoundRobinProducer`](crate::client::RoundRobinProducer) waits to connect to an owner, in ms, before it sends the batch to
 /// the client's preferred node.
 pub const OWNER_CONNECT_TIMEOUT_MS: u64 = 500;
 /// How long batches avoid an owner after a failure, in ms, so that an unreachable address costs little.

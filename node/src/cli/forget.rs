@@ -120,13 +120,10 @@ fn text(node: &str, loss: &LossView) -> String {
     }
     text.push_str(&old_copies(&loss.copies));
     let told = if loss.told {
-        format!(
-            "{}",
-            counted(
-                units::format_count(loss.undispatched),
-                "accepted record",
-                "accepted records"
-            )
+        counted(
+            units::format_count(loss.undispatched),
+            "accepted record",
+            "accepted records",
         )
     } else {
         "accepted records, how many is not known".to_owned()

@@ -10,7 +10,7 @@ use tokio::sync::Notify;
 
 /// A category of the connections' memory budget, with its own limit. See [`MemoryShares`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[allow(missing_docs, reason = "the fields of `Shares` say it")]
+#[allow(missing_docs, reason = "the fields of `MemoryShares` say it")]
 pub enum MemoryShare {
     Requests,
     Answers,

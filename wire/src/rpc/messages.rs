@@ -14,7 +14,7 @@ pub(super) type MessageBuilder = Builder<HeapAllocator>;
 /// The capabilities of a message, by the index that its pointers hold.
 pub(super) type CapTable = Vec<Option<Box<dyn ClientHook>>>;
 
-/// The size of the first segment of a call or an answer: what [`with_room`](super::with_room) has asked for.
+/// The size of the first segment of a call or an answer: what [`with_message_capacity`](super::with_message_capacity) has asked for.
 pub(super) fn first_segment_words() -> u32 {
     super::capacity_hint::take_hint_words().max(MESSAGE_FIRST_WORDS)
 }

@@ -145,7 +145,7 @@ where
     let mut system = CatchLibraryPanic::new(system);
     let _disconnect = DisconnectGuard(CatchLibraryPanic::new(disconnector));
     // The RPC library panics on some impossible messages, which would take the whole executor down.
-    // `Caught` confines the damage to this peer's connection.
+    // `CatchLibraryPanic` confines the damage to this peer's connection.
     match (&mut system).await {
         Ok(Ok(())) => Ok(()),
         Ok(Err(error)) if error.kind == capnp::ErrorKind::Disconnected => Ok(()),

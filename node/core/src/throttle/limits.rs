@@ -37,7 +37,7 @@ pub fn disk_request_bytes(max_bytes: u64) -> usize {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Window {
     /// The window's length: [`WINDOW_MS`], more if the node was late, or less after
-    /// [`Adaptive::ends_window_early`](super::Adaptive::ends_window_early).
+    /// [`AdaptiveThrottle::ends_window_early`](super::AdaptiveThrottle::ends_window_early).
     pub elapsed_ms: u64,
     /// Foreground calls completed.
     pub samples: u64,
