@@ -316,7 +316,7 @@ impl LeaseTable {
             && self.next_expiry().is_none_or(|at| at > now)
     }
 
-    /// Whether [`Self::take`] would reserve a record, perhaps after more keys are [indexed](Self::index).
+    /// Whether [`Self::take`] would reserve a record, perhaps after more keys are [indexed](Self::index_key).
     #[must_use]
     pub fn has_work(&self, now: MonoMs, hwm: Offset) -> bool {
         if self.next_expiry().is_some_and(|at| at <= now) {

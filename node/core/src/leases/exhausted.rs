@@ -22,7 +22,7 @@ impl LeaseTable {
 
     /// Up to `max` due records that have used up their deliveries, in offset order. They stay in the
     /// table, but take no late ack any more. The caller makes them durable in the dead-letter topic,
-    /// and then [skips](Self::skip) them.
+    /// and then [skips](Self::mark_done) them.
     pub fn take_exhausted(&mut self, now: MonoMs, max: usize) -> Vec<OffsetRange> {
         self.expire(now);
         if !self.is_in_charge() {

@@ -140,7 +140,7 @@ impl LeaseTable {
     }
 
     /// Notes the hash of a record's key. The caller goes on from [`Self::next_to_index`] without a gap, and
-    /// [skips](Self::skip) what cannot be read.
+    /// [skips](Self::mark_done) what cannot be read.
     pub fn index_key(&mut self, offset: Offset, key: Option<u64>) {
         if !self.policy.ordered || !self.is_in_charge() || self.keys.is_indexed(offset) {
             return;
