@@ -82,8 +82,8 @@ interface Node {
   # Running moves, and the latest finished ones (a bounded history of this cluster's targets).
   plan @13 () -> (steps :List(PlanStep), notes :List(Text), error :Common.Error,
                   later :List(PlanStep), totalSteps :UInt64, totalBytes :UInt64);
-  # steps: what is started now; later: what waits for running moves to end. At most 1000 together are told;
-  # totalSteps counts all that have to move, those included of which the leader has not been told enough yet to
+  # steps: what is started now; later: what waits for running moves to end. At most 1000 together are listed;
+  # totalSteps counts all that have to move, those included of which the leader does not know enough yet to
   # plan them; totalBytes are their bytes as far as they are known.
   moveTo @14 (topic :Text, partition :UInt32, to :Text) -> (moveId :UInt64, error :Common.Error);
   cancelMove @15 (topic :Text, partition :UInt32) -> (error :Common.Error);
@@ -199,7 +199,7 @@ interface Node {
   # about 4 MiB. With `more`, the next call goes on at nextPartition and nextOffset.
 
   settleJob @45 (topic :Text, partition :UInt32, offset :UInt64, action :JobAction) -> (error :Common.Error);
-  # An operator's order about one record, whoever holds it.
+  # An operator's command about one record, whoever holds it.
 
   setAccessKey @46 (name :Text, add :Bool, grants :List(Text)) -> (user :User, id :Text, secret :Text, error :Common.Error);
   # Makes a key for signed calls to SQS, and answers it this once. It replaces the user's password, token or key.
@@ -274,7 +274,7 @@ struct Job {
 struct Touch {
   topic @0 :Text;
   relation @1 :Text;       # itself | parent | child | dead_letter | dead_letter_source
-  records @2 :UInt64;      # itself, dead_letter: unacked; parent, child: not received; dead_letter_source: spent
+  records @2 :UInt64;      # itself, dead_letter: unacked; parent, child: not received; dead_letter_source: exhausted
   exact @3 :Bool;          # every owner answered; otherwise records is a lower bound
   note @4 :Text;           # what happens, for people
 }
@@ -466,7 +466,7 @@ struct Member {
   undispatched @14 :UInt64;   # records in its ingress WALs, as last reported; at the leader only
   held @15 :Text;          # what holds its removal back; empty when nothing does
   incarnation @16 :UInt64;
-  untold @17 :Bool;        # it has told the present leader nothing yet: disk bytes and undispatched are not known
+  untold @17 :Bool;        # it has reported nothing to the present leader yet: disk bytes and undispatched are not known
   failedPartitions @18 :UInt32;  # that it owns and cannot open, write or read, as last reported
   holds @19 :List(Hold);   # `held` for programs; older nodes leave it empty
 }
@@ -529,15 +529,15 @@ struct PlanStep {
   from @2 :Text;
   to @3 :Text;
   reason @4 :Text;
-  bytes @5 :UInt64;        # size of the partition as its owner told last; 0: empty (older nodes: or unknown)
+  bytes @5 :UInt64;        # size of the partition as its owner last reported; 0: empty (older nodes: or unknown)
 }
 
 struct Loss {
   # What giving up a dead node loses.
   partitions @0 :List(LostPartition);
   inbound @1 :UInt32;      # moves to it that are cancelled
-  undispatched @2 :UInt64; # accepted records in its ingress WALs, as it told last
-  told @3 :Bool;           # whether it has told this leader
+  undispatched @2 :UInt64; # accepted records in its ingress WALs, as it last reported
+  told @3 :Bool;           # whether it has reported to this leader
   notes @4 :List(Text);    # what speaks against it now, and what to do first
   copies @5 :List(LostCopy); # old copies on its disk that were not salvaged and reclaimed yet
   deaths @6 :UInt64;       # how many times it has been marked dead
@@ -550,14 +550,14 @@ struct LostCopy {
   epoch @2 :UInt64;        # the one that ended
   end @3 :Text;            # completed | promoted | forgotten
   from @4 :UInt64;         # completed: the offset up to which all went along; promoted: the one up to which
-                           # the owner had told its records; forgotten: 0, all that was not acknowledged
+                           # the owner had reported its records; forgotten: 0, all that was not acknowledged
 }
 
 struct LostPartition {
   topic @0 :Text;
   partition @1 :UInt32;
   epoch @2 :UInt64;
-  bytes @3 :UInt64;        # as told last; 0: unknown, unless bytesTold
+  bytes @3 :UInt64;        # as last reported; 0: unknown, unless bytesTold
   target @4 :Text;         # where a copy of it is under way, which would be given up too; else empty
   bytesTold @5 :Bool;      # its size was reported to the present leader
 }
