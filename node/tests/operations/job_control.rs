@@ -207,6 +207,17 @@ fn any_node_tells_a_repeat_and_a_silent_owner_fails_no_produce() {
         assert_eq!(first_copy(entry, &late), 3 * round as u64 + 2);
     }
     assert_eq!(partition(&server)["hwm"], 6);
+    // The stopped owner finds the relayed record and its copy from the WAL.
+    run(&server, "topic alter t --dedup-until-done=false");
+    owner.signal(Signal::SIGSTOP);
+    post(
+        entry,
+        "records",
+        r#"{"payload":"one","dedup_id":"c"} {"payload":"two"} {"payload":"three","dedup_id":"d"}"#,
+    );
+    owner.signal(Signal::SIGCONT);
+    assert_eq!(first_copy(entry, "dedup_id=c"), 6);
+    assert!(run(&server, "replay t").ends_with("late\none\ntwo\nthree\n"));
 }
 
 #[test]

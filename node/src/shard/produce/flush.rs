@@ -59,13 +59,13 @@ impl Shard {
     }
 
     /// Waits until the record that this shard has last accepted for a topic, or for one partition of it, is at its owner
-    /// or is `age_ms` old.
+    /// or is `age_ms` old. Returns whether it is at its owner.
     pub(crate) async fn wait_for_wal_dispatch(
         &self,
         topic: TopicId,
         partition: Option<PartitionIndex>,
         age_ms: u64,
-    ) {
+    ) -> bool {
         let latest = self
             .produce
             .accepted
@@ -84,6 +84,7 @@ impl Shard {
         {
             pause(1).await;
         }
+        latest.is_none_or(|(seq, _)| self.wal().is_done(seq))
     }
 
     /// The number of the topic's records in this shard's ingress WALs. With `wait`, they get time to leave first.

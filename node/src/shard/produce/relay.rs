@@ -7,6 +7,7 @@
 use super::append::{append_to, split};
 use super::call::PendingProduce;
 use super::ingress;
+use crate::clock::mono_ms;
 use crate::delays::DelayLimit;
 use crate::messages::AppendedOffsets;
 use crate::shard::limits::{PEER_APPEND_MS, PEER_CALL_MS, RELAY_BEHIND_WAL_MS, RELAY_WAIT_MS};
@@ -30,8 +31,8 @@ use std::time::Duration;
 /// Records for the ingress WAL, each with its index in its call.
 type Entries = Vec<(usize, WalEntry)>;
 
-/// Starts the relays of a call, and returns the entries that are left for the WAL. A partition's records stay together,
-/// with or without ids, so that they keep their order.
+/// Starts the relays of a call, and returns the entries that are left for the WAL. One task takes a partition's
+/// records, with or without ids, so that they keep their order.
 pub(super) fn start(shard: &Rc<Shard>, call: &Rc<PendingProduce>, entries: Entries) -> Entries {
     if entries.is_empty() || !shard.state().all_members_support(Feature::JobControl) {
         return entries;
@@ -45,10 +46,7 @@ pub(super) fn start(shard: &Rc<Shard>, call: &Rc<PendingProduce>, entries: Entri
             topic: call.topic.id,
             partition,
         };
-        let has_ids = group
-            .iter()
-            .any(|(_, entry)| entry.record.extras.as_ref().has_dedup_id());
-        match has_ids && shard.prompt_owner(key).is_some() {
+        match group.iter().any(has_id) && shard.prompt_owner(key).is_some() {
             true => task::spawn("a relay", relay(shard.clone(), call.clone(), key, group)),
             false => left.extend(group),
         }
@@ -56,12 +54,45 @@ pub(super) fn start(shard: &Rc<Shard>, call: &Rc<PendingProduce>, entries: Entri
     left
 }
 
+fn has_id((_, entry): &(usize, WalEntry)) -> bool {
+    entry.record.extras.as_ref().has_dedup_id()
+}
+
+/// Splits entries into batches in which all records have ids, or none.
+fn split_by_ids(entries: Entries) -> impl Iterator<Item = Entries> {
+    let mut runs: Vec<Entries> = Vec::new();
+    for entry in entries {
+        match runs.last_mut() {
+            Some(run) if has_id(&run[0]) == has_id(&entry) => run.push(entry),
+            _ => runs.push(vec![entry]),
+        }
+    }
+    runs.into_iter()
+        .flat_map(|run| split(run, |(_, entry)| entry.record.bytes()))
+}
+
 async fn relay(shard: Rc<Shard>, call: Rc<PendingProduce>, key: PartitionKey, entries: Entries) {
     shard
         .wait_for_wal_dispatch(key.topic, Some(key.partition), RELAY_BEHIND_WAL_MS)
         .await;
-    let mut parts = split(entries, |(_, entry)| entry.record.bytes()).into_iter();
+    let (mut parts, until) = (
+        split_by_ids(entries).peekable(),
+        mono_ms().plus_ms(RELAY_WAIT_MS),
+    );
     while let Some(part) = parts.next() {
+        if !has_id(&part[0]) {
+            // After a late answer, the owner could not tell such a record's copy in the WAL from a new record.
+            ingress::accept(shard.clone(), call.clone(), part).await;
+            let left_ms = parts.peek().map_or(0, |_| until.since(mono_ms()));
+            if left_ms > 0
+                && shard
+                    .wait_for_wal_dispatch(key.topic, Some(key.partition), left_ms)
+                    .await
+            {
+                continue;
+            }
+            return ingress::accept(shard, call, parts.flatten().collect()).await;
+        }
         let batch = part
             .iter()
             .map(|(_, entry)| entry.record.as_ref())
