@@ -20,6 +20,8 @@ const GAIN_MIN_BYTES: u64 = 16 << 20;
 const URGENT_GAIN_MIN_BYTES: u64 = 64 << 10;
 /// A segment of which at most one part in this many is unfinished is copied early. That adds 6 % to the bytes written.
 const CHEAP_SHARE: u64 = 16;
+/// While space is short, a segment is worth a copy once one part in this many is done.
+const URGENT_DONE_SHARE: u64 = 8;
 /// How long a half-acked segment is left to its consumers, who may finish it and save the copy.
 const PATIENCE_MS: u64 = 20_000;
 /// Neighbours are merged up to this size, so that the files are few and a nearly full disk has room for the result.
@@ -100,7 +102,7 @@ pub struct Conditions {
 #[derive(Debug, Default)]
 pub struct CompactionPlanner {
     sizes: BTreeMap<SegmentId, RecordSizes>,
-    /// For each segment, the time since which at least half of its bytes may belong to acked records.
+    /// Since when enough of a segment's bytes may have been done for a compaction.
     sparse_since: BTreeMap<SegmentId, MonoMs>,
     /// The number of done offsets at the previous check.
     done: u64,
@@ -151,7 +153,7 @@ impl CompactionPlanner {
             .retain(|id, _| segments.binary_search_by_key(id, |one| one.id).is_ok());
         let sparse = segments
             .iter()
-            .filter(|one| 2 * self.least_bytes(one) <= one.bytes);
+            .filter(|one| self.is_done_by_share(one, URGENT_DONE_SHARE));
         let since = |id| self.sparse_since.get(&id).copied().unwrap_or(now);
         self.sparse_since = sparse.map(|one| (one.id, since(one.id))).collect();
     }
@@ -174,6 +176,11 @@ impl CompactionPlanner {
             .saturating_sub(finished.saturating_mul(sizes.largest_bytes))
     }
 
+    /// Whether one part in `share` of a segment's bytes may be done.
+    fn is_done_by_share(&self, segment: &SegmentUsage, share: u64) -> bool {
+        self.least_bytes(segment) <= segment.bytes - segment.bytes / share
+    }
+
     /// The segments that may be worth a rewrite, in offset order.
     #[must_use]
     pub fn candidates(&self, segments: &[SegmentUsage], conditions: Conditions) -> Vec<SegmentId> {
@@ -187,9 +194,14 @@ impl CompactionPlanner {
                 && one.unfinished.saturating_mul(CHEAP_SHARE) <= one.records
                 && self.least_bytes(one) * CHEAP_SHARE <= one.bytes;
             let is_overdue = waited_ms >= PATIENCE_MS && bytes > 2 * least + SLACK_BYTES;
+            let share = if is_urgent && waited_ms >= PATIENCE_MS {
+                URGENT_DONE_SHARE
+            } else {
+                2
+            };
             one.end <= conditions.held_from
                 && one.unfinished < one.records
-                && 2 * self.least_bytes(one) <= one.bytes
+                && self.is_done_by_share(one, share)
                 && waited_ms > 0
                 && (is_cheap || is_overdue || is_urgent)
         };

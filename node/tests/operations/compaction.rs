@@ -70,8 +70,11 @@ fn jobs(node: &Node, state: &str) -> Vec<String> {
 }
 
 #[test]
-fn old_jobs_keep_their_state_through_compaction_a_crash_and_a_move() {
-    let mut cluster = founders("compaction-state", 2, &[]);
+fn old_jobs_keep_their_state_through_compaction_a_crash_a_move_and_a_promotion() {
+    let mut cluster = founders("compaction-state", 3, &[]);
+    cluster.nodes[2]
+        .next_env
+        .push(("NARAD_STOP_BEFORE".into(), "begin".into()));
     cluster.start_ready();
     let server = cluster.nodes[0].addr();
     run(&server, "cluster pause");
@@ -117,7 +120,30 @@ fn old_jobs_keep_their_state_through_compaction_a_crash_and_a_move() {
     assert!(status == 410 && removed.contains("is deleted"), "{removed}");
     settle(owner, "ack", &running, "");
     assert_eq!(lease(owner)["offset"], 11);
-    run(&server, "topic purge t");
+
+    // The target stands still with a whole copy while its source dies.
+    let _ = crate::narad(&server, &words("cluster move t/0 --to n3")).output();
+    wait_for("the copy is whole", || {
+        std::fs::read_to_string(format!("/proc/{}/stat", cluster.nodes[2].pid()))
+            .ok()?
+            .find(") T ")
+    });
+    cluster.nodes[1].kill();
+    let owner = &cluster.nodes[2];
+    owner.signal(nix::sys::signal::Signal::SIGCONT);
+    move_to(&server, "n3");
+    assert_eq!(
+        run(&server, "replay t"),
+        "tomorrow\nrunning\nfailed\nnext\n"
+    );
+    cluster.nodes[1].start_ready();
+    let owner = &cluster.nodes[2];
+    wait_for("every node takes the purge", || {
+        crate::narad(&server, &words("topic purge t"))
+            .output()
+            .ok()
+            .filter(|purge| purge.status.success())
+    });
     wait_for("no file is left", || {
         segments(owner).1.is_empty().then_some(())
     });
@@ -164,6 +190,14 @@ fn a_topic_at_its_quota_is_compacted_and_its_backup_needs_no_delivery_state() {
     run(&server, "topic create child --parent t --from start");
     crate::wait_consumed(&server, "child", &["running".into()]);
     assert!(!node.log().contains("loses records"));
+    run(
+        &server,
+        "topic create late --parent t --from start --delay 1h",
+    );
+    wait_for("the lag counts the two records that are left", || {
+        let topic = crate::json(&server, &words("topic describe t"));
+        (topic["children"][1]["lag_records"] == 2).then_some(())
+    });
 }
 
 #[test]

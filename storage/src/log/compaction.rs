@@ -41,6 +41,27 @@ impl Log {
         within.map(crate::store::Segment::removed).sum()
     }
 
+    /// The number of visible records from an offset on. Inside a compacted segment it assumes that they are spread evenly.
+    #[must_use]
+    pub fn records_from(&self, from: Offset) -> u64 {
+        let state = self.0.state.borrow();
+        let later = state
+            .segments
+            .iter()
+            .rev()
+            .take_while(|one| one.totals.end > from);
+        let removed = later.map(|one| {
+            let all = one.totals.end.0.saturating_sub(one.id.base.0).max(1);
+            (u128::from(one.removed()) * u128::from(all.min(one.totals.end.0 - from.0))
+                / u128::from(all)) as u64
+        });
+        state
+            .hwm()
+            .0
+            .saturating_sub(from.0)
+            .saturating_sub(removed.sum())
+    }
+
     /// The first offset that is pinned or not visible.
     #[must_use]
     pub fn pinned_from(&self) -> Offset {

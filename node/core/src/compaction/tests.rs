@@ -178,3 +178,12 @@ fn records_of_different_ages_expire_apart() {
         );
     }
 }
+
+#[test]
+fn a_mostly_unfinished_segment_is_compacted_when_space_is_short() {
+    let mut log = Log::default();
+    log.append(1_000, |_| 10 * KIB, |at| at % 10 < 8);
+    log.conditions.is_short_of_space = true;
+    log.pass(60);
+    assert_eq!([log.bytes(), log.copied_bytes], [8_000 * KIB + 512; 2]);
+}

@@ -108,7 +108,7 @@ impl Partition {
             let next = self.log.cursor(*epoch)?.next;
             Some(Lag {
                 epoch: *epoch,
-                records: self.log.hwm().0.saturating_sub(next.0),
+                records: self.log.records_from(next),
                 bytes: self.log.bytes_from(next),
                 overdue_ms: handle
                     .progress
@@ -120,7 +120,7 @@ impl Partition {
                     .progress
                     .due_below
                     .get()
-                    .map_or(0, |end| self.log.hwm().0.saturating_sub(end.max(next).0)),
+                    .map_or(0, |end| self.log.records_from(end.max(next))),
             })
         };
         self.feeders.borrow().iter().filter_map(lag).collect()

@@ -66,7 +66,7 @@ impl Partition {
         let is_near_retention = topic
             .settings
             .retention_bytes
-            .is_some_and(|max| self.log.stats().bytes > max / 2);
+            .is_some_and(|max| self.log.stats().bytes > max - max / 4);
         let _pin = self.pin_log_for_dedup();
         (topic.settings.delete_acked && !is_moving && self.may_consume()).then(|| Conditions {
             now,
