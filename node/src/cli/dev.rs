@@ -3,6 +3,7 @@
 use super::contexts::{DEFAULT_SERVER, user_dir};
 use crate::config::{Config, ServeArgs};
 use narad_wire::tls::TlsMode;
+use std::path::Path;
 
 /// Whether to run in dev mode, because no setting gives the node's identity or location.
 pub(super) fn is_dev_mode(args: &ServeArgs) -> bool {
@@ -37,13 +38,27 @@ pub(super) fn with_defaults(args: ServeArgs) -> ServeArgs {
     })
 }
 
+/// The shell lines with which commands in any directory reach this node, and log in to it.
+fn exports(addr: &str, certs_dir: Option<&Path>, node_id: &str) -> String {
+    let mut lines = String::new();
+    if addr != DEFAULT_SERVER {
+        lines += &format!("  export NARAD_SERVER={addr}\n");
+    }
+    if let Some(dir) = certs_dir {
+        let dir = std::path::absolute(dir).unwrap_or_else(|_| dir.into());
+        let dir = dir.to_string_lossy().replace('\'', r"'\''");
+        lines += &format!("  export NARAD_CERTS_DIR='{dir}' NARAD_AS_NODE={node_id}\n");
+    }
+    lines
+}
+
 pub(super) fn print_banner(config: &Config) {
     let (addr, http, dir) = (&config.addr, &config.http_addr, config.data_dir.display());
-    let server = if addr == DEFAULT_SERVER {
-        String::new()
-    } else {
-        format!("  export NARAD_SERVER={addr}\n")
-    };
+    let exports = exports(
+        addr,
+        config.security.certs_dir.as_deref(),
+        &config.node_id.0,
+    );
     let scheme = match config.security.tls {
         TlsMode::Off => "http",
         _ => "https",
@@ -53,9 +68,23 @@ pub(super) fn print_banner(config: &Config) {
 Narad runs at {addr}, with its data in {dir}; ctrl-c stops it.
 Open {scheme}://{http}/, or type in another terminal:
 
-{server}  narad topic create jobs
+{exports}  narad topic create jobs
   echo hello | narad produce jobs
   narad consume jobs
 "
     );
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_banner_exports_a_login_only_with_tls() {
+        assert_eq!(exports(DEFAULT_SERVER, None, "dev"), "");
+        assert_eq!(
+            exports(DEFAULT_SERVER, Some("/ann's certs".as_ref()), "dev"),
+            "  export NARAD_CERTS_DIR='/ann'\\''s certs' NARAD_AS_NODE=dev\n"
+        );
+    }
 }
