@@ -39,6 +39,7 @@ pub(super) struct Nack {
 }
 
 #[derive(Deserialize, JsonSchema)]
+#[schemars(deny_unknown_fields)]
 pub(super) struct Postpone {
     /// How long until the record is delivered again, as in `30s`; default: 5s.
     delay: Option<String>,
@@ -48,6 +49,7 @@ pub(super) struct Postpone {
 }
 
 #[derive(Deserialize, JsonSchema)]
+#[schemars(deny_unknown_fields)]
 pub(super) struct Reject {
     /// Why the job can never succeed; cut to 512 bytes. Its dead letter has it as `narad.reason`.
     reason: Option<String>,
@@ -272,7 +274,15 @@ fn gone(fault: WireFault, topic: &str) -> WireFault {
     }
 }
 
+/// Carries `deny_unknown_fields` over from a flattened type.
+fn as_strict_as<V: JsonSchema>(schema: &mut schemars::Schema) {
+    if let Some(rule) = schemars::schema_for!(V).remove("additionalProperties") {
+        schema.insert("additionalProperties".into(), rule);
+    }
+}
+
 #[derive(Deserialize, JsonSchema)]
+#[schemars(transform = as_strict_as::<V>)]
 pub(super) struct One<V> {
     receipt_handle: String,
     #[serde(flatten)]

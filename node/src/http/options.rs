@@ -24,7 +24,7 @@ const ADVICE: &[(&[&str], &str)] = &[
     ),
     (
         &["nack", "requeue"],
-        "POST /v1/topics/{topic}/nack gives a record back, and nacks many",
+        "POST /v1/topics/{topic}/nack gives a record back, and nacks many; for requeue=false, POST /v1/topics/{topic}/reject makes a dead letter",
     ),
     (
         &["no_ack", "peek", "in_flight", "delayed"],
@@ -371,6 +371,10 @@ impl AcceptedNames {
 
     pub(super) fn list(&self) -> String {
         self.own.join(", ")
+    }
+
+    pub(super) fn deny_unknown(&mut self) {
+        self.closed = true;
     }
 
     pub(super) fn denies_unknown(&self) -> bool {

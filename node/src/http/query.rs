@@ -121,6 +121,9 @@ impl RouteInputs {
             AcceptedNames::of(&schema, &[], elsewhere),
             B::names(elsewhere),
         );
+        if query.denies_unknown() {
+            body.deny_unknown();
+        }
         query.add_sibling_names(&body, "the body");
         body.add_sibling_names(&query, "the query, where it counts for the whole request");
         let properties = schema["properties"].as_object().into_iter().flatten();

@@ -22,6 +22,20 @@ def test_postpone_and_reject(node: Node, name: str, many: str) -> None:
     assert node.get(f"{dead}/consume", wait="20s")["headers"]["narad.reason"] == "never"
 
 
+def test_unknown_options_are_refused(node: Node, name: str) -> None:
+    topic = node.create(name)
+    node.fill(topic, [{"payload": "a"}])
+    lease = {"receipt_handle": node.get(f"{topic}/consume", wait="20s")["receipt_handle"]}
+    unknown = {"retry_after": "60"}
+    for route in "postpone", "postpones", "reject", "rejects", "cancel":
+        body = {"dedup_id": "a"} if route == "cancel" else lease
+        for params, fields in (unknown, body), ({}, body | unknown):
+            answer = node.http.post(f"{topic}/{route}", params=params, json=fields)
+            assert answer.status_code == 400 and "retry_after" in answer.text, route
+    assert "/reject" in node.http.post(f"{topic}/nack?requeue=false", json=lease).text
+    assert node.http.post(f"{topic}/nack", params=lease).status_code == 204
+
+
 def test_a_cancel_finds_a_job_as_its_producer_has_named_it(pair: tuple[Node, Node], name: str) -> None:
     topic = pair[0].create(name, partitions=4, dedup_until_done=True)
     queries = [f"dedup_id=%F{n}{more}" for n in range(4) for more in ("", "&key=%FF", "x&partition=3")]
