@@ -341,5 +341,13 @@ pub(crate) fn is_held_back(node: &Node) {
         &fails(&node.addr(), &words("topic alter t --dedup-until-done")),
         &["upgrade"],
     );
+    expect(node, &format!("nack?{lease}"), 204);
+    let work = "work t --count 2 --postpone-on 1 --postpone-for 300ms -- false";
+    let began = std::time::Instant::now();
+    let told = crate::text(&crate::narad(&node.addr(), &words(work)).output().unwrap());
+    assert!(began.elapsed().as_millis() >= 600, "{told}");
+    assert_eq!(told.matches("refuses to postpone").count(), 1, "{told}");
+    says(&told, &["2 postponed"]);
+    let lease = take(node, "job", 2);
     expect(node, &format!("ack?{lease}"), 204);
 }

@@ -107,8 +107,8 @@ class Guide(Case):
         save = f"echo {shlex.quote(program)} >mails.py\n"
         imports = PARTS.search(GUIDE)
         steps, node = GUIDE[imports.end() :], "narad dev &>block &\ncomes_true 'narad ping'\n"
-        # An empty block for the package's example to take the place of.
-        package = "```sh\n```\n" + (ROOT / "schema/python/README.md").read_text()
+        # An empty block for each of the package's examples to take the place of.
+        package = (ROOT / "schema/python/README.md").read_text().replace("```python", "```sh\n```\n```python")
         scripts = save + script_of(readme), node + script_of(steps), node + script_of(steps + package, imports[2])
         # Side by side, since they mostly wait for retries.
         for error in await asyncio.gather(*map(self.follow, scripts), return_exceptions=True):

@@ -1,15 +1,17 @@
 """How a job ends without an ack or a failure of its own: the time limit, postpone, reject and cancel."""
 
 import asyncio
+import builtins
 import contextlib
 import threading
 import time
 from datetime import timedelta
-from unittest import mock
+from unittest import mock, skipUnless
 
 from support import Case, numbered, until
 
 import narad
+from narad._handlers import ungrouped
 
 SHORT = timedelta(milliseconds=100)
 
@@ -49,8 +51,8 @@ class TimeLimits(WithOneJob):
                 await asyncio.Event().wait()
             seen.append((delivery.deliveries, delivery.lease_lost))
 
-        for wrong in (5, timedelta(0)):
-            with self.assertRaisesRegex(ValueError, "timedelta above zero"):
+        for wrong, hint in [(5, "as in timedelta"), (timedelta(0), "timedelta above zero")]:
+            with self.assertRaisesRegex(ValueError, hint):
                 await self.client.work(self.topic, handle, time_limit=wrong)
         reason = await self.work_until_dead(handle, 2, time_limit=SHORT, retry_delay_ms=1)
         self.assertEqual((seen, reason), ([(1, True), (2, True)], b"TimeLimitExceeded: ran longer than 0.1s"))
@@ -91,21 +93,46 @@ class Outcomes(WithOneJob):
         self.assertEqual([deliveries for deliveries, _ in seen], [1] * 4)
         self.assertGreater(seen[-1][1] - seen[0][1], 0.29)
 
-    async def test_a_refusal_is_logged_and_the_job_retried(self):
+    async def test_a_refused_reject_counts_and_a_refused_postpone_does_not(self):
         stop, seen = asyncio.Event(), []
+        outcomes = [narad.Reject("never"), narad.Postpone(SHORT * 15), narad.Postpone(timedelta(hours=1))]
 
         async def handle(delivery):
-            seen.append(delivery.deliveries)
-            if len(seen) < 3:
-                raise narad.Reject("never") if len(seen) == 1 else narad.Postpone(0)
-            stop.set()
+            seen.append((delivery.deliveries, time.monotonic()))
+            raise outcomes.pop(0)
 
         too_old = narad.NaradError("unsupported", "a member is too old")
         with self.assertLogs("narad") as logs, mock.patch.object(narad.Client, "postpone", side_effect=too_old):
-            await self.client.work(self.topic, handle, visibility_ms=3_600_000, retry_delay_ms=1, stop=stop)
-        self.assertEqual(seen, [1, 2, 3])
+            worker = asyncio.create_task(self.client.work(self.topic, handle, retry_delay_ms=1, stop=stop))
+            await until(lambda: not outcomes)
+            stop.set()
+            await worker
+        self.assertEqual([deliveries for deliveries, _ in seen], [1, 2, 2])
+        self.assertGreater(seen[2][1] - seen[1][1], 1.49)
+        self.assertEqual((await self.client.consume(self.topic, wait_ms=20_000))[0].deliveries, 2)
         self.assertRegex(logs.output[0], "Reject is refused.*dead-letter")
-        self.assertRegex(logs.output[-1], "Postpone is refused.*too old")
+        self.assertEqual(sum("too old" in line for line in logs.output), 1)
+
+    @skipUnless(hasattr(builtins, "ExceptionGroup"), "needs Python 3.11")
+    async def test_a_group_of_one_outcome_is_that_outcome(self):
+        def group(*errors):
+            return builtins.ExceptionGroup("tasks", errors)
+
+        short, long, never = narad.Postpone(SHORT), narad.Postpone(), narad.Reject("never")
+        self.assertIs(ungrouped(group(short, group(long, short))), long)
+        for mixed in group(short, never), group(never, OSError()):
+            self.assertIs(ungrouped(mixed), mixed)
+        outcomes = [group(short), group(group(never), narad.Reject("nor this"))]
+
+        async def handle(delivery):
+            raise outcomes.pop(0)
+
+        self.assertEqual(await self.work_until_dead(handle, 1), b"never")
+
+    async def test_a_delay_needs_a_unit(self):
+        self.assertRaisesRegex(TypeError, "as in timedelta", narad.Postpone, 60)
+        with self.assertRaisesRegex(TypeError, "as in timedelta"):
+            await self.client.postpone(self.topic, [], 60)
 
     async def test_a_purge_can_forget_ids(self):
         await self.client.produce(self.topic, numbered(1), dedup_id="a")

@@ -58,3 +58,16 @@ class Startup(Case):
         for name, partitions in [(self.topic, 1), (f"{self.topic}-new", 2)]:
             topic = await self.client.create_topic(name, 2, exist_ok=True, ordered=True)
             self.assertEqual(len(topic.partitions), partitions)
+
+    async def test_a_topic_that_exists_needs_no_create_grant(self):
+        token = await run(NARAD, "user", "add", "starter", f"produce:{self.topic}", "--token")
+        client = self.connect(credentials=narad.Credentials(os.environ["NARAD_CERTS_DIR"], token=token.strip()))
+        self.assertEqual(len((await client.create_topic(self.topic, exist_ok=True)).partitions), 1)
+        with self.assertRaisesRegex(narad.NaradError, "lacks the grant"):
+            await client.create_topic(f"{self.topic}-new", exist_ok=True)
+
+    async def test_a_misspelt_keyword_gets_the_nearest_name(self):
+        with self.assertRaisesRegex(TypeError, "did you mean exist_ok"):
+            await self.client.create_topic(self.topic, exists_ok=True)
+        with self.assertRaisesRegex(TypeError, "did you mean max_deliveries"):
+            await self.client.alter_topic(self.topic, max_delivery=1)

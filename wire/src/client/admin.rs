@@ -9,7 +9,7 @@ use crate::convert::{
     check, list_len, read_loss, read_node, read_topic, setting_to_wire, write_settings_view,
 };
 use crate::duration::parse_backoff;
-use crate::error::{ErrorCode, WireError, WireFault};
+use crate::error::{ErrorCode, WireError, WireFault, denied};
 use crate::read_fields;
 use crate::rpc::call_on;
 use crate::runtime::Runtime;
@@ -129,6 +129,13 @@ impl<R: Runtime> Client<R> {
         {
             Err(error) if error.code() == Some(ErrorCode::TopicExists) => {
                 self.describe_topic(name).await
+            }
+            // A node checks the grant before it looks for the topic.
+            Err(WireError::Fault(fault)) if fault.detail == denied::MISSING_GRANT => {
+                match self.describe_topic(name).await {
+                    Err(error) if !error.is_transient() => Err(WireError::Fault(fault)),
+                    described => described,
+                }
             }
             created => created,
         }

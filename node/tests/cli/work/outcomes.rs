@@ -43,3 +43,14 @@ fn a_refused_reject_is_said_and_its_record_retried() {
         fails(&queue.server, 2, &Vec::from_iter(line.split(' ')));
     }
 }
+
+#[test]
+fn until_empty_gives_up_on_a_key_whose_first_job_keeps_coming_back() {
+    let queue = Queue::new("--ordered --retry-backoff 2s");
+    queue.ok("produce t --count 2 --size 9 --key k");
+    for flags in ["--postpone-on 1 --postpone-for 2s", ""] {
+        let worker = queue.work(&format!("--until-empty --timeout 2 {flags}"), "false");
+        assert_eq!(worker.code(), Some(1));
+        queue.wait_told("earlier record of their key");
+    }
+}

@@ -249,3 +249,18 @@ fn a_login_outlives_the_removal_of_the_node_that_it_asks() {
     let said = done(&mut secure.user(&token, "cluster decommission n1 --wait --yes"));
     says(&said, &["n1 is out"]);
 }
+
+#[test]
+fn ensuring_a_topic_that_exists_needs_no_create_grant() {
+    let secure = Secure::start("access-ensure", 1);
+    let token = secure.root("user add ann produce:t --token");
+    on_tokio(async {
+        let client = secure.client(Some(Principal::Nobody), &token);
+        let ensure = async |name| client.ensure_topic(name, 2, &Default::default()).await;
+        assert_eq!(ensure("t").await.unwrap().partitions.len(), 1);
+        crate::says(
+            &ensure("new").await.unwrap_err().to_string(),
+            &["lacks the grant"],
+        );
+    });
+}

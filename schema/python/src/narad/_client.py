@@ -25,7 +25,7 @@ from ._errors import ELSEWHERE, TRANSIENT, TRY_AGAIN, UNKNOWN, NaradError, Produ
 from ._extras import Text, give_id, give_random_ids, id_bytes
 from ._floor import Floor
 from ._name import chosen_name, process_name
-from ._numbers import UINT32_MAX, UINT64_MAX, Millis, Seconds, count, millis, seconds
+from ._numbers import UINT32_MAX, UINT64_MAX, Millis, Seconds, count, duration, millis, seconds
 from ._order import Order, unsent
 from ._records import (
     Delivery,
@@ -240,9 +240,9 @@ class Client:
             (topic, "nack", delay_ms, unread, reason),
         )
 
-    async def postpone(self, topic: str, deliveries: Iterable[Delivery], delay: Millis) -> Unsettled:
+    async def postpone(self, topic: str, deliveries: Iterable[Delivery], delay: timedelta) -> Unsettled:
         """Gives these back, for delivery after `delay`. This delivery does not count. Returns as `ack`."""
-        delay_ms = millis("delay", delay)
+        delay_ms = millis("delay", duration("delay", delay))
         return await self._settle(
             deliveries,
             lambda node, leases: node.postpone(topic=topic, leases=leases, delayMs=delay_ms),
@@ -343,7 +343,8 @@ class Client:
         `ordered=True` delivers each key's records in order, one at a time. `dedup_window` takes a timedelta.
         With `exist_ok`, a topic that exists is returned as it is, whatever its partitions and settings.
         """
-        fields, partitions = setting_fields(settings), count("partitions", partitions)
+        fields = setting_fields(settings, ("partitions", "parent", "exist_ok"))
+        partitions = count("partitions", partitions)
         again = TRANSIENT if exist_ok else TRY_AGAIN
         try:
             created = await self._call(
@@ -352,6 +353,12 @@ class Client:
         except NaradError as error:
             if exist_ok and error.code == "topicExists":
                 return await self.describe_topic(topic)
+            if exist_ok and error.detail == "missing_grant":  # a node checks the grant before it looks for the topic
+                try:
+                    return await self.describe_topic(topic)
+                except NaradError as lookup:
+                    if lookup.code in TRANSIENT:
+                        raise
             raise
         self._order.learn(topic, created.settings.ordered)
         return adopted(created, fields, "created")

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import re
+from datetime import timedelta
 from typing import TYPE_CHECKING, Any, Union
 
 import capnp
 
-from ._numbers import Millis, WrongArgument, millis
+from ._numbers import Millis, WrongArgument, duration, millis
 
 if TYPE_CHECKING:
     from ._records import Placed
@@ -112,15 +113,16 @@ class Retry(Exception):
 class Postpone(Exception):
     """Raised by a worker's handler: not now. The record comes again after `delay`, and this delivery does not count.
 
-    `delay` is a timedelta or ms, at most 12 hours.
+    `delay` is at most 12 hours.
     """
 
     #: For subclasses with a constructor of their own.
     delay_ms = 5_000
 
-    def __init__(self, delay: Millis = delay_ms) -> None:
-        self.delay_ms = millis("the delay of Postpone", delay)
-        super().__init__(self.delay_ms)
+    def __init__(self, delay: timedelta = timedelta(milliseconds=delay_ms)) -> None:
+        name = "the delay of Postpone"
+        self.delay_ms = millis(name, duration(name, delay))
+        super().__init__(delay)
 
 
 class Reject(Exception):
@@ -153,8 +155,6 @@ def cut_reason(reason: str) -> str:
 
 def reason_of(error: BaseException) -> str:
     """Why a handler has failed: the reason of a `Retry` or `Reject`, or else one line as in `ValueError: text`."""
-    if isinstance(error, Postpone):
-        return "postponed"
     name = type(error).__name__
     try:
         if isinstance(error, (Retry, Reject)):

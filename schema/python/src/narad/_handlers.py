@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import builtins
 import inspect
 import signal
 import subprocess
 from concurrent.futures import BrokenExecutor
 from types import AsyncGeneratorType, CoroutineType, GeneratorType
 
+from ._errors import Postpone, Reject
 from ._signals import HANGUP
 
 NO_GENERATOR = "the handler must not be a generator: its body would never run"
@@ -52,6 +54,21 @@ def check_result(result: object, if_coroutine: str, error: type[WrongHandler] = 
         raise error(if_coroutine)
     if isinstance(result, (GeneratorType, AsyncGeneratorType)):
         raise error(NO_GENERATOR)
+
+
+def _leaves(error: BaseException) -> list[BaseException]:
+    if isinstance(error, getattr(builtins, "BaseExceptionGroup", ())):  # from Python 3.11 on
+        return [leaf for one in error.exceptions for leaf in _leaves(one)]  # type: ignore[attr-defined]
+    return [error]
+
+
+def ungrouped(error: BaseException) -> BaseException:
+    """An exception group of only `Postpone` stands for the longest, and one of only `Reject` for the first."""
+    leaves = _leaves(error)
+    postpones = [leaf for leaf in leaves if isinstance(leaf, Postpone)]
+    if len(postpones) == len(leaves):
+        return max(postpones, key=lambda one: one.delay_ms)
+    return leaves[0] if all(isinstance(leaf, Reject) for leaf in leaves) else error
 
 
 def asks_to_exit(error: BaseException) -> bool:

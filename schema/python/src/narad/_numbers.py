@@ -56,6 +56,13 @@ def millis(name: str, given: object, least: int = 0, most: float = LEASE_MAX_MS)
     return int(whole)
 
 
+def duration(name: str, given: object) -> timedelta:
+    """For a parameter whose name has no unit, where a number could be seconds or ms."""
+    if not isinstance(given, timedelta):
+        raise WrongArgument(f"{name} must be a timedelta, as in timedelta(seconds=60), not {given!r}")
+    return given
+
+
 def seconds(name: str, given: object) -> float:
     """Infinity is no limit."""
     time_s = given.total_seconds() if isinstance(given, timedelta) else given

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import difflib
 import re
 from datetime import timedelta
 from typing import Union
@@ -9,14 +10,25 @@ from typing import Union
 from ._errors import NaradError
 from ._extras import span_ms
 from ._numbers import UINT64_MAX, count, millis
-from ._records import Fields
+from ._records import Fields, schema
 from ._views import Topic
 
 Setting = Union[float, str, timedelta]
 
 
-def setting_fields(settings: dict[str, Setting]) -> Fields:
-    fields = {re.sub("_(.)", lambda found: found[1].upper(), name): value for name, value in settings.items()}
+def _field_name(keyword: str, other_keywords: tuple[str, ...]) -> str:
+    known = [*schema.TopicSettings.schema.fieldnames, "dedupWindow"]
+    if (name := re.sub("_(.)", lambda found: found[1].upper(), keyword)) in known:
+        return name
+    settings = [re.sub("([A-Z])", r"_\1", one).lower() for one in known]
+    nearest = difflib.get_close_matches(keyword.lower(), [*settings, *other_keywords], n=1)
+    hint = f"did you mean {nearest[0]}?" if nearest else f"the settings are {', '.join(settings)}"
+    raise TypeError(f"unknown keyword argument {keyword!r}; {hint}")
+
+
+def setting_fields(settings: dict[str, Setting], other_keywords: tuple[str, ...] = ()) -> Fields:
+    """`other_keywords` are those of the calling method, which a misspelt name may also have meant."""
+    fields = {_field_name(name, other_keywords): value for name, value in settings.items()}
     if "dedupWindow" in fields:
         fields["dedupWindowMs"] = span_ms("dedup_window", fields.pop("dedupWindow"), fields.get("dedupWindowMs"))
     for name, value in fields.items():

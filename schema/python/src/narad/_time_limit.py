@@ -11,7 +11,7 @@ from typing import Any
 
 from ._green import log
 from ._leases import Hold
-from ._numbers import WrongArgument
+from ._numbers import WrongArgument, duration
 
 #: How long a cancelled handler may clean up before its record goes back.
 _CLEANUP_S = 1.0
@@ -23,7 +23,7 @@ class TimeLimitExceeded(Exception):
 
 class TimeLimit:
     def __init__(self, limit: timedelta, *, can_cancel: bool) -> None:
-        if not isinstance(limit, timedelta) or limit <= timedelta(0):
+        if duration("time_limit", limit) <= timedelta(0):
             raise WrongArgument(f"time_limit must be a timedelta above zero, or None, not {limit!r}")
         self._limit_s = limit.total_seconds()
         self._can_cancel = can_cancel

@@ -11,6 +11,7 @@ import os
 import time
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
+from datetime import timedelta
 from typing import TYPE_CHECKING, Any
 
 from ._acks import Acks, NotCarried
@@ -27,6 +28,7 @@ from ._handlers import (
     check_handler,
     check_result,
     is_of_killed_child,
+    ungrouped,
 )
 from ._leases import Hold, Keeper
 from ._numbers import LEASE_MAX_MS, Millis, count, millis
@@ -118,7 +120,7 @@ class Worker:
         self._doubting: set[asyncio.Task[Any]] = set()
         self._timer: asyncio.TimerHandle | None = None
         self._grace_s = math.inf
-        self._cancelled = False
+        self._cancelled = self._has_warned_of_postpone = False
         self._ending: BaseException | None = None
         self._topics = self.schedule.names
         self._lookups: dict[str, asyncio.Task[None]] = {}
@@ -176,6 +178,11 @@ class Worker:
         self._acks.close()
         self._grace_s = min(grace_s, self._grace_s)
         self._settling = {task: min(left_s, grace_s) for task, left_s in self._settling.items()}
+
+    def _begin_settling(self, task: asyncio.Task[Any]) -> None:
+        self._settling[task] = min(max(_SETTLE_S, self.client._give_up_s), self._grace_s)
+        if self._timer is None:
+            self._tick()
 
     def _tick(self) -> None:
         # Counts ticks and reads no clock: the time in which a handler blocks the event loop is no node's fault.
@@ -274,7 +281,7 @@ class Worker:
         except BaseException as raised:
             if isinstance(raised, GeneratorExit) and asyncio.current_task(task.get_loop()) is not task:
                 raise  # from the garbage collector, and not from the handler
-            error = raised
+            error = ungrouped(raised)
         if self._pid != os.getpid():
             exit_child(error)
         return error
@@ -298,9 +305,7 @@ class Worker:
         self._handling.discard(task)
         if error is None:
             self._keepers[delivery.topic].release(delivery)
-        self._settling[task] = min(max(_SETTLE_S, self.client._give_up_s), self._grace_s)
-        if self._timer is None:
-            self._tick()
+        self._begin_settling(task)
         was_cancelled = isinstance(error, asyncio.CancelledError)
         try:
             if was_cancelled:
@@ -329,14 +334,15 @@ class Worker:
             self._freed.set()
 
     async def _obey(self, delivery: Delivery, hold: Hold, wish: Postpone | Reject) -> bool:
-        """Postpones or rejects the record. False if the node refuses that, so that a nack has to follow."""
+        """Postpones or rejects the record. False if the node refuses a reject, so that a nack has to follow."""
         if is_of_killed_child(wish.__context__):
             await self._doubt(_DOUBT_SIGNAL_MS)
         self._keepers[delivery.topic].release(delivery)
         verb, reason = type(wish).__name__, reason_of(wish)
         try:
             if isinstance(wish, Postpone):
-                unsettled = await self._patient.postpone(delivery.topic, [delivery], wish.delay_ms)
+                delay = timedelta(milliseconds=wish.delay_ms)
+                unsettled = await self._patient.postpone(delivery.topic, [delivery], delay)
             else:
                 unsettled = await self._patient.reject(delivery.topic, [delivery], reason)
             if unsettled:
@@ -346,6 +352,10 @@ class Worker:
             raise
         except (NaradError, RuntimeError) as error:  # the latter: the client is closed
             if isinstance(error, NaradError) and error.code != "staleLease":
+                if isinstance(wish, Postpone):
+                    if not hold.gone:
+                        await self._hold_postponed(delivery, wish.delay_ms, error)
+                    return True
                 log(logging.ERROR, "%s/%d@%d: its %s is refused, and counts as a failure: %s", *hold.name, verb, error)
                 return False
             hold.lose(f"its {verb} failed: {error}")
@@ -354,6 +364,25 @@ class Worker:
             if isinstance(wish, Reject):
                 log(logging.WARNING, "%s/%d@%d is rejected, and becomes a dead letter: %r", *hold.name, reason)
         return True
+
+    async def _hold_postponed(self, delivery: Delivery, delay_ms: int, refusal: NaradError) -> None:
+        """Keeps the lease and the slot for the delay, or until a stop. A nack with a delay would use up a delivery."""
+        task, keeper = asyncio.current_task(), self._keepers[delivery.topic]
+        assert task is not None
+        if not self._has_warned_of_postpone:
+            self._has_warned_of_postpone = True
+            message = "the cluster refuses to postpone, so postponed jobs wait in this worker and keep their slots: %s"
+            log(logging.WARNING, message, refusal)
+        del self._settling[task]
+        self._slow.discard(task)
+        hold, end = keeper.hold(delivery), time.monotonic() + delay_ms / 1000
+        with contextlib.suppress(asyncio.CancelledError):  # by `asyncio.run`, which ends all tasks
+            while self._wanted() and not hold.gone and (left_s := end - time.monotonic()) > 0:
+                await asyncio.sleep(min(left_s, _TICK_S))
+        keeper.release(delivery)
+        self._begin_settling(task)
+        if not hold.gone:
+            await self._settle(delivery, hold, 0, Unread())
 
     async def _failed(self, delivery: Delivery, hold: Hold, error: BaseException) -> int:
         """Logs how a handler has ended, and returns the delay for its nack. Raises `Unread` if a stop may be why."""
@@ -366,8 +395,6 @@ class Worker:
             raise Unread
         if isinstance(error, Retry):
             return await self._retried(delivery, error)
-        if isinstance(error, Postpone):
-            return await self._retried(delivery, Retry(error.delay_ms))
         ends = isinstance(error, WrongHandler) or asks_to_exit(error)
         was_wanted = self._wanted() and not self.signalled
         if ends:

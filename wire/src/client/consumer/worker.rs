@@ -161,6 +161,7 @@ pub struct Worker<R: Runtime> {
     worked: RefCell<WorkerStats>,
     /// Handlers that are past the time limit, and may still run.
     overrunning: Cell<usize>,
+    has_warned_of_postpone: Cell<bool>,
 }
 
 impl<R: Runtime> Client<R> {
@@ -198,6 +199,7 @@ impl<R: Runtime> Client<R> {
             starts: start_failures::StartFailures::default(),
             worked: RefCell::default(),
             overrunning: Cell::new(0),
+            has_warned_of_postpone: Cell::new(false),
         }
     }
 }
@@ -278,10 +280,13 @@ impl<R: Runtime> Worker<R> {
                     .await;
             }
             let may_end = self.may_end();
+            if may_end {
+                stall.resume();
+            }
             match until(self.poll(room, acks, &mut schedule), self.last_call()).await {
                 None => break,
                 Some(Ok(Some(batch))) => {
-                    stall = empty_check::Stall::default();
+                    stall.pause();
                     number = self.admit(batch, number, &arrivals);
                 }
                 Some(Ok(None)) if !parks => {}

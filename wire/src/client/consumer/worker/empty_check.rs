@@ -7,7 +7,7 @@ use crate::error::{ErrorCode, WireError, WireFault};
 use crate::runtime::Runtime;
 use crate::view::{PartitionView, TopicView};
 use narad_core::ids::PartitionIndex;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 /// What it takes to unblock a partition's records, with the most persistent case first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -54,11 +54,38 @@ fn obstacle(topic: &TopicView, one: &PartitionView, is_alive: bool) -> Option<(P
     ))
 }
 
-/// Tracks how long polls have been empty although due records may remain.
+/// Tracks how long the worker has been idle although due records may remain. A delivery alone is no progress: a job
+/// that is postponed or retried again and again holds its key's records back as long as one that never comes.
 #[derive(Default)]
 pub(super) struct Stall {
-    since: Option<Instant>,
+    idle_since: Option<Instant>,
+    waited: Duration,
+    /// The jobs that this worker had finished, and the records that were blocked, at the last check.
+    seen: Option<(u64, u64)>,
     has_warned: bool,
+}
+
+impl Stall {
+    /// Stops the clock while jobs run.
+    pub(super) fn pause(&mut self) {
+        if let Some(since) = self.idle_since.take() {
+            self.waited += since.elapsed();
+        }
+    }
+
+    pub(super) fn resume(&mut self) {
+        self.idle_since.get_or_insert_with(Instant::now);
+    }
+
+    /// Notes a check, and returns whether it is the first since the last progress.
+    fn observe(&mut self, finished: u64, blocked: u64) -> bool {
+        self.pause();
+        self.resume();
+        let before = self.seen.replace((finished, blocked));
+        before.is_none_or(|(had_finished, were_blocked)| {
+            finished > had_finished || blocked < were_blocked
+        })
+    }
 }
 
 impl<R: Runtime> Worker<R> {
@@ -87,13 +114,19 @@ impl<R: Runtime> Worker<R> {
         let Some((passes, why)) = obstacles.min() else {
             return Ok(true);
         };
+        let worked = *self.worked.borrow();
+        let blocked = topic
+            .partitions
+            .iter()
+            .map(|one| one.backlog.blocked)
+            .fold(0, u64::saturating_add);
         // The first check does not warn, because it may have seen a record that arrived just after the poll.
-        let is_first = stall.since.is_none();
+        let is_first = stall.observe(worked.acknowledged + worked.rejected, blocked);
         if is_first || passes == Passes::WithOthersJobs {
-            stall.since = Some(Instant::now());
+            stall.waited = Duration::ZERO;
         }
         let deadline = self.client.options().deadline;
-        let is_overdue = stall.since.is_some_and(|since| since.elapsed() >= deadline);
+        let is_overdue = stall.waited >= deadline;
         if is_overdue || passes == Passes::WithACommand {
             let message = format!("{name} is not known to be empty: {why}");
             let hint = format!(

@@ -48,7 +48,7 @@ impl Failure {
     }
 
     /// Postpones the job by `delay`, at most 12 h, without counting the delivery. If a member's release is too old for
-    /// that, the worker warns, and the delivery counts.
+    /// that, the job waits in the worker instead, and keeps its lease and its slot.
     #[must_use]
     pub fn postpone(delay: Duration) -> Self {
         Self::of(FailureKind::Postpone, "postponed").retry_in(delay)

@@ -43,13 +43,14 @@ impl<R: Runtime> Worker<R> {
             state: state.clone(),
         };
         let handling = self.handle(id, task, handler);
-        let handled = until(handling, self.keep_lease_alive(&job, &state.is_lost)).await;
-        let handled = handled.expect("a lease is kept for ever");
+        let keeping = self.keep_lease_alive(&job, &state.is_lost);
+        let handled = until(handling, keeping.then(|()| pending::<()>())).await;
+        let handled = handled.expect("a lost lease does not end the handler");
         let has_begun = handled.is_some();
         let taken = match state.is_lost.load(Ordering::Relaxed) {
             true => None,
             false => {
-                self.settle(id, deliveries, handled.unwrap_or(SettleAction::Unread))
+                self.settle(&job, handled.unwrap_or(SettleAction::Unread))
                     .await
             }
         };
@@ -219,7 +220,7 @@ impl<R: Runtime> Worker<R> {
         limits::WORKER_RETRY_MS << doublings.min(limits::WORKER_RETRY_DOUBLINGS)
     }
 
-    /// Extends the lease periodically, and never completes. While the partition's owner is unavailable the lease is
+    /// Extends the lease periodically, until it is lost. While the partition's owner is unavailable the lease is
     /// not lost, since no other consumer can get the record.
     async fn keep_lease_alive(&self, job: &Job, lost: &AtomicBool) {
         let every_ms = u64::from(job.visibility_ms / limits::WORKER_EXTENSIONS)
@@ -253,17 +254,28 @@ impl<R: Runtime> Worker<R> {
             id,
             "has lost its lease: it ran out, or an operator or a cancel has ended it",
         );
-        pending().await
     }
 
-    /// Settles a job's lease, and returns the action that the owner applied. A refused postpone or reject becomes a
-    /// nack.
-    async fn settle(
-        &self,
-        id: JobId,
-        deliveries: u32,
-        mut verdict: SettleAction,
-    ) -> Option<SettleAction> {
+    /// Stands in for a refused postpone by keeping the lease and the slot, until the delay is over or the worker stops.
+    /// A nack with that delay would use up a delivery. Returns whether the lease is still held.
+    async fn hold_postponed(&self, job: &Job, delay_ms: u32, refusal: &WireError) -> bool {
+        if !self.has_warned_of_postpone.replace(true) {
+            (self.warn)(&format!(
+                "the cluster refuses to postpone, so postponed jobs wait in this worker and keep their slots: {refusal}"
+            ));
+        }
+        self.change_held(job.id.number, |one| one.is_slow = false);
+        let waiting = until(self.sleep(delay_ms.into()), self.reached(Phase::Stopping));
+        let is_lost = AtomicBool::new(false);
+        until(waiting, self.keep_lease_alive(job, &is_lost))
+            .await
+            .is_some()
+    }
+
+    /// Settles a job's lease, and returns the job's outcome. A refused reject becomes a nack.
+    async fn settle(&self, job: &Job, mut verdict: SettleAction) -> Option<SettleAction> {
+        let (id, deliveries) = (job.id, job.delivery.deliveries);
+        let mut postponed = None;
         let why = loop {
             let error = match self.send(id, &verdict).await {
                 Some(Ok(())) => {
@@ -273,7 +285,7 @@ impl<R: Runtime> Worker<R> {
                             &format!("is rejected, and becomes a dead letter: {reason}"),
                         );
                     }
-                    return Some(verdict);
+                    return postponed.or(Some(verdict));
                 }
                 Some(Err(error)) => error,
                 None => break "its owner did not answer in time".into(),
@@ -290,11 +302,11 @@ impl<R: Runtime> Worker<R> {
             }
             verdict = match verdict {
                 SettleAction::Postponed(delay_ms) if !error.is_transient() => {
-                    self.warn_about_job(
-                        id,
-                        &format!("cannot be postponed, so its delivery counts: {error}"),
-                    );
-                    SettleAction::Failed(delay_ms, "postponed".into())
+                    if !self.hold_postponed(job, delay_ms, &error).await {
+                        return None;
+                    }
+                    postponed = Some(verdict);
+                    SettleAction::Unread
                 }
                 SettleAction::Rejected(reason) if !error.is_transient() => {
                     self.warn_about_job(
