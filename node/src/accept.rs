@@ -158,7 +158,7 @@ pub(crate) async fn negotiate_tls(
             audit::log_insecure_connection(&ctx.metrics.access, port, from, None);
             Stream::Clear(socket)
         }
-        // Boxed, so that connections in clear text do not pay for its state.
+        // Boxed, so that connections in clear text do not pay for the TLS state.
         Some(tls) => match throttled_handshake(Box::pin(Stream::accept(tls, socket))).await {
             Ok(stream) => stream,
             Err((why, socket)) => {

@@ -45,7 +45,7 @@ use narad_wire::rpc::{ConnectionState, MemoryShare};
 use std::cell::Cell;
 use std::rc::Rc;
 
-/// One caller's handle on the node. The sessions of a connection share its bounds.
+/// One caller's handle on the node. The sessions of a connection share its call and memory limits.
 #[derive(Clone)]
 pub(crate) struct Api {
     router: Router,
@@ -107,8 +107,7 @@ impl Api {
                     .reserve_response_memory(LargeResponseKind::List, &self.line)
                     .await?,
             ),
-            // Producers wait for this call, so it does not queue behind lists. It is answered from
-            // memory.
+            // Producers wait for this call, so it does not queue behind listing requests. It is answered from memory.
             Operation::Locate => {
                 self.line
                     .wait_for_write_capacity(CONNECTION_UNSENT_MAX_BYTES)
@@ -161,8 +160,8 @@ impl Api {
         self.caller.check(self.ctx(), operation, name)
     }
 
-    /// Authorises a change again after a barrier, because the name may then belong to another
-    /// creator's topic.
+    /// Authorises a change again after a Raft read barrier, because the name may then belong to another creator's
+    /// topic.
     fn may_still_change(&self, name: &str) -> Result<(), WireFault> {
         self.caller.check(self.ctx(), Operation::ChangeTopic, name)
     }
@@ -216,12 +215,12 @@ impl Api {
             .1)
     }
 
-    /// Proposes a command. A refusal becomes a fault.
+    /// Proposes a Raft command, and turns a refusal into an error for the client.
     async fn change(&self, command: Command) -> Result<RaftIndex, WireFault> {
         self.done(self.propose(command).await?)
     }
 
-    /// The index of a command that took effect, or its refusal as this caller may see it.
+    /// The Raft log index of a command that took effect, or its refusal as this caller may see it.
     fn done(&self, reply: Reply) -> Result<RaftIndex, WireFault> {
         refusal::applied_index_or_fault(reply).map_err(|fault| self.redact_refusal(fault))
     }

@@ -32,12 +32,12 @@ impl NodeContext {
 }
 
 impl Barrier {
-    /// See [`Log::delete_before`].
+    /// Deletes a log's records below an offset; see [`Log::delete_before`].
     pub(crate) async fn delete_before(self, log: &Log, end: Offset) -> Result<u64, StorageError> {
         log.delete_before(end).await
     }
 
-    /// See [`Log::compact`].
+    /// Rewrites segments without their finished records; see [`Log::compact`].
     pub(crate) async fn compact(
         self,
         log: &Log,
@@ -47,7 +47,7 @@ impl Barrier {
         log.compact(offsets, kept).await
     }
 
-    /// See [`Log::retain`].
+    /// Deletes the records beyond the retention limits; see [`Log::retain`].
     pub(crate) async fn apply_retention(
         self,
         log: &Log,
@@ -57,12 +57,12 @@ impl Barrier {
         log.retain(stored_before, max_bytes).await
     }
 
-    /// See [`layout::delete_copy`].
+    /// Deletes a partition copy from the disk; see [`layout::delete_copy`].
     pub(crate) async fn delete_copy(self, root: &Path, copy: CopyId) -> Result<(), StorageError> {
         layout::delete_copy(root, copy).await
     }
 
-    /// See [`layout::delete_staging`].
+    /// Deletes a move's partial copy; see [`layout::delete_staging`].
     pub(crate) async fn delete_staging(
         self,
         root: &Path,
@@ -72,7 +72,7 @@ impl Barrier {
         layout::delete_staging(root, key, move_id).await
     }
 
-    /// See [`layout::delete_asides`].
+    /// Deletes partition copies that were set aside; see [`layout::delete_asides`].
     pub(crate) async fn delete_asides(
         self,
         root: &Path,

@@ -68,7 +68,7 @@ impl Caller {
         }
         let enforced = self.lacks_tls(ctx) || self.enforces(ctx, operation);
         let decided = ctx.state().authorize(&self.who, operation, name);
-        // A grant may have been applied since.
+        // The caller may have been granted access since the first check.
         if decided.is_ok() && !self.lacks_tls(ctx) {
             return Ok(());
         }

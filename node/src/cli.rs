@@ -133,7 +133,7 @@ fn serve(args: crate::config::ServeArgs, when_ready: fn(&crate::config::Config))
     }
 }
 
-/// `narad serve --check`.
+/// Runs `narad serve --check`, which validates the setup without starting a node.
 fn check(args: crate::config::ServeArgs, as_json: bool) -> ExitCode {
     let checked = crate::serve::check(args).map_err(|error| CliError {
         usage: error.exit_code() == 2,

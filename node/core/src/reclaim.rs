@@ -83,9 +83,9 @@ impl CopyStatus {
 pub struct ReclaimProgress {
     /// The records that only this copy held, given this end of its epoch, are durable in the ingress WAL.
     pub salvaged: Option<EpochEnd>,
-    /// The copy's status was confirmed by a Raft read barrier after the salvage.
+    /// The copy's status was confirmed by a Raft read barrier after its missing records were recovered.
     pub confirmed: bool,
-    /// The new owner has said that it serves, after the barrier.
+    /// The new owner has confirmed, after the Raft read barrier, that it serves the partition.
     pub served: bool,
     /// Records that only the copy held are damaged and could not be saved.
     pub damaged: bool,
@@ -104,7 +104,7 @@ pub enum ReclaimStep {
     },
     /// Read the copy's status again after a Raft read barrier.
     Confirm,
-    /// Ask the new owner whether it serves.
+    /// Ask the new owner whether it serves the partition.
     AskOwner,
     /// Delete the copy, by its identity (R2).
     Delete {
@@ -199,8 +199,8 @@ pub fn may_open(assignment: &Assignment, mark: Option<InstallMark>) -> bool {
     has_log(assignment) || mark.is_none_or(InstallMark::is_captured)
 }
 
-/// Whether a copy that ends at `end` is from before its capture, as on a restored snapshot, while the old owner still has
-/// the rest. Serving it would let that owner delete the only whole copy.
+/// Whether a copy that ends at `end` lacks the last records of its move, as on a restored snapshot, while the old
+/// owner still has the rest. Serving it would let that owner delete the only whole copy.
 #[must_use]
 pub fn lacks_tail(assignment: &Assignment, mark: Option<InstallMark>, end: Offset) -> bool {
     mark.is_some_and(|mark| !mark.is_captured())

@@ -19,7 +19,7 @@ pub struct Record {
     pub time: WallMs,
     /// The key; `None` is no key, which is not the same as an empty one.
     pub key: Option<Vec<u8>>,
-    /// The value.
+    /// The record's payload.
     pub value: Vec<u8>,
     /// The record's headers, due time and dedup id.
     pub extras: Extras,
@@ -88,7 +88,7 @@ impl Record {
         self
     }
 
-    /// See [`RecordRef::bytes`].
+    /// The record's size: key, value and extras; see [`RecordRef::bytes`].
     #[must_use]
     #[inline]
     pub fn bytes(&self) -> usize {
@@ -113,9 +113,9 @@ impl Record {
 pub struct RecordRef<'a> {
     /// Record time; 0 lets the accepting node's clock decide.
     pub time: WallMs,
-    /// The key.
+    /// The record's key, if it has one.
     pub key: Option<&'a [u8]>,
-    /// The value.
+    /// The record's payload.
     pub value: &'a [u8],
     /// The record's headers, due time and dedup id.
     pub extras: ExtrasRef<'a>,

@@ -25,7 +25,7 @@ pub fn source_topic<'a>(record: &Record, sources: &'a [String]) -> Option<&'a st
 pub struct RedriveRecord {
     /// The record without time, due time or dedup id. It has dead-letter headers only if it was dead-lettered twice.
     pub record: Record,
-    /// The partition that the record has left, if the destination has that.
+    /// The dead letter's original partition, if the destination topic has it.
     pub partition: Option<PartitionIndex>,
     /// The record must be forwarded, since a plain produce accepts neither dead-letter headers nor records for a
     /// delayed child.
@@ -56,13 +56,13 @@ impl RedriveRecord {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Report {
-    /// A runner has begun, so the next one may find leases that nobody will settle.
+    /// A node has begun this redrive, so a node that resumes it may find abandoned leases.
     pub has_begun: bool,
     /// Records moved, by destination topic.
     pub moved: BTreeMap<String, u64>,
-    /// Records that stay, by reason.
+    /// Counts of the records left in the dead-letter topic, by reason.
     pub stayed: BTreeMap<String, u64>,
-    /// Why whole partitions are left out.
+    /// Why the redrive skips whole partitions.
     pub left_out: Vec<String>,
     /// Why the redrive is currently blocked.
     pub waits_for: Option<String>,

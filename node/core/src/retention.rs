@@ -94,14 +94,14 @@ pub struct Retention {
 /// What a retention would delete now.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Expiring {
-    /// Records.
+    /// The number of records that would be deleted.
     pub records: u64,
     /// The unacked records among those to be deleted.
     pub unread: u64,
     /// The unacked records whose own due time has not come.
     #[serde(default)]
     pub not_due: u64,
-    /// Bytes on the disk.
+    /// The disk bytes that would be freed.
     pub bytes: u64,
 }
 
@@ -113,7 +113,7 @@ pub const PINNED_WARN_BYTES: u64 = 64 << 20;
 const DELETE_BYTES: u64 = 8 << 20;
 const DELETE_WAIT_MS: u64 = 60_000;
 
-/// The end of the records that are acked and that every child has.
+/// The offset below which all records are acked and copied to every child topic.
 ///
 /// An owner that is cut off may not know of a child. So `frontier` covers only records that were stored before a
 /// barrier, and the `children` are read after it.

@@ -159,7 +159,7 @@ impl PartitionRotation {
 pub struct RouteContext<'a> {
     /// The applied metadata.
     pub state: &'a MetaState,
-    /// The topic, of the same state.
+    /// The topic being produced to, from the applied metadata.
     pub topic: &'a Topic,
     /// This node.
     pub node: &'a NodeId,
@@ -185,8 +185,8 @@ impl RouteContext<'_> {
         }
     }
 
-    /// As [`Self::route`], but avoids the partitions that are `steered` here. Steering never causes
-    /// a refusal: a record keeps its route if there is no sibling, or no WAL space to reach one.
+    /// As [`Self::route`], but avoids the partitions that are `steered` here. Diverting never causes a refusal: a
+    /// record keeps its route if there is no other partition, or no WAL space to reach one.
     #[must_use]
     pub fn route_avoiding_steered(
         &self,
@@ -249,8 +249,8 @@ impl RouteContext<'_> {
                 pinned: false,
             };
         }
-        // The partition is frozen here or its owner is dead. A sibling takes the record, and a key
-        // keeps its sibling as long as the set of siblings is unchanged.
+        // The partition is frozen here or its owner is dead. A sibling (another partition of the topic) takes the
+        // record, and a key keeps its sibling as long as the set of siblings is unchanged.
         match pick(
             &self.all().filter(|p| self.is_open(*p)).collect::<Vec<_>>(),
             hash,
@@ -354,7 +354,8 @@ fn pick(from: &[PartitionIndex], hash: u64) -> Option<PartitionIndex> {
     (count > 0).then(|| from[bucket(hash.rotate_left(32), count) as usize])
 }
 
-/// The partitions that can take steered records: they are not moving, and their owners are alive.
+/// The partitions that can take records diverted from a moving partition: they are not moving, and their owners are
+/// alive.
 pub fn stable_partitions<'a>(
     state: &'a MetaState,
     topic: &'a Topic,
@@ -388,9 +389,9 @@ pub fn live_sibling(
 /// diverted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Steer {
-    /// Records without a key. Dispatched records wait in their WALs.
+    /// Divert only records without a key. Records dispatched to the partition wait in their ingress WALs.
     Unkeyed,
-    /// Records with a key as well.
+    /// Divert records both with and without a key.
     All,
 }
 

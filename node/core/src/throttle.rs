@@ -1,18 +1,18 @@
-//! The adaptive throttle: limits copies so that clients (the foreground) keep their latency.
+//! The adaptive throttle: limits the copying of moving partitions so that clients keep their latency.
 //!
-//! Without foreground load, copies are unlimited. They slow down as the foreground's p99 rises above its
-//! baseline (the p99 while nothing is copied) and speed up as it falls. The next copy starts at the last
-//! limit that the foreground tolerated. Copies keep at least half of their unthrottled rate, so a move always
-//! ends. They get less only while a shorter queue is being probed, or if the machine has become slower.
+//! Without client load, copies are unlimited. They slow down as the clients' p99 rises above its baseline (the p99
+//! while nothing is copied) and speed up as it falls. The next copy starts at the last limit that client traffic
+//! tolerated. Copies keep at least half of their unthrottled rate, so a move always ends. They get less only while a
+//! shorter disk queue is being probed, or if the machine has become slower.
 //!
 //! There are two limits:
-//! - In-flight bytes. The disk serves requests in order, so a foreground sync waits behind these bytes.
-//!   `queue.rs` probes for the shortest queue that sustains the copies on this disk.
-//! - The rate. If it is at its minimum and the p99 is still high, the queue shrinks step by step for as long
-//!   as copies reach that rate.
+//! - In-flight bytes. The disk serves requests in order, so a client sync waits behind these bytes. `queue.rs` probes
+//!   for the shortest disk queue that sustains the copies on this disk.
+//! - The rate. If it is at its minimum and the p99 is still high, the disk queue shrinks step by step for as long as
+//!   copies reach that rate.
 //!
-//! Under foreground load, copy threads also run at a lower priority. A saturated CPU could starve them, so
-//! they return to normal priority for a while when copies fall far below their allowed rate.
+//! Under client load, copy threads also run at a lower priority. A saturated CPU could starve them, so they return to
+//! normal priority for a while when copies fall far below their allowed rate.
 
 use alloc::collections::VecDeque;
 use peak::{Constraint, PeakCopyRate};
@@ -29,55 +29,54 @@ pub use limits::{
 };
 pub use wait_budget::WaitBudget;
 
-/// Fewest foreground calls in a window for its p99 to be meaningful.
+/// Fewest client calls in a window for its p99 to be meaningful.
 pub const SAMPLES_MIN: u64 = 20;
-/// Copy-free windows that make up the baseline.
+/// How many measurement windows without partition copies make up the baseline latency.
 const BASELINE_WINDOWS: usize = 16;
-/// Windows whose median p99 is compared with the baseline, so that a single outlier is ignored.
+/// Measurement windows whose median p99 is compared with the baseline, so that a single outlier is ignored.
 const RECENT_WINDOWS: usize = 3;
-/// Windows for which copies run at the minimum rate to measure a baseline, if the foreground
-/// started after the copy.
+/// Measurement windows for which copies run at the minimum rate to measure a baseline, if client load started after
+/// the copy.
 const CALIBRATION_WINDOWS: u32 = 2;
-/// Copies slow down when p99 exceeds this percentage of the baseline. It is below the promised 150.
+/// Copies slow down when p99 exceeds this percentage of the baseline. It is below the documented bound of 150.
 const DECREASE_PERCENT: u64 = 130;
 /// Copies speed up when p99 is below this percentage of the baseline.
 const INCREASE_PERCENT: u64 = 115;
-/// Bounds on the percentage of its rate that a decrease keeps. Within them, the decrease is
-/// proportional to the excess p99.
+/// Bounds on the percentage of the copy rate that remains after a slowdown. Within them, the slowdown is proportional
+/// to the excess p99 latency.
 const STEP_DOWN_PERCENT: (u64, u64) = (50, 85);
-/// The rate after an increase, as a percentage of the rate before.
+/// The copy rate limit after an increase, as a percentage of the rate before.
 const STEP_UP_PERCENT: u64 = 125;
-/// The floor: the percentage of the peak rate that copies always keep, slightly above the promised
-/// half. Each extra percent is costly, since the foreground waits 1.5 times as long on a disk that
-/// is 3/4 busy as on one that is 2/3 busy.
+/// The guaranteed copy rate, or floor: the percentage of the peak rate that copies always keep, slightly above the
+/// promised half. Each extra percent is costly, since client traffic waits 1.5 times as long on a disk that is 3/4
+/// busy as on one that is 2/3 busy.
 const FLOOR_PERCENT: u64 = 55;
-/// Copy-free windows after which the last limit is too stale to reuse.
+/// Measurement windows without copies after which the last copy rate limit is too stale to reuse.
 const FORGET_WINDOWS: u32 = 120;
 /// Consecutive windows of low p99 needed before an increase. One window's p99 rests on its slowest
 /// call or two, and an excessive rate shows only after several windows.
 const CALM_WINDOWS: u32 = 8;
-/// Windows for which copies run unlimited to measure the peak rate. A starting copy fills only part
-/// of the first.
+/// Measurement windows for which copies run unlimited to measure the peak rate. A starting copy fills only part of the
+/// first.
 const PROBE_WINDOWS: u32 = 2;
-/// Fewest bytes in one window for an unfinished probe to count. A peak taken from a smaller copy
-/// would throttle the next copy to almost nothing.
+/// Fewest bytes in one window for an unfinished measurement of the peak copy rate to count. A peak taken from a
+/// smaller copy would throttle the next copy to almost nothing.
 const PROBE_MIN_BYTES: u64 = 32 << 20;
-/// Throttled windows between probes of the peak rate, which can fall over time. Probes hurt the
-/// foreground, so they are rare enough to stay out of its p99.
+/// Throttled windows between probes of the peak rate, which can fall over time. Probes hurt client traffic, so they
+/// are rare enough to stay out of its p99.
 const PROBE_EVERY_WINDOWS: u32 = 480;
-/// Consecutive windows below a quarter of the floor after which low-priority copies count as
-/// starved.
+/// Consecutive windows below a quarter of the guaranteed copy rate after which low-priority copies count as starved.
 const STARVED_WINDOWS: u32 = 4;
-/// Windows for which starved copies run at normal priority. Ten times the detection time, so that a
-/// move on a busy machine makes progress most of the time.
+/// Measurement windows for which starved copies run at normal priority. Ten times the detection time, so that a move
+/// on a busy machine makes progress most of the time.
 const BOOST_WINDOWS: u32 = 40;
-/// The lowest rate limit.
+/// The lowest rate limit that the throttle sets on partition copies.
 const FLOOR_BYTES_PER_S: u64 = 1 << 20;
 /// Copies reach their limit if the best recent window exceeds this percentage of it. The best is
 /// used because copies may have begun or ended in the others.
 const REACHED_PERCENT: u64 = 98;
-/// The queue is too short for the limit if the best recent window is below this percentage of it.
-/// Between this and [`REACHED_PERCENT`] the queue is left alone.
+/// The copies' I/O depth is too low if their best recent rate is below this percentage of the rate limit. Between this
+/// and [`REACHED_PERCENT`] the depth is left alone.
 const MISSED_PERCENT: u64 = 97;
 
 const _: () = {
@@ -104,7 +103,7 @@ pub struct AdaptiveThrottle {
     baseline_p99s_us: VecDeque<u64>,
     /// The p99 of recent windows with copies.
     recent_p99s_us: VecDeque<u64>,
-    /// The copy rate in those windows.
+    /// The copy rates of recent measurement windows.
     recent_rates: VecDeque<u64>,
     /// The current rate limit in bytes/s; `None` means unlimited.
     limit: Option<u64>,
@@ -112,15 +111,15 @@ pub struct AdaptiveThrottle {
     queue: IoQueueDepth,
     /// The estimate of the unthrottled copy rate.
     peak: PeakCopyRate,
-    /// During a probe of the peak: the windows left, and the highest rate so far.
+    /// During a probe of the peak copy rate: the windows left, and the highest rate so far.
     probing: Option<(u32, u64)>,
-    /// The peak has been measured at least once.
+    /// The peak copy rate has been measured at least once.
     peak_known: bool,
-    /// The previous window had a range of a large partition.
+    /// A large partition was being copied in the previous measurement window.
     had_long_range: bool,
-    /// Throttled windows since the last probe.
+    /// Throttled windows since the peak copy rate was last measured.
     since_probe: u32,
-    /// Windows left at the minimum rate to measure a baseline.
+    /// Measurement windows left at the minimum rate to measure a baseline.
     calibrating_windows: u32,
     /// Consecutive windows with p99 below [`INCREASE_PERCENT`] of the baseline.
     calm_windows: u32,
@@ -128,7 +127,7 @@ pub struct AdaptiveThrottle {
     last_limit: Option<(u64, u32)>,
     /// Consecutive windows in which low-priority copies were starved.
     starved_windows: u32,
-    /// Windows left at normal priority after starvation.
+    /// Measurement windows for which copy threads keep normal priority after CPU starvation.
     boost_windows: u32,
     /// Copies run at low priority in the current window.
     low_priority: bool,
@@ -137,14 +136,14 @@ pub struct AdaptiveThrottle {
 }
 
 impl AdaptiveThrottle {
-    /// The foreground's p99 without copies, once measured.
+    /// The clients' p99 without copies, once measured.
     #[must_use]
     pub fn baseline_us(&self) -> Option<u64> {
         median(&self.baseline_p99s_us)
     }
 
-    /// Whether to end the current window early, given its foreground calls and copied bytes so far.
-    /// A foreground that starts during an unlimited copy should not suffer it for a whole window.
+    /// Whether to end the current window early, given its client calls and copied bytes so far. Client load that
+    /// starts during an unlimited copy should not suffer it for a whole window.
     #[must_use]
     pub fn ends_window_early(&self, samples: u64, copied_bytes: u64) -> bool {
         self.queue.is_idle()
@@ -153,11 +152,10 @@ impl AdaptiveThrottle {
             && copied_bytes > 0
     }
 
-    /// Takes a finished window and returns the limits for the next.
+    /// Takes a finished window's measurements and returns the copy limits for the next window.
     pub fn step(&mut self, window: Window) -> Limits {
         let protecting = Limits::protects_foreground(self.in_flight_bytes());
-        // Copies that fall back to normal priority after starvation say nothing about the peak
-        // either.
+        // Copies that fall back to normal priority after starvation say nothing about the peak copy rate either.
         let competing = !self.low_priority && self.boost_windows == 0;
         let constraint = match self.limit {
             Some(_) => Constraint::Rate,
@@ -176,9 +174,8 @@ impl AdaptiveThrottle {
         self.limits(bytes_per_s)
     }
 
-    /// Takes a finished window in which an operator's fixed limit applied, or no limit if
-    /// `unlimited`. Such a window updates the baseline and, if unlimited, the peak, but not the
-    /// queue or the rate.
+    /// Takes a finished window in which an operator's fixed limit applied, or no limit if `unlimited`. Such a window
+    /// updates the baseline and, if unlimited, the peak copy rate, but not the disk queue or the rate.
     ///
     /// Returns the limits to use if the throttle becomes adaptive again: those for a copy that
     /// starts after a pause.
@@ -207,8 +204,8 @@ impl AdaptiveThrottle {
         }
     }
 
-    /// Returns whether the window had enough foreground calls. If so, and nothing was copied or
-    /// removed, adds its p99 to the baseline.
+    /// Returns whether the window had enough client calls. If so, and nothing was copied or removed, adds its p99 to
+    /// the baseline.
     fn record_baseline(&mut self, window: Window) -> bool {
         let has_foreground = window.samples >= SAMPLES_MIN;
         if has_foreground && window.copied_bytes == 0 && !window.removing {
@@ -219,7 +216,7 @@ impl AdaptiveThrottle {
 
     fn in_flight_bytes(&self) -> u64 {
         match self.probing {
-            // The peak shows only with the longest queue.
+            // The peak copy rate can be measured only at the highest I/O depth.
             Some(_) => IN_FLIGHT_IDLE_BYTES,
             None => self.queue.bytes,
         }
@@ -231,7 +228,7 @@ impl AdaptiveThrottle {
             self.boost_windows -= 1;
             return self.boost_windows == 0 && window.samples >= SAMPLES_MIN;
         }
-        // The peak shows only at normal priority, so probes run at that priority.
+        // The peak copy rate can be measured only at normal thread priority.
         if window.samples < SAMPLES_MIN || self.probing.is_some() {
             self.starved_windows = 0;
             return false;
@@ -252,7 +249,7 @@ impl AdaptiveThrottle {
         self.queue
             .tick(has_foreground && window.copied_bytes > 0 && self.limit.is_some());
         if window.copied_bytes == 0 {
-            // A copy that ended during a probe still gives the peak, if it was large enough.
+            // A copy that ended during a probe still gives the peak copy rate, if it was large enough.
             let max = self.probing.take().map_or(0, |(_, max)| max);
             self.peak_known |= max / 1_000 * WINDOW_MS >= PROBE_MIN_BYTES;
             return self.between_copies(has_foreground);
@@ -262,7 +259,7 @@ impl AdaptiveThrottle {
         }
         let copied_per_s = window.copied_per_s();
         if !has_foreground {
-            // Without a foreground, an unfinished probe is abandoned and later starts over.
+            // Without client load, an unfinished measurement of the peak copy rate is abandoned and later starts over.
             self.probing = None;
             self.clear_recent();
             self.queue.mark_idle();
@@ -319,17 +316,17 @@ impl AdaptiveThrottle {
                 self.increase();
             }
         }
-        // The floor may have risen.
+        // The guaranteed copy rate may have risen.
         let floor = self.floor();
         self.limit = self.limit.map(|limit| limit.max(floor));
         self.limit
     }
 
-    /// Throttles copies harder, because the foreground's p99 is `now` instead of `baseline`.
+    /// Throttles copies harder, because the clients' p99 is `now` instead of `baseline`.
     fn decrease(&mut self, baseline: u64, now: u64, copied_per_s: u64) {
         if self.queue.fall_back() {
-            // The effect of the shorter queue shows in the next windows. If a rate limit is set,
-            // the longer queue served a rate that the shorter one cannot reach, so lower that too.
+            // The effect of the shorter disk queue shows in the next windows. If a rate limit is set, the longer disk
+            // queue served a rate that the shorter one cannot reach, so lower that too.
             self.clear_recent();
             if self.limit.is_none() {
                 return;
@@ -349,9 +346,8 @@ impl AdaptiveThrottle {
         self.limit.is_some_and(|limit| limit <= self.floor())
     }
 
-    /// Shortens the queue if copies reach the floor with it, and returns whether it did. This
-    /// ignores p99: the foreground always waits behind the whole queue, and a few windows of p99
-    /// are noisy.
+    /// Lowers the I/O depth if copies reach their guaranteed rate with it, and returns whether it did. This ignores
+    /// p99: client I/O always waits behind all in-flight bytes, and a few windows of p99 are noisy.
     fn shorten_queue(&mut self) -> bool {
         let reached =
             self.at_floor() && self.best_rate().is_some() && self.reaches(REACHED_PERCENT);
@@ -376,8 +372,7 @@ impl AdaptiveThrottle {
         self.recent_rates.iter().copied().max().filter(|_| full)
     }
 
-    /// Lengthens the queue if it may be keeping copies below their limit, and returns whether it
-    /// did.
+    /// Lengthens the disk queue if it may be keeping copies below their limit, and returns whether it did.
     fn lengthen_queue(&mut self) -> bool {
         let Some(best_rate) = self.best_rate().filter(|_| !self.reaches(MISSED_PERCENT)) else {
             return false;
@@ -390,8 +385,7 @@ impl AdaptiveThrottle {
         longer
     }
 
-    /// Doubles the queue if it is the only limit on copies, and returns whether it did. Called
-    /// while p99 is low.
+    /// Doubles the disk queue if it is the only limit on copies, and returns whether it did. Called while p99 is low.
     fn double_queue(&mut self) -> bool {
         let longer = self.limit.is_none()
             && self
@@ -403,7 +397,7 @@ impl AdaptiveThrottle {
         longer
     }
 
-    /// Drops to the floor, if it is known, because a foreground has started during a copy.
+    /// Drops to the guaranteed copy rate, if it is known, because client load has started during a copy.
     fn foreground_started(&mut self) -> Option<u64> {
         self.clear_recent();
         self.peak_known |= self.peak.has_full_sample();
@@ -420,9 +414,8 @@ impl AdaptiveThrottle {
         self.recent_rates.clear();
     }
 
-    /// Sets the queue and the rate limit for the next copy. With a foreground, the queue starts
-    /// short, because a whole window passes before any correction. The last sufficient queue length
-    /// is kept.
+    /// Sets the disk queue and the rate limit for the next copy. With client load, the disk queue starts short,
+    /// because a whole window passes before any correction. The last sufficient disk queue length is kept.
     fn between_copies(&mut self, has_foreground: bool) -> Option<u64> {
         if has_foreground {
             self.queue.set_sufficient(self.queue.sufficient_bytes);
@@ -437,8 +430,8 @@ impl AdaptiveThrottle {
         self.starting_limit(has_foreground)
     }
 
-    /// The rate limit for the next copy: the last limit while that is fresh, then the floor if
-    /// there is a foreground, because a whole window passes before any correction.
+    /// The rate limit for the next copy: the last limit while that is fresh, then the guaranteed copy rate if there is
+    /// client load, because a whole window passes before any correction.
     fn starting_limit(&mut self, has_foreground: bool) -> Option<u64> {
         self.last_limit = match (self.limit.take(), self.last_limit) {
             (Some(limit), _) => Some((limit, 0)),
@@ -451,8 +444,9 @@ impl AdaptiveThrottle {
         self.last_limit.map(|(limit, _)| limit)
     }
 
-    /// Probes again when a large copy begins under a low peak. That may stem from small partitions or short tails, which
-    /// wait for syncs and round trips. Source and target see the same beginning, and their probes are long enough to overlap.
+    /// Measures the peak copy rate again when a large copy begins under a low estimate. That estimate may stem from
+    /// small partitions or short tails, which wait for syncs and round trips. Source and target see the same
+    /// beginning, and their probes are long enough to overlap.
     fn doubt_low_peak(&mut self, window: Window) {
         let is_long = window.longest_range_bytes >= crate::defaults::SMALL_PARTITION_BYTES;
         let begins = !core::mem::replace(&mut self.had_long_range, is_long) && is_long;

@@ -16,7 +16,7 @@ use std::pin::Pin;
 use std::rc::Rc;
 use std::task::{Context, Poll, ready};
 
-/// Above this size, the copy costs more than the shared system call saves.
+/// Above this write size, copying into the batch buffer costs more than the shared system call saves.
 const BUFFER_BYTES: usize = 4 << 10;
 /// The most connections in a batch, so the first answer waits for less than a millisecond of other calls.
 const BATCH_MAX: usize = 64;
@@ -24,7 +24,7 @@ const FLAGS: MsgFlags = MsgFlags::MSG_DONTWAIT.union(MsgFlags::MSG_NOSIGNAL);
 
 thread_local! {
     static BATCH: RefCell<Vec<Rc<Unsent>>> = RefCell::default();
-    /// Empty buffers, since an idle connection keeps none.
+    /// A pool of empty send buffers for reuse, since an idle connection keeps none.
     static SPARE: RefCell<Vec<Vec<u8>>> = RefCell::default();
     static RING: RefCell<Option<IoUring>> = RefCell::new(IoUring::new(BATCH_MAX as u32).inspect_err(warn).ok());
 }
@@ -47,7 +47,7 @@ fn send_batch(batch: &mut Vec<Rc<Unsent>>) {
         !one.bytes.borrow().is_empty()
     });
     if batch.len() > 1 {
-        // A ring that has failed may still hold requests, so it must not be entered again.
+        // An io_uring that has failed may still hold requests, so it must not be entered again.
         RING.with_borrow_mut(|ring| {
             ring.take_if(|ring| submit(ring, batch).inspect_err(warn).is_err())
         });
@@ -78,7 +78,7 @@ fn submit(ring: &mut IoUring, batch: &[Rc<Unsent>]) -> io::Result<()> {
     }
 }
 
-/// A socket whose small writes are sent with those of others.
+/// A socket whose small writes are sent with those of other sockets, in one system call.
 pub(crate) struct BatchedSocket<S> {
     socket: S,
     unsent: Rc<Unsent>,

@@ -37,7 +37,7 @@ pub(crate) struct QueueCounts {
     pub(crate) hidden: u64,
     /// Records whose producer-set delay has not elapsed.
     pub(crate) delayed: u64,
-    /// The partitions that are not counted.
+    /// The partitions whose records are missing from the counts.
     pub(super) unknown: Vec<PartitionView>,
     /// The partitions whose owners have answered.
     pub(super) partitions: Vec<PartitionView>,
@@ -202,7 +202,7 @@ impl Api {
         Ok(self.purge(name, false, false).await?.view)
     }
 
-    /// Counts a queue's records. An owner that is away counts as empty, unless that would hide the whole queue.
+    /// Counts a queue's records. An owner that is unreachable counts as empty, unless that would hide the whole queue.
     pub(crate) async fn count_queue_records(
         &self,
         topic: &Topic,
@@ -223,7 +223,7 @@ impl Api {
         }
     }
 
-    /// Also returns how many partitions are not counted, though their owner lives.
+    /// Counts a queue's records, and returns how many partitions are not counted, though their owner lives.
     async fn count_once(&self, topic: TopicId) -> Result<(QueueCounts, usize), WireFault> {
         let view = self
             .describe_topics(&[topic], Retention::default())

@@ -21,7 +21,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use tokio::sync::oneshot;
 
-/// A backup whose positions are saved.
+/// A node's backup after its first step: ack frontiers, cursors and WAL checkpoints are saved, the logs not yet.
 pub(crate) struct Backup {
     api: Api,
     began: Arc<MetaState>,
@@ -101,7 +101,7 @@ impl Api {
         let copying = on_thread(move |_| {
             check_place(&to)?;
             let copying = DirectoryCopy::begin(&from, &to)?;
-            // A path with `..` behind a new directory shows only now where it leads.
+            // A path with `..` after a new directory can be resolved only now that the directory exists.
             check_place(&copying.partial)?;
             for dir in dirs {
                 copying.copy_small_files(&dir, |name| {
@@ -129,7 +129,7 @@ impl Backup {
             .parts
             .take()
             .ok_or_else(|| faults::invalid("this backup is over", "begin another"))?;
-        // The metadata must know every topic that a saved position of any node has fed.
+        // The backed-up metadata must include every topic that got records before any node saved its positions.
         ctx.barrier().await?;
         let (mut wals, mut logs, mut wal_holds) =
             (SegmentFileList::new(), SegmentFileList::new(), Vec::new());

@@ -159,7 +159,7 @@ impl Api {
         attach: &Attach,
         command: impl Fn(&Topic, Attachment) -> Command,
     ) -> Result<AttachedView, WireFault> {
-        // A child reads all of its parent and holds its retention back.
+        // A child topic reads all of its parent's records, and delays their deletion.
         self.authorize(Operation::ChangeTopic, &attach.parent)
             .await?;
         self.authorize(Operation::Consume, &attach.parent).await?;

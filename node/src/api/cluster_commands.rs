@@ -28,7 +28,7 @@ impl Api {
         Ok(self.redact_plan(self.ctx().control.ask(request).await??))
     }
 
-    /// The plan that goes with [`Self::set_draining`].
+    /// The rebalancing plan to show when a decommission is started or cancelled.
     pub(crate) async fn decommission_plan(
         &self,
         id: &NodeId,

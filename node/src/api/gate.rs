@@ -41,7 +41,7 @@ pub(crate) enum LargeResponseKind {
     List,
 }
 
-/// Admits a running call, a parked consumer or an answer under construction.
+/// A permit held by a running call, a waiting long poll or a response under construction.
 pub(crate) struct Permit {
     _permit: OwnedSemaphorePermit,
     _charge: MemoryReservation,
@@ -126,7 +126,7 @@ impl CallLimiter {
             .map_err(|_| faults::shutting_down())?;
         line.wait_for_write_capacity(CONNECTION_UNSENT_MAX_BYTES)
             .await;
-        // Lists of topics add what they need once their size is known.
+        // Topic listings reserve more response memory once their size is known.
         let bytes = if matches!(answer, LargeResponseKind::List) {
             LIST_FIXED_COST_BYTES
         } else {

@@ -24,7 +24,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-/// Most consumers of one answer.
+/// The most consumers listed in one response.
 const CONSUMERS_LISTED_MAX: usize = 1_000;
 /// Time limit for reading the records of a job list, since records far apart cost one read each.
 const READING: Duration = Duration::from_secs(1);
@@ -159,7 +159,7 @@ impl Api {
         })
     }
 
-    /// The unfinished records in one state. Nothing is leased.
+    /// Lists a topic's unacked records that are in one state, without leasing them.
     pub(crate) async fn jobs(
         &self,
         name: &str,

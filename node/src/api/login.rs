@@ -8,11 +8,11 @@ use narad_wire::error::{WireFault, denied};
 use std::rc::Rc;
 use std::time::Duration;
 
-/// Logins of one connection that may fail.
+/// The most failed logins allowed on one connection.
 const ATTEMPTS_MAX: u32 = 3;
 /// Sessions that one connection may hold, as a gateway for several users does.
 const SESSIONS_MAX: usize = 64;
-/// How often a parked consumer's grant is checked.
+/// How often a waiting long poll rechecks its consumer's permission.
 const RECHECK: Duration = Duration::from_secs(1);
 
 impl Api {

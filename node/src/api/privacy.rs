@@ -103,7 +103,7 @@ impl Api {
         view
     }
 
-    /// A preview still says what would happen to hidden topics.
+    /// A dry run still says what would happen to hidden topics.
     pub(super) fn redact_affected_topics(&self, mut touches: Vec<TouchView>) -> Vec<TouchView> {
         for touch in &mut touches {
             if !self.may_see_topic(&touch.topic) {

@@ -75,7 +75,7 @@ impl UnreachedNodes {
         }
     }
 
-    /// Whether each partition with a log is in the outcome, or has an owner that is named here.
+    /// Whether each partition with a log has executed the command, or has its owner listed as unreached.
     fn explains(&self, topic: &Topic, outcome: &QueueCommandOutcome) -> bool {
         silent(topic, outcome).all(|(_, owner)| self.0.contains_key(owner))
     }
@@ -89,7 +89,7 @@ impl UnreachedNodes {
     }
 }
 
-/// The partitions that have a log and are not in the outcome, with their owners.
+/// The partitions that have a log and have not executed the command, with their owners.
 fn silent<'a>(
     topic: &'a Topic,
     outcome: &QueueCommandOutcome,
@@ -316,7 +316,7 @@ impl Api {
         })
     }
 
-    /// Frees the dedup ids of the records below these ends.
+    /// Frees the dedup ids of the purged records, below each partition's end offset.
     async fn forget_ids(
         &self,
         topic: &Topic,
@@ -370,8 +370,8 @@ impl Api {
             .map(drop)
     }
 
-    /// Repeats a round until every partition has taken part, for a bounded time: one may be between two owners. Returns
-    /// the topic as it is then.
+    /// Repeats a round of requests to the partition owners until every partition has taken part, for a bounded time:
+    /// one may be between two owners. Returns the topic as it is then.
     async fn at_every_partition(
         &self,
         topic: &Topic,
@@ -392,7 +392,7 @@ impl Api {
         }
     }
 
-    /// Purges the partitions that are not in the outcome yet, and returns where it has.
+    /// Purges the partitions that are not purged yet, and returns those that it has purged.
     async fn purge_round(
         &self,
         topic: &Topic,
@@ -498,7 +498,7 @@ impl Api {
             match self.send_command_to(&owner, topic, what.clone()).await {
                 Ok(outcome) => {
                     was_begun.set(was_begun.get() || outcome.records > 0);
-                    // A second give-back could end the lease of the record's next consumer.
+                    // Releasing the record a second time could end the lease of the record's next consumer.
                     let is_final = was_begun.get() && action == JobAction::GiveBack;
                     Ok(is_final || !outcome.partitions.is_empty())
                 }

@@ -42,7 +42,7 @@ pub(crate) struct ConsumeCall {
     /// The consumer name that the client chose.
     pub(crate) consumer: String,
     pub(crate) wait_ms: u32,
-    /// The topic's id is filled in here, and so is the holder, unless a node relays the call.
+    /// The lease request. This node fills in the topic id, and the lease holder unless another node relays the call.
     pub(crate) options: LeaseRequest,
 }
 
@@ -211,7 +211,7 @@ impl Api {
             return Err(WireFault::new(ErrorCode::Refused, message)
                 .hint("consume a child, or alter the topic with --feed-only=false"));
         }
-        // A parked poll would be woken for records that it does not take.
+        // A waiting long poll would be woken for records that it does not take.
         if request.options.below.is_some() && request.wait_ms > 0 {
             return Err(faults::invalid(
                 "a consume with `below` cannot wait",
@@ -238,8 +238,8 @@ impl Api {
         drop(reservation);
         let until = began + Duration::from_millis(request.wait_ms.min(WAIT_MAX_MS).into());
         let waits = request.wait_ms > 0;
-        // The permit ends with the read, which goes on when its caller has gone. Other nodes may be
-        // slow, and they bound their own answers.
+        // The permit is held until the local read ends, even if its caller has gone. It does not cover other nodes,
+        // which may be slow and bound their own responses.
         let (shard, is_waiting) = (self.shard().clone(), std::sync::Arc::new(()));
         let caller = std::sync::Arc::downgrade(&is_waiting);
         let mut leased = task::run_to_completion("a consume", async move {
@@ -320,7 +320,7 @@ impl Api {
         Ok(settled)
     }
 
-    /// Reads without leases.
+    /// Reads stored records without leasing or consuming them.
     pub(crate) async fn replay(
         &self,
         topic: &str,

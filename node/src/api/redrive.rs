@@ -167,7 +167,7 @@ impl Api {
         let add = |queue: &mut Queue| {
             queue.active_redrive().is_none().then(|| {
                 queue.only_redrives &= !redrive.is_move_task();
-                // Reports are large, and only the latest is shown.
+                // Redrive reports are large, and only the latest is shown.
                 queue.redrives.retain(Redrive::is_move_task);
                 queue.redrives.insert(0, redrive.clone());
                 queue.redrives.truncate(REDRIVES_MAX);

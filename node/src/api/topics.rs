@@ -30,9 +30,9 @@ const READS_AT_ONCE: usize = 8;
 /// The level of detail for each topic in a listing.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum ListDetail {
-    /// No partitions.
+    /// List topics without their partitions.
     Settings,
-    /// Where the partitions are.
+    /// List topics with the owner of each partition.
     Placement,
     /// Placement, plus the statistics that the partition owners report.
     Statistics,
@@ -47,7 +47,7 @@ impl Api {
         Ok(topics)
     }
 
-    /// At most `limit` topics by incarnation, from `from` on, and where the next page begins.
+    /// At most `limit` topics in the order of their ids, from `from` on, and where the next page begins.
     pub(crate) async fn page_of_topics(
         &self,
         detail: ListDetail,
@@ -80,7 +80,7 @@ impl Api {
         Ok((views.collect(), shown.next().map(|topic| topic.id)))
     }
 
-    /// Waits for the memory that the views of these topics take.
+    /// Waits until the memory budget has room for the descriptions of these topics.
     async fn room_for(&self, ids: &[TopicId], with_partitions: bool) -> MemoryReservation {
         let state = self.ctx().state();
         let topics = ids.iter().filter_map(|id| state.topics.get(id));
@@ -158,7 +158,7 @@ impl Api {
         self.create(command).await
     }
 
-    /// Proposes a creation that has been authorised.
+    /// Proposes an already authorised topic creation to Raft.
     pub(super) async fn create(&self, command: Command) -> Result<TopicView, WireFault> {
         let ctx = self.ctx();
         let starting = !*ctx.confirmed.borrow();
@@ -206,8 +206,8 @@ impl Api {
         Ok(())
     }
 
-    /// Every member must know the settings. A dead-letter topic carries records from one topic into another, so it takes
-    /// the grants for that.
+    /// Checks that every member's release supports the topic settings. A dead-letter topic carries records from one
+    /// topic into another, so it takes the grants for that.
     pub(super) async fn check_settings(
         &self,
         name: &str,
@@ -343,7 +343,7 @@ fn all(state: &MetaState) -> Vec<TopicView> {
     by_name(state).map(|topic| sources.view(topic)).collect()
 }
 
-/// A member from the metadata alone.
+/// Describes a cluster member from the metadata alone, without contacting it.
 fn member_view(holdings: PartitionCounts, member: &Member) -> MemberView {
     let count = |n: usize| u32::try_from(n).unwrap_or(u32::MAX);
     MemberView {

@@ -60,7 +60,7 @@ impl Api {
             }
             *sizes.entry(name).or_default() += figures.bytes;
         }
-        // On a small disk, fewer pinned bytes already matter.
+        // On a small disk, even a few acked bytes that an unacked record keeps from deletion matter.
         let is_much = worst.0
             >= PINNED_WARN_BYTES
                 .min(sizes.values().sum::<u64>() / 4)

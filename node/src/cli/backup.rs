@@ -1,4 +1,4 @@
-//! `narad backup`.
+//! `narad backup`: has the nodes of a running cluster back up their data.
 
 use super::connect::Session;
 use super::error::{CliError, CliResult};

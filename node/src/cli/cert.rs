@@ -18,9 +18,9 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
 const CA_KEY_FILE: &str = "ca.key";
-/// Certificates begin this long ago, for machines whose clocks are behind.
+/// Certificates are backdated by this much, for machines whose clocks are behind.
 const BACKDATED: Duration = Duration::from_secs(24 * 3_600);
-/// A hundred years; the dates of certificates end with the year 9999.
+/// The longest validity, a hundred years; the dates of certificates end with the year 9999.
 const LIFETIME_MAX: Duration = Duration::from_secs(36_500 * 24 * 3_600);
 
 /// `narad cert`.

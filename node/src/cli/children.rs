@@ -95,7 +95,7 @@ pub(super) async fn list(
     }
 }
 
-/// The table of children.
+/// Formats a table of child topics and their lag.
 pub(super) fn lag_table(children: &[ChildView]) -> String {
     let mut rows = table(&[
         "child",

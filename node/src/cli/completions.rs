@@ -11,7 +11,7 @@ use narad_core::ids::TopicName;
 use std::path::Path;
 use std::time::Duration;
 
-/// Stands for the word that is being typed.
+/// A placeholder for the command-line word that is being completed.
 const CURSOR: &str = "cursor/0";
 /// Timeout for fetching completions, so that the tab key never hangs.
 const PATIENCE: Duration = Duration::from_secs(2);

@@ -50,7 +50,7 @@ impl Session {
         let mut last = None;
         let until = Instant::now() + deadline;
         for (tried, server) in servers.iter().enumerate() {
-            // A server that hangs leaves time for the others.
+            // The connect timeout leaves time to try the other servers if one hangs.
             let left = until.saturating_duration_since(Instant::now());
             let share = left / if tried + 1 < servers.len() { 2 } else { 1 };
             match client.connect(server, share).await {

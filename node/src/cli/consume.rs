@@ -50,7 +50,7 @@ struct Tally {
     again: u64,
 }
 
-/// One run of the command.
+/// The state of one run of `narad consume`.
 struct Run<'a> {
     session: &'a Session,
     args: ConsumeArgs,
@@ -66,7 +66,7 @@ struct Run<'a> {
     unread: Vec<Lease>,
 }
 
-/// Runs the command.
+/// Runs `narad consume`.
 ///
 /// # Errors
 /// [`CliError`] of a call or of the output.
@@ -291,7 +291,8 @@ impl Run<'_> {
         Ok(turns)
     }
 
-    /// Prints from the front, for a pipe no longer than `until`; `count` says how many, also after an error.
+    /// Prints a batch's records in order, for a pipe no longer than `until`; `count` says how many, also after an
+    /// error.
     fn print(&mut self, deliveries: &[Delivery], until: Instant, count: &mut usize) -> CliResult {
         let as_json = self.session.json;
         if let Some(mut pipe) = self.pipe.take_if(|pipe| pipe.is_read_after_exit()) {

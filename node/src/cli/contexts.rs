@@ -159,7 +159,7 @@ impl Saved {
         })
     }
 
-    /// The context that the flag or variable names, or else the file.
+    /// The context selected by the flag or environment variable, or else the saved current one.
     fn chosen<'a>(&'a self, global: &'a GlobalArgs) -> CliResult<Option<(&'a str, &'a Context)>> {
         let (name, source, hint) = match (&global.login.context, &self.current) {
             (Some(name), _) => (
@@ -189,7 +189,7 @@ impl Saved {
             let name = name.into_string().ok().filter(|_| !value.is_empty())?;
             let meant = match name.strip_prefix("NARAD_")? {
                 "SERVER" | "CONTEXT" => return None,
-                // The Go Narad's name.
+                // The environment variable that the Go implementation of Narad uses.
                 "ADDR" => "SERVER",
                 word => closest(word, ["SERVER", "CONTEXT"])?,
             };
@@ -219,7 +219,7 @@ fn merged(global: &GlobalArgs, saved: Context) -> CliResult<Context> {
     let (given, old) = (global.login.clone(), saved.sources);
     let absolute =
         |path: Option<PathBuf>| path.map(|path| std::path::absolute(&path).unwrap_or(path));
-    // Another identity replaces the saved one as a whole.
+    // Login options that name another identity replace the context's saved login as a whole.
     let other = given.user.is_some()
         || given.as_node.is_some()
         || given.token_file.is_some()
@@ -313,7 +313,7 @@ pub(super) fn run(command: ContextCommand, global: &GlobalArgs) -> CliResult {
             saved.current = Some(name);
         }
         ContextCommand::Delete { name } => {
-            // A `current` without its context can be deleted too.
+            // The current context's name can be deleted even if no such context is saved.
             if saved.current.take_if(|current| *current == name).is_none() {
                 saved.get(&name)?;
             }

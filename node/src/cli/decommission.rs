@@ -16,7 +16,7 @@ use narad_wire::client::{MembersView, MovesView, PlanView};
 use narad_wire::error::WireError;
 use std::time::Instant;
 
-/// Runs the command.
+/// Runs `narad cluster decommission`.
 ///
 /// # Errors
 /// [`CliError`] of a call or of the output; with `--wait`, what blocks the removal.

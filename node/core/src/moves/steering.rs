@@ -8,22 +8,24 @@ use crate::defaults::{STEER_KEYED_MS, STEER_MS};
 use crate::ids::MonoMs;
 use crate::routing::Steer;
 
-/// The steering of one catch-up.
+/// The diversion of new records away from a moving partition, so that its copy can catch up.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub struct Steering {
-    /// Steerable records have arrived. Without any, more passes would only let the tail grow.
+    /// Records have arrived that could be diverted to other partitions. Without any, more copy passes would only let
+    /// the uncopied tail grow.
     saw_steerable: bool,
     until: Option<MonoMs>,
     keyed_until: Option<MonoMs>,
 }
 
 impl Steering {
-    /// Notes an unkeyed or dispatched record.
+    /// Notes the arrival of a record that could be diverted: one without a key, or one from an ingress WAL.
     pub fn note_steerable(&mut self) {
         self.saw_steerable = true;
     }
 
-    /// Starts steering at the target's request. Repeated requests do not extend the deadlines.
+    /// Starts diverting new records to other partitions, as the move's target requests. Repeated requests do not
+    /// extend the deadlines.
     pub fn start(&mut self, now: MonoMs, steer: Steer) {
         if !self.saw_steerable {
             return;
@@ -34,8 +36,8 @@ impl Steering {
         }
     }
 
-    /// The steering in force at `now`. If the handoff is late, keyed records return while the
-    /// others stay diverted.
+    /// Which records are diverted from the moving partition at `now`. If the handoff is late, only keyed records stop
+    /// being diverted.
     #[must_use]
     pub fn active_at(self, now: MonoMs) -> Option<Steer> {
         self.until.filter(|until| now < *until)?;

@@ -1,5 +1,5 @@
-//! The last bytes of a moving partition. The source keeps them in memory and sends them with its capture, so that the
-//! freeze waits for no disk read and no further round trip.
+//! The last bytes of a moving partition. The source keeps them in memory and sends them with its final manifest, so
+//! that the freeze waits for no disk read and no further round trip.
 //!
 //! Invariants: a tail holds durable bytes only, as they are on the disk (P3). It stands for a range only if it is exactly
 //! that range, and is verified like any other bytes.
@@ -8,9 +8,11 @@ use super::target::CopyRange;
 use crate::manifest::SegmentId;
 use alloc::vec::Vec;
 
-/// The longest tail that goes with a capture. A longer one would hold up the other calls on its connection.
+/// The most log bytes that a move's source sends along with its final manifest. More would delay the other calls on
+/// its connection.
 pub const TAIL_MAX_BYTES: usize = 512 << 10;
-/// The time from the last report to the freeze, with room for a slow disk: three rounds of syncs and a Raft entry.
+/// The time from the source's last report until it stops appending, with room for a slow disk: three rounds of syncs
+/// and a Raft entry.
 const HANDOFF_MS: u64 = 50;
 /// Space for the block padding of a slow writer's group commits.
 const TAIL_MIN_BYTES: u64 = 16 << 10;
@@ -18,16 +20,16 @@ const TAIL_MIN_BYTES: u64 = 16 << 10;
 /// Consecutive bytes at the end of a segment.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Tail {
-    /// The segment.
+    /// The segment that holds the buffered bytes.
     pub segment: SegmentId,
-    /// The position of the first byte.
+    /// The position of the first buffered byte in its segment.
     pub from: u64,
-    /// The bytes.
+    /// The buffered end of the segment file.
     pub bytes: Vec<u8>,
 }
 
 impl Tail {
-    /// The range that these bytes are.
+    /// The byte range of the segment that this buffer covers.
     #[must_use]
     pub fn range(&self) -> CopyRange {
         CopyRange {
@@ -37,7 +39,8 @@ impl Tail {
         }
     }
 
-    /// The tail after one more durable group. It has at most twice [`TAIL_MAX_BYTES`], so old bytes are seldom moved.
+    /// Appends a synced group commit to the buffered log tail. The buffer has at most twice [`TAIL_MAX_BYTES`], so old
+    /// bytes are seldom moved.
     #[must_use]
     pub fn followed_by(mut self, group: Self) -> Self {
         if (group.segment, group.from) != (self.segment, self.range().to) {
@@ -52,7 +55,8 @@ impl Tail {
         self
     }
 
-    /// What a target lacks of this segment, if all of that is here. `staged` is its last segment with its length.
+    /// The buffered bytes that a move's target lacks, if the buffer has all of them. `staged` is the target's last
+    /// segment with its length.
     #[must_use]
     pub fn missing_after(&self, staged: (SegmentId, u64)) -> Option<Self> {
         let from = if staged.0 == self.segment {
@@ -70,7 +74,8 @@ impl Tail {
     }
 }
 
-/// The space that a target prepares for the tail. A partition at rest gets none, which saves a write.
+/// The disk space that a move's target prepares for the last bytes to copy. An idle partition gets none, which saves a
+/// write.
 #[must_use]
 pub fn expected_bytes(lag_bytes: u64, write_bytes_per_s: u64) -> u64 {
     let written = write_bytes_per_s.saturating_mul(HANDOFF_MS).div_ceil(1_000);

@@ -1,14 +1,12 @@
-//! The target's worker for one move: a state machine that runs from the local check to the flip,
-//! with at most one operation outstanding.
+//! The target's worker for one move: a state machine that runs from the local check to the ownership change, with at
+//! most one operation outstanding.
 //!
 //! Invariants:
-//! * all possible work is done before the freeze, which covers only the tail, its check and the
-//!   flip;
-//! * if the flip's answer is lost, the installed copy stays until a barrier shows the outcome,
-//!   however long that takes; only a definite refusal rolls the copy back into staging;
+//! * all possible work is done before the freeze, which covers only the tail, its check and the ownership change;
+//! * if the ownership change's answer is lost, the installed copy stays until a barrier shows the outcome, however
+//!   long that takes; only a definite refusal rolls the copy back into staging;
 //! * the worker cancels any handoff that it cannot finish, and does not rely on a timeout;
-//! * the worker ends only when the metadata shows the end (flip, other move, no topic) or the node
-//!   stops.
+//! * the worker ends only when the metadata shows the end (ownership change, other move, no topic) or the node stops.
 
 mod catchup;
 mod handoff;
@@ -37,12 +35,12 @@ use alloc::format;
 use alloc::string::String;
 use alloc::vec::Vec;
 
-/// A copy that was found installed at startup, with its flip unknown (rule R3).
+/// A moved partition copy found in place at startup, whose ownership change may or may not have committed (rule R3).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct InstalledCopyAtStartup {
-    /// The installed copy.
+    /// The partition copy that the move has installed on this node.
     pub copy: CopyId,
-    /// The mark that names the copy's move and handoff.
+    /// The on-disk marker that says which move and handoff installed the copy.
     pub mark: InstallMark,
     /// The offset after the copy's last record.
     pub end: Offset,
@@ -50,7 +48,7 @@ pub struct InstalledCopyAtStartup {
     pub hwm: Offset,
 }
 
-/// The target's worker for one move.
+/// The state machine that runs one partition move on the receiving node.
 #[derive(Clone, Debug, Hash)]
 pub struct TargetMove {
     me: NodeId,
@@ -58,7 +56,7 @@ pub struct TargetMove {
     move_id: MoveId,
     /// The owner that this move takes the partition from.
     from: NodeId,
-    /// That owner's epoch.
+    /// The source's ownership epoch.
     epoch: Epoch,
     view_index: RaftIndex,
     view: Option<Assignment>,
@@ -72,13 +70,13 @@ pub struct TargetMove {
     report: Option<SourceReport>,
     convergence: Convergence,
     ending: Option<Result<(), Stall>>,
-    /// Bytes and time of the pass that just ended, until its tail is known.
+    /// Bytes and duration of the last copy pass, kept until the bytes left to copy are known.
     last_pass: Option<(u64, u64)>,
     staging_open: bool,
     /// Staged segments that differ from the source's, although the source cannot have written to
     /// them since.
     decayed: Vec<SegmentId>,
-    /// The staged copy did not match the capture. It is copied again once the source answers, never
+    /// The staged copy did not match the source's final manifest. It is copied again once the source answers, never
     /// earlier, because it may be the last copy.
     broken: bool,
     attempt: Option<Attempt>,
@@ -135,8 +133,8 @@ impl TargetMove {
         }
     }
 
-    /// Creates the worker for a copy that was installed before a restart and whose flip is unknown
-    /// (rule R3). `assignment` is the currently applied one.
+    /// Creates the worker for a copy that was installed before a restart and whose ownership change is unknown (rule
+    /// R3). `assignment` is the currently applied one.
     #[must_use]
     pub fn resume_from_installed_copy(
         me: NodeId,
@@ -172,7 +170,7 @@ impl TargetMove {
         worker
     }
 
-    /// Sets the limits of the catch-up.
+    /// Sets the limits of the catch-up phase, which copies while the source still appends.
     #[must_use]
     pub fn with_limits(mut self, limits: CatchUpLimits) -> Self {
         self.convergence = Convergence::new(limits);
@@ -271,7 +269,7 @@ impl TargetMove {
         }
         let stage = self.stage();
         match (stage, self.target_view().and_then(|t| t.handoff)) {
-            // This handoff began before a restart, and its capture is lost.
+            // This handoff began before a restart, and the source's final manifest is lost.
             (CopyStage::Staged | CopyStage::Installed, Some(handoff_id)) => {
                 self.attempt = Some(Attempt {
                     stage,
@@ -297,7 +295,7 @@ impl TargetMove {
         self.target_view().is_none() || self.view.as_ref().is_none_or(|a| a.epoch != self.epoch)
     }
 
-    /// Whether the applied metadata shows this node as the owner of the epoch that a flip would begin.
+    /// Whether the applied metadata shows this node as the owner of the epoch that an ownership change would begin.
     fn owns_next(&self) -> bool {
         let next = self.epoch.next();
         let view = self.view.as_ref();
@@ -351,7 +349,7 @@ impl TargetMove {
         }
     }
 
-    /// Handles the answer to the outstanding effect.
+    /// Handles the result of the I/O operation that the state machine last requested.
     fn result(&mut self, input: TargetInput, out: &mut Vec<TargetEffect>) {
         self.interrupting = false;
         let step = match self.state {
@@ -412,7 +410,7 @@ impl TargetMove {
                 self.decayed.clear();
                 if step == Step::OpenStaging {
                     self.compared = false;
-                    // A report in memory is at least as new as the saved one.
+                    // A source report in memory is at least as new as the saved one.
                     if self.report.is_none() {
                         self.report = report.filter(|t| t.move_id == self.move_id);
                     }
@@ -457,8 +455,7 @@ impl TargetMove {
         self.pause(step, ms, out);
     }
 
-    /// Retries a few times on a full disk, then gives up the slot so that the partition can go to a
-    /// node with space.
+    /// Retries a few times on a full disk, then gives up the move so that the partition can go to a node with space.
     fn no_room(&mut self, why: String, out: &mut Vec<TargetEffect>) {
         self.note_error(why, out);
         if self.room_failures < ROOM_RETRIES {

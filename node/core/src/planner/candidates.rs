@@ -4,7 +4,7 @@ use super::view::MovablePartition;
 use alloc::collections::VecDeque;
 use alloc::vec::Vec;
 
-/// The size of the largest item, if all are interchangeable. It remains an upper bound as items
+/// The size of the largest partition, if none has placement constraints. It remains an upper bound as partitions
 /// leave.
 pub(super) fn largest_interchangeable(items: &VecDeque<MovablePartition>) -> Option<u64> {
     items.iter().try_fold(0, |most, item| {
@@ -12,11 +12,11 @@ pub(super) fn largest_interchangeable(items: &VecDeque<MovablePartition>) -> Opt
     })
 }
 
-/// Returns the indexes of the items worth comparing, and how many items were scanned.
+/// Returns the indexes of the partitions worth comparing, and how many partitions were scanned.
 ///
-/// Among a topic's interchangeable items, the smallest is the cheapest on every target. So a node
-/// with thousands of them costs one visit per item, not one per item and target. The scan stops
-/// after `topics` topics if `largest` ([`largest_interchangeable`]) fits everywhere.
+/// Among a topic's interchangeable partitions, the smallest is the cheapest on every target. So a node with thousands
+/// of them costs one visit per partition, not one per partition and target. The scan stops after `topics` topics if
+/// `largest` ([`largest_interchangeable`]) fits everywhere.
 pub(super) fn candidates(
     items: &VecDeque<MovablePartition>,
     largest: Option<u64>,

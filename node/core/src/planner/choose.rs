@@ -14,20 +14,21 @@ use alloc::vec::Vec;
 use core::cell::Cell;
 use core::cmp::Reverse;
 
-/// Each receiver's share of partitions: the floor of the mean, or the ceiling (one more).
+/// Each node's fair share of partitions: the mean rounded down (the floor), or one more (the ceiling).
 struct Shares {
     floor: usize,
-    /// The node's share is certainly the ceiling.
+    /// The node's share of partitions is certainly the mean rounded up.
     has_ceiling: Vec<bool>,
-    /// The node is one of several with equal load, of which only some can keep a ceiling.
+    /// The node is one of several with equal load, of which only some can keep one partition above the rounded-down
+    /// mean.
     tied: Vec<bool>,
-    /// How many of the tied nodes must go down to the floor.
+    /// How many of the equally loaded nodes must shed partitions down to the rounded-down mean.
     tied_down: usize,
-    /// Unassigned ceilings: this many receivers at the floor may take one more partition.
+    /// How many more nodes may take one partition above the rounded-down mean.
     spare_ceilings: usize,
     /// Pairs of partition and target compared so far.
     comparisons: Cell<usize>,
-    /// [`largest_interchangeable`] of each node.
+    /// For each node, the size of its largest movable partition, if none has placement constraints.
     largest: Vec<Option<u64>>,
 }
 
@@ -45,8 +46,8 @@ impl Shares {
         let total = to_shed + receivers.iter().map(|n| view.load[*n]).sum::<usize>();
         let floor = total / receivers.len();
         let ceilings = total % receivers.len();
-        // Inbound partitions cannot leave yet. A node that they keep above the floor gets a ceiling
-        // before fuller nodes that can shed.
+        // Inbound partitions cannot leave yet. A node that they keep above the mean gets a rounded-up share before
+        // fuller nodes that can shed.
         let rank = |n: usize| {
             let pinned = view.load[n].saturating_sub(view.movable[n].len());
             (pinned > floor, view.load[n])
@@ -70,8 +71,8 @@ impl Shares {
             full.iter().for_each(|n| shares.has_ceiling[*n] = true);
             return Some(shares);
         }
-        // More nodes are above the floor than there are ceilings. The fullest keep one, and ties at
-        // the boundary are decided later.
+        // More nodes exceed the mean than there are rounded-up shares. The fullest nodes get those shares, and ties
+        // are decided later.
         let boundary = match ceilings {
             0 => return Some(shares),
             _ => rank(full[ceilings - 1]),
@@ -100,7 +101,7 @@ impl Shares {
             .set(self.comparisons.get().saturating_add(comparisons));
     }
 
-    /// Assigns a spare ceiling to `node` if its new partition put it above the floor.
+    /// Gives `node` a spare rounded-up share if its new partition put it above the rounded-down mean.
     fn filled(&mut self, view: &View<'_>, node: usize) {
         if view.load[node] == self.floor + 1 && self.spare_ceilings > 0 && !self.has_ceiling[node] {
             self.spare_ceilings -= 1;
@@ -108,7 +109,7 @@ impl Shares {
         }
     }
 
-    /// Whether `node` is below its share.
+    /// Whether `node` has fewer partitions than its fair share.
     fn is_below_share(&self, view: &View<'_>, node: usize) -> bool {
         view.receives[node]
             && (view.load[node] < self.floor
@@ -116,31 +117,31 @@ impl Shares {
     }
 }
 
-/// Ranks steps; smaller is better. In order: meeting a parent or child, topic spread, preferring a
-/// partition that already moves, bytes, the target's load, and a fixed tie-break.
+/// Ranks candidate moves; smaller is better. In order: sharing a node with a parent or child topic, topic spread,
+/// preferring a partition that already moves, bytes, the target's load, and a fixed tie-break.
 type Cost = (i64, i64, bool, u64, usize, PartitionKey, usize);
 
-/// Orders the partitions of a draining node: fewest possible targets first, then largest, since the
-/// remaining space may still suit smaller ones. Items that fit everywhere tie, so [`Cost`] decides.
+/// Orders the partitions of a draining node: fewest possible targets first, then largest, since the remaining space
+/// may still suit smaller ones. Partitions that fit everywhere tie, so [`Cost`] decides.
 type Tightness = (usize, Reverse<u64>);
 
-/// A source node and an index into its movable items.
+/// A source node and an index into its movable partitions.
 type ItemIndex = (usize, usize);
 
-/// The maximum number of partitions of a stuck source for which earlier steps are redirected. Each is compared with
-/// all steps, and the next pass continues.
+/// The most unplaceable partitions of a node for which the planner makes space by redirecting planned moves. Each is
+/// compared with all moves; the next planning pass continues.
 const REDIRECT_MAX: usize = 64;
 
 /// The maximum number of comparisons in one pass; the next pass continues. This is a few tenths of a second on the
 /// control core, which must also answer heartbeats.
 const COMPARISONS_MAX: usize = 2_000_000;
 
-/// Scanned items that count as one comparison. Finding candidates and removing the chosen one is a
-/// linear memory scan, while a comparison takes several map lookups.
+/// Scanned partitions that count as one comparison. Finding candidates and removing the chosen one is a linear memory
+/// scan, while a comparison takes several map lookups.
 const SCANNED_PER_COMPARISON: usize = 16;
 
-/// Topics whose interchangeable partitions compete for one step of a drain. All of them leave, so
-/// their order hardly matters.
+/// How many topics the planner compares to choose a draining node's next move. All partitions leave, so their order
+/// hardly matters.
 const DRAINED_TOPICS_MAX: usize = 16;
 
 #[derive(Default)]
@@ -148,7 +149,7 @@ pub(super) struct ChosenSteps {
     pub(super) steps: Vec<Step>,
     /// The number of partitions that must move beyond these steps, and their known bytes.
     pub(super) more: (usize, u64),
-    /// A draining node is stuck, and balance steps may have taken the room that it needs.
+    /// A draining node is stuck, and balancing moves may have taken the disk space that it needs.
     pub(super) may_block_drain: bool,
 }
 
@@ -232,7 +233,7 @@ fn remove_unplaceable(view: &mut View<'_>) -> Vec<MovablePartition> {
     unplaceable
 }
 
-/// Adds one step out of `source`; false if there is none.
+/// Plans one partition move away from `source`; false if none is possible.
 fn shed_one(
     view: &mut View<'_>,
     shares: &mut Shares,
@@ -258,12 +259,12 @@ fn shed_one(
     found.is_some()
 }
 
-/// The cheapest step out of `sources`. For a draining source, [`Tightness`] ranks first.
+/// The cheapest partition move out of `sources`. For a draining source, [`Tightness`] ranks first.
 fn best(view: &View<'_>, shares: &Shares, sources: &[usize]) -> Option<(ItemIndex, usize)> {
     let targets: Vec<usize> = (0..view.nodes.len())
         .filter(|n| shares.is_below_share(view, *n))
         .collect();
-    // The size that fits on every target; `None` if one has not reported.
+    // The partition size that fits on every target; `None` if one has not reported.
     let everywhere = targets.iter().map(|target| view.room_at(*target)).min();
     let everywhere = everywhere?;
     let mut found: Option<((Tightness, Cost), ItemIndex, usize)> = None;
@@ -352,7 +353,7 @@ fn redirect_step(
     false
 }
 
-/// Adds a step above the target's share, to the least loaded node with space.
+/// Plans a move to the least loaded node with disk space, even though that exceeds its fair share.
 fn overfill(
     view: &mut View<'_>,
     shares: &mut Shares,
@@ -389,7 +390,7 @@ fn take(
     (source, place): ItemIndex,
     target: usize,
 ) -> Step {
-    // Preserve the order, so that each topic's items stay together.
+    // Preserve the order, so that each topic's partitions stay together.
     let item = view.movable[source]
         .remove(place)
         .expect("it was found there");
@@ -483,8 +484,7 @@ fn note_stuck(
         unplaced[item.owner].add(item.bytes, obstacle);
     }
     for node in (0..view.nodes.len()).filter(|n| stuck[*n]) {
-        // Only movable items count: an inbound partition cannot leave yet, but does not lack a
-        // target.
+        // Only movable partitions count: an inbound partition cannot leave yet, but does not lack a target.
         let mut items: Vec<&MovablePartition> = view.movable[node].iter().collect();
         items.sort_by_key(|item| (item.bytes, item.key));
         items.truncate(shares.surplus(view, node));

@@ -32,8 +32,8 @@ pub struct RaftView<'a> {
 pub struct DrainReport {
     /// Undelivered records in the node's ingress WALs.
     pub undispatched: u64,
-    /// Of those, the records addressed to a specific partition whose owner is dead, by owner. They
-    /// cannot go elsewhere.
+    /// The undelivered WAL records addressed to a specific partition whose owner is dead, by owner. They cannot go
+    /// elsewhere.
     pub waiting_for: BTreeMap<NodeId, u64>,
     /// Copies on the node's disk that it does not own.
     pub held_copies: u64,
@@ -52,13 +52,13 @@ pub enum DrainHold {
     NoReceiver,
     /// The node owns this many partitions.
     Owned(usize),
-    /// Rebalancing is paused, and drains with it.
+    /// Rebalancing is paused, which also pauses node drains.
     Paused,
     /// No other node has disk space for some of the node's partitions.
     NoRoom {
         /// The number of partitions that do not fit.
         partitions: usize,
-        /// The size of the largest, in bytes.
+        /// The size of the largest partition that does not fit, in bytes.
         largest: u64,
         /// The eligible node with the most space, and that space in bytes.
         roomiest: Option<(NodeId, u64)>,
@@ -76,7 +76,7 @@ pub enum DrainHold {
         /// The number of moves from that source.
         moves: usize,
     },
-    /// This many copies of ended epochs are not reclaimed.
+    /// The node still has this many old copies of partitions that have moved away.
     EndedCopies(usize),
     /// The node's current process has sent no [`DrainReport`] to this leader.
     Unreported,
@@ -200,9 +200,8 @@ impl fmt::Display for DrainHold {
     }
 }
 
-/// Lists every hold on the removal of `node`; an empty list allows the removal. `report` is the
-/// node's latest report, if any. Pass the current `plan` to include the reasons why partitions
-/// stay.
+/// Lists every obstacle to the removal of `node`; an empty list allows the removal. `report` is the node's latest
+/// report, if any. Pass the current `plan` to include the reasons why partitions stay.
 #[must_use]
 pub fn drain_status(
     state: &MetaState,
@@ -256,7 +255,7 @@ pub fn drain_status(
     holds
 }
 
-/// Converts a plan note about `node`'s unplaced partitions to a hold.
+/// Converts a plan note about `node`'s unplaced partitions to an obstacle to the node's removal.
 fn hold_for_note(node: &NodeId, note: &PlanNote) -> Option<DrainHold> {
     match note {
         PlanNote::NoRoom {
@@ -338,7 +337,7 @@ fn raft_holds(state: &MetaState, node: &NodeId, raft: RaftView<'_>, holds: &mut 
 /// A reason why a drain cannot finish until an operator acts.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum DrainBlock {
-    /// A hold that does not clear by itself.
+    /// An obstacle to the node's removal that does not clear by itself.
     Hold(DrainHold),
     /// The node could leave alone, but too few voters would be left after all current drains.
     OtherDrains {
@@ -375,7 +374,7 @@ impl fmt::Display for DrainBlock {
 }
 
 impl DrainHold {
-    /// Whether the hold stays until an operator acts. The others clear by themselves.
+    /// Whether this obstacle to a node's removal stays until an operator acts. The others clear by themselves.
     #[must_use]
     pub const fn needs_operator(&self) -> bool {
         match self {
@@ -403,8 +402,8 @@ impl DrainHold {
     }
 }
 
-/// Lists the blocks on the drain of `node`: those of its `holds` that need an operator, and
-/// concurrent drains that together would leave too few voters.
+/// Lists what blocks the drain of `node`: those of its `holds` that need an operator, and concurrent drains that
+/// together would leave too few voters.
 #[must_use]
 pub fn drain_blocks(
     state: &MetaState,

@@ -36,8 +36,8 @@ use core::fmt;
 use slots::MoveInSlot;
 use view::View;
 
-/// The maximum number of steps that one pass computes, however large the imbalance, because the pass runs on the
-/// control core between heartbeats. Further steps are planned once these have moved.
+/// The maximum number of moves that one planning pass computes, however large the imbalance, because the pass runs on
+/// the control core between heartbeats. Further steps are planned once these have moved.
 pub const PLAN_STEPS_MAX: usize = 4_096;
 
 /// Why a partition should move.
@@ -83,7 +83,7 @@ pub struct PlannedMove {
 }
 
 impl PlannedMove {
-    /// Takes this step's part of a slot, if that is free.
+    /// Reserves this move's share of the limit on concurrent moves, if that is free.
     fn take_slot(&self, slots: &mut Slots) -> bool {
         let is_free = slots.has_room(&self.owner, &self.target, self.bytes);
         if is_free {
@@ -100,7 +100,7 @@ impl PlannedMove {
         is_free
     }
 
-    /// The command that carries the step out.
+    /// The Raft command that starts the planned move.
     #[must_use]
     pub fn command(&self) -> Command {
         Command::SetTarget {
@@ -118,9 +118,9 @@ impl PlannedMove {
 /// The scope of a planned cancellation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum CancelScope {
-    /// Only the handoff. The move continues, or is replanned in a later pass.
+    /// Cancel only the final handoff of ownership. The move continues, or is replanned in a later pass.
     Handoff(HandoffId),
-    /// The whole move, because the plan has no better target for the partition.
+    /// Cancel the whole move, because the plan has no better target for the partition.
     Move(MoveId),
 }
 
@@ -175,19 +175,19 @@ impl PlannedCancel {
 /// The controller's next actions.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Plan {
-    /// Targets to set now, within the limits.
+    /// The moves to start now, within the limits on concurrent moves.
     pub steps: Vec<PlannedMove>,
     /// Handoffs and moves to cancel now.
     pub cancels: Vec<PlannedCancel>,
-    /// Computed steps that wait for a slot, in the order in which they get one.
+    /// Planned moves that wait because of the limits on concurrent moves, in starting order.
     pub later: Vec<PlannedMove>,
     /// The number of partitions that must move beyond the computed steps.
     pub more: usize,
-    /// The known bytes of those partitions.
+    /// The known bytes of the partitions that must move but have no planned move yet.
     pub more_bytes: u64,
     /// Explanations of delays, or of an empty plan.
     pub notes: Vec<PlanNote>,
-    /// The slots that are taken once the steps have begun.
+    /// The concurrency slots in use once the planned moves have begun.
     pub slots: Slots,
 }
 
@@ -219,7 +219,7 @@ pub struct ReportedDiskUsage<'a> {
 /// its own disk again before it copies.
 #[must_use]
 pub fn plan(state: &MetaState, disks: Option<ReportedDiskUsage<'_>>, limits: PlanLimits) -> Plan {
-    // A pass visits every partition, so a larger cluster amortizes that over more steps.
+    // A planning pass visits every partition, so a larger cluster amortizes that over more steps.
     let partitions: usize = state
         .topics
         .values()
@@ -249,7 +249,8 @@ pub fn plan_up_to(
         Vec::new()
     } else {
         let max_steps = max_steps.min(PLAN_STEPS_MAX);
-        // Balance normally shares the pass with drains, so that it can use their spare slots.
+        // Balancing moves are normally planned together with drains, so that they can use the concurrency that drains
+        // leave.
         let mut chosen = choose::choose(&mut view, max_steps, false);
         if chosen.may_block_drain {
             view = View::new(state, disks);

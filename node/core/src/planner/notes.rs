@@ -10,9 +10,9 @@ use core::fmt;
 /// A remark on a plan, for operators.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum PlanNote {
-    /// There is nothing to do: every receiver owns its share.
+    /// There is nothing to move: every eligible node owns its fair share of partitions.
     Balanced {
-        /// Running moves, which count at their targets.
+        /// The number of running moves; their partitions count as already on the target nodes.
         moving: usize,
     },
     /// The operator has paused rebalancing: no target is set.
@@ -23,14 +23,14 @@ pub enum PlanNote {
     OwnerDead {
         /// The dead owner.
         node: NodeId,
-        /// The number of partitions on that node.
+        /// The number of partitions on the dead node.
         partitions: usize,
     },
     /// Moves wait for a dead source to come back, or for their target to promote its copy.
     SourceDead {
         /// The dead source.
         node: NodeId,
-        /// The number of moves from that source.
+        /// The number of moves from the dead source.
         moves: usize,
     },
     /// An operator's manual move waits for its dead target.
@@ -40,14 +40,14 @@ pub enum PlanNote {
         /// The dead target.
         target: NodeId,
     },
-    /// Further steps wait until running moves end.
+    /// Further planned moves wait until running moves end.
     Waiting {
-        /// The number of steps without a slot.
+        /// The number of planned moves that the concurrency limit holds back.
         steps: usize,
     },
     /// Further partitions must move; their targets are chosen after the planned steps.
     More {
-        /// The number of partitions without a step.
+        /// The number of partitions without a planned move.
         partitions: usize,
     },
     /// Partitions should leave a node, but every possible target still keeps an old copy of them.
@@ -63,7 +63,7 @@ pub enum PlanNote {
         node: NodeId,
         /// The number of partitions that do not fit.
         partitions: usize,
-        /// The size of the largest, in bytes.
+        /// The size of the largest partition that does not fit, in bytes.
         largest: u64,
         /// The eligible node with the most space, and that space in bytes.
         roomiest: Option<(NodeId, u64)>,

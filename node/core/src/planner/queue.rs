@@ -1,5 +1,4 @@
-//! Hands out a plan's later steps as slots come free, so that a long drain is not replanned for
-//! every move.
+//! Hands out a plan's waiting moves as running moves end, so that a long drain is not replanned for every move.
 //!
 //! A queue stays valid only while the metadata changes as its plan expects.
 
@@ -9,7 +8,7 @@ use crate::meta::MetaState;
 use alloc::sync::Arc;
 use alloc::vec::Vec;
 
-/// The steps of a plan that wait for a slot.
+/// The planned moves that wait for a concurrency slot.
 #[derive(Debug)]
 pub struct Queue {
     seen: Arc<MetaState>,
@@ -35,8 +34,8 @@ impl Queue {
         })
     }
 
-    /// Returns the steps that have a slot in `state`; carry them out before the next call. `None`
-    /// means that a new plan is needed.
+    /// Returns the planned moves that can start in `state`; carry them out before the next call. `None` means that a
+    /// new plan is needed.
     pub fn next(&mut self, state: Arc<MetaState>) -> Option<Vec<PlannedMove>> {
         if self.later.is_empty() || state.rebalance_paused || state.members != self.seen.members {
             return None;

@@ -10,13 +10,13 @@ use alloc::collections::BTreeMap;
 /// How many moves may run at once.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PlanLimits {
-    /// Slots of the whole cluster.
+    /// The limit on concurrent moves of large partitions in the whole cluster.
     pub max_in_flight: usize,
-    /// Slots for moves into one node.
+    /// The limit on concurrent moves of large partitions into one node.
     pub max_in: usize,
-    /// Slots for moves out of one node.
+    /// The limit on concurrent moves of large partitions out of one node.
     pub max_out: usize,
-    /// The small partitions that share a slot.
+    /// How many moves of small partitions count as one large move.
     pub small_per_slot: usize,
 }
 
@@ -41,7 +41,7 @@ impl PlanLimits {
     };
 }
 
-/// The parts of a slot that the move of a partition of this size takes.
+/// The weight of a partition's move against the concurrency limits; a small partition weighs 1.
 #[must_use]
 pub const fn slot_parts(bytes: u64, small_per_slot: usize) -> usize {
     if bytes < SMALL_PARTITION_BYTES {
@@ -51,7 +51,7 @@ pub const fn slot_parts(bytes: u64, small_per_slot: usize) -> usize {
     }
 }
 
-/// A move that takes a slot, or a part of one.
+/// A running move, as counted against the concurrency limits.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct MoveInSlot {
     pub(super) owner: NodeId,
@@ -59,7 +59,7 @@ pub(super) struct MoveInSlot {
     pub(super) bytes: u64,
 }
 
-/// The running moves, and the parts of slots that they take.
+/// The running moves, and how much of the concurrency limits they use.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Slots {
     limits: PlanLimits,

@@ -24,9 +24,9 @@ pub(super) struct MovablePartition {
     pub(super) epoch: Epoch,
     /// The partition's running move, whose target can no longer receive.
     pub(super) replaces: Option<MoveId>,
-    /// A handoff of that move must be cancelled first, so the step waits for the next pass.
+    /// The running move's handoff must be cancelled first, so a new move waits for the next planning pass.
     pub(super) withheld: bool,
-    /// 0 until reported.
+    /// The partition's size; 0 until its owner has reported it.
     pub(super) bytes: u64,
     pub(super) size_known: bool,
     /// The partition may go to any receiver with room and has no parent or child, so it differs
@@ -48,7 +48,7 @@ pub(super) struct Step {
 /// Why a partition cannot be placed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum PlacementObstacle {
-    /// There is no receiver, or each keeps an old copy.
+    /// No node can receive the partition, or each one that could still keeps an old copy of it.
     NoPlace,
     /// The partition's size, or an eligible node's room, has not been reported.
     Unreported,
@@ -64,7 +64,7 @@ pub(super) struct View<'a> {
     pub(super) load: Vec<usize>,
     pub(super) movable: Vec<VecDeque<MovablePartition>>,
     pub(super) holders: Vec<(PartitionKey, MoveInSlot)>,
-    /// Bytes available to copies; `None` until the node has reported.
+    /// Each node's disk space for inbound partitions; `None` until the node has reported.
     room: Vec<Option<u64>>,
     disks: Option<ReportedDiskUsage<'a>>,
     home: BTreeMap<PartitionKey, usize>,
@@ -176,7 +176,7 @@ impl<'a> View<'a> {
         self.room[node].is_some()
     }
 
-    /// Bytes available to further copies to a member; `None` while unknown.
+    /// A member's remaining disk space for inbound partitions; `None` while unknown.
     pub(super) fn room(&self, id: &NodeId) -> Option<u64> {
         self.room[self.nodes.binary_search(&id).ok()?]
     }
@@ -318,12 +318,12 @@ impl<'a> View<'a> {
             .expect("owners, targets and old owners are members")
     }
 
-    /// Whether the item may go to `node`, ignoring room.
+    /// Whether the partition may go to `node`, ignoring disk space.
     pub(super) fn is_eligible(&self, item: &MovablePartition, node: usize) -> bool {
         self.receives[node] && node != item.owner && !item.barred.contains(&node)
     }
 
-    /// Whether the item may go to `node` and fits there.
+    /// Whether the partition may go to `node` and fits there.
     pub(super) fn fits(&self, item: &MovablePartition, node: usize) -> bool {
         self.fits_without(item, node, 0)
     }
@@ -336,7 +336,7 @@ impl<'a> View<'a> {
             && self.room[node].is_some_and(|room| item.bytes <= room.saturating_add(less))
     }
 
-    /// Why the item can go to none of `nodes`.
+    /// Why the partition can go to none of `nodes`.
     pub(super) fn obstacle(
         &self,
         item: &MovablePartition,
@@ -364,12 +364,12 @@ impl<'a> View<'a> {
         PlacementObstacle::NoRoom(node, room)
     }
 
-    /// Bytes available to further copies to a node; `None` while unknown.
+    /// A node's remaining disk space for inbound partitions; `None` while unknown.
     pub(super) fn room_at(&self, node: usize) -> Option<u64> {
         self.room[node]
     }
 
-    /// How many more of its parent and children the item meets at `node` than at its owner.
+    /// How many more of the partition's parent and child partitions are on `node` than on its owner.
     pub(super) fn parent_child_colocation_cost(&self, item: &MovablePartition, node: usize) -> i64 {
         self.related_partitions_on(item.key, node)
             - self.related_partitions_on(item.key, item.owner)
@@ -382,13 +382,13 @@ impl<'a> View<'a> {
         parent + children
     }
 
-    /// How many more partitions of the item's topic are at `node` than at its owner.
+    /// How many more partitions of the partition's topic are at `node` than at its owner.
     pub(super) fn spread_cost(&self, item: &MovablePartition, node: usize) -> i64 {
         let of = |node| self.of_topic.get(&(item.key.topic, node)).copied();
         of(node).unwrap_or(0) - of(item.owner).unwrap_or(0)
     }
 
-    /// Counts the item at `to` instead of `from`.
+    /// Counts the partition at `to` instead of `from`.
     pub(super) fn relocate(&mut self, item: &MovablePartition, from: usize, to: usize) {
         self.home.insert(item.key, to);
         *self.of_topic.entry((item.key.topic, from)).or_default() -= 1;

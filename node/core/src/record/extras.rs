@@ -20,7 +20,7 @@ pub const RESERVED_HEADER_PREFIX: &str = "narad.";
 /// A header's name and value, before anybody has checked that the name is text.
 type RawHeader<'a> = (&'a [u8], &'a [u8]);
 
-/// The extras other than headers.
+/// A record's due time, delay and deduplication fields.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Fields<'a> {
     /// The record is not delivered before this time.
@@ -29,7 +29,7 @@ pub struct Fields<'a> {
     pub delay_ms: u64,
     /// Identifies duplicates of the record.
     pub dedup_id: Option<&'a [u8]>,
-    /// When a node accepted a record that has such an id.
+    /// When a node accepted a record that has a dedup id.
     pub accepted: Option<WallMs>,
 }
 
@@ -46,7 +46,7 @@ impl Extras {
         Self(bytes)
     }
 
-    /// As [`Self::new`], at the end of a buffer that several records share.
+    /// Appends the encoded fields and headers to a buffer that several records share.
     pub fn encode<'a>(
         fields: Fields<'_>,
         headers: impl Iterator<Item = RawHeader<'a>>,
@@ -113,7 +113,7 @@ impl Extras {
 }
 
 impl From<Vec<u8>> for Extras {
-    /// Takes what [`Self::encode`] has written.
+    /// Wraps bytes that [`Self::encode`] has written.
     fn from(bytes: Vec<u8>) -> Self {
         Self(bytes)
     }
@@ -145,7 +145,7 @@ impl<'a> ExtrasRef<'a> {
         Extras(self.0.to_vec())
     }
 
-    /// A copy with other fields.
+    /// A copy with the same headers, whose due time and dedup fields are edited by `change`.
     #[must_use]
     pub fn with(self, change: impl FnOnce(&mut Fields<'a>)) -> Extras {
         let mut fields = self.fields();
@@ -161,7 +161,7 @@ impl<'a> ExtrasRef<'a> {
         self.with(|fields| (fields.dedup_id, fields.accepted) = (None, None))
     }
 
-    /// The fields, and the bytes of the headers.
+    /// Splits the encoding into the due time and dedup fields, and the undecoded headers.
     fn split(self) -> Option<(Fields<'a>, &'a [u8])> {
         let ([flags, _], mut rest) = self.0.split_first_chunk()?;
         let mut fields = Fields::default();
@@ -180,7 +180,7 @@ impl<'a> ExtrasRef<'a> {
         Some((fields, rest))
     }
 
-    /// Everything but the headers.
+    /// Decodes the record's due time, delay and deduplication fields.
     #[must_use]
     pub fn fields(self) -> Fields<'a> {
         self.split().unwrap_or_default().0

@@ -37,25 +37,25 @@ pub enum Sender {
 pub enum InvalidExtras {
     /// The record has more headers than the limit.
     Count {
-        /// The limit.
+        /// The most headers that a record may have.
         limit: usize,
     },
     /// The record's headers are too large.
     Size {
         /// The total bytes of the headers' names and values.
         bytes: usize,
-        /// The limit.
+        /// The most bytes that a record's headers may take.
         limit: usize,
     },
-    /// A name is empty, too long or not plain text.
+    /// A header name is empty, too long or not plain text.
     Name(String),
-    /// A name begins with [`RESERVED_HEADER_PREFIX`].
+    /// A header name begins with [`RESERVED_HEADER_PREFIX`].
     Reserved(String),
     /// Two headers have this name.
     Twice(String),
     /// The dedup id has this invalid length in bytes.
     DedupId(usize),
-    /// The record has a delay and a time.
+    /// The record has both a delay and an absolute due time.
     DelayAndTime,
     /// The due time is before 2001, so its unit is probably wrong.
     TooEarly,
@@ -159,7 +159,7 @@ impl ExtrasRef<'_> {
 }
 
 impl InvalidExtras {
-    /// Whether a size is exceeded.
+    /// Whether the record was refused for too many or too large headers.
     #[must_use]
     pub const fn is_too_large(&self) -> bool {
         matches!(self, Self::Count { .. } | Self::Size { .. })

@@ -1,20 +1,21 @@
 //! The throttle's input for each window, and the limits that it returns for the next.
 //!
-//! Invariants: in-flight limits are multiples of every block size; the limit under foreground load
-//! is always below the limit without it.
+//! Invariants: in-flight limits are multiples of every block size; the limit under client load is always below the
+//! limit without it.
 
-/// Length of a window: long enough for a p99 at moderate load, short enough to react within a copy.
+/// Length of the throttle's measurement window: long enough for a p99 at moderate load, short enough to react within a
+/// copy.
 pub const WINDOW_MS: u64 = 500;
-/// In-flight limit for all copies without foreground load. Disks reach their bandwidth below it: on
-/// those measured, 1 MiB was as fast as 8 MiB and delayed other requests a twentieth as long. An
-/// array that takes 10 ms per request of 1 MiB still gets 400 MiB/s.
+/// In-flight limit for all copies without client load. Disks reach their bandwidth below it: on those measured, 1 MiB
+/// was as fast as 8 MiB and delayed other requests a twentieth as long. An array that takes 10 ms per request of 1 MiB
+/// still gets 400 MiB/s.
 pub const IN_FLIGHT_IDLE_BYTES: u64 = 4 << 20;
-/// Highest in-flight limit under foreground load: one chunk, since no more goes to the disk at
-/// once. A disk whose overhead per request equals the time for 2 MiB still gets half of its speed.
+/// Highest in-flight limit under client load: one chunk, since no more goes to the disk at once. A disk whose overhead
+/// per request equals the time for 2 MiB still gets half of its speed.
 pub const IN_FLIGHT_LOADED_MAX_BYTES: u64 = 1 << 20;
-/// Lowest in-flight limit, and the initial one. Below it, system calls dominate. With both nodes of
-/// a move on one disk and two cores, 64 KiB gave less than half of the speed, and the foreground's
-/// p99 was 1.6 ms at 128 KiB and 2.0 ms at 256 KiB.
+/// Lowest in-flight limit, and the initial one. Below it, system calls dominate. With both nodes of a move on one disk
+/// and two cores, 64 KiB gave less than half of the speed, and the clients' p99 was 1.6 ms at 128 KiB and 2.0 ms at
+/// 256 KiB.
 pub const IN_FLIGHT_MIN_BYTES: u64 = 128 << 10;
 /// Granularity of the in-flight limit, a multiple of every block size. In smaller requests, system
 /// calls would dominate.
@@ -39,9 +40,9 @@ pub struct Window {
     /// The window's length: [`WINDOW_MS`], more if the node was late, or less after
     /// [`AdaptiveThrottle::ends_window_early`](super::AdaptiveThrottle::ends_window_early).
     pub elapsed_ms: u64,
-    /// Foreground calls completed.
+    /// Client calls completed in the measurement window.
     pub samples: u64,
-    /// The p99 latency of those calls.
+    /// The p99 latency of the window's client calls.
     pub p99_us: u64,
     /// Bytes copied in the busier direction, since each direction has its own limit.
     pub copied_bytes: u64,
@@ -70,15 +71,15 @@ pub struct Limits {
 }
 
 impl Limits {
-    /// The limits without foreground load. A fixed rate uses the same in-flight limit and priority.
+    /// The limits without client load. A fixed rate uses the same in-flight limit and priority.
     pub const NONE: Self = Self {
         bytes_per_s: None,
         in_flight_max_bytes: IN_FLIGHT_IDLE_BYTES,
         low_priority: false,
     };
 
-    /// Whether copies under this in-flight limit leave gaps for foreground I/O: their reads and
-    /// writes are serialized, and each write is flushed.
+    /// Whether copies under this in-flight limit leave gaps for client I/O: their reads and writes are serialized, and
+    /// each write is flushed.
     #[must_use]
     pub const fn protects_foreground(in_flight_bytes: u64) -> bool {
         in_flight_bytes < IN_FLIGHT_IDLE_BYTES

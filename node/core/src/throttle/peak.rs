@@ -1,32 +1,30 @@
 //! Estimates the peak rate: the rate of unthrottled copies.
 //!
-//! Invariants: the estimate is never lowered by a throttled window, or by a window in which a copy
-//! or a limit began or ended. It rises to the median of unthrottled mid-copy windows. A single
-//! window raises it only if there are no such samples, or if copies exceeded the estimate despite a
-//! short queue or low priority.
+//! Invariants: the estimate is never lowered by a throttled window, or by a window in which a copy or a limit began or
+//! ended. It rises to the median of unthrottled mid-copy windows. A single window raises it only if there are no such
+//! samples, or if copies exceeded the estimate despite a short disk queue or low priority.
 
 use super::{Window, median, push_bounded};
 use alloc::collections::VecDeque;
 
-/// Unthrottled mid-copy windows whose median is the peak. Their maximum would overestimate it (half
-/// of that is more than half of a whole copy's rate), and windows in which a copy begins or ends
-/// underestimate it.
+/// Unthrottled mid-copy windows whose median is the peak copy rate. Their maximum would overestimate it (half of that
+/// is more than half of a whole copy's rate), and windows in which a copy begins or ends underestimate it.
 const PEAK_SAMPLES: usize = 8;
 
 /// How this node constrained copies during a window.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Constraint {
-    /// Not at all, although another node may have.
+    /// This node did not limit partition copies, although another node may have.
     None,
-    /// By a rate limit.
+    /// A rate limit slowed the partition copies.
     Rate,
-    /// By a short queue or by competition for the CPU.
+    /// A low I/O depth or competition for the CPU slowed the partition copies.
     QueueOrCpu,
 }
 
 #[derive(Clone, Debug, Default)]
 pub(super) struct PeakCopyRate {
-    /// The estimate; 0 until the first sample.
+    /// The estimated peak copy rate; 0 until the first sample.
     bytes_per_s: u64,
     /// Rates of recent unthrottled mid-copy windows, in bytes/s.
     samples: VecDeque<u64>,
@@ -42,12 +40,12 @@ impl PeakCopyRate {
         self.bytes_per_s
     }
 
-    /// Whether the estimate rests on a full set of samples.
+    /// Whether the estimated peak copy rate rests on a full set of samples.
     pub(super) fn has_full_sample(&self) -> bool {
         self.samples.len() == PEAK_SAMPLES
     }
 
-    /// Takes a finished window. The estimate can only rise.
+    /// Updates the estimated peak copy rate from a finished measurement window. The estimate can only rise.
     pub(super) fn learn(&mut self, window: Window, constraint: Constraint) {
         self.sample(window, constraint == Constraint::None);
         let median_rate = median(&self.samples).unwrap_or(0);
@@ -76,7 +74,7 @@ impl PeakCopyRate {
         (self.pending_sample, self.copying) = (None, false);
     }
 
-    /// Replaces the estimate with the result of a probe.
+    /// Replaces the estimated peak copy rate with a directly measured one.
     pub(super) fn set(&mut self, bytes_per_s: u64) {
         self.bytes_per_s = bytes_per_s;
         self.samples.clear();

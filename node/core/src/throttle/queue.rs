@@ -1,39 +1,38 @@
-//! Tunes the queue: the copies' in-flight bytes, behind which the foreground's small writes wait.
+//! Tunes the depth of the disk queue: the in-flight bytes of partition copies, behind which clients' small writes
+//! wait.
 //!
-//! Invariants: the queue grows only when copies need it, and stays longer only if that raised their
-//! rate, so a machine that is slow for another reason does not get a deeper queue; a length that
-//! was too short is retried with exponential backoff.
+//! Invariants: the disk queue grows only when copies need it, and stays longer only if that raised their rate, so a
+//! machine that is slow for another reason does not get a deeper disk queue; an I/O depth that was too low is retried
+//! with exponential backoff.
 
 use super::{IN_FLIGHT_IDLE_BYTES, IN_FLIGHT_MIN_BYTES, PROBE_EVERY_WINDOWS};
 use super::{IN_FLIGHT_LOADED_MAX_BYTES, IN_FLIGHT_STEP_BYTES};
 
-/// Initial backoff before retrying a length that was too short. A disk may have been slow only
-/// briefly, and until the retry the foreground waits behind the longer queue. The backoff doubles
-/// with each repeated result, up to [`PROBE_EVERY_WINDOWS`].
+/// Initial backoff before retrying an I/O depth that was too low. A disk may have been slow only briefly, and until
+/// the retry client traffic waits behind the longer disk queue. The backoff doubles with each repeated result, up to
+/// [`PROBE_EVERY_WINDOWS`].
 pub(super) const SHORTER_BACKOFF_WINDOWS: u32 = 12;
-/// Initial backoff before retrying a longer queue that gained nothing. Each trial delays the
-/// foreground.
+/// Initial backoff before retrying a longer disk queue that gained nothing. Each trial delays client traffic.
 pub(super) const LONGER_BACKOFF_WINDOWS: u32 = 24;
-/// The rate, in percent of the rate before, that a queue longer by a third must reach to be kept.
-/// It is above the noise.
+/// The rate, in percent of the rate before, that a disk queue longer by a third must reach to be kept. It is above the
+/// noise.
 const LONGER_GAIN_PERCENT: u64 = 104;
-/// The rate that a doubled queue must reach. It is higher because the foreground waits twice as
-/// long.
+/// The rate that a doubled disk queue must reach. It is higher because client traffic waits twice as long.
 const DOUBLED_GAIN_PERCENT: u64 = 108;
-/// Windows without foreground load after which the node counts as idle. Load that starts then is
-/// new, unlike that of a client that calls occasionally.
+/// Measurement windows without client load after which the node counts as idle. Load that starts then is new, unlike
+/// that of a client that calls occasionally.
 const IDLE_WINDOWS: u32 = 4;
 
-/// A longer queue on trial, which is kept only if it raises the rate.
+/// A higher I/O depth on trial, which is kept only if it raises the copy rate.
 #[derive(Clone, Copy, Debug)]
 struct Trial {
-    /// The length before the trial.
+    /// The I/O depth before the trial.
     from_bytes: u64,
-    /// The rate that copies must reach.
+    /// The copy rate that the trial must reach for its I/O depth to be kept.
     needed_bytes_per_s: u64,
-    /// The previous length was too short for the floor.
+    /// The previous I/O depth was too low for the guaranteed copy rate.
     below_floor: bool,
-    /// A first step of a third has already gained nothing.
+    /// Raising the I/O depth by a third has already failed to speed up copies.
     extended: bool,
 }
 
@@ -41,19 +40,20 @@ struct Trial {
 pub(super) struct IoQueueDepth {
     /// The current in-flight limit.
     pub(super) bytes: u64,
-    /// The shortest length that sufficed when copies were last throttled, at most
-    /// [`IN_FLIGHT_LOADED_MAX_BYTES`]. Initially the minimum.
+    /// The lowest I/O depth that sufficed when copies were last throttled, at most [`IN_FLIGHT_LOADED_MAX_BYTES`].
+    /// Initially the minimum.
     pub(super) sufficient_bytes: u64,
-    /// A length found too short for the floor since the last probe of the peak; 0 if none.
+    /// An I/O depth found too low for the guaranteed copy rate since the last probe of the peak copy rate; 0 if none.
     pub(super) too_short_bytes: u64,
-    /// Windows until that length is retried, and the next backoff.
+    /// Measurement windows until an I/O depth that was too low is retried, and the next backoff.
     pub(super) shorter_backoff: (u32, u32),
     trial: Option<Trial>,
-    /// Windows until a longer queue is retried after gaining nothing, and the next backoff.
+    /// Measurement windows until a longer disk queue is retried after gaining nothing, and the next backoff.
     longer_backoff: (u32, u32),
-    /// A length at which copies miss the floor although a longer queue gains nothing; 0 if none.
+    /// An I/O depth at which copies miss the guaranteed copy rate although a longer disk queue gains nothing; 0 if
+    /// none.
     plateau_bytes: u64,
-    /// Consecutive windows without foreground load.
+    /// Consecutive windows without client load.
     idle_windows: u32,
 }
 
@@ -77,14 +77,14 @@ impl IoQueueDepth {
         self.idle_windows >= IDLE_WINDOWS
     }
 
-    /// Notes a window without foreground load, and lifts the limit.
+    /// Notes a window without client load, and lifts the limit on in-flight copy bytes.
     pub(super) fn mark_idle(&mut self) {
         (self.bytes, self.trial) = (IN_FLIGHT_IDLE_BYTES, None);
         self.idle_windows = self.idle_windows.saturating_add(1);
     }
 
-    /// Notes foreground load, and returns whether the node was idle before. If so, the queue drops
-    /// to the last sufficient length.
+    /// Notes client load, and returns whether the node was idle before. If so, the disk queue drops to the last
+    /// sufficient I/O depth.
     pub(super) fn mark_loaded(&mut self) -> bool {
         let new = self.is_idle();
         if new {
@@ -94,14 +94,13 @@ impl IoQueueDepth {
         new
     }
 
-    /// Sets the length and records it as sufficient.
+    /// Sets the I/O depth and records it as sufficient.
     pub(super) fn set_sufficient(&mut self, bytes: u64) {
         (self.bytes, self.sufficient_bytes, self.trial) = (bytes, bytes, None);
         self.idle_windows = 0;
     }
 
-    /// Returns to the last sufficient length because p99 is too high. Returns whether the queue was
-    /// longer.
+    /// Returns to the last sufficient I/O depth because p99 is too high. Returns whether the disk queue was longer.
     pub(super) fn fall_back(&mut self) -> bool {
         let longer = self.bytes > self.sufficient_bytes;
         if longer {
@@ -111,20 +110,19 @@ impl IoQueueDepth {
         longer
     }
 
-    /// Backs off from longer queues, because one gained nothing or hurt the foreground.
+    /// Backs off from longer disk queues, because one gained nothing or hurt client traffic.
     fn back_off_longer(&mut self, plateau_bytes: u64) {
         self.longer_backoff = next_backoff(self.longer_backoff);
         self.plateau_bytes = plateau_bytes;
     }
 
-    /// Forgets the results of trials, because the peak was measured again.
+    /// Forgets the results of I/O depth trials, because the peak copy rate was measured again.
     pub(super) fn reset_trials(&mut self) {
         (self.too_short_bytes, self.shorter_backoff) = (0, (0, SHORTER_BACKOFF_WINDOWS));
         (self.plateau_bytes, self.longer_backoff) = (0, (0, LONGER_BACKOFF_WINDOWS));
     }
 
-    /// Counts the backoffs down by one window. `throttled`: copies ran under a rate limit beside a
-    /// foreground.
+    /// Counts the backoffs down by one window. `throttled`: copies ran under a rate limit beside client load.
     pub(super) fn tick(&mut self, throttled: bool) {
         self.longer_backoff.0 = self.longer_backoff.0.saturating_sub(1);
         if throttled {
@@ -132,8 +130,8 @@ impl IoQueueDepth {
         }
     }
 
-    /// Evaluates a running trial by the rate `reached`, and returns whether the length changed.
-    /// `far_below_floor`: that rate is below three quarters of the floor.
+    /// Evaluates a running trial by the rate `reached`, and returns whether the I/O depth changed. `far_below_floor`:
+    /// that rate is below three quarters of the guaranteed copy rate.
     pub(super) fn evaluate_trial(&mut self, reached: u64, far_below_floor: bool) -> bool {
         let Some(trial) = self.trial.take() else {
             return false;
@@ -150,9 +148,8 @@ impl IoQueueDepth {
             && self.bytes < IN_FLIGHT_LOADED_MAX_BYTES
             && (far_below_floor || !trial.extended)
         {
-            // Half of the peak is promised, and a disk with a high cost per request needs far
-            // larger requests. A disk that was only briefly slow does not, and may have recovered
-            // by the second step.
+            // Copies are guaranteed half of their peak rate, and a disk with a high cost per request needs far larger
+            // requests. A disk that was only briefly slow does not, and may have recovered by the second step.
             let longer = if trial.extended {
                 self.bytes * 4
             } else {
@@ -175,11 +172,10 @@ impl IoQueueDepth {
         true
     }
 
-    /// Shortens the queue, unless the shorter length is known to be too short. Returns whether it
-    /// did.
+    /// Lowers the copies' I/O depth, unless the lower depth is known to be insufficient. Returns whether it did.
     pub(super) fn shorten(&mut self) -> bool {
         if self.bytes <= self.too_short_bytes {
-            // The queue length that was found too short suffices after all.
+            // The I/O depth that was found too low suffices after all.
             self.too_short_bytes = 0;
         }
         let backing_off = self.shorter_backoff.0 > 0;
@@ -198,12 +194,11 @@ impl IoQueueDepth {
         changes
     }
 
-    /// Starts a trial of a queue longer by a third, because throttled copies achieve only
-    /// `reached`, which is below their limit. `below_floor`: that limit is the floor. Returns
-    /// whether a trial began.
+    /// Starts a trial of a disk queue longer by a third, because throttled copies achieve only `reached`, which is
+    /// below their limit. `below_floor`: that limit is the guaranteed copy rate. Returns whether a trial began.
     pub(super) fn lengthen(&mut self, reached: u64, below_floor: bool) -> bool {
         let from_bytes = self.bytes;
-        // A length that gained nothing above the floor may still be needed to reach the floor.
+        // An I/O depth that gained nothing above the guaranteed copy rate may still be needed to reach that rate.
         let backing_off =
             self.longer_backoff.0 > 0 && (!below_floor || from_bytes == self.plateau_bytes);
         if from_bytes >= IN_FLIGHT_LOADED_MAX_BYTES || backing_off || self.trial.is_some() {
@@ -211,7 +206,7 @@ impl IoQueueDepth {
         }
         self.bytes = add_third(from_bytes).min(IN_FLIGHT_LOADED_MAX_BYTES);
         if below_floor {
-            // A trial above the floor leaves the sufficient length unchanged.
+            // A trial above the guaranteed copy rate leaves the sufficient I/O depth unchanged.
             self.sufficient_bytes = self.bytes;
         }
         self.trial = Some(Trial {
@@ -223,8 +218,8 @@ impl IoQueueDepth {
         true
     }
 
-    /// Starts a trial of a doubled queue, for copies that have no other limit while p99 is low. The
-    /// queue stays within the limit for foreground load. Returns whether a trial began.
+    /// Starts a trial of a doubled disk queue, for copies that have no other limit while p99 is low. The disk queue
+    /// stays within the limit for client load. Returns whether a trial began.
     pub(super) fn double(&mut self, reached: u64) -> bool {
         if self.bytes >= IN_FLIGHT_LOADED_MAX_BYTES
             || self.longer_backoff.0 > 0
@@ -243,7 +238,7 @@ impl IoQueueDepth {
     }
 }
 
-/// Adds a third, rounded up to a step.
+/// Raises an I/O depth by a third, rounded up to the limit's granularity.
 fn add_third(bytes: u64) -> u64 {
     (bytes * 4)
         .div_ceil(3)

@@ -13,7 +13,7 @@ const WORK_PER_WAIT: i64 = 2;
 /// A token bucket of waiting time, filled by copying.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct WaitBudget {
-    /// Negative after a wait that overshot.
+    /// The waiting time left; negative after a wait that overshot.
     balance_us: i64,
 }
 

@@ -8,7 +8,7 @@ pub(super) const BATCH_BYTES: usize = 1 << 20;
 pub(super) const LEASE_MS: u32 = 30_000;
 /// How long failed acks are retried. That outlasts a move's freeze, and leaves time to renew the other leases.
 pub(super) const ACK_MAX_MS: u64 = LEASE_MS as u64 / 3;
-/// The pause after a round that has found nothing, and so how long a cancellation may take.
+/// A redrive's pause after an empty polling round, and so how long its cancellation may take.
 pub(super) const IDLE_MS: u64 = 500;
 /// Minimum interval between writes of a redrive's progress to the metadata.
 pub(super) const PROGRESS_INTERVAL_MS: u64 = 500;

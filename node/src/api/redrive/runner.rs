@@ -97,11 +97,11 @@ struct Runner {
     api: Api,
     topic: Arc<Topic>,
     redrive: Redrive,
-    /// The partitions that are still to be asked in this round.
+    /// The partitions that the redrive has yet to poll in this round.
     round: Vec<PartitionIndex>,
-    /// This round has brought no record so far.
+    /// The redrive's current polling round has returned no record so far.
     is_idle: bool,
-    /// The partitions that had records from before the start when this round began.
+    /// The partitions that had records older than the redrive when this polling round began.
     open: Vec<PartitionView>,
     leftovers: SkippedRecords,
     /// When each destination began to fail with a transient error.
@@ -190,14 +190,14 @@ impl Runner {
         })
     }
 
-    /// `None` once the redrive has ended, or is another node's.
+    /// The running redrive; `None` once it has ended, or another node runs it.
     fn status(&self) -> Option<RedriveStatus> {
         let state = self.api.ctx().state();
         let now = own_redrive(self.api.ctx(), &state, state.topics.get(&self.topic.id)?)?;
         (now.id == self.redrive.id).then(|| now.status.clone())
     }
 
-    /// Moves a batch. Returns how the redrive has ended, if it has.
+    /// Moves a batch of dead letters. Returns how the redrive has ended, if it has.
     async fn step(&mut self, status: &RedriveStatus) -> Option<RedriveStatus> {
         if *status == RedriveStatus::Cancelling {
             return Some(RedriveStatus::Cancelled);
@@ -231,7 +231,7 @@ impl Runner {
         }
     }
 
-    /// Finds the partitions that have records from before the start. Returns whether any may have.
+    /// Finds the partitions that have records older than the redrive. Returns whether any may have.
     async fn begin_round(&mut self) -> Result<bool, WireFault> {
         let (counts, ends) = (
             self.api.count_queue_records(&self.topic).await?,
@@ -296,7 +296,8 @@ impl Runner {
                 visibility_ms: LEASE_MS,
                 partition: Some(partition),
                 below: Some(end),
-                // With several records of a group in a batch, those after a refused one would overtake it.
+                // With several records of a FIFO message group in a batch, those after a refused one would overtake
+                // it.
                 runs: false,
                 redrive: true,
                 ..LeaseRequest::default()
@@ -331,7 +332,7 @@ impl Runner {
         Ok(())
     }
 
-    /// Sends the records that can go. Returns those that stay, each with the reason.
+    /// Produces the dead letters that can be redriven. Returns the skipped ones, each with the reason.
     async fn send<'a>(
         &mut self,
         leased: Vec<&'a DeliveredRecord>,
@@ -413,7 +414,8 @@ impl Runner {
         }
     }
 
-    /// Returns the count of all runners. Counts are added, since the runner before a move reports after the next has begun.
+    /// Returns the records moved by all nodes that ran the redrive. Counts are added, since after a partition move the
+    /// previous node reports late.
     fn write(&self, queue: &mut Queue, end: Option<&RedriveStatus>) -> Option<u64> {
         let is_own = queue.active_redrive().is_some() && self.status().is_some();
         let stored = queue.redrives.first_mut();

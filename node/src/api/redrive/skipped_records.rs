@@ -29,13 +29,13 @@ pub(super) struct SkippedRecords {
     /// Guards that release the leases if the node stops.
     guards: Vec<LeaseGuard>,
     renewed_at: MonoMs,
-    /// The held records by reason.
+    /// Counts of the skipped records that stay leased, by skip reason.
     pub(super) reasons: BTreeMap<String, u64>,
     /// An earlier runner or a failed call may have left leases, which only their timeout ends.
     pub(super) may_have_lost_leases: bool,
     /// Number of waiting records that arrived after the redrive began.
     pub(super) later: u64,
-    /// Rounds since the last record came.
+    /// Polling rounds since the redrive last received a record.
     idle_rounds: u32,
     /// The latest idle rounds in which nothing suggested that more records would come.
     quiet_rounds: u32,
@@ -118,7 +118,7 @@ impl SkippedRecords {
         (self.idle_rounds, self.quiet_rounds) = (0, 0);
     }
 
-    /// Counts a round that has brought no record, and says whether another is worth the wait.
+    /// Counts an empty polling round, and returns whether the redrive should poll again.
     pub(super) fn expects_more(&mut self, open: &[PartitionView], ends: &[Offset]) -> bool {
         let is_in_doubt = open.iter().any(|one| {
             let later = one.hwm.saturating_sub(ends[one.index as usize].0);

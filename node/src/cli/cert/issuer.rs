@@ -67,17 +67,17 @@ impl rcgen::SigningKey for Key {
     }
 }
 
-/// The authority of a directory.
+/// The certificate authority loaded from a certificates directory.
 pub(super) struct Issuer {
     signer: rcgen::Issuer<'static, Key>,
-    /// Its subject in DER.
+    /// The certificate authority's subject name in DER.
     name: Vec<u8>,
     authorities: Vec<CertificateDer<'static>>,
 }
 
 /// A new certificate.
 pub(super) struct IssuedCertificate {
-    /// With the intermediates, for clients that have only the root.
+    /// The certificate with its intermediates, for clients that have only the root.
     pub(super) chain_pem: String,
     pub(super) key_pem: String,
     pub(super) notes: Vec<String>,

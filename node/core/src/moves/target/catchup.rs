@@ -63,7 +63,7 @@ impl TargetMove {
                 self.staged = staged;
                 self.no_room(why, out);
             }
-            // The local disk failed, so reopen the staging to learn what it holds.
+            // The local disk failed, so reopen the staging directory to learn what it holds.
             TargetInput::Failed { why } if step == Step::Pass => {
                 self.retry_local(Step::OpenStaging, why, out);
             }
@@ -124,7 +124,7 @@ impl TargetMove {
         }
     }
 
-    /// Copies again from the start.
+    /// Restarts the partition copy from its first byte.
     fn reset(&mut self, out: &mut Vec<TargetEffect>) {
         self.decayed = staged::lost_or_changed_at_source(&self.manifest, &self.staged);
         self.enter(Step::Reset, out);
@@ -153,8 +153,8 @@ impl TargetMove {
         }
     }
 
-    /// Accepts the manifest as the source's report, once the staged bytes are verified, and decides
-    /// on the tail.
+    /// Accepts the manifest as the source's report, once the staged bytes are verified, and decides whether to copy
+    /// another pass.
     fn accept_manifest(&mut self, out: &mut Vec<TargetEffect>) {
         self.compared = true;
         let manifest = &self.manifest;
@@ -175,7 +175,7 @@ impl TargetMove {
         match self.convergence.decide(tail) {
             Decision::Continue => self.enter(Step::Pass, out),
             Decision::Steer { why } => {
-                // The source's response reports this tail again, so avoid listing it twice.
+                // The source's response reports the count of uncopied bytes again, so avoid listing it twice.
                 self.progress.tails.pop();
                 out.push(TargetEffect::Log(LogEvent::Stalled { tail, why }));
                 self.enter(Step::Refresh, out);
@@ -245,8 +245,8 @@ impl TargetMove {
         self.pause(Step::OpenSource, ms, out);
     }
 
-    /// Begins a forced promotion if the target's conditions hold: the owner has been dead long
-    /// enough, this move has reached the source, and the staged copy reaches the reported HWM.
+    /// Begins a forced promotion if the target's conditions hold: the owner has been dead long enough, this move has
+    /// reached the source, and the staged copy reaches the reported high-watermark.
     pub(super) fn promote(&mut self, out: &mut Vec<TargetEffect>) -> bool {
         let (Some(deaths), Some(report)) = (self.dead, &self.report) else {
             return false;
@@ -269,7 +269,7 @@ impl TargetMove {
             self.note_error(why, out);
             return false;
         };
-        // Records above the reported HWM were never visible and stay hidden.
+        // Records above the reported high-watermark were never visible and stay hidden.
         let hidden = (staged_end > told_hwm).then_some((told_hwm, staged_end));
         let capture = Manifest {
             segments: self

@@ -1,8 +1,7 @@
-//! The final phase of a move's target: freezes the source, copies the rest, and proposes the flip (the change of
-//! owner).
+//! The final phase of a move's target: freezes the source, copies the rest, and proposes the ownership change.
 //!
-//! Invariants: an attempt that fails before writing its end state cancels its handoff and never proposes the flip
-//! (R15); after the rename, only metadata confirmed by a Raft read barrier decides the copy's fate.
+//! Invariants: an attempt that fails before writing its end state cancels its handoff and never proposes the ownership
+//! change (R15); after the rename, only metadata confirmed by a Raft read barrier decides the copy's fate.
 
 use super::catchup::refusal_text;
 use super::verdict::{ConfirmedAssignment, FlipVerdict, flip_verdict};
@@ -32,7 +31,7 @@ impl Attempt {
 }
 
 impl TargetMove {
-    /// This attempt's handoff. Steps that call this are entered only with one.
+    /// The id of the current handoff. Only steps that run during a handoff call this.
     pub(super) fn handoff(&self) -> HandoffId {
         self.attempt
             .as_ref()
@@ -146,8 +145,8 @@ impl TargetMove {
         }
     }
 
-    /// Refreshes the tail, which may have grown during the wait for a permit. That is pointless if
-    /// the source is dead or the catch-up did not converge.
+    /// Asks the source again how much is left to copy, since the log may have grown during the wait for a handoff
+    /// permit. That is pointless if the source is dead or the catch-up did not converge.
     fn permit_wait_ended(&mut self, out: &mut Vec<TargetEffect>) {
         if self.attempt.is_some() || matches!(self.ending, Some(Err(_))) {
             self.enter(Step::Prepare, out);
@@ -160,8 +159,8 @@ impl TargetMove {
     fn begun(&mut self, outcome: ProposeOutcome, out: &mut Vec<TargetEffect>) {
         match outcome {
             ProposeOutcome::Done { index } => self.recorded(HandoffId(index.0), out),
-            // The outcome is unknown, or an earlier proposal with a lost answer recorded the
-            // handoff, or the move is over. A barrier shows which.
+            // The outcome is unknown, or an earlier proposal with a lost answer recorded the handoff, or the move is
+            // over. A Raft read barrier shows which.
             ProposeOutcome::Refused(_) | ProposeOutcome::Unknown => {
                 self.enter(Step::AskHandoff, out);
             }
@@ -207,8 +206,8 @@ impl TargetMove {
 
     fn finished(&mut self, out: &mut Vec<TargetEffect>) {
         self.set_stage(CopyStage::Captured);
-        // No flip was proposed, yet this node may own the copy: it may have inherited the partition
-        // from a forgotten owner, which ends the epoch as a flip would.
+        // No ownership change was proposed, yet this node may own the copy: it may have inherited the partition from a
+        // forgotten owner, which ends the epoch as an ownership change would.
         let lost = self.move_is_over() || self.attempt_lost();
         self.enter(if lost { Step::AskFlip } else { Step::Flip }, out);
     }
@@ -345,8 +344,8 @@ impl TargetMove {
                 self.end(outcome, out);
             }
             (Step::RollBack, TargetInput::Failed { why }) => {
-                // An inherited copy cannot be rolled back, so ask again instead of retrying
-                // forever.
+                // A copy inherited from a forgotten node cannot be rolled back, so re-read the metadata instead of
+                // retrying forever.
                 let step = if self.owns_next() {
                     Step::AskFlip
                 } else {
@@ -355,7 +354,7 @@ impl TargetMove {
                 self.retry_local(step, why, out);
             }
             (Step::Serve, TargetInput::Failed { why }) => {
-                // The partition may have moved on meanwhile, so ask before serving again.
+                // The partition may have moved on meanwhile, so check with the Raft leader before serving again.
                 self.retry_local(Step::AskFlip, why, out);
             }
             (_, other) => self.unexpected(step, &other, out),
@@ -395,8 +394,8 @@ impl TargetMove {
             return;
         };
         if attempt.handoff_id.is_none() {
-            // The copy was found installed, or the owner has died again. The promotion must name
-            // the current death, and only after the full wait.
+            // The copy was found installed, or the owner has died again. A forced promotion must carry the owner's
+            // current death count, and wait the full delay first.
             if dead.is_none() || dead != waited_out {
                 self.note_error(
                     "waiting until the owner has been dead for long enough".into(),

@@ -13,8 +13,8 @@ use alloc::string::String;
 use alloc::vec::Vec;
 use serde::{Deserialize, Serialize};
 
-/// The partition's state from one answer of the source, saved with the staged copy. A promotion
-/// checks the copy against it, and takes its HWM, frontier, marks and start from it.
+/// The partition's state from one answer of the source, saved with the staged copy. A promotion checks the copy
+/// against it, and takes its high-watermark, frontier, marks and start from it.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct SourceReport {
     /// The move that received the report (rule R12).
@@ -31,7 +31,7 @@ pub enum ProposeOutcome {
         /// The command's log index.
         index: RaftIndex,
     },
-    /// A guard refused the command when it was applied.
+    /// The command was committed, but its precondition failed when it was applied.
     Refused(Refusal),
     /// The command may or may not be applied, now or later.
     Unknown,
@@ -39,7 +39,7 @@ pub enum ProposeOutcome {
     NotProposed,
 }
 
-/// An event for the worker.
+/// An input to the state machine of a move's target: an operation's result, or an outside event.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum TargetInput {
     /// Starts the worker.
@@ -53,118 +53,119 @@ pub enum TargetInput {
     },
     /// The owner has been dead for the force-promote time, as far as this node can tell.
     OwnerDeadLongEnough {
-        /// The death that a promotion must name.
+        /// The owner's death count, which a forced promotion must match.
         deaths: DeathGeneration,
     },
-    /// The owner is alive, or the death that was being timed has ended.
+    /// The owner is alive, or has been since the forced-promotion timer started.
     OwnerAlive,
 
-    /// Answers CheckLocal: no real copy of the partition is on this node.
+    /// The result of CheckLocal: no real copy of the partition is on this node.
     LocalClear,
-    /// Answers CheckLocal: this copy is to be salvaged and reclaimed first (rule R1).
+    /// The result of CheckLocal: this copy is to be salvaged and reclaimed first (rule R1).
     LocalOccupied {
         /// The old copy on this node.
         copy: CopyId,
     },
-    /// Answers OpenStaging, SetAside, ResetStaging and TrimStaging with the durable staged state.
+    /// The result of OpenStaging, SetAside, ResetStaging and TrimStaging with the durable staged state.
     StagingReady {
         /// Staged segments with their running digests, in offset order.
         staged: Vec<SegmentState>,
         /// The report saved in this move, if any.
         report: Option<SourceReport>,
     },
-    /// Answers OpenSource.
+    /// The result of OpenSource.
     SourceOpened {
         /// The source's current manifest.
         manifest: Manifest,
-        /// The partition's write rate, W.
+        /// The partition's write rate in bytes/s.
         write_bytes_per_s: u64,
     },
-    /// Answers OpenSource, CheckPrefixes, RefreshSource and FreezeSource: no answer came.
+    /// The result of OpenSource, CheckPrefixes, RefreshSource and FreezeSource: no answer came.
     SourceUnreachable {
-        /// The cause, for logs and operators.
+        /// The cause of the failure, for logs and operators.
         why: String,
     },
-    /// Answers the same four: the source refused.
+    /// The result of OpenSource, CheckPrefixes, RefreshSource and FreezeSource: the source refused the request.
     SourceRefused(SourceRefusal),
-    /// Answers CheckPrefixes with the source's comparison.
+    /// The result of CheckPrefixes with the source's comparison.
     PrefixesChecked {
         /// The segments whose staged prefix is the same at the source.
         matching: Vec<SegmentId>,
     },
-    /// Answers CopyRanges: all ranges are staged; PrepareInstall makes them durable.
+    /// The result of CopyRanges: all ranges are staged; PrepareInstall makes them durable.
     Copied {
-        /// Everything staged now.
+        /// All segments copied into the staging directory so far.
         staged: Vec<SegmentState>,
-        /// Bytes of these ranges.
+        /// The number of bytes copied.
         bytes: u64,
-        /// Time taken to copy them.
+        /// Time taken to copy the ranges.
         elapsed_us: u64,
     },
-    /// Answers CopyRanges: the channel broke, or bytes did not verify.
+    /// The result of CopyRanges: the channel broke, or bytes did not verify.
     CopyFailed {
         /// The staged segments that a restart would find.
         staged: Vec<SegmentState>,
-        /// The cause, for logs and operators.
+        /// The cause of the failure, for logs and operators.
         why: String,
     },
-    /// Answers CopyRanges: this node's disk has no room for the rest.
+    /// The result of CopyRanges: this node's disk has no room for the rest.
     NoRoom {
         /// The segments that are staged and durable so far.
         staged: Vec<SegmentState>,
-        /// The cause, for logs and operators.
+        /// The cause of the failure, for logs and operators.
         why: String,
     },
-    /// Answers SteerSource: the source is steering.
+    /// The result of SteerSource: the source now diverts new records to other partitions.
     Steered {
         /// The source's current manifest.
         manifest: Manifest,
-        /// The partition's write rate, W.
+        /// The partition's write rate in bytes/s.
         write_bytes_per_s: u64,
     },
-    /// Answers RefreshSource, and SteerSource if the source is not steering.
+    /// The result of RefreshSource, and SteerSource if the source diverts no records.
     Refreshed {
         /// The source's current manifest.
         manifest: Manifest,
-        /// The partition's write rate, W.
+        /// The partition's write rate in bytes/s.
         write_bytes_per_s: u64,
     },
-    /// Answers PrepareInstall.
+    /// The result of PrepareInstall: the work that can precede the source's freeze is done.
     InstallPrepared,
-    /// Answers PrepareInstall: nothing was prepared, because the move had to wait for a handoff
-    /// permit. The next PrepareInstall does not wait.
+    /// The result of PrepareInstall: nothing was prepared, because the move had to wait for a handoff permit. The next
+    /// PrepareInstall does not wait.
     WaitedForPermit,
-    /// Answers Propose.
+    /// The outcome of the requested Raft proposal.
     Proposed(ProposeOutcome),
-    /// Answers FreezeSource.
+    /// The result of FreezeSource: the source has stopped appending.
     Frozen {
-        /// The final capture.
+        /// The source's final manifest, taken after it stopped appending.
         capture: Manifest,
     },
-    /// Answers FinishStaging: the staged copy is the capture, bit for bit, and recovers to it.
+    /// The result of FinishStaging: the staged copy matches the source's final manifest bit for bit, and recovers to
+    /// that state.
     Finished,
-    /// Answers FinishStaging: the staged copy differs from the capture.
+    /// The result of FinishStaging: the staged copy differs from the source's final manifest.
     Mismatch {
         /// The difference, for logs and operators.
         why: String,
     },
-    /// Answers Install.
+    /// The result of Install: the staged copy was renamed into its final place.
     Installed,
-    /// Answers QueryBarrier; `None` if no leader confirmed the barrier.
+    /// The metadata read after a Raft read barrier; `None` if no leader confirmed the barrier.
     Barrier(Option<ConfirmedAssignment>),
-    /// Answers RollBack.
+    /// The result of RollBack: the partition copy is back in the staging directory.
     RolledBack,
-    /// Answers Serve.
+    /// The result of Serve: this node now serves the partition.
     Serving,
-    /// Answers CloseSource, whether or not the call succeeded.
+    /// The result of CloseSource, whether or not the call succeeded.
     SourceClosed,
-    /// Answers Wait.
+    /// The requested sleep has elapsed.
     Timer,
-    /// Answers Interrupt, unless the operation's own answer came first.
+    /// The result of Interrupt, unless the operation's own answer came first.
     Interrupted,
-    /// Answers any effect on this node's disk or shard, including Serve, that failed.
+    /// The result of any effect on this node's disk or shard, including Serve, that failed.
     Failed {
-        /// The cause, for logs and operators.
+        /// The cause of the failure, for logs and operators.
         why: String,
     },
     /// The node stops.
@@ -176,117 +177,116 @@ pub enum TargetInput {
 pub struct CopyRange {
     /// The segment that holds the range.
     pub segment: SegmentId,
-    /// First byte; equals the staged length.
+    /// The first byte position to copy, which equals the length copied so far.
     pub from: u64,
-    /// Byte after the last; a durable length of the source.
+    /// The exclusive end of the byte range; the source has synced the segment up to it.
     pub to: u64,
 }
 
 /// An action that a move's target asks its caller to perform. At most one effect that needs an answer is outstanding.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum TargetEffect {
-    /// Ask the partition's shard for local copies. Answer: LocalClear, LocalOccupied or Failed.
+    /// Ask the partition's shard for local copies. Result: LocalClear, LocalOccupied or Failed.
     CheckLocal,
-    /// Open the staging of this move, or adopt the newest one of an earlier move of the partition,
-    /// or create it. Answer: StagingReady or Failed.
+    /// Open the staging directory of this move, or adopt the newest one of an earlier move of the partition, or create
+    /// it. Result: StagingReady or Failed.
     OpenStaging,
-    /// Open the copy session. Answer: SourceOpened, SourceUnreachable or SourceRefused.
+    /// Open the copy session. Result: SourceOpened, SourceUnreachable or SourceRefused.
     OpenSource,
-    /// Ask the source whether these staged prefixes are its own (rule R4). Answer: PrefixesChecked,
-    /// SourceUnreachable or SourceRefused.
+    /// Ask the source whether these staged prefixes are its own (rule R4). Result: PrefixesChecked, SourceUnreachable
+    /// or SourceRefused.
     CheckPrefixes {
         /// The staged segments that are shorter than the source's.
         staged: Vec<SegmentState>,
     },
-    /// The staged bytes are not the source's: set them aside until the owner serves, and begin an
-    /// empty staging. Answer: StagingReady or Failed.
+    /// The staged bytes are not the source's: set them aside until the owner serves, and begin an empty staging
+    /// directory. Result: StagingReady or Failed.
     SetAside {
-        /// As in ResetStaging.
+        /// Staged segments that the source has lost or changed, which are kept for the operator.
         decayed: Vec<SegmentId>,
     },
-    /// The staged bytes are a damaged copy of the source's: begin an empty staging. Answer:
-    /// StagingReady or Failed.
+    /// The staged bytes are a damaged copy of the source's: begin an empty staging directory. Result: StagingReady or
+    /// Failed.
     ResetStaging {
         /// Staged segments that the source has lost, or has sealed with other contents. If intact,
         /// they may be the only good copy, so they are kept for the operator.
         decayed: Vec<SegmentId>,
     },
-    /// Drop staged segments that the source no longer keeps. Answer: StagingReady or Failed.
+    /// Drop staged segments that the source no longer keeps. Result: StagingReady or Failed.
     TrimStaging {
         /// The segments to keep.
         keep: Vec<SegmentId>,
     },
-    /// Copy these ranges in order, verifying frames on arrival. Periodic checkpoints let a restart
-    /// resume; PrepareInstall, or FinishStaging in the freeze, makes the rest durable. Answer:
-    /// Copied, CopyFailed or NoRoom.
+    /// Copy these ranges in order, verifying frames on arrival. Periodic checkpoints let a restart resume;
+    /// PrepareInstall, or FinishStaging in the freeze, makes the rest durable. Result: Copied, CopyFailed or NoRoom.
     CopyRanges {
-        /// The bytes that the staging lacks.
+        /// The bytes that the staging directory lacks.
         ranges: Vec<CopyRange>,
         /// The node's rate limit applies.
         throttled: bool,
-        /// The source is frozen: renew its time to live for this handoff as bytes arrive.
+        /// The handoff whose freeze timeout at the source is renewed as bytes arrive.
         renew: Option<HandoffId>,
-        /// The report that covers the ranges. It is saved periodically, and by PrepareInstall.
+        /// The source's report that covers the ranges. It is saved periodically, and by PrepareInstall.
         report: SourceReport,
     },
-    /// Fetch the source's current manifest. Answer: Refreshed, SourceUnreachable or SourceRefused.
+    /// Fetch the source's current manifest. Result: Refreshed, SourceUnreachable or SourceRefused.
     RefreshSource,
-    /// Like RefreshSource, and ask the source to steer these records to siblings. Answer: as for
+    /// Like RefreshSource, and ask the source to divert these records to the topic's other partitions. Result: as for
     /// RefreshSource, or Steered.
     SteerSource(crate::moves::Steer),
-    /// Do all work that can precede the freeze, and save `report`. This needs a handoff permit, so
-    /// that the syncs of many moves do not queue inside their freezes. Answer: InstallPrepared,
-    /// WaitedForPermit or Failed.
+    /// Do all work that can precede the freeze, and save `report`. This needs a handoff permit, so that the syncs of
+    /// many moves do not queue inside their freezes. Result: InstallPrepared, WaitedForPermit or Failed.
     PrepareInstall {
-        /// The copy's identity after the flip.
+        /// The copy's identity after the ownership change.
         next: CopyId,
         /// The source's latest report.
         report: SourceReport,
     },
-    /// Propose a command. Answer: Proposed.
+    /// Propose a Raft command. Result: Proposed.
     Propose(Command),
-    /// Freeze the source. Answer: Frozen, SourceUnreachable or SourceRefused.
+    /// Ask the source to stop appending. Result: Frozen, SourceUnreachable or SourceRefused.
     FreezeSource {
         /// The handoff that permits the freeze.
         handoff_id: HandoffId,
     },
-    /// Check the installed copy against the capture, write its end state and the mark, sync. Answer:
+    /// Check the installed copy against the source's final manifest, write its end state and the mark, sync. Result:
     /// Finished, Mismatch or Failed.
     FinishStaging {
         /// The manifest that the copy must match.
         capture: Manifest,
-        /// The install mark to write (rule R3).
+        /// The on-disk marker to write, which names the move that installed the copy (rule R3).
         mark: InstallMark,
-        /// The copy's identity after the flip.
+        /// The copy's identity after the ownership change.
         next: CopyId,
     },
-    /// Rename the staged copy into its real place, marked as having no capture (R15). Answer: Installed or Failed.
+    /// Rename the staged copy into its real place, marked as still lacking its final state (R15). Result: Installed or
+    /// Failed.
     Install {
-        /// The copy's identity after the flip.
+        /// The copy's identity after the ownership change.
         next: CopyId,
     },
-    /// Read the metadata after a Raft read barrier through the leader. Answer: Barrier.
+    /// Read the metadata after a Raft read barrier through the leader. Result: Barrier.
     QueryBarrier,
-    /// Move the installed copy back into this move's staging; does nothing if it is not installed.
-    /// Answer: RolledBack or Failed.
+    /// Move the installed copy back into this move's staging; does nothing if it is not installed. Result: RolledBack
+    /// or Failed.
     RollBack {
-        /// The installed copy.
+        /// The partition copy that the move has installed on this node.
         copy: CopyId,
     },
-    /// Ask the shard to serve the copy. Answer: Serving or Failed.
+    /// Ask the shard to serve the copy. Result: Serving or Failed.
     Serve {
-        /// The installed copy.
+        /// The partition copy that the move has installed on this node.
         copy: CopyId,
     },
-    /// Close the copy session, on a best-effort basis. Answer: SourceClosed.
+    /// Close the copy session, on a best-effort basis. Result: SourceClosed.
     CloseSource,
-    /// Sleep. Answer: Timer.
+    /// Sleep. Result: Timer.
     Wait {
         /// The length of the sleep.
         ms: u64,
     },
-    /// Cancel the outstanding operation (a copy, a wait or a call to the source). Answer: the
-    /// operation's own if it finished first, else Interrupted.
+    /// Cancel the outstanding operation (a copy, a wait or a call to the source). Result: the operation's own if it
+    /// finished first, else Interrupted.
     Interrupt,
     /// Write a line to the log. No answer.
     Log(LogEvent),
@@ -300,50 +300,50 @@ pub enum TargetEffect {
 /// An event of a move that the I/O layer logs.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum LogEvent {
-    /// A pass ended.
+    /// One pass of copying the partition has ended.
     Pass {
-        /// The pass's number, from 1.
+        /// The number of the copy pass, from 1.
         pass: u32,
-        /// Bytes copied.
+        /// Bytes copied in the pass.
         bytes: u64,
-        /// The pass's duration.
+        /// The duration of the copy pass.
         elapsed_us: u64,
         /// Bytes left after the pass.
         tail: u64,
     },
-    /// The tail is short enough.
+    /// So little is left to copy that the source can be frozen.
     Converged {
-        /// Bytes left.
+        /// Bytes left to copy.
         tail: u64,
-        /// The largest tail that counts as converged, in bytes.
+        /// The most uncopied bytes at which the copy counts as caught up.
         lag_bound: u64,
     },
-    /// The tail does not shrink; the source is asked to steer.
+    /// The copy is not catching up, so the source is asked to divert new records to other partitions.
     Stalled {
-        /// Bytes left.
+        /// Bytes left to copy.
         tail: u64,
-        /// The trend that ended plain passes.
+        /// The trend of the uncopied bytes that led to diverting records.
         why: Stall,
     },
-    /// The tail will not become short; the freeze will drain it.
+    /// The copy cannot catch up with producers, so the rest is copied while the source is frozen.
     NotConverged {
-        /// Bytes left.
+        /// Bytes left to copy.
         tail: u64,
-        /// The trend that ended the catch-up.
+        /// The trend of the uncopied bytes that ended the catch-up phase.
         why: Stall,
     },
     /// An operation failed and will be retried.
     Retrying {
-        /// The cause, for logs and operators.
+        /// The cause of the failure, for logs and operators.
         why: String,
     },
     /// The owner is dead and the staged copy is being promoted.
     Promoting {
-        /// The owner's death.
+        /// How many times the owner has been marked dead.
         deaths: DeathGeneration,
         /// The offset after the last staged record.
         staged_end: Offset,
-        /// The HWM in the owner's last report.
+        /// The high-watermark in the owner's last report.
         told_hwm: Offset,
     },
 }
@@ -354,16 +354,16 @@ pub enum LogEvent {
 pub enum MoveOutcome {
     /// This node owns and serves the partition.
     Flipped,
-    /// This node owned the partition and has since lost it, so its copy is an ended one.
+    /// This node owned the partition and has since lost it, so its copy belongs to a past epoch.
     FlippedAndEnded,
-    /// The metadata shows another move or another owner. The staging is left for a later move or
-    /// the janitor.
+    /// The metadata shows another move or another owner. The staging directory is left for a later move or the
+    /// janitor.
     Superseded,
-    /// An operator or the planner cancelled the move, and the owner is unchanged. The staging is
-    /// left as for `Superseded`.
+    /// An operator or the planner cancelled the move, and the owner is unchanged. The staging directory is left as for
+    /// `Superseded`.
     Cancelled,
-    /// This node's disk was full and the slot was given up. The staging may be deleted as soon as
-    /// the owner confirms that it serves.
+    /// This node's disk was full and the move was given up. The staging directory may be deleted as soon as the owner
+    /// confirms that it serves.
     NoRoom,
     /// The topic was deleted; the staged copy is of no use.
     TopicGone,

@@ -13,23 +13,23 @@ use serde::{Deserialize, Serialize};
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum MovePhase {
-    /// Not begun, or an old copy is in the way.
+    /// The move has not begun, or an old copy of the partition must first be removed from the target.
     Waiting,
     /// The copy session is being opened, or the source does not answer.
     Opening,
-    /// Copying while produce flows.
+    /// The target copies the log while the source still accepts records.
     CatchUp,
-    /// The permission to freeze is being recorded, or the source asked to freeze.
+    /// The handoff is being recorded in Raft, or the source is being asked to stop appending.
     Freezing,
-    /// The source is frozen; the tail is drained and checked.
+    /// The source has stopped appending; the remaining bytes are copied and verified.
     Finalizing,
-    /// The copy is installed and the flip is proposed.
+    /// The copy is installed and the ownership change is proposed.
     Flipping,
-    /// Whether the flip took place is not known.
+    /// Whether the ownership change took place is not known.
     Unknown,
-    /// The flip was refused; the copy goes back into staging.
+    /// The ownership change was refused; the copy goes back into staging.
     RollingBack,
-    /// Flipped; the shard opens the copy.
+    /// The target has become the owner, and its shard opens the copied log.
     TakingOver,
     /// The move is over.
     Ended,
@@ -40,7 +40,7 @@ pub enum MovePhase {
 pub struct MoveProgress {
     /// The moving partition.
     pub key: PartitionKey,
-    /// The log index that began the move.
+    /// The Raft log index that began the move.
     pub move_id: MoveId,
     /// The source node.
     pub from: NodeId,
@@ -50,19 +50,19 @@ pub struct MoveProgress {
     pub bytes_done: u64,
     /// Bytes not yet staged, by the source's latest manifest.
     pub bytes_left: u64,
-    /// The copy bandwidth, B, once measured.
+    /// The copy bandwidth, once measured.
     pub bytes_per_s: Option<u64>,
-    /// The write rate, W, as the source last reported it.
+    /// The write rate, as the source last reported it.
     pub write_bytes_per_s: u64,
-    /// Passes of the latest catch-up.
+    /// The number of copy passes in the latest catch-up phase.
     pub passes: u32,
-    /// Tails in bytes, before each pass and at the end of the catch-up; at most the passes plus one.
+    /// The bytes left to copy, before each copy pass and at the end of the catch-up; at most the passes plus one.
     pub tails: Vec<u64>,
     /// Whether the latest catch-up converged, once it ended.
     pub converged: Option<bool>,
     /// Why the catch-up did not converge.
     pub stall: Option<Stall>,
-    /// Handoffs begun.
+    /// How many handoffs of ownership this move has attempted.
     pub handoffs: u32,
     /// The latest error, for operators.
     pub last_error: Option<String>,

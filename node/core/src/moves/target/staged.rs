@@ -15,12 +15,12 @@ pub(super) enum Comparison {
     /// Digests are equal wherever lengths are equal. Only the source can verify shorter staged
     /// prefixes.
     Prefix {
-        /// The number of shorter prefixes.
+        /// The number of staged segments that are shorter than the source's.
         ask: usize,
     },
     /// The source has deleted or compacted some of the staged segments.
     Stale,
-    /// The bytes are not the source's.
+    /// The staged bytes differ from the source's log.
     Diverged,
 }
 
@@ -81,7 +81,7 @@ pub(super) fn lost_or_changed_at_source(
     nonempty.filter(contradicts).map(|s| s.id).collect()
 }
 
-/// Staged prefixes that are shorter than the source's.
+/// The partly copied segments, whose bytes only the source can verify.
 pub(super) fn prefixes_to_verify(
     manifest: &Manifest,
     staged: &[SegmentState],

@@ -20,18 +20,18 @@ pub(super) const LOCAL_RETRY_MS: (u64, u64) = (200, 10_000);
 pub(super) const HANDOFF_RETRY_MS: (u64, u64) = (250, 30_000);
 /// Initial and longest backoff for calls to the leader.
 pub(super) const LEADER_RETRY_MS: (u64, u64) = (50, 1_000);
-/// Pause before repeating a Freeze that came too early.
+/// Pause before repeating a freeze request that the move's source was not ready for.
 pub(super) const FREEZE_RETRY_MS: u64 = 10;
 /// The maximum number of early Freeze calls before the handoff is cancelled.
 pub(super) const FREEZE_ASKS_MAX: u32 = 50;
 
 /// Initial and longest backoff for a copy that found the disk full.
 pub(super) const ROOM_RETRY_MS: (u64, u64) = (500, 4_000);
-/// Retries on a full disk before the slot is given up: about ten seconds, in which other copies may
-/// end and retention may run.
+/// Retries on a full disk before the move is given up: about ten seconds, in which other copies may end and retention
+/// may run.
 pub(super) const ROOM_RETRIES: u32 = 5;
 
-/// One operation of the worker; each asks for one effect.
+/// One operation of a move's target; each requests one I/O effect.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(super) enum Step {
     CheckLocal,
@@ -94,25 +94,25 @@ impl Step {
 pub(super) enum State {
     New,
     Busy(Step),
-    /// Pausing before the step.
+    /// The move's worker sleeps before it runs the step.
     Pausing(Step),
     Ended,
 }
 
-/// How far an attempt has brought the copy.
+/// How far the copied partition has been installed in its final directory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(super) enum CopyStage {
     Staged,
-    /// Renamed, or perhaps renamed, without its end state.
+    /// The copy may have been renamed into place, but its final state is not written yet.
     Installed,
-    /// Renamed, with its end state written.
+    /// The copy is renamed into place, and its final state is written.
     Captured,
 }
 
 /// One attempt of the target to become the partition's owner.
 #[derive(Clone, Debug, Hash)]
 pub(super) struct Attempt {
-    /// `None` for a promotion, or before the handoff is recorded.
+    /// The handoff's id; `None` for a forced promotion, or before Raft has recorded the handoff.
     pub(super) handoff_id: Option<HandoffId>,
     /// The owner's death count, if this attempt is a forced promotion.
     pub(super) promote: Option<DeathGeneration>,
@@ -120,7 +120,7 @@ pub(super) struct Attempt {
     pub(super) capture: Option<Manifest>,
     /// Offset after the last record of the copy.
     pub(super) captured_end: Offset,
-    /// HWM of the copy.
+    /// high-watermark of the copy.
     pub(super) hwm: Offset,
     pub(super) freeze_asks: u32,
     pub(super) stage: CopyStage,

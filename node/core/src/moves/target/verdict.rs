@@ -1,7 +1,7 @@
-//! Decides whether a move's flip (the change of owner) took effect, from metadata confirmed by a Raft read barrier.
+//! Decides whether a move's ownership change took effect, from metadata confirmed by a Raft read barrier.
 //!
-//! Invariants: a flip counts as refused only if its guard can never hold again; otherwise it is
-//! applied or still open.
+//! Invariants: an ownership change counts as refused only if its guard can never hold again; otherwise it is applied
+//! or still open.
 
 use crate::ids::{CopyId, DeathGeneration, NodeId};
 use crate::manifest::InstallMark;
@@ -12,7 +12,7 @@ use crate::meta::{Assignment, MemberStatus};
 pub struct OwnerLiveness {
     /// Whether the owner is alive or dead.
     pub status: MemberStatus,
-    /// The owner's deaths so far, which identify the current one.
+    /// How many times the owner has been marked dead, which identifies its current outage.
     pub deaths: DeathGeneration,
 }
 
@@ -30,17 +30,17 @@ pub struct ConfirmedAssignment {
 pub enum FlipVerdict {
     /// This node owns the installed copy.
     Flipped,
-    /// This node owned the copy, and the partition has since moved on, so the copy is an ended one.
+    /// This node owned the copy, and the partition has since moved on, so the copy belongs to a past epoch.
     FlippedAndEnded,
-    /// The flip may still be applied: keep the copy, and propose or ask again.
+    /// The ownership change may still be applied: keep the copy, and propose or ask again.
     Open,
-    /// The flip can never be applied: roll the copy back.
+    /// The ownership change can never be applied: roll the copy back.
     Refused,
     /// The topic is gone.
     TopicGone,
 }
 
-/// Judges the flip that would make `me` the owner of `copy`, installed under `mark`.
+/// Judges the ownership change that would make `me` the owner of `copy`, installed under `mark`.
 #[must_use]
 pub fn flip_verdict(
     confirmed: &ConfirmedAssignment,
