@@ -19,16 +19,16 @@ pub struct Credentials {
     pub login: Option<(String, Secret)>,
 }
 
-/// Where credentials come from.
+/// The settings from which a client loads its credentials: certificate directory, user and secret files.
 #[derive(Clone, Debug, Default, serde::Serialize, serde::Deserialize)]
 pub struct Sources {
     /// The directory with `ca.crt`.
     pub certs_dir: Option<PathBuf>,
     /// The TLS mode. The default is `required` with a certificate directory, else `off`.
     pub tls: Option<TlsMode>,
-    /// Logs in with a password if there is one, else with `user.NAME.crt` of the directory.
+    /// The user to log in as: with a password if there is one, else with the certificate `user.NAME.crt`.
     pub user: Option<String>,
-    /// Uses the certificate of this node.
+    /// The id of a node whose certificate the client uses to authenticate.
     pub as_node: Option<String>,
     /// The file with the password; without it, `NARAD_PASSWORD` is read.
     pub password_file: Option<PathBuf>,
@@ -42,7 +42,7 @@ pub enum CredentialsError {
     /// A certificate, key or secret file is unreadable or invalid.
     #[error(transparent)]
     File(#[from] TlsError),
-    /// A user is named who has no way to log in.
+    /// A user name was given, but neither a password nor a certificate for it.
     #[error("no certificate and no password for user {0}; name --password-file or NARAD_PASSWORD")]
     NoSecret(String),
     /// The settings contradict each other.
@@ -109,7 +109,7 @@ impl Credentials {
 }
 
 impl Sources {
-    /// Reads the files. `ask` may supply the password of a user who has no other way in.
+    /// Loads the certificates and secrets. `ask` may prompt for the password of a user who has no other credential.
     ///
     /// # Errors
     /// [`CredentialsError`].

@@ -13,7 +13,7 @@ pub fn parse_duration(text: &str, bare_ms: u64) -> Result<u64, String> {
         Ok(number) => number.checked_mul(bare_ms),
         // Reject `5M` as ambiguous: humantime reads five months, but users may mean minutes.
         Err(_) if text.contains('M') => None,
-        // Rounded up: 0 often means "no limit".
+        // Round up to whole ms, so that a tiny duration does not become 0, which often means "no limit".
         Err(_) => humantime::parse_duration(text)
             .ok()
             .and_then(|time| time.as_nanos().div_ceil(1_000_000).try_into().ok()),
@@ -46,7 +46,7 @@ pub fn parse_backoff(text: &str) -> Result<Option<Backoff>, String> {
     }
 }
 
-/// A backoff as [`parse_backoff`] reads it.
+/// Formats a retry backoff in the syntax that [`parse_backoff`] accepts.
 #[must_use]
 pub fn show_backoff(backoff: Backoff) -> String {
     let show = |ms| humantime::format_duration(Duration::from_millis(ms));

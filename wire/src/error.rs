@@ -10,13 +10,13 @@ pub use narad_schema::common_capnp::ErrorCode;
 
 /// The values of an error's `detail` when authentication or authorization fails.
 pub mod denied {
-    /// The connection is in clear text.
+    /// The node requires TLS, and the connection is in clear text.
     pub const TLS_REQUIRED: &str = "tls_required";
-    /// There was neither a login nor a certificate.
+    /// The client is unauthenticated: it has neither logged in nor shown a certificate.
     pub const NO_LOGIN: &str = "no_login";
     /// The user, password or token is wrong.
     pub const WRONG_SECRET: &str = "wrong_secret";
-    /// The user is gone, or has another password or token now.
+    /// The login is no longer valid: the user was deleted, or its password or token was replaced.
     pub const LOGIN_ENDED: &str = "login_ended";
     /// The user lacks a grant, which the message names.
     pub const MISSING_GRANT: &str = "missing_grant";
@@ -28,7 +28,7 @@ pub mod denied {
 /// was started, so the client may send those to another node. An `Abort` has no other field that libraries pass on.
 pub const GOODBYE: &str = "narad:goodbye";
 
-/// The name of a code, as in the interface files.
+/// The name of an error code, as the Cap'n Proto schema spells it.
 #[must_use]
 pub fn code_name(code: ErrorCode) -> &'static str {
     match code {
@@ -100,7 +100,7 @@ pub fn code_is_transient(code: ErrorCode) -> bool {
 /// A structured error response from a node, with a code, a message and retry advice.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub struct WireFault {
-    /// The stable code.
+    /// The machine-readable error code, which is stable across releases.
     pub code: ErrorCode,
     /// One sentence for a person: what happened.
     pub message: String,
@@ -128,7 +128,7 @@ impl fmt::Display for WireFault {
 }
 
 impl WireFault {
-    /// A fault with a code and a sentence that says what happened.
+    /// Creates an error response with a code and a message.
     #[must_use]
     pub fn new(code: ErrorCode, message: impl Into<String>) -> Self {
         Self {
@@ -141,7 +141,7 @@ impl WireFault {
         }
     }
 
-    /// The answer to a request that cannot be read.
+    /// The error response to a request that cannot be decoded.
     #[must_use]
     pub fn malformed(error: impl Into<WireError>) -> Self {
         match error.into() {
@@ -151,7 +151,7 @@ impl WireFault {
         }
     }
 
-    /// Adds what to do next.
+    /// Adds a hint to the error, which tells the user what to do next.
     #[must_use]
     pub fn hint(mut self, hint: impl Into<String>) -> Self {
         self.hint = hint.into();
@@ -172,7 +172,7 @@ impl WireFault {
         self
     }
 
-    /// Adds the `host:port` to ask instead.
+    /// Adds a redirect to the error: the `host:port` of the node to call instead.
     #[must_use]
     pub fn node(mut self, node: impl Into<String>) -> Self {
         self.node = node.into();
@@ -198,7 +198,7 @@ pub enum WireError {
     /// The deadline passed. A write may or may not have taken effect.
     #[error("no answer within {after_ms} ms")]
     Timeout {
-        /// The deadline, in ms.
+        /// The timeout that the call exceeded, in ms.
         after_ms: u64,
     },
     /// The connection ended before the response. A write may or may not have taken effect.
@@ -292,7 +292,7 @@ impl WireError {
 impl From<capnp::Error> for WireError {
     fn from(error: capnp::Error) -> Self {
         use capnp::ErrorKind as K;
-        // The library marks the peer's exceptions in no other way.
+        // Only this text prefix tells a remote exception from a local error in capnp-rpc.
         let reason = error.extra.strip_prefix("remote exception: ");
         let remote = reason.is_some();
         match error.kind {
@@ -350,7 +350,8 @@ impl From<std::str::Utf8Error> for WireFault {
     }
 }
 
-/// Explains the RPC library's answer when a node does not have `produceFull`.
+/// Rewrites the "unimplemented" error of a node too old for `produceFull` (records with headers) so that users
+/// understand it.
 pub(crate) fn explain_unsupported_headers(fault: WireFault) -> WireFault {
     if fault.code != ErrorCode::Unsupported {
         return fault;

@@ -15,8 +15,8 @@ pub const RPC_READ_BUFFER_BYTES: usize = 16 << 10;
 pub const MESSAGE_KEPT_BYTES: usize = 256 << 10;
 /// The size of a thread's pool of message buffers, in bytes: 64 batches of 100 KiB in flight.
 pub const MESSAGES_KEPT_BYTES: usize = 8 << 20;
-/// Memory of a thread's half-received messages, beyond which the longest silent connection is ended. It bounds those
-/// that no memory budget counts.
+/// The maximum memory of a thread's partially received messages, in bytes. Beyond it, the connection that has stalled
+/// longest is closed. It also covers connections without a memory budget.
 pub const PARTIAL_MESSAGES_MAX_BYTES: usize = 512 << 20;
 /// While partially received messages hold less than this, a message's whole buffer is allocated at once, which saves
 /// copies: 16 of the largest batches.
@@ -24,17 +24,19 @@ pub const PARTIAL_MESSAGES_PREALLOCATION_BYTES: usize = 64 << 20;
 /// Bytes of unwritten responses at which a connection is no longer read. Calls with large responses are held back much
 /// earlier.
 pub const UNSENT_RESPONSES_MAX_BYTES: u64 = 96 << 20;
-/// The memory of a call that waits, beside its message, in bytes: the state of its handler.
+/// The memory charged for the handler state of a pending RPC call, in addition to its message, in bytes.
 pub const CALL_COST_BYTES: usize = 6 << 10;
-/// The first segment of a message whose size is not known, in words. A consume with its ack fits.
+/// The initial buffer size of an outgoing message of unknown size, in 8-byte words. A consume request with one ack
+/// fits.
 pub const MESSAGE_FIRST_WORDS: u32 = 64;
-/// Largest message of an unknown kind that is echoed, in words. Pointers that overlap make a copy far larger than its source.
+/// The largest unsupported RPC message that is echoed in an Unimplemented reply, in words. Overlapping pointers could
+/// make the echo far larger than the original.
 pub const UNKNOWN_MESSAGE_MAX_WORDS: u64 = 128;
-/// The memory of a capability that a client holds, in bytes.
+/// The memory charged for each Cap'n Proto capability that a client holds on a node, in bytes.
 pub const EXPORT_COST_BYTES: u64 = 256;
 /// The memory overhead of a queued response, in bytes.
 pub const ANSWER_COST_BYTES: u64 = 1 << 10;
-/// Most segments of a message; the RPC library allows as many.
+/// The maximum number of segments in a Cap'n Proto message, the same as capnp-rpc's limit.
 pub const MESSAGE_MAX_SEGMENTS: usize = 511;
 /// The size of a request or response without its records, in bytes, with the longest topic name.
 pub const MESSAGE_FRAME_BYTES: usize = 1 << 10;
@@ -90,7 +92,7 @@ const _: () = {
 pub const KEEPALIVE_IDLE_S: u32 = 5;
 /// The interval between TCP keep-alive probes, in s.
 pub const KEEPALIVE_INTERVAL_S: u32 = 2;
-/// Unanswered probes that end the connection.
+/// The number of unanswered TCP keep-alive probes after which the kernel closes a connection.
 pub const KEEPALIVE_PROBES: u32 = 4;
 /// Sent bytes that stay unacknowledged this long end the connection, in ms. Shorter than dead-after
 /// (15 s), so that calls to a vanished machine end before its death is decided.
@@ -107,9 +109,9 @@ const _: () = {
 /// How long closing a connection may take before it is cut, in ms.
 pub const CLOSE_GRACE_MS: u64 = 1_000;
 
-/// Ranges of the bulk channel start and end at multiples of this, in bytes: what O_DIRECT needs.
+/// The alignment of the byte ranges that a partition move copies over the bulk channel, as O_DIRECT requires.
 pub const BULK_ALIGN: u64 = 512;
-/// Largest block of a disk from which ranges are sent, in bytes: a page.
+/// The largest disk block size that the bulk channel's sender supports, in bytes: a page.
 pub const BULK_BLOCK_MAX_BYTES: usize = 4 << 10;
 /// Bytes of one splice, and the size asked of a pipe: larger reads have hung on old kernels, and a
 /// pipe of 64 KiB halves the throughput.
@@ -131,9 +133,9 @@ pub const BULK_BURST_US: u64 = 5_000;
 /// How much oversleeping a rate-limited sender may catch up on, in µs. A busy machine wakes threads a few ms late;
 /// catching up runs at full speed, so the credit is kept small.
 pub const BULK_LATE_US: u64 = 20_000;
-/// Longest range of one request, in bytes: bounds what a closed session can still cost.
+/// The longest byte range of one bulk channel request. It bounds what is still sent after a copy session is closed.
 pub const RANGE_MAX_BYTES: u64 = 64 << 20;
-/// Copy sessions that a node serves at once; moves out of a node are far fewer.
+/// The maximum partition copy sessions that a node serves at once; far more than its concurrent outgoing moves.
 pub const BULK_MAX_SESSIONS: usize = 256;
 
 const _: () = {
@@ -152,7 +154,8 @@ pub const CONNECT_DEADLINE_MS: u64 = 2_000;
 pub const BACKOFF_MIN_MS: u64 = 50;
 /// Longest wait between two attempts, in ms: a node that is back is found within a second.
 pub const BACKOFF_MAX_MS: u64 = 1_000;
-/// An open connection younger than this survives a caller's failure report, which was about its predecessor; in ms.
+/// For this many ms, a new connection is kept even if a caller reports it broken: the caller saw the previous
+/// connection fail.
 pub const NEW_CONNECTION_GRACE_MS: u64 = 100;
 /// Addresses that a pool remembers; more than any cluster has nodes.
 pub const POOL_MAX_ADDRS: usize = 1_024;
@@ -162,16 +165,17 @@ const _: () = {
     assert!(2 * CONNECT_DEADLINE_MS < narad_core::defaults::MOVE_LEASE_MS);
 };
 
-/// Smallest pipe that is asked for when the user's limit is reached, in bytes.
+/// The smallest splice pipe to fall back to when the kernel's per-user limit on pipe memory is reached, in bytes.
 pub const PIPE_MIN_BYTES: usize = 64 << 10;
-/// Bulk streams that a node serves at once, a thread each: every move out with several streams.
+/// The maximum bulk streams that a node serves at once, on a thread each: enough for several per outgoing partition
+/// move.
 pub const BULK_MAX_STREAMS: usize = 64;
-/// Ranges that a receiver may ask for ahead of reading them.
+/// The maximum pipelined byte range requests on one bulk stream.
 pub const BULK_PIPELINE: usize = 16;
 /// The idle timeout of a bulk stream on both sides, in ms. Less than a freeze's time to live would cut slow links;
 /// more would tie up threads.
 pub const BULK_IDLE_MS: u64 = 30_000;
-/// How long a stream that is turned away may take to send its request, in ms.
+/// How long a node waits for the request of a bulk stream that it is going to refuse, in ms.
 pub const BULK_REFUSE_MS: u64 = 200;
 /// Pause after a failed accept (no descriptors left), in ms.
 pub const BULK_ACCEPT_PAUSE_MS: u64 = 50;
@@ -198,7 +202,8 @@ pub const CLIENT_LEAST_ATTEMPT_MS: u64 = 100;
 /// The connect timeout for a discovered address, in ms. It is short, because behind a proxy none of these addresses is
 /// reachable.
 pub const CLIENT_REACH_MS: u64 = 500;
-/// How often a client asks for the members, in ms: sooner than a node can join and another be drained.
+/// How often a client refreshes its list of cluster members, in ms: sooner than a node can join and another be
+/// drained.
 pub const CLIENT_MEMBERS_MS: u64 = 2_000;
 /// The interval of member list refreshes after a failure, or where the node forwards them to the leader, in ms.
 pub const CLIENT_MEMBERS_SLOW_MS: u64 = 10_000;
@@ -211,8 +216,8 @@ const _: () = {
     assert!(CLIENT_LEAST_ATTEMPT_MS < CLIENT_ATTEMPT_MS);
 };
 
-/// Records and bytes after which a producer sends a batch: large enough to share a group commit,
-/// small enough that several are under way.
+/// The number of records at which a producer sends a batch: enough to share a group commit, yet few enough that
+/// several batches are in flight.
 pub const PRODUCER_BATCH_RECORDS: usize = 2_000;
 /// Bytes after which a producer sends a batch; see [`PRODUCER_BATCH_RECORDS`].
 pub const PRODUCER_BATCH_BYTES: usize = 1 << 20;
@@ -222,7 +227,7 @@ pub const PRODUCER_LINGER_MS: u64 = 0;
 pub const PRODUCER_IN_FLIGHT: usize = 16;
 /// The highest allowed setting for a producer's batches in flight.
 pub const PRODUCER_IN_FLIGHT_MAX: usize = 1_024;
-/// Bytes that may wait in a producer.
+/// The default limit on a producer's queued and in-flight records, in bytes.
 pub const PRODUCER_PENDING_BYTES: usize = 64 << 20;
 /// The timeout of one attempt to send a batch to a node, in ms.
 pub const PRODUCER_ATTEMPT_MS: u64 = 10_000;
@@ -252,7 +257,7 @@ const _: () = {
     assert!(PRODUCER_ATTEMPT_MS > CONNECT_DEADLINE_MS);
 };
 
-/// Records and bytes that a consumer asks for at a time.
+/// The default number of records that a consumer requests per poll.
 pub const CONSUMER_BATCH_RECORDS: u32 = 500;
 /// Bytes that a consumer requests per poll; see [`CONSUMER_BATCH_RECORDS`].
 pub const CONSUMER_BATCH_BYTES: u32 = 1 << 20;
@@ -267,14 +272,15 @@ pub const SETTLE_REPEAT_MS: u64 = 120_000;
 /// Maximum ack and nack calls that a client retries in the background: one per lease of a partition. Further ones are
 /// dropped.
 pub const SETTLES_REPEATED_MAX: usize = 1_024;
-/// Failed polls in a row after which other nodes are asked for an owner's records.
+/// After this many consecutive failed polls of a partition owner, a consumer fetches that owner's records through
+/// other nodes.
 pub const CONSUMER_UNREACHABLE_FAILURES: u32 = 2;
 
 /// The initial prefetch limit, in records, before the application's speed is known. It is low, because a record may
 /// take seconds.
 pub const CONSUMER_FIRST_RECORDS: u32 = 8;
-/// Prefetched work is at most the visibility timeout divided by this. The application holds as much again, which
-/// leaves half of the timeout for slower records.
+/// A consumer prefetches at most what it can process in the visibility timeout divided by this. The application holds
+/// as much again, which leaves half of the timeout for slower records.
 pub const CONSUMER_PREFETCH_DIVISOR: u32 = 4;
 /// Prefetched leases are extended when their age plus their expected processing time reaches the visibility timeout
 /// divided by this.
@@ -292,11 +298,11 @@ const _: () = {
 pub const WORKER_WAIT_MS: u32 = 1_000;
 /// How long handlers may go on after a worker's stop, in ms: within the 30 s after which Kubernetes kills.
 pub const WORKER_GRACE_MS: u64 = 20_000;
-/// How long a worker that stops waits for its last poll, and after its grace for an ack or nack, in ms.
+/// How long a stopping worker waits for its last poll, and for acks and nacks after its grace period, in ms.
 pub const WORKER_LAST_CALL_MS: u64 = CLIENT_ATTEMPT_MS;
 /// Lease extensions per visibility timeout: if one is lost, the next is still in time.
 pub const WORKER_EXTENSIONS: u32 = 3;
-/// Longest time between two extensions, in ms: only an extension shows that a lease is lost.
+/// The longest interval between a worker's lease extensions, in ms: only an extension reveals a lost lease.
 pub const WORKER_EXTEND_MAX_MS: u64 = 10_000;
 /// After this long, a job with a pending ack or nack frees its concurrency slot, in ms, so that a dead owner does not
 /// stall other partitions.
@@ -317,19 +323,20 @@ pub const WORKER_STOP_SIGNAL_WAIT_WITH_BACKOFF_MS: u32 = 100;
 /// A failed job's wait for a stop signal in its last delivery, in ms. It is long, because the nack would make a dead
 /// letter.
 pub const WORKER_STOP_SIGNAL_WAIT_LAST_DELIVERY_MS: u32 = 1_000;
-/// How long jobs that failed to start wait for another job to test the deployment with, in ms: longer than a poll.
+/// After a job fails to start, how long a worker waits for another job to show whether any job can start, in ms:
+/// longer than a poll.
 pub const WORKER_START_FAILURE_WAIT_MS: u64 = 3_000;
 /// How many jobs that failed to start may free their concurrency slots. Each keeps its lease, so other workers cannot
 /// have it.
 pub const WORKER_START_FAILURES_HELD_MAX: usize = 100;
 /// How many records a worker remembers as the cause of their own start failure. A forgotten one is tested again.
 pub const WORKER_UNSTARTABLE_RECORDS_MAX: usize = 1_024;
-/// How often the first delay of a failed record doubles: to about four minutes.
+/// How many times a worker doubles the retry delay of a failing record: up to about four minutes.
 pub const WORKER_RETRY_DOUBLINGS: u32 = 8;
 
 const _: () = assert!((WORKER_WAIT_MS as u64) < WORKER_LAST_CALL_MS);
 
-/// Records and bytes of one answer of a replay.
+/// The maximum number of records per replay response.
 pub const REPLAY_BATCH_RECORDS: u32 = 5_000;
 /// Bytes per replay response; see [`REPLAY_BATCH_RECORDS`].
 pub const REPLAY_BATCH_BYTES: u32 = 2 << 20;
@@ -337,9 +344,9 @@ pub const REPLAY_BATCH_BYTES: u32 = 2 << 20;
 const _: () = assert!(REPLAY_BATCH_BYTES as usize <= READ_MAX_BYTES);
 /// Maximum topics per worker. A job from the last topic costs one poll of each earlier topic.
 pub const WORKER_TOPICS_MAX: usize = 64;
-/// The highest weight of a topic. Beyond it, a strict order does the same.
+/// The highest weight of a topic in a worker's topic list. A higher one would act like strict priority.
 pub const WORKER_WEIGHT_MAX: u32 = 1_000_000;
-/// A probe of a topic that takes this long has waited for a silent owner, in ms.
+/// If a non-waiting poll takes this many ms, the worker assumes that a partition owner is unresponsive.
 pub const WORKER_SLOW_PROBE_MS: u64 = 1_000;
 /// After a slow poll, how long a worker's polls skip slow owners, in ms, so that such waits take a tenth of the time.
 pub const WORKER_SKIP_SLOW_OWNERS_MS: u64 = 10_000;

@@ -76,7 +76,7 @@ impl<R: Runtime> PeerPool<R> {
         }
     }
 
-    /// Connects with this node's certificate, if it has one.
+    /// Makes the pool's connections use TLS with this node's certificate, if it has one.
     #[must_use]
     pub fn with_tls(self, tls: Option<std::sync::Arc<crate::tls::Tls>>) -> Self {
         let credentials = crate::credentials::Credentials { tls, login: None };

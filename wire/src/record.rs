@@ -8,16 +8,16 @@ use std::time::Duration;
 /// A record without headers, a due time or a dedup id. The calls whose names end in `_full` take and give a [`FullRecord`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Record {
-    /// Record time; 0 lets the accepting node's clock decide.
+    /// The record's timestamp; with 0, the node that accepts the record sets it.
     pub time: WallMs,
     /// The key; `None` is no key, which is not the same as an empty one.
     pub key: Option<Vec<u8>>,
-    /// The value.
+    /// The record's payload.
     pub value: Vec<u8>,
 }
 
 impl Record {
-    /// A record without key and time.
+    /// Creates a record with this payload, and no key or timestamp.
     #[must_use]
     pub fn new(value: impl Into<Vec<u8>>) -> Self {
         FullRecord::new(value).into()
@@ -30,25 +30,25 @@ impl Record {
         self
     }
 
-    /// See [`FullRecord::header`].
+    /// Adds a header to the record; see [`FullRecord::header`].
     #[must_use]
     pub fn header(self, name: &str, value: impl AsRef<[u8]>) -> FullRecord {
         FullRecord::from(self).header(name, value)
     }
 
-    /// See [`FullRecord::delay`].
+    /// Delays the record's delivery; see [`FullRecord::delay`].
     #[must_use]
     pub fn delay(self, delay: Duration) -> FullRecord {
         FullRecord::from(self).delay(delay)
     }
 
-    /// See [`FullRecord::dedup_id`].
+    /// Sets the id by which duplicates of the record are dropped; see [`FullRecord::dedup_id`].
     #[must_use]
     pub fn dedup_id(self, id: impl AsRef<[u8]>) -> FullRecord {
         FullRecord::from(self).dedup_id(id)
     }
 
-    /// See [`FullRecord::at`].
+    /// Schedules the record's delivery for a point in time; see [`FullRecord::at`].
     #[must_use]
     pub fn at(self, time: WallMs) -> FullRecord {
         FullRecord::from(self).at(time)
@@ -74,11 +74,11 @@ impl Record {
 /// A borrowed [`Record`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RecordRef<'a> {
-    /// Record time; 0 lets the accepting node's clock decide.
+    /// The record's timestamp; with 0, the node that accepts the record sets it.
     pub time: WallMs,
-    /// The key.
+    /// The record's key, if it has one.
     pub key: Option<&'a [u8]>,
-    /// The value.
+    /// The record's payload.
     pub value: &'a [u8],
 }
 

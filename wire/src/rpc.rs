@@ -58,7 +58,7 @@ use {
 /// Which implementation of the RPC message loop runs a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum MessageLoop {
-    /// This crate's loop, used by clients and by the shards that serve them.
+    /// Narad's own RPC message loop, used by clients and by the shards that serve them.
     Own,
     /// The capnp-rpc crate's loop, used for calls that nodes make and by the control core.
     Library,
@@ -170,7 +170,7 @@ pub async fn serve(
     serve_over(Socket::from(stream), bootstrap, line).await
 }
 
-/// [`within`] on the glommio executor of this thread.
+/// Runs `f` with a timeout, as [`within`] does, on this thread's glommio executor.
 ///
 /// # Errors
 /// [`WireError::Timeout`] (unknown outcome for changes), or what `f` failed with.
@@ -201,7 +201,7 @@ where
     call_on(&Glommio, deadline, sent, read).await
 }
 
-/// [`call`] on any executor.
+/// Awaits and decodes an RPC response with a timeout, as [`call`] does, on any async runtime.
 ///
 /// # Errors
 /// [`WireError`]; see [`within`].

@@ -59,7 +59,7 @@ pub(crate) fn set_socket_options(stream: &impl std::os::fd::AsRawFd) -> std::io:
 /// An executor, as this crate uses it. Implementations are handles: cheap to clone, used from the
 /// thread of their executor only.
 pub trait Runtime: Clone + 'static {
-    /// A connection. Reads and writes may be pending at the same time.
+    /// The runtime's TCP stream. A read and a write may be pending at the same time.
     type Stream: AsyncRead + AsyncWrite + Unpin + 'static;
 
     /// Connects to `host:port` with TCP_NODELAY set. Must not block the thread, not even to look a

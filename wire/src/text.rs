@@ -2,7 +2,8 @@
 
 /// How many leading bytes are sampled to detect the encoding: many lines, yet cheap.
 pub const SAMPLE_BYTES: usize = 4 << 10;
-/// Characters below which an input without a byte order mark may look like text by chance.
+/// The minimum number of characters for detecting an encoding without a byte order mark; fewer may look like text by
+/// chance.
 const EVIDENCE_CHARS: usize = 4;
 const MARK: char = '\u{feff}';
 
@@ -11,7 +12,7 @@ const MARK: char = '\u{feff}';
 pub struct WideEncoding {
     /// The encoding's name for `iconv`.
     pub name: &'static str,
-    /// False if the bytes could as well be binary data.
+    /// Whether the detected encoding is certain; false if the bytes could also be binary data.
     pub certain: bool,
 }
 
@@ -84,7 +85,8 @@ fn judge(sample: &[u8], chars: &[char]) -> Option<bool> {
     // In UTF-16, the high byte of an alphabet's letter is an ASCII control code. 8-bit text has none, except line
     // ends.
     let alphabetic = printed().filter(|c| matches!(**c, ..'\u{a00}' | '\u{b00}'..'\u{2000}'));
-    // Any two ASCII letters make an ideograph, so ideographs count only where the bytes are not UTF-8.
+    // Any two ASCII letters decode as a UTF-16 ideograph, so ideographs suggest UTF-16 only if the bytes are not
+    // UTF-8.
     let east_asian = count >= EVIDENCE_CHARS
         && std::str::from_utf8(sample).is_err()
         && printed().all(|c| {

@@ -37,9 +37,9 @@ pub enum TlsMode {
     /// Clear text only.
     #[default]
     Off,
-    /// Accepts both. Dials TLS first, and clear text if that is refused.
+    /// Accepts both TLS and clear text. Dials TLS first, and clear text if that is refused.
     Optional,
-    /// Never clear text.
+    /// TLS only, never clear text.
     Required,
 }
 
@@ -68,13 +68,13 @@ fn provider() -> CryptoProvider {
     }
 }
 
-/// The URI by which a certificate names its holder.
+/// The URI that identifies a node or user in its certificate.
 #[must_use]
 pub fn uri(holder: &Principal) -> String {
     format!("narad:{holder}")
 }
 
-/// A holder's certificate and key in a directory: `node.ID.crt` or `user.NAME.crt`, and `.key`.
+/// The paths of a node's or user's certificate and key: `node.ID.crt` or `user.NAME.crt`, and `.key`.
 #[must_use]
 pub fn files_of(dir: &Path, holder: &Principal) -> [PathBuf; 2] {
     let stem = holder.to_string().replace(':', ".");
@@ -102,7 +102,7 @@ pub fn holder(certificate: &CertificateDer<'_>) -> Principal {
     named.unwrap_or_default()
 }
 
-/// Who is at the other end of a finished handshake.
+/// The node or user that the peer's certificate identifies, after a completed TLS handshake.
 pub(crate) fn peer_of(state: &rustls::CommonState) -> Principal {
     state
         .peer_certificates()
@@ -125,7 +125,7 @@ pub(crate) fn read_bytes(path: &Path) -> Result<Vec<u8>, TlsError> {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{}: {why}", path.display())]
 pub struct TlsError {
-    /// The file.
+    /// The path of the unusable certificate, key or secret file.
     pub path: PathBuf,
     /// What is wrong with the file.
     pub why: String,

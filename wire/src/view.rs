@@ -34,7 +34,7 @@ pub const HIDDEN_TOPIC: &str = "(hidden)";
 pub struct NodeView {
     /// The node's id.
     pub id: String,
-    /// Program version.
+    /// The Narad version that the node runs.
     pub version: String,
     /// Number of shard threads.
     pub shards: u32,
@@ -42,7 +42,7 @@ pub struct NodeView {
     pub max_record_bytes: u32,
     /// Largest batch, in bytes.
     pub max_batch_bytes: u32,
-    /// Most records of a batch.
+    /// Maximum records per batch.
     pub max_batch_records: u32,
     /// Identifies this run of the node's process; it changes at each restart.
     pub incarnation: u64,
@@ -51,30 +51,30 @@ pub struct NodeView {
 /// One partition of a topic.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct PartitionView {
-    /// Index inside the topic.
+    /// The partition's index in its topic.
     pub index: u32,
-    /// Owner's node id.
+    /// The id of the node that owns the partition.
     pub owner: String,
-    /// Number of ownership changes.
+    /// How many times the partition's owner has changed.
     pub epoch: u64,
     /// The node to which the partition is moving; empty if it is not moving.
     pub target: String,
-    /// Identity of the running move; 0: none.
+    /// The id of the partition's running move; 0: none.
     pub move_id: u64,
-    /// Id of the recorded handoff that lets the move freeze the partition; 0: none.
+    /// Id of the metadata entry that lets a running move stop the partition's appends; 0: none.
     pub handoff_id: u64,
-    /// First offset kept; this and the next four are 0 while `known` is false.
+    /// The earliest retained offset. Offsets, bytes and segments are 0 while `known` is false.
     pub start: u64,
-    /// High-watermark.
+    /// The high-watermark: the offset after the last readable record.
     pub hwm: u64,
     /// Consumers' committed offset.
     pub frontier: u64,
-    /// Bytes on disk.
+    /// The partition's size on disk, in bytes.
     pub bytes: u64,
-    /// Segment files.
+    /// Number of segment files in the partition's log.
     #[serde(default)]
     pub segments: u64,
-    /// Whether the owner could be asked for these figures.
+    /// Whether the partition's owner reported its offsets and size.
     pub known: bool,
     /// Counts of the unfinished records that cannot be delivered now, by reason.
     #[serde(flatten)]
@@ -99,7 +99,7 @@ impl PartitionView {
             .saturating_sub(self.backlog.in_flight)
     }
 
-    /// Waiting records that a consumer would get now.
+    /// The number of records that could be delivered to a consumer now.
     #[must_use]
     pub const fn ready(&self) -> u64 {
         self.waiting()
@@ -109,14 +109,14 @@ impl PartitionView {
     }
 }
 
-/// One topic.
+/// A topic with its settings and partitions.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct TopicView {
     /// The topic's id, which changes when the topic is deleted and created again.
     pub id: u64,
-    /// Name.
+    /// The topic's name.
     pub name: String,
-    /// The parent topic, whose nodes this topic's partitions avoid; empty: none.
+    /// The parent topic; this topic's partitions are placed away from the parent's nodes. Empty: none.
     pub parent: String,
     /// Whether this topic receives a copy of the parent's records.
     #[serde(default)]
@@ -136,11 +136,11 @@ pub struct TopicView {
     /// The topics that send their dead letters to this topic. A [`LocationView`] leaves them out.
     #[serde(default)]
     pub dead_letter_sources: Vec<String>,
-    /// The settings that every release has.
+    /// The subset of the topic's settings that every release supports.
     #[serde(skip_serializing)]
     #[schemars(skip)]
     pub settings: TopicSettingsView,
-    /// All settings.
+    /// All of the topic's settings.
     #[serde(rename(serialize = "settings"), default)]
     #[schemars(rename = "settings")]
     pub all_settings: Settings,
@@ -170,9 +170,9 @@ impl TopicView {
 /// One user, without its password or token.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct UserView {
-    /// Name.
+    /// The user's name.
     pub name: String,
-    /// `password`, `token` or `certificate`.
+    /// How the user logs in: `password`, `token` or `certificate`.
     pub login: String,
     /// The user's permissions, each written as in `produce:orders.*`.
     pub grants: Vec<String>,
@@ -190,17 +190,17 @@ pub struct UserView {
 pub struct MemberView {
     /// Node id.
     pub id: String,
-    /// `host:port` of its Cap'n Proto listener.
+    /// `host:port` of the node's Cap'n Proto listener.
     pub addr: String,
-    /// `host:port` of its bulk listener.
+    /// `host:port` of the node's bulk listener, for partition copies.
     pub bulk_addr: String,
-    /// `host:port` of its admin port; empty: none.
+    /// `host:port` of the node's admin port; empty: none.
     pub http_addr: String,
-    /// `alive` or `dead`.
+    /// The node's liveness: `alive` or `dead`.
     pub status: String,
     /// Whether the node is being drained for removal.
     pub draining: bool,
-    /// `leader`, `voter`, `learner` or `none`.
+    /// The node's Raft role: `leader`, `voter`, `learner` or `none`.
     pub role: String,
     /// Number of partitions that the node owns.
     pub owned: u32,
@@ -210,14 +210,13 @@ pub struct MemberView {
     pub outbound: u32,
     /// Number of shard threads.
     pub shards: u32,
-    /// Program version.
+    /// The Narad version that the node runs.
     pub version: String,
-    /// Free bytes on the node's data disk. This and the next two are unknown until the node reports to the current
-    /// leader.
+    /// Free bytes on the node's data disk; unknown until the node reports to the current leader.
     pub disk_free_bytes: Option<u64>,
-    /// Used bytes on its data disk.
+    /// Used bytes on the node's data disk; unknown until the node reports to the current leader.
     pub disk_used_bytes: Option<u64>,
-    /// Records waiting in the node's ingress WALs, as last reported; known only at the leader.
+    /// Records waiting in the node's ingress WALs, as last reported to the current leader; known only there.
     pub undispatched: Option<u64>,
     /// What blocks the removal of this draining node; empty if nothing does.
     pub held: String,
@@ -255,7 +254,7 @@ impl MemberView {
 /// The cluster's members and its Raft status.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct MembersView {
-    /// Members by id; in JSON each has `holds_back` as well.
+    /// The members, by id. In JSON each also has `holds_back`, the features that await its upgrade.
     #[serde(serialize_with = "schemas::serialize_members")]
     #[schemars(with = "Vec<schemas::Member>")]
     pub members: Vec<MemberView>,
@@ -273,17 +272,17 @@ pub struct MembersView {
 /// The duration of each step of a move's freeze, in which appends are stopped, in microseconds.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct FreezeSplitView {
-    /// Waiting for appends in flight at the source.
+    /// Time waiting for appends in flight at the move's source.
     pub settle_us: u64,
-    /// Copying the rest of the frozen log.
+    /// Time copying the rest of the log after appends stopped.
     pub drain_us: u64,
-    /// Writing and syncing the files that make the target's copy a complete log.
+    /// Time writing and syncing the files that make the target's copy a complete log.
     pub persist_us: u64,
-    /// Renaming the copy into place; 0 unless an older release does that in the freeze.
+    /// Time renaming the partition's copy into place; 0 unless an older release does that while appends are stopped.
     pub install_us: u64,
-    /// Changing the partition's owner in the metadata, by compare-and-swap.
+    /// Time changing the partition's owner in the metadata, by compare-and-swap.
     pub flip_us: u64,
-    /// Until the new owner serves.
+    /// Time from the ownership change until the new owner serves the partition.
     pub takeover_us: u64,
 }
 
@@ -300,13 +299,13 @@ pub struct MoveView {
     pub target: String,
     /// The move's id.
     pub move_id: u64,
-    /// `waiting`, `open`, `catch_up`, `begin_handoff`, `freeze`, `finalize`, `install`, `flip`,
-    /// `flip_unknown` (the answer to the flip was lost, the metadata is being asked), `roll_back` (the
-    /// flip was refused for good, the copy goes back into staging), `serve`, `done` or `failed`.
+    /// The move's phase: `waiting`, `open`, `catch_up`, `begin_handoff`, `freeze`, `finalize`, `install`, `flip` (the
+    /// ownership change), `flip_unknown` (its response was lost, the metadata is being checked), `roll_back` (it was
+    /// refused for good, the copy goes back into staging), `serve`, `done` or `failed`.
     pub phase: String,
-    /// Bytes at the target.
+    /// Bytes copied to the move's target so far.
     pub bytes_done: u64,
-    /// Bytes still at the source only.
+    /// Bytes that the move has yet to copy.
     pub bytes_left: u64,
     /// Copy bandwidth in bytes/s, from the latest pass that was long enough to measure, or else from all bytes so far;
     /// 0: nothing was copied yet.
@@ -315,31 +314,30 @@ pub struct MoveView {
     pub write_bytes_per_s: u64,
     /// Number of catch-up copy passes so far.
     pub passes: u32,
-    /// Whether the uncopied rest of the log shrank below the lag bound before the freeze.
+    /// Whether the copy caught up to within the allowed lag before appends were stopped.
     pub converged: bool,
     /// Time since the move began, in ms.
     pub elapsed_ms: u64,
     /// How long appends were frozen, in microseconds; 0 until the freeze ends.
     pub freeze_us: u64,
-    /// The duration of each step of the freeze.
+    /// The duration of each step while the partition's appends were stopped.
     pub split: FreezeSplitView,
-    /// Latest error; empty: none.
+    /// The move's latest error; empty: none.
     pub last_error: String,
-    /// Id of the recorded handoff that lets the move freeze the partition; 0: none.
+    /// Id of the metadata entry that lets the move stop the partition's appends; 0: none.
     pub handoff_id: u64,
-    /// How it ended: `flipped`, `promoted` (the source was dead, the copy took its place),
+    /// How the move ended: `flipped` (ownership changed), `promoted` (the source was dead, the copy took its place),
     /// `superseded` (by another move), `cancelled` (by an operator, the planner, or with its topic) or `no_room`;
     /// empty while it runs.
     pub outcome: String,
-    /// Bytes left at the end of each pass.
+    /// Bytes left to copy after each catch-up pass.
     pub tails: Vec<u64>,
     /// Whether an operator requested the move.
     pub manual: bool,
-    /// While the source is frozen, how long it has been, in microseconds, counted from asking it to freeze;
-    /// 0 otherwise.
+    /// Microseconds since the move asked its source to stop appends; 0 unless they are stopped now.
     #[serde(default)]
     pub frozen_for_us: u64,
-    /// Records that the source's disk has lost; the rest moves.
+    /// Number of records lost to disk damage at the move's source; the others are moved.
     #[serde(default)]
     pub damaged_records: u64,
     /// The damaged segments and offsets, for people; empty: none.
@@ -378,14 +376,14 @@ impl MoveView {
     }
 }
 
-/// Running and latest finished moves.
+/// The running and recently finished partition moves.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 pub struct MovesView {
-    /// Running; in JSON each has `percent` and `eta_ms` as well, `null` while they are not known.
+    /// The running moves. In JSON each also has `percent` and `eta_ms`, which are `null` while unknown.
     #[serde(serialize_with = "schemas::serialize_running_moves")]
     #[schemars(with = "Vec<schemas::RunningMove>")]
     pub moves: Vec<MoveView>,
-    /// Finished, latest last; a bounded history.
+    /// A bounded history of finished moves, latest last.
     pub finished: Vec<MoveView>,
 }
 
@@ -396,9 +394,9 @@ pub struct PlanStepView {
     pub topic: String,
     /// Partition index.
     pub partition: u32,
-    /// Owner.
+    /// The node that owns the partition now.
     pub from: String,
-    /// New owner.
+    /// The node to which the partition would move.
     pub to: String,
     /// Why the planner chose this move.
     pub reason: String,
@@ -443,7 +441,7 @@ pub struct LocationView {
 pub struct FarewellView {
     /// Whether the cluster has removed or forgotten the node.
     pub removed: bool,
-    /// Whether the node was a member only in metadata that was lost when the quorum was replaced.
+    /// Whether the node was a member only in metadata that a forced recovery of the Raft quorum lost.
     #[serde(default)]
     pub lost: bool,
     /// The id of the responding cluster; 0 if not reported.
@@ -453,14 +451,14 @@ pub struct FarewellView {
     pub topics: Vec<TopicView>,
 }
 
-/// A partition whose records are lost if its dead owner is forgotten.
+/// A partition whose records are lost if its dead owner is forcibly removed (forgotten).
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct LostPartitionView {
     /// Topic name.
     pub topic: String,
     /// Partition index.
     pub partition: u32,
-    /// Number of ownership changes so far.
+    /// How many times the partition's owner has changed.
     pub epoch: u64,
     /// Bytes on disk as last reported; unknown if the current leader has no report.
     #[serde(default)]
@@ -469,7 +467,7 @@ pub struct LostPartitionView {
     pub target: String,
 }
 
-/// A leftover copy of a partition on the disk of a node that is to be forgotten.
+/// A leftover partition copy on the disk of a dead node that is to be forcibly removed (forgotten).
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct LostCopyView {
     /// Topic name.
@@ -480,12 +478,12 @@ pub struct LostCopyView {
     pub epoch: u64,
     /// How the node's ownership ended: completed, promoted or forgotten.
     pub end: String,
-    /// Records from this offset on may exist only on that disk. With `forgotten`, that holds for all unacked records
-    /// at any offset.
+    /// Records from this offset on may exist only on the dead node's disk. If its ownership ended as `forgotten`, so
+    /// may unacked records at any offset.
     pub from: u64,
 }
 
-/// The data that is lost if a dead node is forgotten.
+/// The data that is lost if a dead node is forcibly removed (forgotten).
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct LossView {
     /// The partitions that the dead node owns.
@@ -496,7 +494,7 @@ pub struct LossView {
     pub undispatched: u64,
     /// Whether the node has reported to the current leader.
     pub told: bool,
-    /// Old copies on its disk that were not salvaged and reclaimed yet.
+    /// Leftover partition copies on the dead node's disk that were not salvaged and deleted yet.
     #[serde(default)]
     pub copies: Vec<LostCopyView>,
     /// How many times the node has been marked dead. Pass it back to accept exactly this list of losses.

@@ -80,7 +80,7 @@ pub(super) enum CallKind {
 }
 
 impl<R: Runtime> Client<R> {
-    /// A client on any executor.
+    /// Creates a client that runs on the given async runtime.
     #[must_use]
     pub fn with(runtime: R, options: ClientOptions) -> Self {
         Self::secure(runtime, options, Credentials::default())
@@ -116,19 +116,19 @@ impl<R: Runtime> Client<R> {
         self.inner.pool.close().await;
     }
 
-    /// The executor.
+    /// The async runtime on which the client runs.
     #[must_use]
     pub fn runtime(&self) -> &R {
         self.inner.pool.runtime()
     }
 
-    /// The options.
+    /// The client's bootstrap servers and timeouts.
     #[must_use]
     pub fn options(&self) -> &ClientOptions {
         &self.inner.options
     }
 
-    /// The connections, for single calls at a chosen node ([`calls`](super::calls)).
+    /// The client's connection pool, for making single [`calls`](super::calls) to a chosen node.
     #[must_use]
     pub fn pool(&self) -> &NodePool<R> {
         &self.inner.pool

@@ -22,12 +22,12 @@ pub(super) struct Placement {
     pub(super) topic: u64,
     /// Owner's address by partition; `None` where the owner is dead or has no address.
     owners: Vec<Option<Rc<str>>>,
-    /// Every owner once, in the order of its first partition.
+    /// The owners' addresses without duplicates, ordered by each owner's lowest partition.
     distinct: Vec<Rc<str>>,
     visibility_ms: u64,
     pub(super) is_ordered: bool,
     pub(super) has_backoff: bool,
-    /// Deliveries after which a record is exhausted; 0: no limit.
+    /// The topic's maximum number of deliveries per record; 0: no limit.
     pub(super) max_deliveries: u32,
 }
 
@@ -59,7 +59,7 @@ impl Placement {
 
 struct State {
     placement: Rc<Placement>,
-    /// The time of the last lookup.
+    /// When the partition owners were last looked up.
     asked: Option<Instant>,
     stale: bool,
     /// The partition whose owner currently gets keyless records, and the bytes sent to it in this turn.

@@ -19,7 +19,7 @@ pub enum Produced {
     Accepted,
 }
 
-/// As [`Produced`], for a record that may have a dedup id.
+/// The result of producing a record: its location ([`Produced`]), and whether its dedup id made it a duplicate.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Stored {
@@ -49,7 +49,7 @@ pub(super) fn without_duplicate_flags(
 /// The handle with which a consumer acks, nacks or extends one delivered record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct Lease {
-    /// The partition.
+    /// The leased record's partition.
     pub partition: PartitionIndex,
     /// The record's offset.
     pub offset: Offset,
@@ -62,9 +62,9 @@ pub struct Lease {
 pub struct Delivery<T = Record> {
     /// The handle with which to ack the record.
     pub lease: Lease,
-    /// The record.
+    /// The delivered record.
     pub record: T,
-    /// How many times it has been delivered, this one included.
+    /// How many times the record has been delivered, including this delivery.
     pub deliveries: u32,
     /// The topic's id, which changes when the topic is deleted and created again.
     pub topic: TopicId,
@@ -72,16 +72,16 @@ pub struct Delivery<T = Record> {
     pub node: Rc<str>,
 }
 
-/// One record of a replay.
+/// A record with its offset, as read by a replay, which leases nothing.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Replayed<T = Record> {
     /// The record's offset.
     pub offset: Offset,
-    /// The record.
+    /// The replayed record.
     pub record: T,
 }
 
-/// A batch of a replay.
+/// The records that one replay call read from a partition, and the offset at which to continue.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ReplayBatch<T = Record> {
     /// Records in offset order.
@@ -90,7 +90,7 @@ pub struct ReplayBatch<T = Record> {
     pub next: Offset,
     /// The partition's earliest retained offset.
     pub start: Offset,
-    /// High-watermark.
+    /// The partition's high-watermark: the offset after its last readable record.
     pub hwm: Offset,
     /// Records that could not be read and were passed over.
     pub skipped: u64,

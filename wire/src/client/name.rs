@@ -14,7 +14,7 @@ pub fn set_consumer_name(name: &str) -> bool {
     NAME.set(name.into()).is_ok()
 }
 
-/// The name of this process if it runs `program`, as in `mailer@host:4711`.
+/// The default consumer name of a process that runs `program`, as in `mailer@host:4711`.
 #[must_use]
 pub fn default_consumer_name(program: &Path) -> String {
     let program = program.file_name().unwrap_or_default().to_string_lossy();

@@ -87,17 +87,17 @@ impl<T: From<Stored>> Future for Receipt<T> {
     }
 }
 
-/// Where a batch goes first: one node, and a partition when the records name one.
+/// The destination of a batch's first attempt: a node, and a partition if the records specify one.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 struct Route {
     /// The destination node's address; `None` for any node.
     owner: Option<Rc<str>>,
     partition: Option<PartitionIndex>,
-    /// A batch waits until the one before it is stored or given up.
+    /// Whether each batch waits until the previous one is stored or has failed, which keeps records in order.
     is_serial: bool,
 }
 
-/// The route of keyed records while it is not known whether their topic is ordered.
+/// The destination under which keyed records are queued until the producer knows whether the topic is ordered.
 const BLIND: Route = Route {
     owner: None,
     partition: None,
@@ -231,7 +231,8 @@ impl<R: Runtime> Producer<R> {
             is_serial: false,
         };
         let route = match (partition.or(home), key) {
-            // The owner is looked up for each batch, so that a move does not make a second queue.
+            // The owner is looked up per batch, so that a partition's records stay in one send queue when the
+            // partition moves.
             (Some(index), _) if placement.is_ordered => {
                 self.until_blind_ones_are_sent().await;
                 Route {
@@ -351,7 +352,7 @@ async fn others_first() {
     .await;
 }
 
-/// Turns the queue of one route into batches until it is empty.
+/// Sends the records that are queued for one destination in batches, until none is left.
 async fn pump<R: Runtime>(shared: Rc<Shared<R>>, route: Route) {
     let runtime = shared.locator.client().runtime().clone();
     loop {

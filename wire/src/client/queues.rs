@@ -156,7 +156,7 @@ impl<R: Runtime> Client<R> {
         .await
     }
 
-    /// Gives back, dead-letters or discards one record, even if a consumer holds it.
+    /// Requeues, dead-letters or discards one record for an operator, even if a consumer has leased it.
     ///
     /// # Errors
     /// [`WireError`]; `refused` if the record is done or cannot take that action.

@@ -98,7 +98,7 @@ impl<R: Runtime> Client<R> {
         .await
     }
 
-    /// Leases records at any one node, which asks the owners. For throughput use
+    /// Leases one batch of records through any node, which fetches them from the partition owners. For throughput, use
     /// the consumer.
     ///
     /// # Errors
@@ -194,7 +194,7 @@ impl<R: Runtime> Client<R> {
         .await
     }
 
-    /// One batch of a replay, from any one node.
+    /// Reads one batch of a partition's records by offset, through any node, without leasing them.
     ///
     /// # Errors
     /// [`WireError`].

@@ -98,13 +98,13 @@ impl<R: Runtime> Replay<R> {
         Ok(Some(batch))
     }
 
-    /// Where the next batch begins.
+    /// The offset at which the replay's next batch begins.
     #[must_use]
     pub fn position(&self) -> Offset {
         self.ask.from
     }
 
-    /// Records so far that could not be read.
+    /// The number of unreadable records that the replay has skipped so far.
     #[must_use]
     pub fn skipped(&self) -> u64 {
         self.skipped

@@ -64,7 +64,7 @@ impl SettleAction {
     }
 }
 
-/// Whether a lease with this result may still be valid.
+/// Whether a failed ack, nack or extension is worth retrying, because its lease may still be valid.
 pub(super) fn is_retryable(result: &Result<(), WireFault>) -> bool {
     result
         .as_ref()
@@ -228,7 +228,7 @@ impl<R: Runtime> Client<R> {
                 return Ok(results);
             }
             self.runtime().sleep(pause).await;
-            // This node may be the one that cannot reach the owner.
+            // Retry through another node, since only this node may be cut off from the partition's owner.
             self.prefer_next_node();
             pause = (2 * pause).min(Duration::from_millis(limits::CLIENT_PAUSE_MAX_MS));
             let again: Vec<Lease> = open.iter().map(|at| leases[*at]).collect();

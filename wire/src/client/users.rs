@@ -10,20 +10,20 @@ use crate::view::UserView;
 /// How a user logs in from now on. A certificate with the user's name works in every case.
 #[derive(Clone, Debug)]
 pub enum NewSecret {
-    /// With this password.
+    /// The user logs in with this password.
     Password(Secret),
-    /// With a random token, which the cluster generates and returns only once.
+    /// The user logs in with a random token, which the cluster generates and returns only once.
     Token,
-    /// With a certificate only.
+    /// The user logs in only with a client certificate.
     None,
 }
 
 /// The AWS-style key pair that signs requests to the SQS API.
 #[derive(Clone, Debug)]
 pub struct AccessKey {
-    /// `AWS_ACCESS_KEY_ID`.
+    /// The key's public id, which SQS clients take as `AWS_ACCESS_KEY_ID`.
     pub id: String,
-    /// `AWS_SECRET_ACCESS_KEY`.
+    /// The key's secret, which SQS clients take as `AWS_SECRET_ACCESS_KEY`.
     pub secret: Secret,
 }
 
@@ -37,7 +37,7 @@ impl NewSecret {
 }
 
 impl<R: Runtime> Client<R> {
-    /// All users.
+    /// Lists the cluster's users.
     ///
     /// # Errors
     /// [`WireError`].
@@ -78,7 +78,7 @@ impl<R: Runtime> Client<R> {
         .await
     }
 
-    /// Revokes and grants in one step.
+    /// Removes some of a user's permissions and adds others, in one step.
     ///
     /// # Errors
     /// [`WireError`], also for a grant that the user does not have.

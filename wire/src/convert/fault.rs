@@ -1,11 +1,11 @@
-//! Typed errors on the wire.
+//! Encodes and decodes the structured errors in RPC responses.
 
 use super::text;
 use crate::error::{ErrorCode, WireError, WireFault};
 use narad_schema::common_capnp::error;
 
-/// Reads a fault. A code that a newer peer knows and this program does not becomes `internal`,
-/// whose outcome is unknown: nothing is assumed about it.
+/// Decodes an error response. An unknown error code from a newer peer becomes `internal`, which means that the call
+/// may or may not have taken effect.
 ///
 /// # Errors
 /// [`WireError::Protocol`] when the bytes are no valid error struct.
@@ -28,7 +28,7 @@ pub fn read_fault(reader: error::Reader<'_>) -> Result<WireFault, WireError> {
     })
 }
 
-/// Writes a fault.
+/// Encodes a structured error into an RPC response.
 pub fn write_fault(mut builder: error::Builder<'_>, fault: &WireFault) {
     builder.set_code(fault.code);
     builder.set_message(&fault.message);

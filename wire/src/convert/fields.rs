@@ -6,7 +6,7 @@
 use crate::error::WireError;
 use capnp::{primitive_list, struct_list, text, text_list};
 
-/// A field that a generated getter returns as `W`.
+/// A Rust type that can be decoded from `W`, the value that a generated Cap'n Proto getter returns.
 pub trait FromWire<W>: Sized {
     /// Copies the field out of the message.
     ///
@@ -15,9 +15,9 @@ pub trait FromWire<W>: Sized {
     fn from_wire(wire: W) -> Result<Self, WireError>;
 }
 
-/// A field that a generated setter takes.
+/// A Rust type that can be passed to a generated Cap'n Proto setter.
 pub trait ToWire {
-    /// The setter's argument.
+    /// The type that the generated Cap'n Proto setter takes.
     type Wire<'a>
     where
         Self: 'a;
@@ -64,7 +64,7 @@ impl FromWire<capnp::Result<primitive_list::Reader<'_, u64>>> for Vec<u64> {
     }
 }
 
-/// Fills a list that has room for exactly these items.
+/// Encodes each item into a Cap'n Proto list of the same length.
 pub fn write_each<O: capnp::traits::OwnedStruct, T>(
     mut list: struct_list::Builder<'_, O>,
     items: &[T],
@@ -75,7 +75,8 @@ pub fn write_each<O: capnp::traits::OwnedStruct, T>(
     }
 }
 
-/// `read_fields!(reader, View; fields)` is a view with these fields, and defaults for the others.
+/// `read_fields!(reader, View; fields)` decodes the listed fields of a Cap'n Proto struct into the Rust struct `View`,
+/// with defaults for its other fields.
 #[macro_export]
 macro_rules! read_fields {
     (@ $got:expr, $([])?) => { $crate::convert::FromWire::from_wire($got)? };
@@ -93,7 +94,7 @@ macro_rules! read_fields {
     }};
 }
 
-/// `write_fields!(builder, view; fields)` writes these fields of a view.
+/// `write_fields!(builder, view; fields)` encodes the listed fields of a Rust struct into a Cap'n Proto struct.
 #[macro_export]
 macro_rules! write_fields {
     (@ $to:ident, $view:ident, $field:ident) => {

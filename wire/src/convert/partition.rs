@@ -29,7 +29,7 @@ pub fn text(reader: capnp::text::Reader<'_>) -> Result<String, WireError> {
     Ok(reader.to_str()?.to_owned())
 }
 
-/// Reads a partition's identity.
+/// Decodes the key that identifies a partition: its topic's id and its index.
 #[must_use]
 pub fn read_partition_key(reader: partition::Reader<'_>) -> PartitionKey {
     PartitionKey {
@@ -38,7 +38,7 @@ pub fn read_partition_key(reader: partition::Reader<'_>) -> PartitionKey {
     }
 }
 
-/// Writes a partition's identity.
+/// Encodes the key that identifies a partition: its topic's id and its index.
 pub fn write_partition_key(mut builder: partition::Builder<'_>, key: PartitionKey) {
     builder.set_topic(key.topic.0);
     builder.set_index(key.partition.0);
@@ -119,7 +119,7 @@ pub fn write_expiring(mut builder: expiring::Builder<'_>, expiring: Expiring) {
     builder.set_bytes(expiring.bytes);
 }
 
-/// Reads the first `most` ranges of offsets.
+/// Decodes a list of offset ranges, keeping only the first `most`.
 #[must_use]
 pub fn read_ranges(
     list: capnp::struct_list::Reader<'_, range::Owned>,
@@ -146,7 +146,7 @@ pub fn write_ranges(
     }
 }
 
-/// Reads a segment's description.
+/// Decodes the metadata of one log segment.
 #[must_use]
 pub fn read_segment(reader: segment::Reader<'_>) -> SegmentState {
     SegmentState {
@@ -161,7 +161,7 @@ pub fn read_segment(reader: segment::Reader<'_>) -> SegmentState {
     }
 }
 
-/// Writes a segment's description.
+/// Encodes the metadata of one log segment.
 pub fn write_segment(mut builder: segment::Builder<'_>, segment: &SegmentState) {
     builder.set_base(segment.id.base.0);
     builder.set_epoch(segment.id.epoch.0);
@@ -201,7 +201,7 @@ pub fn write_copy_manifest(mut builder: manifest::Builder<'_>, copy: &CopyManife
     builder.set_bulk_token(copy.bulk_token);
 }
 
-/// Reads a manifest.
+/// Decodes a partition's manifest: its segments, offsets and ack state.
 ///
 /// # Errors
 /// [`WireError::Protocol`] when the bytes are no valid manifest, its segments are not in order, or their
@@ -259,7 +259,7 @@ pub fn read_manifest(reader: manifest::Reader<'_>) -> Result<Manifest, WireError
     })
 }
 
-/// Writes a manifest.
+/// Encodes a partition's manifest: its segments, offsets and ack state.
 pub fn write_manifest(mut builder: manifest::Builder<'_>, manifest: &Manifest) {
     let mut segments = builder
         .reborrow()

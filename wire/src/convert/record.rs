@@ -1,4 +1,4 @@
-//! Records on the wire.
+//! Encodes and decodes records in Cap'n Proto messages.
 
 use super::list_len;
 use crate::error::WireError;
@@ -93,7 +93,7 @@ pub fn full_record_refs<'a>(
     Ok(records)
 }
 
-/// Writes a record.
+/// Encodes a record into a Cap'n Proto message.
 pub fn write_record<'a>(mut builder: record::Builder<'_>, record: impl Into<FullRecordRef<'a>>) {
     let record = record.into();
     if let Some(key) = record.key {

@@ -9,7 +9,7 @@ use narad_core::leases::Backoff;
 use narad_core::meta::{Setting, TopicSettings};
 use narad_schema::client_capnp::{Setting as WireSetting, topic_settings};
 
-/// The stored form of a setting that is sent as `T`.
+/// Converts a topic setting between its stored type and `T`, its type in the API.
 trait Stored<T>: Sized {
     fn store(sent: &T) -> Result<Self, WireError>;
     fn sent(&self) -> T;
@@ -69,7 +69,7 @@ macro_rules! conversions {
     ($($(#[$doc:meta])* $variant:ident $field:ident: $stored:ty = $default:expr, $sent:ty, $unit:ident;)*) => {
         mirror!(settings_view, topic_settings, Settings; $($field),*);
 
-        /// Settings with their defaults filled in.
+        /// Converts topic settings from their API form to their stored form, filling in defaults.
         ///
         /// # Errors
         /// [`WireError::Fault`] for a topic name or a backoff that is not valid.
@@ -81,19 +81,19 @@ macro_rules! conversions {
             Ok(settings)
         }
 
-        /// Settings as clients see them.
+        /// Converts stored topic settings to their API form.
         #[must_use]
         pub fn settings_to_view(settings: &TopicSettings) -> Settings {
             Settings { $($field: settings.$field.sent(),)* }
         }
 
-        /// A setting's name on the wire.
+        /// Converts the identifier of a topic setting to its Cap'n Proto enum value.
         #[must_use]
         pub const fn setting_to_wire(setting: Setting) -> WireSetting {
             match setting { $(Setting::$variant => WireSetting::$variant,)* }
         }
 
-        /// The setting that the wire names.
+        /// Converts a Cap'n Proto enum value to the identifier of a topic setting.
         #[must_use]
         pub const fn setting_from_wire(setting: WireSetting) -> Setting {
             match setting { $(WireSetting::$variant => Setting::$variant,)* }
@@ -102,7 +102,7 @@ macro_rules! conversions {
 }
 narad_core::topic_settings!(conversions);
 
-/// Reads settings and fills in their defaults.
+/// Decodes a topic's settings, and fills in their defaults.
 ///
 /// # Errors
 /// [`WireError::Protocol`] when the bytes are not valid.
@@ -110,7 +110,7 @@ pub fn read_settings(reader: topic_settings::Reader<'_>) -> Result<TopicSettings
     settings_from_view(&read_settings_view(reader)?)
 }
 
-/// Writes settings.
+/// Encodes a topic's settings into a Cap'n Proto message.
 pub fn write_settings(builder: topic_settings::Builder<'_>, settings: &TopicSettings) {
     write_settings_view(builder, &settings_to_view(settings));
 }

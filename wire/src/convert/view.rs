@@ -53,7 +53,7 @@ macro_rules! both_ways {
 both_ways!(job_state, JobState; Waiting, InFlight, Delayed);
 both_ways!(job_action, JobAction; GiveBack, DeadLetter, Discard);
 
-/// Reads a topic.
+/// Decodes a topic's description from an RPC response.
 ///
 /// # Errors
 /// [`WireError::Protocol`] when the bytes are not valid.
@@ -67,14 +67,14 @@ pub fn read_topic(reader: topic::Reader<'_>) -> Result<TopicView, WireError> {
     })
 }
 
-/// Writes a topic.
+/// Encodes a topic's description into an RPC response.
 pub fn write_topic(mut builder: topic::Builder<'_>, view: &TopicView) {
     super::write_settings_view(builder.reborrow().init_settings(), &view.all_settings);
     crate::write_fields!(builder, view; id, name, parent, attached, delay_ms, children[child],
         partitions[partition], dead_letter_missing, at_quota, dead_letter_sources[]);
 }
 
-/// Reads one partition.
+/// Decodes a partition's status from an RPC response.
 ///
 /// # Errors
 /// [`WireError::Protocol`] when the bytes are not valid.
@@ -100,7 +100,7 @@ pub fn read_partition(reader: partition_info::Reader<'_>) -> Result<PartitionVie
     })
 }
 
-/// Writes one partition.
+/// Encodes a partition's status into an RPC response.
 pub fn write_partition(mut builder: partition_info::Builder<'_>, view: &PartitionView) {
     builder.set_index(view.index);
     builder.set_owner(&view.owner);
@@ -126,7 +126,7 @@ pub fn write_partition(mut builder: partition_info::Builder<'_>, view: &Partitio
     }
 }
 
-/// Reads a member.
+/// Decodes a cluster member's status from an RPC response.
 ///
 /// # Errors
 /// [`WireError::Protocol`] when the bytes are not valid.
@@ -158,7 +158,7 @@ pub fn read_member(reader: member::Reader<'_>) -> Result<MemberView, WireError> 
     })
 }
 
-/// Writes a member.
+/// Encodes a cluster member's status into an RPC response.
 pub fn write_member(mut builder: member::Builder<'_>, view: &MemberView) {
     builder.set_id(&view.id);
     builder.set_addr(&view.addr);
@@ -186,7 +186,7 @@ pub fn write_member(mut builder: member::Builder<'_>, view: &MemberView) {
     });
 }
 
-/// Writes steps of a plan.
+/// Encodes the partition moves of a rebalance plan.
 pub fn write_plan_steps(
     list: capnp::struct_list::Builder<'_, plan_step::Owned>,
     steps: &[PlanStepView],
@@ -198,7 +198,7 @@ pub(crate) fn read_lost_partition(
     one: lost_partition::Reader<'_>,
 ) -> Result<LostPartitionView, WireError> {
     Ok(LostPartitionView {
-        // Older nodes do not set `bytesTold`, and mean unknown by 0.
+        // Older nodes do not set the `bytesTold` flag; from them, a size of 0 means unknown.
         bytes: (one.get_bytes_told() || one.get_bytes() > 0).then(|| one.get_bytes()),
         ..read_fields!(one, LostPartitionView; topic, partition, epoch, target)
     })

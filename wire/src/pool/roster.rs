@@ -32,7 +32,7 @@ pub(crate) struct KnownNodes {
     cluster: u64,
     /// The bootstrap addresses, followed by the discovered ones.
     servers: Vec<Rc<str>>,
-    /// The index of the server at which a call begins.
+    /// The index of the preferred server, which calls try first.
     current: usize,
 }
 

@@ -26,11 +26,12 @@ use std::time::{Duration, Instant};
 pub struct PoolOptions {
     /// The timeout for connecting, and again for the first request to the node.
     pub connect_deadline: Duration,
-    /// Wait after the first failed attempt.
+    /// The reconnect backoff after the first failed connection attempt.
     pub backoff_min: Duration,
-    /// Longest wait between attempts.
+    /// The maximum reconnect backoff.
     pub backoff_max: Duration,
-    /// The endpoint to connect to. A node whose release has no endpoints is reached through a shard.
+    /// The part of the node to connect to: a shard or the control core. Older nodes are always reached through a
+    /// shard.
     pub door: Endpoint,
 }
 
@@ -45,10 +46,10 @@ impl Default for PoolOptions {
     }
 }
 
-/// A connection with what is known of the node behind it.
+/// A pooled connection, with the identity and limits of the node at its other end.
 pub(crate) struct Conn {
     link: Link,
-    /// The session after a login, else the bootstrap capability.
+    /// The RPC interface for calls to the node: the logged-in session, or without a login the bootstrap capability.
     node: node::Client,
     info: Option<NodeView>,
     peer: RefCell<Option<peer::Client>>,
@@ -56,7 +57,7 @@ pub(crate) struct Conn {
 }
 
 impl Conn {
-    /// The node.
+    /// The RPC interface of the connected node.
     pub(crate) fn node(&self) -> &node::Client {
         &self.node
     }
@@ -86,7 +87,7 @@ enum State {
 
 struct Slot {
     state: State,
-    /// Failed attempts in a row.
+    /// The number of consecutive failed attempts to connect to this address.
     failures: u32,
 }
 
@@ -127,7 +128,7 @@ fn backoff(options: &PoolOptions, failures: u32, draw: u64) -> Duration {
 }
 
 impl<R: Runtime> NodePool<R> {
-    /// An empty pool.
+    /// Creates a connection pool that uses neither TLS nor a login.
     #[must_use]
     pub fn new(runtime: R, options: PoolOptions) -> Self {
         Self::secure(runtime, options, Credentials::default())
@@ -167,7 +168,7 @@ impl<R: Runtime> NodePool<R> {
         self
     }
 
-    /// The executor.
+    /// The async runtime on which the pool's connections run.
     #[must_use]
     pub fn runtime(&self) -> &R {
         &self.inner.runtime
@@ -305,7 +306,7 @@ impl<R: Runtime> NodePool<R> {
         drop(removed);
     }
 
-    /// Drops exactly this connection.
+    /// Removes `conn` from the pool, unless a newer connection to `addr` has replaced it.
     pub(crate) fn drop_connection(&self, addr: &str, conn: &Rc<Conn>) {
         let mut slots = self.inner.slots.borrow_mut();
         let removed = match slots.get_mut(addr) {
@@ -356,7 +357,8 @@ impl<R: Runtime> NodePool<R> {
         join_all(self.connections().into_iter().map(ask)).map(drop)
     }
 
-    /// Confirms the responses received so far and no later ones, closes every connection, and refuses new ones.
+    /// Shuts the pool down: confirms to the nodes only the responses received so far, closes every connection, and
+    /// refuses new ones.
     pub(crate) async fn close(&self) {
         self.inner.is_closed.set(true);
         let confirmed = self.confirm_received_responses();
@@ -431,7 +433,7 @@ async fn establish<R: Runtime>(pool: &Inner<R>, addr: &str) -> Outcome {
         }
     }
     match establish_at(pool, addr, endpoint, None).await {
-        // An earlier release takes the preamble for a broken message.
+        // A node of an older release treats the endpoint preamble as a malformed message, and disconnects.
         Err(WireError::Disconnected { .. } | WireError::Protocol { .. } | WireError::Fault(_))
             if endpoint != Endpoint::Shard =>
         {
@@ -446,7 +448,7 @@ async fn login<R: Runtime>(
     node: &node::Client,
     encrypted: bool,
 ) -> Result<node::Client, WireError> {
-    // Falling back to clear text must not give the secret away.
+    // Never send the password or token over a connection that fell back from TLS to clear text.
     let login = pool
         .credentials
         .login
@@ -458,7 +460,7 @@ async fn login<R: Runtime>(
     let mut request = node.login_request();
     request.get().set_user(user);
     request.get().set_secret(&secret.0);
-    // The node may ask the leader about a new user, and hashes one password at a time.
+    // A login can be slow: the node may ask the Raft leader about a new user, and hashes one password at a time.
     let deadline = Duration::from_millis(limits::CLIENT_DEADLINE_MS);
     call_on(&pool.runtime, deadline, request.send(), |answer| {
         crate::convert::check(answer.has_error(), answer.get_error())?;

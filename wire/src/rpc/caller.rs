@@ -22,7 +22,8 @@ use std::pin::Pin;
 use std::rc::Rc;
 use std::task::{Context, Poll, ready};
 
-/// Runs a connection. As a future, it gives the reason for the connection's end.
+/// The future that reads and writes a client connection's RPC messages. It resolves to the reason why the connection
+/// ended.
 pub(super) struct ClientMessageLoop<S> {
     incoming: MessageReader<CoalescingWriter<S>>,
     questions: Rc<RefCell<OutstandingCalls>>,
@@ -46,7 +47,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> ClientMessageLoop<S> {
         (caller, node)
     }
 
-    /// Fails the calls in flight, and writes what is queued.
+    /// Closes the connection: fails the calls in flight, and flushes the queued messages.
     pub(super) async fn close(mut self) {
         self.questions.borrow_mut().abort(closed_here());
         let _ = poll_fn(|cx| self.poll_flush(cx)).await;

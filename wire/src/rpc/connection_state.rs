@@ -33,7 +33,8 @@ struct ConnectionShared {
     receipts: Cell<usize>,
     closing: Cell<bool>,
     goodbye: Cell<bool>,
-    /// Wakes waiters after each change of these four fields, once `closing` is set.
+    /// While the connection is closing, wakes waiters whenever `unanswered`, `receipts`, `closing` or `goodbye`
+    /// changes.
     closing_changed: Notify,
     /// Wakes the message loop, so that it sends the shutdown notice.
     server: RefCell<Option<Waker>>,
@@ -94,7 +95,7 @@ impl ConnectionState {
         }
     }
 
-    /// Announces the end of the connection; see [`Self::is_closing`].
+    /// Starts a graceful close of the connection; see [`Self::is_closing`].
     pub fn begin_closing(&self) {
         self.0.closing.set(true);
         self.0.closing_changed.notify_waiters();
@@ -202,7 +203,7 @@ pub struct MonitoredStream<S> {
 }
 
 impl<S> MonitoredStream<S> {
-    /// Wraps a stream, so that it reports to `line`.
+    /// Wraps a stream, so that its written bytes and its end are recorded in the connection state `line`.
     pub fn new(stream: S, line: ConnectionState) -> Self {
         Self { stream, line }
     }

@@ -26,8 +26,7 @@ use std::io;
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
-/// The reader limits of every connection: for calls on the server's side, for answers on the
-/// client's.
+/// Cap'n Proto's size and nesting limits for incoming messages: requests on a server, responses on a client.
 #[must_use]
 pub fn reader_options(side: Side) -> ReaderOptions {
     let limit = match side {
@@ -105,7 +104,8 @@ fn head(bytes: &[u8], options: &ReaderOptions) -> Result<Head> {
             limits::MESSAGE_MAX_SEGMENTS
         )));
     }
-    // One word has the count and the first length, each further word two lengths.
+    // The segment table's first word holds the segment count and the first length; each further word holds two
+    // lengths.
     let table = (count / 2 + 1) * 8;
     if bytes.len() < table {
         return Ok(Head::Short(table));
@@ -114,7 +114,7 @@ fn head(bytes: &[u8], options: &ReaderOptions) -> Result<Head> {
     let mut end = table;
     for segment in 0..count {
         let begin = end;
-        // At most 512 lengths of 32 GiB each: no overflow.
+        // The sum cannot overflow: a message has at most 512 segments of 32 GiB each.
         end += u32_at(bytes, 4 + segment * 4) * 8;
         segments.push((begin, end));
     }
@@ -145,7 +145,7 @@ pub(super) struct MessageReader<R> {
     pub(super) line: super::ConnectionState,
     /// The next message's reservation in the memory budget, made once its length is known.
     charge: Option<MemoryReservation>,
-    /// The pending wait for that memory reservation, during which nothing is read.
+    /// The pending wait for the next message's memory reservation, during which the socket is not read.
     charging: Option<LocalBoxFuture<'static, MemoryReservation>>,
 }
 

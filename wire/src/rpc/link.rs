@@ -72,7 +72,7 @@ fn unless_closed<T>(result: io::Result<T>, as_if: T) -> io::Result<T> {
     })
 }
 
-/// Sets the flag when the driver ends, also when it is dropped by a dying executor.
+/// Marks the connection as closed when its I/O task ends, or is dropped by an executor that shuts down.
 struct ClosedFlag(Rc<Cell<bool>>);
 
 impl Drop for ClosedFlag {
@@ -90,7 +90,7 @@ pub struct Link {
     close: Option<oneshot::Sender<Closing>>,
 }
 
-/// Tells the driver what to do once its [`Link`] is gone.
+/// Tells the connection's I/O task what to do once its [`Link`] is gone.
 enum Closing {
     /// Leave the connection open until the peer goes away.
     Detached,
@@ -136,7 +136,8 @@ impl Link {
         )
     }
 
-    /// The driver runs the message loop until it ends, or passes it to `end` when the link is dropped.
+    /// The connection's I/O task runs the message loop to its end, or passes the loop to `end` when the link is
+    /// dropped.
     fn driven<L: Future<Output: Debug> + Unpin + 'static, F: Future + 'static>(
         runtime: impl Runtime,
         (node, line): (node::Client, ConnectionState),
@@ -167,7 +168,7 @@ impl Link {
         (link, driver)
     }
 
-    /// The node at the other end.
+    /// The RPC interface of the connected node.
     #[must_use]
     pub fn node(&self) -> &node::Client {
         &self.node

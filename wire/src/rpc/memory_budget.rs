@@ -35,7 +35,7 @@ type Counts = [Cell<u64>; MemoryShare::ALL.len()];
 pub struct Pool {
     limits: [u64; MemoryShare::ALL.len()],
     used: Counts,
-    /// Calls that had to wait or were refused.
+    /// The number of calls that had to wait, or were refused, for lack of memory.
     shortages: Counts,
     /// Notifies the task that manages the pool when memory is short.
     pub short: Notify,
@@ -65,19 +65,19 @@ impl Pool {
         })
     }
 
-    /// The size of a share, in bytes.
+    /// The limit of one category (share) of the memory budget, in bytes.
     #[must_use]
     pub const fn limit(&self, share: MemoryShare) -> u64 {
         self.limits[share as usize]
     }
 
-    /// The bytes of a share that are in use.
+    /// The bytes in use in one category (share) of the memory budget.
     #[must_use]
     pub fn used(&self, share: MemoryShare) -> u64 {
         self.used[share as usize].get()
     }
 
-    /// How often a share had no room since this was last called.
+    /// Returns and resets the number of times that a category of the memory budget was full.
     pub fn take_shortages(&self, share: MemoryShare) -> u64 {
         self.shortages[share as usize].take()
     }
@@ -88,12 +88,12 @@ impl Pool {
 pub struct MemoryAccount {
     pool: Rc<Pool>,
     held: Counts,
-    /// See [`ShareUsage::is_privileged`].
+    /// Whether the account belongs to a node or an operator; see [`ShareUsage::is_privileged`].
     pub is_privileged: Cell<bool>,
 }
 
 impl MemoryAccount {
-    /// An account that holds nothing.
+    /// Creates a memory account with no bytes reserved.
     #[must_use]
     pub fn new(pool: &Rc<Pool>) -> Rc<Self> {
         Rc::new(Self {
@@ -107,7 +107,7 @@ impl MemoryAccount {
         &self.pool
     }
 
-    /// The bytes of a share that this account holds.
+    /// The bytes that this account has reserved in one category of the memory budget.
     #[must_use]
     pub fn held(&self, share: MemoryShare) -> u64 {
         self.held[share as usize].get()
@@ -164,7 +164,7 @@ pub struct MemoryReservation {
 }
 
 impl MemoryReservation {
-    /// The charge of a connection whose memory is not counted.
+    /// An empty reservation, for a connection that has no memory budget.
     pub const NONE: Self = Self {
         account: None,
         share: MemoryShare::Requests,

@@ -7,14 +7,15 @@ use capnp::private::capability::ClientHook;
 use capnp::{Error, ErrorKind, Result};
 use capnp_rpc::rpc_capnp::{exception, message};
 
-/// A message that was read.
+/// A Cap'n Proto message received from the peer.
 pub(super) type ReceivedMessage = Reader<MessageBuffer>;
 /// A message that is being built, or waits to be written.
 pub(super) type MessageBuilder = Builder<HeapAllocator>;
-/// The capabilities of a message, by the index that its pointers hold.
+/// A Cap'n Proto message's capability table, which the message's pointers refer to by index.
 pub(super) type CapTable = Vec<Option<Box<dyn ClientHook>>>;
 
-/// The size of the first segment of a call or an answer: what [`with_message_capacity`](super::with_message_capacity) has asked for.
+/// The initial buffer size of an outgoing request or response, in words, as hinted by
+/// [`with_message_capacity`](super::with_message_capacity).
 pub(super) fn first_segment_words() -> u32 {
     super::capacity_hint::take_hint_words().max(MESSAGE_FIRST_WORDS)
 }
@@ -56,7 +57,7 @@ pub(super) fn write_exception(mut exception: exception::Builder<'_>, error: &Err
         ErrorKind::Overloaded => exception::Type::Overloaded,
         ErrorKind::Disconnected => exception::Type::Disconnected,
         ErrorKind::Unimplemented => exception::Type::Unimplemented,
-        // The other kinds are errors of decoding, which only their text describes.
+        // The remaining error kinds are decoding errors, for which the RPC protocol has no exception type.
         _ => return exception.set_reason(error.to_string()),
     });
     exception.set_reason(&error.extra);

@@ -20,11 +20,11 @@ use std::cell::RefCell;
 use std::future::poll_fn;
 use std::rc::Rc;
 
-/// Holds the reading half between reads. A read takes it out, because unanswered calls keep the
-/// library's side of an ended connection alive, and the socket must not live as long as they do.
+/// Holds the socket's reading half between reads. Each read takes ownership of it, so that the socket closes with the
+/// connection even if unanswered calls keep capnp-rpc's state alive.
 type Resting<R> = Rc<RefCell<Option<MessageReader<R>>>>;
 
-/// A connection over two halves of a stream.
+/// The transport through which capnp-rpc reads and writes the messages of one stream.
 pub(super) struct Network<R> {
     library: twoparty::VatNetwork<Empty>,
     incoming: Resting<R>,
@@ -66,7 +66,7 @@ impl<R: AsyncRead + Unpin + 'static> VatNetwork<Side> for Network<R> {
     }
 }
 
-/// This side of the connection.
+/// The local end of a connection, through which capnp-rpc sends and receives messages.
 struct End<R> {
     library: Box<dyn Connection<Side>>,
     incoming: Resting<R>,
@@ -116,8 +116,8 @@ impl IncomingMessage for Message {
     }
 }
 
-/// Disconnects when it is dropped. Running calls and the library's state hold each other, so dropping the system
-/// alone would free neither.
+/// A guard that disconnects capnp-rpc's RPC system on drop. Running calls and the system's state form a reference
+/// cycle, so dropping the system alone would leak both.
 struct DisconnectGuard(CatchLibraryPanic<capnp_rpc::Disconnector<Side>>);
 
 impl Drop for DisconnectGuard {

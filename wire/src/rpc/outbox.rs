@@ -12,7 +12,7 @@ const KEPT_MESSAGES: usize = 64;
 
 pub(super) struct Outbox<M> {
     queue: VecDeque<M>,
-    /// The segment table of the first message, and how much of that message the stream has taken.
+    /// The segment table of the first queued message, and how many bytes of that message are written.
     table: Vec<u8>,
     written_bytes: usize,
     needs_flush: bool,
@@ -35,7 +35,7 @@ impl<M> Outbox<M> {
         self.needs_flush = true;
     }
 
-    /// Writes every message, in order. `built` finds the bytes in an entry.
+    /// Writes all queued messages to the stream, in order. `built` gets the message from a queue entry.
     pub(super) fn poll_flush(
         &mut self,
         cx: &mut Context<'_>,

@@ -11,7 +11,7 @@ use std::io::{self, IoSlice};
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
-/// The writing half of a connection.
+/// A connection's buffered writer, which coalesces small writes.
 pub(super) struct CoalescingWriter<W> {
     write: W,
     gathered: Vec<u8>,
@@ -84,7 +84,7 @@ impl<W: AsyncWrite + Unpin> CoalescingWriter<W> {
     }
 }
 
-/// Reads pass through, so that a loop which does both needs no lock for the two halves.
+/// Reads go straight to the inner stream, so that a message loop can read and write without splitting it under a lock.
 impl<W: AsyncRead + Unpin> AsyncRead for CoalescingWriter<W> {
     fn poll_read(
         mut self: Pin<&mut Self>,

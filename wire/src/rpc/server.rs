@@ -89,7 +89,7 @@ where
     let reason = poll_fn(|cx| server.poll(cx)).await;
     server.answers.abort(&reason);
     let stream = server.incoming.stream();
-    // The peer may be gone already.
+    // Ignore errors while closing, since the peer may have disconnected already.
     let _ = poll_fn(|cx| server.answers.poll_flush(cx, stream)).await;
     if server.line.is_closing() {
         // Closing a socket with unread input resets it, which could discard the shutdown notice.

@@ -145,7 +145,7 @@ const SIZE: u32 = size_of::<sched_attr>() as u32;
 
 /// The calling thread's scheduling attributes.
 fn current() -> io::Result<sched_attr> {
-    // SAFETY: all fields are numbers.
+    // SAFETY: all fields of the struct are integers, so all zeros is a valid value.
     let mut attr: sched_attr = unsafe { std::mem::zeroed() };
     // SAFETY: 0 is the calling thread; the structure is as long as its size says and lives until the call ends.
     let done = unsafe { libc::syscall(SYS_sched_getattr, 0, &raw mut attr, SIZE, 0) };
@@ -158,7 +158,7 @@ fn current() -> io::Result<sched_attr> {
 fn ask(slice_us: u64) -> io::Result<()> {
     let mut attr = current()?;
     if !normal(&attr) {
-        // Real-time threads have no such slice.
+        // Only threads of the normal scheduling policy have an adjustable time slice; real-time threads do not.
         return Ok(());
     }
     attr.sched_runtime = slice_us * 1_000;

@@ -7,7 +7,7 @@ use std::time::Duration;
 use tokio::net::TcpStream;
 use tokio_util::compat::{Compat, TokioAsyncReadCompatExt};
 
-/// The `LocalSet` that runs on the current thread.
+/// The tokio runtime, which spawns tasks on the current thread's `LocalSet`.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Tokio;
 

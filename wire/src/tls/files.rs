@@ -54,7 +54,7 @@ pub type Check = fn(&Certificates) -> Result<(), String>;
 
 /// The certificates of one process.
 pub struct Tls {
-    /// `Optional` or `Required`.
+    /// The TLS mode: `Optional` or `Required`.
     pub mode: TlsMode,
     dir: PathBuf,
     holder: Principal,
@@ -69,7 +69,7 @@ impl std::fmt::Debug for Tls {
 }
 
 impl Tls {
-    /// Reads the authority, and the certificate and key of `holder` unless that is nobody.
+    /// Loads the CA certificates and, if `holder` is a node or a user, its certificate and key.
     ///
     /// # Errors
     /// [`TlsError`] names the file.
@@ -116,7 +116,7 @@ impl Tls {
         self.current.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Reads the files again. `true` if they have changed.
+    /// Reloads the certificate and key files. Returns `true` if they have changed.
     ///
     /// # Errors
     /// [`TlsError`]; the earlier certificates stay in use.
@@ -229,7 +229,7 @@ fn build(who: &Principal, mode: TlsMode, files: Vec<File>) -> Result<Certificate
                 .expect("ring has TLS 1.3")
                 .with_client_cert_verifier(callers)
                 .with_cert_resolver(identity.clone());
-            // A resumed session would inherit its certificate unchecked.
+            // Disable TLS session resumption, which would skip verifying the peer's certificate again.
             config.send_tls13_tickets = 0;
             config.ignore_client_order = true;
             server = Some(Arc::new(config));

@@ -12,7 +12,7 @@ use std::task::{Context, Poll};
 
 /// rustls reads 4 KiB at a time. A buffer of two records below it saves most system calls.
 const READ_BUFFER_BYTES: usize = 33 << 10;
-/// How a TLS handshake begins. As Cap'n Proto it would announce more segments than are allowed.
+/// The first bytes of a TLS handshake. No valid Cap'n Proto message starts with them: it would have too many segments.
 const HELLO: [u8; 2] = [0x16, 0x03];
 const _: () = assert!(u16::from_le_bytes(HELLO) as usize >= crate::limits::MESSAGE_MAX_SEGMENTS);
 
@@ -94,7 +94,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Stream<S> {
         }
     }
 
-    /// Whom the other side's certificate names; `None` in clear text.
+    /// The node or user that the peer's certificate identifies; `None` without TLS.
     #[must_use]
     pub fn peer(&self) -> Option<Principal> {
         match self {
@@ -139,7 +139,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncRead for Stream<S> {
         match self.get_mut() {
             Self::Clear(stream) => Pin::new(stream).poll_read(cx, into),
             Self::Tls(stream) => Pin::new(stream).poll_read(cx, into).map(|read| match read {
-                // Every protocol above has its own lengths, so a missing close_notify hides nothing.
+                // Treat a missing TLS close_notify as a normal end: the protocols on top frame their messages, and so
+                // detect truncation.
                 Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => Ok(0),
                 read => read.map_err(explain_tls_error),
             }),

@@ -7,7 +7,7 @@ use webpki::{EndEntityCert, Error, KeyUsage};
 
 /// The identifier of RSA-PSS, 1.2.840.113549.1.1.10, in DER.
 const RSA_PSS: &[u8] = b"\x06\x09\x2a\x86\x48\x86\xf7\x0d\x01\x01\x0a";
-/// The extensions below 2.5.29 that webpki refuses if they are critical, by the last number of their identifiers.
+/// The X.509 extensions (OID 2.5.29.N, listed by N) that webpki rejects if they are marked critical.
 const UNSUPPORTED_EXTENSIONS: [(u8, &str); 7] = [
     (14, "subjectKeyIdentifier"),
     (18, "issuerAltName"),
@@ -33,9 +33,9 @@ fn critical_extension(der: &CertificateDer<'_>) -> Option<&'static str> {
 /// The side of a connection on which a certificate is shown.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Side {
-    /// A node accepts a connection.
+    /// The certificate is shown as a TLS server's, by a node that accepts a connection.
     Server,
-    /// A node or a user opens a connection.
+    /// The certificate is shown as a TLS client's, by a node or user that opens a connection.
     Client,
 }
 
@@ -46,12 +46,12 @@ pub struct CertificateRejection {
     side: Side,
     /// Whether the fault is in the leaf certificate itself, regardless of the authority.
     in_leaf: bool,
-    /// See [`critical_extension`].
+    /// The name of the certificate's unsupported critical extension; see [`critical_extension`].
     extension: Option<&'static str>,
 }
 
 impl CertificateRejection {
-    /// No chain leads to one of the authorities.
+    /// Whether the certificate was rejected because no trusted authority has issued it.
     #[must_use]
     pub fn is_of_another_authority(&self) -> bool {
         matches!(

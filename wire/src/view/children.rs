@@ -3,24 +3,24 @@
 use super::TopicView;
 use serde::{Deserialize, Serialize};
 
-/// How a child is to be attached.
+/// Options for attaching a child topic, which then receives a copy of its parent's records.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 pub struct Attach {
     /// The topic whose records the child receives.
     pub parent: String,
-    /// How long each record is held back: 0, or 1 s to 365 days.
+    /// The delay before the child topic gets each record: 0, or 1 s to 365 days.
     pub delay_ms: u64,
     /// Whether the child also gets the records that the parent already holds.
     pub from_start: bool,
 }
 
-/// A child that was just attached.
+/// The result of attaching a child topic to a parent.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 pub struct AttachedView {
-    /// The child.
+    /// The attached child topic.
     #[serde(flatten)]
     pub topic: TopicView,
-    /// Identity of this attachment.
+    /// The id of this link between the child topic and its parent.
     pub epoch: u64,
     /// The first offset that is copied from each partition of the parent; empty when copying from the start.
     pub begins: Vec<u64>,
@@ -29,16 +29,16 @@ pub struct AttachedView {
     pub unanswered: Vec<u64>,
 }
 
-/// A child, as its parent lists it.
+/// A child topic, and how far it lags behind its parent.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 pub struct ChildView {
     /// The child topic's id.
     pub id: u64,
     /// The child topic's name.
     pub name: String,
-    /// Identity of its attachment.
+    /// The id of the link between the child topic and its parent.
     pub epoch: u64,
-    /// How long each record is held back.
+    /// The delay before the child topic gets each record, in ms.
     pub delay_ms: u64,
     /// Records that the parent stored before this time need not be copied to the child.
     pub owed_since_ms: u64,
@@ -50,9 +50,9 @@ pub struct ChildView {
     pub lag_ms: u64,
     /// Records lost to retention or damage before they were copied, since the parent's logs were opened.
     pub dropped_records: u64,
-    /// Every owner answered; otherwise the figures are lower bounds.
+    /// Whether every partition owner responded; otherwise the lag figures are lower bounds.
     pub lag_complete: bool,
-    /// Of `lag_records`, those whose delay is not over.
+    /// How many of `lag_records` are still waiting out the child topic's delay.
     #[serde(default)]
     pub not_due_records: u64,
 }

@@ -6,7 +6,7 @@ pub use narad_schema::client_capnp::hold::Kind as HoldKind;
 /// One reason why a draining node is not removed yet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct DrainBlockerView {
-    /// The kind of obstacle; only those that need an operator have their own kind.
+    /// What blocks the node's removal. Only obstacles that need an operator have their own kind.
     pub kind: HoldKind,
     /// The number of partitions, records or copies that block the removal. A changing count shows progress.
     pub count: u64,

@@ -19,7 +19,7 @@ pub struct Unreached {
 pub struct PurgeView {
     /// Number of records purged, or counted in a dry run.
     pub records: u64,
-    /// Nodes that may keep records. The purge has failed in part unless this is empty.
+    /// Nodes that the purge did not reach, which may keep records. Unless this is empty, the purge has failed in part.
     pub unreached: Vec<Unreached>,
 }
 
@@ -80,7 +80,7 @@ pub struct ConsumerView {
 pub struct ConsumersView {
     /// The consumers, ordered by oldest lease; at most 1,000.
     pub consumers: Vec<ConsumerView>,
-    /// Nodes whose leases and callers are missing.
+    /// Nodes that were not reached, so that their leases and consumers are not listed.
     pub unreached: Vec<Unreached>,
 }
 
@@ -93,26 +93,26 @@ pub struct JobsQuery {
     pub partition: u32,
     /// The offset at which the listing starts in that partition.
     pub offset: u64,
-    /// Leaves the later partitions out.
+    /// Whether to list only the starting partition, and no later ones.
     pub one_partition: bool,
     /// Maximum records to list; capped at 1,000.
     pub max_records: u32,
 }
 
-/// One unfinished record.
+/// A job in a listing: a record that is not acked yet, with its delivery state.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct JobView<R> {
-    /// Its partition.
+    /// The record's partition.
     pub partition: u32,
-    /// Its offset.
+    /// The record's offset.
     pub offset: u64,
-    /// The record.
+    /// The job's record.
     pub record: R,
-    /// How often it was delivered.
+    /// How many times the record was delivered.
     pub deliveries: u32,
     /// For a leased record: the age of its lease, in ms.
     pub held_ms: u64,
-    /// Time until its lease ends, or until it is due.
+    /// Time until the record's lease expires, or until the record is due.
     pub due_in_ms: u64,
     /// For a leased record: its consumer's [name](ConsumerView::name).
     pub consumer: String,
@@ -125,11 +125,11 @@ pub struct JobView<R> {
 /// Unfinished records, by partition and offset.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct JobsView<R> {
-    /// The records.
+    /// The unfinished records on this page of the listing.
     pub jobs: Vec<JobView<R>>,
     /// The partition and offset at which the next page starts.
     pub next: Option<(u32, u64)>,
-    /// Nodes whose records are missing.
+    /// Nodes that were not reached, so that their records are not listed.
     pub unreached: Vec<Unreached>,
 }
 
@@ -151,7 +151,7 @@ pub enum JobAction {
 )]
 #[serde(rename_all = "snake_case")]
 pub enum CancelOutcome {
-    /// No unfinished job has the id.
+    /// No unfinished job has the given dedup id.
     #[default]
     NotFound,
     /// The job was cancelled while it waited.

@@ -14,39 +14,40 @@ use std::fmt;
 pub struct TouchView {
     /// The affected topic's name.
     pub topic: String,
-    /// `itself`, `parent`, `child`, `dead_letter` or `dead_letter_source`.
+    /// This topic's relation to the deleted or detached one: `itself`, `parent`, `child`, `dead_letter` or
+    /// `dead_letter_source`.
     pub relation: String,
     /// Number of affected records.
     pub records: u64,
-    /// Whether that count is exact; it is not when an owner does not answer.
+    /// Whether the record count is exact; it is not if a partition owner did not respond.
     pub exact: bool,
-    /// The effect, as readable text.
+    /// What the delete or detach does to this topic, as readable text.
     pub note: String,
 }
 
 /// How an affected topic relates to the topic that is deleted or detached.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Relation {
-    /// The same topic.
+    /// The topic that is itself deleted or detached.
     Itself,
-    /// The parent of the command's topic.
+    /// The parent of the deleted or detached topic.
     Parent,
-    /// A child of the command's topic.
+    /// A child of the deleted or detached topic.
     Child,
-    /// The dead-letter topic of the command's topic.
+    /// The dead-letter topic of the deleted topic.
     DeadLetter,
-    /// A topic that sends its dead letters to the command's topic.
+    /// A topic that sends its dead letters to the deleted topic.
     DeadLetterSource,
 }
 
 /// A record count that is exact, or a lower or upper bound.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Count {
-    /// An exact count.
+    /// Exactly this many records.
     Exactly(u64),
-    /// A lower bound.
+    /// At least this many records.
     AtLeast(u64),
-    /// An upper bound.
+    /// At most this many records.
     AtMost(u64),
 }
 
@@ -59,7 +60,7 @@ impl Count {
         }
     }
 
-    /// The sum of a figure over the partitions of a topic.
+    /// Sums a per-partition record count over all partitions of a topic.
     #[must_use]
     pub fn sum(topic: &TopicView, figure: impl Fn(&PartitionView) -> u64) -> Self {
         let records = topic.partitions.iter().map(figure);
@@ -95,7 +96,7 @@ impl fmt::Display for Count {
 }
 
 impl TouchView {
-    /// A topic with the records concerned and what happens to them.
+    /// Describes how a delete or a detach affects one topic, and how many of its records.
     #[must_use]
     pub fn new(topic: &str, relation: Relation, count: Count, note: String) -> Self {
         let relation = match relation {
@@ -189,7 +190,7 @@ fn pending(child: &ChildView) -> (Count, String) {
     (count, count.of(noun))
 }
 
-/// A topic that loses its dead-letter topic.
+/// Describes the effect on a topic whose dead-letter topic is deleted.
 fn deprived(source: &TopicView, dead_letter: &str) -> TouchView {
     let (name, settings) = (&source.name, &source.settings);
     let spent = Count::sum(source, |one| one.backlog.spent);
@@ -206,7 +207,7 @@ fn deprived(source: &TopicView, dead_letter: &str) -> TouchView {
     TouchView::new(name, Relation::DeadLetterSource, spent, note)
 }
 
-/// The dead-letter topic of a deleted topic, if it holds records.
+/// Describes the effect of a delete on the topic's dead-letter topic, if that holds records.
 fn left_behind(topic: &TopicView, topics: &[TopicView]) -> Option<TouchView> {
     let name = &topic.settings.dead_letter;
     let count = Count::sum(topics.iter().find(|one| one.name == *name)?, unacked);

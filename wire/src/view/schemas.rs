@@ -52,7 +52,7 @@ pub(super) fn serialize_running_moves<S: Serializer>(
     }))
 }
 
-// `remote` stops compiling when the fields differ from those of the core's type.
+// Serde's `remote` attribute makes the build fail if these fields differ from those of narad-core's `Backlog`.
 #[derive(serde::Deserialize, JsonSchema)]
 #[serde(remote = "super::Backlog")]
 #[allow(dead_code, reason = "only its schema is used")]

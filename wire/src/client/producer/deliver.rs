@@ -34,7 +34,7 @@ pub(in crate::client) struct Batch {
     pub(in crate::client) partition: Option<PartitionIndex>,
 }
 
-/// Delivers a batch; `report` gets each record with its outcome, exactly once.
+/// Sends a producer's batch, with retries. `report` is called exactly once per record, with its result.
 pub(in crate::client) async fn deliver<R: Runtime>(
     locator: &PartitionOwnerCache<R>,
     options: &ProducerOptions,

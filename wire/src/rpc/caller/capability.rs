@@ -29,15 +29,16 @@ pub(super) fn bootstrap(table: &Rc<RefCell<OutstandingCalls>>) -> Box<dyn Client
 }
 
 enum Address {
-    /// The bootstrap capability, with its export id once the Return is read. A node resolves an id faster than a
-    /// pipeline path.
+    /// The node's root interface (bootstrap capability), with its export id once the node has sent it. A node resolves
+    /// an id faster than a pipeline path.
     Bootstrap(OnceCell<Option<u32>>),
     Export(u32),
-    /// A pipeline path into a call's results. It stays in use after the Return, so that calls are not reordered.
+    /// A capability addressed by its path in a call's results (promise pipelining). The path is used even after the
+    /// response, so that calls are not reordered.
     Path(Vec<PipelineOp>),
 }
 
-/// A capability in the answer to a question.
+/// A handle on a remote object (capability) in the results of an RPC call.
 #[derive(Clone)]
 struct Capability(Rc<(Rc<OutstandingCall>, Address)>);
 

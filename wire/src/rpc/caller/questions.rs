@@ -19,7 +19,7 @@ const FINISH_WORDS: u32 = 4;
 enum Slot {
     Free,
     Asked(Option<Waker>),
-    /// The Finish is sent, and the Return has not come.
+    /// The client has cancelled the call with a Finish message, and the node's Return message has not arrived.
     Cancelled,
     Returned {
         /// The Return message; `None` once the caller has taken it.
@@ -65,7 +65,7 @@ impl OutstandingCalls {
         self.outbox.poll_flush(cx, stream, |built| built)
     }
 
-    /// Acts on one message. An error ends the connection.
+    /// Handles one RPC message from the node. An error closes the connection.
     pub(super) fn receive(&mut self, message: ReceivedMessage) -> Result<()> {
         let root = message.get_root::<message::Reader<'_>>()?;
         let answer = match root.which() {
@@ -122,7 +122,7 @@ pub(super) struct OutstandingCall {
 }
 
 impl OutstandingCall {
-    /// Allocates a question id, and sends the message that `with_id` builds for it.
+    /// Starts an RPC call: allocates its id, and sends the message that `with_id` builds for that id.
     pub(super) fn start(
         table: &Rc<RefCell<OutstandingCalls>>,
         with_id: impl FnOnce(u32) -> MessageBuilder,

@@ -92,7 +92,8 @@ impl ConnectionState {
         let account = self.memory_meter().account.borrow();
         account.as_ref().is_some_and(|account| {
             let (pool, share) = (account.pool(), MemoryShare::Answers);
-            // Calls are held back at a lower threshold, so a peer that keeps up can still send its `Finish`.
+            // Calls wait for response memory at a lower threshold than reading does, so that a peer can still free
+            // memory with a `Finish` message.
             let is_beyond =
                 pool.used(share) > pool.limit(share) / 10 * 8 && !account.admits(share, 0);
             self.unsent_bytes() >= UNSENT_RESPONSES_MAX_BYTES
@@ -100,7 +101,7 @@ impl ConnectionState {
         })
     }
 
-    /// Waits while [`Self::exceeds_response_memory`] holds.
+    /// Pauses the connection's reader while [`Self::exceeds_response_memory`] is true.
     pub(in crate::rpc) async fn until_readable(&self) {
         self.wait_for_write_capacity(UNSENT_RESPONSES_MAX_BYTES)
             .await;
@@ -139,14 +140,15 @@ impl ConnectionState {
         self.memory_meter().progress_bytes.update(|sum| sum + bytes);
     }
 
-    /// Counts memory that only the peer can release.
+    /// Charges the connection for a response or capability that is held for the peer, until the guard is dropped.
     pub(in crate::rpc) fn hold_response_memory(&self, bytes: u64) -> ResponseMemoryGuard {
         self.memory_meter().kept_bytes.update(|sum| sum + bytes);
         self.update_response_memory();
         ResponseMemoryGuard(self.clone(), bytes)
     }
 
-    /// Does nothing, since the counts are always exact. Programs written against earlier releases may call it.
+    /// Does nothing, since a connection's memory counts are always exact. Programs written against earlier releases
+    /// may call it.
     #[doc(hidden)]
     pub const fn sweep(&self, _thorough: bool) {}
 

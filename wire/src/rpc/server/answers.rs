@@ -29,7 +29,7 @@ struct Sent {
     _kept: ResponseMemoryGuard,
 }
 
-/// What a Call is addressed to.
+/// The capability (remote object) on which an incoming RPC call is made.
 enum Address {
     Export(u32),
     /// A capability in an earlier call's results, by question id and pipeline path.
@@ -39,7 +39,7 @@ enum Address {
 /// A received call whose Return has not been sent.
 #[derive(Default)]
 struct Pending {
-    /// `None` while the call waits for its target.
+    /// The call's running handler; `None` while a pipelined call waits for the earlier call's result.
     handler: Option<Handler>,
     /// Calls pipelined on this call's results, with their paths.
     pipelined: Vec<(Vec<PipelineOp>, Request)>,
@@ -52,7 +52,7 @@ impl Pending {
     }
 }
 
-/// A sent Return that has capabilities, kept until the peer's Finish.
+/// A sent response that contains capabilities, kept until the peer releases it with a Finish message.
 struct Returned {
     sent: Rc<Sent>,
     caps: CapTable,
@@ -126,7 +126,7 @@ impl ServerCallTable {
         self.outbox.poll_flush(cx, stream, |sent| &sent.built)
     }
 
-    /// Acts on one message. An error ends the connection.
+    /// Handles one RPC message from the client. An error closes the connection.
     pub(super) fn receive(&mut self, message: ReceivedMessage) -> Result<()> {
         let root = message.get_root::<message::Reader<'_>>()?;
         match root.which() {
@@ -309,7 +309,7 @@ impl ServerCallTable {
         self.line.count_call_answered();
     }
 
-    /// Returns an exception, or `canceled` without one.
+    /// Responds to a call with `error` as an exception, or with `canceled` if there is no error.
     fn send_failure(&mut self, question: u32, error: Option<&Error>) {
         let built = messages::build(MESSAGE_FIRST_WORDS, |root| {
             let mut answer = root.init_return();
@@ -358,7 +358,7 @@ fn read_address(call: call::Reader<'_>) -> Result<Address> {
     Ok(Address::Answer(promised.get_question_id(), path))
 }
 
-/// The capability at a path in the results of a Return.
+/// Finds the capability that a pipelined call targets, by its path in an earlier call's results.
 fn capability(reply: &MessageBuilder, caps: &CapTable, path: &[PipelineOp]) -> Target {
     if let message::Return(answer) = reply.get_root_as_reader::<message::Reader<'_>>()?.which()?
         && let return_::Results(payload) = answer?.which()?

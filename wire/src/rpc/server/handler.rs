@@ -42,7 +42,7 @@ impl Wake for CallWaker {
     }
 }
 
-/// A Return with results, before its capabilities are exported.
+/// A successful RPC response (a Return message), before its capabilities get export ids.
 pub(super) struct Reply {
     pub(super) built: MessageBuilder,
     pub(super) caps: CapTable,
@@ -92,7 +92,7 @@ fn call_of(message: &ReceivedMessage) -> Result<call::Reader<'_>> {
     }
 }
 
-/// A Call that has not started.
+/// A received RPC call whose handler has not started.
 pub(super) struct Request {
     pub(super) question: u32,
     /// The ids of the interface and of its method.
@@ -125,7 +125,7 @@ impl ResultsHook for Results {
         Ok(self.reply.get_or_insert_default().content())
     }
 
-    /// Pipelined calls wait for the Return.
+    /// Nothing is resolved early: calls pipelined on this call wait until its response is sent.
     fn set_pipeline(&mut self) -> Result<()> {
         Ok(())
     }
@@ -177,7 +177,7 @@ impl Handler {
         self.waker.is_listed.swap(false, Ordering::AcqRel);
         let waker = Waker::from(self.waker.clone());
         ready!(self.work.poll_unpin(&mut Context::from_waker(&waker)))?;
-        // A finished future may still own the results.
+        // Drop the handler's finished future first, because it may still own the call's results.
         self.work = Promise::ok(());
         Poll::Ready(Ok(self.reply.take().unwrap_or_default()))
     }

@@ -63,9 +63,10 @@ impl PiggybackAcks {
 }
 
 impl<R: Runtime> Worker<R> {
-    /// Has the next poll carry the ack, and returns its final answer if it gets one.
+    /// Piggybacks a job's ack on the worker's next poll. Returns the ack's result, or `None` if the job must send the
+    /// ack itself.
     pub(super) async fn ack_with_poll(&self, number: u64, lease: Lease) -> Option<Acked> {
-        // A record that runs alone must be acked before the next poll leases another.
+        // A record that must run with no other job is acked separately, before the next poll leases another record.
         if self.held.borrow()[&number].alone {
             return None;
         }
@@ -102,7 +103,8 @@ impl<R: Runtime> Worker<R> {
             for (lease, sender) in leases.iter().zip(senders) {
                 match results.next().filter(is_final) {
                     Some(acked) => drop(sender.send(acked)),
-                    // The node is too old, or not the owner.
+                    // The piggybacked ack got no final result: the node's release is too old, or it does not own the
+                    // partition.
                     None => drop(
                         self.acks
                             .detours

@@ -20,9 +20,9 @@ use std::time::{Duration, Instant};
 /// The error `detail` that a poll gets instead of an empty response while a partition is unreadable.
 const UNREADABLE: &str = "unreadable";
 
-/// Records of one topic.
+/// The records that one poll leased from one topic.
 pub(super) struct Batch {
-    /// The topic's index.
+    /// The topic's index in the worker's list of topics.
     pub(super) source: usize,
     pub(super) leased: ConsumeResponse,
     pub(super) visibility_ms: u32,
@@ -31,13 +31,14 @@ pub(super) struct Batch {
 /// The long polls of a worker of several topics.
 #[derive(Default)]
 pub(super) struct LongPolls {
-    /// Passes a batch to the idle worker. A failed poll drops this sender, so that the next probes handle the error.
+    /// Passes a batch to the idle worker. A failed long poll drops this sender, so that the worker's next non-waiting
+    /// polls handle the error.
     wake: Option<oneshot::Sender<Batch>>,
-    /// Polls that may hold a lease.
+    /// The number of long polls in flight, each of which may have leased a record.
     open: usize,
-    /// Polls that are giving their record back. A probe would miss that record.
+    /// The number of long polls that are returning a surplus record. A poll sent meanwhile would miss that record.
     returning: usize,
-    /// The worker leases nothing any more.
+    /// Whether the worker has stopped leasing records, so that no new long poll starts.
     pub(super) are_over: bool,
 }
 
@@ -72,7 +73,7 @@ impl<R: Runtime> Source<R> {
 }
 
 impl<R: Runtime> Worker<R> {
-    /// Up to `room` records, or `None` if none has come for a while.
+    /// Leases up to `room` records for the worker; `None` if no record arrived in time.
     pub(super) async fn poll(
         &self,
         room: u64,
@@ -107,7 +108,7 @@ impl<R: Runtime> Worker<R> {
         Ok(self.idle().await)
     }
 
-    /// Says when a topic's outage begins, and when it ends.
+    /// Warns once when a topic can no longer be consumed, and once when it can be again.
     fn report_outage(&self, source: &Source<R>, error: Option<&WireError>) {
         let topic = &source.topic;
         match error {
@@ -123,7 +124,8 @@ impl<R: Runtime> Worker<R> {
         }
     }
 
-    /// Asks all owners of a topic. A topic that cannot be read counts as empty, so that it does not stop the others.
+    /// Polls all partition owners of a topic without waiting for records. A topic that cannot be read counts as empty,
+    /// so that it does not block the worker's other topics.
     async fn probe(&self, source: &Source<R>, records: u64) -> Result<Option<Batch>, WireError> {
         let (began, ms) = (Instant::now(), Duration::from_millis);
         // A node waits a second for an unresponsive owner, but only briefly in a long poll, so ask for a 1 ms long
@@ -173,7 +175,7 @@ impl<R: Runtime> Worker<R> {
         Ok(source.batch(ask, leased.await??))
     }
 
-    /// Waits for the first record of the long polls.
+    /// Waits until the long poll of any topic delivers a record.
     async fn idle(&self) -> Option<Batch> {
         let (wake, woken) = oneshot::channel();
         self.long_polls.send_modify(|polls| polls.wake = Some(wake));
@@ -193,7 +195,7 @@ impl<R: Runtime> Worker<R> {
         batch?.ok()
     }
 
-    /// Keeps a long poll at each topic whenever the worker is idle, until it leases no more.
+    /// Keeps a long poll open on each topic whenever the worker is idle, until the worker stops leasing.
     pub(super) async fn run_long_polls(&self) {
         let each = self.sources.iter().map(async |source| {
             loop {
@@ -235,7 +237,7 @@ impl<R: Runtime> Worker<R> {
         if let Some(batch) = surplus {
             let leases = Vec::from_iter(batch.leased.records.iter().map(|one| one.lease));
             self.long_polls.send_modify(|polls| polls.returning += 1);
-            // While the owner is away, the client repeats this in the background.
+            // If the partition's owner is unavailable, the client retries returning the records in the background.
             let _ = self
                 .client
                 .settle_with_background_retry(
@@ -249,7 +251,7 @@ impl<R: Runtime> Worker<R> {
         }
     }
 
-    /// Waits until no long poll can bring a record.
+    /// Waits until all of the worker's long polls have ended, so that none can still lease a record.
     pub(super) async fn long_polls_ended(&self) {
         self.when_long_polls(|polls| polls.open == 0).await;
     }

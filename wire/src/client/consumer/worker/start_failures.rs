@@ -20,7 +20,7 @@ pub(super) struct StartFailures {
     latest: watch::Sender<u64>,
     /// Records that failed to start although a later one started, newest first.
     blamed: RefCell<VecDeque<(usize, PartitionIndex, Offset)>>,
-    /// Why the worker has given up.
+    /// The reason why the worker stops, once it has found that no job can start.
     pub(super) obstacle: RefCell<Option<WireError>>,
 }
 
@@ -82,8 +82,8 @@ impl<R: Runtime> Worker<R> {
         }
     }
 
-    /// Stops the worker because no job starts. A single record is no proof, so a worker without an exit condition
-    /// retries it instead.
+    /// Stops the worker because no job can start. One failing record does not prove that, so a worker that is meant to
+    /// run indefinitely retries that record instead.
     fn give_up(&self, reason: &str) {
         let records = on_trial(&self.held.borrow());
         if records == 1 && !self.options.until_empty && self.options.count.is_none() {

@@ -5,7 +5,7 @@ use crate::convert::FullRecord;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
-/// What a worker and a handler on any thread tell each other about a job.
+/// The state of one job that the worker shares with the job's handler, which may run on another thread.
 #[derive(Debug)]
 pub(super) struct TaskState {
     topic: Arc<str>,
@@ -32,7 +32,7 @@ impl TaskState {
 /// The argument of a worker's handler: one record with its lease and delivery count.
 #[derive(Clone, Debug)]
 pub struct Task {
-    /// The record.
+    /// The record that the handler is to process.
     pub record: FullRecord,
     /// The record's partition, offset and lease token. The worker extends and settles the lease.
     pub lease: Lease,

@@ -1,4 +1,4 @@
-//! The topics of a worker, and the order in which it asks them.
+//! A worker's list of topics, and the order in which the worker polls them.
 
 use crate::error::{ErrorCode, WireError, WireFault};
 use crate::limits::{WORKER_TOPICS_MAX, WORKER_WEIGHT_MAX};
@@ -11,7 +11,7 @@ use std::str::FromStr;
 pub struct Topics(Vec<(String, Option<u32>)>);
 
 impl Topics {
-    /// The names, as they were listed.
+    /// The topics' names, in the order of the list.
     pub fn names(&self) -> impl ExactSizeIterator<Item = &str> {
         self.0.iter().map(|(name, _)| name.as_str())
     }
@@ -77,7 +77,7 @@ impl TopicScheduler {
         }
     }
 
-    /// Each topic's index, with the records to ask it for if the topics before it are empty.
+    /// The topics in polling order: each one's index, and how many records to request if all earlier topics are empty.
     pub(super) fn poll_order(&self, room: u64) -> Vec<(usize, u64)> {
         let mut plan = Vec::from_iter((0..self.times.len()).map(|index| (index, room)));
         if let Some(weights) = &self.weights {
@@ -91,7 +91,7 @@ impl TopicScheduler {
         plan
     }
 
-    /// Counts the records that a topic has delivered. Topics that were empty save up no turns.
+    /// Charges delivered records to a topic's weighted share. A topic earns no credit while it is empty.
     pub(super) fn count_deliveries(&mut self, index: usize, records: usize) {
         if let Some(weights) = &self.weights {
             let now = self.times[index];
