@@ -79,7 +79,7 @@ impl TrustedClock {
         (mono, wall)
     }
 
-    /// The trusted time, in the form that a lease table takes.
+    /// The trusted time, in the form that a partition's table of consumer leases takes.
     #[must_use]
     pub fn lease_clock(&self) -> Clock {
         let (now, mono, trusted) = (wall_ms(), mono_ms(), self.trusted_boot_time());

@@ -33,7 +33,7 @@ pub enum BootstrapMode {
 }
 
 impl BootstrapMode {
-    /// Every address that is named.
+    /// The addresses of all configured founding members, or of the members to join through.
     #[must_use]
     pub fn addresses(&self) -> Vec<&str> {
         match self {
@@ -44,7 +44,7 @@ impl BootstrapMode {
     }
 }
 
-/// Timings, in ms.
+/// The node's heartbeat, election and failure-detection timings, in ms.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Timings {
     /// Interval of heartbeats to the leader.
@@ -53,7 +53,7 @@ pub struct Timings {
     pub election_min_ms: u64,
     /// Longest Raft election timeout.
     pub election_max_ms: u64,
-    /// Lease of the owner of a moving partition.
+    /// How long an answered heartbeat lets the owner of a moving partition keep appending.
     pub move_lease_ms: u64,
     /// Clock drift allowed over a lease.
     pub clock_drift_ms: u64,
@@ -63,7 +63,7 @@ pub struct Timings {
     pub force_promote_after_ms: u64,
     /// Interval at which the controller plans even if no event has woken it.
     pub planner_tick_ms: u64,
-    /// Longest graceful stop.
+    /// Timeout for a graceful shutdown.
     pub stop_timeout_ms: u64,
 }
 
@@ -75,26 +75,26 @@ impl Timings {
     }
 }
 
-/// Settings of moves.
+/// Settings for moving partitions between nodes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct MoveSettings {
-    /// A freeze without progress for this long is cancelled, in ms.
+    /// A move's write freeze is cancelled after this long without progress, in ms.
     pub freeze_ttl_ms: u64,
-    /// How long a freeze should last, in ms.
+    /// The target duration of the write freeze at the end of a partition move, in ms.
     pub freeze_budget_ms: u64,
     /// Most uncopied bytes with which a move may freeze its partition.
     pub lag_bound_max_bytes: u64,
-    /// Most catch-up passes.
+    /// Most catch-up copy passes of a partition move.
     pub passes_max: u32,
-    /// Moves in flight in the cluster.
+    /// Most concurrent partition moves in the cluster.
     pub max_in_flight: usize,
-    /// Moves in flight into one node.
+    /// Most concurrent partition moves into one node.
     pub max_in: usize,
-    /// Moves in flight out of one node.
+    /// Most concurrent partition moves out of one node.
     pub max_out: usize,
-    /// Small partitions that count as one move.
+    /// How many small partitions count as one move against the concurrency limits.
     pub small_per_slot: usize,
-    /// How segments are sent; `None`: found out at the start.
+    /// The I/O method for sending segment files to other nodes; `None`: detected at startup.
     pub copy_path: Option<CopyPath>,
 }
 
@@ -111,14 +111,14 @@ pub struct StorageSettings {
     pub scrub_bytes_per_s: u64,
     /// Interval between the starts of two scrub rounds, in ms.
     pub scrub_every_ms: u64,
-    /// Raft entries after which a snapshot takes their place.
+    /// The number of Raft log entries after which the log is compacted into a snapshot.
     pub snapshot_entries: u64,
 }
 
-/// A checked configuration.
+/// A node's validated configuration.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Config {
-    /// This node.
+    /// This node's id.
     pub node_id: NodeId,
     /// The node's data directory.
     pub data_dir: PathBuf,
@@ -140,23 +140,23 @@ pub struct Config {
     pub restored: Option<bool>,
     /// Most topics that get their own metric series.
     pub metrics_topics: usize,
-    /// TLS and access.
+    /// The TLS and access control settings.
     pub security: SecuritySettings,
-    /// Shard executors.
+    /// The number of shard threads.
     pub shards: u32,
-    /// Executors that carry out the moves into this node.
+    /// The number of threads that receive partitions moving to this node.
     pub movers: usize,
     /// The memory budget, no lower than the minimum for the number of shards.
     pub memory_bytes: u64,
-    /// CPU placement.
+    /// The CPUs to which the executor threads are pinned.
     pub cpus: Cpus,
-    /// Timings.
+    /// Heartbeat, election and failure-detection timings.
     pub timings: Timings,
-    /// Moves.
+    /// Settings for moving partitions between nodes.
     pub moves: MoveSettings,
-    /// Storage.
+    /// Settings of the storage layer.
     pub storage: StorageSettings,
-    /// Fewest voters that a removal may leave.
+    /// Fewest Raft voters that must remain after a node's removal.
     pub min_voters: usize,
     /// Learners are promoted while there are fewer voters than this.
     pub max_voters: usize,

@@ -40,7 +40,7 @@ use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 use tokio::sync::oneshot;
 
-/// A shard with the polls of other nodes that all its connections share.
+/// Routes one shard's consume requests. Holds the polls of other nodes, which all of the shard's connections share.
 #[derive(Clone)]
 pub(crate) struct Router {
     pub(crate) shard: Rc<Shard>,
@@ -60,7 +60,7 @@ impl Router {
     }
 }
 
-/// Leased records, the topic incarnation they belong to, and the guard that gives them back.
+/// Leased records, their topic's id, and the guard that releases the leases if the records are not delivered.
 pub(crate) struct LeasedRecords {
     pub(crate) topic: TopicId,
     pub(crate) records: Vec<DeliveredRecord>,
@@ -170,7 +170,7 @@ impl Drop for ShardConsume {
     fn drop(&mut self) {
         self.receiver.close();
         if let Ok(Ok(records)) = self.receiver.try_recv() {
-            // Dropping the result gives its leases back.
+            // Dropping the consume result releases the leases on its records.
             LeasedRecords::guarded(&self.shard, self.topic, records);
         }
     }
@@ -253,7 +253,7 @@ pub(crate) struct PollKey {
     spec: LeaseRequest,
 }
 
-/// One shard's polls of other nodes.
+/// The consume requests that one shard has outstanding at other nodes.
 pub(crate) type RemotePolls = Polls<PollKey, LeasedRecords>;
 
 fn key(member: &Member, spec: &LeaseRequest) -> PollKey {
@@ -308,7 +308,7 @@ fn poll(
     poll
 }
 
-/// Turns an empty answer into the error of another owner that cannot read its records.
+/// Replaces an empty consume result with the read error that a remote partition owner recently returned, if any.
 pub(crate) fn fail_if_empty_and_unreadable(
     router: &Router,
     spec: &LeaseRequest,
@@ -427,14 +427,14 @@ async fn parked_elsewhere(
         let park_ms = crate::failpoint::poll_park_ms().unwrap_or(REMOTE_PARK_MS);
         let slice = left.min(Duration::from_millis(park_ms.into()));
         let mut meta = router.shard.ctx.meta.clone();
-        // This node's shards report a deleted topic.
+        // If the topic was deleted, the poll of this node's own shards reports the error.
         let known = router.shard.ctx.state().topics.get(&spec.topic)?.clone();
         for member in remote_owners(&router.shard, spec) {
             if asked.len() < REMOTE_POLLS_MAX && asked.insert(member.id.clone()) {
                 polls.push(parked_poll(router, member, spec, slice));
             }
         }
-        // A new owner is asked at once.
+        // A node that has just become a partition owner is polled at once.
         let changed = meta.wait_for(|state| {
             state.topics.get(&spec.topic).map(Arc::as_ptr) != Some(Arc::as_ptr(&known))
         });

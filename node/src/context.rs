@@ -111,7 +111,7 @@ impl MoveLeaseExpiry {
     }
 }
 
-/// The moving partitions from which new records are diverted, so that their copy can catch up. Written by each
+/// The moving partitions from which new records are diverted, so that the move can catch up. Written by each
 /// partition's shard, and read by all shards when they route records.
 #[derive(Debug, Default)]
 pub struct SteeringTable(std::sync::Mutex<BTreeMap<PartitionKey, Steering>>);
@@ -128,7 +128,8 @@ impl SteeringTable {
         self.table().get(&key)?.active_at(crate::clock::mono_ms())
     }
 
-    /// As `current`, for a record that any steering would divert. Also records that the partition receives such records.
+    /// Looks up a partition's diversion for a record that may always be diverted, and notes that such records arrive
+    /// there.
     pub(crate) fn current_for_steerable_record(&self, key: PartitionKey) -> Option<Steer> {
         let mut table = self.table();
         let steering = table.entry(key).or_default();
@@ -168,13 +169,13 @@ impl StoredClusterId {
     }
 }
 
-/// One node, as its executors see it.
+/// The state that all executor threads of one node share.
 pub struct NodeContext {
     /// The node's id.
     pub id: NodeId,
     /// Identifies this run of the process; it changes at every restart.
     pub incarnation: NodeIncarnation,
-    /// Identity of its data directory.
+    /// The random id of the node's data directory.
     pub disk: u64,
     /// The data directory was a restored copy at this start.
     pub restored: bool,
@@ -186,8 +187,7 @@ pub struct NodeContext {
     pub security: crate::security::Security,
     /// The applied metadata, updated once per batch of applied Raft entries.
     pub meta: watch::Receiver<Arc<MetaState>>,
-    /// Set once a barrier after this start has been applied: before it, no partition is opened
-    /// for appending.
+    /// Set after the first Raft read barrier since startup. Until then, no partition is opened for appending.
     pub confirmed: watch::Receiver<bool>,
     /// The lease from the leader that lets this node append to partitions while they move.
     pub lease: MoveLeaseExpiry,
@@ -198,15 +198,15 @@ pub struct NodeContext {
     /// The wall clock for retention, checked for jumps.
     pub clock: crate::clock::TrustedClock,
     pub(crate) full_of_delays: crate::delays::PartitionsAtDelayLimit,
-    /// The control core.
+    /// The request channel to the control core, the thread that runs Raft.
     pub control: ExecutorHandle<ControlRequest>,
-    /// The shards, by index.
+    /// The request channels to the shard threads, by shard index.
     pub shards: Vec<ExecutorHandle<ShardRequest>>,
-    /// The mover.
+    /// The handle for requests to the mover, which copies partitions to this node.
     pub mover: ExecutorHandle<MoverRequest>,
-    /// Copy sessions that the bulk channel serves.
+    /// The sessions in which other nodes copy partitions from this one.
     pub sessions: Arc<narad_wire::bulk::SessionTable>,
-    /// Counters and histograms.
+    /// The node's metrics.
     pub metrics: crate::metrics::Metrics,
     /// The latency of client requests, and the resulting rate limits on partition copies.
     pub pace: Arc<crate::pace::SharedThrottleState>,
@@ -237,7 +237,7 @@ impl NodeContext {
         locked.unwrap_or_else(std::sync::PoisonError::into_inner)
     }
 
-    /// The metadata as applied now.
+    /// The cluster metadata that this node has applied so far.
     #[must_use]
     pub fn state(&self) -> Arc<MetaState> {
         self.meta.borrow().clone()

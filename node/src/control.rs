@@ -58,11 +58,11 @@ use transport::PeerTransport;
 
 /// The channel ends that only the control core holds, passed to it at startup.
 pub struct ControlSetup {
-    /// Where applied metadata is published.
+    /// The channel that publishes the applied cluster metadata to the other threads.
     pub meta: watch::Sender<Arc<MetaState>>,
     /// Becomes true once the first read barrier since startup has succeeded.
     pub confirmed: watch::Sender<bool>,
-    /// The sending side of the bulk channel, which keeps to the rate limit of the metadata.
+    /// The sender of partition copies, which obeys the rate limit set in the cluster metadata.
     pub bulk: Arc<BulkServer>,
     /// Incoming requests from other executors.
     pub requests: mpsc::Receiver<ControlRequest>,
@@ -94,13 +94,13 @@ pub enum ControlError {
     /// This node's decommission was completed while it ran: a clean shutdown.
     #[error("node {0} has been decommissioned and has left the cluster; it can be switched off")]
     Decommissioned(String),
-    /// The cluster knows another data directory under this id.
+    /// The cluster has a different data directory registered under this node's id.
     #[error(
         "the cluster knows another data directory under the id {id}: {reason}. Start the node on its \
          old --data-dir, or join with a new --node-id"
     )]
     OtherDisk {
-        /// This node.
+        /// This node's id.
         id: String,
         /// The reason that the cluster gave.
         reason: String,
@@ -111,7 +111,7 @@ pub enum ControlError {
          start with a new --node-id and an empty --data-dir"
     )]
     WrongCluster {
-        /// This node.
+        /// This node's id.
         id: String,
         /// The reason that the cluster gave.
         reason: String,
@@ -123,7 +123,7 @@ pub enum ControlError {
          empty the disk and join under a new id"
     )]
     Diverged {
-        /// This node.
+        /// This node's id.
         id: String,
         /// How the divergence was detected.
         reason: String,
@@ -131,16 +131,16 @@ pub enum ControlError {
     /// The cluster's metadata was written by a newer release, and this one cannot parse it.
     #[error("{0}: nothing of it was applied; start the newer narad on this data directory")]
     Newer(String),
-    /// Another process runs under this id.
+    /// Another process is running under this node's id.
     #[error("a newer process of node {0} has registered elsewhere: stop one of the two")]
     Replaced(String),
-    /// The data directory was made, and the founding or joining was never finished.
+    /// The data directory exists, but its node never finished bootstrapping or joining a cluster.
     #[error(
         "this node has never become a member: start it again with the --peers or --join that it was \
          first started with"
     )]
     NeverMember,
-    /// The only founder has voted, and has no log.
+    /// The cluster's only founding member has a stored Raft vote but no Raft log.
     #[error(
         "node {0} has voted in some cluster and has no metadata log any more, so it founds no other: bring \
          its raft directory back; if there never was a cluster, empty its --data-dir and start it again"
@@ -173,7 +173,7 @@ pub enum ControlError {
         dir = .0.display()
 )]
     RestoredAlone(std::path::PathBuf),
-    /// A node that was made the sole voter has found its cluster running.
+    /// This node was made the sole Raft voter for recovery, but its original cluster is still running.
     #[error(
         "{dir} was made the only voter (restore --first, or recover-quorum), but its cluster is running: {evidence}. \
          To replace that cluster, stop all its nodes first. To try a backup beside it, restore every node with \
@@ -187,7 +187,7 @@ pub enum ControlError {
         /// How the running cluster was detected.
         evidence: String,
     },
-    /// A restored copy advertises the address of another process.
+    /// This node was restored from a backup, and another process answers at its advertised address.
     #[error(
         "this is a restored copy, and another node answers at its address {0}, where its clients would be sent: \
          stop that node, or correct --advertise"
@@ -330,11 +330,11 @@ struct ControlCore {
     ctx: Arc<NodeContext>,
     raft: RaftNode,
     machine: Rc<RefCell<MetaMachine>>,
-    /// Connections to other nodes' shards, for views of the cluster.
+    /// Connections to other nodes' shards, for cluster status requests.
     pool: PeerPool,
     /// Direct connections to other nodes' control cores, which bypass their shards.
     peers: PeerPool,
-    /// Where members are reached, and which process speaks for each.
+    /// Each member's current address, and which process is active under its node id.
     reach: Rc<PeerAddresses>,
     /// The leader's failure detector for the members.
     clock: RefCell<FailureDetector>,
@@ -345,21 +345,21 @@ struct ControlCore {
     open: Cell<bool>,
     /// Founding members that announced their exit with an empty disk, and have reported no other disk state since.
     ended_founders: RefCell<BTreeSet<NodeId>>,
-    /// How far this node takes part in Raft: wholly, except after a restore.
+    /// The extent to which this node participates in Raft: fully, except after a restore from backup.
     part: Cell<RaftParticipation>,
-    /// The addresses that a restored node asked for the leader.
+    /// The addresses at which this node looked for the leader after a restore from backup.
     remembered: Vec<String>,
-    /// This incarnation is registered, as far as this node knows.
+    /// Whether this process is registered with the leader, as far as this node knows.
     registered: watch::Sender<bool>,
     /// Whether a read barrier has succeeded since startup.
     confirmed: watch::Sender<bool>,
-    /// Wakes the controller before its tick.
+    /// Wakes the leader's reconcile loop before its next periodic run.
     replan: Rc<tokio::sync::Notify>,
     /// The last foreign cluster id that was logged, to avoid repeating the log line.
     foreign: Cell<Option<ClusterId>>,
     /// The cluster id is being written to the data directory.
     is_saving_cluster_id: Cell<bool>,
-    /// The first owned partition in the next heartbeat, when they do not all fit into one.
+    /// Where the next heartbeat resumes listing this node's partitions, when they do not all fit into one.
     next_reported_partition: Cell<usize>,
     /// When the last warning about clock skew against the leader was logged.
     skew_warned: Cell<Option<std::time::Instant>>,
@@ -414,12 +414,13 @@ impl ControlCore {
         &self.ctx.id
     }
 
-    /// The metadata as applied now.
+    /// The cluster metadata that this node has applied so far.
     fn state(&self) -> Arc<MetaState> {
         self.ctx.state()
     }
 
-    /// Where the metadata on this disk comes from.
+    /// The provenance of this node's metadata, including its applied Raft position, by which a leader detects
+    /// divergence.
     fn heritage(&self) -> MetadataProvenance {
         let status = self.raft.status();
         let (term, index) = status.applied_at.unwrap_or_default();

@@ -26,12 +26,12 @@ use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpListener};
 use std::path::{Path, PathBuf};
 
-/// Format of the directory that this program writes.
+/// The format version of the data directories that this release writes.
 pub const FORMAT: u32 = 1;
 const LOCK: &str = "LOCK";
 const NODE: &str = "node.json";
 
-/// Why a node does not start on a directory or on its ports.
+/// A startup error that concerns the node's data directory or its ports.
 #[derive(Debug, thiserror::Error)]
 pub enum DataDirError {
     /// Another process has locked the directory.
@@ -40,7 +40,7 @@ pub enum DataDirError {
         .pid.map(|pid| format!(" (pid {pid})")).unwrap_or_default()
     )]
     InUse {
-        /// The directory.
+        /// The path of the locked data directory.
         path: PathBuf,
         /// The process id found in the lock file.
         pid: Option<u32>,
@@ -50,7 +50,7 @@ pub enum DataDirError {
         "{path} belongs to node {found}, not to {asked}: give --node-id {found}, or another --data-dir"
     )]
     OtherNode {
-        /// The directory.
+        /// The data directory's path.
         path: PathBuf,
         /// The node id stored in the directory.
         found: NodeId,
@@ -62,7 +62,7 @@ pub enum DataDirError {
         "{path} has format {found}, and this program knows {FORMAT} at most: start the newer narad that wrote it"
     )]
     NewerFormat {
-        /// The directory.
+        /// The data directory's path.
         path: PathBuf,
         /// The directory's format version.
         found: u64,
@@ -72,7 +72,7 @@ pub enum DataDirError {
         "{path} cannot be understood ({reason}): restore it from a backup; nothing was changed"
     )]
     Damaged {
-        /// The file.
+        /// The path of the unreadable `node.json`.
         path: PathBuf,
         /// The parse error.
         reason: String,
@@ -80,13 +80,13 @@ pub enum DataDirError {
     /// The directory contains files that are not Narad's.
     #[error("{path} is not empty and not a narad data directory: name an empty or a new one")]
     Foreign {
-        /// The directory.
+        /// The path of the directory with foreign files.
         path: PathBuf,
     },
     /// The path is not a node's data directory.
     #[error("{path} is not the data directory of a node: name the --data-dir that the node ran on")]
     NoNode {
-        /// The directory.
+        /// The path that was given as the data directory.
         path: PathBuf,
     },
     /// The directory is new, and neither `--peers` nor `--join` is given.
@@ -95,13 +95,13 @@ pub enum DataDirError {
          (this node included), or --join HOST:PORT to join one"
     )]
     NoCluster {
-        /// The directory.
+        /// The path of the new data directory.
         path: PathBuf,
     },
     /// `--restored=false` was given for a directory made by `restore --new-cluster`.
     #[error("{path} was restored with --new-cluster, so it is a copy: leave out --restored=false")]
     NotOriginal {
-        /// The directory.
+        /// The path of the restored data directory.
         path: PathBuf,
     },
     /// A port is taken.
@@ -111,7 +111,7 @@ pub enum DataDirError {
     Port {
         /// The flag that set the address.
         flag: &'static str,
-        /// The address.
+        /// The address that could not be bound.
         addr: SocketAddr,
         /// The bind error.
         source: std::io::Error,
@@ -128,21 +128,21 @@ pub enum DataDirError {
     },
 }
 
-/// `node.json`: who this directory belongs to.
+/// The contents of `node.json`, which identifies the node and cluster that own a data directory.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeFile {
-    /// Format of the directory.
+    /// The data directory's format version.
     pub format: u32,
-    /// The node.
+    /// The id of the node that owns the data directory.
     pub node_id: NodeId,
     /// Identity of this directory, drawn at random when it was made.
     pub disk: u64,
     /// When the directory was created.
     pub created_ms: WallMs,
-    /// The cluster whose data it holds, once the node has learnt it.
+    /// The id of the cluster that the data directory belongs to, once the node has learnt it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cluster: Option<ClusterId>,
-    /// The name that `restore --new-cluster` gave that cluster.
+    /// The cluster name that was given to `restore --new-cluster`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cluster_name: Option<String>,
     /// In an unmodified backup: its original file totals, for detecting an incomplete copy.
@@ -183,19 +183,19 @@ impl DataDir {
         &self.node.node_id
     }
 
-    /// Identity of the directory.
+    /// The random id that the data directory got when it was created.
     #[must_use]
     pub fn disk(&self) -> u64 {
         self.node.disk
     }
 
-    /// The cluster whose data it holds, if the node has learnt it.
+    /// The id of the cluster that the data directory belongs to, if the node has learnt it.
     #[must_use]
     pub fn cluster(&self) -> Option<ClusterId> {
         self.node.cluster
     }
 
-    /// Whether its cluster was made by `restore --new-cluster`.
+    /// Whether the data directory's cluster was created by `restore --new-cluster`.
     #[must_use]
     pub fn is_restored_as_new_cluster(&self) -> bool {
         self.node.cluster_name.is_some()
@@ -214,8 +214,8 @@ impl DataDir {
     }
 }
 
-/// Binds the bulk and the admin port and probes the listener's port. The shards bind that one by
-/// themselves with SO_REUSEPORT, which would succeed beside another process: hence the probe.
+/// Binds the ports for partition copies and HTTP, and checks that the RPC port is free. The shards bind that port
+/// later with SO_REUSEPORT, which would succeed even if another process used it.
 ///
 /// # Errors
 /// [`DataDirError::Port`] for the first that is taken.
@@ -274,7 +274,7 @@ pub fn open(config: &Config) -> Result<DataDir, DataDirError> {
     })
 }
 
-/// Whether [`open`] would take the directory once nobody else holds it. Changes nothing.
+/// Checks that [`open`] would accept the data directory once it is unlocked. Changes nothing.
 ///
 /// # Errors
 /// [`DataDirError`].
@@ -386,7 +386,7 @@ fn read_node_file(path: &Path) -> Result<NodeFile, DataDirError> {
         .map_err(io("read", &file_path))?;
     let value: serde_json::Value =
         serde_json::from_str(&text).map_err(|error| damaged(error.to_string()))?;
-    // The format first: a newer file may have other fields.
+    // Check the format version first: a newer release's file may have other fields.
     let format = value
         .get("format")
         .and_then(serde_json::Value::as_u64)
@@ -456,7 +456,7 @@ fn write_node(path: &Path, config: &Config) -> Result<NodeFile, DataDirError> {
     let node = NodeFile {
         format: FORMAT,
         node_id: config.node_id.clone(),
-        // Zero never names a disk, so that a missing field is recognised.
+        // A disk id is never zero, so that a missing field is recognised.
         disk: rand::random::<u64>().max(1),
         created_ms: wall_ms(),
         cluster: None,
@@ -464,7 +464,7 @@ fn write_node(path: &Path, config: &Config) -> Result<NodeFile, DataDirError> {
         backup: None,
     };
     save_node(path, &node)?;
-    // The entry of a directory that the operator has just made must survive as well.
+    // Sync the parent too, so that a newly created data directory survives a power cut.
     if let Some(parent) = path.parent().filter(|p| !p.as_os_str().is_empty()) {
         sync_dir(parent)?;
     }
@@ -489,7 +489,7 @@ fn save_node(path: &Path, node: &NodeFile) -> Result<(), DataDirError> {
     replace_json_file(path, NODE, |_| Ok(node))
 }
 
-/// Replaces a small JSON file of the directory as a whole, durably; `content` sees the new file.
+/// Atomically and durably replaces a small JSON file in the data directory. The `content` callback gets the new file.
 pub(crate) fn replace_json_file<T: Serialize>(
     path: &Path,
     name: &str,

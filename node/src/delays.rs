@@ -33,7 +33,8 @@ impl PartitionsAtDelayLimit {
         self.0.lock().expect("a panic ends the process")
     }
 
-    /// Notes the bound that a partition has reached, and returns whether it has become full.
+    /// Records which limit on delayed records a partition has reached, and returns whether the partition has just
+    /// become full.
     pub(crate) fn set_limit_reached(&self, key: PartitionKey, reached: Option<DelayLimit>) -> bool {
         let (now, mut notes) = (mono_ms(), self.notes());
         let Some(bound) = reached else {

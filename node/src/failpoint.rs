@@ -32,7 +32,7 @@ pub(crate) enum NodeRemovalStep {
     Remove,
 }
 
-/// Ends or stops this process before the step is carried out, if the environment asks for it.
+/// Kills or pauses this process before a step of a node's removal, if a test's environment variable names the step.
 pub(crate) fn before_removal(step: NodeRemovalStep) {
     at(Some(match step {
         NodeRemovalStep::Transfer => "transfer",

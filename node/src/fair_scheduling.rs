@@ -18,11 +18,12 @@ use std::task::{Context, Poll, Waker, ready};
 use std::time::{Duration, Instant};
 use tokio::sync::{Mutex, Notify};
 
-/// A user's credit in a round: a fraction of a millisecond of work, beside which a round's own cost is small.
+/// The bytes that a user may send per scheduling round: a fraction of a millisecond of work, but well above a round's
+/// overhead.
 const QUANTUM_BYTES: i64 = 256 << 10;
 /// The credit charged per call in addition to its bytes, which limits a user to 64 calls per round.
 const CALL_BYTES: usize = 4 << 10;
-/// A user's produced bytes that may wait for the disk while others produce too: one group commit.
+/// Most unsynced bytes per user while other users are producing too: one group commit.
 const UNSYNCED_MAX_BYTES: u64 = narad_storage::limits::GROUP_BYTES as u64;
 /// How long another user counts as an active producer after a call. Otherwise the disk queue would refill between its
 /// calls.
@@ -34,21 +35,22 @@ const DISK_WAIT: Duration = Duration::from_millis(100);
 const HANDSHAKES_MIN: Duration = Duration::from_millis(1);
 
 thread_local! {
-    /// The time that handshakes have left in this round.
+    /// The time budget that TLS handshakes have left in this scheduling round.
     static HANDSHAKES: Rc<Mutex<Duration>> = Rc::default();
-    /// The produce calls of this shard so far.
+    /// The number of produce requests that this shard has received.
     static PRODUCES: Cell<u64> = const { Cell::new(0) };
 }
 
 /// The scheduling state that the connections of one user share. A connection without a user has its own.
 pub(crate) struct UserScheduler {
-    /// Locked for a round. The lock is fair, so connections take turns.
+    /// Held by one of the user's connections per scheduling round. The lock is fair, so connections take turns.
     round: Mutex<()>,
     /// Nodes are exempt from the limit on unsynced bytes: they pass on the records of many users.
     is_node: bool,
     unsynced_bytes: Cell<u64>,
     synced: Notify,
-    /// What [`PRODUCES`] would be if nobody else had produced since the last look.
+    /// The value that the shard's request counter [`PRODUCES`] would have if no other user had produced since the last
+    /// check.
     known_produces: Cell<u64>,
     contended_until: Cell<Instant>,
 }
@@ -100,8 +102,8 @@ async fn next_round() {
     }
 }
 
-/// Runs a TLS handshake, which has no user yet and costs far more than its bytes. All handshakes together get as much time in
-/// a round as everything else has taken, so a pool that connects at once holds nobody up, and is not starved either.
+/// Runs a TLS handshake under a time budget, since it has no user yet and costs much CPU. Per round, all handshakes
+/// share as much time as other work took, so a burst of connections neither blocks clients nor starves.
 pub(crate) async fn throttled_handshake<F: Future + Unpin>(mut work: F) -> F::Output {
     let shared = HANDSHAKES.with(Rc::clone);
     loop {
@@ -197,7 +199,7 @@ impl Credit {
     }
 }
 
-/// A socket that is read while its connection has credit.
+/// A socket that is read only while its connection has fair-scheduling credit left.
 pub(crate) struct MeteredSocket<S>(pub(crate) S, pub(crate) Rc<Credit>);
 
 impl<S> MeteredSocket<S> {

@@ -16,7 +16,7 @@ use narad_wire::error::{ErrorCode, WireError, WireFault};
 use narad_wire::view::PartitionView;
 use std::path::Path;
 
-/// Refuses what is too long to be a name.
+/// Fails if a name in a request exceeds the length limit.
 pub(crate) fn check_name(name: &str) -> Result<(), WireFault> {
     if name.len() > NAME_MAX_BYTES {
         let message = format!(
@@ -28,7 +28,7 @@ pub(crate) fn check_name(name: &str) -> Result<(), WireFault> {
     Ok(())
 }
 
-/// No topic of this name.
+/// The error for a topic name that does not exist.
 pub(crate) fn unknown_topic(name: &str) -> WireFault {
     WireFault::new(
         ErrorCode::UnknownTopic,
@@ -57,7 +57,7 @@ pub(crate) fn node_starting(unknown: &str) -> WireFault {
     .retry_after_ms(200)
 }
 
-/// The topic incarnation is gone.
+/// The error for a partition whose topic was deleted.
 pub(crate) fn topic_gone(key: PartitionKey) -> WireFault {
     WireFault::new(
         ErrorCode::UnknownTopic,
@@ -69,7 +69,7 @@ pub(crate) fn topic_gone(key: PartitionKey) -> WireFault {
     .hint("look the topic up again by its name")
 }
 
-/// The topic incarnation is gone.
+/// The error for a topic id whose topic was deleted.
 pub(crate) fn topic_id_gone(topic: TopicId) -> WireFault {
     WireFault::new(
         ErrorCode::UnknownTopic,
@@ -122,7 +122,7 @@ pub(crate) fn parse_node_id(text: &str) -> Result<NodeId, WireFault> {
     })
 }
 
-/// A bounded queue is full.
+/// The error for an overloaded node, one of whose bounded request queues is full.
 pub(crate) fn busy(what: &str) -> WireFault {
     WireFault::new(ErrorCode::Busy, format!("{what} is full"))
         .hint("try again shortly, or use fewer calls at once")
@@ -148,7 +148,7 @@ pub(crate) fn not_owner(state: &MetaState, key: PartitionKey) -> WireFault {
     }
 }
 
-/// The partition takes no appends for a moment.
+/// The error for a partition that briefly refuses appends while it moves to another node.
 pub(crate) fn frozen(key: PartitionKey) -> WireFault {
     WireFault::new(
         ErrorCode::Frozen,
@@ -161,7 +161,7 @@ pub(crate) fn frozen(key: PartitionKey) -> WireFault {
     .retry_after_ms(20)
 }
 
-/// The owner of a moving partition cannot prove its leadership lease.
+/// The error for a moving partition whose owner may not append, because its lease from the Raft leader has expired.
 pub(crate) fn lease_lapsed(key: PartitionKey) -> WireFault {
     WireFault::new(
         ErrorCode::Frozen,
@@ -205,7 +205,7 @@ pub(crate) fn why_no_statistics(topic: &str, partition: &PartitionView) -> Strin
     }
 }
 
-/// The log is being opened.
+/// The error for a partition whose log is still being opened.
 pub(crate) fn log_opening(key: PartitionKey) -> WireFault {
     WireFault::new(
         ErrorCode::Unavailable,
@@ -218,7 +218,7 @@ pub(crate) fn log_opening(key: PartitionKey) -> WireFault {
     .retry_after_ms(100)
 }
 
-/// Raft says that there was a log, the disk says that there is none.
+/// The error for a partition log that exists according to the metadata, but is missing from the disk.
 pub(crate) fn log_missing(copy: CopyId) -> WireFault {
     WireFault::new(
         ErrorCode::Closed,
@@ -233,7 +233,7 @@ pub(crate) fn outdated_copy(copy: CopyId) -> WireFault {
     .hint("the old owner keeps the whole log; restore a later copy of this node (handbook: Restoring)")
 }
 
-/// The log could not be opened.
+/// The error for a partition log that could not be opened.
 pub(crate) fn open_failed(copy: CopyId, reason: &str) -> WireFault {
     WireFault::new(
         ErrorCode::Closed,
@@ -245,7 +245,7 @@ pub(crate) fn open_failed(copy: CopyId, reason: &str) -> WireFault {
     .hint("see the node's log; run narad verify on its data directory")
 }
 
-/// An append that the log refused.
+/// The error for a failed append to a partition's log.
 pub(crate) fn append_failed(key: PartitionKey, error: &AppendError) -> WireFault {
     match error {
         AppendError::Closed { .. } => WireFault::new(
@@ -294,7 +294,7 @@ pub(crate) fn full_disk(data_dir: &Path) -> Option<String> {
     })
 }
 
-/// Records that the ingress WAL in this data directory did not take.
+/// The error for records that could not be written to this node's ingress WAL.
 pub(crate) fn wal_failed(error: &AppendError, data_dir: &Path) -> WireFault {
     let mut cause = error.to_string();
     let (code, hint) = match error {
@@ -362,7 +362,7 @@ pub(crate) fn wal_recovering(reason: &str) -> WireFault {
     .retry_after_ms(500)
 }
 
-/// A read that failed.
+/// The error for a failed read of a partition's log.
 pub(crate) fn read_failed(key: PartitionKey, error: &StorageError) -> WireFault {
     let code = match error {
         StorageError::Damaged { .. } => ErrorCode::Corrupt,
@@ -417,7 +417,7 @@ pub(crate) fn require_feature(
     feature: Feature,
     what: &str,
 ) -> Result<(), WireFault> {
-    /// Members that the message names.
+    /// Most members listed in the error message.
     const NAMED_MAX: usize = 20;
     let old = state.members_lacking_feature(feature);
     let mut old = old.map(|member| format!("{} ({})", member.id, member.version));

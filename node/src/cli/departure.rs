@@ -14,7 +14,7 @@ use narad_wire::view::{MoveView, MovesView};
 use serde_json::json;
 use std::collections::BTreeMap;
 
-/// The moves off a node that have found its disk damaged: the latest of each partition.
+/// For each partition, the latest move that found corrupt data on the draining node's disk.
 #[derive(Default)]
 pub(super) struct DamagedPartitions(BTreeMap<(String, u32), MoveView>);
 
@@ -28,7 +28,8 @@ impl DamagedPartitions {
         }
     }
 
-    /// Adds the moves in the targets' current history. Errors are ignored, since the node has left anyway.
+    /// Fetches recent partition moves and adds those that found damage. Errors are ignored, since the node has left
+    /// anyway.
     pub(super) async fn with_latest_moves(mut self, session: &Session, node: &str) -> Self {
         if let Ok(view) = session.moves().await {
             self.add(node, &view);

@@ -15,14 +15,15 @@ use narad_wire::client::{MemberView, MovesView};
 use narad_wire::view::{DrainBlockerView, HoldKind};
 use std::time::{Duration, Instant};
 
-/// Polling interval.
+/// Interval between polls of the draining node's status.
 const LOOK_EVERY: Duration = Duration::from_millis(500);
 /// A drain counts as stuck when its blockers are unchanged and no move has progressed for this long.
 const STUCK_AFTER: Duration = Duration::from_secs(60);
-/// Consecutive polls that must agree before MinVoters is reported, so that a voter that is just being promoted is not
-/// missed.
+/// Consecutive polls that must show too few Raft voters before that is reported as blocking the drain. A learner may
+/// be about to become a voter.
 const MIN_VOTERS_LOOKS: u32 = 6;
-/// Consecutive polls that must agree on other blockers, which a restart or a cancelled decommission may be clearing.
+/// Consecutive polls that must show a dead node or a missing move target before the drain counts as blocked. A restart
+/// or a cancelled decommission may be clearing the blocker.
 const OTHERS_LOOKS: u32 = 20;
 /// Interval at which unchanged blockers are printed again.
 const TELL_EVERY: Duration = Duration::from_secs(5);
@@ -32,7 +33,7 @@ const TELL_EVERY: Duration = Duration::from_secs(5);
 enum Look {
     /// The decommission was cancelled.
     Kept,
-    /// Still draining, or being removed.
+    /// The node is still draining, or is being removed from the cluster.
     Going,
     /// The drain is blocked until an operator acts.
     Stuck(Stuck),
@@ -41,9 +42,9 @@ enum Look {
 /// A blocker of the drain that only an operator can clear.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Stuck {
-    /// Drained, but too few voters would be left.
+    /// The node is drained, but removing it would leave too few Raft voters.
     MinVoters,
-    /// The node is dead with data on its disk, and no copy of that data is running.
+    /// The draining node is dead with data on its disk, and no move is copying that data.
     Dead,
     /// The node owns partitions, and no other node may take them.
     NoReceiver,
@@ -106,7 +107,7 @@ type Trace = (u32, u32, u32, u64, Vec<DrainBlockerView>, u64, u64);
 /// disk usage is the only sign until then.
 const FREED_BYTES: u64 = 16 << 20;
 
-/// `least_used`: the fewest bytes that its disk has had in use since the drain is watched.
+/// `least_used` is the draining node's lowest disk usage seen so far, in bytes.
 fn trace(member: &MemberView, moves: &MovesView, least_used: u64) -> Trace {
     let done = moves.moves.iter().map(|one| one.bytes_done).sum();
     (
@@ -225,7 +226,7 @@ impl<'a> Drain<'a> {
     }
 }
 
-/// Returns when the node is out of the cluster, with the moves that have found its disk damaged.
+/// Waits until the draining node has left the cluster. Returns the partition moves that found damage on its disk.
 ///
 /// # Errors
 /// [`CliError`] of a call; what blocks the removal; that it was cancelled, or the user does not want to wait any more.
@@ -235,7 +236,7 @@ pub(super) async fn watch(
     interrupt: &mut Interrupt,
     progress: &Progress,
 ) -> CliResult<DamagedPartitions> {
-    // Collected at every poll: a node remembers only its latest moves.
+    // Collect disk damage at every poll, because a node keeps only its latest moves in its history.
     let mut damaged = DamagedPartitions::default();
     let mut drain = Drain::of(node);
     let mut told = Instant::now();

@@ -11,9 +11,9 @@ use std::process::ExitCode;
 #[derive(Clone, Debug, thiserror::Error)]
 #[error("{message}")]
 pub struct CliError {
-    /// What happened.
+    /// The error message, which says what happened.
     pub message: String,
-    /// What to do next.
+    /// A hint that tells the user what to do next.
     pub hint: String,
     /// A stable error code for scripts.
     pub code: String,
@@ -29,7 +29,7 @@ pub struct CliError {
 pub type CliResult<T = ()> = Result<T, CliError>;
 
 impl CliError {
-    /// A failure with what happened and what to do next.
+    /// Creates an error from a code, a message and a hint on what to do next.
     #[must_use]
     pub fn new(code: &str, message: impl Into<String>, hint: impl Into<String>) -> Self {
         Self {
@@ -51,7 +51,7 @@ impl CliError {
         }
     }
 
-    /// A local file that could not be used.
+    /// The error for a local file that could not be accessed.
     #[must_use]
     pub fn file(path: &std::path::Path, error: &io::Error) -> Self {
         Self::new(
@@ -67,7 +67,7 @@ impl CliError {
         Self::new("interrupted", format!("interrupted; {so_far}"), hint)
     }
 
-    /// The reader of our output has gone away.
+    /// The error for a broken pipe: the reader of standard output has closed it.
     #[must_use]
     pub fn broken_pipe() -> Self {
         Self {

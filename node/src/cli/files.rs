@@ -1,4 +1,4 @@
-//! Small files that commands write.
+//! Helpers with which CLI commands write small files atomically.
 
 use super::error::{CliError, CliResult};
 use std::io::Write;

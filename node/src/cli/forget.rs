@@ -13,8 +13,8 @@ use narad_wire::client::{LossView, LostCopyView, LostPartitionView};
 use narad_wire::error::WireError;
 use serde_json::json;
 
-/// Runs the command. `deaths` is the node's death count from the accepted loss report; without it the loss is listed
-/// first.
+/// Runs `narad cluster forget`. `deaths` is how often the node had been marked dead in the data loss report that the
+/// operator accepted; without it the report is printed first.
 ///
 /// # Errors
 /// [`CliError`] of a call or of the output; also when the node was not given up although that was wanted.
@@ -146,7 +146,8 @@ fn sizes(partitions: &[LostPartitionView]) -> String {
     }
 }
 
-/// Old copies on the disk that is given up, those first that may hold records which exist nowhere else.
+/// Lists the leftover partition copies on the forgotten node's disk, first those that may hold the only copy of a
+/// record.
 fn old_copies(copies: &[LostCopyView]) -> String {
     if copies.is_empty() {
         return String::new();

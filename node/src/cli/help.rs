@@ -31,7 +31,7 @@ fn subcommand(command: Command, globals: &[Arg]) -> Command {
                 arg.hide(rare)
             });
         }
-        // A node is no client, so the global options are not named.
+        // The global options are for client commands, so the help of commands that start a node omits them.
         "serve" => {}
         _ => {
             let flags = globals.iter().filter_map(Arg::get_long);

@@ -37,7 +37,7 @@ const OPENING: Duration = Duration::from_secs(5);
 /// Polling interval while partitions open.
 const OPENING_PAUSE: Duration = Duration::from_millis(20);
 
-/// `narad import`.
+/// The arguments of `narad import`.
 #[derive(Debug, clap::Args)]
 pub struct ImportArgs {
     /// The Go Narad's HTTP address
@@ -84,7 +84,7 @@ fn parse_node(text: &str) -> Result<(String, String), &'static str> {
 impl ImportArgs {
     fn authorities(&self) -> CliResult<Vec<CertificateDer<'static>>> {
         let read = |path: &PathBuf| File::read(path)?.certificates();
-        // With --tls off the directory need not have the file.
+        // With --tls off, the certificate directory need not contain a CA certificate.
         let cluster = self.certs_dir.as_ref().map(|dir| dir.join(CA_FILE));
         let mut all = cluster
             .and_then(|path| read(&path).ok())
@@ -108,7 +108,7 @@ struct Import<'a> {
     state: ImportState,
     /// The ids of the destination's topics when the run began. Saved positions for other ids are ignored.
     incarnations: BTreeSet<u64>,
-    /// The source's topics of this run, by their names at the destination.
+    /// The source topics that this run imports, keyed by their names at the destination.
     filled: BTreeMap<String, String>,
     report: Report,
     progress: Progress,
@@ -118,7 +118,7 @@ pub(super) async fn run(session: &Session, args: ImportArgs) -> CliResult {
     let (user, timeout) = (args.from_user.as_deref(), session.options().deadline);
     let from = Source::new(&args.from, user, args.authorities()?, timeout)?;
     let mut state = ImportState::open(&args.state, &from.url)?;
-    // Only this call tells a cluster's identity. The node that it asks about does not matter.
+    // This request is made only for the cluster id in its response, so the node that it names does not matter.
     let cluster = session.node_removal_status("import", None).await?;
     state.bind_to_cluster(cluster.cluster)?;
     let mut names = Vec::new();
@@ -197,7 +197,7 @@ impl Import<'_> {
         }
         let here = self.create(&topic, name.as_str()).await?;
         self.report.topics += 1;
-        // Attached now, a child would get its parent's records on top of its own.
+        // A child topic attached now would get copies of its parent's records in addition to its own imported ones.
         if let Some(parent) = parent.as_ref().filter(|_| !here.attached) {
             self.advise_attach(&topic, &name, parent);
         }
@@ -246,7 +246,7 @@ impl Import<'_> {
         self.report.attach.push(command);
     }
 
-    /// The saved position, or the partition's start.
+    /// The partition's saved import checkpoint, or a new one at its start.
     fn position(
         &self,
         topic: &Topic,
@@ -274,7 +274,8 @@ impl Import<'_> {
         short.map(|(_, one)| one)
     }
 
-    /// Waits until the partitions are open, and have the records of earlier runs, which may be on their way.
+    /// Waits until the destination partitions are open and hold the records of earlier imports, which may still be in
+    /// transit.
     async fn opened(&self, topic: &Topic, mut here: TopicView) -> CliResult<TopicView> {
         let until = Instant::now() + OPENING;
         while Instant::now() < until
@@ -301,8 +302,8 @@ impl Import<'_> {
         ))
     }
 
-    /// The source's child has copies of its parent's records, which the child here gets from its own parent. Records
-    /// that were produced to the child itself cannot be told from those, so what is left out is listed.
+    /// A child topic's records are not imported, since the destination copies them from the parent again. Records
+    /// produced directly to the child look the same as those copies, so the report lists the omission.
     fn leave_to_parent(&self, topic: &Topic, here: &TopicView) -> CliResult {
         let left = topic.partition_stats.iter().map(|partition| {
             let mut position = self.position(topic, partition, here);

@@ -19,13 +19,13 @@ use std::path::PathBuf;
 
 /// A node refuses record times beyond the retention. This allows for transit time and clock skew.
 const MARGIN_MS: u64 = 60_000;
-/// JSON writes a control character in six bytes.
+/// JSON escapes a control character as six bytes, the most that one input byte can grow.
 const JSON_GROWTH: usize = 6;
-/// Room for field names and numbers.
+/// Bytes allowed for field names and numbers in a line of JSON input.
 const JSON_FIELDS_BYTES: usize = 1 << 10;
 const BYTE_ORDER_MARK: &[u8] = "\u{feff}".as_bytes();
 
-/// A copied record keeps its time, or gets the oldest that the topic takes.
+/// Keeps a copied record's timestamp, or raises it to the oldest that the topic's retention accepts.
 pub(super) fn clamp_time_to_retention(mut record: Record, topic: &TopicView) -> Record {
     if topic.settings.retention_ms > 0 && record.time > WallMs(0) {
         record.time = record.time.max(WallMs(
@@ -51,7 +51,7 @@ pub(super) fn parse_delay(text: &str) -> Result<u64, String> {
     crate::units::parse_with_unit(text)
 }
 
-/// `narad produce`.
+/// The arguments of `narad produce`.
 #[derive(Debug, Args)]
 pub struct ProduceArgs {
     /// The topic
@@ -119,7 +119,8 @@ impl ProduceArgs {
         Ok(extras)
     }
 
-    /// Gives the records their random ids, or makes sure that `--dedup-id` goes to one alone. `used` says whether it has.
+    /// Gives the records random dedup ids, or ensures that only one record gets `--dedup-id`. `used` tracks whether
+    /// one has.
     pub(super) fn apply_dedup_ids(
         &self,
         records: &mut Vec<(u64, Record)>,
@@ -146,12 +147,12 @@ impl ProduceArgs {
         Ok(())
     }
 
-    /// Whether each line is a value, byte for byte.
+    /// Whether each input line is used unparsed as a record's value.
     fn is_plain(&self) -> bool {
         !self.from_json && self.key_separator.is_none()
     }
 
-    /// The longest line that a record of so many bytes can take.
+    /// The longest input line that can encode a record of the given size.
     pub(super) fn line_max(&self, record_bytes: usize) -> usize {
         if self.from_json {
             (record_bytes + EXTRAS_MAX_BYTES) * JSON_GROWTH + JSON_FIELDS_BYTES
@@ -190,7 +191,7 @@ impl ProduceArgs {
         ))
     }
 
-    /// Adds the records of a batch with their line numbers, up to the first line that cannot be read.
+    /// Converts a batch of input lines to records with their line numbers, up to the first line that cannot be parsed.
     pub(super) fn records(&self, batch: Batch, into: &mut Vec<(u64, Record)>) -> CliResult {
         let (mut reader, extras) = (Reader::new(&LINE_NAMES), self.extras()?);
         for (number, line) in (batch.first..).zip(batch.values) {

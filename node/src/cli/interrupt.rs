@@ -30,7 +30,7 @@ pub struct Interrupt {
 }
 
 impl Interrupt {
-    /// Takes SIGINT and SIGTERM over. Call it before any other thread exists.
+    /// Starts handling SIGINT and SIGTERM. Call this before any other thread exists.
     ///
     /// # Panics
     /// When the kernel refuses to block signals or no thread can be made.
@@ -64,7 +64,7 @@ impl Interrupt {
         self.wanted.borrow().is_some()
     }
 
-    /// Waits for the signal.
+    /// Waits for SIGINT or SIGTERM.
     pub async fn signalled(&mut self) {
         // Waiters are woken one at a time, so each also checks the value: once one has seen the signal, all see it.
         let seen = self.clone();
@@ -87,7 +87,7 @@ impl Interrupt {
             .is_none()
     }
 
-    /// Runs something until it ends (Some) or a signal comes first (None, and it is dropped).
+    /// Runs a future to completion, or drops it and returns `None` if a stop signal arrives first.
     pub async fn unless_interrupted<T>(&mut self, work: impl Future<Output = T>) -> Option<T> {
         until(work, self.signalled()).await
     }
@@ -150,7 +150,7 @@ fn unanswered() -> CliError {
 
 fn end_at_last(as_json: bool) {
     std::thread::sleep(LAST);
-    // Standard error may be the very pipe that is full.
+    // Writing to standard error could block too, if it shares the full pipe with standard output.
     std::thread::spawn(move || unanswered().report(as_json));
     std::thread::sleep(Duration::from_millis(100));
     std::process::exit(EXIT_AT_ONCE);

@@ -11,21 +11,21 @@ use std::io::{self, BufRead, BufReader, Read, Stdin};
 use std::path::Path;
 use tokio::sync::mpsc;
 
-/// Records of one batch at most: one call carries them, well inside the node's limit.
+/// Most records per batch. A batch is one produce request, and stays well within the node's limit.
 pub const BATCH_RECORDS: usize = 2_000;
 /// Bytes of one batch, after which it is closed: small enough to share group commits with others.
 pub const BATCH_BYTES: usize = 1 << 20;
 /// Batches read ahead of the ones that are being sent.
 const BATCHES_AHEAD: usize = 2;
-/// Buffer of the input.
+/// Size of the read buffer for the input.
 const READ_BUFFER_BYTES: usize = 256 << 10;
 
-/// Lines that go to the cluster in one call.
+/// Input lines that are sent to the cluster in one produce request.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Batch {
-    /// Number of its first record, from 1: the line number.
+    /// The line number of the batch's first record, counted from 1.
     pub first: u64,
-    /// The values.
+    /// The contents of the batch's input lines.
     pub values: Vec<Vec<u8>>,
 }
 
@@ -40,14 +40,14 @@ impl Batch {
     }
 }
 
-/// Where records come from.
+/// Where `narad produce` gets its records.
 #[derive(Debug)]
 pub enum Source {
-    /// Standard input.
+    /// Records are read from standard input.
     Stdin,
-    /// A file.
+    /// Records are read from a file.
     File(File),
-    /// So many records of so many bytes.
+    /// Synthetic records are generated, with a given count and size.
     Generated {
         /// The number of records.
         count: u64,
@@ -59,7 +59,7 @@ pub enum Source {
 /// Size limits for input records and batches.
 #[derive(Clone, Copy, Debug)]
 pub struct BatchLimits {
-    /// Longest value.
+    /// The largest allowed record value, in bytes.
     pub record_max: usize,
     /// A batch is closed when its records have so many bytes.
     pub batch_bytes: usize,

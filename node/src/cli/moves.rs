@@ -16,10 +16,10 @@ use std::time::{Duration, Instant};
 
 /// Consecutive polls without moves after which the cluster counts as at rest.
 const QUIET_LOOKS: u32 = 2;
-/// Finished moves shown to people; `--json` shows what the nodes remember.
+/// Most finished moves in the text output; `--json` shows the nodes' whole history.
 const FINISHED_SHOWN: usize = 20;
 
-/// Runs the command.
+/// Runs `narad cluster moves`.
 ///
 /// # Errors
 /// [`CliError`] of a call or of the output; with `--wait`, when the time is over.
@@ -50,7 +50,7 @@ pub async fn run(
     .await
 }
 
-/// What a move has found damaged at its source, if anything.
+/// Describes the corrupt data that a partition move found on its source node, if any.
 pub(super) fn describe_damage(one: &MoveView) -> Option<String> {
     let MoveView {
         topic,
@@ -89,7 +89,7 @@ fn history_table(view: &MovesView) -> String {
     let mut rows = table(&heads);
     for one in &view.finished {
         let split = &one.split;
-        // In ms, without saying so in each cell: the table has a line for that.
+        // Durations are printed in ms without a unit, which the table states once.
         let part = |us: u64| match us {
             0 => "-".to_owned(),
             us => format!("{:.2}", us as f64 / 1_000.0),
@@ -162,7 +162,7 @@ pub fn interrupted_error() -> CliError {
     )
 }
 
-/// Running moves in one line.
+/// Summarizes the running partition moves in one line.
 #[must_use]
 pub fn summary(view: &MovesView, planned: usize) -> String {
     let left: u64 = view.moves.iter().map(|one| one.bytes_left).sum();
@@ -197,7 +197,7 @@ fn overview(view: &MovesView) -> String {
 }
 
 fn running(moves: &[MoveView]) -> String {
-    // Most of the time nothing is frozen, and the width is needed for other things.
+    // Show freeze details only while a partition is frozen, which is rare, to keep the table narrow.
     let frozen = moves.iter().any(|one| one.frozen_for_us > 0);
     let mut heads = vec![
         "partition",

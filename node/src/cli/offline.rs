@@ -178,7 +178,7 @@ fn text(report: &Report, dir: &Path) -> String {
     text
 }
 
-/// `narad verify`.
+/// The arguments of `narad verify`.
 #[derive(Debug, Args)]
 pub struct VerifyArgs {
     /// A node's data directory, or any directory inside it
@@ -186,7 +186,7 @@ pub struct VerifyArgs {
     pub dir: PathBuf,
 }
 
-/// `narad dump`.
+/// The arguments of `narad dump`.
 #[derive(Debug, Args)]
 pub struct DumpArgs {
     /// A segment (.seg) or WAL file

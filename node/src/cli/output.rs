@@ -34,7 +34,7 @@ impl BufferedStdout {
         }
     }
 
-    /// One line of text.
+    /// Writes one line of text to standard output.
     ///
     /// # Errors
     /// When it cannot be written; a gone reader is [`super::error::CliError::broken_pipe`].
@@ -43,7 +43,7 @@ impl BufferedStdout {
         Ok(())
     }
 
-    /// A record's bytes, then a newline: as they are, but escaped on a terminal.
+    /// Writes a record's bytes and a newline. The bytes are escaped only on a terminal.
     ///
     /// # Errors
     /// As [`BufferedStdout::line`].
@@ -65,13 +65,13 @@ impl BufferedStdout {
         Ok(())
     }
 
-    /// One JSON document on one line.
+    /// Writes a value as one line of JSON.
     ///
     /// # Errors
     /// As [`BufferedStdout::line`].
     pub fn json(&mut self, value: &impl Serialize) -> CliResult {
         if self.terminal {
-            // JSON lets DEL and the C1 controls stand as they are.
+            // JSON serialization does not escape DEL and the C1 control characters.
             let text = serde_json::to_string(value)?;
             return self.line(escaped(&text, |c| format!("\\u{:04x}", u32::from(c))));
         }
@@ -122,8 +122,8 @@ impl Default for BufferedStdout {
     }
 }
 
-/// Columns that tables and notes may take: [`MAX_WIDTH`], or what the terminal has where that is less. What is laid
-/// out wider loses its last columns there, and those say what went wrong.
+/// The width available to tables and notes: the terminal's, at most [`MAX_WIDTH`]. A wider table would lose its last
+/// columns, which hold the error details.
 #[must_use]
 pub fn width() -> u16 {
     let columns = u16::try_from(TerminalSize::of_stdout().columns).unwrap_or(MAX_WIDTH);
@@ -149,7 +149,7 @@ pub fn table(heads: &[&str]) -> Table {
     table
 }
 
-/// A table as lines, without blanks at their ends.
+/// Renders a table as text, without trailing spaces.
 #[must_use]
 pub fn render(table: &Table) -> String {
     table
@@ -182,7 +182,7 @@ pub fn wrap(text: &str) -> String {
     out
 }
 
-/// Between two lines of progress where standard error is no terminal.
+/// Interval between progress lines when standard error is not a terminal.
 const LOG_EVERY: Duration = Duration::from_secs(5);
 
 /// Progress output on standard error: one updating line on a terminal, periodic lines elsewhere, nothing with
@@ -301,9 +301,9 @@ pub fn bytes_for_json(bytes: &[u8]) -> (&'static str, String) {
 /// The dimensions of a terminal.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct TerminalSize {
-    /// Columns.
+    /// The terminal's width, in characters.
     pub columns: usize,
-    /// Rows.
+    /// The terminal's height, in lines.
     pub rows: usize,
 }
 
@@ -335,7 +335,7 @@ impl TerminalSize {
         }
     }
 
-    /// The lines of `text` that there is room for. The last row is left to the cursor.
+    /// Clips the lines of `text` to the terminal's size, leaving the last row for the cursor.
     pub(super) fn clip_lines(self, text: &str) -> Vec<String> {
         let all = text.lines().count();
         let room = self.rows.saturating_sub(1).max(1);

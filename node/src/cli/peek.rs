@@ -19,13 +19,13 @@ use narad_wire::client::{FullRecord, JobState, JobView, JobsQuery, TopicView};
 use std::collections::BTreeSet;
 use std::time::Instant;
 
-/// Records and bytes asked for at a time.
+/// Most records and most bytes per read request.
 const BATCH: (u64, u32) = (1_000, 1 << 20);
 
 /// Characters of a value that a table shows.
 const SHOWN_CHARS: usize = 30;
 
-/// Runs the command.
+/// Runs `narad peek`.
 pub(super) async fn run(session: &Session, args: PeekArgs) -> CliResult {
     match (args.in_flight, args.delayed) {
         (true, _) => return jobs(session, &args, JobState::InFlight).await,

@@ -15,24 +15,24 @@ use std::os::fd::AsFd;
 use std::os::unix::fs::MetadataExt;
 use std::time::{Duration, Instant};
 
-/// How long the process that started this one may leave the first line unread; see [`Pipe::is_read_after_exit`].
+/// How long the parent process may leave the first line of output unread; see [`Pipe::is_read_after_exit`].
 const FIRST_READ: Duration = Duration::from_secs(2);
-/// Polling interval for a pipe that could not be shrunk.
+/// Interval between checks that the output pipe is empty, if its capacity could not be reduced to one page.
 const LOOK_EVERY: Duration = Duration::from_micros(200);
 
 /// Writes lines to a pipe on standard output, each only after the previous one was read.
 pub(super) struct Pipe {
     usual_bytes: i32,
-    /// The line that is being handed over, and how much of it is written.
+    /// The line that is being written to the pipe, and how many of its bytes are written.
     line: Vec<u8>,
     written: usize,
-    /// When the first line was offered, until it is read.
+    /// When the first line was written to the pipe; cleared once that line is read.
     unread_since: Option<Instant>,
     was_read: bool,
 }
 
 impl Pipe {
-    /// `None` where standard output is no pipe.
+    /// Wraps standard output, or returns `None` if it is not a pipe.
     pub(super) fn of_stdout() -> Option<Self> {
         let usual_bytes = fcntl(stdout(), FcntlArg::F_GETPIPE_SZ).ok()?;
         resize(1);
@@ -79,8 +79,8 @@ impl Pipe {
         self.written > 0
     }
 
-    /// Whether the process that started this one holds the other end and does not read: some programs wait for the
-    /// exit first, and would wait for ever.
+    /// Whether the parent process holds the pipe's read end without reading. Some programs wait for their child's exit
+    /// before they read, which would deadlock.
     pub(super) fn is_read_after_exit(&self) -> bool {
         !self.was_read
             && self.written > 0
@@ -151,7 +151,7 @@ fn events(wait: Duration) -> io::Result<PollFlags> {
 
 fn unread_bytes() -> io::Result<libc::c_int> {
     let mut bytes: libc::c_int = 0;
-    // SAFETY: this request writes one int.
+    // SAFETY: this ioctl writes one int.
     Errno::result(unsafe { libc::ioctl(libc::STDOUT_FILENO, libc::FIONREAD, &raw mut bytes) })?;
     Ok(bytes)
 }

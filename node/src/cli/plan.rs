@@ -1,11 +1,11 @@
-//! A plan of moves, as a table with its notes.
+//! Formats a plan of partition moves as a table with notes.
 
 use super::output::{render, table};
 use super::units;
 use narad_core::plural::counted;
 use narad_wire::client::PlanView;
 
-/// The steps and notes of a plan, for people.
+/// Formats the partition moves and notes of a plan as human-readable text.
 #[must_use]
 pub(super) fn format_plan(view: &PlanView) -> String {
     let mut text = if view.steps.is_empty() && view.later.is_empty() {

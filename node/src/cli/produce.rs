@@ -25,8 +25,8 @@ use std::pin::pin;
 use std::time::{Duration, Instant};
 use tokio::sync::mpsc;
 
-/// Calls in flight: enough to share group commits, few enough that a lost connection leaves few
-/// answers unknown.
+/// Most produce requests in flight: enough to share group commits, few enough that a lost connection leaves few
+/// outcomes unknown.
 const IN_FLIGHT: usize = 4;
 /// How long a batch is retried after transient errors, unless `--timeout` is given.
 const GIVE_UP_AFTER: Duration = Duration::from_secs(60);
@@ -52,7 +52,7 @@ struct Tally {
     last: u64,
 }
 
-/// Runs the command.
+/// Runs `narad produce`.
 ///
 /// # Errors
 /// [`CliError`] naming the first record that was not acknowledged.
@@ -186,7 +186,7 @@ async fn pump(
     failure.map_or(Ok(()), Err)
 }
 
-/// Bytes of a batch: a tenth of a second's worth at most, so that a slow rate is steady.
+/// The batch size in bytes: at most a tenth of a second at the rate limit, so that a slow rate is steady.
 fn batch_bytes(rate: Option<u64>) -> usize {
     match rate {
         Some(rate) if rate > 0 => usize::try_from(rate / 10)
@@ -196,7 +196,7 @@ fn batch_bytes(rate: Option<u64>) -> usize {
     }
 }
 
-/// Counts a batch; false when no more should be read.
+/// Adds a finished batch to the totals. Returns `false` if no more input should be read.
 fn settle(done: Sent, tally: &mut Tally) -> bool {
     tally.records += done.committed + done.accepted;
     tally.committed += done.committed;
@@ -218,18 +218,18 @@ fn settle(done: Sent, tally: &mut Tally) -> bool {
 
 /// An event in the produce loop.
 enum Event {
-    /// A batch was read, or could not be.
+    /// The next batch of input lines, or the error from reading it.
     Read(CliResult<Batch>),
     /// The input is at its end.
     End,
     /// A stop signal arrived.
     Interrupted,
-    /// A batch is done.
+    /// A batch's produce request has finished.
     Sent(Sent),
 }
 
-/// Waits for whatever comes first. An input that waits (a terminal, a pipe) or a pause for the rate
-/// never keeps finished calls from counting.
+/// Waits for the next event of the produce loop. Blocked input or a rate-limit pause never delays the handling of
+/// finished requests.
 async fn next_event<F: Future<Output = Sent>>(
     room: bool,
     early: Duration,
@@ -262,7 +262,7 @@ async fn next_event<F: Future<Output = Sent>>(
     select(pin!(read), pin!(sent)).await.factor_first().0
 }
 
-/// How much too early the next batch would be for the wanted rate.
+/// How long to wait before the next batch to stay within the rate limit.
 fn early(rate: Option<u64>, bytes: u64, began: Instant) -> Duration {
     match rate {
         Some(rate) if rate > 0 => {
@@ -273,7 +273,7 @@ fn early(rate: Option<u64>, bytes: u64, began: Instant) -> Duration {
     }
 }
 
-/// How one batch ended.
+/// The outcome of producing one batch.
 #[derive(Default)]
 struct Sent {
     committed: u64,
@@ -354,7 +354,7 @@ fn unanswered(patience: Duration, before: Option<WireError>) -> WireError {
     })
 }
 
-/// Takes acknowledged records out; what is left was refused, and its reasons are returned.
+/// Removes the acknowledged records from a batch, and returns the errors of the refused ones that remain.
 fn take_results(
     records: &mut Vec<(u64, Record)>,
     results: Vec<Result<Stored, WireFault>>,

@@ -11,7 +11,7 @@ use narad_wire::client::{CancelOutcome, ConsumersView, JobAction, PurgeView, Unr
 use serde_json::json;
 use std::io::IsTerminal;
 
-/// `narad topic purge`.
+/// The arguments of `narad topic purge`.
 #[derive(Debug, clap::Args)]
 pub struct PurgeArgs {
     /// The topic
@@ -27,7 +27,7 @@ pub struct PurgeArgs {
     forget_ids: bool,
 }
 
-/// `narad topic cancel`.
+/// The arguments of `narad topic cancel`.
 #[derive(Debug, clap::Args)]
 pub struct CancelArgs {
     /// The topic
@@ -35,10 +35,10 @@ pub struct CancelArgs {
     /// The id that the job was produced with
     #[arg(long, value_name = "ID")]
     dedup_id: String,
-    /// Its key, if it has one
+    /// The job's key, if any
     #[arg(long, value_name = "KEY")]
     key: Option<String>,
-    /// Its partition, if its producer has named one
+    /// The partition, if the producer has named one
     #[arg(long, value_name = "P")]
     partition: Option<u32>,
 }
@@ -74,7 +74,7 @@ fn purged_records(view: &PurgeView) -> String {
     )
 }
 
-/// Says which ids and related records a purge leaves alone.
+/// Tells the user which dedup ids and related records a purge does not remove.
 async fn note_relatives(session: &Session, name: &str, forget_ids: bool) -> CliResult {
     let (topic, progress) = (
         session.locate(name).await?.topic,
@@ -232,7 +232,7 @@ pub(super) async fn settle(session: &Session, args: &RecordArgs, action: JobActi
     )
 }
 
-/// A holder's name, user and address as cells.
+/// Table cells with the name, user and address of a consumer that holds leases.
 pub(super) fn holder_cells([name, user, address]: [&str; 3]) -> [String; 3] {
     let name = match (name, address) {
         ("", "") => "(not seen)",

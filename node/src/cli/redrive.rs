@@ -1,4 +1,4 @@
-//! `narad topic redrive`.
+//! `narad topic redrive`: moves records from a dead-letter topic back to their original topics, or to another one.
 //!
 //! A record is acked only after it is durable in its new place. Records that the filter leaves go to the end of the
 //! dead-letter topic, since holding their leases would stop at the topic's `max_leases`. They are held instead where
@@ -31,7 +31,7 @@ const BATCH: ConsumeRequest = ConsumeRequest {
 /// Interval at which leases are extended. A lease that expired would count as a delivery.
 const RENEW_EVERY: Duration = Duration::from_millis(BATCH.visibility_ms as u64 / 3);
 
-/// `narad topic redrive`.
+/// The arguments of `narad topic redrive`.
 #[derive(Debug, clap::Args)]
 pub struct RedriveArgs {
     /// The dead-letter topic
@@ -81,14 +81,15 @@ impl RedriveArgs {
     }
 }
 
-/// The topics whose dead-letter topic this is. An older node's description leaves them out, so the list is asked.
+/// Finds the topics that send their dead letters to this topic by listing all topics, since older nodes omit them from
+/// the description.
 async fn sources(session: &Session, name: &str) -> CliResult<Vec<String>> {
     let mut topics = session.list_topics().await?;
     topics.retain(|topic| topic.settings.dead_letter == name);
     Ok(topics.into_iter().map(|topic| topic.name).collect())
 }
 
-/// The topics that records may go to.
+/// The possible destination topics of the redrive.
 async fn destinations(
     session: &Session,
     args: &RedriveArgs,
@@ -138,7 +139,7 @@ async fn store(
             (to, one.partition, one.record, !one.needs_hand_over)
         } else {
             let is_plain = record.origin().is_none();
-            // With its id, the copy would be dropped as a repeat of the record that is acked next.
+            // Drop the dedup id, or the copy would be discarded as a duplicate of the original, which is acked next.
             let extras = record.extras.as_ref().without_dedup_id();
             let record = Record { extras, ..record };
             (
@@ -172,8 +173,8 @@ async fn store(
     Ok(())
 }
 
-/// Follows a plan and answers how many records it moved to each destination. `held` gets the leases that are to be
-/// given back.
+/// Executes a redrive plan, and returns the number of records moved to each destination. `held` collects the leases to
+/// release afterwards.
 async fn drive(session: &Session, plan: &Plan<'_>, held: &mut Vec<Lease>) -> CliResult<Vec<u64>> {
     let from = &plan.from.name;
     let (mut moved, mut renewed) = (vec![0; plan.to.len()], Instant::now());
@@ -210,7 +211,7 @@ async fn drive(session: &Session, plan: &Plan<'_>, held: &mut Vec<Lease>) -> Cli
     Ok(moved)
 }
 
-/// Moves the records of a plan, and gives back the leases of all others.
+/// Redrives the records that the plan selects, and releases the leases of all other records.
 async fn carry_out(session: &Session, plan: &Plan<'_>) -> CliResult<Vec<u64>> {
     if let Some(refusal) = &plan.refused {
         return Err(refusal.clone());

@@ -11,7 +11,7 @@ const NAMED_MAX: (usize, usize) = (5, 20);
 pub(super) struct RefusedRecords(pub(super) Vec<(u64, WireError)>);
 
 impl RefusedRecords {
-    /// The error of a command that has sent the records up to number `last`.
+    /// Builds the CLI error that lists the refused records. `last` is the number of the last record sent.
     pub(super) fn into_error(mut self, last: u64) -> Option<CliError> {
         self.0.sort_by_key(|(number, _)| *number);
         let mut reasons: Vec<(&WireError, Vec<u64>)> = Vec::new();
@@ -49,7 +49,7 @@ impl RefusedRecords {
     }
 }
 
-/// Ascending numbers, as in `records 2, 4 to 7`.
+/// Formats ascending record numbers as ranges, as in `records 2, 4 to 7`.
 fn named(numbers: &[u64]) -> String {
     let mut runs = numbers.chunk_by(|one, next| one + 1 == *next);
     let mut shown: Vec<String> = (runs.by_ref().take(NAMED_MAX.1))

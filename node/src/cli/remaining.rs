@@ -1,4 +1,4 @@
-//! What is left in a topic, and why a consumer does not get it.
+//! Counts the records that remain in a topic, and explains why they are not delivered to a consumer.
 //!
 //! Invariants: a partition of which nothing is known is named, never counted as empty.
 
@@ -10,13 +10,13 @@ use narad_wire::client::TopicView;
 use serde::Serialize;
 use std::time::{Duration, SystemTime};
 
-/// Partitions that a sentence names; JSON has all.
+/// Most partitions listed in a text message; JSON output lists all.
 const NAMED_MAX: usize = 10;
 
-/// Sums over partitions; the names are those of `topic describe --json`.
+/// A topic's remaining records, summed over its partitions. Field names match `topic describe --json`.
 #[derive(Debug, Default, Serialize)]
 pub(super) struct RemainingRecords {
-    /// A consumer would get these now.
+    /// The number of records that are ready for delivery now.
     ready: u64,
     oldest_ready_ms: u64,
     in_flight: u64,
@@ -42,8 +42,8 @@ struct Absent {
     failure: String,
 }
 
-/// A topic's partitions with their figures. That one has no log yet says nothing while its owner is dead: its records
-/// wait on other nodes.
+/// Fetches a topic's partition statistics. A partition without a log is not known to be empty while its owner is dead,
+/// since its records wait on other nodes.
 pub(super) async fn describe(session: &Session, topic: &str) -> CliResult<TopicView> {
     let (mut topic, located) =
         futures::try_join!(session.describe_topic(topic), session.locate(topic))?;
@@ -91,7 +91,7 @@ impl RemainingRecords {
         sum
     }
 
-    /// What owners say that they do not deliver now, a sentence for each reason.
+    /// One message for each reason why partition owners currently withhold records from delivery.
     pub(super) fn withheld_reasons(&self) -> Vec<String> {
         let awaited = match self.scheduled {
             0 => "a retry".into(),
@@ -140,12 +140,12 @@ impl RemainingRecords {
         (count > 0).then(|| CliError::new("unavailable", message, hint))
     }
 
-    /// Says all of it on standard error; nothing where nothing is left.
+    /// Prints a summary of the topic's remaining records to standard error, if any remain.
     pub(super) fn print_summary(&self) {
         self.lines().for_each(|line| eprintln!("narad: {line}"));
     }
 
-    /// The sentences of [`Self::print_summary`].
+    /// The lines about a topic's remaining records that [`Self::print_summary`] prints.
     pub(super) fn lines(&self) -> impl Iterator<Item = String> {
         let ready = describe_records(self.ready, "waiting for a consumer");
         let unreachable = named(

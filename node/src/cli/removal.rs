@@ -13,10 +13,11 @@ use std::time::Duration;
 
 /// Timeout for the preview before a real run. A node waits one second for an unresponsive owner.
 const PREVIEW_PATIENCE: Duration = Duration::from_secs(5);
-/// Most notes printed: all children of a topic fit, the sources of a much-used dead-letter topic may not.
+/// Most notes printed about affected topics. That covers all children of a topic, but perhaps not all sources of a
+/// dead-letter topic.
 const NOTES_MAX: usize = 128;
 
-/// `narad topic delete` and `narad topic detach`.
+/// The arguments of `narad topic delete` and `narad topic detach`.
 #[derive(Debug, clap::Args)]
 pub struct RemovalArgs {
     /// The topic
@@ -81,7 +82,7 @@ async fn announce(
     }
 }
 
-/// Whether the change itself would meet the same error.
+/// Whether an error of the preview would also fail the real delete or detach.
 fn is_refusal(error: &WireError) -> bool {
     use ErrorCode::{Invalid, Refused, UnknownTopic};
     matches!(error.code(), Some(Invalid | Refused | UnknownTopic))

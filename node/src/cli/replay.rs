@@ -18,10 +18,10 @@ use narad_wire::limits::READ_MAX_BYTES;
 use serde_json::{Map, Value};
 use std::time::{Duration, Instant};
 
-/// Records asked for at a time.
+/// Most records per replay request.
 const BATCH_RECORDS: u32 = 10_000;
 
-/// Refuses a range that makes no sense, before any node is asked.
+/// Validates the replay's range arguments before any request is sent.
 ///
 /// # Errors
 /// [`CliError`] of wrong usage.
@@ -44,7 +44,7 @@ struct Tally {
     at: u64,
 }
 
-/// Runs the command.
+/// Runs `narad replay`.
 ///
 /// # Errors
 /// [`CliError`] of a call or of the output; also when records could not be read.

@@ -19,9 +19,8 @@ use narad_wire::pool::PeerPool;
 use serde_json::json;
 use std::path::{Path, PathBuf};
 
-/// Makes this thread and its children create files as the owner of the directory: an operator is root, the node is
-/// not, and could not open what root had left there. Root stays root where the owner cannot get at the directory, as
-/// in a copy of a disk.
+/// Makes this thread and its children create files as the data directory's owner, since the node could not open files
+/// left by root. Keeps root's identity if the owner cannot access the directory, as in a copy of a disk.
 fn write_as_owner_of(path: &Path) {
     use nix::unistd::{Gid, Uid, geteuid, setfsgid, setfsuid};
     use std::os::unix::fs::MetadataExt;
@@ -55,8 +54,8 @@ fn unusable(error: DataDirError) -> CliError {
     CliError::new("dataDir", error.to_string(), hint)
 }
 
-/// Refuses while a member that the log names leads, or knows a leader. A restored copy asks no address in its log. Its
-/// node looks for a leader when it starts, as every recovered node does.
+/// Refuses quorum recovery while any member in the Raft log is, or knows, a leader. A restored backup's members are
+/// not probed; its node looks for a leader at startup, as every recovered node does.
 async fn refuse_beside_leader(
     dir: &DataDir,
     standing: &Standing,
@@ -222,10 +221,10 @@ pub fn salvage(args: &SalvageArgs, global: &GlobalArgs) -> CliResult {
     out.flush()
 }
 
-/// `narad recover-quorum`.
+/// The arguments of `narad recover-quorum`.
 #[derive(Debug, Args)]
 pub struct RecoverQuorumArgs {
-    /// The data directory of the survivor
+    /// The survivor's data directory
     #[arg(value_parser = path_parser())]
     pub dir: PathBuf,
     /// Do it: changes of the metadata that only the lost voters had are lost
@@ -233,7 +232,7 @@ pub struct RecoverQuorumArgs {
     pub accept_loss: bool,
 }
 
-/// `narad salvage`.
+/// The arguments of `narad salvage`.
 #[derive(Debug, Args)]
 pub struct SalvageArgs {
     /// The data directory of the forgotten node

@@ -1,4 +1,4 @@
-//! `narad restore`.
+//! `narad restore`: creates a node's data directory from a backup.
 //!
 //! Invariants: no node starts on the directory before it is whole and has its final identity.
 
@@ -16,13 +16,13 @@ use std::path::{Path, PathBuf};
 /// The directory inside the new data directory in which the copy is made; the data directory may be a mount point.
 const STAGE: &str = "restoring";
 
-/// `narad restore`.
+/// The arguments of `narad restore`.
 #[derive(Debug, clap::Args)]
 pub struct RestoreArgs {
     /// One node's backup, DIR/ID
     #[arg(value_parser = path_parser())]
     backup: PathBuf,
-    /// Its new data directory: empty, or not there yet
+    /// The new data directory: empty, or not there yet
     #[arg(long, value_name = "DIR", value_parser = path_parser())]
     data_dir: PathBuf,
     /// The whole cluster is being restored, and this node starts first. Say it for exactly one node
@@ -89,7 +89,8 @@ fn make_first(dir: &Path) -> CliResult {
     })
 }
 
-/// Moves the copy into place. `node.json` comes last: without it no node takes the directory for its own.
+/// Moves the restored files into the data directory. `node.json` goes last, so that no node starts on a partial
+/// restore.
 fn install(copying: &DirectoryCopy, to: &Path, owner: &std::fs::Metadata) -> io::Result<()> {
     if nix::unistd::geteuid().is_root() {
         let paths = walk(&copying.partial)?;

@@ -106,7 +106,7 @@ pub(super) async fn check_loss(
     Ok(())
 }
 
-/// `narad cluster confirm-clock`.
+/// Runs `narad cluster confirm-clock`, by which an operator confirms that the wall clock is right after a jump.
 pub(super) async fn confirm_clock(
     session: &Session,
     node: &str,

@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 /// Refresh interval of `--watch`.
 pub const REFRESH_INTERVAL: Duration = Duration::from_millis(1_000);
 
-/// What a terminal shows.
+/// The lines currently on the terminal, kept so that only changed lines are redrawn.
 #[derive(Debug, Default)]
 pub struct Screen {
     lines: Vec<String>,
@@ -21,12 +21,12 @@ pub struct Screen {
 }
 
 impl Screen {
-    /// What to send so that a terminal of this size shows `text`, as far as it has room.
+    /// Returns the text and escape sequences that update the terminal to show `text`, clipped to its size.
     #[must_use]
     pub fn update(&mut self, text: &str, size: TerminalSize) -> String {
         let lines = size.clip_lines(text);
         let mut sent = String::new();
-        // A terminal that was resized has moved its lines about.
+        // Redraw everything after a resize, since the terminal has reflowed its lines.
         if self.size != size {
             sent.push_str("\x1b[2J");
             self.size = size;

@@ -10,7 +10,7 @@ fn size<T: TryFrom<u64>>(text: &str) -> Result<T, String> {
         .map_err(|_| "it is too large".into())
 }
 
-/// A flag that is on by itself, and off with `=false`.
+/// A boolean flag: `--flag` turns the setting on, and `--flag=false` turns it off.
 fn switch(flag: clap::Arg) -> clap::Arg {
     let flag = flag.num_args(0..=1).require_equals(true);
     flag.default_missing_value("true")
@@ -47,7 +47,7 @@ macro_rules! flags {
             mut_arg("delete_acked", switch),
             mut_arg("feed_only", switch),
             mut_arg("dedup_until_done", switch),
-            // `topic pause` is the way to set it.
+            // The paused setting is meant to be changed with `topic pause`.
             mut_arg("paused", |flag| switch(flag).hide(true)),
             mut_arg("dedup_window_ms", |flag| flag.visible_alias("dedup-window")),
         )]
@@ -58,7 +58,7 @@ macro_rules! flags {
         )* }
 
         impl TopicSettingArgs {
-            /// The values that were given, and which settings these are.
+            /// The topic settings given on the command line: their values, and which settings were given.
             pub(super) fn named(self) -> (Settings, Vec<Setting>) {
                 let named = [$(self.$field.is_some().then_some(Setting::$variant)),*];
                 let mut view = Settings::default();

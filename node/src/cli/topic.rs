@@ -200,7 +200,7 @@ pub(super) fn check_partition(topic: &TopicView, partition: Option<u32>) -> CliR
     }
 }
 
-/// Partitions by owner, as `n1 4, n2 4`.
+/// Formats how many partitions each node owns, as in `n1 4, n2 4`.
 fn spread(topic: &TopicView) -> String {
     let mut owners: BTreeMap<&str, u32> = BTreeMap::new();
     for partition in &topic.partitions {
@@ -336,7 +336,7 @@ fn pinned(topic: &TopicView) -> Vec<String> {
     partitions.iter().take(NAMED_MAX).map(sentence).collect()
 }
 
-/// The settings that are on or off.
+/// Prints a topic's boolean settings.
 fn switches(topic: &TopicView, out: &mut BufferedStdout) -> CliResult {
     let settings = &topic.all_settings;
     let feeds = match topic.children.is_empty() {
@@ -361,7 +361,7 @@ fn switches(topic: &TopicView, out: &mut BufferedStdout) -> CliResult {
     on.try_for_each(|(_, line)| out.line(line))
 }
 
-/// Warns of a child whose dead letters go to its parent, which feeds them to it again.
+/// Warns of a loop: a child topic's dead letters go to its parent, which copies them to the child again.
 fn dead_letter_loop(topic: &TopicView) -> Option<String> {
     let (name, parent) = (&topic.name, &topic.parent);
     (topic.attached && topic.settings.dead_letter == *parent).then(|| {

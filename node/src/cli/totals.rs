@@ -6,11 +6,11 @@ use super::units;
 use serde_json::{Map, Value};
 use std::time::Duration;
 
-/// How much went through a command, and how fast.
+/// The records and bytes that a CLI command has processed, and the time that it took.
 pub struct Totals {
-    /// Records.
+    /// The number of records processed.
     pub records: u64,
-    /// Their bytes.
+    /// The total size of the processed records, in bytes.
     pub bytes: u64,
     /// How long the command ran.
     pub took: Duration,

@@ -76,11 +76,11 @@ pub(super) async fn report(session: &Session, file: &Path) -> CliResult {
     )
 }
 
-/// Rounds of a trim. Each follows the partitions that have moved during the one before.
+/// Most rounds of `topic trim`. A further round covers the partitions that changed owner during the previous one.
 const TRIM_ROUNDS_MAX: usize = 3;
 
 pub(super) async fn trim(session: &Session, name: &str) -> CliResult {
-    // A description waits until a partition that has just moved is open at its new owner.
+    // Describing the topic waits until a partition that has just moved is open at its new owner.
     let epochs = async || {
         let topic = session.describe_topic(name).await?;
         CliResult::Ok(Vec::from_iter(topic.partitions.iter().map(|one| one.epoch)))

@@ -10,7 +10,7 @@ use narad_wire::view::UserView;
 use serde_json::{Value, json};
 use std::io::IsTerminal;
 
-/// `narad user`.
+/// The subcommands of `narad user`.
 #[derive(Debug, clap::Subcommand)]
 pub enum UserCommand {
     /// Add a user; asks for a password, or reads it from standard input
@@ -24,7 +24,7 @@ pub enum UserCommand {
     },
     /// List the users and their grants
     List,
-    /// Let a user do more
+    /// Give a user grants
     Grant(GrantArgs),
     /// Take grants away; running polls end within seconds
     Revoke(GrantArgs),
@@ -186,7 +186,7 @@ pub(super) async fn run(session: &Session, command: UserCommand) -> CliResult {
             )
         }
     };
-    // The token alone, so that it can go into a file. It is never shown again.
+    // Print only the token, so that the output can be redirected to a file. The token is never shown again.
     if !token.0.is_empty() {
         value["token"] = json!(token.0);
         text = token.0;

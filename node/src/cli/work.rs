@@ -34,14 +34,15 @@ use std::io::Write;
 use std::time::{Duration, Instant};
 use tokio::sync::watch;
 
-/// A running command takes three descriptors, and the usual limit is 1,024.
+/// Most concurrent child processes: each takes three file descriptors, and the usual limit is 1,024.
 const CONCURRENCY_MAX: i64 = 256;
-/// How long the end of a command may take: SIGTERM, SIGKILL, and the rest of its standard error.
+/// Time allowed for terminating a child process: SIGTERM, SIGKILL, and reading the rest of its standard error.
 const ENDING: Duration = TERM_GRACE.saturating_mul(3);
-/// How long a command that has died of a stop signal waits for the worker's own. Signals to many processes come in any order.
+/// After a child process dies of a stop signal, how long the worker waits to get that signal too. Signals sent to many
+/// processes arrive in any order.
 const SIGNAL_LAG: Duration = Duration::from_secs(2);
 
-/// `narad work`.
+/// The arguments of `narad work`.
 #[derive(Debug, clap::Args)]
 #[command(
     after_help = "The command gets the record's value on standard input, and NARAD_TOPIC, NARAD_PARTITION, NARAD_OFFSET, \
@@ -82,7 +83,7 @@ pub struct WorkArgs {
     /// How long a lease lasts if the worker dies: ms, or as in 5m (default: the topic's)
     #[arg(long, value_name = "MS", value_parser = parse_ms::<u32>)]
     pub visibility_ms: Option<u32>,
-    /// Its name in narad topic consumers (default: as in send-mail@host:4711)
+    /// Worker name in topic consumers (default: as in send-mail@host:4711)
     #[arg(long, value_name = "NAME", env = "NARAD_CONSUMER")]
     pub name: Option<String>,
     /// The program and its arguments
@@ -119,7 +120,7 @@ impl WorkArgs {
     }
 }
 
-/// What signals have asked for.
+/// The kind of shutdown that signals have requested from the worker.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Wish {
     Work,
@@ -127,20 +128,20 @@ enum Wish {
     EndCommands,
 }
 
-/// One run of the command.
+/// The state of one run of `narad work`.
 struct Run<'a> {
     args: &'a WorkArgs,
     topics: Topics,
     program: Program,
     wish: watch::Receiver<Wish>,
     bytes: Cell<u64>,
-    /// Commands that a stop has ended.
+    /// The number of child processes that the worker's shutdown has terminated.
     ended: Cell<u64>,
-    /// Why no more commands can be started.
+    /// The error that keeps the worker from starting any more child processes.
     obstacle: RefCell<Option<CliError>>,
 }
 
-/// Runs the command. Call it before any other thread exists.
+/// Runs `narad work`. Call this before any other thread exists.
 ///
 /// # Errors
 /// [`CliError`] when the command cannot be started, the topic cannot be consumed, or a stop has cut work short.
@@ -217,7 +218,7 @@ impl Run<'_> {
         result
     }
 
-    /// Names the topics whose settings keep the worker from doing as it was told.
+    /// Reports the topics whose settings conflict with the worker's command-line options.
     async fn note_settings(&self, session: &Session) {
         for name in self.topics.names() {
             let Ok(located) = session.locate(name).await else {
@@ -275,7 +276,7 @@ impl Run<'_> {
             return Ok(());
         }
         if exit.is_by_stop_signal() {
-            // The worker gives back uncounted what fails while it stops.
+            // A job that fails during the worker's shutdown is released without counting a delivery.
             until(self.wished(Wish::Finish), tokio::time::sleep(SIGNAL_LAG)).await;
         }
         let is_in = |codes: &[u8]| {
@@ -302,7 +303,7 @@ impl Run<'_> {
         }
     }
 
-    /// How a run ends that no call has failed.
+    /// The final result of `narad work` when no request to the cluster has failed.
     fn outcome(&self, records: u64) -> CliResult {
         if let Some(error) = self.obstacle.take() {
             return Err(error);
@@ -334,7 +335,8 @@ impl Run<'_> {
     }
 }
 
-/// Takes the stop signals over. Threads keep the times, since the main one can hang in a write to standard error.
+/// Starts handling the stop signals. Separate threads enforce the shutdown deadlines, since the main thread can block
+/// writing to standard error.
 fn take_signals(grace: Duration) -> watch::Receiver<Wish> {
     let mut signals = SigSet::from_iter([Signal::SIGINT, Signal::SIGTERM]);
     // SAFETY: ignoring a signal runs no code of ours, and no handler is set that this could put back.
@@ -365,7 +367,7 @@ fn take_signals(grace: Duration) -> watch::Receiver<Wish> {
     wish
 }
 
-/// A line on standard error. A worker goes on when nobody reads that.
+/// Writes a line to standard error. Write errors do not stop the worker.
 fn note(as_json: bool, text: &str) {
     let line = match as_json {
         true => format!("{}\n", serde_json::json!({ "progress": text })),
@@ -374,7 +376,7 @@ fn note(as_json: bool, text: &str) {
     let _ = std::io::stderr().write_all(line.as_bytes());
 }
 
-/// The totals. Standard output belongs to the commands.
+/// Prints the worker's totals to standard error, since standard output belongs to the child processes.
 fn report(
     as_json: bool,
     totals: &Totals,

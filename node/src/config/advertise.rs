@@ -9,7 +9,7 @@ use crate::user_input;
 use narad_core::ids::NodeId;
 use std::net::{IpAddr, SocketAddr, ToSocketAddrs, UdpSocket};
 
-/// `host:port` of the listener, the bulk channel and the admin port (or empty).
+/// The advertised `host:port` for RPC, for partition copies, and for HTTP (empty without that port).
 pub(super) fn advertised(
     args: &ServeArgs,
     binds: &BindAddresses,
@@ -69,7 +69,7 @@ pub(super) fn advertised(
     Some((text((host, port)), text(bulk), http))
 }
 
-/// This node's address among the founders, and those of the other nodes that are named.
+/// This node's address in the list of founding members, and the configured addresses of the other nodes.
 fn members<'a>(
     start: &'a Option<BootstrapMode>,
     node_id: Option<&NodeId>,
@@ -87,7 +87,7 @@ fn members<'a>(
     (own, others)
 }
 
-/// `HOST` or `HOST:PORT`; without a port it is the `bound` one.
+/// Parses an advertised `HOST` or `HOST:PORT`. The port defaults to the `bound` one.
 fn given(
     flag: &'static str,
     text: &str,

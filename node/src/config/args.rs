@@ -23,7 +23,7 @@ macro_rules! serve_args {
         }
 
         impl ServeArgs {
-            /// Takes what is absent here from `file`.
+            /// Fills the settings that are unset here from the configuration `file`.
             #[must_use]
             pub fn or(self, file: Self) -> Self {
                 Self { $($field: self.$field.or(file.$field),)* }

@@ -5,7 +5,7 @@ use std::fmt;
 /// One thing that is wrong with the configuration.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ConfigProblem {
-    /// The flag (its variable and file key have the same name).
+    /// The flag of the invalid setting. Its environment variable and file key have the same name.
     pub flag: &'static str,
     /// What is wrong and what to do.
     pub message: String,

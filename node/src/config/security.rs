@@ -6,14 +6,14 @@ use super::problems::Problems;
 use narad_wire::tls::TlsMode;
 use std::path::PathBuf;
 
-/// TLS and access of a node.
+/// A node's TLS and access control settings.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SecuritySettings {
     /// Where the certificates are; `None` while TLS is off.
     pub certs_dir: Option<PathBuf>,
-    /// TLS on every port.
+    /// The TLS mode, which applies to all of the node's ports.
     pub tls: TlsMode,
-    /// Logins and grants.
+    /// Whether requests need an authenticated user with a matching permission.
     pub access: AccessMode,
     /// Whether partition copies between nodes are encrypted.
     pub bulk_tls: bool,
@@ -40,7 +40,7 @@ impl SecuritySettings {
         problems.check(on || access == AccessMode::Off, "--access", || {
             "needs TLS, because nodes log in to each other by certificate".into()
         });
-        // The default would lock out the nodes that have no certificate yet.
+        // The default access mode would lock out the nodes that have no certificate yet.
         problems.check(
             tls != TlsMode::Optional || args.access.is_some(),
             "--access",

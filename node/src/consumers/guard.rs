@@ -23,12 +23,12 @@ use std::rc::Rc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-/// Gives its leases back on drop, unless it was [disarmed](LeaseGuard::disarm).
+/// Releases its leases for redelivery when dropped, unless it was [disarmed](LeaseGuard::disarm).
 pub(crate) struct LeaseGuard {
     shard: Rc<Shard>,
     topic: TopicId,
     leases: Vec<LeaseRef>,
-    /// The receipts of other nodes that granted the leases. They are held as long as ours.
+    /// Delivery receipts from the remote nodes that granted the leases, held until our consumer has the records.
     receipts: Vec<receipt::Client>,
 }
 
@@ -63,7 +63,7 @@ impl LeaseGuard {
         self.leases.clear();
     }
 
-    /// Gives the leases back at their present owners, since a partition may have moved.
+    /// Releases the leases at their partitions' current owners, since a partition may have moved.
     fn give_back(&mut self, how: Settle) {
         if self.leases.is_empty() {
             return;
@@ -126,7 +126,8 @@ impl Drop for Receipt {
         let Some(mut guard) = self.guard.take() else {
             return;
         };
-        // A stopping node ends its connections itself, and their consumers go on working.
+        // Keep the leases during shutdown: the node closes the connections itself, and the consumers are still
+        // processing.
         if self.line.has_ended() && !guard.shard.ctx.closing.load(Ordering::Relaxed) {
             guard.give_back(Settle::Abandon);
         }

@@ -47,7 +47,7 @@ pub(crate) async fn settle(
     Ok(settle_at_current_owners(shard, &topic, settle, leases).await)
 }
 
-/// As [`settle`], following partitions that have moved.
+/// Settles leases as [`settle`] does, and retries at the new owner if a partition has moved.
 pub(super) async fn settle_at_current_owners(
     shard: &Rc<Shard>,
     topic: &Arc<Topic>,
@@ -234,7 +234,8 @@ async fn settle_remote(
     .await
     {
         Ok(answers) => answers,
-        // An owner refuses this node only if it was removed from the cluster, so it will shut down soon.
+        // A partition owner refuses this node only after this node's removal from the cluster, so this node will shut
+        // down soon.
         Err(error) if error.code() == Some(ErrorCode::Refused) => {
             vec![Err(faults::shutting_down()); count]
         }

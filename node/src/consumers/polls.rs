@@ -109,8 +109,7 @@ impl<K: PartialEq + Clone + 'static, T: 'static> Polls<K, T> {
         }
     }
 
-    /// Whether a poll with this key is on standby, which means that the other node has returned no
-    /// records so far.
+    /// Whether a remote poll with this key is running without a waiting consumer, and so has returned no records yet.
     pub(crate) fn has_standby(&self, key: &K) -> bool {
         let standby = self.standby.borrow();
         standby
@@ -118,7 +117,7 @@ impl<K: PartialEq + Clone + 'static, T: 'static> Polls<K, T> {
             .any(|slot| slot.key == *key && slot.is_on_time())
     }
 
-    /// Becomes the waiter of a standby poll with this key.
+    /// Attaches the caller to a running remote poll with this key that no consumer is waiting for.
     pub(crate) fn adopt_standby(self: &Rc<Self>, key: &K) -> Option<PollWaiter<K, T>> {
         let mut standby = self.standby.borrow_mut();
         standby.retain(|slot| slot.is_on_time());
@@ -128,7 +127,7 @@ impl<K: PartialEq + Clone + 'static, T: 'static> Polls<K, T> {
         Some(self.wait_for(slot))
     }
 
-    /// Takes a recent result with this key that had no waiter.
+    /// Takes the cached result of a remote poll with this key that finished while no consumer was waiting.
     pub(crate) fn take_cached(&self, key: &K) -> Option<T> {
         self.expire(Instant::now());
         let mut cached = self.cached.borrow_mut();

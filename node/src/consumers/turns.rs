@@ -1,4 +1,5 @@
-//! Gives other owners their turns, so that a backlog at the consumers' own node does not starve records elsewhere.
+//! Schedules periodic polls of remote partition owners, so that a local backlog does not starve records on other
+//! nodes.
 
 use narad_core::ids::{MonoMs, TopicId};
 use std::collections::BTreeMap;
@@ -26,7 +27,7 @@ impl RemotePollSchedule {
         *calls == 0 && now() >= *rest_until
     }
 
-    /// Pauses the other owners' turns, because the last one returned no records.
+    /// Suspends polling remote owners first, because the last such poll returned no records.
     pub(super) fn back_off(&mut self, topic: TopicId, now: MonoMs) {
         self.0.insert(topic, (0, now.plus_ms(REST_MS)));
     }

@@ -9,7 +9,7 @@ use narad_core::ids::{MonoMs, NodeId, PartitionIndex, TopicId};
 use narad_wire::error::WireFault;
 use std::collections::BTreeMap;
 
-/// A topic, the partition that was named, and the node that was asked.
+/// The cache key of a remote read error: the topic, the requested partition if any, and the polled node.
 type Asked = (TopicId, Option<PartitionIndex>, NodeId);
 
 /// The errors of recent polls, each with its time.

@@ -23,7 +23,7 @@ use std::os::fd::{FromRawFd as _, IntoRawFd as _, OwnedFd};
 use std::rc::Rc;
 use std::sync::Arc;
 
-/// Answers `info`.
+/// Fills in the response to the `info` RPC, which identifies this node.
 pub(crate) fn fill_info(mut results: node::info_results::Builder<'_>, ctx: &NodeContext) {
     results.set_time_ms(crate::clock::wall_ms().0);
     results.set_cluster(ctx.cluster().map_or(0, |cluster| cluster.0));
@@ -114,7 +114,7 @@ fn refuse_removed(ctx: &NodeContext, id: &NodeId) -> Result<(), WireFault> {
     Ok(())
 }
 
-/// The control core's part of the interface between nodes.
+/// Handles the node-to-node RPCs for Raft, proposals, heartbeats and joins.
 pub(crate) struct ControlCalls {
     ctx: Arc<NodeContext>,
     pub(crate) sender: Arc<PeerIdentity>,

@@ -51,7 +51,7 @@ fn noted_before(core: &ControlCore, boot_id: &str) -> Option<(SavedClockState, b
     Some((saved.clock, same_boot))
 }
 
-/// Waits until the clock can be judged, which after a restore takes most of the members.
+/// Waits until the wall clock can be checked. After a restore from backup, that needs the times of most members.
 async fn first_verdict(core: &ControlCore, boot_id: &str) {
     let (clock, noted) = (&core.ctx.clock, noted_before(core, boot_id));
     let mut told = false;

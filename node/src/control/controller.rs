@@ -18,7 +18,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-/// Runs passes for as long as this node leads, beginning at once.
+/// Runs the controller's reconcile loop for as long as this node is the Raft leader. The first pass starts at once.
 pub(super) async fn run(core: &Rc<ControlCore>, term: u64) {
     let _quotas = glommio::spawn_local(watch_quotas(core.clone()));
     let tick = Duration::from_millis(core.ctx.config.timings.planner_tick_ms);
@@ -58,7 +58,7 @@ pub(super) async fn run(core: &Rc<ControlCore>, term: u64) {
     }
 }
 
-/// Compares the sizes that the heartbeats bring with the topics' quotas, until it is dropped.
+/// Keeps checking the partition sizes from heartbeats against the topics' quotas, until the future is dropped.
 async fn watch_quotas(core: Rc<ControlCore>) {
     let mut meta = core.ctx.meta.clone();
     let has_quota = |state: &Arc<MetaState>| {
@@ -181,7 +181,7 @@ async fn set_targets(core: &Rc<ControlCore>, steps: &[PlannedMove]) -> bool {
     join_all(proposals).await.into_iter().sum::<usize>() == steps.len()
 }
 
-/// Proposes a command. The error is for the log.
+/// Proposes a metadata command to Raft. The returned error is only for logging.
 async fn tell(core: &Rc<ControlCore>, command: Command) -> Result<(), String> {
     match core.propose_as_leader(&command).await {
         Ok((_, Reply::Done { .. })) => Ok(()),
@@ -236,7 +236,7 @@ impl ControlCore {
         found.unwrap_or_else(|| Rc::new(self.plan_rebalance(state)))
     }
 
-    /// The whole plan as if `node` were draining.
+    /// The complete plan of partition moves that draining `node` would cause.
     pub(super) fn preview_drain(&self, state: &MetaState, node: &narad_core::ids::NodeId) -> Plan {
         let beats = self.beats.borrow();
         let known = beats.disk_snapshot();

@@ -16,7 +16,7 @@ use std::collections::BTreeSet;
 use std::rc::Rc;
 use std::time::Duration;
 
-/// The Raft group by node id.
+/// The Raft group's leader, voters and learners, as node ids.
 pub(super) struct RaftGroup {
     pub(super) leader: NodeId,
     pub(super) voters: BTreeSet<NodeId>,
@@ -35,7 +35,7 @@ impl RaftGroup {
     }
 }
 
-/// One change that should be made to the group.
+/// One change that should be made to Raft's membership.
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Change {
     Admit {
@@ -75,7 +75,7 @@ impl ControlCore {
         if let Some(change) = self.wanted_change(state) {
             let leaves = || self.raft.membership().leaving.contains(self.id().as_str());
             if change == Change::Finish && leaves() {
-                // Finishing the change would remove this leader itself.
+                // Finishing the Raft membership change would remove this leader itself.
                 self.give_leadership_away(self.id()).await;
                 return;
             }
@@ -101,7 +101,7 @@ impl ControlCore {
             let id = member.id.clone();
             let addr = member.addr.clone();
             match membership.peer(member.id.as_str()) {
-                // A drained member that has left the group must not come back into it.
+                // A drained node that has left the Raft group must not be added again.
                 None if !member.draining => return Some(Change::Admit { id, addr }),
                 Some(peer) if peer.addr != addr => return Some(Change::Readdress { id, addr }),
                 None | Some(_) => {}

@@ -18,14 +18,14 @@ use std::time::Duration;
 /// The outcome of a founding member's bootstrap attempt.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum BootstrapOutcome {
-    /// There is no cluster yet: this node has founded it with the others.
+    /// No cluster existed, so this node has bootstrapped one with the other founding members.
     Founded,
-    /// The cluster runs already; it decides whether it knows this directory.
+    /// The cluster already exists, and its leader decides whether to accept this node's data directory.
     Exists,
 }
 
-/// What one founder answers about its disk. Raft's role or leader would not tell: a founder that has
-/// just been restarted has applied nothing and knows no leader, however much its log holds.
+/// The disk state that a founding member reports during bootstrap. Raft's status would mislead: a restarted node has
+/// applied nothing and knows no leader, however much its log holds.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 enum Answer {
     Runs { voters: BTreeSet<NodeId> },

@@ -22,7 +22,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{Notify, Semaphore};
 
-/// The latest summary from each shard.
+/// The latest status summary from each shard, from which heartbeats are built.
 type Summaries = Rc<RefCell<Vec<ShardSummary>>>;
 type Lease = Rc<RefCell<MoveLease>>;
 
@@ -103,7 +103,7 @@ fn follow_shard(core: Rc<ControlCore>, shard: usize, summaries: Summaries, urgen
                 .max(1);
             summaries.borrow_mut()[shard] = summary;
             publish(&core, &summaries.borrow());
-            // A heartbeat is only as fresh as its oldest summary.
+            // A heartbeat is only as fresh as the oldest shard summary in it.
             if is_urgent && summaries.borrow().iter().all(|one| one.applied >= seen.0) {
                 urgent.notify_one();
             }
@@ -252,7 +252,7 @@ fn take_answer(core: &Rc<ControlCore>, lease: &Lease, sent: MonoMs, answer: Hear
 /// Whether the leader that Raft names answers heartbeats.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct LeaderContact {
-    /// Heartbeats sent.
+    /// The number of heartbeats sent.
     sent: usize,
     /// The send time of the latest heartbeat that a leader answered.
     heard: MonoMs,

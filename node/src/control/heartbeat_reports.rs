@@ -200,7 +200,7 @@ impl DiskSnapshot {
     }
 }
 
-/// Targets that cancelled a move for lack of disk space, and when; bounded in time and number.
+/// The nodes that cancelled an inbound partition move for lack of disk space, and when; bounded in age and number.
 #[derive(Default)]
 struct NoRoom(VecDeque<(MonoMs, PartitionKey, NodeId)>);
 
@@ -346,8 +346,8 @@ impl ControlCore {
         // If this node led in the same term before and after the round, the round belongs to that term.
         let commit = match confirmed {
             Ok(_) if self.leads() && self.raft.term() == term => {
-                // Entries of Raft itself change no metadata, so the last command that is applied
-                // here stands for everything that the round covers.
+                // Raft's internal entries change no metadata, so the last applied command's index covers everything
+                // that the quorum has confirmed.
                 let state = self.state();
                 self.step_liveness(LivenessInput::Applied(&state));
                 Some(state.applied)
@@ -397,7 +397,8 @@ impl ControlCore {
             .may_promote(mono_ms(), owner, *deaths);
         match held {
             Ok(()) => Ok(()),
-            // The state machine refuses the promotion, with the reason that the target acts upon.
+            // The metadata state machine refuses this forced ownership change itself, with a reason that the move's
+            // target acts on.
             Err(PromotionRefusal::NotDead) => Ok(()),
             Err(PromotionRefusal::NotLeading) => Err(ProposeError::NotLeader {
                 leader: self.leader(),

@@ -31,7 +31,7 @@ pub(super) fn proposal_fault(error: ProposeError) -> WireFault {
     }
 }
 
-/// A refused registration, with the reason that the other side acts upon.
+/// The error for a refused registration, with a machine-readable reason for the joining node.
 fn refusal(state: &MetaState, request: &JoinRequest, refusal: &Refusal) -> WireFault {
     let (code, detail) = match refusal {
         Refusal::MemberRemoved if state.forgotten.contains(&request.node) => {
@@ -60,7 +60,7 @@ fn register(request: &JoinRequest) -> Command {
 }
 
 impl ControlCore {
-    /// Registers a process. Repeatable: the same incarnation again changes nothing.
+    /// Registers a node's process with the cluster. Idempotent: a repeat from the same process changes nothing.
     pub(super) async fn handle_join(
         self: &Rc<Self>,
         request: JoinRequest,
@@ -167,8 +167,8 @@ impl ControlCore {
         Err(WireFault::new(ErrorCode::Refused, why).detail(refused::OTHER_DISK))
     }
 
-    /// A known id with an empty disk has forgotten its votes and its log. Raft must forget it too
-    /// before it may come back; where that is not possible the node is refused.
+    /// A known node that returns with an empty disk has lost its Raft votes and log. It must be removed from Raft
+    /// before it rejoins, and is refused if that is not possible.
     async fn part_with_old_disk(self: &Rc<Self>, request: &JoinRequest) -> Result<(), WireFault> {
         let state = self.state();
         let Some(known) = state.members.get(&request.node) else {
@@ -213,7 +213,7 @@ impl ControlCore {
         };
         match changed {
             Ok(()) => Ok(()),
-            // The registration stands, and the controller admits every registered member.
+            // The node stays registered, and the controller later adds every registered member to Raft.
             Err(error) => {
                 tracing::info!(id, addr, %error, "will be admitted to Raft by the next pass");
                 self.replan.notify_one();

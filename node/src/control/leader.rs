@@ -99,7 +99,7 @@ fn show(core: &ControlCore, status: &RaftStatus) {
     metrics.leader.set(i64::from(heard));
 }
 
-/// Keeps the gauges that follow from the metadata.
+/// Keeps the metric gauges that derive from the cluster metadata up to date.
 fn follow_metadata(core: Rc<ControlCore>) {
     glommio::spawn_local(async move {
         let mut meta = core.ctx.meta.clone();

@@ -60,7 +60,7 @@ struct Windows {
     calls_before: Vec<u64>,
     /// Bytes sent and received before the current window.
     before: (u64, u64),
-    /// Bytes of old copies removed before the current window.
+    /// Bytes of moved partitions' old copies that were deleted before the current measurement window.
     removed_before: u64,
     /// Whether any bytes were copied in the previous window.
     copying: bool,
@@ -84,12 +84,12 @@ impl Windows {
         }
     }
 
-    /// Time left in the current window.
+    /// Time left in the copy throttle's current measurement window.
     fn left(&self) -> Duration {
         Duration::from_millis(WINDOW_MS).saturating_sub(self.began.elapsed())
     }
 
-    /// Time until the next check of the current window.
+    /// Time until the copy throttle next checks whether to end its measurement window.
     fn next_look(&self) -> Duration {
         let most = if self.copying { LOOK } else { Duration::MAX };
         self.left().min(most)

@@ -20,18 +20,19 @@ use std::time::Duration;
 /// accepts no Raft messages yet answers it.
 pub(super) const BOOTSTRAP_QUERY_KIND: u16 = 1_000;
 
-/// How long one call may take.
+/// Timeout of one request to another node's control core.
 fn deadline() -> Duration {
     Duration::from_millis(limits::PEER_CALL_MS)
 }
 
-/// Gives up the connection when the call showed that it is dead.
+/// Drops the pooled connection to a peer if the request's error shows that it is broken.
 fn noted<T>(pool: &PeerPool, addr: &str, result: Result<T, WireError>) -> Result<T, WireError> {
     if result.as_ref().is_err_and(WireError::connection_lost) {
         pool.failed(addr);
     }
     result.map_err(|error| match error {
-        // The leader refuses a removed node's certificate. A client must not take that for the end of its own login.
+        // The leader refuses a removed node's certificate. A client must not mistake that error for its own login
+        // being revoked.
         WireError::Fault(fault) if fault.detail == narad_wire::error::denied::LOGIN_ENDED => {
             crate::faults::shutting_down().into()
         }
@@ -73,12 +74,12 @@ pub(super) async fn connect_and_identify(
 }
 
 impl ControlCore {
-    /// The control core of another node.
+    /// Returns a connection to another node's control core.
     async fn peer(&self, node: &NodeId, addr: &str) -> Result<peer::Client, WireError> {
         self.peers.peer(node, addr).await
     }
 
-    /// Hands a command to the leader.
+    /// Forwards a metadata command to the leader, which proposes it to Raft.
     pub(super) async fn call_propose(
         &self,
         node: &NodeId,
@@ -156,7 +157,7 @@ impl ControlCore {
         noted(&self.peers, addr, answer.await)
     }
 
-    /// The cluster as the node at `addr` sees it.
+    /// Fetches the cluster's member list from the node at `addr`.
     pub(super) async fn call_members(&self, addr: &str) -> Result<MembersView, WireError> {
         let call = self.pool.node(addr).await?.members_request();
         let limit = Duration::from_millis(limits::STATUS_QUERY_TIMEOUT_MS);

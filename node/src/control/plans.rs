@@ -70,7 +70,7 @@ impl ControlCore {
     }
 }
 
-/// A plan for operators: at most [`limits::PLAN_STEPS_MAX`] of its steps, and how many there are.
+/// Converts a move plan for display: at most [`limits::PLAN_STEPS_MAX`] of its moves, and their total number.
 pub(super) fn describe(
     state: &MetaState,
     plan: &Plan,
@@ -123,7 +123,7 @@ pub(super) fn describe(
     }
 }
 
-/// A note with names in the place of ids.
+/// Formats a planner's note, with topic names in place of ids.
 fn note(state: &MetaState, note: &PlanNote) -> String {
     let PlanNote::ManualTargetDead { key, target } = note else {
         return note.to_string();
@@ -146,7 +146,7 @@ pub(super) fn describe_blockers(holds: &[DrainHold]) -> Vec<String> {
         .collect()
 }
 
-/// The name of a partition's topic, or its incarnation when it is gone.
+/// The name of a partition's topic, or the topic's id if it was deleted.
 pub(crate) fn topic_name(state: &MetaState, key: PartitionKey) -> String {
     state
         .topics

@@ -16,13 +16,13 @@ use std::time::{Duration, Instant};
 
 /// Why one attempt to propose a command failed.
 enum Attempt {
-    /// Certainly not proposed.
+    /// The command was certainly not proposed to Raft, so a retry is safe.
     NotProposed {
         reason: String,
         /// The current leader, if the response named one.
         leader: Option<(NodeId, String)>,
     },
-    /// Perhaps proposed.
+    /// The command may have been proposed to Raft, so its outcome is unknown.
     Unknown(String),
 }
 
@@ -40,7 +40,7 @@ impl Retry {
         }
     }
 
-    /// Waits before the next attempt; `false` when the bound is reached.
+    /// Waits before the next attempt. Returns `false` once the deadline is reached.
     pub(super) async fn pause(&mut self) -> bool {
         if Instant::now() + self.pause >= self.until {
             return false;
@@ -144,7 +144,7 @@ impl ControlCore {
         Some((member.id.clone(), member.addr.clone()))
     }
 
-    /// Proposes as the leader; refused elsewhere.
+    /// Proposes a command to the local Raft instance. Fails if this node is not the leader.
     pub(super) async fn propose_as_leader(self: &Rc<Self>, command: &Command) -> ProposeResult {
         self.may_propose(command)?;
         if let Some(refusal) = self.refusal_if_target_full(command) {
@@ -199,7 +199,7 @@ impl ControlCore {
         }
     }
 
-    /// The read index, at the leader.
+    /// Returns Raft's read index for a linearizable read. This node must be the leader.
     pub(super) async fn read_index_as_leader(&self) -> Result<RaftIndex, ProposeError> {
         match self.raft.leader_read_index().await {
             Ok(index) => Ok(RaftIndex(index)),

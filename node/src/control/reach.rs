@@ -25,7 +25,7 @@ pub(super) struct PeerAddresses {
     wanted: Notify,
     /// Addresses with which members have tried to register: `--peers` does not list members that joined later.
     offered: RefCell<BTreeMap<NodeId, String>>,
-    /// The connection of each member that was heard last, and when.
+    /// For each member, the connection on which its latest message arrived, and the arrival time.
     speakers: RefCell<BTreeMap<NodeId, (Weak<PeerIdentity>, Instant)>>,
 }
 
@@ -35,7 +35,7 @@ fn registered<'a>(state: &'a MetaState, id: &NodeId, known: &'a str) -> &'a str 
 }
 
 impl PeerAddresses {
-    /// Where a member is reached now.
+    /// The address at which a cluster member is currently reachable.
     pub(super) fn addr(&self, state: &MetaState, id: &str, known: &str) -> String {
         let id = NodeId(id.to_owned());
         self.detours

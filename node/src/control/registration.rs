@@ -18,15 +18,15 @@ use std::time::Duration;
 
 /// Machine-readable reasons of a refused registration, in the fault's `detail`.
 pub(crate) mod refused {
-    /// The member was removed.
+    /// Registration is refused because the node was removed from the cluster.
     pub(crate) const REMOVED: &str = "member_removed";
     /// An operator removed the dead member with `narad cluster forget`.
     pub(crate) const FORGOTTEN: &str = "member_forgotten";
-    /// Another data directory is known under the id.
+    /// Registration is refused because a different data directory is registered under the node's id.
     pub(crate) const OTHER_DISK: &str = "other_disk";
-    /// The process that a restored copy would replace still answers.
+    /// A node restored from a backup is refused because the original process is still running.
     pub(crate) const ORIGINAL_RUNS: &str = "original_runs";
-    /// A newer process has registered.
+    /// Registration is refused because a newer process has registered under the node's id.
     pub(crate) const REPLACED: &str = "old_incarnation";
     /// The data directory belongs to another cluster.
     pub(crate) const OTHER_CLUSTER: &str = "other_cluster";
@@ -62,7 +62,7 @@ async fn keep_registered(core: &Rc<ControlCore>) -> Result<(), ControlError> {
             glommio::timer::sleep(Duration::from_millis(limits::RETRY_MAX_MS)).await;
             continue;
         }
-        // A heartbeat's answer may say that the leader does not know this incarnation.
+        // A heartbeat response may say that the leader does not know this process, which must then register again.
         if registered.wait_for(|is| !is).await.is_err() {
             return Ok(());
         }
@@ -75,7 +75,7 @@ async fn keep_registered(core: &Rc<ControlCore>) -> Result<(), ControlError> {
 enum Entry {
     /// An existing member, a joining node, or a founder that has bootstrapped the cluster.
     Member,
-    /// A founder with an empty disk, of a cluster that exists.
+    /// A founding member that starts with an empty disk although its cluster already exists.
     LateFounder,
 }
 
@@ -280,7 +280,7 @@ fn verdict(core: &ControlCore, fault: &WireFault) -> Option<ControlError> {
 /// Confirms with a read barrier that this node's metadata is current. Returns `false` if that must be retried.
 async fn confirm(core: &Rc<ControlCore>, registered: RaftIndex) -> bool {
     let limit = Duration::from_millis(limits::BARRIER_RETRY_MS);
-    // A joiner receives the log only now.
+    // A joining node starts to receive the Raft log only after it has registered.
     let caught_up = core.raft.wait_applied(registered.0, limit).await;
     if caught_up.is_ok() {
         core.finish_rejoin().await;

@@ -101,7 +101,8 @@ pub(super) async fn prepare_raft_dir(
     Ok(whole)
 }
 
-/// Gives other voters the time for an election, and looks for their leader. They may have joined since the copy was made.
+/// Waits long enough for the other voters to hold an election, then looks for their leader. Voters may have joined
+/// since the backup was made.
 async fn listen(ctx: &NodeContext, peers: &PeerPool, called: &Cell<PeerContact>) -> Option<String> {
     let until = Instant::now() + 2 * Duration::from_millis(ctx.config.timings.election_max_ms);
     loop {
@@ -114,8 +115,8 @@ async fn listen(ctx: &NodeContext, peers: &PeerPool, called: &Cell<PeerContact>)
     }
 }
 
-/// Makes the node of a restored directory the sole voter of metadata without addresses. As after a lost quorum, new
-/// topics get other ids, and a node that knows more does not follow.
+/// Makes a restored node the sole Raft voter, and clears the members' addresses. As after a quorum recovery, new
+/// topics get fresh ids, and nodes with newer metadata cannot follow it.
 pub(crate) async fn make_sole_voter(
     root: &Path,
     id: &NodeId,
@@ -206,7 +207,7 @@ async fn be_taken_out(
     tracing::info!(
         "the restored node waits for a leader among the other voters, and for its original to be silent"
     );
-    // Time for an election, and for the original's silence to be noticed after it.
+    // Allow time for an election, and for the new leader to notice that the node which this backup replaces is silent.
     let until = Instant::now() + 3 * Duration::from_millis(ctx.config.timings.dead_after_ms);
     let mut warned = false;
     loop {
@@ -225,7 +226,8 @@ async fn be_taken_out(
                 Err(fault) if fault.code == ErrorCode::NotMember => {
                     return Err(ControlError::Removed(ctx.id.to_string()));
                 }
-                // Waiting would let the copy take over as soon as the original restarts.
+                // Fail now: if it kept retrying, the restored node would displace the original node at the original's
+                // next restart.
                 Err(fault) if fault.detail == refused::ORIGINAL_RUNS => {
                     return Err(ControlError::Refused(fault.to_string()));
                 }

@@ -92,7 +92,7 @@ impl RaftTransport for PeerTransport {
                 known,
                 answered: false,
             };
-            // The deadline covers the connection too.
+            // The deadline includes the time to connect to the peer.
             rpc::with_deadline(deadline, self.send(target, &addr, request, deadline))
                 .await
                 .inspect(|_| awaited.answered = true)

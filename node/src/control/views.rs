@@ -64,8 +64,8 @@ impl ControlCore {
         self.raft.barrier(limit).await.is_ok()
     }
 
-    /// The leader's address, when it is another node and not too many views are being forwarded
-    /// (two nodes that take each other for the leader must not ask in circles without a bound).
+    /// The address of a remote leader, unless too many status requests are already being forwarded. The limit stops an
+    /// endless loop between two nodes that each believe the other leads.
     fn whom_to_ask(&self) -> Option<(String, tokio::sync::SemaphorePermit<'_>)> {
         if self.leads() {
             return None;
@@ -77,7 +77,8 @@ impl ControlCore {
         Some((addr, self.forwarded.try_acquire().ok()?))
     }
 
-    /// The members, as applied here. `local`: no leader has confirmed it, so it may be old.
+    /// Lists the members from this node's metadata. `local` marks the list as unconfirmed by a leader, and possibly
+    /// stale.
     fn members_view(&self, local: bool) -> MembersView {
         let state = self.state();
         let status = self.raft.status();
@@ -145,7 +146,7 @@ impl ControlCore {
         }
     }
 
-    /// What the planner would do now, or with `draining` drained.
+    /// The partition moves that the planner would start now, or if the node `draining` were drained.
     pub(super) async fn plan_view(
         self: &Rc<Self>,
         draining: Option<NodeId>,
@@ -258,7 +259,7 @@ fn not_current(why: ProposeError) -> WireFault {
         .retry_after_ms(100)
 }
 
-/// Old copies on the node's disk that the metadata still knows of.
+/// The leftover copies of moved partitions that the metadata still lists on the node's disk.
 fn lost_copies(state: &MetaState, node: &NodeId) -> Vec<LostCopyView> {
     let mut copies = Vec::new();
     for (key, assignment) in state.assignments() {

@@ -9,9 +9,9 @@ use std::os::fd::AsRawFd;
 use std::os::unix::fs::{DirBuilderExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
-/// Bytes between two syncs, so that a copy never leaves the disk much to catch up with.
+/// Bytes copied between two syncs, so that a backup never builds up many dirty pages.
 const STEP_BYTES: u64 = 64 << 20;
-/// Room for one cloned file: the partial block at its end, and the file system's own records of it.
+/// Disk space allowed per reflinked file: its last partial block, and the file system's metadata.
 const CLONE_BYTES: u64 = 64 << 10;
 /// Most attempts to get a consistent read of files that keep changing.
 const READINGS_MAX: usize = 100;
@@ -21,9 +21,9 @@ pub(crate) struct DirectoryCopy {
     from: PathBuf,
     to: PathBuf,
     pub(crate) partial: PathBuf,
-    /// The file system shares blocks between a file and its copy.
+    /// Whether the file system supports reflinks, which share blocks between a file and its copy.
     clones: bool,
-    /// Free bytes that the copy leaves to a node on the same disk.
+    /// Disk space that the copy must leave free for a node on the same disk, in bytes.
     reserve_bytes: u64,
 }
 
@@ -150,7 +150,8 @@ impl DirectoryCopy {
         Err(at(dir)(io::Error::other("its files keep changing")))
     }
 
-    /// Refuses files of these sizes unless they fit, and on the original's disk leave a tenth of what was free.
+    /// Fails unless files of these sizes fit at the destination. On the source's disk, a tenth of the free space must
+    /// remain.
     pub(crate) fn check_free_space(&self, sizes: impl IntoIterator<Item = u64>) -> io::Result<()> {
         let most = if self.clones { CLONE_BYTES } else { u64::MAX };
         let bytes: u64 = sizes.into_iter().map(|size| size.min(most)).sum();
@@ -165,7 +166,7 @@ impl DirectoryCopy {
         Ok(())
     }
 
-    /// Copies the first `bytes` of a file, unless nobody `waits` for it any more.
+    /// Copies the first `bytes` of a file. Aborts once `waits` reports that the requester has gone.
     pub(crate) fn copy_file(
         &self,
         path: &Path,

@@ -23,7 +23,8 @@ impl VolatileStorage {
         danger(&real, &format!("{major}:{minor}"), &mounts)
     }
 
-    /// Whether a backup there is worthless. The operator can copy one away from the other places.
+    /// Whether a backup on this kind of storage is worthless. From the other kinds, the operator can still copy it
+    /// away.
     pub(crate) fn refuses_backup(self) -> bool {
         matches!(self, Self::Tmpfs | Self::RamDisk | Self::PrivateTmp)
     }

@@ -10,7 +10,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpStream};
 use std::os::fd::AsRawFd;
 use std::time::{Duration, Instant};
 
-/// How long a listener that does not answer is waited for.
+/// Timeout of the test connection that checks whether a port has a listener.
 const ANSWER: Duration = Duration::from_secs(1);
 
 /// How long a port may stay taken after its process has ended: the kernel takes an io_uring apart,
@@ -19,7 +19,7 @@ const LEFT_BEHIND: Duration = Duration::from_secs(3);
 /// Pause between two probes of a port that is taken.
 const PAUSE: Duration = Duration::from_millis(50);
 
-/// As [`look`], but retries while the sockets of an exited process close.
+/// Checks that a port is free with [`look`], retrying while the sockets of an exited process close.
 pub(super) fn probe(addr: SocketAddr) -> Result<()> {
     patiently(|| look(addr))
 }

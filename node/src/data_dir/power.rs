@@ -8,7 +8,7 @@ use std::io;
 /// Syncs the file system of an open file. A killed process or a `cp` leaves names and extents that are visible and not
 /// durable, and new records would depend on them.
 pub(super) fn sync_file_system(file: &File) -> io::Result<()> {
-    // The first call also reports an earlier error of any file there.
+    // The first `syncfs` call also reports an earlier write error of any file on that file system.
     Ok(nix::unistd::syncfs(file).or_else(|_| nix::unistd::syncfs(file))?)
 }
 

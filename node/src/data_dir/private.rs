@@ -21,7 +21,7 @@ pub(crate) fn create_dirs(dir: &Path) -> io::Result<()> {
     fs::create_dir_all(&dir)?;
     for made in dir.ancestors().take(missing) {
         let mode = fs::metadata(made)?.permissions().mode();
-        // Some network file systems have no modes.
+        // Some network file systems do not support permission bits.
         let _ = fs::set_permissions(made, Permissions::from_mode(mode | 0o055));
     }
     let mut parents = dir.ancestors().skip(1).take(missing);
@@ -34,7 +34,8 @@ pub(crate) fn restrict_to_owner(dir: &Path) {
     let Err(error) = close(dir) else {
         return;
     };
-    // A volume may belong to another account. Its contents are the node's own.
+    // A mounted volume may belong to another account, so changing its mode may fail. The files in it are the node's
+    // own.
     let mut entries = fs::read_dir(dir).into_iter().flatten().flatten();
     if !entries.all(|entry| entry.file_name() == "lost+found" || close(&entry.path()).is_ok()) {
         tracing::warn!(dir = %dir.display(), %error, "other accounts may read the data directory: run chmod o-rwx on it");

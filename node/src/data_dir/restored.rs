@@ -17,7 +17,7 @@ use std::path::Path;
 use std::time::UNIX_EPOCH;
 
 const WITNESS: &str = "start.json";
-/// Where the copy's own Raft directory is kept until its node has caught up.
+/// Where a restored backup's Raft directory is kept until its node has caught up with the cluster.
 pub(crate) const OLD_RAFT_DIR: &str = "raft.restored";
 /// An empty file: an operator has made this node the sole voter, and it has not led since.
 pub(crate) const RECOVERED_MARKER_FILE: &str = "recovered";
@@ -82,7 +82,7 @@ pub(super) fn prepare(dir: &Path, said: Option<bool>) -> Result<bool, DataDirErr
 
 fn is_copy(path: &Path) -> std::io::Result<bool> {
     let file = match File::open(path) {
-        // A new directory, or one of a release that did not write this file.
+        // The marker file is missing: the directory is new, or comes from a release that did not write one.
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(false),
         file => file?,
     };
@@ -141,7 +141,7 @@ pub(crate) fn delete_old_raft_dir(dir: &Path) -> Result<(), DataDirError> {
     if !aside.exists() {
         return Ok(());
     }
-    // Renamed first: half of a directory must never be put back.
+    // Rename before deleting, so that a half-deleted Raft directory is never put back after a crash.
     let _ = fs::remove_dir_all(&gone);
     fs::rename(&aside, &gone).map_err(io("rename", &aside))?;
     sync_dir(dir)?;

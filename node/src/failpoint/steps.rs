@@ -35,7 +35,7 @@ async fn fails(step: &str, key: PartitionKey, of: Option<(&NodeId, MoveId)>) -> 
     test.write_all(line.as_bytes()).await.is_ok() && test.read_exact(&mut [0]).await.is_ok()
 }
 
-/// How a step of the target fails. Calls are made, and their answers lost.
+/// The injected failure for a step of a move's target. Requests are still sent, but their responses are dropped.
 enum Failure {
     Local,
     Call,

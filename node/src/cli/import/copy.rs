@@ -1,4 +1,4 @@
-//! Copies one partition in order: first what earlier runs have left out, then what is new.
+//! Imports one partition in order: first the records that earlier runs skipped, then the new ones.
 
 use super::ImportArgs;
 use super::message::{Message, PayloadFidelity};
@@ -15,11 +15,11 @@ use narad_core::ids::WallMs;
 use narad_core::plural::counted;
 use narad_wire::limits::BATCH_MAX_BYTES;
 
-/// Records between two saved positions. They are in memory together.
+/// Records imported between two checkpoints. They are held in memory together.
 const STEP_RECORDS: usize = 128;
 /// Most skipped records per partition. Each is saved and listed, and this many indicate a common cause.
 const MISSING_MAX: usize = 10_000;
-/// How often one step is read again because the partition has moved meanwhile.
+/// How often a batch is read again because the source partition changed its owner during the read.
 const MOVES_MAX: usize = 4;
 
 pub(super) struct PartitionImport<'a> {
@@ -33,7 +33,7 @@ pub(super) struct PartitionImport<'a> {
     pub(super) progress: &'a Progress,
 }
 
-/// The Go Narad gives such a key to a record that comes without one.
+/// Whether a key looks like one that the source server generates for records without a key.
 fn looks_generated(key: &[u8]) -> bool {
     key.strip_prefix(b"key-").is_some_and(|counter| {
         let is_base36 = |byte: &u8| byte.is_ascii_digit() || byte.is_ascii_lowercase();
@@ -99,7 +99,8 @@ impl PartitionImport<'_> {
         Ok(())
     }
 
-    /// Reads the records at the leading offsets. Also returns the error that stopped the reading, if any.
+    /// Reads source records from the front of the offset list. Also returns the error that stopped the reading, if
+    /// any.
     async fn read(
         &mut self,
         step: &[u64],
@@ -191,7 +192,7 @@ impl PartitionImport<'_> {
                 return None;
             }
         };
-        // The Go Narad's limit is the same, but does not count the key.
+        // The source server has the same record size limit, but does not count the key.
         let most = RECORD_MAX_BYTES as usize;
         let lost_key =
             record.bytes() > most && record.key.take_if(|key| looks_generated(key)).is_some();
@@ -203,7 +204,8 @@ impl PartitionImport<'_> {
             missing.insert(offset, SkipReason::TooLarge);
             return None;
         }
-        // A node refuses a time that is far ahead, and would replace 0, which the digest includes.
+        // A node refuses a timestamp far in the future. It would replace a timestamp of 0, which would change the
+        // record's digest.
         let now = crate::clock::wall_ms();
         if record.time == WallMs(0) || record.time > now {
             record.time = now;

@@ -11,17 +11,17 @@ use serde::Deserialize;
 use serde::de::IgnoredAny;
 use serde_json::value::RawValue;
 
-/// Go takes nothing deeper for JSON.
+/// The deepest nesting that Go's JSON parser accepts.
 const GO_NESTING_MAX: usize = 10_000;
 
 /// How exactly a payload can be recovered from the response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum PayloadFidelity {
-    /// The exact bytes, whichever node responded.
+    /// The payload's exact bytes are recovered, whichever source node responded.
     Exact,
-    /// JSON, which is exact only from the partition's owner.
+    /// A JSON payload. Its bytes are exact only if the partition's owner responded; other nodes reformat JSON.
     Json,
-    /// Treated as text, although a JSON string with that content gives the same response.
+    /// The payload is treated as plain text, although a JSON string with that content gives the same response.
     Ambiguous,
 }
 
@@ -67,7 +67,7 @@ fn from_go(answer: &[u8], json_strings: bool) -> Option<Message> {
     Some(Message { record, form })
 }
 
-/// An answer in another layout, such as that of our own `/go` routes.
+/// Parses a response that is not in the Go server's exact layout, such as one from our `/go` compatibility routes.
 fn from_json(answer: &[u8]) -> Option<Message> {
     #[derive(Deserialize)]
     struct Fields {
@@ -124,7 +124,7 @@ fn unquote(quoted: &[u8]) -> Option<(Vec<u8>, &[u8])> {
     }
 }
 
-/// The text that Go would have answered in exactly this way, if there is one.
+/// The plain-text payload, if any, that the Go server would have encoded as exactly these bytes.
 fn as_text(payload: &[u8]) -> Option<String> {
     let text: String = serde_json::from_slice(payload).ok()?;
     let mut quoted = serde_json::to_string(&text).ok()?;

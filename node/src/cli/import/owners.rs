@@ -5,14 +5,15 @@ use crate::cli::CliResult;
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
-/// Where a partition is read.
+/// The source node from which an import reads a partition.
 #[derive(Clone)]
 pub(super) enum Route {
-    /// At `--from`, which is the only node.
+    /// The partition is read from the `--from` address, which is the source's only node.
     Alone,
-    /// At its owner.
+    /// The partition is read directly from the source node that owns it.
     Owner(Source),
-    /// At `--from`, which may forward the requests. Holds the reason why the owner is not used.
+    /// The partition is read from `--from`, which may forward the requests. Holds the reason why the owner is not
+    /// used.
     Forwarded(String),
 }
 
@@ -81,7 +82,7 @@ fn is_loopback(host: &str) -> bool {
     host.eq_ignore_ascii_case("localhost") || ip(host).is_some_and(|ip| ip.is_loopback())
 }
 
-/// The URL for a member's `HOST:PORT`, if the login is as safe there as at `from`.
+/// The URL for a source node's `HOST:PORT`, if sending credentials there is as safe as sending them to `from`.
 fn member_url(from: &str, addr: &str, has_login: bool) -> Result<String, &'static str> {
     const MALFORMED: &str = "is not HOST:PORT";
     let from = parse_url(from).ok_or(MALFORMED)?;

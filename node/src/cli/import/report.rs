@@ -59,13 +59,14 @@ pub(super) struct Report {
     pub(super) attach: Vec<String>,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     skipped: Vec<Skipped>,
-    /// Records in `gone` that an earlier run has skipped.
+    /// How many of the records that the source no longer has (`gone`) were skipped by an earlier import.
     #[serde(skip)]
     pub(super) skipped_and_gone: usize,
-    /// Payloads that were taken for text.
+    /// The number of ambiguous payloads that were imported as plain text rather than as JSON strings.
     #[serde(skip)]
     pub(super) ambiguous: usize,
-    /// JSON payloads that may have come through another node than their owner.
+    /// The number of JSON payloads that may have been reformatted, because they were not read from their partition's
+    /// owner.
     #[serde(skip)]
     pub(super) rewritten: usize,
 }
@@ -91,7 +92,7 @@ impl Report {
             }));
     }
 
-    /// Lists what this run and earlier ones have left out of a partition.
+    /// Adds to the report the records of a partition that this import and earlier ones have skipped.
     pub(super) fn add_partition_skips(
         &mut self,
         topic: &str,

@@ -1,4 +1,4 @@
-//! Reads one address of a Go Narad over HTTP. Nothing is changed or leased there.
+//! A read-only HTTP client for one node of the Go server from which records are imported. It takes no leases.
 
 use super::message::Message;
 use crate::cli::{CliError, CliResult};
@@ -14,7 +14,7 @@ use ureq::tls::{Certificate, RootCerts, TlsConfig};
 
 /// Concurrent requests to the source, which returns only one record per request.
 pub(super) const CONCURRENT_CALLS: usize = 16;
-/// Tries of one call.
+/// Most attempts of one HTTP request to the source server.
 const TRIES: u32 = 4;
 /// Retry delay, for a node that is busy or starting.
 const PAUSE: Duration = Duration::from_secs(1);
@@ -44,7 +44,7 @@ pub(super) struct Partition {
     pub(super) index: u32,
     pub(super) oldest_offset: u64,
     pub(super) high_watermark: u64,
-    /// Empty without a cluster.
+    /// The id of the node that owns the partition; empty if the source server is not clustered.
     #[serde(default)]
     pub(super) owner_node: String,
 }
@@ -64,14 +64,14 @@ pub(super) enum ReadOutcome {
     Failed,
 }
 
-/// `http://…` or `https://…` without a login.
+/// Validates the source's URL: `http://…` or `https://…`, without embedded credentials.
 pub(super) fn parse_url(text: &str) -> Option<Uri> {
     let uri: Uri = text.parse().ok()?;
     let fits = matches!(uri.scheme_str(), Some("http" | "https")) && !text.contains('@');
     fits.then_some(uri)
 }
 
-/// The system's authorities, and Mozilla's for a machine without any, beside `own`.
+/// The trusted CA certificates: `own`, the system's, and Mozilla's for a machine without any.
 fn roots(own: Vec<CertificateDer<'static>>) -> RootCerts {
     let system = rustls_native_certs::load_native_certs().certs;
     let all = own.iter().chain(&system);
@@ -94,9 +94,9 @@ pub(super) struct Source {
     agent: ureq::Agent,
     pub(super) url: String,
     authorization: Option<String>,
-    /// This is `--from`, without which no topic can be imported.
+    /// Whether this client talks to the `--from` address, without which no topic can be imported.
     is_first: bool,
-    /// Tries of a call that gets no answer.
+    /// Most attempts of a request that gets no response.
     tries: u32,
 }
 
@@ -121,7 +121,8 @@ impl Source {
         let config = ureq::Agent::config_builder()
             .http_status_as_error(false)
             .tls_config(TlsConfig::builder().root_certs(roots(authorities)).build())
-            // A proxy that does not see the login for --from does not see it for the owners either.
+            // If requests to --from bypass the HTTP proxy, so do those to partition owners, which keeps the
+            // credentials from it.
             .proxy(ureq::Proxy::try_from_env().filter(|proxy| !proxy.is_no_proxy(&uri)))
             .timeout_global(Some(timeout))
             .max_idle_connections(2 * CONCURRENT_CALLS)
@@ -144,7 +145,7 @@ impl Source {
         self.authorization.is_some()
     }
 
-    /// Another node of the same cluster, which it proves by having the same `topic`.
+    /// Creates a client for another source node, and checks that it is in the same cluster by comparing `topic`.
     pub(super) async fn connect_to_peer(&self, url: &str, topic: &Topic) -> CliResult<Self> {
         let mut sibling = Self {
             url: url.trim_end_matches('/').into(),
@@ -195,7 +196,7 @@ impl Source {
         Ok((status, body.read_to_vec()?))
     }
 
-    /// The status and the body of the last try.
+    /// Sends an HTTP request with retries, and returns the status and body of the last attempt.
     async fn call(&self, path: &str) -> CliResult<(u16, Vec<u8>)> {
         let mut tries = 0;
         loop {

@@ -17,7 +17,7 @@ pub(super) enum SkipReason {
     Unreadable,
     /// Key and payload exceed the topic's limit.
     TooLarge,
-    /// The payload was imported. The key, which looks generated, did not fit beside it.
+    /// The record was imported without its key, which looks auto-generated and would have exceeded the size limit.
     Key,
 }
 
@@ -34,7 +34,7 @@ pub(super) struct PartitionCheckpoint {
     pub(super) end_here: u64,
     /// The partition's end at the source, as last seen.
     pub(super) end_there: u64,
-    /// The source has deleted the topic, and a run has listed the records that were left.
+    /// The source has deleted the topic, and an import has already reported the records that were never copied.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub(super) abandoned: bool,
     /// The state file has only `next` for this partition, as early releases wrote it.
@@ -88,7 +88,7 @@ struct Saved {
     cluster: u64,
     /// The next offset by `TOPIC@INCARNATION/PARTITION`, so that a recreated destination topic is imported again.
     next: BTreeMap<String, u64>,
-    /// The full positions, with the same keys as `next`.
+    /// The complete import checkpoint of each partition, with the same keys as `next`.
     #[serde(default)]
     partitions: BTreeMap<String, PartitionCheckpoint>,
     /// Maps source topic names to destination names.
@@ -100,7 +100,7 @@ pub(super) struct ImportState {
     path: PathBuf,
     directory: File,
     saved: Saved,
-    /// Two imports with one file would store every record twice.
+    /// An exclusive lock: two imports that shared a checkpoint file would store every record twice.
     _lock: File,
 }
 
@@ -114,7 +114,7 @@ impl ImportState {
             )
         };
         let (directory, lock) = beside(path).map_err(|error| unwritable(path, &error))?;
-        // A file system without locks is no reason to refuse.
+        // If the file system does not support locks, the import continues without one.
         if let Err(TryLockError::WouldBlock) = lock.try_lock() {
             let message = format!("another import uses {}", path.display());
             return Err(CliError::new("file", message, "wait until it ends"));
@@ -140,8 +140,8 @@ impl ImportState {
         })
     }
 
-    /// Refuses a cluster other than the one that the positions are for. Starting over in the same file would lose them,
-    /// and would fill a restored copy a second time.
+    /// Refuses a destination cluster other than the one that the checkpoints are for. Starting over would lose the
+    /// checkpoints, and would import everything into a restored cluster a second time.
     pub(super) fn bind_to_cluster(&mut self, cluster: u64) -> CliResult {
         if cluster == 0 {
             return Ok(());
@@ -160,8 +160,8 @@ impl ImportState {
         Ok(())
     }
 
-    /// The incomplete partitions for which `is_deleted` holds, given the source's name and the incarnation here.
-    /// Each is returned by one run only, since no later one could do anything for it.
+    /// Returns the partly imported partitions for which `is_deleted` holds, given the source topic's name and the
+    /// destination topic's id. Only one run reports each, since no later run could complete it.
     pub(super) fn abandon_deleted_partitions(
         &mut self,
         is_deleted: impl Fn(&str, u64, &PartitionCheckpoint) -> bool,
@@ -217,7 +217,8 @@ impl ImportState {
     }
 }
 
-/// The file's directory and its lock file. The file itself is replaced, so it cannot hold a lock.
+/// Opens the checkpoint file's directory and a separate lock file. The checkpoint file is replaced on save, so it
+/// cannot hold a lock.
 fn beside(path: &Path) -> std::io::Result<(File, File)> {
     let path = std::path::absolute(path)?;
     let directory = path.parent().unwrap_or(&path);

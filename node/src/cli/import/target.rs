@@ -24,7 +24,7 @@ const GIVE_UP: Duration = Duration::from_millis(PRODUCER_GIVE_UP_MS);
 /// Digest length, enough to distinguish a batch's records from all others in a partition.
 const DIGEST_BYTES: usize = 12;
 
-/// A record to store.
+/// A record that was read from the import's source and is to be stored at the destination.
 pub(super) struct SourceRecord {
     /// The record's offset at the source.
     pub(super) offset: u64,
@@ -87,11 +87,12 @@ impl PartitionWriter<'_> {
         self.save()
     }
 
-    /// One attempt. Records with a known outcome leave `sent`. Returns one of the failures.
+    /// Sends the batch once, and removes records with a known outcome from the unconfirmed set `sent`. Returns one of
+    /// the failures.
     async fn send(&mut self, batch: &[SourceRecord]) -> CliResult<Option<WireError>> {
         let options = ProducerOptions {
             batch_bytes: BATCH_MAX_BYTES,
-            // One call keeps the order, and the flush sends it.
+            // The batch goes out in one produce request at the flush, which keeps its records in order.
             linger: GIVE_UP,
             // Disable the producer's retries, which would resend without checking for duplicates.
             give_up: Duration::ZERO,
@@ -156,7 +157,7 @@ impl PartitionWriter<'_> {
         Ok(arrived as u64)
     }
 
-    /// Takes the records that are in the partition off `sent`.
+    /// Searches the destination partition, and removes the records found there from the unconfirmed set `sent`.
     async fn look(&mut self) -> Result<(), WireError> {
         let (name, position) = (&self.topic.name, &mut self.position);
         let topic = self.session.describe_topic(name).await?;

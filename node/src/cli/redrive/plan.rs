@@ -27,7 +27,7 @@ pub(super) enum RecordAction {
     Hold,
 }
 
-/// The records of a partition up to one that is to be moved.
+/// Record counts for a prefix of a dead-letter partition that ends with a record to redrive.
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
 struct Reach {
     moves: u64,
@@ -39,13 +39,13 @@ struct Reach {
 #[derive(Default)]
 struct Scan {
     waiting: u64,
-    /// Up to the last record that is to be moved.
+    /// The record counts up to the partition's last record to redrive.
     all: Reach,
     /// The records reachable within the topic's lease limits while skipped records stay leased.
     held: Reach,
 }
 
-/// The records that pass the filters and belong in one destination.
+/// Counts of the dead letters that match the redrive's filters and go to one destination topic.
 #[derive(Clone, Copy, Default)]
 pub(super) struct DestinationCounts {
     pub(super) moves: u64,
@@ -54,7 +54,7 @@ pub(super) struct DestinationCounts {
     stays: u64,
 }
 
-/// Below which offsets of a partition records are moved, and the others requeued.
+/// A partition's offset limits for a redrive: below them, matching records are moved and other records are requeued.
 #[derive(Clone, Copy, Default)]
 struct Bounds {
     move_below: Offset,
@@ -73,19 +73,19 @@ pub(super) struct Plan<'a> {
     pub(super) without_destination: u64,
     bounds: Vec<Bounds>,
     pub(super) waiting: u64,
-    /// Records that pass the filters and fit the destination.
+    /// The number of dead letters that match the filters and fit the destination's size limit.
     pub(super) wanted: u64,
-    /// The `wanted` records that a consumer can get.
+    /// How many of the matching dead letters (`wanted`) the redrive can expect to lease.
     pub(super) expected: Count,
-    /// Records that pass the filters and do not fit the destination.
+    /// The number of dead letters that match the filters but are too large for the destination.
     pub(super) too_large: u64,
-    /// Records that pass the filters, and that an ordered topic keeps behind one of their key that stays.
+    /// The number of matching dead letters that an ordered topic blocks behind an unmoved record with the same key.
     pub(super) behind_key: u64,
-    /// Records that the children of the dead-letter topic get again.
+    /// The number of records requeued in the dead-letter topic, which its child topics then get again.
     requeued: u64,
-    /// Why the destination takes no record from this caller.
+    /// The error with which the destination topic refuses all records from this user.
     pub(super) refused: Option<CliError>,
-    /// Why wanted records are out of reach: the records in front of them cannot be requeued.
+    /// Why some matching dead letters cannot be leased: the records in front of them cannot be requeued.
     pub(super) stuck: Option<CliError>,
 }
 
@@ -203,13 +203,13 @@ impl<'a> Plan<'a> {
         Ok(scans)
     }
 
-    /// The refusals of single destinations, each with the records that stay for it.
+    /// The error of each destination topic that refuses records, with the number of dead letters left unmoved by it.
     pub(super) fn refusing_destinations(&self) -> impl Iterator<Item = (&CliError, u64)> {
         let all = self.closed.iter().zip(&self.shares);
         all.filter_map(|(refusal, share)| Some((refusal.as_ref()?, share.stays)))
     }
 
-    /// Whether the records are the dead letters of a delay child. They have had their delay.
+    /// Whether the dead letters come from a child topic with a delivery delay, which they need not wait for again.
     pub(super) fn skips_delay(&self, to: &TopicView) -> bool {
         to.delay_ms > 0 && to.settings.dead_letter == self.from.name
     }
@@ -221,7 +221,7 @@ impl<'a> Plan<'a> {
         self.to.iter().position(|to| to.name == name)
     }
 
-    /// The destinations that have any of these records, or else all of them.
+    /// The names of the destination topics that have records in this redrive, or of all destinations if none has.
     pub(super) fn destination_names(&self, records: fn(&DestinationCounts) -> u64) -> String {
         let has_none = self.shares.iter().all(|share| records(share) == 0);
         let all = self.to.iter().zip(&self.shares);
@@ -244,7 +244,7 @@ impl<'a> Plan<'a> {
         offset: Offset,
         record: &Record,
     ) -> RecordAction {
-        // A partition that was added meanwhile has only later records.
+        // A partition added since the plan was made holds only records newer than the plan.
         let bounds = self.bounds.get(partition.0 as usize).copied();
         let bounds = bounds.unwrap_or_default();
         let to = self
@@ -278,7 +278,7 @@ impl<'a> Plan<'a> {
             max_bytes: BATCH.max_bytes,
         };
         let mut scan = Scan::default();
-        // In an ordered topic: the keys of the records that stay, and how many wait behind those.
+        // For an ordered topic: the keys of the records that are not redriven, and how many records they block.
         let (mut held_keys, mut behind) = (HashSet::new(), 0);
         while ask.from < ask.to {
             let batch = session.peek_once_full(name, ask).await?;
@@ -354,7 +354,7 @@ impl<'a> Plan<'a> {
             });
             let withheld =
                 blocked_records(partition) + partition.backlog.delayed + partition.backlog.spent;
-            // Owners tell how many records they withhold, not which.
+            // Partition owners report how many records they withhold from delivery, but not which ones.
             exact &= withheld == 0 || moves == 0 || moves == scan.waiting;
             expected += moves.min(scan.waiting.saturating_sub(withheld));
             self.waiting += scan.waiting;
@@ -435,7 +435,7 @@ impl<'a> Plan<'a> {
         touches
     }
 
-    /// The records that are not moved, by reason.
+    /// Describes the dead letters that the redrive leaves in place, grouped by reason.
     fn left_out(&self) -> Vec<TouchView> {
         let (from, to) = (
             &self.from.name,

@@ -16,7 +16,7 @@ pub(super) fn ignore_lease_limit(topic: &mut TopicView) {
     }
 }
 
-/// Records that are due, and that their partition holds back for another cause than their key.
+/// Counts the due records that their partition does not deliver, for reasons other than per-key ordering.
 pub(super) const fn blocked_records(partition: &PartitionView) -> u64 {
     let backlog = &partition.backlog;
     backlog.blocked.saturating_sub(backlog.behind_key)

@@ -1,4 +1,4 @@
-//! The process that works on one record.
+//! The child process that `narad work` runs for one record.
 //!
 //! Invariants: a command has a session of its own, so the terminal's signals do not reach it; no
 //! process of its group outlives its job or this program; whatever it reads or writes, memory stays bounded.
@@ -23,20 +23,20 @@ use std::process::{Child, Command, ExitStatus, Stdio};
 use std::time::{Duration, Instant};
 use tokio::sync::oneshot;
 
-/// From SIGTERM to SIGKILL: enough to remove a temporary file.
+/// Time between SIGTERM and SIGKILL, enough for a child process to remove a temporary file.
 pub(super) const TERM_GRACE: Duration = Duration::from_secs(2);
 /// How long standard error is read after the exit, if another process keeps it open: enough for a `tee` to finish.
 const LINGER: Duration = Duration::from_secs(1);
-/// How often the exit is looked for while standard error is open, in ms.
+/// Interval between checks for the child's exit while its standard error is open, in ms.
 const LOOK_MS: u8 = 100;
-/// What a pipe holds, so that one read empties it.
+/// The read buffer's size: a pipe's capacity, so that one read empties the pipe.
 const READ_BYTES: usize = 64 << 10;
 /// Linux's `fcntl` command that chooses the signal of `O_ASYNC`. The crate `libc` does not name it.
 const F_SETSIG: libc::c_int = 10;
 
-/// Why no command runs for a record.
+/// Why the child process for a record could not be started.
 pub(super) enum SpawnError {
-    /// None would for any other.
+    /// The program itself cannot be started, so every other record would fail too.
     Program(CliError),
     Record(Failure),
 }
@@ -53,7 +53,8 @@ impl Program {
         });
         started.map_err(|error| {
             let hint = match errno(&error) {
-                // This program was started with the same arguments and limits, so the record makes the difference.
+                // The worker itself started with the same arguments and limits, so the record's variables must have
+                // caused the failure.
                 Some(Errno::E2BIG) if record_bytes > 0 => {
                     let why = format!("its key and headers, {record_bytes} bytes, do not fit into the environment");
                     return SpawnError::Record(why.into());
@@ -70,8 +71,8 @@ impl Program {
     }
 }
 
-/// Gives the new process a session, and has the kernel kill its group when one of the pipe's `ends` is closed. Only
-/// this program keeps them, so that also happens when it is killed. `PR_SET_PDEATHSIG` would leave grandchildren.
+/// Gives the child its own session, and has the kernel kill its process group when one of the pipe's `ends` closes.
+/// Only the worker holds them, so its death kills the group. `PR_SET_PDEATHSIG` would leave grandchildren.
 fn detach(ends: [RawFd; 2]) -> io::Result<()> {
     let group = setsid()?;
     for end in ends {
@@ -80,36 +81,37 @@ fn detach(ends: [RawFd; 2]) -> io::Result<()> {
             (F_SETSIG, libc::SIGKILL),
             (libc::F_SETFL, libc::O_ASYNC),
         ] {
-            // SAFETY: the descriptor is open, and these commands take a number.
+            // SAFETY: the descriptor is open, and these `fcntl` commands take an integer argument.
             Errno::result(unsafe { libc::fcntl(end, setting, value) })?;
         }
     }
     // Ignoring a signal discards one that came for this program's group before `setsid`.
     for stop in [Signal::SIGINT, Signal::SIGTERM] {
         for action in [SigHandler::SigIgn, SigHandler::SigDfl] {
-            // SAFETY: neither action runs code of ours.
+            // SAFETY: neither signal disposition installs a handler.
             unsafe { signal(stop, action) }?;
         }
     }
-    // The signals that this program blocks would stay blocked in the command.
+    // Reset the signal mask, or the child process would inherit the worker's blocked signals.
     Ok(SigSet::empty().thread_set_mask()?)
 }
 
-/// How a command has ended by itself.
+/// The exit status and last error line of a child process that the worker did not terminate.
 pub(super) struct Exit {
     pub(super) status: ExitStatus,
     last_line: String,
 }
 
 impl Exit {
-    /// Whether it has died of a signal that asks for a stop, or says so as shells do.
+    /// Whether the child process died of a stop signal, or exited with the code by which shells report that.
     pub(super) fn is_by_stop_signal(&self) -> bool {
         let told = || Some(self.status.code()? - 128);
         let signal = self.status.signal().or_else(told);
         matches!(signal, Some(libc::SIGHUP | libc::SIGINT | libc::SIGTERM))
     }
 
-    /// Whether it has the code with which shells, `env` and the dynamic loader say that they could not start a program.
+    /// Whether the exit code is one by which shells, `env` and the dynamic loader report that a program could not
+    /// start.
     pub(super) fn is_spawn_failure(&self) -> bool {
         matches!(self.status.code(), Some(126 | 127))
     }
@@ -130,7 +132,7 @@ impl Exit {
 /// A command that has started. Dropping it kills its process group.
 pub(super) struct RunningCommand {
     group: Pid,
-    /// See [`detach`].
+    /// The pipe whose closing makes the kernel kill the child's process group; see [`detach`].
     _leash: (PipeReader, PipeWriter),
     status: oneshot::Receiver<io::Result<ExitStatus>>,
     last_line: oneshot::Receiver<String>,
@@ -138,17 +140,18 @@ pub(super) struct RunningCommand {
 
 impl RunningCommand {
     fn spawn(exec: Exec, task: &Task) -> io::Result<Self> {
-        // A file in memory needs no writer, so a command may read it late, in part or never.
+        // Standard input is an in-memory file. Unlike a pipe it needs no writer, so the child may read it late, in
+        // part or never.
         let input = File::from(memfd_create(c"narad-record", MFdFlags::MFD_CLOEXEC)?);
         input.write_all_at(&task.record.value, 0)?;
-        // The standard library forks and reports errors. It never gets to its own exec.
+        // The standard library only forks and reports errors: the `pre_exec` hook calls `execve` itself.
         let mut command = Command::new("/");
         command.stdin(input).stderr(Stdio::piped());
         let leash = io::pipe()?;
         let ends = [leash.0.as_raw_fd(), leash.1.as_raw_fd()];
-        // SAFETY: between fork and exec it makes only system calls, and allocates nothing.
+        // SAFETY: between fork and exec the hook makes only system calls, and allocates nothing.
         unsafe { command.pre_exec(move || detach(ends).and_then(|()| Err(exec.call()))) };
-        // The thread comes first, so that no command begins which then cannot be watched.
+        // Spawn the monitoring thread first, so that no child process starts without one.
         let (hand_over, handed) = std::sync::mpsc::channel();
         let ((exited, status), (said, last_line)) = (oneshot::channel(), oneshot::channel());
         std::thread::Builder::new().spawn(move || {
@@ -167,7 +170,8 @@ impl RunningCommand {
         })
     }
 
-    /// Waits for the command. If `end` comes first, the command is ended and fails in that way, whatever its exit code.
+    /// Waits for the child process. If `end` resolves first, the child is terminated and the job gets that failure,
+    /// whatever the exit code.
     pub(super) async fn finish(
         mut self,
         end: impl Future<Output = Failure>,
@@ -175,7 +179,7 @@ impl RunningCommand {
         let mut cut = None;
         let status = until(&mut self.status, async { cut = Some(end.await) }).await;
         let Some(status) = status else {
-            // The group may have ended by itself just now.
+            // The process group may have exited already, so a failed signal is ignored.
             let _ = killpg(self.group, Signal::SIGTERM);
             if until(&mut self.last_line, tokio::time::sleep(TERM_GRACE))
                 .await
@@ -193,7 +197,7 @@ impl RunningCommand {
     }
 }
 
-/// Passes standard error on, tells the exit as soon as it is seen, and returns the last line.
+/// Forwards the child's standard error, reports its exit as soon as that is seen, and returns the last error line.
 fn watch(mut child: Child, exited: oneshot::Sender<io::Result<ExitStatus>>) -> String {
     let mut errors = child.stderr.take().expect("it is a pipe");
     let (mut buffer, mut line) = (vec![0; READ_BYTES], LastLine::default());
@@ -232,7 +236,7 @@ fn watch(mut child: Child, exited: oneshot::Sender<io::Result<ExitStatus>>) -> S
     line.text()
 }
 
-/// The beginning of the last line that is not blank.
+/// Keeps the beginning of the last non-blank line of a child's standard error.
 #[derive(Default)]
 struct LastLine {
     bytes: Vec<u8>,

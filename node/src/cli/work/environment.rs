@@ -1,4 +1,4 @@
-//! The variables in which a command learns about its record.
+//! The environment variables that describe a record to the child process that handles it.
 //!
 //! Invariants: no key or header makes a variable that Linux refuses; what does not fit is
 //! named; no variable of another record is inherited.
@@ -9,11 +9,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
 
-/// Linux refuses a variable of 128 KiB, with its name.
+/// Largest value of an environment variable. Linux refuses one of 128 KiB, including its name.
 const VALUE_MAX_BYTES: usize = 127 << 10;
 const OMITTED: &str = "NARAD_OMITTED";
 
-/// All variables of a command, and the bytes of those that the record's key and headers make.
+/// The child's environment variables, and the size in bytes of those derived from the record's key and headers.
 pub(super) fn variables_for(task: &Task) -> (BTreeMap<OsString, OsString>, usize) {
     let inherited = std::env::vars_os().filter(|(name, _)| {
         let begins = |start: &str| name.as_bytes().starts_with(start.as_bytes());
@@ -38,7 +38,7 @@ pub(super) fn variables_for(task: &Task) -> (BTreeMap<OsString, OsString>, usize
 
 fn of_record(record: &Record) -> BTreeMap<String, OsString> {
     let mut headers: Vec<_> = record.extras.headers().collect();
-    // A producer's `narad_reason` must not pass for `narad.reason`.
+    // A producer's header `narad_reason` must not spoof the variable of the system header `narad.reason`.
     headers.sort_by_key(|(name, _)| !name.starts_with(RESERVED_HEADER_PREFIX));
     let headers = headers.into_iter().map(|(name, value)| {
         let name = name.replace(|one: char| !one.is_ascii_alphanumeric(), "_");

@@ -1,7 +1,7 @@
-//! The program that a worker runs, and the signs that it cannot be started.
+//! Locates the program that `narad work` runs, and detects when it cannot be started.
 //!
 //! Invariants: the program is looked up anew for each record, since a deployment may replace it. Only text is given to
-//! the shell when it has no a `#!` line: the shell would take an empty file for a job that is done.
+//! the shell when it has no `#!` line: the shell would take an empty file for a job that is done.
 
 use crate::cli::error::{CliError, CliResult};
 use nix::libc;
@@ -13,11 +13,11 @@ use std::io::{self, Read};
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
-/// Where programs are without `PATH`, as the C library has it.
+/// The search path when `PATH` is unset; the same as the C library's default.
 const DEFAULT_PATH: &str = "/bin:/usr/bin";
 /// Bytes read from the start of a file to decide whether it is text.
 const HEAD_BYTES: u64 = 256;
-/// Programs that take a script as their first argument, without their versions, and the endings of such scripts.
+/// Known script interpreters, named without version suffixes, and the file extensions of their scripts.
 const INTERPRETERS: [&str; 10] = [
     "sh", "bash", "dash", "zsh", "python", "pypy", "node", "ruby", "perl", "php",
 ];
@@ -27,7 +27,7 @@ const SCRIPT_ENDINGS: [&str; 9] = ["sh", "py", "js", "mjs", "cjs", "ts", "rb", "
 pub(super) struct Program {
     name: PathBuf,
     args: Vec<OsString>,
-    /// The first argument that is no option, if it was a file at first: the script of an interpreter.
+    /// The interpreter's script: the first non-option argument, if it named a file when the worker started.
     script: Option<PathBuf>,
     had_directory: bool,
 }
@@ -53,11 +53,12 @@ impl Program {
         }
     }
 
-    /// Whether this is an interpreter whose `first` argument names no file. It would fail as a job does.
+    /// Whether the program is an interpreter whose script argument `first` does not exist, which would look like a
+    /// failed job.
     fn lacks_script(&self, first: &OsString) -> bool {
         let name = self.name.file_name().unwrap_or_default().to_string_lossy();
         let name = name.trim_end_matches(|c: char| c.is_ascii_digit() || c == '.');
-        // Other options may take code, a module or a search path.
+        // An interpreter's other options may take code, a module or a search path instead of a script file.
         let mut options = self.args.iter().take_while(|arg| *arg != first);
         let is_plain = options.all(|option| option == "-u" || option == "-B");
         let path = Path::new(first);
@@ -118,7 +119,7 @@ impl Program {
         Some(format!("{lost:?} cannot be read any more"))
     }
 
-    /// The call that starts the file at `path`, or with `by_shell` has the shell read it.
+    /// Prepares the `execve` call that runs the file at `path`, directly or, with `by_shell`, as a shell script.
     pub(super) fn exec(
         &self,
         path: &Path,
@@ -155,10 +156,10 @@ pub(super) fn is_text(path: &Path) -> bool {
     matches!(read, Ok(1..)) && !head.starts_with(b"#!") && !head.iter().any(is_binary)
 }
 
-/// A list of strings as the kernel takes it.
+/// A null-terminated array of C strings, for the arguments or environment of `execve`.
 struct Strings {
     _owned: Vec<CString>,
-    /// The strings' addresses, and a null. Pointers could not be handed to `pre_exec`.
+    /// The strings' addresses as integers, ending with a null. Raw pointers could not be moved into `pre_exec`.
     addresses: Vec<usize>,
 }
 
@@ -182,7 +183,7 @@ pub(super) struct Exec {
 }
 
 impl Exec {
-    /// Returns only if it fails.
+    /// Calls `execve`, and returns only if that fails.
     pub(super) fn call(&self) -> io::Error {
         let [args, variables] = [&self.args, &self.variables].map(|list| list.addresses.as_ptr());
         // SAFETY: both lists end with a null, and they and their strings live as long as `self`.
