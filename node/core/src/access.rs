@@ -22,13 +22,13 @@ pub enum Principal {
     /// An unauthenticated client.
     #[default]
     Nobody,
-    /// The holder of a node's key.
+    /// A cluster node, authenticated by its TLS key.
     Node(NodeId),
-    /// A user.
+    /// A caller that is authenticated as a user.
     User {
         /// The user's name.
         name: String,
-        /// [`User::secret_changed`] at the login; `None` for a certificate.
+        /// The user's [`User::secret_changed`] at login, to detect a later password change; `None` for a certificate.
         secret: Option<RaftIndex>,
     },
 }
@@ -68,7 +68,7 @@ pub enum Denial {
 }
 
 impl MetaState {
-    /// Decides a call. `name` is the topic or user that it is about, if any.
+    /// Checks that the caller may perform an operation. `name` is the topic or user that it is about, if any.
     ///
     /// # Errors
     /// [`Denial`].

@@ -56,18 +56,18 @@ pub struct MemoryShares {
     pub requests: u64,
     /// Memory for responses, from before they are built until the client has received them.
     pub answers: u64,
-    /// Open connections.
+    /// Memory for open connections.
     pub connections: u64,
-    /// Long polls.
+    /// Memory for waiting long polls.
     pub polls: u64,
-    /// Recent records and read-ahead of all logs.
+    /// Memory for caching the recent records and read-ahead of all logs.
     pub caches: u64,
-    /// Leases and waiting records of the whole node, since one partition may need most of it.
+    /// Memory for the leases and waiting records of the whole node, since one partition may need most of it.
     pub delivery: u64,
 }
 
 impl MemoryShares {
-    /// Divides a budget of at least [`min_budget_bytes`].
+    /// Computes the shares of a memory budget of at least [`min_budget_bytes`].
     #[must_use]
     pub const fn from_budget(memory_bytes: u64, shards: u32) -> Self {
         let percent = memory_bytes.saturating_sub(fixed_bytes(shards)) / 100;
@@ -86,13 +86,13 @@ impl MemoryShares {
 /// The usage of one memory share, in total and by one holder (a client or a node).
 #[derive(Clone, Copy, Debug)]
 pub struct ShareUsage {
-    /// The size of the share.
+    /// The size of this share of the memory budget, in bytes.
     pub limit: u64,
-    /// Bytes used by all holders.
+    /// Bytes of the memory share that all clients and nodes use together.
     pub used: u64,
-    /// Bytes used by this holder.
+    /// Bytes of the memory share that the requesting client or node uses.
     pub held: u64,
-    /// The holder is a node or an operator.
+    /// Whether the requester is a node or an operator, and so may use the share's last reserve.
     pub is_privileged: bool,
 }
 

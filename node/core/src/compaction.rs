@@ -20,7 +20,7 @@ const GAIN_MIN_BYTES: u64 = 16 << 20;
 const URGENT_GAIN_MIN_BYTES: u64 = 64 << 10;
 /// A segment of which at most one part in this many is unfinished is copied early. That adds 6 % to the bytes written.
 const CHEAP_SHARE: u64 = 16;
-/// While space is short, a segment is worth a copy once one part in this many is done.
+/// While disk space is short, a segment is compacted once 1/N of it is done, where N is this value.
 const URGENT_DONE_SHARE: u64 = 8;
 /// How long a half-acked segment is left to its consumers, who may finish it and save the copy.
 const PATIENCE_MS: u64 = 20_000;
@@ -29,7 +29,8 @@ const MERGED_MAX_BYTES: u64 = 4 << 20;
 /// A neighbouring segment up to this size is always merged. A larger one is merged only with a segment of at least
 /// half its size, so that a record is copied few times.
 const TINY_BYTES: u64 = 64 << 10;
-/// A merged segment expires with its youngest record, so only segments of the same part of the retention are merged.
+/// The retention period is divided into this many time buckets. Only segments of one bucket are merged, because a
+/// merged segment expires with its youngest record.
 const RETENTION_PARTS: u64 = 32;
 
 /// A segment, and how much of it is unfinished.
@@ -77,18 +78,18 @@ impl SegmentUsage {
 /// The sizes of a segment's unfinished records, which only a read can tell.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct RecordSizes {
-    /// Their number.
+    /// The number of unfinished records in the segment.
     pub records: u64,
-    /// The space that they would take in a compacted segment.
+    /// The space that the unfinished records would take in a compacted segment.
     pub bytes: u64,
-    /// The space of the largest.
+    /// The space that the largest unfinished record takes.
     pub largest_bytes: u64,
 }
 
-/// What decides about compaction besides the segments.
+/// The inputs of compaction planning other than the segments: time, disk pressure and retention.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Conditions {
-    /// The time.
+    /// The current time.
     pub now: MonoMs,
     /// Children, dedup windows, moves or backups need the records from this offset on.
     pub held_from: Offset,
@@ -114,7 +115,8 @@ pub struct CompactionPlanner {
 struct Group {
     offsets: OffsetRange,
     bytes: u64,
-    /// The part of the retention in which its records were stored; `None` without records or retention.
+    /// The time bucket of the retention period in which these segments were written; `None` without records or
+    /// retention.
     period: Option<u64>,
     is_rewritten: bool,
 }
@@ -139,7 +141,7 @@ impl CompactionPlanner {
         log_bytes >= URGENT_GAIN_MIN_BYTES
     }
 
-    /// Notes the state of the log. Call it every few seconds.
+    /// Updates the compaction planner's view of the log. Call it every few seconds.
     pub fn observe_log(
         &mut self,
         segments: &[SegmentUsage],

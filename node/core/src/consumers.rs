@@ -72,7 +72,7 @@ pub struct ConsumerActivity {
 struct Entry {
     identity: Option<Identity>,
     seen: MonoMs,
-    /// The number of the latest window with an ack, and the acks of the window before it and of that one.
+    /// The index of the latest rate window with an ack, and the ack counts of the previous window and that window.
     acks: (u64, [u64; 2]),
 }
 
@@ -106,7 +106,7 @@ impl Consumers {
         entry
     }
 
-    /// Notes a call of a consumer.
+    /// Records that a consumer has sent a request, which keeps it listed as active.
     pub fn record_request(
         &mut self,
         topic: TopicId,
@@ -119,7 +119,7 @@ impl Consumers {
             .get_or_insert_with(identity);
     }
 
-    /// Notes acks of a holder's leases.
+    /// Adds acks to a consumer's ack rate.
     pub fn record_acks(&mut self, topic: TopicId, holder: LeaseHolder, now: MonoMs, records: u64) {
         let entry = self.entry(topic, holder, now);
         let [before, latest] = entry.acks_at(now);

@@ -22,7 +22,7 @@ pub const EXPIRY_GRACE_MS: u64 = 10_000;
 /// follow.
 const LATE_HOLD_MS: u64 = 30_000;
 
-/// One record's id.
+/// A record's hashed dedup id, with the time at which the record was accepted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Id {
     /// A keyed hash of the record's key and dedup id. With 128 bits, no two ever collide.
@@ -67,7 +67,7 @@ pub struct DedupTable {
     expiry: VecDeque<Id>,
     /// The offsets of the appends in flight.
     writing: Vec<OffsetRange>,
-    /// Every visible record that was accepted at this time or later is known.
+    /// The table has the dedup id of every visible record accepted at this time or later.
     since: WallMs,
     hold_until: WallMs,
 }
@@ -132,7 +132,7 @@ impl DedupTable {
         self.admit_by(ids, base, has_room, first_copy, |id, _| id)
     }
 
-    /// As [`Self::admit`]. `entry` gives the key under which a new record is noted.
+    /// Deduplicates a batch like [`Self::admit`]. `entry` gives the table key under which a new record is stored.
     fn admit_by(
         &mut self,
         ids: &[Option<Id>],

@@ -13,9 +13,9 @@ pub const CLOCK_DRIFT_MS: u64 = 1_000;
 pub const DEAD_AFTER_MS: u64 = 15_000;
 /// Time after the source's death before a move's target may take over with its copy, in ms.
 pub const FORCE_PROMOTE_AFTER_MS: u64 = 120_000;
-/// Shortest and longest Raft election timeout, in ms.
+/// The shortest Raft election timeout, in ms.
 pub const ELECTION_MIN_MS: u64 = 1_000;
-/// See [`ELECTION_MIN_MS`].
+/// The longest Raft election timeout, in ms.
 pub const ELECTION_MAX_MS: u64 = 2_000;
 /// A cluster is never shrunk below this many voters.
 pub const MIN_VOTERS: usize = 3;
@@ -25,7 +25,7 @@ pub const MAX_VOTERS: usize = 5;
 pub const VISIBILITY_MS: u64 = 30_000;
 /// The default limit on leases per partition.
 pub const LEASES_MAX: usize = 1_024;
-/// Ranges acked above the frontier that a manifest carries, for a target that gets no handover.
+/// The most out-of-order acked ranges in a move's manifest. The target uses them if the lease handover fails.
 pub const ACKED_AHEAD_MAX: usize = 1_024;
 /// Records of a partition that may wait for their time, a retry or the dead-letter topic before no fresh record is
 /// delivered: at most 128 MiB of memory.
@@ -33,15 +33,15 @@ pub const WAITING_MAX: usize = 2_000_000;
 /// Records that may wait in a partition before it refuses delayed ones. The rest of [`WAITING_MAX`] is for retries,
 /// and for delayed records that other nodes have accepted.
 pub const DELAYED_MAX: usize = 1_500_000;
-/// How long a dedup id counts by default, in ms, as in SQS.
+/// The default deduplication window, in ms, as in SQS.
 pub const DEDUP_WINDOW_MS: u64 = 5 * 60 * 1_000;
 /// The longest dedup window, in ms. A new owner rereads this much of the log.
 pub const DEDUP_WINDOW_MAX_MS: u64 = 24 * 60 * 60 * 1_000;
 /// The reason of a nack is cut to this many bytes: a line of an exception.
 pub const REASON_MAX_BYTES: usize = 512;
-/// Reasons that a partition keeps for records on their way to the dead-letter topic: at most 40 MiB.
+/// The most nack reasons that a partition keeps for records on their way to the dead-letter topic: at most 40 MiB.
 pub const REASONS_MAX: usize = 65_536;
-/// Changes in one update of a lease table: about a millisecond of a shard's time, and less than 1 MiB.
+/// The most changes in one update of a lease table: about a millisecond of a shard's time, and less than 1 MiB.
 pub const UPDATE_CHANGES_MAX: usize = 8_192;
 /// The least that a lease lasts after a restart or an unanswered handover, in ms: its consumer has to find the owner first.
 pub const LEASE_GRACE_MS: u64 = 5_000;
@@ -52,11 +52,11 @@ pub const LEASE_BOUND_MAX: u32 = 65_536;
 /// The most uncopied bytes at which a move may freeze. Below this cap, the bound is what can be copied within the
 /// freeze budget.
 pub const LAG_BOUND_MAX_BYTES: u64 = 4 << 20;
-/// How long a freeze should last, in ms.
+/// The intended length of a move's freeze, during which the partition takes no appends, in ms.
 pub const FREEZE_BUDGET_MS: u64 = 5;
 /// A freeze without progress of the target for this long is cancelled through Raft, in ms.
 pub const FREEZE_TTL_MS: u64 = 10_000;
-/// The maximum number of passes of a catch-up that fail to shrink the tail, counted from its shortest so far.
+/// The most copy passes of a move that may fail to reduce the uncopied bytes, counted from their minimum so far.
 pub const CATCH_UP_PASSES_MAX: u32 = 20;
 /// A move converges if the write rate is at most this percentage of the copy bandwidth: the uncopied tail then shrinks
 /// by a tenth every two passes.
@@ -69,13 +69,13 @@ pub const STALL_GRACE_BYTES: u64 = 16 << 20;
 pub const STEER_MS: u64 = 10_000;
 /// The longest time that a move diverts keyed records, in ms. Like a freeze, this interrupts their per-key order.
 pub const STEER_KEYED_MS: u64 = 100;
-/// Moves in flight in the whole cluster.
+/// The default limit on concurrent partition moves in the whole cluster.
 pub const MAX_IN_FLIGHT_MOVES: usize = 8;
-/// Moves in flight into one node.
+/// The default limit on concurrent partition moves into one node.
 pub const MAX_MOVES_IN: usize = 4;
-/// Moves in flight out of one node.
+/// The default limit on concurrent partition moves out of one node.
 pub const MAX_MOVES_OUT: usize = 4;
-/// A partition below this size moves in the time of its syncs, whatever the bandwidth.
+/// A partition below this size counts as small: disk syncs, not bandwidth, determine how long its move takes.
 pub const SMALL_PARTITION_BYTES: u64 = 1 << 20;
 /// Small partitions that count as one move, unless the operator has set a limit. So 32 leave a node at a time.
 pub const SMALL_MOVES_PER_SLOT: usize = 8;
@@ -108,9 +108,9 @@ pub const PAST_INCARNATIONS: usize = 16;
 /// The maximum number of recoveries from a lost quorum, which are rare. The limit also keeps topic ids below 2^53, so
 /// that every JSON reader represents them exactly.
 pub const RECOVERIES_MAX: usize = 1_000;
-/// Bits of a topic's identity that are its log index; above them is the number of recoveries.
+/// The number of low bits of a topic id that hold the Raft index of its creation. Higher bits count quorum recoveries.
 pub const TOPIC_INDEX_BITS: u32 = 40;
-/// The maximum number of topics; with the most partitions below it bounds the snapshot.
+/// The maximum number of topics. Together with the partition limit, it bounds the size of a Raft snapshot.
 pub const TOPICS_MAX: usize = 10_000;
 /// The maximum number of partitions of all topics together.
 pub const ALL_PARTITIONS_MAX: usize = 100_000;
@@ -122,9 +122,9 @@ pub const MEMBER_TEXT_MAX: usize = 256;
 pub const VISIBILITY_MAX_MS: u64 = 12 * 60 * 60 * 1_000;
 /// The maximum number of children of a topic: their cursors fit one slot of a partition's meta file.
 pub const CHILDREN_MAX: usize = 108;
-/// Shortest delay: records may be up to a second late.
+/// The shortest delay of a child topic, since records may be up to a second late anyway.
 pub const DELAY_MIN_MS: u64 = 1_000;
-/// Longest delay, a year.
+/// The longest delivery delay: one year.
 pub const DELAY_MAX_MS: u64 = 365 * 24 * RETENTION_MARGIN_MS;
 /// How much longer than a delay the parent must keep records, so that a short outage on a full disk loses none.
 pub const RETENTION_MARGIN_MS: u64 = 60 * 60 * 1_000;

@@ -16,15 +16,15 @@ use alloc::sync::Arc;
 use alloc::vec::Vec;
 use serde::{Deserialize, Serialize};
 
-/// Clocks that differ by more are warned about: after a move, delayed records can be early by as much.
+/// Clock skew between nodes above this causes a warning: after a move, delayed records can be early by as much.
 pub const CLOCK_SKEW_WARN_MS: u64 = 500;
-/// Consecutive records without a key that go to one partition, so that appends stay large.
+/// How many consecutive unkeyed records go to the same child partition, so that appends stay large.
 const UNKEYED_RUN: u64 = 1_024;
 
 /// A child topic's position in one partition of its parent.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Cursor {
-    /// The child.
+    /// The child topic's id.
     pub child: TopicId,
     /// The attachment of the child that this cursor belongs to.
     pub epoch: AttachEpoch,
@@ -32,12 +32,12 @@ pub struct Cursor {
     pub next: Offset,
     /// The stream id under which records are sent, for deduplication in the child.
     pub stream: StreamId,
-    /// The offset up to which that id may be used.
+    /// The parent offset up to which the cursor's stream id may be used.
     pub stream_end: Offset,
 }
 
 impl Cursor {
-    /// A cursor that has sent nothing.
+    /// Creates the cursor of a child topic that has been sent no records yet.
     #[must_use]
     pub fn new(child: TopicId, epoch: AttachEpoch, next: Offset) -> Self {
         Self {
@@ -73,7 +73,7 @@ impl Cursor {
     }
 }
 
-/// The cursor of an attachment.
+/// Finds the fan-out cursor of an attached child topic.
 #[must_use]
 pub fn find_cursor(cursors: &[Cursor], epoch: AttachEpoch) -> Option<Cursor> {
     cursors.iter().find(|cursor| cursor.epoch == epoch).copied()
@@ -111,7 +111,7 @@ pub fn first_offset_needed_by_children(
         .min()
 }
 
-/// The sequence under which a record is sent.
+/// The sequence number by which a child topic deduplicates the parent's record at this offset.
 #[must_use]
 pub const fn sequence(offset: Offset) -> WalSeq {
     WalSeq(offset.0 + 1)
@@ -122,9 +122,9 @@ pub const fn sequence(offset: Offset) -> WalSeq {
 pub struct PartitionMapping {
     /// The parent's partition.
     pub from: PartitionIndex,
-    /// Partitions of the parent.
+    /// The parent topic's partition count.
     pub parent_partitions: u32,
-    /// Partitions of the child.
+    /// The child topic's partition count.
     pub child_partitions: u32,
 }
 
@@ -161,7 +161,8 @@ impl PartitionMapping {
     }
 }
 
-/// Where the records of `home` go now: to a live sibling while its owner is dead, and nowhere if there is none.
+/// The child partition to send to: `home`, or one with a live owner while the owner of `home` is dead; `None` if there
+/// is none.
 #[must_use]
 pub fn destination(
     state: &MetaState,
@@ -174,7 +175,7 @@ pub fn destination(
     routing::live_sibling(state, child, home, routing::hash(&home.0.to_le_bytes()))
 }
 
-/// When the records of one open log are due in a child.
+/// Computes when the records of a parent partition are due in a delayed child topic.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct DelaySchedule {
     /// The records below this offset existed at this time.
@@ -204,20 +205,20 @@ impl DelaySchedule {
     }
 }
 
-/// How far a child is behind.
+/// How far a child topic lags behind its parent.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Lag {
-    /// The attachment that this lag belongs to.
+    /// The id of the parent-child attachment whose lag this is.
     pub epoch: AttachEpoch,
     /// Records that the child has not received, due or not.
     pub records: u64,
-    /// About how much of the parent's log they take.
+    /// The approximate bytes of the parent's records that the child has not received.
     pub bytes: u64,
-    /// How long the oldest has been due.
+    /// How long the oldest record that the child has not received has been due.
     pub overdue_ms: u64,
     /// Records lost to retention or damage before the child received them, since the parent's log was opened.
     pub dropped: u64,
-    /// Of `records`, those whose delay is not over.
+    /// The number of records that the child has not received because their delay is not over.
     pub not_due: u64,
 }
 

@@ -8,17 +8,17 @@
 /// A change to the format of metadata, manifests or moved files, which older releases cannot read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Feature {
-    /// Users in the metadata, and consuming from one partition.
+    /// Support for users in the metadata, and consuming from one partition.
     Access,
     /// Manifests carry the ranges acked above the frontier.
     AckedRanges,
     /// Manifests carry the times at which segments were stored, and members report their clocks.
     StoredTimes,
-    /// [`crate::meta::Command::CreateTopicAvoiding`].
+    /// Creating a topic while avoiding nodes with full disks: [`crate::meta::Command::CreateTopicAvoiding`].
     PlacementByRoom,
-    /// Children, their cursors, and topics that grow.
+    /// Support for child topics, their fan-out cursors, and adding partitions to a topic.
     FanOut,
-    /// [`crate::meta::Command::AlterWithoutDeadLetter`].
+    /// Altering a topic whose dead-letter topic was deleted: [`crate::meta::Command::AlterWithoutDeadLetter`].
     AlterWithoutDeadLetter,
     /// Leases move with their partition, and topics may have a retry backoff.
     DeliveryState,
@@ -26,13 +26,14 @@ pub enum Feature {
     Quotas,
     /// Records with headers, a due time or a dedup id, in segments of format 2; the reasons of nacks; ordered topics.
     Extras,
-    /// Topics that are paused, delete what is acked or only feed children; purge; the holders of leases.
+    /// Support for topics that are paused, delete what is acked or only feed children; purge; the holders of leases.
     QueueCommands,
-    /// [`crate::meta::Queue`], and access keys.
+    /// Support for SQS queue attributes ([`crate::meta::Queue`]) and access keys.
     Sqs,
     /// Redrives with a [`crate::redrive::Report`], also of topics that are no queues of SQS.
     Redrives,
-    /// Postpone, reject and cancel; ids that count until their job is done; a purge that forgets ids.
+    /// Support for postponing, rejecting and cancelling jobs, dedup ids that last until their job is done, and purges
+    /// that free dedup ids.
     JobControl,
     /// Segments of format 3, which hold only the unfinished records of a log's front.
     Compaction,

@@ -12,15 +12,15 @@ use alloc::vec::Vec;
 /// The Raft state on the disk of a founder (an initial member).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum FounderDisk {
-    /// No entry, no snapshot, no vote.
+    /// The disk has no Raft log entry, snapshot or vote.
     Empty,
-    /// Nothing but the founding entry, which is the same on every founder.
+    /// The Raft log has only the bootstrap entry, which is the same on every initial member.
     Founding,
-    /// A vote of some term, and no entry: the log is gone, or was never written.
+    /// The disk has a Raft vote but no log entry: the log is gone, or was never written.
     Voted,
-    /// The metadata of a cluster, whose voters are these.
+    /// The disk has the metadata of an existing cluster.
     Runs {
-        /// The voters, according to this founder.
+        /// The cluster's Raft voters, according to this initial member.
         voters: BTreeSet<NodeId>,
     },
 }
@@ -32,7 +32,7 @@ pub enum BootstrapDecision {
     Ask(Vec<NodeId>),
     /// There is no cluster: it may be founded.
     Found,
-    /// There is a cluster; its leader decides about this node.
+    /// A cluster exists already; its leader decides whether this node may join.
     Exists {
         /// A node that has the cluster's metadata.
         at: NodeId,

@@ -48,7 +48,8 @@ number!(
     MoveId(u64)
 );
 number!(
-    /// Identity of one permission to freeze: the Raft log index of its BeginHandoff (rule R5).
+    /// The id of a handoff, the last phase of a move, in which writes freeze: the Raft log index of its BeginHandoff
+    /// (rule R5).
     HandoffId(u64)
 );
 number!(
@@ -68,7 +69,7 @@ number!(
     RaftTerm(u64)
 );
 number!(
-    /// Identity of one run of a node process, drawn at random at its start.
+    /// The id of one run of a node process, drawn at random at its start.
     NodeIncarnation(u64)
 );
 number!(
@@ -76,7 +77,7 @@ number!(
     ClusterId(u64)
 );
 number!(
-    /// Identity of one replacement of a lost quorum, drawn at random; never 0.
+    /// The id of one recovery from a lost Raft quorum, drawn at random; never 0.
     RecoveryId(u64)
 );
 number!(
@@ -148,7 +149,7 @@ impl MonoMs {
         Self(later - now.since(self).min(far))
     }
 
-    /// See [`Self::rebased`].
+    /// The fixed instant that stands for "now" in model checks; see [`Self::rebased`].
     pub const REBASED_NOW: Self = Self(4 * crate::defaults::FORCE_PROMOTE_AFTER_MS);
 }
 
@@ -172,9 +173,9 @@ impl core::borrow::Borrow<str> for TopicName {
 /// Why a name cannot be used.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum NameError {
-    /// Empty, or longer than the maximum given.
+    /// The name is empty or too long.
     Length {
-        /// Longest allowed, in characters.
+        /// The maximum length of the name, in characters.
         max: usize,
     },
     /// A character outside `a-z A-Z 0-9 . _ -`, or a forbidden first one.
@@ -262,9 +263,9 @@ impl fmt::Display for TopicName {
 /// One partition of one topic incarnation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct PartitionKey {
-    /// The topic's incarnation.
+    /// The topic's id, which differs if the topic is deleted and created again.
     pub topic: TopicId,
-    /// The partition inside it.
+    /// The partition's index within the topic.
     pub partition: PartitionIndex,
 }
 
@@ -295,7 +296,7 @@ impl fmt::Display for CopyId {
 pub struct Origin {
     /// The ingress WAL.
     pub wal: WalId,
-    /// Sequence of the last record of the batch in that WAL.
+    /// The sequence number of the batch's last record in the sender's ingress WAL.
     pub seq: WalSeq,
 }
 

@@ -65,7 +65,7 @@ pub struct OffsetRange {
 }
 
 impl OffsetRange {
-    /// The run of one record.
+    /// The range that contains only this offset.
     #[must_use]
     pub const fn single_offset(offset: Offset) -> Self {
         Self {
@@ -74,7 +74,7 @@ impl OffsetRange {
         }
     }
 
-    /// Joins ascending offsets into runs.
+    /// Merges ascending offsets into contiguous ranges.
     #[must_use]
     pub fn from_sorted_offsets(sorted: impl IntoIterator<Item = Offset>) -> Vec<Self> {
         let mut runs: Vec<Self> = Vec::new();
@@ -112,9 +112,9 @@ pub struct GrantedLease {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 struct Job {
     offset: Offset,
-    /// When its lease expires, or when it may be delivered again.
+    /// When the job's lease expires, or when the job may be delivered again.
     due: MonoMs,
-    /// The nonce of its last lease. It counts only while `unsettled` is set.
+    /// The nonce of the job's last lease, which is valid only while `unsettled` is set.
     nonce: Nonce,
     unsettled: bool,
     deliveries: u32,
@@ -130,7 +130,7 @@ impl Job {
         self.silences == REJECTED && !self.unsettled
     }
 
-    /// The job of a record that no consumer has had.
+    /// The initial delivery state of a record that was never delivered.
     const fn fresh(offset: Offset, due: MonoMs) -> Self {
         Self {
             offset,
@@ -153,15 +153,16 @@ struct Held {
 /// The delivery state of one partition's records.
 #[derive(Clone, Debug, Hash)]
 pub struct LeaseTable {
-    /// Records that were never taken. The last range includes all future records.
+    /// Records that were never reserved for delivery. The last range includes all future records.
     unseen: Ranges,
     /// Records that wait for their own due time. Unlike retries, they never count as leases.
     scheduled: WaitingJobs,
     /// The due times of unseen records that cannot be scheduled yet, since they are not known to be the first of their keys.
     later: WaitingJobs,
-    /// From where the due times may still be those of an earlier [queue's delay](Policy::queue_delay_ms).
+    /// The offset from which cached due times may still be those of an earlier [queue's
+    /// delay](Policy::queue_delay_ms).
     review_from: Option<Offset>,
-    /// The wall clock by which those times were converted.
+    /// The clock reading with which due times were converted from wall time to monotonic time.
     clock: Option<Clock>,
     held: BTreeMap<Offset, Held>,
     /// The leases of `held`, ordered by when they expire.
@@ -174,9 +175,9 @@ pub struct LeaseTable {
     exhausted: WaitingJobs,
     /// The failure reasons that nacks gave for exhausted records.
     reasons: BTreeMap<Offset, String>,
-    /// When records were first leased, where the owner notes that.
+    /// The time of each record's first lease, where it is tracked for SQS.
     first_leases: BTreeMap<Offset, WallMs>,
-    /// Which unseen records may be delivered, in an ordered topic.
+    /// In an ordered topic, the key index that decides which undelivered records may go out next.
     keys: KeyOrderIndex,
     policy: Policy,
     next_nonce: u64,
@@ -258,7 +259,7 @@ impl LeaseTable {
         firsts.into_iter().flatten().min().unwrap_or(END)
     }
 
-    /// Records that are scheduled, reserved, leased, waiting or exhausted.
+    /// The number of records that are scheduled, reserved, leased, waiting or exhausted.
     #[must_use]
     pub fn outstanding(&self) -> usize {
         let sets = [
@@ -270,7 +271,7 @@ impl LeaseTable {
         self.held.len() + sets.into_iter().map(WaitingJobs::len).sum::<usize>()
     }
 
-    /// Whether so many records wait that no fresh one is delivered.
+    /// Whether the limit on waiting records is reached, which stops first deliveries.
     #[must_use]
     pub fn is_full(&self) -> bool {
         self.out_of_memory || (self.outstanding() >= WAITING_MAX && self.room() > 0)
@@ -345,9 +346,9 @@ impl LeaseTable {
         runs
     }
 
-    /// Reserves up to `max` records for delivery: first those due again, longest overdue first,
-    /// then fresh ones below `hwm`. Returns runs in offset order. A record that has to run
-    /// [alone](GrantedLease::alone) is taken by itself, and only if the answer `is_empty` so far.
+    /// Reserves up to `max` records for delivery: first those due again, longest overdue first, then fresh ones below
+    /// `hwm`. Returns ranges in offset order. A record that has to run [alone](GrantedLease::alone) is taken by
+    /// itself, and only if the answer `is_empty` so far.
     pub fn take(
         &mut self,
         now: MonoMs,
@@ -393,8 +394,8 @@ impl LeaseTable {
         runs
     }
 
-    /// Leases a reserved record for `visibility_ms` from `now`. Returns `None` if the record was
-    /// skipped or the table closed during its read, or if its key's run has ended before it; it must not be delivered then.
+    /// Leases a reserved record for `visibility_ms` from `now`. Returns `None` if the record was skipped or the table
+    /// closed during its read, or if its same-key batch has ended before it; it must not be delivered then.
     ///
     /// # Panics
     /// When `offset` is leased, since it would get two leases.
@@ -409,7 +410,7 @@ impl LeaseTable {
         self.grant_to(holder, offset, now, visibility_ms)
     }
 
-    /// As [`Self::grant`], with a nonce that names its holder.
+    /// Leases a reserved record like [`Self::grant`], with a nonce that identifies the consumer.
     #[must_use]
     pub fn grant_to(
         &mut self,
@@ -487,7 +488,8 @@ impl LeaseTable {
         unfinished
     }
 
-    /// Stops granting and settling for good, so that the followers' next updates are final.
+    /// Permanently stops granting and settling leases, so that the next updates to the journal and a move's target are
+    /// final.
     pub fn close(&mut self) {
         self.closed = true;
     }
@@ -521,7 +523,7 @@ impl LeaseTable {
         self.room().saturating_sub(retries)
     }
 
-    /// The set whose first job is the next that a consumer may get, once it is due.
+    /// The set of waiting jobs from which the next delivery comes, once its first job is due.
     fn next_to_be_due(&self) -> Option<&WaitingJobs> {
         let may_release = self.fresh_room() > 0 && self.clock.is_none_or(|clock| clock.is_trusted);
         let sets = [
@@ -540,7 +542,7 @@ impl LeaseTable {
         (set.first_due()? <= now).then(|| set.earliest())?
     }
 
-    /// The next fresh records that the bounds allow, at most `max`.
+    /// The next never-delivered records that the table's limits allow, at most `max`.
     fn next_fresh(&self, hwm: Offset, max: u64) -> Option<OffsetRange> {
         if self.policy.ordered {
             // The memory limit does not apply here: finishing a key's first record unblocks the others, which frees
@@ -582,7 +584,8 @@ impl LeaseTable {
         self.held.insert(job.offset, Held { job, since });
     }
 
-    /// Takes a record's job out of its place. The record is done unless the caller puts it back.
+    /// Removes a record's job from whichever set holds it. The record counts as done unless the caller reinserts the
+    /// job.
     fn remove_job(&mut self, offset: Offset) -> Option<Job> {
         let Some(held) = self.held.remove(&offset) else {
             self.reasons.remove(&offset);

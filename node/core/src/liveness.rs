@@ -52,13 +52,13 @@ struct Leadership {
     term: RaftTerm,
     /// Heartbeats for which no quorum round has started yet.
     fresh: Vec<Waiting>,
-    /// The round under way, when it started, and the beats that it confirms.
+    /// The running leadership check (quorum round), its start time, and the heartbeats that wait for it.
     round: Option<(QuorumRoundId, MonoMs, Vec<Waiting>)>,
-    /// Beats that are confirmed up to this index, which is not applied here yet.
+    /// Heartbeats whose quorum round has succeeded, and that wait until this Raft index is applied here.
     confirmed: Vec<(RaftIndex, Waiting)>,
-    /// A round has failed; the next one waits for a tick.
+    /// A quorum round failed to confirm leadership; the next one waits for a timer tick.
     resting: bool,
-    /// When the latest round that succeeded had started; at first when it was elected.
+    /// The start of the latest quorum round that confirmed this leader; initially the time of its election.
     confirmed_at: MonoMs,
 }
 
@@ -269,7 +269,7 @@ impl Liveness {
         });
     }
 
-    /// Heartbeats that wait for their answer here.
+    /// The number of heartbeats that wait for this leader's response.
     #[must_use]
     pub fn pending_heartbeats(&self) -> usize {
         self.leading.as_ref().map_or(0, |leading| {

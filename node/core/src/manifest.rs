@@ -45,7 +45,8 @@ impl SegmentId {
         self.generation().is_some()
     }
 
-    /// The identity of a compaction that begins with this segment; `None` if no generation is left.
+    /// The id of the segment that a compaction starting at this segment writes; `None` if the generation would
+    /// overflow.
     #[must_use]
     pub fn next_generation(self) -> Option<Self> {
         let next = self.generation().unwrap_or(0) + 1;
@@ -75,7 +76,7 @@ pub struct SegmentState {
     pub digest: u32,
     /// Offset after the last record below `durable_len`.
     pub end: Offset,
-    /// No longer written to.
+    /// Whether the segment is sealed, and so takes no more appends.
     pub sealed: bool,
 }
 
@@ -96,10 +97,10 @@ pub struct Manifest {
     /// When the last record of each segment was stored. A segment without an entry counts as stored on arrival.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub stored: Vec<(SegmentId, WallMs)>,
-    /// How far each child has received the partition.
+    /// Each child topic's fan-out position in this partition.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub cursors: Vec<Cursor>,
-    /// Highest dispatched sequence appended, by ingress WAL.
+    /// For each ingress WAL, the highest sequence number appended from it, by which resent records are dropped.
     pub marks: Vec<Origin>,
     /// Visibility fence still standing at the owner: records from `.0` up to `.1` are hidden until
     /// an append passes `.1`.
@@ -127,7 +128,7 @@ impl Manifest {
 pub struct InstallMark {
     /// The move that made the copy.
     pub move_id: MoveId,
-    /// The handoff under which the final capture was taken; `None` for a forced promotion.
+    /// The handoff during which the source sent its final manifest; `None` for a forced promotion.
     pub handoff_id: Option<HandoffId>,
 }
 

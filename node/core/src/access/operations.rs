@@ -9,23 +9,23 @@ use super::Action::{self, Consume, Create, Produce};
 pub enum RequiredPermission {
     /// No login is required.
     Nothing,
-    /// Any login.
+    /// Any authenticated caller is allowed.
     Login,
-    /// This grant, or `admin`, on the topic.
+    /// The caller needs this grant, or the `admin` grant, on the topic.
     Grant(Action),
-    /// To have created the topic and still hold `create` on it, or `admin` on it.
+    /// The caller must be the topic's creator and still have the `create` grant on it, or have `admin` on it.
     Creator,
-    /// To be the user in question, or `admin` on `*`.
+    /// The caller must be the user that the request is about, or have the `admin` grant on all topics.
     SameUser,
-    /// `admin` on `*`.
+    /// The caller needs the `admin` grant on all topics (`*`).
     Admin,
-    /// A node's certificate.
+    /// The caller must authenticate with a cluster node's certificate.
     Node,
 }
 
 macro_rules! operations {
     ($($(#[$doc:meta])* $name:ident: $need:expr, [$($way:literal),* $(,)?];)*) => {
-        /// Something that a caller can ask for.
+        /// A class of API requests that require the same permission.
         #[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Serialize)]
         #[serde(rename_all = "snake_case")]
         pub enum Operation { $($(#[$doc])* $name,)* }
@@ -44,7 +44,7 @@ macro_rules! operations {
 }
 
 operations! {
-    /// Probes, metrics, static files and the login itself.
+    /// Requests that need no login: health probes, metrics, static files and the login itself.
     Greet: RequiredPermission::Nothing, [
         "info", "login", "GET /healthz", "GET /readyz", "GET /metrics", "GET /v1/openapi.json",
         "GET /", "GET /page.js", "GET /page.css",
@@ -99,7 +99,7 @@ operations! {
     ];
     /// Reads a user, or replaces a user's password or token.
     Account: RequiredPermission::SameUser, ["setSecret", "setAccessKey", "GET /v1/users/{username}", "PUT /v1/users/{username}/password"];
-    /// Gets the interface between nodes.
+    /// Obtains the internal RPC interface that nodes use to call each other.
     Peer: RequiredPermission::Node, ["peer"];
 }
 

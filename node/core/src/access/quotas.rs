@@ -50,7 +50,7 @@ impl MetaState {
         }
     }
 
-    /// Notes the creator of the topic that the entry at `index` has made, if it has made one.
+    /// Records the user as the topic's creator, if the Raft entry at `index` created a topic.
     pub(crate) fn record_topic_creator(&mut self, index: RaftIndex, user: &str, at_ms: u64) {
         let topic = self.topic_id_at(index);
         // The error is ignored: an entry that only grew a topic has no creator to record.

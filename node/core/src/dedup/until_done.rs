@@ -21,7 +21,7 @@ const fn entry(id: Id, offset: Offset) -> Id {
 }
 
 impl DedupTable {
-    /// Notes a visible record of the log, unless it is done.
+    /// Loads the dedup id of a visible record from the log, unless the record is done.
     pub fn insert_from_log_if_unfinished(&mut self, id: Id, offset: Offset, leases: &LeaseTable) {
         if !leases.is_done(offset) {
             self.insert_from_log(entry(id, offset), offset);
@@ -66,13 +66,13 @@ impl DedupTable {
         Some(ended)
     }
 
-    /// The number of ids that a whole round of sweeps looks at.
+    /// The number of dedup ids to check in order to sweep the whole table once.
     #[must_use]
     pub fn sweep_len(&self) -> usize {
         self.expiry.len()
     }
 
-    /// Looks at the next `max` ids in turn, and forgets those whose records are done.
+    /// Checks the next `max` dedup ids, round robin, and removes those whose records are done.
     pub fn sweep(&mut self, leases: &LeaseTable, max: usize) {
         for _ in 0..max.min(self.expiry.len()) {
             match self

@@ -2,7 +2,7 @@
 //!
 //! Invariants:
 //! - a record leaves the WAL only when its owner has confirmed that it is durable, when it is
-//!   durable in the WAL again under another partition, or when a barrier has confirmed that its
+//!   durable in the WAL again under another partition, or when a Raft read barrier has confirmed that its
 //!   topic is deleted;
 //! - the records of one partition are sent in sequence order, one batch at a time, because the
 //!   owner detects duplicates by the highest sequence that it has appended;
@@ -46,11 +46,11 @@ pub struct Dispatch {
     state: Arc<MetaState>,
     queues: BTreeMap<PartitionKey, Queue>,
     queued: usize,
-    /// Next sequence to read.
+    /// The sequence number of the next WAL record to read.
     cursor: WalSeq,
-    /// Durable records may lie at or after the cursor.
+    /// Whether the WAL may have durable records that the dispatcher has not read yet.
     unread: bool,
-    /// A queue that overflowed has room again.
+    /// A partition's send queue overflowed and has room again, so its records must be reread from the WAL.
     refill: bool,
     reading: bool,
     read_at: MonoMs,
@@ -58,11 +58,11 @@ pub struct Dispatch {
     sends_to: BTreeMap<NodeId, usize>,
     /// The position of the round robin over the partitions.
     last_served: Option<PartitionKey>,
-    /// Topics that a barrier has confirmed to be gone. An incarnation never comes back.
+    /// Topics whose deletion a Raft read barrier has confirmed. A topic id is never reused.
     gone: BTreeSet<TopicId>,
-    /// Topics that are missing in the applied state and wait for a barrier.
+    /// Topics missing from the local metadata, whose deletion a Raft read barrier has yet to confirm.
     missing: BTreeSet<TopicId>,
-    /// The topics that the barrier in flight will decide about.
+    /// The topics whose deletion the running Raft read barrier will confirm or refute.
     barrier_topics: Option<BTreeSet<TopicId>>,
     barrier_at: MonoMs,
 }
@@ -180,7 +180,7 @@ impl Dispatch {
 
     fn apply(&mut self, state: Arc<MetaState>) {
         if state.applied < self.state.applied {
-            // Ignore a state that is older than the known one.
+            // Ignore metadata that is older than the version already seen.
             return;
         }
         self.state = state;

@@ -43,12 +43,12 @@ impl OwnerState {
     }
 }
 
-/// The batch in flight.
+/// The batch of a partition's WAL records that is being sent or rerouted.
 #[derive(Clone, Debug, Hash)]
 pub(super) enum InFlight {
-    /// The first `count` records, to their owner.
+    /// The queue's first `count` records are being sent to the partition's owner.
     Send { to: NodeId, count: usize },
-    /// These records, into the WAL again.
+    /// These records are being rewritten to the WAL under another partition.
     Reroute { seqs: Vec<WalSeq> },
 }
 
@@ -63,17 +63,17 @@ struct Pending {
 #[derive(Clone, Debug, Default, Hash)]
 pub(super) struct Queue {
     pending: VecDeque<Pending>,
-    /// How many pending records are pinned.
+    /// The number of pending records whose producer chose the partition, so that they cannot be rerouted.
     pinned: usize,
-    /// Every record of the partition below this was seen.
+    /// The queue has seen every WAL record of its partition below this sequence number.
     pub(super) known_to: WalSeq,
-    /// Records at or above `known_to` were read and did not fit.
+    /// Records at or above `known_to` were read and did not fit in the queue, so they must be reread from the WAL.
     pub(super) overflowed: bool,
     pub(super) in_flight: Option<InFlight>,
     /// The earliest time of the next attempt; `None` means at once.
     pub(super) retry_at: Option<MonoMs>,
     pub(super) backoff_ms: u64,
-    /// The state under which the latest attempt was made.
+    /// The partition owner's state at the latest send attempt.
     pub(super) attempt_state: Option<OwnerState>,
 }
 
@@ -82,7 +82,7 @@ impl Queue {
         self.pending.len()
     }
 
-    /// Records that may go to this partition only.
+    /// The number of queued records that cannot be rerouted to another partition.
     pub(super) const fn pinned_record_count(&self) -> usize {
         self.pinned
     }
@@ -127,12 +127,12 @@ impl Queue {
         self.in_flight.is_none() && !self.is_empty() && self.retry_at.is_none_or(|at| at <= now)
     }
 
-    /// The next records for the owner.
+    /// The next batch of queued records to send to the partition's owner.
     pub(super) fn batch(&self) -> Vec<WalSeq> {
         bounded(self.pending.iter())
     }
 
-    /// The next records that may go to another partition.
+    /// The next batch of queued records that may be rerouted to another partition.
     pub(super) fn unpinned_batch(&self) -> Vec<WalSeq> {
         bounded(self.pending.iter().filter(|pending| !pending.pinned))
     }

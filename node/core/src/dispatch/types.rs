@@ -17,8 +17,8 @@ pub const SENDS_MAX: usize = 64;
 pub const SENDS_PER_NODE_MAX: usize = 8;
 /// The maximum number of queued records of one partition; the rest stay in the WAL until there is room.
 pub const QUEUE_MAX: usize = 4_096;
-/// Records that a partition may queue even when the window is full. An overflowed queue is refilled
-/// below half of this.
+/// Records that a partition may queue even when the dispatcher's total limit is reached. An overflowed queue is
+/// refilled below half of this.
 pub const QUEUE_LOW: usize = 64;
 /// The maximum number of queued records in all, not counting [`QUEUE_LOW`] for each partition.
 pub const WINDOW_MAX: usize = 131_072;
@@ -28,7 +28,7 @@ pub const READ_MAX: usize = 4_096;
 pub const RETRY_MIN_MS: u64 = 10;
 /// Longest backoff after a refusal.
 pub const RETRY_MAX_MS: u64 = 1_000;
-/// Longest wait that an owner may ask for.
+/// The longest retry delay that a partition's owner may ask the dispatcher for.
 pub const RETRY_ADVICE_MAX_MS: u64 = 5_000;
 
 const _: () = {
@@ -40,11 +40,11 @@ const _: () = {
 /// One record of the WAL, without its content.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Entry {
-    /// The record's sequence.
+    /// The record's sequence number in the WAL.
     pub seq: WalSeq,
     /// The record's partition.
     pub key: PartitionKey,
-    /// The client named the partition.
+    /// The producer chose the partition, so the record must not be rerouted.
     pub pinned: bool,
     /// Bytes of key and value.
     pub bytes: u64,
@@ -55,9 +55,9 @@ pub struct Entry {
 pub enum SendOutcome {
     /// The batch is durable at the owner, possibly from an earlier attempt.
     Appended,
-    /// Refused, unreachable, or no answer: it is sent again.
+    /// The owner refused the batch, was unreachable or did not respond, so the batch is sent again.
     Again {
-        /// The wait that the owner advised; 0 for no advice.
+        /// The retry delay that the partition's owner asked for; 0 if none.
         retry_after_ms: u64,
     },
 }
@@ -65,36 +65,36 @@ pub enum SendOutcome {
 /// An event for the dispatcher.
 #[derive(Debug)]
 pub enum DispatchInput {
-    /// This state is applied here.
+    /// This node has applied a new version of the cluster metadata.
     Applied(Arc<MetaState>),
     /// Records have become durable in the WAL.
     Arrived,
-    /// A read has finished.
+    /// A read of the ingress WAL has finished.
     Read {
         /// The records found, in sequence order.
         entries: Vec<Entry>,
-        /// No durable record follows them.
+        /// Whether the read reached the last durable record of the WAL.
         exhausted: bool,
     },
     /// A read has failed; it is retried after a pause.
     ReadFailed,
-    /// A send has finished.
+    /// Sending a batch to its partition's owner has succeeded or failed.
     Sent {
         /// The batch's partition.
         key: PartitionKey,
         /// The batch's outcome.
         end: SendOutcome,
     },
-    /// A rerouting has ended.
+    /// Rewriting WAL records under another partition has succeeded or failed.
     Rerouted {
         /// The partition that the records belonged to.
         key: PartitionKey,
         /// The records are durable under the other partition.
         durable: bool,
     },
-    /// A barrier has ended. An earlier `Applied` carried the state that it confirmed.
+    /// A Raft read barrier has ended. An earlier `Applied` input carried the metadata that it confirmed.
     Barrier {
-        /// The barrier succeeded.
+        /// Whether the Raft read barrier succeeded.
         confirmed: bool,
     },
     /// The time that [`super::Dispatch::next_wake`] asked for has come.
@@ -107,45 +107,45 @@ pub enum DispatchInput {
 pub enum DispatchEffect {
     /// Read the WAL and answer with `Read`.
     Read {
-        /// First sequence.
+        /// The sequence number of the first WAL record to read.
         from: WalSeq,
-        /// The maximum number of records.
+        /// The maximum number of WAL records to read.
         max: usize,
     },
     /// Send these records to the owner (which may be this node) and answer with `Sent`.
     Send {
-        /// The partition.
+        /// The partition that the batch is sent to.
         key: PartitionKey,
         /// The partition's owner.
         to: NodeId,
         /// The partition's epoch.
         epoch: Epoch,
-        /// The records' sequences, ascending.
+        /// The WAL sequence numbers of the records to send, ascending.
         seqs: Vec<WalSeq>,
     },
     /// Make these records durable in the WAL under another partition of the topic, as new
     /// entries, and answer with `Rerouted`.
     Reroute {
-        /// Their partition, whose owner is dead.
+        /// The records' original partition, whose owner is dead.
         key: PartitionKey,
-        /// The partition that takes them.
+        /// The partition that the records are rerouted to.
         to: PartitionIndex,
-        /// The records' sequences.
+        /// The WAL sequence numbers of the records to reroute.
         seqs: Vec<WalSeq>,
     },
     /// Mark these records as done in the WAL.
     Done {
-        /// The records' sequences.
+        /// The WAL sequence numbers of the records that are done.
         seqs: Vec<WalSeq>,
     },
-    /// Mark these records as done without sending them: a barrier has confirmed that their topic is
+    /// Mark these records as done without sending them: a Raft read barrier has confirmed that their topic is
     /// deleted.
     Discard {
-        /// The topic.
+        /// The deleted topic.
         topic: TopicId,
-        /// The records' sequences.
+        /// The WAL sequence numbers of the records to discard.
         seqs: Vec<WalSeq>,
     },
-    /// Run a barrier, feed its state in with `Applied`, and answer with `Barrier`.
+    /// Run a Raft read barrier, pass the resulting metadata in as `Applied`, and then report `Barrier`.
     Barrier,
 }

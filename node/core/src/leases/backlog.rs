@@ -13,26 +13,26 @@ use serde::{Deserialize, Serialize};
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Backlog {
-    /// Acked out of order.
+    /// The number of records acked out of order.
     pub acked_ahead: u64,
-    /// Leased to consumers.
+    /// The number of records leased to consumers.
     pub in_flight: u64,
-    /// Time until the last of those leases expires.
+    /// Time until the last running lease expires.
     pub in_flight_for_ms: u64,
-    /// Waiting for a retry, or for their own due time.
+    /// The number of records that wait for a retry, or for their own due time.
     pub delayed: u64,
     /// Time until the last delayed record is due.
     pub delayed_for_ms: u64,
-    /// Of the delayed ones, those that wait for their own due time.
+    /// The number of delayed records that wait for a due time set by their producer.
     pub scheduled: u64,
-    /// Due, and not delivered.
+    /// The number of records that are due, but blocked from delivery.
     pub blocked: u64,
     /// Why the blocked records are not delivered. `None` if there are none, or their owner runs a release before
     /// 0.10.0.
     pub blocked_by: Option<Block>,
-    /// Of the blocked ones, those known to wait for an earlier record of their key.
+    /// The number of blocked records known to wait for an earlier record of their key.
     pub behind_key: u64,
-    /// Delivered as often as the topic allows, and not in its dead-letter topic yet.
+    /// The number of records that have used up their deliveries, and are not in the dead-letter topic yet.
     pub spent: u64,
     /// Duplicates that were dropped by their dedup ids since the owner opened the partition. They are not in the log.
     pub duplicates: u64,
@@ -62,7 +62,7 @@ pub enum Block {
     Retries,
     /// The owner's share of memory for delivery state is used up.
     Memory,
-    /// The partition has as many waiting records as any may have.
+    /// The partition has reached the limit on waiting records.
     WaitingLimit,
     /// The records have due times, and the owner does not trust its wall clock.
     Clock,
@@ -103,7 +103,7 @@ pub fn are_valid_acked_ranges(ranges: &[OffsetRange], end: Offset) -> bool {
 }
 
 impl LeaseTable {
-    /// The records from `from` on up to the first one that was ever taken. The run may be empty.
+    /// The contiguous range of never-delivered records that starts at `from`. It may be empty.
     #[must_use]
     pub fn undelivered_range_from(&self, from: Offset) -> OffsetRange {
         let unseen = self.unseen.from(from).next().filter(|run| run.from <= from);
@@ -116,7 +116,7 @@ impl LeaseTable {
         gaps(self.frontier(), self.entries(Offset(0)))
     }
 
-    /// The first [`Self::done_ranges`], for a manifest.
+    /// The first acked ranges above the frontier ([`Self::done_ranges`]), as many as a move's manifest carries.
     #[must_use]
     pub fn acked_ranges(&self) -> Vec<OffsetRange> {
         if self.acked_ahead() == 0 {
@@ -235,8 +235,8 @@ impl LeaseTable {
         fresh.min().filter(|first| *first < hwm)
     }
 
-    /// The first run of records in `within` that are neither done nor leased, or its beginning. If
-    /// there is none, returns an empty run at the end of `within`.
+    /// The first range of records in `within` that are neither done nor leased, or a prefix of that range. If there is
+    /// none, returns an empty range at the end of `within`.
     #[must_use]
     pub fn first_waiting(&self, within: OffsetRange, now: MonoMs) -> OffsetRange {
         let waiting = self.entries(within.from).filter_map(|entry| match entry {
@@ -259,7 +259,7 @@ impl LeaseTable {
     }
 }
 
-/// The ranges from `at` on that lie between the entries.
+/// The offset ranges from `at` on that none of the given entries covers.
 fn gaps<'a>(
     mut at: Offset,
     entries: impl Iterator<Item = Entry<'a>>,

@@ -1,5 +1,4 @@
-//! Sends a lease table's changes to its followers (the journal file and a move's target), and rebuilds a table from
-//! such updates.
+//! Sends a lease table's changes to the journal file and to a move's target, and rebuilds a table from such updates.
 //!
 //! Invariants: an update's size is proportional to the changes, and bounded; records below the frontier are left out;
 //! a hint never revives a record that is done; nothing at or beyond a log's end is applied.
@@ -12,16 +11,16 @@ use alloc::vec::Vec;
 /// A failure reason counts as one change per this many bytes, so that reasons do not make an update larger.
 const CHANGE_BYTES: usize = 64;
 
-/// A receiver of a table's changes.
+/// A destination of a lease table's updates: the journal file or a move's target.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Follower {
-    /// The file from which the table is restored.
+    /// The journal file, from which the lease table is restored after a restart.
     Journal,
     /// The target of a move.
     Target,
 }
 
-/// Records that are not done.
+/// An entry of a lease table: one unfinished job, or a range of never-delivered records.
 #[derive(Clone, Copy)]
 pub(super) enum Entry<'a> {
     Unseen(OffsetRange),
@@ -52,37 +51,38 @@ fn merge<'a>(
 }
 
 impl LeaseTable {
-    /// Starts to track changes for a follower that has the table as it is now.
+    /// Starts tracking lease changes for a receiver that already has the table's current state.
     pub fn track_changes_for(&mut self, follower: Follower) {
         self.trackers[follower as usize] = Some(ChangeTracker::default());
     }
 
-    /// Starts sending the whole table to a follower, in addition to new changes.
+    /// Starts sending the whole lease table to the journal or a move's target, in addition to new changes.
     pub fn start_full_sync(&mut self, follower: Follower) {
         let tracker = self.trackers[follower as usize].get_or_insert_default();
         tracker.scan = Some(Offset(0));
     }
 
-    /// Stops tracking changes for a follower.
+    /// Stops tracking lease changes for the journal or a move's target.
     pub fn stop_tracking_changes(&mut self, follower: Follower) {
         self.trackers[follower as usize] = None;
     }
 
-    /// Whether there are changes that the follower has not been sent.
+    /// Whether there are lease changes that this receiver has not been sent.
     #[must_use]
     pub fn has_unsent_changes(&self, follower: Follower) -> bool {
         let tracker = self.trackers[follower as usize].as_ref();
         tracker.is_some_and(|tracker| tracker.scan.is_some() || !tracker.dirty.is_empty())
     }
 
-    /// Notes that the follower's last update may not have arrived.
+    /// Marks the last lease update to this receiver as unsent, because it may not have arrived.
     pub fn resend_last_update(&mut self, follower: Follower) {
         if let Some(tracker) = &mut self.trackers[follower as usize] {
             tracker.resend_last_update();
         }
     }
 
-    /// The follower's next update. Changes go first, so a long scan does not delay them.
+    /// Builds the next lease update for the journal or a move's target. Recent changes go first, so a full sync does
+    /// not delay them.
     pub fn next_update(&mut self, follower: Follower, now: MonoMs) -> Update {
         self.next_update_limited(follower, now, UPDATE_CHANGES_MAX)
     }
@@ -218,7 +218,8 @@ impl LeaseTable {
         )
     }
 
-    /// Describes the records of a run while the budget lasts, and returns how far it got.
+    /// Adds the state of a range's records to an update until its size budget is used up, and returns the offset
+    /// reached.
     fn describe(
         &self,
         run: OffsetRange,

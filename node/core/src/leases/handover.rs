@@ -1,6 +1,6 @@
 //! How a lease table moves with its partition.
 //!
-//! The target follows the source's table during the catch-up. After the flip it asks for the last
+//! The target follows the source's table during the catch-up. After the ownership change it asks for the last
 //! changes: the handover. The first such call closes the source's table.
 //!
 //! Invariants: at most one table grants or settles a lease of a record, unless the target gives up
@@ -16,7 +16,7 @@ use crate::meta::{Assignment, EpochEnd};
 pub struct LeaseSyncCursor(LeaseSyncRequest);
 
 impl LeaseSyncCursor {
-    /// A stream for a table that knows nothing yet. `id` is drawn at random.
+    /// Creates the sync cursor of a move's target that has no lease state yet. `id` is drawn at random.
     #[must_use]
     pub const fn new(id: u64) -> Self {
         Self(LeaseSyncRequest {
@@ -33,7 +33,8 @@ impl LeaseSyncCursor {
         self.0
     }
 
-    /// Whether the answer to `call` is to be applied. If so, the next call confirms it.
+    /// Whether the target should apply the lease update that answers `call`. If so, its next request acknowledges the
+    /// update.
     #[must_use]
     pub fn accept_response(&mut self, call: LeaseSyncRequest) -> bool {
         let is_latest = call == self.0;
@@ -49,16 +50,16 @@ impl LeaseSyncCursor {
 pub enum Handover {
     /// The move was completed, so its source can be asked about the records below `end`.
     Ask {
-        /// The source.
+        /// The move's source node, which owned the partition before.
         from: NodeId,
         /// The source's epoch.
         epoch: Epoch,
         /// The end of the log when the source froze.
         end: Offset,
     },
-    /// The source is dead, so what was copied before the promotion counts.
+    /// The previous owner is dead, so the new owner uses the leases copied before the forced promotion.
     Promoted,
-    /// There was no move, or its source has been reclaimed.
+    /// There are no leases to fetch: there was no move, or the previous owner's copy has been deleted.
     Nothing,
 }
 
@@ -115,7 +116,7 @@ impl LeaseTable {
         self.uncertain_below.is_some()
     }
 
-    /// Applies an answer to a handover call. The last one ends the handover.
+    /// Applies a lease update from the partition's previous owner. The last update ends the handover.
     pub fn apply_handover_update(&mut self, update: &Update, now: MonoMs) {
         if let Some(end) = self.uncertain_below {
             self.apply(update, end, now, 0);

@@ -5,7 +5,7 @@
 //! so lost state cannot put a record before an earlier one of its key.
 //!
 //! Invariants: only a key's head is delivered, or a [run](super::runs) that begins with it; a record stays the head
-//! until it is done; the key's other records were never taken, or are followers in such a run.
+//! until it is done; the key's other records were never taken, or were delivered behind the head in such a run.
 
 use super::{END, Job, LeaseTable, OffsetRange, Ranges};
 use crate::budget::{KEY_BLOCKED_RECORD_BYTES, KEY_BYTES};
@@ -22,23 +22,24 @@ const UNREAD_MAX: u64 = 4_096;
 pub(super) struct KeyOrderIndex {
     /// Every unfinished record below this offset is indexed.
     end: Offset,
-    /// The key of each head.
+    /// The key hash of each head (the first unfinished record of a key), by offset.
     heads: BTreeMap<Offset, u64>,
-    /// The records behind each key's head, in order.
+    /// For each key, the records that wait behind its first unfinished record, in order.
     queues: BTreeMap<u64, VecDeque<Offset>>,
-    /// The length of all queues.
+    /// The total number of records in all per-key queues.
     behind: u64,
     /// The number of finished records still in the queues. Their keys are unknown, so they stay until they reach the
     /// front.
     dropped: u64,
-    /// The heads, and the records without a key, that were never taken.
+    /// Never-delivered records that nothing blocks: each is the first of its key, or has no key.
     free: BTreeSet<Offset>,
-    /// The records behind a head that have a job: the key of each, and the record after which it was last reserved.
+    /// Records reserved in a batch behind their key's first record: the key of each, and its predecessor in that
+    /// batch.
     followers: BTreeMap<Offset, (u64, Option<Offset>)>,
 }
 
 impl KeyOrderIndex {
-    /// The number of unseen records behind the heads.
+    /// The number of never-delivered records that wait for an earlier record of their key.
     pub(super) fn blocked_record_count(&self) -> u64 {
         self.behind - self.dropped - self.followers.len() as u64
     }
@@ -48,7 +49,7 @@ impl KeyOrderIndex {
         self.end
     }
 
-    /// Notes that the unseen records of a run are about to be done.
+    /// Updates the key index before the never-delivered records of a range are marked done.
     pub(super) fn drop_unseen(&mut self, run: OffsetRange, unseen: &Ranges) {
         let end = run.to.min(self.end);
         let indexed = unseen.from(run.from).take_while(|one| one.from < end);
@@ -56,7 +57,7 @@ impl KeyOrderIndex {
         self.dropped += records - self.free.range(run.from..run.to).count() as u64;
     }
 
-    /// Notes that a record has no job any more, and is unseen again.
+    /// Notes that a record has lost its delivery state, and counts as never delivered again.
     pub(super) fn mark_unseen(&mut self, offset: Offset) {
         if self.followers.remove(&offset).is_none() && self.is_indexed(offset) {
             self.free.insert(offset);
@@ -79,13 +80,13 @@ impl KeyOrderIndex {
         self.followers.get(&offset)?.1
     }
 
-    /// A head's key, and the records behind it.
+    /// Given a key's first unfinished record, returns the key and the records that wait behind it.
     pub(super) fn queue_of(&self, head: Offset) -> Option<(u64, impl Iterator<Item = Offset>)> {
         let key = *self.heads.get(&head)?;
         Some((key, self.queues[&key].iter().copied()))
     }
 
-    /// Forgets the followers in a run that has become done.
+    /// Forgets the records of a finished range that were batched behind their key's first record.
     fn drop_followers(&mut self, run: OffsetRange) {
         while let Some((&offset, &(key, _))) = self.followers.range(run.from..run.to).next() {
             self.followers.remove(&offset);

@@ -24,7 +24,7 @@ pub enum JobState {
 /// One unfinished record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct UnfinishedJob {
-    /// The record.
+    /// The record's offset.
     pub offset: Offset,
     /// The record's delivery state.
     pub state: JobState,
@@ -32,7 +32,7 @@ pub struct UnfinishedJob {
     pub deliveries: u32,
     /// The consumer that holds the lease.
     pub holder: Option<LeaseHolder>,
-    /// How long the record has been held.
+    /// How long the record has been leased.
     pub held_ms: u64,
     /// Time until its lease ends or it is due.
     pub due_in_ms: u64,
@@ -73,13 +73,13 @@ impl LeaseTable {
         self.is_in_charge()
     }
 
-    /// The leases, in offset order.
+    /// Lists the leased records, in offset order.
     pub fn in_flight(&self, from: Offset, now: MonoMs) -> impl Iterator<Item = UnfinishedJob> {
         let leases = self.held.range(from..).map(|(_, held)| held);
         leases.filter_map(move |held| Some(listed(&held.job, Some(held.since?), now)))
     }
 
-    /// The unfinished records of a run, in offset order. Records without any delivery state are left out unless
+    /// The unfinished records of a range, in offset order. Records without any delivery state are left out unless
     /// `with_fresh`.
     pub fn unfinished(
         &self,

@@ -6,22 +6,22 @@ use crate::ids::WallMs;
 use crate::meta::Backoff;
 use crate::meta::Topic;
 
-/// The rules of one lease table.
+/// The topic's delivery settings that a partition's lease table enforces.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct Policy {
-    /// Records that consumers may hold at a time.
+    /// The maximum number of records of the partition that may be leased at a time.
     pub max_leases: u32,
     /// Deliveries after which a record is exhausted.
     pub max_deliveries: Option<u32>,
-    /// `None`: a failed record is due at once.
+    /// The retry backoff. With `None`, a failed record is due again at once.
     pub backoff: Option<Backoff>,
     /// A record is delivered only when the earlier ones of its key are done.
     pub ordered: bool,
     /// In an ordered topic, a consumer may [take](super::LeaseTable::take_key_batches) several records of one key.
     pub runs: bool,
-    /// Nothing is delivered.
+    /// The topic is paused, so no record is delivered.
     pub paused: bool,
-    /// In an SQS queue, a record whose last lease has run out is exhausted only when a consumer would get it.
+    /// In an SQS queue, a record whose last lease has run out is exhausted only when it would next be delivered.
     pub exhausted_on_receive: bool,
     /// In an SQS FIFO queue: how long after they were sent its messages are due.
     pub queue_delay_ms: Option<u64>,

@@ -32,7 +32,7 @@ impl LeaseTable {
         due.filter(|_| sent.is_none() || !was_delivered())
     }
 
-    /// Begins a review of all due times, in a FIFO queue.
+    /// Starts rechecking all cached due times against an SQS FIFO queue's current delay.
     pub fn restart_due_time_review(&mut self) {
         self.review_from = self.policy.queue_delay_ms.map(|_| Offset(0));
     }

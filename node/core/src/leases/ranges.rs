@@ -4,10 +4,10 @@ use super::{END, OffsetRange};
 use crate::ids::Offset;
 use alloc::collections::BTreeMap;
 
-/// Disjoint ranges.
+/// A set of offsets, stored as disjoint ranges.
 #[derive(Clone, Debug, Hash)]
 pub(super) struct Ranges {
-    /// The start of each range by its end, since ranges shrink from the front.
+    /// Maps each range's end to its start. The end is the key because ranges shrink from the front.
     starts: BTreeMap<Offset, Offset>,
     offsets: u64,
 }
@@ -41,7 +41,7 @@ impl Ranges {
         })
     }
 
-    /// Removes the offsets of a run, and returns whether the set had any of them.
+    /// Removes the offsets of a range, and returns whether the set had any of them.
     pub(super) fn remove(&mut self, run: OffsetRange) -> bool {
         let before = self.offsets;
         loop {

@@ -1,6 +1,7 @@
 //! Delivers several records of one key in one response (a *run*), as an SQS FIFO queue does.
 //!
-//! The records behind the key's head are its *followers*. Each has a lease and a count of its own.
+//! A run begins with the key's first unfinished record, its *head*. Each later record (a *follower*) has its own lease
+//! and delivery count.
 //!
 //! Invariants: a follower is leased only in an answer that has every earlier unfinished record of its key; a follower
 //! that comes back waits until it is the head, or joins the head's next run.
@@ -10,7 +11,8 @@ use crate::ids::{MonoMs, Offset};
 use alloc::vec::Vec;
 
 impl LeaseTable {
-    /// As [`Self::take`]. Where the policy allows runs, each key gives as many records as it can before the next key does.
+    /// Reserves records like [`Self::take`]. If the policy allows same-key batches, takes all it can of one key before
+    /// the next.
     pub fn take_key_batches(
         &mut self,
         now: MonoMs,
@@ -39,7 +41,7 @@ impl LeaseTable {
         OffsetRange::from_sorted_offsets(offsets)
     }
 
-    /// Reserves the records behind a head, up to the first that is not ready.
+    /// Reserves the records that follow a key's first unfinished record, up to the first that is not ready.
     fn reserve_followers(
         &mut self,
         head: Offset,

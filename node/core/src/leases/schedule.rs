@@ -47,7 +47,8 @@ impl Clock {
 }
 
 impl LeaseTable {
-    /// Takes a reading of the clocks. Call it before [`Self::take`], and before the table is saved.
+    /// Gives the lease table the current wall and monotonic time. Call it before [`Self::take`], and before the table
+    /// is saved.
     pub fn set_clock(&mut self, clock: Clock) {
         let known = self.clock.get_or_insert(clock);
         // The correction of an untrusted clock is not applied either: a handover may have brought correct due times

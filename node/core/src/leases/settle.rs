@@ -24,7 +24,8 @@ pub enum Settle {
         /// The delay in ms.
         delay_ms: u64,
     },
-    /// The record is for the dead-letter topic, whatever its count. Without such a topic it is delivered again.
+    /// Reject the record: it goes to the dead-letter topic, whatever its delivery count. Without such a topic it is
+    /// delivered again.
     Reject,
     /// Prolong the lease.
     Extend {
@@ -42,7 +43,7 @@ pub enum Settle {
 /// The lease is not valid: it was settled, or its record has been given to somebody else.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct StaleLease {
-    /// The record.
+    /// The offset of the record whose lease is stale.
     pub offset: Offset,
 }
 

@@ -1,4 +1,4 @@
-//! Tracks which offsets of a lease table have changed and must be sent to one follower (the journal or a move's
+//! Tracks which offsets of a lease table have changed and must be sent to one receiver (the journal or a move's
 //! target).
 //!
 //! Invariants: an offset is forgotten only once an update that describes it has arrived. Describing
@@ -11,16 +11,16 @@ use alloc::vec::Vec;
 /// The number of changed ranges at which the list is compacted: 2 MiB, and more than accumulate between two saves.
 const RUNS_MAX: usize = 1 << 17;
 
-/// The changes not yet sent to one follower.
+/// The lease changes not yet sent to one receiver (the journal or a move's target).
 #[derive(Clone, Debug, Default, Hash)]
 pub(super) struct ChangeTracker {
     /// Offsets that have changed, in any order.
     pub(super) dirty: Vec<OffsetRange>,
     /// The offset at which sending the whole table continues.
     pub(super) scan: Option<Offset>,
-    /// What the last update took from `dirty`, and where `scan` stood before it.
+    /// The changed ranges and the full-sync position that the last update consumed, kept so that it can be resent.
     pub(super) sent: (Vec<OffsetRange>, Option<Offset>),
-    /// The last call of a move's target.
+    /// The latest lease sync request from a move's target.
     pub(super) call: Option<LeaseSyncRequest>,
 }
 
@@ -44,7 +44,7 @@ impl ChangeTracker {
         }
     }
 
-    /// Sorts the runs, and joins those that touch.
+    /// Sorts the changed offset ranges, and merges those that touch.
     pub(super) fn sort(&mut self) {
         self.dirty.sort_unstable();
         self.dirty.dedup_by(|next, run| {
@@ -64,14 +64,14 @@ impl ChangeTracker {
     }
 }
 
-/// One request of a target for the next update.
+/// A request from a move's target for the next update of the source's lease table.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct LeaseSyncRequest {
-    /// Identifies the target's table.
+    /// A random id of the target's lease table, which identifies this stream of sync requests.
     pub stream: u64,
-    /// Counts the stream's calls, from 1.
+    /// The number of this request within its sync stream, from 1.
     pub seq: u64,
-    /// The call whose answer the target has applied last; 0 if none.
+    /// The number of the last sync request whose response the target has applied; 0 if none.
     pub applied: u64,
     /// The target owns the partition now.
     pub handover: bool,

@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize};
 /// The saved delivery state of an unfinished record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct JobSnapshot {
-    /// The record.
+    /// The record's offset.
     pub offset: Offset,
     /// How often the record was delivered.
     pub deliveries: u32,
@@ -28,7 +28,7 @@ pub struct JobSnapshot {
     pub held_ms: Option<u64>,
 }
 
-/// The state of some records.
+/// One item of a lease table update: the new delivery state of a record or a range.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum Change {
     /// These records are done.
@@ -39,15 +39,15 @@ pub enum Change {
     Reason(Offset, String),
 }
 
-/// A part of a lease table.
+/// A batch of lease table changes, written to the journal or sent to a move's target.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Update {
     /// Every record below this offset is done.
     pub frontier: Offset,
-    /// With this update, the follower has been sent the state of every record at least once.
+    /// With this update, the receiver has been sent the state of every record at least once.
     pub whole: bool,
-    /// Further changes did not fit.
+    /// More lease changes are pending that did not fit in this update.
     pub more: bool,
-    /// In the order in which they are applied.
+    /// The update's changes, in the order in which they are applied.
     pub changes: Vec<Change>,
 }

@@ -12,9 +12,9 @@ use crate::ids::{MonoMs, Offset};
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::vec::Vec;
 
-/// A chunk is scanned after every change, so it fills at most one page.
+/// The most jobs in a chunk: one memory page at most, because a chunk is scanned after every change.
 const CHUNK_MAX: usize = 128;
-/// Enough jobs to make a chunk's own memory negligible.
+/// The fewest jobs in a chunk: enough to make the chunk's own memory overhead negligible.
 const CHUNK_MIN: usize = 32;
 /// A chunk's capacity grows by this many jobs at a time.
 const GROWTH: usize = 8;
@@ -23,16 +23,16 @@ const _: () = assert!(size_of::<Job>() == 32 && 2 * CHUNK_MIN <= CHUNK_MAX);
 
 #[derive(Clone, Debug, Hash)]
 struct Chunk {
-    /// In offset order, and never empty.
+    /// The chunk's jobs, in offset order; never empty.
     jobs: Vec<Job>,
     first_due: MonoMs,
     last_due: MonoMs,
 }
 
-/// A set of jobs.
+/// A set of waiting jobs, indexed by offset and by due time.
 #[derive(Clone, Debug, Default, Hash)]
 pub(super) struct WaitingJobs {
-    /// A chunk has the jobs from its key up to the next key.
+    /// The chunks of jobs, keyed by offset. Each has the jobs from its key up to the next chunk's key.
     chunks: BTreeMap<Offset, Chunk>,
     /// The first due time and the key of each chunk.
     by_due: BTreeSet<(MonoMs, Offset)>,

@@ -15,13 +15,13 @@ use core::fmt;
 pub struct Timings {
     /// Interval of heartbeats.
     pub heartbeat_ms: u64,
-    /// Lease of an answered heartbeat, from its sending.
+    /// How long an answered heartbeat lets the owner of a moving partition append, counted from its sending.
     pub lease_ms: u64,
     /// Allowance for drift between two clocks over a lease.
     pub drift_ms: u64,
     /// Silence after which a member is marked dead.
     pub dead_after_ms: u64,
-    /// Silence after which its partitions' targets may promote.
+    /// How long a member must be silent before the targets of its moving partitions may become their owners by force.
     pub force_promote_after_ms: u64,
 }
 
@@ -62,9 +62,9 @@ pub struct QuorumRoundId(pub u64);
 /// An event for the failure detector.
 #[derive(Debug)]
 pub enum LivenessInput<'a> {
-    /// This node leads, in this term.
+    /// This node is now the Raft leader.
     Leading {
-        /// The term.
+        /// The Raft term in which this node leads.
         term: RaftTerm,
     },
     /// This node does not lead (any more).
@@ -80,21 +80,21 @@ pub enum LivenessInput<'a> {
         /// The incarnation of the sender's process.
         incarnation: NodeIncarnation,
     },
-    /// A quorum round has ended.
+    /// A quorum round, which checks that this node is still the leader, has ended.
     Round {
-        /// The round's id.
+        /// The id of the quorum round that has ended.
         round: QuorumRoundId,
-        /// The read index that it confirmed; `None` when it failed.
+        /// The Raft read index that the quorum round confirmed; `None` if the round failed.
         commit: Option<RaftIndex>,
     },
-    /// A proposal for `node` has ended.
+    /// A Raft proposal to mark `node` dead or alive has ended.
     Proposed {
         /// The member that the proposal was about.
         node: NodeId,
         /// The proposal's outcome.
         end: ProposalResult,
     },
-    /// Time passes; at least once a heartbeat interval.
+    /// A timer tick, sent at least once per heartbeat interval.
     Tick,
 }
 
@@ -122,7 +122,7 @@ pub enum LivenessEffect {
         beat: HeartbeatId,
         /// Commit index that must be applied at the sender before the lease counts (R10).
         commit: RaftIndex,
-        /// Lease from the sending of the beat, in ms; 0 renews nothing.
+        /// The length of the granted write lease, counted from the heartbeat's sending, in ms; 0 renews nothing.
         lease_ms: u64,
         /// The leader's term.
         term: RaftTerm,
@@ -138,19 +138,19 @@ pub enum LivenessEffect {
     },
     /// Run a quorum round (a ReadIndex that starts now) and report its outcome.
     StartRound {
-        /// The round's id.
+        /// The id of the quorum round to run.
         round: QuorumRoundId,
     },
     /// Propose, as leader, to mark a member dead or alive, and report the outcome.
     Propose {
         /// The member that the proposal is about.
         node: NodeId,
-        /// The command.
+        /// The Raft command that marks the member dead or alive.
         command: Command,
     },
 }
 
-/// Why a copy may not be promoted now.
+/// Why a move's target may not replace a dead owner by forced promotion now.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum PromotionRefusal {
     /// This node does not lead.

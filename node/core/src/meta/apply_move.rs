@@ -1,10 +1,10 @@
-//! Applies the Raft commands of a partition move: setting the target, the handoff, the flip (the change of owner) and
+//! Applies the Raft commands of a partition move: setting the target, the handoff, the ownership change and
 //! forced promotion.
 //!
 //! Invariants: of all commands about one move only those that name its current owner, target, move id and handoff id
 //! take effect (R5); a target is set and cleared only while the owner lives (R14) and never to a node that still keeps
-//! an old copy (R1); every flip leaves an entry for the copy that it ended (R7, R9); a forced promotion belongs to one
-//! death of the owner (R6).
+//! an old copy (R1); every ownership change leaves an entry for the copy that it ended (R7, R9); a forced promotion
+//! belongs to one death of the owner (R6).
 //!
 //! Preconditions that can never hold again are checked first, so that a stale command gets a final refusal.
 
@@ -213,7 +213,7 @@ impl MetaState {
         Ok(index)
     }
 
-    /// The target becomes the owner; the old owner's copy waits for its reclaim.
+    /// The move's target becomes the owner; the old owner's copy is listed for later deletion.
     fn flip(&mut self, key: PartitionKey, end: EpochEnd) {
         self.change_assignment(key, |a| {
             let target = a.target.take().expect("the guard found the move");

@@ -89,7 +89,7 @@ impl MetaState {
 }
 
 impl Command {
-    /// The change inside a [`Self::WithinQuota`], or this one.
+    /// The command that a [`Self::WithinQuota`] wraps, or else this command itself.
     fn without_quota(&self) -> &Self {
         match self {
             Self::WithinQuota { change, .. } => change,

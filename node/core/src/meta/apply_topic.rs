@@ -191,7 +191,7 @@ impl MetaState {
         self.store_grown(index, topic, partitions, full)
     }
 
-    /// Whether a topic that `has` some partitions, or is new, may have `partitions`.
+    /// Checks that a topic may be created with `partitions` partitions, or grow to that number from `has`.
     fn check_partitions(&mut self, has: usize, partitions: u32) -> Result<(), Refusal> {
         if partitions == 0 || partitions > PARTITIONS_MAX {
             return Err(bad_settings(format!(
@@ -214,7 +214,7 @@ impl MetaState {
         Ok(())
     }
 
-    /// Places the partitions that a topic lacks, and stores it.
+    /// Assigns owners to a topic's new partitions, and stores the topic in the metadata.
     fn store_grown(
         &mut self,
         index: RaftIndex,

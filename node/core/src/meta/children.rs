@@ -119,7 +119,7 @@ impl MetaState {
             ));
         }
         for (tail, now) in attachment.tails.iter().zip(parent.partitions.iter()) {
-            // A forced promotion may have cut the log below that tail.
+            // A forced promotion may have truncated the parent's log below the end offset reported for the attach.
             if tail.is_some_and(|(epoch, _)| epoch != now.epoch) {
                 return Err(Refusal::ChangedSince {
                     changed: now.changed,

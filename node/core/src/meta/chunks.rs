@@ -11,7 +11,8 @@ use core::hash::{Hash, Hasher};
 use core::ops::{Index, IndexMut};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-/// Entries of a chunk. A change copies one chunk and a pointer for each: about even at 10,000 entries.
+/// Entries per chunk. A change copies one chunk and a pointer to every chunk; these costs are about equal at 10,000
+/// entries.
 const CHUNK: usize = 64;
 
 /// A list that only grows. Every chunk but the last is full.

@@ -24,13 +24,13 @@ pub enum Command {
     /// and the death count; marks it alive. Refused for a removed node and for another disk under
     /// a known id that owns or receives anything.
     Register {
-        /// The node.
+        /// The id of the registering node.
         id: NodeId,
-        /// Cap'n Proto listener.
+        /// The address of the node's Cap'n Proto RPC listener.
         addr: String,
-        /// Bulk listener.
+        /// The address of the node's listener for bulk partition copies.
         bulk_addr: String,
-        /// Admin port or empty.
+        /// The address of the node's admin port; empty if it has none.
         http_addr: String,
         /// The incarnation of the node's process.
         incarnation: NodeIncarnation,
@@ -43,32 +43,32 @@ pub enum Command {
     },
     /// Marks a member dead, because the leader has had no heartbeat from it for the dead-after timeout.
     MarkDead {
-        /// The node.
+        /// The node to mark dead.
         id: NodeId,
-        /// The incarnation that was not heard; a newer registration refuses the command.
+        /// The id of the node's process that went silent. The command is refused if a newer process has registered.
         incarnation: NodeIncarnation,
-        /// How many deaths the member had before this one; a repeated command finds one more.
+        /// How often the member was marked dead before. A duplicate of this command finds a higher count.
         deaths: DeathGeneration,
     },
     /// Marks a dead member alive, because it sends heartbeats again.
     MarkAlive {
-        /// The node.
+        /// The node to mark alive.
         id: NodeId,
-        /// The incarnation that answers.
+        /// The id of the node's process that sends heartbeats again.
         incarnation: NodeIncarnation,
         /// The member's expected death count; a stale command is refused once the member has died again.
         deaths: DeathGeneration,
     },
-    /// Set or clear the drain flag.
+    /// Start or cancel draining a node, which moves all partitions off it.
     SetDraining {
-        /// The node.
+        /// The node whose drain starts or is cancelled.
         id: NodeId,
-        /// New value.
+        /// Whether the node is to be drained.
         draining: bool,
     },
     /// Remove a drained member (it owns nothing, nothing moves to it, no ended copy is on it).
     RemoveMember {
-        /// The node.
+        /// The node to remove.
         id: NodeId,
         /// The log index at which the drain began. Checks made during one drain are not valid for a later one.
         #[serde(default)]
@@ -77,7 +77,7 @@ pub enum Command {
     /// Forget a dead member permanently. Its partitions restart empty on living members; records only on its disk are
     /// lost unless they are salvaged.
     ForgetMember {
-        /// The node.
+        /// The dead node to forget.
         id: NodeId,
         /// The member's death count when the operator accepted the loss; refused if the member has come back since.
         deaths: DeathGeneration,
@@ -107,7 +107,7 @@ pub enum Command {
         /// Members that get none of the topic's partitions, unless no other can.
         full: Vec<NodeId>,
     },
-    /// Make a topic and attach it, or do neither.
+    /// Atomically create a topic and attach it to a parent as its child.
     CreateChild {
         /// The topic's name.
         name: TopicName,
@@ -122,16 +122,16 @@ pub enum Command {
     },
     /// Attach an existing topic to a parent as its child. No partition moves.
     AttachChild {
-        /// The topic.
+        /// The topic that becomes a child.
         child: TopicId,
         /// The parent topic, delay and start offsets.
         attachment: Attachment,
     },
     /// Detach a child topic from its parent; the child keeps its records.
     DetachChild {
-        /// The topic.
+        /// The child topic to detach.
         child: TopicId,
-        /// The attachment that ends.
+        /// The id of the parent-child attachment to end.
         epoch: AttachEpoch,
     },
     /// Add partitions to a topic.
@@ -140,7 +140,7 @@ pub enum Command {
         topic: TopicId,
         /// The new number of partitions.
         partitions: u32,
-        /// Members that get none of the new ones, unless no other can.
+        /// Members that get none of the new partitions, unless no other can.
         full: Vec<NodeId>,
     },
     /// Change some settings of a topic. Which ones is part of the command, so that two changes at
@@ -148,7 +148,7 @@ pub enum Command {
     SetTopicSettings {
         /// The topic's id.
         topic: TopicId,
-        /// The new values.
+        /// The new values of the topic's settings.
         settings: TopicSettings,
         /// The settings to change; other values are ignored.
         change: Vec<Setting>,
@@ -158,7 +158,7 @@ pub enum Command {
     AlterWithoutDeadLetter {
         /// The topic's id.
         topic: TopicId,
-        /// The new values.
+        /// The new values of the topic's settings.
         settings: TopicSettings,
         /// The settings to change; other values are ignored.
         change: Vec<Setting>,
@@ -170,36 +170,36 @@ pub enum Command {
     },
     /// The owner has made or opened the log of this epoch.
     MarkOpened {
-        /// The partition.
+        /// The partition whose log was opened.
         key: PartitionKey,
-        /// The owner that says so.
+        /// The owner node that reports having opened the log.
         owner: NodeId,
         /// The owner's epoch.
         epoch: Epoch,
     },
-    /// Start a move.
+    /// Start moving a partition to another node.
     SetTarget {
-        /// The partition.
+        /// The partition to move.
         key: PartitionKey,
-        /// Expected owner.
+        /// The node that must own the partition, or the command is refused.
         owner: NodeId,
-        /// Expected epoch.
+        /// The ownership epoch that the partition must have, or the command is refused.
         epoch: Epoch,
-        /// Expected running move, which this one replaces.
+        /// The id of the running move that this command expects and replaces, if any.
         replaces: Option<MoveId>,
-        /// `applied` of the state on which this was decided: refused when the assignment changed
-        /// after it, so that a repeated command cannot revive a move that was ended since.
+        /// The Raft index of the metadata from which the move was planned: refused when the assignment changed after
+        /// it, so that a repeated command cannot revive a move that was ended since.
         seen: RaftIndex,
-        /// The new target.
+        /// The node to move the partition to.
         target: NodeId,
         /// An operator requested the move, not the planner.
         manual: bool,
     },
     /// Cancel a move, leaving the owner unchanged.
     ClearTarget {
-        /// The partition.
+        /// The partition whose move is cancelled.
         key: PartitionKey,
-        /// The move.
+        /// The id of the move to cancel.
         move_id: MoveId,
         /// The target cancels because its disk is full. The leader then plans the move to another node.
         #[serde(default, skip_serializing_if = "core::ops::Not::not")]
@@ -207,48 +207,48 @@ pub enum Command {
     },
     /// Permit the source of a move to freeze the partition.
     BeginHandoff {
-        /// The partition.
+        /// The partition whose appends may be frozen.
         key: PartitionKey,
-        /// Expected owner.
+        /// The node that must own the partition, or the command is refused.
         owner: NodeId,
-        /// Expected target.
+        /// The node that must be the move's target, or the command is refused.
         target: NodeId,
-        /// Expected move.
+        /// The id that the partition's running move must have, or the command is refused.
         move_id: MoveId,
     },
     /// Revoke the permission to freeze: the source accepts appends again once this is applied.
     CancelHandoff {
-        /// The partition.
+        /// The partition whose handoff is cancelled.
         key: PartitionKey,
-        /// The handoff recorded.
+        /// The id of the handoff to cancel, which must be the current one.
         handoff_id: HandoffId,
     },
-    /// The flip: make the move's target the partition's owner.
+    /// Complete a move: make its target the partition's owner.
     CompleteMove {
-        /// The partition.
+        /// The partition that changes owner.
         key: PartitionKey,
-        /// Expected owner.
+        /// The node that must own the partition, or the command is refused.
         owner: NodeId,
-        /// Expected target, the new owner.
+        /// The new owner, which must be the move's target, or the command is refused.
         target: NodeId,
-        /// Expected move.
+        /// The id that the partition's running move must have, or the command is refused.
         move_id: MoveId,
-        /// Expected handoff.
+        /// The id that the move's current handoff must have, or the command is refused.
         handoff_id: HandoffId,
-        /// Offset after the last record captured.
+        /// The end offset of the source's log when it froze.
         captured_end: Offset,
     },
     /// Make the move's target the owner without a handoff, because the source is dead.
     ForcePromote {
-        /// The partition.
+        /// The partition whose dead owner is replaced.
         key: PartitionKey,
-        /// Expected owner.
+        /// The node that must own the partition, or the command is refused.
         owner: NodeId,
-        /// Expected epoch.
+        /// The ownership epoch that the partition must have, or the command is refused.
         epoch: Epoch,
-        /// Expected target, the new owner.
+        /// The new owner, which must be the move's target, or the command is refused.
         target: NodeId,
-        /// Expected move, in which the target reached the source.
+        /// The id that the running move must have: that of the move in which the target reached the source.
         move_id: MoveId,
         /// The owner's death count when the promotion timeout elapsed.
         deaths: DeathGeneration,
@@ -257,13 +257,13 @@ pub enum Command {
         /// The last high-watermark that the owner reported.
         told_hwm: Offset,
     },
-    /// The copy of an ended epoch is gone from its old owner's disk (and salvaged before).
+    /// Report that a previous owner has deleted its old copy of a partition, after any salvage of its records.
     MarkReclaimed {
-        /// The partition.
+        /// The partition whose old copy was deleted.
         key: PartitionKey,
-        /// The ended epoch.
+        /// The ownership epoch of the deleted copy.
         epoch: Epoch,
-        /// The epoch's old owner.
+        /// The previous owner, which held the deleted copy.
         owner: NodeId,
     },
     /// Set or lift the copy rate limit.
@@ -275,7 +275,7 @@ pub enum Command {
     ChangeAccess {
         /// The user's name.
         user: String,
-        /// What changes.
+        /// The change to apply to the user.
         change: super::users::AccessChange,
         /// The proposer's wall clock.
         at_ms: u64,
@@ -284,49 +284,51 @@ pub enum Command {
     WithinQuota {
         /// The user, who becomes the creator of a new topic.
         user: String,
-        /// When, in ms since the Unix epoch.
+        /// The time of the request, in ms since the Unix epoch.
         at_ms: u64,
         /// The command that creates or grows the topic.
         change: alloc::boxed::Box<Command>,
     },
-    /// Create or alter a topic, and give it these attributes of a queue; or do neither.
+    /// Atomically create or alter a topic and set its SQS queue attributes.
     WithQueue {
-        /// Refused unless its `changed` is that of the topic's present queue, or 0 if there is none.
+        /// The new SQS attributes. Refused unless their `changed` index equals that of the current ones (0 if none).
         queue: alloc::boxed::Box<crate::meta::Queue>,
-        /// A creation, also within a quota, or [`Self::AlterWithoutDeadLetter`].
+        /// The wrapped command: a topic creation, perhaps within a quota, or [`Self::AlterWithoutDeadLetter`].
         change: alloc::boxed::Box<Command>,
     },
     /// The leader has found that a topic has reached its quota of bytes, or is below it again.
     SetAtQuota {
-        /// The topic.
+        /// The topic whose quota status changes.
         topic: TopicId,
-        /// The quota that it was compared with.
+        /// The byte quota that the leader compared the topic's size with.
         quota_bytes: u64,
-        /// The topic takes no more records.
+        /// Whether the topic has reached its byte quota, and so refuses new records.
         full: bool,
     },
-    /// Allow records with extras, for good. An older release stops at this entry, so it cannot strip them.
+    /// Permanently allow records with headers, due times or dedup ids. An older release stops at this entry, so it
+    /// cannot strip them.
     AllowExtras,
     /// Allow compacted segments, for good. An older release stops at this entry, so it never owns one.
     AllowCompaction,
     /// Free the dedup ids of purged records.
     ForgetIds {
-        /// The topic.
+        /// The purged topic.
         topic: TopicId,
-        /// What was purged of each partition.
+        /// The purged range of each partition.
         purged: Vec<super::ForgottenIds>,
     },
-    /// Pause or resume the planner.
+    /// Pause or resume automatic rebalancing.
     SetRebalancePaused {
-        /// New value.
+        /// Whether automatic rebalancing is paused.
         paused: bool,
     },
     /// Set the cluster id, once. A new leader does this first if the cluster has none.
     IdentifyCluster {
-        /// The identity.
+        /// The cluster's new id.
         cluster: ClusterId,
     },
-    /// A lost quorum was replaced. Written into the log of the chosen survivor while it does not run.
+    /// Record a recovery from a lost Raft quorum. It is written into the chosen surviving node's log while that node
+    /// is stopped.
     Recovered {
         /// The recovery's id, and the last log entry that it kept.
         recovery: Recovery,
@@ -356,7 +358,7 @@ pub enum Reply {
 pub enum Refusal {
     /// The user's topics would have more partitions than the quota allows.
     OverQuota {
-        /// The quota.
+        /// The user's partition quota.
         quota: u32,
         /// The number of partitions that the user's topics would have.
         partitions: u64,
@@ -378,9 +380,9 @@ pub enum Refusal {
         /// Which name is invalid, and why.
         detail: String,
     },
-    /// The member is not dead (or not alive), as the command wants it.
+    /// The member's status (alive or dead) is not the one that the command requires.
     WrongStatus,
-    /// The member is draining or dead and cannot receive.
+    /// The member is draining or dead and cannot receive partitions.
     CannotReceive,
     /// The member still owns a partition, is a move's target, or keeps an old copy.
     StillHolds,
@@ -393,9 +395,9 @@ pub enum Refusal {
         /// What is wrong and what is allowed.
         detail: String,
     },
-    /// The roles of the topics as parents and children do not allow it.
+    /// The topics' existing parent-child relations do not allow the command.
     Conflict {
-        /// What is in the way and what to do.
+        /// A message that explains the conflict and how to resolve it.
         detail: String,
     },
     /// No member can take partitions.
@@ -407,21 +409,21 @@ pub enum Refusal {
         /// Current epoch.
         epoch: Epoch,
     },
-    /// Another move runs, or none (final for that move id).
+    /// The command's move is not the partition's running move. A retry with that move id can never succeed.
     OtherMove {
-        /// The move recorded now.
+        /// The id of the partition's running move, if any.
         current: Option<MoveId>,
     },
-    /// Another handoff is recorded, or none (final for that handoff id).
+    /// The command's handoff is not the move's current one. A retry with that handoff id can never succeed.
     OtherHandoff {
-        /// The handoff recorded now.
+        /// The id of the move's current handoff, if any.
         current: Option<HandoffId>,
     },
-    /// A handoff is recorded already.
+    /// The move has already begun a handoff.
     HandoffRecorded,
     /// The owner is dead (rule R14).
     OwnerDead,
-    /// The death generation is over or not reached (final), or the owner is alive.
+    /// The owner is alive, or its death count is not the one that the command expects (final).
     OtherDeath,
     /// The target's staged copy ends below the high-watermark that the owner last reported.
     BehindTold,
@@ -434,7 +436,7 @@ pub enum Refusal {
     NoRoom {
         /// Bytes of the partition.
         needed: u64,
-        /// Bytes that copies to the target may take, beside those on their way.
+        /// The disk space that the target has for further moves, after those already running, in bytes.
         room: u64,
     },
     /// The assignment changed after the state on which the command was decided (final).
@@ -442,7 +444,7 @@ pub enum Refusal {
         /// When the assignment changed.
         changed: RaftIndex,
     },
-    /// The cluster has another identity (final).
+    /// The cluster already has a different id, so a retry can never succeed.
     OtherCluster,
 }
 

@@ -42,8 +42,8 @@ pub(super) fn place(
         .collect()
 }
 
-/// For each new partition the receiver that holds the parent partition feeding it, or else that of the first
-/// child that it feeds.
+/// For each new partition, the node to avoid: the one with its parent partition, or else with its first child's
+/// partition.
 fn related_slots(
     state: &MetaState,
     topic: &Topic,
@@ -70,8 +70,8 @@ fn related_slots(
         .collect()
 }
 
-/// How many partitions each receiver gets: the same number, and one more for those with the
-/// smallest load (counting moves at their target).
+/// How many partitions each eligible node gets: the same number, and one more for those with the smallest load
+/// (counting moves at their target).
 fn quotas(
     loads: &BTreeMap<NodeId, usize>,
     count: usize,
@@ -101,7 +101,7 @@ fn assign(quota: &[usize], avoid: &[Option<usize>]) -> Vec<usize> {
     let mut left = quota.to_vec();
     let mut placed: Vec<usize> = Vec::with_capacity(avoid.len());
     for (index, bad) in avoid.iter().enumerate() {
-        // Round robin over what is left: the fullest remainder first, ties from a rotating start.
+        // Pick the node with the most partitions still to receive; break ties from a rotating start.
         let start = index % left.len();
         let pick = (0..left.len())
             .map(|step| (start + step) % left.len())

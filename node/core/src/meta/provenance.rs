@@ -15,7 +15,7 @@ use core::fmt;
 /// Where the metadata on a node's disk comes from.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct MetadataProvenance {
-    /// The cluster, as far as the node knows.
+    /// The id of the cluster that the node's metadata belongs to, if known.
     pub cluster: Option<ClusterId>,
     /// Whether the node has a Raft log.
     pub has_log: bool,

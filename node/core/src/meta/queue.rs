@@ -12,20 +12,21 @@ use alloc::string::String;
 use alloc::vec::Vec;
 use serde::{Deserialize, Serialize};
 
-/// Redrives that a queue remembers, as many as SQS lists.
+/// The most redrives in a queue's history: as many as SQS lists.
 pub const REDRIVES_MAX: usize = 10;
 
 /// The attributes, tags and redrives of a queue.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Queue {
-    /// The entry that has changed the queue last.
+    /// The Raft index of the last change to the queue's attributes.
     pub changed: RaftIndex,
     /// When the queue's topic was made; 0 if that is not known.
     pub created: WallMs,
     /// When an attribute was last set.
     pub modified: WallMs,
-    /// The delay of a message that names none. In a FIFO queue, a change applies to the messages that it holds.
+    /// The default delivery delay of the queue's messages. In a FIFO queue, a change applies to the messages that it
+    /// holds.
     pub delay_s: u32,
     /// The default long-poll time of a receive, in seconds.
     pub wait_s: u32,
@@ -35,7 +36,7 @@ pub struct Queue {
     pub dedup: DedupScope,
     /// The topics that may name the queue as their dead-letter topic; `None` allows all.
     pub allowed_sources: Option<Vec<String>>,
-    /// Attributes that read back as they were written, by name.
+    /// SQS attributes that are stored as text and returned unchanged, by name.
     pub texts: BTreeMap<String, String>,
     /// The queue's tags.
     pub tags: BTreeMap<String, String>,
@@ -54,7 +55,7 @@ pub struct Redrive {
     pub id: [u64; 2],
     /// The user whose grants authorize the redrive; `None` if no user started it.
     pub user: Option<String>,
-    /// `None`: each record goes where it came from.
+    /// The redrive's destination topic. With `None`, each record returns to its original topic.
     pub to: Option<TopicName>,
     /// The maximum number of records a second.
     pub records_per_s: Option<u32>,
@@ -69,7 +70,7 @@ pub struct Redrive {
     pub moved: u64,
     /// The redrive's status.
     pub status: RedriveStatus,
-    /// `None` in a move task of SQS.
+    /// The redrive's report; `None` for an SQS message move task.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub report: Option<Report>,
 }
@@ -92,7 +93,7 @@ pub enum RedriveStatus {
     Cancelling,
     /// The redrive was cancelled and has stopped.
     Cancelled,
-    /// Nothing is left to move.
+    /// The redrive has completed: no record is left to move.
     Completed,
     /// The redrive has stopped for this reason.
     Failed(String),

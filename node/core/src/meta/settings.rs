@@ -70,12 +70,12 @@ macro_rules! stored {
                 self.differences(&Self::default())
             }
 
-            /// The settings that `other` has otherwise.
+            /// The settings whose values differ in `other`.
             pub fn differences(&self, other: &Self) -> impl Iterator<Item = Setting> + use<> {
                 [$((self.$field != other.$field).then_some(Setting::$variant)),*].into_iter().flatten()
             }
 
-            /// Takes one setting over from `from`.
+            /// Copies the value of one setting from `from`.
             pub fn adopt(&mut self, setting: Setting, from: &Self) {
                 match setting { $(Setting::$variant => self.$field.clone_from(&from.$field),)* }
             }
@@ -103,7 +103,7 @@ macro_rules! stored {
 topic_settings!(stored);
 
 impl Setting {
-    /// What every member must know before this setting is named.
+    /// The feature that every member must support before a command may use this setting.
     #[must_use]
     pub const fn feature(self) -> Option<Feature> {
         match self {
@@ -129,9 +129,9 @@ impl Setting {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Backoff {
-    /// The shortest wait.
+    /// The shortest delay before a retry.
     pub min_ms: u64,
-    /// The longest wait.
+    /// The longest delay before a retry.
     pub max_ms: u64,
 }
 
@@ -154,14 +154,14 @@ impl Backoff {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct DedupScope {
-    /// Their keys may differ.
+    /// Records with the same dedup id are duplicates even if their keys differ.
     pub across_keys: bool,
-    /// None that is accepted after this time repeats one that was accepted until then.
+    /// Deduplication restarts at this time: a record accepted later is never a duplicate of one accepted until then.
     pub cleared: WallMs,
 }
 
 impl DedupScope {
-    /// Feeds a hasher with what makes a record's fingerprint.
+    /// Hashes the parts of a record that decide whether it is a duplicate.
     pub fn hash_id(
         self,
         key: Option<&[u8]>,
@@ -183,18 +183,19 @@ impl DedupScope {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct ForgottenIds {
-    /// The partition.
+    /// The purged partition.
     pub partition: PartitionIndex,
-    /// The epoch that was purged.
+    /// The partition's ownership epoch at the purge.
     pub epoch: Epoch,
     /// The end of the purged records.
     pub end: Offset,
-    /// When they were purged.
+    /// The time of the purge.
     pub at: WallMs,
 }
 
 impl ForgottenIds {
-    /// Whether a record is among them. One that is clearly younger has an offset that is used again, as after a promotion.
+    /// Whether the purge freed this record's dedup id. A record clearly younger than the purge only reuses a purged
+    /// offset, as after a forced promotion.
     #[must_use]
     pub fn covers(self, offset: Offset, accepted: WallMs) -> bool {
         offset < self.end && accepted.0 <= self.at.0.saturating_add(CLOCK_JUMP_MS)

@@ -25,7 +25,7 @@ use serde::{Deserialize, Serialize};
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum MemberStatus {
-    /// Answers heartbeats, or has not missed them for long enough.
+    /// The member sends heartbeats, or has not been silent for long enough to count as dead.
     Alive,
     /// Marked dead after missing heartbeats. The member keeps its partitions, but serves none.
     Dead,
@@ -51,11 +51,11 @@ pub struct Member {
     pub shards: u32,
     /// Program version.
     pub version: String,
-    /// Living or dead.
+    /// Whether the member is marked alive or dead.
     pub status: MemberStatus,
     /// How many times the member has been marked dead.
     pub deaths: DeathGeneration,
-    /// Being drained off; survives a re-registration.
+    /// Whether the member is being drained of its partitions. The flag survives the node's restart.
     pub draining: bool,
     /// Log index at which the drain flag changed last.
     #[serde(default)]
@@ -76,9 +76,9 @@ pub struct MoveTarget {
     pub node: NodeId,
     /// Identity of this move.
     pub move_id: MoveId,
-    /// Permission to freeze, once recorded.
+    /// The id of the move's handoff, once begun, which permits the source to freeze appends.
     pub handoff: Option<HandoffId>,
-    /// Set by an operator, not by the planner; a re-plan leaves it alone.
+    /// An operator requested this move, so automatic rebalancing leaves it alone.
     pub manual: bool,
 }
 
@@ -88,7 +88,7 @@ pub struct MoveTarget {
 pub enum EpochEnd {
     /// The move completed: the new owner has every record up to the captured end.
     Completed {
-        /// Offset after the last record captured.
+        /// The end offset of the old owner's log when it froze.
         captured_end: Offset,
     },
     /// A forced promotion: records from the last reported high-watermark on may exist only on the old disk.
@@ -101,13 +101,13 @@ pub enum EpochEnd {
     Forgotten,
 }
 
-/// An ended epoch whose copy has not been reclaimed yet (rule R7).
+/// A past ownership epoch of a partition, whose copy the old owner has not deleted yet (rule R7).
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct EndedEpoch {
-    /// The epoch.
+    /// The ownership epoch that has ended.
     pub epoch: Epoch,
-    /// Who owned the epoch.
+    /// The node that owned the partition during the epoch.
     pub owner: NodeId,
     /// How the epoch ended.
     pub end: EpochEnd,
@@ -126,7 +126,7 @@ pub struct Assignment {
     /// The owner has said that it opened this epoch's log. While false and the epoch is `born`
     /// there may be no log on its disk; once true a missing one is never replaced by an empty one.
     pub opened: bool,
-    /// Copies of ended epochs that are still to be reclaimed, oldest first.
+    /// The partition's copies that previous owners have yet to delete, oldest first.
     pub ended: Vec<EndedEpoch>,
     /// Log index at which owner, target or handoff changed last.
     #[serde(default)]
@@ -145,11 +145,11 @@ impl Assignment {
     }
 }
 
-/// One incarnation of a topic.
+/// A topic's metadata. A topic that is deleted and created again is a new one, with another id.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Topic {
-    /// The topic's incarnation.
+    /// The topic's id, which is never reused.
     pub id: TopicId,
     /// The topic's name.
     pub name: TopicName,
@@ -174,13 +174,13 @@ pub struct Topic {
 /// The numbers of partitions that a node owns, receives, sends or keeps old copies of.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct PartitionCounts {
-    /// Owned now.
+    /// The number of partitions that the node owns.
     pub owned: usize,
-    /// Moving to the node.
+    /// The number of partitions that are moving to the node.
     pub inbound: usize,
-    /// Owned and moving away.
+    /// The number of the node's partitions that are moving away.
     pub outbound: usize,
-    /// Copies of ended epochs that are not reclaimed.
+    /// The number of old partition copies that the node has yet to delete.
     pub ended: usize,
 }
 
@@ -200,9 +200,9 @@ pub struct MetaState {
     pub applied: RaftIndex,
     /// Members by id.
     pub members: BTreeMap<NodeId, Arc<Member>>,
-    /// Topics by incarnation.
+    /// Topics by id.
     pub topics: ChunkedMap<TopicId, Arc<Topic>>,
-    /// Incarnation by name.
+    /// Topic ids by topic name.
     pub names: ChunkedMap<TopicName, TopicId>,
     /// Nodes that were removed, with the log index; one that comes back is told so.
     pub removed: BTreeMap<NodeId, RaftIndex>,
@@ -212,13 +212,13 @@ pub struct MetaState {
     /// Copy rate limit of a node, bytes/s; the largest number is unlimited, `None` adapts to the
     /// node's produce latency.
     pub throttle_bytes_per_s: Option<u64>,
-    /// The planner sets no targets while true.
+    /// Whether automatic rebalancing is paused, so that it starts no moves.
     pub rebalance_paused: bool,
     /// Which cluster this is; `None` in one that was founded before clusters had identities, until
     /// its leader gives it one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cluster: Option<ClusterId>,
-    /// Lost quorums that were replaced, oldest first.
+    /// The cluster's recoveries from a lost Raft quorum, oldest first.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub recoveries: Vec<Recovery>,
     /// Users and the creators of topics.
@@ -227,10 +227,10 @@ pub struct MetaState {
     /// Topics that hold as many bytes as their quota allows.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub at_quota: BTreeSet<TopicId>,
-    /// Records may have extras, so every member must know them.
+    /// Records may have headers, due times or dedup ids, so every member must support that format.
     #[serde(default, skip_serializing_if = "core::ops::Not::not")]
     pub allows_extras: bool,
-    /// Segments may be compacted, so every member must know them.
+    /// Segments may be compacted, so every member must support that format.
     #[serde(default, skip_serializing_if = "core::ops::Not::not")]
     pub allows_compaction: bool,
     /// Cached partition counts per node, for placing new partitions.
@@ -288,8 +288,7 @@ impl MetaState {
         }
     }
 
-    /// What every node owns, receives, sends and still keeps of ended epochs. Members that hold
-    /// nothing are in it too.
+    /// Counts each node's owned, inbound and outbound partitions and its old copies. Members with none are included.
     #[must_use]
     pub fn partition_counts_by_node(&self) -> BTreeMap<NodeId, PartitionCounts> {
         let mut all: BTreeMap<&NodeId, PartitionCounts> = self
@@ -335,13 +334,13 @@ impl MetaState {
 }
 
 impl MetaState {
-    /// The members that do not know a feature.
+    /// The members whose release does not support a feature.
     pub fn members_lacking_feature(&self, feature: Feature) -> impl Iterator<Item = &Arc<Member>> {
         let members = self.members.values();
         members.filter(move |member| !feature.is_known_to(&member.version))
     }
 
-    /// Whether every member knows a feature.
+    /// Whether every member's release supports a feature.
     #[must_use]
     pub fn all_members_support(&self, feature: Feature) -> bool {
         self.members_lacking_feature(feature).next().is_none()
@@ -349,7 +348,7 @@ impl MetaState {
 }
 
 impl Topic {
-    /// The length of a lease for which a consumer has asked; 0 asks for the topic's.
+    /// The lease duration for a consumer's request; a request for 0 gets the topic's visibility timeout.
     #[must_use]
     pub fn lease_ms(&self, asked_ms: u32) -> u64 {
         match asked_ms {
@@ -365,13 +364,13 @@ impl Topic {
     }
 }
 
-/// How a child is to be attached.
+/// The parameters for attaching a child topic to a parent.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Attachment {
     /// The topic that feeds the child.
     pub parent: TopicId,
-    /// How long each record is held back; 0 for not at all.
+    /// The delay before each record is copied to the child topic; 0 for none.
     pub delay_ms: u64,
     /// When the attachment was asked for.
     pub at: WallMs,
@@ -386,13 +385,13 @@ pub struct Attachment {
 pub struct Child {
     /// The child topic's id.
     pub topic: TopicId,
-    /// Identity of this attachment.
+    /// The id of this parent-child attachment.
     pub epoch: AttachEpoch,
-    /// How long each record is held back; 0 for not at all.
+    /// The delay before each record is copied to the child topic; 0 for none.
     pub delay_ms: u64,
     /// When the child was attached.
     pub attached: WallMs,
-    /// See [`Self::start_offset`].
+    /// The child's start offset in each partition of the parent; see [`Self::start_offset`].
     pub begins: Vec<Option<Offset>>,
 }
 
@@ -435,12 +434,12 @@ pub struct LogPoint {
 pub struct Recovery {
     /// The recovery's id.
     pub id: RecoveryId,
-    /// Last entry of the log that the cluster goes on with.
+    /// The last Raft log entry that the recovery kept.
     pub kept: LogPoint,
 }
 
 impl Topic {
-    /// The topic's queue, if SQS has made or changed it.
+    /// The topic's SQS attributes, if it was created or changed through the SQS API.
     #[must_use]
     pub fn sqs(&self) -> Option<&super::Queue> {
         self.queue.as_deref().filter(|queue| !queue.only_redrives)

@@ -24,18 +24,18 @@ impl fmt::Debug for Secret {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Action {
-    /// Store records.
+    /// Allows producing records.
     Produce,
-    /// Read records and settle leases.
+    /// Allows reading records and settling leases.
     Consume,
-    /// Create topics.
+    /// Allows creating topics.
     Create,
-    /// Everything on the matching topics. On `*` also users and the cluster.
+    /// Allows everything on the matching topics. On `*`, also allows managing users and the cluster.
     Admin,
 }
 
 impl Action {
-    /// All of them.
+    /// Every action that a grant can allow.
     pub const ALL: [Self; 4] = [Self::Produce, Self::Consume, Self::Create, Self::Admin];
 
     /// The action's name.
@@ -54,9 +54,9 @@ impl Action {
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Grant {
-    /// What is allowed.
+    /// The action that the grant allows.
     pub action: Action,
-    /// A topic's name, or a prefix and `*`.
+    /// The topics that the grant covers: one name, or a prefix followed by `*`.
     pub pattern: String,
 }
 
@@ -89,7 +89,7 @@ impl core::str::FromStr for Grant {
     }
 }
 
-/// One user.
+/// A user account, with its credentials, grants and quota.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct User {
@@ -128,7 +128,7 @@ impl User {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Creation {
-    /// The user; empty if there was none, or the user is deleted.
+    /// The user who created the topic; empty if there was none, or the user is deleted.
     pub user: String,
     /// The creation time, in ms since the Unix epoch.
     pub at_ms: u64,
@@ -140,7 +140,7 @@ pub struct Creation {
 pub struct Access {
     /// Users by name.
     pub users: BTreeMap<String, Arc<User>>,
-    /// Creators by topic incarnation.
+    /// The creator of each topic, by topic id.
     pub creations: BTreeMap<TopicId, Creation>,
     /// Names of deleted users, whose certificates may still be in use.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
@@ -166,26 +166,26 @@ impl Access {
 pub enum AccessChange {
     /// Adds the user.
     Add {
-        /// See [`User::hash`].
+        /// The hash of the new user's password or token; see [`User::hash`].
         hash: Option<Secret>,
-        /// The first grants.
+        /// The new user's initial grants.
         grants: BTreeSet<Grant>,
     },
     /// Replaces the password or token.
     Secret {
-        /// See [`User::hash`].
+        /// The hash of the new password or token; see [`User::hash`].
         hash: Option<Secret>,
     },
-    /// Revokes, then grants.
+    /// Changes the user's grants: first revokes some, then adds others.
     Grants {
-        /// Grants that the user has; `None` revokes all.
+        /// The grants to revoke, which the user must have; `None` revokes all.
         revoke: Option<BTreeSet<Grant>>,
         /// Grants to add.
         grant: BTreeSet<Grant>,
     },
     /// Sets or lifts the user's quota.
     Quota {
-        /// See [`User::quota_partitions`].
+        /// The user's new partition quota; see [`User::quota_partitions`].
         partitions: Option<u32>,
     },
     /// Deletes the user, as releases before 0.5.0 do.
@@ -194,7 +194,7 @@ pub enum AccessChange {
     Retire,
     /// Notes that the user has created a topic.
     Created {
-        /// The topic's incarnation.
+        /// The id of the created topic.
         topic: TopicId,
     },
 }

@@ -15,29 +15,30 @@ use crate::defaults::{
 
 /// A smaller pass does not measure bandwidth, because round trips dominate its time.
 const SAMPLE_MIN_BYTES: u64 = 1 << 20;
-/// The lag bound until a pass has measured bandwidth: about what one round trip carries anyway.
+/// The uncopied bytes at which a move may freeze while its bandwidth is unmeasured: about what one round trip carries.
 const LAG_BOUND_UNMEASURED_BYTES: u64 = 256 << 10;
-/// The smallest lag bound: one block.
+/// The floor of the computed limit on uncopied bytes at which a move may freeze: one block.
 const LAG_BOUND_MIN_BYTES: u64 = 4 << 10;
 
-/// Passes in a row without a shrinking tail that make a trend.
+/// A catch-up has stalled after this many consecutive copy passes that do not reduce the uncopied bytes.
 const FLAT_PASSES: u32 = 3;
-/// Passes in a row that grow the tail by a tenth and make a trend. Fewer, because each multiplies
-/// the tail.
+/// A catch-up has stalled after this many consecutive passes that grow the uncopied bytes by a tenth. The limit is
+/// low, because the growth compounds.
 const GROWING_PASSES: u32 = 2;
-/// If the tail shrinks by this factor, writes are proven slower than the copy; later growth by this factor is a burst.
+/// If the uncopied tail shrinks by this factor, writes are proven slower than the copy; later growth by this factor is
+/// a burst.
 const CLEAR_FACTOR: u64 = 2;
-/// Passes needed before that proof counts, because one lull of a faster writer also shrinks the
-/// tail.
+/// Copy passes needed before writes count as proven slower than the copy, because one lull of a faster writer also
+/// shrinks the uncopied tail.
 const CLEAR_PASSES: u32 = 10;
-/// A short pass copies the bytes that B carries in this time. Steered passes are short, so that the
-/// end of steering is noticed soon.
+/// The intended duration of a short copy pass. Passes are short while the source diverts writes, so that the end of
+/// the diversion is noticed soon.
 const SHORT_PASS_MS: u64 = 500;
-/// After a pass that did not shrink the tail, the next is a probe: a short pass of at least the
-/// tail divided by this. A whole pass would multiply the freeze by W/B just to confirm the trend.
+/// After a pass that did not shrink the tail, the next is a probe: a short pass of at least the tail divided by this.
+/// A whole pass would multiply the freeze by the ratio of write rate to bandwidth just to confirm the trend.
 const PROBE_SHARE: u64 = 8;
-/// A steered tail that would take longer than this at B is exempt from the rate limit, as it would
-/// be in the freeze.
+/// While writes are diverted, an uncopied tail that takes longer than this to copy is exempt from the rate limit, as
+/// it would be in the freeze.
 const STEERED_THROTTLED_MS: u64 = STEER_MS * 3 / 4;
 
 const _: () = {
@@ -48,43 +49,43 @@ const _: () = {
     assert!(SAMPLE_MIN_BYTES <= LAG_BOUND_MAX_BYTES);
 };
 
-/// The next action of a catch-up, given its tail.
+/// What a move's catch-up does next, given the bytes that are still uncopied.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Decision {
-    /// Copy the tail in another pass.
+    /// Copy the uncopied tail in another pass.
     Continue,
-    /// Ask the source to steer, and judge the tail again.
+    /// Ask the source to divert new records to other partitions, and then decide again.
     Steer {
-        /// The trend that ended plain passes.
+        /// Why copying alone did not catch up with the source.
         why: Stall,
     },
-    /// The tail is short enough to drain in the freeze.
+    /// So few bytes are uncopied that the move can freeze appends and copy the rest.
     Converged,
-    /// The tail will not become short: freeze and drain it anyway.
+    /// The copy will not catch up with the writes: freeze appends anyway, and copy the rest.
     NotConverged {
-        /// The trend that ended the catch-up.
+        /// Why the move gave up catching up with the source.
         why: Stall,
     },
 }
 
-/// Why a catch-up gives up shrinking the tail.
+/// Why a catch-up gives up shrinking the uncopied tail.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Stall {
-    /// Several passes in a row have not shrunk the tail: the partition is written about as fast as it is
+    /// Several passes in a row have not shrunk the uncopied tail: the partition is written about as fast as it is
     /// copied (W >= B).
     TailNotShrinking,
-    /// Too many passes have failed to shrink the tail.
+    /// Too many passes have failed to shrink the uncopied tail.
     Passes,
 }
 
 /// The operator's settings for a catch-up.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct CatchUpLimits {
-    /// The intended length of a freeze.
+    /// The intended length of a move's freeze, during which the partition takes no appends.
     pub freeze_budget_ms: u64,
-    /// Largest tail that counts as converged.
+    /// The most uncopied bytes at which a move counts as caught up.
     pub lag_bound_max_bytes: u64,
-    /// The maximum number of passes that fail to shrink the tail, counted from its shortest so far.
+    /// The maximum number of passes that fail to shrink the uncopied tail, counted from its shortest so far.
     pub passes_max: u32,
 }
 
@@ -102,7 +103,7 @@ impl Default for CatchUpLimits {
 #[derive(Clone, Copy, Debug, Hash)]
 struct Stalled {
     why: Stall,
-    /// The steering to request; `None` once the source has declined.
+    /// The diversion of writes to request from the source; `None` once the source has declined.
     steer: Option<Steer>,
     unthrottled: bool,
 }
@@ -114,25 +115,25 @@ pub struct Convergence {
     passes: u32,
     previous: Option<u64>,
     stalled: Option<Stalled>,
-    /// Consecutive passes that did not shrink the tail, and (below) that grew it.
+    /// Consecutive passes that did not shrink the uncopied tail, and (below) that grew it.
     flat_passes: u32,
     growing_passes: u32,
-    /// The latest pass did not shrink the tail, so the next is a probe.
+    /// The latest copy pass did not shrink the uncopied tail, so the next is a short trial pass.
     probe_next: bool,
     /// Bytes that the latest pass left for the next because of [`Self::pass_max_bytes`].
     deferred: u64,
     measured: Option<u64>,
     /// Bytes copied by all passes.
     copied: u64,
-    /// Bytes written at the source during those passes.
+    /// Bytes written at the source during all copy passes.
     written: u64,
-    /// The tail before the first pass, in bytes.
+    /// The uncopied tail before the first pass, in bytes.
     first: Option<u64>,
     /// The shortest tail so far, in bytes.
     shortest: Option<u64>,
-    /// Passes since the shortest tail that did not shrink the tail.
+    /// Passes since the shortest tail that did not shrink the uncopied tail.
     unproductive_passes: u32,
-    /// Of those, the passes that left the tail well above the shortest.
+    /// The copy passes since the shortest uncopied tail that left the tail well above that minimum.
     burst_passes: u32,
 }
 
@@ -169,13 +170,13 @@ impl Convergence {
         }
     }
 
-    /// Passes made.
+    /// The number of copy passes made so far.
     #[must_use]
     pub fn passes(&self) -> u32 {
         self.passes
     }
 
-    /// B, from the latest pass that was large enough to measure it.
+    /// The copy bandwidth, from the latest pass that was large enough to measure it.
     #[must_use]
     pub fn bytes_per_s(&self) -> Option<u64> {
         self.measured
@@ -232,7 +233,7 @@ impl Convergence {
             )
             | (Some(_), Some(why)) => Decision::NotConverged { why },
             (Some(stalled), None) => {
-                // The other half of the time is left for the handoff.
+                // The other half of the time for which writes are diverted is left for the handoff.
                 if tail <= self.bytes_in(STEER_KEYED_MS / 2) {
                     self.stalled = Some(Stalled {
                         steer: Some(Steer::All),
@@ -244,20 +245,20 @@ impl Convergence {
         }
     }
 
-    /// The steering to request from the source.
+    /// The diversion of new records to other partitions that the target should request from the source.
     #[must_use]
     pub fn steering_to_request(&self) -> Option<Steer> {
         self.stalled?.steer
     }
 
-    /// Notes that the source answered without steering.
+    /// Notes that the source declined to divert new records to other partitions.
     pub fn record_steering_declined(&mut self) {
         if let Some(stalled) = &mut self.stalled {
             stalled.steer = None;
         }
     }
 
-    /// The size limit of the next pass, if it is a probe or steered.
+    /// The size limit of the next copy pass, if it is a short trial or writes are being diverted.
     #[must_use]
     pub fn pass_max_bytes(&self) -> Option<u64> {
         let least = match self.stalled {
@@ -273,12 +274,12 @@ impl Convergence {
         self.stalled.is_some_and(|stalled| stalled.unthrottled)
     }
 
-    /// Bytes that B carries in `ms`; 0 until B is measured.
+    /// The bytes that can be copied in `ms` at the measured bandwidth; 0 until that is measured.
     fn bytes_in(&self, ms: u64) -> u64 {
         self.measured.unwrap_or(0).saturating_mul(ms) / 1_000
     }
 
-    /// Adds the pass that left this tail to the trend.
+    /// Updates the stall counters with the uncopied bytes that the latest pass left.
     fn record_tail(&mut self, tail: u64) {
         self.first.get_or_insert(tail);
         if let Some(before) = self.previous.replace(tail) {
@@ -290,7 +291,7 @@ impl Convergence {
             self.written = self.written.saturating_add(written);
             let flat = !at_most(written, copied, CONVERGING_WRITE_RATE_PERCENT);
             let grew = at_most(copied, written, STALL_PERCENT);
-            // A probe may fall between two bursts, so only a whole pass ends a trend.
+            // A short trial pass may fall between two write bursts, so only a full pass resets the stall count.
             let kept = self.deferred > 0 && self.stalled.is_none();
             let count = |passes: u32, more: bool| {
                 if more || kept {

@@ -6,8 +6,7 @@
 
 use crate::ids::{MonoMs, RaftIndex};
 
-/// The move lease of one shard, or of any other follower of the applied metadata. It covers all
-/// partitions of the shard.
+/// The move lease of one shard, or of any other reader of the applied metadata. It covers all partitions of the shard.
 #[derive(Clone, Debug, Default, Hash)]
 pub struct MoveLease {
     applied: RaftIndex,

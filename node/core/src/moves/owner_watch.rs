@@ -17,7 +17,7 @@ pub struct OwnerWatch {
 }
 
 impl OwnerWatch {
-    /// Creates a watch that waits `wait_ms` after a death.
+    /// Creates a timer that fires `wait_ms` after the partition's owner is marked dead.
     #[must_use]
     pub const fn new(wait_ms: u64) -> Self {
         Self {
@@ -61,7 +61,7 @@ impl OwnerWatch {
         }
     }
 
-    /// The same watch with times relative to `now`, so that watches that decide alike are equal.
+    /// A copy with times relative to `now`, so that model checks treat timers that behave alike as equal.
     #[must_use]
     pub fn rebased(&self, now: MonoMs) -> Self {
         Self {

@@ -6,7 +6,7 @@
 //!   applied here; time alone never reopens the partition;
 //! * while the applied assignment names a target, or a copy session is open, appends and their acks
 //!   need a running lease (rules R8, R13);
-//! * consuming stops only when the flip is applied here;
+//! * consuming stops only when the ownership change is applied here;
 //! * an owner that opens while a handoff is recorded starts frozen, whether or not it had captured.
 
 mod messages;
@@ -28,14 +28,14 @@ pub const CANCEL_RETRY_MS: u64 = 2_000;
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 enum Gate {
-    /// No handoff is recorded.
+    /// The metadata has no handoff for the partition, so it is not frozen.
     Open,
     /// A handoff is recorded but no Freeze has arrived, so appends continue.
     Recorded {
         handoff_id: HandoffId,
         since: MonoMs,
     },
-    /// Appends are refused.
+    /// The partition is frozen for a handoff, so appends are refused.
     Closed {
         handoff_id: HandoffId,
         progress: MonoMs,
@@ -45,7 +45,7 @@ enum Gate {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 enum Stage {
-    /// Opened while the handoff was recorded; no Freeze has arrived since.
+    /// The partition was opened during a handoff, and the target has sent no Freeze request since.
     Reopened,
     /// Waiting for appends in flight.
     Settling,
@@ -69,10 +69,10 @@ pub struct SourcePartition {
     owner: bool,
     target: Option<MoveTarget>,
     gate: Gate,
-    /// A Freeze whose handoff is not applied here yet.
+    /// A Freeze request that waits until this node has applied its handoff from the Raft log.
     early: Option<EarlyFreeze>,
     session: Option<MoveId>,
-    /// When the cancel may be proposed again.
+    /// When cancelling the handoff may be proposed to Raft again.
     cancel_again: Option<MonoMs>,
     freeze_ttl_ms: u64,
 }
@@ -120,7 +120,7 @@ impl SourcePartition {
         self
     }
 
-    /// The copy that this side serves.
+    /// The id of the partition copy that this source serves.
     #[must_use]
     pub fn copy(&self) -> CopyId {
         self.copy
@@ -158,7 +158,7 @@ impl SourcePartition {
         Ok(())
     }
 
-    /// Whether consumers are served: until the flip is applied here, also while frozen.
+    /// Whether consumers are served: until the ownership change is applied here, also while frozen.
     #[must_use]
     pub fn may_consume(&self) -> bool {
         self.owner
@@ -170,7 +170,8 @@ impl SourcePartition {
         self.owner && matches!(self.gate, Gate::Closed { .. })
     }
 
-    /// Whether appends need the lease: a target is applied, or a session is open (rule R13).
+    /// Whether appends need a write lease from the leader: the partition has a move target or an open copy session
+    /// (rule R13).
     #[must_use]
     pub fn needs_lease(&self) -> bool {
         self.target.is_some() || self.session.is_some()
@@ -439,7 +440,7 @@ impl SourcePartition {
                 }
                 // This request is answered too once the appends in flight have finished.
                 Stage::Settling => {}
-                // Nothing was appended since, so this is the same capture.
+                // Nothing was appended since the freeze, so the final manifest is the same as before.
                 Stage::Captured => out.push(SourceEffect::AnswerCapture { handoff_id }),
             },
             Gate::Open | Gate::Recorded { .. } | Gate::Closed { .. } => {
@@ -554,7 +555,7 @@ impl SourcePartition {
             && now.since(progress) >= self.freeze_ttl_ms
             && self.cancel_again.is_none_or(|again| now >= again)
         {
-            // The gate stays unchanged until the cancel or the flip is applied here.
+            // Whether appends are allowed does not change until the cancel or the ownership change is applied here.
             self.cancel_again = Some(now.plus_ms(CANCEL_RETRY_MS));
             out.push(SourceEffect::ProposeCancel { handoff_id });
         }

@@ -15,7 +15,8 @@ type Topics = ChunkedMap<TopicId, Arc<Topic>>;
 pub struct Loads(Arc<(Topics, BTreeMap<NodeId, usize>)>);
 
 impl Loads {
-    /// The partitions of each node, a moving one at its target. Costs what has changed since the last call.
+    /// Counts each node's partitions, a moving one at its target. Takes time proportional to the changes since the
+    /// last call.
     pub(in crate::meta) fn partitions_per_node(
         &mut self,
         topics: &Topics,

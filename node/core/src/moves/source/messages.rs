@@ -21,36 +21,36 @@ pub enum SourceInput {
     OpenSession {
         /// The epoch that the target expects to copy.
         epoch: Epoch,
-        /// The caller's move.
+        /// The id of the partition move that the request belongs to.
         move_id: MoveId,
         /// The calling node.
         target: NodeId,
     },
     /// `refreshCopy`: the target asks for the current manifest.
     Refresh {
-        /// The caller's move.
+        /// The id of the partition move that the request belongs to.
         move_id: MoveId,
     },
-    /// `freeze`: the target asks for the final capture.
+    /// `freeze`: the target asks for appends to stop, and for the final manifest.
     Freeze {
-        /// The caller's move.
+        /// The id of the partition move that the request belongs to.
         move_id: MoveId,
         /// The handoff that permits the freeze.
         handoff_id: HandoffId,
     },
-    /// The settle begun by [`SourceEffect::BeginSettle`] is over: no append is queued or in flight.
+    /// The wait begun by [`SourceEffect::BeginSettle`] is over: no append is queued or in flight.
     Settled {
-        /// The handoff from `BeginSettle`.
+        /// The id of the handoff for which `BeginSettle` waited for pending appends.
         handoff_id: HandoffId,
     },
-    /// `renewFreeze`: the target made progress with its drain.
+    /// `renewFreeze`: the target has made progress copying the last bytes, so the freeze's timeout restarts.
     RenewFreeze {
         /// The handoff whose freeze is extended.
         handoff_id: HandoffId,
     },
     /// `closeCopy`: the target ends its session.
     CloseSession {
-        /// The caller's move.
+        /// The id of the partition move that the request belongs to.
         move_id: MoveId,
     },
     /// A timer tick, due at
@@ -64,7 +64,7 @@ pub enum SourceEffect {
     /// Publish the log's manifest to the bulk channel for this session, and answer the current call
     /// with it.
     AnswerManifest {
-        /// The session's move.
+        /// The id of the partition move that the copy session belongs to.
         move_id: MoveId,
     },
     /// Answer the current call with success.
@@ -73,18 +73,18 @@ pub enum SourceEffect {
     AnswerRefused(SourceRefusal),
     /// Pin the log's start, so that retention deletes nothing.
     PinFloor {
-        /// The session's move.
+        /// The id of the partition move that the copy session belongs to.
         move_id: MoveId,
     },
     /// The session is over: close it on the bulk channel and release the pin.
     SessionClosed {
-        /// The session's move.
+        /// The id of the partition move that the copy session belongs to.
         move_id: MoveId,
     },
     /// Appends are refused from now on; wait until none is queued or in flight, then feed
     /// [`SourceInput::Settled`].
     BeginSettle {
-        /// The handoff to name in `Settled`.
+        /// The handoff id to pass back in the `Settled` input.
         handoff_id: HandoffId,
     },
     /// Publish the log's manifest (frontier from memory) and answer every waiting Freeze call of
@@ -97,7 +97,7 @@ pub enum SourceEffect {
     FreezeRefused {
         /// The handoff whose calls are refused.
         handoff_id: HandoffId,
-        /// The answer to send.
+        /// The refusal to send to the waiting Freeze requests.
         refusal: SourceRefusal,
     },
     /// Propose `CancelHandoff`. The outcome need not be fed back: only the applied metadata counts.
@@ -105,7 +105,7 @@ pub enum SourceEffect {
         /// The handoff to cancel.
         handoff_id: HandoffId,
     },
-    /// The cancel is applied, so appends are accepted again.
+    /// The handoff's cancellation is applied, so appends are accepted again.
     Unfreeze {
         /// The handoff that was cancelled.
         handoff_id: HandoffId,
@@ -139,19 +139,19 @@ pub enum SourceRefusal {
     NotOwner,
     /// The move or handoff in the call is not applied here yet; ask again soon.
     NotYet {
-        /// The index applied here.
+        /// The last Raft index that the source has applied.
         applied: RaftIndex,
     },
     /// Another move runs, or none, or another node is the target.
     OtherMove {
-        /// The move applied here.
+        /// The partition's running move, according to the source's metadata.
         current: Option<MoveId>,
     },
     /// This move has no open session here, because this process restarted; open it again.
     NoSession,
-    /// That handoff is over, or was replaced.
+    /// The handoff that the request names is over, or was replaced.
     OtherHandoff {
-        /// The handoff applied here.
+        /// The move's current handoff, according to the source's metadata.
         current: Option<HandoffId>,
     },
 }
@@ -175,6 +175,6 @@ pub enum AppendRefusal {
 pub enum AckRefusal {
     /// The partition changed owner during the append.
     NotOwner,
-    /// The lease ran out meanwhile, so the target may have promoted its copy.
+    /// The owner's write lease expired during the append, so the move's target may have become the owner by force.
     NoLease,
 }
