@@ -48,7 +48,8 @@ pub enum ServeError {
         /// The executor's error.
         message: String,
     },
-    /// The node is no member any more, and what is left on its disk could not be handed over.
+    /// The node was removed from the cluster, and the records left on its disk could not be sent to the remaining
+    /// nodes.
     #[error("{0}")]
     Salvage(SalvageError),
     /// Shutdown timed out.
@@ -83,7 +84,7 @@ impl ServeError {
 fn prepare(args: ServeArgs) -> Result<(Config, Security, MemlockBudget), ServeError> {
     start_log();
     let mut config = Config::resolve(args)?;
-    // The two extra executors are the control core and the first mover.
+    // Besides its shards, a node needs two executors: one for Raft and cluster control, and one for partition moves.
     let memory = MemlockBudget::for_executors(config.shards + 2)?.with_movers(config.movers);
     if memory.is_insufficient() {
         tracing::warn!("{memory}");
@@ -192,8 +193,8 @@ pub fn run(args: ServeArgs, when_ready: fn(&Config)) -> Result<(), ServeError> {
     }
 }
 
-/// Salvages the records left on a removed node's disk. Returns `true` if the node had been forgotten, so that the
-/// salvage was the purpose of this run.
+/// Salvages the records left on a removed node's disk. Returns `true` if the node had been removed by force, so that
+/// the salvage was the purpose of this run.
 fn take_leave(
     dir: &DataDir,
     farewell: PendingSalvage,
@@ -236,7 +237,7 @@ fn start_log() {
     };
     let filter = EnvFilter::try_new(format!("{QUIET},{asked}"))
         .unwrap_or_else(|_| EnvFilter::new(format!("{QUIET},info")));
-    // Fails only when a subscriber is set already, which is then the one that is wanted.
+    // This fails only if a tracing subscriber is installed already, and that one should stay.
     let _ = tracing_subscriber::fmt()
         .with_env_filter(filter)
         .with_writer(|| crate::process::log::Writer)

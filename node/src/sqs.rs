@@ -21,7 +21,7 @@ use narad_sqs::request::{Action, Request};
 use narad_wire::error::{ErrorCode, WireFault, denied};
 use std::sync::Arc;
 
-/// Why a call was not carried out.
+/// The error with which an SQS request fails.
 pub(crate) struct Failure(pub(crate) Error);
 
 type Done<T = ()> = Result<T, Failure>;
@@ -86,7 +86,7 @@ fn error(fault: &WireFault) -> Error {
     }
 }
 
-/// Leases records for a caller that is still connected, and returns them with their topic's incarnation.
+/// A callback that leases records for an SQS client that is still connected, and returns them with their topic's id.
 pub(crate) trait Lease:
     AsyncFnOnce(ConsumeCall) -> Result<(TopicId, Vec<DeliveredRecord>), WireFault>
 {
@@ -107,7 +107,7 @@ pub(crate) struct Call<'a> {
 }
 
 impl Call<'_> {
-    /// Carries the call out, and writes its result.
+    /// Runs the requested SQS action, and writes its response.
     pub(crate) async fn run(&self, answer: &mut Answer, lease: impl Lease) -> Done {
         use Action as A;
         match self.request.action {

@@ -30,7 +30,8 @@ pub(crate) async fn run<T: 'static>(
     done.await.ok()
 }
 
-/// As [`run`] for the hot path: `work` gets a task of its own only if its caller goes away.
+/// Runs `work` to completion like [`run`], but cheaper: `work` moves to a detached task only if its caller is
+/// cancelled.
 pub(crate) fn run_to_completion<T: 'static>(
     what: &'static str,
     work: impl Future<Output = T> + 'static,

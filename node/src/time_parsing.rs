@@ -8,10 +8,10 @@ use crate::user_input::number;
 use chrono::{DateTime, Datelike, NaiveDate};
 use std::time::{SystemTime, UNIX_EPOCH};
 
-/// Numbers that count as seconds: as such they are the years 2001 to 5138, as ms they would be 1970 to 1973.
+/// The range of Unix timestamps that are read as seconds: the years 2001 to 5138. As ms they would be 1970 to 1973.
 const SECONDS: std::ops::Range<u64> = 1_000_000_000..100_000_000_000;
 
-/// Record times begin in 1970, and a year has four digits.
+/// Limits accepted timestamps to the years 1970 to 9999.
 const YEARS: std::ops::RangeInclusive<i32> = 1970..=9999;
 
 /// Parses `2026-11-29T14:30:00Z`, seconds or ms since 1970, or an age as `15m`; ms since 1970.
@@ -69,13 +69,13 @@ fn refusal(text: &str, forms: &str) -> String {
 
 fn parse_at(text: &str, now: u64) -> Option<u64> {
     if let Some(digits) = number::normalize(text, true).ok()? {
-        // 20261129 is meant as a day. As ms it is in 1970, and would find everything.
+        // A number like 20261129 is meant as a date. Read as ms it is in 1970, and would match every record.
         let day = NaiveDate::parse_from_str(&format!("{digits:0>8}"), "%Y%m%d");
         if day.is_ok_and(|day| YEARS.contains(&day.year())) {
             return None;
         }
         let number = number::parse_rounded_up(&digits, SECONDS.start).ok()?;
-        // Python's `time.time()` has a fraction.
+        // Accept fractional timestamps, as Python's `time.time()` gives.
         let ms = match SECONDS.contains(&number) {
             true => number::parse_rounded_up(&format!("{digits}e3"), 0).ok()?,
             false => number,

@@ -89,7 +89,7 @@ pub fn parse_rate(text: &str) -> Result<u64, String> {
     }
 }
 
-/// As [`parse_rate`], where 0 does not stand for `unlimited`.
+/// Parses a rate in bytes per second like [`parse_rate`], but 0 does not mean `unlimited`.
 ///
 /// # Errors
 /// A sentence for the user when it is no rate.
@@ -121,7 +121,8 @@ pub fn parse_ms<T: TryFrom<u64>>(text: &str) -> Result<T, String> {
     T::try_from(ms).map_err(|_| format!("'{}' is too long", sanitized(text)))
 }
 
-/// Parses a length of time that must have a unit, unless it is 0; ms. Other queues count seconds, and others ms.
+/// Parses a duration into ms. Any value but 0 needs a unit, since some queue systems count in seconds and others in
+/// ms.
 ///
 /// # Errors
 /// A message for the user if the text is invalid.
@@ -139,7 +140,7 @@ pub fn parse_with_unit(text: &str) -> Result<u64, String> {
 /// # Errors
 /// A message for the user if the text is invalid.
 pub fn normalize_backoff(text: &str) -> Result<String, String> {
-    // With three dots, the third would otherwise be parsed as the maximum's decimal point.
+    // In a backoff range typed with three dots, the third would otherwise be parsed as the maximum's decimal point.
     let mark = if text.contains("...") { "..." } else { ".." };
     let ends: Result<Vec<_>, _> = text
         .split(mark)
@@ -208,7 +209,7 @@ pub fn per_second(bytes: u64, took: std::time::Duration) -> u64 {
     (bytes as f64 / took.as_secs_f64().max(0.001)) as u64
 }
 
-/// A rate: [`format_size`] a second.
+/// Formats bytes per second, in the units of [`format_size`].
 #[must_use]
 pub fn format_rate(bytes_per_s: u64) -> String {
     format!("{}/s", format_size(bytes_per_s))

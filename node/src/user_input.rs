@@ -87,7 +87,7 @@ pub fn host_and_port(text: &str) -> Result<(&str, u16), String> {
     }
 }
 
-/// Whether this is an IP address or can be a name.
+/// Whether the text is an IP address or a plausible host name.
 #[must_use]
 pub fn is_host(host: &str) -> bool {
     let in_name = |c: char| c.is_alphanumeric() || matches!(c, '.' | '-' | '_');
@@ -111,7 +111,7 @@ pub fn expand_tilde(given: PathBuf) -> Result<PathBuf, String> {
     let Some(name) = given.to_str().filter(|name| name.starts_with('~')) else {
         return Ok(given);
     };
-    // A file such as `~orders.txt`.
+    // The tilde is part of a file name such as `~orders.txt`, and does not mean a home directory.
     if !given.starts_with("~") && given.exists() {
         return Ok(given);
     }
@@ -129,7 +129,7 @@ pub fn expand_tilde(given: PathBuf) -> Result<PathBuf, String> {
     }
 }
 
-/// [`expand_tilde`] for an argument.
+/// A parser for command line paths that applies [`expand_tilde`].
 #[must_use]
 pub fn path_parser() -> impl clap::builder::TypedValueParser<Value = PathBuf> {
     use clap::builder::{PathBufValueParser, TypedValueParser};

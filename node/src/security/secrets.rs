@@ -20,19 +20,19 @@ use tokio::sync::oneshot;
 const TOKEN_PREFIX: &str = "narad~";
 const TOKEN_HASH_PREFIX: &str = "sha256:";
 const KEY_PREFIX: &str = "access-key:";
-/// Lengths of a password in bytes.
+/// The allowed lengths of a password, in bytes.
 pub(crate) const PASSWORD_BYTES: std::ops::RangeInclusive<usize> = 8..=1_024;
-/// Passwords that may wait for the thread: some seconds of work.
+/// Most passwords that may wait for the hashing thread: some seconds of work.
 const QUEUE_MAX: usize = 256;
 /// Most failed or pending password attempts for one user from one address, within [`WINDOW_MS`]. A pool of 64
 /// connections can log in at once.
 const ATTEMPTS_MAX: u32 = 64;
-/// The attempt limit of one address over all users. It is higher, so that one user's wrong password locks nobody else
-/// out.
+/// The limit on password attempts from one IP address, over all users. It is higher, so that one user's wrong
+/// password locks nobody else out.
 const ADDRESS_ATTEMPTS_MAX: u32 = 2 * ATTEMPTS_MAX;
 const WINDOW_MS: u64 = 10_000;
 const _: () = assert!(ADDRESS_ATTEMPTS_MAX as usize <= QUEUE_MAX / 2);
-/// Addresses that are counted in one window. Further ones share a count.
+/// Most IP addresses whose login attempts are counted separately in one time window. Further ones share a counter.
 const ADDRESSES_MAX: usize = 4_096;
 
 /// A new token and its hash. The token contains its user's name.
@@ -60,7 +60,7 @@ pub(crate) fn token_matches(token: &str, hash: &Secret) -> bool {
     token_hash(token).as_bytes().ct_eq(hash.0.as_bytes()).into()
 }
 
-/// A new access key, and what is stored of it. It has the lengths of one of AWS, and needs no escape in a URL.
+/// Generates an access key, and its stored form. Its id and secret are as long as AWS's, and need no escape in a URL.
 pub(crate) fn new_access_key() -> (AccessKey, Secret) {
     let random = |len| Alphanumeric.sample_string(&mut rand::rng(), len);
     let (id, secret) = (
@@ -77,13 +77,13 @@ pub(crate) fn new_access_key() -> (AccessKey, Secret) {
     )
 }
 
-/// The secret, if this is the access key with that id.
+/// Returns the secret of a stored access key, if the key has this id.
 pub(crate) fn key_secret<'a>(stored: &'a Secret, id: &str) -> Option<&'a str> {
     let (own, secret) = stored.0.strip_prefix(KEY_PREFIX)?.split_once(':')?;
     bool::from(own.as_bytes().ct_eq(id.as_bytes())).then_some(secret)
 }
 
-/// How a user with this hash logs in.
+/// The name of the login method that a user's stored credential is for.
 pub(crate) fn login_method(hash: Option<&Secret>) -> &'static str {
     match hash {
         None => "certificate",
@@ -112,10 +112,10 @@ fn hash(password: &str) -> Secret {
 
 type Job = Box<dyn FnOnce() + Send>;
 
-/// The attempts of one address, by the checksum of the user's name. They are too few to be worth a map.
+/// The login attempts from one IP address, by the checksum of the user's name. They are too few to be worth a map.
 type Attempts = Vec<u32>;
 
-/// The hashing thread, started when it is first needed.
+/// The thread that hashes passwords, started when it is first needed.
 #[derive(Default)]
 pub(crate) struct Passwords {
     jobs: OnceLock<mpsc::SyncSender<Job>>,
@@ -153,7 +153,7 @@ impl Passwords {
         done.await.map_err(|_| faults::shutting_down())
     }
 
-    /// Changes the attempts of an address in this window.
+    /// Updates an IP address's login attempts in the current rate limit window.
     fn attempts<T>(&self, from: IpAddr, change: impl FnOnce(&mut Attempts) -> T) -> T {
         let mut attempts = self
             .attempts

@@ -34,14 +34,14 @@ pub(super) enum Event {
     Signal(Signal),
     /// An executor has ended.
     Ended {
-        /// The executor.
+        /// The executor thread that ended.
         part: ExecutorRole,
         /// The executor's error, if it failed.
         error: Option<String>,
     },
 }
 
-/// An executor of the node.
+/// Identifies one of the node's executor threads by its role.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum ExecutorRole {
     Control,
@@ -65,9 +65,9 @@ pub(super) struct NodeExecutors {
     stop: watch::Sender<bool>,
     stop_control: watch::Sender<bool>,
     bulk: Option<Arc<BulkServer>>,
-    /// The shards and the movers that have not ended.
+    /// The executor threads for shards and partition moves that are still running.
     data: Vec<ExecutorRole>,
-    /// The control core has not ended.
+    /// Whether the executor thread for Raft and cluster control is still running.
     control_runs: bool,
     /// Reserves this node's CPUs, so that other nodes on the machine do not pin to them.
     _placements: CpuAssignments,

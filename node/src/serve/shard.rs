@@ -14,7 +14,7 @@ use std::os::fd::{FromRawFd, IntoRawFd};
 use std::sync::Arc;
 use tokio::sync::mpsc;
 
-/// Runs until the node stops.
+/// Runs one shard with its RPC and HTTP servers until the node stops.
 pub(super) async fn run(
     ctx: Arc<NodeContext>,
     index: ShardIndex,

@@ -50,7 +50,8 @@ pub(crate) async fn open(
 
 /// Answers requests and runs the background tasks until the node stops.
 pub(crate) async fn run(shard: Rc<Shard>, requests: mpsc::Receiver<ShardRequest>) {
-    // A save that is cancelled loses the changes that it has taken, so this task ends with the executor.
+    // Cancelling a lease table's save would lose the changes being written, so the saving task runs until the
+    // executor ends.
     glommio::spawn_local(saving::run(shard.clone())).detach();
     let background = [
         glommio::spawn_local(reconcile::run(shard.clone())),

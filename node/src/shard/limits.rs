@@ -27,26 +27,27 @@ pub(crate) const FRAME_MERGE_LIMIT_BYTES: usize = narad_storage::limits::DIRECT_
 pub(crate) const PRODUCE_BATCHING_WAIT_MS: u64 = 50;
 /// The most that a log or the ingress WAL adds to one record's content in a frame.
 pub(crate) const RECORD_OVERHEAD_BYTES: usize = 64;
-/// Nodes that a leaving node offers a batch to before it refuses the batch.
+/// Most peers to which a node being decommissioned tries to forward a produced batch, before it refuses the batch.
 pub(crate) const FORWARDS_MAX: usize = 3;
-/// How often records may be forwarded: enough for two nodes that leave at the same time.
+/// Most times that produced records are forwarded between nodes: enough for two nodes that leave at the same time.
 pub(crate) const FORWARD_HOPS_MAX: u8 = 2;
 
-/// Settings that one call may name; more than exist.
+/// Most topic settings that one request may name; more than exist.
 pub(crate) const SETTINGS_MAX: u32 = 64;
-/// The memory of one lease's result while it is built and encoded, if that is an error with its texts.
+/// The memory reserved per lease for the response to an ack or nack: enough to build and encode an error with its
+/// texts.
 pub(crate) const SETTLE_RESULT_COST_BYTES: u64 = 512;
 /// The memory reserved for a list response, independent of the number of topics.
 pub(crate) const LIST_FIXED_COST_BYTES: u64 = 128 << 10;
-/// The memory of one topic or partition in a list, as a view and as JSON.
+/// The memory reserved per topic or partition in a list response, as a view and as JSON.
 pub(crate) const LIST_ITEM_COST_BYTES: u64 = 1 << 10;
-/// Unwritten answer bytes of one connection at which calls with a large answer wait.
+/// Once a connection has this many unsent response bytes, its calls with large responses wait.
 pub(crate) const CONNECTION_UNSENT_MAX_BYTES: u64 = 32 << 20;
-/// Bytes of large answers of one kind that one connection may have under construction: eight of the
-/// largest, which keeps a disk busy.
+/// Most bytes of large responses of one kind that are being built for one connection: eight of the largest, which
+/// keeps a disk busy.
 pub(crate) const ANSWERS_BUILDING_BYTES: usize = 8 * READ_MAX_BYTES;
-/// Unwritten answer bytes of one connection at which it gets no more leases. The two bounds above do not cover
-/// long-polling consumers, which passed them long ago.
+/// Once a connection has this many unsent response bytes, no more records are leased to it. The other limits on
+/// responses apply only when a call begins, so they do not cover long polls.
 pub(crate) const STOP_LEASING_AT_UNSENT_BYTES: u64 =
     CONNECTION_UNSENT_MAX_BYTES + ANSWERS_BUILDING_BYTES as u64;
 /// The memory that a pending record costs on top of its content.
@@ -55,17 +56,17 @@ pub(crate) const RECORD_COST_BYTES: usize = 96;
 /// zone, and far less than a time in the wrong unit.
 pub(crate) const TIME_AHEAD_MAX_MS: u64 = 24 * 60 * 60 * 1_000;
 
-/// Partitions that one batch is offered to before it goes into the ingress WAL.
+/// Most partitions that a produced batch is tried on before it is buffered in the ingress WAL.
 pub(crate) const REROUTES_MAX: usize = 4;
 
-/// Consumers of one connection that may be parked at once. A peer parks one for each of its
-/// clients.
+/// Most long polls that may wait on one connection. A peer node holds one for each of its clients.
 pub(crate) const PARKED_PER_CONNECTION: usize = 1_024;
 
 /// How long a first append waits for its log to be created and recorded in Raft. After that the
 /// records go through the ingress WAL.
 pub(crate) const OPEN_WAIT_MS: u64 = 2_000;
-/// How long the mover's request to serve a copy waits for the ownership change to be applied here.
+/// How long a move's target waits for the ownership change to reach its metadata, when asked to open the copied
+/// partition.
 pub(crate) const OWNER_CHANGE_WAIT_MS: u64 = 5_000;
 /// Logs opened at once when a shard starts.
 pub(crate) const OPENS_AT_ONCE: usize = 8;
@@ -83,8 +84,8 @@ pub(crate) const READ_FAILURE_OFFSETS_MAX: usize = 64;
 /// loop anyway.
 pub(crate) const RECONCILE_TICK_MS: u64 = 2_000;
 
-/// Pause before a round of saves, so that many changes share a sync. A change waits for the round that runs, this pause
-/// and its own round.
+/// Pause before each round of lease table saves, so that many changes share a sync. A change is durable after the
+/// running round, this pause and its own round.
 pub(crate) const FRONTIER_FLUSH_MS: u64 = 50;
 /// Updates of one lease table that a round of saves writes: enough for a shard's changes, and few
 /// enough that a large table does not delay the next round.
@@ -94,21 +95,25 @@ pub(crate) const SAVES_PER_ROUND: usize = 4;
 pub(crate) const SETTLE_WAIT_MS: u64 = PEER_CALL_MS - 1_000;
 /// How often an ack follows its partition to another owner before its caller is told to ask again.
 pub(crate) const SETTLE_HOPS_MAX: usize = 4;
-/// Pause before a new owner repeats a handover call, or looks whether it has saved the answer.
+/// Pause before a partition's new owner asks the previous one for its leases again, or rechecks whether they are
+/// saved.
 pub(crate) const HANDOVER_PAUSE_MS: u64 = 10;
-/// Updates that one catch-up of a lease table applies: twice those of the largest table.
+/// Most updates that a move's target fetches in one sync of the source's lease table: twice those of the largest
+/// table.
 pub(crate) const LEASE_SYNC_UPDATES_MAX: usize =
     2 * narad_core::defaults::WAITING_MAX / narad_core::defaults::UPDATE_CHANGES_MAX;
-/// Frontiers written at once by one flush.
+/// Most partitions whose ack positions are written to disk concurrently.
 pub(crate) const FLUSHES_AT_ONCE: usize = 16;
-/// Interval at which freezes are checked for expiry and proposals are repeated. Far below the
+/// Interval at which a move's source checks its write freeze for expiry and retries Raft proposals. Far below the
 /// freeze's time-to-live.
 pub(crate) const SOURCE_TICK_MS: u64 = 250;
-/// How long a receive or a reject waits for the dead letters that it has made: the first of them opens a log.
+/// How long a receive or a reject waits for its records to reach the dead-letter topic, whose log may have to be
+/// opened first.
 pub(crate) const DEAD_LETTER_WAIT_MS: u64 = 250;
 /// Interval at which retention is applied.
 pub(crate) const RETENTION_TICK_MS: u64 = 10_000;
-/// How often acked records are deleted, where a topic asks for that. Each round that finds some costs a barrier.
+/// How often acked records are deleted, where a topic asks for that. Each round that finds some costs a Raft read
+/// barrier.
 pub(crate) const DELETE_ACKED_TICK_MS: u64 = 5_000;
 /// Deletions of acked records that a shard runs at once. Each takes a fifth of the disk's time, and together they must
 /// keep up with any producer.
@@ -119,9 +124,11 @@ pub(crate) const COMPACTION_SAVES_MAX: usize = 64;
 pub(crate) const COMPACTION_RETRY_MS: u64 = 20_000;
 /// How long an operator's command waits for its metadata to be applied.
 pub(crate) const COMMAND_METADATA_WAIT_MS: u64 = 2_000;
-/// How long after its produce a cancel or a short poll of SQS waits for a record in the ingress WAL: enough to open a log at its owner.
+/// How long after a record was produced a cancel or an SQS short poll waits for it to leave the ingress WAL: enough
+/// to open a log at its owner.
 pub(crate) const WAL_DISPATCH_WAIT_MS: u64 = 500;
-/// How long a purge waits for an ingress WAL, and how often it looks: far beyond a freeze.
+/// How long a purge waits for its topic's records to leave an ingress WAL, and how often it checks. The wait far
+/// exceeds a move's write freeze.
 pub(crate) const INGRESS_WAIT_MS: u64 = 3_000;
 pub(crate) const INGRESS_POLL_MS: u64 = 10;
 /// Timeout of an operator's command at another node. A purge sends two in sequence, within a client's timeout.
@@ -147,9 +154,9 @@ pub(crate) const WAL_CHECKPOINT_MS: u64 = 500;
 /// than a client's timeout, longer than a recovery.
 pub(crate) const WAL_REPAIR_MS: u64 = 500;
 
-/// Records that a salvage reads and puts into the WAL at once.
+/// Most records per read when a log is scanned, as for a salvage or to load dedup ids.
 pub(crate) const SALVAGE_RECORDS: usize = 4_096;
-/// Bytes that a salvage reads and puts into the WAL at once.
+/// Most bytes per read when a log is scanned, as for a salvage or to load dedup ids.
 pub(crate) const SALVAGE_BYTES: usize = 1 << 20;
 
 /// Shortest sleep of a long-polling consumer, so that a record that is due but undeliverable does not make it spin.
@@ -158,14 +165,14 @@ pub(crate) const LONG_POLL_SLEEP_MIN_MS: u64 = 10;
 pub(crate) const LONG_POLL_SLEEP_MAX_MS: u64 = 1_000;
 /// Duration of one long poll of another node.
 pub(crate) const REMOTE_PARK_MS: u32 = 500;
-/// How long a poll's result without a waiter is cached for the next consumer: a few times the gap
-/// between a consumer's calls.
+/// How long the unclaimed result of polling another node is cached for the next consumer: a few times the gap between
+/// a consumer's calls.
 pub(crate) const POLL_RESULT_TTL_MS: u64 = 10;
-/// How long before a consumer's call a poll may have begun, unless its leases are renewed. A busy
-/// consumer calls sooner, so it pays no further round trip.
+/// If a consumer gets records from a poll that began more than this long before its call, their leases are renewed
+/// first. A busy consumer calls sooner, so it pays no further round trip.
 pub(crate) const POLL_AGE_BEFORE_RENEWAL_MS: u64 = 25;
-/// Most standby polls of a shard, and most cached results: one for each consumer that calls again
-/// at once.
+/// Most polls of other nodes that a shard keeps running for a later consumer, and most cached results: one for each
+/// consumer that calls again at once.
 pub(crate) const STANDBY_POLLS_MAX: usize = 256;
 /// How long a non-waiting poll of one node may take before the next node is polled too: far longer
 /// than an answer from memory takes.
@@ -199,10 +206,12 @@ pub(crate) const CLOCK_WAIT_MS: u64 = HEARTBEAT_MS;
 
 /// Records that are read at a time in the search for a ready one behind delayed ones, after their due times were lost.
 pub(crate) const DUE_SCAN_RECORDS: usize = 4_096;
-/// How long one consume call searches in one partition, in ms. The next call goes on from there.
+/// How long one consume call searches one partition for a record that is due, in ms. The next call goes on from
+/// there.
 pub(crate) const DUE_SCAN_BUDGET_MS: u64 = 100;
 
-/// By how much a message's own time may lie before the time from which its queue's delay counts, in ms.
+/// How much earlier a message's timestamp may be than the start of its queue delay, in ms. Widens the search for
+/// messages that are still delayed.
 pub(crate) const SENT_SLACK_MS: u64 = 5_000;
 
 /// New delayed records and dedup ids are refused once this percentage of the memory budget for delivery state is used.
@@ -210,15 +219,15 @@ pub(crate) const SENT_SLACK_MS: u64 = 5_000;
 pub(crate) const PRODUCE_MEMORY_LIMIT_PERCENT: u64 = 75;
 /// Records that are read at a time to learn their keys, in an ordered topic.
 pub(crate) const INDEX_RECORDS: usize = 1_024;
-/// How long a produce waits for a partition's dedup ids to be read, in ms, before it takes the ingress WAL.
+/// How long a produce waits for a partition's dedup ids to be read, in ms, before it falls back to the ingress WAL.
 pub(crate) const DEDUP_LOAD_WAIT_MS: u64 = 200;
 /// The dedup ids of unfinished records are read up to this percentage of the memory budget for delivery state: more
 /// than producers can have filled, and less than what stops deliveries.
 pub(crate) const DEDUP_LOAD_MEMORY_PERCENT: u64 = 90;
-/// Pause before ids that did not fit into memory are read again, in ms. Each attempt reads much of a backlog.
+/// Pause before dedup ids that did not fit into memory are read again, in ms. Each attempt reads much of a backlog.
 pub(crate) const DEDUP_LOAD_RETRY_MS: u64 = 5 * RECONCILE_RETRY_MS;
-/// How long a record with a dedup id waits for its owner on another node, in ms, before it takes the ingress WAL: far
-/// beyond a sync, and beyond [`DEDUP_LOAD_WAIT_MS`].
+/// How long a record with a dedup id waits for its owner on another node, in ms, before it falls back to the ingress
+/// WAL: far beyond a sync, and beyond [`DEDUP_LOAD_WAIT_MS`].
 pub(crate) const RELAY_WAIT_MS: u64 = 500;
 /// How long a record with a dedup id waits for earlier WAL records to reach its partition, in ms: several dispatches.
 pub(crate) const RELAY_BEHIND_WAL_MS: u64 = 100;
@@ -233,7 +242,7 @@ pub(crate) const ORDERED_RETRY_MS: u64 = 10;
 /// The size of the largest record, including its headers, due time and dedup id.
 const FULL_RECORD_BYTES: usize = STORED_MAX_BYTES + narad_core::record::EXTRAS_MAX_BYTES;
 
-/// Most dead letters that share one write. Their bytes are bounded as a salvage's are.
+/// Most dead letters in one write. [`SALVAGE_BYTES`] limits their size.
 pub(crate) const DEAD_LETTER_BATCH: usize = SALVAGE_RECORDS;
 
 const _: () = {
@@ -270,38 +279,39 @@ const _: () = {
     );
 };
 
-/// Bytes of a batch for a child: as much as a log writes in one request without copying.
+/// Most bytes in a batch copied to a child topic: as much as a log writes in one request without copying.
 pub(crate) const FEED_BYTES: usize = narad_storage::limits::IO_CHUNK_BYTES;
-/// Records of a batch for a child, well within a peer's limit for one call.
+/// Most records in a batch copied to a child topic, well within a peer's limit for one call.
 pub(crate) const FEED_RECORDS: usize = 4_096;
-/// Records that a feeder reads while its child does not answer or few records are due.
+/// The reduced batch size for copying to a child topic, used while the child does not respond or few records are due.
 pub(crate) const FEED_RECORDS_MIN: usize = 64;
-/// Pause of a feeder that has caught up, so that a child costs fewer syncs than its parent.
+/// Pause between batches once a child topic has caught up, so that it costs fewer disk syncs than its parent.
 pub(crate) const FEED_LINGER_MS: u64 = 25;
-/// Batches that a shard has in flight to children; bounds their memory.
+/// Batches that a shard has in flight to child topics; bounds their memory.
 pub(crate) const FEEDS_MAX: usize = 64;
-/// Batches in flight to one child, so that a child whose owner hangs leaves permits for the others.
+/// Batches in flight to one child topic, so that a child whose owner hangs leaves permits for the others.
 pub(crate) const FEEDS_PER_CHILD: usize = 8;
-/// Partitions that one batch is sent to at a time: a child's batches fit the calls of one connection.
+/// Most partitions of a child topic that one batch is sent to concurrently, so that all its batches fit one
+/// connection's call limit.
 pub(crate) const FEED_SENDS_MAX: usize = CALLS_PER_CONNECTION / FEEDS_PER_CHILD;
-/// How long a due record waits for others to share its batch; well within the one second by which
-/// it may be late.
+/// How long a record that is due for a delayed child topic waits for others to share its batch; well within the one
+/// second by which it may be late.
 pub(crate) const DELAY_STEP_MS: u64 = 200;
-/// Interval at which a feeder that waits for a delay checks the wall clock, which may have been
-/// set.
+/// Interval at which a task that waits to copy records to a delayed child topic checks the wall clock, which may have
+/// been set.
 pub(crate) const DELAY_CHECK_MS: u64 = 60_000;
 /// How many times attaching a child topic queries the parent's owners. A node that is taking a partition over can
 /// answer a moment later.
 pub(crate) const ATTACH_TRIES: u32 = 4;
-/// Pause between those tries, longer than a takeover.
+/// Pause between queries to the parent's owners when attaching a child topic; longer than an ownership change takes.
 pub(crate) const ATTACH_PAUSE_MS: u64 = 100;
 
-/// How long `openCopy` waits for its move to be applied here. Equals the target's first backoff
-/// after a refusal.
+/// How long a move's source, asked to open a copy session, waits for the move to appear in its metadata. Equals the
+/// target's first backoff after a refusal.
 pub(crate) const MOVE_WAIT_MS: u64 = 50;
 /// Full reconcile passes are this many times their own duration apart, which limits their cost on a
 /// shard with very many partitions.
 pub(crate) const RECONCILE_PAUSE_FACTOR: u32 = 200;
-/// Interval at which opened and reclaimed copies are reported to Raft together. Moving a partition
+/// Interval at which newly opened logs and deleted partition copies are reported to Raft together. Moving a partition
 /// back waits for two such intervals.
 pub(crate) const REPORT_EVERY_MS: u64 = 100;

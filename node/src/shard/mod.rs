@@ -56,7 +56,7 @@ pub(crate) enum SlotState {
     #[default]
     Idle,
     Open(Rc<Partition>),
-    /// The last open failed. It is retried after a pause, unless the log is missing.
+    /// The last attempt to open the partition's log failed. It is retried after a pause, unless the log is missing.
     Failed(WireFault),
 }
 
@@ -66,9 +66,9 @@ pub(crate) struct PartitionSlot {
     /// Locked while a copy of the partition is opened, retired or deleted.
     mutex: Mutex<()>,
     state: RefCell<SlotState>,
-    /// When the last open failed.
+    /// When the last attempt to open the partition's log failed.
     failed_at: Cell<MonoMs>,
-    /// A task of [`Shard::open_for_use`] is running.
+    /// Whether a background task is opening the partition's log; see [`Shard::open_for_use`].
     opening: Cell<bool>,
     /// The error of the last task that tried to open the log.
     open_error: RefCell<Option<WireFault>>,
@@ -92,12 +92,13 @@ impl PartitionSlot {
             .filter(|partition| partition.marked_opened.get())
     }
 
-    /// As [`Self::usable`], unless a new call would overtake those that have waited for the log.
+    /// The partition if it is [ready](Self::usable) and no earlier call still waits for its log, so that calls keep
+    /// their order.
     pub(crate) fn usable_if_no_waiters(&self) -> Option<Rc<Partition>> {
         self.usable().filter(|_| self.turn.try_lock().is_ok())
     }
 
-    /// The error of the last open, if it failed.
+    /// The error of the last attempt to open the partition's log, if it failed.
     pub(crate) fn failure(&self) -> Option<WireFault> {
         match &*self.state.borrow() {
             SlotState::Failed(fault) => Some(fault.clone()),
@@ -106,13 +107,14 @@ impl PartitionSlot {
     }
 }
 
-/// A shard's copies of partitions, which all its parts use.
+/// Tracks the partition directories on this shard's disk, and the work running on them.
 struct Logs {
-    /// This shard's copies on the disk, stagings excluded: scanned at the start and updated since.
+    /// This shard's partition copies on disk, without those still being received: scanned at startup and updated
+    /// since.
     copies: RefCell<BTreeMap<CopyId, Option<InstallMark>>>,
-    /// Copies that the mover has installed and that are not opened yet.
+    /// Partition copies that a move has put in place on this node, and that are not opened yet.
     installed: RefCell<BTreeMap<CopyId, InstalledCopy>>,
-    /// Copies whose background task is running or waiting to retry.
+    /// Partition copies whose background task is running or waiting to retry.
     busy: RefCell<HashSet<CopyId>>,
     /// Bounds the logs that are opened, or read ahead of their consumers, at once.
     opens: Rc<Semaphore>,
@@ -173,7 +175,7 @@ impl Shard {
         }
     }
 
-    /// The metadata as applied now.
+    /// The cluster metadata that this node has applied from Raft so far.
     pub(crate) fn state(&self) -> AppliedMetadata {
         self.metadata.get()
     }
@@ -210,7 +212,7 @@ impl Shard {
             .is_ok()
     }
 
-    /// The handle for a call's request to another shard.
+    /// The handle for sending a client's request on to another shard.
     pub(crate) fn shard_handle(&self, to: ShardIndex) -> &ExecutorHandle<ShardRequest> {
         &self.mail[to.0 as usize]
     }
@@ -231,7 +233,7 @@ impl Shard {
         assignment.owner == self.ctx.id
     }
 
-    /// The partition's slot, created on first use.
+    /// This shard's entry for the partition, created on first use.
     pub(crate) fn slot(&self, key: PartitionKey) -> Rc<PartitionSlot> {
         self.logs
             .slots
@@ -252,12 +254,12 @@ impl Shard {
             .clone()
     }
 
-    /// The partition's slot, without creating one.
+    /// This shard's entry for the partition, if it has one.
     pub(crate) fn existing_slot(&self, key: PartitionKey) -> Option<Rc<PartitionSlot>> {
         self.logs.slots.borrow().get(&key).cloned()
     }
 
-    /// Drops the slot of a deleted partition.
+    /// Removes this shard's entry for a deleted partition.
     pub(crate) fn forget_slot(&self, key: PartitionKey) {
         self.logs.slots.borrow_mut().remove(&key);
     }
@@ -267,7 +269,7 @@ impl Shard {
         self.map_slots(Some(topic), |slot| slot.open())
     }
 
-    /// The slots of one topic, or of all topics.
+    /// This shard's partition entries for one topic, or for all topics.
     fn slots_of(&self, topic: Option<TopicId>) -> Vec<Rc<PartitionSlot>> {
         self.map_slots(topic, |slot| Some(slot.clone()))
     }

@@ -75,7 +75,7 @@ impl Shard {
         Ok(())
     }
 
-    /// Opens the copy of the current epoch, unless it is open already.
+    /// Opens the partition's log for the current ownership epoch, unless it is open already.
     pub(crate) async fn open_slot(
         self: &Rc<Self>,
         slot: &Rc<PartitionSlot>,
@@ -99,7 +99,7 @@ impl Shard {
             if partition.copy == copy {
                 return Ok(partition);
             }
-            // The copy of an ended epoch is still in the slot and must be retired first.
+            // The partition's log from an earlier ownership epoch is still open, and must be retired first.
             self.upkeep.reconcile_queue.add(slot.key);
             return Err(faults::log_opening(slot.key));
         }
@@ -118,7 +118,8 @@ impl Shard {
             Ok(partition) => {
                 slot.state.replace(SlotState::Open(partition.clone()));
                 self.logs.copies.borrow_mut().insert(copy, None);
-                // The mover's description of the copy may have arrived during the open, and is stale from now on.
+                // The mover's description of the copied log may have arrived during the open, and is stale from now
+                // on.
                 self.logs.installed.borrow_mut().remove(&copy);
                 self.ctx.metrics.open_partitions.inc();
                 partition.signals.arrivals.notify_waiters();
@@ -158,8 +159,8 @@ impl Shard {
         }
     }
 
-    /// Turns an installed copy back into a staging. Takes the slot's mutex, because this node may
-    /// inherit and open the copy at any moment.
+    /// Undoes a move's installation of a partition copy, making it a staging directory again. Takes the slot's mutex,
+    /// because this node may inherit and open the copy at any moment.
     pub(super) async fn roll_back(&self, copy: CopyId, move_id: MoveId) -> Result<(), WireFault> {
         let slot = self.slot(copy.key);
         let _guard = slot.mutex.lock().await;
@@ -220,7 +221,7 @@ impl Shard {
             log,
             leases,
             self.signals(copy.key.topic),
-            // Only an epoch that never had a log waits for Raft before it acknowledges.
+            // Only a newly created log must be recorded in Raft before its appends are acknowledged.
             has_log(assignment),
         ));
         partition.leases_changed();
@@ -240,8 +241,8 @@ impl Shard {
             && narad_core::restore::restarts_empty(assignment)
     }
 
-    /// Clears the install mark, which a known ownership change makes unnecessary (R3). The write is not awaited: after
-    /// a crash the applied metadata shows again that the copy is ours.
+    /// Clears the mark that a move installed this copy, which is needless once the ownership change is known (R3).
+    /// The write is not awaited: after a crash the applied metadata shows again that the copy is ours.
     fn clear_install_mark(&self, log: &Log) {
         let log = log.clone();
         glommio::spawn_local(async move {
@@ -285,7 +286,7 @@ impl Shard {
         }
     }
 
-    /// Closes an open copy whose epoch has ended. The metadata then decides what happens to its
+    /// Closes a partition's log once its ownership epoch has ended. The metadata then decides what happens to its
     /// files.
     pub(crate) fn retire_if_stopped(self: &Rc<Self>, partition: &Rc<Partition>) {
         if partition.stopped.borrow().is_none() {
@@ -317,7 +318,8 @@ impl Shard {
                     return;
                 }
             }
-            // The older copy is retired first, which queues the partition for reconciling again.
+            // The partition's copy from an earlier ownership epoch is retired first, which queues the partition for
+            // reconciling again.
             Some(_) => return,
             None if has_log(assignment) || self.logs.copies.borrow().contains_key(&copy) => {}
             None => return,
@@ -351,13 +353,13 @@ impl Shard {
         Ok(partition)
     }
 
-    /// Takes a copy out of its slot and closes it, after its appends have settled.
+    /// Stops serving a partition and closes its log, after appends in flight have finished.
     pub(crate) async fn close_slot(self: &Rc<Self>, slot: &Rc<PartitionSlot>, copy: CopyId) {
         let _guard = slot.mutex.lock().await;
         self.close_locked(slot, copy).await;
     }
 
-    /// As [`Shard::close_slot`], for a caller that holds the slot's mutex.
+    /// Closes a partition's log like [`Shard::close_slot`], for a caller that already holds the slot's mutex.
     pub(crate) async fn close_locked(self: &Rc<Self>, slot: &Rc<PartitionSlot>, copy: CopyId) {
         let Some(partition) = slot.open().filter(|open| open.copy == copy) else {
             return;
@@ -386,7 +388,7 @@ impl Shard {
         }
     }
 
-    /// Spawns background work on a copy, unless the copy has such a task already. The partition is
+    /// Spawns background work on a partition's local copy, unless the copy has such a task already. The partition is
     /// reconciled again when the work ends.
     pub(crate) fn spawn_once<W>(self: &Rc<Self>, copy: CopyId, work: W)
     where
@@ -406,7 +408,7 @@ impl Shard {
     }
 }
 
-/// Marks the end of an open and wakes its waiters, also after a panic.
+/// A guard that marks an attempt to open a log as ended and wakes its waiters, also after a panic.
 struct OpenGuard(Rc<PartitionSlot>);
 
 impl Drop for OpenGuard {
@@ -416,7 +418,7 @@ impl Drop for OpenGuard {
     }
 }
 
-/// Takes a copy out of the busy set, also when its work panics.
+/// A guard that clears a partition copy's busy mark when its background task ends or panics.
 struct BusyGuard {
     shard: Rc<Shard>,
     copy: CopyId,

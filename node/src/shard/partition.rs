@@ -48,7 +48,7 @@ pub(crate) struct Signals {
     /// Wakes the topic's long-polling consumers.
     pub(crate) arrivals: Rc<Notify>,
     pub(crate) reconcile_queue: Rc<ReconcileQueue>,
-    /// Wakes the task that flushes frontiers.
+    /// Wakes the task that saves the partitions' ack positions to disk.
     pub(crate) flush: Rc<Notify>,
     pub(crate) deadlines: Rc<Deadlines>,
     pub(crate) opens: Rc<Semaphore>,
@@ -62,9 +62,9 @@ pub(crate) struct Partition {
     pub(crate) opened_at: Instant,
     pub(crate) ctx: Arc<NodeContext>,
     pub(crate) source: RefCell<SourcePartition>,
-    /// After a move, the table outlives the partition until it has been handed over.
+    /// After a move, the lease table outlives the partition until it has been handed over.
     pub(crate) leases: Rc<RefCell<LeaseTable>>,
-    /// Locked while exhausted records are on their way into the ingress WAL.
+    /// Locked while records that have reached their delivery limit are written to the ingress WAL as dead letters.
     pub(super) dead_lettering: Rc<Mutex<()>>,
     /// Locked while records are taken out of the lease table and read.
     pub(crate) delivery: Mutex<()>,
@@ -74,26 +74,27 @@ pub(crate) struct Partition {
     pub(super) ids: dedup::DedupState,
     pub(super) feeders: feeders::Feeders,
     pub(crate) dirty_frontier: DirtyFrontier,
-    /// The partition's entry in the shard's [`Deadlines`].
+    /// The time for which this partition's lease expiry timer is set in the shard's [`Deadlines`].
     pub(super) deadline: Cell<Option<MonoMs>>,
-    /// The end of the latest stall for which the leases were prolonged.
+    /// When the latest process stall ended for which this partition's leases were extended.
     resumed_at: Cell<MonoMs>,
-    /// A task moves the exhausted records to the dead-letter topic.
+    /// Whether a task is moving this partition's exhausted records to the dead-letter topic.
     pub(super) is_moving_exhausted: Cell<bool>,
     /// A task is reading the keys or due times that the lease table needs before it can deliver.
     pub(super) reads_ahead: Cell<bool>,
-    /// Due times were reviewed without a trusted clock, as just after a start, so their records count as due.
+    /// Due times were recomputed without a trusted clock, as just after a start, so their records count as due.
     pub(super) was_reviewed_in_doubt: Cell<bool>,
-    /// The handover is not over, or not saved yet, so the previous owner has to keep its table.
+    /// After a move, the leases are not fully fetched and saved yet, so the previous owner has to keep its lease
+    /// table.
     pub(super) needs_source: Cell<bool>,
-    /// This flag and the next suppress repeated warnings.
+    /// Whether saving the lease table has failed. Like `was_full`, it suppresses repeated warnings.
     pub(super) save_failed: Cell<bool>,
     pub(super) was_full: Cell<bool>,
     /// The bytes charged for this partition to the node's memory budget for delivery state.
     pub(super) counted_bytes: Cell<u64>,
     /// Raft knows that this epoch's log was opened. No append is acknowledged before that.
     pub(crate) marked_opened: Cell<bool>,
-    /// Set once, when this copy is not served any more.
+    /// Set once, when this node stops serving this copy of the partition.
     pub(crate) stopped: RefCell<Option<StopReason>>,
     /// Caches the offset of the first never-delivered record, and when it was stored.
     pub(super) first_stored: Cell<Option<(Offset, WallMs)>>,
@@ -240,7 +241,7 @@ impl Partition {
         });
     }
 
-    /// Whether consumers are served from here.
+    /// Whether this node may deliver the partition's records to consumers now.
     pub(crate) fn may_consume(self: &Rc<Self>) -> bool {
         self.apply_latest_metadata();
         self.source.borrow().may_consume() && !self.leases.borrow().is_closed()
@@ -248,7 +249,7 @@ impl Partition {
 
     /// Whether an append may begin now.
     pub(crate) fn check_append(self: &Rc<Self>) -> Result<(), WireFault> {
-        // Read the lease before the metadata: the control core publishes applied metadata before it
+        // Read the node's ownership lease before the metadata: the control core publishes applied metadata before it
         // extends the lease that waited for that metadata (R10).
         let lease_until = self.ctx.lease.until();
         self.apply_latest_metadata();
@@ -284,7 +285,8 @@ impl Partition {
             .await
     }
 
-    /// As [`Self::append`]. A batch may be durable although its append has failed.
+    /// Appends like [`Self::append`], and sets `is_durable`: a batch may be on disk although its append returns an
+    /// error.
     pub(super) async fn append_reporting_durability(
         self: &Rc<Self>,
         batch: Batch,
@@ -295,7 +297,7 @@ impl Partition {
             return Err(AppendFailure::reroutable(fault, batch.to_records()));
         }
         if let Some(reason) = self.log.failed() {
-            // The reconcile loop recovers the log. Until then the records go elsewhere.
+            // The reconcile loop recovers the failed log. Until then, produced records are rerouted.
             self.signals.reconcile_queue.add(self.key());
             let fault = faults::append_failed(self.key(), &AppendError::Closed { reason });
             return Err(AppendFailure::reroutable(fault, batch.to_records()));
@@ -304,7 +306,7 @@ impl Partition {
         // records to reroute, so that no produce fails because of a move.
         let reroutable =
             (origin.is_none() && self.source.borrow().needs_lease()).then(|| batch.to_records());
-        // Nothing is awaited before the batch is queued, so the check still holds.
+        // Nothing is awaited before the batch is queued in the log, so the permission to append still holds.
         let _in_flight = InFlight::enter(self);
         let failed = |error: AppendError| {
             if matches!(error, AppendError::Closed { .. }) {
@@ -328,7 +330,7 @@ impl Partition {
         self.ctx.metrics.commit_seconds.observe(began.elapsed());
         self.ctx.metrics.work.frames.inc_by(1);
         if let Err(fault) = self.check_ack() {
-            // Only appends that were under way come here, so these lines are few.
+            // Only appends that were already in flight can fail here, so this cannot flood the node's log.
             tracing::warn!(copy = %self.copy, from = %appended.base, to = %appended.end, "the lease or the partition was lost before these records were acknowledged; they may be stored twice");
             return Err(AppendFailure {
                 fault: Box::new(fault),
@@ -389,7 +391,7 @@ impl Partition {
         self.log.wait_idle().await;
     }
 
-    /// Reads without leases.
+    /// Reads stored records for a replay, without leasing them.
     pub(crate) async fn replay(
         self: &Rc<Self>,
         range: ReplayRange,
@@ -468,7 +470,7 @@ impl Partition {
                         to: end,
                     }));
             expiring.unread = self.leases.borrow().unfinished_below(end);
-            // By age, a record is deleted only after it is due.
+            // Retention by age deletes a delayed record only after its due time.
             let end = if asked.bytes > 0 { end } else { Offset(0) };
             expiring.not_due = self.leases.borrow().not_due_below(end, mono_ms());
             expiring
@@ -484,7 +486,8 @@ impl Partition {
             .max(self.oldest_undelivered_age_ms());
         let (state, hwm, mut frontier) = (self.ctx.state(), self.log.hwm(), self.log.frontier());
         match state.topics.get(&self.key().topic) {
-            // A feed-only topic has no backlog: uncopied records count as its children's lag.
+            // A topic that only feeds child topics has no backlog: records not yet copied count as the children's
+            // lag.
             Some(topic) if topic.only_feeds_children() => {
                 frontier = hwm;
                 backlog = Backlog {

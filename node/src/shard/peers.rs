@@ -54,7 +54,7 @@ async fn node_of(pool: &PeerPool, member: &Member) -> Result<node::Client, WireE
     pool.member(&member.id, &member.addr).await
 }
 
-/// Whether a node serves a copy.
+/// Asks another node whether it serves a partition at the given ownership epoch.
 pub(crate) async fn serves(
     pool: &PeerPool,
     member: &Member,
@@ -102,7 +102,7 @@ pub(crate) async fn append(
     deadline: Duration,
 ) -> Result<((Offset, u32), bool), WireError> {
     let bytes = records.iter().map(|(_, record)| record.bytes());
-    // Each record also takes eight bytes for its sequence.
+    // Each record also takes eight bytes for its WAL sequence number.
     let room = records_message_bytes(records.len(), bytes.sum::<usize>() + 8 * records.len());
     let peer = peer_of(pool, member).await?;
     let mut request = with_message_capacity(room, || peer.append_request());
@@ -136,7 +136,8 @@ pub(crate) async fn ping(
     call(deadline, request.send(), |_| Ok(())).await
 }
 
-/// Appends admitted records at their owner. Returns a slot for each, and whether the partition is full of delayed records.
+/// Sends validated records to their partition's owner. Returns each record's offset, and whether the partition is
+/// full of delayed records.
 pub(crate) async fn relay(
     pool: &PeerPool,
     member: &Member,
@@ -290,7 +291,7 @@ pub(crate) async fn local_partitions(
     })
 }
 
-/// The moves into a node.
+/// Asks another node for the partition moves of which it is the target.
 pub(crate) async fn local_moves(
     pool: &PeerPool,
     member: &Member,
@@ -321,8 +322,8 @@ pub(crate) async fn send_queue_command(
     })
 }
 
-/// Leases records of a node's own partitions. If the connection ends while the receipt is still
-/// held, that node takes the leases back.
+/// Leases records from the partitions that another node owns. If the connection ends before the returned receipt is
+/// dropped, that node releases the leases.
 pub(crate) async fn consume(
     pool: &PeerPool,
     member: &Member,
@@ -348,7 +349,8 @@ pub(crate) async fn consume(
     ask!(pool, member, deadline, request, |answer| {
         let records = answer.get_records()?.iter().map(read_delivery);
         let records = records.collect::<Result<_, WireError>>()?;
-        // Nodes of earlier releases send no receipt.
+        // Nodes of earlier releases send no receipt, the capability whose release confirms that the leased records
+        // arrived.
         let receipt = answer.has_receipt().then(|| answer.get_receipt());
         Ok((records, receipt.transpose()?))
     })
@@ -409,7 +411,7 @@ pub(crate) async fn settle(
     let count = list_len(leases.len());
     let narrow = |ms: u64| u32::try_from(ms).unwrap_or(u32::MAX);
     let (settle, reason) = (verdict.how, verdict.reason.as_deref().unwrap_or_default());
-    // These requests have the same fields in different types.
+    // A macro, because the RPC requests that settle leases have the same fields in different types.
     macro_rules! send {
         ($method:ident $(, $set:ident($value:expr))*) => {{
             let mut request = node.$method();
@@ -445,7 +447,7 @@ pub(crate) async fn settle(
     }
 }
 
-/// Reads from a node's own partition.
+/// Reads records for a replay from a partition that another node owns.
 pub(crate) async fn replay(
     pool: &PeerPool,
     member: &Member,

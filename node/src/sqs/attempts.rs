@@ -36,7 +36,8 @@ impl Key {
     }
 }
 
-/// What the receipts of one answer share: the topic, the time of the receive, and the visibility timeout in seconds.
+/// The fields that all receipt handles of one SQS response share: the topic, the time of the receive, and the
+/// visibility timeout in seconds.
 pub(super) type ReceiptFields = (TopicId, WallMs, u32);
 
 #[derive(Clone)]
@@ -64,7 +65,7 @@ pub(super) fn cache_response(key: Key, leased: &[DeliveredRecord], terms: Receip
     let (now, mut kept) = (mono_ms(), kept());
     if kept.by_age.len() >= KEPT_MAX
         && let Some((at, oldest)) = kept.by_age.pop_front()
-        // The key may have been used again since.
+        // A newer receive may have been cached under the same attempt id since.
         && kept.by_key.get(&oldest).is_some_and(|(noted, _)| *noted == at)
     {
         kept.by_key.remove(&oldest);

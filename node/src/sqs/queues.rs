@@ -70,7 +70,7 @@ impl Call<'_> {
         Ok(())
     }
 
-    /// Writes a page of URLs, and returns their number. Its token is the last of them.
+    /// Writes one page of queue URLs, and returns their number. The last queue serves as the pagination token.
     async fn page(
         &self,
         answer: &mut Answer,
@@ -134,7 +134,7 @@ impl Call<'_> {
     pub(super) async fn attributes(&self, answer: &mut Answer) -> Done {
         let asked = self.params().texts(["AttributeNames", "AttributeName"])?;
         let is_asked = |name: &str| asked.iter().any(|one| *one == name || *one == "All");
-        // Workers and autoscalers ask for the counts again and again, and those need no leader.
+        // Workers and autoscalers poll the message counts often, and reading those needs no call to the Raft leader.
         let topic = match asked.iter().all(|name| COUNTS.contains(name)) {
             true => self.topic(Operation::Locate).await?,
             false => self.api.current_queue(self.request.queue()?).await?,

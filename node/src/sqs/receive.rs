@@ -1,4 +1,4 @@
-//! `ReceiveMessage`.
+//! The SQS action `ReceiveMessage`.
 
 use super::{Call, Done, Lease, attempts};
 use crate::api::records::ConsumeCall;
@@ -14,12 +14,13 @@ use narad_sqs::message::read_id;
 use narad_sqs::received::{Received, Wanted, sort_groups};
 use narad_wire::limits::READ_MAX_BYTES;
 
-/// The name of every SQS client among a topic's consumers.
+/// The name under which all SQS clients appear in a topic's list of consumers.
 pub(super) const CONSUMER: &str = "SQS";
 /// Response bytes per message, in addition to its record.
 const MESSAGE_COST_BYTES: usize = 256;
 
-/// A lease lasts at least 1 ms. So a timeout of 0 takes that one, and the answer [waits](wait_for_lease_expiry) for its end.
+/// Converts an SQS visibility timeout to a lease duration. A timeout of 0 becomes the minimum of 1 ms, and the
+/// response [waits](wait_for_lease_expiry) until that lease has expired.
 pub(super) fn lease_ms(visibility_s: u32) -> u32 {
     (visibility_s * 1_000).max(1)
 }
@@ -94,8 +95,8 @@ impl Call<'_> {
         Ok(())
     }
 
-    /// The messages of an earlier attempt with their visibility timeout restarted, unless one of them has been deleted
-    /// or received again.
+    /// The messages of an earlier receive with the same attempt id, with their visibility timeout restarted, unless
+    /// one of them has been deleted or received again.
     async fn repeat(
         &self,
         topic: &Topic,

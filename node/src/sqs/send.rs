@@ -1,4 +1,4 @@
-//! `SendMessage` and `SendMessageBatch`.
+//! The SQS actions `SendMessage` and `SendMessageBatch`.
 
 use super::{Call, Done, error};
 use crate::api::records::Produce;
@@ -16,7 +16,7 @@ use narad_sqs::message::{Message, check_fifo};
 /// Estimated bytes per message in a batch response.
 const ENTRY_BYTES: usize = 128;
 
-/// A message that is stored.
+/// The result of successfully sending one SQS message.
 struct Sent<'a> {
     message: Message<'a>,
     id: String,

@@ -31,7 +31,7 @@ impl<'a> Wish<'a> {
         let receipt = Receipt::read(handle, topic.id)?;
         let age_s = receipt.age_ms(wall_ms()) / 1_000;
         let how = if matches!(action, Action::DeleteMessage | Action::DeleteMessageBatch) {
-            // Within its first timeout, a lease is stale only if this very delete has been done before.
+            // Before the original visibility timeout ends, a stale lease can only mean that this delete is a repeat.
             let may_have_expired = age_s >= receipt.visibility_s.into();
             if topic.settings.ordered && may_have_expired {
                 Settle::AckInTime
@@ -49,7 +49,7 @@ impl<'a> Wish<'a> {
                     "a message is hidden for at most 12 hours from its receive",
                 ));
             }
-            // Unlike a nack, an extension leaves the handle good for a delete.
+            // Unlike a nack, extending the lease keeps the receipt handle valid for a later `DeleteMessage`.
             Settle::Extend {
                 visibility_ms: lease_ms(seconds).into(),
             }

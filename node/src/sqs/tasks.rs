@@ -16,7 +16,7 @@ const DESTINATION: &str = "DestinationArn";
 const RATE: &str = "MaxNumberOfMessagesPerSecond";
 const MOVED: &str = "ApproximateNumberOfMessagesMoved";
 
-/// These actions have another error for a queue that does not exist.
+/// Maps a missing queue to `ResourceNotFoundException`, as SQS does for message move tasks.
 fn found<T>(parameter: &str, outcome: Result<T, WireFault>) -> Done<T> {
     outcome.map_err(|fault| match fault.code {
         ErrorCode::UnknownTopic => Failure(

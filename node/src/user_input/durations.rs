@@ -4,7 +4,7 @@ use super::number;
 use crate::names::sanitized;
 
 /// Rewrites a length of time that has units, as `1h 30M 0s`, `PT1H30M` or `1:30:00`, for
-/// [`narad_wire::duration::parse_duration`]. That refuses whatever is left as it is here.
+/// [`narad_wire::duration::parse_duration`]. Unrecognised text is left unchanged, for that parser to refuse.
 pub(crate) fn normalize_duration(text: &str) -> Result<String, String> {
     let text = text.trim();
     // Refuse here, because the duration parser's error would quote overlong text or a token.
@@ -39,7 +39,7 @@ pub(crate) fn normalize_duration(text: &str) -> Result<String, String> {
     Ok(all)
 }
 
-/// What follows the `P` of ISO 8601, where an `m` before the `t` is a month.
+/// Rewrites the part of an ISO 8601 duration after its `P`. An `m` before the `t` means months.
 fn iso(period: &str) -> Result<Option<String>, String> {
     let (days, time) = period.split_once('t').unwrap_or((period, ""));
     if !period.starts_with(|c: char| c == 't' || c.is_ascii_digit()) {

@@ -31,8 +31,8 @@ pub(crate) fn numeric_prefix_len(text: &str) -> usize {
     }
 }
 
-/// A number in digits alone, with a point only if it has a fraction. `is_count` says that no unit follows, and so that
-/// `1,000` can only be a thousand, and that `1.000` may be one too. `None` if the text is no number.
+/// Normalises a typed number to plain digits, with a point only if it has a fraction; `None` if the text is no
+/// number. With `is_count` no unit follows, so `1,000` is a thousand and `1.000` is ambiguous.
 pub(crate) fn normalize(text: &str, is_count: bool) -> Result<Option<String>, String> {
     let text = text.trim();
     if text.is_empty() || numeric_prefix_len(text) < text.len() {
@@ -65,7 +65,8 @@ pub(crate) fn normalize(text: &str, is_count: bool) -> Result<Option<String>, St
     Ok(number.map(|number| number.to_string()))
 }
 
-/// A whole number that is not negative. A fraction is rounded up from `fractions_from` on, and refused below.
+/// Parses a non-negative integer. A fractional value is rounded up if it is at least `fractions_from`, and refused
+/// otherwise.
 pub(crate) fn parse_rounded_up(text: &str, fractions_from: u64) -> Result<u64, String> {
     if let Ok(whole) = text.parse() {
         return Ok(whole);

@@ -1,6 +1,6 @@
 //! Detects whether a name is a variant spelling or a typo of a known name.
 
-/// Longer names resemble none of ours, and are not worth comparing.
+/// The longest input that is checked for typos. A longer one resembles no known name.
 const NAME_MAX_BYTES: usize = 64;
 /// Known names at least this long match with up to two typos. Shorter ones would match unrelated words.
 const TWO_SLIPS_BYTES: usize = 9;
@@ -23,7 +23,7 @@ const UNITS: [&str; 15] = [
     "mb",
 ];
 
-/// A name without its case and punctuation, with and without its unit.
+/// A name normalised for typo matching: without case and punctuation, and both with and without its unit suffix.
 pub(crate) struct Spelling {
     whole: String,
     forms: Vec<String>,
@@ -32,9 +32,9 @@ pub(crate) struct Spelling {
 /// How a name differs from a known one, the closest first.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Difference {
-    /// Case and punctuation.
+    /// The names differ only in case and punctuation.
     Style,
-    /// A unit or a plural.
+    /// The names differ only in a unit suffix or a plural ending.
     Ending,
     /// A letter is missing, added, wrong or swapped with the next.
     Typo,
@@ -50,7 +50,7 @@ fn fold(name: &str) -> String {
 }
 
 impl Spelling {
-    /// One of our names, whose unit or plural comes last.
+    /// Normalises a known name, which may end in a unit or a plural, for typo matching.
     pub(crate) fn of_known_name(name: &str) -> Self {
         let bare = ["_ms", "_bytes", "s"]
             .into_iter()
@@ -88,7 +88,7 @@ impl Spelling {
         &self.whole
     }
 
-    /// `None` if this is another word than `known`.
+    /// How this name is a misspelling of `known`; `None` if it is an unrelated word.
     pub(crate) fn difference(&self, known: &Self) -> Option<Difference> {
         let any = |alike: fn(&str, &str) -> bool| {
             self.forms
@@ -112,7 +112,7 @@ fn is_slip(given: &str, known: &str) -> bool {
     if known.len() < 3 || given.len().abs_diff(known.len()) > most {
         return false;
     }
-    // A wrong first letter makes another word: relay, leader.
+    // A different first letter is not treated as a typo: `relay` is not `delay`, and `leader` is not `header`.
     let begins_alike = match (given.as_bytes(), known.as_bytes()) {
         ([a, b, ..], [x, y, ..]) => a == x || a == y || b == x,
         _ => false,
@@ -136,7 +136,7 @@ pub(crate) fn closest<'a>(
     near.min().map(|(.., name)| name)
 }
 
-/// The end of a message that offers the [`closest`] name, or nothing.
+/// A "did you mean" suffix for an error message, with the [`closest`] known name; empty if none is close.
 pub(crate) fn suggestion<'a>(given: &str, known: impl IntoIterator<Item = &'a str>) -> String {
     closest(given, known)
         .map(|name| format!("; did you mean {name}?"))

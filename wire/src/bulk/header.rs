@@ -27,7 +27,7 @@ use narad_core::manifest::SegmentId;
 pub const REQUEST_BYTES: usize = 80;
 /// Bytes of a response header.
 pub const RESPONSE_BYTES: usize = 48;
-/// Version of both headers.
+/// The protocol version in the bulk channel's request and response headers.
 pub const VERSION: u16 = 1;
 
 const REQUEST_MAGIC: [u8; 4] = *b"NRDQ";
@@ -41,17 +41,17 @@ pub struct RangeRequest {
     pub key: PartitionKey,
     /// The move that opened the copy session.
     pub move_id: MoveId,
-    /// The bulk token from the session's manifest.
+    /// The token that authorizes downloads in this copy session, from the session's manifest.
     pub token: u64,
     /// The segment to read.
     pub segment: SegmentId,
-    /// First byte; a multiple of 512.
+    /// The offset in the segment of the first requested byte; a multiple of 512.
     pub from: u64,
     /// Bytes wanted; a multiple of 512, at least 512, at most
     /// [`RANGE_MAX_BYTES`](crate::limits::RANGE_MAX_BYTES).
     pub len: u64,
-    /// Whether the range is the last tail of a frozen partition. Appends wait for these bytes, so no rate limit
-    /// applies.
+    /// Whether the range is the final part of a moving partition whose writes are frozen. Appends wait for these
+    /// bytes, so no rate limit applies.
     pub drain: bool,
 }
 
@@ -59,15 +59,15 @@ pub struct RangeRequest {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u16)]
 pub enum BulkStatus {
-    /// The bytes follow.
+    /// The request was accepted, and the segment's bytes follow this header.
     Ok = 0,
     /// Malformed header, misaligned or too long range. The connection ends.
     BadRequest = 1,
-    /// No open session of this partition and move.
+    /// The source has no open copy session for this partition and move.
     NoSession = 2,
-    /// The session exists, but has a different token.
+    /// The copy session exists, but the request's token is wrong.
     WrongToken = 3,
-    /// The session has published no such segment.
+    /// The copy session does not offer the requested segment.
     NoSegment = 4,
     /// The range reaches beyond the published durable length (which the response carries).
     BeyondDurable = 5,
@@ -75,7 +75,7 @@ pub enum BulkStatus {
     Io = 6,
     /// All serving threads are taken; try again shortly. The connection ends.
     Busy = 7,
-    /// A newer version of the header. The connection ends.
+    /// The request has a newer protocol version than the server knows. The connection ends.
     Unsupported = 8,
     /// The node is stopping. The connection ends.
     Stopping = 9,
@@ -135,11 +135,11 @@ impl BulkStatus {
 /// A response header.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Response {
-    /// Whether the range follows, or why not.
+    /// Whether the requested bytes follow, or why the request was refused.
     pub status: BulkStatus,
     /// The CRC of the request that this answers; 0 if the request was unreadable.
     pub request_crc: u32,
-    /// First byte, as requested.
+    /// The offset in the segment of the first byte, echoed from the request.
     pub from: u64,
     /// Bytes that follow; 0 unless the status is `Ok`.
     pub len: u64,
@@ -150,7 +150,7 @@ pub struct Response {
 /// Why a header was rejected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum HeaderError {
-    /// Not a bulk header at all.
+    /// The bytes do not begin with the bulk channel's magic number.
     #[error("bad magic {0:02x?}: the other side does not speak the bulk protocol")]
     Magic([u8; 4]),
     /// The header was corrupted in transit.
@@ -159,9 +159,9 @@ pub enum HeaderError {
     /// A version, kind or status that this program does not know.
     #[error("unknown {what} {number}: the other side may run a newer version")]
     Unknown {
-        /// The field's name.
+        /// The name of the header field with the unknown value.
         what: &'static str,
-        /// The field's value.
+        /// The unknown value of the header field.
         number: u16,
     },
 }

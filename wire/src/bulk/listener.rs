@@ -67,13 +67,13 @@ impl BulkOptions {
 pub struct BulkStats {
     /// Bytes of segments sent.
     pub sent_bytes: u64,
-    /// Ranges sent whole.
+    /// The number of requested byte ranges that were sent completely.
     pub ranges: u64,
     /// Requests refused.
     pub refused: u64,
     /// Ranges whose transfer was interrupted.
     pub interrupted: u64,
-    /// Streams open now.
+    /// The number of open bulk connections.
     pub streams: u64,
 }
 
@@ -110,7 +110,7 @@ impl BulkServer {
     ) -> io::Result<Self> {
         let pipes = PipePool::default();
         let path = options.path.unwrap_or_else(|| choose(&options, &pipes));
-        // Use the main thread's mask, which is the operator's choice; the calling executor may be
+        // Use the main thread's CPU affinity mask, which is the operator's choice; the calling executor may be
         // pinned.
         let cpus = sched_getaffinity(Pid::this())?;
         listener.set_nonblocking(false)?;
@@ -148,13 +148,13 @@ impl BulkServer {
         })
     }
 
-    /// How ranges are sent.
+    /// Whether segment bytes are sent with splice, or with read and send.
     #[must_use]
     pub fn path(&self) -> CopyPath {
         self.shared.path
     }
 
-    /// The longest range of which bytes were sent since the last call.
+    /// The size of the largest requested byte range that was being sent since the last call of this method.
     pub fn take_longest_range_bytes(&self) -> u64 {
         self.shared.longest_range_bytes.swap(0, Ordering::Relaxed)
     }

@@ -46,7 +46,7 @@ impl LowWaterReader {
         }
     }
 
-    /// Whether `error` is a timeout during which bytes arrived, but fewer than the mark.
+    /// Whether `error` is a timeout during which bytes arrived, but fewer than the socket's low-water mark.
     fn trickles(&self, error: &io::Error) -> bool {
         let Stream::Clear(stream) = &self.stream else {
             return false;
@@ -59,7 +59,8 @@ impl LowWaterReader {
 
     /// Sets the socket's low-water mark. If the kernel refuses, the reader merely wakes more often.
     fn wake_at(&mut self, bytes: usize) {
-        // Under TLS some of the awaited bytes may be buffered already, and the mark would never be reached.
+        // Under TLS some of the awaited bytes may be buffered already, and the socket's low-water mark would never be
+        // reached.
         let Stream::Clear(stream) = &self.stream else {
             return;
         };

@@ -23,7 +23,7 @@ pub(super) struct Pacer {
 }
 
 impl Pacer {
-    /// The bytes to pace at once, at most `len`. A lower rate uses smaller pieces.
+    /// How many bytes to send per wait for the rate limit, at most `len`. A lower rate uses smaller pieces.
     pub(super) fn chunk_bytes(&self, len: usize) -> usize {
         let rate = self.bytes_per_s.load(Ordering::Relaxed);
         if rate == 0 {
@@ -92,7 +92,7 @@ impl Pacer {
     }
 }
 
-/// The time at which a send that takes `cost` is paid for. Up to `saved` of unused time is
+/// The time at which the rate limit allows a send that uses `cost` of its time. Up to `saved` of unused time is
 /// credited, so that gaps between passes and late wake-ups on a busy machine do not lower the rate.
 fn due(paid_at: Option<Instant>, now: Instant, cost: Duration, saved: Duration) -> Instant {
     let earliest = now.checked_sub(saved).unwrap_or(now);

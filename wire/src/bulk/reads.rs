@@ -20,9 +20,9 @@ pub type ReadScheduler = fn(&mut dyn FnMut());
 pub(super) struct DiskReadLimiter {
     max_bytes: AtomicU64,
     protects_foreground: AtomicBool,
-    /// See [`BulkOptions::disk_lock`](super::listener::BulkOptions::disk_lock).
+    /// Serializes reads with other copy I/O on the disk; see [`disk_lock`](super::listener::BulkOptions::disk_lock).
     disk_lock: Arc<Mutex<()>>,
-    /// See [`BulkOptions::schedule_read`](super::listener::BulkOptions::schedule_read).
+    /// Lets urgent disk I/O go before a read; see [`schedule_read`](super::listener::BulkOptions::schedule_read).
     schedule_read: ReadScheduler,
     state: Mutex<State>,
 }
@@ -46,12 +46,12 @@ struct Waiter {
 pub(super) struct ReadPermit<'a> {
     gate: &'a DiskReadLimiter,
     bytes: u64,
-    /// Released before the bytes, because the next admitted reader needs the lock.
+    /// The disk lock. It is released before the permit's bytes, because the next admitted reader needs it.
     disk_guard: Option<MutexGuard<'a, ()>>,
 }
 
 impl DiskReadLimiter {
-    /// Creates a gate without a limit.
+    /// Creates a disk read limiter with no limit set.
     pub(super) fn new(disk_lock: Arc<Mutex<()>>, schedule_read: ReadScheduler) -> Self {
         Self {
             max_bytes: AtomicU64::new(u64::MAX),
@@ -70,7 +70,7 @@ impl DiskReadLimiter {
         used == 0 || used.saturating_add(bytes) <= self.max_bytes.load(Ordering::Relaxed)
     }
 
-    /// Admits waiters in order while they fit.
+    /// Grants permits to waiting readers in arrival order, while their bytes fit the limit.
     fn grant(&self, state: &mut State) {
         while let Some(first) = state.waiters.front()
             && self.fits(state.in_flight_bytes, first.bytes)
@@ -82,7 +82,7 @@ impl DiskReadLimiter {
         }
     }
 
-    /// Sets the limit, effective immediately, and whether reads take the disk lock.
+    /// Sets the limit on bytes being read at once, effective immediately, and whether reads take the disk lock.
     pub(super) fn set_limit(&self, max_bytes: u64, protects_foreground: bool) {
         self.protects_foreground
             .store(protects_foreground, Ordering::Relaxed);

@@ -1,4 +1,4 @@
-//! Serves the requests of one stream at the sending side.
+//! Serves one bulk connection's requests for byte ranges of segments, at a move's source.
 //!
 //! Invariants: every request gets exactly one response header; an `Ok` header is followed by
 //! exactly the bytes of the range, or the connection ends; the session is checked before each
@@ -105,7 +105,8 @@ pub(super) fn serve(shared: &BulkServerState, stream: &Channel) -> Result<(), St
         match answer(shared, stream, &header, &mut opened, &mut sender) {
             Ok(true) => {}
             Ok(false) => break Ok(()),
-            // The pipe may hold bytes of the broken range: it is dropped, not recycled.
+            // The splice pipe may still hold bytes of the failed transfer, so it is dropped instead of returned to
+            // the pool.
             Err(error) => return Err(error),
         }
     };
@@ -170,7 +171,7 @@ fn answer(
         },
     )?;
     let sent = send_range(shared, stream, &request, file, sender, grant.unreadable);
-    // Restore normal priority, because the next request may be for a frozen partition's tail.
+    // Restore normal CPU priority: the next request may be for a move's final bytes, for which appends wait.
     set_priority_reduction(None);
     match &sent {
         Ok(()) => shared.ranges.fetch_add(1, Ordering::Relaxed),

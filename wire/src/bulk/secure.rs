@@ -141,7 +141,7 @@ impl BulkTls {
         Ok((channel, proves))
     }
 
-    /// Accepts and admits callers on this thread until `stopping`.
+    /// Accepts and authenticates bulk connections on this thread until `stopping` returns true.
     pub(super) fn listen(
         &self,
         listener: &TcpListener,

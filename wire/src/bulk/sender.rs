@@ -17,7 +17,7 @@ use std::ptr::NonNull;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-/// How ranges are sent.
+/// The system calls with which segment bytes get from a file to a socket.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum CopyPath {
     /// splice(2) from the file through a pipe into the socket: the bytes are not copied by the CPU.
@@ -72,7 +72,7 @@ impl PipePool {
             match fcntl(&write, FcntlArg::F_SETPIPE_SZ(size)) {
                 Ok(got) => break usize::try_from(got).unwrap_or(want).min(want),
                 Err(_) if want > limits::PIPE_MIN_BYTES => want /= 2,
-                // Keep the default size, which is at least two pages even beyond the user's limit.
+                // Keep the default pipe size, which is at least two pages even beyond the user's limit.
                 Err(_) => {
                     let got = fcntl(&write, FcntlArg::F_GETPIPE_SZ)?;
                     break usize::try_from(got).unwrap_or(limits::PIPE_MIN_BYTES);
@@ -94,7 +94,7 @@ impl PipePool {
         })
     }
 
-    /// Gives an empty pipe back.
+    /// Returns an empty pipe to the pool.
     pub(super) fn put(&self, pipe: Pipe) {
         let mut idle = self.lock();
         if idle.len() < limits::BULK_MAX_STREAMS {
@@ -132,9 +132,9 @@ impl AlignedBuf {
             return Err(io::Error::last_os_error());
         }
         let begin = map.cast::<u8>();
-        // SAFETY: less than a huge page further on, and the mapping has two.
+        // SAFETY: the aligned address is less than one huge page into the mapping, which is two huge pages long.
         let at = unsafe { begin.add(begin.align_offset(HUGE_BYTES)) };
-        // This must precede the first touch. If it fails, the buffer just uses small pages.
+        // Ask for a huge page before the memory is first touched. If it fails, the buffer just uses small pages.
         // SAFETY: one huge page from `at` on is inside the mapping.
         unsafe { libc::madvise(at.cast(), HUGE_BYTES, libc::MADV_HUGEPAGE) };
         match (NonNull::new(map), NonNull::new(at)) {
@@ -164,8 +164,8 @@ unsafe impl Send for AlignedBuf {}
 pub(super) struct ChunkReads<'a> {
     /// Most bytes in one read.
     pub(super) piece: usize,
-    /// The read gate, and the stop flag that ends a wait there; `None` never waits. The permit is
-    /// held until all pieces are read, but not during the send.
+    /// The disk read limiter, and the stop flag that ends a wait there; `None` never waits. The permit is held until
+    /// all pieces are read, but not during the send.
     pub(super) gate: Option<(&'a DiskReadLimiter, &'a AtomicBool)>,
 }
 
@@ -198,7 +198,7 @@ impl ChunkReads<'_> {
     }
 }
 
-/// The buffer through which one stream sends.
+/// The pipe or buffer through which one connection sends file bytes to its socket.
 pub(super) enum Sender {
     Splice(Pipe),
     Pread(AlignedBuf),
@@ -263,7 +263,7 @@ impl Sender {
         }
     }
 
-    /// Gives a pipe back after a stream that ended between two ranges.
+    /// Returns the splice pipe to the pool, after a connection that ended with no transfer in progress.
     pub(super) fn return_pipe(self, pipes: &PipePool) {
         if let Self::Splice(pipe) = self {
             pipes.put(pipe);
@@ -305,7 +305,7 @@ pub(super) fn send_partial_block(
     Ok(end - skip)
 }
 
-/// The side on which a range broke off. The stream is unusable after either.
+/// Whether sending a byte range failed at the disk or at the socket. The connection is unusable after either.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum SendError {
     #[error("reading the segment: {0}")]

@@ -13,7 +13,7 @@ use std::collections::{HashMap, HashSet};
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard};
 
-/// One segment that a session offers.
+/// A segment file that a move's target may download in its copy session.
 #[derive(Clone, Debug)]
 struct PublishedFile {
     path: Arc<PathBuf>,
@@ -30,7 +30,7 @@ struct Session {
 /// A segment that a shard publishes: its id, path and durable length.
 pub type PublishedSegment = (SegmentId, PathBuf, u64);
 
-/// No more sessions can be opened on this node now; try again when a move has ended.
+/// No more copy sessions can be opened on this node now; try again when a move has ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("this node serves {0} copy sessions already; try again when a move has ended")]
 pub struct TableFull(pub usize);
@@ -51,7 +51,7 @@ pub struct SessionTable {
 }
 
 impl SessionTable {
-    /// An empty table.
+    /// Creates a table with no copy sessions.
     #[must_use]
     pub fn new() -> Self {
         Self::default()
@@ -123,23 +123,24 @@ impl SessionTable {
         }
     }
 
-    /// Ends a session. No later range is granted, and a range in progress stops at its next chunk.
+    /// Ends a copy session. Later requests for its bytes are refused, and a transfer in progress stops at its next
+    /// chunk.
     pub fn close(&self, key: PartitionKey, move_id: MoveId) {
         self.lock().remove(&(key, move_id));
     }
 
-    /// Ends every session of a partition.
+    /// Ends every copy session of a partition.
     pub fn close_all(&self, key: PartitionKey) {
         self.lock().retain(|(of, _), _| *of != key);
     }
 
-    /// Number of open sessions.
+    /// Number of open copy sessions.
     #[must_use]
     pub fn len(&self) -> usize {
         self.lock().len()
     }
 
-    /// Whether no session is open.
+    /// Whether no copy session is open.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.len() == 0

@@ -60,7 +60,7 @@ impl BulkServerState {
         self.reads.max_read_bytes(len)
     }
 
-    /// The gate for disk reads, and the stop flag that ends a wait there.
+    /// The limiter for disk reads, and the stop flag that ends a wait there.
     pub(super) fn read_limiter(&self) -> (&DiskReadLimiter, &AtomicBool) {
         (&self.reads, &self.stopping)
     }

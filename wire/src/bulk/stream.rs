@@ -15,13 +15,13 @@ use std::collections::VecDeque;
 use std::io;
 use std::time::Duration;
 
-/// Why a range could not be received.
+/// Why a byte range of a segment could not be downloaded.
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum BulkError {
     /// The connection could not be made.
     #[error("cannot connect to the bulk port {addr}: {message}")]
     Connect {
-        /// The source's bulk address.
+        /// The address of the source node's segment transfer port.
         addr: String,
         /// The system's error text.
         message: String,
@@ -33,20 +33,20 @@ pub enum BulkError {
     Refused {
         /// The refused request.
         request: RangeRequest,
-        /// The source's reason.
+        /// Why the source node refused the request.
         status: BulkStatus,
-        /// The durable length at the source; 0 if not reported.
+        /// The segment's durable length at the source; 0 if not reported.
         durable_len: u64,
     },
     /// The connection ended or timed out inside a range. Bytes already returned are valid as far as
     /// the transport can tell; reconnect and request the rest.
     #[error("the bulk stream broke off after {received} of {} bytes: {message}", request.len)]
     Interrupted {
-        /// The range in progress.
+        /// The request whose transfer was interrupted.
         request: RangeRequest,
         /// Bytes of the range that arrived.
         received: u64,
-        /// The cause.
+        /// Why the transfer was interrupted.
         message: String,
     },
     /// The peer violated the protocol.
@@ -55,7 +55,8 @@ pub enum BulkError {
         /// A description of the violation.
         message: String,
     },
-    /// More requests ahead than [`BULK_PIPELINE`](crate::limits::BULK_PIPELINE); read first.
+    /// Too many requests are outstanding ([`BULK_PIPELINE`](crate::limits::BULK_PIPELINE)); read their responses
+    /// first.
     #[error("too many ranges are asked for already; read them first")]
     PipelineFull,
     /// The stream broke before; connect again.
@@ -93,7 +94,8 @@ struct PendingRange {
     received: Option<u64>,
 }
 
-/// A stream of ranges from one source. Not `Send`; lives on the executor that connected it.
+/// A connection that downloads byte ranges of segments from a move's source. Not `Send`; lives on the executor that
+/// connected it.
 pub struct BulkStream {
     reader: LowWaterReader,
     pending: VecDeque<PendingRange>,

@@ -88,7 +88,7 @@ impl<R: Runtime> Client<R> {
             .await
     }
 
-    /// As [`Self::create_topic`], with all settings.
+    /// Creates a topic like [`Self::create_topic`], but accepts every topic setting.
     ///
     /// # Errors
     /// As [`Self::create_topic`]; also when the node's release has left a setting out.
@@ -154,7 +154,7 @@ impl<R: Runtime> Client<R> {
         self.alter_topic_with(name, &settings.into(), change).await
     }
 
-    /// As [`Self::alter_topic`], with all settings.
+    /// Changes a topic like [`Self::alter_topic`], but accepts every topic setting.
     ///
     /// # Errors
     /// As [`Self::alter_topic`].
@@ -308,7 +308,7 @@ impl<R: Runtime> Client<R> {
         Ok(view)
     }
 
-    /// Running and latest finished moves.
+    /// Lists the running and the recently finished partition moves.
     ///
     /// # Errors
     /// [`WireError`].

@@ -105,7 +105,7 @@ pub(super) async fn produce_with_hops<'a, R: Runtime>(
     let has_extras = records.clone().any(|record| !record.extras.is_empty());
     let mut request =
         with_message_capacity(records_message_bytes(count, bytes), || match has_extras {
-            // The two methods have the same parameters and results.
+            // Both RPC methods for producing have the same parameters and results.
             true => capnp::capability::Request::new(node.produce_full_request().hook),
             false => node.produce_request(),
         });
@@ -200,7 +200,7 @@ pub(super) async fn lease<R: Runtime>(
     lease_with_redrive_flag(runtime, node, addr, deadline, topic, asked, false).await
 }
 
-/// As [`lease`]; `redrive` tells the node that the caller only moves dead letters back.
+/// Acks and consumes like [`lease`]. `redrive` tells the node that the caller only moves dead letters back.
 pub(super) async fn lease_with_redrive_flag<R: Runtime>(
     runtime: &R,
     node: &node::Client,
@@ -390,13 +390,13 @@ pub(super) async fn reject<R: Runtime>(
 /// The partition and offset range that a replay reads.
 #[derive(Clone, Copy, Debug)]
 pub struct ReplayRequest {
-    /// The partition.
+    /// The partition to read.
     pub partition: PartitionIndex,
-    /// First offset.
+    /// The first offset to read.
     pub from: Offset,
     /// Skips ahead from `from` to the first record with this timestamp or a later one; 0 skips nothing.
     pub from_time: WallMs,
-    /// Exclusive bound; `Offset(u64::MAX)` for all.
+    /// The offset before which the replay stops; `Offset(u64::MAX)` reads to the end.
     pub to: Offset,
     /// Maximum records per response.
     pub max_records: u32,
@@ -481,7 +481,7 @@ pub async fn locate<R: Runtime>(
     .await
 }
 
-/// Record references of a slice, as [`produce`] takes them.
+/// Borrows a slice of records in the form that [`produce`] takes.
 pub fn refs(records: &[Record]) -> impl ExactSizeIterator<Item = RecordRef<'_>> + Clone {
     records.iter().map(Record::as_ref)
 }

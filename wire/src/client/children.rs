@@ -23,7 +23,7 @@ impl<R: Runtime> Client<R> {
             .await
     }
 
-    /// As [`Self::create_child`], with all settings.
+    /// Creates and attaches a child topic like [`Self::create_child`], but accepts every topic setting.
     ///
     /// # Errors
     /// As [`Self::create_topic_with`].

@@ -82,9 +82,10 @@ struct Shared<R: Runtime> {
     /// A permanent error, kept until it is returned to the application.
     error: RefCell<Option<WireError>>,
     pace: Cell<PrefetchEstimator>,
-    /// The application works on a record that has to run alone.
+    /// The application is processing a suspected poison record, so the consumer may hold no other lease.
     runs_alone: Cell<bool>,
-    /// A record that must run alone has arrived, and the other prefetched records are being returned.
+    /// A suspected poison record, which must run alone, has arrived, and the other prefetched records are being
+    /// returned.
     clearing: Cell<bool>,
     /// Whether the application is waiting in [`Consumer::next`].
     wanted: Cell<bool>,
@@ -127,7 +128,8 @@ impl<R: Runtime> Shared<R> {
         Duration::from_millis(self.visibility_ms().into())
     }
 
-    /// How long settling waits for an owner. The application's other leases run meanwhile.
+    /// How long an ack or nack waits for an unavailable partition owner. The application's other leases keep expiring
+    /// meanwhile.
     fn patience(&self) -> Duration {
         self.locator
             .client()
@@ -148,7 +150,7 @@ impl<R: Runtime> Shared<R> {
         self.wanted.get() && self.waiting.borrow().is_empty()
     }
 
-    /// Whether a record that has to run alone waits or is worked on.
+    /// Whether a suspected poison record, which has to run alone, is prefetched or being processed.
     fn is_isolating(&self) -> bool {
         self.runs_alone.get()
             || self.clearing.get()
@@ -311,7 +313,7 @@ impl<R: Runtime> Consumer<R> {
             .collect();
         let asked: HashSet<Lease> = leases.iter().map(|(_, lease)| *lease).collect();
         let mut waiting = self.shared.waiting.borrow_mut();
-        // Skip batches that arrived during the extension call.
+        // Skip batches that arrived during the call that extended the prefetched leases.
         let was_asked =
             |batch: &Waiting| batch.records.iter().any(|one| asked.contains(&one.lease));
         for batch in waiting.iter_mut().filter(|batch| was_asked(batch)) {
@@ -368,7 +370,7 @@ impl<R: Runtime> Consumer<R> {
             .await
     }
 
-    /// Settles through any node. [`Settled`] cannot tell of a refusal, so that is an error.
+    /// Settles leases through any node. A refusal is returned as an error, because [`Settled`] has no variant for it.
     async fn try_settle<T>(
         &self,
         deliveries: &[Delivery<T>],

@@ -21,7 +21,7 @@ use std::collections::HashMap;
 use std::rc::{Rc, Weak};
 use tokio::sync::Semaphore;
 
-/// Bounds the batches that a shard has in flight to children.
+/// Bounds the batches that a shard has in flight to child topics.
 pub(in crate::shard) struct FeedPermits {
     pub(in crate::shard) all: Semaphore,
     by_child: RefCell<HashMap<TopicId, Weak<Semaphore>>>,
@@ -37,7 +37,7 @@ impl Default for FeedPermits {
 }
 
 impl FeedPermits {
-    /// The permits that the feeders of one child share.
+    /// The semaphore that limits the batches in flight to one child topic.
     pub(in crate::shard) fn for_child(&self, child: TopicId) -> Rc<Semaphore> {
         let mut by_child = self.by_child.borrow_mut();
         by_child
@@ -52,9 +52,8 @@ impl FeedPermits {
     }
 }
 
-/// Brings a log's cursors in line with its topic's children. Returns whether the log ends below a
-/// child's beginning, as a restored log may. In that case the cursors must be durable before the
-/// next append.
+/// Updates a log's fan-out cursors to match its topic's child topics. Returns whether the log ends below a child's
+/// start offset, as a restored log may. In that case the cursors must be durable before the next append.
 pub(in crate::shard) fn converge_cursors(state: &MetaState, log: &Log) -> bool {
     let key = log.copy().key;
     let children = state.children(key.topic);
@@ -70,7 +69,7 @@ pub(in crate::shard) fn converge_cursors(state: &MetaState, log: &Log) -> bool {
 }
 
 impl Shard {
-    /// Runs one feeder for each child of an open partition.
+    /// Keeps one task running per child topic, which copies this partition's records to that child.
     pub(in crate::shard) fn feed_children(self: &Rc<Self>, partition: &Rc<Partition>) {
         let state = self.ctx.state();
         let children = state.children(partition.key().topic);
@@ -102,7 +101,7 @@ impl Shard {
 }
 
 impl Partition {
-    /// The lag of each child that has a cursor.
+    /// How far each child topic with a cursor lags behind this partition.
     pub(in crate::shard) fn child_lags(&self) -> Vec<Lag> {
         let lag = |(epoch, handle): (&AttachEpoch, &FeederHandle)| {
             let next = self.log.cursor(*epoch)?.next;
@@ -126,7 +125,7 @@ impl Partition {
         self.feeders.borrow().iter().filter_map(lag).collect()
     }
 
-    /// Pins the records that children still lack against retention, unless the disk is nearly full.
+    /// Keeps retention from deleting records not yet copied to child topics, unless the disk is nearly full.
     pub(in crate::shard) async fn pin_log_for_children(
         &self,
         topic: &Topic,
@@ -141,7 +140,8 @@ impl Partition {
         )
     }
 
-    /// Wakes feeders that wait for a delay, because retention may have deleted their next record.
+    /// Wakes the tasks that wait to copy records to delayed child topics, because retention may have deleted their
+    /// next record.
     pub(in crate::shard) fn wake_feeders(&self) {
         self.feeders
             .borrow()

@@ -100,7 +100,7 @@ impl Shard {
         }
     }
 
-    /// Returns whether there were exhausted records.
+    /// Dead-letters records that have reached their delivery limit, and returns whether there were any.
     async fn move_spent_batch(
         self: &Rc<Self>,
         partition: &Rc<Partition>,
@@ -248,7 +248,8 @@ impl Shard {
 }
 
 impl Partition {
-    /// Reads as many exhausted records as one write takes. Those before a failed read are returned too.
+    /// Reads one write's worth of records for the dead-letter topic. If a read fails, the records read so far are
+    /// returned too.
     async fn read_spent(
         &self,
         runs: Vec<OffsetRange>,

@@ -29,7 +29,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::sync::Semaphore;
 
-/// Why a batch is tried again.
+/// Why copying a batch to a child topic has to be retried.
 #[derive(Debug, thiserror::Error)]
 enum FeedError {
     #[error("{0}")]
@@ -56,11 +56,11 @@ struct Feeder {
     child_permits: Rc<Semaphore>,
     stream: StreamId,
     schedule: DelaySchedule,
-    /// How many records to read next. Small while most of them would be read in vain.
+    /// How many records to read for the child topic's next batch. Small while most of them could not be sent yet.
     read_records: usize,
 }
 
-/// Runs until the log stops.
+/// Copies the partition's records to one child topic until the partition's log stops.
 pub(super) async fn run(
     shard: Rc<Shard>,
     partition: Rc<Partition>,
@@ -90,7 +90,7 @@ pub(super) async fn run(
         } else {
             (2 * retry_ms).clamp(FEED_LINGER_MS, RECONCILE_RETRY_MS)
         };
-        // The cursor tells where the due records end, unless the feeder is behind.
+        // The child topic's cursor marks the end of the records whose delay has passed, unless copying lags behind.
         let is_behind = matches!(fed, Ok(NextStep::Continue) | Err(_));
         if delay_ms > 0
             && is_behind
@@ -116,7 +116,8 @@ pub(super) async fn run(
 }
 
 impl Feeder {
-    /// Waits until a record is at the cursor or the log has stopped, and returns the cursor.
+    /// Waits until a record is ready to copy at the child topic's cursor or the log has stopped, and returns the
+    /// cursor.
     async fn pending(&self) -> Result<Cursor, StorageError> {
         let (log, child) = (&self.partition.log, &self.child);
         let mut cursor = match log.cursor(child.epoch) {
@@ -192,7 +193,7 @@ impl Feeder {
             }
         };
         self.send(&cursor, &read.records[..count]).await?;
-        // Records that compaction removed before the child began do not count as dropped.
+        // Records that compaction removed before copying to the child topic began do not count as dropped.
         let owed = read.not_removed(narad_core::leases::OffsetRange {
             from: cursor.next,
             to: next,
@@ -206,7 +207,7 @@ impl Feeder {
         Ok(step)
     }
 
-    /// Makes records durable in the child.
+    /// Writes the parent's records durably to the child topic.
     async fn send(
         &self,
         cursor: &Cursor,
@@ -264,7 +265,7 @@ impl Feeder {
             .await
     }
 
-    /// Moves the cursor to `next`. The child never gets `dropped` of the records that it passes.
+    /// Advances the child topic's cursor to `next`. `dropped` counts the skipped records, which the child never gets.
     fn advance(&self, cursor: Cursor, next: Offset, dropped: u64) -> Cursor {
         let ctx = &self.shard.ctx;
         if dropped > 0

@@ -35,7 +35,7 @@ struct Taken {
 /// Offsets reserved in the lease table. Dropping this gives back those not yet granted or skipped.
 struct ReservedRuns<'a> {
     partition: &'a Partition,
-    /// Each run's `from` advances as its offsets are handled.
+    /// The reserved offset ranges. Each range's `from` advances as its offsets are handled.
     runs: Vec<OffsetRange>,
 }
 
@@ -66,7 +66,8 @@ impl Partition {
         self.leases.borrow_mut().mark_done(OffsetRange { from, to });
     }
 
-    /// Leases ready records, and looks past those that are damaged, are not due or wait behind their key.
+    /// Leases ready records, passing over those that are damaged, not due, or blocked by an earlier record with the
+    /// same key.
     async fn deliver(
         self: &Rc<Self>,
         request: &LeaseRequest,
@@ -144,7 +145,7 @@ impl Partition {
         taken
     }
 
-    /// Leases the records read from the front of a reserved run, and returns their bytes.
+    /// Leases the records read from the front of a reserved offset range, and returns their bytes.
     fn grant(
         &self,
         run: &mut OffsetRange,
@@ -207,7 +208,7 @@ impl Partition {
         bytes
     }
 
-    /// Gives back the rest of a reserved run, to be due again at `at`.
+    /// Releases the rest of a reserved offset range, to become deliverable again at `at`.
     fn give_back(&self, run: &mut OffsetRange, at: MonoMs) {
         let mut leases = self.leases.borrow_mut();
         for offset in run.from.0..run.to.0 {
@@ -216,8 +217,8 @@ impl Partition {
         run.from = run.to;
     }
 
-    /// Reads for consumers, and reads around a spot that has failed for too long. Blocks given up
-    /// that way are not retried by the reads of the following records.
+    /// Reads records for consumers, skipping disk blocks whose reads have failed for too long. Reads of the following
+    /// records do not retry those blocks.
     pub(crate) async fn read(
         &self,
         at: Offset,
@@ -240,7 +241,8 @@ impl Partition {
             .set_consumer_error(mono_ms(), at, fault);
     }
 
-    /// The error for a consumer that has got nothing, while unfinished records wait for their read to be repeated.
+    /// The read error that a consumer gets instead of an empty response, while a failed read of unacked records
+    /// awaits its retry.
     fn read_fault(&self) -> Option<WireFault> {
         let (now, failures) = (mono_ms(), self.read_failures.borrow());
         let (at, fault) = failures.consumer_error(now)?;
@@ -332,7 +334,7 @@ impl Shard {
         }
     }
 
-    /// Sends the answer. If the caller is gone, its records are due again at once.
+    /// Sends leased records to the consumer. If the consumer is gone, they become deliverable again at once.
     pub(super) async fn send_answer(
         self: &Rc<Self>,
         topic: TopicId,

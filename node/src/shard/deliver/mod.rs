@@ -31,7 +31,7 @@ use tokio::sync::Notify;
 #[derive(Default)]
 pub(crate) struct DeliverState {
     pub(crate) deadlines: Rc<Deadlines>,
-    /// Wakes the task that flushes frontiers.
+    /// Wakes the task that saves the partitions' ack positions to disk.
     pub(super) flush: Rc<Notify>,
     feed_permits: FeedPermits,
     pub(crate) consumers: RefCell<Consumers>,

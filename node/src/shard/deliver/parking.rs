@@ -19,7 +19,7 @@ use std::rc::Rc;
 use tokio::sync::Mutex;
 
 type Outcome = Result<Vec<DeliveredRecord>, WireFault>;
-/// The options that decide whether a consumer gets a record.
+/// The consume options that decide which records a long poll can get. Polls with equal options wait in one queue.
 type Kind = (TopicId, Option<PartitionIndex>, [bool; 3]);
 
 /// Queues of long-polling consumers, each a fair lock held by its first consumer. An empty queue has no entry.

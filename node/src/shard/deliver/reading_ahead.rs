@@ -49,7 +49,8 @@ impl Partition {
         }
     }
 
-    /// Finishes a review of the due times, so that the counts are those of the queue's present delay.
+    /// Finishes recomputing due times after a change of the queue's delay, so that the message counts reflect the new
+    /// delay.
     pub(in crate::shard) async fn finish_due_time_review(self: &Rc<Self>) {
         if self.was_reviewed_in_doubt.get() && self.ctx.clock.lease_clock().is_trusted {
             self.was_reviewed_in_doubt.set(false);
@@ -64,8 +65,8 @@ impl Partition {
         }
     }
 
-    /// In an ordered topic, learns the keys of further records below `end` if `wanted` ones are not ready. Returns whether
-    /// it did.
+    /// In an ordered topic, reads and indexes the keys of more records below `end`, if fewer than `wanted` are
+    /// deliverable. Returns whether it did.
     pub(super) async fn index_keys(&self, end: Offset, wanted: usize) -> bool {
         let Some(first) = self.leases.borrow().next_to_index(end, wanted) else {
             return false;
@@ -108,7 +109,7 @@ impl Partition {
         }) else {
             return false;
         };
-        // The delay may have changed once more during the read.
+        // The queue's delay setting may have changed once more during the read.
         if standing() == Some(began) {
             self.check_lease_table_limits();
             let (clock, mut table) = (self.ctx.clock.lease_clock(), self.leases.borrow_mut());

@@ -36,7 +36,7 @@ impl Partition {
 }
 
 impl Shard {
-    /// Saves up to `updates` updates of a partition's table. Returns whether more is to be saved.
+    /// Saves up to `updates` updates of a partition's lease table. Returns whether more is to be saved.
     pub(crate) async fn save_leases(
         &self,
         partition: &Partition,
@@ -48,7 +48,7 @@ impl Shard {
             let pinned = self.upkeep.journal_pins.get() > 0;
             let saved = log.save_leases(leases, pinned, || self.ctx.clock.mono_and_trusted_wall());
             let saved = saved.await;
-            // A failed save must not block the removal of the partition's previous owner.
+            // A failed save of the lease table must not block the removal of the partition's previous owner.
             let is_over = !leases.borrow().awaits_handover();
             if saved.as_ref().map_or(is_over, |saved| saved.whole) {
                 partition.needs_source.set(false);
@@ -80,7 +80,7 @@ impl Shard {
     }
 }
 
-/// Saves the partitions that have changed.
+/// The background loop that saves changed lease tables to disk.
 pub(crate) async fn run(shard: Rc<Shard>) {
     loop {
         shard.deliver.flush.notified().await;

@@ -57,8 +57,8 @@ impl Shard {
                 metrics.rejected_records.inc_by(taken);
                 Box::pin(self.move_rejected(topic, leases)).await;
             }
-            // A long-polling consumer looks again within this time, so only a lease that now ends sooner has to wake
-            // it.
+            // A long-polling consumer rechecks after its maximum sleep anyway, so only a lease that now expires
+            // sooner has to wake it.
             Settle::Extend { visibility_ms } if visibility_ms < LONG_POLL_SLEEP_MAX_MS => {}
             Settle::Extend { .. } => return results,
         }
@@ -69,7 +69,7 @@ impl Shard {
         results
     }
 
-    /// Refuses a reject whose record would have nowhere to go.
+    /// Refuses a consumer's reject if there is no dead-letter topic to take the record.
     async fn check_reject(&self, id: TopicId) -> Result<(), WireFault> {
         let check = || {
             let state = self.ctx.state();
@@ -100,7 +100,8 @@ impl Shard {
         check()
     }
 
-    /// Waits briefly for the dead letters of these leases, so that their keys and ids are free after the answer.
+    /// Waits briefly until rejected records are dead-lettered, so that their keys and dedup ids are free when the
+    /// call returns.
     async fn move_rejected(self: &Rc<Self>, topic: TopicId, leases: &[LeaseRef]) {
         let mut partitions = self.open_partitions_of_topic(topic);
         partitions.retain(|one| {
@@ -167,7 +168,8 @@ impl Shard {
                 });
             }
         };
-        // The next owner leases the records that it has appended, perhaps before the ownership change is known here.
+        // A moved partition's new owner may lease out records that it has appended before this node learns of the
+        // ownership change.
         let is_ahead = partition.source.borrow().is_frozen()
             && leases
                 .iter()
@@ -198,7 +200,8 @@ impl Partition {
         leases: &[LeaseRef],
         now: MonoMs,
     ) -> Vec<Result<(), WireFault>> {
-        // Store reasons only once all members are upgraded: an older one could not parse the lease table's updates.
+        // Store nack reasons only once all members are upgraded: an older one could not parse the lease table's
+        // updates.
         let is_known = |_: &&str| self.ctx.state().all_members_support(Feature::Extras);
         let (how, reason) = (verdict.how, verdict.reason.as_deref().filter(is_known));
         self.extend_leases_after_stall(now);

@@ -45,7 +45,7 @@ pub(crate) struct HandoverLeaseTables {
 }
 
 impl HandoverLeaseTables {
-    /// Drops the table of a copy that has been reclaimed.
+    /// Drops the lease table of a partition that has moved away, once its local copy is deleted.
     pub(super) fn forget(&self, copy: CopyId) {
         self.left.borrow_mut().remove(&copy);
     }
@@ -83,8 +83,8 @@ impl Shard {
             .map_err(narad_wire::error::WireError::into_fault)
     }
 
-    /// Brings the standby table of an inbound move up to date. A failure only leaves more for the
-    /// handover.
+    /// Syncs this node's replica of an incoming partition's lease table. After a failure, the final handover just has
+    /// more to fetch.
     pub(crate) async fn sync_standby_leases(&self, source: CopyId, bulk_token: u64) {
         let (state, standbys) = (self.ctx.state(), &self.moves.tables.standbys);
         let is_ours =
@@ -104,7 +104,7 @@ impl Shard {
         else {
             return;
         };
-        // The partition may open, or a new session begin, while a call is on its way.
+        // The partition may open here, or a new copy session begin, while the request for lease changes is in flight.
         let with_standby = |work: &mut dyn FnMut(&mut Standby)| {
             let mut standbys = standbys.borrow_mut();
             standbys
@@ -134,7 +134,7 @@ impl Shard {
         }
     }
 
-    /// Drops the standby tables of moves that have ended elsewhere.
+    /// Drops the lease table replicas of partitions that are no longer moving to this node.
     pub(crate) fn drop_unwanted_standbys(&self) {
         let state = self.ctx.state();
         self.moves
@@ -157,8 +157,8 @@ impl Shard {
         table
     }
 
-    /// Builds the table of a log that is being opened. If that table awaits a handover, the caller
-    /// runs [`Shard::take_over_leases`].
+    /// Builds the lease table of a log that is being opened. If that table awaits a handover, the caller runs
+    /// [`Shard::take_over_leases`].
     pub(crate) async fn open_leases(
         &self,
         log: &Log,
@@ -254,7 +254,7 @@ impl Shard {
         partition.signals.arrivals.notify_waiters();
     }
 
-    /// Keeps the table of a partition that is being closed, if its next owner may ask for it.
+    /// Keeps the lease table of a partition that is being closed, if its next owner may ask for it.
     pub(crate) fn keep_for_handover(&self, partition: &Partition) {
         let state = self.ctx.state();
         let now = state.assignment(partition.key());
@@ -268,7 +268,7 @@ impl Shard {
         }
     }
 
-    /// Handles `leaseUpdate`.
+    /// Handles the `leaseUpdate` RPC: returns a moving partition's next lease changes to the move's target.
     pub(crate) async fn lease_update(
         &self,
         copy: CopyId,
@@ -290,7 +290,7 @@ impl Shard {
             None => self.moves.tables.left.borrow().get(&copy).cloned(),
         };
         let (table, dead_lettering) = found.filter(|_| may_ask).ok_or_else(|| no_table(copy))?;
-        // Dead letters that are on their way would otherwise be sent again by the next owner.
+        // Wait for dead letters in flight, or the partition's next owner would send them again.
         let _idle = match call.handover {
             true => Some(dead_lettering.lock().await),
             false => None,
@@ -304,8 +304,8 @@ impl Shard {
         ))
     }
 
-    /// Handles `serves`. It waits briefly for the handover to be saved, since a refusal delays the
-    /// reclaim by a second.
+    /// Handles the `serves` RPC, by which a previous owner checks that it may delete its copy. Waits briefly for the
+    /// handed-over leases to be saved, since a refusal delays that deletion by a second.
     pub(crate) async fn serves(&self, copy: CopyId) -> bool {
         let until = mono_ms().plus_ms(SETTLE_WAIT_MS);
         loop {

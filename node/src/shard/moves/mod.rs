@@ -19,19 +19,21 @@ use narad_core::meta::EpochEnd;
 use std::cell::RefCell;
 use std::collections::{BTreeMap, HashMap, HashSet};
 
-/// A shard's state for partitions that arrive or have left.
+/// A shard's state for partitions that are moving to this node or have moved away.
 #[derive(Default)]
 pub(super) struct MoveState {
-    /// Old partition copies whose salvage is complete, with the epoch end that the salvage used.
+    /// Old partition copies whose leftover records have all been recovered, each with the end of ownership that the
+    /// recovery assumed.
     salvaged: RefCell<HashMap<CopyId, EpochEnd>>,
     /// Old copies that stayed open until the ownership change and hold no records that the target lacks, so they need
     /// no salvage under this epoch end.
     pub(super) handed_over: RefCell<HashMap<CopyId, EpochEnd>>,
-    /// Where an interrupted salvage resumes. The offset is valid only under the same epoch end.
+    /// The offset at which an interrupted recovery of an old copy's records resumes. Valid only while the metadata
+    /// records the same end of that copy's epoch.
     salvage_at: RefCell<BTreeMap<CopyId, (EpochEnd, Offset)>>,
     /// Old partition copies with damaged records that could not be salvaged.
     damaged: RefCell<HashSet<CopyId>>,
-    /// Copies that the metadata does not account for, kept here so that each is logged once.
+    /// Partition copies on disk that the metadata does not account for, kept here so that each is logged once.
     strays: RefCell<HashSet<CopyId>>,
     /// Lease tables of partitions that are arriving or have left.
     tables: HandoverLeaseTables,

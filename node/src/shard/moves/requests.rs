@@ -1,4 +1,4 @@
-//! Answers the requests of movers.
+//! Handles a shard's requests from movers, the executors that copy partitions between nodes.
 
 use crate::faults;
 use crate::messages::{LocalCopies, MoveRequest};
@@ -12,7 +12,7 @@ use narad_wire::error::WireFault;
 use std::rc::Rc;
 use std::time::Instant;
 
-/// Answers a mover. The steps of a freeze do not wait, so they keep their order.
+/// Handles one request about a partition move. Requests about the write freeze never wait, so they keep their order.
 pub(in crate::shard) async fn serve(shard: Rc<Shard>, request: MoveRequest) {
     match request {
         MoveRequest::RefreshCopy {
@@ -51,7 +51,8 @@ pub(in crate::shard) async fn serve(shard: Rc<Shard>, request: MoveRequest) {
             Err(fault) => drop(answer.send(Err(fault))),
         },
         MoveRequest::Installed { copy, installed } => {
-            // Ignore the description if the copy was opened meanwhile: it is stale, and would mislead the next open.
+            // Ignore the mover's description of the copied log if that log was opened meanwhile: it is stale, and
+            // would mislead the next open.
             if !shard.logs.copies.borrow().contains_key(&copy) {
                 shard.logs.installed.borrow_mut().insert(copy, installed);
             }
@@ -153,7 +154,7 @@ async fn check_local(shard: &Shard, key: PartitionKey) -> LocalCopies {
         Ok(found) => found,
         Err(error) => {
             tracing::error!(%key, %error, "the data directory cannot be read");
-            // The state of the disk is unknown, so nothing may be staged or installed.
+            // The state of the disk is unknown, so no move may copy this partition here or install a copy.
             return match shard
                 .logs
                 .copies
@@ -196,7 +197,7 @@ async fn open_for_move(
     shard.open_for_use(key).await
 }
 
-/// Serves a copy that the mover has installed, once its ownership change is applied. Returns when the copy was opened,
+/// Opens a partition that a move has copied here, once its ownership change is applied. Returns the time of opening,
 /// because the reconcile loop may have opened it first.
 async fn serve_copy(shard: &Rc<Shard>, copy: CopyId) -> Result<Instant, WireFault> {
     if !shard

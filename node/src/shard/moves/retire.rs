@@ -24,7 +24,7 @@ use narad_wire::error::{WireError, WireFault};
 use std::rc::Rc;
 use std::time::Duration;
 
-/// Why a copy cannot be retired yet.
+/// Why the local copy of a partition that this node no longer owns cannot be deleted yet.
 #[derive(Debug, thiserror::Error)]
 enum RetireError {
     #[error("{0}")]
@@ -46,13 +46,13 @@ enum RetireError {
 }
 
 impl Shard {
-    /// Starts retiring every copy on this shard whose epoch has ended or whose topic is deleted.
+    /// Starts cleaning up this shard's copies of partitions that have changed owner or whose topic is deleted.
     pub(crate) fn retire_copies(self: &Rc<Self>) {
         let copies = self.logs.copies.borrow().clone();
         self.retire_these(copies.into_iter());
     }
 
-    /// As [`Shard::retire_copies`], for one partition.
+    /// Starts cleaning up one partition's obsolete local copies; see [`Shard::retire_copies`].
     pub(crate) fn retire_copies_of(self: &Rc<Self>, key: PartitionKey) {
         let copy = |epoch| CopyId {
             key,
@@ -126,14 +126,14 @@ impl Shard {
         }
     }
 
-    /// Forgets a copy whose directory is gone, as after the mover has rolled an install back.
+    /// Stops tracking a partition copy whose directory is gone, as after a move was rolled back.
     fn forget_moved_away(&self, copy: CopyId) {
         if !layout::partition_dir(&self.root, copy).exists() {
             self.logs.copies.borrow_mut().remove(&copy);
         }
     }
 
-    /// Reports to Raft this node's ended epochs that have no copy here, or never had one.
+    /// Reports to Raft that no data remains here from this node's past ownerships of the partition.
     pub(crate) fn report_reclaimed(self: &Rc<Self>, key: PartitionKey, assignment: &Assignment) {
         let here = |epoch| {
             self.logs
@@ -257,8 +257,8 @@ impl Shard {
     async fn delete(&self, barrier: Barrier, copy: CopyId) -> Result<(), RetireError> {
         match barrier.delete_copy(&self.root, copy).await {
             Ok(()) => {}
-            // An interrupted attempt renamed the copy away (the next start removes the rest), or
-            // the mover rolled it back.
+            // An interrupted deletion renamed the partition's directory (the next start removes the rest), or its
+            // move was rolled back.
             Err(narad_storage::StorageError::NoSuchCopy { .. }) => {
                 tracing::info!(%copy, "the copy to delete is gone already");
             }
@@ -273,7 +273,7 @@ impl Shard {
             Ok(path) => {
                 tracing::error!(%copy, kept = %path.display(), "records that only this copy held are damaged; it is kept, narad verify shows what is damaged");
             }
-            // An interrupted attempt has set it aside already.
+            // An interrupted attempt has already moved the partition's directory aside.
             Err(narad_storage::StorageError::NoSuchCopy { .. }) => {}
             Err(error) => return Err(error.into()),
         }

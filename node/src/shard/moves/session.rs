@@ -19,20 +19,21 @@ use narad_wire::error::{ErrorCode, WireFault};
 use std::rc::Rc;
 use std::time::Instant;
 
-/// Freeze calls that may wait for one capture. The target repeats its call when an answer is lost.
+/// Most freeze requests that may wait for a moving partition's final snapshot. The target repeats its request when a
+/// response is lost.
 const FREEZE_CALLS_MAX: usize = 16;
 
-/// The call that waits for the answer to the current input.
+/// The move target's request that awaits the result of the source state machine's current step.
 enum Caller {
     None,
-    /// A call that is answered with the manifest.
+    /// A request whose response is the manifest, the list of segments to copy.
     View(ReplySender<Result<CopySessionInfo, WireFault>>),
-    /// A call that is answered with success.
+    /// A request whose response only confirms success.
     Done(ReplySender<Result<(), WireFault>>),
 }
 
 impl Partition {
-    /// Feeds the state machine an input that needs no answer.
+    /// Passes an event to the state machine of the move's source, with no request awaiting the result.
     pub(crate) fn step_move_source(self: &Rc<Self>, input: SourceInput) {
         self.step_for(input, Caller::None);
     }
@@ -116,8 +117,8 @@ impl Partition {
         tracing::info!(copy = %self.copy, %move_id, "copy session closed");
     }
 
-    /// Ends the session because the log is being closed, for recovery or after a change of owner.
-    /// Waiting freeze calls are told to retry.
+    /// Ends a move's copy session because the log is being closed, for recovery or after a change of owner. Waiting
+    /// freeze calls are told to retry.
     pub(crate) fn abort_session(&self) {
         self.end_steering();
         let (open, calls) = {
@@ -152,7 +153,8 @@ impl Partition {
         Ok(token)
     }
 
-    /// The current manifest, without the fields that some member's release does not know.
+    /// The current list of segments for a move's target to copy, without the fields that some member's release does
+    /// not know.
     fn manifest(&self) -> Manifest {
         let (mut manifest, state) = (self.log.manifest(), self.ctx.state());
         manifest.acked.clear();
@@ -287,7 +289,7 @@ impl Partition {
         }
     }
 
-    /// Handles `openCopy`.
+    /// Handles the `openCopy` RPC, by which a move's target starts a session to copy this partition.
     pub(crate) fn open_copy(
         self: &Rc<Self>,
         epoch: Epoch,
@@ -296,7 +298,7 @@ impl Partition {
         answer: ReplySender<Result<CopySessionInfo, WireFault>>,
     ) {
         self.apply_latest_metadata();
-        // A new catch-up starts without steering.
+        // A new copy session starts without diverting writes to other partitions.
         self.end_steering();
         let input = SourceInput::OpenSession {
             epoch,
@@ -306,7 +308,7 @@ impl Partition {
         self.step_for(input, Caller::View(answer));
     }
 
-    /// Handles `refreshCopy`.
+    /// Handles the `refreshCopy` RPC, by which a move's target gets the current list of segments to copy.
     pub(crate) fn refresh_copy(
         self: &Rc<Self>,
         move_id: MoveId,
@@ -320,8 +322,8 @@ impl Partition {
         self.step_for(SourceInput::Refresh { move_id }, Caller::View(answer));
     }
 
-    /// Handles `checkPrefix`: reads the prefix and compares digests. Bytes below the durable length
-    /// are immutable.
+    /// Handles the `checkPrefix` RPC: checks by digest that the part of a segment that a move's target holds matches
+    /// this log. Bytes below the durable length are immutable.
     pub(crate) async fn check_prefix(
         self: &Rc<Self>,
         move_id: MoveId,
@@ -353,8 +355,8 @@ impl Partition {
             .await
             .map_err(|error| faults::read_failed(self.key(), &error))?;
         if report.unreadable {
-            // Storage and the bulk channel must give up the same blocks, or the digests would never
-            // match.
+            // The log and the server that sends its segments must treat the same blocks as unreadable, or a move's
+            // digests would never match.
             const _: () = assert!(
                 narad_storage::limits::PAGE_BYTES
                     == narad_wire::limits::BULK_BLOCK_MAX_BYTES as u64
@@ -381,7 +383,7 @@ impl Partition {
         Ok(found)
     }
 
-    /// Handles `freeze`.
+    /// Handles the `freeze` RPC: stops appends, so that a move's target can copy the rest of the log.
     pub(crate) fn freeze(
         self: &Rc<Self>,
         move_id: MoveId,
@@ -408,7 +410,7 @@ impl Partition {
         });
     }
 
-    /// Handles `renewFreeze`.
+    /// Handles the `renewFreeze` RPC, by which a move's target keeps appends stopped for longer.
     pub(crate) fn renew_freeze(
         self: &Rc<Self>,
         handoff_id: HandoffId,
@@ -421,7 +423,7 @@ impl Partition {
         );
     }
 
-    /// Handles `closeCopy`.
+    /// Handles the `closeCopy` RPC, by which a move's target ends its copy session.
     pub(crate) fn close_copy(
         self: &Rc<Self>,
         move_id: MoveId,
@@ -431,7 +433,7 @@ impl Partition {
         self.step_for(SourceInput::CloseSession { move_id }, Caller::Done(answer));
     }
 
-    /// Ticks the state machine if one of its deadlines has passed.
+    /// Ticks the state machine of the move's source if one of its deadlines has passed.
     pub(crate) fn tick_move_source(self: &Rc<Self>) {
         self.apply_latest_metadata();
         let due = self.source.borrow().next_deadline();

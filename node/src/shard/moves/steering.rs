@@ -9,7 +9,8 @@ use narad_core::routing::stable_partitions;
 use narad_wire::error::WireFault;
 
 impl Partition {
-    /// Applies the steering that the session's target requests, if a sibling can take the records.
+    /// Diverts new records to the topic's other partitions as the move's target requests, if one of them can take the
+    /// records.
     pub(in crate::shard) fn steer(&self, move_id: MoveId, steer: Steer) {
         if self.source.borrow().in_session(move_id).is_err() {
             return;
@@ -45,14 +46,14 @@ impl Partition {
 
     pub(in crate::shard) fn end_steering(&self) {
         let (state, ended) = (self.ctx.state(), self.key());
-        // Also drop the entries of moves that ended before they had a session.
+        // Also stop diverting writes for moves that ended before they had a copy session.
         self.ctx.steered.table().retain(|key, _| {
             *key != ended && state.assignment(*key).is_some_and(|a| a.target.is_some())
         });
     }
 
-    /// Refuses dispatched records while the partition is steered. They are durable at their sender, so they can wait
-    /// for the ownership change.
+    /// Refuses records from ingress WALs while writes are diverted from this moving partition. They are durable at
+    /// their sender, so they can wait for the ownership change.
     pub(in crate::shard) fn check_unsteered(&self) -> Result<(), WireFault> {
         let steered = self
             .source

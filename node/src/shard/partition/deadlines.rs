@@ -84,7 +84,7 @@ pub(crate) async fn run(shard: Rc<Shard>) {
         }
         deadlines.entries.borrow_mut().pop_first();
         let open = shard.existing_slot(key).and_then(|slot| slot.open());
-        // The entry may be left from an earlier opening of the partition.
+        // The timer may be left from an earlier opening of the partition.
         if let Some(partition) = open.filter(|open| open.deadline.get() == Some(at)) {
             partition.deadline.set(None);
             if partition.may_consume() {

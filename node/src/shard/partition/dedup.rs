@@ -43,8 +43,8 @@ struct Rule {
     scope: DedupScope,
     is_until_done: bool,
     forgotten: Option<ForgottenIds>,
-    /// The end of the records that are hidden after a forced promotion. The next append shows them, and then they can
-    /// be cancelled.
+    /// The end offset of the records that are hidden after a move's target replaced a dead owner. The next append
+    /// makes them visible, and then they can be cancelled.
     hidden_end: Option<Offset>,
 }
 
@@ -58,19 +58,19 @@ impl Rule {
 /// The dedup ids of one open partition.
 #[derive(Default)]
 pub(crate) struct DedupState {
-    /// `None` until the id table has been read from the log.
+    /// The table of dedup ids; `None` until it has been read from the log.
     table: RefCell<Option<DedupTable>>,
-    /// The rule under which the id table was loaded.
+    /// The deduplication rule that was in force when the ids were loaded.
     rule: Cell<Rule>,
-    /// At the last attempt, the ids of the unfinished records did not fit into memory.
+    /// At the last load, the dedup ids of the unfinished records did not fit into memory.
     is_too_large: Cell<bool>,
-    /// The number of records that were done at the last whole sweep.
+    /// How many records were finished at the last full sweep for obsolete dedup ids.
     swept_at: Cell<u64>,
-    /// The memory used by the id table so far, while it is being loaded.
+    /// The memory used by the dedup id table so far, while it is being loaded.
     loading: Cell<Option<u64>>,
-    /// The start of the time range whose ids did not all fit into memory at the last load.
+    /// The start of the time range whose dedup ids did not all fit into memory at the last load.
     gave_up: Cell<Option<WallMs>>,
-    /// Notified when an append or a load of the id table ends.
+    /// Notified when an append or a load of the dedup id table ends.
     changed: Notify,
     /// The number of duplicates that were dropped.
     pub(crate) dropped: Cell<u64>,
@@ -117,7 +117,7 @@ impl Partition {
             ..Rule::default()
         };
         if rule.is_until_done {
-            // Equal ids are duplicates regardless of when they were accepted.
+            // Records with equal dedup ids are duplicates regardless of when they were accepted.
             rule.scope.cleared = WallMs(u64::MAX);
             rule.hidden_end = self
                 .log
@@ -171,7 +171,8 @@ impl Partition {
                 (new.map(|(record, _)| record).collect(), Some(batch))
             }
         };
-        // Nothing is awaited before the batch is queued, so it gets the offsets of its slots.
+        // Nothing is awaited before the batch is queued in the log, so its records get the offsets that the dedup
+        // table predicted.
         let mut is_durable = false;
         let appended = match new.is_empty() {
             true => self
@@ -322,7 +323,7 @@ impl Partition {
         }
     }
 
-    /// Starts reloading the id table from the log, covering at least the time from `since` on.
+    /// Starts reloading the dedup id table from the log, covering at least the time from `since` on.
     fn load_ids(self: &Rc<Self>, since: WallMs) {
         if self.ids.loading.get().is_some() {
             return;
@@ -364,7 +365,7 @@ impl Partition {
         });
     }
 
-    /// Builds the id table from the log. Returns `None` if the partition has moved away meanwhile.
+    /// Builds the dedup id table from the log. Returns `None` if the partition has moved away meanwhile.
     async fn read_ids(self: &Rc<Self>, since: WallMs) -> Result<Option<DedupTable>, StorageError> {
         // The accepting node's clock may be ahead of the one that stamped the log.
         let stored = WallMs(since.0.saturating_sub(CLOCK_JUMP_MS));

@@ -8,7 +8,7 @@ use std::cell::Cell;
 use std::sync::Arc;
 use std::time::Instant;
 
-/// The time of the oldest frontier change that is not on the disk yet.
+/// Tracks since when a partition's frontier, the offset below which all is acked, has had unsaved changes.
 pub(crate) struct DirtyFrontier {
     ctx: Arc<NodeContext>,
     since: Cell<Option<Instant>>,
@@ -32,7 +32,7 @@ impl DirtyFrontier {
         self.since.get().is_some()
     }
 
-    /// Starts a flush that covers all changes so far.
+    /// Starts a flush of the ack frontier that covers all its changes so far.
     pub(crate) fn begin_flush(&self) -> FlushGuard<'_> {
         FlushGuard {
             frontier: self,

@@ -8,22 +8,22 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use tokio::sync::Notify;
 
-/// The state that a feeder shares with its partition.
+/// The progress of a task that copies records to a child topic, shared with the parent partition.
 #[derive(Default)]
 pub(in crate::shard) struct Progress {
-    /// When the record at the cursor is due, once it has been read.
+    /// When the next record to copy to the child topic is due, once it has been read.
     pub(in crate::shard) due: Cell<Option<WallMs>>,
-    /// With a delay: the end of the records that are due, as last found.
+    /// For a delayed child topic: the last known end offset of the records whose delay has passed.
     pub(in crate::shard) due_below: Cell<Option<Offset>>,
     pub(in crate::shard) dropped: Cell<u64>,
     /// Notified when retention has deleted segments.
     pub(in crate::shard) retained: Notify,
 }
 
-/// The feeders of one partition.
+/// The tasks that copy one partition's records to child topics.
 pub(in crate::shard) type Feeders = RefCell<BTreeMap<AttachEpoch, FeederHandle>>;
 
-/// Stops its feeder on drop.
+/// A handle on a task that copies records to a child topic. Dropping it stops the task.
 pub(in crate::shard) struct FeederHandle {
     pub(in crate::shard) progress: Rc<Progress>,
     pub(in crate::shard) stop: AbortHandle,

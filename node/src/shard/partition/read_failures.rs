@@ -54,7 +54,7 @@ impl ReadFailures {
     /// previous one.
     pub(crate) fn record(&mut self, now: MonoMs, at: Offset, cause: &str) -> bool {
         self.streaks.retain(|_, streak| streak.is_ongoing(now));
-        // Beyond the bound, a new offset is not timed until another streak has ended.
+        // While the list of failing offsets is full, a new one is not tracked.
         if self.streaks.len() < READ_FAILURE_OFFSETS_MAX || self.streaks.contains_key(&at) {
             let new = || Streak {
                 first: now,
@@ -85,7 +85,7 @@ impl ReadFailures {
         (now.since(*failed) <= RECONCILE_RETRY_MS + LONG_POLL_SLEEP_MIN_MS).then_some((*at, fault))
     }
 
-    /// The latest cause, while reads are failing.
+    /// The latest error message, while reads of the partition are failing.
     pub(crate) fn cause(&self, now: MonoMs) -> Option<String> {
         self.streaks
             .values()

@@ -17,7 +17,7 @@ use std::rc::Rc;
 
 const _: () = assert!(RETENTION_TICK_MS < crate::delays::FULL_MARK_TTL_MS);
 
-/// The time before which a table's record is not delivered.
+/// The time before which a record must not be delivered, if it is delayed.
 pub(in crate::shard) fn due_time(
     table: &LeaseTable,
     offset: Offset,
@@ -43,7 +43,8 @@ pub(in crate::shard) fn due_times(batch: &Batch, policy: &Policy) -> Vec<(u64, W
 }
 
 impl Partition {
-    /// Notes the [`due_times`] of a batch that was appended at `base`, when the queue had this delay.
+    /// Schedules the delayed records of a batch appended at `base`. Their [`due_times`] were computed with
+    /// `queue_delay_ms`.
     pub(in crate::shard) fn schedule_appended(
         self: &Rc<Self>,
         base: Offset,
@@ -58,7 +59,7 @@ impl Partition {
         }
     }
 
-    /// Notes the due times of records that were read.
+    /// Enters the due times of records read from the log into the lease table.
     pub(in crate::shard) fn schedule_due_times_of(&self, batch: &ReadBatch) {
         let table = self.leases.borrow();
         let records = batch.records.iter();
@@ -85,7 +86,7 @@ impl Partition {
     /// Reads ahead and schedules the due times of undelivered records, so that the next ready one takes few reads.
     pub(in crate::shard) async fn scan_due_times(&self) {
         let first = self.leases.borrow().first_undelivered(self.log.hwm());
-        // A read that fails is reported when a consumer meets it.
+        // Ignore a failed read-ahead: the error is reported when a consumer reaches that record.
         if let Some(first) = first
             && let Ok(batch) = self.read(first, DUE_SCAN_RECORDS, SALVAGE_BYTES).await
         {

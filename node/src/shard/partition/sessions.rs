@@ -6,7 +6,7 @@ use narad_core::manifest::SegmentState;
 use narad_storage::Pin;
 use narad_wire::error::WireFault;
 
-/// The open session and the calls that wait for a capture.
+/// A moving partition's copy session, and the freeze requests that wait for its final snapshot.
 #[derive(Default)]
 pub(crate) struct Sessions {
     pub(in crate::shard) open: Option<OpenSession>,
@@ -15,12 +15,12 @@ pub(crate) struct Sessions {
 }
 
 impl Sessions {
-    /// The token of the open session.
+    /// The token that authorizes the move's target to download segments, if a copy session is open.
     pub(in crate::shard) fn token(&self) -> Option<u64> {
         self.open.as_ref().map(|open| open.token)
     }
 
-    /// Whether no session is open and no freeze call waits.
+    /// Whether the partition has no open copy session and no waiting freeze request.
     pub(crate) fn is_empty(&self) -> bool {
         self.open.is_none() && self.freezes.is_empty()
     }

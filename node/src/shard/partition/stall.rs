@@ -10,19 +10,19 @@ use crate::shard::limits::SOURCE_TICK_MS;
 use narad_core::ids::MonoMs;
 use std::cell::Cell;
 
-/// A gap between two observations that is long enough for callers to have given up.
+/// A shard that has not run for this long counts as stalled, since its clients may have timed out.
 const GAP_MS: u64 = 2_000;
 /// Calls that begin within this much running time after a stall may have waited in a socket.
 pub(crate) const STALE_WINDOW_MS: u32 = 500;
 
 const _: () = assert!(4 * SOURCE_TICK_MS <= GAP_MS);
 
-/// Finds stalls from the gaps between its observations.
+/// Detects that the process was paused, from long gaps between the shard's clock readings.
 #[derive(Default)]
 pub(crate) struct StallDetector {
     last_observed: Cell<Option<MonoMs>>,
     stale_before: Cell<MonoMs>,
-    /// The end of the latest stall.
+    /// When the shard last resumed after a stall.
     pub(super) resumed_at: Cell<MonoMs>,
 }
 

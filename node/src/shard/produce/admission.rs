@@ -12,7 +12,7 @@ use narad_storage::{Batch, Record};
 use narad_wire::error::{ErrorCode, WireFault};
 use std::rc::Rc;
 
-/// Refuses a partition that the topic lacks, and clients' records for a delay child.
+/// Refuses a produce to a partition that does not exist, or by a client to a delayed child topic.
 pub(super) fn check_topic(
     state: &MetaState,
     topic: &Topic,
@@ -58,7 +58,7 @@ impl RecordValidator {
         Self { now, extras }
     }
 
-    /// Returns the records that pass, and refuses the others in their call.
+    /// Returns the valid records, and sets an error as the outcome of each invalid one.
     pub(super) fn admit(&self, call: Rc<PendingProduce>, records: Records) -> ValidatedRecords {
         let (batch, indexes) = match records {
             Records::Encoded(batch) if self.passes_whole(&call.topic, &batch) => (batch, None),

@@ -9,7 +9,7 @@ use narad_storage::Batch;
 use narad_wire::limits::BATCH_MAX_RECORDS;
 use std::rc::Rc;
 
-/// The error carries the records if they can be rerouted.
+/// Appends a batch to a partition of this node. The error returns the records if they can be rerouted.
 pub(super) async fn append_to(
     shard: &Rc<Shard>,
     key: PartitionKey,
@@ -30,7 +30,7 @@ pub(super) async fn append_to(
     }
 }
 
-/// Answers another executor.
+/// Handles a produce request that another of this node's threads has sent to this shard.
 pub(in crate::shard) async fn serve(shard: Rc<Shard>, request: ProduceRequest) {
     match request {
         ProduceRequest::Append {

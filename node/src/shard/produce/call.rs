@@ -41,7 +41,7 @@ pub(super) struct PendingProduce {
 }
 
 impl PendingProduce {
-    /// Creates the call, and a future that resolves to the outcome of each record.
+    /// Creates a pending produce call, and a future that resolves to the outcome of each record.
     pub(super) fn begin(
         topic: Arc<Topic>,
         terms: ProduceCallOptions,
@@ -61,7 +61,7 @@ impl PendingProduce {
         })
     }
 
-    /// Notes the outcome of the record at this index in the call.
+    /// Sets the outcome of the record at this index in the produce call.
     pub(super) fn set_outcome(&self, index: usize, outcome: RecordOutcome) {
         self.outcomes.borrow_mut()[index] = Some(outcome);
     }
@@ -110,6 +110,6 @@ impl ProduceCallMetrics {
 pub(super) struct ValidatedRecords {
     pub(super) call: Rc<PendingProduce>,
     pub(super) batch: Batch,
-    /// The index of each record in the call; `None` if the batch has them all.
+    /// Each record's index in the produce call; `None` if the batch has all of the call's records.
     pub(super) indexes: Option<Vec<usize>>,
 }

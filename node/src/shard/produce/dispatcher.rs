@@ -24,7 +24,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::Notify;
 
-/// Runs the dispatch state machine for one WAL.
+/// Sends the records of one ingress WAL to their partitions' owners, as the dispatch state machine directs.
 pub(crate) struct Dispatcher {
     pub(crate) wal: Wal,
     /// Locked by a checkpoint, which deletes segments, and by a backup, which copies them.
@@ -35,7 +35,7 @@ pub(crate) struct Dispatcher {
     dirty: Cell<bool>,
     window: RefCell<Window>,
     ages: RefCell<Ages>,
-    /// The state machine's latest count, by owner, of records that only a dead owner can take.
+    /// For each dead node, the latest count of WAL records that wait for it and cannot be rerouted.
     waiting_for_dead: RefCell<BTreeMap<NodeId, u64>>,
 }
 
@@ -63,7 +63,7 @@ impl Window {
     }
 }
 
-/// When the latest records were accepted.
+/// When the latest records were written to the ingress WAL, for measuring the dispatch lag.
 #[derive(Default)]
 struct Ages(VecDeque<(WalSeq, MonoMs)>);
 
@@ -101,7 +101,7 @@ impl Dispatcher {
         })
     }
 
-    /// Dispatches until the task is cancelled.
+    /// Sends the WAL's records to their partitions' owners until the task is cancelled.
     pub(crate) async fn run(self: Rc<Self>, shard: Rc<Shard>) {
         let mut applied = shard.ctx.state();
         let mut machine = Dispatch::new(applied.clone());
@@ -135,13 +135,13 @@ impl Dispatcher {
         }
     }
 
-    /// Counts, by owner, the records that only a dead owner can take.
+    /// Counts, for each dead node, the WAL records that wait for it and cannot be rerouted.
     pub(crate) fn records_waiting_for_dead_owners(&self) -> BTreeMap<NodeId, u64> {
         self.waiting_for_dead.borrow().clone()
     }
 
     fn push(&self, input: DispatchInput) {
-        // The queue is bounded by the sends, reads and barriers in flight, which the state machine
+        // The dispatcher's event queue is bounded by the sends, reads and barriers in flight, which the state machine
         // limits.
         self.inputs.borrow_mut().push_back(input);
     }
@@ -335,7 +335,7 @@ impl Dispatcher {
             return true;
         }
         let count = entries.len();
-        // This append may use the WAL's reserve, because the records are in a WAL already.
+        // Rerouting may use the WAL's reserved space, because the records are in a WAL already.
         match shard.wal().append_rerouted(entries).await {
             Ok(_) => {
                 tracing::info!(%key, %to, records = count, "records of a dead owner's partition go to another one");

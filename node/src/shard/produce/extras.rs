@@ -57,7 +57,7 @@ impl Shard {
         Ok(())
     }
 
-    /// Refuses a delayed record that is new, while its partition is known to be full of them.
+    /// Refuses a newly produced delayed record while its partition is known to be at its limit of delayed records.
     pub(super) fn check_room_for_delay(
         &self,
         key: PartitionKey,
@@ -83,7 +83,8 @@ impl Shard {
     }
 }
 
-/// Checks a record's extras, turns its delay into a time, and notes when its dedup id was accepted.
+/// Validates a record's headers, delay and dedup id, turns the delay into a due time, and notes when the id was
+/// accepted.
 pub(super) fn admit(
     mut record: Record,
     sender: Sender,

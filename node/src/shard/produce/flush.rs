@@ -14,7 +14,7 @@ use narad_wire::error::WireFault;
 /// A partition's latest record in the WAL, and when it was accepted.
 pub(super) type LastWalEntry = Option<(WalSeq, MonoMs)>;
 
-/// Counts the topic's entries from `from` to the WAL's present end that are not delivered by `until`.
+/// Counts the topic's WAL entries from sequence `from` on that have not reached their owners by the deadline `until`.
 async fn undelivered(
     wal: &Wal,
     topic: TopicId,

@@ -14,7 +14,7 @@ use std::ops::Range;
 use std::rc::Rc;
 use tokio::sync::Mutex;
 
-/// The call of each record of a frame, and the record's index in that call.
+/// For each record of a log frame: the produce call that it came from, and its index in that call.
 #[derive(Default)]
 pub(super) struct Callers(Vec<(Rc<PendingProduce>, Range<usize>)>);
 
@@ -37,7 +37,7 @@ impl Callers {
         runs.flat_map(|(call, run)| run.clone().map(|index| (&**call, index)))
     }
 
-    /// Gives the records of a refused frame back to their calls.
+    /// Regroups the records of a refused append by the produce call that they came from.
     pub(super) fn split_by_call(self, records: &[Record]) -> Vec<ValidatedRecords> {
         let mut records = records.iter().map(Record::as_ref);
         let calls = self.0.chunk_by(|one, next| Rc::ptr_eq(&one.0, &next.0));
@@ -66,7 +66,7 @@ pub(super) struct Frame {
 struct Draft<'a> {
     partition: PartitionIndex,
     callers: Callers,
-    /// A call's own batch, in place of `records`.
+    /// One produce call's whole batch, used instead of `records` to avoid a copy.
     whole: Option<Batch>,
     records: Vec<RecordRef<'a>>,
     bytes: usize,
@@ -98,7 +98,8 @@ impl<'a> Frames<'a> {
         });
     }
 
-    /// `has_ids` is true if any record of the call has a dedup id.
+    /// Adds a record to its partition's log frame. `has_ids` is true if any record of its produce call has a dedup
+    /// id.
     pub(super) fn add(
         &mut self,
         partition: PartitionIndex,

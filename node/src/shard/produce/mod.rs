@@ -38,18 +38,19 @@ use std::rc::Rc;
 /// A shard's state for producers.
 #[derive(Default)]
 pub(crate) struct ProduceState {
-    /// Each topic's current partition for records without a key.
+    /// Each topic's sticky partition for records without a key.
     sticky: RefCell<BTreeMap<TopicId, StickyPartition>>,
     steps: RefCell<BTreeMap<TopicId, Rc<steps::ProduceBatcher>>>,
     /// For each topic, by partition: the latest record in this shard's WAL, and when it was accepted.
     accepted: RefCell<BTreeMap<TopicId, Vec<flush::LastWalEntry>>>,
-    /// The nodes whose response to a relayed append is overdue.
+    /// The nodes that are late in responding to records sent straight to them for deduplication.
     overdue: RefCell<BTreeSet<NodeId>>,
     /// Records being appended to the WAL, which does not count them yet.
     wal_in_flight: Cell<u64>,
-    /// Each produce call holds a clone until it is answered.
+    /// Counts the produce calls in flight: each holds a clone until it is answered.
     pub(crate) producing: Rc<()>,
-    /// Held while enabling record extras through Raft, so that concurrent calls propose only one entry.
+    /// Held while enabling headers, delays and dedup ids through Raft, so that concurrent calls propose only one
+    /// entry.
     allowing_extras: tokio::sync::Mutex<()>,
 }
 

@@ -71,7 +71,7 @@ fn home(
     }
 }
 
-/// Stores the records of a call that pass the checks.
+/// Validates a produce call's records for an ordered topic, and stores the valid ones at their partitions' owners.
 pub(super) async fn place(
     shard: Rc<Shard>,
     call: Rc<PendingProduce>,

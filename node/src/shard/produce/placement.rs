@@ -62,7 +62,8 @@ pub(crate) async fn produce(
     Ok(outcomes.await)
 }
 
-/// Stores records that were accepted earlier, so the topic's limits do not apply. Returns one outcome for each.
+/// Stores records that the cluster accepted earlier, so the topic's limits do not apply. Returns one outcome for
+/// each.
 pub(in crate::shard) async fn store(
     shard: &Rc<Shard>,
     topic: &Arc<Topic>,

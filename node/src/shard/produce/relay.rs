@@ -31,8 +31,8 @@ use std::time::Duration;
 /// Records for the ingress WAL, each with its index in its call.
 type Entries = Vec<(usize, WalEntry)>;
 
-/// Starts the relays of a call, and returns the entries that are left for the WAL. One task takes a partition's
-/// records, with or without ids, so that they keep their order.
+/// Starts sending a produce call's records with dedup ids straight to their owners, and returns the entries that are
+/// left for the WAL. One task takes a partition's records, with or without ids, so that they keep their order.
 pub(super) fn start(shard: &Rc<Shard>, call: &Rc<PendingProduce>, entries: Entries) -> Entries {
     if entries.is_empty() || !shard.state().all_members_support(Feature::JobControl) {
         return entries;
@@ -58,7 +58,7 @@ fn has_id((_, entry): &(usize, WalEntry)) -> bool {
     entry.record.extras.as_ref().has_dedup_id()
 }
 
-/// Splits entries into batches in which all records have ids, or none.
+/// Splits entries into batches in which all records have dedup ids, or none.
 fn split_by_ids(entries: Entries) -> impl Iterator<Item = Entries> {
     let mut runs: Vec<Entries> = Vec::new();
     for entry in entries {
@@ -81,7 +81,8 @@ async fn relay(shard: Rc<Shard>, call: Rc<PendingProduce>, key: PartitionKey, en
     );
     while let Some(part) = parts.next() {
         if !has_id(&part[0]) {
-            // After a late answer, the owner could not tell such a record's copy in the WAL from a new record.
+            // With `dedup_until_done`, a job may finish before its second copy arrives from the WAL, which would then
+            // look like a new record.
             ingress::accept(shard.clone(), call.clone(), part).await;
             let left_ms = parts.peek().map_or(0, |_| until.since(mono_ms()));
             if left_ms > 0

@@ -1,4 +1,4 @@
-//! A produce call, copied out of its message.
+//! A produce request, parsed and copied out of its network message.
 
 use crate::clock::wall_ms;
 use crate::faults::check_size_limit;
@@ -39,18 +39,19 @@ pub(crate) struct ProduceCallOptions {
 pub(crate) struct Produce {
     pub(crate) topic: String,
     pub(crate) terms: ProduceCallOptions,
-    /// The memory of the call until it is answered.
+    /// The memory that the produce call takes until it is answered.
     pub(crate) cost_bytes: u64,
     pub(super) records: Records,
     pub(super) sizes: Vec<usize>,
     pub(super) has_extras: bool,
-    /// Keys may lead the records to many partitions.
+    /// Whether the records' keys may spread them over many partitions.
     pub(super) scatters: bool,
     pub(super) arrived: WallMs,
 }
 
 impl Produce {
-    /// Checks the bytes of a batch, and gives a time to records without one. The caller has bounded their number.
+    /// Checks a produced batch's size in bytes, and timestamps the records that have no time. The caller has limited
+    /// their number.
     pub(crate) fn new(
         topic: String,
         mut records: Vec<RecordRef<'_>>,

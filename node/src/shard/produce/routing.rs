@@ -20,7 +20,7 @@ pub(super) fn route(
     closed: &[PartitionIndex],
     routes: &mut Vec<Option<Route>>,
 ) {
-    // An assignment may have changed since the call began.
+    // A partition's owner may have changed since the produce call began.
     let topic = state.topics.get(&call.topic.id).unwrap_or(&call.topic);
     let is_usable = |index| closed.len() < REROUTES_MAX && !closed.contains(&index);
     let route = |affinity: Affinity<'_>, bytes| {
@@ -32,7 +32,8 @@ pub(super) fn route(
     };
     let mut any = None;
     let route_record = |record: RecordRef<'_>| {
-        // Another partition would know neither the dedup id nor the key's earlier records.
+        // Such a record cannot be rerouted: another partition would know neither its dedup id nor its key's earlier
+        // records.
         let is_bound = topic.settings.ordered || record.extras.has_dedup_id();
         let bound = is_bound.then(|| record.routing_key()).flatten();
         match (
@@ -109,7 +110,7 @@ impl Shard {
                 usable(index) && target(index).is_none_or(|target| target.handoff.is_none())
             },
         };
-        // The lock of the steering table is taken only for a moving partition.
+        // Only a moving partition can have its writes diverted, so other partitions skip that table's lock.
         let steered = |partition| {
             target(partition).and_then(|_| {
                 let key = PartitionKey {

@@ -15,7 +15,7 @@ use std::pin::pin;
 use std::rc::Rc;
 use tokio::sync::Notify;
 
-/// When a batch of calls is written. Later variants are sooner.
+/// How soon a batch of produce calls is written, from the least to the most urgent.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Start {
     AfterFramesInFlight,
@@ -41,8 +41,8 @@ pub(super) struct ProduceBatcher {
 }
 
 impl ProduceBatcher {
-    /// Adds a call to the next batch. If that makes the batch start sooner, returns a future for its calls, which
-    /// yields none if a later future has taken them.
+    /// Adds a produce call to the next batch. If that makes the batch start sooner, returns a future for its calls,
+    /// which yields none if a later future has taken them.
     pub(super) fn add_call(
         self: &Rc<Self>,
         call: ValidatedRecords,

@@ -18,7 +18,8 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// The dispatchers of one shard: first that of its own WAL, then those of adopted WALs.
+/// The tasks that drain a shard's ingress WALs: first for its own WAL, then for those adopted from shards that no
+/// longer exist.
 pub(crate) struct Dispatchers {
     all: Vec<RefCell<RunningDispatcher>>,
     options: WalOptions,
@@ -200,7 +201,7 @@ impl Dispatchers {
         }
     }
 
-    /// The current dispatchers. A recovery replaces them.
+    /// The current dispatcher of each ingress WAL. Recovery from a disk error replaces a dispatcher.
     pub(in crate::shard) fn current(&self) -> Vec<Rc<Dispatcher>> {
         self.all
             .iter()
@@ -208,7 +209,7 @@ impl Dispatchers {
             .collect()
     }
 
-    /// The shard's own WAL. A recovery replaces it.
+    /// The shard's own ingress WAL. Recovery from a disk error replaces it.
     pub(crate) fn own_wal(&self) -> Wal {
         self.all[0].borrow().dispatcher.wal.clone()
     }
@@ -237,7 +238,7 @@ impl Dispatchers {
         }
     }
 
-    /// Counts, by owner and over all WALs, the records that only a dead owner can take.
+    /// Counts, for each dead node, the records in all WALs that wait for it and cannot be rerouted.
     pub(crate) fn records_waiting_for_dead_owners(&self) -> BTreeMap<NodeId, u64> {
         let mut all = BTreeMap::new();
         for running in &self.all {

@@ -16,7 +16,7 @@ pub(in crate::shard) fn backup_running() -> WireFault {
         .retry_after_ms(1_000)
 }
 
-/// Keeps the files of a shard's journals in place.
+/// A guard that keeps a shard's lease journal files in place while a backup copies them.
 struct JournalPin<'a>(&'a Shard);
 
 impl<'a> JournalPin<'a> {
@@ -94,7 +94,7 @@ impl Shard {
         })));
         let listings = async {
             while let Some(answer) = asked.recv().await {
-                // The journals are copied before the segments are listed.
+                // A backup copies the lease journals before it lists the log segments.
                 journal_pin.take();
                 let same_wals = self
                     .dispatchers

@@ -87,7 +87,7 @@ impl Partition {
         self.may_consume() && self.leases.borrow().accepts_operator_commands()
     }
 
-    /// Whether this copy's epoch has ended, which closes its log.
+    /// Whether the partition has changed owner or been deleted, which closes its log here.
     pub(super) fn has_moved_or_been_deleted(&self) -> bool {
         let state = self.ctx.state();
         state
@@ -236,7 +236,7 @@ impl Shard {
                 "narad peek --json shows partitions and offsets",
             ));
         }
-        // The lock also keeps a handover waiting.
+        // Holding the dead-letter lock also delays handing the leases over to a new owner.
         let idle = partition.dead_lettering.lock().await;
         if !partition.accepts_operator_commands() {
             return Ok(QueueCommandOutcome::default());
@@ -287,7 +287,7 @@ impl Shard {
         partition.signals.arrivals.notify_waiters();
         let saved = async {
             self.save_leases(partition, usize::MAX).await?;
-            // Another task may still be writing the frontier.
+            // Another task may still be writing the partition's ack position to disk.
             partition.log.persist_meta().await
         };
         let mut outcome = QueueCommandOutcome {

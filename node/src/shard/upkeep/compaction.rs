@@ -28,7 +28,7 @@ use tokio::sync::{Mutex, Semaphore};
 #[derive(Default)]
 struct Compactor {
     planner: CompactionPlanner,
-    /// A failure is likely to last, so the next attempt waits until then.
+    /// The earliest time to retry a failed compaction, since the failure is likely to last.
     retry_at: MonoMs,
 }
 
@@ -52,7 +52,7 @@ impl Partition {
         self.leases.borrow().unfinished_runs(within).collect()
     }
 
-    /// The conditions for the records below `end`; `None` if the partition may not be compacted now.
+    /// The compaction planner's inputs for the records below `end`; `None` if the partition may not be compacted now.
     fn conditions(
         self: &Rc<Self>,
         end: Offset,
@@ -61,7 +61,7 @@ impl Partition {
     ) -> Option<Conditions> {
         let state = self.ctx.state();
         let topic = state.topics.get(&self.key().topic)?;
-        // A move's target would have to copy the rewritten segments again.
+        // Do not compact a moving partition: the target would have to copy the rewritten segments again.
         let is_moving = state.assignment(self.key())?.target.is_some() || self.needs_source.get();
         let is_near_retention = topic
             .settings
@@ -122,7 +122,8 @@ impl Shard {
         barrier.filter(|_| self.ctx.state().allows_compaction)
     }
 
-    /// Compacts what the planner wants below `seen.held_from`. A range that fails does not stop the others.
+    /// Compacts the ranges that the planner chooses below the offset `seen.held_from`. A range that fails does not
+    /// stop the others.
     async fn compact(
         &self,
         partition: &Rc<Partition>,

@@ -46,7 +46,7 @@ impl Partition {
     }
 }
 
-/// Learns the ages of these partitions' oldest records, and which are due.
+/// Reads the ages of these partitions' oldest records, and updates which records are due.
 pub(in crate::shard) async fn read_ages(partitions: &[Rc<Partition>]) {
     let reading = async {
         for partition in partitions {

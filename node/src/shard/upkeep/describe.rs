@@ -43,12 +43,12 @@ impl<'a> DeadLetterSources<'a> {
         }
     }
 
-    /// As [`view`].
+    /// Builds a topic's description for clients from the metadata, like [`view`].
     pub(crate) fn view(&self, topic: &Topic) -> TopicView {
         self.view_with(topic, true)
     }
 
-    /// As [`view`], with or without the partitions.
+    /// Builds a topic's description for clients like [`view`], with or without its partitions.
     pub(crate) fn view_with(&self, topic: &Topic, partitions: bool) -> TopicView {
         let sources = self.by_dead_letter.get(topic.name.as_str());
         let sources = sources.into_iter().flatten();
@@ -59,12 +59,13 @@ impl<'a> DeadLetterSources<'a> {
     }
 }
 
-/// A topic's view from the metadata alone.
+/// Builds a topic's description for clients from the metadata alone, without the owners' counters.
 pub(crate) fn view(state: &MetaState, topic: &Topic) -> TopicView {
     DeadLetterSources::of(state).view(topic)
 }
 
-/// As [`view`], without the dead-letter sources, which cost a pass over all topics.
+/// Describes a topic like [`view`], but omits the topics that send it dead letters, which take a pass over all topics
+/// to find.
 pub(crate) fn view_without_dead_letter_sources(
     state: &MetaState,
     topic: &Topic,
@@ -127,7 +128,7 @@ pub(crate) fn by_name(state: &MetaState) -> impl Iterator<Item = &Arc<Topic>> {
 }
 
 impl Shard {
-    /// The views of some topics, with the counters that the owners report.
+    /// Describes topics for clients, with the counters that their partitions' owners report.
     pub(crate) async fn describe(&self, ids: &[TopicId], retention: Retention) -> Vec<TopicView> {
         let confirmed = *self.ctx.confirmed.borrow();
         let state = self.ctx.state();
@@ -175,7 +176,7 @@ fn with_figures(
     stats: &HashMap<CopyId, PartitionStat>,
     confirmed: bool,
 ) -> TopicView {
-    // For each attachment: the summed lag, and the number of partitions that reported one.
+    // For each attached child topic: the summed lag, and the number of partitions that reported one.
     let mut lags: HashMap<u64, (Lag, usize)> = HashMap::new();
     let mut logs = 0;
     for (one, assignment) in view.partitions.iter_mut().zip(topic.partitions.iter()) {

@@ -70,8 +70,8 @@ impl Shard {
             .collect()
     }
 
-    /// Whether every owned log has been tried since the start, and has been read as far as a first delivery
-    /// needs. Once true it stays true, even when more partitions arrive.
+    /// Whether the shard has tried to open every owned log since startup, and has read each as far as a first
+    /// delivery needs. Once true it stays true, even when more partitions arrive.
     pub(crate) fn has_started(&self) -> bool {
         if !self.upkeep.started.get() && *self.ctx.confirmed.borrow() {
             let state = self.ctx.state();

@@ -9,7 +9,7 @@ use narad_core::ids::CopyId;
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
-/// Trims every log that had no activity for a whole interval.
+/// Releases the files, memory and preallocated space of every log that was idle for a whole interval.
 pub(crate) async fn trim_idle(shard: Rc<Shard>) {
     let mut before: BTreeMap<CopyId, u64> = BTreeMap::new();
     loop {
@@ -22,7 +22,7 @@ pub(crate) async fn trim_idle(shard: Rc<Shard>) {
             }
             let activity = log.activity();
             now.insert(partition.copy, activity);
-            // A moving partition is about to be read.
+            // Keep a moving partition's resources, because the move is about to read its log.
             let idle = before.get(&partition.copy) == Some(&activity)
                 && log.failed().is_none()
                 && partition.sessions.borrow().is_empty();
@@ -38,7 +38,7 @@ pub(crate) async fn trim_idle(shard: Rc<Shard>) {
 /// close their files first.
 pub(crate) async fn limit_open_files(shard: Rc<Shard>) {
     let shards = u64::from(shard.ctx.config.shards).max(1);
-    // The other half is for connections, copies and Raft.
+    // Logs get half of the open file limit. The other half is for connections, partition moves and Raft.
     let most = crate::process::files::open_file_limit() / (2 * shards);
     let mut before: BTreeMap<CopyId, u64> = BTreeMap::new();
     loop {

@@ -34,7 +34,7 @@ use std::rc::Rc;
 pub(super) struct UpkeepState {
     /// The number of backups that pin this shard's logs.
     backups: Cell<u32>,
-    /// How many of them are copying the journals.
+    /// The number of backups that are copying this shard's lease journals.
     pub(super) journal_pins: Cell<u32>,
     /// Each topic's counts since the metrics were last read.
     pub(super) flows: RefCell<HashMap<TopicId, Rc<crate::metrics::TopicCounts>>>,
@@ -49,7 +49,7 @@ impl UpkeepState {
     }
 }
 
-/// Answers another executor.
+/// Handles a maintenance or statistics request from another of this node's threads.
 pub(super) async fn serve(shard: Rc<Shard>, request: UpkeepRequest) {
     match request {
         UpkeepRequest::Stats {

@@ -14,7 +14,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-/// Runs until the node stops.
+/// Opens and retires this shard's partitions as the metadata changes, until the node stops.
 pub(crate) async fn run(shard: Rc<Shard>) {
     let mut confirmed = shard.ctx.confirmed.clone();
     if confirmed.wait_for(|confirmed| *confirmed).await.is_err() {
@@ -64,7 +64,7 @@ pub(crate) async fn run(shard: Rc<Shard>) {
     }
 }
 
-/// Scans the disk for this shard's copies. Retries until it succeeds, because nothing can be
+/// Scans the disk for this shard's partition directories. Retries until it succeeds, because nothing can be
 /// reconciled without the result.
 async fn find_copies(shard: &Rc<Shard>) {
     loop {
@@ -93,7 +93,7 @@ async fn find_copies(shard: &Rc<Shard>) {
 }
 
 fn reconcile_one(shard: &Rc<Shard>, state: &MetaState, key: PartitionKey) {
-    // The source state machine must see the applied metadata before any other check.
+    // A partition's state machine for outgoing moves must see the applied metadata before any other check.
     if let Some(partition) = shard.existing_slot(key).and_then(|slot| slot.open()) {
         partition.apply_latest_metadata();
         shard.retire_if_stopped(&partition);
@@ -106,7 +106,7 @@ fn reconcile_one(shard: &Rc<Shard>, state: &MetaState, key: PartitionKey) {
 }
 
 fn reconcile_all(shard: &Rc<Shard>) {
-    // The source state machines must see the applied metadata before any other check.
+    // The partitions' state machines for outgoing moves must see the applied metadata before any other check.
     for partition in shard.open_partitions() {
         partition.apply_latest_metadata();
     }

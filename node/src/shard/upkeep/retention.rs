@@ -32,7 +32,7 @@ impl Partition {
         if state.allows_extras {
             self.update_delayed_backpressure();
         }
-        // Stamp even without a retention, because one may be set later.
+        // Record the current time in the log even if the topic has no retention, because one may be set later.
         let now = self.ctx.clock.now().inspect(|now| self.log.stamp(*now));
         self.expire_dedup_ids().await;
         let (stored_before, max_bytes) = limits(topic, now);
@@ -49,7 +49,7 @@ impl Partition {
         let for_children = self.pin_log_for_children(topic).await?;
         let _pins = (for_children, self.pin_log_for_dedup(), self.log.pin(hwm));
         let deleted = barrier.apply_retention(&self.log, stored_before, max_bytes);
-        // The log's start may have risen before a failure.
+        // Even a failed deletion may have advanced the log's start offset.
         let deleted = deleted.await;
         self.wake_feeders();
         self.apply_log_start();

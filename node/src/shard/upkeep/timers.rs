@@ -4,7 +4,7 @@ use crate::shard::limits::SOURCE_TICK_MS;
 use crate::shard::{Shard, pause};
 use std::rc::Rc;
 
-/// Ticks the source state machines of moving partitions, and the stall detector.
+/// Periodically checks the timeouts of outgoing partition moves, and whether the process has stalled.
 pub(crate) async fn tick_sources(shard: Rc<Shard>) {
     let mut share = narad_core::meta::NodePartitions::default();
     loop {

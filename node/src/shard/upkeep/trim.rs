@@ -34,7 +34,7 @@ impl Partition {
         Ok(records)
     }
 
-    /// The end of the records below `hwm` that count as acked because the topic only feeds its children.
+    /// The end offset of the records below `hwm` that count as acked because the topic only feeds its children.
     fn fed_end(&self, topic: &Topic, hwm: Offset) -> Option<Offset> {
         topic
             .only_feeds_children()
@@ -61,7 +61,7 @@ impl Partition {
         {
             self.leases_changed();
         }
-        // A move pins the log, and its target deletes what it has copied.
+        // A moving partition's segments cannot be deleted here. The move's target deletes the acked ones later.
         if may_delete && topic.settings.delete_acked && self.sessions.borrow().is_empty() {
             let end = self.deletable_end(topic, self.log.frontier().min(hwm));
             self.log.seal_below(end).await;
@@ -75,7 +75,8 @@ impl Shard {
     /// Deletes a topic's acked records, and returns how many records and bytes were deleted.
     pub(in crate::shard) async fn trim(&self, topic: TopicId) -> Result<(u64, u64), WireFault> {
         let open = self.open_partitions_of_topic(topic);
-        // Read the ends first: a child topic attached after the barrier may need the records stored from now on.
+        // Read the logs' end offsets before the Raft read barrier: a child topic attached after the barrier may need
+        // the records stored from now on.
         let ends: Vec<_> = open.iter().map(|one| one.log.hwm()).collect();
         let barrier = barrier_to_delete(&self.ctx).await?;
         let mut sum = (0, 0);
@@ -88,7 +89,7 @@ impl Shard {
             let before = partition.log.manifest().segments;
             let end = partition.deletable_end(topic, partition.log.frontier().min(hwm));
             let records = match partition.delete_before(barrier, end).await {
-                // A move has closed the log. The caller goes on at the next owner.
+                // A move has closed the log. The caller repeats the deletion at the partition's new owner.
                 Err(_) if partition.has_moved_or_been_deleted() => continue,
                 deleted => deleted.map_err(|error| faults::internal("trim", error))?,
             };
@@ -141,7 +142,7 @@ pub(crate) async fn delete_acked(shard: Rc<Shard>) {
             continue;
         };
         for (partition, hwm, deletes) in due {
-            // Space is freed with pauses. A deletion that is still running must not keep the next from beginning.
+            // Deleting segments is paced, so a deletion that is still running must not keep the next from beginning.
             let permit = permits.clone().acquire_owned().await;
             task::spawn("deleting acked records", async move {
                 let _permit = permit;

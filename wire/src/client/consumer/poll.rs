@@ -50,7 +50,7 @@ pub(super) async fn manage_pollers<R: Runtime>(shared: Rc<Shared<R>>) {
     }
 }
 
-/// Starts and ends pollers so that they fit the owners.
+/// Starts and stops polling tasks to match the topic's current partition owners.
 fn arrange<R: Runtime>(shared: &Rc<Shared<R>>, owners: &[Rc<str>]) {
     let any: Rc<str> = Rc::from(ANY_NODE);
     let detour = owners.is_empty()
@@ -125,7 +125,8 @@ async fn leave<'a, R: Runtime>(
             _ if has_one || shared.is_isolating() => shared.changed.notified().await,
             PollSize::Concurrent(records) => return Some(parked(records)),
             PollSize::Sequential(_) if !short => shared.changed.notified().await,
-            // A failing node polls without the turn lock, so that it cannot block the polls of other nodes.
+            // A failing node is polled without waiting for its turn, so that it cannot block the polls of other
+            // nodes.
             PollSize::Sequential(_) if idle || failing => return Some(parked(1)),
             PollSize::Sequential(records) => {
                 let turn = shared.turn.acquire().await.ok()?;

@@ -9,10 +9,10 @@ use std::time::Duration;
 /// How many records a poll may request from its node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum PollSize {
-    /// This many records from each node, with all nodes polled concurrently.
+    /// Request this many records from each node, with all nodes polled concurrently.
     Concurrent(u32),
-    /// This many records, from one node at a time and only while the application waits, because
-    /// one record from every node would exceed the prefetch limit.
+    /// Request this many records, from one node at a time and only while the application waits, because one record
+    /// from every node would exceed the prefetch limit.
     Sequential(u32),
 }
 

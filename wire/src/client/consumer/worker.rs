@@ -44,7 +44,7 @@ pub struct WorkerOptions {
     pub visibility_ms: u32,
     /// How long handlers may go on after the stop. Then they are dropped, and their records are due at once.
     pub grace: Duration,
-    /// Ends after so many deliveries, whether they succeed or fail.
+    /// The worker exits after this many deliveries, whether they succeed or fail.
     pub count: Option<u64>,
     /// Ends when no handler runs and no record has been due for a second. Due records that wait for other consumers'
     /// jobs are waited for. A pause is an error, and so is any other obstacle or outage that outlasts the client's deadline.
@@ -101,7 +101,7 @@ pub struct WorkerStats {
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Phase {
     Working,
-    /// No handler starts any more.
+    /// The worker is shutting down, and starts no more handlers.
     Stopping,
     /// The shutdown grace period has ended.
     Over,
@@ -140,7 +140,7 @@ impl<R: Runtime> Source<R> {
 #[derive(Clone, Copy)]
 struct JobId {
     number: u64,
-    /// The index of its topic.
+    /// The index of the job's topic among the worker's topics.
     source: usize,
     lease: Lease,
 }
@@ -275,7 +275,7 @@ impl<R: Runtime> Worker<R> {
             let acks = self.acks.take();
             let parks = acks.is_empty();
             if parks && self.options.until_empty {
-                // Jobs that have the answer to their ack are about to end, and must not count as work.
+                // Jobs whose ack has been confirmed are about to end, and must not count as running.
                 self.when_held(|held| !held.values().any(|one| one.is_acking))
                     .await;
             }
@@ -319,7 +319,7 @@ impl<R: Runtime> Worker<R> {
         self.options.until_empty && self.held.borrow().is_empty()
     }
 
-    /// Makes jobs of the records, from this number on, and returns the next number.
+    /// Turns leased records into jobs with consecutive sequence numbers, and returns the next unused number.
     fn admit(
         &self,
         batch: polls::Batch,

@@ -20,7 +20,8 @@ use narad_wire::error::{ErrorCode, WireFault};
 use narad_wire::view::CancelOutcome;
 use std::rc::Rc;
 
-/// A full sweep of the id table waits until one in this many ids may be finished, so its cost is proportional to acks.
+/// A full sweep of the dedup id table waits until one in this many ids may be finished, so its cost is proportional
+/// to acks.
 const SWEEP_RATIO: u64 = 8;
 
 impl Partition {
@@ -58,7 +59,7 @@ impl Partition {
                 if !self.may_consume() {
                     return Ok(None);
                 }
-                // Keep loading a small id table even if other partitions have used up the memory.
+                // Keep loading a small dedup id table even if other partitions have used up the memory.
                 if table.sweep_len() > SALVAGE_RECORDS
                     && !self.has_memory(DEDUP_LOAD_MEMORY_PERCENT)
                 {
@@ -102,7 +103,7 @@ impl Partition {
         self.leases_changed();
     }
 
-    /// Frees the memory of ids whose records are done.
+    /// Frees the memory of dedup ids whose records are finished.
     pub(super) async fn drop_finished_dedup_ids(&self) {
         if !self.ids.rule.get().is_until_done {
             return;
@@ -135,14 +136,15 @@ impl Partition {
         let idle = self.dead_lettering.lock().await;
         self.check_append()?;
         let ended = self.end_by_id(key, id)?;
-        // A freeze waits for the save, so a move leaves no outcome unknown.
+        // A move's write freeze waits until this cancel is saved, so a move never leaves its outcome unknown.
         let _in_flight = InFlight::enter(self);
         drop(idle);
         self.ctx
             .metrics
             .cancelled_records
             .inc_by(ended.len() as u64);
-        // "Not found" is saved too: it may rest on an ack or a cancel that a crash would forget.
+        // Save the lease table even if no job was found to cancel: that result may rest on an ack or a cancel that a
+        // crash would undo.
         if !save.await || self.check_ack().is_err() {
             let message = format!(
                 "the owner of {} could not save the cancel, or may have lost the partition",

@@ -35,7 +35,7 @@ pub(crate) async fn send(dispatcher: &Dispatcher, shard: &Rc<Shard>, batch: Batc
         }
     };
     if records.is_empty() {
-        // All records are lost to damage, which the read has reported.
+        // Every record of the batch was lost to WAL corruption, which the read has already reported.
         return SendOutcome::Appended;
     }
     let count = records.len() as u64;
