@@ -81,8 +81,8 @@ async fn relay(shard: Rc<Shard>, call: Rc<PendingProduce>, key: PartitionKey, en
     );
     while let Some(part) = parts.next() {
         if !has_id(&part[0]) {
-            // With `dedup_until_done`, a job may finish before its second copy arrives from the WAL, which would then
-            // look like a new record.
+            // Records without dedup ids are never relayed: after a timeout, the owner could not tell their second
+            // copy, sent from the WAL, from a new record.
             ingress::accept(shard.clone(), call.clone(), part).await;
             let left_ms = parts.peek().map_or(0, |_| until.since(mono_ms()));
             if left_ms > 0
