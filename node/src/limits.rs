@@ -34,9 +34,9 @@ pub const PROPOSE_CALL_MS: u64 = 12_000;
 pub const PROPOSE_RETRY_MS: u64 = 15_000;
 /// How long a Raft read barrier is retried, in ms.
 pub const BARRIER_RETRY_MS: u64 = 15_000;
-/// First wait between two attempts, in ms; it doubles up to [`RETRY_MAX_MS`].
+/// Initial backoff between retries, in ms; it doubles up to [`RETRY_MAX_MS`].
 pub const RETRY_MIN_MS: u64 = 20;
-/// Longest wait between two attempts, in ms.
+/// Longest backoff between retries, in ms.
 pub const RETRY_MAX_MS: u64 = 500;
 /// How long this node waits until a committed entry is applied here before the outcome counts as
 /// unknown, in ms.
@@ -62,7 +62,7 @@ pub const STATUS_QUERY_TIMEOUT_MS: u64 = 2_000;
 pub const STATUS_QUORUM_TIMEOUT_MS: u64 = 1_000;
 /// Most concurrent status queries forwarded to the leader.
 pub const FORWARDED_STATUS_QUERIES_MAX: usize = 16;
-/// Entries that a learner may be behind when it is promoted.
+/// Most Raft log entries that a learner may lag behind and still be promoted to voter.
 pub const PROMOTE_LAG_MAX: u64 = 256;
 /// Polling rounds between log lines that name the founding members which startup still waits for.
 pub const BOOTSTRAP_LOG_EVERY_ROUNDS: u32 = 20;
@@ -72,8 +72,8 @@ pub const BOOTSTRAP_LOG_EVERY_ROUNDS: u32 = 20;
 pub const BOOTSTRAP_NO_QUORUM_ROUNDS: u32 = 4;
 /// How long a join waits until a node is reached, in ms: a dead address must not hold up the others.
 pub const JOIN_CONNECT_TIMEOUT_MS: u64 = 1_500;
-/// How long the answer to a join is waited for, in ms: a barrier, a proposal and a change of Raft's
-/// membership. It may be asked for again.
+/// Timeout of a request to join the cluster, in ms. It covers a read barrier, a proposal and a Raft membership change.
+/// The request may be retried.
 pub const JOIN_CALL_MS: u64 = 5_000;
 /// Most redirects that one join attempt follows.
 pub const JOIN_HOPS: usize = 4;
@@ -84,24 +84,25 @@ pub const HEARTBEAT_PARTITIONS_MAX: usize = 10_000;
 pub const FULL_TARGET_BACKOFF_MS: u64 = 300_000;
 /// Most (partition, target) pairs that the leader remembers as lacking space. The oldest are evicted first.
 pub const FULL_TARGETS_MAX: usize = 1_024;
-/// Default for the topics with metrics of their own: seven series each, on every node.
+/// Default number of topics that get their own metric labels: seven series each, on every node.
 pub const METRICS_TOPICS: usize = 100;
 /// Most moves listed in a rebalance plan.
 pub const PLAN_STEPS_MAX: usize = 1_000;
-/// Open partitions that a shard sums up for each heartbeat. One with more is asked less often, since its clients wait meanwhile.
+/// Most open partitions whose statistics a shard totals per heartbeat. A shard with more is asked less often, since
+/// the totalling blocks its clients.
 pub const SUMMARY_PARTITIONS: usize = 10_000;
 
-/// Commands that one pass of the controller proposes at once.
+/// Most Raft commands that the cluster controller proposes at once in one pass.
 pub const CONTROLLER_BATCH: usize = 64;
 /// Pause after a planning pass that found no move, as a multiple of the pass's duration.
 pub const PLANNER_PAUSE_FACTOR: u32 = 9;
 /// Longest pause between planning passes. A drain command may have to wait this long.
 pub const PLANNER_PAUSE_MAX: std::time::Duration = std::time::Duration::from_millis(250);
 
-/// How long one batch of a salvage is offered to the cluster before the rest is left on the disk, in
-/// ms: longer than an election and a move of leadership.
+/// How long a batch salvaged from a removed node's disk is retried before the salvage gives up, in ms: longer than an
+/// election and a leadership transfer.
 pub const SALVAGE_GIVE_UP_MS: u64 = 60_000;
-/// Pause between two attempts of a salvage, in ms.
+/// Pause between attempts to send records salvaged from a removed node's disk, in ms.
 pub const SALVAGE_PAUSE_MS: u64 = 500;
 
 /// Default rate for scrubbing sealed segments, in bytes/s a shard: a hundredth of what a disk does, and a partition of
@@ -111,7 +112,7 @@ pub const SCRUB_BYTES_PER_S: u64 = 8 << 20;
 /// Default for how often every sealed segment is scrubbed, in ms: a day.
 pub const SCRUB_EVERY_MS: u64 = 24 * 3_600_000;
 
-/// Default for how many Raft entries a snapshot takes the place of: some MiB of log at the most.
+/// Default number of Raft entries between snapshots: at most a few MiB of log.
 pub const SNAPSHOT_ENTRIES: u64 = 4_096;
 /// Allowed range of Raft entries between snapshots: each snapshot writes all metadata, and startup replays the entries
 /// after it.

@@ -91,7 +91,8 @@ pub(crate) async fn require_feature(
     faults::require_feature(&ctx.state(), feature, what)
 }
 
-/// As [`lookup`], for a call that may name a partition: one that is not known here may have been added through another node.
+/// Finds a topic by name, like [`lookup`]. A locally unknown partition also causes a read barrier, since it may have
+/// been added through another node.
 pub(crate) async fn lookup_with_partition(
     ctx: &NodeContext,
     name: &str,

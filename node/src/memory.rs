@@ -61,7 +61,7 @@ pub(crate) struct ShardMemory {
     pool: Rc<Pool>,
     users: RefCell<HashMap<String, User>>,
     seats: RefCell<Vec<Weak<ConnectionSlot>>>,
-    /// What this shard has added to the gauges: the shares of the pool, and the caches.
+    /// This shard's last published memory usage, for each share of the budget and for the caches.
     published: [Cell<u64>; MemoryShare::ALL.len() + 1],
 }
 
@@ -185,7 +185,7 @@ impl ShardMemory {
         Ok(())
     }
 
-    /// Brings this shard's part of the gauges up to date.
+    /// Updates the memory usage gauges with this shard's current usage.
     pub(crate) fn publish_metrics(&self, ctx: &NodeContext) {
         let gauges = &ctx.metrics.memory;
         let of_pool = MemoryShare::ALL.map(|(share, name)| (name, self.pool.used(share)));
@@ -217,7 +217,7 @@ impl ShardMemory {
         }
     }
 
-    /// Wakes waiters, reports shortages, and closes connections that keep others waiting.
+    /// During a memory shortage: wakes waiting tasks, logs the shortage, and closes stalled connections.
     async fn keep(self: Rc<Self>, ctx: Arc<NodeContext>) {
         let (mut looked_at, mut logged_at) =
             (None::<Instant>, [None::<Instant>; MemoryShare::ALL.len()]);
@@ -271,7 +271,7 @@ impl ShardMemory {
         );
     }
 
-    /// Closes stalled connections, largest first, until their share is half empty.
+    /// Closes stalled connections, those with the most memory first, until their share of the budget is half free.
     fn close_stalled(&self, ctx: &NodeContext, was_watched: bool) {
         const HELD: [MemoryShare; 2] = [MemoryShare::Requests, MemoryShare::Answers];
         let mut stalled = self.seats();
@@ -308,7 +308,7 @@ impl ShardMemory {
         }
     }
 
-    /// Closes the connections whose login has ended.
+    /// Closes the connections whose login is no longer valid, as when their user is deleted.
     async fn close_deleted(self: Rc<Self>, ctx: Arc<NodeContext>) {
         let mut meta = ctx.meta.clone();
         if ctx.config.security.access != crate::config::AccessMode::Required {
@@ -332,7 +332,7 @@ impl ShardMemory {
             };
             ended.retain(has_ended);
             for seat in ended {
-                // A new login on the connection, or a call of another session, admits it again.
+                // Revoke the connection's admission. A new login, or a call of another session on it, restores that.
                 seat.admitted.take();
                 let seat = Rc::downgrade(&seat);
                 crate::task::spawn("closing a deleted user's connection", async move {

@@ -32,13 +32,13 @@ pub enum ProposeError {
     /// The command was certainly not proposed: no leader is known or reachable. Safe to send again.
     #[error("no leader can be reached now: {reason}")]
     Unavailable {
-        /// The cause.
+        /// Why the command could not be proposed.
         reason: String,
     },
     /// The command may or may not be applied, now or later. Check after a read barrier before undoing anything.
     #[error("the outcome is unknown: {reason}")]
     Unknown {
-        /// The cause.
+        /// Why the proposal's outcome is unknown.
         reason: String,
     },
     /// This node is not the leader (answers to peers only; local proposals are forwarded).
@@ -55,7 +55,7 @@ pub type ProposeResult = Result<(RaftIndex, Reply), ProposeError>;
 /// A node's heartbeat to the leader.
 #[derive(Clone, Debug)]
 pub struct NodeHeartbeat {
-    /// Sender.
+    /// The node that sends the heartbeat.
     pub node: NodeId,
     /// Identifies the current run of the sender's process.
     pub incarnation: NodeIncarnation,
@@ -71,24 +71,24 @@ pub struct NodeHeartbeat {
     pub disk_used_bytes: u64,
     /// Owned partitions that cannot be opened, written or read.
     pub failed_partitions: u32,
-    /// Bytes of owned partitions, for the planner.
+    /// The size of each partition that the sender owns, for the rebalance planner.
     pub partition_bytes: Vec<(PartitionKey, u64)>,
-    /// The sender's cluster, if it knows.
+    /// The id of the sender's cluster, if the sender knows it.
     pub cluster: Option<ClusterId>,
-    /// Undispatched records that can go to dead owners only, by owner.
+    /// For each dead node, how many records in the sender's ingress WALs can be forwarded only to that node.
     pub waiting_for: Vec<(NodeId, u64)>,
 }
 
 /// The leader's answer to a heartbeat.
 #[derive(Clone, Copy, Debug)]
 pub struct HeartbeatResponse {
-    /// Commit index at the leader; the lease counts once it is applied at the sender (R10).
+    /// The leader's Raft commit index. The node's move lease is valid only once it has applied this index (R10).
     pub commit: RaftIndex,
     /// Duration of the move lease, counted from when the heartbeat was sent, in ms; 0 renews nothing (R11).
     pub lease_ms: u32,
     /// The leader's term.
     pub term: RaftTerm,
-    /// Whether this incarnation is registered; if not, the sender registers again.
+    /// Whether the leader has registered this run of the node's process; if not, the node registers again.
     pub registered: bool,
     /// The leader's wall clock; 0 from releases that do not tell it.
     pub time: narad_core::ids::WallMs,
@@ -99,19 +99,19 @@ pub struct HeartbeatResponse {
 pub struct JoinRequest {
     /// The node's id.
     pub node: NodeId,
-    /// Cap'n Proto listener.
+    /// The address of the node's Cap'n Proto RPC listener.
     pub addr: String,
-    /// Bulk listener.
+    /// The address of the node's listener for bulk partition copies.
     pub bulk_addr: String,
-    /// Admin port or empty.
+    /// The address of the node's HTTP listener; empty if it has none.
     pub http_addr: String,
     /// Identifies this run of the node's process.
     pub incarnation: NodeIncarnation,
     /// Identity of the data directory.
     pub disk: u64,
-    /// Shard executors.
+    /// The number of shard threads on the node.
     pub shards: u32,
-    /// Program version.
+    /// The Narad release that the node runs.
     pub version: String,
     /// The node was started as a founder on an empty disk; a cluster that it did not found refuses it.
     pub founder: bool,
@@ -119,66 +119,66 @@ pub struct JoinRequest {
     pub heritage: MetadataProvenance,
 }
 
-/// A request to the control core. Views (members, plan, decommission checks) are structs of the wire crate's client,
-/// so that they are printed as they are sent.
+/// A request to the control core, the thread that runs Raft. Status responses use the client library's structs, so
+/// that they are printed as they are sent.
 pub enum ControlRequest {
     /// A Raft message of a peer.
     Raft {
         /// The peer that sent the message.
         sender: Arc<PeerIdentity>,
-        /// Kind, as the Raft layer numbers them.
+        /// The type code of the Raft message.
         kind: u16,
-        /// Body.
+        /// The encoded Raft message.
         body: Vec<u8>,
-        /// The sender's cluster, if it knows.
+        /// The id of the sender's cluster, if the sender knows it.
         cluster: Option<ClusterId>,
-        /// Answer body.
+        /// Receives the encoded Raft response.
         answer: ReplySender<Result<Vec<u8>, WireFault>>,
     },
-    /// A connection of a peer that is for the control core, accepted by a shard.
+    /// Take over a peer's control-plane connection from the shard that accepted it.
     Connection {
-        /// Its socket.
+        /// The socket of the peer's connection.
         socket: OwnedFd,
     },
-    /// A command of this node: forwarded to the leader, retried while that is certainly safe, and
-    /// answered after it is applied on this node too.
+    /// Propose a metadata command from this node: it is forwarded to the Raft leader, retried while that is certainly
+    /// safe, and answered after it is applied on this node too.
     Propose {
-        /// The command.
+        /// The metadata command to propose to Raft.
         command: Command,
         /// The response channel.
         answer: ReplySender<ProposeResult>,
     },
     /// A command that a peer forwards; answered with NotLeader when this node does not lead.
     ProposeHere {
-        /// The command.
+        /// The metadata command to propose to Raft.
         command: Command,
         /// The response channel.
         answer: ReplySender<ProposeResult>,
     },
-    /// A barrier through the leader; when answered, everything committed before is applied here.
+    /// Run a Raft read barrier: once it is answered, everything committed before it is applied on this node.
     Barrier {
         /// The log index that the barrier waited for.
         answer: ReplySender<Result<RaftIndex, ProposeError>>,
     },
     /// A peer asks the leader for the read index, for its read barrier.
     ReadIndexHere {
-        /// The read index.
+        /// Receives the Raft index that the peer must apply before it reads.
         answer: ReplySender<Result<RaftIndex, ProposeError>>,
     },
-    /// A peer's heartbeat, at the leader.
+    /// Handle a peer's heartbeat on the Raft leader.
     Beat {
-        /// The heartbeat.
+        /// The status that the peer reports in its heartbeat.
         beat: NodeHeartbeat,
         /// The peer that sent the heartbeat.
         sender: Arc<PeerIdentity>,
         /// The response channel.
         answer: ReplySender<Result<HeartbeatResponse, ProposeError>>,
     },
-    /// A process registers or joins, at the leader.
+    /// Ask the leader to add a new node to the cluster, or to register a restarted one.
     Join {
         /// The node's identity and addresses.
         request: JoinRequest,
-        /// Log index of the registration.
+        /// Receives the Raft log index at which the node was registered.
         answer: ReplySender<Result<RaftIndex, WireFault>>,
     },
     /// List the members with their roles, partition counts and removal blockers.
@@ -188,23 +188,23 @@ pub enum ControlRequest {
     },
     /// Show the moves that the planner would start now, and what blocks others.
     Plan {
-        /// As if this node were draining.
+        /// Plan the moves as if this node were being decommissioned.
         draining: Option<NodeId>,
         /// The response channel.
         answer: ReplySender<Result<narad_wire::client::PlanView, WireFault>>,
     },
     /// Preview the data that forgetting a dead node would lose.
     Loss {
-        /// The dead node.
+        /// The dead node that would be removed for good.
         node: NodeId,
         /// The response channel.
         answer: ReplySender<Result<narad_wire::client::LossView, WireFault>>,
     },
     /// A peer that was restored from a backup asks the leader to remove it from Raft, so that it can rejoin.
     Restored {
-        /// The restored peer.
+        /// The peer that was restored from a backup.
         sender: Arc<PeerIdentity>,
-        /// Identity of its data directory.
+        /// The id of the restored peer's data directory.
         disk: u64,
         /// The leader's term.
         answer: ReplySender<Result<u64, WireFault>>,
@@ -214,7 +214,7 @@ pub enum ControlRequest {
         /// Sent when the transfer has finished or is impossible.
         answer: ReplySender<()>,
     },
-    /// Leadership goes to another node.
+    /// Transfer Raft leadership to the given node.
     TransferLeader {
         /// The new leader.
         to: NodeId,
@@ -227,7 +227,7 @@ pub enum ControlRequest {
 pub enum MoverRequest {
     /// Running and latest finished moves whose target is this node.
     Moves {
-        /// The moves.
+        /// Receives the running and the finished partition moves.
         answer: ReplySender<(
             Vec<narad_wire::client::MoveView>,
             Vec<narad_wire::client::MoveView>,
@@ -242,7 +242,7 @@ pub struct PeerIdentity {
     pub node: NodeId,
     /// Identifies the current run of the peer's process.
     pub incarnation: NodeIncarnation,
-    /// The node that its certificate names; `None` in clear text.
+    /// The node id in the peer's TLS certificate; `None` without TLS.
     pub certified: Option<NodeId>,
 }
 

@@ -2,7 +2,7 @@
 //!
 //! A handler's fault goes into the result's `error` field, so no call ends its connection.
 
-/// What a handler returns. It has written its results if it returns `Ok`.
+/// The result of an RPC handler. `Ok` means that it has filled in the response.
 pub(crate) type RpcResult = Result<(), narad_wire::error::WireFault>;
 
 /// Each `method => handler` calls `handler(&server, params, &mut results)`. `[Label]` counts the call in the metrics.

@@ -195,12 +195,12 @@ fn durations() -> Histogram {
 }
 
 fn sizes() -> Histogram {
-    // 4 KiB to 4 GiB, times four.
+    // Histogram buckets from 4 KiB to 4 GiB, each four times the last.
     Histogram::new(exponential_buckets(4_096.0, 4.0, 11))
 }
 
 fn long_durations() -> Histogram {
-    // 10 ms to about 5.8 h, times two.
+    // Histogram buckets from 10 ms to about 5.8 h, each twice the last.
     Histogram::new(exponential_buckets(0.01, 2.0, 22))
 }
 
@@ -253,7 +253,7 @@ impl Metrics {
             .observe(time);
     }
 
-    /// Notes the way in which this node sends segments.
+    /// Sets the metric that shows whether this node sends segments with `splice` or with read and send.
     pub fn set_copy_path(&self, path: &'static str) {
         self.copy_path.get_or_create(&PathLabel { path }).set(1);
     }

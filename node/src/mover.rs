@@ -70,11 +70,11 @@ pub struct UnstartedMover {
     index: usize,
     inbound: Arc<InboundMoves>,
     moves: mpsc::UnboundedReceiver<TargetMove>,
-    /// Only the first mover receives requests.
+    /// The channel of status requests. Of the node's mover threads, only the first has it.
     requests: Option<mpsc::Receiver<MoverRequest>>,
 }
 
-/// The node's movers.
+/// Creates the node's movers, the executors that copy partitions to this node.
 #[must_use]
 pub fn create_movers(
     ctx: &Arc<NodeContext>,
@@ -152,7 +152,7 @@ async fn lead(
     mover: &Rc<Mover>,
     mut requests: mpsc::Receiver<MoverRequest>,
 ) -> Result<(), MoverError> {
-    // Installed copies whose ownership change is unknown, and whose task has not begun.
+    // Partition copies that were installed before the restart, with an unknown ownership change and no task yet.
     let mut unresolved = find_installed(&mover.root).await?;
     let mut meta = mover.ctx.meta.clone();
     let mut confirmed = mover.ctx.confirmed.clone();
@@ -208,7 +208,7 @@ async fn next_value<T>(values: &mut watch::Receiver<T>) {
     }
 }
 
-/// Finds the copies that still carry an install mark.
+/// Finds the partition copies on disk whose marker file shows that a move installed them and has not finished.
 async fn find_installed(root: &Path) -> Result<Vec<InstalledCopyAtStartup>, StorageError> {
     layout::finish_deletions(root).await?;
     let mut out = Vec::new();
@@ -227,7 +227,7 @@ async fn find_installed(root: &Path) -> Result<Vec<InstalledCopyAtStartup>, Stor
 }
 
 impl Mover {
-    /// Starts a task for each unresolved install, and for each inbound move that has none.
+    /// Starts a task for each inbound move without one, and for each installed copy whose ownership change is unknown.
     fn reconcile(
         &self,
         state: &MetaState,
@@ -259,7 +259,7 @@ impl Mover {
             if self.inbound.used_concurrency(per_slot) + parts
                 > self.ctx.config.moves.max_in * per_slot
             {
-                // Reconciliation runs again when a running move ends.
+                // The limit on concurrent moves is reached. The rest are tried again when a running move ends.
                 break;
             }
             let id = self.ctx.id.clone();

@@ -18,7 +18,7 @@ fn topic(id: TopicId) -> Option<TopicName> {
     Some(applied.as_ref()?.topics.get(&id)?.name.clone())
 }
 
-/// A partition as `orders/3`. That of a deleted topic keeps its number.
+/// Formats a partition as `orders/3`. A deleted topic is shown by its numeric id.
 pub(crate) fn partition(key: PartitionKey) -> String {
     topic(key.topic).map_or_else(
         || key.to_string(),
@@ -26,15 +26,15 @@ pub(crate) fn partition(key: PartitionKey) -> String {
     )
 }
 
-/// The topic of the first field of a log line whose value begins as in `t5/0`.
+/// Finds the first partition id such as `t5/0` in a log line's fields, and returns its topic's name.
 pub(crate) fn topic_in_log_line(line: &str) -> Option<TopicName> {
-    // On a terminal, a colour code ends before the value.
+    // In coloured terminal logs, an ANSI reset code stands between the `=` and the field's value.
     let values = line.split("=t").skip(1).chain(line.split("[0mt").skip(1));
     let mut ids = values.filter_map(|value| value.split_once('/')?.0.parse().ok());
     topic(TopicId(ids.next()?))
 }
 
-/// Longest name of anything, in bytes.
+/// Longest name of any kind, such as a topic's or a user's, in bytes.
 pub(crate) const NAME_MAX_BYTES: usize = 255;
 
 /// Makes a client-supplied name safe to quote: limits its length and hides any token.

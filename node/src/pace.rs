@@ -34,7 +34,7 @@ fn bucket(us: u64) -> usize {
     (doubling * SUB_BUCKETS + step).min(BUCKETS - 1)
 }
 
-/// The upper bound of a bucket.
+/// The upper bound of a latency histogram bucket, in microseconds.
 fn upper_us(bucket: usize) -> u64 {
     let (doubling, step) = (bucket / SUB_BUCKETS, (bucket % SUB_BUCKETS) as u64);
     ((SUB_BUCKETS as u64 + step + 1) << doubling) / SUB_BUCKETS as u64
@@ -81,7 +81,7 @@ pub struct SharedThrottleState {
     pub foreground: LatencyHistogram,
     /// Bytes received by throttled inbound copies.
     pub received_bytes: AtomicU64,
-    /// The longest range that inbound copies have read from in this window.
+    /// The longest segment byte range that inbound moves have read from in the throttle's current window.
     pub longest_range_bytes: AtomicU64,
     /// The rate limit, for inbound and for outbound copies each; 0 means unlimited.
     pub limit_bytes_per_s: AtomicU64,
@@ -89,7 +89,7 @@ pub struct SharedThrottleState {
     pub in_flight_bytes: AtomicU64,
     /// Whether copy threads run at low CPU priority, except for a frozen partition.
     pub low_priority: AtomicBool,
-    /// Serializes the disk reads and writes of all copies while the foreground is being protected.
+    /// Serializes the disk I/O of all partition copies while the throttle protects the clients' latency.
     pub disk_lock: Arc<Mutex<()>>,
 }
 

@@ -26,10 +26,10 @@ use std::path::{Path, PathBuf};
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
-/// The record counts of a salvage.
+/// How many records of a removed node's disk were recovered, dropped or lost.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct SalvageCounts {
-    /// Records that the cluster has durably now.
+    /// Salvaged records that the cluster has now stored durably.
     pub records: u64,
     /// Records that were dropped because their topic is deleted.
     pub unwanted: u64,
@@ -63,7 +63,7 @@ pub enum SalvageError {
          a member of it; nothing was handed over"
     )]
     NotRemoved {
-        /// The node whose disk it is.
+        /// The node whose disk is being salvaged.
         node: NodeId,
     },
     /// The disk belongs to a different cluster than the one that was contacted.
@@ -72,7 +72,7 @@ pub enum SalvageError {
          of an older release cannot recognise; nothing was handed over"
     )]
     OtherCluster {
-        /// The node whose disk it is.
+        /// The node whose disk is being salvaged.
         node: NodeId,
     },
     /// The cluster has permanently refused a record.
@@ -80,9 +80,9 @@ pub enum SalvageError {
         "a record of topic {topic} is refused for good ({fault}); it and those behind it in its log are still on the disk"
     )]
     Refused {
-        /// The topic.
+        /// The topic that refused the salvaged record.
         topic: String,
-        /// The cluster's error.
+        /// The error with which the cluster refused the salvaged record.
         fault: Box<WireFault>,
     },
     /// An operating system or internal error.
@@ -127,7 +127,7 @@ pub fn run(
             topics: None,
         };
         let (mut handed, mut refused) = (SalvageCounts::default(), None);
-        // A record that one topic refuses does not hold up the other logs.
+        // If one topic refuses a salvaged record, the salvage continues with the other logs.
         let mut count = |outcome| {
             match outcome {
                 Ok(more) => handed += more,
@@ -168,9 +168,9 @@ struct Salvage {
     client: Client<Glommio>,
     /// The node that the disk belongs to.
     node: NodeId,
-    /// The cluster that the disk names.
+    /// The cluster id stored on the salvaged disk.
     cluster: Option<ClusterId>,
-    /// That cluster was restored from another one, which has the same node and topic ids.
+    /// Whether the disk's cluster was restored from another cluster, which has the same node and topic ids.
     renamed: bool,
     /// The node's data directory.
     root: PathBuf,
@@ -213,7 +213,7 @@ impl Salvage {
             }
             for ((topic, partition, pinned), group) in groups {
                 let (seqs, records): (Vec<WalSeq>, Vec<Record>) = group.into_iter().unzip();
-                // Unless the entry is pinned, its partition was only a preference.
+                // Unless the WAL entry is pinned to its partition, the cluster may choose another one.
                 let named = pinned.then_some(partition);
                 *handed += self.hand_over(topic, named, records).await?;
                 wal.done(&seqs);
@@ -285,7 +285,7 @@ impl Salvage {
         Ok(())
     }
 
-    /// Produces records until each is durable somewhere.
+    /// Produces salvaged records to the cluster, and retries until each is confirmed durable.
     async fn hand_over(
         &mut self,
         topic: TopicId,
@@ -385,7 +385,7 @@ impl Salvage {
     }
 }
 
-/// The topics of the cluster that this node was removed from, or lost with its quorum.
+/// Returns the cluster's topics, if it confirms that it removed this node or lost it in a quorum recovery.
 fn confirmed(
     node: &NodeId,
     view: FarewellView,
@@ -399,7 +399,7 @@ fn confirmed(
         .collect())
 }
 
-/// Waits before the next attempt, or gives up.
+/// Sleeps before the salvage's next retry, or fails with `error` once the deadline has passed.
 async fn pause(until: Instant, error: WireError) -> Result<(), SalvageError> {
     if Instant::now() >= until {
         return Err(error.into());

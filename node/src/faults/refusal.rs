@@ -8,7 +8,7 @@ use narad_core::meta::{Refusal, Reply};
 use narad_core::planner::Size;
 use narad_wire::error::{ErrorCode, WireFault};
 
-/// The index of a command that took effect, or its refusal as a fault.
+/// Returns the Raft index of a metadata command that took effect, or its refusal as an error for the client.
 pub(crate) fn applied_index_or_fault(reply: Reply) -> Result<RaftIndex, WireFault> {
     match reply {
         Reply::Done { index } => Ok(index),
@@ -16,7 +16,7 @@ pub(crate) fn applied_index_or_fault(reply: Reply) -> Result<RaftIndex, WireFaul
     }
 }
 
-/// A refusal as a fault.
+/// Converts the refusal of a metadata command into an error for the client.
 pub(crate) fn fault(refusal: &Refusal) -> WireFault {
     let detail = serde_json::to_string(refusal).unwrap_or_default();
     let code = match refusal {

@@ -55,7 +55,7 @@ const fn default_max() -> usize {
 pub(super) struct LeasesQuery {
     #[serde(flatten)]
     params: LeaseParams,
-    /// Most records; cut to 10,000.
+    /// Most records to lease; capped at 10,000.
     #[serde(default = "default_max")]
     max: usize,
 }
@@ -77,7 +77,7 @@ pub(super) struct ReplayQuery {
     /// The first offset. The response is empty only at the end of the partition.
     #[serde(default)]
     offset: u64,
-    /// Most records; cut to 10,000.
+    /// Most records to read; capped at 10,000.
     #[serde(default = "default_max")]
     max: usize,
 }

@@ -16,20 +16,20 @@ use std::marker::PhantomData;
 const LINES: &str = "application/x-ndjson";
 
 pub(super) trait Input: Sized {
-    /// `None` if the route takes no body.
+    /// The size limit of the request body; `None` if the route takes no body.
     const MAX_BYTES: Option<usize>;
     /// The field names that this JSON body accepts.
     fn names(elsewhere: AllOptionsFn) -> AcceptedNames {
         AcceptedNames::of(&Value::Null, &[], elsewhere)
     }
     fn read(body: Bytes, names: &'static AcceptedNames) -> HandlerResult<Self>;
-    /// OpenAPI's `content`.
+    /// Describes this request body as an OpenAPI `content` object.
     fn content(schemas: &mut SchemaGenerator) -> Value;
 }
 
 pub(super) trait Output {
     fn into_reply(self) -> Reply;
-    /// Each status with OpenAPI's `content`.
+    /// Lists each HTTP status of this response with its OpenAPI `content` object.
     fn responses(schemas: &mut SchemaGenerator) -> Vec<(u16, Value)>;
 }
 
@@ -37,7 +37,7 @@ pub(super) fn content<T: JsonSchema>(media: &str, schemas: &mut SchemaGenerator)
     json!({ media: { "schema": schemas.subschema_for::<T>() } })
 }
 
-/// The query of a route that takes none.
+/// The query string of a route without parameters.
 #[derive(Deserialize, JsonSchema)]
 pub(super) struct NoQuery {}
 

@@ -1,4 +1,4 @@
-//! A request as a route sees it.
+//! The HTTP request context that route handlers get, and helpers that read its body and headers.
 
 use super::bodies::{Input, Output};
 use super::connection::Connection;
@@ -22,7 +22,7 @@ pub(super) struct Call<'a> {
     pub(super) head: &'a Parts,
     /// The values of the route's path parameters, such as `{topic}`.
     pub(super) args: Vec<&'a str>,
-    /// The path began with [`super::go::PREFIX`].
+    /// Whether the URL path began with [`super::go::PREFIX`], which selects responses for Go Narad clients.
     pub(super) go: bool,
     /// The operation for which the caller must be authorised.
     pub(super) operation: Operation,
@@ -52,7 +52,7 @@ impl Call<'_> {
                 let (body, charge) = self.read(body, max_bytes).await?;
                 (body, Bytes::new(), charge)
             }
-            // The reason of a nack may be a whole traceback.
+            // Allow a larger body here, because the reason of a nack may be a whole traceback.
             None if !is_small && takes.takes_reason() => {
                 let (parameters, charge) = self.read(body, limits::JSON_MAX_BYTES).await?;
                 (Bytes::new(), parameters, charge)
@@ -74,7 +74,7 @@ impl Call<'_> {
             .into_reply())
     }
 
-    /// Reads a body, once its caller may use the route and there is room for it.
+    /// Reads the request body, once the caller is authorised for the route and the memory budget has room.
     async fn read(
         &self,
         body: Incoming,
@@ -84,7 +84,7 @@ impl Call<'_> {
             .set_client_timeout(Some(limits::BODY_TIMEOUT));
         let api = self.api().await?;
         match (self.operation, self.args.first()) {
-            // The body names the topic, or may ask for a dry run.
+            // Only a basic permission can be checked yet: the unread body names the topic, or may ask for a dry run.
             (Operation::CreateTopic | Operation::Order, _) => {
                 api.precheck(Operation::Look, "").await?
             }
@@ -93,7 +93,7 @@ impl Call<'_> {
         read_body(&api, body, max_bytes).await
     }
 
-    /// Counts a call of the data plane.
+    /// Counts a data-plane request, such as a produce or ack, in the metrics by its outcome.
     pub(super) fn count_in_metrics<T>(
         &self,
         call: crate::metrics::Call,
@@ -129,7 +129,7 @@ pub(super) async fn read_body(
             if whole.is_empty() && body.is_end_stream() {
                 return Ok(data);
             }
-            // Pages that are never written cost nothing, and growing would copy them.
+            // Allocate for the largest possible body: untouched memory pages cost nothing, and growing would copy.
             whole.reserve_exact(most_bytes as usize - whole.len());
             whole.extend_from_slice(&data);
         }
@@ -142,7 +142,7 @@ pub(super) async fn read_body(
     Ok((whole, charge))
 }
 
-/// The body of a route that takes only parameters.
+/// Reads the small request body of a route that takes only parameters.
 async fn read_parameters(body: Incoming) -> HandlerResult<Bytes> {
     if body.is_end_stream() {
         return Ok(Bytes::new());
@@ -164,7 +164,8 @@ async fn read_parameters(body: Incoming) -> HandlerResult<Bytes> {
     }
 }
 
-/// A compressed record would be stored without the header that says so. Other values pass: some clients name a charset there.
+/// Refuses a `Content-Encoding` that names a compression, since the record would be stored without that header. Other
+/// values pass: some clients name a charset there.
 pub(super) fn refuse_compression(headers: &HeaderMap) -> HandlerResult<()> {
     const CODINGS: [&str; 10] = [
         "gzip",

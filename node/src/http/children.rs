@@ -1,4 +1,4 @@
-//! The fan-out routes.
+//! The HTTP routes that list, attach and detach child topics, which get a copy of each record of their parent.
 
 use super::bodies::{Json, NoQuery};
 use super::call::Call;
@@ -44,7 +44,7 @@ pub(super) struct AttachRequest {
     child: String,
     #[serde(default)]
     delay_ms: u64,
-    /// The child also gets what the parent still holds.
+    /// The child topic also gets the records that its parent already stores.
     #[serde(default)]
     from_start: bool,
 }

@@ -141,7 +141,7 @@ pub(super) async fn loss(call: &Call<'_>, _: NoQuery, (): ()) -> HandlerResult<J
 
 #[derive(Deserialize, JsonSchema)]
 pub(super) struct ForgetQuery {
-    /// Must be `true`.
+    /// Must be `true`, to accept that the dead node's records are lost.
     #[serde(default)]
     accept_loss: bool,
     /// `deaths` from the loss report. The request is refused if the node has been alive since.

@@ -41,7 +41,7 @@ pub(super) struct Connection {
     seat: Rc<ConnectionSlot>,
     socket: RawFd,
     opening: ShardReady,
-    /// For requests without an `Authorization` header.
+    /// The anonymous API session, for requests without an `Authorization` header.
     anonymous: OnceCell<Rc<Api>>,
     /// The latest login, so that a password is hashed once a connection.
     session: RefCell<Option<(HeaderValue, Rc<Api>)>>,
@@ -153,7 +153,7 @@ impl Connection {
         api: &Api,
         request: ConsumeCall,
     ) -> Result<(TopicId, Vec<DeliveredRecord>), WireFault> {
-        // Only a call that has waited pays for a timer and for a look at the socket.
+        // Only a consume that has to wait for records starts a timer and checks the socket for a disconnect.
         let has_waited = Cell::new(false);
         let hung_up = async {
             has_waited.set(true);
@@ -183,7 +183,7 @@ impl Connection {
         }
     }
 
-    /// Sets the timeout for the client's next step.
+    /// Sets how long the HTTP client may take for its next step, such as sending a request or a body.
     pub(super) fn set_client_timeout(&self, time: Option<Duration>) {
         self.deadline.set(time.map(|time| Instant::now() + time));
     }
@@ -207,7 +207,7 @@ impl Connection {
             if left.is_zero() {
                 return;
             }
-            // The deadline may move closer meanwhile.
+            // Sleep in short steps, because the connection's deadline may be moved earlier meanwhile.
             sleep(left.min(limits::FIRST_REQUEST_TIMEOUT)).await;
         }
     }

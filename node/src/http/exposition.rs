@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 const OPEN_METRICS: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
 const PROMETHEUS: &str = "text/plain; version=0.0.4; charset=utf-8";
 
-/// Content type and body for an `Accept` header in lower case.
+/// Chooses the metrics format for a lower-case `Accept` header, and returns the content type and body.
 pub(super) fn negotiate(accept: &str, open_metrics: String) -> (&'static str, String) {
     let plain = weight(accept, ["*/*", "text/*", "text/plain"]);
     let open = weight(
@@ -21,7 +21,7 @@ pub(super) fn negotiate(accept: &str, open_metrics: String) -> (&'static str, St
     }
 }
 
-/// The `q` of the most specific of these ranges that is named, and how specific that is.
+/// The `q` weight that an `Accept` header gives the most specific of these media ranges, and that specificity.
 fn weight(accept: &str, ranges: [&str; 3]) -> (f32, usize) {
     let named = accept.split(',').filter_map(|entry| {
         let mut parts = entry.split(';').map(str::trim);
@@ -35,7 +35,8 @@ fn weight(accept: &str, ranges: [&str; 3]) -> (f32, usize) {
         .unwrap_or_default()
 }
 
-/// Version 0.0.4 describes a counter under the name of its samples, and knows neither units nor an end mark.
+/// Converts OpenMetrics text to Prometheus' format 0.0.4, which describes a counter under the name of its samples, and
+/// has neither units nor an end mark.
 fn prometheus(open_metrics: &str) -> String {
     let counters: BTreeSet<&str> = open_metrics
         .lines()

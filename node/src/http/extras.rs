@@ -37,7 +37,7 @@ pub(crate) fn print_headers(extras: ExtrasRef<'_>) -> Option<BTreeMap<String, He
     Some(all.collect::<BTreeMap<_, _>>()).filter(|all| !all.is_empty())
 }
 
-/// The `headers` of a line. A map would hide a repeated name.
+/// The record headers in a JSON input line. They are a list, so that a repeated name is detected.
 #[derive(Default, JsonSchema)]
 #[schemars(with = "HeaderForms")]
 pub(super) struct GivenHeaders<'a>(Vec<(String, Cow<'a, RawValue>)>);

@@ -21,7 +21,7 @@ pub(crate) fn detect_compression(bytes: &[u8]) -> Option<&'static str> {
     }
 }
 
-/// Bytes that must be JSON, as text.
+/// Decodes a JSON input as UTF-8. The error says if the input is compressed.
 pub(crate) fn text(bytes: &[u8]) -> Result<&str, InputError> {
     narad_wire::text::utf8(bytes).map_err(|why| match detect_compression(bytes) {
         Some(name) => InputError::new(
@@ -38,17 +38,17 @@ pub(crate) fn text(bytes: &[u8]) -> Result<&str, InputError> {
     })
 }
 
-/// Files that were joined have byte order marks between their objects.
+/// Skips white space and byte order marks, which concatenated files have between their JSON objects.
 pub(super) fn skip_blanks(text: &str) -> &str {
     text.trim_start_matches([' ', '\t', '\r', '\n', '\u{feff}'])
 }
 
-/// Reads the objects of one request or batch.
+/// Parses the JSON objects of one request or batch, and checks their field names.
 pub(crate) struct Reader {
     names: &'static AcceptedNames,
     /// Caches whether each unknown field name is ignored or refused, since the lines of a batch repeat them.
     seen: HashMap<String, Option<InputError>>,
-    /// Why reading was stopped. Serde's own error carries only a text.
+    /// The structured error that stopped parsing, kept here because serde's own error carries only a string.
     refusal: Option<InputError>,
     /// The field whose value could not be read.
     field: Option<String>,
@@ -97,7 +97,7 @@ impl Reader {
         ))
     }
 
-    /// Objects, or arrays of them, with any white space between. Reading stops behind the first object beyond `most`.
+    /// Parses a sequence of JSON objects, or arrays of them. Stops as soon as there are more than `most` objects.
     pub(super) fn parse_objects<'a, T: Deserialize<'a>>(
         &mut self,
         text: &'a str,
@@ -124,7 +124,7 @@ impl Reader {
         Ok(all)
     }
 
-    /// Names the cause of an error in `text`, which follows `before`.
+    /// Turns a JSON parse error in `text` into a message for the user. `before` is the input that precedes `text`.
     fn explain(&mut self, error: &serde_json::Error, before: &str, text: &str) -> InputError {
         if let Some(refusal) = self.refusal.take() {
             return refusal;
@@ -219,7 +219,7 @@ impl<'de, T: Deserialize<'de>> Visitor<'de> for Object<'_, T> {
     }
 }
 
-/// Adds the objects of an array to a list, up to the first beyond a bound.
+/// A serde visitor that appends the objects of a JSON array to a list, and stops once a limit is exceeded.
 struct Array<'r, T>(&'r mut Reader, &'r mut Vec<T>, usize);
 
 impl<'de, T: Deserialize<'de>> Visitor<'de> for Array<'_, T> {

@@ -1,6 +1,6 @@
 //! The error for a request or input line that cannot be parsed.
 
-/// Characters of a user's text that a message quotes.
+/// Most characters of a user's input that an error message quotes.
 const QUOTED_CHARS: usize = 64;
 
 /// A parse error, with a hint on how to fix the input.

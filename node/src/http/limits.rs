@@ -10,7 +10,7 @@ pub(super) const HEADERS_MAX: usize = 64;
 pub(super) const DISCONNECT_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Longest parser error message that a response quotes.
 pub(super) const REASON_MAX_BYTES: usize = 1 << 10;
-/// Largest read buffer of a connection, and so the most of an endless head that is read.
+/// Largest read buffer of an HTTP connection, which also limits how much of an oversized request head is read.
 pub(super) const BUFFER_MAX_BYTES: usize = 64 << 10;
 /// Largest body of a route which takes only parameters.
 pub(super) const PARAMETERS_MAX_BYTES: usize = 4 << 10;
@@ -29,7 +29,7 @@ pub(super) const BODY_TIMEOUT: Duration = Duration::from_secs(30);
 pub(super) const OFFSET_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Largest JSON body.
 pub(super) const JSON_MAX_BYTES: usize = 1 << 20;
-/// Largest body of lines: the largest batch, with room for base64 and field names.
+/// Largest JSON Lines request body: the largest batch, with room for base64 and field names.
 pub(super) const LINES_MAX_BYTES: usize = 2 * narad_wire::limits::BATCH_MAX_BYTES;
 
 const _: () = assert!(HEAD_MAX_BYTES < BUFFER_MAX_BYTES);

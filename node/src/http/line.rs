@@ -12,7 +12,7 @@ use serde::{Deserialize, Deserializer};
 use serde_json::value::RawValue;
 use std::borrow::Cow;
 
-/// The fields of records that either interface prints. Such lines can be sent back as they are.
+/// The JSON fields that HTTP and the command line print for a record. Produce accepts them, so output can be resent.
 pub(super) const OUTPUT_FIELDS: &[&str] = &[
     "topic",
     "partition",
@@ -44,7 +44,7 @@ pub(crate) struct NewRecord<'a> {
     key_encoding: Option<Encoding>,
     /// The key's bytes in hexadecimal.
     key_hex: Option<String>,
-    /// A string is stored as its text, other JSON as it is written.
+    /// The payload: a string is stored as its text, other JSON as it is written.
     #[serde(
         borrow,
         default,
@@ -58,14 +58,14 @@ pub(crate) struct NewRecord<'a> {
     value: Option<&'a RawValue>,
     /// The payload's bytes in hexadecimal.
     value_hex: Option<String>,
-    /// Default: the node's clock.
+    /// The record's timestamp; default: the node's clock.
     timestamp_ms: Option<u64>,
     /// The same as `timestamp_ms`.
     time_ms: Option<u64>,
     /// Names and values: a string, or `{"base64":"…"}` for other bytes. Other JSON is stored as it is written. A list of pairs is taken too.
     #[serde(borrow)]
     headers: Option<GivenHeaders<'a>>,
-    /// Not delivered until so long from now, as in `10m`.
+    /// How long to delay the record's delivery, as in `10m`.
     #[serde(borrow)]
     delay: Option<&'a RawValue>,
     /// The same as `delay`.
@@ -91,12 +91,12 @@ pub(crate) struct NewRecord<'a> {
     timestamp: Option<&'a RawValue>,
 }
 
-/// JSON's null is a payload like any other.
+/// Deserializes JSON `null` as a present value, because it is a valid payload.
 fn even_null<'de, D: Deserializer<'de>>(from: D) -> Result<Option<&'de RawValue>, D::Error> {
     Deserialize::deserialize(from).map(Some)
 }
 
-/// The record that a line stands for.
+/// A record to produce, decoded from one JSON input line.
 pub(crate) struct DecodedRecord<'a> {
     /// The record's timestamp; 0 if the line has none.
     pub(crate) time: WallMs,
@@ -149,7 +149,7 @@ fn from_hex(name: &'static str, hex: Option<&str>) -> Result<Field<'static>, Inp
 }
 
 impl<'a> NewRecord<'a> {
-    /// `partition` is the one that the whole call names.
+    /// Validates this JSON line and decodes it into a record. `partition` is the one that the whole request names.
     pub(crate) fn decode(&self, partition: Option<u32>) -> Result<DecodedRecord<'a>, InputError> {
         let time_ms = merge_aliases([
             ("timestamp_ms", self.timestamp_ms),
@@ -206,7 +206,7 @@ impl<'a> NewRecord<'a> {
         fields
             .at
             .take_if(|at| self.offset.is_some() && *at <= crate::clock::wall_ms());
-        // A record that was read is produced again on purpose, so its id must not drop it.
+        // A consumed record is re-submitted on purpose, so its old dedup id must not make it a duplicate.
         let (_, id) = from_json(
             "dedup_id",
             self.dedup_id.filter(|_| self.offset.is_none()),

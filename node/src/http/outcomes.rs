@@ -1,4 +1,4 @@
-//! The answer to a batch: one line for each line that was sent.
+//! The HTTP response to a batch request: one JSON result line for each request line.
 
 use super::bodies::Lines;
 use super::reply::{HandlerResult, Problem};
@@ -17,7 +17,7 @@ pub(super) enum Outcome {
         #[serde(skip_serializing_if = "Option::is_none")]
         duplicate: Option<bool>,
     },
-    /// A settled lease, or a durable record on its way to the partition's owner.
+    /// Success without an offset: a lease was settled, or a record is durable and on its way to its owner.
     Done {
         ok: bool,
     },
@@ -26,7 +26,7 @@ pub(super) enum Outcome {
     },
 }
 
-/// 207 if some lines were refused. If all were, the first refusal is the answer.
+/// The response to a batch: HTTP 207 if some lines were refused. If all were, the first error is sent instead.
 pub(super) type Outcomes = Either<Lines<Outcome>, Lines<Outcome, 207>>;
 
 pub(super) fn answer(outcomes: Vec<Outcome>) -> HandlerResult<Outcomes> {

@@ -19,7 +19,7 @@ pub(super) fn encode(bytes: &[u8]) -> (String, Option<Encoding>) {
     }
 }
 
-/// A string stands for its text, or for its bytes with an encoding. Other JSON stands for itself.
+/// Decodes a key or payload from JSON: a string gives its text or its base64 bytes, and other JSON is kept verbatim.
 pub(crate) fn decode(
     value: &RawValue,
     encoding: Option<Encoding>,
@@ -32,7 +32,7 @@ pub(crate) fn decode(
         None => json.as_bytes().into(),
         Some(plain) if !plain.contains('\\') => plain.as_bytes().into(),
         Some(_) => serde_json::from_str::<String>(json)
-            // This is the only possible error in a string that the JSON parser has accepted.
+            // A lone surrogate is the only possible error in a string that the JSON parser has accepted.
             .map_err(|_| "it has half of a surrogate pair, which is no character")?
             .into_bytes()
             .into(),

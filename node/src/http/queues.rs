@@ -15,7 +15,7 @@ use serde::{Deserialize, Serialize};
 #[derive(Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub(super) struct PurgeQuery {
-    /// `true`: only count the records.
+    /// `true`: only count the records that a purge would remove.
     #[serde(default)]
     dry_run: bool,
     /// `true`: also free the dedup ids of all earlier records.
@@ -62,11 +62,11 @@ pub(super) async fn purge(
 #[derive(Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub(super) struct WhichId {
-    /// The id that the job was produced with.
+    /// The dedup id of the job to cancel.
     dedup_id: String,
-    /// Its key, if it has one.
+    /// The job's record key, if it has one.
     key: Option<String>,
-    /// Its partition, if its producer has named one.
+    /// The job's partition, if its producer has named one.
     partition: Option<u32>,
 }
 
@@ -132,13 +132,13 @@ pub(super) async fn consumers(
 #[derive(Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub(super) struct WhichJobs {
-    /// `waiting` (the default), `in_flight` or `delayed`.
+    /// The state of the jobs to list: `waiting` (the default), `in_flight` or `delayed`.
     state: Option<String>,
-    /// Only this partition.
+    /// List only the jobs of this partition.
     partition: Option<u32>,
     /// `next_page_token` of the page before.
     page_token: Option<String>,
-    /// Most records; default 100, cut to 1,000.
+    /// Most jobs per page; default 100, capped at 1,000.
     max: Option<u32>,
 }
 
@@ -146,11 +146,11 @@ pub(super) struct WhichJobs {
 struct Job {
     #[serde(flatten)]
     message: Message,
-    /// In flight: how long it has been held.
+    /// How long a job in flight has been leased.
     held_ms: u64,
-    /// Time until its lease ends, or until it is due.
+    /// Time until the job's lease expires, or until a delayed job is due.
     due_in_ms: u64,
-    /// In flight: its holder's name, user and address.
+    /// The name, user and address of the consumer that has leased the job.
     consumer: String,
     user: String,
     address: String,
@@ -159,7 +159,7 @@ struct Job {
 #[derive(Serialize, JsonSchema)]
 pub(super) struct Jobs {
     jobs: Vec<Job>,
-    /// Empty on the last page.
+    /// The token for the next page; empty on the last page.
     next_page_token: String,
     unreached: Vec<Unreached>,
 }

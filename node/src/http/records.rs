@@ -41,7 +41,7 @@ pub(super) struct Message {
     key: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     key_encoding: Option<Encoding>,
-    /// A string. Only `consume` gives a payload that is JSON as JSON.
+    /// The record's value as a string. Only `consume` embeds a JSON value as JSON.
     payload: Payload,
     #[serde(skip_serializing_if = "Option::is_none")]
     payload_encoding: Option<Encoding>,
@@ -53,10 +53,10 @@ pub(super) struct Message {
     /// The record is not delivered before this time, in ms since 1970.
     #[serde(skip_serializing_if = "Option::is_none")]
     at_ms: Option<u64>,
-    /// Bytes that are not UTF-8 are shown as U+FFFD.
+    /// The record's dedup id. Bytes that are not UTF-8 are shown as U+FFFD.
     #[serde(skip_serializing_if = "Option::is_none")]
     dedup_id: Option<String>,
-    /// Names the lease; opaque.
+    /// An opaque handle with which to ack, nack or extend the lease.
     #[serde(skip_serializing_if = "Option::is_none")]
     receipt_handle: Option<String>,
     /// Deliveries of the record, this one included.
@@ -132,11 +132,12 @@ pub(super) struct Destination {
     /// A header of the records, as `NAME=VALUE` or `Name: value`; it may be repeated.
     #[serde(default)]
     header: Vec<String>,
-    /// The records are not delivered until so long from now, as in `10m`.
+    /// How long to delay the records' delivery, as in `10m`.
     delay: Option<String>,
     /// The records are not delivered before this time: RFC 3339, or seconds or ms since 1970.
     at: Option<String>,
-    /// Of one record: within the topic's window, or with `dedup_until_done` until it is done, a further one with this key and id is not stored.
+    /// The dedup id of a single record. A repeat of its key and id is dropped within the topic's window, or with
+    /// `dedup_until_done` until the record is done.
     dedup_id: Option<String>,
 }
 
@@ -188,7 +189,7 @@ impl Destination {
     }
 
     fn extras(&self, call: &Call<'_>) -> HandlerResult<Extras> {
-        // An empty id, as from an unset variable, is refused with the record's other bounds.
+        // An empty dedup id, as from an unset variable, is refused later, when the record's limits are checked.
         let given_id = self.dedup_id.as_deref().map(str::as_bytes);
         let id = given_id.and_then(|_| raw_values(call, "dedup_id").next());
         let fields = Fields {
@@ -220,7 +221,7 @@ impl Destination {
     }
 }
 
-/// The values of a parameter as bytes. The parsed ones have lost those that are not UTF-8.
+/// The raw bytes of a query parameter's values, since the parsed strings have lost any bytes that are not UTF-8.
 pub(super) fn raw_values<'a>(
     call: &'a Call<'_>,
     name: &'a str,
@@ -291,13 +292,13 @@ pub(super) struct LeaseParams {
     wait: Option<String>,
     /// How long the lease lasts; default: the topic's.
     visibility: Option<String>,
-    /// Only this partition.
+    /// Lease only from this partition.
     partition: Option<u32>,
     /// The caller's name in the topic's `consumers`.
     consumer: Option<String>,
     /// A receipt handle to ack first; empty: none. If that fails, nothing is leased.
     ack: Option<String>,
-    /// `true`: the caller only moves the records, so a `max_leases` below 1024 does not bound it.
+    /// `true`: the caller only moves records to another topic, so a `max_leases` below 1024 does not apply.
     redrive: Option<bool>,
 }
 

@@ -42,7 +42,7 @@ struct RedriveView {
     moved_by_topic: BTreeMap<String, u64>,
     /// Counts of skipped records, by reason.
     stayed: BTreeMap<String, u64>,
-    /// Why whole partitions are left out.
+    /// The reasons why the redrive skips whole partitions.
     left_out: Vec<String>,
     /// What currently blocks the redrive.
     waits_for: Option<String>,
@@ -52,7 +52,7 @@ struct RedriveView {
 
 #[derive(Serialize, JsonSchema)]
 pub(super) struct LatestRedrive {
-    /// Null if the cluster has run none for this topic.
+    /// The topic's latest redrive; null if the cluster has run none.
     redrive: Option<RedriveView>,
 }
 

@@ -10,7 +10,7 @@ use schemars::JsonSchema;
 use serde::Serialize;
 
 pub(super) type Reply = hyper::Response<Bytes>;
-/// What a handler returns.
+/// The result of an HTTP route handler.
 pub(super) type HandlerResult<T> = Result<T, Problem>;
 
 pub(super) const JSON: &str = "application/json";
@@ -51,9 +51,9 @@ pub(super) struct Problem {
     retry_after_ms: u32,
     /// A stable error code for programs.
     code: &'static str,
-    /// What to do next.
+    /// Advice on how to fix the error.
     hint: String,
-    /// What happened.
+    /// A description of the error for people.
     message: String,
 }
 
@@ -82,7 +82,7 @@ impl Problem {
         Self::new(400, "invalid", message, hint)
     }
 
-    /// A part of the request that does not have the form which its route takes.
+    /// The HTTP 400 error for a part of the request, such as the query or body, that cannot be parsed.
     pub(super) fn unreadable(part: &str, why: impl std::fmt::Display) -> Self {
         // Truncate the parser's message, which can quote a value of any length.
         let why = why.to_string();

@@ -161,7 +161,7 @@ async fn document(
 }
 
 impl Route {
-    /// The values of its parameters, if the path is this route's.
+    /// Matches a URL path against this route, and returns the values of the path parameters.
     fn args<'a>(&self, path: &'a str) -> Option<Vec<&'a str>> {
         let mut given = path.split('/').filter(|part| !part.is_empty());
         let mut args = Vec::new();
@@ -228,7 +228,7 @@ pub(super) async fn answer(connection: &Connection, request: hyper::Request<Inco
     if go {
         reply = go::translate(template, &head.method, reply);
     }
-    // Scripts read the answers of operators' routes up to the end of the connection, so those close unless asked not to.
+    // Admin routes close the connection unless keep-alive is requested, since scripts read their responses to EOF.
     let stays = go
         || template.starts_with("/v1/topics/{topic}/")
         || header(&head.headers, "connection").contains("keep-alive");
@@ -263,7 +263,7 @@ fn check(connection: &Connection, head: &Parts, is_safe: bool) -> HandlerResult<
         .map(|(name, value)| name.as_str().len() + value.len())
         .sum();
     let excess = (url.len() + header_bytes).saturating_sub(limits::HEAD_MAX_BYTES);
-    // A long reason is cut, and must not fail its nack. The connection's buffer bounds it.
+    // A long nack reason is truncated later, so it must not trip this size limit. The read buffer bounds it.
     let mut pairs = head.uri.query().unwrap_or_default().split('&');
     if excess > 0
         && excess

@@ -1,4 +1,4 @@
-//! Numbers and booleans, which a query, a JSON body and a line take in the same notations.
+//! Parses numbers and booleans with the same notations in query strings, JSON bodies and JSON lines.
 
 use super::input_error::{InputError, quoted};
 use serde_json::Value;
@@ -7,14 +7,14 @@ use serde_json::value::RawValue;
 /// A parameter or field that is a number or a boolean.
 pub(super) struct Scalar {
     pub(super) name: String,
-    /// `None` for a boolean.
+    /// The allowed range of a numeric field; `None` for a boolean.
     range: Option<std::ops::RangeInclusive<u64>>,
     /// Whether the field is an `Option`, so that its absence differs from every value.
     optional: bool,
 }
 
 impl Scalar {
-    /// `None` if the property's JSON Schema is of another type.
+    /// Describes a field from its JSON Schema property; `None` unless it is a number or a boolean.
     pub(super) fn of((name, schema): (&String, &Value)) -> Option<Self> {
         let most = match schema["format"] == "uint32" {
             true => u32::MAX.into(),
@@ -70,7 +70,7 @@ impl Scalar {
     }
 }
 
-/// A JSON value as a query would have it.
+/// Converts a JSON value to text as in a query string, where strings have no quotes.
 pub(super) fn text_of(value: Value) -> String {
     match value {
         Value::String(text) => text,

@@ -17,7 +17,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 
-/// An answer's body. The HTTP library copies each piece into a buffer that the connection keeps.
+/// A response body that is yielded in pieces, since hyper copies each piece into a buffer that the connection keeps.
 struct Pieces(Bytes);
 
 impl Body for Pieces {
@@ -75,11 +75,11 @@ async fn serve(
     };
     accept::admit_if_authenticated(&ctx, &seat, &caller);
     let connection = Rc::new(Connection::new(ctx, caller, seat, socket, opening));
-    // In a task of its own, a request does not poll the connection's deadlines. Dropping the task ends it.
+    // Serve requests in a separate task, so that their wake-ups do not poll the deadlines. Dropping the task ends it.
     let answering = glommio::spawn_local(answer_all(connection.clone(), stream));
     let stopping = async {
         connection.finish_request_before_shutdown().await;
-        // Health probes still get answers.
+        // Keep the connection open during shutdown, so that health probes still get responses.
         std::future::pending::<()>().await;
     };
     select(

@@ -27,12 +27,12 @@ use std::cell::Cell;
 use std::sync::Arc;
 
 const TARGET: &str = "x-amz-target";
-/// The region of a call without a signature.
+/// The AWS region assumed for an unsigned SQS request.
 const DEFAULT_REGION: &str = "us-east-1";
 /// Minimum interval per thread between log lines about ignored parameters, since a client sends them with every call.
 const UNREAD_LOG_MS: u64 = 60_000;
 
-/// Whether a request is for SQS. Our own paths are never those of a queue.
+/// Whether an HTTP request is for the SQS API. Narad's own routes never overlap with SQS queue URLs.
 pub(super) fn is_call(head: &Parts) -> bool {
     let (path, query) = (head.uri.path(), head.uri.query().unwrap_or_default());
     if path.starts_with("/v1/") || !matches!(head.method, Method::GET | Method::POST) {
@@ -62,7 +62,7 @@ struct Exchange<'a> {
     unread: Option<HeaderValue>,
 }
 
-/// `checked` is the outcome of the checks that every request goes through.
+/// Handles one SQS request. `checked` is the result of the checks that all HTTP requests go through.
 pub(super) async fn answer(
     connection: &Connection,
     parts: &Parts,
@@ -100,7 +100,7 @@ pub(super) async fn answer(
         Err(problem) => Err(problem.into_sqs()),
     };
     match outcome {
-        // As at AWS, for a queue's URL in a browser.
+        // A GET without an action, such as a queue's URL opened in a browser, gets a 404 as at AWS.
         Err(error) if error.kind == Kind::MissingAction && parts.method == Method::GET => reply(
             404,
             Protocol::Query.content_type(),
@@ -159,7 +159,7 @@ impl Exchange<'_> {
         answered
     }
 
-    /// Looks up a signature's key, unless the connection has done so. `None` in a cluster without users.
+    /// Looks up the access key that signed an SQS request, cached per connection. `None` in a cluster without users.
     async fn signer(
         &self,
         plain: &Api,

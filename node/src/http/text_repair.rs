@@ -35,7 +35,7 @@ pub(super) fn repair_text(body: &[u8]) -> Option<String> {
     Some(all)
 }
 
-/// The length of the escape that a text begins with, and what is written for it.
+/// Returns the length of the JSON escape sequence at the start of `text`, and its valid replacement.
 fn escape(text: &str) -> (usize, &str) {
     let unit = |at: usize| {
         let digits = text.get(at..at + 6)?.strip_prefix("\\u")?;

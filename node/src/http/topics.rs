@@ -27,7 +27,7 @@ pub(super) struct Topic {
     created_at: u64,
     /// The user who created the topic.
     owner: String,
-    /// `standalone`, `parent` or `child`.
+    /// The topic's role in fan-out: `standalone`, `parent` or `child`.
     role: &'static str,
     #[serde(skip_serializing_if = "Option::is_none")]
     attach_epoch: Option<String>,
@@ -91,7 +91,7 @@ impl Topic {
 
 #[derive(Deserialize, JsonSchema)]
 pub(super) struct Paging {
-    /// Most topics; default: all.
+    /// Most topics per page; default: all.
     limit: Option<std::num::NonZeroUsize>,
     /// `next_page_token` of the page before.
     page_token: Option<u64>,
@@ -100,7 +100,7 @@ pub(super) struct Paging {
 #[derive(Serialize, JsonSchema)]
 pub(super) struct Topics {
     topics: Vec<Topic>,
-    /// Empty on the last page.
+    /// The token for the next page; empty on the last page.
     next_page_token: String,
 }
 
@@ -202,7 +202,7 @@ pub(super) async fn describe(call: &Call<'_>, which: Which, (): ()) -> HandlerRe
 pub(super) struct Age {
     /// Time since the oldest waiting record became due; null if none is due at an owner that answers.
     oldest_waiting_ms: Option<u64>,
-    /// Partitions that the figure leaves out, since their owner does not answer or cannot serve them.
+    /// The number of partitions missing from the age, since their owner does not answer or cannot serve them.
     unknown_partitions: usize,
 }
 
@@ -225,13 +225,13 @@ macro_rules! wanted {
         #[derive(Deserialize, JsonSchema)]
         #[serde(deny_unknown_fields)]
         pub(super) struct TopicRequest {
-            /// Required at creation, and only there.
+            /// The topic's name. Required at creation, and only there.
             name: Option<String>,
-            /// At creation only: the topic that feeds it.
+            /// At creation only: the parent topic whose records are copied to this one.
             parent: Option<String>,
-            /// With `parent`: how long its records are held back.
+            /// With `parent`: how long to delay the copies of the parent's records.
             fanout_delay_ms: Option<u64>,
-            /// Default: 3, or as many as the parent has. It can only grow.
+            /// The partition count, which can only grow. Default: 3, or the parent's.
             partitions: Option<u32>,
             $($field: Option<$sent>,)*
             /// The same as `visibility_ms`.
@@ -242,7 +242,7 @@ macro_rules! wanted {
             max_acked_ahead_per_partition: Option<u32>,
             /// Refused: records are not checked against a JSON Schema.
             schema: Option<serde_json::Value>,
-            /// Ignored at creation, where the caller becomes the owner. It cannot be changed.
+            /// The topic's owner. Ignored at creation, where the caller becomes the owner. It cannot be changed.
             owner: Option<String>,
         }
 
@@ -395,7 +395,8 @@ const TOUCHES_MAX_BYTES: usize = 2 << 10;
 pub(super) struct AffectedTopics(Vec<TouchView>);
 
 impl AffectedTopics {
-    /// Ignores a failed preview, unless the error is a refusal that the change itself would also get.
+    /// Takes the affected topics from the preview of a delete or detach. A failed preview counts as empty, unless the
+    /// error is a refusal that the change itself would also get.
     pub(super) fn of(preview: Result<Vec<TouchView>, WireFault>) -> Result<Self, WireFault> {
         match preview {
             Err(fault) if fault.code == ErrorCode::Refused => Err(fault),

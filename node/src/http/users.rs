@@ -1,4 +1,4 @@
-//! The user routes, in the Go Narad's form.
+//! The HTTP routes that manage users, compatible with Narad's Go implementation.
 
 use super::bodies::{Empty, Json, NoQuery};
 use super::call::Call;
@@ -14,9 +14,9 @@ use std::collections::BTreeSet;
 #[derive(Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 struct Allowed {
-    /// `produce`, `consume`, `create` or `admin`.
+    /// The granted action: `produce`, `consume`, `create` or `admin`.
     action: String,
-    /// Names, or a prefix and `*`. `admin` without any is for everything.
+    /// The grant's topics: names, or a prefix and `*`. `admin` without any is for everything.
     patterns: Option<Vec<String>>,
 }
 
@@ -38,11 +38,11 @@ fn grants(list: Option<Vec<Allowed>>) -> Result<BTreeSet<Grant>, WireFault> {
 pub(super) struct User {
     username: String,
     grants: Vec<Allowed>,
-    /// Has `admin` on everything.
+    /// Whether the user has the `admin` grant on everything.
     root: bool,
     created_at_ms: u64,
     updated_at_ms: u64,
-    /// `password`, `token`, `access key` or `certificate`.
+    /// How the user logs in: `password`, `token`, `access key` or `certificate`.
     login: String,
     /// How many partitions the topics that the user creates may have together; 0: no quota.
     quota_partitions: u32,

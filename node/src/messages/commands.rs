@@ -19,11 +19,11 @@ pub type RecordPosition = (PartitionIndex, Offset);
 /// An operator's command, with the topic that it applies to.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct QueueCommandRequest {
-    /// The topic.
+    /// The topic that the operator's command applies to.
     pub topic: TopicId,
     /// The shard waits until this metadata index is applied before it runs the command.
     pub applied: RaftIndex,
-    /// The command.
+    /// The operator's command to run on the topic.
     pub what: QueueCommand,
 }
 
@@ -33,32 +33,33 @@ pub struct QueueCommandRequest {
 pub enum QueueCommand {
     /// Wait for the deliveries that began under the topic's earlier settings to finish.
     Follow,
-    /// Count the topic's records in the ingress WALs. With `wait`, count only those that are not delivered in time.
+    /// Count the topic's records in the ingress WALs. With `wait`, count only those that do not reach their partitions
+    /// in time.
     Ingress {
-        /// Whether to wait for their delivery.
+        /// Whether to wait first for the records in the ingress WALs to reach their partitions.
         wait: bool,
     },
     /// Ack all records below these offsets. A delayed command therefore cannot purge newer records.
     Purge {
-        /// Each partition's epoch and end.
+        /// Each partition's ownership epoch, and the offset up to which it is purged.
         ends: BTreeMap<PartitionIndex, (Epoch, Offset)>,
     },
     /// List the recent consumers and the leases that each holds.
     Consumers,
     /// List unfinished records.
     Jobs {
-        /// Only records in this state.
+        /// List only jobs in this state: waiting, in flight or delayed.
         state: JobState,
         /// The partition and offset at which the list starts.
         from: RecordPosition,
-        /// The last partition.
+        /// The last partition to include in the job list.
         last: PartitionIndex,
-        /// Most records.
+        /// Most jobs to list.
         max: usize,
     },
-    /// Settle one record.
+    /// Give back, dead-letter or discard one record on an operator's command.
     Settle {
-        /// The record.
+        /// The partition and offset of the record to settle.
         place: RecordPosition,
         /// The action to apply to the record.
         action: JobAction,
@@ -67,11 +68,11 @@ pub enum QueueCommand {
     },
     /// Cancel the unfinished records with a given dedup id.
     Cancel {
-        /// The records' partition.
+        /// The partition of the records to cancel.
         partition: PartitionIndex,
-        /// The records' key.
+        /// The key of the records to cancel.
         key: Option<Vec<u8>>,
-        /// The id.
+        /// The dedup id of the records to cancel.
         dedup_id: Vec<u8>,
     },
 }
@@ -79,7 +80,7 @@ pub enum QueueCommand {
 /// A summary of the leases that one consumer holds.
 #[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
 pub struct HeldLeases {
-    /// The number of leases.
+    /// The number of records that the consumer has leased.
     pub records: u64,
     /// The oldest lease's age in ms, and its partition and offset.
     pub oldest: (u64, RecordPosition),
@@ -91,9 +92,9 @@ pub struct HeldLeases {
 pub struct QueueCommandOutcome {
     /// The partitions on which the command has run.
     pub partitions: BTreeSet<PartitionIndex>,
-    /// Records that were purged, or are in ingress WALs.
+    /// The number of records purged, or counted in the ingress WALs, depending on the command.
     pub records: u64,
-    /// Consumers that have called or acked.
+    /// The recent activity of each consumer that has polled or acked.
     pub seen: BTreeMap<LeaseHolder, ConsumerActivity>,
     /// The leases of each consumer.
     pub held: BTreeMap<LeaseHolder, HeldLeases>,
@@ -112,7 +113,7 @@ impl QueueCommandOutcome {
             .entry(holder)
             .or_insert(HeldLeases { records: 0, ..more });
         all.records = all.records.saturating_add(more.records);
-        // Of leases that were granted together, the first record is the one that keeps the frontier back.
+        // Among equally old leases, report the lowest offset, since it keeps the acked offset from advancing.
         all.oldest = std::cmp::max_by_key(all.oldest, more.oldest, |(age_ms, place)| {
             (*age_ms, Reverse(*place))
         });

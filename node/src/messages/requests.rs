@@ -34,24 +34,24 @@ pub enum ShardRequest {
 pub enum ProduceRequest {
     /// Append records to one partition that this node owns.
     Append {
-        /// The partition.
+        /// The partition to append to.
         key: PartitionKey,
-        /// The records.
+        /// The records to append.
         records: Batch,
         /// The offsets of the appended records.
         answer: ReplySender<Result<AppendedOffsets, AppendFailure>>,
     },
     /// Append records from an ingress WAL. Those up to the last sequence seen from that WAL are duplicates.
     Dispatched {
-        /// The partition.
+        /// The partition to append to.
         key: PartitionKey,
-        /// The epoch that the sender knows.
+        /// The partition's ownership epoch, as the sending node knows it.
         epoch: Epoch,
         /// The WAL that the records come from.
         wal: WalId,
-        /// Records by sequence, ascending.
+        /// The records to append, in ascending order of their ingress WAL sequence numbers.
         records: SequencedBatch,
-        /// The log's end and the number of duplicates.
+        /// Receives the partition's new end offset and the number of duplicates skipped.
         answer: ReplySender<Result<(Offset, u32), WireFault>>,
     },
 }
@@ -62,45 +62,45 @@ impl From<ProduceRequest> for ShardRequest {
     }
 }
 
-/// A call of a consumer.
+/// A consumer's request to a shard: lease, long-poll, settle or replay records.
 pub enum DeliverRequest {
     /// Lease records of this shard's partitions of a topic.
     Lease {
         /// The topic and the limits of the consume request.
         request: LeaseRequest,
-        /// Can be upgraded only while the consumer waits. The response channel cannot show that, as it lives longer.
+        /// A weak reference that shows whether the consumer still waits. The response channel outlives that wait.
         caller: std::sync::Weak<()>,
         /// The leased records.
         answer: ReplySender<Result<Vec<DeliveredRecord>, WireFault>>,
     },
-    /// As `Lease`, and wait for records. A caller that stops waiting closes the receiver and gives back any records it
-    /// finds there.
+    /// Lease records with a long poll. A caller that stops waiting closes the response channel and releases any
+    /// records left in it.
     Park {
         /// The topic and the limits of the consume request.
         request: LeaseRequest,
-        /// When the wait ends.
+        /// The deadline of the long poll.
         until: MonoMs,
         /// The leased records.
         answer: ReplySender<Result<Vec<DeliveredRecord>, WireFault>>,
     },
     /// Ack, nack or extend leases.
     Settle {
-        /// The topic.
+        /// The topic of the leased records.
         topic: TopicId,
-        /// The operation.
+        /// What to do with the leases, such as ack, nack or extend.
         settle: SettleAction,
-        /// The leases to apply it to.
+        /// The leases to ack, nack or extend.
         leases: Vec<LeaseRef>,
         /// One result for each lease, in order.
         answer: ReplySender<Vec<Result<(), WireFault>>>,
     },
-    /// Read without leases.
+    /// Read stored records without leasing or consuming them.
     Replay {
-        /// The partition.
+        /// The partition to replay.
         key: PartitionKey,
-        /// The records to read.
+        /// The offset range and size limits of the replay.
         range: ReplayRange,
-        /// The batch.
+        /// Receives the replayed records.
         answer: ReplySender<Result<ReplayBatch, WireFault>>,
     },
 }
@@ -115,16 +115,16 @@ impl From<DeliverRequest> for ShardRequest {
 pub enum UpkeepRequest {
     /// Delete a topic's acknowledged records.
     Trim {
-        /// The topic.
+        /// The topic whose acked records are deleted.
         topic: TopicId,
         /// The number of records and of bytes deleted.
         answer: ReplySender<Result<(u64, u64), WireFault>>,
     },
     /// Carry out an operator's command.
     Command {
-        /// The command.
+        /// The operator's command and its topic.
         order: QueueCommandRequest,
-        /// This shard's part of the answer.
+        /// Receives the command's outcome on this shard, to be merged with those of other shards.
         answer: ReplySender<Result<QueueCommandOutcome, WireFault>>,
     },
     /// Pin every log for a backup.
@@ -132,23 +132,23 @@ pub enum UpkeepRequest {
         /// The guard that keeps the logs pinned.
         answer: ReplySender<Result<BackupHold, WireFault>>,
     },
-    /// Update the topics' counters and report their depths.
+    /// Update the per-topic metric counters, and report each partition's backlog.
     Depths {
-        /// One for each open partition.
+        /// Receives the backlog statistics of each open partition.
         answer: ReplySender<Vec<(TopicId, crate::metrics::PartitionDepth)>>,
     },
     /// Report on this shard's partitions.
     Stats {
-        /// The topic, or all.
+        /// The topic to report on; `None` for all topics.
         topic: Option<TopicId>,
-        /// A retention whose effect is to be previewed.
+        /// A proposed retention setting, to preview how much it would delete.
         retention: Retention,
         /// One report for each open or failed partition.
         answer: ReplySender<Vec<PartitionStat>>,
     },
-    /// Report this shard's totals.
+    /// Report this shard's totals for the node's heartbeat and metrics.
     Summary {
-        /// The totals.
+        /// Receives the shard's totals for heartbeats and metrics.
         answer: ReplySender<ShardSummary>,
     },
 }
@@ -159,141 +159,142 @@ impl From<UpkeepRequest> for ShardRequest {
     }
 }
 
-/// A step of a move, from this node's mover or from another node's.
+/// A request that a shard perform one step of a partition move, as the source or as the target.
 pub enum MoveRequest {
-    /// Open a copy session.
+    /// Open the session in which a move's target copies a partition from this node.
     OpenCopy {
-        /// The partition.
+        /// The partition that is being moved.
         key: PartitionKey,
-        /// The epoch that the target knows.
+        /// The partition's ownership epoch, as the move's target knows it.
         epoch: Epoch,
-        /// The move.
+        /// The id of the partition move.
         move_id: MoveId,
-        /// The node that makes the copy.
+        /// The node to which the partition moves.
         target: NodeId,
-        /// The session's first manifest.
+        /// Receives the partition's segment manifest at the start of the copy session.
         answer: ReplySender<Result<CopySessionInfo, WireFault>>,
     },
-    /// Get the current manifest, for the next pass.
+    /// Get a moving partition's current segment manifest, for the target's next copy pass.
     RefreshCopy {
-        /// The partition.
+        /// The partition that is being moved.
         key: PartitionKey,
-        /// The move.
+        /// The id of the partition move.
         move_id: MoveId,
-        /// The records that the target asks to have steered away.
+        /// Which new records the source should route to other partitions, so that the copy can catch up.
         steer: Option<narad_core::moves::Steer>,
-        /// The current manifest.
+        /// Receives the partition's current segment manifest.
         answer: ReplySender<Result<CopySessionInfo, WireFault>>,
     },
     /// Compare the target's prefix of a segment with the source's.
     CheckPrefix {
-        /// The partition.
+        /// The partition that is being moved.
         key: PartitionKey,
-        /// The move.
+        /// The id of the partition move.
         move_id: MoveId,
-        /// Segment, length and digest at the target.
+        /// The id, length and digest of the segment as the move's target has copied it.
         segment: SegmentState,
-        /// Whether they match.
+        /// Receives whether the target's copied bytes match the source's segment.
         answer: ReplySender<Result<bool, WireFault>>,
     },
     /// Reread a segment from the disk, because the target has found it damaged.
     Recheck {
-        /// The partition.
+        /// The partition that is being moved.
         key: PartitionKey,
-        /// The move.
+        /// The id of the partition move.
         move_id: MoveId,
         /// The segment to reread.
         segment: SegmentId,
-        /// The damage on the source's disk.
+        /// Receives the corruption that the move's source found in the segment.
         answer: ReplySender<Result<SegmentDamageReport, WireFault>>,
     },
     /// Stop appends, wait for those in flight, and return the log's final manifest.
     Freeze {
-        /// The partition.
+        /// The partition that is being moved.
         key: PartitionKey,
-        /// The move.
+        /// The id of the partition move.
         move_id: MoveId,
-        /// The handoff that permits the freeze.
+        /// The id of the ownership handoff for which appends to the partition are frozen.
         handoff_id: HandoffId,
-        /// The target's last segment. An older target names none, and gets no tail.
+        /// The last segment that the target has copied, so that the response can carry the missing bytes. Older
+        /// releases omit it.
         staged: Option<SegmentState>,
         /// The frozen log's final manifest.
         answer: ReplySender<Result<FreezeSnapshot, WireFault>>,
     },
-    /// Renew a freeze, because the target is making progress on the tail.
+    /// Extend a moving partition's write freeze, because the target is still copying the last records.
     RenewFreeze {
-        /// The partition.
+        /// The partition that is being moved.
         key: PartitionKey,
-        /// The handoff that permitted the freeze.
+        /// The id of the ownership handoff for which appends to the partition are frozen.
         handoff_id: HandoffId,
-        /// Succeeds if the freeze still holds.
+        /// Succeeds if appends to the moving partition are still frozen.
         answer: ReplySender<Result<(), WireFault>>,
     },
-    /// End the copy session.
+    /// End the session in which a move's target copies the partition.
     CloseCopy {
-        /// The partition.
+        /// The partition that is being moved.
         key: PartitionKey,
-        /// The move.
+        /// The id of the partition move.
         move_id: MoveId,
         /// Succeeds once the session is closed.
         answer: ReplySender<Result<(), WireFault>>,
     },
     /// Bring this node's copy of a moving partition's lease table up to date.
     FollowLeases {
-        /// The source's copy.
+        /// The moving partition and its epoch at the source node.
         copy: CopyId,
-        /// Identifies the source's session.
+        /// The token that identifies the move's copy session at the source.
         bulk_token: u64,
-        /// Sent when the table has caught up, or the source has not answered.
+        /// Signalled when the copied lease table has caught up, or the move's source has not answered.
         answer: ReplySender<()>,
     },
     /// Tell the target of a move the next changes of a lease table.
     LeaseUpdate {
-        /// This node's copy.
+        /// The moving partition and its epoch on this node, the source.
         copy: CopyId,
-        /// Identifies the session.
+        /// The token that identifies the move's copy session at the source.
         bulk_token: u64,
         /// The target's position in the stream of lease table updates.
         call: LeaseSyncRequest,
-        /// The encoded update.
+        /// Receives the encoded changes of the lease table.
         answer: ReplySender<Result<Vec<u8>, WireFault>>,
     },
-    /// Ask whether this epoch's log is open here.
+    /// Ask whether this node serves a partition at a given ownership epoch.
     Serves {
-        /// The copy.
+        /// The partition and ownership epoch to check.
         copy: CopyId,
         /// True if the copy is open, serves consumers and needs nothing more of the previous owner.
         answer: ReplySender<bool>,
     },
     /// Find this node's copies of a partition. The mover asks before staging and before an install.
     CheckLocal {
-        /// The partition.
+        /// The partition that is being moved.
         key: PartitionKey,
-        /// The copies found.
+        /// Receives whether this node already has a copy of the partition, and in what state.
         answer: ReplySender<LocalCopies>,
     },
     /// Describes a copy that the mover has installed, before it asks for the ownership change, so that opening the
     /// copy needs no scan of the disk.
     Installed {
-        /// The copy.
+        /// The partition and epoch of the copy that the move has installed.
         copy: CopyId,
-        /// The state of its files.
+        /// The state of the installed partition copy's files.
         installed: InstalledCopy,
     },
-    /// Roll an installed copy back to a staging, unless it is served.
+    /// Move an installed partition copy back to its staging directory, unless it is already served.
     RollBack {
-        /// The copy.
+        /// The partition and epoch of the copy to roll back.
         copy: CopyId,
-        /// The move that installed it.
+        /// The id of the move that installed the partition copy.
         move_id: MoveId,
-        /// Succeeds if the copy is a staging again.
+        /// Succeeds once the partition copy is back in its staging directory.
         answer: ReplySender<Result<(), WireFault>>,
     },
     /// The mover has installed this copy and its ownership change is applied: open it and serve.
     Serve {
-        /// The copy.
+        /// The partition and epoch of the copy that the move has installed.
         copy: CopyId,
-        /// When the copy was opened.
+        /// Receives the time at which the new owner opened the moved partition.
         answer: ReplySender<Result<Instant, WireFault>>,
     },
 }

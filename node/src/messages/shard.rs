@@ -18,36 +18,36 @@ use narad_wire::error::{ErrorCode, WireFault};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-/// The options of a consume, from its call to the lease table or to another node.
+/// The parameters of a consume request, as passed to a partition's lease table or forwarded to another node.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct LeaseRequest {
-    /// The topic.
+    /// The topic to consume from.
     pub topic: TopicId,
-    /// Most records.
+    /// Most records to lease.
     pub max_records: usize,
-    /// One record is delivered even if it exceeds this.
+    /// Most bytes to deliver. The first record is delivered even if it is larger.
     pub max_bytes: usize,
     /// Restricts the request to one partition.
     pub partition: Option<PartitionIndex>,
     /// The consumer that gets the leases.
     pub holder: LeaseHolder,
-    /// A key of a FIFO queue may give several records, which the caller runs in order.
+    /// Whether a FIFO queue may deliver several records of one key at once, for the consumer to run in order.
     pub runs: bool,
-    /// The caller only moves the records, so a low `max_leases` does not bound it.
+    /// Whether the caller only moves records to another topic, which exempts it from a low `max_leases`.
     pub redrive: bool,
-    /// Records from this offset on get no first delivery.
+    /// Records at or above this offset are leased only if they have been delivered before.
     pub below: Option<Offset>,
-    /// 0 uses the topic's setting.
+    /// The visibility timeout of the leases; 0 uses the topic's setting.
     pub visibility_ms: u32,
-    /// The caller polls each owner itself. When a record arrives, such a request yields to
-    /// consumers parked at this node, which can take the record without another hop.
+    /// Whether the consumer polls each partition owner itself. When a record arrives, such a request yields to long
+    /// polls waiting at this node, which can take the record without another network hop.
     pub local_only: bool,
     /// The caller has already collected some records for its response.
     pub has_records: bool,
 }
 
 impl LeaseRequest {
-    /// Takes delivered records off the request. Returns whether more are wanted.
+    /// Subtracts delivered records from the request's count and byte limits. Returns whether more are wanted.
     pub fn deduct(&mut self, delivered: &[DeliveredRecord]) -> bool {
         let bytes = delivered.iter().map(|one| one.record.bytes()).sum();
         self.max_records = self.max_records.saturating_sub(delivered.len());
@@ -59,12 +59,12 @@ impl LeaseRequest {
     }
 }
 
-/// A lease that a consumer names.
+/// Identifies the lease that a consumer acks, nacks or extends.
 #[derive(Clone, Copy, Debug)]
 pub struct LeaseRef {
-    /// The partition.
+    /// The partition of the leased record.
     pub partition: PartitionIndex,
-    /// The record.
+    /// The offset of the leased record.
     pub offset: Offset,
     /// Distinguishes this lease from other leases of the record.
     pub nonce: Nonce,
@@ -107,25 +107,25 @@ impl From<Settle> for SettleAction {
 /// The records that a replay reads.
 #[derive(Clone, Copy, Debug)]
 pub struct ReplayRange {
-    /// The partition.
+    /// The partition to replay.
     pub partition: PartitionIndex,
-    /// The first offset.
+    /// The first offset to replay.
     pub from: Offset,
     /// Start at the first record of this time or later, if that lies after `from`. 0 means any
     /// time.
     pub from_time: WallMs,
-    /// The exclusive end.
+    /// The offset before which the replay ends.
     pub to: Offset,
-    /// Most records.
+    /// Most records to read in one replay batch.
     pub max_records: usize,
-    /// Most bytes.
+    /// Most bytes to read in one replay batch.
     pub max_bytes: usize,
     /// Leaves out records that are acked or leased.
     pub waiting_only: bool,
 }
 
 impl ReplayRange {
-    /// The range of one record.
+    /// A replay range that covers exactly one record.
     #[must_use]
     pub const fn single_record((partition, offset): (PartitionIndex, Offset)) -> Self {
         Self {
@@ -145,7 +145,7 @@ impl ReplayRange {
 pub struct DeliveredRecord {
     /// The record's lease.
     pub lease: LeaseRef,
-    /// The record.
+    /// The stored record that is delivered.
     pub record: StoredRecord,
     /// Deliveries of the record, this one included.
     pub deliveries: u32,
@@ -155,7 +155,7 @@ pub struct DeliveredRecord {
     pub first: Option<WallMs>,
 }
 
-/// A batch of a replay.
+/// The records that one replay call has read, and where to continue.
 #[derive(Clone, Debug, Default)]
 pub struct ReplayBatch {
     /// Records with their offsets.
@@ -164,21 +164,21 @@ pub struct ReplayBatch {
     pub next: Offset,
     /// First offset that can be read.
     pub start: Offset,
-    /// High-watermark.
+    /// The partition's high-watermark: the offset after its last readable record.
     pub hwm: Offset,
     /// The number of unreadable records that were skipped.
     pub skipped: u64,
 }
 
 impl ReplayBatch {
-    /// Bytes of its keys and values.
+    /// The total size of the keys and values in this batch.
     #[must_use]
     pub fn bytes(&self) -> usize {
         self.records.iter().map(|(_, record)| record.bytes()).sum()
     }
 }
 
-/// An owner's report on one partition.
+/// The statistics of one partition, as its owner node reports them.
 #[derive(Clone, Debug)]
 pub struct PartitionStat {
     /// The partition and epoch.
@@ -187,37 +187,37 @@ pub struct PartitionStat {
     pub figures: Option<PartitionCounters>,
     /// Why the partition cannot be opened, written or read; empty when it can.
     pub failure: String,
-    /// The lag of each child of its topic.
+    /// How far each child topic is behind in copying this partition.
     pub lags: Vec<Lag>,
 }
 
 /// Counters of one open partition.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct PartitionCounters {
-    /// Why records are not delivered now.
+    /// The partition's unfinished records, counted by what keeps them from being delivered now.
     pub backlog: Backlog,
     /// The data that the retention in the request would delete.
     pub expiring: Option<Expiring>,
-    /// First offset kept.
+    /// The partition's oldest retained offset.
     pub start: Offset,
-    /// High-watermark.
+    /// The partition's high-watermark: the offset after its last readable record.
     pub hwm: Offset,
     /// All records below this offset are acked or skipped.
     pub frontier: Offset,
-    /// Segment files.
+    /// The number of the partition's segment files.
     pub segments: u64,
-    /// Bytes on disk.
+    /// The partition's size on disk.
     pub bytes: u64,
 }
 
-/// The answer to opening or refreshing a copy session.
+/// The source's response when a move's target opens or refreshes its copy session.
 #[derive(Clone, Debug)]
 pub struct CopySessionInfo {
-    /// The partition's current manifest.
+    /// The current list of the partition's segments, for the move's target to copy.
     pub manifest: Manifest,
-    /// The partition's write rate, W.
+    /// The rate at which producers write to the partition.
     pub write_bytes_per_s: u64,
-    /// Authorises reads on the bulk channel.
+    /// The token with which the move's target may read segments over the bulk connection.
     pub bulk_token: u64,
 }
 
@@ -233,7 +233,7 @@ pub struct SegmentDamageReport {
 /// The final state of a partition's log, taken while it is frozen for a move.
 #[derive(Clone, Debug)]
 pub struct FreezeSnapshot {
-    /// The manifest at the freeze.
+    /// The partition's final segment manifest, taken after appends have stopped.
     pub manifest: Manifest,
     /// Time from the freeze until appends in flight had settled, in µs.
     pub settle_us: u64,
@@ -245,16 +245,16 @@ pub struct FreezeSnapshot {
 /// R1).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum LocalCopies {
-    /// No real copy of the partition and no open log of it.
+    /// This node has no installed copy of the partition and no open log of it.
     Clear,
-    /// A real copy that is to be salvaged and reclaimed first.
+    /// An old copy of the partition is in the way. Its records must be salvaged and its files deleted first.
     Occupied {
-        /// The old copy.
+        /// The partition and epoch of the old copy left on this node.
         copy: CopyId,
     },
-    /// An installed copy whose ownership change is not known yet (rule R3).
+    /// A move has installed a copy here, and whether Raft made this node its owner is not known yet (rule R3).
     Unknown {
-        /// The installed copy.
+        /// The partition and epoch of the copy that a move has installed.
         copy: CopyId,
     },
 }
@@ -262,10 +262,10 @@ pub enum LocalCopies {
 /// An append that was not acknowledged.
 #[derive(Debug)]
 pub struct AppendFailure {
-    /// The cause.
+    /// The error that the append failed with.
     pub fault: Box<WireFault>,
-    /// The records, if they may be rerouted: nothing was written, or they were written to a copy
-    /// that may not count. `None` if the outcome is unknown or no other place would take them.
+    /// The failed append's records, if they may be sent elsewhere: nothing was written, or this node may have lost the
+    /// partition. `None` if the outcome is unknown or no other place would take them.
     pub records: Option<Vec<Record>>,
 }
 
@@ -312,11 +312,11 @@ impl AppendedOffsets {
     }
 }
 
-/// Dispatched records, ready to be appended.
+/// Records forwarded from an ingress WAL, with their sequence numbers, ready to be appended to their partition.
 pub struct SequencedBatch {
     /// Each record's sequence number in the ingress WAL, ascending.
     pub seqs: Vec<WalSeq>,
-    /// The records.
+    /// The forwarded records to append.
     pub batch: Batch,
 }
 
@@ -334,24 +334,23 @@ impl SequencedBatch {
 /// Totals of one shard, for heartbeats and metrics.
 #[derive(Clone, Debug, Default)]
 pub struct ShardSummary {
-    /// The index of the metadata at the time of this summary. Records that arrive later are decided
-    /// under metadata at least this new.
+    /// The applied Raft index when this summary was taken. Later records are routed with metadata at least this new.
     pub applied: RaftIndex,
     /// Records in the shard's ingress WALs or being appended to them.
     pub undispatched: u64,
-    /// How many of those records only a dead owner can take, by owner.
+    /// For each dead node, how many records in the ingress WALs can be forwarded only to that node.
     pub waiting_for: BTreeMap<NodeId, u64>,
     /// Old copies of partitions that this shard no longer owns, still on the disk.
     pub held_copies: u32,
     /// Every partition that the shard owned at the start is open or has failed to open.
     pub started: bool,
-    /// Produce calls are waiting for their answers.
+    /// Whether the shard has produce requests in progress.
     pub producing: bool,
     /// Owned partitions that cannot be opened, written or read, and why.
     pub failures: Vec<(PartitionKey, String)>,
     /// Owned partitions and their bytes.
     pub partition_bytes: Vec<(PartitionKey, u64)>,
-    /// How far each child is behind each open partition.
+    /// How far each child topic is behind in copying each open partition of its parent.
     pub lags: Vec<Lag>,
 }
 
@@ -369,7 +368,7 @@ pub struct BackupHold {
 }
 
 impl SegmentDamageReport {
-    /// The number of lost records.
+    /// The number of records lost to corruption in the segment.
     #[must_use]
     pub fn lost_records(&self) -> u64 {
         self.damaged.iter().fold(0, |sum, run| {

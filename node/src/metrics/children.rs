@@ -22,7 +22,7 @@ pub struct ChildLabel {
 }
 
 impl ChildLabel {
-    /// The label of an attached child. Children that are not `named` share one label.
+    /// The metric label of a child topic. Unless `named`, all child topics share one label.
     #[must_use]
     pub fn of(state: &MetaState, child: narad_core::ids::TopicId, named: bool) -> Option<Self> {
         let child = state.topics.get(&child)?;
@@ -35,7 +35,7 @@ impl ChildLabel {
 }
 
 declare! {
-    /// The metrics of fan-out.
+    /// Metrics on copying records from parent topics to their child topics.
     pub struct ChildMetrics {
         /// Records that a child has not received, due or not
         lag_records: Family<ChildLabel, Gauge> = "fanout_lag_records";

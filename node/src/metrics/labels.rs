@@ -8,18 +8,18 @@ use prometheus_client::encoding::{EncodeLabelSet, EncodeLabelValue};
 /// What became of a produced record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, EncodeLabelValue)]
 pub enum ProduceOutcome {
-    /// Appended to its partition.
+    /// The produced record was appended to its partition.
     Committed,
-    /// Kept in the ingress WAL, to be dispatched.
+    /// The produced record is in this node's ingress WAL, to be forwarded to the partition's owner.
     Accepted,
-    /// Refused.
+    /// The produced record was refused with an error.
     Refused,
 }
 
-/// Label of [`ProduceOutcome`].
+/// The metric label for a produced record's [`ProduceOutcome`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
 pub struct ProduceLabel {
-    /// The record's outcome.
+    /// Whether the produced record was committed, accepted or refused.
     pub outcome: ProduceOutcome,
 }
 
@@ -30,11 +30,11 @@ pub enum ConsumeOutcome {
     Delivered,
     /// No record arrived before the poll timed out.
     Empty,
-    /// An error.
+    /// The consume call failed with an error.
     Refused,
 }
 
-/// Label of [`ConsumeOutcome`].
+/// The metric label for a consume call's [`ConsumeOutcome`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
 pub struct ConsumeLabel {
     /// The consume call's outcome.
@@ -44,19 +44,19 @@ pub struct ConsumeLabel {
 /// How a move ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, EncodeLabelValue)]
 pub enum MoveOutcome {
-    /// The owner changed, after a handoff.
+    /// The partition move succeeded: the source handed ownership to the target.
     Flipped,
     /// The target took over from a dead source (forced promotion).
     Promoted,
     /// The move was cancelled, and the source remains the owner.
     Cancelled,
-    /// Another move took its place.
+    /// The move was replaced by another move of the partition.
     Superseded,
     /// The target's disk had no room.
     NoRoom,
 }
 
-/// Label of [`MoveOutcome`].
+/// The metric label for a partition move's [`MoveOutcome`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
 pub struct MoveLabel {
     /// How the move ended.
@@ -68,81 +68,81 @@ pub struct MoveLabel {
 pub enum FreezePart {
     /// Waiting for appends in flight at the source.
     Settle,
-    /// Copying the remaining records.
+    /// The phase of a move that copies the last records after appends have stopped.
     Drain,
     /// Writing and syncing the copy's metadata.
     Persist,
-    /// Rename into place.
+    /// The phase of a move that renames the staged copy to the partition's directory.
     Install,
     /// The compare-and-swap of the owner in Raft.
     Flip,
-    /// Until the new owner serves.
+    /// The phase of a move from the ownership change until the new owner serves.
     Takeover,
-    /// The entire freeze.
+    /// The whole time for which a moving partition accepts no appends.
     Whole,
 }
 
-/// Label of [`FreezePart`].
+/// The metric label for a phase of a move's write freeze, a [`FreezePart`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
 pub struct FreezeLabel {
-    /// The phase of the freeze.
+    /// The timed phase of a move's write freeze.
     pub part: FreezePart,
 }
 
-/// A direction of copied bytes.
+/// Whether a partition is copied to this node or from it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, EncodeLabelValue)]
 pub enum Direction {
-    /// Received by this node.
+    /// Partition data received by this node.
     In,
-    /// Sent by this node.
+    /// Partition data sent by this node.
     Out,
 }
 
-/// Label of [`Direction`].
+/// The metric label for the [`Direction`] of a partition move.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
 pub struct DirectionLabel {
-    /// Inbound or outbound.
+    /// Whether the partition move is inbound or outbound.
     pub direction: Direction,
 }
 
-/// Label of the way in which segments are sent.
+/// The metric label for the system calls with which segments are sent to other nodes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
 pub struct PathLabel {
-    /// `splice` or `read-send`.
+    /// How segments are sent: zero-copy `splice`, or `read-send`.
     pub path: &'static str,
 }
 
-/// A call of the data plane.
+/// The kind of a data-plane request, as a metric label value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, EncodeLabelValue)]
 pub enum Call {
-    /// `produce`.
+    /// A `produce` call, which stores records.
     Produce,
-    /// `consume`.
+    /// A `consume` call, which leases records.
     Consume,
-    /// `ack`.
+    /// An `ack` call, which finishes leased records.
     Ack,
-    /// `nack`.
+    /// A `nack` call, which returns leased records for a retry.
     Nack,
-    /// `extend`.
+    /// An `extend` call, which prolongs leases.
     Extend,
-    /// `postpone`.
+    /// A `postpone` call, which returns leased records without counting the delivery.
     Postpone,
-    /// `reject`.
+    /// A `reject` call, which makes dead letters of leased records.
     Reject,
-    /// `cancel`.
+    /// A `cancel` call, which ends a job by its dedup id.
     Cancel,
-    /// `relay`: records with dedup ids from another node.
+    /// A `relay` call, in which another node passes records with dedup ids to their partition's owner.
     Relay,
-    /// `replay`.
+    /// A `replay` call, which reads records without consuming them.
     Replay,
-    /// `append`: another node's dispatch.
+    /// An `append` call, in which another node forwards records from its ingress WAL.
     Append,
 }
 
-/// Label of an answered call.
+/// The metric labels of a completed request: its kind and its outcome.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
 pub struct CallLabel {
-    /// The kind of call.
+    /// The kind of request, such as produce or ack.
     pub call: Call,
     /// `ok`, or the name of the code of the error for the whole call.
     pub outcome: &'static str,

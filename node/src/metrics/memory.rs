@@ -1,13 +1,13 @@
-//! The memory budget and its shares.
+//! Metrics on the node's memory budget and the shares into which it is divided.
 
 use super::declare::declare;
 use prometheus_client::metrics::{counter::Counter, family::Family, gauge::Gauge};
 
-/// The name of a share.
+/// The metric label that names a share of the memory budget.
 pub(crate) type Label = [(&'static str, &'static str); 1];
 
 declare! {
-    /// Sums over all shards.
+    /// The memory budget's metrics, summed over all shards.
     pub(crate) struct MemoryMetrics {
         /// The node's memory budget, as set by --memory
         pub(crate) budget_bytes: Gauge = "memory_budget" in Bytes;
@@ -20,7 +20,7 @@ declare! {
         /// Connections that were closed because they stalled while their share was short
         pub(crate) closed_connections: Counter = "memory_closed_connections";
     } and {
-        /// The used bytes of the share that all shards draw on together.
+        /// Memory used for delivery state, whose share of the budget is common to all shards.
         pub(crate) delivery_bytes: Gauge,
     }
 }

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 /// The number of per-thread cells. Further threads share cells, which is slower and still exact.
 const THREADS: usize = 64;
-/// The bounds of durations double from 100 µs to about 105 s: a sync and a long poll fall into the same scale.
+/// Latency histogram buckets double from 100 µs to about 105 s, to cover both a disk sync and a long poll.
 pub(super) const FIRST_BOUND: Duration = Duration::from_micros(100);
 pub(super) const BOUNDS: usize = 21;
 
@@ -16,7 +16,7 @@ pub(super) const BOUNDS: usize = 21;
 #[repr(align(64))]
 struct Padded<T>(T);
 
-/// A value for each thread. Clones share them.
+/// A metric with a separate cell for each thread. Clones share the cells.
 #[derive(Debug)]
 pub struct PerThread<T>(Arc<[Padded<T>]>);
 
@@ -44,7 +44,7 @@ impl<T> PerThread<T> {
     }
 }
 
-/// A counter.
+/// A metric counter with a cell for each thread, summed when it is scraped.
 pub(super) type CallCounter = PerThread<AtomicU64>;
 
 impl CallCounter {
@@ -71,7 +71,7 @@ impl EncodeMetric for CallCounter {
     }
 }
 
-/// One thread's durations.
+/// One thread's bucket counts and sum in a latency histogram.
 #[derive(Debug, Default)]
 pub struct Buckets {
     sum_us: AtomicU64,

@@ -35,7 +35,7 @@ pub struct PartitionDepth {
     pub(crate) bytes: u64,
     pub(crate) at_quota: bool,
     pub(crate) paused: bool,
-    /// The partition's index and frontier.
+    /// The partition's index and its lowest unacked offset.
     pub(crate) first_unfinished: (u32, u64),
 }
 

@@ -7,7 +7,7 @@ use narad_wire::runtime::counts::{self, Counts};
 use std::cell::Cell;
 
 declare! {
-    /// Sums over all shards.
+    /// Counters of allocations, system calls and similar costs, summed over all shards.
     pub(crate) struct WorkMetrics {
         /// Allocations of memory by shards
         allocations: CallCounter = "shard_allocations";
@@ -23,7 +23,7 @@ declare! {
 }
 
 impl WorkMetrics {
-    /// Adds what the calling shard has done since its last call.
+    /// Adds the calling shard's allocations, system calls and other costs since the last call to the metrics.
     pub(crate) fn publish(&self) {
         thread_local!(static PUBLISHED: Cell<Counts> = Cell::default());
         let now = counts::of_thread();

@@ -11,7 +11,7 @@ use narad_wire::view::{FreezeSplitView, MoveView};
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
-/// Timings of one freeze, measured at the target.
+/// Timings of a moving partition's write freeze, measured at the target node.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct FreezeTimings {
     /// When the freeze was requested. The source freezes slightly later, so durations from here are
@@ -20,9 +20,9 @@ pub(super) struct FreezeTimings {
     /// When the ownership change was proposed, and when its outcome arrived.
     pub(super) flip: Option<(Instant, Instant)>,
     pub(super) split: FreezeSplitView,
-    /// Bytes drained during the freeze.
+    /// Bytes copied while appends to the partition were frozen.
     pub(super) bytes: u64,
-    /// Time from the freeze request until the shard served.
+    /// Time from the request to freeze the source until the new owner served the partition.
     pub(super) whole_us: u64,
 }
 
@@ -63,7 +63,7 @@ fn phase_name(phase: MovePhase) -> &'static str {
     }
 }
 
-/// Measurements of a move that the shell keeps and the state machine lacks.
+/// I/O measurements of a partition move, which its pure state machine does not track.
 pub(super) struct MoveIoStats<'a> {
     pub(super) ctx: &'a NodeContext,
     pub(super) began: Instant,
@@ -73,7 +73,7 @@ pub(super) struct MoveIoStats<'a> {
     pub(super) freeze: FreezeTimings,
 }
 
-/// Totals over all passes and drains of one worker.
+/// The bytes that one partition move has copied and the time that took, over all passes.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct CopyTotals {
     pub(super) bytes: u64,
@@ -89,7 +89,7 @@ impl CopyTotals {
         }
     }
 
-    /// The mean rate; 0 when nothing was copied.
+    /// The move's mean copy rate; 0 when nothing was copied.
     fn bytes_per_s(self) -> u64 {
         let rate = u128::from(self.bytes) * 1_000_000 / u128::from(self.us.max(1));
         u64::try_from(rate).unwrap_or(u64::MAX)
@@ -156,7 +156,7 @@ pub(super) struct History {
 }
 
 impl History {
-    /// Oldest first.
+    /// The recently finished moves, oldest first.
     pub(super) fn all(&self) -> Vec<MoveView> {
         self.finished.iter().cloned().collect()
     }

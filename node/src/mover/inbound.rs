@@ -17,9 +17,9 @@ use tokio::sync::{Notify, Semaphore, mpsc};
 
 pub(super) struct RunningMove {
     mover: usize,
-    /// The minimum share of a concurrency slot that the move takes, in parts.
+    /// The least that this move counts towards the limit on concurrent moves, in fractions of a slot.
     parts: usize,
-    /// `None` until its task has begun.
+    /// The move's progress as operators see it; `None` until its task has begun.
     pub(super) view: Option<MoveView>,
 }
 
@@ -33,7 +33,7 @@ pub(super) struct Moves {
 
 pub(super) struct InboundMoves {
     moves: Mutex<Moves>,
-    /// One for each mover. The limit on running moves bounds them.
+    /// A channel to each mover thread for its newly assigned moves. The limit on running moves bounds them.
     queues: Vec<mpsc::UnboundedSender<TargetMove>>,
     /// Limits concurrent handoffs; see [`super::permit`].
     pub(super) handoff_permits: Arc<Semaphore>,
@@ -57,7 +57,7 @@ impl InboundMoves {
         (Arc::new(inbound), receivers)
     }
 
-    /// The guard must not be held across an `await`.
+    /// Locks the table of inbound moves. The guard must not be held across an `await`.
     pub(super) fn lock(&self) -> MutexGuard<'_, Moves> {
         self.moves.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -83,11 +83,11 @@ impl InboundMoves {
             },
         );
         self.count_busy(&moves);
-        // A mover ends only with its node.
+        // The send fails only at shutdown, because a mover thread runs as long as its node.
         let _ = self.queues[mover].send(worker);
     }
 
-    /// The concurrency that the running moves use, where one slot has `per_slot` parts.
+    /// How much of the limit on concurrent moves is in use, in units of 1/`per_slot` of a slot.
     pub(super) fn used_concurrency(&self, per_slot: usize) -> usize {
         let parts = |one: &RunningMove| {
             let bytes = one

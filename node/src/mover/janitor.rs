@@ -16,7 +16,7 @@ use std::rc::Rc;
 use std::time::{Duration, SystemTime};
 
 impl Mover {
-    /// Starts a sweep of all staging in the background.
+    /// Starts a background task that deletes the staging directories that no partition move needs.
     pub(super) fn delete_unused_staging(self: Rc<Self>) {
         glommio::spawn_local(async move {
             if let Err(why) = self.sweep_now().await {
@@ -43,7 +43,7 @@ impl Mover {
             .filter_map(|path| Some((key_of(&path)?, path)))
             .filter(|(key, _)| idle(*key))
             .collect();
-        // A target that crashed after its install leaves no staging, only report files.
+        // Check for report files too: a move that crashed after installing its copy leaves them, but no staging.
         let no_moves = self.inbound.lock().running.is_empty();
         if left.is_empty()
             && asides.is_empty()
@@ -55,7 +55,7 @@ impl Mover {
         let state = self.ctx.state();
         for staging in left {
             let gone = self.may_delete(&state, staging.key, &staging.path).await;
-            // A move may have begun during the call to the owner.
+            // Check again before deleting: a move of this partition may have begun during the call to its owner.
             if gone && idle(staging.key) {
                 barrier
                     .delete_staging(&self.root, staging.key, staging.move_id)

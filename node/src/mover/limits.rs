@@ -7,7 +7,7 @@
 pub(super) const RANGE_BYTES: u64 = 4 << 20;
 /// Streams per move: one waits for the source's disk while the other feeds the socket.
 pub(super) const STREAMS: usize = 2;
-/// Most idle streams that a mover keeps to one source, and how long it keeps them.
+/// Most idle bulk connections that a mover keeps to one source node, and how long it keeps them.
 pub(super) const IDLE_STREAMS: usize = narad_core::defaults::SMALL_MOVES_PER_SLOT;
 pub(super) const IDLE_STREAM_MS: u64 = 1_000;
 /// Requests pipelined on one stream, enough that the stream never idles between ranges.
@@ -27,20 +27,20 @@ pub(super) const HANDOFF_PERMITS: usize = 2;
 pub(super) const SMALL_PER_PERMIT: usize = 16;
 /// Longest wait for a handoff permit, because its holder may be stuck on a dead source.
 pub(super) const PERMIT_WAIT_MS: u64 = 1_000;
-/// A pass up to this size keeps its handoff permit, since it only copies the bytes written during
-/// the wait for that permit.
+/// A copy pass up to this size keeps the move's slot for an ownership handoff, since it only copies the bytes written
+/// during the wait for that slot.
 pub(super) const SMALL_PASS_BYTES: u64 = 16 << 20;
 
-/// Deadline for opening or refreshing a session. The source answers with a manifest from memory.
+/// Timeout for opening or refreshing a move's copy session. The source answers with a manifest from memory.
 pub(super) const SESSION_CALL_MS: u64 = 5_000;
-/// Deadline for comparing a prefix. The source may read a whole segment.
+/// Timeout for comparing a partly copied segment with the source's, which may have to read all of it.
 pub(super) const CHECK_CALL_MS: u64 = 60_000;
 /// Deadline for a freeze, which waits for appends in flight. It is below the freeze's time to live,
 /// so that the target notices a lost answer before the owner cancels the handoff.
 pub(super) const FREEZE_CALL_MS: u64 = 8_000;
-/// Deadline for renewing a freeze and closing a session. No decision depends on these answers.
+/// Timeout for a move's best-effort calls: renewing the write freeze and closing the copy session.
 pub(super) const SMALL_CALL_MS: u64 = 2_000;
-/// Shortest interval between freeze renewals during a drain.
+/// Shortest interval between renewals of the source's write freeze while a move copies the last records.
 pub(super) const RENEW_MS: u64 = 1_000;
 
 /// Interval between checkpoints of a long pass, which bounds the work that a crash loses.
@@ -59,12 +59,12 @@ pub(super) const ERROR_LOG_MS: u64 = 30_000;
 pub(super) const HISTORY_MOVES: usize = 64;
 /// Interval between checks of how long an owner has been dead.
 pub(super) const TICK_MS: u64 = 500;
-/// Interval between sweeps for leftover staging.
+/// Interval between cleanups of the staging directories that partition moves have left behind.
 pub(super) const JANITOR_MS: u64 = 30_000;
 /// How long the staging of an abandoned move is kept, so that a later move of the partition to this
 /// node can adopt it.
 pub(super) const KEEP_STAGING_MS: u64 = 300_000;
-/// Largest report file. A report is a manifest with its deduplication marks and without segments.
+/// Largest file for a move source's report, which is its manifest with deduplication marks and without segments.
 pub(super) const REPORT_FILE_MAX_BYTES: u64 = 4 << 20;
 /// Minimum burst size of the inbound token bucket: the bytes that the streams of one move can send
 /// ahead of each other. The sources still enforce the rate during a burst.
@@ -82,5 +82,5 @@ const _: () = {
     assert!(CHUNK_BYTES as u64 == narad_core::throttle::IN_FLIGHT_LOADED_MAX_BYTES);
 };
 
-/// Deadline for a recheck: enough to reread the largest segment from a slow disk.
+/// Timeout for a move's source to recheck a segment for corruption: enough for the largest one on a slow disk.
 pub(super) const RECHECK_CALL_MS: u64 = 600_000;

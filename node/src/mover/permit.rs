@@ -20,7 +20,7 @@ enum PermitState {
     TimedOut,
 }
 
-/// One move's claim on the handoff semaphore.
+/// One partition move's permit from the semaphore that limits concurrent ownership handoffs.
 pub(super) struct HandoffPermit {
     semaphore: Arc<Semaphore>,
     state: RefCell<PermitState>,
@@ -56,7 +56,7 @@ impl HandoffPermit {
         true
     }
 
-    /// Releases the permit unless the move's next effect is part of a handoff.
+    /// Releases the permit unless the move's next step is part of the ownership handoff.
     pub(super) fn release_unless_needed_for(&self, effect: &TargetEffect) {
         let keeps = match effect {
             TargetEffect::RefreshSource
@@ -71,7 +71,7 @@ impl HandoffPermit {
             | TargetEffect::Interrupt
             | TargetEffect::Log(_) => true,
             TargetEffect::CopyRanges { ranges, renew, .. } => {
-                // The bounds come from a peer, so the sum may overflow.
+                // Saturate, because the byte ranges come from a peer and their sum may overflow.
                 let bytes = ranges.iter().fold(0_u64, |sum, range| {
                     sum.saturating_add(range.to.saturating_sub(range.from))
                 });

@@ -13,7 +13,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-/// The thread's priority, shared by the moves of its mover.
+/// The CPU priority of a mover's thread, shared by all partition moves on it.
 pub(super) struct CopyPriority {
     pace: Arc<SharedThrottleState>,
     /// The number of active [`PriorityBoost`]s.
@@ -28,7 +28,7 @@ impl CopyPriority {
         }
     }
 
-    /// Sets the thread's priority. Called before each chunk.
+    /// Sets the mover thread's CPU priority. Called before each chunk is copied.
     pub(super) fn apply(&self) {
         set_priority_reduction(self.is_lowered().then_some(PriorityReduction::Little));
     }
@@ -53,7 +53,7 @@ fn is_urgent(effect: &TargetEffect) -> Option<bool> {
             | Command::CancelHandoff { .. },
         ) => Some(true),
         TargetEffect::CopyRanges { renew, .. } => Some(renew.is_some()),
-        // These occur both inside a handoff (whose outcome may be unknown) and outside one.
+        // These steps leave the CPU priority unchanged: they occur both inside an ownership handoff and outside one.
         TargetEffect::QueryBarrier
         | TargetEffect::Wait { .. }
         | TargetEffect::Interrupt
@@ -88,7 +88,7 @@ impl PriorityBoost {
         }
     }
 
-    /// Raises or releases the boost for the move's next effect.
+    /// Raises the thread's CPU priority if the move's next step is urgent, and releases the boost if it is not.
     pub(super) fn update_for_effect(&self, effect: &TargetEffect) {
         if let Some(urgent) = is_urgent(effect) {
             self.set(urgent);
@@ -112,7 +112,7 @@ impl PriorityBoost {
 impl Drop for PriorityBoost {
     fn drop(&mut self) {
         self.set(false);
-        // Remaining copies lower the priority again at their next chunk.
+        // Restore normal CPU priority. The thread's other moves lower it again at their next chunk.
         set_priority_reduction(None);
     }
 }

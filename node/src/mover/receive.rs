@@ -20,7 +20,7 @@ use std::cell::Cell;
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
-/// Why a copy stopped early.
+/// Why copying segments from a move's source stopped early.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum CopyError {
     /// The bulk stream failed.
@@ -37,14 +37,14 @@ pub(super) enum CopyError {
     /// A completely copied segment does not match the source's manifest.
     #[error("a segment is not as its source describes it; the source reads it again")]
     Differs,
-    /// The worker cancelled the copy.
+    /// The move's state machine cancelled the copy.
     #[error("the copy was stopped")]
     Interrupted,
 }
 
-/// The parameters of one pass or drain.
+/// The parameters of one download of segment ranges from a move's source, before or during the freeze.
 pub(super) struct RangeCopy<'a> {
-    /// Bulk address of the source.
+    /// The address at which the move's source serves segment bytes.
     pub(super) addr: &'a str,
     pub(super) tls: Option<&'a narad_wire::bulk::BulkTls>,
     pub(super) key: PartitionKey,
@@ -57,7 +57,7 @@ pub(super) struct RangeCopy<'a> {
     pub(super) interrupt: &'a Interrupt,
     pub(super) live_bytes: &'a Cell<u64>,
     pub(super) metrics: &'a Metrics,
-    /// Whether the source's report for these ranges is durable. No checkpoint is taken until it is.
+    /// Whether the source's report of its log is saved on disk. Copied bytes are not checkpointed until it is.
     pub(super) report_is_saved: &'a dyn Fn() -> bool,
 }
 
@@ -102,7 +102,7 @@ impl RangeCopy<'_> {
             result = self.copy(streams, staging, ranges).await;
         }
         if result.is_err() {
-            // Unread responses must not reach the next copy.
+            // Close the connections, so that the next copy does not read this one's leftover responses.
             streams.clear();
         }
         result
@@ -197,7 +197,8 @@ impl RangeCopy<'_> {
             staging.write(piece.segment, at, buffer).await?;
             at += got as u64;
             if let Some(throttle) = self.throttle {
-                // Each source paces its own output, so this limit binds only with several sources.
+                // Each source node throttles its own output, so this inbound rate limit matters only with several
+                // sources.
                 self.interrupt
                     .run_until_stopped(throttle.take(got as u64, piece.len))
                     .await?;
@@ -207,7 +208,8 @@ impl RangeCopy<'_> {
         Ok(())
     }
 
-    /// Stages the bytes that came with the capture. Returns the bytes of the whole drain.
+    /// Writes the log's last bytes, which came with the freeze response, to the staging directory. Returns the bytes
+    /// copied under the freeze.
     pub(super) async fn stage_tail(
         &self,
         staging: &mut Staging,
@@ -230,7 +232,7 @@ impl RangeCopy<'_> {
             .inc_by(bytes as u64);
     }
 
-    /// Renews the source's freeze while the drain makes progress, without waiting for the answer.
+    /// Renews the source's write freeze while the final copy makes progress, without waiting for the response.
     fn renew_if_due(&self, renewed: &mut Instant) {
         let Some((source, handoff_id)) = self.renew else {
             return;

@@ -12,7 +12,7 @@ use std::fs::{self, File, OpenOptions};
 use std::io::{self, Read, Write};
 use std::path::{Path, PathBuf};
 
-/// Slots are padded to a multiple of this size, so that most never grow.
+/// A move's report files are padded to a multiple of this size, so that overwriting rarely grows them.
 const SLOT_BYTES: usize = 4_096;
 
 fn dir(root: &Path) -> PathBuf {
@@ -26,7 +26,7 @@ fn path(root: &Path, key: PartitionKey, move_id: MoveId, slot: u64) -> PathBuf {
     ))
 }
 
-/// FNV-1a, to detect a torn slot.
+/// An FNV-1a checksum, to detect a torn write of a report file.
 fn checksum(bytes: &[u8]) -> u64 {
     bytes.iter().fold(0xcbf2_9ce4_8422_2325, |hash, byte| {
         (hash ^ u64::from(*byte)).wrapping_mul(0x0100_0000_01b3)
@@ -64,7 +64,7 @@ fn read(path: &Path) -> Option<(u64, SourceReport)> {
     decode(&bytes)
 }
 
-/// The last saved report of a move. Its generation selects the slot of the next save.
+/// The last saved report of a move's source. Its generation selects which of two files the next save overwrites.
 #[derive(Clone, Debug, Default)]
 pub(super) struct SavedReport {
     generation: u64,
@@ -72,8 +72,8 @@ pub(super) struct SavedReport {
 }
 
 impl SavedReport {
-    /// Drops the report but keeps the generation, so that later saves supersede a slot that could
-    /// not be removed.
+    /// Drops the source's report but keeps the save counter, so that later saves supersede a file that was not
+    /// deleted.
     pub(super) fn cleared(&self) -> Self {
         Self {
             generation: self.generation,
@@ -82,7 +82,7 @@ impl SavedReport {
     }
 }
 
-/// Loads the newest valid report of this move.
+/// Loads the newest valid report that this move has saved about its source's log.
 pub(super) async fn load(root: &Path, key: PartitionKey, move_id: MoveId) -> SavedReport {
     let slots = [0, 1].map(|slot| path(root, key, move_id, slot));
     blocking(move || {
@@ -125,7 +125,7 @@ pub(super) async fn save(
             .open(&path)?;
         file.write_all(&bytes)?;
         file.sync_data()?;
-        // The first two saves each begin a slot, also when they are repeated after a failure.
+        // Sync the directory for the first two saves, which each create a file, even when they are retried.
         io::Result::Ok((!existed || generation <= 2).then_some(dir))
     });
     if let Some(dir) = unsynced_dir.await? {

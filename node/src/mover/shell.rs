@@ -37,20 +37,20 @@ pub(super) struct MoveDriver {
     move_id: MoveId,
     epoch: Epoch,
     source: MoveSourceClient,
-    /// Stays open between operations. An operation takes the staging and puts it back.
+    /// The move's staging directory, kept open between operations. Each operation takes it and puts it back.
     staging: RefCell<Option<Staging>>,
     streams: RefCell<Vec<BulkStream>>,
     token: Cell<u64>,
     /// The partition's size and write rate, as the source last reported them.
     source_bytes: Cell<u64>,
     write_bytes_per_s: Cell<u64>,
-    /// The bytes that came with the latest capture, until the drain stages them.
+    /// The log's last bytes, which came with the freeze response, until they are written to the staging directory.
     tail: Cell<Option<Tail>>,
     pub(super) damage: RefCell<damage::Damage>,
     saved: RefCell<SavedReport>,
-    /// The report that came with the most recent copy, saved or not.
+    /// The source's latest report of its log, which may not be saved on disk yet.
     latest_report: RefCell<Option<SourceReport>>,
-    /// When the report was last saved.
+    /// When the move last saved the source's report to disk.
     saved_at: Cell<Option<Instant>>,
     permit: HandoffPermit,
     boost: PriorityBoost,
@@ -59,12 +59,12 @@ pub(super) struct MoveDriver {
     pub(super) interrupt: Interrupt,
     /// Bytes received by the copy in progress.
     pub(super) live_bytes: Cell<u64>,
-    /// Totals of the finished copies.
+    /// The bytes and duration of this move's finished copy passes.
     copied: Cell<CopyTotals>,
     /// When the copy in progress began.
     copying: Cell<Option<Instant>>,
     pub(super) freeze: Cell<FreezeTimings>,
-    /// The proposed flip is a forced promotion.
+    /// Whether the proposed ownership change is a forced promotion, because the source is dead.
     pub(super) promoted: Cell<bool>,
 }
 
@@ -74,7 +74,7 @@ fn failed(why: impl std::fmt::Display) -> TargetInput {
     }
 }
 
-/// The lengths may come from a peer, so the sum may overflow.
+/// Sums segment lengths with saturation, because they may come from a peer and overflow.
 fn total_bytes(segments: &[SegmentState]) -> u64 {
     segments
         .iter()
@@ -125,13 +125,13 @@ impl MoveDriver {
         }
     }
 
-    /// Totals so far, including the copy in progress.
+    /// The bytes that this move has copied so far and the time taken, including the pass in progress.
     pub(super) fn copy_totals(&self) -> CopyTotals {
         let running_us = self.copying.get().map_or(0, us_since);
         self.copied.get().plus(self.live_bytes.get(), running_us)
     }
 
-    /// Performs an effect that needs an answer, and returns that answer.
+    /// Performs the I/O that the move's state machine has requested, and returns the result as its next input.
     pub(super) async fn perform(&self, effect: TargetEffect) -> TargetInput {
         self.permit.release_unless_needed_for(&effect);
         self.boost.update_for_effect(&effect);
@@ -228,7 +228,7 @@ impl MoveDriver {
         self.damage.borrow_mut().set_manifest(&copy.manifest);
     }
 
-    /// Has the shard copy the changes of the source's lease table, which leaves few for the handover.
+    /// Has the shard copy the source's lease changes ahead of time, so that few remain at the ownership change.
     async fn follow_leases(&self, bulk_token: u64) {
         let (key, epoch) = (self.key, self.epoch);
         let request = |answer| MoveRequest::FollowLeases {
@@ -291,7 +291,7 @@ impl MoveDriver {
             self.freeze.set(FreezeTimings::default());
         } else if matches!(command, Command::ForcePromote { .. }) {
             self.promoted.set(true);
-            // The timings of an earlier handoff do not belong to this promotion.
+            // A forced promotion has no write freeze, so discard the timings of an earlier handoff attempt.
             self.freeze.set(FreezeTimings::default());
         } else if flip {
             self.promoted.set(false);

@@ -27,7 +27,7 @@ use std::time::Duration;
 /// Why a call to the source failed.
 #[derive(Debug)]
 pub(super) enum CallError {
-    /// No usable answer arrived.
+    /// The move's source could not be reached, timed out or sent a malformed response.
     Unreachable(String),
     /// The source's state machine refused the call.
     Refused(SourceRefusal),
@@ -100,7 +100,7 @@ impl MoveSourceClient {
         })
     }
 
-    /// Opens the copy session.
+    /// Opens a session at the move's source for copying the partition.
     pub(super) async fn open(&self, epoch: Epoch) -> Result<CopyManifest, CallError> {
         let (peer, addr) = self.peer().await?;
         let mut request = peer.open_copy_request();
@@ -134,7 +134,7 @@ impl MoveSourceClient {
             request.send(),
             |answer| {
                 check(answer.has_error(), answer.get_error())?;
-                // One range for each hole, and one for a missing end.
+                // Limit the damaged offset ranges: one for each hole in the segment, and one for a truncated end.
                 let damaged =
                     read_ranges(answer.get_damaged()?, narad_storage::limits::MAX_HOLES + 1);
                 Ok(SegmentDamageReport {
@@ -154,7 +154,7 @@ impl MoveSourceClient {
         self.classify(&addr, result)
     }
 
-    /// Fetches the current manifest, and whether the source steers as requested.
+    /// Fetches the source's current manifest, and whether it routes new records to other partitions as requested.
     pub(super) async fn refresh_manifest(
         &self,
         steer: Option<Steer>,
@@ -174,7 +174,7 @@ impl MoveSourceClient {
         self.classify(&addr, result)
     }
 
-    /// Whether a staged prefix equals the source's bytes.
+    /// Whether the part of a segment that is already copied equals the source's bytes.
     pub(super) async fn prefix_matches(&self, segment: &SegmentState) -> Result<bool, CallError> {
         let (peer, addr) = self.peer().await?;
         let mut request = peer.check_prefix_request();
@@ -190,7 +190,7 @@ impl MoveSourceClient {
         self.classify(&addr, result)
     }
 
-    /// Freezes the source and takes its final capture, with the bytes after the last `staged` segment if they are few.
+    /// Stops appends at the source and fetches its final manifest, with the bytes after `staged` if they are few.
     pub(super) async fn freeze(
         &self,
         handoff_id: HandoffId,
@@ -229,7 +229,7 @@ impl MoveSourceClient {
         self.classify(&addr, result)
     }
 
-    /// Extends the freeze's time to live.
+    /// Extends the timeout of the partition's write freeze at the source.
     pub(super) async fn renew_freeze(&self, handoff_id: HandoffId) -> Result<(), CallError> {
         let (peer, addr) = self.peer().await?;
         let mut request = peer.renew_freeze_request();
@@ -243,7 +243,7 @@ impl MoveSourceClient {
         self.classify(&addr, result)
     }
 
-    /// Closes the session, if the source can be reached.
+    /// Closes the move's copy session, if the source node can be reached.
     pub(super) async fn close(&self) {
         let closing = async {
             let (peer, addr) = self.peer().await?;
@@ -264,7 +264,7 @@ impl MoveSourceClient {
         }
     }
 
-    /// Whether the owner says that it serves this epoch.
+    /// Asks the partition's owner whether it serves the partition at this ownership epoch.
     pub(super) async fn serves_epoch(&self, epoch: Epoch) -> Result<bool, CallError> {
         let (peer, addr) = self.peer().await?;
         let mut request = peer.serves_request();

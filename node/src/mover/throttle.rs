@@ -20,7 +20,7 @@ use std::time::{Duration, Instant};
 pub(super) struct Bucket {
     pace: Arc<SharedThrottleState>,
     level: Mutex<Level>,
-    /// The movers that have a move.
+    /// The number of mover threads that currently run a partition move.
     busy_movers: AtomicU64,
 }
 
@@ -31,7 +31,7 @@ struct Level {
 }
 
 impl Bucket {
-    /// A bucket that follows the current limits in `pace`.
+    /// Creates a token bucket that follows the node's current copy rate limit in `pace`.
     pub(super) fn new(pace: Arc<SharedThrottleState>) -> Arc<Self> {
         Arc::new(Self {
             pace,
@@ -79,11 +79,11 @@ impl Throttle {
         Self { bucket, gate }
     }
 
-    /// The gate for the writes of this mover's throttled copies, updated to its share of the in-flight limit.
+    /// The limiter of this mover's disk writes in flight, updated to its share of the node's limit.
     pub(super) fn gate(&self) -> &Rc<WriteGate> {
         let max_bytes = self.in_flight_bytes();
         let is_low = Limits::protects_foreground(max_bytes);
-        // At low priority the movers take turns at the disk.
+        // At low priority the mover threads write one at a time, so each may use the whole in-flight limit.
         let busy = self.bucket.busy_movers.load(Ordering::Relaxed);
         let sharers = if is_low { 1 } else { busy.max(1) };
         self.gate.set_max_bytes(max_bytes / sharers);
@@ -131,8 +131,8 @@ impl Throttle {
         ))
     }
 
-    /// Charges for `bytes` of a range that have arrived, after waiting for earlier debt to be repaid. Dropping
-    /// the future charges nothing.
+    /// Takes tokens for received `bytes`, after waiting until the token bucket is out of debt. Dropping the future
+    /// takes none.
     pub(super) async fn take(&self, bytes: u64, range_bytes: u64) {
         while let Some(wait) = self.wait_at(Instant::now(), bytes) {
             glommio::timer::sleep(wait).await;

@@ -12,7 +12,7 @@ use tokio::sync::watch::{Receiver, Sender, channel};
 pub(super) struct MetadataWatchers(RefCell<BTreeMap<PartitionKey, Sender<Arc<MetaState>>>>);
 
 impl MetadataWatchers {
-    /// The receiver begins with `now` as a change, since the move was made from an earlier version.
+    /// Subscribes a move to metadata changes. `now` counts as the first, since the move began from an older version.
     pub(super) fn watch(&self, key: PartitionKey, now: Arc<MetaState>) -> Receiver<Arc<MetaState>> {
         let (sender, mut receiver) = channel(now);
         receiver.mark_changed();
@@ -24,7 +24,7 @@ impl MetadataWatchers {
         self.0.borrow_mut().remove(&key);
     }
 
-    /// Runs until the control core has stopped, and then closes the receivers.
+    /// Forwards metadata changes to the moves that they concern, until shutdown, and then closes the channels.
     pub(super) async fn forward(&self, mut meta: Receiver<Arc<MetaState>>) {
         while meta.changed().await.is_ok() {
             let now = meta.borrow_and_update().clone();

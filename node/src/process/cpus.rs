@@ -68,8 +68,8 @@ fn automatic(node: &str, shards: u32) -> (Vec<usize>, Vec<UnixDatagram>) {
     (cpus, claims)
 }
 
-/// A CPU for each executor, or all that are allowed; none if so many cannot be claimed. Nodes in containers do not see
-/// each other's claims, so `spread` says where to begin.
+/// Claims a CPU for each executor, or all allowed CPUs if they are fewer; none if that fails. Nodes in containers do
+/// not see each other's claims, so `spread` varies the first CPU.
 fn choose<C>(
     allowed: &[usize],
     executors: usize,
@@ -111,9 +111,9 @@ pub fn allowed() -> Vec<usize> {
 pub enum Cpus {
     /// Pinned to the CPUs that the process may use and no other node has, control core first.
     Auto,
-    /// Pinned to these, control core first.
+    /// Executors are pinned to the listed CPUs. The control core gets the first.
     List(Vec<usize>),
-    /// Not pinned: several nodes share a machine.
+    /// Executors are not pinned to CPUs, as suits several nodes on one machine.
     None,
 }
 

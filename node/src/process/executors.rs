@@ -21,7 +21,7 @@ const PREEMPT: Duration = Duration::from_millis(100);
 /// throttled copy's writes delay a rename.
 const BLOCKING_THREADS: usize = 3;
 
-/// What an executor is for.
+/// Whether an executor thread serves requests or copies partitions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ExecutorWorkload {
     /// Serves latency-sensitive requests. On a shared CPU, its thread is scheduled promptly.

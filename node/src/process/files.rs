@@ -23,7 +23,7 @@ pub fn is_reserved(descriptor: &impl std::os::fd::AsRawFd) -> bool {
     u64::try_from(descriptor.as_raw_fd()).is_ok_and(|number| number >= open_file_limit() / 4 * 3)
 }
 
-/// Raises the soft limit to the hard one.
+/// Raises the soft limit on open files to the hard limit, up to a cap.
 pub fn raise_limit() {
     let Ok((soft, hard)) = getrlimit(Resource::RLIMIT_NOFILE) else {
         return;

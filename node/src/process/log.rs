@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 use std::io::{self, Write};
 use std::sync::{Mutex, PoisonError};
 
-/// Lines kept, and bytes of each: 1 MiB at most.
+/// How many recent log lines are kept in memory, and how many bytes of each: 1 MiB at most.
 const LINES: usize = 1_000;
 const LINE_BYTES: usize = 1 << 10;
 
@@ -16,7 +16,7 @@ pub(crate) struct Writer;
 impl Write for Writer {
     fn write(&mut self, given: &[u8]) -> io::Result<usize> {
         let text = String::from_utf8_lossy(given);
-        // An audit line ends with its JSON.
+        // Append no topic name to an audit log line, which must end with its JSON.
         let topic = crate::names::topic_in_log_line(&text).filter(|_| !text.ends_with("}\n"));
         let named = topic.map(|topic| format!("{} topic={topic}\n", text.trim_end()));
         let line = named.as_ref().map_or(given, String::as_bytes);

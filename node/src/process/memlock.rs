@@ -8,29 +8,29 @@ use narad_storage::uring::{self, UringError};
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use std::fmt;
 
-/// An executor registers its buffers with each of its rings, and each counts them.
+/// The io_uring rings per executor. Its buffers count towards locked memory once for each ring.
 const RINGS: u64 = 3;
-/// The rings of one executor themselves, which some kernels count as well, with room to spare.
+/// Locked memory for one executor's io_uring rings, which some kernels count as well, with room to spare.
 const RINGS_BYTES: u64 = 256 << 10;
-/// Buffers of an executor for calls; beyond them, buffers come from the heap.
+/// The registered io_uring buffers of a request-serving executor. Further buffers come from the heap.
 const CALLS_BYTES: u64 = 256 << 10;
-/// The least that glommio registers.
+/// The least io_uring buffer memory that glommio registers.
 const LEAST_BYTES: u64 = 64 << 10;
-/// Buffers of all movers: enough for what four copies into a node receive and write at once.
+/// The io_uring buffers of all mover threads together: enough for four concurrent inbound partition copies.
 const COPIES_BYTES: u64 = 32 << 20;
-/// The movers take at most this share of the limit, which all processes of a user have together.
+/// Mover threads take at most 1/N of the locked-memory limit, which all processes of a user share.
 const COPIES_SHARE: u64 = 16;
 /// The lowest locked-memory limit under which glommio creates an executor, for any user.
 const RUNTIME_MIN_BYTES: u64 = 512 << 10;
-/// `CAP_IPC_LOCK`: the limit does not apply. Root has it, but not in a container.
+/// The bit of `CAP_IPC_LOCK`, which lifts the locked-memory limit. Root has it, but not in a container.
 const MAY_LOCK: u64 = 1 << 14;
 
 const _: () = assert!(COPIES_BYTES >= narad_storage::limits::HUGE_PAGES_FROM_BYTES as u64);
 
-/// Why no executor can be made.
+/// Why this process cannot create io_uring executors.
 #[derive(Debug, thiserror::Error)]
 pub enum ExecutorSetupError {
-    /// io_uring is refused.
+    /// The system does not let this process use io_uring.
     #[error(transparent)]
     Refused(UringError),
     /// Too little memory may be locked.
@@ -38,7 +38,7 @@ pub enum ExecutorSetupError {
     Memory(MemlockBudget),
 }
 
-/// The locked memory of a process. Shown as a sentence that says what is needed and how to allow it.
+/// The locked memory that the process needs and may use. `Display` says what is needed and how to allow it.
 #[derive(Clone, Copy, Debug)]
 pub struct MemlockBudget {
     executors: u64,
@@ -69,7 +69,7 @@ impl MemlockBudget {
         }
     }
 
-    /// Adds movers to the one that every node has, up to `wanted` in all, while they fit.
+    /// Adds mover threads, up to `wanted` in all, while they fit into the locked-memory limit.
     #[must_use]
     pub fn with_movers(self, wanted: usize) -> Self {
         let more = Self {
@@ -93,7 +93,7 @@ impl MemlockBudget {
         self.executors * (RINGS_BYTES + RINGS * CALLS_BYTES)
     }
 
-    /// Whether less is allowed than is needed. The executors then register the least, and may still fit.
+    /// Whether the locked-memory limit is too low. Executors then register minimal buffers, and may still fit.
     #[must_use]
     pub const fn is_insufficient(self) -> bool {
         !self.exempt && self.limit_bytes < self.needed_bytes()

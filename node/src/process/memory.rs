@@ -41,7 +41,7 @@ pub(crate) fn resident_bytes() -> Option<u64> {
     Some(kib.parse::<u64>().ok()? << 10)
 }
 
-/// The lowest limit of the cgroups that `groups` lists and of their ancestors, in either version.
+/// The lowest memory limit of the listed cgroups and their ancestors, under cgroup v1 or v2.
 fn cgroup_limit(root: &Path, groups: &str) -> Option<u64> {
     let places = groups.lines().filter_map(|line| {
         let (controllers, path) = line.split_once(':')?.1.split_once(':')?;

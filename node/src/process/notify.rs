@@ -11,17 +11,17 @@ use std::time::Duration;
 /// The state reported to the service manager.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum State {
-    /// The node serves: caught up, admitted, every shard answers. Or it is out of its cluster and exits cleanly.
+    /// Tells systemd that startup is over: the node serves, or it was removed from its cluster and exits cleanly.
     Ready,
     /// The node is shutting down cleanly.
     Stopping,
-    /// Extends the manager's shutdown timeout. It must be sent again within a minute.
+    /// Extends systemd's shutdown timeout. It must be sent again within a minute.
     Busy,
 }
 
 /// The timeout extension requested from the service manager, in microseconds.
 const BUSY_US: u64 = 60_000_000;
-/// Interval between timeout extensions.
+/// Interval between requests that systemd extend its timeout.
 const BUSY_EVERY: Duration = Duration::from_secs(10);
 const _: () = assert!(BUSY_EVERY.as_micros() * 3 < BUSY_US as u128);
 

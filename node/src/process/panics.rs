@@ -9,7 +9,7 @@
 
 use std::panic::PanicHookInfo;
 
-/// Installs the hook. Call it once, before any thread is spawned.
+/// Installs the panic hook that aborts the process. Call it once, before any thread is spawned.
 pub fn abort_on_panic() {
     std::panic::set_hook(Box::new(|info: &PanicHookInfo<'_>| {
         let what = info.payload_as_str().unwrap_or("a panic without a message");

@@ -10,7 +10,7 @@ use narad_wire::rpc::Endpoint;
 use std::os::fd::{AsRawFd as _, BorrowedFd};
 use std::rc::Rc;
 
-/// Gives a connection to the control core.
+/// Passes a peer's connection from this shard to the control core, the thread that runs Raft.
 async fn hand_on(shard: &Rc<Shard>, stream: &TcpStream) {
     // SAFETY: the descriptor belongs to `stream`, which is borrowed for longer than `fd` is used.
     let fd = unsafe { BorrowedFd::borrow_raw(stream.as_raw_fd()) };

@@ -27,7 +27,7 @@ use narad_wire::limits::{BATCH_MAX_BYTES, BATCH_MAX_RECORDS};
 use narad_wire::rpc::{ConnectionState, MemoryShare};
 use std::rc::Rc;
 
-/// The peer interface, given to one node.
+/// The RPC server for node-to-node calls from one connected peer.
 pub(crate) struct PeerServer {
     pub(crate) shard: Rc<Shard>,
     pub(crate) gate: CallLimiter,

@@ -32,7 +32,7 @@ pub(super) async fn produce(
     Ok(())
 }
 
-/// The two methods have the same parameters and results.
+/// Handles the `produceFull` RPC, whose parameters and results are those of `produce`.
 pub(super) async fn produce_full(
     api: &Api,
     params: node::ProduceFullParams,
@@ -121,7 +121,7 @@ pub(super) async fn consume(
     Ok(())
 }
 
-/// The calls that settle leases have the same fields in different types.
+/// Shared code of the ack, nack and similar RPCs, whose generated types differ but have the same fields.
 macro_rules! settle {
     ($api:ident, $message:ident, $results:ident, $verdict:expr, $consumer:expr) => {{
         let params = $message.get()?;
@@ -228,7 +228,7 @@ pub(super) async fn replay(
     Ok(())
 }
 
-/// Writes one result a record.
+/// Writes each produced record's outcome into the RPC response.
 fn fill_placed(builder: node::produce_results::Builder<'_>, placed: &[RecordOutcome]) {
     let mut results = builder.init_results(list_len(placed.len()));
     for (index, one) in (0u32..).zip(placed) {
@@ -297,7 +297,7 @@ fn read_leases(
         .collect())
 }
 
-/// Writes one result a lease.
+/// Writes the result of settling each lease into the RPC response.
 fn fill_settled(
     mut builder: capnp::struct_list::Builder<'_, lease_result::Owned>,
     settled: &SettleResults,
@@ -311,7 +311,7 @@ fn fill_settled(
     }
 }
 
-/// Writes a replayed batch.
+/// Writes a batch of replayed records into the RPC response.
 fn fill_replay(mut builder: node::replay_results::Builder<'_>, batch: &ReplayBatch) {
     builder.set_next(batch.next.0);
     builder.set_start(batch.start.0);

@@ -8,7 +8,7 @@ use std::net::SocketAddr;
 /// Most audit lines per second that unauthenticated clients can cause on one thread. The metrics count all of them.
 const REFUSALS_PER_S: u32 = 20;
 
-/// Logs an event. No hash of a secret is shown.
+/// Writes an event to the audit log, without any password or token hash.
 pub(crate) fn log(event: &str, who: &Principal, from: SocketAddr, mut what: Value, outcome: &str) {
     if let Some(Value::Object(change)) = what.get_mut("change") {
         change.remove("hash");
@@ -17,7 +17,7 @@ pub(crate) fn log(event: &str, who: &Principal, from: SocketAddr, mut what: Valu
     tracing::info!(target: "audit", "{line}");
 }
 
-/// Logs an event that anybody can cause, unless there were too many in this second.
+/// Audits an event that unauthenticated clients can cause, unless this second's limit on such lines is reached.
 pub(crate) fn log_rate_limited(
     event: &str,
     who: &Principal,
@@ -39,7 +39,7 @@ pub(crate) fn log_read(who: &Principal, from: SocketAddr, what: Value) {
     }
 }
 
-/// Counts a line in its second, and returns whether it is within the bound.
+/// Counts an audit line, and returns whether it is within the per-second rate limit.
 fn has_room(count: &Cell<(u64, u32)>) -> bool {
     let (second, (last, lines)) = (crate::clock::mono_ms().0 / 1_000, count.get());
     let lines = if second == last { lines } else { 0 };
@@ -47,7 +47,7 @@ fn has_room(count: &Cell<(u64, u32)>) -> bool {
     lines < REFUSALS_PER_S
 }
 
-/// Counts and logs a connection in clear text, or a handshake that failed for a reason.
+/// Counts and audits a connection without TLS, or a failed TLS handshake with its error.
 pub(crate) fn log_insecure_connection(
     metrics: &crate::metrics::AccessMetrics,
     port: &'static str,

@@ -10,7 +10,7 @@ use x509_parser::certificate::X509Certificate;
 use x509_parser::error::X509Error;
 use x509_parser::x509::X509Version;
 
-/// Issuers tried for one chain. Cross-signed authorities can form loops with many ways through them.
+/// Most issuers tried while building a certificate chain, since cross-signed CAs can form loops with many paths.
 const SEARCH_STEPS_MAX: usize = 100;
 
 #[derive(Clone)]
@@ -35,13 +35,13 @@ impl Link<'_> {
         self.is_signed_by(self)
     }
 
-    /// `below` counts the authorities between this one and the holder.
+    /// Checks that this certificate may act as a CA. `below` counts the CAs between it and the leaf certificate.
     fn check_issuer(&self, side: Side, below: usize) -> Result<(), String> {
         let one = &self.parsed;
         let usage = one.key_usage().ok().flatten();
         let purposes = one.extended_key_usage().ok().flatten();
         let constraints = one.basic_constraints().ok().flatten();
-        // Without basic constraints, OpenSSL goes by the key usage or the version.
+        // Without basic constraints, OpenSSL decides by key usage or X.509 version whether a certificate is a CA.
         let is_ca = match &constraints {
             Some(all) => all.value.ca,
             None => usage.is_some() || one.version() == X509Version::V1,
@@ -72,7 +72,8 @@ impl Link<'_> {
 pub(crate) struct Chain<'a>(Vec<Link<'a>>);
 
 impl<'a> Chain<'a> {
-    /// The chain of `own[0]`. Where a renewed or cross-signed authority offers several, the best one.
+    /// Builds the chain of the leaf certificate `own[0]`; the best one, if a renewed or cross-signed CA offers
+    /// several.
     pub(crate) fn of(own: &'a [CertificateDer<'a>], authorities: &'a [CertificateDer<'a>]) -> Self {
         let link = |der: &'a CertificateDer<'a>| {
             Some(Link {
@@ -90,7 +91,7 @@ impl<'a> Chain<'a> {
             let top = path.last().filter(|top| !top.is_root());
             let above = issuers.iter().filter(|issuer| {
                 top.is_some_and(|top| top.is_signed_by(issuer))
-                    // A root that only the holder's own file has is not one that clients use.
+                    // Skip a root certificate that is not in `ca.crt`, because clients do not trust it.
                     && (issuer.trusted || !issuer.is_root())
                     && path.iter().all(|link| link.der != issuer.der)
             });
@@ -141,7 +142,7 @@ impl<'a> Chain<'a> {
         sent.map(|link| link.der.clone().into_owned()).collect()
     }
 
-    /// The highest authority.
+    /// The topmost CA certificate of the chain.
     pub(crate) fn top_authority(&self) -> Option<&'a CertificateDer<'a>> {
         self.0.last().map(|link| link.der)
     }
@@ -164,7 +165,7 @@ fn now() -> i64 {
     (crate::clock::wall_ms().0 / 1_000).cast_signed()
 }
 
-/// Seconds since 1970 as in RFC 3339.
+/// Formats seconds since 1970 as an RFC 3339 timestamp.
 pub(crate) fn date(seconds: i64) -> String {
     /// The end of the year 9999, beyond which dates cannot be written.
     const LAST: i64 = 253_402_300_799;

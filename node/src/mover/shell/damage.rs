@@ -18,8 +18,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 /// Most damaged segments listed in a move's view. The log lists all of them.
 const LISTED_SEGMENTS_MAX: usize = 8;
-/// A range that breaks off this many times in a row, despite backoff, may contain unreadable
-/// blocks.
+/// After this many interrupted downloads in a row, despite backoff, a segment range is suspected to be unreadable.
 const BREAKS_UNTIL_SUSPECT: u32 = 8;
 
 #[derive(Default)]
@@ -27,8 +26,7 @@ pub(in crate::mover) struct Damage {
     /// The segments of the source's latest manifest.
     described: Vec<SegmentState>,
     suspects: BTreeSet<SegmentId>,
-    /// The segment and position of the last range that broke off, and its count of consecutive
-    /// breaks.
+    /// The segment and position of the last interrupted download, and how often in a row it has failed there.
     last_break: Option<((SegmentId, u64), u32)>,
     declared: BTreeMap<SegmentId, SegmentDamageReport>,
 }

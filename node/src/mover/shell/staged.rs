@@ -19,7 +19,7 @@ use narad_core::moves::target::{CopyRange, SourceReport, TargetInput};
 use narad_storage::{StageError, Staging};
 use std::time::{Duration, Instant};
 
-/// Why a copy failed, in the terms that the worker distinguishes.
+/// Why a copy pass failed, as far as the move's state machine needs to know.
 enum CopyFailure {
     /// This node's disk is full, so another node may be a better target.
     NoRoom(String),
@@ -44,7 +44,7 @@ impl MoveDriver {
         Staging::open_or_adopt(root, self.key, self.move_id, options).await
     }
 
-    /// Takes the staging, and reopens it if a cancelled or failed operation dropped it.
+    /// Takes the move's open staging directory, or reopens it if a cancelled or failed operation dropped it.
     pub(super) async fn staging(&self) -> Result<Staging, StageError> {
         let open = self.staging.borrow_mut().take();
         match open {
@@ -121,7 +121,7 @@ impl MoveDriver {
         }
     }
 
-    /// Saves `report` unless it is already saved.
+    /// Saves the move source's report of its log to disk, unless it is already saved.
     pub(super) async fn save_source_report(&self, report: SourceReport) -> std::io::Result<()> {
         let saved = self.saved.borrow().clone();
         if saved.report.as_ref() != Some(&report) {
@@ -142,7 +142,7 @@ impl MoveDriver {
         }
     }
 
-    /// Forgets the report in memory and on disk, because it does not describe the staged bytes.
+    /// Deletes the source's report from memory and disk, because it does not describe the bytes copied so far.
     async fn forget_report(&self) -> std::io::Result<()> {
         let cleared = self.saved.borrow().cleared();
         self.saved.replace(cleared);
@@ -150,7 +150,7 @@ impl MoveDriver {
         report_file::delete_durably(&self.mover.root, self.key, self.move_id).await
     }
 
-    /// Time until the next save of the report is due, so that quick passes do not each pay for one.
+    /// Time until the source's report is saved again, so that short copy passes do not each pay for a disk sync.
     fn until_save_due(&self) -> Duration {
         let at = self
             .saved_at
@@ -181,8 +181,8 @@ impl MoveDriver {
             }
         };
         let copied = if renew.is_some() {
-            // The freeze's report is saved with the end state, or before a promotion. After an
-            // earlier crash, the move resumes as if that report had never arrived.
+            // Under the freeze, the source's report is saved only with the finished copy, or before a forced
+            // promotion. After an earlier crash, the move resumes as if that report had never arrived.
             self.receive(&mut staging, ranges, throttled, renew)
                 .await
                 .map_err(CopyFailure::from)
@@ -228,7 +228,7 @@ impl MoveDriver {
                 staging.wait_idle().await;
             }
         }
-        // An installed copy is reopened after its rollback.
+        // A partition copy that is already installed is reopened only after it is rolled back to staging.
         let opened = if staging.is_installed() {
             Ok(staging)
         } else {
@@ -248,19 +248,19 @@ impl MoveDriver {
         }
     }
 
-    /// Runs one pass. Passes do not wait for syncs: the report is saved concurrently once it is
-    /// due, after which checkpoints run in the background. `PrepareInstall` syncs the rest.
+    /// Runs one copy pass while the source still appends. It waits for no sync: the source's report is saved
+    /// concurrently once due, and checkpoints then run in the background. `PrepareInstall` syncs the rest.
     async fn copy_unfrozen(
         &self,
         staging: &mut Staging,
         ranges: &[CopyRange],
         throttled: bool,
     ) -> Result<u64, CopyFailure> {
-        // The bounds come from a peer, so the sum may overflow.
+        // Saturate, because the byte ranges come from a peer and their sum may overflow.
         let own = ranges.iter().fold(0_u64, |sum, range| {
             sum.saturating_add(range.to.saturating_sub(range.from))
         });
-        // A move that is nearly done reserves no space for other moves.
+        // In its check for free disk space, a nearly finished move ignores what other moves still need.
         let others = if own > SMALL_PASS_BYTES {
             self.older_moves_bytes_left()
         } else {
@@ -291,7 +291,7 @@ impl MoveDriver {
         older.fold(0, |sum, view| sum.saturating_add(view.bytes_left))
     }
 
-    /// Whether the latest report is durable, so that the bytes it covers may be made durable.
+    /// Whether the source's latest report is on disk, which must precede syncing the copied bytes that it describes.
     fn report_is_saved(&self) -> bool {
         self.saved.borrow().report == *self.latest_report.borrow()
     }
@@ -369,7 +369,7 @@ impl MoveDriver {
                     self.put_back_staging(staging);
                     Ok(())
                 }
-                // The files cannot be trusted. Drop the staging; the worker asks to reopen it.
+                // The staged files cannot be trusted after this error. Close them; the state machine reopens them.
                 Err(error) => {
                     staging.wait_idle().await;
                     Err(error.to_string())
@@ -399,7 +399,7 @@ impl MoveDriver {
         self.freeze.set(freeze);
         match finished {
             Ok(installed) => {
-                // Keep the staging, so that its files are closed after the freeze.
+                // Keep the staged files open, so that closing them does not prolong the partition's write freeze.
                 self.put_back_staging(staging);
                 self.installed.replace(Some((next, installed)));
                 TargetInput::Finished
@@ -418,7 +418,7 @@ impl MoveDriver {
                     why: error.to_string(),
                 }
             }
-            // The files cannot be trusted. Drop the staging; the worker asks to reopen it.
+            // The staged files cannot be trusted after this error. Close them; the state machine reopens them.
             Err(error) => {
                 staging.wait_idle().await;
                 failed(error)
@@ -443,9 +443,8 @@ impl MoveDriver {
         }
     }
 
-    /// Saves the capture's report before an installed copy returns to staging, as
-    /// [`Self::save_latest_report`] does for other staged bytes. A worker that found the copy
-    /// installed at startup reads the report from the copy.
+    /// Saves the frozen source's report before an installed copy returns to staging, as [`Self::save_latest_report`]
+    /// does for other staged bytes. A move that found the copy installed at startup reads the report from the copy.
     async fn save_installed_report(&self, copy: CopyId) -> Result<(), String> {
         if self.latest_report.borrow().is_none() {
             let root = &self.mover.root;
