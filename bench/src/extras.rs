@@ -15,7 +15,7 @@ use crate::rig::{RigError, call};
 use crate::stop::Stop;
 use crate::units::parse_bytes;
 use futures::{StreamExt, TryStreamExt, stream};
-use narad_core::defaults::DELAYED_MAX;
+use narad_core::defaults::DELAYED_RECORDS_MAX;
 use narad_wire::client::calls::Settle;
 use serde_json::{Value, json};
 use std::path::{Path, PathBuf};
@@ -50,10 +50,10 @@ pub struct ExtrasArgs {
     #[arg(long, value_name = "PATH")]
     pub baseline: Option<PathBuf>,
     /// Records that are not due; 0: do not measure them
-    #[arg(long, default_value_t = 1_000_000, value_name = "N", value_parser = clap::value_parser!(u64).range(..DELAYED_MAX as u64))]
+    #[arg(long, default_value_t = 1_000_000, value_name = "N", value_parser = clap::value_parser!(u64).range(..DELAYED_RECORDS_MAX as u64))]
     pub delayed: u64,
     /// Records that become due at once; 0: do not measure them
-    #[arg(long, default_value_t = 100_000, value_name = "N", value_parser = clap::value_parser!(u64).range(..DELAYED_MAX as u64))]
+    #[arg(long, default_value_t = 100_000, value_name = "N", value_parser = clap::value_parser!(u64).range(..DELAYED_RECORDS_MAX as u64))]
     pub burst: u64,
     /// Exit with 1 when a bar falls short
     #[arg(long)]

@@ -11,7 +11,7 @@ use crate::limits::{RETRIES, RETRY_PAUSE};
 use crate::servers::Servers;
 use glommio::timer::sleep;
 use ledger::{Kind, Ledger, POSTPONE_FOR, REASON, Step};
-use narad_core::routing::partition_of;
+use narad_core::routing::partition_for_key;
 use narad_wire::client::{
     CancelOutcome, Failure, FullRecord, PartitionView, Produced, Settings, Stored, Task,
     WorkerOptions,
@@ -106,7 +106,7 @@ impl Run<'_> {
             .map_or(0, |one| one.index);
         let key = (0..u32::MAX)
             .map(u32::to_le_bytes)
-            .find(|key| partition_of(key, PARTITIONS).0 == first);
+            .find(|key| partition_for_key(key, PARTITIONS).0 == first);
         for nth in 0..LARGE_JOBS {
             let kind = match nth % UNFINISHED_EVERY {
                 0 => Kind::Cancelled,

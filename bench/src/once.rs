@@ -14,14 +14,14 @@ use crate::rig::turns::{compare, in_turns};
 use crate::rig::{RigError, call};
 use crate::stop::Stop;
 use crate::units::parse_bytes;
-use narad_core::budget::DEDUP_ID_BYTES;
+use narad_core::budget::MEMORY_PER_DEDUP_ID_BYTES;
 use narad_wire::client::Settings;
 use serde_json::{Value, json};
 
 /// A node's budget beside its ids, in MiB.
 const BASE_MIB: u64 = 1_024;
 /// One partition's ids may take about a thirteenth of a node's budget.
-const BUDGET_PER_ID_BYTES: u64 = 16 * DEDUP_ID_BYTES;
+const BUDGET_PER_ID_BYTES: u64 = 16 * MEMORY_PER_DEDUP_ID_BYTES;
 
 /// Arguments.
 #[derive(Clone, Debug, clap::Args)]

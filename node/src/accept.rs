@@ -8,8 +8,8 @@ mod send_batching;
 
 use crate::caller::Caller;
 use crate::context::NodeContext;
-use crate::fair_scheduling::{Credit, MeteredSocket, throttled_handshake};
-use crate::memory::{ConnectionSlot, ShardMemory};
+use crate::fair_scheduling::{ConnectionReadCredit, CreditLimitedSocket, throttled_tls_handshake};
+use crate::memory::{ConnectionMemorySlot, ShardMemory};
 use crate::security::audit;
 use crate::task;
 use futures::future::select;
@@ -42,7 +42,7 @@ const STRANGER_BYTES: usize = 64 << 10;
 const LINGER: Duration = Duration::from_millis(500);
 
 /// The stream of an accepted connection, after the TLS handshake if there is one.
-pub(crate) type AcceptedStream = Stream<MeteredSocket<BatchedSocket<Socket>>>;
+pub(crate) type AcceptedStream = Stream<CreditLimitedSocket<BatchedSocket<Socket>>>;
 
 thread_local! {
     /// The unauthenticated connections, oldest first. Dropping an entry expires its login deadline.
@@ -57,7 +57,7 @@ pub(crate) async fn accept_loop<F: Future<Output = ()> + 'static>(
     let mut refused = 0u64;
     loop {
         match narad_wire::runtime::wakers::bounded(listener.accept()).await {
-            Ok(stream) if crate::process::files::is_reserved(&stream) => {
+            Ok(stream) if crate::process::files::is_in_descriptor_reserve(&stream) => {
                 refused += 1;
                 if refused.is_power_of_two() {
                     tracing::warn!(
@@ -78,7 +78,7 @@ pub(crate) async fn accept_loop<F: Future<Output = ()> + 'static>(
 /// Runs a client connection on a shard. Closes it if the client does not authenticate in time, or the shard evicts it.
 pub(crate) async fn run_client_connection(
     ctx: &Arc<NodeContext>,
-    seat: &ConnectionSlot,
+    seat: &ConnectionMemorySlot,
     from: SocketAddr,
     connection: impl Future<Output = ()>,
 ) {
@@ -89,7 +89,7 @@ pub(crate) async fn run_client_connection(
     };
     let is_admitted = ctx.security.tls.is_none()
         && ShardMemory::for_current_shard(ctx)
-            .admit(ctx, seat, &anybody)
+            .charge_connection_to_caller(ctx, seat, &anybody)
             .is_ok();
     select(
         pin!(with_login_deadline(!is_admitted, &seat.line, connection)),
@@ -101,12 +101,12 @@ pub(crate) async fn run_client_connection(
 /// Admits a connection whose certificate is enough, or that needs none. Others wait for their login.
 pub(crate) fn admit_if_authenticated(
     ctx: &Arc<NodeContext>,
-    seat: &ConnectionSlot,
+    seat: &ConnectionMemorySlot,
     caller: &Caller,
 ) {
     if !seat.is_admitted() && caller.is_authenticated(ctx) {
         // Over the connection limit, the client keeps the unauthenticated limits, and its calls fail with the reason.
-        let _ = ShardMemory::for_current_shard(ctx).admit(ctx, seat, caller);
+        let _ = ShardMemory::for_current_shard(ctx).charge_connection_to_caller(ctx, seat, caller);
     }
 }
 
@@ -145,13 +145,13 @@ pub(crate) async fn negotiate_tls(
     ctx: &NodeContext,
     port: &'static str,
     stream: TcpStream,
-    credit: Rc<Credit>,
+    credit: Rc<ConnectionReadCredit>,
 ) -> Option<(AcceptedStream, Caller)> {
     let from = stream.peer_addr().ok()?;
     let tls = ctx.security.tls.as_deref();
     let hello = tls.is_some() && starts_handshake(&stream).await.ok()?;
     let (socket, begin_batching) = BatchedSocket::new(Socket::tuned(stream).ok()?);
-    let socket = MeteredSocket(socket, credit);
+    let socket = CreditLimitedSocket(socket, credit);
     let stream = match tls {
         None => Stream::Clear(socket),
         Some(_) if !hello => {
@@ -159,11 +159,11 @@ pub(crate) async fn negotiate_tls(
             Stream::Clear(socket)
         }
         // Boxed, so that connections in clear text do not pay for the TLS state.
-        Some(tls) => match throttled_handshake(Box::pin(Stream::accept(tls, socket))).await {
+        Some(tls) => match throttled_tls_handshake(Box::pin(Stream::accept(tls, socket))).await {
             Ok(stream) => stream,
             Err((why, socket)) => {
                 audit::log_insecure_connection(&ctx.metrics.access, port, from, Some(why));
-                close(socket).await;
+                close_gracefully(socket).await;
                 return None;
             }
         },
@@ -178,7 +178,7 @@ pub(crate) async fn negotiate_tls(
 }
 
 /// Closes a connection so that its last answer arrives.
-pub(crate) async fn close(mut stream: impl AsyncRead + AsyncWrite + Unpin) {
+pub(crate) async fn close_gracefully(mut stream: impl AsyncRead + AsyncWrite + Unpin) {
     let drained = async {
         stream.close().await?;
         futures::io::copy(stream, &mut futures::io::sink()).await
@@ -187,7 +187,7 @@ pub(crate) async fn close(mut stream: impl AsyncRead + AsyncWrite + Unpin) {
 }
 
 /// Runs a Cap'n Proto connection. At shutdown it finishes the calls in progress, then notifies the client and closes.
-pub(crate) async fn run_until_shutdown(
+pub(crate) async fn run_rpc_until_shutdown(
     ctx: &NodeContext,
     line: &ConnectionState,
     connection: impl Future<Output = ()>,
@@ -209,11 +209,11 @@ pub(crate) async fn run_until_shutdown(
 }
 
 /// Serves Cap'n Proto after [`negotiate_tls`].
-pub(crate) async fn serve_rpc(
+pub(crate) async fn serve_rpc_connection(
     ctx: &NodeContext,
     endpoint: Endpoint,
     stream: TcpStream,
-    seat: &ConnectionSlot,
+    seat: &ConnectionMemorySlot,
     bootstrap: impl FnOnce(Caller) -> narad_schema::client_capnp::node::Client,
 ) {
     struct Counted<'a>(&'a NodeContext);

@@ -26,17 +26,17 @@ mod upkeep;
 pub(crate) mod users;
 
 use crate::caller::Caller;
-use crate::consumers::Router;
+use crate::consumers::ConsumeRouter;
 use crate::context::NodeContext;
 use crate::faults::{self, refusal};
-use crate::memory::ConnectionSlot;
+use crate::memory::ConnectionMemorySlot;
 use crate::messages::ProposeError;
 use crate::security::audit;
 use crate::shard::Shard;
 use crate::shard::limits::CONNECTION_UNSENT_MAX_BYTES;
-use gate::{CallLimiter, LargeResponseKind, Permit};
+use gate::{CallAdmissionPermit, CallLimiter, LargeResponseKind};
 use narad_core::access::Operation;
-use narad_core::budget::CONNECTION_BYTES;
+use narad_core::budget::MEMORY_PER_CONNECTION_BYTES;
 use narad_core::features::Feature;
 use narad_core::ids::RaftIndex;
 use narad_core::meta::{Command, Reply};
@@ -48,24 +48,28 @@ use std::rc::Rc;
 /// One caller's handle on the node. The sessions of a connection share its call and memory limits.
 #[derive(Clone)]
 pub(crate) struct Api {
-    router: Router,
+    router: ConsumeRouter,
     gate: CallLimiter,
     /// Logins of the connection that failed or still run.
     attempts: Rc<Cell<u32>>,
     pub(crate) caller: Caller,
     /// The connection's state: whether it is open, and its unwritten answer bytes.
     pub(crate) line: ConnectionState,
-    seat: Rc<ConnectionSlot>,
+    seat: Rc<ConnectionMemorySlot>,
 }
 
 /// The permits that a call holds while it runs.
 struct CallPermits {
-    _call: Permit,
-    _list: Option<Permit>,
+    _call: CallAdmissionPermit,
+    _list: Option<CallAdmissionPermit>,
 }
 
 impl Api {
-    pub(crate) fn new(router: Router, caller: Caller, seat: Rc<ConnectionSlot>) -> Self {
+    pub(crate) fn new(
+        router: ConsumeRouter,
+        caller: Caller,
+        seat: Rc<ConnectionMemorySlot>,
+    ) -> Self {
         Self {
             router,
             gate: CallLimiter::new(),
@@ -95,10 +99,10 @@ impl Api {
         if operation != Operation::Greet {
             self.admit()?;
         }
-        faults::check_name(name)?;
+        faults::check_name_length(name)?;
         // Even a small response waits if this connection has many unread ones. The user's other connections are
         // unaffected.
-        if self.line.held_bytes(MemoryShare::Answers) > CONNECTION_BYTES {
+        if self.line.held_bytes(MemoryShare::Answers) > MEMORY_PER_CONNECTION_BYTES {
             drop(self.line.reserve_memory(MemoryShare::Answers, 0).await);
         }
         let list = match operation {
@@ -129,11 +133,15 @@ impl Api {
         }
         self.shard()
             .memory
-            .admit(self.ctx(), &self.seat, &self.caller)
+            .charge_connection_to_caller(self.ctx(), &self.seat, &self.caller)
     }
 
     /// Refuses what [`Self::acquire_call_permit`] will refuse, before a request's body is read.
-    pub(crate) async fn precheck(&self, operation: Operation, name: &str) -> Result<(), WireFault> {
+    pub(crate) async fn authorize_before_reading_body(
+        &self,
+        operation: Operation,
+        name: &str,
+    ) -> Result<(), WireFault> {
         if self.caller.is_denied(self.ctx(), operation, name) {
             self.authorize(operation, name).await?;
         }
@@ -157,13 +165,14 @@ impl Api {
         if self.caller.who.user().is_some() && self.caller.is_denied(self.ctx(), operation, name) {
             Box::pin(self.catch_up()).await?;
         }
-        self.caller.check(self.ctx(), operation, name)
+        self.caller.authorize(self.ctx(), operation, name)
     }
 
     /// Authorises a change again after a Raft read barrier, because the name may then belong to another creator's
     /// topic.
     fn may_still_change(&self, name: &str) -> Result<(), WireFault> {
-        self.caller.check(self.ctx(), Operation::ChangeTopic, name)
+        self.caller
+            .authorize(self.ctx(), Operation::ChangeTopic, name)
     }
 
     /// Updates the metadata before a refusal, because the user or grant may just have been created
@@ -179,7 +188,7 @@ impl Api {
 
     /// Writes an audit line for an operator command that does not go through Raft.
     fn audit(&self, what: serde_json::Value) {
-        audit::log(
+        audit::log_event(
             "change",
             &self.caller.who,
             self.caller.from,
@@ -190,7 +199,7 @@ impl Api {
 
     /// Refuses a feature that some member's release does not know.
     async fn require(&self, feature: Feature) -> Result<(), WireFault> {
-        crate::lookup::require_feature(self.ctx(), feature, "this").await
+        crate::lookup::require_cluster_feature(self.ctx(), feature, "this").await
     }
 
     /// Proposes a command in a task of its own, so that it is audited even if the caller hangs up.
@@ -198,15 +207,15 @@ impl Api {
         let (ctx, caller) = (self.shard().ctx.clone(), self.caller.clone());
         let what = serde_json::to_value(&command).unwrap_or_default();
         let command = self.with_partition_quota(command);
-        let proposed = crate::task::run("a change", async move {
-            let proposed = ctx.propose(command).await;
+        let proposed = crate::task::spawn_detached_and_wait("a change", async move {
+            let proposed = ctx.propose_metadata_command(command).await;
             let outcome = match &proposed {
                 Ok((_, Reply::Done { .. })) => "done",
                 Ok(_) => "refused",
                 Err(ProposeError::Unknown { .. }) => "unknown",
                 Err(_) => "unavailable",
             };
-            audit::log("change", &caller.who, caller.from, what, outcome);
+            audit::log_event("change", &caller.who, caller.from, what, outcome);
             proposed
         });
         Ok(proposed

@@ -4,41 +4,45 @@
 //! reads the metadata that allows a deletion after it has got the proof.
 
 use crate::context::NodeContext;
-use crate::messages::{ControlRequest, ProposeError};
+use crate::messages::{ControlPlaneRequest, ProposeError};
 use narad_core::ids::{CopyId, MoveId, Offset, PartitionKey, WallMs};
 use narad_core::leases::OffsetRange;
 use narad_storage::{Compacted, Log, StorageError, layout};
 use std::path::Path;
 
-/// A leader has just confirmed this node's metadata. Only [`NodeContext::barrier`] makes one.
+/// A leader has just confirmed this node's metadata. Only [`NodeContext::raft_read_barrier`] makes one.
 #[derive(Clone, Copy, Debug)]
-pub struct Barrier(());
+pub struct RaftReadBarrier(());
 
 impl NodeContext {
-    /// Runs a Raft read barrier through the leader: afterwards [`NodeContext::state`] holds everything that was
+    /// Runs a Raft read barrier through the leader: afterwards [`NodeContext::applied_metadata`] holds everything that was
     /// committed before the call.
     ///
     /// # Errors
     /// [`ProposeError`] when no leader confirmed it.
-    pub async fn barrier(&self) -> Result<Barrier, ProposeError> {
+    pub async fn raft_read_barrier(&self) -> Result<RaftReadBarrier, ProposeError> {
         let asked = self
             .control
-            .ask(|answer| ControlRequest::Barrier { answer });
+            .send_and_await_reply(|answer| ControlPlaneRequest::Barrier { answer });
         let answer = asked.await.map_err(|_| ProposeError::Unavailable {
             reason: "the node is shutting down".into(),
         })?;
-        answer.map(|_| Barrier(()))
+        answer.map(|_| RaftReadBarrier(()))
     }
 }
 
-impl Barrier {
+impl RaftReadBarrier {
     /// Deletes a log's records below an offset; see [`Log::delete_before`].
-    pub(crate) async fn delete_before(self, log: &Log, end: Offset) -> Result<u64, StorageError> {
+    pub(crate) async fn delete_records_before(
+        self,
+        log: &Log,
+        end: Offset,
+    ) -> Result<u64, StorageError> {
         log.delete_before(end).await
     }
 
     /// Rewrites segments without their finished records; see [`Log::compact`].
-    pub(crate) async fn compact(
+    pub(crate) async fn compact_log(
         self,
         log: &Log,
         offsets: OffsetRange,
@@ -58,12 +62,16 @@ impl Barrier {
     }
 
     /// Deletes a partition copy from the disk; see [`layout::delete_copy`].
-    pub(crate) async fn delete_copy(self, root: &Path, copy: CopyId) -> Result<(), StorageError> {
+    pub(crate) async fn delete_partition_copy(
+        self,
+        root: &Path,
+        copy: CopyId,
+    ) -> Result<(), StorageError> {
         layout::delete_copy(root, copy).await
     }
 
     /// Deletes a move's partial copy; see [`layout::delete_staging`].
-    pub(crate) async fn delete_staging(
+    pub(crate) async fn delete_staged_copy(
         self,
         root: &Path,
         key: PartitionKey,
@@ -73,7 +81,7 @@ impl Barrier {
     }
 
     /// Deletes partition copies that were set aside; see [`layout::delete_asides`].
-    pub(crate) async fn delete_asides(
+    pub(crate) async fn delete_set_aside_copies(
         self,
         root: &Path,
         key: PartitionKey,

@@ -1,9 +1,9 @@
 //! The identity of a connection's peer, and the authorisation of its calls.
 
-use crate::config::AccessMode;
+use crate::config::AccessControlMode;
 use crate::context::NodeContext;
 use crate::security::audit;
-use narad_core::access::{Denial, Operation, Principal};
+use narad_core::access::{AccessDenial, Operation, Principal};
 use narad_core::ids::TopicName;
 use narad_wire::error::{ErrorCode, WireFault, denied};
 use narad_wire::tls::TlsMode;
@@ -29,35 +29,43 @@ pub(crate) fn denial_error(
 impl Caller {
     fn enforces(&self, ctx: &NodeContext, operation: Operation) -> bool {
         // Peers that use TLS have certificates, so their calls can be checked strictly.
-        ctx.config.security.access == AccessMode::Required
-            || operation.is_always_checked()
+        ctx.config.security.access == AccessControlMode::Required
+            || operation.always_requires_authorization()
             || (operation == Operation::Peer && self.encrypted)
     }
 
-    pub(crate) fn lacks_tls(&self, ctx: &NodeContext) -> bool {
+    pub(crate) fn lacks_required_tls(&self, ctx: &NodeContext) -> bool {
         !self.encrypted && ctx.config.security.tls == TlsMode::Required
     }
 
     /// Whether the caller needs no further authentication. A deleted user's certificate does not authenticate.
     pub(crate) fn is_authenticated(&self, ctx: &NodeContext) -> bool {
-        !self.lacks_tls(ctx) && !self.is_denied(ctx, Operation::Locate, "")
+        !self.lacks_required_tls(ctx) && !self.is_denied(ctx, Operation::Locate, "")
     }
 
     /// Whether the metadata applied here refuses a call. Nothing is counted or logged.
     pub(crate) fn is_denied(&self, ctx: &NodeContext, operation: Operation, name: &str) -> bool {
-        self.enforces(ctx, operation) && ctx.state().authorize(&self.who, operation, name).is_err()
+        self.enforces(ctx, operation)
+            && ctx
+                .applied_metadata()
+                .authorize(&self.who, operation, name)
+                .is_err()
     }
 
     /// Whether a call passes without a refusal or an audit line.
     pub(crate) fn is_granted(&self, ctx: &NodeContext, operation: Operation, name: &str) -> bool {
         let unchecked =
-            ctx.config.security.access == AccessMode::Off && !self.enforces(ctx, operation);
-        !self.lacks_tls(ctx)
-            && (unchecked || ctx.state().authorize(&self.who, operation, name).is_ok())
+            ctx.config.security.access == AccessControlMode::Off && !self.enforces(ctx, operation);
+        !self.lacks_required_tls(ctx)
+            && (unchecked
+                || ctx
+                    .applied_metadata()
+                    .authorize(&self.who, operation, name)
+                    .is_ok())
     }
 
     /// Authorises a call against the local metadata. `name` is its topic or user.
-    pub(crate) fn check(
+    pub(crate) fn authorize(
         &self,
         ctx: &NodeContext,
         operation: Operation,
@@ -66,16 +74,16 @@ impl Caller {
         if self.is_granted(ctx, operation, name) {
             return Ok(());
         }
-        let enforced = self.lacks_tls(ctx) || self.enforces(ctx, operation);
-        let decided = ctx.state().authorize(&self.who, operation, name);
+        let enforced = self.lacks_required_tls(ctx) || self.enforces(ctx, operation);
+        let decided = ctx.applied_metadata().authorize(&self.who, operation, name);
         // The caller may have been granted access since the first check.
-        if decided.is_ok() && !self.lacks_tls(ctx) {
+        if decided.is_ok() && !self.lacks_required_tls(ctx) {
             return Ok(());
         }
         // Show the supplied name only if it is a real one: a user name may be a password in the wrong field.
         let is_name = match operation {
             Operation::ManageUsers | Operation::Account => {
-                ctx.state().access.users.contains_key(name)
+                ctx.applied_metadata().access.users.contains_key(name)
             }
             _ => TopicName::parse(name).is_ok(),
         };
@@ -84,7 +92,8 @@ impl Caller {
         } else {
             "?"
         };
-        let (reason, message, hint) = match decided.err().filter(|_| !self.lacks_tls(ctx)) {
+        let (reason, message, hint) = match decided.err().filter(|_| !self.lacks_required_tls(ctx))
+        {
             None => (
                 denied::TLS_REQUIRED,
                 "this node requires TLS".into(),
@@ -98,7 +107,7 @@ impl Caller {
             .get_or_create(&[("reason", reason)])
             .inc();
         let what = serde_json::json!({ "operation": operation, "name": name });
-        audit::log_rate_limited(
+        audit::log_event_unless_flooded(
             if enforced { "denied" } else { "would_deny" },
             &self.who,
             self.from,
@@ -115,20 +124,20 @@ impl Caller {
     fn words(
         &self,
         ctx: &NodeContext,
-        denial: Denial,
+        denial: AccessDenial,
         name: &str,
     ) -> (&'static str, String, String) {
         let who = &self.who;
         match denial {
-            Denial::NoLogin => (
+            AccessDenial::NoLogin => (
                 denied::NO_LOGIN,
                 "no certificate and no login".into(),
                 "name a user or a token; on a node's machine, narad --as-node ID".into(),
             ),
-            Denial::LoginEnded => (
+            AccessDenial::LoginEnded => (
                 denied::LOGIN_ENDED,
                 match who.user() {
-                    Some(user) if ctx.state().access.users.contains_key(user) => {
+                    Some(user) if ctx.applied_metadata().access.users.contains_key(user) => {
                         format!("{who} has a new password or token")
                     }
                     Some(_) => format!("{who} does not exist"),
@@ -136,12 +145,12 @@ impl Caller {
                 },
                 "log in again, or ask an administrator".into(),
             ),
-            Denial::NoNode => (
+            AccessDenial::NoNode => (
                 denied::MISSING_GRANT,
                 format!("{who} is no node"),
                 "use the node's own certificate".into(),
             ),
-            Denial::Missing(mut grant) => {
+            AccessDenial::Missing(mut grant) => {
                 if grant.pattern != "*" {
                     grant.pattern = name.into();
                 }

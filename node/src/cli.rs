@@ -53,7 +53,7 @@ use crate::process::memlock::MemlockBudget;
 use crate::units;
 use args::{Cli, Command};
 use clap::{CommandFactory, FromArgMatches};
-use connect::Session;
+use connect::CliSession;
 use contexts::GlobalArgs;
 pub use error::{CliError, CliResult};
 use interrupt::Interrupt;
@@ -69,25 +69,46 @@ pub fn run() -> ExitCode {
     };
     match cli.command {
         Command::Serve { args, check: true } if dev::is_dev_mode(&args) => {
-            check(dev::with_defaults(*args), cli.global.json)
+            check(dev::with_dev_defaults(*args), cli.global.json)
         }
         Command::Serve { args, check: true } => check(*args, cli.global.json),
         Command::Serve { args, .. } if !dev::is_dev_mode(&args) => serve(*args, |_| ()),
         Command::Serve { args, .. } | Command::Dev(args) => {
-            serve(dev::with_defaults(*args), dev::print_banner)
+            serve(dev::with_dev_defaults(*args), dev::print_banner)
         }
-        Command::Completions { shell, words } => finish(completions::run(shell, words), false),
+        Command::Completions { shell, words } => {
+            finish(completions::run_completions_command(shell, words), false)
+        }
         Command::Man { dir } => finish(completions::write_man_pages(&dir), cli.global.json),
-        Command::Restore(args) => finish(restore::run(&args, cli.global.json), cli.global.json),
-        Command::Verify(args) => finish(offline::verify(&args, cli.global.json), cli.global.json),
-        Command::Dump(args) => finish(offline::dump(&args, cli.global.json), cli.global.json),
-        Command::RecoverQuorum(args) => {
-            finish(rescue::recover_quorum(&args, &cli.global), cli.global.json)
-        }
-        Command::Salvage(args) => finish(rescue::salvage(&args, &cli.global), cli.global.json),
-        Command::Cert(command) => finish(cert::run(command, &cli.global), cli.global.json),
-        Command::Context(command) => finish(contexts::run(command, &cli.global), cli.global.json),
-        Command::Work(args) => finish(work::run(&args, &cli.global), cli.global.json),
+        Command::Restore(args) => finish(
+            restore::run_restore_command(&args, cli.global.json),
+            cli.global.json,
+        ),
+        Command::Verify(args) => finish(
+            offline::run_verify_command(&args, cli.global.json),
+            cli.global.json,
+        ),
+        Command::Dump(args) => finish(
+            offline::run_dump_command(&args, cli.global.json),
+            cli.global.json,
+        ),
+        Command::RecoverQuorum(args) => finish(
+            rescue::run_recover_quorum_command(&args, &cli.global),
+            cli.global.json,
+        ),
+        Command::Salvage(args) => finish(
+            rescue::run_salvage_command(&args, &cli.global),
+            cli.global.json,
+        ),
+        Command::Cert(command) => finish(
+            cert::run_cert_command(command, &cli.global),
+            cli.global.json,
+        ),
+        Command::Context(command) => finish(
+            contexts::run_context_command(command, &cli.global),
+            cli.global.json,
+        ),
+        Command::Work(args) => finish(work::run_work_command(&args, &cli.global), cli.global.json),
         command => {
             let json = cli.global.json;
             finish(client(cli.global, command), json)
@@ -108,7 +129,7 @@ fn without_blank_variables(command: clap::Command) -> clap::Command {
 
 /// Prints a usage error and returns exit code 2, or prints `--help` or `--version` and returns 0.
 fn not_understood(error: &clap::Error) -> ExitCode {
-    if let Some(page) = help::page(error) {
+    if let Some(page) = help::page_if_help_requested(error) {
         page.exit();
     }
     let as_json = std::env::args_os().skip(1).any(|arg| arg == "--json");
@@ -124,7 +145,7 @@ fn not_understood(error: &clap::Error) -> ExitCode {
 }
 
 fn serve(args: crate::config::ServeArgs, when_ready: fn(&crate::config::Config)) -> ExitCode {
-    match crate::serve::run(args, when_ready) {
+    match crate::serve::run_node(args, when_ready) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             eprintln!("narad: {error}");
@@ -135,7 +156,7 @@ fn serve(args: crate::config::ServeArgs, when_ready: fn(&crate::config::Config))
 
 /// Runs `narad serve --check`, which validates the setup without starting a node.
 fn check(args: crate::config::ServeArgs, as_json: bool) -> ExitCode {
-    let checked = crate::serve::check(args).map_err(|error| CliError {
+    let checked = crate::serve::run_startup_checks(args).map_err(|error| CliError {
         usage: error.exit_code() == 2,
         ..CliError::new(
             "config",
@@ -148,9 +169,9 @@ fn check(args: crate::config::ServeArgs, as_json: bool) -> ExitCode {
         let (addr, bulk, shards) = (&config.addr, &config.bulk_addr, config.shards);
         let mut out = output::BufferedStdout::new();
         if as_json {
-            out.json(&serde_json::json!({"node": node, "data_dir": dir, "addr": addr, "bulk_addr": bulk, "shards": shards}))?;
+            out.write_json_line(&serde_json::json!({"node": node, "data_dir": dir, "addr": addr, "bulk_addr": bulk, "shards": shards}))?;
         } else {
-            out.line(format_args!("the configuration can be used: node {node} at {addr}, bulk {bulk}, data in {dir}, shards {shards}"))?;
+            out.write_line(format_args!("the configuration can be used: node {node} at {addr}, bulk {bulk}, data in {dir}, shards {shards}"))?;
         }
         out.flush()
     });
@@ -161,7 +182,7 @@ fn finish(result: CliResult, as_json: bool) -> ExitCode {
     match result {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
-            error.report(as_json);
+            error.print_to_stderr(as_json);
             error.exit_code()
         }
     }
@@ -170,9 +191,9 @@ fn finish(result: CliResult, as_json: bool) -> ExitCode {
 /// Runs a command that talks to a node. It runs on tokio, so it works where io_uring is forbidden.
 fn client(global: GlobalArgs, command: Command) -> CliResult {
     if let Command::Replay(args) = &command {
-        replay::check(args)?;
+        replay::validate_range_args(args)?;
     }
-    let interrupt = Interrupt::install(global.json);
+    let interrupt = Interrupt::install_signal_handler(global.json);
     on_tokio(dispatch(global, command, interrupt))
 }
 
@@ -196,7 +217,7 @@ fn uring() -> CliResult<MemlockBudget> {
 fn executor(name: &str) -> CliResult<glommio::LocalExecutor> {
     let memory = uring()?;
     glommio::LocalExecutorBuilder::new(glommio::Placement::Unbound)
-        .io_memory(memory.call_buffer_bytes())
+        .io_memory(memory.request_executor_buffer_bytes())
         .name(name)
         .make()
         .map_err(|error| no_executor(format!("{error}; {memory}")))
@@ -211,25 +232,63 @@ fn no_executor(why: impl ToString) -> CliError {
 }
 
 async fn dispatch(global: GlobalArgs, command: Command, mut interrupt: Interrupt) -> CliResult {
-    let session = interrupt.run_query(Session::open(&global)).await?;
+    let session = interrupt
+        .run_abortable_query(CliSession::open(&global))
+        .await?;
     let result = match command {
         Command::Topic(command) => {
             interrupt
-                .run_command(topic::run(&session, command, &mut interrupt.clone()))
+                .run_abortable_command(topic::run_topic_command(
+                    &session,
+                    command,
+                    &mut interrupt.clone(),
+                ))
                 .await
         }
-        Command::User(command) => interrupt.run_command(user::run(&session, command)).await,
-        Command::Import(args) => interrupt.run_command(import::run(&session, args)).await,
-        Command::Backup(args) => interrupt.run_command(backup::run(&session, args)).await,
-        Command::Report { file } => interrupt.run_query(upkeep::report(&session, &file)).await,
-        Command::Ping => interrupt.run_query(upkeep::ping(&session)).await,
-        Command::Produce(args) => produce::run(&session, args, &mut interrupt).await,
-        Command::Consume(args) => consume::run(&session, args, &mut interrupt).await,
-        Command::Peek(args) => interrupt.run_query(peek::run(&session, args)).await,
-        Command::Replay(args) => replay::run(&session, args, &mut interrupt).await,
+        Command::User(command) => {
+            interrupt
+                .run_abortable_command(user::run_user_command(&session, command))
+                .await
+        }
+        Command::Import(args) => {
+            interrupt
+                .run_abortable_command(import::run_import_command(&session, args))
+                .await
+        }
+        Command::Backup(args) => {
+            interrupt
+                .run_abortable_command(backup::run_backup_command(&session, args))
+                .await
+        }
+        Command::Report { file } => {
+            interrupt
+                .run_abortable_query(upkeep::run_bug_report_command(&session, &file))
+                .await
+        }
+        Command::Ping => {
+            interrupt
+                .run_abortable_query(upkeep::run_ping_command(&session))
+                .await
+        }
+        Command::Produce(args) => {
+            produce::run_produce_command(&session, args, &mut interrupt).await
+        }
+        Command::Consume(args) => {
+            consume::run_consume_command(&session, args, &mut interrupt).await
+        }
+        Command::Peek(args) => {
+            interrupt
+                .run_abortable_query(peek::run_peek_command(&session, args))
+                .await
+        }
+        Command::Replay(args) => replay::run_replay_command(&session, args, &mut interrupt).await,
         Command::Cluster(command) => {
             interrupt
-                .run_command(cluster::run(&session, command, &mut interrupt.clone()))
+                .run_abortable_command(cluster::run_cluster_command(
+                    &session,
+                    command,
+                    &mut interrupt.clone(),
+                ))
                 .await
         }
         Command::Serve { .. }

@@ -4,7 +4,7 @@
 //! Invariants: `narad-core` is handed time from here and from nowhere else.
 
 use narad_core::ids::{MonoMs, WallMs};
-use narad_core::leases::Clock;
+use narad_core::leases::ClockSnapshot;
 use narad_core::retention::BootTime;
 use nix::time::{ClockId, clock_gettime};
 use std::sync::atomic::{AtomicI64, Ordering};
@@ -29,7 +29,7 @@ pub fn wall_ms() -> WallMs {
         .duration_since(UNIX_EPOCH)
         .unwrap_or_default();
     let ms = u64::try_from(since.as_millis()).unwrap_or(u64::MAX);
-    WallMs(ms.saturating_add_signed(crate::failpoint::clock_leap_ms()))
+    WallMs(ms.saturating_add_signed(crate::failpoint::injected_clock_shift_ms()))
 }
 
 /// When the machine booted, as the wall clock has it now.
@@ -41,15 +41,15 @@ pub fn boot_time() -> BootTime {
 /// The wall clock for retention and due times, guarded against jumps. Every reading is checked, so an undetected jump
 /// has no effect.
 #[derive(Debug)]
-pub struct TrustedClock(AtomicI64);
+pub struct JumpGuardedClock(AtomicI64);
 
-impl Default for TrustedClock {
+impl Default for JumpGuardedClock {
     fn default() -> Self {
         Self(AtomicI64::new(BootTime::UNKNOWN.0))
     }
 }
 
-impl TrustedClock {
+impl JumpGuardedClock {
     /// The current time, or `None` if the clock has jumped.
     #[must_use]
     pub fn now(&self) -> Option<WallMs> {
@@ -62,7 +62,7 @@ impl TrustedClock {
     /// The timestamp for a record: the later of the system time and the trusted time, so that a jump never shortens a
     /// delay.
     #[must_use]
-    pub fn record_timestamp(&self) -> WallMs {
+    pub fn timestamp_for_record(&self) -> WallMs {
         let (now, mono, trusted) = (wall_ms(), mono_ms(), self.trusted_boot_time());
         if trusted.is_close_to(BootTime::from_clocks(now, mono)) {
             now
@@ -75,20 +75,20 @@ impl TrustedClock {
     /// the trusted boot time.
     #[must_use]
     pub fn mono_and_trusted_wall(&self) -> (MonoMs, WallMs) {
-        let Clock { mono, wall, .. } = self.lease_clock();
+        let ClockSnapshot { mono, wall, .. } = self.time_for_lease_table();
         (mono, wall)
     }
 
     /// The trusted time, in the form that a partition's table of consumer leases takes.
     #[must_use]
-    pub fn lease_clock(&self) -> Clock {
+    pub fn time_for_lease_table(&self) -> ClockSnapshot {
         let (now, mono, trusted) = (wall_ms(), mono_ms(), self.trusted_boot_time());
         let is_trusted = trusted.is_close_to(BootTime::from_clocks(now, mono));
         let wall = match is_trusted || trusted == BootTime::UNKNOWN {
             true => now,
             false => WallMs(mono.0.saturating_add_signed(trusted.0)),
         };
-        Clock {
+        ClockSnapshot {
             mono,
             wall,
             is_trusted,

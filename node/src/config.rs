@@ -11,8 +11,8 @@ mod place;
 mod problems;
 mod security;
 
-pub use crate::process::cpus::Cpus;
-pub use args::{AccessMode, ServeArgs};
+pub use crate::process::cpus::CpuPinning;
+pub use args::{AccessControlMode, ServeArgs};
 pub use problems::{ConfigErrors, ConfigProblem};
 pub use security::SecuritySettings;
 
@@ -46,7 +46,7 @@ impl BootstrapMode {
 
 /// The node's heartbeat, election and failure-detection timings, in ms.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Timings {
+pub struct ClusterTimings {
     /// Interval of heartbeats to the leader.
     pub heartbeat_ms: u64,
     /// Shortest Raft election timeout.
@@ -67,7 +67,7 @@ pub struct Timings {
     pub stop_timeout_ms: u64,
 }
 
-impl Timings {
+impl ClusterTimings {
     /// Interval of the Raft leader's own heartbeats, in ms: four fit into the shortest election.
     #[must_use]
     pub fn raft_heartbeat_ms(&self) -> u64 {
@@ -77,7 +77,7 @@ impl Timings {
 
 /// Settings for moving partitions between nodes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct MoveSettings {
+pub struct PartitionMoveSettings {
     /// A move's write freeze is cancelled after this long without progress, in ms.
     pub freeze_ttl_ms: u64,
     /// The target duration of the write freeze at the end of a partition move, in ms.
@@ -149,11 +149,11 @@ pub struct Config {
     /// The memory budget, no lower than the minimum for the number of shards.
     pub memory_bytes: u64,
     /// The CPUs to which the executor threads are pinned.
-    pub cpus: Cpus,
+    pub cpus: CpuPinning,
     /// Heartbeat, election and failure-detection timings.
-    pub timings: Timings,
+    pub timings: ClusterTimings,
     /// Settings for moving partitions between nodes.
-    pub moves: MoveSettings,
+    pub moves: PartitionMoveSettings,
     /// Settings of the storage layer.
     pub storage: StorageSettings,
     /// Fewest Raft voters that must remain after a node's removal.
@@ -168,8 +168,8 @@ impl Config {
     ///
     /// # Errors
     /// Every problem that was found, together.
-    pub fn resolve(args: ServeArgs) -> Result<Self, ConfigErrors> {
-        check::resolve(args)
+    pub fn from_args_and_file(args: ServeArgs) -> Result<Self, ConfigErrors> {
+        check::build_validated_config(args)
     }
 }
 

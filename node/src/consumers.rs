@@ -14,17 +14,17 @@ mod unreadable;
 
 use crate::clock::mono_ms;
 use crate::consumers::guard::LeaseGuard;
-use crate::consumers::hedge::first_of;
-use crate::consumers::polls::{PollWaiter, Polls};
+use crate::consumers::hedge::first_nonempty_response;
+use crate::consumers::polls::{RemotePollWaiter, SharedRemotePolls};
 use crate::consumers::turns::{CONSUMES_PER_REMOTE_POLL, RemotePollSchedule};
 use crate::consumers::unreadable::RemoteReadErrors;
-use crate::messages::{DeliverRequest, DeliveredRecord, LeaseRequest, ReplySender, Settle};
+use crate::messages::{DeliveredRecord, LeaseRequest, ReplySender, Settle, ShardConsumerRequest};
 use crate::shard::Shard;
 use crate::shard::limits::{
-    PEER_CALL_MS, POLL_AGE_BEFORE_RENEWAL_MS, REMOTE_HEDGE_MS, REMOTE_PARK_MS, REMOTE_POLLS_MAX,
-    REMOTE_SHORT_POLL_TIMEOUT_MS,
+    PEER_CALL_TIMEOUT_MS, REMOTE_LONG_POLL_MS, REMOTE_POLL_HEDGE_MS, REMOTE_POLLS_MAX,
+    REMOTE_SHORT_POLL_TIMEOUT_MS, RENEW_PREFETCHED_LEASES_AFTER_MS,
 };
-use crate::shard::partition::read_failures::is_unreadable;
+use crate::shard::partition::read_failures::is_unreadable_partition_error;
 use crate::shard::{deliver, peers};
 use crate::task;
 use futures::future::Either;
@@ -42,14 +42,14 @@ use tokio::sync::oneshot;
 
 /// Routes one shard's consume requests. Holds the polls of other nodes, which all of the shard's connections share.
 #[derive(Clone)]
-pub(crate) struct Router {
+pub(crate) struct ConsumeRouter {
     pub(crate) shard: Rc<Shard>,
     polls: Rc<RemotePolls>,
     turns: Rc<RefCell<RemotePollSchedule>>,
     unreadable: Rc<RefCell<RemoteReadErrors>>,
 }
 
-impl Router {
+impl ConsumeRouter {
     pub(crate) fn new(shard: Rc<Shard>) -> Self {
         Self {
             shard,
@@ -91,17 +91,23 @@ impl LeasedRecords {
         began: Instant,
         visibility_ms: u32,
     ) -> Self {
-        let head_start = Duration::from_millis(POLL_AGE_BEFORE_RENEWAL_MS);
+        let head_start = Duration::from_millis(RENEW_PREFETCHED_LEASES_AFTER_MS);
         if self.polled_at.is_none_or(|at| at + head_start >= began) {
             return self;
         }
-        let Some(topic) = shard.ctx.state().topics.get(&self.topic).cloned() else {
+        let Some(topic) = shard
+            .ctx
+            .applied_metadata()
+            .topics
+            .get(&self.topic)
+            .cloned()
+        else {
             return self;
         };
-        let visibility_ms = topic.lease_ms(visibility_ms);
+        let visibility_ms = topic.effective_lease_ms(visibility_ms);
         let leases: Vec<_> = self.records.iter().map(|one| one.lease).collect();
         let verdict = Settle::Extend { visibility_ms }.into();
-        let results = Box::pin(owners::settle_at_current_owners(
+        let results = Box::pin(owners::settle_following_moves(
             shard, &topic, &verdict, &leases,
         ))
         .await;
@@ -116,17 +122,17 @@ impl LeasedRecords {
             return *self = other;
         }
         self.records.extend(other.records);
-        self.guard.join(other.guard);
+        self.guard.merge(other.guard);
     }
 
-    pub(crate) fn bytes(&self) -> usize {
+    pub(crate) fn record_bytes(&self) -> usize {
         let sizes = self.records.iter();
         sizes.map(|one| one.record.bytes()).sum()
     }
 
     /// The bytes that these records take in an RPC answer.
-    pub(crate) fn answer_bytes(&self) -> usize {
-        deliveries_message_bytes(self.records.len(), self.bytes())
+    pub(crate) fn rpc_response_bytes(&self) -> usize {
+        deliveries_message_bytes(self.records.len(), self.record_bytes())
     }
 }
 
@@ -143,11 +149,16 @@ impl ShardConsume {
         shard: &Rc<Shard>,
         at: ShardIndex,
         topic: TopicId,
-        request: impl FnOnce(ReplySender<Result<Vec<DeliveredRecord>, WireFault>>) -> DeliverRequest,
+        request: impl FnOnce(
+            ReplySender<Result<Vec<DeliveredRecord>, WireFault>>,
+        ) -> ShardConsumerRequest,
     ) -> Result<Self, WireFault> {
         let (answer, receiver) = oneshot::channel();
         match at == shard.index {
-            true => task::spawn("a consume", deliver::serve(shard.clone(), request(answer))),
+            true => task::spawn(
+                "a consume",
+                deliver::handle_delivery_request(shard.clone(), request(answer)),
+            ),
             false => shard.shard_handle(at).send(request(answer).into()).await?,
         }
         Ok(Self {
@@ -192,11 +203,13 @@ pub(crate) async fn lease_from_local_shards(
     let (mut all, mut fault) = (LeasedRecords::nothing(shard, topic), None);
     for at in (0..count).map(|step| ShardIndex((shard.index.0 + skipped + step) % count)) {
         let got = if at == shard.index {
-            let records = shard.lease(request, &|| caller.strong_count() == 0).await;
+            let records = shard
+                .lease_records(request, &|| caller.strong_count() == 0)
+                .await;
             records.map(|records| LeasedRecords::guarded(shard, topic, records))
         } else {
             let caller = caller.clone();
-            let lease = |answer| DeliverRequest::Lease {
+            let lease = |answer| ShardConsumerRequest::Lease {
                 request,
                 caller,
                 answer,
@@ -208,7 +221,7 @@ pub(crate) async fn lease_from_local_shards(
         };
         match got {
             Ok(got) => {
-                let wants_more = request.deduct(&got.records);
+                let wants_more = request.subtract_delivered_from_limits(&got.records);
                 all.join(got);
                 if !wants_more {
                     break;
@@ -225,7 +238,7 @@ pub(crate) async fn lease_from_local_shards(
 
 /// The other living owners of the topic's partitions, in rotating order.
 fn remote_owners(shard: &Rc<Shard>, spec: &LeaseRequest) -> Vec<Arc<Member>> {
-    let state = shard.state();
+    let state = shard.applied_metadata();
     let Some(topic) = state.topics.get(&spec.topic) else {
         return Vec::new();
     };
@@ -241,23 +254,23 @@ fn remote_owners(shard: &Rc<Shard>, spec: &LeaseRequest) -> Vec<Arc<Member>> {
         .filter(|member| member.status == MemberStatus::Alive)
         .cloned()
         .collect();
-    let first = shard.next_rotation(members.len());
+    let first = shard.next_rotating_index(members.len());
     members.rotate_left(first);
     members
 }
 
 /// Identifies interchangeable polls: the same request to the same node.
 #[derive(Clone, PartialEq)]
-pub(crate) struct PollKey {
+pub(crate) struct RemotePollKey {
     member: NodeId,
     spec: LeaseRequest,
 }
 
 /// The consume requests that one shard has outstanding at other nodes.
-pub(crate) type RemotePolls = Polls<PollKey, LeasedRecords>;
+pub(crate) type RemotePolls = SharedRemotePolls<RemotePollKey, LeasedRecords>;
 
-fn key(member: &Member, spec: &LeaseRequest) -> PollKey {
-    PollKey {
+fn key(member: &Member, spec: &LeaseRequest) -> RemotePollKey {
+    RemotePollKey {
         member: member.id.clone(),
         spec: *spec,
     }
@@ -265,22 +278,22 @@ fn key(member: &Member, spec: &LeaseRequest) -> PollKey {
 
 /// Polls another node, in a task of its own.
 fn poll(
-    router: &Router,
+    router: &ConsumeRouter,
     member: Arc<Member>,
     spec: &LeaseRequest,
     wait_ms: u32,
-) -> PollWaiter<PollKey, LeasedRecords> {
+) -> RemotePollWaiter<RemotePollKey, LeasedRecords> {
     let began = Instant::now();
     let deadline = began + Duration::from_millis(u64::from(wait_ms));
-    let (poll, completer) = router.polls.begin(key(&member, spec), deadline);
+    let (poll, completer) = router.polls.register_poll(key(&member, spec), deadline);
     let (shard, spec) = (router.shard.clone(), *spec);
     let unreadable = router.unreadable.clone();
     task::spawn("a poll of another node", async move {
-        let timeout = Duration::from_millis(u64::from(wait_ms) + PEER_CALL_MS);
-        let Some(topic) = shard.state().topics.get(&spec.topic).cloned() else {
+        let timeout = Duration::from_millis(u64::from(wait_ms) + PEER_CALL_TIMEOUT_MS);
+        let Some(topic) = shard.applied_metadata().topics.get(&spec.topic).cloned() else {
             return;
         };
-        match peers::consume(
+        match peers::forward_consume(
             &shard.pool,
             &member,
             (topic.name.as_str(), &spec),
@@ -297,10 +310,16 @@ fn poll(
                     polled_at: Some(began),
                 });
             }
-            Ok(_) => unreadable.borrow_mut().record(&member.id, &spec, None),
+            Ok(_) => unreadable
+                .borrow_mut()
+                .set_or_clear(&member.id, &spec, None),
             Err(error) => {
-                let fault = error.fault().filter(|fault| is_unreadable(fault));
-                unreadable.borrow_mut().record(&member.id, &spec, fault);
+                let fault = error
+                    .fault()
+                    .filter(|fault| is_unreadable_partition_error(fault));
+                unreadable
+                    .borrow_mut()
+                    .set_or_clear(&member.id, &spec, fault);
                 tracing::debug!(node = %member.id, %error, "another node could not be polled");
             }
         }
@@ -310,7 +329,7 @@ fn poll(
 
 /// Replaces an empty consume result with the read error that a remote partition owner recently returned, if any.
 pub(crate) fn fail_if_empty_and_unreadable(
-    router: &Router,
+    router: &ConsumeRouter,
     spec: &LeaseRequest,
     leased: LeasedRecords,
 ) -> Result<LeasedRecords, WireFault> {
@@ -319,16 +338,23 @@ pub(crate) fn fail_if_empty_and_unreadable(
         return Ok(leased);
     }
     let owners = remote_owners(&router.shard, spec);
-    let fault = owners.iter().find_map(|one| unreadable.get(&one.id, spec));
+    let fault = owners
+        .iter()
+        .find_map(|one| unreadable.recent_error(&one.id, spec));
     fault.map_or(Ok(leased), Err)
 }
 
 /// Polls the topic's other owners before the local shards if it is their turn, so their records are not starved.
 pub(crate) async fn poll_remote_owners_if_due(
-    router: &Router,
+    router: &ConsumeRouter,
     spec: &LeaseRequest,
 ) -> Option<LeasedRecords> {
-    if spec.partition.is_some() || !router.turns.borrow_mut().is_due(spec.topic, mono_ms) {
+    if spec.partition.is_some()
+        || !router
+            .turns
+            .borrow_mut()
+            .count_and_check_due(spec.topic, mono_ms)
+    {
         return None;
     }
     let got = Box::pin(short_poll_remote_owners(router, spec, true)).await;
@@ -341,7 +367,7 @@ pub(crate) async fn poll_remote_owners_if_due(
 /// Short-polls the topic's other owners. A caller that will long-poll next (`waits`) waits only briefly, and skips
 /// owners that have a standby poll. For any other caller, every owner is polled before an empty result is returned.
 pub(crate) async fn short_poll_remote_owners(
-    router: &Router,
+    router: &ConsumeRouter,
     spec: &LeaseRequest,
     waits: bool,
 ) -> Option<LeasedRecords> {
@@ -349,26 +375,26 @@ pub(crate) async fn short_poll_remote_owners(
     let owners = remote_owners(&router.shard, spec);
     let mut cached = owners
         .iter()
-        .map(|member| router.polls.take_cached(&key(member, spec)));
+        .map(|member| router.polls.take_cached_result(&key(member, spec)));
     if let Some(got) = cached.find_map(|got| got) {
         return Some(got);
     }
     let polls = owners
         .into_iter()
-        .filter(|member| !(waits && router.polls.has_standby(&key(member, spec))))
+        .filter(|member| !(waits && router.polls.has_unclaimed_poll(&key(member, spec))))
         .take(if waits { REMOTE_POLLS_MAX } else { usize::MAX })
         .map(|member| async move { poll(router, member, spec, 0).await });
-    let hedge_delay = Duration::from_millis(REMOTE_HEDGE_MS);
+    let hedge_delay = Duration::from_millis(REMOTE_POLL_HEDGE_MS);
     let timeout = match waits {
         true => hedge_delay,
         false => Duration::from_millis(REMOTE_SHORT_POLL_TIMEOUT_MS),
     };
-    first_of(polls, hedge_delay, timeout).await
+    first_nonempty_response(polls, hedge_delay, timeout).await
 }
 
 /// Long-polls this node's shards and, unless `local_only`, the other owners, until the first records arrive.
 pub(crate) async fn long_poll_owners(
-    router: &Router,
+    router: &ConsumeRouter,
     spec: &LeaseRequest,
     until: Instant,
 ) -> Result<LeasedRecords, WireFault> {
@@ -378,7 +404,7 @@ pub(crate) async fn long_poll_owners(
     let mut consumes = FuturesUnordered::new();
     for at in (0..shard.ctx.config.shards).map(ShardIndex) {
         let (request, until) = (*spec, mono_ms().plus_ms(wait_ms));
-        let park = |answer| DeliverRequest::Park {
+        let park = |answer| ShardConsumerRequest::Park {
             request,
             until,
             answer,
@@ -413,7 +439,7 @@ pub(crate) async fn long_poll_owners(
 /// because partitions move. Each owner is polled again as soon as its own poll ends, independently
 /// of the others.
 async fn parked_elsewhere(
-    router: &Router,
+    router: &ConsumeRouter,
     spec: &LeaseRequest,
     until: Instant,
 ) -> Option<LeasedRecords> {
@@ -424,11 +450,17 @@ async fn parked_elsewhere(
         if left.is_zero() {
             return None;
         }
-        let park_ms = crate::failpoint::poll_park_ms().unwrap_or(REMOTE_PARK_MS);
+        let park_ms = crate::failpoint::long_poll_override_ms().unwrap_or(REMOTE_LONG_POLL_MS);
         let slice = left.min(Duration::from_millis(park_ms.into()));
         let mut meta = router.shard.ctx.meta.clone();
         // If the topic was deleted, the poll of this node's own shards reports the error.
-        let known = router.shard.ctx.state().topics.get(&spec.topic)?.clone();
+        let known = router
+            .shard
+            .ctx
+            .applied_metadata()
+            .topics
+            .get(&spec.topic)?
+            .clone();
         for member in remote_owners(&router.shard, spec) {
             if asked.len() < REMOTE_POLLS_MAX && asked.insert(member.id.clone()) {
                 polls.push(parked_poll(router, member, spec, slice));
@@ -463,20 +495,20 @@ async fn parked_elsewhere(
 /// Polls one owner, through a standby poll if there is one. An early empty answer still waits for
 /// the poll's deadline, to avoid a busy loop.
 async fn parked_poll(
-    router: &Router,
+    router: &ConsumeRouter,
     member: Arc<Member>,
     spec: &LeaseRequest,
     slice: Duration,
 ) -> (NodeId, Option<LeasedRecords>) {
     let (id, key) = (member.id.clone(), key(&member, spec));
     // A result may have been cached since the last check.
-    if let Some(got) = router.polls.take_cached(&key) {
+    if let Some(got) = router.polls.take_cached_result(&key) {
         return (id, Some(got));
     }
     let wait_ms = u32::try_from(slice.as_millis())
-        .unwrap_or(REMOTE_PARK_MS)
+        .unwrap_or(REMOTE_LONG_POLL_MS)
         .max(1);
-    let standby = router.polls.adopt_standby(&key);
+    let standby = router.polls.adopt_unclaimed_poll(&key);
     let poll = standby.unwrap_or_else(|| poll(router, member, spec, wait_ms));
     let deadline = poll.deadline();
     let got = poll.await;

@@ -5,14 +5,14 @@
 
 use crate::config::Config;
 use crate::messages::{
-    ControlRequest, MoverRequest, ProposeError, ProposeResult, ReplySender, ShardRequest,
-    UpkeepRequest,
+    ControlPlaneRequest, MoverStatusRequest, ProposeError, ProposeResult, ReplySender,
+    ShardAdminRequest, ShardRequest,
 };
 use narad_core::ids::{
     ClusterId, MonoMs, NodeId, NodeIncarnation, PartitionKey, ShardIndex, TopicId,
 };
 use narad_core::meta::{Command, MetaState};
-use narad_core::moves::{Steer, Steering};
+use narad_core::moves::{Steer, WriteSteering};
 use narad_core::routing::PartitionRotation;
 use narad_wire::error::WireFault;
 use narad_wire::pool::{PeerPool, PoolOptions};
@@ -27,10 +27,10 @@ use tokio::sync::{mpsc, oneshot, watch};
 /// The other side of a channel is gone: the node is stopping.
 #[derive(Clone, Copy, Debug, thiserror::Error)]
 #[error("the node is shutting down")]
-pub struct Stopping;
+pub struct ExecutorStopped;
 
-impl From<Stopping> for WireFault {
-    fn from(_: Stopping) -> Self {
+impl From<ExecutorStopped> for WireFault {
+    fn from(_: ExecutorStopped) -> Self {
         crate::faults::shutting_down()
     }
 }
@@ -59,25 +59,25 @@ impl<R> ExecutorHandle<R> {
     /// Sends a request and awaits its response. Dropping the future does not cancel the request.
     ///
     /// # Errors
-    /// [`Stopping`] when the executor is gone.
-    pub async fn ask<T, Q: Into<R>>(
+    /// [`ExecutorStopped`] when the executor is gone.
+    pub async fn send_and_await_reply<T, Q: Into<R>>(
         &self,
         request: impl FnOnce(ReplySender<T>) -> Q,
-    ) -> Result<T, Stopping> {
+    ) -> Result<T, ExecutorStopped> {
         let (answer, receiver) = oneshot::channel();
         self.sender
             .send(request(answer).into())
             .await
-            .map_err(|_| Stopping)?;
-        receiver.await.map_err(|_| Stopping)
+            .map_err(|_| ExecutorStopped)?;
+        receiver.await.map_err(|_| ExecutorStopped)
     }
 
     /// Sends a request whose answer the caller waits for by itself.
     ///
     /// # Errors
-    /// [`Stopping`] when the executor is gone.
-    pub async fn send(&self, request: R) -> Result<(), Stopping> {
-        self.sender.send(request).await.map_err(|_| Stopping)
+    /// [`ExecutorStopped`] when the executor is gone.
+    pub async fn send(&self, request: R) -> Result<(), ExecutorStopped> {
+        self.sender.send(request).await.map_err(|_| ExecutorStopped)
     }
 
     /// Sends without waiting, from anywhere; `false` when the queue is full or the executor gone.
@@ -101,7 +101,7 @@ pub struct MoveLeaseExpiry {
 impl MoveLeaseExpiry {
     /// The last moment at which the lease holds.
     #[must_use]
-    pub fn until(&self) -> MonoMs {
+    pub fn valid_until(&self) -> MonoMs {
         MonoMs(self.until_ms.load(Ordering::SeqCst))
     }
 
@@ -114,26 +114,26 @@ impl MoveLeaseExpiry {
 /// The moving partitions from which new records are diverted, so that the move can catch up. Written by each
 /// partition's shard, and read by all shards when they route records.
 #[derive(Debug, Default)]
-pub struct SteeringTable(std::sync::Mutex<BTreeMap<PartitionKey, Steering>>);
+pub struct WriteSteeringTable(std::sync::Mutex<BTreeMap<PartitionKey, WriteSteering>>);
 
-impl SteeringTable {
-    pub(crate) fn table(&self) -> std::sync::MutexGuard<'_, BTreeMap<PartitionKey, Steering>> {
+impl WriteSteeringTable {
+    pub(crate) fn lock(&self) -> std::sync::MutexGuard<'_, BTreeMap<PartitionKey, WriteSteering>> {
         self.0
             .lock()
             .unwrap_or_else(std::sync::PoisonError::into_inner)
     }
 
     /// Which kinds of new record are currently diverted from a partition.
-    pub(crate) fn current(&self, key: PartitionKey) -> Option<Steer> {
-        self.table().get(&key)?.active_at(crate::clock::mono_ms())
+    pub(crate) fn steering_for_partition(&self, key: PartitionKey) -> Option<Steer> {
+        self.lock().get(&key)?.active_at(crate::clock::mono_ms())
     }
 
     /// Looks up a partition's diversion for a record that may always be diverted, and notes that such records arrive
     /// there.
-    pub(crate) fn current_for_steerable_record(&self, key: PartitionKey) -> Option<Steer> {
-        let mut table = self.table();
+    pub(crate) fn steering_for_new_record(&self, key: PartitionKey) -> Option<Steer> {
+        let mut table = self.lock();
         let steering = table.entry(key).or_default();
-        steering.note_steerable();
+        steering.note_steerable_record();
         steering.active_at(crate::clock::mono_ms())
     }
 }
@@ -184,7 +184,7 @@ pub struct NodeContext {
     /// The node's validated configuration.
     pub config: Config,
     /// Certificates and password hashing.
-    pub security: crate::security::Security,
+    pub security: crate::security::TlsAndLoginState,
     /// The applied metadata, updated once per batch of applied Raft entries.
     pub meta: watch::Receiver<Arc<MetaState>>,
     /// Set after the first Raft read barrier since startup. Until then, no partition is opened for appending.
@@ -192,24 +192,24 @@ pub struct NodeContext {
     /// The lease from the leader that lets this node append to partitions while they move.
     pub lease: MoveLeaseExpiry,
     /// The moving partitions from which new records are diverted.
-    pub steered: SteeringTable,
+    pub steered: WriteSteeringTable,
     /// Each topic's rotation over its partitions for records without a key. Locked once per MiB of such records.
     pub(crate) unkeyed_rotations: std::sync::Mutex<BTreeMap<TopicId, PartitionRotation>>,
     /// The wall clock for retention, checked for jumps.
-    pub clock: crate::clock::TrustedClock,
+    pub clock: crate::clock::JumpGuardedClock,
     pub(crate) full_of_delays: crate::delays::PartitionsAtDelayLimit,
     /// The request channel to the control core, the thread that runs Raft.
-    pub control: ExecutorHandle<ControlRequest>,
+    pub control: ExecutorHandle<ControlPlaneRequest>,
     /// The request channels to the shard threads, by shard index.
     pub shards: Vec<ExecutorHandle<ShardRequest>>,
     /// The handle for requests to the mover, which copies partitions to this node.
-    pub mover: ExecutorHandle<MoverRequest>,
+    pub mover: ExecutorHandle<MoverStatusRequest>,
     /// The sessions in which other nodes copy partitions from this one.
     pub sessions: Arc<narad_wire::bulk::SessionTable>,
     /// The node's metrics.
     pub metrics: crate::metrics::Metrics,
     /// The latency of client requests, and the resulting rate limits on partition copies.
-    pub pace: Arc<crate::pace::SharedThrottleState>,
+    pub pace: Arc<crate::pace::SharedCopyThrottleState>,
     /// Set shortly before shutdown. Producers are then redirected to other nodes.
     pub closing: std::sync::atomic::AtomicBool,
     /// Becomes true when connections should finish their calls and close. Each connection holds a receiver.
@@ -230,7 +230,7 @@ pub struct PendingSalvage {
 }
 
 impl NodeContext {
-    pub(crate) fn unkeyed_rotations(
+    pub(crate) fn lock_keyless_rotations(
         &self,
     ) -> std::sync::MutexGuard<'_, BTreeMap<TopicId, PartitionRotation>> {
         let locked = self.unkeyed_rotations.lock();
@@ -239,25 +239,25 @@ impl NodeContext {
 
     /// The cluster metadata that this node has applied so far.
     #[must_use]
-    pub fn state(&self) -> Arc<MetaState> {
+    pub fn applied_metadata(&self) -> Arc<MetaState> {
         self.meta.borrow().clone()
     }
 
     /// This node's cluster id, if known: from the data directory, or from the metadata until it is stored there.
     #[must_use]
-    pub fn cluster(&self) -> Option<ClusterId> {
+    pub fn known_cluster_id(&self) -> Option<ClusterId> {
         self.cluster.get().or_else(|| self.meta.borrow().cluster)
     }
 
     /// Creates the calling executor's pool of connections to the given endpoint of other nodes.
-    pub(crate) fn peer_pool(self: &Arc<Self>, endpoint: Endpoint) -> PeerPool {
+    pub(crate) fn new_peer_pool(self: &Arc<Self>, endpoint: Endpoint) -> PeerPool {
         let ctx = self.clone();
         let options = PoolOptions {
             door: endpoint,
             ..PoolOptions::default()
         };
         PeerPool::with(Glommio, options, self.id.clone(), self.incarnation)
-            .in_cluster(move || ctx.cluster())
+            .in_cluster(move || ctx.known_cluster_id())
             .with_tls(self.security.tls.clone())
     }
 
@@ -265,45 +265,45 @@ impl NodeContext {
     pub(crate) async fn render_metrics(&self) -> String {
         self.metrics
             .topics
-            .select_labelled_topics(&self.state(), self.config.metrics_topics);
-        let asked = futures::future::try_join_all(
-            self.shards
-                .iter()
-                .map(|shard| shard.ask(|answer| UpkeepRequest::Depths { answer })),
-        );
+            .select_labelled_topics(&self.applied_metadata(), self.config.metrics_topics);
+        let asked = futures::future::try_join_all(self.shards.iter().map(|shard| {
+            shard.send_and_await_reply(|answer| ShardAdminRequest::Depths { answer })
+        }));
         if let Ok(Ok(depths)) = glommio::timer::timeout(
             Duration::from_millis(crate::limits::STATUS_QUERY_TIMEOUT_MS),
             async { Ok(asked.await) },
         )
         .await
         {
-            self.metrics.topics.publish(depths.into_iter().flatten());
+            self.metrics
+                .topics
+                .update_backlog_gauges(depths.into_iter().flatten());
         }
         self.metrics.render()
     }
 
     /// Which shard owns a partition on this node.
     #[must_use]
-    pub fn shard_of(&self, key: PartitionKey) -> ShardIndex {
+    pub fn shard_index_for_partition(&self, key: PartitionKey) -> ShardIndex {
         let shards = u32::try_from(self.shards.len()).expect("shards fit u32");
-        narad_core::routing::shard_of(key, shards)
+        narad_core::routing::shard_for_partition(key, shards)
     }
 
     /// The handle of the shard that owns a partition on this node.
     #[must_use]
-    pub fn shard(&self, key: PartitionKey) -> &ExecutorHandle<ShardRequest> {
-        &self.shards[self.shard_of(key).0 as usize]
+    pub fn shard_for_partition(&self, key: PartitionKey) -> &ExecutorHandle<ShardRequest> {
+        &self.shards[self.shard_index_for_partition(key).0 as usize]
     }
 
     /// Proposes a command through the Raft leader, and waits until this node has applied it too.
     ///
     /// # Errors
     /// [`ProposeError`]; `Unknown` means it may still be applied.
-    pub async fn propose(&self, command: Command) -> ProposeResult {
+    pub async fn propose_metadata_command(&self, command: Command) -> ProposeResult {
         self.control
-            .ask(|answer| ControlRequest::Propose { command, answer })
+            .send_and_await_reply(|answer| ControlPlaneRequest::Propose { command, answer })
             .await
-            .unwrap_or_else(|Stopping| {
+            .unwrap_or_else(|ExecutorStopped| {
                 Err(ProposeError::Unknown {
                     reason: "the node is shutting down".into(),
                 })

@@ -27,20 +27,20 @@ pub(crate) mod restore;
 mod transport;
 pub(crate) mod views;
 
-pub use machine::MetaMachine;
-pub(crate) use machine::{encode, replay};
+pub use machine::MetadataStateMachine;
+pub(crate) use machine::{encode_raft_command, rebuild_metadata_from_log};
 
 use crate::context::SalvageScope;
 use crate::context::{NodeContext, PendingSalvage};
-use crate::data_dir::restored::RECOVERED_MARKER_FILE;
+use crate::data_dir::restored::QUORUM_RECOVERED_MARKER_FILE;
 use crate::limits;
-use crate::messages::ControlRequest;
+use crate::messages::ControlPlaneRequest;
 use futures::FutureExt;
 use futures::future::Either;
 use heartbeat::LeaderContact;
 use heartbeat_reports::{FailureDetector, HeartbeatReports};
 use narad_core::ids::{ClusterId, NodeId, RaftIndex, RaftTerm};
-use narad_core::meta::{LogPoint, MetaState, MetadataProvenance, ProvenanceMismatch};
+use narad_core::meta::{MetaState, MetadataProvenance, ProvenanceMismatch, RaftLogPosition};
 use narad_core::restore::RaftParticipation;
 use narad_raft::{RaftNode, RaftOptions};
 use narad_wire::bulk::BulkServer;
@@ -54,10 +54,10 @@ use std::collections::BTreeSet;
 use std::rc::Rc;
 use std::sync::Arc;
 use tokio::sync::{Semaphore, mpsc, watch};
-use transport::PeerTransport;
+use transport::RaftPeerTransport;
 
 /// The channel ends that only the control core holds, passed to it at startup.
-pub struct ControlSetup {
+pub struct ControlCoreChannels {
     /// The channel that publishes the applied cluster metadata to the other threads.
     pub meta: watch::Sender<Arc<MetaState>>,
     /// Becomes true once the first read barrier since startup has succeeded.
@@ -65,14 +65,14 @@ pub struct ControlSetup {
     /// The sender of partition copies, which obeys the rate limit set in the cluster metadata.
     pub bulk: Arc<BulkServer>,
     /// Incoming requests from other executors.
-    pub requests: mpsc::Receiver<ControlRequest>,
+    pub requests: mpsc::Receiver<ControlPlaneRequest>,
     /// Becomes true when Raft is to stop, after everything else.
     pub stop: watch::Receiver<bool>,
 }
 
 /// Why the control core cannot go on; the process ends with it.
 #[derive(Debug, thiserror::Error)]
-pub enum ControlError {
+pub enum FatalControlError {
     /// The Raft directory cannot be used.
     #[error("the metadata log cannot be opened: {0}")]
     Raft(String),
@@ -177,8 +177,8 @@ pub enum ControlError {
     #[error(
         "{dir} was made the only voter (restore --first, or recover-quorum), but its cluster is running: {evidence}. \
          To replace that cluster, stop all its nodes first. To try a backup beside it, restore every node with \
-         --new-cluster NAME. To return this one node to it, delete {dir}/{RECOVERED_MARKER_FILE} if that exists, and start once \
-         with --restored",
+         --new-cluster NAME. To return this one node to it, delete {dir}/{QUORUM_RECOVERED_MARKER_FILE} if that exists, \
+         and start once with --restored",
         dir = dir.display()
     )]
     ClusterRuns {
@@ -202,9 +202,12 @@ pub enum ControlError {
 /// node has been decommissioned.
 ///
 /// # Errors
-/// [`ControlError`] when the node cannot go on.
-pub async fn run(ctx: Arc<NodeContext>, setup: ControlSetup) -> Result<(), ControlError> {
-    let ControlSetup {
+/// [`FatalControlError`] when the node cannot go on.
+pub async fn run_control_core(
+    ctx: Arc<NodeContext>,
+    setup: ControlCoreChannels,
+) -> Result<(), FatalControlError> {
+    let ControlCoreChannels {
         meta,
         confirmed,
         bulk,
@@ -213,12 +216,12 @@ pub async fn run(ctx: Arc<NodeContext>, setup: ControlSetup) -> Result<(), Contr
     } = setup;
     narad_storage::prepare_executor(&ctx.config.data_dir)
         .await
-        .map_err(|error| ControlError::Raft(error.to_string()))?;
-    let machine = Rc::new(RefCell::new(MetaMachine::new(meta)));
-    let pool = ctx.peer_pool(Endpoint::Shard);
-    let peers = ctx.peer_pool(Endpoint::Control);
+        .map_err(|error| FatalControlError::Raft(error.to_string()))?;
+    let machine = Rc::new(RefCell::new(MetadataStateMachine::new(meta)));
+    let pool = ctx.new_peer_pool(Endpoint::Shard);
+    let peers = ctx.new_peer_pool(Endpoint::Control);
     let reach = Rc::<reach::PeerAddresses>::default();
-    let transport = Rc::new(PeerTransport::new(
+    let transport = Rc::new(RaftPeerTransport::new(
         ctx.clone(),
         peers.clone(),
         reach.clone(),
@@ -229,7 +232,7 @@ pub async fn run(ctx: Arc<NodeContext>, setup: ControlSetup) -> Result<(), Contr
             StartupMembership::Member(part, remembered) => (part, remembered),
             StartupMembership::Removed(why, servers) => return outcome(&ctx, Some(why), servers, true),
         },
-        () = requests::refuse_all(&mut requests, &called).fuse() => return Ok(()),
+        () = requests::refuse_until_raft_starts(&mut requests, &called).fuse() => return Ok(()),
         _ = stop.wait_for(|stop| *stop).fuse() => return Ok(()),
     };
     let options = RaftOptions {
@@ -238,7 +241,7 @@ pub async fn run(ctx: Arc<NodeContext>, setup: ControlSetup) -> Result<(), Contr
     };
     let raft = RaftNode::start(options, machine.clone(), transport)
         .await
-        .map_err(|error| ControlError::Raft(error.to_string()))?;
+        .map_err(|error| FatalControlError::Raft(error.to_string()))?;
     let (core, mut fatal) = ControlCore::new(
         ctx,
         (raft, machine),
@@ -247,14 +250,14 @@ pub async fn run(ctx: Arc<NodeContext>, setup: ControlSetup) -> Result<(), Contr
         standing,
         confirmed,
     );
-    reach::start(core.clone());
-    requests::start(core.clone(), requests);
-    registration::start(core.clone());
-    heartbeat::start(core.clone());
-    clock_watch::start(core.clone());
-    other_leader::start(core.clone());
-    pacing::start(core.clone(), bulk.clone());
-    leader::start(core.clone(), bulk);
+    reach::spawn_peer_address_search(core.clone());
+    requests::spawn_control_request_dispatcher(core.clone(), requests);
+    registration::spawn_registration_loop(core.clone());
+    heartbeat::spawn_heartbeat_sender(core.clone());
+    clock_watch::spawn_clock_jump_monitor(core.clone());
+    other_leader::spawn_split_brain_probe(core.clone());
+    pacing::spawn_copy_throttle_updater(core.clone(), bulk.clone());
+    leader::spawn_leadership_watchers(core.clone(), bulk);
     let ended = {
         let asked = std::pin::pin!(async {
             // A closed channel means that the main thread is gone: stop as well.
@@ -267,7 +270,7 @@ pub async fn run(ctx: Arc<NodeContext>, setup: ControlSetup) -> Result<(), Contr
         }
     };
     let (servers, has_log) = (
-        registration::candidate_addresses(&core),
+        registration::leader_candidate_addresses(&core),
         core.heritage().has_log,
     );
     core.raft.shutdown().await;
@@ -277,15 +280,15 @@ pub async fn run(ctx: Arc<NodeContext>, setup: ControlSetup) -> Result<(), Contr
 /// Decides the control core's exit result. For a removed node, also records what to salvage to `servers`.
 fn outcome(
     ctx: &NodeContext,
-    ended: Option<ControlError>,
+    ended: Option<FatalControlError>,
     servers: Vec<String>,
     has_log: bool,
-) -> Result<(), ControlError> {
+) -> Result<(), FatalControlError> {
     let what = match &ended {
-        Some(ControlError::Decommissioned(_) | ControlError::Removed(_)) => {
+        Some(FatalControlError::Decommissioned(_) | FatalControlError::Removed(_)) => {
             Some(SalvageScope::Undispatched)
         }
-        Some(ControlError::Forgotten(_)) => Some(SalvageScope::Everything),
+        Some(FatalControlError::Forgotten(_)) => Some(SalvageScope::Everything),
         _ => None,
     };
     if let Some(what) = what {
@@ -297,12 +300,12 @@ fn outcome(
     }
     match ended {
         None => Ok(()),
-        Some(left @ ControlError::Decommissioned(_)) => {
+        Some(left @ FatalControlError::Decommissioned(_)) => {
             tracing::info!("{left}");
             Ok(())
         }
         // A node with a Raft log was decommissioned cleanly. An empty disk under a removed id is an error.
-        Some(removed @ ControlError::Removed(_)) if has_log => {
+        Some(removed @ FatalControlError::Removed(_)) if has_log => {
             tracing::info!("{removed}");
             Ok(())
         }
@@ -321,7 +324,7 @@ fn raft_options(ctx: &NodeContext) -> RaftOptions {
     options.election_timeout_max_ms = timings.election_max_ms;
     options.heartbeat_ms = timings.raft_heartbeat_ms();
     options.snapshot_every = ctx.config.storage.snapshot_entries;
-    options.keep_entries = options.snapshot_every / limits::SNAPSHOT_KEEP_DIVISOR;
+    options.keep_entries = options.snapshot_every / limits::RAFT_LOG_RETAINED_DIVISOR;
     options
 }
 
@@ -329,7 +332,7 @@ fn raft_options(ctx: &NodeContext) -> RaftOptions {
 struct ControlCore {
     ctx: Arc<NodeContext>,
     raft: RaftNode,
-    machine: Rc<RefCell<MetaMachine>>,
+    machine: Rc<RefCell<MetadataStateMachine>>,
     /// Connections to other nodes' shards, for cluster status requests.
     pool: PeerPool,
     /// Direct connections to other nodes' control cores, which bypass their shards.
@@ -367,19 +370,19 @@ struct ControlCore {
     leader_contact: Cell<LeaderContact>,
     /// Limits the status requests that are forwarded to the leader at once.
     forwarded: Semaphore,
-    fatal: mpsc::Sender<ControlError>,
+    fatal: mpsc::Sender<FatalControlError>,
 }
 
 impl ControlCore {
     /// Creates the control core, and the receiver for its fatal error.
     fn new(
         ctx: Arc<NodeContext>,
-        (raft, machine): (RaftNode, Rc<RefCell<MetaMachine>>),
+        (raft, machine): (RaftNode, Rc<RefCell<MetadataStateMachine>>),
         (pool, peers): (PeerPool, PeerPool),
         reach: Rc<PeerAddresses>,
         (part, remembered): (RaftParticipation, Vec<String>),
         confirmed: watch::Sender<bool>,
-    ) -> (Rc<Self>, mpsc::Receiver<ControlError>) {
+    ) -> (Rc<Self>, mpsc::Receiver<FatalControlError>) {
         let (fatal, received) = mpsc::channel(1);
         let clock = RefCell::new(FailureDetector::new(&ctx.config.timings));
         let core = Rc::new(Self {
@@ -416,7 +419,7 @@ impl ControlCore {
 
     /// The cluster metadata that this node has applied so far.
     fn state(&self) -> Arc<MetaState> {
-        self.ctx.state()
+        self.ctx.applied_metadata()
     }
 
     /// The provenance of this node's metadata, including its applied Raft position, by which a leader detects
@@ -425,11 +428,11 @@ impl ControlCore {
         let status = self.raft.status();
         let (term, index) = status.applied_at.unwrap_or_default();
         MetadataProvenance {
-            cluster: self.ctx.cluster(),
+            cluster: self.ctx.known_cluster_id(),
             has_log: status.last_log.is_some() || status.snapshot.is_some(),
             // The state is published before Raft reports it applied, so it is at least as new as `status`.
             recovery: self.state().latest_quorum_recovery(),
-            applied: LogPoint {
+            applied: RaftLogPosition {
                 term: RaftTerm(term),
                 index: RaftIndex(index),
             },
@@ -454,7 +457,7 @@ impl ControlCore {
                     theirs: noted,
                     ours: cluster,
                 };
-                self.fail(ControlError::WrongCluster {
+                self.fail(FatalControlError::WrongCluster {
                     id: self.id().to_string(),
                     reason: stranger.to_string(),
                 });
@@ -481,14 +484,14 @@ impl ControlCore {
     }
 
     /// Stops the node with a fatal error. Only the first error is kept.
-    fn fail(&self, error: ControlError) {
+    fn fail(&self, error: FatalControlError) {
         // A full channel already holds an error, with which the process is about to exit.
         let _ = self.fatal.try_send(error);
     }
 
     /// Where a member is reached now; `known` is the address that Raft has.
     fn addr_of(&self, id: &str, known: &str) -> String {
-        self.reach.addr(&self.state(), id, known)
+        self.reach.current_address(&self.state(), id, known)
     }
 
     /// The leader, if one is known, with its address.

@@ -12,7 +12,7 @@ mod power;
 pub(crate) mod private;
 pub mod restored;
 
-pub(crate) use persistence::VolatileStorage;
+pub(crate) use persistence::VolatileStorageKind;
 pub use persistence::warn_unless_persistent;
 use power::sync_file_system;
 
@@ -27,7 +27,7 @@ use std::net::{SocketAddr, TcpListener};
 use std::path::{Path, PathBuf};
 
 /// The format version of the data directories that this release writes.
-pub const FORMAT: u32 = 1;
+pub const FORMAT_VERSION: u32 = 1;
 const LOCK: &str = "LOCK";
 const NODE: &str = "node.json";
 
@@ -59,7 +59,7 @@ pub enum DataDirError {
     },
     /// A newer release wrote the directory.
     #[error(
-        "{path} has format {found}, and this program knows {FORMAT} at most: start the newer narad that wrote it"
+        "{path} has format {found}, and this program knows {FORMAT_VERSION} at most: start the newer narad that wrote it"
     )]
     NewerFormat {
         /// The data directory's path.
@@ -130,7 +130,7 @@ pub enum DataDirError {
 
 /// The contents of `node.json`, which identifies the node and cluster that own a data directory.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct NodeFile {
+pub struct NodeIdentityFile {
     /// The data directory's format version.
     pub format: u32,
     /// The id of the node that owns the data directory.
@@ -147,14 +147,14 @@ pub struct NodeFile {
     pub cluster_name: Option<String>,
     /// In an unmodified backup: its original file totals, for detecting an incomplete copy.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub backup: Option<contents::BackupTotals>,
+    pub backup: Option<contents::BackupFileTotals>,
 }
 
 /// A data directory held by this process until it is dropped.
 #[derive(Debug)]
 pub struct DataDir {
     path: PathBuf,
-    node: NodeFile,
+    node: NodeIdentityFile,
     fresh: bool,
     restored: bool,
     // The lock lives as long as this handle.
@@ -163,7 +163,7 @@ pub struct DataDir {
 
 /// Listeners that were bound while the ports were probed.
 #[derive(Debug)]
-pub struct Listeners {
+pub struct BoundTcpListeners {
     /// The listener for partition copies.
     pub bulk: TcpListener,
     /// The listeners of the HTTP port, one for each shard; empty without that port.
@@ -185,13 +185,13 @@ impl DataDir {
 
     /// The random id that the data directory got when it was created.
     #[must_use]
-    pub fn disk(&self) -> u64 {
+    pub fn disk_id(&self) -> u64 {
         self.node.disk
     }
 
     /// The id of the cluster that the data directory belongs to, if the node has learnt it.
     #[must_use]
-    pub fn cluster(&self) -> Option<ClusterId> {
+    pub fn cluster_id(&self) -> Option<ClusterId> {
         self.node.cluster
     }
 
@@ -203,7 +203,7 @@ impl DataDir {
 
     /// Whether the directory is a restored copy.
     #[must_use]
-    pub fn restored(&self) -> bool {
+    pub fn is_restored_copy(&self) -> bool {
         self.restored
     }
 
@@ -219,16 +219,16 @@ impl DataDir {
 ///
 /// # Errors
 /// [`DataDirError::Port`] for the first that is taken.
-pub fn bind_ports(config: &Config) -> Result<Listeners, DataDirError> {
+pub fn bind_ports(config: &Config) -> Result<BoundTcpListeners, DataDirError> {
     let bind = |flag: &'static str, addr: SocketAddr| {
         TcpListener::bind(addr).map_err(|source| DataDirError::Port { flag, addr, source })
     };
-    ports::probe(config.listen).map_err(|source| DataDirError::Port {
+    ports::check_port_free(config.listen).map_err(|source| DataDirError::Port {
         flag: "--listen",
         addr: config.listen,
         source,
     })?;
-    Ok(Listeners {
+    Ok(BoundTcpListeners {
         bulk: bind("--bulk", config.bulk)?,
         http: match config.http {
             Some(addr) => {
@@ -248,10 +248,10 @@ pub fn bind_ports(config: &Config) -> Result<Listeners, DataDirError> {
 ///
 /// # Errors
 /// [`DataDirError`]; a refused directory is left as it was.
-pub fn open(config: &Config) -> Result<DataDir, DataDirError> {
+pub fn open_and_lock(config: &Config) -> Result<DataDir, DataDirError> {
     let path = config.data_dir.as_path();
     if inspect(path, config)?.is_none() {
-        private::create_dirs(path).map_err(io("create", path))?;
+        private::create_dirs_durably(path).map_err(io("create", path))?;
     }
     let lock = lock(path)?;
     // Another process may have initialised the directory between the first check and the lock.
@@ -263,22 +263,22 @@ pub fn open(config: &Config) -> Result<DataDir, DataDirError> {
         sync_file_system(&lock).map_err(io("sync", path))?;
     }
     remove_leftovers(path);
-    contents::clear_totals(path)?;
+    contents::clear_backup_totals(path)?;
     private::restrict_to_owner(path);
     Ok(DataDir {
         path: path.to_path_buf(),
         node,
         fresh,
-        restored: restored::prepare(path, config.restored.filter(|_| !fresh))?,
+        restored: restored::detect_copy_and_retire_wals(path, config.restored.filter(|_| !fresh))?,
         _lock: lock,
     })
 }
 
-/// Checks that [`open`] would accept the data directory once it is unlocked. Changes nothing.
+/// Checks that [`open_and_lock`] would accept the data directory once it is unlocked. Changes nothing.
 ///
 /// # Errors
 /// [`DataDirError`].
-pub fn check(config: &Config) -> Result<(), DataDirError> {
+pub fn check_can_open(config: &Config) -> Result<(), DataDirError> {
     let path = config.data_dir.as_path();
     inspect(path, config)?;
     let nearest = path.ancestors().find(|at| at.exists()).unwrap_or(path);
@@ -297,7 +297,7 @@ pub fn lock_existing(path: &Path) -> Result<DataDir, DataDirError> {
     }
     let lock = lock(path)?;
     sync_file_system(&lock).map_err(io("sync", path))?;
-    contents::clear_totals(path)?;
+    contents::clear_backup_totals(path)?;
     Ok(DataDir {
         // The runtime opens no directory by a relative path.
         path: std::path::absolute(path).map_err(io("find", path))?,
@@ -324,7 +324,7 @@ fn io(action: &'static str, path: &Path) -> impl FnOnce(std::io::Error) -> DataD
 }
 
 /// Reads `node.json` without changing anything. `None` for an unused directory that may be initialised.
-fn inspect(path: &Path, config: &Config) -> Result<Option<NodeFile>, DataDirError> {
+fn inspect(path: &Path, config: &Config) -> Result<Option<NodeIdentityFile>, DataDirError> {
     let entries = match std::fs::read_dir(path) {
         Ok(entries) => entries,
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => {
@@ -359,7 +359,7 @@ fn allowed_to_make(path: &Path, config: &Config) -> Result<(), DataDirError> {
     }
 }
 
-fn read_node(path: &Path, config: &Config) -> Result<NodeFile, DataDirError> {
+fn read_node(path: &Path, config: &Config) -> Result<NodeIdentityFile, DataDirError> {
     let node = read_node_file(path)?;
     if node.node_id != config.node_id {
         return Err(DataDirError::OtherNode {
@@ -371,7 +371,7 @@ fn read_node(path: &Path, config: &Config) -> Result<NodeFile, DataDirError> {
     Ok(node)
 }
 
-fn read_node_file(path: &Path) -> Result<NodeFile, DataDirError> {
+fn read_node_file(path: &Path) -> Result<NodeIdentityFile, DataDirError> {
     let file_path = path.join(NODE);
     let damaged = |reason: String| DataDirError::Damaged {
         path: file_path.clone(),
@@ -380,7 +380,7 @@ fn read_node_file(path: &Path) -> Result<NodeFile, DataDirError> {
     let mut text = String::new();
     File::open(&file_path)
         .and_then(|file| {
-            file.take(limits::NODE_FILE_MAX_BYTES)
+            file.take(limits::IDENTITY_FILE_MAX_BYTES)
                 .read_to_string(&mut text)
         })
         .map_err(io("read", &file_path))?;
@@ -391,7 +391,7 @@ fn read_node_file(path: &Path) -> Result<NodeFile, DataDirError> {
         .get("format")
         .and_then(serde_json::Value::as_u64)
         .ok_or_else(|| damaged("it names no format".into()))?;
-    if format > u64::from(FORMAT) {
+    if format > u64::from(FORMAT_VERSION) {
         return Err(DataDirError::NewerFormat {
             path: path.to_path_buf(),
             found: format,
@@ -452,9 +452,9 @@ fn temporary(name: &str) -> String {
     format!("{name}.new")
 }
 
-fn write_node(path: &Path, config: &Config) -> Result<NodeFile, DataDirError> {
-    let node = NodeFile {
-        format: FORMAT,
+fn write_node(path: &Path, config: &Config) -> Result<NodeIdentityFile, DataDirError> {
+    let node = NodeIdentityFile {
+        format: FORMAT_VERSION,
         node_id: config.node_id.clone(),
         // A disk id is never zero, so that a missing field is recognised.
         disk: rand::random::<u64>().max(1),
@@ -485,7 +485,7 @@ pub fn save_cluster_id(path: &Path, cluster: ClusterId) -> Result<(), DataDirErr
 }
 
 /// Replaces `node.json` as a whole.
-fn save_node(path: &Path, node: &NodeFile) -> Result<(), DataDirError> {
+fn save_node(path: &Path, node: &NodeIdentityFile) -> Result<(), DataDirError> {
     replace_json_file(path, NODE, |_| Ok(node))
 }
 

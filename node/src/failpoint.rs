@@ -33,7 +33,7 @@ pub(crate) enum NodeRemovalStep {
 }
 
 /// Kills or pauses this process before a step of a node's removal, if a test's environment variable names the step.
-pub(crate) fn before_removal(step: NodeRemovalStep) {
+pub(crate) fn crash_or_pause_before_removal(step: NodeRemovalStep) {
     at(Some(match step {
         NodeRemovalStep::Transfer => "transfer",
         NodeRemovalStep::Expel => "expel",
@@ -54,13 +54,13 @@ fn at(name: Option<&str>) {
 }
 
 /// Whether a test wants a learner's promotion to voter abandoned halfway. True at most once.
-pub(crate) fn abandons_promotion() -> bool {
+pub(crate) fn should_abandon_voter_promotion() -> bool {
     static DONE: AtomicBool = AtomicBool::new(false);
     wanted("NARAD_LOSE_REPLY", Some("promote")) && !DONE.swap(true, Ordering::SeqCst)
 }
 
 /// Whether a test wants the response to this command dropped. True at most once.
-pub(crate) fn loses_reply(command: &Command) -> bool {
+pub(crate) fn should_drop_reply(command: &Command) -> bool {
     static LOST: AtomicBool = AtomicBool::new(false);
     let name = matches!(command, Command::CompleteMove { .. }).then_some("flip");
     let lost = wanted("NARAD_LOSE_REPLY", name) && !LOST.swap(true, Ordering::SeqCst);
@@ -71,7 +71,7 @@ pub(crate) fn loses_reply(command: &Command) -> bool {
 }
 
 /// By how much a test has shifted the wall clock, in ms: the number in the file that `NARAD_CLOCK_FILE` names.
-pub(crate) fn clock_leap_ms() -> i64 {
+pub(crate) fn injected_clock_shift_ms() -> i64 {
     static FILE: std::sync::LazyLock<Option<std::ffi::OsString>> =
         std::sync::LazyLock::new(|| std::env::var_os("NARAD_CLOCK_FILE"));
     let read = || {
@@ -89,7 +89,7 @@ pub(crate) fn clock_leap_ms() -> i64 {
 }
 
 /// A test's override for the duration of long polls between nodes: `NARAD_POLL_PARK_MS`.
-pub(crate) fn poll_park_ms() -> Option<u32> {
+pub(crate) fn long_poll_override_ms() -> Option<u32> {
     let read = || std::env::var("NARAD_POLL_PARK_MS").ok()?.parse().ok();
     cfg!(debug_assertions).then(read)?
 }

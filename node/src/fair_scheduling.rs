@@ -42,7 +42,7 @@ thread_local! {
 }
 
 /// The scheduling state that the connections of one user share. A connection without a user has its own.
-pub(crate) struct UserScheduler {
+pub(crate) struct PerUserSchedulingState {
     /// Held by one of the user's connections per scheduling round. The lock is fair, so connections take turns.
     round: Mutex<()>,
     /// Nodes are exempt from the limit on unsynced bytes: they pass on the records of many users.
@@ -55,7 +55,7 @@ pub(crate) struct UserScheduler {
     contended_until: Cell<Instant>,
 }
 
-impl UserScheduler {
+impl PerUserSchedulingState {
     pub(crate) fn new(is_node: bool) -> Rc<Self> {
         Rc::new(Self {
             round: Mutex::new(()),
@@ -104,7 +104,7 @@ async fn next_round() {
 
 /// Runs a TLS handshake under a time budget, since it has no user yet and costs much CPU. Per round, all handshakes
 /// share as much time as other work took, so a burst of connections neither blocks clients nor starves.
-pub(crate) async fn throttled_handshake<F: Future + Unpin>(mut work: F) -> F::Output {
+pub(crate) async fn throttled_tls_handshake<F: Future + Unpin>(mut work: F) -> F::Output {
     let shared = HANDSHAKES.with(Rc::clone);
     loop {
         let mut left = shared.lock().await;
@@ -127,7 +127,7 @@ pub(crate) async fn throttled_handshake<F: Future + Unpin>(mut work: F) -> F::Ou
 }
 
 /// A guard that counts a produce's bytes as unsynced until it is dropped.
-pub(crate) struct UnsyncedBytesGuard(Rc<UserScheduler>, u64);
+pub(crate) struct UnsyncedBytesGuard(Rc<PerUserSchedulingState>, u64);
 
 impl Drop for UnsyncedBytesGuard {
     fn drop(&mut self) {
@@ -145,15 +145,15 @@ impl Drop for UnsyncedBytesGuard {
 /// The scheduling credit of one connection. It is unlimited before login, when the limits for unauthenticated clients
 /// apply.
 #[derive(Default)]
-pub(crate) struct Credit {
-    user: RefCell<Option<Rc<UserScheduler>>>,
+pub(crate) struct ConnectionReadCredit {
+    user: RefCell<Option<Rc<PerUserSchedulingState>>>,
     bytes: Cell<i64>,
     /// Set while the connection waits for credit.
     reader: RefCell<Option<Waker>>,
 }
 
-impl Credit {
-    pub(crate) fn assign_user(&self, user: Rc<UserScheduler>) {
+impl ConnectionReadCredit {
+    pub(crate) fn assign_user(&self, user: Rc<PerUserSchedulingState>) {
         self.user.replace(Some(user));
     }
 
@@ -167,11 +167,11 @@ impl Credit {
     }
 
     /// Whether the connection is waiting for credit, rather than for its peer.
-    pub(crate) fn is_waiting(&self) -> bool {
+    pub(crate) fn is_waiting_for_credit(&self) -> bool {
         self.reader.borrow().is_some()
     }
 
-    pub(crate) fn count_unsynced(&self, bytes: u64) -> Option<UnsyncedBytesGuard> {
+    pub(crate) fn track_unsynced_bytes(&self, bytes: u64) -> Option<UnsyncedBytesGuard> {
         let user = self.user.borrow().clone()?;
         PRODUCES.set(PRODUCES.get() + 1);
         user.known_produces.update(|calls| calls + 1);
@@ -200,15 +200,15 @@ impl Credit {
 }
 
 /// A socket that is read only while its connection has fair-scheduling credit left.
-pub(crate) struct MeteredSocket<S>(pub(crate) S, pub(crate) Rc<Credit>);
+pub(crate) struct CreditLimitedSocket<S>(pub(crate) S, pub(crate) Rc<ConnectionReadCredit>);
 
-impl<S> MeteredSocket<S> {
+impl<S> CreditLimitedSocket<S> {
     fn paid(&self, moved: Poll<io::Result<usize>>) -> Poll<io::Result<usize>> {
         moved.map(|moved| moved.inspect(|bytes| self.1.pay(*bytes)))
     }
 }
 
-impl<S: AsyncRead + Unpin> AsyncRead for MeteredSocket<S> {
+impl<S: AsyncRead + Unpin> AsyncRead for CreditLimitedSocket<S> {
     fn poll_read(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
@@ -221,7 +221,7 @@ impl<S: AsyncRead + Unpin> AsyncRead for MeteredSocket<S> {
     }
 }
 
-impl<S: AsyncWrite + Unpin> AsyncWrite for MeteredSocket<S> {
+impl<S: AsyncWrite + Unpin> AsyncWrite for CreditLimitedSocket<S> {
     fn poll_write(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
@@ -255,8 +255,8 @@ mod tests {
     use futures::AsyncReadExt;
     use glommio::LocalExecutor;
 
-    fn credit(user: &Rc<UserScheduler>) -> Rc<Credit> {
-        let credit = Rc::<Credit>::default();
+    fn credit(user: &Rc<PerUserSchedulingState>) -> Rc<ConnectionReadCredit> {
+        let credit = Rc::<ConnectionReadCredit>::default();
         credit.assign_user(user.clone());
         credit
     }
@@ -264,10 +264,13 @@ mod tests {
     #[test]
     fn users_get_equal_shares_however_many_connections_they_have() {
         LocalExecutor::default().run(async {
-            let (loud, quiet) = (UserScheduler::new(false), UserScheduler::new(false));
+            let (loud, quiet) = (
+                PerUserSchedulingState::new(false),
+                PerUserSchedulingState::new(false),
+            );
             let reads = Rc::new(RefCell::new([0; 5]));
             let read = async |at: usize, user, reads: Rc<RefCell<[u32; 5]>>| {
-                let mut socket = MeteredSocket(futures::io::repeat(0), credit(&user));
+                let mut socket = CreditLimitedSocket(futures::io::repeat(0), credit(&user));
                 let mut quantum = vec![0; QUANTUM_BYTES as usize];
                 while reads.borrow().iter().sum::<u32>() < 800 {
                     socket.read_exact(&mut quantum).await.unwrap();
@@ -291,11 +294,11 @@ mod tests {
     #[test]
     fn the_disk_bounds_a_user_only_beside_another_and_never_a_node() {
         for is_node in [false, true] {
-            let loud = UserScheduler::new(is_node);
+            let loud = PerUserSchedulingState::new(is_node);
             let [_most, more] =
-                [UNSYNCED_MAX_BYTES, 1].map(|bytes| credit(&loud).count_unsynced(bytes));
+                [UNSYNCED_MAX_BYTES, 1].map(|bytes| credit(&loud).track_unsynced_bytes(bytes));
             assert!(!loud.crowds_the_disk());
-            credit(&UserScheduler::new(false)).count_unsynced(1);
+            credit(&PerUserSchedulingState::new(false)).track_unsynced_bytes(1);
             assert_eq!(loud.crowds_the_disk(), !is_node);
             drop(more);
             assert!(!loud.crowds_the_disk());
@@ -315,7 +318,7 @@ mod tests {
                     match is_handshake {
                         true => {
                             HANDSHAKES.with(|left| *left.try_lock().unwrap() = Duration::ZERO);
-                            throttled_handshake(std::future::ready(())).await;
+                            throttled_tls_handshake(std::future::ready(())).await;
                         }
                         false => next_round().await,
                     }

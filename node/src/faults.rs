@@ -4,10 +4,10 @@
 
 pub(crate) mod refusal;
 
-pub(crate) use crate::names::sanitized;
+pub(crate) use crate::names::truncated_and_redacted;
 use crate::names::{self, NAME_MAX_BYTES};
 use crate::units;
-use narad_core::defaults::{APPEND_RESERVE_BYTES, DISK_FULL_BYTES};
+use narad_core::defaults::{APPEND_MIN_FREE_DISK_BYTES, DISK_FULL_BYTES};
 use narad_core::features::Feature;
 use narad_core::ids::{CopyId, NodeId, PartitionIndex, PartitionKey, TopicId};
 use narad_core::meta::{Member, MetaState};
@@ -17,7 +17,7 @@ use narad_wire::view::PartitionView;
 use std::path::Path;
 
 /// Fails if a name in a request exceeds the length limit.
-pub(crate) fn check_name(name: &str) -> Result<(), WireFault> {
+pub(crate) fn check_name_length(name: &str) -> Result<(), WireFault> {
     if name.len() > NAME_MAX_BYTES {
         let message = format!(
             "a name of {} bytes is too long; the most is {NAME_MAX_BYTES}",
@@ -32,13 +32,13 @@ pub(crate) fn check_name(name: &str) -> Result<(), WireFault> {
 pub(crate) fn unknown_topic(name: &str) -> WireFault {
     WireFault::new(
         ErrorCode::UnknownTopic,
-        format!("there is no topic {:?}", sanitized(name)),
+        format!("there is no topic {:?}", truncated_and_redacted(name)),
     )
     .hint("narad topic list shows the names; or create it first: narad topic create NAME")
 }
 
 /// The topic is not in the local metadata, and no leader can confirm that it does not exist.
-pub(crate) fn unconfirmed_topic(name: &str, why: impl std::fmt::Display) -> WireFault {
+pub(crate) fn topic_existence_unconfirmed(name: &str, why: impl std::fmt::Display) -> WireFault {
     WireFault::new(
         ErrorCode::Unavailable,
         format!("no topic {name:?} is known here, and no leader could confirm that: {why}"),
@@ -58,7 +58,7 @@ pub(crate) fn node_starting(unknown: &str) -> WireFault {
 }
 
 /// The error for a partition whose topic was deleted.
-pub(crate) fn topic_gone(key: PartitionKey) -> WireFault {
+pub(crate) fn partition_topic_deleted(key: PartitionKey) -> WireFault {
     WireFault::new(
         ErrorCode::UnknownTopic,
         format!(
@@ -116,14 +116,14 @@ pub(crate) fn check_size_limit(what: &str, size: usize, limit: usize) -> Result<
 pub(crate) fn parse_node_id(text: &str) -> Result<NodeId, WireFault> {
     NodeId::parse(text).map_err(|error| {
         invalid(
-            format!("the node id {:?} {error}", sanitized(text)),
+            format!("the node id {:?} {error}", truncated_and_redacted(text)),
             "see narad cluster members for the ids",
         )
     })
 }
 
 /// The error for an overloaded node, one of whose bounded request queues is full.
-pub(crate) fn busy(what: &str) -> WireFault {
+pub(crate) fn node_overloaded(what: &str) -> WireFault {
     WireFault::new(ErrorCode::Busy, format!("{what} is full"))
         .hint("try again shortly, or use fewer calls at once")
         .retry_after_ms(50)
@@ -135,7 +135,7 @@ pub(crate) fn not_owner(state: &MetaState, key: PartitionKey) -> WireFault {
         ErrorCode::NotOwner,
         format!(
             "partition {} is not owned by this node now",
-            names::partition(key)
+            names::partition_display_name(key)
         ),
     )
     .hint("ask its owner");
@@ -149,12 +149,12 @@ pub(crate) fn not_owner(state: &MetaState, key: PartitionKey) -> WireFault {
 }
 
 /// The error for a partition that briefly refuses appends while it moves to another node.
-pub(crate) fn frozen(key: PartitionKey) -> WireFault {
+pub(crate) fn partition_frozen(key: PartitionKey) -> WireFault {
     WireFault::new(
         ErrorCode::Frozen,
         format!(
             "partition {} is being handed over and takes no records for a moment",
-            names::partition(key)
+            names::partition_display_name(key)
         ),
     )
     .hint("send it again; without a named partition another one takes it")
@@ -162,12 +162,12 @@ pub(crate) fn frozen(key: PartitionKey) -> WireFault {
 }
 
 /// The error for a moving partition whose owner may not append, because its lease from the Raft leader has expired.
-pub(crate) fn lease_lapsed(key: PartitionKey) -> WireFault {
+pub(crate) fn move_write_lease_expired(key: PartitionKey) -> WireFault {
     WireFault::new(
         ErrorCode::Frozen,
         format!(
             "partition {} is being moved and this node's lease has run out",
-            names::partition(key)
+            names::partition_display_name(key)
         ),
     )
     .hint("the node cannot reach the leader; records are kept and delivered when it can again")
@@ -190,14 +190,14 @@ pub(crate) fn append_outcome_unknown(key: PartitionKey) -> WireFault {
         ErrorCode::UnknownOutcome,
         format!(
             "partition {} changed hands while the records were being written",
-            names::partition(key)
+            names::partition_display_name(key)
         ),
     )
     .hint("send them again; they may then be delivered twice")
 }
 
 /// Explains why a topic description has no statistics for a partition.
-pub(crate) fn why_no_statistics(topic: &str, partition: &PartitionView) -> String {
+pub(crate) fn explain_missing_partition_stats(topic: &str, partition: &PartitionView) -> String {
     let (index, owner) = (partition.index, &partition.owner);
     match partition.failure.as_str() {
         "" => format!("{owner}, the owner of {topic}/{index}, does not answer"),
@@ -206,12 +206,12 @@ pub(crate) fn why_no_statistics(topic: &str, partition: &PartitionView) -> Strin
 }
 
 /// The error for a partition whose log is still being opened.
-pub(crate) fn log_opening(key: PartitionKey) -> WireFault {
+pub(crate) fn log_still_opening(key: PartitionKey) -> WireFault {
     WireFault::new(
         ErrorCode::Unavailable,
         format!(
             "partition {} is being opened on this node",
-            names::partition(key)
+            names::partition_display_name(key)
         ),
     )
     .hint("try again shortly")
@@ -222,24 +222,24 @@ pub(crate) fn log_opening(key: PartitionKey) -> WireFault {
 pub(crate) fn log_missing(copy: CopyId) -> WireFault {
     WireFault::new(
         ErrorCode::Closed,
-        format!("the log of partition {} is missing from this node's data directory", names::partition(copy.key)),
+        format!("the log of partition {} is missing from this node's data directory", names::partition_display_name(copy.key)),
     )
     .hint("restore the data directory, or delete the topic; an empty log is never put in its place (handbook: Restoring)")
 }
 
 /// The partition's local copy predates the move that made this node its owner.
-pub(crate) fn outdated_copy(copy: CopyId) -> WireFault {
-    WireFault::new(ErrorCode::Closed, format!("the log of partition {} is from before the end of its move to this node", names::partition(copy.key)))
+pub(crate) fn outdated_partition_copy(copy: CopyId) -> WireFault {
+    WireFault::new(ErrorCode::Closed, format!("the log of partition {} is from before the end of its move to this node", names::partition_display_name(copy.key)))
     .hint("the old owner keeps the whole log; restore a later copy of this node (handbook: Restoring)")
 }
 
 /// The error for a partition log that could not be opened.
-pub(crate) fn open_failed(copy: CopyId, reason: &str) -> WireFault {
+pub(crate) fn log_open_failed(copy: CopyId, reason: &str) -> WireFault {
     WireFault::new(
         ErrorCode::Closed,
         format!(
             "the log of partition {} cannot be opened: {reason}",
-            names::partition(copy.key)
+            names::partition_display_name(copy.key)
         ),
     )
     .hint("see the node's log; run narad verify on its data directory")
@@ -252,7 +252,7 @@ pub(crate) fn append_failed(key: PartitionKey, error: &AppendError) -> WireFault
             ErrorCode::Closed,
             format!(
                 "the log of partition {} is closed: {error}",
-                names::partition(key)
+                names::partition_display_name(key)
             ),
         )
         .hint("it is recovered and opened again by itself; see the node's log for the cause")
@@ -261,7 +261,7 @@ pub(crate) fn append_failed(key: PartitionKey, error: &AppendError) -> WireFault
             ErrorCode::DiskFull,
             format!(
                 "no room for partition {}: its owner's disk is full",
-                names::partition(key)
+                names::partition_display_name(key)
             ),
         )
         .hint("free disk space, lower the retention, or add a node")
@@ -270,7 +270,7 @@ pub(crate) fn append_failed(key: PartitionKey, error: &AppendError) -> WireFault
             ErrorCode::Busy,
             format!(
                 "partition {} is written faster than the disk takes it: {error}",
-                names::partition(key)
+                names::partition_display_name(key)
             ),
         )
         .hint("try again shortly")
@@ -282,27 +282,27 @@ pub(crate) fn append_failed(key: PartitionKey, error: &AppendError) -> WireFault
 }
 
 /// Returns a warning if the disk of this data directory is so full that records are refused.
-pub(crate) fn full_disk(data_dir: &Path) -> Option<String> {
+pub(crate) fn warning_if_disk_full(data_dir: &Path) -> Option<String> {
     let stat = nix::sys::statvfs::statvfs(data_dir).ok()?;
     let free_bytes = stat.blocks_available() * stat.fragment_size();
     (free_bytes < DISK_FULL_BYTES).then(|| {
         format!(
             "the disk is full, so records that need new space are refused: {} are free, and the node keeps {} in reserve",
             units::format_size(free_bytes),
-            units::format_size(APPEND_RESERVE_BYTES)
+            units::format_size(APPEND_MIN_FREE_DISK_BYTES)
         )
     })
 }
 
 /// The error for records that could not be written to this node's ingress WAL.
-pub(crate) fn wal_failed(error: &AppendError, data_dir: &Path) -> WireFault {
+pub(crate) fn wal_append_failed(error: &AppendError, data_dir: &Path) -> WireFault {
     let mut cause = error.to_string();
     let (code, hint) = match error {
         AppendError::Closed { .. } => (
             ErrorCode::UnknownOutcome,
             "send them again at another node; see this node's log for the cause",
         ),
-        AppendError::Full { .. } => match full_disk(data_dir) {
+        AppendError::Full { .. } => match warning_if_disk_full(data_dir) {
             Some(full) => {
                 cause = full;
                 (
@@ -372,7 +372,7 @@ pub(crate) fn read_failed(key: PartitionKey, error: &StorageError) -> WireFault 
         code,
         format!(
             "reading partition {} failed: {error}",
-            names::partition(key)
+            names::partition_display_name(key)
         ),
     )
     .hint("see the node's log; run narad verify on its data directory")
@@ -384,7 +384,7 @@ pub(crate) fn stale_lease(key: PartitionKey) -> WireFault {
         ErrorCode::StaleLease,
         format!(
             "this lease of partition {} has ended",
-            names::partition(key)
+            names::partition_display_name(key)
         ),
     )
     .hint(
@@ -403,16 +403,16 @@ pub(crate) fn internal(what: &str, error: impl std::fmt::Display) -> WireFault {
 }
 
 /// The error for a partition missing from the local metadata. If the topic exists, the partition was just added.
-pub(crate) fn unassigned(state: &MetaState, key: PartitionKey) -> WireFault {
+pub(crate) fn partition_not_in_metadata(state: &MetaState, key: PartitionKey) -> WireFault {
     if state.topics.contains_key(&key.topic) {
-        log_opening(key)
+        log_still_opening(key)
     } else {
-        topic_gone(key)
+        partition_topic_deleted(key)
     }
 }
 
 /// Refuses `what` while some member's release does not know its feature, and names those members.
-pub(crate) fn require_feature(
+pub(crate) fn require_cluster_feature(
     state: &MetaState,
     feature: Feature,
     what: &str,

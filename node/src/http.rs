@@ -34,4 +34,4 @@ mod topics;
 mod users;
 
 pub(crate) use routes::LINE_NAMES;
-pub(crate) use server::listen;
+pub(crate) use server::accept_http_connections;

@@ -7,55 +7,55 @@ use narad_wire::limits::CLIENT_ATTEMPT_MS;
 
 /// Requests that may wait for the control core: a burst of proposals of all shards and of a
 /// peer's Raft messages; more than that means the core is stuck, and senders should wait.
-pub const CONTROL_QUEUE: usize = 1_024;
+pub const CONTROL_CHANNEL_CAPACITY: usize = 1_024;
 /// Requests that may wait for one shard: connections times calls in flight, bounded so that a
 /// slow disk pushes back instead of filling memory.
-pub const SHARD_QUEUE: usize = 4_096;
+pub const SHARD_CHANNEL_CAPACITY: usize = 4_096;
 /// Capacity of the mover's request queue, which carries only status queries.
-pub const MOVER_QUEUE: usize = 64;
+pub const MOVER_CHANNEL_CAPACITY: usize = 64;
 /// Requests that the control core works on at once; they wait for the network, not for the CPU.
-pub const CONTROL_IN_FLIGHT: usize = 1_024;
+pub const CONCURRENT_CONTROL_REQUESTS_MAX: usize = 1_024;
 
 /// Most founding members or join addresses. The lists are written by hand.
-pub const ADDRESSES_MAX: usize = 64;
+pub const SEED_ADDRESSES_MAX: usize = 64;
 /// Most shard executors: each pins rings and a thread.
 pub const SHARDS_MAX: u32 = 512;
 /// Largest configuration file that is read, in bytes.
 pub const CONFIG_FILE_MAX_BYTES: u64 = 1 << 20;
 /// Largest `node.json` that is read, in bytes.
-pub const NODE_FILE_MAX_BYTES: u64 = 64 << 10;
+pub const IDENTITY_FILE_MAX_BYTES: u64 = 64 << 10;
 
 /// How long one call to another node's control core may take, in ms.
-pub const PEER_CALL_MS: u64 = 5_000;
+pub const PEER_CONTROL_CALL_TIMEOUT_MS: u64 = 5_000;
 /// Timeout for a proposal sent to the leader, in ms. After it, the outcome is unknown.
-pub const PROPOSE_CALL_MS: u64 = 12_000;
+pub const RAFT_PROPOSAL_TIMEOUT_MS: u64 = 12_000;
 /// How long a proposal is retried while it was certainly not proposed, in ms: longer than an
 /// election takes, shorter than a person's patience.
-pub const PROPOSE_RETRY_MS: u64 = 15_000;
+pub const PROPOSAL_GIVE_UP_MS: u64 = 15_000;
 /// How long a Raft read barrier is retried, in ms.
-pub const BARRIER_RETRY_MS: u64 = 15_000;
-/// Initial backoff between retries, in ms; it doubles up to [`RETRY_MAX_MS`].
-pub const RETRY_MIN_MS: u64 = 20;
+pub const READ_BARRIER_GIVE_UP_MS: u64 = 15_000;
+/// Initial backoff between retries, in ms; it doubles up to [`REDRIVE_PRODUCE_RETRY_MAX_MS`].
+pub const RETRY_BACKOFF_MIN_MS: u64 = 20;
 /// Longest backoff between retries, in ms.
-pub const RETRY_MAX_MS: u64 = 500;
+pub const RETRY_BACKOFF_MAX_MS: u64 = 500;
 /// How long this node waits until a committed entry is applied here before the outcome counts as
 /// unknown, in ms.
-pub const APPLY_WAIT_MS: u64 = 10_000;
+pub const RAFT_APPLY_TIMEOUT_MS: u64 = 10_000;
 /// How long a stopping node waits for its Raft leadership to be transferred, in ms.
-pub const LEADERSHIP_TRANSFER_MS: u64 = 3_000;
+pub const LEADERSHIP_TRANSFER_TIMEOUT_MS: u64 = 3_000;
 /// How long a stopping node turns producers away, in ms: a busy client calls within that time and goes elsewhere.
 pub const SHUTDOWN_REDIRECT_MS: u64 = 250;
 /// How long a stopping node waits for the calls that had begun, in ms: first for produce calls, then for all others.
 pub const SHUTDOWN_CALL_WAIT_MS: u64 = 5_000;
 /// Interval of readiness checks during startup, in ms.
-pub const READY_POLL_MS: u64 = 50;
+pub const READINESS_POLL_INTERVAL_MS: u64 = 50;
 /// Heartbeats of this node that may wait for their answers at once: one slow answer must not
 /// delay the next beat, and more than a few mean that there is no leader.
-pub const HEARTBEATS_IN_FLIGHT: usize = 4;
+pub const HEARTBEATS_IN_FLIGHT_MAX: usize = 4;
 /// How often between two heartbeats a draining node checks whether it is empty. A check may read every assignment.
 pub const DRAIN_CHECKS_PER_HEARTBEAT: u32 = 10;
 /// Raft messages of peers that are worked on at once; each peer sends a few at a time.
-pub const RAFT_IN_FLIGHT: usize = 512;
+pub const RAFT_MESSAGES_IN_FLIGHT_MAX: usize = 512;
 /// Timeout of a status query to the leader or this node, in ms. After it, the local state is shown.
 pub const STATUS_QUERY_TIMEOUT_MS: u64 = 2_000;
 /// How long a leader waits for a majority to confirm it before it shows a view as unconfirmed, in ms.
@@ -63,7 +63,7 @@ pub const STATUS_QUORUM_TIMEOUT_MS: u64 = 1_000;
 /// Most concurrent status queries forwarded to the leader.
 pub const FORWARDED_STATUS_QUERIES_MAX: usize = 16;
 /// Most Raft log entries that a learner may lag behind and still be promoted to voter.
-pub const PROMOTE_LAG_MAX: u64 = 256;
+pub const LEARNER_PROMOTION_LAG_MAX: u64 = 256;
 /// Polling rounds between log lines that name the founding members which startup still waits for.
 pub const BOOTSTRAP_LOG_EVERY_ROUNDS: u32 = 20;
 /// Polls of the founding members that must agree, half a second apart, before a founder with an empty disk exits
@@ -74,28 +74,28 @@ pub const BOOTSTRAP_NO_QUORUM_ROUNDS: u32 = 4;
 pub const JOIN_CONNECT_TIMEOUT_MS: u64 = 1_500;
 /// Timeout of a request to join the cluster, in ms. It covers a read barrier, a proposal and a Raft membership change.
 /// The request may be retried.
-pub const JOIN_CALL_MS: u64 = 5_000;
+pub const JOIN_CALL_TIMEOUT_MS: u64 = 5_000;
 /// Most redirects that one join attempt follows.
-pub const JOIN_HOPS: usize = 4;
+pub const JOIN_REDIRECTS_MAX: usize = 4;
 /// Most partition sizes reported in one heartbeat. Later heartbeats report the others in turn.
 pub const HEARTBEAT_PARTITIONS_MAX: usize = 10_000;
 /// How long the leader avoids a target that lacked space for a partition despite its disk report: long enough for
 /// other copies to end and retention to run, short enough that no manual move is needed.
-pub const FULL_TARGET_BACKOFF_MS: u64 = 300_000;
+pub const DISK_FULL_TARGET_BACKOFF_MS: u64 = 300_000;
 /// Most (partition, target) pairs that the leader remembers as lacking space. The oldest are evicted first.
-pub const FULL_TARGETS_MAX: usize = 1_024;
+pub const DISK_FULL_TARGETS_REMEMBERED: usize = 1_024;
 /// Default number of topics that get their own metric labels: seven series each, on every node.
-pub const METRICS_TOPICS: usize = 100;
+pub const DEFAULT_TOPICS_WITH_METRICS: usize = 100;
 /// Most moves listed in a rebalance plan.
-pub const PLAN_STEPS_MAX: usize = 1_000;
+pub const PLAN_LISTED_MOVES_MAX: usize = 1_000;
 /// Most open partitions whose statistics a shard totals per heartbeat. A shard with more is asked less often, since
 /// the totalling blocks its clients.
-pub const SUMMARY_PARTITIONS: usize = 10_000;
+pub const PARTITIONS_SUMMED_PER_HEARTBEAT: usize = 10_000;
 
 /// Most Raft commands that the cluster controller proposes at once in one pass.
-pub const CONTROLLER_BATCH: usize = 64;
+pub const CONTROLLER_PROPOSALS_PER_PASS: usize = 64;
 /// Pause after a planning pass that found no move, as a multiple of the pass's duration.
-pub const PLANNER_PAUSE_FACTOR: u32 = 9;
+pub const PLANNER_PAUSE_TO_WORK_RATIO: u32 = 9;
 /// Longest pause between planning passes. A drain command may have to wait this long.
 pub const PLANNER_PAUSE_MAX: std::time::Duration = std::time::Duration::from_millis(250);
 
@@ -103,7 +103,7 @@ pub const PLANNER_PAUSE_MAX: std::time::Duration = std::time::Duration::from_mil
 /// election and a leadership transfer.
 pub const SALVAGE_GIVE_UP_MS: u64 = 60_000;
 /// Pause between attempts to send records salvaged from a removed node's disk, in ms.
-pub const SALVAGE_PAUSE_MS: u64 = 500;
+pub const SALVAGE_RETRY_PAUSE_MS: u64 = 500;
 
 /// Default rate for scrubbing sealed segments, in bytes/s a shard: a hundredth of what a disk does, and a partition of
 /// 256 GiB in less than half a day.
@@ -113,25 +113,29 @@ pub const SCRUB_BYTES_PER_S: u64 = 8 << 20;
 pub const SCRUB_EVERY_MS: u64 = 24 * 3_600_000;
 
 /// Default number of Raft entries between snapshots: at most a few MiB of log.
-pub const SNAPSHOT_ENTRIES: u64 = 4_096;
+pub const RAFT_ENTRIES_PER_SNAPSHOT: u64 = 4_096;
 /// Allowed range of Raft entries between snapshots: each snapshot writes all metadata, and startup replays the entries
 /// after it.
 pub const SNAPSHOT_ENTRIES_RANGE: (u64, u64) = (32, 1 << 20);
 /// A snapshot keeps 1/N of the entries between snapshots in the Raft log, for peers that lag a little.
-pub const SNAPSHOT_KEEP_DIVISOR: u64 = 4;
+pub const RAFT_LOG_RETAINED_DIVISOR: u64 = 4;
 
 const _: () = {
-    assert!(RETRY_MIN_MS < RETRY_MAX_MS && RETRY_MAX_MS < PROPOSE_RETRY_MS);
+    assert!(
+        RETRY_BACKOFF_MIN_MS < RETRY_BACKOFF_MAX_MS && RETRY_BACKOFF_MAX_MS < PROPOSAL_GIVE_UP_MS
+    );
     assert!(STATUS_QUORUM_TIMEOUT_MS < STATUS_QUERY_TIMEOUT_MS);
-    assert!(PROPOSE_RETRY_MS > narad_core::defaults::ELECTION_MAX_MS * 3);
-    assert!(BARRIER_RETRY_MS > narad_core::defaults::ELECTION_MAX_MS * 3);
-    assert!(CONTROL_QUEUE >= 64 && SHARD_QUEUE >= 64);
+    assert!(PROPOSAL_GIVE_UP_MS > narad_core::defaults::ELECTION_MAX_MS * 3);
+    assert!(READ_BARRIER_GIVE_UP_MS > narad_core::defaults::ELECTION_MAX_MS * 3);
+    assert!(CONTROL_CHANNEL_CAPACITY >= 64 && SHARD_CHANNEL_CAPACITY >= 64);
 };
 
 /// Numbers below this are exact in every JSON reader; identities that show in JSON are drawn from them.
-pub const JSON_EXACT_BELOW: u64 = 1 << 53;
+pub const JSON_SAFE_INTEGER_LIMIT: u64 = 1 << 53;
 
 /// How long the lookup of a locally unknown topic waits for a leader, in ms: longer than an election, shorter than a
 /// client's timeout for one node.
-pub(crate) const LOOKUP_WAIT_MS: u64 = 3_000;
-const _: () = assert!(ELECTION_MAX_MS < LOOKUP_WAIT_MS && LOOKUP_WAIT_MS < CLIENT_ATTEMPT_MS);
+pub(crate) const TOPIC_LOOKUP_TIMEOUT_MS: u64 = 3_000;
+const _: () = assert!(
+    ELECTION_MAX_MS < TOPIC_LOOKUP_TIMEOUT_MS && TOPIC_LOOKUP_TIMEOUT_MS < CLIENT_ATTEMPT_MS
+);

@@ -6,11 +6,11 @@
 //! for, or if its user is deleted.
 
 use crate::context::NodeContext;
-use crate::fair_scheduling::{Credit, UserScheduler};
+use crate::fair_scheduling::{ConnectionReadCredit, PerUserSchedulingState};
 use crate::{caller::Caller, faults};
 use glommio::timer::sleep;
 use narad_core::access::{Operation, Principal};
-use narad_core::budget::{CONNECTION_BYTES, MemoryShares};
+use narad_core::budget::{MEMORY_PER_CONNECTION_BYTES, MemoryShares};
 use narad_storage::memory::return_freed;
 use narad_wire::error::WireFault;
 use narad_wire::rpc::{ConnectionState, MemoryAccount, MemoryReservation, MemoryShare, Pool};
@@ -42,9 +42,9 @@ const DELETED_GRACE: Duration = Duration::from_secs(10);
 
 /// One connection's entry in its shard's memory accounting.
 #[derive(Default)]
-pub(crate) struct ConnectionSlot {
+pub(crate) struct ConnectionMemorySlot {
     pub(crate) line: ConnectionState,
-    pub(crate) credit: Rc<Credit>,
+    pub(crate) credit: Rc<ConnectionReadCredit>,
     /// The caller's identity, address and memory charge, once the connection is admitted.
     admitted: RefCell<Option<(Principal, SocketAddr, MemoryReservation)>>,
     /// Bytes that the connection had transferred at the last stall check, if it held memory then.
@@ -54,13 +54,13 @@ pub(crate) struct ConnectionSlot {
 }
 
 /// The memory account and scheduling state that a user's open connections share.
-type User = (Weak<MemoryAccount>, Rc<UserScheduler>);
+type User = (Weak<MemoryAccount>, Rc<PerUserSchedulingState>);
 
 /// One shard's memory budget, and the users and connections charged to it.
 pub(crate) struct ShardMemory {
     pool: Rc<Pool>,
     users: RefCell<HashMap<String, User>>,
-    seats: RefCell<Vec<Weak<ConnectionSlot>>>,
+    seats: RefCell<Vec<Weak<ConnectionMemorySlot>>>,
     /// This shard's last published memory usage, for each share of the budget and for the caches.
     published: [Cell<u64>; MemoryShare::ALL.len() + 1],
 }
@@ -80,7 +80,9 @@ impl ShardMemory {
         let mut shares = MemoryShares::from_budget(config.memory_bytes, config.shards);
         let descriptors =
             crate::process::files::open_file_limit() / 4 * 3 / u64::from(config.shards);
-        shares.connections = shares.connections.min(descriptors * CONNECTION_BYTES);
+        shares.connections = shares
+            .connections
+            .min(descriptors * MEMORY_PER_CONNECTION_BYTES);
         narad_storage::limit_caches(shares.caches);
         let memory = Rc::new(Self {
             pool: Pool::new(shares),
@@ -90,7 +92,7 @@ impl ShardMemory {
         });
         let metrics = &ctx.metrics.memory;
         if metrics.budget_bytes.set(config.memory_bytes as i64) == 0 {
-            crate::process::memory::check(config.memory_bytes);
+            crate::process::memory::warn_if_budget_too_large(config.memory_bytes);
         }
         let of_pool = MemoryShare::ALL.map(|(share, name)| (name, memory.pool.limit(share)));
         let each = of_pool.into_iter().chain([("caches", shares.caches)]);
@@ -116,8 +118,11 @@ impl ShardMemory {
     }
 
     /// Registers a new connection.
-    pub(crate) fn register_connection(&self) -> Rc<ConnectionSlot> {
-        let (seat, mut seats) = (Rc::<ConnectionSlot>::default(), self.seats.borrow_mut());
+    pub(crate) fn register_connection(&self) -> Rc<ConnectionMemorySlot> {
+        let (seat, mut seats) = (
+            Rc::<ConnectionMemorySlot>::default(),
+            self.seats.borrow_mut(),
+        );
         if seats.len() == seats.capacity() {
             seats.retain(|seat| seat.strong_count() > 0);
             let len = seats.len();
@@ -127,7 +132,7 @@ impl ShardMemory {
         seat
     }
 
-    fn seats(&self) -> Vec<Rc<ConnectionSlot>> {
+    fn seats(&self) -> Vec<Rc<ConnectionMemorySlot>> {
         self.seats
             .borrow()
             .iter()
@@ -137,7 +142,7 @@ impl ShardMemory {
 
     /// A user's connections share an account. Any other connection has its own, so that a node's
     /// moves do not wait for the calls that it forwards.
-    fn account_of(&self, who: &Principal) -> (Rc<MemoryAccount>, Rc<UserScheduler>) {
+    fn account_of(&self, who: &Principal) -> (Rc<MemoryAccount>, Rc<PerUserSchedulingState>) {
         let mut users = self.users.borrow_mut();
         if let Some((account, turns)) = who.user().and_then(|name| users.get(name))
             && let Some(account) = account.upgrade()
@@ -145,7 +150,7 @@ impl ShardMemory {
             return (account, turns.clone());
         }
         let account = MemoryAccount::new(&self.pool);
-        let turns = UserScheduler::new(matches!(who, Principal::Node(_)));
+        let turns = PerUserSchedulingState::new(matches!(who, Principal::Node(_)));
         if let Some(name) = who.user() {
             users.retain(|_, (account, _)| account.strong_count() > 0);
             users.insert(name.to_owned(), (Rc::downgrade(&account), turns.clone()));
@@ -157,26 +162,26 @@ impl ShardMemory {
     ///
     /// # Errors
     /// `busy` when the caller has too many connections already.
-    pub(crate) fn admit(
+    pub(crate) fn charge_connection_to_caller(
         &self,
         ctx: &NodeContext,
-        seat: &ConnectionSlot,
+        seat: &ConnectionMemorySlot,
         caller: &Caller,
     ) -> Result<(), WireFault> {
         let (account, turns) = self.account_of(&caller.who);
         let is_operator = ctx
-            .state()
+            .applied_metadata()
             .authorize(&caller.who, Operation::Order, "")
             .is_ok();
         account.is_privileged.set(is_operator);
-        if !account.admits(MemoryShare::Connections, CONNECTION_BYTES) {
+        if !account.admits(MemoryShare::Connections, MEMORY_PER_CONNECTION_BYTES) {
             account.note_shortage(MemoryShare::Connections);
             return Err(
-                faults::busy("the caller's share of this node's connections")
+                faults::node_overloaded("the caller's share of this node's connections")
                     .hint("use fewer connections"),
             );
         }
-        let charge = account.charge(MemoryShare::Connections, CONNECTION_BYTES);
+        let charge = account.charge(MemoryShare::Connections, MEMORY_PER_CONNECTION_BYTES);
         seat.admitted
             .replace(Some((caller.who.clone(), caller.from, charge)));
         seat.line.charge_to(account);
@@ -256,11 +261,11 @@ impl ShardMemory {
     }
 
     fn log_shortage(&self, share: MemoryShare, name: &str) {
-        let held = |seat: &Rc<ConnectionSlot>| {
+        let held = |seat: &Rc<ConnectionMemorySlot>| {
             seat.line.account().map_or(0, |account| account.held(share))
         };
         let largest = self.seats().into_iter().max_by_key(held);
-        let holder = largest.as_deref().map(ConnectionSlot::describe);
+        let holder = largest.as_deref().map(ConnectionMemorySlot::describe);
         let (used_bytes, limit_bytes) = (self.pool.used(share), self.pool.limit(share));
         tracing::warn!(
             share = name,
@@ -276,10 +281,10 @@ impl ShardMemory {
         const HELD: [MemoryShare; 2] = [MemoryShare::Requests, MemoryShare::Answers];
         let mut stalled = self.seats();
         stalled.retain(|seat| {
-            let holds = !seat.credit.is_waiting()
+            let holds = !seat.credit.is_waiting_for_credit()
                 && HELD
                     .iter()
-                    .any(|share| seat.line.held_bytes(*share) > CONNECTION_BYTES);
+                    .any(|share| seat.line.held_bytes(*share) > MEMORY_PER_CONNECTION_BYTES);
             let now = seat.line.progress_bytes();
             let before = seat.progress_bytes.replace(holds.then_some(now));
             was_watched && holds && before.is_some_and(|before| now - before < PROGRESS_BYTES)
@@ -292,7 +297,7 @@ impl ShardMemory {
             stalled.sort_by_key(|seat| std::cmp::Reverse(seat.line.held_bytes(share)));
             for seat in &stalled {
                 let held_bytes = seat.line.held_bytes(share);
-                if excess == 0 || held_bytes <= CONNECTION_BYTES {
+                if excess == 0 || held_bytes <= MEMORY_PER_CONNECTION_BYTES {
                     break;
                 }
                 excess = excess.saturating_sub(held_bytes);
@@ -311,11 +316,11 @@ impl ShardMemory {
     /// Closes the connections whose login is no longer valid, as when their user is deleted.
     async fn close_deleted(self: Rc<Self>, ctx: Arc<NodeContext>) {
         let mut meta = ctx.meta.clone();
-        if ctx.config.security.access != crate::config::AccessMode::Required {
+        if ctx.config.security.access != crate::config::AccessControlMode::Required {
             return;
         }
         loop {
-            let known = ctx.state().access.clone();
+            let known = ctx.applied_metadata().access.clone();
             if meta
                 .wait_for(|state| !Arc::ptr_eq(&state.access, &known))
                 .await
@@ -324,10 +329,14 @@ impl ShardMemory {
                 return;
             }
             let mut ended = self.seats();
-            let has_ended = |seat: &Rc<ConnectionSlot>| {
+            let has_ended = |seat: &Rc<ConnectionMemorySlot>| {
                 let admitted = seat.admitted.borrow();
                 admitted.as_ref().is_some_and(|(who, ..)| {
-                    who.user().is_some() && ctx.state().authorize(who, Operation::Look, "").is_err()
+                    who.user().is_some()
+                        && ctx
+                            .applied_metadata()
+                            .authorize(who, Operation::Look, "")
+                            .is_err()
                 })
             };
             ended.retain(has_ended);
@@ -351,7 +360,7 @@ fn is_near_budget(ctx: &NodeContext) -> bool {
     crate::process::memory::resident_bytes() > Some(ctx.config.memory_bytes / 4 * 3)
 }
 
-impl ConnectionSlot {
+impl ConnectionMemorySlot {
     pub(crate) fn is_admitted(&self) -> bool {
         self.admitted.borrow().is_some()
     }

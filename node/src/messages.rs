@@ -15,12 +15,14 @@ pub mod commands;
 mod requests;
 mod shard;
 
-pub use requests::{DeliverRequest, MoveRequest, ProduceRequest, ShardRequest, UpkeepRequest};
+pub use requests::{
+    MoveStepRequest, ShardAdminRequest, ShardAppendRequest, ShardConsumerRequest, ShardRequest,
+};
 pub use shard::{
-    AppendFailure, AppendedOffsets, BackupHold, CopySessionInfo, DeliveredRecord, FreezeSnapshot,
-    LeaseRef, LeaseRequest, LocalCopies, PartitionCounters, PartitionStat, ReplayBatch,
-    ReplayRange, SegmentDamageReport, SegmentFileList, SequencedBatch, Settle, SettleAction,
-    ShardSummary,
+    AppendFailure, AppendedOffsets, BackupLogPin, CopySessionInfo, DeliveredRecord,
+    FrozenLogSnapshot, LeaseRef, LeaseRequest, LocalPartitionCopyState, PartitionCounters,
+    PartitionStat, ReplayBatch, ReplayRange, SegmentDamageReport, SegmentFileList, Settle,
+    SettleAction, ShardHeartbeatSummary, WalSequencedBatch,
 };
 
 /// The channel for a request's response.
@@ -121,7 +123,7 @@ pub struct JoinRequest {
 
 /// A request to the control core, the thread that runs Raft. Status responses use the client library's structs, so
 /// that they are printed as they are sent.
-pub enum ControlRequest {
+pub enum ControlPlaneRequest {
     /// A Raft message of a peer.
     Raft {
         /// The peer that sent the message.
@@ -224,7 +226,7 @@ pub enum ControlRequest {
 }
 
 /// A request to the mover, which copies partitions to this node.
-pub enum MoverRequest {
+pub enum MoverStatusRequest {
     /// Running and latest finished moves whose target is this node.
     Moves {
         /// Receives the running and the finished partition moves.

@@ -15,10 +15,10 @@ mod work;
 pub use access::AccessMetrics;
 pub use children::{ChildLabel, ChildMetrics};
 pub use labels::{
-    Call, CallLabel, ConsumeLabel, ConsumeOutcome, Direction, DirectionLabel, FreezeLabel,
-    FreezePart, MoveLabel, MoveOutcome, PathLabel, ProduceLabel, ProduceOutcome,
+    Call, CallLabel, ConsumeLabel, ConsumeOutcome, DirectionLabel, FreezeLabel, MoveDirection,
+    MoveFreezePhase, MoveLabel, MoveOutcome, PathLabel, ProduceLabel, ProduceOutcome,
 };
-pub use topics::{PartitionDepth, TopicCounts, TopicMetrics};
+pub use topics::{PartitionDepth, TopicEventCounts, TopicMetrics};
 
 use declare::declare;
 use narad_wire::error::{ErrorCode, WireFault, code_name};
@@ -184,9 +184,9 @@ struct Resolved {
 
 fn duration_bounds() -> impl Iterator<Item = f64> {
     exponential_buckets(
-        per_thread::FIRST_BOUND.as_secs_f64(),
+        per_thread::FIRST_BUCKET_UPPER_BOUND.as_secs_f64(),
         2.0,
-        per_thread::BOUNDS as u16,
+        per_thread::HISTOGRAM_BOUND_COUNT as u16,
     )
 }
 
@@ -243,7 +243,11 @@ impl Metrics {
             .inc_by(records);
     }
 
-    pub(crate) fn observe_consume(&self, outcome: ConsumeOutcome, time: std::time::Duration) {
+    pub(crate) fn observe_consume_latency(
+        &self,
+        outcome: ConsumeOutcome,
+        time: std::time::Duration,
+    ) {
         let series = || {
             self.consume_seconds
                 .get_or_create_owned(&ConsumeLabel { outcome })
@@ -254,7 +258,7 @@ impl Metrics {
     }
 
     /// Sets the metric that shows whether this node sends segments with `splice` or with read and send.
-    pub fn set_copy_path(&self, path: &'static str) {
+    pub fn set_segment_send_method(&self, path: &'static str) {
         self.copy_path.get_or_create(&PathLabel { path }).set(1);
     }
 
@@ -284,7 +288,7 @@ mod tests {
         metrics
             .freeze_seconds
             .get_or_create(&FreezeLabel {
-                part: FreezePart::Whole,
+                part: MoveFreezePhase::Whole,
             })
             .observe(0.004);
         metrics.count_call(Call::Produce, &Ok(()));

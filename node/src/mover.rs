@@ -22,45 +22,45 @@ mod throttle;
 mod watchers;
 
 use crate::context::NodeContext;
-use crate::messages::MoverRequest;
+use crate::messages::MoverStatusRequest;
 use futures::future::{Either, select};
 use inbound::InboundMoves;
 use narad_core::ids::PartitionKey;
 use narad_core::meta::MetaState;
-use narad_core::moves::target::TargetMove;
+use narad_core::moves::target::InboundMoveMachine;
 use narad_core::moves::{CatchUpLimits, InstalledCopyAtStartup};
 use narad_storage::{Options, StorageError, layout};
 use narad_wire::pool::PeerPool;
 use narad_wire::rpc::Endpoint;
-use priority::CopyPriority;
+use priority::MoverThreadPriority;
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::pin::pin;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
-use throttle::Throttle;
+use throttle::InboundCopyThrottle;
 use tokio::sync::{mpsc, watch};
 
 /// An error that keeps the mover from starting.
 #[derive(Debug, thiserror::Error)]
-pub enum MoverError {
+pub enum MoverStartError {
     /// The data directory cannot be used.
     #[error(transparent)]
     Storage(#[from] StorageError),
 }
 
 /// State shared by all move tasks on this executor.
-pub(crate) struct Mover {
+pub(crate) struct PartitionMover {
     ctx: Arc<NodeContext>,
     index: usize,
     root: PathBuf,
     options: Options,
     pool: PeerPool,
-    idle_streams: streams::IdleStreams,
-    watchers: watchers::MetadataWatchers,
-    throttle: Throttle,
-    priority: Rc<CopyPriority>,
+    idle_streams: streams::BulkConnectionPool,
+    watchers: watchers::MoveMetadataWatchers,
+    throttle: InboundCopyThrottle,
+    priority: Rc<MoverThreadPriority>,
     inbound: Arc<InboundMoves>,
 }
 
@@ -69,16 +69,16 @@ pub struct UnstartedMover {
     ctx: Arc<NodeContext>,
     index: usize,
     inbound: Arc<InboundMoves>,
-    moves: mpsc::UnboundedReceiver<TargetMove>,
+    moves: mpsc::UnboundedReceiver<InboundMoveMachine>,
     /// The channel of status requests. Of the node's mover threads, only the first has it.
-    requests: Option<mpsc::Receiver<MoverRequest>>,
+    requests: Option<mpsc::Receiver<MoverStatusRequest>>,
 }
 
 /// Creates the node's movers, the executors that copy partitions to this node.
 #[must_use]
 pub fn create_movers(
     ctx: &Arc<NodeContext>,
-    requests: mpsc::Receiver<MoverRequest>,
+    requests: mpsc::Receiver<MoverStatusRequest>,
 ) -> Vec<UnstartedMover> {
     let (inbound, queues) = InboundMoves::new(ctx.config.movers, ctx.pace.clone());
     let mut requests = Some(requests);
@@ -100,14 +100,14 @@ impl UnstartedMover {
     /// or in the metadata.
     ///
     /// # Errors
-    /// [`MoverError`] when the data directory cannot be read at the start.
-    pub async fn run(mut self) -> Result<(), MoverError> {
+    /// [`MoverStartError`] when the data directory cannot be read at the start.
+    pub async fn run(mut self) -> Result<(), MoverStartError> {
         let ctx = self.ctx;
         let root = ctx.config.data_dir.clone();
         narad_storage::prepare_executor(&root).await?;
-        let mover = Rc::new(Mover {
+        let mover = Rc::new(PartitionMover {
             index: self.index,
-            pool: ctx.peer_pool(Endpoint::Shard),
+            pool: ctx.new_peer_pool(Endpoint::Shard),
             idle_streams: Default::default(),
             watchers: Default::default(),
             root,
@@ -115,16 +115,18 @@ impl UnstartedMover {
                 segment_bytes: ctx.config.storage.segment_bytes,
                 ..Options::default()
             },
-            throttle: Throttle::new(self.inbound.bucket.clone()),
-            priority: Rc::new(CopyPriority::new(ctx.pace.clone())),
+            throttle: InboundCopyThrottle::new(self.inbound.bucket.clone()),
+            priority: Rc::new(MoverThreadPriority::new(ctx.pace.clone())),
             inbound: self.inbound,
             ctx,
         });
         let shared = mover.clone();
-        let _forwarding =
-            glommio::spawn_local(
-                async move { shared.watchers.forward(shared.ctx.meta.clone()).await },
-            );
+        let _forwarding = glommio::spawn_local(async move {
+            shared
+                .watchers
+                .forward_relevant_changes(shared.ctx.meta.clone())
+                .await
+        });
         let working = async {
             while let Some(worker) = self.moves.recv().await {
                 mover.begin(worker);
@@ -149,9 +151,9 @@ impl UnstartedMover {
 
 /// Assigns the metadata's inbound moves to the movers, and answers status requests.
 async fn lead(
-    mover: &Rc<Mover>,
-    mut requests: mpsc::Receiver<MoverRequest>,
-) -> Result<(), MoverError> {
+    mover: &Rc<PartitionMover>,
+    mut requests: mpsc::Receiver<MoverStatusRequest>,
+) -> Result<(), MoverStartError> {
     // Partition copies that were installed before the restart, with an unknown ownership change and no task yet.
     let mut unresolved = find_installed(&mover.root).await?;
     let mut meta = mover.ctx.meta.clone();
@@ -169,7 +171,7 @@ async fn lead(
             let state = meta.borrow_and_update().clone();
             share.update_from_metadata(&mover.ctx.id, &state);
             mover.reconcile(&state, std::mem::take(&mut unresolved), &share.inbound);
-            if swept.elapsed() >= Duration::from_millis(limits::JANITOR_MS) {
+            if swept.elapsed() >= Duration::from_millis(limits::STAGING_CLEANUP_INTERVAL_MS) {
                 swept = Instant::now();
                 mover.clone().delete_unused_staging();
             }
@@ -181,7 +183,7 @@ async fn lead(
             );
             let (stop, ended) = (pin!(stop.changed()), pin!(mover.inbound.ended.notified()));
             let janitor = pin!(glommio::timer::sleep(Duration::from_millis(
-                limits::JANITOR_MS
+                limits::STAGING_CLEANUP_INTERVAL_MS
             )));
             select(
                 select(meta, confirmed),
@@ -191,8 +193,8 @@ async fn lead(
         };
         match select(pin!(changed), pin!(requests.recv())).await {
             Either::Left(((), _)) => {}
-            Either::Right((Some(MoverRequest::Moves { answer }), _)) => {
-                let _ = answer.send(mover.inbound.views());
+            Either::Right((Some(MoverStatusRequest::Moves { answer }), _)) => {
+                let _ = answer.send(mover.inbound.running_and_finished_views());
             }
             Either::Right((None, _)) => break,
         }
@@ -226,7 +228,7 @@ async fn find_installed(root: &Path) -> Result<Vec<InstalledCopyAtStartup>, Stor
     Ok(out)
 }
 
-impl Mover {
+impl PartitionMover {
     /// Starts a task for each inbound move without one, and for each installed copy whose ownership change is unknown.
     fn reconcile(
         &self,
@@ -238,9 +240,13 @@ impl Mover {
         for found in unresolved {
             let assignment = state.assignment(found.copy.key);
             let id = self.ctx.id.clone();
-            let worker =
-                TargetMove::resume_from_installed_copy(id, found, state.applied, assignment)
-                    .with_limits(self.limits());
+            let worker = InboundMoveMachine::resume_from_installed_copy(
+                id,
+                found,
+                state.applied,
+                assignment,
+            )
+            .with_catch_up_limits(self.limits());
             self.inbound.assign_to_mover(worker, per_slot);
         }
         for (key, assignment) in inbound
@@ -263,8 +269,9 @@ impl Mover {
                 break;
             }
             let id = self.ctx.id.clone();
-            let worker = TargetMove::new(id, key, target.move_id, state.applied, assignment)
-                .with_limits(self.limits());
+            let worker =
+                InboundMoveMachine::new(id, key, target.move_id, state.applied, assignment)
+                    .with_catch_up_limits(self.limits());
             self.inbound.assign_to_mover(worker, parts);
         }
     }
@@ -278,12 +285,12 @@ impl Mover {
         }
     }
 
-    fn begin(self: &Rc<Self>, worker: TargetMove) {
-        let (key, mover) = (worker.key(), self.clone());
+    fn begin(self: &Rc<Self>, worker: InboundMoveMachine) {
+        let (key, mover) = (worker.partition_key(), self.clone());
         glommio::spawn_local(async move {
-            task::run(mover.clone(), worker).await;
-            mover.watchers.forget(key);
-            mover.inbound.end(key);
+            task::run_inbound_move(mover.clone(), worker).await;
+            mover.watchers.unwatch_partition(key);
+            mover.inbound.remove_ended_move(key);
         })
         .detach();
     }

@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 static APPLIED: Mutex<Option<Arc<MetaState>>> = Mutex::new(None);
 
 /// Sets the metadata snapshot used to resolve topic ids.
-pub(crate) fn set_metadata(state: Arc<MetaState>) {
+pub(crate) fn set_topic_name_source(state: Arc<MetaState>) {
     let mut applied = APPLIED.lock().unwrap_or_else(PoisonError::into_inner);
     let before = applied.replace(state);
     drop((applied, before));
@@ -19,7 +19,7 @@ fn topic(id: TopicId) -> Option<TopicName> {
 }
 
 /// Formats a partition as `orders/3`. A deleted topic is shown by its numeric id.
-pub(crate) fn partition(key: PartitionKey) -> String {
+pub(crate) fn partition_display_name(key: PartitionKey) -> String {
     topic(key.topic).map_or_else(
         || key.to_string(),
         |name| format!("{name}/{}", key.partition),
@@ -38,7 +38,7 @@ pub(crate) fn topic_in_log_line(line: &str) -> Option<TopicName> {
 pub(crate) const NAME_MAX_BYTES: usize = 255;
 
 /// Makes a client-supplied name safe to quote: limits its length and hides any token.
-pub(crate) fn sanitized(text: &str) -> &str {
+pub(crate) fn truncated_and_redacted(text: &str) -> &str {
     if text.contains("narad~") {
         return "(a token)";
     }

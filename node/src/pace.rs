@@ -76,7 +76,7 @@ impl LatencyHistogram {
 
 /// Throttle state shared by all executors of a node.
 #[derive(Debug, Default)]
-pub struct SharedThrottleState {
+pub struct SharedCopyThrottleState {
     /// Latencies of produce calls.
     pub foreground: LatencyHistogram,
     /// Bytes received by throttled inbound copies.

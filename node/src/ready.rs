@@ -4,15 +4,15 @@
 //! no partition has failed; otherwise the reason is reported.
 
 use crate::context::NodeContext;
-use crate::control::plans::topic_name;
-use crate::messages::UpkeepRequest;
+use crate::control::plans::topic_name_of_partition;
+use crate::messages::ShardAdminRequest;
 use narad_core::ids::PartitionKey;
 
 /// Most failed partitions listed in the response; a bad disk can cause thousands.
 const NAMED_MAX: usize = 10;
 
 /// Returns `Ok` if the node is ready, or else the reason why not.
-pub(crate) async fn check(ctx: &NodeContext) -> Result<(), String> {
+pub(crate) async fn check_node_readiness(ctx: &NodeContext) -> Result<(), String> {
     let mut failures = check_startup_finished(ctx).await?;
     if failures.is_empty() {
         return Ok(());
@@ -26,9 +26,13 @@ pub(crate) async fn check(ctx: &NodeContext) -> Result<(), String> {
         return Err(format!("{failed}. The log names them"));
     }
     failures.sort_unstable();
-    let state = ctx.state();
+    let state = ctx.applied_metadata();
     let name = |(key, why): &(PartitionKey, String)| {
-        format!("{}/{}: {why}", topic_name(&state, *key), key.partition)
+        format!(
+            "{}/{}: {why}",
+            topic_name_of_partition(&state, *key),
+            key.partition
+        )
     };
     let named: Vec<String> = failures.iter().take(NAMED_MAX).map(name).collect();
     Err(format!("{failed}. {}", named.join("; ")))
@@ -49,7 +53,7 @@ pub(crate) async fn check_startup_finished(
     let mut failures = Vec::new();
     for (index, shard) in ctx.shards.iter().enumerate() {
         let summary = shard
-            .ask(|answer| UpkeepRequest::Summary { answer })
+            .send_and_await_reply(|answer| ShardAdminRequest::Summary { answer })
             .await
             .map_err(|_| format!("shard {index} does not answer"))?;
         if !summary.started {

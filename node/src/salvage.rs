@@ -8,12 +8,12 @@
 pub use crate::context::SalvageScope;
 use crate::control;
 use crate::data_dir::DataDir;
-use crate::limits::{SALVAGE_GIVE_UP_MS, SALVAGE_PAUSE_MS};
-use crate::shard::limits::{SALVAGE_BYTES, SALVAGE_RECORDS};
+use crate::limits::{SALVAGE_GIVE_UP_MS, SALVAGE_RETRY_PAUSE_MS};
+use crate::shard::limits::{LOG_SCAN_BATCH_BYTES, LOG_SCAN_BATCH_RECORDS};
 use narad_core::ids::{
     AttachEpoch, ClusterId, NodeId, Offset, PartitionIndex, TopicId, WalSeq, WallMs,
 };
-use narad_core::restore::may_salvage_into;
+use narad_core::restore::may_salvage_into_cluster;
 use narad_raft::rescue;
 use narad_storage::{Log, Options, Record, StorageError, Wal, WalEntry, WalOptions, layout};
 use narad_wire::client::{Client, ClientOptions};
@@ -28,7 +28,7 @@ use std::time::{Duration, Instant};
 
 /// How many records of a removed node's disk were recovered, dropped or lost.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct SalvageCounts {
+pub struct SalvagedRecordCounts {
     /// Salvaged records that the cluster has now stored durably.
     pub records: u64,
     /// Records that were dropped because their topic is deleted.
@@ -37,7 +37,7 @@ pub struct SalvageCounts {
     pub damaged: u64,
 }
 
-impl std::ops::AddAssign for SalvageCounts {
+impl std::ops::AddAssign for SalvagedRecordCounts {
     fn add_assign(&mut self, other: Self) {
         self.records += other.records;
         self.unwanted += other.unwanted;
@@ -101,14 +101,14 @@ impl From<WireError> for SalvageError {
 ///
 /// # Errors
 /// [`SalvageError`]; what was not handed over stays on the disk.
-pub fn run(
+pub fn resend_removed_node_records(
     dir: &DataDir,
     servers: Vec<String>,
     credentials: Credentials,
     what: SalvageScope,
-) -> Result<SalvageCounts, SalvageError> {
+) -> Result<SalvagedRecordCounts, SalvageError> {
     let root = dir.path().to_path_buf();
-    let (node, cluster) = (dir.node_id().clone(), dir.cluster());
+    let (node, cluster) = (dir.node_id().clone(), dir.cluster_id());
     let renamed = dir.is_restored_as_new_cluster();
     let executor = glommio::LocalExecutorBuilder::new(glommio::Placement::Unbound)
         .name("salvage")
@@ -126,7 +126,7 @@ pub fn run(
             root: root.clone(),
             topics: None,
         };
-        let (mut handed, mut refused) = (SalvageCounts::default(), None);
+        let (mut handed, mut refused) = (SalvagedRecordCounts::default(), None);
         // If one topic refuses a salvaged record, the salvage continues with the other logs.
         let mut count = |outcome| {
             match outcome {
@@ -180,9 +180,9 @@ struct Salvage {
 }
 
 impl Salvage {
-    async fn wal(&mut self, dir: &Path) -> Result<SalvageCounts, SalvageError> {
+    async fn wal(&mut self, dir: &Path) -> Result<SalvagedRecordCounts, SalvageError> {
         let (wal, _) = Wal::open(dir, &WalOptions::default()).await?;
-        let mut handed = SalvageCounts::default();
+        let mut handed = SalvagedRecordCounts::default();
         let outcome = self.pending(&wal, &mut handed).await;
         // Damage is known only after the WAL has been read.
         handed.damaged = wal.pending().lost;
@@ -191,10 +191,16 @@ impl Salvage {
         outcome.map(|()| handed)
     }
 
-    async fn pending(&mut self, wal: &Wal, handed: &mut SalvageCounts) -> Result<(), SalvageError> {
+    async fn pending(
+        &mut self,
+        wal: &Wal,
+        handed: &mut SalvagedRecordCounts,
+    ) -> Result<(), SalvageError> {
         let mut from = WalSeq(1);
         loop {
-            let batch = wal.read(from, SALVAGE_RECORDS, SALVAGE_BYTES).await?;
+            let batch = wal
+                .read(from, LOG_SCAN_BATCH_RECORDS, LOG_SCAN_BATCH_BYTES)
+                .await?;
             let Some((last, _)) = batch.last() else {
                 return Ok(());
             };
@@ -225,21 +231,25 @@ impl Salvage {
         &mut self,
         root: &Path,
         copy: narad_core::ids::CopyId,
-    ) -> Result<SalvageCounts, SalvageError> {
+    ) -> Result<SalvagedRecordCounts, SalvageError> {
         let (log, _) = Log::open(root, copy, &Options::default()).await?;
-        let mut handed = SalvageCounts::default();
+        let mut handed = SalvagedRecordCounts::default();
         let outcome = self.unacked(&log, &mut handed).await;
         if log.meta_dirty() {
             log.persist_meta().await?;
         }
         log.close().await?;
-        if outcome.is_ok() && handed != SalvageCounts::default() {
+        if outcome.is_ok() && handed != SalvagedRecordCounts::default() {
             tracing::info!(%copy, records = handed.records, damaged = handed.damaged, "records handed over");
         }
         outcome.map(|()| handed)
     }
 
-    async fn unacked(&mut self, log: &Log, handed: &mut SalvageCounts) -> Result<(), SalvageError> {
+    async fn unacked(
+        &mut self,
+        log: &Log,
+        handed: &mut SalvagedRecordCounts,
+    ) -> Result<(), SalvageError> {
         log.restore_acked().await;
         let key = log.copy().key;
         let until = Instant::now() + Duration::from_millis(SALVAGE_GIVE_UP_MS);
@@ -257,7 +267,9 @@ impl Salvage {
         }
         let mut at: Offset = log.frontier().max(log.start());
         while at < log.hwm() {
-            let batch = log.read(at, SALVAGE_RECORDS, SALVAGE_BYTES).await?;
+            let batch = log
+                .read(at, LOG_SCAN_BATCH_RECORDS, LOG_SCAN_BATCH_BYTES)
+                .await?;
             handed.damaged += batch.skipped;
             let records: Vec<Record> = batch
                 .records
@@ -291,11 +303,11 @@ impl Salvage {
         topic: TopicId,
         named: Option<PartitionIndex>,
         mut records: Vec<Record>,
-    ) -> Result<SalvageCounts, SalvageError> {
+    ) -> Result<SalvagedRecordCounts, SalvageError> {
         let count = records.len() as u64;
-        let unwanted = SalvageCounts {
+        let unwanted = SalvagedRecordCounts {
             unwanted: count,
-            ..SalvageCounts::default()
+            ..SalvagedRecordCounts::default()
         };
         let until = Instant::now() + Duration::from_millis(SALVAGE_GIVE_UP_MS);
         let Some(view) = self.topic(topic, until).await? else {
@@ -336,9 +348,9 @@ impl Salvage {
             }
             pause(until, error).await?;
         }
-        Ok(SalvageCounts {
+        Ok(SalvagedRecordCounts {
             records: count,
-            ..SalvageCounts::default()
+            ..SalvagedRecordCounts::default()
         })
     }
 
@@ -352,7 +364,7 @@ impl Salvage {
                 return Ok(topics.get(&topic).cloned());
             }
             match self.farewell().await {
-                Ok(view) if !may_salvage_into(self.cluster, self.renamed, view.cluster) => {
+                Ok(view) if !may_salvage_into_cluster(self.cluster, self.renamed, view.cluster) => {
                     let node = self.node.clone();
                     return Err(SalvageError::OtherCluster { node });
                 }
@@ -371,7 +383,7 @@ impl Salvage {
         };
         let contents = rescue::contents(&self.root.join("raft"), node).await;
         let contents = contents.map_err(|error| error.to_string());
-        match contents.and_then(|found| control::replay(&found)) {
+        match contents.and_then(|found| control::rebuild_metadata_from_log(&found)) {
             Ok(state) => {
                 self.client
                     .node_removal_status(node, Some((cluster, state.latest_quorum_recovery())))
@@ -405,7 +417,7 @@ async fn pause(until: Instant, error: WireError) -> Result<(), SalvageError> {
         return Err(error.into());
     }
     tracing::debug!(%error, "handing records over: tried again");
-    glommio::timer::sleep(Duration::from_millis(SALVAGE_PAUSE_MS)).await;
+    glommio::timer::sleep(Duration::from_millis(SALVAGE_RETRY_PAUSE_MS)).await;
     Ok(())
 }
 

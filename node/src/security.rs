@@ -5,7 +5,7 @@ pub(crate) mod chain;
 pub(crate) mod secrets;
 
 use crate::config::{BootstrapMode, Config, ConfigErrors, ConfigProblem};
-use chain::Chain;
+use chain::CertificateChain;
 use narad_core::access::Principal;
 use narad_wire::bulk::BulkTls;
 use narad_wire::tls::{Certificates, Side, Tls, TlsError};
@@ -18,13 +18,13 @@ use std::time::Duration;
 const RELOAD: Duration = Duration::from_secs(1);
 
 /// The node's TLS configuration and password hasher, shared by all executors.
-pub struct Security {
+pub struct TlsAndLoginState {
     pub(crate) tls: Option<Arc<Tls>>,
     pub(crate) bulk: Option<BulkTls>,
-    pub(crate) passwords: secrets::Passwords,
+    pub(crate) passwords: secrets::PasswordHashThread,
 }
 
-impl Security {
+impl TlsAndLoginState {
     /// Reads and checks the node's certificates.
     pub(crate) fn load(config: &Config) -> Result<Self, ConfigErrors> {
         let settings = &config.security;
@@ -46,7 +46,7 @@ impl Security {
                 encrypts: settings.bulk_tls,
             }),
             tls,
-            passwords: secrets::Passwords::default(),
+            passwords: secrets::PasswordHashThread::default(),
         })
     }
 
@@ -62,7 +62,10 @@ impl Security {
                 .as_ref()
                 .is_some_and(|old| Arc::ptr_eq(old, &current))
             {
-                expiry.set(Chain::of(&current.chain, &current.authorities).expires_at());
+                expiry.set(
+                    CertificateChain::build_from_leaf(&current.chain, &current.authorities)
+                        .expires_at(),
+                );
                 measured = Some(current);
             }
             std::thread::sleep(RELOAD);
@@ -110,6 +113,6 @@ fn warn_of_other_clients(tls: &Tls) {
 }
 
 fn suits_other_clients(certificates: &Certificates) -> Result<(), String> {
-    let chain = Chain::of(&certificates.chain, &certificates.authorities);
-    chain.check(Side::Server)
+    let chain = CertificateChain::build_from_leaf(&certificates.chain, &certificates.authorities);
+    chain.check_dates_and_usages(Side::Server)
 }

@@ -14,9 +14,9 @@ use crate::data_dir::{self, DataDir, DataDirError};
 use crate::process::memlock::{ExecutorSetupError, MemlockBudget};
 use crate::process::{files, notify, panics, signals};
 use crate::salvage::{self, SalvageError, SalvageScope};
-use crate::security::Security;
+use crate::security::TlsAndLoginState;
 use narad_wire::credentials::Credentials;
-use parts::{Event, ExecutorRole, NodeExecutors};
+use parts::{ExecutorRole, MainThreadEvent, NodeExecutors};
 use std::sync::mpsc;
 use std::time::{Duration, Instant};
 
@@ -81,16 +81,17 @@ impl ServeError {
 }
 
 /// Validates the settings, and that the machine can run their executors, before anything is changed.
-fn prepare(args: ServeArgs) -> Result<(Config, Security, MemlockBudget), ServeError> {
+fn prepare(args: ServeArgs) -> Result<(Config, TlsAndLoginState, MemlockBudget), ServeError> {
     start_log();
-    let mut config = Config::resolve(args)?;
+    let mut config = Config::from_args_and_file(args)?;
     // Besides its shards, a node needs two executors: one for Raft and cluster control, and one for partition moves.
-    let memory = MemlockBudget::for_executors(config.shards + 2)?.with_movers(config.movers);
+    let memory =
+        MemlockBudget::for_executors(config.shards + 2)?.with_movers_that_fit(config.movers);
     if memory.is_insufficient() {
         tracing::warn!("{memory}");
     }
-    if memory.movers() < config.movers {
-        let (wanted, movers) = (config.movers, memory.movers());
+    if memory.mover_thread_count() < config.movers {
+        let (wanted, movers) = (config.movers, memory.mover_thread_count());
         tracing::warn!(
             wanted,
             movers,
@@ -99,7 +100,7 @@ fn prepare(args: ServeArgs) -> Result<(Config, Security, MemlockBudget), ServeEr
         config.movers = movers;
     }
     data_dir::warn_unless_persistent(&config.data_dir);
-    let security = Security::load(&config)?;
+    let security = TlsAndLoginState::load(&config)?;
     Ok((config, security, memory))
 }
 
@@ -107,9 +108,9 @@ fn prepare(args: ServeArgs) -> Result<(Config, Security, MemlockBudget), ServeEr
 ///
 /// # Errors
 /// The [`ServeError`] that a start would end with.
-pub fn check(args: ServeArgs) -> Result<Config, ServeError> {
+pub fn run_startup_checks(args: ServeArgs) -> Result<Config, ServeError> {
     let (config, ..) = prepare(args)?;
-    data_dir::check(&config)?;
+    data_dir::check_can_open(&config)?;
     Ok(config)
 }
 
@@ -118,22 +119,22 @@ pub fn check(args: ServeArgs) -> Result<Config, ServeError> {
 ///
 /// # Errors
 /// [`ServeError`]; its text says what to do.
-pub fn run(args: ServeArgs, when_ready: fn(&Config)) -> Result<(), ServeError> {
+pub fn run_node(args: ServeArgs, when_ready: fn(&Config)) -> Result<(), ServeError> {
     let (config, security, memory) = prepare(args)?;
     let tls = security.tls.clone();
     let listeners = data_dir::bind_ports(&config)?;
-    data_dir::private::restrict_new_files();
-    let dir = data_dir::open(&config)?;
-    files::raise_limit();
+    data_dir::private::set_restrictive_umask();
+    let dir = data_dir::open_and_lock(&config)?;
+    files::raise_open_file_limit();
     panics::abort_on_panic();
-    let set = signals::block().map_err(|error| ServeError::System {
+    let set = signals::block_stop_signals().map_err(|error| ServeError::System {
         action: "block signals",
         message: error.to_string(),
     })?;
     let (events, received) = mpsc::channel();
     let on_signal = events.clone();
-    signals::watch(set, move |signal| {
-        let _ = on_signal.send(Event::Signal(signal));
+    signals::spawn_stop_signal_thread(set, move |signal| {
+        let _ = on_signal.send(MainThreadEvent::Signal(signal));
     })
     .map_err(|error| ServeError::System {
         action: "start the signal thread",
@@ -154,12 +155,12 @@ pub fn run(args: ServeArgs, when_ready: fn(&Config)) -> Result<(), ServeError> {
     drop(events);
     parts.announce_ready(when_ready);
     let ended = match received.recv() {
-        Ok(Event::Signal(signal)) => {
+        Ok(MainThreadEvent::Signal(signal)) => {
             tracing::info!(%signal, "stopping; a second signal ends the process at once");
             None
         }
-        Ok(Event::Ended { part, error }) => {
-            parts.mark_ended(part);
+        Ok(MainThreadEvent::Ended { part, error }) => {
+            parts.mark_executor_ended(part);
             // The control core ends without an error when the node has left its cluster. A supervisor must not start it again.
             let left = part == ExecutorRole::Control && error.is_none();
             let message =
@@ -173,13 +174,13 @@ pub fn run(args: ServeArgs, when_ready: fn(&Config)) -> Result<(), ServeError> {
         tracing::error!("{error}");
     }
     let stopped = parts.stop(&received, Instant::now() + timeout, timeout);
-    let farewell = parts.pending_salvage().filter(|_| stopped.is_ok());
+    let farewell = parts.salvage_after_removal().filter(|_| stopped.is_ok());
     if let Some(farewell) = farewell
         && (take_leave(&dir, farewell, Credentials { tls, login: None })? || ended.is_none())
     {
         // A service manager treats an exit without a readiness notification as a failed start.
-        notify::send_state(
-            notify::State::Ready,
+        notify::send_state_to_systemd(
+            notify::SystemdServiceState::Ready,
             "out of the cluster; nothing is left to do",
         );
         tracing::info!("stopped");
@@ -204,9 +205,10 @@ fn take_leave(
         scope: what,
         servers,
     } = farewell;
-    let handing = || salvage::run(dir, servers, credentials, what);
-    let handed = notify::with_extended_timeout("handing over what only this disk holds", handing)
-        .map_err(ServeError::Salvage)?;
+    let handing = || salvage::resend_removed_node_records(dir, servers, credentials, what);
+    let handed =
+        notify::with_extended_systemd_timeout("handing over what only this disk holds", handing)
+            .map_err(ServeError::Salvage)?;
     if handed.records > 0 || handed.damaged > 0 {
         tracing::warn!(
             records = handed.records,
@@ -240,7 +242,7 @@ fn start_log() {
     // This fails only if a tracing subscriber is installed already, and that one should stay.
     let _ = tracing_subscriber::fmt()
         .with_env_filter(filter)
-        .with_writer(|| crate::process::log::Writer)
+        .with_writer(|| crate::process::log::StderrLogWriter)
         .with_ansi(std::io::IsTerminal::is_terminal(&std::io::stderr()))
         .try_init();
 }

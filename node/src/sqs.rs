@@ -8,7 +8,7 @@ mod settle;
 mod tasks;
 
 use crate::api::Api;
-use crate::api::records::ConsumeCall;
+use crate::api::records::ConsumeCallParams;
 use crate::messages::DeliveredRecord;
 use narad_core::access::Operation;
 use narad_core::ids::TopicId;
@@ -22,17 +22,17 @@ use narad_wire::error::{ErrorCode, WireFault, denied};
 use std::sync::Arc;
 
 /// The error with which an SQS request fails.
-pub(crate) struct Failure(pub(crate) Error);
+pub(crate) struct SqsCallError(pub(crate) Error);
 
-type Done<T = ()> = Result<T, Failure>;
+type Done<T = ()> = Result<T, SqsCallError>;
 
-impl From<Error> for Failure {
+impl From<Error> for SqsCallError {
     fn from(error: Error) -> Self {
         Self(error)
     }
 }
 
-impl From<WireFault> for Failure {
+impl From<WireFault> for SqsCallError {
     fn from(fault: WireFault) -> Self {
         Self(error(&fault))
     }
@@ -87,18 +87,18 @@ fn error(fault: &WireFault) -> Error {
 }
 
 /// A callback that leases records for an SQS client that is still connected, and returns them with their topic's id.
-pub(crate) trait Lease:
-    AsyncFnOnce(ConsumeCall) -> Result<(TopicId, Vec<DeliveredRecord>), WireFault>
+pub(crate) trait LeaseRecordsFn:
+    AsyncFnOnce(ConsumeCallParams) -> Result<(TopicId, Vec<DeliveredRecord>), WireFault>
 {
 }
 
-impl<F: AsyncFnOnce(ConsumeCall) -> Result<(TopicId, Vec<DeliveredRecord>), WireFault>> Lease
-    for F
+impl<F: AsyncFnOnce(ConsumeCallParams) -> Result<(TopicId, Vec<DeliveredRecord>), WireFault>>
+    LeaseRecordsFn for F
 {
 }
 
 /// One SQS request.
-pub(crate) struct Call<'a> {
+pub(crate) struct SqsCall<'a> {
     pub(crate) api: &'a Api,
     pub(crate) request: &'a Request<'a>,
     pub(crate) site: Site<'a>,
@@ -106,17 +106,19 @@ pub(crate) struct Call<'a> {
     pub(crate) trace: Option<&'a str>,
 }
 
-impl Call<'_> {
+impl SqsCall<'_> {
     /// Runs the requested SQS action, and writes its response.
-    pub(crate) async fn run(&self, answer: &mut Answer, lease: impl Lease) -> Done {
+    pub(crate) async fn run_action(&self, answer: &mut Answer, lease: impl LeaseRecordsFn) -> Done {
         use Action as A;
         match self.request.action {
-            A::SendMessage => self.send(answer).await,
-            A::SendMessageBatch => self.send_batch(answer).await,
-            A::ReceiveMessage => self.receive(answer, lease).await,
-            A::DeleteMessage | A::ChangeMessageVisibility => self.settle().await,
+            A::SendMessage => self.send_message(answer).await,
+            A::SendMessageBatch => self.send_message_batch(answer).await,
+            A::ReceiveMessage => self.receive_message(answer, lease).await,
+            A::DeleteMessage | A::ChangeMessageVisibility => {
+                self.delete_or_change_visibility().await
+            }
             A::DeleteMessageBatch => {
-                self.settle_batch(
+                self.delete_or_change_visibility_batch(
                     answer,
                     [
                         "DeleteMessageBatchRequestEntry",
@@ -126,7 +128,7 @@ impl Call<'_> {
                 .await
             }
             A::ChangeMessageVisibilityBatch => {
-                self.settle_batch(
+                self.delete_or_change_visibility_batch(
                     answer,
                     [
                         "ChangeMessageVisibilityBatchRequestEntry",
@@ -136,22 +138,22 @@ impl Call<'_> {
                 .await
             }
             // Box the management actions, so that the future of every message action stays small.
-            A::CreateQueue => Box::pin(self.create(answer)).await,
-            A::GetQueueUrl => Box::pin(self.url(answer)).await,
-            A::ListQueues => Box::pin(self.list(answer)).await,
-            A::ListDeadLetterSourceQueues => Box::pin(self.list_sources(answer)).await,
-            A::DeleteQueue => Box::pin(self.delete()).await,
-            A::PurgeQueue => Box::pin(self.purge()).await,
-            A::GetQueueAttributes => Box::pin(self.attributes(answer)).await,
-            A::ListQueueTags => Box::pin(self.tags(answer)).await,
-            A::SetQueueAttributes => Box::pin(self.set_attributes()).await,
-            A::TagQueue => Box::pin(self.tag()).await,
-            A::UntagQueue => Box::pin(self.untag()).await,
+            A::CreateQueue => Box::pin(self.create_queue(answer)).await,
+            A::GetQueueUrl => Box::pin(self.get_queue_url(answer)).await,
+            A::ListQueues => Box::pin(self.list_queues(answer)).await,
+            A::ListDeadLetterSourceQueues => Box::pin(self.list_dead_letter_sources(answer)).await,
+            A::DeleteQueue => Box::pin(self.delete_queue()).await,
+            A::PurgeQueue => Box::pin(self.purge_queue()).await,
+            A::GetQueueAttributes => Box::pin(self.get_queue_attributes(answer)).await,
+            A::ListQueueTags => Box::pin(self.list_queue_tags(answer)).await,
+            A::SetQueueAttributes => Box::pin(self.set_queue_attributes()).await,
+            A::TagQueue => Box::pin(self.tag_queue()).await,
+            A::UntagQueue => Box::pin(self.untag_queue()).await,
             A::AddPermission => Box::pin(self.add_permission()).await,
             A::RemovePermission => Box::pin(self.remove_permission()).await,
-            A::StartMessageMoveTask => Box::pin(self.start_task(answer)).await,
-            A::ListMessageMoveTasks => Box::pin(self.list_tasks(answer)).await,
-            A::CancelMessageMoveTask => Box::pin(self.cancel_task(answer)).await,
+            A::StartMessageMoveTask => Box::pin(self.start_message_move_task(answer)).await,
+            A::ListMessageMoveTasks => Box::pin(self.list_message_move_tasks(answer)).await,
+            A::CancelMessageMoveTask => Box::pin(self.cancel_message_move_task(answer)).await,
         }
     }
 
@@ -163,7 +165,7 @@ impl Call<'_> {
     async fn topic(&self, operation: Operation) -> Done<Arc<Topic>> {
         Ok(self
             .api
-            .authorized_queue(operation, self.request.queue()?)
+            .authorize_and_get_topic(operation, self.request.queue()?)
             .await?)
     }
 }

@@ -19,7 +19,7 @@ pub(crate) fn spawn(what: &'static str, work: impl Future<Output = ()> + 'static
 }
 
 /// Runs `work` in a detached task and waits for it; `None` when it panicked.
-pub(crate) async fn run<T: 'static>(
+pub(crate) async fn spawn_detached_and_wait<T: 'static>(
     what: &'static str,
     work: impl Future<Output = T> + 'static,
 ) -> Option<T> {
@@ -30,9 +30,9 @@ pub(crate) async fn run<T: 'static>(
     done.await.ok()
 }
 
-/// Runs `work` to completion like [`run`], but cheaper: `work` moves to a detached task only if its caller is
+/// Runs `work` to completion like [`spawn_detached_and_wait`], but cheaper: `work` moves to a detached task only if its caller is
 /// cancelled.
-pub(crate) fn run_to_completion<T: 'static>(
+pub(crate) fn finish_even_if_cancelled<T: 'static>(
     what: &'static str,
     work: impl Future<Output = T> + 'static,
 ) -> impl Future<Output = T> {

@@ -3,7 +3,7 @@
 //! Invariants: a bare number counts from 1970, in seconds or ms, which differ by their digits; a number with a unit is
 //! an age, and a date carries its `Z` or offset: nobody's time zone is assumed.
 
-use crate::names::sanitized;
+use crate::names::truncated_and_redacted;
 use crate::user_input::number;
 use chrono::{DateTime, Datelike, NaiveDate};
 use std::time::{SystemTime, UNIX_EPOCH};
@@ -18,7 +18,7 @@ const YEARS: std::ops::RangeInclusive<i32> = 1970..=9999;
 ///
 /// # Errors
 /// A sentence for the user when it is none of these.
-pub fn parse_time(text: &str) -> Result<u64, String> {
+pub fn parse_timestamp_or_age(text: &str) -> Result<u64, String> {
     let now = SystemTime::now().duration_since(UNIX_EPOCH);
     let now = now.map_or(0, |since| {
         u64::try_from(since.as_millis()).unwrap_or(u64::MAX)
@@ -35,12 +35,14 @@ pub fn parse_time(text: &str) -> Result<u64, String> {
 ///
 /// # Errors
 /// A sentence for the user.
-pub fn parse_due(text: &str) -> Result<u64, String> {
+pub fn parse_due_time(text: &str) -> Result<u64, String> {
     let text = text.trim();
-    if number::normalize(text, true)?.is_none() && crate::units::parse_ms::<u64>(text).is_ok() {
+    if number::normalize_number_text(text, true)?.is_none()
+        && crate::units::parse_ms::<u64>(text).is_ok()
+    {
         return Err(format!(
             "'{}' is a length of time; give it as a delay",
-            sanitized(text)
+            truncated_and_redacted(text)
         ));
     }
     parse_at(text, 0).ok_or_else(|| {
@@ -64,11 +66,11 @@ fn refusal(text: &str, forms: &str) -> String {
         } else {
             "is no time"
         };
-    format!("'{}' {cause}; write {forms}", sanitized(text))
+    format!("'{}' {cause}; write {forms}", truncated_and_redacted(text))
 }
 
 fn parse_at(text: &str, now: u64) -> Option<u64> {
-    if let Some(digits) = number::normalize(text, true).ok()? {
+    if let Some(digits) = number::normalize_number_text(text, true).ok()? {
         // A number like 20261129 is meant as a date. Read as ms it is in 1970, and would match every record.
         let day = NaiveDate::parse_from_str(&format!("{digits:0>8}"), "%Y%m%d");
         if day.is_ok_and(|day| YEARS.contains(&day.year())) {
@@ -129,7 +131,7 @@ mod tests {
         assert_eq!(parse_at("1700000000000", 0), Some(1_700_000_000_000));
         assert_eq!(parse_at("1700000000000000", 0), None);
         for text in ["1700000000.25", "1.70000000025e9", "1700000000249.5"] {
-            assert_eq!(parse_due(text), Ok(1_700_000_000_250), "{text}");
+            assert_eq!(parse_due_time(text), Ok(1_700_000_000_250), "{text}");
         }
         for (text, cause) in [
             ("1700000000000000", "too many digits"),
@@ -137,7 +139,7 @@ mod tests {
             ("2026-11-29 14:30:00", "no time zone"),
             ("PT5M", "as a delay"),
         ] {
-            assert!(parse_due(text).unwrap_err().contains(cause), "{text}");
+            assert!(parse_due_time(text).unwrap_err().contains(cause), "{text}");
         }
     }
 

@@ -3,7 +3,7 @@
 //! Invariants: a unit is never guessed. `KiB MiB GiB TiB` are powers of 1024, `KB MB GB TB` powers of 1000, a bare
 //! number is bytes; anything else is refused with an example.
 
-use crate::names::sanitized;
+use crate::names::truncated_and_redacted;
 use crate::user_input::{durations, number};
 use narad_wire::duration::{parse_backoff, parse_duration};
 
@@ -38,7 +38,7 @@ pub fn parse_size(text: &str) -> Result<u64, String> {
     let wrong = || {
         format!(
             "'{}' is not a size; write 4096, 64KiB, 1.5GiB or 2GB",
-            sanitized(text)
+            truncated_and_redacted(text)
         )
     };
     let (digits, unit) = text
@@ -48,7 +48,7 @@ pub fn parse_size(text: &str) -> Result<u64, String> {
     if unit.is_empty() && !digits.is_empty() {
         return number::parse_integer(digits);
     }
-    let number = number::normalize(digits, false)?.ok_or_else(wrong)?;
+    let number = number::normalize_number_text(digits, false)?.ok_or_else(wrong)?;
     if let "k" | "m" | "g" | "t" = unit.as_str() {
         let unit = unit.to_uppercase();
         return Err(format!(
@@ -75,7 +75,7 @@ pub fn parse_size(text: &str) -> Result<u64, String> {
 ///
 /// # Errors
 /// A sentence for the user when it is no rate.
-pub fn parse_rate(text: &str) -> Result<u64, String> {
+pub fn parse_byte_rate_limit(text: &str) -> Result<u64, String> {
     let trimmed = text.trim();
     if trimmed.eq_ignore_ascii_case("unlimited") || trimmed.eq_ignore_ascii_case("none") {
         return Ok(0);
@@ -83,22 +83,22 @@ pub fn parse_rate(text: &str) -> Result<u64, String> {
     match number::numeric_prefix_len(trimmed) {
         0 => Err(format!(
             "'{}' is not a rate; write 50MiB/s, 500KB/s or unlimited",
-            sanitized(text)
+            truncated_and_redacted(text)
         )),
-        _ => parse_speed(trimmed),
+        _ => parse_byte_rate(trimmed),
     }
 }
 
-/// Parses a rate in bytes per second like [`parse_rate`], but 0 does not mean `unlimited`.
+/// Parses a rate in bytes per second like [`parse_byte_rate_limit`], but 0 does not mean `unlimited`.
 ///
 /// # Errors
 /// A sentence for the user when it is no rate.
-pub fn parse_speed(text: &str) -> Result<u64, String> {
+pub fn parse_byte_rate(text: &str) -> Result<u64, String> {
     let text = text.trim();
     if text.ends_with("bps") || text.ends_with("bit/s") {
         return Err(format!(
             "'{}' counts bits; write bytes a second, as in 50MiB/s",
-            sanitized(text)
+            truncated_and_redacted(text)
         ));
     }
     parse_size(
@@ -113,12 +113,12 @@ pub fn parse_speed(text: &str) -> Result<u64, String> {
 /// # Errors
 /// A sentence for the user when it is none or does not fit.
 pub fn parse_ms<T: TryFrom<u64>>(text: &str) -> Result<T, String> {
-    let ms = match number::normalize(text, true)? {
+    let ms = match number::normalize_number_text(text, true)? {
         Some(_) => number::parse_rounded_up(text, MS_FRACTIONS_FROM)
             .map_err(|why| format!("{why} of ms; add a unit, as in 1.5s"))?,
         None => parse_duration(&durations::normalize_duration(text)?, 1)?,
     };
-    T::try_from(ms).map_err(|_| format!("'{}' is too long", sanitized(text)))
+    T::try_from(ms).map_err(|_| format!("'{}' is too long", truncated_and_redacted(text)))
 }
 
 /// Parses a duration into ms. Any value but 0 needs a unit, since some queue systems count in seconds and others in
@@ -126,8 +126,8 @@ pub fn parse_ms<T: TryFrom<u64>>(text: &str) -> Result<T, String> {
 ///
 /// # Errors
 /// A message for the user if the text is invalid.
-pub fn parse_with_unit(text: &str) -> Result<u64, String> {
-    match number::normalize(text, true)? {
+pub fn parse_duration_requiring_unit(text: &str) -> Result<u64, String> {
+    match number::normalize_number_text(text, true)? {
         Some(bare) if bare != "0" => Err(format!(
             "time unit needed; write it with its unit, as in {bare}s or {bare}ms"
         )),
@@ -139,7 +139,7 @@ pub fn parse_with_unit(text: &str) -> Result<u64, String> {
 ///
 /// # Errors
 /// A message for the user if the text is invalid.
-pub fn normalize_backoff(text: &str) -> Result<String, String> {
+pub fn normalize_backoff_text(text: &str) -> Result<String, String> {
     // In a backoff range typed with three dots, the third would otherwise be parsed as the maximum's decimal point.
     let mark = if text.contains("...") { "..." } else { ".." };
     let ends: Result<Vec<_>, _> = text
@@ -154,7 +154,7 @@ pub fn normalize_backoff(text: &str) -> Result<String, String> {
 ///
 /// # Errors
 /// A message for the user if the text is invalid.
-pub fn parse_by_unit_suffix(name: &str, text: &str) -> Result<u64, String> {
+pub fn parse_in_unit_of_setting(name: &str, text: &str) -> Result<u64, String> {
     if let Ok(whole) = text.parse() {
         return Ok(whole);
     }
@@ -165,8 +165,8 @@ pub fn parse_by_unit_suffix(name: &str, text: &str) -> Result<u64, String> {
         }
         _ if name.ends_with("_ms") => parse_ms(text),
         _ if name.ends_with("_bytes") || name == "memory" => parse_size(text),
-        "bytes_per_s" => parse_rate(text),
-        _ if name.ends_with("_bytes_per_s") => parse_speed(text),
+        "bytes_per_s" => parse_byte_rate_limit(text),
+        _ if name.ends_with("_bytes_per_s") => parse_byte_rate(text),
         _ => number::parse_integer(text),
     }
 }
@@ -176,7 +176,7 @@ pub fn parse_by_unit_suffix(name: &str, text: &str) -> Result<u64, String> {
 /// # Errors
 /// A message for the user if the text is invalid.
 pub fn parse_seconds(text: &str) -> Result<std::time::Duration, String> {
-    let ms = match number::normalize(text, true)? {
+    let ms = match number::normalize_number_text(text, true)? {
         Some(seconds) => parse_ms(&format!("{seconds}s")),
         None => parse_ms(text),
     };
@@ -205,7 +205,7 @@ pub fn format_size(bytes: u64) -> String {
 
 /// The average rate in bytes per second.
 #[must_use]
-pub fn per_second(bytes: u64, took: std::time::Duration) -> u64 {
+pub fn average_bytes_per_s(bytes: u64, took: std::time::Duration) -> u64 {
     (bytes as f64 / took.as_secs_f64().max(0.001)) as u64
 }
 
@@ -293,12 +293,12 @@ mod tests {
             (parse_ms("1,500s"), "1500 or 1.5"),
             (parse_ms("5:00"), "not a length of time"),
             (parse_ms("PT"), "not a length of time"),
-            (parse_with_unit("5.0"), "5s or 5ms"),
+            (parse_duration_requiring_unit("5.0"), "5s or 5ms"),
             (parse_size("2G"), "2GiB"),
             (parse_size("1,024MiB"), "1024 or 1.024"),
-            (parse_rate("100Mbps"), "bits"),
+            (parse_byte_rate_limit("100Mbps"), "bits"),
             (
-                parse_by_unit_suffix("at_ms", "1700000000.5"),
+                parse_in_unit_of_setting("at_ms", "1700000000.5"),
                 "not a whole number",
             ),
         ] {
@@ -308,8 +308,11 @@ mod tests {
             );
         }
         assert_eq!(parse_seconds("1.5"), parse_seconds("1500ms"));
-        assert_eq!(normalize_backoff("PT1S .. 10 Min"), Ok("1s..10min".into()));
-        assert!(normalize_backoff("1s...10m").is_err());
+        assert_eq!(
+            normalize_backoff_text("PT1S .. 10 Min"),
+            Ok("1s..10min".into())
+        );
+        assert!(normalize_backoff_text("1s...10m").is_err());
     }
 
     #[test]
@@ -337,11 +340,11 @@ mod tests {
 
     #[test]
     fn rates_are_parsed() {
-        assert_eq!(parse_rate("50MiB/s"), Ok(50 << 20));
-        assert_eq!(parse_rate("500KB"), Ok(500_000));
-        assert_eq!(parse_rate("unlimited"), Ok(0));
-        assert_eq!(parse_rate("0"), Ok(0));
-        assert!(parse_rate("fast").is_err());
+        assert_eq!(parse_byte_rate_limit("50MiB/s"), Ok(50 << 20));
+        assert_eq!(parse_byte_rate_limit("500KB"), Ok(500_000));
+        assert_eq!(parse_byte_rate_limit("unlimited"), Ok(0));
+        assert_eq!(parse_byte_rate_limit("0"), Ok(0));
+        assert!(parse_byte_rate_limit("fast").is_err());
     }
 
     #[test]

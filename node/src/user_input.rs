@@ -69,7 +69,7 @@ pub(crate) fn parse_toml(text: &str) -> Result<toml::Table, String> {
 ///
 /// # Errors
 /// A sentence for the user.
-pub fn host_and_port(text: &str) -> Result<(&str, u16), String> {
+pub fn split_host_and_port(text: &str) -> Result<(&str, u16), String> {
     if let Some((scheme, _)) = text.split_once("://") {
         return Err(format!(
             "{text:?} is a URL: write HOST:PORT without {}://; only the admin port speaks HTTP",
@@ -80,7 +80,7 @@ pub fn host_and_port(text: &str) -> Result<(&str, u16), String> {
         .rsplit_once(':')
         .map(|(host, port)| (host, port.parse()))
     {
-        Some((host, Ok(port @ 1..))) if is_host(host) => Ok((host, port)),
+        Some((host, Ok(port @ 1..))) if is_valid_host(host) => Ok((host, port)),
         _ => Err(format!(
             "{text:?} is not HOST:PORT with a port of 1 to 65535"
         )),
@@ -89,14 +89,14 @@ pub fn host_and_port(text: &str) -> Result<(&str, u16), String> {
 
 /// Whether the text is an IP address or a plausible host name.
 #[must_use]
-pub fn is_host(host: &str) -> bool {
+pub fn is_valid_host(host: &str) -> bool {
     let in_name = |c: char| c.is_alphanumeric() || matches!(c, '.' | '-' | '_');
-    ip(host).is_some() || (!host.is_empty() && host.chars().all(in_name))
+    parse_ip(host).is_some() || (!host.is_empty() && host.chars().all(in_name))
 }
 
 /// The IP address that a host is written as, with or without brackets and zone.
 #[must_use]
-pub fn ip(host: &str) -> Option<IpAddr> {
+pub fn parse_ip(host: &str) -> Option<IpAddr> {
     let bare = host
         .strip_prefix('[')
         .map_or(Some(host), |rest| rest.strip_suffix(']'))?;
@@ -131,7 +131,7 @@ pub fn expand_tilde(given: PathBuf) -> Result<PathBuf, String> {
 
 /// A parser for command line paths that applies [`expand_tilde`].
 #[must_use]
-pub fn path_parser() -> impl clap::builder::TypedValueParser<Value = PathBuf> {
+pub fn tilde_path_parser() -> impl clap::builder::TypedValueParser<Value = PathBuf> {
     use clap::builder::{PathBufValueParser, TypedValueParser};
     PathBufValueParser::new().try_map(expand_tilde)
 }
@@ -186,7 +186,7 @@ mod tests {
             "[fe80::1%2]:7420",
             "narad_1.example:65535",
         ] {
-            assert!(host_and_port(good).is_ok(), "{good}");
+            assert!(split_host_and_port(good).is_ok(), "{good}");
         }
         for bad in [
             "",
@@ -200,12 +200,14 @@ mod tests {
             "h:1/",
         ] {
             assert!(
-                host_and_port(bad).unwrap_err().contains("not HOST:PORT"),
+                split_host_and_port(bad)
+                    .unwrap_err()
+                    .contains("not HOST:PORT"),
                 "{bad}"
             );
         }
         assert!(
-            host_and_port("http://h:1")
+            split_host_and_port("http://h:1")
                 .unwrap_err()
                 .contains("without http://")
         );

@@ -354,7 +354,7 @@ fn records_are_deleted_only_with_a_barrier_and_threads_are_awaited_with_bounded_
                 .collect();
             let may_delete = dir != "node/src" || path.ends_with("barrier.rs");
             let deletes = deletions.iter().any(|call| text.contains(call));
-            assert!(may_delete || !deletes, "{path:?} needs a `Barrier`");
+            assert!(may_delete || !deletes, "{path:?} needs a `RaftReadBarrier`");
             assert!(
                 !text.contains(".spawn_blocking("),
                 "{path:?} needs `wakers::blocking`"

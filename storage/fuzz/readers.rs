@@ -7,7 +7,7 @@
 use narad_core::ids::{
     Epoch, MonoMs, Nonce, Offset, PartitionIndex, PartitionKey, TopicId, WallMs,
 };
-use narad_core::leases::{Follower, LeaseTable};
+use narad_core::leases::{LeaseTable, LeaseUpdateReceiver};
 use narad_core::manifest::SegmentId;
 use narad_core::record::{Extras, ExtrasRef, Sender};
 use narad_storage::format::frame::{FRAME_MAGIC, FrameHeader};
@@ -341,14 +341,23 @@ pub(crate) fn journal_file(bytes: &[u8]) {
         .filter_map(|bytes| decode_update(bytes).ok())
     {
         assert_eq!(decode_update(&encode_update(&update)).as_ref(), Ok(&update));
-        table.apply(&update, END, now, 7);
+        table.apply_sync_update(&update, END, now, 7);
     }
     table.extend_leases_by_grace(now);
     table.expire(now);
-    let backlog = table.backlog(now, END);
-    assert!(table.frontier().0 + backlog.acked_ahead + table.outstanding() as u64 <= END.0);
-    table.start_full_sync(Follower::Journal);
+    let backlog = table.backlog_breakdown(now, END);
+    assert!(
+        table.ack_frontier().0 + backlog.acked_ahead + table.tracked_job_count() as u64 <= END.0
+    );
+    table.start_full_sync(LeaseUpdateReceiver::Journal);
     let mut copy = LeaseTable::new(Offset(0), Nonce(0));
-    copy.apply(&table.next_update(Follower::Journal, now), END, now, 0);
-    assert!(copy.frontier() == table.frontier() && copy.done_ranges().eq(table.done_ranges()));
+    copy.apply_sync_update(
+        &table.next_sync_update(LeaseUpdateReceiver::Journal, now),
+        END,
+        now,
+        0,
+    );
+    assert!(
+        copy.ack_frontier() == table.ack_frontier() && copy.done_ranges().eq(table.done_ranges())
+    );
 }

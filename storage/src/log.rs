@@ -20,7 +20,7 @@ use futures::channel::oneshot;
 use narad_core::ids::{CopyId, Offset, Origin, PartitionKey, WalId, WalSeq, WallMs};
 use narad_core::leases::OffsetRange;
 use narad_core::manifest::{InstallMark, Manifest, SegmentId, SegmentState};
-use narad_core::moves::tail::Tail;
+use narad_core::moves::tail::BufferedLogTail;
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
 
@@ -443,12 +443,12 @@ impl Log {
 
     /// What a copy that ends with this segment and length lacks of the last segment, if that is in memory.
     #[must_use]
-    pub fn tail_after(&self, staged: (SegmentId, u64)) -> Option<Tail> {
+    pub fn tail_after(&self, staged: (SegmentId, u64)) -> Option<BufferedLogTail> {
         let state = self.0.state.borrow();
         let (last, tail) = (state.segments.last()?, state.tail.as_ref()?);
-        let is_current =
-            state.active && (last.id, last.totals.len) == (tail.segment, tail.range().to);
-        tail.missing_after(staged).filter(|_| is_current)
+        let is_current = state.active
+            && (last.id, last.totals.len) == (tail.segment, tail.segment_byte_range().to);
+        tail.part_missing_at_target(staged).filter(|_| is_current)
     }
 
     /// Sizes and counts of work.

@@ -3,7 +3,7 @@
 //! Invariants: every default suits a production node; tests choose smaller values.
 
 use crate::limits;
-use narad_core::defaults::{APPEND_RESERVE_BYTES, STAGING_RESERVE_BYTES};
+use narad_core::defaults::{APPEND_MIN_FREE_DISK_BYTES, MOVE_MIN_FREE_DISK_BYTES};
 
 /// Settings of a log, staging area or WAL.
 #[derive(Clone, Debug)]
@@ -36,8 +36,8 @@ impl Default for Options {
             io_chunk_bytes: limits::IO_CHUNK_BYTES,
             max_record_bytes: limits::MAX_RECORD_BYTES,
             queue_bytes: limits::QUEUE_BYTES,
-            reserve_bytes: APPEND_RESERVE_BYTES,
-            staging_reserve_bytes: STAGING_RESERVE_BYTES,
+            reserve_bytes: APPEND_MIN_FREE_DISK_BYTES,
+            staging_reserve_bytes: MOVE_MIN_FREE_DISK_BYTES,
         }
     }
 }

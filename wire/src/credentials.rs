@@ -2,7 +2,7 @@
 //!
 //! Secrets come from files or the environment. They are sent in clear text only if TLS is explicitly switched off.
 
-use crate::tls::{Certificates, Tls, TlsError, TlsMode, files_of, read_bytes};
+use crate::tls::{Certificates, Tls, TlsError, TlsMode, files_of, read_credential_file};
 use narad_core::access::Principal;
 use narad_core::ids::NodeId;
 use std::path::{Path, PathBuf};
@@ -61,8 +61,8 @@ fn variable(name: &str) -> Option<String> {
 /// # Errors
 /// [`TlsError`] names the file and never quotes it.
 pub fn read_text(path: &Path) -> Result<String, TlsError> {
-    let bytes = read_bytes(path)?;
-    let text = crate::text::utf8(&bytes).map_err(TlsError::for_path(path))?;
+    let bytes = read_credential_file(path)?;
+    let text = crate::text::utf8(&bytes).map_err(TlsError::mapper_for_path(path))?;
     Ok(text.to_owned())
 }
 
@@ -77,7 +77,7 @@ pub fn read_secret(path: &Path) -> Result<Secret, TlsError> {
         .filter(|line| !line.trim().is_empty());
     let line = lines.next().unwrap_or_default();
     if line.is_empty() || line.contains('\0') || lines.next().is_some() {
-        return Err(TlsError::for_path(path)(
+        return Err(TlsError::mapper_for_path(path)(
             "it must have one line of UTF-8 text",
         ));
     }

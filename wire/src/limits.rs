@@ -33,17 +33,17 @@ pub const MESSAGE_FIRST_WORDS: u32 = 64;
 /// make the echo far larger than the original.
 pub const UNKNOWN_MESSAGE_MAX_WORDS: u64 = 128;
 /// The memory charged for each Cap'n Proto capability that a client holds on a node, in bytes.
-pub const EXPORT_COST_BYTES: u64 = 256;
+pub const CAPABILITY_MEMORY_BYTES: u64 = 256;
 /// The memory overhead of a queued response, in bytes.
 pub const ANSWER_COST_BYTES: u64 = 1 << 10;
 /// The maximum number of segments in a Cap'n Proto message, the same as capnp-rpc's limit.
 pub const MESSAGE_MAX_SEGMENTS: usize = 511;
 /// The size of a request or response without its records, in bytes, with the longest topic name.
-pub const MESSAGE_FRAME_BYTES: usize = 1 << 10;
+pub const MESSAGE_ENVELOPE_BYTES: usize = 1 << 10;
 /// The cap on a message's preallocated first segment, in bytes: the largest batch of deliveries.
 pub const MESSAGE_PREALLOCATION_MAX_BYTES: usize = BATCH_MAX_BYTES
     + BATCH_MAX_RECORDS * (RECORD_WIRE_BYTES + DELIVERY_WIRE_BYTES)
-    + MESSAGE_FRAME_BYTES;
+    + MESSAGE_ENVELOPE_BYTES;
 
 const _: () = {
     assert!(RPC_READ_BUFFER_BYTES.is_power_of_two() && MESSAGE_KEPT_BYTES.is_power_of_two());
@@ -132,7 +132,7 @@ pub const BULK_QUANTUM_MIN_BYTES: usize = 4 << 10;
 pub const BULK_BURST_US: u64 = 5_000;
 /// How much oversleeping a rate-limited sender may catch up on, in µs. A busy machine wakes threads a few ms late;
 /// catching up runs at full speed, so the credit is kept small.
-pub const BULK_LATE_US: u64 = 20_000;
+pub const BULK_OVERSLEEP_CREDIT_US: u64 = 20_000;
 /// The longest byte range of one bulk channel request. It bounds what is still sent after a copy session is closed.
 pub const RANGE_MAX_BYTES: u64 = 64 << 20;
 /// The maximum partition copy sessions that a node serves at once; far more than its concurrent outgoing moves.
@@ -141,9 +141,9 @@ pub const BULK_MAX_SESSIONS: usize = 256;
 const _: () = {
     assert!((BULK_CHUNK_BYTES as u64).is_multiple_of(BULK_ALIGN));
     assert!(PIPE_MIN_BYTES.is_multiple_of(BULK_BLOCK_MAX_BYTES));
-    assert!(narad_core::throttle::IN_FLIGHT_STEP_BYTES.is_multiple_of(BULK_ALIGN));
+    assert!(narad_core::throttle::COPY_IN_FLIGHT_STEP_BYTES.is_multiple_of(BULK_ALIGN));
     assert!((BULK_QUANTUM_MIN_BYTES as u64).is_multiple_of(BULK_ALIGN));
-    assert!(BULK_BURST_US <= narad_core::defaults::FREEZE_BUDGET_MS * 1_000);
+    assert!(BULK_BURST_US <= narad_core::defaults::MOVE_FREEZE_GOAL_MS * 1_000);
     assert!(RANGE_MAX_BYTES.is_multiple_of(BULK_CHUNK_BYTES as u64));
     assert!(BULK_MAX_SESSIONS > 8 * narad_core::defaults::MAX_MOVES_OUT);
 };
@@ -162,7 +162,7 @@ pub const POOL_MAX_ADDRS: usize = 1_024;
 
 const _: () = {
     assert!(BACKOFF_MIN_MS <= BACKOFF_MAX_MS);
-    assert!(2 * CONNECT_DEADLINE_MS < narad_core::defaults::MOVE_LEASE_MS);
+    assert!(2 * CONNECT_DEADLINE_MS < narad_core::defaults::MOVE_WRITE_LEASE_MS);
 };
 
 /// The smallest splice pipe to fall back to when the kernel's per-user limit on pipe memory is reached, in bytes.
@@ -176,7 +176,7 @@ pub const BULK_PIPELINE: usize = 16;
 /// more would tie up threads.
 pub const BULK_IDLE_MS: u64 = 30_000;
 /// How long a node waits for the request of a bulk stream that it is going to refuse, in ms.
-pub const BULK_REFUSE_MS: u64 = 200;
+pub const BULK_REFUSAL_READ_TIMEOUT_MS: u64 = 200;
 /// Pause after a failed accept (no descriptors left), in ms.
 pub const BULK_ACCEPT_PAUSE_MS: u64 = 50;
 
@@ -201,7 +201,7 @@ pub const CLIENT_PAUSE_MAX_MS: u64 = 1_000;
 pub const CLIENT_LEAST_ATTEMPT_MS: u64 = 100;
 /// The connect timeout for a discovered address, in ms. It is short, because behind a proxy none of these addresses is
 /// reachable.
-pub const CLIENT_REACH_MS: u64 = 500;
+pub const DISCOVERED_NODE_CONNECT_MS: u64 = 500;
 /// How often a client refreshes its list of cluster members, in ms: sooner than a node can join and another be
 /// drained.
 pub const CLIENT_MEMBERS_MS: u64 = 2_000;
@@ -242,7 +242,7 @@ pub const LOCATE_PAUSE_MS: u64 = 100;
 pub const LOCATE_MAX_AGE_MS: u64 = 30_000;
 /// The maximum age of cached owners while keyless records are spread, in ms. It is shorter, because no produce
 /// response reveals a new owner.
-pub const LOCATE_SPREAD_AGE_MS: u64 = 1_000;
+pub const KEYLESS_OWNER_REFRESH_MS: u64 = 1_000;
 /// How long a [`RoundRobinProducer`](crate::client::RoundRobinProducer) waits to connect to an owner, in ms, before it sends the batch to
 /// the client's preferred node.
 pub const OWNER_CONNECT_TIMEOUT_MS: u64 = 500;
@@ -268,10 +268,10 @@ pub const CONSUMER_OWNER_REFRESH_MS: u64 = 1_000;
 /// Nodes that a consumer polls at a time.
 pub const CONSUMER_MAX_POLLERS: usize = 256;
 /// How long an ack is repeated in the background while its owner is away, in ms: longer than a restart takes.
-pub const SETTLE_REPEAT_MS: u64 = 120_000;
+pub const SETTLE_RETRY_TIMEOUT_MS: u64 = 120_000;
 /// Maximum ack and nack calls that a client retries in the background: one per lease of a partition. Further ones are
 /// dropped.
-pub const SETTLES_REPEATED_MAX: usize = 1_024;
+pub const BACKGROUND_SETTLE_CALLS_MAX: usize = 1_024;
 /// After this many consecutive failed polls of a partition owner, a consumer fetches that owner's records through
 /// other nodes.
 pub const CONSUMER_UNREACHABLE_FAILURES: u32 = 2;
@@ -301,9 +301,9 @@ pub const WORKER_GRACE_MS: u64 = 20_000;
 /// How long a stopping worker waits for its last poll, and for acks and nacks after its grace period, in ms.
 pub const WORKER_LAST_CALL_MS: u64 = CLIENT_ATTEMPT_MS;
 /// Lease extensions per visibility timeout: if one is lost, the next is still in time.
-pub const WORKER_EXTENSIONS: u32 = 3;
+pub const LEASE_EXTENSIONS_PER_TIMEOUT: u32 = 3;
 /// The longest interval between a worker's lease extensions, in ms: only an extension reveals a lost lease.
-pub const WORKER_EXTEND_MAX_MS: u64 = 10_000;
+pub const LEASE_EXTENSION_INTERVAL_MAX_MS: u64 = 10_000;
 /// After this long, a job with a pending ack or nack frees its concurrency slot, in ms, so that a dead owner does not
 /// stall other partitions.
 pub const WORKER_SLOW_SETTLE_MS: u64 = 500;
@@ -311,7 +311,7 @@ pub const WORKER_SLOW_SETTLE_MS: u64 = 500;
 /// since the partition may have moved.
 pub const WORKER_ACKS_WITHOUT_PIGGYBACK: u32 = 100;
 /// The timeout for fetching the topic's backoff setting after a job fails, in ms: enough to find another node.
-pub const WORKER_LOOKUP_MS: u64 = 2_000;
+pub const WORKER_SETTINGS_FETCH_TIMEOUT_MS: u64 = 2_000;
 /// The first delay of a failed record in a topic without a backoff, in ms: a job that always fails makes no busy loop.
 pub const WORKER_RETRY_MS: u32 = 1_000;
 /// How long a failed job waits for a stop signal that may have caused the failure, in ms, since a service manager's
@@ -356,14 +356,22 @@ pub const WORKER_TIME_LIMIT_MAX_MS: u64 = 3_650 * 86_400_000;
 // Programs written against earlier releases use these names.
 #[doc(hidden)]
 pub use self::{
+    BACKGROUND_SETTLE_CALLS_MAX as SETTLES_REPEATED_MAX, BULK_OVERSLEEP_CREDIT_US as BULK_LATE_US,
+    BULK_REFUSAL_READ_TIMEOUT_MS as BULK_REFUSE_MS, CAPABILITY_MEMORY_BYTES as EXPORT_COST_BYTES,
     CONSUMER_OWNER_REFRESH_MS as CONSUMER_LOOK_MS,
-    CONSUMER_PREFETCH_DIVISOR as CONSUMER_AHEAD_PART, FAILED_OWNER_COOLDOWN_MS as SPREAD_REST_MS,
+    CONSUMER_PREFETCH_DIVISOR as CONSUMER_AHEAD_PART,
+    DISCOVERED_NODE_CONNECT_MS as CLIENT_REACH_MS, FAILED_OWNER_COOLDOWN_MS as SPREAD_REST_MS,
+    KEYLESS_OWNER_REFRESH_MS as LOCATE_SPREAD_AGE_MS,
+    LEASE_EXTENSION_INTERVAL_MAX_MS as WORKER_EXTEND_MAX_MS,
+    LEASE_EXTENSIONS_PER_TIMEOUT as WORKER_EXTENSIONS,
+    MESSAGE_ENVELOPE_BYTES as MESSAGE_FRAME_BYTES,
     MESSAGE_PREALLOCATION_MAX_BYTES as ROOM_MAX_BYTES, NEW_CONNECTION_GRACE_MS as POOL_YOUNG_MS,
     OWNER_CONNECT_TIMEOUT_MS as SPREAD_REACH_MS,
     PARTIAL_MESSAGES_MAX_BYTES as UNFINISHED_MAX_BYTES,
     PARTIAL_MESSAGES_PREALLOCATION_BYTES as UNFINISHED_AHEAD_BYTES,
-    UNSENT_RESPONSES_MAX_BYTES as OWED_MAX_BYTES,
+    SETTLE_RETRY_TIMEOUT_MS as SETTLE_REPEAT_MS, UNSENT_RESPONSES_MAX_BYTES as OWED_MAX_BYTES,
     WORKER_ACKS_WITHOUT_PIGGYBACK as WORKER_ACK_DETOURS,
+    WORKER_SETTINGS_FETCH_TIMEOUT_MS as WORKER_LOOKUP_MS,
     WORKER_START_FAILURE_WAIT_MS as WORKER_TRIAL_MS,
     WORKER_START_FAILURES_HELD_MAX as WORKER_TRIALS_MAX,
     WORKER_STOP_SIGNAL_WAIT_LAST_DELIVERY_MS as WORKER_DOUBT_LAST_MS,

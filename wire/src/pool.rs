@@ -108,8 +108,8 @@ impl<R: Runtime> PeerPool<R> {
     /// [`WireError::Connect`] when there is no connection (nothing was sent; it says when the next
     /// attempt makes sense); [`WireError::Fault`] when the node refuses us.
     pub async fn peer(&self, node: &NodeId, addr: &str) -> Result<peer::Client, WireError> {
-        let conn = self.nodes.connection(addr).await?;
-        if let Some(info) = conn.info()
+        let conn = self.nodes.get_or_connect(addr).await?;
+        if let Some(info) = conn.remote_node_info()
             && info.id != node.0
         {
             self.nodes.drop_connection(addr, &conn);
@@ -119,10 +119,10 @@ impl<R: Runtime> PeerPool<R> {
                 retry_after_ms: 0,
             });
         }
-        if let Some(peer) = conn.cached_peer() {
+        if let Some(peer) = conn.cached_peer_rpc_client() {
             return Ok(peer);
         }
-        let mut request = conn.node().peer_request();
+        let mut request = conn.node_rpc_client().peer_request();
         request.get().set_node(&self.me.0.0);
         request.get().set_incarnation(self.me.1.0);
         request
@@ -152,7 +152,7 @@ impl<R: Runtime> PeerPool<R> {
             )));
         }
         let peer = results.get_peer()?;
-        conn.cache_peer(peer.clone());
+        conn.cache_peer_rpc_client(peer.clone());
         Ok(peer)
     }
 

@@ -57,7 +57,7 @@ use {
 
 /// Which implementation of the RPC message loop runs a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum MessageLoop {
+pub(crate) enum MessageLoopKind {
     /// Narad's own RPC message loop, used by clients and by the shards that serve them.
     Own,
     /// The capnp-rpc crate's loop, used for calls that nodes make and by the control core.
@@ -86,22 +86,27 @@ pub async fn connect_endpoint<R: Runtime>(
     deadline: Duration,
     endpoint: Endpoint,
 ) -> Result<Link, WireError> {
-    Ok(
-        dial(runtime, addr, deadline, endpoint, None, MessageLoop::Own)
-            .await?
-            .0,
+    Ok(connect_and_identify_node(
+        runtime,
+        addr,
+        deadline,
+        endpoint,
+        None,
+        MessageLoopKind::Own,
     )
+    .await?
+    .0)
 }
 
 /// As [`connect_endpoint`], and also returns the principal of the node's certificate.
 /// A failed handshake is [`WireError::Disconnected`].
-pub(crate) async fn dial<R: Runtime>(
+pub(crate) async fn connect_and_identify_node<R: Runtime>(
     runtime: &R,
     addr: &str,
     deadline: Duration,
     endpoint: Endpoint,
     tls: Option<&crate::tls::Tls>,
-    message_loop: MessageLoop,
+    message_loop: MessageLoopKind,
 ) -> Result<(Link, Option<narad_core::access::Principal>), WireError> {
     let failed = |message: String| WireError::Connect {
         addr: addr.to_owned(),
@@ -130,11 +135,11 @@ pub(crate) async fn dial<R: Runtime>(
     })?;
     let peer = stream.peer();
     let (link, driver) = match message_loop {
-        MessageLoop::Own => {
+        MessageLoopKind::Own => {
             let (link, driver) = Link::over(runtime.clone(), stream);
             (link, driver.boxed_local())
         }
-        MessageLoop::Library => {
+        MessageLoopKind::Library => {
             let (link, driver) = Link::over_library(runtime.clone(), stream);
             (link, driver.boxed_local())
         }

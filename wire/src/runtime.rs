@@ -19,7 +19,7 @@ mod socket;
 mod tokio_runtime;
 
 #[cfg(feature = "glommio")]
-pub(crate) use glommio_runtime::connect;
+pub(crate) use glommio_runtime::connect_tcp;
 pub use tokio_runtime::Tokio;
 #[cfg(feature = "glommio")]
 pub use {

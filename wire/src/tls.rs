@@ -103,7 +103,7 @@ pub fn holder(certificate: &CertificateDer<'_>) -> Principal {
 }
 
 /// The node or user that the peer's certificate identifies, after a completed TLS handshake.
-pub(crate) fn peer_of(state: &rustls::CommonState) -> Principal {
+pub(crate) fn peer_certificate_principal(state: &rustls::CommonState) -> Principal {
     state
         .peer_certificates()
         .and_then(<[_]>::first)
@@ -111,12 +111,14 @@ pub(crate) fn peer_of(state: &rustls::CommonState) -> Principal {
         .unwrap_or_default()
 }
 
-pub(crate) fn read_bytes(path: &Path) -> Result<Vec<u8>, TlsError> {
+pub(crate) fn read_credential_file(path: &Path) -> Result<Vec<u8>, TlsError> {
     let mut bytes = Vec::new();
     let read = std::fs::File::open(path)
         .and_then(|file| file.take(FILE_MAX_BYTES).read_to_end(&mut bytes));
-    if read.map_err(TlsError::for_path(path))? as u64 == FILE_MAX_BYTES {
-        return Err(TlsError::for_path(path)("the file is larger than 1 MiB"));
+    if read.map_err(TlsError::mapper_for_path(path))? as u64 == FILE_MAX_BYTES {
+        return Err(TlsError::mapper_for_path(path)(
+            "the file is larger than 1 MiB",
+        ));
     }
     Ok(bytes)
 }
@@ -132,7 +134,7 @@ pub struct TlsError {
 }
 
 impl TlsError {
-    pub(crate) fn for_path<E: ToString>(path: &Path) -> impl Fn(E) -> Self {
+    pub(crate) fn mapper_for_path<E: ToString>(path: &Path) -> impl Fn(E) -> Self {
         |why| Self {
             path: path.to_owned(),
             why: why.to_string(),

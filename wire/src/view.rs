@@ -245,7 +245,7 @@ impl MemberView {
     /// Features that the cluster does not use until this member is upgraded.
     #[must_use]
     pub fn features_awaiting_upgrade(&self) -> Vec<&'static str> {
-        narad_core::features::Feature::unknown_to(&self.version)
+        narad_core::features::Feature::unsupported_by_version(&self.version)
             .map(|(_, name)| name)
             .collect()
     }

@@ -2,9 +2,9 @@
 
 use crate::load::Timings;
 use crate::report::{MoveFigures, Spread};
-use narad_core::defaults::{CATCH_UP_PASSES_MAX, FREEZE_BUDGET_MS, LAG_BOUND_MAX_BYTES};
+use narad_core::defaults::{LAG_AT_FREEZE_MAX_BYTES, MOVE_FREEZE_GOAL_MS, STALLED_COPY_PASSES_MAX};
 use narad_core::moves::CatchUpLimits;
-use narad_core::moves::convergence::Convergence;
+use narad_core::moves::convergence::CatchUpTracker;
 use narad_wire::client::MoveView;
 use serde_json::{Value, json};
 
@@ -132,14 +132,14 @@ impl Point {
 
 /// The lag bound of a move that measured this B, with the product's defaults.
 pub(super) fn lag_bound(bytes_per_s: u64) -> u64 {
-    let mut convergence = Convergence::new(CatchUpLimits {
-        freeze_budget_ms: FREEZE_BUDGET_MS,
-        lag_bound_max_bytes: LAG_BOUND_MAX_BYTES,
-        passes_max: CATCH_UP_PASSES_MAX,
+    let mut convergence = CatchUpTracker::new(CatchUpLimits {
+        freeze_budget_ms: MOVE_FREEZE_GOAL_MS,
+        lag_bound_max_bytes: LAG_AT_FREEZE_MAX_BYTES,
+        passes_max: STALLED_COPY_PASSES_MAX,
     });
     if bytes_per_s > 0 {
         // A second at that speed.
-        convergence.pass_done(bytes_per_s, 1_000_000);
+        convergence.record_copy_pass(bytes_per_s, 1_000_000);
     }
-    convergence.lag_bound()
+    convergence.max_lag_for_freeze()
 }

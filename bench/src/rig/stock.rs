@@ -6,7 +6,7 @@
 use super::callers::value;
 use super::{RigError, call};
 use crate::stop::Stop;
-use narad_core::defaults::{LEASE_BOUND_MAX, VISIBILITY_MAX_MS, WAITING_MAX};
+use narad_core::defaults::{CONFIGURABLE_LEASES_MAX, VISIBILITY_MAX_MS, WAITING_RECORDS_MAX};
 use narad_core::ids::PartitionIndex;
 use narad_wire::client::calls::{ConsumeRequest, Settle};
 use narad_wire::client::{
@@ -30,14 +30,14 @@ const LOOK_EVERY: Duration = Duration::from_millis(2);
 
 /// A partition with more waiting records delivers no fresh ones.
 pub(crate) fn waiting_parser() -> clap::builder::RangedU64ValueParser {
-    clap::value_parser!(u64).range(..WAITING_MAX as u64)
+    clap::value_parser!(u64).range(..WAITING_RECORDS_MAX as u64)
 }
 
 /// Settings under which no lease runs out, and none is refused.
 pub(crate) fn settings() -> TopicSettingsView {
     TopicSettingsView {
         visibility_ms: VISIBILITY_MAX_MS,
-        max_leases: LEASE_BOUND_MAX,
+        max_leases: CONFIGURABLE_LEASES_MAX,
         ..TopicSettingsView::default()
     }
 }

@@ -8,7 +8,9 @@ mod quotas;
 mod tests;
 mod users;
 
-pub use crate::meta::users::{Access, AccessChange, Action, Creation, Grant, Secret, User};
+pub use crate::meta::users::{
+    AccessChange, AccessControlState, Action, Grant, Secret, TopicCreationInfo, User,
+};
 pub use operations::{Operation, RequiredPermission};
 
 use crate::ids::{NodeId, RaftIndex};
@@ -56,7 +58,7 @@ impl fmt::Display for Principal {
 
 /// Why a call is not allowed.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Denial {
+pub enum AccessDenial {
     /// The caller has not logged in.
     NoLogin,
     /// The user or node is gone, or the secret of the login was replaced.
@@ -71,21 +73,21 @@ impl MetaState {
     /// Checks that the caller may perform an operation. `name` is the topic or user that it is about, if any.
     ///
     /// # Errors
-    /// [`Denial`].
+    /// [`AccessDenial`].
     pub fn authorize(
         &self,
         who: &Principal,
         operation: Operation,
         name: &str,
-    ) -> Result<(), Denial> {
+    ) -> Result<(), AccessDenial> {
         let need = operation.need();
         let (user_name, secret) = match who {
             _ if need == RequiredPermission::Nothing => return Ok(()),
-            Principal::Nobody => return Err(Denial::NoLogin),
+            Principal::Nobody => return Err(AccessDenial::NoLogin),
             Principal::Node(id)
                 if self.removed.contains_key(id) && !operation.is_allowed_for_removed_node() =>
             {
-                return Err(Denial::LoginEnded);
+                return Err(AccessDenial::LoginEnded);
             }
             Principal::Node(_) => return Ok(()),
             Principal::User { name, secret } => (name, secret),
@@ -100,15 +102,15 @@ impl MetaState {
                 Some(secret) => *secret == user.secret_changed,
                 None => user.hash.is_none() || !self.access.may_be_deleted_user(user_name),
             })
-            .ok_or(Denial::LoginEnded)?;
+            .ok_or(AccessDenial::LoginEnded)?;
         let (action, name) = match need {
             RequiredPermission::Nothing | RequiredPermission::Login => return Ok(()),
-            RequiredPermission::Node => return Err(Denial::NoNode),
+            RequiredPermission::Node => return Err(AccessDenial::NoNode),
             RequiredPermission::Creator
                 if self
-                    .creation(name)
+                    .topic_creation_info(name)
                     .is_some_and(|creation| creation.user == *user_name)
-                    && user.may(Action::Create, name) =>
+                    && user.has_permission(Action::Create, name) =>
             {
                 return Ok(());
             }
@@ -119,10 +121,10 @@ impl MetaState {
             RequiredPermission::SameUser if name == user_name && secret.is_some() => return Ok(()),
             RequiredPermission::SameUser | RequiredPermission::Admin => (Action::Admin, "*"),
         };
-        if user.may(action, name) {
+        if user.has_permission(action, name) {
             return Ok(());
         }
-        Err(Denial::Missing(Grant {
+        Err(AccessDenial::Missing(Grant {
             action,
             pattern: name.into(),
         }))
@@ -130,15 +132,19 @@ impl MetaState {
 
     /// Whether a caller is a node, or a user with any grant on a topic's name.
     #[must_use]
-    pub fn has_grant_on(&self, who: &Principal, topic: &str) -> bool {
+    pub fn has_any_topic_grant(&self, who: &Principal, topic: &str) -> bool {
         let user = who.user().and_then(|name| self.access.users.get(name));
         matches!(who, Principal::Node(_))
-            || user.is_some_and(|user| Action::ALL.iter().any(|action| user.may(*action, topic)))
+            || user.is_some_and(|user| {
+                Action::ALL
+                    .iter()
+                    .any(|action| user.has_permission(*action, topic))
+            })
     }
 
     /// The creator and creation time of the topic with this name, if they were recorded.
     #[must_use]
-    pub fn creation(&self, topic: &str) -> Option<&Creation> {
+    pub fn topic_creation_info(&self, topic: &str) -> Option<&TopicCreationInfo> {
         self.access.creations.get(self.names.get(topic)?)
     }
 }
@@ -146,7 +152,7 @@ impl MetaState {
 impl Command {
     /// The only node that may send this command, because the command reports that node's own state.
     #[must_use]
-    pub fn required_sender(&self) -> Option<&NodeId> {
+    pub fn required_sender_node(&self) -> Option<&NodeId> {
         match self {
             Self::Register { id, .. } => Some(id),
             Self::MarkOpened { owner, .. } | Self::MarkReclaimed { owner, .. } => Some(owner),

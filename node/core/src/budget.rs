@@ -13,21 +13,21 @@ const SHARD_BYTES: u64 = 40 * MIB;
 /// The minimum memory per shard to divide into shares: every share then fits several of the largest batches.
 const DIVIDED_MIN_BYTES: u64 = 96 * MIB;
 /// Memory cost of an idle connection with its TLS state and buffers.
-pub const CONNECTION_BYTES: u64 = 48 * KIB;
+pub const MEMORY_PER_CONNECTION_BYTES: u64 = 48 * KIB;
 /// Memory cost of a record that waits for a retry.
-pub const WAITING_RECORD_BYTES: u64 = 48;
+pub const MEMORY_PER_RETRY_BYTES: u64 = 48;
 /// Memory cost of a dedup id within its window.
-pub const DEDUP_ID_BYTES: u64 = 96;
+pub const MEMORY_PER_DEDUP_ID_BYTES: u64 = 96;
 /// Memory cost of a record that waits for an earlier record of its key, in an ordered topic.
 pub const KEY_BLOCKED_RECORD_BYTES: u64 = 64;
 /// Memory cost of a key of an ordered topic that has an unfinished record.
-pub const KEY_BYTES: u64 = 144;
+pub const MEMORY_PER_ORDERED_KEY_BYTES: u64 = 144;
 /// Memory cost of a leased record.
-pub const LEASE_BYTES: u64 = 160;
+pub const MEMORY_PER_LEASE_BYTES: u64 = 160;
 
 /// Memory cost of a long poll, which registers a waiter at every shard.
 #[must_use]
-pub const fn poll_bytes(shards: u32) -> u64 {
+pub const fn long_poll_memory_bytes(shards: u32) -> u64 {
     (18 + 4 * shards as u64) * KIB
 }
 
@@ -37,14 +37,14 @@ const fn fixed_bytes(shards: u32) -> u64 {
 
 /// The minimum memory budget of a node with this number of shards.
 #[must_use]
-pub const fn min_budget_bytes(shards: u32) -> u64 {
+pub const fn min_memory_budget_bytes(shards: u32) -> u64 {
     fixed_bytes(shards) + shards as u64 * DIVIDED_MIN_BYTES
 }
 
 /// The default memory budget of a node. It leaves half of a machine to others, and a quarter of a cgroup's limit for
 /// what the allocator and the kernel keep.
 #[must_use]
-pub fn default_bytes(machine_bytes: u64, cgroup_bytes: Option<u64>) -> u64 {
+pub fn default_memory_budget_bytes(machine_bytes: u64, cgroup_bytes: Option<u64>) -> u64 {
     let of_cgroup = cgroup_bytes.map_or(u64::MAX, |limit| limit / 4 * 3);
     (machine_bytes / 2).min(of_cgroup)
 }
@@ -67,7 +67,7 @@ pub struct MemoryShares {
 }
 
 impl MemoryShares {
-    /// Computes the shares of a memory budget of at least [`min_budget_bytes`].
+    /// Computes the shares of a memory budget of at least [`min_memory_budget_bytes`].
     #[must_use]
     pub const fn from_budget(memory_bytes: u64, shards: u32) -> Self {
         let percent = memory_bytes.saturating_sub(fixed_bytes(shards)) / 100;
@@ -85,7 +85,7 @@ impl MemoryShares {
 
 /// The usage of one memory share, in total and by one holder (a client or a node).
 #[derive(Clone, Copy, Debug)]
-pub struct ShareUsage {
+pub struct MemoryShareUsage {
     /// The size of this share of the memory budget, in bytes.
     pub limit: u64,
     /// Bytes of the memory share that all clients and nodes use together.
@@ -96,7 +96,7 @@ pub struct ShareUsage {
     pub is_privileged: bool,
 }
 
-impl ShareUsage {
+impl MemoryShareUsage {
     /// Whether the holder may reserve `more` bytes. The first 70 % of the share are first come, first served. Beyond
     /// that, no holder gets more than remains free, so each further large holder leaves half. The last 10 % are for
     /// nodes and operators.
@@ -120,7 +120,7 @@ mod tests {
     #[test]
     fn the_shares_never_exceed_the_budget() {
         for shards in [1, 2, 7, 64, 512] {
-            for memory in [1, 3, 100].map(|times| times * min_budget_bytes(shards)) {
+            for memory in [1, 3, 100].map(|times| times * min_memory_budget_bytes(shards)) {
                 let one = MemoryShares::from_budget(memory, shards);
                 let each = one.requests + one.answers + one.connections + one.polls + one.caches;
                 let all = fixed_bytes(shards) + u64::from(shards) * each + one.delivery;
@@ -128,13 +128,13 @@ mod tests {
                 assert!(one.requests > 20 * MIB);
             }
         }
-        assert!(min_budget_bytes(1) <= 256 * MIB && min_budget_bytes(2) <= 512 * MIB);
+        assert!(min_memory_budget_bytes(1) <= 256 * MIB && min_memory_budget_bytes(2) <= 512 * MIB);
     }
 
     #[test]
     fn greedy_holders_leave_room_for_a_modest_one_and_for_operators() {
         let (limit, mut used, mut taken) = (100_000, 0, [0; 20]);
-        let standing = |used, held, is_privileged| ShareUsage {
+        let standing = |used, held, is_privileged| MemoryShareUsage {
             limit,
             used,
             held,

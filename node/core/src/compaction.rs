@@ -2,7 +2,7 @@
 //!
 //! Deleting from a log's front stops at the first unfinished record. Compaction frees the space behind that record.
 //!
-//! Invariants: once the acks stop, a log shrinks to twice its unfinished records plus [`SLACK_BYTES`]; a log whose records
+//! Invariants: once the acks stop, a log shrinks to twice its unfinished records plus [`TOLERATED_WASTE_BYTES`]; a log whose records
 //! finish in order and at speed is never compacted; a segment whose unfinished records could not be measured stays.
 
 use crate::ids::{MonoMs, Offset, WallMs};
@@ -13,7 +13,7 @@ use alloc::vec::Vec;
 
 /// Disk space that a log may take beyond twice its unfinished records. The rest of the promised 64 MiB is for reserved
 /// space and the journal.
-pub const SLACK_BYTES: u64 = 32 << 20;
+pub const TOLERATED_WASTE_BYTES: u64 = 32 << 20;
 /// The minimum space that a compaction must free, since it costs a Raft read barrier and rules out a downgrade.
 const GAIN_MIN_BYTES: u64 = 16 << 20;
 /// The minimum space that a compaction must free while producers are refused for lack of space, or soon will be.
@@ -53,7 +53,7 @@ pub struct SegmentUsage {
 impl SegmentUsage {
     /// The offsets that the segment covers.
     #[must_use]
-    pub const fn offsets(&self) -> OffsetRange {
+    pub const fn offset_range(&self) -> OffsetRange {
         OffsetRange {
             from: self.id.base,
             to: self.end,
@@ -62,8 +62,8 @@ impl SegmentUsage {
 
     /// The bytes of the done records, if all records were of one size.
     #[must_use]
-    pub fn done_bytes(&self) -> u64 {
-        crate::retention::pinned_bytes(
+    pub fn estimated_done_bytes(&self) -> u64 {
+        crate::retention::estimate_acked_bytes(
             self.bytes,
             self.records.saturating_sub(self.unfinished),
             self.records,
@@ -77,7 +77,7 @@ impl SegmentUsage {
 
 /// The sizes of a segment's unfinished records, which only a read can tell.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct RecordSizes {
+pub struct UnfinishedRecordSizes {
     /// The number of unfinished records in the segment.
     pub records: u64,
     /// The space that the unfinished records would take in a compacted segment.
@@ -88,7 +88,7 @@ pub struct RecordSizes {
 
 /// The inputs of compaction planning other than the segments: time, disk pressure and retention.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Conditions {
+pub struct PlanningContext {
     /// The current time.
     pub now: MonoMs,
     /// Children, dedup windows, moves or backups need the records from this offset on.
@@ -102,7 +102,7 @@ pub struct Conditions {
 /// Plans the compactions of one open log.
 #[derive(Debug, Default)]
 pub struct CompactionPlanner {
-    sizes: BTreeMap<SegmentId, RecordSizes>,
+    sizes: BTreeMap<SegmentId, UnfinishedRecordSizes>,
     /// Since when enough of a segment's bytes may have been done for a compaction.
     sparse_since: BTreeMap<SegmentId, MonoMs>,
     /// The number of done offsets at the previous check.
@@ -162,8 +162,8 @@ impl CompactionPlanner {
 
     /// Whether the active segment is sealed now, so that consumers can finish it before it is compacted.
     #[must_use]
-    pub fn should_seal(&self, active: &SegmentUsage) -> bool {
-        self.has_old_records && active.done_bytes() >= GAIN_MIN_BYTES / 2
+    pub fn should_seal_active_segment(&self, active: &SegmentUsage) -> bool {
+        self.has_old_records && active.estimated_done_bytes() >= GAIN_MIN_BYTES / 2
     }
 
     /// A lower bound on the bytes of a segment's unfinished records.
@@ -185,7 +185,11 @@ impl CompactionPlanner {
 
     /// The segments that may be worth a rewrite, in offset order.
     #[must_use]
-    pub fn candidates(&self, segments: &[SegmentUsage], conditions: Conditions) -> Vec<SegmentId> {
+    pub fn candidate_segments(
+        &self,
+        segments: &[SegmentUsage],
+        conditions: PlanningContext,
+    ) -> Vec<SegmentId> {
         let bytes: u64 = segments.iter().map(|one| one.bytes).sum();
         let least: u64 = segments.iter().map(|one| self.least_bytes(one)).sum();
         let is_urgent = conditions.is_short_of_space && self.has_old_records;
@@ -195,7 +199,7 @@ impl CompactionPlanner {
             let is_cheap = self.has_old_records
                 && one.unfinished.saturating_mul(CHEAP_SHARE) <= one.records
                 && self.least_bytes(one) * CHEAP_SHARE <= one.bytes;
-            let is_overdue = waited_ms >= PATIENCE_MS && bytes > 2 * least + SLACK_BYTES;
+            let is_overdue = waited_ms >= PATIENCE_MS && bytes > 2 * least + TOLERATED_WASTE_BYTES;
             let share = if is_urgent && waited_ms >= PATIENCE_MS {
                 URGENT_DONE_SHARE
             } else {
@@ -221,9 +225,9 @@ impl CompactionPlanner {
         due.filter(|_| pays).map(|one| one.id).collect()
     }
 
-    /// Whether [`Self::plan`] needs the sizes of a segment's records, given the [candidates](Self::candidates).
+    /// Whether [`Self::plan`] needs the sizes of a segment's records, given the [candidates](Self::candidate_segments).
     #[must_use]
-    pub fn needs_sizes(&self, segment: &SegmentUsage, candidates: &[SegmentId]) -> bool {
+    pub fn needs_record_sizes(&self, segment: &SegmentUsage, candidates: &[SegmentId]) -> bool {
         let is_candidate = candidates.binary_search(&segment.id).is_ok();
         match self.sizes.get(&segment.id) {
             Some(sizes) => is_candidate && sizes.records != segment.unfinished,
@@ -232,20 +236,20 @@ impl CompactionPlanner {
     }
 
     /// Notes the sizes of a sealed segment's unfinished records.
-    pub fn set_sizes(&mut self, segment: SegmentId, sizes: RecordSizes) {
+    pub fn set_record_sizes(&mut self, segment: SegmentId, sizes: UnfinishedRecordSizes) {
         self.sizes.insert(segment, sizes);
     }
 
     /// Forgets the sizes of the segments in a range after a failed read, so that the damaged one is left out.
-    pub fn forget_sizes(&mut self, offsets: OffsetRange) {
+    pub fn forget_record_sizes(&mut self, offsets: OffsetRange) {
         self.sizes
             .retain(|id, _| !(offsets.from..offsets.to).contains(&id.base));
     }
 
     /// The ranges that become one compacted segment each. The smallest come first, and make room for the others.
     #[must_use]
-    pub fn plan(&self, segments: &[SegmentUsage], conditions: Conditions) -> Vec<OffsetRange> {
-        let candidates = self.candidates(segments, conditions);
+    pub fn plan(&self, segments: &[SegmentUsage], conditions: PlanningContext) -> Vec<OffsetRange> {
+        let candidates = self.candidate_segments(segments, conditions);
         let period_ms = conditions
             .retention_ms
             .map(|ms| (ms / RETENTION_PARTS).max(1));
@@ -260,7 +264,7 @@ impl CompactionPlanner {
                 continue;
             };
             let mut group = Group {
-                offsets: segment.offsets(),
+                offsets: segment.offset_range(),
                 bytes: sizes
                     .bytes
                     .min(segment.unfinished.saturating_mul(sizes.largest_bytes)),

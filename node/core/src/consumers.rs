@@ -3,7 +3,7 @@
 //! A lease's nonce carries a hash of its consumer's identity. So the holder is saved and moved with the lease at no cost,
 //! and only the names behind the hashes are kept here, in memory.
 //!
-//! Invariants: no delivery decision depends on this data; the oldest entries are evicted at [`CONSUMERS_MAX`].
+//! Invariants: no delivery decision depends on this data; the oldest entries are evicted at [`TRACKED_CONSUMERS_MAX`].
 
 use crate::ids::{MonoMs, Nonce, TopicId};
 use crate::routing;
@@ -13,7 +13,7 @@ use alloc::vec::Vec;
 use serde::{Deserialize, Serialize};
 
 /// Consumers that one shard remembers: about 1.5 MiB.
-pub const CONSUMERS_MAX: usize = 4_096;
+pub const TRACKED_CONSUMERS_MAX: usize = 4_096;
 /// Longest name of a consumer: a program, a host name and a process id fit.
 pub const NAME_MAX_BYTES: usize = 128;
 /// A consumer without leases is listed for this long after its last call, which may have been a poll of a minute.
@@ -23,15 +23,15 @@ const WINDOW_MS: u64 = 5_000;
 
 /// A hash that identifies a consumer. It is embedded in the nonces of the consumer's leases.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct LeaseHolder(pub u32);
+pub struct LeaseHolderHash(pub u32);
 
-impl LeaseHolder {
+impl LeaseHolderHash {
     /// Hashes the parts of a consumer's identity. The result is never 0, which means no holder on the wire.
     #[must_use]
     pub fn from_identity(parts: [&[u8]; 3]) -> Self {
-        let mixed = parts
-            .iter()
-            .fold(0_u64, |all, part| all.rotate_left(21) ^ routing::hash(part));
+        let mixed = parts.iter().fold(0_u64, |all, part| {
+            all.rotate_left(21) ^ routing::stable_hash(part)
+        });
         Self(((mixed ^ (mixed >> 32)) as u32).max(1))
     }
 
@@ -41,7 +41,7 @@ impl LeaseHolder {
         Self((nonce.0 >> 32) as u32)
     }
 
-    pub(crate) const fn nonce(self, count: u64) -> Nonce {
+    pub(crate) const fn make_lease_nonce(self, count: u64) -> Nonce {
         Nonce(((self.0 as u64) << 32) | (count as u32 as u64))
     }
 }
@@ -89,15 +89,15 @@ impl Entry {
 
 /// The consumers that one shard has seen.
 #[derive(Default)]
-pub struct Consumers(BTreeMap<(TopicId, LeaseHolder), Entry>);
+pub struct ConsumerActivityTable(BTreeMap<(TopicId, LeaseHolderHash), Entry>);
 
-impl Consumers {
-    fn entry(&mut self, topic: TopicId, holder: LeaseHolder, now: MonoMs) -> &mut Entry {
-        if self.0.len() >= CONSUMERS_MAX && !self.0.contains_key(&(topic, holder)) {
+impl ConsumerActivityTable {
+    fn entry(&mut self, topic: TopicId, holder: LeaseHolderHash, now: MonoMs) -> &mut Entry {
+        if self.0.len() >= TRACKED_CONSUMERS_MAX && !self.0.contains_key(&(topic, holder)) {
             // Evict the oldest quarter at once, so that sorting is rare.
             let mut ages: Vec<_> = self.0.iter().map(|(key, one)| (one.seen, *key)).collect();
             ages.sort_unstable();
-            for (_, key) in &ages[..CONSUMERS_MAX / 4] {
+            for (_, key) in &ages[..TRACKED_CONSUMERS_MAX / 4] {
                 self.0.remove(key);
             }
         }
@@ -110,7 +110,7 @@ impl Consumers {
     pub fn record_request(
         &mut self,
         topic: TopicId,
-        holder: LeaseHolder,
+        holder: LeaseHolderHash,
         now: MonoMs,
         identity: impl FnOnce() -> Identity,
     ) {
@@ -120,7 +120,13 @@ impl Consumers {
     }
 
     /// Adds acks to a consumer's ack rate.
-    pub fn record_acks(&mut self, topic: TopicId, holder: LeaseHolder, now: MonoMs, records: u64) {
+    pub fn record_acks(
+        &mut self,
+        topic: TopicId,
+        holder: LeaseHolderHash,
+        now: MonoMs,
+        records: u64,
+    ) {
         let entry = self.entry(topic, holder, now);
         let [before, latest] = entry.acks_at(now);
         entry.acks = (now.0 / WINDOW_MS, [before, latest + records]);
@@ -131,10 +137,10 @@ impl Consumers {
         &self,
         topic: TopicId,
         now: MonoMs,
-    ) -> impl Iterator<Item = (LeaseHolder, ConsumerActivity)> {
+    ) -> impl Iterator<Item = (LeaseHolderHash, ConsumerActivity)> {
         let entries = self
             .0
-            .range((topic, LeaseHolder(0))..=(topic, LeaseHolder(u32::MAX)));
+            .range((topic, LeaseHolderHash(0))..=(topic, LeaseHolderHash(u32::MAX)));
         entries.map(move |((_, holder), entry)| {
             let acks: u64 = entry.acks_at(now).iter().sum();
             let sighting = ConsumerActivity {
@@ -155,9 +161,9 @@ mod tests {
 
     #[test]
     fn a_steady_rate_is_shown_and_fades() {
-        let mut seen = Consumers::default();
+        let mut seen = ConsumerActivityTable::default();
         for ms in (0..22_000).step_by(100) {
-            seen.record_acks(TOPIC, LeaseHolder(7), MonoMs(ms), 5);
+            seen.record_acks(TOPIC, LeaseHolderHash(7), MonoMs(ms), 5);
         }
         let rate = |ms| {
             seen.for_topic(TOPIC, MonoMs(ms))
@@ -171,24 +177,27 @@ mod tests {
 
     #[test]
     fn a_flood_of_names_leaves_a_consumer_that_goes_on_calling() {
-        let mut seen = Consumers::default();
-        for count in 0..5 * CONSUMERS_MAX as u32 {
+        let mut seen = ConsumerActivityTable::default();
+        for count in 0..5 * TRACKED_CONSUMERS_MAX as u32 {
             let now = MonoMs(count.into());
-            seen.record_request(TOPIC, LeaseHolder(count + 2), now, Identity::default);
+            seen.record_request(TOPIC, LeaseHolderHash(count + 2), now, Identity::default);
             if count % 1_000 == 0 {
-                seen.record_request(TOPIC, LeaseHolder(1), now, || {
+                seen.record_request(TOPIC, LeaseHolderHash(1), now, || {
                     (count == 0).then(Identity::default).unwrap()
                 });
             }
-            assert!(seen.0.len() <= CONSUMERS_MAX);
+            assert!(seen.0.len() <= TRACKED_CONSUMERS_MAX);
         }
     }
 
     #[test]
     fn each_part_of_an_identity_counts() {
-        let holder = LeaseHolder::from_identity([b"a", b"b", b""]);
-        assert_ne!(holder, LeaseHolder::from_identity([b"b", b"a", b""]));
-        assert_ne!(holder, LeaseHolder::from_identity([b"a", b"b", b"c"]));
-        assert_eq!(LeaseHolder::from_nonce(holder.nonce(u64::MAX)), holder);
+        let holder = LeaseHolderHash::from_identity([b"a", b"b", b""]);
+        assert_ne!(holder, LeaseHolderHash::from_identity([b"b", b"a", b""]));
+        assert_ne!(holder, LeaseHolderHash::from_identity([b"a", b"b", b"c"]));
+        assert_eq!(
+            LeaseHolderHash::from_nonce(holder.make_lease_nonce(u64::MAX)),
+            holder
+        );
     }
 }

@@ -5,11 +5,11 @@
 //!
 //! Invariants: a duplicate is dropped only if the original is durable or in the same batch; the dedup window is
 //! measured between the times at which the two were accepted, however late either arrives. A table is used either with
-//! a window, or with ids that count [until their records are done](DedupTable::admit_until_done).
+//! a window, or with ids that count [until their records are done](DedupTable::deduplicate_against_unfinished).
 
 mod until_done;
 
-use crate::budget::DEDUP_ID_BYTES;
+use crate::budget::MEMORY_PER_DEDUP_ID_BYTES;
 use crate::ids::{Offset, WallMs};
 use crate::leases::OffsetRange;
 pub use crate::meta::DedupScope;
@@ -24,7 +24,7 @@ const LATE_HOLD_MS: u64 = 30_000;
 
 /// A record's hashed dedup id, with the time at which the record was accepted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct Id {
+pub struct TimestampedIdHash {
     /// A keyed hash of the record's key and dedup id. With 128 bits, no two ever collide.
     pub fingerprint: [u64; 2],
     /// When a node accepted the record.
@@ -56,15 +56,15 @@ pub enum AdmitError {
 #[must_use]
 pub struct AdmittedBatch {
     run: OffsetRange,
-    ids: Vec<Id>,
+    ids: Vec<TimestampedIdHash>,
 }
 
 /// The dedup ids against which a partition checks new records.
 #[derive(Clone, Debug, Hash)]
 pub struct DedupTable {
-    offsets: BTreeMap<Id, Offset>,
+    offsets: BTreeMap<TimestampedIdHash, Offset>,
     /// The ids of durable records, about in the order of their times.
-    expiry: VecDeque<Id>,
+    expiry: VecDeque<TimestampedIdHash>,
     /// The offsets of the appends in flight.
     writing: Vec<OffsetRange>,
     /// The table has the dedup id of every visible record accepted at this time or later.
@@ -93,24 +93,24 @@ impl DedupTable {
 
     /// Whether the table has the ids of all records accepted from this time on.
     #[must_use]
-    pub fn is_complete_since(&self, since: WallMs) -> bool {
+    pub fn has_all_ids_since(&self, since: WallMs) -> bool {
         self.since <= since
     }
 
     /// Whether no append is in flight, so that the table may be replaced.
     #[must_use]
-    pub const fn is_idle(&self) -> bool {
+    pub const fn has_no_pending_append(&self) -> bool {
         self.writing.is_empty()
     }
 
     /// The table's approximate memory use.
     #[must_use]
     pub fn memory_bytes(&self) -> u64 {
-        self.offsets.len().max(self.expiry.len()) as u64 * DEDUP_ID_BYTES
+        self.offsets.len().max(self.expiry.len()) as u64 * MEMORY_PER_DEDUP_ID_BYTES
     }
 
     /// Loads the dedup id of a visible record from the log.
-    pub fn insert_from_log(&mut self, id: Id, offset: Offset) {
+    pub fn insert_from_log(&mut self, id: TimestampedIdHash, offset: Offset) {
         if id.accepted >= self.since && !self.offsets.contains_key(&id) {
             self.offsets.insert(id, offset);
             self.expiry.push_back(id);
@@ -121,9 +121,9 @@ impl DedupTable {
     ///
     /// # Errors
     /// [`AdmitError`]; nothing is changed then.
-    pub fn admit(
+    pub fn deduplicate_batch(
         &mut self,
-        ids: &[Option<Id>],
+        ids: &[Option<TimestampedIdHash>],
         base: Offset,
         window_ms: u64,
         has_room: bool,
@@ -132,14 +132,14 @@ impl DedupTable {
         self.admit_by(ids, base, has_room, first_copy, |id, _| id)
     }
 
-    /// Deduplicates a batch like [`Self::admit`]. `entry` gives the table key under which a new record is stored.
+    /// Deduplicates a batch like [`Self::deduplicate_batch`]. `entry` gives the table key under which a new record is stored.
     fn admit_by(
         &mut self,
-        ids: &[Option<Id>],
+        ids: &[Option<TimestampedIdHash>],
         base: Offset,
         has_room: bool,
-        first_copy: impl Fn(&mut Self, Id) -> Result<Option<Offset>, AdmitError>,
-        entry: impl Fn(Id, Offset) -> Id,
+        first_copy: impl Fn(&mut Self, TimestampedIdHash) -> Result<Option<Offset>, AdmitError>,
+        entry: impl Fn(TimestampedIdHash, Offset) -> TimestampedIdHash,
     ) -> Result<(Vec<AssignedOffset>, AdmittedBatch), AdmitError> {
         let run = OffsetRange {
             from: base,
@@ -193,14 +193,14 @@ impl DedupTable {
     }
 
     /// Suspends the expiry of ids if this record arrives long after it was accepted.
-    pub fn note_arrival(&mut self, accepted: WallMs, now: WallMs) {
+    pub fn pause_expiry_if_late(&mut self, accepted: WallMs, now: WallMs) {
         if accepted.0.saturating_add(EXPIRY_GRACE_MS / 2) < now.0 {
             self.hold_until = WallMs(now.0.saturating_add(LATE_HOLD_MS));
         }
     }
 
     /// Forgets at most `max` ids whose window is over. While memory `is_short`, none is kept for late duplicates.
-    pub fn expire(&mut self, now: WallMs, window_ms: u64, is_short: bool, max: usize) {
+    pub fn expire_old_ids(&mut self, now: WallMs, window_ms: u64, is_short: bool, max: usize) {
         if now < self.hold_until && !is_short {
             return;
         }
@@ -221,13 +221,13 @@ impl DedupTable {
         }
     }
 
-    fn first_copy(&self, id: Id, window_ms: u64) -> Option<Offset> {
+    fn first_copy(&self, id: TimestampedIdHash, window_ms: u64) -> Option<Offset> {
         let reach_ms = window_ms.saturating_sub(1);
         let [from, to] = [
             id.accepted.0.saturating_sub(reach_ms),
             id.accepted.0.saturating_add(reach_ms),
         ]
-        .map(|ms| Id {
+        .map(|ms| TimestampedIdHash {
             accepted: WallMs(ms),
             ..id
         });
@@ -251,16 +251,18 @@ mod tests {
 
     const WINDOW: u64 = 100;
 
-    fn id(n: u64, accepted: u64) -> Option<Id> {
-        Some(Id {
+    fn id(n: u64, accepted: u64) -> Option<TimestampedIdHash> {
+        Some(TimestampedIdHash {
             fingerprint: [n, 0],
             accepted: WallMs(accepted),
         })
     }
 
     /// Each record's offset, negated for a repeat.
-    fn append(table: &mut DedupTable, ids: &[Option<Id>], base: u64) -> Vec<i64> {
-        let (slots, ticket) = table.admit(ids, Offset(base), WINDOW, true).unwrap();
+    fn append(table: &mut DedupTable, ids: &[Option<TimestampedIdHash>], base: u64) -> Vec<i64> {
+        let (slots, ticket) = table
+            .deduplicate_batch(ids, Offset(base), WINDOW, true)
+            .unwrap();
         table.finish_append(ticket, true);
         let signed = |slot: &AssignedOffset| {
             slot.offset.0.cast_signed() * if slot.is_duplicate { -1 } else { 1 }
@@ -307,16 +309,18 @@ mod tests {
     #[test]
     fn a_repeat_waits_for_its_first_copy_and_is_new_if_that_fails() {
         let mut table = DedupTable::new(WallMs(0));
-        let (_, first) = table.admit(&[id(1, 0)], Offset(1), WINDOW, true).unwrap();
+        let (_, first) = table
+            .deduplicate_batch(&[id(1, 0)], Offset(1), WINDOW, true)
+            .unwrap();
         let batch = [id(2, 0), id(1, 0)];
         assert_eq!(
-            table.admit(&batch, Offset(2), WINDOW, true),
+            table.deduplicate_batch(&batch, Offset(2), WINDOW, true),
             Err(AdmitError::Writing)
         );
         // The log has refused the first, and gives its offset to another record.
         assert_eq!(append(&mut table, &[id(3, 0)], 1), [1]);
         assert_eq!(
-            table.admit(&batch, Offset(2), WINDOW, true),
+            table.deduplicate_batch(&batch, Offset(2), WINDOW, true),
             Err(AdmitError::Writing)
         );
         table.finish_append(first, false);
@@ -327,14 +331,14 @@ mod tests {
     fn without_room_repeats_are_answered_and_no_window_shrinks() {
         let mut table = DedupTable::new(WallMs(0));
         append(&mut table, &[id(1, 0)], 1);
-        table.expire(WallMs(WINDOW + EXPIRY_GRACE_MS), WINDOW, true, 9);
+        table.expire_old_ids(WallMs(WINDOW + EXPIRY_GRACE_MS), WINDOW, true, 9);
         assert_eq!(
-            table.admit(&[id(2, 0)], Offset(2), WINDOW, false),
+            table.deduplicate_batch(&[id(2, 0)], Offset(2), WINDOW, false),
             Err(AdmitError::NoRoom)
         );
         assert!(
             table
-                .admit(&[id(1, 0), None], Offset(2), WINDOW, false)
+                .deduplicate_batch(&[id(1, 0), None], Offset(2), WINDOW, false)
                 .is_ok()
         );
     }
@@ -343,11 +347,11 @@ mod tests {
     fn a_table_says_what_it_has_forgotten_and_waits_for_a_late_wal() {
         let (mut table, late) = (DedupTable::new(WallMs(0)), WallMs(1_000_000));
         append(&mut table, &[id(1, 50)], 1);
-        table.note_arrival(WallMs(60), late);
-        table.expire(late, WINDOW, false, 9);
-        assert!(table.is_complete_since(WallMs(0)));
-        table.expire(WallMs(late.0 + LATE_HOLD_MS), WINDOW, false, 9);
-        assert!(!table.is_complete_since(WallMs(50)) && table.is_complete_since(WallMs(51)));
+        table.pause_expiry_if_late(WallMs(60), late);
+        table.expire_old_ids(late, WINDOW, false, 9);
+        assert!(table.has_all_ids_since(WallMs(0)));
+        table.expire_old_ids(WallMs(late.0 + LATE_HOLD_MS), WINDOW, false, 9);
+        assert!(!table.has_all_ids_since(WallMs(50)) && table.has_all_ids_since(WallMs(51)));
         assert_eq!(table.memory_bytes(), 0);
     }
 }

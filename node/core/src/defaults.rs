@@ -6,7 +6,7 @@
 /// Interval of a node's heartbeats to the leader, in ms.
 pub const HEARTBEAT_MS: u64 = 1_000;
 /// How long an answered heartbeat lets the owner of a moving partition append, in ms.
-pub const MOVE_LEASE_MS: u64 = 6_000;
+pub const MOVE_WRITE_LEASE_MS: u64 = 6_000;
 /// Allowance for drift between two machines' monotonic clocks over a lease, in ms.
 pub const CLOCK_DRIFT_MS: u64 = 1_000;
 /// Silence after which the leader marks a node dead, in ms.
@@ -29,46 +29,46 @@ pub const LEASES_MAX: usize = 1_024;
 pub const ACKED_AHEAD_MAX: usize = 1_024;
 /// Records of a partition that may wait for their time, a retry or the dead-letter topic before no fresh record is
 /// delivered: at most 128 MiB of memory.
-pub const WAITING_MAX: usize = 2_000_000;
-/// Records that may wait in a partition before it refuses delayed ones. The rest of [`WAITING_MAX`] is for retries,
+pub const WAITING_RECORDS_MAX: usize = 2_000_000;
+/// Records that may wait in a partition before it refuses delayed ones. The rest of [`WAITING_RECORDS_MAX`] is for retries,
 /// and for delayed records that other nodes have accepted.
-pub const DELAYED_MAX: usize = 1_500_000;
+pub const DELAYED_RECORDS_MAX: usize = 1_500_000;
 /// The default deduplication window, in ms, as in SQS.
 pub const DEDUP_WINDOW_MS: u64 = 5 * 60 * 1_000;
 /// The longest dedup window, in ms. A new owner rereads this much of the log.
 pub const DEDUP_WINDOW_MAX_MS: u64 = 24 * 60 * 60 * 1_000;
 /// The reason of a nack is cut to this many bytes: a line of an exception.
-pub const REASON_MAX_BYTES: usize = 512;
+pub const NACK_REASON_MAX_BYTES: usize = 512;
 /// The most nack reasons that a partition keeps for records on their way to the dead-letter topic: at most 40 MiB.
-pub const REASONS_MAX: usize = 65_536;
+pub const STORED_NACK_REASONS_MAX: usize = 65_536;
 /// The most changes in one update of a lease table: about a millisecond of a shard's time, and less than 1 MiB.
-pub const UPDATE_CHANGES_MAX: usize = 8_192;
+pub const LEASE_UPDATE_CHANGES_MAX: usize = 8_192;
 /// The least that a lease lasts after a restart or an unanswered handover, in ms: its consumer has to find the owner first.
-pub const LEASE_GRACE_MS: u64 = 5_000;
+pub const RESTORED_LEASE_GRACE_MS: u64 = 5_000;
 /// How long a new owner waits for an answer to its handover, in ms: longer than a stalled process is silent.
-pub const HANDOVER_WAIT_MS: u64 = 5_000;
+pub const LEASE_HANDOVER_TIMEOUT_MS: u64 = 5_000;
 /// The maximum number of leases that a topic may allow a partition; it bounds their memory.
-pub const LEASE_BOUND_MAX: u32 = 65_536;
+pub const CONFIGURABLE_LEASES_MAX: u32 = 65_536;
 /// The most uncopied bytes at which a move may freeze. Below this cap, the bound is what can be copied within the
 /// freeze budget.
-pub const LAG_BOUND_MAX_BYTES: u64 = 4 << 20;
+pub const LAG_AT_FREEZE_MAX_BYTES: u64 = 4 << 20;
 /// The intended length of a move's freeze, during which the partition takes no appends, in ms.
-pub const FREEZE_BUDGET_MS: u64 = 5;
+pub const MOVE_FREEZE_GOAL_MS: u64 = 5;
 /// A freeze without progress of the target for this long is cancelled through Raft, in ms.
-pub const FREEZE_TTL_MS: u64 = 10_000;
+pub const MOVE_FREEZE_TIMEOUT_MS: u64 = 10_000;
 /// The most copy passes of a move that may fail to reduce the uncopied bytes, counted from their minimum so far.
-pub const CATCH_UP_PASSES_MAX: u32 = 20;
+pub const STALLED_COPY_PASSES_MAX: u32 = 20;
 /// A move converges if the write rate is at most this percentage of the copy bandwidth: the uncopied tail then shrinks
 /// by a tenth every two passes.
 pub const CONVERGING_WRITE_RATE_PERCENT: u64 = 95;
 /// A move's uncopied tail counts as a new minimum once it is at most this percentage of the previous minimum.
-pub const STALL_PERCENT: u64 = 90;
+pub const CATCH_UP_PROGRESS_PERCENT: u64 = 90;
 /// While writes are slower than the copy, a growing tail below this many bytes counts as a burst, not as a stall.
-pub const STALL_GRACE_BYTES: u64 = 16 << 20;
+pub const CATCH_UP_BURST_MAX_BYTES: u64 = 16 << 20;
 /// The longest time that a move diverts new records to other partitions, in ms. Dispatched records wait for as long.
-pub const STEER_MS: u64 = 10_000;
+pub const WRITE_STEERING_MAX_MS: u64 = 10_000;
 /// The longest time that a move diverts keyed records, in ms. Like a freeze, this interrupts their per-key order.
-pub const STEER_KEYED_MS: u64 = 100;
+pub const KEYED_WRITE_STEERING_MAX_MS: u64 = 100;
 /// The default limit on concurrent partition moves in the whole cluster.
 pub const MAX_IN_FLIGHT_MOVES: usize = 8;
 /// The default limit on concurrent partition moves into one node.
@@ -83,33 +83,33 @@ pub const SMALL_MOVES_PER_SLOT: usize = 8;
 pub const SEGMENT_BYTES: u64 = 256 << 20;
 /// Free disk bytes that logs and ingress WALs must leave, for closing files cleanly, the lists of files and the Raft
 /// log.
-pub const APPEND_RESERVE_BYTES: u64 = 256 << 20;
+pub const APPEND_MIN_FREE_DISK_BYTES: u64 = 256 << 20;
 /// With fewer free bytes a disk counts as full: the reserve leaves no room for the largest write, of 4 MiB.
-pub const DISK_FULL_BYTES: u64 = APPEND_RESERVE_BYTES + (4 << 20);
+pub const DISK_FULL_BYTES: u64 = APPEND_MIN_FREE_DISK_BYTES + (4 << 20);
 /// Free disk bytes that moves must leave on a target. The reserve lets its partitions keep appending until an operator
 /// or retention frees space. It covers three segments, plus what moves write while the planner's disk report is one
 /// heartbeat old.
-pub const STAGING_RESERVE_BYTES: u64 = 1 << 30;
+pub const MOVE_MIN_FREE_DISK_BYTES: u64 = 1 << 30;
 /// Largest record (key and value) by default, in bytes.
 pub const RECORD_MAX_BYTES: u32 = 1 << 20;
 /// In an SQS queue, a key (the group id) of up to this many bytes does not count toward the record size limit.
-pub const UNCOUNTED_KEY_BYTES: usize = 128;
+pub const SQS_KEY_ALLOWANCE_BYTES: usize = 128;
 /// The largest key and value that a log has to take, in bytes.
-pub const STORED_MAX_BYTES: usize = RECORD_MAX_BYTES as usize + UNCOUNTED_KEY_BYTES;
+pub const STORED_RECORD_MAX_BYTES: usize = RECORD_MAX_BYTES as usize + SQS_KEY_ALLOWANCE_BYTES;
 /// The default number of partitions: one for each node of the smallest cluster that survives a loss.
 pub const DEFAULT_PARTITIONS: u32 = 3;
 /// The maximum number of partitions of a topic.
 pub const PARTITIONS_MAX: u32 = 10_000;
 /// Share of the disk that a node's ingress WALs may use, in percent.
-pub const WAL_CAP_PERCENT: u64 = 10;
+pub const WAL_DISK_MAX_PERCENT: u64 = 10;
 /// Earlier incarnations of a node's process that the metadata remembers, to tell a late
 /// registration; a process registers within seconds of its start, so a few are enough.
-pub const PAST_INCARNATIONS: usize = 16;
+pub const PAST_NODE_INCARNATIONS_MAX: usize = 16;
 /// The maximum number of recoveries from a lost quorum, which are rare. The limit also keeps topic ids below 2^53, so
 /// that every JSON reader represents them exactly.
-pub const RECOVERIES_MAX: usize = 1_000;
+pub const QUORUM_RECOVERIES_MAX: usize = 1_000;
 /// The number of low bits of a topic id that hold the Raft index of its creation. Higher bits count quorum recoveries.
-pub const TOPIC_INDEX_BITS: u32 = 40;
+pub const TOPIC_ID_RAFT_INDEX_BITS: u32 = 40;
 /// The maximum number of topics. Together with the partition limit, it bounds the size of a Raft snapshot.
 pub const TOPICS_MAX: usize = 10_000;
 /// The maximum number of partitions of all topics together.
@@ -117,17 +117,17 @@ pub const ALL_PARTITIONS_MAX: usize = 100_000;
 /// The maximum number of members, dead ones included.
 pub const MEMBERS_MAX: usize = 1_000;
 /// Longest address or version text of a member, in bytes.
-pub const MEMBER_TEXT_MAX: usize = 256;
+pub const MEMBER_FIELD_MAX_BYTES: usize = 256;
 /// Longest visibility timeout, in ms: twelve hours.
 pub const VISIBILITY_MAX_MS: u64 = 12 * 60 * 60 * 1_000;
 /// The maximum number of children of a topic: their cursors fit one slot of a partition's meta file.
-pub const CHILDREN_MAX: usize = 108;
+pub const CHILD_TOPICS_MAX: usize = 108;
 /// The shortest delay of a child topic, since records may be up to a second late anyway.
 pub const DELAY_MIN_MS: u64 = 1_000;
 /// The longest delivery delay: one year.
-pub const DELAY_MAX_MS: u64 = 365 * 24 * RETENTION_MARGIN_MS;
+pub const DELAY_MAX_MS: u64 = 365 * 24 * RETENTION_BEYOND_DELAY_MS;
 /// How much longer than a delay the parent must keep records, so that a short outage on a full disk loses none.
-pub const RETENTION_MARGIN_MS: u64 = 60 * 60 * 1_000;
+pub const RETENTION_BEYOND_DELAY_MS: u64 = 60 * 60 * 1_000;
 /// The tolerance for wall clocks, in ms: clocks within it agree, and a smaller adjustment does not count as a jump.
 pub const CLOCK_JUMP_MS: u64 = 60_000;
 
@@ -135,23 +135,29 @@ pub const CLOCK_JUMP_MS: u64 = 60_000;
 const STALL_MS: u64 = 1_000;
 
 const _: () = {
-    assert!(HEARTBEAT_MS + STALL_MS < MOVE_LEASE_MS);
-    assert!(MOVE_LEASE_MS + CLOCK_DRIFT_MS < DEAD_AFTER_MS);
+    assert!(HEARTBEAT_MS + STALL_MS < MOVE_WRITE_LEASE_MS);
+    assert!(MOVE_WRITE_LEASE_MS + CLOCK_DRIFT_MS < DEAD_AFTER_MS);
     assert!(DEAD_AFTER_MS < FORCE_PROMOTE_AFTER_MS);
-    assert!(ELECTION_MAX_MS + STALL_MS < MOVE_LEASE_MS);
-    assert!(2 * STALL_MS < HANDOVER_WAIT_MS && 2 * STALL_MS < LEASE_GRACE_MS);
-    assert!(MIN_VOTERS <= MAX_VOTERS && DELAYED_MAX < WAITING_MAX);
-    assert!(FREEZE_BUDGET_MS < STEER_KEYED_MS && STEER_KEYED_MS < STEER_MS);
+    assert!(ELECTION_MAX_MS + STALL_MS < MOVE_WRITE_LEASE_MS);
+    assert!(2 * STALL_MS < LEASE_HANDOVER_TIMEOUT_MS && 2 * STALL_MS < RESTORED_LEASE_GRACE_MS);
+    assert!(MIN_VOTERS <= MAX_VOTERS && DELAYED_RECORDS_MAX < WAITING_RECORDS_MAX);
+    assert!(
+        MOVE_FREEZE_GOAL_MS < KEYED_WRITE_STEERING_MAX_MS
+            && KEYED_WRITE_STEERING_MAX_MS < WRITE_STEERING_MAX_MS
+    );
     assert!(MAX_MOVES_IN <= MAX_IN_FLIGHT_MOVES && MAX_MOVES_OUT <= MAX_IN_FLIGHT_MOVES);
-    assert!(FREEZE_BUDGET_MS < FREEZE_TTL_MS && STALL_MS < FREEZE_TTL_MS);
+    assert!(MOVE_FREEZE_GOAL_MS < MOVE_FREEZE_TIMEOUT_MS && STALL_MS < MOVE_FREEZE_TIMEOUT_MS);
     assert!(VISIBILITY_MS <= VISIBILITY_MAX_MS && RECORD_MAX_BYTES > 0);
-    assert!(LEASES_MAX <= LEASE_BOUND_MAX as usize && ACKED_AHEAD_MAX <= LEASE_BOUND_MAX as usize);
+    assert!(
+        LEASES_MAX <= CONFIGURABLE_LEASES_MAX as usize
+            && ACKED_AHEAD_MAX <= CONFIGURABLE_LEASES_MAX as usize
+    );
     assert!(PARTITIONS_MAX as usize <= ALL_PARTITIONS_MAX);
     // A move stops for lack of disk space well before appends are refused.
-    assert!(STAGING_RESERVE_BYTES >= APPEND_RESERVE_BYTES + 3 * SEGMENT_BYTES);
+    assert!(MOVE_MIN_FREE_DISK_BYTES >= APPEND_MIN_FREE_DISK_BYTES + 3 * SEGMENT_BYTES);
     assert!(
-        STALL_PERCENT < CONVERGING_WRITE_RATE_PERCENT
+        CATCH_UP_PROGRESS_PERCENT < CONVERGING_WRITE_RATE_PERCENT
             && CONVERGING_WRITE_RATE_PERCENT < 100
-            && CATCH_UP_PASSES_MAX > 0
+            && STALLED_COPY_PASSES_MAX > 0
     );
 };

@@ -8,9 +8,11 @@
 //! Invariants: a cursor never advances past a record that its child topic should receive and does not have yet.
 
 use crate::defaults::CLOCK_JUMP_MS;
-pub use crate::defaults::{CHILDREN_MAX, DELAY_MAX_MS, DELAY_MIN_MS, RETENTION_MARGIN_MS};
+pub use crate::defaults::{
+    CHILD_TOPICS_MAX, DELAY_MAX_MS, DELAY_MIN_MS, RETENTION_BEYOND_DELAY_MS,
+};
 use crate::ids::{AttachEpoch, Offset, PartitionIndex, StreamId, TopicId, WalId, WalSeq, WallMs};
-use crate::meta::{Child, MetaState, Topic};
+use crate::meta::{AttachedChildTopic, MetaState, Topic};
 use crate::routing;
 use alloc::sync::Arc;
 use alloc::vec::Vec;
@@ -75,27 +77,27 @@ impl Cursor {
 
 /// Finds the fan-out cursor of an attached child topic.
 #[must_use]
-pub fn find_cursor(cursors: &[Cursor], epoch: AttachEpoch) -> Option<Cursor> {
+pub fn find_child_cursor(cursors: &[Cursor], epoch: AttachEpoch) -> Option<Cursor> {
     cursors.iter().find(|cursor| cursor.epoch == epoch).copied()
 }
 
 /// The cursors that a partition should have. A child without a known beginning gets none here: it begins at the first
-/// record stored since [`Child::earliest_record_time`].
+/// record stored since [`AttachedChildTopic::earliest_record_time`].
 #[must_use]
 pub fn reconcile_cursors(
     cursors: &[Cursor],
-    children: &[Arc<Child>],
+    children: &[Arc<AttachedChildTopic>],
     partition: PartitionIndex,
     hwm: Offset,
 ) -> Vec<Cursor> {
-    let begin = |child: &Child| {
+    let begin = |child: &AttachedChildTopic| {
         Some(
             Cursor::new(child.topic, child.epoch, child.start_offset(partition)?).truncated_to(hwm),
         )
     };
     children
         .iter()
-        .filter_map(|child| find_cursor(cursors, child.epoch).or_else(|| begin(child)))
+        .filter_map(|child| find_child_cursor(cursors, child.epoch).or_else(|| begin(child)))
         .collect()
 }
 
@@ -103,17 +105,19 @@ pub fn reconcile_cursors(
 #[must_use]
 pub fn first_offset_needed_by_children(
     cursors: &[Cursor],
-    children: &[Arc<Child>],
+    children: &[Arc<AttachedChildTopic>],
 ) -> Option<Offset> {
     children
         .iter()
-        .map(|child| find_cursor(cursors, child.epoch).map_or(Offset(0), |cursor| cursor.next))
+        .map(|child| {
+            find_child_cursor(cursors, child.epoch).map_or(Offset(0), |cursor| cursor.next)
+        })
         .min()
 }
 
 /// The sequence number by which a child topic deduplicates the parent's record at this offset.
 #[must_use]
-pub const fn sequence(offset: Offset) -> WalSeq {
+pub const fn dedup_sequence_for_offset(offset: Offset) -> WalSeq {
     WalSeq(offset.0 + 1)
 }
 
@@ -134,7 +138,7 @@ impl PartitionMapping {
     #[must_use]
     pub fn child_partition(self, offset: Offset, key: Option<&[u8]>) -> PartitionIndex {
         if let Some(key) = key {
-            return routing::partition_of(key, self.child_partitions);
+            return routing::partition_for_key(key, self.child_partitions);
         }
         let first = self.from.0 % self.child_partitions;
         let choices = (self.child_partitions - first).div_ceil(self.parent_partitions);
@@ -145,7 +149,7 @@ impl PartitionMapping {
     /// The sender id under which the child partition `home` deduplicates these records. It hashes every input of the
     /// mapping: a partition drops sequences below the highest seen from a sender, so a changed mapping needs a new id.
     #[must_use]
-    pub fn dedup_origin(self, cursor: &Cursor, home: PartitionIndex) -> WalId {
+    pub fn dedup_sender_id(self, cursor: &Cursor, home: PartitionIndex) -> WalId {
         let parts = [
             cursor.stream.0,
             self.from.0,
@@ -157,14 +161,14 @@ impl PartitionMapping {
             .into_iter()
             .flat_map(u32::to_le_bytes)
             .chain(cursor.epoch.0.to_le_bytes());
-        WalId(routing::hash(&bytes.collect::<Vec<u8>>()))
+        WalId(routing::stable_hash(&bytes.collect::<Vec<u8>>()))
     }
 }
 
 /// The child partition to send to: `home`, or one with a live owner while the owner of `home` is dead; `None` if there
 /// is none.
 #[must_use]
-pub fn destination(
+pub fn live_child_partition(
     state: &MetaState,
     child: &Topic,
     home: PartitionIndex,
@@ -172,7 +176,12 @@ pub fn destination(
     if state.is_alive(&child.partitions.get(home.0 as usize)?.owner) {
         return Some(home);
     }
-    routing::live_sibling(state, child, home, routing::hash(&home.0.to_le_bytes()))
+    routing::pick_other_live_partition(
+        state,
+        child,
+        home,
+        routing::stable_hash(&home.0.to_le_bytes()),
+    )
 }
 
 /// Computes when the records of a parent partition are due in a delayed child topic.
@@ -186,9 +195,9 @@ impl DelaySchedule {
     /// When the record at `offset` is due in the child. A record without a `stored` time is from an older release and
     /// predates the attach. A time far in the future comes from a wrong clock and would block all later records, so
     /// the delay then counts from when the record was first seen.
-    pub fn due(
+    pub fn record_due_time(
         &mut self,
-        child: &Child,
+        child: &AttachedChildTopic,
         offset: Offset,
         stored: Option<WallMs>,
         hwm: Offset,
@@ -262,15 +271,15 @@ mod tests {
 
     #[test]
     fn a_wrong_or_missing_time_holds_nothing_up() {
-        let child = Child {
+        let child = AttachedChildTopic {
             delay_ms: 1_000,
             attached: WallMs(7),
-            ..Child::default()
+            ..AttachedChildTopic::default()
         };
         let mut schedule = DelaySchedule::default();
         let mut due = |at, stored: Option<u64>, now| {
             schedule
-                .due(
+                .record_due_time(
                     &child,
                     Offset(at),
                     stored.map(WallMs),

@@ -63,7 +63,9 @@ impl Feature {
     ];
 
     /// The features that a version does not support, with their names.
-    pub fn unknown_to(version: &str) -> impl Iterator<Item = (Self, &'static str)> + use<> {
+    pub fn unsupported_by_version(
+        version: &str,
+    ) -> impl Iterator<Item = (Self, &'static str)> + use<> {
         let mut parts = version
             .split(['.', '-', '+'])
             .map_while(|part| part.parse::<u32>().ok())
@@ -77,8 +79,8 @@ impl Feature {
 
     /// Whether a version supports this feature.
     #[must_use]
-    pub fn is_known_to(self, version: &str) -> bool {
-        Self::unknown_to(version).all(|(unknown, _)| unknown != self)
+    pub fn is_supported_by_version(self, version: &str) -> bool {
+        Self::unsupported_by_version(version).all(|(unknown, _)| unknown != self)
     }
 }
 
@@ -89,11 +91,15 @@ mod tests {
     #[test]
     fn this_release_knows_every_feature_and_the_first_none() {
         for version in [env!("CARGO_PKG_VERSION"), "0.100.0", "99.0.0-rc.1"] {
-            assert_eq!(Feature::unknown_to(version).count(), 0, "{version}");
+            assert_eq!(
+                Feature::unsupported_by_version(version).count(),
+                0,
+                "{version}"
+            );
         }
         for version in ["0.1.0", "", "x.9.9"] {
             assert_eq!(
-                Feature::unknown_to(version).count(),
+                Feature::unsupported_by_version(version).count(),
                 Feature::ALL.len(),
                 "{version}"
             );

@@ -11,7 +11,7 @@ use alloc::vec::Vec;
 
 /// The Raft state on the disk of a founder (an initial member).
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum FounderDisk {
+pub enum FounderRaftState {
     /// The disk has no Raft log entry, snapshot or vote.
     Empty,
     /// The Raft log has only the bootstrap entry, which is the same on every initial member.
@@ -59,16 +59,17 @@ pub enum BootstrapDecision {
 #[must_use]
 pub fn decide_bootstrap(
     me: &NodeId,
-    mine: &FounderDisk,
+    mine: &FounderRaftState,
     founders: &[NodeId],
-    answers: &BTreeMap<NodeId, FounderDisk>,
+    answers: &BTreeMap<NodeId, FounderRaftState>,
 ) -> BootstrapDecision {
     let runs = answers.iter().find_map(|(id, disk)| match disk {
-        FounderDisk::Runs { voters } => Some((id, voters)),
+        FounderRaftState::Runs { voters } => Some((id, voters)),
         _ => None,
     });
     if let Some((at, voters)) = runs {
-        let is_empty = |id: &&NodeId| *id == me || answers.get(*id) == Some(&FounderDisk::Empty);
+        let is_empty =
+            |id: &&NodeId| *id == me || answers.get(*id) == Some(&FounderRaftState::Empty);
         let empty: Vec<NodeId> = voters.iter().filter(is_empty).cloned().collect();
         let majority = voters.len() / 2 + 1;
         if voters.contains(me) && voters.len() - empty.len() < majority {
@@ -77,12 +78,12 @@ pub fn decide_bootstrap(
         }
         return BootstrapDecision::Exists { at: at.clone() };
     }
-    if *mine == FounderDisk::Voted {
+    if *mine == FounderRaftState::Voted {
         return BootstrapDecision::Voted { at: me.clone() };
     }
     let voted = answers
         .iter()
-        .find(|(_, disk)| **disk == FounderDisk::Voted);
+        .find(|(_, disk)| **disk == FounderRaftState::Voted);
     if let Some((at, _)) = voted {
         return BootstrapDecision::Voted { at: at.clone() };
     }
@@ -101,7 +102,7 @@ pub fn decide_bootstrap(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use FounderDisk::{Empty, Founding, Voted};
+    use FounderRaftState::{Empty, Founding, Voted};
     use alloc::format;
     use alloc::vec;
 
@@ -109,13 +110,13 @@ mod tests {
         NodeId(format!("n{n}"))
     }
 
-    fn runs(voters: &[u32]) -> FounderDisk {
-        FounderDisk::Runs {
+    fn runs(voters: &[u32]) -> FounderRaftState {
+        FounderRaftState::Runs {
             voters: voters.iter().map(|n| node(*n)).collect(),
         }
     }
 
-    fn verdict(mine: &FounderDisk, answers: &[(u32, FounderDisk)]) -> BootstrapDecision {
+    fn verdict(mine: &FounderRaftState, answers: &[(u32, FounderRaftState)]) -> BootstrapDecision {
         let founders = [node(1), node(2), node(3)];
         let answers = answers
             .iter()

@@ -2,21 +2,21 @@
 //!
 //! A record is in exactly one place: `unseen`, `scheduled`, `held`, `waiting`, `behind` or `spent`. It is done once it has
 //! left all six, which only an ack, a dead letter or a skip brings about. Acks therefore cost no
-//! memory. An [`Update`], which may be lost on its way, names done records explicitly.
+//! memory. An [`LeaseTableUpdate`], which may be lost on its way, names done records explicitly.
 //!
 //! Invariants:
 //! - the frontier never passes a record that is not done;
 //! - every visible record that is not done is delivered again;
 //! - a record has at most one lease at a time, and a nonce is never used twice;
-//! - memory is bounded: no fresh record is delivered while [`WAITING_MAX`] records wait.
+//! - memory is bounded: no fresh record is delivered while [`WAITING_RECORDS_MAX`] records wait.
 //!
-//! Reading a record takes time, so delivery has two steps: [`LeaseTable::take`] reserves offsets,
+//! Reading a record takes time, so delivery has two steps: [`LeaseTable::reserve_for_delivery`] reserves offsets,
 //! and the caller then grants, defers, gives back or skips each of them, even if its consumer has gone
 //! away.
 
-use crate::budget::{LEASE_BYTES, WAITING_RECORD_BYTES};
-use crate::consumers::LeaseHolder;
-use crate::defaults::{REASON_MAX_BYTES, WAITING_MAX};
+use crate::budget::{MEMORY_PER_LEASE_BYTES, MEMORY_PER_RETRY_BYTES};
+use crate::consumers::LeaseHolderHash;
+use crate::defaults::{NACK_REASON_MAX_BYTES, WAITING_RECORDS_MAX};
 use crate::ids::{MonoMs, Nonce, Offset, WallMs};
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::string::String;
@@ -42,17 +42,17 @@ mod waiting;
 
 pub use crate::meta::Backoff;
 pub use backlog::{Backlog, Block, are_valid_acked_ranges};
-pub use follow::Follower;
-pub use handover::{Handover, LeaseSyncCursor};
+pub use follow::LeaseUpdateReceiver;
+pub use handover::{LeaseHandoverSource, LeaseSyncCursor};
 use keys::KeyOrderIndex;
 pub use operator_commands::{GiveBackError, JobState, UnfinishedJob};
-pub use policy::Policy;
-use ranges::Ranges;
-pub use schedule::Clock;
+pub use policy::DeliveryPolicy;
+use ranges::OffsetRangeSet;
+pub use schedule::ClockSnapshot;
 pub use settle::{Settle, StaleLease};
 use tracker::ChangeTracker;
 pub use tracker::LeaseSyncRequest;
-pub use update::{Change, JobSnapshot, Update};
+pub use update::{JobSnapshot, JobStateChange, LeaseTableUpdate};
 use waiting::WaitingJobs;
 
 /// Offsets `from..to`.
@@ -154,16 +154,16 @@ struct Held {
 #[derive(Clone, Debug, Hash)]
 pub struct LeaseTable {
     /// Records that were never reserved for delivery. The last range includes all future records.
-    unseen: Ranges,
+    unseen: OffsetRangeSet,
     /// Records that wait for their own due time. Unlike retries, they never count as leases.
     scheduled: WaitingJobs,
     /// The due times of unseen records that cannot be scheduled yet, since they are not known to be the first of their keys.
     later: WaitingJobs,
     /// The offset from which cached due times may still be those of an earlier [queue's
-    /// delay](Policy::queue_delay_ms).
+    /// delay](DeliveryPolicy::queue_delay_ms).
     review_from: Option<Offset>,
     /// The clock reading with which due times were converted from wall time to monotonic time.
-    clock: Option<Clock>,
+    clock: Option<ClockSnapshot>,
     held: BTreeMap<Offset, Held>,
     /// The leases of `held`, ordered by when they expire.
     expiry: BTreeSet<(MonoMs, Offset)>,
@@ -179,9 +179,9 @@ pub struct LeaseTable {
     first_leases: BTreeMap<Offset, WallMs>,
     /// In an ordered topic, the key index that decides which undelivered records may go out next.
     keys: KeyOrderIndex,
-    policy: Policy,
+    policy: DeliveryPolicy,
     next_nonce: u64,
-    /// The changes not yet sent to each [`Follower`].
+    /// The changes not yet sent to each [`LeaseUpdateReceiver`].
     trackers: [Option<ChangeTracker>; 2],
     /// Until the handover ends, the previous owner may have changed the records below this offset.
     uncertain_below: Option<Offset>,
@@ -196,7 +196,7 @@ impl LeaseTable {
     #[must_use]
     pub fn new(frontier: Offset, first_nonce: Nonce) -> Self {
         Self {
-            unseen: Ranges::starting_at(frontier),
+            unseen: OffsetRangeSet::all_offsets_from(frontier),
             scheduled: WaitingJobs::default(),
             later: WaitingJobs::default(),
             review_from: None,
@@ -209,7 +209,7 @@ impl LeaseTable {
             first_leases: BTreeMap::new(),
             reasons: BTreeMap::new(),
             keys: KeyOrderIndex::default(),
-            policy: Policy::default(),
+            policy: DeliveryPolicy::default(),
             next_nonce: first_nonce.0,
             trackers: [None, None],
             uncertain_below: None,
@@ -220,17 +220,19 @@ impl LeaseTable {
 
     /// Applies the topic's settings. A lower bound revokes no lease; it only stops deliveries until
     /// the table is within it.
-    pub fn set_policy(&mut self, policy: Policy) {
+    pub fn set_policy(&mut self, policy: DeliveryPolicy) {
         let before = core::mem::replace(&mut self.policy, policy);
         if before.queue_delay_ms != policy.queue_delay_ms {
             self.restart_due_time_review();
         }
-        let limit = |policy: Policy| (policy.max_deliveries, policy.exhausted_on_receive);
+        let limit = |policy: DeliveryPolicy| (policy.max_deliveries, policy.exhausted_on_receive);
         if limit(before) == limit(policy) {
             return;
         }
-        let revived = self.exhausted.extract(|job| !policy.is_exhausted(job));
-        let spent = self.waiting.extract(|job| policy.is_exhausted(job));
+        let revived = self
+            .exhausted
+            .remove_matching(|job| !policy.is_exhausted(job));
+        let spent = self.waiting.remove_matching(|job| policy.is_exhausted(job));
         for job in &revived {
             self.reasons.remove(&job.offset);
         }
@@ -241,15 +243,15 @@ impl LeaseTable {
 
     /// The table's delivery settings.
     #[must_use]
-    pub const fn policy(&self) -> Policy {
+    pub const fn policy(&self) -> DeliveryPolicy {
         self.policy
     }
 
     /// Every record below this offset is done.
     #[must_use]
-    pub fn frontier(&self) -> Offset {
+    pub fn ack_frontier(&self) -> Offset {
         let firsts = [
-            self.unseen.first().map(|run| run.from),
+            self.unseen.first_range().map(|run| run.from),
             self.held.keys().next().copied(),
             self.scheduled.first_offset(),
             self.waiting.first_offset(),
@@ -261,7 +263,7 @@ impl LeaseTable {
 
     /// The number of records that are scheduled, reserved, leased, waiting or exhausted.
     #[must_use]
-    pub fn outstanding(&self) -> usize {
+    pub fn tracked_job_count(&self) -> usize {
         let sets = [
             &self.scheduled,
             &self.waiting,
@@ -273,18 +275,19 @@ impl LeaseTable {
 
     /// Whether the limit on waiting records is reached, which stops first deliveries.
     #[must_use]
-    pub fn is_full(&self) -> bool {
-        self.out_of_memory || (self.outstanding() >= WAITING_MAX && self.room() > 0)
+    pub fn is_at_waiting_limit(&self) -> bool {
+        self.out_of_memory || (self.tracked_job_count() >= WAITING_RECORDS_MAX && self.room() > 0)
     }
 
     /// About how much memory the table takes.
     #[must_use]
     pub fn memory_bytes(&self) -> u64 {
-        (self.outstanding() - self.held.len() + self.later.len()) as u64 * WAITING_RECORD_BYTES
-            + self.held.len() as u64 * LEASE_BYTES
+        (self.tracked_job_count() - self.held.len() + self.later.len()) as u64
+            * MEMORY_PER_RETRY_BYTES
+            + self.held.len() as u64 * MEMORY_PER_LEASE_BYTES
             + self.keys.memory_bytes()
-            + self.first_leases.len() as u64 * WAITING_RECORD_BYTES
-            + (self.reasons.len() * REASON_MAX_BYTES) as u64
+            + self.first_leases.len() as u64 * MEMORY_PER_RETRY_BYTES
+            + (self.reasons.len() * NACK_REASON_MAX_BYTES) as u64
     }
 
     /// Sets whether the node is out of memory for delivery state. If so, only retries are delivered, since they free
@@ -295,8 +298,8 @@ impl LeaseTable {
 
     /// The next time at which a record becomes deliverable, because its delay ends or its lease expires.
     #[must_use]
-    pub fn next_due(&self) -> Option<MonoMs> {
-        let retry = self.next_to_be_due().and_then(WaitingJobs::first_due);
+    pub fn next_due_time(&self) -> Option<MonoMs> {
+        let retry = self.next_to_be_due().and_then(WaitingJobs::first_due_time);
         retry.into_iter().chain(self.next_expiry()).min()
     }
 
@@ -309,30 +312,30 @@ impl LeaseTable {
 
     /// Whether every record below `hwm` is done, exhausted or under a running lease, so that nothing can be delivered.
     #[must_use]
-    pub fn is_drained(&self, now: MonoMs, hwm: Offset) -> bool {
-        self.unseen.first().is_none_or(|run| run.from >= hwm)
+    pub fn has_nothing_to_deliver(&self, now: MonoMs, hwm: Offset) -> bool {
+        self.unseen.first_range().is_none_or(|run| run.from >= hwm)
             && self.waiting.len() + self.scheduled.len() + self.behind.len() == 0
             // A reserved record may be given back.
             && self.held.len() == self.expiry.len()
             && self.next_expiry().is_none_or(|at| at > now)
     }
 
-    /// Whether [`Self::take`] would reserve a record, perhaps after more keys are [indexed](Self::index_key).
+    /// Whether [`Self::reserve_for_delivery`] would reserve a record, perhaps after more keys are [indexed](Self::index_key).
     #[must_use]
-    pub fn has_work(&self, now: MonoMs, hwm: Offset) -> bool {
+    pub fn has_deliverable_record(&self, now: MonoMs, hwm: Offset) -> bool {
         if self.next_expiry().is_some_and(|at| at <= now) {
             let mut later = self.clone();
             later.expire(now);
-            return later.has_work(now, hwm);
+            return later.has_deliverable_record(now, hwm);
         }
         self.next_retry(now).is_some()
             || self.next_fresh(hwm, 1).is_some()
-            || self.next_to_index(hwm, 1).is_some()
+            || self.next_key_index_offset(hwm, 1).is_some()
     }
 
-    /// As [`Self::take`], for a caller that only moves the records: a low bound of leases, which is meant for workers,
+    /// As [`Self::reserve_for_delivery`], for a caller that only moves the records: a low bound of leases, which is meant for workers,
     /// is raised to the default for this call.
-    pub fn take_to_redrive(
+    pub fn reserve_for_redrive(
         &mut self,
         now: MonoMs,
         hwm: Offset,
@@ -341,7 +344,7 @@ impl LeaseTable {
     ) -> Vec<OffsetRange> {
         let own = self.policy.max_leases;
         self.policy.max_leases = own.max(crate::defaults::LEASES_MAX as u32);
-        let runs = self.take(now, hwm, max, is_empty);
+        let runs = self.reserve_for_delivery(now, hwm, max, is_empty);
         self.policy.max_leases = own;
         runs
     }
@@ -349,7 +352,7 @@ impl LeaseTable {
     /// Reserves up to `max` records for delivery: first those due again, longest overdue first, then fresh ones below
     /// `hwm`. Returns ranges in offset order. A record that has to run [alone](GrantedLease::alone) is taken by
     /// itself, and only if the answer `is_empty` so far.
-    pub fn take(
+    pub fn reserve_for_delivery(
         &mut self,
         now: MonoMs,
         hwm: Offset,
@@ -381,7 +384,7 @@ impl LeaseTable {
         let mut runs = OffsetRange::from_sorted_offsets(retries);
         while let Some(run) = self.next_fresh(hwm, left) {
             self.unseen.remove(run);
-            self.keys.take(run);
+            self.keys.remove_from_deliverable(run);
             for offset in (run.from.0..run.to.0).map(Offset) {
                 let job = Job::fresh(offset, now);
                 self.held.insert(offset, Held { job, since: None });
@@ -406,15 +409,15 @@ impl LeaseTable {
         now: MonoMs,
         visibility_ms: u64,
     ) -> Option<GrantedLease> {
-        let holder = LeaseHolder::from_nonce(Nonce(self.next_nonce));
-        self.grant_to(holder, offset, now, visibility_ms)
+        let holder = LeaseHolderHash::from_nonce(Nonce(self.next_nonce));
+        self.grant_to_holder(holder, offset, now, visibility_ms)
     }
 
     /// Leases a reserved record like [`Self::grant`], with a nonce that identifies the consumer.
     #[must_use]
-    pub fn grant_to(
+    pub fn grant_to_holder(
         &mut self,
-        holder: LeaseHolder,
+        holder: LeaseHolderHash,
         offset: Offset,
         now: MonoMs,
         visibility_ms: u64,
@@ -426,7 +429,7 @@ impl LeaseTable {
         let held = self.held.get_mut(&offset).filter(|_| !self.closed)?;
         assert!(held.since.is_none(), "offset {offset} is not reserved");
         let grant = GrantedLease {
-            nonce: holder.nonce(self.next_nonce),
+            nonce: holder.make_lease_nonce(self.next_nonce),
             deliveries: held.job.deliveries.saturating_add(1),
             until: now.plus_ms(visibility_ms.max(1)),
             alone: self.policy.needs_isolated_delivery(&held.job),
@@ -462,7 +465,7 @@ impl LeaseTable {
     /// letters or were acked earlier.
     pub fn mark_done(&mut self, run: OffsetRange) {
         if run.from < run.to {
-            self.keys.drop_unseen(run, &self.unseen);
+            self.keys.drop_undelivered_range(run, &self.unseen);
             self.unseen.remove(run);
             self.remove_jobs(run);
             self.finish(run);
@@ -473,17 +476,17 @@ impl LeaseTable {
     /// Drops the key index entries and first-lease times of finished records.
     fn finish(&mut self, run: OffsetRange) {
         self.unblock_keys(run);
-        self.forget_first_leases(run);
+        self.forget_first_lease_times(run);
     }
 
     /// Skips everything below `start`, which retention has deleted. Returns how many of those
     /// records were not done before.
     pub fn mark_done_below(&mut self, start: Offset) -> u64 {
-        let from = self.frontier();
+        let from = self.ack_frontier();
         if start <= from {
             return 0;
         }
-        let unfinished = self.unfinished_below(start);
+        let unfinished = self.unfinished_count_below(start);
         self.mark_done(OffsetRange { from, to: start });
         unfinished
     }
@@ -533,13 +536,15 @@ impl LeaseTable {
         let open = sets
             .into_iter()
             .filter(|(set, is_open)| *is_open && set.len() > 0);
-        let first = open.map(|(set, _)| set).min_by_key(|set| set.first_due());
+        let first = open
+            .map(|(set, _)| set)
+            .min_by_key(|set| set.first_due_time());
         first.filter(|_| self.is_in_charge() && !self.has_unindexed_job())
     }
 
     fn next_retry(&self, now: MonoMs) -> Option<Job> {
         let set = self.next_to_be_due()?;
-        (set.first_due()? <= now).then(|| set.earliest())?
+        (set.first_due_time()? <= now).then(|| set.first_due_job())?
     }
 
     /// The next never-delivered records that the table's limits allow, at most `max`.
@@ -561,15 +566,15 @@ impl LeaseTable {
         }
         let room = self
             .fresh_room()
-            .min(WAITING_MAX.saturating_sub(self.outstanding()));
+            .min(WAITING_RECORDS_MAX.saturating_sub(self.tracked_job_count()));
         let certain = self.uncertain_below.unwrap_or_default();
-        let OffsetRange { from, to } = self.unseen.from(certain).next()?;
+        let OffsetRange { from, to } = self.unseen.ranges_from(certain).next()?;
         let to = to.min(hwm).min(from.plus(max.min(room as u64)));
         (from < to).then_some(OffsetRange { from, to })
     }
 
     fn wait(&mut self, job: Job) {
-        if self.keys.is_follower(job.offset) {
+        if self.keys.is_batched_behind_head(job.offset) {
             self.behind.insert(job);
         } else if self.policy.is_exhausted(&job) {
             self.exhausted.insert(job);
@@ -608,11 +613,11 @@ impl LeaseTable {
         while let Some((&offset, _)) = self.reasons.range(run.from..run.to).next() {
             self.reasons.remove(&offset);
         }
-        self.scheduled.remove_run(run);
-        self.later.remove_run(run);
-        self.waiting.remove_run(run);
-        self.behind.remove_run(run);
-        self.exhausted.remove_run(run);
+        self.scheduled.remove_range(run);
+        self.later.remove_range(run);
+        self.waiting.remove_range(run);
+        self.behind.remove_range(run);
+        self.exhausted.remove_range(run);
     }
 }
 

@@ -16,8 +16,8 @@
 mod types;
 
 pub use types::{
-    HeartbeatId, LivenessEffect, LivenessInput, PENDING_HEARTBEATS_MAX, PromotionRefusal,
-    ProposalResult, QuorumRoundId, Timings,
+    ForcedPromotionRefusal, HeartbeatId, LeadershipCheckId, LivenessEffect, LivenessInput,
+    LivenessTimeouts, PENDING_HEARTBEATS_MAX, ProposalResult,
 };
 
 use crate::ids::{DeathGeneration, MonoMs, NodeId, NodeIncarnation, RaftIndex, RaftTerm};
@@ -53,7 +53,7 @@ struct Leadership {
     /// Heartbeats for which no quorum round has started yet.
     fresh: Vec<Waiting>,
     /// The running leadership check (quorum round), its start time, and the heartbeats that wait for it.
-    round: Option<(QuorumRoundId, MonoMs, Vec<Waiting>)>,
+    round: Option<(LeadershipCheckId, MonoMs, Vec<Waiting>)>,
     /// Heartbeats whose quorum round has succeeded, and that wait until this Raft index is applied here.
     confirmed: Vec<(RaftIndex, Waiting)>,
     /// A quorum round failed to confirm leadership; the next one waits for a timer tick.
@@ -64,21 +64,21 @@ struct Leadership {
 
 /// The state machine of the leader's failure detector.
 #[derive(Clone, Debug, Hash)]
-pub struct Liveness {
-    timings: Timings,
+pub struct FailureDetectorMachine {
+    timings: LivenessTimeouts,
     applied: RaftIndex,
     members: BTreeMap<NodeId, Watched>,
     leading: Option<Leadership>,
     next_round: u64,
 }
 
-impl Liveness {
+impl FailureDetectorMachine {
     /// Creates the failure detector of a node that is not the leader yet.
     ///
     /// # Panics
-    /// When `timings` are not [ordered](Timings::are_ordered).
+    /// When `timings` are not [ordered](LivenessTimeouts::are_ordered).
     #[must_use]
-    pub fn new(timings: Timings) -> Self {
+    pub fn new(timings: LivenessTimeouts) -> Self {
         assert!(timings.are_ordered(), "{timings:?} fence nothing");
         Self {
             timings,
@@ -115,33 +115,33 @@ impl Liveness {
     /// at the leader just before it proposes, whoever wants the promotion.
     ///
     /// # Errors
-    /// [`PromotionRefusal`] says why not.
-    pub fn may_promote(
+    /// [`ForcedPromotionRefusal`] says why not.
+    pub fn check_forced_promotion(
         &self,
         now: MonoMs,
         owner: &NodeId,
         deaths: DeathGeneration,
-    ) -> Result<(), PromotionRefusal> {
+    ) -> Result<(), ForcedPromotionRefusal> {
         if self.leading.is_none() {
-            return Err(PromotionRefusal::NotLeading);
+            return Err(ForcedPromotionRefusal::NotLeading);
         }
         let Some(owner) = self.members.get(owner) else {
-            return Err(PromotionRefusal::NotDead);
+            return Err(ForcedPromotionRefusal::NotDead);
         };
         if owner.status != MemberStatus::Dead || owner.deaths != deaths {
-            return Err(PromotionRefusal::NotDead);
+            return Err(ForcedPromotionRefusal::NotDead);
         }
         let silent = now.since(owner.heard);
         if silent < self.timings.force_promote_after_ms {
             let left_ms = self.timings.force_promote_after_ms - silent;
-            return Err(PromotionRefusal::Wait { left_ms });
+            return Err(ForcedPromotionRefusal::Wait { left_ms });
         }
         Ok(())
     }
 
     /// A copy with times relative to `now`, for model checks; see [`MonoMs::rebased`].
     #[must_use]
-    pub fn rebased(&self, now: MonoMs) -> Self {
+    pub fn with_normalized_times(&self, now: MonoMs) -> Self {
         let mut machine = self.clone();
         machine.next_round = 0;
         for member in machine.members.values_mut() {
@@ -150,7 +150,7 @@ impl Liveness {
         if let Some(leading) = &mut machine.leading {
             leading.confirmed_at = leading.confirmed_at.rebased(now);
             if let Some((round, started, _)) = &mut leading.round {
-                (*round, *started) = (QuorumRoundId(0), started.rebased(now));
+                (*round, *started) = (LeadershipCheckId(0), started.rebased(now));
             }
         }
         machine
@@ -158,7 +158,7 @@ impl Liveness {
 
     /// Time since a member's last heartbeat, in ms; `None` if this node is not the leader or the member is unknown.
     #[must_use]
-    pub fn silent_ms(&self, now: MonoMs, node: &NodeId) -> Option<u64> {
+    pub fn since_last_heartbeat_ms(&self, now: MonoMs, node: &NodeId) -> Option<u64> {
         self.leading.as_ref()?;
         Some(now.since(self.members.get(node)?.heard))
     }
@@ -246,7 +246,7 @@ impl Liveness {
         incarnation: NodeIncarnation,
         effects: &mut Vec<LivenessEffect>,
     ) {
-        let waiting = self.pending_heartbeats();
+        let waiting = self.unanswered_heartbeat_count();
         let Some(leading) = self.leading.as_mut() else {
             effects.push(LivenessEffect::Refuse { beat, busy: false });
             return;
@@ -271,7 +271,7 @@ impl Liveness {
 
     /// The number of heartbeats that wait for this leader's response.
     #[must_use]
-    pub fn pending_heartbeats(&self) -> usize {
+    pub fn unanswered_heartbeat_count(&self) -> usize {
         self.leading.as_ref().map_or(0, |leading| {
             let in_round = leading
                 .round
@@ -289,14 +289,14 @@ impl Liveness {
         if leading.round.is_some() || leading.resting || !wanted {
             return;
         }
-        let round = QuorumRoundId(self.next_round);
+        let round = LeadershipCheckId(self.next_round);
         self.next_round += 1;
         let beats = core::mem::take(&mut leading.fresh);
         leading.round = Some((round, now, beats));
         effects.push(LivenessEffect::StartRound { round });
     }
 
-    fn round_ended(&mut self, now: MonoMs, round: QuorumRoundId, commit: Option<RaftIndex>) {
+    fn round_ended(&mut self, now: MonoMs, round: LeadershipCheckId, commit: Option<RaftIndex>) {
         let Some(leading) = self.leading.as_mut() else {
             return;
         };

@@ -20,7 +20,7 @@ pub struct FallbackAddresses {
 impl FallbackAddresses {
     /// The address to use for member `id`: its fallback, or else the registered one.
     #[must_use]
-    pub fn addr<'a>(&'a self, id: &NodeId, registered: &'a str) -> &'a str {
+    pub fn fallback_or_registered<'a>(&'a self, id: &NodeId, registered: &'a str) -> &'a str {
         match self.known.get(id) {
             Some((failed, found)) if failed == registered => found,
             _ => registered,
@@ -28,14 +28,14 @@ impl FallbackAddresses {
     }
 
     /// Records which addresses respond with the id of an unreachable member. Returns whether its address has changed.
-    pub fn update_after_search(
+    pub fn record_discovered_addresses(
         &mut self,
         id: &NodeId,
         registered: &str,
         answering: &[&str],
     ) -> bool {
         // If two processes respond with the same node id, keep the one already in use.
-        if answering.contains(&self.addr(id, registered)) {
+        if answering.contains(&self.fallback_or_registered(id, registered)) {
             return false;
         }
         match answering.first() {
@@ -67,15 +67,18 @@ mod tests {
     #[test]
     fn a_detour_stands_in_for_one_registered_address_while_it_answers() {
         let (mut detours, id) = (FallbackAddresses::default(), NodeId("a".into()));
-        assert!(!detours.update_after_search(&id, "old", &["copy", "old"]));
-        assert!(detours.update_after_search(&id, "old", &["new"]));
-        assert!(!detours.update_after_search(&id, "old", &["copy", "new"]));
+        assert!(!detours.record_discovered_addresses(&id, "old", &["copy", "old"]));
+        assert!(detours.record_discovered_addresses(&id, "old", &["new"]));
+        assert!(!detours.record_discovered_addresses(&id, "old", &["copy", "new"]));
         assert_eq!(
-            (detours.addr(&id, "old"), detours.addr(&id, "newer")),
+            (
+                detours.fallback_or_registered(&id, "old"),
+                detours.fallback_or_registered(&id, "newer")
+            ),
             ("new", "newer")
         );
-        assert!(detours.update_after_search(&id, "old", &[]));
-        assert_eq!(detours.addr(&id, "old"), "old");
+        assert!(detours.record_discovered_addresses(&id, "old", &[]));
+        assert_eq!(detours.fallback_or_registered(&id, "old"), "old");
     }
 
     #[test]

@@ -7,15 +7,15 @@
 
 use crate::ids::{CopyId, Epoch, NodeId, Offset, PartitionKey};
 use crate::manifest::InstallMark;
-use crate::meta::{Assignment, EndedEpoch, EpochEnd, MetaState};
+use crate::meta::{Assignment, EpochEndCause, MetaState, UnreclaimedEpoch};
 
 /// The status of an installed partition copy, according to the metadata.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum CopyStatus {
+pub enum PartitionCopyStatus {
     /// The log that this node serves, or will.
     Ours,
     /// The copy's epoch has ended: salvage, then reclaim after a Raft read barrier once the new owner serves.
-    Ended(EndedEpoch),
+    Ended(UnreclaimedEpoch),
     /// The copy's topic is gone: delete after a Raft read barrier.
     TopicGone,
     /// The copy's topic, or the outcome of its move, is not known here yet: wait, or the mover rolls it back.
@@ -26,54 +26,54 @@ pub enum CopyStatus {
 
 /// Classifies `copy` on the disk of node `me`. `install` is the mark that it carries, if any.
 #[must_use]
-pub fn copy_status(
+pub fn classify_partition_copy(
     me: &NodeId,
     state: &MetaState,
     copy: CopyId,
     install: Option<InstallMark>,
-) -> CopyStatus {
+) -> PartitionCopyStatus {
     let Some(assignment) = state.assignment(copy.key) else {
         // Topic ids are log indexes, so an id above the applied index is unknown, not deleted. A topic lost in a
         // quorum recovery was not deleted either.
-        return if state.is_deleted(copy.key.topic) {
-            CopyStatus::TopicGone
-        } else if state.is_topic_of_lost_quorum(copy.key.topic) {
-            CopyStatus::Stray
+        return if state.is_topic_deleted(copy.key.topic) {
+            PartitionCopyStatus::TopicGone
+        } else if state.was_topic_lost_in_recovery(copy.key.topic) {
+            PartitionCopyStatus::Stray
         } else {
-            CopyStatus::Unknown
+            PartitionCopyStatus::Unknown
         };
     };
     if assignment.epoch == copy.epoch && assignment.owner == *me {
-        return CopyStatus::Ours;
+        return PartitionCopyStatus::Ours;
     }
     let ended = assignment
         .ended
         .iter()
         .find(|ended| ended.epoch == copy.epoch && ended.owner == *me);
     if let Some(ended) = ended {
-        return CopyStatus::Ended(ended.clone());
+        return PartitionCopyStatus::Ended(ended.clone());
     }
     if install.is_some() || copy.epoch > assignment.epoch {
-        return CopyStatus::Unknown;
+        return PartitionCopyStatus::Unknown;
     }
-    CopyStatus::Stray
+    PartitionCopyStatus::Stray
 }
 
 /// The offset from which an old copy may hold records that no other node has (R9). `frontier` is the copy's own.
 #[must_use]
-pub const fn salvage_point(end: EpochEnd, frontier: Offset) -> Offset {
+pub const fn first_offset_to_salvage(end: EpochEndCause, frontier: Offset) -> Offset {
     match end {
-        EpochEnd::Completed { captured_end } => captured_end,
-        EpochEnd::Promoted { told_hwm } => told_hwm,
-        EpochEnd::Forgotten => frontier,
+        EpochEndCause::Completed { captured_end } => captured_end,
+        EpochEndCause::Promoted { told_hwm } => told_hwm,
+        EpochEndCause::Forgotten => frontier,
     }
 }
 
-impl CopyStatus {
+impl PartitionCopyStatus {
     /// How the copy's epoch ended, if a completed move transferred all of its records up to `end`.
     #[must_use]
-    pub fn epoch_end_if_fully_moved(&self, end: Offset) -> Option<EpochEnd> {
-        let whole = EpochEnd::Completed { captured_end: end };
+    pub fn epoch_end_if_fully_moved(&self, end: Offset) -> Option<EpochEndCause> {
+        let whole = EpochEndCause::Completed { captured_end: end };
         matches!(self, Self::Ended(ended) if ended.end == whole).then_some(whole)
     }
 }
@@ -82,7 +82,7 @@ impl CopyStatus {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ReclaimProgress {
     /// The records that only this copy held, given this end of its epoch, are durable in the ingress WAL.
-    pub salvaged: Option<EpochEnd>,
+    pub salvaged: Option<EpochEndCause>,
     /// The copy's status was confirmed by a Raft read barrier after its missing records were recovered.
     pub confirmed: bool,
     /// The new owner has confirmed, after the Raft read barrier, that it serves the partition.
@@ -96,11 +96,11 @@ pub struct ReclaimProgress {
 pub enum ReclaimStep {
     /// Keep the copy for now.
     Stay,
-    /// Write the copy's visible records from its [`salvage_point`] on to the ingress WAL (R9). Earlier confirmations
+    /// Write the copy's visible records from its [`first_offset_to_salvage`] on to the ingress WAL (R9). Earlier confirmations
     /// must then be repeated.
     Salvage {
         /// How the copy's epoch has ended.
-        end: EpochEnd,
+        end: EpochEndCause,
     },
     /// Read the copy's status again after a Raft read barrier.
     Confirm,
@@ -119,18 +119,22 @@ pub enum ReclaimStep {
 /// The next step in reclaiming an old copy. Only this order loses nothing: salvage, barrier, ask the owner, delete.
 /// Recompute `standing` before every step; no append may be in flight on the copy (R8).
 #[must_use]
-pub fn next_reclaim_step(standing: &CopyStatus, done: ReclaimProgress) -> ReclaimStep {
+pub fn next_reclaim_step(standing: &PartitionCopyStatus, done: ReclaimProgress) -> ReclaimStep {
     match standing {
         // Salvage again if a later owner was forgotten since, which changes the records that must be saved.
-        CopyStatus::Ended(ended) if done.salvaged != Some(ended.end) => {
+        PartitionCopyStatus::Ended(ended) if done.salvaged != Some(ended.end) => {
             ReclaimStep::Salvage { end: ended.end }
         }
-        CopyStatus::Ended(_) | CopyStatus::TopicGone if !done.confirmed => ReclaimStep::Confirm,
-        CopyStatus::Ended(_) if !done.served => ReclaimStep::AskOwner,
-        CopyStatus::Ended(_) if done.damaged => ReclaimStep::SetAside,
-        CopyStatus::Ended(_) => ReclaimStep::Delete { report: true },
-        CopyStatus::TopicGone => ReclaimStep::Delete { report: false },
-        CopyStatus::Ours | CopyStatus::Unknown | CopyStatus::Stray => ReclaimStep::Stay,
+        PartitionCopyStatus::Ended(_) | PartitionCopyStatus::TopicGone if !done.confirmed => {
+            ReclaimStep::Confirm
+        }
+        PartitionCopyStatus::Ended(_) if !done.served => ReclaimStep::AskOwner,
+        PartitionCopyStatus::Ended(_) if done.damaged => ReclaimStep::SetAside,
+        PartitionCopyStatus::Ended(_) => ReclaimStep::Delete { report: true },
+        PartitionCopyStatus::TopicGone => ReclaimStep::Delete { report: false },
+        PartitionCopyStatus::Ours | PartitionCopyStatus::Unknown | PartitionCopyStatus::Stray => {
+            ReclaimStep::Stay
+        }
     }
 }
 
@@ -166,7 +170,7 @@ pub enum StagingCleanup {
 #[must_use]
 pub fn decide_staging_cleanup(me: &NodeId, state: &MetaState, key: PartitionKey) -> StagingCleanup {
     let Some(assignment) = state.assignment(key) else {
-        return if state.is_deleted(key.topic) {
+        return if state.is_topic_deleted(key.topic) {
             StagingCleanup::Delete
         } else {
             StagingCleanup::Keep
@@ -187,7 +191,7 @@ pub fn decide_staging_cleanup(me: &NodeId, state: &MetaState, key: PartitionKey)
 /// Whether the metadata says that an epoch of a partition has, or had, a log: then a missing one is
 /// never replaced by an empty one.
 #[must_use]
-pub fn has_log(assignment: &Assignment) -> bool {
+pub fn partition_log_was_created(assignment: &Assignment) -> bool {
     assignment.opened || assignment.epoch > assignment.born
 }
 
@@ -195,17 +199,21 @@ pub fn has_log(assignment: &Assignment) -> bool {
 /// not while the copy lacks its final state: the mover still writes it, or rolls it back (R15). After a completed
 /// move, that mark only means that the newer meta slot is damaged.
 #[must_use]
-pub fn may_open(assignment: &Assignment, mark: Option<InstallMark>) -> bool {
-    has_log(assignment) || mark.is_none_or(InstallMark::is_captured)
+pub fn owner_may_open_copy(assignment: &Assignment, mark: Option<InstallMark>) -> bool {
+    partition_log_was_created(assignment) || mark.is_none_or(InstallMark::is_captured)
 }
 
 /// Whether a copy that ends at `end` lacks the last records of its move, as on a restored snapshot, while the old
 /// owner still has the rest. Serving it would let that owner delete the only whole copy.
 #[must_use]
-pub fn lacks_tail(assignment: &Assignment, mark: Option<InstallMark>, end: Offset) -> bool {
+pub fn copy_lacks_final_records(
+    assignment: &Assignment,
+    mark: Option<InstallMark>,
+    end: Offset,
+) -> bool {
     mark.is_some_and(|mark| !mark.is_captured())
         && assignment.ended.iter().any(|ended| {
-            ended.epoch.next() == assignment.epoch && end < salvage_point(ended.end, end)
+            ended.epoch.next() == assignment.epoch && end < first_offset_to_salvage(ended.end, end)
         })
 }
 
@@ -213,7 +221,7 @@ pub fn lacks_tail(assignment: &Assignment, mark: Option<InstallMark>, end: Offse
 mod tests {
     use super::*;
     use crate::ids::{MoveId, PartitionIndex, RaftIndex, RecoveryId, TopicId};
-    use crate::meta::{LogPoint, MoveTarget, Recovery, Topic, TopicSettings};
+    use crate::meta::{MoveTarget, QuorumRecovery, RaftLogPosition, Topic, TopicSettings};
     use alloc::sync::Arc;
     use alloc::vec;
     use alloc::vec::Vec;
@@ -222,7 +230,7 @@ mod tests {
         NodeId(name.into())
     }
 
-    fn state(owner: &str, epoch: u64, ended: Vec<EndedEpoch>) -> MetaState {
+    fn state(owner: &str, epoch: u64, ended: Vec<UnreclaimedEpoch>) -> MetaState {
         let mut state = MetaState {
             applied: RaftIndex(20),
             ..MetaState::default()
@@ -267,23 +275,23 @@ mod tests {
         let me = node("a");
         let mut state = state("a", 1, Vec::new());
         assert_eq!(
-            copy_status(&me, &state, copy(15, 1), None),
-            CopyStatus::TopicGone
+            classify_partition_copy(&me, &state, copy(15, 1), None),
+            PartitionCopyStatus::TopicGone
         );
-        state.recoveries.push(Recovery {
+        state.recoveries.push(QuorumRecovery {
             id: RecoveryId(1),
-            kept: LogPoint {
+            kept: RaftLogPosition {
                 index: RaftIndex(12),
-                ..LogPoint::default()
+                ..RaftLogPosition::default()
             },
         });
         assert_eq!(
-            copy_status(&me, &state, copy(11, 1), None),
-            CopyStatus::TopicGone
+            classify_partition_copy(&me, &state, copy(11, 1), None),
+            PartitionCopyStatus::TopicGone
         );
         assert_eq!(
-            copy_status(&me, &state, copy(15, 1), None),
-            CopyStatus::Stray
+            classify_partition_copy(&me, &state, copy(15, 1), None),
+            PartitionCopyStatus::Stray
         );
         let key = copy(15, 1).key;
         assert_eq!(
@@ -291,16 +299,16 @@ mod tests {
             StagingCleanup::Keep
         );
         let (new, next) = (
-            state.topic_id_at(RaftIndex(15)),
-            state.topic_id_at(RaftIndex(25)),
+            state.topic_id_for_raft_index(RaftIndex(15)),
+            state.topic_id_for_raft_index(RaftIndex(25)),
         );
         assert_eq!(
-            copy_status(&me, &state, copy(new.0, 1), None),
-            CopyStatus::TopicGone
+            classify_partition_copy(&me, &state, copy(new.0, 1), None),
+            PartitionCopyStatus::TopicGone
         );
         assert_eq!(
-            copy_status(&me, &state, copy(next.0, 1), None),
-            CopyStatus::Unknown
+            classify_partition_copy(&me, &state, copy(next.0, 1), None),
+            PartitionCopyStatus::Unknown
         );
     }
 
@@ -311,31 +319,34 @@ mod tests {
             move_id: MoveId(9),
             handoff_id: None,
         });
-        let end = EpochEnd::Completed {
+        let end = EpochEndCause::Completed {
             captured_end: Offset(7),
         };
-        let ended = EndedEpoch {
+        let ended = UnreclaimedEpoch {
             epoch: Epoch(1),
             owner: a.clone(),
             end,
         };
         let moved = state("b", 2, vec![ended.clone()]);
         assert_eq!(
-            copy_status(&a, &moved, copy(3, 1), None),
-            CopyStatus::Ended(ended)
-        );
-        assert_eq!(copy_status(&a, &moved, copy(3, 2), None), CopyStatus::Stray);
-        assert_eq!(
-            copy_status(&a, &moved, copy(3, 2), mark),
-            CopyStatus::Unknown
+            classify_partition_copy(&a, &moved, copy(3, 1), None),
+            PartitionCopyStatus::Ended(ended)
         );
         assert_eq!(
-            copy_status(&a, &moved, copy(3, 3), None),
-            CopyStatus::Unknown
+            classify_partition_copy(&a, &moved, copy(3, 2), None),
+            PartitionCopyStatus::Stray
         );
         assert_eq!(
-            copy_status(&node("b"), &moved, copy(3, 2), mark),
-            CopyStatus::Ours
+            classify_partition_copy(&a, &moved, copy(3, 2), mark),
+            PartitionCopyStatus::Unknown
+        );
+        assert_eq!(
+            classify_partition_copy(&a, &moved, copy(3, 3), None),
+            PartitionCopyStatus::Unknown
+        );
+        assert_eq!(
+            classify_partition_copy(&node("b"), &moved, copy(3, 2), mark),
+            PartitionCopyStatus::Ours
         );
     }
 
@@ -343,12 +354,12 @@ mod tests {
     fn a_topic_above_what_is_applied_is_not_gone() {
         let state = state("a", 1, vec![]);
         assert_eq!(
-            copy_status(&node("a"), &state, copy(19, 1), None),
-            CopyStatus::TopicGone
+            classify_partition_copy(&node("a"), &state, copy(19, 1), None),
+            PartitionCopyStatus::TopicGone
         );
         assert_eq!(
-            copy_status(&node("a"), &state, copy(21, 1), None),
-            CopyStatus::Unknown
+            classify_partition_copy(&node("a"), &state, copy(21, 1), None),
+            PartitionCopyStatus::Unknown
         );
     }
 
@@ -368,11 +379,11 @@ mod tests {
 
     #[test]
     fn an_ended_copy_is_saved_confirmed_and_served_elsewhere_before_it_goes() {
-        let end = EpochEnd::Promoted {
+        let end = EpochEndCause::Promoted {
             told_hwm: Offset(7),
         };
         let ended_by = |end| {
-            CopyStatus::Ended(EndedEpoch {
+            PartitionCopyStatus::Ended(UnreclaimedEpoch {
                 epoch: Epoch(1),
                 owner: node("a"),
                 end,
@@ -397,14 +408,18 @@ mod tests {
         };
         assert_eq!(next_reclaim_step(&ended, damaged), ReclaimStep::SetAside);
         // What has changed meanwhile counts, whatever was done.
-        let end = EpochEnd::Forgotten;
+        let end = EpochEndCause::Forgotten;
         let salvage = ReclaimStep::Salvage { end };
         assert_eq!(next_reclaim_step(&ended_by(end), done), salvage);
-        for now in [CopyStatus::Ours, CopyStatus::Unknown, CopyStatus::Stray] {
+        for now in [
+            PartitionCopyStatus::Ours,
+            PartitionCopyStatus::Unknown,
+            PartitionCopyStatus::Stray,
+        ] {
             assert_eq!(next_reclaim_step(&now, done), ReclaimStep::Stay);
         }
         // Of a topic that is gone nothing is saved, but it is confirmed all the same.
-        let gone = CopyStatus::TopicGone;
+        let gone = PartitionCopyStatus::TopicGone;
         assert_eq!(
             next_reclaim_step(&gone, ReclaimProgress::default()),
             ReclaimStep::Confirm

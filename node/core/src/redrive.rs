@@ -55,7 +55,7 @@ impl RedriveRecord {
 /// The progress report of a redrive that skips records which it cannot move. The redrive's runner bounds the lists.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
-pub struct Report {
+pub struct RedriveProgressReport {
     /// A node has begun this redrive, so a node that resumes it may find abandoned leases.
     pub has_begun: bool,
     /// Records moved, by destination topic.

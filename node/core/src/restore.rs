@@ -10,29 +10,30 @@
 
 use crate::ids::{ClusterId, CopyId, Epoch, NodeId, NodeIncarnation};
 use crate::meta::{Assignment, Member, MetaState};
-use crate::reclaim::{CopyStatus, copy_status};
+use crate::reclaim::{PartitionCopyStatus, classify_partition_copy};
 use alloc::sync::Arc;
 
 /// Whether a partition on the restored disk has moved away since, and was reclaimed on the original.
 #[must_use]
-pub fn moved_away(me: &NodeId, state: &MetaState, copy: CopyId) -> bool {
-    copy_status(me, state, copy, None) == CopyStatus::Stray
+pub fn partition_moved_since_backup(me: &NodeId, state: &MetaState, copy: CopyId) -> bool {
+    classify_partition_copy(me, state, copy, None) == PartitionCopyStatus::Stray
         && state
             .assignment(copy.key)
             .is_some_and(|now| copy.epoch < now.epoch)
 }
 
-/// The epoch under which a copy that has [`moved_away`] is served again: its partition has come back, and no other
+/// The epoch under which a copy that has [`partition_moved_since_backup`] is served again: its partition has come back, and no other
 /// disk has the records.
 #[must_use]
 pub fn epoch_if_moved_back(me: &NodeId, state: &MetaState, copy: CopyId) -> Option<Epoch> {
     let now = state.assignment(copy.key)?;
-    (now.owner == *me && restarts_empty(now) && now.born <= copy.epoch).then_some(now.epoch)
+    (now.owner == *me && missing_partition_starts_empty(now) && now.born <= copy.epoch)
+        .then_some(now.epoch)
 }
 
 /// Whether a partition that the restored disk lacks begins empty: no other node can still have its records.
 #[must_use]
-pub fn restarts_empty(assignment: &Assignment) -> bool {
+pub fn missing_partition_starts_empty(assignment: &Assignment) -> bool {
     assignment.ended.is_empty() && assignment.target.is_none()
 }
 
@@ -40,14 +41,14 @@ pub fn restarts_empty(assignment: &Assignment) -> bool {
 #[must_use]
 pub fn derive_cluster_id(original: Option<ClusterId>, name: &str) -> ClusterId {
     let original = original.map_or(0, |cluster| cluster.0);
-    let hash = crate::routing::hash(&[&original.to_le_bytes(), name.as_bytes()].concat());
+    let hash = crate::routing::stable_hash(&[&original.to_le_bytes(), name.as_bytes()].concat());
     ClusterId(hash.max(1))
 }
 
 /// Whether a disk of the cluster `own` may be salvaged into the cluster that reports the id `told`. Older releases
 /// report 0, and may be the original of a `renamed` cluster.
 #[must_use]
-pub fn may_salvage_into(own: Option<ClusterId>, renamed: bool, told: u64) -> bool {
+pub fn may_salvage_into_cluster(own: Option<ClusterId>, renamed: bool, told: u64) -> bool {
     match told {
         0 => !renamed,
         told => own.is_none_or(|own| own.0 == told),
@@ -65,7 +66,7 @@ impl Member {
 impl MetaState {
     /// Cuts restored metadata off from the original cluster, whose nodes may still run at the saved addresses. Neither
     /// nodes nor clients can reach a member until it registers again. `cluster` is the identity of the data directory.
-    pub fn detach_from_original(&mut self, cluster: Option<ClusterId>) {
+    pub fn detach_from_original_cluster(&mut self, cluster: Option<ClusterId>) {
         self.cluster = cluster.or(self.cluster);
         for member in self.members.values_mut() {
             let member = Arc::make_mut(member);
@@ -93,13 +94,13 @@ pub enum PeerContact {
 /// Whether a restored node may ask the addresses in its copy for the leader. A call to the original's own address
 /// shows that the copy has taken the original's place.
 #[must_use]
-pub fn may_ask_saved_addresses(at_saved_address: bool, called: PeerContact) -> bool {
+pub fn may_contact_saved_peers(at_saved_address: bool, called: PeerContact) -> bool {
     at_saved_address && called != PeerContact::Nothing
 }
 
 /// What a node finds in its data directory when it starts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Startup {
+pub struct DataDirStartupState {
     /// The directory is a restored copy.
     pub restored: bool,
     /// The node's log names no other voter.
@@ -121,7 +122,7 @@ pub enum RaftStartMode {
     Refuse,
 }
 
-impl Startup {
+impl DataDirStartupState {
     /// Decides how the node enters Raft. A sole voter listens for other nodes first.
     #[must_use]
     pub const fn raft_start_mode(self, heard: PeerContact) -> RaftStartMode {

@@ -11,8 +11,8 @@ pub use crate::defaults::CLOCK_JUMP_MS;
 use crate::fanout::{self, Cursor};
 pub use crate::ids::BootTime;
 use crate::ids::{Offset, WallMs};
-use crate::leases::Policy;
-use crate::meta::Child;
+use crate::leases::DeliveryPolicy;
+use crate::meta::AttachedChildTopic;
 use alloc::sync::Arc;
 use serde::{Deserialize, Serialize};
 
@@ -107,7 +107,7 @@ pub struct Expiring {
 
 /// An unfinished record is reported once it keeps this many acked bytes on disk. A partition should shrink below this
 /// size.
-pub const PINNED_WARN_BYTES: u64 = 64 << 20;
+pub const UNDELETABLE_ACKED_WARN_BYTES: u64 = 64 << 20;
 /// A partition that is written to waits for this many deletable bytes, or for [`DELETE_WAIT_MS`]. Deleting costs a new
 /// segment.
 const DELETE_BYTES: u64 = 8 << 20;
@@ -118,27 +118,31 @@ const DELETE_WAIT_MS: u64 = 60_000;
 /// An owner that is cut off may not know of a child. So `frontier` covers only records that were stored before a
 /// barrier, and the `children` are read after it.
 #[must_use]
-pub fn deletable_end(frontier: Offset, cursors: &[Cursor], children: &[Arc<Child>]) -> Offset {
+pub fn deletable_end_offset(
+    frontier: Offset,
+    cursors: &[Cursor],
+    children: &[Arc<AttachedChildTopic>],
+) -> Offset {
     fanout::first_offset_needed_by_children(cursors, children)
         .map_or(frontier, |held| held.min(frontier))
 }
 
 /// Whether deletable records are deleted now. A quiet partition has had no append since the last look.
 #[must_use]
-pub const fn is_time_to_delete(bytes: u64, is_quiet: bool, waited_ms: u64) -> bool {
+pub const fn should_delete_acked_now(bytes: u64, is_quiet: bool, waited_ms: u64) -> bool {
     is_quiet || bytes >= DELETE_BYTES || waited_ms >= DELETE_WAIT_MS
 }
 
 /// Estimates the bytes of the `acked` records among `records` that take `bytes` in total.
 #[must_use]
-pub fn pinned_bytes(bytes: u64, acked: u64, records: u64) -> u64 {
+pub fn estimate_acked_bytes(bytes: u64, acked: u64, records: u64) -> u64 {
     (u128::from(bytes) * u128::from(acked.min(records)) / u128::from(records.max(1))) as u64
 }
 
 /// Records that were stored and due before this time have expired. The log does not know that a FIFO queue's delay was
 /// raised, so the present delay comes on top.
 #[must_use]
-pub fn expired_before(policy: &Policy, now: WallMs, retention_ms: u64) -> WallMs {
+pub fn expiry_cutoff_time(policy: &DeliveryPolicy, now: WallMs, retention_ms: u64) -> WallMs {
     let kept_ms = retention_ms.saturating_add(policy.queue_delay_ms.unwrap_or(0));
     WallMs(now.0.saturating_sub(kept_ms))
 }
@@ -149,14 +153,14 @@ mod tests {
 
     #[test]
     fn a_message_of_a_fifo_queue_does_not_expire_before_a_raised_delay_is_over() {
-        let policy = Policy {
+        let policy = DeliveryPolicy {
             queue_delay_ms: Some(900_000),
-            ..Policy::default()
+            ..DeliveryPolicy::default()
         };
         let sent = WallMs(1_000_000);
         let due = policy.due_time(None, Some(sent)).unwrap();
-        assert!(expired_before(&policy, due, 60_000) < sent);
-        assert!(expired_before(&Policy::default(), due, 60_000) > sent);
+        assert!(expiry_cutoff_time(&policy, due, 60_000) < sent);
+        assert!(expiry_cutoff_time(&DeliveryPolicy::default(), due, 60_000) > sent);
     }
 
     #[test]

@@ -14,7 +14,7 @@ use alloc::vec::Vec;
 /// The one hash: FNV-1a over the bytes, 64 bits, then the finaliser of MurmurHash3 (two rounds of
 /// xor-shift and multiply), because FNV alone leaves the high bits of short keys poorly mixed.
 #[must_use]
-pub fn hash(bytes: &[u8]) -> u64 {
+pub fn stable_hash(bytes: &[u8]) -> u64 {
     let mut hash = 0xcbf2_9ce4_8422_2325_u64;
     for byte in bytes {
         hash ^= u64::from(*byte);
@@ -38,9 +38,9 @@ fn bucket(hash: u64, buckets: u32) -> u32 {
 /// # Panics
 /// When `partitions` is 0.
 #[must_use]
-pub fn partition_of(key: &[u8], partitions: u32) -> PartitionIndex {
+pub fn partition_for_key(key: &[u8], partitions: u32) -> PartitionIndex {
     assert!(partitions > 0, "a topic has partitions");
-    PartitionIndex(bucket(hash(key), partitions))
+    PartitionIndex(bucket(stable_hash(key), partitions))
 }
 
 /// The shard that owns a partition on a node with `shards` shards: the hash of topic incarnation
@@ -49,17 +49,17 @@ pub fn partition_of(key: &[u8], partitions: u32) -> PartitionIndex {
 /// # Panics
 /// When `shards` is 0.
 #[must_use]
-pub fn shard_of(key: PartitionKey, shards: u32) -> ShardIndex {
+pub fn shard_for_partition(key: PartitionKey, shards: u32) -> ShardIndex {
     assert!(shards > 0, "a node has shards");
     let mut bytes = [0; 12];
     bytes[..8].copy_from_slice(&key.topic.0.to_le_bytes());
     bytes[8..].copy_from_slice(&key.partition.0.to_le_bytes());
-    ShardIndex(bucket(hash(&bytes), shards))
+    ShardIndex(bucket(stable_hash(&bytes), shards))
 }
 
 /// How a producer ties a record to a partition.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Affinity<'a> {
+pub enum PartitionAffinity<'a> {
     /// The producer named the partition.
     Pinned(PartitionIndex),
     /// The record's key selects the partition.
@@ -70,7 +70,7 @@ pub enum Affinity<'a> {
 
 /// Where a record goes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Route {
+pub enum RecordDestination {
     /// Straight into this partition, which is owned here and open.
     Append(PartitionIndex),
     /// Into the ingress WAL, for this partition.
@@ -89,7 +89,7 @@ pub enum Route {
 
 /// Bytes of records without a key after which the next partition takes over: enough for large group
 /// commits, and few enough that partitions fill evenly.
-pub const STICKY_BYTES: u64 = 1 << 20;
+pub const STICKY_PARTITION_MAX_BYTES: u64 = 1 << 20;
 
 /// A shard counts as having no producer after this many rounds of partition rotation in which it took no turn.
 const IDLE_ROUNDS: u64 = 4;
@@ -103,18 +103,18 @@ pub struct StickyPartition {
 
 impl StickyPartition {
     /// Adds bytes to the sticky partition's count that were not counted when their records were routed.
-    pub const fn add(&mut self, bytes: u64) {
+    pub const fn add_routed_bytes(&mut self, bytes: u64) {
         self.bytes += bytes;
     }
 
     /// Makes the next unkeyed records go to the next partition.
     pub fn force_rotation(&mut self) {
-        self.bytes = self.bytes.max(STICKY_BYTES);
+        self.bytes = self.bytes.max(STICKY_PARTITION_MAX_BYTES);
     }
 }
 
 /// An open partition of this node, and its shard.
-pub type Candidate = (PartitionIndex, ShardIndex);
+pub type OpenLocalPartition = (PartitionIndex, ShardIndex);
 
 /// Round-robin state for a topic's unkeyed records: when each shard and partition last had a turn. A node's shards
 /// share it.
@@ -135,14 +135,14 @@ impl PartitionRotation {
         &mut self,
         shard: ShardIndex,
         shards: u32,
-        open: &[Candidate],
+        open: &[OpenLocalPartition],
     ) -> PartitionIndex {
         let is_new = self.by_shard.insert(shard, self.count).is_none();
         let is_idle = |other| {
             let last = self.by_shard.get(&other);
             !is_new && last.is_none_or(|last| self.count - last > IDLE_ROUNDS * u64::from(shards))
         };
-        let rank = |&&(partition, at): &&Candidate| {
+        let rank = |&&(partition, at): &&OpenLocalPartition| {
             (
                 at != shard && !is_idle(at),
                 self.by_partition.get(&partition),
@@ -171,80 +171,85 @@ pub struct RouteContext<'a> {
     /// the owner's lease if it needs one.
     pub open: &'a dyn Fn(PartitionIndex) -> bool,
     /// Calls [`PartitionRotation::next_partition`] with these partitions, under the node's lock.
-    pub take_turn: &'a dyn Fn(&[Candidate]) -> PartitionIndex,
+    pub take_turn: &'a dyn Fn(&[OpenLocalPartition]) -> PartitionIndex,
 }
 
 impl RouteContext<'_> {
     /// Routes one record, or one batch of `bytes` bytes without keys.
     #[must_use]
-    pub fn route(&self, affinity: Affinity<'_>, bytes: u64, sticky: &mut StickyPartition) -> Route {
+    pub fn route_record(
+        &self,
+        affinity: PartitionAffinity<'_>,
+        bytes: u64,
+        sticky: &mut StickyPartition,
+    ) -> RecordDestination {
         match affinity {
-            Affinity::Pinned(partition) => self.pinned(partition),
-            Affinity::Keyed(key) => self.keyed(key),
-            Affinity::Any => self.any(bytes, sticky),
+            PartitionAffinity::Pinned(partition) => self.pinned(partition),
+            PartitionAffinity::Keyed(key) => self.keyed(key),
+            PartitionAffinity::Any => self.any(bytes, sticky),
         }
     }
 
-    /// As [`Self::route`], but avoids the partitions that are `steered` here. Diverting never causes a refusal: a
+    /// As [`Self::route_record`], but avoids the partitions that are `steered` here. Diverting never causes a refusal: a
     /// record keeps its route if there is no other partition, or no WAL space to reach one.
     #[must_use]
     pub fn route_avoiding_steered(
         &self,
         steered: impl Fn(PartitionIndex) -> Option<Steer>,
         wal_has_room: impl FnOnce() -> bool,
-        affinity: Affinity<'_>,
+        affinity: PartitionAffinity<'_>,
         bytes: u64,
         sticky: &mut StickyPartition,
-    ) -> Route {
-        let route = self.route(affinity, bytes, sticky);
-        let Route::Append(partition) = route else {
+    ) -> RecordDestination {
+        let route = self.route_record(affinity, bytes, sticky);
+        let RecordDestination::Append(partition) = route else {
             return route;
         };
         let hash = match (affinity, steered(partition)) {
-            (Affinity::Any, Some(_)) => hash(&sticky.bytes.to_le_bytes()),
-            (Affinity::Keyed(key), Some(Steer::All)) => hash(key),
+            (PartitionAffinity::Any, Some(_)) => stable_hash(&sticky.bytes.to_le_bytes()),
+            (PartitionAffinity::Keyed(key), Some(Steer::All)) => stable_hash(key),
             _ => return route,
         };
         let (here, mut elsewhere): (Vec<_>, Vec<_>) =
-            stable_partitions(self.state, self.topic).partition(|p| self.is_open(*p));
+            live_unmoving_partitions(self.state, self.topic).partition(|p| self.is_open(*p));
         elsewhere.retain(|p| self.topic.partitions[p.0 as usize].owner != *self.node);
         let by_wal = || {
             pick(&elsewhere, hash)
                 .filter(|_| wal_has_room())
-                .map(|partition| Route::Wal {
+                .map(|partition| RecordDestination::Wal {
                     partition,
                     pinned: false,
                 })
         };
         pick(&here, hash)
-            .map(Route::Append)
+            .map(RecordDestination::Append)
             .or_else(by_wal)
             .unwrap_or(route)
     }
 
-    fn pinned(&self, partition: PartitionIndex) -> Route {
+    fn pinned(&self, partition: PartitionIndex) -> RecordDestination {
         let partitions = self.partitions();
         if partition.0 >= partitions {
-            return Route::UnknownPartition { partitions };
+            return RecordDestination::UnknownPartition { partitions };
         }
         if self.is_open(partition) {
-            return Route::Append(partition);
+            return RecordDestination::Append(partition);
         }
-        Route::Wal {
+        RecordDestination::Wal {
             partition,
             pinned: true,
         }
     }
 
-    fn keyed(&self, key: &[u8]) -> Route {
-        let hash = hash(key);
+    fn keyed(&self, key: &[u8]) -> RecordDestination {
+        let hash = stable_hash(key);
         let partition = PartitionIndex(bucket(hash, self.partitions()));
         if self.is_open(partition) {
-            return Route::Append(partition);
+            return RecordDestination::Append(partition);
         }
         let owner = &self.topic.partitions[partition.0 as usize].owner;
         if owner != self.node && self.state.is_alive(owner) {
-            return Route::Wal {
+            return RecordDestination::Wal {
                 partition,
                 pinned: false,
             };
@@ -255,22 +260,22 @@ impl RouteContext<'_> {
             &self.all().filter(|p| self.is_open(*p)).collect::<Vec<_>>(),
             hash,
         ) {
-            Some(sibling) => Route::Append(sibling),
-            None => Route::Wal {
-                partition: live_sibling(self.state, self.topic, partition, hash)
+            Some(sibling) => RecordDestination::Append(sibling),
+            None => RecordDestination::Wal {
+                partition: pick_other_live_partition(self.state, self.topic, partition, hash)
                     .unwrap_or(partition),
                 pinned: false,
             },
         }
     }
 
-    fn any(&self, bytes: u64, sticky: &mut StickyPartition) -> Route {
-        if sticky.bytes < STICKY_BYTES
+    fn any(&self, bytes: u64, sticky: &mut StickyPartition) -> RecordDestination {
+        if sticky.bytes < STICKY_PARTITION_MAX_BYTES
             && let Some(at) = sticky.at
             && self.is_open(at)
         {
             sticky.bytes += bytes;
-            return Route::Append(at);
+            return RecordDestination::Append(at);
         }
         let mut open: Vec<PartitionIndex> = self.all().filter(|p| self.is_open(*p)).collect();
         if open.is_empty() {
@@ -280,23 +285,23 @@ impl RouteContext<'_> {
         open.sort_by_key(|p| *p < first);
         let open = open
             .into_iter()
-            .map(|p| (p, shard_of(self.key(p), self.shards)));
+            .map(|p| (p, shard_for_partition(self.key(p), self.shards)));
         let partition = (self.take_turn)(&open.collect::<Vec<_>>());
         *sticky = StickyPartition {
             at: Some(partition),
             bytes,
         };
-        Route::Append(partition)
+        RecordDestination::Append(partition)
     }
 
     /// No partition is open here, so any with a living owner will do. That includes a frozen local one.
-    fn any_by_wal(&self, bytes: u64, sticky: &mut StickyPartition) -> Route {
+    fn any_by_wal(&self, bytes: u64, sticky: &mut StickyPartition) -> RecordDestination {
         let alive = |p: &PartitionIndex| {
             self.state
                 .is_alive(&self.topic.partitions[p.0 as usize].owner)
         };
         let stays = |at: &PartitionIndex| {
-            sticky.bytes < STICKY_BYTES && at.0 < self.partitions() && alive(at)
+            sticky.bytes < STICKY_PARTITION_MAX_BYTES && at.0 < self.partitions() && alive(at)
         };
         let partition = sticky.at.filter(stays).unwrap_or_else(|| {
             let mut choice: Vec<_> = self.all().filter(alive).collect();
@@ -307,8 +312,8 @@ impl RouteContext<'_> {
             self.next_of(&choice, sticky)
         });
         sticky.at = Some(partition);
-        sticky.add(bytes);
-        Route::Wal {
+        sticky.add_routed_bytes(bytes);
+        RecordDestination::Wal {
             partition,
             pinned: false,
         }
@@ -318,7 +323,7 @@ impl RouteContext<'_> {
     fn next_of(&self, choice: &[PartitionIndex], sticky: &StickyPartition) -> PartitionIndex {
         let next = match sticky.at {
             Some(last) => choice.iter().copied().find(|p| *p > last),
-            None => pick(choice, hash(&self.shard.0.to_le_bytes())),
+            None => pick(choice, stable_hash(&self.shard.0.to_le_bytes())),
         };
         next.unwrap_or(choice[0])
     }
@@ -356,7 +361,7 @@ fn pick(from: &[PartitionIndex], hash: u64) -> Option<PartitionIndex> {
 
 /// The partitions that can take records diverted from a moving partition: they are not moving, and their owners are
 /// alive.
-pub fn stable_partitions<'a>(
+pub fn live_unmoving_partitions<'a>(
     state: &'a MetaState,
     topic: &'a Topic,
 ) -> impl Iterator<Item = PartitionIndex> + 'a {
@@ -369,7 +374,7 @@ pub fn stable_partitions<'a>(
 /// Another partition of the topic whose owner is alive, chosen by `hash`; for records whose
 /// partition's owner is dead.
 #[must_use]
-pub fn live_sibling(
+pub fn pick_other_live_partition(
     state: &MetaState,
     topic: &Topic,
     not: PartitionIndex,

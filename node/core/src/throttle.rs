@@ -15,8 +15,8 @@
 //! normal priority for a while when copies fall far below their allowed rate.
 
 use alloc::collections::VecDeque;
-use peak::{Constraint, PeakCopyRate};
-use queue::IoQueueDepth;
+use peak::{CopyRateConstraint, PeakCopyRate};
+use queue::CopyIoDepthTuner;
 
 mod limits;
 mod peak;
@@ -24,13 +24,14 @@ mod queue;
 mod wait_budget;
 
 pub use limits::{
-    IN_FLIGHT_IDLE_BYTES, IN_FLIGHT_LOADED_MAX_BYTES, IN_FLIGHT_MIN_BYTES, IN_FLIGHT_STEP_BYTES,
-    Limits, WINDOW_MS, Window, disk_request_bytes,
+    BUSY_COPY_IN_FLIGHT_MAX_BYTES, COPY_IN_FLIGHT_MIN_BYTES, COPY_IN_FLIGHT_STEP_BYTES,
+    CopyThrottleLimits, IDLE_COPY_IN_FLIGHT_BYTES, THROTTLE_WINDOW_MS, ThrottleWindowStats,
+    disk_request_bytes,
 };
-pub use wait_budget::WaitBudget;
+pub use wait_budget::CopyWaitBudget;
 
 /// Fewest client calls in a window for its p99 to be meaningful.
-pub const SAMPLES_MIN: u64 = 20;
+pub const LATENCY_SAMPLES_MIN: u64 = 20;
 /// How many measurement windows without partition copies make up the baseline latency.
 const BASELINE_WINDOWS: usize = 16;
 /// Measurement windows whose median p99 is compared with the baseline, so that a single outlier is ignored.
@@ -87,7 +88,7 @@ const _: () = {
     );
     assert!(PROBE_EVERY_WINDOWS > 200 * PROBE_WINDOWS);
     assert!(
-        queue::SHORTER_BACKOFF_WINDOWS >= 4 * RECENT_WINDOWS as u32,
+        queue::DEPTH_DECREASE_BACKOFF_WINDOWS >= 4 * RECENT_WINDOWS as u32,
         "a try costs some windows"
     );
     assert!(BOOST_WINDOWS >= 10 * STARVED_WINDOWS);
@@ -98,7 +99,7 @@ const _: () = {
 
 /// The throttle's state machine. Each node has one.
 #[derive(Clone, Debug, Default)]
-pub struct AdaptiveThrottle {
+pub struct AdaptiveCopyThrottle {
     /// The p99 of recent windows without copies.
     baseline_p99s_us: VecDeque<u64>,
     /// The p99 of recent windows with copies.
@@ -108,7 +109,7 @@ pub struct AdaptiveThrottle {
     /// The current rate limit in bytes/s; `None` means unlimited.
     limit: Option<u64>,
     /// The limit on in-flight bytes.
-    queue: IoQueueDepth,
+    queue: CopyIoDepthTuner,
     /// The estimate of the unthrottled copy rate.
     peak: PeakCopyRate,
     /// During a probe of the peak copy rate: the windows left, and the highest rate so far.
@@ -135,38 +136,38 @@ pub struct AdaptiveThrottle {
     overridden: bool,
 }
 
-impl AdaptiveThrottle {
+impl AdaptiveCopyThrottle {
     /// The clients' p99 without copies, once measured.
     #[must_use]
-    pub fn baseline_us(&self) -> Option<u64> {
+    pub fn baseline_p99_us(&self) -> Option<u64> {
         median(&self.baseline_p99s_us)
     }
 
     /// Whether to end the current window early, given its client calls and copied bytes so far. Client load that
     /// starts during an unlimited copy should not suffer it for a whole window.
     #[must_use]
-    pub fn ends_window_early(&self, samples: u64, copied_bytes: u64) -> bool {
-        self.queue.is_idle()
+    pub fn should_end_window_early(&self, samples: u64, copied_bytes: u64) -> bool {
+        self.queue.clients_are_idle()
             && self.calibrating_windows == 0
-            && samples >= SAMPLES_MIN
+            && samples >= LATENCY_SAMPLES_MIN
             && copied_bytes > 0
     }
 
     /// Takes a finished window's measurements and returns the copy limits for the next window.
-    pub fn step(&mut self, window: Window) -> Limits {
-        let protecting = Limits::protects_foreground(self.in_flight_bytes());
+    pub fn compute_next_limits(&mut self, window: ThrottleWindowStats) -> CopyThrottleLimits {
+        let protecting = CopyThrottleLimits::yields_to_client_io(self.in_flight_bytes());
         // Copies that fall back to normal priority after starvation say nothing about the peak copy rate either.
         let competing = !self.low_priority && self.boost_windows == 0;
         let constraint = match self.limit {
-            Some(_) => Constraint::Rate,
-            None if protecting || !competing => Constraint::QueueOrCpu,
-            None => Constraint::None,
+            Some(_) => CopyRateConstraint::Rate,
+            None if protecting || !competing => CopyRateConstraint::QueueOrCpu,
+            None => CopyRateConstraint::None,
         };
-        if core::mem::take(&mut self.overridden) || window.elapsed_ms < WINDOW_MS {
+        if core::mem::take(&mut self.overridden) || window.elapsed_ms < THROTTLE_WINDOW_MS {
             // The window was partly under an operator's setting, or is too short to measure a rate.
-            self.peak.skip();
+            self.peak.skip_window();
         } else {
-            self.peak.learn(window, constraint);
+            self.peak.raise_from_window(window, constraint);
         }
         self.doubt_low_peak(window);
         let bytes_per_s = self.rate(window);
@@ -179,14 +180,18 @@ impl AdaptiveThrottle {
     ///
     /// Returns the limits to use if the throttle becomes adaptive again: those for a copy that
     /// starts after a pause.
-    pub fn observe(&mut self, window: Window, unlimited: bool) -> Limits {
+    pub fn record_overridden_window(
+        &mut self,
+        window: ThrottleWindowStats,
+        unlimited: bool,
+    ) -> CopyThrottleLimits {
         if unlimited {
-            self.peak.learn_unlimited(window);
-            if self.peak.has_full_sample() {
+            self.peak.update_from_unlimited_window(window);
+            if self.peak.has_enough_samples() {
                 (self.peak_known, self.since_probe) = (true, 0);
             }
         } else {
-            self.peak.skip();
+            self.peak.skip_window();
         }
         self.overridden = true;
         let has_foreground = self.record_baseline(window);
@@ -196,8 +201,8 @@ impl AdaptiveThrottle {
         self.limits(bytes_per_s)
     }
 
-    fn limits(&self, bytes_per_s: Option<u64>) -> Limits {
-        Limits {
+    fn limits(&self, bytes_per_s: Option<u64>) -> CopyThrottleLimits {
+        CopyThrottleLimits {
             bytes_per_s,
             in_flight_max_bytes: self.in_flight_bytes(),
             low_priority: self.low_priority,
@@ -206,8 +211,8 @@ impl AdaptiveThrottle {
 
     /// Returns whether the window had enough client calls. If so, and nothing was copied or removed, adds its p99 to
     /// the baseline.
-    fn record_baseline(&mut self, window: Window) -> bool {
-        let has_foreground = window.samples >= SAMPLES_MIN;
+    fn record_baseline(&mut self, window: ThrottleWindowStats) -> bool {
+        let has_foreground = window.samples >= LATENCY_SAMPLES_MIN;
         if has_foreground && window.copied_bytes == 0 && !window.removing {
             push_bounded(&mut self.baseline_p99s_us, window.p99_us, BASELINE_WINDOWS);
         }
@@ -217,25 +222,25 @@ impl AdaptiveThrottle {
     fn in_flight_bytes(&self) -> u64 {
         match self.probing {
             // The peak copy rate can be measured only at the highest I/O depth.
-            Some(_) => IN_FLIGHT_IDLE_BYTES,
+            Some(_) => IDLE_COPY_IN_FLIGHT_BYTES,
             None => self.queue.bytes,
         }
     }
 
     /// Decides whether copy threads run at low priority in the next window.
-    fn decide_priority(&mut self, window: Window) -> bool {
+    fn decide_priority(&mut self, window: ThrottleWindowStats) -> bool {
         if self.boost_windows > 0 {
             self.boost_windows -= 1;
-            return self.boost_windows == 0 && window.samples >= SAMPLES_MIN;
+            return self.boost_windows == 0 && window.samples >= LATENCY_SAMPLES_MIN;
         }
         // The peak copy rate can be measured only at normal thread priority.
-        if window.samples < SAMPLES_MIN || self.probing.is_some() {
+        if window.samples < LATENCY_SAMPLES_MIN || self.probing.is_some() {
             self.starved_windows = 0;
             return false;
         }
         // A window without copied bytes may have had no copy, so it is no sign of starvation.
         if window.copied_bytes > 0 {
-            let starved = window.copied_per_s() < self.floor() / 4;
+            let starved = window.copied_bytes_per_s() < self.floor() / 4;
             self.starved_windows = if starved { self.starved_windows + 1 } else { 0 };
         }
         if self.starved_windows == STARVED_WINDOWS {
@@ -244,25 +249,25 @@ impl AdaptiveThrottle {
         self.boost_windows == 0
     }
 
-    fn rate(&mut self, window: Window) -> Option<u64> {
+    fn rate(&mut self, window: ThrottleWindowStats) -> Option<u64> {
         let has_foreground = self.record_baseline(window);
         self.queue
-            .tick(has_foreground && window.copied_bytes > 0 && self.limit.is_some());
+            .count_down_backoffs(has_foreground && window.copied_bytes > 0 && self.limit.is_some());
         if window.copied_bytes == 0 {
             // A copy that ended during a probe still gives the peak copy rate, if it was large enough.
             let max = self.probing.take().map_or(0, |(_, max)| max);
-            self.peak_known |= max / 1_000 * WINDOW_MS >= PROBE_MIN_BYTES;
+            self.peak_known |= max / 1_000 * THROTTLE_WINDOW_MS >= PROBE_MIN_BYTES;
             return self.between_copies(has_foreground);
         }
         if let Some((limit, _)) = self.last_limit.take() {
             self.limit = Some(limit);
         }
-        let copied_per_s = window.copied_per_s();
+        let copied_per_s = window.copied_bytes_per_s();
         if !has_foreground {
             // Without client load, an unfinished measurement of the peak copy rate is abandoned and later starts over.
             self.probing = None;
             self.clear_recent();
-            self.queue.mark_idle();
+            self.queue.note_no_client_load();
             self.increase();
             return self.limit;
         }
@@ -275,14 +280,14 @@ impl AdaptiveThrottle {
             }
             return self.limit;
         }
-        let Some(baseline) = self.baseline_us() else {
+        let Some(baseline) = self.baseline_p99_us() else {
             self.calibrating_windows = CALIBRATION_WINDOWS;
-            self.queue.set_sufficient(self.queue.sufficient_bytes);
+            self.queue.set_sufficient_depth(self.queue.sufficient_bytes);
             self.clear_recent();
             self.limit = Some(FLOOR_BYTES_PER_S);
             return self.limit;
         };
-        if self.queue.mark_loaded() {
+        if self.queue.note_client_load() {
             return self.foreground_started();
         }
         if self.step_probe(copied_per_s) {
@@ -324,7 +329,7 @@ impl AdaptiveThrottle {
 
     /// Throttles copies harder, because the clients' p99 is `now` instead of `baseline`.
     fn decrease(&mut self, baseline: u64, now: u64, copied_per_s: u64) {
-        if self.queue.fall_back() {
+        if self.queue.revert_to_sufficient_depth() {
             // The effect of the shorter disk queue shows in the next windows. If a rate limit is set, the longer disk
             // queue served a rate that the shorter one cannot reach, so lower that too.
             self.clear_recent();
@@ -351,7 +356,7 @@ impl AdaptiveThrottle {
     fn shorten_queue(&mut self) -> bool {
         let reached =
             self.at_floor() && self.best_rate().is_some() && self.reaches(REACHED_PERCENT);
-        let shorter = reached && self.queue.shorten();
+        let shorter = reached && self.queue.try_decrease_depth();
         if shorter {
             self.clear_recent();
         }
@@ -378,7 +383,7 @@ impl AdaptiveThrottle {
             return false;
         };
         let below_floor = self.limit.is_none_or(|limit| limit <= self.floor());
-        let longer = self.queue.lengthen(best_rate, below_floor);
+        let longer = self.queue.try_increase_depth(best_rate, below_floor);
         if longer {
             self.clear_recent();
         }
@@ -390,7 +395,7 @@ impl AdaptiveThrottle {
         let longer = self.limit.is_none()
             && self
                 .best_rate()
-                .is_some_and(|best_rate| self.queue.double(best_rate));
+                .is_some_and(|best_rate| self.queue.try_double_depth(best_rate));
         if longer {
             self.clear_recent();
         }
@@ -400,7 +405,7 @@ impl AdaptiveThrottle {
     /// Drops to the guaranteed copy rate, if it is known, because client load has started during a copy.
     fn foreground_started(&mut self) -> Option<u64> {
         self.clear_recent();
-        self.peak_known |= self.peak.has_full_sample();
+        self.peak_known |= self.peak.has_enough_samples();
         if self.peak_known {
             let floor = self.floor();
             self.limit = Some(self.limit.map_or(floor, |limit| limit.min(floor)));
@@ -418,9 +423,9 @@ impl AdaptiveThrottle {
     /// because a whole window passes before any correction. The last sufficient disk queue length is kept.
     fn between_copies(&mut self, has_foreground: bool) -> Option<u64> {
         if has_foreground {
-            self.queue.set_sufficient(self.queue.sufficient_bytes);
+            self.queue.set_sufficient_depth(self.queue.sufficient_bytes);
         } else {
-            self.queue.mark_idle();
+            self.queue.note_no_client_load();
         }
         self.clear_recent();
         if self.calibrating_windows > 0 {
@@ -447,10 +452,10 @@ impl AdaptiveThrottle {
     /// Measures the peak copy rate again when a large copy begins under a low estimate. That estimate may stem from
     /// small partitions or short tails, which wait for syncs and round trips. Source and target see the same
     /// beginning, and their probes are long enough to overlap.
-    fn doubt_low_peak(&mut self, window: Window) {
+    fn doubt_low_peak(&mut self, window: ThrottleWindowStats) {
         let is_long = window.longest_range_bytes >= crate::defaults::SMALL_PARTITION_BYTES;
         let begins = !core::mem::replace(&mut self.had_long_range, is_long) && is_long;
-        let is_low = self.peak.bytes_per_s() / 1_000 * WINDOW_MS < PROBE_MIN_BYTES;
+        let is_low = self.peak.bytes_per_s() / 1_000 * THROTTLE_WINDOW_MS < PROBE_MIN_BYTES;
         if begins && is_low && self.peak_known {
             self.probing = Some((PROBE_WINDOWS + 1, 0));
         }
@@ -472,7 +477,7 @@ impl AdaptiveThrottle {
         };
         self.probing = (left > 0).then_some((left, max));
         if left == 0 {
-            self.peak.set(max);
+            self.peak.replace_estimate(max);
             (self.peak_known, self.since_probe) = (true, 0);
             self.queue.reset_trials();
         }

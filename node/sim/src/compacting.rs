@@ -219,7 +219,7 @@ impl Feature for Model {
                     .owner
                     .table
                     .leases
-                    .unfinished_runs(OffsetRange {
+                    .unfinished_ranges(OffsetRange {
                         from: first.base,
                         to: end,
                     });

@@ -9,7 +9,9 @@ use crate::disk::{Record, Segments};
 use crate::mutation::Mutation;
 use crate::partition::{End, Event, Partition, START};
 use crate::search::{Feature, Found, Offers, Suite, search};
-use narad_core::dedup::{AdmitError, AdmittedBatch, DedupTable, EXPIRY_GRACE_MS, Id};
+use narad_core::dedup::{
+    AdmitError, AdmittedBatch, DedupTable, EXPIRY_GRACE_MS, TimestampedIdHash,
+};
 use narad_core::ids::{Offset, WallMs};
 use std::collections::{BTreeSet, VecDeque};
 
@@ -27,8 +29,8 @@ fn time(tick: u32) -> WallMs {
     WallMs(START.0 + u64::from(tick) * TICK_MS)
 }
 
-fn id_of(record: Record) -> Id {
-    Id {
+fn id_of(record: Record) -> TimestampedIdHash {
+    TimestampedIdHash {
         fingerprint: [(record / ID).into(), 0],
         accepted: time(record % ID),
     }
@@ -189,20 +191,20 @@ impl Model {
         let since = DedupTable::window_start(oldest, WINDOW_MS);
         match &self.table {
             Some(table)
-                if table.is_complete_since(since)
+                if table.has_all_ids_since(since)
                     || self.partition.is_off(Mutation::IdsNotReadAgain) => {}
-            Some(table) if !table.is_idle() => return None,
+            Some(table) if !table.has_no_pending_append() => return None,
             _ => self.load(WallMs(since.0 - EXPIRY_GRACE_MS).min(self.window_start())),
         }
         let queued = self.writing.iter().flat_map(|(_, slots, _)| slots);
         let base = self.partition.owner.copy.end()
             + queued.filter(|(_, is_repeat)| !is_repeat).count() as u64;
         let table = self.table.as_mut()?;
-        let admitted = table.admit(&ids, Offset(base), WINDOW_MS, true);
+        let admitted = table.deduplicate_batch(&ids, Offset(base), WINDOW_MS, true);
         if call.is_dispatched {
-            table.note_arrival(oldest, now);
+            table.pause_expiry_if_late(oldest, now);
         }
-        table.expire(now, WINDOW_MS, false, 2 * ids.len());
+        table.expire_old_ids(now, WINDOW_MS, false, 2 * ids.len());
         Some(admitted.map(|(slots, ticket)| {
             let slots = slots.iter().map(|slot| (slot.offset, slot.is_duplicate));
             (slots.collect(), ticket)
@@ -397,7 +399,7 @@ impl Feature for Model {
             Action::Tick => {
                 self.tick += 1;
                 if let Some(table) = &mut self.table {
-                    table.expire(time(self.tick), WINDOW_MS, false, usize::MAX);
+                    table.expire_old_ids(time(self.tick), WINDOW_MS, false, usize::MAX);
                 }
             }
             Action::Trim => self.trim(),

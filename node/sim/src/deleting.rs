@@ -13,8 +13,8 @@ use crate::search::{Feature, Found, Offers, Suite, search};
 use narad_core::fanout::{self, Cursor};
 use narad_core::ids::{AttachEpoch, Offset, PartitionIndex, TopicId};
 use narad_core::leases::Settle;
-use narad_core::meta::Child;
-use narad_core::retention::deletable_end;
+use narad_core::meta::AttachedChildTopic;
+use narad_core::retention::deletable_end_offset;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
@@ -79,7 +79,7 @@ enum Action {
 struct Topic {
     delete_acked: bool,
     feed_only: bool,
-    children: Vec<Arc<Child>>,
+    children: Vec<Arc<AttachedChildTopic>>,
 }
 
 impl Topic {
@@ -120,11 +120,11 @@ impl Model {
     fn attach(&mut self, is_answered: bool) {
         let (id, hwm) = (self.owed.len() as u64 + 1, self.hwm());
         self.owed.push((hwm, hwm));
-        self.committed.children.push(Arc::new(Child {
+        self.committed.children.push(Arc::new(AttachedChildTopic {
             topic: TopicId(id),
             epoch: AttachEpoch(id),
             begins: vec![is_answered.then_some(Offset(hwm))],
-            ..Child::default()
+            ..AttachedChildTopic::default()
         }));
     }
 
@@ -156,7 +156,7 @@ impl Model {
     fn deletable_end(&self, acked_end: Offset) -> Offset {
         match self.partition.is_off(Mutation::DeletionIgnoresChildren) {
             true => acked_end,
-            false => deletable_end(acked_end, &self.cursors, &self.applied.children),
+            false => deletable_end_offset(acked_end, &self.cursors, &self.applied.children),
         }
     }
 
@@ -176,7 +176,7 @@ impl Model {
             let end =
                 self.deletable_end(match self.partition.is_off(Mutation::DeletionIgnoresAcks) {
                     true => hwm,
-                    false => self.partition.owner.table.leases.frontier().min(hwm),
+                    false => self.partition.owner.table.leases.ack_frontier().min(hwm),
                 });
             if end.0 > self.partition.owner.copy.start {
                 let copy = &mut self.partition.owner.copy;
@@ -286,7 +286,7 @@ impl Feature for Model {
             return broken(Check::Deletion, format!("{offset} {what}"));
         }
         for (child, (_, lacks)) in self.applied.children.iter().zip(&self.owed) {
-            if fanout::find_cursor(&self.cursors, child.epoch)
+            if fanout::find_child_cursor(&self.cursors, child.epoch)
                 .is_some_and(|one| one.next.0 > *lacks)
             {
                 return broken(Check::P10, format!("a cursor has passed {lacks}"));

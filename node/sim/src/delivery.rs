@@ -9,15 +9,15 @@ use crate::limits::UPDATE_ENTRIES_MAX;
 use crate::mutation::Mutation;
 use narad_core::ids::{MonoMs, Nonce, Offset, WallMs};
 use narad_core::leases::{
-    Change, Clock, Follower, Handover, LeaseSyncCursor, LeaseSyncRequest, LeaseTable, OffsetRange,
-    Policy, Settle, Update,
+    ClockSnapshot, DeliveryPolicy, JobStateChange, LeaseHandoverSource, LeaseSyncCursor,
+    LeaseSyncRequest, LeaseTable, LeaseTableUpdate, LeaseUpdateReceiver, OffsetRange, Settle,
 };
 
 /// What an owner's table goes by.
 #[derive(Clone, Copy, Debug, Default, Hash)]
 pub struct Rules {
     /// The topic's settings.
-    pub policy: Policy,
+    pub policy: DeliveryPolicy,
     /// Only due times depend on the table's reading of the clock. Without them it would tell equal states apart.
     pub has_due_times: bool,
     /// The rule that is switched off.
@@ -42,8 +42,8 @@ impl Rules {
 
 /// Both clocks of a world in which they never differ.
 #[must_use]
-pub const fn both_clocks(now: MonoMs) -> Clock {
-    Clock {
+pub const fn both_clocks(now: MonoMs) -> ClockSnapshot {
+    ClockSnapshot {
         mono: now,
         wall: WallMs(now.0),
         is_trusted: true,
@@ -101,11 +101,18 @@ impl Standby {
     }
 
     /// Takes the answer to a call. Returns whether it was applied.
-    pub fn answered(&mut self, call: LeaseSyncRequest, update: &Update, now: MonoMs) -> bool {
+    pub fn answered(
+        &mut self,
+        call: LeaseSyncRequest,
+        update: &LeaseTableUpdate,
+        now: MonoMs,
+    ) -> bool {
         let is_taken =
             self.stream.accept_response(call) || self.table.is_off(Mutation::LateAnswerApplied);
         if is_taken {
-            self.table.leases.apply(update, Offset(u64::MAX), now, 0);
+            self.table
+                .leases
+                .apply_sync_update(update, Offset(u64::MAX), now, 0);
         }
         is_taken
     }
@@ -129,7 +136,7 @@ impl Table {
         self.off == Some(mutation)
     }
 
-    pub(crate) fn set_clock(&mut self, clock: Clock) {
+    pub(crate) fn set_clock(&mut self, clock: ClockSnapshot) {
         if self.has_due_times {
             self.leases.set_clock(clock);
         }
@@ -139,31 +146,32 @@ impl Table {
     #[must_use]
     pub fn open(
         copy: &mut Copy,
-        (handover, standby): (&Handover, Option<Standby>),
+        (handover, standby): (&LeaseHandoverSource, Option<Standby>),
         drawn: u64,
-        clock: Clock,
+        clock: ClockSnapshot,
         rules: Rules,
     ) -> Self {
         let now = clock.mono;
         copy.frontier = copy.frontier.min(copy.hwm);
-        let (mut table, stream) = match standby.filter(|_| *handover != Handover::Nothing) {
-            Some(standby) => (standby.table, standby.stream),
-            None => (
-                Self::new(Offset(copy.frontier), drawn, rules),
-                LeaseSyncCursor::new(drawn),
-            ),
-        };
+        let (mut table, stream) =
+            match standby.filter(|_| *handover != LeaseHandoverSource::Nothing) {
+                Some(standby) => (standby.table, standby.stream),
+                None => (
+                    Self::new(Offset(copy.frontier), drawn, rules),
+                    LeaseSyncCursor::new(drawn),
+                ),
+            };
         if !table.is_off(Mutation::StandbyNotCut) {
             table.leases.truncate_to(Offset(copy.hwm));
         }
         table.set_clock(clock);
         let was_whole = table.restore(copy, now, clock.wall);
-        copy.frontier = table.leases.frontier().0;
+        copy.frontier = table.leases.ack_frontier().0;
         match *handover {
-            Handover::Ask { end, .. } if !was_whole => {
+            LeaseHandoverSource::Ask { end, .. } if !was_whole => {
                 let end = end.min(Offset(copy.hwm));
                 if !table.is_off(Mutation::UncertainDelivered) {
-                    table.leases.await_handover(end);
+                    table.leases.suspend_until_handover(end);
                 }
                 table.asking = Some(Asking {
                     end,
@@ -186,48 +194,52 @@ impl Table {
             copy.journal.clone_from(&frames);
         }
         let leases = &mut self.leases;
-        let is_new = frames.is_empty() && leases.outstanding() == 0 && leases.acked_ahead() == 0;
+        let is_new = frames.is_empty()
+            && leases.tracked_job_count() == 0
+            && leases.done_count_above_frontier() == 0;
         leases.mark_done_below(Offset(copy.frontier));
         copy.acked.iter().for_each(|run| leases.mark_done(*run));
         for frame in &frames {
             let age_ms = time.0.saturating_sub(frame.time.0);
-            leases.apply(&frame.update, Offset(frame.hwm), now, age_ms);
+            leases.apply_sync_update(&frame.update, Offset(frame.hwm), now, age_ms);
         }
         let was_whole = frames.iter().any(|frame| frame.update.whole);
-        leases.track_changes_for(Follower::Journal);
+        leases.track_changes_for(LeaseUpdateReceiver::Journal);
         if !is_new && !was_whole {
-            leases.start_full_sync(Follower::Journal);
+            leases.start_full_sync(LeaseUpdateReceiver::Journal);
         }
         was_whole
     }
 
-    fn next_update(&mut self, follower: Follower, now: MonoMs) -> Update {
+    fn next_update(&mut self, follower: LeaseUpdateReceiver, now: MonoMs) -> LeaseTableUpdate {
         let mut update = self
             .leases
-            .next_update_limited(follower, now, UPDATE_ENTRIES_MAX);
+            .next_sync_update_limited(follower, now, UPDATE_ENTRIES_MAX);
         if self.is_off(Mutation::UnlistedIsDone)
-            && let Some(Change::Job(first)) = update.changes.first().cloned()
+            && let Some(JobStateChange::Job(first)) = update.changes.first().cloned()
         {
             let (from, to) = (update.frontier, first.offset);
-            update.changes.push(Change::Done(OffsetRange { from, to }));
+            update
+                .changes
+                .push(JobStateChange::Done(OffsetRange { from, to }));
         }
         for change in &mut update.changes {
-            if let Change::Job(hint) = change
+            if let JobStateChange::Job(hint) = change
                 && self.is_off(Mutation::ScheduledIsDone)
                 && hint.deliveries == 0
             {
-                *change = Change::Done(OffsetRange::single_offset(hint.offset));
+                *change = JobStateChange::Done(OffsetRange::single_offset(hint.offset));
             }
         }
         update
     }
 
     /// Saves at most so many updates. Returns whether that was all.
-    pub fn save(&mut self, copy: &mut Copy, updates: usize, clock: Clock) -> bool {
+    pub fn save(&mut self, copy: &mut Copy, updates: usize, clock: ClockSnapshot) -> bool {
         let (now, time) = (clock.mono, clock.wall);
         self.set_clock(clock);
         (0..updates).any(|_| {
-            let update = self.next_update(Follower::Journal, now);
+            let update = self.next_update(LeaseUpdateReceiver::Journal, now);
             copy.frontier = copy.frontier.max(update.frontier.0);
             let is_partial = !copy.journal.iter().any(|frame| frame.update.whole);
             let completes = update.whole && is_partial && !copy.journal.is_empty();
@@ -241,17 +253,22 @@ impl Table {
     }
 
     /// The source's answer to a call, if it gives one.
-    pub fn answer(&mut self, mut call: LeaseSyncRequest, now: MonoMs) -> Option<Update> {
+    pub fn answer(&mut self, mut call: LeaseSyncRequest, now: MonoMs) -> Option<LeaseTableUpdate> {
         call.handover &= !self.is_off(Mutation::ServesAfterHandover);
         if self.is_off(Mutation::LostAnswerNotRepeated) {
             call.applied = call.seq - 1;
         }
         let is_accepted = self.leases.accept_sync_request(call);
-        is_accepted.then(|| self.next_update(Follower::Target, now))
+        is_accepted.then(|| self.next_update(LeaseUpdateReceiver::Target, now))
     }
 
     /// Takes the answer to a handover call. Returns whether it was applied.
-    pub fn take_over(&mut self, call: LeaseSyncRequest, update: &Update, now: MonoMs) -> bool {
+    pub fn take_over(
+        &mut self,
+        call: LeaseSyncRequest,
+        update: &LeaseTableUpdate,
+        now: MonoMs,
+    ) -> bool {
         let takes_any = self.is_off(Mutation::LateAnswerApplied);
         let Some(asking) = &mut self.asking else {
             return false;
@@ -279,7 +296,7 @@ impl Table {
         how: Settle,
         now: MonoMs,
     ) -> Option<bool> {
-        if !self.leases.may_settle(offset) {
+        if !self.leases.is_authoritative_for_offset(offset) {
             let is_hasty = self.is_off(Mutation::UncertainLeasesStale) && self.asking.is_some();
             return is_hasty.then_some(false);
         }

@@ -5,7 +5,7 @@
 
 use narad_core::fanout::Cursor;
 use narad_core::ids::{Epoch, MoveId, Offset, Origin, WalId, WalSeq, WallMs};
-use narad_core::leases::{LeaseTable, OffsetRange, Update};
+use narad_core::leases::{LeaseTable, LeaseTableUpdate, OffsetRange};
 use narad_core::manifest::{InstallMark, Manifest, SegmentId, SegmentState};
 use std::collections::BTreeMap;
 
@@ -99,7 +99,7 @@ impl Segments {
 pub struct Frame {
     pub(crate) hwm: u64,
     pub(crate) time: WallMs,
-    pub(crate) update: Update,
+    pub(crate) update: LeaseTableUpdate,
 }
 
 /// A real copy of a partition.
@@ -177,7 +177,7 @@ impl Copy {
             segments: self.segments.states(unit, blind),
             start: Offset(self.start),
             hwm: Offset(self.hwm),
-            frontier: leases.frontier(),
+            frontier: leases.ack_frontier(),
             acked: leases.acked_ranges(),
             stored: Vec::new(),
             cursors: cursors.to_vec(),

@@ -9,7 +9,7 @@
 use narad_core::ids::{ClusterId, NodeId, NodeIncarnation, RaftIndex};
 use narad_core::meta::{Command, MetaState};
 use narad_core::restore::{
-    PeerContact, RaftStartMode, Startup, derive_cluster_id, may_ask_saved_addresses,
+    DataDirStartupState, PeerContact, RaftStartMode, derive_cluster_id, may_contact_saved_peers,
 };
 
 /// One rule that does not hold.
@@ -92,7 +92,7 @@ impl World {
         let mut state = MetaState::default();
         (0..3).for_each(|node| register(&mut state, node, node, 1));
         if off != Some(Mutation::KeepsAddresses) {
-            state.detach_from_original(Some(self.identity(off)));
+            state.detach_from_original_cluster(Some(self.identity(off)));
         }
         for (node, copy) in self.copies.iter().enumerate() {
             if copy.stage == Stage::InCopy {
@@ -124,7 +124,7 @@ impl World {
             true => PeerContact::Leader,
             false => self.called(0, off),
         };
-        let startup = Startup {
+        let startup = DataDirStartupState {
             restored: true,
             sole_voter: true,
             recovered: true,
@@ -143,7 +143,7 @@ impl World {
     fn start_other(&mut self, off: Option<Mutation>) {
         let Restored { addr, names, .. } = self.copies[1];
         let asks_originals = names == Names::Originals
-            || may_ask_saved_addresses(addr == 1, self.called(1, off))
+            || may_contact_saved_peers(addr == 1, self.called(1, off))
             || off == Some(Mutation::AsksSavedAddresses);
         let accepted =
             self.identity(off) == ORIGINAL && self.original_has_leader() && !self.running[1];

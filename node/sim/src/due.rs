@@ -10,7 +10,7 @@ use crate::disk::Record;
 use crate::mutation::Mutation;
 use crate::partition::{Event, Partition, START, Settings, Side};
 use crate::search::{Feature, Found, Offers, Suite, search};
-use narad_core::defaults::{LEASE_GRACE_MS, LEASES_MAX};
+use narad_core::defaults::{LEASES_MAX, RESTORED_LEASE_GRACE_MS};
 use narad_core::ids::WallMs;
 use narad_core::leases::Settle;
 use std::collections::BTreeSet;
@@ -148,7 +148,7 @@ impl Model {
     fn check_progress(mut self) -> Result<(), Violation> {
         let late_max_ms = self.late_max_ms;
         self.partition.finish_handover();
-        self.partition.now.0 += LEASE_GRACE_MS;
+        self.partition.now.0 += RESTORED_LEASE_GRACE_MS;
         self.work_off()?;
         if let Some((_, record)) = self.unacked().find(|(_, record)| due(*record).is_none()) {
             return broken(Check::J3, format!("the ready record {record} is held back"));

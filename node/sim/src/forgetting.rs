@@ -6,9 +6,9 @@
 //! Invariants: a restored node's part and a partition's duplicates are decided by the code that a node
 //! runs; elections are a model of Raft.
 
-use narad_core::dispatch::is_new;
+use narad_core::dispatch::is_new_wal_sequence;
 use narad_core::ids::WalSeq;
-use narad_core::restore::{PeerContact, RaftParticipation, RaftStartMode, Startup};
+use narad_core::restore::{DataDirStartupState, PeerContact, RaftParticipation, RaftStartMode};
 use std::collections::BTreeSet;
 
 /// One rule that does not hold.
@@ -81,7 +81,7 @@ impl Votes {
                 has: node.durable,
                 ..node
             });
-            let startup = Startup {
+            let startup = DataDirStartupState {
                 restored: off != Some(Mutation::CopyVotesAtOnce),
                 sole_voter: false,
                 recovered: false,
@@ -194,7 +194,7 @@ impl Sequences {
             let mut next = self.clone();
             next.dispatched[wal] += 1;
             let seq = next.dispatched[wal] as u64;
-            if is_new(WalSeq(seq), WalSeq(self.marks[wal])) {
+            if is_new_wal_sequence(WalSeq(seq), WalSeq(self.marks[wal])) {
                 next.partition.push(self.wals[wal][self.dispatched[wal]]);
                 next.marks[wal] = seq;
             }

@@ -210,7 +210,7 @@ impl Model {
     fn move_spent(&mut self) {
         let keeps_key = self.partition.is_off(Mutation::DeadLetterKeepsKey);
         let (now, owner) = (self.partition.mono(Side::Owner), &mut self.partition.owner);
-        for run in owner.table.leases.take_exhausted(now, usize::MAX) {
+        for run in owner.table.leases.reserve_for_dead_letter(now, usize::MAX) {
             let records = (run.from.0..run.to.0).map(|at| owner.record(Offset(at)));
             self.finished.extend(records);
             if !keeps_key {
@@ -323,9 +323,9 @@ impl Feature for Model {
         offers.add(Consumes, [Some(Settle::Ack), Some(nack), None].map(Consume));
         let table = &self.partition.owner.table.leases;
         for (index, lease) in self.leases.iter().enumerate() {
-            offers.free(Ack(index), table.may_settle(lease.offset));
+            offers.free(Ack(index), table.is_authoritative_for_offset(lease.offset));
         }
-        offers.free(DeadLetters, table.next_exhausted_due().is_some());
+        offers.free(DeadLetters, table.next_dead_letter_time().is_some());
         let is_open = !self.partition.is_frozen;
         offers.free(Dispatch, is_open && !self.wal.is_empty());
         offers.free(Salvage, is_open && !self.partition.unsalvaged.is_empty());

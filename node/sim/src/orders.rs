@@ -471,7 +471,9 @@ impl Feature for Model {
                 if is_done && self.after.contains(&record) {
                     return broken(Check::Purge, format!("{record} came later, and is ended"));
                 }
-                let is_alive = !is_done && self.serves(at) && leases.may_settle(Offset(offset));
+                let is_alive = !is_done
+                    && self.serves(at)
+                    && leases.is_authoritative_for_offset(Offset(offset));
                 if is_alive && self.purge == Phase::Succeeded && self.before.contains(&record) {
                     return broken(Check::Purge, format!("{record} outlives the purge"));
                 }

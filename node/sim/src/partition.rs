@@ -15,7 +15,7 @@ use crate::disk::{Copy, Record};
 use crate::mutation::Mutation;
 use crate::shared::Shared;
 use narad_core::ids::{Epoch, MonoMs, NodeId, Offset, WallMs};
-use narad_core::leases::{Clock, Handover, LeaseSyncRequest, Update};
+use narad_core::leases::{ClockSnapshot, LeaseHandoverSource, LeaseSyncRequest, LeaseTableUpdate};
 
 /// The true time at which every model begins.
 pub(crate) const START: WallMs = WallMs(1_800_000_000_000);
@@ -133,7 +133,7 @@ pub(crate) struct Partition {
     target: Option<(Shared<Standby>, Shared<Copy>)>,
     /// With the opening that it is meant for.
     late_call: Option<(u64, LeaseSyncRequest)>,
-    late_answer: Option<Shared<(LeaseSyncRequest, Update, WallMs)>>,
+    late_answer: Option<Shared<(LeaseSyncRequest, LeaseTableUpdate, WallMs)>>,
     /// Set by [`Mutation::RestoredJobGoesFirst`] from an opening until the next delivery.
     ignores_keys: bool,
     draws: u64,
@@ -194,10 +194,10 @@ impl Partition {
         MonoMs(1_000 + self.now.0 - START.0 - self.skews[side as usize].booted_ms)
     }
 
-    fn clock(&self, side: Side) -> Clock {
+    fn clock(&self, side: Side) -> ClockSnapshot {
         let skew = self.skews[side as usize];
         let wall = (self.now.0 + skew.ahead_ms).saturating_add_signed(skew.wrong_ms.unwrap_or(0));
-        Clock {
+        ClockSnapshot {
             mono: self.mono(side),
             wall: WallMs(wall),
             is_trusted: skew.wrong_ms.is_none() || self.is_off(Mutation::DoubtedClockReleases),
@@ -281,13 +281,13 @@ impl Partition {
     /// Recovers the log, and builds its table from the standby and the journal.
     fn open(&mut self, side: Side, standby: Option<Standby>) {
         let handover = match self.captured_end.filter(|_| side == Side::Owner) {
-            Some(end) => Handover::Ask {
+            Some(end) => LeaseHandoverSource::Ask {
                 from: NodeId(String::new()),
                 epoch: Epoch(self.owner.epoch.0 - 1),
                 end,
             },
-            None if standby.is_some() => Handover::Promoted,
-            None => Handover::Nothing,
+            None if standby.is_some() => LeaseHandoverSource::Promoted,
+            None => LeaseHandoverSource::Nothing,
         };
         let (drawn, clock, rules) = (self.draw(), self.clock(side), self.settings.rules);
         let Owner { copy, table, .. } = self.at(side);
@@ -332,7 +332,7 @@ impl Partition {
     /// The owner's log, as a manifest describes it.
     fn capture(&self) -> Shared<Copy> {
         let mut copy = self.owner.copy.clone();
-        copy.frontier = self.owner.table.leases.frontier().0;
+        copy.frontier = self.owner.table.leases.ack_frontier().0;
         copy.journal = Vec::new();
         copy
     }
@@ -382,7 +382,7 @@ impl Partition {
         }
     }
 
-    fn receive(&mut self, (call, update, sent): &(LeaseSyncRequest, Update, WallMs)) {
+    fn receive(&mut self, (call, update, sent): &(LeaseSyncRequest, LeaseTableUpdate, WallMs)) {
         let (here, there) = (self.mono(Side::Owner), self.mono(Side::Other));
         let is_taken = match &mut self.target {
             _ if call.handover => self.owner.table.take_over(*call, update, here),

@@ -10,7 +10,7 @@ use crate::mutation::Mutation;
 use crate::setup::{Allow, Setup};
 use crate::world::World;
 use narad_core::meta::Command;
-use narad_core::moves::target::TargetEffect;
+use narad_core::moves::target::InboundMoveEffect;
 
 /// Where a worker is to get.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -195,21 +195,21 @@ impl Play {
             return false;
         };
         let here = match pending {
-            TargetEffect::OpenSource => At::Open,
-            TargetEffect::CopyRanges { renew: None, .. } => At::Pass,
-            TargetEffect::CopyRanges { .. } => At::Drain,
-            TargetEffect::RefreshSource | TargetEffect::SteerSource(_) => At::Refresh,
-            TargetEffect::Propose(Command::BeginHandoff { .. }) => At::Begin,
-            TargetEffect::Propose(Command::CompleteMove { .. } | Command::ForcePromote { .. }) => {
-                At::Flip
-            }
-            TargetEffect::PrepareInstall { .. } => At::Prepare,
-            TargetEffect::FinishStaging { .. } => At::Finish,
-            TargetEffect::FreezeSource { .. } => At::Freeze,
-            TargetEffect::Install { .. } => At::Install,
-            TargetEffect::QueryBarrier => At::AskFlip,
-            TargetEffect::RollBack { .. } => At::RollBack,
-            TargetEffect::Serve { .. } => At::Serve,
+            InboundMoveEffect::OpenSource => At::Open,
+            InboundMoveEffect::CopyRanges { renew: None, .. } => At::Pass,
+            InboundMoveEffect::CopyRanges { .. } => At::Drain,
+            InboundMoveEffect::RefreshSource | InboundMoveEffect::SteerSource(_) => At::Refresh,
+            InboundMoveEffect::Propose(Command::BeginHandoff { .. }) => At::Begin,
+            InboundMoveEffect::Propose(
+                Command::CompleteMove { .. } | Command::ForcePromote { .. },
+            ) => At::Flip,
+            InboundMoveEffect::PrepareInstall { .. } => At::Prepare,
+            InboundMoveEffect::FinishStaging { .. } => At::Finish,
+            InboundMoveEffect::FreezeSource { .. } => At::Freeze,
+            InboundMoveEffect::Install { .. } => At::Install,
+            InboundMoveEffect::QueryBarrier => At::AskFlip,
+            InboundMoveEffect::RollBack { .. } => At::RollBack,
+            InboundMoveEffect::Serve { .. } => At::Serve,
             _ => return false,
         };
         here == at

@@ -9,7 +9,7 @@ use crate::disk::{Record, Segments};
 use crate::mutation::Mutation;
 use crate::partition::{End, Event, Owner, Partition, Side};
 use crate::search::{Feature, Found, Offers, Suite, search};
-use narad_core::dedup::{DedupTable, Id};
+use narad_core::dedup::{DedupTable, TimestampedIdHash};
 use narad_core::ids::{Offset, WallMs};
 use narad_core::leases::Settle;
 use std::collections::BTreeSet;
@@ -46,8 +46,8 @@ fn explore(bounds: Bounds, off: Option<Mutation>) -> Found {
     search(&[first], bounds)
 }
 
-fn fingerprint(id: u32) -> Id {
-    Id {
+fn fingerprint(id: u32) -> TimestampedIdHash {
+    TimestampedIdHash {
         fingerprint: [id.into(), 0],
         accepted: WallMs(1),
     }
@@ -114,7 +114,9 @@ impl Model {
             leases.give_up_handover(partition.mono(Side::Owner));
         }
         let (id, end) = (Some(fingerprint(record / ID)), owner.copy.end());
-        let Ok((slots, ticket)) = table.admit_until_done(&[id], Offset(end), &leases, true) else {
+        let Ok((slots, ticket)) =
+            table.deduplicate_against_unfinished(&[id], Offset(end), &leases, true)
+        else {
             return Ok(false);
         };
         table.finish_append(ticket, true);
@@ -178,7 +180,9 @@ impl Model {
             (Side::Other, _) => &mut read_ids(owner, 0),
         };
         let hwm = Offset(owner.copy.hwm);
-        let Some(ended) = table.cancel(fingerprint(id), hwm, &mut owner.table.leases, now) else {
+        let Some(ended) =
+            table.cancel_by_dedup_id(fingerprint(id), hwm, &mut owner.table.leases, now)
+        else {
             return Ok(());
         };
         if let Some(left) = first_unfinished(owner, id) {

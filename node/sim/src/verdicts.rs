@@ -157,7 +157,7 @@ impl Feature for Model {
         let must_be_dead =
             self.has_dead_letter() && (self.is_rejected || self.counted >= MAX_DELIVERIES);
         let what = match leases
-            .unfinished(
+            .list_unfinished_jobs(
                 narad_core::leases::OffsetRange::single_offset(RECORD),
                 true,
                 now,
@@ -172,7 +172,7 @@ impl Feature for Model {
             _ if !self.is_open && is_dead_letter != must_be_dead => {
                 format!("it is for the dead-letter topic: {is_dead_letter}")
             }
-            _ if leases.not_due_below(RECORD.plus(1), now) > 0 => {
+            _ if leases.not_due_count_below(RECORD.plus(1), now) > 0 => {
                 "a postponement has become the record's own due time".into()
             }
             _ => return Ok(()),

@@ -10,7 +10,7 @@ use crate::rng::Rng;
 use crate::setup::Setup;
 use crate::world::{Count, World};
 use narad_core::meta::Command;
-use narad_core::moves::target::{MovePhase, TargetEffect};
+use narad_core::moves::target::{InboundMoveEffect, MovePhase};
 use std::collections::BTreeMap;
 
 /// How often each fault met each phase of a move.
@@ -88,7 +88,7 @@ fn is_flip(world: &World, n: usize, p: usize) -> bool {
     let worker = world.nodes[n].parts[p].worker.as_ref();
     matches!(
         worker.and_then(|worker| worker.pending.as_ref()),
-        Some(TargetEffect::Propose(
+        Some(InboundMoveEffect::Propose(
             Command::CompleteMove { .. } | Command::ForcePromote { .. }
         ))
     )

@@ -29,17 +29,19 @@ use crate::disk::{Copy, Record, Staging, WalRecord};
 use crate::mutation::Mutation;
 use crate::setup::Setup;
 use crate::shared::Shared;
-use narad_core::dispatch::{Dispatch, DispatchEffect};
+use narad_core::dispatch::{DispatchEffect, WalDispatchMachine};
 use narad_core::fanout::Cursor;
 use narad_core::ids::{
     AttachEpoch, Epoch, HandoffId, MonoMs, NodeId, PartitionIndex, PartitionKey, RaftIndex,
     TopicId, WalSeq, WallMs,
 };
-use narad_core::liveness::Liveness;
+use narad_core::liveness::FailureDetectorMachine;
 use narad_core::manifest::Manifest;
-use narad_core::meta::{Assignment, Command, EpochEnd, MetaState};
-use narad_core::moves::target::{SourceReport, TargetEffect};
-use narad_core::moves::{MoveLease, OwnerWatch, SourceInput, SourcePartition, TargetMove};
+use narad_core::meta::{Assignment, Command, EpochEndCause, MetaState};
+use narad_core::moves::target::{InboundMoveEffect, SourcePartitionReport};
+use narad_core::moves::{
+    DeadOwnerTimer, InboundMoveMachine, MoveSourceInput, MoveSourceMachine, MoveWriteLease,
+};
 use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
@@ -49,9 +51,9 @@ use std::sync::Arc;
 #[derive(Clone, Debug, Hash)]
 pub struct Source {
     /// The real decisions.
-    pub side: SourcePartition,
+    pub side: MoveSourceMachine,
     /// What the target has asked it to steer.
-    pub steering: narad_core::moves::Steering,
+    pub steering: narad_core::moves::WriteSteering,
     /// Appends between their check and their ack.
     pub in_flight: Vec<Record>,
     /// So many of them are in the file already, above the HWM.
@@ -74,11 +76,11 @@ pub struct Source {
 #[derive(Clone, Debug)]
 pub struct Worker {
     /// The real decisions.
-    pub machine: TargetMove,
+    pub machine: InboundMoveMachine,
     /// How long the owner has been dead.
-    pub watch: OwnerWatch,
+    pub watch: DeadOwnerTimer,
     /// What it waits for.
-    pub pending: Option<TargetEffect>,
+    pub pending: Option<InboundMoveEffect>,
     /// It wants the operation stopped.
     pub interrupted: bool,
     /// A Freeze call is under way.
@@ -105,9 +107,9 @@ pub struct Part {
     /// Staged bytes that are kept aside.
     pub aside: Vec<Staging>,
     /// What a source told, saved.
-    pub told: Option<SourceReport>,
+    pub told: Option<SourcePartitionReport>,
     /// Ended copies whose records are in the WAL.
-    pub salvaged: BTreeMap<Epoch, EpochEnd>,
+    pub salvaged: BTreeMap<Epoch, EpochEndCause>,
     /// A deletion that may come again.
     pub again: Option<Epoch>,
     /// A start has found an installed copy with its mark.
@@ -136,9 +138,9 @@ pub struct Node {
     /// What it has applied.
     pub applied: RaftIndex,
     /// Its move lease.
-    pub lease: MoveLease,
+    pub lease: MoveWriteLease,
     /// Its clocks as a leader.
-    pub liveness: Liveness,
+    pub liveness: FailureDetectorMachine,
     /// It believes that it leads.
     pub leads: bool,
     /// By the world's numbers of partitions.
@@ -150,7 +152,7 @@ pub struct Node {
     /// Its next sequence.
     pub wal_next: WalSeq,
     /// What empties it: the real decisions.
-    pub dispatch: Dispatch,
+    pub dispatch: WalDispatchMachine,
     /// What that has asked for and nobody has done yet.
     pub dispatches: Vec<DispatchEffect>,
     /// The dispatcher's clock: it only paces, so it may run ahead.
@@ -224,7 +226,7 @@ pub struct LateCall {
     /// For which partition.
     pub p: usize,
     /// The call.
-    pub input: SourceInput,
+    pub input: MoveSourceInput,
 }
 
 /// Things that happened, for tables.

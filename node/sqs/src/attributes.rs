@@ -1,4 +1,4 @@
-//! A queue's attributes and tags, as its topic's settings and [`Queue`].
+//! A queue's attributes and tags, as its topic's settings and [`SqsQueueMetadata`].
 //!
 //! Invariants: an attribute that has a topic setting is read from that setting, so changes by other clients show too.
 
@@ -8,9 +8,9 @@ use crate::error::{Error, Kind, Result};
 use crate::limits::{DELAY_S, IN_FLIGHT_MAX, MESSAGE_MAX_BYTES, TAGS_MAX, VISIBILITY_S, WAIT_S};
 use crate::names::{self, FIFO_SUFFIX, NAME_RULE, Site};
 use crate::text::{is_message_text, shown, whole_number};
-use narad_core::defaults::{DEFAULT_PARTITIONS, LEASE_BOUND_MAX};
+use narad_core::defaults::{CONFIGURABLE_LEASES_MAX, DEFAULT_PARTITIONS};
 use narad_core::ids::{TopicName, WallMs};
-use narad_core::meta::{Queue, Topic, TopicSettings};
+use narad_core::meta::{SqsQueueMetadata, Topic, TopicSettings};
 use std::ops::RangeInclusive;
 
 const RETENTION_S: RangeInclusive<u32> = 60..=14 * 86_400;
@@ -38,7 +38,7 @@ pub struct Draft {
     /// Its topic's settings.
     pub settings: TopicSettings,
     /// The rest.
-    pub queue: Queue,
+    pub queue: SqsQueueMetadata,
 }
 
 pub(crate) fn bad_value(name: &str, reason: impl std::fmt::Display) -> Error {
@@ -125,12 +125,13 @@ impl Draft {
                 delete_acked: true,
                 ..TopicSettings::default()
             },
-            queue: Queue {
+            queue: SqsQueueMetadata {
                 created: now,
-                ..Queue::default()
+                ..SqsQueueMetadata::default()
             },
         };
-        draft.settings.max_leases = (IN_FLIGHT_MAX / draft.partitions()).min(LEASE_BOUND_MAX);
+        draft.settings.max_leases =
+            (IN_FLIGHT_MAX / draft.partitions()).min(CONFIGURABLE_LEASES_MAX);
         draft.queue.dedup.across_keys = is_fifo;
         draft.set(attributes, now)?;
         Ok(draft)

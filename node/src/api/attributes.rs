@@ -6,17 +6,17 @@ use super::Api;
 use crate::clock::{mono_ms, wall_ms};
 use crate::consumers::owners;
 use crate::faults;
-use crate::lookup::lookup;
+use crate::lookup::resolve_topic;
 use crate::messages::ReplayRange;
 use crate::messages::commands::RecordPosition;
 use crate::shard::limits::{
-    LIST_ITEM_COST_BYTES, PEER_STATS_MS, RECONCILE_RETRY_MS, WAL_DISPATCH_WAIT_MS,
+    LIST_RESPONSE_ITEM_BYTES, PEER_STATS_TIMEOUT_MS, RECONCILE_RETRY_MS, WAL_DISPATCH_WAIT_MS,
 };
-use crate::shard::pause;
+use crate::shard::sleep_ms;
 use narad_core::access::Operation;
 use narad_core::features::Feature;
 use narad_core::ids::{NodeId, TopicId};
-use narad_core::meta::{Command, Queue, Refusal, Reply, Topic, TopicSettings};
+use narad_core::meta::{Command, Refusal, Reply, SqsQueueMetadata, Topic, TopicSettings};
 use narad_core::retention::Retention;
 use narad_sqs::attributes::Draft;
 use narad_sqs::received::message_id;
@@ -26,7 +26,7 @@ use narad_wire::view::{PartitionView, PurgeView};
 use std::sync::Arc;
 
 /// Most attempts at one attribute change. An attempt fails when it conflicts with a concurrent change of the queue.
-pub(super) const ATTEMPTS_MAX: usize = 64;
+pub(super) const UPDATE_CONFLICT_ATTEMPTS_MAX: usize = 64;
 
 /// Counts of an SQS queue's unacked records, summed over the partitions whose owners responded.
 #[derive(Default)]
@@ -44,7 +44,11 @@ pub(crate) struct QueueCounts {
 }
 
 /// Builds the Raft command that sets a topic's SQS attributes and settings.
-pub(super) fn edit_command(topic: &Topic, queue: Queue, wanted: &TopicSettings) -> Command {
+pub(super) fn build_set_attributes_command(
+    topic: &Topic,
+    queue: SqsQueueMetadata,
+    wanted: &TopicSettings,
+) -> Command {
     let change = Command::AlterWithoutDeadLetter {
         topic: topic.id,
         settings: wanted.clone(),
@@ -67,24 +71,24 @@ pub(super) const fn is_write_conflict(reply: &Reply) -> bool {
 
 impl Api {
     /// Looks up a topic, and authorises the caller for the operation on it.
-    pub(crate) async fn authorized_queue(
+    pub(crate) async fn authorize_and_get_topic(
         &self,
         operation: Operation,
         name: &str,
     ) -> Result<Arc<Topic>, WireFault> {
         let _permit = self.enter(operation, name).await?;
-        lookup(self.ctx(), name).await
+        resolve_topic(self.ctx(), name).await
     }
 
     /// A topic with the changes that were made through other nodes, if a leader answers.
-    pub(crate) async fn current_queue(&self, name: &str) -> Result<Arc<Topic>, WireFault> {
+    pub(crate) async fn get_up_to_date_topic(&self, name: &str) -> Result<Arc<Topic>, WireFault> {
         let _permit = self.enter(Operation::Locate, name).await?;
         self.catch_up().await?;
-        lookup(self.ctx(), name).await
+        resolve_topic(self.ctx(), name).await
     }
 
     /// One page of topic names after `after`, limited to topics that the caller may see and that pass the filter.
-    pub(crate) async fn queue_names(
+    pub(crate) async fn list_sqs_queue_names(
         &self,
         after: &str,
         max: usize,
@@ -94,10 +98,10 @@ impl Api {
         self.catch_up().await?;
         let _room = self
             .line
-            .reserve_memory(MemoryShare::Answers, max as u64 * LIST_ITEM_COST_BYTES)
+            .reserve_memory(MemoryShare::Answers, max as u64 * LIST_RESPONSE_ITEM_BYTES)
             .await;
-        let state = self.ctx().state();
-        let all = crate::shard::upkeep::describe::by_name(&state);
+        let state = self.ctx().applied_metadata();
+        let all = crate::shard::upkeep::describe::topics_sorted_by_name(&state);
         let shown = all.filter(|topic| {
             topic.name.as_str() > after
                 && is_wanted(topic)
@@ -107,7 +111,10 @@ impl Api {
     }
 
     /// Makes a topic with a queue's attributes. If the name is taken, returns the topic that has it.
-    pub(crate) async fn create_queue(&self, draft: Draft) -> Result<Option<Arc<Topic>>, WireFault> {
+    pub(crate) async fn create_sqs_queue_if_absent(
+        &self,
+        draft: Draft,
+    ) -> Result<Option<Arc<Topic>>, WireFault> {
         let (
             partitions,
             Draft {
@@ -119,11 +126,11 @@ impl Api {
         let _permit = self.enter(Operation::CreateTopic, name.as_str()).await?;
         // Workers create their queues at every start. An existing queue needs no Raft log entry.
         self.catch_up().await?;
-        if let Some(topic) = self.ctx().state().topic_by_name(&name) {
+        if let Some(topic) = self.ctx().applied_metadata().topic_by_name(&name) {
             return Ok(Some(topic.clone()));
         }
         self.require(Feature::Sqs).await?;
-        self.check_settings(name.as_str(), &settings).await?;
+        self.check_topic_settings(name.as_str(), &settings).await?;
         let create = Command::CreateTopic {
             name: name.clone(),
             partitions,
@@ -134,16 +141,16 @@ impl Api {
             queue: queue.into(),
             change: create.into(),
         };
-        match self.create(command).await {
+        match self.propose_topic_creation(command).await {
             Err(fault) if fault.code == ErrorCode::TopicExists => {
-                lookup(self.ctx(), name.as_str()).await.map(Some)
+                resolve_topic(self.ctx(), name.as_str()).await.map(Some)
             }
             created => created.map(|_| None),
         }
     }
 
     /// Changes a queue's attributes or tags.
-    pub(crate) async fn alter_queue<E: From<WireFault>>(
+    pub(crate) async fn alter_sqs_queue<E: From<WireFault>>(
         &self,
         name: &str,
         edit: impl Fn(&mut Draft) -> Result<(), E>,
@@ -151,8 +158,8 @@ impl Api {
         let _permit = self.enter(Operation::ChangeTopic, name).await?;
         self.catch_up().await?;
         self.require(Feature::Sqs).await?;
-        for _ in 0..ATTEMPTS_MAX {
-            let topic = lookup(self.ctx(), name).await?;
+        for _ in 0..UPDATE_CONFLICT_ATTEMPTS_MAX {
+            let topic = resolve_topic(self.ctx(), name).await?;
             self.may_still_change(name)?;
             let mut draft = Draft::of(&topic);
             edit(&mut draft)?;
@@ -165,28 +172,32 @@ impl Api {
                 .settings
                 .differences(&topic.settings)
                 .for_each(|setting| changed.adopt(setting, &draft.settings));
-            self.check_settings(name, &changed).await?;
+            self.check_topic_settings(name, &changed).await?;
             let reply = self
-                .propose(edit_command(&topic, draft.queue, &draft.settings))
+                .propose(build_set_attributes_command(
+                    &topic,
+                    draft.queue,
+                    &draft.settings,
+                ))
                 .await?;
             if !is_write_conflict(&reply) {
                 return Ok(self.done(reply).map(drop)?);
             }
         }
-        Err(faults::busy("the number of changes to this queue").into())
+        Err(faults::node_overloaded("the number of changes to this queue").into())
     }
 
     /// Waits for records just produced through this shard to reach their owners, so that a short poll finds them.
-    pub(crate) async fn await_local_dispatch(&self, topic: &Topic) {
+    pub(crate) async fn await_dispatch_to_owners(&self, topic: &Topic) {
         self.shard()
             .wait_for_wal_dispatch(topic.id, None, WAL_DISPATCH_WAIT_MS)
             .await;
     }
 
     /// Purges a topic, and has it forget its dedup ids.
-    pub(crate) async fn purge_queue(&self, name: &str) -> Result<PurgeView, WireFault> {
+    pub(crate) async fn purge_sqs_queue(&self, name: &str) -> Result<PurgeView, WireFault> {
         if self
-            .authorized_queue(Operation::ChangeTopic, name)
+            .authorize_and_get_topic(Operation::ChangeTopic, name)
             .await?
             .settings
             .ordered
@@ -195,11 +206,11 @@ impl Api {
                 draft.queue.dedup.cleared = wall_ms();
                 Ok::<(), WireFault>(())
             };
-            self.alter_queue(name, clear).await?;
+            self.alter_sqs_queue(name, clear).await?;
             // Records sent after the response must get a later timestamp than the purge.
-            pause(1).await;
+            sleep_ms(1).await;
         }
-        Ok(self.purge(name, false, false).await?.view)
+        Ok(self.purge_topic(name, false, false).await?.view)
     }
 
     /// Counts a queue's records. An owner that is unreachable counts as empty, unless that would hide the whole queue.
@@ -208,11 +219,11 @@ impl Api {
         topic: &Topic,
     ) -> Result<QueueCounts, WireFault> {
         let _permit = self.enter(Operation::Look, topic.name.as_str()).await?;
-        let until = mono_ms().plus_ms(PEER_STATS_MS);
+        let until = mono_ms().plus_ms(PEER_STATS_TIMEOUT_MS);
         loop {
             let (counts, awaited) = self.count_once(topic.id).await?;
             if awaited > 0 && mono_ms() < until {
-                pause(RECONCILE_RETRY_MS / 10).await;
+                sleep_ms(RECONCILE_RETRY_MS / 10).await;
             } else if !counts.partitions.is_empty() {
                 return Ok(counts);
             } else {
@@ -246,7 +257,7 @@ impl Api {
             return Err(WireFault::new(ErrorCode::Unavailable, message)
                 .hint(format!("see the log of {}", one.owner)));
         }
-        let state = self.ctx().state();
+        let state = self.ctx().applied_metadata();
         let awaited = unknown
             .iter()
             .filter(|one| state.is_alive(&NodeId(one.owner.clone())))
@@ -257,14 +268,15 @@ impl Api {
 
     /// The message id of the original record that a duplicate was dropped for. `None` if the original has been
     /// deleted.
-    pub(crate) async fn original_message_id(
+    pub(crate) async fn original_id_of_duplicate(
         &self,
         name: &str,
         place: RecordPosition,
     ) -> Result<Option<String>, WireFault> {
         let _permit = self.enter(Operation::Produce, name).await?;
         let batch =
-            owners::replay(self.shard(), name, ReplayRange::single_record(place), false).await?;
+            owners::replay_from_owner(self.shard(), name, ReplayRange::single_record(place), false)
+                .await?;
         Ok(batch
             .records
             .first()

@@ -5,11 +5,11 @@
 //! has passed is then inside the cut of the log that it went to.
 
 use super::Api;
-use crate::data_dir::VolatileStorage;
+use crate::data_dir::VolatileStorageKind;
 use crate::data_dir::copying::DirectoryCopy;
 use crate::faults;
-use crate::messages::UpkeepRequest;
-use crate::messages::{BackupHold, SegmentFileList};
+use crate::messages::ShardAdminRequest;
+use crate::messages::{BackupLogPin, SegmentFileList};
 use futures::future::try_join_all;
 use narad_core::access::Operation;
 use narad_core::meta::MetaState;
@@ -22,10 +22,10 @@ use std::sync::Arc;
 use tokio::sync::oneshot;
 
 /// A node's backup after its first step: ack frontiers, cursors and WAL checkpoints are saved, the logs not yet.
-pub(crate) struct Backup {
+pub(crate) struct NodeBackupInProgress {
     api: Api,
     began: Arc<MetaState>,
-    parts: Cell<Option<(DirectoryCopy, Vec<BackupHold>)>>,
+    parts: Cell<Option<(DirectoryCopy, Vec<BackupLogPin>)>>,
     /// Guards that block partition moves until the caller drops the backup, after all nodes have finished.
     holds: RefCell<Vec<Box<dyn std::any::Any>>>,
 }
@@ -53,7 +53,7 @@ async fn on_thread<T: Send + 'static>(
 }
 
 fn check_place(dir: &Path) -> io::Result<()> {
-    match VolatileStorage::of(dir).filter(|danger| danger.refuses_backup()) {
+    match VolatileStorageKind::detect(dir).filter(|danger| danger.is_unfit_for_backup()) {
         Some(danger) => Err(io::Error::other(format!("{} is {danger}", dir.display()))),
         None => Ok(()),
     }
@@ -66,7 +66,7 @@ fn moving() -> WireFault {
 }
 
 impl Api {
-    pub(crate) async fn begin_backup(&self, dir: &Path) -> Result<Backup, WireFault> {
+    pub(crate) async fn begin_backup(&self, dir: &Path) -> Result<NodeBackupInProgress, WireFault> {
         let _permit = self.enter(Operation::Order, "").await?;
         let ctx = self.ctx();
         if !dir.is_absolute() {
@@ -76,7 +76,7 @@ impl Api {
             ));
         }
         let settled = || {
-            let state = ctx.state();
+            let state = ctx.applied_metadata();
             let here = state
                 .partition_counts_by_node()
                 .remove(&ctx.id)
@@ -85,11 +85,11 @@ impl Api {
                 .then_some(state)
                 .ok_or_else(moving)
         };
-        ctx.barrier().await?;
+        ctx.raft_read_barrier().await?;
         settled()?;
         let held = try_join_all(ctx.shards.iter().map(async |shard| {
             shard
-                .ask(|answer| UpkeepRequest::PinForBackup { answer })
+                .send_and_await_reply(|answer| ShardAdminRequest::PinForBackup { answer })
                 .await?
         }))
         .await?;
@@ -112,7 +112,7 @@ impl Api {
             Ok(copying)
         })
         .await?;
-        Ok(Backup {
+        Ok(NodeBackupInProgress {
             api: self.clone(),
             began,
             parts: Cell::new(Some((copying, held))),
@@ -121,7 +121,7 @@ impl Api {
     }
 }
 
-impl Backup {
+impl NodeBackupInProgress {
     pub(crate) async fn complete(&self) -> Result<BackupView, WireFault> {
         let _permit = self.api.enter(Operation::Order, "").await?;
         let ctx = self.api.shard().ctx.clone();
@@ -130,7 +130,7 @@ impl Backup {
             .take()
             .ok_or_else(|| faults::invalid("this backup is over", "begin another"))?;
         // The backed-up metadata must include every topic that got records before any node saved its positions.
-        ctx.barrier().await?;
+        ctx.raft_read_barrier().await?;
         let (mut wals, mut logs, mut wal_holds) =
             (SegmentFileList::new(), SegmentFileList::new(), Vec::new());
         for shard in held {
@@ -150,8 +150,8 @@ impl Backup {
             copying.copy_small_files(&root.join("raft"), |name| {
                 name != "spare" && !name.ends_with(".tmp")
             })?;
-            let now = ctx.state();
-            let arrived = now.owned_by(&ctx.id).any(|(key, now)| {
+            let now = ctx.applied_metadata();
+            let arrived = now.partitions_owned_by(&ctx.id).any(|(key, now)| {
                 began.assignment(key).map_or(now.born, |then| then.epoch) != now.epoch
             });
             if arrived {
@@ -167,9 +167,10 @@ impl Backup {
             let logs = narad_storage::offline::verify(&copying.partial)
                 .map_err(io::Error::other)?
                 .logs;
-            crate::data_dir::contents::save_totals(&copying.partial).map_err(io::Error::other)?;
-            let danger = VolatileStorage::of(&copying.partial);
-            copying.finish()?;
+            crate::data_dir::contents::save_backup_totals(&copying.partial)
+                .map_err(io::Error::other)?;
+            let danger = VolatileStorageKind::detect(&copying.partial);
+            copying.sync_and_rename()?;
             let damaged = logs.iter().filter_map(|log| {
                 Some(format!(
                     "{}: {}",

@@ -6,17 +6,17 @@
 use super::Api;
 use crate::clock::mono_ms;
 use crate::faults;
-use crate::lookup::{lookup, lookup_with_partition};
+use crate::lookup::{resolve_topic, resolve_topic_with_partition};
 use crate::messages::commands::QueueCommand;
-use crate::shard::limits::{HANDOVER_PAUSE_MS, OPEN_WAIT_MS, WAL_DISPATCH_WAIT_MS};
-use crate::shard::pause;
+use crate::shard::limits::{LEASE_HANDOVER_RETRY_MS, PARTITION_OPEN_WAIT_MS, WAL_DISPATCH_WAIT_MS};
+use crate::shard::sleep_ms;
 use narad_core::access::Operation;
 use narad_core::defaults::RECORD_MAX_BYTES;
 use narad_core::features::Feature;
 use narad_core::ids::{PartitionIndex, PartitionKey};
 use narad_core::meta::Topic;
 use narad_core::record::{Extras, Fields, Sender};
-use narad_core::routing::partition_of;
+use narad_core::routing::partition_for_key;
 use narad_wire::error::{ErrorCode, WireFault};
 use narad_wire::view::CancelOutcome;
 use serde_json::json;
@@ -45,7 +45,7 @@ fn check_bounds(key: Option<&[u8]>, dedup_id: &[u8]) -> Result<(), WireFault> {
 
 impl Api {
     /// Ends the unfinished job with this key and id. `named` is the partition that its producer has named.
-    pub(crate) async fn cancel(
+    pub(crate) async fn cancel_by_dedup_id(
         &self,
         name: &str,
         named: Option<PartitionIndex>,
@@ -57,16 +57,20 @@ impl Api {
         let _permit = self.enter(Operation::Cancel, name).await?;
         check_bounds(key.as_deref(), &dedup_id)?;
         self.require(Feature::JobControl).await?;
-        if !lookup(self.ctx(), name).await?.settings.dedup_until_done {
+        if !resolve_topic(self.ctx(), name)
+            .await?
+            .settings
+            .dedup_until_done
+        {
             self.catch_up().await?;
         }
-        let topic = lookup_with_partition(self.ctx(), name, named).await?;
+        let topic = resolve_topic_with_partition(self.ctx(), name, named).await?;
         if !topic.settings.dedup_until_done {
             return Err(faults::cancel_needs_dedup_until_done());
         }
         let count = topic.partitions.len();
-        let partition =
-            named.unwrap_or_else(|| partition_of(key.as_ref().unwrap_or(&dedup_id), count as u32));
+        let partition = named
+            .unwrap_or_else(|| partition_for_key(key.as_ref().unwrap_or(&dedup_id), count as u32));
         if partition.0 as usize >= count {
             return Err(faults::unknown_partition(name, partition, count));
         }
@@ -97,13 +101,16 @@ impl Api {
             topic: topic.id,
             partition,
         };
-        let until = mono_ms().plus_ms(OPEN_WAIT_MS);
+        let until = mono_ms().plus_ms(PARTITION_OPEN_WAIT_MS);
         loop {
-            let state = self.ctx().state();
+            let state = self.ctx().applied_metadata();
             let now = state
                 .assignment(home)
-                .ok_or_else(|| faults::topic_gone(home))?;
-            let fault = match self.send_command_to(&now.owner, topic, what.clone()).await {
+                .ok_or_else(|| faults::partition_topic_deleted(home))?;
+            let fault = match self
+                .send_command_to_node(&now.owner, topic, what.clone())
+                .await
+            {
                 Ok(outcome) => {
                     return outcome
                         .cancelled
@@ -125,7 +132,7 @@ impl Api {
                     .hint("try again shortly")
                     .retry_after_ms(100));
             }
-            pause(HANDOVER_PAUSE_MS).await;
+            sleep_ms(LEASE_HANDOVER_RETRY_MS).await;
         }
     }
 }

@@ -1,15 +1,17 @@
-//! Attaching and detaching children, and growing topics. [`Api::topic`] lists a parent's children with their lag.
+//! Attaching and detaching children, and growing topics. [`Api::describe_topic`] lists a parent's children with their lag.
 
 use super::Api;
 use crate::clock::wall_ms;
 use crate::faults::{self, refusal};
-use crate::lookup::{lookup, topic_of};
-use crate::shard::limits::{ATTACH_PAUSE_MS, ATTACH_TRIES};
-use crate::shard::upkeep::describe::view;
+use crate::lookup::{resolve_topic, topic_in_local_metadata};
+use crate::shard::limits::{ATTACH_CHILD_ATTEMPTS_MAX, ATTACH_CHILD_RETRY_MS};
+use crate::shard::upkeep::describe::topic_view_from_metadata;
 use narad_core::access::Operation;
 use narad_core::features::Feature;
 use narad_core::ids::{Epoch, Offset, TopicId, TopicName};
-use narad_core::meta::{Attachment, Child, Command, Refusal, Reply, Topic, TopicSettings};
+use narad_core::meta::{
+    AttachedChildTopic, ChildAttachmentSpec, Command, Refusal, Reply, Topic, TopicSettings,
+};
 use narad_core::retention::Retention;
 use narad_wire::error::{ErrorCode, WireFault};
 use narad_wire::view::{Attach, AttachedView, PartitionView, TopicView};
@@ -32,7 +34,7 @@ fn refuse_to_skip_waiting(parent: &TopicView) -> Result<(), WireFault> {
 
 impl Api {
     /// Creates a topic and attaches it, or does neither. With 0 `partitions` it gets as many as its parent has.
-    pub(crate) async fn create_child(
+    pub(crate) async fn create_child_topic(
         &self,
         name: TopicName,
         partitions: u32,
@@ -40,7 +42,7 @@ impl Api {
         attach: &Attach,
     ) -> Result<AttachedView, WireFault> {
         let _permit = self.enter(Operation::CreateTopic, name.as_str()).await?;
-        self.check_settings(name.as_str(), &settings).await?;
+        self.check_topic_settings(name.as_str(), &settings).await?;
         let attached = self
             .attach(name.as_str(), attach, |parent, attachment| {
                 Command::CreateChild {
@@ -63,13 +65,13 @@ impl Api {
         Ok(attached)
     }
 
-    pub(crate) async fn attach_child(
+    pub(crate) async fn attach_child_topic(
         &self,
         name: &str,
         attach: &Attach,
     ) -> Result<AttachedView, WireFault> {
         let _permit = self.enter(Operation::ChangeTopic, name).await?;
-        let child = lookup(self.ctx(), name).await?.id;
+        let child = resolve_topic(self.ctx(), name).await?.id;
         self.attach(name, attach, |_, attachment| Command::AttachChild {
             child,
             attachment,
@@ -78,13 +80,13 @@ impl Api {
     }
 
     /// Detaches a child topic. If `parent` is given, the child must be attached to that topic.
-    pub(crate) async fn detach_child(
+    pub(crate) async fn detach_child_topic(
         &self,
         name: &str,
         parent: Option<&str>,
     ) -> Result<(), WireFault> {
         let _permit = self.enter(Operation::ChangeTopic, name).await?;
-        let (_, child) = self.attachment(name, parent).await?;
+        let (_, child) = self.find_parent_attachment(name, parent).await?;
         self.change(Command::DetachChild {
             child: child.topic,
             epoch: child.epoch,
@@ -94,20 +96,20 @@ impl Api {
     }
 
     /// The parent of a topic that the caller may detach, and how it feeds the topic, as a leader confirms them.
-    pub(super) async fn attachment(
+    pub(super) async fn find_parent_attachment(
         &self,
         name: &str,
         parent: Option<&str>,
-    ) -> Result<(TopicId, Child), WireFault> {
-        self.ctx().barrier().await?;
-        let state = self.ctx().state();
-        let topic = topic_of(&state, name)?;
+    ) -> Result<(TopicId, AttachedChildTopic), WireFault> {
+        self.ctx().raft_read_barrier().await?;
+        let state = self.ctx().applied_metadata();
+        let topic = topic_in_local_metadata(&state, name)?;
         self.may_still_change(name)?;
         let unattached = || {
-            refusal::fault(&Refusal::Conflict {
+            refusal::refusal_to_wire_fault(&Refusal::Conflict {
                 detail: format!(
                     "{name} is not attached to {}",
-                    faults::sanitized(parent.unwrap_or("a parent"))
+                    faults::truncated_and_redacted(parent.unwrap_or("a parent"))
                 ),
             })
         };
@@ -126,7 +128,7 @@ impl Api {
     ) -> Result<TopicView, WireFault> {
         let _permit = self.enter(Operation::ChangeTopic, name).await?;
         self.confirm_fan_out().await?;
-        let topic = topic_of(&self.ctx().state(), name)?.id;
+        let topic = topic_in_local_metadata(&self.ctx().applied_metadata(), name)?.id;
         self.may_still_change(name)?;
         self.change(Command::GrowTopic {
             topic,
@@ -134,14 +136,19 @@ impl Api {
             full: Vec::new(),
         })
         .await?;
-        let state = self.ctx().state();
-        topic_of(&state, name).map(|topic| self.redact_topic(view(&state, &topic)))
+        let state = self.ctx().applied_metadata();
+        topic_in_local_metadata(&state, name)
+            .map(|topic| self.redact_topic(topic_view_from_metadata(&state, &topic)))
     }
 
     /// Catches up with the leader, and refuses while a member could not apply these commands.
     async fn confirm_fan_out(&self) -> Result<(), WireFault> {
-        self.ctx().barrier().await?;
-        if self.ctx().state().all_members_support(Feature::FanOut) {
+        self.ctx().raft_read_barrier().await?;
+        if self
+            .ctx()
+            .applied_metadata()
+            .all_members_support(Feature::FanOut)
+        {
             return Ok(());
         }
         let fault = WireFault::new(
@@ -157,7 +164,7 @@ impl Api {
         &self,
         name: &str,
         attach: &Attach,
-        command: impl Fn(&Topic, Attachment) -> Command,
+        command: impl Fn(&Topic, ChildAttachmentSpec) -> Command,
     ) -> Result<AttachedView, WireFault> {
         // A child topic reads all of its parent's records, and delays their deletion.
         self.authorize(Operation::ChangeTopic, &attach.parent)
@@ -165,9 +172,9 @@ impl Api {
         self.authorize(Operation::Consume, &attach.parent).await?;
         self.authorize(Operation::Produce, name).await?;
         let ctx = self.ctx();
-        for tries_left in (0..ATTACH_TRIES).rev() {
+        for tries_left in (0..ATTACH_CHILD_ATTEMPTS_MAX).rev() {
             self.confirm_fan_out().await?;
-            let parent = topic_of(&ctx.state(), &attach.parent)?;
+            let parent = topic_in_local_metadata(&ctx.applied_metadata(), &attach.parent)?;
             self.may_still_change(&attach.parent)?;
             let described = match attach.from_start {
                 true => None,
@@ -182,7 +189,7 @@ impl Api {
                 .collect();
             let all_answered = !tails.contains(&None);
             if !all_answered && tries_left > 0 {
-                glommio::timer::sleep(Duration::from_millis(ATTACH_PAUSE_MS)).await;
+                glommio::timer::sleep(Duration::from_millis(ATTACH_CHILD_RETRY_MS)).await;
                 continue;
             }
             if let Some(described) = &described
@@ -200,7 +207,7 @@ impl Api {
                 );
                 return Err(fault.hint("ask another node, or attach from the start"));
             };
-            let attachment = Attachment {
+            let attachment = ChildAttachmentSpec {
                 parent: parent.id,
                 delay_ms: attach.delay_ms,
                 at,
@@ -221,13 +228,13 @@ impl Api {
     }
 
     fn attached(&self, name: &str) -> Result<AttachedView, WireFault> {
-        let state = self.ctx().state();
-        let topic = topic_of(&state, name)?;
+        let state = self.ctx().applied_metadata();
+        let topic = topic_in_local_metadata(&state, name)?;
         let (_, child) = state
             .attached_parent(&topic)
             .ok_or_else(|| faults::internal("attach", "the child was detached at once"))?;
         Ok(AttachedView {
-            topic: self.redact_topic(view(&state, &topic)),
+            topic: self.redact_topic(topic_view_from_metadata(&state, &topic)),
             epoch: child.epoch.0,
             begins: child
                 .begins

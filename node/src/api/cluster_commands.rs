@@ -1,10 +1,10 @@
 //! Operator commands for the cluster, and their status views. Manual moves are in [`super::moves`].
 
 use super::Api;
-use crate::control::pacing::UNLIMITED;
+use crate::control::pacing::UNLIMITED_COPY_RATE;
 use crate::control::views;
 use crate::faults::refusal;
-use crate::messages::ControlRequest;
+use crate::messages::ControlPlaneRequest;
 use narad_core::access::Operation;
 use narad_core::ids::{DeathGeneration, NodeId, WallMs};
 use narad_core::meta::{Command, Refusal, Reply};
@@ -15,17 +15,20 @@ use narad_wire::error::WireFault;
 pub(crate) type CopyRateLimit = (u64, bool);
 
 impl Api {
-    pub(crate) async fn members(&self) -> Result<MembersView, WireFault> {
+    pub(crate) async fn list_cluster_members(&self) -> Result<MembersView, WireFault> {
         let _permit = self.enter(Operation::Look, "").await?;
-        let request = |answer| ControlRequest::Members { answer };
-        Ok(self.redact_members(self.ctx().control.ask(request).await??))
+        let request = |answer| ControlPlaneRequest::Members { answer };
+        Ok(self.redact_members(self.ctx().control.send_and_await_reply(request).await??))
     }
 
     /// What the planner would do now, or if `draining` were draining.
-    pub(crate) async fn plan(&self, draining: Option<NodeId>) -> Result<PlanView, WireFault> {
+    pub(crate) async fn preview_rebalance_plan(
+        &self,
+        draining: Option<NodeId>,
+    ) -> Result<PlanView, WireFault> {
         let _permit = self.enter(Operation::Look, "").await?;
-        let request = |answer| ControlRequest::Plan { draining, answer };
-        Ok(self.redact_plan(self.ctx().control.ask(request).await??))
+        let request = |answer| ControlPlaneRequest::Plan { draining, answer };
+        Ok(self.redact_plan(self.ctx().control.send_and_await_reply(request).await??))
     }
 
     /// The rebalancing plan to show when a decommission is started or cancelled.
@@ -34,7 +37,9 @@ impl Api {
         id: &NodeId,
         draining: bool,
     ) -> Result<PlanView, WireFault> {
-        let plan = self.plan(draining.then(|| id.clone())).await?;
+        let plan = self
+            .preview_rebalance_plan(draining.then(|| id.clone()))
+            .await?;
         if !draining {
             self.known(id).await?;
         }
@@ -42,7 +47,7 @@ impl Api {
     }
 
     async fn known(&self, id: &NodeId) -> Result<(), WireFault> {
-        views::require_member(self.ctx(), id, self.ctx().barrier()).await
+        views::require_member(self.ctx(), id, self.ctx().raft_read_barrier()).await
     }
 
     /// Starts or cancels a decommission.
@@ -64,7 +69,7 @@ impl Api {
     }
 
     /// Reads the rate limit on partition copies, after setting it if one is given.
-    pub(crate) async fn throttle(
+    pub(crate) async fn get_or_set_copy_rate(
         &self,
         set: Option<CopyRateLimit>,
     ) -> Result<CopyRateLimit, WireFault> {
@@ -74,38 +79,41 @@ impl Api {
         if let Some(limit) = set {
             let bytes_per_s = match limit {
                 (_, true) => None,
-                (0, false) => Some(UNLIMITED),
+                (0, false) => Some(UNLIMITED_COPY_RATE),
                 (rate, false) => Some(rate),
             };
             self.change(Command::SetThrottle { bytes_per_s }).await?;
         }
-        Ok(match self.ctx().state().throttle_bytes_per_s {
+        Ok(match self.ctx().applied_metadata().throttle_bytes_per_s {
             None => (0, true),
-            Some(UNLIMITED) => (0, false),
+            Some(UNLIMITED_COPY_RATE) => (0, false),
             Some(rate) => (rate, false),
         })
     }
 
     /// Whether rebalancing is paused, after setting that if it is given.
-    pub(crate) async fn pause_rebalancing(&self, set: Option<bool>) -> Result<bool, WireFault> {
+    pub(crate) async fn get_or_set_rebalance_pause(
+        &self,
+        set: Option<bool>,
+    ) -> Result<bool, WireFault> {
         let _permit = self
             .enter(set.map_or(Operation::Look, |_| Operation::Order), "")
             .await?;
         if let Some(paused) = set {
             self.change(Command::SetRebalancePaused { paused }).await?;
         }
-        Ok(self.ctx().state().rebalance_paused)
+        Ok(self.ctx().applied_metadata().rebalance_paused)
     }
 
     /// The data that would be lost by forgetting a dead node, according to the leader.
-    pub(crate) async fn preview_forget(&self, id: &NodeId) -> Result<LossView, WireFault> {
+    pub(crate) async fn preview_forget_node(&self, id: &NodeId) -> Result<LossView, WireFault> {
         let _permit = self.enter(Operation::Look, "").await?;
         Ok(self.redact_loss_report(self.ask_loss(id.clone()).await?))
     }
 
     async fn ask_loss(&self, node: NodeId) -> Result<LossView, WireFault> {
-        let request = |answer| ControlRequest::Loss { node, answer };
-        self.ctx().control.ask(request).await?
+        let request = |answer| ControlPlaneRequest::Loss { node, answer };
+        self.ctx().control.send_and_await_reply(request).await?
     }
 
     /// Forgets a dead node permanently. With `deaths`, only if the node has not been alive since that loss report.
@@ -123,11 +131,11 @@ impl Api {
         let Reply::Refused { refusal } = self.propose(command).await? else {
             return Ok(loss);
         };
-        let fault = refusal::fault(&refusal);
+        let fault = refusal::refusal_to_wire_fault(&refusal);
         Err(match refusal {
             // The usual advice for an old copy is to wait, which does not help here.
             Refusal::TargetHoldsOldCopy => {
-                match views::explain_unassignable_partitions(&self.ctx().state(), id) {
+                match views::explain_unassignable_partitions(&self.ctx().applied_metadata(), id) {
                     Some(message) => {
                         WireFault { message, ..fault }.hint("see narad cluster forget ID --dry-run")
                     }
@@ -149,7 +157,7 @@ impl Api {
     }
 
     /// Trusts this node's wall clock again after a jump, and returns its time.
-    pub(crate) async fn confirm_clock(&self) -> Result<WallMs, WireFault> {
+    pub(crate) async fn trust_clock_after_jump(&self) -> Result<WallMs, WireFault> {
         let _permit = self.enter(Operation::Order, "").await?;
         self.audit(serde_json::json!({ "command": "confirm_clock" }));
         self.ctx()

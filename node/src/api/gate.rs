@@ -6,8 +6,8 @@
 
 use crate::faults;
 use crate::shard::limits::{
-    ANSWERS_BUILDING_BYTES, CALLS_PER_CONNECTION, CALLS_WAITING_PER_CONNECTION,
-    CONNECTION_UNSENT_MAX_BYTES, LIST_FIXED_COST_BYTES, PARKED_PER_CONNECTION,
+    CALLS_PER_CONNECTION, CALLS_WAITING_PER_CONNECTION, CONNECTION_UNSENT_MAX_BYTES,
+    LIST_RESPONSE_BASE_BYTES, LONG_POLLS_PER_CONNECTION, RESPONSES_IN_PROGRESS_MAX_BYTES,
 };
 use narad_core::defaults::RECORD_MAX_BYTES;
 use narad_wire::error::WireFault;
@@ -42,7 +42,7 @@ pub(crate) enum LargeResponseKind {
 }
 
 /// A permit held by a running call, a waiting long poll or a response under construction.
-pub(crate) struct Permit {
+pub(crate) struct CallAdmissionPermit {
     _permit: OwnedSemaphorePermit,
     _charge: MemoryReservation,
 }
@@ -59,10 +59,10 @@ impl CallLimiter {
     pub(crate) fn new() -> Self {
         Self {
             calls: Arc::new(Semaphore::new(CALLS_PER_CONNECTION)),
-            parked: Arc::new(Semaphore::new(PARKED_PER_CONNECTION)),
+            parked: Arc::new(Semaphore::new(LONG_POLLS_PER_CONNECTION)),
             waiting: Rc::new(Cell::new(0)),
             answer_budgets: Rc::new(
-                [(); 3].map(|()| Arc::new(Semaphore::new(ANSWERS_BUILDING_BYTES))),
+                [(); 3].map(|()| Arc::new(Semaphore::new(RESPONSES_IN_PROGRESS_MAX_BYTES))),
             ),
             topics: Rc::default(),
         }
@@ -82,15 +82,15 @@ impl CallLimiter {
     ///
     /// # Errors
     /// `busy` when too many calls of this connection wait already.
-    pub(crate) async fn acquire_call_permit(&self) -> Result<Permit, WireFault> {
+    pub(crate) async fn acquire_call_permit(&self) -> Result<CallAdmissionPermit, WireFault> {
         if let Ok(permit) = self.calls.clone().try_acquire_owned() {
-            return Ok(Permit {
+            return Ok(CallAdmissionPermit {
                 _permit: permit,
                 _charge: MemoryReservation::NONE,
             });
         }
         if self.waiting.get() >= CALLS_WAITING_PER_CONNECTION {
-            return Err(faults::busy("this connection's queue of calls"));
+            return Err(faults::node_overloaded("this connection's queue of calls"));
         }
         self.waiting.set(self.waiting.get() + 1);
         let _waiting = WaiterGuard(self.waiting.clone());
@@ -100,7 +100,7 @@ impl CallLimiter {
             .acquire_owned()
             .await
             .map_err(|_| faults::shutting_down())?;
-        Ok(Permit {
+        Ok(CallAdmissionPermit {
             _permit: permit,
             _charge: MemoryReservation::NONE,
         })
@@ -111,7 +111,7 @@ impl CallLimiter {
         &self,
         answer: LargeResponseKind,
         line: &ConnectionState,
-    ) -> Result<Permit, WireFault> {
+    ) -> Result<CallAdmissionPermit, WireFault> {
         let (kind, bytes) = match answer {
             LargeResponseKind::Leases { max_bytes } => (0, max_bytes),
             LargeResponseKind::Replay { max_bytes } => (1, max_bytes),
@@ -128,11 +128,11 @@ impl CallLimiter {
             .await;
         // Topic listings reserve more response memory once their size is known.
         let bytes = if matches!(answer, LargeResponseKind::List) {
-            LIST_FIXED_COST_BYTES
+            LIST_RESPONSE_BASE_BYTES
         } else {
             bytes as u64
         };
-        Ok(Permit {
+        Ok(CallAdmissionPermit {
             _permit: permit,
             _charge: line.reserve_memory(MemoryShare::Answers, bytes).await,
         })
@@ -146,17 +146,17 @@ impl CallLimiter {
         &self,
         line: &ConnectionState,
         bytes: u64,
-    ) -> Result<Permit, WireFault> {
-        let permit = self
-            .parked
-            .clone()
-            .try_acquire_owned()
-            .map_err(|_| faults::busy("this connection's number of parked consumers"))?;
+    ) -> Result<CallAdmissionPermit, WireFault> {
+        let permit =
+            self.parked.clone().try_acquire_owned().map_err(|_| {
+                faults::node_overloaded("this connection's number of parked consumers")
+            })?;
         let charge = line.try_reserve_memory(MemoryShare::Polls, bytes);
-        Ok(Permit {
+        Ok(CallAdmissionPermit {
             _permit: permit,
-            _charge: charge
-                .ok_or_else(|| faults::busy("the caller's share of this node's long polls"))?,
+            _charge: charge.ok_or_else(|| {
+                faults::node_overloaded("the caller's share of this node's long polls")
+            })?,
         })
     }
 }
@@ -179,9 +179,15 @@ mod tests {
             max_bytes: usize::MAX,
         };
         let mut replays = all(largest);
-        assert_eq!(replays.len() * READ_MAX_BYTES, ANSWERS_BUILDING_BYTES);
+        assert_eq!(
+            replays.len() * READ_MAX_BYTES,
+            RESPONSES_IN_PROGRESS_MAX_BYTES
+        );
         let leases = all(LargeResponseKind::Leases { max_bytes: 1 }).len();
-        assert_eq!(leases * RECORD_MAX_BYTES as usize, ANSWERS_BUILDING_BYTES);
+        assert_eq!(
+            leases * RECORD_MAX_BYTES as usize,
+            RESPONSES_IN_PROGRESS_MAX_BYTES
+        );
         assert_eq!(all(LargeResponseKind::List).len(), replays.len());
         replays.pop();
         assert!(reserve(largest).is_some());
@@ -192,7 +198,7 @@ mod tests {
     #[test]
     fn calls_wait_in_order_and_are_refused_beyond_the_bound() {
         let gate = CallLimiter::new();
-        let mut running: Vec<Permit> = (0..CALLS_PER_CONNECTION)
+        let mut running: Vec<CallAdmissionPermit> = (0..CALLS_PER_CONNECTION)
             .map(|_| {
                 gate.acquire_call_permit()
                     .now_or_never()

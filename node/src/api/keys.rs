@@ -30,7 +30,7 @@ impl Api {
         };
         let _permit = self.enter(operation, name).await?;
         self.require(Feature::Sqs).await?;
-        self.change_access(name, change).await?;
+        self.propose_user_change(name, change).await?;
         Ok((self.local_user_view(name)?, key))
     }
 
@@ -45,12 +45,13 @@ impl Api {
         let _permit = self.enter(Operation::Greet, "").await?;
         let find = || {
             self.ctx()
-                .state()
+                .applied_metadata()
                 .access
                 .users
                 .iter()
                 .find_map(|(name, user)| {
-                    let secret = Secret(secrets::key_secret(user.hash.as_ref()?, id)?.into());
+                    let secret =
+                        Secret(secrets::secret_of_access_key(user.hash.as_ref()?, id)?.into());
                     let who = Principal::User {
                         name: name.clone(),
                         secret: Some(user.secret_changed),
@@ -62,7 +63,7 @@ impl Api {
             self.catch_up().await?;
         }
         let holder = find().map(|(who, secret)| {
-            self.session(who)
+            self.new_session_for(who)
                 .map(|session| AccessKeyUser { session, secret })
         });
         holder.transpose()

@@ -1,16 +1,18 @@
 //! Lists a topic's consumers, and its unacked records with their delivery counts and times.
 
-use super::move_retry::replay;
+use super::move_retry::read_records_at_owner;
 use super::queues::UnreachedNodes;
 use super::{Api, CallPermits, LargeResponseKind};
 use crate::clock::mono_ms;
 use crate::faults;
-use crate::lookup::{lookup_with_partition, topic_of};
-use crate::messages::commands::{JOBS_MAX, QueueCommand, QueueCommandOutcome, RecordPosition};
+use crate::lookup::{resolve_topic_with_partition, topic_in_local_metadata};
+use crate::messages::commands::{
+    LISTED_JOBS_MAX, QueueCommand, QueueCommandOutcome, RecordPosition,
+};
 use crate::messages::{LeaseRef, ReplayRange};
 use crate::security::audit;
 use narad_core::access::Operation;
-use narad_core::consumers::{IDLE_CONSUMER_LISTED_MS, Identity, LeaseHolder, NAME_MAX_BYTES};
+use narad_core::consumers::{IDLE_CONSUMER_LISTED_MS, Identity, LeaseHolderHash, NAME_MAX_BYTES};
 use narad_core::features::Feature;
 use narad_core::ids::{Offset, PartitionIndex, TopicId, WallMs};
 use narad_core::leases::{JobState, UnfinishedJob};
@@ -36,8 +38,8 @@ impl Api {
         &self,
         topic: TopicId,
         name: &str,
-        only: Option<LeaseHolder>,
-    ) -> Result<LeaseHolder, WireFault> {
+        only: Option<LeaseHolderHash>,
+    ) -> Result<LeaseHolderHash, WireFault> {
         if name.len() > NAME_MAX_BYTES || name.contains(char::is_control) {
             let message = format!(
                 "a consumer's name has at most {NAME_MAX_BYTES} bytes, and no control characters"
@@ -52,10 +54,10 @@ impl Api {
             IpAddr::V4(ip) => ip.to_ipv6_mapped().octets(),
             IpAddr::V6(ip) => ip.octets(),
         };
-        let holder = LeaseHolder::from_identity([name.as_bytes(), user.as_bytes(), &octets]);
+        let holder = LeaseHolderHash::from_identity([name.as_bytes(), user.as_bytes(), &octets]);
         if only.is_none_or(|only| only == holder) {
             let identity = || Identity {
-                name: faults::sanitized(name).into(),
+                name: faults::truncated_and_redacted(name).into(),
                 user: user.into(),
                 address: ip.to_string(),
             };
@@ -71,12 +73,12 @@ impl Api {
 
     /// Notes a consumer that has extended its own lease. After a restart that may be its only call for a long time.
     pub(super) fn record_lease_extension(&self, topic: &str, name: &str, lease: &LeaseRef) {
-        if let Ok(topic) = topic_of(&self.ctx().state(), topic) {
+        if let Ok(topic) = topic_in_local_metadata(&self.ctx().applied_metadata(), topic) {
             // An invalid consumer name cannot hold leases, so the error is ignored.
             drop(self.record_consumer_activity(
                 topic.id,
                 name,
-                Some(LeaseHolder::from_nonce(lease.nonce)),
+                Some(LeaseHolderHash::from_nonce(lease.nonce)),
             ));
         }
     }
@@ -88,11 +90,11 @@ impl Api {
         partition: Option<PartitionIndex>,
     ) -> Result<(CallPermits, Arc<Topic>), WireFault> {
         let permits = self.enter(Operation::Consume, name).await?;
-        let topic = lookup_with_partition(self.ctx(), name, partition).await?;
+        let topic = resolve_topic_with_partition(self.ctx(), name, partition).await?;
         self.require(Feature::QueueCommands).await?;
         if self.caller.who.user().is_some() {
             let what = serde_json::json!({ "command": command, "name": name });
-            audit::log_read(&self.caller.who, self.caller.from, what);
+            audit::log_lease_holder_query(&self.caller.who, self.caller.from, what);
         }
         Ok((permits, topic))
     }
@@ -103,7 +105,7 @@ impl Api {
         topic: &Arc<Topic>,
         wanted: impl Fn(PartitionIndex) -> bool,
     ) -> (QueueCommandOutcome, UnreachedNodes) {
-        let state = self.ctx().state();
+        let state = self.ctx().applied_metadata();
         let living = state.members.keys().filter(|id| state.is_alive(id));
         let living: Vec<_> = living.cloned().collect();
         self.send_command_to_owners(topic, &QueueCommand::Consumers, wanted, &living)
@@ -111,7 +113,7 @@ impl Api {
     }
 
     /// The consumers that hold records or have called lately, the oldest lease first.
-    pub(crate) async fn consumers(&self, name: &str) -> Result<ConsumersView, WireFault> {
+    pub(crate) async fn list_consumers(&self, name: &str) -> Result<ConsumersView, WireFault> {
         let (_permits, topic) = self.look_at("list_consumers", name, None).await?;
         let _room = self
             .gate
@@ -122,7 +124,7 @@ impl Api {
             .seen
             .iter()
             .filter(|(_, one)| one.idle_ms < IDLE_CONSUMER_LISTED_MS);
-        let holders: BTreeSet<LeaseHolder> = recent
+        let holders: BTreeSet<LeaseHolderHash> = recent
             .map(|(holder, _)| holder)
             .chain(found.held.keys())
             .copied()
@@ -160,7 +162,7 @@ impl Api {
     }
 
     /// Lists a topic's unacked records that are in one state, without leasing them.
-    pub(crate) async fn jobs(
+    pub(crate) async fn list_unacked_jobs(
         &self,
         name: &str,
         query: JobsQuery,
@@ -183,7 +185,10 @@ impl Api {
         } else {
             PartitionIndex(u32::MAX)
         };
-        let (state, max) = (query.state, (query.max_records as usize).clamp(1, JOBS_MAX));
+        let (state, max) = (
+            query.state,
+            (query.max_records as usize).clamp(1, LISTED_JOBS_MAX),
+        );
         let wanted = |index| (from.0..=last).contains(&index);
         // Request one extra job to detect whether there is another page.
         let order = QueueCommand::Jobs {
@@ -261,7 +266,7 @@ impl Api {
                 max_bytes: READ_MAX_BYTES / 2 - bytes,
                 waiting_only: false,
             };
-            let batch = replay(self.shard(), name, range, false).await?;
+            let batch = read_records_at_owner(self.shard(), name, range, false).await?;
             // A record that was acked and deleted meanwhile is left out.
             at += run
                 .iter()

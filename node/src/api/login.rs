@@ -19,16 +19,16 @@ impl Api {
     /// A session of this user on the same connection. A token names its user by itself.
     pub(crate) async fn login(&self, name: &str, secret: &str) -> Result<Self, WireFault> {
         let name = secrets::token_user(secret).unwrap_or(name);
-        self.session(self.prove(name, secret).await?)
+        self.new_session_for(self.prove(name, secret).await?)
     }
 
     /// A session on the same connection, which is charged to its user from now on.
-    pub(super) fn session(&self, who: Principal) -> Result<Self, WireFault> {
+    pub(super) fn new_session_for(&self, who: Principal) -> Result<Self, WireFault> {
         let mut session = self.clone();
         session.caller.who = who;
         self.shard()
             .memory
-            .admit(self.ctx(), &self.seat, &session.caller)?;
+            .charge_connection_to_caller(self.ctx(), &self.seat, &session.caller)?;
         Ok(session)
     }
 
@@ -57,9 +57,14 @@ impl Api {
     /// Audits and counts a login that has failed.
     pub(crate) fn report_failed_login(&self, name: &str, reason: &'static str) {
         // An unknown name may be a password in the wrong field.
-        let known = self.ctx().state().access.users.contains_key(name);
+        let known = self
+            .ctx()
+            .applied_metadata()
+            .access
+            .users
+            .contains_key(name);
         let what = serde_json::json!({ "user": known.then_some(name) });
-        audit::log_rate_limited("login", &self.caller.who, self.caller.from, what, reason);
+        audit::log_event_unless_flooded("login", &self.caller.who, self.caller.from, what, reason);
         let denied = &self.ctx().metrics.access.denied;
         denied.get_or_create(&[("reason", reason)]).inc();
     }
@@ -69,10 +74,17 @@ impl Api {
         if self.attempts.get() >= ATTEMPTS_MAX
             || Rc::strong_count(&self.attempts) > SESSIONS_MAX + 1
         {
-            return Err(secrets::too_many_logins());
+            return Err(secrets::too_many_logins_error());
         }
         self.attempts.update(|attempts| attempts + 1);
-        let find = || self.ctx().state().access.users.get(name).cloned();
+        let find = || {
+            self.ctx()
+                .applied_metadata()
+                .access
+                .users
+                .get(name)
+                .cloned()
+        };
         let mut user = find();
         let mut right = self.verify(name, user.as_deref(), secret).await?;
         if !right {
@@ -111,7 +123,7 @@ impl Api {
         if secrets::token_user(secret).is_some() {
             return Ok(hash.is_some_and(|hash| secrets::token_matches(secret, hash)));
         }
-        if !secrets::PASSWORD_BYTES.contains(&secret.len()) {
+        if !secrets::PASSWORD_LENGTH_RANGE.contains(&secret.len()) {
             return Ok(false);
         }
         self.ctx()
@@ -139,7 +151,8 @@ impl Api {
             let pause = std::pin::pin!(glommio::timer::sleep(RECHECK));
             let woken = futures::future::select(&mut wait, pause).await;
             if self.caller.is_denied(self.ctx(), Operation::Consume, topic) {
-                self.caller.check(self.ctx(), Operation::Consume, topic)?;
+                self.caller
+                    .authorize(self.ctx(), Operation::Consume, topic)?;
             }
             if let Either::Left((answer, _)) = woken {
                 return answer;

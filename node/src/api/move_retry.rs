@@ -4,12 +4,14 @@
 
 use crate::consumers::owners;
 use crate::context::NodeContext;
-use crate::lookup::topic_of;
+use crate::lookup::topic_in_local_metadata;
 use crate::messages::{ReplayBatch, ReplayRange};
-use crate::shard::limits::{HANDOVER_PAUSE_MS, OPEN_WAIT_MS, PEER_STATS_MS};
-use crate::shard::{Shard, pause};
+use crate::shard::limits::{
+    LEASE_HANDOVER_RETRY_MS, PARTITION_OPEN_WAIT_MS, PEER_STATS_TIMEOUT_MS,
+};
+use crate::shard::{Shard, sleep_ms};
 use narad_core::ids::PartitionKey;
-use narad_core::meta::{EpochEnd, MetaState};
+use narad_core::meta::{EpochEndCause, MetaState};
 use narad_wire::error::{ErrorCode, WireFault};
 use std::time::{Duration, Instant};
 
@@ -17,7 +19,7 @@ use std::time::{Duration, Instant};
 pub(super) fn is_changing_owner(state: &MetaState, key: PartitionKey) -> bool {
     state.assignment(key).is_some_and(|now| {
         let mut ends = now.ended.iter().map(|ended| &ended.end);
-        let has_moved = ends.any(|end| matches!(end, EpochEnd::Completed { .. }));
+        let has_moved = ends.any(|end| matches!(end, EpochEndCause::Completed { .. }));
         state.is_alive(&now.owner) && (now.target.is_some() || has_moved)
     })
 }
@@ -30,23 +32,23 @@ pub(super) async fn retry_during_moves<T>(
 ) -> T {
     let began = Instant::now();
     loop {
-        let (before, asked) = (ctx.state(), Instant::now());
+        let (before, asked) = (ctx.applied_metadata(), Instant::now());
         let answer = ask().await;
-        let now = ctx.state();
+        let now = ctx.applied_metadata();
         let is_changing = |key| is_changing_owner(&before, key) || is_changing_owner(&now, key);
         // Do not retry after a timeout: that owner would time out again.
         if !lacks(&answer).into_iter().any(is_changing)
-            || asked.elapsed() >= Duration::from_millis(PEER_STATS_MS)
-            || began.elapsed() >= Duration::from_millis(OPEN_WAIT_MS)
+            || asked.elapsed() >= Duration::from_millis(PEER_STATS_TIMEOUT_MS)
+            || began.elapsed() >= Duration::from_millis(PARTITION_OPEN_WAIT_MS)
         {
             return answer;
         }
-        pause(HANDOVER_PAUSE_MS).await;
+        sleep_ms(LEASE_HANDOVER_RETRY_MS).await;
     }
 }
 
 /// Reads records at the partition's owner. With `local_only`, the caller must itself retry after a move.
-pub(super) async fn replay(
+pub(super) async fn read_records_at_owner(
     shard: &Shard,
     name: &str,
     range: ReplayRange,
@@ -58,12 +60,14 @@ pub(super) async fn replay(
             return Vec::new();
         }
         Vec::from_iter(
-            topic_of(&shard.ctx.state(), name).map(|topic| PartitionKey {
-                topic: topic.id,
-                partition: range.partition,
+            topic_in_local_metadata(&shard.ctx.applied_metadata(), name).map(|topic| {
+                PartitionKey {
+                    topic: topic.id,
+                    partition: range.partition,
+                }
             }),
         )
     };
-    let read = async || owners::replay(shard, name, range, local_only).await;
+    let read = async || owners::replay_from_owner(shard, name, range, local_only).await;
     retry_during_moves(&shard.ctx, read, lacks).await
 }

@@ -6,10 +6,10 @@
 use crate::context::NodeContext;
 use crate::faults;
 use crate::faults::refusal::{self};
-use crate::lookup::topic_of;
-use crate::messages::MoverRequest;
+use crate::lookup::topic_in_local_metadata;
+use crate::messages::MoverStatusRequest;
 use crate::shard::Shard;
-use crate::shard::limits::PEER_STATS_MS;
+use crate::shard::limits::PEER_STATS_TIMEOUT_MS;
 use crate::shard::peers;
 use futures::future::join_all;
 use narad_core::access::Operation;
@@ -26,7 +26,7 @@ use std::time::Duration;
 pub(crate) async fn inbound_moves(ctx: &NodeContext) -> MovesView {
     let (moves, finished) = ctx
         .mover
-        .ask(|answer| MoverRequest::Moves { answer })
+        .send_and_await_reply(|answer| MoverStatusRequest::Moves { answer })
         .await
         .unwrap_or_default();
     MovesView { moves, finished }
@@ -34,7 +34,7 @@ pub(crate) async fn inbound_moves(ctx: &NodeContext) -> MovesView {
 
 /// The moves of the whole cluster: every living node is asked for those into it.
 async fn all(shard: &Rc<Shard>) -> MovesView {
-    let state = shard.ctx.state();
+    let state = shard.ctx.applied_metadata();
     let asked = state.members.values().map(|member| async move {
         if member.id == shard.ctx.id {
             return inbound_moves(&shard.ctx).await;
@@ -42,8 +42,8 @@ async fn all(shard: &Rc<Shard>) -> MovesView {
         if member.status == MemberStatus::Dead {
             return MovesView::default();
         }
-        let deadline = Duration::from_millis(PEER_STATS_MS);
-        peers::local_moves(&shard.pool, member, deadline)
+        let deadline = Duration::from_millis(PEER_STATS_TIMEOUT_MS);
+        peers::fetch_inbound_moves(&shard.pool, member, deadline)
             .await
             .unwrap_or_default()
     });
@@ -103,9 +103,9 @@ struct Named {
 
 /// Looks up the partition that an operator names, after a Raft read barrier.
 async fn named(ctx: &NodeContext, topic: &str, partition: u32) -> Result<Named, WireFault> {
-    ctx.barrier().await?;
-    let state = ctx.state();
-    let found = topic_of(&state, topic)?;
+    ctx.raft_read_barrier().await?;
+    let state = ctx.applied_metadata();
+    let found = topic_in_local_metadata(&state, topic)?;
     let index = PartitionIndex(partition);
     let assignment = found
         .partitions
@@ -129,17 +129,17 @@ fn may_begin(named: &Named, topic: &str, target: &NodeId) -> Result<(), WireFaul
         key,
         assignment,
     } = named;
-    let refuse = |refusal| Err(refusal::fault(&refusal));
+    let refuse = |refusal| Err(refusal::refusal_to_wire_fault(&refusal));
     if state.removed.contains_key(target) {
         return refuse(Refusal::MemberRemoved);
     }
     if !state.members.contains_key(target) {
-        let mut fault = refusal::fault(&Refusal::UnknownMember);
+        let mut fault = refusal::refusal_to_wire_fault(&Refusal::UnknownMember);
         fault.message = format!("{}: {:?}", fault.message, target.as_str());
         return Err(fault);
     }
     if *target == assignment.owner {
-        let fault = refusal::fault(&Refusal::TargetIsOwner);
+        let fault = refusal::refusal_to_wire_fault(&Refusal::TargetIsOwner);
         return Err(match &assignment.target {
             None => fault,
             Some(running) => fault.hint(format!(
@@ -151,7 +151,7 @@ fn may_begin(named: &Named, topic: &str, target: &NodeId) -> Result<(), WireFaul
     if !state.is_alive(&assignment.owner) {
         return refuse(Refusal::OwnerDead);
     }
-    if !state.can_receive(target) {
+    if !state.can_receive_partitions(target) {
         let (is, hint) = match state.is_alive(target) {
             true => (
                 "draining",
@@ -160,7 +160,7 @@ fn may_begin(named: &Named, topic: &str, target: &NodeId) -> Result<(), WireFaul
             false => ("marked dead", "choose another node, or start it again"),
         };
         let message = format!("{target} is {is} and cannot receive partitions");
-        let fault = refusal::fault(&Refusal::CannotReceive).hint(hint);
+        let fault = refusal::refusal_to_wire_fault(&Refusal::CannotReceive).hint(hint);
         return Err(WireFault { message, ..fault });
     }
     Ok(())
@@ -201,7 +201,7 @@ fn overtaken(
 
 impl super::Api {
     /// Running and latest finished moves.
-    pub(crate) async fn moves(&self) -> Result<MovesView, WireFault> {
+    pub(crate) async fn list_partition_moves(&self) -> Result<MovesView, WireFault> {
         let _permit = self.enter(Operation::Look, "").await?;
         Ok(self.redact_moves(all(self.shard()).await))
     }
@@ -228,8 +228,12 @@ impl super::Api {
         };
         match self.propose(command).await? {
             Reply::Done { index } => Ok(MoveId(index.0)),
-            Reply::Refused { refusal } => Err(overtaken(&ctx.state(), topic, named.key, &refusal)
-                .unwrap_or_else(|| refusal::fault(&refusal))),
+            Reply::Refused { refusal } => {
+                Err(
+                    overtaken(&ctx.applied_metadata(), topic, named.key, &refusal)
+                        .unwrap_or_else(|| refusal::refusal_to_wire_fault(&refusal)),
+                )
+            }
         }
     }
 

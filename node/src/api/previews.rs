@@ -3,7 +3,7 @@
 
 use super::Api;
 use crate::faults;
-use crate::lookup::topic_of;
+use crate::lookup::topic_in_local_metadata;
 use narad_core::access::Operation;
 use narad_core::ids::TopicId;
 use narad_core::meta::{MetaState, Topic};
@@ -13,11 +13,14 @@ use narad_wire::view::{TopicView, TouchView};
 
 impl Api {
     /// The topics that [`Self::delete_topic`] would affect.
-    pub(crate) async fn preview_delete(&self, name: &str) -> Result<Vec<TouchView>, WireFault> {
+    pub(crate) async fn preview_delete_topic(
+        &self,
+        name: &str,
+    ) -> Result<Vec<TouchView>, WireFault> {
         let _permit = self.enter(Operation::ChangeTopic, name).await?;
-        self.ctx().barrier().await?;
-        let state = self.ctx().state();
-        let topic = topic_of(&state, name)?;
+        self.ctx().raft_read_barrier().await?;
+        let state = self.ctx().applied_metadata();
+        let topic = topic_in_local_metadata(&state, name)?;
         self.may_still_change(name)?;
         let topics = self
             .describe_topics(&related(&state, &topic), Retention::default())
@@ -26,13 +29,13 @@ impl Api {
     }
 
     /// The topics that [`Self::detach_child`] would affect.
-    pub(crate) async fn preview_detach(
+    pub(crate) async fn preview_detach_child(
         &self,
         name: &str,
         parent: Option<&str>,
     ) -> Result<Vec<TouchView>, WireFault> {
         let _permit = self.enter(Operation::ChangeTopic, name).await?;
-        let (parent, child) = self.attachment(name, parent).await?;
+        let (parent, child) = self.find_parent_attachment(name, parent).await?;
         let topics = self
             .describe_topics(&[parent, child.topic], Retention::default())
             .await;
@@ -50,7 +53,7 @@ fn related(state: &MetaState, topic: &Topic) -> Vec<TopicId> {
             || [topic.parent.as_ref(), dead_letter].contains(&Some(&other.name))
             || sends_to.is_some_and(|to| *to == topic.name || Some(to) == dead_letter)
     };
-    crate::shard::upkeep::describe::by_name(state)
+    crate::shard::upkeep::describe::topics_sorted_by_name(state)
         .filter(|other| is_related(other))
         .map(|other| other.id)
         .collect()

@@ -12,12 +12,15 @@ impl Api {
     /// Whether the caller may know of a topic of this name. Only administrators see `*`.
     pub(crate) fn may_see_topic(&self, topic: &str) -> bool {
         let ctx = self.ctx();
-        !ctx.config.security.private_topics || ctx.state().has_grant_on(&self.caller.who, topic)
+        !ctx.config.security.private_topics
+            || ctx
+                .applied_metadata()
+                .has_any_topic_grant(&self.caller.who, topic)
     }
 
     /// Whether a sentence names no topic that is hidden from the caller.
     fn may_read(&self, text: &str) -> bool {
-        let state = self.ctx().state();
+        let state = self.ctx().applied_metadata();
         let words = text.split(|c: char| !c.is_ascii_alphanumeric() && !"._-".contains(c));
         let mut names = words.flat_map(|word| [word, word.trim_end_matches('.')]);
         names.all(|name| state.names.get(name).is_none() || self.may_see_topic(name))

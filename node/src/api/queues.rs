@@ -6,20 +6,20 @@
 use super::Api;
 use super::move_retry::{is_changing_owner, retry_during_moves};
 use crate::faults;
-use crate::lookup::{lookup, read_barrier_with_timeout};
+use crate::lookup::{read_barrier_with_timeout, resolve_topic};
 use crate::messages::commands::{
     QueueCommand, QueueCommandOutcome, QueueCommandRequest, RecordPosition,
 };
-use crate::shard::limits::{COMMAND_CALL_TIMEOUT_MS, PEER_STATS_MS, RECONCILE_RETRY_MS};
+use crate::shard::limits::{COMMAND_CALL_TIMEOUT_MS, PEER_STATS_TIMEOUT_MS, RECONCILE_RETRY_MS};
 use crate::shard::upkeep::commands;
-use crate::shard::{pause, peers};
+use crate::shard::{peers, sleep_ms};
 use futures::future::join_all;
 use narad_core::access::Operation;
 use narad_core::features::Feature;
 use narad_core::ids::{Epoch, NodeId, Offset, PartitionIndex, PartitionKey};
-use narad_core::meta::{Command, EpochEnd, ForgottenIds, Setting, Topic, TopicSettings};
-use narad_core::plural::counted;
-use narad_core::reclaim::has_log;
+use narad_core::meta::{Command, EpochEndCause, PurgedDedupRange, Setting, Topic, TopicSettings};
+use narad_core::plural::count_with_noun;
+use narad_core::reclaim::partition_log_was_created;
 use narad_core::retention::Retention;
 use narad_wire::error::{ErrorCode, WireError, WireFault};
 use narad_wire::view::{JobAction, PauseView, PurgeView, Unreached};
@@ -65,7 +65,7 @@ impl UnreachedNodes {
             for ended in one
                 .ended
                 .iter()
-                .filter(|ended| matches!(ended.end, EpochEnd::Promoted { .. }))
+                .filter(|ended| matches!(ended.end, EpochEndCause::Promoted { .. }))
             {
                 self.add(
                     &ended.owner,
@@ -96,7 +96,9 @@ fn silent<'a>(
 ) -> impl Iterator<Item = (PartitionIndex, &'a NodeId)> {
     let partitions = (0..).map(PartitionIndex).zip(topic.partitions.iter());
     partitions
-        .filter(|(index, one)| has_log(one) && !outcome.partitions.contains(index))
+        .filter(|(index, one)| {
+            partition_log_was_created(one) && !outcome.partitions.contains(index)
+        })
         .map(|(index, one)| (index, &one.owner))
 }
 
@@ -117,23 +119,23 @@ fn owners(topic: &Topic) -> BTreeSet<NodeId> {
 
 impl Api {
     /// Sends a queue command to one node.
-    pub(super) async fn send_command_to(
+    pub(super) async fn send_command_to_node(
         &self,
         node: &NodeId,
         topic: &Topic,
         what: QueueCommand,
     ) -> Result<QueueCommandOutcome, WireFault> {
-        let state = self.ctx().state();
+        let state = self.ctx().applied_metadata();
         let order = QueueCommandRequest {
             topic: topic.id,
             applied: state.applied,
             what,
         };
         match state.members.get(node) {
-            _ if *node == self.ctx().id => commands::on_all_shards(self.ctx(), &order).await,
+            _ if *node == self.ctx().id => commands::run_on_all_shards(self.ctx(), &order).await,
             Some(member) if state.is_alive(node) => {
                 let deadline = Duration::from_millis(match order.what {
-                    QueueCommand::Consumers | QueueCommand::Jobs { .. } => PEER_STATS_MS,
+                    QueueCommand::Consumers | QueueCommand::Jobs { .. } => PEER_STATS_TIMEOUT_MS,
                     _ => COMMAND_CALL_TIMEOUT_MS,
                 });
                 let asked = peers::send_queue_command(&self.shard().pool, member, &order, deadline);
@@ -155,7 +157,7 @@ impl Api {
         missing: &mut UnreachedNodes,
     ) -> QueueCommandOutcome {
         let asked = nodes.into_iter().map(async |node| {
-            let outcome = self.send_command_to(&node, topic, what.clone()).await;
+            let outcome = self.send_command_to_node(&node, topic, what.clone()).await;
             (node, outcome)
         });
         let mut all = QueueCommandOutcome::default();
@@ -169,7 +171,7 @@ impl Api {
                         &node,
                         format!(
                             "its ingress WAL has {} not take",
-                            counted(
+                            count_with_noun(
                                 left,
                                 "record that its owner does",
                                 "records that their owners do"
@@ -204,14 +206,14 @@ impl Api {
     async fn why_silent(&self, topic: &Topic, index: PartitionIndex) -> String {
         let described = self
             .shard()
-            .describe(&[topic.id], Retention::default())
+            .describe_topics(&[topic.id], Retention::default())
             .await;
         let view = described
             .first()
             .and_then(|view| view.partitions.get(index.0 as usize));
         match view.filter(|view| !view.failure.is_empty()) {
             Some(view) => format!("has failed: {}", view.failure),
-            None if is_changing_owner(&self.ctx().state(), key(topic, index)) => {
+            None if is_changing_owner(&self.ctx().applied_metadata(), key(topic, index)) => {
                 "is changing its owner".into()
             }
             None => "is being opened".into(),
@@ -230,7 +232,7 @@ impl Api {
         let ask = async || {
             let now = self
                 .ctx()
-                .state()
+                .applied_metadata()
                 .topics
                 .get(&topic.id)
                 .unwrap_or(topic)
@@ -264,14 +266,14 @@ impl Api {
             )
             .hint("try again; narad cluster members shows who is away")
         })?;
-        let topic = lookup(self.ctx(), name).await?;
+        let topic = resolve_topic(self.ctx(), name).await?;
         self.may_still_change(name)?;
         self.require(Feature::QueueCommands).await?;
         Ok(topic)
     }
 
     /// Acks every record that was confirmed to its producer before this call. A dry run only counts them.
-    pub(crate) async fn purge(
+    pub(crate) async fn purge_topic(
         &self,
         name: &str,
         dry_run: bool,
@@ -285,7 +287,13 @@ impl Api {
         if !dry_run {
             self.audit(json!({ "command": "purge_topic", "name": name }));
         }
-        let members: Vec<_> = self.ctx().state().members.keys().cloned().collect();
+        let members: Vec<_> = self
+            .ctx()
+            .applied_metadata()
+            .members
+            .keys()
+            .cloned()
+            .collect();
         let ingress = QueueCommand::Ingress { wait: !dry_run };
         let mut outcome = self
             .order_all(members, &topic, &ingress, &mut missing)
@@ -329,7 +337,7 @@ impl Api {
         let at = crate::clock::wall_ms();
         let purged = ends
             .into_iter()
-            .map(|(partition, (epoch, end))| ForgottenIds {
+            .map(|(partition, (epoch, end))| PurgedDedupRange {
                 partition,
                 epoch,
                 end,
@@ -381,14 +389,14 @@ impl Api {
     ) -> Result<Arc<Topic>, WireFault> {
         let until = Instant::now() + Duration::from_millis(COMMAND_CALL_TIMEOUT_MS);
         loop {
-            let now = self.ctx().state().topics.get(&topic.id).cloned();
+            let now = self.ctx().applied_metadata().topics.get(&topic.id).cloned();
             let now = now.ok_or_else(|| faults::unknown_topic(topic.name.as_str()))?;
             round(&now, outcome, missing).await;
             if missing.explains(&now, outcome) || Instant::now() >= until {
                 self.name_silent(&now, outcome, |_| true, missing).await;
                 return Ok(now);
             }
-            pause(AGAIN_MS).await;
+            sleep_ms(AGAIN_MS).await;
         }
     }
 
@@ -424,7 +432,7 @@ impl Api {
     }
 
     /// Stops or resumes deliveries. Returns once the partition owners have applied the change.
-    pub(crate) async fn pause_topic(
+    pub(crate) async fn set_topic_paused(
         &self,
         name: &str,
         paused: bool,
@@ -441,7 +449,10 @@ impl Api {
             "resume_topic"
         };
         self.audit(json!({ "command": command, "name": name }));
-        let (topic, mut missing) = (lookup(self.ctx(), name).await?, UnreachedNodes::default());
+        let (topic, mut missing) = (
+            resolve_topic(self.ctx(), name).await?,
+            UnreachedNodes::default(),
+        );
         self.await_owners(&topic, &mut missing).await?;
         Ok(PauseView {
             paused,
@@ -450,7 +461,7 @@ impl Api {
     }
 
     /// Gives back, dead-letters or discards one record, even if a consumer holds it.
-    pub(crate) async fn settle_job(
+    pub(crate) async fn force_settle_job(
         &self,
         name: &str,
         place: RecordPosition,
@@ -461,7 +472,7 @@ impl Api {
         let assignment = topic.partitions.get(index.0 as usize);
         let assignment = assignment
             .ok_or_else(|| faults::unknown_partition(name, index, topic.partitions.len()))?;
-        if !has_log(assignment) {
+        if !partition_log_was_created(assignment) {
             let message = format!("{name}/{index} has no records");
             return Err(faults::invalid(
                 message,
@@ -491,18 +502,22 @@ impl Api {
         let give = async || {
             let owner = self
                 .ctx()
-                .state()
+                .applied_metadata()
                 .assignment(key(topic, index))
                 .map(|now| now.owner.clone());
             let owner = owner.ok_or_else(|| faults::unknown_topic(topic.name.as_str()))?;
-            match self.send_command_to(&owner, topic, what.clone()).await {
+            match self.send_command_to_node(&owner, topic, what.clone()).await {
                 Ok(outcome) => {
                     was_begun.set(was_begun.get() || outcome.records > 0);
                     // Releasing the record a second time could end the lease of the record's next consumer.
                     let is_final = was_begun.get() && action == JobAction::GiveBack;
                     Ok(is_final || !outcome.partitions.is_empty())
                 }
-                Err(fault) if was_begun.get() && fault.detail == commands::DONE_ALREADY => Ok(true),
+                Err(fault)
+                    if was_begun.get() && fault.detail == commands::JOB_FINISHED_ERROR_DETAIL =>
+                {
+                    Ok(true)
+                }
                 Err(fault) => Err(fault),
             }
         };

@@ -10,20 +10,20 @@ use crate::consumers::{
     owners::{self, SettleResults},
 };
 use crate::faults::{self};
-use crate::lookup::lookup;
+use crate::lookup::resolve_topic;
 use crate::messages::{LeaseRef, LeaseRequest, ReplayBatch, ReplayRange, Settle, SettleAction};
 use crate::metrics::ConsumeOutcome;
-use crate::shard::limits::{SETTLE_RESULT_COST_BYTES, STOP_LEASING_AT_UNSENT_BYTES};
-use crate::shard::partition::read_failures::is_unreadable;
-use crate::shard::partition::stall::STALE_WINDOW_MS;
-use crate::shard::placed::RecordOutcome;
-pub(crate) use crate::shard::produce::Produce;
-use crate::shard::produce::produce;
+use crate::shard::limits::{SETTLE_RESULT_MEMORY_BYTES, STOP_LEASING_AT_UNSENT_BYTES};
+use crate::shard::partition::read_failures::is_unreadable_partition_error;
+use crate::shard::partition::stall::POST_STALL_WINDOW_MS;
+use crate::shard::placed::ProducedRecordOutcome;
+pub(crate) use crate::shard::produce::ParsedProduceRequest;
+use crate::shard::produce::validate_and_store_records;
 use crate::task;
 use futures::future::{Either, select};
 use narad_core::access::Operation;
-use narad_core::budget::poll_bytes;
-use narad_core::consumers::LeaseHolder;
+use narad_core::budget::long_poll_memory_bytes;
+use narad_core::consumers::LeaseHolderHash;
 use narad_core::defaults::VISIBILITY_MAX_MS;
 use narad_core::features::Feature;
 use narad_core::ids::MonoMs;
@@ -37,7 +37,7 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 /// A consume call. Its sizes and its wait are clamped to their limits.
-pub(crate) struct ConsumeCall {
+pub(crate) struct ConsumeCallParams {
     pub(crate) topic: String,
     /// The consumer name that the client chose.
     pub(crate) consumer: String,
@@ -81,7 +81,10 @@ impl Api {
     }
 
     /// Stores records durably, and returns one outcome for each.
-    pub(crate) async fn produce(&self, request: Produce) -> Result<Vec<RecordOutcome>, WireFault> {
+    pub(crate) async fn produce(
+        &self,
+        request: ParsedProduceRequest,
+    ) -> Result<Vec<ProducedRecordOutcome>, WireFault> {
         let mut placed = self
             .place(request)
             .await
@@ -90,7 +93,10 @@ impl Api {
         Ok(placed)
     }
 
-    async fn place(&self, mut request: Produce) -> Result<Vec<RecordOutcome>, WireFault> {
+    async fn place(
+        &self,
+        mut request: ParsedProduceRequest,
+    ) -> Result<Vec<ProducedRecordOutcome>, WireFault> {
         let (topic, terms) = (&request.topic, &mut request.terms);
         // A delay child accepts forwarded records, so `hops` counts only from nodes and from users
         // who could detach the child anyway.
@@ -123,14 +129,17 @@ impl Api {
         }
         // Records that another node forwards have passed the quota check there.
         if terms.hops == 0 || self.caller.who.user().is_some() {
-            check_quota(&shard.state(), topic)?;
+            check_quota(&shard.applied_metadata(), topic)?;
         }
-        let unsynced = self.seat.credit.count_unsynced(request.cost_bytes);
-        produce(shard, request, (charge, unsynced, producing)).await
+        let unsynced = self.seat.credit.track_unsynced_bytes(request.cost_bytes);
+        validate_and_store_records(shard, request, (charge, unsynced, producing)).await
     }
 
     /// Leases records. They are given back if the answer is dropped before the caller has it.
-    pub(crate) async fn consume(&self, request: ConsumeCall) -> Result<LeasedRecords, WireFault> {
+    pub(crate) async fn consume(
+        &self,
+        request: ConsumeCallParams,
+    ) -> Result<LeasedRecords, WireFault> {
         let (began, arrived_at) = (Instant::now(), mono_ms());
         let leasing = async {
             let visibility_ms = request.options.visibility_ms;
@@ -150,7 +159,9 @@ impl Api {
             Ok(_) => ConsumeOutcome::Delivered,
             Err(_) => ConsumeOutcome::Refused,
         };
-        self.ctx().metrics.observe_consume(outcome, began.elapsed());
+        self.ctx()
+            .metrics
+            .observe_consume_latency(outcome, began.elapsed());
         answer
     }
 
@@ -168,7 +179,7 @@ impl Api {
                 ErrorCode::Busy,
                 "this node stood still, and the call may be old",
             );
-            return Err(fault.hint("ask again").retry_after_ms(STALE_WINDOW_MS));
+            return Err(fault.hint("ask again").retry_after_ms(POST_STALL_WINDOW_MS));
         }
         // A long poll has reserved no memory for its response.
         if self.line.unsent_bytes() >= STOP_LEASING_AT_UNSENT_BYTES
@@ -177,14 +188,16 @@ impl Api {
                 .try_reserve_memory(MemoryShare::Answers, 0)
                 .is_none()
         {
-            return Err(faults::busy("this connection's room for unread answers"));
+            return Err(faults::node_overloaded(
+                "this connection's room for unread answers",
+            ));
         }
         Ok(leased)
     }
 
     async fn lease(
         &self,
-        request: ConsumeCall,
+        request: ConsumeCallParams,
         began: Instant,
     ) -> Result<LeasedRecords, WireFault> {
         check_lease_time("visibilityMs", request.options.visibility_ms.into(), 0)?;
@@ -193,14 +206,14 @@ impl Api {
         }
         let reservation = self.charge_call_memory(request.topic.len() + request.consumer.len());
         let permit = self.enter(Operation::Consume, &request.topic).await?;
-        let topic = self.shard().topic(&request.topic, None).await?;
+        let topic = self.shard().resolve_topic(&request.topic, None).await?;
         if let Some(partition) = request.options.partition {
             Box::pin(self.require(Feature::Access)).await?;
             let assignment = topic.partitions.get(partition.0 as usize).ok_or_else(|| {
                 faults::unknown_partition(&request.topic, partition, topic.partitions.len())
             })?;
-            if !self.ctx().state().is_alive(&assignment.owner) {
-                return Err(faults::refusal::fault(&Refusal::OwnerDead));
+            if !self.ctx().applied_metadata().is_alive(&assignment.owner) {
+                return Err(faults::refusal::refusal_to_wire_fault(&Refusal::OwnerDead));
             }
         }
         if topic.settings.feed_only {
@@ -219,7 +232,9 @@ impl Api {
             ));
         }
         let mut spec = request.options;
-        if spec.holder == LeaseHolder(0) || self.caller.is_denied(self.ctx(), Operation::Peer, "") {
+        if spec.holder == LeaseHolderHash(0)
+            || self.caller.is_denied(self.ctx(), Operation::Peer, "")
+        {
             spec.holder = self.record_consumer_activity(topic.id, &request.consumer, None)?;
         }
         spec.topic = topic.id;
@@ -242,13 +257,15 @@ impl Api {
         // which may be slow and bound their own responses.
         let (shard, is_waiting) = (self.shard().clone(), std::sync::Arc::new(()));
         let caller = std::sync::Arc::downgrade(&is_waiting);
-        let mut leased = task::run_to_completion("a consume", async move {
+        let mut leased = task::finish_even_if_cancelled("a consume", async move {
             let _permit = answer_permit;
             consumers::lease_from_local_shards(&shard, spec, caller).await
         })
         .await;
         // Unreadable records cause an error only if no other records can be delivered.
-        if !(leased.as_ref()).map_or_else(is_unreadable, |got| got.records.is_empty()) {
+        if !(leased.as_ref())
+            .map_or_else(is_unreadable_partition_error, |got| got.records.is_empty())
+        {
             return leased;
         }
         if !spec.local_only
@@ -263,9 +280,10 @@ impl Api {
         }
         if waits {
             drop(permit);
-            let _parked = self
-                .gate
-                .acquire_poll_permit(&self.line, poll_bytes(self.ctx().config.shards))?;
+            let _parked = self.gate.acquire_poll_permit(
+                &self.line,
+                long_poll_memory_bytes(self.ctx().config.shards),
+            )?;
             let parked = consumers::long_poll_owners(&self.router, &spec, until);
             leased = Box::pin(self.poll_while_authorized(&request.topic, parked)).await;
         }
@@ -278,11 +296,11 @@ impl Api {
     /// The topic's settings, for a consumer that uses the default visibility timeout or backoff.
     pub(crate) async fn lease_settings(&self, topic: &str) -> Result<TopicSettings, WireFault> {
         let _permit = self.enter(Operation::Consume, topic).await?;
-        Ok(lookup(self.ctx(), topic).await?.settings.clone())
+        Ok(resolve_topic(self.ctx(), topic).await?.settings.clone())
     }
 
     /// Settles or extends leases. `consumer` is the name that the caller of an extension has given.
-    pub(crate) async fn settle(
+    pub(crate) async fn settle_or_extend_leases(
         &self,
         topic: &str,
         verdict: SettleAction,
@@ -310,10 +328,12 @@ impl Api {
             .line
             .reserve_memory(
                 MemoryShare::Answers,
-                leases.len() as u64 * SETTLE_RESULT_COST_BYTES,
+                leases.len() as u64 * SETTLE_RESULT_MEMORY_BYTES,
             )
             .await;
-        let settled = owners::settle(self.shard(), topic, &verdict, &leases, local_only).await?;
+        let settled =
+            owners::settle_leases_at_owners(self.shard(), topic, &verdict, &leases, local_only)
+                .await?;
         if let (Settle::Extend { .. }, Some(lease)) = (verdict.how, leases.first()) {
             self.record_lease_extension(topic, consumer, lease);
         }
@@ -337,9 +357,9 @@ impl Api {
             .reserve_response_memory(LargeResponseKind::Replay { max_bytes }, &self.line)
             .await?;
         let (shard, topic) = (self.shard().clone(), topic.to_owned());
-        task::run_to_completion("a replay", async move {
+        task::finish_even_if_cancelled("a replay", async move {
             let _permit = answer_permit;
-            super::move_retry::replay(&shard, &topic, range, local_only).await
+            super::move_retry::read_records_at_owner(&shard, &topic, range, local_only).await
         })
         .await
     }

@@ -8,18 +8,22 @@ mod limits;
 mod runner;
 mod skipped_records;
 
-pub(crate) use runner::run_all;
+pub(crate) use runner::run_active_redrives;
 
 use super::Api;
-use super::attributes::{ATTEMPTS_MAX, edit_command, is_write_conflict};
+use super::attributes::{
+    UPDATE_CONFLICT_ATTEMPTS_MAX, build_set_attributes_command, is_write_conflict,
+};
 use crate::clock::wall_ms;
 use crate::faults;
-use crate::lookup::lookup;
+use crate::lookup::resolve_topic;
 use narad_core::access::Operation;
 use narad_core::features::Feature;
 use narad_core::ids::{Offset, TopicId, TopicName};
-use narad_core::meta::{Command, Queue, REDRIVES_MAX, Redrive, RedriveStatus, Reply, Topic};
-use narad_core::redrive::Report;
+use narad_core::meta::{
+    Command, REDRIVE_HISTORY_MAX, Redrive, RedriveStatus, Reply, SqsQueueMetadata, Topic,
+};
+use narad_core::redrive::RedriveProgressReport;
 use narad_wire::error::{ErrorCode, WireFault};
 use narad_wire::view::PartitionView;
 use std::sync::Arc;
@@ -43,7 +47,7 @@ impl Api {
         let hint = "upgrade them first, or use narad topic redrive";
         let known = self.require(Feature::Redrives).await;
         known.map_err(|fault| fault.hint(hint))?;
-        if batch::dead_letter_sources(&self.ctx().state(), &from).is_empty() {
+        if batch::dead_letter_sources(&self.ctx().applied_metadata(), &from).is_empty() {
             let message = format!("no topic sends its dead letters to {name}");
             let hint = "name the dead-letter topic, or use narad topic redrive --to";
             return Err(refused(message, hint));
@@ -51,9 +55,9 @@ impl Api {
             return Err(refused(format!("{name} is paused"), "resume it first"));
         }
         let (mut redrive, left_out) = self.survey(&from, records_per_s).await?;
-        redrive.report = Some(Report {
+        redrive.report = Some(RedriveProgressReport {
             left_out,
-            ..Report::default()
+            ..RedriveProgressReport::default()
         });
         let message = format!("a redrive of {name} runs already");
         let taken = refused(message, "wait for its end, or cancel it");
@@ -62,7 +66,7 @@ impl Api {
     }
 
     /// Starts to move a dead-letter queue's messages to another queue, or each to where it came from. Returns the task's id.
-    pub(crate) async fn start_move_task(
+    pub(crate) async fn start_sqs_redrive_task(
         &self,
         name: &str,
         to: Option<&str>,
@@ -70,13 +74,13 @@ impl Api {
     ) -> Result<[u64; 2], WireFault> {
         let from = self.dead_letters(name).await?;
         self.require(Feature::Sqs).await?;
-        if batch::dead_letter_sources(&self.ctx().state(), &from).is_empty() {
+        if batch::dead_letter_sources(&self.ctx().applied_metadata(), &from).is_empty() {
             let message = format!("{name} is the dead-letter queue of no other");
             return Err(faults::invalid(message, "name it in a RedrivePolicy first"));
         }
         if let Some(to) = to {
             self.authorize(Operation::Produce, to).await?;
-            let target = lookup(self.ctx(), to).await?;
+            let target = resolve_topic(self.ctx(), to).await?;
             if target.id == from.id || target.settings.ordered != from.settings.ordered {
                 let message = format!("the messages of {name} cannot go to {to}");
                 return Err(faults::invalid(
@@ -97,7 +101,7 @@ impl Api {
     }
 
     /// The redrives out of a topic, the latest first.
-    pub(crate) async fn redrives(&self, name: &str) -> Result<Vec<Redrive>, WireFault> {
+    pub(crate) async fn list_redrives(&self, name: &str) -> Result<Vec<Redrive>, WireFault> {
         let queue = self.dead_letters(name).await?.queue.clone();
         Ok(queue.map_or_else(Vec::new, |queue| queue.redrives.clone()))
     }
@@ -109,7 +113,7 @@ impl Api {
         id: Option<[u64; 2]>,
     ) -> Result<Option<Redrive>, WireFault> {
         let from = self.dead_letters(name).await?;
-        let cancel = |queue: &mut Queue| {
+        let cancel = |queue: &mut SqsQueueMetadata| {
             let active = queue.active_redrive()?.id;
             id.is_none_or(|id| id == active).then(|| {
                 queue.redrives[0].status = RedriveStatus::Cancelling;
@@ -124,8 +128,9 @@ impl Api {
     async fn dead_letters(&self, name: &str) -> Result<Arc<Topic>, WireFault> {
         let _permit = self.enter(Operation::Consume, name).await?;
         self.catch_up().await?;
-        self.caller.check(self.ctx(), Operation::Consume, name)?;
-        lookup(self.ctx(), name).await
+        self.caller
+            .authorize(self.ctx(), Operation::Consume, name)?;
+        resolve_topic(self.ctx(), name).await
     }
 
     /// Prepares a redrive of the topic's current records. Also returns why any partitions are left out.
@@ -134,7 +139,7 @@ impl Api {
         from: &Topic,
         records_per_s: Option<u32>,
     ) -> Result<(Redrive, Vec<String>), WireFault> {
-        self.await_local_dispatch(from).await;
+        self.await_dispatch_to_owners(from).await;
         let counts = self.count_queue_records(from).await?;
         let mut ends = vec![Offset(0); counts.partitions.len() + counts.unknown.len()];
         for one in &counts.partitions {
@@ -152,8 +157,13 @@ impl Api {
             status: RedriveStatus::Running,
             report: None,
         };
-        let why = |one: &PartitionView| faults::why_no_statistics(from.name.as_str(), one);
-        let left_out = counts.unknown.iter().take(limits::REASONS_MAX).map(why);
+        let why =
+            |one: &PartitionView| faults::explain_missing_partition_stats(from.name.as_str(), one);
+        let left_out = counts
+            .unknown
+            .iter()
+            .take(limits::REDRIVE_SKIP_REASONS_MAX)
+            .map(why);
         Ok((redrive, left_out.collect()))
     }
 
@@ -164,13 +174,13 @@ impl Api {
         redrive: &Redrive,
         taken: WireFault,
     ) -> Result<(), WireFault> {
-        let add = |queue: &mut Queue| {
+        let add = |queue: &mut SqsQueueMetadata| {
             queue.active_redrive().is_none().then(|| {
-                queue.only_redrives &= !redrive.is_move_task();
+                queue.only_redrives &= !redrive.is_sqs_move_task();
                 // Redrive reports are large, and only the latest is shown.
-                queue.redrives.retain(Redrive::is_move_task);
+                queue.redrives.retain(Redrive::is_sqs_move_task);
                 queue.redrives.insert(0, redrive.clone());
-                queue.redrives.truncate(REDRIVES_MAX);
+                queue.redrives.truncate(REDRIVE_HISTORY_MAX);
             })
         };
         let added = self.edit_redrives(from, add, |change| self.propose(change));
@@ -182,23 +192,26 @@ impl Api {
     async fn edit_redrives<T, F: Future<Output = Result<Reply, WireFault>>>(
         &self,
         id: TopicId,
-        edit: impl Fn(&mut Queue) -> Option<T>,
+        edit: impl Fn(&mut SqsQueueMetadata) -> Option<T>,
         propose: impl Fn(Command) -> F,
     ) -> Result<Option<T>, WireFault> {
-        for _ in 0..ATTEMPTS_MAX {
-            let topic = self.ctx().state().topics.get(&id).cloned();
+        for _ in 0..UPDATE_CONFLICT_ATTEMPTS_MAX {
+            let topic = self.ctx().applied_metadata().topics.get(&id).cloned();
             let topic = topic.ok_or_else(|| faults::topic_id_gone(id))?;
             let mut queue = topic.queue.as_deref().cloned().unwrap_or_default();
-            queue.only_redrives = topic.sqs().is_none();
+            queue.only_redrives = topic.sqs_queue().is_none();
             let edited = edit(&mut queue);
             if edited.is_none() || topic.queue.as_deref() == Some(&queue) {
                 return Ok(edited);
             }
-            let reply = propose(edit_command(&topic, queue, &topic.settings)).await?;
+            let reply =
+                propose(build_set_attributes_command(&topic, queue, &topic.settings)).await?;
             if !is_write_conflict(&reply) {
                 return self.done(reply).map(|_| edited);
             }
         }
-        Err(faults::busy("the number of changes to this queue"))
+        Err(faults::node_overloaded(
+            "the number of changes to this queue",
+        ))
     }
 }

@@ -11,7 +11,7 @@ impl Api {
     /// contacted.
     pub(crate) async fn local_member_list(&self) -> Result<MembersView, WireFault> {
         let _permit = self.enter(Operation::Look, "").await?;
-        let state = self.ctx().state();
+        let state = self.ctx().applied_metadata();
         Ok(MembersView {
             members: state
                 .members

@@ -3,11 +3,12 @@
 use super::Api;
 use super::move_retry::retry_during_moves;
 use crate::faults;
-use crate::lookup::lookup;
+use crate::lookup::resolve_topic;
 use crate::messages::ReplayRange;
-use crate::shard::limits::LIST_ITEM_COST_BYTES;
+use crate::shard::limits::LIST_RESPONSE_ITEM_BYTES;
 use crate::shard::upkeep::describe::{
-    DeadLetterSources, by_name, view, view_without_dead_letter_sources,
+    TopicViewBuilder, topic_view_from_metadata, topics_sorted_by_name,
+    view_without_dead_letter_sources,
 };
 use futures::StreamExt;
 use narad_core::access::{AccessChange, Operation};
@@ -15,7 +16,7 @@ use narad_core::features::Feature;
 use narad_core::ids::{
     ClusterId, NodeId, Offset, PartitionIndex, PartitionKey, RecoveryId, TopicId, TopicName, WallMs,
 };
-use narad_core::meta::{Command, PartitionCounts, Refusal, Reply};
+use narad_core::meta::{Command, NodePartitionCounts, Refusal, Reply};
 use narad_core::meta::{Member, MetaState, Setting, TopicSettings};
 use narad_core::retention::Retention;
 use narad_wire::client::MemberView;
@@ -40,8 +41,11 @@ pub(crate) enum ListDetail {
 
 impl Api {
     /// The topics in the local metadata, sorted by name. Some may be missing while the node starts. See
-    /// [`Self::removal_status_and_topics`] for a confirmed list.
-    pub(crate) async fn topics(&self, detail: ListDetail) -> Result<Vec<TopicView>, WireFault> {
+    /// [`Self::node_removal_and_topic_list`] for a confirmed list.
+    pub(crate) async fn list_topics(
+        &self,
+        detail: ListDetail,
+    ) -> Result<Vec<TopicView>, WireFault> {
         let (mut topics, _) = self.page_of_topics(detail, TopicId(0), usize::MAX).await?;
         topics.sort_unstable_by(|one, other| one.name.cmp(&other.name));
         Ok(topics)
@@ -55,7 +59,7 @@ impl Api {
         limit: usize,
     ) -> Result<(Vec<TopicView>, Option<TopicId>), WireFault> {
         let _permit = self.enter(Operation::Look, "").await?;
-        let state = self.ctx().state();
+        let state = self.ctx().applied_metadata();
         // An empty list during startup would look like data loss.
         if !*self.ctx().confirmed.borrow() && state.names.is_empty() {
             return Err(faults::node_starting("the topics"));
@@ -70,10 +74,10 @@ impl Api {
         } else {
             let placed = detail == ListDetail::Placement;
             let _charge = self.room_for(&ids, placed).await;
-            let sources = DeadLetterSources::of(&state);
+            let sources = TopicViewBuilder::from_metadata(&state);
             let topics = ids.iter().filter_map(|id| state.topics.get(id));
             topics
-                .map(|topic| sources.view_with(topic, placed))
+                .map(|topic| sources.build_with_optional_partitions(topic, placed))
                 .collect()
         };
         let views = views.into_iter().map(|view| self.redact_topic(view));
@@ -82,7 +86,7 @@ impl Api {
 
     /// Waits until the memory budget has room for the descriptions of these topics.
     async fn room_for(&self, ids: &[TopicId], with_partitions: bool) -> MemoryReservation {
-        let state = self.ctx().state();
+        let state = self.ctx().applied_metadata();
         let topics = ids.iter().filter_map(|id| state.topics.get(id));
         let items: usize = topics
             .map(|topic| {
@@ -90,7 +94,10 @@ impl Api {
             })
             .sum();
         self.line
-            .reserve_memory(MemoryShare::Answers, items as u64 * LIST_ITEM_COST_BYTES)
+            .reserve_memory(
+                MemoryShare::Answers,
+                items as u64 * LIST_RESPONSE_ITEM_BYTES,
+            )
             .await
     }
 
@@ -111,13 +118,13 @@ impl Api {
                 partition: PartitionIndex(one.index),
             }))
         };
-        let describe = async || self.shard().describe(ids, retention).await;
+        let describe = async || self.shard().describe_topics(ids, retention).await;
         retry_during_moves(self.ctx(), describe, unknown).await
     }
 
     /// Returns whether a node was removed, and all topics. Reads after a Raft barrier, because the caller discards
     /// records of unlisted topics.
-    pub(crate) async fn removal_status_and_topics(
+    pub(crate) async fn node_removal_and_topic_list(
         &self,
         node: &NodeId,
         cluster: Option<ClusterId>,
@@ -130,11 +137,11 @@ impl Api {
             Operation::Order
         };
         let _permit = self.enter(operation, "").await?;
-        self.ctx().barrier().await?;
-        let state = self.ctx().state();
+        self.ctx().raft_read_barrier().await?;
+        let state = self.ctx().applied_metadata();
         Ok(FarewellView {
             removed: state.removed.contains_key(node),
-            lost: state.joined_only_lost_quorum(node, cluster, recovery),
+            lost: state.was_join_lost_in_recovery(node, cluster, recovery),
             cluster: state.cluster.map_or(0, |cluster| cluster.0),
             topics: all(&state),
         })
@@ -148,18 +155,21 @@ impl Api {
         settings: TopicSettings,
     ) -> Result<TopicView, WireFault> {
         let _permit = self.enter(Operation::CreateTopic, name.as_str()).await?;
-        self.check_settings(name.as_str(), &settings).await?;
+        self.check_topic_settings(name.as_str(), &settings).await?;
         let command = Command::CreateTopic {
             name,
             partitions,
             parent,
             settings,
         };
-        self.create(command).await
+        self.propose_topic_creation(command).await
     }
 
     /// Proposes an already authorised topic creation to Raft.
-    pub(super) async fn create(&self, command: Command) -> Result<TopicView, WireFault> {
+    pub(super) async fn propose_topic_creation(
+        &self,
+        command: Command,
+    ) -> Result<TopicView, WireFault> {
         let ctx = self.ctx();
         let starting = !*ctx.confirmed.borrow();
         let index = match self.propose(command).await? {
@@ -169,21 +179,21 @@ impl Api {
             } if starting => return Err(faults::node_starting("the members")),
             reply => self.done(reply)?,
         };
-        let id = ctx.state().topic_id_at(index);
+        let id = ctx.applied_metadata().topic_id_for_raft_index(index);
         if self.caller.who.user().is_some() {
             self.record_topic_creation(id).await?;
         }
-        let state = ctx.state();
+        let state = ctx.applied_metadata();
         let topic = state.topics.get(&id);
         topic
-            .map(|topic| self.redact_topic(view(&state, topic)))
+            .map(|topic| self.redact_topic(topic_view_from_metadata(&state, topic)))
             .ok_or_else(|| faults::internal("create", "the topic was deleted at once"))
     }
 
     /// Notes when a new topic was made, and by which user.
     pub(crate) async fn record_topic_creation(&self, topic: TopicId) -> Result<(), WireFault> {
         let user = self.caller.who.user().unwrap_or_default();
-        self.change_access(user, AccessChange::Created { topic })
+        self.propose_user_change(user, AccessChange::Created { topic })
             .await
             .map_err(|fault| {
                 let message =
@@ -208,7 +218,7 @@ impl Api {
 
     /// Checks that every member's release supports the topic settings. A dead-letter topic carries records from one
     /// topic into another, so it takes the grants for that.
-    pub(super) async fn check_settings(
+    pub(super) async fn check_topic_settings(
         &self,
         name: &str,
         settings: &TopicSettings,
@@ -238,9 +248,14 @@ impl Api {
                 max_bytes: 1,
                 waiting_only: false,
             };
-            let batch = crate::consumers::owners::replay(self.shard(), &topic.name, range, false)
-                .await
-                .ok()?;
+            let batch = crate::consumers::owners::replay_from_owner(
+                self.shard(),
+                &topic.name,
+                range,
+                false,
+            )
+            .await
+            .ok()?;
             Some((one.index, batch.records.first()?.1.get().time))
         });
         Ok(futures::stream::iter(reads)
@@ -258,12 +273,12 @@ impl Api {
         change: Vec<Setting>,
     ) -> Result<TopicView, WireFault> {
         let _permit = self.enter(Operation::ChangeTopic, name).await?;
-        self.check_settings(name, &settings).await?;
+        self.check_topic_settings(name, &settings).await?;
         self.may_name(change.iter().copied()).await?;
-        let found = lookup(self.ctx(), name).await?;
-        let (topic, state) = (found.id, self.ctx().state());
+        let found = resolve_topic(self.ctx(), name).await?;
+        let (topic, state) = (found.id, self.ctx().applied_metadata());
         let stays_missing =
-            state.lacks_dead_letter(&found) && !change.contains(&Setting::DeadLetter);
+            state.is_dead_letter_topic_missing(&found) && !change.contains(&Setting::DeadLetter);
         let held_back =
             stays_missing && !state.all_members_support(Feature::AlterWithoutDeadLetter);
         let command = if stays_missing && !held_back {
@@ -288,28 +303,28 @@ impl Api {
             }
             fault
         })?;
-        let state = self.ctx().state();
+        let state = self.ctx().applied_metadata();
         let altered = state
             .topics
             .get(&topic)
-            .map(|topic| self.redact_topic(view(&state, topic)));
+            .map(|topic| self.redact_topic(topic_view_from_metadata(&state, topic)));
         altered.ok_or_else(|| faults::unknown_topic(name))
     }
 
     pub(crate) async fn delete_topic(&self, name: &str) -> Result<(), WireFault> {
         let _permit = self.enter(Operation::ChangeTopic, name).await?;
-        let topic = lookup(self.ctx(), name).await?.id;
+        let topic = resolve_topic(self.ctx(), name).await?.id;
         self.change(Command::DeleteTopic { topic }).await.map(drop)
     }
 
     /// A topic with the statistics of its partitions, and what `retention` would delete.
-    pub(crate) async fn topic(
+    pub(crate) async fn describe_topic(
         &self,
         name: &str,
         retention: Retention,
     ) -> Result<TopicView, WireFault> {
         let _permit = self.enter(Operation::Look, name).await?;
-        let topic = lookup(self.ctx(), name).await?;
+        let topic = resolve_topic(self.ctx(), name).await?;
         let described = self.describe_topics(&[topic.id], retention).await.pop();
         described
             .map(|view| self.redact_topic(view))
@@ -317,11 +332,14 @@ impl Api {
     }
 
     /// Where a topic's partitions are.
-    pub(crate) async fn locate(&self, name: &str) -> Result<LocationView, WireFault> {
+    pub(crate) async fn locate_partition_owners(
+        &self,
+        name: &str,
+    ) -> Result<LocationView, WireFault> {
         let _permit = self.enter(Operation::Locate, name).await?;
-        let topic = lookup(self.ctx(), name).await?;
+        let topic = resolve_topic(self.ctx(), name).await?;
         let _charge = self.room_for(&[topic.id], true).await;
-        let state = self.ctx().state();
+        let state = self.ctx().applied_metadata();
         let ids: BTreeSet<&NodeId> = topic
             .partitions
             .iter()
@@ -339,12 +357,14 @@ impl Api {
 }
 
 fn all(state: &MetaState) -> Vec<TopicView> {
-    let sources = DeadLetterSources::of(state);
-    by_name(state).map(|topic| sources.view(topic)).collect()
+    let sources = TopicViewBuilder::from_metadata(state);
+    topics_sorted_by_name(state)
+        .map(|topic| sources.build(topic))
+        .collect()
 }
 
 /// Describes a cluster member from the metadata alone, without contacting it.
-fn member_view(holdings: PartitionCounts, member: &Member) -> MemberView {
+fn member_view(holdings: NodePartitionCounts, member: &Member) -> MemberView {
     let count = |n: usize| u32::try_from(n).unwrap_or(u32::MAX);
     MemberView {
         owned: count(holdings.owned),

@@ -1,12 +1,12 @@
 //! Maintenance calls for the local node: freeing disk space, and collecting diagnostics for a bug report.
 
 use super::Api;
-use crate::lookup::{barrier_to_delete, lookup};
-use crate::messages::UpkeepRequest;
-use crate::shard::placed::RecordOutcome;
-use crate::shard::upkeep::describe::local_stats;
+use crate::lookup::{read_barrier_before_delete, resolve_topic};
+use crate::messages::ShardAdminRequest;
+use crate::shard::placed::ProducedRecordOutcome;
+use crate::shard::upkeep::describe::local_partition_stats;
 use narad_core::access::Operation;
-use narad_core::retention::{PINNED_WARN_BYTES, Retention};
+use narad_core::retention::{Retention, UNDELETABLE_ACKED_WARN_BYTES};
 use narad_wire::error::{ErrorCode, WireFault};
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
@@ -16,17 +16,17 @@ const LARGEST_NAMED: usize = 3;
 
 impl Api {
     /// Deletes the topic's acknowledged records on this node. Returns their number and bytes.
-    pub(crate) async fn trim(&self, name: &str) -> Result<(u64, u64), WireFault> {
+    pub(crate) async fn delete_acked_records(&self, name: &str) -> Result<(u64, u64), WireFault> {
         let _permit = self.enter(Operation::ChangeTopic, name).await?;
         // The name may belong to a newer topic by now.
-        barrier_to_delete(self.ctx()).await?;
-        let topic = lookup(self.ctx(), name).await?.id;
+        read_barrier_before_delete(self.ctx()).await?;
+        let topic = resolve_topic(self.ctx(), name).await?.id;
         self.may_still_change(name)?;
         self.audit(json!({ "command": "trim_topic", "name": name }));
         let mut sum = (0, 0);
         for shard in &self.ctx().shards {
             let (records, bytes) = shard
-                .ask(|answer| UpkeepRequest::Trim { topic, answer })
+                .send_and_await_reply(|answer| ShardAdminRequest::Trim { topic, answer })
                 .await??;
             sum = (sum.0 + records, sum.1 + bytes);
         }
@@ -34,22 +34,33 @@ impl Api {
     }
 
     /// Adds a hint on how to free space to disk-full errors.
-    pub(super) async fn add_disk_full_hints(&self, placed: &mut [RecordOutcome]) {
+    pub(super) async fn add_disk_full_hints(&self, placed: &mut [ProducedRecordOutcome]) {
         let mut full = placed
             .iter_mut()
             .filter_map(|one| match one {
-                RecordOutcome::Refused(fault) if fault.code == ErrorCode::DiskFull => Some(fault),
+                ProducedRecordOutcome::Refused(fault) if fault.code == ErrorCode::DiskFull => {
+                    Some(fault)
+                }
                 _ => None,
             })
             .peekable();
         if full.peek().is_none() {
             return;
         }
-        let (state, mut sizes) = (self.ctx().state(), BTreeMap::<String, u64>::new());
+        let (state, mut sizes) = (
+            self.ctx().applied_metadata(),
+            BTreeMap::<String, u64>::new(),
+        );
         let mut worst = (0, String::new(), 0, 0);
-        for stat in Box::pin(local_stats(self.ctx(), None, Retention::default())).await {
+        for stat in Box::pin(local_partition_stats(
+            self.ctx(),
+            None,
+            Retention::default(),
+        ))
+        .await
+        {
             let (key, figures) = (stat.copy.key, stat.figures.unwrap_or_default());
-            let name = crate::control::plans::topic_name(&state, key);
+            let name = crate::control::plans::topic_name_of_partition(&state, key);
             if figures.backlog.pinned_bytes > worst.0 && self.may_see_topic(&name) {
                 worst = (
                     figures.backlog.pinned_bytes,
@@ -62,7 +73,7 @@ impl Api {
         }
         // On a small disk, even a few acked bytes that an unacked record keeps from deletion matter.
         let is_much = worst.0
-            >= PINNED_WARN_BYTES
+            >= UNDELETABLE_ACKED_WARN_BYTES
                 .min(sizes.values().sum::<u64>() / 4)
                 .max(1);
         let mut sizes: Vec<_> = sizes
@@ -95,7 +106,7 @@ impl Api {
     }
 
     /// This node's diagnostics for a bug report. They contain no records or secrets.
-    pub(crate) async fn node_report(&self) -> Result<Value, WireFault> {
+    pub(crate) async fn collect_node_diagnostics(&self) -> Result<Value, WireFault> {
         let _permit = self.enter(Operation::Order, "").await?;
         let ctx = self.ctx();
         let lines = |text: String| text.lines().map(Value::from).collect::<Value>();

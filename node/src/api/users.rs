@@ -29,7 +29,7 @@ pub(crate) fn parse_grants(
 fn view(name: &str, user: &User) -> UserView {
     UserView {
         name: name.into(),
-        login: secrets::login_method(user.hash.as_ref()).into(),
+        login: secrets::login_method_name(user.hash.as_ref()).into(),
         grants: user.grants.iter().map(Grant::to_string).collect(),
         created_ms: user.created_ms,
         updated_ms: user.updated_ms,
@@ -38,12 +38,12 @@ fn view(name: &str, user: &User) -> UserView {
 }
 
 impl Api {
-    pub(crate) async fn users(&self) -> Result<Vec<UserView>, WireFault> {
+    pub(crate) async fn list_users(&self) -> Result<Vec<UserView>, WireFault> {
         let _permit = self.enter(Operation::ManageUsers, "").await?;
         self.catch_up().await?;
         Ok(self
             .ctx()
-            .state()
+            .applied_metadata()
             .access
             .users
             .iter()
@@ -51,7 +51,7 @@ impl Api {
             .collect())
     }
 
-    pub(crate) async fn user(&self, name: &str) -> Result<UserView, WireFault> {
+    pub(crate) async fn describe_user(&self, name: &str) -> Result<UserView, WireFault> {
         let _permit = self.enter(Operation::Account, name).await?;
         self.catch_up().await?;
         self.local_user_view(name)
@@ -66,7 +66,7 @@ impl Api {
     ) -> Result<(UserView, Secret), WireFault> {
         let _permit = self.enter(Operation::ManageUsers, name).await?;
         let (token, hash) = self.protect(name, secret).await?;
-        self.change_access(name, AccessChange::Add { hash, grants })
+        self.propose_user_change(name, AccessChange::Add { hash, grants })
             .await?;
         Ok((self.local_user_view(name)?, token))
     }
@@ -79,26 +79,26 @@ impl Api {
         grant: BTreeSet<Grant>,
     ) -> Result<UserView, WireFault> {
         let _permit = self.enter(Operation::ManageUsers, name).await?;
-        self.change_access(name, AccessChange::Grants { revoke, grant })
+        self.propose_user_change(name, AccessChange::Grants { revoke, grant })
             .await?;
         self.local_user_view(name)
     }
 
     /// Replaces a user's secret. Returns a token if one was requested.
-    pub(crate) async fn set_secret(
+    pub(crate) async fn set_user_secret(
         &self,
         name: &str,
         secret: NewSecret,
     ) -> Result<Secret, WireFault> {
         let _permit = self.enter(Operation::Account, name).await?;
         let (token, hash) = self.protect(name, secret).await?;
-        self.change_access(name, AccessChange::Secret { hash })
+        self.propose_user_change(name, AccessChange::Secret { hash })
             .await?;
         Ok(token)
     }
 
     /// Sets a user's partition quota; 0 removes it.
-    pub(crate) async fn set_quota(
+    pub(crate) async fn set_user_partition_quota(
         &self,
         name: &str,
         partitions: u32,
@@ -106,7 +106,7 @@ impl Api {
         let _permit = self.enter(Operation::ManageUsers, name).await?;
         self.require(Feature::Quotas).await?;
         let partitions = (partitions > 0).then_some(partitions);
-        self.change_access(name, AccessChange::Quota { partitions })
+        self.propose_user_change(name, AccessChange::Quota { partitions })
             .await?;
         self.local_user_view(name)
     }
@@ -118,7 +118,7 @@ impl Api {
             let change = Box::new(self.with_partition_quota(*change));
             return Command::WithQueue { queue, change };
         }
-        let state = self.ctx().state();
+        let state = self.ctx().applied_metadata();
         let has_quota = |name: &&str| {
             state
                 .access
@@ -161,21 +161,25 @@ impl Api {
 
     pub(crate) async fn delete_user(&self, name: &str) -> Result<(), WireFault> {
         let _permit = self.enter(Operation::ManageUsers, name).await?;
-        let change = match self.ctx().state().all_members_support(Feature::Quotas) {
+        let change = match self
+            .ctx()
+            .applied_metadata()
+            .all_members_support(Feature::Quotas)
+        {
             true => AccessChange::Retire,
             false => AccessChange::Delete,
         };
-        self.change_access(name, change).await
+        self.propose_user_change(name, change).await
     }
 
     pub(super) fn local_user_view(&self, name: &str) -> Result<UserView, WireFault> {
         self.ctx()
-            .state()
+            .applied_metadata()
             .access
             .users
             .get(name)
             .map(|user| view(name, user))
-            .ok_or_else(|| refusal::fault(&Refusal::UnknownUser))
+            .ok_or_else(|| refusal::refusal_to_wire_fault(&Refusal::UnknownUser))
     }
 
     /// Returns the new token, if any, and the hash to store.
@@ -197,13 +201,13 @@ impl Api {
         })
     }
 
-    pub(super) async fn change_access(
+    pub(super) async fn propose_user_change(
         &self,
         user: &str,
         change: AccessChange,
     ) -> Result<(), WireFault> {
         // A node that has just started may not know every member yet.
-        self.ctx().barrier().await?;
+        self.ctx().raft_read_barrier().await?;
         self.require(Feature::Access).await?;
         // An unknown user name may be a secret in the wrong place, so it reaches neither Raft nor the audit log.
         match change {

@@ -7,13 +7,13 @@ use super::children::FeedArgs;
 use super::contexts::GlobalArgs;
 use super::input::ProduceArgs;
 use super::offline::{DumpArgs, VerifyArgs};
-use super::queues::{CancelArgs, PurgeArgs, RecordArgs};
+use super::queues::{CancelArgs, PurgeArgs, RecordLocationArgs};
 use super::rescue::{RecoverQuorumArgs, SalvageArgs};
 pub use super::settings::TopicSettingArgs;
-use super::units::{parse_ms, parse_rate, parse_seconds};
+use super::units::{parse_byte_rate_limit, parse_ms, parse_seconds};
 use crate::config::ServeArgs;
-use crate::time_parsing::parse_time;
-use crate::user_input::path_parser;
+use crate::time_parsing::parse_timestamp_or_age;
+use crate::user_input::tilde_path_parser;
 use clap::{Args, Parser, Subcommand};
 use std::path::PathBuf;
 use std::time::Duration;
@@ -105,7 +105,7 @@ pub enum Command {
     /// Write one file for a bug report; it holds no record and no secret
     Report {
         /// Output file; - is standard output
-        #[arg(default_value = "narad-report.json", value_parser = path_parser())]
+        #[arg(default_value = "narad-report.json", value_parser = tilde_path_parser())]
         file: PathBuf,
     },
     /// Exit with 0 if a node answers; needs no login
@@ -113,7 +113,7 @@ pub enum Command {
     /// Write the manual pages
     Man {
         /// Output directory
-        #[arg(value_parser = path_parser())]
+        #[arg(value_parser = tilde_path_parser())]
         dir: PathBuf,
     },
     /// Print a completion script for a shell
@@ -153,7 +153,7 @@ pub enum TopicCommand {
         feed: FeedArgs,
     },
     /// Stop feeding a child; records that it has not received, delayed ones too, never come
-    Detach(super::removal::RemovalArgs),
+    Detach(super::removal::TopicRemovalArgs),
     /// Show a topic's children and how far they are behind
     Children {
         /// The parent
@@ -191,15 +191,15 @@ pub enum TopicCommand {
     /// End the unfinished job that has a dedup id, and free the id; needs --dedup-until-done
     Cancel(CancelArgs),
     /// Make one leased record, or one that waits for a retry, due now
-    GiveBack(RecordArgs),
+    GiveBack(RecordLocationArgs),
     /// Move one record to the dead-letter topic
-    DeadLetter(RecordArgs),
+    DeadLetter(RecordLocationArgs),
     /// Ack one record, even if a consumer holds it
-    Discard(RecordArgs),
+    Discard(RecordLocationArgs),
     /// Move the waiting records of a dead-letter topic back
     Redrive(super::redrive::RedriveArgs),
     /// Delete a topic and all its records; says first which other topics are affected
-    Delete(super::removal::RemovalArgs),
+    Delete(super::removal::TopicRemovalArgs),
 }
 
 /// `narad topic create`.
@@ -294,7 +294,7 @@ pub struct ReplayArgs {
     #[arg(long, value_name = "N", requires = "partition")]
     pub from: Option<u64>,
     /// First record time: as 2026-11-29T14:30:00Z, as seconds or ms since 1970, or as an age like 15m or 2h
-    #[arg(long, value_name = "TIME", value_parser = parse_time)]
+    #[arg(long, value_name = "TIME", value_parser = parse_timestamp_or_age)]
     pub from_time: Option<u64>,
     /// Offset before which to stop (default: the end as it is when reached)
     #[arg(long, value_name = "M", requires = "partition")]
@@ -370,7 +370,7 @@ fn parse_limit(text: &str) -> Result<ThrottleRate, String> {
     if text.trim().eq_ignore_ascii_case("adaptive") {
         return Ok(ThrottleRate::Adaptive);
     }
-    parse_rate(text).map(ThrottleRate::Fixed)
+    parse_byte_rate_limit(text).map(ThrottleRate::Fixed)
 }
 
 /// `narad cluster members`.

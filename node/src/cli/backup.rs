@@ -1,11 +1,11 @@
 //! `narad backup`: has the nodes of a running cluster back up their data.
 
-use super::connect::Session;
+use super::connect::CliSession;
 use super::error::{CliError, CliResult};
-use super::output::{Progress, print_result, render, table};
-use super::upkeep::error_at_node;
+use super::output::{ProgressDisplay, print_result, render_table, table_with_headers};
+use super::upkeep::prefix_error_with_node;
 use crate::units;
-use crate::user_input::path_parser;
+use crate::user_input::tilde_path_parser;
 use futures::future::join_all;
 use narad_wire::client::Backup;
 use narad_wire::client::MemberView;
@@ -19,7 +19,7 @@ use std::time::{Duration, Instant};
 #[derive(Debug, clap::Args)]
 pub struct BackupArgs {
     /// A new directory, as it is named on the nodes' machines
-    #[arg(value_parser = path_parser())]
+    #[arg(value_parser = tilde_path_parser())]
     dir: PathBuf,
     /// Only this node
     #[arg(long, value_name = "ID")]
@@ -31,7 +31,7 @@ pub struct BackupArgs {
 
 fn failed_at(member: &MemberView, error: WireError) -> CliError {
     let (id, down) = (&member.id, error.fault().is_none());
-    let mut error = error_at_node(id, error);
+    let mut error = prefix_error_with_node(id, error);
     if down {
         error.hint = format!(
             "{id} does not answer, and a backup of the cluster needs every node: start it, or back up each of the \
@@ -43,7 +43,7 @@ fn failed_at(member: &MemberView, error: WireError) -> CliError {
 
 /// Begins the backup on all nodes or on none: a node that has begun blocks the moves that another node waits for.
 async fn begin<'a>(
-    session: &Session,
+    session: &CliSession,
     members: &'a [MemberView],
     dir: &str,
 ) -> Result<Vec<Backup>, (&'a MemberView, WireError)> {
@@ -58,9 +58,9 @@ async fn begin<'a>(
     .collect()
 }
 
-pub(super) async fn run(session: &Session, args: BackupArgs) -> CliResult {
+pub(super) async fn run_backup_command(session: &CliSession, args: BackupArgs) -> CliResult {
     let dir = std::path::absolute(&args.dir)?.display().to_string();
-    let (began, progress) = (Instant::now(), Progress::new(session.json));
+    let (began, progress) = (Instant::now(), ProgressDisplay::new(session.json));
     let (members, backups) = loop {
         let mut members = session.members().await?.members;
         members.retain(|member| args.node.as_ref().is_none_or(|id| *id == member.id));
@@ -76,7 +76,10 @@ pub(super) async fn run(session: &Session, args: BackupArgs) -> CliResult {
                 if matches!(error.code(), Some(ErrorCode::Busy | ErrorCode::Unavailable))
                     && began.elapsed() < args.wait =>
             {
-                progress.set_message(format!("waiting: {}", error_at_node(&member.id, error)));
+                progress.set_message(format!(
+                    "waiting: {}",
+                    prefix_error_with_node(&member.id, error)
+                ));
                 tokio::time::sleep(Duration::from_secs(1)).await;
             }
             Err((member, error)) => return Err(failed_at(member, error)),
@@ -87,7 +90,7 @@ pub(super) async fn run(session: &Session, args: BackupArgs) -> CliResult {
     let finished = join_all(backups.iter().map(|backup| session.finish_backup(backup))).await;
     drop((progress, backups));
     let (mut rows, mut nodes) = (
-        table(&["node", "directory", ">records", ">size"]),
+        table_with_headers(&["node", "directory", ">records", ">size"]),
         BTreeMap::new(),
     );
     for (member, view) in members.iter().zip(finished) {
@@ -106,7 +109,7 @@ pub(super) async fn run(session: &Session, args: BackupArgs) -> CliResult {
     print_result(
         session.json,
         &json!({ "dir": dir, "nodes": nodes }),
-        render(&rows),
+        render_table(&rows),
     )?;
     match nodes
         .iter()

@@ -4,11 +4,11 @@ mod issuer;
 
 use super::contexts::GlobalArgs;
 use super::error::{CliError, CliResult};
-use super::files::{replace, unwritable};
-use super::output::{Progress, render, table};
+use super::files::{cannot_write_error, replace_atomically};
+use super::output::{ProgressDisplay, render_table, table_with_headers};
 use crate::security::chain;
 use crate::units::parse_seconds;
-use issuer::Issuer;
+use issuer::CertificateIssuer;
 use narad_core::access::Principal;
 use narad_core::ids::NodeId;
 use narad_wire::tls::{self, CA_FILE, File, NODE_NAME};
@@ -75,13 +75,13 @@ impl From<rcgen::Error> for CliError {
     }
 }
 
-pub(super) fn run(command: CertCommand, global: &GlobalArgs) -> CliResult {
+pub(super) fn run_cert_command(command: CertCommand, global: &GlobalArgs) -> CliResult {
     let dir = global
         .login
         .certs_dir
         .as_deref()
         .unwrap_or(Path::new("certs"));
-    let note = |text: &str| Progress::new(global.json).print_notice(text);
+    let note = |text: &str| ProgressDisplay::new(global.json).print_notice(text);
     let most = match command {
         CertCommand::Node { .. } | CertCommand::User(_) => 1,
         CertCommand::Ca { .. } | CertCommand::List => usize::MAX,
@@ -92,7 +92,7 @@ pub(super) fn run(command: CertCommand, global: &GlobalArgs) -> CliResult {
             let mut hosts = crate::user_input::split_list(&host);
             if let Some(wrong) = hosts
                 .iter()
-                .find(|host| !crate::user_input::is_host(host.trim_start_matches("*.")))
+                .find(|host| !crate::user_input::is_valid_host(host.trim_start_matches("*.")))
             {
                 return Err(CliError::usage(
                     format!("{wrong:?} is no host"),
@@ -112,7 +112,7 @@ pub(super) fn run(command: CertCommand, global: &GlobalArgs) -> CliResult {
         CertCommand::List => {
             let entries = dir
                 .read_dir()
-                .map_err(|error| CliError::file(dir, &error))?;
+                .map_err(|error| CliError::file_access(dir, &error))?;
             let mut files: Vec<_> = entries
                 .flatten()
                 .map(|entry| entry.path())
@@ -184,8 +184,8 @@ fn authority(
             kept.display()
         ));
     }
-    replace(&key_file, &key.serialize_pem(), 0o600)?;
-    replace(&crt, &(params.self_signed(&key)?.pem() + &older), 0o644)?;
+    replace_atomically(&key_file, &key.serialize_pem(), 0o600)?;
+    replace_atomically(&crt, &(params.self_signed(&key)?.pem() + &older), 0o644)?;
     Ok(crt)
 }
 
@@ -195,7 +195,7 @@ fn set_aside(key_file: &Path) -> CliResult<PathBuf> {
         .map(|number| key_file.with_added_extension(number.to_string()))
         .find(|path| path.symlink_metadata().is_err())
         .expect("a directory has fewer files");
-    std::fs::rename(key_file, &kept).map_err(|error| unwritable(&kept, &error))?;
+    std::fs::rename(key_file, &kept).map_err(|error| cannot_write_error(&kept, &error))?;
     Ok(kept)
 }
 
@@ -204,7 +204,7 @@ fn as_pem(path: &Path) -> CliResult<String> {
     let file = File::read(path)?;
     match file.pem() {
         Some(text) => Ok(text),
-        None => Ok(issuer::pem(&file.certificates()?)),
+        None => Ok(issuer::encode_certificates_as_pem(&file.certificates()?)),
     }
 }
 
@@ -216,7 +216,7 @@ fn sign(
     holder: fn(NodeId) -> Principal,
     note: impl Fn(&str),
 ) -> CliResult<Vec<PathBuf>> {
-    let issuer = Issuer::load(dir)?;
+    let issuer = CertificateIssuer::load(dir)?;
     let (mut made, mut notes) = (Vec::new(), BTreeSet::new());
     for holder in leaves.names.iter().cloned().map(holder) {
         let files = tls::files_of(dir, &holder);
@@ -230,8 +230,8 @@ fn sign(
     notes.iter().for_each(|text| note(text));
     made.into_iter()
         .map(|([crt, key], issued)| {
-            replace(&key, &issued.key_pem, 0o600)?;
-            replace(&crt, &issued.chain_pem, 0o644)?;
+            replace_atomically(&key, &issued.key_pem, 0o600)?;
+            replace_atomically(&crt, &issued.chain_pem, 0o644)?;
             Ok(crt)
         })
         .collect()
@@ -239,20 +239,21 @@ fn sign(
 
 /// Shows up to `most` certificates of each file.
 fn show(files: &[PathBuf], most: usize, as_json: bool) -> CliResult {
-    let (mut rows, mut all) = (table(&["file", "for", "expires"]), Vec::new());
+    let (mut rows, mut all) = (table_with_headers(&["file", "for", "expires"]), Vec::new());
     for path in files {
         let certificates = File::read(path)?.certificates().unwrap_or_else(|error| {
-            Progress::new(as_json).print_notice(&error.to_string());
+            ProgressDisplay::new(as_json).print_notice(&error.to_string());
             Vec::new()
         });
         for der in certificates.iter().take(most) {
-            let parsed = chain::parse(der);
+            let parsed = chain::parse_der_certificate(der);
             let is_ca = path.ends_with(CA_FILE) || parsed.as_ref().is_some_and(|one| one.is_ca());
             let holder = match tls::holder(der) {
                 Principal::Nobody if is_ca => "authority".into(),
                 holder => holder.to_string(),
             };
-            let expires = chain::date(parsed.as_ref().map_or(0, chain::not_after));
+            let expires =
+                chain::format_rfc3339(parsed.as_ref().map_or(0, chain::certificate_expiry_s));
             let file = path.display().to_string();
             all.push(serde_json::json!({ "file": file, "for": holder, "expires": expires }));
             rows.add_row([file, holder, expires]);
@@ -261,6 +262,6 @@ fn show(files: &[PathBuf], most: usize, as_json: bool) -> CliResult {
     super::output::print_result(
         as_json,
         &serde_json::json!({ "certificates": all }),
-        render(&rows),
+        render_table(&rows),
     )
 }

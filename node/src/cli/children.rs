@@ -1,9 +1,9 @@
 //! `narad topic`: attach and children.
 
-use super::connect::Session;
+use super::connect::CliSession;
 use super::error::CliResult;
 use super::interrupt::Interrupt;
-use super::output::{BufferedStdout, render, table, wrap};
+use super::output::{BufferedStdout, render_table, table_with_headers, wrap_text};
 use super::{screen, units};
 use clap::{Args, ValueEnum};
 use narad_wire::view::{Attach, AttachedView, ChildView};
@@ -11,7 +11,7 @@ use serde_json::json;
 
 /// Where a child begins in its parent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-pub enum ChildStart {
+pub enum ChildStartPosition {
     /// With the next record
     Tail,
     /// With the oldest record that the parent still holds
@@ -26,7 +26,7 @@ pub struct FeedArgs {
     pub delay: Option<u64>,
     /// Where the child begins (default: tail)
     #[arg(long, value_name = "WHERE", requires = "parent")]
-    pub from: Option<ChildStart>,
+    pub from: Option<ChildStartPosition>,
 }
 
 impl FeedArgs {
@@ -34,19 +34,19 @@ impl FeedArgs {
         Attach {
             parent,
             delay_ms: self.delay.unwrap_or(0),
-            from_start: self.from == Some(ChildStart::Start),
+            from_start: self.from == Some(ChildStartPosition::Start),
         }
     }
 }
 
 /// Prints where a newly attached child starts in its parent.
-pub(super) fn print_attached(
-    session: &Session,
+pub(super) fn print_attach_result(
+    session: &CliSession,
     view: &AttachedView,
     out: &mut BufferedStdout,
 ) -> CliResult {
     if session.json {
-        return out.json(view);
+        return out.write_json_line(view);
     }
     let offset = |(index, begin): (u64, &u64)| {
         if view.unanswered.contains(&index) {
@@ -61,18 +61,20 @@ pub(super) fn print_attached(
     } else {
         format!("at offsets {}", offsets.join(", "))
     };
-    out.line(wrap(&format!(
+    out.write_line(wrap_text(&format!(
         "topic {} is attached to {} (epoch {}) and begins {begins}",
         view.topic.name, view.topic.parent, view.epoch
     )))?;
     if !view.unanswered.is_empty() {
-        out.line("?: the owner did not answer; it begins with what it stored in the last minute")?;
+        out.write_line(
+            "?: the owner did not answer; it begins with what it stored in the last minute",
+        )?;
     }
     Ok(())
 }
 
-pub(super) async fn list(
-    session: &Session,
+pub(super) async fn run_topic_children_command(
+    session: &CliSession,
     parent: &str,
     watch: bool,
     interrupt: &mut Interrupt,
@@ -85,19 +87,19 @@ pub(super) async fn list(
         } else if children.is_empty() {
             format!("no children; narad topic create NAME --parent {parent} makes one")
         } else {
-            lag_table(&children)
+            format_child_lag_table(&children)
         })
     };
     if watch {
-        screen::watch(session.json, interrupt, out, look).await
+        screen::poll_and_redraw(session.json, interrupt, out, look).await
     } else {
-        out.line(look().await?)
+        out.write_line(look().await?)
     }
 }
 
 /// Formats a table of child topics and their lag.
-pub(super) fn lag_table(children: &[ChildView]) -> String {
-    let mut rows = table(&[
+pub(super) fn format_child_lag_table(children: &[ChildView]) -> String {
+    let mut rows = table_with_headers(&[
         "child",
         ">epoch",
         ">delay",
@@ -128,7 +130,7 @@ pub(super) fn lag_table(children: &[ChildView]) -> String {
         ]);
     }
     let complete = children.iter().all(|child| child.lag_complete);
-    render(&rows)
+    render_table(&rows)
         + if complete {
             ""
         } else {

@@ -4,14 +4,14 @@
 //! Invariants: a command that changes something prints what it has started and how to watch it.
 
 use super::args::{ClusterCommand, PartitionName, ThrottleRate};
-use super::connect::Session;
+use super::connect::CliSession;
 use super::decommission;
 use super::error::CliResult;
 use super::forget;
 use super::interrupt::Interrupt;
 use super::moves;
-use super::output::{BufferedStdout, render, table, wrap};
-use super::plan::format_plan;
+use super::output::{BufferedStdout, render_table, table_with_headers, wrap_text};
+use super::plan::format_move_plan;
 use super::screen;
 use super::units;
 use narad_core::ids::PartitionIndex;
@@ -22,8 +22,8 @@ use serde_json::json;
 ///
 /// # Errors
 /// [`super::error::CliError`] of the call or of the output.
-pub async fn run(
-    session: &Session,
+pub async fn run_cluster_command(
+    session: &CliSession,
     command: ClusterCommand,
     interrupt: &mut Interrupt,
 ) -> CliResult {
@@ -39,24 +39,26 @@ pub async fn run(
                 })
             };
             if args.watch {
-                screen::watch(session.json, interrupt, &mut out, look).await?;
+                screen::poll_and_redraw(session.json, interrupt, &mut out, look).await?;
             } else {
-                out.line(look().await?)?;
+                out.write_line(look().await?)?;
             }
         }
-        ClusterCommand::Moves(args) => moves::run(session, args, interrupt, &mut out).await?,
+        ClusterCommand::Moves(args) => {
+            moves::run_moves_command(session, args, interrupt, &mut out).await?
+        }
         ClusterCommand::Plan => {
             let view = session.plan().await?;
-            print(session, &mut out, &view, format_plan)?;
+            print(session, &mut out, &view, format_move_plan)?;
         }
         ClusterCommand::Move { partition, to } => {
             let id = session
                 .move_to(&partition.topic, PartitionIndex(partition.index), &to)
                 .await?;
             if session.json {
-                out.json(&json!({"move_id": id}))?;
+                out.write_json_line(&json!({"move_id": id}))?;
             } else {
-                out.line(format_args!(
+                out.write_line(format_args!(
                     "move {id}: {}/{} goes to {to}; narad cluster moves --watch shows it",
                     partition.topic, partition.index
                 ))?;
@@ -66,7 +68,7 @@ pub async fn run(
             cancel_move(session, &partition, &mut out).await?;
         }
         ClusterCommand::Decommission(args) => {
-            decommission::run(session, args, interrupt, &mut out).await?;
+            decommission::run_decommission_command(session, args, interrupt, &mut out).await?;
         }
         ClusterCommand::Forget {
             node,
@@ -74,24 +76,24 @@ pub async fn run(
             dry_run,
             deaths,
         } => {
-            forget::run(session, &node, accept_loss, deaths, &mut out).await?;
+            forget::run_forget_command(session, &node, accept_loss, deaths, &mut out).await?;
             if !accept_loss && !dry_run {
                 out.flush()?;
                 return Err(forget::loss_not_accepted_error(&node));
             }
         }
         ClusterCommand::ConfirmClock { node } => {
-            super::retention::confirm_clock(session, &node, &mut out).await?
+            super::retention::run_confirm_clock_command(session, &node, &mut out).await?
         }
         ClusterCommand::Pause | ClusterCommand::Resume => {
             let wanted = matches!(command, ClusterCommand::Pause);
             let paused = session.pause_rebalance(Some(wanted)).await?;
             if session.json {
-                out.json(&json!({"paused": paused}))?;
+                out.write_json_line(&json!({"paused": paused}))?;
             } else if paused {
-                out.line("no more moves are started, drains included; running ones go on. narad cluster resume ends this")?;
+                out.write_line("no more moves are started, drains included; running ones go on. narad cluster resume ends this")?;
             } else {
-                out.line("moves are started again; narad cluster plan shows which")?;
+                out.write_line("moves are started again; narad cluster plan shows which")?;
             }
         }
         ClusterCommand::Throttle { rate } => {
@@ -106,15 +108,15 @@ pub async fn run(
                 );
             }
             if session.json {
-                out.json(&json!({"bytes_per_s": bytes_per_s, "adaptive": adaptive}))?;
+                out.write_json_line(&json!({"bytes_per_s": bytes_per_s, "adaptive": adaptive}))?;
             } else if adaptive {
-                out.line(
+                out.write_line(
                     "copies are adaptive: they yield while produce suffers and take the rest",
                 )?;
             } else if bytes_per_s == 0 {
-                out.line("copies are not limited")?;
+                out.write_line("copies are not limited")?;
             } else {
-                out.line(format_args!(
+                out.write_line(format_args!(
                     "each node copies at {} at most, in and out",
                     units::format_rate(bytes_per_s)
                 ))?;
@@ -125,7 +127,7 @@ pub async fn run(
 }
 
 async fn cancel_move(
-    session: &Session,
+    session: &CliSession,
     partition: &PartitionName,
     out: &mut BufferedStdout,
 ) -> CliResult {
@@ -135,17 +137,17 @@ async fn cancel_move(
     // The move is cancelled. The pause state only refines the message, so failing to get it is not an error.
     let paused = session.pause_rebalance(None).await.ok();
     if session.json {
-        return out.json(&json!({"cancelled": name, "paused": paused}));
+        return out.write_json_line(&json!({"cancelled": name, "paused": paused}));
     }
     let drained = match paused {
         Some(true) => None,
         _ => drained_owner(session, topic, *index).await,
     };
-    out.line(cancelled(&name, paused == Some(true), drained.as_deref()))
+    out.write_line(cancelled(&name, paused == Some(true), drained.as_deref()))
 }
 
 /// The owner of a partition, if it is being drained.
-async fn drained_owner(session: &Session, topic: &str, index: u32) -> Option<String> {
+async fn drained_owner(session: &CliSession, topic: &str, index: u32) -> Option<String> {
     let topic = session.describe_topic(topic).await.ok()?;
     let partition = topic
         .partitions
@@ -174,15 +176,15 @@ fn cancelled(name: &str, paused: bool, drained: Option<&str>) -> String {
 }
 
 fn print<V: serde::Serialize>(
-    session: &Session,
+    session: &CliSession,
     out: &mut BufferedStdout,
     view: &V,
     for_people: fn(&V) -> String,
 ) -> CliResult {
     if session.json {
-        out.json(view)
+        out.write_json_line(view)
     } else {
-        out.line(for_people(view))
+        out.write_line(for_people(view))
     }
 }
 
@@ -196,7 +198,7 @@ fn members(view: &MembersView) -> String {
         "node", "status", "role", ">owned", ">in/out", ">WAL", ">used", ">free", ">sh", "version",
         "address",
     ];
-    let mut rows = table(&heads);
+    let mut rows = table_with_headers(&heads);
     for member in &view.members {
         let status = match (member.status.as_str(), member.draining) {
             (_, false) if member.is_disk_full() => "alive, full".to_owned(),
@@ -223,7 +225,7 @@ fn members(view: &MembersView) -> String {
         .map(|member| {
             format!(
                 "\n{}",
-                wrap(&format!("{} is held by: {}", member.id, member.held))
+                wrap_text(&format!("{} is held by: {}", member.id, member.held))
             )
         })
         .collect();
@@ -242,7 +244,10 @@ fn members(view: &MembersView) -> String {
             view.leader, view.term, view.applied
         )
     };
-    format!("{}\n{held}{notes}\n{leader}{unconfirmed}", render(&rows))
+    format!(
+        "{}\n{held}{notes}\n{leader}{unconfirmed}",
+        render_table(&rows)
+    )
 }
 
 /// The notes about a member that are printed below the table.
@@ -261,7 +266,7 @@ fn notes(member: &MemberView) -> String {
     full.into_iter()
         .chain(failed)
         .chain(older)
-        .map(|note| format!("\n{}", wrap(&note)))
+        .map(|note| format!("\n{}", wrap_text(&note)))
         .collect()
 }
 

@@ -1,7 +1,7 @@
 //! Shell completions and manual pages, both from the command line's definition.
 
 use super::args::Cli;
-use super::connect::Session;
+use super::connect::CliSession;
 use super::contexts::GlobalArgs;
 use super::error::CliResult;
 use super::output::BufferedStdout;
@@ -33,13 +33,13 @@ compdef _narad_with_names narad"#;
 const FISH: &str =
     "complete -c narad -a '(narad completions fish -- (commandline -opc) 2>/dev/null)'";
 
-pub(super) fn run(shell: Shell, words: Vec<String>) -> CliResult {
+pub(super) fn run_completions_command(shell: Shell, words: Vec<String>) -> CliResult {
     let mut out = BufferedStdout::new();
     if words.is_empty() {
         let mut script = Vec::new();
         clap_complete::generate(shell, &mut Cli::command(), "narad", &mut script);
-        out.raw(&script)?;
-        out.line(match shell {
+        out.write_unescaped(&script)?;
+        out.write_line(match shell {
             Shell::Bash => BASH,
             Shell::Zsh => ZSH,
             Shell::Fish => FISH,
@@ -47,7 +47,7 @@ pub(super) fn run(shell: Shell, words: Vec<String>) -> CliResult {
         })?;
     } else if let Some((global, nodes)) = wanted(words) {
         super::on_tokio(async {
-            let session = Session::open(&GlobalArgs {
+            let session = CliSession::open(&GlobalArgs {
                 timeout: Some(PATIENCE),
                 ..global
             })
@@ -71,7 +71,7 @@ pub(super) fn run(shell: Shell, words: Vec<String>) -> CliResult {
             names
                 .iter()
                 .filter(|name| TopicName::parse(name).is_ok())
-                .try_for_each(|name| out.line(name))
+                .try_for_each(|name| out.write_line(name))
         })?;
     }
     out.flush()
@@ -117,5 +117,5 @@ fn wanted(words: Vec<String>) -> Option<(GlobalArgs, bool)> {
 pub(super) fn write_man_pages(dir: &Path) -> CliResult {
     std::fs::create_dir_all(dir)
         .and_then(|()| clap_mangen::generate_to(Cli::command(), dir))
-        .map_err(|error| super::files::unwritable(dir, &error))
+        .map_err(|error| super::files::cannot_write_error(dir, &error))
 }

@@ -5,7 +5,7 @@
 
 use super::contexts::GlobalArgs;
 use super::error::{CliError, CliResult};
-use super::output::Progress;
+use super::output::ProgressDisplay;
 use crate::user_input;
 use narad_wire::client::{Client, ClientOptions};
 use narad_wire::runtime::Tokio;
@@ -16,7 +16,7 @@ use std::time::{Duration, Instant};
 const TIMEOUT: Duration = Duration::from_secs(15);
 
 /// What a client command works with: the client, and how to print.
-pub struct Session {
+pub struct CliSession {
     client: Client<Tokio>,
     /// Machine-readable output is wanted.
     pub json: bool,
@@ -25,7 +25,7 @@ pub struct Session {
     has_tls: bool,
 }
 
-impl Deref for Session {
+impl Deref for CliSession {
     type Target = Client<Tokio>;
 
     fn deref(&self) -> &Self::Target {
@@ -33,13 +33,13 @@ impl Deref for Session {
     }
 }
 
-impl Session {
+impl CliSession {
     /// Connects to the first server that can be reached.
     ///
     /// # Errors
     /// [`CliError`] when none can be, or an address makes no sense.
     pub async fn open(global: &GlobalArgs) -> CliResult<Self> {
-        let (servers, credentials) = super::contexts::resolve(global)?;
+        let (servers, credentials) = super::contexts::resolve_servers_and_credentials(global)?;
         let deadline = global.timeout.unwrap_or(TIMEOUT);
         let options = ClientOptions {
             deadline,
@@ -81,22 +81,22 @@ impl Session {
     }
 
     /// Warns that a removed node's key remains valid.
-    pub(super) fn warn_key_still_valid(&self, node: &str) {
+    pub(super) fn warn_node_key_still_valid(&self, node: &str) {
         if self.has_tls {
-            Progress::new(self.json).print_notice(&format!("the key of {node} stays valid until the authority is rotated: wipe it, or see narad cert ca --rotate"));
+            ProgressDisplay::new(self.json).print_notice(&format!("the key of {node} stays valid until the authority is rotated: wipe it, or see narad cert ca --rotate"));
         }
     }
 }
 
 /// `localhost` has two addresses, and a node serves one of them: says so if it is the other one.
 async fn other_family(client: &Client<Tokio>, server: &str) -> Option<String> {
-    let (host, port) = user_input::host_and_port(server).ok()?;
+    let (host, port) = user_input::split_host_and_port(server).ok()?;
     let (other, family) = match host {
         "127.0.0.1" | "localhost" => (format!("[::1]:{port}"), "IPv6"),
         "[::1]" => (format!("127.0.0.1:{port}"), "IPv4"),
         _ => return None,
     };
-    let time = Duration::from_millis(narad_wire::limits::CLIENT_REACH_MS);
+    let time = Duration::from_millis(narad_wire::limits::DISCOVERED_NODE_CONNECT_MS);
     client.connect(&other, time).await.ok()?;
     Some(format!(
         "a node serves this port on {family} only: use --server {other}"

@@ -5,16 +5,16 @@
 //! success only with --follow.
 
 use super::args::ConsumeArgs;
-use super::connect::Session;
+use super::connect::CliSession;
 use super::error::{CliError, CliResult};
 use super::interrupt::Interrupt;
-use super::output::{BufferedStdout, Progress};
-use super::pipe::{Pipe, reader_is_gone};
-use super::remaining::{self, RemainingRecords};
+use super::output::{BufferedStdout, ProgressDisplay};
+use super::pipe::{LineByLinePipe, reader_is_gone};
+use super::remaining::{self, RemainingRecordCounts};
 use super::replay::record_json;
-use super::totals::Totals;
+use super::totals::ThroughputTotals;
 use super::units;
-use narad_core::plural::counted;
+use narad_core::plural::count_with_noun;
 use narad_wire::client::calls::{ConsumeRequest, Settle};
 use narad_wire::client::{self, FullRecord, Lease};
 use serde_json::Value;
@@ -39,8 +39,9 @@ const PIPE_TURN: Duration = Duration::from_millis(100);
 /// How long the line that is in the pipe is waited for after a signal. If it is read later, it is delivered again.
 const LAST_TURN: Duration = Duration::from_millis(500);
 
-const _: () =
-    assert!(PARK_MS as u128 + LAST_TURN.as_millis() < super::interrupt::GRACE.as_millis());
+const _: () = assert!(
+    PARK_MS as u128 + LAST_TURN.as_millis() < super::interrupt::GRACE_AFTER_SIGNAL.as_millis()
+);
 
 #[derive(Default)]
 struct Tally {
@@ -52,11 +53,11 @@ struct Tally {
 
 /// The state of one run of `narad consume`.
 struct Run<'a> {
-    session: &'a Session,
+    session: &'a CliSession,
     args: ConsumeArgs,
     interrupt: Interrupt,
     out: BufferedStdout,
-    pipe: Option<Pipe>,
+    pipe: Option<LineByLinePipe>,
     /// How long leases last.
     visibility_ms: u32,
     tally: Tally,
@@ -70,13 +71,17 @@ struct Run<'a> {
 ///
 /// # Errors
 /// [`CliError`] of a call or of the output.
-pub async fn run(session: &Session, args: ConsumeArgs, interrupt: &mut Interrupt) -> CliResult {
+pub async fn run_consume_command(
+    session: &CliSession,
+    args: ConsumeArgs,
+    interrupt: &mut Interrupt,
+) -> CliResult {
     let began = Instant::now();
     let visibility_ms = match args.visibility_ms {
         Some(ms @ 1..) => ms,
         _ => {
             let topic = interrupt
-                .run_query(session.locate(&args.topic))
+                .run_abortable_query(session.locate(&args.topic))
                 .await?
                 .topic;
             u32::try_from(topic.settings.visibility_ms).unwrap_or(u32::MAX)
@@ -85,7 +90,7 @@ pub async fn run(session: &Session, args: ConsumeArgs, interrupt: &mut Interrupt
     let pipe = if args.buffered || args.no_ack {
         None
     } else {
-        Pipe::of_stdout()
+        LineByLinePipe::of_stdout()
     };
     let mut run = Run {
         session,
@@ -99,11 +104,14 @@ pub async fn run(session: &Session, args: ConsumeArgs, interrupt: &mut Interrupt
         unread: Vec::new(),
     };
     let result = interrupt
-        .with_grace(run.pump())
+        .run_with_grace_period(run.pump())
         .await
         .unwrap_or_else(|| run.interrupted());
     run.pipe = None;
-    if !matches!(interrupt.with_grace(run.give_back()).await, Some(Ok(()))) {
+    if !matches!(
+        interrupt.run_with_grace_period(run.give_back()).await,
+        Some(Ok(()))
+    ) {
         eprintln!(
             "narad: some records could not be given back; they come again when their leases end"
         );
@@ -113,11 +121,12 @@ pub async fn run(session: &Session, args: ConsumeArgs, interrupt: &mut Interrupt
         Err(error) if !error.quiet => None,
         _ => {
             interrupt
-                .unless_interrupted(remaining::describe(session, &run.args.topic))
+                .unless_interrupted(remaining::fetch_topic_with_stats(session, &run.args.topic))
                 .await
         }
     };
-    let remaining = remaining.map(|asked| asked.map(|topic| RemainingRecords::of(&topic)));
+    let remaining =
+        remaining.map(|asked| asked.map(|topic| RemainingRecordCounts::of_topic(&topic)));
     let unread = remaining
         .as_ref()
         .and_then(|asked| asked.as_ref().ok()?.failed_partitions_error());
@@ -143,9 +152,9 @@ fn report(
     no_ack: bool,
     tally: &Tally,
     took: Duration,
-    remaining: Option<CliResult<RemainingRecords>>,
+    remaining: Option<CliResult<RemainingRecordCounts>>,
 ) {
-    let totals = Totals {
+    let totals = ThroughputTotals {
         records: tally.printed,
         bytes: tally.bytes,
         took,
@@ -155,14 +164,14 @@ fn report(
             ("acknowledged", tally.acked),
             ("delivered_again", tally.again),
         ];
-        let mut totals = totals.json(&own);
+        let mut totals = totals.to_json(&own);
         totals["remaining"] = serde_json::json!(remaining.and_then(Result::ok));
         eprintln!("{totals}");
         return;
     }
     let mut text = format!(
         "{} printed",
-        counted(units::format_count(tally.printed), "record", "records")
+        count_with_noun(units::format_count(tally.printed), "record", "records")
     );
     if !no_ack {
         text.push_str(&format!(
@@ -187,7 +196,7 @@ fn report(
 
 impl Run<'_> {
     async fn pump(&mut self) -> CliResult {
-        let progress = Progress::for_streaming_output(self.session.json);
+        let progress = ProgressDisplay::for_streaming_output(self.session.json);
         let began = Instant::now();
         let mut batch = if self.pipe.is_some() {
             PIPE_RECORDS
@@ -227,10 +236,13 @@ impl Run<'_> {
             }
             let turns = self.hand_over(&deliveries).await?;
             batch = (4 * batch / turns.max(1)).clamp(1, BATCH_RECORDS);
-            progress.set_terminal_message(format!(
+            progress.set_message_if_terminal(format!(
                 "{} printed, {}",
-                counted(units::format_count(self.tally.printed), "record", "records"),
-                units::format_rate(units::per_second(self.tally.bytes, began.elapsed()))
+                count_with_noun(units::format_count(self.tally.printed), "record", "records"),
+                units::format_rate(units::average_bytes_per_s(
+                    self.tally.bytes,
+                    began.elapsed()
+                ))
             ));
         }
     }
@@ -257,7 +269,11 @@ impl Run<'_> {
             last = self.interrupt.is_requested();
             let (offered, turn) = match last {
                 false => (rest, PIPE_TURN),
-                true if self.pipe.as_ref().is_some_and(Pipe::has_unread_line) => {
+                true if self
+                    .pipe
+                    .as_ref()
+                    .is_some_and(LineByLinePipe::has_unread_line) =>
+                {
                     (&rest[..1], LAST_TURN)
                 }
                 true => break,
@@ -295,8 +311,8 @@ impl Run<'_> {
     /// error.
     fn print(&mut self, deliveries: &[Delivery], until: Instant, count: &mut usize) -> CliResult {
         let as_json = self.session.json;
-        if let Some(mut pipe) = self.pipe.take_if(|pipe| pipe.is_read_after_exit()) {
-            pipe.finish_line()?;
+        if let Some(mut pipe) = self.pipe.take_if(|pipe| pipe.is_parent_not_reading()) {
+            pipe.write_rest_of_line()?;
             *count = 1;
         } else if let Some(pipe) = &mut self.pipe {
             for one in deliveries {
@@ -307,7 +323,7 @@ impl Run<'_> {
                         one.record.value.clone()
                     }
                 };
-                if !pipe.offer_line(line, until)? {
+                if !pipe.write_and_await_read(line, until)? {
                     break;
                 }
                 *count += 1;
@@ -318,9 +334,9 @@ impl Run<'_> {
         } else {
             for one in deliveries {
                 if as_json {
-                    self.out.json(&delivery_json(one))?;
+                    self.out.write_json_line(&delivery_json(one))?;
                 } else {
-                    self.out.raw_line(&one.record.value)?;
+                    self.out.write_record_line(&one.record.value)?;
                 }
             }
             self.out.flush()?;
@@ -351,7 +367,7 @@ fn delivery_json(one: &Delivery) -> Value {
     line
 }
 
-async fn ack(session: &Session, topic: &str, leases: &[Lease], tally: &mut Tally) -> CliResult {
+async fn ack(session: &CliSession, topic: &str, leases: &[Lease], tally: &mut Tally) -> CliResult {
     let results = session.settle_once(topic, leases, Settle::Ack).await?;
     let mut failure = None;
     for result in results {

@@ -4,10 +4,10 @@
 //! default address may be another cluster.
 
 use super::error::{CliError, CliResult};
-use super::output::{BufferedStdout, Progress, render, table};
+use super::output::{BufferedStdout, ProgressDisplay, render_table, table_with_headers};
 use super::units::parse_seconds;
-use crate::user_input::spelling::{closest, suggestion};
-use crate::user_input::{self, path_parser};
+use crate::user_input::spelling::{closest_known_name, did_you_mean_hint};
+use crate::user_input::{self, tilde_path_parser};
 use clap::Args;
 use narad_core::ids::NodeId;
 use narad_wire::credentials::{Credentials, Secret, Sources, read_text};
@@ -28,7 +28,7 @@ pub struct LoginArgs {
     #[arg(long, global = true, env = "NARAD_CONTEXT", value_name = "NAME")]
     context: Option<String>,
     /// Directory with ca.crt; turns TLS on
-    #[arg(long, global = true, env = "NARAD_CERTS_DIR", value_name = "DIR", value_parser = path_parser())]
+    #[arg(long, global = true, env = "NARAD_CERTS_DIR", value_name = "DIR", value_parser = tilde_path_parser())]
     pub(super) certs_dir: Option<PathBuf>,
     /// Whether to use TLS; default: required with --certs-dir, else off
     #[arg(
@@ -42,10 +42,10 @@ pub struct LoginArgs {
     #[arg(long, global = true, env = "NARAD_USER", value_name = "NAME")]
     user: Option<String>,
     /// File with the password; or set NARAD_PASSWORD
-    #[arg(long, global = true, env = "NARAD_PASSWORD_FILE", value_name = "FILE", value_parser = path_parser())]
+    #[arg(long, global = true, env = "NARAD_PASSWORD_FILE", value_name = "FILE", value_parser = tilde_path_parser())]
     password_file: Option<PathBuf>,
     /// File with a token; or set NARAD_TOKEN
-    #[arg(long, global = true, env = "NARAD_TOKEN_FILE", value_name = "FILE", value_parser = path_parser())]
+    #[arg(long, global = true, env = "NARAD_TOKEN_FILE", value_name = "FILE", value_parser = tilde_path_parser())]
     token_file: Option<PathBuf>,
     /// Use this node's own certificate, which may do everything
     #[arg(long, global = true, env = "NARAD_AS_NODE", value_name = "ID")]
@@ -96,7 +96,7 @@ fn is_set(name: &str) -> Option<PathBuf> {
 }
 
 /// Narad's directory below an XDG variable, or below its default in the home directory.
-pub(super) fn user_dir(variable: &str, default: &str) -> Option<PathBuf> {
+pub(super) fn narad_xdg_dir(variable: &str, default: &str) -> Option<PathBuf> {
     Some(
         is_set(variable)
             .or_else(|| Some(std::env::home_dir()?.join(default)))?
@@ -105,7 +105,7 @@ pub(super) fn user_dir(variable: &str, default: &str) -> Option<PathBuf> {
 }
 
 fn path() -> Option<PathBuf> {
-    Some(user_dir("XDG_CONFIG_HOME", ".config")?.join("contexts.toml"))
+    Some(narad_xdg_dir("XDG_CONFIG_HOME", ".config")?.join("contexts.toml"))
 }
 
 fn load() -> CliResult<Saved> {
@@ -142,7 +142,7 @@ fn check_keys(table: &toml::Table, sample: &impl Serialize) -> Result<(), String
         Some(key) => Err(format!(
             "the key {key:?} is none of {}{}",
             known.join(", "),
-            suggestion(key, known.iter().copied())
+            did_you_mean_hint(key, known.iter().copied())
         )),
         None => Ok(()),
     }
@@ -151,7 +151,7 @@ fn check_keys(table: &toml::Table, sample: &impl Serialize) -> Result<(), String
 impl Saved {
     fn get(&self, name: &str) -> CliResult<&Context> {
         self.contexts.get(name).ok_or_else(|| {
-            let meant = suggestion(name, self.contexts.keys().map(String::as_str));
+            let meant = did_you_mean_hint(name, self.contexts.keys().map(String::as_str));
             CliError::usage(
                 format!("there is no context {name:?}{meant}"),
                 "see narad context list",
@@ -191,7 +191,7 @@ impl Saved {
                 "SERVER" | "CONTEXT" => return None,
                 // The environment variable that the Go implementation of Narad uses.
                 "ADDR" => "SERVER",
-                word => closest(word, ["SERVER", "CONTEXT"])?,
+                word => closest_known_name(word, ["SERVER", "CONTEXT"])?,
             };
             Some(format!("{name} is not read; did you mean NARAD_{meant}?"))
         });
@@ -244,12 +244,14 @@ fn merged(global: &GlobalArgs, saved: Context) -> CliResult<Context> {
             || vec![DEFAULT_SERVER.into()],
             |list| user_input::split_list(list),
         );
-    check_addresses(&server)?;
+    validate_server_addresses(&server)?;
     Ok(Context { server, sources })
 }
 
 /// The servers and credentials of a command.
-pub(super) fn resolve(global: &GlobalArgs) -> CliResult<(Vec<String>, Credentials)> {
+pub(super) fn resolve_servers_and_credentials(
+    global: &GlobalArgs,
+) -> CliResult<(Vec<String>, Credentials)> {
     let saved = load()?;
     let named = global.login.context.is_some();
     let context = match saved.chosen(global)? {
@@ -274,7 +276,7 @@ pub(super) fn resolve(global: &GlobalArgs) -> CliResult<(Vec<String>, Credential
         && global.server.is_empty()
         && let Some(doubt) = saved.doubt()
     {
-        Progress::new(global.json).print_notice(&doubt);
+        ProgressDisplay::new(global.json).print_notice(&doubt);
     }
     warn_overridden_servers(global, named, &context.server);
     let Context { server, sources } = merged(global, context)?;
@@ -291,7 +293,7 @@ pub(super) fn resolve(global: &GlobalArgs) -> CliResult<(Vec<String>, Credential
     Ok((server, credentials))
 }
 
-pub(super) fn run(command: ContextCommand, global: &GlobalArgs) -> CliResult {
+pub(super) fn run_context_command(command: ContextCommand, global: &GlobalArgs) -> CliResult {
     let mut saved = load()?;
     let changes = !matches!(command, ContextCommand::List);
     match command {
@@ -305,7 +307,7 @@ pub(super) fn run(command: ContextCommand, global: &GlobalArgs) -> CliResult {
             if let Some(old) = saved.contexts.insert(name.clone(), context) {
                 let servers = old.server.join(",");
                 let note = format!("this replaces the context {name:?}, which was for {servers}");
-                Progress::new(global.json).print_notice(&note);
+                ProgressDisplay::new(global.json).print_notice(&note);
             }
         }
         ContextCommand::Use { name } => {
@@ -325,13 +327,13 @@ pub(super) fn run(command: ContextCommand, global: &GlobalArgs) -> CliResult {
             .ok_or_else(|| CliError::usage("there is no home directory", "set XDG_CONFIG_HOME"))?;
         let text = toml::to_string(&saved)
             .map_err(|error| CliError::usage(error.to_string(), "use paths in UTF-8"))?;
-        super::files::replace(&path, &text, 0o600)?;
+        super::files::replace_atomically(&path, &text, 0o600)?;
     }
     list(&saved, global)
 }
 
 fn list(saved: &Saved, global: &GlobalArgs) -> CliResult {
-    let warn = |text: &str| Progress::new(global.json).print_notice(text);
+    let warn = |text: &str| ProgressDisplay::new(global.json).print_notice(text);
     let chosen = saved
         .chosen(global)
         .inspect_err(|error| warn(&error.message));
@@ -340,7 +342,7 @@ fn list(saved: &Saved, global: &GlobalArgs) -> CliResult {
         warn("--context or NARAD_CONTEXT overrides the saved choice");
     }
     let mut out = BufferedStdout::new();
-    let mut rows = table(&["context", "in use", "server", "user", "certificates"]);
+    let mut rows = table_with_headers(&["context", "in use", "server", "user", "certificates"]);
     for (name, Context { server, sources }) in &saved.contexts {
         let used = if in_use == Some(name) { "yes" } else { "" };
         rows.add_row([
@@ -356,9 +358,9 @@ fn list(saved: &Saved, global: &GlobalArgs) -> CliResult {
         ]);
     }
     if global.json {
-        out.json(saved)?;
+        out.write_json_line(saved)?;
     } else {
-        out.line(render(&rows))?;
+        out.write_line(render_table(&rows))?;
     }
     out.flush()
 }
@@ -403,7 +405,7 @@ pub(super) fn warn_overridden_servers(global: &GlobalArgs, is_named: bool, saved
     let from_variable = std::env::var("NARAD_SERVER")
         .is_ok_and(|value| user_input::split_list(&[value]) == servers);
     if is_named && from_variable && servers.iter().any(|one| !saved.contains(one)) {
-        Progress::new(global.json).print_notice(&format!(
+        ProgressDisplay::new(global.json).print_notice(&format!(
             "NARAD_SERVER overrides the context: this goes to {}, not to {}",
             servers.join(","),
             saved.join(",")
@@ -412,7 +414,7 @@ pub(super) fn warn_overridden_servers(global: &GlobalArgs, is_named: bool, saved
 }
 
 /// Refuses malformed server addresses.
-pub(super) fn check_addresses(servers: &[String]) -> CliResult {
+pub(super) fn validate_server_addresses(servers: &[String]) -> CliResult {
     let wrong = |why: String| {
         CliError::usage(
             why,
@@ -422,7 +424,9 @@ pub(super) fn check_addresses(servers: &[String]) -> CliResult {
     if servers.is_empty() {
         return Err(wrong("--server is empty, not HOST:PORT".into()));
     }
-    servers
-        .iter()
-        .try_for_each(|server| user_input::host_and_port(server).map(drop).map_err(wrong))
+    servers.iter().try_for_each(|server| {
+        user_input::split_host_and_port(server)
+            .map(drop)
+            .map_err(wrong)
+    })
 }

@@ -3,15 +3,15 @@
 //! Invariants: the planned moves, their estimated duration and any blockers are printed before the drain starts.
 
 use super::args::DecommissionArgs;
-use super::connect::Session;
-use super::departure::{check_decommissioned, print_already_removed, print_removed};
+use super::connect::CliSession;
+use super::departure::{check_decommissioned, print_already_removed, print_node_removed};
 use super::draining;
 use super::error::{CliError, CliResult};
 use super::interrupt::Interrupt;
-use super::output::{BufferedStdout, Progress};
+use super::output::{BufferedStdout, ProgressDisplay};
 use super::precheck;
 use super::units;
-use narad_core::plural::counted;
+use narad_core::plural::count_with_noun;
 use narad_wire::client::{MembersView, MovesView, PlanView};
 use narad_wire::error::WireError;
 use std::time::Instant;
@@ -20,14 +20,14 @@ use std::time::Instant;
 ///
 /// # Errors
 /// [`CliError`] of a call or of the output; with `--wait`, what blocks the removal.
-pub async fn run(
-    session: &Session,
+pub async fn run_decommission_command(
+    session: &CliSession,
     args: DecommissionArgs,
     interrupt: &mut Interrupt,
     out: &mut BufferedStdout,
 ) -> CliResult {
     let node = &args.node;
-    let progress = Progress::new(session.json);
+    let progress = ProgressDisplay::new(session.json);
     if !args.cancel {
         // A dry run comes first, so that blockers are reported before the drain starts.
         let checked = match session.decommission(node, false, true).await {
@@ -41,12 +41,12 @@ pub async fn run(
         let estimate = estimate(&checked, &session.moves().await?, limit);
         if args.dry_run {
             if session.json {
-                return out.json(&checked);
+                return out.write_json_line(&checked);
             }
-            out.line(super::plan::format_plan(&checked))?;
-            out.line(estimate)?;
+            out.write_line(super::plan::format_move_plan(&checked))?;
+            out.write_line(estimate)?;
             for why in &checked.blocked {
-                out.line(format_args!("will not end as things are: {why}"))?;
+                out.write_line(format_args!("will not end as things are: {why}"))?;
             }
             return Ok(());
         }
@@ -54,7 +54,8 @@ pub async fn run(
             progress.print_notice(note);
         }
         progress.print_notice(&estimate);
-        precheck::confirm_drain(node, &checked.blocked, &args, &progress, interrupt).await?;
+        precheck::confirm_drain_if_blocked(node, &checked.blocked, &args, &progress, interrupt)
+            .await?;
     }
     let plan = match session.decommission(node, args.cancel, false).await {
         Err(error) if error.outcome_unknown() => found_out(session, &args, error).await?,
@@ -69,21 +70,21 @@ pub async fn run(
         return wait(session, node, interrupt, out).await;
     }
     if session.json {
-        return out.json(&plan);
+        return out.write_json_line(&plan);
     }
     if args.cancel {
-        return out.line(format_args!("{node} stays: it is not draining any more"));
+        return out.write_line(format_args!("{node} stays: it is not draining any more"));
     }
-    out.line(format_args!(
+    out.write_line(format_args!(
         "{node} is draining; narad cluster decommission {node} --wait shows how far it is"
     ))?;
-    out.line(super::plan::format_plan(&plan))
+    out.write_line(super::plan::format_move_plan(&plan))
 }
 
 /// After a lost response, checks the cluster's state to see whether the command took effect. The command is not
 /// retried, since another operator may have reversed it meanwhile.
 async fn found_out(
-    session: &Session,
+    session: &CliSession,
     args: &DecommissionArgs,
     lost: WireError,
 ) -> Result<PlanView, CliError> {
@@ -119,7 +120,7 @@ fn estimate(plan: &PlanView, moves: &MovesView, limit: u64) -> String {
     let unknown = if plan.total_steps == 0 { untold } else { 0 };
     let mut text = format!(
         "{} to move, {}",
-        counted(count, "partition", "partitions"),
+        count_with_noun(count, "partition", "partitions"),
         units::format_size(bytes)
     );
     if unknown > 0 {
@@ -160,16 +161,16 @@ fn estimate(plan: &PlanView, moves: &MovesView, limit: u64) -> String {
 }
 
 async fn wait(
-    session: &Session,
+    session: &CliSession,
     node: &str,
     interrupt: &mut Interrupt,
     out: &mut BufferedStdout,
 ) -> CliResult {
-    let progress = Progress::new(session.json);
+    let progress = ProgressDisplay::new(session.json);
     let began = Instant::now();
-    let damaged = draining::watch(session, node, interrupt, &progress).await?;
+    let damaged = draining::wait_until_node_removed(session, node, interrupt, &progress).await?;
     let took = u64::try_from(began.elapsed().as_millis()).unwrap_or(u64::MAX);
-    print_removed(session, node, took, &damaged, out)
+    print_node_removed(session, node, took, &damaged, out)
 }
 
 #[cfg(test)]

@@ -4,7 +4,7 @@
 //! the answering node may be stale, or an operator may have forgotten the node, whose disk then still holds
 //! the only copy of its records.
 
-use super::connect::Session;
+use super::connect::CliSession;
 use super::error::{CliError, CliResult};
 use super::output::BufferedStdout;
 use super::units;
@@ -16,10 +16,10 @@ use std::collections::BTreeMap;
 
 /// For each partition, the latest move that found corrupt data on the draining node's disk.
 #[derive(Default)]
-pub(super) struct DamagedPartitions(BTreeMap<(String, u32), MoveView>);
+pub(super) struct DamageFoundByMoves(BTreeMap<(String, u32), MoveView>);
 
-impl DamagedPartitions {
-    pub(super) fn add(&mut self, node: &str, view: &MovesView) {
+impl DamageFoundByMoves {
+    pub(super) fn add_moves_off_node(&mut self, node: &str, view: &MovesView) {
         for one in view.finished.iter().chain(&view.moves) {
             if one.source == node && !one.damage.is_empty() {
                 self.0
@@ -30,9 +30,9 @@ impl DamagedPartitions {
 
     /// Fetches recent partition moves and adds those that found damage. Errors are ignored, since the node has left
     /// anyway.
-    pub(super) async fn with_latest_moves(mut self, session: &Session, node: &str) -> Self {
+    pub(super) async fn with_latest_moves(mut self, session: &CliSession, node: &str) -> Self {
         if let Ok(view) = session.moves().await {
-            self.add(node, &view);
+            self.add_moves_off_node(node, &view);
         }
         self
     }
@@ -40,27 +40,27 @@ impl DamagedPartitions {
     fn tell(&self, out: &mut BufferedStdout) -> CliResult {
         self.0
             .values()
-            .filter_map(super::moves::describe_damage)
-            .try_for_each(|line| out.line(line))
+            .filter_map(super::moves::describe_source_damage)
+            .try_for_each(|line| out.write_line(line))
     }
 }
 
 /// Prints that the node was removed, and any damage found on its disk.
-pub(super) fn print_removed(
-    session: &Session,
+pub(super) fn print_node_removed(
+    session: &CliSession,
     node: &str,
     took_ms: u64,
-    damaged: &DamagedPartitions,
+    damaged: &DamageFoundByMoves,
     out: &mut BufferedStdout,
 ) -> CliResult {
-    session.warn_key_still_valid(node);
+    session.warn_node_key_still_valid(node);
     if session.json {
         let damaged: Vec<&MoveView> = damaged.0.values().collect();
-        return out.json(
+        return out.write_json_line(
             &json!({"node": node, "removed": true, "elapsed_ms": took_ms, "damaged": damaged}),
         );
     }
-    out.line(format_args!(
+    out.write_line(format_args!(
         "{node} is out of the cluster after {}",
         units::format_millis(took_ms)
     ))?;
@@ -69,17 +69,17 @@ pub(super) fn print_removed(
 
 /// Prints that the node had already been removed, which counts as success.
 pub(super) async fn print_already_removed(
-    session: &Session,
+    session: &CliSession,
     node: &str,
     out: &mut BufferedStdout,
 ) -> CliResult {
-    let damaged = DamagedPartitions::default()
+    let damaged = DamageFoundByMoves::default()
         .with_latest_moves(session, node)
         .await;
     if session.json {
-        return print_removed(session, node, 0, &damaged, out);
+        return print_node_removed(session, node, 0, &damaged, out);
     }
-    out.line(format_args!("{node} is out of the cluster already"))?;
+    out.write_line(format_args!("{node} is out of the cluster already"))?;
     damaged.tell(out)
 }
 
@@ -87,8 +87,8 @@ pub(super) async fn print_already_removed(
 /// not be wiped.
 pub(super) fn check_decommissioned(node: &str, error: WireError) -> CliResult {
     match error.fault().map(|fault| fault.detail.as_str()) {
-        Some(refused::REMOVED) => Ok(()),
-        Some(refused::FORGOTTEN) => Err(CliError::new(
+        Some(refused::REASON_NODE_REMOVED) => Ok(()),
+        Some(refused::REASON_NODE_FORGOTTEN) => Err(CliError::new(
             "forgotten",
             format!("{node} has not left cleanly: somebody gave it up while it was dead"),
             "keep its disk until what only it holds is handed over: start the node once more, or narad salvage",
@@ -99,7 +99,10 @@ pub(super) fn check_decommissioned(node: &str, error: WireError) -> CliResult {
 
 /// For a node missing from the member list, checks after a Raft barrier whether it has left. False: it is still a
 /// member.
-pub(super) async fn confirm_removed(session: &Session, node: &str) -> Result<bool, CliError> {
+pub(super) async fn confirm_node_removed(
+    session: &CliSession,
+    node: &str,
+) -> Result<bool, CliError> {
     match session.decommission(node, false, true).await {
         Ok(_) => Ok(false),
         Err(error) => check_decommissioned(node, error).map(|()| true),
@@ -116,8 +119,8 @@ mod tests {
         let fault =
             |code, detail: &str| WireError::from(WireFault::new(code, "said").detail(detail));
         let end = |code, detail| check_decommissioned("n5", fault(code, detail));
-        assert!(end(ErrorCode::NotMember, refused::REMOVED).is_ok());
-        let forgotten = end(ErrorCode::NotMember, refused::FORGOTTEN).unwrap_err();
+        assert!(end(ErrorCode::NotMember, refused::REASON_NODE_REMOVED).is_ok());
+        let forgotten = end(ErrorCode::NotMember, refused::REASON_NODE_FORGOTTEN).unwrap_err();
         assert!(forgotten.hint.contains("keep its disk"), "{forgotten}");
         assert!(end(ErrorCode::NotMember, "").is_err(), "never heard of");
         assert!(end(ErrorCode::Unavailable, "").is_err(), "cannot tell");

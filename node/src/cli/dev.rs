@@ -1,6 +1,6 @@
 //! `narad dev`: a single node on loopback with default settings.
 
-use super::contexts::{DEFAULT_SERVER, user_dir};
+use super::contexts::{DEFAULT_SERVER, narad_xdg_dir};
 use crate::config::{Config, ServeArgs};
 use narad_wire::tls::TlsMode;
 use std::path::Path;
@@ -16,18 +16,18 @@ pub(super) fn is_dev_mode(args: &ServeArgs) -> bool {
 }
 
 /// Fills in the dev defaults for missing settings, unless a configuration file is given.
-pub(super) fn with_defaults(args: ServeArgs) -> ServeArgs {
+pub(super) fn with_dev_defaults(args: ServeArgs) -> ServeArgs {
     if args.config.is_some() {
         return args;
     }
     let id = args.node_id.clone().unwrap_or("dev".into());
     let listen = args.listen.clone().unwrap_or(DEFAULT_SERVER.into());
-    let http = crate::user_input::host_and_port(&listen)
+    let http = crate::user_input::split_host_and_port(&listen)
         .ok()
         .and_then(|(host, port)| Some(format!("{host}:{}", port.checked_add(2)?)));
     let peers = args.join.is_none().then(|| vec![format!("{id}={listen}")]);
     args.or(ServeArgs {
-        data_dir: user_dir("XDG_DATA_HOME", ".local/share"),
+        data_dir: narad_xdg_dir("XDG_DATA_HOME", ".local/share"),
         node_id: Some(id),
         listen: Some(listen),
         http,

@@ -4,12 +4,12 @@
 //! may be unknown there, or forgotten. The wait fails only on a blocker that needs an operator, and names it. State
 //! that no leader has confirmed is ignored.
 
-use super::connect::Session;
-use super::departure::{DamagedPartitions, confirm_removed};
+use super::connect::CliSession;
+use super::departure::{DamageFoundByMoves, confirm_node_removed};
 use super::error::{CliError, CliResult};
 use super::interrupt::Interrupt;
-use super::moves::interrupted_error;
-use super::output::Progress;
+use super::moves::wait_interrupted_error;
+use super::output::ProgressDisplay;
 use super::units;
 use narad_wire::client::{MemberView, MovesView};
 use narad_wire::view::{DrainBlockerView, HoldKind};
@@ -230,14 +230,14 @@ impl<'a> Drain<'a> {
 ///
 /// # Errors
 /// [`CliError`] of a call; what blocks the removal; that it was cancelled, or the user does not want to wait any more.
-pub(super) async fn watch(
-    session: &Session,
+pub(super) async fn wait_until_node_removed(
+    session: &CliSession,
     node: &str,
     interrupt: &mut Interrupt,
-    progress: &Progress,
-) -> CliResult<DamagedPartitions> {
+    progress: &ProgressDisplay,
+) -> CliResult<DamageFoundByMoves> {
     // Collect disk damage at every poll, because a node keeps only its latest moves in its history.
-    let mut damaged = DamagedPartitions::default();
+    let mut damaged = DamageFoundByMoves::default();
     let mut drain = Drain::of(node);
     let mut told = Instant::now();
     loop {
@@ -245,23 +245,23 @@ pub(super) async fn watch(
         let member = view.members.iter().find(|member| member.id == node);
         if view.local {
             drain.unconfirmed(Instant::now())?;
-            progress.set_terminal_message(format!("{node}: no leader confirms how far it is"));
+            progress.set_message_if_terminal(format!("{node}: no leader confirms how far it is"));
         } else if let Some(member) = member {
             let moves = session.moves().await?;
-            damaged.add(node, &moves);
+            damaged.add_moves_off_node(node, &moves);
             let text = message(member, &moves);
             let news = drain.look(member, &moves, Instant::now());
             if matches!(news, Ok(true)) || told.elapsed() >= TELL_EVERY {
                 progress.print_notice(&text);
                 told = Instant::now();
             }
-            progress.set_terminal_message(text);
+            progress.set_message_if_terminal(text);
             news?;
-        } else if confirm_removed(session, node).await? {
+        } else if confirm_node_removed(session, node).await? {
             return Ok(damaged.with_latest_moves(session, node).await);
         }
         if interrupt.interruptible_sleep(LOOK_EVERY).await {
-            return Err(interrupted_error());
+            return Err(wait_interrupted_error());
         }
     }
 }
@@ -298,7 +298,7 @@ fn held(node: &str, why: &str, state: &str, hint: String) -> CliError {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use narad_core::planner::DrainHold;
+    use narad_core::planner::NodeRemovalObstacle;
 
     fn member() -> MemberView {
         MemberView {
@@ -358,7 +358,7 @@ mod tests {
     fn free_bytes_that_change_are_no_sign_of_life() {
         use narad_core::ids::NodeId;
         let of = |partitions, room| {
-            let hold = DrainHold::NoRoom {
+            let hold = NodeRemovalObstacle::NoRoom {
                 partitions,
                 largest: 5 << 30,
                 roomiest: Some((NodeId("n2".into()), room)),
@@ -381,7 +381,7 @@ mod tests {
     #[test]
     fn min_voters_counts_only_after_the_drain() {
         let hold = MemberView {
-            holds: vec![(&DrainHold::MinVoters { voters: 3, min: 3 }).into()],
+            holds: vec![(&NodeRemovalObstacle::MinVoters { voters: 3, min: 3 }).into()],
             ..member()
         };
         assert_eq!(judge(&hold), Look::Stuck(Stuck::MinVoters));
@@ -420,11 +420,14 @@ mod tests {
         assert_eq!(judge(&copied), Look::Going);
         let alone = MemberView {
             owned: 1,
-            holds: vec![(&DrainHold::NoReceiver).into()],
+            holds: vec![(&NodeRemovalObstacle::NoReceiver).into()],
             ..member()
         };
         assert_eq!(judge(&alone), Look::Stuck(Stuck::NoReceiver));
-        for hold in [DrainHold::EndedCopies(3), DrainHold::Owned(2)] {
+        for hold in [
+            NodeRemovalObstacle::EndedCopies(3),
+            NodeRemovalObstacle::Owned(2),
+        ] {
             let passes = MemberView {
                 owned: 2,
                 holds: vec![(&hold).into()],

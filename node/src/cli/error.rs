@@ -53,7 +53,7 @@ impl CliError {
 
     /// The error for a local file that could not be accessed.
     #[must_use]
-    pub fn file(path: &std::path::Path, error: &io::Error) -> Self {
+    pub fn file_access(path: &std::path::Path, error: &io::Error) -> Self {
         Self::new(
             "file",
             format!("cannot read {}: {error}", path.display()),
@@ -87,7 +87,7 @@ impl CliError {
     }
 
     /// Prints the error to standard error.
-    pub fn report(&self, as_json: bool) {
+    pub fn print_to_stderr(&self, as_json: bool) {
         if self.quiet {
             return;
         }

@@ -6,7 +6,7 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 
 /// Replaces a file in one step, so that a reader or a crash finds the old text or the new.
-pub(super) fn replace(path: &Path, text: &str, mode: u32) -> CliResult {
+pub(super) fn replace_atomically(path: &Path, text: &str, mode: u32) -> CliResult {
     let new = path.with_added_extension(format!("{:08x}.new", rand::random::<u32>()));
     let write = || {
         path.parent().map_or(Ok(()), std::fs::create_dir_all)?;
@@ -21,11 +21,11 @@ pub(super) fn replace(path: &Path, text: &str, mode: u32) -> CliResult {
     };
     write().map_err(|error| {
         let _ = std::fs::remove_file(&new);
-        unwritable(path, &error)
+        cannot_write_error(path, &error)
     })
 }
 
-pub(super) fn unwritable(path: &Path, error: &std::io::Error) -> CliError {
+pub(super) fn cannot_write_error(path: &Path, error: &std::io::Error) -> CliError {
     CliError::new(
         "file",
         format!("cannot write {}: {error}", path.display()),

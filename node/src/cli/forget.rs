@@ -3,12 +3,12 @@
 //! Invariants: the loss is listed before the node is forgotten, and only that loss is accepted; an unknown size is not
 //! shown as zero; an unknown outcome is not a success.
 
-use super::connect::Session;
+use super::connect::CliSession;
 use super::error::{CliError, CliResult};
 use super::output::BufferedStdout;
 use super::units;
 use crate::control::registration::refused;
-use narad_core::plural::counted;
+use narad_core::plural::count_with_noun;
 use narad_wire::client::{LossView, LostCopyView, LostPartitionView};
 use narad_wire::error::WireError;
 use serde_json::json;
@@ -18,8 +18,8 @@ use serde_json::json;
 ///
 /// # Errors
 /// [`CliError`] of a call or of the output; also when the node was not given up although that was wanted.
-pub(super) async fn run(
-    session: &Session,
+pub(super) async fn run_forget_command(
+    session: &CliSession,
     node: &str,
     accept_loss: bool,
     deaths: Option<u64>,
@@ -33,14 +33,14 @@ pub(super) async fn run(
     };
     if !session.json {
         // Print the list first: afterwards it may be the only record of what was lost.
-        out.line(text(node, &listed))?;
+        out.write_line(text(node, &listed))?;
         out.flush()?;
     }
     if !accept_loss {
         return if session.json {
-            out.json(&json!({"node": node, "forgotten": false, "loss": listed}))
+            out.write_json_line(&json!({"node": node, "forgotten": false, "loss": listed}))
         } else {
-            out.line(offer(node, &listed))
+            out.write_line(offer(node, &listed))
         };
     }
     let seen = deaths.unwrap_or(listed.deaths);
@@ -55,11 +55,11 @@ pub(super) async fn run(
             "try again, or name another node with --server",
         ));
     }
-    session.warn_key_still_valid(node);
+    session.warn_node_key_still_valid(node);
     if session.json {
-        out.json(&json!({"node": node, "forgotten": true, "loss": loss}))
+        out.write_json_line(&json!({"node": node, "forgotten": true, "loss": loss}))
     } else {
-        out.line(format_args!(
+        out.write_line(format_args!(
             "{node} is given up. That is lost with its disk, unless it comes back: then it hands over what it has"
         ))
     }
@@ -78,14 +78,14 @@ pub(super) fn loss_not_accepted_error(node: &str) -> CliError {
 fn given_up(error: &WireError) -> bool {
     error
         .fault()
-        .is_some_and(|fault| fault.detail == refused::FORGOTTEN)
+        .is_some_and(|fault| fault.detail == refused::REASON_NODE_FORGOTTEN)
 }
 
-fn already(session: &Session, node: &str, out: &mut BufferedStdout) -> CliResult {
+fn already(session: &CliSession, node: &str, out: &mut BufferedStdout) -> CliResult {
     if session.json {
-        out.json(&json!({"node": node, "forgotten": true, "loss": null}))
+        out.write_json_line(&json!({"node": node, "forgotten": true, "loss": null}))
     } else {
-        out.line(format_args!("{node} was given up already"))
+        out.write_line(format_args!("{node} was given up already"))
     }
 }
 
@@ -105,7 +105,7 @@ fn text(node: &str, loss: &LossView) -> String {
     let mut text = format!("giving {node} up loses:");
     text.push_str(&format!(
         "\n  {}, {}",
-        counted(loss.partitions.len(), "partition", "partitions"),
+        count_with_noun(loss.partitions.len(), "partition", "partitions"),
         sizes(&loss.partitions)
     ));
     for one in &loss.partitions {
@@ -120,7 +120,7 @@ fn text(node: &str, loss: &LossView) -> String {
     }
     text.push_str(&old_copies(&loss.copies));
     let told = if loss.told {
-        counted(
+        count_with_noun(
             units::format_count(loss.undispatched),
             "accepted record",
             "accepted records",

@@ -7,7 +7,7 @@ use clap::error::ErrorKind;
 use clap::{Arg, Command, CommandFactory};
 
 /// The page to print instead of `error`, if `error` is a request for help.
-pub(super) fn page(error: &clap::Error) -> Option<clap::Error> {
+pub(super) fn page_if_help_requested(error: &clap::Error) -> Option<clap::Error> {
     match error.kind() {
         ErrorKind::DisplayHelp | ErrorKind::DisplayHelpOnMissingArgumentOrSubcommand => {
             layout().try_get_matches().err()

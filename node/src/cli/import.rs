@@ -11,26 +11,26 @@ mod source;
 mod state;
 mod target;
 
-use super::connect::Session;
+use super::connect::CliSession;
 use super::error::{CliError, CliResult};
-use super::output::Progress;
-use crate::user_input::path_parser;
+use super::output::ProgressDisplay;
+use crate::user_input::tilde_path_parser;
 use copy::PartitionImport;
 use narad_core::fanout::DELAY_MIN_MS;
 use narad_core::ids::TopicName;
-use narad_core::plural::counted;
+use narad_core::plural::count_with_noun;
 use narad_wire::error::ErrorCode;
 use narad_wire::tls::rustls::pki_types::CertificateDer;
 use narad_wire::tls::{CA_FILE, File};
 use narad_wire::view::{PartitionView, TopicSettingsView, TopicView};
-use owners::Owners;
-use report::Report;
-use source::{Partition, Source, Topic};
-use state::{ImportState, PartitionCheckpoint, key};
+use owners::ImportSourceOwners;
+use report::ImportReport;
+use source::{ImportSourceClient, ImportSourcePartition, ImportSourceTopic};
+use state::{ImportCheckpointFile, PartitionImportCheckpoint, import_checkpoint_key};
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
-use target::PartitionWriter;
+use target::ImportPartitionWriter;
 
 /// How long the partitions of a topic may take to open. Records for one that is not open could overtake each other.
 const OPENING: Duration = Duration::from_secs(5);
@@ -49,7 +49,7 @@ pub struct ImportArgs {
     from_user: Option<String>,
     /// Authorities to trust at the source, beside the system's and ca.crt of --certs-dir. SSL_CERT_FILE, SSL_CERT_DIR
     /// and Mozilla's roots count too
-    #[arg(long, value_name = "FILE", value_parser = path_parser())]
+    #[arg(long, value_name = "FILE", value_parser = tilde_path_parser())]
     from_ca: Option<PathBuf>,
     /// Where its nodes are reached, if not at the addresses that it lists; they get the login
     #[arg(long, value_name = "ID=URL,…", value_delimiter = ',', value_parser = parse_node)]
@@ -61,7 +61,7 @@ pub struct ImportArgs {
     #[arg(long)]
     json_strings: bool,
     /// Where the positions are saved
-    #[arg(long, value_name = "FILE", default_value = "narad-import.json", value_parser = path_parser())]
+    #[arg(long, value_name = "FILE", default_value = "narad-import.json", value_parser = tilde_path_parser())]
     state: PathBuf,
     /// Only create the topics
     #[arg(long)]
@@ -76,7 +76,7 @@ pub struct ImportArgs {
 fn parse_node(text: &str) -> Result<(String, String), &'static str> {
     text.trim()
         .split_once('=')
-        .filter(|(id, url)| !id.is_empty() && source::parse_url(url).is_some())
+        .filter(|(id, url)| !id.is_empty() && source::parse_import_url(url).is_some())
         .map(|(id, url)| (id.into(), url.into()))
         .ok_or("it is ID=http://HOST:PORT or ID=https://…, without a login")
 }
@@ -101,23 +101,23 @@ impl ImportArgs {
 }
 
 struct Import<'a> {
-    session: &'a Session,
+    session: &'a CliSession,
     args: &'a ImportArgs,
-    from: Source,
-    owners: Owners,
-    state: ImportState,
+    from: ImportSourceClient,
+    owners: ImportSourceOwners,
+    state: ImportCheckpointFile,
     /// The ids of the destination's topics when the run began. Saved positions for other ids are ignored.
     incarnations: BTreeSet<u64>,
     /// The source topics that this run imports, keyed by their names at the destination.
     filled: BTreeMap<String, String>,
-    report: Report,
-    progress: Progress,
+    report: ImportReport,
+    progress: ProgressDisplay,
 }
 
-pub(super) async fn run(session: &Session, args: ImportArgs) -> CliResult {
+pub(super) async fn run_import_command(session: &CliSession, args: ImportArgs) -> CliResult {
     let (user, timeout) = (args.from_user.as_deref(), session.options().deadline);
-    let from = Source::new(&args.from, user, args.authorities()?, timeout)?;
-    let mut state = ImportState::open(&args.state, &from.url)?;
+    let from = ImportSourceClient::new(&args.from, user, args.authorities()?, timeout)?;
+    let mut state = ImportCheckpointFile::open(&args.state, &from.url)?;
     // This request is made only for the cluster id in its response, so the node that it names does not matter.
     let cluster = session.node_removal_status("import", None).await?;
     state.bind_to_cluster(cluster.cluster)?;
@@ -125,7 +125,7 @@ pub(super) async fn run(session: &Session, args: ImportArgs) -> CliResult {
     for topic in &args.topics {
         names.push(match topic.split_once('=') {
             Some((there, here)) => {
-                state.rename(there, crate::lookup::topic_name(here)?.as_str());
+                state.set_destination_name(there, crate::lookup::parse_topic_name(here)?.as_str());
                 there.into()
             }
             None => topic.clone(),
@@ -138,23 +138,25 @@ pub(super) async fn run(session: &Session, args: ImportArgs) -> CliResult {
     let mut import = Import {
         session,
         args: &args,
-        owners: Owners::new(from.clone(), &args.from_node),
+        owners: ImportSourceOwners::new(from.clone(), &args.from_node),
         from,
         state,
         incarnations: cluster.topics.iter().map(|topic| topic.id).collect(),
         filled: BTreeMap::new(),
-        report: Report::default(),
-        progress: Progress::new(session.json),
+        report: ImportReport::default(),
+        progress: ProgressDisplay::new(session.json),
     };
     for name in &names {
         if let Some(error) = lasting(import.topic(name).await)? {
-            import.report.skip_topic(name, error);
+            import.report.add_skipped_topic(name, error);
         }
     }
     if args.topics.is_empty() {
         import.abandon(|there, _| names.iter().all(|name| name != there));
     }
-    let finished = import.report.finish(import.progress, session.json);
+    let finished = import
+        .report
+        .print_and_check_complete(import.progress, session.json);
     import.state.save().and(finished)
 }
 
@@ -168,11 +170,10 @@ fn lasting(result: CliResult) -> CliResult<Option<CliError>> {
 
 impl Import<'_> {
     async fn topic(&mut self, there: &str) -> CliResult {
-        let name =
-            crate::lookup::topic_name(&self.state.destination_name(there)).map_err(|fault| {
-                fault.hint("import it under another name: narad import … -- OLD=NEW")
-            })?;
-        let Some(topic) = self.from.find(there).await? else {
+        let name = crate::lookup::parse_topic_name(&self.state.destination_name(there)).map_err(
+            |fault| fault.hint("import it under another name: narad import … -- OLD=NEW"),
+        )?;
+        let Some(topic) = self.from.fetch_topic_if_exists(there).await? else {
             let names = self.from.topic_names().await?;
             self.abandon(|topic, _| topic == there);
             return Err(self.from.unknown_topic_error(there, &names));
@@ -208,7 +209,11 @@ impl Import<'_> {
         if here.attached && parent.is_some_and(|parent| parent.as_str() == here.parent) {
             return self.leave_to_parent(&topic, &here);
         }
-        let is_new = |index| self.state.position(&key(there, here.id, index)).is_none();
+        let is_new = |index| {
+            self.state
+                .partition_checkpoint(&import_checkpoint_key(there, here.id, index))
+                .is_none()
+        };
         if (0..topic.partitions).all(is_new) && here.partitions.iter().any(|one| one.hwm > 0) {
             self.progress.print_notice(&format!(
                 "{name} has records already, and {} has no position for it: all records of the source are added",
@@ -222,7 +227,7 @@ impl Import<'_> {
     }
 
     /// Lists the records that were left in the source's deleted topics.
-    fn abandon(&mut self, is_deleted: impl Fn(&str, &PartitionCheckpoint) -> bool) {
+    fn abandon(&mut self, is_deleted: impl Fn(&str, &PartitionImportCheckpoint) -> bool) {
         let abandoned = self
             .state
             .abandon_deleted_partitions(|there, incarnation, position| {
@@ -231,7 +236,7 @@ impl Import<'_> {
         self.report.add_deleted_partitions(abandoned);
     }
 
-    fn advise_attach(&mut self, topic: &Topic, name: &TopicName, parent: &TopicName) {
+    fn advise_attach(&mut self, topic: &ImportSourceTopic, name: &TopicName, parent: &TopicName) {
         let delay = match topic.fanout_delay_ms {
             0 => String::new(),
             ms => format!(" --delay {}ms", ms.max(DELAY_MIN_MS)),
@@ -249,22 +254,28 @@ impl Import<'_> {
     /// The partition's saved import checkpoint, or a new one at its start.
     fn position(
         &self,
-        topic: &Topic,
-        partition: &Partition,
+        topic: &ImportSourceTopic,
+        partition: &ImportSourcePartition,
         here: &TopicView,
-    ) -> PartitionCheckpoint {
-        let saved = self
-            .state
-            .position(&key(&topic.name, here.id, partition.index));
+    ) -> PartitionImportCheckpoint {
+        let saved = self.state.partition_checkpoint(&import_checkpoint_key(
+            &topic.name,
+            here.id,
+            partition.index,
+        ));
         let saved = saved.filter(|saved| saved.is_for_topic_created_at(topic.created_at));
-        saved.unwrap_or_else(|| PartitionCheckpoint {
+        saved.unwrap_or_else(|| PartitionImportCheckpoint {
             next: partition.oldest_offset,
-            ..PartitionCheckpoint::default()
+            ..PartitionImportCheckpoint::default()
         })
     }
 
     /// Finds a destination partition that ends before the records which earlier runs have stored in it.
-    fn shortened<'a>(&self, topic: &Topic, here: &'a TopicView) -> Option<&'a PartitionView> {
+    fn shortened<'a>(
+        &self,
+        topic: &ImportSourceTopic,
+        here: &'a TopicView,
+    ) -> Option<&'a PartitionView> {
         let mut pairs = topic.partition_stats.iter().zip(&here.partitions);
         let short = pairs.find(|(there, one)| {
             let saved = self.position(topic, there, here);
@@ -276,7 +287,7 @@ impl Import<'_> {
 
     /// Waits until the destination partitions are open and hold the records of earlier imports, which may still be in
     /// transit.
-    async fn opened(&self, topic: &Topic, mut here: TopicView) -> CliResult<TopicView> {
+    async fn opened(&self, topic: &ImportSourceTopic, mut here: TopicView) -> CliResult<TopicView> {
         let until = Instant::now() + OPENING;
         while Instant::now() < until
             && (here.partitions.iter().any(|one| !one.known)
@@ -304,7 +315,7 @@ impl Import<'_> {
 
     /// A child topic's records are not imported, since the destination copies them from the parent again. Records
     /// produced directly to the child look the same as those copies, so the report lists the omission.
-    fn leave_to_parent(&self, topic: &Topic, here: &TopicView) -> CliResult {
+    fn leave_to_parent(&self, topic: &ImportSourceTopic, here: &TopicView) -> CliResult {
         let left = topic.partition_stats.iter().map(|partition| {
             let mut position = self.position(topic, partition, here);
             position.next = position.next.max(partition.oldest_offset);
@@ -318,7 +329,7 @@ impl Import<'_> {
                 format!(
                     "{} feeds it here, so {} left out that it could get twice",
                     here.parent,
-                    counted(left, "record is", "records are")
+                    count_with_noun(left, "record is", "records are")
                 ),
                 format!(
                     "if all are copies of the parent's, nothing is missing: name only the other topics; \
@@ -329,7 +340,7 @@ impl Import<'_> {
         }
     }
 
-    async fn create(&self, topic: &Topic, name: &str) -> CliResult<TopicView> {
+    async fn create(&self, topic: &ImportSourceTopic, name: &str) -> CliResult<TopicView> {
         let here = match self.session.describe_topic(name).await {
             Err(error) if error.code() == Some(ErrorCode::UnknownTopic) => {
                 let bound = |value: u64| value.try_into().unwrap_or(u32::MAX);
@@ -369,11 +380,14 @@ impl Import<'_> {
 
     async fn partition(
         &mut self,
-        topic: &Topic,
-        partition: &Partition,
+        topic: &ImportSourceTopic,
+        partition: &ImportSourcePartition,
         here: &TopicView,
     ) -> CliResult {
-        let (index, key) = (partition.index, key(&topic.name, here.id, partition.index));
+        let (index, key) = (
+            partition.index,
+            import_checkpoint_key(&topic.name, here.id, partition.index),
+        );
         let mut position = self.position(topic, partition, here);
         position.abandoned = false;
         position.created_at = topic.created_at;
@@ -387,7 +401,7 @@ impl Import<'_> {
             owners: &mut self.owners,
             topic,
             partition,
-            target: PartitionWriter {
+            target: ImportPartitionWriter {
                 session: self.session,
                 topic: here,
                 index,
@@ -399,13 +413,13 @@ impl Import<'_> {
             report: &mut self.report,
             progress: &self.progress,
         };
-        let stop = lasting(copy.run().await)?;
-        let PartitionWriter {
+        let stop = lasting(copy.copy_records().await)?;
+        let ImportPartitionWriter {
             position, stored, ..
         } = copy.target;
         self.report.records += stored;
         self.report
-            .add_partition_skips(&topic.name, index, &position, stop);
+            .add_skipped_records(&topic.name, index, &position, stop);
         Ok(())
     }
 }

@@ -1,15 +1,15 @@
 //! The options of `narad produce`, and the conversion of input lines to records.
 
 use super::error::{CliError, CliResult};
-use super::lines::Batch;
-use super::units::{parse_rate, parse_size};
+use super::lines::InputLineBatch;
+use super::units::{parse_byte_rate_limit, parse_size};
 use crate::clock::wall_ms;
 use crate::http::LINE_NAMES;
-use crate::http::extras::{merge_with_defaults, shared_dedup_id_error};
-use crate::http::fields::{self, Reader};
+use crate::http::extras::{merge_request_wide_options, shared_dedup_id_error};
+use crate::http::fields::{self, CheckedJsonParser};
 use crate::http::input_error::InputError;
 use crate::http::line::NewRecord;
-use crate::user_input::path_parser;
+use crate::user_input::tilde_path_parser;
 use clap::Args;
 use narad_core::ids::WallMs;
 use narad_core::record::{EXTRAS_MAX_BYTES, Extras, Fields, Record, Sender};
@@ -48,7 +48,7 @@ pub(super) fn parse_header(text: &str) -> Result<(String, String), String> {
 
 /// Parses a delay in ms. Other queues count seconds, so a bare number would run a job far too early.
 pub(super) fn parse_delay(text: &str) -> Result<u64, String> {
-    crate::units::parse_with_unit(text)
+    crate::units::parse_duration_requiring_unit(text)
 }
 
 /// The arguments of `narad produce`.
@@ -57,7 +57,7 @@ pub struct ProduceArgs {
     /// The topic
     pub topic: String,
     /// Read records from this file instead of standard input, one a line
-    #[arg(long, value_name = "FILE", value_parser = path_parser(), conflicts_with = "count")]
+    #[arg(long, value_name = "FILE", value_parser = tilde_path_parser(), conflicts_with = "count")]
     pub file: Option<PathBuf>,
     /// Key of every record; records of one key go to one partition
     #[arg(long, value_name = "KEY", conflicts_with = "partition")]
@@ -81,7 +81,7 @@ pub struct ProduceArgs {
     #[arg(long, value_name = "TIME", value_parser = super::input::parse_delay, conflicts_with = "at")]
     pub delay: Option<u64>,
     /// Deliver them only from this time on, as in 2027-01-31T06:00:00Z
-    #[arg(long, value_name = "TIME", value_parser = crate::time_parsing::parse_due)]
+    #[arg(long, value_name = "TIME", value_parser = crate::time_parsing::parse_due_time)]
     pub at: Option<u64>,
     /// The id of the one record; within the topic's window, or until it is done, a repeat with this key and id is not stored
     #[arg(long, value_name = "ID")]
@@ -96,13 +96,13 @@ pub struct ProduceArgs {
     #[arg(long, value_name = "SIZE", value_parser = parse_size, requires = "count")]
     pub size: Option<u64>,
     /// Produce no faster than this, as in 2MiB/s
-    #[arg(long, value_name = "RATE", value_parser = parse_rate)]
+    #[arg(long, value_name = "RATE", value_parser = parse_byte_rate_limit)]
     pub rate: Option<u64>,
 }
 
 impl ProduceArgs {
     /// The headers and other optional fields that the flags set on every record.
-    pub(super) fn extras(&self) -> CliResult<Extras> {
+    pub(super) fn optional_record_fields(&self) -> CliResult<Extras> {
         let fields = Fields {
             at: self.at.map(WallMs),
             delay_ms: self.delay.unwrap_or(0),
@@ -153,7 +153,7 @@ impl ProduceArgs {
     }
 
     /// The longest input line that can encode a record of the given size.
-    pub(super) fn line_max(&self, record_bytes: usize) -> usize {
+    pub(super) fn line_max_bytes(&self, record_bytes: usize) -> usize {
         if self.from_json {
             (record_bytes + EXTRAS_MAX_BYTES) * JSON_GROWTH + JSON_FIELDS_BYTES
         } else {
@@ -192,8 +192,15 @@ impl ProduceArgs {
     }
 
     /// Converts a batch of input lines to records with their line numbers, up to the first line that cannot be parsed.
-    pub(super) fn records(&self, batch: Batch, into: &mut Vec<(u64, Record)>) -> CliResult {
-        let (mut reader, extras) = (Reader::new(&LINE_NAMES), self.extras()?);
+    pub(super) fn lines_to_records(
+        &self,
+        batch: InputLineBatch,
+        into: &mut Vec<(u64, Record)>,
+    ) -> CliResult {
+        let (mut reader, extras) = (
+            CheckedJsonParser::new(&LINE_NAMES),
+            self.optional_record_fields()?,
+        );
         for (number, line) in (batch.first..).zip(batch.values) {
             if self.is_plain() {
                 let key = self.key.clone().map(String::into_bytes);
@@ -225,15 +232,18 @@ impl ProduceArgs {
                     format!("{hint}; the lines before it are stored, so go on from there"),
                 )
             })?;
-            let extras = merge_with_defaults(record.extras.as_ref(), extras.as_ref());
+            let extras = merge_request_wide_options(record.extras.as_ref(), extras.as_ref());
             into.push((number, Record { extras, ..record }));
         }
         Ok(())
     }
 
-    fn parse(&self, line: &[u8], reader: &mut Reader) -> Result<Record, InputError> {
-        let line: NewRecord<'_> = reader.parse_object(fields::text(line)?)?;
-        Ok(line.decode(self.partition)?.as_ref().to_record())
+    fn parse(&self, line: &[u8], reader: &mut CheckedJsonParser) -> Result<Record, InputError> {
+        let line: NewRecord<'_> = reader.parse_object(fields::body_as_utf8(line)?)?;
+        Ok(line
+            .decode_json_fields(self.partition)?
+            .as_ref()
+            .to_record())
     }
 }
 

@@ -16,9 +16,9 @@ use tokio::sync::watch;
 /// Signals within this time of the first count as one: `timeout` signals a process and its group.
 pub(super) const SIGNAL_DEBOUNCE: Duration = Duration::from_secs(1);
 /// Grace period after a signal for calls in progress, long enough for one poll of `consume` and its ack.
-pub(super) const GRACE: Duration = Duration::from_secs(2);
+pub(super) const GRACE_AFTER_SIGNAL: Duration = Duration::from_secs(2);
 /// How long after the signal the process ends, even if it hangs in a write to a reader that does not read.
-const LAST: Duration = GRACE.saturating_add(Duration::from_secs(1));
+const LAST: Duration = GRACE_AFTER_SIGNAL.saturating_add(Duration::from_secs(1));
 /// Exit code after the second signal: failed.
 const EXIT_AT_ONCE: i32 = 1;
 
@@ -35,7 +35,7 @@ impl Interrupt {
     /// # Panics
     /// When the kernel refuses to block signals or no thread can be made.
     #[must_use]
-    pub fn install(as_json: bool) -> Self {
+    pub fn install_signal_handler(as_json: bool) -> Self {
         let mut signals = SigSet::empty();
         signals.add(Signal::SIGINT);
         signals.add(Signal::SIGTERM);
@@ -65,7 +65,7 @@ impl Interrupt {
     }
 
     /// Waits for SIGINT or SIGTERM.
-    pub async fn signalled(&mut self) {
+    pub async fn wait_for_signal(&mut self) {
         // Waiters are woken one at a time, so each also checks the value: once one has seen the signal, all see it.
         let seen = self.clone();
         let mut woken = pin!(self.wanted.wait_for(Option::is_some));
@@ -89,25 +89,25 @@ impl Interrupt {
 
     /// Runs a future to completion, or drops it and returns `None` if a stop signal arrives first.
     pub async fn unless_interrupted<T>(&mut self, work: impl Future<Output = T>) -> Option<T> {
-        until(work, self.signalled()).await
+        run_until_cancelled(work, self.wait_for_signal()).await
     }
 
     /// As [`Self::unless_interrupted`], for a call whose outcome matters: after a signal it has a moment to end.
-    pub async fn with_grace<T>(&self, work: impl Future<Output = T>) -> Option<T> {
+    pub async fn run_with_grace_period<T>(&self, work: impl Future<Output = T>) -> Option<T> {
         let mut interrupt = self.clone();
         let over = async {
-            interrupt.signalled().await;
+            interrupt.wait_for_signal().await;
             let since = interrupt.wanted.borrow().unwrap_or_else(Instant::now);
-            tokio::time::sleep_until((since + GRACE).into()).await;
+            tokio::time::sleep_until((since + GRACE_AFTER_SIGNAL).into()).await;
         };
-        until(work, over).await
+        run_until_cancelled(work, over).await
     }
 
     /// Runs a read-only request, before anything was changed. A signal aborts it at once.
     ///
     /// # Errors
     /// The error of `work`, or an interrupt error.
-    pub async fn run_query<T, E: Into<CliError>>(
+    pub async fn run_abortable_query<T, E: Into<CliError>>(
         &mut self,
         work: impl Future<Output = Result<T, E>>,
     ) -> CliResult<T> {
@@ -122,7 +122,7 @@ impl Interrupt {
     ///
     /// # Errors
     /// The error of `work`, or an interrupt error.
-    pub async fn run_command(&self, work: impl Future<Output = CliResult>) -> CliResult {
+    pub async fn run_abortable_command(&self, work: impl Future<Output = CliResult>) -> CliResult {
         let mut work = pin!(work);
         let ended = self.clone().unless_interrupted(&mut work).await;
         // The signal may have come just after the command looked for it.
@@ -131,7 +131,7 @@ impl Interrupt {
     }
 }
 
-pub(super) async fn until<T>(
+pub(super) async fn run_until_cancelled<T>(
     work: impl Future<Output = T>,
     end: impl Future<Output = ()>,
 ) -> Option<T> {
@@ -151,7 +151,7 @@ fn unanswered() -> CliError {
 fn end_at_last(as_json: bool) {
     std::thread::sleep(LAST);
     // Writing to standard error could block too, if it shares the full pipe with standard output.
-    std::thread::spawn(move || unanswered().report(as_json));
+    std::thread::spawn(move || unanswered().print_to_stderr(as_json));
     std::thread::sleep(Duration::from_millis(100));
     std::process::exit(EXIT_AT_ONCE);
 }

@@ -12,9 +12,9 @@ use std::path::Path;
 use tokio::sync::mpsc;
 
 /// Most records per batch. A batch is one produce request, and stays well within the node's limit.
-pub const BATCH_RECORDS: usize = 2_000;
+pub const BATCH_RECORDS_MAX: usize = 2_000;
 /// Bytes of one batch, after which it is closed: small enough to share group commits with others.
-pub const BATCH_BYTES: usize = 1 << 20;
+pub const BATCH_TARGET_BYTES: usize = 1 << 20;
 /// Batches read ahead of the ones that are being sent.
 const BATCHES_AHEAD: usize = 2;
 /// Size of the read buffer for the input.
@@ -22,17 +22,17 @@ const READ_BUFFER_BYTES: usize = 256 << 10;
 
 /// Input lines that are sent to the cluster in one produce request.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub struct Batch {
+pub struct InputLineBatch {
     /// The line number of the batch's first record, counted from 1.
     pub first: u64,
     /// The contents of the batch's input lines.
     pub values: Vec<Vec<u8>>,
 }
 
-impl Batch {
+impl InputLineBatch {
     /// Bytes of all records, each with a key of `key_bytes`.
     #[must_use]
-    pub fn bytes(&self, key_bytes: usize) -> usize {
+    pub fn size_bytes(&self, key_bytes: usize) -> usize {
         self.values
             .iter()
             .map(|value| value.len() + key_bytes)
@@ -42,7 +42,7 @@ impl Batch {
 
 /// Where `narad produce` gets its records.
 #[derive(Debug)]
-pub enum Source {
+pub enum ProduceInput {
     /// Records are read from standard input.
     Stdin,
     /// Records are read from a file.
@@ -69,25 +69,28 @@ pub struct BatchLimits {
     pub extras_bytes: usize,
 }
 
-impl Source {
+impl ProduceInput {
     /// Opens a file; `-` is standard input.
     ///
     /// # Errors
     /// When it cannot be opened.
-    pub fn file(path: &Path) -> CliResult<Self> {
+    pub fn open_file(path: &Path) -> CliResult<Self> {
         if path.as_os_str() == "-" {
             return Ok(Self::Stdin);
         }
-        let file = File::open(path).map_err(|error| CliError::file(path, &error))?;
+        let file = File::open(path).map_err(|error| CliError::file_access(path, &error))?;
         Ok(Self::File(file))
     }
 
-    /// Starts reading, in batches of at most [`BATCH_RECORDS`] and within `bounds`. The receiver ends after the last batch, or after an error.
+    /// Starts reading, in batches of at most [`DISPATCH_BATCH_RECORDS_MAX`] and within `bounds`. The receiver ends after the last batch, or after an error.
     ///
     /// # Panics
     /// When no thread can be made.
     #[must_use]
-    pub fn start(self, bounds: BatchLimits) -> mpsc::Receiver<CliResult<Batch>> {
+    pub fn spawn_reader_thread(
+        self,
+        bounds: BatchLimits,
+    ) -> mpsc::Receiver<CliResult<InputLineBatch>> {
         let (sender, receiver) = mpsc::channel(BATCHES_AHEAD);
         let send = move |batch| sender.blocking_send(batch).is_ok();
         std::thread::Builder::new()
@@ -165,11 +168,11 @@ fn check_encoding(number: u64, line: &[u8], ahead: &[u8]) -> CliResult {
 fn read<R: Read>(
     mut input: BufReader<R>,
     bounds: BatchLimits,
-    mut send: impl FnMut(CliResult<Batch>) -> bool,
+    mut send: impl FnMut(CliResult<InputLineBatch>) -> bool,
 ) {
-    let mut batch = Batch {
+    let mut batch = InputLineBatch {
         first: 1,
-        ..Batch::default()
+        ..InputLineBatch::default()
     };
     let (mut line, mut bytes) = (0_u64, 0);
     loop {
@@ -206,10 +209,10 @@ fn read<R: Read>(
         batch.values.push(value);
         // Send slow input line by line. Keep filling the batch only while another line is already buffered.
         let more_is_here = input.buffer().contains(&b'\n');
-        if batch.values.len() >= BATCH_RECORDS || bytes >= bounds.batch_bytes || !more_is_here {
-            let next = Batch {
+        if batch.values.len() >= BATCH_RECORDS_MAX || bytes >= bounds.batch_bytes || !more_is_here {
+            let next = InputLineBatch {
                 first: line + 1,
-                ..Batch::default()
+                ..InputLineBatch::default()
             };
             bytes = 0;
             if !send(Ok(std::mem::replace(&mut batch, next))) {
@@ -226,7 +229,7 @@ fn generate(
     count: u64,
     size: usize,
     bounds: BatchLimits,
-    mut send: impl FnMut(CliResult<Batch>) -> bool,
+    mut send: impl FnMut(CliResult<InputLineBatch>) -> bool,
 ) {
     if size > bounds.record_max {
         send(Err(CliError::usage(
@@ -239,14 +242,14 @@ fn generate(
         return;
     }
     let record = (size + bounds.key_bytes + bounds.extras_bytes).max(1);
-    let most = BATCH_RECORDS.min((bounds.batch_bytes / record).max(1)) as u64;
+    let most = BATCH_RECORDS_MAX.min((bounds.batch_bytes / record).max(1)) as u64;
     let mut at = 0;
     while at < count {
         let records = most.min(count - at);
         let values = (at..at + records)
             .map(|number| generated(number, size))
             .collect();
-        if !send(Ok(Batch {
+        if !send(Ok(InputLineBatch {
             first: at + 1,
             values,
         })) {
@@ -272,13 +275,13 @@ mod tests {
     fn bounds(record_max: usize, key_bytes: usize) -> BatchLimits {
         BatchLimits {
             record_max,
-            batch_bytes: BATCH_BYTES,
+            batch_bytes: BATCH_TARGET_BYTES,
             key_bytes,
             extras_bytes: 0,
         }
     }
 
-    fn all(input: &[u8], record_max: usize) -> Vec<CliResult<Batch>> {
+    fn all(input: &[u8], record_max: usize) -> Vec<CliResult<InputLineBatch>> {
         let mut got = Vec::new();
         let input = BufReader::with_capacity(64, input);
         read(input, bounds(record_max, 0), |batch| {
@@ -288,7 +291,7 @@ mod tests {
         got
     }
 
-    fn values(batches: Vec<CliResult<Batch>>) -> Vec<Vec<u8>> {
+    fn values(batches: Vec<CliResult<InputLineBatch>>) -> Vec<Vec<u8>> {
         let batches = batches.into_iter().map(|batch| batch.expect("read"));
         batches.flat_map(|batch| batch.values).collect()
     }
@@ -302,14 +305,17 @@ mod tests {
 
     #[test]
     fn batches_are_bounded_and_numbered() {
-        let input = b"x\n".repeat(3 * BATCH_RECORDS);
+        let input = b"x\n".repeat(3 * BATCH_RECORDS_MAX);
         let mut got = Vec::new();
         let input = BufReader::with_capacity(1 << 20, &input[..]);
         read(input, bounds(10, 0), |batch| {
             got.push(batch.expect("read"));
             true
         });
-        assert!(got.iter().all(|batch| batch.values.len() <= BATCH_RECORDS));
+        assert!(
+            got.iter()
+                .all(|batch| batch.values.len() <= BATCH_RECORDS_MAX)
+        );
         let firsts: Vec<u64> = got.iter().map(|batch| batch.first).collect();
         assert_eq!(firsts, [1, 2001, 4001]);
     }
@@ -317,15 +323,15 @@ mod tests {
     #[test]
     fn keys_count_in_the_bytes_of_a_batch() {
         let key_bytes = 10_000;
-        let most = |batch: CliResult<Batch>| {
-            let bytes = batch.expect("read").bytes(key_bytes);
-            assert!(bytes <= BATCH_BYTES + key_bytes + 10, "{bytes}");
+        let most = |batch: CliResult<InputLineBatch>| {
+            let bytes = batch.expect("read").size_bytes(key_bytes);
+            assert!(bytes <= BATCH_TARGET_BYTES + key_bytes + 10, "{bytes}");
             true
         };
-        let input = b"x\n".repeat(BATCH_RECORDS);
+        let input = b"x\n".repeat(BATCH_RECORDS_MAX);
         let input = BufReader::with_capacity(1 << 20, &input[..]);
         read(input, bounds(10, key_bytes), most);
-        generate(BATCH_RECORDS as u64, 10, bounds(10, key_bytes), most);
+        generate(BATCH_RECORDS_MAX as u64, 10, bounds(10, key_bytes), most);
     }
 
     #[test]

@@ -5,10 +5,10 @@
 //! between two waves of moves does not count.
 
 use super::args::MovesArgs;
-use super::connect::Session;
+use super::connect::CliSession;
 use super::error::{CliError, CliResult};
 use super::interrupt::Interrupt;
-use super::output::{BufferedStdout, Progress, render, table};
+use super::output::{BufferedStdout, ProgressDisplay, render_table, table_with_headers};
 use super::screen::{self, REFRESH_INTERVAL};
 use super::units;
 use narad_wire::client::{MoveView, MovesView};
@@ -23,8 +23,8 @@ const FINISHED_SHOWN: usize = 20;
 ///
 /// # Errors
 /// [`CliError`] of a call or of the output; with `--wait`, when the time is over.
-pub async fn run(
-    session: &Session,
+pub async fn run_moves_command(
+    session: &CliSession,
     args: MovesArgs,
     interrupt: &mut Interrupt,
     out: &mut BufferedStdout,
@@ -42,16 +42,16 @@ pub async fn run(
         }
     };
     if !args.watch {
-        return out.line(show(&session.moves().await?));
+        return out.write_line(show(&session.moves().await?));
     }
-    screen::watch(session.json, interrupt, out, async || {
+    screen::poll_and_redraw(session.json, interrupt, out, async || {
         Ok(show(&session.moves().await?))
     })
     .await
 }
 
 /// Describes the corrupt data that a partition move found on its source node, if any.
-pub(super) fn describe_damage(one: &MoveView) -> Option<String> {
+pub(super) fn describe_source_damage(one: &MoveView) -> Option<String> {
     let MoveView {
         topic,
         partition,
@@ -64,7 +64,7 @@ pub(super) fn describe_damage(one: &MoveView) -> Option<String> {
 
 fn history(view: &MovesView) -> String {
     let lines = std::iter::once(history_table(view))
-        .chain(view.finished.iter().filter_map(describe_damage));
+        .chain(view.finished.iter().filter_map(describe_source_damage));
     lines.collect::<Vec<_>>().join("\n")
 }
 
@@ -86,7 +86,7 @@ fn history_table(view: &MovesView) -> String {
         ">flip",
         ">takeover",
     ];
-    let mut rows = table(&heads);
+    let mut rows = table_with_headers(&heads);
     for one in &view.finished {
         let split = &one.split;
         // Durations are printed in ms without a unit, which the table states once.
@@ -108,17 +108,17 @@ fn history_table(view: &MovesView) -> String {
             part(split.takeover_us),
         ]);
     }
-    format!("freezes and their parts in ms\n{}", render(&rows))
+    format!("freezes and their parts in ms\n{}", render_table(&rows))
 }
 
 async fn wait(
-    session: &Session,
+    session: &CliSession,
     patience: Option<Duration>,
     interrupt: &mut Interrupt,
     out: &mut BufferedStdout,
 ) -> CliResult {
     let began = Instant::now();
-    let progress = Progress::new(session.json);
+    let progress = ProgressDisplay::new(session.json);
     let mut quiet = 0;
     let last = loop {
         let view = session.moves().await?;
@@ -133,28 +133,31 @@ async fn wait(
         } else {
             quiet = 0;
         }
-        progress.set_message(summary(&view, planned));
+        progress.set_message(summarize_running_moves(&view, planned));
         if patience.is_some_and(|patience| began.elapsed() >= patience) {
             return Err(CliError::new(
                 "still_moving",
-                format!("not at rest yet: {}", summary(&view, planned)),
+                format!(
+                    "not at rest yet: {}",
+                    summarize_running_moves(&view, planned)
+                ),
                 "narad cluster moves shows what each move waits for",
             ));
         }
         if interrupt.interruptible_sleep(REFRESH_INTERVAL).await {
-            return Err(interrupted_error());
+            return Err(wait_interrupted_error());
         }
     };
     if session.json {
-        out.json(&last)
+        out.write_json_line(&last)
     } else {
-        out.line("nothing moves and nothing is planned")
+        out.write_line("nothing moves and nothing is planned")
     }
 }
 
 /// The failure of a command whose work goes on in the cluster after ctrl-c.
 #[must_use]
-pub fn interrupted_error() -> CliError {
+pub fn wait_interrupted_error() -> CliError {
     CliError::new(
         "interrupted",
         "interrupted; the cluster goes on by itself",
@@ -164,7 +167,7 @@ pub fn interrupted_error() -> CliError {
 
 /// Summarizes the running partition moves in one line.
 #[must_use]
-pub fn summary(view: &MovesView, planned: usize) -> String {
+pub fn summarize_running_moves(view: &MovesView, planned: usize) -> String {
     let left: u64 = view.moves.iter().map(|one| one.bytes_left).sum();
     let speed: u64 = view.moves.iter().map(|one| one.bytes_per_s).sum();
     let mut text = format!(
@@ -214,7 +217,7 @@ fn running(moves: &[MoveView]) -> String {
     ];
     heads.extend(frozen.then_some(">frozen"));
     heads.push("last error");
-    let mut rows = table(&heads);
+    let mut rows = table_with_headers(&heads);
     for one in moves {
         let mut row = vec![
             format!("{}/{}", one.topic, one.partition),
@@ -238,7 +241,7 @@ fn running(moves: &[MoveView]) -> String {
         row.push(one.last_error.clone());
         rows.add_row(row);
     }
-    render(&rows)
+    render_table(&rows)
 }
 
 fn finished(moves: &[MoveView]) -> String {
@@ -255,7 +258,7 @@ fn finished(moves: &[MoveView]) -> String {
         ">freeze",
         "",
     ];
-    let mut rows = table(&heads);
+    let mut rows = table_with_headers(&heads);
     for one in moves {
         // A target that restarted before taking ownership has made no catch-up pass, so convergence is unknown.
         let note = if one.outcome == "flipped" && one.passes > 0 && !one.converged {
@@ -282,7 +285,7 @@ fn finished(moves: &[MoveView]) -> String {
             note.to_owned(),
         ]);
     }
-    render(&rows)
+    render_table(&rows)
 }
 
 /// Formats the copy rate (B), which is unknown before anything was copied.
@@ -388,7 +391,7 @@ mod tests {
             moves: vec![stalled],
             finished: Vec::new(),
         };
-        assert!(summary(&view, 0).contains("n1 does not answer"));
+        assert!(summarize_running_moves(&view, 0).contains("n1 does not answer"));
     }
 
     #[test]

@@ -4,11 +4,11 @@
 //! removes it and no acknowledged record is in it.
 
 use super::error::{CliError, CliResult};
-use super::output::{BufferedStdout, render, table};
+use super::output::{BufferedStdout, render_table, table_with_headers};
 use super::units;
-use crate::user_input::path_parser;
+use crate::user_input::tilde_path_parser;
 use clap::Args;
-use narad_core::plural::counted;
+use narad_core::plural::count_with_noun;
 use narad_storage::StorageError;
 use narad_storage::offline::{self, LogReport, Report};
 use serde_json::json;
@@ -19,7 +19,7 @@ use std::path::{Path, PathBuf};
 ///
 /// # Errors
 /// [`CliError`] when the directory cannot be read, is none of a node's, or holds damage.
-pub fn verify(args: &VerifyArgs, as_json: bool) -> CliResult {
+pub fn run_verify_command(args: &VerifyArgs, as_json: bool) -> CliResult {
     if !args.dir.is_dir() {
         return Err(CliError::new(
             "file",
@@ -27,7 +27,7 @@ pub fn verify(args: &VerifyArgs, as_json: bool) -> CliResult {
             "name a node's data directory (--data-dir), or one below it",
         ));
     }
-    let report = offline::verify(&args.dir).map_err(storage_error)?;
+    let report = offline::verify(&args.dir).map_err(storage_to_cli_error)?;
     let known = ["node.json", "partitions", "shards", "raft"];
     if report.logs.is_empty() && !known.iter().any(|name| args.dir.join(name).exists()) {
         return Err(CliError::new(
@@ -38,9 +38,9 @@ pub fn verify(args: &VerifyArgs, as_json: bool) -> CliResult {
     }
     let mut out = BufferedStdout::new();
     if as_json {
-        out.json(&report)?;
+        out.write_json_line(&report)?;
     } else {
-        out.line(text(&report, &args.dir))?;
+        out.write_line(text(&report, &args.dir))?;
     }
     out.flush()?;
     check_backup_complete(&args.dir)?;
@@ -59,7 +59,7 @@ pub fn verify(args: &VerifyArgs, as_json: bool) -> CliResult {
         "corrupt",
         format!(
             "damage in {damaged} of {}",
-            counted(report.logs.len(), "log", "logs")
+            count_with_noun(report.logs.len(), "log", "logs")
         ),
         "the readable records are still served; keep the directory, and look at the disk (kernel log, SMART)",
     ))
@@ -67,7 +67,7 @@ pub fn verify(args: &VerifyArgs, as_json: bool) -> CliResult {
 
 /// Fails for a backup that lacks files which it was made with.
 pub(super) fn check_backup_complete(dir: &Path) -> CliResult {
-    match crate::data_dir::contents::describe_missing_files(dir) {
+    match crate::data_dir::contents::describe_missing_backup_files(dir) {
         None => Ok(()),
         Some(missing) => Err(CliError::new(
             "corrupt",
@@ -81,16 +81,16 @@ pub(super) fn check_backup_complete(dir: &Path) -> CliResult {
 ///
 /// # Errors
 /// [`CliError`] when the file cannot be read or is none of ours.
-pub fn dump(args: &DumpArgs, as_json: bool) -> CliResult {
+pub fn run_dump_command(args: &DumpArgs, as_json: bool) -> CliResult {
     let mut out = BufferedStdout::new();
     if as_json {
         let mut lines = JsonLines {
             out: out.writer(),
             line: Vec::new(),
         };
-        offline::dump(&args.file, &mut lines).map_err(storage_error)?;
+        offline::dump(&args.file, &mut lines).map_err(storage_to_cli_error)?;
     } else {
-        offline::dump(&args.file, out.writer()).map_err(storage_error)?;
+        offline::dump(&args.file, out.writer()).map_err(storage_to_cli_error)?;
     }
     out.flush()
 }
@@ -120,7 +120,7 @@ impl Write for JsonLines<'_> {
     }
 }
 
-pub(super) fn storage_error(error: StorageError) -> CliError {
+pub(super) fn storage_to_cli_error(error: StorageError) -> CliError {
     if let StorageError::Io { source, .. } = &error
         && source.kind() == std::io::ErrorKind::BrokenPipe
     {
@@ -148,7 +148,7 @@ fn text(report: &Report, dir: &Path) -> String {
         ">damaged",
         ">torn",
     ];
-    let mut rows = table(&heads);
+    let mut rows = table_with_headers(&heads);
     let name = |log: &LogReport| {
         let path = log.path.strip_prefix(dir).unwrap_or(&log.path);
         path.display().to_string()
@@ -166,7 +166,7 @@ fn text(report: &Report, dir: &Path) -> String {
             units::format_size(log.torn_bytes),
         ]);
     }
-    let mut text = render(&rows);
+    let mut text = render_table(&rows);
     for log in &report.logs {
         for problem in &log.problems {
             text.push_str(&format!("\ndamage: {}: {problem}", name(log)));
@@ -182,7 +182,7 @@ fn text(report: &Report, dir: &Path) -> String {
 #[derive(Debug, Args)]
 pub struct VerifyArgs {
     /// A node's data directory, or any directory inside it
-    #[arg(value_parser = path_parser())]
+    #[arg(value_parser = tilde_path_parser())]
     pub dir: PathBuf,
 }
 
@@ -190,7 +190,7 @@ pub struct VerifyArgs {
 #[derive(Debug, Args)]
 pub struct DumpArgs {
     /// A segment (.seg) or WAL file
-    #[arg(value_parser = path_parser())]
+    #[arg(value_parser = tilde_path_parser())]
     pub file: PathBuf,
 }
 

@@ -7,14 +7,14 @@
 use super::error::CliResult;
 use comfy_table::{CellAlignment, ContentArrangement, Table, presets};
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
-use narad_core::plural::counted;
+use narad_core::plural::count_with_noun;
 use serde::Serialize;
 use std::cell::Cell;
 use std::io::{self, BufWriter, IsTerminal, StdoutLock, Write};
 use std::time::{Duration, Instant};
 
 /// Widest table, in columns.
-pub const MAX_WIDTH: u16 = 100;
+pub const TABLE_WIDTH_MAX: u16 = 100;
 /// Narrowest table, in columns: below it, cells of a table with many columns would be broken into single letters.
 const MIN_WIDTH: u16 = 60;
 
@@ -38,7 +38,7 @@ impl BufferedStdout {
     ///
     /// # Errors
     /// When it cannot be written; a gone reader is [`super::error::CliError::broken_pipe`].
-    pub fn line(&mut self, text: impl std::fmt::Display) -> CliResult {
+    pub fn write_line(&mut self, text: impl std::fmt::Display) -> CliResult {
         writeln!(self.writer, "{text}")?;
         Ok(())
     }
@@ -46,10 +46,10 @@ impl BufferedStdout {
     /// Writes a record's bytes and a newline. The bytes are escaped only on a terminal.
     ///
     /// # Errors
-    /// As [`BufferedStdout::line`].
-    pub fn raw_line(&mut self, bytes: &[u8]) -> CliResult {
+    /// As [`BufferedStdout::write_line`].
+    pub fn write_record_line(&mut self, bytes: &[u8]) -> CliResult {
         if self.terminal {
-            return self.line(escape_bytes(bytes));
+            return self.write_line(escape_bytes(bytes));
         }
         self.writer.write_all(bytes)?;
         self.writer.write_all(b"\n")?;
@@ -59,8 +59,8 @@ impl BufferedStdout {
     /// Writes bytes without escaping.
     ///
     /// # Errors
-    /// As [`BufferedStdout::line`].
-    pub fn raw(&mut self, bytes: &[u8]) -> CliResult {
+    /// As [`BufferedStdout::write_line`].
+    pub fn write_unescaped(&mut self, bytes: &[u8]) -> CliResult {
         self.writer.write_all(bytes)?;
         Ok(())
     }
@@ -68,12 +68,12 @@ impl BufferedStdout {
     /// Writes a value as one line of JSON.
     ///
     /// # Errors
-    /// As [`BufferedStdout::line`].
-    pub fn json(&mut self, value: &impl Serialize) -> CliResult {
+    /// As [`BufferedStdout::write_line`].
+    pub fn write_json_line(&mut self, value: &impl Serialize) -> CliResult {
         if self.terminal {
             // JSON serialization does not escape DEL and the C1 control characters.
             let text = serde_json::to_string(value)?;
-            return self.line(escaped(&text, |c| format!("\\u{:04x}", u32::from(c))));
+            return self.write_line(escaped(&text, |c| format!("\\u{:04x}", u32::from(c))));
         }
         serde_json::to_writer(&mut self.writer, value)?;
         self.writer.write_all(b"\n")?;
@@ -88,7 +88,7 @@ impl BufferedStdout {
     /// Flushes standard output.
     ///
     /// # Errors
-    /// As [`BufferedStdout::line`].
+    /// As [`BufferedStdout::write_line`].
     pub fn flush(&mut self) -> CliResult {
         self.writer.flush()?;
         Ok(())
@@ -122,22 +122,22 @@ impl Default for BufferedStdout {
     }
 }
 
-/// The width available to tables and notes: the terminal's, at most [`MAX_WIDTH`]. A wider table would lose its last
+/// The width available to tables and notes: the terminal's, at most [`TABLE_WIDTH_MAX`]. A wider table would lose its last
 /// columns, which hold the error details.
 #[must_use]
-pub fn width() -> u16 {
-    let columns = u16::try_from(TerminalSize::of_stdout().columns).unwrap_or(MAX_WIDTH);
-    columns.clamp(MIN_WIDTH, MAX_WIDTH)
+pub fn usable_terminal_width() -> u16 {
+    let columns = u16::try_from(TerminalSize::of_stdout().columns).unwrap_or(TABLE_WIDTH_MAX);
+    columns.clamp(MIN_WIDTH, TABLE_WIDTH_MAX)
 }
 
 /// A table with these column heads; those that begin with `>` are numeric and right-aligned.
 #[must_use]
-pub fn table(heads: &[&str]) -> Table {
+pub fn table_with_headers(heads: &[&str]) -> Table {
     let mut table = Table::new();
     table
         .load_preset(presets::NOTHING)
         .set_content_arrangement(ContentArrangement::Dynamic)
-        .set_width(width())
+        .set_width(usable_terminal_width())
         .set_header(heads.iter().map(|head| head.trim_start_matches('>')));
     for (at, head) in heads.iter().enumerate() {
         let column = table.column_mut(at).expect("a head makes a column");
@@ -151,7 +151,7 @@ pub fn table(heads: &[&str]) -> Table {
 
 /// Renders a table as text, without trailing spaces.
 #[must_use]
-pub fn render(table: &Table) -> String {
+pub fn render_table(table: &Table) -> String {
     table
         .lines()
         .map(|line| line.trim_end().to_owned())
@@ -159,11 +159,11 @@ pub fn render(table: &Table) -> String {
         .join("\n")
 }
 
-/// Wraps text to [`width`] columns and indents continuation lines. Longer words are not split.
+/// Wraps text to [`usable_terminal_width`] columns and indents continuation lines. Longer words are not split.
 #[must_use]
-pub fn wrap(text: &str) -> String {
+pub fn wrap_text(text: &str) -> String {
     const INDENT: &str = "  ";
-    let room = usize::from(self::width());
+    let room = usize::from(self::usable_terminal_width());
     let mut out = String::new();
     let mut width = 0;
     for word in text.split_whitespace() {
@@ -187,14 +187,14 @@ const LOG_EVERY: Duration = Duration::from_secs(5);
 
 /// Progress output on standard error: one updating line on a terminal, periodic lines elsewhere, nothing with
 /// `--json`.
-pub struct Progress {
+pub struct ProgressDisplay {
     bar: ProgressBar,
     /// When the last progress line was written, if progress is printed as separate lines.
     lines: Option<Cell<Instant>>,
     as_json: bool,
 }
 
-impl Progress {
+impl ProgressDisplay {
     /// Creates the progress output of a command.
     ///
     /// # Panics
@@ -252,16 +252,16 @@ impl Progress {
             last.set(Instant::now());
             eprintln!("narad: {message}");
         }
-        self.set_terminal_message(message);
+        self.set_message_if_terminal(message);
     }
 
     /// Updates the progress message only on a terminal.
-    pub fn set_terminal_message(&self, message: String) {
+    pub fn set_message_if_terminal(&self, message: String) {
         self.bar.set_message(message);
     }
 }
 
-impl Drop for Progress {
+impl Drop for ProgressDisplay {
     fn drop(&mut self) {
         self.bar.finish_and_clear();
     }
@@ -275,16 +275,16 @@ pub(super) fn print_result(
 ) -> CliResult {
     let mut out = BufferedStdout::new();
     if as_json {
-        out.json(value)?;
+        out.write_json_line(value)?;
     } else {
-        out.line(text)?;
+        out.write_line(text)?;
     }
     out.flush()
 }
 
 /// Bytes as text for JSON, or as hexadecimal when they are no text: (field name suffix, text).
 #[must_use]
-pub fn bytes_for_json(bytes: &[u8]) -> (&'static str, String) {
+pub fn bytes_as_text_or_hex(bytes: &[u8]) -> (&'static str, String) {
     match std::str::from_utf8(bytes) {
         Ok(text) => ("", text.to_owned()),
         Err(_) => {
@@ -330,7 +330,7 @@ impl TerminalSize {
         Self {
             columns: known(told.ws_col)
                 .or_else(columns)
-                .unwrap_or(usize::from(super::output::MAX_WIDTH)),
+                .unwrap_or(usize::from(super::output::TABLE_WIDTH_MAX)),
             rows: known(told.ws_row).unwrap_or(usize::MAX),
         }
     }
@@ -346,7 +346,7 @@ impl TerminalSize {
             let hidden = all - shown;
             lines.push(line(&format!(
                 "{} not shown: the window is too low",
-                counted(hidden, "more row is", "more rows are")
+                count_with_noun(hidden, "more row is", "more rows are")
             )));
         }
         lines
@@ -359,26 +359,29 @@ mod tests {
 
     #[test]
     fn tables_stay_within_their_width() {
-        let mut wide = table(&["id", ">bytes", "reason"]);
+        let mut wide = table_with_headers(&["id", ">bytes", "reason"]);
         wide.add_row(vec!["n1", "12", &"word ".repeat(60)]);
-        let text = render(&wide);
+        let text = render_table(&wide);
         assert!(text.lines().count() > 2, "long cells wrap:\n{text}");
         for line in text.lines() {
-            assert!(line.chars().count() <= usize::from(MAX_WIDTH), "{line}");
+            assert!(
+                line.chars().count() <= usize::from(TABLE_WIDTH_MAX),
+                "{line}"
+            );
         }
     }
 
     #[test]
     fn long_sentences_wrap_between_words() {
-        assert_eq!(wrap("short enough"), "short enough");
+        assert_eq!(wrap_text("short enough"), "short enough");
         let text = format!("n1 is held by: {}{}", "word ".repeat(60), "x".repeat(120));
-        let wrapped = wrap(&text);
+        let wrapped = wrap_text(&text);
         assert_eq!(
             wrapped.split_whitespace().collect::<Vec<_>>(),
             text.split_whitespace().collect::<Vec<_>>()
         );
         for line in wrapped.lines() {
-            let fits = line.chars().count() <= usize::from(MAX_WIDTH);
+            let fits = line.chars().count() <= usize::from(TABLE_WIDTH_MAX);
             assert!(fits || line.trim().starts_with("xxx"), "{line}");
         }
         assert!(wrapped.lines().skip(1).all(|line| line.starts_with("  ")));
@@ -386,7 +389,10 @@ mod tests {
 
     #[test]
     fn bytes_that_are_no_text_are_hexadecimal() {
-        assert_eq!(bytes_for_json(b"abc"), ("", "abc".to_owned()));
-        assert_eq!(bytes_for_json(&[0xff, 0x00]), ("_hex", "ff00".to_owned()));
+        assert_eq!(bytes_as_text_or_hex(b"abc"), ("", "abc".to_owned()));
+        assert_eq!(
+            bytes_as_text_or_hex(&[0xff, 0x00]),
+            ("_hex", "ff00".to_owned())
+        );
     }
 }

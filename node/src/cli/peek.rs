@@ -3,17 +3,17 @@
 //! Invariants: nothing is leased and no delivery is counted; records produced after the command started are not shown.
 
 use super::args::PeekArgs;
-use super::connect::Session;
+use super::connect::CliSession;
 use super::error::{CliError, CliResult};
-use super::output::{BufferedStdout, escape_bytes, render, table};
-use super::queues::{holder_cells, unreached_node_messages};
-use super::remaining::{self, RemainingRecords};
-use super::replay::{fail_if_skipped, record_json};
-use super::topic::check_partition;
-use super::totals::Totals;
+use super::output::{BufferedStdout, escape_bytes, render_table, table_with_headers};
+use super::queues::{lease_holder_table_cells, unreached_node_messages};
+use super::remaining::{self, RemainingRecordCounts};
+use super::replay::{fail_if_records_skipped, record_json};
+use super::topic::check_partition_exists;
+use super::totals::ThroughputTotals;
 use super::units;
 use narad_core::ids::{Offset, PartitionIndex, WallMs};
-use narad_core::plural::counted;
+use narad_core::plural::count_with_noun;
 use narad_wire::client::calls::ReplayRequest;
 use narad_wire::client::{FullRecord, JobState, JobView, JobsQuery, TopicView};
 use std::collections::BTreeSet;
@@ -26,15 +26,15 @@ const BATCH: (u64, u32) = (1_000, 1 << 20);
 const SHOWN_CHARS: usize = 30;
 
 /// Runs `narad peek`.
-pub(super) async fn run(session: &Session, args: PeekArgs) -> CliResult {
+pub(super) async fn run_peek_command(session: &CliSession, args: PeekArgs) -> CliResult {
     match (args.in_flight, args.delayed) {
         (true, _) => return jobs(session, &args, JobState::InFlight).await,
         (_, true) => return jobs(session, &args, JobState::Delayed).await,
         _ => {}
     }
     let began = Instant::now();
-    let mut topic = remaining::describe(session, &args.topic).await?;
-    check_partition(&topic, args.partition)?;
+    let mut topic = remaining::fetch_topic_with_stats(session, &args.topic).await?;
+    check_partition_exists(&topic, args.partition)?;
     topic
         .partitions
         .retain(|one| args.partition.is_none_or(|index| index == one.index));
@@ -61,9 +61,9 @@ pub(super) async fn run(session: &Session, args: PeekArgs) -> CliResult {
                 if session.json {
                     let mut line = record_json(one.offset.0, &one.record);
                     line["partition"] = partition.index.into();
-                    out.json(&line)?;
+                    out.write_json_line(&line)?;
                 } else {
-                    out.raw_line(&one.record.value)?;
+                    out.write_record_line(&one.record.value)?;
                 }
                 records += 1;
                 bytes += one.record.bytes() as u64;
@@ -73,24 +73,24 @@ pub(super) async fn run(session: &Session, args: PeekArgs) -> CliResult {
         }
     }
     out.flush()?;
-    let remaining = RemainingRecords::of(&topic);
+    let remaining = RemainingRecordCounts::of_topic(&topic);
     if session.json {
-        let mut totals = Totals {
+        let mut totals = ThroughputTotals {
             records,
             bytes,
             took: began.elapsed(),
         }
-        .json(&[("skipped", skipped)]);
+        .to_json(&[("skipped", skipped)]);
         totals["remaining"] = serde_json::json!(remaining);
         eprintln!("{totals}");
     } else {
         eprintln!(
             "narad: {} shown, none taken",
-            counted(units::format_count(records), "record", "records")
+            count_with_noun(units::format_count(records), "record", "records")
         );
         remaining.print_summary();
     }
-    fail_if_skipped(skipped)?;
+    fail_if_records_skipped(skipped)?;
     none_failed(&topic, &args)
 }
 
@@ -107,7 +107,7 @@ fn none_failed(topic: &TopicView, args: &PeekArgs) -> CliResult {
 }
 
 /// Shows the records that are in flight or delayed.
-async fn jobs(session: &Session, args: &PeekArgs, state: JobState) -> CliResult {
+async fn jobs(session: &CliSession, args: &PeekArgs, state: JobState) -> CliResult {
     let (mut next, mut records, most) = (
         Some((args.partition.unwrap_or(0), 0)),
         0,
@@ -126,9 +126,9 @@ async fn jobs(session: &Session, args: &PeekArgs, state: JobState) -> CliResult 
         if session.json {
             page.jobs
                 .iter()
-                .try_for_each(|job| out.json(&job_json(job)))?;
+                .try_for_each(|job| out.write_json_line(&job_json(job)))?;
         } else if !page.jobs.is_empty() {
-            out.line(jobs_table(&page.jobs, state))?;
+            out.write_line(jobs_table(&page.jobs, state))?;
         }
         left_out.extend(unreached_node_messages(&page.unreached));
         (next, records) = (page.next, records + page.jobs.len() as u64);
@@ -142,7 +142,7 @@ async fn jobs(session: &Session, args: &PeekArgs, state: JobState) -> CliResult 
     } else {
         eprintln!(
             "narad: {} shown, none taken; --json has their keys and headers",
-            counted(units::format_count(records), "record", "records")
+            count_with_noun(units::format_count(records), "record", "records")
         );
         left_out.iter().for_each(|line| eprintln!("narad: {line}"));
     }
@@ -168,7 +168,8 @@ fn jobs_table(jobs: &[JobView<FullRecord>], state: JobState) -> String {
         JobState::InFlight => &[">held", ">ends in", "consumer", "user", "address"],
         _ => &[">due in"],
     };
-    let mut rows = table(&[&[">partition", ">offset", ">deliveries"], own, &["value"]].concat());
+    let mut rows =
+        table_with_headers(&[&[">partition", ">offset", ">deliveries"], own, &["value"]].concat());
     for job in jobs {
         let mut row = vec![
             job.partition.to_string(),
@@ -177,7 +178,11 @@ fn jobs_table(jobs: &[JobView<FullRecord>], state: JobState) -> String {
         ];
         if state == JobState::InFlight {
             row.extend([job.held_ms, job.due_in_ms].map(units::format_millis));
-            row.extend(holder_cells([&job.consumer, &job.user, &job.address]));
+            row.extend(lease_holder_table_cells([
+                &job.consumer,
+                &job.user,
+                &job.address,
+            ]));
         } else {
             row.push(units::format_millis(job.due_in_ms));
         }
@@ -191,5 +196,5 @@ fn jobs_table(jobs: &[JobView<FullRecord>], state: JobState) -> String {
         row.push(text.chars().take(SHOWN_CHARS).collect::<String>() + more);
         rows.add_row(row);
     }
-    render(&rows)
+    render_table(&rows)
 }

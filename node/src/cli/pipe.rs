@@ -15,13 +15,13 @@ use std::os::fd::AsFd;
 use std::os::unix::fs::MetadataExt;
 use std::time::{Duration, Instant};
 
-/// How long the parent process may leave the first line of output unread; see [`Pipe::is_read_after_exit`].
+/// How long the parent process may leave the first line of output unread; see [`LineByLinePipe::is_parent_not_reading`].
 const FIRST_READ: Duration = Duration::from_secs(2);
 /// Interval between checks that the output pipe is empty, if its capacity could not be reduced to one page.
 const LOOK_EVERY: Duration = Duration::from_micros(200);
 
 /// Writes lines to a pipe on standard output, each only after the previous one was read.
-pub(super) struct Pipe {
+pub(super) struct LineByLinePipe {
     usual_bytes: i32,
     /// The line that is being written to the pipe, and how many of its bytes are written.
     line: Vec<u8>,
@@ -31,7 +31,7 @@ pub(super) struct Pipe {
     was_read: bool,
 }
 
-impl Pipe {
+impl LineByLinePipe {
     /// Wraps standard output, or returns `None` if it is not a pipe.
     pub(super) fn of_stdout() -> Option<Self> {
         let usual_bytes = fcntl(stdout(), FcntlArg::F_GETPIPE_SZ).ok()?;
@@ -47,7 +47,7 @@ impl Pipe {
 
     /// Writes a line, and returns whether it was read before `until`. If not, the next call goes on with the same
     /// line.
-    pub(super) fn offer_line(
+    pub(super) fn write_and_await_read(
         &mut self,
         line: impl FnOnce() -> Vec<u8>,
         until: Instant,
@@ -81,7 +81,7 @@ impl Pipe {
 
     /// Whether the parent process holds the pipe's read end without reading. Some programs wait for their child's exit
     /// before they read, which would deadlock.
-    pub(super) fn is_read_after_exit(&self) -> bool {
+    pub(super) fn is_parent_not_reading(&self) -> bool {
         !self.was_read
             && self.written > 0
             && self
@@ -91,7 +91,7 @@ impl Pipe {
     }
 
     /// Writes the rest of a line that was begun, without waiting until it is read.
-    pub(super) fn finish_line(&mut self) -> io::Result<()> {
+    pub(super) fn write_rest_of_line(&mut self) -> io::Result<()> {
         if self.written == 0 {
             return Ok(());
         }
@@ -101,11 +101,11 @@ impl Pipe {
     }
 }
 
-impl Drop for Pipe {
+impl Drop for LineByLinePipe {
     fn drop(&mut self) {
         // Finish the line, so that half a record is not mistaken for a whole one. An error means that the reader has
         // gone.
-        let _ = self.finish_line();
+        let _ = self.write_rest_of_line();
         resize(self.usual_bytes);
     }
 }

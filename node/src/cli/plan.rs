@@ -1,20 +1,20 @@
 //! Formats a plan of partition moves as a table with notes.
 
-use super::output::{render, table};
+use super::output::{render_table, table_with_headers};
 use super::units;
-use narad_core::plural::counted;
+use narad_core::plural::count_with_noun;
 use narad_wire::client::PlanView;
 
 /// Formats the partition moves and notes of a plan as human-readable text.
 #[must_use]
-pub(super) fn format_plan(view: &PlanView) -> String {
+pub(super) fn format_move_plan(view: &PlanView) -> String {
     let mut text = if view.steps.is_empty() && view.later.is_empty() {
         match view.total_steps {
             0 => "nothing to move".to_owned(),
             _ => "no move can be planned yet".to_owned(),
         }
     } else {
-        let mut rows = table(&["partition", "from", "to", ">size", "start", "reason"]);
+        let mut rows = table_with_headers(&["partition", "from", "to", ">size", "start", "reason"]);
         let now = view.steps.iter().map(|step| (step, "now"));
         for (step, start) in now.chain(view.later.iter().map(|step| (step, "later"))) {
             rows.add_row(vec![
@@ -29,8 +29,8 @@ pub(super) fn format_plan(view: &PlanView) -> String {
         let total = view.total_steps.max(view.steps.len() as u64);
         format!(
             "{}\n{} to move, {}",
-            render(&rows),
-            counted(total, "partition", "partitions"),
+            render_table(&rows),
+            count_with_noun(total, "partition", "partitions"),
             units::format_size(view.total_bytes)
         )
     };
@@ -48,7 +48,7 @@ mod tests {
 
     #[test]
     fn a_plan_shows_steps_and_notes() {
-        assert_eq!(format_plan(&PlanView::default()), "nothing to move");
+        assert_eq!(format_move_plan(&PlanView::default()), "nothing to move");
         let view = PlanView {
             steps: vec![PlanStepView {
                 topic: "orders".into(),
@@ -68,7 +68,7 @@ mod tests {
             notes: vec!["n3 is dead: 2 partitions wait for it".into()],
             blocked: Vec::new(),
         };
-        let text = format_plan(&view);
+        let text = format_move_plan(&view);
         let row = |part: &str| {
             let row = text.lines().find(|line| line.contains(part));
             row.unwrap_or_else(|| panic!("{part}: {text}")).to_owned()

@@ -6,7 +6,7 @@
 use super::args::DecommissionArgs;
 use super::error::{CliError, CliResult};
 use super::interrupt::Interrupt;
-use super::output::Progress;
+use super::output::ProgressDisplay;
 use std::io::IsTerminal;
 
 /// How to proceed with the decommission.
@@ -30,11 +30,11 @@ fn step(blocked: bool, if_possible: bool, yes: bool, person: bool) -> Step {
 }
 
 /// Prints what blocks the drain of `node`. Fails if the drain should therefore not start.
-pub(super) async fn confirm_drain(
+pub(super) async fn confirm_drain_if_blocked(
     node: &str,
     blocked: &[String],
     args: &DecommissionArgs,
-    progress: &Progress,
+    progress: &ProgressDisplay,
     interrupt: &mut Interrupt,
 ) -> CliResult {
     for why in blocked {

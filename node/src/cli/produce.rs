@@ -3,20 +3,20 @@
 //! Invariants: every record that was read is acknowledged, or the command fails and names those that are not. A batch
 //! whose answer was lost is sent again (at least once), and that is reported.
 
-use super::connect::Session;
+use super::connect::CliSession;
 use super::error::{CliError, CliResult};
 use super::input::ProduceArgs;
 use super::interrupt::Interrupt;
-use super::lines::{BATCH_BYTES, Batch, BatchLimits, Source};
-use super::output::{BufferedStdout, Progress};
+use super::lines::{BATCH_TARGET_BYTES, BatchLimits, InputLineBatch, ProduceInput};
+use super::output::{BufferedStdout, ProgressDisplay};
 use super::refused::RefusedRecords;
-use super::totals::Totals;
+use super::totals::ThroughputTotals;
 use super::units;
 use futures::FutureExt;
 use futures::future::select;
 use futures::stream::{FuturesUnordered, StreamExt};
 use narad_core::ids::PartitionIndex;
-use narad_core::plural::counted;
+use narad_core::plural::count_with_noun;
 use narad_core::record::Record;
 use narad_wire::client::{Produced, RoundRobinProducer, Stored};
 use narad_wire::error::{ErrorCode, WireError, WireFault};
@@ -56,29 +56,33 @@ struct Tally {
 ///
 /// # Errors
 /// [`CliError`] naming the first record that was not acknowledged.
-pub async fn run(session: &Session, args: ProduceArgs, interrupt: &mut Interrupt) -> CliResult {
-    let extras_bytes = args.extras()?.as_ref().cost_bytes();
+pub async fn run_produce_command(
+    session: &CliSession,
+    args: ProduceArgs,
+    interrupt: &mut Interrupt,
+) -> CliResult {
+    let extras_bytes = args.optional_record_fields()?.as_ref().cost_bytes();
     let source = match (&args.file, args.count, args.size) {
-        (Some(path), _, _) => Source::file(path)?,
-        (None, Some(count), Some(size)) => Source::Generated {
+        (Some(path), _, _) => ProduceInput::open_file(path)?,
+        (None, Some(count), Some(size)) => ProduceInput::Generated {
             count,
             size: usize::try_from(size).unwrap_or(usize::MAX),
         },
-        _ => Source::Stdin,
+        _ => ProduceInput::Stdin,
     };
     // Detect an unknown topic before reading any input.
     let topic = interrupt
-        .run_query(session.describe_topic(&args.topic))
+        .run_abortable_query(session.describe_topic(&args.topic))
         .await?;
-    super::topic::check_partition(&topic, args.partition)?;
-    let info = interrupt.run_query(session.info()).await?;
+    super::topic::check_partition_exists(&topic, args.partition)?;
+    let info = interrupt.run_abortable_query(session.info()).await?;
     let record_max = match topic.settings.max_record_bytes {
         0 => info.max_record_bytes,
         limit => limit.min(info.max_record_bytes),
     };
     let key_bytes = args.key.as_ref().map_or(0, String::len);
     let bounds = BatchLimits {
-        record_max: args.line_max((record_max as usize).saturating_sub(key_bytes)),
+        record_max: args.line_max_bytes((record_max as usize).saturating_sub(key_bytes)),
         batch_bytes: batch_bytes(args.rate),
         key_bytes,
         extras_bytes,
@@ -105,16 +109,16 @@ pub async fn run(session: &Session, args: ProduceArgs, interrupt: &mut Interrupt
 }
 
 async fn pump(
-    session: &Session,
+    session: &CliSession,
     (args, in_flight): (&ProduceArgs, usize),
-    source: Source,
+    source: ProduceInput,
     bounds: BatchLimits,
     interrupt: &mut Interrupt,
     tally: &mut Tally,
 ) -> CliResult {
-    let progress = Progress::new(session.json);
+    let progress = ProgressDisplay::new(session.json);
     let began = Instant::now();
-    let mut batches = source.start(bounds);
+    let mut batches = source.spawn_reader_thread(bounds);
     let spreader = session.round_robin_producer(&args.topic);
     let mut running = FuturesUnordered::new();
     let mut failure: Option<CliError> = None;
@@ -124,13 +128,13 @@ async fn pump(
         let early = early(args.rate, read_bytes, began);
         match next_event(room, early, &mut batches, &mut running, interrupt).await {
             Event::Read(Ok(batch)) => {
-                read_bytes += batch.bytes(bounds.key_bytes) as u64;
+                read_bytes += batch.size_bytes(bounds.key_bytes) as u64;
                 let first_line = batch.values.first().filter(|_| batch.first == 1);
                 if let Some(warning) = first_line.and_then(|line| args.first_line_warning(line)) {
                     progress.print_notice(&warning);
                 }
                 let mut records = Vec::with_capacity(batch.values.len());
-                let read = args.records(batch, &mut records);
+                let read = args.lines_to_records(batch, &mut records);
                 if let Err(error) = args
                     .apply_dedup_ids(&mut records, &mut is_id_used)
                     .and(read)
@@ -158,10 +162,10 @@ async fn pump(
             }
             Event::Sent(sent) => reading &= settle(sent, tally),
         }
-        let speed = units::per_second(tally.bytes, began.elapsed());
+        let speed = units::average_bytes_per_s(tally.bytes, began.elapsed());
         progress.set_message(format!(
             "{} acknowledged, {}",
-            counted(units::format_count(tally.records), "record", "records"),
+            count_with_noun(units::format_count(tally.records), "record", "records"),
             units::format_rate(speed)
         ));
     }
@@ -191,8 +195,8 @@ fn batch_bytes(rate: Option<u64>) -> usize {
     match rate {
         Some(rate) if rate > 0 => usize::try_from(rate / 10)
             .unwrap_or(usize::MAX)
-            .clamp(1, BATCH_BYTES),
-        _ => BATCH_BYTES,
+            .clamp(1, BATCH_TARGET_BYTES),
+        _ => BATCH_TARGET_BYTES,
     }
 }
 
@@ -219,7 +223,7 @@ fn settle(done: Sent, tally: &mut Tally) -> bool {
 /// An event in the produce loop.
 enum Event {
     /// The next batch of input lines, or the error from reading it.
-    Read(CliResult<Batch>),
+    Read(CliResult<InputLineBatch>),
     /// The input is at its end.
     End,
     /// A stop signal arrived.
@@ -233,7 +237,7 @@ enum Event {
 async fn next_event<F: Future<Output = Sent>>(
     room: bool,
     early: Duration,
-    batches: &mut mpsc::Receiver<CliResult<Batch>>,
+    batches: &mut mpsc::Receiver<CliResult<InputLineBatch>>,
     running: &mut FuturesUnordered<F>,
     interrupt: &mut Interrupt,
 ) -> Event {
@@ -287,7 +291,7 @@ struct Sent {
 }
 
 async fn send(
-    session: &Session,
+    session: &CliSession,
     spreader: &RoundRobinProducer<Tokio>,
     args: &ProduceArgs,
     mut records: Vec<(u64, Record)>,
@@ -306,7 +310,7 @@ async fn send(
                 .right_future(),
         };
         let call = tokio::time::timeout_at((began + patience + LAST_ANSWER).into(), call);
-        let Some(answer) = interrupt.with_grace(call).await else {
+        let Some(answer) = interrupt.run_with_grace_period(call).await else {
             break;
         };
         let errors = match answer.unwrap_or_else(|_| Err(unanswered(patience, before))) {
@@ -382,14 +386,14 @@ fn take_results(
 }
 
 fn report(as_json: bool, tally: &Tally, took: Duration) -> CliResult {
-    let totals = Totals {
+    let totals = ThroughputTotals {
         records: tally.records,
         bytes: tally.bytes,
         took,
     };
     if as_json {
         let mut out = BufferedStdout::new();
-        out.json(&totals.json(&[
+        out.write_json_line(&totals.to_json(&[
             ("committed", tally.committed),
             ("accepted", tally.accepted),
             ("duplicates", tally.duplicates),
@@ -399,13 +403,13 @@ fn report(as_json: bool, tally: &Tally, took: Duration) -> CliResult {
     }
     let mut text = format!(
         "{} acknowledged ({})",
-        counted(units::format_count(tally.records), "record", "records"),
+        count_with_noun(units::format_count(tally.records), "record", "records"),
         totals.format_throughput()
     );
     if tally.accepted > 0 {
         text.push_str(&format!(
             "; {} partition",
-            counted(
+            count_with_noun(
                 units::format_count(tally.accepted),
                 "of them is durable here and on its way to its",
                 "of them are durable here and on their way to their"
@@ -415,7 +419,7 @@ fn report(as_json: bool, tally: &Tally, took: Duration) -> CliResult {
     if tally.duplicates > 0 {
         text.push_str(&format!(
             "; {} not stored again",
-            counted(
+            count_with_noun(
                 units::format_count(tally.duplicates),
                 "of them is a repeat, and was",
                 "of them are repeats, and were"
@@ -425,7 +429,7 @@ fn report(as_json: bool, tally: &Tally, took: Duration) -> CliResult {
     if tally.sent_again > 0 {
         text.push_str(&format!(
             "; {} sent again after a lost answer and may be there twice",
-            counted(units::format_count(tally.sent_again), "was", "were")
+            count_with_noun(units::format_count(tally.sent_again), "was", "were")
         ));
     }
     eprintln!("narad: {text}");

@@ -1,12 +1,14 @@
 //! The commands that manage a queue: `topic purge`, `cancel`, `pause`, `resume`, `consumers`, and those that settle
 //! one record.
 
-use super::connect::Session;
+use super::connect::CliSession;
 use super::error::{CliError, CliResult};
 use super::interrupt::Interrupt;
-use super::output::{BufferedStdout, Progress, escape_bytes, print_result, render, table};
+use super::output::{
+    BufferedStdout, ProgressDisplay, escape_bytes, print_result, render_table, table_with_headers,
+};
 use super::{screen, units};
-use narad_core::plural::counted;
+use narad_core::plural::count_with_noun;
 use narad_wire::client::{CancelOutcome, ConsumersView, JobAction, PurgeView, Unreached};
 use serde_json::json;
 use std::io::IsTerminal;
@@ -45,7 +47,7 @@ pub struct CancelArgs {
 
 /// One record, as `narad peek --json` and `narad topic consumers` name it.
 #[derive(Debug, clap::Args)]
-pub struct RecordArgs {
+pub struct RecordLocationArgs {
     /// The topic
     name: String,
     /// The record's partition
@@ -70,15 +72,15 @@ fn purged_records(view: &PurgeView) -> String {
     };
     format!(
         "{at_least}{}",
-        counted(units::format_count(view.records), "record", "records")
+        count_with_noun(units::format_count(view.records), "record", "records")
     )
 }
 
 /// Tells the user which dedup ids and related records a purge does not remove.
-async fn note_relatives(session: &Session, name: &str, forget_ids: bool) -> CliResult {
+async fn note_relatives(session: &CliSession, name: &str, forget_ids: bool) -> CliResult {
     let (topic, progress) = (
         session.locate(name).await?.topic,
-        Progress::new(session.json),
+        ProgressDisplay::new(session.json),
     );
     if !forget_ids && !topic.all_settings.dedup_until_done {
         progress.print_notice("any dedup ids of purged records still count until their window ends; --forget-ids frees them");
@@ -95,8 +97,10 @@ async fn note_relatives(session: &Session, name: &str, forget_ids: bool) -> CliR
     Ok(())
 }
 
-async fn confirm(session: &Session, name: &str, interrupt: &mut Interrupt) -> CliResult {
-    let view = interrupt.run_query(session.purge_topic(name, true)).await?;
+async fn confirm(session: &CliSession, name: &str, interrupt: &mut Interrupt) -> CliResult {
+    let view = interrupt
+        .run_abortable_query(session.purge_topic(name, true))
+        .await?;
     unreached_node_messages(&view.unreached).for_each(|line| eprintln!("narad: {line}"));
     eprint!(
         "narad: end {} of {name}, leased and delayed ones too? [y/N] ",
@@ -118,8 +122,8 @@ async fn confirm(session: &Session, name: &str, interrupt: &mut Interrupt) -> Cl
     }
 }
 
-pub(super) async fn purge(
-    session: &Session,
+pub(super) async fn run_purge_command(
+    session: &CliSession,
     args: &PurgeArgs,
     interrupt: &mut Interrupt,
 ) -> CliResult {
@@ -130,7 +134,7 @@ pub(super) async fn purge(
         forget_ids,
     } = args;
     interrupt
-        .run_query(note_relatives(session, name, *forget_ids))
+        .run_abortable_query(note_relatives(session, name, *forget_ids))
         .await?;
     if !dry_run && !yes && std::io::stdin().is_terminal() {
         confirm(session, name, interrupt).await?;
@@ -163,7 +167,7 @@ pub(super) async fn purge(
     Err(CliError::new("unavailable", message, PurgeView::HINT))
 }
 
-pub(super) async fn cancel(session: &Session, args: &CancelArgs) -> CliResult {
+pub(super) async fn run_cancel_command(session: &CliSession, args: &CancelArgs) -> CliResult {
     let (name, id, key) = (
         &args.name,
         &args.dedup_id,
@@ -193,10 +197,14 @@ pub(super) async fn cancel(session: &Session, args: &CancelArgs) -> CliResult {
     )
 }
 
-pub(super) async fn pause(session: &Session, name: &str, paused: bool) -> CliResult {
+pub(super) async fn run_pause_or_resume_command(
+    session: &CliSession,
+    name: &str,
+    paused: bool,
+) -> CliResult {
     let view = session.pause_topic(name, paused).await?;
     for Unreached { node, reason } in &view.unreached {
-        Progress::new(session.json).print_notice(&format!(
+        ProgressDisplay::new(session.json).print_notice(&format!(
             "{node} follows only once it hears of this: {reason}"
         ));
     }
@@ -209,8 +217,12 @@ pub(super) async fn pause(session: &Session, name: &str, paused: bool) -> CliRes
     print_result(session.json, &view, text)
 }
 
-pub(super) async fn settle(session: &Session, args: &RecordArgs, action: JobAction) -> CliResult {
-    let RecordArgs {
+pub(super) async fn run_settle_record_command(
+    session: &CliSession,
+    args: &RecordLocationArgs,
+    action: JobAction,
+) -> CliResult {
+    let RecordLocationArgs {
         name,
         partition,
         offset,
@@ -233,7 +245,7 @@ pub(super) async fn settle(session: &Session, args: &RecordArgs, action: JobActi
 }
 
 /// Table cells with the name, user and address of a consumer that holds leases.
-pub(super) fn holder_cells([name, user, address]: [&str; 3]) -> [String; 3] {
+pub(super) fn lease_holder_table_cells([name, user, address]: [&str; 3]) -> [String; 3] {
     let name = match (name, address) {
         ("", "") => "(not seen)",
         ("", _) => "(no name)",
@@ -254,14 +266,18 @@ fn consumers_table(view: &ConsumersView) -> String {
         ">acks/s",
         ">last call",
     ];
-    let mut rows = table(&heads);
+    let mut rows = table_with_headers(&heads);
     for one in &view.consumers {
         let oldest = [
             units::format_millis(one.oldest_lease_ms),
             one.oldest_partition.to_string(),
             one.oldest_offset.to_string(),
         ];
-        let mut row = Vec::from(holder_cells([&one.name, &one.user, &one.address]));
+        let mut row = Vec::from(lease_holder_table_cells([
+            &one.name,
+            &one.user,
+            &one.address,
+        ]));
         row.push(units::format_count(one.held));
         row.extend(oldest.map(|cell| if one.held > 0 { cell } else { "-".into() }));
         row.push(format!("{:.1}", one.acks_per_s));
@@ -270,7 +286,7 @@ fn consumers_table(view: &ConsumersView) -> String {
     }
     let listed = match view.consumers.is_empty() {
         true => "no consumer holds a record, or has called in the last minute".into(),
-        false => render(&rows),
+        false => render_table(&rows),
     };
     let lines: Vec<_> = [listed]
         .into_iter()
@@ -279,8 +295,8 @@ fn consumers_table(view: &ConsumersView) -> String {
     lines.join("\n")
 }
 
-pub(super) async fn consumers(
-    session: &Session,
+pub(super) async fn run_consumers_command(
+    session: &CliSession,
     name: &str,
     watch: bool,
     interrupt: &mut Interrupt,
@@ -294,8 +310,8 @@ pub(super) async fn consumers(
         })
     };
     if watch {
-        screen::watch(session.json, interrupt, out, look).await
+        screen::poll_and_redraw(session.json, interrupt, out, look).await
     } else {
-        out.line(look().await?)
+        out.write_line(look().await?)
     }
 }

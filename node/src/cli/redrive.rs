@@ -7,17 +7,17 @@
 mod plan;
 mod withheld;
 
-use super::connect::Session;
+use super::connect::CliSession;
 use super::error::{CliError, CliResult};
 use super::output::print_result;
 use narad_core::ids::PartitionIndex;
-use narad_core::plural::counted;
+use narad_core::plural::count_with_noun;
 use narad_core::record::{RESERVED_HEADER_PREFIX, Record, header};
 use narad_core::redrive::RedriveRecord;
 use narad_wire::client::calls::{ConsumeRequest, Settle};
 use narad_wire::client::{Delivery, Lease, ProducerOptions};
 use narad_wire::view::{Count, HIDDEN_TOPIC, TopicView};
-use plan::{Plan, RecordAction};
+use plan::{RedrivePlan, RedriveRecordAction};
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
@@ -57,10 +57,12 @@ pub struct RedriveArgs {
 /// Parses a header filter. Refuses a mistyped `narad.` header name, which would match nothing.
 fn parse_filter(text: &str) -> Result<(String, String), String> {
     let (name, value) = super::input::parse_header(text)?;
-    if name.starts_with(RESERVED_HEADER_PREFIX) && !header::ALL.contains(&name.as_str()) {
+    if name.starts_with(RESERVED_HEADER_PREFIX)
+        && !header::ALL_HEADER_NAMES.contains(&name.as_str())
+    {
         return Err(format!(
             "a dead letter has no such header, but {}",
-            header::ALL.join(", ")
+            header::ALL_HEADER_NAMES.join(", ")
         ));
     }
     Ok((name, value))
@@ -83,7 +85,7 @@ impl RedriveArgs {
 
 /// Finds the topics that send their dead letters to this topic by listing all topics, since older nodes omit them from
 /// the description.
-async fn sources(session: &Session, name: &str) -> CliResult<Vec<String>> {
+async fn sources(session: &CliSession, name: &str) -> CliResult<Vec<String>> {
     let mut topics = session.list_topics().await?;
     topics.retain(|topic| topic.settings.dead_letter == name);
     Ok(topics.into_iter().map(|topic| topic.name).collect())
@@ -91,7 +93,7 @@ async fn sources(session: &Session, name: &str) -> CliResult<Vec<String>> {
 
 /// The possible destination topics of the redrive.
 async fn destinations(
-    session: &Session,
+    session: &CliSession,
     args: &RedriveArgs,
     from: &TopicView,
 ) -> CliResult<Vec<TopicView>> {
@@ -111,7 +113,9 @@ async fn destinations(
             ));
         }
         Some(to) => std::slice::from_ref(to),
-        None if from.dead_letter_sources.is_empty() => return Err(plan::no_destination(from, 0)),
+        None if from.dead_letter_sources.is_empty() => {
+            return Err(plan::no_destination_error(from, 0));
+        }
         None => &from.dead_letter_sources,
     };
     let mut topics = Vec::with_capacity(names.len());
@@ -123,19 +127,23 @@ async fn destinations(
 
 /// Produces leased records where the plan sends them, and counts those that are moved by destination.
 async fn store(
-    session: &Session,
-    plan: &Plan<'_>,
-    leased: Vec<(RecordAction, Delivery<Record>)>,
+    session: &CliSession,
+    plan: &RedrivePlan<'_>,
+    leased: Vec<(RedriveRecordAction, Delivery<Record>)>,
     moved: &mut [u64],
 ) -> CliResult {
     let (mut producers, mut receipts) = (BTreeMap::new(), Vec::new());
     let mut passed_on: BTreeMap<(&str, Option<PartitionIndex>), Vec<Record>> = BTreeMap::new();
     for (fate, Delivery { record, lease, .. }) in leased {
-        let (topic, partition, record, is_plain) = if let RecordAction::Move(index) = fate {
+        let (topic, partition, record, is_plain) = if let RedriveRecordAction::Move(index) = fate {
             moved[index] += 1;
             let to = &plan.to[index];
-            let one =
-                RedriveRecord::new(record, &to.name, to.partitions.len(), plan.skips_delay(to));
+            let one = RedriveRecord::new(
+                record,
+                &to.name,
+                to.partitions.len(),
+                plan.skips_child_topic_delay(to),
+            );
             (to, one.partition, one.record, !one.needs_hand_over)
         } else {
             let is_plain = record.origin().is_none();
@@ -175,7 +183,11 @@ async fn store(
 
 /// Executes a redrive plan, and returns the number of records moved to each destination. `held` collects the leases to
 /// release afterwards.
-async fn drive(session: &Session, plan: &Plan<'_>, held: &mut Vec<Lease>) -> CliResult<Vec<u64>> {
+async fn drive(
+    session: &CliSession,
+    plan: &RedrivePlan<'_>,
+    held: &mut Vec<Lease>,
+) -> CliResult<Vec<u64>> {
     let from = &plan.from.name;
     let (mut moved, mut renewed) = (vec![0; plan.to.len()], Instant::now());
     while moved.iter().sum::<u64>() < plan.wanted {
@@ -188,14 +200,14 @@ async fn drive(session: &Session, plan: &Plan<'_>, held: &mut Vec<Lease>) -> Cli
             }
         }
         let fate = |one: &Delivery<Record>| {
-            plan.action_for(one.lease.partition, one.lease.offset, &one.record)
+            plan.action_for_record(one.lease.partition, one.lease.offset, &one.record)
         };
         let (stay, go): (Vec<_>, Vec<_>) = session
             .consume_to_redrive(from, BATCH)
             .await?
             .into_iter()
             .map(|one| (fate(&one), one))
-            .partition(|(fate, _)| *fate == RecordAction::Hold);
+            .partition(|(fate, _)| *fate == RedriveRecordAction::Hold);
         if stay.is_empty() && go.is_empty() {
             break;
         }
@@ -212,7 +224,7 @@ async fn drive(session: &Session, plan: &Plan<'_>, held: &mut Vec<Lease>) -> Cli
 }
 
 /// Redrives the records that the plan selects, and releases the leases of all other records.
-async fn carry_out(session: &Session, plan: &Plan<'_>) -> CliResult<Vec<u64>> {
+async fn carry_out(session: &CliSession, plan: &RedrivePlan<'_>) -> CliResult<Vec<u64>> {
     if let Some(refusal) = &plan.refused {
         return Err(refusal.clone());
     }
@@ -225,9 +237,9 @@ async fn carry_out(session: &Session, plan: &Plan<'_>) -> CliResult<Vec<u64>> {
 }
 
 /// Fails if any selected records were not moved.
-fn check_complete(plan: &Plan<'_>, moved: u64) -> CliResult {
+fn check_complete(plan: &RedrivePlan<'_>, moved: u64) -> CliResult {
     if let Some(refusal) = plan.stuck.as_ref().or(plan
-        .refusing_destinations()
+        .destination_refusals()
         .map(|(refusal, _)| refusal)
         .next())
     {
@@ -238,14 +250,14 @@ fn check_complete(plan: &Plan<'_>, moved: u64) -> CliResult {
             "tooLarge",
             format!(
                 "{} too large for {}",
-                counted(plan.too_large, "more is", "more are"),
+                count_with_noun(plan.too_large, "more is", "more are"),
                 plan.destination_names(|count| count.too_large)
             ),
             "narad topic alter --max-record-bytes raises its limit; then run it again",
         ));
     }
     if plan.without_destination > 0 {
-        let error = plan::no_destination(&plan.from, plan.without_destination);
+        let error = plan::no_destination_error(&plan.from, plan.without_destination);
         return Err(CliError::new("incomplete", error.message, error.hint));
     }
     if plan.behind_key > 0 {
@@ -253,7 +265,7 @@ fn check_complete(plan: &Plan<'_>, moved: u64) -> CliResult {
             "incomplete",
             format!(
                 "{} key that stays",
-                counted(
+                count_with_noun(
                     plan.behind_key,
                     "more waits behind a record of its",
                     "more wait behind a record of their"
@@ -267,7 +279,7 @@ fn check_complete(plan: &Plan<'_>, moved: u64) -> CliResult {
             "incomplete",
             format!(
                 "{} not handed out: {}",
-                counted(plan.wanted - moved, "more was", "more were"),
+                count_with_noun(plan.wanted - moved, "more was", "more were"),
                 withheld::explain_undelivered(&plan.from)
             ),
             "run it again later",
@@ -276,17 +288,20 @@ fn check_complete(plan: &Plan<'_>, moved: u64) -> CliResult {
     Ok(())
 }
 
-pub(super) async fn run(session: &Session, args: RedriveArgs) -> CliResult {
+pub(super) async fn run_redrive_command(session: &CliSession, args: RedriveArgs) -> CliResult {
     let mut from = session.describe_topic(&args.name).await?;
     if from.dead_letter_sources.is_empty() {
         from.dead_letter_sources = sources(session, &args.name).await?;
     }
     let to = destinations(session, &args, &from).await?;
-    let plan = Plan::make(session, &args, from, to).await?;
+    let plan = RedrivePlan::build(session, &args, from, to).await?;
     if plan.wanted == 0 && plan.without_destination > 0 {
-        return Err(plan::no_destination(&plan.from, plan.without_destination));
+        return Err(plan::no_destination_error(
+            &plan.from,
+            plan.without_destination,
+        ));
     }
-    let touches = plan.side_effects();
+    let touches = plan.describe_side_effects();
     super::removal::print_side_effects(session, &touches);
     let (moved, each, verb) = if args.dry_run {
         let each = (0..plan.to.len()).map(|index| plan.expected_for_destination(index).records());

@@ -2,10 +2,10 @@
 //!
 //! Invariants: a partition of which nothing is known is named, never counted as empty.
 
-use super::connect::Session;
+use super::connect::CliSession;
 use super::error::{CliError, CliResult};
 use super::units;
-use narad_core::plural::counted;
+use narad_core::plural::count_with_noun;
 use narad_wire::client::TopicView;
 use serde::Serialize;
 use std::time::{Duration, SystemTime};
@@ -15,7 +15,7 @@ const NAMED_MAX: usize = 10;
 
 /// A topic's remaining records, summed over its partitions. Field names match `topic describe --json`.
 #[derive(Debug, Default, Serialize)]
-pub(super) struct RemainingRecords {
+pub(super) struct RemainingRecordCounts {
     /// The number of records that are ready for delivery now.
     ready: u64,
     oldest_ready_ms: u64,
@@ -44,7 +44,10 @@ struct Absent {
 
 /// Fetches a topic's partition statistics. A partition without a log is not known to be empty while its owner is dead,
 /// since its records wait on other nodes.
-pub(super) async fn describe(session: &Session, topic: &str) -> CliResult<TopicView> {
+pub(super) async fn fetch_topic_with_stats(
+    session: &CliSession,
+    topic: &str,
+) -> CliResult<TopicView> {
     let (mut topic, located) =
         futures::try_join!(session.describe_topic(topic), session.locate(topic))?;
     for dead in located.nodes.iter().filter(|node| node.status == "dead") {
@@ -57,8 +60,8 @@ pub(super) async fn describe(session: &Session, topic: &str) -> CliResult<TopicV
     Ok(topic)
 }
 
-impl RemainingRecords {
-    pub(super) fn of(topic: &TopicView) -> Self {
+impl RemainingRecordCounts {
+    pub(super) fn of_topic(topic: &TopicView) -> Self {
         let mut sum = Self {
             paused: topic.all_settings.paused,
             blocked_by: topic.blocked_by(),
@@ -142,11 +145,12 @@ impl RemainingRecords {
 
     /// Prints a summary of the topic's remaining records to standard error, if any remain.
     pub(super) fn print_summary(&self) {
-        self.lines().for_each(|line| eprintln!("narad: {line}"));
+        self.summary_lines()
+            .for_each(|line| eprintln!("narad: {line}"));
     }
 
     /// The lines about a topic's remaining records that [`Self::print_summary`] prints.
-    pub(super) fn lines(&self) -> impl Iterator<Item = String> {
+    pub(super) fn summary_lines(&self) -> impl Iterator<Item = String> {
         let ready = describe_records(self.ready, "waiting for a consumer");
         let unreachable = named(
             &self.unreachable,
@@ -163,7 +167,7 @@ fn describe_records(count: u64, why: &str) -> Option<String> {
     (count > 0).then(|| {
         format!(
             "{} {why}",
-            counted(units::format_count(count), "record is", "records are")
+            count_with_noun(units::format_count(count), "record is", "records are")
         )
     })
 }
@@ -179,7 +183,7 @@ fn named(partitions: &[Absent], what: &str) -> Vec<String> {
     let more = (more > 0).then(|| {
         format!(
             "and {}; --json lists all",
-            counted(more, "more partition", "more partitions")
+            count_with_noun(more, "more partition", "more partitions")
         )
     });
     partitions

@@ -2,10 +2,10 @@
 //!
 //! A dry run and a real run request the same preview and print the same notes.
 
-use super::connect::Session;
+use super::connect::CliSession;
 use super::error::CliResult;
-use super::output::{Progress, print_result};
-use narad_core::plural::counted;
+use super::output::{ProgressDisplay, print_result};
+use narad_core::plural::count_with_noun;
 use narad_wire::error::{ErrorCode, WireError};
 use narad_wire::view::TouchView;
 use serde_json::json;
@@ -19,7 +19,7 @@ const NOTES_MAX: usize = 128;
 
 /// The arguments of `narad topic delete` and `narad topic detach`.
 #[derive(Debug, clap::Args)]
-pub struct RemovalArgs {
+pub struct TopicRemovalArgs {
     /// The topic
     name: String,
     /// Only say what would be affected. With --json, the affected topics are in touches
@@ -27,8 +27,11 @@ pub struct RemovalArgs {
     dry_run: bool,
 }
 
-pub(super) async fn delete(session: &Session, args: &RemovalArgs) -> CliResult {
-    let RemovalArgs { name, dry_run } = args;
+pub(super) async fn run_topic_delete_command(
+    session: &CliSession,
+    args: &TopicRemovalArgs,
+) -> CliResult {
+    let TopicRemovalArgs { name, dry_run } = args;
     let touches = announce(session, args, session.preview_delete(name)).await?;
     if !dry_run {
         session.delete_topic(name).await?;
@@ -41,8 +44,11 @@ pub(super) async fn delete(session: &Session, args: &RemovalArgs) -> CliResult {
     )
 }
 
-pub(super) async fn detach(session: &Session, args: &RemovalArgs) -> CliResult {
-    let RemovalArgs { name, dry_run } = args;
+pub(super) async fn run_topic_detach_command(
+    session: &CliSession,
+    args: &TopicRemovalArgs,
+) -> CliResult {
+    let TopicRemovalArgs { name, dry_run } = args;
     let touches = announce(session, args, session.preview_detach(name)).await?;
     if !dry_run {
         session.detach_child(name).await?;
@@ -57,8 +63,8 @@ pub(super) async fn detach(session: &Session, args: &RemovalArgs) -> CliResult {
 
 /// Prints the affected topics. If the preview is unavailable, a real run continues with `None`.
 async fn announce(
-    session: &Session,
-    args: &RemovalArgs,
+    session: &CliSession,
+    args: &TopicRemovalArgs,
     preview: impl Future<Output = Result<Vec<TouchView>, WireError>>,
 ) -> CliResult<Option<Vec<TouchView>>> {
     let asked = if args.dry_run {
@@ -89,18 +95,18 @@ fn is_refusal(error: &WireError) -> bool {
 }
 
 /// Prints the notes on standard error. With `--json` they are a part of the result instead.
-pub(super) fn print_side_effects(session: &Session, touches: &[TouchView]) {
+pub(super) fn print_side_effects(session: &CliSession, touches: &[TouchView]) {
     if session.json {
         return;
     }
-    let progress = Progress::new(false);
+    let progress = ProgressDisplay::new(false);
     for touch in touches.iter().take(NOTES_MAX) {
         progress.print_notice(&touch.note);
     }
     if let more @ 1.. = touches.len().saturating_sub(NOTES_MAX) {
         progress.print_notice(&format!(
             "and {}; --json lists all",
-            counted(more, "more topic", "more topics")
+            count_with_noun(more, "more topic", "more topics")
         ));
     }
 }

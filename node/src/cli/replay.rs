@@ -4,14 +4,14 @@
 //! reported, never silently skipped; output that ends early is a failure, and its totals say how far it goes.
 
 use super::args::ReplayArgs;
-use super::connect::Session;
+use super::connect::CliSession;
 use super::error::{CliError, CliResult};
 use super::interrupt::Interrupt;
-use super::output::{BufferedStdout, Progress, bytes_for_json};
-use super::totals::Totals;
+use super::output::{BufferedStdout, ProgressDisplay, bytes_as_text_or_hex};
+use super::totals::ThroughputTotals;
 use super::units;
 use narad_core::ids::{Offset, PartitionIndex, WallMs};
-use narad_core::plural::counted;
+use narad_core::plural::count_with_noun;
 use narad_core::record::Record;
 use narad_wire::client::calls::ReplayRequest;
 use narad_wire::limits::READ_MAX_BYTES;
@@ -25,7 +25,7 @@ const BATCH_RECORDS: u32 = 10_000;
 ///
 /// # Errors
 /// [`CliError`] of wrong usage.
-pub fn check(args: &ReplayArgs) -> CliResult {
+pub fn validate_range_args(args: &ReplayArgs) -> CliResult {
     if args.to.is_some_and(|to| Some(to) < args.from) {
         return Err(CliError::usage(
             "--to lies before --from",
@@ -48,7 +48,11 @@ struct Tally {
 ///
 /// # Errors
 /// [`CliError`] of a call or of the output; also when records could not be read.
-pub async fn run(session: &Session, args: ReplayArgs, interrupt: &mut Interrupt) -> CliResult {
+pub async fn run_replay_command(
+    session: &CliSession,
+    args: ReplayArgs,
+    interrupt: &mut Interrupt,
+) -> CliResult {
     let began = Instant::now();
     let mut tally = Tally {
         printed: 0,
@@ -60,7 +64,7 @@ pub async fn run(session: &Session, args: ReplayArgs, interrupt: &mut Interrupt)
         Some(only) => only..=only,
         None => {
             0..=(interrupt
-                .run_query(session.locate(&args.topic))
+                .run_abortable_query(session.locate(&args.topic))
                 .await?
                 .topic
                 .partitions
@@ -83,17 +87,17 @@ pub async fn run(session: &Session, args: ReplayArgs, interrupt: &mut Interrupt)
         began.elapsed(),
     );
     result?;
-    fail_if_skipped(tally.skipped)
+    fail_if_records_skipped(tally.skipped)
 }
 
 /// Fails if records were skipped.
-pub(super) fn fail_if_skipped(skipped: u64) -> CliResult {
+pub(super) fn fail_if_records_skipped(skipped: u64) -> CliResult {
     if skipped > 0 {
         return Err(CliError::new(
             "corrupt",
             format!(
                 "{} could not be read (checksum)",
-                counted(units::format_count(skipped), "record", "records")
+                count_with_noun(units::format_count(skipped), "record", "records")
             ),
             "narad verify on the owner's data directory names the damaged frames",
         ));
@@ -102,14 +106,14 @@ pub(super) fn fail_if_skipped(skipped: u64) -> CliResult {
 }
 
 async fn pump(
-    session: &Session,
+    session: &CliSession,
     args: &ReplayArgs,
     partition: u32,
     interrupt: &mut Interrupt,
     tally: &mut Tally,
 ) -> CliResult {
     let mut out = BufferedStdout::new();
-    let progress = Progress::for_streaming_output(session.json);
+    let progress = ProgressDisplay::for_streaming_output(session.json);
     let began = Instant::now();
     let to = args.to.unwrap_or(u64::MAX);
     let mut from_time = WallMs(args.from_time.unwrap_or(0));
@@ -146,9 +150,9 @@ async fn pump(
                 if args.partition.is_none() {
                     line["partition"] = partition.into();
                 }
-                out.json(&line)?;
+                out.write_json_line(&line)?;
             } else {
-                out.raw_line(&one.record.value)?;
+                out.write_record_line(&one.record.value)?;
             }
             tally.bytes += one.record.bytes() as u64;
         }
@@ -156,10 +160,10 @@ async fn pump(
         tally.skipped += batch.skipped;
         let stands = batch.next.0 <= tally.at;
         tally.at = batch.next.0.max(tally.at);
-        progress.set_terminal_message(format!(
+        progress.set_message_if_terminal(format!(
             "{} printed, {}",
-            counted(units::format_count(tally.printed), "record", "records"),
-            units::format_rate(units::per_second(tally.bytes, began.elapsed()))
+            count_with_noun(units::format_count(tally.printed), "record", "records"),
+            units::format_rate(units::average_bytes_per_s(tally.bytes, began.elapsed()))
         ));
         if stands || batch.is_done(Offset(to)) {
             break;
@@ -170,7 +174,7 @@ async fn pump(
 
 /// Prints the totals to standard error, apart from the records.
 fn report(as_json: bool, tally: &Tally, next: Option<u64>, took: Duration) {
-    let totals = Totals {
+    let totals = ThroughputTotals {
         records: tally.printed,
         bytes: tally.bytes,
         took,
@@ -178,12 +182,12 @@ fn report(as_json: bool, tally: &Tally, next: Option<u64>, took: Duration) {
     if as_json {
         let mut own = vec![("skipped", tally.skipped)];
         own.extend(next.map(|next| ("next_offset", next)));
-        eprintln!("{}", totals.json(&own));
+        eprintln!("{}", totals.to_json(&own));
         return;
     }
     eprintln!(
         "narad: {} printed ({}){}",
-        counted(units::format_count(tally.printed), "record", "records"),
+        count_with_noun(units::format_count(tally.printed), "record", "records"),
         totals.format_throughput(),
         next.map(|next| format!("; the next offset is {next}"))
             .unwrap_or_default()
@@ -194,9 +198,9 @@ fn report(as_json: bool, tally: &Tally, next: Option<u64>, took: Duration) {
 pub(super) fn record_json(offset: u64, record: &Record) -> Value {
     let mut line = Map::new();
     line.insert("offset".into(), offset.into());
-    insert_key_and_value(&mut line, record.key.as_deref(), &record.value);
+    insert_json_key_and_value(&mut line, record.key.as_deref(), &record.value);
     line.insert("time_ms".into(), record.time.0.into());
-    if let Some(headers) = crate::http::extras::print_headers(record.extras.as_ref()) {
+    if let Some(headers) = crate::http::extras::record_headers_as_json(record.extras.as_ref()) {
         line.insert("headers".into(), serde_json::json!(headers));
     }
     line.extend(record.extras.at().map(|at| ("at_ms".into(), at.0.into())));
@@ -206,12 +210,12 @@ pub(super) fn record_json(offset: u64, record: &Record) -> Value {
 }
 
 /// Key and value as text, or as `key_hex` / `value_hex` when they are not UTF-8.
-pub fn insert_key_and_value(line: &mut Map<String, Value>, key: Option<&[u8]>, value: &[u8]) {
+pub fn insert_json_key_and_value(line: &mut Map<String, Value>, key: Option<&[u8]>, value: &[u8]) {
     if let Some(key) = key {
-        let (suffix, text) = bytes_for_json(key);
+        let (suffix, text) = bytes_as_text_or_hex(key);
         line.insert(format!("key{suffix}"), text.into());
     }
-    let (suffix, text) = bytes_for_json(value);
+    let (suffix, text) = bytes_as_text_or_hex(value);
     line.insert(format!("value{suffix}"), text.into());
 }
 

@@ -10,10 +10,10 @@ use super::units;
 use crate::control;
 use crate::data_dir::{self, DataDir, DataDirError, restored};
 use crate::salvage::{self, SalvageError, SalvageScope};
-use crate::user_input::path_parser;
+use crate::user_input::tilde_path_parser;
 use clap::Args;
 use narad_core::ids::NodeIncarnation;
-use narad_core::plural::counted;
+use narad_core::plural::count_with_noun;
 use narad_raft::rescue::{self, RescueError, Standing};
 use narad_wire::pool::PeerPool;
 use serde_json::json;
@@ -42,7 +42,7 @@ fn write_as_owner_of(path: &Path) {
 
 fn hold(path: &Path) -> CliResult<DataDir> {
     write_as_owner_of(path);
-    data_dir::private::restrict_new_files();
+    data_dir::private::set_restrictive_umask();
     data_dir::lock_existing(path).map_err(unusable)
 }
 
@@ -65,10 +65,10 @@ async fn refuse_beside_leader(
         return Ok(());
     }
     // The command needs no login, so invalid credentials must not stop it.
-    let tls = super::contexts::resolve(global)
+    let tls = super::contexts::resolve_servers_and_credentials(global)
         .ok()
         .and_then(|(_, credentials)| credentials.tls);
-    let cluster = dir.cluster();
+    let cluster = dir.cluster_id();
     let peers = PeerPool::new(dir.node_id().clone(), NodeIncarnation(rand::random()))
         .in_cluster(move || cluster)
         .with_tls(tls);
@@ -79,7 +79,7 @@ async fn refuse_beside_leader(
         .chain(&standing.members.learners);
     let others = members.filter(|(id, _)| *id != dir.node_id().as_str());
     let addrs: Vec<&str> = others.map(|(_, peer)| peer.addr.as_str()).collect();
-    match control::other_leader::find(&peers, &addrs).await {
+    match control::other_leader::probe_for_leader(&peers, &addrs).await {
         None => Ok(()),
         Some(evidence) => Err(CliError::new(
             "refused",
@@ -93,10 +93,12 @@ async fn make_only_voter(dir: &DataDir) -> CliResult {
     let (root, id) = (dir.path(), dir.node_id().as_str());
     // Write the marker file first: it has no effect until the node is the only voter.
     restored::set_quorum_recovered(root, true).map_err(unusable)?;
-    let note = |standing: &Standing| control::encode(&control::restore::recovery_command(standing));
+    let note = |standing: &Standing| {
+        control::encode_raft_command(&control::restore::quorum_recovery_raft_command(standing))
+    };
     rescue::make_only_voter(&root.join("raft"), id, note)
         .await
-        .map_err(recovery_error)?;
+        .map_err(quorum_recovery_cli_error)?;
     restored::delete_old_raft_dir(root).map_err(|error| {
         CliError::new(
             "dataDir",
@@ -110,7 +112,7 @@ async fn make_only_voter(dir: &DataDir) -> CliResult {
 ///
 /// # Errors
 /// [`CliError`]; then nothing was changed.
-pub fn recover_quorum(args: &RecoverQuorumArgs, global: &GlobalArgs) -> CliResult {
+pub fn run_recover_quorum_command(args: &RecoverQuorumArgs, global: &GlobalArgs) -> CliResult {
     let dir = hold(&args.dir)?;
     let (id, accept, as_json) = (dir.node_id().as_str(), args.accept_loss, global.json);
     let standing = super::executor("recover")?.run(async {
@@ -118,10 +120,10 @@ pub fn recover_quorum(args: &RecoverQuorumArgs, global: &GlobalArgs) -> CliResul
             .await
             .map_err(|error| CliError::new("storage", error.to_string(), "look at the disk"))?;
         let standing = rescue::look(&dir.path().join("raft"), id).await;
-        let standing = standing.map_err(recovery_error)?;
+        let standing = standing.map_err(quorum_recovery_cli_error)?;
         if accept {
             if standing.members.voters.keys().eq([id]) {
-                return Err(recovery_error(RescueError::Alone));
+                return Err(quorum_recovery_cli_error(RescueError::Alone));
             }
             refuse_beside_leader(&dir, &standing, global).await?;
             make_only_voter(&dir).await?;
@@ -130,7 +132,7 @@ pub fn recover_quorum(args: &RecoverQuorumArgs, global: &GlobalArgs) -> CliResul
     })?;
     let mut out = BufferedStdout::new();
     if as_json {
-        out.json(&json!({
+        out.write_json_line(&json!({
             "node": id,
             "last_term": standing.last_term,
             "last_index": standing.last_index,
@@ -139,12 +141,12 @@ pub fn recover_quorum(args: &RecoverQuorumArgs, global: &GlobalArgs) -> CliResul
             "done": accept,
         }))?;
     } else {
-        out.line(text(id, &standing, accept))?;
+        out.write_line(text(id, &standing, accept))?;
     }
     out.flush()
 }
 
-pub(super) fn recovery_error(error: RescueError) -> CliError {
+pub(super) fn quorum_recovery_cli_error(error: RescueError) -> CliError {
     let hint = match &error {
         RescueError::Store(_) | RescueError::Io(_) => {
             "narad verify checks the directory; where permission was denied, give every file in it to the directory's \
@@ -178,7 +180,7 @@ fn text(id: &str, standing: &Standing, done: bool) -> String {
          start them instead (a restored copy does not count).\nOtherwise look at every survivor like this, take the one with the highest term, \
          then index, and on it alone\nadd --accept-loss: changes of the metadata that only the lost voters had \
          are lost",
-        counted(voters.len(), "voter", "voters")
+        count_with_noun(voters.len(), "voter", "voters")
     )
 }
 
@@ -186,11 +188,14 @@ fn text(id: &str, standing: &Standing, done: bool) -> String {
 ///
 /// # Errors
 /// [`CliError`]; what was not handed over is still on the disk.
-pub fn salvage(args: &SalvageArgs, global: &GlobalArgs) -> CliResult {
-    let (as_json, (servers, credentials)) = (global.json, super::contexts::resolve(global)?);
+pub fn run_salvage_command(args: &SalvageArgs, global: &GlobalArgs) -> CliResult {
+    let (as_json, (servers, credentials)) = (
+        global.json,
+        super::contexts::resolve_servers_and_credentials(global)?,
+    );
     super::uring()?;
     let dir = hold(&args.dir)?;
-    let handed = salvage::run(&dir, servers, credentials, SalvageScope::Everything).map_err(|error| {
+    let handed = salvage::resend_removed_node_records(&dir, servers, credentials, SalvageScope::Everything).map_err(|error| {
         let hint = match &error {
             SalvageError::Storage(_) => "narad verify shows what is damaged",
             SalvageError::Cluster(_) => "name living nodes with --server",
@@ -205,15 +210,15 @@ pub fn salvage(args: &SalvageArgs, global: &GlobalArgs) -> CliResult {
     })?;
     let mut out = BufferedStdout::new();
     if as_json {
-        out.json(&json!({
+        out.write_json_line(&json!({
             "records": handed.records,
             "unwanted": handed.unwanted,
             "damaged": handed.damaged,
         }))?;
     } else {
-        out.line(format_args!(
+        out.write_line(format_args!(
             "{} handed to the cluster, {} of deleted topics left, {} lost to damage",
-            counted(units::format_count(handed.records), "record", "records"),
+            count_with_noun(units::format_count(handed.records), "record", "records"),
             units::format_count(handed.unwanted),
             units::format_count(handed.damaged)
         ))?;
@@ -225,7 +230,7 @@ pub fn salvage(args: &SalvageArgs, global: &GlobalArgs) -> CliResult {
 #[derive(Debug, Args)]
 pub struct RecoverQuorumArgs {
     /// The survivor's data directory
-    #[arg(value_parser = path_parser())]
+    #[arg(value_parser = tilde_path_parser())]
     pub dir: PathBuf,
     /// Do it: changes of the metadata that only the lost voters had are lost
     #[arg(long)]
@@ -236,6 +241,6 @@ pub struct RecoverQuorumArgs {
 #[derive(Debug, Args)]
 pub struct SalvageArgs {
     /// The data directory of the forgotten node
-    #[arg(value_parser = path_parser())]
+    #[arg(value_parser = tilde_path_parser())]
     pub dir: PathBuf,
 }

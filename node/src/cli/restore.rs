@@ -4,9 +4,9 @@
 
 use super::error::{CliError, CliResult};
 use super::output::print_result;
-use crate::data_dir::copying::{DirectoryCopy, walk};
-use crate::data_dir::{self, DataDirError, VolatileStorage, private, restored};
-use crate::user_input::path_parser;
+use crate::data_dir::copying::{DirectoryCopy, list_recursively};
+use crate::data_dir::{self, DataDirError, VolatileStorageKind, private, restored};
+use crate::user_input::tilde_path_parser;
 use narad_core::ids::NodeId;
 use serde_json::json;
 use std::io;
@@ -20,10 +20,10 @@ const STAGE: &str = "restoring";
 #[derive(Debug, clap::Args)]
 pub struct RestoreArgs {
     /// One node's backup, DIR/ID
-    #[arg(value_parser = path_parser())]
+    #[arg(value_parser = tilde_path_parser())]
     backup: PathBuf,
     /// The new data directory: empty, or not there yet
-    #[arg(long, value_name = "DIR", value_parser = path_parser())]
+    #[arg(long, value_name = "DIR", value_parser = tilde_path_parser())]
     data_dir: PathBuf,
     /// The whole cluster is being restored, and this node starts first. Say it for exactly one node
     #[arg(long)]
@@ -52,7 +52,10 @@ fn copy(from: &Path, to: &Path) -> io::Result<DirectoryCopy> {
     if entries.any(|entry| entry.file_name() != "lost+found") {
         return Err(io::Error::other(format!("{} is not empty", to.display())));
     }
-    let (copying, paths) = (DirectoryCopy::begin(from, &to.join(STAGE))?, walk(from)?);
+    let (copying, paths) = (
+        DirectoryCopy::begin(from, &to.join(STAGE))?,
+        list_recursively(from)?,
+    );
     private::restrict_to_owner(to);
     let files = paths.iter().flat_map(|path| path.metadata());
     copying.check_free_space(files.map(|file| file.len()))?;
@@ -67,11 +70,11 @@ fn copy(from: &Path, to: &Path) -> io::Result<DirectoryCopy> {
 }
 
 fn mark_as_copy(dir: &Path, args: &RestoreArgs) -> Result<(), DataDirError> {
-    data_dir::contents::clear_totals(dir)?;
+    data_dir::contents::clear_backup_totals(dir)?;
     restored::set_restored(dir, true)?;
     restored::set_quorum_recovered(dir, args.first)?;
     match &args.new_cluster {
-        Some(name) => restored::rename_cluster(dir, name),
+        Some(name) => restored::assign_new_cluster_identity(dir, name),
         None => Ok(()),
     }
 }
@@ -82,10 +85,10 @@ fn make_first(dir: &Path) -> CliResult {
     super::executor("restore")?.run(async {
         narad_storage::prepare_executor(dir.path())
             .await
-            .map_err(super::offline::storage_error)?;
-        crate::control::restore::make_sole_voter(dir.path(), dir.node_id(), dir.cluster())
+            .map_err(super::offline::storage_to_cli_error)?;
+        crate::control::restore::make_sole_voter(dir.path(), dir.node_id(), dir.cluster_id())
             .await
-            .map_err(super::rescue::recovery_error)
+            .map_err(super::rescue::quorum_recovery_cli_error)
     })
 }
 
@@ -93,12 +96,12 @@ fn make_first(dir: &Path) -> CliResult {
 /// restore.
 fn install(copying: &DirectoryCopy, to: &Path, owner: &std::fs::Metadata) -> io::Result<()> {
     if nix::unistd::geteuid().is_root() {
-        let paths = walk(&copying.partial)?;
+        let paths = list_recursively(&copying.partial)?;
         for path in paths.iter().map(PathBuf::as_path).chain([to]) {
             std::os::unix::fs::lchown(path, Some(owner.uid()), Some(owner.gid()))?;
         }
     }
-    copying.finish()?;
+    copying.sync_and_rename()?;
     let stage = to.join(STAGE);
     let mut names = stage
         .read_dir()?
@@ -112,7 +115,7 @@ fn install(copying: &DirectoryCopy, to: &Path, owner: &std::fs::Metadata) -> io:
     std::fs::remove_dir(stage)
 }
 
-pub(super) fn run(args: &RestoreArgs, as_json: bool) -> CliResult {
+pub(super) fn run_restore_command(args: &RestoreArgs, as_json: bool) -> CliResult {
     let (from, to) = (&args.backup, &std::path::absolute(&args.data_dir)?);
     if !from.join("node.json").is_file() || from.extension().is_some_and(|end| end == "partial") {
         return Err(CliError::usage(
@@ -127,10 +130,12 @@ pub(super) fn run(args: &RestoreArgs, as_json: bool) -> CliResult {
             "copy a running node with narad backup",
         ));
     }
-    if let Some(danger) = VolatileStorage::of(to).filter(|danger| danger.refuses_backup()) {
+    if let Some(danger) =
+        VolatileStorageKind::detect(to).filter(|danger| danger.is_unfit_for_backup())
+    {
         eprintln!("narad: warning: {} is {danger}", to.display());
     }
-    private::restrict_new_files();
+    private::set_restrictive_umask();
     let owner = to.metadata().or_else(|_| from.metadata());
     let owner = owner.map_err(not_restored)?;
     let copying = copy(from, to).map_err(not_restored)?;
@@ -142,7 +147,7 @@ pub(super) fn run(args: &RestoreArgs, as_json: bool) -> CliResult {
     let complete = super::offline::check_backup_complete(from);
     let clean = complete.is_ok()
         && narad_storage::offline::verify(to)
-            .map_err(super::offline::storage_error)?
+            .map_err(super::offline::storage_to_cli_error)?
             .is_clean();
     let dir = to.display().to_string();
     let text = match &args.new_cluster {

@@ -2,16 +2,16 @@
 //!
 //! Invariants: the records that a lower retention would delete are reported first; an unknown amount counts as a loss.
 
-use super::connect::Session;
+use super::connect::CliSession;
 use super::error::{CliError, CliResult};
-use super::output::{BufferedStdout, Progress};
+use super::output::{BufferedStdout, ProgressDisplay};
 use super::units;
-use narad_core::plural::counted;
+use narad_core::plural::count_with_noun;
 use narad_wire::view::{Count, Expiring, Retention, Settings};
 use serde_json::json;
 use std::time::{Duration, UNIX_EPOCH};
 
-async fn refuse_to_end_backlog(session: &Session, name: &str) -> CliResult {
+async fn refuse_to_end_backlog(session: &CliSession, name: &str) -> CliResult {
     let topic = session.describe_topic(name).await?;
     let unacked = Count::sum(&topic, |one| one.waiting() + one.backlog.in_flight);
     let is_empty = unacked.records() == 0 && topic.partitions.iter().all(|one| one.known);
@@ -30,8 +30,8 @@ async fn refuse_to_end_backlog(session: &Session, name: &str) -> CliResult {
 }
 
 /// Fails if the `wanted` settings would delete records now and that is not accepted.
-pub(super) async fn check_loss(
-    session: &Session,
+pub(super) async fn refuse_unaccepted_data_loss(
+    session: &CliSession,
     name: &str,
     wanted: &Settings,
     accepted: bool,
@@ -71,7 +71,7 @@ pub(super) async fn check_loss(
     }
     let mut loss = format!(
         "this retention deletes {} ({}) now, {} of them unread",
-        counted(
+        count_with_noun(
             units::format_count(sum(|of| of.records)),
             "record",
             "records"
@@ -88,7 +88,7 @@ pub(super) async fn check_loss(
     if silent > 0 {
         loss.push_str(&format!(
             ", and perhaps more in {} not report",
-            counted(
+            count_with_noun(
                 silent,
                 "partition whose owner does",
                 "partitions whose owners do"
@@ -102,13 +102,13 @@ pub(super) async fn check_loss(
             "nothing was changed; --accept-loss does it",
         ));
     }
-    Progress::new(session.json).print_notice(&loss);
+    ProgressDisplay::new(session.json).print_notice(&loss);
     Ok(())
 }
 
 /// Runs `narad cluster confirm-clock`, by which an operator confirms that the wall clock is right after a jump.
-pub(super) async fn confirm_clock(
-    session: &Session,
+pub(super) async fn run_confirm_clock_command(
+    session: &CliSession,
     node: &str,
     out: &mut BufferedStdout,
 ) -> CliResult {
@@ -128,11 +128,11 @@ pub(super) async fn confirm_clock(
         .ok_or_else(unknown)?;
     let time_ms = session.confirm_clock(&member.addr).await?;
     if session.json {
-        return out.json(&json!({"node": node, "time_ms": time_ms}));
+        return out.write_json_line(&json!({"node": node, "time_ms": time_ms}));
     }
     let time =
         humantime::format_rfc3339_seconds(UNIX_EPOCH + Duration::from_millis(time_ms.min(LAST_MS)));
-    out.line(format_args!(
+    out.write_line(format_args!(
         "{node} believes its clock, which says {time}; retention goes by it"
     ))
 }

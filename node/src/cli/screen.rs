@@ -15,15 +15,15 @@ pub const REFRESH_INTERVAL: Duration = Duration::from_millis(1_000);
 
 /// The lines currently on the terminal, kept so that only changed lines are redrawn.
 #[derive(Debug, Default)]
-pub struct Screen {
+pub struct TerminalScreen {
     lines: Vec<String>,
     size: TerminalSize,
 }
 
-impl Screen {
+impl TerminalScreen {
     /// Returns the text and escape sequences that update the terminal to show `text`, clipped to its size.
     #[must_use]
-    pub fn update(&mut self, text: &str, size: TerminalSize) -> String {
+    pub fn redraw_sequence(&mut self, text: &str, size: TerminalSize) -> String {
         let lines = size.clip_lines(text);
         let mut sent = String::new();
         // Redraw everything after a resize, since the terminal has reflowed its lines.
@@ -68,30 +68,30 @@ impl Seen {
 ///
 /// # Errors
 /// If output fails, the first poll fails, or a later poll fails permanently.
-pub async fn watch(
+pub async fn poll_and_redraw(
     json: bool,
     interrupt: &mut Interrupt,
     out: &mut BufferedStdout,
     mut look: impl AsyncFnMut() -> CliResult<String>,
 ) -> CliResult {
     let live = !json && std::io::stdout().is_terminal();
-    let mut screen = Screen::default();
+    let mut screen = TerminalScreen::default();
     let mut seen: Option<Seen> = None;
     while let Some(looked) = interrupt.unless_interrupted(look()).await {
         let (fresh, text) = match (looked, &seen) {
             (Ok(text), _) => (true, text),
             (Err(error), Some(seen)) if error.transient && live => (false, seen.since(&error)),
             (Err(error), Some(_)) if error.transient => {
-                error.report(json);
+                error.print_to_stderr(json);
                 (false, String::new())
             }
             (Err(error), _) => return Err(error),
         };
         if live {
-            let sent = screen.update(&text, TerminalSize::of_stdout());
-            out.raw(sent.as_bytes())?;
+            let sent = screen.redraw_sequence(&text, TerminalSize::of_stdout());
+            out.write_unescaped(sent.as_bytes())?;
         } else if fresh {
-            out.line(&text)?;
+            out.write_line(&text)?;
         }
         if fresh {
             let at = Instant::now();
@@ -103,7 +103,7 @@ pub async fn watch(
         }
     }
     if !json {
-        out.line("watching ends here; the cluster goes on by itself")?;
+        out.write_line("watching ends here; the cluster goes on by itself")?;
     }
     out.flush()
 }
@@ -119,23 +119,26 @@ mod tests {
 
     #[test]
     fn only_what_changed_is_sent() {
-        let mut screen = Screen::default();
-        let first = screen.update("one\ntwo\nthree", WINDOW);
+        let mut screen = TerminalScreen::default();
+        let first = screen.redraw_sequence("one\ntwo\nthree", WINDOW);
         assert!(
             first.contains("one") && first.contains("three"),
             "{first:?}"
         );
         assert_eq!(
-            screen.update("one\ntwo\nthree", WINDOW),
+            screen.redraw_sequence("one\ntwo\nthree", WINDOW),
             "",
             "nothing changed"
         );
-        let second = screen.update("one\n2\nthree", WINDOW);
+        let second = screen.redraw_sequence("one\n2\nthree", WINDOW);
         assert!(second.contains('2') && !second.contains("one") && !second.contains("three"));
-        let shorter = screen.update("one", WINDOW);
+        let shorter = screen.redraw_sequence("one", WINDOW);
         assert!(shorter.contains("\x1b[2;1H\x1b[J"), "{shorter:?}");
         let resized = TerminalSize { rows: 30, ..WINDOW };
-        assert!(screen.update("one", resized).contains("one"), "drawn anew");
+        assert!(
+            screen.redraw_sequence("one", resized).contains("one"),
+            "drawn anew"
+        );
     }
 
     #[test]

@@ -1,6 +1,6 @@
 //! The flags for a topic's settings.
 
-use crate::units::{normalize_backoff, parse_ms, parse_size};
+use crate::units::{normalize_backoff_text, parse_ms, parse_size};
 use narad_core::meta::Setting;
 use narad_wire::view::Settings;
 
@@ -25,7 +25,7 @@ macro_rules! parser {
         size::<$sent>
     };
     (RANGE, $sent:ty) => {
-        normalize_backoff
+        normalize_backoff_text
     };
     (N, $sent:ty) => {
         crate::user_input::number::parse_integer::<$sent>

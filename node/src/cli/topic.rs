@@ -3,16 +3,16 @@
 //! Invariants: statistics that no owner has reported are shown as unknown, not as zero.
 
 use super::args::{TopicAlterArgs, TopicCommand, TopicCreateArgs};
-use super::connect::Session;
+use super::connect::CliSession;
 use super::error::{CliError, CliResult};
 use super::interrupt::Interrupt;
-use super::output::{BufferedStdout, Progress, render, table, wrap};
-use super::remaining::RemainingRecords;
+use super::output::{BufferedStdout, ProgressDisplay, render_table, table_with_headers, wrap_text};
+use super::remaining::RemainingRecordCounts;
 use super::{children, queues, removal, units};
 use narad_core::defaults::{DEDUP_WINDOW_MS, DEFAULT_PARTITIONS};
 use narad_core::meta::Setting;
-use narad_core::plural::counted;
-use narad_core::retention::PINNED_WARN_BYTES;
+use narad_core::plural::count_with_noun;
+use narad_core::retention::UNDELETABLE_ACKED_WARN_BYTES;
 use narad_wire::client::{JobAction, PartitionView, TopicView};
 use narad_wire::view::Count;
 use serde_json::json;
@@ -25,7 +25,11 @@ const ORDER_COST: &str =
 ///
 /// # Errors
 /// [`CliError`] of the call or of the output.
-pub async fn run(session: &Session, command: TopicCommand, interrupt: &mut Interrupt) -> CliResult {
+pub async fn run_topic_command(
+    session: &CliSession,
+    command: TopicCommand,
+    interrupt: &mut Interrupt,
+) -> CliResult {
     let mut out = BufferedStdout::new();
     match command {
         TopicCommand::Create(args) => create(session, args, &mut out).await?,
@@ -33,7 +37,7 @@ pub async fn run(session: &Session, command: TopicCommand, interrupt: &mut Inter
         TopicCommand::Describe { name } => {
             let topic = session.describe_topic(&name).await?;
             if session.json {
-                out.json(&topic)?;
+                out.write_json_line(&topic)?;
             } else {
                 describe(&topic, &mut out)?;
                 let mut fed = topic.children;
@@ -42,7 +46,7 @@ pub async fn run(session: &Session, command: TopicCommand, interrupt: &mut Inter
                     fed.retain(|child| child.id == topic.id);
                 }
                 if !fed.is_empty() {
-                    out.line(format_args!("\n{}", children::lag_table(&fed)))?;
+                    out.write_line(format_args!("\n{}", children::format_child_lag_table(&fed)))?;
                 }
             }
         }
@@ -51,32 +55,46 @@ pub async fn run(session: &Session, command: TopicCommand, interrupt: &mut Inter
             let attached = session
                 .attach_child(&name, &feed.to_attach_request(parent))
                 .await?;
-            children::print_attached(session, &attached, &mut out)?;
+            children::print_attach_result(session, &attached, &mut out)?;
         }
-        TopicCommand::Detach(args) => removal::detach(session, &args).await?,
+        TopicCommand::Detach(args) => removal::run_topic_detach_command(session, &args).await?,
         TopicCommand::Children { name, watch } => {
-            children::list(session, &name, watch, interrupt, &mut out).await?
+            children::run_topic_children_command(session, &name, watch, interrupt, &mut out).await?
         }
-        TopicCommand::Trim { name } => super::upkeep::trim(session, &name).await?,
+        TopicCommand::Trim { name } => {
+            super::upkeep::run_topic_trim_command(session, &name).await?
+        }
         TopicCommand::Consumers { name, watch } => {
-            queues::consumers(session, &name, watch, interrupt, &mut out).await?
+            queues::run_consumers_command(session, &name, watch, interrupt, &mut out).await?
         }
-        TopicCommand::Pause { name } => queues::pause(session, &name, true).await?,
-        TopicCommand::Resume { name } => queues::pause(session, &name, false).await?,
-        TopicCommand::Purge(args) => queues::purge(session, &args, interrupt).await?,
-        TopicCommand::Cancel(args) => queues::cancel(session, &args).await?,
-        TopicCommand::GiveBack(args) => queues::settle(session, &args, JobAction::GiveBack).await?,
+        TopicCommand::Pause { name } => {
+            queues::run_pause_or_resume_command(session, &name, true).await?
+        }
+        TopicCommand::Resume { name } => {
+            queues::run_pause_or_resume_command(session, &name, false).await?
+        }
+        TopicCommand::Purge(args) => queues::run_purge_command(session, &args, interrupt).await?,
+        TopicCommand::Cancel(args) => queues::run_cancel_command(session, &args).await?,
+        TopicCommand::GiveBack(args) => {
+            queues::run_settle_record_command(session, &args, JobAction::GiveBack).await?
+        }
         TopicCommand::DeadLetter(args) => {
-            queues::settle(session, &args, JobAction::DeadLetter).await?
+            queues::run_settle_record_command(session, &args, JobAction::DeadLetter).await?
         }
-        TopicCommand::Discard(args) => queues::settle(session, &args, JobAction::Discard).await?,
-        TopicCommand::Redrive(args) => super::redrive::run(session, args).await?,
-        TopicCommand::Delete(args) => removal::delete(session, &args).await?,
+        TopicCommand::Discard(args) => {
+            queues::run_settle_record_command(session, &args, JobAction::Discard).await?
+        }
+        TopicCommand::Redrive(args) => super::redrive::run_redrive_command(session, args).await?,
+        TopicCommand::Delete(args) => removal::run_topic_delete_command(session, &args).await?,
     }
     out.flush()
 }
 
-async fn create(session: &Session, args: TopicCreateArgs, out: &mut BufferedStdout) -> CliResult {
+async fn create(
+    session: &CliSession,
+    args: TopicCreateArgs,
+    out: &mut BufferedStdout,
+) -> CliResult {
     let (settings, _) = args.settings.named();
     if let Some(parent) = args.parent {
         let partitions = args.partitions.unwrap_or(0);
@@ -91,7 +109,7 @@ async fn create(session: &Session, args: TopicCreateArgs, out: &mut BufferedStdo
         if !session.json {
             created(&attached.topic, out)?;
         }
-        return children::print_attached(session, &attached, out);
+        return children::print_attach_result(session, &attached, out);
     }
     let topic = session
         .create_topic_with(
@@ -102,7 +120,7 @@ async fn create(session: &Session, args: TopicCreateArgs, out: &mut BufferedStdo
         )
         .await?;
     if session.json {
-        out.json(&topic)
+        out.write_json_line(&topic)
     } else {
         created(&topic, out)
     }
@@ -132,19 +150,20 @@ fn created(topic: &TopicView, out: &mut BufferedStdout) -> CliResult {
             topic.dead_letter_sources.join(", ")
         );
     }
-    out.line(format_args!(
+    out.write_line(format_args!(
         "topic {} is created: {}, {}",
         topic.name,
-        counted(topic.partitions.len(), "partition", "partitions"),
+        count_with_noun(topic.partitions.len(), "partition", "partitions"),
         spread(topic)
     ))
 }
 
-async fn alter(session: &Session, args: TopicAlterArgs, out: &mut BufferedStdout) -> CliResult {
+async fn alter(session: &CliSession, args: TopicAlterArgs, out: &mut BufferedStdout) -> CliResult {
     let (wanted, change) = args.settings.named();
-    super::retention::check_loss(session, &args.name, &wanted, args.accept_loss).await?;
+    super::retention::refuse_unaccepted_data_loss(session, &args.name, &wanted, args.accept_loss)
+        .await?;
     if change.contains(&Setting::DedupWindowMs) && wanted.dedup_window_ms == 0 {
-        Progress::new(session.json).print_notice(
+        ProgressDisplay::new(session.json).print_notice(
             "a dedup window of 0 is the default of 5m; only records without ids are never dropped",
         );
     }
@@ -165,7 +184,7 @@ async fn alter(session: &Session, args: TopicAlterArgs, out: &mut BufferedStdout
     // Add partitions last, because that cannot be undone.
     if let Some(partitions) = args.partitions {
         topic = Some(session.grow_topic(&args.name, partitions).await?);
-        Progress::new(session.json).print_notice(&format!(
+        ProgressDisplay::new(session.json).print_notice(&format!(
             "keys will hash over {partitions} partitions; stored records stay where they are, and a repeat of one with a dedup id may be stored once more"
         ));
     }
@@ -176,10 +195,10 @@ async fn alter(session: &Session, args: TopicAlterArgs, out: &mut BufferedStdout
         )
     })?;
     if session.json {
-        return out.json(&topic);
+        return out.write_json_line(&topic);
     }
-    out.line(format_args!("topic {} is changed", topic.name))?;
-    out.line(format_args!(
+    out.write_line(format_args!("topic {} is changed", topic.name))?;
+    out.write_line(format_args!(
         "partitions  {}: {}",
         topic.partitions.len(),
         spread(&topic)
@@ -188,7 +207,7 @@ async fn alter(session: &Session, args: TopicAlterArgs, out: &mut BufferedStdout
 }
 
 /// Refuses a partition that the topic does not have.
-pub(super) fn check_partition(topic: &TopicView, partition: Option<u32>) -> CliResult {
+pub(super) fn check_partition_exists(topic: &TopicView, partition: Option<u32>) -> CliResult {
     let count = topic.partitions.len();
     match partition {
         Some(partition) if partition as usize >= count => Err(CliError::new(
@@ -210,15 +229,15 @@ fn spread(topic: &TopicView) -> String {
     each.join(", ")
 }
 
-async fn list(session: &Session, out: &mut BufferedStdout) -> CliResult {
+async fn list(session: &CliSession, out: &mut BufferedStdout) -> CliResult {
     if session.json {
-        return out.json(&json!({"topics": session.describe_topics().await?}));
+        return out.write_json_line(&json!({"topics": session.describe_topics().await?}));
     }
     let topics = session.describe_topics().await?;
     if topics.is_empty() {
-        return out.line("no topics; narad topic create NAME makes one");
+        return out.write_line("no topics; narad topic create NAME makes one");
     }
-    let mut rows = table(&[
+    let mut rows = table_with_headers(&[
         "topic",
         ">partitions",
         ">moving",
@@ -245,11 +264,11 @@ async fn list(session: &Session, out: &mut BufferedStdout) -> CliResult {
             eprintln!("narad: {} is paused", topic.name);
         }
     }
-    out.line(render(&rows))
+    out.write_line(render_table(&rows))
 }
 
 fn describe(topic: &TopicView, out: &mut BufferedStdout) -> CliResult {
-    out.line(format_args!(
+    out.write_line(format_args!(
         "topic       {} (incarnation {})",
         topic.name, topic.id
     ))?;
@@ -259,14 +278,14 @@ fn describe(topic: &TopicView, out: &mut BufferedStdout) -> CliResult {
         } else {
             " (for placement only; narad topic attach has it feed this topic)"
         };
-        out.line(format_args!("parent      {}{role}", topic.parent))?;
+        out.write_line(format_args!("parent      {}{role}", topic.parent))?;
     }
     settings(topic, out)?;
     if !topic.dead_letter_sources.is_empty() {
         let sources = topic.dead_letter_sources.join(", ");
-        out.line(format_args!("holds       the dead letters of {sources}"))?;
+        out.write_line(format_args!("holds       the dead letters of {sources}"))?;
     }
-    out.line("")?;
+    out.write_line("")?;
     let heads = [
         ">partition",
         "owner",
@@ -281,24 +300,24 @@ fn describe(topic: &TopicView, out: &mut BufferedStdout) -> CliResult {
         ">ready",
         ">retry",
     ];
-    let mut rows = table(&heads);
+    let mut rows = table_with_headers(&heads);
     for partition in &topic.partitions {
         rows.add_row(partition_row(partition));
     }
-    out.line(render(&rows))?;
-    for reason in RemainingRecords::of(topic)
+    out.write_line(render_table(&rows))?;
+    for reason in RemainingRecordCounts::of_topic(topic)
         .withheld_reasons()
         .into_iter()
         .chain(pinned(topic))
     {
-        out.line(wrap(&reason))?;
+        out.write_line(wrap_text(&reason))?;
     }
     if let Some(warning) = dead_letter_loop(topic) {
-        out.line(wrap(&warning))?;
+        out.write_line(wrap_text(&warning))?;
     }
     if topic.dead_letter_missing {
         let missing = &topic.settings.dead_letter;
-        out.line(wrap(&format!(
+        out.write_line(wrap_text(&format!(
             "the dead-letter topic {missing} does not exist, so exhausted records wait here ({} now): create it, or \
              name another with narad topic alter {} --dead-letter",
             Count::sum(topic, |one| one.backlog.spent),
@@ -310,7 +329,7 @@ fn describe(topic: &TopicView, out: &mut BufferedStdout) -> CliResult {
         .iter()
         .any(|one| !one.known && one.failure.is_empty())
     {
-        out.line(
+        out.write_line(
             "\n?: the owner could not be asked now; narad cluster members shows who is alive",
         )?;
     }
@@ -322,7 +341,11 @@ fn pinned(topic: &TopicView) -> Vec<String> {
     /// Most records listed. More than this indicate a common cause.
     const NAMED_MAX: usize = 5;
     let mut partitions: Vec<_> = topic.partitions.iter().collect();
-    let much_bytes = if topic.at_quota { 1 } else { PINNED_WARN_BYTES };
+    let much_bytes = if topic.at_quota {
+        1
+    } else {
+        UNDELETABLE_ACKED_WARN_BYTES
+    };
     partitions.retain(|one| one.backlog.pinned_bytes >= much_bytes);
     partitions.sort_by_key(|one| std::cmp::Reverse(one.backlog.pinned_bytes));
     let sentence = |one: &&PartitionView| {
@@ -358,7 +381,7 @@ fn switches(topic: &TopicView, out: &mut BufferedStdout) -> CliResult {
         ),
     ];
     let mut on = lines.iter().filter(|(is_on, _)| *is_on);
-    on.try_for_each(|(_, line)| out.line(line))
+    on.try_for_each(|(_, line)| out.write_line(line))
 }
 
 /// Warns of a loop: a child topic's dead letters go to its parent, which copies them to the child again.
@@ -383,7 +406,7 @@ fn settings(topic: &TopicView, out: &mut BufferedStdout) -> CliResult {
     };
     let visibility = settings.visibility_ms;
     let visibility = or_default(visibility, units::format_millis(visibility), "default");
-    out.line(format_args!("visibility  {visibility}"))?;
+    out.write_line(format_args!("visibility  {visibility}"))?;
     let age = or_default(
         settings.retention_ms,
         units::format_millis(settings.retention_ms),
@@ -395,11 +418,11 @@ fn settings(topic: &TopicView, out: &mut BufferedStdout) -> CliResult {
         format!("{} a partition", units::format_size(bytes)),
         "any size",
     );
-    out.line(format_args!("kept        {age}, {bytes}"))?;
+    out.write_line(format_args!("kept        {age}, {bytes}"))?;
     let record = u64::from(settings.max_record_bytes);
     let record = or_default(record, units::format_size(record), "default");
-    out.line(format_args!("record max  {record}"))?;
-    out.line(format_args!(
+    out.write_line(format_args!("record max  {record}"))?;
+    out.write_line(format_args!(
         "in flight   at most {} a partition",
         units::format_count(settings.max_leases.into())
     ))?;
@@ -413,7 +436,7 @@ fn settings(topic: &TopicView, out: &mut BufferedStdout) -> CliResult {
             true => "until done, whatever the window".into(),
             false => format!("for {}", units::format_millis(settings.dedup_window_ms)),
         };
-        out.line(format_args!(
+        out.write_line(format_args!(
             "dedup       {span}; {} dropped since the partitions were opened",
             duplicates.of("repeat")
         ))?;
@@ -424,14 +447,16 @@ fn settings(topic: &TopicView, out: &mut BufferedStdout) -> CliResult {
         } else {
             ""
         };
-        out.line(format_args!(
+        out.write_line(format_args!(
             "quota       {}{now}",
             units::format_size(settings.quota_bytes)
         ))?;
     }
     match settings.retry_backoff.split_once("..") {
-        Some((min, max)) if min == max => out.line(format_args!("retry after {min}"))?,
-        Some((min, max)) => out.line(format_args!("retry after {min}, doubling up to {max}"))?,
+        Some((min, max)) if min == max => out.write_line(format_args!("retry after {min}"))?,
+        Some((min, max)) => {
+            out.write_line(format_args!("retry after {min}, doubling up to {max}"))?
+        }
         None => {}
     }
     if settings.max_deliveries > 0 {
@@ -445,7 +470,7 @@ fn settings(topic: &TopicView, out: &mut BufferedStdout) -> CliResult {
         } else {
             ""
         };
-        out.line(format_args!(
+        out.write_line(format_args!(
             "deliveries  {}, then to {then}{missing}",
             settings.max_deliveries
         ))?;

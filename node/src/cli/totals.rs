@@ -7,7 +7,7 @@ use serde_json::{Map, Value};
 use std::time::Duration;
 
 /// The records and bytes that a CLI command has processed, and the time that it took.
-pub struct Totals {
+pub struct ThroughputTotals {
     /// The number of records processed.
     pub records: u64,
     /// The total size of the processed records, in bytes.
@@ -16,15 +16,18 @@ pub struct Totals {
     pub took: Duration,
 }
 
-impl Totals {
+impl ThroughputTotals {
     /// The totals as JSON, with the command-specific counts in `more`.
     #[must_use]
-    pub fn json(&self, more: &[(&str, u64)]) -> Value {
+    pub fn to_json(&self, more: &[(&str, u64)]) -> Value {
         let common = [
             ("records", self.records),
             ("bytes", self.bytes),
             ("elapsed_ms", self.elapsed_ms()),
-            ("bytes_per_s", units::per_second(self.bytes, self.took)),
+            (
+                "bytes_per_s",
+                units::average_bytes_per_s(self.bytes, self.took),
+            ),
         ];
         let counts = common.iter().chain(more);
         let body: Map<String, Value> = counts
@@ -40,7 +43,7 @@ impl Totals {
             "{} in {}, {}",
             units::format_size(self.bytes),
             units::format_millis(self.elapsed_ms()),
-            units::format_rate(units::per_second(self.bytes, self.took))
+            units::format_rate(units::average_bytes_per_s(self.bytes, self.took))
         )
     }
 
@@ -56,7 +59,7 @@ mod tests {
 
     #[test]
     fn programs_get_the_common_counts_and_the_command_s_own() {
-        let totals = Totals {
+        let totals = ThroughputTotals {
             records: 3,
             bytes: 4_096,
             took: Duration::from_secs(2),
@@ -68,7 +71,7 @@ mod tests {
             "bytes_per_s": 2_048,
             "skipped": 7,
         });
-        assert_eq!(totals.json(&[("skipped", 7)]), told);
+        assert_eq!(totals.to_json(&[("skipped", 7)]), told);
         assert_eq!(totals.format_throughput(), "4.0 KiB in 2.0 s, 2.0 KiB/s");
     }
 }

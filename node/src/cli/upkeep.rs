@@ -1,18 +1,18 @@
 //! `narad ping`, `narad report` and `narad topic trim`.
 
-use super::connect::Session;
+use super::connect::CliSession;
 use super::error::{CliError, CliResult};
 use super::output::print_result;
 use crate::clock::wall_ms;
 use crate::units;
 use futures::future::join_all;
-use narad_core::plural::counted;
+use narad_core::plural::count_with_noun;
 use narad_wire::error::WireError;
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
 use std::path::Path;
 
-pub(super) async fn ping(session: &Session) -> CliResult {
+pub(super) async fn run_ping_command(session: &CliSession) -> CliResult {
     let node = session.info().await?;
     print_result(
         session.json,
@@ -30,7 +30,7 @@ fn part(asked: Result<impl serde::Serialize, WireError>) -> Value {
     )
 }
 
-pub(super) async fn report(session: &Session, file: &Path) -> CliResult {
+pub(super) async fn run_bug_report_command(session: &CliSession, file: &Path) -> CliResult {
     let members = session.members().await?;
     let nodes = join_all(members.members.iter().map(async |member| {
         (
@@ -62,10 +62,10 @@ pub(super) async fn report(session: &Session, file: &Path) -> CliResult {
     let report = serde_json::to_string_pretty(&report)?;
     if file == Path::new("-") {
         let mut out = super::output::BufferedStdout::new();
-        out.raw_line(report.as_bytes())?;
+        out.write_record_line(report.as_bytes())?;
         return out.flush();
     }
-    super::files::replace(file, &report, 0o600)?;
+    super::files::replace_atomically(file, &report, 0o600)?;
     let file = file.display().to_string();
     print_result(
         session.json,
@@ -79,7 +79,7 @@ pub(super) async fn report(session: &Session, file: &Path) -> CliResult {
 /// Most rounds of `topic trim`. A further round covers the partitions that changed owner during the previous one.
 const TRIM_ROUNDS_MAX: usize = 3;
 
-pub(super) async fn trim(session: &Session, name: &str) -> CliResult {
+pub(super) async fn run_topic_trim_command(session: &CliSession, name: &str) -> CliResult {
     // Describing the topic waits until a partition that has just moved is open at its new owner.
     let epochs = async || {
         let topic = session.describe_topic(name).await?;
@@ -90,7 +90,7 @@ pub(super) async fn trim(session: &Session, name: &str) -> CliResult {
         let nodes = session.locate(name).await?.nodes;
         let each = nodes.into_iter().map(async |node| {
             let outcome = session.trim_topic(&node.addr, name).await;
-            outcome.map_err(|error| error_at_node(&node.id, error))
+            outcome.map_err(|error| prefix_error_with_node(&node.id, error))
         });
         trimmed.retain(Result::is_ok);
         trimmed.extend(join_all(each).await);
@@ -105,7 +105,7 @@ pub(super) async fn trim(session: &Session, name: &str) -> CliResult {
         .fold((0, 0), |sum, one| (sum.0 + one.0, sum.1 + one.1));
     let text = format!(
         "{} deleted ({}); a segment stays while a consumer or child lacks one of its records, or its dedup ids count",
-        counted(
+        count_with_noun(
             units::format_count(records),
             "acknowledged record is",
             "acknowledged records are"
@@ -124,7 +124,7 @@ pub(super) async fn trim(session: &Session, name: &str) -> CliResult {
         .try_for_each(|outcome| outcome.map(drop))
 }
 
-pub(super) fn error_at_node(id: &str, error: WireError) -> CliError {
+pub(super) fn prefix_error_with_node(id: &str, error: WireError) -> CliError {
     let error = CliError::from(error);
     CliError {
         message: format!("{id}: {}", error.message),

@@ -1,10 +1,10 @@
 //! `narad user`. A password is never passed on the command line.
 
-use super::connect::Session;
+use super::connect::CliSession;
 use super::error::{CliError, CliResult};
-use super::output::{render, table};
+use super::output::{render_table, table_with_headers};
 use narad_core::access::{Grant, Secret};
-use narad_core::plural::counted;
+use narad_core::plural::count_with_noun;
 use narad_wire::client::{AccessKey, NewSecret};
 use narad_wire::view::UserView;
 use serde_json::{Value, json};
@@ -17,7 +17,7 @@ pub enum UserCommand {
     Add {
         /// The user and the kind of login
         #[command(flatten)]
-        who: SecretArgs,
+        who: UserCredentialArgs,
         /// As in produce:orders, 'consume:orders.*', 'create:tmp.*' or admin
         #[arg(value_name = "GRANT", value_parser = grant)]
         grants: Vec<String>,
@@ -29,7 +29,7 @@ pub enum UserCommand {
     /// Take grants away; running polls end within seconds
     Revoke(GrantArgs),
     /// Replace a user's password, token or access key, and end the logins made with it
-    Passwd(SecretArgs),
+    Passwd(UserCredentialArgs),
     /// Limit the partitions that a user may create
     Quota {
         /// The user
@@ -47,7 +47,7 @@ pub enum UserCommand {
 
 /// A user, and how to log in.
 #[derive(Debug, clap::Args)]
-pub struct SecretArgs {
+pub struct UserCredentialArgs {
     /// The user
     name: String,
     /// Print a new random token instead of asking for a password
@@ -75,7 +75,7 @@ fn grant(text: &str) -> Result<String, String> {
     Ok(text.parse::<Grant>()?.to_string())
 }
 
-impl SecretArgs {
+impl UserCredentialArgs {
     fn secret(&self) -> CliResult<NewSecret> {
         if self.token {
             return Ok(NewSecret::Token);
@@ -95,7 +95,7 @@ impl SecretArgs {
         } else {
             let mut line = Vec::new();
             std::io::BufRead::read_until(&mut std::io::stdin().lock(), b'\n', &mut line)
-                .map_err(|error| CliError::file("standard input".as_ref(), &error))?;
+                .map_err(|error| CliError::file_access("standard input".as_ref(), &error))?;
             let text = narad_wire::text::utf8(&line).map_err(|why| {
                 CliError::new(
                     "file",
@@ -116,23 +116,23 @@ impl SecretArgs {
 }
 
 fn listed(users: &[UserView]) -> String {
-    let mut rows = table(&["user", "login", "grants"]);
+    let mut rows = table_with_headers(&["user", "login", "grants"]);
     for user in users {
         let mut grants = user.grants.join(" ");
         if user.quota_partitions > 0 {
             grants += &format!(
                 " (quota: {})",
-                counted(user.quota_partitions, "partition", "partitions")
+                count_with_noun(user.quota_partitions, "partition", "partitions")
             );
         }
         rows.add_row([&user.name, &user.login, &grants]);
     }
-    render(&rows)
+    render_table(&rows)
 }
 
 /// Creates an access key and prints it as environment variables. The secret is never shown again.
 async fn new_key(
-    session: &Session,
+    session: &CliSession,
     name: &str,
     grants: Option<&[String]>,
 ) -> CliResult<(Value, String)> {
@@ -145,7 +145,7 @@ async fn new_key(
     ))
 }
 
-pub(super) async fn run(session: &Session, command: UserCommand) -> CliResult {
+pub(super) async fn run_user_command(session: &CliSession, command: UserCommand) -> CliResult {
     let one = |user: UserView| (json!(user), listed(&[user]));
     let mut token = Secret::default();
     let (mut value, mut text) = match command {

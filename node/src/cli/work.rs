@@ -8,25 +8,25 @@ mod command;
 mod environment;
 mod program;
 
-use super::connect::Session;
+use super::connect::CliSession;
 use super::contexts::GlobalArgs;
 use super::error::{CliError, CliResult};
-use super::interrupt::{SIGNAL_DEBOUNCE, until};
+use super::interrupt::{SIGNAL_DEBOUNCE, run_until_cancelled};
 use super::pipe::reader_is_gone;
-use super::remaining::{self, RemainingRecords};
-use super::totals::Totals;
+use super::remaining::{self, RemainingRecordCounts};
+use super::totals::ThroughputTotals;
 use super::units::{self, parse_ms, parse_seconds};
-use command::{Exit, SpawnError, TERM_GRACE};
+use command::{ChildProcessExit, SIGTERM_GRACE, SpawnError};
 use futures::future::{join_all, pending};
 use narad_core::defaults::VISIBILITY_MAX_MS;
-use narad_core::plural::counted;
+use narad_core::plural::count_with_noun;
 use narad_wire::client::{
     Failure, Task, Topics, WorkerOptions, WorkerStats, default_consumer_name, set_consumer_name,
 };
 use narad_wire::error::WireError;
 use narad_wire::limits::{WORKER_GRACE_MS, WORKER_LAST_CALL_MS};
 use nix::sys::signal::{SigHandler, SigSet, Signal, signal};
-use program::Program;
+use program::WorkerProgram;
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::ffi::OsString;
@@ -37,7 +37,7 @@ use tokio::sync::watch;
 /// Most concurrent child processes: each takes three file descriptors, and the usual limit is 1,024.
 const CONCURRENCY_MAX: i64 = 256;
 /// Time allowed for terminating a child process: SIGTERM, SIGKILL, and reading the rest of its standard error.
-const ENDING: Duration = TERM_GRACE.saturating_mul(3);
+const ENDING: Duration = SIGTERM_GRACE.saturating_mul(3);
 /// After a child process dies of a stop signal, how long the worker waits to get that signal too. Signals sent to many
 /// processes arrive in any order.
 const SIGNAL_LAG: Duration = Duration::from_secs(2);
@@ -132,7 +132,7 @@ enum Wish {
 struct Run<'a> {
     args: &'a WorkArgs,
     topics: Topics,
-    program: Program,
+    program: WorkerProgram,
     wish: watch::Receiver<Wish>,
     bytes: Cell<u64>,
     /// The number of child processes that the worker's shutdown has terminated.
@@ -145,12 +145,12 @@ struct Run<'a> {
 ///
 /// # Errors
 /// [`CliError`] when the command cannot be started, the topic cannot be consumed, or a stop has cut work short.
-pub fn run(args: &WorkArgs, global: &GlobalArgs) -> CliResult {
+pub fn run_work_command(args: &WorkArgs, global: &GlobalArgs) -> CliResult {
     let grace = args.grace.unwrap_or(Duration::from_millis(WORKER_GRACE_MS));
     let run = Run {
         args,
         topics: args.check()?,
-        program: Program::find(&args.command)?,
+        program: WorkerProgram::locate_and_validate(&args.command)?,
         wish: take_signals(grace),
         bytes: Cell::new(0),
         ended: Cell::new(0),
@@ -159,7 +159,7 @@ pub fn run(args: &WorkArgs, global: &GlobalArgs) -> CliResult {
     let default = || default_consumer_name(args.command[0].as_ref());
     set_consumer_name(&args.name.clone().unwrap_or_else(default));
     super::on_tokio(async {
-        match until(Session::open(global), run.wished(Wish::Finish)).await {
+        match run_until_cancelled(CliSession::open(global), run.wished(Wish::Finish)).await {
             Some(session) => run.work(&session?, grace).await,
             None => Err(CliError::interrupted("nothing was changed", "run it again")),
         }
@@ -167,7 +167,7 @@ pub fn run(args: &WorkArgs, global: &GlobalArgs) -> CliResult {
 }
 
 impl Run<'_> {
-    async fn work(&self, session: &Session, grace: Duration) -> CliResult {
+    async fn work(&self, session: &CliSession, grace: Duration) -> CliResult {
         let (args, as_json, began) = (self.args, session.json, Instant::now());
         let mut options = WorkerOptions::new(args.concurrency);
         options.visibility_ms = args.visibility_ms.unwrap_or(0);
@@ -180,13 +180,13 @@ impl Run<'_> {
             let text = format!("stopping; running commands have {grace}, or until another signal");
             note(as_json, &text);
         };
-        until(self.note_settings(session), self.wished(Wish::Finish)).await;
+        run_until_cancelled(self.note_settings(session), self.wished(Wish::Finish)).await;
         let (worked, result) = session
             .worker(&args.topic, options)
             .warnings(move |text| note(as_json, text))
             .run(async |task| self.job(task).await, stop)
             .await;
-        let totals = Totals {
+        let totals = ThroughputTotals {
             records: worked.acknowledged
                 + worked.failed
                 + worked.unsettled
@@ -202,11 +202,14 @@ impl Run<'_> {
         let mut remaining = BTreeMap::new();
         if result.is_ok() && *self.wish.borrow() == Wish::Work {
             let asking = self.topics.names().map(async |name| {
-                let topic = remaining::describe(session, name).await;
-                (name, topic.ok().as_ref().map(RemainingRecords::of))
+                let topic = remaining::fetch_topic_with_stats(session, name).await;
+                (
+                    name,
+                    topic.ok().as_ref().map(RemainingRecordCounts::of_topic),
+                )
             });
             remaining.extend(
-                until(join_all(asking), self.wished(Wish::Finish))
+                run_until_cancelled(join_all(asking), self.wished(Wish::Finish))
                     .await
                     .unwrap_or_default(),
             );
@@ -219,7 +222,7 @@ impl Run<'_> {
     }
 
     /// Reports the topics whose settings conflict with the worker's command-line options.
-    async fn note_settings(&self, session: &Session) {
+    async fn note_settings(&self, session: &CliSession) {
         for name in self.topics.names() {
             let Ok(located) = session.locate(name).await else {
                 return;
@@ -243,7 +246,7 @@ impl Run<'_> {
     async fn job(&self, task: Task) -> Result<(), Failure> {
         let started = match reader_is_gone() {
             true => Err(SpawnError::Program(CliError::broken_pipe())),
-            false => self.program.start(&task),
+            false => self.program.spawn_for_job(&task),
         };
         let running = started.map_err(|why| match why {
             SpawnError::Record(failure) => failure,
@@ -262,22 +265,22 @@ impl Run<'_> {
             Failure::timed_out(limit)
         };
         let end = async {
-            let overdue = until(overdue, self.wished(Wish::EndCommands)).await;
+            let overdue = run_until_cancelled(overdue, self.wished(Wish::EndCommands)).await;
             overdue.unwrap_or_else(|| {
                 self.ended.update(|count| count + 1);
                 Failure::stopped()
             })
         };
-        self.judge(running.finish(end).await?).await
+        self.judge(running.wait_or_terminate(end).await?).await
     }
 
-    async fn judge(&self, exit: Exit) -> Result<(), Failure> {
+    async fn judge(&self, exit: ChildProcessExit) -> Result<(), Failure> {
         if exit.status.success() {
             return Ok(());
         }
         if exit.is_by_stop_signal() {
             // A job that fails during the worker's shutdown is released without counting a delivery.
-            until(self.wished(Wish::Finish), tokio::time::sleep(SIGNAL_LAG)).await;
+            run_until_cancelled(self.wished(Wish::Finish), tokio::time::sleep(SIGNAL_LAG)).await;
         }
         let is_in = |codes: &[u8]| {
             codes
@@ -288,9 +291,11 @@ impl Run<'_> {
         Err(match self.program.missing_file_reason() {
             Some(loss) => Failure::not_started(loss),
             None if is_in(&self.args.postpone_on) => Failure::postpone(self.args.postpone_for),
-            None if is_in(&self.args.reject_on) && !is_stopped => Failure::reject(exit.reason()),
-            None if exit.is_spawn_failure() => Failure::not_started(exit.reason()),
-            None => exit.reason().into(),
+            None if is_in(&self.args.reject_on) && !is_stopped => {
+                Failure::reject(exit.failure_reason())
+            }
+            None if exit.is_spawn_failure() => Failure::not_started(exit.failure_reason()),
+            None => exit.failure_reason().into(),
         })
     }
 
@@ -379,13 +384,13 @@ fn note(as_json: bool, text: &str) {
 /// Prints the worker's totals to standard error, since standard output belongs to the child processes.
 fn report(
     as_json: bool,
-    totals: &Totals,
+    totals: &ThroughputTotals,
     worked: WorkerStats,
-    remaining: &BTreeMap<&str, Option<RemainingRecords>>,
+    remaining: &BTreeMap<&str, Option<RemainingRecordCounts>>,
 ) {
     let has_several = remaining.len() > 1;
     if as_json {
-        let mut totals = totals.json(&[
+        let mut totals = totals.to_json(&[
             ("acknowledged", worked.acknowledged),
             ("failed", worked.failed),
             ("delivered_again", worked.unsettled),
@@ -410,7 +415,7 @@ fn report(
     let volume = totals.format_throughput();
     let mut text = format!(
         "{} run, {acknowledged} acknowledged, {failed} failed ({volume})",
-        counted(records, "record", "records")
+        count_with_noun(records, "record", "records")
     );
     for (count, what) in [
         (worked.postponed, "postponed"),
@@ -423,7 +428,7 @@ fn report(
     if worked.unsettled > 0 {
         text.push_str(&format!(
             "; {} not settled, and may be delivered again",
-            counted(unsettled, "was", "were")
+            count_with_noun(unsettled, "was", "were")
         ));
     }
     if worked.given_back > 0 {
@@ -434,7 +439,7 @@ fn report(
     }
     note(false, &text);
     for (name, left) in remaining {
-        for line in left.iter().flat_map(RemainingRecords::lines) {
+        for line in left.iter().flat_map(RemainingRecordCounts::summary_lines) {
             note(
                 false,
                 &if has_several {

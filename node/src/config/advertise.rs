@@ -3,26 +3,26 @@
 //! Invariants: an address that cannot lead to this node is refused before it is advertised.
 
 use super::place::BindAddresses;
-use super::problems::Problems;
+use super::problems::ConfigProblemCollector;
 use super::{BootstrapMode, ServeArgs};
 use crate::user_input;
 use narad_core::ids::NodeId;
 use std::net::{IpAddr, SocketAddr, ToSocketAddrs, UdpSocket};
 
 /// The advertised `host:port` for RPC, for partition copies, and for HTTP (empty without that port).
-pub(super) fn advertised(
+pub(super) fn advertised_addresses(
     args: &ServeArgs,
     binds: &BindAddresses,
     start: &Option<BootstrapMode>,
     node_id: Option<&NodeId>,
-    problems: &mut Problems,
+    problems: &mut ConfigProblemCollector,
 ) -> Option<(String, String, String)> {
     let listen = binds.listen;
     let (own, others) = members(start, node_id);
     let (host, port) = match (&args.advertise, own) {
         (Some(text), _) => given("--advertise", text, listen.port(), problems)?,
         (None, Some(own)) => {
-            problems.check(leads_to(own, listen), "--peers", || {
+            problems.add_unless(leads_to(own, listen), "--peers", || {
                 format!(
                     "names this node at {own}, but it listens at {listen}: make them agree, or say by which host \
                      others reach it (--advertise)"
@@ -92,7 +92,7 @@ fn given(
     flag: &'static str,
     text: &str,
     bound: u16,
-    problems: &mut Problems,
+    problems: &mut ConfigProblemCollector,
 ) -> Option<(String, u16)> {
     let text = text.trim();
     let parsed = if text.is_empty() {
@@ -104,14 +104,15 @@ fn given(
         .is_ok()
     {
         Err(format!("{text:?} is only a port"))
-    } else if user_input::is_host(text) {
+    } else if user_input::is_valid_host(text) {
         Ok((text, bound))
     } else {
-        user_input::host_and_port(text)
+        user_input::split_host_and_port(text)
     };
     let why = match parsed {
         Ok((host, _))
-            if user_input::ip(host).is_some_and(|ip| ip.is_unspecified() || ip.is_multicast()) =>
+            if user_input::parse_ip(host)
+                .is_some_and(|ip| ip.is_unspecified() || ip.is_multicast()) =>
         {
             format!("{host} is no address that others can connect to")
         }
@@ -131,11 +132,11 @@ fn check_reach(
     host: &str,
     bind: SocketAddr,
     others: &[&str],
-    problems: &mut Problems,
+    problems: &mut ConfigProblemCollector,
 ) {
     let local = |ip: IpAddr| ip.to_canonical().is_loopback() || ip.is_unspecified();
     let told_local =
-        host.eq_ignore_ascii_case("localhost") || user_input::ip(host).is_some_and(local);
+        host.eq_ignore_ascii_case("localhost") || user_input::parse_ip(host).is_some_and(local);
     if !told_local && !bind.ip().is_loopback() {
         return;
     }

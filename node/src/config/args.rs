@@ -5,9 +5,9 @@
 //! Invariants: a setting has one name everywhere (`--freeze-ttl-ms`,
 //! `NARAD_FREEZE_TTL_MS`, `freeze_ttl_ms`), and a flag beats a variable, which beats the file.
 
-use crate::units::{parse_ms, parse_size, parse_speed};
+use crate::units::{parse_byte_rate, parse_ms, parse_size};
 use crate::user_input::number::parse_integer;
-use crate::user_input::path_parser;
+use crate::user_input::tilde_path_parser;
 use clap::builder::BoolishValueParser;
 use serde::Deserialize;
 use std::path::PathBuf;
@@ -69,18 +69,18 @@ serve_args! {
     #[arg(long, value_name = "LIST|none", help_heading = "Resources", env = "NARAD_CPUS")]
     cpus: Option<String>,
     /// A TOML file with any settings of serve, by the same names with '_'.
-    #[arg(long, value_name = "FILE", value_parser = path_parser(), env = "NARAD_CONFIG")]
+    #[arg(long, value_name = "FILE", value_parser = tilde_path_parser(), env = "NARAD_CONFIG")]
     #[serde(skip)]
     config: Option<PathBuf>,
     /// Directory with ca.crt, node.ID.crt and node.ID.key (see narad cert); read again when they change.
-    #[arg(long, value_name = "DIR", value_parser = path_parser(), help_heading = "Security", env = "NARAD_CERTS_DIR")]
+    #[arg(long, value_name = "DIR", value_parser = tilde_path_parser(), help_heading = "Security", env = "NARAD_CERTS_DIR")]
     certs_dir: Option<PathBuf>,
     /// TLS on every port; default: required with --certs-dir, else off.
     #[arg(long, value_name = "off|optional|required", help_heading = "Security", env = "NARAD_TLS")]
     tls: Option<narad_wire::tls::TlsMode>,
     /// Whether calls need a login and a grant; default: required with TLS, else off.
     #[arg(long, value_name = "MODE", help_heading = "Security", env = "NARAD_ACCESS")]
-    access: Option<super::AccessMode>,
+    access: Option<super::AccessControlMode>,
     /// With =false, partition copies are authenticated but not encrypted.
     #[arg(long, value_name = "BOOL", value_parser = BoolishValueParser::new(), help_heading = "Security", env = "NARAD_BULK_TLS")]
     bulk_tls: Option<bool>,
@@ -173,7 +173,7 @@ serve_args! {
     #[arg(long, value_name = "BYTES", value_parser = parse_size, help_heading = "Storage", env = "NARAD_WAL_CAP_BYTES")]
     wal_cap_bytes: Option<u64>,
     /// Bytes/s at which each shard reads sealed segments again, to find corruption early; 0: never; default: 8 MiB/s.
-    #[arg(long, value_name = "BYTES/S", value_parser = parse_speed, help_heading = "Storage", env = "NARAD_SCRUB_BYTES_PER_S")]
+    #[arg(long, value_name = "BYTES/S", value_parser = parse_byte_rate, help_heading = "Storage", env = "NARAD_SCRUB_BYTES_PER_S")]
     scrub_bytes_per_s: Option<u64>,
     /// Time between the starts of two scrub rounds; default: a day.
     #[arg(long, value_name = "MS", value_parser = parse_ms::<u64>, help_heading = "Storage", env = "NARAD_SCRUB_EVERY_MS")]
@@ -186,7 +186,7 @@ serve_args! {
 /// Whether calls need a login and a grant.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum, serde::Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum AccessMode {
+pub enum AccessControlMode {
     /// Every call is allowed
     Off,
     /// Calls without them are counted, logged and allowed

@@ -3,10 +3,10 @@
 //! Invariants: no default hides a mistake (unknown keys, a node that is missing from its own list of founders, ports
 //! that collide are reported), and each problem says what to do.
 
-use super::advertise::advertised;
-use super::place::{bind_addresses, bootstrap_mode, executor_settings};
-use super::problems::{ConfigErrors, Problems};
-use super::{Config, MoveSettings, ServeArgs, StorageSettings, Timings};
+use super::advertise::advertised_addresses;
+use super::place::{parse_bootstrap_mode, resolve_listen_addresses, resolve_shards_cpus_memory};
+use super::problems::{ConfigErrors, ConfigProblemCollector};
+use super::{ClusterTimings, Config, PartitionMoveSettings, ServeArgs, StorageSettings};
 use crate::{limits, units, user_input};
 use narad_core::defaults;
 use narad_core::ids::NodeId;
@@ -14,8 +14,8 @@ use narad_wire::bulk::CopyPath;
 use std::io::{self, Read};
 use std::path::Path;
 
-pub(super) fn resolve(args: ServeArgs) -> Result<Config, ConfigErrors> {
-    let mut problems = Problems::default();
+pub(super) fn build_validated_config(args: ServeArgs) -> Result<Config, ConfigErrors> {
+    let mut problems = ConfigProblemCollector::default();
     let args = match &args.config {
         None => args,
         Some(path) => match read_file(path, &mut problems) {
@@ -46,13 +46,13 @@ pub(super) fn resolve(args: ServeArgs) -> Result<Config, ConfigErrors> {
             "is missing: say where this node keeps its data",
         );
     }
-    let start = bootstrap_mode(&args, &node_id, &mut problems);
-    let security = super::SecuritySettings::of(&args, &mut problems);
-    let binds = bind_addresses(&args, security.requires_tls_and_login(), &mut problems);
-    let (shards, cpus, memory_bytes) = executor_settings(&args, &mut problems);
-    let addrs = binds
-        .as_ref()
-        .and_then(|binds| advertised(&args, binds, &start, node_id.as_ref(), &mut problems));
+    let start = parse_bootstrap_mode(&args, &node_id, &mut problems);
+    let security = super::SecuritySettings::from_args(&args, &mut problems);
+    let binds = resolve_listen_addresses(&args, security.requires_tls_and_login(), &mut problems);
+    let (shards, cpus, memory_bytes) = resolve_shards_cpus_memory(&args, &mut problems);
+    let addrs = binds.as_ref().and_then(|binds| {
+        advertised_addresses(&args, binds, &start, node_id.as_ref(), &mut problems)
+    });
     if let (Some(node_id), Some(data_dir), Some(binds), Some(addrs), Some(start), true) = (
         node_id,
         data_dir,
@@ -76,7 +76,7 @@ pub(super) fn resolve(args: ServeArgs) -> Result<Config, ConfigErrors> {
             metrics_topics: args.metrics_topics.unwrap_or(if security.private_topics {
                 0
             } else {
-                limits::METRICS_TOPICS
+                limits::DEFAULT_TOPICS_WITH_METRICS
             }),
             security,
             shards,
@@ -94,7 +94,7 @@ pub(super) fn resolve(args: ServeArgs) -> Result<Config, ConfigErrors> {
 }
 
 /// Reads the configuration file. Invalid keys are reported and valid ones are used. `None` if the file is unreadable.
-fn read_file(path: &Path, problems: &mut Problems) -> Option<ServeArgs> {
+fn read_file(path: &Path, problems: &mut ConfigProblemCollector) -> Option<ServeArgs> {
     let name = path.display();
     let text = std::fs::File::open(path).and_then(|file| {
         let (mut bytes, most) = (Vec::new(), limits::CONFIG_FILE_MAX_BYTES);
@@ -138,7 +138,7 @@ fn setting(key: &str, value: toml::Value) -> Result<ServeArgs, String> {
     let flags = <ServeArgs as clap::Args>::augment_args(clap::Command::default());
     let Some(flag) = flags.get_arguments().find(|flag| flag.get_id() == key) else {
         let keys = flags.get_arguments().map(|flag| flag.get_id().as_str());
-        let meant = user_input::spelling::suggestion(key, keys);
+        let meant = user_input::spelling::did_you_mean_hint(key, keys);
         return Err(format!(
             "there is no such setting (narad serve --help lists them){meant}"
         ));
@@ -152,7 +152,7 @@ fn setting(key: &str, value: toml::Value) -> Result<ServeArgs, String> {
     let kind = flag.get_value_names().and_then(<[_]>::first);
     let value = match (kind.map(clap::builder::Str::as_str), text) {
         (Some("N" | "MS" | "BYTES" | "BYTES/S"), Some(text)) => {
-            let number = units::parse_by_unit_suffix(key, &text)?;
+            let number = units::parse_in_unit_of_setting(key, &text)?;
             i64::try_from(number)
                 .map_err(|_| format!("{number} is too large"))?
                 .into()
@@ -169,7 +169,7 @@ fn setting(key: &str, value: toml::Value) -> Result<ServeArgs, String> {
         .map_err(|error: toml::de::Error| error.message().to_owned())
 }
 
-fn node_id(args: &ServeArgs, problems: &mut Problems) -> Option<NodeId> {
+fn node_id(args: &ServeArgs, problems: &mut ConfigProblemCollector) -> Option<NodeId> {
     let Some(text) = &args.node_id else {
         problems.add(
             "--node-id",
@@ -182,12 +182,12 @@ fn node_id(args: &ServeArgs, problems: &mut Problems) -> Option<NodeId> {
         .ok()
 }
 
-fn timings(args: &ServeArgs, problems: &mut Problems) -> Timings {
-    let t = Timings {
+fn timings(args: &ServeArgs, problems: &mut ConfigProblemCollector) -> ClusterTimings {
+    let t = ClusterTimings {
         heartbeat_ms: args.heartbeat_ms.unwrap_or(defaults::HEARTBEAT_MS),
         election_min_ms: args.election_min_ms.unwrap_or(defaults::ELECTION_MIN_MS),
         election_max_ms: args.election_max_ms.unwrap_or(defaults::ELECTION_MAX_MS),
-        move_lease_ms: args.move_lease_ms.unwrap_or(defaults::MOVE_LEASE_MS),
+        move_lease_ms: args.move_lease_ms.unwrap_or(defaults::MOVE_WRITE_LEASE_MS),
         clock_drift_ms: args.clock_drift_ms.unwrap_or(defaults::CLOCK_DRIFT_MS),
         dead_after_ms: args.dead_after_ms.unwrap_or(defaults::DEAD_AFTER_MS),
         force_promote_after_ms: args
@@ -196,18 +196,18 @@ fn timings(args: &ServeArgs, problems: &mut Problems) -> Timings {
         planner_tick_ms: args.planner_tick_ms.unwrap_or(5_000),
         stop_timeout_ms: args.stop_timeout_ms.unwrap_or(30_000),
     };
-    problems.check(t.heartbeat_ms >= 10, "--heartbeat-ms", || {
+    problems.add_unless(t.heartbeat_ms >= 10, "--heartbeat-ms", || {
         "must be 10 or more".into()
     });
-    problems.check(t.election_min_ms >= 100, "--election-min-ms", || {
+    problems.add_unless(t.election_min_ms >= 100, "--election-min-ms", || {
         "must be 100 or more".into()
     });
-    problems.check(
+    problems.add_unless(
         t.election_max_ms > t.election_min_ms,
         "--election-max-ms",
         || format!("must be above --election-min-ms ({})", t.election_min_ms),
     );
-    problems.check(
+    problems.add_unless(
         t.move_lease_ms > t.heartbeat_ms.saturating_mul(2),
         "--move-lease-ms",
         || {
@@ -217,7 +217,7 @@ fn timings(args: &ServeArgs, problems: &mut Problems) -> Timings {
             )
         },
     );
-    problems.check(
+    problems.add_unless(
         t.move_lease_ms > t.election_max_ms,
         "--move-lease-ms",
         || {
@@ -227,12 +227,12 @@ fn timings(args: &ServeArgs, problems: &mut Problems) -> Timings {
             )
         },
     );
-    problems.check(
+    problems.add_unless(
         t.clock_drift_ms >= t.move_lease_ms / 100,
         "--clock-drift-ms",
         || "must be at least 1 % of --move-lease-ms: two machines' clocks differ that much".into(),
     );
-    problems.check(
+    problems.add_unless(
         t.dead_after_ms > t.move_lease_ms.saturating_add(t.clock_drift_ms),
         "--dead-after-ms",
         || {
@@ -243,15 +243,15 @@ fn timings(args: &ServeArgs, problems: &mut Problems) -> Timings {
             )
         },
     );
-    problems.check(
+    problems.add_unless(
         t.force_promote_after_ms > t.dead_after_ms,
         "--force-promote-after-ms",
         || format!("must be above --dead-after-ms ({})", t.dead_after_ms),
     );
-    problems.check(t.planner_tick_ms >= 100, "--planner-tick-ms", || {
+    problems.add_unless(t.planner_tick_ms >= 100, "--planner-tick-ms", || {
         "must be 100 or more".into()
     });
-    problems.check(t.stop_timeout_ms >= 100, "--stop-timeout-ms", || {
+    problems.add_unless(t.stop_timeout_ms >= 100, "--stop-timeout-ms", || {
         "must be 100 or more".into()
     });
     for (flag, value) in [
@@ -259,31 +259,39 @@ fn timings(args: &ServeArgs, problems: &mut Problems) -> Timings {
         ("--planner-tick-ms", t.planner_tick_ms),
         ("--stop-timeout-ms", t.stop_timeout_ms),
     ] {
-        problems.check(value <= 7 * 86_400_000, flag, || {
+        problems.add_unless(value <= 7 * 86_400_000, flag, || {
             "must be a week or less".into()
         });
     }
     t
 }
 
-fn copy_path(args: &ServeArgs, problems: &mut Problems) -> Option<CopyPath> {
+fn copy_path(args: &ServeArgs, problems: &mut ConfigProblemCollector) -> Option<CopyPath> {
     let way = args.copy_path.as_deref().unwrap_or("auto");
     let known = [CopyPath::Splice, CopyPath::PreadSend];
     let chosen = known.into_iter().find(|path| path.as_str() == way);
-    problems.check(chosen.is_some() || way == "auto", "--copy-path", || {
+    problems.add_unless(chosen.is_some() || way == "auto", "--copy-path", || {
         format!("is {way:?}; it can be auto, splice or read-send")
     });
     chosen
 }
 
-fn moves(args: &ServeArgs, timings: &Timings, problems: &mut Problems) -> MoveSettings {
-    let m = MoveSettings {
-        freeze_ttl_ms: args.freeze_ttl_ms.unwrap_or(defaults::FREEZE_TTL_MS),
-        freeze_budget_ms: args.freeze_budget_ms.unwrap_or(defaults::FREEZE_BUDGET_MS),
+fn moves(
+    args: &ServeArgs,
+    timings: &ClusterTimings,
+    problems: &mut ConfigProblemCollector,
+) -> PartitionMoveSettings {
+    let m = PartitionMoveSettings {
+        freeze_ttl_ms: args
+            .freeze_ttl_ms
+            .unwrap_or(defaults::MOVE_FREEZE_TIMEOUT_MS),
+        freeze_budget_ms: args
+            .freeze_budget_ms
+            .unwrap_or(defaults::MOVE_FREEZE_GOAL_MS),
         lag_bound_max_bytes: args
             .lag_bound_max_bytes
-            .unwrap_or(defaults::LAG_BOUND_MAX_BYTES),
-        passes_max: args.passes_max.unwrap_or(defaults::CATCH_UP_PASSES_MAX),
+            .unwrap_or(defaults::LAG_AT_FREEZE_MAX_BYTES),
+        passes_max: args.passes_max.unwrap_or(defaults::STALLED_COPY_PASSES_MAX),
         max_in_flight: args
             .max_in_flight_moves
             .unwrap_or(defaults::MAX_IN_FLIGHT_MOVES),
@@ -297,7 +305,7 @@ fn moves(args: &ServeArgs, timings: &Timings, problems: &mut Problems) -> MoveSe
         },
         copy_path: copy_path(args, problems),
     };
-    problems.check(
+    problems.add_unless(
         m.freeze_budget_ms >= 1 && m.freeze_budget_ms < m.freeze_ttl_ms,
         "--freeze-budget-ms",
         || {
@@ -307,7 +315,7 @@ fn moves(args: &ServeArgs, timings: &Timings, problems: &mut Problems) -> MoveSe
             )
         },
     );
-    problems.check(
+    problems.add_unless(
         m.freeze_ttl_ms >= 100 && m.freeze_ttl_ms < timings.force_promote_after_ms,
         "--freeze-ttl-ms",
         || {
@@ -317,21 +325,21 @@ fn moves(args: &ServeArgs, timings: &Timings, problems: &mut Problems) -> MoveSe
             )
         },
     );
-    problems.check(
+    problems.add_unless(
         (4_096..=1 << 30).contains(&m.lag_bound_max_bytes),
         "--lag-bound-max-bytes",
         || "must be 4096 to 1073741824".into(),
     );
-    problems.check((1..=1_000).contains(&m.passes_max), "--passes-max", || {
+    problems.add_unless((1..=1_000).contains(&m.passes_max), "--passes-max", || {
         "must be 1 to 1000".into()
     });
-    problems.check(
+    problems.add_unless(
         (1..=256).contains(&m.max_in_flight),
         "--max-in-flight-moves",
         || "must be 1 to 256".into(),
     );
     for (flag, value) in [("--max-moves-in", m.max_in), ("--max-moves-out", m.max_out)] {
-        problems.check((1..=m.max_in_flight).contains(&value), flag, || {
+        problems.add_unless((1..=m.max_in_flight).contains(&value), flag, || {
             format!("must be 1 to --max-in-flight-moves ({})", m.max_in_flight)
         });
     }
@@ -339,39 +347,41 @@ fn moves(args: &ServeArgs, timings: &Timings, problems: &mut Problems) -> MoveSe
 }
 
 /// The number of mover threads. More than the limit on inbound moves would only idle.
-fn movers(args: &ServeArgs, max_in: usize, problems: &mut Problems) -> usize {
+fn movers(args: &ServeArgs, max_in: usize, problems: &mut ConfigProblemCollector) -> usize {
     let cpus = std::thread::available_parallelism().map_or(1, usize::from);
     let movers = args.movers.unwrap_or((cpus / 2).min(max_in).max(1));
-    problems.check((1..=max_in.max(1)).contains(&movers), "--movers", || {
+    problems.add_unless((1..=max_in.max(1)).contains(&movers), "--movers", || {
         format!("must be 1 to --max-moves-in ({max_in})")
     });
     movers
 }
 
-fn storage(args: &ServeArgs, problems: &mut Problems) -> StorageSettings {
+fn storage(args: &ServeArgs, problems: &mut ConfigProblemCollector) -> StorageSettings {
     let s = StorageSettings {
         segment_bytes: args.segment_bytes.unwrap_or(defaults::SEGMENT_BYTES),
         cache_bytes: args.cache_bytes,
         wal_cap_bytes: args.wal_cap_bytes,
         scrub_bytes_per_s: args.scrub_bytes_per_s.unwrap_or(limits::SCRUB_BYTES_PER_S),
         scrub_every_ms: args.scrub_every_ms.unwrap_or(limits::SCRUB_EVERY_MS),
-        snapshot_entries: args.snapshot_entries.unwrap_or(limits::SNAPSHOT_ENTRIES),
+        snapshot_entries: args
+            .snapshot_entries
+            .unwrap_or(limits::RAFT_ENTRIES_PER_SNAPSHOT),
     };
     let (least, most) = limits::SNAPSHOT_ENTRIES_RANGE;
-    problems.check(
+    problems.add_unless(
         (least..=most).contains(&s.snapshot_entries),
         "--snapshot-entries",
         || format!("must be {least} to {most}"),
     );
-    problems.check(
+    problems.add_unless(
         (1 << 20..=16 << 30).contains(&s.segment_bytes),
         "--segment-bytes",
         || "must be 1048576 (1 MiB) to 17179869184 (16 GiB)".into(),
     );
-    problems.check(s.scrub_every_ms >= 1_000, "--scrub-every-ms", || {
+    problems.add_unless(s.scrub_every_ms >= 1_000, "--scrub-every-ms", || {
         "must be 1000 or more".into()
     });
-    problems.check(
+    problems.add_unless(
         s.wal_cap_bytes.is_none_or(|bytes| bytes >= 64 << 20),
         "--wal-cap-bytes",
         || "must be 67108864 (64 MiB) or more".into(),
@@ -379,13 +389,13 @@ fn storage(args: &ServeArgs, problems: &mut Problems) -> StorageSettings {
     s
 }
 
-fn voters(args: &ServeArgs, problems: &mut Problems) -> (usize, usize) {
+fn voters(args: &ServeArgs, problems: &mut ConfigProblemCollector) -> (usize, usize) {
     let min = args.min_voters.unwrap_or(defaults::MIN_VOTERS);
     let max = args.max_voters.unwrap_or(defaults::MAX_VOTERS);
-    problems.check((1..=max).contains(&min), "--min-voters", || {
+    problems.add_unless((1..=max).contains(&min), "--min-voters", || {
         format!("must be 1 to --max-voters ({max})")
     });
-    problems.check((1..=15).contains(&max), "--max-voters", || {
+    problems.add_unless((1..=15).contains(&max), "--max-voters", || {
         "must be 1 to 15: every voter slows every commit".into()
     });
     (min, max)

@@ -2,18 +2,18 @@
 //!
 //! Invariants: ports do not collide; nothing binds beyond loopback unless the operator said so.
 
-use super::problems::Problems;
-use super::{BootstrapMode, Cpus, ServeArgs};
+use super::problems::ConfigProblemCollector;
+use super::{BootstrapMode, CpuPinning, ServeArgs};
 use crate::{limits, user_input};
-use narad_core::budget::min_budget_bytes;
+use narad_core::budget::min_memory_budget_bytes;
 use narad_core::ids::NodeId;
 use std::collections::BTreeSet;
 use std::net::{SocketAddr, ToSocketAddrs};
 
-pub(super) fn bootstrap_mode(
+pub(super) fn parse_bootstrap_mode(
     args: &ServeArgs,
     node_id: &Option<NodeId>,
-    problems: &mut Problems,
+    problems: &mut ConfigProblemCollector,
 ) -> Option<BootstrapMode> {
     let list = |items: &Option<Vec<String>>| items.as_deref().map(user_input::split_list);
     match (&list(&args.peers), &list(&args.join)) {
@@ -26,10 +26,10 @@ pub(super) fn bootstrap_mode(
         }
         (None, None) => Some(BootstrapMode::Restart),
         (None, Some(join)) => {
-            problems.check(
-                (1..=limits::ADDRESSES_MAX).contains(&join.len()),
+            problems.add_unless(
+                (1..=limits::SEED_ADDRESSES_MAX).contains(&join.len()),
                 "--join",
-                || format!("takes 1 to {} addresses", limits::ADDRESSES_MAX),
+                || format!("takes 1 to {} addresses", limits::SEED_ADDRESSES_MAX),
             );
             for addr in join {
                 check_addr("--join", addr, problems);
@@ -43,7 +43,7 @@ pub(super) fn bootstrap_mode(
 fn founders(
     peers: &[String],
     node_id: &Option<NodeId>,
-    problems: &mut Problems,
+    problems: &mut ConfigProblemCollector,
 ) -> Option<Vec<(NodeId, String)>> {
     let mut founders = Vec::new();
     let mut ids = BTreeSet::new();
@@ -59,10 +59,10 @@ fn founders(
         check_addr("--peers", addr, problems);
         match NodeId::parse(id) {
             Ok(id) => {
-                problems.check(ids.insert(id.clone()), "--peers", || {
+                problems.add_unless(ids.insert(id.clone()), "--peers", || {
                     format!("{id} is named twice")
                 });
-                problems.check(addrs.insert(addr), "--peers", || {
+                problems.add_unless(addrs.insert(addr), "--peers", || {
                     format!("{addr} is named twice")
                 });
                 founders.push((id, addr.to_owned()));
@@ -70,10 +70,10 @@ fn founders(
             Err(error) => problems.add("--peers", format!("{id:?} {error}")),
         }
     }
-    problems.check(
-        (1..=limits::ADDRESSES_MAX).contains(&peers.len()),
+    problems.add_unless(
+        (1..=limits::SEED_ADDRESSES_MAX).contains(&peers.len()),
         "--peers",
-        || format!("takes 1 to {} founders", limits::ADDRESSES_MAX),
+        || format!("takes 1 to {} founders", limits::SEED_ADDRESSES_MAX),
     );
     if let Some(id) = node_id
         && !ids.contains(id)
@@ -86,8 +86,8 @@ fn founders(
     Some(founders)
 }
 
-fn check_addr(flag: &'static str, addr: &str, problems: &mut Problems) {
-    if let Err(why) = user_input::host_and_port(addr) {
+fn check_addr(flag: &'static str, addr: &str, problems: &mut ConfigProblemCollector) {
+    if let Err(why) = user_input::split_host_and_port(addr) {
         problems.add(flag, why);
     }
 }
@@ -98,7 +98,11 @@ pub(super) struct BindAddresses {
     pub(super) http: Option<SocketAddr>,
 }
 
-fn bind_addr(flag: &'static str, text: &str, problems: &mut Problems) -> Option<SocketAddr> {
+fn bind_addr(
+    flag: &'static str,
+    text: &str,
+    problems: &mut ConfigProblemCollector,
+) -> Option<SocketAddr> {
     let text = text.trim();
     match text.to_socket_addrs().map(|mut addrs| addrs.next()) {
         Ok(Some(addr)) if addr.port() != 0 => {
@@ -119,17 +123,19 @@ fn bind_addr(flag: &'static str, text: &str, problems: &mut Problems) -> Option<
             let unknown = format!("{text:?} is not a HOST:PORT that this machine can resolve");
             problems.add(
                 flag,
-                user_input::host_and_port(text).err().unwrap_or(unknown),
+                user_input::split_host_and_port(text)
+                    .err()
+                    .unwrap_or(unknown),
             );
             None
         }
     }
 }
 
-pub(super) fn bind_addresses(
+pub(super) fn resolve_listen_addresses(
     args: &ServeArgs,
     closed: bool,
-    problems: &mut Problems,
+    problems: &mut ConfigProblemCollector,
 ) -> Option<BindAddresses> {
     let listen = match &args.listen {
         None => {
@@ -174,11 +180,11 @@ pub(super) fn bind_addresses(
         }
     }
     let (listen, bulk) = (listen?, bulk?);
-    problems.check(listen != bulk, "--bulk", || {
+    problems.add_unless(listen != bulk, "--bulk", || {
         format!("{bulk} is the same as --listen")
     });
     if let Some(http) = http {
-        problems.check(http != listen && http != bulk, "--http", || {
+        problems.add_unless(http != listen && http != bulk, "--http", || {
             let other = if http == listen { "--listen" } else { "--bulk" };
             format!("{http} is taken by {other}")
         });
@@ -186,37 +192,42 @@ pub(super) fn bind_addresses(
     Some(BindAddresses { listen, bulk, http })
 }
 
-pub(super) fn executor_settings(args: &ServeArgs, problems: &mut Problems) -> (u32, Cpus, u64) {
+pub(super) fn resolve_shards_cpus_memory(
+    args: &ServeArgs,
+    problems: &mut ConfigProblemCollector,
+) -> (u32, CpuPinning, u64) {
     let cpus = match args.cpus.as_deref().map(str::trim) {
-        None => Cpus::Auto,
-        Some("none") => Cpus::None,
+        None => CpuPinning::Auto,
+        Some("none") => CpuPinning::None,
         Some(list) => match parse_cpus(list) {
-            Ok(list) => Cpus::List(list),
+            Ok(list) => CpuPinning::List(list),
             Err(message) => {
                 problems.add("--cpus", message);
-                Cpus::None
+                CpuPinning::None
             }
         },
     };
     let usable = match &cpus {
-        Cpus::List(list) => list.len(),
-        Cpus::Auto | Cpus::None => std::thread::available_parallelism().map_or(1, Into::into),
+        CpuPinning::List(list) => list.len(),
+        CpuPinning::Auto | CpuPinning::None => {
+            std::thread::available_parallelism().map_or(1, Into::into)
+        }
     };
     let default = u32::try_from(usable).unwrap_or(1).saturating_sub(1).max(1);
     let memory = args
         .memory
-        .unwrap_or_else(crate::process::memory::default_bytes);
+        .unwrap_or_else(crate::process::memory::default_budget_bytes);
     let fitting = (1..=default)
         .rev()
-        .find(|shards| min_budget_bytes(*shards) <= memory);
+        .find(|shards| min_memory_budget_bytes(*shards) <= memory);
     let shards = args.shards.or(fitting).unwrap_or(1);
-    problems.check(
+    problems.add_unless(
         (1..=limits::SHARDS_MAX).contains(&shards),
         "--shards",
         || format!("must be 1 to {}", limits::SHARDS_MAX),
     );
-    let least = min_budget_bytes(shards.min(limits::SHARDS_MAX));
-    problems.check(args.memory.is_none() || memory >= least, "--memory", || {
+    let least = min_memory_budget_bytes(shards.min(limits::SHARDS_MAX));
+    problems.add_unless(args.memory.is_none() || memory >= least, "--memory", || {
         let least_mib = least.div_ceil(1 << 20);
         format!("must be at least {least_mib}MiB with --shards {shards}")
     });
@@ -224,7 +235,7 @@ pub(super) fn executor_settings(args: &ServeArgs, problems: &mut Problems) -> (u
 }
 
 fn parse_cpus(text: &str) -> Result<Vec<usize>, String> {
-    let allowed = crate::process::cpus::allowed();
+    let allowed = crate::process::cpus::allowed_by_affinity();
     let mut list = Vec::new();
     for part in text.split(',') {
         let (first, last) = part.split_once('-').unwrap_or((part, part));

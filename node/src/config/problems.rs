@@ -26,9 +26,9 @@ impl fmt::Display for ConfigErrors {
 }
 
 #[derive(Default)]
-pub(super) struct Problems(pub(super) Vec<ConfigProblem>);
+pub(super) struct ConfigProblemCollector(pub(super) Vec<ConfigProblem>);
 
-impl Problems {
+impl ConfigProblemCollector {
     pub(super) fn add(&mut self, flag: &'static str, message: impl Into<String>) {
         self.0.push(ConfigProblem {
             flag,
@@ -36,7 +36,7 @@ impl Problems {
         });
     }
 
-    pub(super) fn check(
+    pub(super) fn add_unless(
         &mut self,
         holds: bool,
         flag: &'static str,

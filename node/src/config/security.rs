@@ -1,8 +1,8 @@
 //! The settings for TLS and access.
 
 use super::ServeArgs;
-use super::args::AccessMode;
-use super::problems::Problems;
+use super::args::AccessControlMode;
+use super::problems::ConfigProblemCollector;
 use narad_wire::tls::TlsMode;
 use std::path::PathBuf;
 
@@ -14,7 +14,7 @@ pub struct SecuritySettings {
     /// The TLS mode, which applies to all of the node's ports.
     pub tls: TlsMode,
     /// Whether requests need an authenticated user with a matching permission.
-    pub access: AccessMode,
+    pub access: AccessControlMode,
     /// Whether partition copies between nodes are encrypted.
     pub bulk_tls: bool,
     /// A topic is shown only to those with a grant on it.
@@ -22,7 +22,7 @@ pub struct SecuritySettings {
 }
 
 impl SecuritySettings {
-    pub(super) fn of(args: &ServeArgs, problems: &mut Problems) -> Self {
+    pub(super) fn from_args(args: &ServeArgs, problems: &mut ConfigProblemCollector) -> Self {
         let tls = args.tls.unwrap_or(if args.certs_dir.is_some() {
             TlsMode::Required
         } else {
@@ -30,25 +30,25 @@ impl SecuritySettings {
         });
         let on = tls != TlsMode::Off;
         let access = args.access.unwrap_or(if on {
-            AccessMode::Required
+            AccessControlMode::Required
         } else {
-            AccessMode::Off
+            AccessControlMode::Off
         });
-        problems.check(!on || args.certs_dir.is_some(), "--certs-dir", || {
+        problems.add_unless(!on || args.certs_dir.is_some(), "--certs-dir", || {
             "is missing, and TLS needs it; narad cert makes the files".into()
         });
-        problems.check(on || access == AccessMode::Off, "--access", || {
+        problems.add_unless(on || access == AccessControlMode::Off, "--access", || {
             "needs TLS, because nodes log in to each other by certificate".into()
         });
         // The default access mode would lock out the nodes that have no certificate yet.
-        problems.check(
+        problems.add_unless(
             tls != TlsMode::Optional || args.access.is_some(),
             "--access",
             || "must be named beside --tls optional: off, log or required".into(),
         );
         let private_topics = args.private_topics.unwrap_or(false);
-        problems.check(
-            !private_topics || access == AccessMode::Required,
+        problems.add_unless(
+            !private_topics || access == AccessControlMode::Required,
             "--private-topics",
             || "needs --access required, or callers without a login would see everything".into(),
         );
@@ -67,6 +67,6 @@ impl SecuritySettings {
     }
 
     pub(super) fn requires_tls_and_login(&self) -> bool {
-        self.tls == TlsMode::Required && self.access == AccessMode::Required
+        self.tls == TlsMode::Required && self.access == AccessControlMode::Required
     }
 }

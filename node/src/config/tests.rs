@@ -29,7 +29,7 @@ fn with<'a>(more: &[&'a str]) -> Vec<&'a str> {
 }
 
 fn flags(words: &[&str]) -> Vec<&'static str> {
-    match Config::resolve(args(words)) {
+    match Config::from_args_and_file(args(words)) {
         Ok(_) => Vec::new(),
         Err(ConfigErrors(problems)) => problems.iter().map(|p| p.flag).collect(),
     }
@@ -37,7 +37,7 @@ fn flags(words: &[&str]) -> Vec<&'static str> {
 
 #[test]
 fn defaults_are_the_table_and_the_bulk_port_is_the_next() {
-    let config = Config::resolve(args(&GOOD)).expect("good");
+    let config = Config::from_args_and_file(args(&GOOD)).expect("good");
     assert_eq!(config.bulk, "127.0.0.1:7001".parse().unwrap());
     assert_eq!(config.addr, "127.0.0.1:7000");
     assert_eq!(config.http, None);
@@ -51,7 +51,7 @@ fn defaults_are_the_table_and_the_bulk_port_is_the_next() {
 #[test]
 fn a_relative_data_directory_is_one_below_the_current() {
     let words = GOOD.map(|word| if word == "/nowhere" { "data/a" } else { word });
-    let config = Config::resolve(args(&words)).expect("good");
+    let config = Config::from_args_and_file(args(&words)).expect("good");
     let here = std::env::current_dir().expect("there is one");
     assert_eq!(config.data_dir, here.join("data/a"));
 }
@@ -117,14 +117,14 @@ fn a_binding_beyond_loopback_wants_insecure_and_an_address_for_others() {
         .copied()
         .collect();
     assert_eq!(flags(&unusable), ["--listen", "--http"], "all at once");
-    let config = Config::resolve(args(&said)).expect("allowed");
+    let config = Config::from_args_and_file(args(&said)).expect("allowed");
     assert_eq!(config.addr, "db1.example:7000");
     assert_eq!(config.bulk_addr, "db1.example:7001");
 }
 
 #[test]
 fn founders_name_this_node_where_it_listens() {
-    let config = Config::resolve(args(&with(&[
+    let config = Config::from_args_and_file(args(&with(&[
         "--peers",
         "a=localhost:7000,b=localhost:7002",
     ])))
@@ -160,7 +160,7 @@ fn a_flag_beats_the_file_and_an_unknown_key_is_told() {
     std::fs::create_dir_all(&dir).unwrap();
     let good = dir.join("good.toml");
     std::fs::write(&good, "heartbeat_ms = 500\nshards = 3\n").unwrap();
-    let config = Config::resolve(args(&with(&[
+    let config = Config::from_args_and_file(args(&with(&[
         "--config",
         good.to_str().unwrap(),
         "--shards",
@@ -186,7 +186,8 @@ fn a_file_takes_values_as_templates_write_them() {
     let text = "\u{feff}heartbeat_ms = 5e2\r\nshards = '2'\r\nmemory = '1Gi'\r\nscrub_every_ms = 'P2D'\r\nrestored = 'True'\r\n";
     std::fs::write(&file, text).unwrap();
     let config =
-        Config::resolve(args(&with(&["--config", file.path().to_str().unwrap()]))).unwrap();
+        Config::from_args_and_file(args(&with(&["--config", file.path().to_str().unwrap()])))
+            .unwrap();
     assert_eq!((config.timings.heartbeat_ms, config.shards), (500, 2));
     assert_eq!(
         (config.memory_bytes, config.restored),
@@ -206,7 +207,7 @@ fn every_wrong_key_of_a_file_is_told_beside_every_other_problem() {
     )
     .expect("the target directory can be written");
     let words = ["--node-id", "a", "--config", path.to_str().expect("text")];
-    let errors = Config::resolve(args(&words)).expect_err("wrong");
+    let errors = Config::from_args_and_file(args(&words)).expect_err("wrong");
     std::fs::remove_file(&path).expect("it is ours");
     let text = errors.to_string();
     for part in [
@@ -258,7 +259,7 @@ fn the_sample_file_names_every_knob_with_its_default_and_is_valid() {
     file.join = None;
     // Its certificates are not on this machine.
     (file.certs_dir, file.tls, file.access, file.bulk_tls) = (None, None, None, None);
-    let mut shown = Config::resolve(file).expect("the sample file is valid");
+    let mut shown = Config::from_args_and_file(file).expect("the sample file is valid");
     // A limit that is set counts partitions, as the sample says.
     assert_eq!(shown.moves.small_per_slot, 1);
     shown.moves.small_per_slot = narad_core::defaults::SMALL_MOVES_PER_SLOT;
@@ -275,7 +276,7 @@ fn the_sample_file_names_every_knob_with_its_default_and_is_valid() {
         ]),
         ..ServeArgs::default()
     };
-    let plain = Config::resolve(bare).expect("valid");
+    let plain = Config::from_args_and_file(bare).expect("valid");
     assert_eq!(
         (shown.timings, shown.moves, shown.storage.segment_bytes),
         (plain.timings, plain.moves, plain.storage.segment_bytes),
@@ -290,7 +291,7 @@ fn the_sample_file_names_every_knob_with_its_default_and_is_valid() {
 #[test]
 fn what_is_advertised_is_a_host_with_or_without_a_port() {
     let told = |more: &[&str]| {
-        Config::resolve(args(&with(more)))
+        Config::from_args_and_file(args(&with(more)))
             .map(|config| format!("{} {}", config.addr, config.bulk_addr))
     };
     for (given, addrs) in [
@@ -332,7 +333,7 @@ fn what_is_advertised_is_a_host_with_or_without_a_port() {
 
 #[test]
 fn a_memory_budget_takes_units_and_must_fit_the_shards() {
-    let resolve = |more: &[&str]| Config::resolve(args(&with(more)));
+    let resolve = |more: &[&str]| Config::from_args_and_file(args(&with(more)));
     let config = resolve(&["--memory", "256MiB"]).unwrap();
     assert_eq!((config.memory_bytes, config.shards), (256 << 20, 1));
     let refused = resolve(&["--memory", "256MiB", "--shards", "4"]).unwrap_err();

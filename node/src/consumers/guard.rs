@@ -49,7 +49,7 @@ impl LeaseGuard {
     }
 
     /// Takes over the leases of another guard.
-    pub(crate) fn join(&mut self, mut other: Self) {
+    pub(crate) fn merge(&mut self, mut other: Self) {
         self.leases.append(&mut other.leases);
         self.receipts.append(&mut other.receipts);
     }
@@ -75,11 +75,10 @@ impl LeaseGuard {
         let (shard, topic) = (self.shard.clone(), self.topic);
         tracing::debug!(%topic, records = leases.len(), "records that did not reach their consumer are given back");
         task::spawn("giving leases back", async move {
-            let Some(topic) = shard.ctx.state().topics.get(&topic).cloned() else {
+            let Some(topic) = shard.ctx.applied_metadata().topics.get(&topic).cloned() else {
                 return;
             };
-            let given =
-                owners::settle_at_current_owners(&shard, &topic, &how.into(), &leases).await;
+            let given = owners::settle_following_moves(&shard, &topic, &how.into(), &leases).await;
             // The partition's owner takes the leases back if this node's connection ends first, as it does after this
             // node's removal. Otherwise the records are redelivered when their leases expire.
             if given
@@ -102,12 +101,12 @@ impl Drop for LeaseGuard {
 
 /// A capability that the caller holds until it has the answer. If the connection ends first, the
 /// leases are given back.
-pub(crate) struct Receipt {
+pub(crate) struct DeliveryReceipt {
     guard: RefCell<Option<LeaseGuard>>,
     line: ConnectionState,
 }
 
-impl Receipt {
+impl DeliveryReceipt {
     /// A receipt for leases that are sent over the connection `line`.
     pub(crate) fn new(guard: LeaseGuard, line: ConnectionState) -> Self {
         line.receipt_sent();
@@ -118,9 +117,9 @@ impl Receipt {
     }
 }
 
-impl receipt::Server for Receipt {}
+impl receipt::Server for DeliveryReceipt {}
 
-impl Drop for Receipt {
+impl Drop for DeliveryReceipt {
     fn drop(&mut self) {
         self.line.receipt_released();
         let Some(mut guard) = self.guard.take() else {

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 /// Returns the first non-empty answer. The next request starts when an answer is empty, or after
 /// `hedge_delay` without an answer. Once all have started, they get `timeout` to finish. Unfinished
 /// requests are dropped on return.
-pub(crate) async fn first_of<T, Q: Future<Output = Option<T>>>(
+pub(crate) async fn first_nonempty_response<T, Q: Future<Output = Option<T>>>(
     requests: impl IntoIterator<Item = Q>,
     hedge_delay: Duration,
     timeout: Duration,
@@ -64,7 +64,7 @@ mod tests {
             }
         });
         // No timer fires, so only empty answers start further requests.
-        let found = run(first_of(requests, NEVER, NEVER));
+        let found = run(first_nonempty_response(requests, NEVER, NEVER));
         assert_eq!((found, started.get()), (Some("found"), 3));
     }
 
@@ -73,12 +73,18 @@ mod tests {
         let hangs = || -> LocalBoxFuture<'_, Option<u8>> { Box::pin(std::future::pending()) };
         let says = |answer| -> LocalBoxFuture<'_, Option<u8>> { Box::pin(async move { answer }) };
         let requests = [hangs(), says(None), hangs(), says(Some(7))];
-        assert_eq!(run(first_of(requests, SOON, NEVER)), Some(7));
+        assert_eq!(run(first_nonempty_response(requests, SOON, NEVER)), Some(7));
         // Requests that hang are abandoned at the timeout.
-        assert_eq!(run(first_of([hangs(), says(None)], SOON, SOON)), None);
-        assert_eq!(run(first_of([says(None)], SOON, NEVER)), None);
         assert_eq!(
-            run(first_of(
+            run(first_nonempty_response([hangs(), says(None)], SOON, SOON)),
+            None
+        );
+        assert_eq!(
+            run(first_nonempty_response([says(None)], SOON, NEVER)),
+            None
+        );
+        assert_eq!(
+            run(first_nonempty_response(
                 Vec::<LocalBoxFuture<'_, Option<u8>>>::new(),
                 SOON,
                 NEVER

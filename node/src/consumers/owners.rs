@@ -5,10 +5,10 @@
 //! stale only by its partition's owner, and every other error invites a retry.
 
 use crate::faults;
-use crate::lookup::{lookup_with_partition, read_barrier_with_timeout};
-use crate::messages::{DeliverRequest, LeaseRef, ReplayBatch, ReplayRange, SettleAction};
+use crate::lookup::{read_barrier_with_timeout, resolve_topic_with_partition};
+use crate::messages::{LeaseRef, ReplayBatch, ReplayRange, SettleAction, ShardConsumerRequest};
 use crate::shard::Shard;
-use crate::shard::limits::{PEER_APPEND_MS, PEER_CALL_MS, SETTLE_HOPS_MAX};
+use crate::shard::limits::{PEER_APPEND_TIMEOUT_MS, PEER_CALL_TIMEOUT_MS, SETTLE_HOPS_MAX};
 use crate::shard::peers::{self};
 use futures::future::join_all;
 use narad_core::ids::{PartitionKey, ShardIndex};
@@ -31,7 +31,7 @@ enum Owner {
 }
 
 /// Settles each lease at the owner of its partition.
-pub(crate) async fn settle(
+pub(crate) async fn settle_leases_at_owners(
     shard: &Rc<Shard>,
     name: &str,
     settle: &SettleAction,
@@ -39,16 +39,16 @@ pub(crate) async fn settle(
     local_only: bool,
 ) -> Result<SettleResults, WireFault> {
     let topic = shard
-        .topic(name, leases.iter().map(|lease| lease.partition).max())
+        .resolve_topic(name, leases.iter().map(|lease| lease.partition).max())
         .await?;
     if local_only {
         return Ok(at_owners(shard, &topic, settle, leases, true).await);
     }
-    Ok(settle_at_current_owners(shard, &topic, settle, leases).await)
+    Ok(settle_following_moves(shard, &topic, settle, leases).await)
 }
 
-/// Settles leases as [`settle`] does, and retries at the new owner if a partition has moved.
-pub(super) async fn settle_at_current_owners(
+/// Settles leases as [`settle_leases_at_owners`] does, and retries at the new owner if a partition has moved.
+pub(super) async fn settle_following_moves(
     shard: &Rc<Shard>,
     topic: &Arc<Topic>,
     settle: &SettleAction,
@@ -63,7 +63,7 @@ pub(super) async fn settle_at_current_owners(
             break;
         }
         let again: Vec<LeaseRef> = indexes.iter().map(|index| leases[*index]).collect();
-        let current = || shard.ctx.state().topics.get(&topic.id).cloned();
+        let current = || shard.ctx.applied_metadata().topics.get(&topic.id).cloned();
         let epoch = |topic: &Topic| {
             topic
                 .partitions
@@ -131,7 +131,7 @@ async fn at_several(
     leases: &[LeaseRef],
     local_only: bool,
 ) -> SettleResults {
-    let (name, state) = (topic.name.0.as_str(), shard.state());
+    let (name, state) = (topic.name.0.as_str(), shard.applied_metadata());
     let mut results: Vec<Option<Result<(), WireFault>>> = vec![None; leases.len()];
     let mut groups: BTreeMap<Owner, Vec<usize>> = BTreeMap::new();
     let mut members: Vec<Arc<Member>> = Vec::new();
@@ -148,7 +148,7 @@ async fn at_several(
         // A caller that names this node as the owner may have seen the ownership change first.
         if assignment.owner == shard.ctx.id || (local_only && shard.is_handoff_target(&state, key))
         {
-            let place = Owner::Shard(shard.ctx.shard_of(key));
+            let place = Owner::Shard(shard.ctx.shard_index_for_partition(key));
             groups.entry(place).or_default().push(index);
             continue;
         }
@@ -203,7 +203,7 @@ async fn settle_local(
     } else {
         shard
             .shard_handle(to)
-            .ask(|answer| DeliverRequest::Settle {
+            .send_and_await_reply(|answer| ShardConsumerRequest::Settle {
                 topic: topic.id,
                 settle: settle.clone(),
                 leases: leases.clone(),
@@ -222,8 +222,8 @@ async fn settle_remote(
     leases: Vec<LeaseRef>,
 ) -> SettleResults {
     let count = leases.len();
-    let deadline = Duration::from_millis(PEER_CALL_MS);
-    match peers::settle(
+    let deadline = Duration::from_millis(PEER_CALL_TIMEOUT_MS);
+    match peers::forward_settle(
         &shard.pool,
         member,
         &topic.name.0,
@@ -244,13 +244,13 @@ async fn settle_remote(
 }
 
 /// Reads a range of records from the partition's owner, without leasing them.
-pub(crate) async fn replay(
+pub(crate) async fn replay_from_owner(
     shard: &Shard,
     name: &str,
     range: ReplayRange,
     local_only: bool,
 ) -> Result<ReplayBatch, WireFault> {
-    let topic = lookup_with_partition(&shard.ctx, name, Some(range.partition)).await?;
+    let topic = resolve_topic_with_partition(&shard.ctx, name, Some(range.partition)).await?;
     let key = PartitionKey {
         topic: topic.id,
         partition: range.partition,
@@ -259,15 +259,19 @@ pub(crate) async fn replay(
         .partitions
         .get(range.partition.0 as usize)
         .ok_or_else(|| faults::unknown_partition(name, range.partition, topic.partitions.len()))?;
-    let state = shard.ctx.state();
+    let state = shard.ctx.applied_metadata();
     if assignment.owner == shard.ctx.id {
-        let request = |answer| DeliverRequest::Replay { key, range, answer };
-        return shard.ctx.shard(key).ask(request).await?;
+        let request = |answer| ShardConsumerRequest::Replay { key, range, answer };
+        return shard
+            .ctx
+            .shard_for_partition(key)
+            .send_and_await_reply(request)
+            .await?;
     }
     let owner = state.members.get(&assignment.owner).filter(|_| !local_only);
     let owner = owner.ok_or_else(|| faults::not_owner(&state, key))?;
-    let deadline = Duration::from_millis(PEER_APPEND_MS);
-    peers::replay(&shard.pool, owner, name, range, deadline)
+    let deadline = Duration::from_millis(PEER_APPEND_TIMEOUT_MS);
+    peers::forward_replay(&shard.pool, owner, name, range, deadline)
         .await
         .map_err(WireError::into_fault)
 }

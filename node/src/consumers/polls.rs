@@ -21,7 +21,7 @@ use std::time::{Duration, Instant};
 pub(crate) const POLL_RESULT_TTL: Duration = Duration::from_millis(POLL_RESULT_TTL_MS);
 
 /// The polls of one shard. `K` identifies the node and the request, and `T` is a poll's result.
-pub(crate) struct Polls<K, T> {
+pub(crate) struct SharedRemotePolls<K, T> {
     waiting: RefCell<Vec<Rc<Slot<K, T>>>>,
     standby: RefCell<VecDeque<Rc<Slot<K, T>>>>,
     cached: RefCell<VecDeque<(K, T, Instant)>>,
@@ -53,18 +53,18 @@ impl<K, T> Slot<K, T> {
 
 /// Waits for the result of its poll, or of another poll with the same key. Yields `None` if its
 /// poll ends empty. Dropping it early puts the poll on standby.
-pub(crate) struct PollWaiter<K: PartialEq + Clone + 'static, T: 'static> {
-    polls: Rc<Polls<K, T>>,
+pub(crate) struct RemotePollWaiter<K: PartialEq + Clone + 'static, T: 'static> {
+    polls: Rc<SharedRemotePolls<K, T>>,
     slot: Rc<Slot<K, T>>,
 }
 
 /// Completes a poll, in the task that calls the other node. Dropping it ends the poll empty.
-pub(crate) struct PollCompleter<K: PartialEq + Clone + 'static, T: 'static> {
-    polls: Rc<Polls<K, T>>,
+pub(crate) struct RemotePollCompleter<K: PartialEq + Clone + 'static, T: 'static> {
+    polls: Rc<SharedRemotePolls<K, T>>,
     slot: Rc<Slot<K, T>>,
 }
 
-impl<K, T> Default for Polls<K, T> {
+impl<K, T> Default for SharedRemotePolls<K, T> {
     fn default() -> Self {
         Self {
             waiting: RefCell::default(),
@@ -80,13 +80,13 @@ fn remove<K, T>(list: &mut Vec<Rc<Slot<K, T>>>, slot: &Rc<Slot<K, T>>) {
     }
 }
 
-impl<K: PartialEq + Clone + 'static, T: 'static> Polls<K, T> {
+impl<K: PartialEq + Clone + 'static, T: 'static> SharedRemotePolls<K, T> {
     /// Registers a new poll, which the other node answers by `deadline`.
-    pub(crate) fn begin(
+    pub(crate) fn register_poll(
         self: &Rc<Self>,
         key: K,
         deadline: Instant,
-    ) -> (PollWaiter<K, T>, PollCompleter<K, T>) {
+    ) -> (RemotePollWaiter<K, T>, RemotePollCompleter<K, T>) {
         let slot = Rc::new(Slot {
             key,
             deadline,
@@ -94,23 +94,23 @@ impl<K: PartialEq + Clone + 'static, T: 'static> Polls<K, T> {
             result: RefCell::new(None),
             waker: RefCell::new(None),
         });
-        let completer = PollCompleter {
+        let completer = RemotePollCompleter {
             polls: self.clone(),
             slot: slot.clone(),
         };
         (self.wait_for(slot), completer)
     }
 
-    fn wait_for(self: &Rc<Self>, slot: Rc<Slot<K, T>>) -> PollWaiter<K, T> {
+    fn wait_for(self: &Rc<Self>, slot: Rc<Slot<K, T>>) -> RemotePollWaiter<K, T> {
         self.waiting.borrow_mut().push(slot.clone());
-        PollWaiter {
+        RemotePollWaiter {
             polls: self.clone(),
             slot,
         }
     }
 
     /// Whether a remote poll with this key is running without a waiting consumer, and so has returned no records yet.
-    pub(crate) fn has_standby(&self, key: &K) -> bool {
+    pub(crate) fn has_unclaimed_poll(&self, key: &K) -> bool {
         let standby = self.standby.borrow();
         standby
             .iter()
@@ -118,7 +118,7 @@ impl<K: PartialEq + Clone + 'static, T: 'static> Polls<K, T> {
     }
 
     /// Attaches the caller to a running remote poll with this key that no consumer is waiting for.
-    pub(crate) fn adopt_standby(self: &Rc<Self>, key: &K) -> Option<PollWaiter<K, T>> {
+    pub(crate) fn adopt_unclaimed_poll(self: &Rc<Self>, key: &K) -> Option<RemotePollWaiter<K, T>> {
         let mut standby = self.standby.borrow_mut();
         standby.retain(|slot| slot.is_on_time());
         let at = standby.iter().position(|slot| slot.key == *key)?;
@@ -128,7 +128,7 @@ impl<K: PartialEq + Clone + 'static, T: 'static> Polls<K, T> {
     }
 
     /// Takes the cached result of a remote poll with this key that finished while no consumer was waiting.
-    pub(crate) fn take_cached(&self, key: &K) -> Option<T> {
+    pub(crate) fn take_cached_result(&self, key: &K) -> Option<T> {
         self.expire(Instant::now());
         let mut cached = self.cached.borrow_mut();
         let at = cached.iter().position(|(of, ..)| of == key)?;
@@ -172,14 +172,14 @@ impl<K: PartialEq + Clone + 'static, T: 'static> Polls<K, T> {
     }
 }
 
-impl<K: PartialEq + Clone, T> PollWaiter<K, T> {
+impl<K: PartialEq + Clone, T> RemotePollWaiter<K, T> {
     /// When the other node answers at the latest, with or without records.
     pub(crate) fn deadline(&self) -> Instant {
         self.slot.deadline
     }
 }
 
-impl<K: PartialEq + Clone, T> Future for PollWaiter<K, T> {
+impl<K: PartialEq + Clone, T> Future for RemotePollWaiter<K, T> {
     type Output = Option<T>;
 
     fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<T>> {
@@ -192,7 +192,7 @@ impl<K: PartialEq + Clone, T> Future for PollWaiter<K, T> {
     }
 }
 
-impl<K: PartialEq + Clone + 'static, T: 'static> Drop for PollWaiter<K, T> {
+impl<K: PartialEq + Clone + 'static, T: 'static> Drop for RemotePollWaiter<K, T> {
     fn drop(&mut self) {
         remove(&mut self.polls.waiting.borrow_mut(), &self.slot);
         self.slot.waker.take();
@@ -206,7 +206,7 @@ impl<K: PartialEq + Clone + 'static, T: 'static> Drop for PollWaiter<K, T> {
     }
 }
 
-impl<K: PartialEq + Clone + 'static, T: 'static> PollCompleter<K, T> {
+impl<K: PartialEq + Clone + 'static, T: 'static> RemotePollCompleter<K, T> {
     /// Ends the poll with a result.
     pub(crate) fn complete(self, result: T) {
         let slot = &self.slot;
@@ -224,7 +224,7 @@ impl<K: PartialEq + Clone + 'static, T: 'static> PollCompleter<K, T> {
     }
 }
 
-impl<K: PartialEq + Clone + 'static, T: 'static> Drop for PollCompleter<K, T> {
+impl<K: PartialEq + Clone + 'static, T: 'static> Drop for RemotePollCompleter<K, T> {
     fn drop(&mut self) {
         self.slot.ended.set(true);
         let mut standby = self.polls.standby.borrow_mut();
@@ -240,15 +240,15 @@ mod tests {
     use futures::FutureExt;
     use glommio::LocalExecutor;
 
-    type Numbers = Rc<Polls<&'static str, Rc<u32>>>;
+    type Numbers = Rc<SharedRemotePolls<&'static str, Rc<u32>>>;
 
     type Begun = (
-        PollWaiter<&'static str, Rc<u32>>,
-        PollCompleter<&'static str, Rc<u32>>,
+        RemotePollWaiter<&'static str, Rc<u32>>,
+        RemotePollCompleter<&'static str, Rc<u32>>,
     );
 
     fn begin(polls: &Numbers, key: &'static str) -> Begun {
-        polls.begin(key, Instant::now() + Duration::from_secs(1_000))
+        polls.register_poll(key, Instant::now() + Duration::from_secs(1_000))
     }
 
     fn run(work: impl AsyncFnOnce(Numbers)) {
@@ -260,14 +260,14 @@ mod tests {
         run(async |polls| {
             let (poll, completer) = begin(&polls, "a");
             drop(poll);
-            assert!(polls.has_standby(&"a") && !polls.has_standby(&"b"));
-            assert!(polls.adopt_standby(&"b").is_none());
-            let next = polls.adopt_standby(&"a").expect("it stands by");
-            assert!(!polls.has_standby(&"a"), "one waiter has it");
+            assert!(polls.has_unclaimed_poll(&"a") && !polls.has_unclaimed_poll(&"b"));
+            assert!(polls.adopt_unclaimed_poll(&"b").is_none());
+            let next = polls.adopt_unclaimed_poll(&"a").expect("it stands by");
+            assert!(!polls.has_unclaimed_poll(&"a"), "one waiter has it");
             completer.complete(Rc::new(7));
             assert_eq!(next.await.as_deref(), Some(&7));
             // A finished poll is not on standby.
-            assert!(!polls.has_standby(&"a") && polls.take_cached(&"a").is_none());
+            assert!(!polls.has_unclaimed_poll(&"a") && polls.take_cached_result(&"a").is_none());
         });
     }
 
@@ -283,8 +283,8 @@ mod tests {
             assert_eq!(second.await.as_deref(), Some(&7));
             assert!((&mut third).now_or_never().is_none());
             // The second waiter's own poll continues on standby.
-            assert!(polls.has_standby(&"a"));
-            let next = polls.adopt_standby(&"a").expect("it stands by");
+            assert!(polls.has_unclaimed_poll(&"a"));
+            let next = polls.adopt_unclaimed_poll(&"a").expect("it stands by");
             drop(other);
             assert!(next.await.is_none(), "it ended with nothing");
         });
@@ -299,7 +299,7 @@ mod tests {
                 let (began, (poll, completer)) = (Instant::now(), begin(&polls, "a"));
                 drop(poll);
                 completer.complete(result.clone());
-                let taken = ["b", "a"].map(|key| polls.take_cached(&key).map(|got| *got));
+                let taken = ["b", "a"].map(|key| polls.take_cached_result(&key).map(|got| *got));
                 (began.elapsed() < POLL_RESULT_TTL).then_some(taken)
             });
             assert_eq!(in_time, Some([None, Some(7)]));
@@ -309,16 +309,16 @@ mod tests {
             drop(poll);
             polls.expire(Instant::now() + POLL_RESULT_TTL);
             assert_eq!(Rc::strong_count(&result), 1, "dropped");
-            assert!(polls.take_cached(&"a").is_none() && !polls.has_standby(&"a"));
+            assert!(polls.take_cached_result(&"a").is_none() && !polls.has_unclaimed_poll(&"a"));
         });
     }
 
     #[test]
     fn an_overdue_poll_does_not_go_on_standby() {
         run(async |polls| {
-            let (poll, completer) = polls.begin("a", Instant::now());
+            let (poll, completer) = polls.register_poll("a", Instant::now());
             drop(poll);
-            assert!(!polls.has_standby(&"a") && polls.adopt_standby(&"a").is_none());
+            assert!(!polls.has_unclaimed_poll(&"a") && polls.adopt_unclaimed_poll(&"a").is_none());
             // The late result still goes to a waiter.
             let (next, _other) = begin(&polls, "a");
             completer.complete(Rc::new(7));

@@ -18,7 +18,11 @@ pub(super) struct RemotePollSchedule(BTreeMap<TopicId, (u32, MonoMs)>);
 
 impl RemotePollSchedule {
     /// Counts a consume request, and returns whether it should try the other owners first.
-    pub(super) fn is_due(&mut self, topic: TopicId, now: impl FnOnce() -> MonoMs) -> bool {
+    pub(super) fn count_and_check_due(
+        &mut self,
+        topic: TopicId,
+        now: impl FnOnce() -> MonoMs,
+    ) -> bool {
         if self.0.len() > TOPICS_MAX {
             self.0.clear();
         }
@@ -48,7 +52,8 @@ mod tests {
         let count = |turns: &mut RemotePollSchedule, now| {
             let mut due = [0; 2];
             for call in 0..6 * CONSUMES_PER_REMOTE_POLL as usize {
-                due[call % 2] += u32::from(turns.is_due(TopicId(call as u64 % 2), || MonoMs(now)));
+                due[call % 2] +=
+                    u32::from(turns.count_and_check_due(TopicId(call as u64 % 2), || MonoMs(now)));
             }
             due
         };

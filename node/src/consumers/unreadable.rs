@@ -26,7 +26,12 @@ impl RemoteReadErrors {
     }
 
     /// Caches the read error of a poll, or clears the cached error if the poll had none.
-    pub(super) fn record(&mut self, node: &NodeId, spec: &LeaseRequest, fault: Option<&WireFault>) {
+    pub(super) fn set_or_clear(
+        &mut self,
+        node: &NodeId,
+        spec: &LeaseRequest,
+        fault: Option<&WireFault>,
+    ) {
         let now = mono_ms();
         self.0
             .retain(|_, (at, _)| now.since(*at) < REMOTE_READ_ERROR_TTL_MS);
@@ -36,7 +41,7 @@ impl RemoteReadErrors {
         };
     }
 
-    pub(super) fn get(&self, node: &NodeId, spec: &LeaseRequest) -> Option<WireFault> {
+    pub(super) fn recent_error(&self, node: &NodeId, spec: &LeaseRequest) -> Option<WireFault> {
         let (at, fault) = self.0.get(&asked(node, spec))?;
         (mono_ms().since(*at) < REMOTE_READ_ERROR_TTL_MS).then(|| fault.clone())
     }

@@ -6,12 +6,12 @@
 use crate::caller::Caller;
 use crate::context::NodeContext;
 use crate::faults::{self, check_size_limit, parse_node_id};
-use crate::messages::{ControlRequest, JoinRequest, NodeHeartbeat, PeerIdentity};
+use crate::messages::{ControlPlaneRequest, JoinRequest, NodeHeartbeat, PeerIdentity};
 use crate::methods::{RpcResult, methods};
 use crate::task;
 use narad_core::access::{Operation, Principal};
 use narad_core::ids::{ClusterId, NodeId, NodeIncarnation, RaftIndex, RaftTerm, RecoveryId};
-use narad_core::meta::{Command, LogPoint, MetadataProvenance, ProvenanceMismatch};
+use narad_core::meta::{Command, MetadataProvenance, ProvenanceMismatch, RaftLogPosition};
 use narad_schema::client_capnp::node;
 use narad_schema::peer_capnp::peer;
 use narad_wire::convert::{read_partition_key, write_node};
@@ -24,9 +24,12 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 /// Fills in the response to the `info` RPC, which identifies this node.
-pub(crate) fn fill_info(mut results: node::info_results::Builder<'_>, ctx: &NodeContext) {
+pub(crate) fn fill_node_info_response(
+    mut results: node::info_results::Builder<'_>,
+    ctx: &NodeContext,
+) {
     results.set_time_ms(crate::clock::wall_ms().0);
-    results.set_cluster(ctx.cluster().map_or(0, |cluster| cluster.0));
+    results.set_cluster(ctx.known_cluster_id().map_or(0, |cluster| cluster.0));
     write_node(results.init_info(), &who(ctx));
 }
 
@@ -47,11 +50,11 @@ pub(crate) fn wrong_cluster_error(
     ctx: &NodeContext,
     cluster: Option<ClusterId>,
 ) -> Option<WireFault> {
-    let (theirs, ours) = (cluster?, ctx.cluster()?);
+    let (theirs, ours) = (cluster?, ctx.known_cluster_id()?);
     (theirs != ours).then(|| {
         let stranger = ProvenanceMismatch::OtherCluster { theirs, ours };
         WireFault::new(ErrorCode::Refused, format!("a node is refused: {stranger}"))
-            .detail(crate::control::registration::refused::OTHER_CLUSTER)
+            .detail(crate::control::registration::refused::REASON_WRONG_CLUSTER)
             .hint("correct the address that leads here instead of to the node's own cluster")
     })
 }
@@ -64,7 +67,7 @@ pub(crate) fn authorize_peer(
 ) -> Result<PeerIdentity, WireFault> {
     // A node exits when it gets `refused`. Return `unavailable`, so that a node with wrong TLS settings retries.
     caller
-        .check(ctx, Operation::Peer, "")
+        .authorize(ctx, Operation::Peer, "")
         .map_err(|fault| WireFault {
             code: ErrorCode::Unavailable,
             ..fault
@@ -74,7 +77,10 @@ pub(crate) fn authorize_peer(
     let id = NodeId::parse(&node).map_err(|error| {
         WireFault::new(
             ErrorCode::Invalid,
-            format!("the node id {:?} {error}", crate::faults::sanitized(&node)),
+            format!(
+                "the node id {:?} {error}",
+                crate::faults::truncated_and_redacted(&node)
+            ),
         )
         .hint("a node names itself when it asks for the interface between nodes")
     })?;
@@ -96,7 +102,7 @@ pub(crate) fn authorize_peer(
 }
 
 fn refuse_removed(ctx: &NodeContext, id: &NodeId) -> Result<(), WireFault> {
-    let state = ctx.state();
+    let state = ctx.applied_metadata();
     if state.removed.contains_key(id) {
         use crate::control::registration::refused;
         let forgotten = state.forgotten.contains(id);
@@ -105,9 +111,9 @@ fn refuse_removed(ctx: &NodeContext, id: &NodeId) -> Result<(), WireFault> {
             format!("node {id} was removed from this cluster"),
         )
         .detail(if forgotten {
-            refused::FORGOTTEN
+            refused::REASON_NODE_FORGOTTEN
         } else {
-            refused::REMOVED
+            refused::REASON_NODE_REMOVED
         })
         .hint("start it under a new id with an empty data directory to join again"));
     }
@@ -147,14 +153,14 @@ impl ControlCalls {
         {
             self.sender.check_claimed_id(&named)?;
         }
-        let request = |answer| ControlRequest::Raft {
+        let request = |answer| ControlPlaneRequest::Raft {
             sender: self.sender.clone(),
             kind: params.get_kind(),
             body: body.to_vec(),
             cluster: cluster(params.get_cluster()),
             answer,
         };
-        let body = self.ctx.control.ask(request).await??;
+        let body = self.ctx.control.send_and_await_reply(request).await??;
         results.get().set_body(&body);
         Ok(())
     }
@@ -172,14 +178,14 @@ impl ControlCalls {
                 "the other node may run a newer version; upgrade this one",
             )
         })?;
-        if let Some(named) = command.required_sender() {
+        if let Some(named) = command.required_sender_node() {
             self.sender.check_claimed_id(named.as_str())?;
         } else if let Some(id) = &self.sender.certified {
             // The sender may have been removed from the cluster since it connected.
             refuse_removed(&self.ctx, id)?;
         }
-        let request = |answer| ControlRequest::ProposeHere { command, answer };
-        let (index, reply) = self.ctx.control.ask(request).await??;
+        let request = |answer| ControlPlaneRequest::ProposeHere { command, answer };
+        let (index, reply) = self.ctx.control.send_and_await_reply(request).await??;
         let reply = serde_json::to_vec(&reply).map_err(|e| faults::internal("propose", e))?;
         results.get().set_index(index.0);
         results.get().set_reply(&reply);
@@ -191,8 +197,8 @@ impl ControlCalls {
         _: peer::ReadIndexParams,
         results: &mut peer::ReadIndexResults,
     ) -> RpcResult {
-        let request = |answer| ControlRequest::ReadIndexHere { answer };
-        let index = self.ctx.control.ask(request).await??;
+        let request = |answer| ControlPlaneRequest::ReadIndexHere { answer };
+        let index = self.ctx.control.send_and_await_reply(request).await??;
         results.get().set_index(index.0);
         Ok(())
     }
@@ -204,12 +210,12 @@ impl ControlCalls {
     ) -> RpcResult {
         let (beat, sender) = (read_beat(&params)?, self.sender.clone());
         sender.check_claimed_id(beat.node.as_str())?;
-        let request = |answer| ControlRequest::Beat {
+        let request = |answer| ControlPlaneRequest::Beat {
             sender,
             beat,
             answer,
         };
-        let beat = self.ctx.control.ask(request).await??;
+        let beat = self.ctx.control.send_and_await_reply(request).await??;
         let mut results = results.get();
         results.set_commit_index(beat.commit.0);
         results.set_lease_ms(beat.lease_ms);
@@ -226,11 +232,11 @@ impl ControlCalls {
     ) -> RpcResult {
         let request = read_join(&params)?;
         self.sender.check_claimed_id(request.node.as_str())?;
-        let request = |answer| ControlRequest::Join { request, answer };
-        let index = self.ctx.control.ask(request).await??;
+        let request = |answer| ControlPlaneRequest::Join { request, answer };
+        let index = self.ctx.control.send_and_await_reply(request).await??;
         let mut results = results.get();
         results.set_index(index.0);
-        results.set_cluster(self.ctx.cluster().map_or(0, |cluster| cluster.0));
+        results.set_cluster(self.ctx.known_cluster_id().map_or(0, |cluster| cluster.0));
         Ok(())
     }
 
@@ -240,12 +246,12 @@ impl ControlCalls {
         results: &mut peer::RestoredResults,
     ) -> RpcResult {
         let (disk, sender) = (params.get()?.get_disk(), self.sender.clone());
-        let request = |answer| ControlRequest::Restored {
+        let request = |answer| ControlPlaneRequest::Restored {
             sender,
             disk,
             answer,
         };
-        let term = self.ctx.control.ask(request).await??;
+        let term = self.ctx.control.send_and_await_reply(request).await??;
         results.get().set_term(term);
         Ok(())
     }
@@ -256,8 +262,8 @@ impl ControlCalls {
         _: &mut peer::TransferLeaderResults,
     ) -> RpcResult {
         let to = parse_node_id(params.get()?.get_to()?.to_str()?)?;
-        let request = |answer| ControlRequest::TransferLeader { to, answer };
-        self.ctx.control.ask(request).await?
+        let request = |answer| ControlPlaneRequest::TransferLeader { to, answer };
+        self.ctx.control.send_and_await_reply(request).await?
     }
 }
 
@@ -338,7 +344,7 @@ fn read_join(params: &peer::JoinParams) -> Result<JoinRequest, WireFault> {
                 0 => None,
                 id => Some(RecoveryId(id)),
             },
-            applied: LogPoint {
+            applied: RaftLogPosition {
                 term: RaftTerm(request.get_applied_term()),
                 index: RaftIndex(request.get_applied_index()),
             },
@@ -358,7 +364,7 @@ impl node::Server for ControlBootstrap {
         _: node::InfoParams,
         mut results: node::InfoResults,
     ) -> Result<(), capnp::Error> {
-        fill_info(results.get(), &self.ctx);
+        fill_node_info_response(results.get(), &self.ctx);
         Ok(())
     }
 
@@ -383,11 +389,11 @@ impl peer::Server for ControlCalls {
 
 /// Serves, on the calling executor, a connection that a shard has accepted and whose first bytes asked for
 /// the control core.
-pub(crate) fn serve(ctx: Arc<NodeContext>, socket: OwnedFd) {
+pub(crate) fn serve_control_connection(ctx: Arc<NodeContext>, socket: OwnedFd) {
     task::spawn("a connection to the control core", async move {
         // SAFETY: the descriptor is a connected socket that nobody else owns from here on.
         let stream = unsafe { glommio::net::TcpStream::from_raw_fd(socket.into_raw_fd()) };
-        let seat = crate::memory::ConnectionSlot::default();
+        let seat = crate::memory::ConnectionMemorySlot::default();
         let bootstrap = |caller: Caller| {
             // Only cluster nodes may use the control endpoint.
             if caller.is_granted(&ctx, Operation::Peer, "") {
@@ -401,7 +407,7 @@ pub(crate) fn serve(ctx: Arc<NodeContext>, socket: OwnedFd) {
         crate::accept::with_login_deadline(
             ctx.security.tls.is_some(),
             &seat.line,
-            crate::accept::serve_rpc(&ctx, Endpoint::Control, stream, &seat, bootstrap),
+            crate::accept::serve_rpc_connection(&ctx, Endpoint::Control, stream, &seat, bootstrap),
         )
         .await;
     });

@@ -4,7 +4,7 @@
 //! survives a restart; while the clock is trusted, no peer is queried and nothing is written.
 
 use super::ControlCore;
-use super::peers::call_identity;
+use super::peers::fetch_id_and_clock;
 use crate::clock::{boot_time, mono_ms, wall_ms};
 use narad_core::fanout::{CLOCK_SKEW_WARN_MS, clock_skew_ms};
 use narad_core::features::Feature;
@@ -28,7 +28,7 @@ struct Saved {
 }
 
 /// Spawns the task that monitors the wall clock until the process exits.
-pub(super) fn start(core: Rc<ControlCore>) {
+pub(super) fn spawn_clock_jump_monitor(core: Rc<ControlCore>) {
     glommio::spawn_local(async move {
         if core.confirmed.subscribe().wait_for(|is| *is).await.is_ok() {
             watch(&core).await;
@@ -123,7 +123,7 @@ async fn watch(core: &ControlCore) {
 }
 
 /// Measures clock skew against the leader's time in the response to a heartbeat sent at `sent`, and warns about it.
-pub(super) fn check_skew(core: &ControlCore, sent: WallMs, leader: WallMs) {
+pub(super) fn check_skew_against_leader(core: &ControlCore, sent: WallMs, leader: WallMs) {
     if leader == WallMs(0) {
         return;
     }
@@ -154,7 +154,7 @@ async fn ask_others(core: &ControlCore, own: BootTime) -> ClockVerdict {
         .values()
         .filter(|member| member.id != *core.id());
     let asked = others.map(async |member| {
-        let (id, time) = call_identity(&core.peers, &member.addr).await.ok()?;
+        let (id, time) = fetch_id_and_clock(&core.peers, &member.addr).await.ok()?;
         (id == member.id).then_some(BootTime::from_clocks(time?, mono_ms()))
     });
     let told: Vec<BootTime> = futures::future::join_all(asked)

@@ -7,19 +7,21 @@
 use super::ControlCore;
 use crate::limits;
 use futures::future::{Either, join_all, select};
-use narad_core::defaults::{APPEND_RESERVE_BYTES, SEGMENT_BYTES};
+use narad_core::defaults::{APPEND_MIN_FREE_DISK_BYTES, SEGMENT_BYTES};
 use narad_core::features::Feature;
 use narad_core::ids::{ClusterId, NodeId};
 use narad_core::meta::{Command, MetaState, Refusal, Reply};
-use narad_core::planner::{self, Plan, PlanLimits, PlannedMove, Queue};
-use narad_core::reclaim::has_log;
+use narad_core::planner::{
+    self, ConcurrentMoveLimits, PendingMoveQueue, PlannedMove, RebalancePlan,
+};
+use narad_core::reclaim::partition_log_was_created;
 use std::pin::pin;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 /// Runs the controller's reconcile loop for as long as this node is the Raft leader. The first pass starts at once.
-pub(super) async fn run(core: &Rc<ControlCore>, term: u64) {
+pub(super) async fn run_reconcile_loop(core: &Rc<ControlCore>, term: u64) {
     let _quotas = glommio::spawn_local(watch_quotas(core.clone()));
     let tick = Duration::from_millis(core.ctx.config.timings.planner_tick_ms);
     let mut meta = core.ctx.meta.clone();
@@ -47,10 +49,15 @@ pub(super) async fn run(core: &Rc<ControlCore>, term: u64) {
                 _ => break,
             }
             let state = core.state();
-            let Some(steps) = queue.as_mut().and_then(|queue| queue.next(state.clone())) else {
+            let Some(steps) = queue
+                .as_mut()
+                .and_then(|queue| queue.take_startable_moves(state.clone()))
+            else {
                 break;
             };
-            core.beats.borrow_mut().cache_plan(state.applied, &plan);
+            core.beats
+                .borrow_mut()
+                .cache_rebalance_plan(state.applied, &plan);
             if !set_targets(core, &steps).await {
                 break;
             }
@@ -73,7 +80,8 @@ async fn watch_quotas(core: Rc<ControlCore>) {
         if !has_quota(&state) && meta.changed().await.is_err() {
             return;
         }
-        let changes = state.quota_status_commands(|key| core.beats.borrow().partition_bytes(key));
+        let changes =
+            state.byte_quota_update_commands(|key| core.beats.borrow().partition_bytes(key));
         for command in changes {
             let told = tell(&core, command.clone()).await;
             if let Command::SetAtQuota {
@@ -106,10 +114,10 @@ async fn watch_quotas(core: Rc<ControlCore>) {
 }
 
 /// Runs one controller pass, and returns its plan and the queued moves. `None` asks for an immediate retry.
-async fn pass(core: &Rc<ControlCore>) -> Option<(Rc<Plan>, Option<Queue>)> {
+async fn pass(core: &Rc<ControlCore>) -> Option<(Rc<RebalancePlan>, Option<PendingMoveQueue>)> {
     if let Err(error) = core.raft.read_barrier().await {
         tracing::debug!(%error, "no pass: the state cannot be confirmed");
-        glommio::timer::sleep(Duration::from_millis(limits::RETRY_MAX_MS)).await;
+        glommio::timer::sleep(Duration::from_millis(limits::RETRY_BACKOFF_MAX_MS)).await;
         return None;
     }
     core.ctx.metrics.controller_passes.inc();
@@ -121,16 +129,18 @@ async fn pass(core: &Rc<ControlCore>) -> Option<(Rc<Plan>, Option<Queue>)> {
     group.await;
     let began = Instant::now();
     let plan = Rc::new(core.plan_aside(state.clone()).await);
-    core.beats.borrow_mut().cache_plan(state.applied, &plan);
+    core.beats
+        .borrow_mut()
+        .cache_rebalance_plan(state.applied, &plan);
     if plan.is_balanced() {
         // While many topics are created and opened, back-to-back passes with empty plans would use a whole CPU.
         glommio::timer::sleep(
-            (began.elapsed() * limits::PLANNER_PAUSE_FACTOR).min(limits::PLANNER_PAUSE_MAX),
+            (began.elapsed() * limits::PLANNER_PAUSE_TO_WORK_RATIO).min(limits::PLANNER_PAUSE_MAX),
         )
         .await;
     }
     let queue = if carry_out(core, &plan).await {
-        Queue::new(state, &plan)
+        PendingMoveQueue::new(state, &plan)
     } else {
         None
     };
@@ -150,9 +160,13 @@ async fn identify(core: &Rc<ControlCore>) {
 }
 
 /// Proposes a plan's cancellations and moves. Returns whether all its moves were started.
-async fn carry_out(core: &Rc<ControlCore>, plan: &Plan) -> bool {
-    for cancel in plan.cancels.iter().take(limits::CONTROLLER_BATCH) {
-        let done = tell(core, cancel.command()).await;
+async fn carry_out(core: &Rc<ControlCore>, plan: &RebalancePlan) -> bool {
+    for cancel in plan
+        .cancels
+        .iter()
+        .take(limits::CONTROLLER_PROPOSALS_PER_PASS)
+    {
+        let done = tell(core, cancel.to_raft_command()).await;
         tracing::info!(partition = %cancel.key, what = ?cancel.what, reason = %cancel.reason, outcome = outcome(&done), "taken back");
     }
     set_targets(core, &plan.steps).await
@@ -162,9 +176,9 @@ async fn carry_out(core: &Rc<ControlCore>, plan: &Plan) -> bool {
 async fn set_targets(core: &Rc<ControlCore>, steps: &[PlannedMove]) -> bool {
     let proposals = steps
         .iter()
-        .take(limits::CONTROLLER_BATCH)
+        .take(limits::CONTROLLER_PROPOSALS_PER_PASS)
         .map(async |step| {
-            let done = tell(core, step.command()).await;
+            let done = tell(core, step.to_raft_command()).await;
             if done.is_ok() {
                 core.ctx.metrics.planned_moves.inc();
             }
@@ -195,9 +209,9 @@ fn outcome(proposed: &Result<(), String>) -> &str {
 }
 
 impl ControlCore {
-    fn plan_limits(&self) -> PlanLimits {
+    fn plan_limits(&self) -> ConcurrentMoveLimits {
         let moves = &self.ctx.config.moves;
-        PlanLimits {
+        ConcurrentMoveLimits {
             max_in_flight: moves.max_in_flight,
             max_in: moves.max_in,
             max_out: moves.max_out,
@@ -206,41 +220,53 @@ impl ControlCore {
     }
 
     /// Computes the rebalance plan from `state` and the nodes' disk reports.
-    pub(super) fn plan_rebalance(&self, state: &MetaState) -> Plan {
+    pub(super) fn plan_rebalance(&self, state: &MetaState) -> RebalancePlan {
         let beats = self.beats.borrow();
-        let known = beats.disk_snapshot();
-        planner::plan(state, Some(known.disks()), self.plan_limits())
+        let known = beats.disk_usage_snapshot();
+        planner::compute_rebalance_plan(state, Some(known.as_reported_usage()), self.plan_limits())
     }
 
     /// Computes the plan on a helper thread, so that planning thousands of partitions does not prolong a move's
     /// freeze.
-    async fn plan_aside(&self, state: Arc<MetaState>) -> Plan {
-        let (known, limits) = (self.beats.borrow().disk_snapshot(), self.plan_limits());
+    async fn plan_aside(&self, state: Arc<MetaState>) -> RebalancePlan {
+        let (known, limits) = (
+            self.beats.borrow().disk_usage_snapshot(),
+            self.plan_limits(),
+        );
         narad_wire::runtime::wakers::blocking(move || {
-            planner::plan(&state, Some(known.disks()), limits)
+            planner::compute_rebalance_plan(&state, Some(known.as_reported_usage()), limits)
         })
         .await
     }
 
     /// Computes the plan for display, including later moves up to the display limit.
-    pub(super) fn plan_for_display(&self, state: &MetaState) -> Plan {
+    pub(super) fn rebalance_plan_for_display(&self, state: &MetaState) -> RebalancePlan {
         let beats = self.beats.borrow();
-        let known = beats.disk_snapshot();
+        let known = beats.disk_usage_snapshot();
         let bounds = self.plan_limits();
-        planner::plan_up_to(state, Some(known.disks()), bounds, limits::PLAN_STEPS_MAX)
+        planner::plan_with_step_limit(
+            state,
+            Some(known.as_reported_usage()),
+            bounds,
+            limits::PLAN_LISTED_MOVES_MAX,
+        )
     }
 
     /// [`ControlCore::plan_rebalance`] for frequent callers: returns the controller's cached plan if it was computed from `state`.
-    pub(super) fn cached_or_new_plan(&self, state: &MetaState) -> Rc<Plan> {
-        let found = self.beats.borrow().cached_plan(state.applied);
+    pub(super) fn cached_or_new_plan(&self, state: &MetaState) -> Rc<RebalancePlan> {
+        let found = self.beats.borrow().cached_rebalance_plan(state.applied);
         found.unwrap_or_else(|| Rc::new(self.plan_rebalance(state)))
     }
 
     /// The complete plan of partition moves that draining `node` would cause.
-    pub(super) fn preview_drain(&self, state: &MetaState, node: &narad_core::ids::NodeId) -> Plan {
+    pub(super) fn preview_drain(
+        &self,
+        state: &MetaState,
+        node: &narad_core::ids::NodeId,
+    ) -> RebalancePlan {
         let beats = self.beats.borrow();
-        let known = beats.disk_snapshot();
-        planner::preview_drain(state, node, Some(known.disks()))
+        let known = beats.disk_usage_snapshot();
+        planner::preview_drain(state, node, Some(known.as_reported_usage()))
     }
 
     /// The refusal for a manual move whose target has reported too little disk space.
@@ -256,8 +282,8 @@ impl ControlCore {
         };
         let state = self.state();
         let beats = self.beats.borrow();
-        let known = beats.disk_snapshot();
-        planner::refuse_if_no_space(&state, known.disks(), *key, target)
+        let known = beats.disk_usage_snapshot();
+        planner::refuse_if_no_space(&state, known.as_reported_usage(), *key, target)
     }
 
     /// Updates the disk figures from a command, before the controller pass that it triggers: a move cancelled for lack
@@ -274,13 +300,15 @@ impl ControlCore {
                 let assignment = state.assignment(*key);
                 let target = assignment.and_then(|assignment| assignment.target.as_ref());
                 if let Some(target) = target.filter(|target| target.move_id == *move_id) {
-                    beats.record_target_full(*key, target.node.clone());
+                    beats.record_move_target_full(*key, target.node.clone());
                 }
             }
             Command::MarkOpened { key, .. }
-                if state.assignment(*key).is_some_and(|a| !has_log(a)) =>
+                if state
+                    .assignment(*key)
+                    .is_some_and(|a| !partition_log_was_created(a)) =>
             {
-                beats.record_new_log(*key);
+                beats.record_new_empty_partition(*key);
             }
             _ => {}
         }
@@ -289,14 +317,14 @@ impl ControlCore {
 
 impl ControlCore {
     /// Rewrites a command so that new partitions avoid disks without room for a segment, which only the leader knows.
-    pub(super) fn avoid_full_disks(&self, command: &Command) -> Option<Command> {
+    pub(super) fn place_avoiding_full_disks(&self, command: &Command) -> Option<Command> {
         let mut command = match command.clone() {
             Command::WithinQuota {
                 user,
                 at_ms,
                 change: command,
             } => {
-                let command = Box::new(self.avoid_full_disks(&command)?);
+                let command = Box::new(self.place_avoiding_full_disks(&command)?);
                 return Some(Command::WithinQuota {
                     user,
                     at_ms,
@@ -304,7 +332,7 @@ impl ControlCore {
                 });
             }
             Command::WithQueue { queue, change } => {
-                let change = Box::new(self.avoid_full_disks(&change)?);
+                let change = Box::new(self.place_avoiding_full_disks(&change)?);
                 return Some(Command::WithQueue { queue, change });
             }
             Command::CreateTopic {
@@ -327,11 +355,11 @@ impl ControlCore {
         else {
             return None;
         };
-        let (state, beats, group) = (self.state(), self.beats.borrow(), self.raft_group());
+        let (state, beats, group) = (self.state(), self.beats.borrow(), self.raft_group_members());
         let is_full = |id: &&NodeId| {
-            beats
-                .latest_report(id, &state)
-                .is_some_and(|told| told.disk_free_bytes <= APPEND_RESERVE_BYTES + SEGMENT_BYTES)
+            beats.latest_report(id, &state).is_some_and(|told| {
+                told.disk_free_bytes <= APPEND_MIN_FREE_DISK_BYTES + SEGMENT_BYTES
+            })
         };
         *full = state.members.keys().filter(is_full).cloned().collect();
         // A founding member that has not registered has not reported which features it supports.

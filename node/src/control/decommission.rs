@@ -10,23 +10,25 @@ use crate::limits;
 use futures::FutureExt;
 use narad_core::ids::NodeId;
 use narad_core::meta::{Command, MetaState, Reply};
-use narad_core::planner::{DrainHold, Plan, RaftView, drain_status};
+use narad_core::planner::{
+    NodeRemovalObstacle, RaftMembershipView, RebalancePlan, list_node_removal_obstacles,
+};
 use narad_raft::{MembershipError, RaftPeer};
 use std::collections::BTreeSet;
 use std::rc::Rc;
 use std::time::Duration;
 
 /// The Raft group's leader, voters and learners, as node ids.
-pub(super) struct RaftGroup {
+pub(super) struct RaftGroupMembers {
     pub(super) leader: NodeId,
     pub(super) voters: BTreeSet<NodeId>,
     pub(super) learners: BTreeSet<NodeId>,
     pub(super) min_voters: usize,
 }
 
-impl RaftGroup {
-    pub(super) fn view(&self) -> RaftView<'_> {
-        RaftView {
+impl RaftGroupMembers {
+    pub(super) fn as_borrowed_view(&self) -> RaftMembershipView<'_> {
+        RaftMembershipView {
             leader: &self.leader,
             voters: &self.voters,
             learners: &self.learners,
@@ -54,12 +56,12 @@ enum Change {
 
 impl ControlCore {
     /// Raft's group as this node knows it.
-    pub(super) fn raft_group(&self) -> RaftGroup {
+    pub(super) fn raft_group_members(&self) -> RaftGroupMembers {
         let membership = self.raft.membership();
         let ids = |side: &std::collections::BTreeMap<String, RaftPeer>| {
             side.keys().map(|id| NodeId(id.clone())).collect()
         };
-        RaftGroup {
+        RaftGroupMembers {
             leader: self
                 .raft
                 .leader()
@@ -124,7 +126,7 @@ impl ControlCore {
 
     /// Whether a caught-up learner should be promoted, or a membership change is unfinished. No metadata change
     /// signals either, only Raft's own progress.
-    pub(super) fn may_change_voters(&self) -> bool {
+    pub(super) fn is_voter_change_due(&self) -> bool {
         let membership = self.raft.membership();
         let more = || {
             membership.voters.len() < self.ctx.config.max_voters
@@ -143,11 +145,11 @@ impl ControlCore {
         learners: &std::collections::BTreeMap<String, RaftPeer>,
     ) -> Option<NodeId> {
         learners.keys().map(|id| NodeId(id.clone())).find(|id| {
-            state.can_receive(id)
+            state.can_receive_partitions(id)
                 && self
                     .raft
                     .lag(id.as_str())
-                    .is_some_and(|lag| lag <= limits::PROMOTE_LAG_MAX)
+                    .is_some_and(|lag| lag <= limits::LEARNER_PROMOTION_LAG_MAX)
         })
     }
 
@@ -158,7 +160,7 @@ impl ControlCore {
             Change::Readdress { id, addr } => self.raft.set_address(id.as_str(), peer(addr)).await,
             Change::Promote(id) => {
                 let promoting = self.raft.promote(id.as_str());
-                if failpoint::abandons_promotion() {
+                if failpoint::should_abandon_voter_promotion() {
                     // Polling the future once starts the promotion.
                     let _ = promoting.now_or_never();
                     return Err(MembershipError::Unknown("nobody waits for it".into()));
@@ -183,32 +185,42 @@ impl ControlCore {
     }
 
     /// The blockers of a node's removal, as this leader sees them. With a plan, also why its partitions cannot move.
-    pub(super) fn removal_blockers(
+    pub(super) fn node_removal_blockers(
         &self,
         state: &MetaState,
         id: &NodeId,
-        plan: Option<&Plan>,
-    ) -> Vec<DrainHold> {
+        plan: Option<&RebalancePlan>,
+    ) -> Vec<NodeRemovalObstacle> {
         let in_group = self.raft.membership().contains(id.as_str());
         let told = self
             .beats
             .borrow_mut()
-            .report_for_removal(id, state, in_group);
+            .report_for_removal_check(id, state, in_group);
         let told = told.as_ref().map(|told| &told.drain);
-        drain_status(state, id, told, plan, self.raft_group().view())
+        list_node_removal_obstacles(
+            state,
+            id,
+            told,
+            plan,
+            self.raft_group_members().as_borrowed_view(),
+        )
     }
 
     /// Removes a drained node when nothing blocks that. True when something was changed.
     async fn leave(self: &Rc<Self>, state: &MetaState, id: &NodeId) -> bool {
-        let holds = self.removal_blockers(state, id, None);
-        let solvable =
-            |hold: &DrainHold| matches!(hold, DrainHold::Leader | DrainHold::LearnerFirst(_));
+        let holds = self.node_removal_blockers(state, id, None);
+        let solvable = |hold: &NodeRemovalObstacle| {
+            matches!(
+                hold,
+                NodeRemovalObstacle::Leader | NodeRemovalObstacle::LearnerFirst(_)
+            )
+        };
         if !holds.iter().all(solvable) {
             return false;
         }
         // Promote the replacement voter first: after transferring leadership, this node could not do so.
         let learner = holds.iter().find_map(|hold| match hold {
-            DrainHold::LearnerFirst(learner) => Some(learner),
+            NodeRemovalObstacle::LearnerFirst(learner) => Some(learner),
             _ => None,
         });
         if let Some(learner) = learner {
@@ -217,7 +229,7 @@ impl ControlCore {
         if !holds.is_empty() {
             return self.give_leadership_away(id).await;
         }
-        failpoint::before_removal(NodeRemovalStep::Expel);
+        failpoint::crash_or_pause_before_removal(NodeRemovalStep::Expel);
         if self.raft.membership().contains(id.as_str())
             && let Err(error) = self.remove_from_raft(id).await
         {
@@ -229,14 +241,14 @@ impl ControlCore {
         let Some(member) = state.members.get(id) else {
             return true;
         };
-        if !self.removal_blockers(&state, id, None).is_empty() {
+        if !self.node_removal_blockers(&state, id, None).is_empty() {
             return true;
         }
         let remove = Command::RemoveMember {
             id: id.clone(),
             drain: member.draining_changed,
         };
-        failpoint::before_removal(NodeRemovalStep::Remove);
+        failpoint::crash_or_pause_before_removal(NodeRemovalStep::Remove);
         match self.propose_as_leader(&remove).await {
             Ok((index, Reply::Done { .. })) => {
                 tracing::info!(%id, %index, "the drained node has left the cluster");
@@ -271,11 +283,11 @@ impl ControlCore {
 
     /// Transfers leadership from this drained node to another voter, which completes the removal.
     async fn give_leadership_away(&self, leaving: &NodeId) -> bool {
-        let Some(to) = self.next_leader(Some(leaving)) else {
+        let Some(to) = self.choose_next_leader(Some(leaving)) else {
             return false;
         };
-        let limit = Duration::from_millis(limits::LEADERSHIP_TRANSFER_MS);
-        failpoint::before_removal(NodeRemovalStep::Transfer);
+        let limit = Duration::from_millis(limits::LEADERSHIP_TRANSFER_TIMEOUT_MS);
+        failpoint::crash_or_pause_before_removal(NodeRemovalStep::Transfer);
         match self.raft.transfer_leader(to.as_str(), limit).await {
             Ok(()) => {
                 tracing::info!(%leaving, %to, "leadership has been moved off the drained node");
@@ -289,7 +301,7 @@ impl ControlCore {
     }
 
     /// Chooses the next leader: a voter with a recent heartbeat, preferably not draining, and with the least log lag.
-    pub(super) fn next_leader(&self, leaving: Option<&NodeId>) -> Option<NodeId> {
+    pub(super) fn choose_next_leader(&self, leaving: Option<&NodeId>) -> Option<NodeId> {
         let state = self.state();
         let now = mono_ms();
         // Members are marked dead late, so require a recent heartbeat, allowing for one lost.
@@ -303,7 +315,7 @@ impl ControlCore {
             .filter(|id| clock.silent_ms(now, id).is_some_and(|ms| ms <= lately_ms))
             .min_by_key(|id| {
                 let lag = self.raft.lag(id.as_str()).unwrap_or(u64::MAX);
-                (!state.can_receive(id), lag)
+                (!state.can_receive_partitions(id), lag)
             })
     }
 }

@@ -4,10 +4,10 @@
 //! disk states; it accepts Raft messages only after writing the bootstrap entry, so it never votes without a log.
 //! Peers detect a wiped disk under a known id before its node votes.
 
-use super::{ControlCore, ControlError};
+use super::{ControlCore, FatalControlError};
 use crate::config::BootstrapMode;
 use crate::limits;
-use narad_core::founding::{BootstrapDecision, FounderDisk, decide_bootstrap};
+use narad_core::founding::{BootstrapDecision, FounderRaftState, decide_bootstrap};
 use narad_core::ids::NodeId;
 use narad_raft::{RaftPeer, RaftStatus};
 use serde::{Deserialize, Serialize};
@@ -38,21 +38,21 @@ enum Answer {
 const FOUNDING_INDEX: u64 = 0;
 
 /// Classifies the Raft state on this node's disk, for the bootstrap decision.
-pub(super) fn local_disk_state(status: &RaftStatus) -> FounderDisk {
+pub(super) fn local_raft_disk_state(status: &RaftStatus) -> FounderRaftState {
     if status.snapshot.is_some()
         || status.purged.is_some()
         || status.last_log.is_some_and(|last| last > FOUNDING_INDEX)
     {
         let voters = status.membership.voters.keys();
-        FounderDisk::Runs {
+        FounderRaftState::Runs {
             voters: voters.map(|id| NodeId(id.clone())).collect(),
         }
     } else if status.last_log.is_some() {
-        FounderDisk::Founding
+        FounderRaftState::Founding
     } else if status.term > 0 {
-        FounderDisk::Voted
+        FounderRaftState::Voted
     } else {
-        FounderDisk::Empty
+        FounderRaftState::Empty
     }
 }
 
@@ -61,7 +61,7 @@ impl ControlCore {
     pub(super) async fn bootstrap_cluster(
         self: &Rc<Self>,
         founders: &[(NodeId, String)],
-    ) -> Result<BootstrapOutcome, ControlError> {
+    ) -> Result<BootstrapOutcome, FatalControlError> {
         let mut answers = BTreeMap::new();
         let mut told = 0_u32;
         loop {
@@ -76,7 +76,7 @@ impl ControlCore {
                     return Ok(BootstrapOutcome::Exists);
                 }
                 BootstrapDecision::Voted { at } if founders.len() == 1 => {
-                    return Err(ControlError::LogLost(at.to_string()));
+                    return Err(FatalControlError::LogLost(at.to_string()));
                 }
                 BootstrapDecision::Voted { at } => {
                     if told.is_multiple_of(limits::BOOTSTRAP_LOG_EVERY_ROUNDS) {
@@ -99,7 +99,7 @@ impl ControlCore {
             }
             // The counter limits the log lines above to one every few seconds.
             told += 1;
-            glommio::timer::sleep(Duration::from_millis(limits::RETRY_MAX_MS)).await;
+            glommio::timer::sleep(Duration::from_millis(limits::RETRY_BACKOFF_MAX_MS)).await;
         }
         let members: BTreeMap<String, RaftPeer> = founders
             .iter()
@@ -108,7 +108,7 @@ impl ControlCore {
         self.raft
             .initialize(members)
             .await
-            .map_err(|error| ControlError::Refused(error.to_string()))?;
+            .map_err(|error| FatalControlError::Refused(error.to_string()))?;
         self.open.set(true);
         tracing::info!(founders = founders.len(), "founding the cluster");
         Ok(BootstrapOutcome::Founded)
@@ -117,12 +117,12 @@ impl ControlCore {
     fn judge_founders(
         &self,
         founders: &[(NodeId, String)],
-        answers: &BTreeMap<NodeId, FounderDisk>,
+        answers: &BTreeMap<NodeId, FounderRaftState>,
     ) -> BootstrapDecision {
         let ids: Vec<NodeId> = founders.iter().map(|(id, _)| id.clone()).collect();
         decide_bootstrap(
             self.id(),
-            &local_disk_state(&self.raft.status()),
+            &local_raft_disk_state(&self.raft.status()),
             &ids,
             answers,
         )
@@ -133,9 +133,10 @@ impl ControlCore {
     async fn ask_founders(
         &self,
         founders: &[(NodeId, String)],
-        answers: &mut BTreeMap<NodeId, FounderDisk>,
+        answers: &mut BTreeMap<NodeId, FounderRaftState>,
     ) {
-        answers.retain(|_, disk| matches!(disk, FounderDisk::Empty | FounderDisk::Founding));
+        answers
+            .retain(|_, disk| matches!(disk, FounderRaftState::Empty | FounderRaftState::Founding));
         for (id, addr) in founders {
             if id == self.id() || answers.contains_key(id) {
                 continue;
@@ -151,13 +152,14 @@ impl ControlCore {
     pub(super) async fn detect_lost_quorum(
         &self,
         founders: &[(NodeId, String)],
-    ) -> Option<ControlError> {
+    ) -> Option<FatalControlError> {
         let mut lost = None;
         for _ in 0..limits::BOOTSTRAP_NO_QUORUM_ROUNDS {
             let mut answers = BTreeMap::new();
             self.ask_founders(founders, &mut answers).await;
             self.ended_founders.borrow_mut().retain(|id| {
-                *answers.entry(id.clone()).or_insert(FounderDisk::Empty) == FounderDisk::Empty
+                *answers.entry(id.clone()).or_insert(FounderRaftState::Empty)
+                    == FounderRaftState::Empty
             });
             let BootstrapDecision::Lost { at, empty, voters } =
                 self.judge_founders(founders, &answers)
@@ -165,13 +167,13 @@ impl ControlCore {
                 return None;
             };
             let empty: Vec<&str> = empty.iter().map(NodeId::as_str).collect();
-            lost = Some(ControlError::QuorumLost {
+            lost = Some(FatalControlError::QuorumLost {
                 at: at.to_string(),
                 empty: empty.join(", "),
                 lost: empty.len(),
                 voters,
             });
-            glommio::timer::sleep(Duration::from_millis(limits::RETRY_MAX_MS)).await;
+            glommio::timer::sleep(Duration::from_millis(limits::RETRY_BACKOFF_MAX_MS)).await;
         }
         // Announce this exit, so that other founders still count this disk as empty once the node is gone.
         for (id, addr) in founders.iter().filter(|(id, _)| id != self.id()) {
@@ -182,8 +184,8 @@ impl ControlCore {
         lost
     }
 
-    async fn ask_founder(&self, id: &NodeId, addr: &str) -> Option<FounderDisk> {
-        let answered = match super::peers::call_identity(&self.peers, addr).await {
+    async fn ask_founder(&self, id: &NodeId, addr: &str) -> Option<FounderRaftState> {
+        let answered = match super::peers::fetch_id_and_clock(&self.peers, addr).await {
             Ok((answered, _)) => answered,
             Err(error) => {
                 tracing::debug!(%id, addr, %error, "this founder does not answer yet");
@@ -202,10 +204,10 @@ impl ControlCore {
             }
         };
         match serde_json::from_slice(&answer) {
-            Ok(Answer::Runs { voters }) => Some(FounderDisk::Runs { voters }),
-            Ok(Answer::Voted) => Some(FounderDisk::Voted),
-            Ok(Answer::Founding) => Some(FounderDisk::Founding),
-            Ok(Answer::Empty) => Some(FounderDisk::Empty),
+            Ok(Answer::Runs { voters }) => Some(FounderRaftState::Runs { voters }),
+            Ok(Answer::Voted) => Some(FounderRaftState::Voted),
+            Ok(Answer::Founding) => Some(FounderRaftState::Founding),
+            Ok(Answer::Empty) => Some(FounderRaftState::Empty),
             Err(error) => {
                 tracing::warn!(%id, addr, %error, "this founder's answer cannot be read");
                 None
@@ -220,11 +222,11 @@ impl ControlCore {
         {
             self.ended_founders.borrow_mut().insert(id.clone());
         }
-        let answer = match local_disk_state(&self.raft.status()) {
-            FounderDisk::Runs { voters } => Answer::Runs { voters },
-            FounderDisk::Voted => Answer::Voted,
-            FounderDisk::Founding => Answer::Founding,
-            FounderDisk::Empty => Answer::Empty,
+        let answer = match local_raft_disk_state(&self.raft.status()) {
+            FounderRaftState::Runs { voters } => Answer::Runs { voters },
+            FounderRaftState::Voted => Answer::Voted,
+            FounderRaftState::Founding => Answer::Founding,
+            FounderRaftState::Empty => Answer::Empty,
         };
         serde_json::to_vec(&answer).expect("a short answer is JSON")
     }

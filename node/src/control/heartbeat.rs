@@ -8,11 +8,11 @@
 use super::ControlCore;
 use crate::clock::{mono_ms, wall_ms};
 use crate::limits;
-use crate::messages::{HeartbeatResponse, NodeHeartbeat, ShardSummary, UpkeepRequest};
+use crate::messages::{HeartbeatResponse, NodeHeartbeat, ShardAdminRequest, ShardHeartbeatSummary};
 use futures::future::{Either, select};
 use narad_core::defaults::MEMBERS_MAX;
 use narad_core::ids::{MonoMs, NodeId, RaftIndex};
-use narad_core::moves::MoveLease;
+use narad_core::moves::MoveWriteLease;
 use narad_wire::error::{ErrorCode, WireError};
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -23,15 +23,15 @@ use std::time::Duration;
 use tokio::sync::{Notify, Semaphore};
 
 /// The latest status summary from each shard, from which heartbeats are built.
-type Summaries = Rc<RefCell<Vec<ShardSummary>>>;
-type Lease = Rc<RefCell<MoveLease>>;
+type Summaries = Rc<RefCell<Vec<ShardHeartbeatSummary>>>;
+type Lease = Rc<RefCell<MoveWriteLease>>;
 
 /// Sends heartbeats for as long as the process runs.
-pub(super) fn start(core: Rc<ControlCore>) {
+pub(super) fn spawn_heartbeat_sender(core: Rc<ControlCore>) {
     let lease: Lease = Rc::default();
     follow_applied(core.clone(), lease.clone());
     let summaries: Summaries = Rc::new(RefCell::new(vec![
-        ShardSummary::default();
+        ShardHeartbeatSummary::default();
         core.ctx.shards.len()
     ]));
     let urgent = Rc::new(Notify::new());
@@ -40,7 +40,7 @@ pub(super) fn start(core: Rc<ControlCore>) {
     }
     glommio::spawn_local(async move {
         let every = Duration::from_millis(core.ctx.config.timings.heartbeat_ms);
-        let in_flight = Arc::new(Semaphore::new(limits::HEARTBEATS_IN_FLIGHT));
+        let in_flight = Arc::new(Semaphore::new(limits::HEARTBEATS_IN_FLIGHT_MAX));
         // Heartbeats are useless until this process has registered.
         let mut registered = core.registered.subscribe();
         let mut is_due = true;
@@ -94,12 +94,13 @@ fn follow_shard(core: Rc<ControlCore>, shard: usize, summaries: Summaries, urgen
         let mut is_urgent = false;
         loop {
             let seen = (core.state().applied, core.leader());
-            let asked = core.ctx.shards[shard].ask(|answer| UpkeepRequest::Summary { answer });
+            let asked = core.ctx.shards[shard]
+                .send_and_await_reply(|answer| ShardAdminRequest::Summary { answer });
             let Ok(summary) = asked.await else { return };
             let beats = summary
                 .partition_bytes
                 .len()
-                .div_ceil(limits::SUMMARY_PARTITIONS)
+                .div_ceil(limits::PARTITIONS_SUMMED_PER_HEARTBEAT)
                 .max(1);
             summaries.borrow_mut()[shard] = summary;
             publish(&core, &summaries.borrow());
@@ -136,14 +137,14 @@ async fn pause(
     false
 }
 
-fn publish(core: &ControlCore, summaries: &[ShardSummary]) {
+fn publish(core: &ControlCore, summaries: &[ShardHeartbeatSummary]) {
     let metrics = &core.ctx.metrics;
     let gauge = |n: u64| i64::try_from(n).unwrap_or(i64::MAX);
     metrics
         .undispatched_records
         .set(gauge(summaries.iter().map(|s| s.undispatched).sum()));
     metrics.failed_partitions.set(failed(summaries).into());
-    metrics.children.publish(
+    metrics.children.update_lag_gauges(
         &core.state(),
         core.ctx.config.metrics_topics > 0,
         summaries.iter().flat_map(|s| &s.lags),
@@ -153,12 +154,12 @@ fn publish(core: &ControlCore, summaries: &[ShardSummary]) {
         .set(summaries.iter().map(|s| i64::from(s.held_copies)).sum());
 }
 
-fn failed(summaries: &[ShardSummary]) -> u32 {
+fn failed(summaries: &[ShardHeartbeatSummary]) -> u32 {
     let count: usize = summaries.iter().map(|s| s.failures.len()).sum();
     u32::try_from(count).unwrap_or(u32::MAX)
 }
 
-fn collect(core: &ControlCore, summaries: &[ShardSummary]) -> NodeHeartbeat {
+fn collect(core: &ControlCore, summaries: &[ShardHeartbeatSummary]) -> NodeHeartbeat {
     let (disk_free_bytes, disk_used_bytes) = disk(core);
     let mut partition_bytes: Vec<_> = summaries
         .iter()
@@ -191,7 +192,7 @@ fn collect(core: &ControlCore, summaries: &[ShardSummary]) -> NodeHeartbeat {
         disk_used_bytes,
         partition_bytes,
         failed_partitions: failed(summaries),
-        cluster: core.ctx.cluster(),
+        cluster: core.ctx.known_cluster_id(),
         waiting_for: waiting_for.into_iter().take(MEMBERS_MAX).collect(),
     }
 }
@@ -224,7 +225,7 @@ async fn beat_once(core: &Rc<ControlCore>, lease: &Lease, summaries: &Summaries)
         Ok(answer) => {
             core.leader_contact
                 .set(core.leader_contact.get().heard(sent));
-            super::clock_watch::check_skew(core, sent_wall, answer.time);
+            super::clock_watch::check_skew_against_leader(core, sent_wall, answer.time);
             take_answer(core, lease, sent, answer);
         }
         Err(reason) => {
@@ -314,7 +315,7 @@ async fn send(core: &Rc<ControlCore>, beat: NodeHeartbeat) -> Result<HeartbeatRe
                 .await
                 .map_err(|error| error.to_string());
         }
-        match core.call_heartbeat(&leader, &addr, &beat).await {
+        match core.send_heartbeat_to_leader(&leader, &addr, &beat).await {
             Ok(answer) => return Ok(answer),
             // This node was probably removed; registering again will confirm that.
             Err(WireError::Fault(fault)) if fault.code == ErrorCode::NotMember => {
@@ -322,7 +323,7 @@ async fn send(core: &Rc<ControlCore>, beat: NodeHeartbeat) -> Result<HeartbeatRe
                 return Err(fault.to_string());
             }
             Err(WireError::Fault(fault)) if !fault.node.is_empty() && fault.node != addr => {
-                let Some(told) = core.member_at(&fault.node) else {
+                let Some(told) = core.member_at_address(&fault.node) else {
                     return Err(fault.to_string());
                 };
                 (leader, addr) = told;

@@ -5,16 +5,16 @@
 
 use super::ControlCore;
 use crate::clock::mono_ms;
-use crate::config::Timings;
+use crate::config::ClusterTimings;
 use crate::limits;
 use crate::messages::{HeartbeatResponse, NodeHeartbeat, ProposeError};
 use narad_core::ids::{MonoMs, NodeId, NodeIncarnation, PartitionKey, RaftIndex};
 use narad_core::liveness::{
-    HeartbeatId, Liveness, LivenessEffect, LivenessInput, PromotionRefusal, ProposalResult,
-    QuorumRoundId,
+    FailureDetectorMachine, ForcedPromotionRefusal, HeartbeatId, LeadershipCheckId, LivenessEffect,
+    LivenessInput, ProposalResult,
 };
 use narad_core::meta::{Command, MetaState};
-use narad_core::planner::{DrainReport, Plan, ReportedDiskUsage};
+use narad_core::planner::{RebalancePlan, RemainingDataReport, ReportedDiskUsage};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::rc::Rc;
 use std::sync::Arc;
@@ -27,7 +27,7 @@ pub(super) struct NodeReport {
     /// The metadata index at which the node computed this report.
     pub(super) applied: RaftIndex,
     /// The records and old copies that would block the node's removal.
-    pub(super) drain: DrainReport,
+    pub(super) drain: RemainingDataReport,
     pub(super) disk_free_bytes: u64,
     pub(super) disk_used_bytes: u64,
     pub(super) failed_partitions: u32,
@@ -42,7 +42,7 @@ pub(super) struct HeartbeatReports {
     /// For each leaving node, the metadata index at which this leader first saw it leaving.
     leaving: BTreeMap<NodeId, RaftIndex>,
     /// The controller's latest plan, and the metadata index that it was computed from.
-    found: Option<(RaftIndex, Rc<Plan>)>,
+    found: Option<(RaftIndex, Rc<RebalancePlan>)>,
 }
 
 impl HeartbeatReports {
@@ -61,13 +61,13 @@ impl HeartbeatReports {
     }
 
     /// Caches the rebalance plan that was computed at the metadata index `applied`.
-    pub(super) fn cache_plan(&mut self, applied: RaftIndex, plan: &Rc<Plan>) {
+    pub(super) fn cache_rebalance_plan(&mut self, applied: RaftIndex, plan: &Rc<RebalancePlan>) {
         self.found = Some((applied, plan.clone()));
     }
 
     /// The cached plan, if it is for the same metadata and no node or partition has had its first report since. Its
     /// disk figures may be stale, but so are the controller's until the next tick.
-    pub(super) fn cached_plan(&self, applied: RaftIndex) -> Option<Rc<Plan>> {
+    pub(super) fn cached_rebalance_plan(&self, applied: RaftIndex) -> Option<Rc<RebalancePlan>> {
         let (over, plan) = self.found.as_ref()?;
         (*over == applied).then(|| plan.clone())
     }
@@ -75,7 +75,7 @@ impl HeartbeatReports {
     /// As [`HeartbeatReports::reports`], for deciding whether a drained node may be removed. A leaving node's report counts only if
     /// the node knew that it was leaving, because until then it accepted records. A node outside the Raft group gets
     /// no new metadata; the report that got it removed stays valid unless its drain was cancelled since.
-    pub(super) fn report_for_removal(
+    pub(super) fn report_for_removal_check(
         &mut self,
         id: &NodeId,
         state: &MetaState,
@@ -100,9 +100,9 @@ impl HeartbeatReports {
     }
 
     /// A snapshot of partition sizes and free disk space, for the planner.
-    pub(super) fn disk_snapshot(&self) -> DiskSnapshot {
+    pub(super) fn disk_usage_snapshot(&self) -> DiskUsageSnapshot {
         let told = self.reports.iter();
-        DiskSnapshot {
+        DiskUsageSnapshot {
             sizes: self.sizes.clone(),
             free: told
                 .map(|(id, told)| (id.clone(), told.disk_free_bytes))
@@ -112,13 +112,13 @@ impl HeartbeatReports {
     }
 
     /// Records a newly created log as empty until its owner reports a size.
-    pub(super) fn record_new_log(&mut self, key: PartitionKey) {
+    pub(super) fn record_new_empty_partition(&mut self, key: PartitionKey) {
         Arc::make_mut(&mut self.sizes).entry(key).or_insert(0);
         self.found = None;
     }
 
     /// Records that a target cancelled a partition's move for lack of disk space.
-    pub(super) fn record_target_full(&mut self, key: PartitionKey, target: NodeId) {
+    pub(super) fn record_move_target_full(&mut self, key: PartitionKey, target: NodeId) {
         self.no_room.note(mono_ms(), key, target);
         self.found = None;
     }
@@ -133,7 +133,7 @@ impl HeartbeatReports {
         self.reports.retain(|id, _| state.members.contains_key(id));
         self.leaving.retain(|id, _| state.members.contains_key(id));
         Arc::make_mut(&mut self.sizes).retain(|key, _| state.topics.contains_key(&key.topic));
-        let drain = DrainReport {
+        let drain = RemainingDataReport {
             undispatched: beat.undispatched,
             waiting_for: beat.waiting_for.iter().cloned().collect(),
             held_copies: u64::from(beat.held_copies),
@@ -184,14 +184,14 @@ struct News {
 }
 
 /// Partition sizes and free disk space, as reported to the leader.
-pub(super) struct DiskSnapshot {
+pub(super) struct DiskUsageSnapshot {
     sizes: Arc<BTreeMap<PartitionKey, u64>>,
     free: BTreeMap<NodeId, u64>,
     full: BTreeSet<(PartitionKey, NodeId)>,
 }
 
-impl DiskSnapshot {
-    pub(super) fn disks(&self) -> ReportedDiskUsage<'_> {
+impl DiskUsageSnapshot {
+    pub(super) fn as_reported_usage(&self) -> ReportedDiskUsage<'_> {
         ReportedDiskUsage {
             sizes: &self.sizes,
             free: &self.free,
@@ -208,14 +208,14 @@ impl NoRoom {
     fn note(&mut self, now: MonoMs, key: PartitionKey, target: NodeId) {
         self.0
             .retain(|(_, other, at)| (other, at) != (&key, &target));
-        if self.0.len() >= limits::FULL_TARGETS_MAX {
+        if self.0.len() >= limits::DISK_FULL_TARGETS_REMEMBERED {
             self.0.pop_front();
         }
         self.0.push_back((now, key, target));
     }
 
     fn now(&self, now: MonoMs) -> BTreeSet<(PartitionKey, NodeId)> {
-        let since = now.0.saturating_sub(limits::FULL_TARGET_BACKOFF_MS);
+        let since = now.0.saturating_sub(limits::DISK_FULL_TARGET_BACKOFF_MS);
         let recent = self.0.iter().filter(|(at, ..)| at.0 >= since);
         recent
             .map(|(_, key, target)| (*key, target.clone()))
@@ -225,15 +225,15 @@ impl NoRoom {
 
 /// The leader's liveness state machine, and the heartbeats that await its response.
 pub(super) struct FailureDetector {
-    machine: Liveness,
+    machine: FailureDetectorMachine,
     waiting: BTreeMap<HeartbeatId, oneshot::Sender<Result<HeartbeatResponse, ProposeError>>>,
     next_beat: u64,
 }
 
 impl FailureDetector {
-    pub(super) fn new(timings: &Timings) -> Self {
+    pub(super) fn new(timings: &ClusterTimings) -> Self {
         Self {
-            machine: Liveness::new(narad_core::liveness::Timings {
+            machine: FailureDetectorMachine::new(narad_core::liveness::LivenessTimeouts {
                 heartbeat_ms: timings.heartbeat_ms,
                 lease_ms: timings.move_lease_ms,
                 drift_ms: timings.clock_drift_ms,
@@ -247,7 +247,7 @@ impl FailureDetector {
 
     /// For how long this leader has not heard a member, in ms.
     pub(super) fn silent_ms(&self, now: MonoMs, node: &NodeId) -> Option<u64> {
-        self.machine.silent_ms(now, node)
+        self.machine.since_last_heartbeat_ms(now, node)
     }
 }
 
@@ -265,7 +265,7 @@ impl ControlCore {
             clock.waiting.insert(id, answer);
             id
         };
-        self.step_liveness(LivenessInput::Beat {
+        self.step_failure_detector(LivenessInput::Beat {
             beat: id,
             node: &beat.node,
             incarnation: beat.incarnation,
@@ -287,7 +287,7 @@ impl ControlCore {
     }
 
     /// Feeds an input to the liveness state machine and performs its effects.
-    pub(super) fn step_liveness(self: &Rc<Self>, input: LivenessInput<'_>) {
+    pub(super) fn step_failure_detector(self: &Rc<Self>, input: LivenessInput<'_>) {
         let effects = self.clock.borrow_mut().machine.step(mono_ms(), input);
         for effect in effects {
             match effect {
@@ -340,7 +340,7 @@ impl ControlCore {
     }
 
     /// Asks a quorum to confirm this node's leadership, and feeds the result to the liveness state machine.
-    async fn run_round(self: &Rc<Self>, round: QuorumRoundId) {
+    async fn run_round(self: &Rc<Self>, round: LeadershipCheckId) {
         let term = self.raft.term();
         let confirmed = self.raft.read_barrier().await;
         // If this node led in the same term before and after the round, the round belongs to that term.
@@ -349,7 +349,7 @@ impl ControlCore {
                 // Raft's internal entries change no metadata, so the last applied command's index covers everything
                 // that the quorum has confirmed.
                 let state = self.state();
-                self.step_liveness(LivenessInput::Applied(&state));
+                self.step_failure_detector(LivenessInput::Applied(&state));
                 Some(state.applied)
             }
             Ok(_) => None,
@@ -358,7 +358,7 @@ impl ControlCore {
                 None
             }
         };
-        self.step_liveness(LivenessInput::Round { round, commit });
+        self.step_failure_detector(LivenessInput::Round { round, commit });
     }
 
     /// Proposes a command that marks a member dead, or alive again.
@@ -367,7 +367,7 @@ impl ControlCore {
             Ok((index, reply)) => {
                 tracing::info!(?command, %index, ?reply, "a member's life");
                 let state = self.state();
-                self.step_liveness(LivenessInput::Applied(&state));
+                self.step_failure_detector(LivenessInput::Applied(&state));
                 ProposalResult::Logged(index)
             }
             Err(error) => {
@@ -380,7 +380,7 @@ impl ControlCore {
                 }
             }
         };
-        self.step_liveness(LivenessInput::Proposed { node, end });
+        self.step_failure_detector(LivenessInput::Proposed { node, end });
     }
 
     /// Whether this leader may propose a command. For a forced promotion, it must itself have seen the owner silent
@@ -389,21 +389,21 @@ impl ControlCore {
         let Command::ForcePromote { owner, deaths, .. } = command else {
             return Ok(());
         };
-        self.step_liveness(LivenessInput::Applied(&self.state()));
+        self.step_failure_detector(LivenessInput::Applied(&self.state()));
         let held = self
             .clock
             .borrow()
             .machine
-            .may_promote(mono_ms(), owner, *deaths);
+            .check_forced_promotion(mono_ms(), owner, *deaths);
         match held {
             Ok(()) => Ok(()),
             // The metadata state machine refuses this forced ownership change itself, with a reason that the move's
             // target acts on.
-            Err(PromotionRefusal::NotDead) => Ok(()),
-            Err(PromotionRefusal::NotLeading) => Err(ProposeError::NotLeader {
+            Err(ForcedPromotionRefusal::NotDead) => Ok(()),
+            Err(ForcedPromotionRefusal::NotLeading) => Err(ProposeError::NotLeader {
                 leader: self.leader(),
             }),
-            Err(hold @ PromotionRefusal::Wait { .. }) => Err(ProposeError::Unavailable {
+            Err(hold @ ForcedPromotionRefusal::Wait { .. }) => Err(ProposeError::Unavailable {
                 reason: hold.to_string(),
             }),
         }
@@ -450,31 +450,34 @@ mod tests {
             cluster: None,
             waiting_for: Vec::new(),
         };
-        let plan = Rc::new(Plan::default());
+        let plan = Rc::new(RebalancePlan::default());
         let mut beats = HeartbeatReports::default();
         let news: [fn(&mut HeartbeatReports); 3] = [
             HeartbeatReports::clear,
-            |beats| beats.record_new_log(key(1)),
-            |beats| beats.record_target_full(key(1), NodeId("n1".into())),
+            |beats| beats.record_new_empty_partition(key(1)),
+            |beats| beats.record_move_target_full(key(1), NodeId("n1".into())),
         ];
         for news in news {
-            beats.cache_plan(RaftIndex(7), &plan);
-            assert!(beats.cached_plan(RaftIndex(7)).is_some());
+            beats.cache_rebalance_plan(RaftIndex(7), &plan);
+            assert!(beats.cached_rebalance_plan(RaftIndex(7)).is_some());
             assert!(
-                beats.cached_plan(RaftIndex(8)).is_none(),
+                beats.cached_rebalance_plan(RaftIndex(8)).is_none(),
                 "of newer metadata"
             );
             news(&mut beats);
-            assert!(beats.cached_plan(RaftIndex(7)).is_none());
+            assert!(beats.cached_rebalance_plan(RaftIndex(7)).is_none());
         }
-        beats.cache_plan(RaftIndex(7), &plan);
+        beats.cache_rebalance_plan(RaftIndex(7), &plan);
         beats.note(&beat(1 << 30), &state);
         let heard = "its room was not known";
-        assert!(beats.cached_plan(RaftIndex(7)).is_none(), "{heard}");
-        beats.cache_plan(RaftIndex(7), &plan);
+        assert!(
+            beats.cached_rebalance_plan(RaftIndex(7)).is_none(),
+            "{heard}"
+        );
+        beats.cache_rebalance_plan(RaftIndex(7), &plan);
         beats.note(&beat(1 << 29), &state);
         assert!(
-            beats.cached_plan(RaftIndex(7)).is_some(),
+            beats.cached_rebalance_plan(RaftIndex(7)).is_some(),
             "a pass at the latest"
         );
     }
@@ -485,7 +488,7 @@ mod tests {
         let mut full = NoRoom::default();
         full.note(MonoMs(1_000), key(1), n1.clone());
         full.note(MonoMs(1_000), key(2), n1.clone());
-        let end = MonoMs(1_000 + limits::FULL_TARGET_BACKOFF_MS);
+        let end = MonoMs(1_000 + limits::DISK_FULL_TARGET_BACKOFF_MS);
         assert_eq!(full.now(end).len(), 2);
         // Again: from then on.
         full.note(MonoMs(1_001), key(2), n1.clone());
@@ -495,7 +498,7 @@ mod tests {
             full.note(later, key(partition), n1.clone());
         }
         let now = full.now(later);
-        assert_eq!(now.len(), limits::FULL_TARGETS_MAX);
+        assert_eq!(now.len(), limits::DISK_FULL_TARGETS_REMEMBERED);
         assert!(now.contains(&(key(2_999), n1)), "the newest stay");
     }
 }

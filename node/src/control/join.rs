@@ -8,7 +8,7 @@ use super::registration::refused;
 use crate::messages::{JoinRequest, ProposeError};
 use narad_core::ids::RaftIndex;
 use narad_core::meta::{Command, MetaState, ProvenanceMismatch, Refusal, Reply};
-use narad_core::plural::counted;
+use narad_core::plural::count_with_noun;
 use narad_raft::{MembershipError, RaftPeer};
 use narad_wire::error::{ErrorCode, WireFault};
 use std::rc::Rc;
@@ -18,7 +18,7 @@ const DIVERGED_HINT: &str = "give it up with narad cluster forget if it is liste
     salvage, and only then empty the disk and join under a new id";
 
 /// Converts a failed proposal into the error response for a peer.
-pub(super) fn proposal_fault(error: ProposeError) -> WireFault {
+pub(super) fn proposal_error_to_fault(error: ProposeError) -> WireFault {
     match error {
         ProposeError::NotLeader { leader } => {
             WireFault::new(ErrorCode::NotLeader, "this node does not lead")
@@ -35,11 +35,11 @@ pub(super) fn proposal_fault(error: ProposeError) -> WireFault {
 fn refusal(state: &MetaState, request: &JoinRequest, refusal: &Refusal) -> WireFault {
     let (code, detail) = match refusal {
         Refusal::MemberRemoved if state.forgotten.contains(&request.node) => {
-            (ErrorCode::NotMember, refused::FORGOTTEN)
+            (ErrorCode::NotMember, refused::REASON_NODE_FORGOTTEN)
         }
-        Refusal::MemberRemoved => (ErrorCode::NotMember, refused::REMOVED),
-        Refusal::OtherDisk => (ErrorCode::Refused, refused::OTHER_DISK),
-        Refusal::OldIncarnation => (ErrorCode::Refused, refused::REPLACED),
+        Refusal::MemberRemoved => (ErrorCode::NotMember, refused::REASON_NODE_REMOVED),
+        Refusal::OtherDisk => (ErrorCode::Refused, refused::REASON_DISK_ID_MISMATCH),
+        Refusal::OldIncarnation => (ErrorCode::Refused, refused::REASON_PROCESS_REPLACED),
         Refusal::BadName { .. } | Refusal::BadSettings { .. } => (ErrorCode::Invalid, ""),
         _ => (ErrorCode::Refused, ""),
     };
@@ -70,7 +70,7 @@ impl ControlCore {
         self.raft
             .read_barrier()
             .await
-            .map_err(|error| proposal_fault(self.map_barrier_error(error)))?;
+            .map_err(|error| proposal_error_to_fault(self.map_barrier_error(error)))?;
         self.refuse_stranger(&request)?;
         self.refuse_strange_founder(&request)?;
         self.refuse_replaced_original(&request).await?;
@@ -78,7 +78,7 @@ impl ControlCore {
         let (index, reply) = self
             .propose_as_leader(&register(&request))
             .await
-            .map_err(proposal_fault)?;
+            .map_err(proposal_error_to_fault)?;
         match reply {
             Reply::Done { .. } => {}
             Reply::Refused { refusal: why } => return Err(refusal(&self.state(), &request, &why)),
@@ -101,20 +101,20 @@ impl ControlCore {
         let founded = self.raft.membership().contains(request.node.as_str());
         let state = self.state();
         let checked =
-            state.check_provenance(&request.node, request.disk, founded, &request.heritage);
+            state.check_node_may_rejoin(&request.node, request.disk, founded, &request.heritage);
         let Err(stranger) = checked else {
             return Ok(());
         };
         let (detail, hint) = match stranger {
             ProvenanceMismatch::OtherCluster { .. } | ProvenanceMismatch::NeverMember => (
-                refused::OTHER_CLUSTER,
+                refused::REASON_WRONG_CLUSTER,
                 "correct the addresses that it joins by, so that it finds its own cluster; to make it a member of \
                  this one, start it under a new id with an empty data directory",
             ),
             ProvenanceMismatch::OtherDisk => {
                 return Err(refusal(&state, request, &Refusal::OtherDisk));
             }
-            ProvenanceMismatch::Diverged => (refused::DIVERGED, DIVERGED_HINT),
+            ProvenanceMismatch::Diverged => (refused::REASON_METADATA_DIVERGED, DIVERGED_HINT),
         };
         let text = format!("{} is refused: {stranger}", request.node);
         tracing::warn!(addr = request.addr, "{text}");
@@ -157,14 +157,14 @@ impl ControlCore {
             && request.incarnation != known.incarnation
             && !known.past.contains(&request.incarnation)
             && request.heritage.applied.index < known.registered;
-        if !is_behind || !self.registered_process_answers(&request.node).await {
+        if !is_behind || !self.is_registered_process_reachable(&request.node).await {
             return Ok(());
         }
         let why = format!(
             "{} runs at {}, on a copy that has replaced this directory",
             request.node, known.addr
         );
-        Err(WireFault::new(ErrorCode::Refused, why).detail(refused::OTHER_DISK))
+        Err(WireFault::new(ErrorCode::Refused, why).detail(refused::REASON_DISK_ID_MISMATCH))
     }
 
     /// A known node that returns with an empty disk has lost its Raft votes and log. It must be removed from Raft
@@ -188,11 +188,11 @@ impl ControlCore {
                     ErrorCode::Refused,
                     format!(
                         "{id} is a voter whose disk is another one now, and only {} would be left",
-                        counted(membership.voters.len() - 1, "voter", "voters")
+                        count_with_noun(membership.voters.len() - 1, "voter", "voters")
                     ),
                 )
                 .hint("join with a new id, then decommission the old one")
-                .detail(refused::OTHER_DISK));
+                .detail(refused::REASON_DISK_ID_MISMATCH));
             }
             self.raft.remove_voter(id).await
         } else {

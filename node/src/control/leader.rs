@@ -3,8 +3,8 @@
 //! Invariants: a leader's liveness timers restart with its term; when leadership is lost, all leader-only tasks stop
 //! and their state is discarded.
 
-use super::{ControlCore, ControlError, controller};
-use crate::metrics::{Direction, DirectionLabel};
+use super::{ControlCore, FatalControlError, controller};
+use crate::metrics::{DirectionLabel, MoveDirection};
 use narad_core::ids::RaftTerm;
 use narad_core::liveness::LivenessInput;
 use narad_core::meta::{MemberStatus, MetaState, NodePartitions};
@@ -15,7 +15,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 /// Spawns the tasks that react to changes of Raft's status.
-pub(super) fn start(core: Rc<ControlCore>, bulk: Arc<BulkServer>) {
+pub(super) fn spawn_leadership_watchers(core: Rc<ControlCore>, bulk: Arc<BulkServer>) {
     follow_metadata(core.clone());
     tick(core.clone(), bulk);
     glommio::spawn_local(async move {
@@ -24,8 +24,14 @@ pub(super) fn start(core: Rc<ControlCore>, bulk: Arc<BulkServer>) {
         loop {
             let status = watch.status();
             if let Some(reason) = status.fatal.clone() {
-                let newer = core.machine.borrow().parse_error().map(str::to_owned);
-                core.fail(newer.map_or(ControlError::Stopped(reason), ControlError::Newer));
+                let newer = core
+                    .machine
+                    .borrow()
+                    .unparsable_entry_error()
+                    .map(str::to_owned);
+                core.fail(
+                    newer.map_or(FatalControlError::Stopped(reason), FatalControlError::Newer),
+                );
                 return;
             }
             let leads = (status.role == RaftRole::Leader).then_some(status.term);
@@ -36,12 +42,12 @@ pub(super) fn start(core: Rc<ControlCore>, bulk: Arc<BulkServer>) {
                     None => {
                         tracing::info!(term = status.term, "this node follows");
                         core.beats.borrow_mut().clear();
-                        core.step_liveness(LivenessInput::Following);
+                        core.step_failure_detector(LivenessInput::Following);
                     }
                 }
             }
             show(&core, &status);
-            if leads.is_some() && core.may_change_voters() {
+            if leads.is_some() && core.is_voter_change_due() {
                 core.replan.notify_one();
             }
             if !watch.changed().await {
@@ -55,12 +61,12 @@ pub(super) fn start(core: Rc<ControlCore>, bulk: Arc<BulkServer>) {
 fn begin(core: &Rc<ControlCore>, term: u64) {
     tracing::info!(term, "this node leads");
     core.beats.borrow_mut().clear();
-    core.step_liveness(LivenessInput::Applied(&core.state()));
-    core.step_liveness(LivenessInput::Leading {
+    core.step_failure_detector(LivenessInput::Applied(&core.state()));
+    core.step_failure_detector(LivenessInput::Leading {
         term: RaftTerm(term),
     });
     let core = core.clone();
-    glommio::spawn_local(async move { controller::run(&core, term).await }).detach();
+    glommio::spawn_local(async move { controller::run_reconcile_loop(&core, term).await }).detach();
 }
 
 /// Periodically ticks the liveness state machine and updates the metric of bytes sent for moves.
@@ -69,7 +75,7 @@ fn tick(core: Rc<ControlCore>, bulk: Arc<BulkServer>) {
     glommio::spawn_local(async move {
         let mut stop = core.ctx.stop.clone();
         let label = DirectionLabel {
-            direction: Direction::Out,
+            direction: MoveDirection::Out,
         };
         let copied = core.ctx.metrics.copied_bytes.get_or_create_owned(&label);
         let mut counted = 0;
@@ -79,7 +85,7 @@ fn tick(core: Rc<ControlCore>, bulk: Arc<BulkServer>) {
             copied.inc_by(sent - counted);
             counted = sent;
             if core.leads() {
-                core.step_liveness(LivenessInput::Tick);
+                core.step_failure_detector(LivenessInput::Tick);
                 // Refresh the leader gauge here, since losing the other voters triggers no status change.
                 show(&core, &core.raft.status());
             }
@@ -106,7 +112,7 @@ fn follow_metadata(core: Rc<ControlCore>) {
         let mut share = NodePartitions::default();
         loop {
             let state = meta.borrow_and_update().clone();
-            core.step_liveness(LivenessInput::Applied(&state));
+            core.step_failure_detector(LivenessInput::Applied(&state));
             share.update_from_metadata(core.id(), &state);
             count(&core, &state, &share);
             if let Some(cluster) = state.cluster {
@@ -135,8 +141,8 @@ fn count(core: &ControlCore, state: &MetaState, share: &NodePartitions) {
     metrics.members_dead.set(gauge(state.members.len() - alive));
     metrics.owned_partitions.set(gauge(share.owned));
     for (direction, moves) in [
-        (Direction::In, share.inbound.len()),
-        (Direction::Out, share.outbound.len()),
+        (MoveDirection::In, share.inbound.len()),
+        (MoveDirection::Out, share.outbound.len()),
     ] {
         metrics
             .moves_running
@@ -147,9 +153,9 @@ fn count(core: &ControlCore, state: &MetaState, share: &NodePartitions) {
     if removed && !state.members.contains_key(core.id()) {
         let id = core.id().to_string();
         core.fail(if state.forgotten.contains(core.id()) {
-            ControlError::Forgotten(id)
+            FatalControlError::Forgotten(id)
         } else {
-            ControlError::Removed(id)
+            FatalControlError::Removed(id)
         });
     }
 }

@@ -4,21 +4,21 @@
 //! release is never skipped: the node stops before it.
 
 use narad_core::ids::{RaftIndex, RaftTerm};
-use narad_core::meta::{Command, LogPoint, MetaState, ProvenanceMismatch, Reply};
+use narad_core::meta::{Command, MetaState, ProvenanceMismatch, RaftLogPosition, Reply};
 use narad_raft::rescue::Contents;
 use narad_raft::{Machine, MembershipView, Unfit};
 use std::sync::Arc;
 use tokio::sync::watch;
 
 /// The Raft state machine that holds the cluster's metadata.
-pub struct MetaMachine {
+pub struct MetadataStateMachine {
     state: MetaState,
     published: watch::Sender<Arc<MetaState>>,
     changed: bool,
     unreadable: Option<String>,
 }
 
-impl MetaMachine {
+impl MetadataStateMachine {
     /// Creates an empty state machine that publishes to `published`.
     #[must_use]
     pub fn new(published: watch::Sender<Arc<MetaState>>) -> Self {
@@ -31,16 +31,16 @@ impl MetaMachine {
     }
 }
 
-impl MetaMachine {
+impl MetadataStateMachine {
     /// The parse error of the log entry at which Raft stopped, if a newer release wrote one.
-    pub(super) fn parse_error(&self) -> Option<&str> {
+    pub(super) fn unparsable_entry_error(&self) -> Option<&str> {
         self.unreadable.as_deref()
     }
 }
 
 /// Serializes a command for a Raft proposal.
 #[must_use]
-pub(crate) fn encode(command: &Command) -> Vec<u8> {
+pub(crate) fn encode_raft_command(command: &Command) -> Vec<u8> {
     serde_json::to_vec(command).expect("a command is JSON")
 }
 
@@ -48,7 +48,7 @@ pub(crate) fn encode(command: &Command) -> Vec<u8> {
 ///
 /// # Errors
 /// For the operator: what was written by a newer release is not understood.
-pub(crate) fn replay(contents: &Contents) -> Result<MetaState, String> {
+pub(crate) fn rebuild_metadata_from_log(contents: &Contents) -> Result<MetaState, String> {
     let mut state = match &contents.snapshot {
         Some(snapshot) => serde_json::from_slice(snapshot).map_err(|error| newer(&error))?,
         None => MetaState::default(),
@@ -63,11 +63,11 @@ pub(crate) fn replay(contents: &Contents) -> Result<MetaState, String> {
 }
 
 /// Parses the state machine's reply to a proposal.
-pub(super) fn decode(answer: &[u8]) -> Result<Reply, String> {
+pub(super) fn decode_proposal_reply(answer: &[u8]) -> Result<Reply, String> {
     serde_json::from_slice(answer).map_err(|error| error.to_string())
 }
 
-impl Machine for MetaMachine {
+impl Machine for MetadataStateMachine {
     fn apply(&mut self, index: u64, _term: u64, proposal: &[u8]) -> Result<Vec<u8>, String> {
         // Proposers encode typed commands, so what does not parse is of a newer release. Other nodes may understand
         // it, so skipping it would make the replicas diverge.
@@ -97,7 +97,7 @@ impl Machine for MetaMachine {
     fn applied(&mut self, _index: u64) {
         if std::mem::take(&mut self.changed) {
             let state = Arc::new(self.state.clone());
-            crate::names::set_metadata(state.clone());
+            crate::names::set_topic_name_source(state.clone());
             self.published.send_replace(state);
         }
     }
@@ -124,7 +124,7 @@ impl Machine for MetaMachine {
             };
             return Err(Unfit::Diverged(stranger.to_string()));
         }
-        let applied = LogPoint {
+        let applied = RaftLogPosition {
             term: RaftTerm(term),
             index: RaftIndex(index),
         };
@@ -148,16 +148,17 @@ mod tests {
     #[test]
     fn the_latest_replacement_is_found_in_the_snapshot_and_behind_it() {
         let recovered = |id, index| Command::Recovered {
-            recovery: narad_core::meta::Recovery {
+            recovery: narad_core::meta::QuorumRecovery {
                 id: RecoveryId(id),
-                kept: LogPoint {
+                kept: RaftLogPosition {
                     term: RaftTerm(1),
                     index: RaftIndex(index),
                 },
             },
         };
-        let latest_recovery =
-            |contents: &Contents| replay(contents).map(|state| state.latest_quorum_recovery());
+        let latest_recovery = |contents: &Contents| {
+            rebuild_metadata_from_log(contents).map(|state| state.latest_quorum_recovery())
+        };
         let mut contents = Contents::default();
         assert_eq!(latest_recovery(&contents), Ok(None));
         let mut state = MetaState::default();
@@ -166,18 +167,22 @@ mod tests {
         }
         contents.snapshot = Some(serde_json::to_vec(&state).unwrap());
         // One that the snapshot knows as well, as logs keep some of what is in it.
-        contents.proposals.push((5, encode(&recovered(7, 4))));
+        contents
+            .proposals
+            .push((5, encode_raft_command(&recovered(7, 4))));
         assert_eq!(latest_recovery(&contents), Ok(Some(RecoveryId(8))));
-        contents.proposals.push((21, encode(&recovered(9, 20))));
+        contents
+            .proposals
+            .push((21, encode_raft_command(&recovered(9, 20))));
         assert_eq!(latest_recovery(&contents), Ok(Some(RecoveryId(9))));
         contents.proposals.push((22, b"{\"Unheard\":1}".to_vec()));
         assert!(latest_recovery(&contents).is_err());
     }
     use narad_core::ids::{NodeId, NodeIncarnation, RecoveryId};
-    use narad_core::meta::Recovery;
+    use narad_core::meta::QuorumRecovery;
 
     fn register(id: &str) -> Vec<u8> {
-        encode(&Command::Register {
+        encode_raft_command(&Command::Register {
             id: NodeId(id.into()),
             addr: "127.0.0.1:1".into(),
             bulk_addr: "127.0.0.1:2".into(),
@@ -192,10 +197,10 @@ mod tests {
     #[test]
     fn a_batch_is_published_once_and_a_snapshot_gives_the_same_state() {
         let (sender, mut receiver) = watch::channel(Arc::new(MetaState::default()));
-        let mut machine = MetaMachine::new(sender);
+        let mut machine = MetadataStateMachine::new(sender);
         let reply = machine.apply(4, 1, &register("a")).unwrap();
         assert_eq!(
-            decode(&reply),
+            decode_proposal_reply(&reply),
             Ok(Reply::Done {
                 index: RaftIndex(4)
             })
@@ -208,7 +213,7 @@ mod tests {
         assert!(!receiver.has_changed().unwrap(), "nothing of ours changed");
 
         let (other, _keep) = watch::channel(Arc::new(MetaState::default()));
-        let mut restored = MetaMachine::new(other);
+        let mut restored = MetadataStateMachine::new(other);
         restored.restore(&machine.snapshot()).unwrap();
         assert_eq!(restored.state, machine.state);
     }
@@ -216,7 +221,7 @@ mod tests {
     #[test]
     fn what_a_newer_release_wrote_stops_the_node_and_changes_nothing() {
         let (sender, _receiver) = watch::channel(Arc::new(MetaState::default()));
-        let mut machine = MetaMachine::new(sender);
+        let mut machine = MetadataStateMachine::new(sender);
         machine.apply(2, 1, &register("a")).unwrap();
         let before = machine.state.clone();
         let known = String::from_utf8(register("a")).unwrap();
@@ -242,15 +247,15 @@ mod tests {
     #[test]
     fn a_snapshot_that_lost_committed_changes_is_refused() {
         let (sender, _receiver) = watch::channel(Arc::new(MetaState::default()));
-        let mut machine = MetaMachine::new(sender);
+        let mut machine = MetadataStateMachine::new(sender);
         machine.apply(2, 1, &register("a")).unwrap();
         let mut theirs = machine.state.clone();
         theirs.apply(
             RaftIndex(9),
             &Command::Recovered {
-                recovery: Recovery {
+                recovery: QuorumRecovery {
                     id: RecoveryId(1),
-                    kept: LogPoint {
+                    kept: RaftLogPosition {
                         term: RaftTerm(1),
                         index: RaftIndex(7),
                     },

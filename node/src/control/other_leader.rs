@@ -3,7 +3,7 @@
 //! Invariants: the probe changes nothing on the probed nodes.
 
 use super::peers::connect_and_identify;
-use super::{ControlCore, ControlError};
+use super::{ControlCore, FatalControlError};
 use crate::limits;
 use narad_core::ids::NodeId;
 use narad_wire::error::{ErrorCode, WireError};
@@ -13,7 +13,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 /// Asks the nodes at `addrs` for a leader that a majority confirms. Returns a sentence for the operator if there is one.
-pub(crate) async fn find(peers: &PeerPool, addrs: &[&str]) -> Option<String> {
+pub(crate) async fn probe_for_leader(peers: &PeerPool, addrs: &[&str]) -> Option<String> {
     let asked = addrs.iter().map(|addr| follow(peers, addr));
     let answers = futures::future::join_all(asked).await;
     answers.into_iter().flatten().next()
@@ -21,8 +21,8 @@ pub(crate) async fn find(peers: &PeerPool, addrs: &[&str]) -> Option<String> {
 
 async fn follow(peers: &PeerPool, addr: &str) -> Option<String> {
     let mut addr = addr.to_owned();
-    for _ in 0..limits::JOIN_HOPS {
-        if is_self(peers, &addr).await? {
+    for _ in 0..limits::JOIN_REDIRECTS_MAX {
+        if is_own_address(peers, &addr).await? {
             return None;
         }
         match confirm(peers, &addr).await.map_err(WireError::into_fault) {
@@ -38,14 +38,14 @@ async fn follow(peers: &PeerPool, addr: &str) -> Option<String> {
 }
 
 /// Whether this process answers at `addr`; `None` if no node does.
-pub(super) async fn is_self(peers: &PeerPool, addr: &str) -> Option<bool> {
+pub(super) async fn is_own_address(peers: &PeerPool, addr: &str) -> Option<bool> {
     let reach = Duration::from_millis(limits::JOIN_CONNECT_TIMEOUT_MS);
     rpc::with_deadline(reach, peers.is_self(addr)).await.ok()
 }
 
 async fn confirm(peers: &PeerPool, addr: &str) -> Result<NodeId, WireError> {
     let (node, peer) = connect_and_identify(peers, addr).await?;
-    let limit = Duration::from_millis(limits::JOIN_CALL_MS);
+    let limit = Duration::from_millis(limits::JOIN_CALL_TIMEOUT_MS);
     rpc::call(limit, peer.read_index_request().send(), |results| {
         convert::check(results.has_error(), results.get_error())?;
         Ok(node)
@@ -64,7 +64,7 @@ impl ControlCore {
 
 /// Keeps probing for another leader while this node is the sole voter of a restored cluster. The original cluster may
 /// have been unreachable at the start, or two nodes were restored with `--first`.
-pub(super) fn start(core: Rc<ControlCore>) {
+pub(super) fn spawn_split_brain_probe(core: Rc<ControlCore>) {
     glommio::spawn_local(async move {
         if core.confirmed.subscribe().wait_for(|is| *is).await.is_err() {
             return;
@@ -72,11 +72,11 @@ pub(super) fn start(core: Rc<ControlCore>) {
         let config = &core.ctx.config;
         while core.is_sole_restored_voter() {
             // A voter that was added during the probe may be the legitimate leader.
-            if let Some(evidence) = find(&core.peers, &config.start.addresses()).await
+            if let Some(evidence) = probe_for_leader(&core.peers, &config.start.addresses()).await
                 && core.is_sole_restored_voter()
             {
                 let dir = config.data_dir.clone();
-                return core.fail(ControlError::ClusterRuns { dir, evidence });
+                return core.fail(FatalControlError::ClusterRuns { dir, evidence });
             }
             glommio::timer::sleep(Duration::from_millis(config.timings.heartbeat_ms)).await;
         }

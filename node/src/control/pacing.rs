@@ -4,7 +4,9 @@
 //! atomic loads.
 
 use super::ControlCore;
-use narad_core::throttle::{AdaptiveThrottle, Limits, WINDOW_MS, Window};
+use narad_core::throttle::{
+    AdaptiveCopyThrottle, CopyThrottleLimits, THROTTLE_WINDOW_MS, ThrottleWindowStats,
+};
 use narad_wire::bulk::BulkServer;
 use std::rc::Rc;
 use std::sync::Arc;
@@ -12,18 +14,18 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 /// The rate in the metadata that means "no limit"; an absent rate means "adaptive".
-pub(crate) const UNLIMITED: u64 = u64::MAX;
+pub(crate) const UNLIMITED_COPY_RATE: u64 = u64::MAX;
 
 /// Interval between checks for new client traffic that running copies could slow down.
 const LOOK: Duration = Duration::from_millis(100);
 
 /// Spawns the task that updates the copy throttle until the node stops.
-pub(super) fn start(core: Rc<ControlCore>, bulk: Arc<BulkServer>) {
+pub(super) fn spawn_copy_throttle_updater(core: Rc<ControlCore>, bulk: Arc<BulkServer>) {
     glommio::spawn_local(async move {
         let mut stop = core.ctx.stop.clone();
         let mut meta = core.ctx.meta.clone();
         let mut windows = Windows::new();
-        let mut adaptive = Limits::NONE;
+        let mut adaptive = CopyThrottleLimits::UNTHROTTLED;
         while !*stop.borrow_and_update() {
             let set = meta.borrow_and_update().throttle_bytes_per_s;
             if windows.left().is_zero() || windows.are_met(&core, &bulk) {
@@ -31,16 +33,16 @@ pub(super) fn start(core: Rc<ControlCore>, bulk: Arc<BulkServer>) {
                 adaptive = windows.end(&core, &bulk, set);
             }
             let limits = match set {
-                Some(UNLIMITED) => Limits::NONE,
-                Some(fixed) => Limits {
+                Some(UNLIMITED_COPY_RATE) => CopyThrottleLimits::UNTHROTTLED,
+                Some(fixed) => CopyThrottleLimits {
                     bytes_per_s: Some(fixed),
-                    ..Limits::NONE
+                    ..CopyThrottleLimits::UNTHROTTLED
                 },
                 None => adaptive,
             };
             apply(&core, &bulk, limits);
             // File deletion follows the adaptive limit, even if copies have a fixed one.
-            narad_storage::set_low_priority_removal(Limits::protects_foreground(
+            narad_storage::set_low_priority_removal(CopyThrottleLimits::yields_to_client_io(
                 adaptive.in_flight_max_bytes,
             ));
             // A new fixed limit applies at once, but does not end the measurement window: the metadata changes
@@ -55,7 +57,7 @@ pub(super) fn start(core: Rc<ControlCore>, bulk: Arc<BulkServer>) {
 
 /// The consecutive measurement windows that feed the adaptive throttle.
 struct Windows {
-    machine: AdaptiveThrottle,
+    machine: AdaptiveCopyThrottle,
     began: Instant,
     calls_before: Vec<u64>,
     /// Bytes sent and received before the current window.
@@ -75,7 +77,7 @@ fn copied(core: &ControlCore, bulk: &BulkServer) -> (u64, u64) {
 impl Windows {
     fn new() -> Self {
         Self {
-            machine: AdaptiveThrottle::default(),
+            machine: AdaptiveCopyThrottle::default(),
             began: Instant::now(),
             calls_before: Vec::new(),
             before: (0, 0),
@@ -86,7 +88,7 @@ impl Windows {
 
     /// Time left in the copy throttle's current measurement window.
     fn left(&self) -> Duration {
-        Duration::from_millis(WINDOW_MS).saturating_sub(self.began.elapsed())
+        Duration::from_millis(THROTTLE_WINDOW_MS).saturating_sub(self.began.elapsed())
     }
 
     /// Time until the copy throttle next checks whether to end its measurement window.
@@ -106,19 +108,24 @@ impl Windows {
         let copied_bytes = self.copied_bytes(copied(core, bulk));
         copied_bytes > 0 && {
             let calls = core.ctx.pace.foreground.calls_since(&self.calls_before);
-            self.machine.ends_window_early(calls, copied_bytes)
+            self.machine.should_end_window_early(calls, copied_bytes)
         }
     }
 
     /// Ends the current window and starts the next. `set` is the metadata's limit; without one, the adaptive limit
     /// applies.
-    fn end(&mut self, core: &ControlCore, bulk: &BulkServer, set: Option<u64>) -> Limits {
+    fn end(
+        &mut self,
+        core: &ControlCore,
+        bulk: &BulkServer,
+        set: Option<u64>,
+    ) -> CopyThrottleLimits {
         let pace = &core.ctx.pace;
         let (samples, p99_us) = pace.foreground.count_and_p99_since(&mut self.calls_before);
         let now = copied(core, bulk);
         let removed_bytes = narad_storage::removed_bytes();
         let elapsed = self.began.elapsed().as_millis();
-        let window = Window {
+        let window = ThrottleWindowStats {
             elapsed_ms: u64::try_from(elapsed).unwrap_or(u64::MAX),
             samples,
             p99_us,
@@ -132,22 +139,24 @@ impl Windows {
         (self.before, self.removed_before) = (now, removed_bytes);
         self.copying = window.copied_bytes > 0;
         let limits = match set {
-            None => self.machine.step(window),
-            Some(limit) => self.machine.observe(window, limit == UNLIMITED),
+            None => self.machine.compute_next_limits(window),
+            Some(limit) => self
+                .machine
+                .record_overridden_window(window, limit == UNLIMITED_COPY_RATE),
         };
         if window.copied_bytes > 0 {
-            let baseline_us = self.machine.baseline_us();
+            let baseline_us = self.machine.baseline_p99_us();
             tracing::debug!(?window, ?limits, baseline_us, "copies and what others bear");
         }
         limits
     }
 }
 
-fn apply(core: &ControlCore, bulk: &BulkServer, limits: Limits) {
+fn apply(core: &ControlCore, bulk: &BulkServer, limits: CopyThrottleLimits) {
     let pace = &core.ctx.pace;
     pace.in_flight_bytes
         .store(limits.in_flight_max_bytes, Ordering::Relaxed);
-    let spares = Limits::protects_foreground(limits.in_flight_max_bytes);
+    let spares = CopyThrottleLimits::yields_to_client_io(limits.in_flight_max_bytes);
     bulk.set_read_limit(limits.in_flight_max_bytes, spares);
     pace.low_priority
         .store(limits.low_priority, Ordering::Relaxed);

@@ -18,11 +18,11 @@ use std::time::Duration;
 
 /// The message kind of the bootstrap query for a founder's disk state, far from Raft's own kinds. Even a node that
 /// accepts no Raft messages yet answers it.
-pub(super) const BOOTSTRAP_QUERY_KIND: u16 = 1_000;
+pub(super) const BOOTSTRAP_QUERY_MESSAGE_KIND: u16 = 1_000;
 
 /// Timeout of one request to another node's control core.
 fn deadline() -> Duration {
-    Duration::from_millis(limits::PEER_CALL_MS)
+    Duration::from_millis(limits::PEER_CONTROL_CALL_TIMEOUT_MS)
 }
 
 /// Drops the pooled connection to a peer if the request's error shows that it is broken.
@@ -41,7 +41,7 @@ fn noted<T>(pool: &PeerPool, addr: &str, result: Result<T, WireError>) -> Result
 }
 
 /// Fetches the id and wall clock time of the node at `addr`. Older releases report no time.
-pub(super) async fn call_identity(
+pub(super) async fn fetch_id_and_clock(
     peers: &PeerPool,
     addr: &str,
 ) -> Result<(NodeId, Option<WallMs>), WireError> {
@@ -67,7 +67,7 @@ pub(super) async fn connect_and_identify(
 ) -> Result<(NodeId, peer::Client), WireError> {
     let reach = Duration::from_millis(limits::JOIN_CONNECT_TIMEOUT_MS);
     let reached = rpc::with_deadline(reach, async {
-        let (node, _) = call_identity(peers, addr).await?;
+        let (node, _) = fetch_id_and_clock(peers, addr).await?;
         peers.peer(&node, addr).await.map(|peer| (node, peer))
     });
     noted(peers, addr, reached.await)
@@ -80,18 +80,19 @@ impl ControlCore {
     }
 
     /// Forwards a metadata command to the leader, which proposes it to Raft.
-    pub(super) async fn call_propose(
+    pub(super) async fn send_proposal_to_leader(
         &self,
         node: &NodeId,
         addr: &str,
         command: &Command,
     ) -> Result<(RaftIndex, Reply), WireError> {
         let mut call = self.peer(node, addr).await?.propose_request();
-        call.get().set_command(&super::machine::encode(command));
-        let limit = Duration::from_millis(limits::PROPOSE_CALL_MS);
+        call.get()
+            .set_command(&super::machine::encode_raft_command(command));
+        let limit = Duration::from_millis(limits::RAFT_PROPOSAL_TIMEOUT_MS);
         let answer = rpc::call(limit, call.send(), |results| {
             convert::check(results.has_error(), results.get_error())?;
-            let reply = super::machine::decode(results.get_reply()?)
+            let reply = super::machine::decode_proposal_reply(results.get_reply()?)
                 .map_err(|message| WireError::Protocol { message })?;
             Ok((RaftIndex(results.get_index()), reply))
         });
@@ -99,7 +100,7 @@ impl ControlCore {
     }
 
     /// Sends a heartbeat to the leader.
-    pub(super) async fn call_heartbeat(
+    pub(super) async fn send_heartbeat_to_leader(
         &self,
         node: &NodeId,
         addr: &str,
@@ -121,7 +122,7 @@ impl ControlCore {
     }
 
     /// Registers this node through the node at `addr`. Returns the registration's log index and the cluster id.
-    pub(super) async fn call_join(
+    pub(super) async fn send_join_request(
         &self,
         addr: &str,
         request: &JoinRequest,
@@ -130,7 +131,7 @@ impl ControlCore {
         let mut call = peer.join_request();
         write_join(call.get().init_request(), request);
         // Joining is idempotent, so a request that times out is simply retried.
-        let limit = Duration::from_millis(limits::JOIN_CALL_MS);
+        let limit = Duration::from_millis(limits::JOIN_CALL_TIMEOUT_MS);
         let answer = rpc::call(limit, call.send(), |results| {
             convert::check(results.has_error(), results.get_error())?;
             let cluster = results.get_cluster();
@@ -148,7 +149,7 @@ impl ControlCore {
         body: &[u8],
     ) -> Result<Vec<u8>, WireError> {
         let mut call = self.peer(node, addr).await?.raft_request();
-        call.get().set_kind(BOOTSTRAP_QUERY_KIND);
+        call.get().set_kind(BOOTSTRAP_QUERY_MESSAGE_KIND);
         call.get().set_body(body);
         let answer = rpc::call(deadline(), call.send(), |results| {
             convert::check(results.has_error(), results.get_error())?;
@@ -158,7 +159,10 @@ impl ControlCore {
     }
 
     /// Fetches the cluster's member list from the node at `addr`.
-    pub(super) async fn call_members(&self, addr: &str) -> Result<MembersView, WireError> {
+    pub(super) async fn fetch_members_from_peer(
+        &self,
+        addr: &str,
+    ) -> Result<MembersView, WireError> {
         let call = self.pool.node(addr).await?.members_request();
         let limit = Duration::from_millis(limits::STATUS_QUERY_TIMEOUT_MS);
         let answer = rpc::call(limit, call.send(), |results| {
@@ -169,7 +173,7 @@ impl ControlCore {
     }
 
     /// Fetches the rebalance plan from the node at `addr`, or a dry run of draining the node `draining`.
-    pub(super) async fn call_plan(
+    pub(super) async fn fetch_rebalance_plan(
         &self,
         addr: &str,
         draining: Option<&NodeId>,

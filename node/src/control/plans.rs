@@ -8,16 +8,17 @@ use crate::limits;
 use narad_core::ids::{NodeId, PartitionKey};
 use narad_core::meta::MetaState;
 use narad_core::planner::{
-    DrainHold, Plan, PlanNote, PlannedMove, drain_blocks, drain_status, manual_target_dead,
+    NodeRemovalObstacle, PlanNote, PlannedMove, RebalancePlan, blockers_needing_operator,
+    list_node_removal_obstacles, write_dead_target_note,
 };
-use narad_core::plural::counted;
+use narad_core::plural::count_with_noun;
 use narad_wire::client::{PlanStepView, PlanView};
 use narad_wire::error::{ErrorCode, WireError, WireFault};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
 /// The error for a plan request when no leader is known, or too many requests are being forwarded.
-pub(super) fn no_leader() -> WireFault {
+pub(super) fn no_leader_fault() -> WireFault {
     WireFault::new(
         ErrorCode::Unavailable,
         "no leader can be asked for the plan now",
@@ -32,7 +33,7 @@ pub(super) fn no_leader() -> WireFault {
 pub(super) fn plan_request_fault(error: WireError) -> WireFault {
     match error {
         WireError::Fault(_) | WireError::Protocol { .. } => error.into_fault(),
-        unreached => no_leader().detail(unreached.to_string()),
+        unreached => no_leader_fault().detail(unreached.to_string()),
     }
 }
 
@@ -42,45 +43,51 @@ impl ControlCore {
         let state = self.state();
         let plan = self.preview_drain(&state, node);
         let beats = self.beats.borrow();
-        let mut view = describe(&state, &plan, beats.partition_sizes());
+        let mut view = move_plan_to_view(&state, &plan, beats.partition_sizes());
         let mut drained = (*state).clone();
         if let Some(member) = drained.members.get_mut(node) {
             Arc::make_mut(member).draining = true;
         }
         let told = beats.latest_report(node, &state).map(|told| &told.drain);
-        let group = self.raft_group();
-        let mut holds = drain_status(&drained, node, told, Some(&plan), group.view());
-        let blocks = drain_blocks(&drained, node, &holds, group.view());
+        let group = self.raft_group_members();
+        let mut holds = list_node_removal_obstacles(
+            &drained,
+            node,
+            told,
+            Some(&plan),
+            group.as_borrowed_view(),
+        );
+        let blocks = blockers_needing_operator(&drained, node, &holds, group.as_borrowed_view());
         view.blocked
             .extend(blocks.iter().map(|block| format!("{node} {block}")));
         // Drop the blockers that the plan's notes already mention.
         holds.retain(|hold| {
             !matches!(
                 hold,
-                DrainHold::Paused
-                    | DrainHold::NoRoom { .. }
-                    | DrainHold::NoPlace(_)
-                    | DrainHold::SizesUnreported(_)
+                NodeRemovalObstacle::Paused
+                    | NodeRemovalObstacle::NoRoom { .. }
+                    | NodeRemovalObstacle::NoPlace(_)
+                    | NodeRemovalObstacle::SizesUnreported(_)
             )
         });
-        let holds = describe_blockers(&holds);
+        let holds = describe_drain_blockers(&holds);
         view.notes
             .extend(holds.iter().map(|hold| format!("{node} {hold}")));
         view
     }
 }
 
-/// Converts a move plan for display: at most [`limits::PLAN_STEPS_MAX`] of its moves, and their total number.
-pub(super) fn describe(
+/// Converts a move plan for display: at most [`limits::PLAN_LISTED_MOVES_MAX`] of its moves, and their total number.
+pub(super) fn move_plan_to_view(
     state: &MetaState,
-    plan: &Plan,
+    plan: &RebalancePlan,
     sizes: &BTreeMap<PartitionKey, u64>,
 ) -> PlanView {
     let bytes = |step: &PlannedMove| sizes.get(&step.key).copied().unwrap_or(0);
     let list = |steps: &[PlannedMove], most: usize| {
         let steps = steps.iter().take(most);
         let shown = steps.map(|step| PlanStepView {
-            topic: topic_name(state, step.key),
+            topic: topic_name_of_partition(state, step.key),
             partition: step.key.partition.0,
             from: step.owner.0.clone(),
             to: step.target.0.clone(),
@@ -93,17 +100,17 @@ pub(super) fn describe(
     for cancel in &plan.cancels {
         notes.push(format!(
             "{}/{}: the running move or its handoff is taken back, because {}",
-            topic_name(state, cancel.key),
+            topic_name_of_partition(state, cancel.key),
             cancel.key.partition,
             cancel.reason
         ));
     }
     let worked_out = plan.steps.len() + plan.later.len();
-    if worked_out > limits::PLAN_STEPS_MAX {
-        let more = worked_out - limits::PLAN_STEPS_MAX;
+    if worked_out > limits::PLAN_LISTED_MOVES_MAX {
+        let more = worked_out - limits::PLAN_LISTED_MOVES_MAX;
         notes.push(format!(
             "{} not shown",
-            counted(more, "more step is", "more steps are")
+            count_with_noun(more, "more step is", "more steps are")
         ));
     }
     let untold = plan.notes.iter().map(|note| match note {
@@ -111,10 +118,10 @@ pub(super) fn describe(
         _ => 0,
     });
     let more = plan.more + untold.sum::<usize>();
-    let steps = list(&plan.steps, limits::PLAN_STEPS_MAX);
+    let steps = list(&plan.steps, limits::PLAN_LISTED_MOVES_MAX);
     let all = plan.steps.iter().chain(&plan.later);
     PlanView {
-        later: list(&plan.later, limits::PLAN_STEPS_MAX - steps.len()),
+        later: list(&plan.later, limits::PLAN_LISTED_MOVES_MAX - steps.len()),
         steps,
         total_steps: (worked_out + more) as u64,
         total_bytes: all.fold(plan.more_bytes, |sum, step| sum.saturating_add(bytes(step))),
@@ -128,16 +135,16 @@ fn note(state: &MetaState, note: &PlanNote) -> String {
     let PlanNote::ManualTargetDead { key, target } = note else {
         return note.to_string();
     };
-    let partition = format!("{}/{}", topic_name(state, *key), key.partition);
+    let partition = format!("{}/{}", topic_name_of_partition(state, *key), key.partition);
     let mut text = String::new();
     // Writing to a `String` cannot fail.
-    let _ = manual_target_dead(&mut text, &partition, target);
+    let _ = write_dead_target_note(&mut text, &partition, target);
     text
 }
 
 /// Describes the blockers of a drain. Leadership is transferred last, so it is listed only if nothing else blocks.
-pub(super) fn describe_blockers(holds: &[DrainHold]) -> Vec<String> {
-    let last = |hold: &DrainHold| matches!(hold, DrainHold::Leader);
+pub(super) fn describe_drain_blockers(holds: &[NodeRemovalObstacle]) -> Vec<String> {
+    let last = |hold: &NodeRemovalObstacle| matches!(hold, NodeRemovalObstacle::Leader);
     let only = holds.iter().all(last);
     holds
         .iter()
@@ -147,7 +154,7 @@ pub(super) fn describe_blockers(holds: &[DrainHold]) -> Vec<String> {
 }
 
 /// The name of a partition's topic, or the topic's id if it was deleted.
-pub(crate) fn topic_name(state: &MetaState, key: PartitionKey) -> String {
+pub(crate) fn topic_name_of_partition(state: &MetaState, key: PartitionKey) -> String {
     state
         .topics
         .get(&key.topic)
@@ -179,7 +186,7 @@ mod tests {
 
     #[test]
     fn a_list_that_is_cut_short_says_how_much_there_is() {
-        let plan = Plan {
+        let plan = RebalancePlan {
             steps: steps(0, 8),
             later: steps(8, 2_992),
             more: 2_000,
@@ -188,11 +195,11 @@ mod tests {
                 node: NodeId("n3".into()),
                 partitions: 7,
             }],
-            ..Plan::default()
+            ..RebalancePlan::default()
         };
         let all = plan.steps.iter().chain(&plan.later);
         let sizes = all.map(|step| (step.key, 10)).collect();
-        let view = describe(&MetaState::default(), &plan, &sizes);
+        let view = move_plan_to_view(&MetaState::default(), &plan, &sizes);
         assert_eq!((view.steps.len(), view.later.len()), (8, 992));
         assert_eq!((view.total_steps, view.total_bytes), (5_007, 50_000));
         assert_eq!(view.later[0].bytes, 10);

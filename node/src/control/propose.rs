@@ -4,7 +4,7 @@
 //! "unknown"; a successful command is applied on this node before the call returns.
 
 use super::ControlCore;
-use super::machine::{decode, encode};
+use super::machine::{decode_proposal_reply, encode_raft_command};
 use crate::limits;
 use crate::messages::{ProposeError, ProposeResult};
 use narad_core::ids::{NodeId, RaftIndex};
@@ -27,34 +27,34 @@ enum Attempt {
 }
 
 /// Exponential backoff between attempts, with an overall deadline.
-pub(super) struct Retry {
+pub(super) struct RetryBackoff {
     until: Instant,
     pause: Duration,
 }
 
-impl Retry {
-    pub(super) fn within(ms: u64) -> Self {
+impl RetryBackoff {
+    pub(super) fn with_timeout_ms(ms: u64) -> Self {
         Self {
             until: Instant::now() + Duration::from_millis(ms),
-            pause: Duration::from_millis(limits::RETRY_MIN_MS),
+            pause: Duration::from_millis(limits::RETRY_BACKOFF_MIN_MS),
         }
     }
 
     /// Waits before the next attempt. Returns `false` once the deadline is reached.
-    pub(super) async fn pause(&mut self) -> bool {
+    pub(super) async fn wait_before_retry(&mut self) -> bool {
         if Instant::now() + self.pause >= self.until {
             return false;
         }
         glommio::timer::sleep(self.pause).await;
-        self.pause = (self.pause * 2).min(Duration::from_millis(limits::RETRY_MAX_MS));
+        self.pause = (self.pause * 2).min(Duration::from_millis(limits::RETRY_BACKOFF_MAX_MS));
         true
     }
 }
 
 impl ControlCore {
     /// Proposes a command through the current leader, and waits until this node has applied it.
-    pub(super) async fn propose(self: &Rc<Self>, command: Command) -> ProposeResult {
-        let mut retry = Retry::within(limits::PROPOSE_RETRY_MS);
+    pub(super) async fn propose_via_leader(self: &Rc<Self>, command: Command) -> ProposeResult {
+        let mut retry = RetryBackoff::with_timeout_ms(limits::PROPOSAL_GIVE_UP_MS);
         let mut hint = None;
         loop {
             match self.attempt(&command, hint.take()).await {
@@ -64,7 +64,7 @@ impl ControlCore {
                 Err(Attempt::Unknown(reason)) => return Err(ProposeError::Unknown { reason }),
                 Err(Attempt::NotProposed { reason, leader }) => {
                     hint = leader;
-                    if !retry.pause().await {
+                    if !retry.wait_before_retry().await {
                         return Err(ProposeError::Unavailable { reason });
                     }
                 }
@@ -100,7 +100,7 @@ impl ControlCore {
                 leader: None,
             });
         };
-        self.call_propose(&leader, &addr, command)
+        self.send_proposal_to_leader(&leader, &addr, command)
             .await
             .map_err(|error| self.classify(&leader, &addr, error))
     }
@@ -132,12 +132,12 @@ impl ControlCore {
         let told = error.fault().map_or("", |fault| fault.node.as_str());
         Attempt::NotProposed {
             reason,
-            leader: self.member_at(told),
+            leader: self.member_at_address(told),
         }
     }
 
     /// The member that is reached at `addr`.
-    pub(super) fn member_at(&self, addr: &str) -> Option<(NodeId, String)> {
+    pub(super) fn member_at_address(&self, addr: &str) -> Option<(NodeId, String)> {
         let state = self.state();
         let mut members = state.members.values();
         let member = members.find(|member| member.has_address() && member.addr == addr)?;
@@ -151,14 +151,15 @@ impl ControlCore {
             return Ok((self.state().applied, Reply::Refused { refusal }));
         }
         self.update_disk_usage(command);
-        let placed = self.avoid_full_disks(command);
+        let placed = self.place_avoiding_full_disks(command);
         match self
             .raft
-            .propose(encode(placed.as_ref().unwrap_or(command)))
+            .propose(encode_raft_command(placed.as_ref().unwrap_or(command)))
             .await
         {
             Ok((index, answer)) => {
-                let reply = decode(&answer).map_err(|reason| ProposeError::Unknown { reason })?;
+                let reply = decode_proposal_reply(&answer)
+                    .map_err(|reason| ProposeError::Unknown { reason })?;
                 Ok((RaftIndex(index), reply))
             }
             Err(RaftProposeError::NotLeader { leader }) => Err(ProposeError::NotLeader {
@@ -174,14 +175,14 @@ impl ControlCore {
             }
             Err(RaftProposeError::Unknown(reason)) => Err(ProposeError::Unknown { reason }),
             Err(RaftProposeError::Fatal(reason)) => {
-                self.fail(super::ControlError::Stopped(reason.clone()));
+                self.fail(super::FatalControlError::Stopped(reason.clone()));
                 Err(ProposeError::Unknown { reason })
             }
         }
     }
 
     async fn applied_here(&self, index: RaftIndex) -> Result<(), ProposeError> {
-        let limit = Duration::from_millis(limits::APPLY_WAIT_MS);
+        let limit = Duration::from_millis(limits::RAFT_APPLY_TIMEOUT_MS);
         match self.raft.wait_applied(index.0, limit).await {
             Ok(_) => Ok(()),
             Err(error) => Err(ProposeError::Unknown {
@@ -191,8 +192,8 @@ impl ControlCore {
     }
 
     /// A barrier through the leader: everything committed before the call is applied here.
-    pub(super) async fn barrier(&self) -> Result<RaftIndex, ProposeError> {
-        let limit = Duration::from_millis(limits::BARRIER_RETRY_MS);
+    pub(super) async fn raft_read_barrier(&self) -> Result<RaftIndex, ProposeError> {
+        let limit = Duration::from_millis(limits::READ_BARRIER_GIVE_UP_MS);
         match self.raft.barrier(limit).await {
             Ok(index) => Ok(RaftIndex(index)),
             Err(error) => Err(self.map_barrier_error(error)),
@@ -218,7 +219,7 @@ impl ControlCore {
                 }),
             },
             BarrierError::Stopped(reason) => {
-                self.fail(super::ControlError::Stopped(reason.clone()));
+                self.fail(super::FatalControlError::Stopped(reason.clone()));
                 ProposeError::Unavailable { reason }
             }
             error @ (BarrierError::Unconfirmed(_) | BarrierError::NotApplied { .. }) => {

@@ -36,11 +36,11 @@ fn registered<'a>(state: &'a MetaState, id: &NodeId, known: &'a str) -> &'a str 
 
 impl PeerAddresses {
     /// The address at which a cluster member is currently reachable.
-    pub(super) fn addr(&self, state: &MetaState, id: &str, known: &str) -> String {
+    pub(super) fn current_address(&self, state: &MetaState, id: &str, known: &str) -> String {
         let id = NodeId(id.to_owned());
         self.detours
             .borrow()
-            .addr(&id, registered(state, &id, known))
+            .fallback_or_registered(&id, registered(state, &id, known))
             .to_owned()
     }
 
@@ -54,7 +54,7 @@ impl PeerAddresses {
 }
 
 /// Searches for the addresses of unreachable members, for as long as the process runs.
-pub(super) fn start(core: Rc<ControlCore>) {
+pub(super) fn spawn_peer_address_search(core: Rc<ControlCore>) {
     glommio::spawn_local(async move {
         loop {
             core.reach.wanted.notified().await;
@@ -86,8 +86,8 @@ impl ControlCore {
         for (id, registered) in self.reach.missed.take() {
             let answering = answers.iter().flatten().filter(|(who, _)| *who == id);
             let answering: Vec<&str> = answering.map(|(_, addr)| *addr).collect();
-            if detours.update_after_search(&id, &registered, &answering) {
-                tracing::info!(%id, registered, now = detours.addr(&id, &registered), "a member is tried at another address");
+            if detours.record_discovered_addresses(&id, &registered, &answering) {
+                tracing::info!(%id, registered, now = detours.fallback_or_registered(&id, &registered), "a member is tried at another address");
             }
         }
     }
@@ -95,7 +95,7 @@ impl ControlCore {
     /// Remembers the address in a member's join request, even while there is no leader to register it.
     pub(super) fn record_advertised_address(&self, request: &JoinRequest) {
         if request.heritage.has_log
-            && request.addr.len() <= narad_core::defaults::MEMBER_TEXT_MAX
+            && request.addr.len() <= narad_core::defaults::MEMBER_FIELD_MAX_BYTES
             && self.raft.membership().contains(request.node.as_str())
         {
             let mut offered = self.reach.offered.borrow_mut();
@@ -104,14 +104,14 @@ impl ControlCore {
             offered.retain(|id, addr| {
                 !state.removed.contains_key(id) && registered(&state, id, "") != addr
             });
-            if offered.len() < limits::ADDRESSES_MAX {
+            if offered.len() < limits::SEED_ADDRESSES_MAX {
                 offered.insert(request.node.clone(), request.addr.clone());
             }
         }
     }
 
     /// Records a message from a peer process. Returns `false` while another process is active under the same node id.
-    pub(super) fn accept_sender(&self, sender: &Arc<PeerIdentity>) -> bool {
+    pub(super) fn accept_unless_duplicate_process(&self, sender: &Arc<PeerIdentity>) -> bool {
         let timings = &self.ctx.config.timings;
         // A living process sends a heartbeat or asks for votes within this time.
         let quiet = Duration::from_millis(timings.election_max_ms + timings.heartbeat_ms);

@@ -5,8 +5,8 @@
 //! another one, ends with a clear error.
 
 use super::founding::BootstrapOutcome;
-use super::propose::Retry;
-use super::{ControlCore, ControlError};
+use super::propose::RetryBackoff;
+use super::{ControlCore, FatalControlError};
 use crate::config::BootstrapMode;
 use crate::limits;
 use crate::messages::JoinRequest;
@@ -19,23 +19,23 @@ use std::time::Duration;
 /// Machine-readable reasons of a refused registration, in the fault's `detail`.
 pub(crate) mod refused {
     /// Registration is refused because the node was removed from the cluster.
-    pub(crate) const REMOVED: &str = "member_removed";
+    pub(crate) const REASON_NODE_REMOVED: &str = "member_removed";
     /// An operator removed the dead member with `narad cluster forget`.
-    pub(crate) const FORGOTTEN: &str = "member_forgotten";
+    pub(crate) const REASON_NODE_FORGOTTEN: &str = "member_forgotten";
     /// Registration is refused because a different data directory is registered under the node's id.
-    pub(crate) const OTHER_DISK: &str = "other_disk";
+    pub(crate) const REASON_DISK_ID_MISMATCH: &str = "other_disk";
     /// A node restored from a backup is refused because the original process is still running.
-    pub(crate) const ORIGINAL_RUNS: &str = "original_runs";
+    pub(crate) const REASON_ORIGINAL_STILL_RUNNING: &str = "original_runs";
     /// Registration is refused because a newer process has registered under the node's id.
-    pub(crate) const REPLACED: &str = "old_incarnation";
+    pub(crate) const REASON_PROCESS_REPLACED: &str = "old_incarnation";
     /// The data directory belongs to another cluster.
-    pub(crate) const OTHER_CLUSTER: &str = "other_cluster";
+    pub(crate) const REASON_WRONG_CLUSTER: &str = "other_cluster";
     /// The data directory holds metadata that a quorum recovery has discarded.
-    pub(crate) const DIVERGED: &str = "diverged";
+    pub(crate) const REASON_METADATA_DIVERGED: &str = "diverged";
 }
 
 /// Keeps this process registered for as long as it runs.
-pub(super) fn start(core: Rc<ControlCore>) {
+pub(super) fn spawn_registration_loop(core: Rc<ControlCore>) {
     glommio::spawn_local(async move {
         if let Err(error) = keep_registered(&core).await {
             core.fail(error);
@@ -44,14 +44,14 @@ pub(super) fn start(core: Rc<ControlCore>) {
     .detach();
 }
 
-async fn keep_registered(core: &Rc<ControlCore>) -> Result<(), ControlError> {
+async fn keep_registered(core: &Rc<ControlCore>) -> Result<(), FatalControlError> {
     let founder = enter(core).await? == Entry::LateFounder;
     let mut registered = core.registered.subscribe();
     loop {
         let index = match register(core, founder).await {
             // The node was a member earlier in this run, so its decommission has completed.
-            Err(ControlError::Removed(id)) if *core.confirmed.borrow() => {
-                return Err(ControlError::Decommissioned(id));
+            Err(FatalControlError::Removed(id)) if *core.confirmed.borrow() => {
+                return Err(FatalControlError::Decommissioned(id));
             }
             other => other?,
         };
@@ -59,7 +59,7 @@ async fn keep_registered(core: &Rc<ControlCore>) -> Result<(), ControlError> {
         core.registered.send_replace(true);
         if !confirm(core, index).await {
             // If this node was removed meanwhile, it gets no Raft log, and only registering again reveals that.
-            glommio::timer::sleep(Duration::from_millis(limits::RETRY_MAX_MS)).await;
+            glommio::timer::sleep(Duration::from_millis(limits::RETRY_BACKOFF_MAX_MS)).await;
             continue;
         }
         // A heartbeat response may say that the leader does not know this process, which must then register again.
@@ -80,7 +80,7 @@ enum Entry {
 }
 
 /// Bootstraps the cluster if necessary, and decides whether this node may accept Raft messages.
-async fn enter(core: &Rc<ControlCore>) -> Result<Entry, ControlError> {
+async fn enter(core: &Rc<ControlCore>) -> Result<Entry, FatalControlError> {
     // A restored node never bootstraps a cluster, and accepts Raft messages once it is registered.
     if !core.part.get().may_vote() {
         return Ok(Entry::Member);
@@ -91,7 +91,7 @@ async fn enter(core: &Rc<ControlCore>) -> Result<Entry, ControlError> {
         return Ok(Entry::Member);
     }
     match &core.ctx.config.start {
-        BootstrapMode::Restart => Err(ControlError::NeverMember),
+        BootstrapMode::Restart => Err(FatalControlError::NeverMember),
         // A joining node accepts Raft messages once it has registered.
         BootstrapMode::Join(_) => Ok(Entry::Member),
         BootstrapMode::Found(founders) => match core.bootstrap_cluster(founders).await? {
@@ -118,10 +118,10 @@ fn request(core: &ControlCore, founder: bool) -> JoinRequest {
 }
 
 /// Registers with the leader. Retries indefinitely, because an unregistered node can do nothing else.
-async fn register(core: &Rc<ControlCore>, founder: bool) -> Result<RaftIndex, ControlError> {
+async fn register(core: &Rc<ControlCore>, founder: bool) -> Result<RaftIndex, FatalControlError> {
     let mut last_told = String::new();
     loop {
-        let mut retry = Retry::within(limits::PROPOSE_RETRY_MS);
+        let mut retry = RetryBackoff::with_timeout_ms(limits::PROPOSAL_GIVE_UP_MS);
         loop {
             // Rebuild the request each time, since this node's applied index may have advanced.
             let request = request(core, founder);
@@ -149,7 +149,7 @@ async fn register(core: &Rc<ControlCore>, founder: bool) -> Result<RaftIndex, Co
                 tracing::info!(error = text, "not registered yet; trying again");
                 last_told = text;
             }
-            if !retry.pause().await {
+            if !retry.wait_before_retry().await {
                 break;
             }
         }
@@ -176,13 +176,13 @@ async fn attempt(core: &Rc<ControlCore>, request: &JoinRequest) -> Result<RaftIn
     }
     let mut asked = BTreeSet::new();
     let mut refusal = None;
-    for addr in candidate_addresses(core) {
+    for addr in leader_candidate_addresses(core) {
         let mut next = Some(addr);
-        for _ in 0..limits::JOIN_HOPS {
+        for _ in 0..limits::JOIN_REDIRECTS_MAX {
             let Some(addr) = next.take().filter(|addr| asked.insert(addr.clone())) else {
                 break;
             };
-            match core.call_join(&addr, request).await {
+            match core.send_join_request(&addr, request).await {
                 Ok((index, cluster)) => {
                     if let Some(cluster) = cluster {
                         core.remember(cluster).await;
@@ -214,11 +214,11 @@ async fn attempt(core: &Rc<ControlCore>, request: &JoinRequest) -> Result<RaftIn
 fn strange(error: &WireError) -> bool {
     error
         .fault()
-        .is_some_and(|fault| fault.detail == refused::OTHER_CLUSTER)
+        .is_some_and(|fault| fault.detail == refused::REASON_WRONG_CLUSTER)
 }
 
 /// The addresses at which to register, the likeliest leader first; never this node itself.
-pub(super) fn candidate_addresses(core: &ControlCore) -> Vec<String> {
+pub(super) fn leader_candidate_addresses(core: &ControlCore) -> Vec<String> {
     let mut list = Vec::new();
     list.extend(core.leader().map(|(_, addr)| addr));
     let state = core.state();
@@ -247,46 +247,50 @@ pub(super) fn candidate_addresses(core: &ControlCore) -> Vec<String> {
     list.extend(core.remembered.iter().cloned());
     let mut seen = BTreeSet::from([core.ctx.config.addr.clone(), String::new()]);
     list.retain(|addr| seen.insert(addr.clone()));
-    list.truncate(limits::ADDRESSES_MAX);
+    list.truncate(limits::SEED_ADDRESSES_MAX);
     list
 }
 
 /// The fatal error for a refused registration; `None` if the registration should be retried.
-fn verdict(core: &ControlCore, fault: &WireFault) -> Option<ControlError> {
+fn verdict(core: &ControlCore, fault: &WireFault) -> Option<FatalControlError> {
     let id = core.id().to_string();
     match fault.detail.as_str() {
-        refused::FORGOTTEN => Some(ControlError::Forgotten(id)),
-        refused::REMOVED => Some(ControlError::Removed(id)),
+        refused::REASON_NODE_FORGOTTEN => Some(FatalControlError::Forgotten(id)),
+        refused::REASON_NODE_REMOVED => Some(FatalControlError::Removed(id)),
         // Only removed nodes are refused as early as the connection setup.
-        _ if fault.code == ErrorCode::NotMember => Some(ControlError::Removed(id)),
-        refused::OTHER_CLUSTER if !core.heritage().has_log => Some(ControlError::WrongCluster {
-            id,
-            reason: fault.to_string(),
-        }),
-        refused::DIVERGED => Some(ControlError::Diverged {
-            id,
-            reason: fault.message.clone(),
-        }),
-        refused::REPLACED => Some(ControlError::Replaced(id)),
-        refused::OTHER_DISK => Some(ControlError::OtherDisk {
+        _ if fault.code == ErrorCode::NotMember => Some(FatalControlError::Removed(id)),
+        refused::REASON_WRONG_CLUSTER if !core.heritage().has_log => {
+            Some(FatalControlError::WrongCluster {
+                id,
+                reason: fault.to_string(),
+            })
+        }
+        refused::REASON_METADATA_DIVERGED => Some(FatalControlError::Diverged {
             id,
             reason: fault.message.clone(),
         }),
-        _ if fault.code == ErrorCode::Invalid => Some(ControlError::Refused(fault.to_string())),
+        refused::REASON_PROCESS_REPLACED => Some(FatalControlError::Replaced(id)),
+        refused::REASON_DISK_ID_MISMATCH => Some(FatalControlError::OtherDisk {
+            id,
+            reason: fault.message.clone(),
+        }),
+        _ if fault.code == ErrorCode::Invalid => {
+            Some(FatalControlError::Refused(fault.to_string()))
+        }
         _ => None,
     }
 }
 
 /// Confirms with a read barrier that this node's metadata is current. Returns `false` if that must be retried.
 async fn confirm(core: &Rc<ControlCore>, registered: RaftIndex) -> bool {
-    let limit = Duration::from_millis(limits::BARRIER_RETRY_MS);
+    let limit = Duration::from_millis(limits::READ_BARRIER_GIVE_UP_MS);
     // A joining node starts to receive the Raft log only after it has registered.
     let caught_up = core.raft.wait_applied(registered.0, limit).await;
     if caught_up.is_ok() {
-        core.finish_rejoin().await;
+        core.finish_rejoin_after_restore().await;
     }
     match caught_up.map_err(|error| core.map_barrier_error(error)) {
-        Ok(_) => match core.barrier().await {
+        Ok(_) => match core.raft_read_barrier().await {
             Ok(index) => {
                 if !core.confirmed.send_replace(true) {
                     tracing::info!(%index, "the metadata is confirmed; partitions may open");

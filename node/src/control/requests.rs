@@ -3,9 +3,9 @@
 //! Invariants: requests never wait behind each other's network calls; Raft's own messages have a bound of their own,
 //! so that a flood of proposals cannot cost an election.
 
-use super::{ControlCore, ControlError};
+use super::{ControlCore, FatalControlError};
 use crate::limits;
-use crate::messages::{ControlRequest, ProposeError, ReplySender};
+use crate::messages::{ControlPlaneRequest, ProposeError, ReplySender};
 use narad_core::ids::{ClusterId, NodeId};
 use narad_core::restore::PeerContact;
 use narad_raft::{RaftHandleError, RaftMessage, RaftMessageKind, TransferError, Unfit};
@@ -17,26 +17,29 @@ use std::time::Duration;
 use tokio::sync::{Semaphore, mpsc};
 
 /// Serves requests until all senders are dropped.
-pub(super) fn start(core: Rc<ControlCore>, mut requests: mpsc::Receiver<ControlRequest>) {
-    let raft_calls = Arc::new(Semaphore::new(limits::RAFT_IN_FLIGHT));
-    let calls = Arc::new(Semaphore::new(limits::CONTROL_IN_FLIGHT));
+pub(super) fn spawn_control_request_dispatcher(
+    core: Rc<ControlCore>,
+    mut requests: mpsc::Receiver<ControlPlaneRequest>,
+) {
+    let raft_calls = Arc::new(Semaphore::new(limits::RAFT_MESSAGES_IN_FLIGHT_MAX));
+    let calls = Arc::new(Semaphore::new(limits::CONCURRENT_CONTROL_REQUESTS_MAX));
     glommio::spawn_local(async move {
         while let Some(request) = requests.recv().await {
             let bound = match &request {
-                ControlRequest::Raft { .. }
-                | ControlRequest::Beat { .. }
-                | ControlRequest::ReadIndexHere { .. }
-                | ControlRequest::HandOver { .. } => &raft_calls,
-                ControlRequest::Propose { .. }
-                | ControlRequest::ProposeHere { .. }
-                | ControlRequest::Barrier { .. }
-                | ControlRequest::Join { .. }
-                | ControlRequest::Restored { .. }
-                | ControlRequest::Members { .. }
-                | ControlRequest::Plan { .. }
-                | ControlRequest::Loss { .. }
-                | ControlRequest::TransferLeader { .. }
-                | ControlRequest::Connection { .. } => &calls,
+                ControlPlaneRequest::Raft { .. }
+                | ControlPlaneRequest::Beat { .. }
+                | ControlPlaneRequest::ReadIndexHere { .. }
+                | ControlPlaneRequest::HandOver { .. } => &raft_calls,
+                ControlPlaneRequest::Propose { .. }
+                | ControlPlaneRequest::ProposeHere { .. }
+                | ControlPlaneRequest::Barrier { .. }
+                | ControlPlaneRequest::Join { .. }
+                | ControlPlaneRequest::Restored { .. }
+                | ControlPlaneRequest::Members { .. }
+                | ControlPlaneRequest::Plan { .. }
+                | ControlPlaneRequest::Loss { .. }
+                | ControlPlaneRequest::TransferLeader { .. }
+                | ControlPlaneRequest::Connection { .. } => &calls,
             };
             let Ok(permit) = bound.clone().try_acquire_owned() else {
                 refuse(request, "has too much to do");
@@ -54,12 +57,12 @@ pub(super) fn start(core: Rc<ControlCore>, mut requests: mpsc::Receiver<ControlR
 }
 
 /// Refuses all requests until Raft has started, and records in `called` whether a leader or a candidate sent any.
-pub(super) async fn refuse_all(
-    requests: &mut mpsc::Receiver<ControlRequest>,
+pub(super) async fn refuse_until_raft_starts(
+    requests: &mut mpsc::Receiver<ControlPlaneRequest>,
     called: &std::cell::Cell<PeerContact>,
 ) {
     while let Some(request) = requests.recv().await {
-        if let ControlRequest::Raft { kind, .. } = &request {
+        if let ControlPlaneRequest::Raft { kind, .. } = &request {
             let caller = match RaftMessageKind::from_number(*kind) {
                 Some(
                     RaftMessageKind::AppendEntries
@@ -76,7 +79,7 @@ pub(super) async fn refuse_all(
 }
 
 /// Rejects a request; `why` completes a sentence about the control core.
-fn refuse(request: ControlRequest, why: &str) {
+fn refuse(request: ControlPlaneRequest, why: &str) {
     let reason = format!("the control core {why}");
     let busy = || {
         WireFault::new(ErrorCode::Busy, &reason)
@@ -87,22 +90,23 @@ fn refuse(request: ControlRequest, why: &str) {
         reason: reason.clone(),
     };
     match request {
-        ControlRequest::Raft { answer, .. } => send(answer, Err(busy())),
-        ControlRequest::Propose { answer, .. } | ControlRequest::ProposeHere { answer, .. } => {
+        ControlPlaneRequest::Raft { answer, .. } => send(answer, Err(busy())),
+        ControlPlaneRequest::Propose { answer, .. }
+        | ControlPlaneRequest::ProposeHere { answer, .. } => {
             send(answer, Err(overloaded()));
         }
-        ControlRequest::Barrier { answer } | ControlRequest::ReadIndexHere { answer } => {
+        ControlPlaneRequest::Barrier { answer } | ControlPlaneRequest::ReadIndexHere { answer } => {
             send(answer, Err(overloaded()));
         }
-        ControlRequest::Beat { answer, .. } => send(answer, Err(overloaded())),
-        ControlRequest::Join { answer, .. } => send(answer, Err(busy())),
-        ControlRequest::Restored { answer, .. } => send(answer, Err(busy())),
-        ControlRequest::Members { answer } => send(answer, Err(busy())),
-        ControlRequest::Plan { answer, .. } => send(answer, Err(busy())),
-        ControlRequest::Loss { answer, .. } => send(answer, Err(busy())),
-        ControlRequest::HandOver { answer } => send(answer, ()),
-        ControlRequest::TransferLeader { answer, .. } => send(answer, Err(busy())),
-        ControlRequest::Connection { .. } => {}
+        ControlPlaneRequest::Beat { answer, .. } => send(answer, Err(overloaded())),
+        ControlPlaneRequest::Join { answer, .. } => send(answer, Err(busy())),
+        ControlPlaneRequest::Restored { answer, .. } => send(answer, Err(busy())),
+        ControlPlaneRequest::Members { answer } => send(answer, Err(busy())),
+        ControlPlaneRequest::Plan { answer, .. } => send(answer, Err(busy())),
+        ControlPlaneRequest::Loss { answer, .. } => send(answer, Err(busy())),
+        ControlPlaneRequest::HandOver { answer } => send(answer, ()),
+        ControlPlaneRequest::TransferLeader { answer, .. } => send(answer, Err(busy())),
+        ControlPlaneRequest::Connection { .. } => {}
     }
 }
 
@@ -115,36 +119,40 @@ async fn reply<T>(answer: ReplySender<T>, value: impl Future<Output = T>) {
     send(answer, value.await);
 }
 
-async fn answer(core: &Rc<ControlCore>, request: ControlRequest) {
+async fn answer(core: &Rc<ControlCore>, request: ControlPlaneRequest) {
     match request {
-        ControlRequest::Raft { sender, answer, .. } if !core.accept_sender(&sender) => {
+        ControlPlaneRequest::Raft { sender, answer, .. }
+            if !core.accept_unless_duplicate_process(&sender) =>
+        {
             let why = format!("another process speaks as node {}", sender.node);
             let fault = WireFault::new(ErrorCode::Unavailable, why).hint("stop one of the two");
             send(answer, Err(fault));
         }
-        ControlRequest::Raft {
+        ControlPlaneRequest::Raft {
             kind,
             body,
             cluster,
             answer,
             ..
         } => reply(answer, raft_message(core, kind, body, cluster)).await,
-        ControlRequest::Propose { command, answer } => reply(answer, core.propose(command)).await,
-        ControlRequest::ProposeHere { command, answer } => {
+        ControlPlaneRequest::Propose { command, answer } => {
+            reply(answer, core.propose_via_leader(command)).await
+        }
+        ControlPlaneRequest::ProposeHere { command, answer } => {
             reply(answer, core.propose_as_leader(&command)).await;
         }
-        ControlRequest::Barrier { answer } => reply(answer, core.barrier()).await,
-        ControlRequest::ReadIndexHere { answer } => {
+        ControlPlaneRequest::Barrier { answer } => reply(answer, core.raft_read_barrier()).await,
+        ControlPlaneRequest::ReadIndexHere { answer } => {
             reply(answer, core.read_index_as_leader()).await
         }
-        ControlRequest::Beat {
+        ControlPlaneRequest::Beat {
             sender,
             beat,
             answer,
         } => match core.foreign(beat.cluster) {
             None => {
                 // Always respond: the response tells a replaced process that it is no longer registered.
-                core.accept_sender(&sender);
+                core.accept_unless_duplicate_process(&sender);
                 reply(answer, core.handle_heartbeat(beat)).await;
             }
             Some(fault) => send(
@@ -154,23 +162,27 @@ async fn answer(core: &Rc<ControlCore>, request: ControlRequest) {
                 }),
             ),
         },
-        ControlRequest::Join { request, answer } => reply(answer, core.handle_join(request)).await,
-        ControlRequest::Restored {
+        ControlPlaneRequest::Join { request, answer } => {
+            reply(answer, core.handle_join(request)).await
+        }
+        ControlPlaneRequest::Restored {
             sender,
             disk,
             answer,
         } => reply(answer, core.remove_restored_node_from_raft(&sender, disk)).await,
-        ControlRequest::Members { answer } => reply(answer, core.members()).await,
-        ControlRequest::Plan { draining, answer } => {
-            reply(answer, core.plan_view(draining)).await;
+        ControlPlaneRequest::Members { answer } => reply(answer, core.list_cluster_members()).await,
+        ControlPlaneRequest::Plan { draining, answer } => {
+            reply(answer, core.rebalance_plan_view(draining)).await;
         }
-        ControlRequest::Loss { node, answer } => reply(answer, core.data_loss_preview(node)).await,
-        ControlRequest::HandOver { answer } => reply(answer, hand_over(core)).await,
-        ControlRequest::TransferLeader { to, answer } => {
+        ControlPlaneRequest::Loss { node, answer } => {
+            reply(answer, core.preview_forget_data_loss(node)).await
+        }
+        ControlPlaneRequest::HandOver { answer } => reply(answer, hand_over(core)).await,
+        ControlPlaneRequest::TransferLeader { to, answer } => {
             reply(answer, transfer(core, &to)).await;
         }
-        ControlRequest::Connection { socket } => {
-            crate::control::calls::serve(core.ctx.clone(), socket);
+        ControlPlaneRequest::Connection { socket } => {
+            crate::control::calls::serve_control_connection(core.ctx.clone(), socket);
         }
     }
 }
@@ -181,7 +193,7 @@ async fn raft_message(
     body: Vec<u8>,
     cluster: Option<ClusterId>,
 ) -> Result<Vec<u8>, WireFault> {
-    if kind == super::peers::BOOTSTRAP_QUERY_KIND {
+    if kind == super::peers::BOOTSTRAP_QUERY_MESSAGE_KIND {
         return Ok(core.answer_bootstrap_query(&body));
     }
     let Some(kind) = RaftMessageKind::from_number(kind) else {
@@ -217,8 +229,8 @@ async fn raft_message(
         if let RaftHandleError::Unfit(unfit) = error {
             let id = core.id().to_string();
             core.fail(match unfit {
-                Unfit::Diverged(reason) => ControlError::Diverged { id, reason },
-                Unfit::Newer(reason) => ControlError::Newer(reason),
+                Unfit::Diverged(reason) => FatalControlError::Diverged { id, reason },
+                Unfit::Newer(reason) => FatalControlError::Newer(reason),
             });
         }
         WireFault::new(ErrorCode::Unavailable, text)
@@ -230,7 +242,7 @@ async fn hand_over(core: &Rc<ControlCore>) {
     if !core.leads() {
         return;
     }
-    match core.next_leader(None) {
+    match core.choose_next_leader(None) {
         None => tracing::info!("stopping as the leader: there is no other voter to lead"),
         Some(to) => match transfer(core, &to).await {
             Ok(()) => tracing::info!(%to, "stopping: leadership has been handed over"),
@@ -240,7 +252,7 @@ async fn hand_over(core: &Rc<ControlCore>) {
 }
 
 async fn transfer(core: &Rc<ControlCore>, to: &NodeId) -> Result<(), WireFault> {
-    let limit = Duration::from_millis(limits::LEADERSHIP_TRANSFER_MS);
+    let limit = Duration::from_millis(limits::LEADERSHIP_TRANSFER_TIMEOUT_MS);
     core.raft
         .transfer_leader(to.as_str(), limit)
         .await

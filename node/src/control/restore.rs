@@ -4,19 +4,19 @@
 //! majority without this node, has removed the node from Raft; a leader does not do so while the original node is
 //! still active.
 
-use super::join::{membership_change_fault, proposal_fault};
+use super::join::{membership_change_fault, proposal_error_to_fault};
 use super::peers::connect_and_identify;
 use super::registration::refused;
-use super::{ControlCore, ControlError, other_leader};
+use super::{ControlCore, FatalControlError, other_leader};
 use crate::clock::mono_ms;
 use crate::context::NodeContext;
 use crate::data_dir::restored::{self, OLD_RAFT_DIR, delete_old_raft_dir};
 use crate::limits;
 use crate::messages::PeerIdentity;
 use narad_core::ids::{ClusterId, NodeId, RaftIndex, RaftTerm, RecoveryId};
-use narad_core::meta::{Command, LogPoint, Recovery};
+use narad_core::meta::{Command, QuorumRecovery, RaftLogPosition};
 use narad_core::restore::{
-    PeerContact, RaftParticipation, RaftStartMode, Startup, may_ask_saved_addresses,
+    DataDirStartupState, PeerContact, RaftParticipation, RaftStartMode, may_contact_saved_peers,
 };
 use narad_raft::MembershipView;
 use narad_raft::rescue::{self, RescueError, Standing};
@@ -35,11 +35,11 @@ pub(super) enum StartupMembership {
     /// The node is a member, and participates in Raft to this extent.
     Member(RaftParticipation, Vec<String>),
     /// The cluster has removed the node since the backup was made.
-    Removed(ControlError, Vec<String>),
+    Removed(FatalControlError, Vec<String>),
 }
 
-fn failed(error: impl ToString) -> ControlError {
-    ControlError::Raft(error.to_string())
+fn failed(error: impl ToString) -> FatalControlError {
+    FatalControlError::Raft(error.to_string())
 }
 
 /// Prepares the Raft directory for this start. `called` records the senders of the Raft messages that arrive
@@ -48,7 +48,7 @@ pub(super) async fn prepare_raft_dir(
     ctx: &NodeContext,
     peers: &PeerPool,
     called: &Cell<PeerContact>,
-) -> Result<StartupMembership, ControlError> {
+) -> Result<StartupMembership, FatalControlError> {
     let (root, id) = (&ctx.config.data_dir, ctx.id.as_str());
     let (whole, recovered) = (
         StartupMembership::Member(RaftParticipation::Whole, Vec::new()),
@@ -58,8 +58,8 @@ pub(super) async fn prepare_raft_dir(
         return Ok(whole);
     }
     if ctx.restored {
-        if other_leader::is_self(peers, &ctx.config.addr).await == Some(false) {
-            return Err(ControlError::AddressTaken(ctx.config.addr.clone()));
+        if other_leader::is_own_address(peers, &ctx.config.addr).await == Some(false) {
+            return Err(FatalControlError::AddressTaken(ctx.config.addr.clone()));
         }
         put_back(root).map_err(failed)?;
     }
@@ -71,7 +71,7 @@ pub(super) async fn prepare_raft_dir(
         }
         Err(error) => return Err(failed(error)),
     };
-    let startup = Startup {
+    let startup = DataDirStartupState {
         restored: ctx.restored,
         sole_voter: saved.voters.keys().eq([id]),
         recovered,
@@ -86,7 +86,7 @@ pub(super) async fn prepare_raft_dir(
             .map_or(called.get(), |_| PeerContact::Leader),
     ) {
         RaftStartMode::Refuse => {
-            return Err(ControlError::ClusterRuns {
+            return Err(FatalControlError::ClusterRuns {
                 dir: root.clone(),
                 evidence: leader.unwrap_or_else(|| "other voters call this node".into()),
             });
@@ -107,11 +107,11 @@ async fn listen(ctx: &NodeContext, peers: &PeerPool, called: &Cell<PeerContact>)
     let until = Instant::now() + 2 * Duration::from_millis(ctx.config.timings.election_max_ms);
     loop {
         let last = Instant::now() >= until || called.get() == PeerContact::Leader;
-        let leader = other_leader::find(peers, &ctx.config.start.addresses()).await;
+        let leader = other_leader::probe_for_leader(peers, &ctx.config.start.addresses()).await;
         if leader.is_some() || last {
             return leader;
         }
-        glommio::timer::sleep(Duration::from_millis(limits::RETRY_MAX_MS)).await;
+        glommio::timer::sleep(Duration::from_millis(limits::RETRY_BACKOFF_MAX_MS)).await;
     }
 }
 
@@ -123,26 +123,26 @@ pub(crate) async fn make_sole_voter(
     cluster: Option<ClusterId>,
 ) -> Result<(), RescueError> {
     rescue::replace_by_snapshot(&root.join("raft"), id.as_str(), |standing, contents| {
-        let mut state = super::replay(contents)?;
+        let mut state = super::rebuild_metadata_from_log(contents)?;
         state.apply(
             RaftIndex(standing.last_index + 1),
-            &recovery_command(standing),
+            &quorum_recovery_raft_command(standing),
         );
-        state.detach_from_original(cluster);
+        state.detach_from_original_cluster(cluster);
         Ok(serde_json::to_vec(&state).expect("the metadata is JSON"))
     })
     .await
 }
 
 /// Builds the command that records a quorum recovery, with the last log position that was kept.
-pub(crate) fn recovery_command(standing: &Standing) -> Command {
-    let kept = LogPoint {
+pub(crate) fn quorum_recovery_raft_command(standing: &Standing) -> Command {
+    let kept = RaftLogPosition {
         term: RaftTerm(standing.last_term),
         index: RaftIndex(standing.last_index),
     };
     let id = RecoveryId(rand::random::<u64>().max(1));
     Command::Recovered {
-        recovery: Recovery { id, kept },
+        recovery: QuorumRecovery { id, kept },
     }
 }
 
@@ -151,7 +151,7 @@ async fn rejoin(
     peers: &PeerPool,
     called: &Cell<PeerContact>,
     saved: &MembershipView,
-) -> Result<StartupMembership, ControlError> {
+) -> Result<StartupMembership, FatalControlError> {
     let (root, id) = (&ctx.config.data_dir, ctx.id.as_str());
     let named = ctx.config.start.addresses().into_iter();
     let mut addrs: BTreeSet<String> = named.map(String::from).collect();
@@ -159,7 +159,7 @@ async fn rejoin(
     let more = || {
         let members = saved.voters.values().chain(saved.learners.values());
         members
-            .filter(|_| may_ask_saved_addresses(in_place, called.get()))
+            .filter(|_| may_contact_saved_peers(in_place, called.get()))
             .map(|peer| peer.addr.clone())
             .collect()
     };
@@ -167,7 +167,7 @@ async fn rejoin(
     addrs.remove(&ctx.config.addr);
     let addrs = addrs.into_iter().collect();
     let (leader, term) = match taken_out {
-        Err(why @ (ControlError::Removed(_) | ControlError::Forgotten(_))) => {
+        Err(why @ (FatalControlError::Removed(_) | FatalControlError::Forgotten(_))) => {
             return Ok(StartupMembership::Removed(why, addrs));
         }
         other => other?,
@@ -203,7 +203,7 @@ async fn be_taken_out(
     peers: &PeerPool,
     addrs: &mut BTreeSet<String>,
     more: impl Fn() -> Vec<String>,
-) -> Result<(NodeId, u64), ControlError> {
+) -> Result<(NodeId, u64), FatalControlError> {
     tracing::info!(
         "the restored node waits for a leader among the other voters, and for its original to be silent"
     );
@@ -220,18 +220,18 @@ async fn be_taken_out(
         for answer in futures::future::join_all(asked).await {
             match answer.map_err(WireError::into_fault) {
                 Ok(leader) => return Ok(leader),
-                Err(fault) if fault.detail == refused::FORGOTTEN => {
-                    return Err(ControlError::Forgotten(ctx.id.to_string()));
+                Err(fault) if fault.detail == refused::REASON_NODE_FORGOTTEN => {
+                    return Err(FatalControlError::Forgotten(ctx.id.to_string()));
                 }
                 Err(fault) if fault.code == ErrorCode::NotMember => {
-                    return Err(ControlError::Removed(ctx.id.to_string()));
+                    return Err(FatalControlError::Removed(ctx.id.to_string()));
                 }
                 // Fail now: if it kept retrying, the restored node would displace the original node at the original's
                 // next restart.
-                Err(fault) if fault.detail == refused::ORIGINAL_RUNS => {
-                    return Err(ControlError::Refused(fault.to_string()));
+                Err(fault) if fault.detail == refused::REASON_ORIGINAL_STILL_RUNNING => {
+                    return Err(FatalControlError::Refused(fault.to_string()));
                 }
-                Err(fault) if fault.detail == refused::OTHER_CLUSTER => {
+                Err(fault) if fault.detail == refused::REASON_WRONG_CLUSTER => {
                     let why = refusal.get_or_insert(format!(
                         "{}. Check --peers or --join, and that every node was restored with the same --new-cluster",
                         fault.message
@@ -255,11 +255,11 @@ async fn be_taken_out(
         }
         if Instant::now() >= until {
             return Err(refusal.map_or_else(
-                || ControlError::RestoredAlone(ctx.config.data_dir.clone()),
-                ControlError::Refused,
+                || FatalControlError::RestoredAlone(ctx.config.data_dir.clone()),
+                FatalControlError::Refused,
             ));
         }
-        glommio::timer::sleep(Duration::from_millis(limits::RETRY_MAX_MS)).await;
+        glommio::timer::sleep(Duration::from_millis(limits::RETRY_BACKOFF_MAX_MS)).await;
     }
 }
 
@@ -268,7 +268,7 @@ async fn ask(peers: &PeerPool, addr: &str, disk: u64) -> Result<(NodeId, u64), W
     let mut call = peer.restored_request();
     call.get().set_disk(disk);
     rpc::call(
-        Duration::from_millis(limits::JOIN_CALL_MS),
+        Duration::from_millis(limits::JOIN_CALL_TIMEOUT_MS),
         call.send(),
         |results| {
             convert::check(results.has_error(), results.get_error())?;
@@ -287,7 +287,7 @@ impl ControlCore {
     ) -> Result<u64, WireFault> {
         let id = &sender.node;
         let refuse = |why: String| Err(WireFault::new(ErrorCode::Refused, why));
-        let unconfirmed = |error| proposal_fault(self.map_barrier_error(error));
+        let unconfirmed = |error| proposal_error_to_fault(self.map_barrier_error(error));
         self.raft.read_barrier().await.map_err(unconfirmed)?;
         match self.state().members.get(id) {
             Some(member) if member.disk != disk => {
@@ -303,8 +303,8 @@ impl ControlCore {
             format!("this is a copy of {id}, whose original is running"),
         )
         .hint("stop one of the two; to try a backup beside its cluster, restore it with --new-cluster NAME");
-        if id == self.id() || self.registered_process_answers(id).await {
-            return Err(running.detail(refused::ORIGINAL_RUNS));
+        if id == self.id() || self.is_registered_process_reachable(id).await {
+            return Err(running.detail(refused::REASON_ORIGINAL_STILL_RUNNING));
         }
         // If the original node is alive but silent for this long, its lease to append to moving partitions has
         // expired.
@@ -321,7 +321,7 @@ impl ControlCore {
     }
 
     /// Whether the process that registered last as `id` answers at its address now.
-    pub(super) async fn registered_process_answers(&self, id: &NodeId) -> bool {
+    pub(super) async fn is_registered_process_reachable(&self, id: &NodeId) -> bool {
         let Some(member) = self.state().members.get(id).cloned() else {
             return false;
         };
@@ -339,14 +339,14 @@ impl ControlCore {
 
     /// Lets a restored node vote again. It has applied its own registration, and so every entry that the original node
     /// had acknowledged.
-    pub(super) async fn finish_rejoin(&self) {
+    pub(super) async fn finish_rejoin_after_restore(&self) {
         if self.part.get() != RaftParticipation::Learning {
             return;
         }
         let root = self.ctx.config.data_dir.clone();
         let removed = narad_wire::runtime::wakers::blocking(move || delete_old_raft_dir(&root));
         if let Err(error) = removed.await {
-            return self.fail(ControlError::Raft(error.to_string()));
+            return self.fail(FatalControlError::Raft(error.to_string()));
         }
         self.part.set(RaftParticipation::Whole);
         self.raft.stand_for_election();

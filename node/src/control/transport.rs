@@ -18,13 +18,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 /// Sends Raft's messages.
-pub(super) struct PeerTransport {
+pub(super) struct RaftPeerTransport {
     ctx: Arc<NodeContext>,
     pool: PeerPool,
     reach: Rc<PeerAddresses>,
 }
 
-impl PeerTransport {
+impl RaftPeerTransport {
     pub(super) fn new(ctx: Arc<NodeContext>, pool: PeerPool, reach: Rc<PeerAddresses>) -> Self {
         Self { ctx, pool, reach }
     }
@@ -42,7 +42,7 @@ impl PeerTransport {
         call.get().set_kind(request.kind.number());
         call.get().set_body(&request.body);
         call.get()
-            .set_cluster(self.ctx.cluster().map_or(0, |id| id.0));
+            .set_cluster(self.ctx.known_cluster_id().map_or(0, |id| id.0));
         let answer = rpc::call(deadline, call.send(), |results| {
             check(results.has_error(), results.get_error())?;
             Ok(results.get_body()?.to_vec())
@@ -58,7 +58,7 @@ impl PeerTransport {
 /// Reports a member as unreachable on drop unless it has answered: Raft drops a call to a silent address before it
 /// fails.
 struct Awaited<'a> {
-    transport: &'a PeerTransport,
+    transport: &'a RaftPeerTransport,
     target: &'a str,
     known: &'a str,
     answered: bool,
@@ -68,7 +68,7 @@ impl Drop for Awaited<'_> {
     fn drop(&mut self) {
         if !self.answered {
             self.transport.reach.mark_unreachable(
-                &self.transport.ctx.state(),
+                &self.transport.ctx.applied_metadata(),
                 self.target,
                 self.known,
             );
@@ -76,7 +76,7 @@ impl Drop for Awaited<'_> {
     }
 }
 
-impl RaftTransport for PeerTransport {
+impl RaftTransport for RaftPeerTransport {
     fn call<'a>(
         &'a self,
         target: &'a str,
@@ -84,7 +84,9 @@ impl RaftTransport for PeerTransport {
         request: RaftMessage,
         deadline: Duration,
     ) -> LocalBoxFuture<'a, Result<Vec<u8>, TransportError>> {
-        let addr = self.reach.addr(&self.ctx.state(), target, known);
+        let addr = self
+            .reach
+            .current_address(&self.ctx.applied_metadata(), target, known);
         async move {
             let mut awaited = Awaited {
                 transport: self,

@@ -3,16 +3,16 @@
 //! Invariants: every node answers from its applied metadata; only the leader has the heartbeat reports, so other nodes
 //! forward requests that need them.
 
-use super::plans::{describe_blockers, topic_name};
+use super::plans::{describe_drain_blockers, topic_name_of_partition};
 use super::registration::refused;
 use super::{ControlCore, plans};
 use crate::context::NodeContext;
 use crate::limits;
 use crate::messages::ProposeError;
 use narad_core::ids::NodeId;
-use narad_core::meta::{EpochEnd, Member, MemberStatus, MetaState};
-use narad_core::planner::Plan;
-use narad_core::plural::counted;
+use narad_core::meta::{EpochEndCause, Member, MemberStatus, MetaState};
+use narad_core::planner::RebalancePlan;
+use narad_core::plural::count_with_noun;
 use narad_wire::client::{
     LossView, LostCopyView, LostPartitionView, MemberView, MembersView, PlanView,
 };
@@ -41,14 +41,14 @@ pub(crate) fn member_from_metadata(member: &Member) -> MemberView {
 
 impl ControlCore {
     /// Lists the members, through the leader if there is one, since only the leader has the heartbeat reports.
-    pub(super) async fn members(&self) -> Result<MembersView, WireFault> {
+    pub(super) async fn list_cluster_members(&self) -> Result<MembersView, WireFault> {
         if self.leads() {
             return Ok(self.members_view(!self.confirmed().await));
         }
         let Some((addr, _forwarded)) = self.whom_to_ask() else {
             return Ok(self.members_view(true));
         };
-        match self.call_members(&addr).await {
+        match self.fetch_members_from_peer(&addr).await {
             Ok(view) => Ok(view),
             Err(error) => {
                 tracing::debug!(%error, "the leader's view is not to be had; answering with this node's");
@@ -124,7 +124,12 @@ impl ControlCore {
         }
     }
 
-    fn member_view(&self, state: &MetaState, member: &Member, plan: Option<&Plan>) -> MemberView {
+    fn member_view(
+        &self,
+        state: &MetaState,
+        member: &Member,
+        plan: Option<&RebalancePlan>,
+    ) -> MemberView {
         let told = self
             .beats
             .borrow()
@@ -132,7 +137,7 @@ impl ControlCore {
             .cloned();
         let told = told.as_ref();
         let holds = match member.draining {
-            true => self.removal_blockers(state, &member.id, plan),
+            true => self.node_removal_blockers(state, &member.id, plan),
             false => Vec::new(),
         };
         MemberView {
@@ -140,40 +145,40 @@ impl ControlCore {
             disk_used_bytes: told.map(|told| told.disk_used_bytes),
             undispatched: told.map(|told| told.drain.undispatched),
             failed_partitions: told.map_or(0, |told| told.failed_partitions),
-            held: describe_blockers(&holds).join("; "),
+            held: describe_drain_blockers(&holds).join("; "),
             holds: holds.iter().map(Into::into).collect(),
             ..member_from_metadata(member)
         }
     }
 
     /// The partition moves that the planner would start now, or if the node `draining` were drained.
-    pub(super) async fn plan_view(
+    pub(super) async fn rebalance_plan_view(
         self: &Rc<Self>,
         draining: Option<NodeId>,
     ) -> Result<PlanView, WireFault> {
         if let Some(node) = &draining {
-            require_member(&self.ctx, node, self.barrier()).await?;
+            require_member(&self.ctx, node, self.raft_read_barrier()).await?;
         }
         if let Some((addr, _forwarded)) = self.whom_to_ask() {
-            let asked = self.call_plan(&addr, draining.as_ref()).await;
+            let asked = self.fetch_rebalance_plan(&addr, draining.as_ref()).await;
             return asked.map_err(plans::plan_request_fault);
         }
         // Check leadership twice: to fail fast, and because the barrier may have gone through a new leader.
         if !self.leads() || !self.confirmed().await || !self.leads() {
-            return Err(plans::no_leader());
+            return Err(plans::no_leader_fault());
         }
         Ok(match &draining {
             Some(node) => self.drain_plan_view(node),
             None => {
                 let state = self.state();
-                let plan = self.plan_for_display(&state);
-                plans::describe(&state, &plan, self.beats.borrow().partition_sizes())
+                let plan = self.rebalance_plan_for_display(&state);
+                plans::move_plan_to_view(&state, &plan, self.beats.borrow().partition_sizes())
             }
         })
     }
 
     /// Previews the data that forgetting `node` would lose. Forwarded to the leader, which has the node's last report.
-    pub(super) async fn data_loss_preview(
+    pub(super) async fn preview_forget_data_loss(
         self: &Rc<Self>,
         node: NodeId,
     ) -> Result<LossView, WireFault> {
@@ -181,21 +186,23 @@ impl ControlCore {
             let asked = self.fetch_data_loss_preview(&addr, &node).await;
             return asked.map_err(narad_wire::error::WireError::into_fault);
         }
-        require_member(&self.ctx, &node, self.barrier()).await?;
+        require_member(&self.ctx, &node, self.raft_read_barrier()).await?;
         let state = self.state();
         let beats = self.beats.borrow();
         let told = beats.latest_report(&node, &state);
         let count = |n: usize| u32::try_from(n).unwrap_or(u32::MAX);
-        let partitions = state.owned_by(&node).map(|(key, a)| LostPartitionView {
-            topic: topic_name(&state, key),
-            partition: key.partition.0,
-            epoch: a.epoch.0,
-            bytes: beats.partition_sizes().get(&key).copied(),
-            target: a
-                .target
-                .as_ref()
-                .map_or_else(String::new, |t| t.node.0.clone()),
-        });
+        let partitions = state
+            .partitions_owned_by(&node)
+            .map(|(key, a)| LostPartitionView {
+                topic: topic_name_of_partition(&state, key),
+                partition: key.partition.0,
+                epoch: a.epoch.0,
+                bytes: beats.partition_sizes().get(&key).copied(),
+                target: a
+                    .target
+                    .as_ref()
+                    .map_or_else(String::new, |t| t.node.0.clone()),
+            });
         let partitions: Vec<LostPartitionView> = partitions.collect();
         let holdings = state
             .partition_counts_by_node()
@@ -222,10 +229,10 @@ pub(crate) async fn require_member(
 ) -> Result<(), WireFault> {
     let mentions =
         |state: &MetaState| state.members.contains_key(node) || state.removed.contains_key(node);
-    if !mentions(&ctx.state()) {
+    if !mentions(&ctx.applied_metadata()) {
         barrier.await.map_err(not_current)?;
     }
-    let state = ctx.state();
+    let state = ctx.applied_metadata();
     if state.members.contains_key(node) {
         return Ok(());
     }
@@ -237,7 +244,7 @@ fn no_member(state: &MetaState, node: &NodeId) -> WireFault {
     let fault = |text: String| WireFault::new(ErrorCode::NotMember, text);
     if state.forgotten.contains(node) {
         return fault(format!("{node} was given up while it was dead (narad cluster forget)"))
-            .detail(refused::FORGOTTEN)
+            .detail(refused::REASON_NODE_FORGOTTEN)
             .hint(
                 "what only its disk holds is handed over by starting it once more, or by narad salvage; \
                  do not empty the disk before that",
@@ -245,7 +252,7 @@ fn no_member(state: &MetaState, node: &NodeId) -> WireFault {
     }
     if state.removed.contains_key(node) {
         return fault(format!("{node} has left the cluster already"))
-            .detail(refused::REMOVED)
+            .detail(refused::REASON_NODE_REMOVED)
             .hint("it can be switched off; its id is not used again");
     }
     fault(format!("there is no member {node}")).hint("see narad cluster members for the ids")
@@ -265,12 +272,12 @@ fn lost_copies(state: &MetaState, node: &NodeId) -> Vec<LostCopyView> {
     for (key, assignment) in state.assignments() {
         for ended in assignment.ended.iter().filter(|one| one.owner == *node) {
             let (end, from) = match ended.end {
-                EpochEnd::Completed { captured_end } => ("completed", captured_end.0),
-                EpochEnd::Promoted { told_hwm } => ("promoted", told_hwm.0),
-                EpochEnd::Forgotten => ("forgotten", 0),
+                EpochEndCause::Completed { captured_end } => ("completed", captured_end.0),
+                EpochEndCause::Promoted { told_hwm } => ("promoted", told_hwm.0),
+                EpochEndCause::Forgotten => ("forgotten", 0),
             };
             copies.push(LostCopyView {
-                topic: topic_name(state, key),
+                topic: topic_name_of_partition(state, key),
                 partition: key.partition.0,
                 epoch: ended.epoch.0,
                 end: end.to_owned(),
@@ -294,13 +301,13 @@ fn loss_notes(state: &MetaState, node: &NodeId, lost: &[LostPartitionView]) -> V
         notes.push(format!(
             "{} moving: where the copy is complete its target takes over by \
              itself after a while (narad cluster moves shows it); giving the node up now gives those copies \
-             up too", counted(copied, "of its partitions was", "of its partitions were")));
+             up too", count_with_noun(copied, "of its partitions was", "of its partitions were")));
     }
     if !lost.is_empty()
         && !state
             .members
             .keys()
-            .any(|id| id != node && state.can_receive(id))
+            .any(|id| id != node && state.can_receive_partitions(id))
     {
         notes.push("no other member can take its partitions: start a node first".to_owned());
     }
@@ -319,7 +326,7 @@ pub(crate) fn explain_unassignable_partitions(state: &MetaState, node: &NodeId) 
     Some(format!(
         "every other member that takes partitions keeps an old copy of {}/{}{more}, which it can hand over to \
          a new owner only: start one more node, or cancel a decommission, and give {node} up then",
-        topic_name(state, *first),
+        topic_name_of_partition(state, *first),
         first.partition
     ))
 }

@@ -41,11 +41,11 @@ fn entries(dir: &Path) -> io::Result<Vec<PathBuf>> {
 }
 
 /// Every file and directory below `dir`, parents first.
-pub(crate) fn walk(dir: &Path) -> io::Result<Vec<PathBuf>> {
+pub(crate) fn list_recursively(dir: &Path) -> io::Result<Vec<PathBuf>> {
     let mut all = Vec::new();
     for path in entries(dir)? {
         let below = if path.symlink_metadata()?.is_dir() {
-            walk(&path)?
+            list_recursively(&path)?
         } else {
             Vec::new()
         };
@@ -72,7 +72,7 @@ impl DirectoryCopy {
         }
         let partial = to.with_added_extension("partial");
         to.parent()
-            .map_or(Ok(()), super::private::create_dirs)
+            .map_or(Ok(()), super::private::create_dirs_durably)
             .map_err(at(to))?;
         fs::DirBuilder::new()
             .mode(0o700)
@@ -204,8 +204,11 @@ impl DirectoryCopy {
     }
 
     /// Syncs everything and renames the copy to its final path.
-    pub(crate) fn finish(&self) -> io::Result<()> {
-        for path in walk(&self.partial)?.iter().chain([&self.partial]) {
+    pub(crate) fn sync_and_rename(&self) -> io::Result<()> {
+        for path in list_recursively(&self.partial)?
+            .iter()
+            .chain([&self.partial])
+        {
             File::open(path)?.sync_all().map_err(at(path))?;
         }
         fs::rename(&self.partial, &self.to).map_err(at(&self.to))?;

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 
 /// The reason why a location is not persistent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum VolatileStorage {
+pub(crate) enum VolatileStorageKind {
     Overlay,
     Tmpfs,
     RamDisk,
@@ -16,21 +16,21 @@ pub(crate) enum VolatileStorage {
     Tmp,
 }
 
-impl VolatileStorage {
+impl VolatileStorageKind {
     /// Why `dir`, or the location where it would be created, is not persistent.
-    pub(crate) fn of(dir: &Path) -> Option<Self> {
+    pub(crate) fn detect(dir: &Path) -> Option<Self> {
         let (real, (major, minor), mounts) = locate(dir)?;
         danger(&real, &format!("{major}:{minor}"), &mounts)
     }
 
     /// Whether a backup on this kind of storage is worthless. From the other kinds, the operator can still copy it
     /// away.
-    pub(crate) fn refuses_backup(self) -> bool {
+    pub(crate) fn is_unfit_for_backup(self) -> bool {
         matches!(self, Self::Tmpfs | Self::RamDisk | Self::PrivateTmp)
     }
 }
 
-impl fmt::Display for VolatileStorage {
+impl fmt::Display for VolatileStorageKind {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Self::Overlay => {
@@ -65,11 +65,11 @@ fn locate(dir: &Path) -> Option<(PathBuf, (u32, u32), String)> {
 /// Warns if the data directory is not persistent or may lose data in a power cut. The node still starts, to allow
 /// trials.
 pub fn warn_unless_persistent(dir: &Path) {
-    if let Some(danger) = VolatileStorage::of(dir) {
+    if let Some(danger) = VolatileStorageKind::detect(dir) {
         tracing::warn!(data_dir = %dir.display(), "the data directory is {danger}");
     }
     let risk = locate(dir).and_then(|(real, device, mounts)| {
-        PowerLossRisk::of(nearest_mount(&real, &mounts)?, device)
+        PowerLossRisk::of_mount(nearest_mount(&real, &mounts)?, device)
     });
     if let Some(risk) = risk {
         tracing::warn!(data_dir = %dir.display(), "a power cut can lose acknowledged records: the data directory is {risk}");
@@ -89,20 +89,20 @@ fn nearest_mount<'a>(dir: &Path, mounts: &'a str) -> Option<&'a str> {
         .max_by_key(|line| field(line, 4).len())
 }
 
-fn danger(dir: &Path, device: &str, mounts: &str) -> Option<VolatileStorage> {
+fn danger(dir: &Path, device: &str, mounts: &str) -> Option<VolatileStorageKind> {
     let nearest = nearest_mount(dir, mounts);
     if nearest.is_some_and(|line| field(line, 3).contains("/systemd-private-")) {
-        return Some(VolatileStorage::PrivateTmp);
+        return Some(VolatileStorageKind::PrivateTmp);
     }
     let mount = mounts.lines().find(|line| field(line, 2) == device);
     let kind = mount.and_then(|line| line.split_once(" - ")?.1.split_once(' '));
     Some(match kind.unwrap_or_default() {
-        ("overlay" | "aufs" | "fuse.fuse-overlayfs", _) => VolatileStorage::Overlay,
-        ("tmpfs" | "devtmpfs" | "ramfs" | "rootfs", _) => VolatileStorage::Tmpfs,
+        ("overlay" | "aufs" | "fuse.fuse-overlayfs", _) => VolatileStorageKind::Overlay,
+        ("tmpfs" | "devtmpfs" | "ramfs" | "rootfs", _) => VolatileStorageKind::Tmpfs,
         (_, source) if source.starts_with("/dev/zram") || source.starts_with("/dev/ram") => {
-            VolatileStorage::RamDisk
+            VolatileStorageKind::RamDisk
         }
-        _ if dir.starts_with("/tmp") => VolatileStorage::Tmp,
+        _ if dir.starts_with("/tmp") => VolatileStorageKind::Tmp,
         _ => return None,
     })
 }
@@ -123,13 +123,13 @@ mod tests {
         assert_eq!(told("/tmpdata", "8:1"), None);
         assert_eq!(
             told("/var/lib/narad", "0:40"),
-            Some(VolatileStorage::Overlay)
+            Some(VolatileStorageKind::Overlay)
         );
-        assert_eq!(told("/fast", "252:0"), Some(VolatileStorage::RamDisk));
-        assert_eq!(told("/tmp/a", "259:2"), Some(VolatileStorage::Tmp));
+        assert_eq!(told("/fast", "252:0"), Some(VolatileStorageKind::RamDisk));
+        assert_eq!(told("/tmp/a", "259:2"), Some(VolatileStorageKind::Tmp));
         assert_eq!(
             told("/var/tmp/a", "259:2"),
-            Some(VolatileStorage::PrivateTmp)
+            Some(VolatileStorageKind::PrivateTmp)
         );
         assert_eq!(told("/var/tmp/my disk/a", "259:2"), None);
     }

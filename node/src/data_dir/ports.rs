@@ -20,7 +20,7 @@ const LEFT_BEHIND: Duration = Duration::from_secs(3);
 const PAUSE: Duration = Duration::from_millis(50);
 
 /// Checks that a port is free with [`look`], retrying while the sockets of an exited process close.
-pub(super) fn probe(addr: SocketAddr) -> Result<()> {
+pub(super) fn check_port_free(addr: SocketAddr) -> Result<()> {
     patiently(|| look(addr))
 }
 

@@ -22,7 +22,7 @@ pub(super) enum PowerLossRisk {
 
 impl PowerLossRisk {
     /// The risk of the mount that this line of proc_pid_mountinfo(5) describes.
-    pub(super) fn of(mount: &str, device: (u32, u32)) -> Option<Self> {
+    pub(super) fn of_mount(mount: &str, device: (u32, u32)) -> Option<Self> {
         let has_cache = narad_storage::has_volatile_cache(device);
         Self::judge(mount, has_cache, lacks_journal(device))
     }

@@ -8,14 +8,14 @@ use std::path::Path;
 
 /// Files and directories that this process makes from now on are closed to other accounts. The group may still read
 /// them, if the operator opens the directory to it.
-pub(crate) fn restrict_new_files() {
+pub(crate) fn set_restrictive_umask() {
     let closed = Mode::S_IWGRP | Mode::S_IRWXO;
     umask(umask(closed) | closed);
 }
 
 /// Makes a directory and the missing ones above it, and syncs each new name. All accounts may enter them until
 /// [`restrict_to_owner`] is called, because root may restore for the node's account, and operators list their backups.
-pub(crate) fn create_dirs(dir: &Path) -> io::Result<()> {
+pub(crate) fn create_dirs_durably(dir: &Path) -> io::Result<()> {
     let dir = std::path::absolute(dir)?;
     let missing = dir.ancestors().take_while(|above| !above.exists()).count();
     fs::create_dir_all(&dir)?;

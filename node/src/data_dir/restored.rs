@@ -8,7 +8,7 @@
 //! WAL accepts no new records.
 
 use super::{DataDirError, io, replace_json_file, sync_dir};
-use crate::limits::{NODE_FILE_MAX_BYTES, SHARDS_MAX};
+use crate::limits::{IDENTITY_FILE_MAX_BYTES, SHARDS_MAX};
 use serde::{Deserialize, Serialize};
 use std::fs::{self, File};
 use std::io::{ErrorKind, Read};
@@ -20,7 +20,7 @@ const WITNESS: &str = "start.json";
 /// Where a restored backup's Raft directory is kept until its node has caught up with the cluster.
 pub(crate) const OLD_RAFT_DIR: &str = "raft.restored";
 /// An empty file: an operator has made this node the sole voter, and it has not led since.
-pub(crate) const RECOVERED_MARKER_FILE: &str = "recovered";
+pub(crate) const QUORUM_RECOVERED_MARKER_FILE: &str = "recovered";
 /// An empty file: the directory has a new cluster identity, which its Raft log may still lack.
 const RENAMED: &str = "renamed";
 
@@ -47,7 +47,10 @@ impl Witness {
 }
 
 /// Returns whether the directory is restored, which the operator can override with `said`, and retires a copy's WALs.
-pub(super) fn prepare(dir: &Path, said: Option<bool>) -> Result<bool, DataDirError> {
+pub(super) fn detect_copy_and_retire_wals(
+    dir: &Path,
+    said: Option<bool>,
+) -> Result<bool, DataDirError> {
     let copy = is_restored(dir)?;
     let restored = said.unwrap_or(copy);
     if copy && !restored && dir.join(RENAMED).exists() {
@@ -86,7 +89,8 @@ fn is_copy(path: &Path) -> std::io::Result<bool> {
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(false),
         file => file?,
     };
-    let noted: Option<Witness> = serde_json::from_reader((&file).take(NODE_FILE_MAX_BYTES)).ok();
+    let noted: Option<Witness> =
+        serde_json::from_reader((&file).take(IDENTITY_FILE_MAX_BYTES)).ok();
     Ok(noted != Some(Witness::of(&file, false)?))
 }
 
@@ -109,7 +113,7 @@ pub(crate) fn is_restored(dir: &Path) -> Result<bool, DataDirError> {
 }
 
 /// Gives a restored directory the identity of a new cluster.
-pub(crate) fn rename_cluster(dir: &Path, name: &str) -> Result<(), DataDirError> {
+pub(crate) fn assign_new_cluster_identity(dir: &Path, name: &str) -> Result<(), DataDirError> {
     let mut node = super::read_node_file(dir)?;
     node.cluster = Some(narad_core::restore::derive_cluster_id(node.cluster, name));
     node.cluster_name = Some(name.to_owned());
@@ -118,11 +122,11 @@ pub(crate) fn rename_cluster(dir: &Path, name: &str) -> Result<(), DataDirError>
 }
 
 pub(crate) fn is_quorum_recovered(dir: &Path) -> bool {
-    dir.join(RECOVERED_MARKER_FILE).exists()
+    dir.join(QUORUM_RECOVERED_MARKER_FILE).exists()
 }
 
 pub(crate) fn set_quorum_recovered(dir: &Path, recovered: bool) -> Result<(), DataDirError> {
-    set_flag(dir, RECOVERED_MARKER_FILE, recovered)
+    set_flag(dir, QUORUM_RECOVERED_MARKER_FILE, recovered)
 }
 
 fn set_flag(dir: &Path, name: &str, set: bool) -> Result<(), DataDirError> {

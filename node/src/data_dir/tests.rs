@@ -15,7 +15,7 @@ impl Place {
     }
 
     fn config(&self, id: &str, join: bool) -> Config {
-        Config::resolve(ServeArgs {
+        Config::from_args_and_file(ServeArgs {
             node_id: Some(id.into()),
             data_dir: Some(self.root.path().join("data")),
             listen: Some("127.0.0.1:1".into()),
@@ -41,50 +41,50 @@ impl Place {
 #[test]
 fn a_directory_keeps_its_identity_and_admits_one_holder() {
     let place = Place::new();
-    let first = open(&place.config("a", true)).unwrap();
+    let first = open_and_lock(&place.config("a", true)).unwrap();
     assert!(first.is_newly_created());
-    let disk = first.disk();
-    let again = open(&place.config("a", true)).unwrap_err();
+    let disk = first.disk_id();
+    let again = open_and_lock(&place.config("a", true)).unwrap_err();
     let DataDirError::InUse { pid, .. } = &again else {
         panic!("{again}");
     };
     assert_eq!(*pid, Some(std::process::id()));
     drop(first);
     // A restart needs neither --peers nor --join.
-    let second = open(&place.config("a", false)).unwrap();
+    let second = open_and_lock(&place.config("a", false)).unwrap();
     assert!(!second.is_newly_created());
-    assert_eq!(second.disk(), disk);
+    assert_eq!(second.disk_id(), disk);
 }
 
 #[test]
 fn what_is_refused_is_left_as_it_was() {
     let place = Place::new();
-    let error = open(&place.config("a", false)).unwrap_err();
+    let error = open_and_lock(&place.config("a", false)).unwrap_err();
     assert!(matches!(error, DataDirError::NoCluster { .. }), "{error}");
     assert!(!place.root.path().join("data").exists());
 
     std::fs::create_dir(place.root.path().join("data")).unwrap();
     std::fs::write(place.root.path().join("data/letter"), "x").unwrap();
-    let error = open(&place.config("a", true)).unwrap_err();
+    let error = open_and_lock(&place.config("a", true)).unwrap_err();
     assert!(matches!(error, DataDirError::Foreign { .. }), "{error}");
     assert_eq!(place.files(), ["letter"]);
     std::fs::remove_file(place.root.path().join("data/letter")).unwrap();
 
-    drop(open(&place.config("a", true)).unwrap());
+    drop(open_and_lock(&place.config("a", true)).unwrap());
     let before = place.files();
-    let error = open(&place.config("b", true)).unwrap_err();
+    let error = open_and_lock(&place.config("b", true)).unwrap_err();
     assert!(matches!(error, DataDirError::OtherNode { .. }), "{error}");
 
     let file = place.root.path().join("data/node.json");
     let good = std::fs::read(&file).unwrap();
     std::fs::write(&file, "{\"format\": 2, \"of\": \"the future\"}").unwrap();
-    let error = open(&place.config("a", true)).unwrap_err();
+    let error = open_and_lock(&place.config("a", true)).unwrap_err();
     assert!(
         matches!(error, DataDirError::NewerFormat { found: 2, .. }),
         "{error}"
     );
     std::fs::write(&file, "{\"form").unwrap();
-    let error = open(&place.config("a", true)).unwrap_err();
+    let error = open_and_lock(&place.config("a", true)).unwrap_err();
     assert!(matches!(error, DataDirError::Damaged { .. }), "{error}");
     std::fs::write(&file, good).unwrap();
     assert_eq!(place.files(), before);
@@ -96,7 +96,11 @@ fn a_first_start_that_was_cut_off_can_be_repeated() {
     std::fs::create_dir(place.root.path().join("data")).unwrap();
     std::fs::write(place.root.path().join("data/LOCK"), "99").unwrap();
     std::fs::write(place.root.path().join("data/node.json.new"), "{").unwrap();
-    assert!(open(&place.config("a", true)).unwrap().is_newly_created());
+    assert!(
+        open_and_lock(&place.config("a", true))
+            .unwrap()
+            .is_newly_created()
+    );
 }
 
 #[test]
@@ -128,23 +132,26 @@ fn a_listener_that_would_share_its_port_is_seen() {
     bind(shared.as_raw_fd(), &SockaddrIn::new(127, 0, 0, 1, 0)).unwrap();
     let addr: SockaddrIn = getsockname(shared.as_raw_fd()).unwrap();
     let addr = SocketAddr::from((addr.ip(), addr.port()));
-    assert!(ports::probe(addr).is_ok(), "bound, but nobody listens");
+    assert!(
+        ports::check_port_free(addr).is_ok(),
+        "bound, but nobody listens"
+    );
     listen(&shared, Backlog::new(8).unwrap()).unwrap();
-    let error = ports::probe(addr).unwrap_err();
+    let error = ports::check_port_free(addr).unwrap_err();
     assert_eq!(error.kind(), std::io::ErrorKind::AddrInUse);
 }
 
 #[test]
 fn the_cluster_is_noted_once_and_stays() {
     let place = Place::new();
-    let first = open(&place.config("a", true)).unwrap();
-    assert_eq!(first.cluster(), None);
-    let disk = first.disk();
+    let first = open_and_lock(&place.config("a", true)).unwrap();
+    assert_eq!(first.cluster_id(), None);
+    let disk = first.disk_id();
     for id in [5, 6] {
         save_cluster_id(first.path(), ClusterId(id)).unwrap();
     }
     drop(first);
-    let again = open(&place.config("a", false)).unwrap();
-    assert_eq!(again.cluster(), Some(ClusterId(5)));
-    assert_eq!(again.disk(), disk);
+    let again = open_and_lock(&place.config("a", false)).unwrap();
+    assert_eq!(again.cluster_id(), Some(ClusterId(5)));
+    assert_eq!(again.disk_id(), disk);
 }

@@ -9,13 +9,13 @@
 use futures::{AsyncReadExt, AsyncWriteExt};
 use narad_core::ids::{MoveId, NodeId, PartitionKey};
 use narad_core::meta::Command;
-use narad_core::moves::target::{ProposeOutcome, TargetEffect, TargetInput};
+use narad_core::moves::target::{InboundMoveEffect, InboundMoveInput, ProposeOutcome};
 use narad_core::reclaim::ReclaimStep;
 use std::ffi::OsString;
 use std::sync::LazyLock;
 
 /// The error message of an injected failure.
-pub(crate) const INJECTED_FAILURE: &str = "a test made this step fail";
+pub(crate) const INJECTED_FAILURE_MESSAGE: &str = "a test made this step fail";
 
 async fn fails(step: &str, key: PartitionKey, of: Option<(&NodeId, MoveId)>) -> bool {
     static SOCKET: LazyLock<Option<OsString>> =
@@ -44,57 +44,59 @@ enum Failure {
     Close,
 }
 
-fn name(effect: &TargetEffect) -> Option<(&'static str, Failure)> {
+fn name(effect: &InboundMoveEffect) -> Option<(&'static str, Failure)> {
     Some(match effect {
-        TargetEffect::CheckLocal => ("check_local", Failure::Local),
-        TargetEffect::OpenStaging => ("open_staging", Failure::Local),
-        TargetEffect::OpenSource => ("open_source", Failure::Call),
-        TargetEffect::CheckPrefixes { .. } => ("check_prefixes", Failure::Call),
-        TargetEffect::SetAside { .. }
-        | TargetEffect::ResetStaging { .. }
-        | TargetEffect::TrimStaging { .. } => ("discard", Failure::Local),
-        TargetEffect::CopyRanges { renew: None, .. } => ("pass", Failure::Local),
-        TargetEffect::RefreshSource | TargetEffect::SteerSource(_) => ("refresh", Failure::Call),
-        TargetEffect::PrepareInstall { .. } => ("prepare", Failure::Local),
-        TargetEffect::Propose(Command::BeginHandoff { .. }) => ("begin", Failure::Proposal),
-        TargetEffect::FreezeSource { .. } => ("freeze", Failure::Call),
-        TargetEffect::CopyRanges { renew: Some(_), .. } => ("drain", Failure::Local),
-        TargetEffect::FinishStaging { .. } => ("finish", Failure::Local),
-        TargetEffect::Install { .. } => ("install", Failure::Local),
-        TargetEffect::Propose(Command::CompleteMove { .. }) => ("flip", Failure::Proposal),
-        TargetEffect::Propose(Command::ForcePromote { .. }) => ("force", Failure::Proposal),
-        TargetEffect::Propose(_) => ("cancel", Failure::Proposal),
-        TargetEffect::QueryBarrier => ("barrier", Failure::Barrier),
-        TargetEffect::RollBack { .. } => ("roll_back", Failure::Local),
-        TargetEffect::Serve { .. } => ("serve", Failure::Local),
-        TargetEffect::CloseSource => ("close", Failure::Close),
-        TargetEffect::Wait { .. }
-        | TargetEffect::Interrupt
-        | TargetEffect::Log(_)
-        | TargetEffect::Done { .. } => return None,
+        InboundMoveEffect::CheckLocal => ("check_local", Failure::Local),
+        InboundMoveEffect::OpenStaging => ("open_staging", Failure::Local),
+        InboundMoveEffect::OpenSource => ("open_source", Failure::Call),
+        InboundMoveEffect::CheckPrefixes { .. } => ("check_prefixes", Failure::Call),
+        InboundMoveEffect::SetAside { .. }
+        | InboundMoveEffect::ResetStaging { .. }
+        | InboundMoveEffect::TrimStaging { .. } => ("discard", Failure::Local),
+        InboundMoveEffect::CopyRanges { renew: None, .. } => ("pass", Failure::Local),
+        InboundMoveEffect::RefreshSource | InboundMoveEffect::SteerSource(_) => {
+            ("refresh", Failure::Call)
+        }
+        InboundMoveEffect::PrepareInstall { .. } => ("prepare", Failure::Local),
+        InboundMoveEffect::Propose(Command::BeginHandoff { .. }) => ("begin", Failure::Proposal),
+        InboundMoveEffect::FreezeSource { .. } => ("freeze", Failure::Call),
+        InboundMoveEffect::CopyRanges { renew: Some(_), .. } => ("drain", Failure::Local),
+        InboundMoveEffect::FinishStaging { .. } => ("finish", Failure::Local),
+        InboundMoveEffect::Install { .. } => ("install", Failure::Local),
+        InboundMoveEffect::Propose(Command::CompleteMove { .. }) => ("flip", Failure::Proposal),
+        InboundMoveEffect::Propose(Command::ForcePromote { .. }) => ("force", Failure::Proposal),
+        InboundMoveEffect::Propose(_) => ("cancel", Failure::Proposal),
+        InboundMoveEffect::QueryBarrier => ("barrier", Failure::Barrier),
+        InboundMoveEffect::RollBack { .. } => ("roll_back", Failure::Local),
+        InboundMoveEffect::Serve { .. } => ("serve", Failure::Local),
+        InboundMoveEffect::CloseSource => ("close", Failure::Close),
+        InboundMoveEffect::Wait { .. }
+        | InboundMoveEffect::Interrupt
+        | InboundMoveEffect::Log(_)
+        | InboundMoveEffect::Done { .. } => return None,
     })
 }
 
 /// Runs one step of a move's target through `perform`, letting a test pause or fail it.
-pub(crate) async fn run_target_step<F: Future<Output = TargetInput>>(
+pub(crate) async fn run_with_move_failpoint<F: Future<Output = InboundMoveInput>>(
     key: PartitionKey,
     of: (&NodeId, MoveId),
-    effect: TargetEffect,
-    perform: impl FnOnce(TargetEffect) -> F,
-) -> TargetInput {
+    effect: InboundMoveEffect,
+    perform: impl FnOnce(InboundMoveEffect) -> F,
+) -> InboundMoveInput {
     let lost = match name(&effect) {
         Some((step, failure)) if fails(step, key, Some(of)).await => Some(match failure {
             Failure::Local => {
-                return TargetInput::Failed {
-                    why: INJECTED_FAILURE.into(),
+                return InboundMoveInput::Failed {
+                    why: INJECTED_FAILURE_MESSAGE.into(),
                 };
             }
-            Failure::Close => return TargetInput::SourceClosed,
-            Failure::Call => TargetInput::SourceUnreachable {
-                why: INJECTED_FAILURE.into(),
+            Failure::Close => return InboundMoveInput::SourceClosed,
+            Failure::Call => InboundMoveInput::SourceUnreachable {
+                why: INJECTED_FAILURE_MESSAGE.into(),
             },
-            Failure::Proposal => TargetInput::Proposed(ProposeOutcome::Unknown),
-            Failure::Barrier => TargetInput::Barrier(None),
+            Failure::Proposal => InboundMoveInput::Proposed(ProposeOutcome::Unknown),
+            Failure::Barrier => InboundMoveInput::Barrier(None),
         }),
         _ => None,
     };
@@ -103,7 +105,7 @@ pub(crate) async fn run_target_step<F: Future<Output = TargetInput>>(
 }
 
 /// Whether a test fails this step of deleting a moved partition's old copy.
-pub(crate) async fn retiring_fails(key: PartitionKey, step: &ReclaimStep) -> bool {
+pub(crate) async fn should_fail_copy_deletion(key: PartitionKey, step: &ReclaimStep) -> bool {
     let step = match step {
         ReclaimStep::Salvage { .. } => "source_salvage",
         ReclaimStep::Confirm => "source_confirm",
@@ -115,6 +117,6 @@ pub(crate) async fn retiring_fails(key: PartitionKey, step: &ReclaimStep) -> boo
 }
 
 /// Whether a test fails this step of a move's source.
-pub(crate) async fn source_fails(step: &str, key: PartitionKey) -> bool {
+pub(crate) async fn should_fail_move_source(step: &str, key: PartitionKey) -> bool {
     fails(step, key, None).await
 }

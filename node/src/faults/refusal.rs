@@ -5,19 +5,19 @@
 
 use narad_core::ids::RaftIndex;
 use narad_core::meta::{Refusal, Reply};
-use narad_core::planner::Size;
+use narad_core::planner::HumanReadableBytes;
 use narad_wire::error::{ErrorCode, WireFault};
 
 /// Returns the Raft index of a metadata command that took effect, or its refusal as an error for the client.
 pub(crate) fn applied_index_or_fault(reply: Reply) -> Result<RaftIndex, WireFault> {
     match reply {
         Reply::Done { index } => Ok(index),
-        Reply::Refused { refusal } => Err(fault(&refusal)),
+        Reply::Refused { refusal } => Err(refusal_to_wire_fault(&refusal)),
     }
 }
 
 /// Converts the refusal of a metadata command into an error for the client.
-pub(crate) fn fault(refusal: &Refusal) -> WireFault {
+pub(crate) fn refusal_to_wire_fault(refusal: &Refusal) -> WireFault {
     let detail = serde_json::to_string(refusal).unwrap_or_default();
     let code = match refusal {
         Refusal::UnknownTopic => ErrorCode::UnknownTopic,
@@ -121,8 +121,8 @@ fn words(refusal: &Refusal) -> (String, &'static str) {
         Refusal::NoRoom { needed, room } => (
             format!(
                 "the node has no room for the partition: it needs {}, and copies to that node may take {}",
-                Size(*needed),
-                Size(*room)
+                HumanReadableBytes(*needed),
+                HumanReadableBytes(*room)
             ),
             "free some there, or choose another node; narad cluster members shows how much each has free",
         ),

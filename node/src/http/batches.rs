@@ -1,36 +1,39 @@
 //! Batch routes that produce, lease or replay many records per request, as JSON lines.
 
-use super::bodies::{Batch, Lines};
-use super::call::Call;
-use super::line::{DecodedRecord, NewRecord};
-use super::outcomes::{Outcome, Outcomes, answer};
+use super::bodies::{BatchRequestBody, JsonLinesResponse};
+use super::call::HttpCall;
+use super::line::{DecodedJsonRecord, NewRecord};
+use super::outcomes::{BatchOutcomesResponse, Outcome, build_batch_response};
 use super::records::{self, Destination, LeaseParams, Message};
 use super::reply::HandlerResult;
-use crate::shard::placed::RecordOutcome;
+use crate::shard::placed::ProducedRecordOutcome;
 use schemars::JsonSchema;
 use serde::Deserialize;
 
 pub(super) async fn produce(
-    call: &Call<'_>,
+    call: &HttpCall<'_>,
     to: Destination,
-    body: Batch<NewRecord<'static>>,
-) -> HandlerResult<Outcomes> {
+    body: BatchRequestBody<NewRecord<'static>>,
+) -> HandlerResult<BatchOutcomesResponse> {
     let decoded = (1..)
-        .zip(body.parse::<NewRecord<'_>>()?)
+        .zip(body.parse_items::<NewRecord<'_>>()?)
         .map(|(number, line)| {
-            line.decode(to.partition)
+            line.decode_json_fields(to.partition)
                 .map_err(|why| why.with_location(format_args!("object {number}")))
         });
     let decoded = decoded.collect::<Result<Vec<_>, _>>()?;
-    let request = to.request(call, decoded.iter().map(DecodedRecord::as_ref).collect())?;
+    let request = to.build_produce_request(
+        call,
+        decoded.iter().map(DecodedJsonRecord::as_ref).collect(),
+    )?;
     drop(decoded);
     drop(body);
     let placed = call.count_in_metrics(
         crate::metrics::Call::Produce,
-        call.api().await?.produce(request).await,
+        call.caller_api_session().await?.produce(request).await,
     )?;
     let outcomes = placed.into_iter().map(|one| match one {
-        RecordOutcome::Committed {
+        ProducedRecordOutcome::Committed {
             partition,
             offset,
             is_duplicate,
@@ -39,12 +42,12 @@ pub(super) async fn produce(
             offset: offset.0,
             duplicate: is_duplicate.then_some(true),
         },
-        RecordOutcome::Accepted => Outcome::Done { ok: true },
-        RecordOutcome::Refused(fault) => Outcome::Refused {
+        ProducedRecordOutcome::Accepted => Outcome::Done { ok: true },
+        ProducedRecordOutcome::Refused(fault) => Outcome::Refused {
             error: (*fault).into(),
         },
     });
-    answer(outcomes.collect())
+    build_batch_response(outcomes.collect())
 }
 
 const fn default_max() -> usize {
@@ -61,13 +64,15 @@ pub(super) struct LeasesQuery {
 }
 
 pub(super) async fn consume(
-    call: &Call<'_>,
+    call: &HttpCall<'_>,
     query: LeasesQuery,
     (): (),
-) -> HandlerResult<Lines<Message>> {
-    let leased = query.params.lease(call, query.max).await?;
-    Ok(Lines::write(
-        leased.iter().map(|one| Message::leased(call.args[0], one)),
+) -> HandlerResult<JsonLinesResponse<Message>> {
+    let leased = query.params.lease_records(call, query.max).await?;
+    Ok(JsonLinesResponse::serialize_items(
+        leased
+            .iter()
+            .map(|one| Message::from_leased_record(call.args[0], one)),
     ))
 }
 
@@ -83,19 +88,26 @@ pub(super) struct ReplayQuery {
 }
 
 pub(super) async fn replay(
-    call: &Call<'_>,
+    call: &HttpCall<'_>,
     mut query: ReplayQuery,
     (): (),
-) -> HandlerResult<Lines<Message>> {
+) -> HandlerResult<JsonLinesResponse<Message>> {
     loop {
-        let batch = records::read(call, query.partition, query.offset..u64::MAX, query.max).await?;
+        let batch =
+            records::replay_offset_range(call, query.partition, query.offset..u64::MAX, query.max)
+                .await?;
         // Read on past damaged records, since an empty response means the end of the partition.
         if !batch.records.is_empty() || batch.next.0 <= query.offset {
-            return Ok(Lines::write(batch.records.iter().map(
-                |(offset, record)| {
-                    Message::read(call.args[0], query.partition, *offset, record.get())
-                },
-            )));
+            return Ok(JsonLinesResponse::serialize_items(
+                batch.records.iter().map(|(offset, record)| {
+                    Message::from_stored_record(
+                        call.args[0],
+                        query.partition,
+                        *offset,
+                        record.get(),
+                    )
+                }),
+            ));
         }
         query.offset = batch.next.0;
     }

@@ -1,10 +1,13 @@
 //! The kinds of request and response bodies. Each reads or writes itself and describes itself for OpenAPI.
 
-use super::fields::{self, Reader};
+use super::fields::{self, CheckedJsonParser};
 use super::limits;
-use super::line::OUTPUT_FIELDS;
-use super::options::{AcceptedNames, AllOptionsFn};
-use super::reply::{HandlerResult, JSON, Problem, Reply, empty, json, reply};
+use super::line::PRINTED_RECORD_FIELDS;
+use super::options::{AcceptedFieldNames, ListKnownOptionsFn};
+use super::reply::{
+    HandlerResult, JSON_CONTENT_TYPE, Problem, Reply, empty_response, json_response,
+    response_with_body,
+};
 use hyper::body::Bytes;
 use narad_wire::limits::BATCH_MAX_RECORDS;
 use schemars::{JsonSchema, SchemaGenerator};
@@ -15,25 +18,25 @@ use std::marker::PhantomData;
 
 const LINES: &str = "application/x-ndjson";
 
-pub(super) trait Input: Sized {
+pub(super) trait RequestBody: Sized {
     /// The size limit of the request body; `None` if the route takes no body.
     const MAX_BYTES: Option<usize>;
     /// The field names that this JSON body accepts.
-    fn names(elsewhere: AllOptionsFn) -> AcceptedNames {
-        AcceptedNames::of(&Value::Null, &[], elsewhere)
+    fn names(elsewhere: ListKnownOptionsFn) -> AcceptedFieldNames {
+        AcceptedFieldNames::from_json_schema(&Value::Null, &[], elsewhere)
     }
-    fn read(body: Bytes, names: &'static AcceptedNames) -> HandlerResult<Self>;
+    fn read(body: Bytes, names: &'static AcceptedFieldNames) -> HandlerResult<Self>;
     /// Describes this request body as an OpenAPI `content` object.
     fn content(schemas: &mut SchemaGenerator) -> Value;
 }
 
-pub(super) trait Output {
+pub(super) trait ResponseBody {
     fn into_reply(self) -> Reply;
     /// Lists each HTTP status of this response with its OpenAPI `content` object.
     fn responses(schemas: &mut SchemaGenerator) -> Vec<(u16, Value)>;
 }
 
-pub(super) fn content<T: JsonSchema>(media: &str, schemas: &mut SchemaGenerator) -> Value {
+pub(super) fn openapi_content<T: JsonSchema>(media: &str, schemas: &mut SchemaGenerator) -> Value {
     json!({ media: { "schema": schemas.subschema_for::<T>() } })
 }
 
@@ -41,10 +44,10 @@ pub(super) fn content<T: JsonSchema>(media: &str, schemas: &mut SchemaGenerator)
 #[derive(Deserialize, JsonSchema)]
 pub(super) struct NoQuery {}
 
-impl Input for () {
+impl RequestBody for () {
     const MAX_BYTES: Option<usize> = None;
 
-    fn read(_: Bytes, _: &AcceptedNames) -> HandlerResult<Self> {
+    fn read(_: Bytes, _: &AcceptedFieldNames) -> HandlerResult<Self> {
         Ok(())
     }
 
@@ -53,10 +56,10 @@ impl Input for () {
     }
 }
 
-impl Input for Bytes {
+impl RequestBody for Bytes {
     const MAX_BYTES: Option<usize> = Some(narad_core::defaults::RECORD_MAX_BYTES as usize);
 
-    fn read(body: Bytes, _: &AcceptedNames) -> HandlerResult<Self> {
+    fn read(body: Bytes, _: &AcceptedFieldNames) -> HandlerResult<Self> {
         Ok(body)
     }
 
@@ -67,38 +70,39 @@ impl Input for Bytes {
 
 pub(super) struct Json<T, const STATUS: u16 = 200>(pub(super) T);
 
-impl<T: DeserializeOwned + JsonSchema> Input for Json<T> {
-    const MAX_BYTES: Option<usize> = Some(limits::JSON_MAX_BYTES);
+impl<T: DeserializeOwned + JsonSchema> RequestBody for Json<T> {
+    const MAX_BYTES: Option<usize> = Some(limits::JSON_BODY_MAX_BYTES);
 
-    fn names(elsewhere: AllOptionsFn) -> AcceptedNames {
-        AcceptedNames::of(schemars::schema_for!(T).as_value(), &[], elsewhere)
+    fn names(elsewhere: ListKnownOptionsFn) -> AcceptedFieldNames {
+        AcceptedFieldNames::from_json_schema(schemars::schema_for!(T).as_value(), &[], elsewhere)
     }
 
-    fn read(body: Bytes, names: &'static AcceptedNames) -> HandlerResult<Self> {
-        let object = fields::text(&body).and_then(|text| Reader::new(names).parse_object(text));
+    fn read(body: Bytes, names: &'static AcceptedFieldNames) -> HandlerResult<Self> {
+        let object = fields::body_as_utf8(&body)
+            .and_then(|text| CheckedJsonParser::new(names).parse_object(text));
         Ok(Self(object.map_err(|why| why.with_location("the body"))?))
     }
 
     fn content(schemas: &mut SchemaGenerator) -> Value {
-        content::<T>(JSON, schemas)
+        openapi_content::<T>(JSON_CONTENT_TYPE, schemas)
     }
 }
 
-impl<T: Serialize + JsonSchema, const STATUS: u16> Output for Json<T, STATUS> {
+impl<T: Serialize + JsonSchema, const STATUS: u16> ResponseBody for Json<T, STATUS> {
     fn into_reply(self) -> Reply {
-        json(STATUS, &self.0)
+        json_response(STATUS, &self.0)
     }
 
     fn responses(schemas: &mut SchemaGenerator) -> Vec<(u16, Value)> {
-        vec![(STATUS, content::<T>(JSON, schemas))]
+        vec![(STATUS, openapi_content::<T>(JSON_CONTENT_TYPE, schemas))]
     }
 }
 
 /// A response body with one JSON `T` per line. It holds the bytes, so that lines can borrow from records.
-pub(super) struct Lines<T, const STATUS: u16 = 200>(Bytes, PhantomData<T>);
+pub(super) struct JsonLinesResponse<T, const STATUS: u16 = 200>(Bytes, PhantomData<T>);
 
-impl<T, const STATUS: u16> Lines<T, STATUS> {
-    pub(super) fn write(lines: impl IntoIterator<Item = impl Serialize>) -> Self {
+impl<T, const STATUS: u16> JsonLinesResponse<T, STATUS> {
+    pub(super) fn serialize_items(lines: impl IntoIterator<Item = impl Serialize>) -> Self {
         let mut body = Vec::new();
         for line in lines {
             serde_json::to_writer(&mut body, &line).expect("a view is JSON");
@@ -110,21 +114,21 @@ impl<T, const STATUS: u16> Lines<T, STATUS> {
 
 /// A request body with many JSON `T`, as lines or as an array. It owns the bytes, so that parsed items can borrow
 /// them.
-pub(super) struct Batch<T>(Bytes, &'static AcceptedNames, PhantomData<T>);
+pub(super) struct BatchRequestBody<T>(Bytes, &'static AcceptedFieldNames, PhantomData<T>);
 
-impl<T> Batch<T> {
+impl<T> BatchRequestBody<T> {
     /// A copy of the batch with invalid text in its nack reasons [repaired](super::text_repair).
     pub(super) fn with_repaired_text(&self) -> Option<Self> {
         Some(Self(
-            super::text_repair::repair_text(&self.0)?.into(),
+            super::text_repair::replace_invalid_characters(&self.0)?.into(),
             self.1,
             PhantomData,
         ))
     }
 
-    pub(super) fn parse<'a, L: Deserialize<'a>>(&'a self) -> HandlerResult<Vec<L>> {
-        let text = fields::text(&self.0).map_err(|why| why.with_location("the body"))?;
-        let lines = Reader::new(self.1).parse_objects(text, BATCH_MAX_RECORDS)?;
+    pub(super) fn parse_items<'a, L: Deserialize<'a>>(&'a self) -> HandlerResult<Vec<L>> {
+        let text = fields::body_as_utf8(&self.0).map_err(|why| why.with_location("the body"))?;
+        let lines = CheckedJsonParser::new(self.1).parse_objects(text, BATCH_MAX_RECORDS)?;
         if lines.len() > BATCH_MAX_RECORDS {
             return Err(Problem::new(
                 413,
@@ -137,43 +141,44 @@ impl<T> Batch<T> {
     }
 }
 
-impl<T: JsonSchema> Input for Batch<T> {
-    const MAX_BYTES: Option<usize> = Some(limits::LINES_MAX_BYTES);
+impl<T: JsonSchema> RequestBody for BatchRequestBody<T> {
+    const MAX_BYTES: Option<usize> = Some(limits::BATCH_BODY_MAX_BYTES);
 
-    fn names(elsewhere: AllOptionsFn) -> AcceptedNames {
-        AcceptedNames::of(
+    fn names(elsewhere: ListKnownOptionsFn) -> AcceptedFieldNames {
+        AcceptedFieldNames::from_json_schema(
             schemars::schema_for!(T).as_value(),
-            OUTPUT_FIELDS,
+            PRINTED_RECORD_FIELDS,
             elsewhere,
         )
     }
 
-    fn read(body: Bytes, names: &'static AcceptedNames) -> HandlerResult<Self> {
+    fn read(body: Bytes, names: &'static AcceptedFieldNames) -> HandlerResult<Self> {
         Ok(Self(body, names, PhantomData))
     }
 
     fn content(schemas: &mut SchemaGenerator) -> Value {
-        let mut both = content::<T>(LINES, schemas);
-        both[JSON] = content::<Vec<T>>(JSON, schemas)[JSON].take();
+        let mut both = openapi_content::<T>(LINES, schemas);
+        both[JSON_CONTENT_TYPE] =
+            openapi_content::<Vec<T>>(JSON_CONTENT_TYPE, schemas)[JSON_CONTENT_TYPE].take();
         both
     }
 }
 
-impl<T: JsonSchema, const STATUS: u16> Output for Lines<T, STATUS> {
+impl<T: JsonSchema, const STATUS: u16> ResponseBody for JsonLinesResponse<T, STATUS> {
     fn into_reply(self) -> Reply {
-        reply(STATUS, LINES, self.0)
+        response_with_body(STATUS, LINES, self.0)
     }
 
     fn responses(schemas: &mut SchemaGenerator) -> Vec<(u16, Value)> {
-        vec![(STATUS, content::<T>(LINES, schemas))]
+        vec![(STATUS, openapi_content::<T>(LINES, schemas))]
     }
 }
 
-pub(super) struct Empty<const STATUS: u16 = 204>;
+pub(super) struct EmptyResponse<const STATUS: u16 = 204>;
 
-impl<const STATUS: u16> Output for Empty<STATUS> {
+impl<const STATUS: u16> ResponseBody for EmptyResponse<STATUS> {
     fn into_reply(self) -> Reply {
-        empty(STATUS)
+        empty_response(STATUS)
     }
 
     fn responses(_: &mut SchemaGenerator) -> Vec<(u16, Value)> {
@@ -182,7 +187,7 @@ impl<const STATUS: u16> Output for Empty<STATUS> {
 }
 
 /// The response of a route that has two kinds of success.
-impl<A: Output, B: Output> Output for futures::future::Either<A, B> {
+impl<A: ResponseBody, B: ResponseBody> ResponseBody for futures::future::Either<A, B> {
     fn into_reply(self) -> Reply {
         match self {
             Self::Left(one) => one.into_reply(),
@@ -196,12 +201,12 @@ impl<A: Output, B: Output> Output for futures::future::Either<A, B> {
 }
 
 /// A response that is not JSON.
-impl Output for Reply {
+impl ResponseBody for Reply {
     fn into_reply(self) -> Reply {
         self
     }
 
     fn responses(schemas: &mut SchemaGenerator) -> Vec<(u16, Value)> {
-        vec![(200, content::<String>("*/*", schemas))]
+        vec![(200, openapi_content::<String>("*/*", schemas))]
     }
 }

@@ -1,7 +1,7 @@
 //! The HTTP request context that route handlers get, and helpers that read its body and headers.
 
-use super::bodies::{Input, Output};
-use super::connection::Connection;
+use super::bodies::{RequestBody, ResponseBody};
+use super::connection::HttpConnection;
 use super::limits;
 use super::query::RouteInputs;
 use super::reply::{HandlerResult, Problem, Reply};
@@ -17,44 +17,44 @@ use narad_wire::rpc::{MemoryReservation, MemoryShare};
 use serde::de::DeserializeOwned;
 use std::rc::Rc;
 
-pub(super) struct Call<'a> {
-    pub(super) connection: &'a Connection,
+pub(super) struct HttpCall<'a> {
+    pub(super) connection: &'a HttpConnection,
     pub(super) head: &'a Parts,
     /// The values of the route's path parameters, such as `{topic}`.
     pub(super) args: Vec<&'a str>,
-    /// Whether the URL path began with [`super::go::PREFIX`], which selects responses for Go Narad clients.
+    /// Whether the URL path began with [`super::go::GO_CLIENT_PATH_PREFIX`], which selects responses for Go Narad clients.
     pub(super) go: bool,
     /// The operation for which the caller must be authorised.
     pub(super) operation: Operation,
     pub(super) body_unread: std::cell::Cell<bool>,
 }
 
-impl Call<'_> {
-    pub(super) async fn api(&self) -> Result<Rc<Api>, WireFault> {
+impl HttpCall<'_> {
+    pub(super) async fn caller_api_session(&self) -> Result<Rc<Api>, WireFault> {
         self.connection
-            .api(self.head.headers.get(hyper::header::AUTHORIZATION))
+            .api_session_for(self.head.headers.get(hyper::header::AUTHORIZATION))
             .await
     }
 
     /// Reads the query and body that a handler takes, and runs it. No handler is reached in another way.
-    pub(super) async fn run<Q: DeserializeOwned, B: Input, R: Output>(
+    pub(super) async fn run<Q: DeserializeOwned, B: RequestBody, R: ResponseBody>(
         &self,
         body: Incoming,
         takes: &'static RouteInputs,
-        handler: impl AsyncFn(&Call<'_>, Q, B) -> HandlerResult<R>,
+        handler: impl AsyncFn(&HttpCall<'_>, Q, B) -> HandlerResult<R>,
     ) -> HandlerResult<Reply> {
         let is_small = body
             .size_hint()
             .upper()
-            .is_some_and(|bytes| bytes <= limits::PARAMETERS_MAX_BYTES as u64);
+            .is_some_and(|bytes| bytes <= limits::PARAMETER_BODY_MAX_BYTES as u64);
         let (body, parameters, _charge) = match B::MAX_BYTES {
             Some(max_bytes) => {
                 let (body, charge) = self.read(body, max_bytes).await?;
                 (body, Bytes::new(), charge)
             }
             // Allow a larger body here, because the reason of a nack may be a whole traceback.
-            None if !is_small && takes.takes_reason() => {
-                let (parameters, charge) = self.read(body, limits::JSON_MAX_BYTES).await?;
+            None if !is_small && takes.accepts_nack_reason() => {
+                let (parameters, charge) = self.read(body, limits::JSON_BODY_MAX_BYTES).await?;
                 (Bytes::new(), parameters, charge)
             }
             None => (
@@ -66,9 +66,10 @@ impl Call<'_> {
         self.body_unread.set(false);
         self.connection.set_client_timeout(None);
         if !body.is_empty() || !parameters.is_empty() {
-            refuse_compression(&self.head.headers)?;
+            refuse_compressed_body(&self.head.headers)?;
         }
-        let query = takes.parameters(self.head.uri.query().unwrap_or_default(), &parameters)?;
+        let query =
+            takes.parse_parameters(self.head.uri.query().unwrap_or_default(), &parameters)?;
         Ok(handler(self, query, B::read(body, &takes.body)?)
             .await?
             .into_reply())
@@ -81,14 +82,18 @@ impl Call<'_> {
         max_bytes: usize,
     ) -> HandlerResult<(Bytes, MemoryReservation)> {
         self.connection
-            .set_client_timeout(Some(limits::BODY_TIMEOUT));
-        let api = self.api().await?;
+            .set_client_timeout(Some(limits::REQUEST_BODY_TIMEOUT));
+        let api = self.caller_api_session().await?;
         match (self.operation, self.args.first()) {
             // Only a basic permission can be checked yet: the unread body names the topic, or may ask for a dry run.
             (Operation::CreateTopic | Operation::Order, _) => {
-                api.precheck(Operation::Look, "").await?
+                api.authorize_before_reading_body(Operation::Look, "")
+                    .await?
             }
-            (operation, name) => api.precheck(operation, name.unwrap_or(&"")).await?,
+            (operation, name) => {
+                api.authorize_before_reading_body(operation, name.unwrap_or(&""))
+                    .await?
+            }
         }
         read_body(&api, body, max_bytes).await
     }
@@ -123,7 +128,7 @@ pub(super) async fn read_body(
     let read = async {
         let mut whole = Vec::new();
         while let Some(frame) = body.frame().await {
-            let frame = frame.map_err(|why| Problem::unreadable("the body", why))?;
+            let frame = frame.map_err(|why| Problem::unparsable_request("the body", why))?;
             let data = frame.into_data().unwrap_or_default();
             bounded(whole.len() + data.len())?;
             if whole.is_empty() && body.is_end_stream() {
@@ -151,22 +156,22 @@ async fn read_parameters(body: Incoming) -> HandlerResult<Bytes> {
         let hint = "this route takes only parameters; put them into the query";
         Problem::new(413, "invalid", "the body is too large", hint)
     };
-    if body.size_hint().lower() > limits::PARAMETERS_MAX_BYTES as u64 {
+    if body.size_hint().lower() > limits::PARAMETER_BODY_MAX_BYTES as u64 {
         return Err(too_large());
     }
-    match Limited::new(body, limits::PARAMETERS_MAX_BYTES)
+    match Limited::new(body, limits::PARAMETER_BODY_MAX_BYTES)
         .collect()
         .await
     {
         Ok(whole) => Ok(whole.to_bytes()),
         Err(why) if why.is::<LengthLimitError>() => Err(too_large()),
-        Err(why) => Err(Problem::unreadable("the body", why)),
+        Err(why) => Err(Problem::unparsable_request("the body", why)),
     }
 }
 
 /// Refuses a `Content-Encoding` that names a compression, since the record would be stored without that header. Other
 /// values pass: some clients name a charset there.
-pub(super) fn refuse_compression(headers: &HeaderMap) -> HandlerResult<()> {
+pub(super) fn refuse_compressed_body(headers: &HeaderMap) -> HandlerResult<()> {
     const CODINGS: [&str; 10] = [
         "gzip",
         "deflate",
@@ -186,7 +191,10 @@ pub(super) fn refuse_compression(headers: &HeaderMap) -> HandlerResult<()> {
         if !headers.contains_key(key) {
             continue;
         }
-        for coding in header(headers, name).split(',').map(str::trim) {
+        for coding in joined_header_values(headers, name)
+            .split(',')
+            .map(str::trim)
+        {
             if CODINGS.contains(&coding.trim_start_matches("x-")) {
                 return Err(Problem::new(
                     415,
@@ -201,7 +209,7 @@ pub(super) fn refuse_compression(headers: &HeaderMap) -> HandlerResult<()> {
 }
 
 /// All values of a header as one list, in lower case.
-pub(super) fn header(headers: &HeaderMap, name: &str) -> String {
+pub(super) fn joined_header_values(headers: &HeaderMap, name: &str) -> String {
     let values: Vec<_> = headers
         .get_all(name)
         .iter()
@@ -217,16 +225,18 @@ pub(super) fn is_cross_origin(headers: &HeaderMap) -> bool {
     if !headers.keys().any(|name| marks.contains(&name.as_str())) {
         return false;
     }
-    match header(headers, "sec-fetch-site").as_str() {
+    match joined_header_values(headers, "sec-fetch-site").as_str() {
         "same-origin" => false,
         site @ ("" | "none") => {
-            let pages = ["origin", "referer"].map(|name| header(headers, name));
+            let pages = ["origin", "referer"].map(|name| joined_header_values(headers, name));
             match pages.iter().find(|page| !page.is_empty()) {
-                Some(page) => page.split('/').nth(2) != Some(&header(headers, "host")),
+                Some(page) => {
+                    page.split('/').nth(2) != Some(&joined_header_values(headers, "host"))
+                }
                 // A web page can send a plain-HTTP GET, such as for an image, without naming its origin.
                 None => {
                     site.is_empty()
-                        && header(headers, "user-agent").starts_with("mozilla/")
+                        && joined_header_values(headers, "user-agent").starts_with("mozilla/")
                         && headers.contains_key("accept-language")
                 }
             }

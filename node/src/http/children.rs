@@ -1,9 +1,9 @@
 //! The HTTP routes that list, attach and detach child topics, which get a copy of each record of their parent.
 
 use super::bodies::{Json, NoQuery};
-use super::call::Call;
+use super::call::HttpCall;
 use super::reply::{HandlerResult, Problem};
-use super::topics::{AffectedTopics, Topic, describe_path_topic};
+use super::topics::{AffectedTopicsResponse, Topic, describe_topic_in_url};
 use narad_core::meta::Refusal;
 use narad_wire::view::{Attach, ChildView};
 use schemars::JsonSchema;
@@ -23,8 +23,8 @@ pub(super) struct Children {
     children: Vec<Child>,
 }
 
-pub(super) async fn list(call: &Call<'_>, _: NoQuery, (): ()) -> HandlerResult<Json<Children>> {
-    let parent = describe_path_topic(call).await?;
+pub(super) async fn list(call: &HttpCall<'_>, _: NoQuery, (): ()) -> HandlerResult<Json<Children>> {
+    let parent = describe_topic_in_url(call).await?;
     Ok(Json(Children {
         parent: parent.name,
         children: parent
@@ -50,7 +50,7 @@ pub(super) struct AttachRequest {
 }
 
 pub(super) async fn attach(
-    call: &Call<'_>,
+    call: &HttpCall<'_>,
     _: NoQuery,
     Json(wanted): Json<AttachRequest>,
 ) -> HandlerResult<Json<Topic>> {
@@ -59,18 +59,31 @@ pub(super) async fn attach(
         delay_ms: wanted.delay_ms,
         from_start: wanted.from_start,
     };
-    call.api()
+    call.caller_api_session()
         .await?
-        .attach_child(&wanted.child, &attach)
+        .attach_child_topic(&wanted.child, &attach)
         .await?;
-    Ok(Json(Topic::of(call, describe_path_topic(call).await?)))
+    Ok(Json(Topic::from_topic_view(
+        call,
+        describe_topic_in_url(call).await?,
+    )))
 }
 
-pub(super) async fn detach(call: &Call<'_>, _: NoQuery, (): ()) -> HandlerResult<AffectedTopics> {
-    let (api, name, parent) = (call.api().await?, call.args[1], Some(call.args[0]));
+pub(super) async fn detach(
+    call: &HttpCall<'_>,
+    _: NoQuery,
+    (): (),
+) -> HandlerResult<AffectedTopicsResponse> {
+    let (api, name, parent) = (
+        call.caller_api_session().await?,
+        call.args[1],
+        Some(call.args[0]),
+    );
     let detached = async {
-        let touched = AffectedTopics::of(api.preview_detach(name, parent).await)?;
-        api.detach_child(name, parent).await.map(|()| touched)
+        let touched = AffectedTopicsResponse::from_removal_preview(
+            api.preview_detach_child(name, parent).await,
+        )?;
+        api.detach_child_topic(name, parent).await.map(|()| touched)
     };
     match detached.await {
         Ok(touched) => Ok(touched),

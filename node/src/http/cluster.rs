@@ -1,9 +1,9 @@
 //! The operators' routes: health, metrics, members and cluster commands.
 
 use super::bodies::{Json, NoQuery};
-use super::call::{Call, header};
+use super::call::{HttpCall, joined_header_values};
 use super::exposition;
-use super::reply::{HandlerResult, Problem, Reply, reply};
+use super::reply::{HandlerResult, Problem, Reply, response_with_body};
 use crate::control::registration::refused;
 use futures::future::Either;
 use hyper::Method;
@@ -22,16 +22,16 @@ pub(super) struct Health {
     warning: Option<String>,
 }
 
-pub(super) async fn health(_: &Call<'_>, _: NoQuery, (): ()) -> HandlerResult<Json<Health>> {
+pub(super) async fn health(_: &HttpCall<'_>, _: NoQuery, (): ()) -> HandlerResult<Json<Health>> {
     Ok(Json(Health {
         status: "ok",
         warning: None,
     }))
 }
 
-pub(super) async fn ready(call: &Call<'_>, _: NoQuery, (): ()) -> HandlerResult<Json<Health>> {
+pub(super) async fn ready(call: &HttpCall<'_>, _: NoQuery, (): ()) -> HandlerResult<Json<Health>> {
     let ctx = &call.connection.ctx;
-    let warning = crate::faults::full_disk(&ctx.config.data_dir);
+    let warning = crate::faults::warning_if_disk_full(&ctx.config.data_dir);
     let not_ready = |why| {
         let why = match &warning {
             Some(warning) => format!("{why}; {warning}"),
@@ -39,39 +39,69 @@ pub(super) async fn ready(call: &Call<'_>, _: NoQuery, (): ()) -> HandlerResult<
         };
         Problem::new(503, "notReady", why, "wait, or look at the node's log")
     };
-    crate::ready::check(ctx).await.map_err(not_ready)?;
+    crate::ready::check_node_readiness(ctx)
+        .await
+        .map_err(not_ready)?;
     Ok(Json(Health {
         status: "ready",
         warning,
     }))
 }
 
-pub(super) async fn metrics(call: &Call<'_>, _: NoQuery, (): ()) -> HandlerResult<Reply> {
-    let (content_type, body) = exposition::negotiate(
-        &header(&call.head.headers, "accept"),
+pub(super) async fn metrics(call: &HttpCall<'_>, _: NoQuery, (): ()) -> HandlerResult<Reply> {
+    let (content_type, body) = exposition::negotiate_metrics_format(
+        &joined_header_values(&call.head.headers, "accept"),
         call.connection.ctx.render_metrics().await,
     );
-    Ok(reply(200, content_type, body))
+    Ok(response_with_body(200, content_type, body))
 }
 
 pub(super) async fn members(
-    call: &Call<'_>,
+    call: &HttpCall<'_>,
     _: NoQuery,
     (): (),
 ) -> HandlerResult<Json<MembersView>> {
-    Ok(Json(call.api().await?.members().await?))
+    Ok(Json(
+        call.caller_api_session()
+            .await?
+            .list_cluster_members()
+            .await?,
+    ))
 }
 
-pub(super) async fn moves(call: &Call<'_>, _: NoQuery, (): ()) -> HandlerResult<Json<MovesView>> {
-    Ok(Json(call.api().await?.moves().await?))
+pub(super) async fn moves(
+    call: &HttpCall<'_>,
+    _: NoQuery,
+    (): (),
+) -> HandlerResult<Json<MovesView>> {
+    Ok(Json(
+        call.caller_api_session()
+            .await?
+            .list_partition_moves()
+            .await?,
+    ))
 }
 
-pub(super) async fn plan(call: &Call<'_>, _: NoQuery, (): ()) -> HandlerResult<Json<PlanView>> {
-    Ok(Json(call.api().await?.plan(None).await?))
+pub(super) async fn plan(call: &HttpCall<'_>, _: NoQuery, (): ()) -> HandlerResult<Json<PlanView>> {
+    Ok(Json(
+        call.caller_api_session()
+            .await?
+            .preview_rebalance_plan(None)
+            .await?,
+    ))
 }
 
-pub(super) async fn dry_run(call: &Call<'_>, _: NoQuery, (): ()) -> HandlerResult<Json<PlanView>> {
-    Ok(Json(call.api().await?.plan(Some(node(call)?)).await?))
+pub(super) async fn dry_run(
+    call: &HttpCall<'_>,
+    _: NoQuery,
+    (): (),
+) -> HandlerResult<Json<PlanView>> {
+    Ok(Json(
+        call.caller_api_session()
+            .await?
+            .preview_rebalance_plan(Some(node(call)?))
+            .await?,
+    ))
 }
 
 #[derive(Deserialize, JsonSchema)]
@@ -91,11 +121,11 @@ pub(super) struct Drain {
 }
 
 pub(super) async fn decommission(
-    call: &Call<'_>,
+    call: &HttpCall<'_>,
     query: DrainQuery,
     (): (),
 ) -> HandlerResult<Either<Json<Drain>, Json<Drain, 202>>> {
-    let (api, id) = (call.api().await?, node(call)?);
+    let (api, id) = (call.caller_api_session().await?, node(call)?);
     let drain = |removed: bool| Drain {
         draining: !removed,
         id: id.0.clone(),
@@ -104,7 +134,7 @@ pub(super) async fn decommission(
     let removed = || Ok(Either::Left(Json(drain(true))));
     if query.if_possible {
         let blocked = match api.decommission_plan(&id, true).await {
-            Err(fault) if fault.detail == refused::REMOVED => return removed(),
+            Err(fault) if fault.detail == refused::REASON_NODE_REMOVED => return removed(),
             plan => plan?.blocked,
         };
         if !blocked.is_empty() {
@@ -120,13 +150,13 @@ pub(super) async fn decommission(
     }
     match api.set_draining(&id, true).await {
         Ok(()) => Ok(Either::Right(Json(drain(false)))),
-        Err(fault) if fault.detail == refused::REMOVED => removed(),
+        Err(fault) if fault.detail == refused::REASON_NODE_REMOVED => removed(),
         Err(fault) => Err(not_done(fault)),
     }
 }
 
-pub(super) async fn keep(call: &Call<'_>, _: NoQuery, (): ()) -> HandlerResult<Json<Drain>> {
-    let (api, id) = (call.api().await?, node(call)?);
+pub(super) async fn keep(call: &HttpCall<'_>, _: NoQuery, (): ()) -> HandlerResult<Json<Drain>> {
+    let (api, id) = (call.caller_api_session().await?, node(call)?);
     api.set_draining(&id, false).await.map_err(not_done)?;
     Ok(Json(Drain {
         draining: false,
@@ -135,8 +165,13 @@ pub(super) async fn keep(call: &Call<'_>, _: NoQuery, (): ()) -> HandlerResult<J
     }))
 }
 
-pub(super) async fn loss(call: &Call<'_>, _: NoQuery, (): ()) -> HandlerResult<Json<LossView>> {
-    Ok(Json(call.api().await?.preview_forget(&node(call)?).await?))
+pub(super) async fn loss(call: &HttpCall<'_>, _: NoQuery, (): ()) -> HandlerResult<Json<LossView>> {
+    Ok(Json(
+        call.caller_api_session()
+            .await?
+            .preview_forget_node(&node(call)?)
+            .await?,
+    ))
 }
 
 #[derive(Deserialize, JsonSchema)]
@@ -155,20 +190,20 @@ pub(super) struct Forgotten {
 }
 
 pub(super) async fn forget(
-    call: &Call<'_>,
+    call: &HttpCall<'_>,
     query: ForgetQuery,
     (): (),
 ) -> HandlerResult<Json<Forgotten>> {
-    let (api, id) = (call.api().await?, node(call)?);
+    let (api, id) = (call.caller_api_session().await?, node(call)?);
     if !query.accept_loss {
-        return Err(Problem::invalid(
+        return Err(Problem::bad_request(
             format!("giving {id} up loses what only its disk holds"),
             "GET this path lists it; POST it with ?accept_loss=true to do it",
         ));
     }
     let deaths = query.deaths.map(|named| {
         named.parse().map_err(|_| {
-            Problem::invalid(
+            Problem::bad_request(
                 format!("deaths={named:?} is no number"),
                 "GET this path says it",
             )
@@ -188,16 +223,16 @@ pub(super) struct Pause {
     paused: bool,
 }
 
-pub(super) async fn pause(call: &Call<'_>, _: NoQuery, (): ()) -> HandlerResult<Json<Pause>> {
+pub(super) async fn pause(call: &HttpCall<'_>, _: NoQuery, (): ()) -> HandlerResult<Json<Pause>> {
     let set = match call.head.method {
         Method::POST => Some(true),
         Method::DELETE => Some(false),
         _ => None,
     };
     let paused = call
-        .api()
+        .caller_api_session()
         .await?
-        .pause_rebalancing(set)
+        .get_or_set_rebalance_pause(set)
         .await
         .map_err(not_done)?;
     Ok(Json(Pause { paused }))
@@ -213,37 +248,46 @@ pub(super) struct Throttle {
     adaptive: bool,
 }
 
-async fn limit(call: &Call<'_>, set: Option<(u64, bool)>) -> HandlerResult<Json<Throttle>> {
-    let (rate, adaptive) = call.api().await?.throttle(set).await.map_err(not_done)?;
+async fn limit(call: &HttpCall<'_>, set: Option<(u64, bool)>) -> HandlerResult<Json<Throttle>> {
+    let (rate, adaptive) = call
+        .caller_api_session()
+        .await?
+        .get_or_set_copy_rate(set)
+        .await
+        .map_err(not_done)?;
     Ok(Json(Throttle {
         bytes_per_s: Some(rate),
         adaptive,
     }))
 }
 
-pub(super) async fn throttle(call: &Call<'_>, _: NoQuery, (): ()) -> HandlerResult<Json<Throttle>> {
+pub(super) async fn throttle(
+    call: &HttpCall<'_>,
+    _: NoQuery,
+    (): (),
+) -> HandlerResult<Json<Throttle>> {
     limit(call, None).await
 }
 
 pub(super) async fn set_throttle(
-    call: &Call<'_>,
+    call: &HttpCall<'_>,
     _: NoQuery,
     Json(wanted): Json<Throttle>,
 ) -> HandlerResult<Json<Throttle>> {
     match (wanted.bytes_per_s, wanted.adaptive) {
         (None | Some(0), true) => limit(call, Some((0, true))).await,
         (Some(rate), false) => limit(call, Some((rate, false))).await,
-        _ => Err(Problem::invalid(
+        _ => Err(Problem::bad_request(
             "a throttle is a rate or adaptive",
             "send either bytes_per_s, 0 for unlimited, or adaptive: true",
         )),
     }
 }
 
-fn node(call: &Call<'_>) -> Result<NodeId, Problem> {
+fn node(call: &HttpCall<'_>) -> Result<NodeId, Problem> {
     let id = call.args[0];
     NodeId::parse(id).map_err(|error| {
-        Problem::invalid(
+        Problem::bad_request(
             format!("{id:?} {error}"),
             "see /v1/cluster/members for the ids",
         )
@@ -252,17 +296,18 @@ fn node(call: &Call<'_>) -> Result<NodeId, Problem> {
 
 /// Converts an operator command's error for HTTP, with hints that name routes instead of CLI commands.
 fn not_done(fault: WireFault) -> Problem {
-    let refusal =
-        match (fault.code, fault.detail.as_str()) {
-            (ErrorCode::UnknownOutcome, _) => return fault
+    let refusal = match (fault.code, fault.detail.as_str()) {
+        (ErrorCode::UnknownOutcome, _) => {
+            return fault
                 .hint("look at /v1/cluster/members before doing it again; repeating it is harmless")
-                .into(),
-            (ErrorCode::NotMember, refused::REMOVED | refused::FORGOTTEN) => {
-                Some(Refusal::MemberRemoved)
-            }
-            (ErrorCode::NotMember, "") => Some(Refusal::UnknownMember),
-            (_, detail) => serde_json::from_str(detail).ok(),
-        };
+                .into();
+        }
+        (ErrorCode::NotMember, refused::REASON_NODE_REMOVED | refused::REASON_NODE_FORGOTTEN) => {
+            Some(Refusal::MemberRemoved)
+        }
+        (ErrorCode::NotMember, "") => Some(Refusal::UnknownMember),
+        (_, detail) => serde_json::from_str(detail).ok(),
+    };
     let Some(refusal) = refusal else {
         return fault.into();
     };

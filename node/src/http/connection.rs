@@ -3,13 +3,13 @@
 use super::limits;
 use crate::api::Api;
 use crate::api::keys::AccessKeyUser;
-use crate::api::records::ConsumeCall;
+use crate::api::records::ConsumeCallParams;
 use crate::caller::Caller;
-use crate::config::AccessMode;
-use crate::consumers::Router;
+use crate::config::AccessControlMode;
+use crate::consumers::ConsumeRouter;
 use crate::context::NodeContext;
 use crate::faults;
-use crate::memory::ConnectionSlot;
+use crate::memory::ConnectionMemorySlot;
 use crate::messages::DeliveredRecord;
 use crate::metrics::Call;
 use base64::prelude::{BASE64_STANDARD, Engine};
@@ -17,7 +17,7 @@ use futures::channel::oneshot;
 use futures::future::{Either, Shared, select};
 use glommio::timer::sleep;
 use hyper::header::HeaderValue;
-use narad_core::access::Access;
+use narad_core::access::AccessControlState;
 use narad_core::ids::TopicId;
 use narad_sqs::signature::DayKey;
 use narad_wire::error::WireFault;
@@ -32,30 +32,30 @@ use std::time::{Duration, Instant};
 use subtle::ConstantTimeEq;
 
 /// Resolves when the shard has opened its WALs.
-pub(super) type ShardReady = Shared<oneshot::Receiver<Router>>;
+pub(super) type ShardReadyFuture = Shared<oneshot::Receiver<ConsumeRouter>>;
 
-pub(super) struct Connection {
+pub(super) struct HttpConnection {
     pub(super) ctx: Arc<NodeContext>,
     pub(super) caller: Caller,
     pub(super) line: ConnectionState,
-    seat: Rc<ConnectionSlot>,
+    seat: Rc<ConnectionMemorySlot>,
     socket: RawFd,
-    opening: ShardReady,
+    opening: ShardReadyFuture,
     /// The anonymous API session, for requests without an `Authorization` header.
     anonymous: OnceCell<Rc<Api>>,
     /// The latest login, so that a password is hashed once a connection.
     session: RefCell<Option<(HeaderValue, Rc<Api>)>>,
     /// The access key of the latest call to SQS.
-    pub(super) signer: Cell<Option<CachedAccessKey>>,
+    pub(super) signer: Cell<Option<CachedSqsAccessKey>>,
     /// The deadline for the client's next step. `None` while the client waits for the server.
     deadline: Cell<Option<Instant>>,
 }
 
 /// A connection's cached lookup of the access key that signed its last SQS request.
-pub(super) struct CachedAccessKey {
+pub(super) struct CachedSqsAccessKey {
     pub(super) key_id: String,
     /// The snapshot of users in which the key was looked up.
-    pub(super) access: Arc<Access>,
+    pub(super) access: Arc<AccessControlState>,
     /// The key's user and signing key. `None` if no user has the key.
     pub(super) holder: Option<(AccessKeyUser, DayKey)>,
 }
@@ -74,14 +74,14 @@ fn credentials(header: &HeaderValue) -> Option<(String, String)> {
     }
 }
 
-impl Connection {
+impl HttpConnection {
     /// The `socket` must stay open while requests are answered.
     pub(super) fn new(
         ctx: Arc<NodeContext>,
         caller: Caller,
-        seat: Rc<ConnectionSlot>,
+        seat: Rc<ConnectionMemorySlot>,
         socket: RawFd,
-        opening: ShardReady,
+        opening: ShardReadyFuture,
     ) -> Self {
         Self {
             ctx,
@@ -98,7 +98,7 @@ impl Connection {
     }
 
     /// The API session for a request with this `Authorization` header.
-    pub(super) async fn api(
+    pub(super) async fn api_session_for(
         &self,
         authorization: Option<&HeaderValue>,
     ) -> Result<Rc<Api>, WireFault> {
@@ -116,9 +116,9 @@ impl Connection {
             }
         };
         // A node without users or required logins ignores a header that was meant for a proxy in front of it.
-        let required = self.ctx.config.security.access == AccessMode::Required;
-        let Some(header) =
-            authorization.filter(|_| required || !self.ctx.state().access.users.is_empty())
+        let required = self.ctx.config.security.access == AccessControlMode::Required;
+        let Some(header) = authorization
+            .filter(|_| required || !self.ctx.applied_metadata().access.users.is_empty())
         else {
             return Ok(anonymous.clone());
         };
@@ -148,10 +148,10 @@ impl Connection {
     }
 
     /// Leases records for a client that is still connected. Returns them with their topic's incarnation.
-    pub(super) async fn lease(
+    pub(super) async fn lease_while_connected(
         &self,
         api: &Api,
-        request: ConsumeCall,
+        request: ConsumeCallParams,
     ) -> Result<(TopicId, Vec<DeliveredRecord>), WireFault> {
         // Only a consume that has to wait for records starts a timer and checks the socket for a disconnect.
         let has_waited = Cell::new(false);
@@ -195,11 +195,14 @@ impl Connection {
         let _ = goodbye.wait_for(|now| *now).await;
         while self.deadline.get().is_none() {
             self.line.begin_closing();
-            sleep(Duration::from_millis(crate::limits::READY_POLL_MS)).await;
+            sleep(Duration::from_millis(
+                crate::limits::READINESS_POLL_INTERVAL_MS,
+            ))
+            .await;
         }
     }
 
-    pub(super) async fn wait_for_deadline(&self) {
+    pub(super) async fn wait_for_client_timeout(&self) {
         loop {
             let left = self.deadline.get().map_or(Duration::MAX, |at| {
                 at.saturating_duration_since(Instant::now())

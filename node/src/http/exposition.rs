@@ -8,7 +8,10 @@ const OPEN_METRICS: &str = "application/openmetrics-text; version=1.0.0; charset
 const PROMETHEUS: &str = "text/plain; version=0.0.4; charset=utf-8";
 
 /// Chooses the metrics format for a lower-case `Accept` header, and returns the content type and body.
-pub(super) fn negotiate(accept: &str, open_metrics: String) -> (&'static str, String) {
+pub(super) fn negotiate_metrics_format(
+    accept: &str,
+    open_metrics: String,
+) -> (&'static str, String) {
     let plain = weight(accept, ["*/*", "text/*", "text/plain"]);
     let open = weight(
         accept,
@@ -76,7 +79,11 @@ mod tests {
             ),
             ("application/openmetrics-text;q=0,*/*", PROMETHEUS),
         ] {
-            assert_eq!(negotiate(accept, String::new()).0, chosen, "{accept}");
+            assert_eq!(
+                negotiate_metrics_format(accept, String::new()).0,
+                chosen,
+                "{accept}"
+            );
         }
     }
 

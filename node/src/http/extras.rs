@@ -1,7 +1,7 @@
 //! Headers and due times in JSON and in queries. The command line reads and prints the same JSON.
 
-use super::input_error::{InputError, merge_aliases, quoted};
-use super::payload::{Encoding, decode};
+use super::input_error::{InputError, merge_alias_fields, quote_truncated};
+use super::payload::{Encoding, decode_json_to_bytes};
 use base64::prelude::{BASE64_STANDARD, Engine};
 use narad_core::ids::WallMs;
 use narad_core::record::{Extras, ExtrasRef, Fields};
@@ -24,7 +24,9 @@ pub(crate) enum HeaderValue {
 }
 
 /// A record's headers as they are printed; `None` if it has none.
-pub(crate) fn print_headers(extras: ExtrasRef<'_>) -> Option<BTreeMap<String, HeaderValue>> {
+pub(crate) fn record_headers_as_json(
+    extras: ExtrasRef<'_>,
+) -> Option<BTreeMap<String, HeaderValue>> {
     let all = extras.headers().map(|(name, value)| {
         let value = match str::from_utf8(value) {
             Ok(text) => HeaderValue::Text(text.into()),
@@ -96,7 +98,7 @@ impl<'de: 'a, 'a> Visitor<'de> for GivenHeaders<'a> {
             let header = listed(item).ok_or_else(|| {
                 serde::de::Error::custom(format_args!(
                     "{} is no name with a value; send an object of names and values, or a list of pairs",
-                    quoted(item.get())
+                    quote_truncated(item.get())
                 ))
             })?;
             self.0.extend((self.0.len() < READ_MAX).then_some(header));
@@ -119,7 +121,7 @@ impl<'de: 'a, 'a> Visitor<'de> for GivenHeaders<'a> {
 impl GivenHeaders<'_> {
     /// Encodes the headers with the record's other optional fields, skipping those that are `null` or whose name
     /// `is_dropped`.
-    pub(super) fn encode(
+    pub(super) fn encode_as_record_extras(
         &self,
         fields: Fields<'_>,
         is_dropped: impl Fn(&str) -> bool,
@@ -137,12 +139,12 @@ impl GivenHeaders<'_> {
         let decoded = kept.map(|(name, json)| {
             let value = match serde_json::from_str::<Bytes<'_>>(json.get()) {
                 Ok(bytes) if json.get().starts_with('{') => {
-                    decode(bytes.base64, Some(Encoding::Base64))
+                    decode_json_to_bytes(bytes.base64, Some(Encoding::Base64))
                 }
-                _ => decode(json, None),
+                _ => decode_json_to_bytes(json, None),
             };
             let hint = r#"write text as a JSON string, and other bytes as {"base64":"…"}"#;
-            let place = || format!("header {}", quoted(name));
+            let place = || format!("header {}", quote_truncated(name));
             Ok((
                 name,
                 value.map_err(|why| InputError::new(why, hint).with_location(place()))?,
@@ -164,20 +166,20 @@ pub(super) fn parse_delay_and_due_time(
     let is_given = |text: &&str| !text.is_empty();
     let delay = delay.filter(is_given).map(|text| {
         let hint = "write it with its unit, as in 500ms, 10m or 2h30m";
-        crate::units::parse_with_unit(text)
+        crate::units::parse_duration_requiring_unit(text)
             .map_err(|why| InputError::new(why, hint).with_location("delay"))
     });
     let at = at.filter(is_given).map(|text| {
-        let parsed = crate::time_parsing::parse_due(text);
+        let parsed = crate::time_parsing::parse_due_time(text);
         parsed
             .map_err(|why| InputError::new(why, "correct it, or give a delay").with_location("at"))
     });
     let is_set = |ms: &u64| *ms > 0;
-    let delay_ms = merge_aliases([
+    let delay_ms = merge_alias_fields([
         ("delay", delay.transpose()?.filter(is_set)),
         ("delay_ms", delay_ms.filter(is_set)),
     ])?;
-    let at_ms = merge_aliases([
+    let at_ms = merge_alias_fields([
         ("at", at.transpose()?.filter(is_set)),
         ("at_ms", at_ms.filter(is_set)),
     ])?;
@@ -189,7 +191,7 @@ pub(super) fn parse_delay_and_due_time(
 }
 
 /// Merges a record's own headers and options over the request-wide defaults.
-pub(crate) fn merge_with_defaults(own: ExtrasRef<'_>, all: ExtrasRef<'_>) -> Extras {
+pub(crate) fn merge_request_wide_options(own: ExtrasRef<'_>, all: ExtrasRef<'_>) -> Extras {
     let mut fields = own.fields();
     if fields.at.is_none() && fields.delay_ms == 0 {
         (fields.at, fields.delay_ms) = (all.fields().at, all.fields().delay_ms);

@@ -1,8 +1,8 @@
-//! Parses JSON objects in one pass, and checks each field name against the accepted [`AcceptedNames`].
+//! Parses JSON objects in one pass, and checks each field name against the accepted [`AcceptedFieldNames`].
 
 use super::input_error::InputError;
-use super::limits::UNKNOWN_NAMES_MAX;
-use super::options::{AcceptedNames, is_no_op_value};
+use super::limits::UNKNOWN_JSON_FIELDS_MAX;
+use super::options::{AcceptedFieldNames, is_no_op_value};
 use narad_wire::text::NotUtf8;
 use serde::de::value::{MapAccessDeserializer, StrDeserializer};
 use serde::de::{DeserializeSeed, Error, IgnoredAny, MapAccess, SeqAccess, Visitor};
@@ -22,7 +22,7 @@ pub(crate) fn detect_compression(bytes: &[u8]) -> Option<&'static str> {
 }
 
 /// Decodes a JSON input as UTF-8. The error says if the input is compressed.
-pub(crate) fn text(bytes: &[u8]) -> Result<&str, InputError> {
+pub(crate) fn body_as_utf8(bytes: &[u8]) -> Result<&str, InputError> {
     narad_wire::text::utf8(bytes).map_err(|why| match detect_compression(bytes) {
         Some(name) => InputError::new(
             format!("it is compressed with {name}"),
@@ -39,13 +39,13 @@ pub(crate) fn text(bytes: &[u8]) -> Result<&str, InputError> {
 }
 
 /// Skips white space and byte order marks, which concatenated files have between their JSON objects.
-pub(super) fn skip_blanks(text: &str) -> &str {
+pub(super) fn skip_whitespace_and_bom(text: &str) -> &str {
     text.trim_start_matches([' ', '\t', '\r', '\n', '\u{feff}'])
 }
 
 /// Parses the JSON objects of one request or batch, and checks their field names.
-pub(crate) struct Reader {
-    names: &'static AcceptedNames,
+pub(crate) struct CheckedJsonParser {
+    names: &'static AcceptedFieldNames,
     /// Caches whether each unknown field name is ignored or refused, since the lines of a batch repeat them.
     seen: HashMap<String, Option<InputError>>,
     /// The structured error that stopped parsing, kept here because serde's own error carries only a string.
@@ -54,8 +54,8 @@ pub(crate) struct Reader {
     field: Option<String>,
 }
 
-impl Reader {
-    pub(crate) fn new(names: &'static AcceptedNames) -> Self {
+impl CheckedJsonParser {
+    pub(crate) fn new(names: &'static AcceptedFieldNames) -> Self {
         Self {
             names,
             seen: HashMap::new(),
@@ -69,7 +69,7 @@ impl Reader {
         &mut self,
         text: &'a str,
     ) -> Result<T, InputError> {
-        let text = skip_blanks(text);
+        let text = skip_whitespace_and_bom(text);
         if text.starts_with('[') {
             return Err(InputError::new(
                 "a JSON array is not taken here",
@@ -103,7 +103,7 @@ impl Reader {
         text: &'a str,
         most: usize,
     ) -> Result<Vec<T>, InputError> {
-        let (mut all, mut rest) = (Vec::new(), skip_blanks(text));
+        let (mut all, mut rest) = (Vec::new(), skip_whitespace_and_bom(text));
         while !rest.is_empty() {
             let mut json = serde_json::Deserializer::from_str(rest);
             let read = if rest.starts_with('[') {
@@ -119,7 +119,7 @@ impl Reader {
                 let misread = self.explain(&error, &text[..text.len() - rest.len()], rest);
                 return Err(misread.with_location(format_args!("object {}", all.len() + 1)));
             }
-            rest = skip_blanks(&rest[json.into_iter::<IgnoredAny>().byte_offset()..]);
+            rest = skip_whitespace_and_bom(&rest[json.into_iter::<IgnoredAny>().byte_offset()..]);
         }
         Ok(all)
     }
@@ -160,7 +160,7 @@ impl Reader {
                 format!("{}{why}{place}", field.unwrap_or_default())
             }
         };
-        let fields = self.names.list();
+        let fields = self.names.comma_separated();
         InputError::new(
             cause,
             format!("send a JSON object; its fields are {fields}"),
@@ -171,10 +171,11 @@ impl Reader {
     fn skip<'de, A: MapAccess<'de>>(&mut self, name: &str, map: &mut A) -> Result<(), A::Error> {
         let value = map.next_value::<&RawValue>()?.get();
         if !self.seen.contains_key(name) {
-            let refusal = if self.seen.len() < UNKNOWN_NAMES_MAX {
-                self.names.refusal(name)
+            let refusal = if self.seen.len() < UNKNOWN_JSON_FIELDS_MAX {
+                self.names.error_for_unknown_name(name)
             } else {
-                let message = format!("more than {UNKNOWN_NAMES_MAX} different unknown fields");
+                let message =
+                    format!("more than {UNKNOWN_JSON_FIELDS_MAX} different unknown fields");
                 Some(InputError::new(message, "leave them out"))
             };
             self.seen.insert(name.into(), refusal);
@@ -182,7 +183,7 @@ impl Reader {
         let unset = matches!(value, "null" | "\"\"" | "{}" | "[]")
             || is_no_op_value(name, value.trim_matches('"'));
         let ignorable =
-            unset && !self.names.denies_unknown() && self.seen.len() <= UNKNOWN_NAMES_MAX;
+            unset && !self.names.denies_unknown() && self.seen.len() <= UNKNOWN_JSON_FIELDS_MAX;
         match &self.seen[name] {
             Some(refusal) if !ignorable => {
                 self.refusal = Some(refusal.clone());
@@ -193,7 +194,7 @@ impl Reader {
     }
 }
 
-struct Object<'r, T>(&'r mut Reader, PhantomData<T>);
+struct Object<'r, T>(&'r mut CheckedJsonParser, PhantomData<T>);
 
 impl<'de, T: Deserialize<'de>> DeserializeSeed<'de> for Object<'_, T> {
     type Value = T;
@@ -220,7 +221,7 @@ impl<'de, T: Deserialize<'de>> Visitor<'de> for Object<'_, T> {
 }
 
 /// A serde visitor that appends the objects of a JSON array to a list, and stops once a limit is exceeded.
-struct Array<'r, T>(&'r mut Reader, &'r mut Vec<T>, usize);
+struct Array<'r, T>(&'r mut CheckedJsonParser, &'r mut Vec<T>, usize);
 
 impl<'de, T: Deserialize<'de>> Visitor<'de> for Array<'_, T> {
     type Value = ();
@@ -242,7 +243,7 @@ impl<'de, T: Deserialize<'de>> Visitor<'de> for Array<'_, T> {
 
 /// A view of a JSON object that yields only the accepted fields.
 struct Taken<'r, 'de, A> {
-    reader: &'r mut Reader,
+    reader: &'r mut CheckedJsonParser,
     map: A,
     name: Cow<'de, str>,
 }
@@ -268,12 +269,12 @@ impl<'de, A: MapAccess<'de>> MapAccess<'de> for Taken<'_, 'de, A> {
     }
 
     fn next_value_seed<V: DeserializeSeed<'de>>(&mut self, seed: V) -> Result<V::Value, A::Error> {
-        let value = match self.reader.names.scalar(&self.name) {
+        let value = match self.reader.names.find_scalar_field(&self.name) {
             None => self.map.next_value_seed(seed),
             Some(scalar) => self
                 .map
                 .next_value()
-                .and_then(|json| match scalar.read_json(json) {
+                .and_then(|json| match scalar.parse_json(json) {
                     Ok(value) => seed.deserialize(value).map_err(Error::custom),
                     Err(refusal) => {
                         self.reader.refusal = Some(refusal);

@@ -1,16 +1,16 @@
 //! Rewrites responses for clients of Narad's Go implementation, where a field name means something different there.
 //!
-//! Its clients get it by adding [`PREFIX`] to the server's address. Everything else is the same under both.
+//! Its clients get it by adding [`GO_CLIENT_PATH_PREFIX`] to the server's address. Everything else is the same under both.
 
-use super::reply::{Reply, empty};
+use super::reply::{Reply, empty_response};
 use serde_json::{Value, json};
 
-pub(super) const PREFIX: &str = "/go";
+pub(super) const GO_CLIENT_PATH_PREFIX: &str = "/go";
 
-pub(super) fn translate(route: &str, method: &hyper::Method, reply: Reply) -> Reply {
+pub(super) fn rewrite_for_go_client(route: &str, method: &hyper::Method, reply: Reply) -> Reply {
     let change: fn(&mut Value) = match route {
         _ if !reply.status().is_success() => error,
-        "/v1/cluster/members/{id}/decommission" if !method.is_safe() => return empty(204),
+        "/v1/cluster/members/{id}/decommission" if !method.is_safe() => return empty_response(204),
         "/v1/topics" | "/v1/topics/{topic}" | "/v1/topics/{topic}/children" => topic,
         _ => return reply,
     };

@@ -25,12 +25,12 @@ impl InputError {
     }
 }
 
-pub(super) fn quoted(text: &str) -> String {
+pub(super) fn quote_truncated(text: &str) -> String {
     format!("{:?}", text.chars().take(QUOTED_CHARS).collect::<String>())
 }
 
 /// Returns the value of a group of alias fields. Fails if they conflict.
-pub(super) fn merge_aliases<T: PartialEq, const N: usize>(
+pub(super) fn merge_alias_fields<T: PartialEq, const N: usize>(
     fields: [(&str, Option<T>); N],
 ) -> Result<Option<T>, InputError> {
     let mut given = fields

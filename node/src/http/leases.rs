@@ -1,9 +1,9 @@
 //! Acks, nacks, postpones, rejects and extensions, of one lease or of many.
 
-use super::bodies::{Batch, Empty};
-use super::call::Call;
-use super::input_error::quoted;
-use super::outcomes::{Outcome, Outcomes, answer};
+use super::bodies::{BatchRequestBody, EmptyResponse};
+use super::call::HttpCall;
+use super::input_error::quote_truncated;
+use super::outcomes::{BatchOutcomesResponse, Outcome, build_batch_response};
 use super::query::parse_lease_ms;
 use super::reply::{HandlerResult, Problem};
 use crate::consumers::owners::SettleResults;
@@ -25,8 +25,11 @@ fn lease(receipt_handle: &str) -> HandlerResult<LeaseRef> {
         })
     };
     parse().ok_or_else(|| {
-        let message = format!("a malformed receipt_handle: {}", quoted(receipt_handle));
-        Problem::invalid(message, "send it as it was delivered")
+        let message = format!(
+            "a malformed receipt_handle: {}",
+            quote_truncated(receipt_handle)
+        );
+        Problem::bad_request(message, "send it as it was delivered")
     })
 }
 
@@ -161,7 +164,7 @@ impl SettleParams for Extend {
             .as_ref()
             .is_some_and(|text| !text.is_empty());
         match self.extension()? {
-            Settle::Extend { visibility_ms: 0 } if is_given => Err(Problem::invalid(
+            Settle::Extend { visibility_ms: 0 } if is_given => Err(Problem::bad_request(
                 "a lease cannot be extended by a visibility of 0",
                 "nack gives the record back; without visibility, the topic's counts",
             )),
@@ -185,15 +188,18 @@ impl SettleParams for Ack {
             ("", _) | (_, Some(false)) => Settle::Ack,
             (_, Some(true)) => self.longer.extension()?,
             (other, None) => {
-                let message = format!("extend={} is neither true, false nor 0", quoted(other));
-                return Err(Problem::invalid(message, hint));
+                let message = format!(
+                    "extend={} is neither true, false nor 0",
+                    quote_truncated(other)
+                );
+                return Err(Problem::bad_request(message, hint));
             }
         };
         if self.longer.visibility.is_some() && !matches!(how, Settle::Extend { .. }) {
-            return Err(Problem::invalid("visibility needs extend=true", hint));
+            return Err(Problem::bad_request("visibility needs extend=true", hint));
         }
         if self.later.delay.is_some() && !matches!(how, Settle::Nack { .. }) {
-            return Err(Problem::invalid("delay needs extend=0", hint));
+            return Err(Problem::bad_request("delay needs extend=0", hint));
         }
         Ok(how)
     }
@@ -208,12 +214,12 @@ impl SettleParams for Ack {
 }
 
 async fn settle(
-    call: &Call<'_>,
+    call: &HttpCall<'_>,
     verdict: &impl SettleParams,
     lines: &[Line],
 ) -> HandlerResult<SettleResults> {
     let mut how = verdict.how()?;
-    let (api, topic) = (call.api().await?, call.args[0]);
+    let (api, topic) = (call.caller_api_session().await?, call.args[0]);
     let leases = lines.iter().map(|line| lease(&line.receipt_handle));
     let mut leases = leases.collect::<HandlerResult<Vec<_>>>()?.into_iter();
     let counted = match &mut how {
@@ -243,10 +249,10 @@ async fn settle(
             .first()
             .and_then(|line| line.reason.as_ref())
             .filter(|_| has_failed);
-        let own = own.cloned().map(super::scalar::text_of);
+        let own = own.cloned().map(super::scalar::json_to_unquoted_text);
         let said = messages::SettleAction::new(how, own.as_deref().unwrap_or(verdict.reason()))?;
         let leases = leases.by_ref().take(run.len()).collect();
-        let results = api.settle(topic, said, leases, false, verdict.consumer());
+        let results = api.settle_or_extend_leases(topic, said, leases, false, verdict.consumer());
         settled.extend(call.count_in_metrics(counted, results.await)?);
     }
     let explained = settled
@@ -290,23 +296,26 @@ pub(super) struct One<V> {
 }
 
 pub(super) async fn one<V: SettleParams>(
-    call: &Call<'_>,
+    call: &HttpCall<'_>,
     query: One<V>,
     (): (),
-) -> HandlerResult<Empty> {
+) -> HandlerResult<EmptyResponse> {
     let line = Line {
         receipt_handle: query.receipt_handle,
         reason: None,
     };
     let mut settled = settle(call, &query.verdict, &[line]).await?;
     settled.pop().transpose()?;
-    Ok(Empty)
+    Ok(EmptyResponse)
 }
 
 /// Performs the ack that is piggybacked on a consume request.
-pub(super) async fn ack(call: &Call<'_>, receipt_handle: &str) -> HandlerResult<()> {
-    let (api, topic) = (call.api().await?, call.args[0]);
-    let acking = api.settle(
+pub(super) async fn ack_before_consume(
+    call: &HttpCall<'_>,
+    receipt_handle: &str,
+) -> HandlerResult<()> {
+    let (api, topic) = (call.caller_api_session().await?, call.args[0]);
+    let acking = api.settle_or_extend_leases(
         topic,
         Settle::Ack.into(),
         vec![lease(receipt_handle)?],
@@ -324,14 +333,14 @@ pub(super) async fn ack(call: &Call<'_>, receipt_handle: &str) -> HandlerResult<
 }
 
 pub(super) async fn many<V: SettleParams>(
-    call: &Call<'_>,
+    call: &HttpCall<'_>,
     verdict: V,
-    body: Batch<Line>,
-) -> HandlerResult<Outcomes> {
-    let lines = body.parse().or_else(|why| {
+    body: BatchRequestBody<Line>,
+) -> HandlerResult<BatchOutcomesResponse> {
+    let lines = body.parse_items().or_else(|why| {
         let has_failed = matches!(verdict.how(), Ok(Settle::Nack { .. } | Settle::Reject));
         let mended = has_failed.then(|| body.with_repaired_text()).flatten();
-        mended.map_or(Err(why), |body| body.parse())
+        mended.map_or(Err(why), |body| body.parse_items())
     })?;
     drop(body);
     let settled = settle(call, &verdict, &lines).await?;
@@ -341,5 +350,5 @@ pub(super) async fn many<V: SettleParams>(
             error: fault.into(),
         },
     });
-    answer(outcomes.collect())
+    build_batch_response(outcomes.collect())
 }

@@ -3,35 +3,35 @@
 use std::time::Duration;
 
 /// Largest request head. Browsers send a few KiB.
-pub(super) const HEAD_MAX_BYTES: usize = 8 << 10;
+pub(super) const HTTP_HEAD_MAX_BYTES: usize = 8 << 10;
 /// Most headers of a request.
-pub(super) const HEADERS_MAX: usize = 64;
+pub(super) const HTTP_HEADERS_MAX: usize = 64;
 /// How often a long poll checks whether its client has disconnected, which frees that user's memory share.
 pub(super) const DISCONNECT_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Longest parser error message that a response quotes.
-pub(super) const REASON_MAX_BYTES: usize = 1 << 10;
+pub(super) const PARSE_ERROR_MAX_BYTES: usize = 1 << 10;
 /// Largest read buffer of an HTTP connection, which also limits how much of an oversized request head is read.
 pub(super) const BUFFER_MAX_BYTES: usize = 64 << 10;
 /// Largest body of a route which takes only parameters.
-pub(super) const PARAMETERS_MAX_BYTES: usize = 4 << 10;
+pub(super) const PARAMETER_BODY_MAX_BYTES: usize = 4 << 10;
 /// Most parameters in a query or form. Each unknown one is compared with every option, also for a caller without a login.
-pub(super) const PARAMETERS_MAX: usize = 100;
+pub(super) const QUERY_PARAMETERS_MAX: usize = 100;
 /// Most distinct unknown fields in a body. Each is compared with every option, which blocks the shard.
-pub(super) const UNKNOWN_NAMES_MAX: usize = 500;
+pub(super) const UNKNOWN_JSON_FIELDS_MAX: usize = 500;
 /// How long a new connection may take to send its first request.
 pub(super) const FIRST_REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long a client may take to read an answer and send its next request. Client pools close idle connections after 90 s.
-pub(super) const IDLE_TIMEOUT: Duration = Duration::from_secs(100);
+pub(super) const HTTP_IDLE_TIMEOUT: Duration = Duration::from_secs(100);
 /// How long a client may take to send a body.
-pub(super) const BODY_TIMEOUT: Duration = Duration::from_secs(30);
+pub(super) const REQUEST_BODY_TIMEOUT: Duration = Duration::from_secs(30);
 /// Polling interval of a call that waits for the record at an offset: too short to notice, and ten reads a second cost
 /// little.
-pub(super) const OFFSET_POLL_INTERVAL: Duration = Duration::from_millis(100);
+pub(super) const AWAITED_RECORD_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Largest JSON body.
-pub(super) const JSON_MAX_BYTES: usize = 1 << 20;
+pub(super) const JSON_BODY_MAX_BYTES: usize = 1 << 20;
 /// Largest JSON Lines request body: the largest batch, with room for base64 and field names.
-pub(super) const LINES_MAX_BYTES: usize = 2 * narad_wire::limits::BATCH_MAX_BYTES;
+pub(super) const BATCH_BODY_MAX_BYTES: usize = 2 * narad_wire::limits::BATCH_MAX_BYTES;
 
-const _: () = assert!(HEAD_MAX_BYTES < BUFFER_MAX_BYTES);
+const _: () = assert!(HTTP_HEAD_MAX_BYTES < BUFFER_MAX_BYTES);
 /// Initial buffer size for a JSON response: a usual record fits without a second allocation.
-pub(super) const JSON_INITIAL_CAPACITY_BYTES: usize = 2 << 10;
+pub(super) const RESPONSE_BUFFER_INITIAL_BYTES: usize = 2 << 10;

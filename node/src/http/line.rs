@@ -2,8 +2,8 @@
 //! command line's.
 
 use super::extras::{GivenHeaders, parse_delay_and_due_time};
-use super::input_error::{InputError, merge_aliases};
-use super::payload::{Encoding, decode};
+use super::input_error::{InputError, merge_alias_fields};
+use super::payload::{Encoding, decode_json_to_bytes};
 use crate::user_input::number::parse_integer;
 use narad_core::ids::WallMs;
 use narad_core::record::{Extras, Fields, RESERVED_HEADER_PREFIX, RecordRef};
@@ -13,7 +13,7 @@ use serde_json::value::RawValue;
 use std::borrow::Cow;
 
 /// The JSON fields that HTTP and the command line print for a record. Produce accepts them, so output can be resent.
-pub(super) const OUTPUT_FIELDS: &[&str] = &[
+pub(super) const PRINTED_RECORD_FIELDS: &[&str] = &[
     "topic",
     "partition",
     "offset",
@@ -97,7 +97,7 @@ fn even_null<'de, D: Deserializer<'de>>(from: D) -> Result<Option<&'de RawValue>
 }
 
 /// A record to produce, decoded from one JSON input line.
-pub(crate) struct DecodedRecord<'a> {
+pub(crate) struct DecodedJsonRecord<'a> {
     /// The record's timestamp; 0 if the line has none.
     pub(crate) time: WallMs,
     pub(crate) key: Option<Cow<'a, [u8]>>,
@@ -105,7 +105,7 @@ pub(crate) struct DecodedRecord<'a> {
     pub(crate) extras: Extras,
 }
 
-impl DecodedRecord<'_> {
+impl DecodedJsonRecord<'_> {
     pub(crate) fn as_ref(&self) -> RecordRef<'_> {
         RecordRef {
             time: self.time,
@@ -123,7 +123,9 @@ fn from_json<'a>(
     json: Option<&'a RawValue>,
     encoding: Option<Encoding>,
 ) -> Result<Field<'a>, InputError> {
-    let bytes = json.map(|json| decode(json, encoding)).transpose();
+    let bytes = json
+        .map(|json| decode_json_to_bytes(json, encoding))
+        .transpose();
     let wrong = |why| {
         InputError::new(
             why,
@@ -150,8 +152,11 @@ fn from_hex(name: &'static str, hex: Option<&str>) -> Result<Field<'static>, Inp
 
 impl<'a> NewRecord<'a> {
     /// Validates this JSON line and decodes it into a record. `partition` is the one that the whole request names.
-    pub(crate) fn decode(&self, partition: Option<u32>) -> Result<DecodedRecord<'a>, InputError> {
-        let time_ms = merge_aliases([
+    pub(crate) fn decode_json_fields(
+        &self,
+        partition: Option<u32>,
+    ) -> Result<DecodedJsonRecord<'a>, InputError> {
+        let time_ms = merge_alias_fields([
             ("timestamp_ms", self.timestamp_ms),
             ("time_ms", self.time_ms),
         ])?;
@@ -172,11 +177,11 @@ impl<'a> NewRecord<'a> {
                 ));
             }
         }
-        let key = merge_aliases([
+        let key = merge_alias_fields([
             from_json("key", self.key, self.key_encoding)?,
             from_hex("key_hex", self.key_hex.as_deref())?,
         ])?;
-        let value = merge_aliases([
+        let value = merge_alias_fields([
             from_json("payload", self.payload, self.payload_encoding)?,
             from_json("value", self.value, self.payload_encoding)?,
             from_hex("value_hex", self.value_hex.as_deref())?,
@@ -187,7 +192,7 @@ impl<'a> NewRecord<'a> {
                 r#"write a record as {"payload":…}"#,
             )
         };
-        Ok(DecodedRecord {
+        Ok(DecodedJsonRecord {
             time: WallMs(time_ms.unwrap_or(0)),
             key,
             value: value.ok_or_else(missing)?,
@@ -220,7 +225,7 @@ impl<'a> NewRecord<'a> {
         let is_story =
             |name: &str| self.offset.is_some() && name.starts_with(RESERVED_HEADER_PREFIX);
         match &self.headers {
-            Some(headers) => headers.encode(fields, is_story),
+            Some(headers) => headers.encode_as_record_extras(fields, is_story),
             None if fields == Fields::default() => Ok(Extras::default()),
             None => Ok(Extras::new(fields, std::iter::empty())),
         }

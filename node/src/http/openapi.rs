@@ -1,24 +1,24 @@
 //! The OpenAPI 3.1 document, made from the route table and the types of the handlers.
 
-use super::bodies::{Input, Output, content};
-use super::call::Call;
-use super::reply::{Failure, HandlerResult, JSON};
+use super::bodies::{RequestBody, ResponseBody, openapi_content};
+use super::call::HttpCall;
+use super::reply::{Failure, HandlerResult, JSON_CONTENT_TYPE};
 use narad_core::access::{Operation, RequiredPermission};
 use schemars::generate::SchemaSettings;
 use schemars::{JsonSchema, SchemaGenerator};
 use serde_json::{Value, json};
 
 /// One route's entry in the OpenAPI document.
-pub(super) struct Entry {
+pub(super) struct RouteEntry {
     pub(super) method: &'static str,
     pub(super) path: &'static str,
     pub(super) summary: &'static str,
     pub(super) describe: fn(&mut SchemaGenerator) -> Value,
 }
 
-pub(super) fn operation<Q: JsonSchema, B: Input, R: Output>(
+pub(super) fn operation<Q: JsonSchema, B: RequestBody, R: ResponseBody>(
     schemas: &mut SchemaGenerator,
-    _handler: impl AsyncFn(&Call<'_>, Q, B) -> HandlerResult<R>,
+    _handler: impl AsyncFn(&HttpCall<'_>, Q, B) -> HandlerResult<R>,
 ) -> Value {
     let body = B::MAX_BYTES.map(|max_bytes| json!({ "required": true, "description": format!("At most {max_bytes} bytes"), "content": B::content(schemas) }));
     assemble(
@@ -58,7 +58,7 @@ fn assemble(query: Value, body: Option<Value>, responses: Vec<(u16, Value)>) -> 
     operation
 }
 
-pub(super) fn build(routes: impl Iterator<Item = Entry>) -> Value {
+pub(super) fn build_document(routes: impl Iterator<Item = RouteEntry>) -> Value {
     let mut schemas = SchemaSettings::draft2020_12()
         .with(|settings| settings.definitions_path = "/components/schemas".into())
         .into_generator();
@@ -73,8 +73,7 @@ pub(super) fn build(routes: impl Iterator<Item = Entry>) -> Value {
             .collect();
         operation["operationId"] = json!(format!("{method}_{}", words.join("_")));
         operation["summary"] = json!(route.summary);
-        operation["responses"]["default"] =
-            json!({ "description": "An error", "content": content::<Failure>(JSON, &mut schemas) });
+        operation["responses"]["default"] = json!({ "description": "An error", "content": openapi_content::<Failure>(JSON_CONTENT_TYPE, &mut schemas) });
         let way = format!("{} {}", route.method, route.path);
         if Operation::WAYS.iter().any(|(name, operation)| {
             *name == way && operation.need() == RequiredPermission::Nothing

@@ -3,9 +3,9 @@
 //! A name that the place accepts is parsed. A name that is valid elsewhere, or a likely typo, is refused, since the
 //! client expects an effect. Any other name is ignored. The accepted names come from the handlers' types.
 
-use super::input_error::{InputError, quoted};
-use super::scalar::Scalar;
-use crate::user_input::spelling::{Difference, Spelling};
+use super::input_error::{InputError, quote_truncated};
+use super::scalar::NumberOrBoolField;
+use crate::user_input::spelling::{MisspellingKind, NormalizedName};
 
 /// Options that no route takes, or that need more advice than the routes which do.
 const ADVICE: &[(&[&str], &str)] = &[
@@ -253,25 +253,28 @@ pub(super) fn is_no_op_value(name: &str, value: &str) -> bool {
 
 /// Whether a name says that a job is not done. Ignoring it beside an `ack` would remove that job.
 pub(super) fn is_job_outcome_name(name: &str) -> bool {
-    let given = Spelling::of_user_input(name);
+    let given = NormalizedName::of_user_input(name);
     let mut verdicts = VERDICTS.iter().chain(&["reason", "release", "renew"]);
-    verdicts.any(|verdict| Spelling::of_user_input(verdict).folded() == given.folded())
+    verdicts.any(|verdict| {
+        NormalizedName::of_user_input(verdict).lowercase_alphanumerics()
+            == given.lowercase_alphanumerics()
+    })
 }
 
 /// A known option, against which unknown names are matched.
-pub(super) struct KnownOption {
+pub(super) struct KnownRequestOption {
     name: String,
-    spelling: Spelling,
+    spelling: NormalizedName,
     /// Whether typos of this name are recognised.
     slips: bool,
     hint: String,
 }
 
-impl KnownOption {
+impl KnownRequestOption {
     fn new(name: &str, hint: impl Into<String>) -> Self {
         Self {
             name: name.into(),
-            spelling: Spelling::of_known_name(name),
+            spelling: NormalizedName::of_known_name(name),
             slips: true,
             hint: hint.into(),
         }
@@ -279,21 +282,23 @@ impl KnownOption {
 }
 
 /// Every option of the product. It is a function, because that list is made from the names of all routes.
-pub(super) type AllOptionsFn = fn() -> &'static [KnownOption];
+pub(super) type ListKnownOptionsFn = fn() -> &'static [KnownRequestOption];
 
 /// Every option of the product, given the method, the path and the names of each place of a route.
-pub(super) fn all<'a>(
-    places: impl Iterator<Item = (&'a str, &'a str, &'a AcceptedNames)>,
-) -> Vec<KnownOption> {
-    let advised = ADVICE
-        .iter()
-        .flat_map(|(names, hint)| names.iter().map(|name| KnownOption::new(name, *hint)));
-    let mut all: Vec<KnownOption> = advised.collect();
+pub(super) fn collect_known_options<'a>(
+    places: impl Iterator<Item = (&'a str, &'a str, &'a AcceptedFieldNames)>,
+) -> Vec<KnownRequestOption> {
+    let advised = ADVICE.iter().flat_map(|(names, hint)| {
+        names
+            .iter()
+            .map(|name| KnownRequestOption::new(name, *hint))
+    });
+    let mut all: Vec<KnownRequestOption> = advised.collect();
     for (method, path, names) in places {
         for name in &names.own {
             if !COMMON.contains(&name.as_str()) && all.iter().all(|known| known.name != *name) {
                 let hint = format!("leave it out; it is for routes such as {method} {path}");
-                all.push(KnownOption::new(name, hint));
+                all.push(KnownRequestOption::new(name, hint));
             }
         }
     }
@@ -304,34 +309,34 @@ pub(super) fn all<'a>(
 }
 
 /// The names accepted in one part of a request: a route's query, its body, or a line.
-pub(crate) struct AcceptedNames {
+pub(crate) struct AcceptedFieldNames {
     own: Vec<String>,
     /// The accepted fields that are numbers or booleans.
-    scalars: Vec<Scalar>,
+    scalars: Vec<NumberOrBoolField>,
     /// Names that are ignored although they are known.
     passed: &'static [&'static str],
     /// The own names, their synonyms, other queues' options for this place, and the names of the other part of the request.
-    near: Vec<KnownOption>,
-    elsewhere: AllOptionsFn,
+    near: Vec<KnownRequestOption>,
+    elsewhere: ListKnownOptionsFn,
     /// Whether every other name is refused.
     closed: bool,
 }
 
-impl AcceptedNames {
+impl AcceptedFieldNames {
     /// The properties of an object's JSON Schema.
-    pub(super) fn of(
+    pub(super) fn from_json_schema(
         schema: &serde_json::Value,
         passed: &'static [&'static str],
-        elsewhere: AllOptionsFn,
+        elsewhere: ListKnownOptionsFn,
     ) -> Self {
         let properties = || schema["properties"].as_object().into_iter().flatten();
         let own: Vec<String> = properties().map(|(name, _)| name.clone()).collect();
-        let known = |name: &str| KnownOption::new(name, format!("write {name}"));
-        let mut near: Vec<KnownOption> = own.iter().map(|name| known(name)).collect();
+        let known = |name: &str| KnownRequestOption::new(name, format!("write {name}"));
+        let mut near: Vec<KnownRequestOption> = own.iter().map(|name| known(name)).collect();
         for (name, synonyms) in SYNONYMS {
             if own.iter().any(|own| own == name) {
-                near.extend(synonyms.iter().map(|synonym| KnownOption {
-                    spelling: Spelling::of_known_name(synonym),
+                near.extend(synonyms.iter().map(|synonym| KnownRequestOption {
+                    spelling: NormalizedName::of_known_name(synonym),
                     slips: false,
                     ..known(name)
                 }));
@@ -339,15 +344,17 @@ impl AcceptedNames {
         }
         for (marks, names, hint) in FOREIGN {
             if own.iter().any(|own| marks.contains(&own.as_str())) {
-                near.extend(names.iter().map(|name| KnownOption {
+                near.extend(names.iter().map(|name| KnownRequestOption {
                     slips: false,
-                    ..KnownOption::new(name, *hint)
+                    ..KnownRequestOption::new(name, *hint)
                 }));
             }
         }
         Self {
             own,
-            scalars: properties().filter_map(Scalar::of).collect(),
+            scalars: properties()
+                .filter_map(NumberOrBoolField::from_schema_property)
+                .collect(),
             passed,
             near,
             elsewhere,
@@ -356,8 +363,9 @@ impl AcceptedNames {
     }
 
     /// Notes the names that the same route takes in another `place`.
-    pub(super) fn add_sibling_names(&mut self, other: &Self, place: &str) {
-        let known = |name: &String| KnownOption::new(name, format!("{name} belongs in {place}"));
+    pub(super) fn add_misplaced_field_hints(&mut self, other: &Self, place: &str) {
+        let known =
+            |name: &String| KnownRequestOption::new(name, format!("{name} belongs in {place}"));
         self.near.extend(other.own.iter().map(known));
     }
 
@@ -365,11 +373,11 @@ impl AcceptedNames {
         self.own.iter().any(|own| own == name) || self.passed.contains(&name)
     }
 
-    pub(super) fn scalar(&self, name: &str) -> Option<&Scalar> {
+    pub(super) fn find_scalar_field(&self, name: &str) -> Option<&NumberOrBoolField> {
         self.scalars.iter().find(|scalar| scalar.name == name)
     }
 
-    pub(super) fn list(&self) -> String {
+    pub(super) fn comma_separated(&self) -> String {
         self.own.join(", ")
     }
 
@@ -382,25 +390,25 @@ impl AcceptedNames {
     }
 
     /// The error for a name that is not accepted. `None` if it can safely be ignored.
-    pub(super) fn refusal(&self, name: &str) -> Option<InputError> {
-        let given = Spelling::of_user_input(name);
-        let common = COMMON.contains(&given.folded());
+    pub(super) fn error_for_unknown_name(&self, name: &str) -> Option<InputError> {
+        let given = NormalizedName::of_user_input(name);
+        let common = COMMON.contains(&given.lowercase_alphanumerics());
         let elsewhere = (self.elsewhere)().iter().filter(|_| !common);
         let all = self.near.iter().map(|known| (false, known));
         let ranked = all
             .chain(elsewhere.map(|known| (true, known)))
             .filter_map(|(far, known)| {
-                let difference = given.difference(&known.spelling)?;
-                let slip = difference >= Difference::Typo;
+                let difference = given.classify_misspelling(&known.spelling)?;
+                let slip = difference >= MisspellingKind::Typo;
                 (known.slips || !slip).then_some(((slip, far, difference, known.name.len()), known))
             });
         let meant = ranked.min_by_key(|(rank, _)| *rank).map(|(_, known)| known);
-        let refused = format!("{} is not taken here", quoted(name));
-        let Some(KnownOption {
+        let refused = format!("{} is not taken here", quote_truncated(name));
+        let Some(KnownRequestOption {
             name: meant, hint, ..
         }) = meant
         else {
-            let hint = || format!("the fields are {}", self.list());
+            let hint = || format!("the fields are {}", self.comma_separated());
             return self.closed.then(|| InputError::new(refused, hint()));
         };
         let message = if self.own.contains(meant) {

@@ -1,6 +1,6 @@
 //! The HTTP response to a batch request: one JSON result line for each request line.
 
-use super::bodies::Lines;
+use super::bodies::JsonLinesResponse;
 use super::reply::{HandlerResult, Problem};
 use futures::future::Either;
 use schemars::JsonSchema;
@@ -27,16 +27,17 @@ pub(super) enum Outcome {
 }
 
 /// The response to a batch: HTTP 207 if some lines were refused. If all were, the first error is sent instead.
-pub(super) type Outcomes = Either<Lines<Outcome>, Lines<Outcome, 207>>;
+pub(super) type BatchOutcomesResponse =
+    Either<JsonLinesResponse<Outcome>, JsonLinesResponse<Outcome, 207>>;
 
-pub(super) fn answer(outcomes: Vec<Outcome>) -> HandlerResult<Outcomes> {
+pub(super) fn build_batch_response(outcomes: Vec<Outcome>) -> HandlerResult<BatchOutcomesResponse> {
     let refused = outcomes
         .iter()
         .filter(|one| matches!(one, Outcome::Refused { .. }))
         .count();
     match outcomes.first() {
         Some(Outcome::Refused { error }) if refused == outcomes.len() => Err(error.clone()),
-        _ if refused > 0 => Ok(Either::Right(Lines::write(outcomes))),
-        _ => Ok(Either::Left(Lines::write(outcomes))),
+        _ if refused > 0 => Ok(Either::Right(JsonLinesResponse::serialize_items(outcomes))),
+        _ => Ok(Either::Left(JsonLinesResponse::serialize_items(outcomes))),
     }
 }

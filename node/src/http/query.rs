@@ -1,14 +1,14 @@
 //! Reads a route's parameters by their JSON Schema: from the query, and from the body if the route takes no other.
 
-use super::bodies::Input;
-use super::fields::{self, skip_blanks};
-use super::input_error::{InputError, quoted};
-use super::limits::PARAMETERS_MAX;
-use super::line::OUTPUT_FIELDS;
-use super::options::{AcceptedNames, AllOptionsFn, is_job_outcome_name, is_no_op_value};
+use super::bodies::RequestBody;
+use super::fields::{self, skip_whitespace_and_bom};
+use super::input_error::{InputError, quote_truncated};
+use super::limits::QUERY_PARAMETERS_MAX;
+use super::line::PRINTED_RECORD_FIELDS;
+use super::options::{AcceptedFieldNames, ListKnownOptionsFn, is_job_outcome_name, is_no_op_value};
 use super::reply::{HandlerResult, Problem};
-use super::scalar::text_of;
-use super::text_repair::repair_text;
+use super::scalar::json_to_unquoted_text;
+use super::text_repair::replace_invalid_characters;
 use narad_core::defaults::VISIBILITY_MAX_MS;
 use schemars::JsonSchema;
 use serde::de::DeserializeOwned;
@@ -19,8 +19,8 @@ use std::time::Duration;
 
 /// The query parameters and body fields that a route accepts.
 pub(super) struct RouteInputs {
-    pub(super) query: AcceptedNames,
-    pub(super) body: AcceptedNames,
+    pub(super) query: AcceptedFieldNames,
+    pub(super) body: AcceptedFieldNames,
     parameters: Vec<Parameter>,
     /// Whether the query denies unknown fields, because an ignored one could have narrowed what the route does.
     is_strict: bool,
@@ -35,7 +35,9 @@ struct Parameter {
 }
 
 /// The names and values of a query or form. A name without `=` has no value.
-pub(super) fn pairs(text: &str) -> impl Iterator<Item = (Cow<'_, str>, Option<Vec<u8>>)> {
+pub(super) fn decode_url_pairs(
+    text: &str,
+) -> impl Iterator<Item = (Cow<'_, str>, Option<Vec<u8>>)> {
     let decode = |text: &str| match text.bytes().any(|byte| matches!(byte, b'%' | b'+')) {
         true => percent_encoding::percent_decode_str(&text.replace('+', " ")).collect(),
         false => text.as_bytes().to_vec(),
@@ -64,8 +66,8 @@ pub(super) fn parse_duration_ms(name: &str, text: Option<&str>) -> HandlerResult
     if let Some(ms) = LAST.with_borrow(|(last, ms)| (last == text).then_some(*ms)) {
         return Ok(ms);
     }
-    let ms = crate::units::parse_with_unit(text).map_err(|why| {
-        Problem::invalid(
+    let ms = crate::units::parse_duration_requiring_unit(text).map_err(|why| {
+        Problem::bad_request(
             format!("{name}: {why}"),
             "write a time as in 500ms, 10s or 1m30s",
         )
@@ -82,8 +84,11 @@ pub(super) fn parse_lease_ms(name: &str, text: Option<&str>) -> HandlerResult<u3
         return Ok(ms);
     }
     let most = humantime::format_duration(Duration::from_millis(VISIBILITY_MAX_MS));
-    Err(Problem::invalid(
-        format!("{name}={} is too long", quoted(text.unwrap_or_default())),
+    Err(Problem::bad_request(
+        format!(
+            "{name}={} is too long",
+            quote_truncated(text.unwrap_or_default())
+        ),
         format!("{most} is the most"),
     ))
 }
@@ -97,7 +102,7 @@ impl Parameter {
         }
     }
 
-    fn read(&self, text: Option<&str>, names: &AcceptedNames) -> Result<Value, InputError> {
+    fn read(&self, text: Option<&str>, names: &AcceptedFieldNames) -> Result<Value, InputError> {
         let name = &self.name;
         // Some libraries write an unset parameter without `=`.
         let Some(text) = text.or(self.optional.then_some("")) else {
@@ -106,8 +111,8 @@ impl Parameter {
                 format!("write {name}=VALUE"),
             ));
         };
-        match names.scalar(name) {
-            Some(scalar) => scalar.read(text),
+        match names.find_scalar_field(name) {
+            Some(scalar) => scalar.parse_text(text),
             None if self.is_list => Ok(Value::Array(vec![text.into()])),
             None => Ok(text.into()),
         }
@@ -115,17 +120,19 @@ impl Parameter {
 }
 
 impl RouteInputs {
-    pub(super) fn of<Q: JsonSchema, B: Input>(elsewhere: AllOptionsFn) -> Self {
+    pub(super) fn from_handler_types<Q: JsonSchema, B: RequestBody>(
+        elsewhere: ListKnownOptionsFn,
+    ) -> Self {
         let schema = schemars::schema_for!(Q).to_value();
         let (mut query, mut body) = (
-            AcceptedNames::of(&schema, &[], elsewhere),
+            AcceptedFieldNames::from_json_schema(&schema, &[], elsewhere),
             B::names(elsewhere),
         );
         if query.denies_unknown() {
             body.deny_unknown();
         }
-        query.add_sibling_names(&body, "the body");
-        body.add_sibling_names(&query, "the query, where it counts for the whole request");
+        query.add_misplaced_field_hints(&body, "the body");
+        body.add_misplaced_field_hints(&query, "the query, where it counts for the whole request");
         let properties = schema["properties"].as_object().into_iter().flatten();
         Self {
             query,
@@ -136,22 +143,25 @@ impl RouteInputs {
     }
 
     /// Whether the route gives leases back, with a reason.
-    pub(super) fn takes_reason(&self) -> bool {
+    pub(super) fn accepts_nack_reason(&self) -> bool {
         self.query.accepts("reason")
     }
 
     /// Parses the parameters from the query and `body`. `body` is empty if the route has a body type of its own.
-    pub(super) fn parameters<Q: DeserializeOwned>(
+    pub(super) fn parse_parameters<Q: DeserializeOwned>(
         &self,
         query: &str,
         body: &[u8],
     ) -> Result<Q, InputError> {
         let mut all = self
-            .gather(pairs(query))
+            .gather(decode_url_pairs(query))
             .map_err(|why| why.with_location("the query"))?;
         if !body.is_empty() {
             let given = self.of_body(body).or_else(|why| {
-                let mended = self.takes_reason().then(|| repair_text(body)).flatten();
+                let mended = self
+                    .accepts_nack_reason()
+                    .then(|| replace_invalid_characters(body))
+                    .flatten();
                 mended.map_or(Err(why), |text| self.of_body(text.as_bytes()))
             });
             for (name, value) in given.map_err(|why| why.with_location("the body"))? {
@@ -165,19 +175,19 @@ impl RouteInputs {
             && let Some(name) = all.keys().find(|name| !self.query.accepts(name))
         {
             return Err(InputError::new(
-                format!("{} is not taken beside ack", quoted(name)),
+                format!("{} is not taken beside ack", quote_truncated(name)),
                 "ack removes a record; POST /v1/topics/{topic}/nack gives it back and takes a reason",
             ));
         }
         serde_json::from_value(all.into()).map_err(|why| {
-            let hint = format!("the parameters are {}", self.query.list());
+            let hint = format!("the parameters are {}", self.query.comma_separated());
             InputError::new(why.to_string(), hint).with_location("the query")
         })
     }
 
     /// Parses parameters from a form or JSON body, where clients often send them instead of in the query.
     fn of_body(&self, body: &[u8]) -> Result<Map<String, Value>, InputError> {
-        let text = skip_blanks(fields::text(body)?).trim_end();
+        let text = skip_whitespace_and_bom(fields::body_as_utf8(body)?).trim_end();
         if text.starts_with("--") && text.contains('\n') {
             return Err(InputError::new(
                 "a multipart form is not taken",
@@ -185,7 +195,7 @@ impl RouteInputs {
             ));
         }
         if !text.starts_with(['{', '[']) || text == "[]" {
-            return self.gather(pairs(text));
+            return self.gather(decode_url_pairs(text));
         }
         let Ok(Members(members)) = serde_json::from_str(text) else {
             let hint =
@@ -194,11 +204,16 @@ impl RouteInputs {
         };
         let is_lease = self.query.accepts("receipt_handle");
         let asked = members.into_iter().filter(|(name, value)| {
-            let printed =
-                is_lease && OUTPUT_FIELDS.contains(&name.as_str()) && !self.query.accepts(name);
+            let printed = is_lease
+                && PRINTED_RECORD_FIELDS.contains(&name.as_str())
+                && !self.query.accepts(name);
             !printed && !value.is_null()
         });
-        self.gather(asked.map(|(name, value)| (name.into(), Some(text_of(value).into_bytes()))))
+        self.gather(
+            asked.map(|(name, value)| {
+                (name.into(), Some(json_to_unquoted_text(value).into_bytes()))
+            }),
+        )
     }
 
     fn gather<'a>(
@@ -207,9 +222,9 @@ impl RouteInputs {
     ) -> Result<Map<String, Value>, InputError> {
         let mut all = Map::new();
         for (count, (name, value)) in (1..).zip(given) {
-            if count > PARAMETERS_MAX {
+            if count > QUERY_PARAMETERS_MAX {
                 return Err(InputError::new(
-                    format!("more than {PARAMETERS_MAX} parameters"),
+                    format!("more than {QUERY_PARAMETERS_MAX} parameters"),
                     "send fewer",
                 ));
             }
@@ -232,16 +247,16 @@ impl RouteInputs {
                     ));
                 }
             } else if asks()
-                && let Some(refusal) = self.query.refusal(&name)
+                && let Some(refusal) = self.query.error_for_unknown_name(&name)
             {
                 return Err(refusal);
             } else if self.is_strict {
                 let hint = match self.parameters.is_empty() {
                     true => "this route takes no parameters".into(),
-                    false => format!("this route takes only {}", self.query.list()),
+                    false => format!("this route takes only {}", self.query.comma_separated()),
                 };
                 return Err(InputError::new(
-                    format!("{} is not taken", quoted(&name)),
+                    format!("{} is not taken", quote_truncated(&name)),
                     hint,
                 ));
             } else if self.query.accepts("ack") && asks() && is_job_outcome_name(&name) {

@@ -1,8 +1,8 @@
 //! The routes that manage a queue: purge, cancel, pause, consumers and single records.
 
-use super::bodies::{Empty, Json, NoQuery};
-use super::call::Call;
-use super::records::{Message, raw_values};
+use super::bodies::{EmptyResponse, Json, NoQuery};
+use super::call::HttpCall;
+use super::records::{Message, query_values_as_bytes};
 use super::reply::{HandlerResult, Problem};
 use hyper::Method;
 use narad_core::ids::{Offset, PartitionIndex};
@@ -36,13 +36,13 @@ pub(super) struct Purged {
 
 /// A purge that has missed a node is an error, so that `curl --fail` fails.
 pub(super) async fn purge(
-    call: &Call<'_>,
+    call: &HttpCall<'_>,
     query: PurgeQuery,
     (): (),
 ) -> HandlerResult<Json<Purged>> {
-    let api = call.api().await?;
+    let api = call.caller_api_session().await?;
     let purged = api
-        .purge(call.args[0], query.dry_run, query.forget_ids)
+        .purge_topic(call.args[0], query.dry_run, query.forget_ids)
         .await?;
     let (view, ids_still_count) = (purged.view, purged.ids_still_count.then_some(true));
     if view.unreached.is_empty() || query.dry_run {
@@ -76,12 +76,12 @@ pub(super) struct Cancelled {
 }
 
 pub(super) async fn cancel(
-    call: &Call<'_>,
+    call: &HttpCall<'_>,
     which: WhichId,
     (): (),
 ) -> HandlerResult<Json<Cancelled>> {
     let bytes = |name, text: String| {
-        raw_values(call, name)
+        query_values_as_bytes(call, name)
             .find(|raw| !raw.is_empty())
             .unwrap_or(text.into())
     };
@@ -93,7 +93,11 @@ pub(super) async fn cancel(
         which.partition.map(PartitionIndex),
         bytes("dedup_id", which.dedup_id),
     );
-    let found = call.api().await?.cancel(call.args[0], named, key, id).await;
+    let found = call
+        .caller_api_session()
+        .await?
+        .cancel_by_dedup_id(call.args[0], named, key, id)
+        .await;
     match call.count_in_metrics(crate::metrics::Call::Cancel, found)? {
         CancelOutcome::NotFound => Err(Problem::new(
             404,
@@ -111,22 +115,30 @@ pub(super) async fn cancel(
 pub(super) struct PauseQuery {}
 
 pub(super) async fn pause(
-    call: &Call<'_>,
+    call: &HttpCall<'_>,
     _: PauseQuery,
     (): (),
 ) -> HandlerResult<Json<PauseView>> {
     let paused = call.head.method == Method::POST;
     Ok(Json(
-        call.api().await?.pause_topic(call.args[0], paused).await?,
+        call.caller_api_session()
+            .await?
+            .set_topic_paused(call.args[0], paused)
+            .await?,
     ))
 }
 
 pub(super) async fn consumers(
-    call: &Call<'_>,
+    call: &HttpCall<'_>,
     _: NoQuery,
     (): (),
 ) -> HandlerResult<Json<ConsumersView>> {
-    Ok(Json(call.api().await?.consumers(call.args[0]).await?))
+    Ok(Json(
+        call.caller_api_session()
+            .await?
+            .list_consumers(call.args[0])
+            .await?,
+    ))
 }
 
 #[derive(Deserialize, JsonSchema)]
@@ -164,12 +176,16 @@ pub(super) struct Jobs {
     unreached: Vec<Unreached>,
 }
 
-pub(super) async fn jobs(call: &Call<'_>, which: WhichJobs, (): ()) -> HandlerResult<Json<Jobs>> {
+pub(super) async fn jobs(
+    call: &HttpCall<'_>,
+    which: WhichJobs,
+    (): (),
+) -> HandlerResult<Json<Jobs>> {
     let state = which.state.map_or(Ok(JobState::Waiting), |state| {
         serde_json::from_value(state.into())
     });
     let state = state.map_err(|_| {
-        Problem::invalid(
+        Problem::bad_request(
             "there is no such state",
             "state is waiting, in_flight or delayed",
         )
@@ -185,7 +201,7 @@ pub(super) async fn jobs(call: &Call<'_>, which: WhichJobs, (): ()) -> HandlerRe
     let token = which.page_token.filter(|token| !token.is_empty());
     let from = token.map_or(Some((which.partition.unwrap_or(0), 0)), place);
     let (partition, offset) = from.ok_or_else(|| {
-        Problem::invalid(
+        Problem::bad_request(
             "a malformed page_token",
             "send it as it was answered, with the same partition",
         )
@@ -197,9 +213,13 @@ pub(super) async fn jobs(call: &Call<'_>, which: WhichJobs, (): ()) -> HandlerRe
         one_partition: which.partition.is_some(),
         max_records: which.max.unwrap_or(100),
     };
-    let view = call.api().await?.jobs(call.args[0], query).await?;
+    let view = call
+        .caller_api_session()
+        .await?
+        .list_unacked_jobs(call.args[0], query)
+        .await?;
     let jobs = view.jobs.into_iter().map(|job| Job {
-        message: Message::read(
+        message: Message::from_stored_record(
             call.args[0],
             job.partition,
             Offset(job.offset),
@@ -228,27 +248,39 @@ pub(super) struct WhichRecord {
     offset: u64,
 }
 
-async fn settle(call: &Call<'_>, which: WhichRecord, action: JobAction) -> HandlerResult<Empty> {
+async fn settle(
+    call: &HttpCall<'_>,
+    which: WhichRecord,
+    action: JobAction,
+) -> HandlerResult<EmptyResponse> {
     let place = (PartitionIndex(which.partition), Offset(which.offset));
-    call.api()
+    call.caller_api_session()
         .await?
-        .settle_job(call.args[0], place, action)
+        .force_settle_job(call.args[0], place, action)
         .await?;
-    Ok(Empty)
+    Ok(EmptyResponse)
 }
 
-pub(super) async fn give_back(call: &Call<'_>, which: WhichRecord, (): ()) -> HandlerResult<Empty> {
+pub(super) async fn give_back(
+    call: &HttpCall<'_>,
+    which: WhichRecord,
+    (): (),
+) -> HandlerResult<EmptyResponse> {
     settle(call, which, JobAction::GiveBack).await
 }
 
 pub(super) async fn dead_letter(
-    call: &Call<'_>,
+    call: &HttpCall<'_>,
     which: WhichRecord,
     (): (),
-) -> HandlerResult<Empty> {
+) -> HandlerResult<EmptyResponse> {
     settle(call, which, JobAction::DeadLetter).await
 }
 
-pub(super) async fn discard(call: &Call<'_>, which: WhichRecord, (): ()) -> HandlerResult<Empty> {
+pub(super) async fn discard(
+    call: &HttpCall<'_>,
+    which: WhichRecord,
+    (): (),
+) -> HandlerResult<EmptyResponse> {
     settle(call, which, JobAction::Discard).await
 }

@@ -1,18 +1,18 @@
 //! Routes that produce or consume one record per request, compatible with the Go Narad, and code shared with the batch
 //! routes.
 
-use super::bodies::{Empty, Json, Output};
-use super::call::Call;
+use super::bodies::{EmptyResponse, Json, ResponseBody};
+use super::call::HttpCall;
 use super::extras::{self, HeaderValue};
-use super::input_error::quoted;
-use super::payload::{Encoding, encode};
+use super::input_error::quote_truncated;
+use super::payload::{Encoding, encode_text_or_base64};
 use super::query::{parse_duration_ms, parse_lease_ms};
 use super::reply::{HandlerResult, Problem, Reply};
-use crate::api::records::{ConsumeCall, Produce};
+use crate::api::records::{ConsumeCallParams, ParsedProduceRequest};
 use crate::faults;
 use crate::messages::{DeliveredRecord, LeaseRef, LeaseRequest, ReplayBatch, ReplayRange};
 use crate::metrics::Call as Counted;
-use crate::shard::placed::RecordOutcome;
+use crate::shard::placed::ProducedRecordOutcome;
 use futures::future::Either;
 use hyper::body::Bytes;
 use narad_core::ids::{Offset, PartitionIndex, WallMs};
@@ -68,9 +68,14 @@ pub(super) struct Message {
 }
 
 impl Message {
-    pub(super) fn read(topic: &str, partition: u32, offset: Offset, record: RecordRef<'_>) -> Self {
-        let (key, key_encoding) = record.key.map(encode).unzip();
-        let (payload, payload_encoding) = encode(record.value);
+    pub(super) fn from_stored_record(
+        topic: &str,
+        partition: u32,
+        offset: Offset,
+        record: RecordRef<'_>,
+    ) -> Self {
+        let (key, key_encoding) = record.key.map(encode_text_or_base64).unzip();
+        let (payload, payload_encoding) = encode_text_or_base64(record.value);
         Self {
             topic: topic.into(),
             partition,
@@ -81,7 +86,7 @@ impl Message {
             payload_encoding,
             timestamp: record.time.0 / 1_000,
             timestamp_ms: record.time.0,
-            headers: extras::print_headers(record.extras),
+            headers: extras::record_headers_as_json(record.extras),
             at_ms: record.extras.at().map(|at| at.0),
             dedup_id: (record.extras.fields().dedup_id)
                 .map(|id| String::from_utf8_lossy(id).into()),
@@ -91,7 +96,7 @@ impl Message {
         }
     }
 
-    pub(super) fn leased(topic: &str, one: &DeliveredRecord) -> Self {
+    pub(super) fn from_leased_record(topic: &str, one: &DeliveredRecord) -> Self {
         let LeaseRef {
             partition,
             offset,
@@ -101,7 +106,7 @@ impl Message {
             receipt_handle: Some(format!("{}:{}:{}", partition.0, offset.0, nonce.0)),
             deliveries: Some(one.deliveries),
             alone: one.alone.then_some(true),
-            ..Self::read(topic, partition.0, offset, one.record.get())
+            ..Self::from_stored_record(topic, partition.0, offset, one.record.get())
         }
     }
 
@@ -143,13 +148,13 @@ pub(super) struct Destination {
 
 impl Destination {
     /// Builds the produce request. Query parameters are the defaults for fields that a record does not set.
-    pub(super) fn request(
+    pub(super) fn build_produce_request(
         &self,
-        call: &Call<'_>,
+        call: &HttpCall<'_>,
         records: Vec<RecordRef<'_>>,
-    ) -> HandlerResult<Produce> {
+    ) -> HandlerResult<ParsedProduceRequest> {
         let key = self.key.as_ref().filter(|key| !key.is_empty());
-        let key = key.and_then(|_| raw_values(call, "key").next());
+        let key = key.and_then(|_| query_values_as_bytes(call, "key").next());
         let all = self.extras(call)?;
         let mut without_id = records
             .iter()
@@ -163,7 +168,7 @@ impl Destination {
                 let bytes = records.len() * all.as_ref().cost_bytes();
                 faults::check_size_limit("bytes in a batch", bytes, BATCH_MAX_BYTES)?;
                 let each = records.iter();
-                each.map(|record| extras::merge_with_defaults(record.extras, all.as_ref()))
+                each.map(|record| extras::merge_request_wide_options(record.extras, all.as_ref()))
                     .collect()
             }
         };
@@ -180,7 +185,7 @@ impl Destination {
                 ..record
             });
         let partition = self.partition.map(PartitionIndex);
-        Ok(Produce::new(
+        Ok(ParsedProduceRequest::new(
             call.args[0].into(),
             records.collect(),
             partition,
@@ -188,10 +193,10 @@ impl Destination {
         )?)
     }
 
-    fn extras(&self, call: &Call<'_>) -> HandlerResult<Extras> {
+    fn extras(&self, call: &HttpCall<'_>) -> HandlerResult<Extras> {
         // An empty dedup id, as from an unset variable, is refused later, when the record's limits are checked.
         let given_id = self.dedup_id.as_deref().map(str::as_bytes);
-        let id = given_id.and_then(|_| raw_values(call, "dedup_id").next());
+        let id = given_id.and_then(|_| query_values_as_bytes(call, "dedup_id").next());
         let fields = Fields {
             dedup_id: id.as_deref().or(given_id),
             ..extras::parse_delay_and_due_time(
@@ -202,16 +207,16 @@ impl Destination {
         if self.header.is_empty() && fields == Fields::default() {
             return Ok(Extras::default());
         }
-        let given: Vec<Vec<u8>> = raw_values(call, "header")
+        let given: Vec<Vec<u8>> = query_values_as_bytes(call, "header")
             .filter(|text| !text.is_empty())
             .collect();
         let headers = given.iter().map(|text| {
             crate::user_input::header(text).ok_or_else(|| {
                 let message = format!(
                     "header={} has no value",
-                    quoted(&String::from_utf8_lossy(text))
+                    quote_truncated(&String::from_utf8_lossy(text))
                 );
-                Problem::invalid(message, "write header=NAME=VALUE")
+                Problem::bad_request(message, "write header=NAME=VALUE")
             })
         });
         Ok(Extras::new(
@@ -222,22 +227,22 @@ impl Destination {
 }
 
 /// The raw bytes of a query parameter's values, since the parsed strings have lost any bytes that are not UTF-8.
-pub(super) fn raw_values<'a>(
-    call: &'a Call<'_>,
+pub(super) fn query_values_as_bytes<'a>(
+    call: &'a HttpCall<'_>,
     name: &'a str,
 ) -> impl Iterator<Item = Vec<u8>> + 'a {
-    let pairs = super::query::pairs(call.head.uri.query().unwrap_or_default());
+    let pairs = super::query::decode_url_pairs(call.head.uri.query().unwrap_or_default());
     pairs.filter_map(move |(other, value)| value.filter(|_| other == name))
 }
 
 /// 202 without a body. A repeat that is dropped has the header `Narad-Duplicate: true`.
-pub(super) struct ProduceAccepted {
+pub(super) struct ProduceAcceptedResponse {
     is_duplicate: bool,
 }
 
-impl Output for ProduceAccepted {
+impl ResponseBody for ProduceAcceptedResponse {
     fn into_reply(self) -> Reply {
-        let mut reply = Empty::<202>.into_reply();
+        let mut reply = EmptyResponse::<202>.into_reply();
         if self.is_duplicate {
             reply.headers_mut().insert(
                 "narad-duplicate",
@@ -248,17 +253,17 @@ impl Output for ProduceAccepted {
     }
 
     fn responses(schemas: &mut schemars::SchemaGenerator) -> Vec<(u16, serde_json::Value)> {
-        Empty::<202>::responses(schemas)
+        EmptyResponse::<202>::responses(schemas)
     }
 }
 
 pub(super) async fn produce(
-    call: &Call<'_>,
+    call: &HttpCall<'_>,
     to: Destination,
     body: Bytes,
-) -> HandlerResult<ProduceAccepted> {
+) -> HandlerResult<ProduceAcceptedResponse> {
     if body.is_empty() {
-        return Err(Problem::invalid(
+        return Err(Problem::bad_request(
             "the body is empty",
             "send the record as the body",
         ));
@@ -267,17 +272,20 @@ pub(super) async fn produce(
         value: &body,
         ..RecordRef::default()
     };
-    let request = to.request(call, vec![record])?;
+    let request = to.build_produce_request(call, vec![record])?;
     drop(body);
     match call
-        .count_in_metrics(Counted::Produce, call.api().await?.produce(request).await)?
+        .count_in_metrics(
+            Counted::Produce,
+            call.caller_api_session().await?.produce(request).await,
+        )?
         .pop()
     {
-        Some(RecordOutcome::Refused(fault)) => Err((*fault).into()),
-        placed => Ok(ProduceAccepted {
+        Some(ProducedRecordOutcome::Refused(fault)) => Err((*fault).into()),
+        placed => Ok(ProduceAcceptedResponse {
             is_duplicate: matches!(
                 placed,
-                Some(RecordOutcome::Committed {
+                Some(ProducedRecordOutcome::Committed {
                     is_duplicate: true,
                     ..
                 })
@@ -303,12 +311,12 @@ pub(super) struct LeaseParams {
 }
 
 impl LeaseParams {
-    pub(super) async fn lease(
+    pub(super) async fn lease_records(
         &self,
-        call: &Call<'_>,
+        call: &HttpCall<'_>,
         max_records: usize,
     ) -> HandlerResult<Vec<DeliveredRecord>> {
-        let request = ConsumeCall {
+        let request = ConsumeCallParams {
             topic: call.args[0].into(),
             wait_ms: parse_duration_ms("wait", self.wait.as_deref())?,
             consumer: self.consumer.clone().unwrap_or_default(),
@@ -321,11 +329,11 @@ impl LeaseParams {
                 ..LeaseRequest::default()
             },
         };
-        let api = call.api().await?;
+        let api = call.caller_api_session().await?;
         if let Some(receipt_handle) = self.ack() {
-            super::leases::ack(call, receipt_handle).await?;
+            super::leases::ack_before_consume(call, receipt_handle).await?;
         }
-        match call.connection.lease(&api, request).await {
+        match call.connection.lease_while_connected(&api, request).await {
             // An error would hide that the ack succeeded. The client's next consume gets the error.
             Err(_) if self.ack().is_some() => Ok(Vec::new()),
             leased => Ok(leased?.1),
@@ -339,7 +347,7 @@ impl LeaseParams {
     /// Reads the record at an offset. Only leasing supports long polls, so this polls until the record exists.
     async fn await_record(
         &self,
-        call: &Call<'_>,
+        call: &HttpCall<'_>,
         partition: u32,
         offset: u64,
     ) -> HandlerResult<ReplayBatch> {
@@ -350,7 +358,7 @@ impl LeaseParams {
             } else {
                 "visibility"
             };
-            return Err(Problem::invalid(
+            return Err(Problem::bad_request(
                 format!("{name} contradicts offset, which reads without a lease"),
                 "leave one of them out",
             ));
@@ -358,18 +366,19 @@ impl LeaseParams {
         let wait_ms = parse_duration_ms("wait", self.wait.as_deref())?.min(WAIT_MAX_MS);
         let until = Instant::now() + Duration::from_millis(wait_ms.into());
         loop {
-            let batch = read(call, partition, offset..offset.saturating_add(1), 1).await?;
+            let batch =
+                replay_offset_range(call, partition, offset..offset.saturating_add(1), 1).await?;
             let left = until.saturating_duration_since(Instant::now());
             if offset < batch.hwm.0 || left.is_zero() || call.connection.has_hung_up() {
                 return Ok(batch);
             }
-            glommio::timer::sleep(left.min(super::limits::OFFSET_POLL_INTERVAL)).await;
+            glommio::timer::sleep(left.min(super::limits::AWAITED_RECORD_POLL_INTERVAL)).await;
         }
     }
 }
 
-pub(super) async fn read(
-    call: &Call<'_>,
+pub(super) async fn replay_offset_range(
+    call: &HttpCall<'_>,
     partition: u32,
     offsets: std::ops::Range<u64>,
     max_records: usize,
@@ -385,7 +394,10 @@ pub(super) async fn read(
     };
     call.count_in_metrics(
         Counted::Replay,
-        call.api().await?.replay(call.args[0], range, false).await,
+        call.caller_api_session()
+            .await?
+            .replay(call.args[0], range, false)
+            .await,
     )
 }
 
@@ -398,20 +410,20 @@ pub(super) struct ConsumeQuery {
 }
 
 pub(super) async fn consume(
-    call: &Call<'_>,
+    call: &HttpCall<'_>,
     query: ConsumeQuery,
     (): (),
-) -> HandlerResult<Either<Json<Message>, Empty>> {
+) -> HandlerResult<Either<Json<Message>, EmptyResponse>> {
     let topic = call.args[0];
     let message = match (query.offset, query.params.partition) {
         (None, _) => query
             .params
-            .lease(call, 1)
+            .lease_records(call, 1)
             .await?
             .first()
-            .map(|one| Message::leased(topic, one)),
+            .map(|one| Message::from_leased_record(topic, one)),
         (Some(_), None) => {
-            return Err(Problem::invalid(
+            return Err(Problem::bad_request(
                 "an offset needs a partition",
                 "add partition=P",
             ));
@@ -431,13 +443,12 @@ pub(super) async fn consume(
                     format!("go on at offset {}", batch.next),
                 ));
             }
-            batch
-                .records
-                .first()
-                .map(|(offset, record)| Message::read(topic, partition, *offset, record.get()))
+            batch.records.first().map(|(offset, record)| {
+                Message::from_stored_record(topic, partition, *offset, record.get())
+            })
         }
     };
-    Ok(message.map_or(Either::Right(Empty), |message| {
+    Ok(message.map_or(Either::Right(EmptyResponse), |message| {
         Either::Left(Json(message.with_json_payload()))
     }))
 }

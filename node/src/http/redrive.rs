@@ -1,7 +1,7 @@
 //! Starts, shows and cancels the redrive of a dead-letter topic, which the cluster runs.
 
 use super::bodies::{Json, NoQuery};
-use super::call::Call;
+use super::call::HttpCall;
 use super::reply::{HandlerResult, Problem};
 use crate::api::Api;
 use narad_core::meta::{Redrive, RedriveStatus};
@@ -93,31 +93,34 @@ fn answer<const STATUS: u16>(api: &Api, redrive: Option<Redrive>) -> Json<Latest
 }
 
 pub(super) async fn start(
-    call: &Call<'_>,
+    call: &HttpCall<'_>,
     query: StartQuery,
     (): (),
 ) -> HandlerResult<Json<LatestRedrive, 202>> {
-    let (api, rate) = (call.api().await?, query.records_per_s.map(NonZeroU32::get));
+    let (api, rate) = (
+        call.caller_api_session().await?,
+        query.records_per_s.map(NonZeroU32::get),
+    );
     let started = api.start_redrive(call.args[0], rate).await?;
     Ok(answer(&api, Some(started)))
 }
 
 pub(super) async fn latest(
-    call: &Call<'_>,
+    call: &HttpCall<'_>,
     _: NoQuery,
     (): (),
 ) -> HandlerResult<Json<LatestRedrive>> {
-    let api = call.api().await?;
-    let latest = api.redrives(call.args[0]).await?.into_iter().next();
+    let api = call.caller_api_session().await?;
+    let latest = api.list_redrives(call.args[0]).await?.into_iter().next();
     Ok(answer(&api, latest))
 }
 
 pub(super) async fn cancel(
-    call: &Call<'_>,
+    call: &HttpCall<'_>,
     _: NoQuery,
     (): (),
 ) -> HandlerResult<Json<LatestRedrive, 202>> {
-    let (api, name) = (call.api().await?, call.args[0]);
+    let (api, name) = (call.caller_api_session().await?, call.args[0]);
     match api.cancel_redrive(name, None).await? {
         None => Err(Problem::new(
             409,

@@ -13,9 +13,9 @@ pub(super) type Reply = hyper::Response<Bytes>;
 /// The result of an HTTP route handler.
 pub(super) type HandlerResult<T> = Result<T, Problem>;
 
-pub(super) const JSON: &str = "application/json";
+pub(super) const JSON_CONTENT_TYPE: &str = "application/json";
 
-pub(super) fn empty(status: u16) -> Reply {
+pub(super) fn empty_response(status: u16) -> Reply {
     let mut reply = Reply::default();
     *reply.status_mut() = StatusCode::from_u16(status).expect("a status of ours");
     reply
@@ -24,8 +24,12 @@ pub(super) fn empty(status: u16) -> Reply {
     reply
 }
 
-pub(super) fn reply(status: u16, content_type: &'static str, body: impl Into<Bytes>) -> Reply {
-    let mut reply = empty(status).map(|_| body.into());
+pub(super) fn response_with_body(
+    status: u16,
+    content_type: &'static str,
+    body: impl Into<Bytes>,
+) -> Reply {
+    let mut reply = empty_response(status).map(|_| body.into());
     let headers = reply.headers_mut();
     headers.insert(header::CONTENT_TYPE, HeaderValue::from_static(content_type));
     headers.insert(
@@ -35,11 +39,11 @@ pub(super) fn reply(status: u16, content_type: &'static str, body: impl Into<Byt
     reply
 }
 
-pub(super) fn json(status: u16, value: &impl Serialize) -> Reply {
-    let mut body = Vec::with_capacity(super::limits::JSON_INITIAL_CAPACITY_BYTES);
+pub(super) fn json_response(status: u16, value: &impl Serialize) -> Reply {
+    let mut body = Vec::with_capacity(super::limits::RESPONSE_BUFFER_INITIAL_BYTES);
     serde_json::to_writer(&mut body, value).expect("a view is JSON");
     body.push(b'\n');
-    reply(status, JSON, body)
+    response_with_body(status, JSON_CONTENT_TYPE, body)
 }
 
 /// Why a request was not carried out.
@@ -78,25 +82,25 @@ impl Problem {
         }
     }
 
-    pub(super) fn invalid(message: impl Into<String>, hint: impl Into<String>) -> Self {
+    pub(super) fn bad_request(message: impl Into<String>, hint: impl Into<String>) -> Self {
         Self::new(400, "invalid", message, hint)
     }
 
     /// The HTTP 400 error for a part of the request, such as the query or body, that cannot be parsed.
-    pub(super) fn unreadable(part: &str, why: impl std::fmt::Display) -> Self {
+    pub(super) fn unparsable_request(part: &str, why: impl std::fmt::Display) -> Self {
         // Truncate the parser's message, which can quote a value of any length.
         let why = why.to_string();
-        Self::invalid(
+        Self::bad_request(
             format!(
                 "{part}: {}",
-                &why[..why.floor_char_boundary(super::limits::REASON_MAX_BYTES)]
+                &why[..why.floor_char_boundary(super::limits::PARSE_ERROR_MAX_BYTES)]
             ),
             "/v1/openapi.json describes what this route takes",
         )
     }
 
     /// Converts this error to an SQS error.
-    pub(super) fn into_sqs(self) -> narad_sqs::error::Error {
+    pub(super) fn into_sqs_error(self) -> narad_sqs::error::Error {
         use narad_sqs::error::Kind;
         let kind = match self.status {
             401 | 403 => Kind::AccessDenied,
@@ -106,9 +110,9 @@ impl Problem {
         kind.says(format!("{}; {}", self.message, self.hint))
     }
 
-    pub(super) fn into_reply(self) -> Reply {
+    pub(super) fn into_http_response(self) -> Reply {
         let (status, seconds) = (self.status, self.retry_after_ms.div_ceil(1_000).max(1));
-        let mut reply = json(status, &Failure { error: self });
+        let mut reply = json_response(status, &Failure { error: self });
         let headers = reply.headers_mut();
         match status {
             429 | 503 => headers.insert(header::RETRY_AFTER, seconds.into()),
@@ -146,7 +150,7 @@ const fn status(code: ErrorCode) -> u16 {
 
 impl From<InputError> for Problem {
     fn from(misread: InputError) -> Self {
-        Self::invalid(misread.message, misread.hint)
+        Self::bad_request(misread.message, misread.hint)
     }
 }
 

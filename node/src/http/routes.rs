@@ -1,11 +1,11 @@
 //! Which handler answers which request, and the checks that come before it.
 
-use super::bodies::{Input, Json, NoQuery};
-use super::call::{Call, header, is_cross_origin};
-use super::connection::Connection;
+use super::bodies::{Json, NoQuery, RequestBody};
+use super::call::{HttpCall, is_cross_origin, joined_header_values};
+use super::connection::HttpConnection;
 use super::leases::{self, Ack, Extend, Nack, Postpone, Reject};
-use super::line::{NewRecord, OUTPUT_FIELDS};
-use super::options::{self, AcceptedNames, KnownOption};
+use super::line::{NewRecord, PRINTED_RECORD_FIELDS};
+use super::options::{self, AcceptedFieldNames, KnownRequestOption};
 use super::query::RouteInputs;
 use super::reply::{HandlerResult, Problem, Reply};
 use super::{
@@ -27,7 +27,7 @@ struct Route {
     describe: fn(&mut schemars::SchemaGenerator) -> serde_json::Value,
     takes: fn() -> &'static RouteInputs,
     run: for<'a> fn(
-        &'a Call<'a>,
+        &'a HttpCall<'a>,
         Incoming,
         &'static RouteInputs,
     ) -> LocalBoxFuture<'a, HandlerResult<Reply>>,
@@ -123,20 +123,20 @@ static ROUTES: &[Route] = routes! {
 };
 
 /// The field names accepted in a JSON record line outside HTTP, as in `narad produce --from-json`.
-pub(crate) static LINE_NAMES: LazyLock<AcceptedNames> = LazyLock::new(|| {
+pub(crate) static LINE_NAMES: LazyLock<AcceptedFieldNames> = LazyLock::new(|| {
     let schema = schemars::schema_for!(NewRecord<'_>);
-    AcceptedNames::of(schema.as_value(), OUTPUT_FIELDS, all_options)
+    AcceptedFieldNames::from_json_schema(schema.as_value(), PRINTED_RECORD_FIELDS, all_options)
 });
 
-fn takes<Q: schemars::JsonSchema, B: Input, R>(
-    _handler: impl AsyncFn(&Call<'_>, Q, B) -> HandlerResult<R>,
+fn takes<Q: schemars::JsonSchema, B: RequestBody, R>(
+    _handler: impl AsyncFn(&HttpCall<'_>, Q, B) -> HandlerResult<R>,
 ) -> RouteInputs {
-    RouteInputs::of::<Q, B>(all_options)
+    RouteInputs::from_handler_types::<Q, B>(all_options)
 }
 
-fn all_options() -> &'static [KnownOption] {
-    static ALL: LazyLock<Vec<KnownOption>> = LazyLock::new(|| {
-        options::all(ROUTES.iter().flat_map(|route| {
+fn all_options() -> &'static [KnownRequestOption] {
+    static ALL: LazyLock<Vec<KnownRequestOption>> = LazyLock::new(|| {
+        options::collect_known_options(ROUTES.iter().flat_map(|route| {
             let takes = (route.takes)();
             [&takes.query, &takes.body].map(|names| (route.method, route.path, names))
         }))
@@ -145,12 +145,12 @@ fn all_options() -> &'static [KnownOption] {
 }
 
 async fn document(
-    _: &Call<'_>,
+    _: &HttpCall<'_>,
     _: NoQuery,
     (): (),
 ) -> HandlerResult<Json<&'static serde_json::Value>> {
     static DOCUMENT: LazyLock<serde_json::Value> = LazyLock::new(|| {
-        openapi::build(ROUTES.iter().map(|route| openapi::Entry {
+        openapi::build_document(ROUTES.iter().map(|route| openapi::RouteEntry {
             method: route.method,
             path: route.path,
             summary: route.summary,
@@ -185,18 +185,21 @@ impl Route {
     }
 }
 
-pub(super) async fn answer(connection: &Connection, request: hyper::Request<Incoming>) -> Reply {
+pub(super) async fn route_http_request(
+    connection: &HttpConnection,
+    request: hyper::Request<Incoming>,
+) -> Reply {
     let (head, body) = request.into_parts();
-    if sqs::is_call(&head) {
+    if sqs::is_sqs_request(&head) {
         // In SQS, even a GET can change state.
         let checked = check(connection, &head, false);
         // Boxed, so that the future of every other request stays small.
-        return Box::pin(sqs::answer(connection, &head, body, checked)).await;
+        return Box::pin(sqs::handle_sqs_request(connection, &head, body, checked)).await;
     }
     let below = head
         .uri
         .path()
-        .strip_prefix(go::PREFIX)
+        .strip_prefix(go::GO_CLIENT_PATH_PREFIX)
         .filter(|path| path.starts_with('/'));
     let (path, go) = (below.unwrap_or(head.uri.path()), below.is_some());
     let found = ROUTES
@@ -204,7 +207,7 @@ pub(super) async fn answer(connection: &Connection, request: hyper::Request<Inco
         .filter(|route| route.answers(head.method.as_str()))
         .find_map(|route| Some((route, route.args(path)?)));
     let (route, args) = found.unzip();
-    let call = Call {
+    let call = HttpCall {
         connection,
         head: &head,
         args: args.unwrap_or_default(),
@@ -223,15 +226,15 @@ pub(super) async fn answer(connection: &Connection, request: hyper::Request<Inco
             None => Ok(no_route(path)),
         }
     };
-    let mut reply = answered.await.unwrap_or_else(Problem::into_reply);
+    let mut reply = answered.await.unwrap_or_else(Problem::into_http_response);
     let template = route.map_or("", |route| route.path);
     if go {
-        reply = go::translate(template, &head.method, reply);
+        reply = go::rewrite_for_go_client(template, &head.method, reply);
     }
     // Admin routes close the connection unless keep-alive is requested, since scripts read their responses to EOF.
     let stays = go
         || template.starts_with("/v1/topics/{topic}/")
-        || header(&head.headers, "connection").contains("keep-alive");
+        || joined_header_values(&head.headers, "connection").contains("keep-alive");
     if !stays
         || call.body_unread.get()
         || connection.line.unauthenticated_bytes_left().is_some()
@@ -244,7 +247,7 @@ pub(super) async fn answer(connection: &Connection, request: hyper::Request<Inco
     reply
 }
 
-fn check(connection: &Connection, head: &Parts, is_safe: bool) -> HandlerResult<()> {
+fn check(connection: &HttpConnection, head: &Parts, is_safe: bool) -> HandlerResult<()> {
     let too_large = |message| {
         Err(Problem::new(
             431,
@@ -253,7 +256,7 @@ fn check(connection: &Connection, head: &Parts, is_safe: bool) -> HandlerResult<
             "send fewer or shorter headers",
         ))
     };
-    if head.headers.len() > limits::HEADERS_MAX {
+    if head.headers.len() > limits::HTTP_HEADERS_MAX {
         return too_large("too many headers");
     }
     let url = head.uri.path_and_query().map_or("", |url| url.as_str());
@@ -262,7 +265,7 @@ fn check(connection: &Connection, head: &Parts, is_safe: bool) -> HandlerResult<
         .iter()
         .map(|(name, value)| name.as_str().len() + value.len())
         .sum();
-    let excess = (url.len() + header_bytes).saturating_sub(limits::HEAD_MAX_BYTES);
+    let excess = (url.len() + header_bytes).saturating_sub(limits::HTTP_HEAD_MAX_BYTES);
     // A long nack reason is truncated later, so it must not trip this size limit. The read buffer bounds it.
     let mut pairs = head.uri.query().unwrap_or_default().split('&');
     if excess > 0
@@ -289,14 +292,14 @@ fn check(connection: &Connection, head: &Parts, is_safe: bool) -> HandlerResult<
         .find(|(name, _)| name.as_str() == "x-http-method-override")
         && method != head.method.as_str()
     {
-        return Err(Problem::invalid(
+        return Err(Problem::bad_request(
             "X-HTTP-Method-Override is not taken",
             "send the request with that method",
         ));
     }
     Ok(connection
         .caller
-        .check(&connection.ctx, Operation::Greet, "")?)
+        .authorize(&connection.ctx, Operation::Greet, "")?)
 }
 
 fn no_route(path: &str) -> Reply {
@@ -316,10 +319,13 @@ fn no_route(path: &str) -> Reply {
         return Problem::new(
             404,
             "unknownPath",
-            format!("there is nothing at {}", crate::faults::sanitized(path)),
+            format!(
+                "there is nothing at {}",
+                crate::faults::truncated_and_redacted(path)
+            ),
             hint,
         )
-        .into_reply();
+        .into_http_response();
     }
     let allowed = methods.join(", ");
     let mut reply = Problem::new(
@@ -328,7 +334,7 @@ fn no_route(path: &str) -> Reply {
         format!("this path takes {allowed}"),
         "change the method",
     )
-    .into_reply();
+    .into_http_response();
     reply
         .headers_mut()
         .insert(ALLOW, allowed.parse().expect("names of methods"));

@@ -1,11 +1,11 @@
 //! Parses numbers and booleans with the same notations in query strings, JSON bodies and JSON lines.
 
-use super::input_error::{InputError, quoted};
+use super::input_error::{InputError, quote_truncated};
 use serde_json::Value;
 use serde_json::value::RawValue;
 
 /// A parameter or field that is a number or a boolean.
-pub(super) struct Scalar {
+pub(super) struct NumberOrBoolField {
     pub(super) name: String,
     /// The allowed range of a numeric field; `None` for a boolean.
     range: Option<std::ops::RangeInclusive<u64>>,
@@ -13,9 +13,9 @@ pub(super) struct Scalar {
     optional: bool,
 }
 
-impl Scalar {
+impl NumberOrBoolField {
     /// Describes a field from its JSON Schema property; `None` unless it is a number or a boolean.
-    pub(super) fn of((name, schema): (&String, &Value)) -> Option<Self> {
+    pub(super) fn from_schema_property((name, schema): (&String, &Value)) -> Option<Self> {
         let most = match schema["format"] == "uint32" {
             true => u32::MAX.into(),
             false => u64::MAX,
@@ -33,10 +33,11 @@ impl Scalar {
         })
     }
 
-    pub(super) fn read(&self, text: &str) -> Result<Value, InputError> {
+    pub(super) fn parse_text(&self, text: &str) -> Result<Value, InputError> {
         let name = &self.name;
-        let wrong =
-            |why: &str, hint| InputError::new(format!("{name}={}: {why}", quoted(text)), hint);
+        let wrong = |why: &str, hint| {
+            InputError::new(format!("{name}={}: {why}", quote_truncated(text)), hint)
+        };
         if self.optional && text.is_empty() {
             return Ok(Value::Null);
         }
@@ -52,26 +53,26 @@ impl Scalar {
                 range.end()
             )
         };
-        match crate::units::parse_by_unit_suffix(name, text) {
+        match crate::units::parse_in_unit_of_setting(name, text) {
             Ok(number) if range.contains(&number) => Ok(number.into()),
             Ok(_) => Err(wrong("it is out of range", hint())),
             Err(why) => Err(wrong(&why, hint())),
         }
     }
 
-    pub(super) fn read_json(&self, json: &RawValue) -> Result<Value, InputError> {
+    pub(super) fn parse_json(&self, json: &RawValue) -> Result<Value, InputError> {
         match serde_json::from_str(json.get()) {
             // Typed clients send null for a switch that is not set.
             Ok(Value::Null) if !self.optional && self.range.is_none() => Ok(false.into()),
             Ok(Value::Null) => Ok(Value::Null),
-            Ok(value) => self.read(&text_of(value)),
-            Err(_) => self.read(json.get()),
+            Ok(value) => self.parse_text(&json_to_unquoted_text(value)),
+            Err(_) => self.parse_text(json.get()),
         }
     }
 }
 
 /// Converts a JSON value to text as in a query string, where strings have no quotes.
-pub(super) fn text_of(value: Value) -> String {
+pub(super) fn json_to_unquoted_text(value: Value) -> String {
     match value {
         Value::String(text) => text,
         other => other.to_string(),

@@ -1,11 +1,11 @@
 //! Accepts HTTP connections, and hands their requests to the routes.
 
-use super::connection::{Connection, ShardReady};
-use super::io::Io;
+use super::connection::{HttpConnection, ShardReadyFuture};
+use super::io::HyperIoAdapter;
 use super::{limits, routes};
 use crate::accept;
 use crate::context::NodeContext;
-use crate::memory::{ConnectionSlot, ShardMemory};
+use crate::memory::{ConnectionMemorySlot, ShardMemory};
 use futures::future::select;
 use glommio::net::{TcpListener, TcpStream};
 use hyper::body::{Body, Bytes, Frame, SizeHint};
@@ -42,7 +42,11 @@ impl Body for Pieces {
 }
 
 /// Accepts connections until the future is dropped.
-pub(crate) async fn listen(ctx: Arc<NodeContext>, opening: ShardReady, listener: TcpListener) {
+pub(crate) async fn accept_http_connections(
+    ctx: Arc<NodeContext>,
+    opening: ShardReadyFuture,
+    listener: TcpListener,
+) {
     accept::accept_loop(listener, |stream| {
         let (ctx, opening) = (ctx.clone(), opening.clone());
         async move {
@@ -63,9 +67,9 @@ pub(crate) async fn listen(ctx: Arc<NodeContext>, opening: ShardReady, listener:
 
 async fn serve(
     ctx: Arc<NodeContext>,
-    opening: ShardReady,
+    opening: ShardReadyFuture,
     stream: TcpStream,
-    seat: Rc<ConnectionSlot>,
+    seat: Rc<ConnectionMemorySlot>,
 ) {
     let socket = stream.as_raw_fd();
     let Some((stream, caller)) =
@@ -74,7 +78,7 @@ async fn serve(
         return;
     };
     accept::admit_if_authenticated(&ctx, &seat, &caller);
-    let connection = Rc::new(Connection::new(ctx, caller, seat, socket, opening));
+    let connection = Rc::new(HttpConnection::new(ctx, caller, seat, socket, opening));
     // Serve requests in a separate task, so that their wake-ups do not poll the deadlines. Dropping the task ends it.
     let answering = glommio::spawn_local(answer_all(connection.clone(), stream));
     let stopping = async {
@@ -84,16 +88,16 @@ async fn serve(
     };
     select(
         answering,
-        select(pin!(connection.wait_for_deadline()), pin!(stopping)),
+        select(pin!(connection.wait_for_client_timeout()), pin!(stopping)),
     )
     .await;
 }
 
-async fn answer_all(connection: Rc<Connection>, mut stream: accept::AcceptedStream) {
+async fn answer_all(connection: Rc<HttpConnection>, mut stream: accept::AcceptedStream) {
     let connection = &*connection;
     let service = hyper::service::service_fn(|request| async move {
-        let reply = routes::answer(connection, request).await;
-        connection.set_client_timeout(Some(limits::IDLE_TIMEOUT));
+        let reply = routes::route_http_request(connection, request).await;
+        connection.set_client_timeout(Some(limits::HTTP_IDLE_TIMEOUT));
         connection.line.add_unsent_bytes(reply.body().len() as u64);
         Ok::<_, std::convert::Infallible>(reply.map(Pieces))
     });
@@ -103,11 +107,11 @@ async fn answer_all(connection: Rc<Connection>, mut stream: accept::AcceptedStre
         .header_read_timeout(None)
         .max_buf_size(limits::BUFFER_MAX_BYTES)
         .serve_connection(
-            Io(MonitoredStream::new(&mut stream, connection.line.clone())),
+            HyperIoAdapter(MonitoredStream::new(&mut stream, connection.line.clone())),
             service,
         );
     if let Err(error) = served.await {
         tracing::debug!(%error, "an HTTP connection ended");
     }
-    accept::close(stream).await;
+    accept::close_gracefully(stream).await;
 }

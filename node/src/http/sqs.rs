@@ -3,14 +3,14 @@
 //! Invariants: where logins are required, no body is read for an unknown key, and no action runs before its signature
 //! is verified; an invalid signature closes the connection.
 
-use super::call::{read_body, refuse_compression};
-use super::connection::{CachedAccessKey, Connection};
+use super::call::{read_body, refuse_compressed_body};
+use super::connection::{CachedSqsAccessKey, HttpConnection};
 use super::limits;
-use super::reply::{HandlerResult, Problem, Reply, reply};
+use super::reply::{HandlerResult, Problem, Reply, response_with_body};
 use crate::api::Api;
 use crate::clock::wall_ms;
-use crate::config::AccessMode;
-use crate::sqs::{Call, Failure};
+use crate::config::AccessControlMode;
+use crate::sqs::{SqsCall, SqsCallError};
 use hyper::Method;
 use hyper::body::Incoming;
 use hyper::header::{AUTHORIZATION, CONNECTION, CONTENT_TYPE, HeaderValue};
@@ -33,7 +33,7 @@ const DEFAULT_REGION: &str = "us-east-1";
 const UNREAD_LOG_MS: u64 = 60_000;
 
 /// Whether an HTTP request is for the SQS API. Narad's own routes never overlap with SQS queue URLs.
-pub(super) fn is_call(head: &Parts) -> bool {
+pub(super) fn is_sqs_request(head: &Parts) -> bool {
     let (path, query) = (head.uri.path(), head.uri.query().unwrap_or_default());
     if path.starts_with("/v1/") || !matches!(head.method, Method::GET | Method::POST) {
         return false;
@@ -52,7 +52,7 @@ pub(super) fn is_call(head: &Parts) -> bool {
 
 /// The state of one SQS request while it is handled.
 struct Exchange<'a> {
-    connection: &'a Connection,
+    connection: &'a HttpConnection,
     head: Head<'a>,
     protocol: Protocol,
     request_id: String,
@@ -63,8 +63,8 @@ struct Exchange<'a> {
 }
 
 /// Handles one SQS request. `checked` is the result of the checks that all HTTP requests go through.
-pub(super) async fn answer(
-    connection: &Connection,
+pub(super) async fn handle_sqs_request(
+    connection: &HttpConnection,
     parts: &Parts,
     body: Incoming,
     checked: HandlerResult<()>,
@@ -92,35 +92,37 @@ pub(super) async fn answer(
         may_stay: false,
         unread: None,
     };
-    let outcome = match checked.and_then(|()| refuse_compression(&parts.headers)) {
+    let outcome = match checked.and_then(|()| refuse_compressed_body(&parts.headers)) {
         Ok(()) => exchange
             .run(parts, body)
             .await
-            .map_err(|Failure(error)| error),
-        Err(problem) => Err(problem.into_sqs()),
+            .map_err(|SqsCallError(error)| error),
+        Err(problem) => Err(problem.into_sqs_error()),
     };
     match outcome {
         // A GET without an action, such as a queue's URL opened in a browser, gets a 404 as at AWS.
-        Err(error) if error.kind == Kind::MissingAction && parts.method == Method::GET => reply(
-            404,
-            Protocol::Query.content_type(),
-            "<UnknownOperationException/>",
-        ),
+        Err(error) if error.kind == Kind::MissingAction && parts.method == Method::GET => {
+            response_with_body(
+                404,
+                Protocol::Query.content_type(),
+                "<UnknownOperationException/>",
+            )
+        }
         outcome => exchange.into_reply(outcome),
     }
 }
 
 impl Exchange<'_> {
     fn needs_login(&self) -> bool {
-        self.connection.ctx.config.security.access == AccessMode::Required
+        self.connection.ctx.config.security.access == AccessControlMode::Required
     }
 
-    async fn run(&mut self, parts: &Parts, body: Incoming) -> Result<Vec<u8>, Failure> {
+    async fn run(&mut self, parts: &Parts, body: Incoming) -> Result<Vec<u8>, SqsCallError> {
         let (connection, head) = (self.connection, self.head);
-        connection.set_client_timeout(Some(limits::BODY_TIMEOUT));
+        connection.set_client_timeout(Some(limits::REQUEST_BODY_TIMEOUT));
         let signature = Signature::read(&head);
         let plain = connection
-            .api(
+            .api_session_for(
                 parts
                     .headers
                     .get(AUTHORIZATION)
@@ -133,10 +135,11 @@ impl Exchange<'_> {
         };
         let holder = signer.as_ref().and_then(|signer| signer.holder.as_ref());
         let mut api = holder.map_or(&*plain, |(holder, _)| &holder.session);
-        api.precheck(Operation::Locate, "").await?;
+        api.authorize_before_reading_body(Operation::Locate, "")
+            .await?;
         let (body, _charge) = read_body(api, body, REQUEST_MAX_BYTES)
             .await
-            .map_err(Problem::into_sqs)?;
+            .map_err(Problem::into_sqs_error)?;
         connection.set_client_timeout(None);
         if let (Some(signature), Some((_, key))) = (&signature, holder)
             && let Err(error) = signature
@@ -164,15 +167,15 @@ impl Exchange<'_> {
         &self,
         plain: &Api,
         signature: &Signature<'_>,
-    ) -> Result<Option<CachedAccessKey>, Failure> {
+    ) -> Result<Option<CachedSqsAccessKey>, SqsCallError> {
         let (access, key_id) = (
-            self.connection.ctx.state().access.clone(),
+            self.connection.ctx.applied_metadata().access.clone(),
             signature.key_id(),
         );
         if !self.needs_login() && access.users.is_empty() {
             return Ok(None);
         }
-        let is_current = |known: &CachedAccessKey| {
+        let is_current = |known: &CachedSqsAccessKey| {
             let has_scope = known
                 .holder
                 .as_ref()
@@ -192,14 +195,14 @@ impl Exchange<'_> {
             let key = DayKey::new(&holder.secret.0, signature.scope());
             (holder, key)
         });
-        Ok(Some(CachedAccessKey {
+        Ok(Some(CachedSqsAccessKey {
             key_id: key_id.into(),
             access,
             holder,
         }))
     }
 
-    async fn act(&mut self, api: &Api, body: &[u8], region: &str) -> Result<Vec<u8>, Failure> {
+    async fn act(&mut self, api: &Api, body: &[u8], region: &str) -> Result<Vec<u8>, SqsCallError> {
         let (connection, head) = (self.connection, self.head);
         let target =
             (self.protocol == Protocol::Json).then(|| head.header(TARGET).unwrap_or_default());
@@ -214,7 +217,7 @@ impl Exchange<'_> {
         let is_forwarded = head
             .header("x-forwarded-proto")
             .is_some_and(|scheme| scheme.starts_with("https"));
-        let call = Call {
+        let call = SqsCall {
             api,
             request: &request,
             site: Site {
@@ -228,8 +231,8 @@ impl Exchange<'_> {
             trace: head.header("x-amzn-trace-id"),
         };
         let mut answer = narad_sqs::answer::Answer::begin(self.protocol, request.action);
-        call.run(&mut answer, async |request| {
-            connection.lease(api, request).await
+        call.run_action(&mut answer, async |request| {
+            connection.lease_while_connected(api, request).await
         })
         .await?;
         if let Some(name) = request.unread().filter(|_| !answer.has_failed_entry()) {
@@ -266,7 +269,7 @@ impl Exchange<'_> {
         let body = outcome.unwrap_or_else(|error| {
             narad_sqs::answer::Answer::error(self.protocol, &error, &self.request_id)
         });
-        let mut reply = reply(
+        let mut reply = response_with_body(
             failed.map_or(200, Kind::status),
             self.protocol.content_type(),
             body,

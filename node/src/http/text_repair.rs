@@ -1,18 +1,18 @@
 //! Repairs invalid text in a nack's body. The reason may be any output of a failed job, and must not make the nack
 //! fail.
 
-use super::fields::{detect_compression, skip_blanks};
+use super::fields::{detect_compression, skip_whitespace_and_bom};
 use narad_wire::text::{NotUtf8, utf8};
 use std::fmt::Write;
 
 /// Returns the body with invalid characters replaced by U+FFFD. In the strings of JSON, control characters are
 /// escaped. `None` if all of it is in another encoding.
-pub(super) fn repair_text(body: &[u8]) -> Option<String> {
+pub(super) fn replace_invalid_characters(body: &[u8]) -> Option<String> {
     if detect_compression(body).is_some() || matches!(utf8(body), Err(NotUtf8::Wide(_))) {
         return None;
     }
     let text = String::from_utf8_lossy(body);
-    if !skip_blanks(&text).starts_with(['{', '[']) {
+    if !skip_whitespace_and_bom(&text).starts_with(['{', '[']) {
         return Some(text.into_owned());
     }
     let (mut all, mut rest, mut is_in_string) = (String::with_capacity(text.len()), &*text, false);

@@ -1,11 +1,11 @@
 //! The topic routes, with the Go Narad's field names beside ours.
 
-use super::bodies::{Empty, Json, NoQuery};
-use super::call::Call;
-use super::input_error::merge_aliases;
+use super::bodies::{EmptyResponse, Json, NoQuery};
+use super::call::HttpCall;
+use super::input_error::merge_alias_fields;
 use super::reply::{HandlerResult, Problem};
 use crate::api::topics::ListDetail;
-use crate::lookup::topic_name;
+use crate::lookup::parse_topic_name;
 use narad_core::defaults::DEFAULT_PARTITIONS;
 use narad_core::ids::{PartitionIndex, TopicId};
 use narad_core::meta::{Setting, TopicSettings};
@@ -56,9 +56,12 @@ struct PartitionStats {
 }
 
 impl Topic {
-    pub(super) fn of(call: &Call<'_>, view: TopicView) -> Self {
-        let state = call.connection.ctx.state();
-        let creation = state.creation(&view.name).cloned().unwrap_or_default();
+    pub(super) fn from_topic_view(call: &HttpCall<'_>, view: TopicView) -> Self {
+        let state = call.connection.ctx.applied_metadata();
+        let creation = state
+            .topic_creation_info(&view.name)
+            .cloned()
+            .unwrap_or_default();
         let fed = state
             .topics
             .get(&TopicId(view.id))
@@ -104,7 +107,11 @@ pub(super) struct Topics {
     next_page_token: String,
 }
 
-pub(super) async fn list(call: &Call<'_>, paging: Paging, (): ()) -> HandlerResult<Json<Topics>> {
+pub(super) async fn list(
+    call: &HttpCall<'_>,
+    paging: Paging,
+    (): (),
+) -> HandlerResult<Json<Topics>> {
     let detail = if call.go {
         ListDetail::Settings
     } else {
@@ -115,7 +122,7 @@ pub(super) async fn list(call: &Call<'_>, paging: Paging, (): ()) -> HandlerResu
         paging.limit.map_or(usize::MAX, usize::from),
     );
     let (topics, next) = call
-        .api()
+        .caller_api_session()
         .await?
         .page_of_topics(detail, from, limit)
         .await?;
@@ -123,20 +130,20 @@ pub(super) async fn list(call: &Call<'_>, paging: Paging, (): ()) -> HandlerResu
         next_page_token: next.map(|next| next.to_string()).unwrap_or_default(),
         topics: topics
             .into_iter()
-            .map(|view| Topic::of(call, view))
+            .map(|view| Topic::from_topic_view(call, view))
             .collect(),
     }))
 }
 
 /// The topic that the path names, with its statistics.
-pub(super) async fn describe_path_topic(call: &Call<'_>) -> HandlerResult<TopicView> {
+pub(super) async fn describe_topic_in_url(call: &HttpCall<'_>) -> HandlerResult<TopicView> {
     let (name, hint) = (call.args[0], "see /v1/topics");
-    call.api()
+    call.caller_api_session()
         .await?
-        .topic(name, Retention::default())
+        .describe_topic(name, Retention::default())
         .await
         .map_err(|fault| match fault.code {
-            ErrorCode::Invalid => Problem::invalid("this is not a topic name", hint),
+            ErrorCode::Invalid => Problem::bad_request("this is not a topic name", hint),
             ErrorCode::UnknownTopic => Problem::new(
                 404,
                 "unknownTopic",
@@ -153,8 +160,12 @@ pub(super) struct Which {
     partition: Option<u32>,
 }
 
-pub(super) async fn describe(call: &Call<'_>, which: Which, (): ()) -> HandlerResult<Json<Topic>> {
-    let view = describe_path_topic(call).await?;
+pub(super) async fn describe(
+    call: &HttpCall<'_>,
+    which: Which,
+    (): (),
+) -> HandlerResult<Json<Topic>> {
+    let view = describe_topic_in_url(call).await?;
     if let Some(index) = which
         .partition
         .filter(|index| *index as usize >= view.partitions.len())
@@ -170,11 +181,14 @@ pub(super) async fn describe(call: &Call<'_>, which: Which, (): ()) -> HandlerRe
     let mut asked = (view.partitions.iter())
         .filter(|one| which.partition.is_none_or(|index| index == one.index));
     if let Some(unknown) = asked.find(|one| call.go && !one.known) {
-        let message = crate::faults::why_no_statistics(&view.name, unknown);
+        let message = crate::faults::explain_missing_partition_stats(&view.name, unknown);
         return Err(WireFault::new(ErrorCode::Unavailable, message).into());
     }
     let times = if call.go {
-        call.api().await?.oldest_record_times(&view).await?
+        call.caller_api_session()
+            .await?
+            .oldest_record_times(&view)
+            .await?
     } else {
         Default::default()
     };
@@ -194,7 +208,7 @@ pub(super) async fn describe(call: &Call<'_>, which: Which, (): ()) -> HandlerRe
         });
     Ok(Json(Topic {
         partition_stats: Some(stats.collect()),
-        ..Topic::of(call, view)
+        ..Topic::from_topic_view(call, view)
     }))
 }
 
@@ -206,8 +220,8 @@ pub(super) struct Age {
     unknown_partitions: usize,
 }
 
-pub(super) async fn age(call: &Call<'_>, _: NoQuery, (): ()) -> HandlerResult<Json<Age>> {
-    let topic = describe_path_topic(call).await?;
+pub(super) async fn age(call: &HttpCall<'_>, _: NoQuery, (): ()) -> HandlerResult<Json<Age>> {
+    let topic = describe_topic_in_url(call).await?;
     let due = topic
         .partitions
         .iter()
@@ -268,18 +282,18 @@ impl TopicRequest {
                 "leave the schema out, and validate in the producer",
             ));
         }
-        self.visibility_ms = merge_aliases([
+        self.visibility_ms = merge_alias_fields([
             ("visibility_ms", self.visibility_ms),
             ("visibility_timeout_ms", self.visibility_timeout_ms),
         ])?;
-        self.max_leases = merge_aliases([
+        self.max_leases = merge_alias_fields([
             ("max_leases", self.max_leases),
             (
                 "max_in_flight_per_partition",
                 self.max_in_flight_per_partition,
             ),
         ])?;
-        self.max_acked_ahead = merge_aliases([
+        self.max_acked_ahead = merge_alias_fields([
             ("max_acked_ahead", self.max_acked_ahead),
             (
                 "max_acked_ahead_per_partition",
@@ -288,8 +302,8 @@ impl TopicRequest {
         ])?;
         let (mut view, named) = self.named();
         view.retry_backoff =
-            crate::units::normalize_backoff(&view.retry_backoff).map_err(|why| {
-                Problem::invalid(format!("retry_backoff: {why}"), "correct it and try again")
+            crate::units::normalize_backoff_text(&view.retry_backoff).map_err(|why| {
+                Problem::bad_request(format!("retry_backoff: {why}"), "correct it and try again")
             })?;
         Ok((
             settings_from_view(&view).map_err(WireFault::malformed)?,
@@ -299,19 +313,19 @@ impl TopicRequest {
 }
 
 pub(super) async fn create(
-    call: &Call<'_>,
+    call: &HttpCall<'_>,
     _: NoQuery,
     Json(mut wanted): Json<TopicRequest>,
 ) -> HandlerResult<Json<Topic, 201>> {
-    let (api, (settings, _)) = (call.api().await?, wanted.settings()?);
-    let name = topic_name(&wanted.name.unwrap_or_default())?;
+    let (api, (settings, _)) = (call.caller_api_session().await?, wanted.settings()?);
+    let name = parse_topic_name(&wanted.name.unwrap_or_default())?;
     let partitions = wanted.partitions.filter(|count| *count > 0);
     let view = match (
         wanted.parent.filter(|parent| !parent.is_empty()),
         wanted.fanout_delay_ms.unwrap_or(0),
     ) {
         (Some(parent), delay_ms) => {
-            api.create_child(
+            api.create_child_topic(
                 name,
                 partitions.unwrap_or(0),
                 settings,
@@ -334,7 +348,7 @@ pub(super) async fn create(
             .await?
         }
         (None, _) => {
-            return Err(Problem::invalid(
+            return Err(Problem::bad_request(
                 "a delay needs a parent",
                 "name the topic that feeds this one",
             ));
@@ -344,23 +358,23 @@ pub(super) async fn create(
         // This only records `created_at`, and may fail while a member runs an older release.
         let _ = api.record_topic_creation(TopicId(view.id)).await;
     }
-    Ok(Json(Topic::of(call, view)))
+    Ok(Json(Topic::from_topic_view(call, view)))
 }
 
 pub(super) async fn alter(
-    call: &Call<'_>,
+    call: &HttpCall<'_>,
     _: NoQuery,
     Json(mut wanted): Json<TopicRequest>,
 ) -> HandlerResult<Json<Topic>> {
-    let (api, (settings, change)) = (call.api().await?, wanted.settings()?);
+    let (api, (settings, change)) = (call.caller_api_session().await?, wanted.settings()?);
     if wanted.name.is_some() || wanted.parent.is_some() || wanted.fanout_delay_ms.is_some() {
-        return Err(Problem::invalid(
+        return Err(Problem::bad_request(
             "name, parent and delay cannot be changed here",
             "see /v1/topics/PARENT/children",
         ));
     }
     if wanted.owner.is_some_and(|owner| !owner.is_empty()) {
-        return Err(Problem::invalid(
+        return Err(Problem::bad_request(
             "owner cannot be changed",
             "grant the user admin on the topic",
         ));
@@ -368,9 +382,14 @@ pub(super) async fn alter(
     // Refuse early, or the setting would be changed and adding partitions would then fail.
     if settings.dedup_until_done
         && let Some(wanted @ 1..) = wanted.partitions
-        && api.current_queue(call.args[0]).await?.partitions.len() != wanted as usize
+        && api
+            .get_up_to_date_topic(call.args[0])
+            .await?
+            .partitions
+            .len()
+            != wanted as usize
     {
-        return Err(Problem::invalid(
+        return Err(Problem::bad_request(
             "a topic with dedup_until_done cannot grow",
             "add the partitions first, in a request of its own",
         ));
@@ -382,9 +401,9 @@ pub(super) async fn alter(
     if let Some(partitions) = wanted.partitions.filter(|count| *count > 0) {
         view = Some(api.grow_topic(call.args[0], partitions).await?);
     }
-    Ok(Json(Topic::of(
+    Ok(Json(Topic::from_topic_view(
         call,
-        view.ok_or_else(|| Problem::unreadable("the body", "nothing to change"))?,
+        view.ok_or_else(|| Problem::unparsable_request("the body", "nothing to change"))?,
     )))
 }
 
@@ -392,12 +411,14 @@ pub(super) async fn alter(
 const TOUCHES_MAX_BYTES: usize = 2 << 10;
 
 /// A 204 response whose `Narad-Touches` header lists the topics that a delete or detach affected.
-pub(super) struct AffectedTopics(Vec<TouchView>);
+pub(super) struct AffectedTopicsResponse(Vec<TouchView>);
 
-impl AffectedTopics {
+impl AffectedTopicsResponse {
     /// Takes the affected topics from the preview of a delete or detach. A failed preview counts as empty, unless the
     /// error is a refusal that the change itself would also get.
-    pub(super) fn of(preview: Result<Vec<TouchView>, WireFault>) -> Result<Self, WireFault> {
+    pub(super) fn from_removal_preview(
+        preview: Result<Vec<TouchView>, WireFault>,
+    ) -> Result<Self, WireFault> {
         match preview {
             Err(fault) if fault.code == ErrorCode::Refused => Err(fault),
             preview => Ok(Self(preview.unwrap_or_default())),
@@ -405,9 +426,9 @@ impl AffectedTopics {
     }
 }
 
-impl super::bodies::Output for AffectedTopics {
+impl super::bodies::ResponseBody for AffectedTopicsResponse {
     fn into_reply(self) -> super::reply::Reply {
-        let (mut reply, mut items, mut bytes) = (super::reply::empty(204), Vec::new(), 0);
+        let (mut reply, mut items, mut bytes) = (super::reply::empty_response(204), Vec::new(), 0);
         for one in &self.0 {
             let (topic, relation, records) = (&one.topic, &one.relation, one.records);
             let exact = u8::from(one.exact);
@@ -426,13 +447,18 @@ impl super::bodies::Output for AffectedTopics {
     }
 
     fn responses(schemas: &mut schemars::SchemaGenerator) -> Vec<(u16, serde_json::Value)> {
-        Empty::<204>::responses(schemas)
+        EmptyResponse::<204>::responses(schemas)
     }
 }
 
-pub(super) async fn delete(call: &Call<'_>, _: NoQuery, (): ()) -> HandlerResult<AffectedTopics> {
-    let (api, name) = (call.api().await?, call.args[0]);
-    let touched = AffectedTopics::of(api.preview_delete(name).await)?;
+pub(super) async fn delete(
+    call: &HttpCall<'_>,
+    _: NoQuery,
+    (): (),
+) -> HandlerResult<AffectedTopicsResponse> {
+    let (api, name) = (call.caller_api_session().await?, call.args[0]);
+    let touched =
+        AffectedTopicsResponse::from_removal_preview(api.preview_delete_topic(name).await)?;
     api.delete_topic(name).await?;
     Ok(touched)
 }

@@ -1,7 +1,7 @@
 //! The HTTP routes that manage users, compatible with Narad's Go implementation.
 
-use super::bodies::{Empty, Json, NoQuery};
-use super::call::Call;
+use super::bodies::{EmptyResponse, Json, NoQuery};
+use super::call::HttpCall;
 use super::reply::{HandlerResult, Problem};
 use narad_core::access::{Action, Grant, Operation, Secret};
 use narad_wire::client::NewSecret;
@@ -88,11 +88,15 @@ impl From<UserView> for User {
     }
 }
 
-pub(super) async fn list(call: &Call<'_>, _: NoQuery, (): ()) -> HandlerResult<Json<Vec<User>>> {
+pub(super) async fn list(
+    call: &HttpCall<'_>,
+    _: NoQuery,
+    (): (),
+) -> HandlerResult<Json<Vec<User>>> {
     Ok(Json(
-        call.api()
+        call.caller_api_session()
             .await?
-            .users()
+            .list_users()
             .await?
             .into_iter()
             .map(User::from)
@@ -100,8 +104,14 @@ pub(super) async fn list(call: &Call<'_>, _: NoQuery, (): ()) -> HandlerResult<J
     ))
 }
 
-pub(super) async fn describe(call: &Call<'_>, _: NoQuery, (): ()) -> HandlerResult<Json<User>> {
-    Ok(Json(call.api().await?.user(call.args[0]).await?.into()))
+pub(super) async fn describe(call: &HttpCall<'_>, _: NoQuery, (): ()) -> HandlerResult<Json<User>> {
+    Ok(Json(
+        call.caller_api_session()
+            .await?
+            .describe_user(call.args[0])
+            .await?
+            .into(),
+    ))
 }
 
 #[derive(Deserialize, JsonSchema)]
@@ -119,7 +129,7 @@ pub(super) struct NewUser {
 }
 
 pub(super) async fn add(
-    call: &Call<'_>,
+    call: &HttpCall<'_>,
     _: NoQuery,
     Json(new): Json<NewUser>,
 ) -> HandlerResult<Json<User, 201>> {
@@ -127,7 +137,7 @@ pub(super) async fn add(
         (Some(password), false, false) => NewSecret::Password(Secret(password)),
         (None, true, false) => NewSecret::Token,
         (None, false, true) => {
-            let (api, grants) = (call.api().await?, Some(grants(new.grants)?));
+            let (api, grants) = (call.caller_api_session().await?, Some(grants(new.grants)?));
             let (user, key) = api.set_access_key(&new.username, grants).await?;
             return Ok(Json(User {
                 access_key_id: Some(key.id),
@@ -136,14 +146,14 @@ pub(super) async fn add(
             }));
         }
         _ => {
-            return Err(Problem::unreadable(
+            return Err(Problem::unparsable_request(
                 "the body",
                 "it needs either a password, \"token\": true or \"access_key\": true",
             ));
         }
     };
     let (user, token) = call
-        .api()
+        .caller_api_session()
         .await?
         .add_user(&new.username, grants(new.grants)?, secret)
         .await?;
@@ -160,12 +170,12 @@ pub(super) struct NewGrants {
 }
 
 pub(super) async fn set_grants(
-    call: &Call<'_>,
+    call: &HttpCall<'_>,
     _: NoQuery,
     Json(new): Json<NewGrants>,
 ) -> HandlerResult<Json<User>> {
     Ok(Json(
-        call.api()
+        call.caller_api_session()
             .await?
             .change_grants(call.args[0], None, grants(new.grants)?)
             .await?
@@ -183,11 +193,11 @@ pub(super) struct NewPassword {
 }
 
 pub(super) async fn set_password(
-    call: &Call<'_>,
+    call: &HttpCall<'_>,
     _: NoQuery,
     Json(new): Json<NewPassword>,
-) -> HandlerResult<Empty> {
-    let (api, name) = (call.api().await?, call.args[0]);
+) -> HandlerResult<EmptyResponse> {
+    let (api, name) = (call.caller_api_session().await?, call.args[0]);
     if api.caller.who.user() == Some(name)
         && api
             .caller
@@ -195,14 +205,21 @@ pub(super) async fn set_password(
     {
         api.check_password(name, &new.current_password).await?;
     }
-    api.set_secret(name, NewSecret::Password(Secret(new.new_password)))
+    api.set_user_secret(name, NewSecret::Password(Secret(new.new_password)))
         .await?;
-    Ok(Empty)
+    Ok(EmptyResponse)
 }
 
-pub(super) async fn delete(call: &Call<'_>, _: NoQuery, (): ()) -> HandlerResult<Empty> {
-    call.api().await?.delete_user(call.args[0]).await?;
-    Ok(Empty)
+pub(super) async fn delete(
+    call: &HttpCall<'_>,
+    _: NoQuery,
+    (): (),
+) -> HandlerResult<EmptyResponse> {
+    call.caller_api_session()
+        .await?
+        .delete_user(call.args[0])
+        .await?;
+    Ok(EmptyResponse)
 }
 
 #[derive(Deserialize, JsonSchema)]
@@ -213,14 +230,14 @@ pub(super) struct NewQuota {
 }
 
 pub(super) async fn set_quota(
-    call: &Call<'_>,
+    call: &HttpCall<'_>,
     _: NoQuery,
     Json(new): Json<NewQuota>,
 ) -> HandlerResult<Json<User>> {
     let user = call
-        .api()
+        .caller_api_session()
         .await?
-        .set_quota(call.args[0], new.partitions)
+        .set_user_partition_quota(call.args[0], new.partitions)
         .await?;
     Ok(Json(user.into()))
 }

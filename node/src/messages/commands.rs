@@ -2,7 +2,7 @@
 //!
 //! They cross the wire as JSON, so names here are an interface between releases: fields are only added.
 
-use narad_core::consumers::{CONSUMERS_MAX, ConsumerActivity, LeaseHolder};
+use narad_core::consumers::{ConsumerActivity, LeaseHolderHash, TRACKED_CONSUMERS_MAX};
 use narad_core::ids::{Epoch, Offset, PartitionIndex, RaftIndex, TopicId};
 use narad_core::leases::{JobState, UnfinishedJob};
 use narad_wire::view::{CancelOutcome, JobAction};
@@ -11,7 +11,7 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Most jobs in one response; a web page or a terminal shows fewer.
-pub(crate) const JOBS_MAX: usize = 1_000;
+pub(crate) const LISTED_JOBS_MAX: usize = 1_000;
 
 /// A record's partition and offset.
 pub type RecordPosition = (PartitionIndex, Offset);
@@ -79,7 +79,7 @@ pub enum QueueCommand {
 
 /// A summary of the leases that one consumer holds.
 #[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
-pub struct HeldLeases {
+pub struct ConsumerLeaseSummary {
     /// The number of records that the consumer has leased.
     pub records: u64,
     /// The oldest lease's age in ms, and its partition and offset.
@@ -95,9 +95,9 @@ pub struct QueueCommandOutcome {
     /// The number of records purged, or counted in the ingress WALs, depending on the command.
     pub records: u64,
     /// The recent activity of each consumer that has polled or acked.
-    pub seen: BTreeMap<LeaseHolder, ConsumerActivity>,
+    pub seen: BTreeMap<LeaseHolderHash, ConsumerActivity>,
     /// The leases of each consumer.
-    pub held: BTreeMap<LeaseHolder, HeldLeases>,
+    pub held: BTreeMap<LeaseHolderHash, ConsumerLeaseSummary>,
     /// The first matching jobs, sorted by partition and offset.
     pub jobs: Vec<(PartitionIndex, UnfinishedJob)>,
     /// The state in which a cancel found its job.
@@ -107,11 +107,15 @@ pub struct QueueCommandOutcome {
 }
 
 impl QueueCommandOutcome {
-    pub(crate) fn add_leases(&mut self, holder: LeaseHolder, more: HeldLeases) {
+    pub(crate) fn add_consumer_lease_summary(
+        &mut self,
+        holder: LeaseHolderHash,
+        more: ConsumerLeaseSummary,
+    ) {
         let all = self
             .held
             .entry(holder)
-            .or_insert(HeldLeases { records: 0, ..more });
+            .or_insert(ConsumerLeaseSummary { records: 0, ..more });
         all.records = all.records.saturating_add(more.records);
         // Among equally old leases, report the lowest offset, since it keeps the acked offset from advancing.
         all.oldest = std::cmp::max_by_key(all.oldest, more.oldest, |(age_ms, place)| {
@@ -136,21 +140,21 @@ impl QueueCommandOutcome {
             all.acks_per_s += more.acks_per_s;
         }
         for (holder, more) in other.held {
-            self.add_leases(holder, more);
+            self.add_consumer_lease_summary(holder, more);
         }
         keep_first(&mut self.seen, |one| one.idle_ms);
         keep_first(&mut self.held, |one| u64::MAX - one.oldest.0);
         self.jobs.extend(other.jobs);
         self.jobs
             .sort_by_key(|(partition, job)| (*partition, job.offset));
-        self.jobs.truncate(JOBS_MAX + 1);
+        self.jobs.truncate(LISTED_JOBS_MAX + 1);
     }
 }
 
-fn keep_first<T>(map: &mut BTreeMap<LeaseHolder, T>, rank: impl Fn(&T) -> u64) {
+fn keep_first<T>(map: &mut BTreeMap<LeaseHolderHash, T>, rank: impl Fn(&T) -> u64) {
     let mut ranks: Vec<_> = map.iter().map(|(key, one)| (rank(one), *key)).collect();
     ranks.sort_unstable();
-    for (_, key) in ranks.iter().skip(CONSUMERS_MAX) {
+    for (_, key) in ranks.iter().skip(TRACKED_CONSUMERS_MAX) {
         map.remove(key);
     }
 }

@@ -5,9 +5,9 @@
 use super::ReplySender;
 use super::commands::{QueueCommandOutcome, QueueCommandRequest};
 use super::shard::{
-    AppendFailure, AppendedOffsets, BackupHold, CopySessionInfo, DeliveredRecord, FreezeSnapshot,
-    LeaseRef, LeaseRequest, LocalCopies, PartitionStat, ReplayBatch, ReplayRange,
-    SegmentDamageReport, SequencedBatch, SettleAction, ShardSummary,
+    AppendFailure, AppendedOffsets, BackupLogPin, CopySessionInfo, DeliveredRecord,
+    FrozenLogSnapshot, LeaseRef, LeaseRequest, LocalPartitionCopyState, PartitionStat, ReplayBatch,
+    ReplayRange, SegmentDamageReport, SettleAction, ShardHeartbeatSummary, WalSequencedBatch,
 };
 use narad_core::ids::{
     CopyId, Epoch, HandoffId, MonoMs, MoveId, NodeId, Offset, PartitionKey, TopicId, WalId,
@@ -22,16 +22,16 @@ use std::time::Instant;
 /// A request to a shard.
 #[allow(missing_docs, reason = "the types say it")]
 pub enum ShardRequest {
-    Produce(ProduceRequest),
-    Deliver(DeliverRequest),
-    Upkeep(UpkeepRequest),
-    Move(MoveRequest),
+    Produce(ShardAppendRequest),
+    Deliver(ShardConsumerRequest),
+    Upkeep(ShardAdminRequest),
+    Move(MoveStepRequest),
     /// A batch of the requests that another shard made in one turn of its event loop.
     Several(Vec<Self>, tokio::sync::OwnedSemaphorePermit),
 }
 
 /// A request to append records to a partition's log.
-pub enum ProduceRequest {
+pub enum ShardAppendRequest {
     /// Append records to one partition that this node owns.
     Append {
         /// The partition to append to.
@@ -50,20 +50,20 @@ pub enum ProduceRequest {
         /// The WAL that the records come from.
         wal: WalId,
         /// The records to append, in ascending order of their ingress WAL sequence numbers.
-        records: SequencedBatch,
+        records: WalSequencedBatch,
         /// Receives the partition's new end offset and the number of duplicates skipped.
         answer: ReplySender<Result<(Offset, u32), WireFault>>,
     },
 }
 
-impl From<ProduceRequest> for ShardRequest {
-    fn from(request: ProduceRequest) -> Self {
+impl From<ShardAppendRequest> for ShardRequest {
+    fn from(request: ShardAppendRequest) -> Self {
         Self::Produce(request)
     }
 }
 
 /// A consumer's request to a shard: lease, long-poll, settle or replay records.
-pub enum DeliverRequest {
+pub enum ShardConsumerRequest {
     /// Lease records of this shard's partitions of a topic.
     Lease {
         /// The topic and the limits of the consume request.
@@ -105,14 +105,14 @@ pub enum DeliverRequest {
     },
 }
 
-impl From<DeliverRequest> for ShardRequest {
-    fn from(request: DeliverRequest) -> Self {
+impl From<ShardConsumerRequest> for ShardRequest {
+    fn from(request: ShardConsumerRequest) -> Self {
         Self::Deliver(request)
     }
 }
 
 /// A request for a shard's statistics, or an operator's command.
-pub enum UpkeepRequest {
+pub enum ShardAdminRequest {
     /// Delete a topic's acknowledged records.
     Trim {
         /// The topic whose acked records are deleted.
@@ -130,7 +130,7 @@ pub enum UpkeepRequest {
     /// Pin every log for a backup.
     PinForBackup {
         /// The guard that keeps the logs pinned.
-        answer: ReplySender<Result<BackupHold, WireFault>>,
+        answer: ReplySender<Result<BackupLogPin, WireFault>>,
     },
     /// Update the per-topic metric counters, and report each partition's backlog.
     Depths {
@@ -149,18 +149,18 @@ pub enum UpkeepRequest {
     /// Report this shard's totals for the node's heartbeat and metrics.
     Summary {
         /// Receives the shard's totals for heartbeats and metrics.
-        answer: ReplySender<ShardSummary>,
+        answer: ReplySender<ShardHeartbeatSummary>,
     },
 }
 
-impl From<UpkeepRequest> for ShardRequest {
-    fn from(request: UpkeepRequest) -> Self {
+impl From<ShardAdminRequest> for ShardRequest {
+    fn from(request: ShardAdminRequest) -> Self {
         Self::Upkeep(request)
     }
 }
 
 /// A request that a shard perform one step of a partition move, as the source or as the target.
-pub enum MoveRequest {
+pub enum MoveStepRequest {
     /// Open the session in which a move's target copies a partition from this node.
     OpenCopy {
         /// The partition that is being moved.
@@ -219,7 +219,7 @@ pub enum MoveRequest {
         /// releases omit it.
         staged: Option<SegmentState>,
         /// The frozen log's final manifest.
-        answer: ReplySender<Result<FreezeSnapshot, WireFault>>,
+        answer: ReplySender<Result<FrozenLogSnapshot, WireFault>>,
     },
     /// Extend a moving partition's write freeze, because the target is still copying the last records.
     RenewFreeze {
@@ -271,7 +271,7 @@ pub enum MoveRequest {
         /// The partition that is being moved.
         key: PartitionKey,
         /// Receives whether this node already has a copy of the partition, and in what state.
-        answer: ReplySender<LocalCopies>,
+        answer: ReplySender<LocalPartitionCopyState>,
     },
     /// Describes a copy that the mover has installed, before it asks for the ownership change, so that opening the
     /// copy needs no scan of the disk.
@@ -299,8 +299,8 @@ pub enum MoveRequest {
     },
 }
 
-impl From<MoveRequest> for ShardRequest {
-    fn from(request: MoveRequest) -> Self {
+impl From<MoveStepRequest> for ShardRequest {
+    fn from(request: MoveStepRequest) -> Self {
         Self::Move(request)
     }
 }

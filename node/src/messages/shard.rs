@@ -1,9 +1,9 @@
 //! The parameters and answers of a shard's requests.
 
 use super::ReplySender;
-use narad_core::consumers::LeaseHolder;
+use narad_core::consumers::LeaseHolderHash;
 use narad_core::dedup::AssignedOffset;
-use narad_core::defaults::REASON_MAX_BYTES;
+use narad_core::defaults::NACK_REASON_MAX_BYTES;
 use narad_core::fanout::Lag;
 use narad_core::ids::{
     CopyId, NodeId, Nonce, Offset, PartitionIndex, PartitionKey, RaftIndex, TopicId, WalSeq, WallMs,
@@ -11,7 +11,7 @@ use narad_core::ids::{
 pub use narad_core::leases::Settle;
 use narad_core::leases::{Backlog, OffsetRange};
 use narad_core::manifest::{Manifest, SegmentId};
-use narad_core::plural::counted;
+use narad_core::plural::count_with_noun;
 use narad_core::retention::Expiring;
 use narad_storage::{Batch, Record, RecordRef, StoredRecord};
 use narad_wire::error::{ErrorCode, WireFault};
@@ -30,7 +30,7 @@ pub struct LeaseRequest {
     /// Restricts the request to one partition.
     pub partition: Option<PartitionIndex>,
     /// The consumer that gets the leases.
-    pub holder: LeaseHolder,
+    pub holder: LeaseHolderHash,
     /// Whether a FIFO queue may deliver several records of one key at once, for the consumer to run in order.
     pub runs: bool,
     /// Whether the caller only moves records to another topic, which exempts it from a low `max_leases`.
@@ -48,7 +48,7 @@ pub struct LeaseRequest {
 
 impl LeaseRequest {
     /// Subtracts delivered records from the request's count and byte limits. Returns whether more are wanted.
-    pub fn deduct(&mut self, delivered: &[DeliveredRecord]) -> bool {
+    pub fn subtract_delivered_from_limits(&mut self, delivered: &[DeliveredRecord]) -> bool {
         let bytes = delivered.iter().map(|one| one.record.bytes()).sum();
         self.max_records = self.max_records.saturating_sub(delivered.len());
         self.max_bytes = self.max_bytes.saturating_sub(bytes);
@@ -85,7 +85,7 @@ impl SettleAction {
     /// # Errors
     /// `invalid` for a reason without a nack or a reject.
     pub fn new(how: Settle, reason: &str) -> Result<Self, WireFault> {
-        let reason = &reason[..reason.floor_char_boundary(REASON_MAX_BYTES)];
+        let reason = &reason[..reason.floor_char_boundary(NACK_REASON_MAX_BYTES)];
         let reason = (!reason.is_empty()).then(|| reason.into());
         if reason.is_some() && !matches!(how, Settle::Nack { .. } | Settle::Reject) {
             let fault = WireFault::new(
@@ -232,19 +232,19 @@ pub struct SegmentDamageReport {
 
 /// The final state of a partition's log, taken while it is frozen for a move.
 #[derive(Clone, Debug)]
-pub struct FreezeSnapshot {
+pub struct FrozenLogSnapshot {
     /// The partition's final segment manifest, taken after appends have stopped.
     pub manifest: Manifest,
     /// Time from the freeze until appends in flight had settled, in µs.
     pub settle_us: u64,
     /// What the target lacks of the last segment, if the source has that in memory.
-    pub tail: Option<narad_core::moves::tail::Tail>,
+    pub tail: Option<narad_core::moves::tail::BufferedLogTail>,
 }
 
 /// The copies of a partition on this node, which the mover checks before it opens a session (rule
 /// R1).
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum LocalCopies {
+pub enum LocalPartitionCopyState {
     /// This node has no installed copy of the partition and no open log of it.
     Clear,
     /// An old copy of the partition is in the way. Its records must be salvaged and its files deleted first.
@@ -281,7 +281,7 @@ impl AppendFailure {
 
     /// A failure that allows no rerouting: the outcome is unknown, or the refusal is final.
     #[must_use]
-    pub fn terminal(fault: WireFault) -> Self {
+    pub fn not_reroutable(fault: WireFault) -> Self {
         Self {
             fault: Box::new(fault),
             records: None,
@@ -301,7 +301,7 @@ pub enum AppendedOffsets {
 impl AppendedOffsets {
     /// The offset and duplicate flag of the record at this index in the batch.
     #[must_use]
-    pub fn slot(&self, index: usize) -> AssignedOffset {
+    pub fn offset_of_record(&self, index: usize) -> AssignedOffset {
         match self {
             Self::From(base) => AssignedOffset {
                 offset: base.plus(index as u64),
@@ -313,17 +313,17 @@ impl AppendedOffsets {
 }
 
 /// Records forwarded from an ingress WAL, with their sequence numbers, ready to be appended to their partition.
-pub struct SequencedBatch {
+pub struct WalSequencedBatch {
     /// Each record's sequence number in the ingress WAL, ascending.
     pub seqs: Vec<WalSeq>,
     /// The forwarded records to append.
     pub batch: Batch,
 }
 
-impl SequencedBatch {
+impl WalSequencedBatch {
     /// Copies the records into one batch.
     #[must_use]
-    pub fn of(records: &[(WalSeq, RecordRef<'_>)]) -> Self {
+    pub fn from_wal_records(records: &[(WalSeq, RecordRef<'_>)]) -> Self {
         Self {
             seqs: records.iter().map(|(seq, _)| *seq).collect(),
             batch: records.iter().map(|(_, record)| *record).collect(),
@@ -333,7 +333,7 @@ impl SequencedBatch {
 
 /// Totals of one shard, for heartbeats and metrics.
 #[derive(Clone, Debug, Default)]
-pub struct ShardSummary {
+pub struct ShardHeartbeatSummary {
     /// The applied Raft index when this summary was taken. Later records are routed with metadata at least this new.
     pub applied: RaftIndex,
     /// Records in the shard's ingress WALs or being appended to them.
@@ -358,7 +358,7 @@ pub struct ShardSummary {
 pub type SegmentFileList = Vec<(std::path::PathBuf, u64)>;
 
 /// A shard's part in a backup. The shard's logs stay pinned until `list_files` is dropped.
-pub struct BackupHold {
+pub struct BackupLogPin {
     /// The directories of the shard's logs and WALs.
     pub dirs: Vec<std::path::PathBuf>,
     /// Requests the current files of the WALs and of the partitions, in that order.
@@ -388,7 +388,7 @@ impl SegmentDamageReport {
         let last = lost.next_back().unwrap_or(first).to;
         Some(format!(
             "{file}: {} lost from offset {} to before {last}",
-            counted(self.lost_records(), "record is", "records are"),
+            count_with_noun(self.lost_records(), "record is", "records are"),
             first.from
         ))
     }

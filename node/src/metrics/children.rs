@@ -24,9 +24,20 @@ pub struct ChildLabel {
 impl ChildLabel {
     /// The metric label of a child topic. Unless `named`, all child topics share one label.
     #[must_use]
-    pub fn of(state: &MetaState, child: narad_core::ids::TopicId, named: bool) -> Option<Self> {
+    pub fn for_child_topic(
+        state: &MetaState,
+        child: narad_core::ids::TopicId,
+        named: bool,
+    ) -> Option<Self> {
         let child = state.topics.get(&child)?;
-        let shown = |name: &str| if named { name } else { super::topics::OTHER }.to_owned();
+        let shown = |name: &str| {
+            if named {
+                name
+            } else {
+                super::topics::OTHER_TOPICS_LABEL
+            }
+            .to_owned()
+        };
         Some(Self {
             parent: shown(child.parent.as_ref()?.as_str()),
             child: shown(child.name.as_str()),
@@ -56,14 +67,19 @@ declare! {
 
 impl ChildMetrics {
     /// Updates the children's lag gauges for this node's parent partitions.
-    pub fn publish<'a>(&self, state: &MetaState, named: bool, lags: impl Iterator<Item = &'a Lag>) {
+    pub fn update_lag_gauges<'a>(
+        &self,
+        state: &MetaState,
+        named: bool,
+        lags: impl Iterator<Item = &'a Lag>,
+    ) {
         let mut sums: HashMap<AttachEpoch, Lag> = HashMap::new();
         lags.for_each(|lag| *sums.entry(lag.epoch).or_default() += *lag);
         let mut shown = self.shown.lock().unwrap_or_else(PoisonError::into_inner);
         let before = std::mem::take(&mut *shown);
         let mut labelled: HashMap<ChildLabel, Lag> = HashMap::new();
         for child in state.topics.values().flat_map(|topic| &topic.children) {
-            if let Some(label) = ChildLabel::of(state, child.topic, named) {
+            if let Some(label) = ChildLabel::for_child_topic(state, child.topic, named) {
                 *labelled.entry(label).or_default() +=
                     sums.remove(&child.epoch).unwrap_or_default();
             }

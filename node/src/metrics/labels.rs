@@ -65,7 +65,7 @@ pub struct MoveLabel {
 
 /// A phase of a move's freeze, during which the partition accepts no appends.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, EncodeLabelValue)]
-pub enum FreezePart {
+pub enum MoveFreezePhase {
     /// Waiting for appends in flight at the source.
     Settle,
     /// The phase of a move that copies the last records after appends have stopped.
@@ -82,27 +82,27 @@ pub enum FreezePart {
     Whole,
 }
 
-/// The metric label for a phase of a move's write freeze, a [`FreezePart`].
+/// The metric label for a phase of a move's write freeze, a [`MoveFreezePhase`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
 pub struct FreezeLabel {
     /// The timed phase of a move's write freeze.
-    pub part: FreezePart,
+    pub part: MoveFreezePhase,
 }
 
 /// Whether a partition is copied to this node or from it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, EncodeLabelValue)]
-pub enum Direction {
+pub enum MoveDirection {
     /// Partition data received by this node.
     In,
     /// Partition data sent by this node.
     Out,
 }
 
-/// The metric label for the [`Direction`] of a partition move.
+/// The metric label for the [`MoveDirection`] of a partition move.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
 pub struct DirectionLabel {
     /// Whether the partition move is inbound or outbound.
-    pub direction: Direction,
+    pub direction: MoveDirection,
 }
 
 /// The metric label for the system calls with which segments are sent to other nodes.

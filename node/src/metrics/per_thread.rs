@@ -9,8 +9,8 @@ use std::time::Duration;
 /// The number of per-thread cells. Further threads share cells, which is slower and still exact.
 const THREADS: usize = 64;
 /// Latency histogram buckets double from 100 µs to about 105 s, to cover both a disk sync and a long poll.
-pub(super) const FIRST_BOUND: Duration = Duration::from_micros(100);
-pub(super) const BOUNDS: usize = 21;
+pub(super) const FIRST_BUCKET_UPPER_BOUND: Duration = Duration::from_micros(100);
+pub(super) const HISTOGRAM_BOUND_COUNT: usize = 21;
 
 #[derive(Debug, Default)]
 #[repr(align(64))]
@@ -73,22 +73,22 @@ impl EncodeMetric for CallCounter {
 
 /// One thread's bucket counts and sum in a latency histogram.
 #[derive(Debug, Default)]
-pub struct Buckets {
+pub struct DurationHistogramBuckets {
     sum_us: AtomicU64,
-    counts: [AtomicU64; BOUNDS + 1],
+    counts: [AtomicU64; HISTOGRAM_BOUND_COUNT + 1],
 }
 
 /// A histogram of durations.
-pub(super) type CallDurations = PerThread<Buckets>;
+pub(super) type CallDurations = PerThread<DurationHistogramBuckets>;
 
 impl CallDurations {
     pub(crate) fn observe(&self, time: Duration) {
         let (own, ns) = (self.own(), time.as_nanos() as u64);
         let doublings = ns
-            .div_ceil(FIRST_BOUND.as_nanos() as u64)
+            .div_ceil(FIRST_BUCKET_UPPER_BOUND.as_nanos() as u64)
             .next_power_of_two()
             .ilog2();
-        own.counts[BOUNDS.min(doublings as usize)].fetch_add(1, Relaxed);
+        own.counts[HISTOGRAM_BOUND_COUNT.min(doublings as usize)].fetch_add(1, Relaxed);
         own.sum_us.fetch_add(ns.div_ceil(1_000), Relaxed);
     }
 }

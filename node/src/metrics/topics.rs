@@ -5,7 +5,7 @@
 use narad_core::ids::TopicId;
 use narad_core::leases::Backlog;
 use narad_core::meta::MetaState;
-use narad_core::retention::PINNED_WARN_BYTES;
+use narad_core::retention::UNDELETABLE_ACKED_WARN_BYTES;
 use prometheus_client::metrics::{counter::Counter, family::Family, gauge::Gauge};
 use prometheus_client::registry::Registry;
 use std::cell::Cell;
@@ -13,13 +13,13 @@ use std::collections::HashMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 /// The label shared by topics without their own series. No topic can have this name.
-pub(super) const OTHER: &str = "(other)";
+pub(super) const OTHER_TOPICS_LABEL: &str = "(other)";
 
 type Label = [(&'static str, String); 1];
 
 /// Event counts of one topic on one shard.
 #[derive(Default)]
-pub struct TopicCounts {
+pub struct TopicEventCounts {
     pub(crate) appended: Cell<u64>,
     pub(crate) acked: Cell<u64>,
     pub(crate) dead_letters: Cell<u64>,
@@ -168,7 +168,7 @@ impl TopicMetrics {
                         if rank < most {
                             topic.name.0.clone()
                         } else {
-                            OTHER.into()
+                            OTHER_TOPICS_LABEL.into()
                         },
                     )],
                 )
@@ -192,7 +192,7 @@ impl TopicMetrics {
     }
 
     /// Adds a shard's counts to the topic's counters.
-    pub(crate) fn add_counts(&self, topic: TopicId, flow: &TopicCounts) {
+    pub(crate) fn add_counts(&self, topic: TopicId, flow: &TopicEventCounts) {
         if let Some(label) = self.labels().get(&topic) {
             for (family, sum) in self.counters.iter().zip([
                 &flow.appended,
@@ -205,7 +205,10 @@ impl TopicMetrics {
         }
     }
 
-    pub(crate) fn publish(&self, depths: impl Iterator<Item = (TopicId, PartitionDepth)>) {
+    pub(crate) fn update_backlog_gauges(
+        &self,
+        depths: impl Iterator<Item = (TopicId, PartitionDepth)>,
+    ) {
         let labels = self.labels();
         let mut sums: HashMap<&Label, [u64; GAUGES.len()]> = labels
             .values()
@@ -214,7 +217,7 @@ impl TopicMetrics {
         let mut worst: HashMap<&Label, (u64, (u32, u64))> = HashMap::new();
         for (label, depth) in depths.filter_map(|(topic, depth)| Some((labels.get(&topic)?, depth)))
         {
-            if depth.backlog.pinned_bytes >= PINNED_WARN_BYTES {
+            if depth.backlog.pinned_bytes >= UNDELETABLE_ACKED_WARN_BYTES {
                 let most = worst.entry(label).or_default();
                 *most = (depth.backlog.pinned_bytes, depth.first_unfinished).max(*most);
             }

@@ -24,7 +24,7 @@ declare! {
 
 impl WorkMetrics {
     /// Adds the calling shard's allocations, system calls and other costs since the last call to the metrics.
-    pub(crate) fn publish(&self) {
+    pub(crate) fn add_thread_cost_counts(&self) {
         thread_local!(static PUBLISHED: Cell<Counts> = Cell::default());
         let now = counts::of_thread();
         let before = PUBLISHED.replace(now);

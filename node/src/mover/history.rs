@@ -2,9 +2,9 @@
 //!
 //! Invariants: the history is bounded; every figure is measured.
 
-use super::limits::HISTORY_MOVES;
+use super::limits::FINISHED_MOVES_KEPT;
 use crate::context::NodeContext;
-use crate::metrics::{FreezeLabel, FreezePart, Metrics, MoveLabel, MoveOutcome as Ended};
+use crate::metrics::{FreezeLabel, Metrics, MoveFreezePhase, MoveLabel, MoveOutcome as Ended};
 use narad_core::moves::MoveOutcome;
 use narad_core::moves::target::{MovePhase, MoveProgress};
 use narad_wire::view::{FreezeSplitView, MoveView};
@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 
 /// Timings of a moving partition's write freeze, measured at the target node.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct FreezeTimings {
+pub(super) struct MoveFreezeTimings {
     /// When the freeze was requested. The source freezes slightly later, so durations from here are
     /// upper bounds.
     pub(super) requested_at: Option<Instant>,
@@ -26,7 +26,7 @@ pub(super) struct FreezeTimings {
     pub(super) whole_us: u64,
 }
 
-impl FreezeTimings {
+impl MoveFreezeTimings {
     /// Records that the shard began serving at `since`. That can precede the mover learning of the ownership change,
     /// because applied metadata is published to all executors at once.
     pub(super) fn record_serving_start(&mut self, since: Instant) {
@@ -40,7 +40,7 @@ impl FreezeTimings {
     }
 }
 
-pub(super) fn us_since(from: Instant) -> u64 {
+pub(super) fn micros_since(from: Instant) -> u64 {
     us(from.elapsed())
 }
 
@@ -69,19 +69,19 @@ pub(super) struct MoveIoStats<'a> {
     pub(super) began: Instant,
     /// Bytes received by the copy in progress.
     pub(super) live_bytes: u64,
-    pub(super) copied: CopyTotals,
-    pub(super) freeze: FreezeTimings,
+    pub(super) copied: CopiedBytesAndTime,
+    pub(super) freeze: MoveFreezeTimings,
 }
 
 /// The bytes that one partition move has copied and the time that took, over all passes.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct CopyTotals {
+pub(super) struct CopiedBytesAndTime {
     pub(super) bytes: u64,
     /// Time spent copying.
     pub(super) us: u64,
 }
 
-impl CopyTotals {
+impl CopiedBytesAndTime {
     pub(super) fn plus(self, bytes: u64, us: u64) -> Self {
         Self {
             bytes: self.bytes.saturating_add(bytes),
@@ -97,7 +97,7 @@ impl CopyTotals {
 }
 
 /// How long the source has been frozen so far; 0 outside a freeze.
-fn frozen_for_us(phase: MovePhase, freeze: &FreezeTimings) -> u64 {
+fn frozen_for_us(phase: MovePhase, freeze: &MoveFreezeTimings) -> u64 {
     let frozen = match phase {
         MovePhase::Freezing
         | MovePhase::Finalizing
@@ -110,18 +110,21 @@ fn frozen_for_us(phase: MovePhase, freeze: &FreezeTimings) -> u64 {
         | MovePhase::RollingBack
         | MovePhase::Ended => false,
     };
-    freeze.requested_at.filter(|_| frozen).map_or(0, us_since)
+    freeze
+        .requested_at
+        .filter(|_| frozen)
+        .map_or(0, micros_since)
 }
 
 /// Builds the view that `narad cluster moves` shows.
-pub(super) fn view(progress: &MoveProgress, stats: &MoveIoStats<'_>) -> MoveView {
-    let state = stats.ctx.state();
+pub(super) fn build_move_view(progress: &MoveProgress, stats: &MoveIoStats<'_>) -> MoveView {
+    let state = stats.ctx.applied_metadata();
     let topic = state.topics.get(&progress.key.topic);
     let target = state
         .assignment(progress.key)
         .and_then(|a| a.target.as_ref())
         .filter(|t| t.move_id == progress.move_id);
-    let elapsed_ms = us_since(stats.began) / 1_000;
+    let elapsed_ms = micros_since(stats.began) / 1_000;
     let so_far = stats.copied.bytes_per_s();
     MoveView {
         topic: topic.map_or_else(String::new, |topic| topic.name.0.clone()),
@@ -149,13 +152,13 @@ pub(super) fn view(progress: &MoveProgress, stats: &MoveIoStats<'_>) -> MoveView
     }
 }
 
-/// The most recently finished moves, at most [`HISTORY_MOVES`].
+/// The most recently finished moves, at most [`FINISHED_MOVES_KEPT`].
 #[derive(Default)]
-pub(super) struct History {
+pub(super) struct FinishedMoveHistory {
     finished: VecDeque<MoveView>,
 }
 
-impl History {
+impl FinishedMoveHistory {
     /// The recently finished moves, oldest first.
     pub(super) fn all(&self) -> Vec<MoveView> {
         self.finished.iter().cloned().collect()
@@ -166,7 +169,7 @@ impl History {
         &mut self,
         mut view: MoveView,
         outcome: MoveOutcome,
-        freeze: &FreezeTimings,
+        freeze: &MoveFreezeTimings,
         promoted: bool,
         m: &Metrics,
     ) {
@@ -194,23 +197,23 @@ impl History {
                 m.moves_not_converged.inc();
             }
         }
-        if self.finished.len() == HISTORY_MOVES {
+        if self.finished.len() == FINISHED_MOVES_KEPT {
             self.finished.pop_front();
         }
         self.finished.push_back(view);
     }
 }
 
-fn observe_freeze(freeze: &FreezeTimings, m: &Metrics) {
+fn observe_freeze(freeze: &MoveFreezeTimings, m: &Metrics) {
     let split = &freeze.split;
     for (part, us) in [
-        (FreezePart::Settle, split.settle_us),
-        (FreezePart::Drain, split.drain_us),
-        (FreezePart::Persist, split.persist_us),
-        (FreezePart::Install, split.install_us),
-        (FreezePart::Flip, split.flip_us),
-        (FreezePart::Takeover, split.takeover_us),
-        (FreezePart::Whole, freeze.whole_us),
+        (MoveFreezePhase::Settle, split.settle_us),
+        (MoveFreezePhase::Drain, split.drain_us),
+        (MoveFreezePhase::Persist, split.persist_us),
+        (MoveFreezePhase::Install, split.install_us),
+        (MoveFreezePhase::Flip, split.flip_us),
+        (MoveFreezePhase::Takeover, split.takeover_us),
+        (MoveFreezePhase::Whole, freeze.whole_us),
     ] {
         m.freeze_seconds
             .get_or_create(&FreezeLabel { part })
@@ -225,26 +228,32 @@ mod tests {
 
     #[test]
     fn the_pace_of_short_passes_is_that_of_all_of_them() {
-        assert_eq!(CopyTotals::default().bytes_per_s(), 0);
+        assert_eq!(CopiedBytesAndTime::default().bytes_per_s(), 0);
         // Three passes, each too short to be measured alone.
-        let all = CopyTotals::default()
+        let all = CopiedBytesAndTime::default()
             .plus(1_000, 500)
             .plus(0, 100)
             .plus(3_000, 1_400);
         assert_eq!(all.bytes_per_s(), 2_000_000);
-        let most = CopyTotals::default().plus(u64::MAX, 1).plus(1, 0);
+        let most = CopiedBytesAndTime::default().plus(u64::MAX, 1).plus(1, 0);
         assert_eq!(most.bytes_per_s(), u64::MAX);
     }
 
     #[test]
     fn a_move_that_was_resumed_at_its_flip_does_not_count_as_not_converged() {
         for (passes, counted) in [(0, 0), (3, 1)] {
-            let (metrics, freeze) = (Metrics::new(), FreezeTimings::default());
+            let (metrics, freeze) = (Metrics::new(), MoveFreezeTimings::default());
             let view = MoveView {
                 passes,
                 ..MoveView::default()
             };
-            History::default().add(view, MoveOutcome::Flipped, &freeze, false, &metrics);
+            FinishedMoveHistory::default().add(
+                view,
+                MoveOutcome::Flipped,
+                &freeze,
+                false,
+                &metrics,
+            );
             assert_eq!(metrics.moves_not_converged.get(), counted);
         }
     }
@@ -252,9 +261,9 @@ mod tests {
     #[test]
     fn a_freeze_so_far_is_shown_while_the_source_is_frozen_and_not_before_or_after() {
         let requested_at = Instant::now() - Duration::from_millis(20);
-        let frozen = FreezeTimings {
+        let frozen = MoveFreezeTimings {
             requested_at: Some(requested_at),
-            ..FreezeTimings::default()
+            ..MoveFreezeTimings::default()
         };
         for phase in [
             MovePhase::Freezing,
@@ -266,7 +275,7 @@ mod tests {
             assert!(frozen_for_us(phase, &frozen) >= 20_000, "{phase:?}");
             // The handoff is still being recorded, so no freeze has been requested.
             assert_eq!(
-                frozen_for_us(phase, &FreezeTimings::default()),
+                frozen_for_us(phase, &MoveFreezeTimings::default()),
                 0,
                 "{phase:?}"
             );
@@ -274,7 +283,7 @@ mod tests {
         for phase in [MovePhase::CatchUp, MovePhase::RollingBack, MovePhase::Ended] {
             assert_eq!(frozen_for_us(phase, &frozen), 0, "{phase:?}");
         }
-        let served = FreezeTimings {
+        let served = MoveFreezeTimings {
             whole_us: 21_000,
             ..frozen
         };

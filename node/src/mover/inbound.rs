@@ -3,13 +3,13 @@
 //! Invariants: a move counts as running from before its mover gets it until its task has ended. A new move goes to a
 //! mover with the fewest, so that moves share a core only when each core has one.
 
-use super::history::History;
-use super::limits::{HANDOFF_PERMITS, SMALL_PER_PERMIT};
-use super::throttle::Bucket;
-use crate::pace::SharedThrottleState;
+use super::history::FinishedMoveHistory;
+use super::limits::{CONCURRENT_HANDOFFS_MAX, SMALL_PARTITIONS_PER_PERMIT};
+use super::throttle::CopyTokenBucket;
+use crate::pace::SharedCopyThrottleState;
 use narad_core::ids::PartitionKey;
-use narad_core::moves::target::TargetMove;
-use narad_core::planner::slot_parts;
+use narad_core::moves::target::InboundMoveMachine;
+use narad_core::planner::move_weight_for_size;
 use narad_wire::view::MoveView;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -24,45 +24,47 @@ pub(super) struct RunningMove {
 }
 
 #[derive(Default)]
-pub(super) struct Moves {
+pub(super) struct InboundMoveTable {
     pub(super) running: BTreeMap<PartitionKey, RunningMove>,
-    pub(super) history: History,
+    pub(super) history: FinishedMoveHistory,
     /// Partitions whose move ran out of space. The janitor deletes their staging without the usual delay.
     pub(super) out_of_space: BTreeSet<PartitionKey>,
 }
 
 pub(super) struct InboundMoves {
-    moves: Mutex<Moves>,
+    moves: Mutex<InboundMoveTable>,
     /// A channel to each mover thread for its newly assigned moves. The limit on running moves bounds them.
-    queues: Vec<mpsc::UnboundedSender<TargetMove>>,
+    queues: Vec<mpsc::UnboundedSender<InboundMoveMachine>>,
     /// Limits concurrent handoffs; see [`super::permit`].
     pub(super) handoff_permits: Arc<Semaphore>,
-    pub(super) bucket: Arc<Bucket>,
+    pub(super) bucket: Arc<CopyTokenBucket>,
     pub(super) ended: Notify,
 }
 
 impl InboundMoves {
     pub(super) fn new(
         movers: usize,
-        pace: Arc<SharedThrottleState>,
-    ) -> (Arc<Self>, Vec<mpsc::UnboundedReceiver<TargetMove>>) {
+        pace: Arc<SharedCopyThrottleState>,
+    ) -> (Arc<Self>, Vec<mpsc::UnboundedReceiver<InboundMoveMachine>>) {
         let (queues, receivers) = (0..movers).map(|_| mpsc::unbounded_channel()).unzip();
         let inbound = Self {
             moves: Mutex::default(),
             queues,
-            handoff_permits: Arc::new(Semaphore::new(HANDOFF_PERMITS * SMALL_PER_PERMIT)),
-            bucket: Bucket::new(pace),
+            handoff_permits: Arc::new(Semaphore::new(
+                CONCURRENT_HANDOFFS_MAX * SMALL_PARTITIONS_PER_PERMIT,
+            )),
+            bucket: CopyTokenBucket::new(pace),
             ended: Notify::new(),
         };
         (Arc::new(inbound), receivers)
     }
 
     /// Locks the table of inbound moves. The guard must not be held across an `await`.
-    pub(super) fn lock(&self) -> MutexGuard<'_, Moves> {
+    pub(super) fn lock(&self) -> MutexGuard<'_, InboundMoveTable> {
         self.moves.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    pub(super) fn assign_to_mover(&self, worker: TargetMove, parts: usize) {
+    pub(super) fn assign_to_mover(&self, worker: InboundMoveMachine, parts: usize) {
         let mut moves = self.lock();
         let load = |mover: &usize| {
             moves
@@ -75,7 +77,7 @@ impl InboundMoves {
             .min_by_key(load)
             .expect("a node has a mover");
         moves.running.insert(
-            worker.key(),
+            worker.partition_key(),
             RunningMove {
                 mover,
                 parts,
@@ -94,21 +96,21 @@ impl InboundMoves {
                 .view
                 .as_ref()
                 .map_or(0, |view| view.bytes_done.saturating_add(view.bytes_left));
-            slot_parts(bytes, per_slot).max(one.parts)
+            move_weight_for_size(bytes, per_slot).max(one.parts)
         };
         self.lock().running.values().map(parts).sum()
     }
 
-    pub(super) fn end(&self, key: PartitionKey) {
+    pub(super) fn remove_ended_move(&self, key: PartitionKey) {
         let mut moves = self.lock();
         moves.running.remove(&key);
         self.count_busy(&moves);
         self.ended.notify_one();
     }
 
-    fn count_busy(&self, moves: &Moves) {
+    fn count_busy(&self, moves: &InboundMoveTable) {
         let busy: BTreeSet<usize> = moves.running.values().map(|one| one.mover).collect();
-        self.bucket.set_busy_movers(busy.len());
+        self.bucket.set_busy_mover_count(busy.len());
     }
 
     pub(super) fn update_progress(&self, key: PartitionKey, view: MoveView) {
@@ -118,7 +120,7 @@ impl InboundMoves {
     }
 
     /// The running moves, and the latest that have finished.
-    pub(super) fn views(&self) -> (Vec<MoveView>, Vec<MoveView>) {
+    pub(super) fn running_and_finished_views(&self) -> (Vec<MoveView>, Vec<MoveView>) {
         let moves = self.lock();
         let running = moves.running.values().filter_map(|one| one.view.clone());
         (running.collect(), moves.history.all())

@@ -10,41 +10,41 @@ use tokio::sync::Notify;
 
 /// The operation was cancelled.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Stopped;
+pub(super) struct OperationCancelled;
 
 /// A cancellation signal, reused for each operation of one move.
 #[derive(Default)]
-pub(super) struct Interrupt {
+pub(super) struct MoveCancelSignal {
     stopped: Cell<bool>,
     notify: Notify,
 }
 
-impl Interrupt {
+impl MoveCancelSignal {
     /// Clears the signal for a new operation.
     pub(super) fn reset(&self) {
         self.stopped.set(false);
     }
 
     /// Cancels the running operation.
-    pub(super) fn stop(&self) {
+    pub(super) fn cancel(&self) {
         self.stopped.set(true);
         self.notify.notify_waiters();
     }
 
     /// Runs `work` until it completes or is cancelled. Cancellation drops the future.
-    pub(super) async fn run_until_stopped<T>(
+    pub(super) async fn run_until_cancelled<T>(
         &self,
         work: impl Future<Output = T>,
-    ) -> Result<T, Stopped> {
+    ) -> Result<T, OperationCancelled> {
         let mut stop = pin!(self.notify.notified());
         // Register before reading the flag, so that a concurrent `stop` is not missed.
         stop.as_mut().enable();
         if self.stopped.get() {
-            return Err(Stopped);
+            return Err(OperationCancelled);
         }
         match select(pin!(work), stop).await {
             Either::Left((done, _)) => Ok(done),
-            Either::Right(((), _)) => Err(Stopped),
+            Either::Right(((), _)) => Err(OperationCancelled),
         }
     }
 }
@@ -57,18 +57,20 @@ mod tests {
 
     #[test]
     fn a_stop_ends_what_runs_and_what_begins_until_it_is_armed_again() {
-        let interrupt = Interrupt::default();
-        let mut running = pin!(interrupt.run_until_stopped(pending::<()>()));
+        let interrupt = MoveCancelSignal::default();
+        let mut running = pin!(interrupt.run_until_cancelled(pending::<()>()));
         assert_eq!(running.as_mut().now_or_never(), None);
-        interrupt.stop();
-        assert_eq!(running.now_or_never(), Some(Err(Stopped)));
+        interrupt.cancel();
+        assert_eq!(running.now_or_never(), Some(Err(OperationCancelled)));
         assert_eq!(
-            interrupt.run_until_stopped(pending::<()>()).now_or_never(),
-            Some(Err(Stopped))
+            interrupt
+                .run_until_cancelled(pending::<()>())
+                .now_or_never(),
+            Some(Err(OperationCancelled))
         );
         interrupt.reset();
         assert_eq!(
-            interrupt.run_until_stopped(async { 7 }).now_or_never(),
+            interrupt.run_until_cancelled(async { 7 }).now_or_never(),
             Some(Ok(7))
         );
     }

@@ -4,9 +4,9 @@
 //! partition, or the owner has confirmed that it serves (until then they may be the last copy); staging that a running
 //! move may adopt is kept.
 
-use super::limits::KEEP_STAGING_MS;
+use super::limits::ABANDONED_STAGING_RETENTION_MS;
 use super::source::MoveSourceClient;
-use super::{Mover, report_file};
+use super::{PartitionMover, report_file};
 use narad_core::ids::{Epoch, MoveId, NodeId, PartitionIndex, PartitionKey, TopicId};
 use narad_core::meta::MetaState;
 use narad_core::reclaim::{StagingCleanup, decide_staging_cleanup};
@@ -15,7 +15,7 @@ use std::path::Path;
 use std::rc::Rc;
 use std::time::{Duration, SystemTime};
 
-impl Mover {
+impl PartitionMover {
     /// Starts a background task that deletes the staging directories that no partition move needs.
     pub(super) fn delete_unused_staging(self: Rc<Self>) {
         glommio::spawn_local(async move {
@@ -47,18 +47,18 @@ impl Mover {
         let no_moves = self.inbound.lock().running.is_empty();
         if left.is_empty()
             && asides.is_empty()
-            && !(no_moves && report_file::any_exists(&self.root).await)
+            && !(no_moves && report_file::any_move_has_report(&self.root).await)
         {
             return Ok(());
         }
-        let barrier = self.ctx.barrier().await.map_err(|e| text(&e))?;
-        let state = self.ctx.state();
+        let barrier = self.ctx.raft_read_barrier().await.map_err(|e| text(&e))?;
+        let state = self.ctx.applied_metadata();
         for staging in left {
             let gone = self.may_delete(&state, staging.key, &staging.path).await;
             // Check again before deleting: a move of this partition may have begun during the call to its owner.
             if gone && idle(staging.key) {
                 barrier
-                    .delete_staging(&self.root, staging.key, staging.move_id)
+                    .delete_staged_copy(&self.root, staging.key, staging.move_id)
                     .await
                     .map_err(|e| text(&e))?;
                 self.inbound.lock().out_of_space.remove(&staging.key);
@@ -68,7 +68,7 @@ impl Mover {
         for (key, path) in asides {
             if self.may_delete(&state, key, &path).await && idle(key) {
                 barrier
-                    .delete_asides(&self.root, key)
+                    .delete_set_aside_copies(&self.root, key)
                     .await
                     .map_err(|e| text(&e))?;
                 tracing::info!(%key, "bytes that were set aside are deleted: the partition is served");
@@ -78,11 +78,11 @@ impl Mover {
         // here has been applied here, so this version names them all.
         let recorded = self
             .ctx
-            .state()
+            .applied_metadata()
             .assignments()
             .filter_map(|(key, a)| Some((key, a.target.as_ref()?.move_id)))
             .collect();
-        report_file::delete_all_except(&self.root, recorded).await;
+        report_file::delete_ended_moves_reports(&self.root, recorded).await;
         Ok(())
     }
 
@@ -120,14 +120,14 @@ fn key_of(path: &Path) -> Option<PartitionKey> {
     })
 }
 
-/// Whether the directory has been unchanged for [`KEEP_STAGING_MS`]. An unreadable mtime counts as
+/// Whether the directory has been unchanged for [`ABANDONED_STAGING_RETENTION_MS`]. An unreadable mtime counts as
 /// recent.
 fn old_enough(path: &Path) -> bool {
     let modified = std::fs::metadata(path).and_then(|meta| meta.modified());
     modified
         .ok()
         .and_then(|time| SystemTime::now().duration_since(time).ok())
-        .is_some_and(|age| age >= Duration::from_millis(KEEP_STAGING_MS))
+        .is_some_and(|age| age >= Duration::from_millis(ABANDONED_STAGING_RETENTION_MS))
 }
 
 #[cfg(test)]

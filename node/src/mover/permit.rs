@@ -2,11 +2,13 @@
 //!
 //! Invariants: a move holds its permit from `PrepareInstall` until the new owner serves, or until
 //! it starts any other effect that may take long; no move waits for a permit longer than
-//! [`PERMIT_WAIT_MS`]. Permits affect only latency: a handoff without one is still correct.
+//! [`HANDOFF_PERMIT_TIMEOUT_MS`]. Permits affect only latency: a handoff without one is still correct.
 
-use super::limits::{PERMIT_WAIT_MS, SMALL_PASS_BYTES, SMALL_PER_PERMIT};
+use super::limits::{
+    HANDOFF_PERMIT_TIMEOUT_MS, SMALL_COPY_PASS_MAX_BYTES, SMALL_PARTITIONS_PER_PERMIT,
+};
 use futures::future::{Either, select};
-use narad_core::moves::target::TargetEffect;
+use narad_core::moves::target::InboundMoveEffect;
 use std::cell::RefCell;
 use std::pin::pin;
 use std::sync::Arc;
@@ -37,7 +39,9 @@ impl HandoffPermit {
     /// Acquires a permit or a small partition's part of one, unless the move has one or has timed out. Returns whether it had to wait,
     /// in which case the source's tail may have grown. Dropping the future leaves the queue.
     pub(super) async fn acquire(&self, partition_bytes: u64) -> bool {
-        let parts = narad_core::planner::slot_parts(partition_bytes, SMALL_PER_PERMIT) as u32;
+        let parts =
+            narad_core::planner::move_weight_for_size(partition_bytes, SMALL_PARTITIONS_PER_PERMIT)
+                as u32;
         if !matches!(*self.state.borrow(), PermitState::Released) {
             return false;
         }
@@ -46,7 +50,9 @@ impl HandoffPermit {
             return false;
         }
         let permit = pin!(self.semaphore.clone().acquire_many_owned(parts));
-        let timeout = pin!(glommio::timer::sleep(Duration::from_millis(PERMIT_WAIT_MS)));
+        let timeout = pin!(glommio::timer::sleep(Duration::from_millis(
+            HANDOFF_PERMIT_TIMEOUT_MS
+        )));
         let state = match select(permit, timeout).await {
             Either::Left((Ok(permit), _)) => PermitState::Acquired(permit),
             // The semaphore is never closed.
@@ -57,37 +63,37 @@ impl HandoffPermit {
     }
 
     /// Releases the permit unless the move's next step is part of the ownership handoff.
-    pub(super) fn release_unless_needed_for(&self, effect: &TargetEffect) {
+    pub(super) fn release_unless_needed_for(&self, effect: &InboundMoveEffect) {
         let keeps = match effect {
-            TargetEffect::RefreshSource
-            | TargetEffect::SteerSource(_)
-            | TargetEffect::PrepareInstall { .. }
-            | TargetEffect::Propose(_)
-            | TargetEffect::FreezeSource { .. }
-            | TargetEffect::FinishStaging { .. }
-            | TargetEffect::Install { .. }
-            | TargetEffect::Serve { .. }
-            | TargetEffect::QueryBarrier
-            | TargetEffect::Interrupt
-            | TargetEffect::Log(_) => true,
-            TargetEffect::CopyRanges { ranges, renew, .. } => {
+            InboundMoveEffect::RefreshSource
+            | InboundMoveEffect::SteerSource(_)
+            | InboundMoveEffect::PrepareInstall { .. }
+            | InboundMoveEffect::Propose(_)
+            | InboundMoveEffect::FreezeSource { .. }
+            | InboundMoveEffect::FinishStaging { .. }
+            | InboundMoveEffect::Install { .. }
+            | InboundMoveEffect::Serve { .. }
+            | InboundMoveEffect::QueryBarrier
+            | InboundMoveEffect::Interrupt
+            | InboundMoveEffect::Log(_) => true,
+            InboundMoveEffect::CopyRanges { ranges, renew, .. } => {
                 // Saturate, because the byte ranges come from a peer and their sum may overflow.
                 let bytes = ranges.iter().fold(0_u64, |sum, range| {
                     sum.saturating_add(range.to.saturating_sub(range.from))
                 });
-                renew.is_some() || bytes <= SMALL_PASS_BYTES
+                renew.is_some() || bytes <= SMALL_COPY_PASS_MAX_BYTES
             }
-            TargetEffect::CheckLocal
-            | TargetEffect::OpenStaging
-            | TargetEffect::OpenSource
-            | TargetEffect::CheckPrefixes { .. }
-            | TargetEffect::SetAside { .. }
-            | TargetEffect::ResetStaging { .. }
-            | TargetEffect::TrimStaging { .. }
-            | TargetEffect::RollBack { .. }
-            | TargetEffect::CloseSource
-            | TargetEffect::Wait { .. }
-            | TargetEffect::Done { .. } => false,
+            InboundMoveEffect::CheckLocal
+            | InboundMoveEffect::OpenStaging
+            | InboundMoveEffect::OpenSource
+            | InboundMoveEffect::CheckPrefixes { .. }
+            | InboundMoveEffect::SetAside { .. }
+            | InboundMoveEffect::ResetStaging { .. }
+            | InboundMoveEffect::TrimStaging { .. }
+            | InboundMoveEffect::RollBack { .. }
+            | InboundMoveEffect::CloseSource
+            | InboundMoveEffect::Wait { .. }
+            | InboundMoveEffect::Done { .. } => false,
         };
         if !keeps {
             self.state.replace(PermitState::Released);
@@ -102,12 +108,12 @@ mod tests {
     use glommio::LocalExecutor;
     use narad_core::ids::{Epoch, MoveId, Offset};
     use narad_core::manifest::Manifest;
-    use narad_core::moves::target::SourceReport;
+    use narad_core::moves::target::SourcePartitionReport;
 
-    fn pass(bytes: u64) -> TargetEffect {
+    fn pass(bytes: u64) -> InboundMoveEffect {
         use narad_core::manifest::SegmentId;
-        use narad_core::moves::target::CopyRange;
-        let range = CopyRange {
+        use narad_core::moves::target::SegmentByteRange;
+        let range = SegmentByteRange {
             segment: SegmentId {
                 base: Offset(0),
                 epoch: Epoch(1),
@@ -115,11 +121,11 @@ mod tests {
             from: 0,
             to: bytes,
         };
-        TargetEffect::CopyRanges {
+        InboundMoveEffect::CopyRanges {
             ranges: vec![range],
             throttled: true,
             renew: None,
-            report: SourceReport {
+            report: SourcePartitionReport {
                 move_id: MoveId(1),
                 manifest: Manifest::default(),
             },
@@ -139,16 +145,16 @@ mod tests {
             let mut waits = Box::pin(second.acquire(0));
             assert!(waits.as_mut().now_or_never().is_none());
             for kept in [
-                TargetEffect::RefreshSource,
-                pass(SMALL_PASS_BYTES),
-                TargetEffect::QueryBarrier,
+                InboundMoveEffect::RefreshSource,
+                pass(SMALL_COPY_PASS_MAX_BYTES),
+                InboundMoveEffect::QueryBarrier,
             ] {
                 first.release_unless_needed_for(&kept);
                 assert_eq!(semaphore.available_permits(), 0);
             }
             let mut nonsense = pass(u64::MAX);
-            if let TargetEffect::CopyRanges { ranges, .. } = &mut nonsense {
-                let backwards = narad_core::moves::target::CopyRange {
+            if let InboundMoveEffect::CopyRanges { ranges, .. } = &mut nonsense {
+                let backwards = narad_core::moves::target::SegmentByteRange {
                     from: 1,
                     to: 0,
                     ..ranges[0]
@@ -174,7 +180,7 @@ mod tests {
             assert!(!first.acquire(0).await);
             assert!(second.acquire(0).await);
             assert!(!second.acquire(0).await, "it goes on without");
-            second.release_unless_needed_for(&TargetEffect::CloseSource);
+            second.release_unless_needed_for(&InboundMoveEffect::CloseSource);
             drop(first);
             assert!(!second.acquire(0).await);
         });

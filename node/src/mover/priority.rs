@@ -4,9 +4,9 @@
 //! the freeze is requested until the new owner serves; otherwise it follows the throttle's decision
 //! at each chunk.
 
-use crate::pace::SharedThrottleState;
+use crate::pace::SharedCopyThrottleState;
 use narad_core::meta::Command;
-use narad_core::moves::target::TargetEffect;
+use narad_core::moves::target::InboundMoveEffect;
 use narad_wire::runtime::{PriorityReduction, set_priority_reduction};
 use std::cell::Cell;
 use std::rc::Rc;
@@ -14,14 +14,14 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 /// The CPU priority of a mover's thread, shared by all partition moves on it.
-pub(super) struct CopyPriority {
-    pace: Arc<SharedThrottleState>,
-    /// The number of active [`PriorityBoost`]s.
+pub(super) struct MoverThreadPriority {
+    pace: Arc<SharedCopyThrottleState>,
+    /// The number of active [`HandoffCpuBoost`]s.
     boosts: Cell<u32>,
 }
 
-impl CopyPriority {
-    pub(super) fn new(pace: Arc<SharedThrottleState>) -> Self {
+impl MoverThreadPriority {
+    pub(super) fn new(pace: Arc<SharedCopyThrottleState>) -> Self {
         Self {
             pace,
             boosts: Cell::new(0),
@@ -40,48 +40,48 @@ impl CopyPriority {
 
 /// Whether `effect` runs while the partition is frozen or has no serving owner. `None` keeps the
 /// previous state.
-fn is_urgent(effect: &TargetEffect) -> Option<bool> {
+fn is_urgent(effect: &InboundMoveEffect) -> Option<bool> {
     match effect {
-        TargetEffect::FreezeSource { .. }
-        | TargetEffect::FinishStaging { .. }
-        | TargetEffect::Install { .. }
-        | TargetEffect::RollBack { .. }
-        | TargetEffect::Serve { .. }
-        | TargetEffect::Propose(
+        InboundMoveEffect::FreezeSource { .. }
+        | InboundMoveEffect::FinishStaging { .. }
+        | InboundMoveEffect::Install { .. }
+        | InboundMoveEffect::RollBack { .. }
+        | InboundMoveEffect::Serve { .. }
+        | InboundMoveEffect::Propose(
             Command::CompleteMove { .. }
             | Command::ForcePromote { .. }
             | Command::CancelHandoff { .. },
         ) => Some(true),
-        TargetEffect::CopyRanges { renew, .. } => Some(renew.is_some()),
+        InboundMoveEffect::CopyRanges { renew, .. } => Some(renew.is_some()),
         // These steps leave the CPU priority unchanged: they occur both inside an ownership handoff and outside one.
-        TargetEffect::QueryBarrier
-        | TargetEffect::Wait { .. }
-        | TargetEffect::Interrupt
-        | TargetEffect::Log(_) => None,
-        TargetEffect::CheckLocal
-        | TargetEffect::OpenStaging
-        | TargetEffect::SetAside { .. }
-        | TargetEffect::ResetStaging { .. }
-        | TargetEffect::TrimStaging { .. }
-        | TargetEffect::OpenSource
-        | TargetEffect::CheckPrefixes { .. }
-        | TargetEffect::RefreshSource
-        | TargetEffect::SteerSource(_)
-        | TargetEffect::PrepareInstall { .. }
-        | TargetEffect::Propose(_)
-        | TargetEffect::CloseSource
-        | TargetEffect::Done { .. } => Some(false),
+        InboundMoveEffect::QueryBarrier
+        | InboundMoveEffect::Wait { .. }
+        | InboundMoveEffect::Interrupt
+        | InboundMoveEffect::Log(_) => None,
+        InboundMoveEffect::CheckLocal
+        | InboundMoveEffect::OpenStaging
+        | InboundMoveEffect::SetAside { .. }
+        | InboundMoveEffect::ResetStaging { .. }
+        | InboundMoveEffect::TrimStaging { .. }
+        | InboundMoveEffect::OpenSource
+        | InboundMoveEffect::CheckPrefixes { .. }
+        | InboundMoveEffect::RefreshSource
+        | InboundMoveEffect::SteerSource(_)
+        | InboundMoveEffect::PrepareInstall { .. }
+        | InboundMoveEffect::Propose(_)
+        | InboundMoveEffect::CloseSource
+        | InboundMoveEffect::Done { .. } => Some(false),
     }
 }
 
 /// A guard that keeps the thread at normal priority during one move's handoff.
-pub(super) struct PriorityBoost {
-    priority: Rc<CopyPriority>,
+pub(super) struct HandoffCpuBoost {
+    priority: Rc<MoverThreadPriority>,
     active: Cell<bool>,
 }
 
-impl PriorityBoost {
-    pub(super) fn new(priority: Rc<CopyPriority>) -> Self {
+impl HandoffCpuBoost {
+    pub(super) fn new(priority: Rc<MoverThreadPriority>) -> Self {
         Self {
             priority,
             active: Cell::new(false),
@@ -89,7 +89,7 @@ impl PriorityBoost {
     }
 
     /// Raises the thread's CPU priority if the move's next step is urgent, and releases the boost if it is not.
-    pub(super) fn update_for_effect(&self, effect: &TargetEffect) {
+    pub(super) fn update_for_move_step(&self, effect: &InboundMoveEffect) {
         if let Some(urgent) = is_urgent(effect) {
             self.set(urgent);
         }
@@ -109,7 +109,7 @@ impl PriorityBoost {
     }
 }
 
-impl Drop for PriorityBoost {
+impl Drop for HandoffCpuBoost {
     fn drop(&mut self) {
         self.set(false);
         // Restore normal CPU priority. The thread's other moves lower it again at their next chunk.
@@ -124,23 +124,23 @@ mod tests {
 
     #[test]
     fn one_handoff_keeps_all_copies_at_normal_priority() {
-        let pace = Arc::new(SharedThrottleState::default());
-        let priority = Rc::new(CopyPriority::new(pace.clone()));
+        let pace = Arc::new(SharedCopyThrottleState::default());
+        let priority = Rc::new(MoverThreadPriority::new(pace.clone()));
         assert!(!priority.is_lowered());
         pace.low_priority.store(true, Ordering::Relaxed);
         assert!(priority.is_lowered());
-        let freeze = TargetEffect::FreezeSource {
+        let freeze = InboundMoveEffect::FreezeSource {
             handoff_id: HandoffId(1),
         };
         let (first, second) = (
-            PriorityBoost::new(priority.clone()),
-            PriorityBoost::new(priority.clone()),
+            HandoffCpuBoost::new(priority.clone()),
+            HandoffCpuBoost::new(priority.clone()),
         );
-        first.update_for_effect(&freeze);
-        first.update_for_effect(&freeze);
-        second.update_for_effect(&freeze);
-        second.update_for_effect(&TargetEffect::QueryBarrier);
-        first.update_for_effect(&TargetEffect::CloseSource);
+        first.update_for_move_step(&freeze);
+        first.update_for_move_step(&freeze);
+        second.update_for_move_step(&freeze);
+        second.update_for_move_step(&InboundMoveEffect::QueryBarrier);
+        first.update_for_move_step(&InboundMoveEffect::CloseSource);
         assert!(!priority.is_lowered(), "the second one goes on");
         drop(first);
         drop(second);

@@ -17,12 +17,12 @@ fn pieces_cover_the_ranges_in_order_without_overlap() {
         epoch: Epoch(1),
     };
     let ranges = [
-        CopyRange {
+        SegmentByteRange {
             segment: segment(0),
             from: 512,
-            to: 2 * RANGE_BYTES + 1_024,
+            to: 2 * COPY_REQUEST_MAX_BYTES + 1_024,
         },
-        CopyRange {
+        SegmentByteRange {
             segment: segment(9),
             from: 0,
             to: 512,
@@ -45,7 +45,7 @@ fn pieces_cover_the_ranges_in_order_without_overlap() {
     let mut at = 512;
     for piece in pieces.iter().take(3) {
         assert_eq!(piece.from, at);
-        assert!(piece.len <= RANGE_BYTES && piece.token == 4);
+        assert!(piece.len <= COPY_REQUEST_MAX_BYTES && piece.token == 4);
         at += piece.len;
         assert!(at.is_multiple_of(PAGE_BYTES) || at == ranges[0].to);
     }
@@ -132,7 +132,7 @@ impl SourceNode {
     }
 }
 
-fn ranges_of(manifest: &Manifest, staged: &[SegmentState]) -> Vec<CopyRange> {
+fn ranges_of(manifest: &Manifest, staged: &[SegmentState]) -> Vec<SegmentByteRange> {
     let len = |id| {
         staged
             .iter()
@@ -142,7 +142,7 @@ fn ranges_of(manifest: &Manifest, staged: &[SegmentState]) -> Vec<CopyRange> {
     manifest
         .segments
         .iter()
-        .map(|s| CopyRange {
+        .map(|s| SegmentByteRange {
             segment: s.id,
             from: len(s.id),
             to: s.durable_len,
@@ -152,7 +152,7 @@ fn ranges_of(manifest: &Manifest, staged: &[SegmentState]) -> Vec<CopyRange> {
 }
 
 struct Target {
-    interrupt: Interrupt,
+    interrupt: MoveCancelSignal,
     live: Cell<u64>,
     metrics: Metrics,
     streams: Vec<BulkStream>,
@@ -161,7 +161,7 @@ struct Target {
 impl Target {
     fn new() -> Self {
         Self {
-            interrupt: Interrupt::default(),
+            interrupt: MoveCancelSignal::default(),
             live: Cell::new(0),
             metrics: Metrics::new(),
             streams: Vec::new(),
@@ -172,17 +172,17 @@ impl Target {
         &mut self,
         addr: &str,
         staging: &mut Staging,
-        ranges: &[CopyRange],
-        throttle: Option<&Throttle>,
-    ) -> Result<u64, CopyError> {
-        let receive = RangeCopy {
+        ranges: &[SegmentByteRange],
+        throttle: Option<&InboundCopyThrottle>,
+    ) -> Result<u64, SegmentCopyError> {
+        let receive = SegmentDownload {
             addr,
             tls: None,
             key: KEY,
             move_id: MOVE,
             token: TOKEN,
             throttle,
-            priority: &CopyPriority::new(Arc::default()),
+            priority: &MoverThreadPriority::new(Arc::default()),
             renew: None,
             interrupt: &self.interrupt,
             live_bytes: &self.live,
@@ -309,13 +309,13 @@ fn a_copy_that_is_stopped_or_cut_off_goes_on_where_it_was() {
         source.sessions.close(KEY, MOVE);
         let rest = ranges_of(&manifest, &staging.progress());
         let cut = target.copy(&source.addr, &mut staging, &rest, None).await;
-        assert!(matches!(cut, Err(CopyError::Bulk(_))), "{cut:?}");
+        assert!(matches!(cut, Err(SegmentCopyError::Bulk(_))), "{cut:?}");
         source.sessions.open(KEY, MOVE, TOKEN).expect("room");
         source.manifest();
-        target.interrupt.stop();
+        target.interrupt.cancel();
         let stopped = target.copy(&source.addr, &mut staging, &rest, None).await;
         assert!(
-            matches!(stopped, Err(CopyError::Interrupted)),
+            matches!(stopped, Err(SegmentCopyError::Interrupted)),
             "{stopped:?}"
         );
         staging.sync().await.expect("synced");
@@ -352,10 +352,11 @@ fn a_limit_slows_a_copy_down_and_a_drain_ignores_it() {
         let manifest = source.manifest();
         let ranges = ranges_of(&manifest, &[]);
         let mut target = Target::new();
-        let throttle = Throttle::new(crate::mover::throttle::Bucket::new(Arc::default()));
+        let throttle =
+            InboundCopyThrottle::new(crate::mover::throttle::CopyTokenBucket::new(Arc::default()));
         // Half of the bytes per second: even with the allowed burst, the copy takes over a second.
         let rate = manifest.total_bytes() / 2;
-        throttle.set(Some(rate));
+        throttle.set_rate_limit(Some(rate));
         let mut staging = Staging::open_or_create(&root, KEY, MOVE, &small())
             .await
             .expect("staging");
@@ -438,7 +439,10 @@ fn a_byte_that_is_flipped_on_the_wire_is_found_and_its_segment_goes_on() {
         let ranges = ranges_of(&manifest, &[]);
         let found = target.copy(&wire, &mut staging, &ranges, None).await;
         assert!(
-            matches!(found, Err(CopyError::Stage(_) | CopyError::Bulk(_))),
+            matches!(
+                found,
+                Err(SegmentCopyError::Stage(_) | SegmentCopyError::Bulk(_))
+            ),
             "the flipped byte is found: {found:?}"
         );
         staging.sync().await.expect("synced");

@@ -4,9 +4,9 @@
 //! slot is overwritten in place, so a save costs one small sync and no journal entry; a slot that
 //! is unreadable or belongs to another move counts as no report, which only delays a promotion.
 
-use super::limits::REPORT_FILE_MAX_BYTES;
+use super::limits::SOURCE_REPORT_FILE_MAX_BYTES;
 use narad_core::ids::{MoveId, PartitionKey};
-use narad_core::moves::target::SourceReport;
+use narad_core::moves::target::SourcePartitionReport;
 use narad_wire::runtime::wakers::blocking;
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Read, Write};
@@ -33,7 +33,7 @@ fn checksum(bytes: &[u8]) -> u64 {
     })
 }
 
-fn encode(generation: u64, report: &SourceReport) -> io::Result<Vec<u8>> {
+fn encode(generation: u64, report: &SourcePartitionReport) -> io::Result<Vec<u8>> {
     let json = serde_json::to_vec(&(generation, report)).map_err(io::Error::other)?;
     let mut bytes = format!("{:016x} {:016x} ", json.len(), checksum(&json)).into_bytes();
     bytes.extend_from_slice(&json);
@@ -42,7 +42,7 @@ fn encode(generation: u64, report: &SourceReport) -> io::Result<Vec<u8>> {
     Ok(bytes)
 }
 
-fn decode(bytes: &[u8]) -> Option<(u64, SourceReport)> {
+fn decode(bytes: &[u8]) -> Option<(u64, SourcePartitionReport)> {
     let number = |at: usize| {
         let text = std::str::from_utf8(bytes.get(at..at + 16)?).ok()?;
         u64::from_str_radix(text, 16).ok()
@@ -55,10 +55,10 @@ fn decode(bytes: &[u8]) -> Option<(u64, SourceReport)> {
     serde_json::from_slice(json).ok()
 }
 
-fn read(path: &Path) -> Option<(u64, SourceReport)> {
+fn read(path: &Path) -> Option<(u64, SourcePartitionReport)> {
     let mut bytes = Vec::new();
     let file = File::open(path).ok()?;
-    file.take(REPORT_FILE_MAX_BYTES)
+    file.take(SOURCE_REPORT_FILE_MAX_BYTES)
         .read_to_end(&mut bytes)
         .ok()?;
     decode(&bytes)
@@ -66,15 +66,15 @@ fn read(path: &Path) -> Option<(u64, SourceReport)> {
 
 /// The last saved report of a move's source. Its generation selects which of two files the next save overwrites.
 #[derive(Clone, Debug, Default)]
-pub(super) struct SavedReport {
+pub(super) struct SavedMoveSourceReport {
     generation: u64,
-    pub(super) report: Option<SourceReport>,
+    pub(super) report: Option<SourcePartitionReport>,
 }
 
-impl SavedReport {
+impl SavedMoveSourceReport {
     /// Drops the source's report but keeps the save counter, so that later saves supersede a file that was not
     /// deleted.
-    pub(super) fn cleared(&self) -> Self {
+    pub(super) fn without_report(&self) -> Self {
         Self {
             generation: self.generation,
             report: None,
@@ -83,7 +83,11 @@ impl SavedReport {
 }
 
 /// Loads the newest valid report that this move has saved about its source's log.
-pub(super) async fn load(root: &Path, key: PartitionKey, move_id: MoveId) -> SavedReport {
+pub(super) async fn load_move_report(
+    root: &Path,
+    key: PartitionKey,
+    move_id: MoveId,
+) -> SavedMoveSourceReport {
     let slots = [0, 1].map(|slot| path(root, key, move_id, slot));
     blocking(move || {
         let newest = slots
@@ -91,9 +95,11 @@ pub(super) async fn load(root: &Path, key: PartitionKey, move_id: MoveId) -> Sav
             .filter_map(|slot| read(slot))
             .filter(|(_, report)| report.move_id == move_id)
             .max_by_key(|(generation, _)| *generation);
-        newest.map_or_else(SavedReport::default, |(generation, report)| SavedReport {
-            generation,
-            report: Some(report),
+        newest.map_or_else(SavedMoveSourceReport::default, |(generation, report)| {
+            SavedMoveSourceReport {
+                generation,
+                report: Some(report),
+            }
         })
     })
     .await
@@ -103,12 +109,12 @@ pub(super) async fn load(root: &Path, key: PartitionKey, move_id: MoveId) -> Sav
 ///
 /// # Errors
 /// An I/O error, after which the previous report stands.
-pub(super) async fn save(
+pub(super) async fn save_move_report(
     root: &Path,
     key: PartitionKey,
-    saved: &SavedReport,
-    report: SourceReport,
-) -> io::Result<SavedReport> {
+    saved: &SavedMoveSourceReport,
+    report: SourcePartitionReport,
+) -> io::Result<SavedMoveSourceReport> {
     let generation = saved.generation + 1;
     let path = path(root, key, report.move_id, generation % 2);
     let bytes = encode(generation, &report)?;
@@ -116,7 +122,7 @@ pub(super) async fn save(
     let unsynced_dir = blocking(move || {
         let existed = path.exists();
         if !existed {
-            crate::data_dir::private::create_dirs(&dir)?;
+            crate::data_dir::private::create_dirs_durably(&dir)?;
         }
         let mut file = OpenOptions::new()
             .write(true)
@@ -135,7 +141,7 @@ pub(super) async fn save(
         })
         .await?;
     }
-    Ok(SavedReport {
+    Ok(SavedMoveSourceReport {
         generation,
         report: Some(report),
     })
@@ -145,7 +151,7 @@ pub(super) async fn save(
 ///
 /// # Errors
 /// An I/O error, after which a restart may find the report again.
-pub(super) async fn delete_durably(
+pub(super) async fn delete_move_report_durably(
     root: &Path,
     key: PartitionKey,
     move_id: MoveId,
@@ -171,19 +177,19 @@ pub(super) async fn delete_durably(
 
 /// Deletes the report of a finished move, without a sync. If a power cut restores the files, the
 /// janitor removes them.
-pub(super) async fn discard(root: &Path, key: PartitionKey, move_id: MoveId) {
+pub(super) async fn delete_move_report_unsynced(root: &Path, key: PartitionKey, move_id: MoveId) {
     let slots = [0, 1].map(|slot| path(root, key, move_id, slot));
     blocking(move || drop(slots.map(fs::remove_file))).await;
 }
 
 /// Whether any move has a report file.
-pub(super) async fn any_exists(root: &Path) -> bool {
+pub(super) async fn any_move_has_report(root: &Path) -> bool {
     let dir = dir(root);
     blocking(move || fs::read_dir(dir).is_ok_and(|mut files| files.next().is_some())).await
 }
 
 /// Deletes the report files of all moves except `running`.
-pub(super) async fn delete_all_except(root: &Path, running: Vec<(PartitionKey, MoveId)>) {
+pub(super) async fn delete_ended_moves_reports(root: &Path, running: Vec<(PartitionKey, MoveId)>) {
     let keep: Vec<PathBuf> = running
         .into_iter()
         .flat_map(|(key, id)| [0, 1].map(|slot| path(root, key, id, slot)))
@@ -208,8 +214,8 @@ mod tests {
     use narad_core::ids::{Offset, Origin, WalId, WalSeq};
     use narad_core::manifest::Manifest;
 
-    fn report(hwm: u64, marks: u64) -> SourceReport {
-        SourceReport {
+    fn report(hwm: u64, marks: u64) -> SourcePartitionReport {
+        SourcePartitionReport {
             move_id: MoveId(7),
             manifest: Manifest {
                 hwm: Offset(hwm),
@@ -245,29 +251,29 @@ mod tests {
         let base = root.path().to_owned();
         let executor = glommio::LocalExecutorBuilder::default().make();
         executor.expect("io_uring").run(async move {
-            let mut saved = SavedReport::default();
+            let mut saved = SavedMoveSourceReport::default();
             for hwm in [100, 120] {
-                saved = save(&base, key, &saved, report(hwm, 0))
+                saved = save_move_report(&base, key, &saved, report(hwm, 0))
                     .await
                     .expect("saves");
             }
             let stale = path(&base, key, MoveId(7), 0);
             let bytes = fs::read(&stale).expect("the slot of the second");
-            delete_durably(&base, key, MoveId(7))
+            delete_move_report_durably(&base, key, MoveId(7))
                 .await
                 .expect("forgets");
-            delete_durably(&base, key, MoveId(7))
+            delete_move_report_durably(&base, key, MoveId(7))
                 .await
                 .expect("once more");
-            assert_eq!(load(&base, key, MoveId(7)).await.report, None);
+            assert_eq!(load_move_report(&base, key, MoveId(7)).await.report, None);
             // Even if a deleted slot reappears, a later report supersedes it.
             fs::write(&stale, bytes).expect("writes");
-            let cleared = saved.cleared();
-            save(&base, key, &cleared, report(90, 0))
+            let cleared = saved.without_report();
+            save_move_report(&base, key, &cleared, report(90, 0))
                 .await
                 .expect("saves");
             assert_eq!(
-                load(&base, key, MoveId(7)).await.report,
+                load_move_report(&base, key, MoveId(7)).await.report,
                 Some(report(90, 0))
             );
         });

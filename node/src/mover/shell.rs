@@ -6,22 +6,23 @@
 mod damage;
 mod staged;
 
-use super::Mover;
-use super::history::{CopyTotals, FreezeTimings, us_since};
-use super::interrupt::Interrupt;
+use super::PartitionMover;
+use super::history::{CopiedBytesAndTime, MoveFreezeTimings, micros_since};
+use super::interrupt::MoveCancelSignal;
 use super::permit::HandoffPermit;
-use super::priority::PriorityBoost;
-use super::report_file::SavedReport;
+use super::priority::HandoffCpuBoost;
+use super::report_file::SavedMoveSourceReport;
 use super::source::MoveSourceClient;
-use crate::messages::{LocalCopies, MoveRequest, ProposeError};
+use crate::messages::{LocalPartitionCopyState, MoveStepRequest, ProposeError};
 use futures::future::join;
 use narad_core::ids::{CopyId, Epoch, HandoffId, MoveId, NodeId, PartitionKey};
 use narad_core::manifest::SegmentState;
 use narad_core::meta::{Command, Reply};
 use narad_core::moves::Steer;
-use narad_core::moves::tail::Tail;
+use narad_core::moves::tail::BufferedLogTail;
 use narad_core::moves::target::{
-    ConfirmedAssignment, OwnerLiveness, ProposeOutcome, SourceReport, TargetEffect, TargetInput,
+    ConfirmedAssignment, InboundMoveEffect, InboundMoveInput, OwnerLiveness, ProposeOutcome,
+    SourcePartitionReport,
 };
 use narad_storage::{InstalledCopy, Staging};
 use narad_wire::bulk::BulkStream;
@@ -31,8 +32,8 @@ use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 /// The I/O state of one move: its staging, streams, permit and measurements.
-pub(super) struct MoveDriver {
-    mover: Rc<Mover>,
+pub(super) struct InboundMoveDriver {
+    mover: Rc<PartitionMover>,
     key: PartitionKey,
     move_id: MoveId,
     epoch: Epoch,
@@ -45,31 +46,31 @@ pub(super) struct MoveDriver {
     source_bytes: Cell<u64>,
     write_bytes_per_s: Cell<u64>,
     /// The log's last bytes, which came with the freeze response, until they are written to the staging directory.
-    tail: Cell<Option<Tail>>,
-    pub(super) damage: RefCell<damage::Damage>,
-    saved: RefCell<SavedReport>,
+    tail: Cell<Option<BufferedLogTail>>,
+    pub(super) damage: RefCell<damage::SegmentDamageTracker>,
+    saved: RefCell<SavedMoveSourceReport>,
     /// The source's latest report of its log, which may not be saved on disk yet.
-    latest_report: RefCell<Option<SourceReport>>,
+    latest_report: RefCell<Option<SourcePartitionReport>>,
     /// When the move last saved the source's report to disk.
     saved_at: Cell<Option<Instant>>,
     permit: HandoffPermit,
-    boost: PriorityBoost,
+    boost: HandoffCpuBoost,
     /// The installed copy's description, sent to the shard once the ownership change is proposed.
     installed: RefCell<Option<(CopyId, InstalledCopy)>>,
-    pub(super) interrupt: Interrupt,
+    pub(super) interrupt: MoveCancelSignal,
     /// Bytes received by the copy in progress.
     pub(super) live_bytes: Cell<u64>,
     /// The bytes and duration of this move's finished copy passes.
-    copied: Cell<CopyTotals>,
+    copied: Cell<CopiedBytesAndTime>,
     /// When the copy in progress began.
     copying: Cell<Option<Instant>>,
-    pub(super) freeze: Cell<FreezeTimings>,
+    pub(super) freeze: Cell<MoveFreezeTimings>,
     /// Whether the proposed ownership change is a forced promotion, because the source is dead.
     pub(super) promoted: Cell<bool>,
 }
 
-fn failed(why: impl std::fmt::Display) -> TargetInput {
-    TargetInput::Failed {
+fn failed(why: impl std::fmt::Display) -> InboundMoveInput {
+    InboundMoveInput::Failed {
         why: why.to_string(),
     }
 }
@@ -82,9 +83,9 @@ fn total_bytes(segments: &[SegmentState]) -> u64 {
         .fold(0, u64::saturating_add)
 }
 
-impl MoveDriver {
+impl InboundMoveDriver {
     pub(super) fn new(
-        mover: Rc<Mover>,
+        mover: Rc<PartitionMover>,
         key: PartitionKey,
         move_id: MoveId,
         epoch: Epoch,
@@ -99,7 +100,7 @@ impl MoveDriver {
         };
         Self {
             permit: HandoffPermit::new(mover.inbound.handoff_permits.clone()),
-            boost: PriorityBoost::new(mover.priority.clone()),
+            boost: HandoffCpuBoost::new(mover.priority.clone()),
             mover,
             key,
             move_id,
@@ -116,108 +117,116 @@ impl MoveDriver {
             latest_report: RefCell::new(None),
             saved_at: Cell::new(None),
             installed: RefCell::new(None),
-            interrupt: Interrupt::default(),
+            interrupt: MoveCancelSignal::default(),
             live_bytes: Cell::new(0),
             copied: Cell::default(),
             copying: Cell::default(),
-            freeze: Cell::new(FreezeTimings::default()),
+            freeze: Cell::new(MoveFreezeTimings::default()),
             promoted: Cell::new(false),
         }
     }
 
     /// The bytes that this move has copied so far and the time taken, including the pass in progress.
-    pub(super) fn copy_totals(&self) -> CopyTotals {
-        let running_us = self.copying.get().map_or(0, us_since);
+    pub(super) fn copied_so_far(&self) -> CopiedBytesAndTime {
+        let running_us = self.copying.get().map_or(0, micros_since);
         self.copied.get().plus(self.live_bytes.get(), running_us)
     }
 
     /// Performs the I/O that the move's state machine has requested, and returns the result as its next input.
-    pub(super) async fn perform(&self, effect: TargetEffect) -> TargetInput {
+    pub(super) async fn perform_effect(&self, effect: InboundMoveEffect) -> InboundMoveInput {
         self.permit.release_unless_needed_for(&effect);
-        self.boost.update_for_effect(&effect);
+        self.boost.update_for_move_step(&effect);
         match effect {
-            TargetEffect::CheckLocal => self.check_local().await,
-            TargetEffect::OpenStaging => self.open_staging().await,
-            TargetEffect::SetAside { decayed } => self.start_over(true, &decayed).await,
-            TargetEffect::ResetStaging { decayed } => self.start_over(false, &decayed).await,
-            TargetEffect::TrimStaging { keep } => self.trim_staging(&keep).await,
-            TargetEffect::OpenSource => self.open_source().await,
-            TargetEffect::CheckPrefixes { staged } => self.check_prefixes(&staged).await,
-            TargetEffect::RefreshSource => self.refresh(None).await,
-            TargetEffect::SteerSource(steer) => self.refresh(Some(steer)).await,
-            TargetEffect::CopyRanges {
+            InboundMoveEffect::CheckLocal => self.check_local().await,
+            InboundMoveEffect::OpenStaging => self.open_staging().await,
+            InboundMoveEffect::SetAside { decayed } => self.reset_staged_copy(true, &decayed).await,
+            InboundMoveEffect::ResetStaging { decayed } => {
+                self.reset_staged_copy(false, &decayed).await
+            }
+            InboundMoveEffect::TrimStaging { keep } => self.retain_staged_segments(&keep).await,
+            InboundMoveEffect::OpenSource => self.open_source().await,
+            InboundMoveEffect::CheckPrefixes { staged } => self.check_prefixes(&staged).await,
+            InboundMoveEffect::RefreshSource => self.refresh(None).await,
+            InboundMoveEffect::SteerSource(steer) => self.refresh(Some(steer)).await,
+            InboundMoveEffect::CopyRanges {
                 ranges,
                 throttled,
                 renew,
                 report,
-            } => self.copy(&ranges, throttled, renew, report).await,
-            TargetEffect::PrepareInstall { next, report } => {
+            } => {
+                self.copy_segment_ranges(&ranges, throttled, renew, report)
+                    .await
+            }
+            InboundMoveEffect::PrepareInstall { next, report } => {
                 self.prepare_install(next, report).await
             }
-            TargetEffect::Propose(command) => self.propose(command).await,
-            TargetEffect::FreezeSource { handoff_id } => self.freeze_source(handoff_id).await,
-            TargetEffect::FinishStaging {
+            InboundMoveEffect::Propose(command) => self.propose(command).await,
+            InboundMoveEffect::FreezeSource { handoff_id } => self.freeze_source(handoff_id).await,
+            InboundMoveEffect::FinishStaging {
                 capture,
                 mark,
                 next,
-            } => self.finish(&capture, mark, next).await,
-            TargetEffect::Install { next } => self.install(next).await,
-            TargetEffect::QueryBarrier => self.barrier().await,
-            TargetEffect::RollBack { copy } => self.roll_back(copy).await,
-            TargetEffect::Serve { copy } => self.serve(copy).await,
-            TargetEffect::CloseSource => {
-                self.source.close().await;
-                TargetInput::SourceClosed
+            } => self.finalize_staged_copy(&capture, mark, next).await,
+            InboundMoveEffect::Install { next } => self.install_staged_copy(next).await,
+            InboundMoveEffect::QueryBarrier => self.barrier().await,
+            InboundMoveEffect::RollBack { copy } => self.roll_back_install(copy).await,
+            InboundMoveEffect::Serve { copy } => self.serve(copy).await,
+            InboundMoveEffect::CloseSource => {
+                self.source.close_copy_session().await;
+                InboundMoveInput::SourceClosed
             }
-            TargetEffect::Wait { ms } => {
+            InboundMoveEffect::Wait { ms } => {
                 let sleep = glommio::timer::sleep(Duration::from_millis(ms));
-                match self.interrupt.run_until_stopped(sleep).await {
-                    Ok(()) => TargetInput::Timer,
-                    Err(_) => TargetInput::Interrupted,
+                match self.interrupt.run_until_cancelled(sleep).await {
+                    Ok(()) => InboundMoveInput::Timer,
+                    Err(_) => InboundMoveInput::Interrupted,
                 }
             }
-            TargetEffect::Interrupt | TargetEffect::Log(_) | TargetEffect::Done { .. } => {
+            InboundMoveEffect::Interrupt
+            | InboundMoveEffect::Log(_)
+            | InboundMoveEffect::Done { .. } => {
                 unreachable!("the task handles effects that want no answer")
             }
         }
     }
 
-    async fn check_local(&self) -> TargetInput {
+    async fn check_local(&self) -> InboundMoveInput {
         let key = self.key;
         let asked = self
             .mover
             .ctx
-            .shard(key)
-            .ask(|answer| MoveRequest::CheckLocal { key, answer })
+            .shard_for_partition(key)
+            .send_and_await_reply(|answer| MoveStepRequest::CheckLocal { key, answer })
             .await;
         match asked {
-            Ok(LocalCopies::Clear) => TargetInput::LocalClear,
-            Ok(LocalCopies::Occupied { copy } | LocalCopies::Unknown { copy }) => {
-                TargetInput::LocalOccupied { copy }
-            }
+            Ok(LocalPartitionCopyState::Clear) => InboundMoveInput::LocalClear,
+            Ok(
+                LocalPartitionCopyState::Occupied { copy }
+                | LocalPartitionCopyState::Unknown { copy },
+            ) => InboundMoveInput::LocalOccupied { copy },
             Err(error) => failed(error),
         }
     }
 
-    async fn open_source(&self) -> TargetInput {
+    async fn open_source(&self) -> InboundMoveInput {
         let opening = async {
-            let mut copy = self.source.open(self.epoch).await?;
-            if self.recheck_suspects().await? {
+            let mut copy = self.source.open_copy_session(self.epoch).await?;
+            if self.recheck_suspect_segments().await? {
                 (copy, _) = self.source.refresh_manifest(None).await?;
             }
             self.follow_leases(copy.bulk_token).await;
-            Ok::<_, super::source::CallError>(copy)
+            Ok::<_, super::source::MoveSourceCallError>(copy)
         };
-        match self.interrupt.run_until_stopped(opening).await {
+        match self.interrupt.run_until_cancelled(opening).await {
             Ok(Ok(copy)) => {
                 self.note_source(&copy);
-                TargetInput::SourceOpened {
+                InboundMoveInput::SourceOpened {
                     manifest: copy.manifest,
                     write_bytes_per_s: copy.write_bytes_per_s,
                 }
             }
             Ok(Err(error)) => error.into(),
-            Err(_) => TargetInput::Interrupted,
+            Err(_) => InboundMoveInput::Interrupted,
         }
     }
 
@@ -225,81 +234,86 @@ impl MoveDriver {
         self.token.set(copy.bulk_token);
         self.source_bytes.set(total_bytes(&copy.manifest.segments));
         self.write_bytes_per_s.set(copy.write_bytes_per_s);
-        self.damage.borrow_mut().set_manifest(&copy.manifest);
+        self.damage.borrow_mut().set_source_manifest(&copy.manifest);
     }
 
     /// Has the shard copy the source's lease changes ahead of time, so that few remain at the ownership change.
     async fn follow_leases(&self, bulk_token: u64) {
         let (key, epoch) = (self.key, self.epoch);
-        let request = |answer| MoveRequest::FollowLeases {
+        let request = |answer| MoveStepRequest::FollowLeases {
             copy: CopyId { key, epoch },
             bulk_token,
             answer,
         };
         // The request fails only when the node is stopping.
-        let _ = self.mover.ctx.shard(key).ask(request).await;
+        let _ = self
+            .mover
+            .ctx
+            .shard_for_partition(key)
+            .send_and_await_reply(request)
+            .await;
     }
 
-    async fn refresh(&self, steer: Option<Steer>) -> TargetInput {
+    async fn refresh(&self, steer: Option<Steer>) -> InboundMoveInput {
         let refreshing = async {
             // Measure the uncopied tail of the log last, because it grows while the leases are copied.
             self.follow_leases(self.token.get()).await;
             self.source.refresh_manifest(steer).await
         };
-        match self.interrupt.run_until_stopped(refreshing).await {
+        match self.interrupt.run_until_cancelled(refreshing).await {
             Ok(Ok((copy, steering))) => {
                 self.note_source(&copy);
                 let (manifest, write_bytes_per_s) = (copy.manifest, copy.write_bytes_per_s);
                 if steering {
-                    TargetInput::Steered {
+                    InboundMoveInput::Steered {
                         manifest,
                         write_bytes_per_s,
                     }
                 } else {
-                    TargetInput::Refreshed {
+                    InboundMoveInput::Refreshed {
                         manifest,
                         write_bytes_per_s,
                     }
                 }
             }
             Ok(Err(error)) => error.into(),
-            Err(_) => TargetInput::Interrupted,
+            Err(_) => InboundMoveInput::Interrupted,
         }
     }
 
-    async fn check_prefixes(&self, staged: &[SegmentState]) -> TargetInput {
+    async fn check_prefixes(&self, staged: &[SegmentState]) -> InboundMoveInput {
         let mut matching = Vec::new();
         for segment in staged {
             match self
                 .interrupt
-                .run_until_stopped(self.source.prefix_matches(segment))
+                .run_until_cancelled(self.source.segment_prefix_matches(segment))
                 .await
             {
                 Ok(Ok(true)) => matching.push(segment.id),
                 Ok(Ok(false)) => {}
                 Ok(Err(error)) => return error.into(),
-                Err(_) => return TargetInput::Interrupted,
+                Err(_) => return InboundMoveInput::Interrupted,
             }
         }
-        TargetInput::PrefixesChecked { matching }
+        InboundMoveInput::PrefixesChecked { matching }
     }
 
-    async fn propose(&self, command: Command) -> TargetInput {
+    async fn propose(&self, command: Command) -> InboundMoveInput {
         let flip = matches!(command, Command::CompleteMove { .. });
         if matches!(command, Command::BeginHandoff { .. }) {
             // Discard the timings of an earlier handoff's freeze.
-            self.freeze.set(FreezeTimings::default());
+            self.freeze.set(MoveFreezeTimings::default());
         } else if matches!(command, Command::ForcePromote { .. }) {
             self.promoted.set(true);
             // A forced promotion has no write freeze, so discard the timings of an earlier handoff attempt.
-            self.freeze.set(FreezeTimings::default());
+            self.freeze.set(MoveFreezeTimings::default());
         } else if flip {
             self.promoted.set(false);
         }
         let began = Instant::now();
-        let lost = crate::failpoint::loses_reply(&command);
+        let lost = crate::failpoint::should_drop_reply(&command);
         // The order matters: the ownership change goes to the control core before the shard is given work.
-        let asked = join(self.mover.ctx.propose(command), async {
+        let asked = join(self.mover.ctx.propose_metadata_command(command), async {
             if flip {
                 self.announce_installed();
             }
@@ -317,25 +331,25 @@ impl MoveDriver {
         if flip {
             let mut freeze = self.freeze.get();
             freeze.flip = Some((began, Instant::now()));
-            freeze.split.flip_us = us_since(began);
+            freeze.split.flip_us = micros_since(began);
             self.freeze.set(freeze);
         }
-        TargetInput::Proposed(outcome)
+        InboundMoveInput::Proposed(outcome)
     }
 
     /// Describes the installed copy to the shard. This only saves the shard some disk reads, so the
     /// message is dropped if the shard's queue is full.
     fn announce_installed(&self) {
         if let Some((copy, installed)) = self.installed.take() {
-            let shard = self.mover.ctx.shard(self.key);
-            let _ = shard.try_send(MoveRequest::Installed { copy, installed }.into());
+            let shard = self.mover.ctx.shard_for_partition(self.key);
+            let _ = shard.try_send(MoveStepRequest::Installed { copy, installed }.into());
         }
     }
 
-    async fn freeze_source(&self, handoff_id: HandoffId) -> TargetInput {
-        self.freeze.set(FreezeTimings {
+    async fn freeze_source(&self, handoff_id: HandoffId) -> InboundMoveInput {
+        self.freeze.set(MoveFreezeTimings {
             requested_at: Some(Instant::now()),
-            ..FreezeTimings::default()
+            ..MoveFreezeTimings::default()
         });
         let staged = self
             .staging
@@ -344,7 +358,7 @@ impl MoveDriver {
             .and_then(|staging| staging.progress().pop());
         match self
             .interrupt
-            .run_until_stopped(self.source.freeze(handoff_id, staged))
+            .run_until_cancelled(self.source.freeze_partition(handoff_id, staged))
             .await
         {
             Ok(Ok(capture)) => {
@@ -352,23 +366,25 @@ impl MoveDriver {
                 let mut freeze = self.freeze.get();
                 freeze.split.settle_us = capture.settle_us;
                 self.freeze.set(freeze);
-                self.damage.borrow_mut().set_manifest(&capture.manifest);
-                TargetInput::Frozen {
+                self.damage
+                    .borrow_mut()
+                    .set_source_manifest(&capture.manifest);
+                InboundMoveInput::Frozen {
                     capture: capture.manifest,
                 }
             }
             Ok(Err(error)) => error.into(),
-            Err(_) => TargetInput::Interrupted,
+            Err(_) => InboundMoveInput::Interrupted,
         }
     }
 
-    async fn barrier(&self) -> TargetInput {
+    async fn barrier(&self) -> InboundMoveInput {
         let ctx = &self.mover.ctx;
-        if let Err(error) = ctx.barrier().await {
+        if let Err(error) = ctx.raft_read_barrier().await {
             tracing::debug!(key = %self.key, %error, "no barrier");
-            return TargetInput::Barrier(None);
+            return InboundMoveInput::Barrier(None);
         }
-        let state = ctx.state();
+        let state = ctx.applied_metadata();
         let assignment = state.assignment(self.key).cloned();
         let owner = assignment
             .as_ref()
@@ -377,22 +393,22 @@ impl MoveDriver {
                 status: member.status,
                 deaths: member.deaths,
             });
-        TargetInput::Barrier(Some(ConfirmedAssignment { assignment, owner }))
+        InboundMoveInput::Barrier(Some(ConfirmedAssignment { assignment, owner }))
     }
 
-    async fn serve(&self, copy: CopyId) -> TargetInput {
+    async fn serve(&self, copy: CopyId) -> InboundMoveInput {
         let asked = self
             .mover
             .ctx
-            .shard(copy.key)
-            .ask(|answer| MoveRequest::Serve { copy, answer })
+            .shard_for_partition(copy.key)
+            .send_and_await_reply(|answer| MoveStepRequest::Serve { copy, answer })
             .await;
         match asked {
             Ok(Ok(since)) => {
                 let mut freeze = self.freeze.get();
                 freeze.record_serving_start(since);
                 self.freeze.set(freeze);
-                TargetInput::Serving
+                InboundMoveInput::Serving
             }
             Ok(Err(fault)) => failed(fault),
             Err(error) => failed(error),

@@ -4,14 +4,15 @@
 //! other failure (no connection, timeout, malformed answer) is "unreachable", never a refusal.
 
 use super::limits::{
-    CHECK_CALL_MS, FREEZE_CALL_MS, RECHECK_CALL_MS, SESSION_CALL_MS, SMALL_CALL_MS,
+    BEST_EFFORT_CALL_TIMEOUT_MS, COPY_SESSION_CALL_TIMEOUT_MS, FREEZE_CALL_TIMEOUT_MS,
+    SEGMENT_COMPARE_TIMEOUT_MS, SEGMENT_RECHECK_TIMEOUT_MS,
 };
 use crate::context::NodeContext;
-use crate::messages::{FreezeSnapshot, SegmentDamageReport};
+use crate::messages::{FrozenLogSnapshot, SegmentDamageReport};
 use narad_core::ids::{Epoch, HandoffId, MoveId, NodeId, PartitionKey, RaftIndex};
 use narad_core::manifest::{SegmentId, SegmentState};
-use narad_core::moves::tail::{TAIL_MAX_BYTES, Tail};
-use narad_core::moves::target::TargetInput;
+use narad_core::moves::tail::{BufferedLogTail, HANDOFF_TAIL_MAX_BYTES};
+use narad_core::moves::target::InboundMoveInput;
 use narad_core::moves::{SourceRefusal, Steer};
 use narad_schema::peer_capnp::peer;
 use narad_wire::convert::{
@@ -26,7 +27,7 @@ use std::time::Duration;
 
 /// Why a call to the source failed.
 #[derive(Debug)]
-pub(super) enum CallError {
+pub(super) enum MoveSourceCallError {
     /// The move's source could not be reached, timed out or sent a malformed response.
     Unreachable(String),
     /// The source's state machine refused the call.
@@ -36,19 +37,19 @@ pub(super) enum CallError {
 /// The metadata has no address for the owner.
 #[derive(Debug, thiserror::Error)]
 #[error("the owner {0} is not a member")]
-pub(super) struct NotMember(NodeId);
+pub(super) struct SourceNotInCluster(NodeId);
 
-impl From<NotMember> for CallError {
-    fn from(error: NotMember) -> Self {
+impl From<SourceNotInCluster> for MoveSourceCallError {
+    fn from(error: SourceNotInCluster) -> Self {
         Self::Unreachable(error.to_string())
     }
 }
 
-impl From<CallError> for TargetInput {
-    fn from(error: CallError) -> Self {
+impl From<MoveSourceCallError> for InboundMoveInput {
+    fn from(error: MoveSourceCallError) -> Self {
         match error {
-            CallError::Unreachable(why) => Self::SourceUnreachable { why },
-            CallError::Refused(refusal) => Self::SourceRefused(refusal),
+            MoveSourceCallError::Unreachable(why) => Self::SourceUnreachable { why },
+            MoveSourceCallError::Refused(refusal) => Self::SourceRefused(refusal),
         }
     }
 }
@@ -64,51 +65,58 @@ pub(super) struct MoveSourceClient {
 }
 
 impl MoveSourceClient {
-    pub(super) fn bulk_addr(&self) -> Result<String, NotMember> {
-        let state = self.ctx.state();
+    pub(super) fn bulk_addr(&self) -> Result<String, SourceNotInCluster> {
+        let state = self.ctx.applied_metadata();
         let member = state.members.get(&self.owner);
         member
             .map(|member| member.bulk_addr.clone())
-            .ok_or_else(|| NotMember(self.owner.clone()))
+            .ok_or_else(|| SourceNotInCluster(self.owner.clone()))
     }
 
-    fn addr(&self) -> Result<String, CallError> {
-        let state = self.ctx.state();
+    fn addr(&self) -> Result<String, MoveSourceCallError> {
+        let state = self.ctx.applied_metadata();
         let member = state.members.get(&self.owner);
         member
             .map(|member| member.addr.clone())
-            .ok_or_else(|| NotMember(self.owner.clone()).into())
+            .ok_or_else(|| SourceNotInCluster(self.owner.clone()).into())
     }
 
-    async fn peer(&self) -> Result<(peer::Client, String), CallError> {
+    async fn peer(&self) -> Result<(peer::Client, String), MoveSourceCallError> {
         let addr = self.addr()?;
         match self.pool.peer(&self.owner, &addr).await {
             Ok(peer) => Ok((peer, addr)),
-            Err(error) => Err(CallError::Unreachable(error.to_string())),
+            Err(error) => Err(MoveSourceCallError::Unreachable(error.to_string())),
         }
     }
 
-    fn classify<T>(&self, addr: &str, result: Result<T, WireError>) -> Result<T, CallError> {
+    fn classify<T>(
+        &self,
+        addr: &str,
+        result: Result<T, WireError>,
+    ) -> Result<T, MoveSourceCallError> {
         result.map_err(|error| {
             if error.connection_lost() {
                 self.pool.failed(addr);
             }
             match error.fault().and_then(refusal) {
-                Some(refusal) => CallError::Refused(refusal),
-                None => CallError::Unreachable(error.to_string()),
+                Some(refusal) => MoveSourceCallError::Refused(refusal),
+                None => MoveSourceCallError::Unreachable(error.to_string()),
             }
         })
     }
 
     /// Opens a session at the move's source for copying the partition.
-    pub(super) async fn open(&self, epoch: Epoch) -> Result<CopyManifest, CallError> {
+    pub(super) async fn open_copy_session(
+        &self,
+        epoch: Epoch,
+    ) -> Result<CopyManifest, MoveSourceCallError> {
         let (peer, addr) = self.peer().await?;
         let mut request = peer.open_copy_request();
         write_partition_key(request.get().init_partition(), self.key);
         request.get().set_epoch(epoch.0);
         request.get().set_move_id(self.move_id.0);
         request.get().set_target(&self.ctx.id.0);
-        let deadline = Duration::from_millis(SESSION_CALL_MS);
+        let deadline = Duration::from_millis(COPY_SESSION_CALL_TIMEOUT_MS);
         let result = call(deadline, request.send(), |answer| {
             check(answer.has_error(), answer.get_error())?;
             read_copy_manifest(answer.get_manifest()?)
@@ -121,7 +129,7 @@ impl MoveSourceClient {
     pub(super) async fn recheck_segment(
         &self,
         segment: SegmentId,
-    ) -> Result<SegmentDamageReport, CallError> {
+    ) -> Result<SegmentDamageReport, MoveSourceCallError> {
         let (peer, addr) = self.peer().await?;
         let mut request = peer.recheck_request();
         write_partition_key(request.get().init_partition(), self.key);
@@ -130,7 +138,7 @@ impl MoveSourceClient {
         named.set_base(segment.base.0);
         named.set_epoch(segment.epoch.0);
         let result = call(
-            Duration::from_millis(RECHECK_CALL_MS),
+            Duration::from_millis(SEGMENT_RECHECK_TIMEOUT_MS),
             request.send(),
             |answer| {
                 check(answer.has_error(), answer.get_error())?;
@@ -158,14 +166,14 @@ impl MoveSourceClient {
     pub(super) async fn refresh_manifest(
         &self,
         steer: Option<Steer>,
-    ) -> Result<(CopyManifest, bool), CallError> {
+    ) -> Result<(CopyManifest, bool), MoveSourceCallError> {
         let (peer, addr) = self.peer().await?;
         let mut request = peer.refresh_copy_request();
         request.get().set_steer(steer.is_some());
         request.get().set_steer_keyed(steer == Some(Steer::All));
         write_partition_key(request.get().init_partition(), self.key);
         request.get().set_move_id(self.move_id.0);
-        let deadline = Duration::from_millis(SESSION_CALL_MS);
+        let deadline = Duration::from_millis(COPY_SESSION_CALL_TIMEOUT_MS);
         let result = call(deadline, request.send(), |answer| {
             check(answer.has_error(), answer.get_error())?;
             read_copy_manifest(answer.get_manifest()?).map(|copy| (copy, answer.get_steering()))
@@ -175,13 +183,16 @@ impl MoveSourceClient {
     }
 
     /// Whether the part of a segment that is already copied equals the source's bytes.
-    pub(super) async fn prefix_matches(&self, segment: &SegmentState) -> Result<bool, CallError> {
+    pub(super) async fn segment_prefix_matches(
+        &self,
+        segment: &SegmentState,
+    ) -> Result<bool, MoveSourceCallError> {
         let (peer, addr) = self.peer().await?;
         let mut request = peer.check_prefix_request();
         write_partition_key(request.get().init_partition(), self.key);
         request.get().set_move_id(self.move_id.0);
         write_segment(request.get().init_segment(), segment);
-        let deadline = Duration::from_millis(CHECK_CALL_MS);
+        let deadline = Duration::from_millis(SEGMENT_COMPARE_TIMEOUT_MS);
         let result = call(deadline, request.send(), |answer| {
             check(answer.has_error(), answer.get_error())?;
             Ok(answer.get_match())
@@ -191,11 +202,11 @@ impl MoveSourceClient {
     }
 
     /// Stops appends at the source and fetches its final manifest, with the bytes after `staged` if they are few.
-    pub(super) async fn freeze(
+    pub(super) async fn freeze_partition(
         &self,
         handoff_id: HandoffId,
         staged: Option<SegmentState>,
-    ) -> Result<FreezeSnapshot, CallError> {
+    ) -> Result<FrozenLogSnapshot, MoveSourceCallError> {
         let (peer, addr) = self.peer().await?;
         let mut request = peer.freeze_request();
         write_partition_key(request.get().init_partition(), self.key);
@@ -206,20 +217,20 @@ impl MoveSourceClient {
             write_segment(last, staged);
         }
         let ttl_ms = self.ctx.config.moves.freeze_ttl_ms;
-        let deadline = Duration::from_millis(FREEZE_CALL_MS.min(ttl_ms / 5 * 4));
+        let deadline = Duration::from_millis(FREEZE_CALL_TIMEOUT_MS.min(ttl_ms / 5 * 4));
         let result = call(deadline, request.send(), |answer| {
             check(answer.has_error(), answer.get_error())?;
             let (manifest, bytes) = (read_manifest(answer.get_capture()?)?, answer.get_tail()?);
             let last = manifest
                 .segments
                 .last()
-                .filter(|_| (1..=TAIL_MAX_BYTES).contains(&bytes.len()));
-            let tail = last.map(|last| Tail {
+                .filter(|_| (1..=HANDOFF_TAIL_MAX_BYTES).contains(&bytes.len()));
+            let tail = last.map(|last| BufferedLogTail {
                 segment: last.id,
                 from: last.durable_len.saturating_sub(bytes.len() as u64),
                 bytes: bytes.to_vec(),
             });
-            Ok(FreezeSnapshot {
+            Ok(FrozenLogSnapshot {
                 manifest,
                 tail,
                 settle_us: answer.get_settle_us(),
@@ -230,12 +241,15 @@ impl MoveSourceClient {
     }
 
     /// Extends the timeout of the partition's write freeze at the source.
-    pub(super) async fn renew_freeze(&self, handoff_id: HandoffId) -> Result<(), CallError> {
+    pub(super) async fn renew_freeze(
+        &self,
+        handoff_id: HandoffId,
+    ) -> Result<(), MoveSourceCallError> {
         let (peer, addr) = self.peer().await?;
         let mut request = peer.renew_freeze_request();
         write_partition_key(request.get().init_partition(), self.key);
         request.get().set_handoff_id(handoff_id.0);
-        let deadline = Duration::from_millis(SMALL_CALL_MS);
+        let deadline = Duration::from_millis(BEST_EFFORT_CALL_TIMEOUT_MS);
         let result = call(deadline, request.send(), |answer| {
             check(answer.has_error(), answer.get_error())
         })
@@ -244,13 +258,13 @@ impl MoveSourceClient {
     }
 
     /// Closes the move's copy session, if the source node can be reached.
-    pub(super) async fn close(&self) {
+    pub(super) async fn close_copy_session(&self) {
         let closing = async {
             let (peer, addr) = self.peer().await?;
             let mut request = peer.close_copy_request();
             write_partition_key(request.get().init_partition(), self.key);
             request.get().set_move_id(self.move_id.0);
-            let deadline = Duration::from_millis(SMALL_CALL_MS);
+            let deadline = Duration::from_millis(BEST_EFFORT_CALL_TIMEOUT_MS);
             let result = call(deadline, request.send(), |answer| {
                 check(answer.has_error(), answer.get_error())
             })
@@ -265,12 +279,12 @@ impl MoveSourceClient {
     }
 
     /// Asks the partition's owner whether it serves the partition at this ownership epoch.
-    pub(super) async fn serves_epoch(&self, epoch: Epoch) -> Result<bool, CallError> {
+    pub(super) async fn serves_epoch(&self, epoch: Epoch) -> Result<bool, MoveSourceCallError> {
         let (peer, addr) = self.peer().await?;
         let mut request = peer.serves_request();
         write_partition_key(request.get().init_partition(), self.key);
         request.get().set_epoch(epoch.0);
-        let deadline = Duration::from_millis(SESSION_CALL_MS);
+        let deadline = Duration::from_millis(COPY_SESSION_CALL_TIMEOUT_MS);
         let result = call(deadline, request.send(), |answer| {
             check(answer.has_error(), answer.get_error())?;
             Ok(answer.get_serves())

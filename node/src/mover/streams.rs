@@ -3,7 +3,7 @@
 //! Invariants: no move waits for a stream, so one that stalls holds up no other. A stream is here only between two
 //! copies, and not for long, since it takes a thread of its source.
 
-use super::limits::{IDLE_STREAM_MS, IDLE_STREAMS};
+use super::limits::{IDLE_STREAM_TIMEOUT_MS, IDLE_STREAMS_PER_SOURCE};
 use narad_wire::bulk::BulkStream;
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -12,9 +12,9 @@ use std::time::Duration;
 
 /// Idle bulk connections, keyed by the source's address.
 #[derive(Default)]
-pub(super) struct IdleStreams(Rc<RefCell<BTreeMap<String, Vec<BulkStream>>>>);
+pub(super) struct BulkConnectionPool(Rc<RefCell<BTreeMap<String, Vec<BulkStream>>>>);
 
-impl IdleStreams {
+impl BulkConnectionPool {
     pub(super) fn take(&self, addr: &str) -> Option<BulkStream> {
         self.0.borrow_mut().get_mut(addr)?.pop()
     }
@@ -23,13 +23,13 @@ impl IdleStreams {
         if self.0.borrow().is_empty() {
             let all = self.0.clone();
             crate::task::spawn("closing idle bulk streams", async move {
-                glommio::timer::sleep(Duration::from_millis(IDLE_STREAM_MS)).await;
+                glommio::timer::sleep(Duration::from_millis(IDLE_STREAM_TIMEOUT_MS)).await;
                 all.take();
             });
         }
         let mut all = self.0.borrow_mut();
         let idle = all.entry(addr).or_default();
         idle.append(streams);
-        idle.truncate(IDLE_STREAMS);
+        idle.truncate(IDLE_STREAMS_PER_SOURCE);
     }
 }

@@ -4,56 +4,68 @@
 //! over stops immediately; an owner's death is timed here, on the monotonic clock, from when this
 //! node saw it.
 
-use super::Mover;
-use super::history::{MoveIoStats, view};
-use super::limits::{ERROR_LOG_MS, TICK_MS};
-use super::shell::MoveDriver;
+use super::PartitionMover;
+use super::history::{MoveIoStats, build_move_view};
+use super::limits::{DEAD_OWNER_CHECK_INTERVAL_MS, REPEATED_ERROR_LOG_INTERVAL_MS};
+use super::shell::InboundMoveDriver;
 use crate::clock::mono_ms;
 use crate::failpoint::steps;
 use futures::FutureExt;
 use futures::future::{Either, LocalBoxFuture, select};
 use narad_core::meta::MetaState;
-use narad_core::moves::target::{LogEvent, TargetEffect, TargetInput, TargetMove};
-use narad_core::moves::{MoveOutcome, OwnerWatch};
+use narad_core::moves::target::{
+    InboundMoveEffect, InboundMoveInput, InboundMoveMachine, MoveLoggingEvent,
+};
+use narad_core::moves::{DeadOwnerTimer, MoveOutcome};
 use narad_wire::view::MoveView;
 use std::collections::VecDeque;
 use std::pin::pin;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
-fn applied(machine: &TargetMove, state: &MetaState) -> TargetInput {
-    TargetInput::AssignmentApplied {
+fn applied(machine: &InboundMoveMachine, state: &MetaState) -> InboundMoveInput {
+    InboundMoveInput::AssignmentApplied {
         index: state.applied,
-        assignment: state.assignment(machine.key()).cloned(),
+        assignment: state.assignment(machine.partition_key()).cloned(),
     }
 }
 
 /// Runs a move to its end. Dropping the future stops the move; it resumes at the node's next start.
-pub(super) async fn run(mover: Rc<Mover>, mut machine: TargetMove) {
+pub(super) async fn run_inbound_move(mover: Rc<PartitionMover>, mut machine: InboundMoveMachine) {
     let began = Instant::now();
-    let (key, move_id) = (machine.key(), machine.move_id());
+    let (key, move_id) = (machine.partition_key(), machine.move_id());
     tracing::info!(%key, %move_id, from = %machine.source_node(), mover = mover.index, "move into this node");
     let owner = machine.source_node().clone();
-    let shell = MoveDriver::new(mover.clone(), key, move_id, machine.epoch(), owner.clone());
-    let mut meta = mover.watchers.watch(key, mover.ctx.state());
-    let mut owner_watch = OwnerWatch::new(mover.ctx.config.timings.force_promote_after_ms);
+    let shell = InboundMoveDriver::new(
+        mover.clone(),
+        key,
+        move_id,
+        machine.source_epoch(),
+        owner.clone(),
+    );
+    let mut meta = mover
+        .watchers
+        .watch_partition(key, mover.ctx.applied_metadata());
+    let mut owner_watch = DeadOwnerTimer::new(mover.ctx.config.timings.force_promote_after_ms);
     let mut events = EventLog::default();
-    let mut operation: Option<LocalBoxFuture<'_, TargetInput>> = None;
-    let mut inputs = VecDeque::from([TargetInput::Start]);
+    let mut operation: Option<LocalBoxFuture<'_, InboundMoveInput>> = None;
+    let mut inputs = VecDeque::from([InboundMoveInput::Start]);
     let outcome = loop {
         let mut ended = None;
         while let Some(input) = inputs.pop_front() {
             for effect in machine.step(input) {
                 match effect {
-                    TargetEffect::Log(event) => events.log(&machine, event),
-                    TargetEffect::Interrupt => shell.interrupt.stop(),
-                    TargetEffect::Done { outcome } => ended = Some(outcome),
+                    InboundMoveEffect::Log(event) => events.log(&machine, event),
+                    InboundMoveEffect::Interrupt => shell.interrupt.cancel(),
+                    InboundMoveEffect::Done { outcome } => ended = Some(outcome),
                     wanted => {
                         shell.interrupt.reset();
-                        let step =
-                            steps::run_target_step(key, (&owner, move_id), wanted, |effect| {
-                                shell.perform(effect)
-                            });
+                        let step = steps::run_with_move_failpoint(
+                            key,
+                            (&owner, move_id),
+                            wanted,
+                            |effect| shell.perform_effect(effect),
+                        );
                         operation = Some(step.boxed_local());
                     }
                 }
@@ -72,13 +84,13 @@ pub(super) async fn run(mover: Rc<Mover>, mut machine: TargetMove) {
             Wakeup::Meta => {
                 let state = meta.borrow_and_update().clone();
                 inputs.push_back(applied(&machine, &state));
-                inputs.extend(owner_watch.observe(key, &state, mono_ms()));
+                inputs.extend(owner_watch.observe_metadata(key, &state, mono_ms()));
             }
             Wakeup::Tick => {
                 let state = meta.borrow().clone();
-                inputs.extend(owner_watch.observe(key, &state, mono_ms()));
+                inputs.extend(owner_watch.observe_metadata(key, &state, mono_ms()));
             }
-            Wakeup::Stopping => inputs.push_back(TargetInput::Shutdown),
+            Wakeup::Stopping => inputs.push_back(InboundMoveInput::Shutdown),
         }
     };
     drop(operation);
@@ -86,14 +98,14 @@ pub(super) async fn run(mover: Rc<Mover>, mut machine: TargetMove) {
 }
 
 enum Wakeup {
-    Answer(TargetInput),
+    Answer(InboundMoveInput),
     Meta,
     Tick,
     Stopping,
 }
 
 async fn next(
-    operation: &mut Option<LocalBoxFuture<'_, TargetInput>>,
+    operation: &mut Option<LocalBoxFuture<'_, InboundMoveInput>>,
     meta: &mut tokio::sync::watch::Receiver<std::sync::Arc<MetaState>>,
 ) -> Wakeup {
     let answer = async {
@@ -102,7 +114,9 @@ async fn next(
             None => std::future::pending().await,
         }
     };
-    let tick = pin!(glommio::timer::sleep(Duration::from_millis(TICK_MS)));
+    let tick = pin!(glommio::timer::sleep(Duration::from_millis(
+        DEAD_OWNER_CHECK_INTERVAL_MS
+    )));
     let changed = pin!(meta.changed());
     match select(pin!(answer), select(changed, tick)).await {
         Either::Left((input, _)) => Wakeup::Answer(input),
@@ -113,30 +127,30 @@ async fn next(
 }
 
 fn current_view(
-    mover: &Mover,
-    machine: &TargetMove,
-    shell: &MoveDriver,
+    mover: &PartitionMover,
+    machine: &InboundMoveMachine,
+    shell: &InboundMoveDriver,
     began: Instant,
 ) -> MoveView {
     let stats = MoveIoStats {
         ctx: &mover.ctx,
         began,
         live_bytes: shell.live_bytes.get(),
-        copied: shell.copy_totals(),
+        copied: shell.copied_so_far(),
         freeze: shell.freeze.get(),
     };
-    let (damaged_records, damage) = shell.damage.borrow().summary();
+    let (damaged_records, damage) = shell.damage.borrow().lost_records_summary();
     MoveView {
         damaged_records,
         damage,
-        ..view(&machine.progress(), &stats)
+        ..build_move_view(&machine.progress(), &stats)
     }
 }
 
 async fn finish(
-    mover: &Mover,
-    machine: &TargetMove,
-    shell: &MoveDriver,
+    mover: &PartitionMover,
+    machine: &InboundMoveMachine,
+    shell: &InboundMoveDriver,
     began: Instant,
     outcome: MoveOutcome,
 ) {
@@ -144,7 +158,7 @@ async fn finish(
     let freeze = shell.freeze.get();
     let split = freeze.split;
     tracing::info!(
-        key = %machine.key(), move_id = %machine.move_id(), ?outcome,
+        key = %machine.partition_key(), move_id = %machine.move_id(), ?outcome,
         bytes = view.bytes_done, passes = view.passes, converged = view.converged,
         bytes_per_s = view.bytes_per_s, write_bytes_per_s = view.write_bytes_per_s,
         elapsed_ms = view.elapsed_ms, freeze_us = freeze.whole_us, drained_bytes = freeze.bytes,
@@ -160,10 +174,19 @@ async fn finish(
         .history
         .add(view, outcome, &freeze, promoted, metrics);
     if outcome == MoveOutcome::NoRoom {
-        mover.inbound.lock().out_of_space.insert(machine.key());
+        mover
+            .inbound
+            .lock()
+            .out_of_space
+            .insert(machine.partition_key());
     }
     if outcome != MoveOutcome::Stopped {
-        super::report_file::discard(&mover.root, machine.key(), machine.move_id()).await;
+        super::report_file::delete_move_report_unsynced(
+            &mover.root,
+            machine.partition_key(),
+            machine.move_id(),
+        )
+        .await;
     }
 }
 
@@ -174,11 +197,11 @@ struct EventLog {
 }
 
 impl EventLog {
-    fn log(&mut self, machine: &TargetMove, event: LogEvent) {
-        let LogEvent::Retrying { why } = event else {
+    fn log(&mut self, machine: &InboundMoveMachine, event: MoveLoggingEvent) {
+        let MoveLoggingEvent::Retrying { why } = event else {
             return log(machine, &event);
         };
-        let pause = Duration::from_millis(ERROR_LOG_MS);
+        let pause = Duration::from_millis(REPEATED_ERROR_LOG_INTERVAL_MS);
         let repeated = self
             .last
             .as_ref()
@@ -186,15 +209,15 @@ impl EventLog {
         if repeated {
             return;
         }
-        tracing::warn!(key = %machine.key(), move_id = %machine.move_id(), why, "move held up; trying again");
+        tracing::warn!(key = %machine.partition_key(), move_id = %machine.move_id(), why, "move held up; trying again");
         self.last = Some((why, Instant::now()));
     }
 }
 
-fn log(machine: &TargetMove, event: &LogEvent) {
-    let (key, move_id) = (machine.key(), machine.move_id());
+fn log(machine: &InboundMoveMachine, event: &MoveLoggingEvent) {
+    let (key, move_id) = (machine.partition_key(), machine.move_id());
     match event {
-        LogEvent::Pass {
+        MoveLoggingEvent::Pass {
             pass,
             bytes,
             elapsed_us,
@@ -203,17 +226,19 @@ fn log(machine: &TargetMove, event: &LogEvent) {
             let b = machine.progress().bytes_per_s;
             tracing::info!(%key, %move_id, pass, bytes, elapsed_us, bytes_per_s = b, tail, "pass copied");
         }
-        LogEvent::Converged { tail, lag_bound } => {
+        MoveLoggingEvent::Converged { tail, lag_bound } => {
             tracing::info!(%key, %move_id, tail, lag_bound, "converged: handing over");
         }
-        LogEvent::Stalled { tail, why } => {
+        MoveLoggingEvent::Stalled { tail, why } => {
             tracing::info!(%key, %move_id, tail, ?why, "the tail does not shrink: asking the source to steer records away");
         }
-        LogEvent::NotConverged { tail, why } => {
+        MoveLoggingEvent::NotConverged { tail, why } => {
             tracing::warn!(%key, %move_id, tail, ?why, "not converged: the tail is drained in the freeze");
         }
-        LogEvent::Retrying { .. } => unreachable!("logged by its caller, which remembers it"),
-        LogEvent::Promoting {
+        MoveLoggingEvent::Retrying { .. } => {
+            unreachable!("logged by its caller, which remembers it")
+        }
+        MoveLoggingEvent::Promoting {
             deaths,
             staged_end,
             told_hwm,

@@ -7,9 +7,11 @@
 //! Each source applies the same rate to its output, so this limit binds only with several sources.
 //! A reader that waits here slows its source through TCP backpressure.
 
-use super::limits::{CHUNK_BYTES, CHUNK_MIN_BYTES, THROTTLE_BURST_BYTES, THROTTLE_WAIT_MS};
-use crate::pace::SharedThrottleState;
-use narad_core::throttle::Limits;
+use super::limits::{
+    COPY_CHUNK_BYTES, COPY_CHUNK_MIN_BYTES, THROTTLE_BURST_BYTES, THROTTLE_SLEEP_MAX_MS,
+};
+use crate::pace::SharedCopyThrottleState;
+use narad_core::throttle::CopyThrottleLimits;
 use narad_storage::WriteGate;
 use std::rc::Rc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -17,8 +19,8 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 /// The node's token bucket, which may go into debt by one request. Later requests wait until the debt is repaid.
-pub(super) struct Bucket {
-    pace: Arc<SharedThrottleState>,
+pub(super) struct CopyTokenBucket {
+    pace: Arc<SharedCopyThrottleState>,
     level: Mutex<Level>,
     /// The number of mover threads that currently run a partition move.
     busy_movers: AtomicU64,
@@ -30,9 +32,9 @@ struct Level {
     refilled_at: Instant,
 }
 
-impl Bucket {
+impl CopyTokenBucket {
     /// Creates a token bucket that follows the node's current copy rate limit in `pace`.
-    pub(super) fn new(pace: Arc<SharedThrottleState>) -> Arc<Self> {
+    pub(super) fn new(pace: Arc<SharedCopyThrottleState>) -> Arc<Self> {
         Arc::new(Self {
             pace,
             level: Mutex::new(Level {
@@ -44,7 +46,7 @@ impl Bucket {
         })
     }
 
-    pub(super) fn set_busy_movers(&self, movers: usize) {
+    pub(super) fn set_busy_mover_count(&self, movers: usize) {
         self.busy_movers.store(movers as u64, Ordering::Relaxed);
     }
 
@@ -65,24 +67,24 @@ impl Bucket {
 }
 
 /// One mover's share of the node's limits on copy rate and disk writes in flight.
-pub(super) struct Throttle {
-    bucket: Arc<Bucket>,
+pub(super) struct InboundCopyThrottle {
+    bucket: Arc<CopyTokenBucket>,
     gate: Rc<WriteGate>,
 }
 
-impl Throttle {
-    pub(super) fn new(bucket: Arc<Bucket>) -> Self {
+impl InboundCopyThrottle {
+    pub(super) fn new(bucket: Arc<CopyTokenBucket>) -> Self {
         let gate = WriteGate::new(
-            Limits::NONE.in_flight_max_bytes,
+            CopyThrottleLimits::UNTHROTTLED.in_flight_max_bytes,
             bucket.pace.disk_lock.clone(),
         );
         Self { bucket, gate }
     }
 
     /// The limiter of this mover's disk writes in flight, updated to its share of the node's limit.
-    pub(super) fn gate(&self) -> &Rc<WriteGate> {
+    pub(super) fn disk_write_limiter(&self) -> &Rc<WriteGate> {
         let max_bytes = self.in_flight_bytes();
-        let is_low = Limits::protects_foreground(max_bytes);
+        let is_low = CopyThrottleLimits::yields_to_client_io(max_bytes);
         // At low priority the mover threads write one at a time, so each may use the whole in-flight limit.
         let busy = self.bucket.busy_movers.load(Ordering::Relaxed);
         let sharers = if is_low { 1 } else { busy.max(1) };
@@ -93,7 +95,7 @@ impl Throttle {
 
     fn in_flight_bytes(&self) -> u64 {
         match self.bucket.pace.in_flight_bytes.load(Ordering::Relaxed) {
-            0 => Limits::NONE.in_flight_max_bytes,
+            0 => CopyThrottleLimits::UNTHROTTLED.in_flight_max_bytes,
             max_bytes => max_bytes,
         }
     }
@@ -102,9 +104,9 @@ impl Throttle {
     /// pieces, which costs no extra wake-ups.
     pub(super) fn chunk_bytes(&self) -> usize {
         let max_bytes = usize::try_from(self.in_flight_bytes()).unwrap_or(usize::MAX);
-        match max_bytes > CHUNK_MIN_BYTES {
-            true => CHUNK_BYTES,
-            false => CHUNK_MIN_BYTES,
+        match max_bytes > COPY_CHUNK_MIN_BYTES {
+            true => COPY_CHUNK_BYTES,
+            false => COPY_CHUNK_MIN_BYTES,
         }
     }
 
@@ -127,13 +129,13 @@ impl Throttle {
         let wait = Duration::from_secs_f64(-tokens / rate);
         Some(wait.clamp(
             Duration::from_millis(1),
-            Duration::from_millis(THROTTLE_WAIT_MS),
+            Duration::from_millis(THROTTLE_SLEEP_MAX_MS),
         ))
     }
 
     /// Takes tokens for received `bytes`, after waiting until the token bucket is out of debt. Dropping the future
     /// takes none.
-    pub(super) async fn take(&self, bytes: u64, range_bytes: u64) {
+    pub(super) async fn wait_and_charge_bytes(&self, bytes: u64, range_bytes: u64) {
         while let Some(wait) = self.wait_at(Instant::now(), bytes) {
             glommio::timer::sleep(wait).await;
         }
@@ -144,7 +146,7 @@ impl Throttle {
     }
 
     #[cfg(test)]
-    pub(super) fn set(&self, bytes_per_s: Option<u64>) {
+    pub(super) fn set_rate_limit(&self, bytes_per_s: Option<u64>) {
         let limit = bytes_per_s.unwrap_or(0);
         self.bucket
             .pace
@@ -160,10 +162,10 @@ mod tests {
 
     #[test]
     fn a_limit_is_kept_over_time_and_none_is_none() {
-        let throttle = Throttle::new(Bucket::new(Arc::default()));
+        let throttle = InboundCopyThrottle::new(CopyTokenBucket::new(Arc::default()));
         let start = Instant::now();
         assert_eq!(throttle.wait_at(start, u64::MAX), None);
-        throttle.set(Some(1_000_000));
+        throttle.set_rate_limit(Some(1_000_000));
         let mut now = Instant::now();
         let begin = now;
         let mut taken = 0;
@@ -184,9 +186,9 @@ mod tests {
 
     #[test]
     fn movers_share_the_rate() {
-        let bucket = Bucket::new(Arc::default());
-        let [first, second] = [(); 2].map(|()| Throttle::new(bucket.clone()));
-        first.set(Some(1_000));
+        let bucket = CopyTokenBucket::new(Arc::default());
+        let [first, second] = [(); 2].map(|()| InboundCopyThrottle::new(bucket.clone()));
+        first.set_rate_limit(Some(1_000));
         let now = Instant::now();
         assert_eq!(first.wait_at(now, 1_000_000), None);
         assert!(second.wait_at(now, 1).is_some());
@@ -194,12 +196,12 @@ mod tests {
 
     #[test]
     fn a_limit_that_is_lifted_counts_at_once() {
-        let throttle = Throttle::new(Bucket::new(Arc::default()));
-        throttle.set(Some(1));
+        let throttle = InboundCopyThrottle::new(CopyTokenBucket::new(Arc::default()));
+        throttle.set_rate_limit(Some(1));
         let now = Instant::now();
         throttle.wait_at(now, 1_000_000);
         assert!(throttle.wait_at(now, 1).is_some());
-        throttle.set(None);
+        throttle.set_rate_limit(None);
         assert_eq!(throttle.wait_at(now, 1), None);
     }
 }

@@ -9,23 +9,27 @@ use tokio::sync::watch::{Receiver, Sender, channel};
 
 /// A metadata watch channel for each move of one mover.
 #[derive(Default)]
-pub(super) struct MetadataWatchers(RefCell<BTreeMap<PartitionKey, Sender<Arc<MetaState>>>>);
+pub(super) struct MoveMetadataWatchers(RefCell<BTreeMap<PartitionKey, Sender<Arc<MetaState>>>>);
 
-impl MetadataWatchers {
+impl MoveMetadataWatchers {
     /// Subscribes a move to metadata changes. `now` counts as the first, since the move began from an older version.
-    pub(super) fn watch(&self, key: PartitionKey, now: Arc<MetaState>) -> Receiver<Arc<MetaState>> {
+    pub(super) fn watch_partition(
+        &self,
+        key: PartitionKey,
+        now: Arc<MetaState>,
+    ) -> Receiver<Arc<MetaState>> {
         let (sender, mut receiver) = channel(now);
         receiver.mark_changed();
         self.0.borrow_mut().insert(key, sender);
         receiver
     }
 
-    pub(super) fn forget(&self, key: PartitionKey) {
+    pub(super) fn unwatch_partition(&self, key: PartitionKey) {
         self.0.borrow_mut().remove(&key);
     }
 
     /// Forwards metadata changes to the moves that they concern, until shutdown, and then closes the channels.
-    pub(super) async fn forward(&self, mut meta: Receiver<Arc<MetaState>>) {
+    pub(super) async fn forward_relevant_changes(&self, mut meta: Receiver<Arc<MetaState>>) {
         while meta.changed().await.is_ok() {
             let now = meta.borrow_and_update().clone();
             for (key, sender) in self.0.borrow().iter() {

@@ -19,35 +19,35 @@ pub struct CpuAssignments {
 impl CpuAssignments {
     /// Chooses CPUs from the configuration. They stay claimed for this node until the value is dropped.
     #[must_use]
-    pub fn of(cpus: &Cpus, node: &str, shards: u32) -> Self {
+    pub fn choose_and_claim(cpus: &CpuPinning, node: &str, shards: u32) -> Self {
         let (cpus, _claims) = match cpus {
-            Cpus::None => Default::default(),
-            Cpus::List(list) => (
+            CpuPinning::None => Default::default(),
+            CpuPinning::List(list) => (
                 list.clone(),
                 list.iter().copied().filter_map(claim).collect(),
             ),
-            Cpus::Auto => automatic(node, shards),
+            CpuPinning::Auto => automatic(node, shards),
         };
         Self { cpus, _claims }
     }
 
     /// CPU of the control core; `None` is unpinned.
     #[must_use]
-    pub fn control(&self) -> Option<usize> {
+    pub fn control_thread_cpu(&self) -> Option<usize> {
         self.cpus.first().copied()
     }
 
     /// The CPU of a shard. Shards are assigned round robin, and share the control core's CPU only if there is no
     /// other.
     #[must_use]
-    pub fn shard(&self, shard: usize) -> Option<usize> {
+    pub fn shard_cpu(&self, shard: usize) -> Option<usize> {
         let other = self.cpus.iter().skip(1).cycle().nth(shard);
-        other.copied().or(self.control())
+        other.copied().or(self.control_thread_cpu())
     }
 }
 
 fn automatic(node: &str, shards: u32) -> (Vec<usize>, Vec<UnixDatagram>) {
-    let allowed = allowed();
+    let allowed = allowed_by_affinity();
     let quota = std::thread::available_parallelism().map_or(1, usize::from);
     if quota < allowed.len() {
         tracing::info!(
@@ -99,7 +99,7 @@ fn claim(cpu: usize) -> Option<UnixDatagram> {
 
 /// The CPUs that the process was given: those of its main thread, which is never pinned.
 #[must_use]
-pub fn allowed() -> Vec<usize> {
+pub fn allowed_by_affinity() -> Vec<usize> {
     let set = sched_getaffinity(Pid::this()).unwrap_or_default();
     (0..CpuSet::count())
         .filter(|&cpu| set.is_set(cpu).unwrap_or(false))
@@ -108,7 +108,7 @@ pub fn allowed() -> Vec<usize> {
 
 /// Which CPUs the executors run on.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Cpus {
+pub enum CpuPinning {
     /// Pinned to the CPUs that the process may use and no other node has, control core first.
     Auto,
     /// Executors are pinned to the listed CPUs. The control core gets the first.
@@ -129,10 +129,10 @@ mod tests {
                 _claims: Vec::new(),
             };
             [
-                placed.control(),
-                placed.shard(0),
-                placed.shard(1),
-                placed.shard(2),
+                placed.control_thread_cpu(),
+                placed.shard_cpu(0),
+                placed.shard_cpu(1),
+                placed.shard_cpu(2),
             ]
         };
         assert_eq!(of(&[4, 5, 6]), [4, 5, 6, 5].map(Some));

@@ -34,7 +34,7 @@ pub enum ExecutorWorkload {
 ///
 /// # Errors
 /// glommio's error; a ring that cannot be made shows when the executor is joined.
-pub fn start<F, T>(
+pub fn spawn_executor_thread<F, T>(
     name: &str,
     cpu: Option<usize>,
     work: ExecutorWorkload,
@@ -45,7 +45,7 @@ where
     F: Future<Output = T> + 'static,
     T: Send + 'static,
 {
-    let allowed = cpus::allowed();
+    let allowed = cpus::allowed_by_affinity();
     let placement = cpu.map_or(Placement::Unbound, Placement::Fixed);
     let helpers = match cpu {
         None => PoolPlacement::Unbound(BLOCKING_THREADS),
@@ -58,7 +58,7 @@ where
     LocalExecutorBuilder::new(placement)
         .name(name)
         .io_memory(match work {
-            ExecutorWorkload::Calls => memory.call_buffer_bytes(),
+            ExecutorWorkload::Calls => memory.request_executor_buffer_bytes(),
             ExecutorWorkload::Copies => memory.mover_buffer_bytes(),
         })
         .preempt_timer(PREEMPT)

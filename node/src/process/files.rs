@@ -19,12 +19,12 @@ pub fn open_file_limit() -> u64 {
 /// Whether a descriptor is in the top quarter of the limit, which is denied to clients so that logs and Raft can still
 /// open files. The kernel assigns the lowest free number.
 #[must_use]
-pub fn is_reserved(descriptor: &impl std::os::fd::AsRawFd) -> bool {
+pub fn is_in_descriptor_reserve(descriptor: &impl std::os::fd::AsRawFd) -> bool {
     u64::try_from(descriptor.as_raw_fd()).is_ok_and(|number| number >= open_file_limit() / 4 * 3)
 }
 
 /// Raises the soft limit on open files to the hard limit, up to a cap.
-pub fn raise_limit() {
+pub fn raise_open_file_limit() {
     let Ok((soft, hard)) = getrlimit(Resource::RLIMIT_NOFILE) else {
         return;
     };

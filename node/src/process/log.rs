@@ -11,9 +11,9 @@ const LINE_BYTES: usize = 1 << 10;
 static LATEST: Mutex<VecDeque<String>> = Mutex::new(VecDeque::new());
 
 /// The log writer. It expects one line per write, and appends the topic's name to lines that contain a topic id.
-pub(crate) struct Writer;
+pub(crate) struct StderrLogWriter;
 
-impl Write for Writer {
+impl Write for StderrLogWriter {
     fn write(&mut self, given: &[u8]) -> io::Result<usize> {
         let text = String::from_utf8_lossy(given);
         // Append no topic name to an audit log line, which must end with its JSON.

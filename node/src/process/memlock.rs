@@ -71,21 +71,21 @@ impl MemlockBudget {
 
     /// Adds mover threads, up to `wanted` in all, while they fit into the locked-memory limit.
     #[must_use]
-    pub fn with_movers(self, wanted: usize) -> Self {
+    pub fn with_movers_that_fit(self, wanted: usize) -> Self {
         let more = Self {
             executors: self.executors + 1,
             movers: self.movers + 1,
             ..self
         };
-        match more.movers() <= wanted && !more.is_insufficient() {
-            true => more.with_movers(wanted),
+        match more.mover_thread_count() <= wanted && !more.is_insufficient() {
+            true => more.with_movers_that_fit(wanted),
             false => self,
         }
     }
 
     /// The number of mover executors that fit into the locked-memory limit.
     #[must_use]
-    pub const fn movers(self) -> usize {
+    pub const fn mover_thread_count(self) -> usize {
         self.movers as usize
     }
 
@@ -101,7 +101,7 @@ impl MemlockBudget {
 
     /// Bytes of io_uring buffers that a request-serving executor registers.
     #[must_use]
-    pub const fn call_buffer_bytes(self) -> usize {
+    pub const fn request_executor_buffer_bytes(self) -> usize {
         (if self.is_insufficient() {
             LEAST_BYTES
         } else {
@@ -119,7 +119,7 @@ impl MemlockBudget {
         };
         let left = limit.saturating_sub(self.needed_bytes()) / RINGS;
         let bytes = COPIES_BYTES.min(limit / COPIES_SHARE).min(left) / self.movers;
-        (bytes as usize).max(self.call_buffer_bytes())
+        (bytes as usize).max(self.request_executor_buffer_bytes())
     }
 }
 
@@ -160,12 +160,12 @@ mod tests {
                     limit_bytes,
                     exempt: false,
                 }
-                .with_movers(4);
+                .with_movers_that_fit(4);
                 let MemlockBudget {
                     executors, movers, ..
                 } = budget;
                 assert_eq!(movers == 4, limit_bytes >= (executors + 4 - movers) << 20);
-                let buffers = (executors - movers) * budget.call_buffer_bytes() as u64
+                let buffers = (executors - movers) * budget.request_executor_buffer_bytes() as u64
                     + movers * budget.mover_buffer_bytes() as u64;
                 assert!(!budget.is_insufficient());
                 assert!(

@@ -12,13 +12,13 @@ fn limits() -> (u64, Option<u64>) {
 
 /// The default memory budget, in bytes.
 #[must_use]
-pub fn default_bytes() -> u64 {
+pub fn default_budget_bytes() -> u64 {
     let (machine, cgroup) = limits();
-    narad_core::budget::default_bytes(machine, cgroup)
+    narad_core::budget::default_memory_budget_bytes(machine, cgroup)
 }
 
 /// Warns if the memory budget is too large for the machine or the cgroup.
-pub(crate) fn check(memory_bytes: u64) {
+pub(crate) fn warn_if_budget_too_large(memory_bytes: u64) {
     let (machine, cgroup) = limits();
     let available_bytes = machine.min(cgroup.unwrap_or(u64::MAX));
     if memory_bytes > available_bytes {

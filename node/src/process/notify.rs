@@ -10,7 +10,7 @@ use std::time::Duration;
 
 /// The state reported to the service manager.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum State {
+pub enum SystemdServiceState {
     /// Tells systemd that startup is over: the node serves, or it was removed from its cluster and exits cleanly.
     Ready,
     /// The node is shutting down cleanly.
@@ -26,13 +26,13 @@ const BUSY_EVERY: Duration = Duration::from_secs(10);
 const _: () = assert!(BUSY_EVERY.as_micros() * 3 < BUSY_US as u128);
 
 /// Runs `work`, whose duration depends on the amount of data, while extending the service manager's timeout.
-pub fn with_extended_timeout<T>(status: &str, work: impl FnOnce() -> T) -> T {
+pub fn with_extended_systemd_timeout<T>(status: &str, work: impl FnOnce() -> T) -> T {
     let (busy, over) = mpsc::channel::<()>();
     std::thread::scope(|scope| {
         scope.spawn(move || {
-            send_state(State::Busy, status);
+            send_state_to_systemd(SystemdServiceState::Busy, status);
             while over.recv_timeout(BUSY_EVERY) == Err(RecvTimeoutError::Timeout) {
-                send_state(State::Busy, status);
+                send_state_to_systemd(SystemdServiceState::Busy, status);
             }
         });
         let done = work();
@@ -42,14 +42,14 @@ pub fn with_extended_timeout<T>(status: &str, work: impl FnOnce() -> T) -> T {
 }
 
 /// Sends the state to the service manager, if there is one.
-pub fn send_state(state: State, status: &str) {
+pub fn send_state_to_systemd(state: SystemdServiceState, status: &str) {
     let Some(socket) = std::env::var_os("NOTIFY_SOCKET").filter(|name| !name.is_empty()) else {
         return;
     };
     let state = match state {
-        State::Ready => "READY=1".to_owned(),
-        State::Stopping => "STOPPING=1".to_owned(),
-        State::Busy => format!("EXTEND_TIMEOUT_USEC={BUSY_US}"),
+        SystemdServiceState::Ready => "READY=1".to_owned(),
+        SystemdServiceState::Stopping => "STOPPING=1".to_owned(),
+        SystemdServiceState::Busy => format!("EXTEND_TIMEOUT_USEC={BUSY_US}"),
     };
     let name = socket.as_bytes();
     let addr = match name.strip_prefix(b"@") {

@@ -11,7 +11,7 @@ use std::io;
 ///
 /// # Errors
 /// The OS error.
-pub fn block() -> io::Result<SigSet> {
+pub fn block_stop_signals() -> io::Result<SigSet> {
     let mut set = SigSet::empty();
     set.add(Signal::SIGTERM);
     set.add(Signal::SIGINT);
@@ -30,7 +30,10 @@ pub fn block() -> io::Result<SigSet> {
 ///
 /// # Errors
 /// The OS error if the thread could not be made.
-pub fn watch(set: SigSet, stop: impl FnOnce(Signal) + Send + 'static) -> io::Result<()> {
+pub fn spawn_stop_signal_thread(
+    set: SigSet,
+    stop: impl FnOnce(Signal) + Send + 'static,
+) -> io::Result<()> {
     std::thread::Builder::new()
         .name("signals".into())
         .spawn(move || {

@@ -1,7 +1,7 @@
 //! RPC handlers for child topics and for adding partitions.
 
 use crate::api::Api;
-use crate::lookup::topic_name;
+use crate::lookup::parse_topic_name;
 use crate::methods::RpcResult;
 use narad_schema::client_capnp::node;
 use narad_wire::convert::{read_attach, read_settings, write_attached, write_topic};
@@ -13,11 +13,11 @@ pub(super) async fn create(
     results: &mut node::CreateChildResults,
 ) -> RpcResult {
     let params = params.get()?;
-    let name = topic_name(params.get_name()?.to_str()?)?;
+    let name = parse_topic_name(params.get_name()?.to_str()?)?;
     let settings = read_settings(params.get_settings()?).map_err(WireFault::malformed)?;
     let attach = read_attach(params.get_attach()?).map_err(WireFault::malformed)?;
     let attached = api
-        .create_child(name, params.get_partitions(), settings, &attach)
+        .create_child_topic(name, params.get_partitions(), settings, &attach)
         .await?;
     write_attached(results.get().init_attached(), &attached);
     Ok(())
@@ -31,7 +31,7 @@ pub(super) async fn attach(
     let params = params.get()?;
     let attach = read_attach(params.get_attach()?).map_err(WireFault::malformed)?;
     let attached = api
-        .attach_child(params.get_name()?.to_str()?, &attach)
+        .attach_child_topic(params.get_name()?.to_str()?, &attach)
         .await?;
     write_attached(results.get().init_attached(), &attached);
     Ok(())
@@ -42,7 +42,7 @@ pub(super) async fn detach(
     params: node::DetachChildParams,
     _: &mut node::DetachChildResults,
 ) -> RpcResult {
-    api.detach_child(params.get()?.get_name()?.to_str()?, None)
+    api.detach_child_topic(params.get()?.get_name()?.to_str()?, None)
         .await
 }
 

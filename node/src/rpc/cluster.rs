@@ -15,7 +15,7 @@ pub(super) async fn members(
 ) -> RpcResult {
     let view = match params.get()?.get_local() {
         true => api.local_member_list().await?,
-        false => api.members().await?,
+        false => api.list_cluster_members().await?,
     };
     write_fields!(results.get(), view; members[member], leader, term, applied, local);
     Ok(())
@@ -26,7 +26,7 @@ pub(super) async fn moves(
     _: node::MovesParams,
     results: &mut node::MovesResults,
 ) -> RpcResult {
-    let view = api.moves().await?;
+    let view = api.list_partition_moves().await?;
     write_fields!(results.get(), view; moves[move], finished[move]);
     Ok(())
 }
@@ -36,7 +36,7 @@ pub(super) async fn plan(
     _: node::PlanParams,
     results: &mut node::PlanResults,
 ) -> RpcResult {
-    let plan = api.plan(None).await?;
+    let plan = api.preview_rebalance_plan(None).await?;
     write_fields!(results.get(), plan; steps[plan_step], later[plan_step], notes[], total_steps, total_bytes);
     Ok(())
 }
@@ -97,7 +97,9 @@ pub(super) async fn throttle(
 ) -> RpcResult {
     let params = params.get()?;
     let limit = (params.get_bytes_per_s(), params.get_adaptive());
-    let (bytes_per_s, adaptive) = api.throttle(params.get_set().then_some(limit)).await?;
+    let (bytes_per_s, adaptive) = api
+        .get_or_set_copy_rate(params.get_set().then_some(limit))
+        .await?;
     results.get().set_bytes_per_s(bytes_per_s);
     results.get().set_adaptive(adaptive);
     Ok(())
@@ -110,7 +112,7 @@ pub(super) async fn pause(
 ) -> RpcResult {
     let params = params.get()?;
     let set = params.get_set().then(|| params.get_paused());
-    let paused = api.pause_rebalancing(set).await?;
+    let paused = api.get_or_set_rebalance_pause(set).await?;
     results.get().set_paused(paused);
     Ok(())
 }
@@ -125,7 +127,7 @@ pub(super) async fn forget(
     let deaths = Some(params.get_deaths()).filter(|deaths| *deaths != 0);
     let loss = match params.get_accept_loss() {
         true => api.forget_node(&id, deaths).await?,
-        false => api.preview_forget(&id).await?,
+        false => api.preview_forget_node(&id).await?,
     };
     results.get().set_done(params.get_accept_loss());
     write_loss(results.get().init_loss(), &loss);
@@ -137,7 +139,7 @@ pub(super) async fn confirm_clock(
     _: node::ConfirmClockParams,
     results: &mut node::ConfirmClockResults,
 ) -> RpcResult {
-    let now = api.confirm_clock().await?;
+    let now = api.trust_clock_after_jump().await?;
     results.get().set_time_ms(now.0);
     Ok(())
 }

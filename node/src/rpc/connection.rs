@@ -1,9 +1,9 @@
 //! A shard's Cap'n Proto connections. The shards share a port, and the kernel spreads connections over them.
 
 use crate::api::Api;
-use crate::consumers::Router;
+use crate::consumers::ConsumeRouter;
 use crate::memory::ShardMemory;
-use crate::messages::ControlRequest;
+use crate::messages::ControlPlaneRequest;
 use crate::shard::Shard;
 use glommio::net::{TcpListener, TcpStream};
 use narad_wire::rpc::Endpoint;
@@ -17,7 +17,7 @@ async fn hand_on(shard: &Rc<Shard>, stream: &TcpStream) {
     // Duplicate the descriptor, because the original closes when this executor drops the stream.
     match fd.try_clone_to_owned() {
         Ok(socket) => {
-            let request = ControlRequest::Connection { socket };
+            let request = ControlPlaneRequest::Connection { socket };
             // A stopping node drops the socket, and the peer sees the connection close.
             let _ = shard.ctx.control.send(request).await;
         }
@@ -28,11 +28,11 @@ async fn hand_on(shard: &Rc<Shard>, stream: &TcpStream) {
 }
 
 /// Accepts connections until the future is dropped.
-pub(crate) async fn listen(router: Router, listener: TcpListener) {
+pub(crate) async fn accept_rpc_connections(router: ConsumeRouter, listener: TcpListener) {
     crate::accept::accept_loop(listener, |stream| serve(router.clone(), stream)).await;
 }
 
-async fn serve(router: Router, mut stream: TcpStream) {
+async fn serve(router: ConsumeRouter, mut stream: TcpStream) {
     let (ctx, Ok(from)) = (&router.shard.ctx, stream.peer_addr()) else {
         return;
     };
@@ -45,8 +45,9 @@ async fn serve(router: Router, mut stream: TcpStream) {
     crate::accept::run_client_connection(ctx, &seat, from, async {
         match Endpoint::read_preamble(&mut stream).await {
             Ok(Endpoint::Shard) => {
-                let served = crate::accept::serve_rpc(ctx, Endpoint::Shard, stream, &seat, api);
-                crate::accept::run_until_shutdown(ctx, line, served).await;
+                let served =
+                    crate::accept::serve_rpc_connection(ctx, Endpoint::Shard, stream, &seat, api);
+                crate::accept::run_rpc_until_shutdown(ctx, line, served).await;
             }
             Ok(Endpoint::Control) => hand_on(&router.shard, &stream).await,
             Err(error) => tracing::debug!(%error, "a connection ended before it began"),

@@ -13,4 +13,4 @@ mod topics;
 mod upkeep;
 mod users;
 
-pub(crate) use connection::listen;
+pub(crate) use connection::accept_rpc_connections;

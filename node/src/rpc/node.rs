@@ -14,7 +14,7 @@ impl node::Server for Api {
         _: node::InfoParams,
         mut results: node::InfoResults,
     ) -> Result<(), capnp::Error> {
-        calls::fill_info(results.get(), self.ctx());
+        calls::fill_node_info_response(results.get(), self.ctx());
         Ok(())
     }
 

@@ -9,14 +9,16 @@ use crate::api::gate::CallLimiter;
 use crate::api::moves;
 use crate::control::calls::{ControlCalls, control_methods};
 use crate::faults::check_size_limit;
-use crate::messages::{MoveRequest, PartitionStat, PeerIdentity, ProduceRequest, SequencedBatch};
+use crate::messages::{
+    MoveStepRequest, PartitionStat, PeerIdentity, ShardAppendRequest, WalSequencedBatch,
+};
 use crate::methods::{RpcResult, methods};
 use crate::shard::Shard;
-use crate::shard::limits::RECORD_COST_BYTES;
-use crate::shard::upkeep::{commands, describe::local_stats};
+use crate::shard::limits::RECORD_MEMORY_OVERHEAD_BYTES;
+use crate::shard::upkeep::{commands, describe::local_partition_stats};
 use crate::{faults, task};
 use narad_core::ids::{CopyId, Epoch, PartitionKey, TopicId, WalId, WalSeq};
-use narad_core::plural::counted;
+use narad_core::plural::count_with_noun;
 use narad_core::retention::Retention;
 use narad_schema::peer_capnp::{partition_stat, peer};
 use narad_wire::convert::{
@@ -57,15 +59,15 @@ impl PeerServer {
     ) -> RpcResult {
         let (key, epoch, wal, records) = read_append(&params)?;
         drop(params);
-        let cost = records.batch.bytes() + (records.seqs.len() + 1) * RECORD_COST_BYTES;
+        let cost = records.batch.bytes() + (records.seqs.len() + 1) * RECORD_MEMORY_OVERHEAD_BYTES;
         let room = self.line.charge(MemoryShare::Requests, cost as u64);
         let _permit = self.gate.acquire_call_permit().await?;
         let ctx = self.shard.ctx.clone();
         // Run in a separate task, so that the whole batch is appended even if the sender disconnects.
-        let appended = task::run("a dispatched append", async move {
+        let appended = task::spawn_detached_and_wait("a dispatched append", async move {
             let _room = room;
-            ctx.shard(key)
-                .ask(|answer| ProduceRequest::Dispatched {
+            ctx.shard_for_partition(key)
+                .send_and_await_reply(|answer| ShardAppendRequest::Dispatched {
                     key,
                     epoch,
                     wal,
@@ -79,13 +81,13 @@ impl PeerServer {
             .unwrap_or_else(|| Err(faults::internal("append", "its task ended early")))?;
         results.get().set_end(end.0);
         results.get().set_duplicates(duplicates);
-        let is_full = self.shard.ctx.full_of_delays.refusal(key).is_some();
+        let is_full = self.shard.ctx.full_of_delays.refusal_if_full(key).is_some();
         results.get().set_full_of_delays(is_full);
         Ok(())
     }
 }
 
-type Batch = (PartitionKey, Epoch, WalId, SequencedBatch);
+type Batch = (PartitionKey, Epoch, WalId, WalSequencedBatch);
 
 fn read_append(params: &peer::AppendParams) -> Result<Batch, WireFault> {
     let params = params.get()?;
@@ -97,8 +99,8 @@ fn read_append(params: &peer::AppendParams) -> Result<Batch, WireFault> {
         return Err(faults::invalid(
             format!(
                 "{} for {}",
-                counted(seqs.len(), "sequence", "sequences"),
-                counted(list.len(), "record", "records")
+                count_with_noun(seqs.len(), "sequence", "sequences"),
+                count_with_noun(list.len(), "record", "records")
             ),
             "send one sequence a record",
         ));
@@ -124,7 +126,7 @@ fn read_append(params: &peer::AppendParams) -> Result<Batch, WireFault> {
         key,
         Epoch(params.get_epoch()),
         WalId(params.get_wal()),
-        SequencedBatch::of(&records),
+        WalSequencedBatch::from_wal_records(&records),
     ))
 }
 
@@ -170,20 +172,23 @@ async fn relay(
 ) -> RpcResult {
     let (key, batch) = read_relay(params)?;
     let count = batch.len();
-    let cost = batch.bytes() + (count + 1) * RECORD_COST_BYTES;
+    let cost = batch.bytes() + (count + 1) * RECORD_MEMORY_OVERHEAD_BYTES;
     let room = server.line.charge(MemoryShare::Requests, cost as u64);
     let _permit = server.gate.acquire_call_permit().await?;
     let shard = server.shard.clone();
-    let appended = task::run_to_completion("a relayed append", async move {
+    let appended = task::finish_even_if_cancelled("a relayed append", async move {
         let _room = room;
         shard.append_relayed(key, batch).await
     });
     let appended = appended.await?;
-    let is_full = server.ctx().full_of_delays.refusal(key).is_some();
+    let is_full = server.ctx().full_of_delays.refusal_if_full(key).is_some();
     results.get().set_full_of_delays(is_full);
     let mut slots = results.get().init_slots(list_len(count));
     for index in 0..list_len(count) {
-        let (slot, mut out) = (appended.slot(index as usize), slots.reborrow().get(index));
+        let (slot, mut out) = (
+            appended.offset_of_record(index as usize),
+            slots.reborrow().get(index),
+        );
         out.set_offset(slot.offset.0);
         out.set_duplicate(slot.is_duplicate);
     }
@@ -218,8 +223,12 @@ async fn serves(
         key: read_partition_key(params.get_partition()?),
         epoch: Epoch(params.get_epoch()),
     };
-    let request = |answer| MoveRequest::Serves { copy, answer };
-    let serves = server.ctx().shard(copy.key).ask(request).await?;
+    let request = |answer| MoveStepRequest::Serves { copy, answer };
+    let serves = server
+        .ctx()
+        .shard_for_partition(copy.key)
+        .send_and_await_reply(request)
+        .await?;
     results.get().set_serves(serves);
     Ok(())
 }
@@ -248,7 +257,7 @@ async fn queue_order(
         .hint("upgrade this node")
     })?;
     let _permit = server.gate.acquire_call_permit().await?;
-    let outcome = commands::on_all_shards(server.ctx(), &order).await?;
+    let outcome = commands::run_on_all_shards(server.ctx(), &order).await?;
     let json = serde_json::to_vec(&outcome).map_err(|e| faults::internal("a command", e))?;
     results.get().set_outcome(&json);
     Ok(())
@@ -265,7 +274,8 @@ async fn local_partitions(
         ms: params.get_retention_ms(),
         bytes: params.get_retention_bytes(),
     };
-    let stats = local_stats(server.ctx(), (topic.0 != 0).then_some(topic), retention).await;
+    let stats =
+        local_partition_stats(server.ctx(), (topic.0 != 0).then_some(topic), retention).await;
     let (open, unopened): (Vec<_>, Vec<_>) =
         stats.into_iter().partition(|stat| stat.figures.is_some());
     write_stats(results.get().init_partitions(list_len(open.len())), &open);

@@ -16,7 +16,7 @@ pub(super) async fn purge(
 ) -> RpcResult {
     let params = params.get()?;
     let purged = api
-        .purge(params.get_name()?.to_str()?, params.get_dry_run(), false)
+        .purge_topic(params.get_name()?.to_str()?, params.get_dry_run(), false)
         .await?;
     results.get().set_ids_still_count(purged.ids_still_count);
     let view = purged.view;
@@ -31,7 +31,7 @@ pub(super) async fn purge_with_ids(
 ) -> RpcResult {
     let params = params.get()?;
     let purged = api
-        .purge(params.get_name()?.to_str()?, params.get_dry_run(), true)
+        .purge_topic(params.get_name()?.to_str()?, params.get_dry_run(), true)
         .await?;
     let view = purged.view;
     write_fields!(results.get(), view; records, unreached[unreached]);
@@ -49,9 +49,9 @@ pub(super) async fn cancel(
         params.get_dedup_id()?.to_vec(),
     );
     let key = params.has_key().then_some(params.get_key()?.to_vec());
-    let named = super::records::named_partition(params.get_partition())?;
+    let named = super::records::parse_optional_partition(params.get_partition())?;
     drop(message);
-    let outcome = match api.cancel(&topic, named, key, id).await? {
+    let outcome = match api.cancel_by_dedup_id(&topic, named, key, id).await? {
         CancelOutcome::NotFound => WireOutcome::NotFound,
         CancelOutcome::Waiting => WireOutcome::Waiting,
         CancelOutcome::Running => WireOutcome::Running,
@@ -67,7 +67,7 @@ pub(super) async fn pause(
 ) -> RpcResult {
     let params = params.get()?;
     let view: PauseView = api
-        .pause_topic(params.get_name()?.to_str()?, params.get_paused())
+        .set_topic_paused(params.get_name()?.to_str()?, params.get_paused())
         .await?;
     write_fields!(results.get(), view; unreached[unreached]);
     Ok(())
@@ -78,7 +78,9 @@ pub(super) async fn consumers(
     params: node::ListConsumersParams,
     results: &mut node::ListConsumersResults,
 ) -> RpcResult {
-    let view = api.consumers(params.get()?.get_topic()?.to_str()?).await?;
+    let view = api
+        .list_consumers(params.get()?.get_topic()?.to_str()?)
+        .await?;
     write_fields!(results.get(), view; consumers[consumer], unreached[unreached]);
     Ok(())
 }
@@ -96,7 +98,9 @@ pub(super) async fn jobs(
         one_partition: params.get_one_partition(),
         max_records: params.get_max_records(),
     };
-    let view = api.jobs(params.get_topic()?.to_str()?, query).await?;
+    let view = api
+        .list_unacked_jobs(params.get_topic()?.to_str()?, query)
+        .await?;
     let bytes = view.jobs.iter().map(|job| job.record.bytes()).sum();
     let mut answer =
         with_message_capacity(deliveries_message_bytes(view.jobs.len(), bytes), || {
@@ -128,6 +132,6 @@ pub(super) async fn settle_job(
         Offset(params.get_offset()),
     );
     let action = convert::job_action_from_wire(params.get_action().map_err(capnp::Error::from)?);
-    api.settle_job(params.get_topic()?.to_str()?, place, action)
+    api.force_settle_job(params.get_topic()?.to_str()?, place, action)
         .await
 }

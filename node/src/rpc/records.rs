@@ -3,13 +3,13 @@
 //! A handler drops its message before it waits, so that only counted memory is held.
 
 use crate::api::Api;
-use crate::api::records::{ConsumeCall, Produce};
-use crate::consumers::{LeasedRecords, guard::Receipt, owners::SettleResults};
+use crate::api::records::{ConsumeCallParams, ParsedProduceRequest};
+use crate::consumers::{LeasedRecords, guard::DeliveryReceipt, owners::SettleResults};
 use crate::faults;
 use crate::messages::{LeaseRef, LeaseRequest, ReplayBatch, ReplayRange, Settle, SettleAction};
 use crate::methods::RpcResult;
-use crate::shard::placed::RecordOutcome;
-use narad_core::consumers::LeaseHolder;
+use crate::shard::placed::ProducedRecordOutcome;
+use narad_core::consumers::LeaseHolderHash;
 use narad_core::ids::{Nonce, Offset, PartitionIndex, WallMs};
 use narad_schema::client_capnp::{lease, lease_result, node};
 use narad_wire::convert::{full_record_refs, list_len, write_fault, write_record};
@@ -45,7 +45,7 @@ pub(super) async fn produce_full(
     Ok(())
 }
 
-pub(super) fn named_partition(index: i32) -> Result<Option<PartitionIndex>, WireFault> {
+pub(super) fn parse_optional_partition(index: i32) -> Result<Option<PartitionIndex>, WireFault> {
     Ok(match index {
         -1 => None,
         index => Some(PartitionIndex(u32::try_from(index).map_err(|_| {
@@ -57,13 +57,13 @@ pub(super) fn named_partition(index: i32) -> Result<Option<PartitionIndex>, Wire
     })
 }
 
-fn read_produce(params: node::ProduceParams) -> Result<Produce, WireFault> {
+fn read_produce(params: node::ProduceParams) -> Result<ParsedProduceRequest, WireFault> {
     let params = params.get()?;
-    let partition = named_partition(params.get_partition())?;
+    let partition = parse_optional_partition(params.get_partition())?;
     let (list, mut extras) = (params.get_records()?, Vec::new());
     faults::check_size_limit("records in a batch", list.len() as usize, BATCH_MAX_RECORDS)?;
     let records = full_record_refs(list, &mut extras).map_err(WireFault::malformed)?;
-    Produce::new(
+    ParsedProduceRequest::new(
         params.get_topic()?.to_string()?,
         records,
         partition,
@@ -77,7 +77,7 @@ pub(super) async fn consume(
     results: &mut node::ConsumeResults,
 ) -> RpcResult {
     let params = message.get()?;
-    let request = ConsumeCall {
+    let request = ConsumeCallParams {
         topic: params.get_topic()?.to_string()?,
         wait_ms: params.get_wait_ms(),
         consumer: params.get_consumer()?.to_string()?,
@@ -89,7 +89,7 @@ pub(super) async fn consume(
                 .ok()
                 .map(PartitionIndex),
             local_only: params.get_local_only(),
-            holder: LeaseHolder(params.get_holder()),
+            holder: LeaseHolderHash(params.get_holder()),
             runs: params.get_runs(),
             redrive: params.get_redrive(),
             below: Some(Offset(params.get_below())).filter(|below| below.0 != 0),
@@ -101,7 +101,7 @@ pub(super) async fn consume(
     let mut acked = Vec::new();
     if !acks.is_empty() {
         acked = api
-            .settle(&request.topic, Settle::Ack.into(), acks, true, "")
+            .settle_or_extend_leases(&request.topic, Settle::Ack.into(), acks, true, "")
             .await?;
     }
     let leased = match api.consume(request).await {
@@ -109,8 +109,8 @@ pub(super) async fn consume(
         Err(_) if !acked.is_empty() => None,
         leased => Some(leased?),
     };
-    let room =
-        leased.as_ref().map_or(0, LeasedRecords::answer_bytes) + results_message_bytes(acked.len());
+    let room = leased.as_ref().map_or(0, LeasedRecords::rpc_response_bytes)
+        + results_message_bytes(acked.len());
     let mut answer = with_message_capacity(room, || results.get());
     if !acked.is_empty() {
         fill_settled(answer.reborrow().init_acked(list_len(acked.len())), &acked);
@@ -130,7 +130,7 @@ macro_rules! settle {
         let local_only = params.get_local_only();
         drop($message);
         let settled = $api
-            .settle(&topic, $verdict, leases, local_only, $consumer)
+            .settle_or_extend_leases(&topic, $verdict, leases, local_only, $consumer)
             .await?;
         let list = $results.get().init_results(list_len(settled.len()));
         fill_settled(list, &settled);
@@ -229,12 +229,12 @@ pub(super) async fn replay(
 }
 
 /// Writes each produced record's outcome into the RPC response.
-fn fill_placed(builder: node::produce_results::Builder<'_>, placed: &[RecordOutcome]) {
+fn fill_placed(builder: node::produce_results::Builder<'_>, placed: &[ProducedRecordOutcome]) {
     let mut results = builder.init_results(list_len(placed.len()));
     for (index, one) in (0u32..).zip(placed) {
         let mut result = results.reborrow().get(index);
         match one {
-            RecordOutcome::Committed {
+            ProducedRecordOutcome::Committed {
                 partition,
                 offset,
                 is_duplicate,
@@ -244,8 +244,8 @@ fn fill_placed(builder: node::produce_results::Builder<'_>, placed: &[RecordOutc
                 committed.set_offset(offset.0);
                 committed.set_duplicate(*is_duplicate);
             }
-            RecordOutcome::Accepted => result.set_accepted(()),
-            RecordOutcome::Refused(fault) => write_fault(result.init_error(), fault),
+            ProducedRecordOutcome::Accepted => result.set_accepted(()),
+            ProducedRecordOutcome::Refused(fault) => write_fault(result.init_error(), fault),
         }
     }
 }
@@ -258,7 +258,7 @@ fn fill_leased(
     line: &ConnectionState,
 ) {
     if !got.guard.is_empty() {
-        let receipt = Receipt::new(got.guard, line.clone());
+        let receipt = DeliveryReceipt::new(got.guard, line.clone());
         builder.set_receipt(narad_wire::rpc::new_client(receipt));
     }
     let mut list = builder.init_records(list_len(got.records.len()));

@@ -3,9 +3,9 @@
 use crate::api::Api;
 use crate::api::topics::ListDetail;
 use crate::faults::{self, parse_node_id};
-use crate::lookup::topic_name;
+use crate::lookup::parse_topic_name;
 use crate::methods::RpcResult;
-use crate::shard::limits::SETTINGS_MAX;
+use crate::shard::limits::SETTINGS_PER_REQUEST_MAX;
 use narad_core::ids::{ClusterId, RecoveryId};
 use narad_core::retention::Retention;
 use narad_schema::client_capnp::node;
@@ -19,10 +19,10 @@ pub(super) async fn create(
     results: &mut node::CreateTopicResults,
 ) -> RpcResult {
     let params = params.get()?;
-    let name = topic_name(params.get_name()?.to_str()?)?;
+    let name = parse_topic_name(params.get_name()?.to_str()?)?;
     let parent = match params.get_parent()?.to_str()? {
         "" => None,
-        parent => Some(topic_name(parent)?),
+        parent => Some(parse_topic_name(parent)?),
     };
     let settings = read_settings(params.get_settings()?).map_err(WireFault::malformed)?;
     let topic = api
@@ -38,7 +38,7 @@ pub(super) async fn list(
     results: &mut node::ListTopicsResults,
 ) -> RpcResult {
     let topics = api
-        .topics(if params.get()?.get_figures() {
+        .list_topics(if params.get()?.get_figures() {
             ListDetail::Statistics
         } else {
             ListDetail::Placement
@@ -62,7 +62,9 @@ pub(super) async fn describe(
         ms: params.get_retention_ms(),
         bytes: params.get_retention_bytes(),
     };
-    let topic = api.topic(params.get_name()?.to_str()?, retention).await?;
+    let topic = api
+        .describe_topic(params.get_name()?.to_str()?, retention)
+        .await?;
     write_topic(results.get().init_topic(), &topic);
     Ok(())
 }
@@ -76,7 +78,7 @@ pub(super) async fn alter(
     let name = params.get_name()?.to_str()?;
     let settings = read_settings(params.get_settings()?).map_err(WireFault::malformed)?;
     let list = params.get_change()?;
-    if list.is_empty() || list.len() > SETTINGS_MAX {
+    if list.is_empty() || list.len() > SETTINGS_PER_REQUEST_MAX {
         return Err(faults::invalid(
             format!("{} settings to change", list.len()),
             "name each setting that is to be changed once",
@@ -110,9 +112,9 @@ pub(super) async fn preview_removal(
     let params = params.get()?;
     let name = params.get_name()?.to_str()?;
     let touches = if params.get_detach() {
-        api.preview_detach(name, None).await?
+        api.preview_detach_child(name, None).await?
     } else {
-        api.preview_delete(name).await?
+        api.preview_delete_topic(name).await?
     };
     let list = results.get().init_touches(list_len(touches.len()));
     write_each(list, &touches, write_touch);
@@ -124,7 +126,9 @@ pub(super) async fn locate(
     params: node::LocateParams,
     results: &mut node::LocateResults,
 ) -> RpcResult {
-    let found = api.locate(params.get()?.get_topic()?.to_str()?).await?;
+    let found = api
+        .locate_partition_owners(params.get()?.get_topic()?.to_str()?)
+        .await?;
     write_fields!(results.get(), found; topic(topic), nodes[member]);
     Ok(())
 }
@@ -139,7 +143,7 @@ pub(super) async fn farewell(
     let cluster = Some(ClusterId(params.get_cluster())).filter(|id| id.0 != 0);
     let recovery = Some(RecoveryId(params.get_recovery())).filter(|id| id.0 != 0);
     let view = api
-        .removal_status_and_topics(&node, cluster, recovery)
+        .node_removal_and_topic_list(&node, cluster, recovery)
         .await?;
     write_fields!(results.get(), view; removed, lost, cluster, topics[topic]);
     Ok(())

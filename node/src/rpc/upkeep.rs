@@ -1,6 +1,6 @@
 //! RPC handlers for trim, bug reports and backup.
 
-use crate::api::{Api, backup::Backup};
+use crate::api::{Api, backup::NodeBackupInProgress};
 use crate::methods::{RpcResult, methods};
 use narad_schema::client_capnp::{backup, node};
 
@@ -9,7 +9,9 @@ pub(super) async fn trim(
     params: node::TrimTopicParams,
     results: &mut node::TrimTopicResults,
 ) -> RpcResult {
-    let (records, bytes) = api.trim(params.get()?.get_name()?.to_str()?).await?;
+    let (records, bytes) = api
+        .delete_acked_records(params.get()?.get_name()?.to_str()?)
+        .await?;
     results.get().set_records(records);
     results.get().set_bytes(bytes);
     Ok(())
@@ -20,7 +22,7 @@ pub(super) async fn report(
     _: node::ReportParams,
     results: &mut node::ReportResults,
 ) -> RpcResult {
-    let report = api.node_report().await?;
+    let report = api.collect_node_diagnostics().await?;
     results.get().set_json(report.to_string());
     Ok(())
 }
@@ -39,12 +41,12 @@ pub(super) async fn backup(
     Ok(())
 }
 
-impl backup::Server for Backup {
+impl backup::Server for NodeBackupInProgress {
     methods! { backup: finish => finish, }
 }
 
 async fn finish(
-    backup: &Backup,
+    backup: &NodeBackupInProgress,
     _: backup::FinishParams,
     results: &mut backup::FinishResults,
 ) -> RpcResult {

@@ -47,7 +47,7 @@ pub(super) async fn list(
     _: node::ListUsersParams,
     results: &mut node::ListUsersResults,
 ) -> RpcResult {
-    let users = api.users().await?;
+    let users = api.list_users().await?;
     write_each(
         results.get().init_users(list_len(users.len())),
         &users,
@@ -96,7 +96,9 @@ pub(super) async fn set_secret(
 ) -> RpcResult {
     let params = params.get()?;
     let secret = read_secret(params.get_password()?.to_string()?, params.get_token())?;
-    let token = api.set_secret(params.get_name()?.to_str()?, secret).await?;
+    let token = api
+        .set_user_secret(params.get_name()?.to_str()?, secret)
+        .await?;
     results.get().set_token(&token.0);
     Ok(())
 }
@@ -139,7 +141,7 @@ pub(super) async fn set_quota(
 ) -> RpcResult {
     let params = params.get()?;
     let user = api
-        .set_quota(params.get_name()?.to_str()?, params.get_partitions())
+        .set_user_partition_quota(params.get_name()?.to_str()?, params.get_partitions())
         .await?;
     write_user(results.get().init_user(), &user);
     Ok(())

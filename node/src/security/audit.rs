@@ -9,7 +9,13 @@ use std::net::SocketAddr;
 const REFUSALS_PER_S: u32 = 20;
 
 /// Writes an event to the audit log, without any password or token hash.
-pub(crate) fn log(event: &str, who: &Principal, from: SocketAddr, mut what: Value, outcome: &str) {
+pub(crate) fn log_event(
+    event: &str,
+    who: &Principal,
+    from: SocketAddr,
+    mut what: Value,
+    outcome: &str,
+) {
     if let Some(Value::Object(change)) = what.get_mut("change") {
         change.remove("hash");
     }
@@ -18,7 +24,7 @@ pub(crate) fn log(event: &str, who: &Principal, from: SocketAddr, mut what: Valu
 }
 
 /// Audits an event that unauthenticated clients can cause, unless this second's limit on such lines is reached.
-pub(crate) fn log_rate_limited(
+pub(crate) fn log_event_unless_flooded(
     event: &str,
     who: &Principal,
     from: SocketAddr,
@@ -27,15 +33,15 @@ pub(crate) fn log_rate_limited(
 ) {
     thread_local! { static LINES: Cell<(u64, u32)> = const { Cell::new((0, 0)) }; }
     if LINES.with(has_room) {
-        log(event, who, from, what, outcome);
+        log_event(event, who, from, what, outcome);
     }
 }
 
 /// Logs that a user has viewed lease holders. The web page polls these, so such lines have their own rate limit.
-pub(crate) fn log_read(who: &Principal, from: SocketAddr, what: Value) {
+pub(crate) fn log_lease_holder_query(who: &Principal, from: SocketAddr, what: Value) {
     thread_local! { static LINES: Cell<(u64, u32)> = const { Cell::new((0, 0)) }; }
     if LINES.with(has_room) {
-        log("read", who, from, what, "allowed");
+        log_event("read", who, from, what, "allowed");
     }
 }
 
@@ -59,7 +65,7 @@ pub(crate) fn log_insecure_connection(
         Some(why) => (&metrics.failed_handshakes, "handshake", why.to_string()),
     };
     family.get_or_create(&[("port", port)]).inc();
-    log_rate_limited(
+    log_event_unless_flooded(
         event,
         &Principal::Nobody,
         from,

@@ -47,9 +47,9 @@ impl Link<'_> {
             None => usage.is_some() || one.version() == X509Version::V1,
         };
         let path_length = constraints.and_then(|all| all.value.path_len_constraint);
-        let why = if not_after(one) < now() {
-            format!("expired at {}", date(not_after(one)))
-        } else if !is_past_not_before(one) {
+        let why = if certificate_expiry_s(one) < now() {
+            format!("expired at {}", format_rfc3339(certificate_expiry_s(one)))
+        } else if !certificate_validity_has_begun(one) {
             "is not valid yet".into()
         } else if !is_ca {
             "lacks CA:TRUE".into()
@@ -69,15 +69,18 @@ impl Link<'_> {
 }
 
 /// A certificate and its issuers, the root last.
-pub(crate) struct Chain<'a>(Vec<Link<'a>>);
+pub(crate) struct CertificateChain<'a>(Vec<Link<'a>>);
 
-impl<'a> Chain<'a> {
+impl<'a> CertificateChain<'a> {
     /// Builds the chain of the leaf certificate `own[0]`; the best one, if a renewed or cross-signed CA offers
     /// several.
-    pub(crate) fn of(own: &'a [CertificateDer<'a>], authorities: &'a [CertificateDer<'a>]) -> Self {
+    pub(crate) fn build_from_leaf(
+        own: &'a [CertificateDer<'a>],
+        authorities: &'a [CertificateDer<'a>],
+    ) -> Self {
         let link = |der: &'a CertificateDer<'a>| {
             Some(Link {
-                parsed: parse(der)?,
+                parsed: parse_der_certificate(der)?,
                 der,
                 trusted: authorities.contains(der),
             })
@@ -108,7 +111,10 @@ impl<'a> Chain<'a> {
             }
         }
         let best = found.into_iter().max_by_key(|chain| {
-            let begun = chain.0.iter().all(|link| is_past_not_before(&link.parsed));
+            let begun = chain
+                .0
+                .iter()
+                .all(|link| certificate_validity_has_begun(&link.parsed));
             (begun, chain.expires_at())
         });
         best.unwrap_or(Self(leaf))
@@ -116,12 +122,12 @@ impl<'a> Chain<'a> {
 
     /// The earliest expiry of a certificate in the chain, in seconds since 1970.
     pub(crate) fn expires_at(&self) -> i64 {
-        let ends = self.0.iter().map(|link| not_after(&link.parsed));
+        let ends = self.0.iter().map(|link| certificate_expiry_s(&link.parsed));
         ends.min().unwrap_or(0)
     }
 
     /// Checks the dates and key usages in the chain, which rustls does not check.
-    pub(crate) fn check(&self, side: Side) -> Result<(), String> {
+    pub(crate) fn check_dates_and_usages(&self, side: Side) -> Result<(), String> {
         let usage = self
             .0
             .first()
@@ -148,16 +154,16 @@ impl<'a> Chain<'a> {
     }
 }
 
-pub(crate) fn parse(der: &[u8]) -> Option<X509Certificate<'_>> {
+pub(crate) fn parse_der_certificate(der: &[u8]) -> Option<X509Certificate<'_>> {
     Some(x509_parser::parse_x509_certificate(der).ok()?.1)
 }
 
 /// The certificate's expiry, in seconds since 1970.
-pub(crate) fn not_after(certificate: &X509Certificate<'_>) -> i64 {
+pub(crate) fn certificate_expiry_s(certificate: &X509Certificate<'_>) -> i64 {
     certificate.validity().not_after.timestamp()
 }
 
-pub(crate) fn is_past_not_before(certificate: &X509Certificate<'_>) -> bool {
+pub(crate) fn certificate_validity_has_begun(certificate: &X509Certificate<'_>) -> bool {
     certificate.validity().not_before.timestamp() <= now()
 }
 
@@ -166,7 +172,7 @@ fn now() -> i64 {
 }
 
 /// Formats seconds since 1970 as an RFC 3339 timestamp.
-pub(crate) fn date(seconds: i64) -> String {
+pub(crate) fn format_rfc3339(seconds: i64) -> String {
     /// The end of the year 9999, beyond which dates cannot be written.
     const LAST: i64 = 253_402_300_799;
     let since = Duration::from_secs(seconds.clamp(0, LAST).cast_unsigned());

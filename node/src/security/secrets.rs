@@ -21,10 +21,10 @@ const TOKEN_PREFIX: &str = "narad~";
 const TOKEN_HASH_PREFIX: &str = "sha256:";
 const KEY_PREFIX: &str = "access-key:";
 /// The allowed lengths of a password, in bytes.
-pub(crate) const PASSWORD_BYTES: std::ops::RangeInclusive<usize> = 8..=1_024;
+pub(crate) const PASSWORD_LENGTH_RANGE: std::ops::RangeInclusive<usize> = 8..=1_024;
 /// Most passwords that may wait for the hashing thread: some seconds of work.
 const QUEUE_MAX: usize = 256;
-/// Most failed or pending password attempts for one user from one address, within [`WINDOW_MS`]. A pool of 64
+/// Most failed or pending password attempts for one user from one address, within [`THROTTLE_WINDOW_MS`]. A pool of 64
 /// connections can log in at once.
 const ATTEMPTS_MAX: u32 = 64;
 /// The limit on password attempts from one IP address, over all users. It is higher, so that one user's wrong
@@ -78,13 +78,13 @@ pub(crate) fn new_access_key() -> (AccessKey, Secret) {
 }
 
 /// Returns the secret of a stored access key, if the key has this id.
-pub(crate) fn key_secret<'a>(stored: &'a Secret, id: &str) -> Option<&'a str> {
+pub(crate) fn secret_of_access_key<'a>(stored: &'a Secret, id: &str) -> Option<&'a str> {
     let (own, secret) = stored.0.strip_prefix(KEY_PREFIX)?.split_once(':')?;
     bool::from(own.as_bytes().ct_eq(id.as_bytes())).then_some(secret)
 }
 
 /// The name of the login method that a user's stored credential is for.
-pub(crate) fn login_method(hash: Option<&Secret>) -> &'static str {
+pub(crate) fn login_method_name(hash: Option<&Secret>) -> &'static str {
     match hash {
         None => "certificate",
         Some(hash) if hash.0.starts_with(TOKEN_HASH_PREFIX) => "token",
@@ -93,7 +93,7 @@ pub(crate) fn login_method(hash: Option<&Secret>) -> &'static str {
     }
 }
 
-pub(crate) fn too_many_logins() -> WireFault {
+pub(crate) fn too_many_logins_error() -> WireFault {
     WireFault::new(ErrorCode::Busy, "too many logins")
         .hint("check the password or token, and connect again in a moment")
         .detail(denied::TOO_MANY_LOGINS)
@@ -117,12 +117,12 @@ type Attempts = Vec<u32>;
 
 /// The thread that hashes passwords, started when it is first needed.
 #[derive(Default)]
-pub(crate) struct Passwords {
+pub(crate) struct PasswordHashThread {
     jobs: OnceLock<mpsc::SyncSender<Job>>,
     attempts: Mutex<(u64, HashMap<Option<IpAddr>, Attempts>)>,
 }
 
-impl Passwords {
+impl PasswordHashThread {
     async fn run<T: Send + 'static>(
         &self,
         work: impl FnOnce() -> T + Send + 'static,
@@ -149,7 +149,7 @@ impl Passwords {
             .get()
             .expect("set above")
             .try_send(job)
-            .map_err(|_| too_many_logins())?;
+            .map_err(|_| too_many_logins_error())?;
         done.await.map_err(|_| faults::shutting_down())
     }
 
@@ -169,8 +169,8 @@ impl Passwords {
     }
 
     pub(crate) async fn hash(&self, password: Secret) -> Result<Secret, WireFault> {
-        if !PASSWORD_BYTES.contains(&password.0.len()) || token_user(&password.0).is_some() {
-            let (least, most) = PASSWORD_BYTES.into_inner();
+        if !PASSWORD_LENGTH_RANGE.contains(&password.0.len()) || token_user(&password.0).is_some() {
+            let (least, most) = PASSWORD_LENGTH_RANGE.into_inner();
             return Err(faults::invalid(
                 format!("a password has {least} to {most} bytes, and is no token"),
                 "choose another one",
@@ -195,7 +195,7 @@ impl Passwords {
             may_try
         });
         if !may_try {
-            return Err(too_many_logins());
+            return Err(too_many_logins_error());
         }
         let right = self
             .run(move || {

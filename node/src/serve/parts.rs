@@ -7,17 +7,17 @@ use crate::config::Config;
 use crate::context::{
     ExecutorHandle, MoveLeaseExpiry, NodeContext, PendingSalvage, StoredClusterId,
 };
-use crate::control::{self, ControlSetup};
-use crate::data_dir::{DataDir, Listeners};
+use crate::control::{self, ControlCoreChannels};
+use crate::data_dir::{BoundTcpListeners, DataDir};
 use crate::limits;
-use crate::messages::{ControlRequest, MoverRequest, ShardRequest, UpkeepRequest};
+use crate::messages::{ControlPlaneRequest, MoverStatusRequest, ShardAdminRequest, ShardRequest};
 use crate::metrics::Metrics;
-use crate::pace::SharedThrottleState;
+use crate::pace::SharedCopyThrottleState;
 use crate::process::cpus::CpuAssignments;
 use crate::process::executors::{self, ExecutorWorkload};
 use crate::process::memlock::MemlockBudget;
 use crate::process::notify;
-use crate::security::Security;
+use crate::security::TlsAndLoginState;
 use narad_core::ids::{NodeIncarnation, ShardIndex};
 use narad_core::meta::MetaState;
 use narad_wire::bulk::{BulkOptions, BulkServer, CopyPath, SessionTable};
@@ -29,7 +29,7 @@ use std::time::{Duration, Instant};
 use tokio::sync::{mpsc, oneshot, watch};
 
 /// An event that wakes the main thread.
-pub(super) enum Event {
+pub(super) enum MainThreadEvent {
     /// The operator wants the process to stop.
     Signal(Signal),
     /// An executor has ended.
@@ -78,28 +78,30 @@ impl NodeExecutors {
     /// Starts the bulk server, the control core, the shards and the movers.
     pub(super) fn start(
         config: Config,
-        security: Security,
+        security: TlsAndLoginState,
         dir: &DataDir,
-        listeners: Listeners,
+        listeners: BoundTcpListeners,
         memory: MemlockBudget,
-        events: &Sender<Event>,
+        events: &Sender<MainThreadEvent>,
     ) -> Result<Self, ServeError> {
         narad_wire::runtime::barrier::before_sleep(narad_storage::wake_copies);
         if let Err(error) = narad_storage::share_disk(dir.path()) {
             tracing::info!(%error, "copies let only this node's own durable writes go first, not those of others on its disk");
         }
-        let placements = CpuAssignments::of(&config.cpus, config.node_id.as_str(), config.shards);
+        let placements =
+            CpuAssignments::choose_and_claim(&config.cpus, config.node_id.as_str(), config.shards);
         let (stop, stopping) = watch::channel(false);
         let (stop_control, control_stopping) = watch::channel(false);
         let (meta, meta_applied) = watch::channel(Arc::new(MetaState::default()));
         let (confirmed, confirmed_seen) = watch::channel(false);
-        let (control_handle, requests) = ExecutorHandle::channel(limits::CONTROL_QUEUE);
+        let (control_handle, requests) = ExecutorHandle::channel(limits::CONTROL_CHANNEL_CAPACITY);
         let (shards, shard_receivers): (Vec<_>, Vec<_>) = (0..config.shards)
-            .map(|_| ExecutorHandle::<ShardRequest>::channel(limits::SHARD_QUEUE))
+            .map(|_| ExecutorHandle::<ShardRequest>::channel(limits::SHARD_CHANNEL_CAPACITY))
             .unzip();
-        let (mover, mover_receiver) = ExecutorHandle::<MoverRequest>::channel(limits::MOVER_QUEUE);
+        let (mover, mover_receiver) =
+            ExecutorHandle::<MoverStatusRequest>::channel(limits::MOVER_CHANNEL_CAPACITY);
         let sessions = Arc::new(SessionTable::new());
-        let pace = Arc::<SharedThrottleState>::default();
+        let pace = Arc::<SharedCopyThrottleState>::default();
         let metrics = Metrics::new();
         security
             .watch_certificates(metrics.access.certificate_expiry.clone())
@@ -110,10 +112,10 @@ impl NodeExecutors {
         let ctx = Arc::new(NodeContext {
             unkeyed_rotations: Default::default(),
             id: config.node_id.clone(),
-            incarnation: NodeIncarnation(rand::random_range(1..limits::JSON_EXACT_BELOW)),
-            disk: dir.disk(),
-            restored: dir.restored(),
-            cluster: StoredClusterId::new(dir.cluster()),
+            incarnation: NodeIncarnation(rand::random_range(1..limits::JSON_SAFE_INTEGER_LIMIT)),
+            disk: dir.disk_id(),
+            restored: dir.is_restored_copy(),
+            cluster: StoredClusterId::new(dir.cluster_id()),
             config,
             meta: meta_applied,
             confirmed: confirmed_seen,
@@ -134,7 +136,7 @@ impl NodeExecutors {
             pending_salvage: std::sync::OnceLock::new(),
         });
         let bulk = Arc::new(start_bulk(&ctx, listeners.bulk)?);
-        let setup = ControlSetup {
+        let setup = ControlCoreChannels {
             meta,
             confirmed,
             bulk: bulk.clone(),
@@ -144,11 +146,11 @@ impl NodeExecutors {
         spawn(
             events,
             ExecutorRole::Control,
-            placements.control(),
+            placements.control_thread_cpu(),
             memory,
             {
                 let ctx = ctx.clone();
-                move || control::run(ctx, setup)
+                move || control::run_control_core(ctx, setup)
             },
         )?;
         let data = start_data(
@@ -172,7 +174,7 @@ impl NodeExecutors {
     }
 
     /// The salvage to run after shutdown, if the node has been removed from the cluster.
-    pub(super) fn pending_salvage(&self) -> Option<PendingSalvage> {
+    pub(super) fn salvage_after_removal(&self) -> Option<PendingSalvage> {
         self.ctx.pending_salvage.get().cloned()
     }
 
@@ -181,7 +183,7 @@ impl NodeExecutors {
     }
 
     /// Records that an executor has ended.
-    pub(super) fn mark_ended(&mut self, part: ExecutorRole) {
+    pub(super) fn mark_executor_ended(&mut self, part: ExecutorRole) {
         self.control_runs &= part != ExecutorRole::Control;
         self.data.retain(|other| *other != part);
     }
@@ -189,11 +191,11 @@ impl NodeExecutors {
     /// Shuts the node down: transfers leadership, then stops the shards and movers, Raft, and the bulk server.
     pub(super) fn stop(
         &mut self,
-        events: &Receiver<Event>,
+        events: &Receiver<MainThreadEvent>,
         until: Instant,
         timeout: Duration,
     ) -> Result<(), ServeError> {
-        notify::send_state(notify::State::Stopping, "stopping cleanly");
+        notify::send_state_to_systemd(notify::SystemdServiceState::Stopping, "stopping cleanly");
         self.finish_produce(timeout);
         self.hand_over(until);
         self.say_goodbye(timeout);
@@ -203,8 +205,8 @@ impl NodeExecutors {
                 self.stop_control.send_replace(true);
             }
             match events.recv_timeout(until.saturating_duration_since(Instant::now())) {
-                Ok(Event::Signal(_)) => {}
-                Ok(Event::Ended { part, error }) => {
+                Ok(MainThreadEvent::Signal(_)) => {}
+                Ok(MainThreadEvent::Ended { part, error }) => {
                     if let Some(message) = error {
                         tracing::error!(
                             part = part.to_string(),
@@ -212,7 +214,7 @@ impl NodeExecutors {
                             "ended badly while stopping"
                         );
                     }
-                    self.mark_ended(part);
+                    self.mark_executor_ended(part);
                 }
                 Err(RecvTimeoutError::Disconnected) => break,
                 Err(RecvTimeoutError::Timeout) => {
@@ -247,11 +249,12 @@ impl NodeExecutors {
             tokio::time::sleep(Duration::from_millis(limits::SHUTDOWN_REDIRECT_MS)).await;
             for shard in &self.ctx.shards {
                 while shard
-                    .ask(|answer| UpkeepRequest::Summary { answer })
+                    .send_and_await_reply(|answer| ShardAdminRequest::Summary { answer })
                     .await
                     .is_ok_and(|now| now.producing)
                 {
-                    tokio::time::sleep(Duration::from_millis(limits::READY_POLL_MS)).await;
+                    tokio::time::sleep(Duration::from_millis(limits::READINESS_POLL_INTERVAL_MS))
+                        .await;
                 }
             }
         };
@@ -276,16 +279,16 @@ impl NodeExecutors {
         if !self
             .ctx
             .control
-            .try_send(ControlRequest::HandOver { answer })
+            .try_send(ControlPlaneRequest::HandOver { answer })
         {
             return;
         }
-        let until =
-            until.min(Instant::now() + Duration::from_millis(limits::LEADERSHIP_TRANSFER_MS));
+        let until = until
+            .min(Instant::now() + Duration::from_millis(limits::LEADERSHIP_TRANSFER_TIMEOUT_MS));
         while Instant::now() < until {
             match done.try_recv() {
                 Err(oneshot::error::TryRecvError::Empty) => {
-                    std::thread::sleep(Duration::from_millis(limits::RETRY_MIN_MS));
+                    std::thread::sleep(Duration::from_millis(limits::RETRY_BACKOFF_MIN_MS));
                 }
                 Ok(()) | Err(oneshot::error::TryRecvError::Closed) => return,
             }
@@ -322,7 +325,7 @@ fn start_bulk(
         action: "start the bulk channel",
         message: error.to_string(),
     })?;
-    ctx.metrics.set_copy_path(bulk.path().as_str());
+    ctx.metrics.set_segment_send_method(bulk.path().as_str());
     Ok(bulk)
 }
 
@@ -331,9 +334,9 @@ fn start_data(
     placements: &CpuAssignments,
     memory: MemlockBudget,
     shards: Vec<mpsc::Receiver<ShardRequest>>,
-    mover: mpsc::Receiver<MoverRequest>,
+    mover: mpsc::Receiver<MoverStatusRequest>,
     mut http: Vec<std::net::TcpListener>,
-    events: &Sender<Event>,
+    events: &Sender<MainThreadEvent>,
 ) -> Result<Vec<ExecutorRole>, ServeError> {
     let mut parts = Vec::new();
     for (index, requests) in shards.into_iter().enumerate() {
@@ -341,9 +344,13 @@ fn start_data(
         let ctx = ctx.clone();
         let http = http.pop();
         let shard = ShardIndex(u32::try_from(index).expect("shards fit u32"));
-        spawn(events, part, placements.shard(index), memory, move || {
-            super::shard::run(ctx, shard, requests, http)
-        })?;
+        spawn(
+            events,
+            part,
+            placements.shard_cpu(index),
+            memory,
+            move || super::shard::run_shard_executor(ctx, shard, requests, http),
+        )?;
         parts.push(part);
     }
     for (index, mover) in crate::mover::create_movers(ctx, mover)
@@ -364,7 +371,7 @@ fn start_data(
 
 /// Starts an executor, and sends an event to the main thread when it ends.
 fn spawn<F, E>(
-    events: &Sender<Event>,
+    events: &Sender<MainThreadEvent>,
     part: ExecutorRole,
     cpu: Option<usize>,
     memory: MemlockBudget,
@@ -383,7 +390,7 @@ where
         ExecutorRole::Mover(_) => ExecutorWorkload::Copies,
         ExecutorRole::Control | ExecutorRole::Shard(_) => ExecutorWorkload::Calls,
     };
-    let handle = executors::start(name, cpu, work, memory, move || async move {
+    let handle = executors::spawn_executor_thread(name, cpu, work, memory, move || async move {
         let ended = run().await;
         ended.err().map(|error| error.to_string())
     })
@@ -396,7 +403,7 @@ where
             let error = handle.join().unwrap_or_else(|error| {
                 Some(format!("its executor cannot run: {error}; {memory}"))
             });
-            let _ = events.send(Event::Ended { part, error });
+            let _ = events.send(MainThreadEvent::Ended { part, error });
         })
         .map(|_| ())
         .map_err(|error| system(error.to_string()))
@@ -426,11 +433,11 @@ fn announce_ready(ctx: Arc<NodeContext>, when_ready: fn(&Config)) {
                         tracing::warn!(%error, "the next start counts as a restore again");
                     }
                     tracing::info!(node = %ctx.id, listen = %ctx.config.addr, "ready");
-                    notify::send_state(notify::State::Ready, "serving");
+                    notify::send_state_to_systemd(notify::SystemdServiceState::Ready, "serving");
                     when_ready(&ctx.config);
                     return;
                 }
-                std::thread::sleep(Duration::from_millis(limits::READY_POLL_MS));
+                std::thread::sleep(Duration::from_millis(limits::READINESS_POLL_INTERVAL_MS));
             }
         });
     if let Err(error) = spawned {

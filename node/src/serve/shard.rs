@@ -1,7 +1,7 @@
 //! One shard executor: its data plane and the RPC and HTTP servers in front of it.
 
 use crate::api::redrive;
-use crate::consumers::Router;
+use crate::consumers::ConsumeRouter;
 use crate::context::NodeContext;
 use crate::messages::ShardRequest;
 use crate::shard::{ShardError, lifecycle};
@@ -15,7 +15,7 @@ use std::sync::Arc;
 use tokio::sync::mpsc;
 
 /// Runs one shard with its RPC and HTTP servers until the node stops.
-pub(super) async fn run(
+pub(super) async fn run_shard_executor(
     ctx: Arc<NodeContext>,
     index: ShardIndex,
     requests: mpsc::Receiver<ShardRequest>,
@@ -26,22 +26,27 @@ pub(super) async fn run(
     let _http = http.map(|listener| {
         // SAFETY: the descriptor is a listening socket, and its owner gives it up here.
         let listener = unsafe { TcpListener::from_raw_fd(listener.into_raw_fd()) };
-        glommio::spawn_local(http::listen(ctx.clone(), opening.shared(), listener))
+        glommio::spawn_local(http::accept_http_connections(
+            ctx.clone(),
+            opening.shared(),
+            listener,
+        ))
     });
     let listen = ctx.config.listen;
-    let shard = lifecycle::open(ctx, index).await?;
+    let shard = lifecycle::open_shard(ctx, index).await?;
     let listener = TcpListener::bind(listen).map_err(|error| ShardError::Listen {
         addr: listen.to_string(),
         message: error.to_string(),
     })?;
     tracing::info!(shard = %index, %listen, "shard started");
-    let router = Router::new(shard.clone());
+    let router = ConsumeRouter::new(shard.clone());
     let _ = opened.send(router.clone());
-    let redrives = (index.0 == 0).then(|| glommio::spawn_local(redrive::run_all(router.clone())));
-    let rpc = glommio::spawn_local(rpc::listen(router, listener));
-    lifecycle::run(shard.clone(), requests).await;
+    let redrives =
+        (index.0 == 0).then(|| glommio::spawn_local(redrive::run_active_redrives(router.clone())));
+    let rpc = glommio::spawn_local(rpc::accept_rpc_connections(router, listener));
+    lifecycle::run_shard(shard.clone(), requests).await;
     drop(redrives);
     rpc.cancel().await;
-    lifecycle::close(&shard).await;
+    lifecycle::close_shard(&shard).await;
     Ok(())
 }

@@ -7,9 +7,9 @@
 use crate::context::NodeContext;
 use crate::messages::ShardRequest;
 use crate::shard::deliver::saving;
-use crate::shard::limits::{FLUSHES_AT_ONCE, STOP_GRACE_MS};
+use crate::shard::limits::{CONCURRENT_LEASE_SAVES_MAX, SHARD_SHUTDOWN_TIMEOUT_MS};
 use crate::shard::partition::deadlines;
-use crate::shard::produce::wals::Dispatchers;
+use crate::shard::produce::wals::IngressWalDispatchers;
 use crate::shard::requests;
 use crate::shard::upkeep::{idle_logs, reconcile, retention, scrub, timers, trim};
 use crate::shard::{Shard, ShardError};
@@ -27,7 +27,7 @@ fn options(ctx: &NodeContext) -> Options {
     let settings = &ctx.config.storage;
     let mut options = Options {
         segment_bytes: settings.segment_bytes,
-        max_record_bytes: narad_core::defaults::STORED_MAX_BYTES,
+        max_record_bytes: narad_core::defaults::STORED_RECORD_MAX_BYTES,
         ..Options::default()
     };
     if let Some(bytes) = settings.cache_bytes {
@@ -37,53 +37,55 @@ fn options(ctx: &NodeContext) -> Options {
 }
 
 /// Opens a shard's ingress WALs.
-pub(crate) async fn open(
+pub(crate) async fn open_shard(
     ctx: Arc<NodeContext>,
     index: ShardIndex,
 ) -> Result<Rc<Shard>, ShardError> {
     narad_storage::prepare_executor(&ctx.config.data_dir).await?;
     let options = options(&ctx);
-    let pool = ctx.peer_pool(Endpoint::Shard);
-    let dispatchers = Dispatchers::open(&ctx, index).await?;
+    let pool = ctx.new_peer_pool(Endpoint::Shard);
+    let dispatchers = IngressWalDispatchers::open(&ctx, index).await?;
     Ok(Rc::new(Shard::new(ctx, index, options, pool, dispatchers)))
 }
 
 /// Answers requests and runs the background tasks until the node stops.
-pub(crate) async fn run(shard: Rc<Shard>, requests: mpsc::Receiver<ShardRequest>) {
+pub(crate) async fn run_shard(shard: Rc<Shard>, requests: mpsc::Receiver<ShardRequest>) {
     // Cancelling a lease table's save would lose the changes being written, so the saving task runs until the
     // executor ends.
-    glommio::spawn_local(saving::run(shard.clone())).detach();
+    glommio::spawn_local(saving::run_lease_save_loop(shard.clone())).detach();
     let background = [
-        glommio::spawn_local(reconcile::run(shard.clone())),
-        glommio::spawn_local(deadlines::run(shard.clone())),
-        glommio::spawn_local(timers::tick_sources(shard.clone())),
-        glommio::spawn_local(retention::retain(shard.clone())),
-        glommio::spawn_local(trim::delete_acked(shard.clone())),
-        glommio::spawn_local(super::upkeep::compaction::run(shard.clone())),
-        glommio::spawn_local(idle_logs::trim_idle(shard.clone())),
+        glommio::spawn_local(reconcile::run_partition_reconcile_loop(shard.clone())),
+        glommio::spawn_local(deadlines::run_lease_expiry_loop(shard.clone())),
+        glommio::spawn_local(timers::run_move_source_timers(shard.clone())),
+        glommio::spawn_local(retention::run_retention_loop(shard.clone())),
+        glommio::spawn_local(trim::run_delete_acked_loop(shard.clone())),
+        glommio::spawn_local(super::upkeep::compaction::run_compaction_loop(
+            shard.clone(),
+        )),
+        glommio::spawn_local(idle_logs::release_idle_log_resources(shard.clone())),
         glommio::spawn_local(idle_logs::limit_open_files(shard.clone())),
-        glommio::spawn_local(scrub::scrub(shard.clone())),
+        glommio::spawn_local(scrub::run_segment_scrub_loop(shard.clone())),
     ];
     shard.dispatchers.start(&shard);
-    requests::serve(shard.clone(), requests).await;
+    requests::run_shard_request_loop(shard.clone(), requests).await;
     for task in background {
         task.cancel().await;
     }
 }
 
 /// Closes the logs and WALs, after running appends have finished.
-pub(crate) async fn close(shard: &Rc<Shard>) {
+pub(crate) async fn close_shard(shard: &Rc<Shard>) {
     let closing = async {
-        stream::iter(shard.open_partitions())
-            .for_each_concurrent(FLUSHES_AT_ONCE, async |partition| {
-                let slot = shard.slot(partition.key());
-                shard.close_slot(&slot, partition.copy).await;
+        stream::iter(shard.all_open_partitions())
+            .for_each_concurrent(CONCURRENT_LEASE_SAVES_MAX, async |partition| {
+                let slot = shard.get_or_create_slot(partition.key());
+                shard.close_partition(&slot, partition.copy).await;
             })
             .await;
         shard.dispatchers.close().await;
         Ok::<(), glommio::GlommioError<()>>(())
     };
-    let grace = Duration::from_millis(STOP_GRACE_MS);
+    let grace = Duration::from_millis(SHARD_SHUTDOWN_TIMEOUT_MS);
     if glommio::timer::timeout(grace, closing).await.is_err() {
         tracing::warn!(shard = %shard.index, "not everything closed in time; it is recovered at the next start");
     }

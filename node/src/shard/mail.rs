@@ -4,18 +4,22 @@
 //! messages, so permits bound the requests in them.
 
 use crate::context::{ExecutorHandle, NodeContext};
-use crate::limits::SHARD_QUEUE;
+use crate::limits::SHARD_CHANNEL_CAPACITY;
 use crate::messages::ShardRequest;
 use std::sync::Arc;
 use tokio::sync::Semaphore;
 
 /// Creates the calling shard's batching handle to each shard.
-pub(super) fn start(ctx: &Arc<NodeContext>) -> Vec<ExecutorHandle<ShardRequest>> {
+pub(super) fn start_cross_shard_batchers(
+    ctx: &Arc<NodeContext>,
+) -> Vec<ExecutorHandle<ShardRequest>> {
     let for_shard = |index: usize| {
-        let ((handle, mut queue), ctx) = (ExecutorHandle::channel(SHARD_QUEUE), ctx.clone());
+        let ((handle, mut queue), ctx) =
+            (ExecutorHandle::channel(SHARD_CHANNEL_CAPACITY), ctx.clone());
         // The first request wakes this task, which runs after the tasks that are ready by then.
         crate::task::spawn("sending to a shard", async move {
-            let (mut requests, room) = (Vec::new(), Arc::new(Semaphore::new(SHARD_QUEUE)));
+            let (mut requests, room) =
+                (Vec::new(), Arc::new(Semaphore::new(SHARD_CHANNEL_CAPACITY)));
             while queue.recv_many(&mut requests, REQUESTS_MAX).await > 0 {
                 ctx.metrics.work.messages.inc_by(1);
                 let permit = room.clone().acquire_many_owned(requests.len() as u32).await;

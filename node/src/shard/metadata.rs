@@ -1,6 +1,6 @@
 //! A shard's own pointer to the applied metadata. Reading it takes no lock and writes nothing that other threads read.
 //!
-//! Invariants: it is as new as [`NodeContext::state`](crate::context::NodeContext::state), which the checks before an
+//! Invariants: it is as new as [`NodeContext::applied_metadata`](crate::context::NodeContext::applied_metadata), which the checks before an
 //! append and before its ack need (R10).
 
 use narad_core::meta::MetaState;
@@ -12,9 +12,9 @@ use tokio::sync::watch;
 /// The applied metadata. The outer `Rc` lets a shard clone it without touching the shared atomic count.
 pub(crate) type AppliedMetadata = Rc<Arc<MetaState>>;
 
-pub(crate) struct Metadata(RefCell<(watch::Receiver<Arc<MetaState>>, AppliedMetadata)>);
+pub(crate) struct ShardMetadataCache(RefCell<(watch::Receiver<Arc<MetaState>>, AppliedMetadata)>);
 
-impl Metadata {
+impl ShardMetadataCache {
     pub(super) fn new(mut published: watch::Receiver<Arc<MetaState>>) -> Rc<Self> {
         let newest = published.borrow_and_update().clone();
         Rc::new(Self(RefCell::new((published, Rc::new(newest)))))

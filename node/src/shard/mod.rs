@@ -32,16 +32,16 @@ use crate::context::{ExecutorHandle, NodeContext};
 use crate::faults;
 use crate::memory::ShardMemory;
 use crate::messages::ShardRequest;
-use limits::{OPENS_AT_ONCE, REPORT_EVERY_MS};
-use metadata::{AppliedMetadata, Metadata};
+use limits::{CONCURRENT_LOG_OPENS_MAX, RAFT_PROPOSAL_BATCHING_MS};
+use metadata::{AppliedMetadata, ShardMetadataCache};
 use narad_core::ids::{CopyId, MonoMs, Nonce, PartitionIndex, PartitionKey, ShardIndex, TopicId};
 use narad_core::manifest::InstallMark;
 use narad_core::meta::{Assignment, MetaState, Topic};
 use narad_storage::{InstalledCopy, Options, StorageError, Wal};
 use narad_wire::error::WireFault;
 use narad_wire::pool::PeerPool;
-use partition::{Partition, Signals};
-use produce::wals::Dispatchers;
+use partition::{Partition, SharedShardHandles};
+use produce::wals::IngressWalDispatchers;
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, HashSet};
 use std::path::PathBuf;
@@ -51,7 +51,7 @@ use std::time::Duration;
 use tokio::sync::{Mutex, Notify, Semaphore};
 
 #[derive(Clone, Default)]
-pub(crate) enum SlotState {
+pub(crate) enum PartitionOpenState {
     /// No log is open: it is not opened yet, was never appended to, or is not owned here.
     #[default]
     Idle,
@@ -65,10 +65,10 @@ pub(crate) struct PartitionSlot {
     key: PartitionKey,
     /// Locked while a copy of the partition is opened, retired or deleted.
     mutex: Mutex<()>,
-    state: RefCell<SlotState>,
+    state: RefCell<PartitionOpenState>,
     /// When the last attempt to open the partition's log failed.
     failed_at: Cell<MonoMs>,
-    /// Whether a background task is opening the partition's log; see [`Shard::open_for_use`].
+    /// Whether a background task is opening the partition's log; see [`Shard::get_or_open_partition`].
     opening: Cell<bool>,
     /// The error of the last task that tried to open the log.
     open_error: RefCell<Option<WireFault>>,
@@ -79,30 +79,31 @@ pub(crate) struct PartitionSlot {
 }
 
 impl PartitionSlot {
-    pub(crate) fn open(&self) -> Option<Rc<Partition>> {
+    pub(crate) fn partition_if_open(&self) -> Option<Rc<Partition>> {
         match &*self.state.borrow() {
-            SlotState::Open(partition) => Some(partition.clone()),
-            SlotState::Idle | SlotState::Failed(_) => None,
+            PartitionOpenState::Open(partition) => Some(partition.clone()),
+            PartitionOpenState::Idle | PartitionOpenState::Failed(_) => None,
         }
     }
 
     /// The open partition, once Raft knows that its log exists.
-    pub(crate) fn usable(&self) -> Option<Rc<Partition>> {
-        self.open()
+    pub(crate) fn partition_if_ready(&self) -> Option<Rc<Partition>> {
+        self.partition_if_open()
             .filter(|partition| partition.marked_opened.get())
     }
 
-    /// The partition if it is [ready](Self::usable) and no earlier call still waits for its log, so that calls keep
+    /// The partition if it is [ready](Self::partition_if_ready) and no earlier call still waits for its log, so that calls keep
     /// their order.
-    pub(crate) fn usable_if_no_waiters(&self) -> Option<Rc<Partition>> {
-        self.usable().filter(|_| self.turn.try_lock().is_ok())
+    pub(crate) fn partition_if_no_waiters(&self) -> Option<Rc<Partition>> {
+        self.partition_if_ready()
+            .filter(|_| self.turn.try_lock().is_ok())
     }
 
     /// The error of the last attempt to open the partition's log, if it failed.
-    pub(crate) fn failure(&self) -> Option<WireFault> {
+    pub(crate) fn last_open_error(&self) -> Option<WireFault> {
         match &*self.state.borrow() {
-            SlotState::Failed(fault) => Some(fault.clone()),
-            SlotState::Idle | SlotState::Open(_) => None,
+            PartitionOpenState::Failed(fault) => Some(fault.clone()),
+            PartitionOpenState::Idle | PartitionOpenState::Open(_) => None,
         }
     }
 }
@@ -129,17 +130,17 @@ pub(crate) struct Shard {
     root: PathBuf,
     options: Options,
     pub(crate) pool: PeerPool,
-    dispatchers: Dispatchers,
-    metadata: Rc<Metadata>,
+    dispatchers: IngressWalDispatchers,
+    metadata: Rc<ShardMetadataCache>,
     mail: Vec<ExecutorHandle<ShardRequest>>,
     /// Rotates starting points, so that no partition is always served first.
     rotation: Cell<u32>,
     pub(crate) memory: Rc<ShardMemory>,
     logs: Logs,
-    pub(crate) produce: produce::ProduceState,
-    pub(crate) deliver: deliver::DeliverState,
-    moves: moves::MoveState,
-    upkeep: upkeep::UpkeepState,
+    pub(crate) produce: produce::ShardProduceState,
+    pub(crate) deliver: deliver::ShardDeliveryState,
+    moves: moves::ShardMoveState,
+    upkeep: upkeep::ShardMaintenanceState,
 }
 
 impl Shard {
@@ -148,7 +149,7 @@ impl Shard {
         index: ShardIndex,
         options: Options,
         pool: PeerPool,
-        dispatchers: Dispatchers,
+        dispatchers: IngressWalDispatchers,
     ) -> Self {
         Self {
             root: ctx.config.data_dir.clone(),
@@ -156,15 +157,15 @@ impl Shard {
             options,
             pool,
             dispatchers,
-            metadata: Metadata::new(ctx.meta.clone()),
-            mail: mail::start(&ctx),
+            metadata: ShardMetadataCache::new(ctx.meta.clone()),
+            mail: mail::start_cross_shard_batchers(&ctx),
             rotation: Cell::new(0),
             memory: ShardMemory::for_current_shard(&ctx),
             logs: Logs {
                 copies: RefCell::default(),
                 installed: RefCell::default(),
                 busy: RefCell::default(),
-                opens: Rc::new(Semaphore::new(OPENS_AT_ONCE)),
+                opens: Rc::new(Semaphore::new(CONCURRENT_LOG_OPENS_MAX)),
                 slots: RefCell::default(),
             },
             produce: Default::default(),
@@ -176,24 +177,24 @@ impl Shard {
     }
 
     /// The cluster metadata that this node has applied from Raft so far.
-    pub(crate) fn state(&self) -> AppliedMetadata {
+    pub(crate) fn applied_metadata(&self) -> AppliedMetadata {
         self.metadata.get()
     }
 
     /// The topic of this name, after a read barrier if it or its `partition` is not known here yet.
-    pub(crate) async fn topic(
+    pub(crate) async fn resolve_topic(
         &self,
         name: &str,
         partition: Option<PartitionIndex>,
     ) -> Result<Arc<Topic>, WireFault> {
-        let state = self.state();
+        let state = self.applied_metadata();
         let known = state.names.get(name).and_then(|id| state.topics.get(id));
         match known
             .filter(|topic| partition.is_none_or(|at| (at.0 as usize) < topic.partitions.len()))
         {
             Some(topic) => Ok(topic.clone()),
             None => {
-                Box::pin(crate::lookup::lookup_with_partition(
+                Box::pin(crate::lookup::resolve_topic_with_partition(
                     &self.ctx, name, partition,
                 ))
                 .await
@@ -225,16 +226,16 @@ impl Shard {
 
     /// Whether the partition hashes to this shard, regardless of which node owns it.
     pub(crate) fn hashes_to_this_shard(&self, key: PartitionKey) -> bool {
-        self.ctx.shard_of(key) == self.index
+        self.ctx.shard_index_for_partition(key) == self.index
     }
 
     /// Whether an assignment names this node as the owner.
-    pub(crate) fn owns(&self, assignment: &Assignment) -> bool {
+    pub(crate) fn node_owns_partition(&self, assignment: &Assignment) -> bool {
         assignment.owner == self.ctx.id
     }
 
     /// This shard's entry for the partition, created on first use.
-    pub(crate) fn slot(&self, key: PartitionKey) -> Rc<PartitionSlot> {
+    pub(crate) fn get_or_create_slot(&self, key: PartitionKey) -> Rc<PartitionSlot> {
         self.logs
             .slots
             .borrow_mut()
@@ -255,18 +256,18 @@ impl Shard {
     }
 
     /// This shard's entry for the partition, if it has one.
-    pub(crate) fn existing_slot(&self, key: PartitionKey) -> Option<Rc<PartitionSlot>> {
+    pub(crate) fn existing_partition_slot(&self, key: PartitionKey) -> Option<Rc<PartitionSlot>> {
         self.logs.slots.borrow().get(&key).cloned()
     }
 
     /// Removes this shard's entry for a deleted partition.
-    pub(crate) fn forget_slot(&self, key: PartitionKey) {
+    pub(crate) fn remove_partition_slot(&self, key: PartitionKey) {
         self.logs.slots.borrow_mut().remove(&key);
     }
 
     /// Open partitions of a topic, in partition order.
     pub(crate) fn open_partitions_of_topic(&self, topic: TopicId) -> Vec<Rc<Partition>> {
-        self.map_slots(Some(topic), |slot| slot.open())
+        self.map_slots(Some(topic), |slot| slot.partition_if_open())
     }
 
     /// This shard's partition entries for one topic, or for all topics.
@@ -302,35 +303,37 @@ impl Shard {
             .slots
             .borrow()
             .range((after.map_or(Unbounded, Excluded), Unbounded))
-            .filter_map(|(_, slot)| slot.open())
+            .filter_map(|(_, slot)| slot.partition_if_open())
             .find(wanted)
     }
 
-    pub(crate) fn open_partitions(&self) -> Vec<Rc<Partition>> {
+    pub(crate) fn all_open_partitions(&self) -> Vec<Rc<Partition>> {
         self.logs
             .slots
             .borrow()
             .values()
-            .filter_map(|slot| slot.open())
+            .filter_map(|slot| slot.partition_if_open())
             .collect()
     }
 
     /// Drops the state of deleted topics, except for entries that are still in use.
-    pub(crate) fn forget_topics(&self, keep: impl Fn(TopicId) -> bool) {
-        self.produce.forget_topics(&keep);
-        self.deliver.forget_topics(&keep);
+    pub(crate) fn drop_deleted_topics(&self, keep: impl Fn(TopicId) -> bool) {
+        self.produce.drop_deleted_topics(&keep);
+        self.deliver.drop_deleted_topics(&keep);
         self.upkeep
             .flows
             .borrow_mut()
             .retain(|topic, _| keep(*topic));
-        self.ctx.unkeyed_rotations().retain(|topic, _| keep(*topic));
+        self.ctx
+            .lock_keyless_rotations()
+            .retain(|topic, _| keep(*topic));
         self.logs.slots.borrow_mut().retain(|key, slot| {
-            keep(key.topic) || slot.open().is_some() || Rc::strong_count(slot) > 1
+            keep(key.topic) || slot.partition_if_open().is_some() || Rc::strong_count(slot) > 1
         });
     }
 
-    pub(crate) fn signals(&self, topic: TopicId) -> Signals {
-        Signals {
+    pub(crate) fn shared_handles_for_partition(&self, topic: TopicId) -> SharedShardHandles {
+        SharedShardHandles {
             arrivals: self.deliver.new_records_signal(topic),
             reconcile_queue: self.upkeep.reconcile_queue.clone(),
             flow: self
@@ -349,18 +352,20 @@ impl Shard {
 
     /// The partition if it is open, or else the reason why not. Never opens or creates a log.
     pub(crate) fn get_open_partition(&self, key: PartitionKey) -> Result<Rc<Partition>, WireFault> {
-        if let Some(slot) = self.existing_slot(key) {
-            if let Some(partition) = slot.open() {
+        if let Some(slot) = self.existing_partition_slot(key) {
+            if let Some(partition) = slot.partition_if_open() {
                 return Ok(partition);
             }
-            if let Some(fault) = slot.failure() {
+            if let Some(fault) = slot.last_open_error() {
                 return Err(fault);
             }
         }
-        let state = self.ctx.state();
+        let state = self.ctx.applied_metadata();
         match state.assignment(key) {
-            None => Err(faults::unassigned(&state, key)),
-            Some(assignment) if self.owns(assignment) => Err(faults::log_opening(key)),
+            None => Err(faults::partition_not_in_metadata(&state, key)),
+            Some(assignment) if self.node_owns_partition(assignment) => {
+                Err(faults::log_still_opening(key))
+            }
             Some(_) => Err(faults::not_owner(&state, key)),
         }
     }
@@ -369,14 +374,14 @@ impl Shard {
     /// share one round and one write.
     async fn await_report_tick() {
         glommio::timer::sleep(Duration::from_millis(
-            REPORT_EVERY_MS - crate::clock::mono_ms().0 % REPORT_EVERY_MS,
+            RAFT_PROPOSAL_BATCHING_MS - crate::clock::mono_ms().0 % RAFT_PROPOSAL_BATCHING_MS,
         ))
         .await;
     }
 
     /// A rotating start index below `count`. Callers share the counter, so it steps by the golden ratio: with steps of
     /// one, a caller that gets every second value would always begin at the same of two.
-    pub(crate) fn next_rotation(&self, count: usize) -> usize {
+    pub(crate) fn next_rotating_index(&self, count: usize) -> usize {
         let fraction = self.rotation.get().wrapping_add(0x9e37_79b9);
         self.rotation.set(fraction);
         ((u64::from(fraction) * count as u64) >> u32::BITS) as usize
@@ -384,12 +389,12 @@ impl Shard {
 
     /// A lease table's first nonce. It is random, so that nonces do not repeat across restarts or
     /// owners.
-    pub(crate) fn first_nonce() -> Nonce {
+    pub(crate) fn random_lease_nonce() -> Nonce {
         Nonce(rand::random::<u64>())
     }
 }
 
-pub(crate) async fn pause(ms: u64) {
+pub(crate) async fn sleep_ms(ms: u64) {
     glommio::timer::sleep(Duration::from_millis(ms)).await;
 }
 

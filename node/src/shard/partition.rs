@@ -18,20 +18,24 @@ pub(super) mod write_rate;
 use crate::clock::{mono_ms, wall_ms};
 use crate::context::NodeContext;
 use crate::faults;
-use crate::messages::{AppendFailure, PartitionCounters, ReplayBatch, ReplayRange, SequencedBatch};
+use crate::messages::{
+    AppendFailure, PartitionCounters, ReplayBatch, ReplayRange, WalSequencedBatch,
+};
 use crate::shard::reconcile_queue::ReconcileQueue;
-use deadlines::Deadlines;
-use dirty_frontier::DirtyFrontier;
-use narad_core::dispatch::is_new;
+use deadlines::LeaseExpiryTimers;
+use dirty_frontier::UnsavedAckFrontier;
+use narad_core::dispatch::is_new_wal_sequence;
 use narad_core::ids::{CopyId, MonoMs, Offset, Origin, PartitionKey, RaftIndex, WalId, WallMs};
-use narad_core::leases::{Backlog, Follower, LeaseTable, OffsetRange};
-use narad_core::moves::{AckRefusal, AppendRefusal, SourceInput, SourcePartition, StopReason};
-use narad_core::retention::{Retention, expired_before, pinned_bytes};
+use narad_core::leases::{Backlog, LeaseTable, LeaseUpdateReceiver, OffsetRange};
+use narad_core::moves::{
+    AppendConfirmRefusal, AppendRefusal, MoveSourceInput, MoveSourceMachine, OwnershipEndReason,
+};
+use narad_core::retention::{Retention, estimate_acked_bytes, expiry_cutoff_time};
 use narad_storage::{AppendError, AppendedRange, Batch, Log};
 use narad_wire::error::WireFault;
-use read_failures::ReadFailures;
-use scheduling::due_times;
-use sessions::Sessions;
+use read_failures::LogReadFailures;
+use scheduling::due_times_in_batch;
+use sessions::CopySessionState;
 use std::cell::{Cell, RefCell};
 use std::collections::HashMap;
 use std::rc::Rc;
@@ -42,17 +46,17 @@ use write_rate::RateMeter;
 
 /// The shard's signals and counters that an open partition uses.
 #[derive(Clone)]
-pub(crate) struct Signals {
+pub(crate) struct SharedShardHandles {
     /// The topic's counters.
-    pub(crate) flow: Rc<crate::metrics::TopicCounts>,
+    pub(crate) flow: Rc<crate::metrics::TopicEventCounts>,
     /// Wakes the topic's long-polling consumers.
     pub(crate) arrivals: Rc<Notify>,
     pub(crate) reconcile_queue: Rc<ReconcileQueue>,
     /// Wakes the task that saves the partitions' ack positions to disk.
     pub(crate) flush: Rc<Notify>,
-    pub(crate) deadlines: Rc<Deadlines>,
+    pub(crate) deadlines: Rc<LeaseExpiryTimers>,
     pub(crate) opens: Rc<Semaphore>,
-    pub(crate) metadata: Rc<super::metadata::Metadata>,
+    pub(crate) metadata: Rc<super::metadata::ShardMetadataCache>,
 }
 
 /// An open partition of this shard.
@@ -61,20 +65,20 @@ pub(crate) struct Partition {
     pub(crate) log: Log,
     pub(crate) opened_at: Instant,
     pub(crate) ctx: Arc<NodeContext>,
-    pub(crate) source: RefCell<SourcePartition>,
+    pub(crate) source: RefCell<MoveSourceMachine>,
     /// After a move, the lease table outlives the partition until it has been handed over.
     pub(crate) leases: Rc<RefCell<LeaseTable>>,
     /// Locked while records that have reached their delivery limit are written to the ingress WAL as dead letters.
     pub(super) dead_lettering: Rc<Mutex<()>>,
     /// Locked while records are taken out of the lease table and read.
     pub(crate) delivery: Mutex<()>,
-    pub(crate) sessions: RefCell<Sessions>,
+    pub(crate) sessions: RefCell<CopySessionState>,
     pub(crate) writes: Rc<RefCell<RateMeter>>,
-    pub(crate) signals: Signals,
+    pub(crate) signals: SharedShardHandles,
     pub(super) ids: dedup::DedupState,
-    pub(super) feeders: feeders::Feeders,
-    pub(crate) dirty_frontier: DirtyFrontier,
-    /// The time for which this partition's lease expiry timer is set in the shard's [`Deadlines`].
+    pub(super) feeders: feeders::ChildFeederTasks,
+    pub(crate) dirty_frontier: UnsavedAckFrontier,
+    /// The time for which this partition's lease expiry timer is set in the shard's [`LeaseExpiryTimers`].
     pub(super) deadline: Cell<Option<MonoMs>>,
     /// When the latest process stall ended for which this partition's leases were extended.
     resumed_at: Cell<MonoMs>,
@@ -95,10 +99,10 @@ pub(crate) struct Partition {
     /// Raft knows that this epoch's log was opened. No append is acknowledged before that.
     pub(crate) marked_opened: Cell<bool>,
     /// Set once, when this node stops serving this copy of the partition.
-    pub(crate) stopped: RefCell<Option<StopReason>>,
+    pub(crate) stopped: RefCell<Option<OwnershipEndReason>>,
     /// Caches the offset of the first never-delivered record, and when it was stored.
     pub(super) first_stored: Cell<Option<(Offset, WallMs)>>,
-    pub(crate) read_failures: RefCell<ReadFailures>,
+    pub(crate) read_failures: RefCell<LogReadFailures>,
     /// Group commits already added to the metrics.
     reported_commits: Cell<u64>,
     applied_index: Cell<RaftIndex>,
@@ -140,12 +144,12 @@ impl Partition {
         ctx: Arc<NodeContext>,
         log: Log,
         mut leases: LeaseTable,
-        signals: Signals,
+        signals: SharedShardHandles,
         marked_opened: bool,
     ) -> Self {
         let copy = log.copy();
-        let state = ctx.state();
-        let source = SourcePartition::open(
+        let state = ctx.applied_metadata();
+        let source = MoveSourceMachine::open(
             ctx.id.clone(),
             copy,
             state.applied,
@@ -154,7 +158,7 @@ impl Partition {
         )
         .with_freeze_ttl_ms(ctx.config.moves.freeze_ttl_ms);
         if let Some(topic) = state.topics.get(&copy.key.topic) {
-            leases.set_policy(topic.policy());
+            leases.set_policy(topic.delivery_policy());
         }
         let writes = Rc::<RefCell<RateMeter>>::default();
         // The log reports durability itself, because the appending call may be dropped before then.
@@ -176,7 +180,7 @@ impl Partition {
             ids: Default::default(),
             feeders: RefCell::default(),
             writes,
-            dirty_frontier: DirtyFrontier::new(ctx.clone()),
+            dirty_frontier: UnsavedAckFrontier::new(ctx.clone()),
             signals,
             deadline: Cell::default(),
             resumed_at: Cell::new(mono_ms()),
@@ -218,14 +222,14 @@ impl Partition {
             self.marked_opened.set(true);
         }
         if let Some(topic) = state.topics.get(&self.key().topic) {
-            let policy = topic.policy();
+            let policy = topic.delivery_policy();
             if self.leases.borrow().policy() != policy {
                 self.leases.borrow_mut().set_policy(policy);
                 self.first_stored.set(None);
-                self.read_ahead();
+                self.start_lease_table_indexing();
                 self.signals.arrivals.notify_waiters();
             }
-            self.leases_changed();
+            self.on_lease_table_changed();
         }
         if assignment
             .as_ref()
@@ -233,9 +237,9 @@ impl Partition {
         {
             self.leases
                 .borrow_mut()
-                .stop_tracking_changes(Follower::Target);
+                .stop_tracking_changes(LeaseUpdateReceiver::Target);
         }
-        self.step_move_source(SourceInput::AssignmentApplied {
+        self.step_move_source(MoveSourceInput::AssignmentApplied {
             index: state.applied,
             assignment,
         });
@@ -248,27 +252,33 @@ impl Partition {
     }
 
     /// Whether an append may begin now.
-    pub(crate) fn check_append(self: &Rc<Self>) -> Result<(), WireFault> {
+    pub(crate) fn check_append_allowed(self: &Rc<Self>) -> Result<(), WireFault> {
         // Read the node's ownership lease before the metadata: the control core publishes applied metadata before it
         // extends the lease that waited for that metadata (R10).
-        let lease_until = self.ctx.lease.until();
+        let lease_until = self.ctx.lease.valid_until();
         self.apply_latest_metadata();
         let checked = self.source.borrow().may_append(mono_ms(), lease_until);
         match checked {
             Ok(()) if self.marked_opened.get() => Ok(()),
-            Ok(()) => Err(faults::log_opening(self.key())),
-            Err(AppendRefusal::Frozen { .. }) => Err(faults::frozen(self.key())),
-            Err(AppendRefusal::NotOwner) => Err(faults::not_owner(&self.ctx.state(), self.key())),
-            Err(AppendRefusal::NoLease) => Err(faults::lease_lapsed(self.key())),
+            Ok(()) => Err(faults::log_still_opening(self.key())),
+            Err(AppendRefusal::Frozen { .. }) => Err(faults::partition_frozen(self.key())),
+            Err(AppendRefusal::NotOwner) => {
+                Err(faults::not_owner(&self.ctx.applied_metadata(), self.key()))
+            }
+            Err(AppendRefusal::NoLease) => Err(faults::move_write_lease_expired(self.key())),
         }
     }
 
-    pub(super) fn check_ack(self: &Rc<Self>) -> Result<(), WireFault> {
-        let lease_until = self.ctx.lease.until();
+    pub(super) fn check_may_confirm_append(self: &Rc<Self>) -> Result<(), WireFault> {
+        let lease_until = self.ctx.lease.valid_until();
         self.apply_latest_metadata();
-        match self.source.borrow().may_ack(mono_ms(), lease_until) {
+        match self
+            .source
+            .borrow()
+            .may_confirm_append(mono_ms(), lease_until)
+        {
             Ok(()) => Ok(()),
-            Err(AckRefusal::NotOwner | AckRefusal::NoLease) => {
+            Err(AppendConfirmRefusal::NotOwner | AppendConfirmRefusal::NoLease) => {
                 Err(faults::append_outcome_unknown(self.key()))
             }
         }
@@ -293,7 +303,7 @@ impl Partition {
         origin: Option<Origin>,
         is_durable: &mut bool,
     ) -> Result<AppendedRange, AppendFailure> {
-        if let Err(fault) = self.check_append() {
+        if let Err(fault) = self.check_append_allowed() {
             return Err(AppendFailure::reroutable(fault, batch.to_records()));
         }
         if let Some(reason) = self.log.failed() {
@@ -304,32 +314,32 @@ impl Partition {
         }
         // During a move, ownership or the lease may be lost before the ack. Keep a copy of the
         // records to reroute, so that no produce fails because of a move.
-        let reroutable =
-            (origin.is_none() && self.source.borrow().needs_lease()).then(|| batch.to_records());
+        let reroutable = (origin.is_none() && self.source.borrow().needs_write_lease())
+            .then(|| batch.to_records());
         // Nothing is awaited before the batch is queued in the log, so the permission to append still holds.
         let _in_flight = InFlight::enter(self);
         let failed = |error: AppendError| {
             if matches!(error, AppendError::Closed { .. }) {
                 self.signals.reconcile_queue.add(self.key());
             }
-            AppendFailure::terminal(faults::append_failed(self.key(), &error))
+            AppendFailure::not_reroutable(faults::append_failed(self.key(), &error))
         };
         // Record the storage time even without child topics: this node may not know of a newly attached child yet.
-        let batch = batch.stamped(self.ctx.clock.record_timestamp());
+        let batch = batch.stamped(self.ctx.clock.timestamp_for_record());
         let policy = self.leases.borrow().policy();
-        let dues = due_times(&batch, &policy);
+        let dues = due_times_in_batch(&batch, &policy);
         let ticket = self.log.submit(batch, origin).map_err(failed)?;
         let began = Instant::now();
         let appended = ticket.durable().await.map_err(failed)?;
         *is_durable = true;
-        self.schedule_appended(appended.base, dues, policy.queue_delay_ms);
+        self.schedule_new_delayed_records(appended.base, dues, policy.queue_delay_ms);
         self.signals
             .flow
             .appended
             .update(|sum| sum + (appended.end.0 - appended.base.0));
         self.ctx.metrics.commit_seconds.observe(began.elapsed());
         self.ctx.metrics.work.frames.inc_by(1);
-        if let Err(fault) = self.check_ack() {
+        if let Err(fault) = self.check_may_confirm_append() {
             // Only appends that were already in flight can fail here, so this cannot flood the node's log.
             tracing::warn!(copy = %self.copy, from = %appended.base, to = %appended.end, "the lease or the partition was lost before these records were acknowledged; they may be stored twice");
             return Err(AppendFailure {
@@ -343,10 +353,10 @@ impl Partition {
     /// Appends the records of a dispatch that are not duplicates, and returns the log's end and the
     /// number of duplicates. Dispatches of one WAL are serialised, so a record that a retry reports
     /// as a duplicate is durable.
-    pub(crate) async fn append_dispatched(
+    pub(crate) async fn append_from_ingress_wal(
         self: &Rc<Self>,
         wal: WalId,
-        SequencedBatch { seqs, batch }: SequencedBatch,
+        WalSequencedBatch { seqs, batch }: WalSequencedBatch,
     ) -> Result<(Offset, u32), WireFault> {
         let lock = {
             let mut dispatching = self.dispatching.borrow_mut();
@@ -355,14 +365,14 @@ impl Partition {
             dispatching.entry(wal).or_default().clone()
         };
         let _guard = lock.lock().await;
-        self.check_append()?;
-        self.check_unsteered()?;
+        self.check_append_allowed()?;
+        self.refuse_if_steering_writes()?;
         if let Some(reason) = self.log.failed() {
-            return Err(faults::open_failed(self.copy, &reason));
+            return Err(faults::log_open_failed(self.copy, &reason));
         }
         let mark = self.log.mark(wal);
         let last = seqs.last().copied().unwrap_or_default();
-        let known = seqs.partition_point(|seq| !is_new(*seq, mark));
+        let known = seqs.partition_point(|seq| !is_new_wal_sequence(*seq, mark));
         let fresh = if known == 0 {
             batch
         } else {
@@ -370,7 +380,7 @@ impl Partition {
         };
         let duplicates = u32::try_from(known).unwrap_or(u32::MAX);
         if fresh.is_empty() {
-            self.check_ack()?;
+            self.check_may_confirm_append()?;
             return Ok((self.log.end(), duplicates));
         }
         let origin = Origin { wal, seq: last };
@@ -397,7 +407,7 @@ impl Partition {
         range: ReplayRange,
     ) -> Result<ReplayBatch, WireFault> {
         if !self.may_consume() {
-            return Err(faults::not_owner(&self.ctx.state(), self.key()));
+            return Err(faults::not_owner(&self.ctx.applied_metadata(), self.key()));
         }
         let mut from = range.from.max(self.log.start());
         if range.from_time > WallMs(0) {
@@ -410,7 +420,7 @@ impl Partition {
             let waiting = self
                 .leases
                 .borrow()
-                .first_waiting(OffsetRange { from, to: upper }, mono_ms());
+                .first_unleased_unfinished_range(OffsetRange { from, to: upper }, mono_ms());
             (from, upper) = (waiting.from, waiting.to);
         }
         let mut batch = ReplayBatch {
@@ -436,7 +446,7 @@ impl Partition {
     }
 
     /// Adds the group commits since the last call to the metrics.
-    pub(crate) fn report_commits(&self) {
+    pub(crate) fn record_group_commit_metrics(&self) {
         let commits = self.log.stats().syncs;
         let reported = self.reported_commits.replace(commits);
         self.ctx
@@ -449,7 +459,7 @@ impl Partition {
     pub(crate) fn counters(&self, asked: Retention) -> PartitionCounters {
         self.leases
             .borrow_mut()
-            .set_clock(self.ctx.clock.lease_clock());
+            .set_clock(self.ctx.clock.time_for_lease_table());
         let expiring = (asked != Retention::default()).then(|| {
             // Records that the next retention tick would delete count as expiring.
             self.ctx.clock.now().inspect(|now| self.log.stamp(*now));
@@ -457,7 +467,8 @@ impl Partition {
                 .0
                 .saturating_add(crate::shard::limits::RETENTION_TICK_MS);
             let policy = self.leases.borrow().policy();
-            let before = (asked.ms > 0).then(|| expired_before(&policy, WallMs(next), asked.ms));
+            let before =
+                (asked.ms > 0).then(|| expiry_cutoff_time(&policy, WallMs(next), asked.ms));
             let mut expiring = self
                 .log
                 .expiring(before, (asked.bytes > 0).then_some(asked.bytes));
@@ -469,22 +480,26 @@ impl Partition {
                         from: self.log.start(),
                         to: end,
                     }));
-            expiring.unread = self.leases.borrow().unfinished_below(end);
+            expiring.unread = self.leases.borrow().unfinished_count_below(end);
             // Retention by age deletes a delayed record only after its due time.
             let end = if asked.bytes > 0 { end } else { Offset(0) };
-            expiring.not_due = self.leases.borrow().not_due_below(end, mono_ms());
+            expiring.not_due = self.leases.borrow().not_due_count_below(end, mono_ms());
             expiring
         });
         let now = mono_ms();
         self.expire_leases(now);
-        self.apply_log_start();
+        self.trim_leases_to_log_start();
         self.update_memory_pressure();
-        let mut backlog = self.leases.borrow().backlog(now, self.log.hwm());
+        let mut backlog = self.leases.borrow().backlog_breakdown(now, self.log.hwm());
         backlog.duplicates = self.ids.dropped.get();
         backlog.oldest_ready_ms = backlog
             .oldest_ready_ms
             .max(self.oldest_undelivered_age_ms());
-        let (state, hwm, mut frontier) = (self.ctx.state(), self.log.hwm(), self.log.frontier());
+        let (state, hwm, mut frontier) = (
+            self.ctx.applied_metadata(),
+            self.log.hwm(),
+            self.log.frontier(),
+        );
         match state.topics.get(&self.key().topic) {
             // A topic that only feeds child topics has no backlog: records not yet copied count as the children's
             // lag.
@@ -506,7 +521,7 @@ impl Partition {
                 });
                 let [acked, records] =
                     [backlog.acked_ahead, records].map(|count| count.saturating_sub(removed));
-                backlog.pinned_bytes = pinned_bytes(bytes, acked, records);
+                backlog.pinned_bytes = estimate_acked_bytes(bytes, acked, records);
             }
             _ => {}
         }
@@ -522,12 +537,12 @@ impl Partition {
     }
 
     /// Removes deleted records from the lease table, and counts the unacked ones as expired.
-    pub(crate) fn apply_log_start(&self) {
+    pub(crate) fn trim_leases_to_log_start(&self) {
         let start = self.log.start();
-        if start <= self.leases.borrow().frontier() {
+        if start <= self.leases.borrow().ack_frontier() {
             return;
         }
-        let not_due = self.leases.borrow().not_due_below(start, mono_ms());
+        let not_due = self.leases.borrow().not_due_count_below(start, mono_ms());
         if not_due > 0 {
             self.ctx.metrics.expired_delayed_records.inc_by(not_due);
             tracing::warn!(copy = %self.copy, records = not_due, "the topic's retention_bytes has deleted delayed records before they were due");
@@ -535,7 +550,7 @@ impl Partition {
         let unacked = self.leases.borrow_mut().mark_done_below(start);
         if unacked > 0 {
             self.ctx.metrics.expired_records.inc_by(unacked);
-            self.leases_changed();
+            self.on_lease_table_changed();
         }
     }
 }

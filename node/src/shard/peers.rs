@@ -8,14 +8,14 @@ use crate::messages::{
     DeliveredRecord, LeaseRef, LeaseRequest, PartitionCounters, PartitionStat, ReplayBatch,
     ReplayRange, Settle, SettleAction,
 };
-use crate::shard::placed::RecordOutcome;
+use crate::shard::placed::ProducedRecordOutcome;
 use narad_core::dedup::AssignedOffset;
 use narad_core::ids::{
     CopyId, Epoch, Nonce, Offset, PartitionIndex, PartitionKey, TopicId, WalId, WalSeq, WallMs,
 };
-use narad_core::leases::{LeaseSyncRequest, Update};
+use narad_core::leases::{LeaseSyncRequest, LeaseTableUpdate};
 use narad_core::meta::Member;
-use narad_core::plural::counted;
+use narad_core::plural::count_with_noun;
 use narad_core::record::{Record, RecordRef};
 use narad_schema::client_capnp::{node, receipt};
 use narad_schema::peer_capnp::peer;
@@ -55,7 +55,7 @@ async fn node_of(pool: &PeerPool, member: &Member) -> Result<node::Client, WireE
 }
 
 /// Asks another node whether it serves a partition at the given ownership epoch.
-pub(crate) async fn serves(
+pub(crate) async fn ask_if_serving_partition(
     pool: &PeerPool,
     member: &Member,
     copy: CopyId,
@@ -70,14 +70,14 @@ pub(crate) async fn serves(
 }
 
 /// The next changes of a moving partition's lease table, from its source.
-pub(crate) async fn lease_update(
+pub(crate) async fn fetch_lease_changes(
     pool: &PeerPool,
     member: &Member,
     copy: CopyId,
     bulk_token: u64,
     at: LeaseSyncRequest,
     deadline: Duration,
-) -> Result<Update, WireError> {
+) -> Result<LeaseTableUpdate, WireError> {
     let mut request = peer_of(pool, member).await?.lease_update_request();
     let mut params = request.get();
     write_partition_key(params.reborrow().init_partition(), copy.key);
@@ -93,7 +93,7 @@ pub(crate) async fn lease_update(
 
 /// Appends dispatched records at their owner. Returns the log's end and the number of duplicates, and whether the
 /// partition is full of delayed records.
-pub(crate) async fn append(
+pub(crate) async fn append_wal_records(
     pool: &PeerPool,
     member: &Member,
     copy: CopyId,
@@ -138,7 +138,7 @@ pub(crate) async fn ping(
 
 /// Sends validated records to their partition's owner. Returns each record's offset, and whether the partition is
 /// full of delayed records.
-pub(crate) async fn relay(
+pub(crate) async fn relay_records_to_owner(
     pool: &PeerPool,
     member: &Member,
     key: PartitionKey,
@@ -159,8 +159,8 @@ pub(crate) async fn relay(
         if slots.len() as usize != count {
             let message = format!(
                 "{} for {}",
-                counted(slots.len(), "slot", "slots"),
-                counted(count, "record", "records")
+                count_with_noun(slots.len(), "slot", "slots"),
+                count_with_noun(count, "record", "records")
             );
             return Err(WireError::Protocol { message });
         }
@@ -173,7 +173,7 @@ pub(crate) async fn relay(
 }
 
 /// Records forwarded to another node, which stores them as if they had been produced there.
-pub(crate) struct Produce<'a> {
+pub(crate) struct ForwardedProduce<'a> {
     pub(crate) topic: &'a str,
     /// The partition that the client named.
     pub(crate) named: Option<PartitionIndex>,
@@ -183,13 +183,13 @@ pub(crate) struct Produce<'a> {
 }
 
 /// Forwards records to a node, and returns one outcome for each.
-pub(crate) async fn produce(
+pub(crate) async fn forward_produce(
     pool: &PeerPool,
     member: &Member,
-    produce: Produce<'_>,
+    produce: ForwardedProduce<'_>,
     deadline: Duration,
-) -> Result<Vec<RecordOutcome>, WireError> {
-    let Produce {
+) -> Result<Vec<ProducedRecordOutcome>, WireError> {
+    let ForwardedProduce {
         topic,
         named,
         records,
@@ -218,16 +218,16 @@ pub(crate) async fn produce(
 
 fn read_placed(
     result: narad_schema::client_capnp::produce_result::Reader<'_>,
-) -> Result<RecordOutcome, WireError> {
+) -> Result<ProducedRecordOutcome, WireError> {
     use narad_schema::client_capnp::produce_result::Which;
     Ok(match result.which()? {
-        Which::Committed(committed) => RecordOutcome::Committed {
+        Which::Committed(committed) => ProducedRecordOutcome::Committed {
             partition: PartitionIndex(committed.get_partition()),
             offset: Offset(committed.get_offset()),
             is_duplicate: committed.get_duplicate(),
         },
-        Which::Accepted(()) => RecordOutcome::Accepted,
-        Which::Error(fault) => RecordOutcome::Refused(read_fault(fault?)?.into()),
+        Which::Accepted(()) => ProducedRecordOutcome::Accepted,
+        Which::Error(fault) => ProducedRecordOutcome::Refused(read_fault(fault?)?.into()),
     })
 }
 
@@ -267,7 +267,7 @@ fn read_stat(
 }
 
 /// Statistics of another node's partitions of one topic, or of all topics.
-pub(crate) async fn local_partitions(
+pub(crate) async fn fetch_partition_stats(
     pool: &PeerPool,
     member: &Member,
     topic: Option<TopicId>,
@@ -292,7 +292,7 @@ pub(crate) async fn local_partitions(
 }
 
 /// Asks another node for the partition moves of which it is the target.
-pub(crate) async fn local_moves(
+pub(crate) async fn fetch_inbound_moves(
     pool: &PeerPool,
     member: &Member,
     deadline: Duration,
@@ -324,7 +324,7 @@ pub(crate) async fn send_queue_command(
 
 /// Leases records from the partitions that another node owns. If the connection ends before the returned receipt is
 /// dropped, that node releases the leases.
-pub(crate) async fn consume(
+pub(crate) async fn forward_consume(
     pool: &PeerPool,
     member: &Member,
     (topic, wanted): (&str, &LeaseRequest),
@@ -399,7 +399,7 @@ fn read_results(list: LeaseResults<'_>) -> Result<Vec<Result<(), WireFault>>, Wi
 }
 
 /// Settles or extends leases of a node's own partitions, and returns one result for each.
-pub(crate) async fn settle(
+pub(crate) async fn forward_settle(
     pool: &PeerPool,
     member: &Member,
     topic: &str,
@@ -448,7 +448,7 @@ pub(crate) async fn settle(
 }
 
 /// Reads records for a replay from a partition that another node owns.
-pub(crate) async fn replay(
+pub(crate) async fn forward_replay(
     pool: &PeerPool,
     member: &Member,
     topic: &str,

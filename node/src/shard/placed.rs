@@ -7,7 +7,7 @@ use narad_wire::error::WireFault;
 
 /// The outcome of producing one record.
 #[derive(Clone, Debug)]
-pub(crate) enum RecordOutcome {
+pub(crate) enum ProducedRecordOutcome {
     /// Appended to a partition.
     Committed {
         partition: PartitionIndex,
@@ -22,13 +22,17 @@ pub(crate) enum RecordOutcome {
     Refused(Box<WireFault>),
 }
 
-impl RecordOutcome {
+impl ProducedRecordOutcome {
     /// The outcome of the record at this index in an append.
-    pub(super) fn of(partition: PartitionIndex, appended: &AppendedOffsets, index: usize) -> Self {
+    pub(super) fn from_append(
+        partition: PartitionIndex,
+        appended: &AppendedOffsets,
+        index: usize,
+    ) -> Self {
         let AssignedOffset {
             offset,
             is_duplicate,
-        } = appended.slot(index);
+        } = appended.offset_of_record(index);
         Self::Committed {
             partition,
             offset,

@@ -3,8 +3,8 @@
 //! Invariants: requests begin in the order of their arrival, since a task runs at once up to its first wait. One that
 //! waits delays no other.
 
-use crate::messages::{DeliverRequest, MoveRequest, ShardRequest, UpkeepRequest};
-use crate::shard::limits::SHARD_TASKS_MAX;
+use crate::messages::{MoveStepRequest, ShardAdminRequest, ShardConsumerRequest, ShardRequest};
+use crate::shard::limits::SHARD_CONCURRENT_REQUESTS_MAX;
 use crate::shard::{Shard, deliver, moves, produce, upkeep};
 use crate::task;
 use futures::future::select;
@@ -15,7 +15,10 @@ use std::sync::Arc;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 
 /// Answers requests until the senders are gone or the node stops.
-pub(crate) async fn serve(shard: Rc<Shard>, requests: mpsc::Receiver<ShardRequest>) {
+pub(crate) async fn run_shard_request_loop(
+    shard: Rc<Shard>,
+    requests: mpsc::Receiver<ShardRequest>,
+) {
     let mut stop = shard.ctx.stop.clone();
     // Serve in a separate task, so that each request does not poll the stop signal that all shards share.
     let serving = glommio::spawn_local(serve_all(shard, requests));
@@ -23,18 +26,27 @@ pub(crate) async fn serve(shard: Rc<Shard>, requests: mpsc::Receiver<ShardReques
 }
 
 async fn serve_all(shard: Rc<Shard>, mut requests: mpsc::Receiver<ShardRequest>) {
-    let (permits, mut queue) = (Arc::new(Semaphore::new(SHARD_TASKS_MAX)), VecDeque::new());
+    let (permits, mut queue) = (
+        Arc::new(Semaphore::new(SHARD_CONCURRENT_REQUESTS_MAX)),
+        VecDeque::new(),
+    );
     while let Some(request) = requests.recv().await {
         queue.push_back(request);
         while let Some(request) = queue.pop_front() {
             let (permit, shard) = (permit_for(&permits, &request).await, shard.clone());
             match request {
                 ShardRequest::Several(several, _room) => queue.extend(several),
-                ShardRequest::Produce(one) => start(permit, || produce::append::serve(shard, one)),
-                ShardRequest::Deliver(one) => start(permit, || deliver::serve(shard, one)),
-                ShardRequest::Upkeep(one) => start(permit, || upkeep::serve(shard, one)),
+                ShardRequest::Produce(one) => start(permit, || {
+                    produce::append::handle_cross_shard_produce(shard, one)
+                }),
+                ShardRequest::Deliver(one) => {
+                    start(permit, || deliver::handle_delivery_request(shard, one))
+                }
+                ShardRequest::Upkeep(one) => {
+                    start(permit, || upkeep::handle_maintenance_request(shard, one))
+                }
                 ShardRequest::Move(one) if moves::dropped_by_failpoint(&one).await => {}
-                ShardRequest::Move(one) => start(permit, || moves::serve(shard, one)),
+                ShardRequest::Move(one) => start(permit, || moves::handle_move_request(shard, one)),
             }
         }
     }
@@ -56,11 +68,11 @@ async fn permit_for(
     permits: &Arc<Semaphore>,
     request: &ShardRequest,
 ) -> Option<OwnedSemaphorePermit> {
-    use MoveRequest::{CloseCopy, Freeze, Installed, RefreshCopy, RenewFreeze};
+    use MoveStepRequest::{CloseCopy, Freeze, Installed, RefreshCopy, RenewFreeze};
     match request {
         ShardRequest::Several(..)
-        | ShardRequest::Deliver(DeliverRequest::Park { .. })
-        | ShardRequest::Upkeep(UpkeepRequest::Summary { .. })
+        | ShardRequest::Deliver(ShardConsumerRequest::Park { .. })
+        | ShardRequest::Upkeep(ShardAdminRequest::Summary { .. })
         | ShardRequest::Move(RefreshCopy { .. } | Freeze { .. } | RenewFreeze { .. })
         | ShardRequest::Move(CloseCopy { .. } | Installed { .. }) => None,
         _ => permits.clone().acquire_owned().await.ok(),
@@ -79,12 +91,12 @@ mod tests {
         let acquire = |parks| {
             let ((request, until, caller), answer) = (Default::default(), oneshot::channel().0);
             let request = match parks {
-                true => DeliverRequest::Park {
+                true => ShardConsumerRequest::Park {
                     request,
                     until,
                     answer,
                 },
-                false => DeliverRequest::Lease {
+                false => ShardConsumerRequest::Lease {
                     request,
                     caller,
                     answer,

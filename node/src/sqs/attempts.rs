@@ -22,15 +22,15 @@ static KEPT: Mutex<Kept> = Mutex::new(Kept {
 });
 
 struct Kept {
-    by_key: BTreeMap<Key, (MonoMs, ReceiveAttempt)>,
-    by_age: VecDeque<(MonoMs, Key)>,
+    by_key: BTreeMap<ReceiveAttemptKey, (MonoMs, CachedSqsReceive)>,
+    by_age: VecDeque<(MonoMs, ReceiveAttemptKey)>,
 }
 
 /// The cache key: an attempt id is scoped to one queue and one user.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct Key(TopicId, Option<String>, String);
+pub(super) struct ReceiveAttemptKey(TopicId, Option<String>, String);
 
-impl Key {
+impl ReceiveAttemptKey {
     pub(super) fn new(topic: TopicId, user: Option<&str>, id: &str) -> Self {
         Self(topic, user.map(Into::into), id.into())
     }
@@ -38,26 +38,30 @@ impl Key {
 
 /// The fields that all receipt handles of one SQS response share: the topic, the time of the receive, and the
 /// visibility timeout in seconds.
-pub(super) type ReceiptFields = (TopicId, WallMs, u32);
+pub(super) type SharedReceiptHandleFields = (TopicId, WallMs, u32);
 
 #[derive(Clone)]
-pub(super) struct ReceiveAttempt {
+pub(super) struct CachedSqsReceive {
     /// Each lease with its record's delivery count and first delivery time.
     pub(super) leases: Vec<(LeaseRef, u32, Option<WallMs>)>,
-    pub(super) terms: ReceiptFields,
+    pub(super) terms: SharedReceiptHandleFields,
 }
 
 fn kept() -> MutexGuard<'static, Kept> {
     KEPT.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-pub(super) fn find(key: &Key) -> Option<ReceiveAttempt> {
+pub(super) fn find_cached_receive(key: &ReceiveAttemptKey) -> Option<CachedSqsReceive> {
     let kept = kept();
     let (at, attempt) = kept.by_key.get(key)?;
     (mono_ms().since(*at) < KEPT_MS).then(|| attempt.clone())
 }
 
-pub(super) fn cache_response(key: Key, leased: &[DeliveredRecord], terms: ReceiptFields) {
+pub(super) fn cache_receive_response(
+    key: ReceiveAttemptKey,
+    leased: &[DeliveredRecord],
+    terms: SharedReceiptHandleFields,
+) {
     let leases = leased
         .iter()
         .map(|one| (one.lease, one.deliveries, one.first))
@@ -72,5 +76,5 @@ pub(super) fn cache_response(key: Key, leased: &[DeliveredRecord], terms: Receip
     }
     kept.by_age.push_back((now, key.clone()));
     kept.by_key
-        .insert(key, (now, ReceiveAttempt { leases, terms }));
+        .insert(key, (now, CachedSqsReceive { leases, terms }));
 }

@@ -1,6 +1,6 @@
 //! The SQS actions for queues, their attributes and their tags.
 
-use super::{Call, Done};
+use super::{Done, SqsCall};
 use crate::clock::wall_ms;
 use base64::prelude::{BASE64_STANDARD, Engine};
 use narad_core::access::Operation;
@@ -25,8 +25,8 @@ fn not_empty<T>(list: Vec<T>, name: &str) -> Result<Vec<T>, Error> {
     }
 }
 
-impl Call<'_> {
-    pub(super) async fn create(&self, answer: &mut Answer) -> Done {
+impl SqsCall<'_> {
+    pub(super) async fn create_queue(&self, answer: &mut Answer) -> Done {
         let (name, attributes) = (
             self.params().required("QueueName")?,
             self.params().text_map(ATTRIBUTES, "Name")?,
@@ -36,23 +36,23 @@ impl Call<'_> {
         for names in [["tags", "Tag"], ["Tags"; 2]] {
             draft.tag(&self.params().text_map(names, "Key")?)?;
         }
-        if let Some(existing) = self.api.create_queue(draft).await? {
+        if let Some(existing) = self.api.create_sqs_queue_if_absent(draft).await? {
             Draft::of(&existing).check_same(&attributes, &self.site)?;
         }
         answer.text("QueueUrl", &self.site.url(name));
         Ok(())
     }
 
-    pub(super) async fn url(&self, answer: &mut Answer) -> Done {
+    pub(super) async fn get_queue_url(&self, answer: &mut Answer) -> Done {
         // The AWS account id is ignored: a cluster serves every account.
         self.params().text("QueueOwnerAWSAccountId")?;
         let name = names::in_url(self.params().required("QueueName")?)?;
-        self.api.current_queue(name).await?;
+        self.api.get_up_to_date_topic(name).await?;
         answer.text("QueueUrl", &self.site.url(name));
         Ok(())
     }
 
-    pub(super) async fn list(&self, answer: &mut Answer) -> Done {
+    pub(super) async fn list_queues(&self, answer: &mut Answer) -> Done {
         let prefix = self.params().text("QueueNamePrefix")?.unwrap_or_default();
         self.page(answer, "QueueUrls", |topic| {
             topic.name.as_str().starts_with(prefix)
@@ -61,7 +61,7 @@ impl Call<'_> {
         .map(drop)
     }
 
-    pub(super) async fn list_sources(&self, answer: &mut Answer) -> Done {
+    pub(super) async fn list_dead_letter_sources(&self, answer: &mut Answer) -> Done {
         let target = self.topic(Operation::Locate).await?;
         let is_source = |topic: &Topic| topic.settings.dead_letter.as_ref() == Some(&target.name);
         if self.page(answer, "queueUrls", is_source).await? == 0 {
@@ -101,7 +101,10 @@ impl Call<'_> {
             asked.unwrap_or(LISTED_MAX) as usize,
         );
         let is_listed = |topic: &Topic| names::is_queue(topic.name.as_str()) && is_wanted(topic);
-        let found = self.api.queue_names(&after, max + 1, is_listed).await?;
+        let found = self
+            .api
+            .list_sqs_queue_names(&after, max + 1, is_listed)
+            .await?;
         answer.texts(
             [field, "QueueUrl"],
             found.iter().take(max).map(|name| self.site.url(name)),
@@ -115,12 +118,12 @@ impl Call<'_> {
         Ok(found.len())
     }
 
-    pub(super) async fn delete(&self) -> Done {
+    pub(super) async fn delete_queue(&self) -> Done {
         Ok(self.api.delete_topic(self.request.queue()?).await?)
     }
 
-    pub(super) async fn purge(&self) -> Done {
-        let purged = self.api.purge_queue(self.request.queue()?).await?;
+    pub(super) async fn purge_queue(&self) -> Done {
+        let purged = self.api.purge_sqs_queue(self.request.queue()?).await?;
         let Some(missing) = purged.unreached.first() else {
             return Ok(());
         };
@@ -131,13 +134,13 @@ impl Call<'_> {
         Err(Kind::ServiceUnavailable.says(message).into())
     }
 
-    pub(super) async fn attributes(&self, answer: &mut Answer) -> Done {
+    pub(super) async fn get_queue_attributes(&self, answer: &mut Answer) -> Done {
         let asked = self.params().texts(["AttributeNames", "AttributeName"])?;
         let is_asked = |name: &str| asked.iter().any(|one| *one == name || *one == "All");
         // Workers and autoscalers poll the message counts often, and reading those needs no call to the Raft leader.
         let topic = match asked.iter().all(|name| COUNTS.contains(name)) {
             true => self.topic(Operation::Locate).await?,
-            false => self.api.current_queue(self.request.queue()?).await?,
+            false => self.api.get_up_to_date_topic(self.request.queue()?).await?,
         };
         let mut draft = Draft::of(&topic);
         if let Some(name) = draft
@@ -156,7 +159,7 @@ impl Call<'_> {
             return Err(unknown(name).into());
         }
         if COUNTS.into_iter().any(is_asked) {
-            self.api.await_local_dispatch(&topic).await;
+            self.api.await_dispatch_to_owners(&topic).await;
             let counts = self.api.count_queue_records(&topic).await?;
             all.extend(
                 COUNTS.into_iter().zip(
@@ -172,8 +175,8 @@ impl Call<'_> {
         Ok(())
     }
 
-    pub(super) async fn tags(&self, answer: &mut Answer) -> Done {
-        let topic = self.api.current_queue(self.request.queue()?).await?;
+    pub(super) async fn list_queue_tags(&self, answer: &mut Answer) -> Done {
+        let topic = self.api.get_up_to_date_topic(self.request.queue()?).await?;
         let tags = topic.queue.iter().flat_map(|queue| &queue.tags);
         answer.text_map(TAGS, "Key", tags.map(|(key, value)| (key.as_str(), value)));
         Ok(())
@@ -181,21 +184,21 @@ impl Call<'_> {
 
     async fn alter(&self, edit: impl Fn(&mut Draft) -> Result<(), Error>) -> Done {
         self.api
-            .alter_queue(self.request.queue()?, |draft| Ok(edit(draft)?))
+            .alter_sqs_queue(self.request.queue()?, |draft| Ok(edit(draft)?))
             .await
     }
 
-    pub(super) async fn set_attributes(&self) -> Done {
+    pub(super) async fn set_queue_attributes(&self) -> Done {
         let attributes = not_empty(self.params().text_map(ATTRIBUTES, "Name")?, "Attributes")?;
         self.alter(|draft| draft.set(&attributes, wall_ms())).await
     }
 
-    pub(super) async fn tag(&self) -> Done {
+    pub(super) async fn tag_queue(&self) -> Done {
         let tags = not_empty(self.params().text_map(TAGS, "Key")?, "Tags")?;
         self.alter(|draft| draft.tag(&tags)).await
     }
 
-    pub(super) async fn untag(&self) -> Done {
+    pub(super) async fn untag_queue(&self) -> Done {
         let keys = not_empty(self.params().texts(["TagKeys", "TagKey"])?, "TagKeys")?;
         self.alter(|draft| {
             draft

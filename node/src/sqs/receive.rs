@@ -1,10 +1,10 @@
 //! The SQS action `ReceiveMessage`.
 
-use super::{Call, Done, Lease, attempts};
-use crate::api::records::ConsumeCall;
+use super::{Done, LeaseRecordsFn, SqsCall, attempts};
+use crate::api::records::ConsumeCallParams;
 use crate::clock::wall_ms;
 use crate::messages::{DeliveredRecord, LeaseRequest, ReplayRange, Settle};
-use crate::shard::pause;
+use crate::shard::sleep_ms;
 use narad_core::access::Operation;
 use narad_core::meta::Topic;
 use narad_sqs::answer::Answer;
@@ -15,53 +15,58 @@ use narad_sqs::received::{Received, Wanted, sort_groups};
 use narad_wire::limits::READ_MAX_BYTES;
 
 /// The name under which all SQS clients appear in a topic's list of consumers.
-pub(super) const CONSUMER: &str = "SQS";
+pub(super) const SQS_CONSUMER_NAME: &str = "SQS";
 /// Response bytes per message, in addition to its record.
 const MESSAGE_COST_BYTES: usize = 256;
 
 /// Converts an SQS visibility timeout to a lease duration. A timeout of 0 becomes the minimum of 1 ms, and the
 /// response [waits](wait_for_lease_expiry) until that lease has expired.
-pub(super) fn lease_ms(visibility_s: u32) -> u32 {
+pub(super) fn visibility_to_lease_ms(visibility_s: u32) -> u32 {
     (visibility_s * 1_000).max(1)
 }
 
 pub(super) async fn wait_for_lease_expiry(lease_ms: u64) {
     if lease_ms == 1 {
-        pause(2).await;
+        sleep_ms(2).await;
     }
 }
 
-impl Call<'_> {
-    pub(super) async fn receive(&self, answer: &mut Answer, lease: impl Lease) -> Done {
+impl SqsCall<'_> {
+    pub(super) async fn receive_message(
+        &self,
+        answer: &mut Answer,
+        lease: impl LeaseRecordsFn,
+    ) -> Done {
         let (topic, params) = (self.topic(Operation::Consume).await?, self.params());
         let (wanted, visibility_s) = (
             Wanted::read(params)?,
             params.number("VisibilityTimeout", VISIBILITY_S)?,
         );
         let wait_s = params.number("WaitTimeSeconds", WAIT_S)?;
-        let request = ConsumeCall {
+        let request = ConsumeCallParams {
             topic: topic.name.0.clone(),
             wait_ms: wait_s
                 .or(topic.queue.as_ref().map(|queue| queue.wait_s))
                 .unwrap_or(0)
                 * 1_000,
-            consumer: CONSUMER.into(),
+            consumer: SQS_CONSUMER_NAME.into(),
             options: LeaseRequest {
                 max_records: params
                     .number("MaxNumberOfMessages", 1..=BATCH_MAX as u32)?
                     .unwrap_or(1) as usize,
                 max_bytes: READ_MAX_BYTES,
-                visibility_ms: visibility_s.map_or(topic.settings.visibility_ms as u32, lease_ms),
+                visibility_ms: visibility_s
+                    .map_or(topic.settings.visibility_ms as u32, visibility_to_lease_ms),
                 runs: true,
                 ..LeaseRequest::default()
             },
         };
         let attempt =
             read_id(params, "ReceiveRequestAttemptId")?.filter(|_| topic.settings.ordered);
-        let attempt =
-            attempt.map(|id| attempts::Key::new(topic.id, self.api.caller.who.user(), id));
+        let attempt = attempt
+            .map(|id| attempts::ReceiveAttemptKey::new(topic.id, self.api.caller.who.user(), id));
         let visibility_ms = request.options.visibility_ms;
-        let repeated = match attempt.as_ref().and_then(attempts::find) {
+        let repeated = match attempt.as_ref().and_then(attempts::find_cached_receive) {
             Some(earlier) => Box::pin(self.repeat(&topic, earlier, visibility_ms)).await?,
             None => None,
         };
@@ -69,7 +74,7 @@ impl Call<'_> {
             Some(repeated) => repeated,
             None => {
                 if request.wait_ms == 0 {
-                    self.api.await_local_dispatch(&topic).await;
+                    self.api.await_dispatch_to_owners(&topic).await;
                 }
                 let (id, leased) = lease(request).await?;
                 (leased, (id, wall_ms(), visibility_ms / 1_000))
@@ -89,7 +94,7 @@ impl Call<'_> {
         if !leased.is_empty() {
             attempt
                 .into_iter()
-                .for_each(|key| attempts::cache_response(key, &leased, receipt));
+                .for_each(|key| attempts::cache_receive_response(key, &leased, receipt));
             wait_for_lease_expiry(visibility_ms.into()).await;
         }
         Ok(())
@@ -100,9 +105,9 @@ impl Call<'_> {
     async fn repeat(
         &self,
         topic: &Topic,
-        earlier: attempts::ReceiveAttempt,
+        earlier: attempts::CachedSqsReceive,
         visibility_ms: u32,
-    ) -> Done<Option<(Vec<DeliveredRecord>, attempts::ReceiptFields)>> {
+    ) -> Done<Option<(Vec<DeliveredRecord>, attempts::SharedReceiptHandleFields)>> {
         let (name, how) = (
             topic.name.as_str(),
             Settle::Extend {
@@ -113,7 +118,7 @@ impl Call<'_> {
         let mut leased = Vec::new();
         let extended = self
             .api
-            .settle(name, how.into(), leases, false, CONSUMER)
+            .settle_or_extend_leases(name, how.into(), leases, false, SQS_CONSUMER_NAME)
             .await?;
         for ((lease, deliveries, first), extended) in earlier.leases.into_iter().zip(extended) {
             match extended {
@@ -144,7 +149,7 @@ impl Call<'_> {
 
 fn received(
     one: &DeliveredRecord,
-    (topic, received, visibility_s): attempts::ReceiptFields,
+    (topic, received, visibility_s): attempts::SharedReceiptHandleFields,
 ) -> Received<'_> {
     Received {
         record: one.record.get(),

@@ -1,10 +1,10 @@
 //! The SQS actions `SendMessage` and `SendMessageBatch`.
 
-use super::{Call, Done, error};
-use crate::api::records::Produce;
+use super::{Done, SqsCall, error};
+use crate::api::records::ParsedProduceRequest;
 use crate::messages::commands::RecordPosition;
 use crate::metrics::Call as Counted;
-use crate::shard::placed::RecordOutcome;
+use crate::shard::placed::ProducedRecordOutcome;
 use narad_core::access::Operation;
 use narad_core::meta::Topic;
 use narad_sqs::answer::Answer;
@@ -32,8 +32,8 @@ impl Sent<'_> {
     }
 }
 
-impl Call<'_> {
-    pub(super) async fn send(&self, answer: &mut Answer) -> Done {
+impl SqsCall<'_> {
+    pub(super) async fn send_message(&self, answer: &mut Answer) -> Done {
         let topic = self.topic(Operation::Produce).await?;
         check_fifo(self.params(), &topic)?;
         let message = Message::read(self.params(), &topic)?.check_size(&topic)?;
@@ -43,7 +43,7 @@ impl Call<'_> {
         Ok(())
     }
 
-    pub(super) async fn send_batch(&self, answer: &mut Answer) -> Done {
+    pub(super) async fn send_message_batch(&self, answer: &mut Answer) -> Done {
         let topic = self.topic(Operation::Produce).await?;
         let (ids, entries): (Vec<_>, Vec<_>) = self
             .params()
@@ -108,14 +108,19 @@ impl Call<'_> {
             .map(|(one, extras)| one.message.record(extras));
         let placed = self
             .api
-            .produce(Produce::new(name.into(), records.collect(), None, 0)?)
+            .produce(ParsedProduceRequest::new(
+                name.into(),
+                records.collect(),
+                None,
+                0,
+            )?)
             .await;
         self.api.ctx().metrics.count_call(Counted::Produce, &placed);
         for (outcome, placed) in all.iter_mut().filter(|one| one.is_ok()).zip(placed?) {
             match (placed, outcome.as_mut()) {
-                (RecordOutcome::Refused(fault), _) => *outcome = Err(error(&fault)),
+                (ProducedRecordOutcome::Refused(fault), _) => *outcome = Err(error(&fault)),
                 (
-                    RecordOutcome::Committed {
+                    ProducedRecordOutcome::Committed {
                         partition,
                         offset,
                         is_duplicate,
@@ -125,13 +130,13 @@ impl Call<'_> {
                     sent.place = Some((partition, offset));
                     if is_duplicate
                         && let Some(id) =
-                            Box::pin(self.api.original_message_id(name, (partition, offset)))
+                            Box::pin(self.api.original_id_of_duplicate(name, (partition, offset)))
                                 .await?
                     {
                         sent.id = id;
                     }
                 }
-                (RecordOutcome::Committed { .. } | RecordOutcome::Accepted, _) => {}
+                (ProducedRecordOutcome::Committed { .. } | ProducedRecordOutcome::Accepted, _) => {}
             }
         }
         Ok(all)

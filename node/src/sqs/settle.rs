@@ -1,7 +1,7 @@
 //! `DeleteMessage` and `ChangeMessageVisibility`, of one message or of a batch.
 
-use super::receive::{CONSUMER, lease_ms, wait_for_lease_expiry};
-use super::{Call, Done, error};
+use super::receive::{SQS_CONSUMER_NAME, visibility_to_lease_ms, wait_for_lease_expiry};
+use super::{Done, SqsCall, error};
 use crate::clock::wall_ms;
 use crate::messages::{LeaseRef, Settle};
 use crate::metrics::Call as Counted;
@@ -51,7 +51,7 @@ impl<'a> Wish<'a> {
             }
             // Unlike a nack, extending the lease keeps the receipt handle valid for a later `DeleteMessage`.
             Settle::Extend {
-                visibility_ms: lease_ms(seconds).into(),
+                visibility_ms: visibility_to_lease_ms(seconds).into(),
             }
         };
         let Receipt {
@@ -90,8 +90,8 @@ impl<'a> Wish<'a> {
     }
 }
 
-impl Call<'_> {
-    pub(super) async fn settle(&self) -> Done {
+impl SqsCall<'_> {
+    pub(super) async fn delete_or_change_visibility(&self) -> Done {
         let topic = self.topic(Operation::Consume).await?;
         Ok(self
             .settle_each(&topic, &[self.params()])
@@ -101,7 +101,11 @@ impl Call<'_> {
     }
 
     /// `items` holds the entries' name in a form request, and the successful results' name in an XML response.
-    pub(super) async fn settle_batch(&self, answer: &mut Answer, items: [&'static str; 2]) -> Done {
+    pub(super) async fn delete_or_change_visibility_batch(
+        &self,
+        answer: &mut Answer,
+        items: [&'static str; 2],
+    ) -> Done {
         let topic = self.topic(Operation::Consume).await?;
         let (ids, entries): (Vec<_>, Vec<_>) = self.params().entries(items[0])?.into_iter().unzip();
         let outcomes: Vec<_> = ids
@@ -129,7 +133,13 @@ impl Call<'_> {
             );
             let settled = self
                 .api
-                .settle(topic.name.as_str(), how.into(), leases, false, CONSUMER)
+                .settle_or_extend_leases(
+                    topic.name.as_str(),
+                    how.into(),
+                    leases,
+                    false,
+                    SQS_CONSUMER_NAME,
+                )
                 .await;
             let counted = if let Settle::Extend { visibility_ms } = how {
                 wait_for_lease_expiry(visibility_ms).await;

@@ -1,8 +1,8 @@
 //! The SQS actions that start, list and cancel message move tasks (redrives).
 
-use super::{Call, Done, Failure};
+use super::{Done, SqsCall, SqsCallError};
 use narad_core::access::Operation;
-use narad_core::meta::{REDRIVES_MAX, Redrive, RedriveStatus};
+use narad_core::meta::{REDRIVE_HISTORY_MAX, Redrive, RedriveStatus};
 use narad_sqs::answer::Answer;
 use narad_sqs::error::Kind;
 use narad_sqs::handles::{read_task_handle, task_handle};
@@ -19,7 +19,7 @@ const MOVED: &str = "ApproximateNumberOfMessagesMoved";
 /// Maps a missing queue to `ResourceNotFoundException`, as SQS does for message move tasks.
 fn found<T>(parameter: &str, outcome: Result<T, WireFault>) -> Done<T> {
     outcome.map_err(|fault| match fault.code {
-        ErrorCode::UnknownTopic => Failure(
+        ErrorCode::UnknownTopic => SqsCallError(
             Kind::ResourceNotFoundException
                 .says(format!("The queue of the {parameter} does not exist.")),
         ),
@@ -27,12 +27,12 @@ fn found<T>(parameter: &str, outcome: Result<T, WireFault>) -> Done<T> {
     })
 }
 
-impl Call<'_> {
+impl SqsCall<'_> {
     fn source(&self) -> Done<&str> {
         Ok(names::in_arn(SOURCE, self.params().required(SOURCE)?)?)
     }
 
-    pub(super) async fn start_task(&self, answer: &mut Answer) -> Done {
+    pub(super) async fn start_message_move_task(&self, answer: &mut Answer) -> Done {
         let (source, rate) = (self.source()?, self.params().number(RATE, MOVES_PER_S)?);
         let to = self
             .params()
@@ -41,23 +41,25 @@ impl Call<'_> {
         let to = to.map(|arn| names::in_arn(DESTINATION, arn)).transpose()?;
         found(
             SOURCE,
-            self.api.authorized_queue(Operation::Consume, source).await,
+            self.api
+                .authorize_and_get_topic(Operation::Consume, source)
+                .await,
         )?;
         let id = found(
             DESTINATION,
-            self.api.start_move_task(source, to, rate).await,
+            self.api.start_sqs_redrive_task(source, to, rate).await,
         )?;
         answer.text("TaskHandle", &task_handle(id, &self.site.arn(source)));
         Ok(())
     }
 
-    pub(super) async fn list_tasks(&self, answer: &mut Answer) -> Done {
+    pub(super) async fn list_message_move_tasks(&self, answer: &mut Answer) -> Done {
         let (source, max) = (
             self.source()?,
             self.params()
-                .number("MaxResults", 1..=REDRIVES_MAX as u32)?,
+                .number("MaxResults", 1..=REDRIVE_HISTORY_MAX as u32)?,
         );
-        let all = found(SOURCE, self.api.redrives(source).await)?;
+        let all = found(SOURCE, self.api.list_redrives(source).await)?;
         let latest = all.iter().take(max.unwrap_or(1) as usize);
         let (names, source) = (
             ["Results", "ListMessageMoveTasksResultEntry"],
@@ -101,7 +103,7 @@ impl Call<'_> {
         fields.number("StartedTimestamp", task.started.0);
     }
 
-    pub(super) async fn cancel_task(&self, answer: &mut Answer) -> Done {
+    pub(super) async fn cancel_message_move_task(&self, answer: &mut Answer) -> Done {
         let (id, source) = read_task_handle(self.params().required("TaskHandle")?)?;
         let task = found(SOURCE, self.api.cancel_redrive(&source, Some(id)).await)?;
         let task = task.ok_or_else(|| {

@@ -1,15 +1,18 @@
 //! Durations in the notations of other tools, rewritten as numbers with units.
 
 use super::number;
-use crate::names::sanitized;
+use crate::names::truncated_and_redacted;
 
 /// Rewrites a length of time that has units, as `1h 30M 0s`, `PT1H30M` or `1:30:00`, for
 /// [`narad_wire::duration::parse_duration`]. Unrecognised text is left unchanged, for that parser to refuse.
 pub(crate) fn normalize_duration(text: &str) -> Result<String, String> {
     let text = text.trim();
     // Refuse here, because the duration parser's error would quote overlong text or a token.
-    if sanitized(text) != text {
-        return Err(format!("'{}' is not a length of time", sanitized(text)));
+    if truncated_and_redacted(text) != text {
+        return Err(format!(
+            "'{}' is not a length of time",
+            truncated_and_redacted(text)
+        ));
     }
     let rewritten = match text.strip_prefix(['P', 'p']) {
         Some(period) => iso(&period.to_ascii_lowercase())?,
@@ -24,13 +27,15 @@ pub(crate) fn normalize_duration(text: &str) -> Result<String, String> {
                 .find(|c: char| !c.is_alphabetic())
                 .unwrap_or(after.len()),
         );
-        let Some(digits) = number::normalize(digits, false)?.filter(|_| !unit.is_empty()) else {
+        let Some(digits) =
+            number::normalize_number_text(digits, false)?.filter(|_| !unit.is_empty())
+        else {
             return Ok(text.into());
         };
         if unit == "M" {
             return Err(format!(
                 "'{}' may be minutes or months; write m for minutes, or days as d",
-                sanitized(text)
+                truncated_and_redacted(text)
             ));
         }
         all += &(digits + &unit.to_lowercase().replace(['µ', 'μ'], "u"));

@@ -2,7 +2,7 @@
 //!
 //! Invariants: a separator that could mark either thousands or a fraction is refused, never guessed.
 
-use crate::names::sanitized;
+use crate::names::truncated_and_redacted;
 
 /// Whether `mark` is placed like a thousands separator, as in `1,234,567`.
 fn is_grouped(text: &str, mark: char) -> bool {
@@ -33,7 +33,7 @@ pub(crate) fn numeric_prefix_len(text: &str) -> usize {
 
 /// Normalises a typed number to plain digits, with a point only if it has a fraction; `None` if the text is no
 /// number. With `is_count` no unit follows, so `1,000` is a thousand and `1.000` is ambiguous.
-pub(crate) fn normalize(text: &str, is_count: bool) -> Result<Option<String>, String> {
+pub(crate) fn normalize_number_text(text: &str, is_count: bool) -> Result<Option<String>, String> {
     let text = text.trim();
     if text.is_empty() || numeric_prefix_len(text) < text.len() {
         return Ok(None);
@@ -71,8 +71,8 @@ pub(crate) fn parse_rounded_up(text: &str, fractions_from: u64) -> Result<u64, S
     if let Ok(whole) = text.parse() {
         return Ok(whole);
     }
-    let wrong = |what| format!("'{}' {what}", sanitized(text.trim()));
-    let Some(digits) = normalize(text, true)? else {
+    let wrong = |what| format!("'{}' {what}", truncated_and_redacted(text.trim()));
+    let Some(digits) = normalize_number_text(text, true)? else {
         return Err(wrong(
             match text.trim().strip_prefix('-').map(numeric_prefix_len) {
                 Some(1..) => "is negative",

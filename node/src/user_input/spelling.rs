@@ -24,14 +24,14 @@ const UNITS: [&str; 15] = [
 ];
 
 /// A name normalised for typo matching: without case and punctuation, and both with and without its unit suffix.
-pub(crate) struct Spelling {
+pub(crate) struct NormalizedName {
     whole: String,
     forms: Vec<String>,
 }
 
 /// How a name differs from a known one, the closest first.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Difference {
+pub(crate) enum MisspellingKind {
     /// The names differ only in case and punctuation.
     Style,
     /// The names differ only in a unit suffix or a plural ending.
@@ -49,7 +49,7 @@ fn fold(name: &str) -> String {
         .collect()
 }
 
-impl Spelling {
+impl NormalizedName {
     /// Normalises a known name, which may end in a unit or a plural, for typo matching.
     pub(crate) fn of_known_name(name: &str) -> Self {
         let bare = ["_ms", "_bytes", "s"]
@@ -84,25 +84,25 @@ impl Spelling {
     }
 
     /// The name's letters and digits, in lower case.
-    pub(crate) fn folded(&self) -> &str {
+    pub(crate) fn lowercase_alphanumerics(&self) -> &str {
         &self.whole
     }
 
     /// How this name is a misspelling of `known`; `None` if it is an unrelated word.
-    pub(crate) fn difference(&self, known: &Self) -> Option<Difference> {
+    pub(crate) fn classify_misspelling(&self, known: &Self) -> Option<MisspellingKind> {
         let any = |alike: fn(&str, &str) -> bool| {
             self.forms
                 .iter()
                 .any(|form| known.forms.iter().any(|known| alike(form, known)))
         };
         if self.whole == known.whole {
-            Some(Difference::Style)
+            Some(MisspellingKind::Style)
         } else if any(|form, known| form == known) {
-            Some(Difference::Ending)
+            Some(MisspellingKind::Ending)
         } else if is_slip(&self.whole, &known.whole) {
-            Some(Difference::Typo)
+            Some(MisspellingKind::Typo)
         } else {
-            any(is_slip).then_some(Difference::TypoAndEnding)
+            any(is_slip).then_some(MisspellingKind::TypoAndEnding)
         }
     }
 }
@@ -121,14 +121,14 @@ fn is_slip(given: &str, known: &str) -> bool {
 }
 
 /// The known name that was probably meant.
-pub(crate) fn closest<'a>(
+pub(crate) fn closest_known_name<'a>(
     given: &str,
     known: impl IntoIterator<Item = &'a str>,
 ) -> Option<&'a str> {
-    let given = Spelling::of_user_input(given);
+    let given = NormalizedName::of_user_input(given);
     let near = known.into_iter().filter_map(|name| {
         Some((
-            given.difference(&Spelling::of_known_name(name))?,
+            given.classify_misspelling(&NormalizedName::of_known_name(name))?,
             name.len(),
             name,
         ))
@@ -136,9 +136,12 @@ pub(crate) fn closest<'a>(
     near.min().map(|(.., name)| name)
 }
 
-/// A "did you mean" suffix for an error message, with the [`closest`] known name; empty if none is close.
-pub(crate) fn suggestion<'a>(given: &str, known: impl IntoIterator<Item = &'a str>) -> String {
-    closest(given, known)
+/// A "did you mean" suffix for an error message, with the [`closest_known_name`] known name; empty if none is close.
+pub(crate) fn did_you_mean_hint<'a>(
+    given: &str,
+    known: impl IntoIterator<Item = &'a str>,
+) -> String {
+    closest_known_name(given, known)
         .map(|name| format!("; did you mean {name}?"))
         .unwrap_or_default()
 }

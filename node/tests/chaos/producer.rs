@@ -6,7 +6,7 @@ use crate::load::noted;
 use crate::setup::{Client, SQS_QUEUE};
 use crate::sqs;
 use narad_core::ids::PartitionIndex;
-use narad_core::routing::partition_of;
+use narad_core::routing::partition_for_key;
 use narad_wire::client::{Produced, TopicView};
 use narad_wire::error::ErrorCode;
 use rand::prelude::*;
@@ -98,7 +98,7 @@ fn repeatable(history: &History, topic: &TopicView) -> impl Iterator<Item = Id> 
 
 /// In an ordered topic, a key of this partition that no [`Producer`] uses.
 pub(crate) fn order_key_in(topic: &TopicView, partition: u32) -> Option<u64> {
-    let home = |key: &u64| partition_of(&key.to_le_bytes(), topic.partitions.len() as u32);
+    let home = |key: &u64| partition_for_key(&key.to_le_bytes(), topic.partitions.len() as u32);
     let key = (0..).find(|key| home(key).0 == partition);
     key.filter(|_| topic.all_settings.ordered)
 }

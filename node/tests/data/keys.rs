@@ -4,7 +4,7 @@ use crate::client::{one_node, replay_from, topic, with_client};
 use crate::disk::metric;
 use crate::support::PATIENCE;
 use futures::future::join_all;
-use narad_core::routing::partition_of;
+use narad_core::routing::partition_for_key;
 use narad_wire::client::calls::{self};
 use narad_wire::client::{Client, FullRecord, Produced, TopicSettingsView};
 use narad_wire::error::{ErrorCode, WireFault};
@@ -82,7 +82,7 @@ async fn check(client: &Client, all: &[Vec<FullRecord>], outcomes: Vec<Outcomes>
             let Ok(Produced::Committed { partition, offset }) = outcome else {
                 panic!("{outcome:?}");
             };
-            let home = partition_of(record.key.as_ref().unwrap(), PARTITIONS);
+            let home = partition_for_key(record.key.as_ref().unwrap(), PARTITIONS);
             assert_eq!(partition, home);
             let (partition, offset) = (partition.0 as usize, offset.0 as usize);
             let found = &logs[partition][offset];

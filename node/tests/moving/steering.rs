@@ -5,7 +5,7 @@ use crate::stage::{
     TOPIC, begin, check_end, names, order_planned, partitions, produce, produce_at,
 };
 use crate::support::wait_for;
-use narad_core::routing::partition_of;
+use narad_core::routing::partition_for_key;
 use narad_wire::client::{Produced, Record};
 use std::collections::BTreeSet;
 
@@ -91,7 +91,7 @@ fn a_catch_up_that_stalls_sends_records_to_siblings_and_converges() {
         }
         let key = (0..=u8::MAX)
             .map(|byte| vec![byte])
-            .find(|key| partition_of(key, 4).0 == moving);
+            .find(|key| partition_for_key(key, 4).0 == moving);
         client
             .produce_once(
                 TOPIC,

@@ -8,7 +8,7 @@ use crate::{
     wait_dead, wait_metric, with_topic, words,
 };
 use narad_core::ids::WallMs;
-use narad_core::routing::partition_of;
+use narad_core::routing::partition_for_key;
 use narad_wire::client::Record;
 use serde_json::Value;
 use std::time::{Duration, Instant};
@@ -140,7 +140,7 @@ fn a_delay_goes_by_when_a_record_was_stored_and_keeps_key_and_time() {
             println!("a delay of 1 s took {:?}", began.elapsed());
             // Stored times are whole ms.
             assert!(began.elapsed() >= Duration::from_millis(999));
-            assert_eq!(got.lease.partition, partition_of(key.as_bytes(), 5));
+            assert_eq!(got.lease.partition, partition_for_key(key.as_bytes(), 5));
         }
     });
 }

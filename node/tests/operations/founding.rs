@@ -1,7 +1,7 @@
 //! Founders whose disks were lost, wholly or in part: nobody founds a second cluster.
 
 use crate::support::{Cluster, founders, started, wait_for};
-use narad::limits::PROPOSE_RETRY_MS;
+use narad::limits::PROPOSAL_GIVE_UP_MS;
 use std::time::Duration;
 
 /// What a node has logged since its log was `since` bytes long.
@@ -32,7 +32,7 @@ fn two_of_three_founders_with_empty_disks_refuse_to_found_beside_the_third() {
     wait_for("n2 waits for a leader", || {
         news(&mut cluster, "n2", since[1]).find("not registered yet")
     });
-    std::thread::sleep(Duration::from_millis(PROPOSE_RETRY_MS / 3));
+    std::thread::sleep(Duration::from_millis(PROPOSAL_GIVE_UP_MS / 3));
     cluster.node("n1").start();
     for (at, id) in ["n1", "n2"].into_iter().enumerate() {
         assert!(!cluster.node(id).wait_end().success());

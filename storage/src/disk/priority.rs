@@ -8,13 +8,13 @@
 //! Invariants: no executor waits here. A copy waits no longer than its wait budget allows, so it always makes progress.
 
 use super::shared::{Member, member};
-use narad_core::throttle::WaitBudget;
+use narad_core::throttle::CopyWaitBudget;
 use std::cell::Cell;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 static COPY_BUDGET: Mutex<CopyBudget> = Mutex::new(CopyBudget {
-    wait: WaitBudget::new(),
+    wait: CopyWaitBudget::new(),
     last: None,
 });
 
@@ -24,7 +24,7 @@ thread_local! {
 }
 
 struct CopyBudget {
-    wait: WaitBudget,
+    wait: CopyWaitBudget,
     /// When a copy last resumed.
     last: Option<Instant>,
 }

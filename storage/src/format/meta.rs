@@ -8,7 +8,7 @@ use super::segment::Owner;
 use super::slots::{Slot, SlotFormat, Slots};
 use super::{FormatError, put, u32_at, u64_at};
 use crate::limits::{META_SLOT_BYTES, PLAIN_VERSION};
-use narad_core::fanout::{CHILDREN_MAX, Cursor};
+use narad_core::fanout::{CHILD_TOPICS_MAX, Cursor};
 use narad_core::ids::{AttachEpoch, Epoch, HandoffId, MoveId, Offset, StreamId, TopicId};
 use narad_core::manifest::InstallMark;
 
@@ -29,7 +29,7 @@ const FLAG_HANDOFF: u32 = 4;
 const FLAG_JOURNAL: u32 = 8;
 const CURSORS_AT: usize = 116;
 const CURSOR_BYTES: usize = 36;
-const _: () = assert!(CURSORS_AT + CHILDREN_MAX * CURSOR_BYTES <= CRC_AT);
+const _: () = assert!(CURSORS_AT + CHILD_TOPICS_MAX * CURSOR_BYTES <= CRC_AT);
 
 /// The state of a partition or WAL besides its records.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -122,7 +122,7 @@ impl Meta {
             stream: StreamId(u32_at(entry, 32)),
         };
         if offsets.iter().any(|at| *at > MAX_END)
-            || body.len() > CHILDREN_MAX * CURSOR_BYTES
+            || body.len() > CHILD_TOPICS_MAX * CURSOR_BYTES
             || generation == u64::MAX
         {
             return Err(FormatError::Damaged(IMPOSSIBLE));
@@ -171,7 +171,7 @@ mod tests {
             hwm: Offset(9),
             durable_end: Offset(12),
             frontier: Offset(5),
-            cursors: vec![Cursor::new(TopicId(8), AttachEpoch(9), Offset(7)); CHILDREN_MAX],
+            cursors: vec![Cursor::new(TopicId(8), AttachEpoch(9), Offset(7)); CHILD_TOPICS_MAX],
             has_journal: true,
             fence: Some((Offset(9), Offset(12))),
             install: Some(InstallMark {

@@ -8,7 +8,7 @@ use crate::format::list::{ListEntry, Marks, Totals};
 use crate::limits::FORMAT_VERSION;
 use narad_core::ids::{Epoch, Offset, WalId, WalSeq, WallMs};
 use narad_core::manifest::SegmentId;
-use narad_core::moves::target::SourceReport;
+use narad_core::moves::target::SourcePartitionReport;
 use serde::{Deserialize, Serialize};
 use std::path::Path;
 
@@ -19,7 +19,7 @@ pub(crate) struct Progress {
     /// WAL, sequence, offset after the batch.
     marks: Vec<(u64, u64, u64)>,
     #[serde(default, rename = "told")]
-    pub(crate) source_report: Option<SourceReport>,
+    pub(crate) source_report: Option<SourcePartitionReport>,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -84,7 +84,7 @@ impl Progress {
     pub(crate) fn from_parts(
         segments: impl Iterator<Item = (SegmentId, Totals)>,
         marks: &Marks,
-        source_report: Option<SourceReport>,
+        source_report: Option<SourcePartitionReport>,
     ) -> Self {
         let segments: Vec<_> = segments
             .map(|(id, t)| SegmentProgress::of(id, &t))
@@ -105,7 +105,7 @@ impl Progress {
     pub(crate) fn of_list(
         entries: &[ListEntry],
         marks: &Marks,
-        source_report: Option<SourceReport>,
+        source_report: Option<SourcePartitionReport>,
     ) -> Self {
         Self::from_parts(
             entries.iter().map(|e| (e.id, e.totals)),

@@ -1,6 +1,6 @@
 //! The bytes of an update of a lease table, in a journal and between nodes.
 
-use narad_core::leases::{Change, Update};
+use narad_core::leases::{JobStateChange, LeaseTableUpdate};
 
 /// The first byte. A new field needs a new version.
 const VERSION: u8 = 1;
@@ -14,8 +14,8 @@ pub struct BadUpdate;
 
 /// An update's bytes.
 #[must_use]
-pub fn encode_update(update: &Update) -> Vec<u8> {
-    let is_reason = |change: &Change| matches!(change, Change::Reason(..));
+pub fn encode_update(update: &LeaseTableUpdate) -> Vec<u8> {
+    let is_reason = |change: &JobStateChange| matches!(change, JobStateChange::Reason(..));
     let has_reasons = update.changes.iter().any(is_reason);
     let version = if has_reasons { WITH_REASONS } else { VERSION };
     postcard::to_allocvec(&(version, update)).expect("integers and lists can be encoded")
@@ -25,7 +25,7 @@ pub fn encode_update(update: &Update) -> Vec<u8> {
 ///
 /// # Errors
 /// [`BadUpdate`].
-pub fn decode_update(bytes: &[u8]) -> Result<Update, BadUpdate> {
+pub fn decode_update(bytes: &[u8]) -> Result<LeaseTableUpdate, BadUpdate> {
     match bytes.split_first() {
         Some((&(VERSION | WITH_REASONS), rest)) => {
             postcard::from_bytes(rest).map_err(|_| BadUpdate)
@@ -61,11 +61,15 @@ mod tests {
             from: Offset(1),
             to: Offset(2),
         };
-        let update = Update {
+        let update = LeaseTableUpdate {
             frontier: Offset(0),
             whole: true,
             more: false,
-            changes: vec![Change::Job(leased), Change::Done(done), Change::Job(due)],
+            changes: vec![
+                JobStateChange::Job(leased),
+                JobStateChange::Done(done),
+                JobStateChange::Job(due),
+            ],
         };
         let bytes = [
             &[1, 0, 1, 0, 3][..],
@@ -82,11 +86,11 @@ mod tests {
 
     #[test]
     fn a_reason_makes_it_version_2() {
-        let update = Update {
+        let update = LeaseTableUpdate {
             frontier: Offset(0),
             whole: false,
             more: false,
-            changes: vec![Change::Reason(Offset(9), "no".into())],
+            changes: vec![JobStateChange::Reason(Offset(9), "no".into())],
         };
         let bytes = [2, 0, 0, 0, 1, 2, 9, 2, b'n', b'o'];
         assert_eq!(encode_update(&update), bytes);

@@ -3,7 +3,7 @@
 use super::Log;
 use crate::error::StorageError;
 use crate::store::compact::Compacted;
-use narad_core::compaction::{RecordSizes, SegmentUsage};
+use narad_core::compaction::{SegmentUsage, UnfinishedRecordSizes};
 use narad_core::ids::Offset;
 use narad_core::leases::OffsetRange;
 
@@ -72,7 +72,10 @@ impl Log {
     ///
     /// # Errors
     /// The disk's error, or [`StorageError::Damaged`] if one of them cannot be read.
-    pub async fn record_sizes(&self, runs: &[OffsetRange]) -> Result<RecordSizes, StorageError> {
+    pub async fn record_sizes(
+        &self,
+        runs: &[OffsetRange],
+    ) -> Result<UnfinishedRecordSizes, StorageError> {
         self.0.record_sizes(runs).await
     }
 

@@ -4,7 +4,7 @@
 
 use super::Log;
 use crate::error::StorageError;
-use narad_core::fanout::{self, CHILDREN_MAX, Cursor};
+use narad_core::fanout::{self, CHILD_TOPICS_MAX, Cursor};
 use narad_core::ids::{AttachEpoch, Offset, TopicId, WallMs};
 
 impl Log {
@@ -17,13 +17,13 @@ impl Log {
     /// The cursor of one attachment.
     #[must_use]
     pub fn cursor(&self, epoch: AttachEpoch) -> Option<Cursor> {
-        fanout::find_cursor(&self.0.state.borrow().cursors, epoch)
+        fanout::find_child_cursor(&self.0.state.borrow().cursors, epoch)
     }
 
     /// Replaces all cursors; durable with the next [`Self::persist_meta`].
     pub fn set_cursors(&self, cursors: Vec<Cursor>) {
         assert!(
-            cursors.len() <= CHILDREN_MAX,
+            cursors.len() <= CHILD_TOPICS_MAX,
             "more cursors than a slot holds"
         );
         let mut state = self.0.state.borrow_mut();
@@ -69,7 +69,7 @@ impl Log {
         children: impl IntoIterator<Item = (TopicId, AttachEpoch, WallMs)>,
     ) -> Result<(), StorageError> {
         let mut cursors = Vec::new();
-        for (child, epoch, since) in children.into_iter().take(CHILDREN_MAX) {
+        for (child, epoch, since) in children.into_iter().take(CHILD_TOPICS_MAX) {
             cursors.push(match self.cursor(epoch) {
                 Some(cursor) => cursor,
                 None => Cursor::new(child, epoch, self.stored_since(since).await?),

@@ -8,13 +8,13 @@ use crate::error::StorageError;
 use crate::format::journal::Frame;
 use crate::format::update::{decode_update, encode_update};
 use narad_core::ids::{MonoMs, Nonce, WallMs};
-use narad_core::leases::{Follower, LeaseTable, Update};
+use narad_core::leases::{LeaseTable, LeaseTableUpdate, LeaseUpdateReceiver};
 use std::cell::RefCell;
 
 /// The outcome of one [`Log::save_leases`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Saved {
-    /// See [`Update::whole`].
+    /// See [`LeaseTableUpdate::whole`].
     pub whole: bool,
     /// Another save has something to write.
     pub more: bool,
@@ -25,7 +25,9 @@ impl Log {
     /// write. Returns whether the journal has ever described the whole table.
     pub async fn restore_leases(&self, table: &mut LeaseTable, now: (MonoMs, WallMs)) -> bool {
         let frames = std::mem::take(&mut self.0.state.borrow_mut().recovered);
-        let is_new = frames.is_empty() && table.outstanding() == 0 && table.acked_ahead() == 0;
+        let is_new = frames.is_empty()
+            && table.tracked_job_count() == 0
+            && table.done_count_above_frontier() == 0;
         table.mark_done_below(self.frontier());
         self.acked()
             .into_iter()
@@ -34,17 +36,17 @@ impl Log {
             // The bytes were checked by the recovery.
             if let Ok(update) = decode_update(&frame.update) {
                 let age_ms = now.1.0.saturating_sub(frame.time.0);
-                table.apply(&update, frame.hwm, now.0, age_ms);
+                table.apply_sync_update(&update, frame.hwm, now.0, age_ms);
             }
             glommio::yield_if_needed().await;
         }
         let state = self.0.state.borrow();
-        table.track_changes_for(Follower::Journal);
+        table.track_changes_for(LeaseUpdateReceiver::Journal);
         let is_saved = |journal: crate::store::journal::Journal| {
             journal.whole_at.is_some() && !journal.is_due_for_compaction(false)
         };
         if !state.journal.map_or(is_new, is_saved) {
-            table.start_full_sync(Follower::Journal);
+            table.start_full_sync(LeaseUpdateReceiver::Journal);
         }
         state.was_whole
     }
@@ -53,7 +55,7 @@ impl Log {
     pub async fn restore_acked(&self) {
         let mut table = LeaseTable::new(self.frontier(), Nonce(0));
         self.restore_leases(&mut table, Default::default()).await;
-        self.set_frontier(table.frontier());
+        self.set_frontier(table.ack_frontier());
         self.0.state.borrow_mut().acked = table.done_ranges().collect();
     }
 
@@ -78,12 +80,16 @@ impl Log {
         if journal().is_some_and(|journal| journal.is_due_for_compaction(pinned))
             && store.begin_journal_file().await.is_ok()
         {
-            table.borrow_mut().start_full_sync(Follower::Journal);
+            table
+                .borrow_mut()
+                .start_full_sync(LeaseUpdateReceiver::Journal);
         }
         let (now, time) = clock();
-        let update = table.borrow_mut().next_update(Follower::Journal, now);
+        let update = table
+            .borrow_mut()
+            .next_sync_update(LeaseUpdateReceiver::Journal, now);
         self.set_frontier(update.frontier);
-        let Update { whole, more, .. } = update;
+        let LeaseTableUpdate { whole, more, .. } = update;
         let completes = whole && journal().is_some_and(|journal| journal.whole_at.is_none());
         let mut appended = Ok(());
         if completes || !update.changes.is_empty() {
@@ -98,7 +104,9 @@ impl Log {
             appended = store.append_journal(frame, whole, pinned).await;
         }
         if appended.is_err() {
-            table.borrow_mut().resend_last_update(Follower::Journal);
+            table
+                .borrow_mut()
+                .mark_last_update_unsent(LeaseUpdateReceiver::Journal);
         }
         if self.meta_dirty() {
             store.persist_meta().await?;

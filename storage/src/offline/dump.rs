@@ -14,8 +14,8 @@ use crate::format::update::decode_update;
 use crate::layout::META_FILE;
 use crate::limits::{FRAME_HEADER_BYTES, JOURNAL_MAX_BYTES, MAX_LIST_BYTES, META_SLOT_BYTES};
 use crate::scan::ScanEvent;
-use narad_core::leases::Change;
-use narad_core::plural::counted;
+use narad_core::leases::JobStateChange;
+use narad_core::plural::count_with_noun;
 use narad_core::record::ExtrasRef;
 use std::fs::File;
 use std::io::{self, Read as _, Write};
@@ -81,8 +81,10 @@ fn dump_journal(path: &Path, out: &mut dyn Write) -> io::Result<()> {
         )?;
         for change in update.changes {
             match change {
-                Change::Done(run) => writeln!(out, "  {} to before {}: done", run.from, run.to)?,
-                Change::Job(job) => writeln!(
+                JobStateChange::Done(run) => {
+                    writeln!(out, "  {} to before {}: done", run.from, run.to)?
+                }
+                JobStateChange::Job(job) => writeln!(
                     out,
                     "  {}: {} {} ms, deliveries {}, silences {}",
                     job.offset,
@@ -91,7 +93,9 @@ fn dump_journal(path: &Path, out: &mut dyn Write) -> io::Result<()> {
                     job.deliveries,
                     job.silences
                 )?,
-                Change::Reason(offset, reason) => writeln!(out, "  {offset}: reason {reason:?}")?,
+                JobStateChange::Reason(offset, reason) => {
+                    writeln!(out, "  {offset}: reason {reason:?}")?
+                }
             }
         }
     }
@@ -114,7 +118,7 @@ fn dump_list(path: &Path, out: &mut dyn Write) -> io::Result<()> {
                     crate::format::segment::made_in(e.id),
                     e.id.base,
                     t.end,
-                    counted(t.records, "record", "records"),
+                    count_with_noun(t.records, "record", "records"),
                     t.missing,
                     t.len,
                     t.digest,
@@ -181,7 +185,7 @@ fn dump_segment(path: &Path, out: &mut dyn Write) -> Result<(), StorageError> {
     writeln!(
         out,
         "{}, {} missing, offsets up to {}, {} bytes with digest {:08x}, file {len} bytes",
-        counted(t.records, "record", "records"),
+        count_with_noun(t.records, "record", "records"),
         t.missing,
         t.end,
         t.len,

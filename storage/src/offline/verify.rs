@@ -17,7 +17,7 @@ use crate::scan::{Hole, ScanEvent};
 use crate::wal::DAMAGED;
 use narad_core::ids::Offset;
 use narad_core::manifest::SegmentId;
-use narad_core::plural::counted;
+use narad_core::plural::count_with_noun;
 use serde::Serialize;
 use std::path::{Path, PathBuf};
 
@@ -113,7 +113,7 @@ fn read_meta(dir: &Path, out: &mut LogReport) -> Result<Option<Meta>, StorageErr
         // A crash during a save tears one slot and leaves the other, so this is no problem.
         out.notes.push(format!(
             "meta: {}",
-            counted(damaged, "damaged slot", "damaged slots")
+            count_with_noun(damaged, "damaged slot", "damaged slots")
         ));
     }
     Ok(file.newest)
@@ -304,7 +304,7 @@ fn verify_segment(
     if repeated > 0 {
         out.problems.push(format!(
             "{name}: {} offsets",
-            counted(repeated, "frame repeats", "frames repeat")
+            count_with_noun(repeated, "frame repeats", "frames repeat")
         ));
     }
     let newest = next.is_none() && sealed.is_none() && !id.is_compacted();

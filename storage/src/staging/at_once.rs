@@ -11,7 +11,7 @@ use crate::format::acked::{self, Acked};
 use crate::format::meta::{self, Meta};
 use crate::limits::IO_CHUNK_BYTES;
 use futures::future::{join, join_all, join3};
-use narad_core::moves::tail::TAIL_MAX_BYTES;
+use narad_core::moves::tail::HANDOFF_TAIL_MAX_BYTES;
 use std::rc::Rc;
 
 /// Bytes for a position at which the file was written and synced before the freeze.
@@ -24,7 +24,7 @@ pub(super) struct Overwrite {
 impl Staging {
     /// Has [`Self::prepare_install`] write space for a tail of this size, so that the freeze allocates none.
     pub fn expect_tail(&mut self, bytes: u64) {
-        self.tail_room_bytes = bytes.min(TAIL_MAX_BYTES as u64);
+        self.tail_room_bytes = bytes.min(HANDOFF_TAIL_MAX_BYTES as u64);
     }
 
     pub(super) async fn prepare_tail(&mut self) -> Result<(), StageError> {

@@ -30,7 +30,7 @@ use finish::Prepared;
 use narad_core::ids::{MoveId, PartitionKey};
 use narad_core::leases::OffsetRange;
 use narad_core::manifest::{SegmentId, SegmentState};
-use narad_core::moves::target::SourceReport;
+use narad_core::moves::target::SourcePartitionReport;
 use segment::{StagedSegment, Verdict};
 use std::collections::{BTreeMap, VecDeque};
 use std::path::{Path, PathBuf};
@@ -45,7 +45,7 @@ pub struct Staging {
     options: Options,
     segments: Vec<StagedSegment>,
     marks: Marks,
-    source_report: Option<SourceReport>,
+    source_report: Option<SourcePartitionReport>,
     pending: VecDeque<glommio::Task<Result<(), StorageError>>>,
     gate: Option<Rc<WriteGate>>,
     /// The offsets that the source has declared damaged on its own disk, in order.
@@ -175,12 +175,12 @@ impl Staging {
 
     /// The source's last report, as saved with the staged bytes.
     #[must_use]
-    pub const fn source_report(&self) -> Option<&SourceReport> {
+    pub const fn source_report(&self) -> Option<&SourcePartitionReport> {
         self.source_report.as_ref()
     }
 
     /// Records the source's report; durable with the next [`Self::sync`].
-    pub fn set_source_report(&mut self, source_report: SourceReport) {
+    pub fn set_source_report(&mut self, source_report: SourcePartitionReport) {
         self.source_report = Some(source_report);
     }
 

@@ -19,7 +19,7 @@ use crate::limits::{
 use futures::channel::oneshot;
 use narad_core::ids::{Offset, Origin};
 use narad_core::manifest::SegmentId;
-use narad_core::moves::tail::Tail;
+use narad_core::moves::tail::BufferedLogTail;
 use std::rc::Rc;
 use std::sync::Arc;
 
@@ -265,12 +265,15 @@ impl Store {
         segment.totals.len = len;
         let before = state.tail.take();
         state.tail = written.image.and_then(|bytes| {
-            let group = Tail {
+            let group = BufferedLogTail {
                 segment: segment.id,
                 from: place.pos,
                 bytes,
             };
-            before.into_iter().chain([group]).reduce(Tail::followed_by)
+            before
+                .into_iter()
+                .chain([group])
+                .reduce(BufferedLogTail::with_group_appended)
         });
         let mut finished = Vec::with_capacity(group.len());
         let mut content = 0;

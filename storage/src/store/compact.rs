@@ -15,7 +15,7 @@ use crate::format::segment::{SegmentHeader, SegmentIdent};
 use crate::format::sparse::SparseFrame;
 use crate::limits::{COMPACT_READ_RECORDS, IO_CHUNK_BYTES, RECORD_HEAD_BYTES, SPARSE_FRAME_BYTES};
 use crate::scan::{FrameScanner, ScanEvent};
-use narad_core::compaction::RecordSizes;
+use narad_core::compaction::UnfinishedRecordSizes;
 use narad_core::ids::{Offset, WallMs};
 use narad_core::leases::OffsetRange;
 use narad_core::manifest::SegmentId;
@@ -195,8 +195,8 @@ impl Store {
     pub(crate) async fn record_sizes(
         &self,
         runs: &[OffsetRange],
-    ) -> Result<RecordSizes, StorageError> {
-        let mut sizes = RecordSizes::default();
+    ) -> Result<UnfinishedRecordSizes, StorageError> {
+        let mut sizes = UnfinishedRecordSizes::default();
         let counted = self.visit(runs, async |_, record| {
             let bytes = (record.bytes() + RECORD_HEAD_BYTES) as u64;
             sizes.records += 1;

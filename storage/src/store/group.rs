@@ -21,7 +21,7 @@ use futures::future::join_all;
 use glommio::io::DmaBuffer;
 use narad_core::ids::Offset;
 use narad_core::manifest::SegmentId;
-use narad_core::moves::tail::TAIL_MAX_BYTES;
+use narad_core::moves::tail::HANDOFF_TAIL_MAX_BYTES;
 use std::ops::Range;
 use std::rc::Rc;
 
@@ -206,7 +206,7 @@ impl Store {
             let state = self.state.borrow();
             state.segments[state.segments.len() - 1].id
         });
-        let is_kept = self.state.borrow().keeps_tail && layout.len <= TAIL_MAX_BYTES;
+        let is_kept = self.state.borrow().keeps_tail && layout.len <= HANDOFF_TAIL_MAX_BYTES;
         let mut writer = GroupWriter {
             image: is_kept.then(|| vec![0; layout.len]),
             file: place.file.clone(),

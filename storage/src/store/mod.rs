@@ -167,7 +167,7 @@ pub(crate) struct State {
     pub(crate) closed: Option<String>,
     pub(crate) cache: Cache,
     /// The last groups as they are on the disk, while a move wants them.
-    pub(crate) tail: Option<narad_core::moves::tail::Tail>,
+    pub(crate) tail: Option<narad_core::moves::tail::BufferedLogTail>,
     pub(crate) keeps_tail: bool,
     pub(crate) read_aheads: Vec<ReadAhead>,
     pub(crate) meta_generation: u64,

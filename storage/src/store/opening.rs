@@ -18,7 +18,7 @@ use crate::limits::MAX_HOLES;
 use crate::scan::{Hole, ScanEvent, torn_tail};
 use narad_core::ids::{Epoch, Offset, Origin};
 use narad_core::manifest::SegmentId;
-use narad_core::plural::counted;
+use narad_core::plural::count_with_noun;
 use std::path::Path;
 use std::rc::Rc;
 
@@ -75,7 +75,7 @@ impl Recovery<'_> {
         if let damaged @ 1.. = file.damaged.len() {
             self.report.note(format!(
                 "meta: {}",
-                counted(damaged, "damaged slot", "damaged slots")
+                count_with_noun(damaged, "damaged slot", "damaged slots")
             ));
         }
         if file.newest.is_none() && used {
@@ -275,7 +275,7 @@ impl Recovery<'_> {
             self.report.note(format!(
                 "{}: {} offsets, not used",
                 file_name(id),
-                counted(repeated, "frame repeats", "frames repeat")
+                count_with_noun(repeated, "frame repeats", "frames repeat")
             ));
         }
         Ok(out)

@@ -365,7 +365,7 @@ fn fullest(bytes: usize) -> Record {
     let full = (0..64).fold(plain, |record, n| {
         record.header(&format!("{n:0256}"), [n; 768])
     });
-    let reason = "r".repeat(narad_core::defaults::REASON_MAX_BYTES);
+    let reason = "r".repeat(narad_core::defaults::NACK_REASON_MAX_BYTES);
     let story = DeadLetterHeaders {
         topic: "orders",
         partition: PartitionIndex(3),

@@ -8,7 +8,7 @@ use crate::common::*;
 use narad_core::ids::{
     MonoMs, MoveId, Nonce, Offset, Origin, PartitionIndex, TopicId, WalId, WalSeq,
 };
-use narad_core::leases::{LeaseTable, Policy, Settle};
+use narad_core::leases::{DeliveryPolicy, LeaseTable, Settle};
 use narad_core::manifest::InstallMark;
 use narad_storage::{Log, Options, StageBuf, Staging, Wal, WalEntry, WalOptions, layout, offline};
 use std::path::{Path, PathBuf};
@@ -146,9 +146,9 @@ fn entry_with_extras(n: u64) -> WalEntry {
 async fn table_of(log: &Log) -> LeaseTable {
     let mut table = LeaseTable::new(Offset(0), Nonce(500));
     log.restore_leases(&mut table, (NOW, STORED)).await;
-    table.set_policy(Policy {
+    table.set_policy(DeliveryPolicy {
         max_deliveries: Some(1),
-        ..Policy::default()
+        ..DeliveryPolicy::default()
     });
     table
 }
@@ -159,7 +159,7 @@ async fn write_extras(root: &Path) {
         log.append(stamped(n..n + 4, 250), None).await.unwrap();
     }
     let mut table = table_of(&log).await;
-    let first = table.take(NOW, log.hwm(), 1, true)[0].from;
+    let first = table.reserve_for_delivery(NOW, log.hwm(), 1, true)[0].from;
     let nonce = table.grant(first, NOW, 1).unwrap().nonce;
     let nack = Settle::Nack { delay_ms: 0 };
     table.settle(first, nonce, nack, NOW).unwrap();

@@ -276,9 +276,9 @@ fn metas_of(generation: u64, full: bool) -> Vec<u8> {
 /// Each frame has leased, acked and waiting records.
 fn journal_of(frames: usize, records: usize) -> Vec<u8> {
     use narad_core::ids::{MonoMs, Nonce};
-    use narad_core::leases::{Follower, LeaseTable, Settle};
+    use narad_core::leases::{LeaseTable, LeaseUpdateReceiver, Settle};
     let (mut table, now, hwm) = (LeaseTable::new(Offset(2), Nonce(9)), MonoMs(5), Offset(100));
-    table.track_changes_for(Follower::Journal);
+    table.track_changes_for(LeaseUpdateReceiver::Journal);
     let mut file = Vec::new();
     for _ in 0..frames {
         let hows = [
@@ -287,7 +287,7 @@ fn journal_of(frames: usize, records: usize) -> Vec<u8> {
             Settle::Nack { delay_ms: 70_000 },
         ];
         for how in hows.into_iter().cycle().take(records) {
-            let offset = table.take(now, hwm, 1, true)[0].from;
+            let offset = table.reserve_for_delivery(now, hwm, 1, true)[0].from;
             let nonce = table.grant(offset, now, 50).unwrap().nonce;
             table.settle(offset, nonce, how, now).unwrap();
         }
@@ -298,7 +298,7 @@ fn journal_of(frames: usize, records: usize) -> Vec<u8> {
             hwm,
             time: WallMs(1_000_000),
             update: narad_storage::format::update::encode_update(
-                &table.next_update(Follower::Journal, now),
+                &table.next_sync_update(LeaseUpdateReceiver::Journal, now),
             ),
         };
         file.resize(file.len().next_multiple_of(512), 0);

@@ -5,7 +5,7 @@ use crate::common::*;
 use narad_core::ids::{Epoch, HandoffId, MoveId, NodeId, RaftIndex};
 use narad_core::manifest::{InstallMark, Manifest, SegmentId, SegmentState};
 use narad_core::meta::{Assignment, MoveTarget};
-use narad_core::moves::target::{TargetEffect, TargetInput, TargetMove};
+use narad_core::moves::target::{InboundMoveEffect, InboundMoveInput, InboundMoveMachine};
 use narad_storage::fault::{self, Op, Probe};
 use narad_storage::{Log, StageBuf, StageError, Staging};
 use std::cell::Cell;
@@ -153,19 +153,22 @@ fn view() -> Assignment {
     }
 }
 
-fn worker(staged: Vec<SegmentState>) -> TargetMove {
+fn worker(staged: Vec<SegmentState>) -> InboundMoveMachine {
     let index = RaftIndex(MOVE.0);
-    let mut worker = TargetMove::new(NodeId("b".into()), key(), MOVE, index, &view());
-    wanted(&mut worker, TargetInput::Start);
-    wanted(&mut worker, TargetInput::LocalClear);
+    let mut worker = InboundMoveMachine::new(NodeId("b".into()), key(), MOVE, index, &view());
+    wanted(&mut worker, InboundMoveInput::Start);
+    wanted(&mut worker, InboundMoveInput::LocalClear);
     let report = None;
-    wanted(&mut worker, TargetInput::StagingReady { staged, report });
+    wanted(
+        &mut worker,
+        InboundMoveInput::StagingReady { staged, report },
+    );
     worker
 }
 
-fn wanted(worker: &mut TargetMove, input: TargetInput) -> TargetEffect {
+fn wanted(worker: &mut InboundMoveMachine, input: InboundMoveInput) -> InboundMoveEffect {
     let effects = worker.step(input).into_iter();
-    let mut wanted = effects.filter(|effect| !matches!(effect, TargetEffect::Log(_)));
+    let mut wanted = effects.filter(|effect| !matches!(effect, InboundMoveEffect::Log(_)));
     wanted.next().expect("it wants something")
 }
 
@@ -199,14 +202,14 @@ fn a_source_that_changed_below_a_copied_prefix_is_found_and_copied_again() {
         let manifest = log.manifest();
         // Feed the real state of both disks to the state machine: first for a target that restarts.
         let mut fresh = worker(before.clone());
-        let opened = |manifest: &Manifest| TargetInput::SourceOpened {
+        let opened = |manifest: &Manifest| InboundMoveInput::SourceOpened {
             manifest: manifest.clone(),
             write_bytes_per_s: 0,
         };
         let next = wanted(&mut fresh, opened(&manifest));
         assert_eq!(
             next,
-            TargetEffect::SetAside {
+            InboundMoveEffect::SetAside {
                 decayed: vec![first.id]
             },
             "not the source's bytes any more"

@@ -42,7 +42,7 @@ impl Queue {
             .unwrap();
         let mut table = self.table.borrow_mut();
         for _ in 0..count {
-            let offset = table.take(NOW, self.log.hwm(), 1, true)[0].from;
+            let offset = table.reserve_for_delivery(NOW, self.log.hwm(), 1, true)[0].from;
             let nonce = table.grant(offset, NOW, HOUR_MS).unwrap().nonce;
             let nack = Settle::Nack { delay_ms: HOUR_MS };
             let how = [nack, Settle::Ack][offset.0 as usize % 2];
@@ -64,8 +64,8 @@ impl Queue {
         let table = self.table.borrow();
         let is_odd =
             |run: OffsetRange| run.from.0 % 2 == 1 && run == OffsetRange::single_offset(run.from);
-        assert!(table.frontier() == Offset(0) && table.done_ranges().all(is_odd));
-        let backlog = table.backlog(NOW, self.log.hwm());
+        assert!(table.ack_frontier() == Offset(0) && table.done_ranges().all(is_odd));
+        let backlog = table.backlog_breakdown(NOW, self.log.hwm());
         (backlog.delayed, backlog.acked_ahead)
     }
 
@@ -102,7 +102,7 @@ fn a_saved_directory_of_release_0_5_keeps_its_state() {
             );
             let mut table = queue.table.into_inner();
             let later = NOW.plus_ms(HOUR_MS);
-            table.take(later, Offset(30), 1, true);
+            table.reserve_for_delivery(later, Offset(30), 1, true);
             assert_eq!(table.grant(Offset(0), later, 1).unwrap().deliveries, 2);
         }
         let mut text = Vec::new();
@@ -276,7 +276,7 @@ fn every_image_after_a_power_cut_has_what_was_saved_and_no_more_than_was_done() 
             queue
                 .table
                 .borrow_mut()
-                .start_full_sync(narad_core::leases::Follower::Journal);
+                .start_full_sync(narad_core::leases::LeaseUpdateReceiver::Journal);
             queue.save().await;
             events.acked(queue.log.hwm().0);
             compacted += u32::from(queue.files()[0].is_none() || compacted > 0);

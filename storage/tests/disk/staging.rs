@@ -4,7 +4,7 @@ use crate::common::*;
 use futures::future::{Either, select};
 use narad_core::ids::{HandoffId, MoveId, Offset, Origin, WalId, WalSeq};
 use narad_core::manifest::{InstallMark, Manifest, SegmentId, SegmentState};
-use narad_core::moves::target::SourceReport;
+use narad_core::moves::target::SourcePartitionReport;
 use narad_storage::fault::{self, Op, Probe};
 use narad_storage::layout;
 use narad_storage::{
@@ -149,7 +149,7 @@ fn staging_resumes_where_it_was_saved_and_drops_the_rest() {
         let (a, b) = (root.join("a"), root.join("b"));
         let log = source(&a, 400).await;
         let manifest = log.manifest();
-        let source_report = SourceReport {
+        let source_report = SourcePartitionReport {
             move_id: MOVE,
             manifest: Manifest {
                 segments: vec![],

@@ -4,11 +4,11 @@
 //! Invariants: no executor waits for a disk or socket of the bulk channel; the threads may run on
 //! any core of the process, whichever thread started them; every thread ends when the server stops.
 
-use super::pacer::Pacer;
+use super::pacer::SendRateLimiter;
 use super::reads::{DiskReadLimiter, ReadScheduler};
-use super::requests::{refuse_busy, serve};
-use super::secure::{BulkTls, Channel, OnUnauthenticated};
-use super::sender::{CopyPath, PipePool, probe_splice};
+use super::requests::{refuse_stream_as_busy, serve_range_requests};
+use super::secure::{BulkConnection, BulkTls, OnUnauthenticated};
+use super::sender::{CopyPath, SplicePipePool, probe_splice};
 use super::session::SessionTable;
 use super::shared::BulkServerState;
 use crate::limits;
@@ -108,7 +108,7 @@ impl BulkServer {
         options: BulkOptions,
         tls: Option<(BulkTls, OnUnauthenticated)>,
     ) -> io::Result<Self> {
-        let pipes = PipePool::default();
+        let pipes = SplicePipePool::default();
         let path = options.path.unwrap_or_else(|| choose(&options, &pipes));
         // Use the main thread's CPU affinity mask, which is the operator's choice; the calling executor may be
         // pinned.
@@ -127,7 +127,7 @@ impl BulkServer {
             refused: AtomicU64::new(0),
             interrupted: AtomicU64::new(0),
             stopping: AtomicBool::new(false),
-            pacer: Pacer::default(),
+            pacer: SendRateLimiter::default(),
             reads: DiskReadLimiter::new(options.disk_lock, options.schedule_read),
             low_priority: AtomicBool::new(false),
             streams: Mutex::default(),
@@ -167,7 +167,7 @@ impl BulkServer {
             ranges: self.shared.ranges.load(Ordering::Relaxed),
             refused: self.shared.refused.load(Ordering::Relaxed),
             interrupted: self.shared.interrupted.load(Ordering::Relaxed),
-            streams: self.shared.streams().open.len() as u64,
+            streams: self.shared.lock_open_streams().open.len() as u64,
         }
     }
 
@@ -201,14 +201,14 @@ impl BulkServer {
             return;
         };
         self.shared.stopping.store(true, Ordering::SeqCst);
-        self.shared.pacer.wake();
-        self.shared.reads.wake();
+        self.shared.pacer.wake_waiters();
+        self.shared.reads.wake_waiters();
         // Wakes a blocked accept on Linux; std has no such call for listeners.
         let _ =
             nix::sys::socket::shutdown(self.listener.as_raw_fd(), nix::sys::socket::Shutdown::Both);
         let _ = accept.join();
         let threads = {
-            let mut streams = self.shared.streams();
+            let mut streams = self.shared.lock_open_streams();
             for stream in streams.open.values() {
                 let _ = stream.shutdown(Shutdown::Both);
             }
@@ -226,7 +226,7 @@ impl Drop for BulkServer {
     }
 }
 
-fn choose(options: &BulkOptions, pipes: &PipePool) -> CopyPath {
+fn choose(options: &BulkOptions, pipes: &SplicePipePool) -> CopyPath {
     match probe_splice(&options.dir, pipes) {
         Ok(()) => CopyPath::Splice,
         Err(error) => {
@@ -249,7 +249,7 @@ fn accept_loop(
     if let Some((tls, on_unauthenticated)) = tls {
         let of = shared.clone();
         let start = move |channel| start_stream(&of, channel);
-        if let Err(error) = tls.listen(
+        if let Err(error) = tls.run_accept_loop(
             listener,
             &on_unauthenticated,
             || shared.is_stopping(),
@@ -265,7 +265,7 @@ fn accept_loop(
             return;
         }
         match accepted {
-            Ok((stream, _)) => start_stream(shared, Channel::plaintext(stream)),
+            Ok((stream, _)) => start_stream(shared, BulkConnection::plaintext(stream)),
             Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
             Err(error) => {
                 tracing::warn!(%error, "cannot accept a bulk stream");
@@ -282,13 +282,13 @@ fn reset_affinity(cpus: &CpuSet) {
     }
 }
 
-fn start_stream(shared: &Arc<BulkServerState>, stream: Channel) {
-    let mut streams = shared.streams();
+fn start_stream(shared: &Arc<BulkServerState>, stream: BulkConnection) {
+    let mut streams = shared.lock_open_streams();
     streams.threads.retain(|_, thread| !thread.is_finished());
     if streams.open.len() >= shared.max_streams {
         drop(streams);
         shared.refused.fetch_add(1, Ordering::Relaxed);
-        refuse_busy(&stream);
+        refuse_stream_as_busy(&stream);
         return;
     }
     let id = streams.next;
@@ -302,11 +302,11 @@ fn start_stream(shared: &Arc<BulkServerState>, stream: Channel) {
         .name(format!("bulk-{id}"))
         .spawn(move || {
             reset_affinity(&of.cpus);
-            if let Err(error) = serve(&of, &stream) {
+            if let Err(error) = serve_range_requests(&of, &stream) {
                 tracing::debug!(%error, "bulk stream ended");
             }
             // The peer sees the end of the stream only once both descriptors are closed.
-            of.streams().open.remove(&id);
+            of.lock_open_streams().open.remove(&id);
         });
     match thread {
         Ok(thread) => {

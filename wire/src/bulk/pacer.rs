@@ -2,11 +2,11 @@
 //!
 //! Invariants: bytes are paid for before they are sent, so a range of any size takes as long as on
 //! a link of that speed; a pause between ranges earns at most [`BULK_BURST_US`] of credit, and a
-//! late wake-up inside a range at most [`BULK_LATE_US`]; a changed or lifted limit applies
+//! late wake-up inside a range at most [`BULK_OVERSLEEP_CREDIT_US`]; a changed or lifted limit applies
 //! immediately.
 //!
 //! [`BULK_BURST_US`]: crate::limits::BULK_BURST_US
-//! [`BULK_LATE_US`]: crate::limits::BULK_LATE_US
+//! [`BULK_OVERSLEEP_CREDIT_US`]: crate::limits::BULK_LATE_US
 
 use crate::limits;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -15,14 +15,14 @@ use std::time::{Duration, Instant};
 
 /// Spaces out sends to a rate in bytes/s; 0 means unlimited.
 #[derive(Default)]
-pub(super) struct Pacer {
+pub(super) struct SendRateLimiter {
     bytes_per_s: AtomicU64,
     /// The time until which the bytes admitted so far use up the rate limit.
     paid_at: Mutex<Option<Instant>>,
     changed: Condvar,
 }
 
-impl Pacer {
+impl SendRateLimiter {
     /// How many bytes to send per wait for the rate limit, at most `len`. A lower rate uses smaller pieces.
     pub(super) fn chunk_bytes(&self, len: usize) -> usize {
         let rate = self.bytes_per_s.load(Ordering::Relaxed);
@@ -48,7 +48,7 @@ impl Pacer {
             .expect("no holder of this lock can panic");
         let now = Instant::now();
         let saved_us = if mid_range {
-            limits::BULK_LATE_US
+            limits::BULK_OVERSLEEP_CREDIT_US
         } else {
             limits::BULK_BURST_US
         };
@@ -82,7 +82,7 @@ impl Pacer {
     }
 
     /// Wakes waiting threads, so that they notice a stopping server.
-    pub(super) fn wake(&self) {
+    pub(super) fn wake_waiters(&self) {
         drop(
             self.paid_at
                 .lock()
@@ -105,7 +105,7 @@ mod tests {
 
     #[test]
     fn pieces_follow_the_rate_and_are_never_longer_than_what_is_left() {
-        let pacer = Pacer::default();
+        let pacer = SendRateLimiter::default();
         assert_eq!(pacer.chunk_bytes(1 << 20), 1 << 20);
         pacer.set_rate(16 << 20);
         let piece = pacer.chunk_bytes(1 << 20);
@@ -119,7 +119,7 @@ mod tests {
 
     #[test]
     fn bytes_are_paid_for_before_they_leave_also_the_first() {
-        let (pacer, stopping) = (Pacer::default(), AtomicBool::new(false));
+        let (pacer, stopping) = (SendRateLimiter::default(), AtomicBool::new(false));
         pacer.set_rate(1 << 20);
         let began = Instant::now();
         pacer.wait_for_rate_limit(64 << 10, false, &stopping);
@@ -132,7 +132,7 @@ mod tests {
 
     #[test]
     fn a_pause_saves_up_a_burst_and_no_more() {
-        let (pacer, stopping) = (Pacer::default(), AtomicBool::new(false));
+        let (pacer, stopping) = (SendRateLimiter::default(), AtomicBool::new(false));
         pacer.set_rate(1 << 20);
         pacer.wait_for_rate_limit(4_096, false, &stopping);
         std::thread::sleep(Duration::from_millis(100));
@@ -157,7 +157,7 @@ mod tests {
 
     #[test]
     fn a_stopping_server_waits_for_nothing() {
-        let (pacer, stopping) = (Pacer::default(), AtomicBool::new(true));
+        let (pacer, stopping) = (SendRateLimiter::default(), AtomicBool::new(true));
         pacer.set_rate(1);
         pacer.wait_for_rate_limit(1 << 20, true, &stopping);
     }

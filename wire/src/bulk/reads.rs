@@ -43,7 +43,7 @@ struct Waiter {
 }
 
 /// A permit to read `bytes`, released on drop.
-pub(super) struct ReadPermit<'a> {
+pub(super) struct DiskReadPermit<'a> {
     gate: &'a DiskReadLimiter,
     bytes: u64,
     /// The disk lock. It is released before the permit's bytes, because the next admitted reader needs it.
@@ -98,7 +98,7 @@ impl DiskReadLimiter {
 
     /// Waits for a read permit, and for the disk lock if client latency is being protected. A stopping server ends the
     /// wait.
-    pub(super) fn acquire(&self, bytes: usize, stopping: &AtomicBool) -> ReadPermit<'_> {
+    pub(super) fn acquire(&self, bytes: usize, stopping: &AtomicBool) -> DiskReadPermit<'_> {
         let mut permit = self.acquire_bytes(bytes as u64, stopping);
         if self.protects_foreground.load(Ordering::Relaxed) && !stopping.load(Ordering::Relaxed) {
             // The lock guards no data, so poisoning is harmless.
@@ -111,8 +111,8 @@ impl DiskReadLimiter {
         permit
     }
 
-    fn acquire_bytes(&self, bytes: u64, stopping: &AtomicBool) -> ReadPermit<'_> {
-        let permit = ReadPermit {
+    fn acquire_bytes(&self, bytes: u64, stopping: &AtomicBool) -> DiskReadPermit<'_> {
+        let permit = DiskReadPermit {
             gate: self,
             bytes,
             disk_guard: None,
@@ -144,14 +144,14 @@ impl DiskReadLimiter {
     }
 
     /// Wakes all waiters, so that they notice a stopping server.
-    pub(super) fn wake(&self) {
+    pub(super) fn wake_waiters(&self) {
         for waiter in &self.lock().waiters {
             waiter.thread.unpark();
         }
     }
 }
 
-impl ReadPermit<'_> {
+impl DiskReadPermit<'_> {
     /// Runs one read. Under the disk lock, the read first yields to more urgent I/O.
     pub(super) fn run_read<T>(&self, read: impl FnOnce() -> T) -> T {
         if self.disk_guard.is_none() {
@@ -163,7 +163,7 @@ impl ReadPermit<'_> {
     }
 }
 
-impl Drop for ReadPermit<'_> {
+impl Drop for DiskReadPermit<'_> {
     fn drop(&mut self) {
         self.disk_guard.take();
         let mut state = self.gate.lock();
@@ -249,7 +249,7 @@ mod tests {
         gate.set_limit(12, false);
         heard.recv().expect("a wider bound counts at once");
         stopping.store(true, Ordering::Relaxed);
-        gate.wake();
+        gate.wake_waiters();
         heard.recv().expect("a stop ends the wait");
     }
 }

@@ -6,8 +6,10 @@
 
 use super::CopyPath;
 use super::header::{BulkStatus, HeaderError, REQUEST_BYTES, RangeRequest, Response};
-use super::secure::Channel;
-use super::sender::{ChunkReads, SendError, Sender, open_direct, send_partial_block};
+use super::secure::BulkConnection;
+use super::sender::{
+    DiskReadLimits, FileRangeSender, RangeSendError, open_direct, send_partial_block,
+};
 use super::shared::BulkServerState;
 use crate::limits;
 use crate::runtime::{PriorityReduction, set_priority_reduction};
@@ -20,14 +22,14 @@ use std::time::Duration;
 
 /// Why a stream ended, for the log.
 #[derive(Debug, thiserror::Error)]
-pub(super) enum StreamEnd {
+pub(super) enum BulkStreamEndReason {
     #[error(transparent)]
     Io(#[from] io::Error),
     #[error("range broke off after {sent} of {len} bytes: {error}")]
     Interrupted {
         sent: u64,
         len: u64,
-        error: SendError,
+        error: RangeSendError,
     },
     #[error("the session was closed after {sent} of {len} bytes")]
     Closed { sent: u64, len: u64 },
@@ -36,7 +38,7 @@ pub(super) enum StreamEnd {
 }
 
 /// The next header, or `None` when the receiver has closed between two requests.
-fn next_header(mut stream: &Channel) -> io::Result<Option<[u8; REQUEST_BYTES]>> {
+fn next_header(mut stream: &BulkConnection) -> io::Result<Option<[u8; REQUEST_BYTES]>> {
     let mut bytes = [0; REQUEST_BYTES];
     let mut got = 0;
     while got < REQUEST_BYTES {
@@ -51,7 +53,7 @@ fn next_header(mut stream: &Channel) -> io::Result<Option<[u8; REQUEST_BYTES]>> 
     Ok(Some(bytes))
 }
 
-fn respond(mut stream: &Channel, response: &Response) -> io::Result<()> {
+fn respond(mut stream: &BulkConnection, response: &Response) -> io::Result<()> {
     stream.write_all(&response.encode())
 }
 
@@ -67,8 +69,8 @@ fn refusal(status: BulkStatus, crc: u32, from: u64, durable_len: u64) -> Respons
 
 /// Refuses a stream because all threads are taken. Reads the pending request first, so that closing
 /// does not reset the connection and discard the answer.
-pub(super) fn refuse_busy(stream: &Channel) {
-    let wait = Duration::from_millis(limits::BULK_REFUSE_MS);
+pub(super) fn refuse_stream_as_busy(stream: &BulkConnection) {
+    let wait = Duration::from_millis(limits::BULK_REFUSAL_READ_TIMEOUT_MS);
     let answered = (|| {
         stream.socket.set_read_timeout(Some(wait))?;
         stream.socket.set_write_timeout(Some(wait))?;
@@ -90,12 +92,15 @@ struct OpenSegment {
 }
 
 /// Serves a stream until the receiver closes it, an error occurs, or it idles too long.
-pub(super) fn serve(shared: &BulkServerState, stream: &Channel) -> Result<(), StreamEnd> {
+pub(super) fn serve_range_requests(
+    shared: &BulkServerState,
+    stream: &BulkConnection,
+) -> Result<(), BulkStreamEndReason> {
     stream.socket.set_nodelay(true)?;
     stream.socket.set_read_timeout(Some(shared.idle))?;
     stream.socket.set_write_timeout(Some(shared.idle))?;
     let mut opened: Option<OpenSegment> = None;
-    let mut sender: Option<Sender> = None;
+    let mut sender: Option<FileRangeSender> = None;
     let result = loop {
         let header = match next_header(stream) {
             Ok(Some(header)) => header,
@@ -119,11 +124,11 @@ pub(super) fn serve(shared: &BulkServerState, stream: &Channel) -> Result<(), St
 /// Answers one request; false ends the stream.
 fn answer(
     shared: &BulkServerState,
-    stream: &Channel,
+    stream: &BulkConnection,
     header: &[u8; REQUEST_BYTES],
     opened: &mut Option<OpenSegment>,
-    sender: &mut Option<Sender>,
-) -> Result<bool, StreamEnd> {
+    sender: &mut Option<FileRangeSender>,
+) -> Result<bool, BulkStreamEndReason> {
     let refuse = |status: BulkStatus, crc, from, durable_len| {
         shared.refused.fetch_add(1, Ordering::Relaxed);
         respond(stream, &refusal(status, crc, from, durable_len))
@@ -136,7 +141,7 @@ fn answer(
                 HeaderError::Magic(_) | HeaderError::Checksum => BulkStatus::BadRequest,
             };
             refuse(status, 0, 0, 0)?;
-            return Err(StreamEnd::Header(error));
+            return Err(BulkStreamEndReason::Header(error));
         }
     };
     if shared.is_stopping() {
@@ -183,11 +188,11 @@ fn answer(
 /// Opens the file and creates the sender, or reuses those of the previous request.
 fn ready<'a>(
     shared: &BulkServerState,
-    stream: &Channel,
+    stream: &BulkConnection,
     path: &Arc<PathBuf>,
     opened: &'a mut Option<OpenSegment>,
-    sender: &'a mut Option<Sender>,
-) -> io::Result<(&'a OpenSegment, &'a mut Sender)> {
+    sender: &'a mut Option<FileRangeSender>,
+) -> io::Result<(&'a OpenSegment, &'a mut FileRangeSender)> {
     if opened.as_ref().is_none_or(|open| open.path != *path) {
         let file = open_direct(path)?;
         *opened = Some(OpenSegment {
@@ -198,12 +203,12 @@ fn ready<'a>(
     }
     if sender.is_none() {
         // splice would bypass the encryption.
-        let way = if stream.encrypts() {
+        let way = if stream.is_encrypted() {
             CopyPath::PreadSend
         } else {
             shared.path
         };
-        *sender = Some(Sender::new(way, &shared.pipes)?);
+        *sender = Some(FileRangeSender::new(way, &shared.pipes)?);
     }
     match (opened, sender) {
         (Some(opened), Some(sender)) => Ok((opened, sender)),
@@ -213,12 +218,12 @@ fn ready<'a>(
 
 fn send_range(
     shared: &BulkServerState,
-    stream: &Channel,
+    stream: &BulkConnection,
     request: &RangeRequest,
     opened: &OpenSegment,
-    sender: &mut Sender,
+    sender: &mut FileRangeSender,
     unreadable: bool,
-) -> Result<(), StreamEnd> {
+) -> Result<(), BulkStreamEndReason> {
     let file = &opened.file;
     let block = if unreadable {
         limits::BULK_BLOCK_MAX_BYTES
@@ -241,17 +246,17 @@ fn send_range(
             // Several short reads are sent together, because waking the receiver for each costs
             // more than the bytes.
             let gathered = chunk.min(piece.max(limits::BULK_GATHER_BYTES));
-            chunk = shared.wait_for_rate_limit(sender.coalesced_len(gathered, piece), sent > 0);
+            chunk = shared.wait_for_rate_limit(sender.bytes_per_send(gathered, piece), sent > 0);
         }
         if sent > 0 && (shared.is_stopping() || shared.sessions.authorize_range(request).is_err()) {
-            return Err(StreamEnd::Closed { sent, len });
+            return Err(BulkStreamEndReason::Closed { sent, len });
         }
-        let reads = ChunkReads {
+        let reads = DiskReadLimits {
             piece: whole_blocks(piece),
             gate: (!request.drain).then(|| shared.read_limiter()),
         };
         set_priority_reduction(
-            (!request.drain && shared.low_priority()).then_some(PriorityReduction::Much),
+            (!request.drain && shared.is_low_cpu_priority()).then_some(PriorityReduction::Much),
         );
         let outcome = if chunk < block || unreadable {
             send_partial_block(file, block, from, chunk, unreadable, stream)
@@ -260,10 +265,10 @@ fn send_range(
             sender.send(file, from, chunk, chunk < left, stream, &reads)
         };
         let n = outcome.map_err(|error| {
-            if matches!(error, SendError::Read(_)) {
+            if matches!(error, RangeSendError::Read(_)) {
                 tracing::warn!(%error, path = %opened.path.display(), at = from, "a range broke off");
             }
-            StreamEnd::Interrupted { sent, len, error }
+            BulkStreamEndReason::Interrupted { sent, len, error }
         })? as u64;
         sent += n;
         shared.sent_bytes.fetch_add(n, Ordering::Relaxed);

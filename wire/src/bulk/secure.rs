@@ -35,12 +35,12 @@ pub struct BulkTls {
 pub type OnUnauthenticated = Arc<dyn Fn(SocketAddr, Option<io::Error>) + Send + Sync>;
 
 /// The server's end of a bulk connection, in clear text or TLS.
-pub(super) struct Channel {
+pub(super) struct BulkConnection {
     pub(super) socket: TcpStream,
     session: Option<RefCell<rustls::ServerConnection>>,
 }
 
-impl Channel {
+impl BulkConnection {
     pub(super) fn plaintext(socket: TcpStream) -> Self {
         Self {
             socket,
@@ -48,12 +48,12 @@ impl Channel {
         }
     }
 
-    pub(super) fn encrypts(&self) -> bool {
+    pub(super) fn is_encrypted(&self) -> bool {
         self.session.is_some()
     }
 }
 
-impl Read for &Channel {
+impl Read for &BulkConnection {
     fn read(&mut self, into: &mut [u8]) -> io::Result<usize> {
         let mut socket = &self.socket;
         match &self.session {
@@ -65,7 +65,7 @@ impl Read for &Channel {
     }
 }
 
-impl Write for &Channel {
+impl Write for &BulkConnection {
     fn write(&mut self, from: &[u8]) -> io::Result<usize> {
         let mut socket = &self.socket;
         let Some(session) = &self.session else {
@@ -88,11 +88,12 @@ impl Write for &Channel {
 }
 
 impl BulkTls {
-    pub(super) async fn dial(
+    pub(super) async fn client_handshake(
         &self,
         socket: glommio::net::TcpStream,
     ) -> io::Result<Stream<glommio::net::TcpStream>> {
-        let mut stream = Stream::dial_buffered(&self.tls, socket, TLS_BUFFER_BYTES).await?;
+        let mut stream =
+            Stream::client_handshake_buffered(&self.tls, socket, TLS_BUFFER_BYTES).await?;
         let mut theirs = [0];
         stream.write_all(&[self.encrypts.into()]).await?;
         stream.flush().await?;
@@ -100,12 +101,12 @@ impl BulkTls {
         Ok(if self.encrypts || theirs != [0] {
             stream
         } else {
-            Stream::Clear(stream.into_parts().0)
+            Stream::Clear(stream.into_socket_and_session().0)
         })
     }
 
     /// Returns the channel, and whether the caller authenticated as a node.
-    async fn admit(&self, socket: tokio::net::TcpStream) -> io::Result<(Channel, bool)> {
+    async fn admit(&self, socket: tokio::net::TcpStream) -> io::Result<(BulkConnection, bool)> {
         socket.set_nodelay(true)?;
         let mut first = [0; 2];
         let got = socket.peek(&mut first).await?;
@@ -122,7 +123,7 @@ impl BulkTls {
             stream.read_exact(&mut theirs).await?;
             stream.write_all(&[self.encrypts.into()]).await?;
             stream.flush().await?;
-            let (socket, session) = stream.into_parts();
+            let (socket, session) = stream.into_socket_and_session();
             (
                 socket.into_inner(),
                 session.filter(|_| self.encrypts || theirs != [0]),
@@ -132,7 +133,7 @@ impl BulkTls {
         } else {
             (socket, None)
         };
-        let mut channel = Channel::plaintext(socket.into_std()?);
+        let mut channel = BulkConnection::plaintext(socket.into_std()?);
         channel.socket.set_nonblocking(false)?;
         if let Some(rustls::Connection::Server(mut session)) = session {
             session.set_buffer_limit(Some(TLS_BUFFER_BYTES));
@@ -142,12 +143,12 @@ impl BulkTls {
     }
 
     /// Accepts and authenticates bulk connections on this thread until `stopping` returns true.
-    pub(super) fn listen(
+    pub(super) fn run_accept_loop(
         &self,
         listener: &TcpListener,
         on_unauthenticated: &OnUnauthenticated,
         stopping: impl Fn() -> bool,
-        start: impl Fn(Channel) + Clone + Send + 'static,
+        start: impl Fn(BulkConnection) + Clone + Send + 'static,
     ) -> io::Result<()> {
         listener.set_nonblocking(true)?;
         tokio::runtime::Builder::new_current_thread()

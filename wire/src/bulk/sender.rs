@@ -4,7 +4,7 @@
 //! bytes of the range or report how many they sent; a pipe that still holds bytes is never reused.
 
 use super::reads::DiskReadLimiter;
-use super::secure::Channel;
+use super::secure::BulkConnection;
 use crate::limits;
 use nix::fcntl::{FcntlArg, OFlag, SpliceFFlags, fcntl, splice};
 use std::fs::File;
@@ -47,7 +47,7 @@ pub(super) fn open_direct(path: &Path) -> io::Result<File> {
 
 /// A pipe with room for one chunk, or for less where the kernel refuses that much.
 #[derive(Debug)]
-pub(super) struct Pipe {
+pub(super) struct SplicePipe {
     read: OwnedFd,
     write: OwnedFd,
     capacity: usize,
@@ -55,13 +55,13 @@ pub(super) struct Pipe {
 
 /// Idle pipes, kept for later streams because the kernel limits a user's large pipes.
 #[derive(Debug, Default)]
-pub(super) struct PipePool {
-    idle: Mutex<Vec<Pipe>>,
+pub(super) struct SplicePipePool {
+    idle: Mutex<Vec<SplicePipe>>,
     warned: AtomicBool,
 }
 
-impl PipePool {
-    pub(super) fn take(&self) -> io::Result<Pipe> {
+impl SplicePipePool {
+    pub(super) fn take(&self) -> io::Result<SplicePipe> {
         if let Some(pipe) = self.lock().pop() {
             return Ok(pipe);
         }
@@ -87,7 +87,7 @@ impl PipePool {
                  fs.pipe-user-pages-soft or fs.pipe-max-size"
             );
         }
-        Ok(Pipe {
+        Ok(SplicePipe {
             read,
             write,
             capacity,
@@ -95,14 +95,14 @@ impl PipePool {
     }
 
     /// Returns an empty pipe to the pool.
-    pub(super) fn put(&self, pipe: Pipe) {
+    pub(super) fn put(&self, pipe: SplicePipe) {
         let mut idle = self.lock();
         if idle.len() < limits::BULK_MAX_STREAMS {
             idle.push(pipe);
         }
     }
 
-    fn lock(&self) -> std::sync::MutexGuard<'_, Vec<Pipe>> {
+    fn lock(&self) -> std::sync::MutexGuard<'_, Vec<SplicePipe>> {
         self.idle.lock().expect("no holder of this lock can panic")
     }
 }
@@ -161,7 +161,7 @@ impl Drop for AlignedBuf {
 unsafe impl Send for AlignedBuf {}
 
 /// How a chunk is read from the disk.
-pub(super) struct ChunkReads<'a> {
+pub(super) struct DiskReadLimits<'a> {
     /// Most bytes in one read.
     pub(super) piece: usize,
     /// The disk read limiter, and the stop flag that ends a wait there; `None` never waits. The permit is held until
@@ -169,7 +169,7 @@ pub(super) struct ChunkReads<'a> {
     pub(super) gate: Option<(&'a DiskReadLimiter, &'a AtomicBool)>,
 }
 
-impl ChunkReads<'_> {
+impl DiskReadLimits<'_> {
     /// Reads `len` bytes in pieces, and returns the total, which is at least one. `read` takes the
     /// bytes read so far and the bytes wanted, and returns its count. A short read ends the loop.
     fn each(
@@ -199,20 +199,20 @@ impl ChunkReads<'_> {
 }
 
 /// The pipe or buffer through which one connection sends file bytes to its socket.
-pub(super) enum Sender {
-    Splice(Pipe),
+pub(super) enum FileRangeSender {
+    Splice(SplicePipe),
     Pread(AlignedBuf),
 }
 
-impl Sender {
-    pub(super) fn new(path: CopyPath, pipes: &PipePool) -> io::Result<Self> {
+impl FileRangeSender {
+    pub(super) fn new(path: CopyPath, pipes: &SplicePipePool) -> io::Result<Self> {
         Ok(match path {
             CopyPath::Splice => Self::Splice(pipes.take()?),
             CopyPath::PreadSend => Self::Pread(AlignedBuf::new()?),
         })
     }
 
-    /// Bytes that one [`Sender::send`] moves at most.
+    /// Bytes that one [`FileRangeSender::send`] moves at most.
     pub(super) fn max_chunk_bytes(&self) -> usize {
         match self {
             Self::Splice(pipe) => pipe.capacity.min(limits::BULK_CHUNK_BYTES),
@@ -220,9 +220,9 @@ impl Sender {
         }
     }
 
-    /// How many of `len` bytes one [`Sender::send`] can move when they are read in pieces of
+    /// How many of `len` bytes one [`FileRangeSender::send`] can move when they are read in pieces of
     /// `piece`.
-    pub(super) fn coalesced_len(&self, len: usize, piece: usize) -> usize {
+    pub(super) fn bytes_per_send(&self, len: usize, piece: usize) -> usize {
         match self {
             // Splicing into a full pipe blocks, and only this thread drains the pipe. A piece
             // occupies whole pages, up to twice its size. If that might overflow, send one piece,
@@ -232,7 +232,7 @@ impl Sender {
         }
     }
 
-    /// Sends at most `len` bytes starting at `from`; `len` must be within [`Self::coalesced_len`].
+    /// Sends at most `len` bytes starting at `from`; `len` must be within [`Self::bytes_per_send`].
     /// `more`: further bytes follow. Returns the bytes sent, which may be fewer than `len`.
     pub(super) fn send(
         &mut self,
@@ -240,14 +240,14 @@ impl Sender {
         from: u64,
         len: usize,
         more: bool,
-        socket: &Channel,
-        reads: &ChunkReads<'_>,
-    ) -> Result<usize, SendError> {
+        socket: &BulkConnection,
+        reads: &DiskReadLimits<'_>,
+    ) -> Result<usize, RangeSendError> {
         let len = len.min(self.max_chunk_bytes());
         match self {
             Self::Splice(pipe) => {
-                let got = fill(pipe, file, from, len, reads).map_err(SendError::Read)?;
-                empty(pipe, got, more, &socket.socket).map_err(SendError::Socket)?;
+                let got = fill(pipe, file, from, len, reads).map_err(RangeSendError::Read)?;
+                empty(pipe, got, more, &socket.socket).map_err(RangeSendError::Socket)?;
                 Ok(got)
             }
             Self::Pread(buf) => {
@@ -255,16 +255,17 @@ impl Sender {
                 let read = |at: usize, piece: usize| {
                     retry(|| file.read_at(&mut bytes[at..at + piece], from + at as u64))
                 };
-                let got = reads.each(len, read).map_err(SendError::Read)?;
+                let got = reads.each(len, read).map_err(RangeSendError::Read)?;
                 let mut out = socket;
-                out.write_all(&bytes[..got]).map_err(SendError::Socket)?;
+                out.write_all(&bytes[..got])
+                    .map_err(RangeSendError::Socket)?;
                 Ok(got)
             }
         }
     }
 
     /// Returns the splice pipe to the pool, after a connection that ended with no transfer in progress.
-    pub(super) fn return_pipe(self, pipes: &PipePool) {
+    pub(super) fn return_pipe(self, pipes: &SplicePipePool) {
         if let Self::Splice(pipe) = self {
             pipes.put(pipe);
         }
@@ -280,8 +281,8 @@ pub(super) fn send_partial_block(
     from: u64,
     len: usize,
     or_zeros: bool,
-    mut socket: &Channel,
-) -> Result<usize, SendError> {
+    mut socket: &BulkConnection,
+) -> Result<usize, RangeSendError> {
     #[repr(align(4096))]
     struct Page([u8; limits::BULK_BLOCK_MAX_BYTES]);
     const _: () = assert!(align_of::<Page>() == limits::BULK_BLOCK_MAX_BYTES);
@@ -293,21 +294,21 @@ pub(super) fn send_partial_block(
         page.0[got.unwrap_or(0)..].fill(0);
         block
     } else {
-        got.map_err(SendError::Read)?
+        got.map_err(RangeSendError::Read)?
     };
     let end = got.min(skip + len);
     if end <= skip {
-        return Err(SendError::Read(io::ErrorKind::UnexpectedEof.into()));
+        return Err(RangeSendError::Read(io::ErrorKind::UnexpectedEof.into()));
     }
     socket
         .write_all(&page.0[skip..end])
-        .map_err(SendError::Socket)?;
+        .map_err(RangeSendError::Socket)?;
     Ok(end - skip)
 }
 
 /// Whether sending a byte range failed at the disk or at the socket. The connection is unusable after either.
 #[derive(Debug, thiserror::Error)]
-pub(super) enum SendError {
+pub(super) enum RangeSendError {
     #[error("reading the segment: {0}")]
     Read(io::Error),
     #[error("sending: {0}")]
@@ -325,11 +326,11 @@ fn retry<T>(mut call: impl FnMut() -> io::Result<T>) -> io::Result<T> {
 
 /// Reads up to `len` bytes starting at `from` into the empty pipe, and returns how many.
 fn fill(
-    pipe: &Pipe,
+    pipe: &SplicePipe,
     file: &File,
     from: u64,
     len: usize,
-    reads: &ChunkReads<'_>,
+    reads: &DiskReadLimits<'_>,
 ) -> io::Result<usize> {
     let mut offset = i64::try_from(from).map_err(|_| io::ErrorKind::InvalidInput)?;
     reads.each(len, |_, piece| {
@@ -340,7 +341,7 @@ fn fill(
 }
 
 /// Sends the `left` bytes in the pipe. `more`: further bytes follow.
-fn empty(pipe: &Pipe, mut left: usize, more: bool, socket: &TcpStream) -> io::Result<()> {
+fn empty(pipe: &SplicePipe, mut left: usize, more: bool, socket: &TcpStream) -> io::Result<()> {
     let mut flags = SpliceFFlags::SPLICE_F_MOVE;
     flags.set(SpliceFFlags::SPLICE_F_MORE, more);
     while left > 0 {
@@ -355,7 +356,7 @@ fn empty(pipe: &Pipe, mut left: usize, more: bool, socket: &TcpStream) -> io::Re
 
 /// Whether splice works on this kernel and on the file system of `dir`: a few real bytes go from a
 /// file through a pipe into a socket and are compared.
-pub(super) fn probe_splice(dir: &Path, pipes: &PipePool) -> io::Result<()> {
+pub(super) fn probe_splice(dir: &Path, pipes: &SplicePipePool) -> io::Result<()> {
     use std::io::Read;
     let path = dir.join(format!(".bulk-probe-{}", std::process::id()));
     let bytes: Vec<u8> = (0..8192u32).map(|i| (i % 251) as u8).collect();
@@ -368,7 +369,7 @@ pub(super) fn probe_splice(dir: &Path, pipes: &PipePool) -> io::Result<()> {
         let out = TcpStream::connect(listener.local_addr()?)?;
         let (mut inward, _) = listener.accept()?;
         let pipe = pipes.take()?;
-        let reads = ChunkReads {
+        let reads = DiskReadLimits {
             piece: 4096,
             gate: None,
         };
@@ -391,7 +392,7 @@ pub(super) fn probe_splice(dir: &Path, pipes: &PipePool) -> io::Result<()> {
 
 #[cfg(test)]
 mod tests {
-    use super::{ChunkReads, DiskReadLimiter};
+    use super::{DiskReadLimiter, DiskReadLimits};
     use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
     use std::sync::{Arc, Mutex};
 
@@ -405,7 +406,7 @@ mod tests {
         });
         gate.set_limit(4096, true);
         let stop = AtomicBool::new(false);
-        let reads = ChunkReads {
+        let reads = DiskReadLimits {
             piece: 4096,
             gate: Some((&gate, &stop)),
         };

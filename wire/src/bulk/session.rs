@@ -37,7 +37,7 @@ pub struct TableFull(pub usize);
 
 /// Permission to send a requested byte range, with the segment file that holds it.
 #[derive(Clone, Debug)]
-pub(crate) struct AuthorizedRange {
+pub(crate) struct AuthorizedSegmentRange {
     pub(crate) path: Arc<PathBuf>,
     pub(crate) durable_len: u64,
     /// Zeros are sent for blocks that cannot be read.
@@ -150,7 +150,7 @@ impl SessionTable {
     pub(crate) fn authorize_range(
         &self,
         request: &RangeRequest,
-    ) -> Result<AuthorizedRange, (BulkStatus, u64)> {
+    ) -> Result<AuthorizedSegmentRange, (BulkStatus, u64)> {
         let aligned = request.from.is_multiple_of(limits::BULK_ALIGN)
             && request.len.is_multiple_of(limits::BULK_ALIGN);
         if !aligned || request.len == 0 || request.len > limits::RANGE_MAX_BYTES {
@@ -174,7 +174,7 @@ impl SessionTable {
         if end > file.durable_len {
             return Err((BulkStatus::BeyondDurable, file.durable_len));
         }
-        Ok(AuthorizedRange {
+        Ok(AuthorizedSegmentRange {
             path: file.path.clone(),
             durable_len: file.durable_len,
             unreadable: session.unreadable.contains(&request.segment),

@@ -1,8 +1,8 @@
 //! State that the threads of the bulk server share: sessions, limits and counters.
 
-use super::pacer::Pacer;
+use super::pacer::SendRateLimiter;
 use super::reads::DiskReadLimiter;
-use super::sender::{CopyPath, PipePool};
+use super::sender::{CopyPath, SplicePipePool};
 use super::session::SessionTable;
 use nix::sched::CpuSet;
 use std::collections::HashMap;
@@ -18,7 +18,7 @@ pub(super) struct BulkServerState {
     pub(super) sessions: Arc<SessionTable>,
     pub(super) path: CopyPath,
     pub(super) idle: Duration,
-    pub(super) pipes: PipePool,
+    pub(super) pipes: SplicePipePool,
     pub(super) block_bytes: fn(&std::fs::File) -> io::Result<u64>,
     pub(super) sent_bytes: AtomicU64,
     pub(super) longest_range_bytes: AtomicU64,
@@ -26,16 +26,16 @@ pub(super) struct BulkServerState {
     pub(super) refused: AtomicU64,
     pub(super) interrupted: AtomicU64,
     pub(super) stopping: AtomicBool,
-    pub(super) pacer: Pacer,
+    pub(super) pacer: SendRateLimiter,
     pub(super) reads: DiskReadLimiter,
     pub(super) low_priority: AtomicBool,
-    pub(super) streams: Mutex<Streams>,
+    pub(super) streams: Mutex<OpenBulkStreams>,
     pub(super) max_streams: usize,
     pub(super) cpus: CpuSet,
 }
 
 #[derive(Default)]
-pub(super) struct Streams {
+pub(super) struct OpenBulkStreams {
     pub(super) next: u64,
     pub(super) open: HashMap<u64, TcpStream>,
     pub(super) threads: HashMap<u64, JoinHandle<()>>,
@@ -65,11 +65,11 @@ impl BulkServerState {
         (&self.reads, &self.stopping)
     }
 
-    pub(super) fn low_priority(&self) -> bool {
+    pub(super) fn is_low_cpu_priority(&self) -> bool {
         self.low_priority.load(Ordering::Relaxed)
     }
 
-    pub(super) fn streams(&self) -> MutexGuard<'_, Streams> {
+    pub(super) fn lock_open_streams(&self) -> MutexGuard<'_, OpenBulkStreams> {
         self.streams
             .lock()
             .expect("no holder of this lock can panic")

@@ -128,7 +128,9 @@ impl BulkStream {
             return Self::connect(addr).await;
         };
         match tls
-            .dial(Self::socket(addr, Duration::from_millis(limits::BULK_IDLE_MS)).await?)
+            .client_handshake(
+                Self::socket(addr, Duration::from_millis(limits::BULK_IDLE_MS)).await?,
+            )
             .await
         {
             Ok(stream) => Ok(Self::over(stream)),
@@ -150,7 +152,7 @@ impl BulkStream {
             addr: addr.to_owned(),
             message,
         };
-        let stream = crate::runtime::connect(addr, deadline)
+        let stream = crate::runtime::connect_tcp(addr, deadline)
             .await
             .map_err(|error| failed(error.to_string()))?;
         let idle = Some(idle.max(Duration::from_millis(1)));

@@ -62,7 +62,7 @@ impl<R: Runtime> Client<R> {
     /// # Errors
     /// [`WireError`].
     pub async fn info(&self) -> Result<NodeView, WireError> {
-        self.run_query(async |node, _, time| {
+        self.call_idempotent(async |node, _, time| {
             let request = node.info_request();
             call_on(self.runtime(), time, request.send(), |r| {
                 read_node(r.get_info()?)
@@ -100,7 +100,7 @@ impl<R: Runtime> Client<R> {
         settings: &Settings,
     ) -> Result<TopicView, WireError> {
         let created = self
-            .run_command(async |node, _, time| {
+            .call_non_idempotent(async |node, _, time| {
                 let mut request = node.create_topic_request();
                 let mut params = request.get();
                 params.set_name(name);
@@ -164,7 +164,7 @@ impl<R: Runtime> Client<R> {
         settings: &Settings,
         change: &[Setting],
     ) -> Result<TopicView, WireError> {
-        self.run_command(async |node, _, time| {
+        self.call_non_idempotent(async |node, _, time| {
             let mut request = node.alter_topic_request();
             let mut params = request.get();
             params.set_name(name);
@@ -195,7 +195,7 @@ impl<R: Runtime> Client<R> {
     }
 
     async fn topics(&self, figures: bool) -> Result<Vec<TopicView>, WireError> {
-        self.run_query(async |node, _, time| {
+        self.call_idempotent(async |node, _, time| {
             let mut request = node.list_topics_request();
             request.get().set_figures(figures);
             answer!(self, time, request, |r| r
@@ -218,7 +218,7 @@ impl<R: Runtime> Client<R> {
         node: &str,
         line: Option<(ClusterId, Option<RecoveryId>)>,
     ) -> Result<FarewellView, WireError> {
-        self.run_query(async |to, _, time| {
+        self.call_idempotent(async |to, _, time| {
             let mut request = to.farewell_request();
             request.get().set_node(node);
             if let Some((cluster, recovery)) = line {
@@ -268,7 +268,7 @@ impl<R: Runtime> Client<R> {
         name: &str,
         retention: Retention,
     ) -> Result<TopicView, WireError> {
-        self.run_query(async |node, _, time| {
+        self.call_idempotent(async |node, _, time| {
             let mut request = node.describe_topic_request();
             request.get().set_retention_ms(retention.ms);
             request.get().set_retention_bytes(retention.bytes);
@@ -283,7 +283,7 @@ impl<R: Runtime> Client<R> {
     /// # Errors
     /// [`WireError`]; when its outcome is unknown, look with [`Client::describe_topic`].
     pub async fn delete_topic(&self, name: &str) -> Result<(), WireError> {
-        self.run_command(async |node, _, time| {
+        self.call_non_idempotent(async |node, _, time| {
             let mut request = node.delete_topic_request();
             request.get().set_name(name);
             answer!(self, time, request, |r| Ok(()))
@@ -297,7 +297,7 @@ impl<R: Runtime> Client<R> {
     /// [`WireError`].
     pub async fn members(&self) -> Result<MembersView, WireError> {
         let view = self
-            .run_query(async |node, _, time| {
+            .call_idempotent(async |node, _, time| {
                 let request = node.members_request();
                 answer!(self, time, request, |r| {
                     Ok(read_fields!(r, MembersView; members[member], leader, term, applied, local))
@@ -313,7 +313,7 @@ impl<R: Runtime> Client<R> {
     /// # Errors
     /// [`WireError`].
     pub async fn moves(&self) -> Result<MovesView, WireError> {
-        self.run_query(async |node, _, time| {
+        self.call_idempotent(async |node, _, time| {
             let request = node.moves_request();
             answer!(self, time, request, |r| {
                 Ok(read_fields!(r, MovesView; moves[move], finished[move]))
@@ -327,7 +327,7 @@ impl<R: Runtime> Client<R> {
     /// # Errors
     /// [`WireError`].
     pub async fn plan(&self) -> Result<PlanView, WireError> {
-        self.run_query(async |node, _, time| {
+        self.call_idempotent(async |node, _, time| {
             let request = node.plan_request();
             answer!(self, time, request, |r| {
                 Ok(read_fields!(r, PlanView; steps[plan_step], later[plan_step], notes[], total_steps, total_bytes))
@@ -346,7 +346,7 @@ impl<R: Runtime> Client<R> {
         partition: PartitionIndex,
         to: &str,
     ) -> Result<u64, WireError> {
-        self.run_command(async |node, _, time| {
+        self.call_non_idempotent(async |node, _, time| {
             let mut request = node.move_to_request();
             let mut params = request.get();
             params.set_topic(topic);
@@ -366,7 +366,7 @@ impl<R: Runtime> Client<R> {
         topic: &str,
         partition: PartitionIndex,
     ) -> Result<(), WireError> {
-        self.run_command(async |node, _, time| {
+        self.call_non_idempotent(async |node, _, time| {
             let mut request = node.cancel_move_request();
             let mut params = request.get();
             params.set_topic(topic);
@@ -399,9 +399,9 @@ impl<R: Runtime> Client<R> {
             })
         };
         if dry_run {
-            self.run_query(op).await
+            self.call_idempotent(op).await
         } else {
-            self.run_command(op).await
+            self.call_non_idempotent(op).await
         }
     }
 
@@ -433,8 +433,8 @@ impl<R: Runtime> Client<R> {
             )))
         };
         match set {
-            Some(_) => self.run_command(op).await,
-            None => self.run_query(op).await,
+            Some(_) => self.call_non_idempotent(op).await,
+            None => self.call_idempotent(op).await,
         }
     }
 
@@ -451,8 +451,8 @@ impl<R: Runtime> Client<R> {
             answer!(self, time, request, |r| Ok(r.get_paused()))
         };
         match set {
-            Some(_) => self.run_command(op).await,
-            None => self.run_query(op).await,
+            Some(_) => self.call_non_idempotent(op).await,
+            None => self.call_idempotent(op).await,
         }
     }
 
@@ -479,9 +479,9 @@ impl<R: Runtime> Client<R> {
             )))
         };
         if accept_loss {
-            self.run_command(op).await
+            self.call_non_idempotent(op).await
         } else {
-            self.run_query(op).await
+            self.call_idempotent(op).await
         }
     }
 
@@ -491,7 +491,7 @@ impl<R: Runtime> Client<R> {
     /// [`WireError`].
     pub async fn locate(&self, topic: &str) -> Result<LocationView, WireError> {
         let view = self
-            .run_query(async |node, _, time| {
+            .call_idempotent(async |node, _, time| {
                 super::calls::locate(self.runtime(), &node, time, topic).await
             })
             .await?;

@@ -12,9 +12,9 @@ use crate::convert::{
 use crate::error::{WireError, WireFault};
 use crate::rpc::{call_on, records_message_bytes, with_message_capacity};
 use crate::runtime::Runtime;
-use narad_core::defaults::REASON_MAX_BYTES;
+use narad_core::defaults::NACK_REASON_MAX_BYTES;
 use narad_core::ids::{Nonce, Offset, PartitionIndex, TopicId, WallMs};
-use narad_core::plural::counted;
+use narad_core::plural::count_with_noun;
 use narad_schema::client_capnp::{lease_result, node, produce_result};
 use std::rc::Rc;
 use std::time::Duration;
@@ -121,8 +121,8 @@ pub(super) async fn produce_with_hops<'a, R: Runtime>(
             return Err(WireError::Protocol {
                 message: format!(
                     "{} for {}",
-                    counted(results.len(), "result", "results"),
-                    counted(count, "record", "records")
+                    count_with_noun(results.len(), "result", "results"),
+                    count_with_noun(count, "record", "records")
                 ),
             });
         }
@@ -156,8 +156,8 @@ pub async fn consume<R: Runtime>(
     topic: &str,
     ask: ConsumeRequest,
 ) -> Result<Vec<Delivery>, WireError> {
-    let leased = lease(runtime, node, addr, deadline, topic, (ask, &[])).await?;
-    Ok(model::to_plain_records(leased.records))
+    let leased = consume_with_acks(runtime, node, addr, deadline, topic, (ask, &[])).await?;
+    Ok(model::strip_record_metadata(leased.records))
 }
 
 /// As [`consume`], and acks finished jobs in the same call, as workers do. Returns one result per ack, and the
@@ -175,7 +175,7 @@ pub async fn ack_and_consume<R: Runtime>(
     acks: &[Lease],
     ask: ConsumeRequest,
 ) -> Result<(Vec<Result<(), WireFault>>, Vec<Delivery<FullRecord>>), WireError> {
-    let leased = lease(runtime, node, addr, deadline, topic, (ask, acks)).await?;
+    let leased = consume_with_acks(runtime, node, addr, deadline, topic, (ask, acks)).await?;
     Ok((leased.acked, leased.records))
 }
 
@@ -189,7 +189,7 @@ pub(super) struct ConsumeResponse {
 }
 
 /// As [`consume`]. The node first applies the `acks` for partitions that it owns.
-pub(super) async fn lease<R: Runtime>(
+pub(super) async fn consume_with_acks<R: Runtime>(
     runtime: &R,
     node: &node::Client,
     addr: &Rc<str>,
@@ -197,11 +197,11 @@ pub(super) async fn lease<R: Runtime>(
     topic: &str,
     asked: (ConsumeRequest, &[Lease]),
 ) -> Result<ConsumeResponse, WireError> {
-    lease_with_redrive_flag(runtime, node, addr, deadline, topic, asked, false).await
+    consume_with_redrive_flag(runtime, node, addr, deadline, topic, asked, false).await
 }
 
-/// Acks and consumes like [`lease`]. `redrive` tells the node that the caller only moves dead letters back.
-pub(super) async fn lease_with_redrive_flag<R: Runtime>(
+/// Acks and consumes like [`consume_with_acks`]. `redrive` tells the node that the caller only moves dead letters back.
+pub(super) async fn consume_with_redrive_flag<R: Runtime>(
     runtime: &R,
     node: &node::Client,
     addr: &Rc<str>,
@@ -279,8 +279,8 @@ fn read_settled(
         return Err(WireError::Protocol {
             message: format!(
                 "{} for {}",
-                counted(results.len(), "result", "results"),
-                counted(count, "lease", "leases")
+                count_with_noun(results.len(), "result", "results"),
+                count_with_noun(count, "lease", "leases")
             ),
         });
     }
@@ -352,7 +352,7 @@ pub(super) async fn nack<R: Runtime>(
     params.set_unread(failure.is_none());
     if let Some((delay_ms, reason)) = failure {
         params.set_delay_ms(delay_ms);
-        params.set_reason(&reason[..reason.floor_char_boundary(REASON_MAX_BYTES)]);
+        params.set_reason(&reason[..reason.floor_char_boundary(NACK_REASON_MAX_BYTES)]);
     }
     send_leases!(runtime, deadline, request, topic, leases)
 }
@@ -383,7 +383,7 @@ pub(super) async fn reject<R: Runtime>(
     let mut request = node.reject_request();
     request
         .get()
-        .set_reason(&reason[..reason.floor_char_boundary(REASON_MAX_BYTES)]);
+        .set_reason(&reason[..reason.floor_char_boundary(NACK_REASON_MAX_BYTES)]);
     send_leases!(runtime, deadline, request, topic, leases)
 }
 

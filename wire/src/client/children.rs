@@ -35,7 +35,7 @@ impl<R: Runtime> Client<R> {
         attach: &Attach,
     ) -> Result<AttachedView, WireError> {
         let created = self
-            .run_command(async |node, _, time| {
+            .call_non_idempotent(async |node, _, time| {
                 let mut request = node.create_child_request();
                 request.get().set_name(name);
                 request.get().set_partitions(partitions);
@@ -56,7 +56,7 @@ impl<R: Runtime> Client<R> {
         name: &str,
         attach: &Attach,
     ) -> Result<AttachedView, WireError> {
-        self.run_command(async |node, _, time| {
+        self.call_non_idempotent(async |node, _, time| {
             let mut request = node.attach_child_request();
             request.get().set_name(name);
             write_attach(request.get().init_attach(), attach);
@@ -71,7 +71,7 @@ impl<R: Runtime> Client<R> {
     /// # Errors
     /// As [`Self::create_child`].
     pub async fn detach_child(&self, name: &str) -> Result<(), WireError> {
-        self.run_command(async |node, _, time| {
+        self.call_non_idempotent(async |node, _, time| {
             let mut request = node.detach_child_request();
             request.get().set_name(name);
             answer!(self, time, request, |r| Ok(()))
@@ -84,7 +84,7 @@ impl<R: Runtime> Client<R> {
     /// # Errors
     /// [`WireError`]; when its outcome is unknown, doing it again is harmless.
     pub async fn grow_topic(&self, name: &str, partitions: u32) -> Result<TopicView, WireError> {
-        self.run_command(async |node, _, time| {
+        self.call_non_idempotent(async |node, _, time| {
             let mut request = node.grow_topic_request();
             request.get().set_name(name);
             request.get().set_partitions(partitions);

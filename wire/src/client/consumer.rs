@@ -115,7 +115,7 @@ impl<R: Runtime> Shared<R> {
     fn visibility_ms(&self) -> u32 {
         let ms = match (
             self.options.visibility_ms,
-            self.locator.cached().visibility_ms(),
+            self.locator.cached_routing_table().visibility_timeout_ms(),
         ) {
             (0, 0) => narad_core::defaults::VISIBILITY_MS,
             (0, topic) => topic,
@@ -244,7 +244,7 @@ impl<R: Runtime> Consumer<R> {
     /// # Errors
     /// A permanent [`WireError`], such as an unknown topic. Outages are retried.
     pub async fn next(&mut self) -> Result<Vec<Delivery>, WireError> {
-        self.next_full().await.map(model::to_plain_records)
+        self.next_full().await.map(model::strip_record_metadata)
     }
 
     /// As [`Self::next`], with the records' headers and due times.
@@ -475,7 +475,7 @@ async fn settle_at<R: Runtime>(
     let direct = async {
         let node = client.pool().node(addr).await?;
         let to = (&node, client.options().attempt);
-        how.send(client.runtime(), to, topic, leases).await
+        how.send_to_node(client.runtime(), to, topic, leases).await
     };
     let (mut out, open): (_, Vec<usize>) = match direct.await {
         Ok(results) => {

@@ -74,7 +74,7 @@ impl Client<DefaultRuntime> {
 
 /// Whether a call is safe to repeat, which decides if it is retried after an unknown outcome.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum CallKind {
+pub(super) enum CallIdempotency {
     Query,
     Command,
 }
@@ -137,18 +137,18 @@ impl<R: Runtime> Client<R> {
     /// The node addresses that the client uses, bootstrap servers first.
     #[must_use]
     pub fn servers(&self) -> Vec<Rc<str>> {
-        self.known_nodes().servers().to_vec()
+        self.known_nodes().addresses().to_vec()
     }
 
     /// Makes the next call start at the next node in the list.
     pub(super) fn prefer_next_node(&self) {
         let mut roster = self.known_nodes();
-        if let Some(next) = roster.nth_from_preferred(1) {
-            roster.set_preferred(&next);
+        if let Some(next) = roster.nth_failover_address(1) {
+            roster.set_preferred_address(&next);
         }
     }
 
-    pub(super) fn background_retries(&self) -> &Cell<usize> {
+    pub(super) fn background_settle_retry_count(&self) -> &Cell<usize> {
         &self.inner.repeating
     }
 
@@ -175,26 +175,26 @@ impl<R: Runtime> Client<R> {
     }
 
     /// Runs a query with failover from node to node. `op` gets the node, its address and the attempt's timeout.
-    pub(super) async fn run_query<T>(
+    pub(super) async fn call_idempotent<T>(
         &self,
         op: impl AsyncFn(node::Client, Rc<str>, Duration) -> Result<T, WireError>,
     ) -> Result<T, WireError> {
-        self.call_with_failover(CallKind::Query, self.inner.options.deadline, op)
+        self.call_with_failover(CallIdempotency::Query, self.inner.options.deadline, op)
             .await
     }
 
     /// Sends a command to one node, and retries on another only if the command certainly had no effect.
-    pub(super) async fn run_command<T>(
+    pub(super) async fn call_non_idempotent<T>(
         &self,
         op: impl AsyncFn(node::Client, Rc<str>, Duration) -> Result<T, WireError>,
     ) -> Result<T, WireError> {
-        self.call_with_failover(CallKind::Command, self.inner.options.deadline, op)
+        self.call_with_failover(CallIdempotency::Command, self.inner.options.deadline, op)
             .await
     }
 
     pub(super) async fn call_with_failover<T>(
         &self,
-        kind: CallKind,
+        kind: CallIdempotency,
         deadline: Duration,
         op: impl AsyncFn(node::Client, Rc<str>, Duration) -> Result<T, WireError>,
     ) -> Result<T, WireError> {
@@ -213,24 +213,24 @@ impl<R: Runtime> Client<R> {
                 None => (self.nth(tried)?, true),
             };
             let time = match kind {
-                CallKind::Query => left.min(self.inner.options.attempt),
-                CallKind::Command => left,
+                CallIdempotency::Query => left.min(self.inner.options.attempt),
+                CallIdempotency::Command => left,
             };
             let error = match self.attempt(&addr, time, &op).await {
                 Ok(value) => {
                     // Switch the preferred node only after a failover, or a finished long poll would switch back to a
                     // node that other calls have abandoned.
                     if is_in_turn && tried > 0 {
-                        self.known_nodes().set_preferred(&addr);
+                        self.known_nodes().set_preferred_address(&addr);
                     }
-                    self.watch_members();
+                    self.spawn_member_list_refresh();
                     return Ok(value);
                 }
                 Err(error) => error,
             };
             let again = error.is_transient()
                 && !self.pool().is_closed()
-                && (kind == CallKind::Query || !error.outcome_unknown())
+                && (kind == CallIdempotency::Query || !error.outcome_unknown())
                 && error.code() != Some(ErrorCode::Refused);
             if !again {
                 return Err(whole(error, until, deadline));
@@ -261,7 +261,7 @@ impl<R: Runtime> Client<R> {
 
     /// Backs off after every known node has been tried without success.
     async fn pause(&self, tried: usize, error: &WireError, until: Instant) {
-        if !tried.is_multiple_of(self.known_nodes().servers().len().max(1)) {
+        if !tried.is_multiple_of(self.known_nodes().addresses().len().max(1)) {
             return;
         }
         let advised = match error {
@@ -277,7 +277,7 @@ impl<R: Runtime> Client<R> {
 
     fn nth(&self, tried: usize) -> Result<Rc<str>, WireError> {
         self.known_nodes()
-            .nth_from_preferred(tried)
+            .nth_failover_address(tried)
             .ok_or_else(|| WireError::Connect {
                 addr: String::new(),
                 message: "no server was named".into(),
@@ -294,7 +294,7 @@ impl<R: Runtime> Client<R> {
         let started = Instant::now();
         let patience = match self.known_nodes().is_bootstrap_address(addr) {
             true => time,
-            false => time.min(Duration::from_millis(limits::CLIENT_REACH_MS)),
+            false => time.min(Duration::from_millis(limits::DISCOVERED_NODE_CONNECT_MS)),
         };
         let node = self.connect(addr, patience).await?;
         let left = time.saturating_sub(started.elapsed());

@@ -9,7 +9,7 @@ use crate::error::WireError;
 use crate::limits;
 use crate::runtime::Runtime;
 use narad_core::ids::PartitionIndex;
-use narad_core::routing::partition_of;
+use narad_core::routing::partition_for_key;
 use std::cell::RefCell;
 use std::collections::HashMap;
 use std::rc::Rc;
@@ -17,7 +17,7 @@ use std::time::{Duration, Instant};
 
 /// Owners of a topic's partitions.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct Placement {
+pub(super) struct TopicRoutingTable {
     /// The topic's id, which changes when the topic is deleted and created again.
     pub(super) topic: u64,
     /// Owner's address by partition; `None` where the owner is dead or has no address.
@@ -31,34 +31,34 @@ pub(super) struct Placement {
     pub(super) max_deliveries: u32,
 }
 
-impl Placement {
-    pub(super) fn owner(&self, partition: PartitionIndex) -> Option<&Rc<str>> {
+impl TopicRoutingTable {
+    pub(super) fn owner_of_partition(&self, partition: PartitionIndex) -> Option<&Rc<str>> {
         self.owners.get(partition.0 as usize)?.as_ref()
     }
 
     /// The partition that a key hashes to; `None` before the first successful lookup.
     pub(super) fn partition_of_key(&self, key: &[u8]) -> Option<PartitionIndex> {
         let count = u32::try_from(self.owners.len()).ok()?;
-        (count > 0).then(|| partition_of(key, count))
+        (count > 0).then(|| partition_for_key(key, count))
     }
 
     pub(super) fn owner_of_key(&self, key: &[u8]) -> Option<&Rc<str>> {
-        self.owner(self.partition_of_key(key)?)
+        self.owner_of_partition(self.partition_of_key(key)?)
     }
 
     /// The topic's visibility timeout; 0 if it is unknown or the default.
-    pub(super) fn visibility_ms(&self) -> u64 {
+    pub(super) fn visibility_timeout_ms(&self) -> u64 {
         self.visibility_ms
     }
 
     /// The addresses of the partition owners, without duplicates.
-    pub(super) fn owners(&self) -> &[Rc<str>] {
+    pub(super) fn distinct_owner_addresses(&self) -> &[Rc<str>] {
         &self.distinct
     }
 }
 
 struct State {
-    placement: Rc<Placement>,
+    placement: Rc<TopicRoutingTable>,
     /// When the partition owners were last looked up.
     asked: Option<Instant>,
     stale: bool,
@@ -112,7 +112,7 @@ impl<R: Runtime> PartitionOwnerCache<R> {
     }
 
     /// The cached partition owners, however old.
-    pub(super) fn cached(&self) -> Rc<Placement> {
+    pub(super) fn cached_routing_table(&self) -> Rc<TopicRoutingTable> {
         self.state.borrow().placement.clone()
     }
 
@@ -133,7 +133,7 @@ impl<R: Runtime> PartitionOwnerCache<R> {
         } = &mut *self.state.borrow_mut();
         if *taken_bytes > 0 && *taken_bytes + bytes > turn_bytes {
             (*turn, *taken_bytes) = (*turn + 1, 0);
-            let max_age = Duration::from_millis(limits::LOCATE_SPREAD_AGE_MS);
+            let max_age = Duration::from_millis(limits::KEYLESS_OWNER_REFRESH_MS);
             *stale |= asked.is_some_and(|asked| asked.elapsed() >= max_age);
         }
         *taken_bytes += bytes;
@@ -153,13 +153,13 @@ impl<R: Runtime> PartitionOwnerCache<R> {
     }
 
     /// The partition owners, looked up again if the cache has expired, or is marked stale and was not just refreshed.
-    pub(super) async fn get_or_refresh(&self) -> Result<Rc<Placement>, WireError> {
+    pub(super) async fn get_or_refresh(&self) -> Result<Rc<TopicRoutingTable>, WireError> {
         if !self.due() {
-            return Ok(self.cached());
+            return Ok(self.cached_routing_table());
         }
         let _one = self.asking.lock().await;
         if !self.due() {
-            return Ok(self.cached());
+            return Ok(self.cached_routing_table());
         }
         let result = self.client.locate(&self.topic).await;
         let mut state = self.state.borrow_mut();
@@ -171,7 +171,7 @@ impl<R: Runtime> PartitionOwnerCache<R> {
             .filter(|node| node.status != "dead" && !node.addr.is_empty())
             .map(|node| (node.id.as_str(), node.addr.as_str()))
             .collect();
-        let mut placement = Placement {
+        let mut placement = TopicRoutingTable {
             topic: view.topic.id,
             visibility_ms: view.topic.settings.visibility_ms,
             is_ordered: view.topic.all_settings.ordered,
@@ -180,7 +180,7 @@ impl<R: Runtime> PartitionOwnerCache<R> {
                 parse_backoff(&view.topic.all_settings.retry_backoff),
                 Ok(Some(_))
             ),
-            ..Placement::default()
+            ..TopicRoutingTable::default()
         };
         for partition in &view.topic.partitions {
             let owner = alive.get(partition.owner.as_str()).map(|addr| {

@@ -1,6 +1,6 @@
 //! Refreshes a client's list of cluster members, so that the client keeps working after its bootstrap nodes are gone.
 
-use super::handle::{CallKind, Client, answer};
+use super::handle::{CallIdempotency, Client, answer};
 use crate::convert::read_member;
 use crate::error::WireError;
 use crate::limits;
@@ -12,7 +12,7 @@ use std::time::Duration;
 impl<R: Runtime> Client<R> {
     /// Starts a task that refreshes the member list periodically, even while the client is idle. The task ends with
     /// the client, or after a permanent error; the next successful call restarts it.
-    pub(super) fn watch_members(&self) {
+    pub(super) fn spawn_member_list_refresh(&self) {
         if self.inner.is_watching.replace(true) {
             return;
         }
@@ -48,7 +48,7 @@ impl<R: Runtime> Client<R> {
         };
         let deadline = self.options().deadline;
         let (members, is_local) = self
-            .call_with_failover(CallKind::Query, deadline, ask)
+            .call_with_failover(CallIdempotency::Query, deadline, ask)
             .await?;
         self.known_nodes().update_members(&members, true);
         Ok(is_local)

@@ -135,7 +135,7 @@ impl ReplayBatch<FullRecord> {
 }
 
 /// Strips headers, due times and dedup ids from delivered records.
-pub(super) fn to_plain_records(deliveries: Vec<Delivery<FullRecord>>) -> Vec<Delivery> {
+pub(super) fn strip_record_metadata(deliveries: Vec<Delivery<FullRecord>>) -> Vec<Delivery> {
     let plain = |one: Delivery<FullRecord>| Delivery {
         lease: one.lease,
         record: one.record.into(),

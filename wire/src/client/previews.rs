@@ -39,7 +39,7 @@ impl<R: Runtime> Client<R> {
 
     /// Requests the dry run from a node; `None` if the node's release lacks the call.
     async fn preview(&self, name: &str, detach: bool) -> Result<Option<Vec<TouchView>>, WireError> {
-        let asked = self.run_query(async |node, _, time| {
+        let asked = self.call_idempotent(async |node, _, time| {
             let mut request = node.preview_removal_request();
             request.get().set_name(name);
             request.get().set_detach(detach);

@@ -13,7 +13,7 @@ use crate::convert::{FullRecord, Record};
 use crate::error::{ErrorCode, WireError, WireFault};
 use crate::limits;
 use crate::runtime::Runtime;
-use deliver::{Batch, PendingRecord, deliver};
+use deliver::{PendingRecord, ProduceBatch, send_batch_with_retries};
 use futures::FutureExt;
 use futures::channel::oneshot;
 use futures::future::select;
@@ -218,10 +218,15 @@ impl<R: Runtime> Producer<R> {
         let room = shared.room.clone().acquire_many_owned(cost).await;
         let room = room.expect("the semaphore is never closed");
         // While no partition owner is known, as for the first record, wait for the lookup.
-        let placement = if shared.locator.cached().owners().is_empty() {
+        let placement = if shared
+            .locator
+            .cached_routing_table()
+            .distinct_owner_addresses()
+            .is_empty()
+        {
             shared.locator.get_or_refresh().await.unwrap_or_default()
         } else {
-            shared.locator.cached()
+            shared.locator.cached_routing_table()
         };
         let key = record.as_ref().routing_key();
         let home = key.and_then(|key| placement.partition_of_key(key));
@@ -240,7 +245,7 @@ impl<R: Runtime> Producer<R> {
                     ..BLIND
                 }
             }
-            (Some(index), _) => route(placement.owner(index).cloned()),
+            (Some(index), _) => route(placement.owner_of_partition(index).cloned()),
             (None, Some(_)) => BLIND,
             (None, None) => route(self.unkeyed(bytes)),
         };
@@ -385,10 +390,14 @@ async fn pump<R: Runtime>(shared: Rc<Shared<R>>, route: Route) {
             continue;
         }
         let owner = match route.partition {
-            Some(index) if route.is_serial => shared.locator.cached().owner(index).cloned(),
+            Some(index) if route.is_serial => shared
+                .locator
+                .cached_routing_table()
+                .owner_of_partition(index)
+                .cloned(),
             _ => route.owner.clone(),
         };
-        let batch = Batch {
+        let batch = ProduceBatch {
             records,
             owner,
             partition: route.partition,
@@ -399,7 +408,7 @@ async fn pump<R: Runtime>(shared: Rc<Shared<R>>, route: Route) {
                 let _ = pending.done.send(outcome);
                 of.pending.set(of.pending.get() - 1);
             };
-            deliver(&of.locator, &of.options, batch, report).await;
+            send_batch_with_retries(&of.locator, &of.options, batch, report).await;
             drop(flight);
             of.settled.notify_waiters();
         };

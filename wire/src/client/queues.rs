@@ -17,7 +17,7 @@ impl<R: Runtime> Client<R> {
     /// # Errors
     /// [`WireError`]. A retry also purges the records produced in between.
     pub async fn purge_topic(&self, name: &str, dry_run: bool) -> Result<PurgeView, WireError> {
-        self.run_command(async |node, _, time| {
+        self.call_non_idempotent(async |node, _, time| {
             let mut request = node.purge_topic_request();
             request.get().set_name(name);
             request.get().set_dry_run(dry_run);
@@ -37,7 +37,7 @@ impl<R: Runtime> Client<R> {
         name: &str,
         dry_run: bool,
     ) -> Result<PurgeView, WireError> {
-        self.run_command(async |node, _, time| {
+        self.call_non_idempotent(async |node, _, time| {
             let mut request = node.purge_topic_and_ids_request();
             request.get().set_name(name);
             request.get().set_dry_run(dry_run);
@@ -72,7 +72,7 @@ impl<R: Runtime> Client<R> {
         dedup_id: &[u8],
         key: Option<&[u8]>,
     ) -> Result<CancelOutcome, WireError> {
-        self.run_command(async |node, _, time| {
+        self.call_non_idempotent(async |node, _, time| {
             let mut request = node.cancel_request();
             let mut params = request.get();
             params.set_topic(topic);
@@ -96,7 +96,7 @@ impl<R: Runtime> Client<R> {
     /// # Errors
     /// [`WireError`]; doing it again is harmless.
     pub async fn pause_topic(&self, name: &str, paused: bool) -> Result<PauseView, WireError> {
-        self.run_command(async |node, _, time| {
+        self.call_non_idempotent(async |node, _, time| {
             let mut request = node.pause_topic_request();
             request.get().set_name(name);
             request.get().set_paused(paused);
@@ -113,7 +113,7 @@ impl<R: Runtime> Client<R> {
     /// # Errors
     /// [`WireError`].
     pub async fn consumers(&self, topic: &str) -> Result<ConsumersView, WireError> {
-        self.run_query(async |node, _, time| {
+        self.call_idempotent(async |node, _, time| {
             let mut request = node.list_consumers_request();
             request.get().set_topic(topic);
             answer!(self, time, request, |r| Ok(
@@ -132,7 +132,7 @@ impl<R: Runtime> Client<R> {
         topic: &str,
         query: JobsQuery,
     ) -> Result<JobsView<FullRecord>, WireError> {
-        self.run_query(async |node, _, time| {
+        self.call_idempotent(async |node, _, time| {
             let mut request = node.list_jobs_request();
             let mut params = request.get();
             params.set_topic(topic);
@@ -167,7 +167,7 @@ impl<R: Runtime> Client<R> {
         offset: u64,
         action: JobAction,
     ) -> Result<(), WireError> {
-        self.run_command(async |node, _, time| {
+        self.call_non_idempotent(async |node, _, time| {
             let mut request = node.settle_job_request();
             let mut params = request.get();
             params.set_topic(topic);

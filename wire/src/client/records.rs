@@ -2,7 +2,7 @@
 //! headers and due times.
 
 use super::calls::{self, ConsumeRequest, ReplayRequest};
-use super::handle::{CallKind, Client};
+use super::handle::{CallIdempotency, Client};
 use super::model::{self, Delivery, Produced, ReplayBatch, Stored};
 use crate::convert::{FullRecord, FullRecordRef, Record};
 use crate::error::{WireError, WireFault};
@@ -83,7 +83,7 @@ impl<R: Runtime> Client<R> {
         partition: Option<PartitionIndex>,
         hops: u8,
     ) -> ProduceResults<Stored> {
-        self.run_command(async |node, _, time| {
+        self.call_non_idempotent(async |node, _, time| {
             calls::produce_with_hops(
                 self.runtime(),
                 &node,
@@ -110,7 +110,7 @@ impl<R: Runtime> Client<R> {
     ) -> Result<Vec<Delivery>, WireError> {
         self.consume_once_full(topic, ask)
             .await
-            .map(model::to_plain_records)
+            .map(model::strip_record_metadata)
     }
 
     /// As [`Self::consume_once`], with headers and due times.
@@ -122,7 +122,7 @@ impl<R: Runtime> Client<R> {
         topic: &str,
         ask: ConsumeRequest,
     ) -> Result<Vec<Delivery<FullRecord>>, WireError> {
-        Ok(self.consume_anywhere(topic, ask).await?.records)
+        Ok(self.consume_via_any_node(topic, ask).await?.records)
     }
 
     /// As [`Self::consume_once_full`], for a redrive, which only moves records to another topic. A `max_leases` below
@@ -136,9 +136,11 @@ impl<R: Runtime> Client<R> {
         ask: ConsumeRequest,
     ) -> Result<Vec<Delivery<FullRecord>>, WireError> {
         let deadline = self.options().deadline + Duration::from_millis(ask.wait_ms.into());
-        let leased =
-            self.call_with_failover(CallKind::Query, deadline, async |node, addr, time| {
-                calls::lease_with_redrive_flag(
+        let leased = self.call_with_failover(
+            CallIdempotency::Query,
+            deadline,
+            async |node, addr, time| {
+                calls::consume_with_redrive_flag(
                     self.runtime(),
                     &node,
                     &addr,
@@ -148,20 +150,26 @@ impl<R: Runtime> Client<R> {
                     true,
                 )
                 .await
-            });
+            },
+        );
         Ok(leased.await?.records)
     }
 
-    pub(super) async fn consume_anywhere(
+    pub(super) async fn consume_via_any_node(
         &self,
         topic: &str,
         ask: ConsumeRequest,
     ) -> Result<calls::ConsumeResponse, WireError> {
         let wait = Duration::from_millis(ask.wait_ms.into());
         let deadline = self.options().deadline + wait;
-        self.call_with_failover(CallKind::Query, deadline, async |node, addr, time| {
-            calls::lease(self.runtime(), &node, &addr, time, topic, (ask, &[])).await
-        })
+        self.call_with_failover(
+            CallIdempotency::Query,
+            deadline,
+            async |node, addr, time| {
+                calls::consume_with_acks(self.runtime(), &node, &addr, time, topic, (ask, &[]))
+                    .await
+            },
+        )
         .await
     }
 
@@ -188,7 +196,7 @@ impl<R: Runtime> Client<R> {
         topic: &str,
         ask: ReplayRequest,
     ) -> Result<ReplayBatch<FullRecord>, WireError> {
-        self.run_query(async |node, _, time| {
+        self.call_idempotent(async |node, _, time| {
             calls::replay_or_peek(self.runtime(), &node, time, topic, ask, true).await
         })
         .await
@@ -217,7 +225,7 @@ impl<R: Runtime> Client<R> {
         topic: &str,
         ask: ReplayRequest,
     ) -> Result<ReplayBatch<FullRecord>, WireError> {
-        self.run_query(async |node, _, time| {
+        self.call_idempotent(async |node, _, time| {
             calls::replay_or_peek(self.runtime(), &node, time, topic, ask, false).await
         })
         .await

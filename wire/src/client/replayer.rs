@@ -114,7 +114,7 @@ impl<R: Runtime> Replay<R> {
     /// read.
     async fn at_owner(&self) -> Option<ReplayBatch<FullRecord>> {
         let placement = self.locator.get_or_refresh().await.ok()?;
-        let addr = placement.owner(self.ask.partition)?;
+        let addr = placement.owner_of_partition(self.ask.partition)?;
         let client = self.locator.client();
         let asked = async {
             let node = client.pool().node(addr).await?;

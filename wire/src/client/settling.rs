@@ -4,7 +4,7 @@
 //! because the second call finds the lease stale.
 
 use super::calls::{self, Settle};
-use super::handle::{CallKind, Client};
+use super::handle::{CallIdempotency, Client};
 use super::model::Lease;
 use crate::error::{WireError, WireFault, code_is_transient};
 use crate::limits;
@@ -33,7 +33,7 @@ pub(super) enum SettleAction {
 
 impl SettleAction {
     /// Sends the action to one node, which forwards it to the partition owners.
-    pub(super) async fn send<R: Runtime>(
+    pub(super) async fn send_to_node<R: Runtime>(
         &self,
         runtime: &R,
         (node, time): (&node::Client, Duration),
@@ -162,7 +162,7 @@ impl<R: Runtime> Client<R> {
         verdict: SettleAction,
         patience: Duration,
     ) -> Result<Results, WireError> {
-        let repeating = self.background_retries();
+        let repeating = self.background_settle_retry_count();
         let patience = if repeating.get() == 0 {
             patience
         } else {
@@ -183,16 +183,18 @@ impl<R: Runtime> Client<R> {
         };
         // A late extension would prolong a lease that its consumer has given up.
         let is_extend = matches!(verdict, SettleAction::Settle(Settle::Extend { .. }));
-        if !open.is_empty() && !is_extend && repeating.get() < limits::SETTLES_REPEATED_MAX {
+        if !open.is_empty() && !is_extend && repeating.get() < limits::BACKGROUND_SETTLE_CALLS_MAX {
             repeating.update(|count| count + 1);
             let (client, topic) = (self.clone(), topic.to_owned());
             let repeat = async move {
-                let patience = Duration::from_millis(limits::SETTLE_REPEAT_MS);
+                let patience = Duration::from_millis(limits::SETTLE_RETRY_TIMEOUT_MS);
                 // If the background retries fail too, the records are redelivered.
                 let _ = client
                     .settle_with_timeout(&topic, &open, &verdict, patience)
                     .await;
-                client.background_retries().update(|count| count - 1);
+                client
+                    .background_settle_retry_count()
+                    .update(|count| count - 1);
             };
             self.runtime().spawn(repeat.boxed_local());
         }
@@ -211,9 +213,9 @@ impl<R: Runtime> Client<R> {
             let options = self.options();
             let left = until.saturating_duration_since(Instant::now());
             let deadline = left.max(options.attempt.min(options.deadline));
-            self.call_with_failover(CallKind::Query, deadline, async |node, _, time| {
+            self.call_with_failover(CallIdempotency::Query, deadline, async |node, _, time| {
                 verdict
-                    .send(self.runtime(), (&node, time), topic, leases)
+                    .send_to_node(self.runtime(), (&node, time), topic, leases)
                     .await
             })
             .await

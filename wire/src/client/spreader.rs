@@ -81,11 +81,11 @@ impl<R: Runtime> RoundRobinProducer<R> {
             .locator
             .get_or_refresh()
             .await
-            .unwrap_or_else(|_| self.locator.cached());
+            .unwrap_or_else(|_| self.locator.cached_routing_table());
         let bytes = records.iter().map(FullRecord::bytes).sum();
         let owner = self.locator.owner_for_unkeyed(bytes, PRODUCER_BATCH_BYTES);
         // With one owner there is nothing to spread, and a change of route would let records overtake others.
-        owner.filter(|_| placement.owners().len() > 1)
+        owner.filter(|_| placement.distinct_owner_addresses().len() > 1)
     }
 
     async fn reach(&self, addr: &Rc<str>) -> Option<node::Client> {

@@ -42,7 +42,7 @@ impl<R: Runtime> Client<R> {
     /// # Errors
     /// [`WireError`].
     pub async fn users(&self) -> Result<Vec<UserView>, WireError> {
-        self.run_query(async |node, _, time| {
+        self.call_idempotent(async |node, _, time| {
             let request = node.list_users_request();
             answer!(self, time, request, |r| r
                 .get_users()?
@@ -63,7 +63,7 @@ impl<R: Runtime> Client<R> {
         grants: &[String],
         secret: &NewSecret,
     ) -> Result<(UserView, Secret), WireError> {
-        self.run_command(async |node, _, time| {
+        self.call_non_idempotent(async |node, _, time| {
             let mut request = node.add_user_request();
             let mut params = request.get();
             params.set_name(name);
@@ -88,7 +88,7 @@ impl<R: Runtime> Client<R> {
         grant: &[String],
         revoke: &[String],
     ) -> Result<UserView, WireError> {
-        self.run_command(async |node, _, time| {
+        self.call_non_idempotent(async |node, _, time| {
             let mut request = node.change_grants_request();
             let mut params = request.get();
             params.set_name(name);
@@ -104,7 +104,7 @@ impl<R: Runtime> Client<R> {
     /// # Errors
     /// [`WireError`].
     pub async fn set_quota(&self, name: &str, partitions: u32) -> Result<UserView, WireError> {
-        self.run_command(async |node, _, time| {
+        self.call_non_idempotent(async |node, _, time| {
             let mut request = node.set_quota_request();
             request.get().set_name(name);
             request.get().set_partitions(partitions);
@@ -118,7 +118,7 @@ impl<R: Runtime> Client<R> {
     /// # Errors
     /// [`WireError`].
     pub async fn set_secret(&self, name: &str, secret: &NewSecret) -> Result<Secret, WireError> {
-        self.run_command(async |node, _, time| {
+        self.call_non_idempotent(async |node, _, time| {
             let mut request = node.set_secret_request();
             let mut params = request.get();
             params.set_name(name);
@@ -138,7 +138,7 @@ impl<R: Runtime> Client<R> {
         name: &str,
         grants: Option<&[String]>,
     ) -> Result<(UserView, AccessKey), WireError> {
-        self.run_command(async |node, _, time| {
+        self.call_non_idempotent(async |node, _, time| {
             let mut request = node.set_access_key_request();
             let mut params = request.get();
             params.set_name(name);
@@ -157,7 +157,7 @@ impl<R: Runtime> Client<R> {
     /// # Errors
     /// [`WireError`].
     pub async fn delete_user(&self, name: &str) -> Result<(), WireError> {
-        self.run_command(async |node, _, time| {
+        self.call_non_idempotent(async |node, _, time| {
             let mut request = node.delete_user_request();
             request.get().set_name(name);
             answer!(self, time, request, |r| Ok(()))

@@ -2,7 +2,7 @@
 
 use crate::error::WireError;
 use narad_core::defaults;
-use narad_core::fanout::CHILDREN_MAX;
+use narad_core::fanout::CHILD_TOPICS_MAX;
 use narad_core::ids::{
     Epoch, Offset, Origin, PartitionIndex, PartitionKey, TopicId, WalId, WalSeq, WallMs,
 };
@@ -241,7 +241,7 @@ pub fn read_manifest(reader: manifest::Reader<'_>) -> Result<Manifest, WireError
         cursors: reader
             .get_cursors()?
             .iter()
-            .take(CHILDREN_MAX)
+            .take(CHILD_TOPICS_MAX)
             .map(super::read_cursor)
             .collect::<Result<_, _>>()?,
         start: Offset(reader.get_start()),

@@ -50,7 +50,7 @@ impl KnownNodes {
         roster
     }
 
-    pub(crate) fn servers(&self) -> &[Rc<str>] {
+    pub(crate) fn addresses(&self) -> &[Rc<str>] {
         &self.servers
     }
 
@@ -59,13 +59,13 @@ impl KnownNodes {
     }
 
     /// The server `places` positions after the preferred one, wrapping around.
-    pub(crate) fn nth_from_preferred(&self, places: usize) -> Option<Rc<str>> {
+    pub(crate) fn nth_failover_address(&self, places: usize) -> Option<Rc<str>> {
         let at = (self.current + places).checked_rem(self.servers.len())?;
         Some(self.servers[at].clone())
     }
 
     /// Makes this server the one that calls try first.
-    pub(crate) fn set_preferred(&mut self, addr: &str) {
+    pub(crate) fn set_preferred_address(&mut self, addr: &str) {
         let at = self.servers.iter().position(|one| **one == *addr);
         self.current = at.unwrap_or(0);
     }
@@ -123,14 +123,14 @@ impl KnownNodes {
     }
 
     fn list_servers(&mut self) {
-        let current = self.nth_from_preferred(0);
+        let current = self.nth_failover_address(0);
         self.servers = self.given.iter().map(|one| one.addr.clone()).collect();
         for Member { addr, .. } in &self.members {
             if !addr.is_empty() && !self.servers.contains(addr) {
                 self.servers.push(addr.clone());
             }
         }
-        self.set_preferred(current.as_deref().unwrap_or_default());
+        self.set_preferred_address(current.as_deref().unwrap_or_default());
     }
 }
 
@@ -167,12 +167,12 @@ mod tests {
     #[test]
     fn members_come_and_go_and_the_given_address_stays() {
         let mut roster = roster(7);
-        roster.set_preferred("a3");
+        roster.set_preferred_address("a3");
         roster.update_members(&members(&[3, 4]), true);
         roster.update_members(&members(&[5]), false);
         roster.update_members(&[], true);
-        assert_eq!(roster.servers().join(" "), "a1 a3 a4 a5");
-        assert_eq!(roster.nth_from_preferred(0).as_deref(), Some("a3"));
+        assert_eq!(roster.addresses().join(" "), "a1 a3 a4 a5");
+        assert_eq!(roster.nth_failover_address(0).as_deref(), Some("a3"));
     }
 
     #[test]
@@ -195,7 +195,7 @@ mod tests {
     fn the_given_address_leads_to_a_new_cluster_unless_its_node_has_left_the_old_one() {
         let mut anew = roster(7);
         assert!(anew.verify_membership("a1", &node(11), 8));
-        assert_eq!(anew.servers().join(" "), "a1");
+        assert_eq!(anew.addresses().join(" "), "a1");
         let mut drained = roster(7);
         drained.update_members(&members(&[2, 3]), true);
         assert!(!drained.verify_membership("a1", &node(11), 8));

@@ -5,7 +5,7 @@ use crate::convert::read_node;
 use crate::credentials::Credentials;
 use crate::error::{ErrorCode, WireError, WireFault};
 use crate::limits;
-use crate::rpc::{Endpoint, Link, MessageLoop, call_on, dial};
+use crate::rpc::{Endpoint, Link, MessageLoopKind, call_on, connect_and_identify_node};
 use crate::runtime::{Runtime, within};
 use crate::tls::{Tls, TlsMode};
 use crate::view::NodeView;
@@ -47,7 +47,7 @@ impl Default for PoolOptions {
 }
 
 /// A pooled connection, with the identity and limits of the node at its other end.
-pub(crate) struct Conn {
+pub(crate) struct PooledConnection {
     link: Link,
     /// The RPC interface for calls to the node: the logged-in session, or without a login the bootstrap capability.
     node: node::Client,
@@ -56,30 +56,30 @@ pub(crate) struct Conn {
     since: Instant,
 }
 
-impl Conn {
+impl PooledConnection {
     /// The RPC interface of the connected node.
-    pub(crate) fn node(&self) -> &node::Client {
+    pub(crate) fn node_rpc_client(&self) -> &node::Client {
         &self.node
     }
 
     /// The id, version and limits that the node reported when the connection was made.
-    pub(crate) fn info(&self) -> Option<&NodeView> {
+    pub(crate) fn remote_node_info(&self) -> Option<&NodeView> {
         self.info.as_ref()
     }
 
-    pub(crate) fn cached_peer(&self) -> Option<peer::Client> {
+    pub(crate) fn cached_peer_rpc_client(&self) -> Option<peer::Client> {
         self.peer.borrow().clone()
     }
 
-    pub(crate) fn cache_peer(&self, peer: peer::Client) {
+    pub(crate) fn cache_peer_rpc_client(&self, peer: peer::Client) {
         *self.peer.borrow_mut() = Some(peer);
     }
 }
 
-type Outcome = Result<Rc<Conn>, WireError>;
+type Outcome = Result<Rc<PooledConnection>, WireError>;
 
 enum State {
-    Live(Rc<Conn>),
+    Live(Rc<PooledConnection>),
     Connecting(Shared<oneshot::Receiver<Outcome>>),
     Waiting { until: Instant, message: String },
     Idle,
@@ -95,7 +95,7 @@ struct Inner<R: Runtime> {
     runtime: R,
     options: PoolOptions,
     credentials: Credentials,
-    message_loop: Cell<MessageLoop>,
+    message_loop: Cell<MessageLoopKind>,
     /// A client's member list, against which each node is checked before the login is sent.
     roster: Option<Rc<RefCell<KnownNodes>>>,
     slots: RefCell<HashMap<String, Slot>>,
@@ -153,7 +153,7 @@ impl<R: Runtime> NodePool<R> {
                 options,
                 credentials,
                 roster,
-                message_loop: Cell::new(MessageLoop::Own),
+                message_loop: Cell::new(MessageLoopKind::Own),
                 slots: RefCell::default(),
                 hasher: RandomState::new(),
                 draws: Cell::new(0),
@@ -164,7 +164,7 @@ impl<R: Runtime> NodePool<R> {
 
     /// Configures the pool for node-to-node calls, which use capnp-rpc's message loop.
     pub(super) fn for_peer_calls(self) -> Self {
-        self.inner.message_loop.set(MessageLoop::Library);
+        self.inner.message_loop.set(MessageLoopKind::Library);
         self
     }
 
@@ -186,7 +186,7 @@ impl<R: Runtime> NodePool<R> {
     /// # Errors
     /// [`WireError::Connect`] when there is no connection.
     pub async fn node(&self, addr: &str) -> Result<node::Client, WireError> {
-        Ok(self.connection(addr).await?.node().clone())
+        Ok(self.get_or_connect(addr).await?.node_rpc_client().clone())
     }
 
     /// The id, version and limits that the node at `addr` reported when the connection was made.
@@ -194,10 +194,10 @@ impl<R: Runtime> NodePool<R> {
     /// # Errors
     /// [`WireError::Connect`] when there is no connection.
     pub async fn info(&self, addr: &str) -> Result<Option<NodeView>, WireError> {
-        Ok(self.connection(addr).await?.info().cloned())
+        Ok(self.get_or_connect(addr).await?.remote_node_info().cloned())
     }
 
-    pub(crate) async fn connection(&self, addr: &str) -> Outcome {
+    pub(crate) async fn get_or_connect(&self, addr: &str) -> Outcome {
         self.check_open()?;
         if addr.is_empty() {
             return Err(WireError::Connect {
@@ -307,7 +307,7 @@ impl<R: Runtime> NodePool<R> {
     }
 
     /// Removes `conn` from the pool, unless a newer connection to `addr` has replaced it.
-    pub(crate) fn drop_connection(&self, addr: &str, conn: &Rc<Conn>) {
+    pub(crate) fn drop_connection(&self, addr: &str, conn: &Rc<PooledConnection>) {
         let mut slots = self.inner.slots.borrow_mut();
         let removed = match slots.get_mut(addr) {
             Some(slot) if matches!(&slot.state, State::Live(live) if Rc::ptr_eq(live, conn)) => {
@@ -334,7 +334,7 @@ impl<R: Runtime> NodePool<R> {
         self.connections().len()
     }
 
-    fn connections(&self) -> Vec<Rc<Conn>> {
+    fn connections(&self) -> Vec<Rc<PooledConnection>> {
         let slots = self.inner.slots.borrow();
         let live = slots.values().filter_map(|slot| match &slot.state {
             State::Live(conn) if !conn.link.is_closed() => Some(conn.clone()),
@@ -347,7 +347,7 @@ impl<R: Runtime> NodePool<R> {
     /// proves that it has seen the client confirm all earlier deliveries (by releasing their receipts).
     pub(crate) fn confirm_received_responses(&self) -> impl Future<Output = ()> {
         let grace = Duration::from_millis(limits::CLOSE_GRACE_MS);
-        let ask = |conn: Rc<Conn>| {
+        let ask = |conn: Rc<PooledConnection>| {
             within(
                 self.runtime(),
                 grace,
@@ -476,7 +476,7 @@ async fn establish_at<R: Runtime>(
     tls: Option<&Tls>,
 ) -> Outcome {
     let (runtime, deadline) = (&pool.runtime, pool.options.connect_deadline);
-    let (link, certified) = dial(
+    let (link, certified) = connect_and_identify_node(
         runtime,
         addr,
         deadline,
@@ -515,7 +515,7 @@ async fn establish_at<R: Runtime>(
             retry_after_ms: 0,
         });
     }
-    Ok(Rc::new(Conn {
+    Ok(Rc::new(PooledConnection {
         node: login(pool, link.node(), tls.is_some()).await?,
         link,
         info,

@@ -49,7 +49,7 @@ fn size_of(bytes: usize) -> Option<usize> {
 }
 
 /// Takes a buffer of at least `bytes` from the pool, or allocates one. It may hold old data.
-pub(super) fn take(bytes: usize) -> Vec<Word> {
+pub(super) fn take_or_allocate(bytes: usize) -> Vec<Word> {
     let Some(size) = size_of(bytes) else {
         return Word::allocate_zeroed_vec(bytes.div_ceil(8));
     };
@@ -86,35 +86,37 @@ pub(super) fn recycle(words: Vec<Word>) {
 
 #[cfg(test)]
 mod tests {
-    use super::{recycle, take};
+    use super::{recycle, take_or_allocate};
     use crate::limits;
 
     #[test]
     fn memory_is_used_again_and_no_more_is_kept_than_the_bound() {
-        assert_eq!(take(1).len() * 8, limits::RPC_READ_BUFFER_BYTES);
-        let words = take(100 << 10);
+        assert_eq!(take_or_allocate(1).len() * 8, limits::RPC_READ_BUFFER_BYTES);
+        let words = take_or_allocate(100 << 10);
         assert_eq!(words.len() * 8, 128 << 10);
         let place = words.as_ptr();
         recycle(words);
-        let again = take(65 << 10);
+        let again = take_or_allocate(65 << 10);
         assert_eq!(again.as_ptr(), place);
         // Other sizes are not kept: exactly what was asked for, and gone when it is given back.
         let large = limits::MESSAGE_KEPT_BYTES + 8;
-        assert_eq!(take(large).len() * 8, large);
-        recycle(take(large));
+        assert_eq!(take_or_allocate(large).len() * 8, large);
+        recycle(take_or_allocate(large));
 
         let count = limits::MESSAGES_KEPT_BYTES / (128 << 10);
-        let all: Vec<_> = (0..count + 3).map(|_| take(128 << 10)).collect();
+        let all: Vec<_> = (0..count + 3)
+            .map(|_| take_or_allocate(128 << 10))
+            .collect();
         for words in all {
             recycle(words);
         }
         super::KEPT.with_borrow(|kept| assert_eq!(kept.bytes, limits::MESSAGES_KEPT_BYTES));
 
         // Other sizes come in again.
-        let small = take(1);
+        let small = take_or_allocate(1);
         let place = small.as_ptr();
         recycle(small);
-        let again = take(1);
+        let again = take_or_allocate(1);
         assert_eq!(again.as_ptr(), place);
         super::KEPT.with_borrow(|kept| {
             let held =

@@ -43,13 +43,15 @@ impl<S: AsyncRead + AsyncWrite + Unpin> ClientMessageLoop<S> {
             ),
             questions: Rc::new(RefCell::new(OutstandingCalls::new(line))),
         };
-        let node = node::Client::new(capability::bootstrap(&caller.questions));
+        let node = node::Client::new(capability::request_bootstrap_capability(&caller.questions));
         (caller, node)
     }
 
     /// Closes the connection: fails the calls in flight, and flushes the queued messages.
     pub(super) async fn close(mut self) {
-        self.questions.borrow_mut().abort(closed_here());
+        self.questions
+            .borrow_mut()
+            .send_abort_message(closed_here());
         let _ = poll_fn(|cx| self.poll_flush(cx)).await;
     }
 
@@ -60,7 +62,9 @@ impl<S: AsyncRead + AsyncWrite + Unpin> ClientMessageLoop<S> {
     fn poll_turn(&mut self, cx: &mut Context<'_>) -> Poll<capnp::Result<()>> {
         let _ = self.poll_flush(cx)?;
         while let Some(message) = ready!(self.incoming.poll_next(cx))? {
-            self.questions.borrow_mut().receive(message)?;
+            self.questions
+                .borrow_mut()
+                .handle_incoming_message(message)?;
         }
         Poll::Ready(Ok(()))
     }

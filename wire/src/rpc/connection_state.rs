@@ -40,7 +40,7 @@ struct ConnectionShared {
     server: RefCell<Option<Waker>>,
     /// Whether new messages are discarded instead of sent.
     muted: Cell<bool>,
-    meter: meter::MemoryMeter,
+    meter: meter::ConnectionMemoryMeter,
 }
 
 /// A handle on the state of one connection. Clones share the state.
@@ -48,7 +48,7 @@ struct ConnectionShared {
 pub struct ConnectionState(Rc<ConnectionShared>);
 
 impl ConnectionState {
-    pub(super) fn memory_meter(&self) -> &meter::MemoryMeter {
+    pub(super) fn memory_meter(&self) -> &meter::ConnectionMemoryMeter {
         &self.0.meter
     }
 

@@ -40,14 +40,14 @@ pub fn reader_options(side: Side) -> ReaderOptions {
 }
 
 /// The segments of one message, in a buffer that returns to the pool on drop.
-pub(super) struct MessageBuffer {
+pub(super) struct ReceivedSegments {
     words: Vec<Word>,
     /// Where each segment begins and ends, in bytes.
     segments: Vec<(usize, usize)>,
     charge: MemoryReservation,
 }
 
-impl ReaderSegments for MessageBuffer {
+impl ReaderSegments for ReceivedSegments {
     fn get_segment(&self, id: u32) -> Option<&[u8]> {
         let (begin, end) = *self.segments.get(id as usize)?;
         Some(&Word::words_to_bytes(&self.words)[begin..end])
@@ -58,7 +58,7 @@ impl ReaderSegments for MessageBuffer {
     }
 }
 
-impl Drop for MessageBuffer {
+impl Drop for ReceivedSegments {
     fn drop(&mut self) {
         buffer_pool::recycle(std::mem::take(&mut self.words));
     }
@@ -176,7 +176,7 @@ impl<R: AsyncRead + Unpin> MessageReader<R> {
     pub(super) fn poll_next(
         &mut self,
         cx: &mut Context<'_>,
-    ) -> Poll<Result<Option<Reader<MessageBuffer>>>> {
+    ) -> Poll<Result<Option<Reader<ReceivedSegments>>>> {
         let next = ready!(self.poll_message(cx));
         if next.is_err() {
             // Free the buffer now: no budget counts it any more, and the connection may linger to send its Abort.
@@ -189,7 +189,7 @@ impl<R: AsyncRead + Unpin> MessageReader<R> {
     fn poll_message(
         &mut self,
         cx: &mut Context<'_>,
-    ) -> Poll<Result<Option<Reader<MessageBuffer>>>> {
+    ) -> Poll<Result<Option<Reader<ReceivedSegments>>>> {
         if self.unfinished.take().is_some_and(|one| one.is_evicted()) {
             let why = "too many large messages are unfinished, and this one has stalled for longest; send it again";
             return Poll::Ready(Err(Error::disconnected(why.into())));
@@ -277,7 +277,7 @@ impl<R: AsyncRead + Unpin> MessageReader<R> {
         }
         if needed > limits::RPC_READ_BUFFER_BYTES && !partial_messages::may_preallocate() {
             if self.filled == space {
-                self.move_to(buffer_pool::take(needed.min(2 * read)));
+                self.move_to(buffer_pool::take_or_allocate(needed.min(2 * read)));
             }
             return;
         }
@@ -285,7 +285,7 @@ impl<R: AsyncRead + Unpin> MessageReader<R> {
         // this for sizes that the buffer pool does not keep.
         let want = self.last + 8;
         let wanted = read == 0 && want <= limits::MESSAGE_KEPT_BYTES;
-        self.move_to(buffer_pool::take(if wanted {
+        self.move_to(buffer_pool::take_or_allocate(if wanted {
             want.max(needed)
         } else {
             needed
@@ -302,7 +302,7 @@ impl<R: AsyncRead + Unpin> MessageReader<R> {
     }
 
     /// Takes a fully received message of `len` bytes out of the read buffer.
-    fn take(&mut self, mut segments: Vec<(usize, usize)>, len: usize) -> MessageBuffer {
+    fn take(&mut self, mut segments: Vec<(usize, usize)>, len: usize) -> ReceivedSegments {
         self.last = len;
         let begin = self.at;
         self.at += len;
@@ -311,11 +311,11 @@ impl<R: AsyncRead + Unpin> MessageReader<R> {
             let mut words = if len < limits::RPC_READ_BUFFER_BYTES / 2 {
                 Word::allocate_zeroed_vec(len / 8)
             } else {
-                buffer_pool::take(len)
+                buffer_pool::take_or_allocate(len)
             };
             Word::words_to_bytes_mut(&mut words)[..len].copy_from_slice(message);
             self.rest();
-            return MessageBuffer {
+            return ReceivedSegments {
                 words,
                 segments,
                 charge: MemoryReservation::NONE,
@@ -328,12 +328,12 @@ impl<R: AsyncRead + Unpin> MessageReader<R> {
         let words = std::mem::take(&mut self.words);
         let left = &Word::words_to_bytes(&words)[self.at..self.filled];
         if !left.is_empty() {
-            self.words = buffer_pool::take(left.len());
+            self.words = buffer_pool::take_or_allocate(left.len());
             Word::words_to_bytes_mut(&mut self.words)[..left.len()].copy_from_slice(left);
         }
         let left = left.len();
         (self.at, self.filled) = (0, left);
-        MessageBuffer {
+        ReceivedSegments {
             words,
             segments,
             charge: MemoryReservation::NONE,

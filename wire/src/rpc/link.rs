@@ -2,8 +2,8 @@
 
 use super::caller::ClientMessageLoop;
 use super::connection_state::ConnectionState;
-use super::network::Network;
-use super::panic_isolation::CatchLibraryPanic;
+use super::network::CapnpRpcTransport;
+use super::panic_isolation::CatchCapnpRpcPanic;
 use crate::limits;
 use crate::runtime::Runtime;
 use capnp_rpc::RpcSystem;
@@ -115,7 +115,7 @@ impl Link {
         R: Runtime,
         S: AsyncRead + AsyncWrite + Unpin + 'static,
     {
-        let network = Network::new(
+        let network = CapnpRpcTransport::new(
             ReaderReports(stream),
             Side::Client,
             ConnectionState::default(),
@@ -123,7 +123,7 @@ impl Link {
         let mut system = RpcSystem::new(Box::new(network), None);
         let node: node::Client = system.bootstrap(Side::Server);
         let disconnector = system.get_disconnector();
-        let system = CatchLibraryPanic::new(system).map(|ended| {
+        let system = CatchCapnpRpcPanic::new(system).map(|ended| {
             ended.map_err(|_| {
                 tracing::error!("a connection was ended because its peer's answer panicked")
             })

@@ -1,9 +1,9 @@
 //! The memory budget of one thread's connections, counted by purpose (share) and by user (account).
 //!
 //! Invariants: bytes are counted for exactly as long as their [`MemoryReservation`] lives. Whether more is admitted is
-//! [`ShareUsage`]'s decision.
+//! [`MemoryShareUsage`]'s decision.
 
-use narad_core::budget::{MemoryShares, ShareUsage};
+use narad_core::budget::{MemoryShareUsage, MemoryShares};
 use std::cell::Cell;
 use std::rc::Rc;
 use tokio::sync::Notify;
@@ -88,7 +88,7 @@ impl Pool {
 pub struct MemoryAccount {
     pool: Rc<Pool>,
     held: Counts,
-    /// Whether the account belongs to a node or an operator; see [`ShareUsage::is_privileged`].
+    /// Whether the account belongs to a node or an operator; see [`MemoryShareUsage::is_privileged`].
     pub is_privileged: Cell<bool>,
 }
 
@@ -117,7 +117,7 @@ impl MemoryAccount {
     #[must_use]
     pub fn admits(&self, share: MemoryShare, bytes: u64) -> bool {
         let limit = self.pool.limit(share);
-        let standing = ShareUsage {
+        let standing = MemoryShareUsage {
             limit,
             used: self.pool.used(share),
             held: self.held(share),
@@ -135,7 +135,7 @@ impl MemoryAccount {
     }
 
     /// Waits for the signal to retry a memory reservation.
-    pub(super) async fn until_retry(&self) {
+    pub(super) async fn wait_for_retry_signal(&self) {
         let retry = self.pool.retry.notified();
         self.pool.waiters.update(|count| count + 1);
         self.pool.short.notify_one();

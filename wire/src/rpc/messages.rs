@@ -1,6 +1,6 @@
 //! The parts of the RPC protocol (`rpc.capnp`) that the server's loop and the client's share.
 
-use super::incoming::MessageBuffer;
+use super::incoming::ReceivedSegments;
 use crate::limits::{MESSAGE_FIRST_WORDS, UNKNOWN_MESSAGE_MAX_WORDS};
 use capnp::message::{Builder, HeapAllocator, Reader};
 use capnp::private::capability::ClientHook;
@@ -8,46 +8,49 @@ use capnp::{Error, ErrorKind, Result};
 use capnp_rpc::rpc_capnp::{exception, message};
 
 /// A Cap'n Proto message received from the peer.
-pub(super) type ReceivedMessage = Reader<MessageBuffer>;
+pub(super) type ReceivedMessage = Reader<ReceivedSegments>;
 /// A message that is being built, or waits to be written.
 pub(super) type MessageBuilder = Builder<HeapAllocator>;
 /// A Cap'n Proto message's capability table, which the message's pointers refer to by index.
-pub(super) type CapTable = Vec<Option<Box<dyn ClientHook>>>;
+pub(super) type CapabilityTable = Vec<Option<Box<dyn ClientHook>>>;
 
 /// The initial buffer size of an outgoing request or response, in words, as hinted by
 /// [`with_message_capacity`](super::with_message_capacity).
-pub(super) fn first_segment_words() -> u32 {
+pub(super) fn initial_capacity_in_words() -> u32 {
     super::capacity_hint::take_hint_words().max(MESSAGE_FIRST_WORDS)
 }
 
-pub(super) fn build(first_words: u32, fill: impl FnOnce(message::Builder<'_>)) -> MessageBuilder {
+pub(super) fn build_rpc_message(
+    first_words: u32,
+    fill: impl FnOnce(message::Builder<'_>),
+) -> MessageBuilder {
     let mut built = Builder::new(HeapAllocator::new().first_segment_words(first_words));
     fill(built.init_root());
     built
 }
 
-pub(super) fn abort(error: &Error) -> MessageBuilder {
-    build(MESSAGE_FIRST_WORDS, |root| {
+pub(super) fn build_abort_message(error: &Error) -> MessageBuilder {
+    build_rpc_message(MESSAGE_FIRST_WORDS, |root| {
         write_exception(root.init_abort(), error);
     })
 }
 
 /// Builds the Unimplemented reply, which echoes a message of an unsupported kind as the protocol requires.
-pub(super) fn unimplemented(unknown: message::Reader<'_>) -> Result<MessageBuilder> {
+pub(super) fn build_unimplemented_reply(unknown: message::Reader<'_>) -> Result<MessageBuilder> {
     if unknown.total_size()?.word_count > UNKNOWN_MESSAGE_MAX_WORDS {
-        return Err(protocol_violation(
+        return Err(protocol_violation_error(
             "a large message of a kind that is not served",
         ));
     }
     let mut copied = Ok(());
-    let echo = build(MESSAGE_FIRST_WORDS, |mut root| {
+    let echo = build_rpc_message(MESSAGE_FIRST_WORDS, |mut root| {
         copied = root.set_unimplemented(unknown);
     });
     copied.map(|()| echo)
 }
 
 /// The error for a message that the protocol forbids.
-pub(super) fn protocol_violation(what: &str) -> Error {
+pub(super) fn protocol_violation_error(what: &str) -> Error {
     Error::failed(format!("the RPC protocol is broken by {what}"))
 }
 

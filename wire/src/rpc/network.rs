@@ -3,9 +3,9 @@
 
 use super::capacity_hint;
 use super::connection_state::ConnectionState;
-use super::incoming::{MessageBuffer, MessageReader, reader_options};
+use super::incoming::{MessageReader, ReceivedSegments, reader_options};
 use super::outgoing::CoalescingWriter;
-use super::panic_isolation::CatchLibraryPanic;
+use super::panic_isolation::CatchCapnpRpcPanic;
 use crate::error::WireError;
 use capnp::capability::Promise;
 use capnp::message::Reader;
@@ -25,12 +25,12 @@ use std::rc::Rc;
 type Resting<R> = Rc<RefCell<Option<MessageReader<R>>>>;
 
 /// The transport through which capnp-rpc reads and writes the messages of one stream.
-pub(super) struct Network<R> {
+pub(super) struct CapnpRpcTransport<R> {
     library: twoparty::VatNetwork<Empty>,
     incoming: Resting<R>,
 }
 
-impl<S: AsyncRead + AsyncWrite + Unpin + 'static> Network<ReadHalf<S>> {
+impl<S: AsyncRead + AsyncWrite + Unpin + 'static> CapnpRpcTransport<ReadHalf<S>> {
     pub(super) fn new(stream: S, side: Side, line: ConnectionState) -> Self {
         let ((read, write), options) = (stream.split(), reader_options(side));
         let (mut incoming, write) = (
@@ -45,7 +45,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + 'static> Network<ReadHalf<S>> {
     }
 }
 
-impl<R: AsyncRead + Unpin + 'static> VatNetwork<Side> for Network<R> {
+impl<R: AsyncRead + Unpin + 'static> VatNetwork<Side> for CapnpRpcTransport<R> {
     fn connect(&mut self, host_id: Side) -> Option<Box<dyn Connection<Side>>> {
         let library = self.library.connect(host_id)?;
         let incoming = self.incoming.clone();
@@ -108,7 +108,7 @@ impl<R: AsyncRead + Unpin + 'static> Connection<Side> for End<R> {
     }
 }
 
-struct Message(Reader<MessageBuffer>);
+struct Message(Reader<ReceivedSegments>);
 
 impl IncomingMessage for Message {
     fn get_body(&self) -> capnp::Result<any_pointer::Reader<'_>> {
@@ -118,7 +118,7 @@ impl IncomingMessage for Message {
 
 /// A guard that disconnects capnp-rpc's RPC system on drop. Running calls and the system's state form a reference
 /// cycle, so dropping the system alone would leak both.
-struct DisconnectGuard(CatchLibraryPanic<capnp_rpc::Disconnector<Side>>);
+struct DisconnectGuard(CatchCapnpRpcPanic<capnp_rpc::Disconnector<Side>>);
 
 impl Drop for DisconnectGuard {
     fn drop(&mut self) {
@@ -139,11 +139,11 @@ pub async fn serve_over_library<S>(
 where
     S: AsyncRead + AsyncWrite + Unpin + 'static,
 {
-    let network = Network::new(stream, Side::Server, line);
+    let network = CapnpRpcTransport::new(stream, Side::Server, line);
     let system = RpcSystem::new(Box::new(network), Some(bootstrap.client));
     let disconnector = system.get_disconnector();
-    let mut system = CatchLibraryPanic::new(system);
-    let _disconnect = DisconnectGuard(CatchLibraryPanic::new(disconnector));
+    let mut system = CatchCapnpRpcPanic::new(system);
+    let _disconnect = DisconnectGuard(CatchCapnpRpcPanic::new(disconnector));
     // The RPC library panics on some impossible messages, which would take the whole executor down.
     // `CatchLibraryPanic` confines the damage to this peer's connection.
     match (&mut system).await {
@@ -161,14 +161,14 @@ where
 
 #[cfg(test)]
 mod tests {
-    use super::{ConnectionState, Network, capacity_hint};
+    use super::{CapnpRpcTransport, ConnectionState, capacity_hint};
     use capnp_rpc::VatNetwork;
     use capnp_rpc::rpc_twoparty_capnp::Side;
 
     #[test]
     fn a_message_that_room_was_asked_for_is_one_segment() {
         let stream = futures::io::Cursor::new(Vec::new());
-        let mut network = Network::new(stream, Side::Client, ConnectionState::default());
+        let mut network = CapnpRpcTransport::new(stream, Side::Client, ConnectionState::default());
         let mut line = network.connect(Side::Server).expect("the other side");
         let records = capacity_hint::records_message_bytes(100, 100 << 10);
         let mut segments = |bytes| {

@@ -10,7 +10,7 @@ use std::task::{Context, Poll, ready};
 /// The queue capacity that an idle connection keeps, in messages.
 const KEPT_MESSAGES: usize = 64;
 
-pub(super) struct Outbox<M> {
+pub(super) struct OutgoingMessageQueue<M> {
     queue: VecDeque<M>,
     /// The segment table of the first queued message, and how many bytes of that message are written.
     table: Vec<u8>,
@@ -18,7 +18,7 @@ pub(super) struct Outbox<M> {
     needs_flush: bool,
 }
 
-impl<M> Default for Outbox<M> {
+impl<M> Default for OutgoingMessageQueue<M> {
     fn default() -> Self {
         Self {
             queue: VecDeque::new(),
@@ -29,7 +29,7 @@ impl<M> Default for Outbox<M> {
     }
 }
 
-impl<M> Outbox<M> {
+impl<M> OutgoingMessageQueue<M> {
     pub(super) fn push(&mut self, message: M) {
         self.queue.push_back(message);
         self.needs_flush = true;

@@ -51,9 +51,9 @@ impl Drop for Running {
 }
 
 /// Wraps a future of the RPC library, and turns its panic into an error.
-pub(super) struct CatchLibraryPanic<F>(Option<Pin<Box<F>>>);
+pub(super) struct CatchCapnpRpcPanic<F>(Option<Pin<Box<F>>>);
 
-impl<F> CatchLibraryPanic<F> {
+impl<F> CatchCapnpRpcPanic<F> {
     pub(super) fn new(system: F) -> Self {
         Self(Some(Box::pin(system)))
     }
@@ -64,7 +64,7 @@ fn caught<T>(work: impl FnOnce() -> T) -> Result<T, Box<dyn Any + Send>> {
     catch_unwind(AssertUnwindSafe(work))
 }
 
-impl<F: Future> Future for CatchLibraryPanic<F> {
+impl<F: Future> Future for CatchCapnpRpcPanic<F> {
     type Output = Result<F::Output, Box<dyn Any + Send>>;
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
@@ -76,7 +76,7 @@ impl<F: Future> Future for CatchLibraryPanic<F> {
     }
 }
 
-impl<F> Drop for CatchLibraryPanic<F> {
+impl<F> Drop for CatchCapnpRpcPanic<F> {
     fn drop(&mut self) {
         let system = self.0.take();
         // Dropping the state that a panic left behind may panic again.
@@ -218,7 +218,7 @@ mod tests {
             Ok(())
         });
         let mut own = Own(Some(work));
-        let mut system = CatchLibraryPanic::new(poll_fn(move |cx| {
+        let mut system = CatchCapnpRpcPanic::new(poll_fn(move |cx| {
             assert!(panic_is_caught());
             let polled = own.poll_unpin(cx).map(|_| ());
             assert!(panic_is_caught(), "the library goes on");
@@ -238,7 +238,7 @@ mod tests {
             let _tells = tells;
             panic!("an impossible message");
         };
-        let ended: Result<(), _> = CatchLibraryPanic::new(system)
+        let ended: Result<(), _> = CatchCapnpRpcPanic::new(system)
             .now_or_never()
             .expect("it ends");
         assert!(ended.is_err() && !panic_is_caught());

@@ -34,7 +34,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Server<S> {
     fn poll(&mut self, cx: &mut Context<'_>) -> Poll<Error> {
         self.line.register_shutdown_waker(cx.waker());
         // Resume woken calls before reading new ones, so that new calls cannot overtake them.
-        self.answers.poll_woken(cx);
+        self.answers.poll_woken_handlers(cx);
         while let Poll::Ready(received) = self.poll_receive(cx) {
             if let Err(error) = received {
                 return Poll::Ready(error);
@@ -52,14 +52,14 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Server<S> {
         }
         if self.pause.is_none() && self.line.exceeds_response_memory() {
             let line = self.line.clone();
-            self.pause = Some(async move { line.until_readable().await }.boxed_local());
+            self.pause = Some(async move { line.wait_for_response_memory().await }.boxed_local());
         }
         if let Some(pause) = &mut self.pause {
             ready!(pause.poll_unpin(cx));
             self.pause = None;
         }
         Poll::Ready(match ready!(self.incoming.poll_next(cx))? {
-            Some(message) => self.answers.receive(message),
+            Some(message) => self.answers.handle_incoming_message(message),
             None => Err(Error::disconnected("the peer has closed".into())),
         })
     }
@@ -87,7 +87,7 @@ where
     };
     server.incoming.line = line;
     let reason = poll_fn(|cx| server.poll(cx)).await;
-    server.answers.abort(&reason);
+    server.answers.abort_connection(&reason);
     let stream = server.incoming.stream();
     // Ignore errors while closing, since the peer may have disconnected already.
     let _ = poll_fn(|cx| server.answers.poll_flush(cx, stream)).await;

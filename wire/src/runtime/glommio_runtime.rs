@@ -21,7 +21,7 @@ impl Runtime for Glommio {
         deadline: Duration,
     ) -> LocalBoxFuture<'static, io::Result<Socket>> {
         let addr = addr.to_owned();
-        async move { Ok(connect(&addr, deadline).await?.into()) }.boxed_local()
+        async move { Ok(connect_tcp(&addr, deadline).await?.into()) }.boxed_local()
     }
 
     fn sleep(&self, time: Duration) -> LocalBoxFuture<'static, ()> {
@@ -51,7 +51,7 @@ async fn resolve(addr: &str) -> io::Result<Vec<SocketAddr>> {
 }
 
 /// A connection to `host:port`; see [`Runtime::connect`].
-pub(crate) async fn connect(addr: &str, deadline: Duration) -> io::Result<TcpStream> {
+pub(crate) async fn connect_tcp(addr: &str, deadline: Duration) -> io::Result<TcpStream> {
     let until = Instant::now() + deadline;
     let mut last = None;
     for addr in resolve(addr).await? {

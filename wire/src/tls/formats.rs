@@ -22,13 +22,13 @@ impl File {
     pub fn read(path: &Path) -> Result<Self, TlsError> {
         Ok(Self {
             path: path.to_owned(),
-            bytes: super::read_bytes(path)?,
+            bytes: super::read_credential_file(path)?,
         })
     }
 
     /// An error about this file.
     pub fn error(&self, why: impl ToString) -> TlsError {
-        TlsError::for_path(&self.path)(why)
+        TlsError::mapper_for_path(&self.path)(why)
     }
 
     /// The file's text with every PEM boundary at the start of a line; `None` if it is not PEM.

@@ -55,16 +55,16 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Stream<S> {
     /// # Errors
     /// A readable explanation of why the handshake failed.
     pub async fn dial(tls: &Tls, stream: S) -> io::Result<Self> {
-        Self::dial_buffered(tls, stream, READ_BUFFER_BYTES).await
+        Self::client_handshake_buffered(tls, stream, READ_BUFFER_BYTES).await
     }
 
-    pub(crate) async fn dial_buffered(
+    pub(crate) async fn client_handshake_buffered(
         tls: &Tls,
         stream: S,
         buffer_bytes: usize,
     ) -> io::Result<Self> {
         let shaken = TlsConnector::from(tls.current().client.clone()).connect(
-            super::verify::node_name(),
+            super::verify::shared_tls_server_name(),
             BufReader::with_capacity(buffer_bytes, stream),
         );
         let shaken = shaken.await.map_err(|error| match error.kind() {
@@ -99,13 +99,13 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Stream<S> {
     pub fn peer(&self) -> Option<Principal> {
         match self {
             Self::Clear(_) => None,
-            Self::Tls(stream) => Some(super::peer_of(stream.get_ref().1)),
+            Self::Tls(stream) => Some(super::peer_certificate_principal(stream.get_ref().1)),
         }
     }
 
     /// Splits into the underlying stream and the TLS session. No data may be buffered or in flight.
     #[cfg(feature = "glommio")]
-    pub(crate) fn into_parts(self) -> (S, Option<rustls::Connection>) {
+    pub(crate) fn into_socket_and_session(self) -> (S, Option<rustls::Connection>) {
         let stream = match self {
             Self::Clear(stream) => return (stream, None),
             Self::Tls(stream) => *stream,

@@ -177,7 +177,7 @@ pub fn verify(
         return Err(unfit(error, in_leaf));
     }
     if side == Side::Server {
-        leaf.verify_is_valid_for_subject_name(&node_name())
+        leaf.verify_is_valid_for_subject_name(&shared_tls_server_name())
             .map_err(|error| unfit(error, true))?;
     }
     Ok(())
@@ -210,6 +210,6 @@ pub(super) fn move_leaf_to_front(
     })
 }
 
-pub(super) fn node_name() -> ServerName<'static> {
+pub(super) fn shared_tls_server_name() -> ServerName<'static> {
     ServerName::try_from(NODE_NAME).expect("a DNS name")
 }

@@ -1,6 +1,6 @@
 //! Machine-readable reasons why a draining node cannot be removed yet.
 
-use narad_core::planner::DrainHold;
+use narad_core::planner::NodeRemovalObstacle;
 pub use narad_schema::client_capnp::hold::Kind as HoldKind;
 
 /// One reason why a draining node is not removed yet.
@@ -12,9 +12,9 @@ pub struct DrainBlockerView {
     pub count: u64,
 }
 
-impl From<&DrainHold> for DrainBlockerView {
-    fn from(hold: &DrainHold) -> Self {
-        use DrainHold as H;
+impl From<&NodeRemovalObstacle> for DrainBlockerView {
+    fn from(hold: &NodeRemovalObstacle) -> Self {
+        use NodeRemovalObstacle as H;
         let (kind, count) = match *hold {
             H::NoReceiver => (HoldKind::NoReceiver, 0),
             H::MinVoters { voters, .. } => (HoldKind::MinVoters, voters as u64),

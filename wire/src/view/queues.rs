@@ -1,7 +1,7 @@
 //! What an operator sees of a queue: its consumers, its unfinished records, and the results of commands.
 
 use narad_core::leases::JobState;
-use narad_core::plural::counted;
+use narad_core::plural::count_with_noun;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
@@ -37,7 +37,7 @@ impl PurgeView {
             .collect();
         format!(
             "{} purged for certain, but these nodes may keep theirs: {}",
-            counted(self.records, "record is", "records are"),
+            count_with_noun(self.records, "record is", "records are"),
             nodes.join(", ")
         )
     }

@@ -252,7 +252,7 @@ fn owners_get_shares_by_their_partitions_though_no_batch_is_full_and_a_new_one_i
         // The old owner keeps other partitions, so none of its answers tells of this move.
         cluster.move_to(2, 2);
         glommio::timer::sleep(Duration::from_millis(
-            narad_wire::limits::LOCATE_SPREAD_AGE_MS,
+            narad_wire::limits::KEYLESS_OWNER_REFRESH_MS,
         ))
         .await;
         calls_for(10).await;

@@ -328,7 +328,7 @@ fn keys_views_and_settings_survive() {
     });
     assert_eq!(back, topic);
     let member = MemberView {
-        holds: vec![(&narad_core::planner::DrainHold::NoReceiver).into()],
+        holds: vec![(&narad_core::planner::NodeRemovalObstacle::NoReceiver).into()],
         failed_partitions: 2,
         id: "a".into(),
         addr: "b:1".into(),

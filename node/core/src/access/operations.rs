@@ -120,7 +120,7 @@ impl Operation {
     /// Whether the permission is checked even while access control is off. Otherwise anybody could add an
     /// administrator to an open cluster.
     #[must_use]
-    pub const fn is_always_checked(self) -> bool {
+    pub const fn always_requires_authorization(self) -> bool {
         matches!(self, Self::ManageUsers | Self::Account)
     }
 

@@ -6,13 +6,17 @@
 use super::AccessChange;
 use crate::ids::{PartitionIndex, PartitionKey, RaftIndex};
 use crate::meta::{Command, MetaState, Refusal};
-use crate::reclaim::has_log;
+use crate::reclaim::partition_log_was_created;
 use alloc::vec::Vec;
 
 impl MetaState {
     /// Refuses a command that would give a user's topics more partitions than the quota allows. A
     /// topic of somebody else counts while the user grows it.
-    pub(crate) fn check_quota(&self, user: &str, command: &Command) -> Result<(), Refusal> {
+    pub(crate) fn check_user_partition_quota(
+        &self,
+        user: &str,
+        command: &Command,
+    ) -> Result<(), Refusal> {
         let (wanted, grown) = match command {
             // A duplicate topic name is refused later, with a more helpful error.
             Command::CreateTopic { name, .. }
@@ -52,15 +56,15 @@ impl MetaState {
 
     /// Records the user as the topic's creator, if the Raft entry at `index` created a topic.
     pub(crate) fn record_topic_creator(&mut self, index: RaftIndex, user: &str, at_ms: u64) {
-        let topic = self.topic_id_at(index);
+        let topic = self.topic_id_for_raft_index(index);
         // The error is ignored: an entry that only grew a topic has no creator to record.
-        let _ = self.change_access(index, user, &AccessChange::Created { topic }, at_ms);
+        let _ = self.apply_user_change(index, user, &AccessChange::Created { topic }, at_ms);
     }
 
     /// The commands that mark topics as having reached their byte quota, or as being below it again. `size` gives a
     /// partition's bytes, if its owner has reported them.
     #[must_use]
-    pub fn quota_status_commands(
+    pub fn byte_quota_update_commands(
         &self,
         size: impl Fn(PartitionKey) -> Option<u64>,
     ) -> Vec<Command> {
@@ -72,7 +76,7 @@ impl MetaState {
                     topic: topic.id,
                     partition: PartitionIndex(index),
                 });
-                is_known &= told.is_some() || !has_log(assignment);
+                is_known &= told.is_some() || !partition_log_was_created(assignment);
                 bytes = bytes.saturating_add(told.unwrap_or(0));
             }
             let full = bytes >= quota_bytes;

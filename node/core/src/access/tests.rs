@@ -74,7 +74,10 @@ fn a_login_ends_with_its_secret_and_does_not_pass_to_a_namesake() {
         assert!(!alloc::format!("{state:?}").contains("hidden"));
         assert_eq!(state.authorize(&login(), Look, ""), Ok(()));
         assert!(changes.iter().all(|one| change(&mut state, one.clone())));
-        assert_eq!(state.authorize(&login(), Look, ""), Err(Denial::LoginEnded));
+        assert_eq!(
+            state.authorize(&login(), Look, ""),
+            Err(AccessDenial::LoginEnded)
+        );
     }
 }
 

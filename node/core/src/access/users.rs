@@ -1,7 +1,7 @@
 //! Applies changes of users and grants to the metadata.
 
 use crate::ids::{NodeId, RaftIndex};
-use crate::meta::users::{AccessChange, Creation, User};
+use crate::meta::users::{AccessChange, TopicCreationInfo, User};
 use crate::meta::{MetaState, Refusal};
 use alloc::{format, string::String, sync::Arc};
 
@@ -15,7 +15,7 @@ fn bad(detail: String) -> Refusal {
 }
 
 impl MetaState {
-    pub(crate) fn change_access(
+    pub(crate) fn apply_user_change(
         &mut self,
         index: RaftIndex,
         name: &str,
@@ -87,7 +87,7 @@ impl MetaState {
                 self.topics.get(topic).ok_or(Refusal::UnknownTopic)?;
                 let creations = &mut Arc::make_mut(&mut self.access).creations;
                 creations.retain(|id, _| self.topics.contains_key(id));
-                creations.entry(*topic).or_insert(Creation {
+                creations.entry(*topic).or_insert(TopicCreationInfo {
                     user: known.map_or("", |_| name).into(),
                     at_ms,
                 });

@@ -13,7 +13,7 @@ struct Log {
     /// The size of each unfinished record.
     unfinished: BTreeMap<u64, u64>,
     end: u64,
-    conditions: Conditions,
+    conditions: PlanningContext,
     held_from: Option<Offset>,
     produced_bytes: u64,
     copied_bytes: u64,
@@ -40,12 +40,12 @@ impl Log {
             .extend(offsets.filter(|at| stays(*at)).map(|at| (at, size(at))));
     }
 
-    fn sizes(&self, run: OffsetRange) -> RecordSizes {
+    fn sizes(&self, run: OffsetRange) -> UnfinishedRecordSizes {
         let sizes = self
             .unfinished
             .range(run.from.0..run.to.0)
             .map(|(_, size)| *size);
-        RecordSizes {
+        UnfinishedRecordSizes {
             records: sizes.clone().count() as u64,
             bytes: sizes.clone().sum(),
             largest_bytes: sizes.max().unwrap_or(0),
@@ -66,16 +66,18 @@ impl Log {
         let frontier = self.unfinished.keys().next().copied().unwrap_or(self.end);
         self.segments.retain(|one| one.end.0 > frontier);
         for at in 0..self.segments.len() {
-            self.segments[at].unfinished = self.sizes(self.segments[at].offsets()).records;
+            self.segments[at].unfinished = self.sizes(self.segments[at].offset_range()).records;
         }
         let ahead = self.end - frontier - self.unfinished.len() as u64;
         self.planner
             .observe_log(&self.segments, Offset(frontier), ahead, self.conditions.now);
-        let candidates = self.planner.candidates(&self.segments, self.conditions);
+        let candidates = self
+            .planner
+            .candidate_segments(&self.segments, self.conditions);
         for segment in &self.segments {
-            if self.planner.needs_sizes(segment, &candidates) {
+            if self.planner.needs_record_sizes(segment, &candidates) {
                 self.planner
-                    .set_sizes(segment.id, self.sizes(segment.offsets()));
+                    .set_record_sizes(segment.id, self.sizes(segment.offset_range()));
             }
         }
         for run in self.planner.plan(&self.segments, self.conditions) {
@@ -110,7 +112,7 @@ fn a_log_shrinks_to_its_bound_whatever_the_sizes_and_places_of_its_records() {
             for finished_but in [1, 7, 11] {
                 log.unfinished.retain(|at, _| at % finished_but == 0);
                 log.pass(30);
-                let bound = 2 * log.unfinished.values().sum::<u64>() + SLACK_BYTES;
+                let bound = 2 * log.unfinished.values().sum::<u64>() + TOLERATED_WASTE_BYTES;
                 assert!(
                     log.bytes() <= bound,
                     "{every} {inverted} {staying} {finished_but}"

@@ -6,15 +6,15 @@
 //! Invariants: the table has every unfinished record with an id, also several with one id; a duplicate is never
 //! dropped for a record that another owner may have finished.
 
-use super::{AdmitError, AdmittedBatch, AssignedOffset, DedupTable, Id};
+use super::{AdmitError, AdmittedBatch, AssignedOffset, DedupTable, TimestampedIdHash};
 use crate::ids::{MonoMs, Offset, WallMs};
 use crate::leases::{LeaseTable, OffsetRange, UnfinishedJob};
 use alloc::vec::Vec;
 
 /// The table key of a record. This mode needs no time, so that field holds the offset, which distinguishes records
 /// with the same id.
-const fn entry(id: Id, offset: Offset) -> Id {
-    Id {
+const fn entry(id: TimestampedIdHash, offset: Offset) -> TimestampedIdHash {
+    TimestampedIdHash {
         accepted: WallMs(offset.0),
         ..id
     }
@@ -22,7 +22,12 @@ const fn entry(id: Id, offset: Offset) -> Id {
 
 impl DedupTable {
     /// Loads the dedup id of a visible record from the log, unless the record is done.
-    pub fn insert_from_log_if_unfinished(&mut self, id: Id, offset: Offset, leases: &LeaseTable) {
+    pub fn insert_from_log_if_unfinished(
+        &mut self,
+        id: TimestampedIdHash,
+        offset: Offset,
+        leases: &LeaseTable,
+    ) {
         if !leases.is_done(offset) {
             self.insert_from_log(entry(id, offset), offset);
         }
@@ -32,17 +37,17 @@ impl DedupTable {
     ///
     /// # Errors
     /// [`AdmitError`]; no id is noted then.
-    pub fn admit_until_done(
+    pub fn deduplicate_against_unfinished(
         &mut self,
-        ids: &[Option<Id>],
+        ids: &[Option<TimestampedIdHash>],
         base: Offset,
         leases: &LeaseTable,
         has_room: bool,
     ) -> Result<(Vec<AssignedOffset>, AdmittedBatch), AdmitError> {
         // Sweeping more ids than are added keeps the ids of finished records a small fraction of the table.
-        self.sweep(leases, 4 * ids.len());
+        self.sweep_finished_ids(leases, 4 * ids.len());
         let first_copy = |table: &mut Self, id| match table.next_unfinished(id, leases) {
-            Some(at) if !leases.may_settle(at) => Err(AdmitError::Uncertain),
+            Some(at) if !leases.is_authoritative_for_offset(at) => Err(AdmitError::Uncertain),
             first => Ok(first),
         };
         self.admit_by(ids, base, has_room, first_copy, entry)
@@ -51,16 +56,16 @@ impl DedupTable {
     /// Ends the unfinished records below `hwm` that have this id, and returns them as they were. `None` while the
     /// partition is between two owners. The caller saves the lease table before it answers.
     #[must_use]
-    pub fn cancel(
+    pub fn cancel_by_dedup_id(
         &mut self,
-        id: Id,
+        id: TimestampedIdHash,
         hwm: Offset,
         leases: &mut LeaseTable,
         now: MonoMs,
     ) -> Option<Vec<UnfinishedJob>> {
         let mut ended = leases.accepts_operator_commands().then(Vec::new)?;
         while let Some(at) = self.next_unfinished(id, leases).filter(|at| *at < hwm) {
-            ended.extend(leases.unfinished(OffsetRange::single_offset(at), true, now));
+            ended.extend(leases.list_unfinished_jobs(OffsetRange::single_offset(at), true, now));
             leases.mark_done(OffsetRange::single_offset(at));
         }
         Some(ended)
@@ -68,12 +73,12 @@ impl DedupTable {
 
     /// The number of dedup ids to check in order to sweep the whole table once.
     #[must_use]
-    pub fn sweep_len(&self) -> usize {
+    pub fn ids_per_full_sweep(&self) -> usize {
         self.expiry.len()
     }
 
     /// Checks the next `max` dedup ids, round robin, and removes those whose records are done.
-    pub fn sweep(&mut self, leases: &LeaseTable, max: usize) {
+    pub fn sweep_finished_ids(&mut self, leases: &LeaseTable, max: usize) {
         for _ in 0..max.min(self.expiry.len()) {
             match self
                 .expiry
@@ -88,7 +93,7 @@ impl DedupTable {
 
     /// The first unfinished record with this id. Removes finished entries on the way, so a frequently reused id stays
     /// cheap.
-    fn next_unfinished(&mut self, id: Id, leases: &LeaseTable) -> Option<Offset> {
+    fn next_unfinished(&mut self, id: TimestampedIdHash, leases: &LeaseTable) -> Option<Offset> {
         loop {
             let all = entry(id, Offset(0))..=entry(id, Offset(u64::MAX));
             let (&first, &offset) = self.offsets.range(all).next()?;
@@ -112,21 +117,24 @@ mod tests {
         for n in 0..10_000 {
             // One job in a hundred stays, and the others share a few ids.
             let stays = n % 100 == 0;
-            let id = Some(Id {
+            let id = Some(TimestampedIdHash {
                 fingerprint: if stays { [n, 1] } else { [n % 7, 0] },
                 accepted: WallMs(1),
             });
             let (slots, ticket) = table
-                .admit_until_done(&[id, id], Offset(n), &leases, true)
+                .deduplicate_against_unfinished(&[id, id], Offset(n), &leases, true)
                 .unwrap();
             assert!(!slots[0].is_duplicate && slots[1].is_duplicate);
             table.finish_append(ticket, true);
             if !stays {
                 leases.mark_done(OffsetRange::single_offset(Offset(n)));
             }
-            assert!(table.sweep_len() < 150);
+            assert!(table.ids_per_full_sweep() < 150);
         }
-        table.sweep(&leases, usize::MAX);
-        assert_eq!(table.memory_bytes(), 100 * crate::budget::DEDUP_ID_BYTES);
+        table.sweep_finished_ids(&leases, usize::MAX);
+        assert_eq!(
+            table.memory_bytes(),
+            100 * crate::budget::MEMORY_PER_DEDUP_ID_BYTES
+        );
     }
 }

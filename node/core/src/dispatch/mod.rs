@@ -20,9 +20,10 @@ mod types;
 mod tests;
 
 pub use types::{
-    BATCH_BYTES, BATCH_RECORDS, DispatchEffect, DispatchInput, Entry, QUEUE_LOW, QUEUE_MAX,
-    READ_MAX, RETRY_ADVICE_MAX_MS, RETRY_MAX_MS, RETRY_MIN_MS, SENDS_MAX, SENDS_PER_NODE_MAX,
-    SendOutcome, WINDOW_MAX,
+    BATCH_BYTES, BATCHES_IN_FLIGHT_MAX, DISPATCH_BATCH_RECORDS_MAX, DispatchEffect, DispatchInput,
+    GUARANTEED_QUEUE_RECORDS, NODE_BATCHES_IN_FLIGHT_MAX, OWNER_RETRY_AFTER_MAX_MS,
+    PARTITION_QUEUED_RECORDS_MAX, RECORDS_PER_WAL_READ, RETRY_MAX_MS, RETRY_MIN_MS, SendOutcome,
+    TOTAL_QUEUED_RECORDS_MAX, WalRecordSummary,
 };
 
 use crate::ids::{MonoMs, NodeId, PartitionKey, TopicId, WalSeq};
@@ -31,20 +32,20 @@ use crate::routing;
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::sync::Arc;
 use alloc::vec::Vec;
-use queue::{InFlight, OwnerState, Queue};
+use queue::{InFlightBatch, PartitionOwnerState, PartitionSendQueue};
 
 /// Whether a WAL record is new to a partition that holds this WAL's records up to `mark` (0: none).
 /// Any other record is a duplicate from a call whose answer was lost.
 #[must_use]
-pub const fn is_new(seq: WalSeq, mark: WalSeq) -> bool {
+pub const fn is_new_wal_sequence(seq: WalSeq, mark: WalSeq) -> bool {
     seq.0 > mark.0
 }
 
 /// The dispatcher's state machine.
 #[derive(Clone, Debug, Hash)]
-pub struct Dispatch {
+pub struct WalDispatchMachine {
     state: Arc<MetaState>,
-    queues: BTreeMap<PartitionKey, Queue>,
+    queues: BTreeMap<PartitionKey, PartitionSendQueue>,
     queued: usize,
     /// The sequence number of the next WAL record to read.
     cursor: WalSeq,
@@ -67,7 +68,7 @@ pub struct Dispatch {
     barrier_at: MonoMs,
 }
 
-impl Dispatch {
+impl WalDispatchMachine {
     /// A dispatcher that will read the whole WAL.
     #[must_use]
     pub fn new(state: Arc<MetaState>) -> Self {
@@ -133,7 +134,8 @@ impl Dispatch {
             if self.state.is_alive(&assignment.owner) {
                 continue;
             }
-            let elsewhere = routing::live_sibling(&self.state, topic, key.partition, 0);
+            let elsewhere =
+                routing::pick_other_live_partition(&self.state, topic, key.partition, 0);
             let records = match elsewhere {
                 Some(_) => queue.pinned_record_count(),
                 None => queue.len(),
@@ -168,13 +170,15 @@ impl Dispatch {
         let mut same = self.clone();
         same.state = Arc::new(MetaState::default());
         (same.read_at, same.barrier_at) = (MonoMs(0), MonoMs(0));
-        same.queues.values_mut().for_each(Queue::clear_timing_state);
+        same.queues
+            .values_mut()
+            .for_each(PartitionSendQueue::clear_timing_state);
         same
     }
 
     /// The number of records in all queues.
     #[must_use]
-    pub const fn queued(&self) -> usize {
+    pub const fn queued_record_count(&self) -> usize {
         self.queued
     }
 
@@ -187,14 +191,20 @@ impl Dispatch {
         self.missing
             .retain(|topic| !self.state.topics.contains_key(topic));
         for (key, queue) in &mut self.queues {
-            if queue.retry_at.is_some() && queue.attempt_state != OwnerState::of(&self.state, *key)
+            if queue.retry_at.is_some()
+                && queue.attempt_state != PartitionOwnerState::from_metadata(&self.state, *key)
             {
                 queue.reset_backoff();
             }
         }
     }
 
-    fn take(&mut self, entries: &[Entry], exhausted: bool, effects: &mut Vec<DispatchEffect>) {
+    fn take(
+        &mut self,
+        entries: &[WalRecordSummary],
+        exhausted: bool,
+        effects: &mut Vec<DispatchEffect>,
+    ) {
         self.reading = false;
         // If records arrived during the read, `Arrived` has set `unread` already.
         self.unread |= !exhausted && !entries.is_empty();
@@ -208,14 +218,14 @@ impl Dispatch {
                     .push(entry.seq);
                 continue;
             }
-            let window_full = self.queued >= WINDOW_MAX;
+            let window_full = self.queued >= TOTAL_QUEUED_RECORDS_MAX;
             let queue = self.queues.entry(entry.key).or_default();
-            self.queued += usize::from(queue.offer(*entry, window_full));
+            self.queued += usize::from(queue.try_enqueue(*entry, window_full));
         }
         for (topic, seqs) in discarded {
             effects.push(DispatchEffect::Discard { topic, seqs });
         }
-        self.queues.retain(|_, queue| !queue.is_finished());
+        self.queues.retain(|_, queue| !queue.is_fully_drained());
     }
 
     fn sent(
@@ -228,7 +238,7 @@ impl Dispatch {
         let Some(queue) = self.queues.get_mut(&key) else {
             return;
         };
-        let Some(InFlight::Send { to, count }) = queue.in_flight.take() else {
+        let Some(InFlightBatch::Send { to, count }) = queue.in_flight.take() else {
             return;
         };
         self.sends -= 1;
@@ -240,7 +250,7 @@ impl Dispatch {
         }
         match end {
             SendOutcome::Appended => {
-                let seqs = queue.pop(count);
+                let seqs = queue.pop_front_records(count);
                 self.queued -= seqs.len();
                 queue.reset_backoff();
                 effects.push(DispatchEffect::Done { seqs });
@@ -248,7 +258,7 @@ impl Dispatch {
             // The assignment changed while the batch was in flight, so the backoff and the owner's
             // advice are obsolete.
             SendOutcome::Again { .. }
-                if queue.attempt_state != OwnerState::of(&self.state, key) =>
+                if queue.attempt_state != PartitionOwnerState::from_metadata(&self.state, key) =>
             {
                 queue.reset_backoff();
             }
@@ -269,7 +279,7 @@ impl Dispatch {
         let Some(queue) = self.queues.get_mut(&key) else {
             return;
         };
-        let Some(InFlight::Reroute { seqs }) = queue.in_flight.take() else {
+        let Some(InFlightBatch::Reroute { seqs }) = queue.in_flight.take() else {
             return;
         };
         self.sends -= 1;
@@ -277,7 +287,7 @@ impl Dispatch {
             self.queued -= queue.remove(&seqs);
             queue.reset_backoff();
             effects.push(DispatchEffect::Done { seqs });
-        } else if queue.attempt_state != OwnerState::of(&self.state, key) {
+        } else if queue.attempt_state != PartitionOwnerState::from_metadata(&self.state, key) {
             queue.reset_backoff();
         } else {
             queue.back_off_after_failure(now, 0);
@@ -315,7 +325,7 @@ impl Dispatch {
             if queue.in_flight.is_some() {
                 continue;
             }
-            let seqs = queue.pop(usize::MAX);
+            let seqs = queue.pop_front_records(usize::MAX);
             self.queued -= seqs.len();
             if !seqs.is_empty() {
                 effects.push(DispatchEffect::Discard { topic, seqs });
@@ -329,10 +339,10 @@ impl Dispatch {
         let Some(queue) = self.queues.get_mut(&key) else {
             return;
         };
-        self.refill |= queue.needs_refill();
+        self.refill |= queue.needs_refill_from_wal();
         // All records that the queue has seen are done, so a later read will not find them. A read
         // in flight still may, so the queue stays until that read ends.
-        if queue.is_finished() && !self.reading {
+        if queue.is_fully_drained() && !self.reading {
             self.queues.remove(&key);
         }
     }
@@ -341,7 +351,7 @@ impl Dispatch {
         let ready: Vec<PartitionKey> = self
             .queues
             .iter()
-            .filter(|(_, queue)| queue.is_ready(now))
+            .filter(|(_, queue)| queue.is_ready_to_send(now))
             .map(|(key, _)| *key)
             .collect();
         // Round robin: begin after the partition that was served last.
@@ -351,7 +361,7 @@ impl Dispatch {
         };
         let (before, behind) = ready.split_at(start);
         for key in behind.iter().chain(before) {
-            if self.sends >= SENDS_MAX {
+            if self.sends >= BATCHES_IN_FLIGHT_MAX {
                 break;
             }
             if let Some(effect) = self.send_one(now, *key) {
@@ -382,31 +392,34 @@ impl Dispatch {
         // count as undispatched.
         let assignment = topic.partitions.get(key.partition.0 as usize)?;
         if !self.state.is_alive(&assignment.owner) {
-            let seqs = queue.unpinned_batch();
+            let seqs = queue.peek_reroutable_batch();
             let to = seqs.first().and_then(|first| {
-                let hash = routing::hash(&first.0.to_le_bytes());
-                routing::live_sibling(&self.state, topic, key.partition, hash)
+                let hash = routing::stable_hash(&first.0.to_le_bytes());
+                routing::pick_other_live_partition(&self.state, topic, key.partition, hash)
             });
             let Some(to) = to else {
-                queue.wait_for_metadata_change(now, OwnerState::of(&self.state, key));
+                queue.wait_for_metadata_change(
+                    now,
+                    PartitionOwnerState::from_metadata(&self.state, key),
+                );
                 return None;
             };
-            queue.in_flight = Some(InFlight::Reroute { seqs: seqs.clone() });
-            queue.attempt_state = OwnerState::of(&self.state, key);
+            queue.in_flight = Some(InFlightBatch::Reroute { seqs: seqs.clone() });
+            queue.attempt_state = PartitionOwnerState::from_metadata(&self.state, key);
             return Some(DispatchEffect::Reroute { key, to, seqs });
         }
         let to = assignment.owner.clone();
         let sends = self.sends_to.entry(to.clone()).or_insert(0);
-        if *sends >= SENDS_PER_NODE_MAX {
+        if *sends >= NODE_BATCHES_IN_FLIGHT_MAX {
             return None;
         }
         *sends += 1;
-        let seqs = queue.batch();
-        queue.in_flight = Some(InFlight::Send {
+        let seqs = queue.peek_next_batch();
+        queue.in_flight = Some(InFlightBatch::Send {
             to: to.clone(),
             count: seqs.len(),
         });
-        queue.attempt_state = OwnerState::of(&self.state, key);
+        queue.attempt_state = PartitionOwnerState::from_metadata(&self.state, key);
         Some(DispatchEffect::Send {
             key,
             to,
@@ -426,7 +439,11 @@ impl Dispatch {
         if (self.unread || self.refill) && !self.reading && now >= self.read_at {
             // The cursor may go back only here, between reads, so that a read's entries follow on
             // from what each queue has seen.
-            for queue in self.queues.values_mut().filter(|q| q.needs_refill()) {
+            for queue in self
+                .queues
+                .values_mut()
+                .filter(|q| q.needs_refill_from_wal())
+            {
                 queue.overflowed = false;
                 self.cursor = self.cursor.min(queue.known_to);
             }
@@ -435,7 +452,7 @@ impl Dispatch {
             self.reading = true;
             effects.push(DispatchEffect::Read {
                 from: self.cursor,
-                max: READ_MAX,
+                max: RECORDS_PER_WAL_READ,
             });
         }
     }

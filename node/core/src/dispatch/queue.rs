@@ -4,8 +4,8 @@
 //! again adds no record twice; at most one batch is in flight.
 
 use super::{
-    BATCH_BYTES, BATCH_RECORDS, Entry, QUEUE_LOW, QUEUE_MAX, RETRY_ADVICE_MAX_MS, RETRY_MAX_MS,
-    RETRY_MIN_MS,
+    BATCH_BYTES, DISPATCH_BATCH_RECORDS_MAX, GUARANTEED_QUEUE_RECORDS, OWNER_RETRY_AFTER_MAX_MS,
+    PARTITION_QUEUED_RECORDS_MAX, RETRY_MAX_MS, RETRY_MIN_MS, WalRecordSummary,
 };
 use crate::ids::{Epoch, HandoffId, MonoMs, NodeId, PartitionKey, WalSeq};
 use crate::meta::MetaState;
@@ -14,7 +14,7 @@ use alloc::vec::Vec;
 
 /// The part of the metadata that decides whether a retry may succeed.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub(super) struct OwnerState {
+pub(super) struct PartitionOwnerState {
     owner: NodeId,
     epoch: Epoch,
     handoff: Option<HandoffId>,
@@ -24,8 +24,8 @@ pub(super) struct OwnerState {
     siblings: usize,
 }
 
-impl OwnerState {
-    pub(super) fn of(state: &MetaState, key: PartitionKey) -> Option<Self> {
+impl PartitionOwnerState {
+    pub(super) fn from_metadata(state: &MetaState, key: PartitionKey) -> Option<Self> {
         let topic = state.topics.get(&key.topic)?;
         let assignment = topic.partitions.get(key.partition.0 as usize)?;
         let alive = state.is_alive(&assignment.owner);
@@ -45,7 +45,7 @@ impl OwnerState {
 
 /// The batch of a partition's WAL records that is being sent or rerouted.
 #[derive(Clone, Debug, Hash)]
-pub(super) enum InFlight {
+pub(super) enum InFlightBatch {
     /// The queue's first `count` records are being sent to the partition's owner.
     Send { to: NodeId, count: usize },
     /// These records are being rewritten to the WAL under another partition.
@@ -61,7 +61,7 @@ struct Pending {
 
 /// The pending records of one partition, and the state of their retries.
 #[derive(Clone, Debug, Default, Hash)]
-pub(super) struct Queue {
+pub(super) struct PartitionSendQueue {
     pending: VecDeque<Pending>,
     /// The number of pending records whose producer chose the partition, so that they cannot be rerouted.
     pinned: usize,
@@ -69,15 +69,15 @@ pub(super) struct Queue {
     pub(super) known_to: WalSeq,
     /// Records at or above `known_to` were read and did not fit in the queue, so they must be reread from the WAL.
     pub(super) overflowed: bool,
-    pub(super) in_flight: Option<InFlight>,
+    pub(super) in_flight: Option<InFlightBatch>,
     /// The earliest time of the next attempt; `None` means at once.
     pub(super) retry_at: Option<MonoMs>,
     pub(super) backoff_ms: u64,
     /// The partition owner's state at the latest send attempt.
-    pub(super) attempt_state: Option<OwnerState>,
+    pub(super) attempt_state: Option<PartitionOwnerState>,
 }
 
-impl Queue {
+impl PartitionSendQueue {
     pub(super) fn len(&self) -> usize {
         self.pending.len()
     }
@@ -93,22 +93,24 @@ impl Queue {
 
     /// Whether the partition has no records left, in this queue or in the part of the WAL that was
     /// read.
-    pub(super) fn is_finished(&self) -> bool {
+    pub(super) fn is_fully_drained(&self) -> bool {
         self.is_empty() && self.in_flight.is_none() && !self.overflowed
     }
 
     /// Whether the queue has overflowed and has room again.
-    pub(super) fn needs_refill(&self) -> bool {
-        self.overflowed && self.len() < QUEUE_LOW / 2
+    pub(super) fn needs_refill_from_wal(&self) -> bool {
+        self.overflowed && self.len() < GUARANTEED_QUEUE_RECORDS / 2
     }
 
     /// Queues a record that was read, unless it was seen before or does not fit. Returns whether it
     /// was queued.
-    pub(super) fn offer(&mut self, entry: Entry, window_full: bool) -> bool {
+    pub(super) fn try_enqueue(&mut self, entry: WalRecordSummary, window_full: bool) -> bool {
         if entry.seq < self.known_to || self.overflowed {
             return false;
         }
-        if self.len() >= QUEUE_MAX || (window_full && self.len() >= QUEUE_LOW) {
+        if self.len() >= PARTITION_QUEUED_RECORDS_MAX
+            || (window_full && self.len() >= GUARANTEED_QUEUE_RECORDS)
+        {
             self.overflowed = true;
             self.known_to = entry.seq;
             return false;
@@ -123,21 +125,21 @@ impl Queue {
         true
     }
 
-    pub(super) fn is_ready(&self, now: MonoMs) -> bool {
+    pub(super) fn is_ready_to_send(&self, now: MonoMs) -> bool {
         self.in_flight.is_none() && !self.is_empty() && self.retry_at.is_none_or(|at| at <= now)
     }
 
     /// The next batch of queued records to send to the partition's owner.
-    pub(super) fn batch(&self) -> Vec<WalSeq> {
+    pub(super) fn peek_next_batch(&self) -> Vec<WalSeq> {
         bounded(self.pending.iter())
     }
 
     /// The next batch of queued records that may be rerouted to another partition.
-    pub(super) fn unpinned_batch(&self) -> Vec<WalSeq> {
+    pub(super) fn peek_reroutable_batch(&self) -> Vec<WalSeq> {
         bounded(self.pending.iter().filter(|pending| !pending.pinned))
     }
 
-    pub(super) fn pop(&mut self, count: usize) -> Vec<WalSeq> {
+    pub(super) fn pop_front_records(&mut self, count: usize) -> Vec<WalSeq> {
         let count = count.min(self.len());
         let gone = self.pending.drain(..count);
         let pinned = &mut self.pinned;
@@ -167,7 +169,7 @@ impl Queue {
 
     pub(super) fn back_off_after_failure(&mut self, now: MonoMs, advice_ms: u64) {
         self.backoff_ms = (self.backoff_ms * 2).clamp(RETRY_MIN_MS, RETRY_MAX_MS);
-        let wait_ms = self.backoff_ms.max(advice_ms.min(RETRY_ADVICE_MAX_MS));
+        let wait_ms = self.backoff_ms.max(advice_ms.min(OWNER_RETRY_AFTER_MAX_MS));
         self.retry_at = Some(now.plus_ms(wait_ms));
     }
 
@@ -175,7 +177,7 @@ impl Queue {
     pub(super) fn wait_for_metadata_change(
         &mut self,
         now: MonoMs,
-        attempt_state: Option<OwnerState>,
+        attempt_state: Option<PartitionOwnerState>,
     ) {
         self.attempt_state = attempt_state;
         self.retry_at = Some(now.plus_ms(RETRY_MAX_MS));
@@ -187,7 +189,7 @@ fn bounded<'a>(from: impl Iterator<Item = &'a Pending>) -> Vec<WalSeq> {
     let mut bytes = 0;
     for pending in from {
         bytes += pending.bytes;
-        if !seqs.is_empty() && (bytes > BATCH_BYTES || seqs.len() >= BATCH_RECORDS) {
+        if !seqs.is_empty() && (bytes > BATCH_BYTES || seqs.len() >= DISPATCH_BATCH_RECORDS_MAX) {
             break;
         }
         seqs.push(pending.seq);

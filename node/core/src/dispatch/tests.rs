@@ -21,7 +21,7 @@ fn world() -> (World, TopicId) {
 }
 
 struct Shell {
-    d: Dispatch,
+    d: WalDispatchMachine,
     world: World,
     topic: TopicId,
     now: u64,
@@ -30,7 +30,7 @@ struct Shell {
 impl Shell {
     fn new() -> Self {
         let (world, topic) = world();
-        let d = Dispatch::new(Arc::new(world.state.clone()));
+        let d = WalDispatchMachine::new(Arc::new(world.state.clone()));
         Self {
             d,
             world,
@@ -62,8 +62,8 @@ impl Shell {
         self.step(DispatchInput::Read { entries, exhausted })
     }
 
-    fn entry(&self, seq: u64, partition: u32, pinned: bool) -> Entry {
-        Entry {
+    fn entry(&self, seq: u64, partition: u32, pinned: bool) -> WalRecordSummary {
+        WalRecordSummary {
             seq: WalSeq(seq),
             key: key(self.topic, partition),
             pinned,
@@ -110,7 +110,7 @@ fn one_batch_a_partition_in_order_and_done_only_when_appended() {
     );
     assert_eq!(s.sent(1, SendOutcome::Appended), [done(&[2])]);
     assert_eq!(s.sent(0, SendOutcome::Appended), [done(&[4])]);
-    assert_eq!((s.d.queued(), s.d.next_wake()), (0, None));
+    assert_eq!((s.d.queued_record_count(), s.d.next_wake()), (0, None));
     assert!(s.d.queues.is_empty() && s.d.sends == 0 && s.d.sends_to.is_empty());
 }
 
@@ -257,7 +257,7 @@ fn without_a_living_sibling_records_wait() {
 fn only_a_barrier_may_tell_that_a_topic_is_gone() {
     let mut s = Shell::new();
     // The dispatcher starts with metadata that lags behind its WAL.
-    s.d = Dispatch::new(Arc::new(MetaState::default()));
+    s.d = WalDispatchMachine::new(Arc::new(MetaState::default()));
     s.step(DispatchInput::Tick);
     assert_eq!(s.found(&[(1, 0, false)]), [DispatchEffect::Barrier]);
     let confirmed = false;
@@ -280,7 +280,7 @@ fn only_a_barrier_may_tell_that_a_topic_is_gone() {
     };
     assert_eq!(s.step(DispatchInput::Barrier { confirmed }), [discarded(1)]);
     assert_eq!(s.found(&[(2, 1, false)]), [discarded(2)]);
-    assert_eq!(s.d.queued(), 0);
+    assert_eq!(s.d.queued_record_count(), 0);
 }
 
 #[test]
@@ -307,14 +307,15 @@ fn a_batch_in_flight_is_awaited_when_its_topic_is_deleted() {
     assert!(matches!(&effects[..], [DispatchEffect::Discard { seqs, .. }] if *seqs == list(&[2])));
     let effects = s.sent(0, AGAIN);
     assert!(matches!(&effects[..], [DispatchEffect::Discard { seqs, .. }] if *seqs == list(&[1])));
-    assert_eq!((s.d.queued(), s.d.sends), (0, 0));
+    assert_eq!((s.d.queued_record_count(), s.d.sends), (0, 0));
 }
 
 #[test]
 fn batches_are_bounded_by_records_and_bytes_but_never_empty() {
     let mut s = Shell::new();
-    let mut entries: Vec<Entry> = (1..=4_000).map(|seq| s.entry(seq, 0, false)).collect();
-    entries.extend([4_001, 4_002].map(|seq| Entry {
+    let mut entries: Vec<WalRecordSummary> =
+        (1..=4_000).map(|seq| s.entry(seq, 0, false)).collect();
+    entries.extend([4_001, 4_002].map(|seq| WalRecordSummary {
         bytes: 2 * BATCH_BYTES,
         ..s.entry(seq, 1, false)
     }));
@@ -328,7 +329,7 @@ fn batches_are_bounded_by_records_and_bytes_but_never_empty() {
             other => panic!("{other:?}"),
         })
         .collect();
-    assert_eq!(sizes, [BATCH_RECORDS, 1]);
+    assert_eq!(sizes, [DISPATCH_BATCH_RECORDS_MAX, 1]);
 }
 
 #[test]
@@ -342,10 +343,10 @@ fn a_node_that_hangs_leaves_sends_for_the_others() {
             Arc::make_mut(topic).partitions[index].owner = node(owner);
         }
     }
-    let mut d = Dispatch::new(Arc::new(world.state.clone()));
+    let mut d = WalDispatchMachine::new(Arc::new(world.state.clone()));
     let _ = d.step(MonoMs(0), DispatchInput::Arrived);
-    let entries: Vec<Entry> = (0..104)
-        .map(|n| Entry {
+    let entries: Vec<WalRecordSummary> = (0..104)
+        .map(|n| WalRecordSummary {
             seq: WalSeq(n + 1),
             key: match n {
                 0..100 => key(hung, n as u32),
@@ -364,5 +365,5 @@ fn a_node_that_hangs_leaves_sends_for_the_others() {
             .filter(|e| matches!(e, DispatchEffect::Send { to: t, .. } if *t == to))
             .count()
     };
-    assert_eq!((to(1), to(2)), (SENDS_PER_NODE_MAX, 4));
+    assert_eq!((to(1), to(2)), (NODE_BATCHES_IN_FLIGHT_MAX, 4));
 }

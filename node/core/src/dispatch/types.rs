@@ -8,38 +8,42 @@ use alloc::sync::Arc;
 use alloc::vec::Vec;
 
 /// The maximum number of records of one batch.
-pub const BATCH_RECORDS: usize = 1_000;
+pub const DISPATCH_BATCH_RECORDS_MAX: usize = 1_000;
 /// The maximum number of bytes of one batch, unless a single record is larger.
 pub const BATCH_BYTES: u64 = 512 << 10;
-/// The maximum number of batches in flight. With [`BATCH_BYTES`] this bounds a dispatcher's memory.
-pub const SENDS_MAX: usize = 64;
+/// The maximum number of batches in flight. With [`REDRIVE_BATCH_BYTES`] this bounds a dispatcher's memory.
+pub const BATCHES_IN_FLIGHT_MAX: usize = 64;
 /// The maximum number of batches in flight to one node.
-pub const SENDS_PER_NODE_MAX: usize = 8;
+pub const NODE_BATCHES_IN_FLIGHT_MAX: usize = 8;
 /// The maximum number of queued records of one partition; the rest stay in the WAL until there is room.
-pub const QUEUE_MAX: usize = 4_096;
+pub const PARTITION_QUEUED_RECORDS_MAX: usize = 4_096;
 /// Records that a partition may queue even when the dispatcher's total limit is reached. An overflowed queue is
 /// refilled below half of this.
-pub const QUEUE_LOW: usize = 64;
-/// The maximum number of queued records in all, not counting [`QUEUE_LOW`] for each partition.
-pub const WINDOW_MAX: usize = 131_072;
+pub const GUARANTEED_QUEUE_RECORDS: usize = 64;
+/// The maximum number of queued records in all, not counting [`GUARANTEED_QUEUE_RECORDS`] for each partition.
+pub const TOTAL_QUEUED_RECORDS_MAX: usize = 131_072;
 /// Records read from the WAL at once.
-pub const READ_MAX: usize = 4_096;
+pub const RECORDS_PER_WAL_READ: usize = 4_096;
 /// First backoff after a refusal; it doubles with each further one.
 pub const RETRY_MIN_MS: u64 = 10;
 /// Longest backoff after a refusal.
 pub const RETRY_MAX_MS: u64 = 1_000;
 /// The longest retry delay that a partition's owner may ask the dispatcher for.
-pub const RETRY_ADVICE_MAX_MS: u64 = 5_000;
+pub const OWNER_RETRY_AFTER_MAX_MS: u64 = 5_000;
 
 const _: () = {
-    assert!(QUEUE_LOW > 1 && QUEUE_LOW < QUEUE_MAX && QUEUE_MAX <= WINDOW_MAX);
-    assert!(SENDS_PER_NODE_MAX * 4 <= SENDS_MAX);
+    assert!(
+        GUARANTEED_QUEUE_RECORDS > 1
+            && GUARANTEED_QUEUE_RECORDS < PARTITION_QUEUED_RECORDS_MAX
+            && PARTITION_QUEUED_RECORDS_MAX <= TOTAL_QUEUED_RECORDS_MAX
+    );
+    assert!(NODE_BATCHES_IN_FLIGHT_MAX * 4 <= BATCHES_IN_FLIGHT_MAX);
     assert!(RETRY_MIN_MS > 0 && RETRY_MIN_MS < RETRY_MAX_MS);
 };
 
 /// One record of the WAL, without its content.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Entry {
+pub struct WalRecordSummary {
     /// The record's sequence number in the WAL.
     pub seq: WalSeq,
     /// The record's partition.
@@ -72,7 +76,7 @@ pub enum DispatchInput {
     /// A read of the ingress WAL has finished.
     Read {
         /// The records found, in sequence order.
-        entries: Vec<Entry>,
+        entries: Vec<WalRecordSummary>,
         /// Whether the read reached the last durable record of the WAL.
         exhausted: bool,
     },

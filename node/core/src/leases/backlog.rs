@@ -1,9 +1,9 @@
 //! Read-only queries of a lease table.
 
-use super::follow::Entry;
-use super::schedule::UNKNOWN_DUE;
+use super::follow::UnfinishedEntry;
+use super::schedule::UNKNOWN_DUE_TIME;
 use super::{END, LeaseTable, OffsetRange, WaitingJobs};
-use crate::defaults::{ACKED_AHEAD_MAX, WAITING_MAX};
+use crate::defaults::{ACKED_AHEAD_MAX, WAITING_RECORDS_MAX};
 use crate::ids::{MonoMs, Offset};
 use alloc::vec::Vec;
 use core::fmt;
@@ -77,7 +77,7 @@ impl fmt::Display for Block {
             Self::MaxLeases => "waiting behind those in flight: their partition is at --max-leases",
             Self::Retries => "waiting behind retries, which count as in flight under a low --max-leases",
             Self::Memory => "waiting because their node's memory for delivery state is used up; finish the records that wait, or raise its --memory",
-            Self::WaitingLimit => return write!(f, "waiting because their partition has its limit of {WAITING_MAX} records that are delayed, exhausted or behind their key"),
+            Self::WaitingLimit => return write!(f, "waiting because their partition has its limit of {WAITING_RECORDS_MAX} records that are delayed, exhausted or behind their key"),
             Self::Clock => "waiting because their node doubts its clock; set it right, or run narad cluster confirm-clock",
         })
     }
@@ -106,43 +106,49 @@ impl LeaseTable {
     /// The contiguous range of never-delivered records that starts at `from`. It may be empty.
     #[must_use]
     pub fn undelivered_range_from(&self, from: Offset) -> OffsetRange {
-        let unseen = self.unseen.from(from).next().filter(|run| run.from <= from);
+        let unseen = self
+            .unseen
+            .ranges_from(from)
+            .next()
+            .filter(|run| run.from <= from);
         let to = unseen.map_or(from, |run| run.to);
         OffsetRange { from, to }
     }
 
     /// The done ranges above the frontier, in offset order.
     pub fn done_ranges(&self) -> impl Iterator<Item = OffsetRange> {
-        gaps(self.frontier(), self.entries(Offset(0)))
+        gaps(self.ack_frontier(), self.unfinished_entries_from(Offset(0)))
     }
 
     /// The first acked ranges above the frontier ([`Self::done_ranges`]), as many as a move's manifest carries.
     #[must_use]
     pub fn acked_ranges(&self) -> Vec<OffsetRange> {
-        if self.acked_ahead() == 0 {
+        if self.done_count_above_frontier() == 0 {
             return Vec::new();
         }
-        let entries = self.entries(Offset(0)).take(ENTRIES_MAX);
-        let ranges = gaps(self.frontier(), entries);
+        let entries = self.unfinished_entries_from(Offset(0)).take(ENTRIES_MAX);
+        let ranges = gaps(self.ack_frontier(), entries);
         ranges.take(ACKED_AHEAD_MAX).collect()
     }
 
     /// Marks the acked ranges of a manifest as done.
     #[must_use]
-    pub fn with_acked(mut self, ranges: &[OffsetRange]) -> Self {
+    pub fn with_acked_ranges(mut self, ranges: &[OffsetRange]) -> Self {
         ranges.iter().for_each(|run| self.mark_done(*run));
         self
     }
 
     /// The number of done records above the frontier.
     #[must_use]
-    pub fn acked_ahead(&self) -> u64 {
-        END.0 - self.frontier().0 - self.unseen.offsets() - self.outstanding() as u64
+    pub fn done_count_above_frontier(&self) -> u64 {
+        END.0 - self.ack_frontier().0 - self.unseen.offset_count() - self.tracked_job_count() as u64
     }
 
     /// The records of a range that are not done, in offset order.
-    pub fn unfinished_runs(&self, within: OffsetRange) -> impl Iterator<Item = OffsetRange> {
-        let runs = self.entries(within.from).map(Entry::run);
+    pub fn unfinished_ranges(&self, within: OffsetRange) -> impl Iterator<Item = OffsetRange> {
+        let runs = self
+            .unfinished_entries_from(within.from)
+            .map(UnfinishedEntry::offset_range);
         let runs = runs.take_while(move |run| run.from < within.to);
         runs.map(move |run| OffsetRange {
             to: run.to.min(within.to),
@@ -152,8 +158,8 @@ impl LeaseTable {
 
     /// The number of records below `end` that are not done.
     #[must_use]
-    pub fn unfinished_below(&self, end: Offset) -> u64 {
-        self.unfinished_runs(OffsetRange {
+    pub fn unfinished_count_below(&self, end: Offset) -> u64 {
+        self.unfinished_ranges(OffsetRange {
             from: Offset(0),
             to: end,
         })
@@ -164,23 +170,24 @@ impl LeaseTable {
     /// Why records below `hwm` are not delivered now. Call [`Self::expire`] first. The age leaves out
     /// [fresh records](Self::first_undelivered), whose times are in the log.
     #[must_use]
-    pub fn backlog(&self, now: MonoMs, hwm: Offset) -> Backlog {
-        let scheduled = self.not_due_below(END, now);
+    pub fn backlog_breakdown(&self, now: MonoMs, hwm: Offset) -> Backlog {
+        let scheduled = self.not_due_count_below(END, now);
         let delayed = self.waiting.count_not_due(now, END) + scheduled;
-        let last_dues = [&self.waiting, &self.scheduled, &self.later].map(WaitingJobs::last_due);
+        let last_dues =
+            [&self.waiting, &self.scheduled, &self.later].map(WaitingJobs::last_due_time);
         let last_due = last_dues.into_iter().flatten().max().unwrap_or(now);
-        let first_dues = [&self.waiting, &self.scheduled].map(WaitingJobs::first_due);
+        let first_dues = [&self.waiting, &self.scheduled].map(WaitingJobs::first_due_time);
         let first_due = first_dues
             .into_iter()
             .flatten()
-            .filter(|due| *due != UNKNOWN_DUE)
+            .filter(|due| *due != UNKNOWN_DUE_TIME)
             .min();
         let last_expiry = self.expiry.last().map_or(now, |(at, _)| *at);
         let oldest = self.held.values().filter_map(|held| held.since).min();
         let behind_key = self.keys.blocked_record_count() + self.behind.len() as u64
             - self.later.count_not_due(now, self.keys.indexed_end());
         let mut backlog = Backlog {
-            acked_ahead: self.acked_ahead(),
+            acked_ahead: self.done_count_above_frontier(),
             in_flight: self.expiry.len() as u64,
             in_flight_for_ms: last_expiry.since(now),
             delayed,
@@ -195,8 +202,8 @@ impl LeaseTable {
             oldest_lease_ms: oldest.map_or(0, |since| now.since(since)),
             oldest_ready_ms: first_due.map_or(0, |due| now.since(due)),
         };
-        if !self.has_work(now, hwm) {
-            let unseen = self.unseen.offsets().saturating_sub(END.0 - hwm.0);
+        if !self.has_deliverable_record(now, hwm) {
+            let unseen = self.unseen.offset_count().saturating_sub(END.0 - hwm.0);
             let jobs = self.waiting.len() + self.scheduled.len() + self.behind.len();
             backlog.blocked = (unseen + jobs as u64).saturating_sub(delayed);
             if let others @ 1.. = backlog.blocked.saturating_sub(behind_key) {
@@ -229,8 +236,11 @@ impl LeaseTable {
     /// The first record below `hwm` that no consumer has had. It has been due since it was stored.
     #[must_use]
     pub fn first_undelivered(&self, hwm: Offset) -> Option<Offset> {
-        let unread = self.waiting.earliest().filter(|job| job.deliveries == 0);
-        let unseen = self.unseen.first().map(|run| run.from);
+        let unread = self
+            .waiting
+            .first_due_job()
+            .filter(|job| job.deliveries == 0);
+        let unseen = self.unseen.first_range().map(|run| run.from);
         let fresh = unseen.into_iter().chain(unread.map(|job| job.offset));
         fresh.min().filter(|first| *first < hwm)
     }
@@ -238,11 +248,13 @@ impl LeaseTable {
     /// The first range of records in `within` that are neither done nor leased, or a prefix of that range. If there is
     /// none, returns an empty range at the end of `within`.
     #[must_use]
-    pub fn first_waiting(&self, within: OffsetRange, now: MonoMs) -> OffsetRange {
-        let waiting = self.entries(within.from).filter_map(|entry| match entry {
-            Entry::Job(job, Some(_)) if job.due > now => None,
-            _ => Some(entry.run()),
-        });
+    pub fn first_unleased_unfinished_range(&self, within: OffsetRange, now: MonoMs) -> OffsetRange {
+        let waiting = self
+            .unfinished_entries_from(within.from)
+            .filter_map(|entry| match entry {
+                UnfinishedEntry::Job(job, Some(_)) if job.due > now => None,
+                _ => Some(entry.offset_range()),
+            });
         let mut runs = waiting.take_while(|run| run.from < within.to);
         let end = within.to.max(within.from);
         let Some(OffsetRange { from, mut to }) = runs.next() else {
@@ -262,11 +274,11 @@ impl LeaseTable {
 /// The offset ranges from `at` on that none of the given entries covers.
 fn gaps<'a>(
     mut at: Offset,
-    entries: impl Iterator<Item = Entry<'a>>,
+    entries: impl Iterator<Item = UnfinishedEntry<'a>>,
 ) -> impl Iterator<Item = OffsetRange> {
     entries.filter_map(move |entry| {
-        let (from, to) = (at, entry.run().from);
-        at = entry.run().to;
+        let (from, to) = (at, entry.offset_range().from);
+        at = entry.offset_range().to;
         (from < to).then_some(OffsetRange { from, to })
     })
 }

@@ -4,7 +4,7 @@
 //! retry.
 
 use super::{Job, LeaseTable, OffsetRange};
-use crate::defaults::{REASON_MAX_BYTES, REASONS_MAX};
+use crate::defaults::{NACK_REASON_MAX_BYTES, STORED_NACK_REASONS_MAX};
 use crate::ids::{MonoMs, Offset};
 use alloc::vec::Vec;
 
@@ -14,21 +14,23 @@ const SILENCE: &str = "the lease ended without an ack or a nack";
 const REJECT: &str = "rejected by its consumer";
 
 impl LeaseTable {
-    /// When the owner next has to call [`Self::take_exhausted`].
+    /// When the owner next has to call [`Self::reserve_for_dead_letter`].
     #[must_use]
-    pub fn next_exhausted_due(&self) -> Option<MonoMs> {
-        self.exhausted.first_due().filter(|_| self.is_in_charge())
+    pub fn next_dead_letter_time(&self) -> Option<MonoMs> {
+        self.exhausted
+            .first_due_time()
+            .filter(|_| self.is_in_charge())
     }
 
     /// Up to `max` due records that have used up their deliveries, in offset order. They stay in the
     /// table, but take no late ack any more. The caller makes them durable in the dead-letter topic,
     /// and then [skips](Self::mark_done) them.
-    pub fn take_exhausted(&mut self, now: MonoMs, max: usize) -> Vec<OffsetRange> {
+    pub fn reserve_for_dead_letter(&mut self, now: MonoMs, max: usize) -> Vec<OffsetRange> {
         self.expire(now);
         if !self.is_in_charge() {
             return Vec::new();
         }
-        let mut offsets = self.exhausted.settle_due(now, max);
+        let mut offsets = self.exhausted.invalidate_due_job_nonces(now, max);
         offsets.sort_unstable();
         OffsetRange::from_sorted_offsets(offsets)
     }
@@ -53,8 +55,8 @@ impl LeaseTable {
     /// A table is restored before it has its policy, so an exhausted record may still be among the waiting ones.
     pub(super) fn store_failure_reason(&mut self, offset: Offset, reason: &str) {
         let job = self.exhausted.get(offset).or(self.waiting.get(offset));
-        if job.is_some() && self.reasons.len() < REASONS_MAX {
-            let reason = &reason[..reason.floor_char_boundary(REASON_MAX_BYTES)];
+        if job.is_some() && self.reasons.len() < STORED_NACK_REASONS_MAX {
+            let reason = &reason[..reason.floor_char_boundary(NACK_REASON_MAX_BYTES)];
             self.reasons.insert(offset, reason.into());
         }
     }

@@ -19,7 +19,7 @@ impl LeaseTable {
         self.first_leases.get(&offset).copied()
     }
 
-    pub(super) fn forget_first_leases(&mut self, run: OffsetRange) {
+    pub(super) fn forget_first_lease_times(&mut self, run: OffsetRange) {
         while let Some((&offset, _)) = self.first_leases.range(run.from..run.to).next() {
             self.first_leases.remove(&offset);
         }

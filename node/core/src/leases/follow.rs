@@ -3,8 +3,13 @@
 //! Invariants: an update's size is proportional to the changes, and bounded; records below the frontier are left out;
 //! a hint never revives a record that is done; nothing at or beyond a log's end is applied.
 
-use super::{Change, ChangeTracker, END, Held, Job, JobSnapshot, LeaseTable, OffsetRange, Update};
-use crate::defaults::{LEASE_BOUND_MAX, LEASE_GRACE_MS, UPDATE_CHANGES_MAX, WAITING_MAX};
+use super::{
+    ChangeTracker, END, Held, Job, JobSnapshot, JobStateChange, LeaseTable, LeaseTableUpdate,
+    OffsetRange,
+};
+use crate::defaults::{
+    CONFIGURABLE_LEASES_MAX, LEASE_UPDATE_CHANGES_MAX, RESTORED_LEASE_GRACE_MS, WAITING_RECORDS_MAX,
+};
 use crate::ids::{MonoMs, Offset};
 use alloc::vec::Vec;
 
@@ -13,7 +18,7 @@ const CHANGE_BYTES: usize = 64;
 
 /// A destination of a lease table's updates: the journal file or a move's target.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Follower {
+pub enum LeaseUpdateReceiver {
     /// The journal file, from which the lease table is restored after a restart.
     Journal,
     /// The target of a move.
@@ -22,14 +27,14 @@ pub enum Follower {
 
 /// An entry of a lease table: one unfinished job, or a range of never-delivered records.
 #[derive(Clone, Copy)]
-pub(super) enum Entry<'a> {
+pub(super) enum UnfinishedEntry<'a> {
     Unseen(OffsetRange),
     /// A job, and since when it is leased.
     Job(&'a Job, Option<MonoMs>),
 }
 
-impl Entry<'_> {
-    pub(super) const fn run(self) -> OffsetRange {
+impl UnfinishedEntry<'_> {
+    pub(super) const fn offset_range(self) -> OffsetRange {
         match self {
             Self::Unseen(run) => run,
             Self::Job(job, _) => OffsetRange::single_offset(job.offset),
@@ -39,12 +44,12 @@ impl Entry<'_> {
 
 /// Merges two sequences that are in offset order.
 fn merge<'a>(
-    one: impl Iterator<Item = Entry<'a>>,
-    other: impl Iterator<Item = Entry<'a>>,
-) -> impl Iterator<Item = Entry<'a>> {
+    one: impl Iterator<Item = UnfinishedEntry<'a>>,
+    other: impl Iterator<Item = UnfinishedEntry<'a>>,
+) -> impl Iterator<Item = UnfinishedEntry<'a>> {
     let (mut one, mut other) = (one.peekable(), other.peekable());
     core::iter::from_fn(move || match (one.peek(), other.peek()) {
-        (Some(a), Some(b)) if b.run().from < a.run().from => other.next(),
+        (Some(a), Some(b)) if b.offset_range().from < a.offset_range().from => other.next(),
         (Some(_), _) => one.next(),
         (None, _) => other.next(),
     })
@@ -52,58 +57,63 @@ fn merge<'a>(
 
 impl LeaseTable {
     /// Starts tracking lease changes for a receiver that already has the table's current state.
-    pub fn track_changes_for(&mut self, follower: Follower) {
+    pub fn track_changes_for(&mut self, follower: LeaseUpdateReceiver) {
         self.trackers[follower as usize] = Some(ChangeTracker::default());
     }
 
     /// Starts sending the whole lease table to the journal or a move's target, in addition to new changes.
-    pub fn start_full_sync(&mut self, follower: Follower) {
+    pub fn start_full_sync(&mut self, follower: LeaseUpdateReceiver) {
         let tracker = self.trackers[follower as usize].get_or_insert_default();
         tracker.scan = Some(Offset(0));
     }
 
     /// Stops tracking lease changes for the journal or a move's target.
-    pub fn stop_tracking_changes(&mut self, follower: Follower) {
+    pub fn stop_tracking_changes(&mut self, follower: LeaseUpdateReceiver) {
         self.trackers[follower as usize] = None;
     }
 
     /// Whether there are lease changes that this receiver has not been sent.
     #[must_use]
-    pub fn has_unsent_changes(&self, follower: Follower) -> bool {
+    pub fn has_unsent_changes(&self, follower: LeaseUpdateReceiver) -> bool {
         let tracker = self.trackers[follower as usize].as_ref();
         tracker.is_some_and(|tracker| tracker.scan.is_some() || !tracker.dirty.is_empty())
     }
 
     /// Marks the last lease update to this receiver as unsent, because it may not have arrived.
-    pub fn resend_last_update(&mut self, follower: Follower) {
+    pub fn mark_last_update_unsent(&mut self, follower: LeaseUpdateReceiver) {
         if let Some(tracker) = &mut self.trackers[follower as usize] {
-            tracker.resend_last_update();
+            tracker.mark_last_update_unsent();
         }
     }
 
     /// Builds the next lease update for the journal or a move's target. Recent changes go first, so a full sync does
     /// not delay them.
-    pub fn next_update(&mut self, follower: Follower, now: MonoMs) -> Update {
-        self.next_update_limited(follower, now, UPDATE_CHANGES_MAX)
+    pub fn next_sync_update(
+        &mut self,
+        follower: LeaseUpdateReceiver,
+        now: MonoMs,
+    ) -> LeaseTableUpdate {
+        self.next_sync_update_limited(follower, now, LEASE_UPDATE_CHANGES_MAX)
     }
 
-    /// As [`Self::next_update`], describing at most `budget` entries of the table.
-    pub fn next_update_limited(
+    /// As [`Self::next_sync_update`], describing at most `budget` entries of the table.
+    pub fn next_sync_update_limited(
         &mut self,
-        follower: Follower,
+        follower: LeaseUpdateReceiver,
         now: MonoMs,
         mut budget: usize,
-    ) -> Update {
+    ) -> LeaseTableUpdate {
         let mut tracker = self.trackers[follower as usize].take().unwrap_or_default();
-        let (frontier, mut changes) = (self.frontier(), Vec::new());
+        let (frontier, mut changes) = (self.ack_frontier(), Vec::new());
         let mut describe = |from: Offset, to| {
             let from = from.max(frontier).min(to);
             self.describe(OffsetRange { from, to }, now, &mut budget, &mut changes)
         };
-        tracker.sort();
+        tracker.sort_and_merge_ranges();
         // If the source dies, the target must not have a key's later ack without the earlier one, or it would deliver
         // the older record last. So changes beyond the scan are left to the scan, which sends them in order.
-        if let (Some(scan), Follower::Target, true) = (tracker.scan, follower, self.policy.ordered)
+        if let (Some(scan), LeaseUpdateReceiver::Target, true) =
+            (tracker.scan, follower, self.policy.ordered)
         {
             tracker.dirty.retain_mut(|run| {
                 run.to = run.to.min(scan);
@@ -122,7 +132,7 @@ impl LeaseTable {
         tracker.scan = reached.filter(|reached| *reached < END);
         let whole = tracker.scan.is_none() && self.uncertain_below.is_none();
         self.trackers[follower as usize] = Some(tracker);
-        Update {
+        LeaseTableUpdate {
             frontier,
             whole,
             more: self.has_unsent_changes(follower),
@@ -132,27 +142,36 @@ impl LeaseTable {
 
     /// Applies an update of another table of this log, as far as it is about records below `end`.
     /// The update was made `age_ms` before `now`.
-    pub fn apply(&mut self, update: &Update, end: Offset, now: MonoMs, age_ms: u64) {
+    pub fn apply_sync_update(
+        &mut self,
+        update: &LeaseTableUpdate,
+        end: Offset,
+        now: MonoMs,
+        age_ms: u64,
+    ) {
         let end = end.min(Offset(END.0 - 1));
         self.mark_done_below(update.frontier.min(end));
         for change in &update.changes {
             match change {
-                &Change::Done(OffsetRange { from, to }) => self.mark_done(OffsetRange {
+                &JobStateChange::Done(OffsetRange { from, to }) => self.mark_done(OffsetRange {
                     from,
                     to: to.min(end),
                 }),
-                Change::Job(hint) if hint.offset < end => self.apply_hint(*hint, now, age_ms),
-                Change::Reason(offset, reason) if *offset < end => {
+                JobStateChange::Job(hint) if hint.offset < end => {
+                    self.apply_hint(*hint, now, age_ms)
+                }
+                JobStateChange::Reason(offset, reason) if *offset < end => {
                     self.store_failure_reason(*offset, reason)
                 }
-                Change::Job(_) | Change::Reason(..) => {}
+                JobStateChange::Job(_) | JobStateChange::Reason(..) => {}
             }
         }
     }
 
     fn apply_hint(&mut self, hint: JobSnapshot, now: MonoMs, age_ms: u64) {
         let run = OffsetRange::single_offset(hint.offset);
-        let has_room = self.outstanding() < WAITING_MAX + LEASE_BOUND_MAX as usize;
+        let has_room =
+            self.tracked_job_count() < WAITING_RECORDS_MAX + CONFIGURABLE_LEASES_MAX as usize;
         if !(has_room && self.unseen.remove(run)) && self.remove_job(hint.offset).is_none() {
             return;
         }
@@ -178,12 +197,12 @@ impl LeaseTable {
     /// Forgets everything about the records from `end` on, whose offsets may be used again.
     pub fn truncate_to(&mut self, end: Offset) {
         self.remove_jobs(OffsetRange { from: end, to: END });
-        self.unseen.add_from(end);
+        self.unseen.insert_all_from(end);
     }
 
-    /// Makes every lease last at least [`LEASE_GRACE_MS`], after a time in which nobody could extend it.
+    /// Makes every lease last at least [`RESTORED_LEASE_GRACE_MS`], after a time in which nobody could extend it.
     pub fn extend_leases_by_grace(&mut self, now: MonoMs) {
-        let until = now.plus_ms(LEASE_GRACE_MS);
+        let until = now.plus_ms(RESTORED_LEASE_GRACE_MS);
         while let Some(&(_, offset)) = self.expiry.first().filter(|(at, _)| *at < until) {
             let Held { job, since } = self.held[&offset];
             self.remove_job(offset);
@@ -199,21 +218,27 @@ impl LeaseTable {
 
     /// The records at and above `at` that are not done, in offset order. The last entry reaches the
     /// end of all offsets.
-    pub(super) fn entries(&self, at: Offset) -> impl Iterator<Item = Entry<'_>> {
+    pub(super) fn unfinished_entries_from(
+        &self,
+        at: Offset,
+    ) -> impl Iterator<Item = UnfinishedEntry<'_>> {
         let held = self.held.range(at..);
-        let held = held.map(|(_, held)| Entry::Job(&held.job, held.since));
-        let waits = |job| Entry::Job(job, None);
+        let held = held.map(|(_, held)| UnfinishedEntry::Job(&held.job, held.since));
+        let waits = |job| UnfinishedEntry::Job(job, None);
         merge(
             merge(
-                merge(self.unseen.from(at).map(Entry::Unseen), held),
-                self.scheduled.from(at).map(waits),
+                merge(
+                    self.unseen.ranges_from(at).map(UnfinishedEntry::Unseen),
+                    held,
+                ),
+                self.scheduled.iter_from_offset(at).map(waits),
             ),
             merge(
                 merge(
-                    self.waiting.from(at).map(waits),
-                    self.behind.from(at).map(waits),
+                    self.waiting.iter_from_offset(at).map(waits),
+                    self.behind.iter_from_offset(at).map(waits),
                 ),
-                self.exhausted.from(at).map(waits),
+                self.exhausted.iter_from_offset(at).map(waits),
             ),
         )
     }
@@ -225,18 +250,18 @@ impl LeaseTable {
         run: OffsetRange,
         now: MonoMs,
         budget: &mut usize,
-        out: &mut Vec<Change>,
+        out: &mut Vec<JobStateChange>,
     ) -> Offset {
         let mut at = run.from;
         if at == run.to || *budget == 0 {
             return at;
         }
-        for entry in self.entries(at) {
+        for entry in self.unfinished_entries_from(at) {
             *budget -= 1;
-            let to = entry.run().from.min(run.to);
-            out.extend((at < to).then_some(Change::Done(OffsetRange { from: at, to })));
-            if let (Entry::Job(job, since), true) = (entry, to < run.to) {
-                out.push(Change::Job(JobSnapshot {
+            let to = entry.offset_range().from.min(run.to);
+            out.extend((at < to).then_some(JobStateChange::Done(OffsetRange { from: at, to })));
+            if let (UnfinishedEntry::Job(job, since), true) = (entry, to < run.to) {
+                out.push(JobStateChange::Job(JobSnapshot {
                     offset: job.offset,
                     deliveries: job.deliveries,
                     silences: job.silences,
@@ -246,10 +271,10 @@ impl LeaseTable {
                 }));
                 if let Some(reason) = self.reasons.get(&job.offset) {
                     *budget = budget.saturating_sub(reason.len().div_ceil(CHANGE_BYTES));
-                    out.push(Change::Reason(job.offset, reason.clone()));
+                    out.push(JobStateChange::Reason(job.offset, reason.clone()));
                 }
             }
-            at = entry.run().to.min(run.to);
+            at = entry.offset_range().to.min(run.to);
             if at == run.to || *budget == 0 {
                 break;
             }

@@ -7,9 +7,9 @@
 //! waiting; a lost, late or repeated call loses no change; the freeze does none of this work.
 
 use super::tracker::LeaseSyncRequest;
-use super::{Follower, LeaseTable, Update};
+use super::{LeaseTable, LeaseTableUpdate, LeaseUpdateReceiver};
 use crate::ids::{Epoch, MonoMs, NodeId, Offset};
-use crate::meta::{Assignment, EpochEnd};
+use crate::meta::{Assignment, EpochEndCause};
 
 /// The position of a move's target in the stream of the source's lease changes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -47,7 +47,7 @@ impl LeaseSyncCursor {
 
 /// Whether and from where a partition's new owner can fetch the previous owner's leases.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Handover {
+pub enum LeaseHandoverSource {
     /// The move was completed, so its source can be asked about the records below `end`.
     Ask {
         /// The move's source node, which owned the partition before.
@@ -63,22 +63,22 @@ pub enum Handover {
     Nothing,
 }
 
-impl Handover {
+impl LeaseHandoverSource {
     /// Derives the handover from how the previous owner's epoch ended.
     #[must_use]
-    pub fn of(assignment: &Assignment) -> Self {
+    pub fn from_assignment(assignment: &Assignment) -> Self {
         let mut ended = assignment.ended.iter();
         let Some(previous) = ended.find(|ended| ended.epoch.next() == assignment.epoch) else {
             return Self::Nothing;
         };
         match previous.end {
-            EpochEnd::Completed { captured_end } => Self::Ask {
+            EpochEndCause::Completed { captured_end } => Self::Ask {
                 from: previous.owner.clone(),
                 epoch: previous.epoch,
                 end: captured_end,
             },
-            EpochEnd::Promoted { .. } => Self::Promoted,
-            EpochEnd::Forgotten => Self::Nothing,
+            EpochEndCause::Promoted { .. } => Self::Promoted,
+            EpochEndCause::Forgotten => Self::Nothing,
         }
     }
 }
@@ -89,16 +89,18 @@ impl LeaseTable {
     /// awaits its own.
     #[must_use]
     pub fn accept_sync_request(&mut self, call: LeaseSyncRequest) -> bool {
-        let tracker = self.trackers[Follower::Target as usize].as_ref();
+        let tracker = self.trackers[LeaseUpdateReceiver::Target as usize].as_ref();
         let last = tracker.and_then(|tracker| tracker.call);
         match last.filter(|last| last.stream == call.stream) {
             _ if call.handover && self.awaits_handover() => return false,
             Some(last) if call.seq <= last.seq => return false,
-            Some(last) if call.applied != last.seq => self.resend_last_update(Follower::Target),
+            Some(last) if call.applied != last.seq => {
+                self.mark_last_update_unsent(LeaseUpdateReceiver::Target)
+            }
             Some(_) => {}
-            None => self.start_full_sync(Follower::Target),
+            None => self.start_full_sync(LeaseUpdateReceiver::Target),
         }
-        if let Some(tracker) = &mut self.trackers[Follower::Target as usize] {
+        if let Some(tracker) = &mut self.trackers[LeaseUpdateReceiver::Target as usize] {
             tracker.call = Some(call);
         }
         self.closed |= call.handover;
@@ -106,7 +108,7 @@ impl LeaseTable {
     }
 
     /// Suspends delivering and settling the records below `end` until the previous owner has handed over its leases.
-    pub fn await_handover(&mut self, end: Offset) {
+    pub fn suspend_until_handover(&mut self, end: Offset) {
         self.uncertain_below = Some(end);
     }
 
@@ -117,9 +119,9 @@ impl LeaseTable {
     }
 
     /// Applies a lease update from the partition's previous owner. The last update ends the handover.
-    pub fn apply_handover_update(&mut self, update: &Update, now: MonoMs) {
+    pub fn apply_handover_update(&mut self, update: &LeaseTableUpdate, now: MonoMs) {
         if let Some(end) = self.uncertain_below {
-            self.apply(update, end, now, 0);
+            self.apply_sync_update(update, end, now, 0);
             self.uncertain_below = update.more.then_some(end);
         }
     }

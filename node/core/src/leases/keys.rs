@@ -7,9 +7,9 @@
 //! Invariants: only a key's head is delivered, or a [run](super::runs) that begins with it; a record stays the head
 //! until it is done; the key's other records were never taken, or were delivered behind the head in such a run.
 
-use super::{END, Job, LeaseTable, OffsetRange, Ranges};
-use crate::budget::{KEY_BLOCKED_RECORD_BYTES, KEY_BYTES};
-use crate::defaults::WAITING_MAX;
+use super::{END, Job, LeaseTable, OffsetRange, OffsetRangeSet};
+use crate::budget::{KEY_BLOCKED_RECORD_BYTES, MEMORY_PER_ORDERED_KEY_BYTES};
+use crate::defaults::WAITING_RECORDS_MAX;
 use crate::ids::Offset;
 use alloc::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -50,15 +50,17 @@ impl KeyOrderIndex {
     }
 
     /// Updates the key index before the never-delivered records of a range are marked done.
-    pub(super) fn drop_unseen(&mut self, run: OffsetRange, unseen: &Ranges) {
+    pub(super) fn drop_undelivered_range(&mut self, run: OffsetRange, unseen: &OffsetRangeSet) {
         let end = run.to.min(self.end);
-        let indexed = unseen.from(run.from).take_while(|one| one.from < end);
+        let indexed = unseen
+            .ranges_from(run.from)
+            .take_while(|one| one.from < end);
         let records: u64 = indexed.map(|one| one.to.min(end).0 - one.from.0).sum();
         self.dropped += records - self.free.range(run.from..run.to).count() as u64;
     }
 
     /// Notes that a record has lost its delivery state, and counts as never delivered again.
-    pub(super) fn mark_unseen(&mut self, offset: Offset) {
+    pub(super) fn mark_undelivered(&mut self, offset: Offset) {
         if self.followers.remove(&offset).is_none() && self.is_indexed(offset) {
             self.free.insert(offset);
         }
@@ -68,20 +70,28 @@ impl KeyOrderIndex {
         self.free.contains(&offset)
     }
 
-    pub(super) fn is_follower(&self, offset: Offset) -> bool {
+    pub(super) fn is_batched_behind_head(&self, offset: Offset) -> bool {
         self.followers.contains_key(&offset)
     }
 
-    pub(super) fn add_follower(&mut self, offset: Offset, key: u64, after: Option<Offset>) {
+    pub(super) fn add_batched_behind_head(
+        &mut self,
+        offset: Offset,
+        key: u64,
+        after: Option<Offset>,
+    ) {
         self.followers.insert(offset, (key, after));
     }
 
-    pub(super) fn reserved_after(&self, offset: Offset) -> Option<Offset> {
+    pub(super) fn predecessor_in_batch(&self, offset: Offset) -> Option<Offset> {
         self.followers.get(&offset)?.1
     }
 
     /// Given a key's first unfinished record, returns the key and the records that wait behind it.
-    pub(super) fn queue_of(&self, head: Offset) -> Option<(u64, impl Iterator<Item = Offset>)> {
+    pub(super) fn key_queue_behind(
+        &self,
+        head: Offset,
+    ) -> Option<(u64, impl Iterator<Item = Offset>)> {
         let key = *self.heads.get(&head)?;
         Some((key, self.queues[&key].iter().copied()))
     }
@@ -104,7 +114,7 @@ impl KeyOrderIndex {
     }
 
     pub(super) fn memory_bytes(&self) -> u64 {
-        (self.heads.len() + self.followers.len()) as u64 * KEY_BYTES
+        (self.heads.len() + self.followers.len()) as u64 * MEMORY_PER_ORDERED_KEY_BYTES
             + self.behind * KEY_BLOCKED_RECORD_BYTES
     }
 
@@ -119,7 +129,7 @@ impl KeyOrderIndex {
         Some(OffsetRange { from, to })
     }
 
-    pub(super) fn take(&mut self, run: OffsetRange) {
+    pub(super) fn remove_from_deliverable(&mut self, run: OffsetRange) {
         while let Some(&offset) = self.free.range(run.from..run.to).next() {
             self.free.remove(&offset);
         }
@@ -129,18 +139,22 @@ impl KeyOrderIndex {
 impl LeaseTable {
     /// The offset from which the log is to be read and [indexed](Self::index_key), so that `wanted` records can be taken.
     #[must_use]
-    pub fn next_to_index(&self, hwm: Offset, wanted: usize) -> Option<Offset> {
+    pub fn next_key_index_offset(&self, hwm: Offset, wanted: usize) -> Option<Offset> {
         if !self.policy.ordered || self.policy.paused || !self.is_in_charge() {
             return None;
         }
         let has_room = !self.out_of_memory
-            && self.keys.behind + (self.outstanding() as u64) < WAITING_MAX as u64;
+            && self.keys.behind + (self.tracked_job_count() as u64) < WAITING_RECORDS_MAX as u64;
         let is_short = self.keys.free.len() < wanted.min(self.fresh_room());
-        let next = self.entries(self.keys.end).next()?.run().from;
+        let next = self
+            .unfinished_entries_from(self.keys.end)
+            .next()?
+            .offset_range()
+            .from;
         (next < hwm && (self.has_unindexed_job() || (is_short && has_room))).then_some(next)
     }
 
-    /// Notes the hash of a record's key. The caller goes on from [`Self::next_to_index`] without a gap, and
+    /// Notes the hash of a record's key. The caller goes on from [`Self::next_key_index_offset`] without a gap, and
     /// [skips](Self::mark_done) what cannot be read.
     pub fn index_key(&mut self, offset: Offset, key: Option<u64>) {
         if !self.policy.ordered || !self.is_in_charge() || self.keys.is_indexed(offset) {
@@ -150,9 +164,9 @@ impl LeaseTable {
         let is_unseen = self.unseen.contains(offset);
         if !is_unseen
             && self
-                .entries(offset)
+                .unfinished_entries_from(offset)
                 .next()
-                .is_none_or(|next| next.run().from != offset)
+                .is_none_or(|next| next.offset_range().from != offset)
         {
             return;
         }
@@ -162,7 +176,7 @@ impl LeaseTable {
             queue.push_back(offset);
             self.keys.behind += 1;
             // The record was scheduled, or its predecessor's ack was lost in a crash. Treat it as never delivered.
-            if !is_unseen && !self.restore_follower(offset, key) {
+            if !is_unseen && !self.restore_job_behind_head(offset, key) {
                 if let Some(job) = self.scheduled.get(offset) {
                     self.later.insert(Job::fresh(offset, job.due));
                 }
@@ -193,8 +207,8 @@ impl LeaseTable {
 
     /// Whether a record may be scheduled before its key is known. Every record before it has to be indexed then,
     /// whatever the memory, and no retry goes out meanwhile. So only a few may be left to read.
-    pub(super) fn may_wait_unindexed(&self, offset: Offset) -> bool {
-        let unseen = self.unseen.offsets().saturating_sub(END.0 - offset.0);
+    pub(super) fn may_schedule_before_indexing(&self, offset: Offset) -> bool {
+        let unseen = self.unseen.offset_count().saturating_sub(END.0 - offset.0);
         let unread =
             unseen.saturating_sub(self.keys.blocked_record_count() + self.keys.free.len() as u64);
         !self.policy.ordered || (!self.keys.is_indexed(offset) && unread <= UNREAD_MAX)
@@ -206,12 +220,14 @@ impl LeaseTable {
         let (end, sets) = (self.keys.end, [&self.scheduled, &self.waiting]);
         self.policy.ordered
             && (self.held.range(end..).next().is_some()
-                || sets.iter().any(|set| set.from(end).next().is_some()))
+                || sets
+                    .iter()
+                    .any(|set| set.iter_from_offset(end).next().is_some()))
     }
 
     /// Unblocks the next record of each key whose first record is in this finished range.
     pub(super) fn unblock_keys(&mut self, run: OffsetRange) {
-        self.keys.take(run);
+        self.keys.remove_from_deliverable(run);
         self.keys.drop_followers(run);
         while let Some((&head, &key)) = self.keys.heads.range(run.from..run.to).next() {
             let keys = &mut self.keys;

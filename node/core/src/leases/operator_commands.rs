@@ -3,9 +3,9 @@
 //! Invariants: no command is accepted during a handover, which could undo it; a purge ends below an offset that was
 //! read before it was requested; no command delivers a record before its own due time.
 
-use super::follow::Entry;
+use super::follow::UnfinishedEntry;
 use super::{Held, Job, LeaseTable, OffsetRange};
-use crate::consumers::LeaseHolder;
+use crate::consumers::LeaseHolderHash;
 use crate::ids::{MonoMs, Offset};
 use serde::{Deserialize, Serialize};
 
@@ -31,7 +31,7 @@ pub struct UnfinishedJob {
     /// How often the record was delivered.
     pub deliveries: u32,
     /// The consumer that holds the lease.
-    pub holder: Option<LeaseHolder>,
+    pub holder: Option<LeaseHolderHash>,
     /// How long the record has been leased.
     pub held_ms: u64,
     /// Time until its lease ends or it is due.
@@ -60,7 +60,7 @@ fn listed(job: &Job, since: Option<MonoMs>, now: MonoMs) -> UnfinishedJob {
             None => JobState::Waiting,
         },
         deliveries: job.deliveries,
-        holder: since.map(|_| LeaseHolder::from_nonce(job.nonce)),
+        holder: since.map(|_| LeaseHolderHash::from_nonce(job.nonce)),
         held_ms: since.map_or(0, |since| now.since(since)),
         due_in_ms: job.due.since(now),
     }
@@ -74,25 +74,31 @@ impl LeaseTable {
     }
 
     /// Lists the leased records, in offset order.
-    pub fn in_flight(&self, from: Offset, now: MonoMs) -> impl Iterator<Item = UnfinishedJob> {
+    pub fn list_leased_jobs(
+        &self,
+        from: Offset,
+        now: MonoMs,
+    ) -> impl Iterator<Item = UnfinishedJob> {
         let leases = self.held.range(from..).map(|(_, held)| held);
         leases.filter_map(move |held| Some(listed(&held.job, Some(held.since?), now)))
     }
 
     /// The unfinished records of a range, in offset order. Records without any delivery state are left out unless
     /// `with_fresh`.
-    pub fn unfinished(
+    pub fn list_unfinished_jobs(
         &self,
         within: OffsetRange,
         with_fresh: bool,
         now: MonoMs,
     ) -> impl Iterator<Item = UnfinishedJob> {
-        let entries = self.entries(within.from);
-        let entries = entries.take_while(move |entry| entry.run().from < within.to);
+        let entries = self.unfinished_entries_from(within.from);
+        let entries = entries.take_while(move |entry| entry.offset_range().from < within.to);
         entries.flat_map(move |entry| {
             let (job, unseen) = match entry {
-                Entry::Job(job, since) => (Some(listed(job, since, now)), 0..0),
-                Entry::Unseen(run) => (None, run.from.max(within.from).0..run.to.min(within.to).0),
+                UnfinishedEntry::Job(job, since) => (Some(listed(job, since, now)), 0..0),
+                UnfinishedEntry::Unseen(run) => {
+                    (None, run.from.max(within.from).0..run.to.min(within.to).0)
+                }
             };
             let (fresh, noted) = match with_fresh {
                 true => (unseen, 0..0),
@@ -102,7 +108,7 @@ impl LeaseTable {
                 let noted = self.later.get(offset).copied();
                 noted.unwrap_or(Job::fresh(offset, now))
             });
-            let later = self.later.from(Offset(noted.start)).copied();
+            let later = self.later.iter_from_offset(Offset(noted.start)).copied();
             let unseen = fresh.chain(later.take_while(move |job| job.offset.0 < noted.end));
             job.into_iter()
                 .chain(unseen.map(move |job| listed(&job, None, now)))
@@ -163,7 +169,7 @@ impl LeaseTable {
             _ if self.exhausted.get(offset).is_some() => return Err(GiveBackError::Exhausted),
             _ => {
                 let found = self
-                    .unfinished(OffsetRange::single_offset(offset), true, now)
+                    .list_unfinished_jobs(OffsetRange::single_offset(offset), true, now)
                     .next();
                 return Err(found.map_or(GiveBackError::Done, |job| match job.state {
                     JobState::Delayed => GiveBackError::Scheduled,

@@ -8,7 +8,7 @@ use crate::meta::Topic;
 
 /// The topic's delivery settings that a partition's lease table enforces.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub struct Policy {
+pub struct DeliveryPolicy {
     /// The maximum number of records of the partition that may be leased at a time.
     pub max_leases: u32,
     /// Deliveries after which a record is exhausted.
@@ -17,7 +17,7 @@ pub struct Policy {
     pub backoff: Option<Backoff>,
     /// A record is delivered only when the earlier ones of its key are done.
     pub ordered: bool,
-    /// In an ordered topic, a consumer may [take](super::LeaseTable::take_key_batches) several records of one key.
+    /// In an ordered topic, a consumer may [take](super::LeaseTable::reserve_same_key_batches) several records of one key.
     pub runs: bool,
     /// The topic is paused, so no record is delivered.
     pub paused: bool,
@@ -27,7 +27,7 @@ pub struct Policy {
     pub queue_delay_ms: Option<u64>,
 }
 
-impl Default for Policy {
+impl Default for DeliveryPolicy {
     fn default() -> Self {
         Self {
             max_leases: LEASES_MAX as u32,
@@ -42,7 +42,7 @@ impl Default for Policy {
     }
 }
 
-impl Policy {
+impl DeliveryPolicy {
     /// Whether records that wait for a retry count toward the lease limit. A topic sets a low limit to get ordered
     /// delivery, which a new record overtaking a retry would break.
     pub(super) const fn counts_retries_as_leases(&self) -> bool {
@@ -90,17 +90,17 @@ impl Policy {
 impl Topic {
     /// The settings that a lease table follows.
     #[must_use]
-    pub fn policy(&self) -> Policy {
+    pub fn delivery_policy(&self) -> DeliveryPolicy {
         let settings = &self.settings;
-        let fifo = self.sqs().filter(|_| settings.ordered);
-        Policy {
+        let fifo = self.sqs_queue().filter(|_| settings.ordered);
+        DeliveryPolicy {
             max_leases: settings.max_leases,
             max_deliveries: settings.max_deliveries,
             backoff: settings.retry_backoff,
             ordered: settings.ordered,
             runs: fifo.is_some(),
             paused: settings.paused,
-            exhausted_on_receive: self.sqs().is_some(),
+            exhausted_on_receive: self.sqs_queue().is_some(),
             queue_delay_ms: fifo.map(|queue| u64::from(queue.delay_s) * 1_000),
         }
     }

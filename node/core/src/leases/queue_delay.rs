@@ -6,7 +6,7 @@
 //!
 //! Invariants: a message that a consumer has had is not delayed again.
 
-use super::{Clock, END, Job, LeaseTable};
+use super::{ClockSnapshot, END, Job, LeaseTable};
 use crate::ids::{Offset, WallMs};
 
 impl Job {
@@ -48,10 +48,10 @@ impl LeaseTable {
     #[must_use]
     pub fn next_due_time_to_review(&self, recent: Offset) -> Offset {
         let from = self.review_from.unwrap_or(END);
-        let noted = [&self.scheduled, &self.later].map(|set| set.from(from).next());
+        let noted = [&self.scheduled, &self.later].map(|set| set.iter_from_offset(from).next());
         let noted = noted.into_iter().flatten().map(|job| job.offset);
-        let unfinished = self.entries(from.max(recent)).next();
-        let next = noted.chain(unfinished.map(|entry| entry.run().from));
+        let unfinished = self.unfinished_entries_from(from.max(recent)).next();
+        let next = noted.chain(unfinished.map(|entry| entry.offset_range().from));
         next.min().unwrap_or(END)
     }
 
@@ -61,7 +61,7 @@ impl LeaseTable {
     }
 
     /// Replaces the cached due time of a record that was never delivered.
-    pub fn reschedule(&mut self, offset: Offset, at: Option<WallMs>, clock: Clock) {
+    pub fn reschedule(&mut self, offset: Offset, at: Option<WallMs>, clock: ClockSnapshot) {
         if !self.is_in_charge() {
             return;
         }
@@ -71,10 +71,10 @@ impl LeaseTable {
         if job.is_some_and(|job| !job.was_delivered()) {
             self.remove_job(offset);
             self.unseen.insert(offset);
-            self.keys.mark_unseen(offset);
+            self.keys.mark_undelivered(offset);
         }
         if let Some(at) = at {
-            self.schedule(offset, at, clock);
+            self.schedule_delayed_record(offset, at, clock);
         }
     }
 }

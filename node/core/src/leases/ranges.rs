@@ -6,15 +6,15 @@ use alloc::collections::BTreeMap;
 
 /// A set of offsets, stored as disjoint ranges.
 #[derive(Clone, Debug, Hash)]
-pub(super) struct Ranges {
+pub(super) struct OffsetRangeSet {
     /// Maps each range's end to its start. The end is the key because ranges shrink from the front.
     starts: BTreeMap<Offset, Offset>,
     offsets: u64,
 }
 
-impl Ranges {
+impl OffsetRangeSet {
     /// All offsets from `from` on.
-    pub(super) fn starting_at(from: Offset) -> Self {
+    pub(super) fn all_offsets_from(from: Offset) -> Self {
         Self {
             starts: BTreeMap::from([(END, from)]),
             offsets: END.0 - from.0,
@@ -22,17 +22,17 @@ impl Ranges {
     }
 
     /// The number of offsets in the set.
-    pub(super) const fn offsets(&self) -> u64 {
+    pub(super) const fn offset_count(&self) -> u64 {
         self.offsets
     }
 
-    pub(super) fn first(&self) -> Option<OffsetRange> {
+    pub(super) fn first_range(&self) -> Option<OffsetRange> {
         let (&to, &from) = self.starts.first_key_value()?;
         Some(OffsetRange { from, to })
     }
 
     /// The part of the set at and above `at`.
-    pub(super) fn from(&self, at: Offset) -> impl Iterator<Item = OffsetRange> {
+    pub(super) fn ranges_from(&self, at: Offset) -> impl Iterator<Item = OffsetRange> {
         use core::ops::Bound::{Excluded, Unbounded};
         let later = self.starts.range((Excluded(at), Unbounded));
         later.map(move |(&to, &from)| OffsetRange {
@@ -45,7 +45,7 @@ impl Ranges {
     pub(super) fn remove(&mut self, run: OffsetRange) -> bool {
         let before = self.offsets;
         loop {
-            let next = self.from(run.from).next();
+            let next = self.ranges_from(run.from).next();
             let Some(found) = next.filter(|found| found.from < run.to) else {
                 return self.offsets < before;
             };
@@ -62,7 +62,7 @@ impl Ranges {
     }
 
     pub(super) fn contains(&self, offset: Offset) -> bool {
-        self.from(offset)
+        self.ranges_from(offset)
             .next()
             .is_some_and(|run| run.from == offset)
     }
@@ -71,7 +71,7 @@ impl Ranges {
     pub(super) fn insert(&mut self, offset: Offset) {
         let start = self.starts.remove(&offset).unwrap_or(offset);
         let next = self
-            .from(offset)
+            .ranges_from(offset)
             .next()
             .filter(|run| run.from == offset.plus(1));
         self.starts
@@ -80,7 +80,7 @@ impl Ranges {
     }
 
     /// Adds all offsets from `from` on.
-    pub(super) fn add_from(&mut self, from: Offset) {
+    pub(super) fn insert_all_from(&mut self, from: Offset) {
         self.remove(OffsetRange { from, to: END });
         let start = self.starts.remove(&from).unwrap_or(from);
         self.starts.insert(END, start);

@@ -11,9 +11,9 @@ use crate::ids::{MonoMs, Offset};
 use alloc::vec::Vec;
 
 impl LeaseTable {
-    /// Reserves records like [`Self::take`]. If the policy allows same-key batches, takes all it can of one key before
+    /// Reserves records like [`Self::reserve_for_delivery`]. If the policy allows same-key batches, takes all it can of one key before
     /// the next.
-    pub fn take_key_batches(
+    pub fn reserve_same_key_batches(
         &mut self,
         now: MonoMs,
         hwm: Offset,
@@ -21,11 +21,13 @@ impl LeaseTable {
         is_empty: bool,
     ) -> Vec<OffsetRange> {
         if !self.policy.runs {
-            return self.take(now, hwm, max, is_empty);
+            return self.reserve_for_delivery(now, hwm, max, is_empty);
         }
         let mut offsets = Vec::new();
         while offsets.len() < max
-            && let Some(head) = self.take(now, hwm, 1, is_empty && offsets.is_empty()).pop()
+            && let Some(head) = self
+                .reserve_for_delivery(now, hwm, 1, is_empty && offsets.is_empty())
+                .pop()
         {
             offsets.push(head.from);
             if self
@@ -49,7 +51,7 @@ impl LeaseTable {
         max: usize,
         now: MonoMs,
     ) -> Vec<Offset> {
-        let Some((key, queue)) = self.keys.queue_of(head) else {
+        let Some((key, queue)) = self.keys.key_queue_behind(head) else {
             return Vec::new();
         };
         let is_ready = |job: &Job| {
@@ -57,8 +59,9 @@ impl LeaseTable {
                 && !self.policy.is_at_delivery_limit(job)
                 && !self.policy.needs_isolated_delivery(job)
         };
-        let unfinished = queue.filter(|at| self.keys.is_follower(*at) || self.unseen.contains(*at));
-        let ready = unfinished.map_while(|offset| match self.keys.is_follower(offset) {
+        let unfinished =
+            queue.filter(|at| self.keys.is_batched_behind_head(*at) || self.unseen.contains(*at));
+        let ready = unfinished.map_while(|offset| match self.keys.is_batched_behind_head(offset) {
             true => self.behind.get(offset).copied().filter(is_ready),
             false => {
                 let is_due = self.later.get(offset).is_none_or(|job| job.due <= now);
@@ -71,7 +74,8 @@ impl LeaseTable {
             self.later.remove(job.offset);
             self.behind.remove(job.offset);
             self.held.insert(job.offset, Held { job, since: None });
-            self.keys.add_follower(job.offset, key, Some(before));
+            self.keys
+                .add_batched_behind_head(job.offset, key, Some(before));
             before = job.offset;
         }
         jobs.iter().map(|job| job.offset).collect()
@@ -81,19 +85,23 @@ impl LeaseTable {
     /// did not fit the response.
     pub(super) fn is_predecessor_unleased(&self, offset: Offset) -> bool {
         let is_leased = |at| self.held.get(&at).is_some_and(|held| held.since.is_some());
-        self.keys.is_follower(offset) && !self.keys.reserved_after(offset).is_some_and(is_leased)
+        self.keys.is_batched_behind_head(offset)
+            && !self
+                .keys
+                .predecessor_in_batch(offset)
+                .is_some_and(is_leased)
     }
 
     /// Keeps the lease and delivery count of a restored job that is not the first of its key. Returns whether it had
     /// either.
-    pub(super) fn restore_follower(&mut self, offset: Offset, key: u64) -> bool {
+    pub(super) fn restore_job_behind_head(&mut self, offset: Offset, key: u64) -> bool {
         let waiting = self.waiting.get(offset).filter(|job| job.deliveries > 0);
         let is_kept = self.policy.runs
             && (waiting.is_some()
                 || self.held.contains_key(&offset)
                 || self.exhausted.get(offset).is_some());
         if is_kept {
-            self.keys.add_follower(offset, key, None);
+            self.keys.add_batched_behind_head(offset, key, None);
             if let Some(job) = self.waiting.remove(offset) {
                 self.behind.insert(job);
             }

@@ -1,13 +1,13 @@
 //! Delayed delivery of records whose producer set a due time.
 //!
-//! That time is in the log, and [`LeaseTable::defer`] compares it with the clock before every lease. What the table
+//! That time is in the log, and [`LeaseTable::defer_if_not_due`] compares it with the clock before every lease. What the table
 //! remembers only saves reads, so losing it releases nothing early.
 //!
 //! Invariants: no delayed record is released while the wall clock is untrusted; when a trusted clock is adjusted,
 //! scheduled jobs shift with it.
 
 use super::{Held, Job, LeaseTable, OffsetRange};
-use crate::defaults::WAITING_MAX;
+use crate::defaults::WAITING_RECORDS_MAX;
 use crate::ids::{BootTime, MonoMs, Offset, WallMs};
 
 /// The smallest change that counts as a clock adjustment, since wall and monotonic clocks are not read at the same
@@ -15,11 +15,11 @@ use crate::ids::{BootTime, MonoMs, Offset, WallMs};
 const STEP_MIN_MS: u64 = 20;
 
 /// The due time of a job whose record is to be read again as soon as the clock is trusted. No step of the clock moves it.
-pub(super) const UNKNOWN_DUE: MonoMs = MonoMs(0);
+pub(super) const UNKNOWN_DUE_TIME: MonoMs = MonoMs(0);
 
 /// One reading of a node's clocks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub struct Clock {
+pub struct ClockSnapshot {
     /// The monotonic time.
     pub mono: MonoMs,
     /// The wall time.
@@ -28,7 +28,7 @@ pub struct Clock {
     pub is_trusted: bool,
 }
 
-impl Clock {
+impl ClockSnapshot {
     const fn has_passed(self, at: WallMs) -> bool {
         self.is_trusted && at.0 <= self.wall.0
     }
@@ -37,7 +37,7 @@ impl Clock {
     const fn to_mono(self, at: WallMs) -> MonoMs {
         match self.is_trusted {
             true => self.mono.plus_ms(at.0.saturating_sub(self.wall.0)),
-            false => UNKNOWN_DUE,
+            false => UNKNOWN_DUE_TIME,
         }
     }
 
@@ -47,9 +47,9 @@ impl Clock {
 }
 
 impl LeaseTable {
-    /// Gives the lease table the current wall and monotonic time. Call it before [`Self::take`], and before the table
+    /// Gives the lease table the current wall and monotonic time. Call it before [`Self::remove_from_deliverable`], and before the table
     /// is saved.
-    pub fn set_clock(&mut self, clock: Clock) {
+    pub fn set_clock(&mut self, clock: ClockSnapshot) {
         let known = self.clock.get_or_insert(clock);
         // The correction of an untrusted clock is not applied either: a handover may have brought correct due times
         // meanwhile.
@@ -67,21 +67,23 @@ impl LeaseTable {
     }
 
     /// Notes the due time of a record that was never taken, so that no consumer has to read past it. Without room
-    /// for it, [`Self::defer`] finds it later.
-    pub fn schedule(&mut self, offset: Offset, at: WallMs, clock: Clock) {
-        let has_room = !self.out_of_memory && self.outstanding() + self.later.len() < WAITING_MAX;
+    /// for it, [`Self::defer_if_not_due`] finds it later.
+    pub fn schedule_delayed_record(&mut self, offset: Offset, at: WallMs, clock: ClockSnapshot) {
+        let has_room = !self.out_of_memory
+            && self.tracked_job_count() + self.later.len() < WAITING_RECORDS_MAX;
         let waits = has_room
             && !clock.has_passed(at)
-            && self.may_settle(offset)
+            && self.is_authoritative_for_offset(offset)
             && self.unseen.contains(offset);
         if !waits {
             return;
         }
         let job = Job::fresh(offset, clock.to_mono(at));
         self.later.remove(offset);
-        if self.keys.is_deliverable(offset) || self.may_wait_unindexed(offset) {
+        if self.keys.is_deliverable(offset) || self.may_schedule_before_indexing(offset) {
             self.unseen.remove(OffsetRange::single_offset(offset));
-            self.keys.take(OffsetRange::single_offset(offset));
+            self.keys
+                .remove_from_deliverable(OffsetRange::single_offset(offset));
             self.hold_back(job, clock);
         } else {
             self.set_clock(clock);
@@ -91,11 +93,11 @@ impl LeaseTable {
 
     /// Whether a reserved record must not be [granted](Self::grant), because its time has not come. It waits then.
     #[must_use]
-    pub fn defer(&mut self, offset: Offset, at: WallMs, clock: Clock) -> bool {
+    pub fn defer_if_not_due(&mut self, offset: Offset, at: WallMs, clock: ClockSnapshot) -> bool {
         if clock.has_passed(at) {
             return false;
         }
-        if self.keys.is_follower(offset) {
+        if self.keys.is_batched_behind_head(offset) {
             self.release_reservation(offset, clock.mono);
             self.reschedule(offset, Some(at), clock);
         } else if let Some(Held { job, since: None }) = self.held.get(&offset).copied() {
@@ -106,7 +108,7 @@ impl LeaseTable {
         true
     }
 
-    fn hold_back(&mut self, job: Job, clock: Clock) {
+    fn hold_back(&mut self, job: Job, clock: ClockSnapshot) {
         self.set_clock(clock);
         self.scheduled.insert(job);
         self.mark_changed(OffsetRange::single_offset(job.offset));
@@ -114,7 +116,7 @@ impl LeaseTable {
 
     /// The number of records below `end` that are known to wait for their own due time.
     #[must_use]
-    pub fn not_due_below(&self, end: Offset, now: MonoMs) -> u64 {
+    pub fn not_due_count_below(&self, end: Offset, now: MonoMs) -> u64 {
         self.scheduled.count_not_due(now, end) + self.later.count_not_due(now, end)
     }
 }

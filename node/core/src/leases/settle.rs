@@ -75,7 +75,7 @@ impl LeaseTable {
     /// Whether this table can judge a lease of the record now. Otherwise the caller waits for the
     /// handover or, if the table is closed, asks the next owner.
     #[must_use]
-    pub fn may_settle(&self, offset: Offset) -> bool {
+    pub fn is_authoritative_for_offset(&self, offset: Offset) -> bool {
         !self.closed && self.uncertain_below.is_none_or(|end| offset >= end)
     }
 
@@ -85,7 +85,7 @@ impl LeaseTable {
     /// [`StaleLease`] when the lease is not valid.
     ///
     /// # Panics
-    /// Unless [`Self::may_settle`] holds, since the answer could be wrong or the change lost.
+    /// Unless [`Self::is_authoritative_for_offset`] holds, since the answer could be wrong or the change lost.
     pub fn settle(
         &mut self,
         offset: Offset,
@@ -93,7 +93,10 @@ impl LeaseTable {
         how: Settle,
         now: MonoMs,
     ) -> Result<(), StaleLease> {
-        assert!(self.may_settle(offset), "another table may have the lease");
+        assert!(
+            self.is_authoritative_for_offset(offset),
+            "another table may have the lease"
+        );
         let found = match self.held.get(&offset) {
             Some(Held { job, since }) => since.map(|since| (*job, since)),
             // The lease has expired, which already counted this delivery as unanswered.

@@ -42,17 +42,17 @@ fn extend(visibility_ms: u64) -> Settle {
 
 fn table_with(max_leases: usize, max_deliveries: Option<u32>) -> LeaseTable {
     let mut t = table();
-    t.set_policy(Policy {
+    t.set_policy(DeliveryPolicy {
         max_leases: max_leases as u32,
         max_deliveries,
-        ..Policy::default()
+        ..DeliveryPolicy::default()
     });
     t
 }
 
 /// Takes and grants.
 fn deliver(t: &mut LeaseTable, now: u64, hwm: u64, max: usize) -> Vec<(Offset, GrantedLease)> {
-    let runs = t.take(MonoMs(now), Offset(hwm), max, true);
+    let runs = t.reserve_for_delivery(MonoMs(now), Offset(hwm), max, true);
     offsets(&runs)
         .into_iter()
         .map(|offset| (offset, t.grant(offset, MonoMs(now), VISIBLE).unwrap()))
@@ -68,12 +68,15 @@ fn acks_out_of_order_move_the_frontier_only_over_what_is_done() {
         let (offset, grant) = got[index];
         t.settle(offset, grant.nonce, Settle::Ack, MonoMs(1))
             .unwrap();
-        assert_eq!(t.frontier(), Offset(0));
+        assert_eq!(t.ack_frontier(), Offset(0));
     }
-    assert_eq!(t.acked_ahead(), 3);
+    assert_eq!(t.done_count_above_frontier(), 3);
     t.settle(got[0].0, got[0].1.nonce, Settle::Ack, MonoMs(1))
         .unwrap();
-    assert_eq!((t.frontier(), t.acked_ahead()), (Offset(4), 0));
+    assert_eq!(
+        (t.ack_frontier(), t.done_count_above_frontier()),
+        (Offset(4), 0)
+    );
     let again = t.settle(got[0].0, got[0].1.nonce, Settle::Ack, MonoMs(1));
     assert_eq!(again, Err(StaleLease { offset: Offset(0) }));
 }
@@ -82,7 +85,7 @@ fn acks_out_of_order_move_the_frontier_only_over_what_is_done() {
 fn a_lease_counts_past_its_end_until_its_record_is_given_to_another() {
     let mut t = table();
     let (offset, first) = deliver(&mut t, 0, 1, 1)[0];
-    assert_eq!(t.next_due(), Some(MonoMs(VISIBLE)));
+    assert_eq!(t.next_due_time(), Some(MonoMs(VISIBLE)));
     assert_eq!(t.expire(MonoMs(120)), 1);
     t.settle(offset, first.nonce, extend(30), MonoMs(120))
         .unwrap();
@@ -96,7 +99,7 @@ fn a_lease_counts_past_its_end_until_its_record_is_given_to_another() {
     );
     let mut late = t.clone();
     late.settle(offset, first.nonce, Settle::Ack, now).unwrap();
-    assert_eq!(late.frontier(), Offset(1));
+    assert_eq!(late.ack_frontier(), Offset(1));
     let again = deliver(&mut t, 150, 9, 1);
     assert_eq!(again[0].0, offset, "before fresh ones");
     assert_eq!(again[0].1.deliveries, 2);
@@ -115,18 +118,25 @@ fn a_nack_waits_for_its_delay() {
     let mut t = table();
     let (offset, grant) = deliver(&mut t, 0, 1, 1)[0];
     t.settle(offset, grant.nonce, nack(40), MonoMs(10)).unwrap();
-    assert!(!t.has_work(MonoMs(49), Offset(1)));
-    assert!(t.has_work(MonoMs(50), Offset(1)));
+    assert!(!t.has_deliverable_record(MonoMs(49), Offset(1)));
+    assert!(t.has_deliverable_record(MonoMs(50), Offset(1)));
     assert_eq!(deliver(&mut t, 50, 1, 1)[0].1.deliveries, 2);
 }
 
 #[test]
 fn nothing_at_or_above_the_high_watermark_goes_out() {
     let mut t = table();
-    assert!(t.take(MonoMs(0), Offset(0), 10, true).is_empty());
-    assert_eq!(t.take(MonoMs(0), Offset(3), 10, true), [run(0, 3)]);
     assert!(
-        t.take(MonoMs(0), Offset(3), 10, true).is_empty(),
+        t.reserve_for_delivery(MonoMs(0), Offset(0), 10, true)
+            .is_empty()
+    );
+    assert_eq!(
+        t.reserve_for_delivery(MonoMs(0), Offset(3), 10, true),
+        [run(0, 3)]
+    );
+    assert!(
+        t.reserve_for_delivery(MonoMs(0), Offset(3), 10, true)
+            .is_empty(),
         "reserved"
     );
 }
@@ -134,7 +144,7 @@ fn nothing_at_or_above_the_high_watermark_goes_out() {
 #[test]
 fn a_record_given_back_counts_no_delivery_and_is_not_lost() {
     let mut t = table();
-    for offset in offsets(&t.take(MonoMs(0), Offset(2), 10, true)) {
+    for offset in offsets(&t.reserve_for_delivery(MonoMs(0), Offset(2), 10, true)) {
         t.release_reservation(offset, MonoMs(0));
     }
     let got = deliver(&mut t, 0, 2, 10);
@@ -153,18 +163,26 @@ fn a_record_given_back_counts_no_delivery_and_is_not_lost() {
 #[test]
 fn unreadable_records_are_passed_over() {
     let mut t = table();
-    let taken = t.take(MonoMs(0), Offset(10), 5, true);
+    let taken = t.reserve_for_delivery(MonoMs(0), Offset(10), 5, true);
     assert_eq!(taken, [run(0, 5)]);
     t.mark_done(run(0, 3));
-    assert_eq!(t.frontier(), Offset(3));
+    assert_eq!(t.ack_frontier(), Offset(3));
     t.release_reservation(Offset(1), MonoMs(0));
-    assert_eq!(t.outstanding(), 2, "a skipped record does not come back");
+    assert_eq!(
+        t.tracked_job_count(),
+        2,
+        "a skipped record does not come back"
+    );
     t.mark_done(run(6, 8));
-    let rest = t.take(MonoMs(0), Offset(10), 10, true);
+    let rest = t.reserve_for_delivery(MonoMs(0), Offset(10), 10, true);
     assert_eq!(rest, [run(5, 6), run(8, 10)]);
     t.mark_done(run(0, 100));
     assert_eq!(
-        (t.frontier(), t.outstanding(), t.acked_ahead()),
+        (
+            t.ack_frontier(),
+            t.tracked_job_count(),
+            t.done_count_above_frontier()
+        ),
         (Offset(100), 0, 0)
     );
 }
@@ -186,16 +204,16 @@ fn retention_takes_leases_along() {
     t.settle(got[1].0, got[1].1.nonce, Settle::Ack, MonoMs(1))
         .unwrap();
     assert_eq!(t.mark_done_below(Offset(4)), 3, "one of four was acked");
-    assert_eq!(t.frontier(), Offset(4));
+    assert_eq!(t.ack_frontier(), Offset(4));
     assert!(
         t.settle(got[3].0, got[3].1.nonce, Settle::Ack, MonoMs(1))
             .is_err()
     );
     t.settle(got[4].0, got[4].1.nonce, Settle::Ack, MonoMs(1))
         .unwrap();
-    assert_eq!(t.frontier(), Offset(5));
+    assert_eq!(t.ack_frontier(), Offset(5));
     assert_eq!(t.mark_done_below(Offset(2)), 0);
-    assert_eq!(t.frontier(), Offset(5));
+    assert_eq!(t.ack_frontier(), Offset(5));
     t.settle(got[6].0, got[6].1.nonce, Settle::Ack, MonoMs(1))
         .unwrap();
     t.settle(got[7].0, got[7].1.nonce, Settle::Ack, MonoMs(1))
@@ -210,12 +228,12 @@ fn retention_takes_leases_along() {
 #[test]
 fn retention_may_pass_a_record_while_it_is_read() {
     let mut t = table();
-    t.take(MonoMs(0), Offset(4), 4, true);
+    t.reserve_for_delivery(MonoMs(0), Offset(4), 4, true);
     assert_eq!(t.mark_done_below(Offset(2)), 2);
     assert_eq!(t.grant(Offset(1), MonoMs(0), VISIBLE), None);
     t.release_reservation(Offset(1), MonoMs(0));
     assert!(t.grant(Offset(2), MonoMs(0), VISIBLE).is_some());
-    assert_eq!((t.frontier(), t.outstanding()), (Offset(2), 2));
+    assert_eq!((t.ack_frontier(), t.tracked_job_count()), (Offset(2), 2));
 }
 
 #[test]
@@ -239,7 +257,7 @@ fn one_stuck_record_holds_no_other_back_and_costs_one_range() {
         deliver(&mut t, 1, u64::MAX, usize::MAX).len(),
         LEASES_MAX - 1
     );
-    let backlog = t.backlog(MonoMs(1), Offset(10_000));
+    let backlog = t.backlog_breakdown(MonoMs(1), Offset(10_000));
     assert_eq!(
         (backlog.in_flight, backlog.in_flight_for_ms),
         (1_024, VISIBLE)
@@ -248,7 +266,7 @@ fn one_stuck_record_holds_no_other_back_and_costs_one_range() {
     assert_eq!(t.acked_ranges(), [run(1, 2_047)]);
     t.settle(got[0].0, got[0].1.nonce, Settle::Ack, MonoMs(1))
         .unwrap();
-    assert_eq!(t.frontier(), Offset(2 * LEASES_MAX as u64 - 1));
+    assert_eq!(t.ack_frontier(), Offset(2 * LEASES_MAX as u64 - 1));
     assert!(!deliver(&mut t, 1, u64::MAX, usize::MAX).is_empty());
 }
 
@@ -288,12 +306,15 @@ fn a_manifest_has_the_first_ranges_and_every_gap_between_them_is_delivered() {
         (saved.len(), t.done_ranges().count()),
         (ACKED_AHEAD_MAX, 2_000)
     );
-    let mut t = table().with_acked(&saved);
+    let mut t = table().with_acked_ranges(&saved);
     let mut delivered = 0;
     while let [(offset, grant)] = deliver(&mut t, 0, 9_001, 1)[..] {
         t.settle(offset, grant.nonce, Settle::Ack, MonoMs(0))
             .unwrap();
         delivered += 1;
     }
-    assert_eq!((delivered, t.frontier()), (9_001 - 1_024, Offset(9_001)));
+    assert_eq!(
+        (delivered, t.ack_frontier()),
+        (9_001 - 1_024, Offset(9_001))
+    );
 }

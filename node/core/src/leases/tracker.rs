@@ -33,7 +33,7 @@ impl ChangeTracker {
             _ => self.dirty.push(run),
         }
         if self.dirty.len() >= RUNS_MAX {
-            self.sort();
+            self.sort_and_merge_ranges();
             if self.dirty.len() >= RUNS_MAX / 2 {
                 let joined = self.dirty.chunks(2).map(|pair| OffsetRange {
                     from: pair[0].from,
@@ -45,7 +45,7 @@ impl ChangeTracker {
     }
 
     /// Sorts the changed offset ranges, and merges those that touch.
-    pub(super) fn sort(&mut self) {
+    pub(super) fn sort_and_merge_ranges(&mut self) {
         self.dirty.sort_unstable();
         self.dirty.dedup_by(|next, run| {
             let touch = next.from <= run.to;
@@ -57,7 +57,7 @@ impl ChangeTracker {
     }
 
     /// Marks the offsets of the last update as unsent again.
-    pub(super) fn resend_last_update(&mut self) {
+    pub(super) fn mark_last_update_unsent(&mut self) {
         let (runs, scan) = core::mem::take(&mut self.sent);
         runs.into_iter().for_each(|run| self.mark_changed(run));
         self.scan = scan.into_iter().chain(self.scan).min();

@@ -1,7 +1,7 @@
 //! The format in which delivery state is saved and moved. `storage/FORMAT.md` has its bytes, so a new field needs a
 //! new version there.
 //!
-//! Invariants: only the frontier and [`Change::Done`] mean that a record is done. Everything else is
+//! Invariants: only the frontier and [`JobStateChange::Done`] mean that a record is done. Everything else is
 //! a hint, so an update that is lost or repeated costs at most a redelivery. Times are relative,
 //! because no two tables share a monotonic clock.
 
@@ -30,18 +30,18 @@ pub struct JobSnapshot {
 
 /// One item of a lease table update: the new delivery state of a record or a range.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
-pub enum Change {
+pub enum JobStateChange {
     /// These records are done.
     Done(OffsetRange),
     /// This record is leased or waits.
     Job(JobSnapshot),
-    /// Why the last delivery of this record failed. It follows the record's [`Change::Job`].
+    /// Why the last delivery of this record failed. It follows the record's [`JobStateChange::Job`].
     Reason(Offset, String),
 }
 
 /// A batch of lease table changes, written to the journal or sent to a move's target.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
-pub struct Update {
+pub struct LeaseTableUpdate {
     /// Every record below this offset is done.
     pub frontier: Offset,
     /// With this update, the receiver has been sent the state of every record at least once.
@@ -49,5 +49,5 @@ pub struct Update {
     /// More lease changes are pending that did not fit in this update.
     pub more: bool,
     /// The update's changes, in the order in which they are applied.
-    pub changes: Vec<Change>,
+    pub changes: Vec<JobStateChange>,
 }

@@ -6,7 +6,7 @@
 //! Invariants: a chunk has at most [`CHUNK_MAX`] jobs, and at least [`CHUNK_MIN`] unless it is the
 //! only one; the first chunk's key is offset 0.
 
-use super::schedule::UNKNOWN_DUE;
+use super::schedule::UNKNOWN_DUE_TIME;
 use super::{Job, OffsetRange};
 use crate::ids::{MonoMs, Offset};
 use alloc::collections::{BTreeMap, BTreeSet};
@@ -48,12 +48,12 @@ impl WaitingJobs {
         Some(self.chunks.values().next()?.jobs[0].offset)
     }
 
-    pub(super) fn first_due(&self) -> Option<MonoMs> {
+    pub(super) fn first_due_time(&self) -> Option<MonoMs> {
         self.by_due.first().map(|(due, _)| *due)
     }
 
     /// The job that is due first. Of several, it is the one with the lowest offset.
-    pub(super) fn earliest(&self) -> Option<Job> {
+    pub(super) fn first_due_job(&self) -> Option<Job> {
         let (due, key) = self.by_due.first()?;
         let jobs = &self.chunks[key].jobs;
         jobs.iter().find(|job| job.due == *due).copied()
@@ -66,7 +66,7 @@ impl WaitingJobs {
     }
 
     /// The jobs at and above `at`, in offset order.
-    pub(super) fn from(&self, at: Offset) -> impl Iterator<Item = &Job> {
+    pub(super) fn iter_from_offset(&self, at: Offset) -> impl Iterator<Item = &Job> {
         let chunks = self.chunks.range(self.key_of(at)..);
         chunks.flat_map(move |(_, Chunk { jobs, .. })| {
             &jobs[jobs.partition_point(|job| job.offset < at)..]
@@ -86,12 +86,12 @@ impl WaitingJobs {
         counts.sum::<usize>() as u64
     }
 
-    pub(super) fn last_due(&self) -> Option<MonoMs> {
+    pub(super) fn last_due_time(&self) -> Option<MonoMs> {
         self.chunks.values().map(|chunk| chunk.last_due).max()
     }
 
     /// Returns the offsets of up to `max` due jobs, and makes those jobs refuse late acks.
-    pub(super) fn settle_due(&mut self, now: MonoMs, max: usize) -> Vec<Offset> {
+    pub(super) fn invalidate_due_job_nonces(&mut self, now: MonoMs, max: usize) -> Vec<Offset> {
         let mut offsets = Vec::new();
         for (due, key) in &self.by_due {
             if *due > now || offsets.len() == max {
@@ -126,13 +126,13 @@ impl WaitingJobs {
 
     pub(super) fn remove(&mut self, offset: Offset) -> Option<Job> {
         let job = *self.get(offset)?;
-        self.remove_run(OffsetRange::single_offset(offset));
+        self.remove_range(OffsetRange::single_offset(offset));
         Some(job)
     }
 
-    pub(super) fn remove_run(&mut self, run: OffsetRange) {
+    pub(super) fn remove_range(&mut self, run: OffsetRange) {
         loop {
-            let next = self.from(run.from).next().map(|job| job.offset);
+            let next = self.iter_from_offset(run.from).next().map(|job| job.offset);
             let Some(first) = next.filter(|first| *first < run.to) else {
                 return;
             };
@@ -145,11 +145,11 @@ impl WaitingJobs {
     }
 
     /// Removes and returns the jobs that satisfy `wanted`.
-    pub(super) fn extract(&mut self, wanted: impl Fn(&Job) -> bool) -> Vec<Job> {
-        let all = self.from(Offset(0));
+    pub(super) fn remove_matching(&mut self, wanted: impl Fn(&Job) -> bool) -> Vec<Job> {
+        let all = self.iter_from_offset(Offset(0));
         let found: Vec<Job> = all.filter(|job| wanted(job)).copied().collect();
         for run in OffsetRange::from_sorted_offsets(found.iter().map(|job| job.offset)) {
-            self.remove_run(run);
+            self.remove_range(run);
         }
         found
     }
@@ -157,7 +157,7 @@ impl WaitingJobs {
     /// Makes every job due so much earlier, or later if that is negative.
     pub(super) fn shift_due_times_earlier(&mut self, ms: i64) {
         let shift = |due: &mut MonoMs| {
-            if *due != UNKNOWN_DUE {
+            if *due != UNKNOWN_DUE_TIME {
                 due.0 = due.0.saturating_sub_signed(ms);
             }
         };

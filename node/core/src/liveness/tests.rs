@@ -5,7 +5,7 @@ mod cluster;
 use super::*;
 use crate::meta::tests::*;
 
-const T: Timings = Timings {
+const T: LivenessTimeouts = LivenessTimeouts {
     heartbeat_ms: 10,
     lease_ms: 60,
     drift_ms: 10,
@@ -14,7 +14,7 @@ const T: Timings = Timings {
 };
 
 struct Leader {
-    live: Liveness,
+    live: FailureDetectorMachine,
     world: World,
     now: u64,
     beats: u64,
@@ -23,7 +23,7 @@ struct Leader {
 impl Leader {
     fn new(nodes: u64) -> Self {
         let mut leader = Self {
-            live: Liveness::new(T),
+            live: FailureDetectorMachine::new(T),
             world: World::new(nodes),
             now: 1_000,
             beats: 0,
@@ -328,38 +328,39 @@ fn a_promotion_waits_for_this_leaders_own_clock() {
     let deaths = l.pass(150, 2);
     let d = DeathGeneration(1);
     assert_eq!(
-        l.live.may_promote(now(&l), &owner, d),
-        Err(PromotionRefusal::NotDead)
+        l.live.check_forced_promotion(now(&l), &owner, d),
+        Err(ForcedPromotionRefusal::NotDead)
     );
     l.carry_out(&deaths[0]);
     l.pass(1_040, 2);
     assert_eq!(
-        l.live.may_promote(now(&l), &owner, d),
-        Err(PromotionRefusal::Wait { left_ms: 10 })
+        l.live.check_forced_promotion(now(&l), &owner, d),
+        Err(ForcedPromotionRefusal::Wait { left_ms: 10 })
     );
     assert_eq!(
-        l.live.may_promote(now(&l), &owner, DeathGeneration(2)),
-        Err(PromotionRefusal::NotDead)
+        l.live
+            .check_forced_promotion(now(&l), &owner, DeathGeneration(2)),
+        Err(ForcedPromotionRefusal::NotDead)
     );
     l.pass(10, 2);
-    assert_eq!(l.live.may_promote(now(&l), &owner, d), Ok(()));
+    assert_eq!(l.live.check_forced_promotion(now(&l), &owner, d), Ok(()));
     // Another leader has not waited.
     l.step(LivenessInput::Leading { term: RaftTerm(4) });
     assert!(matches!(
-        l.live.may_promote(now(&l), &owner, d),
-        Err(PromotionRefusal::Wait { left_ms: 1_200 })
+        l.live.check_forced_promotion(now(&l), &owner, d),
+        Err(ForcedPromotionRefusal::Wait { left_ms: 1_200 })
     ));
     l.step(LivenessInput::Following);
     assert_eq!(
-        l.live.may_promote(now(&l), &owner, d),
-        Err(PromotionRefusal::NotLeading)
+        l.live.check_forced_promotion(now(&l), &owner, d),
+        Err(ForcedPromotionRefusal::NotLeading)
     );
     // A beat of the owner starts it anew.
     l.step(LivenessInput::Leading { term: RaftTerm(5) });
     l.pass(1_200, 2);
-    assert_eq!(l.live.may_promote(now(&l), &owner, d), Ok(()));
+    assert_eq!(l.live.check_forced_promotion(now(&l), &owner, d), Ok(()));
     l.heard(2);
-    assert!(l.live.may_promote(now(&l), &owner, d).is_err());
+    assert!(l.live.check_forced_promotion(now(&l), &owner, d).is_err());
 }
 
 #[test]
@@ -391,5 +392,5 @@ fn waiting_beats_are_bounded() {
 #[test]
 #[should_panic(expected = "fence nothing")]
 fn timings_out_of_order_are_refused() {
-    let _ = Liveness::new(Timings { lease_ms: 145, ..T });
+    let _ = FailureDetectorMachine::new(LivenessTimeouts { lease_ms: 145, ..T });
 }

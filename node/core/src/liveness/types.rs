@@ -4,7 +4,8 @@
 //! the detector accepts no timeouts that do not.
 
 use crate::defaults::{
-    CLOCK_DRIFT_MS, DEAD_AFTER_MS, FORCE_PROMOTE_AFTER_MS, HEARTBEAT_MS, MEMBERS_MAX, MOVE_LEASE_MS,
+    CLOCK_DRIFT_MS, DEAD_AFTER_MS, FORCE_PROMOTE_AFTER_MS, HEARTBEAT_MS, MEMBERS_MAX,
+    MOVE_WRITE_LEASE_MS,
 };
 use crate::ids::{NodeId, NodeIncarnation, RaftIndex, RaftTerm};
 use crate::meta::{Command, MetaState};
@@ -12,7 +13,7 @@ use core::fmt;
 
 /// The timeouts of failure detection and fencing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub struct Timings {
+pub struct LivenessTimeouts {
     /// Interval of heartbeats.
     pub heartbeat_ms: u64,
     /// How long an answered heartbeat lets the owner of a moving partition append, counted from its sending.
@@ -25,11 +26,11 @@ pub struct Timings {
     pub force_promote_after_ms: u64,
 }
 
-impl Default for Timings {
+impl Default for LivenessTimeouts {
     fn default() -> Self {
         Self {
             heartbeat_ms: HEARTBEAT_MS,
-            lease_ms: MOVE_LEASE_MS,
+            lease_ms: MOVE_WRITE_LEASE_MS,
             drift_ms: CLOCK_DRIFT_MS,
             dead_after_ms: DEAD_AFTER_MS,
             force_promote_after_ms: FORCE_PROMOTE_AFTER_MS,
@@ -37,7 +38,7 @@ impl Default for Timings {
     }
 }
 
-impl Timings {
+impl LivenessTimeouts {
     /// Whether each timeout is shorter than the next, as the safety of a forced promotion requires.
     #[must_use]
     pub const fn are_ordered(&self) -> bool {
@@ -57,7 +58,7 @@ pub struct HeartbeatId(pub u64);
 
 /// Identifies one quorum round, which confirms that this node is still the leader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct QuorumRoundId(pub u64);
+pub struct LeadershipCheckId(pub u64);
 
 /// An event for the failure detector.
 #[derive(Debug)]
@@ -83,7 +84,7 @@ pub enum LivenessInput<'a> {
     /// A quorum round, which checks that this node is still the leader, has ended.
     Round {
         /// The id of the quorum round that has ended.
-        round: QuorumRoundId,
+        round: LeadershipCheckId,
         /// The Raft read index that the quorum round confirmed; `None` if the round failed.
         commit: Option<RaftIndex>,
     },
@@ -139,7 +140,7 @@ pub enum LivenessEffect {
     /// Run a quorum round (a ReadIndex that starts now) and report its outcome.
     StartRound {
         /// The id of the quorum round to run.
-        round: QuorumRoundId,
+        round: LeadershipCheckId,
     },
     /// Propose, as leader, to mark a member dead or alive, and report the outcome.
     Propose {
@@ -152,7 +153,7 @@ pub enum LivenessEffect {
 
 /// Why a move's target may not replace a dead owner by forced promotion now.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum PromotionRefusal {
+pub enum ForcedPromotionRefusal {
     /// This node does not lead.
     NotLeading,
     /// The owner is not marked dead, or has come back and died again since.
@@ -164,7 +165,7 @@ pub enum PromotionRefusal {
     },
 }
 
-impl fmt::Display for PromotionRefusal {
+impl fmt::Display for ForcedPromotionRefusal {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::NotLeading => f.write_str("this node does not lead"),

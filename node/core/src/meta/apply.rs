@@ -39,7 +39,7 @@ impl MetaState {
             | Command::MarkAlive { .. }
             | Command::SetDraining { .. }
             | Command::RemoveMember { .. }
-            | Command::ForgetMember { .. } => self.apply_member(index, command),
+            | Command::ForgetMember { .. } => self.apply_member_command(index, command),
             Command::CreateTopic { .. }
             | Command::CreateTopicAvoiding { .. }
             | Command::SetTopicSettings { .. }
@@ -47,19 +47,19 @@ impl MetaState {
             | Command::GrowTopic { .. }
             | Command::DeleteTopic { .. }
             | Command::MarkOpened { .. }
-            | Command::MarkReclaimed { .. } => self.apply_topic(index, command),
+            | Command::MarkReclaimed { .. } => self.apply_topic_command(index, command),
             Command::CreateChild { .. }
             | Command::AttachChild { .. }
-            | Command::DetachChild { .. } => self.apply_child(index, command),
+            | Command::DetachChild { .. } => self.apply_child_topic_command(index, command),
             Command::SetTarget { .. }
             | Command::ClearTarget { .. }
             | Command::BeginHandoff { .. }
             | Command::CancelHandoff { .. }
             | Command::CompleteMove { .. }
-            | Command::ForcePromote { .. } => self.apply_move(index, command),
+            | Command::ForcePromote { .. } => self.apply_move_command(index, command),
             Command::SetThrottle { bytes_per_s } => {
                 if *bytes_per_s == Some(0) {
-                    return Err(bad_settings(
+                    return Err(bad_settings_refusal(
                         "a rate limit must be above 0; lift it instead",
                     ));
                 }
@@ -71,13 +71,13 @@ impl MetaState {
                 at_ms,
                 change: command,
             } => {
-                self.check_quota(user, command)?;
+                self.check_user_partition_quota(user, command)?;
                 let done = self.apply_by_kind(index, command)?;
                 self.record_topic_creator(index, user, *at_ms);
                 Ok(done)
             }
             Command::WithQueue { queue, change } => {
-                self.apply_with_queue_attributes(index, queue, change)
+                self.apply_with_sqs_attributes(index, queue, change)
             }
             Command::SetAtQuota {
                 topic,
@@ -107,7 +107,9 @@ impl MetaState {
                 self.allows_compaction = true;
                 Ok(index)
             }
-            Command::ForgetIds { topic, purged } => self.forget_ids(index, *topic, purged),
+            Command::ForgetIds { topic, purged } => {
+                self.forget_purged_dedup_ids(index, *topic, purged)
+            }
             Command::SetRebalancePaused { paused } => {
                 self.rebalance_paused = *paused;
                 Ok(index)
@@ -117,7 +119,7 @@ impl MetaState {
                 change,
                 at_ms,
             } => self
-                .change_access(index, user, change, *at_ms)
+                .apply_user_change(index, user, change, *at_ms)
                 .map(|()| index),
             Command::IdentifyCluster { cluster } => self.set_cluster_id(index, *cluster),
             Command::Recovered { recovery } => self.record_quorum_recovery(index, *recovery),
@@ -152,7 +154,7 @@ impl MetaState {
     }
 }
 
-pub(super) fn bad_settings(detail: impl Into<String>) -> Refusal {
+pub(super) fn bad_settings_refusal(detail: impl Into<String>) -> Refusal {
     Refusal::BadSettings {
         detail: detail.into(),
     }

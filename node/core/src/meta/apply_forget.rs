@@ -6,13 +6,13 @@
 
 use super::apply::ApplyResult;
 use crate::ids::{DeathGeneration, NodeId, Offset, PartitionKey, RaftIndex};
-use crate::meta::{Assignment, EpochEnd, MemberStatus, MetaState, Refusal};
+use crate::meta::{Assignment, EpochEndCause, MemberStatus, MetaState, Refusal};
 use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
 
 impl MetaState {
     /// The partitions that `node` owns, which forgetting it would lose, in key order.
-    pub fn owned_by<'a>(
+    pub fn partitions_owned_by<'a>(
         &'a self,
         node: &'a NodeId,
     ) -> impl Iterator<Item = (PartitionKey, &'a Assignment)> {
@@ -27,10 +27,10 @@ impl MetaState {
         let receivers: Vec<&NodeId> = self
             .members
             .keys()
-            .filter(|id| *id != node && self.can_receive(id))
+            .filter(|id| *id != node && self.can_receive_partitions(id))
             .collect();
         let keeps = |a: &Assignment, id: &NodeId| a.ended.iter().any(|ended| ended.owner == *id);
-        self.owned_by(node)
+        self.partitions_owned_by(node)
             .filter(|(_, a)| !receivers.is_empty() && receivers.iter().all(|id| keeps(a, id)))
             .map(|(key, _)| key)
             .collect()
@@ -73,7 +73,7 @@ impl MetaState {
                     a.opened = false;
                     a.changed = index;
                     for ended in &mut a.ended {
-                        ended.end = EpochEnd::Forgotten;
+                        ended.end = EpochEndCause::Forgotten;
                     }
                 }
             });
@@ -93,7 +93,7 @@ impl MetaState {
         let mut load: BTreeMap<&NodeId, usize> = self
             .members
             .keys()
-            .filter(|id| self.can_receive(id))
+            .filter(|id| self.can_receive_partitions(id))
             .map(|id| (id, 0))
             .collect();
         let mut of_topic = BTreeMap::new();
@@ -105,7 +105,7 @@ impl MetaState {
             }
         }
         let mut heirs = BTreeMap::new();
-        for (key, a) in self.owned_by(gone) {
+        for (key, a) in self.partitions_owned_by(gone) {
             // A running move is abandoned when its source is forgotten.
             if let Some(target) = &a.target
                 && let Some(n) = load.get_mut(&target.node)

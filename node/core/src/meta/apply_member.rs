@@ -4,8 +4,8 @@
 //! everything but its own cancelling and the removal; a member is removed only when it holds no needed data; a removed
 //! id or a wiped disk never rejoins unnoticed.
 
-use super::apply::{ApplyResult, bad_settings};
-use crate::defaults::{MEMBER_TEXT_MAX, MEMBERS_MAX, PAST_INCARNATIONS};
+use super::apply::{ApplyResult, bad_settings_refusal};
+use crate::defaults::{MEMBER_FIELD_MAX_BYTES, MEMBERS_MAX, PAST_NODE_INCARNATIONS_MAX};
 use crate::features::Feature;
 use crate::ids::{DeathGeneration, NodeId, NodeIncarnation, RaftIndex};
 use crate::meta::{Command, Member, MemberStatus, MetaState, Refusal, TopicSettings};
@@ -14,7 +14,11 @@ use alloc::sync::Arc;
 use alloc::vec::Vec;
 
 impl MetaState {
-    pub(super) fn apply_member(&mut self, index: RaftIndex, command: &Command) -> ApplyResult {
+    pub(super) fn apply_member_command(
+        &mut self,
+        index: RaftIndex,
+        command: &Command,
+    ) -> ApplyResult {
         match command {
             Command::Register {
                 id,
@@ -107,21 +111,25 @@ impl MetaState {
 
     /// Refuses a node whose release lacks a feature that the cluster uses.
     fn check_release(&self, new: &Member) -> Result<(), Refusal> {
-        if self.allows_extras && !Feature::Extras.is_known_to(&new.version) {
-            return Err(bad_settings(format!(
+        if self.allows_extras && !Feature::Extras.is_supported_by_version(&new.version) {
+            return Err(bad_settings_refusal(format!(
                 "this cluster's records have headers or delays, which release {} would lose; upgrade the node",
                 new.version
             )));
         }
-        if self.allows_compaction && !Feature::Compaction.is_known_to(&new.version) {
-            return Err(bad_settings(format!(
+        if self.allows_compaction && !Feature::Compaction.is_supported_by_version(&new.version) {
+            return Err(bad_settings_refusal(format!(
                 "this cluster has compacted segments, which release {} cannot read; upgrade the node",
                 new.version
             )));
         }
         let mut queues = self.topics.values().flat_map(|topic| &topic.queue);
-        if queues.any(|queue| !queue.feature().is_known_to(&new.version)) {
-            return Err(bad_settings(format!(
+        if queues.any(|queue| {
+            !queue
+                .required_cluster_feature()
+                .is_supported_by_version(&new.version)
+        }) {
+            return Err(bad_settings_refusal(format!(
                 "a topic has a redrive or attributes of SQS, which release {} does not know; upgrade the node",
                 new.version
             )));
@@ -131,19 +139,19 @@ impl MetaState {
                 .chosen()
                 .any(|one| one.feature() == Some(Feature::QueueCommands))
         };
-        if !Feature::QueueCommands.is_known_to(&new.version)
+        if !Feature::QueueCommands.is_supported_by_version(&new.version)
             && self.topics.values().any(|topic| uses(&topic.settings))
         {
-            return Err(bad_settings(format!(
+            return Err(bad_settings_refusal(format!(
                 "a topic is paused, deletes what is acked or only feeds, which release {} does not know; upgrade the node",
                 new.version
             )));
         }
         let mut topics = self.topics.values();
-        if !Feature::JobControl.is_known_to(&new.version)
+        if !Feature::JobControl.is_supported_by_version(&new.version)
             && topics.any(|topic| topic.settings.dedup_until_done || topic.forgotten_ids.is_some())
         {
-            return Err(bad_settings(format!(
+            return Err(bad_settings_refusal(format!(
                 "a topic has dedup_until_done or has forgotten its ids, which release {} does not know; upgrade the node",
                 new.version
             )));
@@ -160,7 +168,7 @@ impl MetaState {
         self.check_release(&new)?;
         let Some(old) = self.members.get(&new.id) else {
             if self.members.len() >= MEMBERS_MAX {
-                return Err(bad_settings(format!(
+                return Err(bad_settings_refusal(format!(
                     "the cluster has {MEMBERS_MAX} members, the most allowed; decommission one first"
                 )));
             }
@@ -183,7 +191,7 @@ impl MetaState {
         new.draining_changed = old.draining_changed;
         new.past = old.past.clone();
         new.past.push(old.incarnation);
-        if new.past.len() > PAST_INCARNATIONS {
+        if new.past.len() > PAST_NODE_INCARNATIONS_MAX {
             new.past.remove(0);
         }
         self.members.insert(new.id.clone(), Arc::new(new));
@@ -220,15 +228,15 @@ fn check_member(member: &Member) -> Result<(), Refusal> {
         ("admin address", &member.http_addr, false),
         ("version", &member.version, false),
     ] {
-        if text.len() > MEMBER_TEXT_MAX || (required && text.is_empty()) {
-            return Err(bad_settings(format!(
-                "the {what} of node {} must have 1 to {MEMBER_TEXT_MAX} bytes",
+        if text.len() > MEMBER_FIELD_MAX_BYTES || (required && text.is_empty()) {
+            return Err(bad_settings_refusal(format!(
+                "the {what} of node {} must have 1 to {MEMBER_FIELD_MAX_BYTES} bytes",
                 member.id
             )));
         }
     }
     if member.shards == 0 {
-        return Err(bad_settings(format!(
+        return Err(bad_settings_refusal(format!(
             "node {} must have at least one shard",
             member.id
         )));

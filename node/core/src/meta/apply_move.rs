@@ -9,14 +9,19 @@
 //! Preconditions that can never hold again are checked first, so that a stale command gets a final refusal.
 
 use super::apply::ApplyResult;
-use super::apply_topic::check_owner;
+use super::apply_topic::check_owner_and_epoch;
 use crate::ids::{HandoffId, MoveId, NodeId, PartitionKey, RaftIndex};
 use crate::meta::{
-    Assignment, Command, EndedEpoch, EpochEnd, MemberStatus, MetaState, MoveTarget, Refusal,
+    Assignment, Command, EpochEndCause, MemberStatus, MetaState, MoveTarget, Refusal,
+    UnreclaimedEpoch,
 };
 
 impl MetaState {
-    pub(super) fn apply_move(&mut self, index: RaftIndex, command: &Command) -> ApplyResult {
+    pub(super) fn apply_move_command(
+        &mut self,
+        index: RaftIndex,
+        command: &Command,
+    ) -> ApplyResult {
         match command {
             Command::SetTarget { key, .. } => {
                 self.guard_set_target(command)?;
@@ -64,7 +69,7 @@ impl MetaState {
                 key, captured_end, ..
             } => {
                 self.guard_complete(command)?;
-                let end = EpochEnd::Completed {
+                let end = EpochEndCause::Completed {
                     captured_end: *captured_end,
                 };
                 self.flip(*key, end);
@@ -73,7 +78,7 @@ impl MetaState {
             Command::ForcePromote { key, told_hwm, .. } => {
                 self.guard_promote(command)?;
                 self.clamp_child_start_offsets(*key, *told_hwm);
-                let end = EpochEnd::Promoted {
+                let end = EpochEndCause::Promoted {
                     told_hwm: *told_hwm,
                 };
                 self.flip(*key, end);
@@ -97,7 +102,7 @@ impl MetaState {
             unreachable!("called for SetTarget alone")
         };
         let now = self.require_assignment(*key)?;
-        check_owner(now, owner, *epoch)?;
+        check_owner_and_epoch(now, owner, *epoch)?;
         let current = now.target.as_ref().map(|t| t.move_id);
         if current != *replaces {
             return Err(Refusal::OtherMove { current });
@@ -115,7 +120,7 @@ impl MetaState {
             return Err(Refusal::TargetIsOwner);
         }
         self.member_status(target)?;
-        if !self.can_receive(target) {
+        if !self.can_receive_partitions(target) {
             return Err(Refusal::CannotReceive);
         }
         if now.ended.iter().any(|e| e.owner == *target) {
@@ -132,7 +137,7 @@ impl MetaState {
         move_id: MoveId,
     ) -> Result<(), Refusal> {
         let now = self.require_assignment(key)?;
-        check_owner(now, owner, now.epoch)?;
+        check_owner_and_epoch(now, owner, now.epoch)?;
         let current = running_to(now, move_id, target)?;
         if current.handoff.is_some() {
             return Err(Refusal::HandoffRecorded);
@@ -140,7 +145,7 @@ impl MetaState {
         // The controller cancels handoffs of dead nodes and into draining ones; without these two guards the target
         // would begin them again in a loop.
         self.living_owner(now)?;
-        if !self.can_receive(target) {
+        if !self.can_receive_partitions(target) {
             return Err(Refusal::CannotReceive);
         }
         Ok(())
@@ -159,7 +164,7 @@ impl MetaState {
             unreachable!("called for CompleteMove alone")
         };
         let now = self.require_assignment(*key)?;
-        check_owner(now, owner, now.epoch)?;
+        check_owner_and_epoch(now, owner, now.epoch)?;
         let current = running_to(now, *move_id, target)?.handoff;
         if current != Some(*handoff_id) {
             return Err(Refusal::OtherHandoff { current });
@@ -182,7 +187,7 @@ impl MetaState {
             unreachable!("called for ForcePromote alone")
         };
         let now = self.require_assignment(*key)?;
-        check_owner(now, owner, *epoch)?;
+        check_owner_and_epoch(now, owner, *epoch)?;
         running_to(now, *move_id, target)?;
         let member = &self.members[owner];
         if member.status != MemberStatus::Dead || member.deaths != *deaths {
@@ -214,11 +219,11 @@ impl MetaState {
     }
 
     /// The move's target becomes the owner; the old owner's copy is listed for later deletion.
-    fn flip(&mut self, key: PartitionKey, end: EpochEnd) {
+    fn flip(&mut self, key: PartitionKey, end: EpochEndCause) {
         self.change_assignment(key, |a| {
             let target = a.target.take().expect("the guard found the move");
             let old = core::mem::replace(&mut a.owner, target.node);
-            a.ended.push(EndedEpoch {
+            a.ended.push(UnreclaimedEpoch {
                 epoch: a.epoch,
                 owner: old,
                 end,

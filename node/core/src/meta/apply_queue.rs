@@ -1,7 +1,7 @@
 //! Applies changes to a topic's SQS attributes, tags and redrives.
 
-use super::apply::{ApplyResult, bad_settings};
-use super::queue::Queue;
+use super::apply::{ApplyResult, bad_settings_refusal};
+use super::queue::SqsQueueMetadata;
 use super::{Command, MetaState, Refusal, TopicSettings};
 use crate::ids::{RaftIndex, TopicName};
 use alloc::format;
@@ -12,26 +12,28 @@ use alloc::sync::Arc;
 const TEXTS_MAX_BYTES: usize = 8 << 20;
 
 impl MetaState {
-    pub(super) fn apply_with_queue_attributes(
+    pub(super) fn apply_with_sqs_attributes(
         &mut self,
         index: RaftIndex,
-        queue: &Queue,
+        queue: &SqsQueueMetadata,
         change: &Command,
     ) -> ApplyResult {
-        if !self.all_members_support(queue.feature()) {
+        if !self.all_members_support(queue.required_cluster_feature()) {
             return Err(Refusal::WrongStatus);
         }
         let (id, old, partitions) = match change.without_quota() {
             Command::CreateTopic { partitions, .. }
-            | Command::CreateTopicAvoiding { partitions, .. } => {
-                (self.topic_id_at(index), None, *partitions as usize)
-            }
+            | Command::CreateTopicAvoiding { partitions, .. } => (
+                self.topic_id_for_raft_index(index),
+                None,
+                *partitions as usize,
+            ),
             Command::AlterWithoutDeadLetter { topic, .. } => {
                 let now = self.topics.get(topic).ok_or(Refusal::UnknownTopic)?;
                 (*topic, now.queue.as_deref(), now.partitions.len())
             }
             _ => {
-                return Err(bad_settings(
+                return Err(bad_settings_refusal(
                     "this command neither makes nor alters a topic",
                 ));
             }
@@ -41,26 +43,31 @@ impl MetaState {
             return Err(Refusal::ChangedSince { changed });
         }
         if queue.dedup.across_keys && partitions > 1 {
-            return Err(bad_settings(
+            return Err(bad_settings_refusal(
                 "dedup ids count across keys only in a topic with one partition",
             ));
         }
         if let Some(more @ 1..) = queue
-            .text_bytes()
-            .checked_sub(old.map_or(0, Queue::text_bytes))
+            .attribute_and_tag_bytes()
+            .checked_sub(old.map_or(0, SqsQueueMetadata::attribute_and_tag_bytes))
         {
             let queues = self
                 .topics
                 .values()
                 .filter_map(|topic| topic.queue.as_deref());
-            if queues.map(Queue::text_bytes).sum::<usize>() + more > TEXTS_MAX_BYTES {
-                return Err(bad_settings(format!(
+            if queues
+                .map(SqsQueueMetadata::attribute_and_tag_bytes)
+                .sum::<usize>()
+                + more
+                > TEXTS_MAX_BYTES
+            {
+                return Err(bad_settings_refusal(format!(
                     "a cluster's tags and policies have at most {TEXTS_MAX_BYTES} bytes; remove some first"
                 )));
             }
         }
         self.apply_by_kind(index, change)?;
-        let queue = Arc::new(Queue {
+        let queue = Arc::new(SqsQueueMetadata {
             changed: index,
             ..queue.clone()
         });
@@ -69,7 +76,7 @@ impl MetaState {
     }
 
     /// Refuses a dead-letter topic whose redrive allow policy excludes this source topic.
-    pub(super) fn check_source_allowed(
+    pub(super) fn check_dead_letter_source_allowed(
         &self,
         source: &TopicName,
         settings: &TopicSettings,
@@ -81,7 +88,7 @@ impl MetaState {
         let allowed = target.and_then(|target| target.queue.as_ref()?.allowed_sources.as_ref());
         match allowed.is_none_or(|allowed| allowed.contains(&source.0)) {
             true => Ok(()),
-            false => Err(bad_settings(format!(
+            false => Err(bad_settings_refusal(format!(
                 "the RedriveAllowPolicy of the dead_letter topic does not allow {source}"
             ))),
         }

@@ -4,19 +4,19 @@
 //! comes back; settings and partition counts are in range; a copy counts as reclaimed only for the owner and the ended
 //! epoch that it belonged to.
 
-use super::apply::{ApplyResult, bad_settings};
-use super::children::check_retention;
+use super::apply::{ApplyResult, bad_settings_refusal};
+use super::children::check_retention_covers_delay;
 use super::placement;
 use crate::defaults::{
-    ALL_PARTITIONS_MAX, DEDUP_WINDOW_MAX_MS, LEASE_BOUND_MAX, PARTITIONS_MAX, RECORD_MAX_BYTES,
-    TOPICS_MAX, VISIBILITY_MAX_MS,
+    ALL_PARTITIONS_MAX, CONFIGURABLE_LEASES_MAX, DEDUP_WINDOW_MAX_MS, PARTITIONS_MAX,
+    RECORD_MAX_BYTES, TOPICS_MAX, VISIBILITY_MAX_MS,
 };
 use crate::features::Feature;
 use crate::ids::{Epoch, NodeId, PartitionKey, RaftIndex, TopicId, TopicName};
 use crate::meta::{
-    Assignment, Backoff, Command, ForgottenIds, MetaState, Refusal, Topic, TopicSettings,
+    Assignment, Backoff, Command, MetaState, PurgedDedupRange, Refusal, Topic, TopicSettings,
 };
-use crate::plural::counted;
+use crate::plural::count_with_noun;
 use alloc::format;
 use alloc::sync::Arc;
 use alloc::vec::Vec;
@@ -25,12 +25,16 @@ use core::cmp::Reverse;
 impl MetaState {
     /// Whether a topic names a dead-letter topic that has been deleted.
     #[must_use]
-    pub fn lacks_dead_letter(&self, topic: &Topic) -> bool {
+    pub fn is_dead_letter_topic_missing(&self, topic: &Topic) -> bool {
         let named = topic.settings.dead_letter.as_ref();
         named.is_some_and(|name| !self.names.contains_key(name))
     }
 
-    pub(super) fn apply_topic(&mut self, index: RaftIndex, command: &Command) -> ApplyResult {
+    pub(super) fn apply_topic_command(
+        &mut self,
+        index: RaftIndex,
+        command: &Command,
+    ) -> ApplyResult {
         match command {
             Command::CreateTopic {
                 name,
@@ -68,11 +72,11 @@ impl MetaState {
                     self.check_dead_letter_exists(&new)?;
                 }
                 if new.dead_letter != now.settings.dead_letter {
-                    self.check_source_allowed(&now.name, &new)?;
+                    self.check_dead_letter_source_allowed(&now.name, &new)?;
                 }
                 now.children
                     .iter()
-                    .try_for_each(|child| check_retention(&new, child.delay_ms))?;
+                    .try_for_each(|child| check_retention_covers_delay(&new, child.delay_ms))?;
                 if new.quota_bytes.is_none() || new.quota_bytes > now.settings.quota_bytes {
                     self.at_quota.remove(topic);
                 }
@@ -93,7 +97,7 @@ impl MetaState {
             }
             Command::MarkOpened { key, owner, epoch } => {
                 let now = self.require_assignment(*key)?;
-                check_owner(now, owner, *epoch)?;
+                check_owner_and_epoch(now, owner, *epoch)?;
                 if !now.opened {
                     self.change_assignment(*key, |a| a.opened = true);
                 }
@@ -123,14 +127,14 @@ impl MetaState {
         if let Some(parent) = parent
             && !self.names.contains_key(parent)
         {
-            return Err(bad_settings(format!(
+            return Err(bad_settings_refusal(format!(
                 "the parent topic {parent} does not exist; create it first"
             )));
         }
         Self::check_settings(name, settings)?;
         self.check_dead_letter_exists(settings)?;
-        self.check_source_allowed(name, settings)?;
-        let id = self.topic_id_at(index);
+        self.check_dead_letter_source_allowed(name, settings)?;
+        let id = self.topic_id_for_raft_index(index);
         let topic = Topic {
             id,
             name: name.clone(),
@@ -146,11 +150,11 @@ impl MetaState {
         Ok(index)
     }
 
-    pub(super) fn forget_ids(
+    pub(super) fn forget_purged_dedup_ids(
         &mut self,
         index: RaftIndex,
         id: TopicId,
-        purged: &[ForgottenIds],
+        purged: &[PurgedDedupRange],
     ) -> ApplyResult {
         if !self.all_members_support(Feature::JobControl) {
             return Err(Refusal::WrongStatus);
@@ -178,12 +182,12 @@ impl MetaState {
             return Ok(index);
         }
         if topic.settings.ordered {
-            return Err(bad_settings(
+            return Err(bad_settings_refusal(
                 "an ordered topic cannot grow: its keys would change their partitions",
             ));
         }
         if topic.settings.dedup_until_done {
-            return Err(bad_settings(
+            return Err(bad_settings_refusal(
                 "a topic with dedup_until_done cannot grow: its ids would change their partitions",
             ));
         }
@@ -194,19 +198,19 @@ impl MetaState {
     /// Checks that a topic may be created with `partitions` partitions, or grow to that number from `has`.
     fn check_partitions(&mut self, has: usize, partitions: u32) -> Result<(), Refusal> {
         if partitions == 0 || partitions > PARTITIONS_MAX {
-            return Err(bad_settings(format!(
+            return Err(bad_settings_refusal(format!(
                 "a topic has 1 to {PARTITIONS_MAX} partitions, not {partitions}"
             )));
         }
         let Some(more) = (partitions as usize).checked_sub(has) else {
-            return Err(bad_settings(format!(
+            return Err(bad_settings_refusal(format!(
                 "the topic has {} and can only grow",
-                counted(has, "partition", "partitions")
+                count_with_noun(has, "partition", "partitions")
             )));
         };
         let all: usize = self.loads.partitions_per_node(&self.topics).values().sum();
         if (has == 0 && self.topics.len() >= TOPICS_MAX) || all + more > ALL_PARTITIONS_MAX {
-            return Err(bad_settings(format!(
+            return Err(bad_settings_refusal(format!(
                 "the cluster holds at most {TOPICS_MAX} topics and {ALL_PARTITIONS_MAX} partitions; \
                  delete some first"
             )));
@@ -223,7 +227,7 @@ impl MetaState {
         full: &[NodeId],
     ) -> ApplyResult {
         let loads = self.loads.partitions_per_node(&self.topics).clone();
-        let owners = placement::place(
+        let owners = placement::choose_partition_owners(
             self,
             &loads,
             &topic,
@@ -268,29 +272,29 @@ impl MetaState {
             dedup_until_done: _,
         } = settings;
         if !(1_000..=DEDUP_WINDOW_MAX_MS).contains(dedup_window_ms) {
-            return Err(bad_settings(format!(
+            return Err(bad_settings_refusal(format!(
                 "dedup_window_ms must be 1000 to {DEDUP_WINDOW_MAX_MS} (24 h), not {dedup_window_ms}"
             )));
         }
         if let Some(Backoff { min_ms, max_ms }) = *retry_backoff
             && (min_ms == 0 || min_ms > max_ms || max_ms > VISIBILITY_MAX_MS)
         {
-            return Err(bad_settings(
+            return Err(bad_settings_refusal(
                 "retry_backoff goes from the shortest to the longest wait, within 1ms..12h",
             ));
         }
         if *visibility_ms == 0 || *visibility_ms > VISIBILITY_MAX_MS {
-            return Err(bad_settings(format!(
+            return Err(bad_settings_refusal(format!(
                 "visibility_ms must be 1 to {VISIBILITY_MAX_MS}, not {visibility_ms}"
             )));
         }
         if *retention_ms == Some(0) || *retention_bytes == Some(0) {
-            return Err(bad_settings(
+            return Err(bad_settings_refusal(
                 "retention must be above 0; leave it out to keep all records",
             ));
         }
         if *max_record_bytes == 0 || *max_record_bytes > RECORD_MAX_BYTES {
-            return Err(bad_settings(format!(
+            return Err(bad_settings_refusal(format!(
                 "max_record_bytes must be 1 to {RECORD_MAX_BYTES}, not {max_record_bytes}"
             )));
         }
@@ -298,30 +302,32 @@ impl MetaState {
             ("max_leases", max_leases),
             ("max_acked_ahead", max_acked_ahead),
         ] {
-            if *bound == 0 || *bound > LEASE_BOUND_MAX {
-                return Err(bad_settings(format!(
-                    "{name} must be 1 to {LEASE_BOUND_MAX}, not {bound}"
+            if *bound == 0 || *bound > CONFIGURABLE_LEASES_MAX {
+                return Err(bad_settings_refusal(format!(
+                    "{name} must be 1 to {CONFIGURABLE_LEASES_MAX}, not {bound}"
                 )));
             }
         }
         if *max_deliveries == Some(0) {
-            return Err(bad_settings(
+            return Err(bad_settings_refusal(
                 "max_deliveries must be 1 or more; leave it out to retry for ever",
             ));
         }
         let Some(dead_letter) = dead_letter else {
             return match max_deliveries {
                 None => Ok(()),
-                Some(_) => Err(bad_settings(
+                Some(_) => Err(bad_settings_refusal(
                     "max_deliveries needs a dead_letter topic, or records would be dropped",
                 )),
             };
         };
         if max_deliveries.is_none() {
-            return Err(bad_settings("dead_letter needs max_deliveries"));
+            return Err(bad_settings_refusal("dead_letter needs max_deliveries"));
         }
         if dead_letter == name {
-            return Err(bad_settings("a topic cannot be its own dead_letter topic"));
+            return Err(bad_settings_refusal(
+                "a topic cannot be its own dead_letter topic",
+            ));
         }
         Ok(())
     }
@@ -330,7 +336,7 @@ impl MetaState {
         if let Some(dead_letter) = &settings.dead_letter
             && !self.names.contains_key(dead_letter)
         {
-            return Err(bad_settings(format!(
+            return Err(bad_settings_refusal(format!(
                 "the dead_letter topic {dead_letter} does not exist; create it first"
             )));
         }
@@ -367,13 +373,16 @@ impl MetaState {
 /// Refuses changes of settings that are not allowed on this existing topic.
 fn check_change(now: &Topic, new: &TopicSettings) -> Result<(), Refusal> {
     if new.ordered != now.settings.ordered {
-        return Err(bad_settings(
+        return Err(bad_settings_refusal(
             "ordered is chosen when a topic is created, and cannot be changed",
         ));
     }
-    if new.dedup_until_done && !now.settings.dedup_until_done && new.ordered && now.sqs().is_some()
+    if new.dedup_until_done
+        && !now.settings.dedup_until_done
+        && new.ordered
+        && now.sqs_queue().is_some()
     {
-        return Err(bad_settings(
+        return Err(bad_settings_refusal(
             "a FIFO queue of SQS keeps its dedup window, so it cannot have dedup_until_done",
         ));
     }
@@ -381,7 +390,11 @@ fn check_change(now: &Topic, new: &TopicSettings) -> Result<(), Refusal> {
 }
 
 /// Refuses when the partition has another owner or epoch.
-pub(super) fn check_owner(now: &Assignment, owner: &NodeId, epoch: Epoch) -> Result<(), Refusal> {
+pub(super) fn check_owner_and_epoch(
+    now: &Assignment,
+    owner: &NodeId,
+    epoch: Epoch,
+) -> Result<(), Refusal> {
     if now.owner == *owner && now.epoch == epoch {
         return Ok(());
     }

@@ -10,16 +10,16 @@ impl MetaState {
     /// The partitions that are new, or whose assignments or children differ from those in `old`, in key order; `None`
     /// when a topic was deleted in between, and everything has to be looked at.
     #[must_use]
-    pub fn changed_since(&self, old: &Self) -> Option<Vec<PartitionKey>> {
+    pub fn partitions_changed_since(&self, old: &Self) -> Option<Vec<PartitionKey>> {
         if !old
             .topics
-            .unshared(&self.topics)
+            .values_not_shared_with(&self.topics)
             .all(|topic| self.topics.contains_key(&topic.id))
         {
             return None;
         }
         let mut changed = Vec::new();
-        for new in self.topics.unshared(&old.topics) {
+        for new in self.topics.values_not_shared_with(&old.topics) {
             let key = |index| PartitionKey {
                 topic: new.id,
                 partition: PartitionIndex(u32::try_from(index).unwrap_or(u32::MAX)),
@@ -28,7 +28,7 @@ impl MetaState {
                 Some(old) if Arc::ptr_eq(new, old) => {}
                 Some(old) if new.children == old.children => changed.extend(
                     new.partitions
-                        .unshared(&old.partitions)
+                        .indexes_not_shared_with(&old.partitions)
                         .filter(|at| new.partitions.get(*at) != old.partitions.get(*at))
                         .map(key),
                 ),
@@ -54,7 +54,7 @@ pub struct NodePartitions {
 impl NodePartitions {
     /// Updates the partition count and sets to match `state`. `node` must be the same in every call.
     pub fn update_from_metadata(&mut self, node: &NodeId, state: &Arc<MetaState>) {
-        let Some(changed) = state.changed_since(&self.seen) else {
+        let Some(changed) = state.partitions_changed_since(&self.seen) else {
             *self = Self::default();
             return self.update_from_metadata(node, state);
         };

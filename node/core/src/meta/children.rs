@@ -3,10 +3,10 @@
 //! Invariants: a child has one parent and no children; a parent keeps records for longer than its children's delays; a
 //! child's beginning is never above a record that was committed after its attach.
 
-use super::apply::{ApplyResult, bad_settings};
-use super::state::{Attachment, Child};
+use super::apply::{ApplyResult, bad_settings_refusal};
+use super::state::{AttachedChildTopic, ChildAttachmentSpec};
 use super::{Command, MetaState, Refusal, Topic, TopicSettings};
-use crate::defaults::{CHILDREN_MAX, DELAY_MAX_MS, DELAY_MIN_MS, RETENTION_MARGIN_MS};
+use crate::defaults::{CHILD_TOPICS_MAX, DELAY_MAX_MS, DELAY_MIN_MS, RETENTION_BEYOND_DELAY_MS};
 use crate::ids::{AttachEpoch, Offset, PartitionKey, RaftIndex, TopicId};
 use alloc::format;
 use alloc::string::String;
@@ -15,7 +15,7 @@ use alloc::sync::Arc;
 impl MetaState {
     /// The children of a topic; none if it is gone.
     #[must_use]
-    pub fn children(&self, parent: TopicId) -> &[Arc<Child>] {
+    pub fn child_topics(&self, parent: TopicId) -> &[Arc<AttachedChildTopic>] {
         self.topics
             .get(&parent)
             .map_or(&[], |parent| &parent.children)
@@ -23,7 +23,7 @@ impl MetaState {
 
     /// A child topic's parent and its attachment, if it is attached.
     #[must_use]
-    pub fn attached_parent(&self, topic: &Topic) -> Option<(&Topic, &Child)> {
+    pub fn attached_parent(&self, topic: &Topic) -> Option<(&Topic, &AttachedChildTopic)> {
         let parent = self.topic_by_name(topic.parent.as_ref()?)?;
         Some((
             parent,
@@ -34,7 +34,11 @@ impl MetaState {
         ))
     }
 
-    pub(super) fn apply_child(&mut self, index: RaftIndex, command: &Command) -> ApplyResult {
+    pub(super) fn apply_child_topic_command(
+        &mut self,
+        index: RaftIndex,
+        command: &Command,
+    ) -> ApplyResult {
         match command {
             Command::CreateChild {
                 name,
@@ -46,7 +50,7 @@ impl MetaState {
                 let parent = self.guard_parent(attachment)?.name.clone();
                 check_unordered(settings)?;
                 self.create_topic(index, name, *partitions, Some(&parent), settings, full)?;
-                self.attach(index, self.topic_id_at(index), attachment);
+                self.attach(index, self.topic_id_for_raft_index(index), attachment);
             }
             Command::AttachChild { child, attachment } => {
                 self.guard_child(*child, attachment.parent)?;
@@ -71,7 +75,7 @@ impl MetaState {
     fn guard_child(&self, child: TopicId, parent: TopicId) -> Result<(), Refusal> {
         let topic = self.topics.get(&child).ok_or(Refusal::UnknownTopic)?;
         if child == parent {
-            return Err(bad_settings("a topic cannot be its own child"));
+            return Err(bad_settings_refusal("a topic cannot be its own child"));
         }
         check_unordered(&topic.settings)?;
         if let Some((parent, _)) = self.attached_parent(topic) {
@@ -89,7 +93,7 @@ impl MetaState {
         Ok(())
     }
 
-    fn guard_parent(&self, attachment: &Attachment) -> Result<&Topic, Refusal> {
+    fn guard_parent(&self, attachment: &ChildAttachmentSpec) -> Result<&Topic, Refusal> {
         let parent = self
             .topics
             .get(&attachment.parent)
@@ -100,21 +104,21 @@ impl MetaState {
                 parent.name, above.name
             )));
         }
-        if parent.children.len() >= CHILDREN_MAX {
+        if parent.children.len() >= CHILD_TOPICS_MAX {
             return Err(conflict(format!(
-                "a topic has at most {CHILDREN_MAX} children; detach one first"
+                "a topic has at most {CHILD_TOPICS_MAX} children; detach one first"
             )));
         }
         if attachment.delay_ms != 0 && !(DELAY_MIN_MS..=DELAY_MAX_MS).contains(&attachment.delay_ms)
         {
-            return Err(bad_settings(format!(
+            return Err(bad_settings_refusal(format!(
                 "a delay is 1 s to 365 days, not {} ms",
                 attachment.delay_ms
             )));
         }
-        check_retention(&parent.settings, attachment.delay_ms)?;
+        check_retention_covers_delay(&parent.settings, attachment.delay_ms)?;
         if attachment.tails.len() > parent.partitions.len() {
-            return Err(bad_settings(
+            return Err(bad_settings_refusal(
                 "more beginnings than the parent has partitions",
             ));
         }
@@ -129,10 +133,10 @@ impl MetaState {
         Ok(parent)
     }
 
-    fn attach(&mut self, index: RaftIndex, topic: TopicId, attachment: &Attachment) {
-        let child = Child {
+    fn attach(&mut self, index: RaftIndex, topic: TopicId, attachment: &ChildAttachmentSpec) {
+        let child = AttachedChildTopic {
             topic,
-            epoch: AttachEpoch(self.topic_id_at(index).0),
+            epoch: AttachEpoch(self.topic_id_for_raft_index(index).0),
             delay_ms: attachment.delay_ms,
             attached: attachment.at,
             begins: attachment
@@ -186,10 +190,13 @@ impl MetaState {
 }
 
 /// Refuses a parent's retention that is too short for a delay.
-pub(super) fn check_retention(parent: &TopicSettings, delay_ms: u64) -> Result<(), Refusal> {
-    let needed_ms = delay_ms + RETENTION_MARGIN_MS;
+pub(super) fn check_retention_covers_delay(
+    parent: &TopicSettings,
+    delay_ms: u64,
+) -> Result<(), Refusal> {
+    let needed_ms = delay_ms + RETENTION_BEYOND_DELAY_MS;
     match parent.retention_ms {
-        Some(kept_ms) if delay_ms > 0 && kept_ms < needed_ms => Err(bad_settings(format!(
+        Some(kept_ms) if delay_ms > 0 && kept_ms < needed_ms => Err(bad_settings_refusal(format!(
             "a parent must keep records an hour longer than its child's delay: its retention must be {needed_ms} ms or more, not {kept_ms}"
         ))),
         _ => Ok(()),
@@ -198,7 +205,7 @@ pub(super) fn check_retention(parent: &TopicSettings, delay_ms: u64) -> Result<(
 
 fn check_unordered(child: &TopicSettings) -> Result<(), Refusal> {
     if child.ordered {
-        return Err(bad_settings(
+        return Err(bad_settings_refusal(
             "an ordered topic cannot be a child: a parent feeds it in no order of keys",
         ));
     }

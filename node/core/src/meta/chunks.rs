@@ -46,7 +46,7 @@ impl<T> ChunkedList<T> {
     }
 
     /// The indexes of the chunks that `old` does not share.
-    pub(super) fn unshared(&self, old: &Self) -> impl Iterator<Item = usize> {
+    pub(super) fn indexes_not_shared_with(&self, old: &Self) -> impl Iterator<Item = usize> {
         self.0
             .iter()
             .enumerate()
@@ -204,7 +204,7 @@ impl<K: Clone + Ord, V: Clone> ChunkedMap<K, V> {
     }
 
     /// The values in the chunks that `old` does not share.
-    pub(super) fn unshared(&self, old: &Self) -> impl Iterator<Item = &V> {
+    pub(super) fn values_not_shared_with(&self, old: &Self) -> impl Iterator<Item = &V> {
         let shares = |at: usize, chunk| old.0.get(at).is_some_and(|old| Arc::ptr_eq(old, chunk));
         self.0
             .iter()
@@ -271,13 +271,13 @@ mod tests {
             if step < 3_000 && rng.below(4) > 0 {
                 map.insert(key, step);
                 model.insert(key, step);
-                assert!(map.unshared(&old).any(|value| *value == step));
+                assert!(map.values_not_shared_with(&old).any(|value| *value == step));
             } else {
                 assert_eq!(map.remove(&key), model.remove(&key));
             }
             assert_eq!(old.get(&key).copied(), before);
             assert!(map.iter().eq(&model) && map.len() == model.len());
-            assert!(map.unshared(&old).count() <= 2 * CHUNK);
+            assert!(map.values_not_shared_with(&old).count() <= 2 * CHUNK);
         }
         assert!(map.is_empty());
     }
@@ -292,7 +292,7 @@ mod tests {
             assert!(
                 list.iter().copied().eq(0..len) && list.len() == len && list.get(len).is_none()
             );
-            let unshared: Vec<usize> = changed.unshared(&list).collect();
+            let unshared: Vec<usize> = changed.indexes_not_shared_with(&list).collect();
             assert!(unshared.contains(&(len / 2)) && unshared.len() <= CHUNK);
         }
     }

@@ -7,8 +7,8 @@ use crate::ids::{
     AttachEpoch, ClusterId, DeathGeneration, Epoch, HandoffId, MoveId, NodeId, NodeIncarnation,
     Offset, PartitionKey, RaftIndex, TopicId, TopicName,
 };
-use crate::meta::{Attachment, Recovery, Setting, TopicSettings};
-use crate::plural::counted;
+use crate::meta::{ChildAttachmentSpec, QuorumRecovery, Setting, TopicSettings};
+use crate::plural::count_with_noun;
 use alloc::string::String;
 use alloc::vec::Vec;
 use core::fmt;
@@ -118,14 +118,14 @@ pub enum Command {
         /// Members that get none of the topic's partitions, unless no other can.
         full: Vec<NodeId>,
         /// The parent topic, delay and start offsets.
-        attachment: Attachment,
+        attachment: ChildAttachmentSpec,
     },
     /// Attach an existing topic to a parent as its child. No partition moves.
     AttachChild {
         /// The topic that becomes a child.
         child: TopicId,
         /// The parent topic, delay and start offsets.
-        attachment: Attachment,
+        attachment: ChildAttachmentSpec,
     },
     /// Detach a child topic from its parent; the child keeps its records.
     DetachChild {
@@ -292,7 +292,7 @@ pub enum Command {
     /// Atomically create or alter a topic and set its SQS queue attributes.
     WithQueue {
         /// The new SQS attributes. Refused unless their `changed` index equals that of the current ones (0 if none).
-        queue: alloc::boxed::Box<crate::meta::Queue>,
+        queue: alloc::boxed::Box<crate::meta::SqsQueueMetadata>,
         /// The wrapped command: a topic creation, perhaps within a quota, or [`Self::AlterWithoutDeadLetter`].
         change: alloc::boxed::Box<Command>,
     },
@@ -315,7 +315,7 @@ pub enum Command {
         /// The purged topic.
         topic: TopicId,
         /// The purged range of each partition.
-        purged: Vec<super::ForgottenIds>,
+        purged: Vec<super::PurgedDedupRange>,
     },
     /// Pause or resume automatic rebalancing.
     SetRebalancePaused {
@@ -331,7 +331,7 @@ pub enum Command {
     /// is stopped.
     Recovered {
         /// The recovery's id, and the last log entry that it kept.
-        recovery: Recovery,
+        recovery: QuorumRecovery,
     },
 }
 
@@ -342,7 +342,7 @@ pub enum Reply {
     /// The command took effect at this log index, or is a repeat of one that did.
     Done {
         /// The log index: for SetTarget the move id, for BeginHandoff the handoff id, for
-        /// CreateTopic that of [`topic_id_at`](crate::meta::MetaState::topic_id_at).
+        /// CreateTopic that of [`topic_id_at`](crate::meta::MetaState::topic_id_for_raft_index).
         index: RaftIndex,
     },
     /// A precondition of the command failed; nothing changed.
@@ -489,7 +489,7 @@ impl Refusal {
 impl fmt::Display for Refusal {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::OverQuota { quota, partitions } => write!(f, "the user's topics would have {}, and the quota is {quota}", counted(partitions, "partition", "partitions")),
+            Self::OverQuota { quota, partitions } => write!(f, "the user's topics would have {}, and the quota is {quota}", count_with_noun(partitions, "partition", "partitions")),
             Self::UnknownUser => f.write_str("there is no such user"),
             Self::UserExists => f.write_str("a user of this name exists"),
             Self::UnknownMember => f.write_str("no such member; see `narad cluster members`"),

@@ -34,7 +34,7 @@ impl MetaState {
             if topic.id != *id || self.names.get(&topic.name) != Some(id) {
                 return Err(format!("topic {} is not under its name", topic.name));
             }
-            if topic.partitions.is_empty() || !self.has_applied_creation_of(*id) {
+            if topic.partitions.is_empty() || !self.has_applied_topic_creation(*id) {
                 return Err(format!("topic {} is empty or of the future", topic.name));
             }
         }
@@ -104,7 +104,7 @@ impl MetaState {
     ///
     /// # Errors
     /// A sentence about the first thing that does not hold.
-    pub fn check_successor(&self, next: &Self) -> Result<(), String> {
+    pub fn check_transition_invariants(&self, next: &Self) -> Result<(), String> {
         if next.applied <= self.applied {
             return Err(format!("applied {} after {}", next.applied, self.applied));
         }

@@ -29,10 +29,11 @@ pub use changes::NodePartitions;
 pub use chunks::{ChunkedList, ChunkedMap};
 pub use command::{Command, Refusal, Reply};
 pub use provenance::{MetadataProvenance, ProvenanceMismatch};
-pub use queue::{Queue, REDRIVES_MAX, Redrive, RedriveStatus};
-pub use settings::{Backoff, DedupScope, ForgottenIds, Setting, TopicSettings};
-pub use state::loads::Loads;
+pub use queue::{REDRIVE_HISTORY_MAX, Redrive, RedriveStatus, SqsQueueMetadata};
+pub use settings::{Backoff, DedupScope, PurgedDedupRange, Setting, TopicSettings};
+pub use state::loads::PartitionCountCache;
 pub use state::{
-    Assignment, Attachment, Child, EndedEpoch, EpochEnd, LogPoint, Member, MemberStatus, MetaState,
-    MoveTarget, PartitionCounts, Recovery, Topic,
+    Assignment, AttachedChildTopic, ChildAttachmentSpec, EpochEndCause, Member, MemberStatus,
+    MetaState, MoveTarget, NodePartitionCounts, QuorumRecovery, RaftLogPosition, Topic,
+    UnreclaimedEpoch,
 };

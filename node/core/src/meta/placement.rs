@@ -11,7 +11,7 @@ use alloc::vec;
 use alloc::vec::Vec;
 
 /// The owner of each of `count` more partitions of a topic; empty when nobody can receive.
-pub(super) fn place(
+pub(super) fn choose_partition_owners(
     state: &MetaState,
     loads: &BTreeMap<NodeId, usize>,
     topic: &Topic,
@@ -21,7 +21,7 @@ pub(super) fn place(
     let mut receivers: Vec<&NodeId> = state
         .members
         .keys()
-        .filter(|id| state.can_receive(id))
+        .filter(|id| state.can_receive_partitions(id))
         .collect();
     if receivers.iter().any(|id| !full.contains(id)) {
         receivers.retain(|id| !full.contains(id));

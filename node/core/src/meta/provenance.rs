@@ -4,9 +4,9 @@
 //! recovery lost is never continued, because Raft would assume that both sides have them; a topic known only to the
 //! lost quorum is not treated as deleted.
 
-use super::apply::{ApplyResult, bad_settings};
-use super::state::{LogPoint, Recovery};
-use crate::defaults::{RECOVERIES_MAX, TOPIC_INDEX_BITS};
+use super::apply::{ApplyResult, bad_settings_refusal};
+use super::state::{QuorumRecovery, RaftLogPosition};
+use crate::defaults::{QUORUM_RECOVERIES_MAX, TOPIC_ID_RAFT_INDEX_BITS};
 use crate::ids::{ClusterId, NodeId, RaftIndex, RecoveryId, TopicId};
 use crate::meta::{MetaState, Refusal};
 use alloc::format;
@@ -23,7 +23,7 @@ pub struct MetadataProvenance {
     pub recovery: Option<RecoveryId>,
     /// The last entry that the node has applied. Later committed entries do not count: they may hold a recovery newer
     /// than `recovery`.
-    pub applied: LogPoint,
+    pub applied: RaftLogPosition,
 }
 
 /// Why a node's metadata cannot be continued with this cluster's.
@@ -71,7 +71,7 @@ impl fmt::Display for ProvenanceMismatch {
 impl MetaState {
     pub(super) fn set_cluster_id(&mut self, index: RaftIndex, cluster: ClusterId) -> ApplyResult {
         if cluster == ClusterId(0) {
-            return Err(bad_settings("0 is no cluster's identity"));
+            return Err(bad_settings_refusal("0 is no cluster's identity"));
         }
         match self.cluster {
             Some(known) if known != cluster => Err(Refusal::OtherCluster),
@@ -85,17 +85,17 @@ impl MetaState {
     pub(super) fn record_quorum_recovery(
         &mut self,
         index: RaftIndex,
-        recovery: Recovery,
+        recovery: QuorumRecovery,
     ) -> ApplyResult {
         if self.recoveries.iter().any(|known| known.id == recovery.id) {
             return Ok(index);
         }
-        if self.recoveries.len() >= RECOVERIES_MAX
+        if self.recoveries.len() >= QUORUM_RECOVERIES_MAX
             || recovery.id == RecoveryId(0)
             || recovery.kept.index >= index
         {
-            return Err(bad_settings(format!(
-                "a quorum is replaced at most {RECOVERIES_MAX} times, each time by a log that was there before"
+            return Err(bad_settings_refusal(format!(
+                "a quorum is replaced at most {QUORUM_RECOVERIES_MAX} times, each time by a log that was there before"
             )));
         }
         self.recoveries.push(recovery);
@@ -111,23 +111,23 @@ impl MetaState {
     /// The id of a topic created at log `index`. Indexes are reused after a quorum recovery, so the high bits hold the
     /// number of recoveries.
     #[must_use]
-    pub fn topic_id_at(&self, index: RaftIndex) -> TopicId {
-        TopicId(((self.recoveries.len() as u64) << TOPIC_INDEX_BITS) | index.0)
+    pub fn topic_id_for_raft_index(&self, index: RaftIndex) -> TopicId {
+        TopicId(((self.recoveries.len() as u64) << TOPIC_ID_RAFT_INDEX_BITS) | index.0)
     }
 
     /// When a topic was made: after how many recoveries, and at which index.
     fn made(topic: TopicId) -> (usize, RaftIndex) {
-        let recoveries = usize::try_from(topic.0 >> TOPIC_INDEX_BITS).unwrap_or(usize::MAX);
+        let recoveries = usize::try_from(topic.0 >> TOPIC_ID_RAFT_INDEX_BITS).unwrap_or(usize::MAX);
         (
             recoveries,
-            RaftIndex(topic.0 & ((1 << TOPIC_INDEX_BITS) - 1)),
+            RaftIndex(topic.0 & ((1 << TOPIC_ID_RAFT_INDEX_BITS) - 1)),
         )
     }
 
     /// Whether this state has applied the log entry that would have created this topic id. If so, a missing topic was
     /// deleted.
     #[must_use]
-    pub fn has_applied_creation_of(&self, topic: TopicId) -> bool {
+    pub fn has_applied_topic_creation(&self, topic: TopicId) -> bool {
         let (recoveries, index) = Self::made(topic);
         match self.recoveries.get(recoveries) {
             Some(next) => index <= next.kept.index,
@@ -137,13 +137,13 @@ impl MetaState {
 
     /// Whether a topic was deleted. A missing partition does not say so: its topic may have grown since this state.
     #[must_use]
-    pub fn is_deleted(&self, topic: TopicId) -> bool {
-        self.has_applied_creation_of(topic) && !self.topics.contains_key(&topic)
+    pub fn is_topic_deleted(&self, topic: TopicId) -> bool {
+        self.has_applied_topic_creation(topic) && !self.topics.contains_key(&topic)
     }
 
     /// Whether this topic id comes from log entries that were lost in a quorum recovery.
     #[must_use]
-    pub fn is_topic_of_lost_quorum(&self, topic: TopicId) -> bool {
+    pub fn was_topic_lost_in_recovery(&self, topic: TopicId) -> bool {
         let (recoveries, index) = Self::made(topic);
         let next = self.recoveries.get(recoveries);
         next.is_some_and(|next| index > next.kept.index)
@@ -163,7 +163,7 @@ impl MetaState {
     /// removed, and this cluster may take over its data. `cluster` and `recovery` come from its disk; `recovery` is
     /// the latest in its log, applied or not, and must be an earlier one of this cluster's history.
     #[must_use]
-    pub fn joined_only_lost_quorum(
+    pub fn was_join_lost_in_recovery(
         &self,
         id: &NodeId,
         cluster: Option<ClusterId>,
@@ -178,7 +178,11 @@ impl MetaState {
     /// Whether a log that is applied up to `applied`, with `recovery` as its latest quorum recovery, is a prefix of
     /// this state's log.
     #[must_use]
-    pub fn is_continuation_of_log(&self, recovery: Option<RecoveryId>, applied: LogPoint) -> bool {
+    pub fn is_continuation_of_log(
+        &self,
+        recovery: Option<RecoveryId>,
+        applied: RaftLogPosition,
+    ) -> bool {
         let Some(seen) = self.known_until(recovery) else {
             return false;
         };
@@ -194,7 +198,7 @@ impl MetaState {
     ///
     /// # Errors
     /// [`ProvenanceMismatch`].
-    pub fn check_provenance(
+    pub fn check_node_may_rejoin(
         &self,
         id: &NodeId,
         disk: u64,

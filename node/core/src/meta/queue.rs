@@ -6,19 +6,19 @@
 use super::settings::DedupScope;
 use crate::features::Feature;
 use crate::ids::{Offset, RaftIndex, TopicName, WallMs};
-use crate::redrive::Report;
+use crate::redrive::RedriveProgressReport;
 use alloc::collections::BTreeMap;
 use alloc::string::String;
 use alloc::vec::Vec;
 use serde::{Deserialize, Serialize};
 
 /// The most redrives in a queue's history: as many as SQS lists.
-pub const REDRIVES_MAX: usize = 10;
+pub const REDRIVE_HISTORY_MAX: usize = 10;
 
 /// The attributes, tags and redrives of a queue.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
-pub struct Queue {
+pub struct SqsQueueMetadata {
     /// The Raft index of the last change to the queue's attributes.
     pub changed: RaftIndex,
     /// When the queue's topic was made; 0 if that is not known.
@@ -72,13 +72,13 @@ pub struct Redrive {
     pub status: RedriveStatus,
     /// The redrive's report; `None` for an SQS message move task.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub report: Option<Report>,
+    pub report: Option<RedriveProgressReport>,
 }
 
 impl Redrive {
     /// Whether this is an SQS message move task, which creates new messages, and either moves them all or fails.
     #[must_use]
-    pub const fn is_move_task(&self) -> bool {
+    pub const fn is_sqs_move_task(&self) -> bool {
         self.report.is_none()
     }
 }
@@ -99,7 +99,7 @@ pub enum RedriveStatus {
     Failed(String),
 }
 
-impl Queue {
+impl SqsQueueMetadata {
     /// The redrive that has not ended.
     #[must_use]
     pub fn active_redrive(&self) -> Option<&Redrive> {
@@ -112,14 +112,14 @@ impl Queue {
     }
 
     /// The feature that a release must support to read this queue.
-    pub(super) fn feature(&self) -> Feature {
-        match !self.only_redrives && self.redrives.iter().all(Redrive::is_move_task) {
+    pub(super) fn required_cluster_feature(&self) -> Feature {
+        match !self.only_redrives && self.redrives.iter().all(Redrive::is_sqs_move_task) {
             true => Feature::Sqs,
             false => Feature::Redrives,
         }
     }
 
-    pub(super) fn text_bytes(&self) -> usize {
+    pub(super) fn attribute_and_tag_bytes(&self) -> usize {
         let all = self.texts.iter().chain(&self.tags);
         all.map(|(name, text)| name.len() + text.len()).sum()
     }

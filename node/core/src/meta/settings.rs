@@ -182,7 +182,7 @@ impl DedupScope {
 /// records differ. This deletes nothing: at worst a repeat is stored once more.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct ForgottenIds {
+pub struct PurgedDedupRange {
     /// The purged partition.
     pub partition: PartitionIndex,
     /// The partition's ownership epoch at the purge.
@@ -193,11 +193,11 @@ pub struct ForgottenIds {
     pub at: WallMs,
 }
 
-impl ForgottenIds {
+impl PurgedDedupRange {
     /// Whether the purge freed this record's dedup id. A record clearly younger than the purge only reuses a purged
     /// offset, as after a forced promotion.
     #[must_use]
-    pub fn covers(self, offset: Offset, accepted: WallMs) -> bool {
+    pub fn contains_record(self, offset: Offset, accepted: WallMs) -> bool {
         offset < self.end && accepted.0 <= self.at.0.saturating_add(CLOCK_JUMP_MS)
     }
 }

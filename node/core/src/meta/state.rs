@@ -6,9 +6,9 @@
 
 pub(super) mod loads;
 
-use super::settings::{DedupScope, ForgottenIds};
+use super::settings::{DedupScope, PurgedDedupRange};
 use super::{ChunkedList, ChunkedMap, TopicSettings};
-use crate::defaults::{CLOCK_JUMP_MS, UNCOUNTED_KEY_BYTES};
+use crate::defaults::{CLOCK_JUMP_MS, SQS_KEY_ALLOWANCE_BYTES};
 use crate::features::Feature;
 use crate::ids::{
     AttachEpoch, ClusterId, DeathGeneration, Epoch, HandoffId, MoveId, NodeId, NodeIncarnation,
@@ -63,7 +63,7 @@ pub struct Member {
     /// Log index of the member's latest registration.
     pub registered: RaftIndex,
     /// The member's latest earlier incarnations, newest last, at most
-    /// [`PAST_INCARNATIONS`](crate::defaults::PAST_INCARNATIONS): a registration of one of them is a late one.
+    /// [`PAST_NODE_INCARNATIONS_MAX`](crate::defaults::PAST_NODE_INCARNATIONS_MAX): a registration of one of them is a late one.
     #[serde(default)]
     pub past: Vec<NodeIncarnation>,
 }
@@ -85,7 +85,7 @@ pub struct MoveTarget {
 /// How an epoch ended, which decides where a salvage of the old copy starts (rule R9).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case", deny_unknown_fields)]
-pub enum EpochEnd {
+pub enum EpochEndCause {
     /// The move completed: the new owner has every record up to the captured end.
     Completed {
         /// The end offset of the old owner's log when it froze.
@@ -104,13 +104,13 @@ pub enum EpochEnd {
 /// A past ownership epoch of a partition, whose copy the old owner has not deleted yet (rule R7).
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct EndedEpoch {
+pub struct UnreclaimedEpoch {
     /// The ownership epoch that has ended.
     pub epoch: Epoch,
     /// The node that owned the partition during the epoch.
     pub owner: NodeId,
     /// How the epoch ended.
-    pub end: EpochEnd,
+    pub end: EpochEndCause,
 }
 
 /// A partition's replicated state: its owner, epoch and running move.
@@ -127,7 +127,7 @@ pub struct Assignment {
     /// there may be no log on its disk; once true a missing one is never replaced by an empty one.
     pub opened: bool,
     /// The partition's copies that previous owners have yet to delete, oldest first.
-    pub ended: Vec<EndedEpoch>,
+    pub ended: Vec<UnreclaimedEpoch>,
     /// Log index at which owner, target or handoff changed last.
     #[serde(default)]
     pub changed: RaftIndex,
@@ -158,22 +158,22 @@ pub struct Topic {
     pub parent: Option<TopicName>,
     /// The topics that the topic feeds, in the order of their attachment.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub children: Vec<Arc<Child>>,
+    pub children: Vec<Arc<AttachedChildTopic>>,
     /// The topic's settings.
     pub settings: TopicSettings,
     /// The topic's SQS attributes and redrives.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub queue: Option<Arc<super::Queue>>,
+    pub queue: Option<Arc<super::SqsQueueMetadata>>,
     /// The dedup ids that purges have freed, sorted by partition.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub forgotten_ids: Option<Arc<Vec<ForgottenIds>>>,
+    pub forgotten_ids: Option<Arc<Vec<PurgedDedupRange>>>,
     /// Assignments by partition index.
     pub partitions: ChunkedList<Assignment>,
 }
 
 /// The numbers of partitions that a node owns, receives, sends or keeps old copies of.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct PartitionCounts {
+pub struct NodePartitionCounts {
     /// The number of partitions that the node owns.
     pub owned: usize,
     /// The number of partitions that are moving to the node.
@@ -184,7 +184,7 @@ pub struct PartitionCounts {
     pub ended: usize,
 }
 
-impl PartitionCounts {
+impl NodePartitionCounts {
     /// Whether the node has no owned partition, inbound move or old copy.
     #[must_use]
     pub const fn is_empty(&self) -> bool {
@@ -220,10 +220,13 @@ pub struct MetaState {
     pub cluster: Option<ClusterId>,
     /// The cluster's recoveries from a lost Raft quorum, oldest first.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub recoveries: Vec<Recovery>,
+    pub recoveries: Vec<QuorumRecovery>,
     /// Users and the creators of topics.
-    #[serde(default, skip_serializing_if = "super::users::Access::is_empty")]
-    pub access: Arc<super::users::Access>,
+    #[serde(
+        default,
+        skip_serializing_if = "super::users::AccessControlState::is_empty"
+    )]
+    pub access: Arc<super::users::AccessControlState>,
     /// Topics that hold as many bytes as their quota allows.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub at_quota: BTreeSet<TopicId>,
@@ -235,7 +238,7 @@ pub struct MetaState {
     pub allows_compaction: bool,
     /// Cached partition counts per node, for placing new partitions.
     #[serde(skip)]
-    pub loads: super::Loads,
+    pub loads: super::PartitionCountCache,
 }
 
 impl MetaState {
@@ -256,7 +259,7 @@ impl MetaState {
 
     /// Whether `node` is a member that may be given partitions: alive and not draining.
     #[must_use]
-    pub fn can_receive(&self, node: &NodeId) -> bool {
+    pub fn can_receive_partitions(&self, node: &NodeId) -> bool {
         self.members
             .get(node)
             .is_some_and(|m| m.status == MemberStatus::Alive && !m.draining)
@@ -290,11 +293,11 @@ impl MetaState {
 
     /// Counts each node's owned, inbound and outbound partitions and its old copies. Members with none are included.
     #[must_use]
-    pub fn partition_counts_by_node(&self) -> BTreeMap<NodeId, PartitionCounts> {
-        let mut all: BTreeMap<&NodeId, PartitionCounts> = self
+    pub fn partition_counts_by_node(&self) -> BTreeMap<NodeId, NodePartitionCounts> {
+        let mut all: BTreeMap<&NodeId, NodePartitionCounts> = self
             .members
             .keys()
-            .map(|id| (id, PartitionCounts::default()))
+            .map(|id| (id, NodePartitionCounts::default()))
             .collect();
         for (_, assignment) in self.assignments() {
             let owner = all.entry(&assignment.owner).or_default();
@@ -337,7 +340,7 @@ impl MetaState {
     /// The members whose release does not support a feature.
     pub fn members_lacking_feature(&self, feature: Feature) -> impl Iterator<Item = &Arc<Member>> {
         let members = self.members.values();
-        members.filter(move |member| !feature.is_known_to(&member.version))
+        members.filter(move |member| !feature.is_supported_by_version(&member.version))
     }
 
     /// Whether every member's release supports a feature.
@@ -350,7 +353,7 @@ impl MetaState {
 impl Topic {
     /// The lease duration for a consumer's request; a request for 0 gets the topic's visibility timeout.
     #[must_use]
-    pub fn lease_ms(&self, asked_ms: u32) -> u64 {
+    pub fn effective_lease_ms(&self, asked_ms: u32) -> u64 {
         match asked_ms {
             0 => self.settings.visibility_ms,
             named => named.into(),
@@ -367,7 +370,7 @@ impl Topic {
 /// The parameters for attaching a child topic to a parent.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Attachment {
+pub struct ChildAttachmentSpec {
     /// The topic that feeds the child.
     pub parent: TopicId,
     /// The delay before each record is copied to the child topic; 0 for none.
@@ -382,7 +385,7 @@ pub struct Attachment {
 /// A topic that is attached to a parent.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Child {
+pub struct AttachedChildTopic {
     /// The child topic's id.
     pub topic: TopicId,
     /// The id of this parent-child attachment.
@@ -395,7 +398,7 @@ pub struct Child {
     pub begins: Vec<Option<Offset>>,
 }
 
-impl Child {
+impl AttachedChildTopic {
     /// The child's start offset in a partition of the parent; `None` if that partition's owner did not respond at the
     /// attach.
     #[must_use]
@@ -421,7 +424,7 @@ impl Child {
 #[derive(
     Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
 )]
-pub struct LogPoint {
+pub struct RaftLogPosition {
     /// Term of the entry.
     pub term: RaftTerm,
     /// The entry's index.
@@ -431,17 +434,17 @@ pub struct LogPoint {
 /// A recovery from the loss of the Raft quorum.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Recovery {
+pub struct QuorumRecovery {
     /// The recovery's id.
     pub id: RecoveryId,
     /// The last Raft log entry that the recovery kept.
-    pub kept: LogPoint,
+    pub kept: RaftLogPosition,
 }
 
 impl Topic {
     /// The topic's SQS attributes, if it was created or changed through the SQS API.
     #[must_use]
-    pub fn sqs(&self) -> Option<&super::Queue> {
+    pub fn sqs_queue(&self) -> Option<&super::SqsQueueMetadata> {
         self.queue.as_deref().filter(|queue| !queue.only_redrives)
     }
 
@@ -456,7 +459,7 @@ impl Topic {
 
     /// The dedup ids of a partition that a purge has freed.
     #[must_use]
-    pub fn forgotten_ids(&self, partition: PartitionIndex) -> Option<ForgottenIds> {
+    pub fn purged_dedup_range(&self, partition: PartitionIndex) -> Option<PurgedDedupRange> {
         let all = self.forgotten_ids.as_ref()?;
         let at = all.binary_search_by_key(&partition, |one| one.partition);
         at.ok().map(|at| all[at])
@@ -464,8 +467,8 @@ impl Topic {
 
     /// The bytes of a record that [`TopicSettings::max_record_bytes`] limits.
     #[must_use]
-    pub fn bytes_counted_toward_limit(&self, key_bytes: usize, value_bytes: usize) -> usize {
-        match self.sqs().is_some() && key_bytes <= UNCOUNTED_KEY_BYTES {
+    pub fn record_size_for_limit(&self, key_bytes: usize, value_bytes: usize) -> usize {
+        match self.sqs_queue().is_some() && key_bytes <= SQS_KEY_ALLOWANCE_BYTES {
             true => value_bytes,
             false => key_bytes + value_bytes,
         }

@@ -111,7 +111,7 @@ pub struct User {
 impl User {
     /// Whether a grant covers the action on a topic. Only the pattern `*` covers the name `*`.
     #[must_use]
-    pub fn may(&self, action: Action, name: &str) -> bool {
+    pub fn has_permission(&self, action: Action, name: &str) -> bool {
         self.grants
             .iter()
             .filter(|grant| grant.action == action || grant.action == Action::Admin)
@@ -127,7 +127,7 @@ impl User {
 /// Who made a topic.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Creation {
+pub struct TopicCreationInfo {
     /// The user who created the topic; empty if there was none, or the user is deleted.
     pub user: String,
     /// The creation time, in ms since the Unix epoch.
@@ -137,17 +137,17 @@ pub struct Creation {
 /// The part of the metadata that access is decided on.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Access {
+pub struct AccessControlState {
     /// Users by name.
     pub users: BTreeMap<String, Arc<User>>,
     /// The creator of each topic, by topic id.
-    pub creations: BTreeMap<TopicId, Creation>,
+    pub creations: BTreeMap<TopicId, TopicCreationInfo>,
     /// Names of deleted users, whose certificates may still be in use.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub retired: BTreeSet<String>,
 }
 
-impl Access {
+impl AccessControlState {
     /// Whether there is no access data. It is then not serialized, since older releases refuse unknown fields.
     #[must_use]
     pub fn is_empty(&self) -> bool {
@@ -190,7 +190,7 @@ pub enum AccessChange {
     },
     /// Deletes the user, as releases before 0.5.0 do.
     Delete,
-    /// Deletes the user, and keeps the name in [`Access::retired`].
+    /// Deletes the user, and keeps the name in [`AccessControlState::retired`].
     Retire,
     /// Notes that the user has created a topic.
     Created {

@@ -9,8 +9,9 @@
 
 use super::Steer;
 use crate::defaults::{
-    CATCH_UP_PASSES_MAX, CONVERGING_WRITE_RATE_PERCENT, FREEZE_BUDGET_MS, LAG_BOUND_MAX_BYTES,
-    STALL_GRACE_BYTES, STALL_PERCENT, STEER_KEYED_MS, STEER_MS,
+    CATCH_UP_BURST_MAX_BYTES, CATCH_UP_PROGRESS_PERCENT, CONVERGING_WRITE_RATE_PERCENT,
+    KEYED_WRITE_STEERING_MAX_MS, LAG_AT_FREEZE_MAX_BYTES, MOVE_FREEZE_GOAL_MS,
+    STALLED_COPY_PASSES_MAX, WRITE_STEERING_MAX_MS,
 };
 
 /// A smaller pass does not measure bandwidth, because round trips dominate its time.
@@ -39,38 +40,38 @@ const SHORT_PASS_MS: u64 = 500;
 const PROBE_SHARE: u64 = 8;
 /// While writes are diverted, an uncopied tail that takes longer than this to copy is exempt from the rate limit, as
 /// it would be in the freeze.
-const STEERED_THROTTLED_MS: u64 = STEER_MS * 3 / 4;
+const STEERED_THROTTLED_MS: u64 = WRITE_STEERING_MAX_MS * 3 / 4;
 
 const _: () = {
     assert!(1 < GROWING_PASSES && GROWING_PASSES <= FLAT_PASSES);
-    assert!(STEERED_THROTTLED_MS + SHORT_PASS_MS < STEER_MS);
+    assert!(STEERED_THROTTLED_MS + SHORT_PASS_MS < WRITE_STEERING_MAX_MS);
     assert!(LAG_BOUND_MIN_BYTES < LAG_BOUND_UNMEASURED_BYTES);
     assert!(LAG_BOUND_UNMEASURED_BYTES < SAMPLE_MIN_BYTES);
-    assert!(SAMPLE_MIN_BYTES <= LAG_BOUND_MAX_BYTES);
+    assert!(SAMPLE_MIN_BYTES <= LAG_AT_FREEZE_MAX_BYTES);
 };
 
 /// What a move's catch-up does next, given the bytes that are still uncopied.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Decision {
+pub enum CatchUpDecision {
     /// Copy the uncopied tail in another pass.
     Continue,
     /// Ask the source to divert new records to other partitions, and then decide again.
     Steer {
         /// Why copying alone did not catch up with the source.
-        why: Stall,
+        why: CatchUpStallReason,
     },
     /// So few bytes are uncopied that the move can freeze appends and copy the rest.
     Converged,
     /// The copy will not catch up with the writes: freeze appends anyway, and copy the rest.
     NotConverged {
         /// Why the move gave up catching up with the source.
-        why: Stall,
+        why: CatchUpStallReason,
     },
 }
 
 /// Why a catch-up gives up shrinking the uncopied tail.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub enum Stall {
+pub enum CatchUpStallReason {
     /// Several passes in a row have not shrunk the uncopied tail: the partition is written about as fast as it is
     /// copied (W >= B).
     TailNotShrinking,
@@ -92,9 +93,9 @@ pub struct CatchUpLimits {
 impl Default for CatchUpLimits {
     fn default() -> Self {
         Self {
-            freeze_budget_ms: FREEZE_BUDGET_MS,
-            lag_bound_max_bytes: LAG_BOUND_MAX_BYTES,
-            passes_max: CATCH_UP_PASSES_MAX,
+            freeze_budget_ms: MOVE_FREEZE_GOAL_MS,
+            lag_bound_max_bytes: LAG_AT_FREEZE_MAX_BYTES,
+            passes_max: STALLED_COPY_PASSES_MAX,
         }
     }
 }
@@ -102,7 +103,7 @@ impl Default for CatchUpLimits {
 /// The state of a catch-up after a stall.
 #[derive(Clone, Copy, Debug, Hash)]
 struct Stalled {
-    why: Stall,
+    why: CatchUpStallReason,
     /// The diversion of writes to request from the source; `None` once the source has declined.
     steer: Option<Steer>,
     unthrottled: bool,
@@ -110,7 +111,7 @@ struct Stalled {
 
 /// Tracks the passes, tails and bandwidth of one catch-up.
 #[derive(Clone, Copy, Debug, Default, Hash)]
-pub struct Convergence {
+pub struct CatchUpTracker {
     limits: CatchUpLimits,
     passes: u32,
     previous: Option<u64>,
@@ -137,7 +138,7 @@ pub struct Convergence {
     burst_passes: u32,
 }
 
-impl Convergence {
+impl CatchUpTracker {
     /// Creates a catch-up without measurements.
     #[must_use]
     pub fn new(limits: CatchUpLimits) -> Self {
@@ -172,7 +173,7 @@ impl Convergence {
 
     /// The number of copy passes made so far.
     #[must_use]
-    pub fn passes(&self) -> u32 {
+    pub fn copy_pass_count(&self) -> u32 {
         self.passes
     }
 
@@ -183,7 +184,7 @@ impl Convergence {
     }
 
     /// A pass copied `bytes` in `elapsed_us`.
-    pub fn pass_done(&mut self, bytes: u64, elapsed_us: u64) {
+    pub fn record_copy_pass(&mut self, bytes: u64, elapsed_us: u64) {
         self.passes = self.passes.saturating_add(1);
         if bytes >= SAMPLE_MIN_BYTES {
             let rate = u128::from(bytes) * 1_000_000 / u128::from(elapsed_us.max(1));
@@ -193,7 +194,7 @@ impl Convergence {
 
     /// The largest tail that may be left to the freeze, in bytes.
     #[must_use]
-    pub fn lag_bound(&self) -> u64 {
+    pub fn max_lag_for_freeze(&self) -> u64 {
         let most = self.limits.lag_bound_max_bytes;
         let bound = self.measured.map_or(LAG_BOUND_UNMEASURED_BYTES, |rate| {
             rate.saturating_mul(self.limits.freeze_budget_ms) / 1_000
@@ -203,17 +204,17 @@ impl Convergence {
 
     /// Decides on the remaining `tail` bytes. Call once before each pass, the first time with the
     /// whole size to copy.
-    pub fn decide(&mut self, tail: u64) -> Decision {
+    pub fn decide_copy_or_freeze(&mut self, tail: u64) -> CatchUpDecision {
         self.record_tail(tail);
         self.deferred = self
             .pass_max_bytes()
             .map_or(0, |most| tail.saturating_sub(most));
         // Nothing is measured before the first pass, so any data is first copied unfrozen.
-        if tail == 0 || (self.passes > 0 && tail <= self.lag_bound()) {
-            return Decision::Converged;
+        if tail == 0 || (self.passes > 0 && tail <= self.max_lag_for_freeze()) {
+            return CatchUpDecision::Converged;
         }
         match (self.stalled, self.stall(tail)) {
-            (None, None) => Decision::Continue,
+            (None, None) => CatchUpDecision::Continue,
             (None, Some(why)) => {
                 let passes = self.passes;
                 self.restart();
@@ -223,7 +224,7 @@ impl Convergence {
                     steer: Some(Steer::Unkeyed),
                     unthrottled: tail > self.bytes_in(STEERED_THROTTLED_MS),
                 });
-                Decision::Steer { why }
+                CatchUpDecision::Steer { why }
             }
             (
                 Some(Stalled {
@@ -231,23 +232,23 @@ impl Convergence {
                 }),
                 _,
             )
-            | (Some(_), Some(why)) => Decision::NotConverged { why },
+            | (Some(_), Some(why)) => CatchUpDecision::NotConverged { why },
             (Some(stalled), None) => {
                 // The other half of the time for which writes are diverted is left for the handoff.
-                if tail <= self.bytes_in(STEER_KEYED_MS / 2) {
+                if tail <= self.bytes_in(KEYED_WRITE_STEERING_MAX_MS / 2) {
                     self.stalled = Some(Stalled {
                         steer: Some(Steer::All),
                         ..stalled
                     });
                 }
-                Decision::Continue
+                CatchUpDecision::Continue
             }
         }
     }
 
     /// The diversion of new records to other partitions that the target should request from the source.
     #[must_use]
-    pub fn steering_to_request(&self) -> Option<Steer> {
+    pub fn write_steering_to_request(&self) -> Option<Steer> {
         self.stalled?.steer
     }
 
@@ -270,7 +271,7 @@ impl Convergence {
 
     /// Whether passes are exempt from the rate limit.
     #[must_use]
-    pub fn unthrottled(&self) -> bool {
+    pub fn is_exempt_from_throttle(&self) -> bool {
         self.stalled.is_some_and(|stalled| stalled.unthrottled)
     }
 
@@ -290,7 +291,7 @@ impl Convergence {
             self.copied = self.copied.saturating_add(copied);
             self.written = self.written.saturating_add(written);
             let flat = !at_most(written, copied, CONVERGING_WRITE_RATE_PERCENT);
-            let grew = at_most(copied, written, STALL_PERCENT);
+            let grew = at_most(copied, written, CATCH_UP_PROGRESS_PERCENT);
             // A short trial pass may fall between two write bursts, so only a full pass resets the stall count.
             let kept = self.deferred > 0 && self.stalled.is_none();
             let count = |passes: u32, more: bool| {
@@ -309,7 +310,7 @@ impl Convergence {
         }
         if self
             .shortest
-            .is_none_or(|best| at_most(tail, best, STALL_PERCENT))
+            .is_none_or(|best| at_most(tail, best, CATCH_UP_PROGRESS_PERCENT))
         {
             self.shortest = Some(tail);
             (self.unproductive_passes, self.burst_passes) = (0, 0);
@@ -321,24 +322,24 @@ impl Convergence {
             .is_some_and(|best| tail > best.saturating_mul(CLEAR_FACTOR))
     }
 
-    fn stall(&self, tail: u64) -> Option<Stall> {
+    fn stall(&self, tail: u64) -> Option<CatchUpStallReason> {
         // The sums alone would lose this evidence: passes over a tail that round trips sustain
         // bring their ratio ever closer to one.
         let has_shrunk =
             self.passes >= CLEAR_PASSES && self.is_well_above_shortest(self.first.unwrap_or(0));
         let writer_is_slower = self.copied >= SAMPLE_MIN_BYTES
             && (has_shrunk || at_most(self.written, self.copied, CONVERGING_WRITE_RATE_PERCENT));
-        let burst = writer_is_slower && tail < STALL_GRACE_BYTES;
+        let burst = writer_is_slower && tail < CATCH_UP_BURST_MAX_BYTES;
         let trend = self.flat_passes >= FLAT_PASSES || self.growing_passes >= GROWING_PASSES;
         if trend && !burst {
-            return Some(Stall::TailNotShrinking);
+            return Some(CatchUpStallReason::TailNotShrinking);
         }
         // A burst may drain before the cap applies. A tail that keeps growing is no burst.
         let drains = burst
             && self.is_well_above_shortest(tail)
             && self.burst_passes <= self.limits.passes_max / 2;
         let capped = self.probe_next && self.unproductive_passes >= self.limits.passes_max;
-        (capped && !drains).then_some(Stall::Passes)
+        (capped && !drains).then_some(CatchUpStallReason::Passes)
     }
 }
 

@@ -8,13 +8,13 @@ use crate::ids::{MonoMs, RaftIndex};
 
 /// The move lease of one shard, or of any other reader of the applied metadata. It covers all partitions of the shard.
 #[derive(Clone, Debug, Default, Hash)]
-pub struct MoveLease {
+pub struct MoveWriteLease {
     applied: RaftIndex,
     until: MonoMs,
     pending: Option<(RaftIndex, MonoMs)>,
 }
 
-impl MoveLease {
+impl MoveWriteLease {
     /// Creates an expired lease.
     #[must_use]
     pub fn new() -> Self {
@@ -57,7 +57,7 @@ impl MoveLease {
     /// A copy with times relative to `now`, for model checks; see [`MonoMs::rebased`]. An expired lease equals one
     /// that was never granted.
     #[must_use]
-    pub fn rebased(&self, now: MonoMs) -> Self {
+    pub fn with_normalized_times(&self, now: MonoMs) -> Self {
         let live = |until: MonoMs| until > now;
         Self {
             applied: self.applied,
@@ -80,7 +80,7 @@ mod tests {
 
     #[test]
     fn a_lease_waits_for_its_commit_index() {
-        let mut lease = MoveLease::new();
+        let mut lease = MoveWriteLease::new();
         lease.record_applied_index(RaftIndex(5));
         lease.record_renewal(MonoMs(100), RaftIndex(7));
         assert_eq!(lease.valid_until(), MonoMs(0));
@@ -95,7 +95,7 @@ mod tests {
 
     #[test]
     fn a_late_answer_never_shortens_a_lease() {
-        let mut lease = MoveLease::new();
+        let mut lease = MoveWriteLease::new();
         lease.record_renewal(MonoMs(300), RaftIndex(0));
         lease.record_renewal(MonoMs(200), RaftIndex(0));
         assert_eq!(lease.valid_until(), MonoMs(300));

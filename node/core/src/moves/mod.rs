@@ -15,14 +15,16 @@ pub mod target;
 
 pub use crate::routing::Steer;
 pub use convergence::CatchUpLimits;
-pub use lease::MoveLease;
-pub use owner_watch::OwnerWatch;
+pub use lease::MoveWriteLease;
+pub use owner_watch::DeadOwnerTimer;
 pub use source::{
-    AckRefusal, AppendRefusal, SourceEffect, SourceInput, SourcePartition, SourceRefusal,
-    StopReason,
+    AppendConfirmRefusal, AppendRefusal, MoveSourceEffect, MoveSourceInput, MoveSourceMachine,
+    OwnershipEndReason, SourceRefusal,
 };
-pub use steering::Steering;
-pub use target::{InstalledCopyAtStartup, MoveOutcome, TargetEffect, TargetInput, TargetMove};
+pub use steering::WriteSteering;
+pub use target::{
+    InboundMoveEffect, InboundMoveInput, InboundMoveMachine, InstalledCopyAtStartup, MoveOutcome,
+};
 
 #[cfg(test)]
 mod explore;

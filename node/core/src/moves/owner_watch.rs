@@ -4,19 +4,19 @@
 //! or another death restarts the wait; the worker is notified once when the wait is over, and again
 //! when that death ends.
 
-use super::TargetInput;
+use super::InboundMoveInput;
 use crate::ids::{DeathGeneration, MonoMs, PartitionKey};
 use crate::meta::{MemberStatus, MetaState};
 
 /// A timer on the owner's current death, which gates a forced promotion.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub struct OwnerWatch {
+pub struct DeadOwnerTimer {
     wait_ms: u64,
     seen: Option<(DeathGeneration, MonoMs)>,
     notified: bool,
 }
 
-impl OwnerWatch {
+impl DeadOwnerTimer {
     /// Creates a timer that fires `wait_ms` after the partition's owner is marked dead.
     #[must_use]
     pub const fn new(wait_ms: u64) -> Self {
@@ -29,12 +29,12 @@ impl OwnerWatch {
 
     /// Checks the applied `state` at `now`, and returns an input for the worker of `key` if
     /// anything changed. Call after every applied version and periodically.
-    pub fn observe(
+    pub fn observe_metadata(
         &mut self,
         key: PartitionKey,
         state: &MetaState,
         now: MonoMs,
-    ) -> Option<TargetInput> {
+    ) -> Option<InboundMoveInput> {
         let dead = state
             .assignment(key)
             .and_then(|a| state.members.get(&a.owner))
@@ -43,7 +43,7 @@ impl OwnerWatch {
         let Some(deaths) = dead else {
             let was = self.seen.take().is_some();
             self.notified = false;
-            return was.then_some(TargetInput::OwnerAlive);
+            return was.then_some(InboundMoveInput::OwnerAlive);
         };
         match self.seen {
             Some((seen, since)) if seen == deaths => {
@@ -51,19 +51,19 @@ impl OwnerWatch {
                     return None;
                 }
                 self.notified = true;
-                Some(TargetInput::OwnerDeadLongEnough { deaths })
+                Some(InboundMoveInput::OwnerDeadLongEnough { deaths })
             }
             _ => {
                 let first = self.seen.replace((deaths, now)).is_none();
                 self.notified = false;
-                (!first).then_some(TargetInput::OwnerAlive)
+                (!first).then_some(InboundMoveInput::OwnerAlive)
             }
         }
     }
 
     /// A copy with times relative to `now`, so that model checks treat timers that behave alike as equal.
     #[must_use]
-    pub fn rebased(&self, now: MonoMs) -> Self {
+    pub fn with_normalized_times(&self, now: MonoMs) -> Self {
         Self {
             seen: self.seen.map(|(deaths, at)| (deaths, at.rebased(now))),
             ..self.clone()
@@ -113,40 +113,40 @@ mod tests {
     #[test]
     fn one_death_is_waited_out_whole_and_reported_once() {
         let (mut state, key, id) = one_owner();
-        let mut watch = OwnerWatch::new(100);
-        assert_eq!(watch.observe(key, &state, MonoMs(0)), None);
+        let mut watch = DeadOwnerTimer::new(100);
+        assert_eq!(watch.observe_metadata(key, &state, MonoMs(0)), None);
         let (dead, alive) = deaths_of(&state, &id);
         applied(&mut state, &dead);
-        assert_eq!(watch.observe(key, &state, MonoMs(10)), None);
-        assert_eq!(watch.observe(key, &state, MonoMs(109)), None);
-        let input = watch.observe(key, &state, MonoMs(110));
+        assert_eq!(watch.observe_metadata(key, &state, MonoMs(10)), None);
+        assert_eq!(watch.observe_metadata(key, &state, MonoMs(109)), None);
+        let input = watch.observe_metadata(key, &state, MonoMs(110));
         assert!(matches!(
             input,
-            Some(TargetInput::OwnerDeadLongEnough { .. })
+            Some(InboundMoveInput::OwnerDeadLongEnough { .. })
         ));
-        assert_eq!(watch.observe(key, &state, MonoMs(500)), None);
+        assert_eq!(watch.observe_metadata(key, &state, MonoMs(500)), None);
         applied(&mut state, &alive);
-        let input = watch.observe(key, &state, MonoMs(510));
-        assert_eq!(input, Some(TargetInput::OwnerAlive));
+        let input = watch.observe_metadata(key, &state, MonoMs(510));
+        assert_eq!(input, Some(InboundMoveInput::OwnerAlive));
     }
 
     #[test]
     fn another_death_is_waited_out_anew_even_when_the_life_between_was_not_seen() {
         let (mut state, key, id) = one_owner();
-        let mut watch = OwnerWatch::new(100);
+        let mut watch = DeadOwnerTimer::new(100);
         let (dead, alive) = deaths_of(&state, &id);
         applied(&mut state, &dead);
-        assert_eq!(watch.observe(key, &state, MonoMs(0)), None);
+        assert_eq!(watch.observe_metadata(key, &state, MonoMs(0)), None);
         applied(&mut state, &alive);
         let (dead, _) = deaths_of(&state, &id);
         applied(&mut state, &dead);
-        let input = watch.observe(key, &state, MonoMs(200));
-        assert_eq!(input, Some(TargetInput::OwnerAlive));
-        assert_eq!(watch.observe(key, &state, MonoMs(299)), None);
-        let input = watch.observe(key, &state, MonoMs(300));
+        let input = watch.observe_metadata(key, &state, MonoMs(200));
+        assert_eq!(input, Some(InboundMoveInput::OwnerAlive));
+        assert_eq!(watch.observe_metadata(key, &state, MonoMs(299)), None);
+        let input = watch.observe_metadata(key, &state, MonoMs(300));
         assert!(matches!(
             input,
-            Some(TargetInput::OwnerDeadLongEnough { .. })
+            Some(InboundMoveInput::OwnerDeadLongEnough { .. })
         ));
     }
 

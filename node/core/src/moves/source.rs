@@ -12,10 +12,11 @@
 mod messages;
 
 pub use messages::{
-    AckRefusal, AppendRefusal, SourceEffect, SourceInput, SourceRefusal, StopReason,
+    AppendConfirmRefusal, AppendRefusal, MoveSourceEffect, MoveSourceInput, OwnershipEndReason,
+    SourceRefusal,
 };
 
-use crate::defaults::FREEZE_TTL_MS;
+use crate::defaults::MOVE_FREEZE_TIMEOUT_MS;
 use crate::ids::{CopyId, Epoch, HandoffId, MonoMs, MoveId, NodeId, RaftIndex};
 use crate::meta::{Assignment, MoveTarget};
 use alloc::vec::Vec;
@@ -24,7 +25,7 @@ use alloc::vec::Vec;
 /// [`SourceRefusal::NotYet`], and the target asks again.
 pub const FREEZE_APPLY_WAIT_MS: u64 = 2_000;
 /// A cancel that is not applied within this time is proposed again.
-pub const CANCEL_RETRY_MS: u64 = 2_000;
+pub const HANDOFF_CANCEL_RETRY_MS: u64 = 2_000;
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 enum Gate {
@@ -62,7 +63,7 @@ struct EarlyFreeze {
 
 /// The owner's side of one partition, for one copy (epoch).
 #[derive(Clone, Debug, Hash)]
-pub struct SourcePartition {
+pub struct MoveSourceMachine {
     me: NodeId,
     copy: CopyId,
     applied: RaftIndex,
@@ -77,7 +78,7 @@ pub struct SourcePartition {
     freeze_ttl_ms: u64,
 }
 
-impl SourcePartition {
+impl MoveSourceMachine {
     /// Opens the owner's side of `copy` under the currently applied assignment, not an older
     /// barrier result. It starts frozen if a handoff is recorded, and refuses everything if the
     /// assignment names another owner or epoch.
@@ -109,7 +110,7 @@ impl SourcePartition {
             early: None,
             session: None,
             cancel_again: None,
-            freeze_ttl_ms: FREEZE_TTL_MS,
+            freeze_ttl_ms: MOVE_FREEZE_TIMEOUT_MS,
         }
     }
 
@@ -122,7 +123,7 @@ impl SourcePartition {
 
     /// The id of the partition copy that this source serves.
     #[must_use]
-    pub fn copy(&self) -> CopyId {
+    pub fn partition_copy_id(&self) -> CopyId {
         self.copy
     }
 
@@ -137,7 +138,7 @@ impl SourcePartition {
         if let Gate::Closed { handoff_id, .. } = self.gate {
             return Err(AppendRefusal::Frozen { handoff_id });
         }
-        if self.needs_lease() && now >= lease_until {
+        if self.needs_write_lease() && now >= lease_until {
             return Err(AppendRefusal::NoLease);
         }
         Ok(())
@@ -147,13 +148,17 @@ impl SourcePartition {
     /// does not matter, because the capture waits for appends in flight and contains them.
     ///
     /// # Errors
-    /// [`AckRefusal`]; the record may or may not survive, so the sender must resend it.
-    pub fn may_ack(&self, now: MonoMs, lease_until: MonoMs) -> Result<(), AckRefusal> {
+    /// [`AppendConfirmRefusal`]; the record may or may not survive, so the sender must resend it.
+    pub fn may_confirm_append(
+        &self,
+        now: MonoMs,
+        lease_until: MonoMs,
+    ) -> Result<(), AppendConfirmRefusal> {
         if !self.owner {
-            return Err(AckRefusal::NotOwner);
+            return Err(AppendConfirmRefusal::NotOwner);
         }
-        if self.needs_lease() && now >= lease_until {
-            return Err(AckRefusal::NoLease);
+        if self.needs_write_lease() && now >= lease_until {
+            return Err(AppendConfirmRefusal::NoLease);
         }
         Ok(())
     }
@@ -173,17 +178,17 @@ impl SourcePartition {
     /// Whether appends need a write lease from the leader: the partition has a move target or an open copy session
     /// (rule R13).
     #[must_use]
-    pub fn needs_lease(&self) -> bool {
+    pub fn needs_write_lease(&self) -> bool {
         self.target.is_some() || self.session.is_some()
     }
 
     /// The move whose copy session is open.
     #[must_use]
-    pub fn session(&self) -> Option<MoveId> {
+    pub fn copy_session_move_id(&self) -> Option<MoveId> {
         self.session
     }
 
-    /// When [`SourceInput::Tick`] is due next, if at all.
+    /// When [`MoveSourceInput::Tick`] is due next, if at all.
     #[must_use]
     pub fn next_deadline(&self) -> Option<MonoMs> {
         if !self.owner {
@@ -202,7 +207,7 @@ impl SourcePartition {
 
     /// A copy with times relative to `now`, for model checks; see [`MonoMs::rebased`].
     #[must_use]
-    pub fn rebased(&self, now: MonoMs) -> Self {
+    pub fn with_normalized_times(&self, now: MonoMs) -> Self {
         let mut side = self.clone();
         match &mut side.gate {
             Gate::Open => {}
@@ -218,34 +223,34 @@ impl SourcePartition {
     }
 
     /// Takes one input and returns the effects to perform.
-    pub fn step(&mut self, now: MonoMs, input: SourceInput) -> Vec<SourceEffect> {
+    pub fn step(&mut self, now: MonoMs, input: MoveSourceInput) -> Vec<MoveSourceEffect> {
         let mut out = Vec::new();
         match input {
-            SourceInput::AssignmentApplied { index, assignment } => {
+            MoveSourceInput::AssignmentApplied { index, assignment } => {
                 self.assignment(now, index, assignment.as_ref(), &mut out);
             }
-            SourceInput::OpenSession {
+            MoveSourceInput::OpenSession {
                 epoch,
                 move_id,
                 target,
             } => self.open_session(epoch, move_id, &target, &mut out),
-            SourceInput::Refresh { move_id } => match self.in_session(move_id) {
-                Ok(()) => out.push(SourceEffect::AnswerManifest { move_id }),
-                Err(refusal) => out.push(SourceEffect::AnswerRefused(refusal)),
+            MoveSourceInput::Refresh { move_id } => match self.require_copy_session(move_id) {
+                Ok(()) => out.push(MoveSourceEffect::AnswerManifest { move_id }),
+                Err(refusal) => out.push(MoveSourceEffect::AnswerRefused(refusal)),
             },
-            SourceInput::Freeze {
+            MoveSourceInput::Freeze {
                 move_id,
                 handoff_id,
             } => self.freeze(now, move_id, handoff_id, &mut out),
-            SourceInput::Settled { handoff_id } => self.settled(handoff_id, &mut out),
-            SourceInput::RenewFreeze { handoff_id } => self.renew(now, handoff_id, &mut out),
-            SourceInput::CloseSession { move_id } => {
+            MoveSourceInput::Settled { handoff_id } => self.settled(handoff_id, &mut out),
+            MoveSourceInput::RenewFreeze { handoff_id } => self.renew(now, handoff_id, &mut out),
+            MoveSourceInput::CloseSession { move_id } => {
                 if self.session == Some(move_id) {
                     self.close_session(&mut out);
                 }
-                out.push(SourceEffect::AnswerDone);
+                out.push(MoveSourceEffect::AnswerDone);
             }
-            SourceInput::Tick => self.tick(now, &mut out),
+            MoveSourceInput::Tick => self.tick(now, &mut out),
         }
         out
     }
@@ -255,7 +260,7 @@ impl SourcePartition {
         now: MonoMs,
         index: RaftIndex,
         assignment: Option<&Assignment>,
-        out: &mut Vec<SourceEffect>,
+        out: &mut Vec<MoveSourceEffect>,
     ) {
         if index < self.applied || !self.owner {
             return;
@@ -279,12 +284,12 @@ impl SourcePartition {
             } = self.gate
             {
                 if stage == Stage::Settling {
-                    out.push(SourceEffect::FreezeRefused {
+                    out.push(MoveSourceEffect::FreezeRefused {
                         handoff_id,
                         refusal: SourceRefusal::OtherHandoff { current: recorded },
                     });
                 }
-                out.push(SourceEffect::Unfreeze { handoff_id });
+                out.push(MoveSourceEffect::Unfreeze { handoff_id });
             }
             self.cancel_again = None;
             self.gate = match recorded {
@@ -300,7 +305,7 @@ impl SourcePartition {
         }
     }
 
-    fn stop(&mut self, assignment: Option<&Assignment>, out: &mut Vec<SourceEffect>) {
+    fn stop(&mut self, assignment: Option<&Assignment>, out: &mut Vec<MoveSourceEffect>) {
         self.owner = false;
         self.target = None;
         let settling = match self.gate {
@@ -313,7 +318,7 @@ impl SourcePartition {
         };
         let early = self.early.take().map(|early| early.handoff_id);
         for handoff_id in settling.into_iter().chain(early) {
-            out.push(SourceEffect::FreezeRefused {
+            out.push(MoveSourceEffect::FreezeRefused {
                 handoff_id,
                 refusal: SourceRefusal::NotOwner,
             });
@@ -323,17 +328,19 @@ impl SourcePartition {
         if self.session.is_some() {
             self.close_session(out);
         }
-        out.push(SourceEffect::StopServing {
-            reason: assignment.map_or(StopReason::TopicGone, |a| StopReason::Flipped {
-                owner: a.owner.clone(),
-                epoch: a.epoch,
+        out.push(MoveSourceEffect::StopServing {
+            reason: assignment.map_or(OwnershipEndReason::TopicGone, |a| {
+                OwnershipEndReason::Flipped {
+                    owner: a.owner.clone(),
+                    epoch: a.epoch,
+                }
             }),
         });
     }
 
-    fn close_session(&mut self, out: &mut Vec<SourceEffect>) {
+    fn close_session(&mut self, out: &mut Vec<MoveSourceEffect>) {
         if let Some(move_id) = self.session.take() {
-            out.push(SourceEffect::SessionClosed { move_id });
+            out.push(MoveSourceEffect::SessionClosed { move_id });
         }
     }
 
@@ -359,7 +366,7 @@ impl SourcePartition {
     ///
     /// # Errors
     /// The [`SourceRefusal`] to answer with.
-    pub fn in_session(&self, move_id: MoveId) -> Result<(), SourceRefusal> {
+    pub fn require_copy_session(&self, move_id: MoveId) -> Result<(), SourceRefusal> {
         self.is_current_move(move_id)?;
         if self.session != Some(move_id) {
             return Err(SourceRefusal::NoSession);
@@ -372,7 +379,7 @@ impl SourcePartition {
         epoch: Epoch,
         move_id: MoveId,
         target: &NodeId,
-        out: &mut Vec<SourceEffect>,
+        out: &mut Vec<MoveSourceEffect>,
     ) {
         let checked = if epoch == self.copy.epoch {
             self.is_current_move(move_id)
@@ -388,15 +395,15 @@ impl SourcePartition {
             Err(refusal) => Some(refusal),
         };
         if let Some(refusal) = refusal {
-            out.push(SourceEffect::AnswerRefused(refusal));
+            out.push(MoveSourceEffect::AnswerRefused(refusal));
             return;
         }
         if self.session != Some(move_id) {
             self.close_session(out);
             self.session = Some(move_id);
-            out.push(SourceEffect::PinFloor { move_id });
+            out.push(MoveSourceEffect::PinFloor { move_id });
         }
-        out.push(SourceEffect::AnswerManifest { move_id });
+        out.push(MoveSourceEffect::AnswerManifest { move_id });
     }
 
     fn freeze(
@@ -404,10 +411,10 @@ impl SourcePartition {
         now: MonoMs,
         move_id: MoveId,
         handoff_id: HandoffId,
-        out: &mut Vec<SourceEffect>,
+        out: &mut Vec<MoveSourceEffect>,
     ) {
-        if let Err(refusal) = self.in_session(move_id) {
-            out.push(SourceEffect::FreezeRefused {
+        if let Err(refusal) = self.require_copy_session(move_id) {
+            out.push(MoveSourceEffect::FreezeRefused {
                 handoff_id,
                 refusal,
             });
@@ -423,7 +430,7 @@ impl SourcePartition {
                     progress: now,
                     stage: Stage::Settling,
                 };
-                out.push(SourceEffect::BeginSettle { handoff_id });
+                out.push(MoveSourceEffect::BeginSettle { handoff_id });
             }
             Gate::Closed {
                 handoff_id: gate_handoff,
@@ -436,12 +443,12 @@ impl SourcePartition {
                         progress,
                         stage: Stage::Settling,
                     };
-                    out.push(SourceEffect::BeginSettle { handoff_id });
+                    out.push(MoveSourceEffect::BeginSettle { handoff_id });
                 }
                 // This request is answered too once the appends in flight have finished.
                 Stage::Settling => {}
                 // Nothing was appended since the freeze, so the final manifest is the same as before.
-                Stage::Captured => out.push(SourceEffect::AnswerCapture { handoff_id }),
+                Stage::Captured => out.push(MoveSourceEffect::AnswerCapture { handoff_id }),
             },
             Gate::Open | Gate::Recorded { .. } | Gate::Closed { .. } => {
                 self.freeze_unrecorded(now, move_id, handoff_id, out);
@@ -456,11 +463,11 @@ impl SourcePartition {
         now: MonoMs,
         move_id: MoveId,
         handoff_id: HandoffId,
-        out: &mut Vec<SourceEffect>,
+        out: &mut Vec<MoveSourceEffect>,
     ) {
         if handoff_id.0 <= self.applied.0 {
             let current = self.target.as_ref().and_then(|t| t.handoff);
-            out.push(SourceEffect::FreezeRefused {
+            out.push(MoveSourceEffect::FreezeRefused {
                 handoff_id,
                 refusal: SourceRefusal::OtherHandoff { current },
             });
@@ -472,7 +479,7 @@ impl SourcePartition {
             _ => now.plus_ms(FREEZE_APPLY_WAIT_MS),
         };
         if let Some(early) = replaced {
-            out.push(SourceEffect::FreezeRefused {
+            out.push(MoveSourceEffect::FreezeRefused {
                 handoff_id: early.handoff_id,
                 refusal: SourceRefusal::NotYet {
                     applied: self.applied,
@@ -486,7 +493,7 @@ impl SourcePartition {
         });
     }
 
-    fn settled(&mut self, handoff_id: HandoffId, out: &mut Vec<SourceEffect>) {
+    fn settled(&mut self, handoff_id: HandoffId, out: &mut Vec<MoveSourceEffect>) {
         if let Gate::Closed {
             handoff_id: gate_handoff,
             stage,
@@ -496,13 +503,13 @@ impl SourcePartition {
             && *stage == Stage::Settling
         {
             *stage = Stage::Captured;
-            out.push(SourceEffect::AnswerCapture { handoff_id });
+            out.push(MoveSourceEffect::AnswerCapture { handoff_id });
         }
     }
 
-    fn renew(&mut self, now: MonoMs, handoff_id: HandoffId, out: &mut Vec<SourceEffect>) {
+    fn renew(&mut self, now: MonoMs, handoff_id: HandoffId, out: &mut Vec<MoveSourceEffect>) {
         if !self.owner {
-            out.push(SourceEffect::AnswerRefused(SourceRefusal::NotOwner));
+            out.push(MoveSourceEffect::AnswerRefused(SourceRefusal::NotOwner));
             return;
         }
         match &mut self.gate {
@@ -513,13 +520,13 @@ impl SourcePartition {
             } if *gate_handoff == handoff_id => {
                 *progress = now;
                 self.cancel_again = None;
-                out.push(SourceEffect::AnswerDone);
+                out.push(MoveSourceEffect::AnswerDone);
             }
             Gate::Open | Gate::Recorded { .. } | Gate::Closed { .. } => {
                 let current = self.target.as_ref().and_then(|t| t.handoff);
-                out.push(SourceEffect::AnswerRefused(SourceRefusal::OtherHandoff {
-                    current,
-                }));
+                out.push(MoveSourceEffect::AnswerRefused(
+                    SourceRefusal::OtherHandoff { current },
+                ));
             }
         }
     }
@@ -536,7 +543,7 @@ impl SourcePartition {
         }
     }
 
-    fn tick(&mut self, now: MonoMs, out: &mut Vec<SourceEffect>) {
+    fn tick(&mut self, now: MonoMs, out: &mut Vec<MoveSourceEffect>) {
         if !self.owner {
             return;
         }
@@ -544,7 +551,7 @@ impl SourcePartition {
             && now >= early.until
         {
             self.early = None;
-            out.push(SourceEffect::FreezeRefused {
+            out.push(MoveSourceEffect::FreezeRefused {
                 handoff_id: early.handoff_id,
                 refusal: SourceRefusal::NotYet {
                     applied: self.applied,
@@ -556,8 +563,8 @@ impl SourcePartition {
             && self.cancel_again.is_none_or(|again| now >= again)
         {
             // Whether appends are allowed does not change until the cancel or the ownership change is applied here.
-            self.cancel_again = Some(now.plus_ms(CANCEL_RETRY_MS));
-            out.push(SourceEffect::ProposeCancel { handoff_id });
+            self.cancel_again = Some(now.plus_ms(HANDOFF_CANCEL_RETRY_MS));
+            out.push(MoveSourceEffect::ProposeCancel { handoff_id });
         }
     }
 }

@@ -4,13 +4,13 @@
 //! Steering lives in the source's memory and expires by the clock. No record's safety depends on
 //! it.
 
-use crate::defaults::{STEER_KEYED_MS, STEER_MS};
+use crate::defaults::{KEYED_WRITE_STEERING_MAX_MS, WRITE_STEERING_MAX_MS};
 use crate::ids::MonoMs;
 use crate::routing::Steer;
 
 /// The diversion of new records away from a moving partition, so that its copy can catch up.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
-pub struct Steering {
+pub struct WriteSteering {
     /// Records have arrived that could be diverted to other partitions. Without any, more copy passes would only let
     /// the uncopied tail grow.
     saw_steerable: bool,
@@ -18,9 +18,9 @@ pub struct Steering {
     keyed_until: Option<MonoMs>,
 }
 
-impl Steering {
+impl WriteSteering {
     /// Notes the arrival of a record that could be diverted: one without a key, or one from an ingress WAL.
-    pub fn note_steerable(&mut self) {
+    pub fn note_steerable_record(&mut self) {
         self.saw_steerable = true;
     }
 
@@ -30,9 +30,10 @@ impl Steering {
         if !self.saw_steerable {
             return;
         }
-        self.until.get_or_insert(now.plus_ms(STEER_MS));
+        self.until.get_or_insert(now.plus_ms(WRITE_STEERING_MAX_MS));
         if steer == Steer::All {
-            self.keyed_until.get_or_insert(now.plus_ms(STEER_KEYED_MS));
+            self.keyed_until
+                .get_or_insert(now.plus_ms(KEYED_WRITE_STEERING_MAX_MS));
         }
     }
 
@@ -49,7 +50,7 @@ impl Steering {
 
     /// A copy with times relative to `now`, for model checks; see [`MonoMs::rebased`].
     #[must_use]
-    pub fn rebased(self, now: MonoMs) -> Self {
+    pub fn with_times_relative_to(self, now: MonoMs) -> Self {
         Self {
             until: self.until.map(|at| at.rebased(now)),
             keyed_until: self.keyed_until.map(|at| at.rebased(now)),
@@ -65,15 +66,15 @@ mod tests {
     #[test]
     fn steering_ends_in_time_however_often_it_is_asked_for() {
         for steer in [Steer::Unkeyed, Steer::All] {
-            let mut steering = Steering::default();
-            steering.note_steerable();
+            let mut steering = WriteSteering::default();
+            steering.note_steerable_record();
             assert_eq!(steering.active_at(MonoMs(0)), None);
             for (now, expected) in [
                 (0, Some(steer)),
-                (STEER_KEYED_MS - 1, Some(steer)),
-                (STEER_KEYED_MS, Some(Steer::Unkeyed)),
-                (STEER_MS - 1, Some(Steer::Unkeyed)),
-                (STEER_MS, None),
+                (KEYED_WRITE_STEERING_MAX_MS - 1, Some(steer)),
+                (KEYED_WRITE_STEERING_MAX_MS, Some(Steer::Unkeyed)),
+                (WRITE_STEERING_MAX_MS - 1, Some(Steer::Unkeyed)),
+                (WRITE_STEERING_MAX_MS, None),
             ] {
                 steering.start(MonoMs(now), steer);
                 assert_eq!(steering.active_at(MonoMs(now)), expected);

@@ -17,20 +17,24 @@ mod steps;
 mod verdict;
 
 pub use messages::{
-    CopyRange, LogEvent, MoveOutcome, ProposeOutcome, SourceReport, TargetEffect, TargetInput,
+    InboundMoveEffect, InboundMoveInput, MoveLoggingEvent, MoveOutcome, ProposeOutcome,
+    SegmentByteRange, SourcePartitionReport,
 };
 pub use progress::{MovePhase, MoveProgress};
 use steps::{
-    Attempt, CopyStage, FREEZE_ASKS_MAX, FREEZE_RETRY_MS, HANDOFF_RETRY_MS, LEADER_RETRY_MS,
-    LOCAL_RETRY_MS, NOT_YET_QUIET_RETRIES, ROOM_RETRIES, ROOM_RETRY_MS, SOURCE_RETRY_MS, State,
-    Step, backoff,
+    CopyInstallStage, DISK_FULL_BACKOFF_MS, DISK_FULL_RETRIES_MAX, FAILED_HANDOFF_BACKOFF_MS,
+    FREEZE_REQUEST_ATTEMPTS_MAX, FREEZE_RETRY_MS, InboundMoveStep, LEADER_CALL_BACKOFF_MS,
+    LOCAL_FAILURE_BACKOFF_MS, MOVE_SOURCE_BACKOFF_MS, MoveWorkerState, OwnershipAttempt,
+    UNLOGGED_SOURCE_REFUSALS_MAX, next_backoff_ms,
 };
-pub use verdict::{ConfirmedAssignment, FlipVerdict, OwnerLiveness, flip_verdict};
+pub use verdict::{
+    ConfirmedAssignment, OwnerLiveness, OwnershipChangeOutcome, ownership_change_outcome,
+};
 
 use crate::ids::{CopyId, DeathGeneration, Epoch, MoveId, NodeId, Offset, PartitionKey, RaftIndex};
 use crate::manifest::{InstallMark, Manifest, SegmentId, SegmentState};
 use crate::meta::Assignment;
-use crate::moves::convergence::{CatchUpLimits, Convergence, Stall};
+use crate::moves::convergence::{CatchUpLimits, CatchUpStallReason, CatchUpTracker};
 use alloc::format;
 use alloc::string::String;
 use alloc::vec::Vec;
@@ -50,7 +54,7 @@ pub struct InstalledCopyAtStartup {
 
 /// The state machine that runs one partition move on the receiving node.
 #[derive(Clone, Debug, Hash)]
-pub struct TargetMove {
+pub struct InboundMoveMachine {
     me: NodeId,
     key: PartitionKey,
     move_id: MoveId,
@@ -60,16 +64,16 @@ pub struct TargetMove {
     epoch: Epoch,
     view_index: RaftIndex,
     view: Option<Assignment>,
-    state: State,
+    state: MoveWorkerState,
     interrupting: bool,
     outcome: MoveOutcome,
     staged: Vec<SegmentState>,
     /// This worker has compared the staged bytes with the source's.
     compared: bool,
     manifest: Manifest,
-    report: Option<SourceReport>,
-    convergence: Convergence,
-    ending: Option<Result<(), Stall>>,
+    report: Option<SourcePartitionReport>,
+    convergence: CatchUpTracker,
+    ending: Option<Result<(), CatchUpStallReason>>,
     /// Bytes and duration of the last copy pass, kept until the bytes left to copy are known.
     last_pass: Option<(u64, u64)>,
     staging_open: bool,
@@ -79,7 +83,7 @@ pub struct TargetMove {
     /// The staged copy did not match the source's final manifest. It is copied again once the source answers, never
     /// earlier, because it may be the last copy.
     broken: bool,
-    attempt: Option<Attempt>,
+    attempt: Option<OwnershipAttempt>,
     dead: Option<DeathGeneration>,
     source_failures: u32,
     local_failures: u32,
@@ -90,7 +94,7 @@ pub struct TargetMove {
     progress: MoveProgress,
 }
 
-impl TargetMove {
+impl InboundMoveMachine {
     /// Creates the worker for a move that the applied metadata assigns to this node.
     #[must_use]
     pub fn new(
@@ -109,14 +113,14 @@ impl TargetMove {
             epoch: assignment.epoch,
             view_index: index,
             view: Some(assignment.clone()),
-            state: State::New,
+            state: MoveWorkerState::New,
             interrupting: false,
             outcome: MoveOutcome::Superseded,
             staged: Vec::new(),
             compared: false,
             manifest: Manifest::default(),
             report: None,
-            convergence: Convergence::default(),
+            convergence: CatchUpTracker::default(),
             ending: None,
             last_pass: None,
             staging_open: false,
@@ -154,7 +158,7 @@ impl TargetMove {
         };
         let mut worker = Self::new(me, found.copy.key, found.mark.move_id, index, &placeholder);
         worker.view = assignment.cloned();
-        worker.attempt = Some(Attempt {
+        worker.attempt = Some(OwnershipAttempt {
             handoff_id: found.mark.handoff_id,
             promote: None,
             capture: None,
@@ -162,9 +166,9 @@ impl TargetMove {
             hwm: found.hwm,
             freeze_asks: 0,
             stage: if found.mark.is_captured() {
-                CopyStage::Captured
+                CopyInstallStage::Captured
             } else {
-                CopyStage::Installed
+                CopyInstallStage::Installed
             },
         });
         worker
@@ -172,14 +176,14 @@ impl TargetMove {
 
     /// Sets the limits of the catch-up phase, which copies while the source still appends.
     #[must_use]
-    pub fn with_limits(mut self, limits: CatchUpLimits) -> Self {
-        self.convergence = Convergence::new(limits);
+    pub fn with_catch_up_limits(mut self, limits: CatchUpLimits) -> Self {
+        self.convergence = CatchUpTracker::new(limits);
         self
     }
 
     /// The moving partition.
     #[must_use]
-    pub fn key(&self) -> PartitionKey {
+    pub fn partition_key(&self) -> PartitionKey {
         self.key
     }
 
@@ -197,14 +201,14 @@ impl TargetMove {
 
     /// The epoch that the partition is taken from.
     #[must_use]
-    pub fn epoch(&self) -> Epoch {
+    pub fn source_epoch(&self) -> Epoch {
         self.epoch
     }
 
     /// Whether the worker has ended.
     #[must_use]
     pub fn has_ended(&self) -> bool {
-        self.state == State::Ended
+        self.state == MoveWorkerState::Ended
     }
 
     /// The progress shown to operators.
@@ -212,10 +216,10 @@ impl TargetMove {
     pub fn progress(&self) -> MoveProgress {
         let mut progress = self.progress.clone();
         progress.phase = self.phase();
-        progress.passes = self.convergence.passes();
+        progress.passes = self.convergence.copy_pass_count();
         let lens = self.staged.iter().map(|s| s.durable_len);
         progress.bytes_done = lens.fold(0, u64::saturating_add);
-        progress.bytes_left = staged::tail_bytes(&self.manifest, &self.staged);
+        progress.bytes_left = staged::bytes_left_to_copy(&self.manifest, &self.staged);
         progress.bytes_per_s = self.convergence.bytes_per_s();
         progress.converged = self.ending.map(|ending| ending.is_ok());
         progress
@@ -245,40 +249,42 @@ impl TargetMove {
     }
 
     /// Takes one input and returns the effects to perform.
-    pub fn step(&mut self, input: TargetInput) -> Vec<TargetEffect> {
+    pub fn step(&mut self, input: InboundMoveInput) -> Vec<InboundMoveEffect> {
         let mut out = Vec::new();
-        if self.state == State::Ended {
+        if self.state == MoveWorkerState::Ended {
             return out;
         }
         match input {
-            TargetInput::AssignmentApplied { index, assignment } => {
+            InboundMoveInput::AssignmentApplied { index, assignment } => {
                 self.assignment(index, assignment, &mut out);
             }
-            TargetInput::OwnerDeadLongEnough { deaths } => self.dead = Some(deaths),
-            TargetInput::OwnerAlive => self.dead = None,
-            TargetInput::Shutdown => self.end(MoveOutcome::Stopped, &mut out),
-            TargetInput::Start => self.start(&mut out),
+            InboundMoveInput::OwnerDeadLongEnough { deaths } => self.dead = Some(deaths),
+            InboundMoveInput::OwnerAlive => self.dead = None,
+            InboundMoveInput::Shutdown => self.end(MoveOutcome::Stopped, &mut out),
+            InboundMoveInput::Start => self.start(&mut out),
             result => self.result(result, &mut out),
         }
         out
     }
 
-    fn start(&mut self, out: &mut Vec<TargetEffect>) {
-        if self.state != State::New {
+    fn start(&mut self, out: &mut Vec<InboundMoveEffect>) {
+        if self.state != MoveWorkerState::New {
             return;
         }
-        let stage = self.stage();
+        let stage = self.copy_install_stage();
         match (stage, self.target_view().and_then(|t| t.handoff)) {
             // This handoff began before a restart, and the source's final manifest is lost.
-            (CopyStage::Staged | CopyStage::Installed, Some(handoff_id)) => {
-                self.attempt = Some(Attempt {
+            (CopyInstallStage::Staged | CopyInstallStage::Installed, Some(handoff_id)) => {
+                self.attempt = Some(OwnershipAttempt {
                     stage,
-                    ..Attempt::for_handoff(handoff_id)
+                    ..OwnershipAttempt::for_handoff(handoff_id)
                 });
-                self.enter(Step::Cancel, out);
+                self.begin_step(InboundMoveStep::Cancel, out);
             }
-            (CopyStage::Staged, None) => self.enter(Step::CheckLocal, out),
-            (CopyStage::Installed | CopyStage::Captured, _) => self.enter(Step::AskFlip, out),
+            (CopyInstallStage::Staged, None) => self.begin_step(InboundMoveStep::CheckLocal, out),
+            (CopyInstallStage::Installed | CopyInstallStage::Captured, _) => {
+                self.begin_step(InboundMoveStep::AskFlip, out)
+            }
         }
     }
 
@@ -325,7 +331,7 @@ impl TargetMove {
         &mut self,
         index: RaftIndex,
         assignment: Option<Assignment>,
-        out: &mut Vec<TargetEffect>,
+        out: &mut Vec<InboundMoveEffect>,
     ) {
         if index < self.view_index {
             return;
@@ -336,168 +342,193 @@ impl TargetMove {
             return;
         }
         let stop = match self.state {
-            State::New | State::Ended => false,
-            State::Busy(step) => {
-                let frozen = matches!(step, Step::Freeze | Step::Drain);
+            MoveWorkerState::New | MoveWorkerState::Ended => false,
+            MoveWorkerState::Busy(step) => {
+                let frozen = matches!(step, InboundMoveStep::Freeze | InboundMoveStep::Drain);
                 step.interruptible() && (self.move_is_over() || (frozen && self.handoff_lost()))
             }
-            State::Pausing(step) => self.may_close_move(step),
+            MoveWorkerState::Pausing(step) => self.may_close_move(step),
         };
         if stop {
             self.interrupting = true;
-            out.push(TargetEffect::Interrupt);
+            out.push(InboundMoveEffect::Interrupt);
         }
     }
 
     /// Handles the result of the I/O operation that the state machine last requested.
-    fn result(&mut self, input: TargetInput, out: &mut Vec<TargetEffect>) {
+    fn result(&mut self, input: InboundMoveInput, out: &mut Vec<InboundMoveEffect>) {
         self.interrupting = false;
         let step = match self.state {
-            State::Pausing(step) => {
+            MoveWorkerState::Pausing(step) => {
                 if self.may_close_move(step) {
                     self.close_move(out);
                 } else {
-                    self.enter(step, out);
+                    self.begin_step(step, out);
                 }
                 return;
             }
-            State::Busy(step) => step,
-            State::New | State::Ended => return,
+            MoveWorkerState::Busy(step) => step,
+            MoveWorkerState::New | MoveWorkerState::Ended => return,
         };
-        if self.may_close_move(step) && step != Step::GiveUp {
+        if self.may_close_move(step) && step != InboundMoveStep::GiveUp {
             self.close_move(out);
             return;
         }
         match step {
-            Step::GiveUp => self.clear_target_result(step, input, out),
-            Step::CheckLocal | Step::OpenStaging | Step::SetAside | Step::Reset | Step::Trim => {
-                self.local_result(step, input, out)
-            }
-            Step::OpenSource | Step::CheckPrefixes | Step::Pass | Step::Refresh => {
-                self.catchup_result(step, input, out)
-            }
-            Step::Prepare
-            | Step::Begin
-            | Step::AskHandoff
-            | Step::Install
-            | Step::Freeze
-            | Step::Drain
-            | Step::Finish
-            | Step::Cancel => self.handoff_result(step, input, out),
-            Step::Flip | Step::AskFlip | Step::RollBack | Step::Serve | Step::Close => {
-                self.flip_result(step, input, out)
-            }
+            InboundMoveStep::GiveUp => self.clear_target_result(step, input, out),
+            InboundMoveStep::CheckLocal
+            | InboundMoveStep::OpenStaging
+            | InboundMoveStep::SetAside
+            | InboundMoveStep::Reset
+            | InboundMoveStep::Trim => self.local_result(step, input, out),
+            InboundMoveStep::OpenSource
+            | InboundMoveStep::CheckPrefixes
+            | InboundMoveStep::Pass
+            | InboundMoveStep::Refresh => self.handle_catchup_result(step, input, out),
+            InboundMoveStep::Prepare
+            | InboundMoveStep::Begin
+            | InboundMoveStep::AskHandoff
+            | InboundMoveStep::Install
+            | InboundMoveStep::Freeze
+            | InboundMoveStep::Drain
+            | InboundMoveStep::Finish
+            | InboundMoveStep::Cancel => self.handle_handoff_result(step, input, out),
+            InboundMoveStep::Flip
+            | InboundMoveStep::AskFlip
+            | InboundMoveStep::RollBack
+            | InboundMoveStep::Serve
+            | InboundMoveStep::Close => self.handle_ownership_change_result(step, input, out),
         }
     }
 
-    fn local_result(&mut self, step: Step, input: TargetInput, out: &mut Vec<TargetEffect>) {
+    fn local_result(
+        &mut self,
+        step: InboundMoveStep,
+        input: InboundMoveInput,
+        out: &mut Vec<InboundMoveEffect>,
+    ) {
         match input {
-            TargetInput::LocalClear => {
+            InboundMoveInput::LocalClear => {
                 self.local_failures = 0;
-                self.enter(Step::OpenStaging, out);
+                self.begin_step(InboundMoveStep::OpenStaging, out);
             }
-            TargetInput::LocalOccupied { copy } => {
+            InboundMoveInput::LocalOccupied { copy } => {
                 let why = format!(
                     "this node still holds the copy of epoch {}; it is salvaged and reclaimed first",
                     copy.epoch
                 );
-                self.retry_local(Step::CheckLocal, why, out);
+                self.retry_local(InboundMoveStep::CheckLocal, why, out);
             }
-            TargetInput::StagingReady { staged, report } => {
+            InboundMoveInput::StagingReady { staged, report } => {
                 self.local_failures = 0;
                 self.staged = staged;
                 self.staging_open = true;
                 self.decayed.clear();
-                if step == Step::OpenStaging {
+                if step == InboundMoveStep::OpenStaging {
                     self.compared = false;
                     // A source report in memory is at least as new as the saved one.
                     if self.report.is_none() {
                         self.report = report.filter(|t| t.move_id == self.move_id);
                     }
-                    self.enter(Step::OpenSource, out);
+                    self.begin_step(InboundMoveStep::OpenSource, out);
                 } else {
-                    if step != Step::Trim {
+                    if step != InboundMoveStep::Trim {
                         self.broken = false;
                         self.compared = true;
                     }
-                    self.compare(out);
+                    self.compare_staged_with_source(out);
                 }
             }
-            TargetInput::Failed { why } => self.retry_local(step, why, out),
+            InboundMoveInput::Failed { why } => self.retry_local(step, why, out),
             other => self.unexpected(step, &other, out),
         }
     }
 
     /// Handles an answer that does not fit the step, which is a bug in the I/O layer, by repeating the step.
-    fn unexpected(&mut self, step: Step, input: &TargetInput, out: &mut Vec<TargetEffect>) {
+    fn unexpected(
+        &mut self,
+        step: InboundMoveStep,
+        input: &InboundMoveInput,
+        out: &mut Vec<InboundMoveEffect>,
+    ) {
         let why = format!("step {step:?} was answered with {input:?}");
         self.retry_local(step, why, out);
     }
 
-    fn pause(&mut self, then: Step, ms: u64, out: &mut Vec<TargetEffect>) {
-        self.state = State::Pausing(then);
-        out.push(TargetEffect::Wait { ms });
+    fn pause(&mut self, then: InboundMoveStep, ms: u64, out: &mut Vec<InboundMoveEffect>) {
+        self.state = MoveWorkerState::Pausing(then);
+        out.push(InboundMoveEffect::Wait { ms });
     }
 
-    fn note_error(&mut self, why: String, out: &mut Vec<TargetEffect>) {
+    fn note_error(&mut self, why: String, out: &mut Vec<InboundMoveEffect>) {
         self.progress.last_error = Some(why.clone());
-        out.push(TargetEffect::Log(LogEvent::Retrying { why }));
+        out.push(InboundMoveEffect::Log(MoveLoggingEvent::Retrying { why }));
     }
 
-    fn retry_local(&mut self, step: Step, why: String, out: &mut Vec<TargetEffect>) {
+    fn retry_local(
+        &mut self,
+        step: InboundMoveStep,
+        why: String,
+        out: &mut Vec<InboundMoveEffect>,
+    ) {
         self.note_error(why, out);
-        let ms = backoff(LOCAL_RETRY_MS, &mut self.local_failures);
+        let ms = next_backoff_ms(LOCAL_FAILURE_BACKOFF_MS, &mut self.local_failures);
         self.pause(step, ms, out);
     }
 
-    fn retry_leader(&mut self, step: Step, out: &mut Vec<TargetEffect>) {
-        let ms = backoff(LEADER_RETRY_MS, &mut self.leader_failures);
+    fn retry_leader(&mut self, step: InboundMoveStep, out: &mut Vec<InboundMoveEffect>) {
+        let ms = next_backoff_ms(LEADER_CALL_BACKOFF_MS, &mut self.leader_failures);
         self.pause(step, ms, out);
     }
 
     /// Retries a few times on a full disk, then gives up the move so that the partition can go to a node with space.
-    fn no_room(&mut self, why: String, out: &mut Vec<TargetEffect>) {
+    fn no_room(&mut self, why: String, out: &mut Vec<InboundMoveEffect>) {
         self.note_error(why, out);
-        if self.room_failures < ROOM_RETRIES {
-            let ms = backoff(ROOM_RETRY_MS, &mut self.room_failures);
-            self.pause(Step::OpenSource, ms, out);
+        if self.room_failures < DISK_FULL_RETRIES_MAX {
+            let ms = next_backoff_ms(DISK_FULL_BACKOFF_MS, &mut self.room_failures);
+            self.pause(InboundMoveStep::OpenSource, ms, out);
         } else {
-            self.enter(Step::GiveUp, out);
+            self.begin_step(InboundMoveStep::GiveUp, out);
         }
     }
 
     /// Handles the outcome of `ClearTarget`. It is refused while the owner is dead (R14); the copy
     /// is then retried, because no other node can obtain one.
-    fn clear_target_result(&mut self, step: Step, input: TargetInput, out: &mut Vec<TargetEffect>) {
+    fn clear_target_result(
+        &mut self,
+        step: InboundMoveStep,
+        input: InboundMoveInput,
+        out: &mut Vec<InboundMoveEffect>,
+    ) {
         match input {
-            TargetInput::Proposed(ProposeOutcome::Done { .. }) => {
+            InboundMoveInput::Proposed(ProposeOutcome::Done { .. }) => {
                 self.outcome = MoveOutcome::NoRoom;
                 self.attempt = None;
-                self.enter(Step::Close, out);
+                self.begin_step(InboundMoveStep::Close, out);
             }
-            TargetInput::Proposed(_) if self.move_is_over() => self.close_move(out),
-            TargetInput::Proposed(_) => {
+            InboundMoveInput::Proposed(_) if self.move_is_over() => self.close_move(out),
+            InboundMoveInput::Proposed(_) => {
                 self.room_failures = 0;
-                self.retry_leader(Step::OpenSource, out);
+                self.retry_leader(InboundMoveStep::OpenSource, out);
             }
             other => self.unexpected(step, &other, out),
         }
     }
 
-    fn close_move(&mut self, out: &mut Vec<TargetEffect>) {
+    fn close_move(&mut self, out: &mut Vec<InboundMoveEffect>) {
         self.outcome = match &self.view {
             None => MoveOutcome::TopicGone,
             Some(a) if a.target.is_none() && a.epoch == self.epoch => MoveOutcome::Cancelled,
             Some(_) => MoveOutcome::Superseded,
         };
         self.attempt = None;
-        self.enter(Step::Close, out);
+        self.begin_step(InboundMoveStep::Close, out);
     }
 
-    fn end(&mut self, outcome: MoveOutcome, out: &mut Vec<TargetEffect>) {
-        self.state = State::Ended;
+    fn end(&mut self, outcome: MoveOutcome, out: &mut Vec<InboundMoveEffect>) {
+        self.state = MoveWorkerState::Ended;
         self.outcome = outcome;
-        out.push(TargetEffect::Done { outcome });
+        out.push(InboundMoveEffect::Done { outcome });
     }
 }
 

@@ -5,8 +5,8 @@
 //! the cheapest by [`Cost`] is taken. The one exception: a node is filled above its ceiling if a
 //! draining node would otherwise keep a partition that fits there. Later moves restore the balance.
 
-use super::candidates::{candidates, largest_interchangeable};
-use super::view::{MovablePartition, PlacementObstacle, Step, View};
+use super::candidates::{largest_size_if_interchangeable, select_move_candidates};
+use super::view::{ChosenPartitionMove, MovablePartition, PlacementModel, PlacementObstacle};
 use super::{MoveReason, PlanNote};
 use crate::ids::PartitionKey;
 use alloc::vec;
@@ -33,7 +33,7 @@ struct Shares {
 }
 
 impl Shares {
-    fn new(view: &View<'_>) -> Option<Self> {
+    fn new(view: &PlacementModel<'_>) -> Option<Self> {
         let count = view.nodes.len();
         let mut receivers: Vec<usize> = (0..count).filter(|n| view.receives[*n]).collect();
         if receivers.is_empty() {
@@ -65,7 +65,11 @@ impl Shares {
             tied_down: 0,
             spare_ceilings: ceilings.saturating_sub(full.len()),
             comparisons: Cell::new(0),
-            largest: view.movable.iter().map(largest_interchangeable).collect(),
+            largest: view
+                .movable
+                .iter()
+                .map(largest_size_if_interchangeable)
+                .collect(),
         };
         if full.len() <= ceilings {
             full.iter().for_each(|n| shares.has_ceiling[*n] = true);
@@ -88,7 +92,7 @@ impl Shares {
     }
 
     /// The fewest partitions that `node` must shed.
-    fn surplus(&self, view: &View<'_>, node: usize) -> usize {
+    fn surplus(&self, view: &PlacementModel<'_>, node: usize) -> usize {
         if !view.receives[node] {
             return view.movable[node].len();
         }
@@ -102,7 +106,7 @@ impl Shares {
     }
 
     /// Gives `node` a spare rounded-up share if its new partition put it above the rounded-down mean.
-    fn filled(&mut self, view: &View<'_>, node: usize) {
+    fn filled(&mut self, view: &PlacementModel<'_>, node: usize) {
         if view.load[node] == self.floor + 1 && self.spare_ceilings > 0 && !self.has_ceiling[node] {
             self.spare_ceilings -= 1;
             self.has_ceiling[node] = true;
@@ -110,7 +114,7 @@ impl Shares {
     }
 
     /// Whether `node` has fewer partitions than its fair share.
-    fn is_below_share(&self, view: &View<'_>, node: usize) -> bool {
+    fn is_below_share(&self, view: &PlacementModel<'_>, node: usize) -> bool {
         view.receives[node]
             && (view.load[node] < self.floor
                 || (view.load[node] == self.floor && self.spare_ceilings > 0))
@@ -145,8 +149,8 @@ const SCANNED_PER_COMPARISON: usize = 16;
 const DRAINED_TOPICS_MAX: usize = 16;
 
 #[derive(Default)]
-pub(super) struct ChosenSteps {
-    pub(super) steps: Vec<Step>,
+pub(super) struct ChosenRebalanceMoves {
+    pub(super) steps: Vec<ChosenPartitionMove>,
     /// The number of partitions that must move beyond these steps, and their known bytes.
     pub(super) more: (usize, u64),
     /// A draining node is stuck, and balancing moves may have taken the disk space that it needs.
@@ -155,14 +159,18 @@ pub(super) struct ChosenSteps {
 
 /// Chooses up to `max_steps` steps and applies them to `view`. With `drains_first`, no balance step
 /// is chosen until every draining node is empty or stuck.
-pub(super) fn choose(view: &mut View<'_>, max_steps: usize, drains_first: bool) -> ChosenSteps {
+pub(super) fn choose_rebalance_moves(
+    view: &mut PlacementModel<'_>,
+    max_steps: usize,
+    drains_first: bool,
+) -> ChosenRebalanceMoves {
     let unplaceable = remove_unplaceable(view);
     let Some(mut shares) = Shares::new(view) else {
-        return ChosenSteps::default();
+        return ChosenRebalanceMoves::default();
     };
     let mut steps = Vec::new();
     let mut stuck = vec![false; view.nodes.len()];
-    let full = |shares: &Shares, steps: &[Step]| {
+    let full = |shares: &Shares, steps: &[ChosenPartitionMove]| {
         steps.len() >= max_steps
             || (shares.comparisons.get() >= COMPARISONS_MAX && !steps.is_empty())
     };
@@ -206,7 +214,7 @@ pub(super) fn choose(view: &mut View<'_>, max_steps: usize, drains_first: bool) 
     swap_targets(view, &mut steps);
     let may_block_drain = (0..view.nodes.len()).any(|n| stuck[n] && !view.receives[n])
         && steps.iter().any(|step| view.receives[step.item.owner]);
-    ChosenSteps {
+    ChosenRebalanceMoves {
         steps,
         more,
         may_block_drain,
@@ -215,7 +223,7 @@ pub(super) fn choose(view: &mut View<'_>, max_steps: usize, drains_first: bool) 
 
 /// Removes the partitions of draining nodes that fit nowhere, so that shares count only partitions
 /// that can be placed.
-fn remove_unplaceable(view: &mut View<'_>) -> Vec<MovablePartition> {
+fn remove_unplaceable(view: &mut PlacementModel<'_>) -> Vec<MovablePartition> {
     let mut unplaceable = Vec::new();
     for source in 0..view.nodes.len() {
         if view.receives[source] {
@@ -223,7 +231,7 @@ fn remove_unplaceable(view: &mut View<'_>) -> Vec<MovablePartition> {
         }
         let items = core::mem::take(&mut view.movable[source]);
         for item in items {
-            if (0..view.nodes.len()).any(|node| view.fits(&item, node)) {
+            if (0..view.nodes.len()).any(|node| view.partition_fits_on_node(&item, node)) {
                 view.movable[source].push_back(item);
             } else {
                 unplaceable.push(item);
@@ -235,9 +243,9 @@ fn remove_unplaceable(view: &mut View<'_>) -> Vec<MovablePartition> {
 
 /// Plans one partition move away from `source`; false if none is possible.
 fn shed_one(
-    view: &mut View<'_>,
+    view: &mut PlacementModel<'_>,
     shares: &mut Shares,
-    steps: &mut Vec<Step>,
+    steps: &mut Vec<ChosenPartitionMove>,
     source: usize,
 ) -> bool {
     let found = best(view, shares, &[source]);
@@ -247,8 +255,8 @@ fn shed_one(
         }
         // A node that has not reported yet, as after a change of leader, may have space within its
         // share.
-        let all_reported =
-            (0..view.nodes.len()).all(|node| !view.receives[node] || view.room_is_known(node));
+        let all_reported = (0..view.nodes.len())
+            .all(|node| !view.receives[node] || view.free_space_is_known(node));
         return all_reported
             && (overfill(view, shares, steps, source)
                 || redirect_step(view, shares, steps, source, false));
@@ -260,12 +268,19 @@ fn shed_one(
 }
 
 /// The cheapest partition move out of `sources`. For a draining source, [`Tightness`] ranks first.
-fn best(view: &View<'_>, shares: &Shares, sources: &[usize]) -> Option<(ItemIndex, usize)> {
+fn best(
+    view: &PlacementModel<'_>,
+    shares: &Shares,
+    sources: &[usize],
+) -> Option<(ItemIndex, usize)> {
     let targets: Vec<usize> = (0..view.nodes.len())
         .filter(|n| shares.is_below_share(view, *n))
         .collect();
     // The partition size that fits on every target; `None` if one has not reported.
-    let everywhere = targets.iter().map(|target| view.room_at(*target)).min();
+    let everywhere = targets
+        .iter()
+        .map(|target| view.free_bytes_by_node_index(*target))
+        .min();
     let everywhere = everywhere?;
     let mut found: Option<((Tightness, Cost), ItemIndex, usize)> = None;
     for source in sources {
@@ -275,7 +290,8 @@ fn best(view: &View<'_>, shares: &Shares, sources: &[usize]) -> Option<(ItemInde
         } else {
             DRAINED_TOPICS_MAX
         };
-        let (places, scanned) = candidates(items, shares.largest[*source], everywhere, topics);
+        let (places, scanned) =
+            select_move_candidates(items, shares.largest[*source], everywhere, topics);
         let pairs = places.len().saturating_mul(targets.len());
         shares.count_comparisons(pairs.saturating_add(scanned / SCANNED_PER_COMPARISON));
         for place in places {
@@ -283,7 +299,7 @@ fn best(view: &View<'_>, shares: &Shares, sources: &[usize]) -> Option<(ItemInde
             let options: Vec<usize> = targets
                 .iter()
                 .copied()
-                .filter(|target| view.fits(item, *target))
+                .filter(|target| view.partition_fits_on_node(item, *target))
                 .collect();
             let tightness = if view.receives[*source] || options.len() == targets.len() {
                 (targets.len(), Reverse(0))
@@ -304,10 +320,10 @@ fn best(view: &View<'_>, shares: &Shares, sources: &[usize]) -> Option<(ItemInde
     found.map(|(_, place, target)| (place, target))
 }
 
-fn cost(view: &View<'_>, item: &MovablePartition, target: usize) -> Cost {
+fn cost(view: &PlacementModel<'_>, item: &MovablePartition, target: usize) -> Cost {
     (
         view.parent_child_colocation_cost(item, target),
-        view.spread_cost(item, target),
+        view.topic_spread_cost(item, target),
         item.replaces.is_none(),
         item.bytes,
         view.load[target],
@@ -319,9 +335,9 @@ fn cost(view: &View<'_>, item: &MovablePartition, target: usize) -> Cost {
 /// Redirects an earlier step to another node, so that a partition of `source` fits on that step's
 /// former target. If `within_share`, the other node must be below its share.
 fn redirect_step(
-    view: &mut View<'_>,
+    view: &mut PlacementModel<'_>,
     shares: &mut Shares,
-    steps: &mut Vec<Step>,
+    steps: &mut Vec<ChosenPartitionMove>,
     source: usize,
     within_share: bool,
 ) -> bool {
@@ -330,20 +346,20 @@ fn redirect_step(
     for place in 0..places {
         let item = &view.movable[source][place];
         let found = steps.iter().enumerate().find_map(|(at, step)| {
-            if !view.fits_without(item, step.target, step.item.bytes) {
+            if !view.fits_after_freeing_bytes(item, step.target, step.item.bytes) {
                 return None;
             }
             let others = (0..view.nodes.len()).filter(|other| {
                 *other != step.target
                     && (!within_share || shares.is_below_share(view, *other))
-                    && view.fits(&step.item, *other)
+                    && view.partition_fits_on_node(&step.item, *other)
             });
             let other = others.min_by_key(|other| view.load[*other])?;
             Some((at, other))
         });
         if let Some((at, other)) = found {
             let target = steps[at].target;
-            view.relocate(&steps[at].item, target, other);
+            view.simulate_move(&steps[at].item, target, other);
             steps[at].target = other;
             shares.filled(view, other);
             steps.push(take(view, shares, (source, place), target));
@@ -355,19 +371,20 @@ fn redirect_step(
 
 /// Plans a move to the least loaded node with disk space, even though that exceeds its fair share.
 fn overfill(
-    view: &mut View<'_>,
+    view: &mut PlacementModel<'_>,
     shares: &mut Shares,
-    steps: &mut Vec<Step>,
+    steps: &mut Vec<ChosenPartitionMove>,
     source: usize,
 ) -> bool {
-    let current: &View<'_> = view;
+    let current: &PlacementModel<'_> = view;
     let pairs = current.movable[source]
         .len()
         .saturating_mul(current.nodes.len());
     shares.count_comparisons(pairs);
     let items = current.movable[source].iter().enumerate();
     let found = items.flat_map(|(place, item)| {
-        let fits = (0..current.nodes.len()).filter(move |target| current.fits(item, *target));
+        let fits = (0..current.nodes.len())
+            .filter(move |target| current.partition_fits_on_node(item, *target));
         fits.map(move |target| {
             (
                 current.load[target],
@@ -385,16 +402,16 @@ fn overfill(
 }
 
 fn take(
-    view: &mut View<'_>,
+    view: &mut PlacementModel<'_>,
     shares: &mut Shares,
     (source, place): ItemIndex,
     target: usize,
-) -> Step {
+) -> ChosenPartitionMove {
     // Preserve the order, so that each topic's partitions stay together.
     let item = view.movable[source]
         .remove(place)
         .expect("it was found there");
-    view.relocate(&item, source, target);
+    view.simulate_move(&item, source, target);
     shares.filled(view, target);
     let reason = if item.replaces.is_some() {
         MoveReason::Retarget
@@ -403,7 +420,7 @@ fn take(
     } else {
         MoveReason::Drain
     };
-    Step {
+    ChosenPartitionMove {
         item,
         target,
         reason,
@@ -411,7 +428,7 @@ fn take(
 }
 
 /// The number of partitions that must move beyond the chosen steps, and their bytes.
-fn remaining_moves(view: &View<'_>, shares: &Shares, stuck: &[bool]) -> (usize, u64) {
+fn remaining_moves(view: &PlacementModel<'_>, shares: &Shares, stuck: &[bool]) -> (usize, u64) {
     let (mut count, mut bytes) = (0, 0_u64);
     for node in (0..view.nodes.len()).filter(|n| !stuck[*n]) {
         let mut sizes: Vec<u64> = view.movable[node].iter().map(|item| item.bytes).collect();
@@ -449,19 +466,19 @@ impl Unplaced {
         }
     }
 
-    fn notes(self, view: &mut View<'_>, node: usize) {
+    fn notes(self, view: &mut PlacementModel<'_>, node: usize) {
         let node = view.nodes[node].clone();
         if self.place > 0 {
             let (node, partitions) = (node.clone(), self.place);
-            view.note(PlanNote::NoPlace { node, partitions });
+            view.add_plan_note(PlanNote::NoPlace { node, partitions });
         }
         if self.unreported > 0 {
             let (node, partitions) = (node.clone(), self.unreported);
-            view.note(PlanNote::Unreported { node, partitions });
+            view.add_plan_note(PlanNote::Unreported { node, partitions });
         }
         if self.room > 0 {
             let roomiest = self.roomiest;
-            view.note(PlanNote::NoRoom {
+            view.add_plan_note(PlanNote::NoRoom {
                 node,
                 partitions: self.room,
                 largest: self.largest,
@@ -472,7 +489,7 @@ impl Unplaced {
 }
 
 fn note_stuck(
-    view: &mut View<'_>,
+    view: &mut PlacementModel<'_>,
     shares: &Shares,
     stuck: &[bool],
     unplaceable: Vec<MovablePartition>,
@@ -480,7 +497,7 @@ fn note_stuck(
     let mut unplaced: Vec<Unplaced> = Vec::new();
     unplaced.resize_with(view.nodes.len(), Unplaced::default);
     for item in unplaceable {
-        let obstacle = view.obstacle(&item, 0..view.nodes.len());
+        let obstacle = view.why_unplaceable(&item, 0..view.nodes.len());
         unplaced[item.owner].add(item.bytes, obstacle);
     }
     for node in (0..view.nodes.len()).filter(|n| stuck[*n]) {
@@ -491,7 +508,7 @@ fn note_stuck(
         for item in items {
             let targets = (0..view.nodes.len())
                 .filter(|target| !view.receives[node] || shares.is_below_share(view, *target));
-            unplaced[node].add(item.bytes, view.obstacle(item, targets));
+            unplaced[node].add(item.bytes, view.why_unplaceable(item, targets));
         }
     }
     for (node, unplaced) in unplaced.into_iter().enumerate() {
@@ -501,7 +518,7 @@ fn note_stuck(
 
 /// Swaps the targets of two steps if fewer children then share a node with their parents. Greedy
 /// steps are not always the cheapest together.
-fn swap_targets(view: &mut View<'_>, steps: &mut [Step]) {
+fn swap_targets(view: &mut PlacementModel<'_>, steps: &mut [ChosenPartitionMove]) {
     for one in 0..steps.len() {
         for two in 0..steps.len() {
             let (a, b) = (steps[one].target, steps[two].target);
@@ -509,7 +526,10 @@ fn swap_targets(view: &mut View<'_>, steps: &mut [Step]) {
             if meets == 0 {
                 break;
             }
-            if a == b || !view.fits(&steps[one].item, b) || !view.fits(&steps[two].item, a) {
+            if a == b
+                || !view.partition_fits_on_node(&steps[one].item, b)
+                || !view.partition_fits_on_node(&steps[two].item, a)
+            {
                 continue;
             }
             let before = meets + view.related_partitions_on(steps[two].item.key, b);
@@ -523,10 +543,10 @@ fn swap_targets(view: &mut View<'_>, steps: &mut [Step]) {
     }
 }
 
-fn swap(view: &mut View<'_>, steps: &mut [Step], one: usize, two: usize) {
+fn swap(view: &mut PlacementModel<'_>, steps: &mut [ChosenPartitionMove], one: usize, two: usize) {
     let (a, b) = (steps[one].target, steps[two].target);
-    view.relocate(&steps[one].item, a, b);
-    view.relocate(&steps[two].item, b, a);
+    view.simulate_move(&steps[one].item, a, b);
+    view.simulate_move(&steps[two].item, b, a);
     steps[one].target = b;
     steps[two].target = a;
 }

@@ -5,18 +5,18 @@
 //! reason that applies is listed, in the order in which an operator meets them, and names the other
 //! nodes involved.
 
-use super::notes::Size;
-use super::{Plan, PlanNote};
+use super::notes::HumanReadableBytes;
+use super::{PlanNote, RebalancePlan};
 use crate::ids::NodeId;
 use crate::meta::{MemberStatus, MetaState};
-use crate::plural::counted;
+use crate::plural::count_with_noun;
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::vec::Vec;
 use core::fmt;
 
 /// The Raft group as the leader sees it.
 #[derive(Clone, Copy, Debug)]
-pub struct RaftView<'a> {
+pub struct RaftMembershipView<'a> {
     /// The current leader.
     pub leader: &'a NodeId,
     /// Members with a vote.
@@ -29,7 +29,7 @@ pub struct RaftView<'a> {
 
 /// The data that a node still holds, as its current process reported to this leader.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct DrainReport {
+pub struct RemainingDataReport {
     /// Undelivered records in the node's ingress WALs.
     pub undispatched: u64,
     /// The undelivered WAL records addressed to a specific partition whose owner is dead, by owner. They cannot go
@@ -41,7 +41,7 @@ pub struct DrainReport {
 
 /// One reason why a node cannot be removed yet.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum DrainHold {
+pub enum NodeRemovalObstacle {
     /// The node is not a member.
     NotMember,
     /// The node is not draining.
@@ -78,7 +78,7 @@ pub enum DrainHold {
     },
     /// The node still has this many old copies of partitions that have moved away.
     EndedCopies(usize),
-    /// The node's current process has sent no [`DrainReport`] to this leader.
+    /// The node's current process has sent no [`RemainingDataReport`] to this leader.
     Unreported,
     /// This many records in the node's ingress WALs are undelivered.
     Undispatched(u64),
@@ -111,7 +111,7 @@ pub enum DrainHold {
     },
 }
 
-impl fmt::Display for DrainHold {
+impl fmt::Display for NodeRemovalObstacle {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::NotMember => f.write_str("not a member"),
@@ -122,7 +122,7 @@ impl fmt::Display for DrainHold {
             Self::NoReceiver => f.write_str(
                 "no other living member takes partitions: start a node or cancel a decommission",
             ),
-            Self::Owned(n) => write!(f, "owns {}", counted(n, "partition", "partitions")),
+            Self::Owned(n) => write!(f, "owns {}", count_with_noun(n, "partition", "partitions")),
             Self::Paused => f.write_str("is not drained while rebalancing is paused: resume it"),
             Self::NoRoom {
                 partitions,
@@ -133,63 +133,67 @@ impl fmt::Display for DrainHold {
                     f,
                     "has {} for which no other node has disk room: the largest \
                      needs {}",
-                    counted(partitions, "partition", "partitions"),
-                    Size(*largest)
+                    count_with_noun(partitions, "partition", "partitions"),
+                    HumanReadableBytes(*largest)
                 )?;
                 if let Some((at, room)) = roomiest {
-                    write!(f, ", the most room is {} on {at}", Size(*room))?;
+                    write!(
+                        f,
+                        ", the most room is {} on {at}",
+                        HumanReadableBytes(*room)
+                    )?;
                 }
                 f.write_str("; free some there, or add a node")
             }
             Self::NoPlace(n) => write!(
                 f,
                 "has {} of which every other node still keeps an old copy",
-                counted(n, "partition", "partitions")
+                count_with_noun(n, "partition", "partitions")
             ),
             Self::SizesUnreported(n) => write!(
                 f,
                 "has {} waiting until sizes and free space are reported to the leader",
-                counted(n, "partition", "partitions")
+                count_with_noun(n, "partition", "partitions")
             ),
             Self::Inbound(n) => write!(
                 f,
                 "{} moving to it",
-                counted(n, "partition is", "partitions are")
+                count_with_noun(n, "partition is", "partitions are")
             ),
             Self::InboundFromDead { node, moves } => write!(
                 f,
                 "{} moving to it from {node}, which is dead: start {node} again, \
                  or give it up",
-                counted(moves, "partition is", "partitions are")
+                count_with_noun(moves, "partition is", "partitions are")
             ),
             Self::EndedCopies(n) => write!(
                 f,
                 "{} not reclaimed yet",
-                counted(n, "old copy is", "old copies are")
+                count_with_noun(n, "old copy is", "old copies are")
             ),
             Self::Unreported => f.write_str("has not yet reported what it holds"),
             Self::Undispatched(n) => write!(
                 f,
                 "{} not delivered yet",
-                counted(n, "accepted record is", "accepted records are")
+                count_with_noun(n, "accepted record is", "accepted records are")
             ),
             Self::WaitingFor { node, records } => write!(
                 f,
                 "{} for {node}, which is dead: start {node} again, or \
                  give it up",
-                counted(records, "accepted record waits", "accepted records wait")
+                count_with_noun(records, "accepted record waits", "accepted records wait")
             ),
             Self::HeldCopies(n) => write!(
                 f,
                 "{} not salvaged yet",
-                counted(n, "copy on its disk is", "copies on its disk are")
+                count_with_noun(n, "copy on its disk is", "copies on its disk are")
             ),
             Self::Leader => f.write_str("leads; leadership is being moved away"),
             Self::LearnerFirst(id) => write!(f, "learner {id} is being made a voter first"),
             Self::MinVoters { voters, min } => write!(
                 f,
                 "MinVoters: {} would be left, and at least {min} must stay: add a node",
-                counted(voters - 1, "voter", "voters")
+                count_with_noun(voters - 1, "voter", "voters")
             ),
             Self::Quorum { alive, needed } => write!(
                 f,
@@ -203,22 +207,22 @@ impl fmt::Display for DrainHold {
 /// Lists every obstacle to the removal of `node`; an empty list allows the removal. `report` is the node's latest
 /// report, if any. Pass the current `plan` to include the reasons why partitions stay.
 #[must_use]
-pub fn drain_status(
+pub fn list_node_removal_obstacles(
     state: &MetaState,
     node: &NodeId,
-    report: Option<&DrainReport>,
-    plan: Option<&Plan>,
-    raft: RaftView<'_>,
-) -> Vec<DrainHold> {
+    report: Option<&RemainingDataReport>,
+    plan: Option<&RebalancePlan>,
+    raft: RaftMembershipView<'_>,
+) -> Vec<NodeRemovalObstacle> {
     let Some(member) = state.members.get(node) else {
-        return [DrainHold::NotMember].into();
+        return [NodeRemovalObstacle::NotMember].into();
     };
     let mut holds = Vec::new();
     if !member.draining {
-        holds.push(DrainHold::NotDraining);
+        holds.push(NodeRemovalObstacle::NotDraining);
     }
     if member.status == MemberStatus::Dead {
-        holds.push(DrainHold::Dead);
+        holds.push(NodeRemovalObstacle::Dead);
     }
     let holdings = state
         .partition_counts_by_node()
@@ -226,12 +230,15 @@ pub fn drain_status(
         .unwrap_or_default();
     if holdings.owned > 0 {
         let others = state.members.keys().filter(|id| *id != node);
-        if !others.into_iter().any(|id| state.can_receive(id)) {
-            holds.push(DrainHold::NoReceiver);
+        if !others
+            .into_iter()
+            .any(|id| state.can_receive_partitions(id))
+        {
+            holds.push(NodeRemovalObstacle::NoReceiver);
         }
-        holds.push(DrainHold::Owned(holdings.owned));
+        holds.push(NodeRemovalObstacle::Owned(holdings.owned));
         if state.rebalance_paused {
-            holds.push(DrainHold::Paused);
+            holds.push(NodeRemovalObstacle::Paused);
         }
         let notes = plan.map_or(&[][..], |plan| &plan.notes);
         holds.extend(notes.iter().filter_map(|note| hold_for_note(node, note)));
@@ -239,16 +246,18 @@ pub fn drain_status(
     let from_dead = inbound_from_dead(state, node);
     let living = holdings.inbound - from_dead.values().sum::<usize>();
     if living > 0 {
-        holds.push(DrainHold::Inbound(living));
+        holds.push(NodeRemovalObstacle::Inbound(living));
     }
     let from_dead = from_dead.into_iter();
-    holds.extend(from_dead.map(|(node, moves)| DrainHold::InboundFromDead { node, moves }));
+    holds.extend(
+        from_dead.map(|(node, moves)| NodeRemovalObstacle::InboundFromDead { node, moves }),
+    );
     if holdings.ended > 0 {
-        holds.push(DrainHold::EndedCopies(holdings.ended));
+        holds.push(NodeRemovalObstacle::EndedCopies(holdings.ended));
     }
     match report {
         Some(report) => report_holds(state, report, &mut holds),
-        None if member.status == MemberStatus::Alive => holds.push(DrainHold::Unreported),
+        None if member.status == MemberStatus::Alive => holds.push(NodeRemovalObstacle::Unreported),
         None => {}
     }
     raft_holds(state, node, raft, &mut holds);
@@ -256,14 +265,14 @@ pub fn drain_status(
 }
 
 /// Converts a plan note about `node`'s unplaced partitions to an obstacle to the node's removal.
-fn hold_for_note(node: &NodeId, note: &PlanNote) -> Option<DrainHold> {
+fn hold_for_note(node: &NodeId, note: &PlanNote) -> Option<NodeRemovalObstacle> {
     match note {
         PlanNote::NoRoom {
             node: of,
             partitions,
             largest,
             roomiest,
-        } if of == node => Some(DrainHold::NoRoom {
+        } if of == node => Some(NodeRemovalObstacle::NoRoom {
             partitions: *partitions,
             largest: *largest,
             roomiest: roomiest.clone(),
@@ -271,11 +280,11 @@ fn hold_for_note(node: &NodeId, note: &PlanNote) -> Option<DrainHold> {
         PlanNote::NoPlace {
             node: of,
             partitions,
-        } if of == node => Some(DrainHold::NoPlace(*partitions)),
+        } if of == node => Some(NodeRemovalObstacle::NoPlace(*partitions)),
         PlanNote::Unreported {
             node: of,
             partitions,
-        } if of == node => Some(DrainHold::SizesUnreported(*partitions)),
+        } if of == node => Some(NodeRemovalObstacle::SizesUnreported(*partitions)),
         _ => None,
     }
 }
@@ -292,34 +301,53 @@ fn inbound_from_dead(state: &MetaState, node: &NodeId) -> BTreeMap<NodeId, usize
     found
 }
 
-fn report_holds(state: &MetaState, report: &DrainReport, holds: &mut Vec<DrainHold>) {
+fn report_holds(
+    state: &MetaState,
+    report: &RemainingDataReport,
+    holds: &mut Vec<NodeRemovalObstacle>,
+) {
     let waiting = report.waiting_for.iter();
     let waiting = waiting.filter(|(id, _)| state.members.contains_key(id) && !state.is_alive(id));
     let waiting: Vec<(&NodeId, &u64)> = waiting.collect();
     let stuck: u64 = waiting.iter().map(|(_, records)| **records).sum();
     if report.undispatched > stuck {
-        holds.push(DrainHold::Undispatched(report.undispatched - stuck));
+        holds.push(NodeRemovalObstacle::Undispatched(
+            report.undispatched - stuck,
+        ));
     }
-    holds.extend(waiting.iter().map(|(node, records)| DrainHold::WaitingFor {
-        node: (*node).clone(),
-        records: **records,
-    }));
+    holds.extend(
+        waiting
+            .iter()
+            .map(|(node, records)| NodeRemovalObstacle::WaitingFor {
+                node: (*node).clone(),
+                records: **records,
+            }),
+    );
     if report.held_copies > 0 {
-        holds.push(DrainHold::HeldCopies(report.held_copies));
+        holds.push(NodeRemovalObstacle::HeldCopies(report.held_copies));
     }
 }
 
-fn raft_holds(state: &MetaState, node: &NodeId, raft: RaftView<'_>, holds: &mut Vec<DrainHold>) {
+fn raft_holds(
+    state: &MetaState,
+    node: &NodeId,
+    raft: RaftMembershipView<'_>,
+    holds: &mut Vec<NodeRemovalObstacle>,
+) {
     if raft.leader == node {
-        holds.push(DrainHold::Leader);
+        holds.push(NodeRemovalObstacle::Leader);
     }
     if !raft.voters.contains(node) {
         return;
     }
     if raft.voters.len() <= raft.min_voters {
-        match raft.learners.iter().find(|id| state.can_receive(id)) {
-            Some(learner) => holds.push(DrainHold::LearnerFirst(learner.clone())),
-            None => holds.push(DrainHold::MinVoters {
+        match raft
+            .learners
+            .iter()
+            .find(|id| state.can_receive_partitions(id))
+        {
+            Some(learner) => holds.push(NodeRemovalObstacle::LearnerFirst(learner.clone())),
+            None => holds.push(NodeRemovalObstacle::MinVoters {
                 voters: raft.voters.len(),
                 min: raft.min_voters,
             }),
@@ -330,15 +358,15 @@ fn raft_holds(state: &MetaState, node: &NodeId, raft: RaftView<'_>, holds: &mut 
     let alive = left.filter(|id| state.is_alive(id)).count();
     let needed = (raft.voters.len() - 1) / 2 + 1;
     if alive < needed {
-        holds.push(DrainHold::Quorum { alive, needed });
+        holds.push(NodeRemovalObstacle::Quorum { alive, needed });
     }
 }
 
 /// A reason why a drain cannot finish until an operator acts.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum DrainBlock {
+pub enum BlockerNeedingOperator {
     /// An obstacle to the node's removal that does not clear by itself.
-    Hold(DrainHold),
+    Hold(NodeRemovalObstacle),
     /// The node could leave alone, but too few voters would be left after all current drains.
     OtherDrains {
         /// The other draining voters.
@@ -350,7 +378,7 @@ pub enum DrainBlock {
     },
 }
 
-impl fmt::Display for DrainBlock {
+impl fmt::Display for BlockerNeedingOperator {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Hold(hold) => hold.fmt(f),
@@ -358,7 +386,7 @@ impl fmt::Display for DrainBlock {
                 write!(
                     f,
                     "MinVoters: {} would be left without it and",
-                    counted(left, "voter", "voters")
+                    count_with_noun(left, "voter", "voters")
                 )?;
                 for (at, id) in others.iter().enumerate() {
                     let join = if at == 0 { "" } else { "," };
@@ -373,7 +401,7 @@ impl fmt::Display for DrainBlock {
     }
 }
 
-impl DrainHold {
+impl NodeRemovalObstacle {
     /// Whether this obstacle to a node's removal stays until an operator acts. The others clear by themselves.
     #[must_use]
     pub const fn needs_operator(&self) -> bool {
@@ -405,25 +433,30 @@ impl DrainHold {
 /// Lists what blocks the drain of `node`: those of its `holds` that need an operator, and concurrent drains that
 /// together would leave too few voters.
 #[must_use]
-pub fn drain_blocks(
+pub fn blockers_needing_operator(
     state: &MetaState,
     node: &NodeId,
-    holds: &[DrainHold],
-    raft: RaftView<'_>,
-) -> Vec<DrainBlock> {
+    holds: &[NodeRemovalObstacle],
+    raft: RaftMembershipView<'_>,
+) -> Vec<BlockerNeedingOperator> {
     let staying = holds.iter().filter(|hold| hold.needs_operator()).cloned();
-    let mut blocks: Vec<DrainBlock> = staying.map(DrainBlock::Hold).collect();
-    let is_min_voters = |hold: &DrainHold| matches!(hold, DrainHold::MinVoters { .. });
+    let mut blocks: Vec<BlockerNeedingOperator> =
+        staying.map(BlockerNeedingOperator::Hold).collect();
+    let is_min_voters =
+        |hold: &NodeRemovalObstacle| matches!(hold, NodeRemovalObstacle::MinVoters { .. });
     let drains = |id: &&NodeId| state.members.get(*id).is_some_and(|member| member.draining);
     let others = raft.voters.iter().filter(|id| *id != node).filter(drains);
     let others: Vec<NodeId> = others.cloned().collect();
     if others.is_empty() || !raft.voters.contains(node) || holds.iter().any(is_min_voters) {
         return blocks;
     }
-    let ready = raft.learners.iter().filter(|id| state.can_receive(id));
+    let ready = raft
+        .learners
+        .iter()
+        .filter(|id| state.can_receive_partitions(id));
     let left = (raft.voters.len() + ready.count()).saturating_sub(others.len() + 1);
     if left < raft.min_voters {
-        blocks.push(DrainBlock::OtherDrains {
+        blocks.push(BlockerNeedingOperator::OtherDrains {
             others,
             left,
             min: raft.min_voters,

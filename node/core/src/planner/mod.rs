@@ -22,10 +22,13 @@ mod view;
 #[cfg(test)]
 mod tests;
 
-pub use drain::{DrainBlock, DrainHold, DrainReport, RaftView, drain_blocks, drain_status};
-pub use notes::{PlanNote, Size, manual_target_dead};
-pub use queue::Queue;
-pub use slots::{PlanLimits, Slots, slot_parts};
+pub use drain::{
+    BlockerNeedingOperator, NodeRemovalObstacle, RaftMembershipView, RemainingDataReport,
+    blockers_needing_operator, list_node_removal_obstacles,
+};
+pub use notes::{HumanReadableBytes, PlanNote, write_dead_target_note};
+pub use queue::PendingMoveQueue;
+pub use slots::{ConcurrentMoveLimits, ConcurrentMoveSlots, move_weight_for_size};
 
 use crate::ids::{Epoch, HandoffId, MoveId, NodeId, PartitionKey, RaftIndex};
 use crate::meta::{Command, MetaState, Refusal};
@@ -34,7 +37,7 @@ use alloc::sync::Arc;
 use alloc::vec::Vec;
 use core::fmt;
 use slots::MoveInSlot;
-use view::View;
+use view::PlacementModel;
 
 /// The maximum number of moves that one planning pass computes, however large the imbalance, because the pass runs on
 /// the control core between heartbeats. Further steps are planned once these have moved.
@@ -84,11 +87,11 @@ pub struct PlannedMove {
 
 impl PlannedMove {
     /// Reserves this move's share of the limit on concurrent moves, if that is free.
-    fn take_slot(&self, slots: &mut Slots) -> bool {
-        let is_free = slots.has_room(&self.owner, &self.target, self.bytes);
+    fn take_slot(&self, slots: &mut ConcurrentMoveSlots) -> bool {
+        let is_free = slots.can_start_move(&self.owner, &self.target, self.bytes);
         if is_free {
             let (owner, target, bytes) = (self.owner.clone(), self.target.clone(), self.bytes);
-            slots.add(
+            slots.add_running_move(
                 self.key,
                 MoveInSlot {
                     owner,
@@ -102,7 +105,7 @@ impl PlannedMove {
 
     /// The Raft command that starts the planned move.
     #[must_use]
-    pub fn command(&self) -> Command {
+    pub fn to_raft_command(&self) -> Command {
         Command::SetTarget {
             key: self.key,
             owner: self.owner.clone(),
@@ -117,7 +120,7 @@ impl PlannedMove {
 
 /// The scope of a planned cancellation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum CancelScope {
+pub enum MoveCancelScope {
     /// Cancel only the final handoff of ownership. The move continues, or is replanned in a later pass.
     Handoff(HandoffId),
     /// Cancel the whole move, because the plan has no better target for the partition.
@@ -147,23 +150,23 @@ impl fmt::Display for CancelReason {
 
 /// One handoff or move to cancel.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct PlannedCancel {
+pub struct PlannedMoveCancellation {
     /// The moving partition.
     pub key: PartitionKey,
     /// The handoff or move, by id.
-    pub what: CancelScope,
+    pub what: MoveCancelScope,
     /// The reason shown to operators.
     pub reason: CancelReason,
 }
 
-impl PlannedCancel {
+impl PlannedMoveCancellation {
     /// The command that carries the cancellation out.
     #[must_use]
-    pub const fn command(&self) -> Command {
+    pub const fn to_raft_command(&self) -> Command {
         let key = self.key;
         match self.what {
-            CancelScope::Handoff(handoff_id) => Command::CancelHandoff { key, handoff_id },
-            CancelScope::Move(move_id) => Command::ClearTarget {
+            MoveCancelScope::Handoff(handoff_id) => Command::CancelHandoff { key, handoff_id },
+            MoveCancelScope::Move(move_id) => Command::ClearTarget {
                 key,
                 move_id,
                 no_room: false,
@@ -174,11 +177,11 @@ impl PlannedCancel {
 
 /// The controller's next actions.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Plan {
+pub struct RebalancePlan {
     /// The moves to start now, within the limits on concurrent moves.
     pub steps: Vec<PlannedMove>,
     /// Handoffs and moves to cancel now.
-    pub cancels: Vec<PlannedCancel>,
+    pub cancels: Vec<PlannedMoveCancellation>,
     /// Planned moves that wait because of the limits on concurrent moves, in starting order.
     pub later: Vec<PlannedMove>,
     /// The number of partitions that must move beyond the computed steps.
@@ -188,10 +191,10 @@ pub struct Plan {
     /// Explanations of delays, or of an empty plan.
     pub notes: Vec<PlanNote>,
     /// The concurrency slots in use once the planned moves have begun.
-    pub slots: Slots,
+    pub slots: ConcurrentMoveSlots,
 }
 
-impl Plan {
+impl RebalancePlan {
     /// Whether the plan has no steps, cancellations or waiting steps.
     #[must_use]
     pub const fn is_balanced(&self) -> bool {
@@ -205,10 +208,10 @@ pub struct ReportedDiskUsage<'a> {
     /// Partition sizes in bytes, from their owners. A partition that has a log is not placed until
     /// its size is here.
     pub sizes: &'a BTreeMap<PartitionKey, u64>,
-    /// Free bytes per node, of which copies leave [`STAGING_RESERVE_BYTES`] unused. A node receives
+    /// Free bytes per node, of which copies leave [`MOVE_MIN_FREE_DISK_BYTES`] unused. A node receives
     /// nothing until it is listed here.
     ///
-    /// [`STAGING_RESERVE_BYTES`]: crate::defaults::STAGING_RESERVE_BYTES
+    /// [`MOVE_MIN_FREE_DISK_BYTES`]: crate::defaults::STAGING_RESERVE_BYTES
     pub free: &'a BTreeMap<NodeId, u64>,
     /// Pairs of partition and target that ran out of space despite the reports. They are not tried
     /// again.
@@ -218,7 +221,11 @@ pub struct ReportedDiskUsage<'a> {
 /// Computes a plan for `state`. Without `disks`, every partition fits everywhere. The target checks
 /// its own disk again before it copies.
 #[must_use]
-pub fn plan(state: &MetaState, disks: Option<ReportedDiskUsage<'_>>, limits: PlanLimits) -> Plan {
+pub fn compute_rebalance_plan(
+    state: &MetaState,
+    disks: Option<ReportedDiskUsage<'_>>,
+    limits: ConcurrentMoveLimits,
+) -> RebalancePlan {
     // A planning pass visits every partition, so a larger cluster amortizes that over more steps.
     let partitions: usize = state
         .topics
@@ -230,31 +237,31 @@ pub fn plan(state: &MetaState, disks: Option<ReportedDiskUsage<'_>>, limits: Pla
         .saturating_mul(8 * limits.small_per_slot)
         .max(partitions / 64)
         .clamp(64, PLAN_STEPS_MAX);
-    plan_up_to(state, disks, limits, max_steps)
+    plan_with_step_limit(state, disks, limits, max_steps)
 }
 
-/// Like [`plan`], but computes up to `max_steps` steps (at most [`PLAN_STEPS_MAX`]), for displaying
+/// Like [`compute_rebalance_plan`], but computes up to `max_steps` steps (at most [`PLAN_LISTED_MOVES_MAX`]), for displaying
 /// later moves.
 #[must_use]
-pub fn plan_up_to(
+pub fn plan_with_step_limit(
     state: &MetaState,
     disks: Option<ReportedDiskUsage<'_>>,
-    limits: PlanLimits,
+    limits: ConcurrentMoveLimits,
     max_steps: usize,
-) -> Plan {
-    let mut view = View::new(state, disks);
-    let mut plan = Plan::default();
+) -> RebalancePlan {
+    let mut view = PlacementModel::new(state, disks);
+    let mut plan = RebalancePlan::default();
     let chosen = if state.rebalance_paused {
-        view.note(PlanNote::Paused);
+        view.add_plan_note(PlanNote::Paused);
         Vec::new()
     } else {
         let max_steps = max_steps.min(PLAN_STEPS_MAX);
         // Balancing moves are normally planned together with drains, so that they can use the concurrency that drains
         // leave.
-        let mut chosen = choose::choose(&mut view, max_steps, false);
+        let mut chosen = choose::choose_rebalance_moves(&mut view, max_steps, false);
         if chosen.may_block_drain {
-            view = View::new(state, disks);
-            chosen = choose::choose(&mut view, max_steps, true);
+            view = PlacementModel::new(state, disks);
+            chosen = choose::choose_rebalance_moves(&mut view, max_steps, true);
         }
         (plan.more, plan.more_bytes) = chosen.more;
         chosen.steps
@@ -263,12 +270,12 @@ pub fn plan_up_to(
     let moving = view.holders.len();
     emit(&mut view, chosen, limits, &mut plan);
     if !plan.later.is_empty() {
-        view.note(PlanNote::Waiting {
+        view.add_plan_note(PlanNote::Waiting {
             steps: plan.later.len(),
         });
     }
     if plan.more > 0 {
-        view.note(PlanNote::More {
+        view.add_plan_note(PlanNote::More {
             partitions: plan.more,
         });
     }
@@ -297,8 +304,11 @@ pub fn refuse_if_no_space(
         // The move already runs, and its space is already counted.
         return None;
     }
-    let view = View::new(state, Some(disks));
-    let (needed, room) = (view.bytes(key, assignment)?, view.room(target)?);
+    let view = PlacementModel::new(state, Some(disks));
+    let (needed, room) = (
+        view.partition_size_bytes(key, assignment)?,
+        view.free_bytes_by_node_id(target)?,
+    );
     (needed > room).then_some(Refusal::NoRoom { needed, room })
 }
 
@@ -308,21 +318,26 @@ pub fn preview_drain(
     state: &MetaState,
     node: &NodeId,
     disks: Option<ReportedDiskUsage<'_>>,
-) -> Plan {
+) -> RebalancePlan {
     let mut state = state.clone();
     if let Some(member) = state.members.get_mut(node) {
         Arc::make_mut(member).draining = true;
     }
-    plan(&state, disks, PlanLimits::NONE)
+    compute_rebalance_plan(&state, disks, ConcurrentMoveLimits::UNLIMITED)
 }
 
 /// Puts as many steps into `plan.steps` as there are slots, and the rest into `plan.later`.
 /// Retargets go first, then drains, then balance.
-fn emit(view: &mut View<'_>, mut chosen: Vec<view::Step>, limits: PlanLimits, plan: &mut Plan) {
+fn emit(
+    view: &mut PlacementModel<'_>,
+    mut chosen: Vec<view::ChosenPartitionMove>,
+    limits: ConcurrentMoveLimits,
+    plan: &mut RebalancePlan,
+) {
     chosen.sort_by_key(|step| step.reason);
-    plan.slots = Slots::new(limits);
+    plan.slots = ConcurrentMoveSlots::new(limits);
     for (key, holder) in view.holders.drain(..) {
-        plan.slots.add(key, holder);
+        plan.slots.add_running_move(key, holder);
     }
     for step in chosen {
         let planned = PlannedMove {

@@ -4,7 +4,7 @@
 //! replace partition keys with names, but needs no other lookup.
 
 use crate::ids::{NodeId, PartitionKey};
-use crate::plural::counted;
+use crate::plural::count_with_noun;
 use core::fmt;
 
 /// A remark on a plan, for operators.
@@ -88,7 +88,7 @@ impl fmt::Display for PlanNote {
                 f,
                 "{}, owned counts are within one \
                  of each other",
-                counted(
+                count_with_noun(
                     moving,
                     "move is running; counted at its target",
                     "moves are running; counted at their targets"
@@ -102,29 +102,29 @@ impl fmt::Display for PlanNote {
                 f,
                 "{} on {node}, which is dead: the data is on its disk \
                  alone; start it again",
-                counted(partitions, "partition stays", "partitions stay")
+                count_with_noun(partitions, "partition stays", "partitions stay")
             ),
             Self::SourceDead { node, moves } => write!(
                 f,
                 "{} source {node}, which is dead, or for the target to \
                  promote a complete copy",
-                counted(moves, "move waits for its", "moves wait for their")
+                count_with_noun(moves, "move waits for its", "moves wait for their")
             ),
-            Self::ManualTargetDead { key, target } => manual_target_dead(f, key, target),
+            Self::ManualTargetDead { key, target } => write_dead_target_note(f, key, target),
             Self::Waiting { steps } => write!(
                 f,
                 "{} for running ones to end",
-                counted(steps, "more move waits", "more moves wait")
+                count_with_noun(steps, "more move waits", "more moves wait")
             ),
             Self::More { partitions } => write!(
                 f,
                 "{} to move; where to is worked out later",
-                counted(partitions, "more partition has", "more partitions have")
+                count_with_noun(partitions, "more partition has", "more partitions have")
             ),
             Self::NoPlace { node, partitions } => write!(
                 f,
                 "{} of {node} can go nowhere now: the other nodes still keep old copies",
-                counted(partitions, "partition", "partitions")
+                count_with_noun(partitions, "partition", "partitions")
             ),
             Self::NoRoom {
                 node,
@@ -135,18 +135,20 @@ impl fmt::Display for PlanNote {
                 write!(
                     f,
                     "no node has room for {} of {node}: the largest needs {}, ",
-                    counted(partitions, "partition", "partitions"),
-                    Size(*largest)
+                    count_with_noun(partitions, "partition", "partitions"),
+                    HumanReadableBytes(*largest)
                 )?;
                 match roomiest {
-                    Some((at, room)) => write!(f, "the most room is {} on {at}", Size(*room)),
+                    Some((at, room)) => {
+                        write!(f, "the most room is {} on {at}", HumanReadableBytes(*room))
+                    }
                     None => f.write_str("and there is no other node"),
                 }
             }
             Self::Unreported { node, partitions } => write!(
                 f,
                 "{} of {node} must wait until sizes and free space are reported to this leader",
-                counted(partitions, "partition", "partitions")
+                count_with_noun(partitions, "partition", "partitions")
             ),
         }
     }
@@ -156,7 +158,7 @@ impl fmt::Display for PlanNote {
 ///
 /// # Errors
 /// The formatter's error.
-pub fn manual_target_dead(
+pub fn write_dead_target_note(
     f: &mut impl fmt::Write,
     partition: &dyn fmt::Display,
     target: &NodeId,
@@ -170,9 +172,9 @@ pub fn manual_target_dead(
 
 /// Displays a byte count with one decimal, in the largest binary unit that fits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Size(pub u64);
+pub struct HumanReadableBytes(pub u64);
 
-impl fmt::Display for Size {
+impl fmt::Display for HumanReadableBytes {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let units = ["B", "KiB", "MiB", "GiB", "TiB", "PiB", "EiB"];
         let step = (self.0.max(1).ilog2() / 10) as usize;

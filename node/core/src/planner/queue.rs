@@ -2,25 +2,25 @@
 //!
 //! A queue stays valid only while the metadata changes as its plan expects.
 
-use super::slots::Slots;
-use super::{Plan, PlannedMove};
+use super::slots::ConcurrentMoveSlots;
+use super::{PlannedMove, RebalancePlan};
 use crate::meta::MetaState;
 use alloc::sync::Arc;
 use alloc::vec::Vec;
 
 /// The planned moves that wait for a concurrency slot.
 #[derive(Debug)]
-pub struct Queue {
+pub struct PendingMoveQueue {
     seen: Arc<MetaState>,
-    slots: Slots,
+    slots: ConcurrentMoveSlots,
     later: Vec<PlannedMove>,
 }
 
-impl Queue {
+impl PendingMoveQueue {
     /// Creates the queue of a plan over `state` whose first steps were carried out. Returns `None`
     /// if no step waits, or if the plan changes running moves.
     #[must_use]
-    pub fn new(state: Arc<MetaState>, plan: &Plan) -> Option<Self> {
+    pub fn new(state: Arc<MetaState>, plan: &RebalancePlan) -> Option<Self> {
         if plan.later.is_empty()
             || !plan.cancels.is_empty()
             || plan.later.iter().any(|step| step.replaces.is_some())
@@ -36,15 +36,17 @@ impl Queue {
 
     /// Returns the planned moves that can start in `state`; carry them out before the next call. `None` means that a
     /// new plan is needed.
-    pub fn next(&mut self, state: Arc<MetaState>) -> Option<Vec<PlannedMove>> {
+    pub fn take_startable_moves(&mut self, state: Arc<MetaState>) -> Option<Vec<PlannedMove>> {
         if self.later.is_empty() || state.rebalance_paused || state.members != self.seen.members {
             return None;
         }
-        for key in state.changed_since(&self.seen)? {
+        for key in state.partitions_changed_since(&self.seen)? {
             let (before, now) = (self.seen.assignment(key)?, state.assignment(key)?);
             match (self.slots.running.get(&key), &now.target) {
                 (Some(held), Some(target)) if target.node == held.target => {}
-                (Some(held), None) if now.owner == held.target => self.slots.remove(key),
+                (Some(held), None) if now.owner == held.target => {
+                    self.slots.remove_running_move(key)
+                }
                 (None, _) if now.changed == before.changed => {}
                 _ => return None,
             }

@@ -9,7 +9,7 @@ use alloc::collections::BTreeMap;
 
 /// How many moves may run at once.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct PlanLimits {
+pub struct ConcurrentMoveLimits {
     /// The limit on concurrent moves of large partitions in the whole cluster.
     pub max_in_flight: usize,
     /// The limit on concurrent moves of large partitions into one node.
@@ -20,7 +20,7 @@ pub struct PlanLimits {
     pub small_per_slot: usize,
 }
 
-impl Default for PlanLimits {
+impl Default for ConcurrentMoveLimits {
     fn default() -> Self {
         Self {
             max_in_flight: MAX_IN_FLIGHT_MOVES,
@@ -31,9 +31,9 @@ impl Default for PlanLimits {
     }
 }
 
-impl PlanLimits {
+impl ConcurrentMoveLimits {
     /// No limits, for displaying a whole plan. Not for execution.
-    pub const NONE: Self = Self {
+    pub const UNLIMITED: Self = Self {
         max_in_flight: usize::MAX,
         max_in: usize::MAX,
         max_out: usize::MAX,
@@ -43,7 +43,7 @@ impl PlanLimits {
 
 /// The weight of a partition's move against the concurrency limits; a small partition weighs 1.
 #[must_use]
-pub const fn slot_parts(bytes: u64, small_per_slot: usize) -> usize {
+pub const fn move_weight_for_size(bytes: u64, small_per_slot: usize) -> usize {
     if bytes < SMALL_PARTITION_BYTES {
         1
     } else {
@@ -61,26 +61,26 @@ pub(super) struct MoveInSlot {
 
 /// The running moves, and how much of the concurrency limits they use.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Slots {
-    limits: PlanLimits,
+pub struct ConcurrentMoveSlots {
+    limits: ConcurrentMoveLimits,
     pub(super) running: BTreeMap<PartitionKey, MoveInSlot>,
     all: usize,
     inbound: BTreeMap<NodeId, usize>,
     outbound: BTreeMap<NodeId, usize>,
 }
 
-impl Slots {
-    pub(super) fn new(limits: PlanLimits) -> Self {
+impl ConcurrentMoveSlots {
+    pub(super) fn new(limits: ConcurrentMoveLimits) -> Self {
         Self {
             limits,
             ..Self::default()
         }
     }
 
-    pub(super) fn has_room(&self, owner: &NodeId, target: &NodeId, bytes: u64) -> bool {
+    pub(super) fn can_start_move(&self, owner: &NodeId, target: &NodeId, bytes: u64) -> bool {
         let limits = self.limits;
         let fits = |taken: Option<&usize>, slots: usize| {
-            taken.unwrap_or(&0) + slot_parts(bytes, limits.small_per_slot)
+            taken.unwrap_or(&0) + move_weight_for_size(bytes, limits.small_per_slot)
                 <= slots.saturating_mul(limits.small_per_slot)
         };
         fits(Some(&self.all), limits.max_in_flight)
@@ -88,19 +88,19 @@ impl Slots {
             && fits(self.inbound.get(target), limits.max_in)
     }
 
-    pub(super) fn add(&mut self, key: PartitionKey, holder: MoveInSlot) {
+    pub(super) fn add_running_move(&mut self, key: PartitionKey, holder: MoveInSlot) {
         self.count(&holder, usize::saturating_add);
         self.running.insert(key, holder);
     }
 
-    pub(super) fn remove(&mut self, key: PartitionKey) {
+    pub(super) fn remove_running_move(&mut self, key: PartitionKey) {
         if let Some(holder) = self.running.remove(&key) {
             self.count(&holder, usize::saturating_sub);
         }
     }
 
     fn count(&mut self, holder: &MoveInSlot, change: fn(usize, usize) -> usize) {
-        let parts = slot_parts(holder.bytes, self.limits.small_per_slot);
+        let parts = move_weight_for_size(holder.bytes, self.limits.small_per_slot);
         let inbound = self.inbound.entry(holder.target.clone()).or_default();
         let outbound = self.outbound.entry(holder.owner.clone()).or_default();
         for taken in [&mut self.all, inbound, outbound] {

@@ -6,11 +6,13 @@
 //! partitions; a partition of unreported size fits nowhere.
 
 use super::slots::MoveInSlot;
-use super::{CancelReason, CancelScope, MoveReason, PlanNote, PlannedCancel, ReportedDiskUsage};
-use crate::defaults::STAGING_RESERVE_BYTES;
+use super::{
+    CancelReason, MoveCancelScope, MoveReason, PlanNote, PlannedMoveCancellation, ReportedDiskUsage,
+};
+use crate::defaults::MOVE_MIN_FREE_DISK_BYTES;
 use crate::ids::{Epoch, MoveId, NodeId, PartitionIndex, PartitionKey, RaftIndex, TopicId};
 use crate::meta::{Assignment, MetaState, MoveTarget};
-use crate::reclaim::has_log;
+use crate::reclaim::partition_log_was_created;
 use alloc::collections::{BTreeMap, BTreeSet, VecDeque};
 use alloc::string::String;
 use alloc::vec;
@@ -39,7 +41,7 @@ pub(super) struct MovablePartition {
 }
 
 #[derive(Clone, Debug)]
-pub(super) struct Step {
+pub(super) struct ChosenPartitionMove {
     pub(super) item: MovablePartition,
     pub(super) target: usize,
     pub(super) reason: MoveReason,
@@ -57,7 +59,7 @@ pub(super) enum PlacementObstacle {
 }
 
 /// The cluster as a plan changes it. Nodes are indexes into `nodes`, which is sorted by id.
-pub(super) struct View<'a> {
+pub(super) struct PlacementModel<'a> {
     pub(super) applied: RaftIndex,
     pub(super) nodes: Vec<&'a NodeId>,
     pub(super) receives: Vec<bool>,
@@ -72,11 +74,11 @@ pub(super) struct View<'a> {
     parent: BTreeMap<PartitionKey, PartitionKey>,
     children: BTreeMap<PartitionKey, Vec<PartitionKey>>,
     stale: Vec<(PartitionKey, MoveTarget, CancelReason)>,
-    dead_handoffs: Vec<PlannedCancel>,
+    dead_handoffs: Vec<PlannedMoveCancellation>,
     notes: Vec<PlanNote>,
 }
 
-impl<'a> View<'a> {
+impl<'a> PlacementModel<'a> {
     pub(super) fn new(state: &'a MetaState, disks: Option<ReportedDiskUsage<'a>>) -> Self {
         let nodes: Vec<&NodeId> = state.members.keys().collect();
         let count = nodes.len();
@@ -84,12 +86,15 @@ impl<'a> View<'a> {
             None => Some(u64::MAX),
             Some(disks) => {
                 let free = disks.free.get(*id)?;
-                Some(free.saturating_sub(STAGING_RESERVE_BYTES))
+                Some(free.saturating_sub(MOVE_MIN_FREE_DISK_BYTES))
             }
         };
         let mut view = Self {
             applied: state.applied,
-            receives: nodes.iter().map(|id| state.can_receive(id)).collect(),
+            receives: nodes
+                .iter()
+                .map(|id| state.can_receive_partitions(id))
+                .collect(),
             room: nodes.iter().map(room).collect(),
             disks,
             nodes,
@@ -105,13 +110,13 @@ impl<'a> View<'a> {
             notes: Vec::new(),
         };
         if !view.receives.contains(&true) {
-            view.note(PlanNote::NoReceiver);
+            view.add_plan_note(PlanNote::NoReceiver);
         }
         view.families(state);
         let mut dead_owned = vec![0; count];
         let mut dead_moving = vec![0; count];
         for (key, assignment) in state.assignments() {
-            let size = view.bytes(key, assignment);
+            let size = view.partition_size_bytes(key, assignment);
             let bytes = size.unwrap_or(0);
             let owner = view.index(&assignment.owner);
             let alive = state.is_alive(&assignment.owner);
@@ -144,13 +149,13 @@ impl<'a> View<'a> {
         for node in 0..count {
             let id = view.nodes[node].clone();
             if dead_owned[node] > 0 {
-                view.note(PlanNote::OwnerDead {
+                view.add_plan_note(PlanNote::OwnerDead {
                     node: id.clone(),
                     partitions: dead_owned[node],
                 });
             }
             if dead_moving[node] > 0 {
-                view.note(PlanNote::SourceDead {
+                view.add_plan_note(PlanNote::SourceDead {
                     node: id,
                     moves: dead_moving[node],
                 });
@@ -160,9 +165,13 @@ impl<'a> View<'a> {
     }
 
     /// A partition's size; `None` until its owner has reported.
-    pub(super) fn bytes(&self, key: PartitionKey, assignment: &Assignment) -> Option<u64> {
+    pub(super) fn partition_size_bytes(
+        &self,
+        key: PartitionKey,
+        assignment: &Assignment,
+    ) -> Option<u64> {
         match self.disks {
-            Some(disks) if has_log(assignment) => disks.sizes.get(&key).copied(),
+            Some(disks) if partition_log_was_created(assignment) => disks.sizes.get(&key).copied(),
             Some(_) | None => Some(0),
         }
     }
@@ -172,12 +181,12 @@ impl<'a> View<'a> {
         self.disks.is_none_or(|disks| disks.free.contains_key(id))
     }
 
-    pub(super) fn room_is_known(&self, node: usize) -> bool {
+    pub(super) fn free_space_is_known(&self, node: usize) -> bool {
         self.room[node].is_some()
     }
 
     /// A member's remaining disk space for inbound partitions; `None` while unknown.
-    pub(super) fn room(&self, id: &NodeId) -> Option<u64> {
+    pub(super) fn free_bytes_by_node_id(&self, id: &NodeId) -> Option<u64> {
         self.room[self.nodes.binary_search(&id).ok()?]
     }
 
@@ -215,7 +224,9 @@ impl<'a> View<'a> {
             let holder = MoveInSlot {
                 owner: assignment.owner.clone(),
                 target: target.node.clone(),
-                bytes: self.bytes(key, assignment).unwrap_or(u64::MAX),
+                bytes: self
+                    .partition_size_bytes(key, assignment)
+                    .unwrap_or(u64::MAX),
             };
             self.holders.push((key, holder));
             self.count_at(key, to, bytes, true);
@@ -234,7 +245,7 @@ impl<'a> View<'a> {
         if target.manual && reason == CancelReason::TargetDead {
             // The operator chose this target, and it may come back.
             self.count_at(key, owner, bytes, false);
-            self.note(PlanNote::ManualTargetDead {
+            self.add_plan_note(PlanNote::ManualTargetDead {
                 key,
                 target: target.node.clone(),
             });
@@ -265,7 +276,7 @@ impl<'a> View<'a> {
         let full = full.filter_map(|(_, id)| self.nodes.binary_search(&id).ok());
         let full: Vec<usize> = full.collect();
         let related = self.parent.contains_key(&key) || self.children.contains_key(&key);
-        let size_known = self.bytes(key, assignment).is_some();
+        let size_known = self.partition_size_bytes(key, assignment).is_some();
         self.count_at(key, owner, bytes, false);
         self.movable[owner].push_back(MovablePartition {
             key,
@@ -304,9 +315,9 @@ impl<'a> View<'a> {
 
     fn dead_handoff(&mut self, key: PartitionKey, target: &MoveTarget, reason: CancelReason) {
         if let Some(handoff) = target.handoff {
-            self.dead_handoffs.push(PlannedCancel {
+            self.dead_handoffs.push(PlannedMoveCancellation {
                 key,
-                what: CancelScope::Handoff(handoff),
+                what: MoveCancelScope::Handoff(handoff),
                 reason,
             });
         }
@@ -319,30 +330,37 @@ impl<'a> View<'a> {
     }
 
     /// Whether the partition may go to `node`, ignoring disk space.
-    pub(super) fn is_eligible(&self, item: &MovablePartition, node: usize) -> bool {
+    pub(super) fn is_eligible_target(&self, item: &MovablePartition, node: usize) -> bool {
         self.receives[node] && node != item.owner && !item.barred.contains(&node)
     }
 
     /// Whether the partition may go to `node` and fits there.
-    pub(super) fn fits(&self, item: &MovablePartition, node: usize) -> bool {
-        self.fits_without(item, node, 0)
+    pub(super) fn partition_fits_on_node(&self, item: &MovablePartition, node: usize) -> bool {
+        self.fits_after_freeing_bytes(item, node, 0)
     }
 
-    /// Like [`View::fits`], but with `less` fewer bytes inbound to `node`.
-    pub(super) fn fits_without(&self, item: &MovablePartition, node: usize, less: u64) -> bool {
-        self.is_eligible(item, node)
+    /// Like [`PlacementModel::partition_fits_on_node`], but with `less` fewer bytes inbound to `node`.
+    pub(super) fn fits_after_freeing_bytes(
+        &self,
+        item: &MovablePartition,
+        node: usize,
+        less: u64,
+    ) -> bool {
+        self.is_eligible_target(item, node)
             && item.size_known
             && !item.full.contains(&node)
             && self.room[node].is_some_and(|room| item.bytes <= room.saturating_add(less))
     }
 
     /// Why the partition can go to none of `nodes`.
-    pub(super) fn obstacle(
+    pub(super) fn why_unplaceable(
         &self,
         item: &MovablePartition,
         nodes: impl Iterator<Item = usize>,
     ) -> PlacementObstacle {
-        let eligible: Vec<usize> = nodes.filter(|node| self.is_eligible(item, *node)).collect();
+        let eligible: Vec<usize> = nodes
+            .filter(|node| self.is_eligible_target(item, *node))
+            .collect();
         if eligible.is_empty() {
             return PlacementObstacle::NoPlace;
         }
@@ -365,7 +383,7 @@ impl<'a> View<'a> {
     }
 
     /// A node's remaining disk space for inbound partitions; `None` while unknown.
-    pub(super) fn room_at(&self, node: usize) -> Option<u64> {
+    pub(super) fn free_bytes_by_node_index(&self, node: usize) -> Option<u64> {
         self.room[node]
     }
 
@@ -383,13 +401,13 @@ impl<'a> View<'a> {
     }
 
     /// How many more partitions of the partition's topic are at `node` than at its owner.
-    pub(super) fn spread_cost(&self, item: &MovablePartition, node: usize) -> i64 {
+    pub(super) fn topic_spread_cost(&self, item: &MovablePartition, node: usize) -> i64 {
         let of = |node| self.of_topic.get(&(item.key.topic, node)).copied();
         of(node).unwrap_or(0) - of(item.owner).unwrap_or(0)
     }
 
     /// Counts the partition at `to` instead of `from`.
-    pub(super) fn relocate(&mut self, item: &MovablePartition, from: usize, to: usize) {
+    pub(super) fn simulate_move(&mut self, item: &MovablePartition, from: usize, to: usize) {
         self.home.insert(item.key, to);
         *self.of_topic.entry((item.key.topic, from)).or_default() -= 1;
         *self.of_topic.entry((item.key.topic, to)).or_default() += 1;
@@ -404,21 +422,25 @@ impl<'a> View<'a> {
     }
 
     /// Adds the handoffs to cancel, and the stale moves that no chosen step replaces.
-    pub(super) fn collect_cancellations(&self, chosen: &[Step], cancels: &mut Vec<PlannedCancel>) {
+    pub(super) fn collect_cancellations(
+        &self,
+        chosen: &[ChosenPartitionMove],
+        cancels: &mut Vec<PlannedMoveCancellation>,
+    ) {
         cancels.extend(&self.dead_handoffs);
         let moving: BTreeSet<PartitionKey> = chosen.iter().map(|step| step.item.key).collect();
         for (key, target, reason) in &self.stale {
             if target.handoff.is_none() && !moving.contains(key) {
-                cancels.push(PlannedCancel {
+                cancels.push(PlannedMoveCancellation {
                     key: *key,
-                    what: CancelScope::Move(target.move_id),
+                    what: MoveCancelScope::Move(target.move_id),
                     reason: *reason,
                 });
             }
         }
     }
 
-    pub(super) fn note(&mut self, note: PlanNote) {
+    pub(super) fn add_plan_note(&mut self, note: PlanNote) {
         self.notes.push(note);
     }
 

@@ -26,7 +26,7 @@ pub mod header {
     /// header.
     pub const SALVAGED: &str = "narad.salvaged";
     /// All header names of this module.
-    pub const ALL: &[&str] = &[
+    pub const ALL_HEADER_NAMES: &[&str] = &[
         TOPIC,
         PARTITION,
         OFFSET,

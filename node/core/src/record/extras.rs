@@ -13,7 +13,7 @@ const HAS_DELAY: u8 = 4;
 const HAS_ACCEPTED: u8 = 8;
 /// What a header takes in a Cap'n Proto message beside its name and value. Counting it keeps a batch of tiny
 /// headers within the size of a message.
-pub(super) const HEADER_COST_BYTES: usize = 32;
+pub(super) const PER_HEADER_OVERHEAD_BYTES: usize = 32;
 /// Headers whose names begin with this are written by Narad.
 pub const RESERVED_HEADER_PREFIX: &str = "narad.";
 
@@ -136,7 +136,7 @@ impl<'a> ExtrasRef<'a> {
     #[inline]
     pub fn cost_bytes(self) -> usize {
         let count = self.0.get(1).copied().unwrap_or(0);
-        self.0.len() + usize::from(count) * HEADER_COST_BYTES
+        self.0.len() + usize::from(count) * PER_HEADER_OVERHEAD_BYTES
     }
 
     /// Copies the borrowed extras into owned ones.

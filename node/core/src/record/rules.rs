@@ -1,6 +1,6 @@
 //! Validates a record's headers, due time and dedup id on the node that accepts the record.
 
-use super::extras::{ExtrasRef, HEADER_COST_BYTES, RESERVED_HEADER_PREFIX};
+use super::extras::{ExtrasRef, PER_HEADER_OVERHEAD_BYTES, RESERVED_HEADER_PREFIX};
 use crate::defaults::{CLOCK_JUMP_MS, DELAY_MAX_MS};
 use crate::ids::WallMs;
 use alloc::string::String;
@@ -20,7 +20,7 @@ const AT_MIN: WallMs = WallMs(1_000_000_000_000);
 /// The most that extras add to the [size of a record](super::RecordRef::bytes). Lengths and fields take the last KiB.
 pub const EXTRAS_MAX_BYTES: usize = HEADERS_MAX.1
     + OWN_HEADERS_MAX.1
-    + (HEADERS_MAX.0 + OWN_HEADERS_MAX.0) * HEADER_COST_BYTES
+    + (HEADERS_MAX.0 + OWN_HEADERS_MAX.0) * PER_HEADER_OVERHEAD_BYTES
     + (1 << 10);
 
 /// Who sends a record.

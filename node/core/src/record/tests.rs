@@ -81,7 +81,7 @@ fn the_bounds_of_headers_are_exact() {
 
 #[test]
 fn the_fullest_record_can_become_a_dead_letter_twice() {
-    let reason = "r".repeat(crate::defaults::REASON_MAX_BYTES);
+    let reason = "r".repeat(crate::defaults::NACK_REASON_MAX_BYTES);
     let full = with_headers(64, 65_536).at(NOW);
     let dead = full.clone().with_dead_letter_headers(story(Some(&reason)));
     assert_eq!(check(&dead, Sender::Forwarder), Ok(()));

@@ -12,10 +12,10 @@ use alloc::sync::Arc;
 fn hash_vectors() {
     for (text, expected) in VECTORS {
         assert_eq!(
-            hash(text.as_bytes()),
+            stable_hash(text.as_bytes()),
             *expected,
             "{text:?}: {:#x}",
-            hash(text.as_bytes())
+            stable_hash(text.as_bytes())
         );
     }
 }
@@ -32,19 +32,21 @@ const VECTORS: &[(&str, u64)] = &[
 fn partitions_and_shards_of_keys_never_change() {
     let partitions: Vec<u32> = ["", "a", "b", "order-1", "order-2", "order-3"]
         .iter()
-        .map(|key| partition_of(key.as_bytes(), 12).0)
+        .map(|key| partition_for_key(key.as_bytes(), 12).0)
         .collect();
     assert_eq!(partitions, [11, 6, 5, 3, 8, 4]);
-    let shards: Vec<u32> = (0..8).map(|p| shard_of(key(TopicId(42), p), 4).0).collect();
+    let shards: Vec<u32> = (0..8)
+        .map(|p| shard_for_partition(key(TopicId(42), p), 4).0)
+        .collect();
     assert_eq!(shards, [2, 1, 3, 1, 2, 2, 2, 0]);
-    assert_eq!(shard_of(key(TopicId(42), 7), 1), ShardIndex(0));
+    assert_eq!(shard_for_partition(key(TopicId(42), 7), 1), ShardIndex(0));
 }
 
 #[test]
 fn keys_and_partitions_spread_evenly() {
     let mut counts = [0_u32; 7];
     for number in 0..7_000 {
-        counts[partition_of(format!("key-{number}").as_bytes(), 7).0 as usize] += 1;
+        counts[partition_for_key(format!("key-{number}").as_bytes(), 7).0 as usize] += 1;
     }
     assert!(
         counts.iter().all(|c| (850..1_150).contains(c)),
@@ -53,7 +55,7 @@ fn keys_and_partitions_spread_evenly() {
     let mut counts = [0_u32; 3];
     for topic in 1..31 {
         for partition in 0..100 {
-            counts[shard_of(key(TopicId(topic), partition), 3).0 as usize] += 1;
+            counts[shard_for_partition(key(TopicId(topic), partition), 3).0 as usize] += 1;
         }
     }
     assert!(
@@ -90,7 +92,11 @@ impl Fixture {
         }
     }
 
-    fn route(&self, affinity: Affinity<'_>, sticky: &mut StickyPartition) -> Route {
+    fn route(
+        &self,
+        affinity: PartitionAffinity<'_>,
+        sticky: &mut StickyPartition,
+    ) -> RecordDestination {
         let open = |p| !self.closed.contains(&p);
         let context = RouteContext {
             state: &self.world.state,
@@ -113,13 +119,13 @@ impl Fixture {
     fn key_of(&self, partition: u32) -> alloc::string::String {
         (0..)
             .map(|n| format!("k{n}"))
-            .find(|k| partition_of(k.as_bytes(), 6).0 == partition)
+            .find(|k| partition_for_key(k.as_bytes(), 6).0 == partition)
             .unwrap()
     }
 }
 
-fn wal(partition: u32, pinned: bool) -> Route {
-    Route::Wal {
+fn wal(partition: u32, pinned: bool) -> RecordDestination {
+    RecordDestination::Wal {
         partition: PartitionIndex(partition),
         pinned,
     }
@@ -130,17 +136,23 @@ fn a_named_partition_is_never_changed() {
     let mut fixture = Fixture::new();
     let to = |fixture: &Fixture, p| {
         fixture.route(
-            Affinity::Pinned(PartitionIndex(p)),
+            PartitionAffinity::Pinned(PartitionIndex(p)),
             &mut StickyPartition::default(),
         )
     };
-    assert_eq!(to(&fixture, 2), Route::Append(PartitionIndex(2)));
+    assert_eq!(
+        to(&fixture, 2),
+        RecordDestination::Append(PartitionIndex(2))
+    );
     assert_eq!(to(&fixture, 3), wal(3, true));
     fixture.closed.insert(PartitionIndex(2));
     assert_eq!(to(&fixture, 2), wal(2, true));
     fixture.world.kill(2);
     assert_eq!(to(&fixture, 3), wal(3, true));
-    assert_eq!(to(&fixture, 6), Route::UnknownPartition { partitions: 6 });
+    assert_eq!(
+        to(&fixture, 6),
+        RecordDestination::UnknownPartition { partitions: 6 }
+    );
 }
 
 #[test]
@@ -149,21 +161,27 @@ fn a_key_stays_with_its_partition_until_it_is_frozen() {
     let (here, there) = (fixture.key_of(2), fixture.key_of(3));
     let to = |fixture: &Fixture, key: &str| {
         fixture.route(
-            Affinity::Keyed(key.as_bytes()),
+            PartitionAffinity::Keyed(key.as_bytes()),
             &mut StickyPartition::default(),
         )
     };
-    assert_eq!(to(&fixture, &here), Route::Append(PartitionIndex(2)));
+    assert_eq!(
+        to(&fixture, &here),
+        RecordDestination::Append(PartitionIndex(2))
+    );
     assert_eq!(to(&fixture, &there), wal(3, false));
     fixture.closed.insert(PartitionIndex(2));
     let sibling = to(&fixture, &here);
-    assert!(matches!(sibling, Route::Append(PartitionIndex(0 | 4))));
+    assert!(matches!(
+        sibling,
+        RecordDestination::Append(PartitionIndex(0 | 4))
+    ));
     assert_eq!(sibling, to(&fixture, &here), "one key, one sibling");
     fixture
         .closed
         .extend([PartitionIndex(0), PartitionIndex(4)]);
     assert!(
-        matches!(to(&fixture, &here), Route::Wal { partition, pinned: false } if partition != PartitionIndex(2)),
+        matches!(to(&fixture, &here), RecordDestination::Wal { partition, pinned: false } if partition != PartitionIndex(2)),
         "nothing is open here: a living sibling by way of the WAL"
     );
 }
@@ -175,18 +193,18 @@ fn a_dead_owners_keys_go_to_siblings() {
     fixture.world.kill(2);
     let to = |fixture: &Fixture| {
         fixture.route(
-            Affinity::Keyed(there.as_bytes()),
+            PartitionAffinity::Keyed(there.as_bytes()),
             &mut StickyPartition::default(),
         )
     };
     assert!(matches!(
         to(&fixture),
-        Route::Append(PartitionIndex(0 | 2 | 4))
+        RecordDestination::Append(PartitionIndex(0 | 2 | 4))
     ));
     fixture.closed.extend([0, 2, 4].map(PartitionIndex));
     assert!(matches!(
         to(&fixture),
-        Route::Wal {
+        RecordDestination::Wal {
             partition: PartitionIndex(0 | 2 | 4),
             pinned: false
         }
@@ -203,23 +221,25 @@ fn a_dead_owners_keys_go_to_siblings() {
 fn records_without_a_key_stick_to_an_open_local_partition_and_go_round() {
     let mut fixture = Fixture::new();
     let mut sticky = StickyPartition::default();
-    let Route::Append(first) = fixture.route(Affinity::Any, &mut sticky) else {
+    let RecordDestination::Append(first) = fixture.route(PartitionAffinity::Any, &mut sticky)
+    else {
         panic!("something is open here");
     };
     for _ in 0..100 {
         assert_eq!(
-            fixture.route(Affinity::Any, &mut sticky),
-            Route::Append(first)
+            fixture.route(PartitionAffinity::Any, &mut sticky),
+            RecordDestination::Append(first)
         );
     }
     fixture.closed.insert(first);
-    let next = fixture.route(Affinity::Any, &mut sticky);
-    assert_ne!(next, Route::Append(first), "it is frozen");
+    let next = fixture.route(PartitionAffinity::Any, &mut sticky);
+    assert_ne!(next, RecordDestination::Append(first), "it is frozen");
     fixture.closed.clear();
     let mut counts = BTreeMap::new();
     for _ in 0..9 {
         sticky.force_rotation();
-        let Route::Append(at) = fixture.route(Affinity::Any, &mut sticky) else {
+        let RecordDestination::Append(at) = fixture.route(PartitionAffinity::Any, &mut sticky)
+        else {
             panic!("something is open here");
         };
         *counts.entry(at.0).or_insert(0) += 1;
@@ -227,8 +247,8 @@ fn records_without_a_key_stick_to_an_open_local_partition_and_go_round() {
     assert_eq!(counts, BTreeMap::from([(0, 3), (2, 3), (4, 3)]));
     fixture.closed.extend([0, 2, 4].map(PartitionIndex));
     assert!(matches!(
-        fixture.route(Affinity::Any, &mut sticky),
-        Route::Wal { pinned: false, .. }
+        fixture.route(PartitionAffinity::Any, &mut sticky),
+        RecordDestination::Wal { pinned: false, .. }
     ));
 }
 
@@ -249,11 +269,12 @@ fn an_own_shards_partition_is_preferred() {
                 PartitionRotation::default().next_partition(ShardIndex(shard), 4, open)
             },
         };
-        let Route::Append(at) = context.route(Affinity::Any, 1, &mut StickyPartition::default())
+        let RecordDestination::Append(at) =
+            context.route_record(PartitionAffinity::Any, 1, &mut StickyPartition::default())
         else {
             panic!("all are open");
         };
-        assert_eq!(shard_of(key(id, at.0), 4), ShardIndex(shard));
+        assert_eq!(shard_for_partition(key(id, at.0), 4), ShardIndex(shard));
     }
 }
 
@@ -295,9 +316,9 @@ fn steered_records_go_to_a_stable_sibling_here_or_else_elsewhere() {
     let (home, key) = (PartitionIndex(0), fixture.key_of(0));
     let routes = |fixture: &Fixture| {
         [
-            Affinity::Any,
-            Affinity::Keyed(key.as_bytes()),
-            Affinity::Pinned(home),
+            PartitionAffinity::Any,
+            PartitionAffinity::Keyed(key.as_bytes()),
+            PartitionAffinity::Pinned(home),
         ]
         .map(|affinity| {
             fixture.route(
@@ -309,7 +330,10 @@ fn steered_records_go_to_a_stable_sibling_here_or_else_elsewhere() {
             )
         })
     };
-    let (stays, beside) = (Route::Append(home), Route::Append(PartitionIndex(4)));
+    let (stays, beside) = (
+        RecordDestination::Append(home),
+        RecordDestination::Append(PartitionIndex(4)),
+    );
     (0..4).for_each(|index| moves(&mut fixture, index));
     assert_eq!(routes(&fixture), [stays; 3]);
     fixture.steer = Some(Steer::Unkeyed);

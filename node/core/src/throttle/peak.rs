@@ -4,7 +4,7 @@
 //! ended. It rises to the median of unthrottled mid-copy windows. A single window raises it only if there are no such
 //! samples, or if copies exceeded the estimate despite a short disk queue or low priority.
 
-use super::{Window, median, push_bounded};
+use super::{ThrottleWindowStats, median, push_bounded};
 use alloc::collections::VecDeque;
 
 /// Unthrottled mid-copy windows whose median is the peak copy rate. Their maximum would overestimate it (half of that
@@ -13,7 +13,7 @@ const PEAK_SAMPLES: usize = 8;
 
 /// How this node constrained copies during a window.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Constraint {
+pub(super) enum CopyRateConstraint {
     /// This node did not limit partition copies, although another node may have.
     None,
     /// A rate limit slowed the partition copies.
@@ -41,46 +41,52 @@ impl PeakCopyRate {
     }
 
     /// Whether the estimated peak copy rate rests on a full set of samples.
-    pub(super) fn has_full_sample(&self) -> bool {
+    pub(super) fn has_enough_samples(&self) -> bool {
         self.samples.len() == PEAK_SAMPLES
     }
 
     /// Updates the estimated peak copy rate from a finished measurement window. The estimate can only rise.
-    pub(super) fn learn(&mut self, window: Window, constraint: Constraint) {
-        self.sample(window, constraint == Constraint::None);
+    pub(super) fn raise_from_window(
+        &mut self,
+        window: ThrottleWindowStats,
+        constraint: CopyRateConstraint,
+    ) {
+        self.sample(window, constraint == CopyRateConstraint::None);
         let median_rate = median(&self.samples).unwrap_or(0);
         // An unthrottled window, or one limited to a share of the estimate, adds nothing to the
         // median.
         let single_window = match constraint {
-            Constraint::None | Constraint::Rate if !self.samples.is_empty() => 0,
-            Constraint::None | Constraint::Rate | Constraint::QueueOrCpu => window.copied_per_s(),
+            CopyRateConstraint::None | CopyRateConstraint::Rate if !self.samples.is_empty() => 0,
+            CopyRateConstraint::None
+            | CopyRateConstraint::Rate
+            | CopyRateConstraint::QueueOrCpu => window.copied_bytes_per_s(),
         };
         self.bytes_per_s = self.bytes_per_s.max(median_rate).max(single_window);
     }
 
     /// Takes a finished window in which the operator had lifted all limits. The estimate becomes
     /// the median of the samples, even if that is lower.
-    pub(super) fn learn_unlimited(&mut self, window: Window) {
+    pub(super) fn update_from_unlimited_window(&mut self, window: ThrottleWindowStats) {
         self.sample(window, true);
         match median(&self.samples) {
             Some(median_rate) => self.bytes_per_s = median_rate,
-            None => self.bytes_per_s = self.bytes_per_s.max(window.copied_per_s()),
+            None => self.bytes_per_s = self.bytes_per_s.max(window.copied_bytes_per_s()),
         }
     }
 
     /// Skips a window that is no valid sample, for example because an operator's limit applied
     /// during part of it.
-    pub(super) fn skip(&mut self) {
+    pub(super) fn skip_window(&mut self) {
         (self.pending_sample, self.copying) = (None, false);
     }
 
     /// Replaces the estimated peak copy rate with a directly measured one.
-    pub(super) fn set(&mut self, bytes_per_s: u64) {
+    pub(super) fn replace_estimate(&mut self, bytes_per_s: u64) {
         self.bytes_per_s = bytes_per_s;
         self.samples.clear();
     }
 
-    fn sample(&mut self, window: Window, unthrottled: bool) {
+    fn sample(&mut self, window: ThrottleWindowStats, unthrottled: bool) {
         let copying = window.copied_bytes > 0;
         if let Some(reached) = self.pending_sample.take()
             && copying
@@ -89,7 +95,7 @@ impl PeakCopyRate {
         }
         // The first window of a run was unthrottled for only part of its time.
         self.pending_sample =
-            (unthrottled && copying && self.copying).then(|| window.copied_per_s());
+            (unthrottled && copying && self.copying).then(|| window.copied_bytes_per_s());
         self.copying = unthrottled && copying;
     }
 }

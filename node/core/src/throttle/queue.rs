@@ -5,15 +5,15 @@
 //! machine that is slow for another reason does not get a deeper disk queue; an I/O depth that was too low is retried
 //! with exponential backoff.
 
-use super::{IN_FLIGHT_IDLE_BYTES, IN_FLIGHT_MIN_BYTES, PROBE_EVERY_WINDOWS};
-use super::{IN_FLIGHT_LOADED_MAX_BYTES, IN_FLIGHT_STEP_BYTES};
+use super::{BUSY_COPY_IN_FLIGHT_MAX_BYTES, COPY_IN_FLIGHT_STEP_BYTES};
+use super::{COPY_IN_FLIGHT_MIN_BYTES, IDLE_COPY_IN_FLIGHT_BYTES, PROBE_EVERY_WINDOWS};
 
 /// Initial backoff before retrying an I/O depth that was too low. A disk may have been slow only briefly, and until
 /// the retry client traffic waits behind the longer disk queue. The backoff doubles with each repeated result, up to
 /// [`PROBE_EVERY_WINDOWS`].
-pub(super) const SHORTER_BACKOFF_WINDOWS: u32 = 12;
+pub(super) const DEPTH_DECREASE_BACKOFF_WINDOWS: u32 = 12;
 /// Initial backoff before retrying a longer disk queue that gained nothing. Each trial delays client traffic.
-pub(super) const LONGER_BACKOFF_WINDOWS: u32 = 24;
+pub(super) const DEPTH_INCREASE_BACKOFF_WINDOWS: u32 = 24;
 /// The rate, in percent of the rate before, that a disk queue longer by a third must reach to be kept. It is above the
 /// noise.
 const LONGER_GAIN_PERCENT: u64 = 104;
@@ -37,10 +37,10 @@ struct Trial {
 }
 
 #[derive(Clone, Debug)]
-pub(super) struct IoQueueDepth {
+pub(super) struct CopyIoDepthTuner {
     /// The current in-flight limit.
     pub(super) bytes: u64,
-    /// The lowest I/O depth that sufficed when copies were last throttled, at most [`IN_FLIGHT_LOADED_MAX_BYTES`].
+    /// The lowest I/O depth that sufficed when copies were last throttled, at most [`BUSY_COPY_IN_FLIGHT_MAX_BYTES`].
     /// Initially the minimum.
     pub(super) sufficient_bytes: u64,
     /// An I/O depth found too low for the guaranteed copy rate since the last probe of the peak copy rate; 0 if none.
@@ -57,54 +57,54 @@ pub(super) struct IoQueueDepth {
     idle_windows: u32,
 }
 
-impl Default for IoQueueDepth {
+impl Default for CopyIoDepthTuner {
     fn default() -> Self {
         Self {
-            bytes: IN_FLIGHT_IDLE_BYTES,
-            sufficient_bytes: IN_FLIGHT_MIN_BYTES,
+            bytes: IDLE_COPY_IN_FLIGHT_BYTES,
+            sufficient_bytes: COPY_IN_FLIGHT_MIN_BYTES,
             too_short_bytes: 0,
-            shorter_backoff: (0, SHORTER_BACKOFF_WINDOWS),
+            shorter_backoff: (0, DEPTH_DECREASE_BACKOFF_WINDOWS),
             trial: None,
-            longer_backoff: (0, LONGER_BACKOFF_WINDOWS),
+            longer_backoff: (0, DEPTH_INCREASE_BACKOFF_WINDOWS),
             plateau_bytes: 0,
             idle_windows: IDLE_WINDOWS,
         }
     }
 }
 
-impl IoQueueDepth {
-    pub(super) const fn is_idle(&self) -> bool {
+impl CopyIoDepthTuner {
+    pub(super) const fn clients_are_idle(&self) -> bool {
         self.idle_windows >= IDLE_WINDOWS
     }
 
     /// Notes a window without client load, and lifts the limit on in-flight copy bytes.
-    pub(super) fn mark_idle(&mut self) {
-        (self.bytes, self.trial) = (IN_FLIGHT_IDLE_BYTES, None);
+    pub(super) fn note_no_client_load(&mut self) {
+        (self.bytes, self.trial) = (IDLE_COPY_IN_FLIGHT_BYTES, None);
         self.idle_windows = self.idle_windows.saturating_add(1);
     }
 
     /// Notes client load, and returns whether the node was idle before. If so, the disk queue drops to the last
     /// sufficient I/O depth.
-    pub(super) fn mark_loaded(&mut self) -> bool {
-        let new = self.is_idle();
+    pub(super) fn note_client_load(&mut self) -> bool {
+        let new = self.clients_are_idle();
         if new {
-            self.set_sufficient(self.sufficient_bytes);
+            self.set_sufficient_depth(self.sufficient_bytes);
         }
         self.idle_windows = 0;
         new
     }
 
     /// Sets the I/O depth and records it as sufficient.
-    pub(super) fn set_sufficient(&mut self, bytes: u64) {
+    pub(super) fn set_sufficient_depth(&mut self, bytes: u64) {
         (self.bytes, self.sufficient_bytes, self.trial) = (bytes, bytes, None);
         self.idle_windows = 0;
     }
 
     /// Returns to the last sufficient I/O depth because p99 is too high. Returns whether the disk queue was longer.
-    pub(super) fn fall_back(&mut self) -> bool {
+    pub(super) fn revert_to_sufficient_depth(&mut self) -> bool {
         let longer = self.bytes > self.sufficient_bytes;
         if longer {
-            self.set_sufficient(self.sufficient_bytes);
+            self.set_sufficient_depth(self.sufficient_bytes);
             self.back_off_longer(0);
         }
         longer
@@ -118,12 +118,12 @@ impl IoQueueDepth {
 
     /// Forgets the results of I/O depth trials, because the peak copy rate was measured again.
     pub(super) fn reset_trials(&mut self) {
-        (self.too_short_bytes, self.shorter_backoff) = (0, (0, SHORTER_BACKOFF_WINDOWS));
-        (self.plateau_bytes, self.longer_backoff) = (0, (0, LONGER_BACKOFF_WINDOWS));
+        (self.too_short_bytes, self.shorter_backoff) = (0, (0, DEPTH_DECREASE_BACKOFF_WINDOWS));
+        (self.plateau_bytes, self.longer_backoff) = (0, (0, DEPTH_INCREASE_BACKOFF_WINDOWS));
     }
 
     /// Counts the backoffs down by one window. `throttled`: copies ran under a rate limit beside client load.
-    pub(super) fn tick(&mut self, throttled: bool) {
+    pub(super) fn count_down_backoffs(&mut self, throttled: bool) {
         self.longer_backoff.0 = self.longer_backoff.0.saturating_sub(1);
         if throttled {
             self.shorter_backoff.0 = self.shorter_backoff.0.saturating_sub(1);
@@ -137,7 +137,7 @@ impl IoQueueDepth {
             return false;
         };
         if reached >= trial.needed_bytes_per_s {
-            self.longer_backoff = (0, LONGER_BACKOFF_WINDOWS);
+            self.longer_backoff = (0, DEPTH_INCREASE_BACKOFF_WINDOWS);
             if trial.below_floor {
                 self.too_short_bytes = trial.from_bytes;
                 self.shorter_backoff = next_backoff(self.shorter_backoff);
@@ -145,7 +145,7 @@ impl IoQueueDepth {
             return false;
         }
         if trial.below_floor
-            && self.bytes < IN_FLIGHT_LOADED_MAX_BYTES
+            && self.bytes < BUSY_COPY_IN_FLIGHT_MAX_BYTES
             && (far_below_floor || !trial.extended)
         {
             // Copies are guaranteed half of their peak rate, and a disk with a high cost per request needs far larger
@@ -155,7 +155,7 @@ impl IoQueueDepth {
             } else {
                 add_third(self.bytes)
             };
-            self.set_sufficient(longer.min(IN_FLIGHT_LOADED_MAX_BYTES));
+            self.set_sufficient_depth(longer.min(BUSY_COPY_IN_FLIGHT_MAX_BYTES));
             self.trial = Some(Trial {
                 extended: true,
                 ..trial
@@ -173,7 +173,7 @@ impl IoQueueDepth {
     }
 
     /// Lowers the copies' I/O depth, unless the lower depth is known to be insufficient. Returns whether it did.
-    pub(super) fn shorten(&mut self) -> bool {
+    pub(super) fn try_decrease_depth(&mut self) -> bool {
         if self.bytes <= self.too_short_bytes {
             // The I/O depth that was found too low suffices after all.
             self.too_short_bytes = 0;
@@ -184,27 +184,27 @@ impl IoQueueDepth {
             too_short_bytes if backing_off => self.bytes.midpoint(too_short_bytes),
             _ => self.bytes / 4 * 3,
         };
-        let shorter = shorter / IN_FLIGHT_STEP_BYTES * IN_FLIGHT_STEP_BYTES;
-        let shorter = shorter.max(IN_FLIGHT_MIN_BYTES);
+        let shorter = shorter / COPY_IN_FLIGHT_STEP_BYTES * COPY_IN_FLIGHT_STEP_BYTES;
+        let shorter = shorter.max(COPY_IN_FLIGHT_MIN_BYTES);
         let backing_off = backing_off && shorter <= self.too_short_bytes;
         let changes = !backing_off && shorter != self.bytes && self.trial.is_none();
         if changes {
-            self.set_sufficient(shorter);
+            self.set_sufficient_depth(shorter);
         }
         changes
     }
 
     /// Starts a trial of a disk queue longer by a third, because throttled copies achieve only `reached`, which is
     /// below their limit. `below_floor`: that limit is the guaranteed copy rate. Returns whether a trial began.
-    pub(super) fn lengthen(&mut self, reached: u64, below_floor: bool) -> bool {
+    pub(super) fn try_increase_depth(&mut self, reached: u64, below_floor: bool) -> bool {
         let from_bytes = self.bytes;
         // An I/O depth that gained nothing above the guaranteed copy rate may still be needed to reach that rate.
         let backing_off =
             self.longer_backoff.0 > 0 && (!below_floor || from_bytes == self.plateau_bytes);
-        if from_bytes >= IN_FLIGHT_LOADED_MAX_BYTES || backing_off || self.trial.is_some() {
+        if from_bytes >= BUSY_COPY_IN_FLIGHT_MAX_BYTES || backing_off || self.trial.is_some() {
             return false;
         }
-        self.bytes = add_third(from_bytes).min(IN_FLIGHT_LOADED_MAX_BYTES);
+        self.bytes = add_third(from_bytes).min(BUSY_COPY_IN_FLIGHT_MAX_BYTES);
         if below_floor {
             // A trial above the guaranteed copy rate leaves the sufficient I/O depth unchanged.
             self.sufficient_bytes = self.bytes;
@@ -220,8 +220,8 @@ impl IoQueueDepth {
 
     /// Starts a trial of a doubled disk queue, for copies that have no other limit while p99 is low. The disk queue
     /// stays within the limit for client load. Returns whether a trial began.
-    pub(super) fn double(&mut self, reached: u64) -> bool {
-        if self.bytes >= IN_FLIGHT_LOADED_MAX_BYTES
+    pub(super) fn try_double_depth(&mut self, reached: u64) -> bool {
+        if self.bytes >= BUSY_COPY_IN_FLIGHT_MAX_BYTES
             || self.longer_backoff.0 > 0
             || self.trial.is_some()
         {
@@ -233,7 +233,7 @@ impl IoQueueDepth {
             below_floor: false,
             extended: false,
         });
-        self.bytes = (self.bytes * 2).min(IN_FLIGHT_LOADED_MAX_BYTES);
+        self.bytes = (self.bytes * 2).min(BUSY_COPY_IN_FLIGHT_MAX_BYTES);
         true
     }
 }
@@ -242,7 +242,7 @@ impl IoQueueDepth {
 fn add_third(bytes: u64) -> u64 {
     (bytes * 4)
         .div_ceil(3)
-        .next_multiple_of(IN_FLIGHT_STEP_BYTES)
+        .next_multiple_of(COPY_IN_FLIGHT_STEP_BYTES)
 }
 
 /// Starts the pending backoff and doubles the next one.

@@ -12,12 +12,12 @@ const WORK_PER_WAIT: i64 = 2;
 
 /// A token bucket of waiting time, filled by copying.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct WaitBudget {
+pub struct CopyWaitBudget {
     /// The waiting time left; negative after a wait that overshot.
     balance_us: i64,
 }
 
-impl WaitBudget {
+impl CopyWaitBudget {
     /// Creates an empty budget.
     #[must_use]
     pub const fn new() -> Self {
@@ -43,7 +43,7 @@ fn signed(us: u64) -> i64 {
 
 #[cfg(test)]
 mod tests {
-    use super::{BUDGET_MAX_US, WaitBudget};
+    use super::{BUDGET_MAX_US, CopyWaitBudget};
 
     #[test]
     fn copies_wait_for_a_third_of_the_time_at_most() {
@@ -57,7 +57,7 @@ mod tests {
             (900, 4_000),
             (5_000, 60),
         ] {
-            let (mut budget, mut worked, mut waited) = (WaitBudget::new(), 0, 0);
+            let (mut budget, mut worked, mut waited) = (CopyWaitBudget::new(), 0, 0);
             for _ in 0..100_000 {
                 worked += piece_us;
                 let allowed_us = budget.credit_work_time(piece_us);
@@ -76,7 +76,7 @@ mod tests {
 
     #[test]
     fn a_write_now_and_then_is_waited_for_to_its_end() {
-        let mut budget = WaitBudget::new();
+        let mut budget = CopyWaitBudget::new();
         // 500 writes a second of 0.4 ms each, between pieces of 0.35 ms.
         for _ in 0..100 {
             for _ in 0..4 {

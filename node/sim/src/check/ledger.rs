@@ -7,7 +7,7 @@
 use super::{Check, Violation};
 use crate::delivery::Table;
 use crate::disk::{Copy, Record};
-use narad_core::defaults::LEASE_GRACE_MS;
+use narad_core::defaults::RESTORED_LEASE_GRACE_MS;
 use narad_core::ids::{Epoch, MonoMs, Nonce, Offset};
 use narad_core::leases::{GrantedLease, OffsetRange, Settle};
 use std::collections::BTreeMap;
@@ -230,7 +230,7 @@ impl Ledger {
         } else if epoch != self.in_charge {
             return self.lost(epoch, now);
         }
-        let grace = now.plus_ms(LEASE_GRACE_MS);
+        let grace = now.plus_ms(RESTORED_LEASE_GRACE_MS);
         self.records
             .values_mut()
             .for_each(|history| history.latest = history.latest.max(grace));
@@ -248,7 +248,7 @@ impl Ledger {
         self.first_bound = self.in_charge;
         for history in self.records.values_mut() {
             history.exact = None;
-            history.latest = history.latest.max(now.plus_ms(LEASE_GRACE_MS));
+            history.latest = history.latest.max(now.plus_ms(RESTORED_LEASE_GRACE_MS));
         }
     }
 
@@ -284,7 +284,7 @@ impl Ledger {
         is_deleted: impl Fn(Record) -> bool,
         now: MonoMs,
     ) -> Result<(), Violation> {
-        let (from, to) = (Offset(0), table.leases.frontier());
+        let (from, to) = (Offset(0), table.leases.ack_frontier());
         let done: Vec<OffsetRange> = table
             .leases
             .done_ranges()
@@ -335,7 +335,7 @@ impl Ledger {
         };
         let mut leases = table.leases.clone();
         while !open.is_empty() {
-            let runs = leases.take(now, hwm, usize::MAX, true);
+            let runs = leases.reserve_for_delivery(now, hwm, usize::MAX, true);
             let mut next = None;
             for (key, history) in open.iter().map(|key| (*key, self.history(*key))) {
                 let is_fresh = |end| history.grants == 0 && key.0 >= end;
@@ -356,7 +356,8 @@ impl Ledger {
                 } else if !runs.is_empty() {
                     // The bound of leases may be what keeps it back.
                     next = Some(now);
-                } else if leases.backlog(now, hwm).in_flight < u64::from(leases.policy().max_leases)
+                } else if leases.backlog_breakdown(now, hwm).in_flight
+                    < u64::from(leases.policy().max_leases)
                 {
                     return broken(Check::J3, key, "is due, and is held back");
                 }

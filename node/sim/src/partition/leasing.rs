@@ -8,7 +8,7 @@ use crate::check::{Check, Violation, broken};
 use crate::disk::Record;
 use crate::mutation::Mutation;
 use narad_core::ids::{Nonce, Offset, WallMs};
-use narad_core::leases::{GrantedLease, Policy, Settle};
+use narad_core::leases::{DeliveryPolicy, GrantedLease, Settle};
 
 /// A record with its offset and its new lease.
 pub(crate) type Delivered = (Offset, Record, GrantedLease);
@@ -22,7 +22,8 @@ impl Owner {
     pub(crate) fn is_done(&self, offset: u64) -> bool {
         let leases = &self.table.leases;
         let mut ahead = leases.done_ranges();
-        offset < leases.frontier().0 || ahead.any(|run| (run.from.0..run.to.0).contains(&offset))
+        offset < leases.ack_frontier().0
+            || ahead.any(|run| (run.from.0..run.to.0).contains(&offset))
     }
 }
 
@@ -55,7 +56,7 @@ impl Partition {
         for (offset, record) in copy.segments.iter().filter(|(at, _)| *at >= first.0) {
             if let Some(at) = self.due_time(record) {
                 let leases = &mut self.at(side).table.leases;
-                leases.schedule(Offset(offset), at, clock);
+                leases.schedule_delayed_record(Offset(offset), at, clock);
             }
         }
     }
@@ -63,9 +64,9 @@ impl Partition {
     pub(crate) fn has_work(&self, side: Side) -> bool {
         let has_work = |at: &Owner| {
             let (leases, now, hwm) = (&at.table.leases, self.mono(side), Offset(at.copy.hwm));
-            let has_work = leases.has_work(now, hwm);
+            let has_work = leases.has_deliverable_record(now, hwm);
             assert!(
-                !has_work || !leases.is_drained(now, hwm),
+                !has_work || !leases.has_nothing_to_deliver(now, hwm),
                 "a shard would not ask this table"
             );
             has_work
@@ -109,7 +110,7 @@ impl Partition {
     fn index_keys(&mut self, side: Side, max: usize) -> bool {
         let Owner { copy, table, .. } = self.at(side);
         let (hwm, policy) = (copy.hwm, table.leases.policy());
-        let Some(first) = table.leases.next_to_index(Offset(hwm), max) else {
+        let Some(first) = table.leases.next_key_index_offset(Offset(hwm), max) else {
             return false;
         };
         if self.is_off(Mutation::IndexStopsAtWaitingKey) && self.ahead_of(first).count() > 0 {
@@ -119,7 +120,7 @@ impl Partition {
         for offset in (first.0..hwm).take(max).map(Offset) {
             let record = self.at(side).record(offset);
             let (key, leases) = (self.key(record), &mut self.at(side).table.leases);
-            leases.set_policy(Policy { runs, ..policy });
+            leases.set_policy(DeliveryPolicy { runs, ..policy });
             leases.index_key(offset, Some(key));
             leases.set_policy(policy);
         }
@@ -142,7 +143,7 @@ impl Partition {
             leases.set_policy(unordered);
         }
         let fresh_end = Offset(if ignores_keys { 0 } else { copy.hwm });
-        let runs = leases.take_key_batches(clock.mono, fresh_end, max, true);
+        let runs = leases.reserve_same_key_batches(clock.mono, fresh_end, max, true);
         leases.set_policy(policy);
         let offsets = runs.iter().flat_map(|run| run.from.0..run.to.0);
         offsets.map(Offset).collect()
@@ -159,7 +160,7 @@ impl Partition {
             leases.release_reservation(offset, clock.mono.plus_ms(at.0 - clock.wall.0));
             return true;
         }
-        off != Some(Mutation::DueOnlyInTable) && leases.defer(offset, at, clock)
+        off != Some(Mutation::DueOnlyInTable) && leases.defer_if_not_due(offset, at, clock)
     }
 
     /// The second half of a delivery: leases a record for so many ms, if it is still reserved.

@@ -51,9 +51,9 @@ impl World {
         node.life.hash(hash);
         node.applied.hash(hash);
         if self.setup.deaths {
-            node.lease.rebased(self.now).hash(hash);
+            node.lease.with_normalized_times(self.now).hash(hash);
             if node.leads {
-                node.liveness.rebased(self.now).hash(hash);
+                node.liveness.with_normalized_times(self.now).hash(hash);
             }
         }
         node.wal.hash(hash);
@@ -69,8 +69,8 @@ impl World {
         match &part.source {
             None => hash.write_u8(0),
             Some(source) => {
-                source.side.rebased(self.now).hash(hash);
-                source.steering.rebased(self.now).hash(hash);
+                source.side.with_normalized_times(self.now).hash(hash);
+                source.steering.with_times_relative_to(self.now).hash(hash);
                 (&source.in_flight, source.settling, source.stopped).hash(hash);
                 (source.failed, source.marked, source.written).hash(hash);
                 (&source.table, &source.cursors).hash(hash);
@@ -80,7 +80,7 @@ impl World {
             None => hash.write_u8(0),
             Some(worker) => {
                 worker.machine.without_timing_state().hash(hash);
-                worker.watch.rebased(self.now).hash(hash);
+                worker.watch.with_normalized_times(self.now).hash(hash);
                 std::mem::discriminant(&worker.pending).hash(hash);
                 if let Some(pending) = &worker.pending {
                     std::mem::discriminant(pending).hash(hash);

@@ -7,12 +7,12 @@ use super::World;
 use crate::action::How;
 use crate::disk::{Copy, Record};
 use crate::mutation::Mutation;
-use narad_core::dispatch::is_new;
+use narad_core::dispatch::is_new_wal_sequence;
 use narad_core::fanout::{self, Cursor, DelaySchedule, PartitionMapping};
 use narad_core::ids::{
     Offset, PartitionIndex, RaftIndex, StreamId, TopicId, WalId, WalSeq, WallMs,
 };
-use narad_core::meta::{Attachment, Child, Command, MetaState, Reply, Topic};
+use narad_core::meta::{AttachedChildTopic, ChildAttachmentSpec, Command, MetaState, Reply, Topic};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
@@ -82,7 +82,7 @@ impl World {
             },
             None => Command::AttachChild {
                 child,
-                attachment: Attachment {
+                attachment: ChildAttachmentSpec {
                     parent: parent.id,
                     delay_ms: DELAYS_MS[c],
                     at: WallMs(self.now.0),
@@ -101,7 +101,7 @@ impl World {
     pub(super) fn attached(&mut self, parent: TopicId) {
         let epoch = self
             .last()
-            .children(parent)
+            .child_topics(parent)
             .last()
             .expect("just attached")
             .epoch;
@@ -119,7 +119,10 @@ impl World {
     pub(crate) fn serving(&self, n: usize, p: usize) -> Option<(&[Cursor], &Copy)> {
         let part = &self.nodes[n].parts[p];
         let source = part.source.as_ref().filter(|source| !source.stopped)?;
-        Some((&source.cursors, part.copies.get(&source.side.copy().epoch)?))
+        Some((
+            &source.cursors,
+            part.copies.get(&source.side.partition_copy_id().epoch)?,
+        ))
     }
 
     fn stored_since(&self, copy: &Copy, time: WallMs) -> Offset {
@@ -142,10 +145,10 @@ impl World {
             return;
         };
         let (key, hwm) = (self.keys[p], Offset(copy.hwm));
-        let children = self.state_of(n).state.children(key.topic);
+        let children = self.state_of(n).state.child_topics(key.topic);
         let mut cursors = fanout::reconcile_cursors(old, children, key.partition, hwm);
         for child in children {
-            if fanout::find_cursor(&cursors, child.epoch).is_none() {
+            if fanout::find_child_cursor(&cursors, child.epoch).is_none() {
                 let from = if self.off(Mutation::SilentOwnerBeginsAtTail) {
                     hwm
                 } else {
@@ -180,7 +183,7 @@ impl World {
         if self.nodes[n].cut || !self.may_append(n, p) {
             return None;
         }
-        let children = self.state_of(n).state.children(self.keys[p].topic);
+        let children = self.state_of(n).state.child_topics(self.keys[p].topic);
         let child = children.iter().find(|child| child.epoch == cursor.epoch)?;
         let drawn = if self.off(Mutation::OneStreamForEver) {
             1
@@ -196,7 +199,7 @@ impl World {
                 .get(record)
                 .copied()
                 .filter(|_| !self.off(Mutation::DelayFromAttach));
-            DelaySchedule::default().due(child, Offset(*at), stored, hwm, now) <= now
+            DelaySchedule::default().record_due_time(child, Offset(*at), stored, hwm, now) <= now
         };
         let pending = copy
             .segments
@@ -224,20 +227,20 @@ impl World {
                 _ => home,
             };
             let origin = match self.setup.mutation {
-                Some(Mutation::OriginWithoutHome) => spread.dedup_origin(&cursor, to),
+                Some(Mutation::OriginWithoutHome) => spread.dedup_sender_id(&cursor, to),
                 Some(Mutation::OriginWithoutCount) => PartitionMapping {
                     child_partitions: 2,
                     ..spread
                 }
-                .dedup_origin(&cursor, home),
-                _ => spread.dedup_origin(&cursor, home),
+                .dedup_sender_id(&cursor, home),
+                _ => spread.dedup_sender_id(&cursor, home),
             };
             let sink = self.ghost().sinks.get_mut(&cursor.epoch).expect("attached");
             let (mark, seq) = (
                 sink.marks.entry((to, origin)).or_default(),
-                fanout::sequence(Offset(at)),
+                fanout::dedup_sequence_for_offset(Offset(at)),
             );
-            if is_new(seq, *mark) {
+            if is_new_wal_sequence(seq, *mark) {
                 *mark = seq;
                 let again = !sink.received.insert(record);
                 self.check_arrival(record, DELAYS_MS[c], again);
@@ -258,7 +261,7 @@ impl World {
         self.serving(n, p).is_some_and(|(cursors, copy)| {
             let held = fanout::first_offset_needed_by_children(
                 cursors,
-                self.state_of(n).state.children(self.keys[p].topic),
+                self.state_of(n).state.child_topics(self.keys[p].topic),
             );
             self.off(Mutation::RetentionPassesCursors)
                 || held.is_none_or(|from| copy.segments.0[1].0 <= from.0)
@@ -270,11 +273,11 @@ impl World {
         let children = self
             .state_of(n)
             .state
-            .children(self.keys[p].topic)
+            .child_topics(self.keys[p].topic)
             .iter()
             .filter(|_| !self.off(Mutation::SalvageSkipsAcked));
-        let lacks = |child: &Arc<Child>| {
-            fanout::find_cursor(&copy.cursors, child.epoch).map_or_else(
+        let lacks = |child: &Arc<AttachedChildTopic>| {
+            fanout::find_child_cursor(&copy.cursors, child.epoch).map_or_else(
                 || self.stored_since(copy, child.earliest_record_time()),
                 |cursor| cursor.next,
             )

@@ -18,7 +18,7 @@ impl World {
             && self.nodes[n].parts[p]
                 .source
                 .as_ref()
-                .is_some_and(|source| source.side.session().is_none());
+                .is_some_and(|source| source.side.copy_session_move_id().is_none());
         if !self.setup.deaths || session_only {
             return FOREVER;
         }
@@ -52,7 +52,7 @@ impl World {
         } else {
             self.lease_until(n, p)
         };
-        source.side.may_ack(self.now, until).is_ok()
+        source.side.may_confirm_append(self.now, until).is_ok()
     }
 
     /// A client's record.
@@ -81,7 +81,7 @@ impl World {
             return;
         };
         let record = source.in_flight.remove(0);
-        let epoch = source.side.copy().epoch;
+        let epoch = source.side.partition_copy_id().epoch;
         if let Some(copy) = part.copies.get_mut(&epoch) {
             if source.written == 0 {
                 copy.append(record, most);
@@ -108,7 +108,7 @@ impl World {
         };
         let record = source.in_flight[source.written];
         source.written += 1;
-        let epoch = source.side.copy().epoch;
+        let epoch = source.side.partition_copy_id().epoch;
         if let Some(copy) = part.copies.get_mut(&epoch) {
             copy.segments.push(copy.start, record, most);
         }
@@ -131,7 +131,7 @@ impl World {
         source.in_flight.clear();
         let written = std::mem::take(&mut source.written) > 0;
         source.failed = true;
-        let epoch = source.side.copy().epoch;
+        let epoch = source.side.partition_copy_id().epoch;
         if let Some(copy) = part.copies.get_mut(&epoch)
             && !written
         {
@@ -153,7 +153,7 @@ impl World {
         let Some(source) = &mut part.source else {
             return;
         };
-        let epoch = source.side.copy().epoch;
+        let epoch = source.side.partition_copy_id().epoch;
         let Some(copy) = part.copies.get_mut(&epoch) else {
             return;
         };
@@ -170,7 +170,7 @@ impl World {
     pub(crate) fn note_shown(&mut self, n: usize, p: usize) {
         let part = &self.nodes[n].parts[p];
         let Some(source) = &part.source else { return };
-        let Some(copy) = part.copies.get(&source.side.copy().epoch) else {
+        let Some(copy) = part.copies.get(&source.side.partition_copy_id().epoch) else {
             return;
         };
         let hwm = copy.hwm;

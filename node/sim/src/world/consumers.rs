@@ -35,9 +35,9 @@ impl World {
         let Some(source) = part.source.as_ref().filter(|s| s.side.may_consume()) else {
             return false;
         };
-        let copy = part.copies.get(&source.side.copy().epoch);
+        let copy = part.copies.get(&source.side.partition_copy_id().epoch);
         let hwm = copy.map(|copy| Offset(copy.hwm));
-        hwm.is_some_and(|hwm| source.table.leases.has_work(self.now, hwm))
+        hwm.is_some_and(|hwm| source.table.leases.has_deliverable_record(self.now, hwm))
             && self.held.len() < HELD_MAX
     }
 
@@ -48,9 +48,12 @@ impl World {
         let now = self.now;
         let part = self.part(n, p);
         let source = part.source.as_mut().expect("looked at above");
-        let epoch = source.side.copy().epoch;
+        let epoch = source.side.partition_copy_id().epoch;
         let copy = &part.copies[&epoch];
-        let runs = source.table.leases.take(now, Offset(copy.hwm), 1, true);
+        let runs = source
+            .table
+            .leases
+            .reserve_for_delivery(now, Offset(copy.hwm), 1, true);
         let Some(offset) = runs.first().map(|run| run.from) else {
             return;
         };
@@ -86,7 +89,7 @@ impl World {
         let Some(source) = source.filter(|source| source.side.may_consume()) else {
             return;
         };
-        let epoch = source.side.copy().epoch;
+        let epoch = source.side.partition_copy_id().epoch;
         // A frozen source leaves leases beyond its log to the next owner.
         let is_beyond = |copy: &crate::disk::Copy| lease.offset.0 >= copy.hwm;
         if source.side.is_frozen() && part.copies.get(&epoch).is_some_and(is_beyond) {
@@ -114,10 +117,10 @@ impl World {
     pub(crate) fn undeliverable(&self, n: usize, p: usize) -> Option<Record> {
         let part = &self.nodes[n].parts[p];
         let source = part.source.as_ref()?;
-        let copy = part.copies.get(&source.side.copy().epoch)?;
+        let copy = part.copies.get(&source.side.partition_copy_id().epoch)?;
         let mut leases = source.table.leases.clone();
         let later = self.now.plus_ms(2 * VISIBILITY_MS);
-        let runs = leases.take(later, Offset(copy.hwm), usize::MAX, true);
+        let runs = leases.reserve_for_delivery(later, Offset(copy.hwm), usize::MAX, true);
         let mut shown = copy.segments.iter().filter(|(at, _)| *at < copy.hwm);
         let stuck = shown.find(|(at, record)| {
             let taken = runs.iter().any(|run| run.from.0 <= *at && *at < run.to.0);

@@ -8,16 +8,19 @@ use crate::action::{How, Left};
 use crate::disk::Record;
 use narad_core::ids::NodeId;
 use narad_core::meta::{Command, MetaState};
-use narad_core::planner::{DrainReport, PlanLimits, RaftView, drain_status, plan};
+use narad_core::planner::{
+    ConcurrentMoveLimits, RaftMembershipView, RemainingDataReport, compute_rebalance_plan,
+    list_node_removal_obstacles,
+};
 use std::collections::BTreeSet;
 
 /// What the real planner wants, as commands.
 #[must_use]
 pub(super) fn planned(state: &MetaState) -> Vec<Command> {
-    let plan = plan(state, None, PlanLimits::default());
-    let cancels = plan.cancels.iter().map(|cancel| cancel.command());
+    let plan = compute_rebalance_plan(state, None, ConcurrentMoveLimits::default());
+    let cancels = plan.cancels.iter().map(|cancel| cancel.to_raft_command());
     cancels
-        .chain(plan.steps.iter().map(|step| step.command()))
+        .chain(plan.steps.iter().map(|step| step.to_raft_command()))
         .collect()
 }
 
@@ -108,7 +111,7 @@ impl World {
             .filter(|node| !node.removed)
             .map(|node| node.id.clone())
             .collect();
-        let raft = RaftView {
+        let raft = RaftMembershipView {
             leader: &self.nodes[self.leader].id,
             voters: &voters,
             learners: &BTreeSet::new(),
@@ -120,12 +123,12 @@ impl World {
             .map(|part| part.copies.len())
             .sum::<usize>();
         let (wal, held) = (node.wal.len() as u64, held as u64);
-        let told = DrainReport {
+        let told = RemainingDataReport {
             undispatched: wal,
             held_copies: held,
-            ..DrainReport::default()
+            ..RemainingDataReport::default()
         };
-        drain_status(self.last(), &node.id, Some(&told), None, raft).is_empty()
+        list_node_removal_obstacles(self.last(), &node.id, Some(&told), None, raft).is_empty()
     }
 
     pub(crate) fn remove(&mut self, n: usize) {

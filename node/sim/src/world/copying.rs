@@ -12,11 +12,13 @@ use crate::mutation::Mutation;
 use crate::world::LateCall;
 use narad_core::ids::{Epoch, HandoffId, MoveId};
 use narad_core::manifest::{InstallMark, Manifest, SegmentId, SegmentState};
-use narad_core::moves::target::{CopyRange, SourceReport, TargetEffect, TargetInput};
-use narad_core::moves::{SourceEffect, SourceInput};
+use narad_core::moves::target::{
+    InboundMoveEffect, InboundMoveInput, SegmentByteRange, SourcePartitionReport,
+};
+use narad_core::moves::{MoveSourceEffect, MoveSourceInput};
 
-fn unreachable() -> TargetInput {
-    TargetInput::SourceUnreachable { why: "cut".into() }
+fn unreachable() -> InboundMoveInput {
+    InboundMoveInput::SourceUnreachable { why: "cut".into() }
 }
 
 fn at(offset: u64) -> usize {
@@ -36,16 +38,16 @@ impl World {
         (source != n && how != How::Lost && self.reach(n, source)).then_some(source)
     }
 
-    pub(crate) fn check_local(&self, n: usize, p: usize) -> TargetInput {
+    pub(crate) fn check_local(&self, n: usize, p: usize) -> InboundMoveInput {
         match self.nodes[n].parts[p].copies.keys().next() {
-            Some(epoch) if !self.off(Mutation::R1) => TargetInput::LocalOccupied {
+            Some(epoch) if !self.off(Mutation::R1) => InboundMoveInput::LocalOccupied {
                 copy: self.copy_id(p, *epoch),
             },
-            _ => TargetInput::LocalClear,
+            _ => InboundMoveInput::LocalClear,
         }
     }
 
-    pub(crate) fn open_staging(&mut self, n: usize, p: usize) -> TargetInput {
+    pub(crate) fn open_staging(&mut self, n: usize, p: usize) -> InboundMoveInput {
         let move_id = self.move_of(n, p);
         let part = self.part(n, p);
         let staging = part.staging.get_or_insert_default();
@@ -56,7 +58,7 @@ impl World {
         self.staging_ready(n, p)
     }
 
-    fn staging_ready(&self, n: usize, p: usize) -> TargetInput {
+    fn staging_ready(&self, n: usize, p: usize) -> InboundMoveInput {
         let move_id = self.move_of(n, p);
         let part = &self.nodes[n].parts[p];
         let segments = part.staging.as_ref().map(|s| &s.segments);
@@ -66,7 +68,7 @@ impl World {
         {
             told.move_id = move_id;
         }
-        TargetInput::StagingReady {
+        InboundMoveInput::StagingReady {
             staged: segments.map_or_else(Vec::new, |s| {
                 s.states(self.setup.record_bytes, self.off(Mutation::R4))
             }),
@@ -74,7 +76,7 @@ impl World {
         }
     }
 
-    pub(crate) fn start_over(&mut self, n: usize, p: usize, keep: bool) -> TargetInput {
+    pub(crate) fn start_over(&mut self, n: usize, p: usize, keep: bool) -> InboundMoveInput {
         let move_id = self.move_of(n, p);
         let part = self.part(n, p);
         let old = part.staging.replace(Staging {
@@ -87,7 +89,7 @@ impl World {
         self.staging_ready(n, p)
     }
 
-    pub(crate) fn trim(&mut self, n: usize, p: usize, keep: &[SegmentId]) -> TargetInput {
+    pub(crate) fn trim(&mut self, n: usize, p: usize, keep: &[SegmentId]) -> InboundMoveInput {
         let kept = |base: u64| keep.iter().any(|id| id.base.0 == base);
         if let Some(staging) = &mut self.part(n, p).staging {
             staging.segments.0.retain(|(base, _)| kept(*base));
@@ -103,10 +105,10 @@ impl World {
         p: usize,
         steer: narad_core::moves::Steer,
         how: How,
-    ) -> TargetInput {
+    ) -> InboundMoveInput {
         let (answer, now) = (self.ask_source(n, p, false, how), self.now);
         let (
-            TargetInput::Refreshed {
+            InboundMoveInput::Refreshed {
                 manifest,
                 write_bytes_per_s,
             },
@@ -116,28 +118,34 @@ impl World {
             return answer;
         };
         let source = self.part(from, p).source.as_mut().expect("it has answered");
-        source.steering.note_steerable();
+        source.steering.note_steerable_record();
         source.steering.start(now, steer);
         source
             .steering
             .active_at(now)
-            .map_or(answer, |_| TargetInput::Steered {
+            .map_or(answer, |_| InboundMoveInput::Steered {
                 manifest,
                 write_bytes_per_s,
             })
     }
 
-    pub(crate) fn ask_source(&mut self, n: usize, p: usize, open: bool, how: How) -> TargetInput {
+    pub(crate) fn ask_source(
+        &mut self,
+        n: usize,
+        p: usize,
+        open: bool,
+        how: How,
+    ) -> InboundMoveInput {
         let move_id = self.move_of(n, p);
         let input = if open {
             let worker = self.nodes[n].parts[p].worker.as_ref();
-            SourceInput::OpenSession {
-                epoch: worker.expect("asks").machine.epoch(),
+            MoveSourceInput::OpenSession {
+                epoch: worker.expect("asks").machine.source_epoch(),
                 move_id,
                 target: self.nodes[n].id.clone(),
             }
         } else {
-            SourceInput::Refresh { move_id }
+            MoveSourceInput::Refresh { move_id }
         };
         let Some(source) = self.source_of(n, p, how) else {
             return unreachable();
@@ -159,19 +167,21 @@ impl World {
             self.follow_leases(n, p, source, how);
         }
         match answer {
-            Some(SourceEffect::AnswerManifest { .. }) => match self.manifest(source, p) {
+            Some(MoveSourceEffect::AnswerManifest { .. }) => match self.manifest(source, p) {
                 Some(manifest) => {
                     self.ghost().told.insert(p, manifest.hwm.0);
                     self.told_so(n, p, manifest, open)
                 }
                 None => unreachable(),
             },
-            Some(SourceEffect::AnswerRefused(refusal)) => TargetInput::SourceRefused(refusal),
+            Some(MoveSourceEffect::AnswerRefused(refusal)) => {
+                InboundMoveInput::SourceRefused(refusal)
+            }
             _ => unreachable(),
         }
     }
 
-    fn told_so(&self, n: usize, p: usize, mut manifest: Manifest, open: bool) -> TargetInput {
+    fn told_so(&self, n: usize, p: usize, mut manifest: Manifest, open: bool) -> InboundMoveInput {
         if self.off(Mutation::PromoteWithoutGate) {
             let staging = self.nodes[n].parts[p].staging.as_ref();
             let staged = staging.map_or(0, |s| s.segments.end(0));
@@ -179,12 +189,12 @@ impl World {
         }
         let write_bytes_per_s = 0;
         if open {
-            TargetInput::SourceOpened {
+            InboundMoveInput::SourceOpened {
                 manifest,
                 write_bytes_per_s,
             }
         } else {
-            TargetInput::Refreshed {
+            InboundMoveInput::Refreshed {
                 manifest,
                 write_bytes_per_s,
             }
@@ -195,10 +205,10 @@ impl World {
     fn served_to(&self, source: usize, n: usize, p: usize) -> Option<&Copy> {
         let part = &self.nodes[source].parts[p];
         let side = &part.source.as_ref()?.side;
-        if side.session() != Some(self.move_of(n, p)) {
+        if side.copy_session_move_id() != Some(self.move_of(n, p)) {
             return None;
         }
-        part.copies.get(&side.copy().epoch)
+        part.copies.get(&side.partition_copy_id().epoch)
     }
 
     /// Gives the tail to a worker that has got its capture, so that its drain needs the source no more.
@@ -209,7 +219,7 @@ impl World {
             .and_then(|worker| worker.pending.as_ref());
         if matches!(
             pending,
-            Some(TargetEffect::CopyRanges { renew: Some(_), .. })
+            Some(InboundMoveEffect::CopyRanges { renew: Some(_), .. })
         ) {
             let tail = self
                 .served_to(source, n, p)
@@ -224,13 +234,13 @@ impl World {
         p: usize,
         staged: &[SegmentState],
         how: How,
-    ) -> TargetInput {
+    ) -> InboundMoveInput {
         let source = self.source_of(n, p, how);
         let Some(copy) = source.and_then(|source| self.served_to(source, n, p)) else {
             return unreachable();
         };
         let (unit, blind) = (self.setup.record_bytes, self.off(Mutation::R4));
-        TargetInput::PrefixesChecked {
+        InboundMoveInput::PrefixesChecked {
             matching: staged
                 .iter()
                 .filter(|state| copy.segments.has_prefix(state, unit, blind))
@@ -243,11 +253,11 @@ impl World {
         &mut self,
         n: usize,
         p: usize,
-        ranges: &[CopyRange],
+        ranges: &[SegmentByteRange],
         renew: Option<HandoffId>,
-        told: SourceReport,
+        told: SourcePartitionReport,
         mut how: How,
-    ) -> TargetInput {
+    ) -> InboundMoveInput {
         self.part(n, p).told = Some(told);
         let worker = self.part(n, p).worker.as_mut();
         // `Lost` stands for a tail that was too long to come with the capture.
@@ -263,7 +273,7 @@ impl World {
         }
         let source = self.source_of(n, p, how);
         if let (Some(handoff_id), Some(source)) = (renew, source) {
-            self.feed_source(source, p, SourceInput::RenewFreeze { handoff_id });
+            self.feed_source(source, p, MoveSourceInput::RenewFreeze { handoff_id });
         }
         let from = source.and_then(|source| self.served_to(source, n, p));
         let unit = self.setup.record_bytes;
@@ -306,15 +316,15 @@ impl World {
         let staged = staging.segments.states(unit, blind);
         if how == How::NoRoom {
             let why = "the disk is full".into();
-            TargetInput::NoRoom { staged, why }
+            InboundMoveInput::NoRoom { staged, why }
         } else if whole {
-            TargetInput::Copied {
+            InboundMoveInput::Copied {
                 staged,
                 bytes: bytes.max(1),
                 elapsed_us: bytes.max(1),
             }
         } else {
-            TargetInput::CopyFailed {
+            InboundMoveInput::CopyFailed {
                 staged,
                 why: "the stream broke".into(),
             }
@@ -327,7 +337,7 @@ impl World {
         p: usize,
         handoff_id: HandoffId,
         how: How,
-    ) -> Option<TargetInput> {
+    ) -> Option<InboundMoveInput> {
         let waited = self.nodes[n].parts[p]
             .worker
             .as_ref()
@@ -336,7 +346,7 @@ impl World {
             // Or the call's time is over, whatever becomes of it.
             return Some(unreachable());
         };
-        let input = SourceInput::Freeze {
+        let input = MoveSourceInput::Freeze {
             move_id: self.move_of(n, p),
             handoff_id,
         };
@@ -364,7 +374,7 @@ impl World {
         capture: Manifest,
         (mark, epoch): (InstallMark, Epoch),
         how: How,
-    ) -> TargetInput {
+    ) -> InboundMoveInput {
         let (unit, blind) = (self.setup.record_bytes, self.off(Mutation::R4));
         let (is_trusting, is_early) = (
             self.off(Mutation::TailNotVerified),
@@ -385,7 +395,7 @@ impl World {
         let equal =
             staged.len() == wanted.len() && staged.iter().zip(wanted).all(|(a, b)| same(a, b));
         if !(equal || is_trusting) || how == How::Corrupt {
-            return TargetInput::Mismatch {
+            return InboundMoveInput::Mismatch {
                 why: "the digest".into(),
             };
         }
@@ -406,13 +416,19 @@ impl World {
             installed.mark = copy.mark;
         }
         match how {
-            How::Half if is_early => TargetInput::Finished,
+            How::Half if is_early => InboundMoveInput::Finished,
             How::Half | How::FailDone => failed("the disk"),
-            _ => TargetInput::Finished,
+            _ => InboundMoveInput::Finished,
         }
     }
 
-    pub(crate) fn install(&mut self, n: usize, p: usize, epoch: Epoch, how: How) -> TargetInput {
+    pub(crate) fn install(
+        &mut self,
+        n: usize,
+        p: usize,
+        epoch: Epoch,
+        how: How,
+    ) -> InboundMoveInput {
         // An heir's own empty log, made before it installs: the storage refuses, as it should.
         if self.nodes[n].parts[p].copies.contains_key(&epoch) {
             return failed("occupied by this very epoch");
@@ -441,7 +457,7 @@ impl World {
         if how == How::FailDone {
             return failed("the directory's sync");
         }
-        TargetInput::Installed
+        InboundMoveInput::Installed
     }
 
     fn end_state(
@@ -478,11 +494,11 @@ impl World {
         }
     }
 
-    pub(crate) fn roll_back(&mut self, n: usize, p: usize, epoch: Epoch) -> TargetInput {
+    pub(crate) fn roll_back(&mut self, n: usize, p: usize, epoch: Epoch) -> InboundMoveInput {
         let move_id = self.move_of(n, p);
         self.part(n, p).staging.take_if(|staging| staging.installed);
         let Some(held) = self.nodes[n].parts[p].copies.get(&epoch) else {
-            return TargetInput::RolledBack;
+            return InboundMoveInput::RolledBack;
         };
         // The storage takes back only what this very move installed and nobody has opened since.
         if held.mark.is_none_or(|mark| mark.move_id != move_id) {
@@ -505,14 +521,14 @@ impl World {
         });
         // An heir has waited for this.
         self.open_source(n, p);
-        TargetInput::RolledBack
+        InboundMoveInput::RolledBack
     }
 
-    pub(crate) fn close_source(&mut self, n: usize, p: usize, how: How) -> TargetInput {
+    pub(crate) fn close_source(&mut self, n: usize, p: usize, how: How) -> InboundMoveInput {
         let move_id = self.move_of(n, p);
         if let Some(source) = self.source_of(n, p, how) {
-            self.feed_source(source, p, SourceInput::CloseSession { move_id });
+            self.feed_source(source, p, MoveSourceInput::CloseSession { move_id });
         }
-        TargetInput::SourceClosed
+        InboundMoveInput::SourceClosed
     }
 }

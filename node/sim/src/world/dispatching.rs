@@ -8,7 +8,9 @@ use super::World;
 use crate::action::How;
 use crate::check::Check;
 use crate::disk::{Record, WalRecord};
-use narad_core::dispatch::{DispatchEffect, DispatchInput, Entry, SendOutcome, is_new};
+use narad_core::dispatch::{
+    DispatchEffect, DispatchInput, SendOutcome, WalRecordSummary, is_new_wal_sequence,
+};
 use narad_core::ids::{Epoch, NodeId, PartitionKey, WalId, WalSeq};
 use std::collections::VecDeque;
 
@@ -56,9 +58,9 @@ impl World {
 
     fn read_wal(&self, n: usize, from: WalSeq, max: usize) -> DispatchInput {
         let found = self.nodes[n].wal.iter().filter(|entry| entry.seq >= from);
-        let entries: Vec<Entry> = found
+        let entries: Vec<WalRecordSummary> = found
             .take(max)
-            .map(|entry| Entry {
+            .map(|entry| WalRecordSummary {
                 seq: entry.seq,
                 key: self.keys[entry.p],
                 pinned: entry.pinned,
@@ -168,7 +170,9 @@ impl World {
         let source = self.nodes[owner].parts[p].source.as_ref();
         self.reach(n, owner)
             && self.may_append(owner, p)
-            && source.is_some_and(|s| s.in_flight.is_empty() && s.side.copy().epoch == epoch)
+            && source.is_some_and(|s| {
+                s.in_flight.is_empty() && s.side.partition_copy_id().epoch == epoch
+            })
     }
 
     fn send(
@@ -197,7 +201,7 @@ impl World {
         };
         for entry in &batch {
             let mark = copy.marks.get(&wal).copied().unwrap_or(WalSeq(0));
-            if is_new(entry.seq, mark) {
+            if is_new_wal_sequence(entry.seq, mark) {
                 copy.append(entry.record, most);
                 copy.marks.insert(wal, entry.seq);
             }

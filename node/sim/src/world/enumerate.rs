@@ -9,7 +9,7 @@ use super::step::allowed;
 use crate::action::{Action, How, Left};
 use crate::limits::{ATTACHMENTS_MAX, BEATS_WAITING};
 use narad_core::meta::Command;
-use narad_core::moves::target::TargetEffect;
+use narad_core::moves::target::InboundMoveEffect;
 
 const REMOTE: &[How] = &[How::Ok, How::Lost, How::NoReply, How::Twice];
 const STREAM: &[How] = &[How::Ok, How::Half, How::Lost, How::Corrupt, How::NoRoom];
@@ -110,7 +110,7 @@ impl World {
         if allow.beat.contains(&n) && self.setup.deaths {
             for to in 0..self.nodes.len() {
                 let there = n == to || (self.reach(n, to) && !node.mute);
-                let waiting = self.nodes[to].liveness.pending_heartbeats();
+                let waiting = self.nodes[to].liveness.unanswered_heartbeat_count();
                 if self.nodes[to].leads && there && waiting < BEATS_WAITING {
                     self.push_all(out, &[How::Ok, How::NoReply, How::Late], |how| {
                         Action::Beat(n, to, how)
@@ -169,8 +169,11 @@ impl World {
                 out.extend([Action::AckLease(n, at), Action::Nack(n, at)]);
             }
         }
-        if allow.retain && source.side.may_consume() && source.side.session().is_none() {
-            let copy = node.parts[p].copies.get(&source.side.copy().epoch);
+        if allow.retain && source.side.may_consume() && source.side.copy_session_move_id().is_none()
+        {
+            let copy = node.parts[p]
+                .copies
+                .get(&source.side.partition_copy_id().epoch);
             if copy.is_some_and(crate::disk::Copy::may_retain) {
                 out.push(Action::Retain(n, p));
                 out.extend(self.may_expire(n, p).then_some(Action::Expire(n, p)));
@@ -196,11 +199,11 @@ impl World {
             out.push(Action::Interrupted(n, p));
         }
         let ways: &[How] = match pending {
-            TargetEffect::Wait { .. } => {
+            InboundMoveEffect::Wait { .. } => {
                 out.push(Action::Timer(n, p));
                 return;
             }
-            TargetEffect::FreezeSource { .. } if worker.asked => {
+            InboundMoveEffect::FreezeSource { .. } if worker.asked => {
                 // The answer comes by itself; or the call's time is over.
                 let lost = self.freeze_is_lost(n, p);
                 if lost || allowed(self, How::Lost) {
@@ -208,31 +211,35 @@ impl World {
                 }
                 return;
             }
-            TargetEffect::OpenSource
-            | TargetEffect::RefreshSource
-            | TargetEffect::SteerSource(_)
-            | TargetEffect::FreezeSource { .. } => REMOTE,
-            TargetEffect::CheckPrefixes { .. } | TargetEffect::CloseSource => &[How::Ok, How::Lost],
-            TargetEffect::CopyRanges { .. } => STREAM,
-            TargetEffect::Propose(_) if self.commands == 0 => return,
-            TargetEffect::Propose(Command::CancelHandoff { .. }) => {
+            InboundMoveEffect::OpenSource
+            | InboundMoveEffect::RefreshSource
+            | InboundMoveEffect::SteerSource(_)
+            | InboundMoveEffect::FreezeSource { .. } => REMOTE,
+            InboundMoveEffect::CheckPrefixes { .. } | InboundMoveEffect::CloseSource => {
+                &[How::Ok, How::Lost]
+            }
+            InboundMoveEffect::CopyRanges { .. } => STREAM,
+            InboundMoveEffect::Propose(_) if self.commands == 0 => return,
+            InboundMoveEffect::Propose(Command::CancelHandoff { .. }) => {
                 &[How::Ok, How::Late, How::Lost]
             }
-            TargetEffect::Propose(_) => PROPOSAL,
-            TargetEffect::QueryBarrier => &[How::Ok, How::Lost],
-            TargetEffect::FinishStaging { .. } => {
+            InboundMoveEffect::Propose(_) => PROPOSAL,
+            InboundMoveEffect::QueryBarrier => &[How::Ok, How::Lost],
+            InboundMoveEffect::FinishStaging { .. } => {
                 &[How::Ok, How::Fail, How::Corrupt, How::Half, How::FailDone]
             }
-            TargetEffect::Install { .. } => &[How::Ok, How::Fail, How::FailDone],
-            TargetEffect::OpenStaging
-            | TargetEffect::RollBack { .. }
-            | TargetEffect::Serve { .. } => LOCAL,
-            TargetEffect::CheckLocal
-            | TargetEffect::SetAside { .. }
-            | TargetEffect::ResetStaging { .. }
-            | TargetEffect::TrimStaging { .. } => &[How::Ok],
-            TargetEffect::PrepareInstall { .. } => &[How::Ok, How::Late, How::Fail],
-            TargetEffect::Interrupt | TargetEffect::Log(_) | TargetEffect::Done { .. } => &[],
+            InboundMoveEffect::Install { .. } => &[How::Ok, How::Fail, How::FailDone],
+            InboundMoveEffect::OpenStaging
+            | InboundMoveEffect::RollBack { .. }
+            | InboundMoveEffect::Serve { .. } => LOCAL,
+            InboundMoveEffect::CheckLocal
+            | InboundMoveEffect::SetAside { .. }
+            | InboundMoveEffect::ResetStaging { .. }
+            | InboundMoveEffect::TrimStaging { .. } => &[How::Ok],
+            InboundMoveEffect::PrepareInstall { .. } => &[How::Ok, How::Late, How::Fail],
+            InboundMoveEffect::Interrupt
+            | InboundMoveEffect::Log(_)
+            | InboundMoveEffect::Done { .. } => &[],
         };
         self.push_all(out, ways, |how| Action::Work(n, p, how));
     }

@@ -8,7 +8,7 @@ use super::children::DELAYS_MS;
 use crate::action::{Action, How, Span};
 use crate::check::Check;
 use crate::limits::FAIR_ROUNDS;
-use narad_core::moves::target::TargetEffect;
+use narad_core::moves::target::InboundMoveEffect;
 use std::collections::BTreeMap;
 
 impl World {
@@ -126,8 +126,8 @@ impl World {
                 break;
             };
             let action = match &worker.pending {
-                Some(TargetEffect::Wait { .. }) => Action::Timer(n, p),
-                Some(TargetEffect::FreezeSource { .. }) if worker.asked => {
+                Some(InboundMoveEffect::Wait { .. }) => Action::Timer(n, p),
+                Some(InboundMoveEffect::FreezeSource { .. }) if worker.asked => {
                     if !self.freeze_is_lost(n, p) {
                         break;
                     }
@@ -182,7 +182,7 @@ impl World {
     fn may_open(&self, n: usize, p: usize) -> bool {
         let lazy = self
             .view(p)
-            .is_some_and(|a| !narad_core::reclaim::has_log(a));
+            .is_some_and(|a| !narad_core::reclaim::partition_log_was_created(a));
         self.may_append(n, p) || (lazy && self.nodes[n].confirmed)
     }
 

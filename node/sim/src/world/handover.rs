@@ -9,9 +9,9 @@ use crate::action::How;
 use crate::check::Ledger;
 use crate::delivery::{Rules, Standby, Table, both_clocks};
 use crate::shared::Shared;
-use narad_core::defaults::HANDOVER_WAIT_MS;
+use narad_core::defaults::LEASE_HANDOVER_TIMEOUT_MS;
 use narad_core::ids::Epoch;
-use narad_core::leases::Handover;
+use narad_core::leases::LeaseHandoverSource;
 use narad_core::meta::Assignment;
 use std::sync::Arc;
 
@@ -26,7 +26,7 @@ impl World {
         let open = part
             .source
             .as_mut()
-            .filter(|open| open.side.copy().epoch == epoch);
+            .filter(|open| open.side.partition_copy_id().epoch == epoch);
         open.map(|open| &mut open.table)
             .or(part.left.get_mut(&epoch))
     }
@@ -36,7 +36,7 @@ impl World {
         let is_deleted = |record| self.ghost.retained.contains(&record);
         let found = self.nodes.iter().find_map(|node| {
             let source = node.parts[p].source.as_ref()?;
-            let epoch = source.side.copy().epoch;
+            let epoch = source.side.partition_copy_id().epoch;
             let open = (&*source.table, node.parts[p].copies.get(&epoch)?);
             self.ledgers[p]
                 .audit(epoch, open, is_deleted, self.now)
@@ -50,8 +50,8 @@ impl World {
     pub(super) fn open_table(&mut self, n: usize, p: usize, view: &Assignment) -> Shared<Table> {
         let (drawn, now, rules) = (self.draw(), self.now, Rules::without(self.setup.mutation));
         let handover = match self.setup.allow.consume {
-            true => Handover::of(view),
-            false => Handover::Nothing,
+            true => LeaseHandoverSource::from_assignment(view),
+            false => LeaseHandoverSource::Nothing,
         };
         let part = self.part(n, p);
         let standby = part
@@ -76,7 +76,7 @@ impl World {
         }
         let part = self.part(n, p);
         let source = part.source.as_mut().expect("looked at above");
-        let epoch = source.side.copy().epoch;
+        let epoch = source.side.partition_copy_id().epoch;
         if let Some(copy) = part.copies.get_mut(&epoch)
             && source.table.save(copy, updates, both_clocks(now))
         {
@@ -89,7 +89,7 @@ impl World {
         let Some(mut source) = self.part(n, p).source.take() else {
             return;
         };
-        let (epoch, now) = (source.side.copy().epoch, self.now);
+        let (epoch, now) = (source.side.partition_copy_id().epoch, self.now);
         let has_ended = self.view_of(n, p).is_some_and(|view| view.epoch > epoch);
         if has_ended && self.setup.allow.consume {
             source.table.leases.close();
@@ -102,9 +102,9 @@ impl World {
     /// Brings the standby at `n` up to date, if `from` has a session with it.
     pub(super) fn follow_leases(&mut self, n: usize, p: usize, from: usize, how: How) {
         let open = self.nodes[from].parts[p].source.as_ref();
-        let open = open.filter(|open| open.side.session() == Some(self.move_of(n, p)));
+        let open = open.filter(|open| open.side.copy_session_move_id() == Some(self.move_of(n, p)));
         let Some(epoch) = open
-            .map(|open| open.side.copy().epoch)
+            .map(|open| open.side.partition_copy_id().epoch)
             .filter(|_| self.setup.allow.consume)
         else {
             return;
@@ -130,7 +130,7 @@ impl World {
         let open = part
             .source
             .iter()
-            .map(|open| (open.side.copy().epoch, &open.table));
+            .map(|open| (open.side.partition_copy_id().epoch, &open.table));
         let mut tables = part
             .left
             .iter()
@@ -165,7 +165,7 @@ impl World {
                 self.ledger(p).handed_over(epoch);
                 self.count.handovers += 1;
             }
-        } else if is_refused || now.since(answered_at) >= HANDOVER_WAIT_MS {
+        } else if is_refused || now.since(answered_at) >= LEASE_HANDOVER_TIMEOUT_MS {
             table.give_up(now);
             self.ledger(p).lost(epoch, now);
             self.count.unanswered += 1;

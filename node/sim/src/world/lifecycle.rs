@@ -11,16 +11,17 @@ use crate::hash::Hash128;
 use crate::mutation::Mutation;
 use crate::setup::Setup;
 use crate::shared::Shared;
-use narad_core::defaults::{FREEZE_TTL_MS, MOVE_LEASE_MS};
-use narad_core::dispatch::{Dispatch, DispatchInput};
+use narad_core::defaults::{MOVE_FREEZE_TIMEOUT_MS, MOVE_WRITE_LEASE_MS};
+use narad_core::dispatch::{DispatchInput, WalDispatchMachine};
 use narad_core::ids::{
     Epoch, MonoMs, NodeId, NodeIncarnation, PartitionKey, RaftIndex, RaftTerm, TopicName, WalSeq,
 };
 use narad_core::liveness::{
-    HeartbeatId, Liveness, LivenessEffect, LivenessInput, ProposalResult, Timings,
+    FailureDetectorMachine, HeartbeatId, LivenessEffect, LivenessInput, LivenessTimeouts,
+    ProposalResult,
 };
 use narad_core::meta::{Command, MemberStatus, MetaState, Reply, TopicSettings};
-use narad_core::moves::{MoveLease, SourceInput};
+use narad_core::moves::{MoveSourceInput, MoveWriteLease};
 use std::sync::Arc;
 
 /// Time passes in slices of this, in ms: shorter than a lease, so that a leader that is well never
@@ -169,7 +170,11 @@ impl World {
                 if let Some(source) = &mut self.part(n, p).source {
                     source.marked |= opened;
                 }
-                self.feed_source(n, p, SourceInput::AssignmentApplied { index, assignment });
+                self.feed_source(
+                    n,
+                    p,
+                    MoveSourceInput::AssignmentApplied { index, assignment },
+                );
             }
             self.open_source(n, p);
             self.converge_cursors(n, p);
@@ -202,7 +207,8 @@ impl World {
             }
             if let Some(source) = self.part(n, p).source.take() {
                 crashed(key, self.part(n, p), &source, left, most);
-                self.ledger(p).stopped(source.side.copy().epoch, now);
+                self.ledger(p)
+                    .stopped(source.side.partition_copy_id().epoch, now);
             }
             let part = self.part(n, p);
             part.standby = None;
@@ -224,7 +230,7 @@ impl World {
         node.confirmed = false;
         node.life = life;
         node.leads = false;
-        node.lease = MoveLease::new();
+        node.lease = MoveWriteLease::new();
         node.dispatches.clear();
         let undone = std::mem::take(&mut node.wal_done);
         if !keep {
@@ -232,7 +238,7 @@ impl World {
             node.wal.extend(undone);
             node.wal.sort_by_key(|entry| entry.seq);
         }
-        node.liveness = Liveness::new(Timings::default());
+        node.liveness = FailureDetectorMachine::new(LivenessTimeouts::default());
     }
 
     pub(crate) fn restart(&mut self, n: usize) {
@@ -242,7 +248,7 @@ impl World {
         let node = self.node(n);
         node.up = true;
         node.lease.record_applied_index(applied);
-        node.dispatch = Dispatch::new(state);
+        node.dispatch = WalDispatchMachine::new(state);
         for part in &mut node.parts {
             part.found = part.copies.values().any(|copy| copy.mark.is_some());
             if unmarked {
@@ -378,7 +384,7 @@ impl World {
 
     fn renew(&mut self, n: usize, sent: MonoMs, mut commit: RaftIndex, mut lease_ms: u64) {
         if self.off(Mutation::R11) {
-            lease_ms = MOVE_LEASE_MS;
+            lease_ms = MOVE_WRITE_LEASE_MS;
         }
         if self.off(Mutation::R10) {
             commit = RaftIndex(0);
@@ -393,8 +399,8 @@ impl World {
     pub(crate) fn advance(&mut self, span: Span) {
         self.pass(match span {
             Span::Second => 1_000,
-            Span::Lease => MOVE_LEASE_MS + 1_000,
-            Span::Ttl => FREEZE_TTL_MS,
+            Span::Lease => MOVE_WRITE_LEASE_MS + 1_000,
+            Span::Ttl => MOVE_FREEZE_TIMEOUT_MS,
             Span::Promote => narad_core::defaults::FORCE_PROMOTE_AFTER_MS + SLICE_MS,
         });
     }
@@ -459,8 +465,8 @@ fn new_node(n: usize) -> Node {
         life: 1,
         confirmed: false,
         applied: RaftIndex(0),
-        lease: MoveLease::new(),
-        liveness: Liveness::new(Timings::default()),
+        lease: MoveWriteLease::new(),
+        liveness: FailureDetectorMachine::new(LivenessTimeouts::default()),
         leads: false,
         parts: Vec::new(),
         wal: Vec::new(),
@@ -468,7 +474,7 @@ fn new_node(n: usize) -> Node {
         wal_next: WalSeq(1),
         checked: None.into(),
         digest: None.into(),
-        dispatch: Dispatch::new(Arc::new(MetaState::default())),
+        dispatch: WalDispatchMachine::new(Arc::new(MetaState::default())),
         dispatches: Vec::new(),
         dispatch_now: MonoMs(0),
     }
@@ -477,7 +483,7 @@ fn new_node(n: usize) -> Node {
 /// What was in flight is in the file or not, whole or torn, and nobody was told. What is there after
 /// the next start is what the storage's own recovery makes of the bytes.
 fn crashed(key: PartitionKey, part: &mut Part, source: &Source, left: Left, most: u64) {
-    let epoch = source.side.copy().epoch;
+    let epoch = source.side.partition_copy_id().epoch;
     let Some(copy) = part.copies.get_mut(&epoch) else {
         return;
     };

@@ -50,7 +50,7 @@ impl World {
         let checked = self
             .last()
             .check_invariants()
-            .and_then(|()| before.check_successor(self.last()));
+            .and_then(|()| before.check_transition_invariants(self.last()));
         // With a rule switched off it is the promises that are to notice.
         if let Err(what) = checked
             && self.setup.mutation.is_none()

@@ -10,7 +10,7 @@ use crate::disk::Copy;
 use crate::hash::Hash128;
 use crate::mutation::Mutation;
 use narad_core::ids::{HandoffId, Offset, RaftIndex};
-use narad_core::meta::{Command, EpochEnd, MemberStatus, MetaState, Reply};
+use narad_core::meta::{Command, EpochEndCause, MemberStatus, MetaState, Reply};
 use narad_core::moves::target::ProposeOutcome;
 use std::sync::Arc;
 
@@ -69,7 +69,9 @@ impl World {
             _ => *deaths,
         };
         let liveness = &self.nodes[leader].liveness;
-        liveness.may_promote(self.now, owner, deaths).is_ok()
+        liveness
+            .check_forced_promotion(self.now, owner, deaths)
+            .is_ok()
     }
 
     /// Puts a command into the log and applies it.
@@ -98,7 +100,7 @@ impl World {
                 super::children::with_child(state, index, *child, &command)
             }
             (Command::ForcePromote { key, .. }, Some(Mutation::BeginningNotCut)) => {
-                let uncut = state.children(key.topic).to_vec();
+                let uncut = state.child_topics(key.topic).to_vec();
                 let reply = state.apply(index, &command);
                 if let Some(topic) = state.topics.get_mut(&key.topic) {
                     Arc::make_mut(topic).children = uncut;
@@ -163,7 +165,7 @@ impl World {
                     change(state, *key, |a| {
                         if let Some(ended) = a.ended.last_mut() {
                             let told_hwm = Offset(told);
-                            ended.end = EpochEnd::Promoted { told_hwm };
+                            ended.end = EpochEndCause::Promoted { told_hwm };
                         }
                     });
                 }
@@ -263,7 +265,7 @@ impl World {
             Command::CancelHandoff { .. } => self.count.cancels += 1,
             Command::AttachChild { attachment, .. } => self.attached(attachment.parent),
             Command::CreateTopic { .. } => {
-                let topic = self.last().topic_id_at(self.last().applied);
+                let topic = self.last().topic_id_for_raft_index(self.last().applied);
                 self.add_topic(topic);
             }
             Command::RemoveMember { id, .. } => {
@@ -300,8 +302,8 @@ impl World {
 
     /// The salvage point that the log has of an ended epoch.
     #[must_use]
-    pub fn salvage_from(end: EpochEnd, copy: &Copy) -> u64 {
-        narad_core::reclaim::salvage_point(end, Offset(copy.frontier)).0
+    pub fn salvage_from(end: EpochEndCause, copy: &Copy) -> u64 {
+        narad_core::reclaim::first_offset_to_salvage(end, Offset(copy.frontier)).0
     }
 }
 

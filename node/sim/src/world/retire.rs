@@ -9,17 +9,17 @@ use crate::mutation::Mutation;
 use narad_core::ids::Epoch;
 use narad_core::meta::Command;
 use narad_core::reclaim::{
-    CopyStatus, ReclaimProgress, ReclaimStep, copy_status, next_reclaim_step, salvage_point,
-    unreported_reclaimed_epochs,
+    PartitionCopyStatus, ReclaimProgress, ReclaimStep, classify_partition_copy,
+    first_offset_to_salvage, next_reclaim_step, unreported_reclaimed_epochs,
 };
 
 impl World {
     /// What a copy on a disk is, by what the node has applied.
     #[must_use]
-    pub fn standing_of(&self, n: usize, p: usize, epoch: Epoch) -> CopyStatus {
+    pub fn standing_of(&self, n: usize, p: usize, epoch: Epoch) -> PartitionCopyStatus {
         let node = &self.nodes[n];
         let mark = node.parts[p].copies.get(&epoch).and_then(|c| c.mark);
-        copy_status(
+        classify_partition_copy(
             &node.id,
             &self.state_of(n).state,
             self.copy_id(p, epoch),
@@ -29,10 +29,9 @@ impl World {
 
     fn closed(&self, n: usize, p: usize, epoch: Epoch) -> bool {
         let hasty = self.off(Mutation::R8);
-        self.nodes[n].parts[p]
-            .source
-            .as_ref()
-            .is_none_or(|source| source.side.copy().epoch != epoch || (hasty && source.stopped))
+        self.nodes[n].parts[p].source.as_ref().is_none_or(|source| {
+            source.side.partition_copy_id().epoch != epoch || (hasty && source.stopped)
+        })
     }
 
     /// The ended copy that can be salvaged next.
@@ -62,7 +61,7 @@ impl World {
             return;
         };
         let copy = &self.nodes[n].parts[p].copies[&epoch];
-        let from = salvage_point(end, self.unacked_for_children(n, p, copy)).0;
+        let from = first_offset_to_salvage(end, self.unacked_for_children(n, p, copy)).0;
         let records: Vec<_> = copy.shown_from(from.max(copy.start)).collect();
         self.check_salvage(p, &records, epoch);
         self.wal_append(n, p, &records, false);
@@ -86,7 +85,7 @@ impl World {
                     ReclaimStep::Confirm => true,
                     // Rules switched off.
                     ReclaimStep::Stay => {
-                        let ours = self.standing_of(n, p, *epoch) == CopyStatus::Ours;
+                        let ours = self.standing_of(n, p, *epoch) == PartitionCopyStatus::Ours;
                         let unmarked = part.copies[epoch].mark.is_none();
                         let lax = self.off(Mutation::ReclaimOnLocalView)
                             || (self.off(Mutation::R3) && unmarked);
@@ -125,7 +124,9 @@ impl World {
                     self.mark_reclaimed(n, p, epoch, how);
                 }
             }
-            ReclaimStep::Stay if standing == CopyStatus::Unknown && self.off(Mutation::R3) => {
+            ReclaimStep::Stay
+                if standing == PartitionCopyStatus::Unknown && self.off(Mutation::R3) =>
+            {
                 self.delete_copy(n, p, epoch);
             }
             _ => {}
@@ -146,10 +147,9 @@ impl World {
         };
         let owner = self.index_of(&view.owner);
         let serves = self.reach(n, owner)
-            && self.nodes[owner].parts[p]
-                .source
-                .as_ref()
-                .is_some_and(|s| s.side.copy().epoch == view.epoch && s.side.may_consume());
+            && self.nodes[owner].parts[p].source.as_ref().is_some_and(|s| {
+                s.side.partition_copy_id().epoch == view.epoch && s.side.may_consume()
+            });
         if serves {
             self.finish_handover(owner, p);
             self.save(owner, p, usize::MAX);
@@ -188,7 +188,7 @@ impl World {
             return;
         }
         let there = self.nodes[n].parts[p].copies.contains_key(&epoch);
-        if there && matches!(self.standing_of(n, p, epoch), CopyStatus::Ended(_)) {
+        if there && matches!(self.standing_of(n, p, epoch), PartitionCopyStatus::Ended(_)) {
             self.delete_copy(n, p, epoch);
         }
     }
@@ -210,7 +210,7 @@ impl World {
             return;
         };
         self.catch_up(n);
-        if matches!(self.standing_of(n, p, epoch), CopyStatus::Ended(_)) {
+        if matches!(self.standing_of(n, p, epoch), PartitionCopyStatus::Ended(_)) {
             self.mark_reclaimed(n, p, epoch, How::Ok);
         }
     }

@@ -10,9 +10,9 @@ use crate::mutation::Mutation;
 use narad_core::ids::{CopyId, Epoch, HandoffId, MonoMs};
 use narad_core::manifest::Manifest;
 use narad_core::meta::{Assignment, Command};
-use narad_core::moves::target::{ProposeOutcome, TargetEffect, TargetInput};
-use narad_core::moves::{SourceEffect, SourceInput, SourcePartition};
-use narad_core::reclaim::has_log;
+use narad_core::moves::target::{InboundMoveEffect, InboundMoveInput, ProposeOutcome};
+use narad_core::moves::{MoveSourceEffect, MoveSourceInput, MoveSourceMachine};
+use narad_core::reclaim::partition_log_was_created;
 
 impl World {
     /// The identity of a copy.
@@ -38,22 +38,24 @@ impl World {
         }
         let epoch = view.epoch;
         if !self.nodes[n].parts[p].copies.contains_key(&epoch) {
-            if has_log(&view) {
+            if partition_log_was_created(&view) {
                 // Missing: never replaced by an empty one.
                 return;
             }
             self.part(n, p).copies.insert(epoch, Default::default());
         }
-        if !narad_core::reclaim::may_open(&view, self.nodes[n].parts[p].copies[&epoch].mark)
-            && !self.off(Mutation::HeirOpensUncaptured)
+        if !narad_core::reclaim::owner_may_open_copy(
+            &view,
+            self.nodes[n].parts[p].copies[&epoch].mark,
+        ) && !self.off(Mutation::HeirOpensUncaptured)
         {
             return;
         }
-        let marked = has_log(&view);
+        let marked = partition_log_was_created(&view);
         let (me, index) = (self.nodes[n].id.clone(), self.nodes[n].applied);
         let shown = self.opened_under(&view);
         let copy = self.copy_id(p, epoch);
-        let side = SourcePartition::open(me, copy, index, Some(&shown), self.now);
+        let side = MoveSourceMachine::open(me, copy, index, Some(&shown), self.now);
         let joined = self.off(Mutation::AckedRangesJoined);
         let part = self.part(n, p);
         let held = part.copies.get_mut(&epoch).expect("looked at above");
@@ -96,7 +98,7 @@ impl World {
         let command = Command::MarkOpened {
             key: self.keys[p],
             owner: self.nodes[n].id.clone(),
-            epoch: source.side.copy().epoch,
+            epoch: source.side.partition_copy_id().epoch,
         };
         let outcome = self.propose(n, command, how);
         if matches!(outcome, ProposeOutcome::Done { .. })
@@ -122,51 +124,63 @@ impl World {
         &mut self,
         n: usize,
         p: usize,
-        input: SourceInput,
-    ) -> Option<SourceEffect> {
+        input: MoveSourceInput,
+    ) -> Option<MoveSourceEffect> {
         let now = self.now;
         let source = self.part(n, p).source.as_mut()?;
-        let opens = matches!(input, SourceInput::OpenSession { .. });
+        let opens = matches!(input, MoveSourceInput::OpenSession { .. });
         let effects = source.side.step(now, input);
-        if opens || source.side.session().is_none() {
+        if opens || source.side.copy_session_move_id().is_none() {
             source.steering = Default::default();
         }
         let mut answer = None;
         for effect in effects {
             match effect {
-                SourceEffect::BeginSettle { handoff_id } => {
+                MoveSourceEffect::BeginSettle { handoff_id } => {
                     if let Some(source) = &mut self.part(n, p).source {
                         source.settling = Some(handoff_id);
                     }
                     self.settle(n, p);
                 }
-                SourceEffect::AnswerCapture { handoff_id } => {
+                MoveSourceEffect::AnswerCapture { handoff_id } => {
                     if let Some(capture) = self.manifest(n, p) {
                         let ghost = self.ghost();
                         let told = ghost.captured_frontiers.entry(handoff_id).or_default();
                         told.insert(acks(capture.frontier.0, &capture.acked));
                         ghost.captures.insert(handoff_id, capture.clone());
-                        self.freeze_answered(n, p, handoff_id, &TargetInput::Frozen { capture });
+                        self.freeze_answered(
+                            n,
+                            p,
+                            handoff_id,
+                            &InboundMoveInput::Frozen { capture },
+                        );
                     }
                 }
-                SourceEffect::FreezeRefused {
+                MoveSourceEffect::FreezeRefused {
                     handoff_id,
                     refusal,
                 } => {
-                    self.freeze_answered(n, p, handoff_id, &TargetInput::SourceRefused(refusal));
+                    self.freeze_answered(
+                        n,
+                        p,
+                        handoff_id,
+                        &InboundMoveInput::SourceRefused(refusal),
+                    );
                 }
-                SourceEffect::ProposeCancel { handoff_id } => self.cancel_wanted(n, p, handoff_id),
-                SourceEffect::AnswerManifest { .. }
-                | SourceEffect::AnswerDone
-                | SourceEffect::AnswerRefused(_) => answer = Some(effect),
-                SourceEffect::StopServing { .. } => {
+                MoveSourceEffect::ProposeCancel { handoff_id } => {
+                    self.cancel_wanted(n, p, handoff_id)
+                }
+                MoveSourceEffect::AnswerManifest { .. }
+                | MoveSourceEffect::AnswerDone
+                | MoveSourceEffect::AnswerRefused(_) => answer = Some(effect),
+                MoveSourceEffect::StopServing { .. } => {
                     if let Some(source) = &mut self.part(n, p).source {
                         source.stopped = true;
                     }
                 }
-                SourceEffect::PinFloor { .. }
-                | SourceEffect::SessionClosed { .. }
-                | SourceEffect::Unfreeze { .. } => {}
+                MoveSourceEffect::PinFloor { .. }
+                | MoveSourceEffect::SessionClosed { .. }
+                | MoveSourceEffect::Unfreeze { .. } => {}
             }
         }
         self.close_stopped(n, p);
@@ -183,7 +197,7 @@ impl World {
             self.feed_source(
                 n,
                 p,
-                SourceInput::AssignmentApplied {
+                MoveSourceInput::AssignmentApplied {
                     index,
                     assignment: view,
                 },
@@ -201,7 +215,7 @@ impl World {
     /// The owner's clock for the handoff.
     pub(crate) fn tick_source(&mut self, n: usize, p: usize, how: How) {
         self.cancel_how = how;
-        self.feed_source(n, p, SourceInput::Tick);
+        self.feed_source(n, p, MoveSourceInput::Tick);
         self.cancel_how = How::Ok;
     }
 
@@ -219,7 +233,7 @@ impl World {
             && (source.in_flight.is_empty() || hasty)
             && let Some(handoff_id) = source.settling.take()
         {
-            self.feed_source(n, p, SourceInput::Settled { handoff_id });
+            self.feed_source(n, p, MoveSourceInput::Settled { handoff_id });
         }
     }
 
@@ -240,7 +254,7 @@ impl World {
     pub fn manifest(&self, n: usize, p: usize) -> Option<Manifest> {
         let part = &self.nodes[n].parts[p];
         let source = part.source.as_ref()?;
-        let copy = part.copies.get(&source.side.copy().epoch)?;
+        let copy = part.copies.get(&source.side.partition_copy_id().epoch)?;
         Some(copy.manifest(
             &source.table.leases,
             &source.cursors,
@@ -250,9 +264,9 @@ impl World {
     }
 
     /// Answers whoever waits for this Freeze.
-    fn freeze_answered(&mut self, from: usize, p: usize, id: HandoffId, input: &TargetInput) {
+    fn freeze_answered(&mut self, from: usize, p: usize, id: HandoffId, input: &InboundMoveInput) {
         for n in 0..self.nodes.len() {
-            let wanted = Some(TargetEffect::FreezeSource { handoff_id: id });
+            let wanted = Some(InboundMoveEffect::FreezeSource { handoff_id: id });
             let waits = self.nodes[n].parts[p]
                 .worker
                 .as_ref()

@@ -6,7 +6,7 @@
 use super::World;
 use crate::action::{Action, How};
 use crate::limits::CHAIN_MAX;
-use narad_core::moves::target::{TargetEffect, TargetInput};
+use narad_core::moves::target::{InboundMoveEffect, InboundMoveInput};
 
 impl World {
     /// Takes one step and looks at the promises.
@@ -58,17 +58,17 @@ impl World {
         };
         let waits_for_shard = !self.nodes[n].parts[p].copies.is_empty();
         match worker.pending {
-            Some(TargetEffect::Wait { .. }) if !waits_for_shard => {
-                self.answer(n, p, TargetInput::Timer);
+            Some(InboundMoveEffect::Wait { .. }) if !waits_for_shard => {
+                self.answer(n, p, InboundMoveInput::Timer);
             }
-            Some(TargetEffect::CheckLocal) if !waits_for_shard => self.work(n, p, How::Ok),
+            Some(InboundMoveEffect::CheckLocal) if !waits_for_shard => self.work(n, p, How::Ok),
             Some(
-                TargetEffect::OpenStaging
-                | TargetEffect::TrimStaging { .. }
-                | TargetEffect::SetAside { .. }
-                | TargetEffect::ResetStaging { .. }
-                | TargetEffect::PrepareInstall { .. }
-                | TargetEffect::Install { .. },
+                InboundMoveEffect::OpenStaging
+                | InboundMoveEffect::TrimStaging { .. }
+                | InboundMoveEffect::SetAside { .. }
+                | InboundMoveEffect::ResetStaging { .. }
+                | InboundMoveEffect::PrepareInstall { .. }
+                | InboundMoveEffect::Install { .. },
             ) => self.work(n, p, How::Ok),
             _ => return false,
         }
@@ -104,8 +104,8 @@ impl World {
             Action::Apply(n) => self.apply_next(n),
             Action::Confirm(n) => self.confirm(n),
             Action::Work(n, p, how) => self.work(n, p, how),
-            Action::Interrupted(n, p) => self.answer(n, p, TargetInput::Interrupted),
-            Action::Timer(n, p) => self.answer(n, p, TargetInput::Timer),
+            Action::Interrupted(n, p) => self.answer(n, p, InboundMoveInput::Interrupted),
+            Action::Timer(n, p) => self.answer(n, p, InboundMoveInput::Timer),
             Action::Tick(n, p, how) => self.tick_source(n, p, how),
             Action::Commit(at) => {
                 let command = self.pool.remove(at);

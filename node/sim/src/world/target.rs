@@ -9,16 +9,20 @@ use crate::mutation::Mutation;
 use narad_core::defaults::FORCE_PROMOTE_AFTER_MS;
 use narad_core::ids::Offset;
 use narad_core::moves::target::{
-    ConfirmedAssignment, MovePhase, OwnerLiveness, ProposeOutcome, TargetEffect, TargetInput,
-    TargetMove,
+    ConfirmedAssignment, InboundMoveEffect, InboundMoveInput, InboundMoveMachine, MovePhase,
+    OwnerLiveness, ProposeOutcome,
 };
-use narad_core::moves::{InstalledCopyAtStartup, MoveOutcome, OwnerWatch};
+use narad_core::moves::{DeadOwnerTimer, InstalledCopyAtStartup, MoveOutcome};
 
 impl World {
     /// Tells the worker what is applied, or starts the one that is wanted.
     pub(crate) fn follow_worker(&mut self, n: usize, p: usize) {
         let (index, assignment) = (self.nodes[n].applied, self.view_of(n, p).cloned());
-        self.feed_worker(n, p, TargetInput::AssignmentApplied { index, assignment });
+        self.feed_worker(
+            n,
+            p,
+            InboundMoveInput::AssignmentApplied { index, assignment },
+        );
         self.watch_owner(n, p);
         self.start_worker(n, p);
     }
@@ -40,28 +44,28 @@ impl World {
                     end: Offset(copy.end()),
                     hwm: Offset(copy.hwm),
                 };
-                TargetMove::resume_from_installed_copy(node.id.clone(), found, index, view)
+                InboundMoveMachine::resume_from_installed_copy(node.id.clone(), found, index, view)
             }
             _ => {
                 let Some(view) = view else { return };
                 let Some(target) = view.target.as_ref().filter(|t| t.node == node.id) else {
                     return;
                 };
-                TargetMove::new(node.id.clone(), self.keys[p], target.move_id, index, view)
+                InboundMoveMachine::new(node.id.clone(), self.keys[p], target.move_id, index, view)
             }
         };
         let part = self.part(n, p);
         part.found = false;
         part.worker = Some(Worker {
             machine,
-            watch: OwnerWatch::new(FORCE_PROMOTE_AFTER_MS),
+            watch: DeadOwnerTimer::new(FORCE_PROMOTE_AFTER_MS),
             pending: None,
             interrupted: false,
             asked: false,
             tail: None,
         });
         self.watch_owner(n, p);
-        self.feed_worker(n, p, TargetInput::Start);
+        self.feed_worker(n, p, InboundMoveInput::Start);
     }
 
     /// What this node's clock says of the owner's death.
@@ -71,12 +75,12 @@ impl World {
         let Some(worker) = &mut self.part(n, p).worker else {
             return;
         };
-        if let Some(input) = worker.watch.observe(key, &version.state, now) {
+        if let Some(input) = worker.watch.observe_metadata(key, &version.state, now) {
             self.feed_worker(n, p, input);
         }
     }
 
-    pub(crate) fn feed_worker(&mut self, n: usize, p: usize, input: TargetInput) {
+    pub(crate) fn feed_worker(&mut self, n: usize, p: usize, input: InboundMoveInput) {
         if self.nodes[n].parts[p].worker.is_none() {
             return;
         }
@@ -84,9 +88,9 @@ impl World {
         let mut ended = None;
         for effect in worker.machine.step(input) {
             match effect {
-                TargetEffect::Log(_) => {}
-                TargetEffect::Interrupt => worker.interrupted = true,
-                TargetEffect::Done { outcome } => ended = Some(outcome),
+                InboundMoveEffect::Log(_) => {}
+                InboundMoveEffect::Interrupt => worker.interrupted = true,
+                InboundMoveEffect::Done { outcome } => ended = Some(outcome),
                 wanted => {
                     worker.pending = Some(wanted);
                     worker.interrupted = false;
@@ -105,7 +109,7 @@ impl World {
     }
 
     /// The answer to the outstanding operation.
-    pub(crate) fn answer(&mut self, n: usize, p: usize, input: TargetInput) {
+    pub(crate) fn answer(&mut self, n: usize, p: usize, input: InboundMoveInput) {
         if let Some(worker) = &mut self.part(n, p).worker {
             worker.pending = None;
             worker.interrupted = false;
@@ -131,17 +135,17 @@ impl World {
         &mut self,
         n: usize,
         p: usize,
-        effect: TargetEffect,
+        effect: InboundMoveEffect,
         how: How,
-    ) -> Option<TargetInput> {
+    ) -> Option<InboundMoveInput> {
         let writes = matches!(
             effect,
-            TargetEffect::CopyRanges { .. }
-                | TargetEffect::TrimStaging { .. }
-                | TargetEffect::PrepareInstall { .. }
-                | TargetEffect::FinishStaging { .. }
+            InboundMoveEffect::CopyRanges { .. }
+                | InboundMoveEffect::TrimStaging { .. }
+                | InboundMoveEffect::PrepareInstall { .. }
+                | InboundMoveEffect::FinishStaging { .. }
         );
-        let fails = how == How::Fail && !matches!(effect, TargetEffect::Propose(_));
+        let fails = how == How::Fail && !matches!(effect, InboundMoveEffect::Propose(_));
         if let Some(staging) = &mut self.part(n, p).staging {
             staging.failed |= fails && writes;
             if staging.failed && writes {
@@ -152,42 +156,48 @@ impl World {
             return Some(failed("the disk"));
         }
         match effect {
-            TargetEffect::CheckLocal => Some(self.check_local(n, p)),
-            TargetEffect::OpenStaging => Some(self.open_staging(n, p)),
-            TargetEffect::SetAside { .. } => Some(self.start_over(n, p, true)),
-            TargetEffect::ResetStaging { .. } => Some(self.start_over(n, p, false)),
-            TargetEffect::TrimStaging { keep } => Some(self.trim(n, p, &keep)),
-            TargetEffect::OpenSource => Some(self.ask_source(n, p, true, how)),
-            TargetEffect::RefreshSource => Some(self.ask_source(n, p, false, how)),
-            TargetEffect::SteerSource(steer) => Some(self.ask_steering(n, p, steer, how)),
-            TargetEffect::CheckPrefixes { staged } => Some(self.check_prefixes(n, p, &staged, how)),
-            TargetEffect::CopyRanges {
+            InboundMoveEffect::CheckLocal => Some(self.check_local(n, p)),
+            InboundMoveEffect::OpenStaging => Some(self.open_staging(n, p)),
+            InboundMoveEffect::SetAside { .. } => Some(self.start_over(n, p, true)),
+            InboundMoveEffect::ResetStaging { .. } => Some(self.start_over(n, p, false)),
+            InboundMoveEffect::TrimStaging { keep } => Some(self.trim(n, p, &keep)),
+            InboundMoveEffect::OpenSource => Some(self.ask_source(n, p, true, how)),
+            InboundMoveEffect::RefreshSource => Some(self.ask_source(n, p, false, how)),
+            InboundMoveEffect::SteerSource(steer) => Some(self.ask_steering(n, p, steer, how)),
+            InboundMoveEffect::CheckPrefixes { staged } => {
+                Some(self.check_prefixes(n, p, &staged, how))
+            }
+            InboundMoveEffect::CopyRanges {
                 ranges,
                 renew,
                 report,
                 ..
             } => Some(self.copy(n, p, &ranges, renew, report, how)),
-            TargetEffect::PrepareInstall { .. } if how == How::Late => {
-                Some(TargetInput::WaitedForPermit)
+            InboundMoveEffect::PrepareInstall { .. } if how == How::Late => {
+                Some(InboundMoveInput::WaitedForPermit)
             }
-            TargetEffect::PrepareInstall { report, .. } => {
+            InboundMoveEffect::PrepareInstall { report, .. } => {
                 self.part(n, p).told = Some(report);
-                Some(TargetInput::InstallPrepared)
+                Some(InboundMoveInput::InstallPrepared)
             }
-            TargetEffect::Propose(command) => Some(self.propose_flip(n, p, command, how)),
-            TargetEffect::FreezeSource { handoff_id } => self.ask_freeze(n, p, handoff_id, how),
-            TargetEffect::FinishStaging {
+            InboundMoveEffect::Propose(command) => Some(self.propose_flip(n, p, command, how)),
+            InboundMoveEffect::FreezeSource { handoff_id } => {
+                self.ask_freeze(n, p, handoff_id, how)
+            }
+            InboundMoveEffect::FinishStaging {
                 capture,
                 mark,
                 next,
             } => Some(self.finish_staging(n, p, capture, (mark, next.epoch), how)),
-            TargetEffect::Install { next } => Some(self.install(n, p, next.epoch, how)),
-            TargetEffect::QueryBarrier => Some(self.barrier(n, p, how)),
-            TargetEffect::RollBack { copy } => Some(self.roll_back(n, p, copy.epoch)),
-            TargetEffect::Serve { copy } => Some(self.serve(n, p, copy.epoch)),
-            TargetEffect::CloseSource => Some(self.close_source(n, p, how)),
-            TargetEffect::Wait { .. } => Some(TargetInput::Timer),
-            TargetEffect::Interrupt | TargetEffect::Log(_) | TargetEffect::Done { .. } => None,
+            InboundMoveEffect::Install { next } => Some(self.install(n, p, next.epoch, how)),
+            InboundMoveEffect::QueryBarrier => Some(self.barrier(n, p, how)),
+            InboundMoveEffect::RollBack { copy } => Some(self.roll_back(n, p, copy.epoch)),
+            InboundMoveEffect::Serve { copy } => Some(self.serve(n, p, copy.epoch)),
+            InboundMoveEffect::CloseSource => Some(self.close_source(n, p, how)),
+            InboundMoveEffect::Wait { .. } => Some(InboundMoveInput::Timer),
+            InboundMoveEffect::Interrupt
+            | InboundMoveEffect::Log(_)
+            | InboundMoveEffect::Done { .. } => None,
         }
     }
 
@@ -197,7 +207,7 @@ impl World {
         p: usize,
         command: narad_core::meta::Command,
         how: How,
-    ) -> TargetInput {
+    ) -> InboundMoveInput {
         use narad_core::meta::Command;
         let flip = matches!(
             command,
@@ -207,12 +217,12 @@ impl World {
         if flip && outcome == ProposeOutcome::Unknown && self.off(Mutation::UnknownIsRejected) {
             self.part(n, p).rejected = true;
         }
-        TargetInput::Proposed(outcome)
+        InboundMoveInput::Proposed(outcome)
     }
 
-    fn barrier(&mut self, n: usize, p: usize, how: How) -> TargetInput {
+    fn barrier(&mut self, n: usize, p: usize, how: How) -> InboundMoveInput {
         if !self.to_leader(n) || how == How::Lost {
-            return TargetInput::Barrier(None);
+            return InboundMoveInput::Barrier(None);
         }
         let mut assignment = self.view(p).cloned();
         if !std::mem::take(&mut self.part(n, p).rejected) {
@@ -222,7 +232,7 @@ impl World {
             let epoch = self.nodes[n].parts[p]
                 .worker
                 .as_ref()
-                .map(|worker| worker.machine.epoch());
+                .map(|worker| worker.machine.source_epoch());
             if let (Some(view), Some(epoch)) = (&mut assignment, epoch) {
                 view.epoch = epoch;
                 view.ended.retain(|ended| ended.epoch < epoch);
@@ -237,10 +247,10 @@ impl World {
                 status: m.status,
                 deaths: m.deaths,
             });
-        TargetInput::Barrier(Some(ConfirmedAssignment { assignment, owner }))
+        InboundMoveInput::Barrier(Some(ConfirmedAssignment { assignment, owner }))
     }
 
-    fn serve(&mut self, n: usize, p: usize, epoch: narad_core::ids::Epoch) -> TargetInput {
+    fn serve(&mut self, n: usize, p: usize, epoch: narad_core::ids::Epoch) -> InboundMoveInput {
         if self.to_leader(n) {
             self.catch_up(n);
         }
@@ -248,9 +258,9 @@ impl World {
         let serves = self.nodes[n].parts[p]
             .source
             .as_ref()
-            .is_some_and(|source| source.side.copy().epoch == epoch);
+            .is_some_and(|source| source.side.partition_copy_id().epoch == epoch);
         if serves {
-            TargetInput::Serving
+            InboundMoveInput::Serving
         } else {
             failed("not served yet")
         }
@@ -281,6 +291,6 @@ impl World {
     }
 }
 
-pub(crate) fn failed(why: &str) -> TargetInput {
-    TargetInput::Failed { why: why.into() }
+pub(crate) fn failed(why: &str) -> InboundMoveInput {
+    InboundMoveInput::Failed { why: why.into() }
 }

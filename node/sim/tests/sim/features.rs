@@ -2,7 +2,7 @@
 
 use narad_core::defaults::LEASES_MAX;
 use narad_core::ids::{MonoMs, Nonce, Offset, WallMs};
-use narad_core::leases::{Clock, LeaseTable, OffsetRange, Policy};
+use narad_core::leases::{ClockSnapshot, DeliveryPolicy, LeaseTable, OffsetRange};
 use narad_sim::delivery::both_clocks;
 use narad_sim::{dedup, deleting, due, jobs, ordered, orders, report};
 
@@ -59,27 +59,29 @@ fn more_waiting_records_than_leases_hold_nothing_back_through_a_stop_and_two_mov
 /// The models are too small to see this: a record that is scheduled forces the keys of all before it into memory.
 #[test]
 fn a_delayed_record_behind_a_backlog_does_not_make_the_owner_read_it_all() {
-    let clock @ Clock { mono, .. } = both_clocks(MonoMs(1));
+    let clock @ ClockSnapshot { mono, .. } = both_clocks(MonoMs(1));
     let hwm = Offset(10_000);
     let indexed_for_a_retry = |has_delayed: bool| {
         let mut table = LeaseTable::new(Offset(0), Nonce(1));
-        table.set_policy(Policy {
+        table.set_policy(DeliveryPolicy {
             ordered: true,
-            ..Policy::default()
+            ..DeliveryPolicy::default()
         });
         table.index_key(Offset(0), Some(0));
         assert_eq!(
-            table.take(mono, hwm, 1, true),
+            table.reserve_for_delivery(mono, hwm, 1, true),
             [OffsetRange::single_offset(Offset(0))]
         );
         table.release_reservation(Offset(0), mono);
         if has_delayed {
-            table.schedule(Offset(hwm.0 - 1), WallMs(60_000), clock);
+            table.schedule_delayed_record(Offset(hwm.0 - 1), WallMs(60_000), clock);
         }
         table.set_out_of_memory(true);
         let mut indexed = 0;
-        while table.take(mono, hwm, 1, true).is_empty() {
-            let next = table.next_to_index(hwm, 1).expect("the retry comes");
+        while table.reserve_for_delivery(mono, hwm, 1, true).is_empty() {
+            let next = table
+                .next_key_index_offset(hwm, 1)
+                .expect("the retry comes");
             table.index_key(next, Some(0));
             indexed += 1;
         }

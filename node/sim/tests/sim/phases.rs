@@ -237,7 +237,7 @@ fn a_target_that_starts_again_does_not_copy_again_what_it_has() {
         .worker
         .as_ref()
         .expect("goes on");
-    let narad_core::moves::target::TargetEffect::CopyRanges { ranges, .. } =
+    let narad_core::moves::target::InboundMoveEffect::CopyRanges { ranges, .. } =
         worker.pending.as_ref().expect("copies")
     else {
         panic!("not a pass");

@@ -5,7 +5,7 @@
 //! consumer has asked again.
 
 use narad_core::ids::{MonoMs, Nonce, Offset};
-use narad_core::leases::{LeaseTable, Policy, Settle};
+use narad_core::leases::{DeliveryPolicy, LeaseTable, Settle};
 use narad_sim::hash::Hash128;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -45,21 +45,21 @@ struct World {
 impl World {
     fn set_policy(&mut self) {
         let knows = self.has_topic || self.off != Some(Mutation::SpentOnlyWithTopic);
-        if self.off != Some(Mutation::SpentStay) || self.table.outstanding() == 0 {
-            self.table.set_policy(Policy {
+        if self.off != Some(Mutation::SpentStay) || self.table.tracked_job_count() == 0 {
+            self.table.set_policy(DeliveryPolicy {
                 max_leases: 1,
                 max_deliveries: knows.then_some(self.max_deliveries),
                 exhausted_on_receive: self.is_queue
                     && self.off != Some(Mutation::SpentWithoutReceive),
-                ..Policy::default()
+                ..DeliveryPolicy::default()
             });
         }
     }
 
     /// A restart that loses every count.
     fn restart(&mut self) {
-        self.table =
-            LeaseTable::new(self.table.frontier(), Nonce(0)).with_acked(&self.table.acked_ranges());
+        self.table = LeaseTable::new(self.table.ack_frontier(), Nonce(0))
+            .with_acked_ranges(&self.table.acked_ranges());
         self.counts.clear();
         self.lapsed = None;
     }
@@ -69,7 +69,7 @@ impl World {
         if !self.has_topic && !is_off(Mutation::SkippedWithoutTopic) {
             return;
         }
-        for run in self.table.take_exhausted(NOW, 2) {
+        for run in self.table.reserve_for_dead_letter(NOW, 2) {
             if durable && self.has_topic {
                 self.safe.extend((run.from.0..run.to.0).map(Offset));
             }
@@ -82,7 +82,7 @@ impl World {
     /// Without a word from its consumer, the lease runs out.
     fn deliver(&mut self, how: Option<Settle>) {
         self.lapsed = None;
-        let runs = self.table.take(NOW, HWM, 1, true);
+        let runs = self.table.reserve_for_delivery(NOW, HWM, 1, true);
         let Some(offset) = runs.first().map(|run| run.from) else {
             return;
         };
@@ -110,7 +110,7 @@ impl World {
     fn check(&self) -> Result<(), &'static str> {
         let ranges = self.table.acked_ranges();
         let ahead = ranges.iter().flat_map(|run| run.from.0..run.to.0);
-        let mut passed = (0..self.table.frontier().0).chain(ahead);
+        let mut passed = (0..self.table.ack_frontier().0).chain(ahead);
         if passed.any(|at| !self.safe.contains(&Offset(at))) {
             return Err("lost");
         }
@@ -132,7 +132,7 @@ impl World {
         later.has_topic = true;
         later.set_policy();
         later.work_off();
-        if later.table.frontier() != HWM {
+        if later.table.ack_frontier() != HWM {
             return Err("never healed");
         }
         Ok(())

@@ -2,15 +2,15 @@
 //!
 //! Invariants: a record is acked only after it is durable in its new place.
 
-use super::limits::{ACK_MAX_MS, IDLE_MS};
+use super::limits::{REDRIVE_ACK_RETRY_MAX_MS, REDRIVE_IDLE_PAUSE_MS};
 use crate::api::Api;
-use crate::api::records::Produce;
+use crate::api::records::ParsedProduceRequest;
 use crate::clock::mono_ms;
 use crate::consumers::owners::SettleResults;
 use crate::faults;
 use crate::messages::{DeliveredRecord, LeaseRef, Settle};
-use crate::shard::pause;
-use crate::shard::placed::RecordOutcome;
+use crate::shard::placed::ProducedRecordOutcome;
+use crate::shard::sleep_ms;
 use narad_core::ids::PartitionIndex;
 use narad_core::meta::{MetaState, Redrive, Topic};
 use narad_core::record::Record;
@@ -27,7 +27,7 @@ pub(super) struct RedriveDestination {
 }
 
 #[derive(Default)]
-pub(super) struct RoutedBatch<'a> {
+pub(super) struct DeadLettersByDestination<'a> {
     /// Each dead letter with the record that it becomes.
     pub(super) going: BTreeMap<RedriveDestination, Vec<(&'a DeliveredRecord, Record)>>,
     pub(super) homeless: Vec<&'a DeliveredRecord>,
@@ -54,13 +54,16 @@ pub(super) fn group_by_destination<'a>(
     from: &Topic,
     redrive: &Redrive,
     leased: Vec<&'a DeliveredRecord>,
-) -> RoutedBatch<'a> {
-    let (sources, mut sorted) = (dead_letter_sources(state, from), RoutedBatch::default());
+) -> DeadLettersByDestination<'a> {
+    let (sources, mut sorted) = (
+        dead_letter_sources(state, from),
+        DeadLettersByDestination::default(),
+    );
     for one in leased {
         let letter = one.record.to_record();
         let name = match &redrive.to {
             Some(to) => Some(to.as_str()),
-            None if redrive.is_move_task() && letter.origin().is_none() => None,
+            None if redrive.is_sqs_move_task() && letter.origin().is_none() => None,
             None => source_topic(&letter, &sources),
         };
         let Some(name) = name else {
@@ -72,7 +75,7 @@ pub(super) fn group_by_destination<'a>(
         let feed = source.and_then(|source| state.attached_parent(source));
         let skips_delay = feed.is_some_and(|(_, child)| child.delay_ms > 0);
         let partitions = to.map_or(0, |to| to.partitions.len());
-        let redriven = match redrive.is_move_task() {
+        let redriven = match redrive.is_sqs_move_task() {
             true => RedriveRecord {
                 record: new_message(from, one, letter),
                 partition: None,
@@ -114,7 +117,7 @@ pub(super) fn no_destination_error(
         None => format!("a message was sent to {source} directly"),
         Some((name, _)) if state.names.get(name).is_none() => format!(
             "a message came from {}, which does not exist any more",
-            faults::sanitized(name)
+            faults::truncated_and_redacted(name)
         ),
         Some((name, _)) => {
             format!("a message came from {name}, whose dead letters no longer go to {source}")
@@ -123,13 +126,13 @@ pub(super) fn no_destination_error(
     faults::invalid(message, "start a task with a DestinationArn")
 }
 
-pub(super) async fn send<'a>(
+pub(super) async fn produce_and_ack_dead_letters<'a>(
     api: &Api,
     from: &Topic,
     (way, going): (RedriveDestination, Vec<(&'a DeliveredRecord, Record)>),
 ) -> RedriveSendResult<'a> {
     let (letters, records): (Vec<_>, Vec<_>) = going.into_iter().unzip();
-    let request = Produce::new(
+    let request = ParsedProduceRequest::new(
         way.topic.clone(),
         records.iter().map(Record::as_ref).collect(),
         way.partition,
@@ -142,8 +145,8 @@ pub(super) async fn send<'a>(
         Ok(placed) => {
             for (one, placed) in letters.into_iter().zip(placed) {
                 match placed {
-                    RecordOutcome::Refused(fault) => refused.push((one, *fault)),
-                    RecordOutcome::Committed { .. } | RecordOutcome::Accepted => {
+                    ProducedRecordOutcome::Refused(fault) => refused.push((one, *fault)),
+                    ProducedRecordOutcome::Committed { .. } | ProducedRecordOutcome::Accepted => {
                         stored.push(one.lease)
                     }
                 }
@@ -156,10 +159,10 @@ pub(super) async fn send<'a>(
 
 /// Acks moved records, retrying for a while, because an unacked record would be moved twice.
 async fn ack(api: &Api, from: &Topic, mut leases: Vec<LeaseRef>) -> SettleResults {
-    let (until, mut acks) = (mono_ms().plus_ms(ACK_MAX_MS), Vec::new());
+    let (until, mut acks) = (mono_ms().plus_ms(REDRIVE_ACK_RETRY_MAX_MS), Vec::new());
     while !leases.is_empty() {
         let asked = std::mem::take(&mut leases);
-        let settled = api.settle(
+        let settled = api.settle_or_extend_leases(
             from.name.as_str(),
             Settle::Ack.into(),
             asked.clone(),
@@ -176,7 +179,7 @@ async fn ack(api: &Api, from: &Topic, mut leases: Vec<LeaseRef>) -> SettleResult
             }
         }
         if !leases.is_empty() {
-            pause(IDLE_MS).await;
+            sleep_ms(REDRIVE_IDLE_PAUSE_MS).await;
         }
     }
     acks

@@ -7,29 +7,31 @@
 
 use super::batch::{self, RedriveDestination, RedriveSendResult, is_transient};
 use super::limits::{
-    BATCH_BYTES, BATCH_RECORDS, CONCURRENT_PRODUCES_MAX, DESTINATIONS_MAX, DURATION_MAX_MS,
-    HELD_LEASES_MAX, IDLE_MS, LEASE_MS, PROGRESS_INTERVAL_MS, REASONS_MAX, RETRY_MAX_MS,
-    RUNNING_MAX, SCAN_INTERVAL_MS,
+    CONCURRENT_PRODUCES_MAX, REDRIVE_BATCH_BYTES, REDRIVE_BATCH_RECORDS,
+    REDRIVE_DISCOVERY_INTERVAL_MS, REDRIVE_DURATION_MAX_MS, REDRIVE_HELD_LEASES_MAX,
+    REDRIVE_IDLE_PAUSE_MS, REDRIVE_LEASE_MS, REDRIVE_PRODUCE_RETRY_MAX_MS,
+    REDRIVE_PROGRESS_INTERVAL_MS, REDRIVE_REPORT_DESTINATIONS_MAX, REDRIVE_SKIP_REASONS_MAX,
+    RUNNING_REDRIVES_MAX,
 };
-use super::skipped_records::SkippedRecords;
+use super::skipped_records::RedriveSkippedRecords;
 use crate::api::Api;
-use crate::api::records::ConsumeCall;
+use crate::api::records::ConsumeCallParams;
 use crate::caller::Caller;
 use crate::clock::{mono_ms, wall_ms};
-use crate::consumers::Router;
+use crate::consumers::ConsumeRouter;
 use crate::context::NodeContext;
 use crate::faults;
 use crate::memory::ShardMemory;
 use crate::messages::{DeliveredRecord, LeaseRequest};
 use crate::shard::limits::RECONCILE_RETRY_MS;
-use crate::shard::partition::read_failures::is_unreadable;
-use crate::shard::pause;
+use crate::shard::partition::read_failures::is_unreadable_partition_error;
+use crate::shard::sleep_ms;
 use futures::StreamExt;
 use futures::future::{Either, select};
 use futures::stream::FuturesUnordered;
 use narad_core::access::Principal;
 use narad_core::ids::{MonoMs, Offset, PartitionIndex, TopicId};
-use narad_core::meta::{MetaState, Queue, Redrive, RedriveStatus, Topic};
+use narad_core::meta::{MetaState, Redrive, RedriveStatus, SqsQueueMetadata, Topic};
 use narad_wire::error::{ErrorCode, WireFault};
 use narad_wire::view::PartitionView;
 use std::collections::{BTreeMap, BTreeSet};
@@ -51,7 +53,7 @@ fn own_redrive<'a>(ctx: &NodeContext, state: &MetaState, topic: &'a Topic) -> Op
 }
 
 /// Runs all of this node's redrives on one shard, until the future is dropped.
-pub(crate) async fn run_all(router: Router) {
+pub(crate) async fn run_active_redrives(router: ConsumeRouter) {
     let ctx = router.shard.ctx.clone();
     let (mut meta, mut ids, mut running) =
         (ctx.meta.clone(), BTreeSet::new(), FuturesUnordered::new());
@@ -67,7 +69,7 @@ pub(crate) async fn run_all(router: Router) {
     loop {
         let state = meta.borrow_and_update().clone();
         for topic in state.topics.values() {
-            if ids.len() < RUNNING_MAX
+            if ids.len() < RUNNING_REDRIVES_MAX
                 && own_redrive(&ctx, &state, topic).is_some()
                 && ids.insert(topic.id)
             {
@@ -76,7 +78,7 @@ pub(crate) async fn run_all(router: Router) {
         }
         drop(state);
         let changed = async {
-            pause(SCAN_INTERVAL_MS).await;
+            sleep_ms(REDRIVE_DISCOVERY_INTERVAL_MS).await;
             meta.changed().await
         };
         let ended = async {
@@ -103,7 +105,7 @@ struct Runner {
     is_idle: bool,
     /// The partitions that had records older than the redrive when this polling round began.
     open: Vec<PartitionView>,
-    leftovers: SkippedRecords,
+    leftovers: RedriveSkippedRecords,
     /// When each destination began to fail with a transient error.
     failing: BTreeMap<RedriveDestination, MonoMs>,
     waits_for: Option<String>,
@@ -112,7 +114,7 @@ struct Runner {
 }
 
 /// Runs a topic's redrive for as long as this node is responsible for it, and returns the topic.
-async fn run(router: &Router, id: TopicId) -> TopicId {
+async fn run(router: &ConsumeRouter, id: TopicId) -> TopicId {
     let Some(mut runner) = Runner::new(router, id) else {
         return id;
     };
@@ -127,7 +129,8 @@ async fn run(router: &Router, id: TopicId) -> TopicId {
             }
         }
         let is_first = before == 0 && runner.redrive.moved > 0;
-        if end.is_some() || is_first || mono_ms().since(reported_at) >= PROGRESS_INTERVAL_MS {
+        if end.is_some() || is_first || mono_ms().since(reported_at) >= REDRIVE_PROGRESS_INTERVAL_MS
+        {
             reported_at = mono_ms();
             runner.report(end.as_ref()).await;
         }
@@ -137,7 +140,7 @@ async fn run(router: &Router, id: TopicId) -> TopicId {
             .filter(|_| runner.redrive.moved < runner.redrive.wanted)
         {
             let share_ms = (runner.redrive.moved - before) * 1_000 / u64::from(rate.max(1));
-            pause(share_ms.saturating_sub(mono_ms().since(began))).await;
+            sleep_ms(share_ms.saturating_sub(mono_ms().since(began))).await;
         }
     }
     if !runner.unreported.is_empty() {
@@ -147,8 +150,8 @@ async fn run(router: &Router, id: TopicId) -> TopicId {
 }
 
 impl Runner {
-    fn new(router: &Router, id: TopicId) -> Option<Self> {
-        let (ctx, state) = (&router.shard.ctx, router.shard.ctx.state());
+    fn new(router: &ConsumeRouter, id: TopicId) -> Option<Self> {
+        let (ctx, state) = (&router.shard.ctx, router.shard.ctx.applied_metadata());
         let topic = state.topics.get(&id)?.clone();
         let redrive = own_redrive(ctx, &state, &topic)?.clone();
         let who = redrive
@@ -177,7 +180,7 @@ impl Runner {
             .as_ref()
             .is_some_and(|report| report.has_begun);
         Some(Self {
-            leftovers: SkippedRecords::new(router.shard.clone(), topic.clone(), is_resumed),
+            leftovers: RedriveSkippedRecords::new(router.shard.clone(), topic.clone(), is_resumed),
             api,
             topic,
             redrive,
@@ -192,7 +195,7 @@ impl Runner {
 
     /// The running redrive; `None` once it has ended, or another node runs it.
     fn status(&self) -> Option<RedriveStatus> {
-        let state = self.api.ctx().state();
+        let state = self.api.ctx().applied_metadata();
         let now = own_redrive(self.api.ctx(), &state, state.topics.get(&self.topic.id)?)?;
         (now.id == self.redrive.id).then(|| now.status.clone())
     }
@@ -201,15 +204,16 @@ impl Runner {
     async fn step(&mut self, status: &RedriveStatus) -> Option<RedriveStatus> {
         if *status == RedriveStatus::Cancelling {
             return Some(RedriveStatus::Cancelled);
-        } else if wall_ms().0.saturating_sub(self.redrive.started.0) > DURATION_MAX_MS {
+        } else if wall_ms().0.saturating_sub(self.redrive.started.0) > REDRIVE_DURATION_MAX_MS {
             return Some(RedriveStatus::Failed(
                 "it has not ended within 36 hours; start another".into(),
             ));
-        } else if self.leftovers.is_full() {
-            let why = format!("{HELD_LEASES_MAX} records cannot go; use narad topic redrive");
+        } else if self.leftovers.is_at_lease_limit() {
+            let why =
+                format!("{REDRIVE_HELD_LEASES_MAX} records cannot go; use narad topic redrive");
             return Some(RedriveStatus::Failed(why));
         }
-        self.leftovers.renew().await;
+        self.leftovers.renew_leases().await;
         let has_more = match self.round.pop() {
             Some(partition) => self.move_batch(partition).await.map(|()| true),
             None => self.begin_round().await,
@@ -221,7 +225,7 @@ impl Runner {
                 self.waits_for = Some(fault.message);
                 self.leftovers.may_have_lost_leases = true;
                 self.leftovers.reset_idle_rounds();
-                pause(RECONCILE_RETRY_MS).await;
+                sleep_ms(RECONCILE_RETRY_MS).await;
                 None
             }
             Err(fault) => Some(RedriveStatus::Failed(format!(
@@ -249,21 +253,21 @@ impl Runner {
         } else if !std::mem::replace(&mut self.is_idle, true) {
             return Ok(true);
         }
-        let is_task = self.redrive.is_move_task();
+        let is_task = self.redrive.is_sqs_move_task();
         self.check_stall(is_task && self.open.iter().any(|one| one.backlog.spent > 0))?;
         if let Some(one) = unknown {
-            let why = faults::why_no_statistics(self.topic.name.as_str(), one);
+            let why = faults::explain_missing_partition_stats(self.topic.name.as_str(), one);
             return Err(super::away(why));
-        } else if !is_task && !self.leftovers.expects_more(&self.open, ends) {
+        } else if !is_task && !self.leftovers.should_poll_again(&self.open, ends) {
             return Ok(false);
         }
-        pause(IDLE_MS).await;
+        sleep_ms(REDRIVE_IDLE_PAUSE_MS).await;
         Ok(true)
     }
 
     /// Fails if the redrive is blocked permanently. Leases and delays do not count, since they expire.
     fn check_stall(&self, has_spent: bool) -> Result<(), WireFault> {
-        let (state, name) = (self.api.ctx().state(), &self.topic.name);
+        let (state, name) = (self.api.ctx().applied_metadata(), &self.topic.name);
         let topic = state.topics.get(&self.topic.id).unwrap_or(&self.topic);
         let next = topic.settings.dead_letter.as_ref();
         if topic.settings.paused {
@@ -284,16 +288,16 @@ impl Runner {
     }
 
     async fn move_batch(&mut self, partition: PartitionIndex) -> Result<(), WireFault> {
-        let (is_task, rate) = (self.redrive.is_move_task(), self.redrive.records_per_s);
+        let (is_task, rate) = (self.redrive.is_sqs_move_task(), self.redrive.records_per_s);
         let end = self.redrive.ends[partition.0 as usize];
-        let request = ConsumeCall {
+        let request = ConsumeCallParams {
             topic: self.topic.name.0.clone(),
             consumer: if is_task { "SQS move task" } else { "redrive" }.into(),
             wait_ms: 0,
             options: LeaseRequest {
-                max_records: BATCH_RECORDS.min(rate.unwrap_or(u32::MAX)) as usize,
-                max_bytes: BATCH_BYTES,
-                visibility_ms: LEASE_MS,
+                max_records: REDRIVE_BATCH_RECORDS.min(rate.unwrap_or(u32::MAX)) as usize,
+                max_bytes: REDRIVE_BATCH_BYTES,
+                visibility_ms: REDRIVE_LEASE_MS,
                 partition: Some(partition),
                 below: Some(end),
                 // With several records of a FIFO message group in a batch, those after a refused one would overtake
@@ -305,9 +309,9 @@ impl Runner {
         };
         // Dropping the leased batch releases the records that are not acked.
         let leased = match (self.api.consume(request).await, &mut self.redrive.report) {
-            (Err(fault), Some(report)) if is_unreadable(&fault) => {
+            (Err(fault), Some(report)) if is_unreadable_partition_error(&fault) => {
                 report.left_out.push(fault.message);
-                report.left_out.truncate(REASONS_MAX);
+                report.left_out.truncate(REDRIVE_SKIP_REASONS_MAX);
                 self.redrive.ends[partition.0 as usize] = Offset(0);
                 return Ok(());
             }
@@ -337,10 +341,13 @@ impl Runner {
         &mut self,
         leased: Vec<&'a DeliveredRecord>,
     ) -> Result<Vec<(&'a DeliveredRecord, Option<String>)>, WireFault> {
-        let (state, is_task) = (self.api.ctx().state(), self.redrive.is_move_task());
+        let (state, is_task) = (
+            self.api.ctx().applied_metadata(),
+            self.redrive.is_sqs_move_task(),
+        );
         let sorted = batch::group_by_destination(&state, &self.topic, &self.redrive, leased);
         let sending = futures::stream::iter(sorted.going)
-            .map(|going| batch::send(&self.api, &self.topic, going));
+            .map(|going| batch::produce_and_ack_dead_letters(&self.api, &self.topic, going));
         let sent: Vec<_> = sending
             .buffer_unordered(CONCURRENT_PRODUCES_MAX)
             .collect()
@@ -385,7 +392,7 @@ impl Runner {
 
     fn may_retry(&mut self, way: &RedriveDestination) -> bool {
         let since = *self.failing.entry(way.clone()).or_insert_with(mono_ms);
-        mono_ms().since(since) < RETRY_MAX_MS
+        mono_ms().since(since) < REDRIVE_PRODUCE_RETRY_MAX_MS
     }
 
     /// Counts the skipped records and releases their leases, before the redrive is reported as ended.
@@ -394,29 +401,32 @@ impl Runner {
         let open = (*end == RedriveStatus::Completed).then_some(&self.open[..]);
         self.leftovers
             .count_undelivered(wanted.saturating_sub(moved), open);
-        self.leftovers.give_back().await;
+        self.leftovers.release_leases().await;
         self.waits_for = None;
         tracing::info!(topic = %self.topic.name, moved, ?end, "a redrive has ended");
     }
 
     /// Writes the redrive's progress, and its final status if any, to the metadata.
     async fn report(&mut self, end: Option<&RedriveStatus>) {
-        let (api, edit) = (&self.api, |queue: &mut Queue| self.write(queue, end));
+        let (api, edit) = (&self.api, |queue: &mut SqsQueueMetadata| {
+            self.write(queue, end)
+        });
         // A progress update is not a user's command, so it is not audited.
-        let propose =
-            |change| async move { Ok::<_, WireFault>(api.ctx().propose(change).await?.1) };
+        let propose = |change| async move {
+            Ok::<_, WireFault>(api.ctx().propose_metadata_command(change).await?.1)
+        };
         let reported = api.edit_redrives(self.topic.id, edit, propose).await;
         // A report that seems to have failed may have been applied, and no record is to be counted twice.
         self.unreported.clear();
         match reported {
             Ok(moved) => self.redrive.moved = moved.unwrap_or(self.redrive.moved),
-            Err(_) => pause(RECONCILE_RETRY_MS).await,
+            Err(_) => sleep_ms(RECONCILE_RETRY_MS).await,
         }
     }
 
     /// Returns the records moved by all nodes that ran the redrive. Counts are added, since after a partition move the
     /// previous node reports late.
-    fn write(&self, queue: &mut Queue, end: Option<&RedriveStatus>) -> Option<u64> {
+    fn write(&self, queue: &mut SqsQueueMetadata, end: Option<&RedriveStatus>) -> Option<u64> {
         let is_own = queue.active_redrive().is_some() && self.status().is_some();
         let stored = queue.redrives.first_mut();
         let stored = stored.filter(|stored| stored.id == self.redrive.id)?;
@@ -424,7 +434,9 @@ impl Runner {
         stored.moved = self.redrive.moved.max(stored.moved + added);
         if let (Some(report), Some(own)) = (&mut stored.report, &self.redrive.report) {
             for (topic, records) in &self.unreported {
-                if report.moved.len() < DESTINATIONS_MAX || report.moved.contains_key(topic) {
+                if report.moved.len() < REDRIVE_REPORT_DESTINATIONS_MAX
+                    || report.moved.contains_key(topic)
+                {
                     *report.moved.entry(topic.clone()).or_default() += records;
                 }
             }

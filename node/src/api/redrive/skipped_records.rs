@@ -5,7 +5,8 @@
 //! delivery.
 
 use super::limits::{
-    HELD_LEASES_MAX, IDLE_ROUNDS_MAX, LEASE_MS, REASONS_MAX, UNCERTAIN_IDLE_ROUNDS_MAX,
+    REDRIVE_EMPTY_POLLS_MAX, REDRIVE_HELD_LEASES_MAX, REDRIVE_LEASE_MS, REDRIVE_SKIP_REASONS_MAX,
+    UNCERTAIN_EMPTY_POLLS_MAX,
 };
 use crate::clock::mono_ms;
 use crate::consumers::{guard::LeaseGuard, owners};
@@ -22,7 +23,7 @@ use std::sync::Arc;
 
 const PUT_BACK: &str = "Another consumer took them, and may have put them at the end, as a filtered narad topic redrive does. Start again.";
 
-pub(super) struct SkippedRecords {
+pub(super) struct RedriveSkippedRecords {
     shard: Rc<Shard>,
     topic: Arc<Topic>,
     held: BTreeMap<(PartitionIndex, Offset), LeaseRef>,
@@ -41,7 +42,7 @@ pub(super) struct SkippedRecords {
     quiet_rounds: u32,
 }
 
-impl SkippedRecords {
+impl RedriveSkippedRecords {
     pub(super) fn new(shard: Rc<Shard>, topic: Arc<Topic>, is_resumed: bool) -> Self {
         Self {
             shard,
@@ -64,7 +65,9 @@ impl SkippedRecords {
             records.push(one.clone());
             let place = (one.lease.partition, one.lease.offset);
             if let (None, Some(mut why)) = (self.held.insert(place, one.lease), why) {
-                if self.reasons.len() >= REASONS_MAX && !self.reasons.contains_key(&why) {
+                if self.reasons.len() >= REDRIVE_SKIP_REASONS_MAX
+                    && !self.reasons.contains_key(&why)
+                {
                     why = "There were further reasons.".into();
                 }
                 *self.reasons.entry(why).or_default() += 1;
@@ -76,8 +79,8 @@ impl SkippedRecords {
         }
     }
 
-    pub(super) fn is_full(&self) -> bool {
-        self.held.len().max(self.guards.len()) >= HELD_LEASES_MAX
+    pub(super) fn is_at_lease_limit(&self) -> bool {
+        self.held.len().max(self.guards.len()) >= REDRIVE_HELD_LEASES_MAX
     }
 
     /// Settles the held leases without authorisation, since the user may have lost the grant. A missed lease simply
@@ -85,19 +88,19 @@ impl SkippedRecords {
     async fn settle(&self, how: Settle) {
         let (name, verdict) = (self.topic.name.as_str(), how.into());
         for leases in Vec::from_iter(self.held.values().copied()).chunks(BATCH_MAX_RECORDS) {
-            drop(owners::settle(&self.shard, name, &verdict, leases, false).await);
+            drop(owners::settle_leases_at_owners(&self.shard, name, &verdict, leases, false).await);
         }
     }
 
-    pub(super) async fn renew(&mut self) {
-        let visibility_ms = u64::from(LEASE_MS);
+    pub(super) async fn renew_leases(&mut self) {
+        let visibility_ms = u64::from(REDRIVE_LEASE_MS);
         if mono_ms().since(self.renewed_at) >= visibility_ms / 3 {
             self.renewed_at = mono_ms();
             self.settle(Settle::Extend { visibility_ms }).await;
         }
     }
 
-    pub(super) async fn give_back(&mut self) {
+    pub(super) async fn release_leases(&mut self) {
         self.settle(Settle::Undeliver).await;
         self.held.clear();
         self.guards.drain(..).for_each(LeaseGuard::disarm);
@@ -119,7 +122,7 @@ impl SkippedRecords {
     }
 
     /// Counts an empty polling round, and returns whether the redrive should poll again.
-    pub(super) fn expects_more(&mut self, open: &[PartitionView], ends: &[Offset]) -> bool {
+    pub(super) fn should_poll_again(&mut self, open: &[PartitionView], ends: &[Offset]) -> bool {
         let is_in_doubt = open.iter().any(|one| {
             let later = one.hwm.saturating_sub(ends[one.index as usize].0);
             one.ready() > later
@@ -132,7 +135,7 @@ impl SkippedRecords {
         } else {
             self.quiet_rounds + 1
         };
-        self.quiet_rounds < IDLE_ROUNDS_MAX && self.idle_rounds < UNCERTAIN_IDLE_ROUNDS_MAX
+        self.quiet_rounds < REDRIVE_EMPTY_POLLS_MAX && self.idle_rounds < UNCERTAIN_EMPTY_POLLS_MAX
     }
 
     /// Counts the records that were never handed out, of the `unmoved` ones. `open` is `None` after an early end.

@@ -2,7 +2,7 @@
 
 use super::{CA_KEY_FILE, params};
 use crate::cli::{CliError, CliResult};
-use crate::security::chain::{self, Chain};
+use crate::security::chain::{self, CertificateChain};
 use base64::prelude::{BASE64_STANDARD, Engine};
 use narad_core::access::Principal;
 use narad_wire::tls::rustls::SignatureScheme;
@@ -68,7 +68,7 @@ impl rcgen::SigningKey for Key {
 }
 
 /// The certificate authority loaded from a certificates directory.
-pub(super) struct Issuer {
+pub(super) struct CertificateIssuer {
     signer: rcgen::Issuer<'static, Key>,
     /// The certificate authority's subject name in DER.
     name: Vec<u8>,
@@ -83,7 +83,7 @@ pub(super) struct IssuedCertificate {
     pub(super) notes: Vec<String>,
 }
 
-impl Issuer {
+impl CertificateIssuer {
     pub(super) fn load(dir: &Path) -> CliResult<Self> {
         Self::read(dir).map_err(|error| {
             let hint = "run this where ca.crt and its ca.key are; narad cert ca makes them";
@@ -98,9 +98,14 @@ impl Issuer {
         let public = private.public_key();
         let ca = authorities
             .iter()
-            .filter_map(|der| chain::parse(der))
+            .filter_map(|der| chain::parse_der_certificate(der))
             .filter(|ca| public.as_deref() == Some(ca.public_key().raw))
-            .max_by_key(|ca| (chain::is_past_not_before(ca), chain::not_after(ca)))
+            .max_by_key(|ca| {
+                (
+                    chain::certificate_validity_has_begun(ca),
+                    chain::certificate_expiry_s(ca),
+                )
+            })
             .ok_or_else(|| key_file.error("it belongs to no certificate in ca.crt"))?;
         let &(scheme, algorithm) = ALGORITHMS
             .iter()
@@ -189,8 +194,9 @@ impl Issuer {
                     format!("peers that have only the root of ca.crt will refuse it: {why}")
                 }),
         );
-        let chain = Chain::of(std::slice::from_ref(&leaf), &self.authorities);
-        chain.check(sides[0]).map_err(refused)?;
+        let chain =
+            CertificateChain::build_from_leaf(std::slice::from_ref(&leaf), &self.authorities);
+        chain.check_dates_and_usages(sides[0]).map_err(refused)?;
         if sides.contains(&Side::Server) && loopback != LOOPBACK[0] {
             let mut left_out = LOOPBACK[0].to_vec();
             left_out.retain(|host| !loopback.contains(host));
@@ -199,14 +205,16 @@ impl Issuer {
                 "left out, as the authority's name constraints demand: {left_out}"
             ));
         }
-        if chain::parse(&leaf).is_some_and(|leaf| chain.expires_at() < chain::not_after(&leaf)) {
-            let end = chain::date(chain.expires_at());
+        if chain::parse_der_certificate(&leaf)
+            .is_some_and(|leaf| chain.expires_at() < chain::certificate_expiry_s(&leaf))
+        {
+            let end = chain::format_rfc3339(chain.expires_at());
             notes.push(format!(
                 "the authority expires first, at {end}; replace it before then"
             ));
         }
         Ok(IssuedCertificate {
-            chain_pem: pem(&chain.without_root()),
+            chain_pem: encode_certificates_as_pem(&chain.without_root()),
             key_pem: key.serialize_pem(),
             notes,
         })
@@ -219,7 +227,8 @@ impl Issuer {
         sides: &[Side],
         now: UnixTime,
     ) -> Result<Option<CertificateRejection>, CertificateRejection> {
-        let chain = Chain::of(std::slice::from_ref(leaf), &self.authorities);
+        let chain =
+            CertificateChain::build_from_leaf(std::slice::from_ref(leaf), &self.authorities);
         let (sent, root) = (
             chain.without_root(),
             Vec::from_iter(chain.top_authority().cloned()),
@@ -254,7 +263,7 @@ fn leaf_params(
     Ok(params)
 }
 
-pub(super) fn pem(certificates: &[CertificateDer<'_>]) -> String {
+pub(super) fn encode_certificates_as_pem(certificates: &[CertificateDer<'_>]) -> String {
     /// 48 bytes make one base64 line of 64 characters.
     const LINE_BYTES: usize = 48;
     let block = |der: &CertificateDer<'_>| {

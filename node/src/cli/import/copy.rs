@@ -1,18 +1,21 @@
 //! Imports one partition in order: first the records that earlier runs skipped, then the new ones.
 
 use super::ImportArgs;
-use super::message::{Message, PayloadFidelity};
-use super::owners::{Owners, Route};
-use super::report::Report;
-use super::source::{CONCURRENT_CALLS, Partition, ReadOutcome, Source, Topic};
-use super::state::SkipReason;
-use super::target::{PartitionWriter, SourceRecord};
-use crate::cli::output::Progress;
+use super::message::{DecodedSourceRecord, ImportedPayloadFidelity};
+use super::owners::{ImportReadRoute, ImportSourceOwners};
+use super::report::ImportReport;
+use super::source::{
+    CONCURRENT_IMPORT_READS, ImportReadOutcome, ImportSourceClient, ImportSourcePartition,
+    ImportSourceTopic,
+};
+use super::state::ImportSkipReason;
+use super::target::{ImportPartitionWriter, RecordToImport};
+use crate::cli::output::ProgressDisplay;
 use crate::cli::{CliError, CliResult};
 use futures::StreamExt;
 use narad_core::defaults::RECORD_MAX_BYTES;
 use narad_core::ids::WallMs;
-use narad_core::plural::counted;
+use narad_core::plural::count_with_noun;
 use narad_wire::limits::BATCH_MAX_BYTES;
 
 /// Records imported between two checkpoints. They are held in memory together.
@@ -24,13 +27,13 @@ const MOVES_MAX: usize = 4;
 
 pub(super) struct PartitionImport<'a> {
     pub(super) args: &'a ImportArgs,
-    pub(super) from: &'a Source,
-    pub(super) owners: &'a mut Owners,
-    pub(super) topic: &'a Topic,
-    pub(super) partition: &'a Partition,
-    pub(super) target: PartitionWriter<'a>,
-    pub(super) report: &'a mut Report,
-    pub(super) progress: &'a Progress,
+    pub(super) from: &'a ImportSourceClient,
+    pub(super) owners: &'a mut ImportSourceOwners,
+    pub(super) topic: &'a ImportSourceTopic,
+    pub(super) partition: &'a ImportSourcePartition,
+    pub(super) target: ImportPartitionWriter<'a>,
+    pub(super) report: &'a mut ImportReport,
+    pub(super) progress: &'a ProgressDisplay,
 }
 
 /// Whether a key looks like one that the source server generates for records without a key.
@@ -42,10 +45,10 @@ fn looks_generated(key: &[u8]) -> bool {
 }
 
 impl PartitionImport<'_> {
-    pub(super) async fn run(&mut self) -> CliResult {
+    pub(super) async fn copy_records(&mut self) -> CliResult {
         if !self.target.position.sent.is_empty() {
-            self.target.resolve_unconfirmed().await?;
-            self.target.save()?;
+            self.target.resolve_unconfirmed_records().await?;
+            self.target.save_checkpoint()?;
         }
         let (oldest, end) = (self.partition.oldest_offset, self.partition.high_watermark);
         let position = &mut self.target.position;
@@ -67,7 +70,7 @@ impl PartitionImport<'_> {
         let again = position
             .missing
             .iter()
-            .filter(|(_, why)| **why != SkipReason::Key);
+            .filter(|(_, why)| **why != ImportSkipReason::Key);
         let again: Vec<u64> = again.map(|(offset, _)| *offset).collect();
         let mut offsets = again.into_iter().chain(position.next..end).peekable();
         let mut owner = self.partition.owner_node.clone();
@@ -89,7 +92,7 @@ impl PartitionImport<'_> {
                 self.target.topic.name,
                 self.partition.index,
                 position.next,
-                counted(
+                count_with_noun(
                     self.report.records + self.target.stored,
                     "record",
                     "records"
@@ -105,30 +108,34 @@ impl PartitionImport<'_> {
         &mut self,
         step: &[u64],
         owner: &mut String,
-    ) -> CliResult<(Vec<ReadOutcome>, CliResult)> {
-        let is_json = |read: &ReadOutcome| matches!(read, ReadOutcome::Found(one) if one.form == PayloadFidelity::Json);
+    ) -> CliResult<(Vec<ImportReadOutcome>, CliResult)> {
+        let is_json = |read: &ImportReadOutcome| matches!(read, ImportReadOutcome::Found(one) if one.form == ImportedPayloadFidelity::Json);
         for _ in 0..MOVES_MAX {
-            let route = self.owners.route(owner, self.topic).await?;
+            let route = self.owners.route_to_owner(owner, self.topic).await?;
             let source = match &route {
-                Route::Owner(source) => source,
-                Route::Alone | Route::Forwarded(_) => self.from,
+                ImportReadRoute::Owner(source) => source,
+                ImportReadRoute::Alone | ImportReadRoute::Forwarded(_) => self.from,
             };
             let (mut reads, mut stop) = self.read_at(source, step).await;
             match route {
-                Route::Alone => {}
+                ImportReadRoute::Alone => {}
                 // A former owner forwards requests silently, so check that the owner is unchanged.
-                Route::Owner(_) => {
-                    let mut now = self.from.topic(&self.topic.name).await?.partition_stats;
+                ImportReadRoute::Owner(_) => {
+                    let mut now = self
+                        .from
+                        .fetch_topic(&self.topic.name)
+                        .await?
+                        .partition_stats;
                     now.retain(|one| one.index == self.partition.index && one.owner_node != *owner);
                     if let Some(moved) = now.pop() {
                         *owner = moved.owner_node;
                         continue;
                     }
                 }
-                Route::Forwarded(_) if self.args.allow_rewritten_json => {
+                ImportReadRoute::Forwarded(_) if self.args.allow_rewritten_json => {
                     self.report.rewritten += reads.iter().filter(|read| is_json(read)).count();
                 }
-                Route::Forwarded(why) => {
+                ImportReadRoute::Forwarded(why) => {
                     if let Some(first) = reads.iter().position(is_json) {
                         reads.truncate(first);
                         stop = Err(CliError::new(
@@ -146,11 +153,15 @@ impl PartitionImport<'_> {
         Err(self.from.request_error("the partition keeps moving"))
     }
 
-    async fn read_at(&self, source: &Source, step: &[u64]) -> (Vec<ReadOutcome>, CliResult) {
+    async fn read_at(
+        &self,
+        source: &ImportSourceClient,
+        step: &[u64],
+    ) -> (Vec<ImportReadOutcome>, CliResult) {
         let (name, index) = (&self.topic.name, self.partition.index);
         let mut answers = futures::stream::iter(step)
-            .map(|&offset| source.record(name, index, offset, self.args.json_strings))
-            .buffered(CONCURRENT_CALLS);
+            .map(|&offset| source.fetch_record(name, index, offset, self.args.json_strings))
+            .buffered(CONCURRENT_IMPORT_READS);
         let mut reads = Vec::new();
         while let Some(answer) = answers.next().await {
             match answer {
@@ -161,12 +172,12 @@ impl PartitionImport<'_> {
         (reads, Ok(()))
     }
 
-    async fn store(&mut self, reads: impl Iterator<Item = (u64, ReadOutcome)>) -> CliResult {
+    async fn store(&mut self, reads: impl Iterator<Item = (u64, ImportReadOutcome)>) -> CliResult {
         let (mut batch, mut bytes) = (Vec::new(), 0);
         for (offset, read) in reads {
             if let Some(item) = self.admit(offset, read) {
                 if bytes + item.record.bytes() > BATCH_MAX_BYTES {
-                    self.target.store(std::mem::take(&mut batch)).await?;
+                    self.target.store_batch(std::mem::take(&mut batch)).await?;
                     bytes = 0;
                 }
                 bytes += item.record.bytes();
@@ -174,19 +185,19 @@ impl PartitionImport<'_> {
             }
             self.target.position.next = self.target.position.next.max(offset + 1);
         }
-        self.target.store(batch).await
+        self.target.store_batch(batch).await
     }
 
     /// Converts a source record for storing, or records in the position why it is skipped.
-    fn admit(&mut self, offset: u64, read: ReadOutcome) -> Option<SourceRecord> {
+    fn admit(&mut self, offset: u64, read: ImportReadOutcome) -> Option<RecordToImport> {
         let missing = &mut self.target.position.missing;
-        let Message { mut record, form } = match read {
-            ReadOutcome::Found(message) => message,
-            ReadOutcome::Failed => {
-                missing.insert(offset, SkipReason::Unreadable);
+        let DecodedSourceRecord { mut record, form } = match read {
+            ImportReadOutcome::Found(message) => message,
+            ImportReadOutcome::Failed => {
+                missing.insert(offset, ImportSkipReason::Unreadable);
                 return None;
             }
-            ReadOutcome::Gone => {
+            ImportReadOutcome::Gone => {
                 self.report.skipped_and_gone += usize::from(missing.remove(&offset).is_some());
                 self.report.gone += 1;
                 return None;
@@ -201,7 +212,7 @@ impl PartitionImport<'_> {
             limit => limit as usize,
         };
         if record.bytes() > limit {
-            missing.insert(offset, SkipReason::TooLarge);
+            missing.insert(offset, ImportSkipReason::TooLarge);
             return None;
         }
         // A node refuses a timestamp far in the future. It would replace a timestamp of 0, which would change the
@@ -210,8 +221,8 @@ impl PartitionImport<'_> {
         if record.time == WallMs(0) || record.time > now {
             record.time = now;
         }
-        self.report.ambiguous += usize::from(form == PayloadFidelity::Ambiguous);
-        Some(SourceRecord {
+        self.report.ambiguous += usize::from(form == ImportedPayloadFidelity::Ambiguous);
+        Some(RecordToImport {
             offset,
             record,
             lost_key,

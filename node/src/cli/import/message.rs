@@ -3,7 +3,7 @@
 //! The answer is not always JSON. A key has Go's escapes, and a payload that Go takes for JSON stands in it byte for
 //! byte, with its white space and with any invalid UTF-8. Other text is quoted, and the rest is in base64.
 
-use crate::http::payload::{Encoding, decode};
+use crate::http::payload::{Encoding, decode_json_to_bytes};
 use base64::prelude::{BASE64_STANDARD, Engine};
 use narad_core::ids::WallMs;
 use narad_wire::client::Record;
@@ -16,7 +16,7 @@ const GO_NESTING_MAX: usize = 10_000;
 
 /// How exactly a payload can be recovered from the response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum PayloadFidelity {
+pub(super) enum ImportedPayloadFidelity {
     /// The payload's exact bytes are recovered, whichever source node responded.
     Exact,
     /// A JSON payload. Its bytes are exact only if the partition's owner responded; other nodes reformat JSON.
@@ -25,19 +25,19 @@ pub(super) enum PayloadFidelity {
     Ambiguous,
 }
 
-pub(super) struct Message {
+pub(super) struct DecodedSourceRecord {
     pub(super) record: Record,
-    pub(super) form: PayloadFidelity,
+    pub(super) form: ImportedPayloadFidelity,
 }
 
-impl Message {
+impl DecodedSourceRecord {
     /// With `json_strings`, a payload that may be text or a JSON string is taken for the JSON string.
-    pub(super) fn parse(answer: &[u8], json_strings: bool) -> Option<Self> {
+    pub(super) fn from_http_response(answer: &[u8], json_strings: bool) -> Option<Self> {
         from_go(answer, json_strings).or_else(|| from_json(answer))
     }
 }
 
-fn from_go(answer: &[u8], json_strings: bool) -> Option<Message> {
+fn from_go(answer: &[u8], json_strings: bool) -> Option<DecodedSourceRecord> {
     let (_, rest) = unquote(answer.strip_prefix(br#"{"topic":""#)?)?;
     let (_, rest) = number(rest.strip_prefix(br#","partition":"#)?)?;
     let (_, rest) = number(rest.strip_prefix(br#","offset":"#)?)?;
@@ -54,21 +54,21 @@ fn from_go(answer: &[u8], json_strings: bool) -> Option<Message> {
     let (value, form) = match payload.strip_suffix(br#"","payload_encoding":"base64""#) {
         Some(quoted) => {
             let bytes = BASE64_STANDARD.decode(quoted.strip_prefix(b"\"")?);
-            (bytes.ok()?, PayloadFidelity::Exact)
+            (bytes.ok()?, ImportedPayloadFidelity::Exact)
         }
         None if !is_json(payload) => return None,
         None => match as_text(payload).filter(|_| !json_strings) {
-            Some(text) => (text.into_bytes(), PayloadFidelity::Ambiguous),
-            None => (payload.to_vec(), PayloadFidelity::Json),
+            Some(text) => (text.into_bytes(), ImportedPayloadFidelity::Ambiguous),
+            None => (payload.to_vec(), ImportedPayloadFidelity::Json),
         },
     };
     let time = WallMs(seconds.saturating_mul(1_000));
     let record = Record { time, key, value };
-    Some(Message { record, form })
+    Some(DecodedSourceRecord { record, form })
 }
 
 /// Parses a response that is not in the Go server's exact layout, such as one from our `/go` compatibility routes.
-fn from_json(answer: &[u8]) -> Option<Message> {
+fn from_json(answer: &[u8]) -> Option<DecodedSourceRecord> {
     #[derive(Deserialize)]
     struct Fields {
         key: Option<Box<RawValue>>,
@@ -79,16 +79,16 @@ fn from_json(answer: &[u8]) -> Option<Message> {
     }
     let fields: Fields = serde_json::from_slice(answer).ok()?;
     let key = fields.key.as_deref();
-    let key = key.map(|key| decode(key, fields.key_encoding));
+    let key = key.map(|key| decode_json_to_bytes(key, fields.key_encoding));
     let record = Record {
         time: WallMs(fields.timestamp.saturating_mul(1_000)),
         key: key.transpose().ok()?.map(Vec::from),
-        value: decode(&fields.payload, fields.payload_encoding)
+        value: decode_json_to_bytes(&fields.payload, fields.payload_encoding)
             .ok()?
             .into(),
     };
-    let form = PayloadFidelity::Exact;
-    Some(Message { record, form })
+    let form = ImportedPayloadFidelity::Exact;
+    Some(DecodedSourceRecord { record, form })
 }
 
 fn number(bytes: &[u8]) -> Option<(u64, &[u8])> {

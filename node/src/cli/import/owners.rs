@@ -1,31 +1,31 @@
 //! Finds the node of a Go Narad that owns a partition. Any other node rewrites JSON and fails on binary keys.
 
-use super::source::{Member, Source, Topic, parse_url};
+use super::source::{ImportSourceClient, ImportSourceNode, ImportSourceTopic, parse_import_url};
 use crate::cli::CliResult;
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 /// The source node from which an import reads a partition.
 #[derive(Clone)]
-pub(super) enum Route {
+pub(super) enum ImportReadRoute {
     /// The partition is read from the `--from` address, which is the source's only node.
     Alone,
     /// The partition is read directly from the source node that owns it.
-    Owner(Source),
+    Owner(ImportSourceClient),
     /// The partition is read from `--from`, which may forward the requests. Holds the reason why the owner is not
     /// used.
     Forwarded(String),
 }
 
-pub(super) struct Owners {
-    from: Source,
+pub(super) struct ImportSourceOwners {
+    from: ImportSourceClient,
     /// URLs of `--from-node`, by node.
     named: BTreeMap<String, String>,
-    routes: BTreeMap<String, Route>,
+    routes: BTreeMap<String, ImportReadRoute>,
 }
 
-impl Owners {
-    pub(super) fn new(from: Source, named: &[(String, String)]) -> Self {
+impl ImportSourceOwners {
+    pub(super) fn new(from: ImportSourceClient, named: &[(String, String)]) -> Self {
         Self {
             from,
             named: named.iter().cloned().collect(),
@@ -34,13 +34,17 @@ impl Owners {
     }
 
     /// Each node is tried once a run, since one that cannot be reached costs a timeout.
-    pub(super) async fn route(&mut self, owner: &str, topic: &Topic) -> CliResult<Route> {
+    pub(super) async fn route_to_owner(
+        &mut self,
+        owner: &str,
+        topic: &ImportSourceTopic,
+    ) -> CliResult<ImportReadRoute> {
         if owner.is_empty() {
-            return Ok(Route::Alone);
+            return Ok(ImportReadRoute::Alone);
         }
         if !self.routes.contains_key(owner) {
             let route = match self.find(owner, topic).await {
-                Err(error) if !error.transient => Route::Forwarded(error.message),
+                Err(error) if !error.transient => ImportReadRoute::Forwarded(error.message),
                 found => found?,
             };
             self.routes.insert(owner.into(), route);
@@ -48,28 +52,33 @@ impl Owners {
         Ok(self.routes[owner].clone())
     }
 
-    async fn find(&self, owner: &str, topic: &Topic) -> CliResult<Route> {
+    async fn find(&self, owner: &str, topic: &ImportSourceTopic) -> CliResult<ImportReadRoute> {
         if let Some(url) = self.named.get(owner) {
             return self
                 .from
                 .connect_to_peer(url, topic)
                 .await
-                .map(Route::Owner);
+                .map(ImportReadRoute::Owner);
         }
-        let members = self.from.members().await?;
-        let Some(Member { addr, .. }) = members.iter().find(|member| member.id == owner) else {
-            return Ok(Route::Forwarded("it is not among the members".into()));
+        let members = self.from.fetch_cluster_members().await?;
+        let Some(ImportSourceNode { addr, .. }) = members.iter().find(|member| member.id == owner)
+        else {
+            return Ok(ImportReadRoute::Forwarded(
+                "it is not among the members".into(),
+            ));
         };
         if members.len() == 1 {
-            return Ok(Route::Alone);
+            return Ok(ImportReadRoute::Alone);
         }
         match member_url(&self.from.url, addr, self.from.has_login()) {
             Ok(url) => self
                 .from
                 .connect_to_peer(&url, topic)
                 .await
-                .map(Route::Owner),
-            Err(why) => Ok(Route::Forwarded(format!("its address {addr:?} {why}"))),
+                .map(ImportReadRoute::Owner),
+            Err(why) => Ok(ImportReadRoute::Forwarded(format!(
+                "its address {addr:?} {why}"
+            ))),
         }
     }
 }
@@ -85,13 +94,13 @@ fn is_loopback(host: &str) -> bool {
 /// The URL for a source node's `HOST:PORT`, if sending credentials there is as safe as sending them to `from`.
 fn member_url(from: &str, addr: &str, has_login: bool) -> Result<String, &'static str> {
     const MALFORMED: &str = "is not HOST:PORT";
-    let from = parse_url(from).ok_or(MALFORMED)?;
+    let from = parse_import_url(from).ok_or(MALFORMED)?;
     let (scheme, from_host) = from.scheme_str().zip(from.host()).ok_or(MALFORMED)?;
     let (host, port) = addr.rsplit_once(':').ok_or(MALFORMED)?;
     // A node that binds every interface may not know its own host.
     let unspecified = host.is_empty() || ip(host).is_some_and(|ip| ip.is_unspecified());
     let host = if unspecified { from_host } else { host };
-    crate::user_input::host_and_port(&format!("{host}:{port}")).map_err(|_| MALFORMED)?;
+    crate::user_input::split_host_and_port(&format!("{host}:{port}")).map_err(|_| MALFORMED)?;
     match (is_loopback(from_host), is_loopback(host)) {
         (false, true) => Err("would be this machine"),
         // A loopback `--from` may be a tunnel, which keeps the login off the network.

@@ -1,9 +1,9 @@
 //! What an import has done, and what it has left out.
 
-use super::state::{AbandonedPartition, PartitionCheckpoint, SkipReason};
-use crate::cli::output::{BufferedStdout, Progress};
+use super::state::{AbandonedPartitionImport, ImportSkipReason, PartitionImportCheckpoint};
+use crate::cli::output::{BufferedStdout, ProgressDisplay};
 use crate::cli::{CliError, CliResult};
-use narad_core::plural::counted;
+use narad_core::plural::count_with_noun;
 use serde::Serialize;
 
 /// Something that was not imported: a topic, the rest of a partition, or a record.
@@ -52,7 +52,7 @@ impl std::fmt::Display for Skipped {
 }
 
 #[derive(Default, Serialize)]
-pub(super) struct Report {
+pub(super) struct ImportReport {
     pub(super) topics: usize,
     pub(super) records: u64,
     pub(super) gone: u64,
@@ -71,13 +71,13 @@ pub(super) struct Report {
     pub(super) rewritten: usize,
 }
 
-impl Report {
-    pub(super) fn skip_topic(&mut self, topic: &str, error: CliError) {
+impl ImportReport {
+    pub(super) fn add_skipped_topic(&mut self, topic: &str, error: CliError) {
         let skipped = Skipped::new(topic, error.message, error.hint);
         self.skipped.push(skipped);
     }
 
-    pub(super) fn add_deleted_partitions(&mut self, partitions: Vec<AbandonedPartition>) {
+    pub(super) fn add_deleted_partitions(&mut self, partitions: Vec<AbandonedPartitionImport>) {
         self.skipped
             .extend(partitions.into_iter().map(|one| Skipped {
                 partition: Some(one.index),
@@ -85,7 +85,7 @@ impl Report {
                     &one.topic,
                     format!(
                         "the source has deleted the topic, with {} that had not come over",
-                        counted(one.records, "record", "records")
+                        count_with_noun(one.records, "record", "records")
                     ),
                     "they cannot be imported any more, and later runs do not list them",
                 )
@@ -93,11 +93,11 @@ impl Report {
     }
 
     /// Adds to the report the records of a partition that this import and earlier ones have skipped.
-    pub(super) fn add_partition_skips(
+    pub(super) fn add_skipped_records(
         &mut self,
         topic: &str,
         index: u32,
-        at: &PartitionCheckpoint,
+        at: &PartitionImportCheckpoint,
         stop: Option<CliError>,
     ) {
         let mut rest = at
@@ -107,19 +107,19 @@ impl Report {
             .map_or(at.next, |&first| first.min(at.next));
         for (&offset, why) in &at.missing {
             let (reason, hint) = match why {
-                SkipReason::NotStored => {
+                ImportSkipReason::NotStored => {
                     rest = rest.min(offset);
                     continue;
                 }
-                SkipReason::Unreadable => (
+                ImportSkipReason::Unreadable => (
                     "the source fails to answer with it",
                     "only its owner can give a binary key: see --from-node; every run tries it again",
                 ),
-                SkipReason::TooLarge => (
+                ImportSkipReason::TooLarge => (
                     "key and payload together are larger than the topic's max_record_bytes",
                     "narad topic alter --max-record-bytes raises that up to 1MiB; every run tries it again",
                 ),
-                SkipReason::Key => (
+                ImportSkipReason::Key => (
                     "its key, which looks generated; with the payload it is larger than 1 MiB",
                     "the payload is here, without a key",
                 ),
@@ -137,7 +137,7 @@ impl Report {
         }));
     }
 
-    fn notes(&self, progress: &Progress) {
+    fn notes(&self, progress: &ProgressDisplay) {
         if self.topics > 0 {
             progress.print_notice(
                 "keys hash to other partitions here: a new record may go to another partition \
@@ -151,7 +151,7 @@ impl Report {
         if self.skipped_and_gone > 0 {
             progress.print_notice(&format!(
                 "{} aged out at the source, and will not come over",
-                counted(
+                count_with_noun(
                     self.skipped_and_gone,
                     "record that an earlier run skipped has",
                     "records that earlier runs skipped have"
@@ -162,13 +162,13 @@ impl Report {
             progress.print_notice(&format!(
                 "{} ambiguous: the source answers the text tea and the JSON string \"tea\" alike. \
                  Such payloads are stored as text; --json-strings keeps the quotes",
-                counted(self.ambiguous, "payload is", "payloads are")
+                count_with_noun(self.ambiguous, "payload is", "payloads are")
             ));
         }
         if self.rewritten > 0 {
             progress.print_notice(&format!(
                 "{} owner, and may differ in white space and escapes",
-                counted(
+                count_with_noun(
                     self.rewritten,
                     "JSON payload was not read at its",
                     "JSON payloads were not read at their"
@@ -178,7 +178,11 @@ impl Report {
     }
 
     /// Prints the report, and fails if anything was left out.
-    pub(super) fn finish(&self, progress: Progress, as_json: bool) -> CliResult {
+    pub(super) fn print_and_check_complete(
+        &self,
+        progress: ProgressDisplay,
+        as_json: bool,
+    ) -> CliResult {
         self.notes(&progress);
         drop(progress);
         let printed = self.print(as_json);
@@ -195,23 +199,23 @@ impl Report {
     fn print(&self, as_json: bool) -> CliResult {
         let mut out = BufferedStdout::new();
         if as_json {
-            out.json(self)?;
+            out.write_json_line(self)?;
             return out.flush();
         }
-        out.line(format_args!(
+        out.write_line(format_args!(
             "{} of {} imported; {} aged out or unreadable there",
-            counted(self.records, "record", "records"),
-            counted(self.topics, "topic", "topics"),
+            count_with_noun(self.records, "record", "records"),
+            count_with_noun(self.topics, "topic", "topics"),
             self.gone
         ))?;
         for alike in self.skipped.chunk_by(|one, next| one.hint == next.hint) {
             for one in alike {
-                out.line(format_args!("skipped {one}"))?;
+                out.write_line(format_args!("skipped {one}"))?;
             }
-            out.line(format_args!("  hint: {}", alike[0].hint))?;
+            out.write_line(format_args!("  hint: {}", alike[0].hint))?;
         }
         for command in &self.attach {
-            out.line(format_args!("after the last import: {command}"))?;
+            out.write_line(format_args!("after the last import: {command}"))?;
         }
         out.flush()
     }

@@ -1,8 +1,8 @@
 //! A read-only HTTP client for one node of the Go server from which records are imported. It takes no leases.
 
-use super::message::Message;
+use super::message::DecodedSourceRecord;
 use crate::cli::{CliError, CliResult};
-use crate::user_input::spelling::suggestion;
+use crate::user_input::spelling::did_you_mean_hint;
 use base64::prelude::{BASE64_STANDARD, Engine};
 use narad_wire::tls::rustls::{self, pki_types::CertificateDer};
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
@@ -13,7 +13,7 @@ use ureq::http::Uri;
 use ureq::tls::{Certificate, RootCerts, TlsConfig};
 
 /// Concurrent requests to the source, which returns only one record per request.
-pub(super) const CONCURRENT_CALLS: usize = 16;
+pub(super) const CONCURRENT_IMPORT_READS: usize = 16;
 /// Most attempts of one HTTP request to the source server.
 const TRIES: u32 = 4;
 /// Retry delay, for a node that is busy or starting.
@@ -26,7 +26,7 @@ const ESCAPED_IN_PATHS: &AsciiSet = &NON_ALPHANUMERIC.remove(b'.').remove(b'_').
 
 #[derive(Default, Deserialize)]
 #[serde(default)]
-pub(super) struct Topic {
+pub(super) struct ImportSourceTopic {
     pub(super) name: String,
     pub(super) created_at: u64,
     pub(super) partitions: u32,
@@ -36,11 +36,11 @@ pub(super) struct Topic {
     pub(super) max_acked_ahead_per_partition: u64,
     pub(super) parent: String,
     pub(super) fanout_delay_ms: u64,
-    pub(super) partition_stats: Vec<Partition>,
+    pub(super) partition_stats: Vec<ImportSourcePartition>,
 }
 
 #[derive(Deserialize)]
-pub(super) struct Partition {
+pub(super) struct ImportSourcePartition {
     pub(super) index: u32,
     pub(super) oldest_offset: u64,
     pub(super) high_watermark: u64,
@@ -50,14 +50,14 @@ pub(super) struct Partition {
 }
 
 #[derive(Deserialize)]
-pub(super) struct Member {
+pub(super) struct ImportSourceNode {
     pub(super) id: String,
     pub(super) addr: String,
 }
 
 /// The result of reading one offset at the source.
-pub(super) enum ReadOutcome {
-    Found(Message),
+pub(super) enum ImportReadOutcome {
+    Found(DecodedSourceRecord),
     /// The record has expired or is damaged at the source.
     Gone,
     /// The source returns an error for this record.
@@ -65,7 +65,7 @@ pub(super) enum ReadOutcome {
 }
 
 /// Validates the source's URL: `http://…` or `https://…`, without embedded credentials.
-pub(super) fn parse_url(text: &str) -> Option<Uri> {
+pub(super) fn parse_import_url(text: &str) -> Option<Uri> {
     let uri: Uri = text.parse().ok()?;
     let fits = matches!(uri.scheme_str(), Some("http" | "https")) && !text.contains('@');
     fits.then_some(uri)
@@ -90,7 +90,7 @@ fn is_untrusted(error: &ureq::Error) -> bool {
 }
 
 #[derive(Clone)]
-pub(super) struct Source {
+pub(super) struct ImportSourceClient {
     agent: ureq::Agent,
     pub(super) url: String,
     authorization: Option<String>,
@@ -100,14 +100,14 @@ pub(super) struct Source {
     tries: u32,
 }
 
-impl Source {
+impl ImportSourceClient {
     pub(super) fn new(
         url: &str,
         user: Option<&str>,
         authorities: Vec<CertificateDer<'static>>,
         timeout: Duration,
     ) -> CliResult<Self> {
-        let uri = parse_url(url).ok_or_else(|| {
+        let uri = parse_import_url(url).ok_or_else(|| {
             CliError::usage(
                 "--from is http://HOST:PORT or https://…, without a login",
                 "log in with --from-user and NARAD_FROM_PASSWORD",
@@ -125,8 +125,8 @@ impl Source {
             // credentials from it.
             .proxy(ureq::Proxy::try_from_env().filter(|proxy| !proxy.is_no_proxy(&uri)))
             .timeout_global(Some(timeout))
-            .max_idle_connections(2 * CONCURRENT_CALLS)
-            .max_idle_connections_per_host(CONCURRENT_CALLS);
+            .max_idle_connections(2 * CONCURRENT_IMPORT_READS)
+            .max_idle_connections_per_host(CONCURRENT_IMPORT_READS);
         Ok(Self {
             agent: config.build().into(),
             url: url.trim_end_matches('/').into(),
@@ -146,14 +146,18 @@ impl Source {
     }
 
     /// Creates a client for another source node, and checks that it is in the same cluster by comparing `topic`.
-    pub(super) async fn connect_to_peer(&self, url: &str, topic: &Topic) -> CliResult<Self> {
+    pub(super) async fn connect_to_peer(
+        &self,
+        url: &str,
+        topic: &ImportSourceTopic,
+    ) -> CliResult<Self> {
         let mut sibling = Self {
             url: url.trim_end_matches('/').into(),
             is_first: false,
             tries: 1,
             ..self.clone()
         };
-        if sibling.topic(&topic.name).await?.created_at != topic.created_at {
+        if sibling.fetch_topic(&topic.name).await?.created_at != topic.created_at {
             return Err(sibling.request_error("it belongs to another cluster"));
         }
         sibling.tries = TRIES;
@@ -253,23 +257,23 @@ impl Source {
         Err(self.request_error("its list of topics does not end"))
     }
 
-    pub(super) async fn members(&self) -> CliResult<Vec<Member>> {
+    pub(super) async fn fetch_cluster_members(&self) -> CliResult<Vec<ImportSourceNode>> {
         #[derive(Deserialize)]
         struct List {
-            members: Vec<Member>,
+            members: Vec<ImportSourceNode>,
         }
         Ok(self.get::<List>("/v1/cluster/members").await?.members)
     }
 
-    pub(super) async fn topic(&self, name: &str) -> CliResult<Topic> {
-        self.find(name)
+    pub(super) async fn fetch_topic(&self, name: &str) -> CliResult<ImportSourceTopic> {
+        self.fetch_topic_if_exists(name)
             .await?
             .ok_or_else(|| self.unknown_topic_error(name, &[]))
     }
 
     /// The error for a topic that is not among `names`.
     pub(super) fn unknown_topic_error(&self, name: &str, names: &[String]) -> CliError {
-        let meant = suggestion(name, names.iter().map(String::as_str));
+        let meant = did_you_mean_hint(name, names.iter().map(String::as_str));
         CliError {
             hint: "check the name; without names, all topics are imported".into(),
             ..self.request_error(format!("it has no topic {name:?}{meant}"))
@@ -277,9 +281,12 @@ impl Source {
     }
 
     /// Fetches a topic if it exists. Its `partition_stats` are complete and in order.
-    pub(super) async fn find(&self, name: &str) -> CliResult<Option<Topic>> {
+    pub(super) async fn fetch_topic_if_exists(
+        &self,
+        name: &str,
+    ) -> CliResult<Option<ImportSourceTopic>> {
         let path = topic_path(name);
-        let mut topic: Topic = match self.call(&path).await? {
+        let mut topic: ImportSourceTopic = match self.call(&path).await? {
             (404, _) => return Ok(None),
             answer => self.parse(&path, answer)?,
         };
@@ -293,22 +300,20 @@ impl Source {
         Ok(Some(topic))
     }
 
-    pub(super) async fn record(
+    pub(super) async fn fetch_record(
         &self,
         topic: &str,
         partition: u32,
         offset: u64,
         json_strings: bool,
-    ) -> CliResult<ReadOutcome> {
+    ) -> CliResult<ImportReadOutcome> {
         let topic = topic_path(topic);
         let path = format!("{topic}/consume?partition={partition}&offset={offset}");
         match self.call(&path).await? {
-            (200, body) => {
-                Ok(Message::parse(&body, json_strings)
-                    .map_or(ReadOutcome::Failed, ReadOutcome::Found))
-            }
-            (410, _) => Ok(ReadOutcome::Gone),
-            (500, _) => Ok(ReadOutcome::Failed),
+            (200, body) => Ok(DecodedSourceRecord::from_http_response(&body, json_strings)
+                .map_or(ImportReadOutcome::Failed, ImportReadOutcome::Found)),
+            (410, _) => Ok(ImportReadOutcome::Gone),
+            (500, _) => Ok(ImportReadOutcome::Failed),
             (status, body) => Err(self.refused(&path, status, &body)),
         }
     }

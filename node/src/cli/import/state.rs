@@ -1,6 +1,6 @@
 //! The checkpoint file from which an import resumes.
 
-use crate::cli::files::{replace, unwritable};
+use crate::cli::files::{cannot_write_error, replace_atomically};
 use crate::cli::{CliError, CliResult};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 /// Why a source record is missing or incomplete at the destination.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub(super) enum SkipReason {
+pub(super) enum ImportSkipReason {
     /// The record was sent and did not arrive.
     NotStored,
     /// The source returns an error for the record.
@@ -25,7 +25,7 @@ pub(super) enum SkipReason {
 /// `sent`.
 #[derive(Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
-pub(super) struct PartitionCheckpoint {
+pub(super) struct PartitionImportCheckpoint {
     #[serde(skip)]
     pub(super) next: u64,
     /// The source topic's creation time, which distinguishes it from an earlier topic of that name.
@@ -41,16 +41,19 @@ pub(super) struct PartitionCheckpoint {
     #[serde(skip)]
     pub(super) bare: bool,
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
-    pub(super) missing: BTreeMap<u64, SkipReason>,
+    pub(super) missing: BTreeMap<u64, ImportSkipReason>,
     /// Digests of the records whose outcome is unknown.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub(super) sent: BTreeMap<u64, String>,
 }
 
-impl PartitionCheckpoint {
+impl PartitionImportCheckpoint {
     /// The number of source records that are not known to be imported.
     pub(super) fn remaining_records(&self) -> u64 {
-        let skipped = self.missing.values().filter(|why| **why != SkipReason::Key);
+        let skipped = self
+            .missing
+            .values()
+            .filter(|why| **why != ImportSkipReason::Key);
         let unread = self.end_there.saturating_sub(self.next);
         unread.saturating_add((skipped.count() + self.sent.len()) as u64)
     }
@@ -63,14 +66,14 @@ impl PartitionCheckpoint {
 }
 
 /// A partition whose topic the source has deleted before all records were imported.
-pub(super) struct AbandonedPartition {
+pub(super) struct AbandonedPartitionImport {
     pub(super) topic: String,
     pub(super) index: u32,
     pub(super) records: u64,
 }
 
 /// The state file's key for a partition of the source topic `there` and the destination topic's incarnation.
-pub(super) fn key(there: &str, incarnation: u64, index: u32) -> String {
+pub(super) fn import_checkpoint_key(there: &str, incarnation: u64, index: u32) -> String {
     format!("{there}@{incarnation}/{index}")
 }
 
@@ -90,13 +93,13 @@ struct Saved {
     next: BTreeMap<String, u64>,
     /// The complete import checkpoint of each partition, with the same keys as `next`.
     #[serde(default)]
-    partitions: BTreeMap<String, PartitionCheckpoint>,
+    partitions: BTreeMap<String, PartitionImportCheckpoint>,
     /// Maps source topic names to destination names.
     #[serde(default)]
     renamed: BTreeMap<String, String>,
 }
 
-pub(super) struct ImportState {
+pub(super) struct ImportCheckpointFile {
     path: PathBuf,
     directory: File,
     saved: Saved,
@@ -104,7 +107,7 @@ pub(super) struct ImportState {
     _lock: File,
 }
 
-impl ImportState {
+impl ImportCheckpointFile {
     pub(super) fn open(path: &Path, from: &str) -> CliResult<Self> {
         let wrong = |why: String| {
             CliError::new(
@@ -113,7 +116,7 @@ impl ImportState {
                 "correct it, or name another --state",
             )
         };
-        let (directory, lock) = beside(path).map_err(|error| unwritable(path, &error))?;
+        let (directory, lock) = beside(path).map_err(|error| cannot_write_error(path, &error))?;
         // If the file system does not support locks, the import continues without one.
         if let Err(TryLockError::WouldBlock) = lock.try_lock() {
             let message = format!("another import uses {}", path.display());
@@ -126,7 +129,7 @@ impl ImportState {
                 from: from.into(),
                 ..Saved::default()
             },
-            Err(error) => return Err(CliError::file(path, &error)),
+            Err(error) => return Err(CliError::file_access(path, &error)),
         };
         if saved.from != from {
             let why = format!("it belongs to an import from {:?}", saved.from);
@@ -164,8 +167,8 @@ impl ImportState {
     /// destination topic's id. Only one run reports each, since no later run could complete it.
     pub(super) fn abandon_deleted_partitions(
         &mut self,
-        is_deleted: impl Fn(&str, u64, &PartitionCheckpoint) -> bool,
-    ) -> Vec<AbandonedPartition> {
+        is_deleted: impl Fn(&str, u64, &PartitionImportCheckpoint) -> bool,
+    ) -> Vec<AbandonedPartitionImport> {
         let mut all = Vec::new();
         for (key, position) in &mut self.saved.partitions {
             position.next = self.saved.next.get(key).copied().unwrap_or_default();
@@ -175,7 +178,7 @@ impl ImportState {
                 && position.remaining_records() > 0
             {
                 position.abandoned = true;
-                all.push(AbandonedPartition {
+                all.push(AbandonedPartitionImport {
                     topic: there.into(),
                     index,
                     records: position.remaining_records(),
@@ -185,7 +188,7 @@ impl ImportState {
         all
     }
 
-    pub(super) fn rename(&mut self, there: &str, here: &str) {
+    pub(super) fn set_destination_name(&mut self, there: &str, here: &str) {
         self.saved.renamed.insert(there.into(), here.into());
     }
 
@@ -194,15 +197,19 @@ impl ImportState {
         renamed.map_or(there, String::as_str).into()
     }
 
-    pub(super) fn position(&self, key: &str) -> Option<PartitionCheckpoint> {
-        Some(PartitionCheckpoint {
+    pub(super) fn partition_checkpoint(&self, key: &str) -> Option<PartitionImportCheckpoint> {
+        Some(PartitionImportCheckpoint {
             next: *self.saved.next.get(key)?,
             bare: !self.saved.partitions.contains_key(key),
             ..self.saved.partitions.get(key).cloned().unwrap_or_default()
         })
     }
 
-    pub(super) fn set(&mut self, key: &str, position: &PartitionCheckpoint) -> CliResult {
+    pub(super) fn save_partition_checkpoint(
+        &mut self,
+        key: &str,
+        position: &PartitionImportCheckpoint,
+    ) -> CliResult {
         self.saved.next.insert(key.into(), position.next);
         self.saved.partitions.insert(key.into(), position.clone());
         self.save()
@@ -211,9 +218,9 @@ impl ImportState {
     /// Writes and syncs the state file. A stale file after a power cut would cause duplicate imports.
     pub(super) fn save(&self) -> CliResult {
         let text = serde_json::to_string_pretty(&self.saved)?;
-        replace(&self.path, &text, 0o644)?;
+        replace_atomically(&self.path, &text, 0o644)?;
         let synced = self.directory.sync_all();
-        synced.map_err(|error| unwritable(&self.path, &error))
+        synced.map_err(|error| cannot_write_error(&self.path, &error))
     }
 }
 

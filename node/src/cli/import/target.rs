@@ -3,8 +3,8 @@
 //! The digests of a batch are saved before it is sent. When its answer is lost, or the command was ended, the partition
 //! is searched for them, and only the records that are not there are sent again.
 
-use super::state::{ImportState, PartitionCheckpoint, SkipReason};
-use crate::cli::connect::Session;
+use super::state::{ImportCheckpointFile, ImportSkipReason, PartitionImportCheckpoint};
+use crate::cli::connect::CliSession;
 use crate::cli::input::clamp_time_to_retention;
 use crate::cli::{CliError, CliResult};
 use base64::prelude::{BASE64_STANDARD, Engine};
@@ -25,20 +25,20 @@ const GIVE_UP: Duration = Duration::from_millis(PRODUCER_GIVE_UP_MS);
 const DIGEST_BYTES: usize = 12;
 
 /// A record that was read from the import's source and is to be stored at the destination.
-pub(super) struct SourceRecord {
+pub(super) struct RecordToImport {
     /// The record's offset at the source.
     pub(super) offset: u64,
     pub(super) record: Record,
     pub(super) lost_key: bool,
 }
 
-pub(super) struct PartitionWriter<'a> {
-    pub(super) session: &'a Session,
+pub(super) struct ImportPartitionWriter<'a> {
+    pub(super) session: &'a CliSession,
     pub(super) topic: &'a TopicView,
     pub(super) index: u32,
-    pub(super) state: &'a mut ImportState,
+    pub(super) state: &'a mut ImportCheckpointFile,
     pub(super) key: String,
-    pub(super) position: PartitionCheckpoint,
+    pub(super) position: PartitionImportCheckpoint,
     /// Records stored in this run.
     pub(super) stored: u64,
 }
@@ -53,13 +53,14 @@ fn digest(record: &Record) -> String {
     BASE64_STANDARD.encode(&sum.finish().as_ref()[..DIGEST_BYTES])
 }
 
-impl PartitionWriter<'_> {
-    pub(super) fn save(&mut self) -> CliResult {
-        self.state.set(&self.key, &self.position)
+impl ImportPartitionWriter<'_> {
+    pub(super) fn save_checkpoint(&mut self) -> CliResult {
+        self.state
+            .save_partition_checkpoint(&self.key, &self.position)
     }
 
     /// Stores at most one call's worth of records, and saves the position.
-    pub(super) async fn store(&mut self, mut batch: Vec<SourceRecord>) -> CliResult {
+    pub(super) async fn store_batch(&mut self, mut batch: Vec<RecordToImport>) -> CliResult {
         let until = Instant::now() + GIVE_UP;
         while !batch.is_empty() {
             for item in &mut batch {
@@ -68,28 +69,30 @@ impl PartitionWriter<'_> {
                 self.position.sent.insert(item.offset, digest(&item.record));
                 self.position.missing.remove(&item.offset);
                 if item.lost_key {
-                    self.position.missing.insert(item.offset, SkipReason::Key);
+                    self.position
+                        .missing
+                        .insert(item.offset, ImportSkipReason::Key);
                 }
             }
-            self.save()?;
+            self.save_checkpoint()?;
             let Some(error) = self.send(&batch).await? else {
                 break;
             };
-            self.save()?;
+            self.save_checkpoint()?;
             if !error.is_transient() || Instant::now() >= until {
                 return Err(error.into());
             }
             tokio::time::sleep(PAUSE).await;
-            self.stored += self.resolve_unconfirmed().await?;
+            self.stored += self.resolve_unconfirmed_records().await?;
             let missing = &self.position.missing;
-            batch.retain(|item| missing.get(&item.offset) == Some(&SkipReason::NotStored));
+            batch.retain(|item| missing.get(&item.offset) == Some(&ImportSkipReason::NotStored));
         }
-        self.save()
+        self.save_checkpoint()
     }
 
     /// Sends the batch once, and removes records with a known outcome from the unconfirmed set `sent`. Returns one of
     /// the failures.
-    async fn send(&mut self, batch: &[SourceRecord]) -> CliResult<Option<WireError>> {
+    async fn send(&mut self, batch: &[RecordToImport]) -> CliResult<Option<WireError>> {
         let options = ProducerOptions {
             batch_bytes: BATCH_MAX_BYTES,
             // The batch goes out in one produce request at the flush, which keeps its records in order.
@@ -119,7 +122,9 @@ impl PartitionWriter<'_> {
                     continue;
                 }
                 Err(error) => {
-                    position.missing.insert(item.offset, SkipReason::NotStored);
+                    position
+                        .missing
+                        .insert(item.offset, ImportSkipReason::NotStored);
                     failure = Some(error);
                 }
             }
@@ -129,7 +134,7 @@ impl PartitionWriter<'_> {
     }
 
     /// Finds out which of the `sent` records have arrived, and returns how many.
-    pub(super) async fn resolve_unconfirmed(&mut self) -> CliResult<u64> {
+    pub(super) async fn resolve_unconfirmed_records(&mut self) -> CliResult<u64> {
         let (count, until) = (self.position.sent.len(), Instant::now() + GIVE_UP);
         let mut first_look = None;
         while !self.position.sent.is_empty() {
@@ -152,7 +157,7 @@ impl PartitionWriter<'_> {
         let arrived = count - lost.len();
         let lost = lost
             .into_keys()
-            .map(|offset| (offset, SkipReason::NotStored));
+            .map(|offset| (offset, ImportSkipReason::NotStored));
         self.position.missing.extend(lost);
         Ok(arrived as u64)
     }

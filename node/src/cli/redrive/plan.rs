@@ -1,8 +1,8 @@
 //! What a redrive will do, worked out without taking a lease. A dry run prints this plan, and a real run follows it.
 
-use super::withheld::{blocked_records, ignore_lease_limit, why_blocked};
+use super::withheld::{count_blocked_records, explain_blocked_records, ignore_max_leases_blocker};
 use super::{BATCH, RedriveArgs};
-use crate::cli::connect::Session;
+use crate::cli::connect::CliSession;
 use crate::cli::error::{CliError, CliResult};
 use narad_core::ids::{Offset, PartitionIndex, WallMs};
 use narad_core::record::{Record, header};
@@ -18,7 +18,7 @@ const NAMED_MAX: usize = 10;
 
 /// What becomes of one leased record of the dead-letter topic.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum RecordAction {
+pub(super) enum RedriveRecordAction {
     /// The record goes to the destination with this index.
     Move(usize),
     /// The record goes to the end of the dead-letter topic, which makes room for further leases.
@@ -47,7 +47,7 @@ struct Scan {
 
 /// Counts of the dead letters that match the redrive's filters and go to one destination topic.
 #[derive(Clone, Copy, Default)]
-pub(super) struct DestinationCounts {
+pub(super) struct RedriveDestinationCounts {
     pub(super) moves: u64,
     pub(super) too_large: u64,
     /// Records that are skipped because this destination refuses records while others accept them.
@@ -61,12 +61,12 @@ struct Bounds {
     requeue_below: Offset,
 }
 
-pub(super) struct Plan<'a> {
+pub(super) struct RedrivePlan<'a> {
     args: &'a RedriveArgs,
     /// The dead-letter topic.
     pub(super) from: TopicView,
     pub(super) to: Vec<TopicView>,
-    shares: Vec<DestinationCounts>,
+    shares: Vec<RedriveDestinationCounts>,
     /// Each destination's refusal, if at least one other destination accepts records.
     closed: Vec<Option<CliError>>,
     /// Records that pass the filters, and whose destination is not known.
@@ -101,7 +101,7 @@ fn listed(names: &[&str]) -> String {
 }
 
 /// The error for `records` whose destination is not known.
-pub(super) fn no_destination(from: &TopicView, records: u64) -> CliError {
+pub(super) fn no_destination_error(from: &TopicView, records: u64) -> CliError {
     let all: Vec<&str> = from
         .dead_letter_sources
         .iter()
@@ -129,14 +129,14 @@ fn refusal<T>(produced: Result<T, WireError>) -> Option<CliError> {
     (error.code() == Some(ErrorCode::Refused)).then(|| error.into())
 }
 
-impl<'a> Plan<'a> {
-    pub(super) async fn make(
-        session: &Session,
+impl<'a> RedrivePlan<'a> {
+    pub(super) async fn build(
+        session: &CliSession,
         args: &'a RedriveArgs,
         mut from: TopicView,
         to: Vec<TopicView>,
     ) -> CliResult<Self> {
-        ignore_lease_limit(&mut from);
+        ignore_max_leases_blocker(&mut from);
         let mut plan = Self {
             args,
             from,
@@ -162,7 +162,7 @@ impl<'a> Plan<'a> {
             .enumerate()
             .filter(|(index, _)| plan.shares[*index].moves > 0)
         {
-            closed[index] = refusal(if plan.skips_delay(to) {
+            closed[index] = refusal(if plan.skips_child_topic_delay(to) {
                 session.produce_salvaged(&to.name, &[], None).await
             } else {
                 session.produce_once(&to.name, &[], None).await
@@ -193,8 +193,8 @@ impl<'a> Plan<'a> {
         Ok(plan)
     }
 
-    async fn scan_all(&mut self, session: &Session) -> CliResult<Vec<Scan>> {
-        self.shares = vec![DestinationCounts::default(); self.to.len()];
+    async fn scan_all(&mut self, session: &CliSession) -> CliResult<Vec<Scan>> {
+        self.shares = vec![RedriveDestinationCounts::default(); self.to.len()];
         (self.without_destination, self.too_large, self.behind_key) = (0, 0, 0);
         let mut scans = Vec::new();
         for partition in self.from.partitions.clone() {
@@ -204,13 +204,13 @@ impl<'a> Plan<'a> {
     }
 
     /// The error of each destination topic that refuses records, with the number of dead letters left unmoved by it.
-    pub(super) fn refusing_destinations(&self) -> impl Iterator<Item = (&CliError, u64)> {
+    pub(super) fn destination_refusals(&self) -> impl Iterator<Item = (&CliError, u64)> {
         let all = self.closed.iter().zip(&self.shares);
         all.filter_map(|(refusal, share)| Some((refusal.as_ref()?, share.stays)))
     }
 
     /// Whether the dead letters come from a child topic with a delivery delay, which they need not wait for again.
-    pub(super) fn skips_delay(&self, to: &TopicView) -> bool {
+    pub(super) fn skips_child_topic_delay(&self, to: &TopicView) -> bool {
         to.delay_ms > 0 && to.settings.dead_letter == self.from.name
     }
 
@@ -222,7 +222,10 @@ impl<'a> Plan<'a> {
     }
 
     /// The names of the destination topics that have records in this redrive, or of all destinations if none has.
-    pub(super) fn destination_names(&self, records: fn(&DestinationCounts) -> u64) -> String {
+    pub(super) fn destination_names(
+        &self,
+        records: fn(&RedriveDestinationCounts) -> u64,
+    ) -> String {
         let has_none = self.shares.iter().all(|share| records(share) == 0);
         let all = self.to.iter().zip(&self.shares);
         let named = all.filter(|(_, share)| has_none || records(share) > 0);
@@ -238,12 +241,12 @@ impl<'a> Plan<'a> {
         }
     }
 
-    pub(super) fn action_for(
+    pub(super) fn action_for_record(
         &self,
         partition: PartitionIndex,
         offset: Offset,
         record: &Record,
-    ) -> RecordAction {
+    ) -> RedriveRecordAction {
         // A partition added since the plan was made holds only records newer than the plan.
         let bounds = self.bounds.get(partition.0 as usize).copied();
         let bounds = bounds.unwrap_or_default();
@@ -251,20 +254,20 @@ impl<'a> Plan<'a> {
             .destination(record)
             .filter(|to| self.closed[*to].is_none() && fits(record, &self.to[*to]));
         if let Some(to) = to.filter(|_| offset < bounds.move_below && self.args.wants(record)) {
-            RecordAction::Move(to)
+            RedriveRecordAction::Move(to)
         } else if offset < bounds.requeue_below && fits(record, &self.from) {
-            RecordAction::Requeue
+            RedriveRecordAction::Requeue
         } else {
-            RecordAction::Hold
+            RedriveRecordAction::Hold
         }
     }
 
-    async fn scan(&mut self, session: &Session, partition: &PartitionView) -> CliResult<Scan> {
+    async fn scan(&mut self, session: &CliSession, partition: &PartitionView) -> CliResult<Scan> {
         let (name, settings) = (&self.from.name, &self.from.settings);
         if !partition.known {
             return Err(CliError::new(
                 "unavailable",
-                crate::faults::why_no_statistics(name, partition),
+                crate::faults::explain_missing_partition_stats(name, partition),
                 "see narad cluster members",
             ));
         }
@@ -290,7 +293,7 @@ impl<'a> Plan<'a> {
                     .key
                     .as_deref()
                     .filter(|_| self.from.all_settings.ordered);
-                let key = key.map(routing::hash);
+                let key = key.map(routing::stable_hash);
                 if key.is_some_and(|key| !held_keys.insert(key)) {
                     behind += 1;
                     self.behind_key += u64::from(self.args.wants(&one.record));
@@ -352,8 +355,9 @@ impl<'a> Plan<'a> {
                 move_below,
                 requeue_below,
             });
-            let withheld =
-                blocked_records(partition) + partition.backlog.delayed + partition.backlog.spent;
+            let withheld = count_blocked_records(partition)
+                + partition.backlog.delayed
+                + partition.backlog.spent;
             // Partition owners report how many records they withhold from delivery, but not which ones.
             exact &= withheld == 0 || moves == 0 || moves == scan.waiting;
             expected += moves.min(scan.waiting.saturating_sub(withheld));
@@ -368,7 +372,7 @@ impl<'a> Plan<'a> {
     }
 
     /// The redrive's side effects on other topics, and the records that it skips.
-    pub(super) fn side_effects(&self) -> Vec<TouchView> {
+    pub(super) fn describe_side_effects(&self) -> Vec<TouchView> {
         let mut touches = self.left_out();
         if self.expected.records() == 0 {
             return touches;
@@ -452,7 +456,10 @@ impl<'a> Plan<'a> {
                 sum(|one| one.backlog.delayed),
                 "they are delayed".to_owned(),
             ),
-            (sum(blocked_records), why_blocked(&self.from).to_owned()),
+            (
+                sum(count_blocked_records),
+                explain_blocked_records(&self.from).to_owned(),
+            ),
             (
                 self.too_large,
                 format!("they are larger than the --max-record-bytes of {to}"),
@@ -469,7 +476,7 @@ impl<'a> Plan<'a> {
         let refusal = self.refused.as_ref().or(self.stuck.as_ref());
         reasons.extend(refusal.map(|error| (unmoved, error.message.clone())));
         reasons.extend(
-            self.refusing_destinations()
+            self.destination_refusals()
                 .map(|(error, records)| (records, error.message.clone())),
         );
         reasons.retain(|(records, _)| *records > 0);

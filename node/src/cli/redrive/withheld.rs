@@ -4,7 +4,7 @@ use narad_core::defaults::LEASES_MAX;
 use narad_wire::view::{Count, PartitionView, TopicView};
 
 /// Stops counting records as blocked if only a low `max_leases` blocks them, since a redrive ignores that limit.
-pub(super) fn ignore_lease_limit(topic: &mut TopicView) {
+pub(super) fn ignore_max_leases_blocker(topic: &mut TopicView) {
     let bound = u64::from(topic.settings.max_leases);
     if topic.all_settings.paused || bound >= LEASES_MAX as u64 {
         return;
@@ -17,13 +17,13 @@ pub(super) fn ignore_lease_limit(topic: &mut TopicView) {
 }
 
 /// Counts the due records that their partition does not deliver, for reasons other than per-key ordering.
-pub(super) const fn blocked_records(partition: &PartitionView) -> u64 {
+pub(super) const fn count_blocked_records(partition: &PartitionView) -> u64 {
     let backlog = &partition.backlog;
     backlog.blocked.saturating_sub(backlog.behind_key)
 }
 
-/// The explanation printed for the [`blocked_records`] records.
-pub(super) const fn why_blocked(topic: &TopicView) -> &'static str {
+/// The explanation printed for the [`count_blocked_records`] records.
+pub(super) const fn explain_blocked_records(topic: &TopicView) -> &'static str {
     match topic.all_settings.paused {
         true => "it is paused",
         false => "they are blocked, and narad topic describe says by what",
@@ -36,7 +36,7 @@ pub(super) fn explain_undelivered(topic: &TopicView) -> String {
     let all = [
         (sum(|one| one.backlog.delayed), "delayed"),
         (sum(|one| one.backlog.spent), "exhausted"),
-        (sum(blocked_records), "blocked"),
+        (sum(count_blocked_records), "blocked"),
         (sum(|one| one.backlog.in_flight), "leased"),
     ];
     let some = all.into_iter().filter(|(records, _)| *records > 0);

@@ -3,10 +3,10 @@
 //! Invariants: a command has a session of its own, so the terminal's signals do not reach it; no
 //! process of its group outlives its job or this program; whatever it reads or writes, memory stays bounded.
 
-use super::program::{Exec, Program, is_text};
-use super::{environment, until};
+use super::program::{PreparedExecve, WorkerProgram, is_text_file};
+use super::{environment, run_until_cancelled};
 use crate::cli::error::CliError;
-use narad_core::defaults::REASON_MAX_BYTES;
+use narad_core::defaults::NACK_REASON_MAX_BYTES;
 use narad_wire::client::{Failure, Task};
 use nix::errno::Errno;
 use nix::libc;
@@ -24,7 +24,7 @@ use std::time::{Duration, Instant};
 use tokio::sync::oneshot;
 
 /// Time between SIGTERM and SIGKILL, enough for a child process to remove a temporary file.
-pub(super) const TERM_GRACE: Duration = Duration::from_secs(2);
+pub(super) const SIGTERM_GRACE: Duration = Duration::from_secs(2);
 /// How long standard error is read after the exit, if another process keeps it open: enough for a `tee` to finish.
 const LINGER: Duration = Duration::from_secs(1);
 /// Interval between checks for the child's exit while its standard error is open, in ms.
@@ -41,14 +41,16 @@ pub(super) enum SpawnError {
     Record(Failure),
 }
 
-impl Program {
-    pub(super) fn start(&self, task: &Task) -> Result<RunningCommand, SpawnError> {
-        let path = self.locate().map_err(SpawnError::Program)?;
-        let (variables, record_bytes) = environment::variables_for(task);
-        let spawn = |by_shell| RunningCommand::spawn(self.exec(&path, by_shell, &variables)?, task);
+impl WorkerProgram {
+    pub(super) fn spawn_for_job(&self, task: &Task) -> Result<RunningChildProcess, SpawnError> {
+        let path = self.locate_executable().map_err(SpawnError::Program)?;
+        let (variables, record_bytes) = environment::variables_for_job(task);
+        let spawn = |by_shell| {
+            RunningChildProcess::spawn(self.prepare_execve(&path, by_shell, &variables)?, task)
+        };
         let errno = |error: &io::Error| error.raw_os_error().map(Errno::from_raw);
         let started = spawn(false).or_else(|error| match errno(&error) {
-            Some(Errno::ENOEXEC) if is_text(&path) => spawn(true),
+            Some(Errno::ENOEXEC) if is_text_file(&path) => spawn(true),
             _ => Err(error),
         });
         started.map_err(|error| {
@@ -97,12 +99,12 @@ fn detach(ends: [RawFd; 2]) -> io::Result<()> {
 }
 
 /// The exit status and last error line of a child process that the worker did not terminate.
-pub(super) struct Exit {
+pub(super) struct ChildProcessExit {
     pub(super) status: ExitStatus,
     last_line: String,
 }
 
-impl Exit {
+impl ChildProcessExit {
     /// Whether the child process died of a stop signal, or exited with the code by which shells report that.
     pub(super) fn is_by_stop_signal(&self) -> bool {
         let told = || Some(self.status.code()? - 128);
@@ -116,7 +118,7 @@ impl Exit {
         matches!(self.status.code(), Some(126 | 127))
     }
 
-    pub(super) fn reason(self) -> String {
+    pub(super) fn failure_reason(self) -> String {
         match (self.status.code(), self.status.signal()) {
             _ if !self.last_line.is_empty() => self.last_line,
             (Some(code), _) => format!("exit code {code}"),
@@ -130,7 +132,7 @@ impl Exit {
 }
 
 /// A command that has started. Dropping it kills its process group.
-pub(super) struct RunningCommand {
+pub(super) struct RunningChildProcess {
     group: Pid,
     /// The pipe whose closing makes the kernel kill the child's process group; see [`detach`].
     _leash: (PipeReader, PipeWriter),
@@ -138,8 +140,8 @@ pub(super) struct RunningCommand {
     last_line: oneshot::Receiver<String>,
 }
 
-impl RunningCommand {
-    fn spawn(exec: Exec, task: &Task) -> io::Result<Self> {
+impl RunningChildProcess {
+    fn spawn(exec: PreparedExecve, task: &Task) -> io::Result<Self> {
         // Standard input is an in-memory file. Unlike a pipe it needs no writer, so the child may read it late, in
         // part or never.
         let input = File::from(memfd_create(c"narad-record", MFdFlags::MFD_CLOEXEC)?);
@@ -172,16 +174,16 @@ impl RunningCommand {
 
     /// Waits for the child process. If `end` resolves first, the child is terminated and the job gets that failure,
     /// whatever the exit code.
-    pub(super) async fn finish(
+    pub(super) async fn wait_or_terminate(
         mut self,
         end: impl Future<Output = Failure>,
-    ) -> Result<Exit, Failure> {
+    ) -> Result<ChildProcessExit, Failure> {
         let mut cut = None;
-        let status = until(&mut self.status, async { cut = Some(end.await) }).await;
+        let status = run_until_cancelled(&mut self.status, async { cut = Some(end.await) }).await;
         let Some(status) = status else {
             // The process group may have exited already, so a failed signal is ignored.
             let _ = killpg(self.group, Signal::SIGTERM);
-            if until(&mut self.last_line, tokio::time::sleep(TERM_GRACE))
+            if run_until_cancelled(&mut self.last_line, tokio::time::sleep(SIGTERM_GRACE))
                 .await
                 .is_none()
             {
@@ -190,7 +192,7 @@ impl RunningCommand {
             }
             return Err(cut.expect("the end has come"));
         };
-        Ok(Exit {
+        Ok(ChildProcessExit {
             status: status??,
             last_line: (&mut self.last_line).await?,
         })
@@ -252,7 +254,7 @@ impl LastLine {
                 self.is_ended = false;
                 self.bytes.clear();
             }
-            if !self.is_ended && self.bytes.len() < REASON_MAX_BYTES {
+            if !self.is_ended && self.bytes.len() < NACK_REASON_MAX_BYTES {
                 self.bytes.push(byte);
             }
         }

@@ -14,7 +14,7 @@ const VALUE_MAX_BYTES: usize = 127 << 10;
 const OMITTED: &str = "NARAD_OMITTED";
 
 /// The child's environment variables, and the size in bytes of those derived from the record's key and headers.
-pub(super) fn variables_for(task: &Task) -> (BTreeMap<OsString, OsString>, usize) {
+pub(super) fn variables_for_job(task: &Task) -> (BTreeMap<OsString, OsString>, usize) {
     let inherited = std::env::vars_os().filter(|(name, _)| {
         let begins = |start: &str| name.as_bytes().starts_with(start.as_bytes());
         !(name == "NARAD_KEY" || name == OMITTED || begins("NARAD_HEADER_") || begins("NARAD_HEX_"))

@@ -24,7 +24,7 @@ const INTERPRETERS: [&str; 10] = [
 const SCRIPT_ENDINGS: [&str; 9] = ["sh", "py", "js", "mjs", "cjs", "ts", "rb", "pl", "php"];
 
 /// A program and its arguments.
-pub(super) struct Program {
+pub(super) struct WorkerProgram {
     name: PathBuf,
     args: Vec<OsString>,
     /// The interpreter's script: the first non-option argument, if it named a file when the worker started.
@@ -32,9 +32,9 @@ pub(super) struct Program {
     had_directory: bool,
 }
 
-impl Program {
+impl WorkerProgram {
     /// Locates the program, and refuses one that evidently cannot run, before any record is leased.
-    pub(super) fn find(words: &[OsString]) -> CliResult<Self> {
+    pub(super) fn locate_and_validate(words: &[OsString]) -> CliResult<Self> {
         let (name, args) = words.split_first().expect("the command is required");
         let first = args.iter().find(|arg| !arg.as_bytes().starts_with(b"-"));
         let program = Self {
@@ -43,7 +43,7 @@ impl Program {
             script: first.map(PathBuf::from).filter(|path| path.is_file()),
             had_directory: std::env::current_dir().is_ok(),
         };
-        program.locate()?;
+        program.locate_executable()?;
         match first.filter(|first| program.lacks_script(first)) {
             Some(script) => Err(program.cannot_start_error(
                 format_args!("there is no script {script:?}"),
@@ -75,7 +75,7 @@ impl Program {
             && !(name.ends_with("sh") && is_in_path())
     }
 
-    pub(super) fn locate(&self) -> CliResult<PathBuf> {
+    pub(super) fn locate_executable(&self) -> CliResult<PathBuf> {
         let places: Vec<PathBuf> = if self.name.as_os_str().as_bytes().contains(&b'/') {
             vec![self.name.clone()]
         } else {
@@ -120,12 +120,12 @@ impl Program {
     }
 
     /// Prepares the `execve` call that runs the file at `path`, directly or, with `by_shell`, as a shell script.
-    pub(super) fn exec(
+    pub(super) fn prepare_execve(
         &self,
         path: &Path,
         by_shell: bool,
         variables: &BTreeMap<OsString, OsString>,
-    ) -> io::Result<Exec> {
+    ) -> io::Result<PreparedExecve> {
         let shell = Path::new("/bin/sh");
         let (file, first) = match by_shell {
             true => (shell, vec![shell, path]),
@@ -136,7 +136,7 @@ impl Program {
         let variables = variables
             .iter()
             .map(|(name, value)| [name.as_bytes(), value.as_bytes()].join(&b'='));
-        Ok(Exec {
+        Ok(PreparedExecve {
             file: CString::new(file.as_os_str().as_bytes())?,
             args: Strings::new(args.map(OsStr::as_bytes))?,
             variables: Strings::new(variables)?,
@@ -149,7 +149,7 @@ fn is_empty(path: &Path) -> bool {
 }
 
 /// Whether a file that the kernel does not run can be a shell script.
-pub(super) fn is_text(path: &Path) -> bool {
+pub(super) fn is_text_file(path: &Path) -> bool {
     let mut head = Vec::new();
     let read = File::open(path).and_then(|file| file.take(HEAD_BYTES).read_to_end(&mut head));
     let is_binary = |byte: &u8| byte.is_ascii_control() && !b"\t\n\r\x0c\x1b".contains(byte);
@@ -176,13 +176,13 @@ impl Strings {
 
 /// An `execve` that is made ready before the fork. The standard library's `execvp` gives any file that the kernel
 /// refuses to the shell, whose complaint looks like a failed job.
-pub(super) struct Exec {
+pub(super) struct PreparedExecve {
     file: CString,
     args: Strings,
     variables: Strings,
 }
 
-impl Exec {
+impl PreparedExecve {
     /// Calls `execve`, and returns only if that fails.
     pub(super) fn call(&self) -> io::Error {
         let [args, variables] = [&self.args, &self.variables].map(|list| list.addresses.as_ptr());

@@ -6,12 +6,12 @@
 //!
 //! Invariants: no damaged frame is staged unless the source has declared it.
 
-use super::MoveDriver;
+use super::InboundMoveDriver;
 use crate::messages::SegmentDamageReport;
-use crate::mover::receive::CopyError;
-use crate::mover::source::CallError;
+use crate::mover::receive::SegmentCopyError;
+use crate::mover::source::MoveSourceCallError;
 use narad_core::manifest::{Manifest, SegmentId, SegmentState};
-use narad_core::plural::counted;
+use narad_core::plural::count_with_noun;
 use narad_storage::{StageError, Staging};
 use narad_wire::bulk::BulkError;
 use std::collections::{BTreeMap, BTreeSet};
@@ -22,7 +22,7 @@ const LISTED_SEGMENTS_MAX: usize = 8;
 const BREAKS_UNTIL_SUSPECT: u32 = 8;
 
 #[derive(Default)]
-pub(in crate::mover) struct Damage {
+pub(in crate::mover) struct SegmentDamageTracker {
     /// The segments of the source's latest manifest.
     described: Vec<SegmentState>,
     suspects: BTreeSet<SegmentId>,
@@ -31,17 +31,17 @@ pub(in crate::mover) struct Damage {
     declared: BTreeMap<SegmentId, SegmentDamageReport>,
 }
 
-impl Damage {
-    pub(super) fn set_manifest(&mut self, manifest: &Manifest) {
+impl SegmentDamageTracker {
+    pub(super) fn set_source_manifest(&mut self, manifest: &Manifest) {
         self.described.clone_from(&manifest.segments);
     }
 
-    pub(super) fn copy_failed(&mut self, error: &CopyError) {
+    pub(super) fn record_copy_failure(&mut self, error: &SegmentCopyError) {
         match error {
-            CopyError::Stage(StageError::BadBytes { segment, .. }) => {
+            SegmentCopyError::Stage(StageError::BadBytes { segment, .. }) => {
                 self.suspects.extend([*segment])
             }
-            CopyError::Bulk(BulkError::Interrupted { request, .. }) => {
+            SegmentCopyError::Bulk(BulkError::Interrupted { request, .. }) => {
                 let place = (request.segment, request.from);
                 let times = 1 + self
                     .last_break
@@ -55,7 +55,7 @@ impl Damage {
         }
     }
 
-    pub(super) fn declare_to(&self, staging: &mut Staging) {
+    pub(super) fn declare_damage_to_staging(&self, staging: &mut Staging) {
         for (segment, found) in &self.declared {
             staging.declare_damage(*segment, &found.damaged);
         }
@@ -64,7 +64,7 @@ impl Damage {
     /// Marks completely copied segments that differ from the manifest, and returns whether any
     /// segment needs a recheck. Damage in a header, in padding or in the last frame shows only
     /// here.
-    pub(super) fn find_suspects(&mut self, staged: &[SegmentState]) -> bool {
+    pub(super) fn mark_mismatched_segments(&mut self, staged: &[SegmentState]) -> bool {
         for here in staged {
             let at = self
                 .described
@@ -81,7 +81,7 @@ impl Damage {
     }
 
     /// The number of lost records, and a description of where they were.
-    pub(in crate::mover) fn summary(&self) -> (u64, String) {
+    pub(in crate::mover) fn lost_records_summary(&self) -> (u64, String) {
         let records = self
             .declared
             .values()
@@ -95,17 +95,17 @@ impl Damage {
         if let more @ 1.. = all.count() {
             named.push(format!(
                 "and {}",
-                counted(more, "more segment", "more segments")
+                count_with_noun(more, "more segment", "more segments")
             ));
         }
         (records, named.join("; "))
     }
 }
 
-impl MoveDriver {
+impl InboundMoveDriver {
     /// Asks the source to reread the suspect segments. Returns whether there were any, in which
     /// case the manifest may have changed.
-    pub(super) async fn recheck_suspects(&self) -> Result<bool, CallError> {
+    pub(super) async fn recheck_suspect_segments(&self) -> Result<bool, MoveSourceCallError> {
         let suspects = self.damage.borrow().suspects.clone();
         for segment in &suspects {
             let mut found = self.source.recheck_segment(*segment).await?;

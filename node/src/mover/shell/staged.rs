@@ -4,18 +4,18 @@
 //! restart would find count as staged; the source's report and all staged bytes are durable before
 //! a freeze or a promotion.
 
-use super::{MoveDriver, failed, total_bytes};
-use crate::messages::MoveRequest;
-use crate::mover::history::us_since;
-use crate::mover::limits::{REPORT_SAVE_MS, SMALL_PASS_BYTES};
-use crate::mover::receive::{CopyError, RangeCopy};
-use crate::mover::{Mover, report_file};
+use super::{InboundMoveDriver, failed, total_bytes};
+use crate::messages::MoveStepRequest;
+use crate::mover::history::micros_since;
+use crate::mover::limits::{SMALL_COPY_PASS_MAX_BYTES, SOURCE_REPORT_SAVE_INTERVAL_MS};
+use crate::mover::receive::{SegmentCopyError, SegmentDownload};
+use crate::mover::{PartitionMover, report_file};
 use futures::future::{Either, join, select};
 use narad_core::defaults::SMALL_PARTITION_BYTES;
 use narad_core::ids::{CopyId, HandoffId};
 use narad_core::manifest::{InstallMark, Manifest, SegmentId};
 use narad_core::moves::tail;
-use narad_core::moves::target::{CopyRange, SourceReport, TargetInput};
+use narad_core::moves::target::{InboundMoveInput, SegmentByteRange, SourcePartitionReport};
 use narad_storage::{StageError, Staging};
 use std::time::{Duration, Instant};
 
@@ -27,29 +27,29 @@ enum CopyFailure {
     Other(String),
 }
 
-impl From<CopyError> for CopyFailure {
-    fn from(error: CopyError) -> Self {
+impl From<SegmentCopyError> for CopyFailure {
+    fn from(error: SegmentCopyError) -> Self {
         let why = error.to_string();
         match error {
-            CopyError::Stage(StageError::Full { .. }) => Self::NoRoom(why),
+            SegmentCopyError::Stage(StageError::Full { .. }) => Self::NoRoom(why),
             _ => Self::Other(why),
         }
     }
 }
 
-impl MoveDriver {
+impl InboundMoveDriver {
     /// Opens this move's staging, or adopts that of an earlier move of the partition.
-    pub(super) async fn open_or_adopt(&self) -> Result<Staging, StageError> {
-        let Mover { root, options, .. } = &*self.mover;
+    pub(super) async fn open_or_adopt_staging(&self) -> Result<Staging, StageError> {
+        let PartitionMover { root, options, .. } = &*self.mover;
         Staging::open_or_adopt(root, self.key, self.move_id, options).await
     }
 
     /// Takes the move's open staging directory, or reopens it if a cancelled or failed operation dropped it.
-    pub(super) async fn staging(&self) -> Result<Staging, StageError> {
+    pub(super) async fn take_or_reopen_staging(&self) -> Result<Staging, StageError> {
         let open = self.staging.borrow_mut().take();
         match open {
             Some(staging) => Ok(staging),
-            None => self.open_or_adopt().await,
+            None => self.open_or_adopt_staging().await,
         }
     }
 
@@ -57,28 +57,33 @@ impl MoveDriver {
         self.staging.replace(Some(staging));
     }
 
-    pub(super) async fn open_staging(&self) -> TargetInput {
+    pub(super) async fn open_staging(&self) -> InboundMoveInput {
         self.staging.replace(None);
-        match self.open_or_adopt().await {
+        match self.open_or_adopt_staging().await {
             Ok(staging) => {
                 let staged = staging.progress();
                 self.put_back_staging(staging);
-                let saved = report_file::load(&self.mover.root, self.key, self.move_id).await;
+                let saved =
+                    report_file::load_move_report(&self.mover.root, self.key, self.move_id).await;
                 let report = saved.report.clone();
                 self.saved.replace(saved);
-                TargetInput::StagingReady { staged, report }
+                InboundMoveInput::StagingReady { staged, report }
             }
             Err(error) => failed(error),
         }
     }
 
-    pub(super) async fn start_over(&self, set_aside: bool, decayed: &[SegmentId]) -> TargetInput {
+    pub(super) async fn reset_staged_copy(
+        &self,
+        set_aside: bool,
+        decayed: &[SegmentId],
+    ) -> InboundMoveInput {
         if let Err(error) = self.forget_report().await {
             return failed(error);
         }
         let result = async {
-            let Mover { root, options, .. } = &*self.mover;
-            let mut staging = self.staging().await?;
+            let PartitionMover { root, options, .. } = &*self.mover;
+            let mut staging = self.take_or_reopen_staging().await?;
             for kept in staging.keep_for_operator(root, decayed).await? {
                 tracing::error!(
                     key = %self.key, kept = %kept.display(),
@@ -99,9 +104,12 @@ impl MoveDriver {
         }
     }
 
-    pub(super) async fn trim_staging(&self, keep: &[SegmentId]) -> TargetInput {
+    pub(super) async fn retain_staged_segments(&self, keep: &[SegmentId]) -> InboundMoveInput {
         let result = async {
-            let mut staging = self.staging().await.map_err(|e| e.to_string())?;
+            let mut staging = self
+                .take_or_reopen_staging()
+                .await
+                .map_err(|e| e.to_string())?;
             self.save_latest_report().await.map_err(|e| e.to_string())?;
             staging.keep(keep).await.map_err(|e| e.to_string())?;
             Ok::<_, String>(staging)
@@ -112,20 +120,24 @@ impl MoveDriver {
         }
     }
 
-    pub(super) fn report_staging_ready(&self, staging: Staging) -> TargetInput {
+    pub(super) fn report_staging_ready(&self, staging: Staging) -> InboundMoveInput {
         let staged = staging.progress();
         self.put_back_staging(staging);
-        TargetInput::StagingReady {
+        InboundMoveInput::StagingReady {
             staged,
             report: self.saved.borrow().report.clone(),
         }
     }
 
     /// Saves the move source's report of its log to disk, unless it is already saved.
-    pub(super) async fn save_source_report(&self, report: SourceReport) -> std::io::Result<()> {
+    pub(super) async fn save_source_report(
+        &self,
+        report: SourcePartitionReport,
+    ) -> std::io::Result<()> {
         let saved = self.saved.borrow().clone();
         if saved.report.as_ref() != Some(&report) {
-            let saved = report_file::save(&self.mover.root, self.key, &saved, report).await?;
+            let saved =
+                report_file::save_move_report(&self.mover.root, self.key, &saved, report).await?;
             self.saved.replace(saved);
             self.saved_at.set(Some(Instant::now()));
         }
@@ -144,10 +156,10 @@ impl MoveDriver {
 
     /// Deletes the source's report from memory and disk, because it does not describe the bytes copied so far.
     async fn forget_report(&self) -> std::io::Result<()> {
-        let cleared = self.saved.borrow().cleared();
+        let cleared = self.saved.borrow().without_report();
         self.saved.replace(cleared);
         self.latest_report.replace(None);
-        report_file::delete_durably(&self.mover.root, self.key, self.move_id).await
+        report_file::delete_move_report_durably(&self.mover.root, self.key, self.move_id).await
     }
 
     /// Time until the source's report is saved again, so that short copy passes do not each pay for a disk sync.
@@ -158,22 +170,22 @@ impl MoveDriver {
             .filter(|_| self.saved.borrow().report.is_some());
         let since = at.map(|at| at.elapsed());
         since.map_or(Duration::ZERO, |since| {
-            Duration::from_millis(REPORT_SAVE_MS).saturating_sub(since)
+            Duration::from_millis(SOURCE_REPORT_SAVE_INTERVAL_MS).saturating_sub(since)
         })
     }
 
-    pub(super) async fn copy(
+    pub(super) async fn copy_segment_ranges(
         &self,
-        ranges: &[CopyRange],
+        ranges: &[SegmentByteRange],
         throttled: bool,
         renew: Option<HandoffId>,
-        report: SourceReport,
-    ) -> TargetInput {
+        report: SourcePartitionReport,
+    ) -> InboundMoveInput {
         let began = Instant::now();
         self.live_bytes.set(0);
         self.latest_report.replace(Some(report));
         self.copying.set(Some(began));
-        let mut staging = match self.staging().await {
+        let mut staging = match self.take_or_reopen_staging().await {
             Ok(staging) => staging,
             Err(error) => {
                 self.copying.set(None);
@@ -183,7 +195,7 @@ impl MoveDriver {
         let copied = if renew.is_some() {
             // Under the freeze, the source's report is saved only with the finished copy, or before a forced
             // promotion. After an earlier crash, the move resumes as if that report had never arrived.
-            self.receive(&mut staging, ranges, throttled, renew)
+            self.receive_into_staging(&mut staging, ranges, throttled, renew)
                 .await
                 .map_err(CopyFailure::from)
         } else {
@@ -192,10 +204,10 @@ impl MoveDriver {
         let bytes = self.live_bytes.replace(0);
         self.copying.set(None);
         self.copied
-            .set(self.copied.get().plus(bytes, us_since(began)));
+            .set(self.copied.get().plus(bytes, micros_since(began)));
         if renew.is_some() {
             let mut freeze = self.freeze.get();
-            freeze.split.drain_us = us_since(began);
+            freeze.split.drain_us = micros_since(began);
             freeze.bytes = bytes;
             self.freeze.set(freeze);
         }
@@ -203,10 +215,10 @@ impl MoveDriver {
             Ok(bytes) => {
                 let staged = staging.progress();
                 self.put_back_staging(staging);
-                TargetInput::Copied {
+                InboundMoveInput::Copied {
                     staged,
                     bytes,
-                    elapsed_us: us_since(began),
+                    elapsed_us: micros_since(began),
                 }
             }
             Err(failure) => self.copy_failed(staging, failure).await,
@@ -215,7 +227,7 @@ impl MoveDriver {
 
     /// Reopens the staging after a failed copy, so that only bytes that a restart would find count
     /// as staged.
-    async fn copy_failed(&self, mut staging: Staging, failure: CopyFailure) -> TargetInput {
+    async fn copy_failed(&self, mut staging: Staging, failure: CopyFailure) -> InboundMoveInput {
         // No write may be in flight when the files are reopened.
         match self.save_latest_report().await {
             Ok(()) => {
@@ -233,15 +245,15 @@ impl MoveDriver {
             Ok(staging)
         } else {
             drop(staging);
-            self.open_or_adopt().await
+            self.open_or_adopt_staging().await
         };
         match opened {
             Ok(staging) => {
                 let staged = staging.progress();
                 self.put_back_staging(staging);
                 match failure {
-                    CopyFailure::NoRoom(why) => TargetInput::NoRoom { staged, why },
-                    CopyFailure::Other(why) => TargetInput::CopyFailed { staged, why },
+                    CopyFailure::NoRoom(why) => InboundMoveInput::NoRoom { staged, why },
+                    CopyFailure::Other(why) => InboundMoveInput::CopyFailed { staged, why },
                 }
             }
             Err(error) => failed(error),
@@ -253,7 +265,7 @@ impl MoveDriver {
     async fn copy_unfrozen(
         &self,
         staging: &mut Staging,
-        ranges: &[CopyRange],
+        ranges: &[SegmentByteRange],
         throttled: bool,
     ) -> Result<u64, CopyFailure> {
         // Saturate, because the byte ranges come from a peer and their sum may overflow.
@@ -261,16 +273,17 @@ impl MoveDriver {
             sum.saturating_add(range.to.saturating_sub(range.from))
         });
         // In its check for free disk space, a nearly finished move ignores what other moves still need.
-        let others = if own > SMALL_PASS_BYTES {
+        let others = if own > SMALL_COPY_PASS_MAX_BYTES {
             self.older_moves_bytes_left()
         } else {
             0
         };
         let needed = own.saturating_add(others);
         if let Err(error) = staging.check_room(needed).await {
-            return Err(CopyError::from(error).into());
+            return Err(SegmentCopyError::from(error).into());
         }
-        let mut copying = std::pin::pin!(self.receive(staging, ranges, throttled, None));
+        let mut copying =
+            std::pin::pin!(self.receive_into_staging(staging, ranges, throttled, None));
         let due = std::pin::pin!(glommio::timer::sleep(self.until_save_due()));
         let (copied, saved) = match select(&mut copying, due).await {
             Either::Left((copied, _)) => (copied, Ok(())),
@@ -296,20 +309,20 @@ impl MoveDriver {
         self.saved.borrow().report == *self.latest_report.borrow()
     }
 
-    pub(super) async fn receive(
+    pub(super) async fn receive_into_staging(
         &self,
         staging: &mut Staging,
-        ranges: &[CopyRange],
+        ranges: &[SegmentByteRange],
         throttled: bool,
         renew: Option<HandoffId>,
-    ) -> Result<u64, CopyError> {
+    ) -> Result<u64, SegmentCopyError> {
         let addr = self.source.bulk_addr()?;
         let mut streams = self.streams.take();
         let is_small = self.source_bytes.get() < SMALL_PARTITION_BYTES;
         if is_small && streams.is_empty() {
             streams.extend(self.mover.idle_streams.take(&addr));
         }
-        let receive = RangeCopy {
+        let receive = SegmentDownload {
             addr: &addr,
             tls: self.source.ctx.security.bulk.as_ref(),
             key: self.key,
@@ -323,13 +336,13 @@ impl MoveDriver {
             metrics: &self.mover.ctx.metrics,
             report_is_saved: &|| self.report_is_saved(),
         };
-        self.damage.borrow().declare_to(staging);
+        self.damage.borrow().declare_damage_to_staging(staging);
         let tail = (self.tail.take())
-            .filter(|tail| renew.is_some() && ranges.last() == Some(&tail.range()));
+            .filter(|tail| renew.is_some() && ranges.last() == Some(&tail.segment_byte_range()));
         let by_stream = &ranges[..ranges.len() - usize::from(tail.is_some())];
         let mut result = receive.run(&mut streams, staging, by_stream).await;
         if let (Ok(_), Some(tail)) = (&result, tail) {
-            result = receive.stage_tail(staging, &tail).await;
+            result = receive.write_tail_to_staging(staging, &tail).await;
         }
         if is_small {
             self.mover.idle_streams.put(addr, &mut streams);
@@ -337,27 +350,34 @@ impl MoveDriver {
         self.streams.replace(streams);
         let mut damage = self.damage.borrow_mut();
         if let Err(error) = &result {
-            damage.copy_failed(error);
+            damage.record_copy_failure(error);
         }
-        if damage.find_suspects(&staging.progress()) {
-            return result.and(Err(CopyError::Differs));
+        if damage.mark_mismatched_segments(&staging.progress()) {
+            return result.and(Err(SegmentCopyError::Differs));
         }
         result
     }
 
-    pub(super) async fn prepare_install(&self, next: CopyId, report: SourceReport) -> TargetInput {
+    pub(super) async fn prepare_install(
+        &self,
+        next: CopyId,
+        report: SourcePartitionReport,
+    ) -> InboundMoveInput {
         if self.permit.acquire(self.source_bytes.get()).await {
-            return TargetInput::WaitedForPermit;
+            return InboundMoveInput::WaitedForPermit;
         }
         let result = async {
             self.latest_report.replace(Some(report.clone()));
             self.save_latest_report().await.map_err(|e| e.to_string())?;
-            let mut staging = self.staging().await.map_err(|e| e.to_string())?;
+            let mut staging = self
+                .take_or_reopen_staging()
+                .await
+                .map_err(|e| e.to_string())?;
             let lag_bytes = self
                 .source_bytes
                 .get()
                 .saturating_sub(total_bytes(&staging.progress()));
-            staging.expect_tail(tail::expected_bytes(
+            staging.expect_tail(tail::estimate_handoff_tail_bytes(
                 lag_bytes,
                 self.write_bytes_per_s.get(),
             ));
@@ -377,32 +397,32 @@ impl MoveDriver {
             }
         };
         match result.await {
-            Ok(()) => TargetInput::InstallPrepared,
+            Ok(()) => InboundMoveInput::InstallPrepared,
             Err(why) => failed(why),
         }
     }
 
-    pub(super) async fn finish(
+    pub(super) async fn finalize_staged_copy(
         &self,
         capture: &Manifest,
         mark: InstallMark,
         next: CopyId,
-    ) -> TargetInput {
+    ) -> InboundMoveInput {
         let began = Instant::now();
-        let mut staging = match self.staging().await {
+        let mut staging = match self.take_or_reopen_staging().await {
             Ok(staging) => staging,
             Err(error) => return failed(error),
         };
         let finished = staging.finish(capture, mark, next).await;
         let mut freeze = self.freeze.get();
-        freeze.split.persist_us = us_since(began);
+        freeze.split.persist_us = micros_since(began);
         self.freeze.set(freeze);
         match finished {
             Ok(installed) => {
                 // Keep the staged files open, so that closing them does not prolong the partition's write freeze.
                 self.put_back_staging(staging);
                 self.installed.replace(Some((next, installed)));
-                TargetInput::Finished
+                InboundMoveInput::Finished
             }
             Err(
                 error @ (StageError::Mismatch { .. }
@@ -414,7 +434,7 @@ impl MoveDriver {
                 if let Err(error) = self.forget_report().await {
                     tracing::warn!(key = %self.key, %error, "the source's report is not deleted");
                 }
-                TargetInput::Mismatch {
+                InboundMoveInput::Mismatch {
                     why: error.to_string(),
                 }
             }
@@ -426,9 +446,9 @@ impl MoveDriver {
         }
     }
 
-    pub(super) async fn install(&self, next: CopyId) -> TargetInput {
+    pub(super) async fn install_staged_copy(&self, next: CopyId) -> InboundMoveInput {
         let result = async {
-            let mut staging = self.staging().await?;
+            let mut staging = self.take_or_reopen_staging().await?;
             staging
                 .install(&self.mover.root, next)
                 .await
@@ -437,7 +457,7 @@ impl MoveDriver {
         match result.await {
             Ok(staging) => {
                 self.put_back_staging(staging);
-                TargetInput::Installed
+                InboundMoveInput::Installed
             }
             Err(error) => failed(error),
         }
@@ -450,10 +470,10 @@ impl MoveDriver {
             let root = &self.mover.root;
             let found = narad_storage::installed_manifest(root, copy, self.move_id).await;
             let manifest = found.map_err(|error| error.to_string())?;
-            let saved = report_file::load(root, self.key, self.move_id).await;
+            let saved = report_file::load_move_report(root, self.key, self.move_id).await;
             self.saved.replace(saved);
             self.latest_report
-                .replace(manifest.map(|manifest| SourceReport {
+                .replace(manifest.map(|manifest| SourcePartitionReport {
                     move_id: self.move_id,
                     manifest,
                 }));
@@ -463,7 +483,7 @@ impl MoveDriver {
             .map_err(|error| error.to_string())
     }
 
-    pub(super) async fn roll_back(&self, copy: CopyId) -> TargetInput {
+    pub(super) async fn roll_back_install(&self, copy: CopyId) -> InboundMoveInput {
         if let Some(mut staging) = self.staging.take() {
             staging.wait_idle().await;
         }
@@ -471,13 +491,19 @@ impl MoveDriver {
         if let Err(why) = self.save_installed_report(copy).await {
             return failed(why);
         }
-        let request = |answer| MoveRequest::RollBack {
+        let request = |answer| MoveStepRequest::RollBack {
             copy,
             move_id: self.move_id,
             answer,
         };
-        match self.mover.ctx.shard(self.key).ask(request).await {
-            Ok(Ok(())) => TargetInput::RolledBack,
+        match self
+            .mover
+            .ctx
+            .shard_for_partition(self.key)
+            .send_and_await_reply(request)
+            .await
+        {
+            Ok(Ok(())) => InboundMoveInput::RolledBack,
             Ok(Err(fault)) => failed(fault.message),
             Err(error) => failed(error),
         }

@@ -2,9 +2,9 @@
 
 use super::PeerServer;
 use crate::faults::parse_node_id;
-use crate::messages::{CopySessionInfo, MoveRequest};
+use crate::messages::{CopySessionInfo, MoveStepRequest};
 use crate::methods::RpcResult;
-use crate::metrics::{Direction, DirectionLabel};
+use crate::metrics::{DirectionLabel, MoveDirection};
 use narad_core::ids::{CopyId, Epoch, HandoffId, MoveId};
 use narad_core::leases::LeaseSyncRequest;
 use narad_core::moves::Steer;
@@ -23,14 +23,18 @@ pub(in crate::rpc) async fn open(
     let key = read_partition_key(params.get_partition()?);
     let target = parse_node_id(params.get_target()?.to_str()?)?;
     server.sender.check_claimed_id(target.as_str())?;
-    let request = |answer| MoveRequest::OpenCopy {
+    let request = |answer| MoveStepRequest::OpenCopy {
         key,
         epoch: Epoch(params.get_epoch()),
         move_id: MoveId(params.get_move_id()),
         target,
         answer,
     };
-    let view = server.ctx().shard(key).ask(request).await??;
+    let view = server
+        .ctx()
+        .shard_for_partition(key)
+        .send_and_await_reply(request)
+        .await??;
     fill(results.get().init_manifest(), view);
     Ok(())
 }
@@ -42,7 +46,7 @@ pub(in crate::rpc) async fn refresh(
 ) -> RpcResult {
     let params = params.get()?;
     let key = read_partition_key(params.get_partition()?);
-    let request = |answer| MoveRequest::RefreshCopy {
+    let request = |answer| MoveStepRequest::RefreshCopy {
         key,
         move_id: MoveId(params.get_move_id()),
         steer: params.get_steer().then_some(if params.get_steer_keyed() {
@@ -52,10 +56,14 @@ pub(in crate::rpc) async fn refresh(
         }),
         answer,
     };
-    let view = server.ctx().shard(key).ask(request).await??;
+    let view = server
+        .ctx()
+        .shard_for_partition(key)
+        .send_and_await_reply(request)
+        .await??;
     results
         .get()
-        .set_steering(server.ctx().steered.current(key).is_some());
+        .set_steering(server.ctx().steered.steering_for_partition(key).is_some());
     fill(results.get().init_manifest(), view);
     Ok(())
 }
@@ -77,13 +85,17 @@ pub(in crate::rpc) async fn check_prefix(
     let params = params.get()?;
     let key = read_partition_key(params.get_partition()?);
     let segment = read_segment(params.get_segment()?);
-    let request = |answer| MoveRequest::CheckPrefix {
+    let request = |answer| MoveStepRequest::CheckPrefix {
         key,
         move_id: MoveId(params.get_move_id()),
         segment,
         answer,
     };
-    let same = server.ctx().shard(key).ask(request).await??;
+    let same = server
+        .ctx()
+        .shard_for_partition(key)
+        .send_and_await_reply(request)
+        .await??;
     results.get().set_match(same);
     Ok(())
 }
@@ -96,13 +108,17 @@ pub(in crate::rpc) async fn recheck(
     let params = params.get()?;
     let key = read_partition_key(params.get_partition()?);
     let segment = read_segment(params.get_segment()?).id;
-    let request = |answer| MoveRequest::Recheck {
+    let request = |answer| MoveStepRequest::Recheck {
         key,
         move_id: MoveId(params.get_move_id()),
         segment,
         answer,
     };
-    let found = server.ctx().shard(key).ask(request).await??;
+    let found = server
+        .ctx()
+        .shard_for_partition(key)
+        .send_and_await_reply(request)
+        .await??;
     results.get().set_changed(found.changed);
     let list = results.get().init_damaged(list_len(found.damaged.len()));
     write_ranges(list, &found.damaged);
@@ -119,19 +135,23 @@ pub(in crate::rpc) async fn freeze(
     let staged = params
         .has_staged()
         .then_some(read_segment(params.get_staged()?));
-    let request = |answer| MoveRequest::Freeze {
+    let request = |answer| MoveStepRequest::Freeze {
         staged,
         key,
         move_id: MoveId(params.get_move_id()),
         handoff_id: HandoffId(params.get_handoff_id()),
         answer,
     };
-    let capture = server.ctx().shard(key).ask(request).await??;
+    let capture = server
+        .ctx()
+        .shard_for_partition(key)
+        .send_and_await_reply(request)
+        .await??;
     results.get().set_settle_us(capture.settle_us);
     write_manifest(results.get().init_capture(), &capture.manifest);
     if let Some(tail) = capture.tail {
         results.get().set_tail(&tail.bytes);
-        let (metrics, direction) = (&server.ctx().metrics, Direction::Out);
+        let (metrics, direction) = (&server.ctx().metrics, MoveDirection::Out);
         metrics
             .copied_bytes
             .get_or_create(&DirectionLabel { direction })
@@ -148,12 +168,16 @@ pub(in crate::rpc) async fn renew(
 ) -> RpcResult {
     let params = params.get()?;
     let key = read_partition_key(params.get_partition()?);
-    let request = |answer| MoveRequest::RenewFreeze {
+    let request = |answer| MoveStepRequest::RenewFreeze {
         key,
         handoff_id: HandoffId(params.get_handoff_id()),
         answer,
     };
-    server.ctx().shard(key).ask(request).await?
+    server
+        .ctx()
+        .shard_for_partition(key)
+        .send_and_await_reply(request)
+        .await?
 }
 
 pub(in crate::rpc) async fn close(
@@ -163,12 +187,16 @@ pub(in crate::rpc) async fn close(
 ) -> RpcResult {
     let params = params.get()?;
     let key = read_partition_key(params.get_partition()?);
-    let request = |answer| MoveRequest::CloseCopy {
+    let request = |answer| MoveStepRequest::CloseCopy {
         key,
         move_id: MoveId(params.get_move_id()),
         answer,
     };
-    server.ctx().shard(key).ask(request).await?
+    server
+        .ctx()
+        .shard_for_partition(key)
+        .send_and_await_reply(request)
+        .await?
 }
 
 pub(in crate::rpc) async fn lease_update(
@@ -181,7 +209,7 @@ pub(in crate::rpc) async fn lease_update(
         key: read_partition_key(params.get_partition()?),
         epoch: Epoch(params.get_epoch()),
     };
-    let request = |answer| MoveRequest::LeaseUpdate {
+    let request = |answer| MoveStepRequest::LeaseUpdate {
         copy,
         bulk_token: params.get_bulk_token(),
         call: LeaseSyncRequest {
@@ -192,7 +220,11 @@ pub(in crate::rpc) async fn lease_update(
         },
         answer,
     };
-    let update = server.ctx().shard(copy.key).ask(request).await??;
+    let update = server
+        .ctx()
+        .shard_for_partition(copy.key)
+        .send_and_await_reply(request)
+        .await??;
     results.get().set_update(&update);
     Ok(())
 }

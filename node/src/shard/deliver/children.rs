@@ -6,9 +6,9 @@
 use crate::clock::wall_ms;
 use crate::shard::Shard;
 use crate::shard::deliver::feeder;
-use crate::shard::limits::{FEEDS_MAX, FEEDS_PER_CHILD};
+use crate::shard::limits::{FANOUT_BATCHES_PER_CHILD, FANOUT_BATCHES_PER_SHARD};
 use crate::shard::partition::Partition;
-use crate::shard::partition::feeders::{FeederHandle, Progress};
+use crate::shard::partition::feeders::{ChildFeederHandle, ChildFeederProgress};
 use crate::task;
 use futures::FutureExt;
 use futures::future::abortable;
@@ -22,21 +22,21 @@ use std::rc::{Rc, Weak};
 use tokio::sync::Semaphore;
 
 /// Bounds the batches that a shard has in flight to child topics.
-pub(in crate::shard) struct FeedPermits {
+pub(in crate::shard) struct ChildBatchPermits {
     pub(in crate::shard) all: Semaphore,
     by_child: RefCell<HashMap<TopicId, Weak<Semaphore>>>,
 }
 
-impl Default for FeedPermits {
+impl Default for ChildBatchPermits {
     fn default() -> Self {
         Self {
-            all: Semaphore::new(FEEDS_MAX),
+            all: Semaphore::new(FANOUT_BATCHES_PER_SHARD),
             by_child: RefCell::default(),
         }
     }
 }
 
-impl FeedPermits {
+impl ChildBatchPermits {
     /// The semaphore that limits the batches in flight to one child topic.
     pub(in crate::shard) fn for_child(&self, child: TopicId) -> Rc<Semaphore> {
         let mut by_child = self.by_child.borrow_mut();
@@ -44,7 +44,7 @@ impl FeedPermits {
             .get(&child)
             .and_then(Weak::upgrade)
             .unwrap_or_else(|| {
-                let permits = Rc::new(Semaphore::new(FEEDS_PER_CHILD));
+                let permits = Rc::new(Semaphore::new(FANOUT_BATCHES_PER_CHILD));
                 by_child.retain(|_, permits| permits.strong_count() > 0);
                 by_child.insert(child, Rc::downgrade(&permits));
                 permits
@@ -54,9 +54,9 @@ impl FeedPermits {
 
 /// Updates a log's fan-out cursors to match its topic's child topics. Returns whether the log ends below a child's
 /// start offset, as a restored log may. In that case the cursors must be durable before the next append.
-pub(in crate::shard) fn converge_cursors(state: &MetaState, log: &Log) -> bool {
+pub(in crate::shard) fn reconcile_child_cursors(state: &MetaState, log: &Log) -> bool {
     let key = log.copy().key;
-    let children = state.children(key.topic);
+    let children = state.child_topics(key.topic);
     log.set_cursors(fanout::reconcile_cursors(
         &log.cursors(),
         children,
@@ -70,9 +70,9 @@ pub(in crate::shard) fn converge_cursors(state: &MetaState, log: &Log) -> bool {
 
 impl Shard {
     /// Keeps one task running per child topic, which copies this partition's records to that child.
-    pub(in crate::shard) fn feed_children(self: &Rc<Self>, partition: &Rc<Partition>) {
-        let state = self.ctx.state();
-        let children = state.children(partition.key().topic);
+    pub(in crate::shard) fn reconcile_child_feeders(self: &Rc<Self>, partition: &Rc<Partition>) {
+        let state = self.ctx.applied_metadata();
+        let children = state.child_topics(partition.key().topic);
         if partition
             .feeders
             .borrow()
@@ -81,19 +81,19 @@ impl Shard {
         {
             return;
         }
-        converge_cursors(&state, &partition.log);
+        reconcile_child_cursors(&state, &partition.log);
         let mut before = partition.feeders.take();
         for child in children {
             let handle = before.remove(&child.epoch).unwrap_or_else(|| {
-                let progress = Rc::<Progress>::default();
-                let (work, stop) = abortable(feeder::run(
+                let progress = Rc::<ChildFeederProgress>::default();
+                let (work, stop) = abortable(feeder::copy_to_child_topic(
                     self.clone(),
                     partition.clone(),
                     child.clone(),
                     progress.clone(),
                 ));
                 task::spawn("feeding a child", work.map(drop));
-                FeederHandle { progress, stop }
+                ChildFeederHandle { progress, stop }
             });
             partition.feeders.borrow_mut().insert(child.epoch, handle);
         }
@@ -103,7 +103,7 @@ impl Shard {
 impl Partition {
     /// How far each child topic with a cursor lags behind this partition.
     pub(in crate::shard) fn child_lags(&self) -> Vec<Lag> {
-        let lag = |(epoch, handle): (&AttachEpoch, &FeederHandle)| {
+        let lag = |(epoch, handle): (&AttachEpoch, &ChildFeederHandle)| {
             let next = self.log.cursor(*epoch)?.next;
             Some(Lag {
                 epoch: *epoch,
@@ -142,7 +142,7 @@ impl Partition {
 
     /// Wakes the tasks that wait to copy records to delayed child topics, because retention may have deleted their
     /// next record.
-    pub(in crate::shard) fn wake_feeders(&self) {
+    pub(in crate::shard) fn wake_child_feeders(&self) {
         self.feeders
             .borrow()
             .values()

@@ -5,11 +5,11 @@
 //! this, for which no delivery waits.
 
 use crate::clock::{mono_ms, wall_ms};
-use crate::shard::limits::{DEAD_LETTER_BATCH, RECONCILE_RETRY_MS, SALVAGE_BYTES};
+use crate::shard::limits::{DEAD_LETTER_BATCH, LOG_SCAN_BATCH_BYTES, RECONCILE_RETRY_MS};
 use crate::shard::partition::Partition;
-use crate::shard::placed::RecordOutcome;
-use crate::shard::produce::store;
-use crate::shard::{Shard, pause};
+use crate::shard::placed::ProducedRecordOutcome;
+use crate::shard::produce::store_accepted_records;
+use crate::shard::{Shard, sleep_ms};
 use crate::task;
 use futures::future::select;
 use narad_core::features::Feature;
@@ -36,12 +36,12 @@ enum Obstacle {
 
 impl Shard {
     /// Starts the partition's dead-letter task if exhausted records are due.
-    pub(in crate::shard) fn start_dead_letters(
+    pub(in crate::shard) fn start_dead_letter_task(
         self: &Rc<Self>,
         partition: &Rc<Partition>,
         now: MonoMs,
     ) {
-        let due = partition.leases.borrow().next_exhausted_due();
+        let due = partition.leases.borrow().next_dead_letter_time();
         if due.is_some_and(|due| due <= now) && !partition.is_moving_exhausted.replace(true) {
             let work = self.clone().move_all_spent(Rc::downgrade(partition));
             task::spawn("moving dead letters", work);
@@ -49,7 +49,7 @@ impl Shard {
     }
 
     /// Dead-letters the exhausted records of these partitions of one topic. Returns whether any moved before `until`.
-    pub(super) async fn move_dead_letters(
+    pub(super) async fn dead_letter_exhausted_records(
         self: &Rc<Self>,
         partitions: &[Rc<Partition>],
         until: MonoMs,
@@ -57,14 +57,14 @@ impl Shard {
         let now = mono_ms();
         // Do not wait if the dead-letter topic is missing.
         let may_move = |one: &&Rc<Partition>| {
-            let due = one.leases.borrow().next_exhausted_due();
+            let due = one.leases.borrow().next_dead_letter_time();
             due.is_some_and(|due| due <= now)
                 && one.may_consume()
                 && self.dead_letter_route(one).is_ok()
         };
         let moving: Vec<_> = partitions.iter().filter(may_move).collect();
         for partition in &moving {
-            self.start_dead_letters(partition, now);
+            self.start_dead_letter_task(partition, now);
         }
         for partition in &moving {
             loop {
@@ -72,7 +72,7 @@ impl Shard {
                 match until.since(mono_ms()) {
                     0 => return false,
                     _ if !partition.is_moving_exhausted.get() => break,
-                    left_ms => _ = select(pin!(ended), pin!(pause(left_ms))).await,
+                    left_ms => _ = select(pin!(ended), pin!(sleep_ms(left_ms))).await,
                 }
             }
         }
@@ -84,7 +84,7 @@ impl Shard {
         while let Some(partition) = partition.upgrade() {
             let moved = self.move_spent_batch(&partition).await;
             partition.is_moving_exhausted.set(moved != Ok(false));
-            partition.leases_changed();
+            partition.on_lease_table_changed();
             match moved {
                 Ok(false) => return partition.signals.arrivals.notify_waiters(),
                 Ok(true) => glommio::yield_if_needed().await,
@@ -94,7 +94,7 @@ impl Shard {
                     }
                     logged = Some(obstacle);
                     drop(partition);
-                    pause(RECONCILE_RETRY_MS).await;
+                    sleep_ms(RECONCILE_RETRY_MS).await;
                 }
             }
         }
@@ -107,17 +107,17 @@ impl Shard {
     ) -> Result<bool, Obstacle> {
         let tells_story = self.may_tell_stories().await?;
         let _moving = partition.dead_lettering.lock().await;
-        if !partition.may_consume() || partition.leases.borrow().next_exhausted_due().is_none() {
+        if !partition.may_consume() || partition.leases.borrow().next_dead_letter_time().is_none() {
             return Ok(false);
         }
         let topics = self.dead_letter_route(partition)?;
-        partition.apply_log_start();
+        partition.trim_leases_to_log_start();
         let now = mono_ms();
         partition.expire_leases(now);
         let runs = partition
             .leases
             .borrow_mut()
-            .take_exhausted(now, DEAD_LETTER_BATCH);
+            .reserve_for_dead_letter(now, DEAD_LETTER_BATCH);
         if runs.is_empty() {
             return Ok(false);
         }
@@ -150,7 +150,7 @@ impl Shard {
         };
         let named = || {
             self.ctx
-                .state()
+                .applied_metadata()
                 .topics
                 .get(&partition.key().topic)?
                 .settings
@@ -169,9 +169,12 @@ impl Shard {
 
     /// Whether dead-letter headers can be added. Until all nodes are upgraded, dead letters are sent without them.
     async fn may_tell_stories(self: &Rc<Self>) -> Result<bool, Obstacle> {
-        let is_known = self.ctx.state().all_members_support(Feature::Extras);
+        let is_known = self
+            .ctx
+            .applied_metadata()
+            .all_members_support(Feature::Extras);
         if is_known {
-            let allowed = self.allow_extras().await;
+            let allowed = self.ensure_record_extras_enabled().await;
             allowed.map_err(|fault| Obstacle::Other(fault.message))?;
         }
         Ok(is_known)
@@ -182,7 +185,7 @@ impl Shard {
         &self,
         partition: &Partition,
     ) -> Result<(Arc<Topic>, Arc<Topic>), Obstacle> {
-        let state = self.ctx.state();
+        let state = self.ctx.applied_metadata();
         let source = state.topics.get(&partition.key().topic);
         let name = source.and_then(|source| source.settings.dead_letter.as_ref());
         let topic = name.and_then(|name| state.topic_by_name(name));
@@ -190,7 +193,7 @@ impl Shard {
             .cloned()
             .zip(topic.cloned())
             .ok_or(Obstacle::TopicMissing)?;
-        if self.is_leaving() {
+        if self.is_node_leaving() {
             return Err(Obstacle::Leaving);
         }
         Ok(topics)
@@ -227,10 +230,16 @@ impl Shard {
         });
         let (read, records): (Vec<Offset>, Vec<Record>) = letters.unzip();
         let mut offsets = Vec::with_capacity(read.len());
-        for (index, placed) in store(self, topic, records).await.into_iter().enumerate() {
+        for (index, placed) in store_accepted_records(self, topic, records)
+            .await
+            .into_iter()
+            .enumerate()
+        {
             match placed {
-                RecordOutcome::Refused(fault) => result = Err(Obstacle::Other(fault.message)),
-                RecordOutcome::Committed { .. } | RecordOutcome::Accepted => {
+                ProducedRecordOutcome::Refused(fault) => {
+                    result = Err(Obstacle::Other(fault.message))
+                }
+                ProducedRecordOutcome::Committed { .. } | ProducedRecordOutcome::Accepted => {
                     offsets.push(read[index])
                 }
             }
@@ -256,9 +265,12 @@ impl Partition {
     ) -> (Vec<(Offset, Record)>, Result<(), Obstacle>) {
         let (mut letters, mut bytes) = (Vec::new(), 0);
         for OffsetRange { mut from, to } in runs {
-            while from < to && bytes < SALVAGE_BYTES {
+            while from < to && bytes < LOG_SCAN_BATCH_BYTES {
                 let count = (to.0 - from.0) as usize;
-                let batch = match self.read(from, count, SALVAGE_BYTES - bytes).await {
+                let batch = match self
+                    .read_for_delivery(from, count, LOG_SCAN_BATCH_BYTES - bytes)
+                    .await
+                {
                     Ok(batch) if batch.next > from => batch,
                     Ok(_) => {
                         return (
@@ -272,13 +284,13 @@ impl Partition {
                     }
                 };
                 for (offset, record) in batch.records.iter().filter(|(at, _)| *at < to) {
-                    self.skip(&batch, from, *offset);
+                    self.skip_missing_offsets(&batch, from, *offset);
                     from = offset.plus(1);
                     bytes += record.bytes();
                     letters.push((*offset, record.to_record()));
                 }
                 let next = batch.next.min(to);
-                self.skip(&batch, from, next);
+                self.skip_missing_offsets(&batch, from, next);
                 from = from.max(next);
             }
         }

@@ -9,16 +9,17 @@ use crate::faults;
 use crate::metrics::ChildLabel;
 use crate::shard::Shard;
 use crate::shard::limits::{
-    DELAY_CHECK_MS, DELAY_STEP_MS, FEED_BYTES, FEED_LINGER_MS, FEED_RECORDS, FEED_RECORDS_MIN,
-    FEED_SENDS_MAX, RECONCILE_RETRY_MS,
+    DELAYED_FANOUT_CLOCK_CHECK_MS, DELAYED_FANOUT_LINGER_MS, FANOUT_BATCH_BYTES,
+    FANOUT_BATCH_RECORDS_MAX, FANOUT_BATCH_RECORDS_MIN, FANOUT_CONCURRENT_SENDS_MAX,
+    FANOUT_LINGER_MS, RECONCILE_RETRY_MS,
 };
 use crate::shard::partition::Partition;
-use crate::shard::partition::feeders::Progress;
+use crate::shard::partition::feeders::ChildFeederProgress;
 use futures::{StreamExt, future::select, stream};
 use glommio::timer::sleep;
 use narad_core::fanout::{self, Cursor, DelaySchedule, PartitionMapping};
 use narad_core::ids::{CopyId, Offset, PartitionKey, StreamId, WallMs};
-use narad_core::meta::Child;
+use narad_core::meta::AttachedChildTopic;
 use narad_core::record::Extras;
 use narad_storage::{StorageError, StoredRecord};
 use narad_wire::error::WireError;
@@ -51,8 +52,8 @@ enum NextStep {
 struct Feeder {
     shard: Rc<Shard>,
     partition: Rc<Partition>,
-    child: Arc<Child>,
-    progress: Rc<Progress>,
+    child: Arc<AttachedChildTopic>,
+    progress: Rc<ChildFeederProgress>,
     child_permits: Rc<Semaphore>,
     stream: StreamId,
     schedule: DelaySchedule,
@@ -61,11 +62,11 @@ struct Feeder {
 }
 
 /// Copies the partition's records to one child topic until the partition's log stops.
-pub(super) async fn run(
+pub(super) async fn copy_to_child_topic(
     shard: Rc<Shard>,
     partition: Rc<Partition>,
-    child: Arc<Child>,
-    progress: Rc<Progress>,
+    child: Arc<AttachedChildTopic>,
+    progress: Rc<ChildFeederProgress>,
 ) {
     let mut feeder = Feeder {
         child_permits: shard.deliver.feed_permits.for_child(child.topic),
@@ -75,7 +76,7 @@ pub(super) async fn run(
         progress,
         stream: StreamId(rand::random()),
         schedule: DelaySchedule::default(),
-        read_records: FEED_RECORDS_MIN,
+        read_records: FANOUT_BATCH_RECORDS_MIN,
     };
     let (mut retry_ms, mut searched_at) = (0, Instant::now());
     let delay_ms = feeder.child.delay_ms;
@@ -88,7 +89,7 @@ pub(super) async fn run(
         retry_ms = if fed.is_ok() {
             0
         } else {
-            (2 * retry_ms).clamp(FEED_LINGER_MS, RECONCILE_RETRY_MS)
+            (2 * retry_ms).clamp(FANOUT_LINGER_MS, RECONCILE_RETRY_MS)
         };
         // The child topic's cursor marks the end of the records whose delay has passed, unless copying lags behind.
         let is_behind = matches!(fed, Ok(NextStep::Continue) | Err(_));
@@ -104,11 +105,11 @@ pub(super) async fn run(
         }
         match fed {
             Ok(NextStep::Continue) => {}
-            Ok(NextStep::Linger) => sleep(Duration::from_millis(FEED_LINGER_MS)).await,
+            Ok(NextStep::Linger) => sleep(Duration::from_millis(FANOUT_LINGER_MS)).await,
             Ok(NextStep::WaitUntil(due)) => feeder.wait_until(due).await,
             Err(why) => {
                 tracing::debug!(copy = %feeder.partition.copy, child = %feeder.child.topic, %why, "a batch for a child is tried again");
-                feeder.read_records = FEED_RECORDS_MIN;
+                feeder.read_records = FANOUT_BATCH_RECORDS_MIN;
                 sleep(Duration::from_millis(retry_ms)).await;
             }
         }
@@ -152,12 +153,12 @@ impl Feeder {
             self.shard.deliver.feed_permits.all.acquire().await,
         );
         let (partition, delayed) = (&self.partition, self.child.delay_ms > 0);
-        partition.check_append().map_err(WireError::Fault)?;
+        partition.check_append_allowed().map_err(WireError::Fault)?;
         let hwm = partition.log.hwm();
         let cursor = cursor.for_batch(self.stream, hwm);
         partition.log.set_cursor(cursor);
         let read = partition
-            .read(cursor.next, self.read_records, FEED_BYTES)
+            .read_for_delivery(cursor.next, self.read_records, FANOUT_BATCH_BYTES)
             .await;
         let mut read =
             read.inspect_err(|error| partition.record_read_failure(cursor.next, error))?;
@@ -167,7 +168,7 @@ impl Feeder {
         let now = wall_ms();
         let mut due = |(offset, record): &(Offset, StoredRecord)| {
             self.schedule
-                .due(&self.child, *offset, record.stored(), hwm, now)
+                .record_due_time(&self.child, *offset, record.stored(), hwm, now)
         };
         self.progress.due.set(read.records.first().map(&mut due));
         if delayed && self.shard.ctx.clock.now().is_none() {
@@ -200,9 +201,9 @@ impl Feeder {
         });
         self.advance(cursor, next, owed - count as u64);
         self.read_records = if delayed {
-            (4 * count).clamp(FEED_RECORDS_MIN, FEED_RECORDS)
+            (4 * count).clamp(FANOUT_BATCH_RECORDS_MIN, FANOUT_BATCH_RECORDS_MAX)
         } else {
-            FEED_RECORDS
+            FANOUT_BATCH_RECORDS_MAX
         };
         Ok(step)
     }
@@ -213,12 +214,12 @@ impl Feeder {
         cursor: &Cursor,
         records: &[(Offset, StoredRecord)],
     ) -> Result<(), FeedError> {
-        let (state, from) = (self.shard.ctx.state(), self.partition.key());
+        let (state, from) = (self.shard.ctx.applied_metadata(), self.partition.key());
         let topic = |id| {
             state
                 .topics
                 .get(&id)
-                .ok_or_else(|| WireError::Fault(faults::topic_gone(from)))
+                .ok_or_else(|| WireError::Fault(faults::partition_topic_deleted(from)))
         };
         let child = topic(cursor.child)?;
         let spread = PartitionMapping {
@@ -242,10 +243,11 @@ impl Feeder {
             parts
                 .entry(spread.child_partition(*offset, record.key))
                 .or_default()
-                .push((fanout::sequence(*offset), record));
+                .push((fanout::dedup_sequence_for_offset(*offset), record));
         }
         let sends = stream::iter(parts).map(async |(home, part)| {
-            let partition = fanout::destination(&state, child, home).ok_or(FeedError::NoOwner)?;
+            let partition =
+                fanout::live_child_partition(&state, child, home).ok_or(FeedError::NoOwner)?;
             let to = &child.partitions[partition.0 as usize];
             let copy = CopyId {
                 key: PartitionKey {
@@ -255,12 +257,12 @@ impl Feeder {
                 epoch: to.epoch,
             };
             self.shard
-                .append_at_owner(&to.owner, copy, spread.dedup_origin(cursor, home), &part)
+                .append_at_owner(&to.owner, copy, spread.dedup_sender_id(cursor, home), &part)
                 .await?;
             Ok(())
         });
         sends
-            .buffer_unordered(FEED_SENDS_MAX)
+            .buffer_unordered(FANOUT_CONCURRENT_SENDS_MAX)
             .fold(Ok(()), async |all, one| all.and(one))
             .await
     }
@@ -269,8 +271,11 @@ impl Feeder {
     fn advance(&self, cursor: Cursor, next: Offset, dropped: u64) -> Cursor {
         let ctx = &self.shard.ctx;
         if dropped > 0
-            && let Some(child) =
-                ChildLabel::of(&ctx.state(), cursor.child, ctx.config.metrics_topics > 0)
+            && let Some(child) = ChildLabel::for_child_topic(
+                &ctx.applied_metadata(),
+                cursor.child,
+                ctx.config.metrics_topics > 0,
+            )
         {
             ctx.metrics
                 .children
@@ -298,9 +303,12 @@ impl Feeder {
         self.progress.due.set(Some(due));
         let time = async {
             while let left_ms @ 1.. = due.0.saturating_sub(wall_ms().0) {
-                sleep(Duration::from_millis(left_ms.min(DELAY_CHECK_MS))).await;
+                sleep(Duration::from_millis(
+                    left_ms.min(DELAYED_FANOUT_CLOCK_CHECK_MS),
+                ))
+                .await;
             }
-            sleep(Duration::from_millis(DELAY_STEP_MS)).await;
+            sleep(Duration::from_millis(DELAYED_FANOUT_LINGER_MS)).await;
         };
         select(pin!(time), pin!(self.progress.retained.notified())).await;
     }

@@ -11,12 +11,12 @@ use crate::messages::{DeliveredRecord, LeaseRef, LeaseRequest, ReplySender, Sett
 use crate::shard::Shard;
 use crate::shard::limits::{DEAD_LETTER_WAIT_MS, DUE_SCAN_BUDGET_MS, RECONCILE_RETRY_MS};
 use crate::shard::partition::Partition;
-use crate::shard::partition::read_failures::unreadable;
-use crate::shard::partition::scheduling::due_time;
+use crate::shard::partition::read_failures::unreadable_partition_error;
+use crate::shard::partition::scheduling::due_time_of_record;
 use narad_core::ids::{MonoMs, Offset, PartitionKey, TopicId};
 use narad_core::leases::{LeaseTable, OffsetRange};
 use narad_core::meta::Topic;
-use narad_core::reclaim::has_log;
+use narad_core::reclaim::partition_log_was_created;
 use narad_storage::{ReadBatch, StorageError};
 use narad_wire::error::WireFault;
 use std::rc::Rc;
@@ -44,13 +44,13 @@ impl Drop for ReservedRuns<'_> {
         for run in self.runs.iter_mut().filter(|run| run.from < run.to) {
             self.partition.give_back(run, mono_ms());
         }
-        self.partition.leases_changed();
+        self.partition.on_lease_table_changed();
     }
 }
 
 impl Partition {
     /// Skips offsets for which a read has found no record.
-    pub(super) fn skip(&self, read: &ReadBatch, from: Offset, to: Offset) {
+    pub(super) fn skip_missing_offsets(&self, read: &ReadBatch, from: Offset, to: Offset) {
         if from >= to {
             return;
         }
@@ -75,8 +75,10 @@ impl Partition {
     ) -> Vec<DeliveredRecord> {
         let mut until = None;
         while self.may_consume() {
-            let has_reviewed = self.review_due_times().await;
-            let has_indexed = self.index_keys(self.log.hwm(), request.max_records).await;
+            let has_reviewed = self.recompute_due_times().await;
+            let has_indexed = self
+                .index_ordering_keys(self.log.hwm(), request.max_records)
+                .await;
             let taken = self.take(request, topic).await;
             let has_advanced =
                 taken.has_deferred || taken.has_skipped || has_indexed || has_reviewed;
@@ -96,10 +98,10 @@ impl Partition {
     }
 
     async fn take(self: &Rc<Self>, request: &LeaseRequest, topic: &Topic) -> Taken {
-        let clock = self.ctx.clock.lease_clock();
+        let clock = self.ctx.clock.time_for_lease_table();
         let now = clock.mono;
         self.leases.borrow_mut().set_clock(clock);
-        self.apply_log_start();
+        self.trim_leases_to_log_start();
         self.expire_leases(now);
         self.check_lease_table_limits();
         let (hwm, max) = (
@@ -109,11 +111,11 @@ impl Partition {
             request.max_records,
         );
         let take = if request.runs {
-            LeaseTable::take_key_batches
+            LeaseTable::reserve_same_key_batches
         } else if request.redrive {
-            LeaseTable::take_to_redrive
+            LeaseTable::reserve_for_redrive
         } else {
-            LeaseTable::take
+            LeaseTable::reserve_for_delivery
         };
         let runs = take(
             &mut self.leases.borrow_mut(),
@@ -132,11 +134,11 @@ impl Partition {
             while run.from < run.to && (bytes < request.max_bytes || taken.delivered.is_empty()) {
                 let count = usize::try_from(run.to.0 - run.from.0).unwrap_or(usize::MAX);
                 let left = request.max_bytes.saturating_sub(bytes).max(1);
-                match self.read(run.from, count, left).await {
+                match self.read_for_delivery(run.from, count, left).await {
                     Ok(batch) if batch.next <= run.from => break,
                     Ok(batch) => bytes += self.grant(run, batch, request, topic, &mut taken),
                     Err(error) => {
-                        self.fail_consumers(run.from, &error);
+                        self.set_consumer_read_error(run.from, &error);
                         self.give_back(run, mono_ms().plus_ms(RECONCILE_RETRY_MS));
                     }
                 }
@@ -155,9 +157,9 @@ impl Partition {
         taken: &mut Taken,
     ) -> usize {
         let (now, mut bytes, mut clock) = (mono_ms(), 0, None);
-        let visibility_ms = topic.lease_ms(request.visibility_ms);
+        let visibility_ms = topic.effective_lease_ms(request.visibility_ms);
         // SQS queues track the time of each message's first delivery.
-        let noted_at = topic.sqs().is_some().then(wall_ms);
+        let noted_at = topic.sqs_queue().is_some().then(wall_ms);
         taken.delivered.reserve(batch.records.len());
         taken.has_skipped |= batch.skipped > 0 || !batch.removed.is_empty();
         let mut hole_end = batch.next;
@@ -166,21 +168,22 @@ impl Partition {
                 hole_end = offset;
                 break;
             }
-            self.skip(&batch, run.from, offset);
+            self.skip_missing_offsets(&batch, run.from, offset);
             run.from = offset.plus(1);
             let mut leases = self.leases.borrow_mut();
-            if let Some(at) = due_time(&leases, offset, &record)
-                && leases.defer(
+            if let Some(at) = due_time_of_record(&leases, offset, &record)
+                && leases.defer_if_not_due(
                     offset,
                     at,
-                    *clock.get_or_insert_with(|| self.ctx.clock.lease_clock()),
+                    *clock.get_or_insert_with(|| self.ctx.clock.time_for_lease_table()),
                 )
             {
                 taken.has_deferred = true;
                 continue;
             }
             bytes += record.bytes();
-            let Some(grant) = leases.grant_to(request.holder, offset, now, visibility_ms) else {
+            let Some(grant) = leases.grant_to_holder(request.holder, offset, now, visibility_ms)
+            else {
                 // Retention deleted the record during the read, the partition was handed over, or a key's run has ended.
                 continue;
             };
@@ -198,12 +201,12 @@ impl Partition {
             });
         }
         let next = batch.next.min(run.to);
-        self.skip(&batch, run.from, next);
+        self.skip_missing_offsets(&batch, run.from, next);
         run.from = run.from.max(next);
         // Skip the whole gap in the log, or a consumer of single records would need one read per lost record.
         if hole_end > run.to {
             let rest = self.leases.borrow().undelivered_range_from(run.to);
-            self.skip(&batch, run.to, rest.to.min(hole_end));
+            self.skip_missing_offsets(&batch, run.to, rest.to.min(hole_end));
         }
         bytes
     }
@@ -219,13 +222,16 @@ impl Partition {
 
     /// Reads records for consumers, skipping disk blocks whose reads have failed for too long. Reads of the following
     /// records do not retry those blocks.
-    pub(crate) async fn read(
+    pub(crate) async fn read_for_delivery(
         &self,
         at: Offset,
         count: usize,
         left: usize,
     ) -> Result<ReadBatch, StorageError> {
-        let lost = self.read_failures.borrow().is_lost(mono_ms(), at);
+        let lost = self
+            .read_failures
+            .borrow()
+            .has_failed_too_long(mono_ms(), at);
         if lost {
             return self.log.read_skipping_bad_blocks(at, count, left).await;
         }
@@ -233,9 +239,9 @@ impl Partition {
     }
 
     /// Records a failed read, so that consumers get its error instead of an empty response.
-    pub(super) fn fail_consumers(&self, at: Offset, error: &StorageError) {
+    pub(super) fn set_consumer_read_error(&self, at: Offset, error: &StorageError) {
         self.record_read_failure(at, error);
-        let fault = unreadable(faults::read_failed(self.key(), error));
+        let fault = unreadable_partition_error(faults::read_failed(self.key(), error));
         self.read_failures
             .borrow_mut()
             .set_consumer_error(mono_ms(), at, fault);
@@ -253,7 +259,7 @@ impl Partition {
         let is_unfinished = self
             .leases
             .borrow()
-            .unfinished(from, true, now)
+            .list_unfinished_jobs(from, true, now)
             .next()
             .is_some();
         is_unfinished.then(|| fault.clone())
@@ -277,12 +283,12 @@ impl Partition {
 impl Shard {
     /// Leases records of this shard's open partitions. The future must not be dropped, but it begins no read once the
     /// consumer `has_left`.
-    pub(crate) async fn lease(
+    pub(crate) async fn lease_records(
         self: &Rc<Self>,
         request: LeaseRequest,
         has_left: &dyn Fn() -> bool,
     ) -> Result<Vec<DeliveredRecord>, WireFault> {
-        let state = self.state();
+        let state = self.applied_metadata();
         let Some(topic) = state.topics.get(&request.topic) else {
             return Err(faults::topic_id_gone(request.topic));
         };
@@ -293,15 +299,16 @@ impl Shard {
             |key: PartitionKey| request.partition.is_none_or(|only| only == key.partition);
         let mut partitions = self.open_partitions_of_topic(request.topic);
         partitions.retain(|partition| is_asked(partition.key()));
-        let first = self.next_rotation(partitions.len());
+        let first = self.next_rotating_index(partitions.len());
         partitions.rotate_left(first);
         let mut delivered = deliver_from(&partitions, topic, request, has_left).await;
         // As in SQS, an otherwise empty receive first moves the dead letters, then gets the records that they blocked.
         let until = delivered
             .is_empty()
             .then(|| mono_ms().plus_ms(DEAD_LETTER_WAIT_MS));
-        while let Some(until) = until.filter(|_| delivered.is_empty() && topic.sqs().is_some())
-            && Box::pin(self.move_dead_letters(&partitions, until)).await
+        while let Some(until) =
+            until.filter(|_| delivered.is_empty() && topic.sqs_queue().is_some())
+            && Box::pin(self.dead_letter_exhausted_records(&partitions, until)).await
         {
             delivered = Box::pin(deliver_from(&partitions, topic, request, has_left)).await;
         }
@@ -312,14 +319,14 @@ impl Shard {
         let has_records = |key| {
             state
                 .assignment(key)
-                .is_some_and(|now| self.owns(now) && has_log(now))
+                .is_some_and(|now| self.node_owns_partition(now) && partition_log_was_created(now))
         };
         let closed = self.slots_of(Some(request.topic)).iter().find_map(|slot| {
-            slot.failure()
+            slot.last_open_error()
                 .filter(|_| is_asked(slot.key) && has_records(slot.key))
         });
         let fault = closed
-            .map(unreadable)
+            .map(unreadable_partition_error)
             .or_else(|| partitions.iter().find_map(|one| one.read_fault()));
         fault.map_or(Ok(delivered), Err)
     }
@@ -335,7 +342,7 @@ impl Shard {
     }
 
     /// Sends leased records to the consumer. If the consumer is gone, they become deliverable again at once.
-    pub(super) async fn send_answer(
+    pub(super) async fn reply_or_release_leases(
         self: &Rc<Self>,
         topic: TopicId,
         answer: ReplySender<Result<Vec<DeliveredRecord>, WireFault>>,
@@ -362,7 +369,7 @@ async fn deliver_from(
         if partition
             .leases
             .borrow()
-            .is_drained(now, partition.log.hwm())
+            .has_nothing_to_deliver(now, partition.log.hwm())
         {
             continue;
         }
@@ -372,7 +379,7 @@ async fn deliver_from(
             break;
         }
         let got = partition.deliver(&request, topic).await;
-        let wants_more = request.deduct(&got);
+        let wants_more = request.subtract_delivered_from_limits(&got);
         match delivered.is_empty() {
             true => delivered = got,
             false => delivered.extend(got),

@@ -16,11 +16,11 @@ mod requests;
 pub(super) mod saving;
 mod settling;
 
-pub(crate) use requests::serve;
+pub(crate) use requests::handle_delivery_request;
 
-use crate::shard::partition::deadlines::Deadlines;
-use children::FeedPermits;
-use narad_core::consumers::Consumers;
+use crate::shard::partition::deadlines::LeaseExpiryTimers;
+use children::ChildBatchPermits;
+use narad_core::consumers::ConsumerActivityTable;
 use narad_core::ids::TopicId;
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -29,23 +29,23 @@ use tokio::sync::Notify;
 
 /// A shard's state for consumers and child topics.
 #[derive(Default)]
-pub(crate) struct DeliverState {
-    pub(crate) deadlines: Rc<Deadlines>,
+pub(crate) struct ShardDeliveryState {
+    pub(crate) deadlines: Rc<LeaseExpiryTimers>,
     /// Wakes the task that saves the partitions' ack positions to disk.
     pub(super) flush: Rc<Notify>,
-    feed_permits: FeedPermits,
-    pub(crate) consumers: RefCell<Consumers>,
+    feed_permits: ChildBatchPermits,
+    pub(crate) consumers: RefCell<ConsumerActivityTable>,
     arrivals: RefCell<BTreeMap<TopicId, Rc<Notify>>>,
     parked: parking::LongPollQueues,
 }
 
-impl DeliverState {
+impl ShardDeliveryState {
     /// The signal that wakes the topic's long-polling consumers.
     pub(super) fn new_records_signal(&self, topic: TopicId) -> Rc<Notify> {
         self.arrivals.borrow_mut().entry(topic).or_default().clone()
     }
 
-    pub(super) fn forget_topics(&self, keep: impl Fn(TopicId) -> bool) {
+    pub(super) fn drop_deleted_topics(&self, keep: impl Fn(TopicId) -> bool) {
         let mut arrivals = self.arrivals.borrow_mut();
         arrivals.retain(|topic, notify| keep(*topic) || Rc::strong_count(notify) > 1);
     }

@@ -8,8 +8,8 @@
 use crate::clock::mono_ms;
 use crate::messages::{DeliveredRecord, LeaseRequest, ReplySender};
 use crate::shard::limits::{LONG_POLL_SLEEP_MAX_MS, LONG_POLL_SLEEP_MIN_MS};
-use crate::shard::partition::read_failures::is_unreadable;
-use crate::shard::{Shard, pause};
+use crate::shard::partition::read_failures::is_unreadable_partition_error;
+use crate::shard::{Shard, sleep_ms};
 use futures::FutureExt;
 use narad_core::ids::{MonoMs, PartitionIndex, TopicId};
 use narad_wire::error::WireFault;
@@ -27,7 +27,7 @@ type Kind = (TopicId, Option<PartitionIndex>, [bool; 3]);
 pub(super) struct LongPollQueues(RefCell<BTreeMap<Kind, Rc<Mutex<()>>>>);
 
 /// Leases records, and waits for them until the time is over or the consumer has left.
-pub(super) async fn park(
+pub(super) async fn long_poll_for_records(
     shard: &Rc<Shard>,
     request: LeaseRequest,
     until: MonoMs,
@@ -43,7 +43,7 @@ pub(super) async fn park(
         first = queue.lock().fuse() => Some(first),
         () = answer.closed().fuse() => None,
         // On timeout, try once more, so that a read error is returned instead of an empty response.
-        () = pause(until.since(mono_ms())).fuse() => None,
+        () = sleep_ms(until.since(mono_ms())).fuse() => None,
     };
     let outcome = watch(shard, request, until, answer).await;
     if Rc::strong_count(&queue) == 2 {
@@ -61,9 +61,13 @@ async fn watch(
     let arrivals = shard.deliver.new_records_signal(request.topic);
     while !answer.is_closed() {
         let arrived = arrivals.notified();
-        let got = shard.lease(request, &|| answer.is_closed()).await;
+        let got = shard.lease_records(request, &|| answer.is_closed()).await;
         let now = mono_ms();
-        if now >= until || !got.as_ref().map_or_else(is_unreadable, Vec::is_empty) {
+        if now >= until
+            || !got
+                .as_ref()
+                .map_or_else(is_unreadable_partition_error, Vec::is_empty)
+        {
             return got;
         }
         let pause_ms = park_timeout_ms(shard, request.topic, now).min(until.since(now));
@@ -74,7 +78,7 @@ async fn watch(
                     glommio::executor().yield_now().await;
                 }
             }
-            () = pause(pause_ms).fuse() => {}
+            () = sleep_ms(pause_ms).fuse() => {}
         }
     }
     Ok(Vec::new())
@@ -85,7 +89,7 @@ fn park_timeout_ms(shard: &Shard, topic: TopicId, now: MonoMs) -> u64 {
     shard
         .open_partitions_of_topic(topic)
         .iter()
-        .filter_map(|partition| partition.leases.borrow().next_due())
+        .filter_map(|partition| partition.leases.borrow().next_due_time())
         .map(|due| due.since(now))
         .min()
         .unwrap_or(LONG_POLL_SLEEP_MAX_MS)

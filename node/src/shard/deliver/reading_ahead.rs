@@ -6,9 +6,11 @@
 //!
 //! Invariants: the partition's lock for deliveries is held for each read, so keys are indexed without a gap.
 
-use crate::shard::limits::{DUE_SCAN_RECORDS, INDEX_RECORDS, SALVAGE_BYTES, SENT_SLACK_MS};
+use crate::shard::limits::{
+    DUE_SCAN_RECORDS, KEY_INDEXING_BATCH_RECORDS, LOG_SCAN_BATCH_BYTES, SENT_TIMESTAMP_TOLERANCE_MS,
+};
 use crate::shard::partition::Partition;
-use crate::shard::partition::scheduling::due_time;
+use crate::shard::partition::scheduling::due_time_of_record;
 use crate::task;
 use narad_core::ids::{Offset, WallMs};
 use narad_core::routing;
@@ -17,7 +19,7 @@ use std::rc::{Rc, Weak};
 
 impl Partition {
     /// Starts the read-ahead task, if the lease table needs keys or due times from the log before it can deliver.
-    pub(in crate::shard) fn read_ahead(self: &Rc<Self>) {
+    pub(in crate::shard) fn start_lease_table_indexing(self: &Rc<Self>) {
         let table = self.leases.borrow();
         let is_needed = table.due_time_review_offset().is_some() || table.has_unindexed_job();
         drop(table);
@@ -39,8 +41,9 @@ impl Partition {
             let _guard = partition.delivery.lock().await;
             partition.check_lease_table_limits();
             let has_advanced = partition.may_consume()
-                && (partition.review_due_times().await || partition.index_keys(end, 1).await);
-            partition.leases_changed();
+                && (partition.recompute_due_times().await
+                    || partition.index_ordering_keys(end, 1).await);
+            partition.on_lease_table_changed();
             if !has_advanced {
                 partition.reads_ahead.set(false);
                 return partition.signals.arrivals.notify_waiters();
@@ -51,14 +54,14 @@ impl Partition {
 
     /// Finishes recomputing due times after a change of the queue's delay, so that the message counts reflect the new
     /// delay.
-    pub(in crate::shard) async fn finish_due_time_review(self: &Rc<Self>) {
-        if self.was_reviewed_in_doubt.get() && self.ctx.clock.lease_clock().is_trusted {
+    pub(in crate::shard) async fn finish_recomputing_due_times(self: &Rc<Self>) {
+        if self.was_reviewed_in_doubt.get() && self.ctx.clock.time_for_lease_table().is_trusted {
             self.was_reviewed_in_doubt.set(false);
             self.leases.borrow_mut().restart_due_time_review();
         }
         while self.may_consume() && self.leases.borrow().due_time_review_offset().is_some() {
             let _guard = self.delivery.lock().await;
-            if !self.review_due_times().await {
+            if !self.recompute_due_times().await {
                 return;
             }
             glommio::yield_if_needed().await;
@@ -67,31 +70,33 @@ impl Partition {
 
     /// In an ordered topic, reads and indexes the keys of more records below `end`, if fewer than `wanted` are
     /// deliverable. Returns whether it did.
-    pub(super) async fn index_keys(&self, end: Offset, wanted: usize) -> bool {
-        let Some(first) = self.leases.borrow().next_to_index(end, wanted) else {
+    pub(super) async fn index_ordering_keys(&self, end: Offset, wanted: usize) -> bool {
+        let Some(first) = self.leases.borrow().next_key_index_offset(end, wanted) else {
             return false;
         };
-        let read = self.read(first, INDEX_RECORDS, SALVAGE_BYTES).await;
-        let Ok(batch) = read.inspect_err(|error| self.fail_consumers(first, error)) else {
+        let read = self
+            .read_for_delivery(first, KEY_INDEXING_BATCH_RECORDS, LOG_SCAN_BATCH_BYTES)
+            .await;
+        let Ok(batch) = read.inspect_err(|error| self.set_consumer_read_error(first, error)) else {
             return false;
         };
-        self.apply_log_start();
+        self.trim_leases_to_log_start();
         let mut at = first;
         for (offset, record) in &batch.records {
-            self.skip(&batch, at, *offset);
+            self.skip_missing_offsets(&batch, at, *offset);
             self.leases
                 .borrow_mut()
-                .index_key(*offset, record.get().key.map(routing::hash));
+                .index_key(*offset, record.get().key.map(routing::stable_hash));
             at = offset.plus(1);
         }
-        self.skip(&batch, at, batch.next);
+        self.skip_missing_offsets(&batch, at, batch.next);
         self.schedule_due_times_of(&batch);
         batch.next > first
     }
 
     /// Corrects the due times of further messages, if the queue's delay may have changed. Returns whether it made
     /// progress.
-    pub(super) async fn review_due_times(&self) -> bool {
+    pub(super) async fn recompute_due_times(&self) -> bool {
         let standing = || {
             let table = self.leases.borrow();
             table
@@ -104,25 +109,28 @@ impl Partition {
         let hwm = self.log.hwm();
         let read = Box::pin(self.read_to_review(delay_ms, hwm)).await;
         let Ok(batch) = read.inspect_err(|error| {
-            let frontier = self.leases.borrow().frontier();
-            self.fail_consumers(from.max(frontier), error);
+            let frontier = self.leases.borrow().ack_frontier();
+            self.set_consumer_read_error(from.max(frontier), error);
         }) else {
             return false;
         };
         // The queue's delay setting may have changed once more during the read.
         if standing() == Some(began) {
             self.check_lease_table_limits();
-            let (clock, mut table) = (self.ctx.clock.lease_clock(), self.leases.borrow_mut());
+            let (clock, mut table) = (
+                self.ctx.clock.time_for_lease_table(),
+                self.leases.borrow_mut(),
+            );
             self.was_reviewed_in_doubt
                 .update(|was| was || !clock.is_trusted);
             for (offset, record) in batch.iter().flat_map(|batch| &batch.records) {
-                let at = due_time(&table, *offset, record);
+                let at = due_time_of_record(&table, *offset, record);
                 table.reschedule(*offset, at, clock);
             }
             let next = batch.map(|batch| batch.next);
             table.set_due_time_review_offset(next.filter(|next| from < *next && *next < hwm));
             drop(table);
-            self.leases_changed();
+            self.on_lease_table_changed();
         }
         true
     }
@@ -132,8 +140,8 @@ impl Partition {
         delay_ms: u64,
         hwm: Offset,
     ) -> Result<Option<ReadBatch>, StorageError> {
-        let now = self.ctx.clock.lease_clock().wall;
-        let since = WallMs(now.0.saturating_sub(delay_ms + SENT_SLACK_MS));
+        let now = self.ctx.clock.time_for_lease_table().wall;
+        let since = WallMs(now.0.saturating_sub(delay_ms + SENT_TIMESTAMP_TOLERANCE_MS));
         let recent = match delay_ms {
             0 => hwm,
             _ => self.log.offset_at(since).await?,
@@ -141,7 +149,7 @@ impl Partition {
         let next = self.leases.borrow().next_due_time_to_review(recent);
         match next < hwm {
             true => self
-                .read(next, DUE_SCAN_RECORDS, SALVAGE_BYTES)
+                .read_for_delivery(next, DUE_SCAN_RECORDS, LOG_SCAN_BATCH_BYTES)
                 .await
                 .map(Some),
             false => Ok(None),

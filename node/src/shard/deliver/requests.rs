@@ -1,31 +1,38 @@
 //! Serves the consume, settle and replay requests that other shards send to this one.
 
-use crate::messages::{DeliverRequest, ReplayBatch, ReplayRange};
+use crate::messages::{ReplayBatch, ReplayRange, ShardConsumerRequest};
 use crate::shard::Shard;
 use narad_core::ids::PartitionKey;
-use narad_core::reclaim::has_log;
+use narad_core::reclaim::partition_log_was_created;
 use narad_wire::error::WireFault;
 use std::rc::Rc;
 
-pub(crate) async fn serve(shard: Rc<Shard>, request: DeliverRequest) {
+pub(crate) async fn handle_delivery_request(shard: Rc<Shard>, request: ShardConsumerRequest) {
     match request {
-        DeliverRequest::Lease {
+        ShardConsumerRequest::Lease {
             request,
             caller,
             answer,
         } => {
-            let got = shard.lease(request, &|| caller.strong_count() == 0).await;
-            shard.send_answer(request.topic, answer, got).await;
+            let got = shard
+                .lease_records(request, &|| caller.strong_count() == 0)
+                .await;
+            shard
+                .reply_or_release_leases(request.topic, answer, got)
+                .await;
         }
-        DeliverRequest::Park {
+        ShardConsumerRequest::Park {
             request,
             until,
             mut answer,
         } => {
-            let got = super::parking::park(&shard, request, until, &mut answer).await;
-            shard.send_answer(request.topic, answer, got).await;
+            let got =
+                super::parking::long_poll_for_records(&shard, request, until, &mut answer).await;
+            shard
+                .reply_or_release_leases(request.topic, answer, got)
+                .await;
         }
-        DeliverRequest::Settle {
+        ShardConsumerRequest::Settle {
             topic,
             settle,
             leases,
@@ -33,7 +40,7 @@ pub(crate) async fn serve(shard: Rc<Shard>, request: DeliverRequest) {
         } => {
             let _ = answer.send(shard.settle_leases(topic, &settle, &leases).await);
         }
-        DeliverRequest::Replay { key, range, answer } => {
+        ShardConsumerRequest::Replay { key, range, answer } => {
             let _ = answer.send(Box::pin(replay(&shard, key, range)).await);
         }
     }
@@ -47,10 +54,13 @@ async fn replay(
     match shard.get_open_partition(key) {
         Ok(partition) => partition.replay(range).await,
         Err(fault) => {
-            let state = shard.ctx.state();
+            let state = shard.ctx.applied_metadata();
             match state.assignment(key) {
                 // The partition was never appended to, so it is empty rather than failed.
-                Some(assignment) if shard.owns(assignment) && !has_log(assignment) => {
+                Some(assignment)
+                    if shard.node_owns_partition(assignment)
+                        && !partition_log_was_created(assignment) =>
+                {
                     Ok(ReplayBatch::default())
                 }
                 _ => Err(fault),

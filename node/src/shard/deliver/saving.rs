@@ -4,32 +4,34 @@
 //! saves run concurrently, so one partition's slow write does not delay the rest of its round; the
 //! log's frontier follows the acks and never runs ahead of them.
 
-use crate::shard::limits::{FLUSHES_AT_ONCE, FRONTIER_FLUSH_MS, SAVES_PER_ROUND};
+use crate::shard::limits::{
+    CONCURRENT_LEASE_SAVES_MAX, LEASE_SAVE_INTERVAL_MS, LEASE_SAVES_PER_ROUND,
+};
 use crate::shard::partition::Partition;
-use crate::shard::{Shard, pause};
+use crate::shard::{Shard, sleep_ms};
 use futures::stream::{self, StreamExt};
-use narad_core::leases::Follower;
+use narad_core::leases::LeaseUpdateReceiver;
 use narad_storage::StorageError;
 use std::rc::Rc;
 
 impl Partition {
     /// Call after every change of the lease table: passes the frontier to the log, requests a save, counts its memory
     /// and schedules the next deadline.
-    pub(crate) fn leases_changed(&self) {
+    pub(crate) fn on_lease_table_changed(&self) {
         let table = self.leases.borrow();
-        if table.has_unsent_changes(Follower::Journal) {
-            self.log.set_frontier(table.frontier());
-            self.request_save();
+        if table.has_unsent_changes(LeaseUpdateReceiver::Journal) {
+            self.log.set_frontier(table.ack_frontier());
+            self.request_lease_table_save();
         }
         let bytes = table.memory_bytes() + self.ids.memory_bytes();
         let grown = bytes as i64 - self.counted_bytes.replace(bytes) as i64;
         if grown != 0 {
             self.ctx.metrics.memory.delivery_bytes.inc_by(grown);
         }
-        self.arm_deadline();
+        self.arm_lease_expiry_timer();
     }
 
-    pub(crate) fn request_save(&self) {
+    pub(crate) fn request_lease_table_save(&self) {
         self.dirty_frontier.mark_dirty();
         self.signals.flush.notify_one();
     }
@@ -44,7 +46,9 @@ impl Shard {
     ) -> Result<bool, StorageError> {
         let Partition { log, leases, .. } = partition;
         for _ in 0..updates {
-            leases.borrow_mut().set_clock(self.ctx.clock.lease_clock());
+            leases
+                .borrow_mut()
+                .set_clock(self.ctx.clock.time_for_lease_table());
             let pinned = self.upkeep.journal_pins.get() > 0;
             let saved = log.save_leases(leases, pinned, || self.ctx.clock.mono_and_trusted_wall());
             let saved = saved.await;
@@ -62,8 +66,8 @@ impl Shard {
 
     async fn flush_partition(&self, partition: Rc<Partition>) {
         let flushing = partition.dirty_frontier.begin_flush();
-        match self.save_leases(&partition, SAVES_PER_ROUND).await {
-            Ok(false) => flushing.durable(),
+        match self.save_leases(&partition, LEASE_SAVES_PER_ROUND).await {
+            Ok(false) => flushing.mark_durable(),
             Ok(true) => self.deliver.flush.notify_one(),
             // Closing a log writes its state, if the disk allows.
             Err(StorageError::Closed { reason, .. }) => {
@@ -81,15 +85,15 @@ impl Shard {
 }
 
 /// The background loop that saves changed lease tables to disk.
-pub(crate) async fn run(shard: Rc<Shard>) {
+pub(crate) async fn run_lease_save_loop(shard: Rc<Shard>) {
     loop {
         shard.deliver.flush.notified().await;
-        pause(FRONTIER_FLUSH_MS).await;
-        let mut dirty = shard.open_partitions();
+        sleep_ms(LEASE_SAVE_INTERVAL_MS).await;
+        let mut dirty = shard.all_open_partitions();
         dirty.retain(|one| one.log.meta_dirty() || one.dirty_frontier.is_dirty());
         dirty.retain(|one| one.log.failed().is_none());
         stream::iter(dirty)
-            .for_each_concurrent(FLUSHES_AT_ONCE, |one| shard.flush_partition(one))
+            .for_each_concurrent(CONCURRENT_LEASE_SAVES_MAX, |one| shard.flush_partition(one))
             .await;
     }
 }

@@ -8,14 +8,14 @@ use crate::faults;
 use crate::lookup::read_barrier_with_timeout;
 use crate::messages::{LeaseRef, Settle, SettleAction};
 use crate::shard::Shard;
-use crate::shard::limits::{DEAD_LETTER_WAIT_MS, LONG_POLL_SLEEP_MAX_MS, SETTLE_WAIT_MS};
+use crate::shard::limits::{DEAD_LETTER_WAIT_MS, LONG_POLL_SLEEP_MAX_MS, SETTLE_PARTITION_WAIT_MS};
 use crate::shard::partition::Partition;
 use futures::future::{join_all, select};
-use narad_core::consumers::LeaseHolder;
+use narad_core::consumers::LeaseHolderHash;
 use narad_core::features::Feature;
 use narad_core::ids::{MonoMs, PartitionKey, TopicId};
 use narad_core::meta::MetaState;
-use narad_core::reclaim::has_log;
+use narad_core::reclaim::partition_log_was_created;
 use narad_wire::error::{ErrorCode, WireFault};
 use std::pin::pin;
 use std::rc::Rc;
@@ -72,7 +72,7 @@ impl Shard {
     /// Refuses a consumer's reject if there is no dead-letter topic to take the record.
     async fn check_reject(&self, id: TopicId) -> Result<(), WireFault> {
         let check = || {
-            let state = self.ctx.state();
+            let state = self.ctx.applied_metadata();
             let topic = state
                 .topics
                 .get(&id)
@@ -82,7 +82,7 @@ impl Shard {
                     "has no dead-letter topic",
                     "the lease goes on: ack or nack it, or alter the topic with --dead-letter and --max-deliveries",
                 ),
-                Some(_) if state.lacks_dead_letter(topic) => (
+                Some(_) if state.is_dead_letter_topic_missing(topic) => (
                     "names a dead-letter topic that does not exist",
                     "the lease goes on: ack or nack it, or create that topic",
                 ),
@@ -110,12 +110,12 @@ impl Shard {
                 .any(|lease| lease.partition == one.key().partition)
         });
         let until = mono_ms().plus_ms(DEAD_LETTER_WAIT_MS);
-        self.move_dead_letters(&partitions, until).await;
+        self.dead_letter_exhausted_records(&partitions, until).await;
     }
 
     fn count_acks(&self, topic: TopicId, leases: &[LeaseRef], results: &[Result<(), WireFault>]) {
         let (now, mut results) = (mono_ms(), results.iter());
-        let holder = |lease: &LeaseRef| LeaseHolder::from_nonce(lease.nonce);
+        let holder = |lease: &LeaseRef| LeaseHolderHash::from_nonce(lease.nonce);
         for run in leases.chunk_by(|one, next| holder(one) == holder(next)) {
             if let acks @ 1.. = results.by_ref().take(run.len()).flatten().count() {
                 let mut consumers = self.deliver.consumers.borrow_mut();
@@ -141,7 +141,7 @@ impl Shard {
                 Ok(partition) => return partition.settle(verdict, leases, now),
                 Err(fault) => fault,
             };
-            let until = *until.get_or_insert(now.plus_ms(SETTLE_WAIT_MS));
+            let until = *until.get_or_insert(now.plus_ms(SETTLE_PARTITION_WAIT_MS));
             let is_stopping = self.ctx.closing.load(Ordering::Relaxed);
             if fault.code != ErrorCode::Unavailable || now >= until || is_stopping {
                 return vec![Err(fault); leases.len()];
@@ -154,12 +154,16 @@ impl Shard {
 
     /// The open partition whose lease table can settle these leases now. The error `unavailable` is temporary.
     fn judge_of(&self, key: PartitionKey, leases: &[LeaseRef]) -> Result<Rc<Partition>, WireFault> {
-        let state = self.state();
+        let state = self.applied_metadata();
         let partition = match self.get_open_partition(key) {
             Ok(partition) => partition,
-            Err(_) if self.is_handoff_target(&state, key) => return Err(faults::log_opening(key)),
+            Err(_) if self.is_handoff_target(&state, key) => {
+                return Err(faults::log_still_opening(key));
+            }
             Err(fault) => {
-                let never_opened = state.assignment(key).is_some_and(|now| !has_log(now));
+                let never_opened = state
+                    .assignment(key)
+                    .is_some_and(|now| !partition_log_was_created(now));
                 let is_known = fault.code == ErrorCode::Unavailable && *self.ctx.confirmed.borrow();
                 return Err(if never_opened && is_known {
                     faults::stale_lease(key)
@@ -178,11 +182,13 @@ impl Shard {
             return Err(faults::not_owner(&state, key));
         }
         let table = partition.leases.borrow();
-        let knows = leases.iter().all(|lease| table.may_settle(lease.offset));
+        let knows = leases
+            .iter()
+            .all(|lease| table.is_authoritative_for_offset(lease.offset));
         drop(table);
         knows
             .then_some(partition)
-            .ok_or_else(|| faults::log_opening(key))
+            .ok_or_else(|| faults::log_still_opening(key))
     }
 
     /// Whether this node is about to become the partition's owner by a move. Other nodes may already see it as the
@@ -202,7 +208,11 @@ impl Partition {
     ) -> Vec<Result<(), WireFault>> {
         // Store nack reasons only once all members are upgraded: an older one could not parse the lease table's
         // updates.
-        let is_known = |_: &&str| self.ctx.state().all_members_support(Feature::Extras);
+        let is_known = |_: &&str| {
+            self.ctx
+                .applied_metadata()
+                .all_members_support(Feature::Extras)
+        };
         let (how, reason) = (verdict.how, verdict.reason.as_deref().filter(is_known));
         self.extend_leases_after_stall(now);
         let mut table = self.leases.borrow_mut();
@@ -217,7 +227,7 @@ impl Partition {
         });
         let results = settled.collect();
         drop(table);
-        self.leases_changed();
+        self.on_lease_table_changed();
         results
     }
 }

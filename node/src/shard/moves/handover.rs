@@ -1,4 +1,4 @@
-//! Moves a lease table with its partition: the I/O layer around [`narad_core::leases::Handover`].
+//! Moves a lease table with its partition: the I/O layer around [`narad_core::leases::LeaseHandoverSource`].
 //!
 //! Invariants: the target's standby table comes from one session of the source, so it describes the
 //! same history as the staged bytes; it is cut to the log before it is used; the source keeps its
@@ -6,15 +6,16 @@
 
 use crate::clock::mono_ms;
 use crate::shard::limits::{
-    HANDOVER_PAUSE_MS, LEASE_SYNC_UPDATES_MAX, PEER_CALL_MS, SETTLE_WAIT_MS,
+    LEASE_HANDOVER_RETRY_MS, LEASE_SYNC_UPDATES_MAX, PEER_CALL_TIMEOUT_MS, SETTLE_PARTITION_WAIT_MS,
 };
 use crate::shard::partition::Partition;
-use crate::shard::{Shard, pause, peers};
-use narad_core::defaults::HANDOVER_WAIT_MS;
+use crate::shard::{Shard, peers, sleep_ms};
+use narad_core::defaults::LEASE_HANDOVER_TIMEOUT_MS;
 use narad_core::features::Feature;
 use narad_core::ids::{CopyId, NodeId, Offset, PartitionKey};
 use narad_core::leases::{
-    Follower, Handover, LeaseSyncCursor, LeaseSyncRequest, LeaseTable, Update,
+    LeaseHandoverSource, LeaseSyncCursor, LeaseSyncRequest, LeaseTable, LeaseTableUpdate,
+    LeaseUpdateReceiver,
 };
 use narad_core::meta::Assignment;
 use narad_storage::Log;
@@ -46,7 +47,7 @@ pub(crate) struct HandoverLeaseTables {
 
 impl HandoverLeaseTables {
     /// Drops the lease table of a partition that has moved away, once its local copy is deleted.
-    pub(super) fn forget(&self, copy: CopyId) {
+    pub(super) fn remove_table(&self, copy: CopyId) {
         self.left.borrow_mut().remove(&copy);
     }
 }
@@ -61,7 +62,7 @@ pub(crate) struct HandoverSource {
 fn no_table(copy: CopyId) -> WireFault {
     let message = format!(
         "this node has no lease table of {} for that call",
-        crate::names::partition(copy.key)
+        crate::names::partition_display_name(copy.key)
     );
     WireFault::new(ErrorCode::Refused, message).hint("go on without it")
 }
@@ -72,12 +73,14 @@ impl Shard {
         (node, source): (&NodeId, CopyId),
         bulk_token: u64,
         call: LeaseSyncRequest,
-    ) -> Result<Update, WireFault> {
-        let state = self.ctx.state();
+    ) -> Result<LeaseTableUpdate, WireFault> {
+        let state = self.ctx.applied_metadata();
         let member = state.members.get(node).filter(|_| state.is_alive(node));
         let member = member.ok_or_else(|| no_table(source))?;
-        let deadline = Duration::from_millis(PEER_CALL_MS.min(HANDOVER_WAIT_MS / 2));
-        let asked = peers::lease_update(&self.pool, member, source, bulk_token, call, deadline);
+        let deadline =
+            Duration::from_millis(PEER_CALL_TIMEOUT_MS.min(LEASE_HANDOVER_TIMEOUT_MS / 2));
+        let asked =
+            peers::fetch_lease_changes(&self.pool, member, source, bulk_token, call, deadline);
         asked
             .await
             .map_err(narad_wire::error::WireError::into_fault)
@@ -86,7 +89,7 @@ impl Shard {
     /// Syncs this node's replica of an incoming partition's lease table. After a failure, the final handover just has
     /// more to fetch.
     pub(crate) async fn sync_standby_leases(&self, source: CopyId, bulk_token: u64) {
-        let (state, standbys) = (self.ctx.state(), &self.moves.tables.standbys);
+        let (state, standbys) = (self.ctx.applied_metadata(), &self.moves.tables.standbys);
         let is_ours =
             |standby: &Standby| (standby.source, standby.bulk_token) == (source, bulk_token);
         if !standbys.borrow().get(&source.key).is_some_and(is_ours) {
@@ -122,7 +125,9 @@ impl Shard {
             {
                 Ok(update) => with_standby(&mut |standby| {
                     if standby.stream.accept_response(call) {
-                        standby.table.apply(&update, Offset(u64::MAX), mono_ms(), 0);
+                        standby
+                            .table
+                            .apply_sync_update(&update, Offset(u64::MAX), mono_ms(), 0);
                         more = update.more;
                     }
                 }),
@@ -135,8 +140,8 @@ impl Shard {
     }
 
     /// Drops the lease table replicas of partitions that are no longer moving to this node.
-    pub(crate) fn drop_unwanted_standbys(&self) {
-        let state = self.ctx.state();
+    pub(crate) fn drop_stale_standby_leases(&self) {
+        let state = self.ctx.applied_metadata();
         self.moves
             .tables
             .standbys
@@ -144,30 +149,33 @@ impl Shard {
             .retain(|key, standby| {
                 state.assignment(*key).is_some_and(|now| {
                     let is_target = now.target.as_ref().is_some_and(|t| t.node == self.ctx.id);
-                    is_target || (self.owns(now) && now.epoch == standby.source.epoch.next())
+                    is_target
+                        || (self.node_owns_partition(now)
+                            && now.epoch == standby.source.epoch.next())
                 })
             });
     }
 
     fn new_table(&self, key: PartitionKey, frontier: Offset) -> LeaseTable {
-        let mut table = LeaseTable::new(frontier, Self::first_nonce());
-        if let Some(topic) = self.ctx.state().topics.get(&key.topic) {
-            table.set_policy(topic.policy());
+        let mut table = LeaseTable::new(frontier, Self::random_lease_nonce());
+        if let Some(topic) = self.ctx.applied_metadata().topics.get(&key.topic) {
+            table.set_policy(topic.delivery_policy());
         }
         table
     }
 
     /// Builds the lease table of a log that is being opened. If that table awaits a handover, the caller runs
     /// [`Shard::take_over_leases`].
-    pub(crate) async fn open_leases(
+    pub(crate) async fn load_lease_table(
         &self,
         log: &Log,
         assignment: &Assignment,
     ) -> (LeaseTable, Option<HandoverSource>) {
-        let (copy, handover) = (log.copy(), Handover::of(assignment));
+        let (copy, handover) = (log.copy(), LeaseHandoverSource::from_assignment(assignment));
         let standby = self.moves.tables.standbys.borrow_mut().remove(&copy.key);
-        let standby = standby
-            .filter(|one| handover != Handover::Nothing && one.source.epoch.next() == copy.epoch);
+        let standby = standby.filter(|one| {
+            handover != LeaseHandoverSource::Nothing && one.source.epoch.next() == copy.epoch
+        });
         let (mut table, stream) = match standby {
             Some(standby) => (standby.table, standby.stream),
             None => (
@@ -176,16 +184,20 @@ impl Shard {
             ),
         };
         table.truncate_to(log.hwm());
-        table.set_clock(self.ctx.clock.lease_clock());
+        table.set_clock(self.ctx.clock.time_for_lease_table());
         let was_whole = log
             .restore_leases(&mut table, self.ctx.clock.mono_and_trusted_wall())
             .await;
-        log.set_frontier(table.frontier());
+        log.set_frontier(table.ack_frontier());
         match handover {
-            Handover::Ask { from, epoch, end }
-                if !was_whole && self.ctx.state().all_members_support(Feature::DeliveryState) =>
+            LeaseHandoverSource::Ask { from, epoch, end }
+                if !was_whole
+                    && self
+                        .ctx
+                        .applied_metadata()
+                        .all_members_support(Feature::DeliveryState) =>
             {
-                table.await_handover(end.min(log.hwm()));
+                table.suspend_until_handover(end.min(log.hwm()));
                 let source = CopyId { epoch, ..copy };
                 return (
                     table,
@@ -196,10 +208,12 @@ impl Shard {
                     }),
                 );
             }
-            Handover::Ask { .. } | Handover::Promoted if !was_whole => {
+            LeaseHandoverSource::Ask { .. } | LeaseHandoverSource::Promoted if !was_whole => {
                 self.ctx.metrics.handovers_unanswered.inc();
             }
-            Handover::Ask { .. } | Handover::Promoted | Handover::Nothing => {}
+            LeaseHandoverSource::Ask { .. }
+            | LeaseHandoverSource::Promoted
+            | LeaseHandoverSource::Nothing => {}
         }
         table.extend_leases_by_grace(mono_ms());
         (table, None)
@@ -235,10 +249,11 @@ impl Shard {
                 // Always retry once: the timeout may have been caused by a stall of this process.
                 Err(fault)
                     if fault.code != ErrorCode::Refused
-                        && (failures == 0 || now.since(answered_at) < HANDOVER_WAIT_MS) =>
+                        && (failures == 0
+                            || now.since(answered_at) < LEASE_HANDOVER_TIMEOUT_MS) =>
                 {
                     failures += 1;
-                    pause(HANDOVER_PAUSE_MS).await;
+                    sleep_ms(LEASE_HANDOVER_RETRY_MS).await;
                 }
                 answer => {
                     let cause = answer.err().map(|fault| fault.message);
@@ -248,15 +263,15 @@ impl Shard {
                 }
             }
         }
-        partition.read_ahead();
-        partition.request_save();
-        partition.leases_changed();
+        partition.start_lease_table_indexing();
+        partition.request_lease_table_save();
+        partition.on_lease_table_changed();
         partition.signals.arrivals.notify_waiters();
     }
 
     /// Keeps the lease table of a partition that is being closed, if its next owner may ask for it.
-    pub(crate) fn keep_for_handover(&self, partition: &Partition) {
-        let state = self.ctx.state();
+    pub(crate) fn keep_leases_for_handover(&self, partition: &Partition) {
+        let state = self.ctx.applied_metadata();
         let now = state.assignment(partition.key());
         if now.is_some_and(|now| now.epoch > partition.copy.epoch) {
             let leaving = (partition.leases.clone(), partition.dead_lettering.clone());
@@ -269,18 +284,24 @@ impl Shard {
     }
 
     /// Handles the `leaseUpdate` RPC: returns a moving partition's next lease changes to the move's target.
-    pub(crate) async fn lease_update(
+    pub(crate) async fn lease_changes_for_target(
         &self,
         copy: CopyId,
         bulk_token: u64,
         call: LeaseSyncRequest,
     ) -> Result<Vec<u8>, WireFault> {
-        let open = self.existing_slot(copy.key).and_then(|slot| slot.open());
+        let open = self
+            .existing_partition_slot(copy.key)
+            .and_then(|slot| slot.partition_if_open());
         let open = open.filter(|open| open.copy == copy);
         let may_ask = if call.handover {
-            self.ctx.state().assignment(copy.key).is_some_and(|now| {
-                now.epoch > copy.epoch || now.target.as_ref().is_some_and(|t| t.handoff.is_some())
-            })
+            self.ctx
+                .applied_metadata()
+                .assignment(copy.key)
+                .is_some_and(|now| {
+                    now.epoch > copy.epoch
+                        || now.target.as_ref().is_some_and(|t| t.handoff.is_some())
+                })
         } else {
             open.as_ref()
                 .is_some_and(|open| open.sessions.borrow().token() == Some(bulk_token))
@@ -297,22 +318,24 @@ impl Shard {
         };
         let mut table = table.borrow_mut();
         if !table.accept_sync_request(call) {
-            return Err(crate::faults::log_opening(copy.key));
+            return Err(crate::faults::log_still_opening(copy.key));
         }
         Ok(encode_update(
-            &table.next_update(Follower::Target, mono_ms()),
+            &table.next_sync_update(LeaseUpdateReceiver::Target, mono_ms()),
         ))
     }
 
     /// Handles the `serves` RPC, by which a previous owner checks that it may delete its copy. Waits briefly for the
     /// handed-over leases to be saved, since a refusal delays that deletion by a second.
-    pub(crate) async fn serves(&self, copy: CopyId) -> bool {
-        let until = mono_ms().plus_ms(SETTLE_WAIT_MS);
+    pub(crate) async fn is_serving_partition(&self, copy: CopyId) -> bool {
+        let until = mono_ms().plus_ms(SETTLE_PARTITION_WAIT_MS);
         loop {
-            let open = self.existing_slot(copy.key).and_then(|slot| slot.open());
+            let open = self
+                .existing_partition_slot(copy.key)
+                .and_then(|slot| slot.partition_if_open());
             match open.filter(|open| open.copy == copy && open.may_consume()) {
                 Some(open) if !open.needs_source.get() => return true,
-                Some(_) if mono_ms() < until => pause(HANDOVER_PAUSE_MS).await,
+                Some(_) if mono_ms() < until => sleep_ms(LEASE_HANDOVER_RETRY_MS).await,
                 _ => return false,
             }
         }

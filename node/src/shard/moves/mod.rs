@@ -11,26 +11,26 @@ mod retire;
 pub(super) mod session;
 mod steering;
 
-pub(super) use requests::{dropped_by_failpoint, serve};
+pub(super) use requests::{dropped_by_failpoint, handle_move_request};
 
 use handover::HandoverLeaseTables;
 use narad_core::ids::{CopyId, Offset};
-use narad_core::meta::EpochEnd;
+use narad_core::meta::EpochEndCause;
 use std::cell::RefCell;
 use std::collections::{BTreeMap, HashMap, HashSet};
 
 /// A shard's state for partitions that are moving to this node or have moved away.
 #[derive(Default)]
-pub(super) struct MoveState {
+pub(super) struct ShardMoveState {
     /// Old partition copies whose leftover records have all been recovered, each with the end of ownership that the
     /// recovery assumed.
-    salvaged: RefCell<HashMap<CopyId, EpochEnd>>,
+    salvaged: RefCell<HashMap<CopyId, EpochEndCause>>,
     /// Old copies that stayed open until the ownership change and hold no records that the target lacks, so they need
     /// no salvage under this epoch end.
-    pub(super) handed_over: RefCell<HashMap<CopyId, EpochEnd>>,
+    pub(super) handed_over: RefCell<HashMap<CopyId, EpochEndCause>>,
     /// The offset at which an interrupted recovery of an old copy's records resumes. Valid only while the metadata
     /// records the same end of that copy's epoch.
-    salvage_at: RefCell<BTreeMap<CopyId, (EpochEnd, Offset)>>,
+    salvage_at: RefCell<BTreeMap<CopyId, (EpochEndCause, Offset)>>,
     /// Old partition copies with damaged records that could not be salvaged.
     damaged: RefCell<HashSet<CopyId>>,
     /// Partition copies on disk that the metadata does not account for, kept here so that each is logged once.

@@ -1,40 +1,40 @@
 //! Handles a shard's requests from movers, the executors that copy partitions between nodes.
 
 use crate::faults;
-use crate::messages::{LocalCopies, MoveRequest};
+use crate::messages::{LocalPartitionCopyState, MoveStepRequest};
 use crate::shard::Shard;
-use crate::shard::limits::{MOVE_WAIT_MS, OWNER_CHANGE_WAIT_MS};
+use crate::shard::limits::{MOVE_METADATA_WAIT_MS, OWNER_CHANGE_WAIT_MS};
 use crate::shard::partition::Partition;
 use narad_core::ids::{CopyId, MoveId, PartitionKey};
-use narad_core::reclaim::{CopyStatus, copy_status};
+use narad_core::reclaim::{PartitionCopyStatus, classify_partition_copy};
 use narad_storage::layout;
 use narad_wire::error::WireFault;
 use std::rc::Rc;
 use std::time::Instant;
 
 /// Handles one request about a partition move. Requests about the write freeze never wait, so they keep their order.
-pub(in crate::shard) async fn serve(shard: Rc<Shard>, request: MoveRequest) {
+pub(in crate::shard) async fn handle_move_request(shard: Rc<Shard>, request: MoveStepRequest) {
     match request {
-        MoveRequest::RefreshCopy {
+        MoveStepRequest::RefreshCopy {
             key,
             move_id,
             steer,
             answer,
         } => match shard.get_open_partition(key) {
-            Ok(partition) => partition.refresh_copy(move_id, steer, answer),
+            Ok(partition) => partition.refresh_copy_manifest(move_id, steer, answer),
             Err(fault) => drop(answer.send(Err(fault))),
         },
-        MoveRequest::Freeze {
+        MoveStepRequest::Freeze {
             key,
             move_id,
             handoff_id,
             staged,
             answer,
         } => match shard.get_open_partition(key) {
-            Ok(partition) => partition.freeze(move_id, handoff_id, staged, answer),
+            Ok(partition) => partition.freeze_appends_for_move(move_id, handoff_id, staged, answer),
             Err(fault) => drop(answer.send(Err(fault))),
         },
-        MoveRequest::RenewFreeze {
+        MoveStepRequest::RenewFreeze {
             key,
             handoff_id,
             answer,
@@ -42,22 +42,22 @@ pub(in crate::shard) async fn serve(shard: Rc<Shard>, request: MoveRequest) {
             Ok(partition) => partition.renew_freeze(handoff_id, answer),
             Err(fault) => drop(answer.send(Err(fault))),
         },
-        MoveRequest::CloseCopy {
+        MoveStepRequest::CloseCopy {
             key,
             move_id,
             answer,
         } => match shard.get_open_partition(key) {
-            Ok(partition) => partition.close_copy(move_id, answer),
+            Ok(partition) => partition.close_copy_session(move_id, answer),
             Err(fault) => drop(answer.send(Err(fault))),
         },
-        MoveRequest::Installed { copy, installed } => {
+        MoveStepRequest::Installed { copy, installed } => {
             // Ignore the mover's description of the copied log if that log was opened meanwhile: it is stale, and
             // would mislead the next open.
             if !shard.logs.copies.borrow().contains_key(&copy) {
                 shard.logs.installed.borrow_mut().insert(copy, installed);
             }
         }
-        MoveRequest::OpenCopy {
+        MoveStepRequest::OpenCopy {
             key,
             epoch,
             move_id,
@@ -65,24 +65,24 @@ pub(in crate::shard) async fn serve(shard: Rc<Shard>, request: MoveRequest) {
             answer,
         } => match open_for_move(&shard, key, move_id).await {
             Ok(_) if shard.upkeep.is_backing_up() => {
-                drop(answer.send(Err(crate::shard::upkeep::backup::backup_running())))
+                drop(answer.send(Err(crate::shard::upkeep::backup::backup_running_error())))
             }
-            Ok(partition) => partition.open_copy(epoch, move_id, target, answer),
+            Ok(partition) => partition.open_copy_session(epoch, move_id, target, answer),
             Err(fault) => drop(answer.send(Err(fault))),
         },
-        MoveRequest::CheckPrefix {
+        MoveStepRequest::CheckPrefix {
             key,
             move_id,
             segment,
             answer,
         } => {
             let result = match shard.get_open_partition(key) {
-                Ok(partition) => partition.check_prefix(move_id, segment).await,
+                Ok(partition) => partition.segment_prefix_matches(move_id, segment).await,
                 Err(fault) => Err(fault),
             };
             let _ = answer.send(result);
         }
-        MoveRequest::Recheck {
+        MoveStepRequest::Recheck {
             key,
             move_id,
             segment,
@@ -91,12 +91,12 @@ pub(in crate::shard) async fn serve(shard: Rc<Shard>, request: MoveRequest) {
             let rechecked = async {
                 shard
                     .get_open_partition(key)?
-                    .recheck(move_id, segment)
+                    .recheck_segment_for_damage(move_id, segment)
                     .await
             };
             let _ = answer.send(rechecked.await);
         }
-        MoveRequest::FollowLeases {
+        MoveStepRequest::FollowLeases {
             copy,
             bulk_token,
             answer,
@@ -104,52 +104,52 @@ pub(in crate::shard) async fn serve(shard: Rc<Shard>, request: MoveRequest) {
             shard.sync_standby_leases(copy, bulk_token).await;
             let _ = answer.send(());
         }
-        MoveRequest::LeaseUpdate {
+        MoveStepRequest::LeaseUpdate {
             copy,
             bulk_token,
             call,
             answer,
         } => {
-            let _ = answer.send(shard.lease_update(copy, bulk_token, call).await);
+            let _ = answer.send(shard.lease_changes_for_target(copy, bulk_token, call).await);
         }
-        MoveRequest::Serves { copy, answer } => {
-            let _ = answer.send(shard.serves(copy).await);
+        MoveStepRequest::Serves { copy, answer } => {
+            let _ = answer.send(shard.is_serving_partition(copy).await);
         }
-        MoveRequest::CheckLocal { key, answer } => {
+        MoveStepRequest::CheckLocal { key, answer } => {
             let _ = answer.send(check_local(&shard, key).await);
         }
-        MoveRequest::RollBack {
+        MoveStepRequest::RollBack {
             copy,
             move_id,
             answer,
-        } => drop(answer.send(shard.roll_back(copy, move_id).await)),
-        MoveRequest::Serve { copy, answer } => {
+        } => drop(answer.send(shard.roll_back_installed_copy(copy, move_id).await)),
+        MoveStepRequest::Serve { copy, answer } => {
             let _ = answer.send(serve_copy(&shard, copy).await);
         }
     }
 }
 
 /// Whether a failpoint makes the source of a move drop this request without an answer.
-pub(in crate::shard) async fn dropped_by_failpoint(request: &MoveRequest) -> bool {
+pub(in crate::shard) async fn dropped_by_failpoint(request: &MoveStepRequest) -> bool {
     let (step, key) = match request {
-        MoveRequest::OpenCopy { key, .. } => ("source_open", key),
-        MoveRequest::CheckPrefix { key, .. } => ("source_check", key),
-        MoveRequest::Recheck { key, .. } => ("source_recheck", key),
-        MoveRequest::RefreshCopy { key, .. } => ("source_refresh", key),
-        MoveRequest::Freeze { key, .. } => ("source_freeze", key),
-        MoveRequest::RenewFreeze { key, .. } => ("source_renew", key),
-        MoveRequest::CloseCopy { key, .. } => ("source_close", key),
-        MoveRequest::LeaseUpdate { copy, call, .. } if call.handover => {
+        MoveStepRequest::OpenCopy { key, .. } => ("source_open", key),
+        MoveStepRequest::CheckPrefix { key, .. } => ("source_check", key),
+        MoveStepRequest::Recheck { key, .. } => ("source_recheck", key),
+        MoveStepRequest::RefreshCopy { key, .. } => ("source_refresh", key),
+        MoveStepRequest::Freeze { key, .. } => ("source_freeze", key),
+        MoveStepRequest::RenewFreeze { key, .. } => ("source_renew", key),
+        MoveStepRequest::CloseCopy { key, .. } => ("source_close", key),
+        MoveStepRequest::LeaseUpdate { copy, call, .. } if call.handover => {
             ("source_handover", &copy.key)
         }
         _ => return false,
     };
-    crate::failpoint::steps::source_fails(step, *key).await
+    crate::failpoint::steps::should_fail_move_source(step, *key).await
 }
 
 /// Finds this node's copies of a partition. Reads the disk, because the mover installs copies
 /// without updating the shard's list.
-async fn check_local(shard: &Shard, key: PartitionKey) -> LocalCopies {
+async fn check_local(shard: &Shard, key: PartitionKey) -> LocalPartitionCopyState {
     let found = match layout::copies_of(&shard.root, key).await {
         Ok(found) => found,
         Err(error) => {
@@ -162,8 +162,8 @@ async fn check_local(shard: &Shard, key: PartitionKey) -> LocalCopies {
                 .keys()
                 .find(|copy| copy.key == key)
             {
-                Some(copy) => LocalCopies::Occupied { copy: *copy },
-                None => LocalCopies::Unknown {
+                Some(copy) => LocalPartitionCopyState::Occupied { copy: *copy },
+                None => LocalPartitionCopyState::Unknown {
                     copy: CopyId {
                         key,
                         epoch: narad_core::ids::Epoch(0),
@@ -172,14 +172,16 @@ async fn check_local(shard: &Shard, key: PartitionKey) -> LocalCopies {
             };
         }
     };
-    let state = shard.ctx.state();
+    let state = shard.ctx.applied_metadata();
     match found.first() {
-        None => LocalCopies::Clear,
-        Some(copy) => match copy_status(&shard.ctx.id, &state, copy.copy, copy.install) {
-            CopyStatus::Unknown => LocalCopies::Unknown { copy: copy.copy },
-            CopyStatus::Ours | CopyStatus::Ended(_) | CopyStatus::TopicGone | CopyStatus::Stray => {
-                LocalCopies::Occupied { copy: copy.copy }
-            }
+        None => LocalPartitionCopyState::Clear,
+        Some(copy) => match classify_partition_copy(&shard.ctx.id, &state, copy.copy, copy.install)
+        {
+            PartitionCopyStatus::Unknown => LocalPartitionCopyState::Unknown { copy: copy.copy },
+            PartitionCopyStatus::Ours
+            | PartitionCopyStatus::Ended(_)
+            | PartitionCopyStatus::TopicGone
+            | PartitionCopyStatus::Stray => LocalPartitionCopyState::Occupied { copy: copy.copy },
         },
     }
 }
@@ -192,9 +194,9 @@ async fn open_for_move(
     move_id: MoveId,
 ) -> Result<Rc<Partition>, WireFault> {
     shard
-        .applied_within(MOVE_WAIT_MS, |state| state.applied.0 >= move_id.0)
+        .applied_within(MOVE_METADATA_WAIT_MS, |state| state.applied.0 >= move_id.0)
         .await;
-    shard.open_for_use(key).await
+    shard.get_or_open_partition(key).await
 }
 
 /// Opens a partition that a move has copied here, once its ownership change is applied. Returns the time of opening,
@@ -208,12 +210,14 @@ async fn serve_copy(shard: &Rc<Shard>, copy: CopyId) -> Result<Instant, WireFaul
         })
         .await
     {
-        return Err(faults::log_opening(copy.key));
+        return Err(faults::log_still_opening(copy.key));
     }
-    let partition = shard.open_slot(&shard.slot(copy.key)).await?;
+    let partition = shard
+        .open_partition_in_slot(&shard.get_or_create_slot(copy.key))
+        .await?;
     if partition.copy == copy {
         Ok(partition.opened_at)
     } else {
-        Err(faults::not_owner(&shard.ctx.state(), copy.key))
+        Err(faults::not_owner(&shard.ctx.applied_metadata(), copy.key))
     }
 }

@@ -6,18 +6,20 @@
 //! damage in those records is set aside instead; an installed copy whose ownership change is unknown is left to the
 //! mover (R3).
 
-use crate::barrier::Barrier;
+use crate::barrier::RaftReadBarrier;
 use crate::failpoint::steps;
 use crate::faults;
 use crate::shard::Shard;
-use crate::shard::limits::{PEER_CALL_MS, RECONCILE_RETRY_MS, SALVAGE_BYTES, SALVAGE_RECORDS};
+use crate::shard::limits::{
+    LOG_SCAN_BATCH_BYTES, LOG_SCAN_BATCH_RECORDS, PEER_CALL_TIMEOUT_MS, RECONCILE_RETRY_MS,
+};
 use narad_core::ids::{CopyId, Epoch, Offset, PartitionKey};
 use narad_core::manifest::InstallMark;
-use narad_core::meta::EpochEnd;
+use narad_core::meta::EpochEndCause;
 use narad_core::meta::{Assignment, Command, MetaState, Reply};
 use narad_core::reclaim::{
-    CopyStatus, ReclaimProgress, ReclaimStep, copy_status, next_reclaim_step, salvage_point,
-    unreported_reclaimed_epochs,
+    PartitionCopyStatus, ReclaimProgress, ReclaimStep, classify_partition_copy,
+    first_offset_to_salvage, next_reclaim_step, unreported_reclaimed_epochs,
 };
 use narad_storage::{Log, WalEntry, layout};
 use narad_wire::error::{WireError, WireFault};
@@ -38,22 +40,22 @@ enum RetireError {
     #[error("its new owner does not serve yet")]
     NotServed,
     #[error("the leader's view is another one: {0:?}")]
-    Changed(CopyStatus),
+    Changed(PartitionCopyStatus),
     #[error("{0}")]
     Fault(WireFault),
-    #[error("{}", steps::INJECTED_FAILURE)]
+    #[error("{}", steps::INJECTED_FAILURE_MESSAGE)]
     Failpoint,
 }
 
 impl Shard {
     /// Starts cleaning up this shard's copies of partitions that have changed owner or whose topic is deleted.
-    pub(crate) fn retire_copies(self: &Rc<Self>) {
+    pub(crate) fn retire_unowned_copies(self: &Rc<Self>) {
         let copies = self.logs.copies.borrow().clone();
         self.retire_these(copies.into_iter());
     }
 
-    /// Starts cleaning up one partition's obsolete local copies; see [`Shard::retire_copies`].
-    pub(crate) fn retire_copies_of(self: &Rc<Self>, key: PartitionKey) {
+    /// Starts cleaning up one partition's obsolete local copies; see [`Shard::retire_unowned_copies`].
+    pub(crate) fn retire_copies_of_partition(self: &Rc<Self>, key: PartitionKey) {
         let copy = |epoch| CopyId {
             key,
             epoch: Epoch(epoch),
@@ -66,15 +68,17 @@ impl Shard {
     }
 
     fn retire_these(self: &Rc<Self>, copies: impl Iterator<Item = (CopyId, Option<InstallMark>)>) {
-        let state = self.ctx.state();
+        let state = self.ctx.applied_metadata();
         for (copy, install) in copies {
-            match copy_status(&self.ctx.id, &state, copy, install) {
-                CopyStatus::Ours => {}
-                CopyStatus::Ended(_) | CopyStatus::TopicGone => {
-                    self.spawn_once(copy, async move |shard| shard.retire(copy).await);
+            match classify_partition_copy(&self.ctx.id, &state, copy, install) {
+                PartitionCopyStatus::Ours => {}
+                PartitionCopyStatus::Ended(_) | PartitionCopyStatus::TopicGone => {
+                    self.spawn_exclusive_partition_task(copy, async move |shard| {
+                        shard.retire(copy).await
+                    });
                 }
-                CopyStatus::Unknown => self.forget_moved_away(copy),
-                CopyStatus::Stray => {
+                PartitionCopyStatus::Unknown => self.forget_moved_away(copy),
+                PartitionCopyStatus::Stray => {
                     if self.moves.strays.borrow_mut().insert(copy) {
                         tracing::error!(%copy, "this copy is not accounted for by the metadata; it is kept and not served");
                     }
@@ -86,13 +90,15 @@ impl Shard {
     /// After a restore, sets aside the copies of partitions that have moved away since the backup.
     /// They would block every move to this node, and its drain.
     pub(crate) async fn set_aside_moved_partitions(&self) {
-        let state = self.ctx.state();
+        let state = self.ctx.applied_metadata();
         let copies: Vec<CopyId> = self.logs.copies.borrow().keys().copied().collect();
         for copy in copies
             .into_iter()
             // The newest copy of a partition comes first.
             .rev()
-            .filter(|copy| narad_core::restore::moved_away(&self.ctx.id, &state, *copy))
+            .filter(|copy| {
+                narad_core::restore::partition_moved_since_backup(&self.ctx.id, &state, *copy)
+            })
         {
             let back = narad_core::restore::epoch_if_moved_back(&self.ctx.id, &state, copy);
             let is_free = |epoch: &_| {
@@ -134,7 +140,11 @@ impl Shard {
     }
 
     /// Reports to Raft that no data remains here from this node's past ownerships of the partition.
-    pub(crate) fn report_reclaimed(self: &Rc<Self>, key: PartitionKey, assignment: &Assignment) {
+    pub(crate) fn report_deleted_copies(
+        self: &Rc<Self>,
+        key: PartitionKey,
+        assignment: &Assignment,
+    ) {
         let here = |epoch| {
             self.logs
                 .copies
@@ -143,7 +153,7 @@ impl Shard {
         };
         for epoch in unreported_reclaimed_epochs(&self.ctx.id, assignment, here) {
             let copy = CopyId { key, epoch };
-            self.spawn_once(copy, async move |shard| {
+            self.spawn_exclusive_partition_task(copy, async move |shard| {
                 if let Err(stays) = shard.report_gone(copy).await {
                     tracing::debug!(%copy, %stays, "not reported as reclaimed yet");
                     glommio::timer::sleep(Duration::from_millis(RECONCILE_RETRY_MS)).await;
@@ -153,30 +163,30 @@ impl Shard {
     }
 
     async fn report_gone(self: &Rc<Self>, copy: CopyId) -> Result<(), RetireError> {
-        let slot = self.slot(copy.key);
+        let slot = self.get_or_create_slot(copy.key);
         {
             let _guard = slot.mutex.lock().await;
-            self.close_locked(&slot, copy).await;
+            self.close_partition_locked(&slot, copy).await;
         }
         if layout::partition_dir(&self.root, copy).exists() {
             self.logs.copies.borrow_mut().entry(copy).or_insert(None);
             return Ok(());
         }
-        self.ctx.barrier().await?;
-        match copy_status(&self.ctx.id, &self.ctx.state(), copy, None) {
-            CopyStatus::Ended(_) => self.mark_reclaimed(copy).await,
+        self.ctx.raft_read_barrier().await?;
+        match classify_partition_copy(&self.ctx.id, &self.ctx.applied_metadata(), copy, None) {
+            PartitionCopyStatus::Ended(_) => self.mark_reclaimed(copy).await,
             other => Err(RetireError::Changed(other)),
         }
     }
 
     async fn mark_reclaimed(&self, copy: CopyId) -> Result<(), RetireError> {
-        if steps::source_fails("source_report", copy.key).await {
+        if steps::should_fail_move_source("source_report", copy.key).await {
             return Err(RetireError::Failpoint);
         }
         Self::await_report_tick().await;
         let (_, reply) = self
             .ctx
-            .propose(Command::MarkReclaimed {
+            .propose_metadata_command(Command::MarkReclaimed {
                 key: copy.key,
                 epoch: copy.epoch,
                 owner: self.ctx.id.clone(),
@@ -200,9 +210,9 @@ impl Shard {
     }
 
     async fn try_retire(self: &Rc<Self>, copy: CopyId) -> Result<(), RetireError> {
-        let slot = self.slot(copy.key);
+        let slot = self.get_or_create_slot(copy.key);
         let _guard = slot.mutex.lock().await;
-        self.close_locked(&slot, copy).await;
+        self.close_partition_locked(&slot, copy).await;
         let install = self.logs.copies.borrow().get(&copy).copied().flatten();
         let mut done = ReclaimProgress {
             salvaged: self.moves.salvaged.borrow().get(&copy).copied(),
@@ -211,10 +221,10 @@ impl Shard {
         let mut barrier = None;
         loop {
             done.damaged = self.moves.damaged.borrow().contains(&copy);
-            let state = self.ctx.state();
-            let now = copy_status(&self.ctx.id, &state, copy, install);
+            let state = self.ctx.applied_metadata();
+            let now = classify_partition_copy(&self.ctx.id, &state, copy, install);
             let step = next_reclaim_step(&now, done);
-            if steps::retiring_fails(copy.key, &step).await {
+            if steps::should_fail_copy_deletion(copy.key, &step).await {
                 return Err(RetireError::Failpoint);
             }
             match step {
@@ -229,7 +239,7 @@ impl Shard {
                 }
                 ReclaimStep::Confirm => {
                     Self::await_report_tick().await;
-                    barrier = Some(self.ctx.barrier().await?);
+                    barrier = Some(self.ctx.raft_read_barrier().await?);
                     done.confirmed = true;
                 }
                 ReclaimStep::AskOwner => {
@@ -243,7 +253,7 @@ impl Shard {
                         return self.mark_reclaimed(copy).await;
                     }
                     tracing::info!(%copy, "copy of a deleted topic removed");
-                    self.forget_slot(copy.key);
+                    self.remove_partition_slot(copy.key);
                     return Ok(());
                 }
                 ReclaimStep::SetAside => {
@@ -254,8 +264,8 @@ impl Shard {
         }
     }
 
-    async fn delete(&self, barrier: Barrier, copy: CopyId) -> Result<(), RetireError> {
-        match barrier.delete_copy(&self.root, copy).await {
+    async fn delete(&self, barrier: RaftReadBarrier, copy: CopyId) -> Result<(), RetireError> {
+        match barrier.delete_partition_copy(&self.root, copy).await {
             Ok(()) => {}
             // An interrupted deletion renamed the partition's directory (the next start removes the rest), or its
             // move was rolled back.
@@ -286,25 +296,25 @@ impl Shard {
         self.moves.salvage_at.borrow_mut().remove(&copy);
         self.moves.handed_over.borrow_mut().remove(&copy);
         self.moves.damaged.borrow_mut().remove(&copy);
-        self.moves.tables.forget(copy);
+        self.moves.tables.remove_table(copy);
     }
 
     /// Puts the copy's unacked records above the salvage point into the ingress WAL, durably and
     /// without gaps. After an interruption, such as a full WAL, the next attempt resumes where this
     /// one stopped. Only a restart of the node can put records there twice.
-    async fn salvage(&self, copy: CopyId, end: EpochEnd) -> Result<(), RetireError> {
+    async fn salvage(&self, copy: CopyId, end: EpochEndCause) -> Result<(), RetireError> {
         if self.moves.handed_over.borrow().get(&copy) == Some(&end) {
             return Ok(());
         }
         let (log, report) = Log::open(&self.root, copy, &self.options).await?;
-        let state = self.ctx.state();
+        let state = self.ctx.applied_metadata();
         log.restore_acked().await;
-        let children = state.children(copy.key.topic).iter();
+        let children = state.child_topics(copy.key.topic).iter();
         log.unack_for_children(
             children.map(|child| (child.topic, child.epoch, child.earliest_record_time())),
         )
         .await?;
-        let from = salvage_point(end, log.frontier());
+        let from = first_offset_to_salvage(end, log.frontier());
         tracing::info!(%copy, %from, end = %log.end(), ?report, "salvage of an ended copy begins");
         let result = self.salvage_log(&log, end, from).await;
         if let Err(error) = log.close().await {
@@ -321,7 +331,7 @@ impl Shard {
     async fn salvage_log(
         &self,
         log: &Log,
-        end: EpochEnd,
+        end: EpochEndCause,
         from: Offset,
     ) -> Result<(u64, u64), RetireError> {
         let copy = log.copy();
@@ -329,10 +339,12 @@ impl Shard {
         let reached = reached.filter(|(under, _)| *under == end).map(|(_, at)| at);
         let mut at = reached.unwrap_or(from).max(from).max(log.start());
         let (mut saved, mut skipped) = (0, 0);
-        let is_ordered = (self.ctx.state().topics.get(&copy.key.topic))
+        let is_ordered = (self.ctx.applied_metadata().topics.get(&copy.key.topic))
             .is_some_and(|topic| topic.settings.ordered);
         while at < log.hwm() {
-            let batch = log.read(at, SALVAGE_RECORDS, SALVAGE_BYTES).await?;
+            let batch = log
+                .read(at, LOG_SCAN_BATCH_RECORDS, LOG_SCAN_BATCH_BYTES)
+                .await?;
             skipped += batch.skipped;
             if batch.skipped > 0 {
                 self.moves.damaged.borrow_mut().insert(copy);
@@ -355,7 +367,10 @@ impl Shard {
             if batch.next <= at {
                 return Err(RetireError::Fault(faults::internal(
                     "salvage makes no progress",
-                    format!("at {at} of {}", crate::names::partition(copy.key)),
+                    format!(
+                        "at {at} of {}",
+                        crate::names::partition_display_name(copy.key)
+                    ),
                 )));
             }
             at = batch.next;
@@ -367,13 +382,15 @@ impl Shard {
     async fn owner_serves(&self, state: &MetaState, copy: CopyId) -> Result<(), RetireError> {
         let assignment = state
             .assignment(copy.key)
-            .ok_or(RetireError::Changed(CopyStatus::TopicGone))?;
+            .ok_or(RetireError::Changed(PartitionCopyStatus::TopicGone))?;
         let current = CopyId {
             key: copy.key,
             epoch: assignment.epoch,
         };
         if assignment.owner == self.ctx.id {
-            let open = self.existing_slot(copy.key).and_then(|slot| slot.open());
+            let open = self
+                .existing_partition_slot(copy.key)
+                .and_then(|slot| slot.partition_if_open());
             return match open {
                 Some(partition) if partition.copy == current => Ok(()),
                 _ => Err(RetireError::NotServed),
@@ -383,11 +400,11 @@ impl Shard {
             .members
             .get(&assignment.owner)
             .ok_or(RetireError::NotServed)?;
-        let serves = crate::shard::peers::serves(
+        let serves = crate::shard::peers::ask_if_serving_partition(
             &self.pool,
             member,
             current,
-            Duration::from_millis(PEER_CALL_MS),
+            Duration::from_millis(PEER_CALL_TIMEOUT_MS),
         )
         .await?;
         if serves {

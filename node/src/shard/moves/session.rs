@@ -6,15 +6,15 @@
 
 use crate::clock::mono_ms;
 use crate::faults;
-use crate::messages::{CopySessionInfo, FreezeSnapshot, ReplySender, SegmentDamageReport};
+use crate::messages::{CopySessionInfo, FrozenLogSnapshot, ReplySender, SegmentDamageReport};
 use crate::shard::partition::Partition;
-use crate::shard::partition::sessions::{FreezeCall, OpenSession};
+use crate::shard::partition::sessions::{OpenCopySession, PendingFreezeRequest};
 use narad_core::features::Feature;
 use narad_core::ids::{Epoch, HandoffId, MoveId, NodeId};
 use narad_core::leases::OffsetRange;
 use narad_core::manifest::{Manifest, SegmentId, SegmentState};
 use narad_core::meta::{Command, Reply};
-use narad_core::moves::{SourceEffect, SourceInput, SourceRefusal, Steer};
+use narad_core::moves::{MoveSourceEffect, MoveSourceInput, SourceRefusal, Steer};
 use narad_wire::error::{ErrorCode, WireFault};
 use std::rc::Rc;
 use std::time::Instant;
@@ -34,32 +34,32 @@ enum Caller {
 
 impl Partition {
     /// Passes an event to the state machine of the move's source, with no request awaiting the result.
-    pub(crate) fn step_move_source(self: &Rc<Self>, input: SourceInput) {
+    pub(crate) fn step_move_source(self: &Rc<Self>, input: MoveSourceInput) {
         self.step_for(input, Caller::None);
     }
 
-    fn step_for(self: &Rc<Self>, input: SourceInput, mut caller: Caller) {
+    fn step_for(self: &Rc<Self>, input: MoveSourceInput, mut caller: Caller) {
         let effects = self.source.borrow_mut().step(mono_ms(), input);
         for effect in effects {
             self.perform(effect, &mut caller);
         }
     }
 
-    fn perform(self: &Rc<Self>, effect: SourceEffect, caller: &mut Caller) {
+    fn perform(self: &Rc<Self>, effect: MoveSourceEffect, caller: &mut Caller) {
         match effect {
-            SourceEffect::AnswerManifest { move_id } => {
+            MoveSourceEffect::AnswerManifest { move_id } => {
                 let view = self.session_view(move_id);
                 if let Caller::View(answer) = std::mem::replace(caller, Caller::None) {
                     let _ = answer.send(view);
                 }
             }
-            SourceEffect::AnswerDone => match std::mem::replace(caller, Caller::None) {
+            MoveSourceEffect::AnswerDone => match std::mem::replace(caller, Caller::None) {
                 Caller::Done(answer) => {
                     let _ = answer.send(Ok(()));
                 }
                 Caller::View(_) | Caller::None => {}
             },
-            SourceEffect::AnswerRefused(refusal) => {
+            MoveSourceEffect::AnswerRefused(refusal) => {
                 let fault = self.refused(&refusal);
                 match std::mem::replace(caller, Caller::None) {
                     Caller::Done(answer) => {
@@ -71,11 +71,11 @@ impl Partition {
                     Caller::None => {}
                 }
             }
-            SourceEffect::PinFloor { move_id } => self.pin(move_id),
-            SourceEffect::SessionClosed { move_id } => self.unpin(move_id),
-            SourceEffect::BeginSettle { handoff_id } => self.begin_settle(handoff_id),
-            SourceEffect::AnswerCapture { handoff_id } => self.answer_capture(handoff_id),
-            SourceEffect::FreezeRefused {
+            MoveSourceEffect::PinFloor { move_id } => self.pin(move_id),
+            MoveSourceEffect::SessionClosed { move_id } => self.unpin(move_id),
+            MoveSourceEffect::BeginSettle { handoff_id } => self.begin_settle(handoff_id),
+            MoveSourceEffect::AnswerCapture { handoff_id } => self.answer_capture(handoff_id),
+            MoveSourceEffect::FreezeRefused {
                 handoff_id,
                 refusal,
             } => {
@@ -84,11 +84,11 @@ impl Partition {
                     let _ = call.answer.send(Err(fault.clone()));
                 }
             }
-            SourceEffect::ProposeCancel { handoff_id } => self.propose_cancel(handoff_id),
-            SourceEffect::Unfreeze { handoff_id } => {
+            MoveSourceEffect::ProposeCancel { handoff_id } => self.propose_cancel(handoff_id),
+            MoveSourceEffect::Unfreeze { handoff_id } => {
                 tracing::info!(copy = %self.copy, handoff = %handoff_id, "handoff cancelled: the partition takes records again");
             }
-            SourceEffect::StopServing { reason } => {
+            MoveSourceEffect::StopServing { reason } => {
                 tracing::info!(copy = %self.copy, ?reason, "this node stops serving the partition");
                 self.stopped.replace(Some(reason));
                 self.signals.reconcile_queue.add(self.key());
@@ -100,7 +100,7 @@ impl Partition {
     fn pin(&self, move_id: MoveId) {
         self.log.keep_tail(true);
         let floor = self.log.pin(self.log.start());
-        self.sessions.borrow_mut().open = Some(OpenSession {
+        self.sessions.borrow_mut().open = Some(OpenCopySession {
             move_id,
             token: rand::random::<u64>(),
             _floor: floor,
@@ -109,7 +109,7 @@ impl Partition {
     }
 
     fn unpin(&self, move_id: MoveId) {
-        self.end_steering();
+        self.stop_steering_writes();
         self.ctx.sessions.close(self.key(), move_id);
         let open = &mut self.sessions.borrow_mut().open;
         open.take_if(|open| open.move_id == move_id);
@@ -119,8 +119,8 @@ impl Partition {
 
     /// Ends a move's copy session because the log is being closed, for recovery or after a change of owner. Waiting
     /// freeze calls are told to retry.
-    pub(crate) fn abort_session(&self) {
-        self.end_steering();
+    pub(crate) fn abort_copy_session(&self) {
+        self.stop_steering_writes();
         let (open, calls) = {
             let mut sessions = self.sessions.borrow_mut();
             (sessions.open.take(), std::mem::take(&mut sessions.freezes))
@@ -129,7 +129,7 @@ impl Partition {
             self.ctx.sessions.close(self.key(), open.move_id);
         }
         for call in calls {
-            let _ = call.answer.send(Err(faults::log_opening(self.key())));
+            let _ = call.answer.send(Err(faults::log_still_opening(self.key())));
         }
     }
 
@@ -140,7 +140,9 @@ impl Partition {
         self.ctx
             .sessions
             .open(self.key(), move_id, token)
-            .map_err(|full| faults::busy("the table of copy sessions").detail(full.to_string()))?;
+            .map_err(|full| {
+                faults::node_overloaded("the table of copy sessions").detail(full.to_string())
+            })?;
         let segments = manifest
             .segments
             .iter()
@@ -156,7 +158,7 @@ impl Partition {
     /// The current list of segments for a move's target to copy, without the fields that some member's release does
     /// not know.
     fn manifest(&self) -> Manifest {
-        let (mut manifest, state) = (self.log.manifest(), self.ctx.state());
+        let (mut manifest, state) = (self.log.manifest(), self.ctx.applied_metadata());
         manifest.acked.clear();
         if state.all_members_support(Feature::AckedRanges) {
             manifest.acked = self.leases.borrow().acked_ranges();
@@ -185,12 +187,12 @@ impl Partition {
             partition.sessions.borrow_mut().settle_us =
                 u64::try_from(began.elapsed().as_micros()).unwrap_or(u64::MAX);
             partition.apply_latest_metadata();
-            partition.step_move_source(SourceInput::Settled { handoff_id });
+            partition.step_move_source(MoveSourceInput::Settled { handoff_id });
         })
         .detach();
     }
 
-    fn take_freezes(&self, handoff_id: HandoffId) -> Vec<FreezeCall> {
+    fn take_freezes(&self, handoff_id: HandoffId) -> Vec<PendingFreezeRequest> {
         let mut sessions = self.sessions.borrow_mut();
         let (taken, kept) = std::mem::take(&mut sessions.freezes)
             .into_iter()
@@ -202,7 +204,7 @@ impl Partition {
     fn answer_capture(&self, handoff_id: HandoffId) {
         let calls = self.take_freezes(handoff_id);
         if let Some(reason) = self.log.failed() {
-            let fault = faults::open_failed(self.copy, &reason);
+            let fault = faults::log_open_failed(self.copy, &reason);
             for call in calls {
                 let _ = call.answer.send(Err(fault.clone()));
             }
@@ -219,7 +221,7 @@ impl Partition {
         let published = move_id.map_or(Ok(0), |move_id| self.publish(move_id, &manifest));
         for call in calls {
             let _ = call.answer.send(published.clone().map(|_| {
-                FreezeSnapshot {
+                FrozenLogSnapshot {
                     manifest: manifest.clone(),
                     tail: call
                         .staged
@@ -237,7 +239,7 @@ impl Partition {
         let reconcile_queue = self.signals.reconcile_queue.clone();
         glommio::spawn_local(async move {
             match ctx
-                .propose(Command::CancelHandoff { key, handoff_id })
+                .propose_metadata_command(Command::CancelHandoff { key, handoff_id })
                 .await
             {
                 Ok((_, Reply::Done { .. })) => {
@@ -257,7 +259,7 @@ impl Partition {
 
     fn refused(&self, refusal: &SourceRefusal) -> WireFault {
         match refusal {
-            SourceRefusal::NotOwner => faults::not_owner(&self.ctx.state(), self.key()),
+            SourceRefusal::NotOwner => faults::not_owner(&self.ctx.applied_metadata(), self.key()),
             SourceRefusal::NotYet { applied } => WireFault::new(
                 ErrorCode::Unavailable,
                 format!("what this call names is not applied here yet (at {applied})"),
@@ -290,7 +292,7 @@ impl Partition {
     }
 
     /// Handles the `openCopy` RPC, by which a move's target starts a session to copy this partition.
-    pub(crate) fn open_copy(
+    pub(crate) fn open_copy_session(
         self: &Rc<Self>,
         epoch: Epoch,
         move_id: MoveId,
@@ -299,8 +301,8 @@ impl Partition {
     ) {
         self.apply_latest_metadata();
         // A new copy session starts without diverting writes to other partitions.
-        self.end_steering();
-        let input = SourceInput::OpenSession {
+        self.stop_steering_writes();
+        let input = MoveSourceInput::OpenSession {
             epoch,
             move_id,
             target,
@@ -309,7 +311,7 @@ impl Partition {
     }
 
     /// Handles the `refreshCopy` RPC, by which a move's target gets the current list of segments to copy.
-    pub(crate) fn refresh_copy(
+    pub(crate) fn refresh_copy_manifest(
         self: &Rc<Self>,
         move_id: MoveId,
         steer: Option<Steer>,
@@ -317,20 +319,20 @@ impl Partition {
     ) {
         self.apply_latest_metadata();
         if let Some(steer) = steer {
-            self.steer(move_id, steer);
+            self.steer_writes_to_siblings(move_id, steer);
         }
-        self.step_for(SourceInput::Refresh { move_id }, Caller::View(answer));
+        self.step_for(MoveSourceInput::Refresh { move_id }, Caller::View(answer));
     }
 
     /// Handles the `checkPrefix` RPC: checks by digest that the part of a segment that a move's target holds matches
     /// this log. Bytes below the durable length are immutable.
-    pub(crate) async fn check_prefix(
+    pub(crate) async fn segment_prefix_matches(
         self: &Rc<Self>,
         move_id: MoveId,
         segment: SegmentState,
     ) -> Result<bool, WireFault> {
         self.apply_latest_metadata();
-        let session = self.source.borrow().in_session(move_id);
+        let session = self.source.borrow().require_copy_session(move_id);
         session.map_err(|refusal| self.refused(&refusal))?;
         let digest = self
             .log
@@ -341,13 +343,13 @@ impl Partition {
     }
 
     /// Handles `recheck`: reads a segment from the disk again and reports its damage.
-    pub(crate) async fn recheck(
+    pub(crate) async fn recheck_segment_for_damage(
         self: &Rc<Self>,
         move_id: MoveId,
         segment: SegmentId,
     ) -> Result<SegmentDamageReport, WireFault> {
         self.apply_latest_metadata();
-        let session = self.source.borrow().in_session(move_id);
+        let session = self.source.borrow().require_copy_session(move_id);
         session.map_err(|refusal| self.refused(&refusal))?;
         let report = self
             .log
@@ -384,27 +386,27 @@ impl Partition {
     }
 
     /// Handles the `freeze` RPC: stops appends, so that a move's target can copy the rest of the log.
-    pub(crate) fn freeze(
+    pub(crate) fn freeze_appends_for_move(
         self: &Rc<Self>,
         move_id: MoveId,
         handoff_id: HandoffId,
         staged: Option<SegmentState>,
-        answer: ReplySender<Result<FreezeSnapshot, WireFault>>,
+        answer: ReplySender<Result<FrozenLogSnapshot, WireFault>>,
     ) {
         self.apply_latest_metadata();
         {
             let mut sessions = self.sessions.borrow_mut();
             if sessions.freezes.len() >= FREEZE_CALLS_MAX {
-                let _ = answer.send(Err(faults::busy("the queue of freeze calls")));
+                let _ = answer.send(Err(faults::node_overloaded("the queue of freeze calls")));
                 return;
             }
-            sessions.freezes.push(FreezeCall {
+            sessions.freezes.push(PendingFreezeRequest {
                 handoff_id,
                 staged,
                 answer,
             });
         }
-        self.step_move_source(SourceInput::Freeze {
+        self.step_move_source(MoveSourceInput::Freeze {
             move_id,
             handoff_id,
         });
@@ -418,19 +420,22 @@ impl Partition {
     ) {
         self.apply_latest_metadata();
         self.step_for(
-            SourceInput::RenewFreeze { handoff_id },
+            MoveSourceInput::RenewFreeze { handoff_id },
             Caller::Done(answer),
         );
     }
 
     /// Handles the `closeCopy` RPC, by which a move's target ends its copy session.
-    pub(crate) fn close_copy(
+    pub(crate) fn close_copy_session(
         self: &Rc<Self>,
         move_id: MoveId,
         answer: ReplySender<Result<(), WireFault>>,
     ) {
         self.apply_latest_metadata();
-        self.step_for(SourceInput::CloseSession { move_id }, Caller::Done(answer));
+        self.step_for(
+            MoveSourceInput::CloseSession { move_id },
+            Caller::Done(answer),
+        );
     }
 
     /// Ticks the state machine of the move's source if one of its deadlines has passed.
@@ -438,7 +443,7 @@ impl Partition {
         self.apply_latest_metadata();
         let due = self.source.borrow().next_deadline();
         if due.is_some_and(|due| mono_ms() >= due) {
-            self.step_move_source(SourceInput::Tick);
+            self.step_move_source(MoveSourceInput::Tick);
         }
     }
 }

@@ -5,35 +5,35 @@ use crate::faults;
 use crate::shard::partition::Partition;
 use narad_core::ids::MoveId;
 use narad_core::moves::Steer;
-use narad_core::routing::stable_partitions;
+use narad_core::routing::live_unmoving_partitions;
 use narad_wire::error::WireFault;
 
 impl Partition {
     /// Diverts new records to the topic's other partitions as the move's target requests, if one of them can take the
     /// records.
-    pub(in crate::shard) fn steer(&self, move_id: MoveId, steer: Steer) {
-        if self.source.borrow().in_session(move_id).is_err() {
+    pub(in crate::shard) fn steer_writes_to_siblings(&self, move_id: MoveId, steer: Steer) {
+        if self.source.borrow().require_copy_session(move_id).is_err() {
             return;
         }
-        let (state, key) = (self.ctx.state(), self.key());
+        let (state, key) = (self.ctx.applied_metadata(), self.key());
         if state
             .topics
             .get(&key.topic)
-            .is_none_or(|topic| stable_partitions(&state, topic).next().is_none())
+            .is_none_or(|topic| live_unmoving_partitions(&state, topic).next().is_none())
         {
-            return self.end_steering();
+            return self.stop_steering_writes();
         }
-        let before = self.ctx.steered.current(key);
+        let before = self.ctx.steered.steering_for_partition(key);
         self.ctx
             .steered
-            .table()
+            .lock()
             .entry(key)
             .or_default()
             .start(mono_ms(), steer);
         if let Some(steer) = self
             .ctx
             .steered
-            .current(key)
+            .steering_for_partition(key)
             .filter(|now| Some(*now) != before)
         {
             self.ctx
@@ -44,24 +44,24 @@ impl Partition {
         }
     }
 
-    pub(in crate::shard) fn end_steering(&self) {
-        let (state, ended) = (self.ctx.state(), self.key());
+    pub(in crate::shard) fn stop_steering_writes(&self) {
+        let (state, ended) = (self.ctx.applied_metadata(), self.key());
         // Also stop diverting writes for moves that ended before they had a copy session.
-        self.ctx.steered.table().retain(|key, _| {
+        self.ctx.steered.lock().retain(|key, _| {
             *key != ended && state.assignment(*key).is_some_and(|a| a.target.is_some())
         });
     }
 
     /// Refuses records from ingress WALs while writes are diverted from this moving partition. They are durable at
     /// their sender, so they can wait for the ownership change.
-    pub(in crate::shard) fn check_unsteered(&self) -> Result<(), WireFault> {
+    pub(in crate::shard) fn refuse_if_steering_writes(&self) -> Result<(), WireFault> {
         let steered = self
             .source
             .borrow()
-            .session()
-            .and_then(|_| self.ctx.steered.current_for_steerable_record(self.key()));
+            .copy_session_move_id()
+            .and_then(|_| self.ctx.steered.steering_for_new_record(self.key()));
         steered.map_or(Ok(()), |_| {
-            Err(faults::busy("the tail of a moving partition"))
+            Err(faults::node_overloaded("the tail of a moving partition"))
         })
     }
 }

@@ -6,7 +6,7 @@
 use crate::clock::mono_ms;
 use crate::shard::Shard;
 use crate::shard::partition::Partition;
-use crate::shard::partition::stall::StallDetector;
+use crate::shard::partition::stall::ProcessStallDetector;
 use futures::future::select;
 use narad_core::ids::{MonoMs, PartitionKey};
 use std::cell::RefCell;
@@ -18,18 +18,18 @@ use tokio::sync::Notify;
 
 /// The time of the next lease expiry or dead letter for each partition of a shard.
 #[derive(Default)]
-pub(crate) struct Deadlines {
+pub(crate) struct LeaseExpiryTimers {
     entries: RefCell<BTreeSet<(MonoMs, PartitionKey)>>,
     added: Notify,
-    pub(crate) stalls: StallDetector,
+    pub(crate) stalls: ProcessStallDetector,
 }
 
 impl Partition {
     /// Schedules the partition's next deadline, unless an earlier one is scheduled.
-    pub(in crate::shard) fn arm_deadline(&self) {
+    pub(in crate::shard) fn arm_lease_expiry_timer(&self) {
         let table = self.leases.borrow();
         let spent = table
-            .next_exhausted_due()
+            .next_dead_letter_time()
             .filter(|_| !self.is_moving_exhausted.get());
         let Some(at) = spent.into_iter().chain(table.next_expiry()).min() else {
             return;
@@ -53,7 +53,7 @@ impl Partition {
         let resumed_at = stalls.resumed_at.get();
         if self.resumed_at.replace(resumed_at) < resumed_at {
             self.leases.borrow_mut().extend_leases_by_grace(resumed_at);
-            self.leases_changed();
+            self.on_lease_table_changed();
         }
     }
 
@@ -63,13 +63,13 @@ impl Partition {
         let expired = self.leases.borrow_mut().expire(now);
         if expired > 0 {
             self.ctx.metrics.expired_leases.inc_by(expired as u64);
-            self.leases_changed();
+            self.on_lease_table_changed();
         }
     }
 }
 
 /// Expires leases and starts dead-lettering as each partition's deadline arrives.
-pub(crate) async fn run(shard: Rc<Shard>) {
+pub(crate) async fn run_lease_expiry_loop(shard: Rc<Shard>) {
     let deadlines = &shard.deliver.deadlines;
     loop {
         let (first, now) = (deadlines.entries.borrow().first().copied(), mono_ms());
@@ -83,14 +83,16 @@ pub(crate) async fn run(shard: Rc<Shard>) {
             continue;
         }
         deadlines.entries.borrow_mut().pop_first();
-        let open = shard.existing_slot(key).and_then(|slot| slot.open());
+        let open = shard
+            .existing_partition_slot(key)
+            .and_then(|slot| slot.partition_if_open());
         // The timer may be left from an earlier opening of the partition.
         if let Some(partition) = open.filter(|open| open.deadline.get() == Some(at)) {
             partition.deadline.set(None);
             if partition.may_consume() {
                 partition.expire_leases(now);
-                shard.start_dead_letters(&partition, now);
-                partition.arm_deadline();
+                shard.start_dead_letter_task(&partition, now);
+                partition.arm_lease_expiry_timer();
             }
         }
         glommio::yield_if_needed().await;

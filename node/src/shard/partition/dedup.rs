@@ -8,19 +8,20 @@ mod until_done;
 use crate::faults;
 use crate::messages::{AppendFailure, AppendedOffsets};
 use crate::shard::limits::{
-    DEDUP_EXPIRY_BATCH, DEDUP_LOAD_WAIT_MS, HANDOVER_PAUSE_MS, PRODUCE_MEMORY_LIMIT_PERCENT,
-    RECONCILE_RETRY_MS, SALVAGE_BYTES, SALVAGE_RECORDS,
+    DEDUP_EXPIRY_BATCH, DEDUP_LOAD_WAIT_MS, DELAY_AND_DEDUP_MEMORY_PERCENT,
+    LEASE_HANDOVER_RETRY_MS, LOG_SCAN_BATCH_BYTES, LOG_SCAN_BATCH_RECORDS, RECONCILE_RETRY_MS,
 };
 use crate::shard::partition::Partition;
-use crate::shard::pause;
+use crate::shard::sleep_ms;
 use crate::task;
 use futures::future::select;
 use narad_core::dedup::{
-    AdmitError, AdmittedBatch, AssignedOffset, DedupScope, DedupTable, EXPIRY_GRACE_MS, Id,
+    AdmitError, AdmittedBatch, AssignedOffset, DedupScope, DedupTable, EXPIRY_GRACE_MS,
+    TimestampedIdHash,
 };
 use narad_core::defaults::DEDUP_WINDOW_MS;
 use narad_core::ids::{Offset, Origin, WallMs};
-use narad_core::meta::ForgottenIds;
+use narad_core::meta::PurgedDedupRange;
 use narad_core::retention::CLOCK_JUMP_MS;
 use narad_storage::{Batch, Pin, RecordRef, StorageError};
 use narad_wire::error::{ErrorCode, WireFault};
@@ -35,14 +36,14 @@ use tokio::sync::Notify;
 static HASH_KEY: LazyLock<[u8; 16]> = LazyLock::new(rand::random);
 
 /// The error detail when a partition's owner has no memory for more dedup ids.
-pub(crate) const NO_ROOM_FOR_IDS: &str = "dedup_ids";
+pub(crate) const DEDUP_MEMORY_FULL_DETAIL: &str = "dedup_ids";
 
 /// The rule for which dedup ids are still in force. The id table is reloaded when it changes.
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
 struct Rule {
     scope: DedupScope,
     is_until_done: bool,
-    forgotten: Option<ForgottenIds>,
+    forgotten: Option<PurgedDedupRange>,
     /// The end offset of the records that are hidden after a move's target replaced a dead owner. The next append
     /// makes them visible, and then they can be cancelled.
     hidden_end: Option<Offset>,
@@ -51,7 +52,7 @@ struct Rule {
 impl Rule {
     fn forgets(self, offset: Offset, accepted: WallMs) -> bool {
         self.forgotten
-            .is_some_and(|ids| ids.covers(offset, accepted))
+            .is_some_and(|ids| ids.contains_record(offset, accepted))
     }
 }
 
@@ -83,17 +84,17 @@ impl DedupState {
     }
 }
 
-fn id_of(record: RecordRef<'_>, scope: DedupScope) -> Option<Id> {
+fn id_of(record: RecordRef<'_>, scope: DedupScope) -> Option<TimestampedIdHash> {
     let fields = record.extras.fields();
     let accepted = fields.accepted.unwrap_or(record.time);
     Some(hashed(scope, record.key, fields.dedup_id?, accepted))
 }
 
-fn hashed(scope: DedupScope, key: Option<&[u8]>, id: &[u8], accepted: WallMs) -> Id {
+fn hashed(scope: DedupScope, key: Option<&[u8]>, id: &[u8], accepted: WallMs) -> TimestampedIdHash {
     let mut hasher = SipHasher13::new_with_key(&HASH_KEY);
     scope.hash_id(key, id, accepted, &mut hasher);
     let hash = hasher.finish128();
-    Id {
+    TimestampedIdHash {
         fingerprint: [hash.h1, hash.h2],
         accepted,
     }
@@ -101,13 +102,13 @@ fn hashed(scope: DedupScope, key: Option<&[u8]>, id: &[u8], accepted: WallMs) ->
 
 impl Partition {
     fn window_ms(&self) -> u64 {
-        let state = self.ctx.state();
+        let state = self.ctx.applied_metadata();
         let topic = state.topics.get(&self.key().topic);
         topic.map_or(DEDUP_WINDOW_MS, |topic| topic.settings.dedup_window_ms)
     }
 
     fn dedup_rule(&self) -> Rule {
-        let state = self.ctx.state();
+        let state = self.ctx.applied_metadata();
         let Some(topic) = state.topics.get(&self.key().topic) else {
             return Rule::default();
         };
@@ -125,7 +126,7 @@ impl Partition {
                 .map(|(_, end)| end)
                 .filter(|end| self.log.hwm() < *end);
         } else {
-            rule.forgotten = topic.forgotten_ids(self.key().partition);
+            rule.forgotten = topic.purged_dedup_range(self.key().partition);
         }
         rule
     }
@@ -151,7 +152,7 @@ impl Partition {
         }
         // Run to completion even if the caller is dropped: the id table must learn the append's outcome.
         let work = self.clone().append_new(batch, origin);
-        task::run_to_completion("an append with dedup ids", work).await
+        task::finish_even_if_cancelled("an append with dedup ids", work).await
     }
 
     async fn append_new(
@@ -176,7 +177,7 @@ impl Partition {
         let mut is_durable = false;
         let appended = match new.is_empty() {
             true => self
-                .check_ack()
+                .check_may_confirm_append()
                 .map_err(|fault| AppendFailure::reroutable(fault, Vec::new())),
             false => self
                 .append_reporting_durability(new, origin, &mut is_durable)
@@ -187,7 +188,7 @@ impl Partition {
             table.finish_append(ticket, is_durable);
         }
         self.ids.changed.notify_waiters();
-        self.leases_changed();
+        self.on_lease_table_changed();
         if let Err(mut failure) = appended {
             // Reroute the duplicates too, so that the next owner checks them again.
             if let Some(all) = all.filter(|_| failure.records.is_some()) {
@@ -212,13 +213,13 @@ impl Partition {
         let until = crate::clock::mono_ms().plus_ms(DEDUP_LOAD_WAIT_MS);
         loop {
             let changed = self.ids.changed.notified();
-            self.check_append().map_err(elsewhere)?;
+            self.check_append_allowed().map_err(elsewhere)?;
             if let Some(reason) = self.log.failed() {
                 self.signals.reconcile_queue.add(self.key());
-                return Err(elsewhere(faults::open_failed(self.copy, &reason)));
+                return Err(elsewhere(faults::log_open_failed(self.copy, &reason)));
             }
             let rule = self.dedup_rule();
-            let ids: Vec<Option<Id>> = batch
+            let ids: Vec<Option<TimestampedIdHash>> = batch
                 .iter()
                 .map(|record| id_of(record, rule.scope))
                 .collect();
@@ -233,12 +234,12 @@ impl Partition {
             if !self.knows_ids(rule, since) {
                 self.load_ids(since);
                 if rule.is_until_done && self.ids.is_too_large.get() {
-                    return Err(AppendFailure::terminal(self.no_room_for_ids()));
+                    return Err(AppendFailure::not_reroutable(self.no_room_for_ids()));
                 }
                 if left_ms == 0 {
-                    return Err(elsewhere(faults::log_opening(self.key())));
+                    return Err(elsewhere(faults::log_still_opening(self.key())));
                 }
-                select(pin!(changed), pin!(pause(left_ms))).await;
+                select(pin!(changed), pin!(sleep_ms(left_ms))).await;
                 continue;
             }
             let admitted = match rule.is_until_done {
@@ -248,12 +249,14 @@ impl Partition {
             match admitted {
                 Ok(admitted) => return Ok(admitted),
                 Err(AdmitError::Writing) => changed.await,
-                Err(AdmitError::Uncertain) if left_ms > 0 => pause(HANDOVER_PAUSE_MS).await,
+                Err(AdmitError::Uncertain) if left_ms > 0 => {
+                    sleep_ms(LEASE_HANDOVER_RETRY_MS).await
+                }
                 Err(AdmitError::Uncertain) => {
-                    return Err(elsewhere(faults::log_opening(self.key())));
+                    return Err(elsewhere(faults::log_still_opening(self.key())));
                 }
                 Err(AdmitError::NoRoom) => {
-                    return Err(AppendFailure::terminal(self.no_room_for_ids()));
+                    return Err(AppendFailure::not_reroutable(self.no_room_for_ids()));
                 }
             }
         }
@@ -266,35 +269,35 @@ impl Partition {
             && rule == self.ids.rule.get()
             && table
                 .as_ref()
-                .is_some_and(|table| has_tried || table.is_complete_since(since))
+                .is_some_and(|table| has_tried || table.has_all_ids_since(since))
     }
 
     fn try_admit(
         &self,
-        ids: &[Option<Id>],
+        ids: &[Option<TimestampedIdHash>],
         (oldest, since): (WallMs, WallMs),
     ) -> Result<(Vec<AssignedOffset>, AdmittedBatch), AdmitError> {
-        let (clock, window_ms) = (self.ctx.clock.lease_clock(), self.window_ms());
-        let has_room = self.has_memory(PRODUCE_MEMORY_LIMIT_PERCENT);
+        let (clock, window_ms) = (self.ctx.clock.time_for_lease_table(), self.window_ms());
+        let has_room = self.is_within_memory_budget(DELAY_AND_DEDUP_MEMORY_PERCENT);
         let mut table = self.ids.table.borrow_mut();
         let table = table.as_mut().expect("the ids are known");
-        let is_exact = table.is_complete_since(since);
-        let admitted = table.admit(ids, self.log.next(), window_ms, has_room);
+        let is_exact = table.has_all_ids_since(since);
+        let admitted = table.deduplicate_batch(ids, self.log.next(), window_ms, has_room);
         if admitted.is_ok() && !is_exact {
             self.ctx
                 .metrics
                 .unchecked_ids
                 .inc_by(ids.iter().flatten().count() as u64);
         }
-        table.note_arrival(oldest, clock.wall);
+        table.pause_expiry_if_late(oldest, clock.wall);
         if clock.is_trusted {
-            table.expire(clock.wall, window_ms, !has_room, 2 * ids.len());
+            table.expire_old_ids(clock.wall, window_ms, !has_room, 2 * ids.len());
         }
         admitted
     }
 
     fn no_room_for_ids(&self) -> WireFault {
-        self.leases_changed();
+        self.on_lease_table_changed();
         let shortages = &self.ctx.metrics.memory.shortages;
         shortages.get_or_create(&[("share", "delivery")]).inc();
         let message = format!(
@@ -309,7 +312,7 @@ impl Partition {
         };
         WireFault::new(ErrorCode::Refused, message)
             .hint(hint)
-            .detail(NO_ROOM_FOR_IDS)
+            .detail(DEDUP_MEMORY_FULL_DETAIL)
     }
 
     /// Preloads the dedup ids that are in force, so that the first produce after a start or a move finds them.
@@ -340,7 +343,7 @@ impl Partition {
                     .table
                     .borrow()
                     .as_ref()
-                    .is_none_or(DedupTable::is_idle)
+                    .is_none_or(DedupTable::has_no_pending_append)
                 {
                     break;
                 }
@@ -349,18 +352,18 @@ impl Partition {
             this.ids.table.take();
             this.ids.rule.set(this.dedup_rule());
             let read = match this.ids.rule.get().is_until_done {
-                true => this.read_unfinished_ids().await,
+                true => this.load_unfinished_dedup_ids().await,
                 false => this.read_ids(since).await,
             };
             match read {
                 Ok(table) => drop(this.ids.table.replace(table)),
                 Err(error) => {
                     tracing::debug!(copy = %this.copy, %error, "dedup ids are read again");
-                    pause(RECONCILE_RETRY_MS).await;
+                    sleep_ms(RECONCILE_RETRY_MS).await;
                 }
             }
             this.ids.loading.set(None);
-            this.leases_changed();
+            this.on_lease_table_changed();
             this.ids.changed.notify_waiters();
         });
     }
@@ -381,7 +384,9 @@ impl Partition {
                 if !self.may_consume() {
                     return Ok(None);
                 }
-                let read = self.read(at, SALVAGE_RECORDS, SALVAGE_BYTES).await;
+                let read = self
+                    .read_for_delivery(at, LOG_SCAN_BATCH_RECORDS, LOG_SCAN_BATCH_BYTES)
+                    .await;
                 let batch = read.inspect_err(|error| self.record_read_failure(at, error))?;
                 for (offset, record) in &batch.records {
                     id_of(record.get(), rule.scope)
@@ -390,20 +395,20 @@ impl Partition {
                         .for_each(|id| table.insert_from_log(id, *offset));
                 }
                 at = batch.next.max(at.plus(1));
-                if !self.has_memory(PRODUCE_MEMORY_LIMIT_PERCENT) {
-                    table.expire(
+                if !self.is_within_memory_budget(DELAY_AND_DEDUP_MEMORY_PERCENT) {
+                    table.expire_old_ids(
                         self.ctx.clock.mono_and_trusted_wall().1,
                         self.window_ms(),
                         true,
-                        2 * SALVAGE_RECORDS,
+                        2 * LOG_SCAN_BATCH_RECORDS,
                     );
                 }
                 self.ids.loading.set(Some(table.memory_bytes()));
-                self.leases_changed();
+                self.on_lease_table_changed();
                 glommio::yield_if_needed().await;
             }
         }
-        let is_whole = table.is_complete_since(since);
+        let is_whole = table.has_all_ids_since(since);
         self.ids.gave_up.set((!is_whole).then_some(since));
         if !is_whole {
             tracing::warn!(copy = %self.copy, "memory is too short for the dedup ids of records that have waited long in an ingress WAL: those may be stored twice");
@@ -420,15 +425,15 @@ impl Partition {
         while !self.ids.rule.get().is_until_done {
             let (before, is_short) = (
                 self.ids.memory_bytes(),
-                !self.has_memory(PRODUCE_MEMORY_LIMIT_PERCENT),
+                !self.is_within_memory_budget(DELAY_AND_DEDUP_MEMORY_PERCENT),
             );
             if let Some(table) = &mut *self.ids.table.borrow_mut() {
-                table.expire(now, self.window_ms(), is_short, DEDUP_EXPIRY_BATCH);
+                table.expire_old_ids(now, self.window_ms(), is_short, DEDUP_EXPIRY_BATCH);
             }
             if self.ids.memory_bytes() == before {
                 return;
             }
-            self.leases_changed();
+            self.on_lease_table_changed();
             glommio::yield_if_needed().await;
         }
     }

@@ -9,12 +9,12 @@ use std::sync::Arc;
 use std::time::Instant;
 
 /// Tracks since when a partition's frontier, the offset below which all is acked, has had unsaved changes.
-pub(crate) struct DirtyFrontier {
+pub(crate) struct UnsavedAckFrontier {
     ctx: Arc<NodeContext>,
     since: Cell<Option<Instant>>,
 }
 
-impl DirtyFrontier {
+impl UnsavedAckFrontier {
     pub(crate) fn new(ctx: Arc<NodeContext>) -> Self {
         let since = Cell::default();
         Self { ctx, since }
@@ -33,15 +33,15 @@ impl DirtyFrontier {
     }
 
     /// Starts a flush of the ack frontier that covers all its changes so far.
-    pub(crate) fn begin_flush(&self) -> FlushGuard<'_> {
-        FlushGuard {
+    pub(crate) fn begin_flush(&self) -> FrontierFlushGuard<'_> {
+        FrontierFlushGuard {
             frontier: self,
             since: self.since.take(),
         }
     }
 }
 
-impl Drop for DirtyFrontier {
+impl Drop for UnsavedAckFrontier {
     fn drop(&mut self) {
         if self.is_dirty() {
             self.ctx.metrics.unwritten_frontiers.dec();
@@ -49,15 +49,15 @@ impl Drop for DirtyFrontier {
     }
 }
 
-/// A flush in progress. Dropping it without [`FlushGuard::durable`] marks the frontier dirty again.
-pub(crate) struct FlushGuard<'a> {
-    frontier: &'a DirtyFrontier,
+/// A flush in progress. Dropping it without [`FrontierFlushGuard::mark_durable`] marks the frontier dirty again.
+pub(crate) struct FrontierFlushGuard<'a> {
+    frontier: &'a UnsavedAckFrontier,
     since: Option<Instant>,
 }
 
-impl FlushGuard<'_> {
+impl FrontierFlushGuard<'_> {
     /// Records that the flush has succeeded.
-    pub(crate) fn durable(mut self) {
+    pub(crate) fn mark_durable(mut self) {
         if let Some(since) = self.since.take() {
             let metrics = &self.frontier.ctx.metrics;
             metrics
@@ -68,7 +68,7 @@ impl FlushGuard<'_> {
     }
 }
 
-impl Drop for FlushGuard<'_> {
+impl Drop for FrontierFlushGuard<'_> {
     fn drop(&mut self) {
         let Some(since) = self.since.take() else {
             return;

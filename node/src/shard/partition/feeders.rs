@@ -10,7 +10,7 @@ use tokio::sync::Notify;
 
 /// The progress of a task that copies records to a child topic, shared with the parent partition.
 #[derive(Default)]
-pub(in crate::shard) struct Progress {
+pub(in crate::shard) struct ChildFeederProgress {
     /// When the next record to copy to the child topic is due, once it has been read.
     pub(in crate::shard) due: Cell<Option<WallMs>>,
     /// For a delayed child topic: the last known end offset of the records whose delay has passed.
@@ -21,15 +21,15 @@ pub(in crate::shard) struct Progress {
 }
 
 /// The tasks that copy one partition's records to child topics.
-pub(in crate::shard) type Feeders = RefCell<BTreeMap<AttachEpoch, FeederHandle>>;
+pub(in crate::shard) type ChildFeederTasks = RefCell<BTreeMap<AttachEpoch, ChildFeederHandle>>;
 
 /// A handle on a task that copies records to a child topic. Dropping it stops the task.
-pub(in crate::shard) struct FeederHandle {
-    pub(in crate::shard) progress: Rc<Progress>,
+pub(in crate::shard) struct ChildFeederHandle {
+    pub(in crate::shard) progress: Rc<ChildFeederProgress>,
     pub(in crate::shard) stop: AbortHandle,
 }
 
-impl Drop for FeederHandle {
+impl Drop for ChildFeederHandle {
     fn drop(&mut self) {
         self.stop.abort();
     }

@@ -5,8 +5,8 @@
 //! timer.
 
 use crate::shard::limits::{
-    LONG_POLL_SLEEP_MIN_MS, READ_FAILURE_OFFSETS_MAX, READ_FAILURE_RESET_MS, READ_GIVE_UP_MS,
-    RECONCILE_RETRY_MS,
+    LONG_POLL_SLEEP_MIN_MS, READ_FAILURE_OFFSETS_MAX, READ_FAILURE_RESET_MS, RECONCILE_RETRY_MS,
+    SKIP_UNREADABLE_AFTER_MS,
 };
 use narad_core::ids::{MonoMs, Offset};
 use narad_wire::error::{ErrorCode, WireFault};
@@ -17,7 +17,7 @@ const UNREADABLE: &str = "unreadable";
 
 /// The error that consumers get for a failed read or open. Its code makes clients ask again, so they go on with the
 /// topic's other partitions.
-pub(in crate::shard) fn unreadable(cause: WireFault) -> WireFault {
+pub(in crate::shard) fn unreadable_partition_error(cause: WireFault) -> WireFault {
     WireFault::new(ErrorCode::Closed, cause.message)
         .hint(cause.hint)
         .detail(UNREADABLE)
@@ -25,13 +25,13 @@ pub(in crate::shard) fn unreadable(cause: WireFault) -> WireFault {
 }
 
 /// Whether the error concerns only some partitions, so that a consumer should try the others.
-pub(crate) fn is_unreadable(fault: &WireFault) -> bool {
+pub(crate) fn is_unreadable_partition_error(fault: &WireFault) -> bool {
     fault.detail == UNREADABLE
 }
 
 /// The streaks of failed reads of one partition, and the latest cause.
 #[derive(Default)]
-pub(crate) struct ReadFailures {
+pub(crate) struct LogReadFailures {
     cause: String,
     streaks: BTreeMap<Offset, Streak>,
     /// The latest failed read for consumers: when, where, and their error.
@@ -49,7 +49,7 @@ impl Streak {
     }
 }
 
-impl ReadFailures {
+impl LogReadFailures {
     /// Records a failed read that began at `at`. Returns whether its cause differs from the
     /// previous one.
     pub(crate) fn record(&mut self, now: MonoMs, at: Offset, cause: &str) -> bool {
@@ -86,7 +86,7 @@ impl ReadFailures {
     }
 
     /// The latest error message, while reads of the partition are failing.
-    pub(crate) fn cause(&self, now: MonoMs) -> Option<String> {
+    pub(crate) fn latest_cause(&self, now: MonoMs) -> Option<String> {
         self.streaks
             .values()
             .any(|streak| streak.is_ongoing(now))
@@ -94,9 +94,9 @@ impl ReadFailures {
     }
 
     /// Whether reads at `at` have failed for long enough to give the records up.
-    pub(crate) fn is_lost(&self, now: MonoMs, at: Offset) -> bool {
+    pub(crate) fn has_failed_too_long(&self, now: MonoMs, at: Offset) -> bool {
         let streak = self.streaks.get(&at);
-        streak.is_some_and(|p| p.is_ongoing(now) && now.since(p.first) >= READ_GIVE_UP_MS)
+        streak.is_some_and(|p| p.is_ongoing(now) && now.since(p.first) >= SKIP_UNREADABLE_AFTER_MS)
     }
 }
 
@@ -108,28 +108,28 @@ mod tests {
 
     #[test]
     fn a_transient_failure_is_retried_and_a_lasting_one_is_a_loss() {
-        let mut failures = ReadFailures::default();
+        let mut failures = LogReadFailures::default();
         assert!(
-            !failures.is_lost(MonoMs(READ_GIVE_UP_MS * 2), AT),
+            !failures.has_failed_too_long(MonoMs(SKIP_UNREADABLE_AFTER_MS * 2), AT),
             "no read has failed"
         );
         assert!(failures.record(MonoMs(1_000), AT, "bad"), "a new cause");
         let mut now = 1_000;
-        while now < READ_GIVE_UP_MS {
-            assert!(!failures.is_lost(MonoMs(now), AT));
+        while now < SKIP_UNREADABLE_AFTER_MS {
+            assert!(!failures.has_failed_too_long(MonoMs(now), AT));
             now += READ_FAILURE_RESET_MS;
             assert!(!failures.record(MonoMs(now), AT, "bad"), "the same cause");
         }
-        assert!(failures.is_lost(MonoMs(now + 1_000), AT));
+        assert!(failures.has_failed_too_long(MonoMs(now + 1_000), AT));
         // A first failure at another offset starts its own timer.
         failures.record(MonoMs(now + 1_000), Offset(8), "bad");
-        assert!(!failures.is_lost(MonoMs(now + 1_000), Offset(8)));
-        assert!(failures.is_lost(MonoMs(now + 1_000), AT));
+        assert!(!failures.has_failed_too_long(MonoMs(now + 1_000), Offset(8)));
+        assert!(failures.has_failed_too_long(MonoMs(now + 1_000), AT));
         // The streak has ended, so the next failure starts a new one.
         now += READ_FAILURE_RESET_MS + 1;
-        assert!(!failures.is_lost(MonoMs(now), AT));
+        assert!(!failures.has_failed_too_long(MonoMs(now), AT));
         failures.record(MonoMs(now), AT, "bad");
-        assert!(!failures.is_lost(MonoMs(now), AT));
+        assert!(!failures.has_failed_too_long(MonoMs(now), AT));
         assert!(failures.record(MonoMs(now), AT, "worse"), "another cause");
         // The map stays bounded when every read fails.
         for at in 0..10 * READ_FAILURE_OFFSETS_MAX as u64 {

@@ -4,21 +4,21 @@
 //! meets the first such record. Either way this only saves reads: `leasing` checks every record before its lease.
 
 use crate::shard::limits::{
-    DUE_SCAN_RECORDS, PRODUCE_MEMORY_LIMIT_PERCENT, RETENTION_TICK_MS, SALVAGE_BYTES,
+    DELAY_AND_DEDUP_MEMORY_PERCENT, DUE_SCAN_RECORDS, LOG_SCAN_BATCH_BYTES, RETENTION_TICK_MS,
 };
 use crate::shard::partition::Partition;
-use narad_core::budget::{MemoryShares, ShareUsage};
-use narad_core::defaults::DELAYED_MAX;
+use narad_core::budget::{MemoryShareUsage, MemoryShares};
+use narad_core::defaults::DELAYED_RECORDS_MAX;
 use narad_core::ids::{Offset, WallMs};
-use narad_core::leases::{LeaseTable, Policy};
+use narad_core::leases::{DeliveryPolicy, LeaseTable};
 use narad_sqs::message::sent_at;
 use narad_storage::{Batch, ReadBatch, StoredRecord};
 use std::rc::Rc;
 
-const _: () = assert!(RETENTION_TICK_MS < crate::delays::FULL_MARK_TTL_MS);
+const _: () = assert!(RETENTION_TICK_MS < crate::delays::LIMIT_REACHED_TTL_MS);
 
 /// The time before which a record must not be delivered, if it is delayed.
-pub(in crate::shard) fn due_time(
+pub(in crate::shard) fn due_time_of_record(
     table: &LeaseTable,
     offset: Offset,
     record: &StoredRecord,
@@ -30,7 +30,10 @@ pub(in crate::shard) fn due_time(
 }
 
 /// The due times in a batch that is to be appended, each with its record's index.
-pub(in crate::shard) fn due_times(batch: &Batch, policy: &Policy) -> Vec<(u64, WallMs)> {
+pub(in crate::shard) fn due_times_in_batch(
+    batch: &Batch,
+    policy: &DeliveryPolicy,
+) -> Vec<(u64, WallMs)> {
     if batch.last_due() == WallMs(0) && policy.queue_delay_ms.unwrap_or(0) == 0 {
         return Vec::new();
     }
@@ -43,9 +46,9 @@ pub(in crate::shard) fn due_times(batch: &Batch, policy: &Policy) -> Vec<(u64, W
 }
 
 impl Partition {
-    /// Schedules the delayed records of a batch appended at `base`. Their [`due_times`] were computed with
+    /// Schedules the delayed records of a batch appended at `base`. Their [`due_times_in_batch`] were computed with
     /// `queue_delay_ms`.
-    pub(in crate::shard) fn schedule_appended(
+    pub(in crate::shard) fn schedule_new_delayed_records(
         self: &Rc<Self>,
         base: Offset,
         dues: Vec<(u64, WallMs)>,
@@ -53,7 +56,7 @@ impl Partition {
     ) {
         if self.leases.borrow().policy().queue_delay_ms != queue_delay_ms {
             self.leases.borrow_mut().restart_due_time_review();
-            self.read_ahead();
+            self.start_lease_table_indexing();
         } else if !dues.is_empty() {
             self.schedule(dues.into_iter().map(|(index, at)| (base.plus(index), at)));
         }
@@ -63,7 +66,8 @@ impl Partition {
     pub(in crate::shard) fn schedule_due_times_of(&self, batch: &ReadBatch) {
         let table = self.leases.borrow();
         let records = batch.records.iter();
-        let dues = records.filter_map(|(at, record)| Some((*at, due_time(&table, *at, record)?)));
+        let dues = records
+            .filter_map(|(at, record)| Some((*at, due_time_of_record(&table, *at, record)?)));
         let dues: Vec<_> = dues.collect();
         drop(table);
         if !dues.is_empty() {
@@ -74,12 +78,15 @@ impl Partition {
     /// Holds back the records that are not due yet.
     fn schedule(&self, dues: impl Iterator<Item = (Offset, WallMs)>) {
         self.check_lease_table_limits();
-        let (clock, mut table) = (self.ctx.clock.lease_clock(), self.leases.borrow_mut());
+        let (clock, mut table) = (
+            self.ctx.clock.time_for_lease_table(),
+            self.leases.borrow_mut(),
+        );
         for (offset, at) in dues {
-            table.schedule(offset, at, clock);
+            table.schedule_delayed_record(offset, at, clock);
         }
         drop(table);
-        self.leases_changed();
+        self.on_lease_table_changed();
         self.update_delayed_backpressure();
     }
 
@@ -88,7 +95,9 @@ impl Partition {
         let first = self.leases.borrow().first_undelivered(self.log.hwm());
         // Ignore a failed read-ahead: the error is reported when a consumer reaches that record.
         if let Some(first) = first
-            && let Ok(batch) = self.read(first, DUE_SCAN_RECORDS, SALVAGE_BYTES).await
+            && let Ok(batch) = self
+                .read_for_delivery(first, DUE_SCAN_RECORDS, LOG_SCAN_BATCH_BYTES)
+                .await
         {
             for run in &batch.removed {
                 self.leases.borrow_mut().mark_done(*run);
@@ -98,9 +107,9 @@ impl Partition {
     }
 
     /// Whether this partition's tables may grow within `percent` of the node's memory budget for delivery state.
-    pub(in crate::shard) fn has_memory(&self, percent: u64) -> bool {
+    pub(in crate::shard) fn is_within_memory_budget(&self, percent: u64) -> bool {
         let config = &self.ctx.config;
-        let standing = ShareUsage {
+        let standing = MemoryShareUsage {
             limit: MemoryShares::from_budget(config.memory_bytes, config.shards).delivery / 100
                 * percent,
             used: self.ctx.metrics.memory.delivery_bytes.get() as u64,
@@ -113,11 +122,11 @@ impl Partition {
 
     /// Makes the node refuse new delayed records well before the waiting ones would block the delivery of ready ones.
     pub(crate) fn update_delayed_backpressure(&self) {
-        let records = self.leases.borrow().outstanding();
-        let reached = match records >= DELAYED_MAX {
-            true => Some(crate::delays::DelayLimit::Records),
-            false => (!self.has_memory(PRODUCE_MEMORY_LIMIT_PERCENT))
-                .then_some(crate::delays::DelayLimit::Memory),
+        let records = self.leases.borrow().tracked_job_count();
+        let reached = match records >= DELAYED_RECORDS_MAX {
+            true => Some(crate::delays::DelayedRecordsLimitCause::Records),
+            false => (!self.is_within_memory_budget(DELAY_AND_DEDUP_MEMORY_PERCENT))
+                .then_some(crate::delays::DelayedRecordsLimitCause::Memory),
         };
         if self
             .ctx
@@ -130,7 +139,7 @@ impl Partition {
 
     /// Updates and returns the lease table's flag that the node's memory for delivery state is used up.
     pub(in crate::shard) fn update_memory_pressure(&self) -> bool {
-        let is_crowded = !self.has_memory(100);
+        let is_crowded = !self.is_within_memory_budget(100);
         self.leases.borrow_mut().set_out_of_memory(is_crowded);
         is_crowded
     }
@@ -143,8 +152,8 @@ impl Partition {
             let shortages = &self.ctx.metrics.memory.shortages;
             shortages.get_or_create(&[("share", "delivery")]).inc();
         }
-        if table.is_full() && !self.was_full.replace(true) {
-            let (records, for_memory) = (table.outstanding(), is_crowded);
+        if table.is_at_waiting_limit() && !self.was_full.replace(true) {
+            let (records, for_memory) = (table.tracked_job_count(), is_crowded);
             tracing::warn!(copy = %self.copy, records, for_memory, "too many records wait for a retry, for their time or for the dead-letter topic: fresh ones are kept, and delivered as those become fewer");
         }
     }

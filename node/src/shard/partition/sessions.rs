@@ -1,6 +1,6 @@
 //! The state of a partition's copy session, which `moves::session` drives.
 
-use crate::messages::{FreezeSnapshot, ReplySender};
+use crate::messages::{FrozenLogSnapshot, ReplySender};
 use narad_core::ids::{HandoffId, MoveId};
 use narad_core::manifest::SegmentState;
 use narad_storage::Pin;
@@ -8,13 +8,13 @@ use narad_wire::error::WireFault;
 
 /// A moving partition's copy session, and the freeze requests that wait for its final snapshot.
 #[derive(Default)]
-pub(crate) struct Sessions {
-    pub(in crate::shard) open: Option<OpenSession>,
-    pub(in crate::shard) freezes: Vec<FreezeCall>,
+pub(crate) struct CopySessionState {
+    pub(in crate::shard) open: Option<OpenCopySession>,
+    pub(in crate::shard) freezes: Vec<PendingFreezeRequest>,
     pub(in crate::shard) settle_us: u64,
 }
 
-impl Sessions {
+impl CopySessionState {
     /// The token that authorizes the move's target to download segments, if a copy session is open.
     pub(in crate::shard) fn token(&self) -> Option<u64> {
         self.open.as_ref().map(|open| open.token)
@@ -26,14 +26,14 @@ impl Sessions {
     }
 }
 
-pub(in crate::shard) struct OpenSession {
+pub(in crate::shard) struct OpenCopySession {
     pub(in crate::shard) move_id: MoveId,
     pub(in crate::shard) token: u64,
     pub(in crate::shard) _floor: Pin,
 }
 
-pub(in crate::shard) struct FreezeCall {
+pub(in crate::shard) struct PendingFreezeRequest {
     pub(in crate::shard) handoff_id: HandoffId,
     pub(in crate::shard) staged: Option<SegmentState>,
-    pub(in crate::shard) answer: ReplySender<Result<FreezeSnapshot, WireFault>>,
+    pub(in crate::shard) answer: ReplySender<Result<FrozenLogSnapshot, WireFault>>,
 }

@@ -1,19 +1,19 @@
 //! Validates produced records. A refused record has no side effects and does not fail the rest of its batch.
 
 use super::call::{PendingProduce, ValidatedRecords};
-use super::request::{Produce, ProduceCallOptions, Records};
+use super::request::{ParsedProduceRequest, ProduceCallOptions, ProduceRecords};
 use super::{extras, timestamps};
 use crate::faults;
 use crate::shard::Shard;
 use narad_core::ids::WallMs;
-use narad_core::leases::Clock;
+use narad_core::leases::ClockSnapshot;
 use narad_core::meta::{MetaState, Topic};
 use narad_storage::{Batch, Record};
 use narad_wire::error::{ErrorCode, WireFault};
 use std::rc::Rc;
 
 /// Refuses a produce to a partition that does not exist, or by a client to a delayed child topic.
-pub(super) fn check_topic(
+pub(super) fn check_topic_accepts_produce(
     state: &MetaState,
     topic: &Topic,
     terms: ProduceCallOptions,
@@ -40,17 +40,17 @@ pub(super) fn check_topic(
 pub(super) struct RecordValidator {
     now: WallMs,
     /// If a record has headers, a delay or a dedup id: the clock to check them with, or why they are refused.
-    extras: Option<Result<Clock, Box<WireFault>>>,
+    extras: Option<Result<ClockSnapshot, Box<WireFault>>>,
 }
 
 impl RecordValidator {
-    pub(super) async fn prepare(shard: &Shard, request: &Produce) -> Self {
+    pub(super) async fn for_request(shard: &Shard, request: &ParsedProduceRequest) -> Self {
         let mut extras = None;
         if request.has_extras {
-            let allowed = shard.allow_extras().await.map_err(Box::new);
+            let allowed = shard.ensure_record_extras_enabled().await.map_err(Box::new);
             let clock = match &request.records {
-                Records::Encoded(_) => shard.ctx.clock.lease_clock(),
-                Records::Unchecked(records) => shard.clock_for(records).await,
+                ProduceRecords::Encoded(_) => shard.ctx.clock.time_for_lease_table(),
+                ProduceRecords::Unchecked(records) => shard.read_clock_for_delays(records).await,
             };
             extras = Some(allowed.map(|()| clock));
         }
@@ -59,9 +59,15 @@ impl RecordValidator {
     }
 
     /// Returns the valid records, and sets an error as the outcome of each invalid one.
-    pub(super) fn admit(&self, call: Rc<PendingProduce>, records: Records) -> ValidatedRecords {
+    pub(super) fn filter_valid_records(
+        &self,
+        call: Rc<PendingProduce>,
+        records: ProduceRecords,
+    ) -> ValidatedRecords {
         let (batch, indexes) = match records {
-            Records::Encoded(batch) if self.passes_whole(&call.topic, &batch) => (batch, None),
+            ProduceRecords::Encoded(batch) if self.passes_whole(&call.topic, &batch) => {
+                (batch, None)
+            }
             records => {
                 let (records, mut indexes) = (records.into_vec(), Vec::new());
                 let count = records.len();
@@ -69,8 +75,12 @@ impl RecordValidator {
                     .into_iter()
                     .enumerate()
                     .filter_map(|(index, record)| {
-                        let checked = self.check(&call, record).inspect(|_| indexes.push(index));
-                        checked.map_err(|fault| call.refuse(index, fault)).ok()
+                        let checked = self
+                            .validate_record(&call, record)
+                            .inspect(|_| indexes.push(index));
+                        checked
+                            .map_err(|fault| call.refuse_record(index, fault))
+                            .ok()
                     });
                 let batch = Batch::from(passed.collect::<Vec<_>>());
                 (batch, Some(indexes).filter(|passed| passed.len() < count))
@@ -87,19 +97,21 @@ impl RecordValidator {
     fn passes_whole(&self, topic: &Topic, batch: &Batch) -> bool {
         let (settings, (earliest, latest)) = (&topic.settings, batch.times());
         batch.largest() <= settings.max_record_bytes as usize
-            && timestamps::is_valid(earliest, settings, self.now)
-            && timestamps::is_valid(latest, settings, self.now)
+            && timestamps::is_valid_record_time(earliest, settings, self.now)
+            && timestamps::is_valid_record_time(latest, settings, self.now)
             && self.extras.as_ref().is_none_or(Result::is_ok)
     }
 
     /// Refuses a record that exceeds the topic's size limit, has an implausible time, or extras that are not allowed.
-    pub(super) fn check(&self, call: &PendingProduce, record: Record) -> Result<Record, WireFault> {
+    pub(super) fn validate_record(
+        &self,
+        call: &PendingProduce,
+        record: Record,
+    ) -> Result<Record, WireFault> {
         let (topic, now) = (&call.topic, self.now);
         let (size, limit) = (
-            topic.bytes_counted_toward_limit(
-                record.key.as_ref().map_or(0, Vec::len),
-                record.value.len(),
-            ),
+            topic
+                .record_size_for_limit(record.key.as_ref().map_or(0, Vec::len), record.value.len()),
             topic.settings.max_record_bytes as usize,
         );
         if size > limit {
@@ -108,8 +120,12 @@ impl RecordValidator {
              --max-record-bytes raises a topic's limit, up to 1MiB",
             ));
         }
-        if !timestamps::is_valid(record.time, &topic.settings, now) {
-            return Err(timestamps::refusal(record.time, &topic.settings, now));
+        if !timestamps::is_valid_record_time(record.time, &topic.settings, now) {
+            return Err(timestamps::invalid_timestamp_error(
+                record.time,
+                &topic.settings,
+                now,
+            ));
         }
         match self
             .extras
@@ -118,7 +134,12 @@ impl RecordValidator {
         {
             None => Ok(record),
             Some(Err(fault)) => Err(WireFault::clone(fault)),
-            Some(Ok(clock)) => extras::admit(record, call.terms.sender, &topic.settings, *clock),
+            Some(Ok(clock)) => extras::validate_and_resolve_extras(
+                record,
+                call.terms.sender,
+                &topic.settings,
+                *clock,
+            ),
         }
     }
 }

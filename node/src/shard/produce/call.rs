@@ -9,7 +9,7 @@ use crate::fair_scheduling::UnsyncedBytesGuard;
 use crate::faults;
 use crate::metrics::ProduceOutcome;
 use crate::shard::Shard;
-use crate::shard::placed::RecordOutcome;
+use crate::shard::placed::ProducedRecordOutcome;
 use narad_core::meta::Topic;
 use narad_storage::Batch;
 use narad_wire::error::WireFault;
@@ -22,21 +22,21 @@ use tokio::sync::oneshot;
 
 /// Held by a produce call until its writes end: its memory charge, its unsynced bytes, and a guard that delays
 /// shutdown.
-pub(crate) type Reservation = (MemoryReservation, Option<UnsyncedBytesGuard>, Rc<()>);
+pub(crate) type ProduceResourceGuards = (MemoryReservation, Option<UnsyncedBytesGuard>, Rc<()>);
 
 /// The data for a produce call's metrics, which are recorded when the call ends.
 pub(super) struct ProduceCallMetrics {
     pub(super) shard: Rc<Shard>,
     pub(super) began: Instant,
     pub(super) sizes: Vec<usize>,
-    pub(super) _reservation: Reservation,
+    pub(super) _reservation: ProduceResourceGuards,
 }
 
 pub(super) struct PendingProduce {
     pub(super) topic: Arc<Topic>,
     pub(super) terms: ProduceCallOptions,
-    outcomes: RefCell<Vec<Option<RecordOutcome>>>,
-    answer: Option<oneshot::Sender<Vec<RecordOutcome>>>,
+    outcomes: RefCell<Vec<Option<ProducedRecordOutcome>>>,
+    answer: Option<oneshot::Sender<Vec<ProducedRecordOutcome>>>,
     metered: Option<ProduceCallMetrics>,
 }
 
@@ -47,7 +47,7 @@ impl PendingProduce {
         terms: ProduceCallOptions,
         records: usize,
         metered: Option<ProduceCallMetrics>,
-    ) -> (Rc<Self>, impl Future<Output = Vec<RecordOutcome>>) {
+    ) -> (Rc<Self>, impl Future<Output = Vec<ProducedRecordOutcome>>) {
         let (answer, answered) = oneshot::channel();
         let call = Self {
             topic,
@@ -62,19 +62,21 @@ impl PendingProduce {
     }
 
     /// Sets the outcome of the record at this index in the produce call.
-    pub(super) fn set_outcome(&self, index: usize, outcome: RecordOutcome) {
+    pub(super) fn set_record_outcome(&self, index: usize, outcome: ProducedRecordOutcome) {
         self.outcomes.borrow_mut()[index] = Some(outcome);
     }
 
-    pub(super) fn refuse(&self, index: usize, fault: WireFault) {
-        self.set_outcome(index, RecordOutcome::Refused(fault.into()));
+    pub(super) fn refuse_record(&self, index: usize, fault: WireFault) {
+        self.set_record_outcome(index, ProducedRecordOutcome::Refused(fault.into()));
     }
 }
 
 impl Drop for PendingProduce {
     fn drop(&mut self) {
         let missing = || {
-            RecordOutcome::Refused(faults::internal("produce", "a record has no outcome").into())
+            ProducedRecordOutcome::Refused(
+                faults::internal("produce", "a record has no outcome").into(),
+            )
         };
         let outcomes = self.outcomes.take().into_iter();
         let placed: Vec<_> = outcomes.map(|one| one.unwrap_or_else(missing)).collect();
@@ -86,18 +88,18 @@ impl Drop for PendingProduce {
 }
 
 impl ProduceCallMetrics {
-    fn count(&self, placed: &[RecordOutcome]) {
+    fn count(&self, placed: &[ProducedRecordOutcome]) {
         let ctx = &self.shard.ctx;
-        let kind = |one: &RecordOutcome| match one {
-            RecordOutcome::Committed { .. } => ProduceOutcome::Committed,
-            RecordOutcome::Accepted => ProduceOutcome::Accepted,
-            RecordOutcome::Refused(_) => ProduceOutcome::Refused,
+        let kind = |one: &ProducedRecordOutcome| match one {
+            ProducedRecordOutcome::Committed { .. } => ProduceOutcome::Committed,
+            ProducedRecordOutcome::Accepted => ProduceOutcome::Accepted,
+            ProducedRecordOutcome::Refused(_) => ProduceOutcome::Refused,
         };
         for run in placed.chunk_by(|one, next| kind(one) == kind(next)) {
             ctx.metrics.count_produced(kind(&run[0]), run.len() as u64);
         }
         let stored = placed.iter().zip(&self.sizes);
-        let stored = stored.filter(|(one, _)| !matches!(one, RecordOutcome::Refused(_)));
+        let stored = stored.filter(|(one, _)| !matches!(one, ProducedRecordOutcome::Refused(_)));
         let (bytes, took) = (stored.map(|(_, bytes)| *bytes as u64), self.began.elapsed());
         ctx.metrics.produced_bytes.inc_by(bytes.sum());
         ctx.metrics.produce_seconds.observe(took);

@@ -9,12 +9,12 @@ mod send;
 use crate::clock::mono_ms;
 use crate::shard::Shard;
 use crate::shard::limits::{
-    DISPATCH_READ_BYTES, DISPATCH_WINDOW_BYTES, LONG_POLL_SLEEP_MAX_MS, WAL_APPEND_TIMES_MAX,
-    WAL_CHECKPOINT_MS,
+    LONG_POLL_SLEEP_MAX_MS, WAL_APPEND_TIMESTAMPS_KEPT, WAL_CHECKPOINT_MS,
+    WAL_DISPATCH_CACHE_BYTES, WAL_DISPATCH_READ_BYTES,
 };
 use crate::task;
 use futures::FutureExt;
-use narad_core::dispatch::{Dispatch, DispatchEffect, DispatchInput, Entry};
+use narad_core::dispatch::{DispatchEffect, DispatchInput, WalDispatchMachine, WalRecordSummary};
 use narad_core::ids::{MonoMs, NodeId, PartitionIndex, PartitionKey, WalSeq};
 use narad_storage::{Record, Wal, WalEntry};
 use std::cell::{Cell, RefCell};
@@ -25,7 +25,7 @@ use std::time::Duration;
 use tokio::sync::Notify;
 
 /// Sends the records of one ingress WAL to their partitions' owners, as the dispatch state machine directs.
-pub(crate) struct Dispatcher {
+pub(crate) struct IngressWalDispatcher {
     pub(crate) wal: Wal,
     /// Locked by a checkpoint, which deletes segments, and by a backup, which copies them.
     pub(in crate::shard) delete_lock: Arc<tokio::sync::Mutex<()>>,
@@ -49,7 +49,7 @@ struct Window {
 impl Window {
     fn add(&mut self, seq: WalSeq, record: &Arc<Record>) {
         let bytes = record.bytes();
-        if self.bytes + bytes <= DISPATCH_WINDOW_BYTES
+        if self.bytes + bytes <= WAL_DISPATCH_CACHE_BYTES
             && self.records.insert(seq, record.clone()).is_none()
         {
             self.bytes += bytes;
@@ -74,7 +74,7 @@ impl Ages {
         if self.0.back().is_some_and(|(last, _)| *last >= first) {
             return;
         }
-        if self.0.len() >= WAL_APPEND_TIMES_MAX {
+        if self.0.len() >= WAL_APPEND_TIMESTAMPS_KEPT {
             self.0.pop_front();
         }
         self.0.push_back((first, at));
@@ -86,7 +86,7 @@ impl Ages {
     }
 }
 
-impl Dispatcher {
+impl IngressWalDispatcher {
     pub(crate) fn new(wal: Wal) -> Rc<Self> {
         Rc::new(Self {
             wal,
@@ -103,11 +103,11 @@ impl Dispatcher {
 
     /// Sends the WAL's records to their partitions' owners until the task is cancelled.
     pub(crate) async fn run(self: Rc<Self>, shard: Rc<Shard>) {
-        let mut applied = shard.ctx.state();
-        let mut machine = Dispatch::new(applied.clone());
+        let mut applied = shard.ctx.applied_metadata();
+        let mut machine = WalDispatchMachine::new(applied.clone());
         loop {
             let woken = self.wake.notified();
-            let state = shard.ctx.state();
+            let state = shard.ctx.applied_metadata();
             if !Arc::ptr_eq(&state, &applied) {
                 applied = state.clone();
                 self.inputs
@@ -163,7 +163,7 @@ impl Dispatcher {
     }
 
     /// Makes the dispatcher check the metadata again.
-    pub(crate) fn notify_metadata(&self) {
+    pub(crate) fn notify_metadata_changed(&self) {
         self.wake.notify_one();
     }
 
@@ -189,13 +189,13 @@ impl Dispatcher {
             } => {
                 let (this, shard) = (self.clone(), shard.clone());
                 task::spawn("a dispatch", async move {
-                    let batch = send::Batch {
+                    let batch = send::WalDispatchBatch {
                         key,
                         to,
                         epoch,
                         seqs,
                     };
-                    let end = send::send(&this, &shard, batch).await;
+                    let end = send::send_batch_to_owner(&this, &shard, batch).await;
                     this.answer(DispatchInput::Sent { key, end });
                 });
             }
@@ -214,8 +214,8 @@ impl Dispatcher {
             DispatchEffect::Barrier => {
                 let (this, shard) = (self.clone(), shard.clone());
                 task::spawn("a barrier of the dispatcher", async move {
-                    let confirmed = shard.ctx.barrier().await.is_ok();
-                    this.push(DispatchInput::Applied(shard.ctx.state()));
+                    let confirmed = shard.ctx.raft_read_barrier().await.is_ok();
+                    this.push(DispatchInput::Applied(shard.ctx.applied_metadata()));
                     this.answer(DispatchInput::Barrier { confirmed });
                 });
             }
@@ -224,7 +224,7 @@ impl Dispatcher {
 
     /// Time since the record was accepted. `None` if an earlier process accepted it, or its entry
     /// was evicted.
-    pub(crate) fn age_ms(&self, seq: WalSeq) -> Option<u64> {
+    pub(crate) fn age_of_record_ms(&self, seq: WalSeq) -> Option<u64> {
         let at = self.ages.borrow().of(seq)?;
         Some(mono_ms().since(at))
     }
@@ -239,7 +239,7 @@ impl Dispatcher {
     }
 
     async fn read(&self, from: WalSeq, max: usize) -> DispatchInput {
-        let read = self.wal.read(from, max, DISPATCH_READ_BYTES).await;
+        let read = self.wal.read(from, max, WAL_DISPATCH_READ_BYTES).await;
         let found = match read {
             Ok(found) => found,
             Err(error) => {
@@ -253,7 +253,7 @@ impl Dispatcher {
             .map(|(seq, entry)| {
                 let record = Arc::new(entry.record);
                 self.window.borrow_mut().add(seq, &record);
-                Entry {
+                WalRecordSummary {
                     seq,
                     key: PartitionKey {
                         topic: entry.topic,
@@ -269,7 +269,7 @@ impl Dispatcher {
 
     /// Fetches the records of these sequences from the cache or the WAL. A record missing from the
     /// result is lost to damage, which the read has reported.
-    pub(crate) async fn fetch(
+    pub(crate) async fn read_records(
         &self,
         seqs: &[WalSeq],
     ) -> Result<Vec<(WalSeq, Arc<Record>)>, narad_storage::StorageError> {
@@ -289,8 +289,8 @@ impl Dispatcher {
         let mut missing = seqs.iter().copied().find(|seq| !found.contains_key(seq));
         while let Some(from) = missing {
             let count = usize::try_from(last.0 - from.0 + 1).unwrap_or(usize::MAX);
-            let count = count.min(narad_core::dispatch::READ_MAX);
-            let read = self.wal.read(from, count, DISPATCH_READ_BYTES).await?;
+            let count = count.min(narad_core::dispatch::RECORDS_PER_WAL_READ);
+            let read = self.wal.read(from, count, WAL_DISPATCH_READ_BYTES).await?;
             let reached = read.last().map_or(last, |(seq, _)| *seq);
             for (seq, entry) in read {
                 if wanted(&seq) {
@@ -315,7 +315,7 @@ impl Dispatcher {
         to: PartitionIndex,
         seqs: &[WalSeq],
     ) -> bool {
-        let records = match self.fetch(seqs).await {
+        let records = match self.read_records(seqs).await {
             Ok(records) => records,
             Err(error) => {
                 tracing::error!(%error, "the ingress WAL cannot be read; tried again");

@@ -5,12 +5,12 @@
 
 use crate::clock::{mono_ms, wall_ms};
 use crate::faults::refusal;
-use crate::lookup::require_feature;
-use crate::shard::limits::{CLOCK_WAIT_MS, RECONCILE_RETRY_MS};
-use crate::shard::{Shard, pause};
+use crate::lookup::require_cluster_feature;
+use crate::shard::limits::{CLOCK_VERIFICATION_WAIT_MS, RECONCILE_RETRY_MS};
+use crate::shard::{Shard, sleep_ms};
 use narad_core::features::Feature;
 use narad_core::ids::PartitionKey;
-use narad_core::leases::Clock;
+use narad_core::leases::ClockSnapshot;
 use narad_core::meta::{Command, TopicSettings};
 use narad_core::record::{InvalidExtras, Record, RecordRef, Sender};
 use narad_core::retention::BootTime;
@@ -21,9 +21,10 @@ const CLOCK_POLL_MS: u64 = 20;
 
 impl Shard {
     /// Ensures that records may have headers, delays and dedup ids. The first use enables them by a Raft entry.
-    pub(crate) async fn allow_extras(&self) -> Result<(), WireFault> {
+    pub(crate) async fn ensure_record_extras_enabled(&self) -> Result<(), WireFault> {
         // Take the fast path only if no earlier call still waits for the Raft entry, to keep calls in order.
-        if self.state().allows_extras && self.produce.allowing_extras.try_lock().is_ok() {
+        if self.applied_metadata().allows_extras && self.produce.allowing_extras.try_lock().is_ok()
+        {
             return Ok(());
         }
         Box::pin(self.propose_extras()).await
@@ -32,14 +33,14 @@ impl Shard {
     async fn propose_extras(&self) -> Result<(), WireFault> {
         let _alone = self.produce.allowing_extras.lock().await;
         let require =
-            || require_feature(&self.ctx, Feature::Extras, "headers, delays and dedup ids");
-        if self.ctx.state().allows_extras {
+            || require_cluster_feature(&self.ctx, Feature::Extras, "headers, delays and dedup ids");
+        if self.ctx.applied_metadata().allows_extras {
             return Ok(());
         }
         require().await?;
         let (_, reply) = self
             .ctx
-            .propose(Command::AllowExtras)
+            .propose_metadata_command(Command::AllowExtras)
             .await
             .map_err(|error| {
                 let cause = WireFault::from(error).message;
@@ -58,38 +59,41 @@ impl Shard {
     }
 
     /// Refuses a newly produced delayed record while its partition is known to be at its limit of delayed records.
-    pub(super) fn check_room_for_delay(
+    pub(super) fn check_delayed_record_capacity(
         &self,
         key: PartitionKey,
         record: RecordRef<'_>,
         hops: u8,
     ) -> Result<(), WireFault> {
         let is_delayed = hops == 0 && record.extras.at().is_some_and(|at| at > wall_ms());
-        let refusal = is_delayed.then(|| self.ctx.full_of_delays.refusal(key));
+        let refusal = is_delayed.then(|| self.ctx.full_of_delays.refusal_if_full(key));
         refusal.flatten().map_or(Ok(()), Err)
     }
 
     /// Reads the clock. If any record is delayed, first waits briefly for a starting node to verify its clock.
-    pub(super) async fn clock_for(&self, records: &[Record]) -> Clock {
-        let (clock, until) = (&self.ctx.clock, mono_ms().plus_ms(CLOCK_WAIT_MS));
+    pub(super) async fn read_clock_for_delays(&self, records: &[Record]) -> ClockSnapshot {
+        let (clock, until) = (
+            &self.ctx.clock,
+            mono_ms().plus_ms(CLOCK_VERIFICATION_WAIT_MS),
+        );
         let is_delayed = |record: &Record| record.extras.as_ref().fields().delay_ms > 0;
         while clock.trusted_boot_time() == BootTime::UNKNOWN
             && mono_ms() < until
             && records.iter().any(is_delayed)
         {
-            pause(CLOCK_POLL_MS).await;
+            sleep_ms(CLOCK_POLL_MS).await;
         }
-        clock.lease_clock()
+        clock.time_for_lease_table()
     }
 }
 
 /// Validates a record's headers, delay and dedup id, turns the delay into a due time, and notes when the id was
 /// accepted.
-pub(super) fn admit(
+pub(super) fn validate_and_resolve_extras(
     mut record: Record,
     sender: Sender,
     settings: &TopicSettings,
-    clock: Clock,
+    clock: ClockSnapshot,
 ) -> Result<Record, WireFault> {
     let extras = record.extras.as_ref();
     extras.check(sender).map_err(refuse)?;

@@ -4,9 +4,9 @@
 
 use crate::clock::mono_ms;
 use crate::faults;
-use crate::shard::limits::{DISPATCH_READ_BYTES, INGRESS_POLL_MS, INGRESS_WAIT_MS};
-use crate::shard::{Shard, pause};
-use narad_core::dispatch::READ_MAX;
+use crate::shard::limits::{WAL_DISPATCH_READ_BYTES, WAL_DRAIN_POLL_MS, WAL_DRAIN_TIMEOUT_MS};
+use crate::shard::{Shard, sleep_ms};
+use narad_core::dispatch::RECORDS_PER_WAL_READ;
 use narad_core::ids::{MonoMs, PartitionIndex, TopicId, WalSeq};
 use narad_storage::{StorageError, Wal};
 use narad_wire::error::WireFault;
@@ -23,7 +23,9 @@ async fn undelivered(
 ) -> Result<u64, StorageError> {
     let (end, mut records) = (wal.end(), 0);
     while *from < end {
-        let entries = wal.read(*from, READ_MAX, DISPATCH_READ_BYTES).await?;
+        let entries = wal
+            .read(*from, RECORDS_PER_WAL_READ, WAL_DISPATCH_READ_BYTES)
+            .await?;
         *from = entries
             .last()
             .map_or(end, |(seq, _)| WalSeq(seq.0 + 1))
@@ -33,7 +35,7 @@ async fn undelivered(
             .filter(|(seq, entry)| entry.topic == topic && *seq < end);
         for seq in ours.map(|(seq, _)| seq).collect::<Vec<_>>() {
             while !wal.is_done(seq) && mono_ms() < until {
-                pause(INGRESS_POLL_MS).await;
+                sleep_ms(WAL_DRAIN_POLL_MS).await;
             }
             records += u64::from(!wal.is_done(seq));
         }
@@ -82,7 +84,7 @@ impl Shard {
         while latest
             .is_some_and(|(seq, at)| mono_ms().since(at) < age_ms && !self.wal().is_done(seq))
         {
-            pause(1).await;
+            sleep_ms(1).await;
         }
         latest.is_none_or(|(seq, _)| self.wal().is_done(seq))
     }
@@ -93,8 +95,8 @@ impl Shard {
         topic: TopicId,
         wait: bool,
     ) -> Result<u64, WireFault> {
-        let until = mono_ms().plus_ms(if wait { INGRESS_WAIT_MS } else { 0 });
-        let wals = self.dispatchers.current();
+        let until = mono_ms().plus_ms(if wait { WAL_DRAIN_TIMEOUT_MS } else { 0 });
+        let wals = self.dispatchers.active_dispatchers();
         let mut cursors: Vec<_> = wals.iter().map(|one| (&one.wal, WalSeq(1))).collect();
         let mut records = 0;
         loop {

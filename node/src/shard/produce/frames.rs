@@ -16,9 +16,9 @@ use tokio::sync::Mutex;
 
 /// For each record of a log frame: the produce call that it came from, and its index in that call.
 #[derive(Default)]
-pub(super) struct Callers(Vec<(Rc<PendingProduce>, Range<usize>)>);
+pub(super) struct FrameProduceCalls(Vec<(Rc<PendingProduce>, Range<usize>)>);
 
-impl Callers {
+impl FrameProduceCalls {
     fn ends_with(&self, call: &Rc<PendingProduce>) -> bool {
         self.0
             .last()
@@ -54,10 +54,10 @@ impl Callers {
 }
 
 /// The records of one append.
-pub(super) struct Frame {
+pub(super) struct PendingLogFrame {
     pub(super) partition: PartitionIndex,
     pub(super) batch: Batch,
-    pub(super) callers: Callers,
+    pub(super) callers: FrameProduceCalls,
     /// A fair lock that is held during the append, and shared with the frames that must not overtake it.
     pub(super) turn: Option<Rc<Mutex<()>>>,
 }
@@ -65,7 +65,7 @@ pub(super) struct Frame {
 #[derive(Default)]
 struct Draft<'a> {
     partition: PartitionIndex,
-    callers: Callers,
+    callers: FrameProduceCalls,
     /// One produce call's whole batch, used instead of `records` to avoid a copy.
     whole: Option<Batch>,
     records: Vec<RecordRef<'a>>,
@@ -75,15 +75,15 @@ struct Draft<'a> {
 }
 
 #[derive(Default)]
-pub(super) struct Frames<'a> {
+pub(super) struct LogFrameBuilder<'a> {
     drafts: Vec<Draft<'a>>,
     /// For each partition, the index of the unfinished frame that takes its next record.
     open: BTreeMap<PartitionIndex, usize>,
 }
 
-impl<'a> Frames<'a> {
+impl<'a> LogFrameBuilder<'a> {
     /// Makes a batch a frame of its own, without a copy.
-    pub(super) fn add_whole(
+    pub(super) fn add_batch_as_frame(
         &mut self,
         partition: PartitionIndex,
         call: &Rc<PendingProduce>,
@@ -92,7 +92,7 @@ impl<'a> Frames<'a> {
         self.open.remove(&partition);
         self.drafts.push(Draft {
             partition,
-            callers: Callers(vec![(call.clone(), 0..batch.len())]),
+            callers: FrameProduceCalls(vec![(call.clone(), 0..batch.len())]),
             whole: Some(batch),
             ..Draft::default()
         });
@@ -100,7 +100,7 @@ impl<'a> Frames<'a> {
 
     /// Adds a record to its partition's log frame. `has_ids` is true if any record of its produce call has a dedup
     /// id.
-    pub(super) fn add(
+    pub(super) fn add_record(
         &mut self,
         partition: PartitionIndex,
         (call, index): (&Rc<PendingProduce>, usize),
@@ -132,8 +132,8 @@ impl<'a> Frames<'a> {
         draft.records.push(record);
     }
 
-    pub(super) fn finish(self) -> impl Iterator<Item = Frame> {
-        self.drafts.into_iter().map(|draft| Frame {
+    pub(super) fn finish(self) -> impl Iterator<Item = PendingLogFrame> {
+        self.drafts.into_iter().map(|draft| PendingLogFrame {
             partition: draft.partition,
             batch: (draft.whole).unwrap_or_else(|| Batch::from_iter(draft.records)),
             callers: draft.callers,

@@ -4,19 +4,21 @@
 //! it, so no summary misses it; a node that knows it is leaving accepts no more records into its
 //! WAL; records that one node may have stored are never offered to a second node.
 
-use super::append::split;
+use super::append::split_by_size;
 use super::call::PendingProduce;
 use super::request::ProduceCallOptions;
 use crate::clock::mono_ms;
 use crate::faults;
-use crate::messages::ShardSummary;
+use crate::messages::ShardHeartbeatSummary;
 use crate::shard::Shard;
-use crate::shard::limits::{FORWARD_HOPS_MAX, FORWARDS_MAX, PEER_APPEND_MS};
+use crate::shard::limits::{
+    FORWARD_HOPS_MAX, PEER_APPEND_TIMEOUT_MS, PRODUCE_FORWARD_ATTEMPTS_MAX,
+};
 use crate::shard::peers;
-use crate::shard::placed::RecordOutcome;
+use crate::shard::placed::ProducedRecordOutcome;
 use narad_core::ids::{PartitionIndex, WalSeq};
 use narad_core::meta::{Member, Topic};
-use narad_core::plural::counted;
+use narad_core::plural::count_with_noun;
 use narad_storage::{AppendError, Record, WalEntry};
 use narad_wire::error::{ErrorCode, WireError, WireFault};
 use std::cell::Cell;
@@ -47,8 +49,8 @@ impl Drop for WalAppendGuard<'_> {
 impl Shard {
     /// Whether this node has stopped accepting records. Callers must not await between this check
     /// and [`Shard::put_into_wal`].
-    pub(crate) fn is_leaving(&self) -> bool {
-        self.ctx.state().is_leaving(&self.ctx.id)
+    pub(crate) fn is_node_leaving(&self) -> bool {
+        self.ctx.applied_metadata().is_leaving(&self.ctx.id)
     }
 
     /// Puts records into this shard's WAL, durably.
@@ -61,8 +63,8 @@ impl Shard {
     }
 
     /// This shard's totals under the currently applied metadata.
-    pub(crate) fn summary(&self) -> ShardSummary {
-        let state = self.ctx.state();
+    pub(crate) fn summary(&self) -> ShardHeartbeatSummary {
+        let state = self.ctx.applied_metadata();
         let held = self
             .logs
             .copies
@@ -71,26 +73,27 @@ impl Shard {
             .filter(|copy| {
                 state
                     .assignment(copy.key)
-                    .is_none_or(|a| a.epoch != copy.epoch || !self.owns(a))
+                    .is_none_or(|a| a.epoch != copy.epoch || !self.node_owns_partition(a))
             })
             .count();
-        ShardSummary {
+        ShardHeartbeatSummary {
             applied: state.applied,
-            started: self.has_started(),
+            started: self.has_finished_startup(),
             producing: Rc::strong_count(&self.produce.producing) > 1,
-            failures: self.failures(),
+            failures: self.failed_partitions(),
             lags: self
-                .open_partitions()
+                .all_open_partitions()
                 .iter()
                 .flat_map(|open| open.child_lags())
                 .collect(),
-            undispatched: self.dispatchers.pending_records() + self.produce.wal_in_flight.get(),
+            undispatched: self.dispatchers.undispatched_record_count()
+                + self.produce.wal_in_flight.get(),
             waiting_for: self.dispatchers.records_waiting_for_dead_owners(),
             held_copies: u32::try_from(held).unwrap_or(u32::MAX),
             partition_bytes: self
-                .open_partitions()
+                .all_open_partitions()
                 .iter()
-                .inspect(|open| open.report_commits())
+                .inspect(|open| open.record_group_commit_metrics())
                 .map(|open| (open.key(), open.log.stats().bytes))
                 .collect(),
         }
@@ -98,13 +101,13 @@ impl Shard {
 
     /// Forwards records to another node and returns one outcome for each. `hops` nodes have
     /// forwarded them already.
-    pub(crate) async fn forward(
+    pub(crate) async fn forward_produce_to_peer(
         self: &Rc<Self>,
         topic: &str,
         named: Option<PartitionIndex>,
         records: &[Record],
         hops: u8,
-    ) -> Vec<RecordOutcome> {
+    ) -> Vec<ProducedRecordOutcome> {
         let nodes = self.receivers();
         if hops >= FORWARD_HOPS_MAX {
             // Leaving nodes with stale views of each other would otherwise forward in a loop.
@@ -115,15 +118,15 @@ impl Shard {
         }
         let mut node = nodes.first().cloned();
         for member in &nodes {
-            let deadline = Duration::from_millis(PEER_APPEND_MS);
+            let deadline = Duration::from_millis(PEER_APPEND_TIMEOUT_MS);
             let sent = {
-                let request = peers::Produce {
+                let request = peers::ForwardedProduce {
                     topic,
                     named,
                     records,
                     hops: hops + 1,
                 };
-                peers::produce(&self.pool, member, request, deadline).await
+                peers::forward_produce(&self.pool, member, request, deadline).await
             };
             match sent {
                 Ok(placed) if placed.len() == records.len() => return placed,
@@ -132,14 +135,14 @@ impl Shard {
                         "forwarding",
                         format!(
                             "{} for {} from {}",
-                            counted(placed.len(), "outcome", "outcomes"),
-                            counted(records.len(), "record", "records"),
+                            count_with_noun(placed.len(), "outcome", "outcomes"),
+                            count_with_noun(records.len(), "record", "records"),
                             member.id
                         ),
                     );
                     return refused(&fault, records.len());
                 }
-                Err(error) if stored_nothing(&error) => {
+                Err(error) if error_proves_nothing_stored(&error) => {
                     tracing::debug!(node = %member.id, %error, "another node takes the records");
                     node = Some(member.clone());
                 }
@@ -156,30 +159,31 @@ impl Shard {
 
     /// Other nodes that accept records, in rotating order.
     fn receivers(&self) -> Vec<Arc<Member>> {
-        let state = self.ctx.state();
+        let state = self.ctx.applied_metadata();
         let mut nodes: Vec<Arc<Member>> = state
             .members
             .values()
-            .filter(|member| member.id != self.ctx.id && state.can_receive(&member.id))
+            .filter(|member| member.id != self.ctx.id && state.can_receive_partitions(&member.id))
             .cloned()
             .collect();
-        let first = self.next_rotation(nodes.len());
+        let first = self.next_rotating_index(nodes.len());
         nodes.rotate_left(first);
-        nodes.truncate(FORWARDS_MAX);
+        nodes.truncate(PRODUCE_FORWARD_ATTEMPTS_MAX);
         nodes
     }
 }
 
 /// Puts records into the ingress WAL, or forwards them to another node if this one is leaving. Each has its index in the call.
-pub(super) async fn accept(
+pub(super) async fn write_to_wal_or_forward(
     shard: Rc<Shard>,
     call: Rc<PendingProduce>,
     entries: Vec<(usize, WalEntry)>,
 ) {
-    for part in split(entries, |(_, entry)| entry.record.bytes()) {
+    for part in split_by_size(entries, |(_, entry)| entry.record.bytes()) {
         let (indexes, entries): (Vec<usize>, Vec<WalEntry>) = part.into_iter().unzip();
         let placed = accept_part(&shard, &call.topic, call.terms, entries).await;
-        std::iter::zip(indexes, placed).for_each(|(index, one)| call.set_outcome(index, one));
+        std::iter::zip(indexes, placed)
+            .for_each(|(index, one)| call.set_record_outcome(index, one));
     }
 }
 
@@ -188,12 +192,17 @@ async fn accept_part(
     topic: &Topic,
     terms: ProduceCallOptions,
     entries: Vec<WalEntry>,
-) -> Vec<RecordOutcome> {
+) -> Vec<ProducedRecordOutcome> {
     let count = entries.len();
-    if shard.is_leaving() {
+    if shard.is_node_leaving() {
         let records: Vec<Record> = entries.into_iter().map(|entry| entry.record).collect();
-        return Box::pin(shard.forward(topic.name.as_str(), terms.named, &records, terms.hops))
-            .await;
+        return Box::pin(shard.forward_produce_to_peer(
+            topic.name.as_str(),
+            terms.named,
+            &records,
+            terms.hops,
+        ))
+        .await;
     }
     if let Some(reason) = shard.wal().failed() {
         return refused(&faults::wal_recovering(&reason), count);
@@ -202,21 +211,21 @@ async fn accept_part(
     let outcome = match shard.put_into_wal(entries).await {
         Ok(first) => {
             shard.record_last_wal_entries(topic.id, first, &partitions);
-            RecordOutcome::Accepted
+            ProducedRecordOutcome::Accepted
         }
-        Err(error) => {
-            RecordOutcome::Refused(faults::wal_failed(&error, &shard.ctx.config.data_dir).into())
-        }
+        Err(error) => ProducedRecordOutcome::Refused(
+            faults::wal_append_failed(&error, &shard.ctx.config.data_dir).into(),
+        ),
     };
     vec![outcome; count]
 }
 
-fn refused(fault: &WireFault, records: usize) -> Vec<RecordOutcome> {
-    vec![RecordOutcome::Refused(Box::new(fault.clone())); records]
+fn refused(fault: &WireFault, records: usize) -> Vec<ProducedRecordOutcome> {
+    vec![ProducedRecordOutcome::Refused(Box::new(fault.clone())); records]
 }
 
 /// Whether the error proves that the other node stored none of the records.
-pub(super) fn stored_nothing(error: &WireError) -> bool {
+pub(super) fn error_proves_nothing_stored(error: &WireError) -> bool {
     match error {
         WireError::Connect { .. } => true,
         WireError::Fault(fault) => matches!(

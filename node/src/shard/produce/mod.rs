@@ -25,9 +25,9 @@ mod steps;
 mod timestamps;
 pub(super) mod wals;
 
-pub(crate) use placement::produce;
-pub(super) use placement::store;
-pub(crate) use request::Produce;
+pub(super) use placement::store_accepted_records;
+pub(crate) use placement::validate_and_store_records;
+pub(crate) use request::ParsedProduceRequest;
 
 use narad_core::ids::{NodeId, TopicId};
 use narad_core::routing::StickyPartition;
@@ -37,7 +37,7 @@ use std::rc::Rc;
 
 /// A shard's state for producers.
 #[derive(Default)]
-pub(crate) struct ProduceState {
+pub(crate) struct ShardProduceState {
     /// Each topic's sticky partition for records without a key.
     sticky: RefCell<BTreeMap<TopicId, StickyPartition>>,
     steps: RefCell<BTreeMap<TopicId, Rc<steps::ProduceBatcher>>>,
@@ -54,8 +54,8 @@ pub(crate) struct ProduceState {
     allowing_extras: tokio::sync::Mutex<()>,
 }
 
-impl ProduceState {
-    pub(super) fn forget_topics(&self, keep: impl Fn(TopicId) -> bool) {
+impl ShardProduceState {
+    pub(super) fn drop_deleted_topics(&self, keep: impl Fn(TopicId) -> bool) {
         self.sticky.borrow_mut().retain(|topic, _| keep(*topic));
         self.steps.borrow_mut().retain(|topic, _| keep(*topic));
         self.accepted.borrow_mut().retain(|topic, _| keep(*topic));

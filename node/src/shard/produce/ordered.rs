@@ -4,22 +4,24 @@
 //! sent again only where it is known not to be stored; after a failure, no later record of the call goes to that partition.
 
 use super::admission::RecordValidator;
-use super::append::{append_to, split};
+use super::append::{append_to_local_partition, split_by_size};
 use super::call::PendingProduce;
 use super::request::ProduceCallOptions;
 use crate::clock::mono_ms;
 use crate::faults::{self, refusal};
 use crate::messages::AppendFailure;
-use crate::shard::limits::{ORDERED_RETRY_MS, ORDERED_WAIT_MS, PEER_APPEND_MS};
+use crate::shard::limits::{
+    ORDERED_PRODUCE_RETRY_MS, ORDERED_PRODUCE_TIMEOUT_MS, PEER_APPEND_TIMEOUT_MS,
+};
 use crate::shard::peers;
-use crate::shard::placed::RecordOutcome;
-use crate::shard::produce::ingress::stored_nothing;
-use crate::shard::{Shard, pause};
+use crate::shard::placed::ProducedRecordOutcome;
+use crate::shard::produce::ingress::error_proves_nothing_stored;
+use crate::shard::{Shard, sleep_ms};
 use futures::future::{join_all, select};
 use narad_core::ids::{PartitionIndex, PartitionKey};
 use narad_core::meta::{Member, Refusal, Topic};
 use narad_core::record::{Record, Sender};
-use narad_core::routing::{self, partition_of};
+use narad_core::routing::{self, partition_for_key};
 use narad_wire::error::{ErrorCode, WireError, WireFault};
 use std::collections::BTreeMap;
 use std::pin::pin;
@@ -31,13 +33,13 @@ const FORWARDED_HOPS: u8 = 2;
 
 /// The outcome of one attempt to store records at their owner.
 enum Attempt {
-    Over(Vec<RecordOutcome>),
+    Over(Vec<ProducedRecordOutcome>),
     /// Nothing was stored, and a retry may succeed soon.
     Again(Vec<Record>, WireFault),
 }
 
 fn refused(fault: WireFault, records: usize) -> Attempt {
-    Attempt::Over(vec![RecordOutcome::Refused(fault.into()); records])
+    Attempt::Over(vec![ProducedRecordOutcome::Refused(fault.into()); records])
 }
 
 /// The partition that a record has to go to.
@@ -49,7 +51,7 @@ fn home(
     let home = record
         .key
         .as_ref()
-        .map(|key| partition_of(key, topic.partitions.len() as u32));
+        .map(|key| partition_for_key(key, topic.partitions.len() as u32));
     match (home, terms.named) {
         (Some(home), Some(named)) if named != home => Err(faults::invalid(
             format!(
@@ -72,7 +74,7 @@ fn home(
 }
 
 /// Validates a produce call's records for an ordered topic, and stores the valid ones at their partitions' owners.
-pub(super) async fn place(
+pub(super) async fn produce_to_ordered_topic(
     shard: Rc<Shard>,
     call: Rc<PendingProduce>,
     records: Vec<Record>,
@@ -80,19 +82,19 @@ pub(super) async fn place(
 ) {
     let (shard, topic, terms) = (&shard, &*call.topic, &call.terms);
     let admit = |record| {
-        let record = checks.check(&call, record)?;
+        let record = checks.validate_record(&call, record)?;
         let key = PartitionKey {
             topic: topic.id,
             partition: home(topic, &record, terms)?,
         };
-        shard.check_room_for_delay(key, record.as_ref(), terms.hops)?;
+        shard.check_delayed_record_capacity(key, record.as_ref(), terms.hops)?;
         Ok::<_, WireFault>((key, record))
     };
     let mut groups: BTreeMap<PartitionKey, Vec<(usize, Record)>> = BTreeMap::new();
     // After a retryable refusal, later records with the same key are refused too, to keep their order.
     let mut put_off: BTreeMap<Option<u64>, WireFault> = BTreeMap::new();
     for (index, record) in records.into_iter().enumerate() {
-        let key_hash = record.key.as_deref().map(routing::hash);
+        let key_hash = record.key.as_deref().map(routing::stable_hash);
         match put_off
             .get(&key_hash)
             .cloned()
@@ -109,13 +111,13 @@ pub(super) async fn place(
                         ..fault.clone()
                     });
                 }
-                call.refuse(index, fault);
+                call.refuse_record(index, fault);
             }
         }
     }
     let each = groups.into_iter().map(async |(key, items)| {
         let mut failure = None;
-        for part in split(items, |(_, record)| record.bytes()) {
+        for part in split_by_size(items, |(_, record)| record.bytes()) {
             let (indexes, records): (Vec<usize>, Vec<Record>) = part.into_iter().unzip();
             let placed = match failure.clone() {
                 Some(failure) => vec![failure; records.len()],
@@ -123,9 +125,10 @@ pub(super) async fn place(
             };
             failure = placed
                 .iter()
-                .find(|one| matches!(one, RecordOutcome::Refused(_)))
+                .find(|one| matches!(one, ProducedRecordOutcome::Refused(_)))
                 .cloned();
-            std::iter::zip(indexes, placed).for_each(|(index, one)| call.set_outcome(index, one));
+            std::iter::zip(indexes, placed)
+                .for_each(|(index, one)| call.set_record_outcome(index, one));
         }
     });
     join_all(each).await;
@@ -137,15 +140,18 @@ async fn store(
     (topic, key): (&Topic, PartitionKey),
     mut records: Vec<Record>,
     hops: u8,
-) -> Vec<RecordOutcome> {
-    let (until, mut meta) = (mono_ms().plus_ms(ORDERED_WAIT_MS), shard.ctx.meta.clone());
+) -> Vec<ProducedRecordOutcome> {
+    let (until, mut meta) = (
+        mono_ms().plus_ms(ORDERED_PRODUCE_TIMEOUT_MS),
+        shard.ctx.meta.clone(),
+    );
     loop {
         let state = meta.borrow_and_update().clone();
         let owner = state
             .assignment(key)
             .and_then(|now| state.members.get(&now.owner));
         let attempt = match owner {
-            None => refused(faults::topic_gone(key), records.len()),
+            None => refused(faults::partition_topic_deleted(key), records.len()),
             Some(owner) if owner.id == shard.ctx.id => append(shard, key, records).await,
             Some(owner) if !state.is_alive(&owner.id) => {
                 refused(owner_is_dead(topic, key, owner), records.len())
@@ -155,7 +161,7 @@ async fn store(
             }
             // The forwarding node has learnt before this one that this node is the new owner.
             Some(_) if shard.is_handoff_target(&state, key) => {
-                Attempt::Again(records, faults::log_opening(key))
+                Attempt::Again(records, faults::log_still_opening(key))
             }
             Some(_) => refused(faults::not_owner(&state, key), records.len()),
         };
@@ -165,20 +171,24 @@ async fn store(
                 if mono_ms() >= until
                     || shard.ctx.closing.load(std::sync::atomic::Ordering::Relaxed) =>
             {
-                return vec![RecordOutcome::Refused(fault.into()); left.len()];
+                return vec![ProducedRecordOutcome::Refused(fault.into()); left.len()];
             }
             Attempt::Again(left, _) => records = left,
         }
-        select(pin!(meta.changed()), pin!(pause(ORDERED_RETRY_MS))).await;
+        select(
+            pin!(meta.changed()),
+            pin!(sleep_ms(ORDERED_PRODUCE_RETRY_MS)),
+        )
+        .await;
     }
 }
 
 async fn append(shard: &Rc<Shard>, key: PartitionKey, records: Vec<Record>) -> Attempt {
     let count = records.len();
-    match append_to(shard, key, records.into()).await {
+    match append_to_local_partition(shard, key, records.into()).await {
         Ok(appended) => Attempt::Over(
             (0..count)
-                .map(|n| RecordOutcome::of(key.partition, &appended, n))
+                .map(|n| ProducedRecordOutcome::from_append(key.partition, &appended, n))
                 .collect(),
         ),
         // Records with an unknown outcome are returned too, but only their producer may decide to retry them.
@@ -196,24 +206,26 @@ async fn forward(
     owner: &Member,
     records: Vec<Record>,
 ) -> Attempt {
-    let request = peers::Produce {
+    let request = peers::ForwardedProduce {
         topic: topic.name.as_str(),
         named: Some(key.partition),
         records: &records,
         hops: FORWARDED_HOPS,
     };
-    let deadline = Duration::from_millis(PEER_APPEND_MS);
-    let has_moved = |one: &RecordOutcome| matches!(one, RecordOutcome::Refused(fault) if fault.code == ErrorCode::NotOwner);
-    match peers::produce(&shard.pool, owner, request, deadline).await {
+    let deadline = Duration::from_millis(PEER_APPEND_TIMEOUT_MS);
+    let has_moved = |one: &ProducedRecordOutcome| matches!(one, ProducedRecordOutcome::Refused(fault) if fault.code == ErrorCode::NotOwner);
+    match peers::forward_produce(&shard.pool, owner, request, deadline).await {
         Ok(placed) if placed.len() != records.len() => refused(
             faults::internal("forwarding", "not one outcome a record"),
             records.len(),
         ),
         Ok(placed) if placed.iter().all(has_moved) => {
-            Attempt::Again(records, faults::log_opening(key))
+            Attempt::Again(records, faults::log_still_opening(key))
         }
         Ok(placed) => Attempt::Over(placed),
-        Err(error) if stored_nothing(&error) => Attempt::Again(records, error.into_fault()),
+        Err(error) if error_proves_nothing_stored(&error) => {
+            Attempt::Again(records, error.into_fault())
+        }
         Err(WireError::Fault(fault)) => refused(fault, records.len()),
         Err(error) => refused(
             faults::forward_outcome_unknown(&owner.addr, &error),
@@ -229,7 +241,7 @@ fn owner_is_dead(topic: &Topic, key: PartitionKey, owner: &Member) -> WireFault 
     );
     WireFault {
         message,
-        ..refusal::fault(&Refusal::OwnerDead)
+        ..refusal::refusal_to_wire_fault(&Refusal::OwnerDead)
     }
     .hint("produce it again when that node is back; no other may take it")
 }

@@ -7,23 +7,23 @@
 //! carry its records, so a client that disconnects never splits it. A task runs at once up to its first wait, which keeps
 //! the order of frames.
 
-use super::admission::{RecordValidator, check_topic};
-use super::append::append_to;
-use super::call::{PendingProduce, ProduceCallMetrics, Reservation, ValidatedRecords};
-use super::frames::{Frame, Frames};
-use super::request::{Produce, ProduceCallOptions};
+use super::admission::{RecordValidator, check_topic_accepts_produce};
+use super::append::append_to_local_partition;
+use super::call::{PendingProduce, ProduceCallMetrics, ProduceResourceGuards, ValidatedRecords};
+use super::frames::{LogFrameBuilder, PendingLogFrame};
+use super::request::{ParsedProduceRequest, ProduceCallOptions};
 use super::steps::ProduceBatcher;
 use super::{ingress, ordered, relay, routing};
 use crate::messages::AppendFailure;
 use crate::shard::Shard;
 use crate::shard::limits::{APPEND_SPLIT_BYTES, FRAME_MERGE_LIMIT_BYTES};
-use crate::shard::placed::RecordOutcome;
+use crate::shard::placed::ProducedRecordOutcome;
 use crate::task;
 use futures::future::OptionFuture;
 use narad_core::ids::{PartitionIndex, PartitionKey, TopicId};
 use narad_core::meta::Topic;
 use narad_core::record::Sender;
-use narad_core::routing::Route;
+use narad_core::routing::RecordDestination;
 use narad_storage::{Record, WalEntry};
 use narad_wire::error::WireFault;
 use std::rc::Rc;
@@ -31,15 +31,17 @@ use std::sync::Arc;
 use std::time::Instant;
 
 /// Stores the records of a call, and returns one outcome for each.
-pub(crate) async fn produce(
+pub(crate) async fn validate_and_store_records(
     shard: &Rc<Shard>,
-    request: Produce,
-    reservation: Reservation,
-) -> Result<Vec<RecordOutcome>, WireFault> {
+    request: ParsedProduceRequest,
+    reservation: ProduceResourceGuards,
+) -> Result<Vec<ProducedRecordOutcome>, WireFault> {
     let began = Instant::now();
-    let topic = shard.topic(&request.topic, request.terms.named).await?;
-    check_topic(&shard.state(), &topic, request.terms)?;
-    let checks = RecordValidator::prepare(shard, &request).await;
+    let topic = shard
+        .resolve_topic(&request.topic, request.terms.named)
+        .await?;
+    check_topic_accepts_produce(&shard.applied_metadata(), &topic, request.terms)?;
+    let checks = RecordValidator::for_request(shard, &request).await;
     let (id, count) = (topic.id, request.sizes.len());
     let metered = ProduceCallMetrics {
         shard: shard.clone(),
@@ -49,11 +51,17 @@ pub(crate) async fn produce(
     };
     let (call, outcomes) = PendingProduce::begin(topic, request.terms, count, Some(metered));
     if call.topic.settings.ordered {
-        let work = ordered::place(shard.clone(), call, request.records.into_vec(), checks);
+        let work = ordered::produce_to_ordered_topic(
+            shard.clone(),
+            call,
+            request.records.into_vec(),
+            checks,
+        );
         task::spawn("an ordered produce", work);
-    } else if let Some(step) =
-        steps(shard, id).add_call(checks.admit(call, request.records), request.scatters)
-    {
+    } else if let Some(step) = steps(shard, id).add_call(
+        checks.filter_valid_records(call, request.records),
+        request.scatters,
+    ) {
         let shard = shard.clone();
         task::spawn("a step of produces", async move {
             place(&shard, id, step.await, &[]);
@@ -64,11 +72,11 @@ pub(crate) async fn produce(
 
 /// Stores records that the cluster accepted earlier, so the topic's limits do not apply. Returns one outcome for
 /// each.
-pub(in crate::shard) async fn store(
+pub(in crate::shard) async fn store_accepted_records(
     shard: &Rc<Shard>,
     topic: &Arc<Topic>,
     records: Vec<Record>,
-) -> Vec<RecordOutcome> {
+) -> Vec<ProducedRecordOutcome> {
     let terms = ProduceCallOptions {
         named: None,
         hops: 0,
@@ -102,32 +110,35 @@ fn place(
     mut calls: Vec<ValidatedRecords>,
     closed: &[PartitionIndex],
 ) {
-    let (state, is_alone) = (shard.state(), calls.len() == 1);
-    let (mut frames, mut routes) = (Frames::default(), Vec::new());
+    let (state, is_alone) = (shard.applied_metadata(), calls.len() == 1);
+    let (mut frames, mut routes) = (LogFrameBuilder::default(), Vec::new());
     for admitted in &mut calls {
-        routing::route(shard, &state, admitted, closed, &mut routes);
+        routing::route_records_to_partitions(shard, &state, admitted, closed, &mut routes);
         let ValidatedRecords {
             call,
             batch,
             indexes,
         } = admitted;
-        if let [first @ Some(Route::Append(partition)), rest @ ..] = &routes[..]
+        if let [
+            first @ Some(RecordDestination::Append(partition)),
+            rest @ ..,
+        ] = &routes[..]
             && (is_alone || batch.bytes() >= FRAME_MERGE_LIMIT_BYTES)
             && batch.bytes() <= APPEND_SPLIT_BYTES
             && indexes.is_none()
             && rest.iter().all(|route| route == first)
         {
-            frames.add_whole(*partition, call, std::mem::take(batch));
+            frames.add_batch_as_frame(*partition, call, std::mem::take(batch));
             continue;
         }
         let mut for_wal = Vec::new();
         for (nth, (record, route)) in batch.iter().zip(&routes).enumerate() {
             let index = indexes.as_ref().map_or(nth, |indexes| indexes[nth]);
             match *route {
-                Some(Route::Append(partition)) => {
-                    frames.add(partition, (call, index), record, batch.has_ids())
+                Some(RecordDestination::Append(partition)) => {
+                    frames.add_record(partition, (call, index), record, batch.has_ids())
                 }
-                Some(Route::Wal { partition, pinned }) => {
+                Some(RecordDestination::Wal { partition, pinned }) => {
                     let record = record.to_record();
                     for_wal.push((
                         index,
@@ -140,16 +151,16 @@ fn place(
                     ));
                 }
                 // Routing has refused the record.
-                Some(Route::UnknownPartition { .. }) | None => {}
+                Some(RecordDestination::UnknownPartition { .. }) | None => {}
             }
         }
         if batch.has_ids() {
-            for_wal = relay::start(shard, call, for_wal);
+            for_wal = relay::relay_dedup_records(shard, call, for_wal);
         }
         if !for_wal.is_empty() {
             task::spawn(
                 "accepting records",
-                ingress::accept(shard.clone(), call.clone(), for_wal),
+                ingress::write_to_wal_or_forward(shard.clone(), call.clone(), for_wal),
             );
         }
     }
@@ -162,15 +173,23 @@ fn place(
 }
 
 /// Appends a frame and reports the outcome to its produce calls, or reroutes its records.
-async fn push(shard: Rc<Shard>, topic: TopicId, frame: Frame, mut closed: Vec<PartitionIndex>) {
+async fn push(
+    shard: Rc<Shard>,
+    topic: TopicId,
+    frame: PendingLogFrame,
+    mut closed: Vec<PartitionIndex>,
+) {
     let (partition, callers) = (frame.partition, frame.callers);
     let key = PartitionKey { topic, partition };
     let _turn = OptionFuture::from(frame.turn.as_ref().map(|turn| turn.lock())).await;
-    let append = std::pin::pin!(append_to(&shard, key, frame.batch));
+    let append = std::pin::pin!(append_to_local_partition(&shard, key, frame.batch));
     match steps(&shard, key.topic).track_in_flight(append).await {
         Ok(appended) => {
             for (nth, (call, index)) in callers.iter().enumerate() {
-                call.set_outcome(index, RecordOutcome::of(key.partition, &appended, nth));
+                call.set_record_outcome(
+                    index,
+                    ProducedRecordOutcome::from_append(key.partition, &appended, nth),
+                );
             }
         }
         Err(AppendFailure {
@@ -178,7 +197,7 @@ async fn push(shard: Rc<Shard>, topic: TopicId, frame: Frame, mut closed: Vec<Pa
             records: None,
         }) => {
             for (call, index) in callers.iter() {
-                call.set_outcome(index, RecordOutcome::Refused(fault.clone()));
+                call.set_record_outcome(index, ProducedRecordOutcome::Refused(fault.clone()));
             }
         }
         Err(AppendFailure {

@@ -4,16 +4,19 @@
 //! acceptance. With `dedup_until_done`, records that the owner may have stored never do, since their job could finish
 //! before the second copy arrives. Nothing is sent to a node while one of its answers is overdue.
 
-use super::append::{append_to, split};
+use super::append::{append_to_local_partition, split_by_size};
 use super::call::PendingProduce;
 use super::ingress;
 use crate::clock::mono_ms;
-use crate::delays::DelayLimit;
+use crate::delays::DelayedRecordsLimitCause;
 use crate::messages::AppendedOffsets;
-use crate::shard::limits::{PEER_APPEND_MS, PEER_CALL_MS, RELAY_BEHIND_WAL_MS, RELAY_WAIT_MS};
-use crate::shard::partition::dedup::NO_ROOM_FOR_IDS;
-use crate::shard::placed::RecordOutcome;
-use crate::shard::{Shard, pause, peers};
+use crate::shard::limits::{
+    PEER_APPEND_TIMEOUT_MS, PEER_CALL_TIMEOUT_MS, RELAY_TO_OWNER_TIMEOUT_MS,
+    WAL_DRAIN_BEFORE_RELAY_MS,
+};
+use crate::shard::partition::dedup::DEDUP_MEMORY_FULL_DETAIL;
+use crate::shard::placed::ProducedRecordOutcome;
+use crate::shard::{Shard, peers, sleep_ms};
 use crate::{faults, task};
 use futures::future::{Either, select};
 use narad_core::features::Feature;
@@ -33,8 +36,16 @@ type Entries = Vec<(usize, WalEntry)>;
 
 /// Starts sending a produce call's records with dedup ids straight to their owners, and returns the entries that are
 /// left for the WAL. One task takes a partition's records, with or without ids, so that they keep their order.
-pub(super) fn start(shard: &Rc<Shard>, call: &Rc<PendingProduce>, entries: Entries) -> Entries {
-    if entries.is_empty() || !shard.state().all_members_support(Feature::JobControl) {
+pub(super) fn relay_dedup_records(
+    shard: &Rc<Shard>,
+    call: &Rc<PendingProduce>,
+    entries: Entries,
+) -> Entries {
+    if entries.is_empty()
+        || !shard
+            .applied_metadata()
+            .all_members_support(Feature::JobControl)
+    {
         return entries;
     }
     let (mut groups, mut left) = (BTreeMap::<_, Entries>::new(), Vec::new());
@@ -68,22 +79,22 @@ fn split_by_ids(entries: Entries) -> impl Iterator<Item = Entries> {
         }
     }
     runs.into_iter()
-        .flat_map(|run| split(run, |(_, entry)| entry.record.bytes()))
+        .flat_map(|run| split_by_size(run, |(_, entry)| entry.record.bytes()))
 }
 
 async fn relay(shard: Rc<Shard>, call: Rc<PendingProduce>, key: PartitionKey, entries: Entries) {
     shard
-        .wait_for_wal_dispatch(key.topic, Some(key.partition), RELAY_BEHIND_WAL_MS)
+        .wait_for_wal_dispatch(key.topic, Some(key.partition), WAL_DRAIN_BEFORE_RELAY_MS)
         .await;
     let (mut parts, until) = (
         split_by_ids(entries).peekable(),
-        mono_ms().plus_ms(RELAY_WAIT_MS),
+        mono_ms().plus_ms(RELAY_TO_OWNER_TIMEOUT_MS),
     );
     while let Some(part) = parts.next() {
         if !has_id(&part[0]) {
             // Records without dedup ids are never relayed: after a timeout, the owner could not tell their second
             // copy, sent from the WAL, from a new record.
-            ingress::accept(shard.clone(), call.clone(), part).await;
+            ingress::write_to_wal_or_forward(shard.clone(), call.clone(), part).await;
             let left_ms = parts.peek().map_or(0, |_| until.since(mono_ms()));
             if left_ms > 0
                 && shard
@@ -92,7 +103,7 @@ async fn relay(shard: Rc<Shard>, call: Rc<PendingProduce>, key: PartitionKey, en
             {
                 continue;
             }
-            return ingress::accept(shard, call, parts.flatten().collect()).await;
+            return ingress::write_to_wal_or_forward(shard, call, parts.flatten().collect()).await;
         }
         let batch = part
             .iter()
@@ -101,14 +112,15 @@ async fn relay(shard: Rc<Shard>, call: Rc<PendingProduce>, key: PartitionKey, en
         let is_until_done = call.topic.settings.dedup_until_done;
         let Some(answer) = shard.ask_owner(key, batch, is_until_done).await else {
             let rest = part.into_iter().chain(parts.flatten()).collect();
-            return ingress::accept(shard, call, rest).await;
+            return ingress::write_to_wal_or_forward(shard, call, rest).await;
         };
         for (nth, (index, _)) in part.iter().enumerate() {
             match &answer {
-                Ok(appended) => {
-                    call.set_outcome(*index, RecordOutcome::of(key.partition, appended, nth))
-                }
-                Err(fault) => call.refuse(*index, fault.clone()),
+                Ok(appended) => call.set_record_outcome(
+                    *index,
+                    ProducedRecordOutcome::from_append(key.partition, appended, nth),
+                ),
+                Err(fault) => call.refuse_record(*index, fault.clone()),
             }
         }
     }
@@ -117,7 +129,7 @@ async fn relay(shard: Rc<Shard>, call: Rc<PendingProduce>, key: PartitionKey, en
 impl Shard {
     /// The partition's owner, if that is another node which is likely to answer at once.
     fn prompt_owner(&self, key: PartitionKey) -> Option<Arc<Member>> {
-        let state = self.state();
+        let state = self.applied_metadata();
         let now = state.assignment(key)?;
         let is_prompt = now.owner != self.ctx.id
             && state.is_alive(&now.owner)
@@ -135,27 +147,31 @@ impl Shard {
     ) -> Option<Result<AppendedOffsets, WireFault>> {
         let (owner, deadline) = (
             self.prompt_owner(key)?,
-            Duration::from_millis(PEER_APPEND_MS),
+            Duration::from_millis(PEER_APPEND_TIMEOUT_MS),
         );
-        let mut wait_ms = RELAY_WAIT_MS;
+        let mut wait_ms = RELAY_TO_OWNER_TIMEOUT_MS;
         if is_until_done {
             // Ping first: once the records are sent to an unresponsive owner, they cannot fall back to the WAL.
             let (pool, to) = (self.pool.clone(), owner.clone());
             let ping = async move { peers::ping(&pool, &to, deadline).await };
             self.answer_within(wait_ms, &owner, ping).await.ok()?;
-            wait_ms = PEER_CALL_MS;
+            wait_ms = PEER_CALL_TIMEOUT_MS;
         }
         let (pool, to) = (self.pool.clone(), owner.clone());
-        let sent = async move { peers::relay(&pool, &to, key, &batch, deadline).await };
+        let sent =
+            async move { peers::relay_records_to_owner(&pool, &to, key, &batch, deadline).await };
         match self.answer_within(wait_ms, &owner, sent).await {
             Ok((slots, is_full)) => {
-                self.ctx
-                    .full_of_delays
-                    .set_limit_reached(key, is_full.then_some(DelayLimit::ReportedByOwner));
+                self.ctx.full_of_delays.set_limit_reached(
+                    key,
+                    is_full.then_some(DelayedRecordsLimitCause::ReportedByOwner),
+                );
                 self.ctx.metrics.relayed_records.inc_by(slots.len() as u64);
                 Some(Ok(AppendedOffsets::Each(slots)))
             }
-            Err(WireError::Fault(fault)) if fault.detail == NO_ROOM_FOR_IDS => Some(Err(fault)),
+            Err(WireError::Fault(fault)) if fault.detail == DEDUP_MEMORY_FULL_DETAIL => {
+                Some(Err(fault))
+            }
             Err(error) if is_until_done && error.outcome_unknown() => {
                 Some(Err(faults::forward_outcome_unknown(&owner.addr, &error)))
             }
@@ -170,7 +186,7 @@ impl Shard {
         node: &Member,
         call: impl Future<Output = Result<T, WireError>> + 'static,
     ) -> Result<T, WireError> {
-        let late = match select(Box::pin(call), pin!(pause(wait_ms))).await {
+        let late = match select(Box::pin(call), pin!(sleep_ms(wait_ms))).await {
             Either::Left((answer, _)) => return answer,
             Either::Right(((), late)) => late,
         };
@@ -195,21 +211,23 @@ impl Shard {
         }
         let _producing = self.produce.producing.clone();
         let is_moving = self
-            .state()
+            .applied_metadata()
             .assignment(key)
             .is_some_and(|now| now.target.is_some());
-        if is_moving && self.ctx.steered.current_for_steerable_record(key).is_some() {
-            return Err(faults::busy("the tail of a moving partition"));
+        if is_moving && self.ctx.steered.steering_for_new_record(key).is_some() {
+            return Err(faults::node_overloaded("the tail of a moving partition"));
         }
-        append_to(self, key, batch).await.map_err(|mut failure| {
-            let is_cut_short = matches!(
-                failure.fault.code,
-                ErrorCode::Closed | ErrorCode::ShuttingDown
-            );
-            if is_cut_short && failure.records.is_none() {
-                failure.fault.code = ErrorCode::UnknownOutcome;
-            }
-            *failure.fault
-        })
+        append_to_local_partition(self, key, batch)
+            .await
+            .map_err(|mut failure| {
+                let is_cut_short = matches!(
+                    failure.fault.code,
+                    ErrorCode::Closed | ErrorCode::ShuttingDown
+                );
+                if is_cut_short && failure.records.is_none() {
+                    failure.fault.code = ErrorCode::UnknownOutcome;
+                }
+                *failure.fault
+            })
     }
 }

@@ -2,21 +2,21 @@
 
 use crate::clock::wall_ms;
 use crate::faults::check_size_limit;
-use crate::shard::limits::RECORD_COST_BYTES;
+use crate::shard::limits::RECORD_MEMORY_OVERHEAD_BYTES;
 use narad_core::ids::{PartitionIndex, WallMs};
 use narad_core::record::{Fields, Sender};
 use narad_storage::{Batch, Record, RecordRef};
 use narad_wire::error::WireFault;
 use narad_wire::limits::BATCH_MAX_BYTES;
 
-pub(super) enum Records {
+pub(super) enum ProduceRecords {
     /// Records that are stored as they are, unless they break a limit of their topic.
     Encoded(Batch),
     /// Records whose headers, delays or dedup ids still have to be validated and completed.
     Unchecked(Vec<Record>),
 }
 
-impl Records {
+impl ProduceRecords {
     pub(super) fn into_vec(self) -> Vec<Record> {
         match self {
             Self::Encoded(batch) => batch.to_records(),
@@ -36,12 +36,12 @@ pub(crate) struct ProduceCallOptions {
 }
 
 /// The records of a produce call, and where they are to go.
-pub(crate) struct Produce {
+pub(crate) struct ParsedProduceRequest {
     pub(crate) topic: String,
     pub(crate) terms: ProduceCallOptions,
     /// The memory that the produce call takes until it is answered.
     pub(crate) cost_bytes: u64,
-    pub(super) records: Records,
+    pub(super) records: ProduceRecords,
     pub(super) sizes: Vec<usize>,
     pub(super) has_extras: bool,
     /// Whether the records' keys may spread them over many partitions.
@@ -49,7 +49,7 @@ pub(crate) struct Produce {
     pub(super) arrived: WallMs,
 }
 
-impl Produce {
+impl ParsedProduceRequest {
     /// Checks a produced batch's size in bytes, and timestamps the records that have no time. The caller has limited
     /// their number.
     pub(crate) fn new(
@@ -76,7 +76,7 @@ impl Produce {
         let scatters = is_simple && has_keys && count > 1 && named.is_none();
         let filled = |mut batch: Batch| {
             records.iter().for_each(|record| batch.push(*record));
-            Records::Encoded(batch)
+            ProduceRecords::Encoded(batch)
         };
         Ok(Self {
             topic,
@@ -85,11 +85,13 @@ impl Produce {
                 hops,
                 sender,
             },
-            cost_bytes: (bytes + (count + 1) * RECORD_COST_BYTES) as u64,
+            cost_bytes: (bytes + (count + 1) * RECORD_MEMORY_OVERHEAD_BYTES) as u64,
             records: match is_simple {
                 true if scatters => filled(Batch::unaligned(count, bytes)),
                 true => filled(Batch::with_capacity(count, bytes)),
-                false => Records::Unchecked(records.iter().map(RecordRef::to_record).collect()),
+                false => {
+                    ProduceRecords::Unchecked(records.iter().map(RecordRef::to_record).collect())
+                }
             },
             sizes: records.iter().map(RecordRef::bytes).collect(),
             has_extras,

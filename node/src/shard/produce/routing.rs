@@ -2,14 +2,14 @@
 
 use super::call::ValidatedRecords;
 use crate::shard::Shard;
-use crate::shard::limits::REROUTES_MAX;
+use crate::shard::limits::PRODUCE_REROUTES_MAX;
 use narad_core::ids::{PartitionIndex, PartitionKey, WallMs};
 use narad_core::meta::{MetaState, Topic};
-use narad_core::routing::{Affinity, Route, RouteContext, partition_of};
+use narad_core::routing::{PartitionAffinity, RecordDestination, RouteContext, partition_for_key};
 use narad_storage::RecordRef;
 
 /// Fills `routes` with one route for each record, around the partitions in `closed`. A record that is refused gets none.
-pub(super) fn route(
+pub(super) fn route_records_to_partitions(
     shard: &Shard,
     state: &MetaState,
     ValidatedRecords {
@@ -18,12 +18,12 @@ pub(super) fn route(
         indexes,
     }: &ValidatedRecords,
     closed: &[PartitionIndex],
-    routes: &mut Vec<Option<Route>>,
+    routes: &mut Vec<Option<RecordDestination>>,
 ) {
     // A partition's owner may have changed since the produce call began.
     let topic = state.topics.get(&call.topic.id).unwrap_or(&call.topic);
-    let is_usable = |index| closed.len() < REROUTES_MAX && !closed.contains(&index);
-    let route = |affinity: Affinity<'_>, bytes| {
+    let is_usable = |index| closed.len() < PRODUCE_REROUTES_MAX && !closed.contains(&index);
+    let route = |affinity: PartitionAffinity<'_>, bytes| {
         shard.route_one(state, topic, affinity, bytes as u64, is_usable)
     };
     let unkeyed_bytes = || {
@@ -37,34 +37,43 @@ pub(super) fn route(
         let is_bound = topic.settings.ordered || record.extras.has_dedup_id();
         let bound = is_bound.then(|| record.routing_key()).flatten();
         match (
-            bound.map(|key| partition_of(key, topic.partitions.len() as u32)),
+            bound.map(|key| partition_for_key(key, topic.partitions.len() as u32)),
             record.key,
         ) {
-            (Some(home), _) => route(Affinity::Pinned(home), 0),
-            (None, Some(key)) => route(Affinity::Keyed(key), 0),
-            (None, None) => *any.get_or_insert_with(|| route(Affinity::Any, unkeyed_bytes())),
+            (Some(home), _) => route(PartitionAffinity::Pinned(home), 0),
+            (None, Some(key)) => route(PartitionAffinity::Keyed(key), 0),
+            (None, None) => {
+                *any.get_or_insert_with(|| route(PartitionAffinity::Any, unkeyed_bytes()))
+            }
         }
     };
     routes.clear();
     match call.terms.named {
-        Some(named) => routes.resize(batch.len(), Some(route(Affinity::Pinned(named), 0))),
+        Some(named) => routes.resize(
+            batch.len(),
+            Some(route(PartitionAffinity::Pinned(named), 0)),
+        ),
         None if batch.has_keys() || batch.has_ids() => {
             routes.extend(batch.iter().map(route_record).map(Some))
         }
-        None => routes.resize(batch.len(), Some(route(Affinity::Any, batch.bytes()))),
+        None => routes.resize(
+            batch.len(),
+            Some(route(PartitionAffinity::Any, batch.bytes())),
+        ),
     }
     if batch.last_due() == WallMs(0) {
         return;
     }
     for (nth, (record, route)) in batch.iter().zip(routes).enumerate() {
-        if let Some(Route::Append(partition) | Route::Wal { partition, .. }) = *route
+        if let Some(RecordDestination::Append(partition) | RecordDestination::Wal { partition, .. }) =
+            *route
             && let key = (PartitionKey {
                 topic: topic.id,
                 partition,
             })
-            && let Err(fault) = shard.check_room_for_delay(key, record, call.terms.hops)
+            && let Err(fault) = shard.check_delayed_record_capacity(key, record, call.terms.hops)
         {
-            call.refuse(indexes.as_ref().map_or(nth, |indexes| indexes[nth]), fault);
+            call.refuse_record(indexes.as_ref().map_or(nth, |indexes| indexes[nth]), fault);
             *route = None;
         }
     }
@@ -74,7 +83,7 @@ impl Shard {
     /// Advances a topic's sticky partition for records without a key. Called for each new producer, since producers
     /// that send little would otherwise fill one partition for a long time.
     pub(crate) fn rotate_sticky_partition(&self, name: &str) {
-        if let Some(topic) = self.ctx.state().names.get(name)
+        if let Some(topic) = self.ctx.applied_metadata().names.get(name)
             && let Some(sticky) = self.produce.sticky.borrow_mut().get_mut(topic)
         {
             sticky.force_rotation();
@@ -87,10 +96,10 @@ impl Shard {
         &self,
         state: &MetaState,
         topic: &Topic,
-        affinity: Affinity<'_>,
+        affinity: PartitionAffinity<'_>,
         bytes: u64,
         usable: impl Fn(PartitionIndex) -> bool,
-    ) -> Route {
+    ) -> RecordDestination {
         let target = |index: PartitionIndex| topic.partitions[index.0 as usize].target.as_ref();
         let shards = u32::try_from(self.ctx.shards.len()).expect("shards fit u32");
         let context = RouteContext {
@@ -100,7 +109,7 @@ impl Shard {
             shard: self.index,
             shards,
             take_turn: &|open| {
-                let mut turns = self.ctx.unkeyed_rotations();
+                let mut turns = self.ctx.lock_keyless_rotations();
                 turns
                     .entry(topic.id)
                     .or_default()
@@ -118,8 +127,10 @@ impl Shard {
                     partition,
                 };
                 match affinity {
-                    Affinity::Any => self.ctx.steered.current_for_steerable_record(key),
-                    Affinity::Keyed(_) | Affinity::Pinned(_) => self.ctx.steered.current(key),
+                    PartitionAffinity::Any => self.ctx.steered.steering_for_new_record(key),
+                    PartitionAffinity::Keyed(_) | PartitionAffinity::Pinned(_) => {
+                        self.ctx.steered.steering_for_partition(key)
+                    }
                 }
             })
         };

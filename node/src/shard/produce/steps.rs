@@ -7,7 +7,7 @@
 
 use super::call::ValidatedRecords;
 use crate::shard::limits::{APPEND_SPLIT_BYTES, PRODUCE_BATCHING_WAIT_MS};
-use crate::shard::pause;
+use crate::shard::sleep_ms;
 use futures::future::select;
 use narad_wire::limits::BATCH_MAX_RECORDS;
 use std::cell::{Cell, RefCell};
@@ -72,7 +72,7 @@ impl ProduceBatcher {
             Start::AfterFramesInFlight => {
                 select(
                     pin!(self.landed.notified()),
-                    pin!(pause(PRODUCE_BATCHING_WAIT_MS)),
+                    pin!(sleep_ms(PRODUCE_BATCHING_WAIT_MS)),
                 )
                 .await;
             }

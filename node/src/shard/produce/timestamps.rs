@@ -10,7 +10,7 @@ use narad_core::meta::TopicSettings;
 use narad_wire::error::WireFault;
 
 /// Whether a record with this time is accepted at `now`.
-pub(crate) fn is_valid(time: WallMs, settings: &TopicSettings, now: WallMs) -> bool {
+pub(crate) fn is_valid_record_time(time: WallMs, settings: &TopicSettings, now: WallMs) -> bool {
     let oldest = settings
         .retention_ms
         .map_or(0, |ms| now.0.saturating_sub(ms));
@@ -18,7 +18,11 @@ pub(crate) fn is_valid(time: WallMs, settings: &TopicSettings, now: WallMs) -> b
 }
 
 /// The error for a record whose time is not valid.
-pub(crate) fn refusal(time: WallMs, settings: &TopicSettings, now: WallMs) -> WireFault {
+pub(crate) fn invalid_timestamp_error(
+    time: WallMs,
+    settings: &TopicSettings,
+    now: WallMs,
+) -> WireFault {
     let what = match (settings.retention_ms, time < now) {
         (Some(kept_ms), true) => format!(
             "is {} ms ago, and the topic keeps records for {kept_ms} ms",
@@ -54,27 +58,27 @@ mod tests {
         let (kept, forever) = (settings(Some(7 * 86_400_000)), settings(None));
         let (in_s, in_us) = (WallMs(NOW.0 / 1_000), WallMs(NOW.0 * 1_000));
         for settings in [&kept, &forever] {
-            assert!(is_valid(NOW, settings, NOW));
-            assert!(!is_valid(in_us, settings, NOW));
-            let fault = refusal(in_us, settings, NOW);
+            assert!(is_valid_record_time(NOW, settings, NOW));
+            assert!(!is_valid_record_time(in_us, settings, NOW));
+            let fault = invalid_timestamp_error(in_us, settings, NOW);
             assert_eq!(fault.code, ErrorCode::Invalid);
             assert!(fault.message.contains("ahead"), "{fault}");
         }
-        assert!(!is_valid(in_s, &kept, NOW));
-        let fault = refusal(in_s, &kept, NOW);
+        assert!(!is_valid_record_time(in_s, &kept, NOW));
+        let fault = invalid_timestamp_error(in_s, &kept, NOW);
         assert!(fault.message.contains("keeps records for"), "{fault}");
         // Without retention an old time does no harm.
-        assert!(is_valid(in_s, &forever, NOW));
+        assert!(is_valid_record_time(in_s, &forever, NOW));
     }
 
     #[test]
     fn the_bounds_themselves_fit() {
         let kept = settings(Some(1_000));
         for (ms, fit) in [(1_000, true), (1_001, false)] {
-            assert_eq!(is_valid(WallMs(NOW.0 - ms), &kept, NOW), fit);
+            assert_eq!(is_valid_record_time(WallMs(NOW.0 - ms), &kept, NOW), fit);
         }
         for (ms, fit) in [(TIME_AHEAD_MAX_MS, true), (TIME_AHEAD_MAX_MS + 1, false)] {
-            assert_eq!(is_valid(WallMs(NOW.0 + ms), &kept, NOW), fit);
+            assert_eq!(is_valid_record_time(WallMs(NOW.0 + ms), &kept, NOW), fit);
         }
     }
 }

@@ -5,10 +5,10 @@
 //! never open twice.
 
 use crate::context::NodeContext;
-use crate::shard::limits::WAL_REPAIR_MS;
-use crate::shard::produce::dispatcher::Dispatcher;
+use crate::shard::limits::WAL_RECOVERY_INTERVAL_MS;
+use crate::shard::produce::dispatcher::IngressWalDispatcher;
 use crate::shard::{Shard, ShardError};
-use narad_core::defaults::WAL_CAP_PERCENT;
+use narad_core::defaults::WAL_DISK_MAX_PERCENT;
 use narad_core::ids::{MonoMs, NodeId, ShardIndex, WalSeq};
 use narad_storage::{StorageError, Wal, WalOptions};
 use std::cell::{Cell, RefCell};
@@ -20,7 +20,7 @@ use std::time::Duration;
 
 /// The tasks that drain a shard's ingress WALs: first for its own WAL, then for those adopted from shards that no
 /// longer exist.
-pub(crate) struct Dispatchers {
+pub(crate) struct IngressWalDispatchers {
     all: Vec<RefCell<RunningDispatcher>>,
     options: WalOptions,
     reroutes: Cell<u64>,
@@ -28,7 +28,7 @@ pub(crate) struct Dispatchers {
 
 /// The dispatcher of one WAL, and its tasks while they run.
 struct RunningDispatcher {
-    dispatcher: Rc<Dispatcher>,
+    dispatcher: Rc<IngressWalDispatcher>,
     tasks: Vec<glommio::Task<()>>,
     /// Recovers the WAL after a disk error.
     supervisor: Option<glommio::Task<()>>,
@@ -44,7 +44,7 @@ fn cap_bytes(ctx: &NodeContext) -> u64 {
         match nix::sys::statvfs::statvfs(&ctx.config.data_dir) {
             Ok(disk) => {
                 let bytes = disk.blocks() * disk.fragment_size();
-                bytes / 100 * WAL_CAP_PERCENT
+                bytes / 100 * WAL_DISK_MAX_PERCENT
             }
             Err(error) => {
                 tracing::warn!(%error, "the size of the disk is not known; the ingress WAL gets the default cap");
@@ -78,7 +78,7 @@ fn orphans(root: &Path, shards: u32, index: ShardIndex) -> Result<Vec<u32>, Shar
     Ok(found)
 }
 
-impl Dispatchers {
+impl IngressWalDispatchers {
     /// Opens the shard's own WAL and the WALs that it adopts.
     pub(crate) async fn open(
         ctx: &Arc<NodeContext>,
@@ -89,7 +89,7 @@ impl Dispatchers {
             cap_bytes: cap_bytes(ctx),
             ..WalOptions::default()
         };
-        options.log.max_record_bytes = narad_core::defaults::STORED_MAX_BYTES;
+        options.log.max_record_bytes = narad_core::defaults::STORED_RECORD_MAX_BYTES;
         let mut indexes = vec![index.0];
         indexes.extend(orphans(root, ctx.config.shards.max(1), index)?);
         let mut all = Vec::new();
@@ -126,7 +126,7 @@ impl Dispatchers {
     async fn supervise(&self, at: usize, shard: &Rc<Shard>) {
         let mut logged_reason = String::new();
         loop {
-            glommio::timer::sleep(Duration::from_millis(WAL_REPAIR_MS)).await;
+            glommio::timer::sleep(Duration::from_millis(WAL_RECOVERY_INTERVAL_MS)).await;
             let dispatcher = self.all[at].borrow().dispatcher.clone();
             let Some(reason) = dispatcher.wal.failed() else {
                 continue;
@@ -158,7 +158,7 @@ impl Dispatchers {
         &self,
         at: usize,
         shard: &Rc<Shard>,
-        old: &Rc<Dispatcher>,
+        old: &Rc<IngressWalDispatcher>,
     ) -> Result<(), StorageError> {
         let tasks = std::mem::take(&mut self.all[at].borrow_mut().tasks);
         for task in tasks {
@@ -171,7 +171,7 @@ impl Dispatchers {
         let wal = open_wal(&old.wal.dir(), &self.options).await?;
         tracing::warn!(dir = %wal.dir().display(), records = wal.pending().records, "the ingress WAL is open again");
         let mut running = self.all[at].borrow_mut();
-        running.dispatcher = Dispatcher::new(wal);
+        running.dispatcher = IngressWalDispatcher::new(wal);
         running.start(shard);
         Ok(())
     }
@@ -202,7 +202,7 @@ impl Dispatchers {
     }
 
     /// The current dispatcher of each ingress WAL. Recovery from a disk error replaces a dispatcher.
-    pub(in crate::shard) fn current(&self) -> Vec<Rc<Dispatcher>> {
+    pub(in crate::shard) fn active_dispatchers(&self) -> Vec<Rc<IngressWalDispatcher>> {
         self.all
             .iter()
             .map(|running| running.borrow().dispatcher.clone())
@@ -232,9 +232,9 @@ impl Dispatchers {
     }
 
     /// Wakes the dispatchers, because records may be waiting for a change of owner.
-    pub(crate) fn metadata_changed(&self) {
+    pub(crate) fn notify_metadata_changed(&self) {
         for running in &self.all {
-            running.borrow().dispatcher.notify_metadata();
+            running.borrow().dispatcher.notify_metadata_changed();
         }
     }
 
@@ -254,7 +254,7 @@ impl Dispatchers {
     }
 
     /// Undispatched records in all WALs.
-    pub(crate) fn pending_records(&self) -> u64 {
+    pub(crate) fn undispatched_record_count(&self) -> u64 {
         let pending =
             |running: &RefCell<RunningDispatcher>| running.borrow().dispatcher.wal.pending();
         self.all
@@ -276,7 +276,7 @@ async fn open_wal(dir: &Path, options: &WalOptions) -> Result<Wal, StorageError>
 impl RunningDispatcher {
     fn new(wal: Wal) -> Self {
         Self {
-            dispatcher: Dispatcher::new(wal),
+            dispatcher: IngressWalDispatcher::new(wal),
             tasks: Vec::new(),
             supervisor: None,
         }

@@ -1,16 +1,16 @@
 //! A shard's part in a backup. While the backup runs, no segment of its logs is deleted and no copy session opens.
 
 use crate::faults;
-use crate::messages::{BackupHold, ReplySender, SegmentFileList};
+use crate::messages::{BackupLogPin, ReplySender, SegmentFileList};
 use crate::shard::Shard;
 use crate::shard::partition::Partition;
 use narad_core::ids::Offset;
-use narad_core::reclaim::has_log;
+use narad_core::reclaim::partition_log_was_created;
 use narad_wire::error::{ErrorCode, WireFault};
 use std::rc::Rc;
 use tokio::sync::{mpsc, oneshot};
 
-pub(in crate::shard) fn backup_running() -> WireFault {
+pub(in crate::shard) fn backup_running_error() -> WireFault {
     WireFault::new(ErrorCode::Busy, "the owner is making a backup")
         .hint("the move begins when that is done")
         .retry_after_ms(1_000)
@@ -33,10 +33,10 @@ impl Drop for JournalPin<'_> {
 }
 
 impl Shard {
-    /// Answers with a [`BackupHold`], and keeps the logs pinned until that is dropped.
+    /// Answers with a [`BackupLogPin`], and keeps the logs pinned until that is dropped.
     pub(in crate::shard) async fn pin_logs_for_backup(
         &self,
-        answer: ReplySender<Result<BackupHold, WireFault>>,
+        answer: ReplySender<Result<BackupLogPin, WireFault>>,
     ) {
         self.upkeep.backups.update(|count| count + 1);
         self.run_hold(answer).await;
@@ -45,15 +45,15 @@ impl Shard {
 
     /// Every partition with a log that this shard owns. Fails if one of them is not open.
     fn owned_logs(&self) -> Result<Vec<Rc<Partition>>, WireFault> {
-        let state = self.ctx.state();
+        let state = self.ctx.applied_metadata();
         state
-            .owned_by(&self.ctx.id)
-            .filter(|(key, now)| self.hashes_to_this_shard(*key) && has_log(now))
+            .partitions_owned_by(&self.ctx.id)
+            .filter(|(key, now)| self.hashes_to_this_shard(*key) && partition_log_was_created(now))
             .map(|(key, _)| self.get_open_partition(key))
             .collect()
     }
 
-    async fn run_hold(&self, answer: ReplySender<Result<BackupHold, WireFault>>) {
+    async fn run_hold(&self, answer: ReplySender<Result<BackupLogPin, WireFault>>) {
         let partitions = match self.owned_logs() {
             Ok(partitions) => partitions,
             Err(fault) => return drop(answer.send(Err(fault))),
@@ -76,7 +76,7 @@ impl Shard {
                 return drop(answer.send(Err(faults::internal("backup", error))));
             }
         }
-        let (dispatchers, mut locks) = (self.dispatchers.current(), Vec::new());
+        let (dispatchers, mut locks) = (self.dispatchers.active_dispatchers(), Vec::new());
         for dispatcher in &dispatchers {
             locks.push(dispatcher.delete_lock.lock().await);
         }
@@ -87,7 +87,7 @@ impl Shard {
             .collect();
         let ((list_files, mut asked), (wal_guard, wals_copied)) =
             (mpsc::channel(1), oneshot::channel());
-        drop(answer.send(Ok(BackupHold {
+        drop(answer.send(Ok(BackupLogPin {
             dirs,
             list_files,
             wal_guard,
@@ -98,7 +98,7 @@ impl Shard {
                 journal_pin.take();
                 let same_wals = self
                     .dispatchers
-                    .current()
+                    .active_dispatchers()
                     .iter()
                     .zip(&dispatchers)
                     .all(|(now, held)| Rc::ptr_eq(now, held));

@@ -6,12 +6,13 @@
 
 use crate::clock::mono_ms;
 use crate::context::NodeContext;
-use crate::messages::UpkeepRequest;
+use crate::messages::ShardAdminRequest;
 use crate::messages::commands::{
-    HeldLeases, JOBS_MAX, QueueCommand, QueueCommandOutcome, QueueCommandRequest, RecordPosition,
+    ConsumerLeaseSummary, LISTED_JOBS_MAX, QueueCommand, QueueCommandOutcome, QueueCommandRequest,
+    RecordPosition,
 };
 use crate::shard::Shard;
-use crate::shard::limits::{COMMAND_METADATA_WAIT_MS, FLUSHES_AT_ONCE};
+use crate::shard::limits::{COMMAND_METADATA_WAIT_MS, CONCURRENT_LEASE_SAVES_MAX};
 use crate::shard::partition::Partition;
 use crate::{faults, names};
 use futures::future::join_all;
@@ -24,10 +25,10 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 
 /// The error detail for a command on a record that is already finished.
-pub(crate) const DONE_ALREADY: &str = "done_already";
+pub(crate) const JOB_FINISHED_ERROR_DETAIL: &str = "done_already";
 
 /// Runs an operator's command on this node's shards, and merges their outcomes.
-pub(crate) async fn on_all_shards(
+pub(crate) async fn run_on_all_shards(
     ctx: &NodeContext,
     order: &QueueCommandRequest,
 ) -> Result<QueueCommandOutcome, WireFault> {
@@ -35,13 +36,13 @@ pub(crate) async fn on_all_shards(
     let shards = match order.what {
         QueueCommand::Cancel { partition, .. } => {
             let topic = order.topic;
-            std::slice::from_ref(ctx.shard(PartitionKey { topic, partition }))
+            std::slice::from_ref(ctx.shard_for_partition(PartitionKey { topic, partition }))
         }
         _ => &ctx.shards[..],
     };
     let asked = shards.iter().map(|shard| {
         let order = order.clone();
-        shard.ask(|answer| UpkeepRequest::Command { order, answer })
+        shard.send_and_await_reply(|answer| ShardAdminRequest::Command { order, answer })
     });
     let mut all = QueueCommandOutcome::default();
     for outcome in join_all(asked).await {
@@ -69,14 +70,14 @@ fn not_given_back(why: GiveBackError, partition: &Partition, offset: Offset) -> 
             "it goes to the dead-letter topic; redrive it from there",
         ),
     };
-    let place = names::partition(partition.key());
+    let place = names::partition_display_name(partition.key());
     WireFault::new(
         ErrorCode::Refused,
         format!("record {offset} of {place} {what}"),
     )
     .hint(hint)
     .detail(if matches!(why, GiveBackError::Done) {
-        DONE_ALREADY
+        JOB_FINISHED_ERROR_DETAIL
     } else {
         ""
     })
@@ -89,7 +90,7 @@ impl Partition {
 
     /// Whether the partition has changed owner or been deleted, which closes its log here.
     pub(super) fn has_moved_or_been_deleted(&self) -> bool {
-        let state = self.ctx.state();
+        let state = self.ctx.applied_metadata();
         state
             .assignment(self.key())
             .is_none_or(|now| now.epoch != self.copy.epoch)
@@ -144,7 +145,7 @@ impl Shard {
             } => {
                 let wanted = |one: &&Rc<Partition>| (from.0..=last).contains(&one.key().partition);
                 for partition in partitions.iter().filter(wanted) {
-                    let left = max.min(JOBS_MAX + 1) - outcome.jobs.len();
+                    let left = max.min(LISTED_JOBS_MAX + 1) - outcome.jobs.len();
                     partition.list_jobs(state, from, left, &mut outcome);
                     glommio::yield_if_needed().await;
                 }
@@ -177,11 +178,11 @@ impl Shard {
         for partition in partitions {
             let now = mono_ms();
             partition.expire_leases(now);
-            for job in partition.leases.borrow().in_flight(Offset(0), now) {
+            for job in partition.leases.borrow().list_leased_jobs(Offset(0), now) {
                 let oldest = (job.held_ms, (partition.key().partition, job.offset));
-                outcome.add_leases(
+                outcome.add_consumer_lease_summary(
                     job.holder.unwrap_or_default(),
-                    HeldLeases { records: 1, oldest },
+                    ConsumerLeaseSummary { records: 1, oldest },
                 );
             }
             glommio::yield_if_needed().await;
@@ -210,7 +211,10 @@ impl Shard {
             let saved = self.save_command(&partition, records).await;
             Some(saved.map(|outcome| QueueCommandOutcome { has_ids, ..outcome }))
         });
-        let purged: Vec<_> = purges.buffer_unordered(FLUSHES_AT_ONCE).collect().await;
+        let purged: Vec<_> = purges
+            .buffer_unordered(CONCURRENT_LEASE_SAVES_MAX)
+            .collect()
+            .await;
         let mut outcome = QueueCommandOutcome::default();
         for one in purged.into_iter().flatten() {
             outcome.merge(one?);
@@ -229,7 +233,7 @@ impl Shard {
         if offset >= hwm {
             let message = format!(
                 "{} has no record {offset}: it ends before {hwm}",
-                names::partition(key)
+                names::partition_display_name(key)
             );
             return Err(faults::invalid(
                 message,
@@ -243,7 +247,11 @@ impl Shard {
         }
         let (now, run) = (mono_ms(), OffsetRange::single_offset(offset));
         partition.expire_leases(now);
-        let job = partition.leases.borrow().unfinished(run, true, now).next();
+        let job = partition
+            .leases
+            .borrow()
+            .list_unfinished_jobs(run, true, now)
+            .next();
         let job = job.ok_or_else(|| not_given_back(GiveBackError::Done, partition, offset))?;
         match action {
             JobAction::GiveBack => {
@@ -266,13 +274,13 @@ impl Shard {
         key: Option<&[u8]>,
         dedup_id: &[u8],
     ) -> Result<QueueCommandOutcome, WireFault> {
-        let partition = self.open_for_use(home).await?;
+        let partition = self.get_or_open_partition(home).await?;
         let save = async {
             let saved = self.save_command(&partition, 0).await;
             saved.is_ok_and(|saved| !saved.partitions.is_empty())
         };
         Ok(QueueCommandOutcome {
-            cancelled: Some(partition.cancel(key, dedup_id, save).await?),
+            cancelled: Some(partition.cancel_by_dedup_id(key, dedup_id, save).await?),
             ..QueueCommandOutcome::default()
         })
     }
@@ -283,7 +291,7 @@ impl Shard {
         partition: &Partition,
         records: u64,
     ) -> Result<QueueCommandOutcome, WireFault> {
-        partition.leases_changed();
+        partition.on_lease_table_changed();
         partition.signals.arrivals.notify_waiters();
         let saved = async {
             self.save_leases(partition, usize::MAX).await?;
@@ -303,7 +311,7 @@ impl Shard {
             Err(_) if *self.ctx.stop.borrow() => "its owner is shutting down".into(),
             Err(error) => error.to_string(),
         };
-        let place = names::partition(partition.key());
+        let place = names::partition_display_name(partition.key());
         let message = format!("the command is carried out in {place}, but is not saved: {cause}");
         Err(WireFault::new(ErrorCode::UnknownOutcome, message)
             .hint("give it again; see the node's log"))
@@ -326,8 +334,8 @@ impl Partition {
             to: self.log.hwm(),
         };
         let jobs: Box<dyn Iterator<Item = _>> = match state {
-            JobState::InFlight => Box::new(table.in_flight(within.from, now)),
-            _ => Box::new(table.unfinished(within, state == JobState::Waiting, now)),
+            JobState::InFlight => Box::new(table.list_leased_jobs(within.from, now)),
+            _ => Box::new(table.list_unfinished_jobs(within, state == JobState::Waiting, now)),
         };
         let wanted = jobs.filter(|job| job.state == state).take(max);
         into.jobs.extend(wanted.map(|job| (index, job)));

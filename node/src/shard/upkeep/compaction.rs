@@ -3,16 +3,17 @@
 //! Invariants: a removed record was stored before a read barrier, the children and settings that allow its removal
 //! were read after that barrier, and its ack is saved. A cluster's first compaction follows an entry in Raft.
 
-use crate::barrier::Barrier;
+use crate::barrier::RaftReadBarrier;
 use crate::clock::mono_ms;
 use crate::lookup::read_barrier_with_timeout;
 use crate::shard::limits::{
-    COMPACTION_RETRY_MS, COMPACTION_SAVES_MAX, DELETE_ACKED_TICK_MS, DELETIONS_AT_ONCE,
+    COMPACTION_RETRY_MS, CONCURRENT_LOG_TRIMS_MAX, DELETE_ACKED_TICK_MS,
+    LEASE_SAVES_BEFORE_COMPACTION_MAX,
 };
 use crate::shard::partition::Partition;
-use crate::shard::{Shard, pause};
+use crate::shard::{Shard, sleep_ms};
 use crate::task;
-use narad_core::compaction::{CompactionPlanner, Conditions, SegmentUsage};
+use narad_core::compaction::{CompactionPlanner, PlanningContext, SegmentUsage};
 use narad_core::features::Feature;
 use narad_core::ids::{CopyId, MonoMs, Offset};
 use narad_core::leases::OffsetRange;
@@ -40,7 +41,7 @@ impl Partition {
             segment.unfinished = self
                 .leases
                 .borrow()
-                .unfinished_runs(segment.offsets())
+                .unfinished_ranges(segment.offset_range())
                 .map(|run| run.to.0 - run.from.0)
                 .sum();
             glommio::yield_if_needed().await;
@@ -49,7 +50,7 @@ impl Partition {
     }
 
     fn unfinished_runs(&self, within: OffsetRange) -> Vec<OffsetRange> {
-        self.leases.borrow().unfinished_runs(within).collect()
+        self.leases.borrow().unfinished_ranges(within).collect()
     }
 
     /// The compaction planner's inputs for the records below `end`; `None` if the partition may not be compacted now.
@@ -58,8 +59,8 @@ impl Partition {
         end: Offset,
         now: MonoMs,
         is_disk_full: bool,
-    ) -> Option<Conditions> {
-        let state = self.ctx.state();
+    ) -> Option<PlanningContext> {
+        let state = self.ctx.applied_metadata();
         let topic = state.topics.get(&self.key().topic)?;
         // Do not compact a moving partition: the target would have to copy the rewritten segments again.
         let is_moving = state.assignment(self.key())?.target.is_some() || self.needs_source.get();
@@ -68,9 +69,11 @@ impl Partition {
             .retention_bytes
             .is_some_and(|max| self.log.stats().bytes > max - max / 4);
         let _pin = self.pin_log_for_dedup();
-        (topic.settings.delete_acked && !is_moving && self.may_consume()).then(|| Conditions {
+        (topic.settings.delete_acked && !is_moving && self.may_consume()).then(|| PlanningContext {
             now,
-            held_from: self.deletable_end(topic, end).min(self.log.pinned_from()),
+            held_from: self
+                .deletable_end_offset(topic, end)
+                .min(self.log.pinned_from()),
             is_short_of_space: is_disk_full
                 || is_near_retention
                 || state.at_quota.contains(&topic.id),
@@ -84,16 +87,19 @@ impl Partition {
         self: &Rc<Self>,
         planner: &mut CompactionPlanner,
         is_disk_full: bool,
-    ) -> Option<Conditions> {
+    ) -> Option<PlanningContext> {
         let (segments, now) = (self.usage().await, mono_ms());
         let (frontier, acked_ahead) = {
             let table = self.leases.borrow();
-            (table.frontier(), table.acked_ahead())
+            (table.ack_frontier(), table.done_count_above_frontier())
         };
         planner.observe_log(&segments, frontier, acked_ahead, now);
         let conditions = self.conditions(self.log.hwm(), now, is_disk_full)?;
-        let (last, candidates) = (segments.last()?, planner.candidates(&segments, conditions));
-        if planner.should_seal(last) || candidates.last() == Some(&last.id) {
+        let (last, candidates) = (
+            segments.last()?,
+            planner.candidate_segments(&segments, conditions),
+        );
+        if planner.should_seal_active_segment(last) || candidates.last() == Some(&last.id) {
             self.log.seal_below(last.end).await;
         }
         let held_from = self
@@ -101,7 +107,7 @@ impl Partition {
             .usage()
             .get(self.log.stats().sealed)
             .map_or(self.log.hwm(), |active| active.id.base);
-        (!candidates.is_empty()).then_some(Conditions {
+        (!candidates.is_empty()).then_some(PlanningContext {
             held_from,
             ..conditions
         })
@@ -110,16 +116,16 @@ impl Partition {
 
 impl Shard {
     /// Enables compaction through Raft if necessary, then runs a read barrier. Older releases stop at that Raft entry.
-    async fn barrier_to_compact(&self) -> Option<Barrier> {
-        if !self.ctx.state().allows_compaction
-            && matches!(self.ctx.propose(Command::AllowCompaction).await, Ok((_, reply)) if crate::faults::refusal::applied_index_or_fault(reply.clone()).is_ok())
+    async fn barrier_to_compact(&self) -> Option<RaftReadBarrier> {
+        if !self.ctx.applied_metadata().allows_compaction
+            && matches!(self.ctx.propose_metadata_command(Command::AllowCompaction).await, Ok((_, reply)) if crate::faults::refusal::applied_index_or_fault(reply.clone()).is_ok())
         {
             tracing::info!(
                 "segments may be compacted from now on; releases before 0.12.0 cannot join any more"
             );
         }
         let barrier = read_barrier_with_timeout(&self.ctx).await.ok();
-        barrier.filter(|_| self.ctx.state().allows_compaction)
+        barrier.filter(|_| self.ctx.applied_metadata().allows_compaction)
     }
 
     /// Compacts the ranges that the planner chooses below the offset `seen.held_from`. A range that fails does not
@@ -128,7 +134,7 @@ impl Shard {
         &self,
         partition: &Rc<Partition>,
         planner: &mut CompactionPlanner,
-        seen: Conditions,
+        seen: PlanningContext,
     ) -> Result<(), StorageError> {
         let conditions = || partition.conditions(seen.held_from, seen.now, seen.is_short_of_space);
         self.ctx
@@ -139,17 +145,18 @@ impl Shard {
         let Some(planned_under) = conditions() else {
             return outcome;
         };
-        let candidates = planner.candidates(&segments, planned_under);
+        let candidates = planner.candidate_segments(&segments, planned_under);
         for segment in &segments {
-            if planner.needs_sizes(segment, &candidates) {
-                planner.forget_sizes(segment.offsets());
+            if planner.needs_record_sizes(segment, &candidates) {
+                planner.forget_record_sizes(segment.offset_range());
                 let sizes = partition
                     .log
-                    .record_sizes(&partition.unfinished_runs(segment.offsets()))
+                    .record_sizes(&partition.unfinished_runs(segment.offset_range()))
                     .await;
                 // Retention may have deleted the segment during the read.
                 if segment.end > partition.log.start() {
-                    outcome = outcome.and(sizes.map(|sizes| planner.set_sizes(segment.id, sizes)));
+                    outcome =
+                        outcome.and(sizes.map(|sizes| planner.set_record_sizes(segment.id, sizes)));
                 }
             }
         }
@@ -160,7 +167,8 @@ impl Shard {
             for offsets in plan {
                 if conditions().is_some_and(|now| offsets.to <= now.held_from) {
                     let compacted = self.compact_range(partition, barrier, offsets).await;
-                    outcome = outcome.and(compacted.inspect_err(|_| planner.forget_sizes(offsets)));
+                    outcome = outcome
+                        .and(compacted.inspect_err(|_| planner.forget_record_sizes(offsets)));
                 }
             }
         }
@@ -170,14 +178,16 @@ impl Shard {
     async fn compact_range(
         &self,
         partition: &Partition,
-        barrier: Barrier,
+        barrier: RaftReadBarrier,
         offsets: OffsetRange,
     ) -> Result<(), StorageError> {
         let kept = partition.unfinished_runs(offsets);
         // Save the acks first: after a crash, a key's earlier record must not be redelivered once a later one is gone.
-        let has_unsaved = self.save_leases(partition, COMPACTION_SAVES_MAX).await?;
+        let has_unsaved = self
+            .save_leases(partition, LEASE_SAVES_BEFORE_COMPACTION_MAX)
+            .await?;
         if !has_unsaved
-            && let Some(compacted) = barrier.compact(&partition.log, offsets, &kept).await?
+            && let Some(compacted) = barrier.compact_log(&partition.log, offsets, &kept).await?
         {
             self.ctx
                 .metrics
@@ -193,12 +203,15 @@ impl Shard {
 }
 
 /// Compacts the shard's partitions as their planners ask.
-pub(crate) async fn run(shard: Rc<Shard>) {
+pub(crate) async fn run_compaction_loop(shard: Rc<Shard>) {
     let mut compactors: HashMap<(CopyId, Instant), Arc<Mutex<Compactor>>> = HashMap::new();
-    let permits = Arc::new(Semaphore::new(DELETIONS_AT_ONCE));
+    let permits = Arc::new(Semaphore::new(CONCURRENT_LOG_TRIMS_MAX));
     loop {
-        pause(DELETE_ACKED_TICK_MS).await;
-        let (state, mut before) = (shard.ctx.state(), std::mem::take(&mut compactors));
+        sleep_ms(DELETE_ACKED_TICK_MS).await;
+        let (state, mut before) = (
+            shard.ctx.applied_metadata(),
+            std::mem::take(&mut compactors),
+        );
         if !state.all_members_support(Feature::Compaction) {
             continue;
         }

@@ -5,7 +5,7 @@ use crate::clock::wall_ms;
 use crate::metrics::PartitionDepth;
 use crate::shard::Shard;
 use crate::shard::partition::Partition;
-use crate::shard::partition::scheduling::due_time;
+use crate::shard::partition::scheduling::due_time_of_record;
 use narad_core::ids::{Offset, TopicId};
 use narad_core::retention::Retention;
 use narad_wire::client::PartitionView;
@@ -14,7 +14,7 @@ use std::time::Duration;
 
 /// How long one statistics request may read record timestamps; short enough to meet a peer's timeout. The times are
 /// cached, so the next request gets further.
-const READING: Duration = Duration::from_millis(crate::shard::limits::PEER_STATS_MS / 3);
+const READING: Duration = Duration::from_millis(crate::shard::limits::PEER_STATS_TIMEOUT_MS / 3);
 
 impl Partition {
     fn first_fresh(&self) -> Option<Offset> {
@@ -39,18 +39,18 @@ impl Partition {
             && let Some((_, record)) = batch.records.first()
         {
             let stored = record.stored().unwrap_or(record.get().time);
-            let ready =
-                stored.max(due_time(&self.leases.borrow(), offset, record).unwrap_or_default());
+            let ready = stored
+                .max(due_time_of_record(&self.leases.borrow(), offset, record).unwrap_or_default());
             self.first_stored.set(Some((offset, ready)));
         }
     }
 }
 
 /// Reads the ages of these partitions' oldest records, and updates which records are due.
-pub(in crate::shard) async fn read_ages(partitions: &[Rc<Partition>]) {
+pub(in crate::shard) async fn load_oldest_record_ages(partitions: &[Rc<Partition>]) {
     let reading = async {
         for partition in partitions {
-            partition.finish_due_time_review().await;
+            partition.finish_recomputing_due_times().await;
             partition.read_first_stored().await;
             glommio::yield_if_needed().await;
         }
@@ -60,14 +60,14 @@ pub(in crate::shard) async fn read_ages(partitions: &[Rc<Partition>]) {
 }
 
 impl Shard {
-    pub(in crate::shard) async fn depths(&self) -> Vec<(TopicId, PartitionDepth)> {
+    pub(in crate::shard) async fn queue_depths(&self) -> Vec<(TopicId, PartitionDepth)> {
         for (topic, flow) in self.upkeep.flows.borrow().iter() {
             self.ctx.metrics.topics.add_counts(*topic, flow);
         }
         self.memory.publish_metrics(&self.ctx);
-        self.ctx.metrics.work.publish();
-        let (partitions, mut depths) = (self.open_partitions(), Vec::new());
-        read_ages(&partitions).await;
+        self.ctx.metrics.work.add_thread_cost_counts();
+        let (partitions, mut depths) = (self.all_open_partitions(), Vec::new());
+        load_oldest_record_ages(&partitions).await;
         for partition in partitions.iter().filter(|one| one.may_consume()) {
             let figures = partition.counters(Retention::default());
             let view = PartitionView {
@@ -81,7 +81,11 @@ impl Shard {
                 ready: view.ready(),
                 backlog: figures.backlog,
                 bytes: figures.bytes,
-                at_quota: self.ctx.state().at_quota.contains(&partition.key().topic),
+                at_quota: self
+                    .ctx
+                    .applied_metadata()
+                    .at_quota
+                    .contains(&partition.key().topic),
                 paused: partition.leases.borrow().policy().paused,
                 first_unfinished: (partition.key().partition.0, figures.frontier.0),
             };

@@ -4,15 +4,15 @@
 //! report are marked as unknown.
 
 use crate::context::NodeContext;
-use crate::messages::{PartitionStat, UpkeepRequest};
+use crate::messages::{PartitionStat, ShardAdminRequest};
 use crate::shard::Shard;
-use crate::shard::limits::PEER_STATS_MS;
+use crate::shard::limits::PEER_STATS_TIMEOUT_MS;
 use crate::shard::peers;
 use futures::future::join_all;
 use narad_core::fanout::Lag;
 use narad_core::ids::{CopyId, Epoch, NodeId, PartitionIndex, PartitionKey, TopicId};
 use narad_core::meta::{MetaState, Topic};
-use narad_core::reclaim::has_log;
+use narad_core::reclaim::partition_log_was_created;
 use narad_wire::convert::settings_to_view;
 use narad_wire::view::{ChildView, PartitionView, Retention, TopicView};
 use std::collections::{BTreeSet, HashMap};
@@ -23,13 +23,13 @@ use std::time::Duration;
 const ASKED_APART_MAX: usize = 8;
 
 /// The topics that send dead letters, by the name of their dead-letter topic. One pass serves the views of all topics.
-pub(crate) struct DeadLetterSources<'a> {
+pub(crate) struct TopicViewBuilder<'a> {
     state: &'a MetaState,
     by_dead_letter: HashMap<&'a str, Vec<&'a str>>,
 }
 
-impl<'a> DeadLetterSources<'a> {
-    pub(crate) fn of(state: &'a MetaState) -> Self {
+impl<'a> TopicViewBuilder<'a> {
+    pub(crate) fn from_metadata(state: &'a MetaState) -> Self {
         let mut by_dead_letter: HashMap<_, Vec<_>> = HashMap::new();
         for topic in state.topics.values() {
             if let Some(to) = &topic.settings.dead_letter {
@@ -43,13 +43,17 @@ impl<'a> DeadLetterSources<'a> {
         }
     }
 
-    /// Builds a topic's description for clients from the metadata, like [`view`].
-    pub(crate) fn view(&self, topic: &Topic) -> TopicView {
-        self.view_with(topic, true)
+    /// Builds a topic's description for clients from the metadata, like [`topic_view_from_metadata`].
+    pub(crate) fn build(&self, topic: &Topic) -> TopicView {
+        self.build_with_optional_partitions(topic, true)
     }
 
-    /// Builds a topic's description for clients like [`view`], with or without its partitions.
-    pub(crate) fn view_with(&self, topic: &Topic, partitions: bool) -> TopicView {
+    /// Builds a topic's description for clients like [`topic_view_from_metadata`], with or without its partitions.
+    pub(crate) fn build_with_optional_partitions(
+        &self,
+        topic: &Topic,
+        partitions: bool,
+    ) -> TopicView {
         let sources = self.by_dead_letter.get(topic.name.as_str());
         let sources = sources.into_iter().flatten();
         TopicView {
@@ -60,11 +64,11 @@ impl<'a> DeadLetterSources<'a> {
 }
 
 /// Builds a topic's description for clients from the metadata alone, without the owners' counters.
-pub(crate) fn view(state: &MetaState, topic: &Topic) -> TopicView {
-    DeadLetterSources::of(state).view(topic)
+pub(crate) fn topic_view_from_metadata(state: &MetaState, topic: &Topic) -> TopicView {
+    TopicViewBuilder::from_metadata(state).build(topic)
 }
 
-/// Describes a topic like [`view`], but omits the topics that send it dead letters, which take a pass over all topics
+/// Describes a topic like [`topic_view_from_metadata`], but omits the topics that send it dead letters, which take a pass over all topics
 /// to find.
 pub(crate) fn view_without_dead_letter_sources(
     state: &MetaState,
@@ -106,7 +110,7 @@ pub(crate) fn view_without_dead_letter_sources(
         attached: fed.is_some(),
         delay_ms: fed.map_or(0, |(_, child)| child.delay_ms),
         children: children.collect(),
-        dead_letter_missing: state.lacks_dead_letter(topic),
+        dead_letter_missing: state.is_dead_letter_topic_missing(topic),
         at_quota: state.at_quota.contains(&topic.id),
         dead_letter_sources: Vec::new(),
         id: topic.id.0,
@@ -123,15 +127,19 @@ pub(crate) fn view_without_dead_letter_sources(
 }
 
 /// All topics, in order of name.
-pub(crate) fn by_name(state: &MetaState) -> impl Iterator<Item = &Arc<Topic>> {
+pub(crate) fn topics_sorted_by_name(state: &MetaState) -> impl Iterator<Item = &Arc<Topic>> {
     state.names.values().filter_map(|id| state.topics.get(id))
 }
 
 impl Shard {
     /// Describes topics for clients, with the counters that their partitions' owners report.
-    pub(crate) async fn describe(&self, ids: &[TopicId], retention: Retention) -> Vec<TopicView> {
+    pub(crate) async fn describe_topics(
+        &self,
+        ids: &[TopicId],
+        retention: Retention,
+    ) -> Vec<TopicView> {
         let confirmed = *self.ctx.confirmed.borrow();
-        let state = self.ctx.state();
+        let state = self.ctx.applied_metadata();
         let topics: Vec<&Arc<Topic>> = ids.iter().filter_map(|id| state.topics.get(id)).collect();
         let apart = topics.len() <= ASKED_APART_MAX;
         let mut questions: BTreeSet<(&NodeId, Option<TopicId>)> = BTreeSet::new();
@@ -147,10 +155,12 @@ impl Shard {
             questions
                 .into_iter()
                 .map(async |(owner, topic)| match state.members.get(owner) {
-                    _ if *owner == self.ctx.id => local_stats(&self.ctx, topic, retention).await,
+                    _ if *owner == self.ctx.id => {
+                        local_partition_stats(&self.ctx, topic, retention).await
+                    }
                     Some(member) if state.is_alive(owner) => {
-                        let deadline = Duration::from_millis(PEER_STATS_MS);
-                        peers::local_partitions(&self.pool, member, topic, retention, deadline)
+                        let deadline = Duration::from_millis(PEER_STATS_TIMEOUT_MS);
+                        peers::fetch_partition_stats(&self.pool, member, topic, retention, deadline)
                             .await
                             .unwrap_or_default()
                     }
@@ -162,10 +172,10 @@ impl Shard {
             .flatten()
             .map(|stat| (stat.copy, stat))
             .collect();
-        let sources = DeadLetterSources::of(&state);
+        let sources = TopicViewBuilder::from_metadata(&state);
         topics
             .into_iter()
-            .map(|topic| with_figures(sources.view(topic), topic, &stats, confirmed))
+            .map(|topic| with_figures(sources.build(topic), topic, &stats, confirmed))
             .collect()
     }
 }
@@ -191,9 +201,9 @@ fn with_figures(
         let figures = stat.and_then(|stat| stat.figures);
         // A partition that was never appended to has no log. But a starting node's metadata may not
         // show the log yet.
-        one.known = figures.is_some() || (confirmed && !has_log(assignment));
+        one.known = figures.is_some() || (confirmed && !partition_log_was_created(assignment));
         one.failure = stat.map(|stat| stat.failure.clone()).unwrap_or_default();
-        logs += usize::from(figures.is_some() || has_log(assignment));
+        logs += usize::from(figures.is_some() || partition_log_was_created(assignment));
         for lag in stat.iter().flat_map(|stat| &stat.lags) {
             let (sum, reported) = lags.entry(lag.epoch.0).or_default();
             *sum += *lag;
@@ -216,13 +226,13 @@ fn with_figures(
 }
 
 /// Statistics of this node's partitions of one topic, or of all topics.
-pub(crate) async fn local_stats(
+pub(crate) async fn local_partition_stats(
     ctx: &NodeContext,
     topic: Option<TopicId>,
     retention: Retention,
 ) -> Vec<PartitionStat> {
     let asked = ctx.shards.iter().map(|shard| {
-        shard.ask(|answer| UpkeepRequest::Stats {
+        shard.send_and_await_reply(|answer| ShardAdminRequest::Stats {
             topic,
             retention,
             answer,

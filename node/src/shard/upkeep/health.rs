@@ -5,21 +5,21 @@
 
 use crate::clock::mono_ms;
 use crate::messages::PartitionStat;
-use crate::shard::{PartitionSlot, Shard, SlotState};
+use crate::shard::{PartitionOpenState, PartitionSlot, Shard};
 use narad_core::ids::{CopyId, PartitionKey, TopicId};
-use narad_core::reclaim::has_log;
+use narad_core::reclaim::partition_log_was_created;
 use narad_core::retention::Retention;
 use std::rc::Rc;
 
 /// Why a partition cannot be opened, written or read.
 fn failure(slot: &PartitionSlot) -> Option<String> {
     match &*slot.state.borrow() {
-        SlotState::Idle => None,
-        SlotState::Failed(fault) => Some(fault.message.clone()),
-        SlotState::Open(open) => open
+        PartitionOpenState::Idle => None,
+        PartitionOpenState::Failed(fault) => Some(fault.message.clone()),
+        PartitionOpenState::Open(open) => open
             .log
             .failed()
-            .or_else(|| open.read_failures.borrow().cause(mono_ms())),
+            .or_else(|| open.read_failures.borrow().latest_cause(mono_ms())),
     }
 }
 
@@ -28,11 +28,11 @@ impl Shard {
         &self,
         topic: Option<TopicId>,
     ) -> impl Iterator<Item = (CopyId, Rc<PartitionSlot>)> {
-        let state = self.ctx.state();
+        let state = self.ctx.applied_metadata();
         self.slots_of(topic).into_iter().filter_map(move |slot| {
             let epoch = state
                 .assignment(slot.key)
-                .filter(|now| self.owns(now))?
+                .filter(|now| self.node_owns_partition(now))?
                 .epoch;
             Some((
                 CopyId {
@@ -45,23 +45,27 @@ impl Shard {
     }
 
     /// The failed partitions, each with its reason.
-    pub(crate) fn failures(&self) -> Vec<(PartitionKey, String)> {
+    pub(crate) fn failed_partitions(&self) -> Vec<(PartitionKey, String)> {
         self.owned_slots(None)
             .filter_map(|(copy, slot)| Some((copy.key, failure(&slot)?)))
             .collect()
     }
 
     /// Statistics of the open and the failed partitions of one topic, or of all topics.
-    pub(crate) fn stats(&self, topic: Option<TopicId>, retention: Retention) -> Vec<PartitionStat> {
+    pub(crate) fn partition_stats(
+        &self,
+        topic: Option<TopicId>,
+        retention: Retention,
+    ) -> Vec<PartitionStat> {
         let stats = self.owned_slots(topic).map(|(copy, slot)| PartitionStat {
             copy,
             figures: slot
-                .open()
+                .partition_if_open()
                 .filter(|open| open.copy == copy)
                 .map(|open| open.counters(retention)),
             failure: failure(&slot).unwrap_or_default(),
             lags: slot
-                .open()
+                .partition_if_open()
                 .map(|open| open.child_lags())
                 .unwrap_or_default(),
         });
@@ -72,20 +76,22 @@ impl Shard {
 
     /// Whether the shard has tried to open every owned log since startup, and has read each as far as a first
     /// delivery needs. Once true it stays true, even when more partitions arrive.
-    pub(crate) fn has_started(&self) -> bool {
+    pub(crate) fn has_finished_startup(&self) -> bool {
         if !self.upkeep.started.get() && *self.ctx.confirmed.borrow() {
-            let state = self.ctx.state();
+            let state = self.ctx.applied_metadata();
             let tried = |slot: Rc<PartitionSlot>| match &*slot.state.borrow() {
-                SlotState::Idle => false,
-                SlotState::Failed(_) => true,
-                SlotState::Open(open) => !open.reads_ahead.get(),
+                PartitionOpenState::Idle => false,
+                PartitionOpenState::Failed(_) => true,
+                PartitionOpenState::Open(open) => !open.reads_ahead.get(),
             };
             let mut logs = state
-                .owned_by(&self.ctx.id)
-                .filter(|(key, now)| self.hashes_to_this_shard(*key) && has_log(now));
+                .partitions_owned_by(&self.ctx.id)
+                .filter(|(key, now)| {
+                    self.hashes_to_this_shard(*key) && partition_log_was_created(now)
+                });
             self.upkeep
                 .started
-                .set(logs.all(|(key, _)| self.existing_slot(key).is_some_and(tried)));
+                .set(logs.all(|(key, _)| self.existing_partition_slot(key).is_some_and(tried)));
         }
         self.upkeep.started.get()
     }

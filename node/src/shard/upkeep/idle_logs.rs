@@ -3,19 +3,19 @@
 //!
 //! Invariants: an idle node does no work once everything is released.
 
-use crate::shard::limits::{FILES_PAUSE_MS, IDLE_TICK_MS};
-use crate::shard::{Shard, pause};
+use crate::shard::limits::{IDLE_LOG_CHECK_MS, PAUSE_AFTER_CLOSING_FILES_MS};
+use crate::shard::{Shard, sleep_ms};
 use narad_core::ids::CopyId;
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
 /// Releases the files, memory and preallocated space of every log that was idle for a whole interval.
-pub(crate) async fn trim_idle(shard: Rc<Shard>) {
+pub(crate) async fn release_idle_log_resources(shard: Rc<Shard>) {
     let mut before: BTreeMap<CopyId, u64> = BTreeMap::new();
     loop {
-        pause(IDLE_TICK_MS).await;
+        sleep_ms(IDLE_LOG_CHECK_MS).await;
         let mut now = BTreeMap::new();
-        for partition in shard.open_partitions() {
+        for partition in shard.all_open_partitions() {
             let log = &partition.log;
             if !log.holds_resources() {
                 continue;
@@ -43,7 +43,7 @@ pub(crate) async fn limit_open_files(shard: Rc<Shard>) {
     let mut before: BTreeMap<CopyId, u64> = BTreeMap::new();
     loop {
         narad_storage::more_open_files_than(most).await;
-        let open = shard.open_partitions().into_iter();
+        let open = shard.all_open_partitions().into_iter();
         let open: Vec<_> = open.filter(|one| one.log.has_open_files()).collect();
         let (quiet, busy): (Vec<_>, Vec<_>) = open
             .iter()
@@ -57,6 +57,6 @@ pub(crate) async fn limit_open_files(shard: Rc<Shard>) {
         let seen = open.iter().map(|one| (one.copy, one.log.activity()));
         before = seen.collect();
         // Files in use close when their append or read ends.
-        pause(FILES_PAUSE_MS).await;
+        sleep_ms(PAUSE_AFTER_CLOSING_FILES_MS).await;
     }
 }

@@ -21,7 +21,7 @@ pub(super) mod scrub;
 pub(super) mod timers;
 pub(super) mod trim;
 
-use crate::messages::UpkeepRequest;
+use crate::messages::ShardAdminRequest;
 use crate::shard::Shard;
 use crate::shard::reconcile_queue::ReconcileQueue;
 use narad_core::ids::TopicId;
@@ -31,43 +31,45 @@ use std::rc::Rc;
 
 /// A shard's state for background work and reports.
 #[derive(Default)]
-pub(super) struct UpkeepState {
+pub(super) struct ShardMaintenanceState {
     /// The number of backups that pin this shard's logs.
     backups: Cell<u32>,
     /// The number of backups that are copying this shard's lease journals.
     pub(super) journal_pins: Cell<u32>,
     /// Each topic's counts since the metrics were last read.
-    pub(super) flows: RefCell<HashMap<TopicId, Rc<crate::metrics::TopicCounts>>>,
+    pub(super) flows: RefCell<HashMap<TopicId, Rc<crate::metrics::TopicEventCounts>>>,
     /// The shard has tried to open every owned log since startup.
     pub(super) started: Cell<bool>,
     pub(super) reconcile_queue: Rc<ReconcileQueue>,
 }
 
-impl UpkeepState {
+impl ShardMaintenanceState {
     pub(super) fn is_backing_up(&self) -> bool {
         self.backups.get() > 0
     }
 }
 
 /// Handles a maintenance or statistics request from another of this node's threads.
-pub(super) async fn serve(shard: Rc<Shard>, request: UpkeepRequest) {
+pub(super) async fn handle_maintenance_request(shard: Rc<Shard>, request: ShardAdminRequest) {
     match request {
-        UpkeepRequest::Stats {
+        ShardAdminRequest::Stats {
             topic,
             retention,
             answer,
         } => {
             if let Some(topic) = topic {
-                depth::read_ages(&shard.open_partitions_of_topic(topic)).await;
+                depth::load_oldest_record_ages(&shard.open_partitions_of_topic(topic)).await;
             }
-            let _ = answer.send(shard.stats(topic, retention));
+            let _ = answer.send(shard.partition_stats(topic, retention));
         }
-        UpkeepRequest::Summary { answer } => drop(answer.send(shard.summary())),
-        UpkeepRequest::Trim { topic, answer } => drop(answer.send(shard.trim(topic).await)),
-        UpkeepRequest::Command { order, answer } => {
+        ShardAdminRequest::Summary { answer } => drop(answer.send(shard.summary())),
+        ShardAdminRequest::Trim { topic, answer } => {
+            drop(answer.send(shard.delete_acked_records(topic).await))
+        }
+        ShardAdminRequest::Command { order, answer } => {
             drop(answer.send(shard.run_queue_command(order).await))
         }
-        UpkeepRequest::PinForBackup { answer } => shard.pin_logs_for_backup(answer).await,
-        UpkeepRequest::Depths { answer } => drop(answer.send(shard.depths().await)),
+        ShardAdminRequest::PinForBackup { answer } => shard.pin_logs_for_backup(answer).await,
+        ShardAdminRequest::Depths { answer } => drop(answer.send(shard.queue_depths().await)),
     }
 }

@@ -15,7 +15,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 /// Opens and retires this shard's partitions as the metadata changes, until the node stops.
-pub(crate) async fn run(shard: Rc<Shard>) {
+pub(crate) async fn run_partition_reconcile_loop(shard: Rc<Shard>) {
     let mut confirmed = shard.ctx.confirmed.clone();
     if confirmed.wait_for(|confirmed| *confirmed).await.is_err() {
         return;
@@ -33,7 +33,9 @@ pub(crate) async fn run(shard: Rc<Shard>) {
         let woken = shard.upkeep.reconcile_queue.woken.notified();
         let state = meta.borrow_and_update().clone();
         let mut keys = shard.upkeep.reconcile_queue.keys.take();
-        let changed = seen.as_ref().and_then(|seen| state.changed_since(seen));
+        let changed = seen
+            .as_ref()
+            .and_then(|seen| state.partitions_changed_since(seen));
         match changed.filter(|_| Instant::now() < full_pass_at) {
             Some(changed) => {
                 keys.extend(
@@ -43,7 +45,7 @@ pub(crate) async fn run(shard: Rc<Shard>) {
                 );
                 keys.iter()
                     .for_each(|key| reconcile_one(&shard, &state, *key));
-                shard.dispatchers.metadata_changed();
+                shard.dispatchers.notify_metadata_changed();
             }
             None => {
                 let began = Instant::now();
@@ -94,43 +96,46 @@ async fn find_copies(shard: &Rc<Shard>) {
 
 fn reconcile_one(shard: &Rc<Shard>, state: &MetaState, key: PartitionKey) {
     // A partition's state machine for outgoing moves must see the applied metadata before any other check.
-    if let Some(partition) = shard.existing_slot(key).and_then(|slot| slot.open()) {
+    if let Some(partition) = shard
+        .existing_partition_slot(key)
+        .and_then(|slot| slot.partition_if_open())
+    {
         partition.apply_latest_metadata();
-        shard.retire_if_stopped(&partition);
+        shard.close_if_ownership_ended(&partition);
     }
     if let Some(assignment) = state.assignment(key) {
         shard.open_if_owned(key, assignment);
-        shard.report_reclaimed(key, assignment);
+        shard.report_deleted_copies(key, assignment);
     }
-    shard.retire_copies_of(key);
+    shard.retire_copies_of_partition(key);
 }
 
 fn reconcile_all(shard: &Rc<Shard>) {
     // The partitions' state machines for outgoing moves must see the applied metadata before any other check.
-    for partition in shard.open_partitions() {
+    for partition in shard.all_open_partitions() {
         partition.apply_latest_metadata();
     }
-    for partition in shard.open_partitions() {
-        shard.retire_if_stopped(&partition);
+    for partition in shard.all_open_partitions() {
+        shard.close_if_ownership_ended(&partition);
     }
-    let state = shard.ctx.state();
+    let state = shard.ctx.applied_metadata();
     for (key, assignment) in state.assignments() {
         if shard.hashes_to_this_shard(key) {
             shard.open_if_owned(key, assignment);
         }
     }
-    shard.retire_copies();
+    shard.retire_unowned_copies();
     for (key, assignment) in state.assignments() {
         if shard.hashes_to_this_shard(key) {
-            shard.report_reclaimed(key, assignment);
+            shard.report_deleted_copies(key, assignment);
         }
     }
-    shard.dispatchers.metadata_changed();
+    shard.dispatchers.notify_metadata_changed();
     shard.logs.installed.borrow_mut().retain(|copy, _| {
         let now = state.assignment(copy.key);
         now.is_some_and(|now| now.epoch <= copy.epoch)
     });
-    shard.forget_topics(|topic| state.topics.contains_key(&topic));
+    shard.drop_deleted_topics(|topic| state.topics.contains_key(&topic));
     shard
         .pool
         .retain(|addr| state.members.values().any(|member| member.addr == addr));

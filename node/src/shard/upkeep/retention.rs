@@ -3,14 +3,14 @@
 //! Invariants: what is deleted was stored before a read barrier, and the retention and the children were read after
 //! it. An owner that is cut off may not know that the retention was raised.
 
-use crate::barrier::Barrier;
+use crate::barrier::RaftReadBarrier;
 use crate::lookup::read_barrier_with_timeout;
 use crate::shard::limits::RETENTION_TICK_MS;
 use crate::shard::partition::Partition;
-use crate::shard::{Shard, pause};
+use crate::shard::{Shard, sleep_ms};
 use narad_core::ids::{Offset, WallMs};
 use narad_core::meta::Topic;
-use narad_core::retention::expired_before;
+use narad_core::retention::expiry_cutoff_time;
 use narad_storage::StorageError;
 use std::rc::Rc;
 
@@ -18,14 +18,14 @@ use std::rc::Rc;
 fn limits(topic: &Topic, now: Option<WallMs>) -> (Option<WallMs>, Option<u64>) {
     let settings = &topic.settings;
     let ages = now.zip(settings.retention_ms);
-    let stored_before = ages.map(|(now, ms)| expired_before(&topic.policy(), now, ms));
+    let stored_before = ages.map(|(now, ms)| expiry_cutoff_time(&topic.delivery_policy(), now, ms));
     (stored_before, settings.retention_bytes)
 }
 
 impl Partition {
     /// Stamps the log with the current time, and returns whether the locally known retention would delete anything.
     async fn has_expired_records(self: &Rc<Self>) -> bool {
-        let state = self.ctx.state();
+        let state = self.ctx.applied_metadata();
         let Some(topic) = state.topics.get(&self.key().topic) else {
             return false;
         };
@@ -40,8 +40,12 @@ impl Partition {
     }
 
     /// Deletes the segments below `hwm` that the topic's retention allows.
-    async fn retain(self: &Rc<Self>, barrier: Barrier, hwm: Offset) -> Result<(), StorageError> {
-        let state = self.ctx.state();
+    async fn retain(
+        self: &Rc<Self>,
+        barrier: RaftReadBarrier,
+        hwm: Offset,
+    ) -> Result<(), StorageError> {
+        let state = self.ctx.applied_metadata();
         let Some(topic) = state.topics.get(&self.key().topic) else {
             return Ok(());
         };
@@ -51,18 +55,18 @@ impl Partition {
         let deleted = barrier.apply_retention(&self.log, stored_before, max_bytes);
         // Even a failed deletion may have advanced the log's start offset.
         let deleted = deleted.await;
-        self.wake_feeders();
-        self.apply_log_start();
+        self.wake_child_feeders();
+        self.trim_leases_to_log_start();
         deleted.map(drop)
     }
 }
 
 /// Applies retention to every open partition.
-pub(crate) async fn retain(shard: Rc<Shard>) {
+pub(crate) async fn run_retention_loop(shard: Rc<Shard>) {
     loop {
-        pause(RETENTION_TICK_MS).await;
+        sleep_ms(RETENTION_TICK_MS).await;
         let mut due = Vec::new();
-        for partition in shard.open_partitions() {
+        for partition in shard.all_open_partitions() {
             if partition.has_expired_records().await {
                 due.push((partition.log.hwm(), partition));
             }

@@ -3,9 +3,9 @@
 //! Invariants: the scrub stays below the configured rate and reads one partition at a time; it
 //! does not keep a closed partition alive.
 
-use crate::shard::limits::{SCRUB_CHECK_MS, SCRUB_FIRST_MS, SCRUB_PAUSE_MS};
+use crate::shard::limits::{SCRUB_CANCEL_CHECK_MS, SCRUB_PAUSE_MS, SCRUB_STARTUP_DELAY_MS};
 use crate::shard::partition::Partition;
-use crate::shard::{Shard, pause};
+use crate::shard::{Shard, sleep_ms};
 use futures::future::{Either, select};
 use narad_core::ids::CopyId;
 use narad_storage::StorageError;
@@ -14,20 +14,20 @@ use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 /// Scrubs the open partitions one by one, in endless rounds.
-pub(crate) async fn scrub(shard: Rc<Shard>) {
+pub(crate) async fn run_segment_scrub_loop(shard: Rc<Shard>) {
     let rate = shard.ctx.config.storage.scrub_bytes_per_s;
     if rate == 0 {
         return;
     }
     let every_ms = shard.ctx.config.storage.scrub_every_ms;
-    pause(SCRUB_FIRST_MS.min(every_ms)).await;
+    sleep_ms(SCRUB_STARTUP_DELAY_MS.min(every_ms)).await;
     loop {
         let began = Instant::now();
         let mut done: Option<CopyId> = None;
         while let Some(partition) = next(&shard, done) {
             done = Some(partition.copy);
             scrub_one(&shard, &partition, rate).await;
-            pause(SCRUB_PAUSE_MS).await;
+            sleep_ms(SCRUB_PAUSE_MS).await;
         }
         let round = Duration::from_millis(every_ms);
         glommio::timer::sleep(round.saturating_sub(began.elapsed())).await;
@@ -44,7 +44,7 @@ fn next(shard: &Shard, done: Option<CopyId>) -> Option<Rc<Partition>> {
 async fn scrub_one(shard: &Shard, partition: &Rc<Partition>, rate: u64) {
     let closing = async {
         while is_open(shard, partition) {
-            pause(SCRUB_CHECK_MS).await;
+            sleep_ms(SCRUB_CANCEL_CHECK_MS).await;
         }
     };
     // A scrub is safe to cancel at any point.
@@ -79,7 +79,7 @@ async fn scrub_one(shard: &Shard, partition: &Rc<Partition>, rate: u64) {
 }
 
 fn is_open(shard: &Shard, partition: &Rc<Partition>) -> bool {
-    let slot = shard.existing_slot(partition.key());
-    slot.and_then(|slot| slot.open())
+    let slot = shard.existing_partition_slot(partition.key());
+    slot.and_then(|slot| slot.partition_if_open())
         .is_some_and(|open| Rc::ptr_eq(&open, partition))
 }

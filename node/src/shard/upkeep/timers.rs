@@ -1,11 +1,11 @@
 //! A shard's periodic task that times out the write freezes of stalled moves.
 
-use crate::shard::limits::SOURCE_TICK_MS;
-use crate::shard::{Shard, pause};
+use crate::shard::limits::MOVE_SOURCE_TICK_MS;
+use crate::shard::{Shard, sleep_ms};
 use std::rc::Rc;
 
 /// Periodically checks the timeouts of outgoing partition moves, and whether the process has stalled.
-pub(crate) async fn tick_sources(shard: Rc<Shard>) {
+pub(crate) async fn run_move_source_timers(shard: Rc<Shard>) {
     let mut share = narad_core::meta::NodePartitions::default();
     loop {
         shard
@@ -13,14 +13,14 @@ pub(crate) async fn tick_sources(shard: Rc<Shard>) {
             .deadlines
             .stalls
             .observe(crate::clock::mono_ms());
-        pause(SOURCE_TICK_MS).await;
-        shard.drop_unwanted_standbys();
+        sleep_ms(MOVE_SOURCE_TICK_MS).await;
+        shard.drop_stale_standby_leases();
         // Only a moving partition has deadlines.
-        share.update_from_metadata(&shard.ctx.id, &shard.ctx.state());
+        share.update_from_metadata(&shard.ctx.id, &shard.ctx.applied_metadata());
         for partition in share
             .outbound
             .iter()
-            .filter_map(|key| shard.existing_slot(*key)?.open())
+            .filter_map(|key| shard.existing_partition_slot(*key)?.partition_if_open())
         {
             partition.tick_move_source();
         }

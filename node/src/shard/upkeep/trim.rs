@@ -3,17 +3,17 @@
 //! Invariants: records that a child lacks stay, however full the disk is; what is deleted was stored before a read
 //! barrier, and the children and settings that allow it were read after that barrier.
 
-use crate::barrier::Barrier;
+use crate::barrier::RaftReadBarrier;
 use crate::clock::mono_ms;
 use crate::faults;
-use crate::lookup::{barrier_to_delete, read_barrier_with_timeout};
-use crate::shard::limits::{DELETE_ACKED_TICK_MS, DELETIONS_AT_ONCE};
+use crate::lookup::{read_barrier_before_delete, read_barrier_with_timeout};
+use crate::shard::limits::{CONCURRENT_LOG_TRIMS_MAX, DELETE_ACKED_TICK_MS};
 use crate::shard::partition::Partition;
-use crate::shard::{Shard, pause};
+use crate::shard::{Shard, sleep_ms};
 use crate::task;
 use narad_core::ids::{CopyId, MonoMs, Offset, TopicId};
 use narad_core::meta::Topic;
-use narad_core::retention::{deletable_end, is_time_to_delete};
+use narad_core::retention::{deletable_end_offset, should_delete_acked_now};
 use narad_storage::StorageError;
 use narad_wire::error::WireFault;
 use std::collections::HashMap;
@@ -22,15 +22,19 @@ use std::sync::Arc;
 use tokio::sync::Semaphore;
 
 impl Partition {
-    pub(super) fn deletable_end(&self, topic: &Topic, acked_end: Offset) -> Offset {
-        deletable_end(acked_end, &self.log.cursors(), &topic.children)
+    pub(super) fn deletable_end_offset(&self, topic: &Topic, acked_end: Offset) -> Offset {
+        deletable_end_offset(acked_end, &self.log.cursors(), &topic.children)
     }
 
     /// Deletes the segments below `end`, and returns the number of their records.
-    async fn delete_before(&self, barrier: Barrier, end: Offset) -> Result<u64, StorageError> {
+    async fn delete_before(
+        &self,
+        barrier: RaftReadBarrier,
+        end: Offset,
+    ) -> Result<u64, StorageError> {
         let _pin = self.pin_log_for_dedup();
-        let records = barrier.delete_before(&self.log, end).await?;
-        self.apply_log_start();
+        let records = barrier.delete_records_before(&self.log, end).await?;
+        self.trim_leases_to_log_start();
         Ok(records)
     }
 
@@ -38,17 +42,17 @@ impl Partition {
     fn fed_end(&self, topic: &Topic, hwm: Offset) -> Option<Offset> {
         topic
             .only_feeds_children()
-            .then(|| self.deletable_end(topic, hwm))
+            .then(|| self.deletable_end_offset(topic, hwm))
     }
 
     /// Acks and deletes what the topic's settings allow of the records below `hwm`.
     async fn reclaim_acked(
         self: &Rc<Self>,
-        barrier: Barrier,
+        barrier: RaftReadBarrier,
         hwm: Offset,
         may_delete: bool,
     ) -> Result<(), StorageError> {
-        let state = self.ctx.state();
+        let state = self.ctx.applied_metadata();
         let Some(topic) = state
             .topics
             .get(&self.key().topic)
@@ -59,11 +63,11 @@ impl Partition {
         if let Some(end) = self.fed_end(topic, hwm)
             && self.leases.borrow_mut().purge(end).is_some()
         {
-            self.leases_changed();
+            self.on_lease_table_changed();
         }
         // A moving partition's segments cannot be deleted here. The move's target deletes the acked ones later.
         if may_delete && topic.settings.delete_acked && self.sessions.borrow().is_empty() {
-            let end = self.deletable_end(topic, self.log.frontier().min(hwm));
+            let end = self.deletable_end_offset(topic, self.log.frontier().min(hwm));
             self.log.seal_below(end).await;
             self.delete_before(barrier, end).await?;
         }
@@ -73,21 +77,24 @@ impl Partition {
 
 impl Shard {
     /// Deletes a topic's acked records, and returns how many records and bytes were deleted.
-    pub(in crate::shard) async fn trim(&self, topic: TopicId) -> Result<(u64, u64), WireFault> {
+    pub(in crate::shard) async fn delete_acked_records(
+        &self,
+        topic: TopicId,
+    ) -> Result<(u64, u64), WireFault> {
         let open = self.open_partitions_of_topic(topic);
         // Read the logs' end offsets before the Raft read barrier: a child topic attached after the barrier may need
         // the records stored from now on.
         let ends: Vec<_> = open.iter().map(|one| one.log.hwm()).collect();
-        let barrier = barrier_to_delete(&self.ctx).await?;
+        let barrier = read_barrier_before_delete(&self.ctx).await?;
         let mut sum = (0, 0);
         for (partition, hwm) in open.iter().zip(ends).filter(|(one, _)| one.may_consume()) {
-            let state = self.ctx.state();
+            let state = self.ctx.applied_metadata();
             let topic = state
                 .topics
                 .get(&topic)
                 .ok_or_else(|| faults::topic_id_gone(topic))?;
             let before = partition.log.manifest().segments;
-            let end = partition.deletable_end(topic, partition.log.frontier().min(hwm));
+            let end = partition.deletable_end_offset(topic, partition.log.frontier().min(hwm));
             let records = match partition.delete_before(barrier, end).await {
                 // A move has closed the log. The caller repeats the deletion at the partition's new owner.
                 Err(_) if partition.has_moved_or_been_deleted() => continue,
@@ -102,13 +109,17 @@ impl Shard {
 }
 
 /// Periodically acks and deletes records as the topic settings `feed_only` and `delete_acked` require.
-pub(crate) async fn delete_acked(shard: Rc<Shard>) {
+pub(crate) async fn run_delete_acked_loop(shard: Rc<Shard>) {
     // Each partition's high-watermark at the last check, and the time of its last deletion.
     let mut looks: HashMap<CopyId, (Offset, MonoMs)> = HashMap::new();
-    let permits = Arc::new(Semaphore::new(DELETIONS_AT_ONCE));
+    let permits = Arc::new(Semaphore::new(CONCURRENT_LOG_TRIMS_MAX));
     loop {
-        pause(DELETE_ACKED_TICK_MS).await;
-        let (state, now, before) = (shard.ctx.state(), mono_ms(), std::mem::take(&mut looks));
+        sleep_ms(DELETE_ACKED_TICK_MS).await;
+        let (state, now, before) = (
+            shard.ctx.applied_metadata(),
+            mono_ms(),
+            std::mem::take(&mut looks),
+        );
         let topics = state.topics.values();
         let mut due = Vec::new();
         for topic in
@@ -121,13 +132,15 @@ pub(crate) async fn delete_acked(shard: Rc<Shard>) {
                     .copied()
                     .unwrap_or((Offset(0), now));
                 let fed = partition.fed_end(topic, hwm).unwrap_or_default();
-                let end = partition.deletable_end(topic, log.frontier()).max(fed);
+                let end = partition
+                    .deletable_end_offset(topic, log.frontier())
+                    .max(fed);
                 let bytes = log
                     .bytes_from(log.start())
                     .saturating_sub(log.bytes_from(end));
                 let deletes = topic.settings.delete_acked
                     && end > log.start()
-                    && is_time_to_delete(bytes, last_hwm == hwm, now.since(since));
+                    && should_delete_acked_now(bytes, last_hwm == hwm, now.since(since));
                 looks.insert(partition.copy, (hwm, if deletes { now } else { since }));
                 if deletes || fed > log.frontier() {
                     due.push((partition, hwm, deletes));

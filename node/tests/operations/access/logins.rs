@@ -176,7 +176,7 @@ fn a_revoked_grant_and_a_new_token_end_a_running_poll() {
 
 #[test]
 fn strangers_get_few_bytes_few_tries_and_keep_nobody_out() {
-    narad::process::files::raise_limit();
+    narad::process::files::raise_open_file_limit();
     let secure = Secure::start("access-strangers", 2);
     let token = secure.root("user add app admin --token");
     let app = |line: &str| {

@@ -154,7 +154,7 @@ fn peak_bytes(pid: i32) -> u64 {
 }
 
 fn bad_neighbours(scale: usize) {
-    narad::process::files::raise_limit();
+    narad::process::files::raise_open_file_limit();
     let name = format!("access-neighbours-{scale}");
     let secure = Secure::start_with(&name, 2, &[("NARAD_MEMORY", "512MiB")]);
     let root = secure.root("user add root admin --token");

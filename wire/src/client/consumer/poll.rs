@@ -27,7 +27,7 @@ pub(super) async fn manage_pollers<R: Runtime>(shared: Rc<Shared<R>>) {
     let runtime = shared.locator.client().runtime().clone();
     while !shared.closing.get() {
         match shared.locator.get_or_refresh().await {
-            Ok(placement) => arrange(&shared, placement.owners()),
+            Ok(placement) => arrange(&shared, placement.distinct_owner_addresses()),
             // The lookup of owners has failed for now, so the current pollers keep running.
             Err(error) if error.is_transient() => {
                 if shared.pollers.borrow().is_empty() {
@@ -249,12 +249,12 @@ async fn fetch<R: Runtime>(
     };
     if **node == *ANY_NODE {
         ask.local_only = false;
-        return client.consume_anywhere(topic, ask).await;
+        return client.consume_via_any_node(topic, ask).await;
     }
     let result = async {
         let to = client.pool().node(node).await?;
         let deadline = client.options().attempt;
-        calls::lease(client.runtime(), &to, node, deadline, topic, (ask, &[])).await
+        calls::consume_with_acks(client.runtime(), &to, node, deadline, topic, (ask, &[])).await
     };
     let result = result.await;
     if result.as_ref().is_err_and(WireError::connection_lost) {

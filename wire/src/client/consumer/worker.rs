@@ -26,7 +26,7 @@ use crate::runtime::Runtime;
 use futures::channel::mpsc;
 use futures::future::{Either, join3, pending, select};
 use futures::{FutureExt, StreamExt};
-use job::Job;
+use job::LeasedJob;
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::pin::pin;
@@ -150,14 +150,14 @@ pub struct Worker<R: Runtime> {
     client: Client<R>,
     topics: Result<Topics, WireError>,
     sources: Vec<Source<R>>,
-    long_polls: watch::Sender<polls::LongPolls>,
+    long_polls: watch::Sender<polls::MultiTopicLongPolls>,
     options: WorkerOptions,
     warn: Box<dyn Fn(&str)>,
     phase: watch::Sender<Phase>,
     /// The leased, unsettled records, in arrival order.
     held: watch::Sender<BTreeMap<u64, Held>>,
     acks: acks::PiggybackAcks,
-    starts: start_failures::StartFailures,
+    starts: start_failures::JobStartFailures,
     worked: RefCell<WorkerStats>,
     /// Handlers that are past the time limit, and may still run.
     overrunning: Cell<usize>,
@@ -196,7 +196,7 @@ impl<R: Runtime> Client<R> {
             phase: watch::Sender::new(Phase::Working),
             held: watch::Sender::default(),
             acks: acks::PiggybackAcks::default(),
-            starts: start_failures::StartFailures::default(),
+            starts: start_failures::JobStartFailures::default(),
             worked: RefCell::default(),
             overrunning: Cell::new(0),
             has_warned_of_postpone: Cell::new(false),
@@ -261,18 +261,18 @@ impl<R: Runtime> Worker<R> {
         (self.worked.take(), obstacle.map_or(result, Err))
     }
 
-    async fn fetch(&self, arrivals: mpsc::UnboundedSender<Job>) -> Result<(), WireError> {
+    async fn fetch(&self, arrivals: mpsc::UnboundedSender<LeasedJob>) -> Result<(), WireError> {
         self.options.check()?;
-        let mut schedule = topics::TopicScheduler::new(&self.topics.clone()?);
+        let mut schedule = topics::TopicPollScheduler::new(&self.topics.clone()?);
         let (count, mut number) = (self.options.count.unwrap_or(u64::MAX), 0);
-        let mut stall = empty_check::Stall::default();
+        let mut stall = empty_check::BlockedRecordsTimer::default();
         while number < count {
             until(self.when_free(), self.reached(Phase::Stopping)).await;
             if self.is_stopping() {
                 break;
             }
             let room = self.free_slots(&self.held.borrow()).min(count - number);
-            let acks = self.acks.take();
+            let acks = self.acks.take_for_next_poll();
             let parks = acks.is_empty();
             if parks && self.options.until_empty {
                 // Jobs whose ack has been confirmed are about to end, and must not count as running.
@@ -283,7 +283,12 @@ impl<R: Runtime> Worker<R> {
             if may_end {
                 stall.resume();
             }
-            match until(self.poll(room, acks, &mut schedule), self.last_call()).await {
+            match until(
+                self.poll_for_records(room, acks, &mut schedule),
+                self.last_call(),
+            )
+            .await
+            {
                 None => break,
                 Some(Ok(Some(batch))) => {
                     stall.pause();
@@ -303,7 +308,9 @@ impl<R: Runtime> Worker<R> {
                     // A node that answers an empty poll at once must not be asked in a tight loop.
                     self.sleep(limits::CLIENT_PAUSE_MS).await;
                 }
-                Some(Err(error)) if may_end || !polls::is_outage(&error) => return Err(error),
+                Some(Err(error)) if may_end || !polls::is_temporary_outage(&error) => {
+                    return Err(error);
+                }
                 Some(Err(_)) => {
                     self.acks.disable();
                     let pause = self.sleep(limits::CLIENT_PAUSE_MAX_MS);
@@ -322,12 +329,15 @@ impl<R: Runtime> Worker<R> {
     /// Turns leased records into jobs with consecutive sequence numbers, and returns the next unused number.
     fn admit(
         &self,
-        batch: polls::Batch,
+        batch: polls::LeasedBatch,
         mut number: u64,
-        arrivals: &mpsc::UnboundedSender<Job>,
+        arrivals: &mpsc::UnboundedSender<LeasedJob>,
     ) -> u64 {
         let source = batch.source;
-        let is_ordered = self.sources[source].locator().cached().is_ordered;
+        let is_ordered = self.sources[source]
+            .locator()
+            .cached_routing_table()
+            .is_ordered;
         for delivery in batch.leased.records {
             let key = delivery.record.key.as_ref().filter(|_| is_ordered);
             let one = Held {
@@ -339,7 +349,7 @@ impl<R: Runtime> Worker<R> {
             };
             self.held.send_modify(|held| drop(held.insert(number, one)));
             // The send cannot fail, because the receiver outlives the fetch loop.
-            let _ = arrivals.unbounded_send(Job {
+            let _ = arrivals.unbounded_send(LeasedJob {
                 id: JobId {
                     number,
                     source,
@@ -359,7 +369,7 @@ impl<R: Runtime> Worker<R> {
         if self.sources.len() == 1 {
             self.acks.enable();
         }
-        self.when_held(|held| self.free_slots(held) > 0 || self.acks.are_waiting())
+        self.when_held(|held| self.free_slots(held) > 0 || self.acks.has_queued_acks())
             .await;
         if self.free_slots(&self.held.borrow()) == 0 {
             self.acks.disable();
@@ -377,7 +387,7 @@ impl<R: Runtime> Worker<R> {
             .values()
             .filter(|one| one.is_slow && !one.is_acking)
             .count();
-        let busy = held.len() - acking - slow.min(limits::SETTLES_REPEATED_MAX);
+        let busy = held.len() - acking - slow.min(limits::BACKGROUND_SETTLE_CALLS_MAX);
         u64::from(self.options.concurrency).saturating_sub((busy + self.overrunning.get()) as u64)
     }
 

@@ -28,20 +28,20 @@ pub(in crate::client) struct PendingRecord {
     pub(in crate::client) _room: OwnedSemaphorePermit,
 }
 
-pub(in crate::client) struct Batch {
+pub(in crate::client) struct ProduceBatch {
     pub(in crate::client) records: Vec<PendingRecord>,
     pub(in crate::client) owner: Option<Rc<str>>,
     pub(in crate::client) partition: Option<PartitionIndex>,
 }
 
 /// Sends a producer's batch, with retries. `report` is called exactly once per record, with its result.
-pub(in crate::client) async fn deliver<R: Runtime>(
+pub(in crate::client) async fn send_batch_with_retries<R: Runtime>(
     locator: &PartitionOwnerCache<R>,
     options: &ProducerOptions,
-    batch: Batch,
+    batch: ProduceBatch,
     report: impl Fn(PendingRecord, Result<Stored, WireError>),
 ) {
-    let Batch {
+    let ProduceBatch {
         records: mut left,
         mut owner,
         partition,
@@ -180,7 +180,7 @@ async fn relocate<R: Runtime>(
 ) -> Option<Rc<str>> {
     let placement = locator.get_or_refresh().await.ok()?;
     if let Some(partition) = partition {
-        return placement.owner(partition).cloned();
+        return placement.owner_of_partition(partition).cloned();
     }
     let mut owners = left
         .iter()
@@ -197,7 +197,7 @@ fn any_node<R: Runtime>(
     turns: &mut RangeFrom<usize>,
     failed: Option<&Rc<str>>,
 ) -> Option<Rc<str>> {
-    let mut next = || client.known_nodes().nth_from_preferred(turns.next()?);
+    let mut next = || client.known_nodes().nth_failover_address(turns.next()?);
     next().filter(|addr| Some(addr) != failed).or_else(next)
 }
 

@@ -2,7 +2,9 @@
 
 use super::questions::{OutstandingCall, OutstandingCalls};
 use crate::limits::MESSAGE_FIRST_WORDS;
-use crate::rpc::messages::{self, CapTable, MessageBuilder, ReceivedMessage, protocol_violation};
+use crate::rpc::messages::{
+    self, CapabilityTable, MessageBuilder, ReceivedMessage, protocol_violation_error,
+};
 use capnp::capability::{self, Promise, RemotePromise};
 use capnp::private::capability::{
     ClientHook, ParamsHook, PipelineHook, PipelineOp, RequestHook, ResponseHook, ResultsHook,
@@ -19,9 +21,11 @@ use std::task::{Context, Poll, Waker};
 /// Maximum capabilities in a response. No method of the interface returns more than one.
 const CAPABILITIES_MAX: u32 = 64;
 
-pub(super) fn bootstrap(table: &Rc<RefCell<OutstandingCalls>>) -> Box<dyn ClientHook> {
+pub(super) fn request_bootstrap_capability(
+    table: &Rc<RefCell<OutstandingCalls>>,
+) -> Box<dyn ClientHook> {
     let question = OutstandingCall::start(table, |id| {
-        messages::build(MESSAGE_FIRST_WORDS, |root| {
+        messages::build_rpc_message(MESSAGE_FIRST_WORDS, |root| {
             root.init_bootstrap().set_question_id(id);
         })
     });
@@ -54,7 +58,7 @@ impl Capability {
             (question, Address::Bootstrap(export)) => {
                 if export.get().is_none()
                     && let Poll::Ready(message) =
-                        question.poll_return(&Context::from_waker(Waker::noop()))
+                        question.poll_response(&Context::from_waker(Waker::noop()))
                 {
                     export.get_or_init(|| first_export(&message.ok()?));
                 }
@@ -86,7 +90,7 @@ impl ClientHook for Capability {
         method: u16,
         _: Option<MessageSize>,
     ) -> capability::Request<any_pointer::Owned, any_pointer::Owned> {
-        let built = messages::build(messages::first_segment_words(), |root| {
+        let built = messages::build_rpc_message(messages::initial_capacity_in_words(), |root| {
             let mut call = root.init_call();
             call.set_interface_id(interface);
             call.set_method_id(method);
@@ -184,7 +188,7 @@ impl RequestHook for Request {
         RemotePromise {
             pipeline: any_pointer::Pipeline::new(Box::new(Pipeline(question.clone()))),
             promise: Promise::from_future(async move {
-                let message = poll_fn(|cx| question.poll_return(cx)).await?;
+                let message = poll_fn(|cx| question.poll_response(cx)).await?;
                 let response = Response::new(message, question)?;
                 Ok(capability::Response::new(Box::new(response)))
             }),
@@ -202,7 +206,7 @@ impl RequestHook for Request {
 
 struct Response {
     message: ReceivedMessage,
-    caps: CapTable,
+    caps: CapabilityTable,
 }
 
 fn results_of(message: &ReceivedMessage) -> Result<payload::Reader<'_>> {
@@ -212,7 +216,7 @@ fn results_of(message: &ReceivedMessage) -> Result<payload::Reader<'_>> {
     match answer?.which()? {
         return_::Results(payload) => payload,
         return_::Exception(exception) => Err(messages::read_exception(exception?)),
-        _ => Err(protocol_violation(
+        _ => Err(protocol_violation_error(
             "a Return with neither results nor an exception",
         )),
     }
@@ -240,7 +244,9 @@ impl Response {
     fn new(message: ReceivedMessage, question: Rc<OutstandingCall>) -> Result<Self> {
         let table = results_of(&message)?.get_cap_table()?;
         if table.len() > CAPABILITIES_MAX {
-            return Err(protocol_violation("an answer with too many capabilities"));
+            return Err(protocol_violation_error(
+                "an answer with too many capabilities",
+            ));
         }
         let hook = |id| Capability::hook(&question, Address::Export(id));
         let caps = table.iter().map(|one| export_of(one).map(hook)).collect();

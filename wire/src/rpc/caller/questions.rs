@@ -4,8 +4,8 @@
 //! answer hold its question, so one Finish releases them all and no import table is needed.
 
 use crate::rpc::connection_state::ConnectionState;
-use crate::rpc::messages::{self, MessageBuilder, ReceivedMessage, protocol_violation};
-use crate::rpc::outbox::Outbox;
+use crate::rpc::messages::{self, MessageBuilder, ReceivedMessage, protocol_violation_error};
+use crate::rpc::outbox::OutgoingMessageQueue;
 use capnp::{Error, Result};
 use capnp_rpc::rpc_capnp::message;
 use futures::AsyncWrite;
@@ -31,7 +31,7 @@ enum Slot {
 pub(super) struct OutstandingCalls {
     slots: Vec<Slot>,
     free: Vec<u32>,
-    outbox: Outbox<MessageBuilder>,
+    outbox: OutgoingMessageQueue<MessageBuilder>,
     writer: Option<Waker>,
     ended: Option<Error>,
     line: ConnectionState,
@@ -42,7 +42,7 @@ impl OutstandingCalls {
         Self {
             slots: Vec::new(),
             free: Vec::new(),
-            outbox: Outbox::default(),
+            outbox: OutgoingMessageQueue::default(),
             writer: None,
             ended: None,
             line,
@@ -66,13 +66,15 @@ impl OutstandingCalls {
     }
 
     /// Handles one RPC message from the node. An error closes the connection.
-    pub(super) fn receive(&mut self, message: ReceivedMessage) -> Result<()> {
+    pub(super) fn handle_incoming_message(&mut self, message: ReceivedMessage) -> Result<()> {
         let root = message.get_root::<message::Reader<'_>>()?;
         let answer = match root.which() {
             Ok(message::Return(answer)) => answer?,
             Ok(message::Abort(reason)) => return Err(messages::read_exception(reason?)),
-            Ok(message::Unimplemented(_)) => return Err(protocol_violation("a refusal of a Call")),
-            _ => return messages::unimplemented(root).map(|echo| self.send(echo)),
+            Ok(message::Unimplemented(_)) => {
+                return Err(protocol_violation_error("a refusal of a Call"));
+            }
+            _ => return messages::build_unimplemented_reply(root).map(|echo| self.send(echo)),
         };
         let (id, needs_finish) = (answer.get_answer_id(), !answer.get_no_finish_needed());
         match self.slots.get_mut(id as usize) {
@@ -84,7 +86,7 @@ impl OutstandingCalls {
                 };
             }
             Some(Slot::Cancelled) => self.free(id),
-            _ => return Err(protocol_violation("a Return without a question")),
+            _ => return Err(protocol_violation_error("a Return without a question")),
         }
         Ok(())
     }
@@ -95,8 +97,8 @@ impl OutstandingCalls {
     }
 
     /// Sends an Abort message, which tells the node that the client closes the connection cleanly.
-    pub(super) fn abort(&mut self, reason: Error) {
-        self.send(messages::abort(&reason));
+    pub(super) fn send_abort_message(&mut self, reason: Error) {
+        self.send(messages::build_abort_message(&reason));
         self.fail_all(reason);
     }
 
@@ -111,7 +113,7 @@ impl OutstandingCalls {
     }
 
     pub(super) fn discard_unsent(&mut self) {
-        (self.outbox, self.writer) = (Outbox::default(), None);
+        (self.outbox, self.writer) = (OutgoingMessageQueue::default(), None);
     }
 }
 
@@ -138,7 +140,7 @@ impl OutstandingCall {
         Rc::new(Self { table, id })
     }
 
-    pub(super) fn poll_return(&self, cx: &Context<'_>) -> Poll<Result<ReceivedMessage>> {
+    pub(super) fn poll_response(&self, cx: &Context<'_>) -> Poll<Result<ReceivedMessage>> {
         let questions = &mut *self.table.borrow_mut();
         match (&mut questions.slots[self.id as usize], &questions.ended) {
             (Slot::Returned { message, .. }, _) => {
@@ -161,7 +163,7 @@ impl Drop for OutstandingCall {
             questions.free(self.id);
         }
         if !matches!(slot, Slot::Returned { needs_finish, .. } if !needs_finish) {
-            questions.send(messages::build(FINISH_WORDS, |root| {
+            questions.send(messages::build_rpc_message(FINISH_WORDS, |root| {
                 let mut finish = root.init_finish();
                 finish.set_question_id(self.id);
                 finish.set_release_result_caps(true);

@@ -12,7 +12,7 @@ use std::rc::Rc;
 use tokio::sync::Mutex;
 
 #[derive(Debug, Default)]
-pub(in crate::rpc) struct MemoryMeter {
+pub(in crate::rpc) struct ConnectionMemoryMeter {
     account: RefCell<Option<Rc<MemoryAccount>>>,
     answers: RefCell<MemoryReservation>,
     /// The bytes of all live [`ResponseMemoryGuard`] guards: responses and capabilities held for the peer.
@@ -80,7 +80,7 @@ impl ConnectionState {
                 _ => None,
             };
             while let Some(account) = self.account().filter(|_| !self.admits(share, bytes)) {
-                account.until_retry().await;
+                account.wait_for_retry_signal().await;
             }
             self.charge(share, bytes)
         })
@@ -102,7 +102,7 @@ impl ConnectionState {
     }
 
     /// Pauses the connection's reader while [`Self::exceeds_response_memory`] is true.
-    pub(in crate::rpc) async fn until_readable(&self) {
+    pub(in crate::rpc) async fn wait_for_response_memory(&self) {
         self.wait_for_write_capacity(UNSENT_RESPONSES_MAX_BYTES)
             .await;
         let Some(account) = self.account().filter(|_| self.exceeds_response_memory()) else {
@@ -110,7 +110,7 @@ impl ConnectionState {
         };
         account.note_shortage(MemoryShare::Answers);
         while self.exceeds_response_memory() && !self.has_ended() {
-            account.until_retry().await;
+            account.wait_for_retry_signal().await;
         }
     }
 

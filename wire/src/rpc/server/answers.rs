@@ -5,11 +5,18 @@
 //! Every call gets one Return, and `canceled` only after its Finish. A capability lives until both its answer's Finish
 //! and its release. Every entry that the peer can cause counts against the connection's memory budget.
 
-use super::handler::{Handler, Reply, Request, WokenCalls, payload_of, return_of};
-use crate::limits::{ANSWER_COST_BYTES, EXPORT_COST_BYTES, MESSAGE_FIRST_WORDS, NESTING_LIMIT};
+use super::handler::{
+    ReceivedRpcCall, RpcResponseBuilder, RunningRpcCall, WokenCalls, results_payload_builder,
+    return_message_builder,
+};
+use crate::limits::{
+    ANSWER_COST_BYTES, CAPABILITY_MEMORY_BYTES, MESSAGE_FIRST_WORDS, NESTING_LIMIT,
+};
 use crate::rpc::connection_state::{ConnectionState, ResponseMemoryGuard};
-use crate::rpc::messages::{self, CapTable, MessageBuilder, ReceivedMessage, protocol_violation};
-use crate::rpc::outbox::Outbox;
+use crate::rpc::messages::{
+    self, CapabilityTable, MessageBuilder, ReceivedMessage, protocol_violation_error,
+};
+use crate::rpc::outbox::OutgoingMessageQueue;
 use capnp::private::capability::{ClientHook, PipelineOp};
 use capnp::serialize::compute_serialized_size_in_words;
 use capnp::traits::Imbue;
@@ -40,9 +47,9 @@ enum Address {
 #[derive(Default)]
 struct Pending {
     /// The call's running handler; `None` while a pipelined call waits for the earlier call's result.
-    handler: Option<Handler>,
+    handler: Option<RunningRpcCall>,
     /// Calls pipelined on this call's results, with their paths.
-    pipelined: Vec<(Vec<PipelineOp>, Request)>,
+    pipelined: Vec<(Vec<PipelineOp>, ReceivedRpcCall)>,
     is_finished: bool,
 }
 
@@ -55,7 +62,7 @@ impl Pending {
 /// A sent response that contains capabilities, kept until the peer releases it with a Finish message.
 struct Returned {
     sent: Rc<Sent>,
-    caps: CapTable,
+    caps: CapabilityTable,
     exports: Vec<u32>,
 }
 
@@ -69,11 +76,11 @@ pub(super) struct ServerCallTable {
     next_export: u32,
     /// Pipelined calls whose target is resolved. They are queued to avoid recursion, because the peer controls a
     /// chain's length.
-    resolved: VecDeque<(Target, Request)>,
+    resolved: VecDeque<(Target, ReceivedRpcCall)>,
     woken: Arc<WokenCalls>,
     /// An empty vector that is reused for the ids of woken calls, to save an allocation per iteration.
     spare: Vec<u32>,
-    outbox: Outbox<Rc<Sent>>,
+    outbox: OutgoingMessageQueue<Rc<Sent>>,
 }
 
 impl Drop for ServerCallTable {
@@ -94,19 +101,19 @@ impl ServerCallTable {
             resolved: VecDeque::new(),
             woken: Arc::default(),
             spare: Vec::new(),
-            outbox: Outbox::default(),
+            outbox: OutgoingMessageQueue::default(),
         }
     }
 
     /// Polls the handlers that were woken.
-    pub(super) fn poll_woken(&mut self, cx: &Context<'_>) {
+    pub(super) fn poll_woken_handlers(&mut self, cx: &Context<'_>) {
         self.woken.task.register(cx.waker());
         let mut questions = std::mem::take(&mut self.spare);
         std::mem::swap(&mut questions, &mut self.woken.call_ids());
         for question in questions.drain(..) {
             let pending = self.pending.get_mut(&question);
             let handler = pending.and_then(|one| one.handler.as_mut());
-            if let Some(Poll::Ready(outcome)) = handler.map(Handler::poll) {
+            if let Some(Poll::Ready(outcome)) = handler.map(RunningRpcCall::poll) {
                 let pending = self.pending.remove(&question).unwrap_or_default();
                 self.complete(question, pending, outcome);
             }
@@ -127,7 +134,7 @@ impl ServerCallTable {
     }
 
     /// Handles one RPC message from the client. An error closes the connection.
-    pub(super) fn receive(&mut self, message: ReceivedMessage) -> Result<()> {
+    pub(super) fn handle_incoming_message(&mut self, message: ReceivedMessage) -> Result<()> {
         let root = message.get_root::<message::Reader<'_>>()?;
         match root.which() {
             Ok(message::Call(call)) => {
@@ -136,7 +143,7 @@ impl ServerCallTable {
                 let method = (call.get_interface_id(), call.get_method_id());
                 self.call(
                     address,
-                    Request {
+                    ReceivedRpcCall {
                         question,
                         method,
                         message,
@@ -145,8 +152,10 @@ impl ServerCallTable {
             }
             Ok(message::Bootstrap(bootstrap)) => {
                 let question = self.open(bootstrap?.get_question_id())?;
-                let mut reply = Reply::default();
-                reply.content().set_as_capability(self.bootstrap.add_ref());
+                let mut reply = RpcResponseBuilder::default();
+                reply
+                    .results_builder()
+                    .set_as_capability(self.bootstrap.add_ref());
                 self.complete(question, Pending::default(), Ok(reply));
             }
             Ok(message::Finish(finish)) => {
@@ -167,18 +176,18 @@ impl ServerCallTable {
                 return Err(Error { kind, extra });
             }
             Ok(message::Unimplemented(_)) => {
-                return Err(protocol_violation("a refusal of a Return"));
+                return Err(protocol_violation_error("a refusal of a Return"));
             }
-            _ => drop(self.send(messages::unimplemented(root)?, 0)),
+            _ => drop(self.send(messages::build_unimplemented_reply(root)?, 0)),
         }
         Ok(())
     }
 
     /// Ends all calls and capabilities, and tells the peer why.
-    pub(super) fn abort(&mut self, reason: &Error) {
+    pub(super) fn abort_connection(&mut self, reason: &Error) {
         self.line.mark_ended();
         self.clear();
-        self.send(messages::abort(reason), 0);
+        self.send(messages::build_abort_message(reason), 0);
     }
 
     fn clear(&mut self) {
@@ -189,17 +198,17 @@ impl ServerCallTable {
 
     fn open(&self, question: u32) -> Result<u32> {
         if self.pending.contains_key(&question) || self.returned.contains_key(&question) {
-            return Err(protocol_violation("a question id that is in use"));
+            return Err(protocol_violation_error("a question id that is in use"));
         }
         self.line.count_call_received();
         Ok(question)
     }
 
-    fn call(&mut self, address: Address, request: Request) -> Result<()> {
+    fn call(&mut self, address: Address, request: ReceivedRpcCall) -> Result<()> {
         let target = match address {
             Address::Export(id) => match self.exports.get(&id) {
                 Some((cap, _)) => Ok(cap.add_ref()),
-                None => return Err(protocol_violation("a call on an unknown export")),
+                None => return Err(protocol_violation_error("a call on an unknown export")),
             },
             Address::Answer(base, path) => {
                 match (self.returned.get(&base), self.pending.get_mut(&base)) {
@@ -219,12 +228,12 @@ impl ServerCallTable {
     }
 
     /// Starts a call's handler and polls it at once, so that calls begin in arrival order.
-    fn start(&mut self, mut pending: Pending, target: Target, request: Request) {
+    fn start(&mut self, mut pending: Pending, target: Target, request: ReceivedRpcCall) {
         let question = request.question;
         if pending.is_cancelled() {
             return self.send_failure(question, None);
         }
-        let polled = match target.map(|cap| Handler::new(&*cap, request, &self.woken)) {
+        let polled = match target.map(|cap| RunningRpcCall::new(&*cap, request, &self.woken)) {
             Ok(handler) => pending.handler.insert(handler).poll(),
             Err(error) => Poll::Ready(Err(error)),
         };
@@ -234,7 +243,7 @@ impl ServerCallTable {
         }
     }
 
-    fn complete(&mut self, question: u32, pending: Pending, outcome: Result<Reply>) {
+    fn complete(&mut self, question: u32, pending: Pending, outcome: Result<RpcResponseBuilder>) {
         for (path, request) in pending.pipelined {
             let reply = outcome.as_ref().map_err(Error::clone);
             let target = reply.and_then(|reply| capability(&reply.built, &reply.caps, &path));
@@ -267,7 +276,7 @@ impl ServerCallTable {
 
     fn release(&mut self, id: u32) -> Result<()> {
         let released = self.exports.remove(&id).map(drop);
-        released.ok_or_else(|| protocol_violation("a release of an unknown export"))
+        released.ok_or_else(|| protocol_violation_error("a release of an unknown export"))
     }
 
     fn export(&mut self, cap: Box<dyn ClientHook>) -> u32 {
@@ -275,19 +284,19 @@ impl ServerCallTable {
             let id = self.next_export;
             self.next_export = id.wrapping_add(1);
             if let std::collections::btree_map::Entry::Vacant(free) = self.exports.entry(id) {
-                free.insert((cap, self.line.hold_response_memory(EXPORT_COST_BYTES)));
+                free.insert((cap, self.line.hold_response_memory(CAPABILITY_MEMORY_BYTES)));
                 return id;
             }
         }
     }
 
-    fn send_results(&mut self, question: u32, mut reply: Reply) {
-        let (mut answer, caps) = (return_of(&mut reply.built), reply.caps);
+    fn send_results(&mut self, question: u32, mut reply: RpcResponseBuilder) {
+        let (mut answer, caps) = (return_message_builder(&mut reply.built), reply.caps);
         answer.set_answer_id(question);
         answer.set_no_finish_needed(caps.is_empty());
         let mut exports = Vec::new();
         if !caps.is_empty() {
-            let mut table = payload_of(answer).init_cap_table(caps.len() as u32);
+            let mut table = results_payload_builder(answer).init_cap_table(caps.len() as u32);
             for (index, cap) in (0..).zip(&caps) {
                 if let Some(id) = cap.clone().map(|cap| self.export(cap)) {
                     table.reborrow().get(index).set_sender_hosted(id);
@@ -311,7 +320,7 @@ impl ServerCallTable {
 
     /// Responds to a call with `error` as an exception, or with `canceled` if there is no error.
     fn send_failure(&mut self, question: u32, error: Option<&Error>) {
-        let built = messages::build(MESSAGE_FIRST_WORDS, |root| {
+        let built = messages::build_rpc_message(MESSAGE_FIRST_WORDS, |root| {
             let mut answer = root.init_return();
             answer.set_answer_id(question);
             match error {
@@ -340,7 +349,9 @@ fn no_capability() -> Error {
 
 fn read_address(call: call::Reader<'_>) -> Result<Address> {
     let call::send_results_to::Caller(()) = call.get_send_results_to().which()? else {
-        return Err(protocol_violation("results that are not for the caller"));
+        return Err(protocol_violation_error(
+            "results that are not for the caller",
+        ));
     };
     let promised = match call.get_target()?.which()? {
         message_target::ImportedCap(id) => return Ok(Address::Export(id)),
@@ -348,7 +359,9 @@ fn read_address(call: call::Reader<'_>) -> Result<Address> {
     };
     let (steps, mut path) = (promised.get_transform()?, Vec::new());
     if steps.len() > NESTING_LIMIT.unsigned_abs() {
-        return Err(protocol_violation("a path that is deeper than any answer"));
+        return Err(protocol_violation_error(
+            "a path that is deeper than any answer",
+        ));
     }
     for step in steps {
         if let promised_answer::op::GetPointerField(index) = step.which()? {
@@ -359,7 +372,7 @@ fn read_address(call: call::Reader<'_>) -> Result<Address> {
 }
 
 /// Finds the capability that a pipelined call targets, by its path in an earlier call's results.
-fn capability(reply: &MessageBuilder, caps: &CapTable, path: &[PipelineOp]) -> Target {
+fn capability(reply: &MessageBuilder, caps: &CapabilityTable, path: &[PipelineOp]) -> Target {
     if let message::Return(answer) = reply.get_root_as_reader::<message::Reader<'_>>()?.which()?
         && let return_::Results(payload) = answer?.which()?
     {

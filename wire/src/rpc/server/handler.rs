@@ -1,6 +1,6 @@
 //! One running call: its parameters and results as the generated code takes them, and its waker.
 
-use crate::rpc::messages::{self, CapTable, MessageBuilder, ReceivedMessage};
+use crate::rpc::messages::{self, CapabilityTable, MessageBuilder, ReceivedMessage};
 use capnp::capability::Promise;
 use capnp::private::capability::{ClientHook, ParamsHook, PipelineHook, RequestHook, ResultsHook};
 use capnp::traits::ImbueMut;
@@ -43,17 +43,17 @@ impl Wake for CallWaker {
 }
 
 /// A successful RPC response (a Return message), before its capabilities get export ids.
-pub(super) struct Reply {
+pub(super) struct RpcResponseBuilder {
     pub(super) built: MessageBuilder,
-    pub(super) caps: CapTable,
+    pub(super) caps: CapabilityTable,
     pub(super) first_words: u32,
 }
 
-impl Default for Reply {
+impl Default for RpcResponseBuilder {
     fn default() -> Self {
-        let first_words = messages::first_segment_words();
+        let first_words = messages::initial_capacity_in_words();
         Self {
-            built: messages::build(first_words, |root| {
+            built: messages::build_rpc_message(first_words, |root| {
                 root.init_return().init_results();
             }),
             caps: Vec::new(),
@@ -62,22 +62,23 @@ impl Default for Reply {
     }
 }
 
-impl Reply {
-    pub(super) fn content(&mut self) -> any_pointer::Builder<'_> {
-        let mut content = payload_of(return_of(&mut self.built)).get_content();
+impl RpcResponseBuilder {
+    pub(super) fn results_builder(&mut self) -> any_pointer::Builder<'_> {
+        let mut content =
+            results_payload_builder(return_message_builder(&mut self.built)).get_content();
         content.imbue_mut(&mut self.caps);
         content
     }
 }
 
-pub(super) fn return_of(reply: &mut MessageBuilder) -> return_::Builder<'_> {
+pub(super) fn return_message_builder(reply: &mut MessageBuilder) -> return_::Builder<'_> {
     match reply.get_root().map(message::Builder::which) {
         Ok(Ok(message::Return(Ok(answer)))) => answer,
         _ => unreachable!("a reply is built as a Return"),
     }
 }
 
-pub(super) fn payload_of(reply: return_::Builder<'_>) -> payload::Builder<'_> {
+pub(super) fn results_payload_builder(reply: return_::Builder<'_>) -> payload::Builder<'_> {
     match reply.which() {
         Ok(return_::Results(Ok(payload))) => payload,
         _ => unreachable!("a reply is built with results"),
@@ -93,7 +94,7 @@ fn call_of(message: &ReceivedMessage) -> Result<call::Reader<'_>> {
 }
 
 /// A received RPC call whose handler has not started.
-pub(super) struct Request {
+pub(super) struct ReceivedRpcCall {
     pub(super) question: u32,
     /// The ids of the interface and of its method.
     pub(super) method: (u64, u16),
@@ -110,8 +111,8 @@ impl ParamsHook for Params {
 
 /// A call's results. The generated code takes ownership, so the reply is passed back through a shared cell on drop.
 struct Results {
-    reply: Option<Reply>,
-    dropped: Rc<Cell<Option<Reply>>>,
+    reply: Option<RpcResponseBuilder>,
+    dropped: Rc<Cell<Option<RpcResponseBuilder>>>,
 }
 
 impl Drop for Results {
@@ -122,7 +123,7 @@ impl Drop for Results {
 
 impl ResultsHook for Results {
     fn get(&mut self) -> Result<any_pointer::Builder<'_>> {
-        Ok(self.reply.get_or_insert_default().content())
+        Ok(self.reply.get_or_insert_default().results_builder())
     }
 
     /// Nothing is resolved early: calls pipelined on this call wait until its response is sent.
@@ -150,14 +151,18 @@ impl ResultsHook for Results {
 }
 
 /// A call's handler. Dropping it cancels the call.
-pub(super) struct Handler {
+pub(super) struct RunningRpcCall {
     work: Promise<(), Error>,
-    reply: Rc<Cell<Option<Reply>>>,
+    reply: Rc<Cell<Option<RpcResponseBuilder>>>,
     waker: Arc<CallWaker>,
 }
 
-impl Handler {
-    pub(super) fn new(target: &dyn ClientHook, request: Request, woken: &Arc<WokenCalls>) -> Self {
+impl RunningRpcCall {
+    pub(super) fn new(
+        target: &dyn ClientHook,
+        request: ReceivedRpcCall,
+        woken: &Arc<WokenCalls>,
+    ) -> Self {
         let ((interface, method), message) = (request.method, request.message);
         let waker = Arc::new(CallWaker {
             question: request.question,
@@ -173,7 +178,7 @@ impl Handler {
         Self { work, reply, waker }
     }
 
-    pub(super) fn poll(&mut self) -> Poll<Result<Reply>> {
+    pub(super) fn poll(&mut self) -> Poll<Result<RpcResponseBuilder>> {
         self.waker.is_listed.swap(false, Ordering::AcqRel);
         let waker = Waker::from(self.waker.clone());
         ready!(self.work.poll_unpin(&mut Context::from_waker(&waker)))?;

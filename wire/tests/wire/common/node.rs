@@ -3,7 +3,7 @@
 use super::{Cluster, Mood, TOPIC, TOPIC_ID};
 use capnp::capability::Rc as CapRc;
 use narad_core::ids::{Offset, PartitionIndex};
-use narad_core::routing::partition_of;
+use narad_core::routing::partition_for_key;
 use narad_schema::client_capnp::{node, receipt};
 use narad_schema::peer_capnp::peer;
 use narad_wire::client::{Lease, MemberView, NodeView, PartitionView, PlanStepView, TopicView};
@@ -99,7 +99,7 @@ fn place(cluster: &Cluster, node: usize, partition: i32, record: &Record) -> (us
     let count = u32::try_from(partitions.len()).unwrap();
     let index = match (usize::try_from(partition), &record.key) {
         (Ok(named), _) => named,
-        (_, Some(key)) => partition_of(key, count).0 as usize,
+        (_, Some(key)) => partition_for_key(key, count).0 as usize,
         (_, None) => (0..partitions.len())
             .find(|i| partitions[*i].owner == node && !partitions[*i].frozen)
             .unwrap_or(0),

@@ -8,10 +8,10 @@ struct Model {
     rng: Rng,
     s: Shell,
     /// The WAL: every record not done.
-    wal: BTreeMap<WalSeq, Entry>,
+    wal: BTreeMap<WalSeq, WalRecordSummary>,
     next_seq: u64,
     /// The result of the read in flight.
-    reading: Option<(Vec<Entry>, bool)>,
+    reading: Option<(Vec<WalRecordSummary>, bool)>,
     flights: Vec<DispatchEffect>,
     /// The highest sequence that each partition's owner has appended.
     marks: BTreeMap<PartitionKey, WalSeq>,
@@ -46,7 +46,7 @@ impl Model {
     fn write(&mut self, key: PartitionKey, pinned: bool, origin: u64) {
         let seq = WalSeq(self.next_seq);
         self.next_seq += 1;
-        let entry = Entry {
+        let entry = WalRecordSummary {
             seq,
             key,
             pinned,
@@ -62,7 +62,7 @@ impl Model {
             match effect {
                 DispatchEffect::Read { from, max } => {
                     assert!(self.reading.is_none());
-                    let found: Vec<Entry> =
+                    let found: Vec<WalRecordSummary> =
                         self.wal.range(from..).take(max).map(|(_, e)| *e).collect();
                     let exhausted = found.len() < max;
                     self.reading = Some((found, exhausted));
@@ -78,7 +78,7 @@ impl Model {
                 DispatchEffect::Barrier => self.barriers += 1,
                 DispatchEffect::Discard { .. } => panic!("no topic is deleted here"),
                 flight => {
-                    assert!(self.flights.len() < SENDS_MAX);
+                    assert!(self.flights.len() < BATCHES_IN_FLIGHT_MAX);
                     self.flights.push(flight);
                 }
             }
@@ -187,9 +187,12 @@ impl Model {
             10 if self.rng.chance(20) => self.disturb(),
             _ => self.feed(DispatchInput::Tick),
         }
-        assert!(self.s.d.queued() <= WINDOW_MAX + 3 * QUEUE_LOW);
+        assert!(
+            self.s.d.queued_record_count()
+                <= TOTAL_QUEUED_RECORDS_MAX + 3 * GUARANTEED_QUEUE_RECORDS
+        );
         for queue in self.s.d.queues.values() {
-            assert!(queue.len() <= QUEUE_MAX);
+            assert!(queue.len() <= PARTITION_QUEUED_RECORDS_MAX);
         }
     }
 
@@ -264,7 +267,11 @@ impl Model {
         assert!(self.wal.is_empty(), "{} records stay", self.wal.len());
         assert_eq!(self.delivered.len() as u64, self.produced);
         assert_eq!(
-            (self.s.d.queued(), self.s.d.sends, self.barriers),
+            (
+                self.s.d.queued_record_count(),
+                self.s.d.sends,
+                self.barriers
+            ),
             (0, 0, 0)
         );
         assert!(self.s.d.queues.is_empty());
@@ -286,7 +293,7 @@ fn random_histories_deliver_everything_in_order() {
 fn a_backlog_beyond_all_bounds_is_delivered_and_delays_no_other_partition() {
     let mut model = Model::new(1);
     model.stuck.insert(0);
-    let total = 3 * QUEUE_MAX as u64;
+    let total = 3 * PARTITION_QUEUED_RECORDS_MAX as u64;
     for number in 1..=total {
         model.produced += 1;
         let key = key(model.s.topic, u32::from(number % 4 == 0));
@@ -303,6 +310,6 @@ fn a_backlog_beyond_all_bounds_is_delivered_and_delays_no_other_partition() {
     }
     let others = (1..=total).filter(|n| n % 4 == 0);
     assert!(others.into_iter().all(|n| model.delivered.contains(&n)));
-    assert!(model.s.d.queued() <= QUEUE_MAX);
+    assert!(model.s.d.queued_record_count() <= PARTITION_QUEUED_RECORDS_MAX);
     model.finish();
 }

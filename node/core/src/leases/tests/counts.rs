@@ -6,8 +6,8 @@ use crate::ids::WallMs;
 use crate::testing::Rng;
 use alloc::vec;
 
-fn clock(now: u64) -> Clock {
-    Clock {
+fn clock(now: u64) -> ClockSnapshot {
+    ClockSnapshot {
         mono: MonoMs(now),
         wall: WallMs(now),
         is_trusted: true,
@@ -60,7 +60,8 @@ impl History {
 
     fn note_due(&mut self, offset: Offset) {
         if let Some(at) = self.due(offset) {
-            self.table.schedule(offset, at, clock(self.now));
+            self.table
+                .schedule_delayed_record(offset, at, clock(self.now));
         }
     }
 
@@ -91,7 +92,7 @@ impl History {
             self.table
                 .set_due_time_review_offset(next.map(|next| next.plus(1)));
         }
-        while let Some(at) = self.table.next_to_index(self.hwm(), usize::MAX) {
+        while let Some(at) = self.table.next_key_index_offset(self.hwm(), usize::MAX) {
             self.table.index_key(at, Some(self.log[at.0 as usize].key));
             self.note_due(at);
         }
@@ -100,13 +101,14 @@ impl History {
     fn take(&mut self) {
         self.read();
         let (clock, max) = (clock(self.now), 1 + self.rng.below(4));
-        for offset in offsets(
-            &self
-                .table
-                .take_key_batches(clock.mono, self.hwm(), max, true),
-        ) {
+        for offset in offsets(&self.table.reserve_same_key_batches(
+            clock.mono,
+            self.hwm(),
+            max,
+            true,
+        )) {
             let (at, due) = (offset.0 as usize, self.due(offset));
-            if due.is_some_and(|due| self.table.defer(offset, due, clock)) {
+            if due.is_some_and(|due| self.table.defer_if_not_due(offset, due, clock)) {
                 continue;
             } else if self.rng.chance(10) {
                 self.table.release_reservation(offset, clock.mono);
@@ -137,7 +139,7 @@ impl History {
     }
 
     fn step(&mut self) {
-        let frontier = self.table.frontier().0.min(self.hwm().0 - 1);
+        let frontier = self.table.ack_frontier().0.min(self.hwm().0 - 1);
         let one = Offset(frontier + self.rng.below((self.hwm().0 - frontier) as usize) as u64);
         match self.rng.below(30) {
             0..=6 => self.append(),
@@ -152,7 +154,7 @@ impl History {
                 self.end(run(0, one.0));
             }
             19 => self.table = restored(&mut self.table, self.now),
-            20 | 21 if self.table.policy().runs => self.table.set_policy(Policy {
+            20 | 21 if self.table.policy().runs => self.table.set_policy(DeliveryPolicy {
                 queue_delay_ms: Some(*self.rng.pick(&[0, 50, 300])),
                 ..self.table.policy()
             }),
@@ -175,13 +177,13 @@ impl History {
             } += 1;
         }
         let (now, hwm) = (MonoMs(self.now), self.hwm());
-        let told = self.table.backlog(now, hwm);
-        let open = hwm.0 - self.table.frontier().0 - told.acked_ahead;
+        let told = self.table.backlog_breakdown(now, hwm);
+        let open = hwm.0 - self.table.ack_frontier().0 - told.acked_ahead;
         let ready = open - told.in_flight - told.delayed - told.blocked;
         let told_counts = [told.in_flight, told.delayed, told.behind_key, ready];
         assert_eq!(told_counts, counts, "at {now:?}: {:?}", self.log);
         assert_eq!(told.blocked_by, (told.blocked > 0).then_some(Block::Key));
-        let listed = self.table.unfinished(run(0, hwm.0), false, now);
+        let listed = self.table.list_unfinished_jobs(run(0, hwm.0), false, now);
         let is_scheduled =
             |job: &UnfinishedJob| job.state == JobState::Delayed && job.deliveries == 0;
         assert_eq!(listed.filter(is_scheduled).count() as u64, told.scheduled);
@@ -192,11 +194,11 @@ impl History {
 fn the_counts_are_those_of_a_recount_after_orders_restarts_and_changes_of_the_delay() {
     for seed in 0..300 {
         let (mut table, is_queue) = (table(), seed % 2 == 0);
-        table.set_policy(Policy {
+        table.set_policy(DeliveryPolicy {
             ordered: true,
             runs: is_queue,
             queue_delay_ms: is_queue.then_some(50),
-            ..Policy::default()
+            ..DeliveryPolicy::default()
         });
         let (rng, log, now) = (Rng::new(seed), vec![], 1_000);
         let mut history = History {
@@ -219,26 +221,26 @@ fn the_counts_are_those_of_a_recount_after_orders_restarts_and_changes_of_the_de
 
 #[test]
 fn a_block_names_its_cause() {
-    let cause = |t: &LeaseTable, hwm| t.backlog(MonoMs(5), Offset(hwm)).blocked_by;
+    let cause = |t: &LeaseTable, hwm| t.backlog_breakdown(MonoMs(5), Offset(hwm)).blocked_by;
     let mut t = table_with(1, None);
     assert_eq!(cause(&t, 3), None);
     let (at, grant) = deliver(&mut t, 0, 3, 3)[0];
     assert_eq!([cause(&t, 1), cause(&t, 3)], [None, Some(Block::MaxLeases)]);
     t.settle(at, grant.nonce, nack(99), MonoMs(0)).unwrap();
     assert_eq!(cause(&t, 3), Some(Block::Retries));
-    t.set_policy(Policy::default());
+    t.set_policy(DeliveryPolicy::default());
     t.set_out_of_memory(true);
     assert_eq!(cause(&t, 3), Some(Block::Memory));
-    t.await_handover(Offset(3));
+    t.suspend_until_handover(Offset(3));
     assert_eq!(cause(&t, 3), Some(Block::Handover));
-    t.set_policy(Policy {
+    t.set_policy(DeliveryPolicy {
         paused: true,
-        ..Policy::default()
+        ..DeliveryPolicy::default()
     });
     assert_eq!(cause(&t, 3), Some(Block::Paused));
 
     let (mut t, mut doubted) = (table(), clock(0));
     doubted.is_trusted = false;
-    t.schedule(Offset(0), WallMs(1), doubted);
+    t.schedule_delayed_record(Offset(0), WallMs(1), doubted);
     assert_eq!(cause(&t, 1), Some(Block::Clock));
 }

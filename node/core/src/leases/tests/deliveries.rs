@@ -25,10 +25,10 @@ const EVENTS: [Event; 7] = [
 pub(super) fn restored(t: &mut LeaseTable, now: u64) -> LeaseTable {
     let mut next = LeaseTable::new(Offset(0), Nonce(t.next_nonce));
     next.set_policy(t.policy());
-    t.start_full_sync(Follower::Journal);
-    while t.has_unsent_changes(Follower::Journal) {
-        let update = t.next_update(Follower::Journal, MonoMs(now));
-        next.apply(&update, END, MonoMs(now), 0);
+    t.start_full_sync(LeaseUpdateReceiver::Journal);
+    while t.has_unsent_changes(LeaseUpdateReceiver::Journal) {
+        let update = t.next_sync_update(LeaseUpdateReceiver::Journal, MonoMs(now));
+        next.apply_sync_update(&update, END, MonoMs(now), 0);
     }
     next
 }
@@ -72,27 +72,27 @@ fn a_record_whose_answer_was_unconfirmed_takes_its_ack() {
         .unwrap();
     let mut t = restored(&mut t, 0);
     t.settle(at, grant.nonce, Settle::Ack, MonoMs(0)).unwrap();
-    assert_eq!(t.frontier(), Offset(1));
+    assert_eq!(t.ack_frontier(), Offset(1));
 }
 
 #[test]
 fn a_queue_spends_a_message_when_a_consumer_would_get_it_and_a_nack_spends_it_at_once() {
     let (mut t, now) = (table(), MonoMs(VISIBLE));
-    t.set_policy(Policy {
+    t.set_policy(DeliveryPolicy {
         max_deliveries: Some(1),
         exhausted_on_receive: true,
-        ..Policy::default()
+        ..DeliveryPolicy::default()
     });
     let got = deliver(&mut t, 0, 4, 4);
     let settles =
         |t: &mut LeaseTable, at: usize, how| t.settle(got[at].0, got[at].1.nonce, how, now).is_ok();
-    assert_eq!(t.take_exhausted(now, 9), []);
+    assert_eq!(t.reserve_for_dead_letter(now, 9), []);
     let mut t = restored(&mut t, now.0);
     assert!(settles(&mut t, 0, Settle::Ack) && settles(&mut t, 1, extend(9)));
     assert!(settles(&mut t, 2, nack(0)));
-    assert_eq!(t.take_exhausted(now, 9), [run(2, 3)]);
-    assert_eq!(t.take(now, Offset(5), 1, true), [run(4, 5)]);
+    assert_eq!(t.reserve_for_dead_letter(now, 9), [run(2, 3)]);
+    assert_eq!(t.reserve_for_delivery(now, Offset(5), 1, true), [run(4, 5)]);
     let mut t = restored(&mut t, now.0);
     assert!(!settles(&mut t, 3, Settle::Ack));
-    assert_eq!(t.take_exhausted(now, 9), [run(2, 4)]);
+    assert_eq!(t.reserve_for_dead_letter(now, 9), [run(2, 4)]);
 }

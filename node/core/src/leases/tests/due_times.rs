@@ -1,14 +1,14 @@
 //! Records with a due time of their own, and the reasons of spent ones.
 
 use super::*;
-use crate::defaults::REASON_MAX_BYTES;
+use crate::defaults::NACK_REASON_MAX_BYTES;
 use crate::ids::WallMs;
 
 /// What the wall clock is ahead of the monotonic one.
 const BOOT: u64 = 1_000_000;
 
-fn clock(now: u64) -> Clock {
-    Clock {
+fn clock(now: u64) -> ClockSnapshot {
+    ClockSnapshot {
         mono: MonoMs(now),
         wall: WallMs(BOOT + now),
         is_trusted: true,
@@ -16,12 +16,13 @@ fn clock(now: u64) -> Clock {
 }
 
 /// The offsets that a consumer gets from a log with these due times; 0 is none.
-fn consume(t: &mut LeaseTable, dues: &[u64], clock: Clock) -> Vec<u64> {
+fn consume(t: &mut LeaseTable, dues: &[u64], clock: ClockSnapshot) -> Vec<u64> {
     t.set_clock(clock);
-    let mut taken = offsets(&t.take(clock.mono, Offset(dues.len() as u64), 99, true));
+    let mut taken =
+        offsets(&t.reserve_for_delivery(clock.mono, Offset(dues.len() as u64), 99, true));
     taken.retain(|at| match dues[at.0 as usize] {
         0 => true,
-        due => !t.defer(*at, WallMs(BOOT + due), clock),
+        due => !t.defer_if_not_due(*at, WallMs(BOOT + due), clock),
     });
     let granted = taken
         .iter()
@@ -31,16 +32,16 @@ fn consume(t: &mut LeaseTable, dues: &[u64], clock: Clock) -> Vec<u64> {
 
 fn scheduled(mut t: LeaseTable, dues: &[u64]) -> LeaseTable {
     for (offset, due) in (0..).zip(dues) {
-        t.schedule(Offset(offset), WallMs(BOOT + due), clock(0));
+        t.schedule_delayed_record(Offset(offset), WallMs(BOOT + due), clock(0));
     }
     t
 }
 
 fn copy(t: &mut LeaseTable, mut into: LeaseTable) -> LeaseTable {
-    t.start_full_sync(Follower::Journal);
-    while t.has_unsent_changes(Follower::Journal) {
-        let update = t.next_update_limited(Follower::Journal, MonoMs(0), 2);
-        into.apply(&update, Offset(99), MonoMs(0), 0);
+    t.start_full_sync(LeaseUpdateReceiver::Journal);
+    while t.has_unsent_changes(LeaseUpdateReceiver::Journal) {
+        let update = t.next_sync_update_limited(LeaseUpdateReceiver::Journal, MonoMs(0), 2);
+        into.apply_sync_update(&update, Offset(99), MonoMs(0), 0);
     }
     into
 }
@@ -53,14 +54,17 @@ fn records_come_at_their_times_whatever_the_table_remembers() {
     let wrong = scheduled(table(), &[1, 1, 1, 1]);
     for mut t in [known, moved, lost, wrong] {
         assert_eq!(consume(&mut t, &dues, clock(99)), [1]);
-        assert_eq!(t.next_due(), Some(MonoMs(100)));
-        let backlog = t.backlog(MonoMs(99), Offset(4));
+        assert_eq!(t.next_due_time(), Some(MonoMs(100)));
+        let backlog = t.backlog_breakdown(MonoMs(99), Offset(4));
         assert_eq!(
             (backlog.delayed, backlog.retries(), backlog.blocked),
             (3, 0, 0)
         );
         assert_eq!(
-            (t.frontier(), t.not_due_below(Offset(3), MonoMs(100))),
+            (
+                t.ack_frontier(),
+                t.not_due_count_below(Offset(3), MonoMs(100))
+            ),
             (Offset(0), 1)
         );
         for (now, expected) in [(100, &[2][..]), (199, &[]), (300, &[0, 3])] {
@@ -77,7 +81,7 @@ fn a_record_that_is_not_due_takes_no_place_of_a_lease_and_overtakes_no_retry() {
         let (offset, grant) = deliver(&mut t, 0, 2, 9)[0];
         assert_eq!(offset, Offset(1));
         t.settle(offset, grant.nonce, nack(600), MonoMs(0)).unwrap();
-        assert_eq!(t.next_due(), Some(MonoMs(600)));
+        assert_eq!(t.next_due_time(), Some(MonoMs(600)));
         assert_eq!(consume(&mut t, &dues, clock(500)), [0; 0]);
         assert_eq!(consume(&mut t, &dues, clock(600)), [1]);
     }
@@ -87,13 +91,13 @@ fn a_record_that_is_not_due_takes_no_place_of_a_lease_and_overtakes_no_retry() {
 fn a_doubted_clock_releases_nothing_and_a_confirmed_one_counts_at_once() {
     let dues = [100, 5_000, 0];
     for mut t in [scheduled(table(), &dues), table()] {
-        let doubted = Clock {
+        let doubted = ClockSnapshot {
             is_trusted: false,
             ..clock(200)
         };
         assert_eq!(consume(&mut t, &dues, doubted), [2]);
-        assert!(!t.has_work(MonoMs(200), Offset(3)));
-        let confirmed = Clock {
+        assert!(!t.has_deliverable_record(MonoMs(200), Offset(3)));
+        let confirmed = ClockSnapshot {
             wall: WallMs(BOOT + 5_000),
             ..clock(201)
         };
@@ -104,7 +108,7 @@ fn a_doubted_clock_releases_nothing_and_a_confirmed_one_counts_at_once() {
 #[test]
 fn only_the_last_failure_has_a_reason_and_it_moves_with_the_table() {
     let mut t = table_with(LEASES_MAX, Some(2));
-    let long = "é".repeat(REASON_MAX_BYTES);
+    let long = "é".repeat(NACK_REASON_MAX_BYTES);
     for reasons in [["early"; 3], ["last", &long, ""]] {
         for ((offset, grant), reason) in deliver(&mut t, 0, 3, 3).into_iter().zip(reasons) {
             if !reason.is_empty() {
@@ -120,7 +124,7 @@ fn only_the_last_failure_has_a_reason_and_it_moves_with_the_table() {
         assert_eq!(t.last_failure(Offset(0)), Some((2, Some("last"))));
         assert_eq!(
             t.last_failure(Offset(1)),
-            Some((2, Some(&long[..REASON_MAX_BYTES])))
+            Some((2, Some(&long[..NACK_REASON_MAX_BYTES])))
         );
         assert!(
             t.last_failure(Offset(2))

@@ -38,11 +38,12 @@ impl History {
     /// Takes records, and resolves each before anything else happens.
     fn take(&mut self) {
         let (now, max) = (MonoMs(self.now), 1 + self.rng.below(12));
-        let taken = offsets(
-            &self
-                .table
-                .take(now, Offset(self.model.len() as u64), max, true),
-        );
+        let taken = offsets(&self.table.reserve_for_delivery(
+            now,
+            Offset(self.model.len() as u64),
+            max,
+            true,
+        ));
         let free = (0..self.model.len()).filter(|at| self.available(*at));
         assert_eq!(
             taken.len(),
@@ -91,16 +92,17 @@ impl History {
         let (now, budget) = (MonoMs(self.now), 1 + self.rng.below(30));
         let update = self
             .table
-            .next_update_limited(Follower::Journal, now, budget);
+            .next_sync_update_limited(LeaseUpdateReceiver::Journal, now, budget);
         if self.rng.chance(20) {
-            self.table.resend_last_update(Follower::Journal);
+            self.table
+                .mark_last_update_unsent(LeaseUpdateReceiver::Journal);
             return true;
         }
-        self.saved.apply(&update, END, now, 0);
+        self.saved.apply_sync_update(&update, END, now, 0);
         let done = self
             .saved
             .done_ranges()
-            .chain([run(0, self.saved.frontier().0)]);
+            .chain([run(0, self.saved.ack_frontier().0)]);
         let done = offsets(&done.collect::<Vec<_>>());
         assert!(
             done.iter()
@@ -114,7 +116,7 @@ impl History {
         while self.save() {}
         self.saved.next_nonce = self.table.next_nonce;
         self.table = core::mem::replace(&mut self.saved, table());
-        self.table.start_full_sync(Follower::Journal);
+        self.table.start_full_sync(LeaseUpdateReceiver::Journal);
     }
 
     fn check(&mut self) {
@@ -128,7 +130,10 @@ impl History {
         let leased = |one| matches!(one, Model::Leased(_, until) if until > now.0);
         let (mut at, mut runs) = (0, Vec::new());
         while at < end {
-            runs.push(self.table.first_waiting(run(at, end), now));
+            runs.push(
+                self.table
+                    .first_unleased_unfinished_range(run(at, end), now),
+            );
             at = runs[runs.len() - 1].to.0;
         }
         assert_eq!(
@@ -137,9 +142,9 @@ impl History {
         );
         let open = records(&|one| one != Model::Done);
         let frontier = open.first().map_or(end, |first| first.0);
-        assert_eq!(self.table.frontier(), Offset(frontier));
+        assert_eq!(self.table.ack_frontier(), Offset(frontier));
         self.table.expire(now);
-        let backlog = self.table.backlog(now, Offset(end));
+        let backlog = self.table.backlog_breakdown(now, Offset(end));
         let delayed = records(&|one| matches!(one, Model::Delayed(due) if due > now.0));
         assert_eq!(
             [backlog.in_flight, backlog.delayed, backlog.acked_ahead],
@@ -190,10 +195,12 @@ fn random_histories_agree_with_the_model_and_lose_nothing() {
             leases: Vec::new(),
             delay_ms,
         };
-        history.table.track_changes_for(Follower::Journal);
+        history
+            .table
+            .track_changes_for(LeaseUpdateReceiver::Journal);
         (0..steps).for_each(|_| history.step());
         history.now += 10_000;
-        while history.table.frontier().0 < history.model.len() as u64 {
+        while history.table.ack_frontier().0 < history.model.len() as u64 {
             let known = history.leases.len();
             history.take();
             for (offset, nonce) in history.leases[known..].iter().copied() {
@@ -208,7 +215,10 @@ fn random_histories_agree_with_the_model_and_lose_nothing() {
         }
         history.check();
         assert_eq!(
-            (history.table.outstanding(), history.table.next_due()),
+            (
+                history.table.tracked_job_count(),
+                history.table.next_due_time()
+            ),
             (0, None)
         );
     }

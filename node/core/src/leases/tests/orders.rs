@@ -3,7 +3,7 @@
 use super::*;
 
 fn pause(t: &mut LeaseTable, paused: bool) {
-    t.set_policy(Policy {
+    t.set_policy(DeliveryPolicy {
         paused,
         ..t.policy()
     });
@@ -13,9 +13,9 @@ fn pause(t: &mut LeaseTable, paused: bool) {
 fn a_paused_table_delivers_neither_fresh_records_nor_retries_and_takes_acks() {
     for ordered in [false, true] {
         let mut t = table();
-        t.set_policy(Policy {
+        t.set_policy(DeliveryPolicy {
             ordered,
-            ..Policy::default()
+            ..DeliveryPolicy::default()
         });
         (0..4).for_each(|at| t.index_key(Offset(at), Some(at)));
         let got = deliver(&mut t, 0, 4, 2);
@@ -23,8 +23,11 @@ fn a_paused_table_delivers_neither_fresh_records_nor_retries_and_takes_acks() {
         t.settle(got[0].0, got[0].1.nonce, Settle::Ack, MonoMs(1))
             .unwrap();
         assert!(deliver(&mut t, 2 * VISIBLE, 4, 10).is_empty());
-        assert_eq!(t.next_due(), None);
-        assert_eq!(t.backlog(MonoMs(2 * VISIBLE), Offset(4)).blocked, 3);
+        assert_eq!(t.next_due_time(), None);
+        assert_eq!(
+            t.backlog_breakdown(MonoMs(2 * VISIBLE), Offset(4)).blocked,
+            3
+        );
         pause(&mut t, false);
         assert_eq!(deliver(&mut t, 2 * VISIBLE, 4, 10).len(), 3);
     }
@@ -38,10 +41,10 @@ fn a_purge_ends_records_in_every_state_but_only_in_a_table_that_is_in_charge() {
         .unwrap();
     t.settle(got[1].0, got[1].1.nonce, Settle::Ack, MonoMs(1))
         .unwrap();
-    let reserved = t.take(MonoMs(1), Offset(6), 1, true)[0].from;
+    let reserved = t.reserve_for_delivery(MonoMs(1), Offset(6), 1, true)[0].from;
     let (mut closed, mut arriving) = (t.clone(), t.clone());
     closed.close();
-    arriving.await_handover(Offset(6));
+    arriving.suspend_until_handover(Offset(6));
     assert_eq!(
         [
             closed.purge(Offset(5)),
@@ -52,7 +55,7 @@ fn a_purge_ends_records_in_every_state_but_only_in_a_table_that_is_in_charge() {
     );
     assert_eq!(t.grant(reserved, MonoMs(2), VISIBLE), None);
     assert_eq!(
-        offsets(&t.take(MonoMs(1_000), Offset(6), 10, true)),
+        offsets(&t.reserve_for_delivery(MonoMs(1_000), Offset(6), 10, true)),
         [Offset(5)]
     );
 }
@@ -60,29 +63,29 @@ fn a_purge_ends_records_in_every_state_but_only_in_a_table_that_is_in_charge() {
 #[test]
 fn a_lease_names_its_holder_also_in_a_follower_and_nonces_still_differ() {
     let mut t = table();
-    t.start_full_sync(Follower::Target);
-    let taken = offsets(&t.take(MonoMs(0), Offset(3), 2, true));
+    t.start_full_sync(LeaseUpdateReceiver::Target);
+    let taken = offsets(&t.reserve_for_delivery(MonoMs(0), Offset(3), 2, true));
     let nonces = taken.iter().map(|at| {
-        t.grant_to(LeaseHolder(7), *at, MonoMs(0), VISIBLE)
+        t.grant_to_holder(LeaseHolderHash(7), *at, MonoMs(0), VISIBLE)
             .unwrap()
             .nonce
     });
     assert_eq!(nonces.collect::<BTreeSet<_>>().len(), 2);
     let mut next = table();
-    next.apply(
-        &t.next_update(Follower::Target, MonoMs(30)),
+    next.apply_sync_update(
+        &t.next_sync_update(LeaseUpdateReceiver::Target, MonoMs(30)),
         Offset(3),
         MonoMs(500),
         0,
     );
-    let listed = next.unfinished(run(1, 3), true, MonoMs(500));
+    let listed = next.list_unfinished_jobs(run(1, 3), true, MonoMs(500));
     let listed: Vec<_> = listed
         .map(|one| (one.state, one.holder, one.held_ms, one.due_in_ms))
         .collect();
     assert_eq!(
         listed,
         [
-            (JobState::InFlight, Some(LeaseHolder(7)), 30, 70),
+            (JobState::InFlight, Some(LeaseHolderHash(7)), 30, 70),
             (JobState::Waiting, None, 0, 0)
         ]
     );

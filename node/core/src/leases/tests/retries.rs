@@ -1,7 +1,7 @@
 //! Records that fail: their waits, their limits, and those that kill their consumers.
 
 use super::*;
-use crate::defaults::WAITING_MAX;
+use crate::defaults::WAITING_RECORDS_MAX;
 
 const NOW: MonoMs = MonoMs(0);
 
@@ -23,7 +23,7 @@ fn waiting_records_block_nothing_unless_the_topic_asks_for_order() {
     for (max_leases, delayed) in [(1, 1), (LEASES_MAX - 1, 1_023), (LEASES_MAX, 5_000)] {
         let mut t = table_with(max_leases, None);
         work(&mut t, 5_000, |_| nack(60));
-        let backlog = t.backlog(NOW, Offset(5_000));
+        let backlog = t.backlog_breakdown(NOW, Offset(5_000));
         assert_eq!(
             (backlog.delayed, backlog.blocked),
             (delayed, 5_000 - delayed)
@@ -35,7 +35,7 @@ fn waiting_records_block_nothing_unless_the_topic_asks_for_order() {
 
 #[test]
 fn the_most_waiting_records_fit_64_bytes_each_and_further_ones_are_kept() {
-    let (mut t, most) = (table(), WAITING_MAX as u64);
+    let (mut t, most) = (table(), WAITING_RECORDS_MAX as u64);
     let hwm = 2 * most + 10;
     work(&mut t, hwm, |at| {
         if at % 2 == 0 {
@@ -44,12 +44,12 @@ fn the_most_waiting_records_fit_64_bytes_each_and_further_ones_are_kept() {
             nack(1 + at % 7_919)
         }
     });
-    let backlog = t.backlog(NOW, Offset(hwm));
+    let backlog = t.backlog_breakdown(NOW, Offset(hwm));
     assert_eq!(
         (backlog.delayed, backlog.acked_ahead, backlog.blocked),
         (most, most - 1, 10)
     );
-    assert!(t.is_full() && t.waiting.memory_bytes() <= 48 * WAITING_MAX);
+    assert!(t.is_at_waiting_limit() && t.waiting.memory_bytes() <= 48 * WAITING_RECORDS_MAX);
     let (offset, grant) = deliver(&mut t, 1, hwm, 1)[0];
     t.settle(offset, grant.nonce, Settle::Ack, NOW).unwrap();
     assert_eq!(deliver(&mut t, 0, hwm, 5)[0].0, Offset(2 * most));
@@ -80,13 +80,13 @@ fn a_backoff_doubles_within_its_bounds_and_spreads_records() {
 #[test]
 fn a_backoff_is_for_expiries_and_nacks_without_a_delay_but_not_for_the_last() {
     let mut t = table();
-    t.set_policy(Policy {
+    t.set_policy(DeliveryPolicy {
         max_deliveries: Some(4),
         backoff: Some(Backoff {
             min_ms: 1_000,
             max_ms: 1_000,
         }),
-        ..Policy::default()
+        ..DeliveryPolicy::default()
     });
     let mut now = 0;
     for (how, wait_ms) in [
@@ -101,10 +101,13 @@ fn a_backoff_is_for_expiries_and_nacks_without_a_delay_but_not_for_the_last() {
             None => assert_eq!(t.expire(MonoMs(now + 500)), 1),
         }
         now += wait_ms;
-        assert_eq!(t.next_due(), Some(MonoMs(now)), "{how:?}");
+        assert_eq!(t.next_due_time(), Some(MonoMs(now)), "{how:?}");
     }
     deliver(&mut t, now, 1, 1);
-    assert_eq!(t.take_exhausted(MonoMs(now + VISIBLE), 9), [run(0, 1)]);
+    assert_eq!(
+        t.reserve_for_dead_letter(MonoMs(now + VISIBLE), 9),
+        [run(0, 1)]
+    );
 }
 
 #[test]
@@ -115,15 +118,22 @@ fn spent_records_hold_the_frontier_and_no_other_record() {
         100,
         |at| if at % 2 == 0 { nack(0) } else { Settle::Ack },
     );
-    let backlog = t.backlog(NOW, Offset(100));
+    let backlog = t.backlog_breakdown(NOW, Offset(100));
     assert_eq!((backlog.spent, backlog.blocked), (50, 0));
-    assert_eq!((t.next_due(), t.next_exhausted_due()), (None, Some(NOW)));
+    assert_eq!(
+        (t.next_due_time(), t.next_dead_letter_time()),
+        (None, Some(NOW))
+    );
     assert_eq!(t.mark_done_below(Offset(3)), 2);
-    let spent = t.take_exhausted(NOW, 100);
-    assert_eq!((spent.len(), t.frontier()), (48, Offset(4)));
-    assert_eq!(t.take_exhausted(NOW, 100), spent, "until they are durable");
+    let spent = t.reserve_for_dead_letter(NOW, 100);
+    assert_eq!((spent.len(), t.ack_frontier()), (48, Offset(4)));
+    assert_eq!(
+        t.reserve_for_dead_letter(NOW, 100),
+        spent,
+        "until they are durable"
+    );
     spent.into_iter().for_each(|run| t.mark_done(run));
-    assert_eq!(t.frontier(), Offset(100));
+    assert_eq!(t.ack_frontier(), Offset(100));
 }
 
 #[test]
@@ -131,11 +141,11 @@ fn a_changed_limit_applies_to_records_that_wait_already() {
     let mut t = table_with(4, Some(1));
     work(&mut t, 10, |_| nack(0));
     t.set_policy(table_with(4, Some(2)).policy);
-    assert!(t.take_exhausted(NOW, 10).is_empty());
+    assert!(t.reserve_for_dead_letter(NOW, 10).is_empty());
     let got = deliver(&mut t, 0, 11, 10);
     assert_eq!((got.len(), got[0].1.deliveries), (4, 2));
     t.set_policy(table_with(4, Some(1)).policy);
-    assert_eq!(t.take_exhausted(NOW, 10), [run(4, 10)]);
+    assert_eq!(t.reserve_for_dead_letter(NOW, 10), [run(4, 10)]);
 }
 
 #[test]
@@ -143,7 +153,7 @@ fn a_dead_letter_on_its_way_takes_no_late_ack() {
     let mut t = table_with(4, Some(1));
     let (offset, grant) = deliver(&mut t, 0, 1, 1)[0];
     let now = MonoMs(VISIBLE);
-    assert_eq!(t.take_exhausted(now, 1), [run(0, 1)]);
+    assert_eq!(t.reserve_for_dead_letter(now, 1), [run(0, 1)]);
     assert!(t.settle(offset, grant.nonce, Settle::Ack, now).is_err());
 }
 
@@ -153,7 +163,7 @@ fn only_the_record_that_kills_its_consumers_is_spent() {
         (2..6).flat_map(|max| [(max, 0, true), (max, 5, true), (max, 3, false)])
     {
         let (mut t, mut now) = (table_with(LEASES_MAX, Some(max)), 0);
-        while t.next_due().is_some() || now == 0 {
+        while t.next_due_time().is_some() || now == 0 {
             let got = deliver(&mut t, now, 8, 8);
             assert!(got.len() == 1 || got.iter().all(|(_, grant)| !grant.alone));
             let dies = got.iter().any(|(offset, _)| offset.0 == poison);
@@ -165,7 +175,7 @@ fn only_the_record_that_kills_its_consumers_is_spent() {
             assert!(now < 100 * VISIBLE);
         }
         assert_eq!(
-            t.take_exhausted(MonoMs(now), 8),
+            t.reserve_for_dead_letter(MonoMs(now), 8),
             [run(poison, poison + 1)],
             "{max}"
         );
@@ -177,6 +187,9 @@ fn a_record_that_runs_alone_joins_no_other_and_holds_none_back() {
     let mut t = table_with(LEASES_MAX, Some(2));
     deliver(&mut t, 0, 2, 2);
     let now = MonoMs(VISIBLE);
-    assert_eq!(t.take(now, Offset(4), 9, false), [run(2, 4)]);
-    assert_eq!(t.take(now, Offset(6), 9, true), [run(0, 1)]);
+    assert_eq!(
+        t.reserve_for_delivery(now, Offset(4), 9, false),
+        [run(2, 4)]
+    );
+    assert_eq!(t.reserve_for_delivery(now, Offset(6), 9, true), [run(0, 1)]);
 }

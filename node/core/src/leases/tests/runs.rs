@@ -7,10 +7,10 @@ type Lease = (u64, Nonce);
 
 fn fifo() -> LeaseTable {
     let mut t = table();
-    t.set_policy(Policy {
+    t.set_policy(DeliveryPolicy {
         ordered: true,
         runs: true,
-        ..Policy::default()
+        ..DeliveryPolicy::default()
     });
     t
 }
@@ -18,10 +18,10 @@ fn fifo() -> LeaseTable {
 /// Reserves at most `max` records of a log with a record for each of these keys.
 fn reserve(t: &mut LeaseTable, keys: &[u8], now: u64, max: usize) -> Vec<Offset> {
     let hwm = Offset(keys.len() as u64);
-    while let Some(at) = t.next_to_index(hwm, keys.len()) {
+    while let Some(at) = t.next_key_index_offset(hwm, keys.len()) {
         t.index_key(at, Some(keys[at.0 as usize].into()));
     }
-    offsets(&t.take_key_batches(MonoMs(now), hwm, max, true))
+    offsets(&t.reserve_same_key_batches(MonoMs(now), hwm, max, true))
 }
 
 fn receive(t: &mut LeaseTable, keys: &[u8], now: u64, max: usize) -> Vec<Lease> {
@@ -44,7 +44,7 @@ fn an_answer_fills_up_from_one_key_and_that_key_waits_for_all_of_it() {
     let (mut t, keys) = (fifo(), b"abaaab");
     let first = receive(&mut t, keys, 0, 3);
     assert_eq!(places(&first), [0, 2, 3]);
-    assert_eq!(t.backlog(MonoMs(0), Offset(6)).behind_key, 2);
+    assert_eq!(t.backlog_breakdown(MonoMs(0), Offset(6)).behind_key, 2);
     assert!(settles(&mut t, first[0], Settle::Ack, 0) && settles(&mut t, first[2], Settle::Ack, 0));
     assert_eq!(places(&receive(&mut t, keys, 0, 9)), [1, 5]);
     assert!(settles(&mut t, first[1], Settle::Ack, 0));
@@ -87,12 +87,12 @@ fn a_run_ends_before_a_record_that_is_not_delivered() {
     let (mut t, keys) = (fifo(), b"aaaa");
     let reserved = reserve(&mut t, keys, 0, 9);
     let first = t.grant(reserved[0], MonoMs(0), VISIBLE).unwrap();
-    let clock = Clock {
+    let clock = ClockSnapshot {
         mono: MonoMs(0),
         wall: WallMs(0),
         is_trusted: true,
     };
-    assert!(t.defer(reserved[1], WallMs(1), clock));
+    assert!(t.defer_if_not_due(reserved[1], WallMs(1), clock));
     assert!(
         reserved[2..]
             .iter()
@@ -140,21 +140,21 @@ fn random_histories_keep_each_keys_order_and_come_to_an_end() {
         let keys: Vec<u8> = (0..24).map(|_| rng.random_range(0..3)).collect();
         let (mut t, mut now, mut leases) = (fifo(), 0, Vec::<Lease>::new());
         let is_done = |t: &LeaseTable, at: u64| {
-            t.unfinished(OffsetRange::single_offset(Offset(at)), true, MonoMs(0))
+            t.list_unfinished_jobs(OffsetRange::single_offset(Offset(at)), true, MonoMs(0))
                 .next()
                 .is_none()
         };
         for step in 0.. {
             assert!(step < 10_000, "seed {seed}: it does not end");
             match rng.random_range(0..12) {
-                _ if t.frontier() == Offset(24) => break,
+                _ if t.ack_frontier() == Offset(24) => break,
                 0 => now += VISIBLE,
                 1 => t.mark_done(OffsetRange::single_offset(Offset(rng.random_range(0..24)))),
                 2 => {
-                    t.start_full_sync(Follower::Journal);
-                    let update = t.next_update(Follower::Journal, MonoMs(now));
+                    t.start_full_sync(LeaseUpdateReceiver::Journal);
+                    let update = t.next_sync_update(LeaseUpdateReceiver::Journal, MonoMs(now));
                     let mut restored = LeaseTable::new(Offset(0), Nonce(step << 8));
-                    restored.apply(&update, Offset(24), MonoMs(now), 0);
+                    restored.apply_sync_update(&update, Offset(24), MonoMs(now), 0);
                     restored.set_policy(t.policy());
                     t = restored;
                 }

@@ -11,12 +11,12 @@ struct Cluster {
     rng: Rng,
     world: World,
     now: u64,
-    leaders: [Liveness; 2],
+    leaders: [FailureDetectorMachine; 2],
     /// Which leader the quorum follows, since when.
     real: usize,
     since: u64,
     /// Rounds under way: leader, round, start.
-    rounds: Vec<(usize, QuorumRoundId, u64)>,
+    rounds: Vec<(usize, LeadershipCheckId, u64)>,
     /// Beats under way: leader, arrives at, sent at, sender.
     beats: Vec<(usize, u64, u64, u64)>,
     waiting: alloc::collections::BTreeMap<(usize, HeartbeatId), (u64, u64)>,
@@ -33,7 +33,10 @@ impl Cluster {
             rng: Rng::new(seed),
             world: World::new(3),
             now: 1_000,
-            leaders: [Liveness::new(T), Liveness::new(T)],
+            leaders: [
+                FailureDetectorMachine::new(T),
+                FailureDetectorMachine::new(T),
+            ],
             real: 0,
             since: 1_000,
             rounds: vec![],
@@ -170,7 +173,7 @@ impl Cluster {
             let (deaths, status) = (member.deaths, member.status);
             // Only what the real leader proposes commits, and only over the death that stands.
             let allowed = self.leaders[self.real]
-                .may_promote(MonoMs(self.now), &node(owner), deaths)
+                .check_forced_promotion(MonoMs(self.now), &node(owner), deaths)
                 .is_ok();
             if allowed && status == MemberStatus::Dead {
                 self.promotions_allowed += 1;

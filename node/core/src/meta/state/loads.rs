@@ -12,9 +12,9 @@ type Topics = ChunkedMap<TopicId, Arc<Topic>>;
 /// A cache of partition counts per node. It is neither serialized nor compared, and keeps one older version of the
 /// topics alive.
 #[derive(Clone, Debug, Default)]
-pub struct Loads(Arc<(Topics, BTreeMap<NodeId, usize>)>);
+pub struct PartitionCountCache(Arc<(Topics, BTreeMap<NodeId, usize>)>);
 
-impl Loads {
+impl PartitionCountCache {
     /// Counts each node's partitions, a moving one at its target. Takes time proportional to the changes since the
     /// last call.
     pub(in crate::meta) fn partitions_per_node(
@@ -37,7 +37,7 @@ impl Loads {
 /// The node of each partition of the topics that `other` does not share.
 fn only_in<'a>(topics: &'a Topics, other: &'a Topics) -> impl Iterator<Item = &'a NodeId> {
     topics
-        .unshared(other)
+        .values_not_shared_with(other)
         .filter(|topic| {
             other
                 .get(&topic.id)
@@ -47,14 +47,14 @@ fn only_in<'a>(topics: &'a Topics, other: &'a Topics) -> impl Iterator<Item = &'
         .map(|a| a.target.as_ref().map_or(&a.owner, |target| &target.node))
 }
 
-impl PartialEq for Loads {
+impl PartialEq for PartitionCountCache {
     fn eq(&self, _: &Self) -> bool {
         true
     }
 }
 
-impl Eq for Loads {}
+impl Eq for PartitionCountCache {}
 
-impl Hash for Loads {
+impl Hash for PartitionCountCache {
     fn hash<H: Hasher>(&self, _: &mut H) {}
 }

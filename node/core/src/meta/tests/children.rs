@@ -1,12 +1,14 @@
 //! Attaching, detaching and growing.
 
 use super::*;
-use crate::defaults::{CHILDREN_MAX, DELAY_MAX_MS, RETENTION_MARGIN_MS};
-use crate::reclaim::{CopyStatus, StagingCleanup, copy_status, decide_staging_cleanup};
+use crate::defaults::{CHILD_TOPICS_MAX, DELAY_MAX_MS, RETENTION_BEYOND_DELAY_MS};
+use crate::reclaim::{
+    PartitionCopyStatus, StagingCleanup, classify_partition_copy, decide_staging_cleanup,
+};
 use alloc::vec;
 
-fn to(parent: TopicId, delay_ms: u64) -> Attachment {
-    Attachment {
+fn to(parent: TopicId, delay_ms: u64) -> ChildAttachmentSpec {
+    ChildAttachmentSpec {
         parent,
         delay_ms,
         at: WallMs(1),
@@ -27,7 +29,7 @@ fn a_family_has_one_level_and_ends_with_either_side() {
     let a = world.topic("a", 1, None);
     let [b, c] = ["b", "c"].map(|name| world.topic(name, 1, Some("a")));
     assert!(
-        world.state.children(a).is_empty(),
+        world.state.child_topics(a).is_empty(),
         "a parent for placement feeds nothing"
     );
     let epoch = AttachEpoch(world.done(attach(b, a, 0)));
@@ -44,7 +46,7 @@ fn a_family_has_one_level_and_ends_with_either_side() {
     world.refused(&detach);
     world.done(attach(c, a, 0));
     world.done(Command::DeleteTopic { topic: b });
-    assert_eq!(world.state.children(a).len(), 1);
+    assert_eq!(world.state.child_topics(a).len(), 1);
     world.done(Command::DeleteTopic { topic: a });
     assert_eq!(world.state.topics[&c].parent, None);
 }
@@ -60,10 +62,10 @@ fn a_child_too_many_is_not_created() {
         full: vec![],
         attachment: to(parent, 0),
     };
-    for n in 0..CHILDREN_MAX {
+    for n in 0..CHILD_TOPICS_MAX {
         world.done(create(n));
     }
-    world.refused(&create(CHILDREN_MAX));
+    world.refused(&create(CHILD_TOPICS_MAX));
 }
 
 #[test]
@@ -73,7 +75,7 @@ fn the_parent_keeps_records_for_longer_than_the_delay() {
     let keep = |ms| Command::SetTopicSettings {
         topic: a,
         settings: TopicSettings {
-            retention_ms: Some(RETENTION_MARGIN_MS + ms),
+            retention_ms: Some(RETENTION_BEYOND_DELAY_MS + ms),
             ..TopicSettings::default()
         },
         change: vec![Setting::RetentionMs],
@@ -104,8 +106,8 @@ fn growing_keeps_balance_and_a_child_off_its_parents_nodes() {
             epoch: Epoch(1),
         };
         assert_eq!(
-            copy_status(&node(1), &world.state, copy, None),
-            CopyStatus::Unknown
+            classify_partition_copy(&node(1), &world.state, copy, None),
+            PartitionCopyStatus::Unknown
         );
         assert_eq!(
             decide_staging_cleanup(&node(1), &world.state, copy.key),

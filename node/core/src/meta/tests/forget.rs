@@ -1,8 +1,8 @@
 //! Giving up a dead node.
 
 use super::*;
-use crate::meta::EpochEnd;
-use crate::reclaim::has_log;
+use crate::meta::EpochEndCause;
+use crate::reclaim::partition_log_was_created;
 
 fn forget(world: &World, number: u64) -> Command {
     Command::ForgetMember {
@@ -39,8 +39,11 @@ fn its_partitions_begin_anew_spread_over_the_living() {
             epoch: now.epoch,
         });
     }
-    let lost: alloc::vec::Vec<PartitionKey> =
-        world.state.owned_by(&node(2)).map(|(key, _)| key).collect();
+    let lost: alloc::vec::Vec<PartitionKey> = world
+        .state
+        .partitions_owned_by(&node(2))
+        .map(|(key, _)| key)
+        .collect();
     assert_eq!(lost.len(), 3);
     world.kill(2);
     world.done(drain(3, true));
@@ -49,11 +52,11 @@ fn its_partitions_begin_anew_spread_over_the_living() {
         let a = world.at(*key);
         assert!(a.owner == node(1) || a.owner == node(4), "{}", a.owner);
         assert_eq!((a.epoch, a.born, a.opened), (Epoch(2), Epoch(2), false));
-        assert!(!has_log(a), "an empty log may be made");
+        assert!(!partition_log_was_created(a), "an empty log may be made");
     }
     let mut counts: alloc::vec::Vec<usize> = [1, 4]
         .into_iter()
-        .map(|n| world.state.owned_by(&node(n)).count())
+        .map(|n| world.state.partitions_owned_by(&node(n)).count())
         .collect();
     counts.sort_unstable();
     assert_eq!(counts, [4, 5]);
@@ -65,7 +68,7 @@ fn its_partitions_begin_anew_spread_over_the_living() {
         owner: now.owner.clone(),
         epoch: now.epoch,
     });
-    assert!(has_log(world.at(first)));
+    assert!(partition_log_was_created(world.at(first)));
 }
 
 #[test]
@@ -74,7 +77,7 @@ fn moves_from_and_to_it_end_and_late_commands_about_them_are_refused_for_good() 
     let topic = world.topic("orders", 3, None);
     let of = |world: &World, n: u64| {
         let id = node(n);
-        let found = world.state.owned_by(&id).next();
+        let found = world.state.partitions_owned_by(&id).next();
         found.expect("each owns one").0
     };
     let (from, to) = (of(&world, 2), of(&world, 1));
@@ -127,7 +130,7 @@ fn an_older_copy_elsewhere_is_dispatched_again_and_its_keeper_is_no_heir() {
     assert_eq!(now.ended.len(), 1);
     assert_eq!(
         (&now.ended[0].owner, now.ended[0].end),
-        (&node(a), EpochEnd::Forgotten)
+        (&node(a), EpochEndCause::Forgotten)
     );
 }
 

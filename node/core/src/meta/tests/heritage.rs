@@ -5,8 +5,8 @@ use super::*;
 const A: ClusterId = ClusterId(10);
 const B: ClusterId = ClusterId(11);
 
-fn point(term: u64, index: u64) -> LogPoint {
-    LogPoint {
+fn point(term: u64, index: u64) -> RaftLogPosition {
+    RaftLogPosition {
         term: RaftTerm(term),
         index: RaftIndex(index),
     }
@@ -14,7 +14,7 @@ fn point(term: u64, index: u64) -> LogPoint {
 
 fn recovered(id: u64, term: u64, index: u64) -> Command {
     Command::Recovered {
-        recovery: Recovery {
+        recovery: QuorumRecovery {
             id: RecoveryId(id),
             kept: point(term, index),
         },
@@ -50,7 +50,7 @@ fn a_node_of_another_cluster_and_one_that_was_never_a_member_are_strangers() {
     assert_eq!(
         world
             .state
-            .check_provenance(&node(1), 1, false, &heritage(Some(B))),
+            .check_node_may_rejoin(&node(1), 1, false, &heritage(Some(B))),
         Ok(())
     );
     world.done(identify(A));
@@ -63,33 +63,41 @@ fn a_node_of_another_cluster_and_one_that_was_never_a_member_are_strangers() {
         assert_eq!(
             world
                 .state
-                .check_provenance(&node(id), id, false, &heritage),
+                .check_node_may_rejoin(&node(id), id, false, &heritage),
             Err(other)
         );
     }
     for cluster in [None, Some(A)] {
         let heritage = heritage(cluster);
         assert_eq!(
-            world.state.check_provenance(&node(1), 1, false, &heritage),
+            world
+                .state
+                .check_node_may_rejoin(&node(1), 1, false, &heritage),
             Ok(())
         );
         // One of this cluster may have joined in what a replaced quorum lost: its log tells.
-        let unknown = world.state.check_provenance(&node(9), 9, false, &heritage);
+        let unknown = world
+            .state
+            .check_node_may_rejoin(&node(9), 9, false, &heritage);
         let expected = cluster.map_or(Err(ProvenanceMismatch::NeverMember), |_| Ok(()));
         assert_eq!(unknown, expected);
         assert_eq!(
-            world.state.check_provenance(&node(9), 9, true, &heritage),
+            world
+                .state
+                .check_node_may_rejoin(&node(9), 9, true, &heritage),
             Ok(()),
             "a founder"
         );
     }
     let told = world
         .state
-        .check_provenance(&node(1), 77, false, &heritage(None));
+        .check_node_may_rejoin(&node(1), 77, false, &heritage(None));
     assert_eq!(told, Err(ProvenanceMismatch::OtherDisk));
     let empty = MetadataProvenance::default();
     assert_eq!(
-        world.state.check_provenance(&node(9), 9, false, &empty),
+        world
+            .state
+            .check_node_may_rejoin(&node(9), 9, false, &empty),
         Ok(()),
         "a joiner"
     );
@@ -135,7 +143,9 @@ fn a_log_with_more_than_a_replaced_quorum_kept_is_not_continued() {
         applied: point(3, 4),
         ..MetadataProvenance::default()
     };
-    let told = world.state.check_provenance(&node(1), 1, false, &heritage);
+    let told = world
+        .state
+        .check_node_may_rejoin(&node(1), 1, false, &heritage);
     assert_eq!(told, Err(ProvenanceMismatch::Diverged));
 }
 
@@ -147,7 +157,7 @@ fn one_that_joined_in_what_a_replaced_quorum_lost_is_told_from_a_stranger() {
         let recovery = recovery.map(RecoveryId);
         world
             .state
-            .joined_only_lost_quorum(&node(id), cluster, recovery)
+            .was_join_lost_in_recovery(&node(id), cluster, recovery)
     };
     assert!(!lost(&world, 9, Some(A), None), "nothing was lost");
     let end = world.state.applied.0;
@@ -172,26 +182,31 @@ fn topics_are_not_given_the_identity_of_one_that_was_lost() {
     world.done(recovered(7, 1, end));
     let (gone, future) = (
         TopicId(end + 1),
-        world.state.topic_id_at(RaftIndex(end + 50)),
+        world.state.topic_id_for_raft_index(RaftIndex(end + 50)),
     );
     let again = world.topic("b", 1, None);
     assert_ne!(again, gone);
-    assert_eq!(world.state.topic_id_at(world.state.applied), again);
-    assert!(
-        world.state.has_applied_creation_of(kept) && world.state.has_applied_creation_of(again)
+    assert_eq!(
+        world.state.topic_id_for_raft_index(world.state.applied),
+        again
     );
     assert!(
-        !world.state.has_applied_creation_of(gone) && world.state.is_topic_of_lost_quorum(gone)
+        world.state.has_applied_topic_creation(kept)
+            && world.state.has_applied_topic_creation(again)
     );
     assert!(
-        !world.state.has_applied_creation_of(future)
-            && !world.state.is_topic_of_lost_quorum(future)
+        !world.state.has_applied_topic_creation(gone)
+            && world.state.was_topic_lost_in_recovery(gone)
+    );
+    assert!(
+        !world.state.has_applied_topic_creation(future)
+            && !world.state.was_topic_lost_in_recovery(future)
     );
     let before = [kept, again];
     assert!(
         before
             .iter()
-            .all(|topic| !world.state.is_topic_of_lost_quorum(*topic))
+            .all(|topic| !world.state.was_topic_lost_in_recovery(*topic))
     );
     assert!(again.0 < 1 << 53, "exact in every JSON reader");
 }

@@ -161,7 +161,7 @@ fn the_incarnations_remembered_are_bounded() {
         world.done(register(1, 1_000 + life, 1));
     }
     let past = &world.state.members[&node(1)].past;
-    assert_eq!(past.len(), crate::defaults::PAST_INCARNATIONS);
+    assert_eq!(past.len(), crate::defaults::PAST_NODE_INCARNATIONS_MAX);
     assert_eq!(past.last(), Some(&NodeIncarnation(1_048)));
 }
 

@@ -34,18 +34,21 @@ impl World {
         let before = self.state.clone();
         let reply = self.state.apply(RaftIndex(before.applied.0 + 1), command);
         self.state.check_invariants().expect("invariants");
-        before.check_successor(&self.state).expect("successor");
+        before
+            .check_transition_invariants(&self.state)
+            .expect("successor");
         let none_deleted = before
             .topics
             .keys()
             .all(|id| self.state.topics.contains_key(id));
         let differs = |(key, now): (PartitionKey, &Assignment)| {
-            let same_children = before.children(key.topic) == self.state.children(key.topic);
+            let same_children =
+                before.child_topics(key.topic) == self.state.child_topics(key.topic);
             (before.assignment(key) != Some(now) || !same_children).then_some(key)
         };
         let changed = self.state.assignments().filter_map(differs).collect();
         assert_eq!(
-            self.state.changed_since(&before),
+            self.state.partitions_changed_since(&before),
             none_deleted.then_some(changed),
             "what changed is told, and nothing else"
         );
@@ -99,7 +102,7 @@ impl World {
 
     pub(crate) fn topic(&mut self, name_: &str, partitions: u32, parent: Option<&str>) -> TopicId {
         let index = self.done(create(name_, partitions, parent));
-        self.state.topic_id_at(RaftIndex(index))
+        self.state.topic_id_for_raft_index(RaftIndex(index))
     }
 
     pub(crate) fn owners(&self, topic: TopicId) -> alloc::vec::Vec<NodeId> {

@@ -49,10 +49,10 @@ fn a_whole_move_and_its_duplicates() {
     assert!(!now.opened, "the new owner has not said that it serves");
     assert_eq!(
         now.ended,
-        [EndedEpoch {
+        [UnreclaimedEpoch {
             epoch: Epoch(1),
             owner: node(1),
-            end: EpochEnd::Completed {
+            end: EpochEndCause::Completed {
                 captured_end: Offset(77)
             }
         }]
@@ -147,7 +147,7 @@ fn r6_a_promotion_belongs_to_one_death() {
     world.done(promote.clone());
     assert_eq!(
         world.at(key).ended[0].end,
-        EpochEnd::Promoted {
+        EpochEndCause::Promoted {
             told_hwm: Offset(5)
         }
     );
@@ -167,7 +167,7 @@ fn r7_every_ended_epoch_is_kept_until_its_own_reclaim() {
     world.kill(2);
     let command = world.promote(key, 20, 15);
     world.done(command);
-    let told = |told| EpochEnd::Promoted {
+    let told = |told| EpochEndCause::Promoted {
         told_hwm: Offset(told),
     };
     let ends: alloc::vec::Vec<_> = world.at(key).ended.iter().map(|e| e.end).collect();

@@ -17,7 +17,12 @@ fn world() -> World {
     world
 }
 
-fn create(name: &str, partitions: u32, dead_letter: Option<&str>, queue: Queue) -> Command {
+fn create(
+    name: &str,
+    partitions: u32,
+    dead_letter: Option<&str>,
+    queue: SqsQueueMetadata,
+) -> Command {
     let change = Command::CreateTopic {
         name: TopicName(name.into()),
         partitions,
@@ -31,7 +36,7 @@ fn create(name: &str, partitions: u32, dead_letter: Option<&str>, queue: Queue) 
     with(queue, change)
 }
 
-fn with(queue: Queue, change: Command) -> Command {
+fn with(queue: SqsQueueMetadata, change: Command) -> Command {
     Command::WithQueue {
         queue: queue.into(),
         change: change.into(),
@@ -47,10 +52,10 @@ fn alter(topic: u64, seen: u64, visibility_ms: u64) -> Command {
         },
         change: vec![Setting::VisibilityMs],
     };
-    let queue = Queue {
+    let queue = SqsQueueMetadata {
         changed: RaftIndex(seen),
         delay_s: 7,
-        ..Queue::default()
+        ..SqsQueueMetadata::default()
     };
     with(queue, change)
 }
@@ -62,7 +67,7 @@ fn is_bad(refusal: Refusal, words: &str) -> bool {
 #[test]
 fn a_queue_changes_with_its_settings_and_only_from_the_state_that_was_seen() {
     let mut world = world();
-    let id = world.done(create("q", 1, None, Queue::default()));
+    let id = world.done(create("q", 1, None, SqsQueueMetadata::default()));
     assert!(is_bad(world.refused(&alter(id, id, 0)), "visibility_ms"));
     let changed = RaftIndex(world.done(alter(id, id, 5)));
     assert_eq!(
@@ -79,7 +84,7 @@ fn a_queue_changes_with_its_settings_and_only_from_the_state_that_was_seen() {
     );
     let delete = Command::DeleteTopic { topic: TopicId(id) };
     assert!(is_bad(
-        world.refused(&with(Queue::default(), delete)),
+        world.refused(&with(SqsQueueMetadata::default(), delete)),
         "neither"
     ));
 }
@@ -89,35 +94,35 @@ fn queues_and_older_releases_exclude_each_other() {
     let mut world = world();
     world.done(member(2, "0.7.0"));
     assert_eq!(
-        world.refused(&create("q", 1, None, Queue::default())),
+        world.refused(&create("q", 1, None, SqsQueueMetadata::default())),
         Refusal::WrongStatus
     );
     let mut world = self::world();
-    world.done(create("q", 1, None, Queue::default()));
+    world.done(create("q", 1, None, SqsQueueMetadata::default()));
     assert!(is_bad(world.refused(&member(2, "0.7.0")), "SQS"));
 }
 
 #[test]
 fn what_a_queue_could_not_keep_is_refused() {
-    let (mut world, mut across) = (world(), Queue::default());
+    let (mut world, mut across) = (world(), SqsQueueMetadata::default());
     across.dedup.across_keys = true;
     assert!(is_bad(
         world.refused(&create("q", 2, None, across)),
         "one partition"
     ));
-    let picky = Queue {
+    let picky = SqsQueueMetadata {
         allowed_sources: Some(vec!["a".into()]),
-        ..Queue::default()
+        ..SqsQueueMetadata::default()
     };
     world.done(create("dead", 1, None, picky));
-    world.done(create("a", 1, Some("dead"), Queue::default()));
+    world.done(create("a", 1, Some("dead"), SqsQueueMetadata::default()));
     assert!(is_bad(
-        world.refused(&create("b", 1, Some("dead"), Queue::default())),
+        world.refused(&create("b", 1, Some("dead"), SqsQueueMetadata::default())),
         "RedriveAllowPolicy"
     ));
-    let large = || Queue {
+    let large = || SqsQueueMetadata {
         tags: [(String::new(), "x".repeat(5 << 20))].into(),
-        ..Queue::default()
+        ..SqsQueueMetadata::default()
     };
     let replies: Vec<_> = ["c", "d"]
         .map(|name| world.apply(&create(name, 1, None, large())))
@@ -130,9 +135,9 @@ fn what_a_queue_could_not_keep_is_refused() {
 
 #[test]
 fn a_redrive_makes_no_queue_and_never_meets_an_older_member() {
-    let queue = Queue {
+    let queue = SqsQueueMetadata {
         only_redrives: true,
-        ..Queue::default()
+        ..SqsQueueMetadata::default()
     };
     let (mut world, redriven) = (World::new(0), create("q", 1, None, queue));
     world.done(member(1, "0.11.0"));
@@ -143,7 +148,7 @@ fn a_redrive_makes_no_queue_and_never_meets_an_older_member() {
             .topics
             .get(&id)
             .unwrap()
-            .policy()
+            .delivery_policy()
             .exhausted_on_receive
     );
     assert!(is_bad(world.refused(&member(2, "0.10.0")), "a redrive"));
@@ -169,12 +174,12 @@ fn forgotten_ids_only_grow_and_never_meet_an_older_member() {
     use crate::ids::{Epoch, Offset, PartitionIndex, WallMs};
     let mut world = World::new(0);
     world.done(member(1, "0.12.0"));
-    let topic = TopicId(world.done(create("q", 2, None, Queue::default())));
+    let topic = TopicId(world.done(create("q", 2, None, SqsQueueMetadata::default())));
     let (partition, at) = (PartitionIndex(1), WallMs(1));
     // A promotion may begin the next epoch at a lower offset.
     for (epoch, end, kept) in [(1, 9, 9), (1, 5, 9), (2, 3, 3)] {
         let (epoch, end) = (Epoch(epoch), Offset(end));
-        let purged = vec![crate::meta::ForgottenIds {
+        let purged = vec![crate::meta::PurgedDedupRange {
             partition,
             epoch,
             end,
@@ -182,10 +187,12 @@ fn forgotten_ids_only_grow_and_never_meet_an_older_member() {
         }];
         world.done(Command::ForgetIds { topic, purged });
         let now = world.state.topics.get(&topic).unwrap();
-        let ids = now.forgotten_ids(partition).unwrap();
-        assert!(ids.covers(Offset(kept - 1), at) && !ids.covers(Offset(kept), at));
-        assert!(!ids.covers(Offset(0), WallMs(3_600_000)));
-        assert_eq!(now.forgotten_ids(PartitionIndex(0)), None);
+        let ids = now.purged_dedup_range(partition).unwrap();
+        assert!(
+            ids.contains_record(Offset(kept - 1), at) && !ids.contains_record(Offset(kept), at)
+        );
+        assert!(!ids.contains_record(Offset(0), WallMs(3_600_000)));
+        assert_eq!(now.purged_dedup_range(PartitionIndex(0)), None);
     }
     assert!(is_bad(world.refused(&member(2, "0.11.0")), "its ids"));
 }

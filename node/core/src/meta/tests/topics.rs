@@ -142,7 +142,7 @@ fn bad_counts_and_settings_are_refused_with_the_allowed_range() {
             s.dead_letter = Some(name("nobody"));
         }),
         with_settings(|s| s.max_leases = 0),
-        with_settings(|s| s.max_acked_ahead = crate::defaults::LEASE_BOUND_MAX + 1),
+        with_settings(|s| s.max_acked_ahead = crate::defaults::CONFIGURABLE_LEASES_MAX + 1),
     ] {
         let refusal = world.refused(&bad);
         assert!(

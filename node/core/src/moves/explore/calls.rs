@@ -3,8 +3,10 @@
 use super::world::{World, manifest, segment};
 use crate::ids::HandoffId;
 use crate::manifest::SegmentState;
-use crate::moves::source::{SourceEffect, SourceInput};
-use crate::moves::target::{CopyRange, SourceReport, TargetEffect, TargetInput};
+use crate::moves::source::{MoveSourceEffect, MoveSourceInput};
+use crate::moves::target::{
+    InboundMoveEffect, InboundMoveInput, SegmentByteRange, SourcePartitionReport,
+};
 use alloc::vec::Vec;
 
 pub(super) fn usize_of(offset: u64) -> usize {
@@ -21,37 +23,41 @@ impl World {
             .then_some(source)
     }
 
-    pub(super) fn unreachable() -> TargetInput {
-        TargetInput::SourceUnreachable { why: "cut".into() }
+    pub(super) fn unreachable() -> InboundMoveInput {
+        InboundMoveInput::SourceUnreachable { why: "cut".into() }
     }
 
-    pub(super) fn open_staging(&mut self, at: usize) -> TargetInput {
+    pub(super) fn open_staging(&mut self, at: usize) -> InboundMoveInput {
         let move_id = self.worker_move(at);
         let staging = self.nodes[at].staging.get_or_insert_default();
         staging.move_id = move_id;
         self.staging_ready(at)
     }
 
-    pub(super) fn staging_ready(&self, at: usize) -> TargetInput {
+    pub(super) fn staging_ready(&self, at: usize) -> InboundMoveInput {
         let staging = self.nodes[at].staging.as_ref().expect("opened");
-        TargetInput::StagingReady {
+        InboundMoveInput::StagingReady {
             staged: segment(&staging.records),
             report: staging.report.clone(),
         }
     }
 
-    pub(super) fn ask_source(&mut self, at: usize, effect: &TargetEffect) -> Option<TargetInput> {
+    pub(super) fn ask_source(
+        &mut self,
+        at: usize,
+        effect: &InboundMoveEffect,
+    ) -> Option<InboundMoveInput> {
         let move_id = self.worker_move(at);
         let worker = self.nodes[at].worker.as_ref()?;
-        let open = *effect == TargetEffect::OpenSource;
+        let open = *effect == InboundMoveEffect::OpenSource;
         let call = if open {
-            SourceInput::OpenSession {
-                epoch: worker.machine.epoch(),
+            MoveSourceInput::OpenSession {
+                epoch: worker.machine.source_epoch(),
                 move_id,
                 target: self.nodes[at].id.clone(),
             }
         } else {
-            SourceInput::Refresh { move_id }
+            MoveSourceInput::Refresh { move_id }
         };
         let Some(source) = self.reach(at) else {
             return Some(Self::unreachable());
@@ -64,22 +70,28 @@ impl World {
             return Some(Self::unreachable());
         }
         Some(match answer {
-            Some(SourceEffect::AnswerManifest { .. }) => {
+            Some(MoveSourceEffect::AnswerManifest { .. }) => {
                 let side = &self.nodes[source].source.as_ref()?.side;
-                let manifest = manifest(self.nodes[source].copies.get(&side.copy().epoch)?);
+                let manifest = manifest(
+                    self.nodes[source]
+                        .copies
+                        .get(&side.partition_copy_id().epoch)?,
+                );
                 if open {
-                    TargetInput::SourceOpened {
+                    InboundMoveInput::SourceOpened {
                         manifest,
                         write_bytes_per_s: 0,
                     }
                 } else {
-                    TargetInput::Refreshed {
+                    InboundMoveInput::Refreshed {
                         manifest,
                         write_bytes_per_s: 0,
                     }
                 }
             }
-            Some(SourceEffect::AnswerRefused(refusal)) => TargetInput::SourceRefused(refusal),
+            Some(MoveSourceEffect::AnswerRefused(refusal)) => {
+                InboundMoveInput::SourceRefused(refusal)
+            }
             _ => Self::unreachable(),
         })
     }
@@ -89,10 +101,12 @@ impl World {
         let move_id = self.worker_move(at);
         let source = self.reach(at)?;
         let side = &self.nodes[source].source.as_ref()?.side;
-        if side.session() != Some(move_id) {
+        if side.copy_session_move_id() != Some(move_id) {
             return None;
         }
-        let copy = self.nodes[source].copies.get(&side.copy().epoch)?;
+        let copy = self.nodes[source]
+            .copies
+            .get(&side.partition_copy_id().epoch)?;
         Some(copy.records.clone())
     }
 
@@ -100,7 +114,7 @@ impl World {
         &mut self,
         at: usize,
         staged: &[SegmentState],
-    ) -> Option<TargetInput> {
+    ) -> Option<InboundMoveInput> {
         let Some(records) = self.source_records(at) else {
             return Some(Self::unreachable());
         };
@@ -112,25 +126,25 @@ impl World {
             })
             .map(|s| s.id)
             .collect();
-        Some(TargetInput::PrefixesChecked { matching })
+        Some(InboundMoveInput::PrefixesChecked { matching })
     }
 
     pub(super) fn copy(
         &mut self,
         at: usize,
-        ranges: &[CopyRange],
+        ranges: &[SegmentByteRange],
         renew: Option<HandoffId>,
-        report: SourceReport,
-    ) -> TargetInput {
+        report: SourcePartitionReport,
+    ) -> InboundMoveInput {
         let records = self.source_records(at);
         let broken = self.faults && self.rng.chance(10);
         if let (Some(handoff_id), Some(source)) = (renew, self.reach(at)) {
-            self.feed_source(source, SourceInput::RenewFreeze { handoff_id });
+            self.feed_source(source, MoveSourceInput::RenewFreeze { handoff_id });
         }
         let staging = self.nodes[at].staging.as_mut().expect("open");
         staging.report = Some(report);
         let Some(records) = records else {
-            return TargetInput::CopyFailed {
+            return InboundMoveInput::CopyFailed {
                 staged: segment(&staging.records),
                 why: "cut".into(),
             };
@@ -147,19 +161,23 @@ impl World {
         }
         let staged = segment(&staging.records);
         if broken {
-            return TargetInput::CopyFailed {
+            return InboundMoveInput::CopyFailed {
                 staged,
                 why: "reset".into(),
             };
         }
-        TargetInput::Copied {
+        InboundMoveInput::Copied {
             staged,
             bytes: 2 << 20,
             elapsed_us: 1_000_000,
         }
     }
 
-    pub(super) fn ask_freeze(&mut self, at: usize, handoff_id: HandoffId) -> Option<TargetInput> {
+    pub(super) fn ask_freeze(
+        &mut self,
+        at: usize,
+        handoff_id: HandoffId,
+    ) -> Option<InboundMoveInput> {
         let move_id = self.worker_move(at);
         // The call times out now and then, whatever became of it.
         if self.faults && self.rng.chance(15) {
@@ -168,7 +186,7 @@ impl World {
         let Some(source) = self.reach(at) else {
             return Some(Self::unreachable());
         };
-        let call = SourceInput::Freeze {
+        let call = MoveSourceInput::Freeze {
             move_id,
             handoff_id,
         };

@@ -1,7 +1,7 @@
 //! A walk's checks: after every step, at every flip, and at the end.
 
 use super::world::World;
-use crate::meta::EpochEnd;
+use crate::meta::EpochEndCause;
 use alloc::collections::BTreeSet;
 
 impl World {
@@ -31,9 +31,9 @@ impl World {
         }
         for ended in &view.ended {
             let from = match ended.end {
-                EpochEnd::Completed { captured_end } => captured_end.0,
-                EpochEnd::Promoted { told_hwm } => told_hwm.0,
-                EpochEnd::Forgotten => unreachable!("no node is given up in this model"),
+                EpochEndCause::Completed { captured_end } => captured_end.0,
+                EpochEndCause::Promoted { told_hwm } => told_hwm.0,
+                EpochEndCause::Forgotten => unreachable!("no node is given up in this model"),
             };
             let node = &self.nodes[self.index_of(&ended.owner)];
             if let Some(copy) = node.copies.get(&ended.epoch) {

@@ -3,13 +3,18 @@
 use super::world::{Copy, Source, World, manifest};
 use crate::ids::MonoMs;
 use crate::meta::{Command, Reply};
-use crate::moves::source::{SourceEffect, SourceInput, SourcePartition};
-use crate::moves::target::TargetInput;
+use crate::moves::source::{MoveSourceEffect, MoveSourceInput, MoveSourceMachine};
+use crate::moves::target::InboundMoveInput;
 use alloc::vec::Vec;
 
 impl World {
     fn copy_mut(&mut self, at: usize) -> Option<&mut Copy> {
-        let epoch = self.nodes[at].source.as_ref()?.side.copy().epoch;
+        let epoch = self.nodes[at]
+            .source
+            .as_ref()?
+            .side
+            .partition_copy_id()
+            .epoch;
         self.nodes[at].copies.get_mut(&epoch)
     }
 
@@ -23,7 +28,7 @@ impl World {
         let copy = self.copy_id(view.epoch);
         // The former copy stays open until its appends in flight have settled (rule R8).
         if let Some(source) = &node.source
-            && (source.side.copy() == copy || source.busy())
+            && (source.side.partition_copy_id() == copy || source.busy())
         {
             return;
         }
@@ -33,7 +38,7 @@ impl World {
         stored.mark = None;
         let id = self.nodes[at].id.clone();
         self.nodes[at].source = Some(Source {
-            side: SourcePartition::open(id, copy, index, Some(&view), self.now),
+            side: MoveSourceMachine::open(id, copy, index, Some(&view), self.now),
             inflight: Vec::new(),
             settling: None,
         });
@@ -69,8 +74,8 @@ impl World {
         }
         if !source.inflight.is_empty() {
             let record = source.inflight.remove(0);
-            let may_ack = source.side.may_ack(now, lease).is_ok();
-            let copy = source.side.copy();
+            let may_ack = source.side.may_confirm_append(now, lease).is_ok();
+            let copy = source.side.partition_copy_id();
             if let Some(stored) = node.copies.get_mut(&copy.epoch) {
                 stored.records.push(record);
                 stored.hwm = stored.records.len();
@@ -94,7 +99,7 @@ impl World {
             && source.inflight.is_empty()
             && let Some(handoff_id) = source.settling.take()
         {
-            self.feed_source(at, SourceInput::Settled { handoff_id });
+            self.feed_source(at, MoveSourceInput::Settled { handoff_id });
         }
     }
 
@@ -104,47 +109,51 @@ impl World {
             .as_ref()
             .and_then(|s| s.side.next_deadline());
         if self.nodes[at].up && due.is_some_and(|due: MonoMs| due <= self.now) {
-            self.feed_source(at, SourceInput::Tick);
+            self.feed_source(at, MoveSourceInput::Tick);
         }
     }
 
     /// Steps the owner's side. If the input was a call, returns the effect that answers it.
-    pub(super) fn feed_source(&mut self, at: usize, input: SourceInput) -> Option<SourceEffect> {
+    pub(super) fn feed_source(
+        &mut self,
+        at: usize,
+        input: MoveSourceInput,
+    ) -> Option<MoveSourceEffect> {
         let now = self.now;
         let effects = self.nodes[at].source.as_mut()?.side.step(now, input);
         let mut answer = None;
         for effect in effects {
             match effect {
-                SourceEffect::BeginSettle { handoff_id } => {
+                MoveSourceEffect::BeginSettle { handoff_id } => {
                     if let Some(source) = &mut self.nodes[at].source {
                         source.settling = Some(handoff_id);
                     }
                     self.settle(at);
                 }
-                SourceEffect::AnswerCapture { handoff_id } => {
+                MoveSourceEffect::AnswerCapture { handoff_id } => {
                     let capture = self.copy_mut(at).map(|copy| manifest(copy));
                     if let Some(capture) = capture {
-                        self.freeze_answered(at, handoff_id, TargetInput::Frozen { capture });
+                        self.freeze_answered(at, handoff_id, InboundMoveInput::Frozen { capture });
                     }
                 }
-                SourceEffect::FreezeRefused {
+                MoveSourceEffect::FreezeRefused {
                     handoff_id,
                     refusal,
-                } => self.freeze_answered(at, handoff_id, TargetInput::SourceRefused(refusal)),
-                SourceEffect::ProposeCancel { handoff_id } => {
+                } => self.freeze_answered(at, handoff_id, InboundMoveInput::SourceRefused(refusal)),
+                MoveSourceEffect::ProposeCancel { handoff_id } => {
                     let command = Command::CancelHandoff {
                         key: self.key,
                         handoff_id,
                     };
                     self.propose_from(at, command);
                 }
-                SourceEffect::AnswerManifest { .. }
-                | SourceEffect::AnswerDone
-                | SourceEffect::AnswerRefused(_) => answer = Some(effect),
-                SourceEffect::PinFloor { .. }
-                | SourceEffect::SessionClosed { .. }
-                | SourceEffect::Unfreeze { .. }
-                | SourceEffect::StopServing { .. } => {}
+                MoveSourceEffect::AnswerManifest { .. }
+                | MoveSourceEffect::AnswerDone
+                | MoveSourceEffect::AnswerRefused(_) => answer = Some(effect),
+                MoveSourceEffect::PinFloor { .. }
+                | MoveSourceEffect::SessionClosed { .. }
+                | MoveSourceEffect::Unfreeze { .. }
+                | MoveSourceEffect::StopServing { .. } => {}
             }
         }
         answer
@@ -176,7 +185,7 @@ impl World {
         let Some(source) = self.nodes[at].source.take() else {
             return;
         };
-        let epoch = source.side.copy().epoch;
+        let epoch = source.side.partition_copy_id().epoch;
         for record in source.inflight {
             if self.rng.chance(50)
                 && let Some(copy) = self.nodes[at].copies.get_mut(&epoch)

@@ -5,10 +5,10 @@ use super::world::{Copy, Staging, Worker, World, segment};
 use crate::defaults::FORCE_PROMOTE_AFTER_MS;
 use crate::ids::{CopyId, DeathGeneration, HandoffId, MonoMs, Offset, RaftIndex};
 use crate::meta::{Assignment, MemberStatus, Reply};
-use crate::moves::source::SourceInput;
+use crate::moves::source::MoveSourceInput;
 use crate::moves::target::{
-    ConfirmedAssignment, InstalledCopyAtStartup, OwnerLiveness, ProposeOutcome, TargetEffect,
-    TargetInput, TargetMove,
+    ConfirmedAssignment, InboundMoveEffect, InboundMoveInput, InboundMoveMachine,
+    InstalledCopyAtStartup, OwnerLiveness, ProposeOutcome,
 };
 
 impl World {
@@ -23,7 +23,7 @@ impl World {
         if self.nodes[at].worker.is_some() {
             self.feed_worker(
                 at,
-                TargetInput::AssignmentApplied {
+                InboundMoveInput::AssignmentApplied {
                     index,
                     assignment: assignment.clone(),
                 },
@@ -45,13 +45,18 @@ impl World {
                 end: Offset(copy.records.len() as u64),
                 hwm: Offset(copy.hwm as u64),
             };
-            TargetMove::resume_from_installed_copy(node.id.clone(), found, index, assignment)
+            InboundMoveMachine::resume_from_installed_copy(
+                node.id.clone(),
+                found,
+                index,
+                assignment,
+            )
         } else {
             let Some(view) = assignment else { return };
             let Some(target) = view.target.as_ref().filter(|t| t.node == node.id) else {
                 return;
             };
-            TargetMove::new(node.id.clone(), self.key, target.move_id, index, view)
+            InboundMoveMachine::new(node.id.clone(), self.key, target.move_id, index, view)
         };
         self.nodes[at].worker = Some(Worker {
             machine,
@@ -59,7 +64,7 @@ impl World {
             due: MonoMs(0),
             interrupted: false,
         });
-        self.feed_worker(at, TargetInput::Start);
+        self.feed_worker(at, InboundMoveInput::Start);
     }
 
     fn watch_owner(&mut self, at: usize, assignment: Option<&Assignment>) {
@@ -74,7 +79,7 @@ impl World {
             (Some(deaths), _) => self.nodes[at].owner_dead = Some((deaths, self.now)),
             (None, _) => {
                 self.nodes[at].owner_dead = None;
-                self.feed_worker(at, TargetInput::OwnerAlive);
+                self.feed_worker(at, InboundMoveInput::OwnerAlive);
             }
         }
     }
@@ -84,18 +89,18 @@ impl World {
             && self.now.since(since) >= FORCE_PROMOTE_AFTER_MS
         {
             let deaths = DeathGeneration(deaths);
-            self.feed_worker(at, TargetInput::OwnerDeadLongEnough { deaths });
+            self.feed_worker(at, InboundMoveInput::OwnerDeadLongEnough { deaths });
         }
         if self.nodes[at].up
             && let Some(worker) = &self.nodes[at].worker
-            && matches!(worker.pending, Some(TargetEffect::Wait { .. }))
+            && matches!(worker.pending, Some(InboundMoveEffect::Wait { .. }))
             && worker.due <= self.now
         {
-            self.feed_worker(at, TargetInput::Timer);
+            self.feed_worker(at, InboundMoveInput::Timer);
         }
     }
 
-    pub(super) fn feed_worker(&mut self, at: usize, input: TargetInput) {
+    pub(super) fn feed_worker(&mut self, at: usize, input: InboundMoveInput) {
         let now = self.now;
         let Some(worker) = &mut self.nodes[at].worker else {
             return;
@@ -103,12 +108,12 @@ impl World {
         let mut ended = false;
         for effect in worker.machine.step(input) {
             match effect {
-                TargetEffect::Log(_) => {}
-                TargetEffect::Interrupt => worker.interrupted = true,
-                TargetEffect::Done { .. } => ended = true,
-                TargetEffect::Wait { ms } => {
+                InboundMoveEffect::Log(_) => {}
+                InboundMoveEffect::Interrupt => worker.interrupted = true,
+                InboundMoveEffect::Done { .. } => ended = true,
+                InboundMoveEffect::Wait { ms } => {
                     worker.due = now.plus_ms(ms);
-                    worker.pending = Some(TargetEffect::Wait { ms });
+                    worker.pending = Some(InboundMoveEffect::Wait { ms });
                     worker.interrupted = false;
                 }
                 other => {
@@ -124,22 +129,26 @@ impl World {
 
     /// Delivers the answer to a Freeze call, unless the answer is lost or the caller has stopped
     /// waiting.
-    pub(super) fn freeze_answered(&mut self, source: usize, id: HandoffId, input: TargetInput) {
+    pub(super) fn freeze_answered(
+        &mut self,
+        source: usize,
+        id: HandoffId,
+        input: InboundMoveInput,
+    ) {
         if self.faults && self.rng.chance(10) {
             return;
         }
         for at in 0..self.nodes.len() {
-            let waits = self.nodes[at]
-                .worker
-                .as_ref()
-                .is_some_and(|w| w.pending == Some(TargetEffect::FreezeSource { handoff_id: id }));
+            let waits = self.nodes[at].worker.as_ref().is_some_and(|w| {
+                w.pending == Some(InboundMoveEffect::FreezeSource { handoff_id: id })
+            });
             if waits && self.is_connected(at) && self.is_connected(source) {
                 self.answer(at, input.clone());
             }
         }
     }
 
-    fn answer(&mut self, at: usize, input: TargetInput) {
+    fn answer(&mut self, at: usize, input: InboundMoveInput) {
         if let Some(worker) = &mut self.nodes[at].worker {
             worker.pending = None;
         }
@@ -155,7 +164,7 @@ impl World {
             return;
         };
         if worker.interrupted && self.rng.chance(80) {
-            self.answer(at, TargetInput::Interrupted);
+            self.answer(at, InboundMoveInput::Interrupted);
             return;
         }
         let Some(effect) = worker.pending.clone() else {
@@ -169,39 +178,39 @@ impl World {
         }
     }
 
-    fn fail_locally(&mut self, at: usize, effect: &TargetEffect) -> bool {
+    fn fail_locally(&mut self, at: usize, effect: &InboundMoveEffect) -> bool {
         let local = matches!(
             effect,
-            TargetEffect::CheckLocal
-                | TargetEffect::OpenStaging
-                | TargetEffect::PrepareInstall { .. }
-                | TargetEffect::FinishStaging { .. }
-                | TargetEffect::Install { .. }
-                | TargetEffect::RollBack { .. }
-                | TargetEffect::Serve { .. }
+            InboundMoveEffect::CheckLocal
+                | InboundMoveEffect::OpenStaging
+                | InboundMoveEffect::PrepareInstall { .. }
+                | InboundMoveEffect::FinishStaging { .. }
+                | InboundMoveEffect::Install { .. }
+                | InboundMoveEffect::RollBack { .. }
+                | InboundMoveEffect::Serve { .. }
         );
         if !local {
             return false;
         }
         // A rename may have happened even though the sync of its directory failed.
-        if matches!(effect, TargetEffect::Install { .. }) && self.rng.chance(50) {
+        if matches!(effect, InboundMoveEffect::Install { .. }) && self.rng.chance(50) {
             self.carry_out(at, effect.clone());
         }
-        self.answer(at, TargetInput::Failed { why: "disk".into() });
+        self.answer(at, InboundMoveInput::Failed { why: "disk".into() });
         true
     }
 
-    fn carry_out(&mut self, at: usize, effect: TargetEffect) -> Option<TargetInput> {
+    fn carry_out(&mut self, at: usize, effect: InboundMoveEffect) -> Option<InboundMoveInput> {
         match effect {
-            TargetEffect::Wait { .. } => None,
-            TargetEffect::CheckLocal => Some(match self.nodes[at].copies.keys().next() {
-                Some(epoch) => TargetInput::LocalOccupied {
+            InboundMoveEffect::Wait { .. } => None,
+            InboundMoveEffect::CheckLocal => Some(match self.nodes[at].copies.keys().next() {
+                Some(epoch) => InboundMoveInput::LocalOccupied {
                     copy: self.copy_id(*epoch),
                 },
-                None => TargetInput::LocalClear,
+                None => InboundMoveInput::LocalClear,
             }),
-            TargetEffect::OpenStaging => Some(self.open_staging(at)),
-            TargetEffect::SetAside { .. } | TargetEffect::ResetStaging { .. } => {
+            InboundMoveEffect::OpenStaging => Some(self.open_staging(at)),
+            InboundMoveEffect::SetAside { .. } | InboundMoveEffect::ResetStaging { .. } => {
                 let move_id = self.worker_move(at);
                 self.nodes[at].staging = Some(Staging {
                     move_id,
@@ -209,64 +218,66 @@ impl World {
                 });
                 Some(self.staging_ready(at))
             }
-            TargetEffect::TrimStaging { .. } => Some(self.staging_ready(at)),
-            TargetEffect::OpenSource
-            | TargetEffect::RefreshSource
-            | TargetEffect::SteerSource(_) => self.ask_source(at, &effect),
-            TargetEffect::CheckPrefixes { staged } => self.check_prefixes(at, &staged),
-            TargetEffect::CopyRanges {
+            InboundMoveEffect::TrimStaging { .. } => Some(self.staging_ready(at)),
+            InboundMoveEffect::OpenSource
+            | InboundMoveEffect::RefreshSource
+            | InboundMoveEffect::SteerSource(_) => self.ask_source(at, &effect),
+            InboundMoveEffect::CheckPrefixes { staged } => self.check_prefixes(at, &staged),
+            InboundMoveEffect::CopyRanges {
                 ranges,
                 renew,
                 report,
                 ..
             } => Some(self.copy(at, &ranges, renew, report)),
-            TargetEffect::PrepareInstall { report, .. } => {
+            InboundMoveEffect::PrepareInstall { report, .. } => {
                 if let Some(staging) = &mut self.nodes[at].staging {
                     staging.report = Some(report);
                 }
-                Some(TargetInput::InstallPrepared)
+                Some(InboundMoveInput::InstallPrepared)
             }
-            TargetEffect::Propose(command) => {
+            InboundMoveEffect::Propose(command) => {
                 let reply = self.propose_from(at, command);
-                Some(TargetInput::Proposed(match reply {
+                Some(InboundMoveInput::Proposed(match reply {
                     None => ProposeOutcome::NotProposed,
                     Some(None) => ProposeOutcome::Unknown,
                     Some(Some(Reply::Done { index })) => ProposeOutcome::Done { index },
                     Some(Some(Reply::Refused { refusal })) => ProposeOutcome::Refused(refusal),
                 }))
             }
-            TargetEffect::FreezeSource { handoff_id } => self.ask_freeze(at, handoff_id),
-            TargetEffect::FinishStaging {
+            InboundMoveEffect::FreezeSource { handoff_id } => self.ask_freeze(at, handoff_id),
+            InboundMoveEffect::FinishStaging {
                 capture,
                 mark,
                 next,
             } => Some(self.finish(at, &capture, mark, next)),
-            TargetEffect::Install { next } => Some(self.install(at, next)),
-            TargetEffect::QueryBarrier => Some(self.barrier(at)),
-            TargetEffect::RollBack { copy } => Some(self.roll_back(at, copy)),
-            TargetEffect::Serve { copy } => {
+            InboundMoveEffect::Install { next } => Some(self.install(at, next)),
+            InboundMoveEffect::QueryBarrier => Some(self.barrier(at)),
+            InboundMoveEffect::RollBack { copy } => Some(self.roll_back(at, copy)),
+            InboundMoveEffect::Serve { copy } => {
                 self.catch_up(at);
                 let serves = self.nodes[at]
                     .source
                     .as_ref()
-                    .is_some_and(|s| s.side.copy() == copy);
+                    .is_some_and(|s| s.side.partition_copy_id() == copy);
                 Some(if serves {
-                    TargetInput::Serving
+                    InboundMoveInput::Serving
                 } else {
-                    TargetInput::Failed {
+                    InboundMoveInput::Failed {
                         why: "not yet".into(),
                     }
                 })
             }
-            TargetEffect::CloseSource => {
+            InboundMoveEffect::CloseSource => {
                 let move_id = self.worker_move(at);
-                let call = SourceInput::CloseSession { move_id };
+                let call = MoveSourceInput::CloseSession { move_id };
                 if let Some(source) = self.reach(at) {
                     self.feed_source(source, call);
                 }
-                Some(TargetInput::SourceClosed)
+                Some(InboundMoveInput::SourceClosed)
             }
-            TargetEffect::Interrupt | TargetEffect::Log(_) | TargetEffect::Done { .. } => None,
+            InboundMoveEffect::Interrupt
+            | InboundMoveEffect::Log(_)
+            | InboundMoveEffect::Done { .. } => None,
         }
     }
 
@@ -284,11 +295,11 @@ impl World {
         capture: &crate::manifest::Manifest,
         mark: crate::manifest::InstallMark,
         next: CopyId,
-    ) -> TargetInput {
+    ) -> InboundMoveInput {
         let bad = self.faults && self.rng.chance(3);
         let staging = self.nodes[at].staging.as_mut().expect("open");
         if bad || segment(&staging.records) != capture.segments {
-            return TargetInput::Mismatch {
+            return InboundMoveInput::Mismatch {
                 why: "digest".into(),
             };
         }
@@ -299,10 +310,10 @@ impl World {
         };
         self.nodes[at].staging = None;
         self.nodes[at].copies.insert(next.epoch, copy);
-        TargetInput::Finished
+        InboundMoveInput::Finished
     }
 
-    fn install(&mut self, at: usize, next: CopyId) -> TargetInput {
+    fn install(&mut self, at: usize, next: CopyId) -> InboundMoveInput {
         let node = &mut self.nodes[at];
         assert!(
             node.copies.is_empty(),
@@ -318,10 +329,10 @@ impl World {
                 mark: Some(crate::manifest::InstallMark::no_capture(staging.move_id)),
             },
         );
-        TargetInput::Installed
+        InboundMoveInput::Installed
     }
 
-    fn roll_back(&mut self, at: usize, copy: CopyId) -> TargetInput {
+    fn roll_back(&mut self, at: usize, copy: CopyId) -> InboundMoveInput {
         let move_id = self.worker_move(at);
         if let Some(stored) = self.nodes[at].copies.remove(&copy.epoch) {
             assert!(
@@ -336,12 +347,12 @@ impl World {
                 report: None,
             });
         }
-        TargetInput::RolledBack
+        InboundMoveInput::RolledBack
     }
 
-    fn barrier(&mut self, at: usize) -> TargetInput {
+    fn barrier(&mut self, at: usize) -> InboundMoveInput {
         if !self.is_connected(at) || (self.faults && self.rng.chance(10)) {
-            return TargetInput::Barrier(None);
+            return InboundMoveInput::Barrier(None);
         }
         self.catch_up(at);
         let assignment = self.view().clone();
@@ -353,7 +364,7 @@ impl World {
                 status: m.status,
                 deaths: m.deaths,
             });
-        TargetInput::Barrier(Some(ConfirmedAssignment {
+        InboundMoveInput::Barrier(Some(ConfirmedAssignment {
             assignment: Some(assignment),
             owner,
         }))

@@ -1,15 +1,17 @@
 //! The world of a walk: clocks, nodes, the log of metadata versions, the faults, the checks.
 
-use crate::defaults::{DEAD_AFTER_MS, FORCE_PROMOTE_AFTER_MS, MOVE_LEASE_MS};
+use crate::defaults::{DEAD_AFTER_MS, FORCE_PROMOTE_AFTER_MS, MOVE_WRITE_LEASE_MS};
 use crate::ids::{
     CopyId, Epoch, HandoffId, MonoMs, MoveId, NodeId, NodeIncarnation, Offset, PartitionIndex,
     PartitionKey, RaftIndex, TopicId, TopicName,
 };
 use crate::manifest::{InstallMark, Manifest, SegmentId, SegmentState};
-use crate::meta::{Assignment, Command, EpochEnd, MemberStatus, MetaState, Reply, TopicSettings};
-use crate::moves::lease::MoveLease;
-use crate::moves::source::{SourceInput, SourcePartition};
-use crate::moves::target::{SourceReport, TargetEffect, TargetMove};
+use crate::meta::{
+    Assignment, Command, EpochEndCause, MemberStatus, MetaState, Reply, TopicSettings,
+};
+use crate::moves::lease::MoveWriteLease;
+use crate::moves::source::{MoveSourceInput, MoveSourceMachine};
+use crate::moves::target::{InboundMoveEffect, InboundMoveMachine, SourcePartitionReport};
 use crate::testing::Rng;
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::format;
@@ -30,7 +32,7 @@ pub(super) struct Staging {
     pub(super) records: Vec<u64>,
     /// The number of records that survive a crash.
     pub(super) durable: usize,
-    pub(super) report: Option<SourceReport>,
+    pub(super) report: Option<SourcePartitionReport>,
 }
 
 pub(super) struct Node {
@@ -42,7 +44,7 @@ pub(super) struct Node {
     /// A barrier has confirmed the node's ownership since its start.
     pub(super) confirmed: bool,
     pub(super) applied: usize,
-    pub(super) lease: MoveLease,
+    pub(super) lease: MoveWriteLease,
     pub(super) source: Option<Source>,
     pub(super) worker: Option<Worker>,
     pub(super) copies: BTreeMap<Epoch, Copy>,
@@ -70,7 +72,7 @@ pub(super) struct World {
     pub(super) key: PartitionKey,
     pub(super) nodes: Vec<Node>,
     pub(super) late_commands: Vec<Command>,
-    pub(super) late_calls: Vec<(usize, SourceInput)>,
+    pub(super) late_calls: Vec<(usize, MoveSourceInput)>,
     pub(super) acked: BTreeSet<u64>,
     pub(super) next_record: u64,
     pub(super) faults: bool,
@@ -118,7 +120,7 @@ impl World {
             stalled: false,
             confirmed: false,
             applied: 0,
-            lease: MoveLease::new(),
+            lease: MoveWriteLease::new(),
             source: None,
             worker: None,
             copies: BTreeMap::new(),
@@ -294,7 +296,7 @@ impl World {
             return;
         }
         let commit = self.last().applied;
-        let until = self.now.plus_ms(MOVE_LEASE_MS);
+        let until = self.now.plus_ms(MOVE_WRITE_LEASE_MS);
         self.nodes[at].lease.record_renewal(until, commit);
     }
 
@@ -343,7 +345,7 @@ impl World {
         let (index, assignment) = self.view_at(at);
         self.feed_source(
             at,
-            SourceInput::AssignmentApplied {
+            MoveSourceInput::AssignmentApplied {
                 index,
                 assignment: assignment.clone(),
             },
@@ -364,7 +366,7 @@ impl World {
             node.confirmed = false;
             node.worker = None;
             node.owner_dead = None;
-            node.lease = MoveLease::new();
+            node.lease = MoveWriteLease::new();
             if let Some(staging) = &mut node.staging {
                 staging.records.truncate(staging.durable);
             }
@@ -445,10 +447,9 @@ impl World {
         let view = self.view().clone();
         let owner = self.index_of(&view.owner);
         let serves = self.is_connected(owner)
-            && self.nodes[owner]
-                .source
-                .as_ref()
-                .is_some_and(|s| s.side.copy().epoch == view.epoch && s.side.may_consume());
+            && self.nodes[owner].source.as_ref().is_some_and(|s| {
+                s.side.partition_copy_id().epoch == view.epoch && s.side.may_consume()
+            });
         let me = self.nodes[at].id.clone();
         let Some(ended) = view.ended.iter().find(|e| e.owner == me) else {
             return;
@@ -457,9 +458,9 @@ impl World {
             return;
         }
         let from = match ended.end {
-            EpochEnd::Completed { captured_end } => captured_end,
-            EpochEnd::Promoted { told_hwm } => told_hwm,
-            EpochEnd::Forgotten => unreachable!("no node is given up in this model"),
+            EpochEndCause::Completed { captured_end } => captured_end,
+            EpochEndCause::Promoted { told_hwm } => told_hwm,
+            EpochEndCause::Forgotten => unreachable!("no node is given up in this model"),
         };
         let node = &mut self.nodes[at];
         if let Some(copy) = node.copies.remove(&ended.epoch) {
@@ -483,7 +484,7 @@ impl World {
 }
 
 pub(super) struct Source {
-    pub(super) side: SourcePartition,
+    pub(super) side: MoveSourceMachine,
     pub(super) inflight: Vec<u64>,
     pub(super) settling: Option<HandoffId>,
 }
@@ -495,8 +496,8 @@ impl Source {
 }
 
 pub(super) struct Worker {
-    pub(super) machine: TargetMove,
-    pub(super) pending: Option<TargetEffect>,
+    pub(super) machine: InboundMoveMachine,
+    pub(super) pending: Option<InboundMoveEffect>,
     pub(super) due: MonoMs,
     pub(super) interrupted: bool,
 }

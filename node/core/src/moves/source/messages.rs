@@ -7,7 +7,7 @@ use crate::meta::Assignment;
 
 /// An event for the state machine of a move's source.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum SourceInput {
+pub enum MoveSourceInput {
     /// Metadata up to `index` is applied. Feed this before any call that arrived after that version
     /// was published. Unchanged assignments may be fed.
     AssignmentApplied {
@@ -38,7 +38,7 @@ pub enum SourceInput {
         /// The handoff that permits the freeze.
         handoff_id: HandoffId,
     },
-    /// The wait begun by [`SourceEffect::BeginSettle`] is over: no append is queued or in flight.
+    /// The wait begun by [`MoveSourceEffect::BeginSettle`] is over: no append is queued or in flight.
     Settled {
         /// The id of the handoff for which `BeginSettle` waited for pending appends.
         handoff_id: HandoffId,
@@ -60,7 +60,7 @@ pub enum SourceInput {
 
 /// An action that a move's source asks its caller to perform, in sequence.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum SourceEffect {
+pub enum MoveSourceEffect {
     /// Publish the log's manifest to the bulk channel for this session, and answer the current call
     /// with it.
     AnswerManifest {
@@ -82,7 +82,7 @@ pub enum SourceEffect {
         move_id: MoveId,
     },
     /// Appends are refused from now on; wait until none is queued or in flight, then feed
-    /// [`SourceInput::Settled`].
+    /// [`MoveSourceInput::Settled`].
     BeginSettle {
         /// The handoff id to pass back in the `Settled` input.
         handoff_id: HandoffId,
@@ -114,13 +114,13 @@ pub enum SourceEffect {
     /// close the log. The copy becomes an ended copy. This is the last effect and occurs once.
     StopServing {
         /// The metadata change that ended the ownership.
-        reason: StopReason,
+        reason: OwnershipEndReason,
     },
 }
 
 /// Why a copy is no longer served here.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum StopReason {
+pub enum OwnershipEndReason {
     /// The change of owner is applied.
     Flipped {
         /// The new owner.
@@ -172,7 +172,7 @@ pub enum AppendRefusal {
 
 /// Why a durable append may not be acknowledged.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum AckRefusal {
+pub enum AppendConfirmRefusal {
     /// The partition changed owner during the append.
     NotOwner,
     /// The owner's write lease expired during the append, so the move's target may have become the owner by force.

@@ -44,8 +44,8 @@ fn still() -> Assignment {
     }
 }
 
-fn opened(index: u64, assignment: &Assignment) -> SourcePartition {
-    SourcePartition::open(
+fn opened(index: u64, assignment: &Assignment) -> MoveSourceMachine {
+    MoveSourceMachine::open(
         node("a"),
         copy(),
         RaftIndex(index),
@@ -55,24 +55,24 @@ fn opened(index: u64, assignment: &Assignment) -> SourcePartition {
 }
 
 fn apply(
-    side: &mut SourcePartition,
+    side: &mut MoveSourceMachine,
     now: u64,
     index: u64,
     assignment: Option<Assignment>,
-) -> Vec<SourceEffect> {
+) -> Vec<MoveSourceEffect> {
     side.step(
         MonoMs(now),
-        SourceInput::AssignmentApplied {
+        MoveSourceInput::AssignmentApplied {
             index: RaftIndex(index),
             assignment,
         },
     )
 }
 
-fn open_session(side: &mut SourcePartition, move_id: u64) -> Vec<SourceEffect> {
+fn open_session(side: &mut MoveSourceMachine, move_id: u64) -> Vec<MoveSourceEffect> {
     side.step(
         MonoMs(0),
-        SourceInput::OpenSession {
+        MoveSourceInput::OpenSession {
             epoch: Epoch(4),
             move_id: MoveId(move_id),
             target: node("b"),
@@ -80,24 +80,24 @@ fn open_session(side: &mut SourcePartition, move_id: u64) -> Vec<SourceEffect> {
     )
 }
 
-fn freeze(side: &mut SourcePartition, now: u64, handoff: u64) -> Vec<SourceEffect> {
+fn freeze(side: &mut MoveSourceMachine, now: u64, handoff: u64) -> Vec<MoveSourceEffect> {
     side.step(
         MonoMs(now),
-        SourceInput::Freeze {
+        MoveSourceInput::Freeze {
             move_id: MoveId(10),
             handoff_id: HandoffId(handoff),
         },
     )
 }
 
-fn frozen() -> SourcePartition {
+fn frozen() -> MoveSourceMachine {
     let mut side = opened(10, &moving(10, None));
     open_session(&mut side, 10);
     apply(&mut side, 0, 12, Some(moving(10, Some(12))));
     freeze(&mut side, 0, 12);
     side.step(
         MonoMs(0),
-        SourceInput::Settled {
+        MoveSourceInput::Settled {
             handoff_id: HandoffId(12),
         },
     );
@@ -114,7 +114,10 @@ fn an_owner_without_a_move_needs_no_lease() {
         Err(AppendRefusal::NoLease)
     );
     assert_eq!(side.may_append(MonoMs(5), LEASE), Ok(()));
-    assert_eq!(side.may_ack(LEASE, LEASE), Err(AckRefusal::NoLease));
+    assert_eq!(
+        side.may_confirm_append(LEASE, LEASE),
+        Err(AppendConfirmRefusal::NoLease)
+    );
 }
 
 #[test]
@@ -122,50 +125,50 @@ fn a_session_is_for_the_applied_move_and_its_target_only() {
     let mut side = opened(10, &moving(10, None));
     assert_eq!(
         open_session(&mut side, 9),
-        vec![SourceEffect::AnswerRefused(SourceRefusal::OtherMove {
+        vec![MoveSourceEffect::AnswerRefused(SourceRefusal::OtherMove {
             current: Some(MoveId(10))
         })]
     );
     assert_eq!(
         open_session(&mut side, 11),
-        vec![SourceEffect::AnswerRefused(SourceRefusal::NotYet {
+        vec![MoveSourceEffect::AnswerRefused(SourceRefusal::NotYet {
             applied: RaftIndex(10)
         })]
     );
     assert_eq!(
         side.step(
             MonoMs(0),
-            SourceInput::OpenSession {
+            MoveSourceInput::OpenSession {
                 epoch: Epoch(4),
                 move_id: MoveId(10),
                 target: node("c"),
             },
         ),
-        vec![SourceEffect::AnswerRefused(SourceRefusal::OtherMove {
+        vec![MoveSourceEffect::AnswerRefused(SourceRefusal::OtherMove {
             current: Some(MoveId(10))
         })]
     );
     assert_eq!(
         open_session(&mut side, 10),
         vec![
-            SourceEffect::PinFloor {
+            MoveSourceEffect::PinFloor {
                 move_id: MoveId(10)
             },
-            SourceEffect::AnswerManifest {
+            MoveSourceEffect::AnswerManifest {
                 move_id: MoveId(10)
             }
         ]
     );
     assert_eq!(
         open_session(&mut side, 10),
-        vec![SourceEffect::AnswerManifest {
+        vec![MoveSourceEffect::AnswerManifest {
             move_id: MoveId(10)
         }]
     );
     let gone = apply(&mut side, 0, 11, Some(moving(11, None)));
     assert_eq!(
         gone,
-        vec![SourceEffect::SessionClosed {
+        vec![MoveSourceEffect::SessionClosed {
             move_id: MoveId(10)
         }]
     );
@@ -179,7 +182,7 @@ fn a_freeze_settles_captures_and_repeats_its_answer() {
     assert_eq!(side.may_append(MonoMs(0), LEASE), Ok(()));
     assert_eq!(
         freeze(&mut side, 5, 12),
-        vec![SourceEffect::BeginSettle {
+        vec![MoveSourceEffect::BeginSettle {
             handoff_id: HandoffId(12)
         }]
     );
@@ -189,16 +192,16 @@ fn a_freeze_settles_captures_and_repeats_its_answer() {
             handoff_id: HandoffId(12)
         })
     );
-    assert_eq!(side.may_ack(MonoMs(5), LEASE), Ok(()));
+    assert_eq!(side.may_confirm_append(MonoMs(5), LEASE), Ok(()));
     assert!(side.may_consume());
     assert_eq!(freeze(&mut side, 6, 12), vec![]);
-    let answer = vec![SourceEffect::AnswerCapture {
+    let answer = vec![MoveSourceEffect::AnswerCapture {
         handoff_id: HandoffId(12),
     }];
     assert_eq!(
         side.step(
             MonoMs(7),
-            SourceInput::Settled {
+            MoveSourceInput::Settled {
                 handoff_id: HandoffId(12)
             }
         ),
@@ -215,7 +218,7 @@ fn a_freeze_before_its_handoff_waits_for_it() {
     assert!(!side.is_frozen());
     assert_eq!(
         apply(&mut side, 3, 12, Some(moving(10, Some(12)))),
-        vec![SourceEffect::BeginSettle {
+        vec![MoveSourceEffect::BeginSettle {
             handoff_id: HandoffId(12)
         }]
     );
@@ -229,8 +232,8 @@ fn a_freeze_that_waited_too_long_is_answered_not_yet() {
     freeze(&mut side, 0, 12);
     let due = side.next_deadline().expect("a freeze is waiting");
     assert_eq!(
-        side.step(due, SourceInput::Tick),
-        vec![SourceEffect::FreezeRefused {
+        side.step(due, MoveSourceInput::Tick),
+        vec![MoveSourceEffect::FreezeRefused {
             handoff_id: HandoffId(12),
             refusal: SourceRefusal::NotYet {
                 applied: RaftIndex(10)
@@ -247,7 +250,7 @@ fn an_old_handoff_never_freezes() {
     apply(&mut side, 0, 15, Some(moving(10, Some(15))));
     assert_eq!(
         freeze(&mut side, 0, 12),
-        vec![SourceEffect::FreezeRefused {
+        vec![MoveSourceEffect::FreezeRefused {
             handoff_id: HandoffId(12),
             refusal: SourceRefusal::OtherHandoff {
                 current: Some(HandoffId(15))
@@ -261,25 +264,36 @@ fn an_old_handoff_never_freezes() {
 fn time_alone_never_opens_a_frozen_partition() {
     let mut side = frozen();
     assert_eq!(
-        side.step(MonoMs(FREEZE_TTL_MS - 1), SourceInput::Tick),
+        side.step(MonoMs(MOVE_FREEZE_TIMEOUT_MS - 1), MoveSourceInput::Tick),
         vec![]
     );
-    let cancel = vec![SourceEffect::ProposeCancel {
+    let cancel = vec![MoveSourceEffect::ProposeCancel {
         handoff_id: HandoffId(12),
     }];
-    assert_eq!(side.step(MonoMs(FREEZE_TTL_MS), SourceInput::Tick), cancel);
     assert_eq!(
-        side.step(MonoMs(FREEZE_TTL_MS + 1), SourceInput::Tick),
+        side.step(MonoMs(MOVE_FREEZE_TIMEOUT_MS), MoveSourceInput::Tick),
+        cancel
+    );
+    assert_eq!(
+        side.step(MonoMs(MOVE_FREEZE_TIMEOUT_MS + 1), MoveSourceInput::Tick),
         vec![]
     );
     assert_eq!(
-        side.step(MonoMs(FREEZE_TTL_MS + CANCEL_RETRY_MS), SourceInput::Tick),
+        side.step(
+            MonoMs(MOVE_FREEZE_TIMEOUT_MS + HANDOFF_CANCEL_RETRY_MS),
+            MoveSourceInput::Tick
+        ),
         cancel
     );
     assert!(side.is_frozen());
     assert_eq!(
-        apply(&mut side, FREEZE_TTL_MS + 5_000, 20, Some(moving(10, None))),
-        vec![SourceEffect::Unfreeze {
+        apply(
+            &mut side,
+            MOVE_FREEZE_TIMEOUT_MS + 5_000,
+            20,
+            Some(moving(10, None))
+        ),
+        vec![MoveSourceEffect::Unfreeze {
             handoff_id: HandoffId(12)
         }]
     );
@@ -292,17 +306,20 @@ fn progress_of_the_drain_renews_the_time_to_live() {
     assert_eq!(
         side.step(
             MonoMs(9_000),
-            SourceInput::RenewFreeze {
+            MoveSourceInput::RenewFreeze {
                 handoff_id: HandoffId(12)
             }
         ),
-        vec![SourceEffect::AnswerDone]
+        vec![MoveSourceEffect::AnswerDone]
     );
     assert_eq!(
-        side.step(MonoMs(FREEZE_TTL_MS + 1), SourceInput::Tick),
+        side.step(MonoMs(MOVE_FREEZE_TIMEOUT_MS + 1), MoveSourceInput::Tick),
         vec![]
     );
-    assert_eq!(side.next_deadline(), Some(MonoMs(9_000 + FREEZE_TTL_MS)));
+    assert_eq!(
+        side.next_deadline(),
+        Some(MonoMs(9_000 + MOVE_FREEZE_TIMEOUT_MS))
+    );
 }
 
 #[test]
@@ -310,8 +327,8 @@ fn a_handoff_without_a_freeze_is_cancelled_too() {
     let mut side = opened(10, &moving(10, None));
     apply(&mut side, 100, 12, Some(moving(10, Some(12))));
     assert_eq!(
-        side.step(MonoMs(100 + FREEZE_TTL_MS), SourceInput::Tick),
-        vec![SourceEffect::ProposeCancel {
+        side.step(MonoMs(100 + MOVE_FREEZE_TIMEOUT_MS), MoveSourceInput::Tick),
+        vec![MoveSourceEffect::ProposeCancel {
             handoff_id: HandoffId(12)
         }]
     );
@@ -323,7 +340,7 @@ fn a_restarted_owner_starts_frozen_and_captures_anew() {
     assert!(side.is_frozen());
     assert_eq!(
         freeze(&mut side, 1, 12),
-        vec![SourceEffect::FreezeRefused {
+        vec![MoveSourceEffect::FreezeRefused {
             handoff_id: HandoffId(12),
             refusal: SourceRefusal::NoSession
         }]
@@ -333,13 +350,13 @@ fn a_restarted_owner_starts_frozen_and_captures_anew() {
         SourceRefusal::NoSession,
         SourceRefusal::OtherMove { current },
     );
-    assert_eq!(side.in_session(MoveId(10)), Err(none));
+    assert_eq!(side.require_copy_session(MoveId(10)), Err(none));
     open_session(&mut side, 10);
-    assert_eq!(side.in_session(MoveId(10)), Ok(()));
-    assert_eq!(side.in_session(MoveId(9)), Err(other));
+    assert_eq!(side.require_copy_session(MoveId(10)), Ok(()));
+    assert_eq!(side.require_copy_session(MoveId(9)), Err(other));
     assert_eq!(
         freeze(&mut side, 2, 12),
-        vec![SourceEffect::BeginSettle {
+        vec![MoveSourceEffect::BeginSettle {
             handoff_id: HandoffId(12)
         }]
     );
@@ -356,11 +373,11 @@ fn the_flip_ends_everything_here() {
     assert_eq!(
         apply(&mut side, 1, 14, Some(flipped)),
         vec![
-            SourceEffect::SessionClosed {
+            MoveSourceEffect::SessionClosed {
                 move_id: MoveId(10)
             },
-            SourceEffect::StopServing {
-                reason: StopReason::Flipped {
+            MoveSourceEffect::StopServing {
+                reason: OwnershipEndReason::Flipped {
                     owner: node("b"),
                     epoch: Epoch(5)
                 }
@@ -371,7 +388,10 @@ fn the_flip_ends_everything_here() {
         side.may_append(MonoMs(1), LEASE),
         Err(AppendRefusal::NotOwner)
     );
-    assert_eq!(side.may_ack(MonoMs(1), LEASE), Err(AckRefusal::NotOwner));
+    assert_eq!(
+        side.may_confirm_append(MonoMs(1), LEASE),
+        Err(AppendConfirmRefusal::NotOwner)
+    );
     assert!(!side.may_consume());
     // A return to this node under a later epoch is another copy; this one stays ended.
     let back = Assignment {
@@ -391,21 +411,21 @@ fn a_deleted_topic_answers_the_freeze_that_settles() {
     let effects = apply(&mut side, 1, 13, None);
     assert_eq!(
         effects.first(),
-        Some(&SourceEffect::FreezeRefused {
+        Some(&MoveSourceEffect::FreezeRefused {
             handoff_id: HandoffId(12),
             refusal: SourceRefusal::NotOwner
         })
     );
     assert_eq!(
         effects.last(),
-        Some(&SourceEffect::StopServing {
-            reason: StopReason::TopicGone
+        Some(&MoveSourceEffect::StopServing {
+            reason: OwnershipEndReason::TopicGone
         })
     );
     assert_eq!(
         side.step(
             MonoMs(2),
-            SourceInput::Settled {
+            MoveSourceInput::Settled {
                 handoff_id: HandoffId(12)
             }
         ),
@@ -422,11 +442,11 @@ fn a_cancel_while_settling_refuses_the_waiting_freeze() {
     assert_eq!(
         apply(&mut side, 1, 13, Some(moving(10, None))),
         vec![
-            SourceEffect::FreezeRefused {
+            MoveSourceEffect::FreezeRefused {
                 handoff_id: HandoffId(12),
                 refusal: SourceRefusal::OtherHandoff { current: None }
             },
-            SourceEffect::Unfreeze {
+            MoveSourceEffect::Unfreeze {
                 handoff_id: HandoffId(12)
             }
         ]

@@ -5,85 +5,92 @@
 //! move has verified those bytes against the source (rules R4, R12); an unreachable source is
 //! retried forever.
 
-use super::staged::{self, Comparison};
+use super::staged::{self, StagedCopyComparison};
 use super::{
-    Attempt, CopyStage, LogEvent, NOT_YET_QUIET_RETRIES, SOURCE_RETRY_MS, SourceReport, Step,
-    TargetEffect, TargetInput, TargetMove, backoff,
+    CopyInstallStage, InboundMoveEffect, InboundMoveInput, InboundMoveMachine, InboundMoveStep,
+    MOVE_SOURCE_BACKOFF_MS, MoveLoggingEvent, OwnershipAttempt, SourcePartitionReport,
+    UNLOGGED_SOURCE_REFUSALS_MAX, next_backoff_ms,
 };
 use crate::ids::RaftIndex;
 use crate::manifest::{Manifest, SegmentId, SegmentState};
-use crate::moves::convergence::Decision;
+use crate::moves::convergence::CatchUpDecision;
 use crate::moves::source::SourceRefusal;
 use alloc::format;
 use alloc::string::String;
 use alloc::vec::Vec;
 
-impl TargetMove {
-    pub(super) fn catchup_result(
+impl InboundMoveMachine {
+    pub(super) fn handle_catchup_result(
         &mut self,
-        step: Step,
-        input: TargetInput,
-        out: &mut Vec<TargetEffect>,
+        step: InboundMoveStep,
+        input: InboundMoveInput,
+        out: &mut Vec<InboundMoveEffect>,
     ) {
         match input {
-            TargetInput::SourceOpened {
+            InboundMoveInput::SourceOpened {
                 manifest,
                 write_bytes_per_s,
-            } if step == Step::OpenSource => {
+            } if step == InboundMoveStep::OpenSource => {
                 self.progress.write_bytes_per_s = write_bytes_per_s;
                 self.manifest = manifest;
                 self.convergence.restart();
                 self.progress.tails.clear();
-                self.compare(out);
+                self.compare_staged_with_source(out);
             }
-            TargetInput::Refreshed {
+            InboundMoveInput::Refreshed {
                 manifest,
                 write_bytes_per_s,
-            } if step == Step::Refresh => {
+            } if step == InboundMoveStep::Refresh => {
                 self.convergence.record_steering_declined();
                 self.refreshed(manifest, write_bytes_per_s, out);
             }
-            TargetInput::Steered {
+            InboundMoveInput::Steered {
                 manifest,
                 write_bytes_per_s,
-            } if step == Step::Refresh => self.refreshed(manifest, write_bytes_per_s, out),
-            TargetInput::PrefixesChecked { matching } if step == Step::CheckPrefixes => {
+            } if step == InboundMoveStep::Refresh => {
+                self.refreshed(manifest, write_bytes_per_s, out)
+            }
+            InboundMoveInput::PrefixesChecked { matching }
+                if step == InboundMoveStep::CheckPrefixes =>
+            {
                 self.prefixes(&matching, out);
             }
-            TargetInput::Copied {
+            InboundMoveInput::Copied {
                 staged,
                 bytes,
                 elapsed_us,
-            } if step == Step::Pass => self.pass_done(staged, bytes, elapsed_us, out),
-            TargetInput::CopyFailed { staged, why } if step == Step::Pass => {
+            } if step == InboundMoveStep::Pass => self.pass_done(staged, bytes, elapsed_us, out),
+            InboundMoveInput::CopyFailed { staged, why } if step == InboundMoveStep::Pass => {
                 self.staged = staged;
-                self.retry_source(why, out);
+                self.retry_source_or_promote(why, out);
             }
-            TargetInput::NoRoom { staged, why } if step == Step::Pass => {
+            InboundMoveInput::NoRoom { staged, why } if step == InboundMoveStep::Pass => {
                 self.staged = staged;
                 self.no_room(why, out);
             }
             // The local disk failed, so reopen the staging directory to learn what it holds.
-            TargetInput::Failed { why } if step == Step::Pass => {
-                self.retry_local(Step::OpenStaging, why, out);
+            InboundMoveInput::Failed { why } if step == InboundMoveStep::Pass => {
+                self.retry_local(InboundMoveStep::OpenStaging, why, out);
             }
-            TargetInput::SourceUnreachable { why } => self.retry_source(why, out),
-            TargetInput::SourceRefused(SourceRefusal::NoSession) if step != Step::OpenSource => {
-                self.enter(Step::OpenSource, out);
+            InboundMoveInput::SourceUnreachable { why } => self.retry_source_or_promote(why, out),
+            InboundMoveInput::SourceRefused(SourceRefusal::NoSession)
+                if step != InboundMoveStep::OpenSource =>
+            {
+                self.begin_step(InboundMoveStep::OpenSource, out);
             }
             // The source applies a new move slightly after the target, so the first refusals are
             // not errors.
-            TargetInput::SourceRefused(SourceRefusal::NotYet { .. })
-                if self.source_failures < NOT_YET_QUIET_RETRIES =>
+            InboundMoveInput::SourceRefused(SourceRefusal::NotYet { .. })
+                if self.source_failures < UNLOGGED_SOURCE_REFUSALS_MAX =>
             {
-                let ms = backoff(SOURCE_RETRY_MS, &mut self.source_failures);
-                self.pause(Step::OpenSource, ms, out);
+                let ms = next_backoff_ms(MOVE_SOURCE_BACKOFF_MS, &mut self.source_failures);
+                self.pause(InboundMoveStep::OpenSource, ms, out);
             }
-            TargetInput::SourceRefused(refusal) => {
-                self.retry_source(refusal_text(&refusal), out);
+            InboundMoveInput::SourceRefused(refusal) => {
+                self.retry_source_or_promote(describe_source_refusal(&refusal), out);
             }
             // The operation was interrupted, but the move continues.
-            TargetInput::Interrupted => self.enter(Step::OpenSource, out),
+            InboundMoveInput::Interrupted => self.begin_step(InboundMoveStep::OpenSource, out),
             other => self.unexpected(step, &other, out),
         }
     }
@@ -92,53 +99,53 @@ impl TargetMove {
         &mut self,
         manifest: Manifest,
         write_bytes_per_s: u64,
-        out: &mut Vec<TargetEffect>,
+        out: &mut Vec<InboundMoveEffect>,
     ) {
         self.progress.write_bytes_per_s = write_bytes_per_s;
         self.manifest = manifest;
         self.source_failures = 0;
-        self.compare(out);
+        self.compare_staged_with_source(out);
     }
 
     /// Compares the staged bytes with a fresh manifest, and decides whether to extend them.
-    pub(super) fn compare(&mut self, out: &mut Vec<TargetEffect>) {
+    pub(super) fn compare_staged_with_source(&mut self, out: &mut Vec<InboundMoveEffect>) {
         if self.broken {
             self.reset(out);
             return;
         }
-        match staged::compare(&self.manifest, &self.staged) {
-            Comparison::Diverged if self.compared => {
+        match staged::compare_with_source_manifest(&self.manifest, &self.staged) {
+            StagedCopyComparison::Diverged if self.compared => {
                 let why = "the staged copy differs from the source; it is copied again";
                 self.note_error(why.into(), out);
                 self.reset(out);
             }
-            Comparison::Diverged => self.set_aside(
+            StagedCopyComparison::Diverged => self.set_aside(
                 staged::lost_or_changed_at_source(&self.manifest, &self.staged),
                 out,
             ),
-            Comparison::Stale => self.enter(Step::Trim, out),
-            Comparison::Prefix { ask } if ask > 0 && !self.compared => {
-                self.enter(Step::CheckPrefixes, out);
+            StagedCopyComparison::Stale => self.begin_step(InboundMoveStep::Trim, out),
+            StagedCopyComparison::Prefix { ask } if ask > 0 && !self.compared => {
+                self.begin_step(InboundMoveStep::CheckPrefixes, out);
             }
-            Comparison::Prefix { .. } => self.accept_manifest(out),
+            StagedCopyComparison::Prefix { .. } => self.accept_manifest(out),
         }
     }
 
     /// Restarts the partition copy from its first byte.
-    fn reset(&mut self, out: &mut Vec<TargetEffect>) {
+    fn reset(&mut self, out: &mut Vec<InboundMoveEffect>) {
         self.decayed = staged::lost_or_changed_at_source(&self.manifest, &self.staged);
-        self.enter(Step::Reset, out);
+        self.begin_step(InboundMoveStep::Reset, out);
     }
 
-    fn set_aside(&mut self, decayed: Vec<SegmentId>, out: &mut Vec<TargetEffect>) {
+    fn set_aside(&mut self, decayed: Vec<SegmentId>, out: &mut Vec<InboundMoveEffect>) {
         self.decayed = decayed;
         let why = "what an earlier copy staged is not the source's; it is kept aside";
         self.note_error(why.into(), out);
         self.report = None;
-        self.enter(Step::SetAside, out);
+        self.begin_step(InboundMoveStep::SetAside, out);
     }
 
-    fn prefixes(&mut self, matching: &[SegmentId], out: &mut Vec<TargetEffect>) {
+    fn prefixes(&mut self, matching: &[SegmentId], out: &mut Vec<InboundMoveEffect>) {
         let asked = staged::prefixes_to_verify(&self.manifest, &self.staged);
         let mut others = asked
             .iter()
@@ -147,7 +154,7 @@ impl TargetMove {
         if others.peek().is_none() {
             self.accept_manifest(out);
         } else {
-            let sealed = others.filter(|s| staged::is_sealed(&self.manifest, s.id));
+            let sealed = others.filter(|s| staged::is_sealed_at_source(&self.manifest, s.id));
             let decayed = sealed.map(|s| s.id).collect();
             self.set_aside(decayed, out);
         }
@@ -155,10 +162,10 @@ impl TargetMove {
 
     /// Accepts the manifest as the source's report, once the staged bytes are verified, and decides whether to copy
     /// another pass.
-    fn accept_manifest(&mut self, out: &mut Vec<TargetEffect>) {
+    fn accept_manifest(&mut self, out: &mut Vec<InboundMoveEffect>) {
         self.compared = true;
         let manifest = &self.manifest;
-        self.report = Some(SourceReport {
+        self.report = Some(SourcePartitionReport {
             move_id: self.move_id,
             manifest: Manifest {
                 segments: Vec::new(),
@@ -169,41 +176,50 @@ impl TargetMove {
                 ..*manifest
             },
         });
-        let tail = staged::tail_bytes(&self.manifest, &self.staged);
+        let tail = staged::bytes_left_to_copy(&self.manifest, &self.staged);
         self.progress.tails.push(tail);
         self.log_pass(tail, out);
-        match self.convergence.decide(tail) {
-            Decision::Continue => self.enter(Step::Pass, out),
-            Decision::Steer { why } => {
+        match self.convergence.decide_copy_or_freeze(tail) {
+            CatchUpDecision::Continue => self.begin_step(InboundMoveStep::Pass, out),
+            CatchUpDecision::Steer { why } => {
                 // The source's response reports the count of uncopied bytes again, so avoid listing it twice.
                 self.progress.tails.pop();
-                out.push(TargetEffect::Log(LogEvent::Stalled { tail, why }));
-                self.enter(Step::Refresh, out);
+                out.push(InboundMoveEffect::Log(MoveLoggingEvent::Stalled {
+                    tail,
+                    why,
+                }));
+                self.begin_step(InboundMoveStep::Refresh, out);
             }
-            Decision::Converged => {
+            CatchUpDecision::Converged => {
                 self.ending = Some(Ok(()));
-                let lag_bound = self.convergence.lag_bound();
-                out.push(TargetEffect::Log(LogEvent::Converged { tail, lag_bound }));
+                let lag_bound = self.convergence.max_lag_for_freeze();
+                out.push(InboundMoveEffect::Log(MoveLoggingEvent::Converged {
+                    tail,
+                    lag_bound,
+                }));
                 self.prepare(out);
             }
-            Decision::NotConverged { why } => {
+            CatchUpDecision::NotConverged { why } => {
                 self.ending = Some(Err(why));
                 self.progress.stall = Some(why);
-                out.push(TargetEffect::Log(LogEvent::NotConverged { tail, why }));
+                out.push(InboundMoveEffect::Log(MoveLoggingEvent::NotConverged {
+                    tail,
+                    why,
+                }));
                 self.prepare(out);
             }
         }
     }
 
-    fn prepare(&mut self, out: &mut Vec<TargetEffect>) {
+    fn prepare(&mut self, out: &mut Vec<InboundMoveEffect>) {
         self.attempt = None;
-        self.enter(Step::Prepare, out);
+        self.begin_step(InboundMoveStep::Prepare, out);
     }
 
-    fn log_pass(&mut self, tail: u64, out: &mut Vec<TargetEffect>) {
+    fn log_pass(&mut self, tail: u64, out: &mut Vec<InboundMoveEffect>) {
         if let Some((bytes, elapsed_us)) = self.last_pass.take() {
-            out.push(TargetEffect::Log(LogEvent::Pass {
-                pass: self.convergence.passes(),
+            out.push(InboundMoveEffect::Log(MoveLoggingEvent::Pass {
+                pass: self.convergence.copy_pass_count(),
                 bytes,
                 elapsed_us,
                 tail,
@@ -216,38 +232,44 @@ impl TargetMove {
         staged: Vec<SegmentState>,
         bytes: u64,
         elapsed_us: u64,
-        out: &mut Vec<TargetEffect>,
+        out: &mut Vec<InboundMoveEffect>,
     ) {
         self.staged = staged;
         self.source_failures = 0;
         self.room_failures = 0;
         self.progress.last_error = None;
-        self.convergence.pass_done(bytes, elapsed_us);
+        self.convergence.record_copy_pass(bytes, elapsed_us);
         self.last_pass = Some((bytes, elapsed_us));
         // Against the manifest that was just copied, the lengths are equal, so the digests are
         // comparable.
-        if staged::compare(&self.manifest, &self.staged) == Comparison::Diverged {
+        if staged::compare_with_source_manifest(&self.manifest, &self.staged)
+            == StagedCopyComparison::Diverged
+        {
             let why = "a copied segment's digest is not the source's; it is copied again";
             self.note_error(why.into(), out);
             self.reset(out);
             return;
         }
-        self.enter(Step::Refresh, out);
+        self.begin_step(InboundMoveStep::Refresh, out);
     }
 
     /// Handles a failed or refused call to the source: promotes if allowed, else retries.
-    pub(super) fn retry_source(&mut self, why: String, out: &mut Vec<TargetEffect>) {
+    pub(super) fn retry_source_or_promote(
+        &mut self,
+        why: String,
+        out: &mut Vec<InboundMoveEffect>,
+    ) {
         self.note_error(why, out);
-        if self.promote(out) {
+        if self.try_forced_promotion(out) {
             return;
         }
-        let ms = backoff(SOURCE_RETRY_MS, &mut self.source_failures);
-        self.pause(Step::OpenSource, ms, out);
+        let ms = next_backoff_ms(MOVE_SOURCE_BACKOFF_MS, &mut self.source_failures);
+        self.pause(InboundMoveStep::OpenSource, ms, out);
     }
 
     /// Begins a forced promotion if the target's conditions hold: the owner has been dead long enough, this move has
     /// reached the source, and the staged copy reaches the reported high-watermark.
-    pub(super) fn promote(&mut self, out: &mut Vec<TargetEffect>) -> bool {
+    pub(super) fn try_forced_promotion(&mut self, out: &mut Vec<InboundMoveEffect>) -> bool {
         let (Some(deaths), Some(report)) = (self.dead, &self.report) else {
             return false;
         };
@@ -260,7 +282,7 @@ impl TargetMove {
             return false;
         }
         let told_hwm = report.manifest.hwm;
-        let covered = staged::covered_end(report.manifest.start, &self.staged);
+        let covered = staged::contiguous_end_offset(report.manifest.start, &self.staged);
         let Some(staged_end) = covered.filter(|end| *end >= told_hwm) else {
             let why = format!(
                 "the owner is dead and the staged copy does not reach the high-watermark {told_hwm} \
@@ -290,26 +312,26 @@ impl TargetMove {
             fence: hidden,
             ..report.manifest
         };
-        out.push(TargetEffect::Log(LogEvent::Promoting {
+        out.push(InboundMoveEffect::Log(MoveLoggingEvent::Promoting {
             deaths,
             staged_end,
             told_hwm,
         }));
-        self.attempt = Some(Attempt {
+        self.attempt = Some(OwnershipAttempt {
             handoff_id: None,
             promote: Some(deaths),
             captured_end: staged_end,
             hwm: told_hwm,
             capture: Some(capture),
             freeze_asks: 0,
-            stage: CopyStage::Staged,
+            stage: CopyInstallStage::Staged,
         });
-        self.enter(Step::Prepare, out);
+        self.begin_step(InboundMoveStep::Prepare, out);
         true
     }
 }
 
-pub(super) fn refusal_text(refusal: &SourceRefusal) -> String {
+pub(super) fn describe_source_refusal(refusal: &SourceRefusal) -> String {
     match refusal {
         SourceRefusal::NotOwner => "the source says that it does not own the partition".into(),
         // Older releases do not send their applied index.

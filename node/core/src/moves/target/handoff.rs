@@ -3,11 +3,12 @@
 //! Invariants: an attempt that fails before writing its end state cancels its handoff and never proposes the ownership
 //! change (R15); after the rename, only metadata confirmed by a Raft read barrier decides the copy's fate.
 
-use super::catchup::refusal_text;
-use super::verdict::{ConfirmedAssignment, FlipVerdict, flip_verdict};
+use super::catchup::describe_source_refusal;
+use super::verdict::{ConfirmedAssignment, OwnershipChangeOutcome, ownership_change_outcome};
 use super::{
-    Attempt, CopyStage, FREEZE_ASKS_MAX, FREEZE_RETRY_MS, HANDOFF_RETRY_MS, MoveOutcome,
-    ProposeOutcome, SourceReport, Step, TargetEffect, TargetInput, TargetMove, backoff,
+    CopyInstallStage, FAILED_HANDOFF_BACKOFF_MS, FREEZE_REQUEST_ATTEMPTS_MAX, FREEZE_RETRY_MS,
+    InboundMoveEffect, InboundMoveInput, InboundMoveMachine, InboundMoveStep, MoveOutcome,
+    OwnershipAttempt, ProposeOutcome, SourcePartitionReport, next_backoff_ms,
 };
 use crate::ids::{HandoffId, Offset};
 use crate::manifest::{InstallMark, Manifest};
@@ -16,7 +17,7 @@ use crate::moves::source::SourceRefusal;
 use alloc::string::String;
 use alloc::vec::Vec;
 
-impl Attempt {
+impl OwnershipAttempt {
     pub(super) fn for_handoff(handoff_id: HandoffId) -> Self {
         Self {
             handoff_id: Some(handoff_id),
@@ -25,35 +26,35 @@ impl Attempt {
             captured_end: Offset(0),
             hwm: Offset(0),
             freeze_asks: 0,
-            stage: CopyStage::Staged,
+            stage: CopyInstallStage::Staged,
         }
     }
 }
 
-impl TargetMove {
+impl InboundMoveMachine {
     /// The id of the current handoff. Only steps that run during a handoff call this.
-    pub(super) fn handoff(&self) -> HandoffId {
+    pub(super) fn current_handoff_id(&self) -> HandoffId {
         self.attempt
             .as_ref()
             .and_then(|a| a.handoff_id)
             .expect("the step is entered with a recorded handoff")
     }
 
-    pub(super) fn capture(&self) -> Manifest {
+    pub(super) fn final_source_manifest(&self) -> Manifest {
         self.attempt
             .as_ref()
             .and_then(|a| a.capture.clone())
             .expect("the step is entered with a capture")
     }
 
-    pub(super) fn install_mark(&self) -> InstallMark {
+    pub(super) fn build_install_mark(&self) -> InstallMark {
         InstallMark {
             move_id: self.move_id,
             handoff_id: self.attempt.as_ref().and_then(|a| a.handoff_id),
         }
     }
 
-    pub(super) fn flip_command(&self) -> Command {
+    pub(super) fn ownership_change_command(&self) -> Command {
         let attempt = self
             .attempt
             .as_ref()
@@ -80,66 +81,79 @@ impl TargetMove {
         }
     }
 
-    pub(super) fn handoff_result(
+    pub(super) fn handle_handoff_result(
         &mut self,
-        step: Step,
-        input: TargetInput,
-        out: &mut Vec<TargetEffect>,
+        step: InboundMoveStep,
+        input: InboundMoveInput,
+        out: &mut Vec<InboundMoveEffect>,
     ) {
         match (step, input) {
-            (Step::Prepare, TargetInput::InstallPrepared) => {
+            (InboundMoveStep::Prepare, InboundMoveInput::InstallPrepared) => {
                 self.local_failures = 0;
                 if self.attempt_lost() {
                     self.abandon_attempt("the owner lives again".into(), out);
                 } else if self.attempt.is_some() {
                     self.install(out);
                 } else {
-                    self.enter(Step::Begin, out);
+                    self.begin_step(InboundMoveStep::Begin, out);
                 }
             }
-            (Step::Prepare, TargetInput::WaitedForPermit) => self.permit_wait_ended(out),
-            (Step::Begin, TargetInput::Proposed(outcome)) => self.begun(outcome, out),
-            (Step::AskHandoff, TargetInput::Barrier(confirmed)) => {
+            (InboundMoveStep::Prepare, InboundMoveInput::WaitedForPermit) => {
+                self.permit_wait_ended(out)
+            }
+            (InboundMoveStep::Begin, InboundMoveInput::Proposed(outcome)) => {
+                self.begun(outcome, out)
+            }
+            (InboundMoveStep::AskHandoff, InboundMoveInput::Barrier(confirmed)) => {
                 self.handoff_asked(confirmed, out);
             }
-            (Step::Install, TargetInput::Installed) => self.installed(out),
-            (Step::Freeze, TargetInput::Frozen { capture }) => self.frozen(capture, out),
-            (Step::Freeze, TargetInput::SourceRefused(SourceRefusal::NotYet { .. })) => {
-                self.freeze_too_early(out);
-            }
-            (Step::Freeze, TargetInput::SourceRefused(refusal)) => {
-                self.abandon_attempt(refusal_text(&refusal), out);
-            }
-            (Step::Freeze, TargetInput::SourceUnreachable { why }) => {
-                self.abandon_attempt(why, out)
-            }
-            (Step::Drain, TargetInput::Copied { staged, .. }) => {
-                self.staged = staged;
-                self.enter(Step::Finish, out);
+            (InboundMoveStep::Install, InboundMoveInput::Installed) => self.installed(out),
+            (InboundMoveStep::Freeze, InboundMoveInput::Frozen { capture }) => {
+                self.frozen(capture, out)
             }
             (
-                Step::Drain,
-                TargetInput::CopyFailed { staged, why } | TargetInput::NoRoom { staged, why },
+                InboundMoveStep::Freeze,
+                InboundMoveInput::SourceRefused(SourceRefusal::NotYet { .. }),
+            ) => {
+                self.freeze_too_early(out);
+            }
+            (InboundMoveStep::Freeze, InboundMoveInput::SourceRefused(refusal)) => {
+                self.abandon_attempt(describe_source_refusal(&refusal), out);
+            }
+            (InboundMoveStep::Freeze, InboundMoveInput::SourceUnreachable { why }) => {
+                self.abandon_attempt(why, out)
+            }
+            (InboundMoveStep::Drain, InboundMoveInput::Copied { staged, .. }) => {
+                self.staged = staged;
+                self.begin_step(InboundMoveStep::Finish, out);
+            }
+            (
+                InboundMoveStep::Drain,
+                InboundMoveInput::CopyFailed { staged, why }
+                | InboundMoveInput::NoRoom { staged, why },
             ) => {
                 self.staged = staged;
                 self.abandon_attempt(why, out);
             }
-            (Step::Freeze | Step::Drain, TargetInput::Interrupted) => {
+            (InboundMoveStep::Freeze | InboundMoveStep::Drain, InboundMoveInput::Interrupted) => {
                 self.abandon_attempt("the handoff was cancelled".into(), out);
             }
-            (Step::Finish, TargetInput::Finished) => self.finished(out),
-            (Step::Finish, TargetInput::Mismatch { why }) => {
+            (InboundMoveStep::Finish, InboundMoveInput::Finished) => self.finished(out),
+            (InboundMoveStep::Finish, InboundMoveInput::Mismatch { why }) => {
                 self.broken = true;
                 self.abandon_attempt(why, out);
             }
-            (Step::Install | Step::Drain | Step::Finish, TargetInput::Failed { why }) => {
+            (
+                InboundMoveStep::Install | InboundMoveStep::Drain | InboundMoveStep::Finish,
+                InboundMoveInput::Failed { why },
+            ) => {
                 self.abandon_attempt(why, out);
             }
-            (Step::Cancel, TargetInput::Proposed(_)) => self.cancelled(out),
-            (Step::Prepare, TargetInput::Failed { why }) => {
+            (InboundMoveStep::Cancel, InboundMoveInput::Proposed(_)) => self.cancelled(out),
+            (InboundMoveStep::Prepare, InboundMoveInput::Failed { why }) => {
                 self.attempt = None;
                 self.ending = None;
-                self.retry_local(Step::OpenStaging, why, out);
+                self.retry_local(InboundMoveStep::OpenStaging, why, out);
             }
             (_, other) => self.unexpected(step, &other, out),
         }
@@ -147,41 +161,41 @@ impl TargetMove {
 
     /// Asks the source again how much is left to copy, since the log may have grown during the wait for a handoff
     /// permit. That is pointless if the source is dead or the catch-up did not converge.
-    fn permit_wait_ended(&mut self, out: &mut Vec<TargetEffect>) {
+    fn permit_wait_ended(&mut self, out: &mut Vec<InboundMoveEffect>) {
         if self.attempt.is_some() || matches!(self.ending, Some(Err(_))) {
-            self.enter(Step::Prepare, out);
+            self.begin_step(InboundMoveStep::Prepare, out);
         } else {
             self.convergence.record_pause();
-            self.enter(Step::Refresh, out);
+            self.begin_step(InboundMoveStep::Refresh, out);
         }
     }
 
-    fn begun(&mut self, outcome: ProposeOutcome, out: &mut Vec<TargetEffect>) {
+    fn begun(&mut self, outcome: ProposeOutcome, out: &mut Vec<InboundMoveEffect>) {
         match outcome {
             ProposeOutcome::Done { index } => self.recorded(HandoffId(index.0), out),
             // The outcome is unknown, or an earlier proposal with a lost answer recorded the handoff, or the move is
             // over. A Raft read barrier shows which.
             ProposeOutcome::Refused(_) | ProposeOutcome::Unknown => {
-                self.enter(Step::AskHandoff, out);
+                self.begin_step(InboundMoveStep::AskHandoff, out);
             }
             ProposeOutcome::NotProposed => {
                 self.note_error(
                     "no leader could be reached to record the handoff".into(),
                     out,
                 );
-                self.retry_leader(Step::Begin, out);
+                self.retry_leader(InboundMoveStep::Begin, out);
             }
         }
     }
 
-    fn recorded(&mut self, handoff_id: HandoffId, out: &mut Vec<TargetEffect>) {
+    fn recorded(&mut self, handoff_id: HandoffId, out: &mut Vec<InboundMoveEffect>) {
         self.leader_failures = 0;
         self.progress.handoffs = self.progress.handoffs.saturating_add(1);
-        self.attempt = Some(Attempt::for_handoff(handoff_id));
+        self.attempt = Some(OwnershipAttempt::for_handoff(handoff_id));
         self.install(out);
     }
 
-    fn set_stage(&mut self, stage: CopyStage) {
+    fn set_stage(&mut self, stage: CopyInstallStage) {
         if let Some(attempt) = &mut self.attempt {
             attempt.stage = stage;
         }
@@ -189,36 +203,43 @@ impl TargetMove {
 
     /// Marks the copy as installed first, because a rename that reports failure may have happened.
     /// The rollback checks.
-    fn install(&mut self, out: &mut Vec<TargetEffect>) {
-        self.set_stage(CopyStage::Installed);
-        self.enter(Step::Install, out);
+    fn install(&mut self, out: &mut Vec<InboundMoveEffect>) {
+        self.set_stage(CopyInstallStage::Installed);
+        self.begin_step(InboundMoveStep::Install, out);
     }
 
-    fn installed(&mut self, out: &mut Vec<TargetEffect>) {
+    fn installed(&mut self, out: &mut Vec<InboundMoveEffect>) {
         if self.move_is_over() || self.attempt_lost() {
             self.abandon_attempt("the permission to flip is over".into(), out);
-        } else if self.install_mark().handoff_id.is_some() {
-            self.enter(Step::Freeze, out);
+        } else if self.build_install_mark().handoff_id.is_some() {
+            self.begin_step(InboundMoveStep::Freeze, out);
         } else {
-            self.enter(Step::Finish, out);
+            self.begin_step(InboundMoveStep::Finish, out);
         }
     }
 
-    fn finished(&mut self, out: &mut Vec<TargetEffect>) {
-        self.set_stage(CopyStage::Captured);
+    fn finished(&mut self, out: &mut Vec<InboundMoveEffect>) {
+        self.set_stage(CopyInstallStage::Captured);
         // No ownership change was proposed, yet this node may own the copy: it may have inherited the partition from a
         // forgotten owner, which ends the epoch as an ownership change would.
         let lost = self.move_is_over() || self.attempt_lost();
-        self.enter(if lost { Step::AskFlip } else { Step::Flip }, out);
+        self.begin_step(
+            if lost {
+                InboundMoveStep::AskFlip
+            } else {
+                InboundMoveStep::Flip
+            },
+            out,
+        );
     }
 
     fn handoff_asked(
         &mut self,
         confirmed: Option<ConfirmedAssignment>,
-        out: &mut Vec<TargetEffect>,
+        out: &mut Vec<InboundMoveEffect>,
     ) {
         let Some(confirmed) = confirmed else {
-            self.retry_leader(Step::AskHandoff, out);
+            self.retry_leader(InboundMoveStep::AskHandoff, out);
             return;
         };
         let target = confirmed
@@ -237,30 +258,30 @@ impl TargetMove {
                 self.note_error("the handoff was not recorded".into(), out);
                 // An owner that the leader considers dead never gets a handoff, even if it answers
                 // this node.
-                if !self.promote(out) {
-                    self.retry_leader(Step::OpenSource, out);
+                if !self.try_forced_promotion(out) {
+                    self.retry_leader(InboundMoveStep::OpenSource, out);
                 }
             }
             // The move is over; the applied metadata will show it here.
-            None => self.retry_leader(Step::AskHandoff, out),
+            None => self.retry_leader(InboundMoveStep::AskHandoff, out),
         }
     }
 
-    fn freeze_too_early(&mut self, out: &mut Vec<TargetEffect>) {
+    fn freeze_too_early(&mut self, out: &mut Vec<InboundMoveEffect>) {
         let asks = self.attempt.as_mut().map_or(u32::MAX, |attempt| {
             attempt.freeze_asks += 1;
             attempt.freeze_asks
         });
-        if asks >= FREEZE_ASKS_MAX || self.handoff_lost() {
+        if asks >= FREEZE_REQUEST_ATTEMPTS_MAX || self.handoff_lost() {
             self.abandon_attempt("the source has not applied the handoff".into(), out);
         } else {
-            self.pause(Step::Freeze, FREEZE_RETRY_MS, out);
+            self.pause(InboundMoveStep::Freeze, FREEZE_RETRY_MS, out);
         }
     }
 
-    fn frozen(&mut self, capture: Manifest, out: &mut Vec<TargetEffect>) {
+    fn frozen(&mut self, capture: Manifest, out: &mut Vec<InboundMoveEffect>) {
         self.manifest = capture.clone();
-        self.report = Some(SourceReport {
+        self.report = Some(SourcePartitionReport {
             move_id: self.move_id,
             manifest: Manifest {
                 segments: Vec::new(),
@@ -272,18 +293,18 @@ impl TargetMove {
             attempt.hwm = capture.hwm;
             attempt.capture = Some(capture);
         }
-        self.enter(Step::Drain, out);
+        self.begin_step(InboundMoveStep::Drain, out);
     }
 
     /// Abandons this attempt: cancels its handoff, if any, and restarts the catch-up.
-    fn abandon_attempt(&mut self, why: String, out: &mut Vec<TargetEffect>) {
+    fn abandon_attempt(&mut self, why: String, out: &mut Vec<InboundMoveEffect>) {
         self.note_error(why, out);
         if self
             .attempt
             .as_ref()
             .is_some_and(|a| a.handoff_id.is_some())
         {
-            self.enter(Step::Cancel, out);
+            self.begin_step(InboundMoveStep::Cancel, out);
         } else {
             self.cancelled(out);
         }
@@ -291,97 +312,99 @@ impl TargetMove {
 
     /// Continues after the cancel was proposed; if it was lost, the owner's timeout cancels the
     /// handoff. Backs off, so that repeated failures do not keep freezing the partition.
-    fn cancelled(&mut self, out: &mut Vec<TargetEffect>) {
-        if self.stage() != CopyStage::Staged {
-            self.enter(Step::AskFlip, out);
+    fn cancelled(&mut self, out: &mut Vec<InboundMoveEffect>) {
+        if self.copy_install_stage() != CopyInstallStage::Staged {
+            self.begin_step(InboundMoveStep::AskFlip, out);
             return;
         }
         self.attempt = None;
         self.ending = None;
         if !self.staging_open {
-            self.enter(Step::CheckLocal, out);
+            self.begin_step(InboundMoveStep::CheckLocal, out);
             return;
         }
-        let ms = backoff(HANDOFF_RETRY_MS, &mut self.handoff_failures);
-        self.pause(Step::OpenSource, ms, out);
+        let ms = next_backoff_ms(FAILED_HANDOFF_BACKOFF_MS, &mut self.handoff_failures);
+        self.pause(InboundMoveStep::OpenSource, ms, out);
     }
 
-    pub(super) fn flip_result(
+    pub(super) fn handle_ownership_change_result(
         &mut self,
-        step: Step,
-        input: TargetInput,
-        out: &mut Vec<TargetEffect>,
+        step: InboundMoveStep,
+        input: InboundMoveInput,
+        out: &mut Vec<InboundMoveEffect>,
     ) {
         match (step, input) {
-            (Step::Flip, TargetInput::Proposed(ProposeOutcome::Done { .. })) => {
-                self.enter(Step::Serve, out);
+            (InboundMoveStep::Flip, InboundMoveInput::Proposed(ProposeOutcome::Done { .. })) => {
+                self.begin_step(InboundMoveStep::Serve, out);
             }
             (
-                Step::Flip,
-                TargetInput::Proposed(
+                InboundMoveStep::Flip,
+                InboundMoveInput::Proposed(
                     ProposeOutcome::Refused(_)
                     | ProposeOutcome::Unknown
                     | ProposeOutcome::NotProposed,
                 ),
-            ) => self.enter(Step::AskFlip, out),
-            (Step::AskFlip, TargetInput::Barrier(None)) => {
+            ) => self.begin_step(InboundMoveStep::AskFlip, out),
+            (InboundMoveStep::AskFlip, InboundMoveInput::Barrier(None)) => {
                 self.note_error(
                     "no leader could be reached to learn about the flip".into(),
                     out,
                 );
-                self.retry_leader(Step::AskFlip, out);
+                self.retry_leader(InboundMoveStep::AskFlip, out);
             }
-            (Step::AskFlip, TargetInput::Barrier(Some(confirmed))) => {
+            (InboundMoveStep::AskFlip, InboundMoveInput::Barrier(Some(confirmed))) => {
                 self.flip_asked(&confirmed, out);
             }
-            (Step::RollBack, TargetInput::RolledBack) => self.rolled_back(out),
-            (Step::Serve, TargetInput::Serving) => {
+            (InboundMoveStep::RollBack, InboundMoveInput::RolledBack) => self.rolled_back(out),
+            (InboundMoveStep::Serve, InboundMoveInput::Serving) => {
                 self.outcome = MoveOutcome::Flipped;
-                self.enter(Step::Close, out);
+                self.begin_step(InboundMoveStep::Close, out);
             }
-            (Step::Close, _) => {
+            (InboundMoveStep::Close, _) => {
                 let outcome = self.outcome;
                 self.end(outcome, out);
             }
-            (Step::RollBack, TargetInput::Failed { why }) => {
+            (InboundMoveStep::RollBack, InboundMoveInput::Failed { why }) => {
                 // A copy inherited from a forgotten node cannot be rolled back, so re-read the metadata instead of
                 // retrying forever.
                 let step = if self.owns_next() {
-                    Step::AskFlip
+                    InboundMoveStep::AskFlip
                 } else {
                     step
                 };
                 self.retry_local(step, why, out);
             }
-            (Step::Serve, TargetInput::Failed { why }) => {
+            (InboundMoveStep::Serve, InboundMoveInput::Failed { why }) => {
                 // The partition may have moved on meanwhile, so check with the Raft leader before serving again.
-                self.retry_local(Step::AskFlip, why, out);
+                self.retry_local(InboundMoveStep::AskFlip, why, out);
             }
             (_, other) => self.unexpected(step, &other, out),
         }
     }
 
-    fn flip_asked(&mut self, confirmed: &ConfirmedAssignment, out: &mut Vec<TargetEffect>) {
-        let mark = match self.stage() {
-            CopyStage::Captured => self.install_mark(),
-            CopyStage::Staged | CopyStage::Installed => InstallMark::no_capture(self.move_id),
+    fn flip_asked(&mut self, confirmed: &ConfirmedAssignment, out: &mut Vec<InboundMoveEffect>) {
+        let mark = match self.copy_install_stage() {
+            CopyInstallStage::Captured => self.build_install_mark(),
+            CopyInstallStage::Staged | CopyInstallStage::Installed => {
+                InstallMark::no_capture(self.move_id)
+            }
         };
-        match flip_verdict(confirmed, &self.me, self.next_copy(), mark) {
-            FlipVerdict::Flipped => self.enter(Step::Serve, out),
-            FlipVerdict::FlippedAndEnded => {
+        match ownership_change_outcome(confirmed, &self.me, self.next_epoch_copy_id(), mark) {
+            OwnershipChangeOutcome::Flipped => self.begin_step(InboundMoveStep::Serve, out),
+            OwnershipChangeOutcome::FlippedAndEnded => {
                 self.outcome = MoveOutcome::FlippedAndEnded;
-                self.enter(Step::Close, out);
+                self.begin_step(InboundMoveStep::Close, out);
             }
-            FlipVerdict::Refused | FlipVerdict::TopicGone => {
+            OwnershipChangeOutcome::Refused | OwnershipChangeOutcome::TopicGone => {
                 self.view.clone_from(&confirmed.assignment);
-                self.enter(Step::RollBack, out);
+                self.begin_step(InboundMoveStep::RollBack, out);
             }
-            FlipVerdict::Open => self.flip_again(confirmed, out),
+            OwnershipChangeOutcome::Open => self.flip_again(confirmed, out),
         }
     }
 
     /// Proposes the change of owner again while its outcome is undecided. Its preconditions let it apply only once.
-    fn flip_again(&mut self, confirmed: &ConfirmedAssignment, out: &mut Vec<TargetEffect>) {
+    fn flip_again(&mut self, confirmed: &ConfirmedAssignment, out: &mut Vec<InboundMoveEffect>) {
         if let Some(view) = &confirmed.assignment {
             self.from.clone_from(&view.owner);
         }
@@ -401,15 +424,15 @@ impl TargetMove {
                     "waiting until the owner has been dead for long enough".into(),
                     out,
                 );
-                self.retry_leader(Step::AskFlip, out);
+                self.retry_leader(InboundMoveStep::AskFlip, out);
                 return;
             }
             attempt.promote = dead;
         }
-        self.retry_leader(Step::Flip, out);
+        self.retry_leader(InboundMoveStep::Flip, out);
     }
 
-    fn rolled_back(&mut self, out: &mut Vec<TargetEffect>) {
+    fn rolled_back(&mut self, out: &mut Vec<InboundMoveEffect>) {
         self.local_failures = 0;
         self.attempt = None;
         self.ending = None;
@@ -419,7 +442,7 @@ impl TargetMove {
             self.close_move(out);
             return;
         }
-        let ms = backoff(HANDOFF_RETRY_MS, &mut self.handoff_failures);
-        self.pause(Step::OpenStaging, ms, out);
+        let ms = next_backoff_ms(FAILED_HANDOFF_BACKOFF_MS, &mut self.handoff_failures);
+        self.pause(InboundMoveStep::OpenStaging, ms, out);
     }
 }

@@ -7,7 +7,7 @@ use super::verdict::ConfirmedAssignment;
 use crate::ids::{CopyId, DeathGeneration, HandoffId, MoveId, Offset, RaftIndex};
 use crate::manifest::{InstallMark, Manifest, SegmentId, SegmentState};
 use crate::meta::{Assignment, Command, Refusal};
-use crate::moves::convergence::Stall;
+use crate::moves::convergence::CatchUpStallReason;
 use crate::moves::source::SourceRefusal;
 use alloc::string::String;
 use alloc::vec::Vec;
@@ -16,7 +16,7 @@ use serde::{Deserialize, Serialize};
 /// The partition's state from one answer of the source, saved with the staged copy. A promotion checks the copy
 /// against it, and takes its high-watermark, frontier, marks and start from it.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
-pub struct SourceReport {
+pub struct SourcePartitionReport {
     /// The move that received the report (rule R12).
     pub move_id: MoveId,
     /// The source's manifest, without segments.
@@ -41,7 +41,7 @@ pub enum ProposeOutcome {
 
 /// An input to the state machine of a move's target: an operation's result, or an outside event.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum TargetInput {
+pub enum InboundMoveInput {
     /// Starts the worker.
     Start,
     /// Metadata up to `index` is applied here.
@@ -71,7 +71,7 @@ pub enum TargetInput {
         /// Staged segments with their running digests, in offset order.
         staged: Vec<SegmentState>,
         /// The report saved in this move, if any.
-        report: Option<SourceReport>,
+        report: Option<SourcePartitionReport>,
     },
     /// The result of OpenSource.
     SourceOpened {
@@ -174,7 +174,7 @@ pub enum TargetInput {
 
 /// A byte range of one segment to copy.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub struct CopyRange {
+pub struct SegmentByteRange {
     /// The segment that holds the range.
     pub segment: SegmentId,
     /// The first byte position to copy, which equals the length copied so far.
@@ -185,7 +185,7 @@ pub struct CopyRange {
 
 /// An action that a move's target asks its caller to perform. At most one effect that needs an answer is outstanding.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub enum TargetEffect {
+pub enum InboundMoveEffect {
     /// Ask the partition's shard for local copies. Result: LocalClear, LocalOccupied or Failed.
     CheckLocal,
     /// Open the staging directory of this move, or adopt the newest one of an earlier move of the partition, or create
@@ -221,13 +221,13 @@ pub enum TargetEffect {
     /// PrepareInstall, or FinishStaging in the freeze, makes the rest durable. Result: Copied, CopyFailed or NoRoom.
     CopyRanges {
         /// The bytes that the staging directory lacks.
-        ranges: Vec<CopyRange>,
+        ranges: Vec<SegmentByteRange>,
         /// The node's rate limit applies.
         throttled: bool,
         /// The handoff whose freeze timeout at the source is renewed as bytes arrive.
         renew: Option<HandoffId>,
         /// The source's report that covers the ranges. It is saved periodically, and by PrepareInstall.
-        report: SourceReport,
+        report: SourcePartitionReport,
     },
     /// Fetch the source's current manifest. Result: Refreshed, SourceUnreachable or SourceRefused.
     RefreshSource,
@@ -240,7 +240,7 @@ pub enum TargetEffect {
         /// The copy's identity after the ownership change.
         next: CopyId,
         /// The source's latest report.
-        report: SourceReport,
+        report: SourcePartitionReport,
     },
     /// Propose a Raft command. Result: Proposed.
     Propose(Command),
@@ -289,7 +289,7 @@ pub enum TargetEffect {
     /// finished first, else Interrupted.
     Interrupt,
     /// Write a line to the log. No answer.
-    Log(LogEvent),
+    Log(MoveLoggingEvent),
     /// The worker has ended; no effect follows.
     Done {
         /// How the move ended.
@@ -299,7 +299,7 @@ pub enum TargetEffect {
 
 /// An event of a move that the I/O layer logs.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub enum LogEvent {
+pub enum MoveLoggingEvent {
     /// One pass of copying the partition has ended.
     Pass {
         /// The number of the copy pass, from 1.
@@ -323,14 +323,14 @@ pub enum LogEvent {
         /// Bytes left to copy.
         tail: u64,
         /// The trend of the uncopied bytes that led to diverting records.
-        why: Stall,
+        why: CatchUpStallReason,
     },
     /// The copy cannot catch up with producers, so the rest is copied while the source is frozen.
     NotConverged {
         /// Bytes left to copy.
         tail: u64,
         /// The trend of the uncopied bytes that ended the catch-up phase.
-        why: Stall,
+        why: CatchUpStallReason,
     },
     /// An operation failed and will be retried.
     Retrying {

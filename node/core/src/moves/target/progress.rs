@@ -2,9 +2,9 @@
 //!
 //! Invariants: progress is for display; no decision of the worker depends on it.
 
-use super::{State, Step, TargetMove};
+use super::{InboundMoveMachine, InboundMoveStep, MoveWorkerState};
 use crate::ids::{MoveId, NodeId, PartitionKey};
-use crate::moves::convergence::Stall;
+use crate::moves::convergence::CatchUpStallReason;
 use alloc::string::String;
 use alloc::vec::Vec;
 use serde::{Deserialize, Serialize};
@@ -61,7 +61,7 @@ pub struct MoveProgress {
     /// Whether the latest catch-up converged, once it ended.
     pub converged: Option<bool>,
     /// Why the catch-up did not converge.
-    pub stall: Option<Stall>,
+    pub stall: Option<CatchUpStallReason>,
     /// How many handoffs of ownership this move has attempted.
     pub handoffs: u32,
     /// The latest error, for operators.
@@ -89,32 +89,36 @@ impl MoveProgress {
     }
 }
 
-impl TargetMove {
+impl InboundMoveMachine {
     pub(super) fn phase(&self) -> MovePhase {
         let step = match self.state {
-            State::New => return MovePhase::Waiting,
-            State::Ended => return MovePhase::Ended,
-            State::Busy(step) | State::Pausing(step) => step,
+            MoveWorkerState::New => return MovePhase::Waiting,
+            MoveWorkerState::Ended => return MovePhase::Ended,
+            MoveWorkerState::Busy(step) | MoveWorkerState::Pausing(step) => step,
         };
         match step {
-            Step::CheckLocal => MovePhase::Waiting,
-            Step::OpenStaging
-            | Step::OpenSource
-            | Step::CheckPrefixes
-            | Step::SetAside
-            | Step::Trim => MovePhase::Opening,
-            Step::Reset | Step::Pass | Step::Refresh | Step::Prepare | Step::GiveUp => {
-                MovePhase::CatchUp
-            }
-            Step::Begin | Step::AskHandoff | Step::Install | Step::Freeze | Step::Cancel => {
-                MovePhase::Freezing
-            }
-            Step::Drain | Step::Finish => MovePhase::Finalizing,
-            Step::Flip => MovePhase::Flipping,
-            Step::AskFlip => MovePhase::Unknown,
-            Step::RollBack => MovePhase::RollingBack,
-            Step::Serve => MovePhase::TakingOver,
-            Step::Close => MovePhase::Ended,
+            InboundMoveStep::CheckLocal => MovePhase::Waiting,
+            InboundMoveStep::OpenStaging
+            | InboundMoveStep::OpenSource
+            | InboundMoveStep::CheckPrefixes
+            | InboundMoveStep::SetAside
+            | InboundMoveStep::Trim => MovePhase::Opening,
+            InboundMoveStep::Reset
+            | InboundMoveStep::Pass
+            | InboundMoveStep::Refresh
+            | InboundMoveStep::Prepare
+            | InboundMoveStep::GiveUp => MovePhase::CatchUp,
+            InboundMoveStep::Begin
+            | InboundMoveStep::AskHandoff
+            | InboundMoveStep::Install
+            | InboundMoveStep::Freeze
+            | InboundMoveStep::Cancel => MovePhase::Freezing,
+            InboundMoveStep::Drain | InboundMoveStep::Finish => MovePhase::Finalizing,
+            InboundMoveStep::Flip => MovePhase::Flipping,
+            InboundMoveStep::AskFlip => MovePhase::Unknown,
+            InboundMoveStep::RollBack => MovePhase::RollingBack,
+            InboundMoveStep::Serve => MovePhase::TakingOver,
+            InboundMoveStep::Close => MovePhase::Ended,
         }
     }
 }

@@ -4,14 +4,14 @@
 //! Invariants: a staged segment counts only if the source has it under the same identity, at least
 //! as long, and with the same digest at the same length.
 
-use super::CopyRange;
+use super::SegmentByteRange;
 use crate::ids::Offset;
 use crate::manifest::{Manifest, SegmentId, SegmentState};
 use alloc::vec::Vec;
 
 /// How the staged bytes relate to the source's, as far as the manifest shows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Comparison {
+pub(super) enum StagedCopyComparison {
     /// Digests are equal wherever lengths are equal. Only the source can verify shorter staged
     /// prefixes.
     Prefix {
@@ -39,27 +39,32 @@ fn is_stale(manifest: &Manifest, segment: &SegmentState) -> bool {
     find(manifest, segment.id).is_none() && (is_deleted || manifest.segments.iter().any(replaces))
 }
 
-pub(super) fn compare(manifest: &Manifest, staged: &[SegmentState]) -> Comparison {
+pub(super) fn compare_with_source_manifest(
+    manifest: &Manifest,
+    staged: &[SegmentState],
+) -> StagedCopyComparison {
     let mut ask = 0;
     let mut stale = false;
     for segment in staged.iter().filter(|s| s.durable_len > 0) {
         match find(manifest, segment.id) {
             None if is_stale(manifest, segment) => stale = true,
-            None => return Comparison::Diverged,
-            Some(own) if own.durable_len < segment.durable_len => return Comparison::Diverged,
+            None => return StagedCopyComparison::Diverged,
+            Some(own) if own.durable_len < segment.durable_len => {
+                return StagedCopyComparison::Diverged;
+            }
             Some(own) if own.durable_len > segment.durable_len => ask += 1,
-            Some(own) if own.digest != segment.digest => return Comparison::Diverged,
+            Some(own) if own.digest != segment.digest => return StagedCopyComparison::Diverged,
             Some(_) => {}
         }
     }
     if stale {
-        Comparison::Stale
+        StagedCopyComparison::Stale
     } else {
-        Comparison::Prefix { ask }
+        StagedCopyComparison::Prefix { ask }
     }
 }
 
-pub(super) fn is_sealed(manifest: &Manifest, id: SegmentId) -> bool {
+pub(super) fn is_sealed_at_source(manifest: &Manifest, id: SegmentId) -> bool {
     find(manifest, id).is_some_and(|own| own.sealed)
 }
 
@@ -95,7 +100,10 @@ pub(super) fn prefixes_to_verify(
 }
 
 /// Staged segments that the source still keeps.
-pub(super) fn retained_by_source(manifest: &Manifest, staged: &[SegmentState]) -> Vec<SegmentId> {
+pub(super) fn segments_retained_by_source(
+    manifest: &Manifest,
+    staged: &[SegmentState],
+) -> Vec<SegmentId> {
     staged
         .iter()
         .filter(|s| !is_stale(manifest, s))
@@ -111,11 +119,14 @@ fn staged_len(staged: &[SegmentState], id: SegmentId) -> u64 {
 }
 
 /// The ranges left to copy, in order.
-pub(super) fn ranges_to_copy(manifest: &Manifest, staged: &[SegmentState]) -> Vec<CopyRange> {
+pub(super) fn ranges_to_copy(
+    manifest: &Manifest,
+    staged: &[SegmentState],
+) -> Vec<SegmentByteRange> {
     manifest
         .segments
         .iter()
-        .map(|segment| CopyRange {
+        .map(|segment| SegmentByteRange {
             segment: segment.id,
             from: staged_len(staged, segment.id),
             to: segment.durable_len,
@@ -125,7 +136,7 @@ pub(super) fn ranges_to_copy(manifest: &Manifest, staged: &[SegmentState]) -> Ve
 }
 
 /// Keeps the first `max_bytes` of the ranges.
-pub(super) fn truncate_ranges(ranges: &mut Vec<CopyRange>, mut max_bytes: u64) {
+pub(super) fn limit_ranges_to_bytes(ranges: &mut Vec<SegmentByteRange>, mut max_bytes: u64) {
     ranges.retain_mut(|range| {
         let len = max_bytes.min(range.to - range.from);
         range.to = range.from + len;
@@ -135,7 +146,7 @@ pub(super) fn truncate_ranges(ranges: &mut Vec<CopyRange>, mut max_bytes: u64) {
 }
 
 /// Bytes left to copy. The lengths come from a peer, so their sum may overflow.
-pub(super) fn tail_bytes(manifest: &Manifest, staged: &[SegmentState]) -> u64 {
+pub(super) fn bytes_left_to_copy(manifest: &Manifest, staged: &[SegmentState]) -> u64 {
     let ranges = ranges_to_copy(manifest, staged);
     let lens = ranges.iter().map(|range| range.to - range.from);
     lens.fold(0, u64::saturating_add)
@@ -143,7 +154,7 @@ pub(super) fn tail_bytes(manifest: &Manifest, staged: &[SegmentState]) -> u64 {
 
 /// The offset after the last staged record, if the segments are contiguous from `start`; `None` if
 /// there is a hole.
-pub(super) fn covered_end(start: Offset, staged: &[SegmentState]) -> Option<Offset> {
+pub(super) fn contiguous_end_offset(start: Offset, staged: &[SegmentState]) -> Option<Offset> {
     let mut nonempty = staged.iter().filter(|s| s.durable_len > 0);
     let Some(first) = nonempty.next() else {
         return Some(start);
@@ -192,12 +203,15 @@ mod tests {
     fn only_the_source_can_vouch_for_a_shorter_prefix() {
         let m = manifest(0, vec![segment(0, 100, 7, 10), segment(10, 80, 8, 14)]);
         let staged = [segment(0, 100, 7, 10), segment(10, 40, 99, 12)];
-        assert_eq!(compare(&m, &staged), Comparison::Prefix { ask: 1 });
+        assert_eq!(
+            compare_with_source_manifest(&m, &staged),
+            StagedCopyComparison::Prefix { ask: 1 }
+        );
         assert_eq!(prefixes_to_verify(&m, &staged), vec![staged[1]]);
-        assert_eq!(tail_bytes(&m, &staged), 40);
+        assert_eq!(bytes_left_to_copy(&m, &staged), 40);
         assert_eq!(
             ranges_to_copy(&m, &staged),
-            vec![CopyRange {
+            vec![SegmentByteRange {
                 segment: staged[1].id,
                 from: 40,
                 to: 80
@@ -214,25 +228,49 @@ mod tests {
         };
         let m = manifest(0, vec![staged[0], compacted, staged[3]]);
         assert_eq!(
-            (compare(&m, &staged), lost_or_changed_at_source(&m, &staged)),
-            (Comparison::Stale, vec![])
+            (
+                compare_with_source_manifest(&m, &staged),
+                lost_or_changed_at_source(&m, &staged)
+            ),
+            (StagedCopyComparison::Stale, vec![])
         );
         let left = [staged[0], staged[3]];
-        assert_eq!(retained_by_source(&m, &staged), left.map(|one| one.id));
         assert_eq!(
-            (tail_bytes(&m, &left), covered_end(m.start, &left)),
+            segments_retained_by_source(&m, &staged),
+            left.map(|one| one.id)
+        );
+        assert_eq!(
+            (
+                bytes_left_to_copy(&m, &left),
+                contiguous_end_offset(m.start, &left)
+            ),
             (8, None)
         );
-        assert_eq!(covered_end(m.start, &m.segments), Some(Offset(40)));
+        assert_eq!(
+            contiguous_end_offset(m.start, &m.segments),
+            Some(Offset(40))
+        );
     }
 
     #[test]
     fn another_digest_length_or_identity_is_another_copy() {
         let m = manifest(0, vec![segment(0, 100, 7, 10)]);
-        assert_eq!(compare(&m, &[segment(0, 100, 6, 10)]), Comparison::Diverged);
-        assert_eq!(compare(&m, &[segment(0, 120, 7, 12)]), Comparison::Diverged);
-        assert_eq!(compare(&m, &[segment(3, 10, 7, 12)]), Comparison::Diverged);
-        assert_eq!(compare(&m, &[]), Comparison::Prefix { ask: 0 });
+        assert_eq!(
+            compare_with_source_manifest(&m, &[segment(0, 100, 6, 10)]),
+            StagedCopyComparison::Diverged
+        );
+        assert_eq!(
+            compare_with_source_manifest(&m, &[segment(0, 120, 7, 12)]),
+            StagedCopyComparison::Diverged
+        );
+        assert_eq!(
+            compare_with_source_manifest(&m, &[segment(3, 10, 7, 12)]),
+            StagedCopyComparison::Diverged
+        );
+        assert_eq!(
+            compare_with_source_manifest(&m, &[]),
+            StagedCopyComparison::Prefix { ask: 0 }
+        );
     }
 
     #[test]
@@ -261,24 +299,30 @@ mod tests {
             lost_or_changed_at_source(&m, &staged),
             vec![staged[1].id, staged[4].id]
         );
-        assert!(is_sealed(&m, staged[2].id) && !is_sealed(&m, staged[3].id));
+        assert!(is_sealed_at_source(&m, staged[2].id) && !is_sealed_at_source(&m, staged[3].id));
     }
 
     #[test]
     fn segments_that_retention_deleted_at_the_source_are_dropped() {
         let m = manifest(10, vec![segment(10, 50, 7, 20)]);
         let staged = [segment(0, 100, 6, 10), segment(10, 50, 7, 20)];
-        assert_eq!(compare(&m, &staged), Comparison::Stale);
-        assert_eq!(retained_by_source(&m, &staged), vec![staged[1].id]);
+        assert_eq!(
+            compare_with_source_manifest(&m, &staged),
+            StagedCopyComparison::Stale
+        );
+        assert_eq!(segments_retained_by_source(&m, &staged), vec![staged[1].id]);
     }
 
     #[test]
     fn a_hole_covers_nothing() {
-        assert_eq!(covered_end(Offset(5), &[]), Some(Offset(5)));
+        assert_eq!(contiguous_end_offset(Offset(5), &[]), Some(Offset(5)));
         let whole = [segment(0, 10, 1, 10), segment(10, 10, 1, 15)];
-        assert_eq!(covered_end(Offset(5), &whole), Some(Offset(15)));
+        assert_eq!(contiguous_end_offset(Offset(5), &whole), Some(Offset(15)));
         let hole = [segment(0, 10, 1, 8), segment(10, 10, 1, 15)];
-        assert_eq!(covered_end(Offset(5), &hole), None);
-        assert_eq!(covered_end(Offset(5), &[segment(6, 10, 1, 8)]), None);
+        assert_eq!(contiguous_end_offset(Offset(5), &hole), None);
+        assert_eq!(
+            contiguous_end_offset(Offset(5), &[segment(6, 10, 1, 8)]),
+            None
+        );
     }
 }

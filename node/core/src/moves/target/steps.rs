@@ -3,37 +3,37 @@
 //!
 //! Invariants: a step requests exactly one effect; every pause is bounded.
 
-use super::{SourceReport, TargetEffect, TargetMove, staged};
+use super::{InboundMoveEffect, InboundMoveMachine, SourcePartitionReport, staged};
 use crate::ids::{CopyId, DeathGeneration, HandoffId, Offset};
 use crate::manifest::Manifest;
 use crate::meta::Command;
 use alloc::vec::Vec;
 
 /// Initial and longest backoff for calls to the source.
-pub(super) const SOURCE_RETRY_MS: (u64, u64) = (50, 2_000);
+pub(super) const MOVE_SOURCE_BACKOFF_MS: (u64, u64) = (50, 2_000);
 /// Consecutive `NotYet` refusals that are not reported as errors. Their backoff totals 750 ms, in
 /// which a follower that is not lagging applies the move.
-pub(super) const NOT_YET_QUIET_RETRIES: u32 = 4;
+pub(super) const UNLOGGED_SOURCE_REFUSALS_MAX: u32 = 4;
 /// Initial and longest backoff for a failed local step.
-pub(super) const LOCAL_RETRY_MS: (u64, u64) = (200, 10_000);
+pub(super) const LOCAL_FAILURE_BACKOFF_MS: (u64, u64) = (200, 10_000);
 /// Initial and longest backoff after a failed handoff.
-pub(super) const HANDOFF_RETRY_MS: (u64, u64) = (250, 30_000);
+pub(super) const FAILED_HANDOFF_BACKOFF_MS: (u64, u64) = (250, 30_000);
 /// Initial and longest backoff for calls to the leader.
-pub(super) const LEADER_RETRY_MS: (u64, u64) = (50, 1_000);
+pub(super) const LEADER_CALL_BACKOFF_MS: (u64, u64) = (50, 1_000);
 /// Pause before repeating a freeze request that the move's source was not ready for.
 pub(super) const FREEZE_RETRY_MS: u64 = 10;
 /// The maximum number of early Freeze calls before the handoff is cancelled.
-pub(super) const FREEZE_ASKS_MAX: u32 = 50;
+pub(super) const FREEZE_REQUEST_ATTEMPTS_MAX: u32 = 50;
 
 /// Initial and longest backoff for a copy that found the disk full.
-pub(super) const ROOM_RETRY_MS: (u64, u64) = (500, 4_000);
+pub(super) const DISK_FULL_BACKOFF_MS: (u64, u64) = (500, 4_000);
 /// Retries on a full disk before the move is given up: about ten seconds, in which other copies may end and retention
 /// may run.
-pub(super) const ROOM_RETRIES: u32 = 5;
+pub(super) const DISK_FULL_RETRIES_MAX: u32 = 5;
 
 /// One operation of a move's target; each requests one I/O effect.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub(super) enum Step {
+pub(super) enum InboundMoveStep {
     CheckLocal,
     OpenStaging,
     OpenSource,
@@ -59,7 +59,7 @@ pub(super) enum Step {
     Close,
 }
 
-impl Step {
+impl InboundMoveStep {
     /// Whether the step can be cancelled midway without leaving an unknown outcome.
     pub(super) fn interruptible(self) -> bool {
         match self {
@@ -91,17 +91,17 @@ impl Step {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub(super) enum State {
+pub(super) enum MoveWorkerState {
     New,
-    Busy(Step),
+    Busy(InboundMoveStep),
     /// The move's worker sleeps before it runs the step.
-    Pausing(Step),
+    Pausing(InboundMoveStep),
     Ended,
 }
 
 /// How far the copied partition has been installed in its final directory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub(super) enum CopyStage {
+pub(super) enum CopyInstallStage {
     Staged,
     /// The copy may have been renamed into place, but its final state is not written yet.
     Installed,
@@ -111,7 +111,7 @@ pub(super) enum CopyStage {
 
 /// One attempt of the target to become the partition's owner.
 #[derive(Clone, Debug, Hash)]
-pub(super) struct Attempt {
+pub(super) struct OwnershipAttempt {
     /// The handoff's id; `None` for a forced promotion, or before Raft has recorded the handoff.
     pub(super) handoff_id: Option<HandoffId>,
     /// The owner's death count, if this attempt is a forced promotion.
@@ -123,121 +123,131 @@ pub(super) struct Attempt {
     /// high-watermark of the copy.
     pub(super) hwm: Offset,
     pub(super) freeze_asks: u32,
-    pub(super) stage: CopyStage,
+    pub(super) stage: CopyInstallStage,
 }
 
 /// Returns the next pause of an exponential backoff, and counts the failure.
-pub(super) fn backoff((first, longest): (u64, u64), failures: &mut u32) -> u64 {
+pub(super) fn next_backoff_ms((first, longest): (u64, u64), failures: &mut u32) -> u64 {
     let ms = first.saturating_mul(1 << (*failures).min(16)).min(longest);
     *failures = failures.saturating_add(1);
     ms
 }
 
-impl TargetMove {
-    pub(super) fn stage(&self) -> CopyStage {
-        self.attempt.as_ref().map_or(CopyStage::Staged, |a| a.stage)
+impl InboundMoveMachine {
+    pub(super) fn copy_install_stage(&self) -> CopyInstallStage {
+        self.attempt
+            .as_ref()
+            .map_or(CopyInstallStage::Staged, |a| a.stage)
     }
 
     /// Whether the move is over and has left nothing that must be resolved first.
-    pub(super) fn may_close_move(&self, step: Step) -> bool {
-        self.move_is_over() && self.stage() == CopyStage::Staged && step != Step::Close
+    pub(super) fn may_close_move(&self, step: InboundMoveStep) -> bool {
+        self.move_is_over()
+            && self.copy_install_stage() == CopyInstallStage::Staged
+            && step != InboundMoveStep::Close
     }
 
-    pub(super) fn enter(&mut self, step: Step, out: &mut Vec<TargetEffect>) {
-        self.state = State::Busy(step);
-        let effect = self.effect(step);
+    pub(super) fn begin_step(&mut self, step: InboundMoveStep, out: &mut Vec<InboundMoveEffect>) {
+        self.state = MoveWorkerState::Busy(step);
+        let effect = self.effect_for_step(step);
         out.push(effect);
     }
 
-    pub(super) fn effect(&self, step: Step) -> TargetEffect {
+    pub(super) fn effect_for_step(&self, step: InboundMoveStep) -> InboundMoveEffect {
         match step {
-            Step::CheckLocal => TargetEffect::CheckLocal,
-            Step::OpenStaging => TargetEffect::OpenStaging,
-            Step::OpenSource => TargetEffect::OpenSource,
-            Step::CheckPrefixes => TargetEffect::CheckPrefixes {
+            InboundMoveStep::CheckLocal => InboundMoveEffect::CheckLocal,
+            InboundMoveStep::OpenStaging => InboundMoveEffect::OpenStaging,
+            InboundMoveStep::OpenSource => InboundMoveEffect::OpenSource,
+            InboundMoveStep::CheckPrefixes => InboundMoveEffect::CheckPrefixes {
                 staged: staged::prefixes_to_verify(&self.manifest, &self.staged),
             },
-            Step::SetAside => TargetEffect::SetAside {
+            InboundMoveStep::SetAside => InboundMoveEffect::SetAside {
                 decayed: self.decayed.clone(),
             },
-            Step::Reset => TargetEffect::ResetStaging {
+            InboundMoveStep::Reset => InboundMoveEffect::ResetStaging {
                 decayed: self.decayed.clone(),
             },
-            Step::Trim => TargetEffect::TrimStaging {
-                keep: staged::retained_by_source(&self.manifest, &self.staged),
+            InboundMoveStep::Trim => InboundMoveEffect::TrimStaging {
+                keep: staged::segments_retained_by_source(&self.manifest, &self.staged),
             },
-            Step::Pass => self.copy_effect(None),
-            Step::Drain => self.copy_effect(self.attempt.as_ref().and_then(|a| a.handoff_id)),
-            Step::Refresh => match self.convergence.steering_to_request() {
-                Some(steer) => TargetEffect::SteerSource(steer),
-                None => TargetEffect::RefreshSource,
+            InboundMoveStep::Pass => self.build_copy_ranges_effect(None),
+            InboundMoveStep::Drain => {
+                self.build_copy_ranges_effect(self.attempt.as_ref().and_then(|a| a.handoff_id))
+            }
+            InboundMoveStep::Refresh => match self.convergence.write_steering_to_request() {
+                Some(steer) => InboundMoveEffect::SteerSource(steer),
+                None => InboundMoveEffect::RefreshSource,
             },
-            Step::Prepare => TargetEffect::PrepareInstall {
-                next: self.next_copy(),
-                report: self.report_or_empty(),
+            InboundMoveStep::Prepare => InboundMoveEffect::PrepareInstall {
+                next: self.next_epoch_copy_id(),
+                report: self.source_report_or_empty(),
             },
-            Step::Begin => TargetEffect::Propose(Command::BeginHandoff {
+            InboundMoveStep::Begin => InboundMoveEffect::Propose(Command::BeginHandoff {
                 key: self.key,
                 owner: self.from.clone(),
                 target: self.me.clone(),
                 move_id: self.move_id,
             }),
-            Step::AskHandoff | Step::AskFlip => TargetEffect::QueryBarrier,
-            Step::Freeze => TargetEffect::FreezeSource {
-                handoff_id: self.handoff(),
+            InboundMoveStep::AskHandoff | InboundMoveStep::AskFlip => {
+                InboundMoveEffect::QueryBarrier
+            }
+            InboundMoveStep::Freeze => InboundMoveEffect::FreezeSource {
+                handoff_id: self.current_handoff_id(),
             },
-            Step::Finish => TargetEffect::FinishStaging {
-                capture: self.capture(),
-                mark: self.install_mark(),
-                next: self.next_copy(),
+            InboundMoveStep::Finish => InboundMoveEffect::FinishStaging {
+                capture: self.final_source_manifest(),
+                mark: self.build_install_mark(),
+                next: self.next_epoch_copy_id(),
             },
-            Step::Install => TargetEffect::Install {
-                next: self.next_copy(),
+            InboundMoveStep::Install => InboundMoveEffect::Install {
+                next: self.next_epoch_copy_id(),
             },
-            Step::Flip => TargetEffect::Propose(self.flip_command()),
-            Step::RollBack => TargetEffect::RollBack {
-                copy: self.next_copy(),
+            InboundMoveStep::Flip => InboundMoveEffect::Propose(self.ownership_change_command()),
+            InboundMoveStep::RollBack => InboundMoveEffect::RollBack {
+                copy: self.next_epoch_copy_id(),
             },
-            Step::Serve => TargetEffect::Serve {
-                copy: self.next_copy(),
+            InboundMoveStep::Serve => InboundMoveEffect::Serve {
+                copy: self.next_epoch_copy_id(),
             },
-            Step::Cancel => TargetEffect::Propose(Command::CancelHandoff {
+            InboundMoveStep::Cancel => InboundMoveEffect::Propose(Command::CancelHandoff {
                 key: self.key,
-                handoff_id: self.handoff(),
+                handoff_id: self.current_handoff_id(),
             }),
-            Step::GiveUp => TargetEffect::Propose(Command::ClearTarget {
+            InboundMoveStep::GiveUp => InboundMoveEffect::Propose(Command::ClearTarget {
                 key: self.key,
                 move_id: self.move_id,
                 no_room: true,
             }),
-            Step::Close => TargetEffect::CloseSource,
+            InboundMoveStep::Close => InboundMoveEffect::CloseSource,
         }
     }
 
-    pub(super) fn next_copy(&self) -> CopyId {
+    pub(super) fn next_epoch_copy_id(&self) -> CopyId {
         CopyId {
             key: self.key,
             epoch: self.epoch.next(),
         }
     }
 
-    pub(super) fn report_or_empty(&self) -> SourceReport {
-        self.report.clone().unwrap_or_else(|| SourceReport {
-            move_id: self.move_id,
-            manifest: Manifest::default(),
-        })
+    pub(super) fn source_report_or_empty(&self) -> SourcePartitionReport {
+        self.report
+            .clone()
+            .unwrap_or_else(|| SourcePartitionReport {
+                move_id: self.move_id,
+                manifest: Manifest::default(),
+            })
     }
 
-    pub(super) fn copy_effect(&self, renew: Option<HandoffId>) -> TargetEffect {
+    pub(super) fn build_copy_ranges_effect(&self, renew: Option<HandoffId>) -> InboundMoveEffect {
         let mut ranges = staged::ranges_to_copy(&self.manifest, &self.staged);
         if let (None, Some(most)) = (renew, self.convergence.pass_max_bytes()) {
-            staged::truncate_ranges(&mut ranges, most);
+            staged::limit_ranges_to_bytes(&mut ranges, most);
         }
-        TargetEffect::CopyRanges {
+        InboundMoveEffect::CopyRanges {
             ranges,
-            throttled: renew.is_none() && !self.convergence.unthrottled(),
+            throttled: renew.is_none() && !self.convergence.is_exempt_from_throttle(),
             renew,
-            report: self.report_or_empty(),
+            report: self.source_report_or_empty(),
         }
     }
 }

@@ -27,7 +27,7 @@ pub struct ConfirmedAssignment {
 
 /// The outcome of a proposed change of owner.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum FlipVerdict {
+pub enum OwnershipChangeOutcome {
     /// This node owns the installed copy.
     Flipped,
     /// This node owned the copy, and the partition has since moved on, so the copy belongs to a past epoch.
@@ -42,20 +42,20 @@ pub enum FlipVerdict {
 
 /// Judges the ownership change that would make `me` the owner of `copy`, installed under `mark`.
 #[must_use]
-pub fn flip_verdict(
+pub fn ownership_change_outcome(
     confirmed: &ConfirmedAssignment,
     me: &NodeId,
     copy: CopyId,
     mark: InstallMark,
-) -> FlipVerdict {
+) -> OwnershipChangeOutcome {
     let Some(view) = &confirmed.assignment else {
-        return FlipVerdict::TopicGone;
+        return OwnershipChangeOutcome::TopicGone;
     };
     if view.epoch == copy.epoch && view.owner == *me {
-        return if crate::reclaim::may_open(view, Some(mark)) {
-            FlipVerdict::Flipped
+        return if crate::reclaim::owner_may_open_copy(view, Some(mark)) {
+            OwnershipChangeOutcome::Flipped
         } else {
-            FlipVerdict::Refused
+            OwnershipChangeOutcome::Refused
         };
     }
     if view
@@ -63,30 +63,30 @@ pub fn flip_verdict(
         .iter()
         .any(|ended| ended.epoch == copy.epoch && ended.owner == *me)
     {
-        return FlipVerdict::FlippedAndEnded;
+        return OwnershipChangeOutcome::FlippedAndEnded;
     }
     if view.epoch.next() != copy.epoch {
-        return FlipVerdict::Refused;
+        return OwnershipChangeOutcome::Refused;
     }
     let Some(target) = view
         .target
         .as_ref()
         .filter(|t| t.move_id == mark.move_id && t.node == *me)
     else {
-        return FlipVerdict::Refused;
+        return OwnershipChangeOutcome::Refused;
     };
     if mark.handoff_id.is_some() {
         return if target.handoff == mark.handoff_id {
-            FlipVerdict::Open
+            OwnershipChangeOutcome::Open
         } else {
-            FlipVerdict::Refused
+            OwnershipChangeOutcome::Refused
         };
     }
     // A forced promotion is valid only for the owner's current death, so it can never apply once the owner is alive
     // (rule R6).
     match confirmed.owner {
-        Some(liveness) if liveness.status == MemberStatus::Dead => FlipVerdict::Open,
-        Some(_) | None => FlipVerdict::Refused,
+        Some(liveness) if liveness.status == MemberStatus::Dead => OwnershipChangeOutcome::Open,
+        Some(_) | None => OwnershipChangeOutcome::Refused,
     }
 }
 
@@ -96,7 +96,7 @@ mod tests {
     use crate::ids::{
         Epoch, HandoffId, MoveId, Offset, PartitionIndex, PartitionKey, RaftIndex, TopicId,
     };
-    use crate::meta::{EndedEpoch, EpochEnd, MoveTarget};
+    use crate::meta::{EpochEndCause, MoveTarget, UnreclaimedEpoch};
     use alloc::vec;
 
     fn node(name: &str) -> NodeId {
@@ -130,7 +130,11 @@ mod tests {
         }
     }
 
-    fn judge(view: Option<Assignment>, status: MemberStatus, handoff: Option<u64>) -> FlipVerdict {
+    fn judge(
+        view: Option<Assignment>,
+        status: MemberStatus,
+        handoff: Option<u64>,
+    ) -> OwnershipChangeOutcome {
         let confirmed = ConfirmedAssignment {
             assignment: view,
             owner: Some(OwnerLiveness {
@@ -142,18 +146,21 @@ mod tests {
             move_id: MoveId(10),
             handoff_id: handoff.map(HandoffId),
         };
-        flip_verdict(&confirmed, &node("b"), copy(), mark)
+        ownership_change_outcome(&confirmed, &node("b"), copy(), mark)
     }
 
     #[test]
     fn a_handoff_that_is_still_recorded_is_not_known_yet() {
         let alive = MemberStatus::Alive;
         let ask = |view| judge(Some(view), alive, Some(12));
-        assert_eq!(ask(view(10, Some(12))), FlipVerdict::Open);
-        assert_eq!(ask(view(10, None)), FlipVerdict::Refused);
-        assert_eq!(ask(view(10, Some(14))), FlipVerdict::Refused);
-        assert_eq!(ask(view(11, Some(12))), FlipVerdict::Refused);
-        assert_eq!(judge(None, alive, Some(12)), FlipVerdict::TopicGone);
+        assert_eq!(ask(view(10, Some(12))), OwnershipChangeOutcome::Open);
+        assert_eq!(ask(view(10, None)), OwnershipChangeOutcome::Refused);
+        assert_eq!(ask(view(10, Some(14))), OwnershipChangeOutcome::Refused);
+        assert_eq!(ask(view(11, Some(12))), OwnershipChangeOutcome::Refused);
+        assert_eq!(
+            judge(None, alive, Some(12)),
+            OwnershipChangeOutcome::TopicGone
+        );
     }
 
     #[test]
@@ -165,24 +172,24 @@ mod tests {
         let alive = MemberStatus::Alive;
         assert_eq!(
             judge(Some(flipped.clone()), alive, Some(12)),
-            FlipVerdict::Flipped
+            OwnershipChangeOutcome::Flipped
         );
         flipped.owner = node("c");
         assert_eq!(
             judge(Some(flipped.clone()), alive, Some(12)),
-            FlipVerdict::Refused
+            OwnershipChangeOutcome::Refused
         );
         flipped.epoch = Epoch(6);
-        flipped.ended.push(EndedEpoch {
+        flipped.ended.push(UnreclaimedEpoch {
             epoch: Epoch(5),
             owner: node("b"),
-            end: EpochEnd::Completed {
+            end: EpochEndCause::Completed {
                 captured_end: Offset(9),
             },
         });
         assert_eq!(
             judge(Some(flipped), alive, Some(12)),
-            FlipVerdict::FlippedAndEnded
+            OwnershipChangeOutcome::FlippedAndEnded
         );
     }
 
@@ -190,11 +197,11 @@ mod tests {
     fn a_promotion_is_over_when_the_owner_lives() {
         assert_eq!(
             judge(Some(view(10, None)), MemberStatus::Dead, None),
-            FlipVerdict::Open
+            OwnershipChangeOutcome::Open
         );
         assert_eq!(
             judge(Some(view(10, None)), MemberStatus::Alive, None),
-            FlipVerdict::Refused
+            OwnershipChangeOutcome::Refused
         );
     }
 }

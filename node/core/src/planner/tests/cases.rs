@@ -4,7 +4,7 @@ use super::*;
 use crate::defaults::MAX_MOVES_OUT;
 use crate::ids::TopicId;
 
-fn targets(plan: &Plan) -> Vec<(PartitionKey, NodeId)> {
+fn targets(plan: &RebalancePlan) -> Vec<(PartitionKey, NodeId)> {
     plan.steps
         .iter()
         .map(|s| (s.key, s.target.clone()))
@@ -45,12 +45,12 @@ fn within_the_share_nothing_moves() {
 fn a_running_move_counts_at_its_target_and_is_left_alone() {
     let mut world = owned_by(3, &[1, 1, 1, 1, 2, 2]);
     for _ in 0..2 {
-        let plan = super::plan(
+        let plan = super::compute_rebalance_plan(
             &world.state,
             None,
-            PlanLimits {
+            ConcurrentMoveLimits {
                 max_in_flight: 1,
-                ..PlanLimits::default()
+                ..ConcurrentMoveLimits::default()
             },
         );
         if moving(&world.state).is_empty() {
@@ -68,24 +68,24 @@ fn a_running_move_counts_at_its_target_and_is_left_alone() {
 #[test]
 fn limits_hold_per_node_and_in_all() {
     let mut world = owned_by(4, &vec![1; 40]);
-    let limits = PlanLimits {
+    let limits = ConcurrentMoveLimits {
         max_in_flight: 5,
         max_in: 2,
         max_out: 4,
         small_per_slot: 1,
     };
-    let plan = super::plan(&world.state, None, limits);
+    let plan = super::compute_rebalance_plan(&world.state, None, limits);
     assert_eq!(plan.steps.len(), 4, "out of n1");
     assert_eq!(plan.later.len(), 26);
     carry_out(&mut world, &plan);
     for number in 2..=4 {
         assert!(world.state.partition_counts_by_node()[&node(number)].inbound <= 2);
     }
-    let again = super::plan(&world.state, None, limits);
+    let again = super::compute_rebalance_plan(&world.state, None, limits);
     assert!(again.steps.is_empty());
     let running = moving(&world.state);
     finish(&mut world, running[0]);
-    let again = super::plan(&world.state, None, limits);
+    let again = super::compute_rebalance_plan(&world.state, None, limits);
     assert_eq!(again.steps.len(), 1, "the slot is refilled");
 }
 
@@ -141,8 +141,8 @@ fn r14_a_dead_sources_move_is_left_alone_but_its_handoff_is_cancelled() {
     let plan = whole(&world.state);
     assert!(matches!(
         plan.cancels[..],
-        [PlannedCancel {
-            what: CancelScope::Handoff(_),
+        [PlannedMoveCancellation {
+            what: MoveCancelScope::Handoff(_),
             reason: CancelReason::OwnerDead,
             ..
         }]
@@ -159,13 +159,13 @@ fn moves_of_a_dead_source_hold_no_slot() {
     let command = world.set_target(key, 3);
     world.done(command);
     world.kill(1);
-    let limits = PlanLimits {
+    let limits = ConcurrentMoveLimits {
         max_in_flight: 1,
         max_in: 1,
         max_out: 1,
         small_per_slot: 1,
     };
-    let plan = super::plan(&world.state, None, limits);
+    let plan = super::compute_rebalance_plan(&world.state, None, limits);
     assert_eq!(plan.steps.len(), 1);
 }
 
@@ -182,9 +182,9 @@ fn a_dead_target_is_replaced_by_the_same_partitions_next_move() {
     assert!(plan.steps.is_empty());
     assert_eq!(
         plan.cancels,
-        [PlannedCancel {
+        [PlannedMoveCancellation {
             key: moved,
-            what: CancelScope::Move(move_id),
+            what: MoveCancelScope::Move(move_id),
             reason: CancelReason::TargetDead
         }]
     );
@@ -233,8 +233,8 @@ fn a_draining_target_with_a_handoff_is_cancelled_first_then_replaced() {
     let plan = whole(&world.state);
     assert!(matches!(
         plan.cancels[..],
-        [PlannedCancel {
-            what: CancelScope::Handoff(_),
+        [PlannedMoveCancellation {
+            what: MoveCancelScope::Handoff(_),
             reason: CancelReason::TargetDraining,
             ..
         }]
@@ -420,7 +420,7 @@ fn a_plan_for_many_partitions_is_bounded() {
         world.topic(&format!("t{number}"), 10_000, None);
     }
     world.done(drain(2, false));
-    let plan = super::plan(&world.state, None, PlanLimits::default());
+    let plan = super::compute_rebalance_plan(&world.state, None, ConcurrentMoveLimits::default());
     assert_eq!(plan.steps.len(), MAX_MOVES_OUT);
     assert!(plan.later.len() <= 30_000 / 64);
 }
@@ -438,7 +438,8 @@ fn comparisons_beyond_the_budget_are_left_to_the_next_pass() {
         world.done(drain(number, false));
     }
     world.done(drain(1, true));
-    let plan = super::plan_up_to(&world.state, None, PlanLimits::NONE, 1_000);
+    let plan =
+        super::plan_with_step_limit(&world.state, None, ConcurrentMoveLimits::UNLIMITED, 1_000);
     assert!((1..100).contains(&plan.steps.len()), "{}", plan.steps.len());
     assert_eq!(plan.steps.len() + plan.more, 20_000);
 }

@@ -16,8 +16,8 @@ struct Group {
 }
 
 impl Group {
-    fn view<'a>(&'a self, leader: &'a NodeId) -> RaftView<'a> {
-        RaftView {
+    fn view<'a>(&'a self, leader: &'a NodeId) -> RaftMembershipView<'a> {
+        RaftMembershipView {
             leader,
             voters: &self.voters,
             learners: &self.learners,
@@ -26,15 +26,20 @@ impl Group {
     }
 }
 
-fn holds(world: &World, number: u64, reports: Option<(u64, u64)>, group: &Group) -> Vec<DrainHold> {
+fn holds(
+    world: &World,
+    number: u64,
+    reports: Option<(u64, u64)>,
+    group: &Group,
+) -> Vec<NodeRemovalObstacle> {
     let leader = node(group.leader);
     let raft = group.view(&leader);
-    let reports = reports.map(|(undispatched, held_copies)| DrainReport {
+    let reports = reports.map(|(undispatched, held_copies)| RemainingDataReport {
         undispatched,
         held_copies,
-        ..DrainReport::default()
+        ..RemainingDataReport::default()
     });
-    drain_status(&world.state, &node(number), reports.as_ref(), None, raft)
+    list_node_removal_obstacles(&world.state, &node(number), reports.as_ref(), None, raft)
 }
 
 #[test]
@@ -47,14 +52,14 @@ fn a_free_drained_node_with_enough_voters_may_leave() {
     };
     assert_eq!(
         holds(&world, 4, Some((0, 0)), &group),
-        [DrainHold::NotDraining]
+        [NodeRemovalObstacle::NotDraining]
     );
     world.done(drain(4, true));
     assert!(holds(&world, 4, Some((0, 0)), &group).is_empty());
     world.done(remove(&world, 4));
     assert_eq!(
         holds(&world, 4, Some((0, 0)), &group),
-        [DrainHold::NotMember]
+        [NodeRemovalObstacle::NotMember]
     );
 }
 
@@ -70,11 +75,11 @@ fn each_reason_is_named() {
     assert_eq!(
         holds(&world, 4, Some((7, 2)), &group),
         [
-            DrainHold::Owned(1),
-            DrainHold::Undispatched(7),
-            DrainHold::HeldCopies(2),
-            DrainHold::Leader,
-            DrainHold::MinVoters { voters: 3, min: 3 }
+            NodeRemovalObstacle::Owned(1),
+            NodeRemovalObstacle::Undispatched(7),
+            NodeRemovalObstacle::HeldCopies(2),
+            NodeRemovalObstacle::Leader,
+            NodeRemovalObstacle::MinVoters { voters: 3, min: 3 }
         ]
     );
     group.learners = ids(&[3]);
@@ -82,15 +87,15 @@ fn each_reason_is_named() {
     assert_eq!(
         holds(&world, 4, None, &group),
         [
-            DrainHold::Owned(1),
-            DrainHold::Unreported,
-            DrainHold::LearnerFirst(node(3))
+            NodeRemovalObstacle::Owned(1),
+            NodeRemovalObstacle::Unreported,
+            NodeRemovalObstacle::LearnerFirst(node(3))
         ]
     );
     world.kill(4);
     assert_eq!(
         holds(&world, 4, None, &group)[..2],
-        [DrainHold::Dead, DrainHold::Owned(1)]
+        [NodeRemovalObstacle::Dead, NodeRemovalObstacle::Owned(1)]
     );
     world.revive(4);
     for number in 1..=3 {
@@ -98,7 +103,10 @@ fn each_reason_is_named() {
     }
     assert_eq!(
         holds(&world, 4, Some((0, 0)), &group)[..2],
-        [DrainHold::NoReceiver, DrainHold::Owned(1)]
+        [
+            NodeRemovalObstacle::NoReceiver,
+            NodeRemovalObstacle::Owned(1)
+        ]
     );
 }
 
@@ -114,7 +122,7 @@ fn inbound_and_ended_copies_hold() {
     let command = world.set_target(keys[0], 3);
     world.done(command);
     world.done(drain(3, true));
-    assert!(holds(&world, 3, Some((0, 0)), &group).contains(&DrainHold::Inbound(1)));
+    assert!(holds(&world, 3, Some((0, 0)), &group).contains(&NodeRemovalObstacle::Inbound(1)));
     let command = world.begin(keys[0]);
     assert_eq!(world.refused(&command), Refusal::CannotReceive);
     world.done(drain(3, false));
@@ -125,7 +133,7 @@ fn inbound_and_ended_copies_hold() {
     world.done(drain(1, true));
     assert_eq!(
         holds(&world, 1, Some((0, 0)), &group),
-        [DrainHold::EndedCopies(1)]
+        [NodeRemovalObstacle::EndedCopies(1)]
     );
 }
 
@@ -142,7 +150,7 @@ fn a_removal_never_leaves_a_group_without_quorum() {
     };
     assert_eq!(
         holds(&world, 5, Some((0, 0)), &group),
-        [DrainHold::Quorum {
+        [NodeRemovalObstacle::Quorum {
             alive: 2,
             needed: 3
         }]
@@ -165,16 +173,17 @@ fn only_holds_that_need_an_operator_block_a_drain() {
         let plan = preview_drain(&world.state, &node(4), reports.disks());
         let leader = node(group.leader);
         let raft = group.view(&leader);
-        let reports = DrainReport {
+        let reports = RemainingDataReport {
             undispatched: 3,
             held_copies: 1,
-            ..DrainReport::default()
+            ..RemainingDataReport::default()
         };
-        let listed = drain_status(&world.state, &node(4), Some(&reports), Some(&plan), raft);
-        drain_blocks(&world.state, &node(4), &listed, raft)
+        let listed =
+            list_node_removal_obstacles(&world.state, &node(4), Some(&reports), Some(&plan), raft);
+        blockers_needing_operator(&world.state, &node(4), &listed, raft)
     };
     let no_room = |partitions, most, at| {
-        DrainBlock::Hold(DrainHold::NoRoom {
+        BlockerNeedingOperator::Hold(NodeRemovalObstacle::NoRoom {
             partitions,
             largest: 100,
             roomiest: Some((node(at), most)),
@@ -197,7 +206,9 @@ fn only_holds_that_need_an_operator_block_a_drain() {
     };
     assert_eq!(
         blocks(&world, &roomy, &three),
-        [DrainBlock::Hold(DrainHold::MinVoters { voters: 3, min: 3 })]
+        [BlockerNeedingOperator::Hold(
+            NodeRemovalObstacle::MinVoters { voters: 3, min: 3 }
+        )]
     );
     // A learner will be a voter in time.
     let learner = Group {
@@ -208,20 +219,26 @@ fn only_holds_that_need_an_operator_block_a_drain() {
     world.done(Command::SetRebalancePaused { paused: true });
     assert_eq!(
         blocks(&world, &roomy, &learner),
-        [DrainBlock::Hold(DrainHold::Paused)]
+        [BlockerNeedingOperator::Hold(NodeRemovalObstacle::Paused)]
     );
     world.done(Command::SetRebalancePaused { paused: false });
     for other in [1, 2, 3] {
         world.done(drain(other, true));
     }
     let now = blocks(&world, &roomy, &group);
-    assert_eq!(now[0], DrainBlock::Hold(DrainHold::NoReceiver));
+    assert_eq!(
+        now[0],
+        BlockerNeedingOperator::Hold(NodeRemovalObstacle::NoReceiver)
+    );
     assert!(matches!(
         now[1..],
-        [DrainBlock::OtherDrains { left: 0, .. }]
+        [BlockerNeedingOperator::OtherDrains { left: 0, .. }]
     ));
     world.kill(4);
-    assert!(blocks(&world, &roomy, &group).contains(&DrainBlock::Hold(DrainHold::Dead)));
+    assert!(
+        blocks(&world, &roomy, &group)
+            .contains(&BlockerNeedingOperator::Hold(NodeRemovalObstacle::Dead))
+    );
 }
 
 #[test]
@@ -232,7 +249,7 @@ fn the_dead_that_a_drain_waits_for_are_named() {
     world.done(command);
     world.done(drain(5, true));
     world.kill(1);
-    let reports = DrainReport {
+    let reports = RemainingDataReport {
         undispatched: 9,
         waiting_for: [(node(1), 4), (node(2), 3)].into(),
         held_copies: 0,
@@ -244,19 +261,23 @@ fn the_dead_that_a_drain_waits_for_are_named() {
     };
     let leader = node(2);
     let raft = group.view(&leader);
-    let listed = drain_status(&world.state, &node(5), Some(&reports), None, raft);
+    let listed = list_node_removal_obstacles(&world.state, &node(5), Some(&reports), None, raft);
     let (from, waiting) = (
-        DrainHold::InboundFromDead {
+        NodeRemovalObstacle::InboundFromDead {
             node: node(1),
             moves: 1,
         },
-        DrainHold::WaitingFor {
+        NodeRemovalObstacle::WaitingFor {
             node: node(1),
             records: 4,
         },
     );
     // Records for n2, which is alive, will be delivered.
-    let all = [from.clone(), DrainHold::Undispatched(5), waiting.clone()];
+    let all = [
+        from.clone(),
+        NodeRemovalObstacle::Undispatched(5),
+        waiting.clone(),
+    ];
     assert_eq!(listed, all);
     assert!(
         listed
@@ -264,12 +285,21 @@ fn the_dead_that_a_drain_waits_for_are_named() {
             .all(|hold| !hold.needs_operator() || hold.to_string().contains("start n1"))
     );
     assert_eq!(
-        drain_blocks(&world.state, &node(5), &listed, raft),
-        [DrainBlock::Hold(from), DrainBlock::Hold(waiting)]
+        blockers_needing_operator(&world.state, &node(5), &listed, raft),
+        [
+            BlockerNeedingOperator::Hold(from),
+            BlockerNeedingOperator::Hold(waiting)
+        ]
     );
     world.revive(1);
-    let listed = drain_status(&world.state, &node(5), Some(&reports), None, raft);
-    assert_eq!(listed, [DrainHold::Inbound(1), DrainHold::Undispatched(9)]);
+    let listed = list_node_removal_obstacles(&world.state, &node(5), Some(&reports), None, raft);
+    assert_eq!(
+        listed,
+        [
+            NodeRemovalObstacle::Inbound(1),
+            NodeRemovalObstacle::Undispatched(9)
+        ]
+    );
 }
 
 #[test]
@@ -283,12 +313,12 @@ fn two_drains_that_could_each_end_alone_name_each_other() {
     let blocks = |world: &World, number: u64, group: &Group| {
         let leader = node(group.leader);
         let listed = holds(world, number, Some((0, 0)), group);
-        drain_blocks(&world.state, &node(number), &listed, group.view(&leader))
+        blockers_needing_operator(&world.state, &node(number), &listed, group.view(&leader))
     };
     world.done(drain(3, true));
     assert_eq!(blocks(&world, 3, &group), []);
     world.done(drain(4, true));
-    let both = |other| DrainBlock::OtherDrains {
+    let both = |other| BlockerNeedingOperator::OtherDrains {
         others: [node(other)].into(),
         left: 2,
         min: 3,

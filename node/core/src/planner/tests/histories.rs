@@ -2,8 +2,8 @@
 
 use super::*;
 
-fn planned(world: &World, limits: PlanLimits) -> Plan {
-    plan(&world.state, None, limits)
+fn planned(world: &World, limits: ConcurrentMoveLimits) -> RebalancePlan {
+    compute_rebalance_plan(&world.state, None, limits)
 }
 
 /// Moves that still have to be started.
@@ -24,7 +24,7 @@ fn a_rebalance_needs_each_planned_move_once_whatever_the_order_of_completion() {
         if rng.chance(40) && nodes > 2 {
             world.done(drain(1, true));
         }
-        let limits = PlanLimits {
+        let limits = ConcurrentMoveLimits {
             max_in_flight: 1 + rng.below(6),
             max_in: 1 + rng.below(3),
             max_out: 1 + rng.below(3),
@@ -118,7 +118,7 @@ fn after_any_disturbance_it_comes_to_rest_balanced() {
         let mut world = owned_by(nodes, &owners);
         for _ in 0..60 {
             disturb(&mut rng, &mut world, nodes);
-            let plan = planned(&world, PlanLimits::default());
+            let plan = planned(&world, ConcurrentMoveLimits::default());
             carry_out(&mut world, &plan);
             let running: Vec<PartitionKey> = moving(&world.state)
                 .into_iter()
@@ -132,7 +132,7 @@ fn after_any_disturbance_it_comes_to_rest_balanced() {
                 let key = *rng.pick(&running);
                 // A target that began draining during the move gets no handoff.
                 let target = world.at(key).target.clone().expect("moves");
-                if target.handoff.is_some() || world.state.can_receive(&target.node) {
+                if target.handoff.is_some() || world.state.can_receive_partitions(&target.node) {
                     finish(&mut world, key);
                 }
             }
@@ -146,7 +146,7 @@ fn after_any_disturbance_it_comes_to_rest_balanced() {
         world.done(drain(1, false));
         let mut rounds = 0;
         loop {
-            let plan = planned(&world, PlanLimits::default());
+            let plan = planned(&world, ConcurrentMoveLimits::default());
             carry_out(&mut world, &plan);
             let running = moving(&world.state);
             if running.is_empty() {
@@ -155,7 +155,7 @@ fn after_any_disturbance_it_comes_to_rest_balanced() {
             // A move whose target drains gets no handoff; the next pass retargets it.
             let goes = running.into_iter().find(|key| {
                 let target = world.at(*key).target.as_ref().expect("moves");
-                target.handoff.is_some() || world.state.can_receive(&target.node)
+                target.handoff.is_some() || world.state.can_receive_partitions(&target.node)
             });
             if let Some(key) = goes {
                 finish(&mut world, key);
@@ -180,7 +180,7 @@ fn a_plan_decided_on_an_older_state_can_only_fail() {
         let mut rng = Rng::new(seed);
         let owners: Vec<u64> = (0..12).map(|_| 1 + rng.below(2) as u64).collect();
         let mut world = owned_by(4, &owners);
-        let old = planned(&world, PlanLimits::default());
+        let old = planned(&world, ConcurrentMoveLimits::default());
         carry_out(&mut world, &old);
         let running = moving(&world.state);
         if let Some(key) = running.first() {
@@ -193,7 +193,7 @@ fn a_plan_decided_on_an_older_state_can_only_fail() {
         }
         for step in &old.steps {
             assert!(matches!(
-                world.apply(&step.command()),
+                world.apply(&step.to_raft_command()),
                 Reply::Refused { .. }
             ));
         }

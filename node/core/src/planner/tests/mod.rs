@@ -15,8 +15,8 @@ use alloc::format;
 use alloc::vec;
 
 /// A plan without limits, sizes or disks.
-fn whole(state: &MetaState) -> Plan {
-    plan(state, None, PlanLimits::NONE)
+fn whole(state: &MetaState) -> RebalancePlan {
+    compute_rebalance_plan(state, None, ConcurrentMoveLimits::UNLIMITED)
 }
 
 /// Owned disk reports. `new` takes room by node number, excluding the staging reserve.
@@ -33,7 +33,7 @@ impl DiskReports {
         room: impl IntoIterator<Item = (u64, u64)>,
     ) -> Self {
         let free = |(number, room): (u64, u64)| {
-            let reserve = crate::defaults::STAGING_RESERVE_BYTES;
+            let reserve = crate::defaults::MOVE_MIN_FREE_DISK_BYTES;
             (node(number), reserve.saturating_add(room))
         };
         Self {
@@ -50,8 +50,8 @@ impl DiskReports {
 }
 
 /// A plan without limits.
-fn whole_on(state: &MetaState, reports: &DiskReports) -> Plan {
-    plan(state, reports.disks(), PlanLimits::NONE)
+fn whole_on(state: &MetaState, reports: &DiskReports) -> RebalancePlan {
+    compute_rebalance_plan(state, reports.disks(), ConcurrentMoveLimits::UNLIMITED)
 }
 
 /// Every partition, in order.
@@ -88,7 +88,7 @@ fn loads(state: &MetaState) -> Vec<usize> {
     let mut loads: BTreeMap<&NodeId, usize> = state
         .members
         .keys()
-        .filter(|id| state.can_receive(id))
+        .filter(|id| state.can_receive_partitions(id))
         .map(|id| (id, 0))
         .collect();
     for (_, a) in state.assignments() {
@@ -109,12 +109,12 @@ fn spread(state: &MetaState) -> usize {
 }
 
 /// Carries a plan out; every command must be accepted.
-fn carry_out(world: &mut World, plan: &Plan) {
+fn carry_out(world: &mut World, plan: &RebalancePlan) {
     for cancel in &plan.cancels {
-        world.done(cancel.command());
+        world.done(cancel.to_raft_command());
     }
     for step in &plan.steps {
-        let mut command = step.command();
+        let mut command = step.to_raft_command();
         if let Command::SetTarget { seen, .. } = &mut command {
             // Commands of one plan do not change each other's partitions.
             assert_eq!(*seen, step.seen);

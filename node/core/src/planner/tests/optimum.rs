@@ -9,7 +9,7 @@ fn fewest(state: &MetaState) -> Option<usize> {
     let receivers: Vec<&NodeId> = state
         .members
         .keys()
-        .filter(|id| state.can_receive(id))
+        .filter(|id| state.can_receive_partitions(id))
         .collect();
     if receivers.is_empty() {
         return None;
@@ -160,7 +160,7 @@ fn best(state: &MetaState, reports: &DiskReports) -> Outcome {
         let place = |at: usize| code / nodes.len().pow(at as u32) % nodes.len();
         let mut room: Vec<u64> = nodes
             .iter()
-            .map(|id| reports.free[*id] - crate::defaults::STAGING_RESERVE_BYTES)
+            .map(|id| reports.free[*id] - crate::defaults::MOVE_MIN_FREE_DISK_BYTES)
             .collect();
         let mut load = vec![0_usize; nodes.len()];
         let mut moves = 0;
@@ -173,7 +173,7 @@ fn best(state: &MetaState, reports: &DiskReports) -> Outcome {
             moves += 1;
             let id = nodes[to].clone();
             let size = reports.sizes[key];
-            let fits = room[to] >= size && state.can_receive(&id);
+            let fits = room[to] >= size && state.can_receive_partitions(&id);
             room[to] = room[to].saturating_sub(size);
             fits && !reports.full.contains(&(*key, id))
         });
@@ -181,7 +181,8 @@ fn best(state: &MetaState, reports: &DiskReports) -> Outcome {
             continue;
         }
         let loads = load.iter().zip(&nodes);
-        let (taking, leaving): (Vec<_>, Vec<_>) = loads.partition(|(_, id)| state.can_receive(id));
+        let (taking, leaving): (Vec<_>, Vec<_>) =
+            loads.partition(|(_, id)| state.can_receive_partitions(id));
         let counts = || taking.iter().map(|(load, _)| **load);
         let reached = Outcome {
             stay: leaving.iter().map(|(load, _)| **load).sum(),
@@ -220,7 +221,7 @@ fn tight(seed: u64, alike: bool) -> (World, DiskReports) {
     }
     let most = if alike { 4 } else { 20 };
     for number in 1..=nodes {
-        let room = crate::defaults::STAGING_RESERVE_BYTES + rng.below(most) as u64;
+        let room = crate::defaults::MOVE_MIN_FREE_DISK_BYTES + rng.below(most) as u64;
         reports.free.insert(node(number), room);
     }
     (world, reports)
@@ -234,7 +235,9 @@ fn reached(world: &mut World, reports: &DiskReports) -> Outcome {
         Some(target) => target.node.clone(),
         None => a.owner.clone(),
     });
-    let stay = homes.filter(|id| !world.state.can_receive(id)).count();
+    let stay = homes
+        .filter(|id| !world.state.can_receive_partitions(id))
+        .count();
     Outcome {
         stay,
         uneven: spread(&world.state) > 1,
@@ -281,7 +284,7 @@ fn with_unequal_sizes_it_is_seldom_worse_than_the_best_plan() {
                 node: of,
                 partitions,
                 ..
-            } => usize::from(!world.state.can_receive(of)) * partitions,
+            } => usize::from(!world.state.can_receive_partitions(of)) * partitions,
             _ => 0,
         };
         let noted: usize = again.notes.iter().map(noted).sum();

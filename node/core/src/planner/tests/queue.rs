@@ -3,15 +3,17 @@
 use super::*;
 use crate::defaults::MAX_MOVES_OUT;
 
-fn begin(world: &mut World) -> Option<Queue> {
+fn begin(world: &mut World) -> Option<PendingMoveQueue> {
     let state = Arc::new(world.state.clone());
-    let plan = plan(&state, None, PlanLimits::default());
+    let plan = compute_rebalance_plan(&state, None, ConcurrentMoveLimits::default());
     carry_out(world, &plan);
-    Queue::new(state, &plan)
+    PendingMoveQueue::new(state, &plan)
 }
 
-fn next(queue: &mut Option<Queue>, world: &World) -> Option<Vec<PlannedMove>> {
-    queue.as_mut()?.next(Arc::new(world.state.clone()))
+fn next(queue: &mut Option<PendingMoveQueue>, world: &World) -> Option<Vec<PlannedMove>> {
+    queue
+        .as_mut()?
+        .take_startable_moves(Arc::new(world.state.clone()))
 }
 
 #[test]
@@ -22,9 +24,9 @@ fn a_long_rebalance_takes_few_plans_and_keeps_its_slots_full() {
         match next(&mut queue, &world) {
             Some(steps) => carry_out(
                 &mut world,
-                &Plan {
+                &RebalancePlan {
                     steps,
-                    ..Plan::default()
+                    ..RebalancePlan::default()
                 },
             ),
             None => {
@@ -90,19 +92,24 @@ fn small_partitions_share_slots_and_one_that_stalls_keeps_only_its_part() {
             });
         }
         let state = Arc::new(world.state.clone());
-        let limits = PlanLimits {
+        let limits = ConcurrentMoveLimits {
             small_per_slot,
-            ..PlanLimits::default()
+            ..ConcurrentMoveLimits::default()
         };
-        let first = plan(&state, Some(disks), limits);
+        let first = compute_rebalance_plan(&state, Some(disks), limits);
         assert_eq!(first.steps.len(), at_once);
         carry_out(&mut world, &first);
-        assert_eq!(plan(&world.state, Some(disks), limits).steps, []);
+        assert_eq!(
+            compute_rebalance_plan(&world.state, Some(disks), limits).steps,
+            []
+        );
         for step in &first.steps[1..] {
             finish(&mut world, step.key);
         }
         assert_eq!(
-            next(&mut Queue::new(state, &first), &world).unwrap().len(),
+            next(&mut PendingMoveQueue::new(state, &first), &world)
+                .unwrap()
+                .len(),
             at_once - 1
         );
     }

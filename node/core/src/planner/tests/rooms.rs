@@ -1,7 +1,7 @@
 //! Disk room: a partition that fits is placed, and one that does not gets a note with the reason.
 
 use super::*;
-use crate::defaults::STAGING_RESERVE_BYTES;
+use crate::defaults::MOVE_MIN_FREE_DISK_BYTES;
 use alloc::string::ToString;
 
 /// A cluster as [`owned_by`] makes it, whose partitions have logs of these sizes.
@@ -23,7 +23,7 @@ fn lacks_room(of: u64, partitions: usize, largest: u64, most: u64, at: u64) -> P
     }
 }
 
-fn target_of(plan: &Plan, key: PartitionKey) -> Option<&NodeId> {
+fn target_of(plan: &RebalancePlan, key: PartitionKey) -> Option<&NodeId> {
     let step = plan.steps.iter().find(|step| step.key == key)?;
     Some(&step.target)
 }
@@ -34,7 +34,7 @@ fn room_excludes_the_reserve_and_inbound_partitions() {
     world.done(drain(1, true));
     assert_eq!(whole_on(&world.state, &reports).steps.len(), 1);
     // n2 has enough free bytes only if the staging reserve is counted.
-    reports.free.insert(node(2), STAGING_RESERVE_BYTES + 99);
+    reports.free.insert(node(2), MOVE_MIN_FREE_DISK_BYTES + 99);
     let plan = whole_on(&world.state, &reports);
     assert_eq!((plan.steps.len(), plan.later.len()), (0, 0));
     assert_eq!(plan.notes, [lacks_room(1, 1, 100, 99, 2)]);
@@ -187,7 +187,7 @@ fn a_draining_node_is_emptied_above_a_ceiling_and_balance_follows() {
     let plan = whole_on(&world.state, &reports);
     assert!(plan.is_balanced());
     assert_eq!(plan.notes, [lacks_room(2, 1, 80, 20, 3)]);
-    reports.free.insert(node(3), STAGING_RESERVE_BYTES + 80);
+    reports.free.insert(node(3), MOVE_MIN_FREE_DISK_BYTES + 80);
     let plan = whole_on(&world.state, &reports);
     assert_eq!(plan.steps.len(), 1);
     carry_out(&mut world, &plan);
@@ -225,11 +225,21 @@ fn a_truncated_plan_counts_the_remaining_moves() {
     let parts = vec![(1, 10); 100];
     let (mut world, reports) = sized(3, &parts, &[(1, 0), (2, 5_000), (3, 5_000)]);
     world.done(drain(1, true));
-    let plan = super::plan_up_to(&world.state, reports.disks(), PlanLimits::default(), 30);
+    let plan = super::plan_with_step_limit(
+        &world.state,
+        reports.disks(),
+        ConcurrentMoveLimits::default(),
+        30,
+    );
     assert_eq!(plan.steps.len() + plan.later.len(), 30);
     assert_eq!((plan.more, plan.more_bytes), (70, 700));
     assert!(plan.notes.contains(&PlanNote::More { partitions: 70 }));
-    let plan = super::plan_up_to(&world.state, reports.disks(), PlanLimits::default(), 500);
+    let plan = super::plan_with_step_limit(
+        &world.state,
+        reports.disks(),
+        ConcurrentMoveLimits::default(),
+        500,
+    );
     assert_eq!(plan.steps.len() + plan.later.len(), 100);
     assert_eq!((plan.more, plan.more_bytes), (0, 0));
 }
@@ -276,7 +286,7 @@ fn twelve_topics_of_ten_on_three_nodes_and_one_that_joins() {
 fn sizes_are_shown_in_the_unit_that_fits() {
     let said: Vec<_> = [0, 1_023, 1_024, 1_536, (1 << 30) - 1, 5 << 30, u64::MAX]
         .into_iter()
-        .map(|bytes| Size(bytes).to_string())
+        .map(|bytes| HumanReadableBytes(bytes).to_string())
         .collect();
     let all = [
         "0 B",

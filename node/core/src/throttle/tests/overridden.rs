@@ -13,13 +13,13 @@ fn a_fixed_limit_says_nothing_about_the_queue() {
         for (p99_us, speed) in [(9_000, 700), (9_000, 20), (1_000, 300), (0, 300)] {
             let samples = if p99_us == 0 { 0 } else { 200 };
             for _ in 0..40 {
-                let window = Window {
+                let window = ThrottleWindowStats {
                     samples,
                     ..window(p99_us, speed * MB)
                 };
-                machine.observe(window, speed == 700);
+                machine.record_overridden_window(window, speed == 700);
             }
-            let limits = machine.step(window(9_000, 0));
+            let limits = machine.compute_next_limits(window(9_000, 0));
             assert_eq!(
                 limits.in_flight_max_bytes, sufficient_bytes,
                 "what was found out stays"
@@ -35,15 +35,15 @@ fn the_peak_is_the_median_of_mid_copy_windows() {
     // Four unthrottled copies that begin and end within a window. One window is an outlier.
     for lucky in [300, 300, 390, 300] {
         for mbs in [120, 300, lucky, 290, 40] {
-            machine.observe(window(9_000, mbs * MB), true);
+            machine.record_overridden_window(window(9_000, mbs * MB), true);
         }
-        machine.observe(window(1_000, 0), true);
+        machine.record_overridden_window(window(1_000, 0), true);
     }
     assert_eq!(machine.peak.bytes_per_s(), 300 * MB);
     // Windows under a fixed or an adaptive limit leave the peak unchanged.
     for _ in 0..20 {
-        machine.observe(window(1_000, 20 * MB), false);
-        machine.step(window(9_000, 150 * MB));
+        machine.record_overridden_window(window(1_000, 20 * MB), false);
+        machine.compute_next_limits(window(9_000, 150 * MB));
     }
     assert_eq!(machine.peak.bytes_per_s(), 300 * MB);
 }
@@ -52,19 +52,19 @@ fn the_peak_is_the_median_of_mid_copy_windows() {
 fn a_fixed_limit_is_not_taken_for_the_peak() {
     let mut machine = with_baseline();
     for _ in 0..2 * PROBE_EVERY_WINDOWS {
-        machine.observe(window(1_000, 20 * MB), false);
+        machine.record_overridden_window(window(1_000, 20 * MB), false);
     }
     // The fixed limit is removed, and the throttle measures the real peak.
-    machine.step(window(1_000, 0));
+    machine.compute_next_limits(window(1_000, 0));
     let (speed, _) = play(&mut machine, 400 * MB, 80, 50);
     assert!((200 * MB..=220 * MB).contains(&speed), "{}", speed / MB);
     // A throttled source, or small copies, do not lower the peak.
-    let idle = Window {
+    let idle = ThrottleWindowStats {
         samples: 0,
         ..window(0, 30 * MB)
     };
     for _ in 0..60 {
-        machine.step(idle);
+        machine.compute_next_limits(idle);
     }
     assert_eq!(machine.peak.bytes_per_s(), 400 * MB);
 }
@@ -78,7 +78,7 @@ fn the_last_limits_return_when_a_fixed_limit_is_lifted() {
     // While a copy runs under a fixed limit, the adaptive limits are those for a copy after a
     // pause.
     for n in 0..FORGET_WINDOWS {
-        let limits = machine.observe(window(2_000, 20 * MB), false);
+        let limits = machine.record_overridden_window(window(2_000, 20 * MB), false);
         let (rate, queue) = (limits.bytes_per_s, limits.in_flight_max_bytes);
         assert_eq!(
             (rate, queue, limits.low_priority),
@@ -86,15 +86,15 @@ fn the_last_limits_return_when_a_fixed_limit_is_lifted() {
             "{n}"
         );
     }
-    machine.observe(window(2_000, 20 * MB), false);
-    let long_ago = machine.observe(window(2_000, 20 * MB), false);
+    machine.record_overridden_window(window(2_000, 20 * MB), false);
+    let long_ago = machine.record_overridden_window(window(2_000, 20 * MB), false);
     assert_eq!(long_ago.bytes_per_s, Some(machine.floor()));
-    let idle = Window {
+    let idle = ThrottleWindowStats {
         samples: 0,
         ..window(0, 20 * MB)
     };
-    let unloaded = machine.observe(idle, false);
-    assert_eq!(unloaded.in_flight_max_bytes, IN_FLIGHT_IDLE_BYTES);
+    let unloaded = machine.record_overridden_window(idle, false);
+    assert_eq!(unloaded.in_flight_max_bytes, IDLE_COPY_IN_FLIGHT_BYTES);
     assert!(!unloaded.low_priority);
 }
 
@@ -102,21 +102,21 @@ fn the_last_limits_return_when_a_fixed_limit_is_lifted() {
 fn a_limit_that_changes_within_a_window_does_not_lower_the_peak() {
     let mut known = with_baseline();
     for _ in 0..4 {
-        known.step(window(1_000, 400 * MB));
+        known.compute_next_limits(window(1_000, 400 * MB));
     }
     assert_eq!(known.peak.bytes_per_s(), 400 * MB);
     // The fixed limit is lifted in the last fifth of a window, and the copy ends soon after.
     for windows in 1..4 {
         let mut machine = known.clone();
         for _ in 0..4 {
-            machine.observe(window(1_000, 20 * MB), false);
+            machine.record_overridden_window(window(1_000, 20 * MB), false);
         }
-        machine.observe(window(1_000, 96 * MB), true);
+        machine.record_overridden_window(window(1_000, 96 * MB), true);
         for _ in 1..windows {
-            machine.observe(window(1_000, 400 * MB), true);
+            machine.record_overridden_window(window(1_000, 400 * MB), true);
         }
-        machine.observe(window(1_000, 50 * MB), true);
-        machine.observe(window(1_000, 0), true);
+        machine.record_overridden_window(window(1_000, 50 * MB), true);
+        machine.record_overridden_window(window(1_000, 0), true);
         assert_eq!(machine.peak.bytes_per_s(), 400 * MB, "{windows}");
     }
     // From the adaptive limit to none.
@@ -124,29 +124,29 @@ fn a_limit_that_changes_within_a_window_does_not_lower_the_peak() {
     play(&mut machine, 400 * MB, 40, 50);
     assert!(machine.limit.is_some());
     for mbs in [250, 400, 400, 390, 0] {
-        machine.observe(window(9_000, mbs * MB), true);
+        machine.record_overridden_window(window(9_000, mbs * MB), true);
     }
     assert!(machine.peak.bytes_per_s() >= 390 * MB);
     // And back, in the middle of a window without foreground load.
-    let idle = |mbs: u64| Window {
+    let idle = |mbs: u64| ThrottleWindowStats {
         samples: 0,
         ..window(0, mbs * MB)
     };
     for mbs in [400, 400] {
-        machine.observe(idle(mbs), true);
+        machine.record_overridden_window(idle(mbs), true);
     }
     for mbs in [120, 130, 0] {
-        machine.step(idle(mbs));
+        machine.compute_next_limits(idle(mbs));
     }
-    machine.observe(window(9_000, 0), true);
+    machine.record_overridden_window(window(9_000, 0), true);
     assert!(machine.peak.bytes_per_s() >= 390 * MB);
 }
 
 #[test]
 fn small_unthrottled_copies_do_not_prevent_a_higher_peak() {
-    let mut machine = AdaptiveThrottle::default();
+    let mut machine = AdaptiveCopyThrottle::default();
     for mbs in [30, 30, 30, 0] {
-        machine.observe(window(1_000, mbs * MB), true);
+        machine.record_overridden_window(window(1_000, mbs * MB), true);
     }
     let (speed, _) = play(&mut machine, 400 * MB, 80, 50);
     assert!((200 * MB..=220 * MB).contains(&speed), "{}", speed / MB);

@@ -8,22 +8,22 @@ fn a_queue_that_brings_nothing_is_not_made_longer() {
     let mut machine = with_baseline();
     let mut longer = 0;
     for _ in 0..200 {
-        let limits = machine.step(window(1_000, 400 * MB));
-        longer += u32::from(limits.in_flight_max_bytes > IN_FLIGHT_MIN_BYTES);
+        let limits = machine.compute_next_limits(window(1_000, 400 * MB));
+        longer += u32::from(limits.in_flight_max_bytes > COPY_IN_FLIGHT_MIN_BYTES);
     }
     assert!(longer > 0 && longer * 7 < 200, "{longer}");
     // p99 is high, and copies miss the floor with any queue.
     let mut machine = with_baseline();
     for _ in 0..6 {
-        machine.observe(window(9_000, 400 * MB), true);
+        machine.record_overridden_window(window(9_000, 400 * MB), true);
     }
     let (mut longer, mut limit) = (0, None);
     for n in 0..200 {
         let speed = limit.unwrap_or(400 * MB);
         let speed = if n < 20 { speed } else { speed.min(150 * MB) };
-        let limits = machine.step(window(9_000, speed));
+        let limits = machine.compute_next_limits(window(9_000, speed));
         limit = limits.bytes_per_s;
-        longer += u32::from(n > 20 && limits.in_flight_max_bytes > IN_FLIGHT_MIN_BYTES);
+        longer += u32::from(n > 20 && limits.in_flight_max_bytes > COPY_IN_FLIGHT_MIN_BYTES);
     }
     assert!(longer > 0 && longer * 7 < 200, "{longer}");
 }
@@ -31,45 +31,48 @@ fn a_queue_that_brings_nothing_is_not_made_longer() {
 #[test]
 fn unlimited_copies_are_throttled_as_soon_as_a_foreground_starts() {
     let mut machine = with_baseline();
-    let idle = Window {
+    let idle = ThrottleWindowStats {
         samples: 0,
         ..window(0, 400 * MB)
     };
     for _ in 0..20 {
-        assert_eq!(machine.step(idle).bytes_per_s, None);
+        assert_eq!(machine.compute_next_limits(idle).bytes_per_s, None);
     }
     // The window ends early.
     assert!(
-        !machine.ends_window_early(SAMPLES_MIN - 1, 400 * MB)
-            && !machine.ends_window_early(SAMPLES_MIN, 0)
+        !machine.should_end_window_early(LATENCY_SAMPLES_MIN - 1, 400 * MB)
+            && !machine.should_end_window_early(LATENCY_SAMPLES_MIN, 0)
     );
-    assert!(machine.ends_window_early(SAMPLES_MIN, 1));
-    let limits = machine.step(Window {
+    assert!(machine.should_end_window_early(LATENCY_SAMPLES_MIN, 1));
+    let limits = machine.compute_next_limits(ThrottleWindowStats {
         elapsed_ms: 100,
-        samples: SAMPLES_MIN,
+        samples: LATENCY_SAMPLES_MIN,
         p99_us: 90_000,
         copied_bytes: 40 * MB,
         longest_range_bytes: 0,
         removing: false,
     });
-    assert!(!machine.ends_window_early(SAMPLES_MIN, 1), "once");
+    assert!(
+        !machine.should_end_window_early(LATENCY_SAMPLES_MIN, 1),
+        "once"
+    );
     assert_eq!(limits.bytes_per_s, Some(machine.floor()));
-    assert_eq!(limits.in_flight_max_bytes, IN_FLIGHT_MIN_BYTES);
+    assert_eq!(limits.in_flight_max_bytes, COPY_IN_FLIGHT_MIN_BYTES);
 }
 
 /// Runs copies on a disk that reaches `able(queue)` MB/s. Returns the last window's rate and
 /// limits.
 fn copies(
-    machine: &mut AdaptiveThrottle,
+    machine: &mut AdaptiveCopyThrottle,
     p99_us: u64,
     windows: u32,
     able: impl Fn(u64) -> u64,
-) -> (u64, Limits) {
+) -> (u64, CopyThrottleLimits) {
     let (mut speed, mut limit) = (0, machine.limit);
-    let mut limits = Limits::NONE;
+    let mut limits = CopyThrottleLimits::UNTHROTTLED;
     for _ in 0..windows {
         speed = (able(machine.queue.bytes) * MB).min(limit.unwrap_or(u64::MAX));
-        limits = machine.step(window(p99_us, speed));
+        limits = machine.compute_next_limits(window(p99_us, speed));
         limit = limits.bytes_per_s;
     }
     (speed / MB, limits)
@@ -79,7 +82,7 @@ fn copies(
 fn a_queue_that_was_short_grows_when_the_foreground_does_not_suffer_any_more() {
     let mut machine = with_baseline();
     run_under_pressure(&mut machine, 64 << 10, 40);
-    assert_eq!(machine.queue.sufficient_bytes, IN_FLIGHT_MIN_BYTES);
+    assert_eq!(machine.queue.sufficient_bytes, COPY_IN_FLIGHT_MIN_BYTES);
     let (speed, limits) = copies(&mut machine, 1_000, 60, |queue| {
         800 * queue / (queue + (128 << 10))
     });
@@ -123,12 +126,14 @@ fn an_occasional_caller_is_not_a_new_foreground() {
     let mut limit = None;
     for _ in 0..20 {
         let speed = limit.unwrap_or(400 * MB);
-        let idle = Window {
+        let idle = ThrottleWindowStats {
             samples: 0,
             ..window(0, speed)
         };
-        machine.step(idle);
-        limit = machine.step(window(1_000, speed)).bytes_per_s;
+        machine.compute_next_limits(idle);
+        limit = machine
+            .compute_next_limits(window(1_000, speed))
+            .bytes_per_s;
     }
     assert_eq!(limit, None);
 }
@@ -136,14 +141,14 @@ fn an_occasional_caller_is_not_a_new_foreground() {
 #[test]
 fn a_probe_that_lost_its_foreground_is_repeated() {
     let mut machine = with_baseline();
-    let idle = Window {
+    let idle = ThrottleWindowStats {
         samples: 0,
         ..window(0, 400 * MB)
     };
-    machine.step(window(9_000, 40 * MB));
+    machine.compute_next_limits(window(9_000, 40 * MB));
     assert!(machine.probing.is_some());
     for _ in 0..10 {
-        machine.step(idle);
+        machine.compute_next_limits(idle);
     }
     copies(&mut machine, 9_000, 20, |_| 400);
     assert_eq!(machine.peak.bytes_per_s(), 400 * MB);
@@ -153,23 +158,23 @@ fn a_probe_that_lost_its_foreground_is_repeated() {
 fn the_queue_shrinks_again_after_a_disk_lagged() {
     let mut machine = with_baseline();
     for _ in 0..6 {
-        machine.observe(window(9_000, 400 * MB), true);
+        machine.record_overridden_window(window(9_000, 400 * MB), true);
     }
     copies(&mut machine, 9_000, 20, |_| 400);
-    assert_eq!(machine.queue.bytes, IN_FLIGHT_MIN_BYTES);
+    assert_eq!(machine.queue.bytes, COPY_IN_FLIGHT_MIN_BYTES);
     // No length helps until the lag passes, which makes the long queue look like the cure.
     copies(&mut machine, 3_000, 9, |_| 140);
     assert!(machine.queue.bytes >= 512 << 10, "{}", machine.queue.bytes);
     // p99 is slightly raised, between the two thresholds.
     copies(&mut machine, 1_200, 40, |_| 400);
-    assert_eq!(machine.queue.bytes, IN_FLIGHT_MIN_BYTES);
+    assert_eq!(machine.queue.bytes, COPY_IN_FLIGHT_MIN_BYTES);
 }
 
 #[test]
 fn some_calm_windows_are_no_reason_to_take_more() {
     let mut machine = with_baseline();
     for _ in 0..6 {
-        machine.observe(window(9_000, 400 * MB), true);
+        machine.record_overridden_window(window(9_000, 400 * MB), true);
     }
     copies(&mut machine, 9_000, 20, |_| 400);
     let floor = machine.floor();

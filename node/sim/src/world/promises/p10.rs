@@ -70,7 +70,7 @@ impl World {
     pub(crate) fn check_received(&mut self) {
         let lost = self.ghost.home.iter().find(|(record, p)| {
             self.last()
-                .children(self.keys[**p].topic)
+                .child_topics(self.keys[**p].topic)
                 .iter()
                 .any(|child| self.lacks(child.epoch, **record))
         });

@@ -7,7 +7,7 @@ use crate::check::Check;
 use crate::disk::Record;
 use crate::world::World;
 use narad_core::ids::{Epoch, HandoffId};
-use narad_core::meta::EpochEnd;
+use narad_core::meta::EpochEndCause;
 
 impl World {
     /// A flip was just applied.
@@ -63,7 +63,7 @@ impl World {
         let completed = view
             .ended
             .iter()
-            .any(|e| e.epoch == epoch && matches!(e.end, EpochEnd::Completed { .. }));
+            .any(|e| e.epoch == epoch && matches!(e.end, EpochEndCause::Completed { .. }));
         let owner = &self.nodes[self.index_of(&view.owner)].parts[p];
         let Some(copy) = owner.copies.get(&view.epoch) else {
             return;

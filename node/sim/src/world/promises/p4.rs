@@ -51,8 +51,8 @@ impl World {
             let memory = part
                 .source
                 .as_ref()
-                .filter(|source| source.side.copy().epoch == view.epoch)
-                .map_or(copy.frontier, |source| source.table.leases.frontier().0);
+                .filter(|source| source.side.partition_copy_id().epoch == view.epoch)
+                .map_or(copy.frontier, |source| source.table.leases.ack_frontier().0);
             let frontier = memory.max(copy.frontier);
             let passed = copy.segments.iter().find(|(at, record)| {
                 let saved = copy

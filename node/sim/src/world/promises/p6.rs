@@ -6,13 +6,13 @@
 use crate::check::Check;
 use crate::world::World;
 use narad_core::meta::{Command, MetaState};
-use narad_core::planner::{PlanLimits, plan};
+use narad_core::planner::{ConcurrentMoveLimits, compute_rebalance_plan};
 use std::collections::BTreeMap;
 
 fn undone(state: &MetaState) -> Option<String> {
-    let plan = plan(state, None, PlanLimits::default());
-    let commands = plan.cancels.iter().map(|cancel| cancel.command());
-    for command in commands.chain(plan.steps.iter().map(|step| step.command())) {
+    let plan = compute_rebalance_plan(state, None, ConcurrentMoveLimits::default());
+    let commands = plan.cancels.iter().map(|cancel| cancel.to_raft_command());
+    for command in commands.chain(plan.steps.iter().map(|step| step.to_raft_command())) {
         let key = match &command {
             Command::SetTarget { key, .. }
             | Command::ClearTarget { key, .. }
@@ -23,7 +23,7 @@ fn undone(state: &MetaState) -> Option<String> {
         let Some(target) = &assignment.target else {
             continue;
         };
-        let well = state.can_receive(&target.node) && state.is_alive(&assignment.owner);
+        let well = state.can_receive_partitions(&target.node) && state.is_alive(&assignment.owner);
         if well {
             return Some(format!("a running move is touched: {command:?}"));
         }
@@ -50,7 +50,7 @@ impl World {
         let mut owned: BTreeMap<_, usize> = state
             .members
             .values()
-            .filter(|member| state.can_receive(&member.id))
+            .filter(|member| state.can_receive_partitions(&member.id))
             .map(|member| (member.id.clone(), 0))
             .collect();
         for (_, assignment) in state.assignments() {

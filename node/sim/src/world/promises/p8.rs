@@ -7,7 +7,7 @@
 use crate::check::Check;
 use crate::world::World;
 use narad_core::ids::{PartitionIndex, ShardIndex};
-use narad_core::routing::{Affinity, Route, RouteContext, StickyPartition};
+use narad_core::routing::{PartitionAffinity, RecordDestination, RouteContext, StickyPartition};
 
 impl World {
     /// At every moment.
@@ -43,9 +43,11 @@ impl World {
                     });
                     node.parts[p].source.as_ref()?.steering.active_at(self.now)
                 };
-                let pinned =
-                    (0..self.setup.partitions).map(|p| Affinity::Pinned(PartitionIndex(p)));
-                for affinity in pinned.chain([Affinity::Any, Affinity::Keyed(b"k")]) {
+                let pinned = (0..self.setup.partitions)
+                    .map(|p| PartitionAffinity::Pinned(PartitionIndex(p)));
+                for affinity in
+                    pinned.chain([PartitionAffinity::Any, PartitionAffinity::Keyed(b"k")])
+                {
                     let stuck = match context.route_avoiding_steered(
                         steered,
                         || true,
@@ -53,9 +55,9 @@ impl World {
                         1,
                         &mut StickyPartition::default(),
                     ) {
-                        Route::Append(partition) => !open(partition),
-                        Route::Wal { .. } => false,
-                        Route::UnknownPartition { .. } => true,
+                        RecordDestination::Append(partition) => !open(partition),
+                        RecordDestination::Wal { .. } => false,
+                        RecordDestination::UnknownPartition { .. } => true,
                     };
                     if stuck {
                         let what = format!("{} has no way for {affinity:?}", node.id);

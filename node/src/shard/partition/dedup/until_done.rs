@@ -3,16 +3,16 @@
 //! Invariants: the table has the ids of all unfinished records, or there is no table; a cancel is answered after its save,
 //! under the checks of an append.
 
-use super::{NO_ROOM_FOR_IDS, hashed, id_of};
+use super::{DEDUP_MEMORY_FULL_DETAIL, hashed, id_of};
 use crate::clock::mono_ms;
 use crate::shard::limits::{
     DEDUP_EXPIRY_BATCH, DEDUP_LOAD_MEMORY_PERCENT, DEDUP_LOAD_RETRY_MS,
-    PRODUCE_MEMORY_LIMIT_PERCENT, SALVAGE_BYTES, SALVAGE_RECORDS,
+    DELAY_AND_DEDUP_MEMORY_PERCENT, LOG_SCAN_BATCH_BYTES, LOG_SCAN_BATCH_RECORDS,
 };
 use crate::shard::partition::{InFlight, Partition};
-use crate::shard::pause;
+use crate::shard::sleep_ms;
 use crate::{faults, names};
-use narad_core::dedup::{AdmitError, AdmittedBatch, AssignedOffset, DedupTable, Id};
+use narad_core::dedup::{AdmitError, AdmittedBatch, AssignedOffset, DedupTable, TimestampedIdHash};
 use narad_core::ids::{Offset, WallMs};
 use narad_core::leases::{JobState, OffsetRange, UnfinishedJob};
 use narad_storage::StorageError;
@@ -27,30 +27,30 @@ const SWEEP_RATIO: u64 = 8;
 impl Partition {
     pub(super) fn dedup_against_unfinished(
         &self,
-        ids: &[Option<Id>],
+        ids: &[Option<TimestampedIdHash>],
     ) -> Result<(Vec<AssignedOffset>, AdmittedBatch), AdmitError> {
-        self.apply_log_start();
-        if !self.has_memory(PRODUCE_MEMORY_LIMIT_PERCENT) {
+        self.trim_leases_to_log_start();
+        if !self.is_within_memory_budget(DELAY_AND_DEDUP_MEMORY_PERCENT) {
             self.sweep_some();
         }
-        let has_room = self.has_memory(PRODUCE_MEMORY_LIMIT_PERCENT);
+        let has_room = self.is_within_memory_budget(DELAY_AND_DEDUP_MEMORY_PERCENT);
         let mut table = self.ids.table.borrow_mut();
         let table = table.as_mut().expect("the ids are known");
-        table.admit_until_done(ids, self.log.next(), &self.leases.borrow(), has_room)
+        table.deduplicate_against_unfinished(ids, self.log.next(), &self.leases.borrow(), has_room)
     }
 
     fn next_unfinished(&self, run: OffsetRange) -> Option<Offset> {
         let to = run.to.min(self.log.hwm());
         let leases = self.leases.borrow();
         let next = leases
-            .unfinished(OffsetRange { to, ..run }, true, mono_ms())
+            .list_unfinished_jobs(OffsetRange { to, ..run }, true, mono_ms())
             .next();
         next.map(|job| job.offset)
     }
 
     /// Loads the dedup ids of unfinished records. `None` if the partition has moved away, or they do not fit into
     /// memory.
-    pub(super) async fn read_unfinished_ids(
+    pub(super) async fn load_unfinished_dedup_ids(
         self: &Rc<Self>,
     ) -> Result<Option<DedupTable>, StorageError> {
         let (mut table, scope) = (DedupTable::new(WallMs(0)), self.ids.rule.get().scope);
@@ -60,14 +60,16 @@ impl Partition {
                     return Ok(None);
                 }
                 // Keep loading a small dedup id table even if other partitions have used up the memory.
-                if table.sweep_len() > SALVAGE_RECORDS
-                    && !self.has_memory(DEDUP_LOAD_MEMORY_PERCENT)
+                if table.ids_per_full_sweep() > LOG_SCAN_BATCH_RECORDS
+                    && !self.is_within_memory_budget(DEDUP_LOAD_MEMORY_PERCENT)
                 {
                     drop(table);
                     self.give_up_reading().await;
                     return Ok(None);
                 }
-                let read = self.read(at, SALVAGE_RECORDS, SALVAGE_BYTES).await;
+                let read = self
+                    .read_for_delivery(at, LOG_SCAN_BATCH_RECORDS, LOG_SCAN_BATCH_BYTES)
+                    .await;
                 let batch = read.inspect_err(|error| self.record_read_failure(at, error))?;
                 for (offset, record) in &batch.records {
                     if let Some(id) = id_of(record.get(), scope) {
@@ -76,7 +78,7 @@ impl Partition {
                 }
                 run.from = batch.next.max(at.plus(1));
                 self.ids.loading.set(Some(table.memory_bytes()));
-                self.leases_changed();
+                self.on_lease_table_changed();
                 glommio::yield_if_needed().await;
             }
         }
@@ -89,18 +91,18 @@ impl Partition {
             tracing::warn!(copy = %self.copy, "memory is too short for the dedup ids of the unfinished records: records with ids and cancels are refused until more are done");
         }
         self.ids.loading.set(Some(0));
-        self.leases_changed();
+        self.on_lease_table_changed();
         self.ids.changed.notify_waiters();
-        pause(DEDUP_LOAD_RETRY_MS).await;
+        sleep_ms(DEDUP_LOAD_RETRY_MS).await;
     }
 
     fn sweep_some(&self) {
         if self.ids.rule.get().is_until_done
             && let Some(table) = &mut *self.ids.table.borrow_mut()
         {
-            table.sweep(&self.leases.borrow(), DEDUP_EXPIRY_BATCH);
+            table.sweep_finished_ids(&self.leases.borrow(), DEDUP_EXPIRY_BATCH);
         }
-        self.leases_changed();
+        self.on_lease_table_changed();
     }
 
     /// Frees the memory of dedup ids whose records are finished.
@@ -113,8 +115,9 @@ impl Partition {
             .table
             .borrow()
             .as_ref()
-            .map_or(0, DedupTable::sweep_len);
-        let done = self.leases.borrow().frontier().0 + self.leases.borrow().acked_ahead();
+            .map_or(0, DedupTable::ids_per_full_sweep);
+        let done = self.leases.borrow().ack_frontier().0
+            + self.leases.borrow().done_count_above_frontier();
         if done.saturating_sub(self.ids.swept_at.get()) < (ids as u64).div_ceil(SWEEP_RATIO) {
             return;
         }
@@ -126,7 +129,7 @@ impl Partition {
     }
 
     /// Cancels the unfinished records with this key and dedup id. `save` makes the lease table durable.
-    pub(in crate::shard) async fn cancel(
+    pub(in crate::shard) async fn cancel_by_dedup_id(
         self: &Rc<Self>,
         key: Option<&[u8]>,
         id: &[u8],
@@ -134,7 +137,7 @@ impl Partition {
     ) -> Result<CancelOutcome, WireFault> {
         // Wait for dead letters in flight, which would otherwise arrive after the cancel has returned.
         let idle = self.dead_lettering.lock().await;
-        self.check_append()?;
+        self.check_append_allowed()?;
         let ended = self.end_by_id(key, id)?;
         // A move's write freeze waits until this cancel is saved, so a move never leaves its outcome unknown.
         let _in_flight = InFlight::enter(self);
@@ -145,10 +148,10 @@ impl Partition {
             .inc_by(ended.len() as u64);
         // Save the lease table even if no job was found to cancel: that result may rest on an ack or a cancel that a
         // crash would undo.
-        if !save.await || self.check_ack().is_err() {
+        if !save.await || self.check_may_confirm_append().is_err() {
             let message = format!(
                 "the owner of {} could not save the cancel, or may have lost the partition",
-                names::partition(self.key())
+                names::partition_display_name(self.key())
             );
             return Err(WireFault::new(ErrorCode::UnknownOutcome, message)
                 .hint("the job may still be delivered; cancel it again"));
@@ -175,22 +178,22 @@ impl Partition {
                 true => (
                     "has no memory for",
                     "wait until some jobs are done, or give the node more memory",
-                    NO_ROOM_FOR_IDS,
+                    DEDUP_MEMORY_FULL_DETAIL,
                 ),
                 false => ("is still reading", "try again shortly", ""),
             };
-            let place = names::partition(self.key());
+            let place = names::partition_display_name(self.key());
             let message = format!("the owner of {place} {is} the ids of its unfinished jobs");
             return Err(WireFault::new(ErrorCode::Unavailable, message)
                 .hint(hint)
                 .detail(detail));
         }
-        self.apply_log_start();
+        self.trim_leases_to_log_start();
         self.expire_leases(now);
         let (mut table, mut leases) = (self.ids.table.borrow_mut(), self.leases.borrow_mut());
         let table = table.as_mut().expect("the ids are known");
         let id = hashed(rule.scope, key, id, WallMs(0));
-        let ended = table.cancel(id, self.log.hwm(), &mut leases, now);
-        ended.ok_or_else(|| faults::log_opening(self.key()))
+        let ended = table.cancel_by_dedup_id(id, self.log.hwm(), &mut leases, now);
+        ended.ok_or_else(|| faults::log_still_opening(self.key()))
     }
 }

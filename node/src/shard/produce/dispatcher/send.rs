@@ -5,11 +5,11 @@
 //! WAL and sequence.
 
 use crate::faults;
-use crate::messages::{ProduceRequest, SequencedBatch};
+use crate::messages::{ShardAppendRequest, WalSequencedBatch};
 use crate::shard::Shard;
-use crate::shard::limits::PEER_APPEND_MS;
+use crate::shard::limits::PEER_APPEND_TIMEOUT_MS;
 use crate::shard::peers;
-use crate::shard::produce::dispatcher::Dispatcher;
+use crate::shard::produce::dispatcher::IngressWalDispatcher;
 use narad_core::dispatch::SendOutcome;
 use narad_core::ids::{CopyId, Epoch, NodeId, Offset, PartitionKey, WalId, WalSeq};
 use narad_storage::{Record, RecordRef};
@@ -18,7 +18,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 /// A batch of WAL records and its destination.
-pub(crate) struct Batch {
+pub(crate) struct WalDispatchBatch {
     pub(crate) key: PartitionKey,
     /// The partition's owner.
     pub(crate) to: NodeId,
@@ -26,8 +26,12 @@ pub(crate) struct Batch {
     pub(crate) seqs: Vec<WalSeq>,
 }
 
-pub(crate) async fn send(dispatcher: &Dispatcher, shard: &Rc<Shard>, batch: Batch) -> SendOutcome {
-    let records = match dispatcher.fetch(&batch.seqs).await {
+pub(crate) async fn send_batch_to_owner(
+    dispatcher: &IngressWalDispatcher,
+    shard: &Rc<Shard>,
+    batch: WalDispatchBatch,
+) -> SendOutcome {
+    let records = match dispatcher.read_records(&batch.seqs).await {
         Ok(records) => records,
         Err(error) => {
             tracing::error!(%error, "the ingress WAL cannot be read; tried again");
@@ -56,7 +60,7 @@ pub(crate) async fn send(dispatcher: &Dispatcher, shard: &Rc<Shard>, batch: Batc
             let fresh = count.saturating_sub(u64::from(duplicates));
             let metrics = &shard.ctx.metrics;
             metrics.dispatched_records.inc_by(fresh);
-            if let Some(age_ms) = oldest.and_then(|seq| dispatcher.age_ms(seq)) {
+            if let Some(age_ms) = oldest.and_then(|seq| dispatcher.age_of_record_ms(seq)) {
                 let age = Duration::from_millis(age_ms).as_secs_f64();
                 metrics.dispatch_lag_seconds.observe(age);
             }
@@ -84,35 +88,39 @@ impl Shard {
     ) -> Result<(Offset, u32), WireError> {
         let CopyId { key, epoch } = copy;
         if *owner == self.ctx.id {
-            let request = |answer| ProduceRequest::Dispatched {
+            let request = |answer| ShardAppendRequest::Dispatched {
                 key,
                 epoch,
                 wal,
-                records: SequencedBatch::of(records),
+                records: WalSequencedBatch::from_wal_records(records),
                 answer,
             };
-            let answered = self.ctx.shard(key).ask(request).await;
+            let answered = self
+                .ctx
+                .shard_for_partition(key)
+                .send_and_await_reply(request)
+                .await;
             return answered
                 .unwrap_or_else(|_| Err(faults::shutting_down()))
                 .map_err(WireError::Fault);
         }
-        let state = self.ctx.state();
+        let state = self.ctx.applied_metadata();
         let member = state
             .members
             .get(owner)
             .ok_or_else(|| WireError::Fault(faults::not_owner(&state, key)))?;
-        let (appended, is_full) = peers::append(
+        let (appended, is_full) = peers::append_wal_records(
             &self.pool,
             member,
             copy,
             wal,
             records,
-            Duration::from_millis(PEER_APPEND_MS),
+            Duration::from_millis(PEER_APPEND_TIMEOUT_MS),
         )
         .await?;
         self.ctx.full_of_delays.set_limit_reached(
             key,
-            is_full.then_some(crate::delays::DelayLimit::ReportedByOwner),
+            is_full.then_some(crate::delays::DelayedRecordsLimitCause::ReportedByOwner),
         );
         Ok(appended)
     }

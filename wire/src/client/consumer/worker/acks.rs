@@ -5,7 +5,7 @@
 
 use super::Worker;
 use crate::client::calls::{self, ConsumeRequest, ConsumeResponse};
-use crate::client::handle::CallKind;
+use crate::client::handle::CallIdempotency;
 use crate::client::model::Lease;
 use crate::error::{ErrorCode, WireError, WireFault};
 use crate::limits::WORKER_ACKS_WITHOUT_PIGGYBACK;
@@ -40,7 +40,7 @@ impl PiggybackAcks {
         self.queue.borrow_mut().get_or_insert_default();
     }
 
-    pub(super) fn are_waiting(&self) -> bool {
+    pub(super) fn has_queued_acks(&self) -> bool {
         self.queue
             .borrow()
             .as_ref()
@@ -53,7 +53,7 @@ impl PiggybackAcks {
     }
 
     /// Takes the acks for the next poll. If there are none, that poll is a long poll, so piggybacking is turned off.
-    pub(super) fn take(&self) -> QueuedAcks {
+    pub(super) fn take_for_next_poll(&self) -> QueuedAcks {
         let queued = self.queue.take().unwrap_or_default();
         if !queued.is_empty() {
             self.enable();
@@ -65,7 +65,7 @@ impl PiggybackAcks {
 impl<R: Runtime> Worker<R> {
     /// Piggybacks a job's ack on the worker's next poll. Returns the ack's result, or `None` if the job must send the
     /// ack itself.
-    pub(super) async fn ack_with_poll(&self, number: u64, lease: Lease) -> Option<Acked> {
+    pub(super) async fn piggyback_ack_on_poll(&self, number: u64, lease: Lease) -> Option<Acked> {
         // A record that must run with no other job is acked separately, before the next poll leases another record.
         if self.held.borrow()[&number].alone {
             return None;
@@ -86,7 +86,7 @@ impl<R: Runtime> Worker<R> {
     }
 
     /// Polls any node, with piggybacked acks. A retry on another node does not carry the acks.
-    pub(super) async fn lease_and_ack(
+    pub(super) async fn poll_with_piggybacked_acks(
         &self,
         topic: &str,
         ask: ConsumeRequest,
@@ -97,7 +97,8 @@ impl<R: Runtime> Worker<R> {
         let attempt = async |node, addr, time| {
             let (leases, senders): (Vec<_>, Vec<_>) = acks.take().into_iter().unzip();
             let asked = (ask, &leases[..]);
-            let leased = calls::lease(client.runtime(), &node, &addr, time, topic, asked).await;
+            let leased =
+                calls::consume_with_acks(client.runtime(), &node, &addr, time, topic, asked).await;
             let mut leased = leased.inspect_err(|_| self.acks.disable())?;
             let mut results = std::mem::take(&mut leased.acked).into_iter();
             for (lease, sender) in leases.iter().zip(senders) {
@@ -116,7 +117,7 @@ impl<R: Runtime> Worker<R> {
             Ok(leased)
         };
         client
-            .call_with_failover(CallKind::Query, deadline, attempt)
+            .call_with_failover(CallIdempotency::Query, deadline, attempt)
             .await
     }
 }

@@ -57,7 +57,7 @@ fn obstacle(topic: &TopicView, one: &PartitionView, is_alive: bool) -> Option<(P
 /// Tracks how long the worker has been idle although due records may remain. A delivery alone is no progress: a job
 /// that is postponed or retried again and again holds its key's records back as long as one that never comes.
 #[derive(Default)]
-pub(super) struct Stall {
+pub(super) struct BlockedRecordsTimer {
     idle_since: Option<Instant>,
     waited: Duration,
     /// The jobs that this worker had finished, and the records that were blocked, at the last check.
@@ -65,7 +65,7 @@ pub(super) struct Stall {
     has_warned: bool,
 }
 
-impl Stall {
+impl BlockedRecordsTimer {
     /// Stops the clock while jobs run.
     pub(super) fn pause(&mut self) {
         if let Some(since) = self.idle_since.take() {
@@ -89,9 +89,12 @@ impl Stall {
 }
 
 impl<R: Runtime> Worker<R> {
-    pub(super) async fn topics_are_empty(&self, stall: &mut Stall) -> Result<bool, WireError> {
+    pub(super) async fn topics_are_empty(
+        &self,
+        stall: &mut BlockedRecordsTimer,
+    ) -> Result<bool, WireError> {
         // A record that a long poll is giving back would not count as due.
-        self.long_polls_ended().await;
+        self.wait_for_long_polls().await;
         for source in &self.sources {
             if !self.is_empty(source, stall).await? {
                 return Ok(false);
@@ -102,13 +105,21 @@ impl<R: Runtime> Worker<R> {
 
     /// Whether the topic has no due record. Waits indefinitely for other consumers' jobs, and fails if another
     /// obstacle outlasts the client's deadline.
-    async fn is_empty(&self, source: &Source<R>, stall: &mut Stall) -> Result<bool, WireError> {
+    async fn is_empty(
+        &self,
+        source: &Source<R>,
+        stall: &mut BlockedRecordsTimer,
+    ) -> Result<bool, WireError> {
         let (locator, name) = (source.locator(), &source.topic);
         locator.mark_stale();
         let (topic, placement) =
             futures::try_join!(self.client.describe_topic(name), locator.get_or_refresh())?;
         // Records for a dead owner wait on other nodes, even if its partition has no log yet.
-        let is_alive = |one: &PartitionView| placement.owner(PartitionIndex(one.index)).is_some();
+        let is_alive = |one: &PartitionView| {
+            placement
+                .owner_of_partition(PartitionIndex(one.index))
+                .is_some()
+        };
         let partitions = topic.partitions.iter();
         let obstacles = partitions.filter_map(|one| obstacle(&topic, one, is_alive(one)));
         let Some((passes, why)) = obstacles.min() else {

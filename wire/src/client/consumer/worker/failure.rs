@@ -5,7 +5,7 @@ use std::fmt::Display;
 use std::time::Duration;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum FailureKind {
+pub(super) enum JobFailureKind {
     Job,
     Postpone,
     Reject,
@@ -17,14 +17,14 @@ pub(super) enum FailureKind {
 /// Why a handler did not complete its job. Any error or string converts to it, by `?` or `into()`.
 #[derive(Clone, Debug)]
 pub struct Failure {
-    pub(super) cause: FailureKind,
+    pub(super) cause: JobFailureKind,
     pub(super) reason: String,
     pub(super) delay: Option<Duration>,
 }
 
 impl<E: Display> From<E> for Failure {
     fn from(error: E) -> Self {
-        Self::of(FailureKind::Job, error)
+        Self::of(JobFailureKind::Job, error)
     }
 }
 
@@ -32,7 +32,7 @@ impl Failure {
     /// The `detail` of the error with which a worker ends after [`Self::not_started`].
     pub const NOT_STARTED: &str = "not_started";
 
-    fn of(cause: FailureKind, reason: impl Display) -> Self {
+    fn of(cause: JobFailureKind, reason: impl Display) -> Self {
         Self {
             cause,
             reason: reason.to_string(),
@@ -51,14 +51,14 @@ impl Failure {
     /// that, the job waits in the worker instead, and keeps its lease and its slot.
     #[must_use]
     pub fn postpone(delay: Duration) -> Self {
-        Self::of(FailureKind::Postpone, "postponed").retry_in(delay)
+        Self::of(JobFailureKind::Postpone, "postponed").retry_in(delay)
     }
 
     /// Dead-letters the job at once, with this reason. If the topic has no dead-letter topic, or a member's release is
     /// too old, the worker warns, and the job is retried as after any failure.
     #[must_use]
     pub fn reject(reason: impl Display) -> Self {
-        Self::of(FailureKind::Reject, reason)
+        Self::of(JobFailureKind::Reject, reason)
     }
 
     /// The handler has passed this time limit.
@@ -68,7 +68,7 @@ impl Failure {
     }
 
     /// The delay that the handler has named. It is never 0, which would ask for the topic's backoff.
-    pub(super) fn delay_ms(&self) -> Option<u32> {
+    pub(super) fn requested_retry_delay_ms(&self) -> Option<u32> {
         let ms = self.delay?.as_nanos().div_ceil(1_000_000);
         Some(ms.clamp(1, VISIBILITY_MAX_MS.into()) as u32)
     }
@@ -76,13 +76,13 @@ impl Failure {
     /// A shutdown interrupted the handler. The record is due at once, and the delivery does not count.
     #[must_use]
     pub fn stopped() -> Self {
-        Self::of(FailureKind::Stop, "the worker was stopped")
+        Self::of(JobFailureKind::Stop, "the worker was stopped")
     }
 
     /// The handler cannot start for any record. The delivery does not count, and the worker stops.
     #[must_use]
     pub fn cannot_start() -> Self {
-        Self::of(FailureKind::CannotStart, "")
+        Self::of(JobFailureKind::CannotStart, "")
     }
 
     /// The job failed to start, because of either the deployment or this record. The worker tries other records. If
@@ -90,7 +90,7 @@ impl Failure {
     /// exits with an error.
     #[must_use]
     pub fn not_started(reason: impl Display) -> Self {
-        Self::of(FailureKind::NotStarted, reason)
+        Self::of(JobFailureKind::NotStarted, reason)
     }
 
     /// The failure of a handler that has panicked with this payload.

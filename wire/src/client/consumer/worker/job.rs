@@ -3,8 +3,8 @@
 //! Invariants: the lease is extended while the job waits or runs; only a handler's `Ok` is acked; a record is returned
 //! without counting the delivery if no handler saw it, or if the worker's shutdown may have caused its failure.
 
-use super::failure::FailureKind;
-use super::task::TaskState;
+use super::failure::JobFailureKind;
+use super::task::SharedJobState;
 use super::{Failure, JobId, Phase, Task, Worker, until};
 use crate::client::calls::Settle;
 use crate::client::consumer::{Settled, settled};
@@ -22,7 +22,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-pub(super) struct Job {
+pub(super) struct LeasedJob {
     pub(super) id: JobId,
     pub(super) delivery: Delivery<FullRecord>,
     pub(super) visibility_ms: u32,
@@ -31,11 +31,11 @@ pub(super) struct Job {
 impl<R: Runtime> Worker<R> {
     pub(super) async fn run_job(
         &self,
-        mut job: Job,
+        mut job: LeasedJob,
         handler: &impl AsyncFn(Task) -> Result<(), Failure>,
     ) {
         let (id, deliveries) = (job.id, job.delivery.deliveries);
-        let state = Arc::new(TaskState::new(self.sources[id.source].topic.clone()));
+        let state = Arc::new(SharedJobState::new(self.sources[id.source].topic.clone()));
         let task = Task {
             record: std::mem::take(&mut job.delivery.record),
             lease: id.lease,
@@ -90,11 +90,11 @@ impl<R: Runtime> Worker<R> {
     }
 
     /// Frees the slot of a job that has timed out, once its threads have ended. The worker's end does not wait for them.
-    async fn free_slot(&self, id: JobId, state: &TaskState) {
-        if state.holds_slot() {
+    async fn free_slot(&self, id: JobId, state: &SharedJobState) {
+        if state.holds_concurrency_slot() {
             self.warn_about_job(id, "is past its time limit, but its handler cannot be stopped, and keeps its slot until it ends");
         }
-        while state.holds_slot() && !self.long_polls.borrow().are_over {
+        while state.holds_concurrency_slot() && !self.long_polls.borrow().are_over {
             self.sleep(limits::CLIENT_PAUSE_MS).await;
         }
         self.held
@@ -116,7 +116,7 @@ impl<R: Runtime> Worker<R> {
         let running = AssertUnwindSafe(self.run_in_time(task, handler)).catch_unwind();
         let failure = match until(running, self.reached(Phase::Over)).await {
             Some(Ok(Ok(()))) => {
-                self.starts.mark_started(number);
+                self.starts.mark_job_started(number);
                 return Some(SettleAction::Settle(Settle::Ack));
             }
             Some(Ok(Err(failure))) => failure,
@@ -124,24 +124,26 @@ impl<R: Runtime> Worker<R> {
             None => Failure::stopped(),
         };
         match failure.cause {
-            FailureKind::CannotStart => {
+            JobFailureKind::CannotStart => {
                 self.enter(Phase::Stopping);
                 return None;
             }
-            FailureKind::NotStarted if !self.starts.is_record_at_fault(id) => {
+            JobFailureKind::NotStarted if !self.starts.is_record_at_fault(id) => {
                 self.diagnose_start_failure(id, &failure.reason).await;
                 return None;
             }
-            FailureKind::Job => self.starts.mark_started(number),
-            FailureKind::Postpone => {
-                self.starts.mark_started(number);
-                return failure.delay_ms().map(SettleAction::Postponed);
+            JobFailureKind::Job => self.starts.mark_job_started(number),
+            JobFailureKind::Postpone => {
+                self.starts.mark_job_started(number);
+                return failure
+                    .requested_retry_delay_ms()
+                    .map(SettleAction::Postponed);
             }
-            FailureKind::Reject => {
-                self.starts.mark_started(number);
+            JobFailureKind::Reject => {
+                self.starts.mark_job_started(number);
                 return Some(SettleAction::Rejected(failure.reason.into()));
             }
-            FailureKind::NotStarted | FailureKind::Stop => {}
+            JobFailureKind::NotStarted | JobFailureKind::Stop => {}
         }
         let reason = &failure.reason;
         let Some(delay_ms) = self.delay_unless_stopped(id, deliveries, &failure).await else {
@@ -164,10 +166,10 @@ impl<R: Runtime> Worker<R> {
         deliveries: u32,
         failure: &Failure,
     ) -> Option<u32> {
-        if failure.cause == FailureKind::Stop {
+        if failure.cause == JobFailureKind::Stop {
             return None;
         }
-        let delay_ms = match failure.delay_ms() {
+        let delay_ms = match failure.requested_retry_delay_ms() {
             Some(delay_ms) => delay_ms,
             None => self.retry_delay_ms(id, deliveries).await,
         };
@@ -195,12 +197,17 @@ impl<R: Runtime> Worker<R> {
         })
         .await;
         if self.held.borrow()[&number].alone {
-            self.long_polls_ended().await;
+            self.wait_for_long_polls().await;
         }
     }
 
     fn is_last(&self, id: JobId, deliveries: u32) -> bool {
-        (1..=deliveries).contains(&self.sources[id.source].locator().cached().max_deliveries)
+        (1..=deliveries).contains(
+            &self.sources[id.source]
+                .locator()
+                .cached_routing_table()
+                .max_deliveries,
+        )
     }
 
     /// The worker's own retry delay; 0 if the topic has a backoff or this was the last delivery. The topic's settings
@@ -210,10 +217,10 @@ impl<R: Runtime> Worker<R> {
         locator.mark_stale();
         until(
             locator.get_or_refresh(),
-            self.sleep(limits::WORKER_LOOKUP_MS),
+            self.sleep(limits::WORKER_SETTINGS_FETCH_TIMEOUT_MS),
         )
         .await;
-        if locator.cached().has_backoff || self.is_last(id, deliveries) {
+        if locator.cached_routing_table().has_backoff || self.is_last(id, deliveries) {
             return 0;
         }
         let doublings = deliveries.saturating_sub(1);
@@ -222,9 +229,9 @@ impl<R: Runtime> Worker<R> {
 
     /// Extends the lease periodically, until it is lost. While the partition's owner is unavailable the lease is
     /// not lost, since no other consumer can get the record.
-    async fn keep_lease_alive(&self, job: &Job, lost: &AtomicBool) {
-        let every_ms = u64::from(job.visibility_ms / limits::WORKER_EXTENSIONS)
-            .clamp(1, limits::WORKER_EXTEND_MAX_MS);
+    async fn keep_lease_alive(&self, job: &LeasedJob, lost: &AtomicBool) {
+        let every_ms = u64::from(job.visibility_ms / limits::LEASE_EXTENSIONS_PER_TIMEOUT)
+            .clamp(1, limits::LEASE_EXTENSION_INTERVAL_MAX_MS);
         let (id, one) = (job.id, std::slice::from_ref(&job.delivery));
         let mut is_away = false;
         loop {
@@ -258,7 +265,7 @@ impl<R: Runtime> Worker<R> {
 
     /// Stands in for a refused postpone by keeping the lease and the slot, until the delay is over or the worker stops.
     /// A nack with that delay would use up a delivery. Returns whether the lease is still held.
-    async fn hold_postponed(&self, job: &Job, delay_ms: u32, refusal: &WireError) -> bool {
+    async fn hold_postponed(&self, job: &LeasedJob, delay_ms: u32, refusal: &WireError) -> bool {
         if !self.has_warned_of_postpone.replace(true) {
             (self.warn)(&format!(
                 "the cluster refuses to postpone, so postponed jobs wait in this worker and keep their slots: {refusal}"
@@ -273,7 +280,7 @@ impl<R: Runtime> Worker<R> {
     }
 
     /// Settles a job's lease, and returns the job's outcome. A refused reject becomes a nack.
-    async fn settle(&self, job: &Job, mut verdict: SettleAction) -> Option<SettleAction> {
+    async fn settle(&self, job: &LeasedJob, mut verdict: SettleAction) -> Option<SettleAction> {
         let (id, deliveries) = (job.id, job.delivery.deliveries);
         let mut postponed = None;
         let why = loop {
@@ -332,11 +339,11 @@ impl<R: Runtime> Worker<R> {
             source,
             lease,
         } = id;
-        let patience = Duration::from_millis(limits::SETTLE_REPEAT_MS);
+        let patience = Duration::from_millis(limits::SETTLE_RETRY_TIMEOUT_MS);
         let leases = [lease];
         let asking = async {
             if matches!(verdict, SettleAction::Settle(Settle::Ack))
-                && let Some(acked) = self.ack_with_poll(number, lease).await
+                && let Some(acked) = self.piggyback_ack_on_poll(number, lease).await
             {
                 return Ok(vec![acked]);
             }

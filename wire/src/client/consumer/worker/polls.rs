@@ -5,10 +5,10 @@
 //! run to their end, since cancelling one could strand a lease; their records are returned without counting a
 //! delivery.
 
-use super::topics::TopicScheduler;
+use super::topics::TopicPollScheduler;
 use super::{Phase, Source, Worker, acks, until};
 use crate::client::calls::{self, ConsumeRequest, ConsumeResponse};
-use crate::client::handle::CallKind;
+use crate::client::handle::CallIdempotency;
 use crate::client::settling::SettleAction;
 use crate::error::{ErrorCode, WireError};
 use crate::limits;
@@ -21,7 +21,7 @@ use std::time::{Duration, Instant};
 const UNREADABLE: &str = "unreadable";
 
 /// The records that one poll leased from one topic.
-pub(super) struct Batch {
+pub(super) struct LeasedBatch {
     /// The topic's index in the worker's list of topics.
     pub(super) source: usize,
     pub(super) leased: ConsumeResponse,
@@ -30,10 +30,10 @@ pub(super) struct Batch {
 
 /// The long polls of a worker of several topics.
 #[derive(Default)]
-pub(super) struct LongPolls {
+pub(super) struct MultiTopicLongPolls {
     /// Passes a batch to the idle worker. A failed long poll drops this sender, so that the worker's next non-waiting
     /// polls handle the error.
-    wake: Option<oneshot::Sender<Batch>>,
+    wake: Option<oneshot::Sender<LeasedBatch>>,
     /// The number of long polls in flight, each of which may have leased a record.
     open: usize,
     /// The number of long polls that are returning a surplus record. A poll sent meanwhile would miss that record.
@@ -43,7 +43,7 @@ pub(super) struct LongPolls {
 }
 
 /// Whether the error is temporary, so that the worker should keep retrying.
-pub(super) fn is_outage(error: &WireError) -> bool {
+pub(super) fn is_temporary_outage(error: &WireError) -> bool {
     error.is_transient() || error.code() == Some(ErrorCode::Dead)
 }
 
@@ -63,8 +63,8 @@ impl<R: Runtime> Source<R> {
         }
     }
 
-    fn batch(&self, ask: ConsumeRequest, leased: ConsumeResponse) -> Option<Batch> {
-        (!leased.records.is_empty()).then_some(Batch {
+    fn batch(&self, ask: ConsumeRequest, leased: ConsumeResponse) -> Option<LeasedBatch> {
+        (!leased.records.is_empty()).then_some(LeasedBatch {
             source: self.index,
             leased,
             visibility_ms: ask.visibility_ms,
@@ -74,12 +74,12 @@ impl<R: Runtime> Source<R> {
 
 impl<R: Runtime> Worker<R> {
     /// Leases up to `room` records for the worker; `None` if no record arrived in time.
-    pub(super) async fn poll(
+    pub(super) async fn poll_for_records(
         &self,
         room: u64,
         acks: acks::QueuedAcks,
-        schedule: &mut TopicScheduler,
-    ) -> Result<Option<Batch>, WireError> {
+        schedule: &mut TopicPollScheduler,
+    ) -> Result<Option<LeasedBatch>, WireError> {
         // Look up every topic, which also detects a misspelt one that a busy higher-priority topic would hide.
         for source in &self.sources {
             let located = source.locator().get_or_refresh().await;
@@ -94,14 +94,16 @@ impl<R: Runtime> Worker<R> {
                 1
             };
             let ask = source.request(room, wait_ms);
-            let leased = self.lease_and_ack(&source.topic, ask, acks).await;
+            let leased = self
+                .poll_with_piggybacked_acks(&source.topic, ask, acks)
+                .await;
             self.report_outage(source, leased.as_ref().err());
             return Ok(source.batch(ask, leased?));
         }
         for (index, records) in schedule.poll_order(room) {
             self.when_long_polls(|polls| polls.returning == 0).await;
             if let Some(batch) = self.probe(&self.sources[index], records).await? {
-                schedule.count_deliveries(index, batch.leased.records.len());
+                schedule.charge_deliveries_to_topic(index, batch.leased.records.len());
                 return Ok(Some(batch));
             }
         }
@@ -113,7 +115,9 @@ impl<R: Runtime> Worker<R> {
         let topic = &source.topic;
         match error {
             Some(error)
-                if is_outage(error) && !self.may_end() && !source.is_cut_off.replace(true) =>
+                if is_temporary_outage(error)
+                    && !self.may_end()
+                    && !source.is_cut_off.replace(true) =>
             {
                 (self.warn)(&format!("cannot consume {topic}, still trying: {error}"));
             }
@@ -126,7 +130,11 @@ impl<R: Runtime> Worker<R> {
 
     /// Polls all partition owners of a topic without waiting for records. A topic that cannot be read counts as empty,
     /// so that it does not block the worker's other topics.
-    async fn probe(&self, source: &Source<R>, records: u64) -> Result<Option<Batch>, WireError> {
+    async fn probe(
+        &self,
+        source: &Source<R>,
+        records: u64,
+    ) -> Result<Option<LeasedBatch>, WireError> {
         let (began, ms) = (Instant::now(), Duration::from_millis);
         // A node waits a second for an unresponsive owner, but only briefly in a long poll, so ask for a 1 ms long
         // poll.
@@ -156,9 +164,9 @@ impl<R: Runtime> Worker<R> {
         source: &Source<R>,
         ask: ConsumeRequest,
         is_final: impl Fn(&WireError) -> bool,
-    ) -> Result<Option<Batch>, WireError> {
+    ) -> Result<Option<LeasedBatch>, WireError> {
         let (client, topic) = (&self.client, &source.topic);
-        let attempt = async |node, addr, time| match calls::lease(
+        let attempt = async |node, addr, time| match calls::consume_with_acks(
             client.runtime(),
             &node,
             &addr,
@@ -171,12 +179,13 @@ impl<R: Runtime> Worker<R> {
             Err(error) if !is_final(&error) => Err(error),
             answer => Ok(answer),
         };
-        let leased = client.call_with_failover(CallKind::Query, client.options().deadline, attempt);
+        let leased =
+            client.call_with_failover(CallIdempotency::Query, client.options().deadline, attempt);
         Ok(source.batch(ask, leased.await??))
     }
 
     /// Waits until the long poll of any topic delivers a record.
-    async fn idle(&self) -> Option<Batch> {
+    async fn idle(&self) -> Option<LeasedBatch> {
         let (wake, woken) = oneshot::channel();
         self.long_polls.send_modify(|polls| polls.wake = Some(wake));
         let enough = async {
@@ -252,11 +261,11 @@ impl<R: Runtime> Worker<R> {
     }
 
     /// Waits until all of the worker's long polls have ended, so that none can still lease a record.
-    pub(super) async fn long_polls_ended(&self) {
+    pub(super) async fn wait_for_long_polls(&self) {
         self.when_long_polls(|polls| polls.open == 0).await;
     }
 
-    async fn when_long_polls(&self, is_so: impl FnMut(&LongPolls) -> bool) {
+    async fn when_long_polls(&self, is_so: impl FnMut(&MultiTopicLongPolls) -> bool) {
         let _ = self.long_polls.subscribe().wait_for(is_so).await;
     }
 }

@@ -15,7 +15,7 @@ use std::collections::{BTreeMap, VecDeque};
 use tokio::sync::watch;
 
 #[derive(Default)]
-pub(super) struct StartFailures {
+pub(super) struct JobStartFailures {
     /// The highest sequence number of a job that has started.
     latest: watch::Sender<u64>,
     /// Records that failed to start although a later one started, newest first.
@@ -24,8 +24,8 @@ pub(super) struct StartFailures {
     pub(super) obstacle: RefCell<Option<WireError>>,
 }
 
-impl StartFailures {
-    pub(super) fn mark_started(&self, number: u64) {
+impl JobStartFailures {
+    pub(super) fn mark_job_started(&self, number: u64) {
         self.latest
             .send_modify(|latest| *latest = number.max(*latest));
     }

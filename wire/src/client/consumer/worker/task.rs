@@ -7,14 +7,14 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
 /// The state of one job that the worker shares with the job's handler, which may run on another thread.
 #[derive(Debug)]
-pub(super) struct TaskState {
+pub(super) struct SharedJobState {
     topic: Arc<str>,
     pub(super) is_lost: AtomicBool,
     pub(super) is_timed_out: AtomicBool,
     slot_guards: AtomicUsize,
 }
 
-impl TaskState {
+impl SharedJobState {
     pub(super) fn new(topic: Arc<str>) -> Self {
         Self {
             topic,
@@ -24,7 +24,7 @@ impl TaskState {
         }
     }
 
-    pub(super) fn holds_slot(&self) -> bool {
+    pub(super) fn holds_concurrency_slot(&self) -> bool {
         self.slot_guards.load(Ordering::Acquire) > 0
     }
 }
@@ -38,7 +38,7 @@ pub struct Task {
     pub lease: Lease,
     /// Deliveries of the record, this one included.
     pub deliveries: u32,
-    pub(super) state: Arc<TaskState>,
+    pub(super) state: Arc<SharedJobState>,
 }
 
 impl Task {
@@ -67,7 +67,7 @@ impl Task {
 
 /// Keeps a job's concurrency slot occupied until dropped; see [`Task::hold_slot`].
 #[derive(Debug)]
-pub struct SlotGuard(Arc<TaskState>);
+pub struct SlotGuard(Arc<SharedJobState>);
 
 impl Drop for SlotGuard {
     fn drop(&mut self) {

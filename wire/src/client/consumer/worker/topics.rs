@@ -61,13 +61,13 @@ impl FromStr for Topics {
 
 /// Shares jobs among topics by stride scheduling: each job advances its topic's virtual time by the inverse of the
 /// weight, and the topic with the earliest time is asked first.
-pub(super) struct TopicScheduler {
+pub(super) struct TopicPollScheduler {
     /// Each topic's weight; `None` for strict priority order.
     weights: Option<Vec<u64>>,
     times: Vec<u128>,
 }
 
-impl TopicScheduler {
+impl TopicPollScheduler {
     pub(super) fn new(Topics(topics): &Topics) -> Self {
         let has_weights = topics.iter().any(|(_, weight)| weight.is_some());
         let weights = topics.iter().map(|(_, weight)| weight.unwrap_or(1).into());
@@ -92,7 +92,7 @@ impl TopicScheduler {
     }
 
     /// Charges delivered records to a topic's weighted share. A topic earns no credit while it is empty.
-    pub(super) fn count_deliveries(&mut self, index: usize, records: usize) {
+    pub(super) fn charge_deliveries_to_topic(&mut self, index: usize, records: usize) {
         if let Some(weights) = &self.weights {
             let now = self.times[index];
             self.times
@@ -108,13 +108,13 @@ mod tests {
     use super::*;
 
     /// The jobs of each topic among at least 6,000.
-    fn shares(schedule: &mut TopicScheduler, room: u64, has_jobs: [bool; 3]) -> [u64; 3] {
+    fn shares(schedule: &mut TopicPollScheduler, room: u64, has_jobs: [bool; 3]) -> [u64; 3] {
         let mut jobs = [0; 3];
         while jobs.iter().sum::<u64>() < 6_000 {
             let mut plan = schedule.poll_order(room).into_iter();
             let (index, records) = plan.find(|(index, _)| has_jobs[*index]).unwrap();
             assert!((1..=room).contains(&records));
-            schedule.count_deliveries(index, records as usize);
+            schedule.charge_deliveries_to_topic(index, records as usize);
             jobs[index] += records;
         }
         jobs
@@ -123,7 +123,7 @@ mod tests {
     #[test]
     fn weights_share_the_jobs_and_an_empty_topic_saves_up_nothing() {
         for room in [1, 2, 7, 100] {
-            let mut schedule = TopicScheduler::new(&"a=3, b = 2,c".parse().unwrap());
+            let mut schedule = TopicPollScheduler::new(&"a=3, b = 2,c".parse().unwrap());
             for wanted in [[0, 4_000, 2_000], [3_000, 2_000, 1_000], [0, 0, 6_000]] {
                 let jobs = shares(&mut schedule, room, wanted.map(|jobs| jobs > 0));
                 let is_near = |at: usize| jobs[at].abs_diff(wanted[at]) <= 2 * room;

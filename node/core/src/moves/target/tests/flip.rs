@@ -6,52 +6,58 @@ use super::*;
 fn a_lost_answer_to_the_flip_is_asked_for_until_it_is_known() {
     let mut w = Worker::flipping();
     assert_eq!(
-        w.one(TargetInput::Proposed(ProposeOutcome::Unknown)),
-        TargetEffect::QueryBarrier
+        w.one(InboundMoveInput::Proposed(ProposeOutcome::Unknown)),
+        InboundMoveEffect::QueryBarrier
     );
     for _ in 0..50 {
         assert!(matches!(
-            w.one(TargetInput::Barrier(None)),
-            TargetEffect::Wait { .. }
+            w.one(InboundMoveInput::Barrier(None)),
+            InboundMoveEffect::Wait { .. }
         ));
-        assert_eq!(w.one(TargetInput::Timer), TargetEffect::QueryBarrier);
+        assert_eq!(
+            w.one(InboundMoveInput::Timer),
+            InboundMoveEffect::QueryBarrier
+        );
     }
     assert_eq!(
         w.one(confirmed(Some(flipped()))),
-        TargetEffect::Serve { copy: next() }
+        InboundMoveEffect::Serve { copy: next() }
     );
 }
 
 #[test]
 fn a_flip_that_is_still_open_is_proposed_again() {
     let mut w = Worker::flipping();
-    w.one(TargetInput::Proposed(ProposeOutcome::Unknown));
+    w.one(InboundMoveInput::Proposed(ProposeOutcome::Unknown));
     w.one(confirmed(Some(view(Some(20)))));
     assert!(matches!(
-        w.one(TargetInput::Timer),
-        TargetEffect::Propose(Command::CompleteMove { .. })
+        w.one(InboundMoveInput::Timer),
+        InboundMoveEffect::Propose(Command::CompleteMove { .. })
     ));
 }
 
 #[test]
 fn a_refused_flip_goes_back_into_staging_and_keeps_the_target() {
     let mut w = Worker::flipping();
-    w.one(TargetInput::Proposed(ProposeOutcome::Refused(
+    w.one(InboundMoveInput::Proposed(ProposeOutcome::Refused(
         Refusal::OtherHandoff { current: None },
     )));
     assert_eq!(
         w.one(confirmed(Some(view(None)))),
-        TargetEffect::RollBack { copy: next() }
+        InboundMoveEffect::RollBack { copy: next() }
     );
     assert!(matches!(
-        w.one(TargetInput::RolledBack),
-        TargetEffect::Wait { .. }
+        w.one(InboundMoveInput::RolledBack),
+        InboundMoveEffect::Wait { .. }
     ));
-    assert_eq!(w.one(TargetInput::Timer), TargetEffect::OpenStaging);
-    assert_eq!(w.ready(104), TargetEffect::OpenSource);
+    assert_eq!(
+        w.one(InboundMoveInput::Timer),
+        InboundMoveEffect::OpenStaging
+    );
+    assert_eq!(w.ready(104), InboundMoveEffect::OpenSource);
     assert_eq!(
         w.opened(110),
-        TargetEffect::CheckPrefixes {
+        InboundMoveEffect::CheckPrefixes {
             staged: staged(104)
         }
     );
@@ -60,7 +66,7 @@ fn a_refused_flip_goes_back_into_staging_and_keeps_the_target() {
 #[test]
 fn a_duplicate_of_an_applied_flip_is_recognised_as_success() {
     let mut w = Worker::flipping();
-    w.one(TargetInput::Proposed(ProposeOutcome::Refused(
+    w.one(InboundMoveInput::Proposed(ProposeOutcome::Refused(
         Refusal::NotOwner {
             owner: node("b"),
             epoch: Epoch(5),
@@ -68,7 +74,7 @@ fn a_duplicate_of_an_applied_flip_is_recognised_as_success() {
     )));
     assert_eq!(
         w.one(confirmed(Some(flipped()))),
-        TargetEffect::Serve { copy: next() }
+        InboundMoveEffect::Serve { copy: next() }
     );
 }
 
@@ -87,11 +93,17 @@ fn a_move_that_is_taken_back_or_replaced_stops_its_copy_and_says_which() {
         w.opened(100);
         let mut other = view(None);
         other.target = target.expect("it moves");
-        assert_eq!(w.applied(11, Some(other)), vec![TargetEffect::Interrupt]);
-        assert_eq!(w.one(TargetInput::Interrupted), TargetEffect::CloseSource);
         assert_eq!(
-            w.one(TargetInput::SourceClosed),
-            TargetEffect::Done { outcome }
+            w.applied(11, Some(other)),
+            vec![InboundMoveEffect::Interrupt]
+        );
+        assert_eq!(
+            w.one(InboundMoveInput::Interrupted),
+            InboundMoveEffect::CloseSource
+        );
+        assert_eq!(
+            w.one(InboundMoveInput::SourceClosed),
+            InboundMoveEffect::Done { outcome }
         );
     }
 }
@@ -100,15 +112,18 @@ fn a_move_that_is_taken_back_or_replaced_stops_its_copy_and_says_which() {
 fn a_deleted_topic_takes_the_installed_copy_back_and_ends() {
     let mut w = Worker::flipping();
     assert_eq!(w.applied(30, None), vec![], "the flip's answer comes first");
-    w.one(TargetInput::Proposed(ProposeOutcome::Unknown));
+    w.one(InboundMoveInput::Proposed(ProposeOutcome::Unknown));
     assert_eq!(
         w.one(confirmed(None)),
-        TargetEffect::RollBack { copy: next() }
+        InboundMoveEffect::RollBack { copy: next() }
     );
-    assert_eq!(w.one(TargetInput::RolledBack), TargetEffect::CloseSource);
     assert_eq!(
-        w.one(TargetInput::SourceClosed),
-        TargetEffect::Done {
+        w.one(InboundMoveInput::RolledBack),
+        InboundMoveEffect::CloseSource
+    );
+    assert_eq!(
+        w.one(InboundMoveInput::SourceClosed),
+        InboundMoveEffect::Done {
             outcome: MoveOutcome::TopicGone
         }
     );
@@ -126,7 +141,7 @@ fn a_start_with_an_installed_copy_asks_before_anything_else() {
         hwm: Offset(104),
     };
     let make = || {
-        Worker(TargetMove::resume_from_installed_copy(
+        Worker(InboundMoveMachine::resume_from_installed_copy(
             node("b"),
             found,
             RaftIndex(20),
@@ -134,17 +149,20 @@ fn a_start_with_an_installed_copy_asks_before_anything_else() {
         ))
     };
     let mut w = make();
-    assert_eq!(w.one(TargetInput::Start), TargetEffect::QueryBarrier);
+    assert_eq!(
+        w.one(InboundMoveInput::Start),
+        InboundMoveEffect::QueryBarrier
+    );
     assert_eq!(
         w.one(confirmed(Some(flipped()))),
-        TargetEffect::Serve { copy: next() }
+        InboundMoveEffect::Serve { copy: next() }
     );
     let mut w = make();
-    w.one(TargetInput::Start);
+    w.one(InboundMoveInput::Start);
     w.one(confirmed(Some(view(Some(20)))));
     assert_eq!(
-        w.one(TargetInput::Timer),
-        TargetEffect::Propose(Command::CompleteMove {
+        w.one(InboundMoveInput::Timer),
+        InboundMoveEffect::Propose(Command::CompleteMove {
             key: key(),
             owner: node("a"),
             target: node("b"),
@@ -154,16 +172,16 @@ fn a_start_with_an_installed_copy_asks_before_anything_else() {
         })
     );
     let mut w = make();
-    w.one(TargetInput::Start);
+    w.one(InboundMoveInput::Start);
     assert_eq!(
         w.one(confirmed(Some(view(None)))),
-        TargetEffect::RollBack { copy: next() }
+        InboundMoveEffect::RollBack { copy: next() }
     );
 }
 
 #[test]
 fn a_start_under_a_recorded_handoff_cancels_it_first() {
-    let mut w = Worker(TargetMove::new(
+    let mut w = Worker(InboundMoveMachine::new(
         node("b"),
         key(),
         MoveId(10),
@@ -171,37 +189,37 @@ fn a_start_under_a_recorded_handoff_cancels_it_first() {
         &view(Some(20)),
     ));
     assert_eq!(
-        w.one(TargetInput::Start),
-        TargetEffect::Propose(Command::CancelHandoff {
+        w.one(InboundMoveInput::Start),
+        InboundMoveEffect::Propose(Command::CancelHandoff {
             key: key(),
             handoff_id: HandoffId(20)
         })
     );
-    assert_eq!(w.done(21), TargetEffect::CheckLocal);
+    assert_eq!(w.done(21), InboundMoveEffect::CheckLocal);
 }
 
 #[test]
 fn a_freeze_without_a_tail_is_one_call_to_the_source_and_one_raft_entry() {
     let mut w = Worker::freezing();
-    let mut effect = w.one(TargetInput::Frozen {
+    let mut effect = w.one(InboundMoveInput::Frozen {
         capture: source(100),
     });
     let (mut entries, mut local) = (0, 0);
     loop {
         effect = match effect {
-            TargetEffect::CopyRanges { ranges, .. } => {
+            InboundMoveEffect::CopyRanges { ranges, .. } => {
                 assert_eq!(ranges, [], "nothing is left to copy");
                 w.copied(100)
             }
-            TargetEffect::FinishStaging { .. } => {
+            InboundMoveEffect::FinishStaging { .. } => {
                 local += 1;
-                w.one(TargetInput::Finished)
+                w.one(InboundMoveInput::Finished)
             }
-            TargetEffect::Propose(Command::CompleteMove { .. }) => {
+            InboundMoveEffect::Propose(Command::CompleteMove { .. }) => {
                 entries += 1;
                 w.done(21)
             }
-            TargetEffect::Serve { .. } => break,
+            InboundMoveEffect::Serve { .. } => break,
             other => panic!("not a part of a freeze: {other:?}"),
         };
     }

@@ -2,28 +2,28 @@
 
 use super::*;
 
-fn unreachable_with(w: &mut Worker, deaths: u64) -> TargetEffect {
-    w.give(TargetInput::OwnerDeadLongEnough {
+fn unreachable_with(w: &mut Worker, deaths: u64) -> InboundMoveEffect {
+    w.give(InboundMoveInput::OwnerDeadLongEnough {
         deaths: DeathGeneration(deaths),
     });
-    w.one(TargetInput::SourceUnreachable { why: "gone".into() })
+    w.one(InboundMoveInput::SourceUnreachable { why: "gone".into() })
 }
 
 #[test]
 fn a_promotion_needs_a_source_that_was_reached_in_this_move() {
     let mut w = Worker::new();
-    w.one(TargetInput::Start);
-    w.one(TargetInput::LocalClear);
-    w.one(TargetInput::StagingReady {
+    w.one(InboundMoveInput::Start);
+    w.one(InboundMoveInput::LocalClear);
+    w.one(InboundMoveInput::StagingReady {
         staged: staged(100),
-        report: Some(SourceReport {
+        report: Some(SourcePartitionReport {
             move_id: MoveId(9),
             manifest: source(100),
         }),
     });
     assert!(matches!(
         unreachable_with(&mut w, 1),
-        TargetEffect::Wait { .. }
+        InboundMoveEffect::Wait { .. }
     ));
 }
 
@@ -35,36 +35,39 @@ fn a_promotion_needs_every_record_that_the_owner_reported() {
     let reported = 100 + (8 << 20);
     assert!(matches!(
         w.refreshed(reported),
-        TargetEffect::CopyRanges { .. }
+        InboundMoveEffect::CopyRanges { .. }
     ));
-    w.give(TargetInput::OwnerDeadLongEnough {
+    w.give(InboundMoveInput::OwnerDeadLongEnough {
         deaths: DeathGeneration(1),
     });
-    let wait = w.one(TargetInput::CopyFailed {
+    let wait = w.one(InboundMoveInput::CopyFailed {
         staged: staged(reported - 1),
         why: "gone".into(),
     });
-    assert!(matches!(wait, TargetEffect::Wait { .. }));
-    assert_eq!(w.one(TargetInput::Timer), TargetEffect::OpenSource);
+    assert!(matches!(wait, InboundMoveEffect::Wait { .. }));
+    assert_eq!(
+        w.one(InboundMoveInput::Timer),
+        InboundMoveEffect::OpenSource
+    );
     assert!(matches!(
         unreachable_with(&mut w, 1),
-        TargetEffect::Wait { .. }
+        InboundMoveEffect::Wait { .. }
     ));
 }
 
 #[test]
 fn a_copy_that_is_known_to_differ_is_never_promoted() {
     let mut w = Worker::freezing();
-    w.one(TargetInput::Frozen {
+    w.one(InboundMoveInput::Frozen {
         capture: source(104),
     });
     w.copied(104);
-    w.one(TargetInput::Mismatch { why: "x".into() });
-    w.begins_again(TargetInput::Proposed(ProposeOutcome::Unknown));
+    w.one(InboundMoveInput::Mismatch { why: "x".into() });
+    w.begins_again(InboundMoveInput::Proposed(ProposeOutcome::Unknown));
     // The source dies before it could be copied again.
     assert!(matches!(
         unreachable_with(&mut w, 1),
-        TargetEffect::Wait { .. }
+        InboundMoveEffect::Wait { .. }
     ));
 }
 
@@ -75,17 +78,17 @@ fn a_promotion_installs_first_and_names_the_death() {
     w.copied(100);
     // The source dies during a refresh.
     let prepare = unreachable_with(&mut w, 3);
-    assert!(matches!(prepare, TargetEffect::PrepareInstall { .. }));
-    w.one(TargetInput::InstallPrepared);
-    let finish = w.one(TargetInput::Installed);
-    let TargetEffect::FinishStaging { capture, mark, .. } = finish else {
+    assert!(matches!(prepare, InboundMoveEffect::PrepareInstall { .. }));
+    w.one(InboundMoveInput::InstallPrepared);
+    let finish = w.one(InboundMoveInput::Installed);
+    let InboundMoveEffect::FinishStaging { capture, mark, .. } = finish else {
         panic!("{finish:?}")
     };
     assert_eq!((capture.hwm, capture.frontier), (Offset(100), Offset(50)));
     assert_eq!(mark.handoff_id, None);
     assert_eq!(
-        w.one(TargetInput::Finished),
-        TargetEffect::Propose(Command::ForcePromote {
+        w.one(InboundMoveInput::Finished),
+        InboundMoveEffect::Propose(Command::ForcePromote {
             key: key(),
             owner: node("a"),
             epoch: Epoch(4),
@@ -97,26 +100,26 @@ fn a_promotion_installs_first_and_names_the_death() {
         })
     );
     // The leader has not waited long enough itself, which is no definite refusal.
-    w.one(TargetInput::Proposed(ProposeOutcome::NotProposed));
-    let wait = w.one(TargetInput::Barrier(Some(ConfirmedAssignment {
+    w.one(InboundMoveInput::Proposed(ProposeOutcome::NotProposed));
+    let wait = w.one(InboundMoveInput::Barrier(Some(ConfirmedAssignment {
         assignment: Some(view(None)),
         owner: Some(OwnerLiveness {
             status: MemberStatus::Dead,
             deaths: DeathGeneration(3),
         }),
     })));
-    assert!(matches!(wait, TargetEffect::Wait { .. }));
+    assert!(matches!(wait, InboundMoveEffect::Wait { .. }));
     assert!(matches!(
-        w.one(TargetInput::Timer),
-        TargetEffect::Propose(Command::ForcePromote { .. })
+        w.one(InboundMoveInput::Timer),
+        InboundMoveEffect::Propose(Command::ForcePromote { .. })
     ));
     // The owner lives again: that death is over.
-    w.one(TargetInput::Proposed(ProposeOutcome::Refused(
+    w.one(InboundMoveInput::Proposed(ProposeOutcome::Refused(
         Refusal::OtherDeath,
     )));
     assert_eq!(
         w.one(confirmed(Some(view(None)))),
-        TargetEffect::RollBack { copy: next() }
+        InboundMoveEffect::RollBack { copy: next() }
     );
 }
 
@@ -126,9 +129,9 @@ fn a_staged_copy_that_fails_its_check_is_kept_while_the_owner_is_away() {
     w.opened(100);
     w.copied(100);
     unreachable_with(&mut w, 1);
-    w.one(TargetInput::InstallPrepared);
-    w.one(TargetInput::Installed);
-    w.begins_again(TargetInput::Mismatch { why: "x".into() });
+    w.one(InboundMoveInput::InstallPrepared);
+    w.one(InboundMoveInput::Installed);
+    w.begins_again(InboundMoveInput::Mismatch { why: "x".into() });
 }
 
 #[test]
@@ -137,31 +140,34 @@ fn an_owner_that_answers_and_is_dead_to_the_leader_is_promoted_over() {
     w.opened(100);
     w.copied(100);
     w.refreshed(100);
-    w.one(TargetInput::InstallPrepared);
+    w.one(InboundMoveInput::InstallPrepared);
     let refused = |w: &mut Worker| {
-        w.one(TargetInput::Proposed(ProposeOutcome::Refused(
+        w.one(InboundMoveInput::Proposed(ProposeOutcome::Refused(
             Refusal::OwnerDead,
         )));
         w.one(confirmed(Some(view(None))))
     };
     // Until its death is waited out, the source is asked again.
     let wait = refused(&mut w);
-    assert!(matches!(wait, TargetEffect::Wait { .. }), "{wait:?}");
-    assert_eq!(w.one(TargetInput::Timer), TargetEffect::OpenSource);
+    assert!(matches!(wait, InboundMoveEffect::Wait { .. }), "{wait:?}");
+    assert_eq!(
+        w.one(InboundMoveInput::Timer),
+        InboundMoveEffect::OpenSource
+    );
     let prepare = w.opened(100);
-    assert!(matches!(prepare, TargetEffect::PrepareInstall { .. }));
-    w.one(TargetInput::InstallPrepared);
-    w.give(TargetInput::OwnerDeadLongEnough {
+    assert!(matches!(prepare, InboundMoveEffect::PrepareInstall { .. }));
+    w.one(InboundMoveInput::InstallPrepared);
+    w.give(InboundMoveInput::OwnerDeadLongEnough {
         deaths: DeathGeneration(2),
     });
     let prepare = refused(&mut w);
     assert!(
-        matches!(prepare, TargetEffect::PrepareInstall { .. }),
+        matches!(prepare, InboundMoveEffect::PrepareInstall { .. }),
         "{prepare:?}"
     );
-    w.one(TargetInput::InstallPrepared);
-    let finish = w.one(TargetInput::Installed);
-    let TargetEffect::FinishStaging { mark, .. } = finish else {
+    w.one(InboundMoveInput::InstallPrepared);
+    let finish = w.one(InboundMoveInput::Installed);
+    let InboundMoveEffect::FinishStaging { mark, .. } = finish else {
         panic!("{finish:?}")
     };
     assert_eq!(mark.handoff_id, None);
