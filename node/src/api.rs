@@ -136,7 +136,7 @@ impl Api {
             .charge_connection_to_caller(self.ctx(), &self.seat, &self.caller)
     }
 
-    /// Refuses what [`Self::acquire_call_permit`] will refuse, before a request's body is read.
+    /// Refuses what [`Self::enter`] will refuse, before a request's body is read.
     pub(crate) async fn authorize_before_reading_body(
         &self,
         operation: Operation,

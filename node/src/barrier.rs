@@ -1,4 +1,4 @@
-//! Raft read barriers. Deleting records requires a `Barrier`, the proof that this node's metadata is up to date.
+//! Raft read barriers. Deleting records requires a `RaftReadBarrier`, the proof that this node's metadata is current.
 //!
 //! Invariants: no other module of the node calls the storage functions that delete records (`tests/architecture.rs`). A caller
 //! reads the metadata that allows a deletion after it has got the proof.
@@ -15,8 +15,8 @@ use std::path::Path;
 pub struct RaftReadBarrier(());
 
 impl NodeContext {
-    /// Runs a Raft read barrier through the leader: afterwards [`NodeContext::applied_metadata`] holds everything that was
-    /// committed before the call.
+    /// Runs a Raft read barrier through the leader: afterwards [`NodeContext::applied_metadata`] holds everything that
+    /// was committed before the call.
     ///
     /// # Errors
     /// [`ProposeError`] when no leader confirmed it.

@@ -34,7 +34,7 @@ pub const RAFT_PROPOSAL_TIMEOUT_MS: u64 = 12_000;
 pub const PROPOSAL_GIVE_UP_MS: u64 = 15_000;
 /// How long a Raft read barrier is retried, in ms.
 pub const READ_BARRIER_GIVE_UP_MS: u64 = 15_000;
-/// Initial backoff between retries, in ms; it doubles up to [`REDRIVE_PRODUCE_RETRY_MAX_MS`].
+/// Initial backoff between retries, in ms; it doubles up to [`RETRY_BACKOFF_MAX_MS`].
 pub const RETRY_BACKOFF_MIN_MS: u64 = 20;
 /// Longest backoff between retries, in ms.
 pub const RETRY_BACKOFF_MAX_MS: u64 = 500;

@@ -102,8 +102,8 @@ pub(crate) async fn require_cluster_feature(
     faults::require_cluster_feature(&ctx.applied_metadata(), feature, what)
 }
 
-/// Finds a topic by name, like [`resolve_topic`]. A locally unknown partition also causes a read barrier, since it may have
-/// been added through another node.
+/// Finds a topic by name, like [`resolve_topic`]. A locally unknown partition also causes a read barrier, since it may
+/// have been added through another node.
 pub(crate) async fn resolve_topic_with_partition(
     ctx: &NodeContext,
     name: &str,

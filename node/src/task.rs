@@ -30,8 +30,8 @@ pub(crate) async fn spawn_detached_and_wait<T: 'static>(
     done.await.ok()
 }
 
-/// Runs `work` to completion like [`spawn_detached_and_wait`], but cheaper: `work` moves to a detached task only if its caller is
-/// cancelled.
+/// Runs `work` to completion like [`spawn_detached_and_wait`], but cheaper: `work` moves to a detached task only if its
+/// caller is cancelled.
 pub(crate) fn finish_even_if_cancelled<T: 'static>(
     what: &'static str,
     work: impl Future<Output = T> + 'static,

@@ -2,8 +2,9 @@
 //!
 //! Deleting from a log's front stops at the first unfinished record. Compaction frees the space behind that record.
 //!
-//! Invariants: once the acks stop, a log shrinks to twice its unfinished records plus [`TOLERATED_WASTE_BYTES`]; a log whose records
-//! finish in order and at speed is never compacted; a segment whose unfinished records could not be measured stays.
+//! Invariants: once the acks stop, a log shrinks to twice its unfinished records plus [`TOLERATED_WASTE_BYTES`]; a log
+//! whose records finish in order and at speed is never compacted; a segment whose unfinished records could not be
+//! measured stays.
 
 use crate::ids::{MonoMs, Offset, WallMs};
 use crate::leases::OffsetRange;

@@ -132,7 +132,8 @@ impl DedupTable {
         self.admit_by(ids, base, has_room, first_copy, |id, _| id)
     }
 
-    /// Deduplicates a batch like [`Self::deduplicate_batch`]. `entry` gives the table key under which a new record is stored.
+    /// Deduplicates a batch like [`Self::deduplicate_batch`]. `entry` gives the table key under which a new record is
+    /// stored.
     fn admit_by(
         &mut self,
         ids: &[Option<TimestampedIdHash>],

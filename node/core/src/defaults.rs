@@ -30,8 +30,8 @@ pub const ACKED_AHEAD_MAX: usize = 1_024;
 /// Records of a partition that may wait for their time, a retry or the dead-letter topic before no fresh record is
 /// delivered: at most 128 MiB of memory.
 pub const WAITING_RECORDS_MAX: usize = 2_000_000;
-/// Records that may wait in a partition before it refuses delayed ones. The rest of [`WAITING_RECORDS_MAX`] is for retries,
-/// and for delayed records that other nodes have accepted.
+/// Records that may wait in a partition before it refuses delayed ones. The rest of [`WAITING_RECORDS_MAX`] is for
+/// retries, and for delayed records that other nodes have accepted.
 pub const DELAYED_RECORDS_MAX: usize = 1_500_000;
 /// The default deduplication window, in ms, as in SQS.
 pub const DEDUP_WINDOW_MS: u64 = 5 * 60 * 1_000;

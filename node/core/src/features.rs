@@ -28,9 +28,9 @@ pub enum Feature {
     Extras,
     /// Support for topics that are paused, delete what is acked or only feed children; purge; the holders of leases.
     QueueCommands,
-    /// Support for SQS queue attributes ([`crate::meta::Queue`]) and access keys.
+    /// Support for SQS queue attributes ([`crate::meta::SqsQueueMetadata`]) and access keys.
     Sqs,
-    /// Redrives with a [`crate::redrive::Report`], also of topics that are no queues of SQS.
+    /// Redrives with a [`crate::redrive::RedriveProgressReport`], also of topics that are no queues of SQS.
     Redrives,
     /// Support for postponing, rejecting and cancelling jobs, dedup ids that last until their job is done, and purges
     /// that free dedup ids.

@@ -320,7 +320,8 @@ impl LeaseTable {
             && self.next_expiry().is_none_or(|at| at > now)
     }
 
-    /// Whether [`Self::reserve_for_delivery`] would reserve a record, perhaps after more keys are [indexed](Self::index_key).
+    /// Whether [`Self::reserve_for_delivery`] would reserve a record, perhaps after more keys are
+    /// [indexed](Self::index_key).
     #[must_use]
     pub fn has_deliverable_record(&self, now: MonoMs, hwm: Offset) -> bool {
         if self.next_expiry().is_some_and(|at| at <= now) {
@@ -333,8 +334,8 @@ impl LeaseTable {
             || self.next_key_index_offset(hwm, 1).is_some()
     }
 
-    /// As [`Self::reserve_for_delivery`], for a caller that only moves the records: a low bound of leases, which is meant for workers,
-    /// is raised to the default for this call.
+    /// As [`Self::reserve_for_delivery`], for a caller that only moves the records: a low bound of leases, which is
+    /// meant for workers, is raised to the default for this call.
     pub fn reserve_for_redrive(
         &mut self,
         now: MonoMs,

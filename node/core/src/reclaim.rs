@@ -96,8 +96,8 @@ pub struct ReclaimProgress {
 pub enum ReclaimStep {
     /// Keep the copy for now.
     Stay,
-    /// Write the copy's visible records from its [`first_offset_to_salvage`] on to the ingress WAL (R9). Earlier confirmations
-    /// must then be repeated.
+    /// Write the copy's visible records from its [`first_offset_to_salvage`] on to the ingress WAL (R9). Earlier
+    /// confirmations must then be repeated.
     Salvage {
         /// How the copy's epoch has ended.
         end: EpochEndCause,

@@ -22,8 +22,8 @@ pub fn partition_moved_since_backup(me: &NodeId, state: &MetaState, copy: CopyId
             .is_some_and(|now| copy.epoch < now.epoch)
 }
 
-/// The epoch under which a copy that has [`partition_moved_since_backup`] is served again: its partition has come back, and no other
-/// disk has the records.
+/// The epoch under which a copy that has [`partition_moved_since_backup`] is served again: its partition has come back,
+/// and no other disk has the records.
 #[must_use]
 pub fn epoch_if_moved_back(me: &NodeId, state: &MetaState, copy: CopyId) -> Option<Epoch> {
     let now = state.assignment(copy.key)?;

@@ -190,8 +190,8 @@ impl RouteContext<'_> {
         }
     }
 
-    /// As [`Self::route_record`], but avoids the partitions that are `steered` here. Diverting never causes a refusal: a
-    /// record keeps its route if there is no other partition, or no WAL space to reach one.
+    /// As [`Self::route_record`], but avoids the partitions that are `steered` here. Diverting never causes a refusal:
+    /// a record keeps its route if there is no other partition, or no WAL space to reach one.
     #[must_use]
     pub fn route_avoiding_steered(
         &self,

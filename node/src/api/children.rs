@@ -1,4 +1,5 @@
-//! Attaching and detaching children, and growing topics. [`Api::describe_topic`] lists a parent's children with their lag.
+//! Attaching and detaching children, and growing topics. [`Api::describe_topic`] lists a parent's children with their
+//! lag.
 
 use super::Api;
 use crate::clock::wall_ms;

@@ -28,7 +28,7 @@ impl Api {
         Ok(self.redact_affected_topics(TouchView::of_delete(named(&topics, name)?, &topics)))
     }
 
-    /// The topics that [`Self::detach_child`] would affect.
+    /// The topics that [`Self::detach_child_topic`] would affect.
     pub(crate) async fn preview_detach_child(
         &self,
         name: &str,

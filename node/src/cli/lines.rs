@@ -82,7 +82,8 @@ impl ProduceInput {
         Ok(Self::File(file))
     }
 
-    /// Starts reading, in batches of at most [`DISPATCH_BATCH_RECORDS_MAX`] and within `bounds`. The receiver ends after the last batch, or after an error.
+    /// Starts reading, in batches of at most [`BATCH_RECORDS_MAX`] and within `bounds`. The receiver ends after the
+    /// last batch, or after an error.
     ///
     /// # Panics
     /// When no thread can be made.

@@ -122,8 +122,8 @@ impl Default for BufferedStdout {
     }
 }
 
-/// The width available to tables and notes: the terminal's, at most [`TABLE_WIDTH_MAX`]. A wider table would lose its last
-/// columns, which hold the error details.
+/// The width available to tables and notes: the terminal's, at most [`TABLE_WIDTH_MAX`]. A wider table would lose its
+/// last columns, which hold the error details.
 #[must_use]
 pub fn usable_terminal_width() -> u16 {
     let columns = u16::try_from(TerminalSize::of_stdout().columns).unwrap_or(TABLE_WIDTH_MAX);

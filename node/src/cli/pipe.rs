@@ -15,7 +15,8 @@ use std::os::fd::AsFd;
 use std::os::unix::fs::MetadataExt;
 use std::time::{Duration, Instant};
 
-/// How long the parent process may leave the first line of output unread; see [`LineByLinePipe::is_parent_not_reading`].
+/// How long the parent process may leave the first line of output unread; see
+/// [`LineByLinePipe::is_parent_not_reading`].
 const FIRST_READ: Duration = Duration::from_secs(2);
 /// Interval between checks that the output pipe is empty, if its capacity could not be reduced to one page.
 const LOOK_EVERY: Duration = Duration::from_micros(200);

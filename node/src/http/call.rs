@@ -22,7 +22,8 @@ pub(super) struct HttpCall<'a> {
     pub(super) head: &'a Parts,
     /// The values of the route's path parameters, such as `{topic}`.
     pub(super) args: Vec<&'a str>,
-    /// Whether the URL path began with [`super::go::GO_CLIENT_PATH_PREFIX`], which selects responses for Go Narad clients.
+    /// Whether the URL path began with [`super::go::GO_CLIENT_PATH_PREFIX`], which selects responses for Go Narad
+    /// clients.
     pub(super) go: bool,
     /// The operation for which the caller must be authorised.
     pub(super) operation: Operation,

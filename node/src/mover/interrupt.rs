@@ -37,7 +37,7 @@ impl MoveCancelSignal {
         work: impl Future<Output = T>,
     ) -> Result<T, OperationCancelled> {
         let mut stop = pin!(self.notify.notified());
-        // Register before reading the flag, so that a concurrent `stop` is not missed.
+        // Register before reading the flag, so that a concurrent `cancel` is not missed.
         stop.as_mut().enable();
         if self.stopped.get() {
             return Err(OperationCancelled);

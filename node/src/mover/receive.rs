@@ -64,8 +64,8 @@ pub(super) struct SegmentDownload<'a> {
     pub(super) report_is_saved: &'a dyn Fn() -> bool,
 }
 
-/// Splits the ranges into requests of at most [`COPY_REQUEST_MAX_BYTES`], which meet at pages. The iterator is lazy because the
-/// lengths come from a peer and may be huge.
+/// Splits the ranges into requests of at most [`COPY_REQUEST_MAX_BYTES`], which meet at pages. The iterator is lazy
+/// because the lengths come from a peer and may be huge.
 fn pieces(
     ranges: &[SegmentByteRange],
     template: RangeRequest,

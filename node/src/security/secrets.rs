@@ -24,7 +24,7 @@ const KEY_PREFIX: &str = "access-key:";
 pub(crate) const PASSWORD_LENGTH_RANGE: std::ops::RangeInclusive<usize> = 8..=1_024;
 /// Most passwords that may wait for the hashing thread: some seconds of work.
 const QUEUE_MAX: usize = 256;
-/// Most failed or pending password attempts for one user from one address, within [`THROTTLE_WINDOW_MS`]. A pool of 64
+/// Most failed or pending password attempts for one user from one address, within [`WINDOW_MS`]. A pool of 64
 /// connections can log in at once.
 const ATTEMPTS_MAX: u32 = 64;
 /// The limit on password attempts from one IP address, over all users. It is higher, so that one user's wrong

@@ -92,8 +92,8 @@ impl PartitionSlot {
             .filter(|partition| partition.marked_opened.get())
     }
 
-    /// The partition if it is [ready](Self::partition_if_ready) and no earlier call still waits for its log, so that calls keep
-    /// their order.
+    /// The partition if it is [ready](Self::partition_if_ready) and no earlier call still waits for its log, so that
+    /// calls keep their order.
     pub(crate) fn partition_if_no_waiters(&self) -> Option<Rc<Partition>> {
         self.partition_if_ready()
             .filter(|_| self.turn.try_lock().is_ok())

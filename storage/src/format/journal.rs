@@ -51,7 +51,8 @@ impl Frame {
         bytes
     }
 
-    /// Reads the frame at the start of `bytes`. Also returns whether its update is [whole](narad_core::leases::Update::whole).
+    /// Reads the frame at the start of `bytes`. Also returns whether its update is
+    /// [whole](narad_core::leases::LeaseTableUpdate::whole).
     fn decode(bytes: &[u8]) -> Option<(Self, bool)> {
         let header = bytes.get(..HEADER_BYTES).filter(|h| h.starts_with(MAGIC))?;
         let bytes = bytes.get(..HEADER_BYTES + u32_at(header, 12) as usize)?;

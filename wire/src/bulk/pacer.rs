@@ -6,7 +6,7 @@
 //! immediately.
 //!
 //! [`BULK_BURST_US`]: crate::limits::BULK_BURST_US
-//! [`BULK_OVERSLEEP_CREDIT_US`]: crate::limits::BULK_LATE_US
+//! [`BULK_OVERSLEEP_CREDIT_US`]: crate::limits::BULK_OVERSLEEP_CREDIT_US
 
 use crate::limits;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};

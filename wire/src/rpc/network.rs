@@ -145,7 +145,7 @@ where
     let mut system = CatchCapnpRpcPanic::new(system);
     let _disconnect = DisconnectGuard(CatchCapnpRpcPanic::new(disconnector));
     // The RPC library panics on some impossible messages, which would take the whole executor down.
-    // `CatchLibraryPanic` confines the damage to this peer's connection.
+    // `CatchCapnpRpcPanic` confines the damage to this peer's connection.
     match (&mut system).await {
         Ok(Ok(())) => Ok(()),
         Ok(Err(error)) if error.kind == capnp::ErrorKind::Disconnected => Ok(()),

@@ -33,7 +33,7 @@ impl DedupTable {
         }
     }
 
-    /// As [`Self::admit`], but a record is a duplicate if any unfinished record has its id.
+    /// As [`Self::deduplicate_batch`], but a record is a duplicate if any unfinished record has its id.
     ///
     /// # Errors
     /// [`AdmitError`]; no id is noted then.

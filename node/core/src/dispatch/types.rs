@@ -11,7 +11,7 @@ use alloc::vec::Vec;
 pub const DISPATCH_BATCH_RECORDS_MAX: usize = 1_000;
 /// The maximum number of bytes of one batch, unless a single record is larger.
 pub const BATCH_BYTES: u64 = 512 << 10;
-/// The maximum number of batches in flight. With [`REDRIVE_BATCH_BYTES`] this bounds a dispatcher's memory.
+/// The maximum number of batches in flight. With [`BATCH_BYTES`] this bounds a dispatcher's memory.
 pub const BATCHES_IN_FLIGHT_MAX: usize = 64;
 /// The maximum number of batches in flight to one node.
 pub const NODE_BATCHES_IN_FLIGHT_MAX: usize = 8;
@@ -101,7 +101,7 @@ pub enum DispatchInput {
         /// Whether the Raft read barrier succeeded.
         confirmed: bool,
     },
-    /// The time that [`super::Dispatch::next_wake`] asked for has come.
+    /// The time that [`super::WalDispatchMachine::next_wake`] asked for has come.
     Tick,
 }
 

@@ -84,7 +84,7 @@ impl LeaseHandoverSource {
 }
 
 impl LeaseTable {
-    /// Prepares the source's [next update](Self::next_update) for a call of its target. Returns
+    /// Prepares the source's [next update](Self::next_sync_update) for a call of its target. Returns
     /// false if the call gets no update: it is late, or it is a handover while this table still
     /// awaits its own.
     #[must_use]

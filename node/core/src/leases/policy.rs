@@ -17,7 +17,8 @@ pub struct DeliveryPolicy {
     pub backoff: Option<Backoff>,
     /// A record is delivered only when the earlier ones of its key are done.
     pub ordered: bool,
-    /// In an ordered topic, a consumer may [take](super::LeaseTable::reserve_same_key_batches) several records of one key.
+    /// In an ordered topic, a consumer may [take](super::LeaseTable::reserve_same_key_batches) several records of one
+    /// key.
     pub runs: bool,
     /// The topic is paused, so no record is delivered.
     pub paused: bool,

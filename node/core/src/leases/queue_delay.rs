@@ -16,7 +16,7 @@ impl Job {
 }
 
 impl LeaseTable {
-    /// As [`super::Policy::due_time`], for one of this table's records.
+    /// As [`super::DeliveryPolicy::due_time`], for one of this table's records.
     #[must_use]
     pub fn due_time(
         &self,

@@ -11,8 +11,8 @@ use crate::ids::{MonoMs, Offset};
 use alloc::vec::Vec;
 
 impl LeaseTable {
-    /// Reserves records like [`Self::reserve_for_delivery`]. If the policy allows same-key batches, takes all it can of one key before
-    /// the next.
+    /// Reserves records like [`Self::reserve_for_delivery`]. If the policy allows same-key batches, takes all it can of
+    /// one key before the next.
     pub fn reserve_same_key_batches(
         &mut self,
         now: MonoMs,

@@ -1,7 +1,7 @@
 //! Delayed delivery of records whose producer set a due time.
 //!
-//! That time is in the log, and [`LeaseTable::defer_if_not_due`] compares it with the clock before every lease. What the table
-//! remembers only saves reads, so losing it releases nothing early.
+//! That time is in the log, and [`LeaseTable::defer_if_not_due`] compares it with the clock before every lease. What
+//! the table remembers only saves reads, so losing it releases nothing early.
 //!
 //! Invariants: no delayed record is released while the wall clock is untrusted; when a trusted clock is adjusted,
 //! scheduled jobs shift with it.
@@ -47,8 +47,8 @@ impl ClockSnapshot {
 }
 
 impl LeaseTable {
-    /// Gives the lease table the current wall and monotonic time. Call it before [`Self::remove_from_deliverable`], and before the table
-    /// is saved.
+    /// Gives the lease table the current wall and monotonic time. Call it before [`Self::reserve_for_delivery`], and
+    /// before the table is saved.
     pub fn set_clock(&mut self, clock: ClockSnapshot) {
         let known = self.clock.get_or_insert(clock);
         // The correction of an untrusted clock is not applied either: a handover may have brought correct due times

@@ -342,7 +342,7 @@ pub enum Reply {
     /// The command took effect at this log index, or is a repeat of one that did.
     Done {
         /// The log index: for SetTarget the move id, for BeginHandoff the handoff id, for
-        /// CreateTopic that of [`topic_id_at`](crate::meta::MetaState::topic_id_for_raft_index).
+        /// CreateTopic that of [`topic_id_for_raft_index`](crate::meta::MetaState::topic_id_for_raft_index).
         index: RaftIndex,
     },
     /// A precondition of the command failed; nothing changed.

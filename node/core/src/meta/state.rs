@@ -63,7 +63,8 @@ pub struct Member {
     /// Log index of the member's latest registration.
     pub registered: RaftIndex,
     /// The member's latest earlier incarnations, newest last, at most
-    /// [`PAST_NODE_INCARNATIONS_MAX`](crate::defaults::PAST_NODE_INCARNATIONS_MAX): a registration of one of them is a late one.
+    /// [`PAST_NODE_INCARNATIONS_MAX`](crate::defaults::PAST_NODE_INCARNATIONS_MAX): a registration of one of them is a
+    /// late one.
     #[serde(default)]
     pub past: Vec<NodeIncarnation>,
 }

@@ -127,7 +127,7 @@ impl MoveSourceMachine {
         self.copy
     }
 
-    /// Checks that an append may begin. `lease_until` comes from [`super::MoveLease::valid_until`].
+    /// Checks that an append may begin. `lease_until` comes from [`super::MoveWriteLease::valid_until`].
     ///
     /// # Errors
     /// [`AppendRefusal`]; nothing was appended.

@@ -39,8 +39,8 @@ impl BufferedLogTail {
         }
     }
 
-    /// Appends a synced group commit to the buffered log tail. The buffer has at most twice [`HANDOFF_TAIL_MAX_BYTES`], so old
-    /// bytes are seldom moved.
+    /// Appends a synced group commit to the buffered log tail. The buffer has at most twice [`HANDOFF_TAIL_MAX_BYTES`],
+    /// so old bytes are seldom moved.
     #[must_use]
     pub fn with_group_appended(mut self, group: Self) -> Self {
         if (group.segment, group.from) != (self.segment, self.segment_byte_range().to) {

@@ -211,7 +211,7 @@ pub struct ReportedDiskUsage<'a> {
     /// Free bytes per node, of which copies leave [`MOVE_MIN_FREE_DISK_BYTES`] unused. A node receives
     /// nothing until it is listed here.
     ///
-    /// [`MOVE_MIN_FREE_DISK_BYTES`]: crate::defaults::STAGING_RESERVE_BYTES
+    /// [`MOVE_MIN_FREE_DISK_BYTES`]: crate::defaults::MOVE_MIN_FREE_DISK_BYTES
     pub free: &'a BTreeMap<NodeId, u64>,
     /// Pairs of partition and target that ran out of space despite the reports. They are not tried
     /// again.
@@ -240,7 +240,7 @@ pub fn compute_rebalance_plan(
     plan_with_step_limit(state, disks, limits, max_steps)
 }
 
-/// Like [`compute_rebalance_plan`], but computes up to `max_steps` steps (at most [`PLAN_LISTED_MOVES_MAX`]), for displaying
+/// Like [`compute_rebalance_plan`], but computes up to `max_steps` steps (at most [`PLAN_STEPS_MAX`]), for displaying
 /// later moves.
 #[must_use]
 pub fn plan_with_step_limit(

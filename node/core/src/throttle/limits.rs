@@ -38,7 +38,7 @@ pub fn disk_request_bytes(max_bytes: u64) -> usize {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ThrottleWindowStats {
     /// The window's length: [`THROTTLE_WINDOW_MS`], more if the node was late, or less after
-    /// [`AdaptiveThrottle::should_end_window_early`](super::AdaptiveThrottle::should_end_window_early).
+    /// [`AdaptiveCopyThrottle::should_end_window_early`](super::AdaptiveCopyThrottle::should_end_window_early).
     pub elapsed_ms: u64,
     /// Client calls completed in the measurement window.
     pub samples: u64,

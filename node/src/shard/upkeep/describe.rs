@@ -68,8 +68,8 @@ pub(crate) fn topic_view_from_metadata(state: &MetaState, topic: &Topic) -> Topi
     TopicViewBuilder::from_metadata(state).build(topic)
 }
 
-/// Describes a topic like [`topic_view_from_metadata`], but omits the topics that send it dead letters, which take a pass over all topics
-/// to find.
+/// Describes a topic like [`topic_view_from_metadata`], but omits the topics that send it dead letters, which take a
+/// pass over all topics to find.
 pub(crate) fn view_without_dead_letter_sources(
     state: &MetaState,
     topic: &Topic,

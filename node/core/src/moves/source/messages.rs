@@ -54,7 +54,7 @@ pub enum MoveSourceInput {
         move_id: MoveId,
     },
     /// A timer tick, due at
-    /// [`SourcePartition::next_deadline`](super::SourcePartition::next_deadline).
+    /// [`MoveSourceMachine::next_deadline`](super::MoveSourceMachine::next_deadline).
     Tick,
 }
 
