@@ -45,12 +45,12 @@ fn a_refused_reject_is_said_and_its_record_retried() {
 }
 
 #[test]
-fn until_empty_gives_up_on_a_key_whose_first_job_keeps_coming_back() {
+fn until_empty_gives_up_on_a_key_that_stays_postponed_and_sits_out_retries() {
     let queue = Queue::new("--ordered --retry-backoff 2s");
     queue.ok("produce t --count 2 --size 9 --key k");
-    for flags in ["--postpone-on 1 --postpone-for 2s", ""] {
-        let worker = queue.work(&format!("--until-empty --timeout 2 {flags}"), "false");
-        assert_eq!(worker.code(), Some(1));
-        queue.wait_told("earlier record of their key");
-    }
+    let flags = "--until-empty --timeout 2 --postpone-on 1 --postpone-for 2s";
+    assert_eq!(queue.work(flags, "false").code(), Some(1));
+    queue.wait_told("earlier record of their key");
+    let job = "[ $NARAD_OFFSET = 1 ] || [ $NARAD_DELIVERIES = 6 ]";
+    assert_eq!(queue.work("--until-empty --timeout 5", job).code(), Some(0));
 }

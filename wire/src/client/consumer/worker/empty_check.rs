@@ -55,12 +55,12 @@ fn obstacle(topic: &TopicView, one: &PartitionView, is_alive: bool) -> Option<(P
 }
 
 /// Tracks how long the worker has been idle although due records may remain. A delivery alone is no progress: a job
-/// that is postponed or retried again and again holds its key's records back as long as one that never comes.
+/// that is postponed again and again holds its key's records back as long as one that never comes.
 #[derive(Default)]
 pub(super) struct BlockedRecordsTimer {
     idle_since: Option<Instant>,
     waited: Duration,
-    /// The jobs that this worker had finished, and the records that were blocked, at the last check.
+    /// The jobs that this worker had finished or failed, and the records that were blocked, at the last check.
     seen: Option<(u64, u64)>,
     has_warned: bool,
 }
@@ -132,7 +132,10 @@ impl<R: Runtime> Worker<R> {
             .map(|one| one.backlog.blocked)
             .fold(0, u64::saturating_add);
         // The first check does not warn, because it may have seen a record that arrived just after the poll.
-        let is_first = stall.observe(worked.acknowledged + worked.rejected, blocked);
+        let is_first = stall.observe(
+            worked.acknowledged + worked.rejected + worked.failed,
+            blocked,
+        );
         if is_first || passes == Passes::WithOthersJobs {
             stall.waited = Duration::ZERO;
         }
