@@ -339,7 +339,7 @@ mod tests {
             assert!(fault.detail.contains("changed_since"), "{}", fault.detail);
             let place = format!("on {} now and moves to {target}", now.owner);
             assert!(fault.message.contains(&place), "{}", fault.message);
-            assert!(fault.hint.contains("once more"), "{}", fault.hint);
+            assert!(fault.hint.contains("repeat the command"), "{}", fault.hint);
         }
         // What has another reason keeps its own words.
         for refusal in [Refusal::CannotReceive, Refusal::HandoffRecorded] {
