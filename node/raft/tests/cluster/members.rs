@@ -97,6 +97,8 @@ fn a_change_that_nobody_waits_for_any_more_can_be_finished() {
         let mut cluster = Cluster::new("half-made");
         cluster.snapshot_every = 1_000;
         let mut nodes = cluster.found(&THREE).await;
+        // No change begins before the founders' membership is committed.
+        write(&nodes, "founded").await;
         let joiner = cluster.start("d").await;
         let lead = leader(&nodes).await;
         lead.add_learner("d", peer("d")).await.unwrap();
