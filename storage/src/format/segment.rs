@@ -150,17 +150,15 @@ impl SegmentHeader {
         }
         let owner =
             Owner::decode(bytes, 16).ok_or(FormatError::Damaged("unknown kind of segment"))?;
+        let id = SegmentId {
+            epoch: Epoch(u64_at(bytes, 32)),
+            base: Offset(u64_at(bytes, 40)),
+        };
         Ok(Self {
-            ident: SegmentIdent {
-                owner,
-                id: SegmentId {
-                    epoch: Epoch(u64_at(bytes, 32)),
-                    base: Offset(u64_at(bytes, 40)),
-                },
-            },
+            ident: SegmentIdent { owner, id },
             block: u32_at(bytes, 12),
             created_ms: u64_at(bytes, 48),
-            has_extras: version >= crate::limits::EXTRAS_VERSION,
+            has_extras: version >= crate::limits::EXTRAS_VERSION || id.is_compacted(),
         })
     }
 }
