@@ -359,7 +359,10 @@ pub(crate) async fn poll_remote_owners_if_due(
     }
     let got = Box::pin(short_poll_remote_owners(router, spec, true)).await;
     if got.is_none() {
-        router.turns.borrow_mut().back_off(spec.topic, mono_ms());
+        router
+            .turns
+            .borrow_mut()
+            .pause_remote_first_polls(spec.topic, mono_ms());
     }
     got
 }

@@ -36,11 +36,11 @@ impl From<ExecutorStopped> for WireFault {
 }
 
 /// The sending end of an executor's bounded request channel.
-pub struct ExecutorHandle<R> {
+pub struct ExecutorRequestSender<R> {
     sender: mpsc::Sender<R>,
 }
 
-impl<R> Clone for ExecutorHandle<R> {
+impl<R> Clone for ExecutorRequestSender<R> {
     fn clone(&self) -> Self {
         Self {
             sender: self.sender.clone(),
@@ -48,7 +48,7 @@ impl<R> Clone for ExecutorHandle<R> {
     }
 }
 
-impl<R> ExecutorHandle<R> {
+impl<R> ExecutorRequestSender<R> {
     /// Creates a handle and the executor's receiver, with room for `bound` queued requests.
     #[must_use]
     pub fn channel(bound: usize) -> (Self, mpsc::Receiver<R>) {
@@ -199,11 +199,11 @@ pub struct NodeContext {
     pub clock: crate::clock::JumpGuardedClock,
     pub(crate) full_of_delays: crate::delays::PartitionsAtDelayLimit,
     /// The request channel to the control core, the thread that runs Raft.
-    pub control: ExecutorHandle<ControlPlaneRequest>,
+    pub control: ExecutorRequestSender<ControlPlaneRequest>,
     /// The request channels to the shard threads, by shard index.
-    pub shards: Vec<ExecutorHandle<ShardRequest>>,
+    pub shards: Vec<ExecutorRequestSender<ShardRequest>>,
     /// The handle for requests to the mover, which copies partitions to this node.
-    pub mover: ExecutorHandle<MoverStatusRequest>,
+    pub mover: ExecutorRequestSender<MoverStatusRequest>,
     /// The sessions in which other nodes copy partitions from this one.
     pub sessions: Arc<narad_wire::bulk::SessionTable>,
     /// The node's metrics.
@@ -291,7 +291,7 @@ impl NodeContext {
 
     /// The handle of the shard that owns a partition on this node.
     #[must_use]
-    pub fn shard_for_partition(&self, key: PartitionKey) -> &ExecutorHandle<ShardRequest> {
+    pub fn shard_for_partition(&self, key: PartitionKey) -> &ExecutorRequestSender<ShardRequest> {
         &self.shards[self.shard_index_for_partition(key).0 as usize]
     }
 

@@ -104,7 +104,7 @@ impl Api {
             // A path with `..` after a new directory can be resolved only now that the directory exists.
             check_place(&copying.partial)?;
             for dir in dirs {
-                copying.copy_small_files(&dir, |name| {
+                copying.copy_files_when_stable(&dir, |name| {
                     ["meta", "acked", "segments.list", "identity"].contains(&name)
                         || narad_storage::format::journal::FILES.contains(&name)
                 })?;
@@ -146,8 +146,8 @@ impl NodeBackupInProgress {
         on_thread(move |waits| {
             let root = &ctx.config.data_dir;
             copying.check_free_space(wals.iter().chain(&logs).map(|(_, bytes)| *bytes))?;
-            copying.copy_small_files(root, |name| name.ends_with(".json"))?;
-            copying.copy_small_files(&root.join("raft"), |name| {
+            copying.copy_files_when_stable(root, |name| name.ends_with(".json"))?;
+            copying.copy_files_when_stable(&root.join("raft"), |name| {
                 name != "spare" && !name.ends_with(".tmp")
             })?;
             let now = ctx.applied_metadata();

@@ -32,7 +32,7 @@ impl RemotePollSchedule {
     }
 
     /// Suspends polling remote owners first, because the last such poll returned no records.
-    pub(super) fn back_off(&mut self, topic: TopicId, now: MonoMs) {
+    pub(super) fn pause_remote_first_polls(&mut self, topic: TopicId, now: MonoMs) {
         self.0.insert(topic, (0, now.plus_ms(REST_MS)));
     }
 
@@ -58,7 +58,7 @@ mod tests {
             due
         };
         assert_eq!(count(&mut turns, 0), [3, 3]);
-        turns.back_off(TopicId(0), MonoMs(0));
+        turns.pause_remote_first_polls(TopicId(0), MonoMs(0));
         assert_eq!(count(&mut turns, REST_MS - 1), [0, 3]);
         assert_eq!(count(&mut turns, REST_MS), [3, 3]);
     }

@@ -121,7 +121,11 @@ impl DirectoryCopy {
     }
 
     /// Copies the `wanted` files of a directory that is being written to. They are read until two readings agree.
-    pub(crate) fn copy_small_files(&self, dir: &Path, wanted: fn(&str) -> bool) -> io::Result<()> {
+    pub(crate) fn copy_files_when_stable(
+        &self,
+        dir: &Path,
+        wanted: fn(&str) -> bool,
+    ) -> io::Result<()> {
         self.create_directory(dir)?;
         let read = || {
             let files = entries(dir)?.into_iter().filter(|path| {

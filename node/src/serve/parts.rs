@@ -5,7 +5,7 @@
 use super::ServeError;
 use crate::config::Config;
 use crate::context::{
-    ExecutorHandle, MoveLeaseExpiry, NodeContext, PendingSalvage, StoredClusterId,
+    ExecutorRequestSender, MoveLeaseExpiry, NodeContext, PendingSalvage, StoredClusterId,
 };
 use crate::control::{self, ControlCoreChannels};
 use crate::data_dir::{BoundTcpListeners, DataDir};
@@ -94,12 +94,13 @@ impl NodeExecutors {
         let (stop_control, control_stopping) = watch::channel(false);
         let (meta, meta_applied) = watch::channel(Arc::new(MetaState::default()));
         let (confirmed, confirmed_seen) = watch::channel(false);
-        let (control_handle, requests) = ExecutorHandle::channel(limits::CONTROL_CHANNEL_CAPACITY);
+        let (control_handle, requests) =
+            ExecutorRequestSender::channel(limits::CONTROL_CHANNEL_CAPACITY);
         let (shards, shard_receivers): (Vec<_>, Vec<_>) = (0..config.shards)
-            .map(|_| ExecutorHandle::<ShardRequest>::channel(limits::SHARD_CHANNEL_CAPACITY))
+            .map(|_| ExecutorRequestSender::<ShardRequest>::channel(limits::SHARD_CHANNEL_CAPACITY))
             .unzip();
         let (mover, mover_receiver) =
-            ExecutorHandle::<MoverStatusRequest>::channel(limits::MOVER_CHANNEL_CAPACITY);
+            ExecutorRequestSender::<MoverStatusRequest>::channel(limits::MOVER_CHANNEL_CAPACITY);
         let sessions = Arc::new(SessionTable::new());
         let pace = Arc::<SharedCopyThrottleState>::default();
         let metrics = Metrics::new();

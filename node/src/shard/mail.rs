@@ -3,7 +3,7 @@
 //! Invariants: requests to one shard keep their order, and a full queue there makes their senders wait. That queue counts
 //! messages, so permits bound the requests in them.
 
-use crate::context::{ExecutorHandle, NodeContext};
+use crate::context::{ExecutorRequestSender, NodeContext};
 use crate::limits::SHARD_CHANNEL_CAPACITY;
 use crate::messages::ShardRequest;
 use std::sync::Arc;
@@ -12,10 +12,12 @@ use tokio::sync::Semaphore;
 /// Creates the calling shard's batching handle to each shard.
 pub(super) fn start_cross_shard_batchers(
     ctx: &Arc<NodeContext>,
-) -> Vec<ExecutorHandle<ShardRequest>> {
+) -> Vec<ExecutorRequestSender<ShardRequest>> {
     let for_shard = |index: usize| {
-        let ((handle, mut queue), ctx) =
-            (ExecutorHandle::channel(SHARD_CHANNEL_CAPACITY), ctx.clone());
+        let ((handle, mut queue), ctx) = (
+            ExecutorRequestSender::channel(SHARD_CHANNEL_CAPACITY),
+            ctx.clone(),
+        );
         // The first request wakes this task, which runs after the tasks that are ready by then.
         crate::task::spawn("sending to a shard", async move {
             let (mut requests, room) =

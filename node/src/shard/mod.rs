@@ -28,7 +28,7 @@ mod reconcile_queue;
 mod requests;
 pub(crate) mod upkeep;
 
-use crate::context::{ExecutorHandle, NodeContext};
+use crate::context::{ExecutorRequestSender, NodeContext};
 use crate::faults;
 use crate::memory::ShardMemory;
 use crate::messages::ShardRequest;
@@ -132,7 +132,7 @@ pub(crate) struct Shard {
     pub(crate) pool: PeerPool,
     dispatchers: IngressWalDispatchers,
     metadata: Rc<ShardMetadataCache>,
-    mail: Vec<ExecutorHandle<ShardRequest>>,
+    mail: Vec<ExecutorRequestSender<ShardRequest>>,
     /// Rotates starting points, so that no partition is always served first.
     rotation: Cell<u32>,
     pub(crate) memory: Rc<ShardMemory>,
@@ -214,7 +214,7 @@ impl Shard {
     }
 
     /// The handle for sending a client's request on to another shard.
-    pub(crate) fn shard_handle(&self, to: ShardIndex) -> &ExecutorHandle<ShardRequest> {
+    pub(crate) fn shard_handle(&self, to: ShardIndex) -> &ExecutorRequestSender<ShardRequest> {
         &self.mail[to.0 as usize]
     }
 

@@ -6,7 +6,7 @@ use alloc::vec::Vec;
 
 /// The size of the largest partition, if none has placement constraints. It remains an upper bound as partitions
 /// leave.
-pub(super) fn largest_size_if_interchangeable(items: &VecDeque<MovablePartition>) -> Option<u64> {
+pub(super) fn largest_size_if_unconstrained(items: &VecDeque<MovablePartition>) -> Option<u64> {
     items.iter().try_fold(0, |most, item| {
         item.interchangeable.then(|| item.bytes.max(most))
     })
@@ -16,7 +16,7 @@ pub(super) fn largest_size_if_interchangeable(items: &VecDeque<MovablePartition>
 ///
 /// Among a topic's interchangeable partitions, the smallest is the cheapest on every target. So a node with thousands
 /// of them costs one visit per partition, not one per partition and target. The scan stops after `topics` topics if
-/// `largest` ([`largest_size_if_interchangeable`]) fits everywhere.
+/// `largest` ([`largest_size_if_unconstrained`]) fits everywhere.
 pub(super) fn select_move_candidates(
     items: &VecDeque<MovablePartition>,
     largest: Option<u64>,
@@ -69,7 +69,7 @@ mod tests {
             let items = (0..100).map(item).collect();
             let (all, _) = select_move_candidates(&items, None, Some(9), 2);
             assert_eq!(
-                select_move_candidates(&items, largest_size_if_interchangeable(&items), Some(9), 2),
+                select_move_candidates(&items, largest_size_if_unconstrained(&items), Some(9), 2),
                 (all, scanned)
             );
         }

@@ -5,7 +5,7 @@
 //! the cheapest by [`Cost`] is taken. The one exception: a node is filled above its ceiling if a
 //! draining node would otherwise keep a partition that fits there. Later moves restore the balance.
 
-use super::candidates::{largest_size_if_interchangeable, select_move_candidates};
+use super::candidates::{largest_size_if_unconstrained, select_move_candidates};
 use super::view::{ChosenPartitionMove, MovablePartition, PlacementModel, PlacementObstacle};
 use super::{MoveReason, PlanNote};
 use crate::ids::PartitionKey;
@@ -68,7 +68,7 @@ impl Shares {
             largest: view
                 .movable
                 .iter()
-                .map(largest_size_if_interchangeable)
+                .map(largest_size_if_unconstrained)
                 .collect(),
         };
         if full.len() <= ceilings {
