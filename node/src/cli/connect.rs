@@ -83,7 +83,7 @@ impl CliSession {
     /// Warns that a removed node's key remains valid.
     pub(super) fn warn_node_key_still_valid(&self, node: &str) {
         if self.has_tls {
-            ProgressDisplay::new(self.json).print_notice(&format!("the key of {node} stays valid until the authority is rotated: wipe it, or see narad cert ca --rotate"));
+            ProgressDisplay::new(self.json).print_notice(&format!("the TLS key of {node} stays valid: delete its key file, or replace all keys with narad cert ca --rotate"));
         }
     }
 }

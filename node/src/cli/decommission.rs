@@ -155,7 +155,7 @@ fn estimate(plan: &PlanView, moves: &MovesView, limit: u64) -> String {
                 units::format_rate(pace)
             ));
         }
-        None => text.push_str("; how fast copies are here is not known before the first one"),
+        None => text.push_str("; the time that this takes is not known yet"),
     }
     text
 }

@@ -245,7 +245,9 @@ pub(super) async fn wait_until_node_removed(
         let member = view.members.iter().find(|member| member.id == node);
         if view.local {
             drain.unconfirmed(Instant::now())?;
-            progress.set_message_if_terminal(format!("{node}: no leader confirms how far it is"));
+            progress.set_message_if_terminal(format!(
+                "{node}: waiting for a leader to confirm the progress"
+            ));
         } else if let Some(member) = member {
             let moves = session.moves().await?;
             damaged.add_moves_off_node(node, &moves);

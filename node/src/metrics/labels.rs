@@ -8,11 +8,11 @@ use prometheus_client::encoding::{EncodeLabelSet, EncodeLabelValue};
 /// What became of a produced record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, EncodeLabelValue)]
 pub enum ProduceOutcome {
-    /// The produced record was appended to its partition.
+    /// The produced record was appended to its partition, or repeats one that is there.
     Committed,
     /// The produced record is in this node's ingress WAL, to be forwarded to the partition's owner.
     Accepted,
-    /// The produced record was refused with an error.
+    /// The produced record got an error: it was not stored, or is not known to be.
     Refused,
 }
 
