@@ -439,9 +439,14 @@ impl Partition {
             .await
             .map_err(|error| faults::read_failed(self.key(), &error))?;
         batch.next = read.next.min(upper);
-        batch.skipped = read.skipped;
+        // A read that passes gaps can find damage beyond the range.
+        let expected = read.not_removed(OffsetRange {
+            from,
+            to: batch.next,
+        });
         batch.records = read.records;
         batch.records.retain(|(offset, _)| *offset < upper);
+        batch.skipped = expected - batch.records.len() as u64;
         Ok(batch)
     }
 

@@ -179,10 +179,18 @@ fn a_topic_at_its_quota_is_compacted_and_its_backup_needs_no_delivery_state() {
         &backup.join("n1/partitions").join(dir.file_name().unwrap()),
         &dir,
     );
-    for lost in ["deliveries.0", "deliveries.1", "segments.list"] {
-        let _ = std::fs::remove_file(dir.join(lost));
-    }
-    node.start_ready();
+    let lose_state = |node: &mut Node| {
+        for lost in ["deliveries.0", "deliveries.1", "segments.list"] {
+            let _ = std::fs::remove_file(dir.join(lost));
+        }
+        node.start_ready();
+    };
+    lose_state(node);
+    wait_for("the backlog is right without a consumer", || {
+        (partition(&server)["acked_ahead"] == 2_000).then_some(())
+    });
+    node.kill();
+    lose_state(node);
     assert_eq!(lease(node)["offset"], 2_001);
     assert_eq!(jobs(node, "delayed"), ["tomorrow@0x0"]);
     assert_eq!(partition(&server)["acked_ahead"], 2_000);

@@ -7,8 +7,8 @@ use crate::barrier::RaftReadBarrier;
 use crate::clock::mono_ms;
 use crate::lookup::read_barrier_with_timeout;
 use crate::shard::limits::{
-    COMPACTION_RETRY_MS, CONCURRENT_LOG_TRIMS_MAX, DELETE_ACKED_TICK_MS,
-    LEASE_SAVES_BEFORE_COMPACTION_MAX,
+    COMPACTION_RETRY_MS, CONCURRENT_LOG_TRIMS_MAX, DELETE_ACKED_TICK_MS, DUE_SCAN_RECORDS,
+    LEASE_SAVES_BEFORE_COMPACTION_MAX, LOG_SCAN_BATCH_BYTES,
 };
 use crate::shard::partition::Partition;
 use crate::shard::{Shard, sleep_ms};
@@ -31,6 +31,8 @@ struct Compactor {
     planner: CompactionPlanner,
     /// The earliest time to retry a failed compaction, since the failure is likely to last.
     retry_at: MonoMs,
+    /// The lease table has been checked against the compacted segments since the log was opened.
+    is_reconciled: bool,
 }
 
 impl Partition {
@@ -47,6 +49,41 @@ impl Partition {
             glommio::yield_if_needed().await;
         }
         segments
+    }
+
+    /// Marks the records that compaction has removed as done, if their acks were lost with the journal or in a promotion.
+    async fn mark_removed_records_done(&self) {
+        for segment in self.usage().await {
+            let lacks_acks = segment.id.is_compacted() && segment.unfinished > segment.records;
+            let mut at = segment.id.base;
+            // A failed read is reported when a consumer reaches that record.
+            while lacks_acks
+                && at < segment.end
+                && let Ok(batch) = self
+                    .log
+                    .read(at, DUE_SCAN_RECORDS, LOG_SCAN_BATCH_BYTES)
+                    .await
+                && batch.next > at
+            {
+                for range in &batch.removed {
+                    self.leases.borrow_mut().mark_done(*range);
+                }
+                self.schedule_due_times_of(&batch);
+                self.on_lease_table_changed();
+                at = batch.next;
+                glommio::yield_if_needed().await;
+            }
+        }
+    }
+
+    /// Whether the log is large enough to be compacted, or has been compacted before.
+    fn is_subject_to_compaction(&self) -> bool {
+        let all = OffsetRange {
+            from: Offset(0),
+            to: self.log.hwm(),
+        };
+        CompactionPlanner::is_log_large_enough(self.log.stats().bytes)
+            || self.log.removed_within(all) > 0
     }
 
     fn unfinished_runs(&self, within: OffsetRange) -> Vec<OffsetRange> {
@@ -85,9 +122,16 @@ impl Partition {
     /// if there is work.
     async fn look_for_compaction(
         self: &Rc<Self>,
-        planner: &mut CompactionPlanner,
+        compactor: &mut Compactor,
         is_disk_full: bool,
     ) -> Option<PlanningContext> {
+        if self.may_consume()
+            && !self.needs_source.get()
+            && !std::mem::replace(&mut compactor.is_reconciled, true)
+        {
+            self.mark_removed_records_done().await;
+        }
+        let planner = &mut compactor.planner;
         let (segments, now) = (self.usage().await, mono_ms());
         let (frontier, acked_ahead) = {
             let table = self.leases.borrow();
@@ -118,7 +162,11 @@ impl Shard {
     /// Enables compaction through Raft if necessary, then runs a read barrier. Older releases stop at that Raft entry.
     async fn barrier_to_compact(&self) -> Option<RaftReadBarrier> {
         if !self.ctx.applied_metadata().allows_compaction
-            && matches!(self.ctx.propose_metadata_command(Command::AllowCompaction).await, Ok((_, reply)) if crate::faults::refusal::applied_index_or_fault(reply.clone()).is_ok())
+            && let Ok((_, reply)) = self
+                .ctx
+                .propose_metadata_command(Command::AllowCompaction)
+                .await
+            && crate::faults::refusal::applied_index_or_fault(reply).is_ok()
         {
             tracing::info!(
                 "segments may be compacted from now on; releases before 0.12.0 cannot join any more"
@@ -221,7 +269,7 @@ pub(crate) async fn run_compaction_loop(shard: Rc<Shard>) {
             .filter(|topic| topic.settings.delete_acked);
         let partitions = topics.flat_map(|topic| shard.open_partitions_of_topic(topic.id));
         let partitions: Vec<_> = partitions
-            .filter(|one| CompactionPlanner::is_log_large_enough(one.log.stats().bytes))
+            .filter(|one| one.is_subject_to_compaction())
             .collect();
         let Some(any) = partitions.first() else {
             continue;
@@ -234,7 +282,7 @@ pub(crate) async fn run_compaction_loop(shard: Rc<Shard>) {
             if let Ok(mut compactor) = compactor.try_lock_owned()
                 && compactor.retry_at <= mono_ms()
                 && let Some(seen) = partition
-                    .look_for_compaction(&mut compactor.planner, is_disk_full)
+                    .look_for_compaction(&mut compactor, is_disk_full)
                     .await
             {
                 let (shard, permits) = (shard.clone(), permits.clone());
