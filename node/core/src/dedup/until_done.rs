@@ -4,12 +4,16 @@
 //! whatever cause, and an ack costs nothing here. A sweep only frees memory.
 //!
 //! Invariants: the table has every unfinished record with an id, also several with one id; a duplicate is never
-//! dropped for a record that another owner may have finished.
+//! dropped for a record that another owner may have finished, or that has had its last delivery.
 
 use super::{AdmitError, AdmittedBatch, AssignedOffset, DedupTable, TimestampedIdHash};
 use crate::ids::{MonoMs, Offset, WallMs};
 use crate::leases::{LeaseTable, OffsetRange, UnfinishedJob};
 use alloc::vec::Vec;
+
+/// The most records with one id that a lookup checks, newest first. Exhausted ones pile up while their dead-letter topic
+/// is missing, and an older one can run only after a crash or a change of settings.
+const RECORDS_PER_LOOKUP_MAX: usize = 8;
 
 /// The table key of a record. This mode needs no time, so that field holds the offset, which distinguishes records
 /// with the same id.
@@ -33,7 +37,7 @@ impl DedupTable {
         }
     }
 
-    /// As [`Self::deduplicate_batch`], but a record is a duplicate if any unfinished record has its id.
+    /// As [`Self::deduplicate_batch`], but a record is a duplicate if a job that may still run has its id.
     ///
     /// # Errors
     /// [`AdmitError`]; no id is noted then.
@@ -46,10 +50,7 @@ impl DedupTable {
     ) -> Result<(Vec<AssignedOffset>, AdmittedBatch), AdmitError> {
         // Sweeping more ids than are added keeps the ids of finished records a small fraction of the table.
         self.sweep_finished_ids(leases, 4 * ids.len());
-        let first_copy = |table: &mut Self, id| match table.next_unfinished(id, leases) {
-            Some(at) if !leases.is_authoritative_for_offset(at) => Err(AdmitError::Uncertain),
-            first => Ok(first),
-        };
+        let first_copy = |table: &mut Self, id| table.find_runnable(id, leases);
         self.admit_by(ids, base, has_room, first_copy, entry)
     }
 
@@ -64,7 +65,7 @@ impl DedupTable {
         now: MonoMs,
     ) -> Option<Vec<UnfinishedJob>> {
         let mut ended = leases.accepts_operator_commands().then(Vec::new)?;
-        while let Some(at) = self.next_unfinished(id, leases).filter(|at| *at < hwm) {
+        while let Some(at) = self.last_unfinished(id, hwm, leases) {
             ended.extend(leases.list_unfinished_jobs(OffsetRange::single_offset(at), true, now));
             leases.mark_done(OffsetRange::single_offset(at));
         }
@@ -91,16 +92,40 @@ impl DedupTable {
         self.shrink();
     }
 
-    /// The first unfinished record with this id. Removes finished entries on the way, so a frequently reused id stays
-    /// cheap.
-    fn next_unfinished(&mut self, id: TimestampedIdHash, leases: &LeaseTable) -> Option<Offset> {
+    /// The newest record with this id that may still run.
+    fn find_runnable(
+        &mut self,
+        id: TimestampedIdHash,
+        leases: &LeaseTable,
+    ) -> Result<Option<Offset>, AdmitError> {
+        let mut end = Offset(u64::MAX);
+        for _ in 0..RECORDS_PER_LOOKUP_MAX {
+            match self.last_unfinished(id, end, leases) {
+                Some(at) if !leases.is_authoritative_for_offset(at) => {
+                    return Err(AdmitError::Uncertain);
+                }
+                Some(at) if leases.is_out_of_deliveries(at) => end = at,
+                found => return Ok(found),
+            }
+        }
+        Ok(None)
+    }
+
+    /// The last unfinished record with this id below `end`. Removes finished entries on the way, so a frequently reused
+    /// id stays cheap.
+    fn last_unfinished(
+        &mut self,
+        id: TimestampedIdHash,
+        end: Offset,
+        leases: &LeaseTable,
+    ) -> Option<Offset> {
         loop {
-            let all = entry(id, Offset(0))..=entry(id, Offset(u64::MAX));
-            let (&first, &offset) = self.offsets.range(all).next()?;
+            let below = entry(id, Offset(0))..entry(id, end);
+            let (&last, &offset) = self.offsets.range(below).next_back()?;
             if !leases.is_done(offset) {
                 return Some(offset);
             }
-            self.offsets.remove(&first);
+            self.offsets.remove(&last);
         }
     }
 }
@@ -109,6 +134,55 @@ impl DedupTable {
 mod tests {
     use super::*;
     use crate::ids::Nonce;
+    use crate::leases::{DeliveryPolicy, Settle};
+
+    #[test]
+    fn a_job_past_its_last_delivery_stands_in_for_no_other_but_is_cancelled() {
+        let id = TimestampedIdHash {
+            fingerprint: [1, 0],
+            accepted: WallMs(1),
+        };
+        let nack = Settle::Nack { delay_ms: 60_000 };
+        // `None` lets the lease expire. A queue of SQS keeps such a job among the waiting ones.
+        for (end, exhausted_on_receive) in [
+            (Some(nack), false),
+            (Some(Settle::Reject), false),
+            (None, false),
+            (None, true),
+        ] {
+            let mut leases = LeaseTable::new(Offset(0), Nonce(1));
+            leases.set_policy(DeliveryPolicy {
+                max_deliveries: Some(1),
+                exhausted_on_receive,
+                ..DeliveryPolicy::default()
+            });
+            let mut table = DedupTable::new(WallMs(0));
+            let mut produce = |base, leases: &LeaseTable| {
+                let (slots, ticket) = table
+                    .deduplicate_against_unfinished(&[Some(id)], Offset(base), leases, true)
+                    .unwrap();
+                table.finish_append(ticket, true);
+                slots[0].offset.0
+            };
+            assert_eq!(produce(0, &leases), 0);
+            leases.reserve_for_delivery(MonoMs(0), Offset(1), 1, true);
+            let lease = leases.grant(Offset(0), MonoMs(0), 10).unwrap();
+            assert_eq!(produce(1, &leases), 0, "its last delivery runs");
+            match end {
+                Some(how) => leases
+                    .settle(Offset(0), lease.nonce, how, MonoMs(1))
+                    .unwrap(),
+                None => assert_eq!(leases.expire(MonoMs(10)), 1),
+            }
+            assert_eq!(
+                [produce(1, &leases), produce(2, &leases)],
+                [1, 1],
+                "{end:?}"
+            );
+            let ended = table.cancel_by_dedup_id(id, Offset(2), &mut leases, MonoMs(10));
+            assert_eq!(ended.unwrap().len(), 2);
+        }
+    }
 
     #[test]
     fn memory_follows_the_unfinished_records() {

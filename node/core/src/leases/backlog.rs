@@ -239,7 +239,7 @@ impl LeaseTable {
         let unread = self
             .waiting
             .first_due_job()
-            .filter(|job| job.deliveries == 0);
+            .filter(|job| !job.was_delivered());
         let unseen = self.unseen.first_range().map(|run| run.from);
         let fresh = unseen.into_iter().chain(unread.map(|job| job.offset));
         fresh.min().filter(|first| *first < hwm)

@@ -35,6 +35,15 @@ impl LeaseTable {
         OffsetRange::from_sorted_offsets(offsets)
     }
 
+    /// Whether an unfinished record has had its last delivery, so that it only waits to become a dead letter.
+    #[must_use]
+    pub fn is_out_of_deliveries(&self, offset: Offset) -> bool {
+        [&self.exhausted, &self.waiting, &self.behind]
+            .into_iter()
+            .find_map(|set| set.get(offset))
+            .is_some_and(|job| self.policy.is_at_delivery_limit(job))
+    }
+
     /// Marks a due job as exhausted instead of delivering it. Late acks are refused from now on.
     pub(super) fn mark_exhausted(&mut self, job: Job) {
         self.remove_job(job.offset);

@@ -10,7 +10,8 @@ use super::{ClockSnapshot, END, Job, LeaseTable};
 use crate::ids::{Offset, WallMs};
 
 impl Job {
-    const fn was_delivered(&self) -> bool {
+    /// A postponed job was delivered, although that is not counted.
+    pub(super) const fn was_delivered(&self) -> bool {
         self.deliveries > 0 || self.unsettled
     }
 }

@@ -133,7 +133,8 @@ impl LeaseTable {
             }
             Settle::Postpone { delay_ms } => {
                 (job.nonce, job.deliveries) = (postponed(nonce), job.deliveries.saturating_sub(1));
-                job.due = now.plus_ms(delay_ms);
+                // Like a nack, a postpone shows that the job has not killed its consumer.
+                (job.due, job.silences) = (now.plus_ms(delay_ms), 0);
                 self.wait(job);
             }
             Settle::Reject => {

@@ -193,3 +193,28 @@ fn a_record_that_runs_alone_joins_no_other_and_holds_none_back() {
     );
     assert_eq!(t.reserve_for_delivery(now, Offset(6), 9, true), [run(0, 1)]);
 }
+
+#[test]
+fn a_postponed_job_runs_beside_others_again() {
+    let mut t = table_with(LEASES_MAX, Some(10));
+    for now in [0, VISIBLE] {
+        assert!(!deliver(&mut t, now, 1, 1)[0].1.alone);
+    }
+    let (offset, suspect) = deliver(&mut t, 2 * VISIBLE, 1, 1)[0];
+    assert!(suspect.alone);
+    let postpone = Settle::Postpone { delay_ms: 0 };
+    t.settle(offset, suspect.nonce, postpone, MonoMs(2 * VISIBLE))
+        .unwrap();
+    let next = deliver(&mut t, 2 * VISIBLE, 2, 2);
+    assert_eq!((next.len(), next[0].1.alone), (2, false));
+}
+
+#[test]
+fn a_postponed_job_ages_from_the_end_of_its_delay() {
+    let mut t = table();
+    work(&mut t, 1, |_| Settle::Postpone { delay_ms: 60 });
+    assert_eq!(t.first_undelivered(Offset(1)), None);
+    assert_eq!(t.first_undelivered(Offset(2)), Some(Offset(1)));
+    let age_ms = |now| t.backlog_breakdown(MonoMs(now), Offset(1)).oldest_ready_ms;
+    assert_eq!([age_ms(59), age_ms(70)], [0, 10]);
+}
