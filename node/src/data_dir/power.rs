@@ -16,6 +16,7 @@ pub(super) fn sync_file_system(file: &File) -> io::Result<()> {
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum PowerLossRisk {
     NoBarriers { option: String },
+    NoBarriersInSuperblock,
     NoJournal,
     Untested { kind: String },
 }
@@ -24,10 +25,13 @@ impl PowerLossRisk {
     /// The risk of the mount that this line of proc_pid_mountinfo(5) describes.
     pub(super) fn of_mount(mount: &str, device: (u32, u32)) -> Option<Self> {
         let has_cache = narad_storage::has_volatile_cache(device);
-        Self::judge(mount, has_cache, lacks_journal(device))
+        let task = ext4_file(device, "/sys/fs/ext4", "journal_task");
+        // Options that ext4 takes from its superblock are missing from the mount's line.
+        let all_options = ext4_file(device, "/proc/fs/ext4", "options");
+        Self::judge(mount, &all_options, has_cache, task.trim() == "<none>")
     }
 
-    fn judge(mount: &str, has_cache: bool, lacks_journal: bool) -> Option<Self> {
+    fn judge(mount: &str, all_options: &str, has_cache: bool, lacks_journal: bool) -> Option<Self> {
         let mut fields = mount.split_once(" - ")?.1.split(' ');
         let (kind, options) = (fields.next()?, fields.nth(1)?);
         let skips_flushes = |option: &&str| option.ends_with("nobarrier") || *option == "barrier=0";
@@ -35,6 +39,9 @@ impl PowerLossRisk {
             (_, Some(option)) if has_cache => Some(Self::NoBarriers {
                 option: option.into(),
             }),
+            _ if has_cache && all_options.lines().any(|option| skips_flushes(&option)) => {
+                Some(Self::NoBarriersInSuperblock)
+            }
             ("ext4" | "xfs", _) => lacks_journal.then_some(Self::NoJournal),
             // These file systems already get the warning about non-persistent storage.
             ("overlay" | "tmpfs" | "ramfs", _) => None,
@@ -43,14 +50,14 @@ impl PowerLossRisk {
     }
 }
 
-/// Whether the device has an ext4 file system without a journal.
-fn lacks_journal((major, minor): (u32, u32)) -> bool {
-    let task = || {
+/// The text of a file in which the kernel describes the device's ext4 file system; empty for other file systems.
+fn ext4_file((major, minor): (u32, u32), dir: &str, file: &str) -> String {
+    let read = || {
         let device = fs::read_link(format!("/sys/dev/block/{major}:{minor}")).ok()?;
         let name = device.file_name()?.to_str()?;
-        fs::read_to_string(format!("/sys/fs/ext4/{name}/journal_task")).ok()
+        fs::read_to_string(format!("{dir}/{name}/{file}")).ok()
     };
-    task().is_some_and(|task| task.trim() == "<none>")
+    read().unwrap_or_default()
 }
 
 impl fmt::Display for PowerLossRisk {
@@ -59,6 +66,9 @@ impl fmt::Display for PowerLossRisk {
             Self::NoBarriers { option } => write!(
                 f,
                 "mounted with {option}, so a sync does not flush the disk's volatile cache; mount it without that option"
+            ),
+            Self::NoBarriersInSuperblock => f.write_str(
+                "mounted with nobarrier from its superblock, so a sync does not flush the disk's volatile cache; remove that with tune2fs -o ^nobarrier, or -E mount_opts=, and mount it again",
             ),
             Self::NoJournal => f.write_str(
                 "on a file system without a journal, which a cut can leave damaged; add one with tune2fs -O has_journal",
@@ -79,11 +89,18 @@ mod tests {
     fn barriers_count_only_with_a_cache_and_other_file_systems_are_named() {
         let risk = |mount: &str, has_cache| {
             let line = format!("2 1 259:2 / /data rw - {mount}");
-            PowerLossRisk::judge(&line, has_cache, false).map(|risk| risk.to_string())
+            PowerLossRisk::judge(&line, "rw\nbarrier\n", has_cache, false)
+                .map(|risk| risk.to_string())
         };
         assert_eq!(risk("ext4 /dev/sda rw,data=ordered", true), None);
         assert_eq!(risk("xfs /dev/sda rw,attr2", true), None);
         assert_eq!(risk("ext4 /dev/sda rw,nobarrier", false), None);
+        let stored = |has_cache| {
+            let line = "2 1 259:2 / /data rw - ext4 /dev/sda rw";
+            PowerLossRisk::judge(line, "rw\nnobarrier\n", has_cache, false)
+        };
+        assert_eq!(stored(true), Some(PowerLossRisk::NoBarriersInSuperblock));
+        assert_eq!(stored(false), None);
         for (mount, cause) in [
             ("ext4 /dev/sda rw,nobarrier", "with nobarrier"),
             ("f2fs /dev/sda rw,fsync_mode=nobarrier", "with fsync_mode="),

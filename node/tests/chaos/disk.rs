@@ -41,7 +41,7 @@ pub(crate) enum Health {
 /// A file system and the drive's kind of cache.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Kind {
-    /// The command that makes it.
+    /// The commands that make it, separated by `; `.
     pub(crate) mkfs: &'static str,
     /// The options of `mount`.
     pub(crate) options: &'static str,
@@ -214,7 +214,9 @@ impl Disk {
         File::create(&served).unwrap();
         let image = File::create_new(&path).unwrap();
         image.set_len(DISK_BYTES).unwrap();
-        run(command(kind.mkfs).arg(&path));
+        for step in kind.mkfs.split("; ") {
+            run(command(step).arg(&path));
+        }
         let drive = Drive(Arc::new(Mutex::new(State {
             has_cache: kind.has_cache,
             image,

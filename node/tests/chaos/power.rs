@@ -107,10 +107,9 @@ fn acknowledged_records_outlast_a_cut_on_ext4_with_fast_commit() {
     sandboxed(|dir| assert_eq!(survives(dir, mkfs, EXT4), [false; 2]));
 }
 
-#[test]
-fn a_mount_without_barriers_gets_a_warning_if_its_disk_has_a_cache() {
+fn only_a_disk_with_a_cache_gets_a_barrier_warning(mkfs: &'static str, options: &'static str) {
     sandboxed(|dir| {
-        let disks = with_and_without_cache(dir, "mkfs.ext4 -q -N 8192 -J size=16", "barrier=0");
+        let disks = with_and_without_cache(dir, mkfs, options);
         let mut cluster = founders("no-barriers", 1, &[]);
         let warned = disks.iter().map(|disk| {
             cluster.nodes[0].set("--data-dir", disk.dir.join("data").to_str().unwrap());
@@ -119,6 +118,17 @@ fn a_mount_without_barriers_gets_a_warning_if_its_disk_has_a_cache() {
         });
         assert_eq!(warned.collect::<Vec<_>>(), [true, false]);
     });
+}
+
+#[test]
+fn a_mount_without_barriers_gets_a_warning_if_its_disk_has_a_cache() {
+    only_a_disk_with_a_cache_gets_a_barrier_warning("mkfs.ext4 -q -N 8192 -J size=16", "barrier=0");
+}
+
+#[test]
+fn a_superblock_without_barriers_gets_the_same_warning() {
+    let mkfs = "mkfs.ext4 -q -N 8192 -J size=16; tune2fs -o nobarrier";
+    only_a_disk_with_a_cache_gets_a_barrier_warning(mkfs, "rw");
 }
 
 /// The same cuts on the other file systems.
