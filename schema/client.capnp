@@ -92,9 +92,9 @@ interface Node {
           later :List(PlanStep), totalSteps :UInt64, totalBytes :UInt64);
   # blocked: what keeps it from ending until somebody does something about it, a sentence each.
   throttle @17 (bytesPerS :UInt64 = 0, set :Bool = true, adaptive :Bool = false)
-      -> (bytesPerS :UInt64, error :Common.Error, adaptive :Bool);
+      -> (bytesPerS :UInt64, error :Common.Error, adaptive :Bool, sinceMoveId :UInt64);
   # 0 = unlimited. set = false only reads. adaptive (the default of a cluster): each node copies as fast as
-  # its own produce latency allows; bytesPerS is 0 then.
+  # its own produce latency allows; bytesPerS is 0 then. Moves with ids above sinceMoveId have begun under this limit.
 
   locate @18 (topic :Text) -> (topic :Topic, nodes :List(Member), error :Common.Error);
   # What a client needs to send to owners directly; cheap, from local metadata.
@@ -401,6 +401,7 @@ struct Topic {
   deadLetterMissing @8 :Bool;        # settings.deadLetter names no topic, so exhausted records wait in their partitions
   deadLetterSources @9 :List(Text);  # the topics whose dead-letter topic it is; locate leaves them out
   atQuota @10 :Bool;                 # it holds settings.quotaBytes, so produce is refused
+  warnings @11 :List(Text);          # settings that have no effect here, or less than they promise; a sentence each
 }
 
 struct Attach {

@@ -89,6 +89,7 @@ interface Peer {
     -> (slots :List(Slot), error :Common.Error, fullOfDelays :Bool);
   # At the owner: records with dedup ids that the caller has admitted, and whose producer waits. They keep their acceptedMs.
   # Durable when answered, with one slot a record. Nothing is stored after any error but unknownOutcome and internal.
+  # Without records it only asks for fullOfDelays; nodes before 0.13.0 refuse that.
 }
 
 struct Slot {

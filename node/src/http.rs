@@ -10,6 +10,7 @@ mod exposition;
 pub(crate) mod extras;
 pub(crate) mod fields;
 mod go;
+mod ignored;
 pub(crate) mod input_error;
 mod io;
 mod leases;

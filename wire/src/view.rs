@@ -11,6 +11,7 @@ mod queues;
 mod removal_impact;
 mod schemas;
 mod settings;
+mod warnings;
 
 pub use holds::{DrainBlockerView, HoldKind};
 pub use queues::{
@@ -351,6 +352,12 @@ impl MoveView {
         self.bytes_done + self.bytes_left > 0 || !matches!(&*self.phase, "waiting" | "open")
     }
 
+    /// The bytes that the move has yet to copy; `None` until its target knows how much there is.
+    #[must_use]
+    pub fn known_bytes_left(&self) -> Option<u64> {
+        self.sized().then_some(self.bytes_left)
+    }
+
     /// Share of the bytes that are at the target, 0 to 100; an empty partition counts as copied. `None` before it is
     /// known how much there is.
     #[must_use]
@@ -413,10 +420,11 @@ pub struct PlanView {
     /// Moves that wait until running ones end.
     #[serde(default)]
     pub later: Vec<PlanStepView>,
-    /// Total number of planned moves, including those not listed.
+    /// Total number of planned moves, including those not listed. For a decommission, also the running ones and those
+    /// that cannot be planned yet.
     #[serde(default)]
     pub total_steps: u64,
-    /// Total bytes of the planned moves, as far as known.
+    /// Total bytes of those moves. It is a lower bound while a note says that sizes are not reported yet.
     #[serde(default)]
     pub total_bytes: u64,
     /// Reasons why moves are held back, one sentence each.
@@ -424,6 +432,15 @@ pub struct PlanView {
     /// For a decommission: the obstacles that an operator must remove before it can finish, one sentence each.
     #[serde(default)]
     pub blocked: Vec<String>,
+}
+
+impl PlanView {
+    /// Whether the leader has all reports, so that `total_bytes` is the whole size and not a lower bound.
+    #[must_use]
+    pub fn are_all_sizes_known(&self) -> bool {
+        let awaits = |note: &String| note.ends_with(narad_core::planner::AWAITS_REPORTS);
+        !self.notes.iter().any(awaits)
+    }
 }
 
 /// Where a topic's partitions are.

@@ -59,7 +59,8 @@ pub fn request(body: &[u8]) {
             assert_eq!(draft.check_same(&last, &SITE), Ok(()));
         }
         let handle = params.required("ReceiptHandle").unwrap_or_default();
-        drop((request.queue(), request.unread(), read_task_handle(handle)));
+        request.for_each_unread(&mut |_| {});
+        drop((request.queue(), read_task_handle(handle)));
         if let Ok(receipt) = Receipt::read(handle, TopicId(1)) {
             assert_eq!(receipt.handle(), handle);
         }

@@ -133,27 +133,25 @@ impl<'a> Request<'a> {
         )
     }
 
-    /// The name of a parameter that nobody has asked for so far.
-    #[must_use]
-    pub fn unread(&self) -> Option<&str> {
+    /// Calls `note` with the name of each parameter that nobody has asked for so far.
+    pub fn for_each_unread(&self, note: &mut impl FnMut(&str)) {
         let own = self.fields.iter();
-        let mut own =
-            own.filter(|field| !COMMON.iter().any(|common| field.name.starts_with(common)));
-        own.find_map(unread).map(shown)
+        own.filter(|field| !COMMON.iter().any(|common| field.name.starts_with(common)))
+            .for_each(|field| note_unread(field, note));
     }
 }
 
-fn unread<'a>(field: &'a Field<'a>) -> Option<&'a str> {
-    fn inside<'a>(value: &'a Value<'a>) -> Option<&'a str> {
+fn note_unread(field: &Field<'_>, note: &mut impl FnMut(&str)) {
+    fn inside(value: &Value<'_>, note: &mut impl FnMut(&str)) {
         match value {
-            Value::Fields(fields) => fields.iter().find_map(unread),
-            Value::List(items) => items.iter().find_map(inside),
-            Value::Null | Value::Text(_) => None,
+            Value::Fields(fields) => fields.iter().for_each(|field| note_unread(field, note)),
+            Value::List(items) => items.iter().for_each(|item| inside(item, note)),
+            Value::Null | Value::Text(_) => {}
         }
     }
     match &field.value {
-        value if field.is_read.get() => inside(value),
-        Value::List(items) if items.is_empty() => None,
-        _ => Some(&field.name),
+        value if field.is_read.get() => inside(value, note),
+        Value::List(items) if items.is_empty() => {}
+        _ => note(&field.name),
     }
 }

@@ -25,7 +25,10 @@ fn a_form_and_json_say_the_same() {
         let request = Request::read(target, "/000000000000/other", "", body.as_bytes()).unwrap();
         let tags = request.params().text_map(["Tags", "Tag"], "Key").unwrap();
         assert_eq!(tags, [("a b", "+&ä"), ("c", "")]);
-        assert_eq!((request.queue(), request.unread()), (Ok("q"), Some("Typo")));
+        assert_eq!(request.queue(), Ok("q"));
+        let mut unread = Vec::new();
+        request.for_each_unread(&mut |name| unread.push(name.to_owned()));
+        assert_eq!(unread, ["Typo"]);
     }
 }
 

@@ -235,6 +235,9 @@ impl ProduceArgs {
             let extras = merge_request_wide_options(record.extras.as_ref(), extras.as_ref());
             into.push((number, Record { extras, ..record }));
         }
+        for name in reader.ignored.not_yet_reported("--from-json") {
+            eprintln!("narad: the field {name} of the input is ignored");
+        }
         Ok(())
     }
 

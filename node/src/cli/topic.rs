@@ -55,6 +55,7 @@ pub async fn run_topic_command(
             let attached = session
                 .attach_child(&name, &feed.to_attach_request(parent))
                 .await?;
+            warn(&attached.topic);
             children::print_attach_result(session, &attached, &mut out)?;
         }
         TopicCommand::Detach(args) => removal::run_topic_detach_command(session, &args).await?,
@@ -106,6 +107,7 @@ async fn create(
                 &args.feed.to_attach_request(parent),
             )
             .await?;
+        warn(&attached.topic);
         if !session.json {
             created(&attached.topic, out)?;
         }
@@ -119,6 +121,7 @@ async fn create(
             &settings,
         )
         .await?;
+    warn(&topic);
     if session.json {
         out.write_json_line(&topic)
     } else {
@@ -136,13 +139,10 @@ fn created(topic: &TopicView, out: &mut BufferedStdout) -> CliResult {
     if topic.all_settings.ordered {
         eprintln!("narad: it is ordered {ORDER_COST}; it cannot grow");
     }
-    if settings.dedup_until_done {
+    if settings.dedup_until_done && !settings.feed_only {
         eprintln!(
             "narad: its dedup ids count until their jobs are done, whatever the window; producers may cancel jobs; it cannot grow"
         );
-    }
-    if let Some(warning) = dead_letter_loop(topic) {
-        eprintln!("narad: {warning}");
     }
     if !topic.dead_letter_sources.is_empty() {
         eprintln!(
@@ -194,6 +194,7 @@ async fn alter(session: &CliSession, args: TopicAlterArgs, out: &mut BufferedStd
             "name a setting; narad topic alter --help lists them",
         )
     })?;
+    warn(&topic);
     if session.json {
         return out.write_json_line(&topic);
     }
@@ -309,11 +310,9 @@ fn describe(topic: &TopicView, out: &mut BufferedStdout) -> CliResult {
         .withheld_reasons()
         .into_iter()
         .chain(pinned(topic))
+        .chain(topic.warnings())
     {
         out.write_line(wrap_text(&reason))?;
-    }
-    if let Some(warning) = dead_letter_loop(topic) {
-        out.write_line(wrap_text(&warning))?;
     }
     if topic.dead_letter_missing {
         let missing = &topic.settings.dead_letter;
@@ -384,15 +383,11 @@ fn switches(topic: &TopicView, out: &mut BufferedStdout) -> CliResult {
     on.try_for_each(|(_, line)| out.write_line(line))
 }
 
-/// Warns of a loop: a child topic's dead letters go to its parent, which copies them to the child again.
-fn dead_letter_loop(topic: &TopicView) -> Option<String> {
-    let (name, parent) = (&topic.name, &topic.parent);
-    (topic.attached && topic.settings.dead_letter == *parent).then(|| {
-        format!(
-            "the dead letters of {name} go to its parent {parent}, which feeds them to it again without end: name \
-             another topic with narad topic alter {name} --dead-letter"
-        )
-    })
+/// Prints the topic's warnings beside a command's result, in text or JSON.
+fn warn(topic: &TopicView) {
+    for warning in topic.warnings() {
+        eprintln!("narad: {warning}");
+    }
 }
 
 fn settings(topic: &TopicView, out: &mut BufferedStdout) -> CliResult {

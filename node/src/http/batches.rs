@@ -16,7 +16,7 @@ pub(super) async fn produce(
     body: BatchRequestBody<NewRecord<'static>>,
 ) -> HandlerResult<BatchOutcomesResponse> {
     let decoded = (1..)
-        .zip(body.parse_items::<NewRecord<'_>>()?)
+        .zip(body.parse_items::<NewRecord<'_>>(&call.ignored)?)
         .map(|(number, line)| {
             line.decode_json_fields(to.partition)
                 .map_err(|why| why.with_location(format_args!("object {number}")))

@@ -1,6 +1,7 @@
 //! The kinds of request and response bodies. Each reads or writes itself and describes itself for OpenAPI.
 
 use super::fields::{self, CheckedJsonParser};
+use super::ignored::IgnoredNames;
 use super::limits;
 use super::line::PRINTED_RECORD_FIELDS;
 use super::options::{AcceptedFieldNames, ListKnownOptionsFn};
@@ -126,9 +127,14 @@ impl<T> BatchRequestBody<T> {
         ))
     }
 
-    pub(super) fn parse_items<'a, L: Deserialize<'a>>(&'a self) -> HandlerResult<Vec<L>> {
+    pub(super) fn parse_items<'a, L: Deserialize<'a>>(
+        &'a self,
+        ignored: &IgnoredNames,
+    ) -> HandlerResult<Vec<L>> {
         let text = fields::body_as_utf8(&self.0).map_err(|why| why.with_location("the body"))?;
-        let lines = CheckedJsonParser::new(self.1).parse_objects(text, BATCH_MAX_RECORDS)?;
+        let mut parser = CheckedJsonParser::new(self.1);
+        let lines = parser.parse_objects(text, BATCH_MAX_RECORDS)?;
+        ignored.extend(parser.ignored);
         if lines.len() > BATCH_MAX_RECORDS {
             return Err(Problem::new(
                 413,

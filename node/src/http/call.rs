@@ -2,6 +2,7 @@
 
 use super::bodies::{RequestBody, ResponseBody};
 use super::connection::HttpConnection;
+use super::ignored::IgnoredNames;
 use super::limits;
 use super::query::RouteInputs;
 use super::reply::{HandlerResult, Problem, Reply};
@@ -28,6 +29,7 @@ pub(super) struct HttpCall<'a> {
     /// The operation for which the caller must be authorised.
     pub(super) operation: Operation,
     pub(super) body_unread: std::cell::Cell<bool>,
+    pub(super) ignored: IgnoredNames,
 }
 
 impl HttpCall<'_> {
@@ -69,8 +71,8 @@ impl HttpCall<'_> {
         if !body.is_empty() || !parameters.is_empty() {
             refuse_compressed_body(&self.head.headers)?;
         }
-        let query =
-            takes.parse_parameters(self.head.uri.query().unwrap_or_default(), &parameters)?;
+        let query = self.head.uri.query().unwrap_or_default();
+        let query = takes.parse_parameters(query, &parameters, &self.ignored)?;
         Ok(handler(self, query, B::read(body, &takes.body)?)
             .await?
             .into_reply())

@@ -59,14 +59,14 @@ pub(super) async fn attach(
         delay_ms: wanted.delay_ms,
         from_start: wanted.from_start,
     };
-    call.caller_api_session()
-        .await?
-        .attach_child_topic(&wanted.child, &attach)
-        .await?;
-    Ok(Json(Topic::from_topic_view(
-        call,
-        describe_topic_in_url(call).await?,
-    )))
+    let api = call.caller_api_session().await?;
+    let child = api.attach_child_topic(&wanted.child, &attach).await?.topic;
+    let mut parent = Topic::from_topic_view(call, describe_topic_in_url(call).await?);
+    let of_child = |warning| format!("{}: {warning}", child.name);
+    parent
+        .warnings
+        .extend(child.warnings().into_iter().map(of_child));
+    Ok(Json(parent))
 }
 
 pub(super) async fn detach(

@@ -1,7 +1,9 @@
 //! Parses JSON objects in one pass, and checks each field name against the accepted [`AcceptedFieldNames`].
 
+use super::ignored::IgnoredNames;
 use super::input_error::InputError;
 use super::limits::UNKNOWN_JSON_FIELDS_MAX;
+use super::line::READ_RECORD_FIELDS;
 use super::options::{AcceptedFieldNames, is_no_op_value};
 use narad_wire::text::NotUtf8;
 use serde::de::value::{MapAccessDeserializer, StrDeserializer};
@@ -52,6 +54,10 @@ pub(crate) struct CheckedJsonParser {
     refusal: Option<InputError>,
     /// The field whose value could not be read.
     field: Option<String>,
+    /// The printed fields of the current object that the route does not use.
+    passed: Vec<&'static str>,
+    /// The names that were ignored in all objects so far.
+    pub(crate) ignored: IgnoredNames,
 }
 
 impl CheckedJsonParser {
@@ -61,6 +67,8 @@ impl CheckedJsonParser {
             seen: HashMap::new(),
             refusal: None,
             field: None,
+            passed: Vec::new(),
+            ignored: IgnoredNames::default(),
         }
     }
 
@@ -167,6 +175,17 @@ impl CheckedJsonParser {
         )
     }
 
+    /// Notes the unused printed fields of an object that has ended, unless it is a record that was read.
+    fn end_object(&mut self) {
+        if !READ_RECORD_FIELDS
+            .iter()
+            .all(|name| self.passed.contains(name))
+        {
+            self.passed.iter().for_each(|name| self.ignored.note(name));
+        }
+        self.passed.clear();
+    }
+
     /// Skips or refuses a field that the route does not accept.
     fn skip<'de, A: MapAccess<'de>>(&mut self, name: &str, map: &mut A) -> Result<(), A::Error> {
         let value = map.next_value::<&RawValue>()?.get();
@@ -179,6 +198,7 @@ impl CheckedJsonParser {
                 Some(InputError::new(message, "leave them out"))
             };
             self.seen.insert(name.into(), refusal);
+            self.ignored.note(name);
         }
         let unset = matches!(value, "null" | "\"\"" | "{}" | "[]")
             || is_no_op_value(name, value.trim_matches('"'));
@@ -260,11 +280,15 @@ impl<'de, A: MapAccess<'de>> MapAccess<'de> for Taken<'_, 'de, A> {
     ) -> Result<Option<K::Value>, A::Error> {
         while let Some(Name(name)) = self.map.next_key()? {
             if self.reader.names.accepts(&name) {
+                let passed = self.reader.names.find_passed(&name);
+                let is_new = |name: &&str| !self.reader.passed.contains(name);
+                self.reader.passed.extend(passed.filter(is_new));
                 self.name = name;
                 return seed.deserialize(StrDeserializer::new(&self.name)).map(Some);
             }
             self.reader.skip(&name, &mut self.map)?;
         }
+        self.reader.end_object();
         Ok(None)
     }
 

@@ -242,6 +242,12 @@ async fn settle(
     };
     // Workers also put results into lines that they ack, so a reason counts only for a nack or reject.
     let has_failed = matches!(how, Settle::Nack { .. } | Settle::Reject);
+    if !has_failed && lines.iter().any(|line| line.reason.is_some()) {
+        call.ignored.note("reason");
+    }
+    if !matches!(how, Settle::Extend { .. }) && !verdict.consumer().is_empty() {
+        call.ignored.note("consumer");
+    }
     let mut settled = Vec::with_capacity(lines.len());
     let runs = lines.chunk_by(|one, next| !has_failed || one.reason == next.reason);
     for run in runs.chain(lines.is_empty().then_some(lines)) {
@@ -337,10 +343,10 @@ pub(super) async fn many<V: SettleParams>(
     verdict: V,
     body: BatchRequestBody<Line>,
 ) -> HandlerResult<BatchOutcomesResponse> {
-    let lines = body.parse_items().or_else(|why| {
+    let lines = body.parse_items(&call.ignored).or_else(|why| {
         let has_failed = matches!(verdict.how(), Ok(Settle::Nack { .. } | Settle::Reject));
         let mended = has_failed.then(|| body.with_repaired_text()).flatten();
-        mended.map_or(Err(why), |body| body.parse_items())
+        mended.map_or(Err(why), |body| body.parse_items(&call.ignored))
     })?;
     drop(body);
     let settled = settle(call, &verdict, &lines).await?;

@@ -35,6 +35,10 @@ pub(super) const PRINTED_RECORD_FIELDS: &[&str] = &[
     "alone",
 ];
 
+/// An object with both of these is a record that was read. Its printed fields ask for nothing, so they are not reported
+/// as ignored.
+pub(super) const READ_RECORD_FIELDS: [&str; 2] = ["partition", "offset"];
+
 /// A record to produce. It needs `payload`, `value` or `value_hex`. Records that were read can be sent again as they
 /// are.
 #[derive(Deserialize, JsonSchema)]

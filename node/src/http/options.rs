@@ -1,7 +1,7 @@
 //! Validates the parameter and field names in a query, a JSON body or a JSON line (each called a "place").
 //!
 //! A name that the place accepts is parsed. A name that is valid elsewhere, or a likely typo, is refused, since the
-//! client expects an effect. Any other name is ignored. The accepted names come from the handlers' types.
+//! client expects an effect. Any other name is ignored, and [reported](super::ignored). The accepted names come from the handlers' types.
 
 use super::input_error::{InputError, quote_truncated};
 use super::scalar::NumberOrBoolField;
@@ -186,6 +186,43 @@ const FOREIGN: &[(&[&str], &[&str], &str)] = &[
     ),
 ];
 
+/// Job options of other queues that are refused in the query of a produce, with the advice. In a line they are only
+/// reported, since producers copy whole job objects there.
+const FOREIGN_IN_QUERY: &[(&[&str], &str)] = &[
+    (
+        &["cron", "repeat", "repeat_job_key"],
+        "a record is delivered once; have a scheduler produce it each time, or let the job produce its successor with a delay",
+    ),
+    (
+        &[
+            "attempts",
+            "backoff",
+            "retry_backoff",
+            "retry_delay",
+            "retry_limit",
+        ],
+        "the topic's max_deliveries and retry_backoff hold for all its records",
+    ),
+    (
+        &[
+            "debounce",
+            "deduplication",
+            "job_id",
+            "job_key",
+            "singleton_key",
+        ],
+        "dedup_id drops repeats; on a topic with dedup_until_done it counts until the job is done, and cancels it",
+    ),
+    (
+        &["lifo"],
+        "the oldest record comes first; use a topic for urgent ones, and a worker of several topics: narad work urgent,normal",
+    ),
+    (
+        &["remove_on_complete", "remove_on_fail"],
+        "the topic's delete_acked and dead_letter hold for all its records",
+    ),
+];
+
 /// Cache busters, proxies and other formats use these names too, so they count only on the routes that take them.
 const COMMON: &[&str] = &[
     "adaptive",
@@ -236,7 +273,7 @@ const FAILURES: &[&str] = &[
 pub(super) fn is_no_op_value(name: &str, value: &str) -> bool {
     match name {
         "delay" | "delay_ms" => matches!(value, "0" | "0s" | "0ms"),
-        "countdown" | "priority" | "ttl" => value == "0",
+        "attempts" | "backoff" | "countdown" | "priority" | "ttl" => value == "0",
         "auto_ack" | "dry_run" | "error" | "failed" | "if_empty" | "if_unused" | "multiple"
         | "postpone" | "reject" | "retry" | "snooze" | "unread" => {
             crate::user_input::parse_boolean(value) == Some(false)
@@ -373,6 +410,12 @@ impl AcceptedFieldNames {
         self.own.iter().any(|own| own == name) || self.passed.contains(&name)
     }
 
+    /// The name as it is listed, if it is accepted only to be ignored.
+    pub(super) fn find_passed(&self, name: &str) -> Option<&'static str> {
+        let passed = self.passed.iter().find(|passed| **passed == name)?;
+        self.own.iter().all(|own| own != name).then_some(passed)
+    }
+
     pub(super) fn find_scalar_field(&self, name: &str) -> Option<&NumberOrBoolField> {
         self.scalars.iter().find(|scalar| scalar.name == name)
     }
@@ -387,6 +430,29 @@ impl AcceptedFieldNames {
 
     pub(super) fn denies_unknown(&self) -> bool {
         self.closed
+    }
+
+    /// As [`Self::error_for_unknown_name`], for a parameter of a query.
+    pub(super) fn error_for_parameter(
+        &self,
+        name: &str,
+        value: Option<&str>,
+    ) -> Option<InputError> {
+        let foreign = || {
+            // `backoff[type]` and `repeat.every` are parts of those options.
+            let given = NormalizedName::of_user_input(name.split(['[', '.']).next()?);
+            let is_given = |known: &&str| known.replace('_', "") == given.lowercase_alphanumerics();
+            let (_, hint) = FOREIGN_IN_QUERY
+                .iter()
+                .find(|(names, _)| names.iter().any(is_given))?;
+            let refused = format!("{} is not taken here", quote_truncated(name));
+            Some(InputError::new(refused, *hint))
+        };
+        let is_produce = PRODUCING.iter().any(|mark| self.accepts(mark));
+        // Typed clients send these values for what is not set.
+        let is_set = !matches!(value, Some("" | "false" | "null"));
+        let refusal = self.error_for_unknown_name(name);
+        refusal.or_else(|| (is_produce && is_set).then(foreign)?)
     }
 
     /// The error for a name that is not accepted. `None` if it can safely be ignored.

@@ -2,9 +2,10 @@
 
 use super::bodies::RequestBody;
 use super::fields::{self, skip_whitespace_and_bom};
+use super::ignored::IgnoredNames;
 use super::input_error::{InputError, quote_truncated};
 use super::limits::QUERY_PARAMETERS_MAX;
-use super::line::PRINTED_RECORD_FIELDS;
+use super::line::{PRINTED_RECORD_FIELDS, READ_RECORD_FIELDS};
 use super::options::{AcceptedFieldNames, ListKnownOptionsFn, is_job_outcome_name, is_no_op_value};
 use super::reply::{HandlerResult, Problem};
 use super::scalar::json_to_unquoted_text;
@@ -152,17 +153,18 @@ impl RouteInputs {
         &self,
         query: &str,
         body: &[u8],
+        ignored: &IgnoredNames,
     ) -> Result<Q, InputError> {
         let mut all = self
-            .gather(decode_url_pairs(query))
+            .gather(decode_url_pairs(query), ignored)
             .map_err(|why| why.with_location("the query"))?;
         if !body.is_empty() {
-            let given = self.of_body(body).or_else(|why| {
+            let given = self.of_body(body, ignored).or_else(|why| {
                 let mended = self
                     .accepts_nack_reason()
                     .then(|| replace_invalid_characters(body))
                     .flatten();
-                mended.map_or(Err(why), |text| self.of_body(text.as_bytes()))
+                mended.map_or(Err(why), |text| self.of_body(text.as_bytes(), ignored))
             });
             for (name, value) in given.map_err(|why| why.with_location("the body"))? {
                 if *all.entry(&name).or_insert(value.clone()) != value {
@@ -186,7 +188,11 @@ impl RouteInputs {
     }
 
     /// Parses parameters from a form or JSON body, where clients often send them instead of in the query.
-    fn of_body(&self, body: &[u8]) -> Result<Map<String, Value>, InputError> {
+    fn of_body(
+        &self,
+        body: &[u8],
+        ignored: &IgnoredNames,
+    ) -> Result<Map<String, Value>, InputError> {
         let text = skip_whitespace_and_bom(fields::body_as_utf8(body)?).trim_end();
         if text.starts_with("--") && text.contains('\n') {
             return Err(InputError::new(
@@ -195,7 +201,7 @@ impl RouteInputs {
             ));
         }
         if !text.starts_with(['{', '[']) || text == "[]" {
-            return self.gather(decode_url_pairs(text));
+            return self.gather(decode_url_pairs(text), ignored);
         }
         let Ok(Members(members)) = serde_json::from_str(text) else {
             let hint =
@@ -203,22 +209,28 @@ impl RouteInputs {
             return Err(InputError::new("it is not one JSON object", hint));
         };
         let is_lease = self.query.accepts("receipt_handle");
+        let has = |field: &&str| members.iter().any(|(name, _)| name == field);
+        let was_read = READ_RECORD_FIELDS.iter().all(has);
         let asked = members.into_iter().filter(|(name, value)| {
-            let printed = is_lease
-                && PRINTED_RECORD_FIELDS.contains(&name.as_str())
-                && !self.query.accepts(name);
+            let is_taken = self.query.accepts(name);
+            let printed = is_lease && PRINTED_RECORD_FIELDS.contains(&name.as_str()) && !is_taken;
+            if (printed && !was_read) || (!printed && !is_taken && value.is_null()) {
+                ignored.note(name);
+            }
             !printed && !value.is_null()
         });
         self.gather(
             asked.map(|(name, value)| {
                 (name.into(), Some(json_to_unquoted_text(value).into_bytes()))
             }),
+            ignored,
         )
     }
 
     fn gather<'a>(
         &self,
         given: impl Iterator<Item = (Cow<'a, str>, Option<Vec<u8>>)>,
+        ignored: &IgnoredNames,
     ) -> Result<Map<String, Value>, InputError> {
         let mut all = Map::new();
         for (count, (name, value)) in (1..).zip(given) {
@@ -247,7 +259,7 @@ impl RouteInputs {
                     ));
                 }
             } else if asks()
-                && let Some(refusal) = self.query.error_for_unknown_name(&name)
+                && let Some(refusal) = self.query.error_for_parameter(&name, text.as_deref())
             {
                 return Err(refusal);
             } else if self.is_strict {
@@ -259,9 +271,12 @@ impl RouteInputs {
                     format!("{} is not taken", quote_truncated(&name)),
                     hint,
                 ));
-            } else if self.query.accepts("ack") && asks() && is_job_outcome_name(&name) {
-                // Kept until the query and the body have shown whether there is an ack.
-                all.insert(name.into(), Value::Null);
+            } else {
+                ignored.note(&name);
+                if self.query.accepts("ack") && asks() && is_job_outcome_name(&name) {
+                    // Kept until the query and the body have shown whether there is an ack.
+                    all.insert(name.into(), Value::Null);
+                }
             }
         }
         Ok(all)

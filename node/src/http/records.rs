@@ -153,6 +153,9 @@ impl Destination {
         call: &HttpCall<'_>,
         records: Vec<RecordRef<'_>>,
     ) -> HandlerResult<ParsedProduceRequest> {
+        if call.head.headers.contains_key("idempotency-key") {
+            call.ignored.note("Idempotency-Key");
+        }
         let key = self.key.as_ref().filter(|key| !key.is_empty());
         let key = key.and_then(|_| query_values_as_bytes(call, "key").next());
         let all = self.extras(call)?;
@@ -362,6 +365,12 @@ impl LeaseParams {
                 format!("{name} contradicts offset, which reads without a lease"),
                 "leave one of them out",
             ));
+        }
+        if self.consumer.is_some() {
+            call.ignored.note("consumer");
+        }
+        if self.redrive.is_some() {
+            call.ignored.note("redrive");
         }
         let wait_ms = parse_duration_ms("wait", self.wait.as_deref())?.min(WAIT_MAX_MS);
         let until = Instant::now() + Duration::from_millis(wait_ms.into());

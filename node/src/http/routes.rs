@@ -214,6 +214,7 @@ pub(super) async fn route_http_request(
         go,
         operation: route.map_or(Operation::Greet, |route| route.operation),
         body_unread: (!hyper::body::Body::is_end_stream(&body)).into(),
+        ignored: Default::default(),
     };
     let answered = async {
         check(
@@ -231,6 +232,8 @@ pub(super) async fn route_http_request(
     if go {
         reply = go::rewrite_for_go_client(template, &head.method, reply);
     }
+    call.ignored
+        .report(&mut reply, template, connection.caller.from);
     // Admin routes close the connection unless keep-alive is requested, since scripts read their responses to EOF.
     let stays = go
         || template.starts_with("/v1/topics/{topic}/")

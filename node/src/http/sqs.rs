@@ -5,6 +5,7 @@
 
 use super::call::{read_body, refuse_compressed_body};
 use super::connection::{CachedSqsAccessKey, HttpConnection};
+use super::ignored::IgnoredNames;
 use super::limits;
 use super::reply::{HandlerResult, Problem, Reply, response_with_body};
 use crate::api::Api;
@@ -23,14 +24,11 @@ use narad_sqs::names::{self, Site};
 use narad_sqs::request::{Action, Protocol, Request};
 use narad_sqs::signature::{DayKey, Head, Signature};
 use narad_wire::error::denied;
-use std::cell::Cell;
 use std::sync::Arc;
 
 const TARGET: &str = "x-amz-target";
 /// The AWS region assumed for an unsigned SQS request.
 const DEFAULT_REGION: &str = "us-east-1";
-/// Minimum interval per thread between log lines about ignored parameters, since a client sends them with every call.
-const UNREAD_LOG_MS: u64 = 60_000;
 
 /// Whether an HTTP request is for the SQS API. Narad's own routes never overlap with SQS queue URLs.
 pub(super) fn is_sqs_request(head: &Parts) -> bool {
@@ -59,7 +57,7 @@ struct Exchange<'a> {
     action: Option<Action>,
     /// The connection can take another request.
     may_stay: bool,
-    unread: Option<HeaderValue>,
+    ignored: IgnoredNames,
 }
 
 /// Handles one SQS request. `checked` is the result of the checks that all HTTP requests go through.
@@ -90,7 +88,7 @@ pub(super) async fn handle_sqs_request(
         request_id: uuid(rand::random()),
         action: None,
         may_stay: false,
-        unread: None,
+        ignored: IgnoredNames::default(),
     };
     let outcome = match checked.and_then(|()| refuse_compressed_body(&parts.headers)) {
         Ok(()) => exchange
@@ -235,23 +233,11 @@ impl Exchange<'_> {
             connection.lease_while_connected(api, request).await
         })
         .await?;
-        if let Some(name) = request.unread().filter(|_| !answer.has_failed_entry()) {
-            self.note_unread(request.action, name);
+        // Unknown parameters are not refused: AWS ignores them, and clients rely on that.
+        if !answer.has_failed_entry() {
+            request.for_each_unread(&mut |name| self.ignored.note(name));
         }
         Ok(answer.end(request.action, &self.request_id))
-    }
-
-    /// Reports an unknown parameter without refusing it: AWS ignores such parameters, and clients rely on that.
-    fn note_unread(&mut self, action: Action, name: &str) {
-        thread_local! { static LOGGED: Cell<Option<u64>> = const { Cell::new(None) }; }
-        let (name, period) = (
-            name.escape_default().to_string(),
-            crate::clock::mono_ms().0 / UNREAD_LOG_MS,
-        );
-        if LOGGED.replace(Some(period)) != Some(period) {
-            tracing::warn!(action = action.name(), parameter = name, from = %self.connection.caller.from, "a call to SQS has a parameter that has no effect");
-        }
-        self.unread = HeaderValue::try_from(name).ok();
     }
 
     fn into_reply(self, outcome: Result<Vec<u8>, Error>) -> Reply {
@@ -283,10 +269,12 @@ impl Exchange<'_> {
                 "x-amzn-query-error",
                 code.map(|kind| ours(format!("{};{}", kind.code(), kind.party()))),
             ),
-            ("narad-ignored-parameter", self.unread),
         ] {
             value.map(|value| reply.headers_mut().insert(name, value));
         }
+        let route = self.action.map_or("none", Action::name);
+        self.ignored
+            .report(&mut reply, route, self.connection.caller.from);
         if closes {
             reply
                 .headers_mut()

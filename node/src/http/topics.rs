@@ -29,6 +29,9 @@ pub(super) struct Topic {
     owner: String,
     /// The topic's role in fan-out: `standalone`, `parent` or `child`.
     role: &'static str,
+    /// Settings that have no effect on this topic, or less than they promise; a sentence each.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(super) warnings: Vec<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     attach_epoch: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -78,6 +81,7 @@ impl Topic {
                 (_, false) => "parent",
                 _ => "standalone",
             },
+            warnings: view.warnings(),
             attach_epoch: fed.map(|(_, child)| child.epoch.0.to_string()),
             fanout_delay_ms: Some(view.delay_ms).filter(|ms| *ms > 0),
             partition_stats: None,
@@ -216,7 +220,8 @@ pub(super) async fn describe(
 pub(super) struct Age {
     /// Time since the oldest waiting record became due; null if none is due at an owner that answers.
     oldest_waiting_ms: Option<u64>,
-    /// The number of partitions missing from the age, since their owner does not answer or cannot serve them.
+    /// The number of partitions missing from the age, since their owner does not answer, cannot serve them or has not
+    /// read their oldest record yet.
     unknown_partitions: usize,
 }
 
@@ -226,10 +231,15 @@ pub(super) async fn age(call: &HttpCall<'_>, _: NoQuery, (): ()) -> HandlerResul
         .partitions
         .iter()
         .filter(|one| one.ready() + one.backlog.blocked > 0);
+    // An owner that has not read its oldest record yet reports an age of 0.
+    let (aged, unread): (Vec<_>, Vec<_>) = due.partition(|one| one.backlog.oldest_ready_ms > 0);
+    let unread = unread
+        .iter()
+        .filter(|one| one.ready() > 0 && one.failure.is_empty());
     let unknown = (topic.partitions.iter()).filter(|one| !one.known || !one.failure.is_empty());
     Ok(Json(Age {
-        unknown_partitions: unknown.count(),
-        oldest_waiting_ms: due.map(|one| one.backlog.oldest_ready_ms).max(),
+        unknown_partitions: unknown.count() + unread.count(),
+        oldest_waiting_ms: aged.iter().map(|one| one.backlog.oldest_ready_ms).max(),
     }))
 }
 
@@ -320,6 +330,9 @@ pub(super) async fn create(
     let (api, (settings, _)) = (call.caller_api_session().await?, wanted.settings()?);
     let name = parse_topic_name(&wanted.name.unwrap_or_default())?;
     let partitions = wanted.partitions.filter(|count| *count > 0);
+    if wanted.owner.is_some_and(|owner| !owner.is_empty()) {
+        call.ignored.note("owner");
+    }
     let view = match (
         wanted.parent.filter(|parent| !parent.is_empty()),
         wanted.fanout_delay_ms.unwrap_or(0),

@@ -10,6 +10,7 @@ import pytest
 from contract import CONTRACT, lines, refusal
 from nodes import Node, ndjson
 
+IGNORED = "Narad-Ignored-Parameter"
 PLANNED = ["dedup_window", "ordered", "delete_acked"]
 UNKNOWN = "_ t ts cb v rand nocache trace_id request_id order_id utm_source date site relay leader id note".split()
 
@@ -239,3 +240,38 @@ def test_refusals_of_leases_speak_of_the_request(node: Node, topic: str, name: s
     text = said(node.http.post(f"{node.create(f'{name}-other')}/ack?{handle}"), 410)
     assert f"topic {name}-other" in text and "another topic's" in text
     assert state(node, topic) == (1, 0, 1, 0)
+
+
+def test_job_options_of_other_queues_are_refused_in_a_query_and_reported_in_a_line(
+    node: Node, plain: httpx.Client, topic: str
+) -> None:
+    for option in "repeat=5m repeat[every]=5 cron=@daily attempts=3 backoff=1s jobId=a removeOnFail=true".split():
+        for route in "produce", "records":
+            assert f'"{option.partition("=")[0]}"' in said(plain.post(f"{topic}/{route}?{option}", json={"payload": 1}))
+    assert state(node, topic)[0] == 0
+    stored = plain.post(f"{topic}/records?attempt=2&lifo=false", json={"payload": 1, "attempts": 3, "jobId": "a"})
+    assert (stored.status_code, stored.headers[IGNORED]) == (200, "attempt, lifo, attempts, jobId")
+
+
+def test_ignored_names_are_told_and_logged_once_without_their_values(
+    node: Node, plain: httpx.Client, topic: str
+) -> None:
+    def told(response: httpx.Response) -> list[str]:
+        assert response.is_success, response.text
+        return response.headers.get_list(IGNORED, split_commas=True)
+
+    for _ in range(2):
+        query = "zebra=hush&ze%0D%0Abra%1B=hush&zeal%3Dhush"
+        assert told(plain.get(f"{topic}/age?{query}")) == ["zebra", "ze%0D%0Abra%1B", "zeal"]
+    log = node.log()
+    assert (log.count("zebra"), log.count("ze%0D%0Abra%1B"), log.count("hush")) == (1, 1, 0)
+    many = told(plain.get("/healthz", params={f"q{n}{'ä' * 40}": "" for n in range(20)}))
+    assert (len(many), many[-1], max(map(len, many))) == (17, "(more)", 63)
+
+    assert told(plain.post(f"{topic}/records", json={"payload": 1, "topic": "other"})) == ["topic"]
+    assert told(plain.post(f"{topic}/produce", content="2", headers={"Idempotency-Key": "a"})) == ["Idempotency-Key"]
+    first, second = node.get(f"{topic}/consume?wait=10s"), node.get(f"{topic}/consume?wait=10s")
+    # A record that is sent back as it was read asks for nothing.
+    assert told(plain.post(f"{topic}/records", json=first)) == []
+    assert told(plain.post(f"{topic}/acks", json={**first, "result": 7, "reason": "x"})) == ["result", "reason"]
+    assert told(plain.post(f"{topic}/ack", json={**second, "result": 7, "note": None})) == ["result", "note"]

@@ -145,6 +145,12 @@ class Outcomes(WithOneJob):
 class Cancels(Case):
     settings = {"dedup_until_done": True}
 
+    async def test_a_setting_that_cannot_keep_its_promise_is_logged(self):
+        with self.assertLogs("narad", "WARNING") as logs:
+            topic = await self.client.alter_topic(self.topic, feed_only=True)
+        self.assertIn("does not cover children", topic.warnings[0])
+        self.assertIn(topic.warnings[0], logs.output[0])
+
     async def test_a_cancel_says_what_it_found(self):
         with narad.BlockingClient(self.servers) as client:
             later = narad.Record(b"later", b"key", dedup_id=7, delay=timedelta(days=1))

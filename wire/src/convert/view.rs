@@ -70,6 +70,12 @@ pub fn read_topic(reader: topic::Reader<'_>) -> Result<TopicView, WireError> {
 /// Encodes a topic's description into an RPC response.
 pub fn write_topic(mut builder: topic::Builder<'_>, view: &TopicView) {
     super::write_settings_view(builder.reborrow().init_settings(), &view.all_settings);
+    let warnings = view.warnings();
+    if !warnings.is_empty() {
+        builder
+            .set_warnings(&warnings[..])
+            .expect("a list of texts");
+    }
     crate::write_fields!(builder, view; id, name, parent, attached, delay_ms, children[child],
         partitions[partition], dead_letter_missing, at_quota, dead_letter_sources[]);
 }

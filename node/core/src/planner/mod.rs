@@ -15,6 +15,7 @@ mod candidates;
 mod choose;
 mod drain;
 mod notes;
+mod preview;
 mod queue;
 mod slots;
 mod view;
@@ -26,14 +27,14 @@ pub use drain::{
     BlockerNeedingOperator, NodeRemovalObstacle, RaftMembershipView, RemainingDataReport,
     blockers_needing_operator, list_node_removal_obstacles,
 };
-pub use notes::{HumanReadableBytes, PlanNote, write_dead_target_note};
+pub use notes::{AWAITS_REPORTS, HumanReadableBytes, PlanNote, write_dead_target_note};
+pub use preview::{DrainTotals, preview_drain};
 pub use queue::PendingMoveQueue;
 pub use slots::{ConcurrentMoveLimits, ConcurrentMoveSlots, move_weight_for_size};
 
 use crate::ids::{Epoch, HandoffId, MoveId, NodeId, PartitionKey, RaftIndex};
 use crate::meta::{Command, MetaState, Refusal};
 use alloc::collections::{BTreeMap, BTreeSet};
-use alloc::sync::Arc;
 use alloc::vec::Vec;
 use core::fmt;
 use slots::MoveInSlot;
@@ -310,20 +311,6 @@ pub fn refuse_if_no_space(
         view.free_bytes_by_node_id(target)?,
     );
     (needed > room).then_some(Refusal::NoRoom { needed, room })
-}
-
-/// A dry run: the whole plan, without limits, as if `node` were draining.
-#[must_use]
-pub fn preview_drain(
-    state: &MetaState,
-    node: &NodeId,
-    disks: Option<ReportedDiskUsage<'_>>,
-) -> RebalancePlan {
-    let mut state = state.clone();
-    if let Some(member) = state.members.get_mut(node) {
-        Arc::make_mut(member).draining = true;
-    }
-    compute_rebalance_plan(&state, disks, ConcurrentMoveLimits::UNLIMITED)
 }
 
 /// Puts as many steps into `plan.steps` as there are slots, and the rest into `plan.later`.

@@ -7,6 +7,9 @@ use crate::ids::{NodeId, PartitionKey};
 use crate::plural::count_with_noun;
 use core::fmt;
 
+/// The end of [`PlanNote::Unreported`] in every release. Clients know from it that a plan's size may be incomplete.
+pub const AWAITS_REPORTS: &str = "until sizes and free space are reported to this leader";
+
 /// A remark on a plan, for operators.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum PlanNote {
@@ -147,7 +150,7 @@ impl fmt::Display for PlanNote {
             }
             Self::Unreported { node, partitions } => write!(
                 f,
-                "{} of {node} must wait until sizes and free space are reported to this leader",
+                "{} of {node} must wait {AWAITS_REPORTS}",
                 count_with_noun(partitions, "partition", "partitions")
             ),
         }

@@ -52,6 +52,7 @@ function notices(topic) {
   const { settings, dead_letter_sources: sources, children } = topic;
   return [
     settings.paused && note("It is paused: consumers get no records. Produce and acks go on.", "warn"),
+    (topic.warnings ?? []).map((warning) => note(`${warning}.`, "warn")),
     pinning(topic).slice(0, PINNING_MAX).map((one) =>
       note([`The ${pinnedText(one)}. `, finder(`pinning-${one.index}`, "Show it", one.index, one.frontier)], "warn")),
     topic.dead_letter_missing && note(`Its dead-letter topic ${settings.dead_letter} is missing, so exhausted records wait here.`, "bad"),
@@ -119,7 +120,7 @@ function consumerRow(one) {
     address || UNKNOWN,
     count(held),
     held ? [duration(one.oldest_lease_ms), small(finder(id, `record ${offset} of partition ${partition}`, partition, offset))] : UNKNOWN,
-    count(one.acks_per_s),
+    address ? count(one.acks_per_s) : UNKNOWN,
     address ? `${duration(one.idle_ms)} ago` : UNKNOWN,
   ];
 }

@@ -21,11 +21,12 @@ impl Partition {
         self.leases.borrow().first_undelivered(self.log.hwm())
     }
 
-    /// The age of the first never-delivered record; 0 if it is not known.
+    /// The age of the first never-delivered record, at least 1; 0 if it is not known or not due.
     pub(in crate::shard) fn oldest_undelivered_age_ms(&self) -> u64 {
         let known = self.first_stored.get();
         let known = known.filter(|(offset, _)| Some(*offset) == self.first_fresh());
-        known.map_or(0, |(_, stored)| wall_ms().0.saturating_sub(stored.0))
+        let age_ms = known.and_then(|(_, ready)| wall_ms().0.checked_sub(ready.0));
+        age_ms.map_or(0, |age_ms| age_ms.max(1))
     }
 
     async fn read_first_stored(&self) {

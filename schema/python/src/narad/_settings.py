@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import difflib
+import logging
 import re
 from datetime import timedelta
 from typing import Union
 
 from ._errors import NaradError
 from ._extras import span_ms
+from ._green import log
 from ._numbers import UINT64_MAX, count, millis
 from ._records import Fields, schema
 from ._views import Topic
@@ -42,7 +44,7 @@ def setting_fields(settings: dict[str, Setting], other_keywords: tuple[str, ...]
 
 
 def adopted(topic: Topic, settings: Fields, done: str) -> Topic:
-    """A node of an older release drops a field that it does not know without a word."""
+    """A node of an older release drops a field that it does not know without a word. Logs the node's warnings."""
     if settings.get("ordered") and not topic.settings.ordered:
         message = f"the topic is {done}, but it is not ordered: the node's release does not know that setting"
         raise NaradError("unsupported", message, "delete the topic, upgrade all nodes, and create it again")
@@ -62,4 +64,6 @@ def adopted(topic: Topic, settings: Fields, done: str) -> Topic:
     if lost := [name for field, name in switches.items() if settings.get(field) and not getattr(topic.settings, field)]:
         message = f"the topic is {done}, but without {' and '.join(lost)}: the node's release is older than 0.7.0"
         raise NaradError("unsupported", message, "upgrade all nodes, and set it with alter_topic")
+    for warning in topic.warnings:
+        log(logging.WARNING, "topic %s: %s", topic.name, warning)
     return topic

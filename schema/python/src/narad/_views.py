@@ -82,6 +82,7 @@ class Topic(View):
     settings: TopicSettings
     partitions: list[PartitionInfo]
     children: list[Child]
+    warnings: list[str]
 
 
 class Unreached(View):

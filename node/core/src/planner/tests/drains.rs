@@ -333,3 +333,30 @@ fn two_drains_that_could_each_end_alone_name_each_other() {
     group.learners = ids(&[5]);
     assert_eq!(blocks(&world, 4, &group), []);
 }
+
+#[test]
+fn a_drains_totals_count_what_cannot_move_yet() {
+    let mut world = owned_by(2, &[1, 2, 2]);
+    open_all(&mut world);
+    let sizes: Vec<_> = keys(&world).into_iter().map(|key| (key, 100)).collect();
+    let preview = |world: &World, sized: usize, room: &[(u64, u64)]| {
+        let reports = DiskReports::new(sizes[..sized].to_vec(), room.iter().copied());
+        let plan = preview_drain(&world.state, &node(2), reports.disks());
+        let all = DrainTotals::new(&world.state, &node(2), &plan, &reports.sizes);
+        ((all.partitions, all.bytes, all.unknown_sizes), plan)
+    };
+    // The target has room, has too little, or has not reported.
+    for room in [&[(1, 1_000)][..], &[(1, 10)], &[]] {
+        assert_eq!(preview(&world, 3, room).0, (2, 200, 0));
+        assert_eq!(preview(&world, 2, room).0, (2, 100, 1));
+    }
+    world.done(Command::SetRebalancePaused { paused: true });
+    let (totals, plan) = preview(&world, 3, &[(1, 1_000)]);
+    assert_eq!(
+        (totals, plan.steps.len(), plan.later.len()),
+        ((2, 200, 0), 0, 2)
+    );
+    assert_eq!(plan.notes, [PlanNote::Paused]);
+    world.kill(2);
+    assert_eq!(preview(&world, 1, &[(1, 1_000)]).0, (2, 0, 2));
+}

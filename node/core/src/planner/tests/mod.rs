@@ -12,6 +12,7 @@ use crate::meta::tests::*;
 use crate::meta::{Command, Reply};
 use crate::testing::Rng;
 use alloc::format;
+use alloc::sync::Arc;
 use alloc::vec;
 
 /// A plan without limits, sizes or disks.

@@ -1,0 +1,72 @@
+//! The dry run of a drain: its moves, and how much has to move in all.
+//!
+//! Invariants: the totals count every partition that must leave, whether or not it can move now; an unknown size is
+//! counted as unknown.
+
+use super::{
+    ConcurrentMoveLimits, PlanNote, RebalancePlan, ReportedDiskUsage, compute_rebalance_plan,
+};
+use crate::ids::{NodeId, PartitionKey};
+use crate::meta::MetaState;
+use crate::reclaim::partition_log_was_created;
+use alloc::collections::BTreeMap;
+use alloc::sync::Arc;
+
+/// The whole plan, without limits, as if `node` were draining. While rebalancing is paused, all its moves are for later.
+#[must_use]
+pub fn preview_drain(
+    state: &MetaState,
+    node: &NodeId,
+    disks: Option<ReportedDiskUsage<'_>>,
+) -> RebalancePlan {
+    let mut state = state.clone();
+    if let Some(member) = state.members.get_mut(node) {
+        Arc::make_mut(member).draining = true;
+    }
+    let is_paused = core::mem::take(&mut state.rebalance_paused);
+    let mut plan = compute_rebalance_plan(&state, disks, ConcurrentMoveLimits::UNLIMITED);
+    if is_paused {
+        plan.later.splice(..0, plan.steps.drain(..));
+        plan.notes.insert(0, PlanNote::Paused);
+    }
+    plan
+}
+
+/// How much has to move until a drain ends.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct DrainTotals {
+    /// The partitions of all draining nodes, and those that move for balance meanwhile.
+    pub partitions: usize,
+    /// The sum of their known sizes.
+    pub bytes: u64,
+    /// The number of partitions whose owners have not reported their sizes.
+    pub unknown_sizes: usize,
+}
+
+impl DrainTotals {
+    /// The totals for the drain of `node`, whose [`preview_drain`] is `plan`.
+    #[must_use]
+    pub fn new(
+        state: &MetaState,
+        node: &NodeId,
+        plan: &RebalancePlan,
+        sizes: &BTreeMap<PartitionKey, u64>,
+    ) -> Self {
+        let drains =
+            |id: &NodeId| id == node || state.members.get(id).is_some_and(|one| one.draining);
+        let leaving = state.assignments().filter(|(_, one)| drains(&one.owner));
+        let leaving = leaving.map(|(key, one)| match partition_log_was_created(one) {
+            true => sizes.get(&key).copied(),
+            false => Some(0),
+        });
+        let steps = plan.steps.iter().chain(&plan.later);
+        let balancing = steps.filter(|step| !drains(&step.owner));
+        let mut totals = Self::default();
+        for size in leaving.chain(balancing.map(|step| Some(step.bytes))) {
+            totals.partitions += 1;
+            totals.bytes = totals.bytes.saturating_add(size.unwrap_or(0));
+            totals.unknown_sizes += usize::from(size.is_none());
+        }
+        totals
+    }
+}

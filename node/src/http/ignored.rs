@@ -1,0 +1,108 @@
+//! Reports the names that a request carried and its route ignored: in a response header, and once in the log.
+//!
+//! Invariants: no value is ever kept; names are escaped when they are noted; their number and length are bounded.
+
+use super::limits::{IGNORED_NAME_MAX_BYTES, IGNORED_NAMES_LOGGED_MAX, IGNORED_NAMES_TOLD_MAX};
+use super::reply::Reply;
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
+use std::cell::RefCell;
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt::Display;
+use std::sync::Mutex;
+
+const HEADER: &str = "narad-ignored-parameter";
+/// Stands for the names beyond the bound. Parentheses in a real name are escaped.
+const MORE: &str = "(more)";
+const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'_').remove(b'-').remove(b'.');
+
+/// The names that this process has reported, and how many of them each route has added. A bound for each route keeps
+/// strangers at `/healthz` from using up the room of the others.
+static REPORTED: Mutex<(BTreeSet<String>, BTreeMap<&str, usize>)> =
+    Mutex::new((BTreeSet::new(), BTreeMap::new()));
+
+/// The ignored names of one request, percent-encoded, in the order of their first appearance.
+#[derive(Default)]
+pub(crate) struct IgnoredNames(RefCell<Vec<String>>);
+
+fn escape(name: &str) -> String {
+    // A pair that was encoded twice arrives as one name, with its value.
+    let name = crate::user_input::redact_tokens(name.split('=').next().unwrap_or_default());
+    let mut escaped = String::new();
+    for char in name.chars() {
+        let encoded = utf8_percent_encode(char.encode_utf8(&mut [0; 4]), ESCAPED).to_string();
+        if escaped.len() + encoded.len() > IGNORED_NAME_MAX_BYTES {
+            break;
+        }
+        escaped += &encoded;
+    }
+    match escaped.is_empty() {
+        true => "(empty)".into(),
+        false => escaped,
+    }
+}
+
+impl IgnoredNames {
+    pub(super) fn note(&self, name: &str) {
+        self.add(escape(name));
+    }
+
+    pub(super) fn extend(&self, other: Self) {
+        other.0.take().into_iter().for_each(|name| self.add(name));
+    }
+
+    fn add(&self, escaped: String) {
+        let mut names = self.0.borrow_mut();
+        if names.len() <= IGNORED_NAMES_TOLD_MAX && !names.contains(&escaped) {
+            let is_room = names.len() < IGNORED_NAMES_TOLD_MAX;
+            names.push(if is_room { escaped } else { MORE.into() });
+        }
+    }
+
+    /// The names that this process has not reported before. They count as reported from now on.
+    pub(crate) fn not_yet_reported(&self, route: &'static str) -> Vec<String> {
+        let (names, mut new) = (self.0.borrow(), Vec::new());
+        if names.is_empty() {
+            return new;
+        }
+        let (reported, counts) = &mut *REPORTED.lock().expect("a panic ends the process");
+        let count = counts.entry(route).or_default();
+        for name in names.iter().take(IGNORED_NAMES_TOLD_MAX) {
+            if *count < IGNORED_NAMES_LOGGED_MAX && reported.insert(name.clone()) {
+                *count += 1;
+                new.push(name.clone());
+            }
+        }
+        new
+    }
+
+    /// Adds the header to a successful response, and logs the new names. A request that failed had no effect anyway.
+    pub(super) fn report(&self, reply: &mut Reply, route: &'static str, from: impl Display) {
+        if self.0.borrow().is_empty() || !reply.status().is_success() {
+            return;
+        }
+        for parameter in self.not_yet_reported(route) {
+            tracing::warn!(route, parameter, %from, "a request has a parameter that is ignored; each name is logged once");
+        }
+        let value = self.0.borrow().join(", ").parse();
+        reply
+            .headers_mut()
+            .insert(HEADER, value.expect("escaped names are printable"));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn one_route_cannot_use_up_the_log() {
+        let new_names = |route, name: &str| {
+            let ignored = IgnoredNames::default();
+            ignored.note(name);
+            ignored.not_yet_reported(route).len()
+        };
+        let logged: usize = (0..500).map(|n| new_names("/a", &format!("n{n}"))).sum();
+        assert_eq!(logged, IGNORED_NAMES_LOGGED_MAX);
+        assert_eq!([new_names("/b", "n0"), new_names("/b", "n499")], [0, 1]);
+    }
+}
