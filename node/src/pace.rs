@@ -85,6 +85,8 @@ pub struct SharedCopyThrottleState {
     pub longest_range_bytes: AtomicU64,
     /// The rate limit, for inbound and for outbound copies each; 0 means unlimited.
     pub limit_bytes_per_s: AtomicU64,
+    /// The metadata index since which this node has seen the throttle's setting unchanged.
+    pub setting_since: AtomicU64,
     /// The limit on bytes that inbound copies have in flight to the disk; 0 until first decided.
     pub in_flight_bytes: AtomicU64,
     /// Whether copy threads run at low CPU priority, except for a frozen partition.

@@ -203,6 +203,15 @@ pub fn format_size(bytes: u64) -> String {
     }
 }
 
+/// Formats a sum of sizes, of which some are unknown unless it `is_whole`.
+pub(crate) fn format_partly_known_size(bytes: u64, is_whole: bool) -> String {
+    match (is_whole, bytes) {
+        (true, _) => format_size(bytes),
+        (false, 0) => "size not known yet".into(),
+        (false, _) => format!("at least {}", format_size(bytes)),
+    }
+}
+
 /// The average rate in bytes per second.
 #[must_use]
 pub fn average_bytes_per_s(bytes: u64, took: std::time::Duration) -> u64 {

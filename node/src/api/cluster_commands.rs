@@ -6,10 +6,11 @@ use crate::control::views;
 use crate::faults::refusal;
 use crate::messages::ControlPlaneRequest;
 use narad_core::access::Operation;
-use narad_core::ids::{DeathGeneration, NodeId, WallMs};
+use narad_core::ids::{DeathGeneration, MoveId, NodeId, WallMs};
 use narad_core::meta::{Command, Refusal, Reply};
 use narad_wire::client::{LossView, MembersView, PlanView};
 use narad_wire::error::WireFault;
+use std::sync::atomic::Ordering;
 
 /// The rate limit on partition copies: bytes/s (0: no fixed limit) and whether it is adaptive.
 pub(crate) type CopyRateLimit = (u64, bool);
@@ -89,6 +90,11 @@ impl Api {
             Some(UNLIMITED_COPY_RATE) => (0, false),
             Some(rate) => (rate, false),
         })
+    }
+
+    /// Moves with higher ids have begun under the present rate limit.
+    pub(crate) fn copy_rate_since(&self) -> MoveId {
+        MoveId(self.ctx().pace.setting_since.load(Ordering::Relaxed))
     }
 
     /// Whether rebalancing is paused, after setting that if it is given.

@@ -124,8 +124,8 @@ pub(super) fn format_child_lag_table(children: &[ChildView]) -> String {
             time(child.delay_ms),
             units::format_count(child.lag_records) + more,
             units::format_size(child.lag_bytes) + more,
-            time(child.lag_ms),
-            units::format_count(child.dropped_records),
+            time(child.lag_ms) + more,
+            units::format_count(child.dropped_records) + more,
             units::format_count(child.not_due_records) + more,
         ]);
     }

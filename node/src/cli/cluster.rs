@@ -206,6 +206,9 @@ fn members(view: &MembersView) -> String {
             ("alive", true) => "draining".to_owned(),
             (status, true) => format!("{status}, draining"),
         };
+        // A node that could not query its disk reports 0 for both.
+        let disk = member.disk_used_bytes.zip(member.disk_free_bytes);
+        let (used, free) = disk.filter(|both| *both != (0, 0)).unzip();
         rows.add_row(vec![
             member.id.clone(),
             status,
@@ -213,8 +216,8 @@ fn members(view: &MembersView) -> String {
             member.owned.to_string(),
             format!("{}/{}", member.inbound, member.outbound),
             told(member.undispatched, units::format_count),
-            told(member.disk_used_bytes, units::format_size),
-            told(member.disk_free_bytes, units::format_size),
+            told(used, units::format_size),
+            told(free, units::format_size),
             member.shards.to_string(),
             member.version.clone(),
             member.addr.clone(),

@@ -9,9 +9,9 @@ use super::draining;
 use super::error::{CliError, CliResult};
 use super::interrupt::Interrupt;
 use super::output::{BufferedStdout, ProgressDisplay};
+use super::plan::{format_totals, totals};
 use super::precheck;
 use super::units;
-use narad_core::plural::count_with_noun;
 use narad_wire::client::{MembersView, MovesView, PlanView};
 use narad_wire::error::WireError;
 use std::time::Instant;
@@ -37,7 +37,7 @@ pub async fn run_decommission_command(
             }
             checked => checked?,
         };
-        let limit = session.throttle(None).await?;
+        let limit = session.copy_limit_since().await?;
         let estimate = estimate(&checked, &session.moves().await?, limit);
         if args.dry_run {
             if session.json {
@@ -107,57 +107,26 @@ fn was_carried_out(view: &MembersView, args: &DecommissionArgs) -> bool {
     }
 }
 
-/// How much has to move, and how long that takes at the pace of the latest moves, within the limit of
-/// a node (0: none).
-fn estimate(plan: &PlanView, moves: &MovesView, limit: u64) -> String {
-    let listed: u64 = plan.steps.iter().map(|step| step.bytes).sum();
-    let (count, bytes) = match plan.total_steps {
-        // An older node sends no totals beyond the listed steps, and reports an unknown size as 0.
-        0 => (plan.steps.len() as u64, listed),
-        total => (total, plan.total_bytes),
-    };
-    let untold = plan.steps.iter().filter(|step| step.bytes == 0).count();
-    let unknown = if plan.total_steps == 0 { untold } else { 0 };
-    let mut text = format!(
-        "{} to move, {}",
-        count_with_noun(count, "partition", "partitions"),
-        units::format_size(bytes)
-    );
-    if unknown > 0 {
-        text.push_str(&format!(" without {unknown} whose size is unknown"));
-    }
-    let mut paces: Vec<u64> = moves
-        .moves
-        .iter()
-        .chain(&moves.finished)
-        .map(|one| one.bytes_per_s)
-        .filter(|pace| *pace > 0)
-        .collect();
+/// How much has to move, and how long that takes. The pace is that of the moves after `since_move_id`, which ran under
+/// the present `limit` of a node (0: none).
+fn estimate(plan: &PlanView, moves: &MovesView, (limit, since_move_id): (u64, u64)) -> String {
+    let (text, (_, bytes, is_whole)) = (format_totals(plan), totals(plan));
+    let all = moves.moves.iter().chain(&moves.finished);
+    let comparable = all.filter(|one| one.move_id > since_move_id && one.bytes_per_s > 0);
+    let mut paces: Vec<u64> = comparable.map(|one| one.bytes_per_s).collect();
     paces.sort_unstable();
-    let seen = paces.get(paces.len() / 2).copied();
-    let pace = match (seen, limit) {
-        (seen, 0) => seen,
-        (Some(seen), limit) => Some(seen.min(limit)),
-        (None, limit) => Some(limit),
+    let (pace, why) = match paces.get(paces.len() / 2) {
+        _ if bytes == 0 && is_whole => return text,
+        Some(&seen) if is_whole && (limit == 0 || seen <= limit) => (seen, "of the latest moves"),
+        _ if is_whole && limit > 0 => (limit, "that copies are limited to"),
+        _ => return text + "; the time that this takes is not known yet",
     };
-    match pace {
-        Some(pace) => {
-            let ms = u128::from(bytes) * 1_000 / u128::from(pace);
-            let ms = u64::try_from(ms).unwrap_or(u64::MAX);
-            let why = if Some(pace) == seen {
-                "of the latest moves"
-            } else {
-                "that copies are limited to"
-            };
-            text.push_str(&format!(
-                "; about {} one after the other, at the {} {why}",
-                units::format_millis(ms),
-                units::format_rate(pace)
-            ));
-        }
-        None => text.push_str("; the time that this takes is not known yet"),
-    }
-    text
+    let ms = u128::from(bytes) * 1_000 / u128::from(pace);
+    format!(
+        "{text}; about {} one after the other, at the {} {why}",
+        units::format_millis(u64::try_from(ms.max(1)).unwrap_or(u64::MAX)),
+        units::format_rate(pace)
+    )
 }
 
 async fn wait(
@@ -213,48 +182,53 @@ mod tests {
     #[test]
     fn the_estimate_goes_by_the_median_pace_and_says_what_it_does_not_know() {
         use narad_wire::client::{MoveView, PlanStepView};
-        let step = |bytes| PlanStepView {
-            bytes,
-            ..PlanStepView::default()
-        };
+        const UNKNOWN: &str = "the time that this takes is not known yet";
         let plan = PlanView {
-            steps: vec![step(600 << 20), step(400 << 20), step(0)],
+            total_steps: 5_000,
+            total_bytes: 1_000 << 20,
             ..PlanView::default()
         };
-        let none = estimate(&plan, &MovesView::default(), 0);
-        assert!(
-            none.contains("3 partitions") && none.contains("not known"),
-            "{none}"
-        );
-        let of = |bytes_per_s| MoveView {
-            bytes_per_s,
+        let of = |(move_id, mib): (u64, u64)| MoveView {
+            move_id,
+            bytes_per_s: mib << 20,
             ..MoveView::default()
         };
         let moves = MovesView {
             moves: Vec::new(),
-            finished: vec![of(0), of(10 << 20), of(100 << 20), of(900 << 20)],
+            finished: (1..).zip([0, 10, 100, 900]).map(of).collect(),
         };
-        let slow = estimate(&plan, &moves, 10 << 20);
-        assert!(
-            slow.contains("10.0 MiB/s that copies are limited to"),
-            "{slow}"
+        let says = |plan: &PlanView, limit, words: &str| {
+            let text = estimate(plan, &moves, limit);
+            assert!(text.contains(words), "{text}");
+        };
+        says(&plan, (0, 0), "5000 partitions to move, 1000 MiB; about 10");
+        says(
+            &plan,
+            (10 << 20, 0),
+            "10.0 MiB/s that copies are limited to",
         );
-        // Not all are listed: it goes by what there is.
-        let cut = PlanView {
-            total_steps: 5_000,
-            total_bytes: 100 << 30,
+        // The limit has changed after the third move, or after the last.
+        says(&plan, (0, 3), "900 MiB/s of the latest moves");
+        says(&plan, (0, 4), UNKNOWN);
+        let unreported = |total_bytes| PlanView {
+            total_bytes,
+            notes: vec![format!("wait {}", narad_core::planner::AWAITS_REPORTS)],
             ..plan.clone()
         };
-        let whole = estimate(&cut, &moves, 0);
-        assert!(
-            whole.contains("5000 partitions to move, 100 GiB") && !whole.contains("without"),
-            "{whole}"
+        says(
+            &unreported(0),
+            (1, 0),
+            &format!("move, size not known yet; {UNKNOWN}"),
         );
-        let text = estimate(&plan, &moves, 0);
-        assert!(
-            text.contains("without 1") && text.contains("about 10"),
-            "{text}"
-        );
-        assert!(text.contains("100 MiB/s"), "{text}");
+        says(&unreported(2), (0, 0), &format!("at least 2 B; {UNKNOWN}"));
+        let step = |bytes| PlanStepView {
+            bytes,
+            ..PlanStepView::default()
+        };
+        let of_old_node = PlanView {
+            steps: vec![step(2), step(0)],
+            ..PlanView::default()
+        };
+        says(&of_old_node, (0, 0), "2 partitions to move, at least 2 B");
     }
 }

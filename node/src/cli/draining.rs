@@ -8,9 +8,8 @@ use super::connect::CliSession;
 use super::departure::{DamageFoundByMoves, confirm_node_removed};
 use super::error::{CliError, CliResult};
 use super::interrupt::Interrupt;
-use super::moves::wait_interrupted_error;
+use super::moves::{format_bytes_left, wait_interrupted_error};
 use super::output::ProgressDisplay;
-use super::units;
 use narad_wire::client::{MemberView, MovesView};
 use narad_wire::view::{DrainBlockerView, HoldKind};
 use std::time::{Duration, Instant};
@@ -269,19 +268,14 @@ pub(super) async fn wait_until_node_removed(
 }
 
 fn message(member: &MemberView, moves: &MovesView) -> String {
-    let left: u64 = moves
-        .moves
-        .iter()
-        .filter(|one| one.source == member.id)
-        .map(|one| one.bytes_left)
-        .sum();
     let mut text = format!(
-        "{}: {} owned, {} moving away ({} left)",
-        member.id,
-        member.owned,
-        member.outbound,
-        units::format_size(left)
+        "{}: {} owned, {} moving away",
+        member.id, member.owned, member.outbound
     );
+    if member.outbound > 0 {
+        let own = moves.moves.iter().filter(|one| one.source == member.id);
+        text += &format!(" ({})", format_bytes_left(own, member.outbound as usize));
+    }
     if !member.held.is_empty() {
         text.push_str("; held: ");
         text.push_str(&member.held);

@@ -165,17 +165,31 @@ pub fn wait_interrupted_error() -> CliError {
     )
 }
 
+/// Says how much is left to copy of `count` moves. Some of them may be missing from `moves`.
+pub(super) fn format_bytes_left<'a>(
+    moves: impl Iterator<Item = &'a MoveView>,
+    count: usize,
+) -> String {
+    let known: Vec<u64> = moves.filter_map(MoveView::known_bytes_left).collect();
+    let (bytes, is_whole) = (known.iter().sum(), known.len() >= count);
+    let left = if is_whole || bytes > 0 { " left" } else { "" };
+    units::format_partly_known_size(bytes, is_whole) + left
+}
+
 /// Summarizes the running partition moves in one line.
 #[must_use]
 pub fn summarize_running_moves(view: &MovesView, planned: usize) -> String {
-    let left: u64 = view.moves.iter().map(|one| one.bytes_left).sum();
     let speed: u64 = view.moves.iter().map(|one| one.bytes_per_s).sum();
-    let mut text = format!(
-        "{} moving, {planned} more planned, {} left at {}",
-        view.moves.len(),
-        units::format_size(left),
-        units::format_rate(speed)
-    );
+    let mut text = format!("{} moving, {planned} more planned", view.moves.len());
+    if !view.moves.is_empty() {
+        text += &format!(
+            ", {}",
+            format_bytes_left(view.moves.iter(), view.moves.len())
+        );
+    }
+    if speed > 0 {
+        text += &format!(" at {}", units::format_rate(speed));
+    }
     if let Some(stuck) = view.moves.iter().find(|one| !one.last_error.is_empty()) {
         text.push_str(&format!(
             "; {}/{}: {}",
@@ -226,7 +240,8 @@ fn running(moves: &[MoveView]) -> String {
             one.phase.clone(),
             one.percent().map_or("-".to_owned(), |p| p.to_string()),
             units::format_size(one.bytes_done),
-            units::format_size(one.bytes_left),
+            one.known_bytes_left()
+                .map_or("-".to_owned(), units::format_size),
             pace(one),
             ratio(one),
             one.passes.to_string(),

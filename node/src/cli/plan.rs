@@ -5,13 +5,39 @@ use super::units;
 use narad_core::plural::count_with_noun;
 use narad_wire::client::PlanView;
 
+/// The number of partitions that have to move, their known bytes, and whether that is all of their size.
+pub(super) fn totals(view: &PlanView) -> (u64, u64, bool) {
+    let sizes = || view.steps.iter().map(|step| step.bytes);
+    match view.total_steps {
+        // An older node sends no totals beyond the listed steps, and reports an unknown size as 0.
+        0 => (
+            view.steps.len() as u64,
+            sizes().sum(),
+            sizes().all(|bytes| bytes > 0),
+        ),
+        total => (total, view.total_bytes, view.are_all_sizes_known()),
+    }
+}
+
+/// Says how many partitions have to move, and how large they are.
+pub(super) fn format_totals(view: &PlanView) -> String {
+    let (count, bytes, is_whole) = totals(view);
+    let partitions = count_with_noun(count, "partition", "partitions");
+    format!(
+        "{partitions} to move, {}",
+        units::format_partly_known_size(bytes, is_whole)
+    )
+}
+
 /// Formats the partition moves and notes of a plan as human-readable text.
 #[must_use]
 pub(super) fn format_move_plan(view: &PlanView) -> String {
     let mut text = if view.steps.is_empty() && view.later.is_empty() {
+        let is_at_rest = view.notes.iter().all(|note| note.starts_with("balanced"));
         match view.total_steps {
-            0 => "nothing to move".to_owned(),
-            _ => "no move can be planned yet".to_owned(),
+            0 if is_at_rest => "nothing to move".to_owned(),
+            0 => "no move is planned".to_owned(),
+            _ => "no new move can be planned now".to_owned(),
         }
     } else {
         let mut rows = table_with_headers(&["partition", "from", "to", ">size", "start", "reason"]);
@@ -26,13 +52,7 @@ pub(super) fn format_move_plan(view: &PlanView) -> String {
                 step.reason.clone(),
             ]);
         }
-        let total = view.total_steps.max(view.steps.len() as u64);
-        format!(
-            "{}\n{} to move, {}",
-            render_table(&rows),
-            count_with_noun(total, "partition", "partitions"),
-            units::format_size(view.total_bytes)
-        )
+        format!("{}\n{}", render_table(&rows), format_totals(view))
     };
     for note in &view.notes {
         text.push_str("\nnote: ");

@@ -280,8 +280,18 @@ fn consumers_table(view: &ConsumersView) -> String {
         ]));
         row.push(units::format_count(one.held));
         row.extend(oldest.map(|cell| if one.held > 0 { cell } else { "-".into() }));
-        row.push(format!("{:.1}", one.acks_per_s));
-        row.push(units::format_millis(one.idle_ms));
+        // No node has seen a call of a consumer without an address.
+        let calls = [
+            format!("{:.1}", one.acks_per_s),
+            units::format_millis(one.idle_ms),
+        ];
+        row.extend(calls.map(|cell| {
+            if one.address.is_empty() {
+                "-".into()
+            } else {
+                cell
+            }
+        }));
         rows.add_row(row);
     }
     let listed = match view.consumers.is_empty() {

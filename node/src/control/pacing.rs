@@ -26,8 +26,18 @@ pub(super) fn spawn_copy_throttle_updater(core: Rc<ControlCore>, bulk: Arc<BulkS
         let mut meta = core.ctx.meta.clone();
         let mut windows = Windows::new();
         let mut adaptive = CopyThrottleLimits::UNTHROTTLED;
+        let mut before = None;
         while !*stop.borrow_and_update() {
-            let set = meta.borrow_and_update().throttle_bytes_per_s;
+            let (set, applied) = {
+                let state = meta.borrow_and_update();
+                (state.throttle_bytes_per_s, state.applied)
+            };
+            // A starting node applies many entries at once, and would miss a limit that came and went.
+            if before != Some(set) {
+                let since = &core.ctx.pace.setting_since;
+                since.store(applied.0, Ordering::Relaxed);
+                before = core.ctx.confirmed.borrow().then_some(set);
+            }
             if windows.left().is_zero() || windows.are_met(&core, &bulk) {
                 // The adaptive throttle keeps measuring while a fixed limit is set.
                 adaptive = windows.end(&core, &bulk, set);

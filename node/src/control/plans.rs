@@ -8,8 +8,8 @@ use crate::limits;
 use narad_core::ids::{NodeId, PartitionKey};
 use narad_core::meta::MetaState;
 use narad_core::planner::{
-    NodeRemovalObstacle, PlanNote, PlannedMove, RebalancePlan, blockers_needing_operator,
-    list_node_removal_obstacles, write_dead_target_note,
+    DrainTotals, NodeRemovalObstacle, PlanNote, PlannedMove, RebalancePlan,
+    blockers_needing_operator, list_node_removal_obstacles, write_dead_target_note,
 };
 use narad_core::plural::count_with_noun;
 use narad_wire::client::{PlanStepView, PlanView};
@@ -44,6 +44,14 @@ impl ControlCore {
         let plan = self.preview_drain(&state, node);
         let beats = self.beats.borrow();
         let mut view = move_plan_to_view(&state, &plan, beats.partition_sizes());
+        let totals = DrainTotals::new(&state, node, &plan, beats.partition_sizes());
+        (view.total_steps, view.total_bytes) = (totals.partitions as u64, totals.bytes);
+        // The planner does not look at the sizes of partitions that have nowhere to go, or whose owner is dead.
+        if totals.unknown_sizes > 0 && view.are_all_sizes_known() {
+            let (node, partitions) = (node.clone(), totals.unknown_sizes);
+            view.notes
+                .push(PlanNote::Unreported { node, partitions }.to_string());
+        }
         let mut drained = (*state).clone();
         if let Some(member) = drained.members.get_mut(node) {
             Arc::make_mut(member).draining = true;

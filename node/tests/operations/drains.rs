@@ -188,3 +188,22 @@ fn more_small_partitions_than_move_at_once_leave_with_every_record() {
     let report: serde_json::Value = serde_json::from_slice(&output.stdout).unwrap();
     assert_eq!(report["figures"]["drains"][0]["partitions"], 120);
 }
+
+#[test]
+fn a_preview_counts_a_paused_drain_and_forgets_the_pace_of_a_lifted_throttle() {
+    let mut cluster = founders("drain-preview", 2, &[]);
+    let server = crate::with_topic(&mut cluster);
+    crate::run(&server, "produce t --count 32 --size 64KiB");
+    crate::run(&server, "cluster throttle 50MiB/s");
+    crate::move_to(&server, "n2");
+    let preview = || crate::run(&server, "cluster decommission n2 --dry-run");
+    let told = wait_for("the size and the pace are known", || {
+        Some(preview()).filter(|told| told.contains("1 partition to move, 2.0 MiB; about"))
+    });
+    crate::says(&told, &["rebalancing is paused"]);
+    crate::run(&server, "cluster throttle unlimited");
+    crate::says(
+        &preview(),
+        &["2.0 MiB; the time that this takes is not known yet"],
+    );
+}

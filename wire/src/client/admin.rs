@@ -420,6 +420,21 @@ impl<R: Runtime> Client<R> {
     /// # Errors
     /// [`WireError`].
     pub async fn copy_limit(&self, set: Option<(u64, bool)>) -> Result<(u64, bool), WireError> {
+        let (bytes_per_s, adaptive, _) = self.call_throttle(set).await?;
+        Ok((bytes_per_s, adaptive))
+    }
+
+    /// The fixed copy rate limit in bytes/s (0: none), and the move id above which moves have begun under the present
+    /// throttle. A node before release 0.13.0 gives the id 0.
+    ///
+    /// # Errors
+    /// [`WireError`].
+    pub async fn copy_limit_since(&self) -> Result<(u64, u64), WireError> {
+        let (bytes_per_s, _, since_move_id) = self.call_throttle(None).await?;
+        Ok((bytes_per_s, since_move_id))
+    }
+
+    async fn call_throttle(&self, set: Option<(u64, bool)>) -> Result<(u64, bool, u64), WireError> {
         let op = async |node: narad_schema::client_capnp::node::Client, _, time| {
             let mut request = node.throttle_request();
             let mut params = request.get();
@@ -429,7 +444,8 @@ impl<R: Runtime> Client<R> {
             params.set_set(set.is_some());
             answer!(self, time, request, |r| Ok((
                 r.get_bytes_per_s(),
-                r.get_adaptive()
+                r.get_adaptive(),
+                r.get_since_move_id()
             )))
         };
         match set {
