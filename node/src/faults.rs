@@ -2,6 +2,7 @@
 //!
 //! Invariants: one situation has one code and one wording, whichever interface it is answered through.
 
+pub(crate) mod quota;
 pub(crate) mod refusal;
 
 pub(crate) use crate::names::truncated_and_redacted;
@@ -218,6 +219,16 @@ pub(crate) fn log_still_opening(key: PartitionKey) -> WireFault {
     .retry_after_ms(100)
 }
 
+/// The error for a partition whose new owner does not have its leases yet.
+pub(crate) fn awaiting_handover(key: PartitionKey) -> WireFault {
+    let place = names::partition_display_name(key);
+    let message = format!("partition {place} has just moved, and its leases are on their way");
+    WireFault {
+        message,
+        ..log_still_opening(key)
+    }
+}
+
 /// The error for a partition log that exists according to the metadata, but is missing from the disk.
 pub(crate) fn log_missing(copy: CopyId) -> WireFault {
     WireFault::new(
@@ -388,7 +399,7 @@ pub(crate) fn stale_lease(key: PartitionKey) -> WireFault {
         ),
     )
     .hint(
-        "the record is delivered again unless it was acked or purged, or retention has deleted it",
+        "the record is delivered again unless it was acked, cancelled, purged or made a dead letter, or retention has deleted it",
     )
 }
 

@@ -1,9 +1,11 @@
 //! Cancels a job by its dedup id.
 //!
-//! Invariants: only the partition's owner says what was found; a cancel is sent again only where it is known to have had
-//! no effect, since a second one could end a later job with the id.
+//! Invariants: only the partition's owner says what was found; "not found" is answered only after every member's ingress
+//! WALs have delivered; a cancel is sent again only where it is known to have had no effect, since a second one could end
+//! a later job with the id.
 
 use super::Api;
+use super::queues::UnreachedNodes;
 use crate::clock::mono_ms;
 use crate::faults;
 use crate::lookup::{resolve_topic, resolve_topic_with_partition};
@@ -18,7 +20,7 @@ use narad_core::meta::Topic;
 use narad_core::record::{Extras, Fields, Sender};
 use narad_core::routing::partition_for_key;
 use narad_wire::error::{ErrorCode, WireFault};
-use narad_wire::view::CancelOutcome;
+use narad_wire::view::{CancelOutcome, Unreached};
 use serde_json::json;
 
 /// Refuses a key or an id that no record can have.
@@ -86,7 +88,37 @@ impl Api {
             key,
             dedup_id,
         };
-        self.cancel_at_owner(&topic, partition, &what).await
+        match self.cancel_at_owner(&topic, partition, &what).await? {
+            CancelOutcome::NotFound => self.cancel_after_ingress(name, partition, &what).await,
+            found => Ok(found),
+        }
+    }
+
+    /// Asks the owner again once the ingress WALs have delivered, since a confirmed job may wait in any of them.
+    async fn cancel_after_ingress(
+        &self,
+        name: &str,
+        partition: PartitionIndex,
+        what: &QueueCommand,
+    ) -> Result<CancelOutcome, WireFault> {
+        // A member that has just joined may have accepted the job.
+        self.catch_up().await?;
+        let topic = resolve_topic_with_partition(self.ctx(), name, Some(partition)).await?;
+        let mut missing = UnreachedNodes::default();
+        self.ask_ingress_wals(&topic, true, Some(partition), &mut missing)
+            .await;
+        let outcome = self.cancel_at_owner(&topic, partition, what).await?;
+        match (outcome, missing.into_views().first()) {
+            (CancelOutcome::NotFound, Some(Unreached { node, reason })) => {
+                let message = format!(
+                    "nothing is cancelled: the job is not at its partition's owner, but may still wait at {node}: {reason}"
+                );
+                Err(WireFault::new(ErrorCode::Unavailable, message)
+                    .hint("cancel it again; narad cluster members shows who is away")
+                    .retry_after_ms(1_000))
+            }
+            _ => Ok(outcome),
+        }
     }
 
     /// Sends the cancel to the partition's owner. Retries for a bounded time during a freeze, a handover or the

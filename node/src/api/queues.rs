@@ -59,9 +59,11 @@ impl UnreachedNodes {
             .or_insert_with(|| reason.to_string());
     }
 
-    /// Adds the nodes whose disks may still hold records to salvage after a forced promotion.
-    fn add_unsalvaged(&mut self, topic: &Topic) {
-        for (index, one) in topic.partitions.iter().enumerate() {
+    /// Adds the nodes whose disks may still hold records to salvage after a forced promotion, of all partitions or
+    /// `only` one.
+    fn add_unsalvaged(&mut self, topic: &Topic, only: Option<PartitionIndex>) {
+        let all = (0..).map(PartitionIndex).zip(topic.partitions.iter());
+        for (index, one) in all.filter(|(index, _)| only.is_none_or(|only| only == *index)) {
             for ended in one
                 .ended
                 .iter()
@@ -166,7 +168,7 @@ impl Api {
                 Ok(QueueCommandOutcome {
                     records: left @ 1..,
                     ..
-                }) if matches!(what, QueueCommand::Ingress { wait: true }) => {
+                }) if matches!(what, QueueCommand::Ingress { wait: true, .. }) => {
                     missing.add(
                         &node,
                         format!(
@@ -184,6 +186,22 @@ impl Api {
             }
         }
         all
+    }
+
+    /// Sends [`QueueCommand::Ingress`] to every member. Those that may still hold confirmed records outside of their
+    /// partitions are added to `missing`.
+    pub(super) async fn ask_ingress_wals(
+        &self,
+        topic: &Topic,
+        wait: bool,
+        ids_in: Option<PartitionIndex>,
+        missing: &mut UnreachedNodes,
+    ) -> QueueCommandOutcome {
+        let members = Vec::from_iter(self.ctx().applied_metadata().members.keys().cloned());
+        let ingress = QueueCommand::Ingress { wait, ids_in };
+        let outcome = self.order_all(members, topic, &ingress, missing).await;
+        missing.add_unsalvaged(topic, ids_in);
+        outcome
     }
 
     /// Reports as unreached the owners of the partitions that have a log, are `wanted`, and are not in the outcome.
@@ -287,19 +305,10 @@ impl Api {
         if !dry_run {
             self.audit(json!({ "command": "purge_topic", "name": name }));
         }
-        let members: Vec<_> = self
-            .ctx()
-            .applied_metadata()
-            .members
-            .keys()
-            .cloned()
-            .collect();
-        let ingress = QueueCommand::Ingress { wait: !dry_run };
         let mut outcome = self
-            .order_all(members, &topic, &ingress, &mut missing)
+            .ask_ingress_wals(&topic, !dry_run, None, &mut missing)
             .await;
         outcome.partitions.clear();
-        missing.add_unsalvaged(&topic);
         // The WALs may have delivered to an owner that is not known here yet.
         self.confirmed(name).await?;
         let ends = RefCell::new(Ends::new());
@@ -311,7 +320,7 @@ impl Api {
         let now = self
             .at_every_partition(&topic, &mut outcome, &mut missing, round)
             .await?;
-        missing.add_unsalvaged(&now);
+        missing.add_unsalvaged(&now, None);
         if forget_ids && !now.settings.dedup_until_done {
             self.forget_ids(&now, ends.take(), &mut missing).await?;
         }

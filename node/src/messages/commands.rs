@@ -38,6 +38,9 @@ pub enum QueueCommand {
     Ingress {
         /// Whether to wait first for the records in the ingress WALs to reach their partitions.
         wait: bool,
+        /// Count only this partition's records with dedup ids. A node before release 0.13.0 counts all.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        ids_in: Option<PartitionIndex>,
     },
     /// Ack all records below these offsets. A delayed command therefore cannot purge newer records.
     Purge {

@@ -175,14 +175,18 @@ async fn relay(
     let cost = batch.bytes() + (count + 1) * RECORD_MEMORY_OVERHEAD_BYTES;
     let room = server.line.charge(MemoryShare::Requests, cost as u64);
     let _permit = server.gate.acquire_call_permit().await?;
+    let is_full = || server.ctx().full_of_delays.refusal_if_full(key).is_some();
+    if count == 0 {
+        results.get().set_full_of_delays(is_full());
+        return Ok(());
+    }
     let shard = server.shard.clone();
     let appended = task::finish_even_if_cancelled("a relayed append", async move {
         let _room = room;
         shard.append_relayed(key, batch).await
     });
     let appended = appended.await?;
-    let is_full = server.ctx().full_of_delays.refusal_if_full(key).is_some();
-    results.get().set_full_of_delays(is_full);
+    results.get().set_full_of_delays(is_full());
     let mut slots = results.get().init_slots(list_len(count));
     for index in 0..list_len(count) {
         let (slot, mut out) = (
@@ -204,12 +208,6 @@ fn read_relay(
     let records = full_record_refs(list, &mut extras).map_err(WireFault::malformed)?;
     let bytes = records.iter().map(|record| record.bytes()).sum();
     check_size_limit("bytes in a batch", bytes, BATCH_MAX_BYTES)?;
-    if records.is_empty() {
-        return Err(faults::invalid(
-            "a relay has no records",
-            "send at least one",
-        ));
-    }
     Ok((key, records.into_iter().collect()))
 }
 

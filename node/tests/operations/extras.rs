@@ -329,6 +329,17 @@ fn a_partition_refuses_delayed_records_before_they_stop_the_ready_ones() {
     });
     produce(&other, "produce t --header a=b", &["ready".into()]);
     assert_eq!(run(&other, "consume t --follow --count 1"), "ready\n");
+
+    // The other node's mark would last for 200 such attempts, unless it asks the owner.
+    run(&owner, "topic purge t");
+    let delayed =
+        |node: usize| cluster.nodes[node].send("POST", "/v1/topics/t/produce?delay=1d", "", "x");
+    assert_eq!(delayed(0).unwrap().0, 202);
+    let refusals = std::iter::repeat_with(|| {
+        std::thread::sleep(Duration::from_millis(100));
+        delayed(1).unwrap().0
+    });
+    assert!(refusals.take(50).any(|status| status == 202));
 }
 
 #[test]

@@ -360,3 +360,68 @@ pub(crate) fn is_held_back(node: &Node) {
     let lease = take(node, "job", 2);
     expect(node, &format!("ack?{lease}"), 204);
 }
+
+#[test]
+fn a_cancel_denies_no_job_that_may_wait_in_an_ingress_wal() {
+    let (mut cluster, _) = with_settings("control-cancel-wal", 3, "--dedup-until-done");
+    // The job is confirmed from the WAL of n2, which is away when the owner returns.
+    cluster.nodes[0].kill();
+    let accepted = put(&cluster.nodes[1], "visit", "dedup_id=a&delay=1h");
+    assert_eq!(accepted["ok"], true, "{accepted}");
+    cluster.nodes[1].kill();
+    cluster.nodes[0].start_ready();
+    wait_for("the owner has looked for the job", || {
+        let (status, body) = post(&cluster.nodes[2], "cancel?dedup_id=a", "");
+        assert_eq!(status, 503, "{body}");
+        body.contains("may still wait at n2").then_some(())
+    });
+    cluster.nodes[1].start();
+    let found = expect(&cluster.nodes[2], "cancel?dedup_id=a", 200);
+    says(&found, &["waiting"]);
+    expect(&cluster.nodes[2], "cancel?dedup_id=a", 404);
+}
+
+#[test]
+fn an_exhausted_job_frees_its_id_and_a_postponed_one_is_not_overdue() {
+    let settings = "--dedup-until-done --max-deliveries 1 --dead-letter dead";
+    let (cluster, server) = with_settings("control-exhausted", 1, settings);
+    let node = &cluster.nodes[0];
+    put(node, "first", "dedup_id=a");
+    expect(
+        node,
+        &format!("nack?{}&delay=1h", take(node, "first", 1)),
+        204,
+    );
+    assert_eq!(put(node, "second", "dedup_id=a")["offset"], 1);
+    expect(
+        node,
+        &format!("postpone?{}&delay=1h", take(node, "second", 1)),
+        204,
+    );
+    assert_eq!(first_copy(node, "dedup_id=a"), 1);
+    let now = partition(&server);
+    assert_eq!(
+        ["spent", "delayed", "oldest_ready_ms"].map(|name| &now[name]),
+        [1, 1, 0]
+    );
+}
+
+#[test]
+fn a_setting_that_cannot_keep_its_promise_says_so() {
+    let (cluster, server) = with_settings("control-warnings", 1, "--feed-only");
+    let notes = |line| lines_and_notes(&server, &words(line)).1;
+    let children = "dedup_until_done does not cover children";
+    let copies = "does not cover the copies from the parent";
+    says(
+        &notes("topic alter t --dedup-until-done --json"),
+        &[children],
+    );
+    says(&run(&server, "topic describe t"), &[children]);
+    says(
+        &notes("topic create a --parent t --dedup-until-done"),
+        &[copies],
+    );
+    assert!(!notes("topic create b --dedup-until-done").contains("does not cover"));
+    let (_, attached) = post(&cluster.nodes[0], "children", r#"{"child":"b"}"#);
+    says(&attached, &[children, copies]);
+}

@@ -253,7 +253,7 @@ impl Partition {
                     sleep_ms(LEASE_HANDOVER_RETRY_MS).await
                 }
                 Err(AdmitError::Uncertain) => {
-                    return Err(elsewhere(faults::log_still_opening(self.key())));
+                    return Err(elsewhere(faults::awaiting_handover(self.key())));
                 }
                 Err(AdmitError::NoRoom) => {
                     return Err(AppendFailure::not_reroutable(self.no_room_for_ids()));

@@ -3,10 +3,12 @@
 //! Times are noted when their records are appended. After a loss of delivery state they are found again when a consumer
 //! meets the first such record. Either way this only saves reads: `leasing` checks every record before its lease.
 
+use crate::delays::DelayedRecordsLimitCause;
 use crate::shard::limits::{
     DELAY_AND_DEDUP_MEMORY_PERCENT, DUE_SCAN_RECORDS, LOG_SCAN_BATCH_BYTES, RETENTION_TICK_MS,
 };
 use crate::shard::partition::Partition;
+use crate::task;
 use narad_core::budget::{MemoryShareUsage, MemoryShares};
 use narad_core::defaults::DELAYED_RECORDS_MAX;
 use narad_core::ids::{Offset, WallMs};
@@ -59,6 +61,7 @@ impl Partition {
             self.start_lease_table_indexing();
         } else if !dues.is_empty() {
             self.schedule(dues.into_iter().map(|(index, at)| (base.plus(index), at)));
+            self.update_delayed_backpressure();
         }
     }
 
@@ -87,7 +90,6 @@ impl Partition {
         }
         drop(table);
         self.on_lease_table_changed();
-        self.update_delayed_backpressure();
     }
 
     /// Reads ahead and schedules the due times of undelivered records, so that the next ready one takes few reads.
@@ -121,20 +123,32 @@ impl Partition {
     }
 
     /// Makes the node refuse new delayed records well before the waiting ones would block the delivery of ready ones.
-    pub(crate) fn update_delayed_backpressure(&self) {
+    pub(crate) fn update_delayed_backpressure(self: &Rc<Self>) {
+        if !self.mark_delay_limit() {
+            return;
+        }
         let records = self.leases.borrow().tracked_job_count();
-        let reached = match records >= DELAYED_RECORDS_MAX {
-            true => Some(crate::delays::DelayedRecordsLimitCause::Records),
+        tracing::warn!(copy = %self.copy, records, "so many records wait that new delayed ones are refused");
+        let (ctx, key, this) = (self.ctx.clone(), self.key(), Rc::downgrade(self));
+        task::spawn("watching a limit of delayed records", async move {
+            let recheck = async || {
+                let owned = this.upgrade().filter(Self::may_consume);
+                owned.map(|this| this.mark_delay_limit()).is_some()
+            };
+            ctx.full_of_delays.watch(key, recheck).await;
+        });
+    }
+
+    /// Marks the limit that the partition has reached, if any. Returns whether the mark is new.
+    fn mark_delay_limit(&self) -> bool {
+        let reached = match self.leases.borrow().tracked_job_count() >= DELAYED_RECORDS_MAX {
+            true => Some(DelayedRecordsLimitCause::Records),
             false => (!self.is_within_memory_budget(DELAY_AND_DEDUP_MEMORY_PERCENT))
-                .then_some(crate::delays::DelayedRecordsLimitCause::Memory),
+                .then_some(DelayedRecordsLimitCause::Memory),
         };
-        if self
-            .ctx
+        self.ctx
             .full_of_delays
             .set_limit_reached(self.key(), reached)
-        {
-            tracing::warn!(copy = %self.copy, records, "so many records wait that new delayed ones are refused");
-        }
     }
 
     /// Updates and returns the lease table's flag that the node's memory for delivery state is used up.

@@ -4,17 +4,22 @@
 //! clock, so none is ever stored; a refusal concerns one record.
 
 use crate::clock::{mono_ms, wall_ms};
+use crate::delays::DelayedRecordsLimitCause;
 use crate::faults::refusal;
 use crate::lookup::require_cluster_feature;
-use crate::shard::limits::{CLOCK_VERIFICATION_WAIT_MS, RECONCILE_RETRY_MS};
-use crate::shard::{Shard, sleep_ms};
+use crate::shard::limits::{CLOCK_VERIFICATION_WAIT_MS, PEER_CALL_TIMEOUT_MS, RECONCILE_RETRY_MS};
+use crate::shard::{Shard, peers, sleep_ms};
+use crate::task;
 use narad_core::features::Feature;
 use narad_core::ids::PartitionKey;
 use narad_core::leases::ClockSnapshot;
-use narad_core::meta::{Command, TopicSettings};
+use narad_core::meta::{Command, Member, TopicSettings};
 use narad_core::record::{InvalidExtras, Record, RecordRef, Sender};
 use narad_core::retention::BootTime;
+use narad_storage::Batch;
 use narad_wire::error::{ErrorCode, WireFault};
+use std::sync::Arc;
+use std::time::Duration;
 
 /// Interval at which a delayed record checks whether the node's clock has been verified after startup.
 const CLOCK_POLL_MS: u64 = 20;
@@ -68,6 +73,38 @@ impl Shard {
         let is_delayed = hops == 0 && record.extras.at().is_some_and(|at| at > wall_ms());
         let refusal = is_delayed.then(|| self.ctx.full_of_delays.refusal_if_full(key));
         refusal.flatten().map_or(Ok(()), Err)
+    }
+
+    /// Notes whether another node has reported its partition as full of delayed records, and asks it until that is over.
+    pub(super) fn note_owners_delay_limit(
+        &self,
+        key: PartitionKey,
+        owner: &Arc<Member>,
+        is_full: bool,
+    ) {
+        let cause = is_full.then_some(DelayedRecordsLimitCause::ReportedByOwner);
+        if !self.ctx.full_of_delays.set_limit_reached(key, cause) {
+            return;
+        }
+        let (ctx, pool, owner) = (self.ctx.clone(), self.pool.clone(), owner.clone());
+        task::spawn("asking about a limit of delayed records", async move {
+            let (none, deadline) = (
+                Batch::default(),
+                Duration::from_millis(PEER_CALL_TIMEOUT_MS),
+            );
+            let recheck = async || {
+                // An owner before release 0.13.0 refuses an empty relay. Its mark then lasts until it expires.
+                let asked = peers::relay_records_to_owner(&pool, &owner, key, &none, deadline);
+                if let Ok((_, false)) = asked.await {
+                    ctx.full_of_delays.set_limit_reached(key, None);
+                }
+                let state = ctx.applied_metadata();
+                state
+                    .assignment(key)
+                    .is_some_and(|now| now.owner == owner.id)
+            };
+            ctx.full_of_delays.watch(key, recheck).await;
+        });
     }
 
     /// Reads the clock. If any record is delayed, first waits briefly for a starting node to verify its clock.

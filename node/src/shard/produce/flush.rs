@@ -1,4 +1,4 @@
-//! Waits until the ingress WALs have delivered what they hold for one topic, as a purge and a short poll need.
+//! Waits until the ingress WALs have delivered what they hold for one topic, as a purge, a cancel and a short poll need.
 //!
 //! Invariants: records that are accepted meanwhile are not waited for, but a rerouted one is, under its new sequence.
 
@@ -8,16 +8,16 @@ use crate::shard::limits::{WAL_DISPATCH_READ_BYTES, WAL_DRAIN_POLL_MS, WAL_DRAIN
 use crate::shard::{Shard, sleep_ms};
 use narad_core::dispatch::RECORDS_PER_WAL_READ;
 use narad_core::ids::{MonoMs, PartitionIndex, TopicId, WalSeq};
-use narad_storage::{StorageError, Wal};
+use narad_storage::{StorageError, Wal, WalEntry};
 use narad_wire::error::WireFault;
 
 /// A partition's latest record in the WAL, and when it was accepted.
 pub(super) type LastWalEntry = Option<(WalSeq, MonoMs)>;
 
-/// Counts the topic's WAL entries from sequence `from` on that have not reached their owners by the deadline `until`.
+/// Counts the `wanted` WAL entries from sequence `from` on that have not reached their owners by the deadline `until`.
 async fn undelivered(
     wal: &Wal,
-    topic: TopicId,
+    wanted: impl Fn(&WalEntry) -> bool,
     from: &mut WalSeq,
     until: MonoMs,
 ) -> Result<u64, StorageError> {
@@ -32,7 +32,7 @@ async fn undelivered(
             .min(end);
         let ours = entries
             .into_iter()
-            .filter(|(seq, entry)| entry.topic == topic && *seq < end);
+            .filter(|(seq, entry)| wanted(entry) && *seq < end);
         for seq in ours.map(|(seq, _)| seq).collect::<Vec<_>>() {
             while !wal.is_done(seq) && mono_ms() < until {
                 sleep_ms(WAL_DRAIN_POLL_MS).await;
@@ -89,12 +89,18 @@ impl Shard {
         latest.is_none_or(|(seq, _)| self.wal().is_done(seq))
     }
 
-    /// The number of the topic's records in this shard's ingress WALs. With `wait`, they get time to leave first.
+    /// The number of the topic's records in this shard's ingress WALs, or of those with dedup ids for the partition
+    /// `ids_in`. With `wait`, they get time to leave first.
     pub(in crate::shard) async fn count_undispatched(
         &self,
         topic: TopicId,
+        ids_in: Option<PartitionIndex>,
         wait: bool,
     ) -> Result<u64, WireFault> {
+        let wanted = |entry: &WalEntry| {
+            let has_id = || entry.record.extras.as_ref().has_dedup_id();
+            entry.topic == topic && ids_in.is_none_or(|home| entry.partition == home && has_id())
+        };
         let until = mono_ms().plus_ms(if wait { WAL_DRAIN_TIMEOUT_MS } else { 0 });
         let wals = self.dispatchers.active_dispatchers();
         let mut cursors: Vec<_> = wals.iter().map(|one| (&one.wal, WalSeq(1))).collect();
@@ -102,7 +108,7 @@ impl Shard {
         loop {
             let reroutes = self.dispatchers.reroute_count();
             for (wal, from) in &mut cursors {
-                let left = undelivered(wal, topic, from, until).await;
+                let left = undelivered(wal, wanted, from, until).await;
                 records += left.map_err(|error| faults::wal_recovering(&error.to_string()))?;
             }
             if records > 0 || reroutes == self.dispatchers.reroute_count() {
@@ -110,7 +116,8 @@ impl Shard {
             }
         }
         // Checkpoint, or after a crash the WAL would dispatch the records again, perhaps to another partition.
-        for dispatcher in wals.iter().filter(|_| wait) {
+        // Records with dedup ids take no other.
+        for dispatcher in wals.iter().filter(|_| wait && ids_in.is_none()) {
             let _guard = dispatcher.delete_lock.lock().await;
             let saved = dispatcher.wal.checkpoint().await;
             saved.map_err(|error| faults::wal_recovering(&error.to_string()))?;

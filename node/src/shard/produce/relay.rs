@@ -8,7 +8,6 @@ use super::append::{append_to_local_partition, split_by_size};
 use super::call::PendingProduce;
 use super::ingress;
 use crate::clock::mono_ms;
-use crate::delays::DelayedRecordsLimitCause;
 use crate::messages::AppendedOffsets;
 use crate::shard::limits::{
     PEER_APPEND_TIMEOUT_MS, PEER_CALL_TIMEOUT_MS, RELAY_TO_OWNER_TIMEOUT_MS,
@@ -162,10 +161,7 @@ impl Shard {
             async move { peers::relay_records_to_owner(&pool, &to, key, &batch, deadline).await };
         match self.answer_within(wait_ms, &owner, sent).await {
             Ok((slots, is_full)) => {
-                self.ctx.full_of_delays.set_limit_reached(
-                    key,
-                    is_full.then_some(DelayedRecordsLimitCause::ReportedByOwner),
-                );
+                self.note_owners_delay_limit(key, &owner, is_full);
                 self.ctx.metrics.relayed_records.inc_by(slots.len() as u64);
                 Some(Ok(AppendedOffsets::Each(slots)))
             }

@@ -124,8 +124,8 @@ impl Shard {
                     drop(partition.delivery.lock().await);
                 }
             }
-            QueueCommand::Ingress { wait } => {
-                outcome.records = self.count_undispatched(topic, wait).await?
+            QueueCommand::Ingress { wait, ids_in } => {
+                outcome.records = self.count_undispatched(topic, ids_in, wait).await?
             }
             QueueCommand::Purge { ends } => return self.purge(partitions, &ends).await,
             QueueCommand::Cancel {
@@ -207,6 +207,8 @@ impl Shard {
                 .borrow_mut()
                 .purge(partition.log.hwm().min(*end))?;
             drop(idle);
+            partition.on_lease_table_changed();
+            partition.update_delayed_backpressure();
             let has_ids = partition.dedup_window_start_offset().is_some();
             let saved = self.save_command(&partition, records).await;
             Some(saved.map(|outcome| QueueCommandOutcome { has_ids, ..outcome }))

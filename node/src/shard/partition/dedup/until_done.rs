@@ -194,6 +194,20 @@ impl Partition {
         let table = table.as_mut().expect("the ids are known");
         let id = hashed(rule.scope, key, id, WallMs(0));
         let ended = table.cancel_by_dedup_id(id, self.log.hwm(), &mut leases, now);
-        ended.ok_or_else(|| faults::log_still_opening(self.key()))
+        let ended = ended.ok_or_else(|| faults::awaiting_handover(self.key()))?;
+        let hides_ids = |run: &OffsetRange| run.to > self.log.hwm();
+        if ended.is_empty()
+            && rule.hidden_end.is_some()
+            && self.log.with_ids(WallMs(0)).iter().any(hides_ids)
+        {
+            let place = names::partition_display_name(self.key());
+            let message = format!(
+                "the job may be among the records of {place} that a forced promotion has hidden"
+            );
+            return Err(WireFault::new(ErrorCode::Unavailable, message)
+                .hint("cancel it again after the next produce to that partition, which shows them")
+                .detail("hidden_records"));
+        }
+        Ok(ended)
     }
 }

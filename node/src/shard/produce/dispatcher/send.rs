@@ -118,10 +118,7 @@ impl Shard {
             Duration::from_millis(PEER_APPEND_TIMEOUT_MS),
         )
         .await?;
-        self.ctx.full_of_delays.set_limit_reached(
-            key,
-            is_full.then_some(crate::delays::DelayedRecordsLimitCause::ReportedByOwner),
-        );
+        self.note_owners_delay_limit(key, member, is_full);
         Ok(appended)
     }
 }
