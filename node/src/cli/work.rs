@@ -5,8 +5,10 @@
 //! grace ends them.
 
 mod command;
+mod descendants;
 mod environment;
 mod program;
+mod supervisor;
 
 use super::connect::CliSession;
 use super::contexts::GlobalArgs;
@@ -16,7 +18,7 @@ use super::pipe::reader_is_gone;
 use super::remaining::{self, RemainingRecordCounts};
 use super::totals::ThroughputTotals;
 use super::units::{self, parse_ms, parse_seconds};
-use command::{ChildProcessExit, SIGTERM_GRACE, SpawnError};
+use command::{ChildProcessExit, SpawnError};
 use futures::future::{join_all, pending};
 use narad_core::defaults::VISIBILITY_MAX_MS;
 use narad_core::plural::count_with_noun;
@@ -32,9 +34,10 @@ use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::io::Write;
 use std::time::{Duration, Instant};
+use supervisor::SIGTERM_GRACE;
 use tokio::sync::watch;
 
-/// Most concurrent child processes: each takes three file descriptors, and the usual limit is 1,024.
+/// Most concurrent child processes: each takes two file descriptors, and the usual limit is 1,024.
 const CONCURRENCY_MAX: i64 = 256;
 /// Time allowed for terminating a child process: SIGTERM, SIGKILL, and reading the rest of its standard error.
 const ENDING: Duration = SIGTERM_GRACE.saturating_mul(3);
@@ -184,7 +187,7 @@ impl Run<'_> {
         let (worked, result) = session
             .worker(&args.topic, options)
             .warnings(move |text| note(as_json, text))
-            .run(async |task| self.job(task).await, stop)
+            .run(async |task| self.job(task, as_json).await, stop)
             .await;
         let totals = ThroughputTotals {
             records: worked.acknowledged
@@ -221,20 +224,17 @@ impl Run<'_> {
         result
     }
 
-    /// Reports the topics whose settings conflict with the worker's command-line options.
+    /// Reports the topics in which `--reject-on` cannot work.
     async fn note_settings(&self, session: &CliSession) {
+        if self.args.reject_on.is_empty() {
+            return;
+        }
         for name in self.topics.names() {
             let Ok(located) = session.locate(name).await else {
                 return;
             };
             let settings = located.topic.all_settings;
-            if settings.paused && !self.args.until_empty {
-                note(
-                    session.json,
-                    &format!("{name} is paused; nothing comes until narad topic resume"),
-                );
-            }
-            if settings.dead_letter.is_empty() && !self.args.reject_on.is_empty() {
+            if settings.dead_letter.is_empty() {
                 let text = format!(
                     "{name} has no dead-letter topic, so --reject-on can only retry; see narad topic alter --dead-letter"
                 );
@@ -243,7 +243,7 @@ impl Run<'_> {
         }
     }
 
-    async fn job(&self, task: Task) -> Result<(), Failure> {
+    async fn job(&self, task: Task, as_json: bool) -> Result<(), Failure> {
         let started = match reader_is_gone() {
             true => Err(SpawnError::Program(CliError::broken_pipe())),
             false => self.program.spawn_for_job(&task),
@@ -256,6 +256,8 @@ impl Run<'_> {
             }
         })?;
         self.bytes.update(|sum| sum + task.record.bytes() as u64);
+        let (partition, offset) = (task.lease.partition.0, task.lease.offset.0);
+        let place = format!("{}/{partition}@{offset}", task.topic());
         drop(task);
         let overdue = async {
             let Some(limit) = self.args.time_limit else {
@@ -271,7 +273,9 @@ impl Run<'_> {
                 Failure::stopped()
             })
         };
-        self.judge(running.wait_or_terminate(end).await?).await
+        let warn = |what: &str| note(as_json, &format!("{place} {what}"));
+        self.judge(running.wait_or_terminate(end, warn).await?)
+            .await
     }
 
     async fn judge(&self, exit: ChildProcessExit) -> Result<(), Failure> {

@@ -30,7 +30,9 @@ class Arguments(Case):
         ):
             for twin in retry, pickle.loads(pickle.dumps(retry)):
                 self.assertEqual((twin.delay_ms, twin.reason, twin._names_delay), (delay_ms, reason, delay_ms > 0))
-        for wrong in True, -1, -MINUTE, timedelta(days=1), float("nan"), float("inf"), 10**400, [1], "30", "5s":
+        self.assertEqual([Retry(past).delay_ms for past in (-1, -MINUTE, -float("inf"))], [0] * 3)
+        self.assertEqual(Retry(float("inf")).delay_ms, Retry(10**400).delay_ms)
+        for wrong in True, float("nan"), [1], "30", "5s":
             self.assertRaisesRegex(ValueError, "delay", Retry, wrong)
 
     async def test_times_counts_and_headers_reach_the_node(self):

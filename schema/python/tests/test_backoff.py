@@ -72,9 +72,17 @@ class Backoff(Case):
             await until(lambda: seen.count(b"3") == 2)
             stop.set()
             await worker
-        whens = [line.getMessage().partition("again ")[2] for line in logs.records]
-        self.assertEqual(whens, ["in 1000 ms", "after the topic's backoff", "in 1000 ms"])
         self.assertEqual(sorted(seen), [b"1", b"1", b"2", b"3", b"3"])
+        self.assertGreater((await self.backlog()).delayedForMs, HOUR_MS / 2)
+
+    async def test_a_retry_without_a_delay_waits_as_any_failure(self):
+        async def handle(_):
+            stop.set()
+            raise narad.Retry("the kettle is cold")
+
+        stop = asyncio.Event()
+        await self.client.produce(self.topic, numbered(1))
+        await self.client.work(self.topic, handle, retry_delay_ms=HOUR_MS, stop=stop)
         self.assertGreater((await self.backlog()).delayedForMs, HOUR_MS / 2)
 
     async def test_a_delay_of_the_caller_wins(self):

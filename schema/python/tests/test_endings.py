@@ -73,7 +73,7 @@ class Endings(Case):
             with self.assertLogs("narad") as logs:
                 self.assertIsNone(await self.work(kind, topic, handle, lambda: len(done) == len(errors), **options))
             self.assertEqual([line.exc_info[1].__cause__ or line.exc_info[1] for line in logs.records], errors)
-            self.assertEqual({line.getMessage().partition(" ")[2] for line in logs.records}, {"failed; again in 5 ms"})
+            self.assertTrue(all("failed in delivery 1: " in line for line in logs.output))
             self.assertEqual((done, await self.frontier(topic)), ([2] * len(errors), len(errors)))
 
     async def test_an_exit_gives_the_record_back_and_ends_the_worker(self):
@@ -130,7 +130,7 @@ class Endings(Case):
         worker.cancel()
         with self.assertLogs("narad") as logs, self.assertRaises(asyncio.CancelledError):
             await worker
-        self.assertIn("cancelled with the worker", logs.output[0])
+        self.assertIn("because of the stop: the worker was stopped", logs.output[0])
         self.assertEqual([one.lease_lost for one in begun], [True, True])
         for _ in begun:
             self.assertTrue(await self.client.consume(self.topic, 1, wait_ms=60_000))

@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 import pickle
+import re
 import signal
 import time
 from unittest import mock
@@ -10,6 +11,8 @@ from unittest import mock
 from support import CLUSTER, PROGRAMS, Case, numbered, run, until
 
 import narad
+
+LOST = re.compile("has lost its lease|has no lease any more")
 
 
 class Leases(Case):
@@ -32,9 +35,9 @@ class Leases(Case):
                 await worker
 
     async def told(self, delivery, log, why):
-        await until(lambda: any("the lease is lost" in line for line in log))
-        (line,) = [line for line in log if "the lease is lost" in line]
-        self.assertRegex(line, f"{self.topic}/{delivery.lease.partition}@0: .*({why})")
+        await until(lambda: any(LOST.search(line) for line in log))
+        (line,) = filter(LOST.search, log)
+        self.assertRegex(line, f"{self.topic}/{delivery.lease.partition}@0 .*({why})")
         self.assertTrue(delivery.lease_lost)
 
 
@@ -51,13 +54,13 @@ class LostLeases(Leases):
             for same in (pickle.loads(pickle.dumps(delivery)), delivery._replace(), narad.Delivery(*delivery)):
                 self.assertEqual((same, hash(same), same.lease_lost), (delivery, hash(delivery), False))
             await self.client.nack(self.topic, [delivery], 60_000)
-        await self.told(delivery, log, "its ack failed.*staleLease")
+        await self.told(delivery, log, "no lease any more")
 
     async def test_the_topic_is_deleted(self):
         with mock.patch("narad._leases._INTERVAL_MAX_S", 0.2):
             async with self.working(self.client, visibility_ms=3_600_000) as ((delivery,), log):
                 await self.client.delete_topic(self.topic)
-                await self.told(delivery, log, "unknownTopic")
+                await self.told(delivery, log, "lost its lease.*an operator")
 
     async def test_the_record_comes_again_while_it_runs(self):
         async with self.working(self.client, concurrency=2, visibility_ms=3_600_000) as (begun, log):
@@ -85,7 +88,7 @@ class LostLeases(Leases):
             relay.silence()
             self.assertTrue(await self.client.consume(self.topic, wait_ms=60_000))
             relay.refuse()
-            await self.told(delivery, log, "staleLease")
+            await self.told(delivery, log, "lost its lease: it ran out")
 
     async def test_work_that_was_dropped_is_not_acked(self):
         async with self.working(self.client, visibility_ms=3_600_000) as ((delivery,), log):
@@ -104,7 +107,7 @@ class LostLeases(Leases):
         program.say("go on")
         program.process.send_signal(signal.SIGCONT)
         self.assertEqual(await program.line(), "lost")
-        self.assertEqual((await program.ended(0)).count("the lease is lost"), 1)
+        self.assertEqual(len(LOST.findall(await program.ended(0))), 1)
 
 
 class OwnerAway(Leases):
@@ -124,7 +127,7 @@ class OwnerAway(Leases):
             finally:
                 await run(CLUSTER, "resume", away)
             self.assertEqual([one.lease_lost for one in begun], [False] * 3)
-        logged = [partition for partition in range(3) for line in log if f"/{partition}@0: cannot reach" in line]
+        logged = [partition for partition in range(3) for line in log if f"/{partition}@0 cannot have" in line]
         self.assertEqual(logged, [partition for partition, owner in enumerate(owners) if owner == away])
         self.assertEqual(len(log), len(logged), log)
         self.assertEqual([one.frontier for one in (await self.client.describe_topic(self.topic)).partitions], [1] * 3)

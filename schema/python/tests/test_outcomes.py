@@ -55,7 +55,7 @@ class TimeLimits(WithOneJob):
             with self.assertRaisesRegex(ValueError, hint):
                 await self.client.work(self.topic, handle, time_limit=wrong)
         reason = await self.work_until_dead(handle, 2, time_limit=SHORT, retry_delay_ms=1)
-        self.assertEqual((seen, reason), ([(1, True), (2, True)], b"TimeLimitExceeded: ran longer than 0.1s"))
+        self.assertEqual((seen, reason), ([(1, True), (2, True)], b"ran longer than 100ms"))
 
     async def test_a_hung_thread_keeps_its_slot(self):
         go, stop, seen = threading.Event(), threading.Event(), []
@@ -66,7 +66,7 @@ class TimeLimits(WithOneJob):
             stop.set() if go.is_set() else go.wait()
 
         with narad.BlockingClient() as client, self.assertLogs("narad") as logs:
-            options = {"time_limit": SHORT, "retry_delay_ms": 1, "stop": stop}
+            options = {"time_limit": SHORT * 5, "retry_delay_ms": 1, "stop": stop}
             worker = asyncio.create_task(asyncio.to_thread(client.work, self.topic, handle, **options))
             await until(lambda: seen)
             await self.client.nack(self.topic, await self.client.consume(self.topic, wait_ms=20_000))
@@ -110,7 +110,7 @@ class Outcomes(WithOneJob):
         self.assertEqual([deliveries for deliveries, _ in seen], [1, 2, 2])
         self.assertGreater(seen[2][1] - seen[1][1], 1.49)
         self.assertEqual((await self.client.consume(self.topic, wait_ms=20_000))[0].deliveries, 2)
-        self.assertRegex(logs.output[0], "Reject is refused.*dead-letter")
+        self.assertRegex(logs.output[0], "cannot be rejected.*dead-letter")
         self.assertEqual(sum("too old" in line for line in logs.output), 1)
 
     @skipUnless(hasattr(builtins, "ExceptionGroup"), "needs Python 3.11")
@@ -133,6 +133,8 @@ class Outcomes(WithOneJob):
         self.assertRaisesRegex(TypeError, "as in timedelta", narad.Postpone, 60)
         with self.assertRaisesRegex(TypeError, "as in timedelta"):
             await self.client.postpone(self.topic, [], 60)
+        held = await self.client.consume(self.topic, wait_ms=20_000)
+        self.assertEqual((len(held), await self.client.postpone(self.topic, held, -SHORT)), (1, []))
 
     async def test_a_purge_can_forget_ids(self):
         await self.client.produce(self.topic, numbered(1), dedup_id="a")

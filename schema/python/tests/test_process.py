@@ -45,7 +45,7 @@ class Stops(Case):
             program.say("go on")
             self.assertEqual(await program.line(), "held")
             program.process.terminate()
-            self.assertRegex(await program.ended(0), "/0@0: the lease is lost.*its ack got no answer")
+            self.assertRegex(await program.ended(0), "/0@0 is not settled.*did not answer in time")
 
         await asyncio.gather(*itertools.starmap(check, itertools.product(("plain", "asyncio"), ("refuse", "silence"))))
 

@@ -29,7 +29,7 @@ FAILURES = [
     (ValueError("no such customer\nsecond line"), b"ValueError: no such customer"),
     (ValueError("\n  after a break"), b"ValueError: after a break"),
     (KeyError(), b"KeyError"),
-    (OSError("file \udcff\0"), b"OSError: file \\udcff\0"),
+    (OSError("file \udcff\0."), b"OSError: file \\udcff ."),
     (OSError("ö" * 1_000), b"OSError: " + "ö".encode() * 251),
     (Unprintable(), b"Unprintable"),
     (narad.Retry(5, "rate limit"), b"rate limit"),

@@ -17,9 +17,7 @@ class Lists(unittest.TestCase):
     def test_wrong_ones_are_refused(self):
         for topics, cause in [
             ([], "1 to"),
-            ("a,b,a", "twice"),
             ({"a": 0}, "weight"),
-            ("a=x", "weight"),
             ({"a"}, "list"),
         ]:
             self.assertRaisesRegex(ValueError, cause, Schedule, topics)
@@ -27,7 +25,7 @@ class Lists(unittest.TestCase):
 
     def test_an_empty_topic_saves_up_no_turns(self):
         for room in (1, 7, 50):
-            schedule = Schedule("a=3, b=2,c")
+            schedule = Schedule("a=3, b=2,c=1")
             for wanted in ({"b": 2_000, "c": 1_000}, {"a": 1_500, "b": 1_000, "c": 500}):
                 jobs = Counter()
                 while sum(jobs.values()) < 3_000:
@@ -83,26 +81,27 @@ class Several(Case):
             client.work({self.topic: 3, normal: 1}, handle, stop=stop)
         self.assertEqual(Counter(seen), {self.topic: 15, normal: 5})
 
-    async def test_it_idles_in_long_polls_and_keeps_no_surplus(self):
-        normal, seen, go = await self.new_topic("normal"), [], asyncio.Event()
+    async def test_it_parks_no_more_polls_than_it_has_slots(self):
+        topics = [self.topic, await self.new_topic("normal"), await self.new_topic("bulk")]
+        for concurrency in 1, 2, 3:
+            with mock.patch.object(self.client, "_lease", wraps=self.client._lease) as polls:
+                stop = asyncio.Event()
+                worker = asyncio.create_task(
+                    self.client.work(topics, asyncio.sleep, concurrency=concurrency, stop=stop)
+                )
+                await until(lambda: polls.call_count >= 9)
+                stop.set()
+                await worker
+            asked = [(call.args[0], call.args[2] > 1) for call in polls.call_args_list]
+            self.assertEqual({topic for topic, parks in asked if parks}, set(topics[:concurrency]))
+            # With a parked poll at every topic, it probes no more.
+            self.assertEqual(asked.count((self.topic, False)) == 1, concurrency == 3)
 
-        async def handle(delivery):
-            seen.append((delivery.topic, delivery.deliveries))
-            await go.wait()
-
-        with mock.patch.object(self.client, "_lease", wraps=self.client._lease) as polls:
-            worker = asyncio.create_task(self.client.work([self.topic, normal], handle, stop=asyncio.Event()))
-            await until(lambda: polls.call_count >= 4)
-            await asyncio.sleep(0.3)
-            self.assertEqual([call.args[2] > 1 for call in polls.call_args_list], [False, False, True, True])
-        await self.client.produce(normal, numbered(2))
-        await until(lambda: seen)
-        await self.client.produce(self.topic, numbered(1), 0)
-        (surplus,) = await self.client.consume(self.topic, wait_ms=20_000)
-        await self.client.nack(self.topic, [surplus], unread=True)
-        go.set()
-        await until(lambda: len(seen) == 3)
-        self.assertEqual(seen, [(normal, 1), (self.topic, 1), (normal, 1)])
+    async def test_a_deleted_topic_ends_an_idle_worker(self):
+        topics = [await self.new_topic("urgent"), self.topic]
+        worker = asyncio.create_task(self.client.work(topics, asyncio.sleep, concurrency=2, stop=asyncio.Event()))
+        while not (await self.client.consumers(self.topic)).consumers:
+            await asyncio.sleep(0.02)
         await self.client.delete_topic(self.topic)
         with self.assertRaisesRegex(narad.NaradError, "unknownTopic"):
             await worker

@@ -44,7 +44,7 @@ class Work(Case):
             stop.set()
 
         await self.client.produce(self.topic, numbered(1))
-        with self.assertLogs("narad") as logs:
+        with self.assertLogs("narad", "ERROR") as logs:
             await self.client.work(self.topic, handle, visibility_ms=3_600_000, retry_delay_ms=150, stop=stop)
         self.assertIn("KeyError", logs.output[0])
         self.assertGreater(min(times[1] - times[0], times[2] - times[1]), 0.29)

@@ -26,6 +26,7 @@ pub(super) struct TopicRoutingTable {
     distinct: Vec<Rc<str>>,
     visibility_ms: u64,
     pub(super) is_ordered: bool,
+    pub(super) is_paused: bool,
     pub(super) has_backoff: bool,
     /// The topic's maximum number of deliveries per record; 0: no limit.
     pub(super) max_deliveries: u32,
@@ -175,6 +176,7 @@ impl<R: Runtime> PartitionOwnerCache<R> {
             topic: view.topic.id,
             visibility_ms: view.topic.settings.visibility_ms,
             is_ordered: view.topic.all_settings.ordered,
+            is_paused: view.topic.all_settings.paused,
             max_deliveries: view.topic.settings.max_deliveries,
             has_backoff: matches!(
                 parse_backoff(&view.topic.all_settings.retry_backoff),

@@ -1,38 +1,41 @@
 //! The child process that `narad work` runs for one record.
 //!
-//! Invariants: a command has a session of its own, so the terminal's signals do not reach it; no
-//! process of its group outlives its job or this program; whatever it reads or writes, memory stays bounded.
+//! Invariants: a command has a session of its own, so the terminal's signals do not reach it; a job ends
+//! only when its supervisor has ended all of its processes; whatever it reads or writes, memory stays bounded.
 
 use super::program::{PreparedExecve, WorkerProgram, is_text_file};
-use super::{environment, run_until_cancelled};
+use super::{environment, run_until_cancelled, supervisor};
 use crate::cli::error::CliError;
 use narad_core::defaults::NACK_REASON_MAX_BYTES;
 use narad_wire::client::{Failure, Task};
 use nix::errno::Errno;
 use nix::libc;
-use nix::poll::{PollFd, PollFlags, poll};
+use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::sys::memfd::{MFdFlags, memfd_create};
-use nix::sys::signal::{SigHandler, SigSet, Signal, killpg, signal};
-use nix::unistd::{Pid, setsid};
+use nix::sys::signal::Signal;
+use nix::unistd::getpid;
 use std::fs::File;
-use std::io::{self, PipeReader, PipeWriter, Read, Write};
-use std::os::fd::{AsFd, AsRawFd, RawFd};
+use std::io::{self, Read, Write};
+use std::net::Shutdown;
+use std::os::fd::AsFd;
 use std::os::unix::fs::FileExt;
+use std::os::unix::net::UnixStream;
 use std::os::unix::process::{CommandExt, ExitStatusExt};
-use std::process::{Child, Command, ExitStatus, Stdio};
+use std::process::{Child, ChildStderr, Command, ExitStatus, Stdio};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::sync::oneshot;
 
-/// Time between SIGTERM and SIGKILL, enough for a child process to remove a temporary file.
-pub(super) const SIGTERM_GRACE: Duration = Duration::from_secs(2);
-/// How long standard error is read after the exit, if another process keeps it open: enough for a `tee` to finish.
+/// How long processes that keep standard error open may outlast the command undisturbed: enough for a `tee` to finish.
 const LINGER: Duration = Duration::from_secs(1);
-/// Interval between checks for the child's exit while its standard error is open, in ms.
+/// Interval between checks whether that time is over, in ms.
 const LOOK_MS: u8 = 100;
 /// The read buffer's size: a pipe's capacity, so that one read empties the pipe.
 const READ_BYTES: usize = 64 << 10;
-/// Linux's `fcntl` command that chooses the signal of `O_ASYNC`. The crate `libc` does not name it.
-const F_SETSIG: libc::c_int = 10;
+/// The reads after the supervisor's end: enough for the largest pipe, but a process that survives may write for ever.
+const LAST_READS_MAX: usize = 16;
+/// What is read of a line for the reason. Colour codes may take most of it.
+const LINE_MAX_BYTES: usize = 8 * NACK_REASON_MAX_BYTES;
 
 /// Why the child process for a record could not be started.
 pub(super) enum SpawnError {
@@ -73,31 +76,6 @@ impl WorkerProgram {
     }
 }
 
-/// Gives the child its own session, and has the kernel kill its process group when one of the pipe's `ends` closes.
-/// Only the worker holds them, so its death kills the group. `PR_SET_PDEATHSIG` would leave grandchildren.
-fn detach(ends: [RawFd; 2]) -> io::Result<()> {
-    let group = setsid()?;
-    for end in ends {
-        for (setting, value) in [
-            (libc::F_SETOWN, -group.as_raw()),
-            (F_SETSIG, libc::SIGKILL),
-            (libc::F_SETFL, libc::O_ASYNC),
-        ] {
-            // SAFETY: the descriptor is open, and these `fcntl` commands take an integer argument.
-            Errno::result(unsafe { libc::fcntl(end, setting, value) })?;
-        }
-    }
-    // Ignoring a signal discards one that came for this program's group before `setsid`.
-    for stop in [Signal::SIGINT, Signal::SIGTERM] {
-        for action in [SigHandler::SigIgn, SigHandler::SigDfl] {
-            // SAFETY: neither signal disposition installs a handler.
-            unsafe { signal(stop, action) }?;
-        }
-    }
-    // Reset the signal mask, or the child process would inherit the worker's blocked signals.
-    Ok(SigSet::empty().thread_set_mask()?)
-}
-
 /// The exit status and last error line of a child process that the worker did not terminate.
 pub(super) struct ChildProcessExit {
     pub(super) status: ExitStatus,
@@ -131,13 +109,24 @@ impl ChildProcessExit {
     }
 }
 
-/// A command that has started. Dropping it kills its process group.
+/// A command that has started. Dropping it ends its processes.
 pub(super) struct RunningChildProcess {
-    group: Pid,
-    /// The pipe whose closing makes the kernel kill the child's process group; see [`detach`].
-    _leash: (PipeReader, PipeWriter),
-    status: oneshot::Receiver<io::Result<ExitStatus>>,
-    last_line: oneshot::Receiver<String>,
+    /// The connection to the job's [`supervisor`].
+    line: Arc<UnixStream>,
+    status: oneshot::Receiver<ExitStatus>,
+    /// The last error line and the supervisor's own exit status, once the job's processes have ended.
+    ended: oneshot::Receiver<(String, io::Result<ExitStatus>)>,
+}
+
+impl Drop for RunningChildProcess {
+    fn drop(&mut self) {
+        end_processes(&self.line);
+    }
+}
+
+fn end_processes(line: &UnixStream) {
+    // The supervisor may have ended already.
+    let _ = line.shutdown(Shutdown::Write);
 }
 
 impl RunningChildProcess {
@@ -149,119 +138,146 @@ impl RunningChildProcess {
         // The standard library only forks and reports errors: the `pre_exec` hook calls `execve` itself.
         let mut command = Command::new("/");
         command.stdin(input).stderr(Stdio::piped());
-        let leash = io::pipe()?;
-        let ends = [leash.0.as_raw_fd(), leash.1.as_raw_fd()];
+        let ((line, far_end), worker) = (UnixStream::pair()?, getpid());
+        let start =
+            move || supervisor::fork_command(&far_end, worker).and_then(|()| Err(exec.call()));
         // SAFETY: between fork and exec the hook makes only system calls, and allocates nothing.
-        unsafe { command.pre_exec(move || detach(ends).and_then(|()| Err(exec.call()))) };
+        unsafe { command.pre_exec(start) };
         // Spawn the monitoring thread first, so that no child process starts without one.
-        let (hand_over, handed) = std::sync::mpsc::channel();
-        let ((exited, status), (said, last_line)) = (oneshot::channel(), oneshot::channel());
+        let (hand_over, handed) = std::sync::mpsc::channel::<Child>();
+        let ((exited, status), (said, ended)) = (oneshot::channel(), oneshot::channel());
+        let line = Arc::new(line);
+        let watched = line.clone();
         std::thread::Builder::new().spawn(move || {
-            if let Ok(child) = handed.recv() {
-                let _ = said.send(watch(child, exited));
+            if let Ok(mut supervisor) = handed.recv() {
+                let last_line = watch(supervisor.stderr.take(), &watched, exited);
+                let _ = said.send((last_line, supervisor.wait()));
             }
         })?;
-        let child = command.spawn()?;
-        let group = Pid::from_raw(child.id().cast_signed());
-        let _ = hand_over.send(child);
+        let _ = hand_over.send(command.spawn()?);
         Ok(Self {
-            group,
-            _leash: leash,
+            line,
             status,
-            last_line,
+            ended,
         })
     }
 
-    /// Waits for the child process. If `end` resolves first, the child is terminated and the job gets that failure,
-    /// whatever the exit code.
+    /// Waits for the job's processes. If `end` resolves before the command has exited, they are terminated and the job
+    /// gets that failure, whatever the exit code.
     pub(super) async fn wait_or_terminate(
         mut self,
         end: impl Future<Output = Failure>,
+        warn: impl Fn(&str),
     ) -> Result<ChildProcessExit, Failure> {
         let mut cut = None;
         let status = run_until_cancelled(&mut self.status, async { cut = Some(end.await) }).await;
+        if cut.is_some() {
+            end_processes(&self.line);
+        }
+        let (last_line, supervised) = (&mut self.ended).await?;
+        let supervised = supervised?;
+        if !supervised.success() {
+            warn("may have left processes running: they cannot be killed, or their supervisor was");
+        }
         let Some(status) = status else {
-            // The process group may have exited already, so a failed signal is ignored.
-            let _ = killpg(self.group, Signal::SIGTERM);
-            if run_until_cancelled(&mut self.last_line, tokio::time::sleep(SIGTERM_GRACE))
-                .await
-                .is_none()
-            {
-                let _ = killpg(self.group, Signal::SIGKILL);
-                let _ = (&mut self.last_line).await;
-            }
             return Err(cut.expect("the end has come"));
         };
-        Ok(ChildProcessExit {
-            status: status??,
-            last_line: (&mut self.last_line).await?,
-        })
+        // The command dies with a supervisor that is killed, and only that can end without a report.
+        let status = status.unwrap_or(ExitStatus::from_raw(libc::SIGKILL));
+        Ok(ChildProcessExit { status, last_line })
     }
 }
 
-/// Forwards the child's standard error, reports its exit as soon as that is seen, and returns the last error line.
-fn watch(mut child: Child, exited: oneshot::Sender<io::Result<ExitStatus>>) -> String {
-    let mut errors = child.stderr.take().expect("it is a pipe");
-    let (mut buffer, mut line) = (vec![0; READ_BYTES], LastLine::default());
-    let (mut exited, mut since, mut is_mid_line) = (Some(exited), Instant::now(), false);
-    loop {
-        if let Some(status) = child.try_wait().transpose()
-            && let Some(exited) = exited.take()
-        {
-            let _ = exited.send(status);
-            since = Instant::now();
+/// Forwards the job's standard error until its supervisor has ended, and returns the last line. Reports the command's
+/// exit as soon as that is seen, and then has the remaining processes ended.
+fn watch(
+    mut errors: Option<ChildStderr>,
+    mut line: &UnixStream,
+    exited: oneshot::Sender<ExitStatus>,
+) -> String {
+    let (mut buffer, mut last) = (vec![0; READ_BYTES], LastLine::default());
+    let (mut exited, mut exit_time, mut is_over) = (Some(exited), None::<Instant>, false);
+    let mut last_reads = LAST_READS_MAX;
+    while last_reads > 0 {
+        let timeout = exit_time.map_or(PollTimeout::NONE, |_| LOOK_MS.into());
+        let sources = [Some(line.as_fd()), errors.as_ref().map(AsFd::as_fd)];
+        let mut fds = Vec::from_iter(
+            sources
+                .into_iter()
+                .flatten()
+                .map(|fd| PollFd::new(fd, PollFlags::POLLIN)),
+        );
+        let _ = poll(&mut fds, timeout);
+        let [has_news, has_errors] =
+            [0, 1].map(|at| fds.get(at).and_then(PollFd::any) == Some(true));
+        if has_news {
+            let mut status = [0; size_of::<libc::c_int>()];
+            is_over = line.read_exact(&mut status).is_err();
+            if let Some(exited) = exited.take_if(|_| !is_over) {
+                let _ = exited.send(ExitStatus::from_raw(libc::c_int::from_ne_bytes(status)));
+                exit_time = Some(Instant::now());
+            }
         }
-        let is_last_read = exited.is_none() && since.elapsed() >= LINGER;
-        if poll(
-            &mut [PollFd::new(errors.as_fd(), PollFlags::POLLIN)],
-            LOOK_MS,
-        ) == Ok(1)
-        {
-            let Ok(count @ 1..) = errors.read(&mut buffer) else {
-                break;
-            };
-            line.push(&buffer[..count]);
-            is_mid_line = buffer[count - 1] != b'\n';
-            // A job does not fail because nobody reads the worker's log.
-            let _ = io::stderr().write_all(&buffer[..count]);
+        if let Some(pipe) = errors.as_mut().filter(|_| has_errors) {
+            match pipe.read(&mut buffer) {
+                Ok(count @ 1..) => {
+                    last.push(&buffer[..count]);
+                    // A job does not fail because nobody reads the worker's log.
+                    let _ = io::stderr().write_all(&buffer[..count]);
+                }
+                _ => errors = None,
+            }
         }
-        if is_last_read {
-            break;
+        if exit_time
+            .take_if(|time| errors.is_none() || time.elapsed() >= LINGER)
+            .is_some()
+        {
+            last.freeze();
+            end_processes(line);
+        }
+        if is_over {
+            last_reads = if has_errors { last_reads - 1 } else { 0 };
         }
     }
-    if is_mid_line {
+    if last.is_mid_line {
         let _ = io::stderr().write_all(b"\n");
     }
-    if let Some(exited) = exited {
-        let _ = exited.send(child.wait());
-    }
-    line.text()
+    last.freeze();
+    last.text
 }
 
-/// Keeps the beginning of the last non-blank line of a child's standard error.
+/// Keeps the last line of a child's standard error that has any text.
 #[derive(Default)]
 struct LastLine {
-    bytes: Vec<u8>,
-    is_ended: bool,
+    text: String,
+    unfinished: Vec<u8>,
+    is_mid_line: bool,
+    is_frozen: bool,
 }
 
 impl LastLine {
     fn push(&mut self, bytes: &[u8]) {
         for &byte in bytes {
+            self.is_mid_line = byte != b'\n';
             if matches!(byte, b'\n' | b'\r') {
-                self.is_ended = true;
-            } else if self.is_ended && !byte.is_ascii_whitespace() {
-                self.is_ended = false;
-                self.bytes.clear();
-            }
-            if !self.is_ended && self.bytes.len() < NACK_REASON_MAX_BYTES {
-                self.bytes.push(byte);
+                self.end_line();
+            } else if self.unfinished.len() < LINE_MAX_BYTES {
+                self.unfinished.push(byte);
             }
         }
     }
 
-    fn text(&self) -> String {
-        let text = String::from_utf8_lossy(&self.bytes).replace(char::is_control, " ");
-        text.trim().to_owned()
+    fn end_line(&mut self) {
+        let failure = Failure::from(String::from_utf8_lossy(&self.unfinished));
+        if !self.is_frozen && !failure.reason().is_empty() {
+            failure.reason().clone_into(&mut self.text);
+        }
+        self.unfinished.clear();
+    }
+
+    /// What leftover processes say when they are terminated is not why the command has failed.
+    fn freeze(&mut self) {
+        self.end_line();
+        self.is_frozen = true;
     }
 }

@@ -178,6 +178,7 @@ class BlockingClient:
         """As `Client.work`. The handlers run on `concurrency` threads of their own.
 
         A thread cannot be stopped: after `time_limit` its record is retried, but it keeps its slot until it ends.
+        If such threads keep all slots for ten limits, or a minute at most, this raises `NaradError`.
         """
         if stop is not None and not hasattr(stop, "is_set"):
             raise TypeError(f"stop must be a threading.Event, not {type(stop).__name__}")

@@ -25,7 +25,7 @@ from ._errors import ELSEWHERE, TRANSIENT, TRY_AGAIN, UNKNOWN, NaradError, Produ
 from ._extras import Text, give_id, give_random_ids, id_bytes
 from ._floor import Floor
 from ._name import chosen_name, process_name
-from ._numbers import UINT32_MAX, UINT64_MAX, Millis, Seconds, count, duration, millis, seconds
+from ._numbers import UINT32_MAX, UINT64_MAX, Millis, Seconds, count, duration, millis, remaining_ms, seconds
 from ._order import Order, unsent
 from ._records import (
     Delivery,
@@ -46,7 +46,7 @@ from ._settings import Setting, adopted, setting_fields
 from ._signals import working
 from ._spread import Spread
 from ._time_limit import TimeLimit
-from ._topics import Topics
+from ._topics import Rules, Topics
 from ._views import Consumers, Jobs, Member, Moves, NodeInfo, Topic, Unreached, view
 from ._worker import Worker
 
@@ -242,7 +242,7 @@ class Client:
 
     async def postpone(self, topic: str, deliveries: Iterable[Delivery], delay: timedelta) -> Unsettled:
         """Gives these back, for delivery after `delay`. This delivery does not count. Returns as `ack`."""
-        delay_ms = millis("delay", duration("delay", delay))
+        delay_ms = millis("delay", remaining_ms("delay", duration("delay", delay)))
         return await self._settle(
             deliveries,
             lambda node, leases: node.postpone(topic=topic, leases=leases, delayMs=delay_ms),
@@ -484,12 +484,8 @@ class Client:
         )
         return ([], []) if isinstance(answer, NaradError) else (answer[0], await _released(answer[1]))
 
-    async def _retry_rules(self, topic: str) -> tuple[bool, int]:
-        """Whether the topic has a backoff, and its limit of deliveries."""
-        return await self._call(
-            lambda node: node.locate(topic),
-            lambda answer: (answer.topic.settings.retryBackoff != "", answer.topic.settings.maxDeliveries),
-        )
+    async def _rules(self, topic: str) -> Rules:
+        return await self._call(lambda node: node.locate(topic), lambda answer: Rules.read(answer.topic.settings))
 
     async def _store_keyed(self, topic: str, keys: set[bytes], items: list[Fields], store: Attempt) -> list[Any]:
         # The turn is taken before anything is awaited, so it is that of the call of `produce`.

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any, Union
 
 import capnp
 
-from ._numbers import Millis, WrongArgument, duration, millis
+from ._numbers import Millis, WrongArgument, duration, remaining_ms
 
 if TYPE_CHECKING:
     from ._records import Placed
@@ -22,8 +22,13 @@ UNKNOWN = frozenset({"unknownOutcome", "timeout", "internal"})
 TRANSIENT = TRY_AGAIN | UNKNOWN
 #: Codes after which another node may do better than the same one.
 ELSEWHERE = frozenset({"diskFull", "shuttingDown", "internal"})
+#: Codes after which no call can use a lease.
+LEASE_GONE = frozenset({"staleLease", "unknownTopic", "unknownPartition"})
 #: What a node keeps of a nack's reason.
 _REASON_MAX_BYTES = 512
+#: A terminal's escape sequences: colours and the like, strings such as links, and the rest. Each may be cut short.
+_ESCAPES = re.compile(r"\x1b(\[[ -?]*[@-~]?|[]PX^_][^\x07\x1b]*\x07?|[ -/]*[0-~]?)")
+_CONTROLS = re.compile(r"[\x00-\x1f\x7f-\x9f]")
 
 Reason = Union[str, bytes, BaseException]
 _REASONS = (str, bytes, bytearray, BaseException)
@@ -76,9 +81,10 @@ class ProduceError(NaradError):
 
 
 class Retry(Exception):
-    """Raised by a worker's handler: deliver the record again after a delay, or without one as a nack does.
+    """Raised by a worker's handler: deliver the record again after a delay, or without one as after any failure.
 
     It takes a delay (ms or a timedelta), a reason (text or an exception), or both in any order.
+    The delay is bounded as that of `Postpone`.
     If this was its last delivery, its dead letter has `reason` as the header `narad.reason`.
     """
 
@@ -104,7 +110,8 @@ class Retry(Exception):
         if first is None and delay is None:
             self.delay_ms, self._names_delay = 0, False
         else:
-            self.delay_ms, self._names_delay = millis("the delay of Retry", first if delay is None else delay), True
+            self.delay_ms = remaining_ms("the delay of Retry", first if delay is None else delay)
+            self._names_delay = True
         super().__init__(self.delay_ms)
         if second:
             self.reason = second if isinstance(second, str) else read_reason(second)
@@ -113,7 +120,7 @@ class Retry(Exception):
 class Postpone(Exception):
     """Raised by a worker's handler: not now. The record comes again after `delay`, and this delivery does not count.
 
-    `delay` is at most 12 hours.
+    A negative `delay` means at once, and the worker shortens one of more than 12 hours to that.
     """
 
     #: For subclasses with a constructor of their own.
@@ -121,7 +128,7 @@ class Postpone(Exception):
 
     def __init__(self, delay: timedelta = timedelta(milliseconds=delay_ms)) -> None:
         name = "the delay of Postpone"
-        self.delay_ms = millis(name, duration(name, delay))
+        self.delay_ms = remaining_ms(name, duration(name, delay))
         super().__init__(delay)
 
 
@@ -139,6 +146,10 @@ class Reject(Exception):
         super().__init__(self.reason)
 
 
+class TimeLimitExceeded(Exception):
+    """Stands for a handler that has passed the worker's time limit. Its text is the reason of the retry."""
+
+
 def read_reason(given: object) -> str:
     """The text that a node keeps of anything that is given as a reason."""
     if isinstance(given, BaseException):
@@ -154,12 +165,18 @@ def cut_reason(reason: str) -> str:
 
 
 def reason_of(error: BaseException) -> str:
-    """Why a handler has failed: the reason of a `Retry` or `Reject`, or else one line as in `ValueError: text`."""
+    """Why a handler has failed: the reason of a `Retry` or `Reject`, or else as in `ValueError: first line`."""
     name = type(error).__name__
     try:
         if isinstance(error, (Retry, Reject)):
-            return read_reason(error.reason)
-        lines = cut_reason(str(error).lstrip()).splitlines()
+            return _plain_line(read_reason(error.reason))
+        if isinstance(error, TimeLimitExceeded):
+            return str(error)
+        lines = _ESCAPES.sub("", str(error)).lstrip()[:_REASON_MAX_BYTES].splitlines()
     except BaseException:  # whatever a broken `__str__` raises, the record must go back
         lines = []
-    return cut_reason(f"{name}: {lines[0]}" if lines else name)
+    return _plain_line(f"{name}: {lines[0]}" if lines else name)
+
+
+def _plain_line(text: str) -> str:
+    return cut_reason(_CONTROLS.sub(" ", _ESCAPES.sub("", text)).strip())

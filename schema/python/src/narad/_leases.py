@@ -14,7 +14,7 @@ from collections import defaultdict
 from typing import TYPE_CHECKING
 
 from ._connection import within
-from ._errors import NaradError
+from ._errors import LEASE_GONE, NaradError
 from ._green import log
 from ._records import Delivery
 
@@ -25,8 +25,6 @@ if TYPE_CHECKING:
 _EXTENSIONS_PER_LEASE = 3
 #: Only an extension shows that a record has gone to another consumer, so long leases are extended this often too.
 _INTERVAL_MAX_S = 10.0
-#: Codes after which no call can use the lease.
-_FINAL = frozenset({"staleLease", "unknownTopic", "unknownPartition"})
 
 
 class Hold:
@@ -55,27 +53,37 @@ class Hold:
             self.told = True
         return self.told or self.timed_out
 
-    def lose(self, why: object) -> None:
+    def log(self, level: int, what: str, error: BaseException | None = None) -> None:
+        log(level, "%s/%d@%d %s", *self.name, what, error=error)
+
+    def lose(self, why: str) -> None:
         self.gone = True
-        self._report(why)
+        self._report(f"has lost its lease: {why}")
+
+    def leave_unsettled(self, why: object) -> None:
+        self.gone = True
+        if isinstance(why, NaradError) and why.code in LEASE_GONE:
+            # The client asks again after a lost answer, and then finds the lease settled.
+            self._report("has no lease any more: it ran out, or an operator, a cancel or an earlier try has ended it")
+        else:
+            self._report(f"is not settled, and may be delivered again: {why}")
 
     def report_overdue(self) -> None:
         why = self.trouble or "this process or its event loop stood still"
-        self._report(f"it was not extended in time: {why}")
+        self._report(f"has lost its lease: it was not extended in time: {why}")
 
     def report_unanswered(self) -> None:
         if not self._warned and not self._logged:
             self._warned = True
-            log(logging.WARNING, "%s/%d@%d: cannot reach its owner to extend the lease, still trying", *self.name)
+            self.log(logging.WARNING, "cannot have its lease extended, still trying")
 
     def settled(self) -> None:
         self.until = math.inf
 
-    def _report(self, why: object) -> None:
+    def _report(self, what: str) -> None:
         if not self._logged:
             self._logged = True
-            message = "%s/%d@%d: the lease is lost, and the record may be delivered again: %s"
-            log(logging.WARNING, message, *self.name, why)
+            self.log(logging.WARNING, what)
 
 
 class Keeper:
@@ -147,7 +155,7 @@ class Keeper:
                 continue
             if (error := errors.get(delivery.lease)) is None:
                 hold.until, hold.trouble = max(hold.until, until), ""
-            elif isinstance(error, NaradError) and error.code in _FINAL:
-                hold.lose(error)
+            elif isinstance(error, NaradError) and error.code in LEASE_GONE:
+                hold.lose("it ran out, or an operator or a cancel has ended it")
             else:
                 hold.trouble = str(error)

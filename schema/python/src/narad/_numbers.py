@@ -56,6 +56,22 @@ def millis(name: str, given: object, least: int = 0, most: float = LEASE_MAX_MS)
     return int(whole)
 
 
+def remaining_ms(name: str, given: object) -> int:
+    """A delay that was computed from a time. One that has passed is 0, and the caller bounds a long one."""
+    ms = given / _MS if isinstance(given, timedelta) else _number(name, given, "a number of ms or a timedelta")
+    return millis(name, max(ms, 0), most=math.inf)
+
+
+def format_duration(time: timedelta) -> str:
+    """As the command line writes it: `1m 30s`."""
+    parts, left_us = [], time // timedelta(microseconds=1)
+    for unit, unit_us in ("h", 3_600_000_000), ("m", 60_000_000), ("s", 1_000_000), ("ms", 1_000), ("us", 1):
+        whole, left_us = divmod(left_us, unit_us)
+        if whole:
+            parts.append(f"{whole}{unit}")
+    return " ".join(parts)
+
+
 def duration(name: str, given: object) -> timedelta:
     """For a parameter whose name has no unit, where a number could be seconds or ms."""
     if not isinstance(given, timedelta):

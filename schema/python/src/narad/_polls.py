@@ -1,8 +1,11 @@
 """How a worker of several topics leases records.
 
-It probes them in order, without parking. When all are empty, it parks a poll for one record at each, and takes the
-first record that comes. The other polls are left to end, since cancelling one could strand a lease, and their records
-go back uncounted.
+It probes them in order, without parking. When all are empty, it parks polls for one record each, and takes the first
+record that comes. The other polls are left to end, since cancelling one could strand a lease, and their records go
+back uncounted.
+
+A handler that keeps the interpreter's lock, or blocks the event loop, would keep those records from going back. So
+every parked poll reserves a slot. With fewer free slots than topics, the later topics are probed at short intervals.
 """
 
 from __future__ import annotations
@@ -21,8 +24,11 @@ from ._topics import Schedule
 if TYPE_CHECKING:
     from ._client import Client
 
-#: Short enough to notice a silent node soon.
-POLL_MS = 10_000
+#: A parked poll keeps its slot from the other topics for this long.
+_POLL_MS = 1_000
+#: The interval of probes at topics without a parked poll. It grows with the topics, to about 50 calls a second.
+_PROBE_MS = 200
+_PROBE_PER_TOPIC_MS = 20
 #: The code that stands for an empty answer while a partition cannot be read.
 _UNREADABLE = "closed"
 #: A probe that takes this long has waited for a silent owner.
@@ -40,26 +46,39 @@ Start = Callable[[str, Delivery, bool], "asyncio.Task[None]"]
 
 class Polls:
     def __init__(
-        self, client: Client, schedule: Schedule, visibility_ms: int, start: Start, may_poll: Callable[[], bool]
+        self,
+        client: Client,
+        schedule: Schedule,
+        visibility_ms: int,
+        start: Start,
+        may_poll: Callable[[], bool],
+        on_free_slot: Callable[[], None],
     ) -> None:
         self._client = client
         self._schedule = schedule
         self._visibility_ms = visibility_ms
         self._start = start
         self._may_poll = may_poll
-        self._unchecked = list(schedule.names)
-        self._unreadable: set[str] = set()
+        self._on_free_slot = on_free_slot
+        self._cut_off: set[str] = set()
         self._hurry_until = dict.fromkeys(schedule.names, 0.0)
         self._returning: list[asyncio.Task[None]] = []
         self._is_idle = False
-        #: The latest of each topic. Its result says whether it was answered.
+        #: The open ones, by topic. The result is False after an error, or an empty answer that came at once.
         self.long_polls: dict[str, asyncio.Task[bool]] = {}
 
+    def report_outage(self, topic: str, error: NaradError | None) -> None:
+        """Warns once when a topic can no longer be consumed, and once when it can be again."""
+        if error and topic not in self._cut_off:
+            self._cut_off.add(topic)
+            log(logging.WARNING, "cannot consume %s, still trying: %s", topic, error)
+        elif not error and topic in self._cut_off:
+            self._cut_off.remove(topic)
+            log(logging.WARNING, "%s can be consumed again", topic)
+
     async def fetch(self, room: int) -> None:
-        """Starts up to `room` jobs."""
-        while self._unchecked:  # a busy topic would hide a misspelt later one
-            await self._client._retry_rules(self._unchecked[0])
-            del self._unchecked[0]
+        """Starts up to `room` jobs. That many slots are free, and not reserved."""
+        slots = room + len(self.long_polls)
         for topic, records in self._schedule.plan(room):
             if self._returning:  # a probe would miss these records, so the round begins anew
                 returning, self._returning = self._returning, []
@@ -72,7 +91,7 @@ class Polls:
                 for delivery in deliveries:
                     self._start(topic, delivery, True)
                 return
-        await self._idle()
+        await self._idle(slots)
 
     async def _probe(self, topic: str, records: int) -> list[Delivery]:
         """Asks all owners. A topic that cannot be read counts as empty, so that it does not stop the others."""
@@ -81,43 +100,49 @@ class Polls:
         wait_ms = int(began < self._hurry_until[topic])
         try:
             got = await self._client._lease(topic, records, wait_ms, self._visibility_ms, TRANSIENT - {_UNREADABLE})
-            self._unreadable.discard(topic)
+            self.report_outage(topic, None)
         except NaradError as error:
             if error.code != _UNREADABLE:
                 raise
-            if topic not in self._unreadable:
-                self._unreadable.add(topic)
-                log(logging.WARNING, "%s: cannot consume, still trying: %s", topic, error)
+            self.report_outage(topic, error)
             got = []
         if time.monotonic() - began >= _SLOW_PROBE_S:
             self._hurry_until[topic] = began + _HURRY_S
         return got
 
-    async def _idle(self) -> None:
+    async def _idle(self, slots: int) -> None:
+        """Returns when a record has come, or the topics without a parked poll are to be probed."""
+        topics = [topic for topic, _ in self._schedule.plan(slots)]
+        parks_all = slots >= len(topics)
+        wait_ms = _POLL_MS if parks_all else max(_PROBE_MS, _PROBE_PER_TOPIC_MS * len(topics))
         self._is_idle = True
         try:
             while self._is_idle and self._may_poll():
-                began = time.monotonic()
-                for topic in self._schedule.names:
-                    if topic not in self.long_polls or self.long_polls[topic].done():
-                        self.long_polls[topic] = asyncio.create_task(self._long_poll(topic))
+                for topic in topics:
+                    if topic not in self.long_polls and len(self.long_polls) < slots:
+                        self.long_polls[topic] = asyncio.create_task(self._long_poll(topic, wait_ms))
                         self._client._floor.add(self.long_polls[topic])
                 ended, _ = await asyncio.wait(self.long_polls.values(), return_when=asyncio.FIRST_COMPLETED)
-                if not all(poll.result() for poll in ended) or (self._is_idle and time.monotonic() - began < _PAUSE_S):
+                if not all(poll.result() for poll in ended):
                     self._is_idle = False
                     await asyncio.sleep(_PAUSE_S)
+                self._is_idle &= parks_all
         finally:
             self._is_idle = False
 
-    async def _long_poll(self, topic: str) -> bool:
+    async def _long_poll(self, topic: str, wait_ms: int) -> bool:
         """Leaves errors to the next probes: after an outage, the first topic to answer need not be the most urgent."""
+        began = time.monotonic()
         try:
-            deliveries = await self._client._lease(topic, 1, POLL_MS, self._visibility_ms, frozenset())
+            deliveries = await self._client._lease(topic, 1, wait_ms, self._visibility_ms, frozenset())
         except (NaradError, RuntimeError):  # the latter: the client is closed
             return False
+        finally:
+            del self.long_polls[topic]
+            self._on_free_slot()
         for delivery in deliveries:
             job = self._start(topic, delivery, self._is_idle)
             if not self._is_idle:
                 self._returning.append(job)
             self._is_idle = False
-        return True
+        return bool(deliveries) or time.monotonic() - began >= _PAUSE_S

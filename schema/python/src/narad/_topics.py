@@ -2,9 +2,13 @@
 
 from __future__ import annotations
 
+import logging
+import random
+import re
 from collections.abc import Mapping, Sequence
-from typing import Union
+from typing import Any, NamedTuple, Union
 
+from ._green import log
 from ._numbers import UINT64_MAX, WrongArgument, count
 
 #: A name, names in strict order, or names with weights. Text as in "urgent=3,normal=1" is read as `narad work` does.
@@ -16,9 +20,21 @@ _TOPICS_MAX = 64
 _WEIGHT_MAX = 1_000_000
 
 
+class Rules(NamedTuple):
+    """The settings of a topic that concern its workers."""
+
+    has_backoff: bool = False
+    max_deliveries: int = 0
+    is_paused: bool = False
+
+    @classmethod
+    def read(cls, settings: Any) -> Rules:
+        return cls(settings.retryBackoff != "", settings.maxDeliveries, settings.paused)
+
+
 def _entry(text: str) -> tuple[str, object]:
     name, has_weight, weight = (part.strip() for part in text.partition("="))
-    return name, int(weight) if weight.isdecimal() else weight if has_weight else 1
+    return name, int(weight) if re.fullmatch(r"\+?\d+", weight) else weight if has_weight else 1
 
 
 class Schedule:
@@ -33,22 +49,32 @@ class Schedule:
         if not isinstance(topics, (Sequence, Mapping)) or not all(isinstance(one, str) for one in topics):
             raise WrongArgument('topic must be a name, a list as in ["urgent", "normal"], or a dict of weights')
         if not 1 <= len(topics) <= _TOPICS_MAX:
-            raise WrongArgument(f"a worker takes 1 to {_TOPICS_MAX} topics, not {len(topics)}")
+            raise WrongArgument(f"a worker takes 1 to {_TOPICS_MAX} topics")
         self._has_weights = isinstance(topics, Mapping) or any("=" in one for one in topics)
         self._weights: dict[str, int] = {}
         for name, weight in topics.items() if isinstance(topics, Mapping) else map(_entry, topics):
+            if not name:
+                raise WrongArgument("a topic's name is empty")
             if name in self._weights:
                 raise WrongArgument(f"the topic {name!r} is named twice")
             self._weights[name] = count(f"the weight of {name!r}", weight, 1, _WEIGHT_MAX)
         self.names = list(self._weights)
-        self._times = dict.fromkeys(self.names, 0)
+        if self._has_weights and not isinstance(topics, Mapping):
+            for name in (one.strip() for one in topics if "=" not in one):
+                message = "%s has no weight, so it gets 1; write %s=1, or leave all weights out for a strict order"
+                log(logging.WARNING, message, name, name)
+        # A worker begins at a random place of the rotation, so that workers of a few jobs keep the shares too.
+        # The system's generator ignores a program's `random.seed`.
+        draw = random.SystemRandom()
+        self._times = {name: draw.randrange(UINT64_MAX // weight) for name, weight in self._weights.items()}
+        self._times[draw.choices(self.names, list(self._weights.values()))[0]] = 0
 
     def plan(self, room: int) -> list[tuple[str, int]]:
         """Each topic, with the records to ask it for if the topics before it are empty."""
         if not self._has_weights:
             return [(name, room) for name in self.names]
         plan, total = [], sum(self._weights.values())
-        for name in sorted(self.names, key=lambda name: (self._times[name], -self._weights[name])):
+        for name in sorted(self.names, key=self._times.__getitem__):
             plan.append((name, -(-room * self._weights[name] // total)))
             total -= self._weights[name]
         return plan

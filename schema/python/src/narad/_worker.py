@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any
 
 from ._acks import Acks, NotCarried
 from ._batching import CALL_MAX_ITEMS
-from ._errors import TRANSIENT, NaradError, Postpone, Reject, Retry, reason_of
+from ._errors import LEASE_GONE, TRANSIENT, NaradError, Postpone, Reject, Retry, reason_of
 from ._fork import exit_child
 from ._green import log
 from ._handlers import (
@@ -32,14 +32,16 @@ from ._handlers import (
 )
 from ._leases import Hold, Keeper
 from ._numbers import LEASE_MAX_MS, Millis, count, millis
-from ._polls import POLL_MS, Polls
+from ._polls import Polls
 from ._records import Delivery
 from ._time_limit import TimeLimit
-from ._topics import Schedule, Topics
+from ._topics import Rules, Schedule, Topics
 
 if TYPE_CHECKING:
     from ._client import Client, Unsettled
 
+#: The long poll of a worker of one topic: short enough to notice a silent node soon.
+_POLL_MS = 10_000
 #: After a poll has given up, so that a short `give_up_s` makes no busy loop.
 _OUTAGE_PAUSE_S = 1.0
 #: The first delay of a failed record, where neither the caller nor the topic names one.
@@ -73,6 +75,17 @@ _TICK_S = 0.25
 _STOP_REPORT_S = 5.0
 #: The records that such a line names.
 _REPORTED_MAX = 10
+_NO_ANSWER = "its owner did not answer in time"
+
+
+def _doubled(first_ms: int | None, delivery: Delivery) -> int:
+    doublings = min(max(delivery.deliveries - 1, 0), _DOUBLINGS_MAX)
+    return min((_RETRY_DELAY_MS if first_ms is None else first_ms) << doublings, LEASE_MAX_MS)
+
+
+def _failure_line(delivery: Delivery, error: BaseException) -> str:
+    """It says nothing of a retry or a dead letter, since the job may have been cancelled."""
+    return f"failed in delivery {delivery.deliveries}: {reason_of(error)}"
 
 
 @dataclass
@@ -120,14 +133,12 @@ class Worker:
         self._doubting: set[asyncio.Task[Any]] = set()
         self._timer: asyncio.TimerHandle | None = None
         self._grace_s = math.inf
-        self._cancelled = self._has_warned_of_postpone = False
+        self._cancelled = self._has_warned_of_postpone = self._has_warned_of_delay = False
         self._ending: BaseException | None = None
         self._topics = self.schedule.names
         self._lookups: dict[str, asyncio.Task[None]] = {}
-        self._has_backoff = dict.fromkeys(self._topics, False)
-        self._max_deliveries = dict.fromkeys(self._topics, 0)
+        self._rules: dict[str, Rules] = {}
         self._overrunning = self.time_limit.overrunning if self.time_limit else set()
-        self._polls = Polls(self.client, self.schedule, self.visibility_ms, self._start, self._may_poll)
 
     async def run(self, stop: asyncio.Event) -> BaseException | None:
         """Returns what a handler has ended the worker with. Raising a SystemExit would end the event loop too."""
@@ -136,6 +147,9 @@ class Worker:
         keeping = [asyncio.create_task(keeper.run()) for keeper in self._keepers.values()]
         self._stopping: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self._freed = asyncio.Event()
+        self._polls = Polls(
+            self.client, self.schedule, self.visibility_ms, self._start, self._may_poll, self._freed.set
+        )
         fetching = asyncio.create_task(self._fetch())
         asked = asyncio.create_task(stop.wait())
         ends: list[asyncio.Future[Any]] = [fetching, asked, self._stopping]
@@ -211,6 +225,10 @@ class Worker:
     async def _fetch(self) -> None:
         try:
             await self._keep_busy()
+        except NaradError as error:
+            if self._handling:
+                log(logging.WARNING, "stopping when the running jobs have ended: %s", error)
+            raise
         finally:
             self._acks.close()
 
@@ -223,9 +241,12 @@ class Worker:
             # A job can be both slow and queued, and leaves only one place.
             leaving = min(min(len(self._slow), _SLOW_MAX) + len(self._acks), len(self._settling))
             room = self.concurrency - len(self._running) - len(self._overrunning) + leaving
+            room -= len(self._polls.long_polls)
             if self._floor.taken is not None:
                 self._acks.close()
                 await asyncio.wait([self._floor.taken, self._stopping], return_when=asyncio.FIRST_COMPLETED)
+            elif self.time_limit and len(self._overrunning) >= self.concurrency and not self._running:
+                await self.time_limit.wait_for_slot()
             elif room <= 0:
                 self._acks.is_open = len(self._topics) == 1  # else the next poll may be for another topic
                 if len(self._slow) >= _SLOW_MAX:  # the next poll may be far off
@@ -248,6 +269,8 @@ class Worker:
     async def _poll(self, room: int) -> None:
         topic = self._topics[0]
         try:
+            if len(self._rules) < len(self._topics):
+                return await self._look_up_next_topic()
             if len(self._topics) > 1:
                 return await self._polls.fetch(room)
             if self._acks:
@@ -256,7 +279,8 @@ class Worker:
                 )
             else:
                 self._acks.close()
-                got = await self.client.consume(topic, room, wait_ms=POLL_MS, visibility_ms=self.visibility_ms)
+                got = await self.client.consume(topic, room, wait_ms=_POLL_MS, visibility_ms=self.visibility_ms)
+                self._polls.report_outage(topic, None)
             for delivery in got:
                 self._start(topic, delivery)
         except (NaradError, RuntimeError) as error:  # the latter: the client is closed
@@ -264,9 +288,16 @@ class Worker:
                 return
             if not isinstance(error, NaradError) or error.code not in TRANSIENT:
                 raise
-            log(logging.WARNING, "%s: cannot consume, still trying: %s", ",".join(self._topics), error)
+            self._polls.report_outage(topic, error)
             self._acks.close()
             await asyncio.sleep(_OUTAGE_PAUSE_S)
+
+    async def _look_up_next_topic(self) -> None:
+        """All come before the first poll, since a busy topic would hide a misspelt later one."""
+        topic = self._topics[len(self._rules)]
+        self._rules[topic] = await self.client._rules(topic)
+        if self._rules[topic].is_paused:
+            log(logging.WARNING, "%s is paused; nothing comes until narad topic resume", topic)
 
     async def _call(self, delivery: Delivery) -> BaseException | None:
         """Returns what the handler raises, since a task that raises SystemExit would end the event loop."""
@@ -315,9 +346,10 @@ class Worker:
                     return
                 delay_ms = None if error is None else await self._failed(delivery, hold, error)
             except Unread as unread:
-                how = "was cancelled with the worker" if was_cancelled else "failed in the stop"
-                where, shown = hold.name, None if was_cancelled else error
-                log(logging.WARNING, "%s/%d@%d %s; again at once, uncounted", *where, how, error=shown)
+                shown = None if was_cancelled else error
+                reason = "the worker was stopped" if shown is None else reason_of(shown)
+                if not hold.gone:
+                    hold.log(logging.WARNING, f"goes back uncounted because of the stop: {reason}", shown)
                 delay_ms, error = 0, unread
             finally:
                 self._keepers[delivery.topic].release(delivery)
@@ -338,32 +370,40 @@ class Worker:
         if is_of_killed_child(wish.__context__):
             await self._doubt(_DOUBT_SIGNAL_MS)
         self._keepers[delivery.topic].release(delivery)
-        verb, reason = type(wish).__name__, reason_of(wish)
+        reason = reason_of(wish)
         try:
             if isinstance(wish, Postpone):
-                delay = timedelta(milliseconds=wish.delay_ms)
+                delay_ms = self._bounded(hold, wish.delay_ms)
+                delay = timedelta(milliseconds=delay_ms)
                 unsettled = await self._patient.postpone(delivery.topic, [delivery], delay)
             else:
                 unsettled = await self._patient.reject(delivery.topic, [delivery], reason)
             if unsettled:
                 raise unsettled[0][1]
         except asyncio.CancelledError:
-            hold.lose(f"its {verb} got no answer in time")
+            hold.leave_unsettled(_NO_ANSWER)
             raise
         except (NaradError, RuntimeError) as error:  # the latter: the client is closed
-            if isinstance(error, NaradError) and error.code != "staleLease":
+            if isinstance(error, NaradError) and error.code not in LEASE_GONE:
                 if isinstance(wish, Postpone):
                     if not hold.gone:
-                        await self._hold_postponed(delivery, wish.delay_ms, error)
+                        await self._hold_postponed(delivery, delay_ms, error)
                     return True
-                log(logging.ERROR, "%s/%d@%d: its %s is refused, and counts as a failure: %s", *hold.name, verb, error)
+                hold.log(logging.ERROR, f"cannot be rejected ({reason}), so it is retried: {error}")
                 return False
-            hold.lose(f"its {verb} failed: {error}")
+            hold.leave_unsettled(error)
         else:
             hold.settled()
             if isinstance(wish, Reject):
-                log(logging.WARNING, "%s/%d@%d is rejected, and becomes a dead letter: %r", *hold.name, reason)
+                hold.log(logging.WARNING, f"is rejected, and becomes a dead letter: {reason}")
         return True
+
+    def _bounded(self, hold: Hold, delay_ms: int) -> int:
+        """A handler's delay, as a node takes it."""
+        if delay_ms > LEASE_MAX_MS and not self._has_warned_of_delay:
+            self._has_warned_of_delay = True
+            hold.log(logging.WARNING, "asks for a delay of more than 12h; such delays are shortened to 12h")
+        return min(max(delay_ms, _AT_ONCE_MS), LEASE_MAX_MS)
 
     async def _hold_postponed(self, delivery: Delivery, delay_ms: int, refusal: NaradError) -> None:
         """Keeps the lease and the slot for the delay, or until a stop. A nack with a delay would use up a delivery."""
@@ -389,12 +429,12 @@ class Worker:
         if isinstance(error, Unread):
             return 0
         if isinstance(error, Abandoned):
-            hold.lose("the worker was interrupted while the handler ran")
+            hold.leave_unsettled("the worker was interrupted while the handler ran")
             return 0
         if isinstance(error, asyncio.CancelledError) and self._cancelled:
             raise Unread
         if isinstance(error, Retry):
-            return await self._retried(delivery, error)
+            return await self._retried(delivery, hold, error)
         ends = isinstance(error, WrongHandler) or asks_to_exit(error)
         was_wanted = self._wanted() and not self.signalled
         if ends:
@@ -406,22 +446,19 @@ class Worker:
         if not was_wanted:
             raise Unread
         first_ms = 0 if isinstance(error, WrongHandler) else self.retry_delay_ms
-        doublings = min(max(delivery.deliveries - 1, 0), _DOUBLINGS_MAX)
-        delay_ms = min((_RETRY_DELAY_MS if first_ms is None else first_ms) << doublings, LEASE_MAX_MS)
+        delay_ms = _doubled(first_ms, delivery)
         if not ends:
             await self._look_up_backoff(delivery.topic)
         is_last = self._is_last(delivery)
-        by_topic = first_ms is None and (is_last or self._has_backoff[delivery.topic])
+        by_topic = first_ms is None and (is_last or self._rules[delivery.topic].has_backoff)
         doubt_ms = _DOUBT_LAST_MS if is_last else _DOUBT_BACKOFF_MS if by_topic else min(delay_ms, _DOUBT_MS)
         doubt_ms = 0 if ends else _DOUBT_SIGNAL_MS if is_of_killed_child(error) else doubt_ms
         if not ends:
             await self._doubt(doubt_ms)
-        when = "again after the topic's backoff" if by_topic else f"again in {delay_ms} ms"
-        where = hold.name
-        log(logging.ERROR, "%s/%d@%d failed; %s", *where, "a dead letter now" if is_last else when, error=error)
+        hold.log(logging.ERROR, _failure_line(delivery, error), error)
         return 0 if by_topic or isinstance(error, NeverRan) else max(delay_ms - doubt_ms, _AT_ONCE_MS)
 
-    async def _retried(self, delivery: Delivery, retry: Retry) -> int:
+    async def _retried(self, delivery: Delivery, hold: Hold, retry: Retry) -> int:
         """The handler's wish holds in a stop, unless a dead letter would follow, or the signal is its reason."""
         if is_of_killed_child(retry.__context__):
             await self._doubt(_DOUBT_SIGNAL_MS)
@@ -429,10 +466,14 @@ class Worker:
             await self._look_up_backoff(delivery.topic)
             if self._is_last(delivery):
                 await self._doubt(_DOUBT_LAST_MS)
-        return max(retry.delay_ms, _AT_ONCE_MS) if retry._names_delay else retry.delay_ms
+        hold.log(logging.INFO, _failure_line(delivery, retry))
+        if retry._names_delay or retry.delay_ms:
+            return self._bounded(hold, retry.delay_ms)
+        by_topic = self._is_last(delivery) or self._rules[delivery.topic].has_backoff
+        return 0 if by_topic else _doubled(self.retry_delay_ms, delivery)
 
     def _is_last(self, delivery: Delivery) -> bool:
-        return 0 < self._max_deliveries[delivery.topic] <= delivery.deliveries
+        return 0 < self._rules[delivery.topic].max_deliveries <= delivery.deliveries
 
     async def _doubt(self, time_ms: int) -> None:
         """Raises `Unread` if a stop comes in this time. The job leaves its place meanwhile.
@@ -458,7 +499,7 @@ class Worker:
 
         async def ask() -> None:
             with contextlib.suppress(NaradError, RuntimeError):  # the last answer stays, and the nack reports the error
-                self._has_backoff[topic], self._max_deliveries[topic] = await self.client._retry_rules(topic)
+                self._rules[topic] = await self.client._rules(topic)
 
         if topic not in self._lookups or self._lookups[topic].done():
             self._lookups[topic] = asyncio.create_task(ask())
@@ -474,7 +515,6 @@ class Worker:
 
     async def _settle(self, delivery: Delivery, hold: Hold, delay_ms: int | None, raised: BaseException | None) -> None:
         """Asks until the owner answers, or `_tick` cancels it."""
-        verb = "ack" if delay_ms is None else "nack"
         try:
             if delay_ms is None:
                 unsettled = await self._ack(delivery)
@@ -483,12 +523,12 @@ class Worker:
                 reason = "" if raised is None or unread else reason_of(raised)
                 unsettled = await self._patient.nack(delivery.topic, [delivery], delay_ms, unread=unread, reason=reason)
         except asyncio.CancelledError:
-            hold.lose(f"its {verb} got no answer in time")
+            hold.leave_unsettled(_NO_ANSWER)
             raise
         except (NaradError, RuntimeError) as error:  # the latter: the client is closed
-            hold.lose(f"its {verb} failed: {error}")
+            hold.leave_unsettled(error)
         else:
             if unsettled:
-                hold.lose(f"its {verb} failed: {unsettled[0][1]}")
+                hold.leave_unsettled(unsettled[0][1])
             else:
                 hold.settled()

@@ -10,6 +10,7 @@ mod job;
 mod polls;
 mod start_failures;
 mod task;
+mod time_limit;
 mod topics;
 
 pub use failure::Failure;
@@ -47,9 +48,11 @@ pub struct WorkerOptions {
     /// The worker exits after this many deliveries, whether they succeed or fail.
     pub count: Option<u64>,
     /// Ends when no handler runs and no record has been due for a second. Due records that wait for other consumers'
-    /// jobs are waited for. A pause is an error, and so is any other obstacle or outage that outlasts the client's deadline.
+    /// jobs are waited for. A pause is an error, and so is any other obstacle or outage that outlasts the client's deadline,
+    /// such as jobs that are postponed again and again.
     pub until_empty: bool,
-    /// A handler that runs longer is dropped, and its record is retried with that reason. See [`Task::hold_slot`].
+    /// A handler that runs longer is dropped, and its record is retried with that reason. If handlers that cannot be
+    /// stopped keep all slots for ten limits, or a minute at most, the worker ends with an error. See [`Task::hold_slot`].
     pub time_limit: Option<Duration>,
 }
 
@@ -125,6 +128,8 @@ struct Source<R: Runtime> {
     index: usize,
     topic: Arc<str>,
     consumer: Consumer<R>,
+    /// Whether the topic has been looked up once.
+    is_known: Cell<bool>,
     is_cut_off: Cell<bool>,
     /// Until this time, polls of the topic do not wait for slow owners.
     hurry_until: Cell<Option<Instant>>,
@@ -158,10 +163,14 @@ pub struct Worker<R: Runtime> {
     held: watch::Sender<BTreeMap<u64, Held>>,
     acks: acks::PiggybackAcks,
     starts: start_failures::JobStartFailures,
+    postponements: RefCell<empty_check::RepeatedPostponements>,
+    /// Why the worker has stopped itself.
+    obstacle: RefCell<Option<WireError>>,
     worked: RefCell<WorkerStats>,
     /// Handlers that are past the time limit, and may still run.
     overrunning: Cell<usize>,
     has_warned_of_postpone: Cell<bool>,
+    has_warned_of_delay: Cell<bool>,
 }
 
 impl<R: Runtime> Client<R> {
@@ -177,6 +186,7 @@ impl<R: Runtime> Client<R> {
             index,
             topic: topic.into(),
             consumer: self.consumer_without_polls(topic, leasing),
+            is_known: Cell::new(false),
             is_cut_off: Cell::new(false),
             hurry_until: Cell::new(None),
         };
@@ -197,9 +207,12 @@ impl<R: Runtime> Client<R> {
             held: watch::Sender::default(),
             acks: acks::PiggybackAcks::default(),
             starts: start_failures::JobStartFailures::default(),
+            postponements: RefCell::default(),
+            obstacle: RefCell::default(),
             worked: RefCell::default(),
             overrunning: Cell::new(0),
             has_warned_of_postpone: Cell::new(false),
+            has_warned_of_delay: Cell::new(false),
         }
     }
 }
@@ -244,6 +257,7 @@ impl<R: Runtime> Worker<R> {
         });
         let working = jobs.for_each_concurrent(None, |job| self.run_job(job, &handler));
         let stopping = async {
+            let stop = until(stop, self.stop_when_all_slots_hang());
             until(stop, self.reached(Phase::Stopping)).await;
             self.enter(Phase::Stopping);
             self.client.runtime().sleep(self.options.grace).await;
@@ -257,13 +271,14 @@ impl<R: Runtime> Worker<R> {
             Either::Right(((result, ..), _)) => result,
         };
         self.client.pool().confirm_received_responses().await;
-        let obstacle = self.starts.obstacle.take();
-        (self.worked.take(), obstacle.map_or(result, Err))
+        (self.worked.take(), self.obstacle.take().map_or(result, Err))
     }
 
     async fn fetch(&self, arrivals: mpsc::UnboundedSender<LeasedJob>) -> Result<(), WireError> {
         self.options.check()?;
-        let mut schedule = topics::TopicPollScheduler::new(&self.topics.clone()?);
+        let topics = self.topics.clone()?;
+        topics.warnings().for_each(|text| (self.warn)(&text));
+        let mut schedule = topics::TopicPollScheduler::new(&topics);
         let (count, mut number) = (self.options.count.unwrap_or(u64::MAX), 0);
         let mut stall = empty_check::BlockedRecordsTimer::default();
         while number < count {
@@ -404,6 +419,11 @@ impl<R: Runtime> Worker<R> {
 
     fn enter(&self, next: Phase) {
         self.phase.send_modify(|phase| *phase = next.max(*phase));
+    }
+
+    fn stop_with(&self, obstacle: WireFault) {
+        self.obstacle.replace(Some(obstacle.into()));
+        self.enter(Phase::Stopping);
     }
 
     fn is_stopping(&self) -> bool {

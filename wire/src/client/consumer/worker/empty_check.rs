@@ -2,11 +2,12 @@
 //!
 //! Invariants: an empty poll is no proof. The owners of all partitions must say that no record is due.
 
-use super::{Source, Worker};
+use super::{JobId, Source, Worker};
 use crate::error::{ErrorCode, WireError, WireFault};
 use crate::runtime::Runtime;
 use crate::view::{PartitionView, TopicView};
-use narad_core::ids::PartitionIndex;
+use narad_core::ids::{Offset, PartitionIndex};
+use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 /// What it takes to unblock a partition's records, with the most persistent case first.
@@ -54,6 +55,13 @@ fn obstacle(topic: &TopicView, one: &PartitionView, is_alive: bool) -> Option<(P
     ))
 }
 
+fn not_empty(name: &str, why: &str) -> WireFault {
+    let message = format!("{name} is not known to be empty: {why}");
+    WireFault::new(ErrorCode::Unavailable, message).hint(format!(
+        "narad topic describe {name} shows what is left; run the worker again later"
+    ))
+}
+
 /// Tracks how long the worker has been idle although due records may remain. A delivery alone is no progress: a job
 /// that is postponed again and again holds its key's records back as long as one that never comes.
 #[derive(Default)]
@@ -88,7 +96,45 @@ impl BlockedRecordsTimer {
     }
 }
 
+/// Tracks how long the worker has only postponed the same jobs. With a short delay, they leave no poll empty.
+#[derive(Default)]
+pub(super) struct RepeatedPostponements {
+    /// The highest postponed offset of each topic's partitions. A job beyond it is new, which is progress.
+    highest: BTreeMap<(usize, PartitionIndex), Offset>,
+    since: Option<Instant>,
+    /// The last job that ran when the deadline had passed. It and those before it may still succeed.
+    awaited: Option<u64>,
+}
+
 impl<R: Runtime> Worker<R> {
+    /// Notes a job's end. With `until_empty`, repeated postponements alone end the worker after the client's deadline.
+    pub(super) fn watch_postponements(&self, id: JobId, is_postponed: bool) {
+        if !self.options.until_empty || self.is_stopping() {
+            return;
+        }
+        let mut seen = self.postponements.borrow_mut();
+        let (place, offset) = ((id.source, id.lease.partition), id.lease.offset);
+        if !is_postponed || seen.highest.get(&place) < Some(&offset) {
+            seen.highest.extend(is_postponed.then_some((place, offset)));
+            (seen.since, seen.awaited) = (None, None);
+            return;
+        }
+        if seen.since.get_or_insert_with(Instant::now).elapsed() < self.client.options().deadline {
+            return;
+        }
+        let running = Vec::from_iter(self.held.borrow().keys().copied());
+        let awaited = *seen
+            .awaited
+            .get_or_insert(running.last().copied().unwrap_or(id.number));
+        if running
+            .iter()
+            .all(|number| *number == id.number || *number > awaited)
+        {
+            let name = &self.sources[id.source].topic;
+            self.stop_with(not_empty(name, "its jobs are postponed again and again"));
+        }
+    }
+
     pub(super) async fn topics_are_empty(
         &self,
         stall: &mut BlockedRecordsTimer,
@@ -142,13 +188,7 @@ impl<R: Runtime> Worker<R> {
         let deadline = self.client.options().deadline;
         let is_overdue = stall.waited >= deadline;
         if is_overdue || passes == Passes::WithACommand {
-            let message = format!("{name} is not known to be empty: {why}");
-            let hint = format!(
-                "narad topic describe {name} shows what is left; run the worker again later"
-            );
-            return Err(WireFault::new(ErrorCode::Unavailable, message)
-                .hint(hint)
-                .into());
+            return Err(not_empty(name, &why).into());
         }
         if !is_first && !std::mem::replace(&mut stall.has_warned, true) {
             (self.warn)(&format!("waiting for {name}: {why}"));

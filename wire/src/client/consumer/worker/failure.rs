@@ -1,6 +1,6 @@
 //! The error with which a worker's handler fails, postpones or rejects a job.
 
-use narad_core::defaults::VISIBILITY_MAX_MS;
+use narad_core::defaults::{NACK_REASON_MAX_BYTES, VISIBILITY_MAX_MS};
 use std::fmt::Display;
 use std::time::Duration;
 
@@ -28,6 +28,28 @@ impl<E: Display> From<E> for Failure {
     }
 }
 
+/// Drops a terminal's escape sequences, turns other control characters into spaces, and keeps what a node would.
+fn plain_line(text: &str) -> String {
+    let (mut chars, mut line) = (text.chars().peekable(), String::new());
+    while let Some(one) = chars.next() {
+        if one != '\x1b' {
+            line.push(if one.is_control() { ' ' } else { one });
+            continue;
+        }
+        // Colours and the like, strings such as links, and the rest. Each may be cut short.
+        let (is_inner, last): (fn(&char) -> bool, _) =
+            match chars.next_if(|kind| "[]PX^_".contains(*kind)) {
+                Some('[') => (|one| matches!(one, ' '..='?'), '@'..='~'),
+                Some(_) => (|one| !matches!(one, '\x07' | '\x1b'), '\x07'..='\x07'),
+                None => (|one| matches!(one, ' '..='/'), '0'..='~'),
+            };
+        while chars.next_if(is_inner).is_some() {}
+        chars.next_if(|one| last.contains(one));
+    }
+    let line = line.trim();
+    line[..line.floor_char_boundary(NACK_REASON_MAX_BYTES)].into()
+}
+
 impl Failure {
     /// The `detail` of the error with which a worker ends after [`Self::not_started`].
     pub const NOT_STARTED: &str = "not_started";
@@ -35,9 +57,15 @@ impl Failure {
     fn of(cause: JobFailureKind, reason: impl Display) -> Self {
         Self {
             cause,
-            reason: reason.to_string(),
+            reason: plain_line(&reason.to_string()),
             delay: None,
         }
+    }
+
+    /// The reason as the log and a dead letter show it: one line of plain text.
+    #[must_use]
+    pub fn reason(&self) -> &str {
+        &self.reason
     }
 
     /// The record comes again after this time, at most 12 h, whatever the topic's backoff is.
@@ -65,6 +93,10 @@ impl Failure {
     #[must_use]
     pub fn timed_out(limit: Duration) -> Self {
         format!("ran longer than {}", humantime::format_duration(limit)).into()
+    }
+
+    pub(super) fn is_delay_too_long(&self) -> bool {
+        self.delay > Some(Duration::from_millis(VISIBILITY_MAX_MS))
     }
 
     /// The delay that the handler has named. It is never 0, which would ask for the topic's backoff.

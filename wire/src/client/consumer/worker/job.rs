@@ -55,6 +55,7 @@ impl<R: Runtime> Worker<R> {
             }
         };
         if has_begun {
+            self.watch_postponements(id, matches!(taken, Some(SettleAction::Postponed(_))));
             let mut worked = self.worked.borrow_mut();
             match taken {
                 None => worked.unsettled += 1,
@@ -71,36 +72,6 @@ impl<R: Runtime> Worker<R> {
         }
     }
 
-    /// Drops a handler that passes the time limit.
-    async fn run_in_time(
-        &self,
-        task: Task,
-        handler: &impl AsyncFn(Task) -> Result<(), Failure>,
-    ) -> Result<(), Failure> {
-        let most = Duration::from_millis(limits::WORKER_TIME_LIMIT_MAX_MS);
-        let Some(limit) = self.options.time_limit.filter(|limit| *limit <= most) else {
-            return handler(task).await;
-        };
-        let (state, timer) = (task.state.clone(), self.client.runtime().sleep(limit));
-        until(handler(task), timer).await.unwrap_or_else(|| {
-            state.is_timed_out.store(true, Ordering::Relaxed);
-            self.overrunning.update(|count| count + 1);
-            Err(Failure::timed_out(limit))
-        })
-    }
-
-    /// Frees the slot of a job that has timed out, once its threads have ended. The worker's end does not wait for them.
-    async fn free_slot(&self, id: JobId, state: &SharedJobState) {
-        if state.holds_concurrency_slot() {
-            self.warn_about_job(id, "is past its time limit, but its handler cannot be stopped, and keeps its slot until it ends");
-        }
-        while state.holds_concurrency_slot() && !self.long_polls.borrow().are_over {
-            self.sleep(limits::CLIENT_PAUSE_MS).await;
-        }
-        self.held
-            .send_modify(|_| self.overrunning.update(|count| count - 1));
-    }
-
     /// Runs the handler and decides how to settle the lease; `None` if the job never started.
     async fn handle(
         &self,
@@ -108,7 +79,7 @@ impl<R: Runtime> Worker<R> {
         task: Task,
         handler: &impl AsyncFn(Task) -> Result<(), Failure>,
     ) -> Option<SettleAction> {
-        let (number, deliveries) = (id.number, task.deliveries);
+        let (number, deliveries, state) = (id.number, task.deliveries, task.state.clone());
         until(self.turn(number), self.reached(Phase::Stopping)).await;
         if self.is_stopping() || task.lease_lost() {
             return None;
@@ -123,6 +94,12 @@ impl<R: Runtime> Worker<R> {
             Some(Err(panic)) => Failure::of_panic(&*panic),
             None => Failure::stopped(),
         };
+        if failure.is_delay_too_long() && !self.has_warned_of_delay.replace(true) {
+            self.warn_about_job(
+                id,
+                "asks for a delay of more than 12h; such delays are shortened to 12h",
+            );
+        }
         match failure.cause {
             JobFailureKind::CannotStart => {
                 self.enter(Phase::Stopping);
@@ -145,16 +122,29 @@ impl<R: Runtime> Worker<R> {
             }
             JobFailureKind::NotStarted | JobFailureKind::Stop => {}
         }
+        Some(self.fail(id, deliveries, failure, &state.is_lost).await)
+    }
+
+    /// Logs a failure, and decides whether its delivery counts.
+    async fn fail(
+        &self,
+        id: JobId,
+        deliveries: u32,
+        failure: Failure,
+        is_lost: &AtomicBool,
+    ) -> SettleAction {
         let reason = &failure.reason;
         let Some(delay_ms) = self.delay_unless_stopped(id, deliveries, &failure).await else {
-            self.warn_about_job(
-                id,
-                &format!("goes back uncounted because of the stop: {reason}"),
-            );
-            return Some(SettleAction::Unread);
+            if !is_lost.load(Ordering::Relaxed) {
+                self.warn_about_job(
+                    id,
+                    &format!("goes back uncounted because of the stop: {reason}"),
+                );
+            }
+            return SettleAction::Unread;
         };
         self.warn_about_job(id, &format!("failed in delivery {deliveries}: {reason}"));
-        Some(SettleAction::Failed(delay_ms, failure.reason.into()))
+        SettleAction::Failed(delay_ms, failure.reason.into())
     }
 
     /// The retry delay for a failed job, or `None` if a shutdown may have caused the failure. A stop signal can kill a
@@ -303,7 +293,7 @@ impl<R: Runtime> Worker<R> {
             {
                 // A stale lease may mean success: the client retries after a lost response, and the retry finds the
                 // lease settled.
-                let told = "has no lease any more; it is delivered again, unless a cancel or an earlier try has settled it";
+                let told = "has no lease any more: it ran out, or an operator, a cancel or an earlier try has ended it";
                 self.warn_about_job(id, told);
                 return None;
             }
@@ -320,7 +310,8 @@ impl<R: Runtime> Worker<R> {
                         id,
                         &format!("cannot be rejected ({reason}), so it is retried: {error}"),
                     );
-                    SettleAction::Failed(self.retry_delay_ms(id, deliveries).await, reason)
+                    self.fail(id, deliveries, reason.into(), &false.into())
+                        .await
                 }
                 _ => break error.to_string(),
             };

@@ -83,7 +83,14 @@ impl<R: Runtime> Worker<R> {
         // Look up every topic, which also detects a misspelt one that a busy higher-priority topic would hide.
         for source in &self.sources {
             let located = source.locator().get_or_refresh().await;
-            located.inspect_err(|error| self.report_outage(source, Some(error)))?;
+            let table = located.inspect_err(|error| self.report_outage(source, Some(error)))?;
+            // With `until_empty`, a pause is an error instead.
+            if !source.is_known.replace(true) && table.is_paused && !self.options.until_empty {
+                (self.warn)(&format!(
+                    "{} is paused; nothing comes until narad topic resume",
+                    source.topic
+                ));
+            }
         }
         if let [source] = &self.sources[..] {
             // A poll with acks waits only 1 ms, so their results return quickly. With 0 the node would wait for a

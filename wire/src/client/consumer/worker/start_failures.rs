@@ -4,7 +4,7 @@
 //! keeps its lease, or it would be the next one delivered.
 
 use super::{Failure, Held, JobId, Phase, Worker, until};
-use crate::error::{ErrorCode, WireError, WireFault};
+use crate::error::{ErrorCode, WireFault};
 use crate::limits::{
     WORKER_START_FAILURE_WAIT_MS, WORKER_START_FAILURES_HELD_MAX, WORKER_UNSTARTABLE_RECORDS_MAX,
 };
@@ -20,8 +20,6 @@ pub(super) struct JobStartFailures {
     latest: watch::Sender<u64>,
     /// Records that failed to start although a later one started, newest first.
     blamed: RefCell<VecDeque<(usize, PartitionIndex, Offset)>>,
-    /// The reason why the worker stops, once it has found that no job can start.
-    pub(super) obstacle: RefCell<Option<WireError>>,
 }
 
 impl JobStartFailures {
@@ -93,7 +91,6 @@ impl<R: Runtime> Worker<R> {
         let fault = WireFault::new(ErrorCode::Refused, message)
             .hint("mend what the worker runs; no delivery was counted")
             .detail(Failure::NOT_STARTED);
-        self.starts.obstacle.replace(Some(fault.into()));
-        self.enter(Phase::Stopping);
+        self.stop_with(fault);
     }
 }
