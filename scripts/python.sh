@@ -14,6 +14,8 @@ usage: scripts/python.sh [--bench [SECONDS] | --jobs | -k PATTERN]
 
 The wheel and the sdist are left in target/python/dist.
   NARAD=FILE          the program to start the nodes with (default: it is built)
+  NARAD_CASE_WORKER=FILE
+                      the Rust worker for the table of the workers' rules (default: it is built)
   NARAD_LONG=1        install the wheel with pip instead of uv
 USAGE
 }
@@ -41,6 +43,12 @@ MADE="$(readlink -m "$TARGET_DIR/python")"
 TOOLS="$MADE/tools/bin"
 NARAD="$(program)"
 export NARAD
+if [[ -z "${NARAD_CASE_WORKER:-}" && "${JOB[0]}" != bench* ]]; then
+  ensure_build_tools
+  cargo build --locked --workspace --example case_worker
+  NARAD_CASE_WORKER="$(readlink -m "$TARGET_DIR/debug/examples/case_worker")"
+  export NARAD_CASE_WORKER
+fi
 RUN="$(scratch_dir narad-python)"
 export NARAD_CLUSTER="$RUN/cluster"
 cd schema/python
