@@ -5,6 +5,7 @@
 //! call of the command is interrupted half-way.
 
 use super::error::{CliError, CliResult};
+pub(super) use crate::process::signals::SIGNAL_DEBOUNCE;
 use futures::future::{Either, select};
 use nix::sys::signal::{SigSet, Signal};
 use std::future::poll_fn;
@@ -13,8 +14,6 @@ use std::task::Poll;
 use std::time::{Duration, Instant};
 use tokio::sync::watch;
 
-/// Signals within this time of the first count as one: `timeout` signals a process and its group.
-pub(super) const SIGNAL_DEBOUNCE: Duration = Duration::from_secs(1);
 /// Grace period after a signal for calls in progress, long enough for one poll of `consume` and its ack.
 pub(super) const GRACE_AFTER_SIGNAL: Duration = Duration::from_secs(2);
 /// How long after the signal the process ends, even if it hangs in a write to a reader that does not read.

@@ -1,10 +1,14 @@
-//! SIGTERM and SIGINT: the first asks for a graceful stop, the second ends the process at once.
+//! SIGTERM and SIGINT: the first asks for a graceful stop, a later one ends the process at once.
 //!
 //! Invariants: the signals are blocked before any other thread exists, so none of them interrupts an executor; only
 //! the thread that waits for them sees them.
 
 use nix::sys::signal::{SigSet, Signal};
 use std::io;
+use std::time::{Duration, Instant};
+
+/// Signals within this time of the first count as one: `timeout` signals a process and its group.
+pub const SIGNAL_DEBOUNCE: Duration = Duration::from_secs(1);
 
 /// Blocks SIGTERM and SIGINT for this thread and all that it will spawn, and ignores SIGPIPE (a
 /// peer that goes away is an error of that connection). Call it before any thread is spawned.
@@ -37,15 +41,14 @@ pub fn spawn_stop_signal_thread(
     std::thread::Builder::new()
         .name("signals".into())
         .spawn(move || {
-            let mut stop = Some(stop);
+            let Ok(signal) = set.wait() else { return };
+            let first = Instant::now();
+            stop(signal);
             // This thread runs until the process exits.
             while let Ok(signal) = set.wait() {
-                match stop.take() {
-                    Some(stop) => stop(signal),
-                    None => {
-                        tracing::warn!(%signal, "the second signal: ending at once");
-                        std::process::exit(128 + signal as i32);
-                    }
+                if first.elapsed() >= SIGNAL_DEBOUNCE {
+                    tracing::warn!(%signal, "the second signal: ending at once");
+                    std::process::exit(128 + signal as i32);
                 }
             }
         })

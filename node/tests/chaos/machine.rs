@@ -208,7 +208,10 @@ impl Machine {
 
     pub(crate) fn signal(&mut self, signal: Signal) {
         if signal == Signal::SIGTERM {
-            self.stopping = true;
+            // Two roles of an episode may be one machine, and a second signal would end its stop.
+            if std::mem::replace(&mut self.stopping, true) {
+                return;
+            }
             self.excuse(ORDERLY, now());
         }
         if let Some(node) = &self.node {

@@ -390,6 +390,18 @@ fn a_signal_ends_the_process_in_order() {
 }
 
 #[test]
+fn signals_that_come_together_are_one_stop() {
+    let mut cluster = started("signals-together", 1, &["--min-voters=1"]);
+    let node = &mut cluster.nodes[0];
+    // A stopped process gets both when it goes on, however busy the machine is.
+    use Signal::{SIGCONT, SIGINT, SIGSTOP, SIGTERM};
+    for signal in [SIGSTOP, SIGINT, SIGTERM, SIGCONT] {
+        node.signal(signal);
+    }
+    assert!(node.wait_end().success(), "{}", node.log());
+}
+
+#[test]
 fn a_member_may_come_back_at_another_address() {
     let mut cluster = started("address", 3, &[]);
     let join = format!("--join={}", cluster.nodes[0].addr());
