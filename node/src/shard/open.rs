@@ -115,8 +115,8 @@ impl Shard {
         }
         let exists = self.logs.installed.borrow().contains_key(&copy)
             || layout::partition_dir(&self.root, copy).exists();
-        if exists {
-            self.check_captured(copy, assignment).await?;
+        if exists && !self.may_open_copy(copy, assignment).await? {
+            return Err(faults::log_still_opening(copy.key));
         }
         match self.open_log(copy, assignment, exists).await {
             Ok(partition) => {
@@ -147,9 +147,13 @@ impl Shard {
 
     /// A node that inherits a partition waits until the mover has finished its copy or rolled it
     /// back (R15).
-    async fn check_captured(&self, copy: CopyId, assignment: &Assignment) -> Result<(), WireFault> {
+    async fn may_open_copy(
+        &self,
+        copy: CopyId,
+        assignment: &Assignment,
+    ) -> Result<bool, WireFault> {
         if partition_log_was_created(assignment) {
-            return Ok(());
+            return Ok(true);
         }
         let found = layout::copies_of(&self.root, copy.key)
             .await
@@ -158,15 +162,12 @@ impl Shard {
             .iter()
             .find(|found| found.copy == copy)
             .and_then(|found| found.install);
-        if owner_may_open_copy(assignment, mark) {
-            Ok(())
-        } else {
-            Err(faults::log_still_opening(copy.key))
-        }
+        Ok(owner_may_open_copy(assignment, mark))
     }
 
     /// Undoes a move's installation of a partition copy, making it a staging directory again. Takes the slot's mutex,
-    /// because this node may inherit and open the copy at any moment.
+    /// because this node may inherit and open the copy at any moment. An inherited whole copy stays, since it may be
+    /// the last one (P9).
     pub(super) async fn roll_back_installed_copy(
         &self,
         copy: CopyId,
@@ -175,9 +176,12 @@ impl Shard {
         let slot = self.get_or_create_slot(copy.key);
         let _guard = slot.mutex.lock().await;
         self.logs.installed.borrow_mut().remove(&copy);
-        if slot
-            .partition_if_open()
-            .is_some_and(|open| open.copy == copy)
+        let state = self.ctx.applied_metadata();
+        if let Some(assignment) = state.assignment(copy.key)
+            && self.node_owns_partition(assignment)
+            && assignment.epoch == copy.epoch
+            && layout::partition_dir(&self.root, copy).exists()
+            && self.may_open_copy(copy, assignment).await?
         {
             return Err(faults::log_still_opening(copy.key));
         }

@@ -3,10 +3,10 @@
 
 use crate::client::{three_nodes, topic, with_client};
 use crate::stage::{
-    PARTITIONS, Plan, TOPIC, begin, check_end, choose, names, order, order_planned, partitions,
-    produce, produce_at, wait_moved,
+    PARTITIONS, Plan, Steps, TOPIC, begin, check_end, choose, names, order, order_planned,
+    partitions, produce, produce_at, wait_moved,
 };
-use crate::support::{copy_dir, wait_for};
+use crate::support::{Cluster, copy_dir, wait_for};
 use narad_wire::client::{Produced, TopicSettingsView};
 use std::collections::BTreeSet;
 
@@ -116,9 +116,9 @@ fn never_opened_and_empty_partitions_move_there_and_back() {
     check_end(&mut cluster, &addrs, &back, BTreeSet::new());
 }
 
-#[test]
-fn an_heir_does_not_open_its_copy_before_that_has_a_capture() {
-    let (mut cluster, addrs, mut plan, _) = begin("heir", 1);
+/// Orders a move whose target inherits the partition if its source is forgotten.
+fn move_to_the_heir(name: &str) -> (Cluster, Vec<String>, Plan, BTreeSet<String>, Steps) {
+    let (mut cluster, addrs, mut plan, acked) = begin(name, 1);
     // Of a forgotten owner's two partitions the second goes to its target.
     let parts = with_client(addrs.clone(), async |client| partitions(&client).await);
     plan.partition = parts
@@ -126,13 +126,16 @@ fn an_heir_does_not_open_its_copy_before_that_has_a_capture() {
         .rfind(|part| part.owner == plan.from)
         .unwrap()
         .index;
-    let steps = crate::stage::Steps::of_target(&mut cluster, &plan);
+    let steps = Steps::of_target(&mut cluster, &plan);
     order_planned(&addrs, &plan);
-    let held = steps.hold("freeze");
-    cluster.node(&plan.from).kill();
+    (cluster, addrs, plan, acked, steps)
+}
+
+/// Forgets the dead source, and waits until the target knows that it is the heir.
+fn forget_source(cluster: &mut Cluster, addrs: &[String], plan: &Plan) {
     wait_for("the source is given up", || {
         let source = plan.from.clone();
-        with_client(addrs.clone(), async move |client| {
+        with_client(addrs.to_vec(), async move |client| {
             let _ = client.forget(&source, true, 0).await;
             client
                 .members()
@@ -141,7 +144,15 @@ fn an_heir_does_not_open_its_copy_before_that_has_a_capture() {
                 .filter(|view| view.members.len() == 2)
         })
     });
-    wait_moved(&[cluster.node(&plan.to).addr()], &plan);
+    wait_moved(&[cluster.node(&plan.to).addr()], plan);
+}
+
+#[test]
+fn an_heir_does_not_open_its_copy_before_that_has_a_capture() {
+    let (mut cluster, addrs, plan, _, steps) = move_to_the_heir("heir");
+    let held = steps.hold("freeze");
+    cluster.node(&plan.from).kill();
+    forget_source(&mut cluster, &addrs, &plan);
     assert_eq!(
         produce_at(cluster.node(&plan.to), &plan, "early"),
         Some(Produced::Accepted)
@@ -151,9 +162,32 @@ fn an_heir_does_not_open_its_copy_before_that_has_a_capture() {
 }
 
 #[test]
+fn an_heir_keeps_a_whole_copy_that_it_was_about_to_roll_back() {
+    let (mut cluster, addrs, plan, mut acked, steps) = move_to_the_heir("heir-rollback");
+    let flip = steps.hold("flip");
+    cluster.node(&plan.from).kill();
+    // The controller cancels a dead owner's handoff, so the flip is refused.
+    wait_for("the handoff is cancelled", || {
+        let mut logs = cluster.nodes.iter().map(|node| node.log());
+        logs.find(|log| log.contains("taken back"))
+    });
+    drop(flip);
+    let rollback = steps.hold("roll_back");
+    forget_source(&mut cluster, &addrs, &plan);
+    drop((steps, rollback));
+    // A produce would open the copy before the rollback gets to it.
+    wait_for("the move has ended", || {
+        let moves = cluster.node(&plan.to).get("/v1/cluster/moves")?;
+        moves["finished"].get(0).map(drop)
+    });
+    acked.retain(|name| name.starts_with(&format!("first-{}-", plan.partition)));
+    check_end(&mut cluster, &addrs, &plan, acked);
+}
+
+#[test]
 fn a_snapshot_from_before_the_capture_is_not_served_while_the_old_owner_has_the_tail() {
     let (mut cluster, addrs, plan, mut acked) = begin("snapshot", 1);
-    let steps = crate::stage::Steps::of_target(&mut cluster, &plan);
+    let steps = Steps::of_target(&mut cluster, &plan);
     // The flip must not wait for an election.
     if cluster.leader() == plan.from {
         let source = cluster.node(&plan.from);

@@ -15,8 +15,10 @@ impl World {
             .copies
             .get(&epoch)
             .and_then(|copy| copy.mark);
-        // An heir's epoch begins empty, unless it finds a whole copy.
-        let never_served = view.born == epoch && mark.is_some_and(|mark| !mark.is_captured());
+        // An heir's epoch begins empty, unless it finds a whole copy when it learns of its inheritance.
+        let has_learnt = self.view_of(n, p).is_some_and(|own| own.epoch >= epoch);
+        let never_served =
+            view.born == epoch && mark.is_some_and(|mark| !mark.is_captured() || !has_learnt);
         if view.owner == self.nodes[n].id && view.epoch == epoch && !never_served {
             let what = format!("the owner's own copy of p{p} is deleted at node {n}");
             self.violate(Check::P9, what);
