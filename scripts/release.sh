@@ -24,11 +24,15 @@ if [[ ! -x "$PLACE/narad" ]]; then
   # Today's flags for glommio's C code, without which it does not build with glibc 2.43. The copy keeps its relative
   # path and its times, so Cargo takes it for the crate that it has built.
   mkdir -p node/hooks && cp -a "$ROOT/node/hooks/cflags" node/hooks/
-  sed -i "/^\[workspace\.dependencies\]/a $(grep ^published-shlex "$ROOT/Cargo.toml")" Cargo.toml
-  sed -i 's|^members = \[|&"node/hooks/cflags", |' Cargo.toml
-  grep -A1 '^\[patch\.crates-io\]' "$ROOT/Cargo.toml" >>Cargo.toml
-  cargo update --quiet --package shlex
-  CARGO_INCREMENTAL=0 CARGO_BUILD_BUILD_DIR="$BUILD" \
+  if ! grep -q ^published-shlex Cargo.toml; then
+    sed -i "/^\[workspace\.dependencies\]/a $(grep ^published-shlex "$ROOT/Cargo.toml")" Cargo.toml
+    sed -i 's|^members = \[|&"node/hooks/cflags", |' Cargo.toml
+    grep -A1 '^\[patch\.crates-io\]' "$ROOT/Cargo.toml" >>Cargo.toml
+    cargo update --quiet --package shlex
+  fi
+  # Its own wrapper of the compiler has another path, for which Cargo would build that crate and all its users again.
+  rm -f .cargo/config.toml
+  CARGO_INCREMENTAL="${CARGO_INCREMENTAL:-0}" CARGO_BUILD_BUILD_DIR="$BUILD" \
     cargo build --quiet --locked --workspace --bin narad --example empty --target-dir "$PLACE/target" >&2
   cp "$PLACE/target/debug/narad" "$PLACE/narad.new"
   mv "$PLACE/narad.new" "$PLACE/narad"

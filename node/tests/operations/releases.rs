@@ -3,18 +3,21 @@
 
 mod last;
 
+use crate::saved::jobs::{self, Jobs};
 use crate::support::{Cluster, founders, wait_for};
 use crate::{
     load, move_to, numbered, ok, produce, says, text, wait_consumed, wait_metric, with_topic,
 };
 use std::collections::BTreeSet;
+use std::path::Path;
 use std::process::Command;
 
 const FIRST: &str = "93ab33d";
 pub(crate) const V0_3: &str = "e1ba752";
 pub(crate) const V0_9: &str = "2d3ea5f";
+pub(crate) const V0_12: &str = "e4bef835";
 /// `scripts/releases.sh` names it too.
-const LAST: &str = V0_9;
+const LAST: &str = V0_12;
 
 /// Runs a command that must succeed; what it printed.
 pub(crate) fn printed(command: &mut Command) -> String {
@@ -31,12 +34,70 @@ pub(crate) fn program(commit: &str) -> String {
 
 #[test]
 fn nodes_of_the_first_release_are_upgraded_one_by_one_under_load() {
-    upgrade_under_load(FIRST, "stored_times");
+    upgrade_under_load(FIRST, Some("stored_times"));
 }
 
 #[test]
 fn nodes_of_release_0_3_are_upgraded_one_by_one_under_load() {
-    upgrade_under_load(V0_3, "alter_without_dead_letter");
+    upgrade_under_load(V0_3, Some("alter_without_dead_letter"));
+}
+
+#[test]
+fn nodes_of_release_0_9_are_upgraded_one_by_one_under_load() {
+    upgrade_under_load(V0_9, Some("redrives"));
+}
+
+#[test]
+fn running_jobs_move_to_and_from_release_0_9_which_holds_redrives_back() {
+    for (old, new) in [("n1", "n2"), ("n2", "n1")] {
+        let mut cluster = move_jobs(V0_9, old);
+        let new = cluster.node(new);
+        crate::run(&new.addr(), "topic create letters --partitions 1");
+        let (_, refusal) = new.http("POST", "/v1/topics/letters/redrive").unwrap();
+        says(&refusal, &["upgrade them first"]);
+    }
+}
+
+#[test]
+fn job_control_waits_for_the_last_member_of_release_0_9() {
+    let mut cluster = founders("mixed-job-control", 2, &[]);
+    cluster.nodes[0].program = program(V0_9);
+    with_topic(&mut cluster);
+    crate::job_control::is_held_back(&cluster.nodes[1]);
+}
+
+#[test]
+fn the_surface_of_release_0_9_is_listed() {
+    assert_surface_listed(V0_9);
+}
+
+/// So a removal cannot be hidden by taking it off the list.
+fn assert_surface_listed(commit: &str) {
+    let program = program(commit);
+    let source = Path::new(&program).with_file_name("source");
+    let surface = crate::surface::of(&format!("surface-{commit}"), &program, &source);
+    crate::surface::assert_listed(&surface.without_wording());
+}
+
+/// Two running nodes, of which `old` is of an earlier release.
+fn mixed_pair(name: &str, commit: &str, old: &str) -> Cluster {
+    let mut cluster = founders(&format!("{name}-{commit}-{old}"), 2, &[]);
+    cluster.node(old).program = program(commit);
+    cluster.start_ready();
+    ok(&cluster.nodes[0].addr(), &["cluster", "pause"]);
+    cluster
+}
+
+/// The clients stay at the source, so that after the move each call passes from one release to the other.
+fn move_jobs(commit: &str, old: &str) -> Cluster {
+    let cluster = mixed_pair("mixed-jobs", commit, old);
+    let source = &cluster.nodes[0];
+    jobs::create_topics(source);
+    jobs::gather(source, &jobs::TOPICS, "n1");
+    let left = Jobs::leave(source);
+    jobs::gather(source, &jobs::TOPICS, "n2");
+    left.go_on(source);
+    cluster
 }
 
 #[test]
@@ -50,7 +111,7 @@ fn release_0_3_rejects_a_new_cluster() {
 }
 
 /// Partitions move both ways meanwhile, and old and new commands consume. The old nodes hold `feature` back.
-fn upgrade_under_load(commit: &str, feature: &str) {
+fn upgrade_under_load(commit: &str, feature: Option<&str>) {
     let old = program(commit);
     let mut cluster = founders(&format!("upgrade-{commit}"), 3, &[]);
     for node in &mut cluster.nodes {
@@ -69,7 +130,10 @@ fn upgrade_under_load(commit: &str, feature: &str) {
             ("n3", ["n3", "n1"]),
         ] {
             let members = ok(&servers, &["cluster", "members"]);
-            says(&members, &[&format!("{id} holds back"), feature]);
+            match feature {
+                Some(feature) => says(&members, &[&format!("{id} holds back"), feature]),
+                None => assert!(!members.contains("holds back"), "{members}"),
+            }
             cluster.node(id).program = env!("CARGO_BIN_EXE_narad").to_owned();
             cluster.node(id).restart();
             // Led by an old node first, then by new ones.

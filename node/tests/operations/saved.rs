@@ -2,12 +2,14 @@
 //!
 //! With `NARAD_WRITE_FIXTURES=1`, a test whose archive is missing builds its release and has that write it.
 
+pub(crate) mod compacted;
 pub(crate) mod jobs;
 pub(crate) mod users;
 
-use crate::releases::{V0_3, V0_9, printed};
+use crate::releases::{V0_3, V0_9, V0_12, printed};
 use crate::support::{Cluster, Node, founders, wait_for};
 use crate::{json, numbered, ok, produce, wait_consumed};
+use compacted::OldJobs;
 use jobs::Jobs;
 use serde::{Deserialize, Serialize};
 use std::path::Path;
@@ -21,6 +23,8 @@ const HOUR_MS: i64 = 3_600_000;
 #[derive(Serialize, Deserialize)]
 struct Notes {
     jobs: Jobs,
+    /// From release 0.12.0 on.
+    old_jobs: Option<OldJobs>,
     users: Users,
     written_ms: i64,
 }
@@ -95,11 +99,23 @@ fn run_at(node: &mut Node, time_ms: i64, check: impl FnOnce(&Node)) {
 }
 
 fn fill_0_9(node: &mut Node) {
+    fill_with_jobs(node, None);
+}
+
+fn fill_0_12(node: &mut Node) {
+    compacted::create_topics(node);
+    jobs::gather(node, &[compacted::TOPIC], "n1");
+    let old_jobs = OldJobs::leave(node);
+    fill_with_jobs(node, Some(old_jobs));
+}
+
+fn fill_with_jobs(node: &mut Node, old_jobs: Option<OldJobs>) {
     let users = Users::add(node);
     jobs::create_topics(node);
-    jobs::gather(node, "n1");
+    jobs::gather(node, &jobs::TOPICS, "n1");
     let notes = Notes {
         jobs: Jobs::leave(node),
+        old_jobs,
         users,
         written_ms: now_ms(),
     };
@@ -110,16 +126,37 @@ fn fill_0_9(node: &mut Node) {
 #[test]
 fn jobs_and_users_go_on_from_the_directory_and_the_backup_of_release_0_9() {
     write_if_asked(V0_9, fill_0_9);
+    go_on_from(V0_9);
+}
+
+#[test]
+fn compacted_jobs_go_on_from_the_directory_and_the_backup_of_release_0_12() {
+    write_if_asked(V0_12, fill_0_12);
+    let files = printed(Command::new("tar").args(["-tzf", &archive(V0_12)]));
+    assert_eq!(files.matches("-c1.seg").count(), 2, "{files}");
+    go_on_from(V0_12);
+}
+
+fn go_on_from(commit: &str) {
     for from_backup in [false, true] {
-        let mut cluster = unpack(V0_9, from_backup);
+        let mut cluster = unpack(commit, from_backup);
         let notes = std::fs::read(cluster.dir.join(NOTES)).unwrap();
         let notes: Notes = serde_json::from_slice(&notes).unwrap();
         let node = &mut cluster.nodes[0];
         run_at(node, notes.written_ms + HOUR_MS, |node| {
-            jobs::gather(node, "n1");
+            jobs::gather(node, &jobs::TOPICS, "n1");
             notes.jobs.go_on(node);
+            if let Some(old_jobs) = &notes.old_jobs {
+                jobs::gather(node, &[compacted::TOPIC, "rejected"], "n1");
+                old_jobs.go_on(node);
+            }
         });
-        run_at(node, notes.written_ms + 48 * HOUR_MS, jobs::assert_due);
+        run_at(node, notes.written_ms + 48 * HOUR_MS, |node| {
+            jobs::assert_due(node);
+            if notes.old_jobs.is_some() {
+                compacted::assert_due(node);
+            }
+        });
         // Certificates are made for today.
         users::check_logins(node, "required");
         run_at(node, now_ms(), |node| notes.users.log_in(node));

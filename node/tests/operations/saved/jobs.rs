@@ -22,7 +22,7 @@ pub(crate) struct Jobs {
 }
 
 /// The lines of JSON that a request below `/v1/topics` is answered with.
-fn call(node: &Node, method: &str, path: &str, body: &str) -> Vec<Value> {
+pub(super) fn call(node: &Node, method: &str, path: &str, body: &str) -> Vec<Value> {
     let path = format!("/v1/topics{path}");
     let (status, body) = node.send(method, &path, "", body).unwrap();
     assert!((200..=204).contains(&status), "{path}: {status} {body}");
@@ -30,17 +30,17 @@ fn call(node: &Node, method: &str, path: &str, body: &str) -> Vec<Value> {
     values.map(Result::unwrap).collect()
 }
 
-fn post(node: &Node, path: &str, body: &Value) {
+pub(super) fn post(node: &Node, path: &str, body: &Value) {
     call(node, "POST", path, &body.to_string());
 }
 
-fn stored(node: &Node, topic: &str) -> Vec<Value> {
+pub(super) fn stored(node: &Node, topic: &str) -> Vec<Value> {
     let path = format!("/{topic}/records?partition=0&offset=0");
     call(node, "GET", &path, "")
 }
 
 /// Leases the next record, which must be this one, for the longest time.
-fn lease(node: &Node, topic: &str, payload: &str) -> Value {
+pub(super) fn lease(node: &Node, topic: &str, payload: &str) -> Value {
     let path = format!("/{topic}/leases?max=1&visibility=12h");
     let record = wait_for(payload, || call(node, "POST", &path, "").pop());
     assert_eq!(record["payload"], payload, "{record}");
@@ -114,9 +114,9 @@ pub(crate) fn create_topics(node: &Node) {
     );
 }
 
-/// Waits until `owner` serves all the topics, and moves them there if it must.
-pub(crate) fn gather(node: &Node, owner: &str) {
-    for topic in TOPICS {
+/// Waits until `owner` serves the topics, and moves them there if it must.
+pub(crate) fn gather(node: &Node, topics: &[&str], owner: &str) {
+    for topic in topics {
         wait_for(&format!("{topic} is at {owner}"), || {
             let now = &node.get(&format!("/v1/topics/{topic}"))?["partitions"][0];
             if now["owner"] != owner && now["target"] == "" {
