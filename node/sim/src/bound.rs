@@ -12,6 +12,8 @@ pub enum Bound {
     Restarts,
     /// The owner starts again without its last record.
     Tears,
+    /// The owner starts again, and the first frame of its journal is damaged.
+    Decays,
     /// The target makes a call of the catch-up.
     Follows,
     /// A call or an answer is late, lost or repeated.

@@ -212,9 +212,15 @@ impl Table {
     }
 
     fn next_update(&mut self, follower: LeaseUpdateReceiver, now: MonoMs) -> LeaseTableUpdate {
+        let policy = self.leases.policy();
+        if follower == LeaseUpdateReceiver::Journal && self.is_off(Mutation::JournalSkipsAhead) {
+            let ordered = false;
+            self.leases.set_policy(DeliveryPolicy { ordered, ..policy });
+        }
         let mut update = self
             .leases
             .next_sync_update_limited(follower, now, UPDATE_ENTRIES_MAX);
+        self.leases.set_policy(policy);
         if self.is_off(Mutation::UnlistedIsDone)
             && let Some(JobStateChange::Job(first)) = update.changes.first().cloned()
         {

@@ -171,6 +171,12 @@ mutations! {
     RunIsSplit = "a key's run is divided among consumers",
     /// A restored job behind its key loses its lease, also where runs are delivered.
     FollowersStartAnew = "a new owner forgets the leases of a run",
+    /// A crash then keeps a key's later ack without the earlier one.
+    JournalSkipsAhead = "an ordered topic's first save has acks beyond its scan",
+    /// As in any other topic.
+    FramesAfterDamageCount = "an ordered topic's journal counts beyond a damaged frame",
+    /// The promoted owner runs the key's older record again.
+    SalvageSkipsAckedOfKey = "a salvage after a promotion skips an ordered topic's acked records",
     /// The purge reads the logs' ends at once.
     PurgeSkipsWals = "a purge does not wait for the ingress WALs",
     /// The WAL is looked at once.
@@ -217,6 +223,8 @@ mutations! {
     CompactionRaisesFrontier = "compaction raises the frontier to its end",
     /// The target gets only the segments that appends wrote.
     CopyWithoutCompacted = "a copy leaves out compacted segments",
+    /// Its recovery then shows a record beyond the capture, which both owners deliver.
+    CaptureOfFailedLog = "a log whose sync has failed gives a capture",
     /// Neither its frames nor its digest are checked.
     TailNotVerified = "the tail that comes with a capture is not verified",
     /// The flip is proposed while the tail may still be lost.

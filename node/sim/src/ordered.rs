@@ -30,6 +30,7 @@ const fn key(record: Record) -> u64 {
 const RESTARTS: Bounds = &[(Consumes, 3), (Ticks, 1), (Saves, 1), (Restarts, 1)];
 const SAVED_MOVES: Bounds = &[(Consumes, 2), (Ticks, 1), (Restarts, 1), (Moves, 1)];
 const SAVED_FREEZES: Bounds = &[(Consumes, 2), (Ticks, 1), (Restarts, 1), (Freezes, 1)];
+const FIRST_SAVES: Bounds = &[(Consumes, 2), (Saves, 1), (Restarts, 1), (Moves, 1)];
 const PROMOTIONS: Bounds = &[(Produces, 2), (Consumes, 2), (Follows, 2), (Promotions, 1)];
 
 /// The models, and the rules that they need.
@@ -45,6 +46,8 @@ pub const SUITE: Suite = Suite {
         ("freezes", &[(Produces, 2), (Consumes, 2), (Freezes, 1)], |bounds, off| explore(bounds, off, 2, None)),
         ("there and back", &[(Consumes, 2), (Follows, 1), (Moves, 2)], |bounds, off| explore(bounds, off, 2, None)),
         ("promotions", PROMOTIONS, |bounds, off| explore(bounds, off, 2, Some(1))),
+        ("a new owner's first save", FIRST_SAVES, |bounds, off| explore(bounds, off, 2, Some(0))),
+        ("damaged journals", &[(Consumes, 2), (Saves, 3), (Decays, 1)], |bounds, off| explore(bounds, off, 2, Some(0))),
     ],
     rules: &[
         (Mutation::OrderedTakesWal, "freezes", Check::J6, "comes before"),
@@ -55,6 +58,9 @@ pub const SUITE: Suite = Suite {
         (Mutation::IndexStopsAtWaitingKey, "restarts", Check::J3, "held back"),
         (Mutation::RunIsSplit, "restarts", Check::J6, "is done"),
         (Mutation::FollowersStartAnew, "restarts", Check::J2, "in flight"),
+        (Mutation::JournalSkipsAhead, "a new owner's first save", Check::J6, "behind it does not"),
+        (Mutation::FramesAfterDamageCount, "damaged journals", Check::J6, "behind it does not"),
+        (Mutation::SalvageSkipsAckedOfKey, "promotions", Check::J6, "is not salvaged"),
     ],
 };
 
@@ -262,6 +268,26 @@ impl Model {
         }
     }
 
+    /// A finished record that a promotion has left behind comes again if an earlier one of its key does.
+    fn check_left_behind(&self) -> Result<(), Violation> {
+        let (owner, unsalvaged) = (&self.partition.owner, &self.partition.unsalvaged);
+        let stored = || owner.copy.segments.iter();
+        for record in self.finished.difference(&self.acked_ahead) {
+            let is_kept = stored().any(|(_, one)| one % SALVAGED == record % SALVAGED);
+            let comes_again = |(at, first): &(u64, Record)| {
+                first < record && key(*first) == key(*record) && !owner.is_done(*at)
+            };
+            if !is_kept
+                && !unsalvaged.contains(record)
+                && let Some((_, first)) = stored().find(comes_again)
+            {
+                let what = format!("record {first} comes again, and {record} is not salvaged");
+                return broken(Check::J6, what);
+            }
+        }
+        Ok(())
+    }
+
     /// A key that waits holds no other back, and with time every key comes to its end.
     fn check_progress(mut self) -> Result<(), Violation> {
         self.partition.finish_handover();
@@ -362,6 +388,7 @@ impl Feature for Model {
                 return broken(Check::J6, what);
             }
         }
+        self.check_left_behind()?;
         self.clone().check_progress()
     }
 }

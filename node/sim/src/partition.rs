@@ -43,6 +43,7 @@ pub(crate) enum End {
     Stop,
     Crash,
     LostJournal,
+    DamagedFrame,
     TornTail,
 }
 
@@ -69,6 +70,7 @@ impl Event {
             Self::Flip | Self::Ask(Way::Ok) | Self::CallArrives | Self::AnswerArrives => &[],
             Self::Save => &[Bound::Saves],
             Self::Restart(End::TornTail) => &[Bound::Tears],
+            Self::Restart(End::DamagedFrame) => &[Bound::Decays],
             Self::Restart(_) => &[Bound::Restarts],
             Self::Follow(Way::Ok) => &[Bound::Follows],
             Self::Follow(_) => &[Bound::Follows, Bound::Mishaps],
@@ -229,6 +231,10 @@ impl Partition {
             (Restart(End::Stop), true),
             (Restart(End::Crash), true),
             (Restart(End::LostJournal), true),
+            (
+                Restart(End::DamagedFrame),
+                self.owner.copy.journal.len() > 1,
+            ),
             (Restart(End::TornTail), self.owner.copy.hwm > 0),
             (Freeze, may_move),
             (Flip, self.is_frozen),
@@ -315,8 +321,12 @@ impl Partition {
             self.save(side, usize::MAX);
         }
         self.tell(side, |ledger, at, now| ledger.stopped(at.epoch, now));
-        if end == End::LostJournal {
+        let ends_at_damage =
+            self.settings.rules.policy.ordered && !self.is_off(Mutation::FramesAfterDamageCount);
+        if end == End::LostJournal || (end == End::DamagedFrame && ends_at_damage) {
             self.at(side).copy.journal.clear();
+        } else if end == End::DamagedFrame {
+            self.at(side).copy.journal.remove(0);
         } else if end == End::TornTail {
             self.at(side).copy.segments.0[0].1.pop();
             self.tell(side, |ledger, at, now| ledger.lost(at.epoch, now));
@@ -353,7 +363,10 @@ impl Partition {
     fn flip(&mut self, is_completed: bool) {
         let (standby, copy) = self.target.take().expect("there is a target");
         let mut former = self.owner.clone();
-        self.unsalvaged.extend(former.copy.shown_from(copy.hwm));
+        let skips_acked = self.is_off(Mutation::SalvageSkipsAckedOfKey);
+        let left_behind = (copy.hwm..).zip(former.copy.shown_from(copy.hwm));
+        let salvaged = left_behind.filter(|(at, _)| !(skips_acked && former.is_done(*at)));
+        self.unsalvaged.extend(salvaged.map(|(_, record)| record));
         self.captured_end = is_completed.then_some(Offset(copy.hwm));
         (self.owner.epoch, self.owner.copy) = (former.epoch.next(), copy);
         if !self.settings.former_serves {

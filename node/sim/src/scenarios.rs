@@ -359,12 +359,30 @@ pub const ALL: &[Scenario] = &[
     },
     Scenario {
         name: "a hidden tail is moved and stays hidden",
-        about: &[Mutation::R9],
+        about: &[],
+        script: |play| {
+            play.act(Action::Produce(0, 0)).act(Action::Written(0, 0));
+            play.until(1, At::Refresh).die(0);
+            play.until(1, At::Serve).act(Action::Work(1, 0, How::Ok));
+            play.act(Action::MoveTo(0, 2)).apply(1).apply(2);
+            play.until(2, At::Serve).act(Action::Work(2, 0, How::Ok));
+            play.apply(1).act(Action::Salvage(1, 0));
+            play.absent = Some(0);
+        },
+    },
+    Scenario {
+        name: "a sync fails before the freeze, and the log recovers before the flip",
+        about: &[Mutation::CaptureOfFailedLog],
         script: |play| {
             play.act(Action::Produce(0, 0)).act(Action::SyncFails(0, 0));
+            play.until(1, At::Freeze).apply(0);
+            play.act(Action::Work(1, 0, How::Ok));
+            if play.world.setup.mutation.is_some() {
+                play.until(1, At::Flip);
+            }
+            play.act(Action::Reopen(0, 0));
+            play.act(Action::Deliver(0, 0)).act(Action::Deliver(0, 0));
             play.until(1, At::Serve).act(Action::Work(1, 0, How::Ok));
-            play.apply(0);
-            play.act(Action::Salvage(0, 0));
         },
     },
     Scenario {

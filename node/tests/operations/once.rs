@@ -320,3 +320,28 @@ fn a_salvage_and_a_redrive_drop_no_record_for_its_own_id() {
     run(&server, "topic redrive u --to t --contains 1");
     assert_eq!(run(&server, "consume u --follow --count 1"), "0\n");
 }
+
+#[test]
+fn a_salvage_brings_a_keys_newer_record_when_the_promoted_owner_has_repeated_the_older() {
+    let (mut cluster, server) = with_ordered("once-salvage", 3);
+    let target = &mut cluster.nodes[1];
+    (target.next_env).push(("NARAD_STOP_BEFORE".into(), "begin".into()));
+    target.restart();
+    // The delayed record keeps the frontier below the acks.
+    produce(&server, "t --key late --delay 1d", &["tomorrow".into()]);
+    produce(&server, "t --key account", &["old".into()]);
+    run(&server, "cluster move t/0 --to n2");
+    wait_for("the target stands still with a whole copy", || {
+        let stat = format!("/proc/{}/stat", cluster.nodes[1].pid());
+        std::fs::read_to_string(stat).ok()?.find(") T ")
+    });
+    produce(&server, "t --key account", &["new".into()]);
+    assert_eq!(run(&server, "consume t --follow --count 2"), "old\nnew\n");
+    assert!(cluster.nodes[0].stop().success());
+    cluster.nodes[1].signal(nix::sys::signal::Signal::SIGCONT);
+    let server = cluster.nodes[2].addr();
+    move_to(&server, "n2");
+    cluster.nodes[0].start_ready();
+    wait_appended(&server, 3);
+    assert_eq!(run(&server, "consume t --follow --count 2"), "old\nnew\n");
+}

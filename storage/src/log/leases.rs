@@ -8,7 +8,7 @@ use crate::error::StorageError;
 use crate::format::journal::Frame;
 use crate::format::update::{decode_update, encode_update};
 use narad_core::ids::{MonoMs, Nonce, WallMs};
-use narad_core::leases::{LeaseTable, LeaseTableUpdate, LeaseUpdateReceiver};
+use narad_core::leases::{DeliveryPolicy, LeaseTable, LeaseTableUpdate, LeaseUpdateReceiver};
 use std::cell::RefCell;
 
 /// The outcome of one [`Log::save_leases`].
@@ -32,7 +32,14 @@ impl Log {
         self.acked()
             .into_iter()
             .for_each(|run| table.mark_done(run));
+        let journal = self.0.state.borrow().journal.unwrap_or_default();
+        let mut before_damage = journal.frames_before_damage;
         for frame in frames {
+            // A damaged frame may have held a key's earlier ack. With only the later one, the older record would run last.
+            match &mut before_damage[(frame.generation % 2) as usize] {
+                0 if table.policy().ordered => continue,
+                left => *left = left.saturating_sub(1),
+            }
             // The bytes were checked by the recovery.
             if let Ok(update) = decode_update(&frame.update) {
                 let age_ms = now.1.0.saturating_sub(frame.time.0);
@@ -51,9 +58,13 @@ impl Log {
         state.was_whole
     }
 
-    /// Adds the acks of the journal to the [acked ranges](Self::acked), for a salvage.
+    /// Adds the acks of the journal to the [acked ranges](Self::acked), for a salvage. The topic may be ordered.
     pub async fn restore_acked(&self) {
         let mut table = LeaseTable::new(self.frontier(), Nonce(0));
+        table.set_policy(DeliveryPolicy {
+            ordered: true,
+            ..DeliveryPolicy::default()
+        });
         self.restore_leases(&mut table, Default::default()).await;
         self.set_frontier(table.ack_frontier());
         self.0.state.borrow_mut().acked = table.done_ranges().collect();

@@ -28,6 +28,8 @@ pub(crate) struct Journal {
     pub(crate) whole_at: Option<u64>,
     has_older_file: bool,
     is_damaged: bool,
+    /// How many frames recovery has found before the first damage, in the files of even and of odd generations.
+    pub(crate) frames_before_damage: [usize; 2],
     /// A saved meta slot has the journal's flag, and a durable end of at least this.
     covered: Offset,
 }
@@ -69,9 +71,16 @@ impl Store {
             self.warn_of_journal(report, "the files deliveries.* are missing or empty");
         }
         files.sort_by_key(|(journal, _)| journal.generation);
+        let mut frames_before_damage = [0; 2];
+        for (journal, content) in &files {
+            let damage = content.damage.first().copied().unwrap_or(u64::MAX);
+            frames_before_damage[(journal.generation % 2) as usize] =
+                content.frames.partition_point(|(at, _)| *at < damage);
+        }
         let mut state = self.state.borrow_mut();
         state.journal = files.last().map(|(newest, _)| Journal {
             has_older_file: files.len() > 1,
+            frames_before_damage,
             ..*newest
         });
         state.meta_dirty |= named && files.is_empty();

@@ -3,7 +3,7 @@
 use crate::common::power::{Recorder, acked, image, images, seeded_rng, store};
 use crate::common::*;
 use narad_core::ids::{MonoMs, Nonce, Offset, WallMs};
-use narad_core::leases::{LeaseTable, OffsetRange, Settle};
+use narad_core::leases::{DeliveryPolicy, LeaseTable, OffsetRange, Settle};
 use narad_storage::fault::{self, Op, Probe};
 use narad_storage::format::journal::FILES;
 use narad_storage::limits::{JOURNAL_GROWTH_BYTES, JOURNAL_SLACK_BYTES};
@@ -25,9 +25,14 @@ struct Queue {
 
 impl Queue {
     async fn open(root: &Path) -> Self {
+        Self::open_with(root, DeliveryPolicy::default()).await
+    }
+
+    async fn open_with(root: &Path, policy: DeliveryPolicy) -> Self {
         fs::create_dir_all(narad_storage::layout::partition_dir(root, copy(1))).unwrap();
         let (log, report) = Log::open(root, copy(1), &options()).await.unwrap();
         let mut table = LeaseTable::new(Offset(0), Nonce(500));
+        table.set_policy(policy);
         log.restore_leases(&mut table, (NOW, TIME)).await;
         let table = table.into();
         Self { log, table, report }
@@ -174,6 +179,27 @@ fn damage_costs_its_frame_and_a_warning() {
                 (healed.figures(), healed.report.notes),
                 ((left, left), vec![])
             );
+        }
+    });
+}
+
+#[test]
+fn an_ordered_topic_keeps_no_ack_from_behind_a_damaged_frame() {
+    run("journal-ordered", |root| async move {
+        let file = written(&root).await;
+        let mut bytes = fs::read(&file).unwrap();
+        let second = (512..).step_by(512).find(|at| bytes[*at] != 0).unwrap();
+        bytes[second + 70] ^= 1;
+        fs::write(&file, bytes).unwrap();
+        let ordered = DeliveryPolicy {
+            ordered: true,
+            ..DeliveryPolicy::default()
+        };
+        for _ in 0..2 {
+            let queue = Queue::open_with(&root, ordered).await;
+            assert_eq!(queue.figures(), (5, 5));
+            queue.save().await;
+            queue.log.close().await.unwrap();
         }
     });
 }

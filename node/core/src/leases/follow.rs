@@ -110,11 +110,9 @@ impl LeaseTable {
             self.describe(OffsetRange { from, to }, now, &mut budget, &mut changes)
         };
         tracker.sort_and_merge_ranges();
-        // If the source dies, the target must not have a key's later ack without the earlier one, or it would deliver
-        // the older record last. So changes beyond the scan are left to the scan, which sends them in order.
-        if let (Some(scan), LeaseUpdateReceiver::Target, true) =
-            (tracker.scan, follower, self.policy.ordered)
-        {
+        // If the owner dies, the receiver must not have a key's later ack without the earlier one, or the older record
+        // would run last. So changes beyond the scan are left to the scan, which sends them in order.
+        if let Some(scan) = tracker.scan.filter(|_| self.policy.ordered) {
             tracker.dirty.retain_mut(|run| {
                 run.to = run.to.min(scan);
                 run.from < run.to

@@ -143,18 +143,7 @@ impl World {
                     self.settle(n, p);
                 }
                 MoveSourceEffect::AnswerCapture { handoff_id } => {
-                    if let Some(capture) = self.manifest(n, p) {
-                        let ghost = self.ghost();
-                        let told = ghost.captured_frontiers.entry(handoff_id).or_default();
-                        told.insert(acks(capture.frontier.0, &capture.acked));
-                        ghost.captures.insert(handoff_id, capture.clone());
-                        self.freeze_answered(
-                            n,
-                            p,
-                            handoff_id,
-                            &InboundMoveInput::Frozen { capture },
-                        );
-                    }
+                    self.answer_capture(n, p, handoff_id)
                 }
                 MoveSourceEffect::FreezeRefused {
                     handoff_id,
@@ -185,6 +174,22 @@ impl World {
         }
         self.close_stopped(n, p);
         answer
+    }
+
+    /// A failed log gives no capture, since its recovery may show records that the capture lacks.
+    fn answer_capture(&mut self, n: usize, p: usize, handoff_id: HandoffId) {
+        let source = self.nodes[n].parts[p].source.as_ref();
+        if source.is_some_and(|source| source.failed) && !self.off(Mutation::CaptureOfFailedLog) {
+            let why = "the log has stopped".into();
+            let refusal = InboundMoveInput::SourceUnreachable { why };
+            self.freeze_answered(n, p, handoff_id, &refusal);
+        } else if let Some(capture) = self.manifest(n, p) {
+            let ghost = self.ghost();
+            let told = ghost.captured_frontiers.entry(handoff_id).or_default();
+            told.insert(acks(capture.frontier.0, &capture.acked));
+            ghost.captures.insert(handoff_id, capture.clone());
+            self.freeze_answered(n, p, handoff_id, &InboundMoveInput::Frozen { capture });
+        }
     }
 
     fn cancel_wanted(&mut self, n: usize, p: usize, handoff_id: HandoffId) {

@@ -341,6 +341,8 @@ impl Shard {
         let (mut saved, mut skipped) = (0, 0);
         let is_ordered = (self.ctx.applied_metadata().topics.get(&copy.key.topic))
             .is_some_and(|topic| topic.settings.ordered);
+        // A promoted owner may run a key's older record again, so the newer ones must follow it (J6).
+        let skips_acked = !(is_ordered && matches!(end, EpochEndCause::Promoted { .. }));
         while at < log.hwm() {
             let batch = log
                 .read(at, LOG_SCAN_BATCH_RECORDS, LOG_SCAN_BATCH_BYTES)
@@ -352,7 +354,7 @@ impl Shard {
             let entries: Vec<WalEntry> = batch
                 .records
                 .iter()
-                .filter(|(offset, _)| !log.is_acked_ahead(*offset))
+                .filter(|(offset, _)| !(skips_acked && log.is_acked_ahead(*offset)))
                 .map(|(_, record)| WalEntry {
                     topic: copy.key.topic,
                     partition: copy.key.partition,
