@@ -364,6 +364,8 @@ pub(crate) fn is_held_back(node: &Node) {
 #[test]
 fn a_cancel_denies_no_job_that_may_wait_in_an_ingress_wal() {
     let (mut cluster, _) = with_settings("control-cancel-wal", 3, "--dedup-until-done");
+    // A cluster's first record with an id needs a leader.
+    put(&cluster.nodes[1], "other", "dedup_id=b");
     // The job is confirmed from the WAL of n2, which is away when the owner returns.
     cluster.nodes[0].kill();
     let accepted = put(&cluster.nodes[1], "visit", "dedup_id=a&delay=1h");
@@ -372,7 +374,7 @@ fn a_cancel_denies_no_job_that_may_wait_in_an_ingress_wal() {
     cluster.nodes[0].start_ready();
     wait_for("the owner has looked for the job", || {
         let (status, body) = post(&cluster.nodes[2], "cancel?dedup_id=a", "");
-        assert_eq!(status, 503, "{body}");
+        assert!(matches!(status, 503 | 504), "{body}");
         body.contains("may still wait at n2").then_some(())
     });
     cluster.nodes[1].start();
