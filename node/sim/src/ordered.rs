@@ -30,7 +30,13 @@ const fn key(record: Record) -> u64 {
 const RESTARTS: Bounds = &[(Consumes, 3), (Ticks, 1), (Saves, 1), (Restarts, 1)];
 const SAVED_MOVES: Bounds = &[(Consumes, 2), (Ticks, 1), (Restarts, 1), (Moves, 1)];
 const SAVED_FREEZES: Bounds = &[(Consumes, 2), (Ticks, 1), (Restarts, 1), (Freezes, 1)];
-const FIRST_SAVES: Bounds = &[(Consumes, 2), (Saves, 1), (Restarts, 1), (Moves, 1)];
+const FIRST_SAVES: Bounds = &[
+    (Consumes, 2),
+    (Follows, 2),
+    (Promotions, 1),
+    (Saves, 1),
+    (Restarts, 1),
+];
 const PROMOTIONS: Bounds = &[(Produces, 2), (Consumes, 2), (Follows, 2), (Promotions, 1)];
 
 /// The models, and the rules that they need.

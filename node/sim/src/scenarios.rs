@@ -383,6 +383,8 @@ pub const ALL: &[Scenario] = &[
             play.act(Action::Reopen(0, 0));
             play.act(Action::Deliver(0, 0)).act(Action::Deliver(0, 0));
             play.until(1, At::Serve).act(Action::Work(1, 0, How::Ok));
+            // An append shows the records that the copy has hidden.
+            play.append(1);
         },
     },
     Scenario {
