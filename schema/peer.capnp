@@ -70,9 +70,10 @@ interface Peer {
   # this is answered. Refused while the original is heard.
 
   recheck @17 (partition :Common.Partition, moveId :UInt64, segment :Segment)
-    -> (damaged :List(Range), changed :Bool, error :Common.Error);
+    -> (damaged :List(Range), changed :Bool, error :Common.Error, removed :UInt64);
   # At the owner: reads a segment from the disk again, and describes it as it is there from now on. damaged: offsets
   # that cannot be read; a range is empty where the damage costs no record. changed: its digest is another one now.
+  # removed: how many of the damaged offsets had no record, because a compaction had removed it.
 
   leaseUpdate @18 (partition :Common.Partition, epoch :UInt64, bulkToken :UInt64, stream :UInt64, seq :UInt64,
                    applied :UInt64, handover :Bool)
@@ -119,6 +120,7 @@ struct WaitingRecords {
 struct PartitionBytes {
   partition @0 :Common.Partition;
   bytes @1 :UInt64;
+  sparedBytes @2 :UInt64;      # of those, the segment in which the limit of a retention by size lies; no quota counts it
 }
 
 struct JoinRequest {

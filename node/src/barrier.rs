@@ -7,6 +7,7 @@ use crate::context::NodeContext;
 use crate::messages::{ControlPlaneRequest, ProposeError};
 use narad_core::ids::{CopyId, MoveId, Offset, PartitionKey, WallMs};
 use narad_core::leases::OffsetRange;
+use narad_core::retention::SizeLimit;
 use narad_storage::{Compacted, Log, StorageError, layout};
 use std::path::Path;
 
@@ -59,6 +60,15 @@ impl RaftReadBarrier {
         max_bytes: Option<u64>,
     ) -> Result<u64, StorageError> {
         log.retain(stored_before, max_bytes).await
+    }
+
+    /// Deletes the records of the first segment that are beyond the limit; see [`Log::cut_to_limit`].
+    pub(crate) async fn cut_log_to_limit(
+        self,
+        log: &Log,
+        limit: SizeLimit,
+    ) -> Result<Option<Compacted>, StorageError> {
+        log.cut_to_limit(limit).await
     }
 
     /// Deletes a partition copy from the disk; see [`layout::delete_copy`].

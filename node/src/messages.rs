@@ -4,7 +4,7 @@
 //! request over a bounded channel and wait for the answer. Dropping the receiver of an answer never undoes work that
 //! has begun.
 
-use narad_core::ids::{ClusterId, NodeId, NodeIncarnation, PartitionKey, RaftIndex, RaftTerm};
+use narad_core::ids::{ClusterId, NodeId, NodeIncarnation, RaftIndex, RaftTerm};
 use narad_core::meta::{Command, MetadataProvenance, Reply};
 use narad_wire::error::{ErrorCode, WireFault};
 use std::os::fd::OwnedFd;
@@ -21,8 +21,8 @@ pub use requests::{
 pub use shard::{
     AppendFailure, AppendedOffsets, BackupLogPin, CopySessionInfo, DeliveredRecord,
     FrozenLogSnapshot, LeaseRef, LeaseRequest, LocalPartitionCopyState, PartitionCounters,
-    PartitionStat, ReplayBatch, ReplayRange, SegmentDamageReport, SegmentFileList, Settle,
-    SettleAction, ShardHeartbeatSummary, WalSequencedBatch,
+    PartitionSize, PartitionStat, ReplayBatch, ReplayRange, SegmentDamageReport, SegmentFileList,
+    Settle, SettleAction, ShardHeartbeatSummary, WalSequencedBatch,
 };
 
 /// The channel for a request's response.
@@ -74,7 +74,7 @@ pub struct NodeHeartbeat {
     /// Owned partitions that cannot be opened, written or read.
     pub failed_partitions: u32,
     /// The size of each partition that the sender owns, for the rebalance planner.
-    pub partition_bytes: Vec<(PartitionKey, u64)>,
+    pub partition_bytes: Vec<PartitionSize>,
     /// The id of the sender's cluster, if the sender knows it.
     pub cluster: Option<ClusterId>,
     /// For each dead node, how many records in the sender's ingress WALs can be forwarded only to that node.

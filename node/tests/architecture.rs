@@ -344,6 +344,7 @@ fn records_are_deleted_only_with_a_barrier_and_threads_are_awaited_with_bounded_
         "log.delete_before(",
         "log.retain(",
         "log.compact(",
+        "log.cut_to_limit(",
     ];
     for dir in ["node/src", "node/raft/src", "storage/src", "wire/src"] {
         each_source(&root().join(dir), &mut |path, text| {

@@ -67,6 +67,9 @@ pub const RECORD_HEAD_MAX_BYTES: usize = 40;
 /// The usual size of a record header; a batch reserves this much for each record.
 pub const RECORD_HEAD_BYTES: usize = 12;
 
+/// The fewest bytes that a record takes in a compacted segment beside its content: five varints.
+pub const COMPACTED_HEAD_MIN_BYTES: usize = 5;
+
 /// A batch of this capacity or more lies in aligned memory and is written in place. For smaller batches a copy costs
 /// less than another buffer in the request.
 pub const DIRECT_MIN_BYTES: usize = 64 << 10;
@@ -128,6 +131,14 @@ pub const IO_DEPTH: usize = 4;
 
 /// Distance between entries of the sparse offset and time index, in bytes of the segment.
 pub const INDEX_STEP_BYTES: u64 = 64 << 10;
+
+/// A read of a few records requests this much beyond their estimated position. Each further request is twice as long.
+pub const NARROW_READ_BYTES: u64 = 8 << 10;
+
+/// The part of a larger frame that is read for one record, once the whole frame has been verified.
+pub const PIECE_BYTES: usize = 32 << 10;
+/// Pieces that one log remembers: those of 1 GiB of frames, in about 5 MiB of memory.
+pub const PIECES_MAX: usize = 1 << 15;
 
 /// The payload at which a frame of a compacted segment ends: its header hardly counts, and damage costs few records.
 pub const SPARSE_FRAME_BYTES: usize = 16 << 10;

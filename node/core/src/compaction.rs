@@ -4,11 +4,16 @@
 //!
 //! Invariants: once the acks stop, a log shrinks to twice its unfinished records plus [`TOLERATED_WASTE_BYTES`]; a log
 //! whose records finish in order and at speed is never compacted; a segment whose unfinished records could not be
-//! measured stays.
+//! measured stays; after the first measurement, reads are in proportion to the records that finish.
+
+mod sizes;
+
+pub use sizes::UnfinishedRecordSizes;
 
 use crate::ids::{MonoMs, Offset, WallMs};
 use crate::leases::OffsetRange;
 use crate::manifest::SegmentId;
+use crate::retention::SizeLimit;
 use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
 
@@ -76,17 +81,6 @@ impl SegmentUsage {
     }
 }
 
-/// The sizes of a segment's unfinished records, which only a read can tell.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct UnfinishedRecordSizes {
-    /// The number of unfinished records in the segment.
-    pub records: u64,
-    /// The space that the unfinished records would take in a compacted segment.
-    pub bytes: u64,
-    /// The space that the largest unfinished record takes.
-    pub largest_bytes: u64,
-}
-
 /// The inputs of compaction planning other than the segments: time, disk pressure and retention.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct PlanningContext {
@@ -98,6 +92,8 @@ pub struct PlanningContext {
     pub is_short_of_space: bool,
     /// The topic's retention by age.
     pub retention_ms: Option<u64>,
+    /// The topic's retention by size.
+    pub size_limit: Option<SizeLimit>,
 }
 
 /// Plans the compactions of one open log.
@@ -123,13 +119,13 @@ struct Group {
 }
 
 impl Group {
-    fn merges_with(&self, next: &Self) -> bool {
+    fn merges_with(&self, next: &Self, max_bytes: u64) -> bool {
         self.offsets.to == next.offsets.from
             && self
                 .period
                 .zip(next.period)
                 .is_none_or(|(own, other)| own == other)
-            && self.bytes + next.bytes <= MERGED_MAX_BYTES
+            && self.bytes + next.bytes <= max_bytes
             && (self.is_rewritten || self.bytes <= TINY_BYTES.max(2 * next.bytes))
             && (next.is_rewritten || next.bytes <= TINY_BYTES.max(2 * self.bytes))
     }
@@ -140,6 +136,13 @@ impl CompactionPlanner {
     #[must_use]
     pub const fn is_log_large_enough(log_bytes: u64) -> bool {
         log_bytes >= URGENT_GAIN_MIN_BYTES
+    }
+
+    /// Notes which parts of a measured segment have lost unfinished records. `count` gives those of a range.
+    pub fn recount(&mut self, segment: &SegmentUsage, count: impl Fn(OffsetRange) -> u64) {
+        if let Some(sizes) = self.sizes.get_mut(&segment.id) {
+            sizes.recount(segment.unfinished, count);
+        }
     }
 
     /// Updates the compaction planner's view of the log. Call it every few seconds.
@@ -172,11 +175,9 @@ impl CompactionPlanner {
         if segment.records > 0 && segment.unfinished >= segment.records {
             return segment.bytes;
         }
-        let sizes = self.sizes.get(&segment.id).copied().unwrap_or_default();
-        let finished = sizes.records.saturating_sub(segment.unfinished);
-        sizes
-            .bytes
-            .saturating_sub(finished.saturating_mul(sizes.largest_bytes))
+        let sizes = self.sizes.get(&segment.id);
+        let least = sizes.map_or(0, UnfinishedRecordSizes::least_bytes);
+        least.min(segment.bytes)
     }
 
     /// Whether one part in `share` of a segment's bytes may be done.
@@ -226,19 +227,32 @@ impl CompactionPlanner {
         due.filter(|_| pays).map(|one| one.id).collect()
     }
 
-    /// Whether [`Self::plan`] needs the sizes of a segment's records, given the [candidates](Self::candidate_segments).
+    /// The ranges of a segment whose sizes [`Self::plan`] needs, given the [candidates](Self::candidate_segments).
     #[must_use]
-    pub fn needs_record_sizes(&self, segment: &SegmentUsage, candidates: &[SegmentId]) -> bool {
+    pub fn ranges_to_measure(
+        &self,
+        segment: &SegmentUsage,
+        candidates: &[SegmentId],
+    ) -> Vec<OffsetRange> {
         let is_candidate = candidates.binary_search(&segment.id).is_ok();
         match self.sizes.get(&segment.id) {
-            Some(sizes) => is_candidate && sizes.records != segment.unfinished,
-            None => is_candidate || segment.is_mergeable(),
+            Some(sizes) if is_candidate => sizes.uncertain_ranges(),
+            None if is_candidate || segment.is_mergeable() => alloc::vec![segment.offset_range()],
+            _ => Vec::new(),
         }
     }
 
-    /// Notes the sizes of a sealed segment's unfinished records.
-    pub fn set_record_sizes(&mut self, segment: SegmentId, sizes: UnfinishedRecordSizes) {
-        self.sizes.insert(segment, sizes);
+    /// Notes the sizes of the unfinished records in one of a sealed segment's [ranges](Self::ranges_to_measure).
+    pub fn set_record_sizes(
+        &mut self,
+        segment: SegmentId,
+        offsets: OffsetRange,
+        sizes: UnfinishedRecordSizes,
+    ) {
+        self.sizes
+            .entry(segment)
+            .or_default()
+            .replace(offsets, sizes);
     }
 
     /// Forgets the sizes of the segments in a range after a failed read, so that the damaged one is left out.
@@ -254,6 +268,9 @@ impl CompactionPlanner {
         let period_ms = conditions
             .retention_ms
             .map(|ms| (ms / RETENTION_PARTS).max(1));
+        let max_bytes = conditions.size_limit.map_or(MERGED_MAX_BYTES, |limit| {
+            MERGED_MAX_BYTES.min(limit.segment_bytes(segments.len()))
+        });
         let mut groups: Vec<Group> = Vec::new();
         for segment in segments
             .iter()
@@ -266,15 +283,13 @@ impl CompactionPlanner {
             };
             let mut group = Group {
                 offsets: segment.offset_range(),
-                bytes: sizes
-                    .bytes
-                    .min(segment.unfinished.saturating_mul(sizes.largest_bytes)),
+                bytes: sizes.most_bytes(),
                 period: period_ms
                     .filter(|_| segment.unfinished > 0)
                     .map(|ms| segment.stored.0 / ms),
                 is_rewritten,
             };
-            while let Some(before) = groups.pop_if(|before| before.merges_with(&group)) {
+            while let Some(before) = groups.pop_if(|before| before.merges_with(&group, max_bytes)) {
                 group.offsets.from = before.offsets.from;
                 group.bytes += before.bytes;
                 group.period = group.period.or(before.period);

@@ -273,6 +273,27 @@ impl LeaseTable {
         self.held.len() + sets.into_iter().map(WaitingJobs::len).sum::<usize>()
     }
 
+    /// The number of records in a range that are not done. It does not visit each waiting job.
+    #[must_use]
+    pub fn unfinished_count_within(&self, run: OffsetRange) -> u64 {
+        if run.from >= run.to {
+            return 0;
+        }
+        let unseen = self.unseen.ranges_from(run.from);
+        let unseen = unseen.take_while(|one| one.from < run.to);
+        let sets = [
+            &self.scheduled,
+            &self.waiting,
+            &self.behind,
+            &self.exhausted,
+        ];
+        let jobs: usize = sets.into_iter().map(|set| set.count_within(run)).sum();
+        unseen
+            .map(|one| one.to.min(run.to).0 - one.from.0)
+            .sum::<u64>()
+            + (jobs + self.held.range(run.from..run.to).count()) as u64
+    }
+
     /// Whether the limit on waiting records is reached, which stops first deliveries.
     #[must_use]
     pub fn is_at_waiting_limit(&self) -> bool {

@@ -5,8 +5,10 @@
 //! reveals a clock jump.
 //!
 //! Invariants: a clock that has jumped is trusted again only when it jumps back, most members' clocks agree with it,
-//! or the operator confirms it.
+//! or the operator confirms it; retention by size takes an unfinished record only if newer ones fill the limit
+//! without it, wherever segments end.
 
+use crate::defaults::APPEND_MIN_FREE_DISK_BYTES;
 pub use crate::defaults::CLOCK_JUMP_MS;
 use crate::fanout::{self, Cursor};
 pub use crate::ids::BootTime;
@@ -105,6 +107,56 @@ pub struct Expiring {
     pub bytes: u64,
 }
 
+/// A partition's `retention_bytes`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct SizeLimit(pub u64);
+
+impl SizeLimit {
+    /// A log has this many segments at its limit, so it keeps at most one part in this many beyond the limit.
+    const SEGMENTS: u64 = 8;
+    /// Smaller segments would cost a new file for almost every append.
+    const SEGMENT_MIN_BYTES: u64 = 64 << 10;
+    /// A full disk's reserve has room to rewrite a segment of this size.
+    const REWRITABLE_BYTES: u64 = APPEND_MIN_FREE_DISK_BYTES / 4;
+    /// Segments double in size whenever a log has this many more. That bounds the files of a log with a large limit,
+    /// or one that a child holds far beyond its limit.
+    const SEGMENTS_PER_DOUBLING: usize = 256;
+    /// A segment is rewritten on a full disk only if that frees one part in this many.
+    const CUT_SHARE: u64 = 256;
+
+    /// Whether the first `first_bytes` of a log are deleted. Unless all their records are done, the rest of the log
+    /// must fill the limit without them.
+    #[must_use]
+    pub const fn deletes(self, log_bytes: u64, first_bytes: u64, is_done: bool) -> bool {
+        log_bytes > self.0 && (is_done || log_bytes.saturating_sub(first_bytes) >= self.0)
+    }
+
+    /// The bytes of a log's first segment if the limit lies within it, and otherwise 0. A quota does not count them,
+    /// because only further appends make that segment go.
+    #[must_use]
+    pub const fn spared_bytes(self, log_bytes: u64, first_bytes: u64) -> u64 {
+        match log_bytes > self.0 && !self.deletes(log_bytes, first_bytes, false) {
+            true => first_bytes,
+            false => 0,
+        }
+    }
+
+    /// Whether a full disk gains enough from rewriting a [spared](Self::spared_bytes) segment without its oldest records.
+    #[must_use]
+    pub const fn is_worth_cutting(self, log_bytes: u64, first_bytes: u64) -> bool {
+        self.spared_bytes(log_bytes, first_bytes) > 0
+            && log_bytes - self.0 >= first_bytes / Self::CUT_SHARE
+    }
+
+    /// The size at which a log with so many segments begins a new one, unless the node's own setting is lower.
+    #[must_use]
+    pub fn segment_bytes(self, segments: usize) -> u64 {
+        let bytes =
+            (self.0 / Self::SEGMENTS).clamp(Self::SEGMENT_MIN_BYTES, Self::REWRITABLE_BYTES);
+        bytes << (segments / Self::SEGMENTS_PER_DOUBLING).min(32)
+    }
+}
+
 /// An unfinished record is reported once it keeps this many acked bytes on disk. A partition should shrink below this
 /// size.
 pub const UNDELETABLE_ACKED_WARN_BYTES: u64 = 64 << 20;
@@ -161,6 +213,22 @@ mod tests {
         let due = policy.due_time(None, Some(sent)).unwrap();
         assert!(expiry_cutoff_time(&policy, due, 60_000) < sent);
         assert!(expiry_cutoff_time(&DeliveryPolicy::default(), due, 60_000) > sent);
+    }
+
+    #[test]
+    fn unfinished_records_go_only_if_the_rest_fills_the_limit() {
+        let limit = SizeLimit(16);
+        assert!(limit.deletes(17, 17, true) && !limit.deletes(16, 1, true));
+        assert!(limit.deletes(18, 2, false) && !limit.deletes(18, 3, false));
+        let spared = [(16, 3), (18, 3), (18, 2)].map(|(log, first)| limit.spared_bytes(log, first));
+        assert_eq!(spared, [0, 3, 0]);
+    }
+
+    #[test]
+    fn a_log_that_is_held_far_beyond_its_limit_has_few_segments() {
+        assert_eq!(SizeLimit(16 << 20).segment_bytes(8), 2 << 20);
+        let bytes: u64 = (0..4_352).map(|n| SizeLimit(1).segment_bytes(n)).sum();
+        assert!(bytes > 1 << 40);
     }
 
     #[test]

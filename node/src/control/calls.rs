@@ -294,7 +294,11 @@ fn read_beat(params: &peer::HeartbeatParams) -> Result<NodeHeartbeat, WireFault>
     let mut partition_bytes = Vec::with_capacity(partitions.len() as usize);
     for one in partitions.iter() {
         let key = read_partition_key(one.get_partition()?);
-        partition_bytes.push((key, one.get_bytes()));
+        partition_bytes.push(crate::messages::PartitionSize {
+            key,
+            bytes: one.get_bytes(),
+            spared_bytes: one.get_spared_bytes(),
+        });
     }
     let waiting = beat.get_waiting_for()?;
     check_size_limit(

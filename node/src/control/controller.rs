@@ -81,7 +81,7 @@ async fn watch_quotas(core: Rc<ControlCore>) {
             return;
         }
         let changes =
-            state.byte_quota_update_commands(|key| core.beats.borrow().partition_bytes(key));
+            state.byte_quota_update_commands(|key| core.beats.borrow().bytes_for_quota(key));
         for command in changes {
             let told = tell(&core, command.clone()).await;
             if let Command::SetAtQuota {

@@ -7,7 +7,7 @@ use super::ControlCore;
 use crate::clock::mono_ms;
 use crate::config::ClusterTimings;
 use crate::limits;
-use crate::messages::{HeartbeatResponse, NodeHeartbeat, ProposeError};
+use crate::messages::{HeartbeatResponse, NodeHeartbeat, PartitionSize, ProposeError};
 use narad_core::ids::{MonoMs, NodeId, NodeIncarnation, PartitionKey, RaftIndex};
 use narad_core::liveness::{
     FailureDetectorMachine, ForcedPromotionRefusal, HeartbeatId, LeadershipCheckId, LivenessEffect,
@@ -38,6 +38,8 @@ pub(super) struct NodeReport {
 pub(super) struct HeartbeatReports {
     reports: BTreeMap<NodeId, NodeReport>,
     sizes: Arc<BTreeMap<PartitionKey, u64>>,
+    /// The part of each size that a quota does not count.
+    spared: BTreeMap<PartitionKey, u64>,
     no_room: NoRoom,
     /// For each leaving node, the metadata index at which this leader first saw it leaving.
     leaving: BTreeMap<NodeId, RaftIndex>,
@@ -50,14 +52,16 @@ impl HeartbeatReports {
     pub(super) fn clear(&mut self) {
         self.reports.clear();
         Arc::make_mut(&mut self.sizes).clear();
+        self.spared.clear();
         self.leaving.clear();
         self.no_room = NoRoom::default();
         self.found = None;
     }
 
-    /// A partition's size in bytes, as its owner last reported it.
-    pub(super) fn partition_bytes(&self, key: PartitionKey) -> Option<u64> {
-        self.sizes.get(&key).copied()
+    /// The bytes of a partition that count against its topic's quota, as its owner last reported them.
+    pub(super) fn bytes_for_quota(&self, key: PartitionKey) -> Option<u64> {
+        let spared = self.spared.get(&key).copied().unwrap_or(0);
+        Some(self.sizes.get(&key)?.saturating_sub(spared))
     }
 
     /// Caches the rebalance plan that was computed at the metadata index `applied`.
@@ -133,6 +137,8 @@ impl HeartbeatReports {
         self.reports.retain(|id, _| state.members.contains_key(id));
         self.leaving.retain(|id, _| state.members.contains_key(id));
         Arc::make_mut(&mut self.sizes).retain(|key, _| state.topics.contains_key(&key.topic));
+        self.spared
+            .retain(|key, _| state.topics.contains_key(&key.topic));
         let drain = RemainingDataReport {
             undispatched: beat.undispatched,
             waiting_for: beat.waiting_for.iter().cloned().collect(),
@@ -161,10 +167,19 @@ impl HeartbeatReports {
             .partition_bytes
             .iter()
             .take(limits::HEARTBEAT_PARTITIONS_MAX);
-        for &(key, bytes) in told {
+        for &PartitionSize {
+            key,
+            bytes,
+            spared_bytes,
+        } in told
+        {
             // Only its owner knows how large a partition is.
             if state.assignment(key).is_some_and(|a| a.owner == beat.node) {
                 news.for_planner |= Arc::make_mut(&mut self.sizes).insert(key, bytes).is_none();
+                match spared_bytes {
+                    0 => self.spared.remove(&key),
+                    _ => self.spared.insert(key, spared_bytes),
+                };
             }
         }
         if news.for_planner {

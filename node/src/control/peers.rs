@@ -238,10 +238,11 @@ fn write_beat(mut builder: heartbeat::Builder<'_>, beat: &NodeHeartbeat) {
         entry.set_records(*records);
     }
     let mut list = builder.init_partition_bytes(convert::list_len(beat.partition_bytes.len()));
-    for (slot, (key, bytes)) in (0..).zip(&beat.partition_bytes) {
+    for (slot, size) in (0..).zip(&beat.partition_bytes) {
         let mut entry = list.reborrow().get(slot);
-        entry.set_bytes(*bytes);
-        convert::write_partition_key(entry.init_partition(), *key);
+        entry.set_bytes(size.bytes);
+        entry.set_spared_bytes(size.spared_bytes);
+        convert::write_partition_key(entry.init_partition(), size.key);
     }
 }
 

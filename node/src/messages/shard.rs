@@ -226,6 +226,8 @@ pub struct CopySessionInfo {
 pub struct SegmentDamageReport {
     /// Offsets that cannot be read, in order.
     pub damaged: Vec<OffsetRange>,
+    /// How many of those offsets had no record, because a compaction had removed it.
+    pub removed: u64,
     /// The segment's bytes differ from those that earlier manifests described.
     pub changed: bool,
 }
@@ -349,9 +351,20 @@ pub struct ShardHeartbeatSummary {
     /// Owned partitions that cannot be opened, written or read, and why.
     pub failures: Vec<(PartitionKey, String)>,
     /// Owned partitions and their bytes.
-    pub partition_bytes: Vec<(PartitionKey, u64)>,
+    pub partition_bytes: Vec<PartitionSize>,
     /// How far each child topic is behind in copying each open partition of its parent.
     pub lags: Vec<Lag>,
+}
+
+/// The size of a partition's log.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct PartitionSize {
+    /// The partition.
+    pub key: PartitionKey,
+    /// The bytes of all segments.
+    pub bytes: u64,
+    /// The part of `bytes` that a quota does not count; see [`narad_core::retention::SizeLimit::spared_bytes`].
+    pub spared_bytes: u64,
 }
 
 /// Segment files with their durable lengths.
@@ -371,9 +384,13 @@ impl SegmentDamageReport {
     /// The number of records lost to corruption in the segment.
     #[must_use]
     pub fn lost_records(&self) -> u64 {
-        self.damaged.iter().fold(0, |sum, run| {
-            sum.saturating_add(run.to.0.saturating_sub(run.from.0))
-        })
+        let offsets = self
+            .damaged
+            .iter()
+            .map(|run| run.to.0.saturating_sub(run.from.0));
+        offsets
+            .fold(0, u64::saturating_add)
+            .saturating_sub(self.removed)
     }
 
     /// Describes the damage for a log line or a report, if there is any.

@@ -24,6 +24,7 @@ pub struct TopicEventCounts {
     pub(crate) acked: Cell<u64>,
     pub(crate) dead_letters: Cell<u64>,
     pub(crate) duplicates: Cell<u64>,
+    pub(crate) expired: Cell<u64>,
 }
 
 /// The backlog statistics of one partition.
@@ -107,7 +108,7 @@ const GAUGES: [DepthGauge; 13] = [
         |most, one| most.max(one.backlog.oldest_lease_ms / 1_000),
     ),
 ];
-const COUNTERS: [(&str, &str); 4] = [
+const COUNTERS: [(&str, &str); 5] = [
     ("topic_appended_records", "Records appended"),
     ("topic_acked_records", "Records acked"),
     (
@@ -117,6 +118,10 @@ const COUNTERS: [(&str, &str); 4] = [
     (
         "topic_duplicates",
         "Repeats that were dropped by their dedup ids",
+    ),
+    (
+        "topic_expired_records",
+        "Unfinished records that retention has deleted",
     ),
 ];
 
@@ -199,6 +204,7 @@ impl TopicMetrics {
                 &flow.acked,
                 &flow.dead_letters,
                 &flow.duplicates,
+                &flow.expired,
             ]) {
                 family.get_or_create(label).inc_by(sum.take());
             }

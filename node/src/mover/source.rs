@@ -147,6 +147,7 @@ impl MoveSourceClient {
                     read_ranges(answer.get_damaged()?, narad_storage::limits::MAX_HOLES + 1);
                 Ok(SegmentDamageReport {
                     damaged,
+                    removed: answer.get_removed(),
                     changed: answer.get_changed(),
                 })
             },

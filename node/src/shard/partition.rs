@@ -30,7 +30,7 @@ use narad_core::leases::{Backlog, LeaseTable, LeaseUpdateReceiver, OffsetRange};
 use narad_core::moves::{
     AppendConfirmRefusal, AppendRefusal, MoveSourceInput, MoveSourceMachine, OwnershipEndReason,
 };
-use narad_core::retention::{Retention, estimate_acked_bytes, expiry_cutoff_time};
+use narad_core::retention::{Retention, SizeLimit, estimate_acked_bytes, expiry_cutoff_time};
 use narad_storage::{AppendError, AppendedRange, Batch, Log};
 use narad_wire::error::WireFault;
 use read_failures::LogReadFailures;
@@ -159,6 +159,7 @@ impl Partition {
         .with_freeze_ttl_ms(ctx.config.moves.freeze_ttl_ms);
         if let Some(topic) = state.topics.get(&copy.key.topic) {
             leases.set_policy(topic.delivery_policy());
+            log.set_size_limit(topic.settings.retention_bytes.map(SizeLimit));
         }
         let writes = Rc::<RefCell<RateMeter>>::default();
         // The log reports durability itself, because the appending call may be dropped before then.
@@ -222,6 +223,8 @@ impl Partition {
             self.marked_opened.set(true);
         }
         if let Some(topic) = state.topics.get(&self.key().topic) {
+            self.log
+                .set_size_limit(topic.settings.retention_bytes.map(SizeLimit));
             let policy = topic.delivery_policy();
             if self.leases.borrow().policy() != policy {
                 self.leases.borrow_mut().set_policy(policy);
@@ -440,13 +443,13 @@ impl Partition {
             .map_err(|error| faults::read_failed(self.key(), &error))?;
         batch.next = read.next.min(upper);
         // A read that passes gaps can find damage beyond the range.
-        let expected = read.not_removed(OffsetRange {
+        let expected = read.stored_within(OffsetRange {
             from,
             to: batch.next,
         });
         batch.records = read.records;
         batch.records.retain(|(offset, _)| *offset < upper);
-        batch.skipped = expected - batch.records.len() as u64;
+        batch.skipped = expected.saturating_sub(batch.records.len() as u64);
         Ok(batch)
     }
 
@@ -555,6 +558,7 @@ impl Partition {
         let unacked = self.leases.borrow_mut().mark_done_below(start);
         if unacked > 0 {
             self.ctx.metrics.expired_records.inc_by(unacked);
+            self.signals.flow.expired.update(|sum| sum + unacked);
             self.on_lease_table_changed();
         }
     }

@@ -86,7 +86,7 @@ fn an_idle_partition_gives_back_files_and_space_and_retention_deletes() {
         .iter()
         .map(|path| path.metadata().expect("it is there").blocks() * 512)
         .sum();
-    assert!(left <= 25 * MIB, "{left}");
+    assert!((24 * MIB..=27 * MIB).contains(&left), "{left}");
     with_client(addrs, async |client| {
         produce_mib(&client, 640).await.unwrap();
         let got = client.consume_once("jobs", ask(16, 10_000)).await.unwrap();

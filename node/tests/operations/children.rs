@@ -261,7 +261,7 @@ fn a_cursor_holds_retention_back_until_the_disk_is_full_as_root() {
         server,
         "topic create witness --partitions 1 --retention-bytes 1MiB",
     );
-    run(server, "topic alter t --retention-bytes 1MiB");
+    run(server, "topic alter t --retention-bytes 800KiB");
     run(server, "topic create late --parent t --delay 1d");
     for _ in 0..4 {
         run(server, "produce t --count 1 --size 900KiB");

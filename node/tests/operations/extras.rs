@@ -201,7 +201,7 @@ fn retention_by_age_spares_what_is_not_due_and_a_limit_of_bytes_says_what_it_tak
     }
     assert_eq!(records(&server, "peek short").len(), 3);
     run(&server, "topic alter t --retention-ms 1s");
-    let lower = "topic alter t --retention-bytes 1MiB";
+    let lower = "topic alter t --retention-bytes 800KiB";
     says(
         &fails(&server, &words(lower)),
         &["deletes 2 records", "2 not due yet"],

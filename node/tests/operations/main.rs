@@ -41,6 +41,7 @@ mod releases;
 mod removed;
 mod replica;
 mod restore;
+mod retention;
 mod saved;
 mod service;
 mod session;

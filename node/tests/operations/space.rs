@@ -135,7 +135,7 @@ fn retention_waits_for_a_leader() {
     let mut cluster = founders("space-retention", 3, &[]);
     cluster.nodes[0].set("--segment-bytes", "1MiB");
     let server = with_topic(&mut cluster);
-    run(&server, "topic alter t --retention-bytes 2MiB");
+    run(&server, "topic alter t --retention-bytes 1700KiB");
     for records in 1..=4 {
         run(&server, "produce t --count 1 --size 900KiB");
         wait_appended(&server, records);

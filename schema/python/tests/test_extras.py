@@ -159,6 +159,7 @@ class Extras(Case):
     async def test_a_retention_says_how_many_are_not_due(self):
         await self.client.produce(self.topic, [Record(b"late", delay_ms=HOUR_MS), *numbered(2)])
         await self.move(0)  # seals the segment: a limit of bytes deletes no other
+        await self.client.produce(self.topic, [Record(b"fills the limit")])
         await self.client.consume(self.topic, wait_ms=60_000)
         expiring = (await self.client.describe_topic(self.topic, retention_bytes=1)).partitions[0].expiring
         self.assertEqual((type(expiring), expiring.records, expiring.notDue), (narad.Expiring, 3, 1))

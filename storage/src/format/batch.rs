@@ -440,7 +440,7 @@ impl StoredRecord {
         })
     }
 
-    pub(super) fn with_store_time(self, stored: WallMs) -> Self {
+    pub(crate) fn with_store_time(self, stored: WallMs) -> Self {
         Self {
             stored_ms: stored.0.try_into().ok(),
             ..self

@@ -70,6 +70,14 @@ impl Totals {
         }
     }
 
+    /// The records of these totals that a later scan has not `found`. The scan alone counts every offset of a frame
+    /// whose header is damaged, also those that a compaction had removed.
+    #[must_use]
+    pub fn lost_records(&self, found: &Self) -> u64 {
+        let offsets = found.missing + self.end.0.saturating_sub(found.end.0);
+        offsets.min((self.records + self.missing).saturating_sub(found.records))
+    }
+
     /// Whether a segment that begins at `base` can have these totals.
     #[must_use]
     pub const fn possible(&self, base: Offset) -> bool {

@@ -38,7 +38,7 @@ impl Log {
             .segments
             .iter()
             .filter(|one| one.id.base < range.to && range.from < one.totals.end);
-        within.map(crate::store::Segment::removed).sum()
+        within.map(|one| one.removed(state.start)).sum()
     }
 
     /// The number of visible records from an offset on. Inside a compacted segment it assumes that they are spread evenly.
@@ -51,8 +51,13 @@ impl Log {
             .rev()
             .take_while(|one| one.totals.end > from);
         let removed = later.map(|one| {
-            let all = one.totals.end.0.saturating_sub(one.id.base.0).max(1);
-            (u128::from(one.removed()) * u128::from(all.min(one.totals.end.0 - from.0))
+            let all = one
+                .totals
+                .end
+                .0
+                .saturating_sub(one.id.base.max(state.start).0)
+                .max(1);
+            (u128::from(one.removed(state.start)) * u128::from(all.min(one.totals.end.0 - from.0))
                 / u128::from(all)) as u64
         });
         state

@@ -2,11 +2,12 @@
 
 use super::Log;
 use crate::error::StorageError;
+use crate::store::compact::Compacted;
 use crate::store::scrub::ScrubReport;
 use narad_core::ids::WallMs;
 use narad_core::leases::OffsetRange;
 use narad_core::manifest::SegmentId;
-use narad_core::retention::Expiring;
+use narad_core::retention::{Expiring, SizeLimit};
 
 impl Log {
     /// Deletes the segments that lie wholly below `end`, including the active one. Returns the number of records
@@ -53,8 +54,8 @@ impl Log {
         self.0.stamp(now);
     }
 
-    /// Deletes whole segments from the front: those stored and due before `stored_before`, and the oldest sealed ones while the
-    /// log exceeds `max_bytes`. Pinned and hidden records stay. Returns the number of records deleted.
+    /// Deletes whole segments from the front: those stored and due before `stored_before`, and the sealed ones that
+    /// a [`SizeLimit`] of `max_bytes` deletes. Pinned and hidden records stay. Returns the number of records deleted.
     ///
     /// # Errors
     /// The disk's error; the next open removes leftover files. [`StorageError::Closed`]: the log has stopped or was
@@ -67,6 +68,35 @@ impl Log {
         self.0
             .retain(stored_before, max_bytes, narad_core::ids::Offset(u64::MAX))
             .await
+    }
+
+    /// Sets the retention by size, so that new segments are short enough for it.
+    pub fn set_size_limit(&self, limit: Option<SizeLimit>) {
+        self.0.state.borrow_mut().size_limit = limit;
+    }
+
+    /// The length of the first segment; 0 without one.
+    #[must_use]
+    pub fn first_segment_bytes(&self) -> u64 {
+        let state = self.0.state.borrow();
+        state.segments.first().map_or(0, |first| first.totals.len)
+    }
+
+    /// Whether the disk has too little room above its reserve for the largest group.
+    ///
+    /// # Errors
+    /// The disk's error.
+    pub async fn is_disk_full(&self) -> Result<bool, StorageError> {
+        Ok(self.0.usable_bytes().await? < crate::limits::GROUP_BYTES as u64)
+    }
+
+    /// Deletes the records of the first segment without which the log still fills the limit, and compacts that segment.
+    /// The log then starts inside it. Returns `None` if the segment is pinned.
+    ///
+    /// # Errors
+    /// As [`Self::compact`]. The log's start may have advanced.
+    pub async fn cut_to_limit(&self, limit: SizeLimit) -> Result<Option<Compacted>, StorageError> {
+        self.0.cut_to_limit(limit).await
     }
 
     /// The records that [`Self::retain`] would delete if nothing were pinned. All above the frontier count as unread.

@@ -8,7 +8,7 @@ use crate::disk::{list_dir_blocking, read_small_blocking};
 use crate::error::StorageError;
 use crate::format::FormatError;
 use crate::format::journal::{self, Content};
-use crate::format::list::{ListEntry, SegmentList};
+use crate::format::list::{ListEntry, SegmentList, Totals};
 use crate::format::meta::{self, Meta};
 use crate::format::segment::{Owner, SegmentIdent, file_name, parse_file_name};
 use crate::layout::{LIST_FILE, META_FILE};
@@ -199,7 +199,7 @@ fn verify_log(dir: &Path) -> Result<LogReport, StorageError> {
     out.frontier = meta.map_or(out.start, |m| m.frontier.0);
     out.end = out.start;
     let known = meta.map_or(Offset(0), |m| m.durable_end);
-    verify_segments(dir, owner, &ids, &list, known, &mut out)?;
+    let removed = verify_segments(dir, owner, &ids, &list, known, &mut out)?;
     if matches!(owner, Owner::Wal(_)) {
         // Delivered entries are deleted with their segments.
         out.end = out.end.max(out.frontier);
@@ -219,10 +219,12 @@ fn verify_log(dir: &Path) -> Result<LogReport, StorageError> {
         ));
         out.end = known.0;
     }
+    out.missing = out.missing.saturating_sub(removed);
     Ok(out)
 }
 
-/// Checks the segment files but those that a compacted one has replaced, and that none of the list is missing.
+/// Checks the segment files but those that a compacted one has replaced, and that none of the list is missing. Returns
+/// how many offsets of the gaps that missing files leave had no record.
 fn verify_segments(
     dir: &Path,
     owner: Owner,
@@ -230,7 +232,7 @@ fn verify_segments(
     list: &[ListEntry],
     known: Offset,
     out: &mut LogReport,
-) -> Result<(), StorageError> {
+) -> Result<u64, StorageError> {
     let mut compacted: Vec<(SegmentId, Offset)> = Vec::new();
     let is_replaced =
         |id, by: &[(SegmentId, Offset)]| by.iter().any(|(by, end)| by.replaces(*end, id));
@@ -255,6 +257,7 @@ fn verify_segments(
         )?;
         compacted.extend(id.is_compacted().then_some((*id, end)));
     }
+    let mut removed = 0;
     for entry in list {
         if !ids.contains(&entry.id)
             && entry.totals.end.0 > out.start
@@ -262,9 +265,16 @@ fn verify_segments(
         {
             out.problems
                 .push(format!("{}: the file is gone", file_name(entry.id)));
+            let held = entry.totals.lost_records(&Totals::empty(entry.id.base));
+            if ids.first().is_some_and(|first| entry.id < *first) {
+                // No gap between two files has counted these.
+                out.missing = out.missing.saturating_add(held);
+            } else {
+                removed = (entry.totals.end.0 - entry.id.base.0 - held).saturating_add(removed);
+            }
         }
     }
-    Ok(())
+    Ok(removed)
 }
 
 /// Returns the segment's end.
@@ -338,8 +348,8 @@ fn verify_segment(
                 entry.totals.digest
             ));
         }
+        totals.missing = entry.totals.lost_records(&totals);
         if totals.end < entry.totals.end {
-            totals.missing += entry.totals.end.0 - totals.end.0;
             out.problems.push(format!(
                 "offsets {} to {} are missing behind {name}",
                 totals.end, entry.totals.end

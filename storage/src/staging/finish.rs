@@ -332,7 +332,8 @@ impl Staging {
         let stored: std::collections::BTreeMap<_, _> = capture.stored.iter().copied().collect();
         for segment in self.segments.iter().filter(|s| s.len() > 0) {
             let want = capture.segments.iter().find(|s| s.id == segment.id());
-            let totals = self.end_totals(segment, want, promote)?;
+            let mut totals = self.end_totals(segment, want, promote)?;
+            totals.missing = self.lost_records(segment.id(), totals.missing);
             if let Some(last) = entries.last()
                 && last.totals.end > segment.id().base
             {
@@ -344,11 +345,15 @@ impl Staging {
             if totals.end == segment.id().base {
                 continue;
             }
+            // The store times of a promotion say nothing about the records that it hides.
+            let stored = stored
+                .get(&segment.id())
+                .filter(|_| totals.end <= capture.hwm);
             entries.push(ListEntry {
                 id: segment.id(),
                 totals,
                 active: false,
-                stored: stored.get(&segment.id()).copied().unwrap_or(JUST_STORED),
+                stored: stored.copied().unwrap_or(JUST_STORED),
             });
         }
         Ok(entries)

@@ -48,8 +48,8 @@ pub struct Staging {
     source_report: Option<SourcePartitionReport>,
     pending: VecDeque<glommio::Task<Result<(), StorageError>>>,
     gate: Option<Rc<WriteGate>>,
-    /// The offsets that the source has declared damaged on its own disk, in order.
-    declared: BTreeMap<SegmentId, Vec<OffsetRange>>,
+    /// The offsets that the source has declared damaged on its own disk, in order, and the records that they had.
+    declared: BTreeMap<SegmentId, (Vec<OffsetRange>, u64)>,
     /// The counts of writes started and of writes ended.
     queued: u64,
     written: u64,
@@ -193,13 +193,23 @@ impl Staging {
     /// Records in staged frames that are damaged at the source.
     #[must_use]
     pub fn damaged_records(&self) -> u64 {
-        self.segments.iter().map(|s| s.scanner.edge().missing).sum()
+        let lost = |s: &StagedSegment| self.lost_records(s.id(), s.scanner.edge().missing);
+        self.segments.iter().map(lost).sum()
     }
 
-    /// Accepts these offsets as damaged, after the source has confirmed the damage on its own disk. The declaration is
+    /// Corrects a scan's count of `missing` records. Only the source knows what a compacted segment has held.
+    fn lost_records(&self, segment: SegmentId, missing: u64) -> u64 {
+        let declared = self
+            .declared
+            .get(&segment)
+            .filter(|_| segment.is_compacted());
+        declared.map_or(missing, |(_, records)| missing.min(*records))
+    }
+
+    /// Accepts these offsets and their `records` as damaged, after the source has confirmed the damage on its own disk. The declaration is
     /// not saved.
-    pub fn declare_damage(&mut self, segment: SegmentId, damaged: &[OffsetRange]) {
-        self.declared.insert(segment, damaged.to_vec());
+    pub fn declare_damage(&mut self, segment: SegmentId, damaged: &[OffsetRange], records: u64) {
+        self.declared.insert(segment, (damaged.to_vec(), records));
     }
 
     /// Sets the limit that later writes share with other copies; `None` removes the limit.
@@ -248,7 +258,10 @@ impl Staging {
         self.failed |= matches!(&room, Err(e) if !matches!(e, StageError::Full { .. }));
         room?;
         let staged = &mut self.segments[i];
-        let declared = self.declared.get(&segment).map_or(&[][..], Vec::as_slice);
+        let declared = self
+            .declared
+            .get(&segment)
+            .map_or(&[][..], |(runs, _)| runs);
         let Verdict { bad, marks } = staged.verify(bytes.as_ref(), declared);
         if let Some((at, what)) = bad {
             // Writes in flight may overlap the position at which the segment resumes.

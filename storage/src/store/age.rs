@@ -9,6 +9,7 @@ use super::{Segment, State, Store};
 use crate::format::list::SegmentList;
 use narad_core::ids::{Offset, WallMs};
 use narad_core::manifest::SegmentId;
+use narad_core::retention::SizeLimit;
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
@@ -48,8 +49,8 @@ impl State {
         self.stored_at(segment).max(segment.totals.last_due)
     }
 
-    /// The leading segments below `floor` that were stored and due before `min` or make the log exceed `max_bytes`. The active
-    /// segment expires only by age.
+    /// The leading segments below `floor` that were stored and due before `min`, or that a [`SizeLimit`] of `max_bytes`
+    /// deletes. The active segment expires only by age.
     pub(crate) fn expiring(
         &self,
         min: Option<WallMs>,
@@ -60,7 +61,9 @@ impl State {
         let sealed = self.segments.len() - usize::from(self.active);
         let expired = self.segments.iter().enumerate().take_while(|(i, segment)| {
             let old = min.is_some_and(|min| self.aged_from(segment) < min);
-            let large = *i < sealed && max_bytes.is_some_and(|max| total > max);
+            let is_done = segment.totals.end <= self.frontier || segment.totals.records == 0;
+            let deletes = |max| SizeLimit(max).deletes(total, segment.totals.len, is_done);
+            let large = *i < sealed && max_bytes.is_some_and(deletes);
             total -= segment.totals.len;
             segment.totals.end <= floor && (old || large)
         });

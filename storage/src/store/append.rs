@@ -98,7 +98,7 @@ impl Store {
             // Let the callers that the last group answered append again, so that all of them share the next group
             // instead of alternating.
             glommio::executor().yield_now().await;
-            let mut group = self.state.borrow_mut().take_group();
+            let mut group = self.state.borrow_mut().take_group(&self.options);
             if group.is_empty() {
                 self.state.borrow_mut().writer_running = false;
                 self.waiters.wake_all();
@@ -175,7 +175,7 @@ impl Store {
             let state = self.state.borrow();
             state.active
                 && state.segments.last().is_some_and(|s| {
-                    let is_full = s.totals.len + frames > self.options.segment_bytes;
+                    let is_full = s.totals.len + frames > state.segment_bytes(&self.options);
                     (is_full || (has_extras && !s.totals.has_extras)) && s.totals.end > s.id.base
                 })
         };
@@ -350,11 +350,16 @@ impl Store {
 }
 
 impl State {
-    fn take_group(&mut self) -> Vec<QueuedAppend> {
+    fn take_group(&mut self, options: &crate::Options) -> Vec<QueuedAppend> {
+        // A group lies in one segment, which retention by size needs to be short.
+        let most = match self.size_limit {
+            Some(_) => self.segment_bytes(options).min(GROUP_BYTES as u64) as usize,
+            None => GROUP_BYTES,
+        };
         let mut group = Vec::new();
         let mut bytes = 0;
         while let Some(next) = self.queue.front() {
-            if bytes > 0 && bytes + next.batch.payload_len() > GROUP_BYTES {
+            if bytes > 0 && bytes + next.batch.payload_len() > most {
                 break;
             }
             bytes += next.batch.payload_len();

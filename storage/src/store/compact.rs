@@ -13,12 +13,16 @@ use crate::format::batch::StoredRecord;
 use crate::format::list::IndexPoint;
 use crate::format::segment::{SegmentHeader, SegmentIdent};
 use crate::format::sparse::SparseFrame;
-use crate::limits::{COMPACT_READ_RECORDS, IO_CHUNK_BYTES, RECORD_HEAD_BYTES, SPARSE_FRAME_BYTES};
+use crate::limits::{
+    COMPACT_READ_RECORDS, COMPACTED_HEAD_MIN_BYTES, IO_CHUNK_BYTES, RECORD_HEAD_BYTES,
+    SPARSE_FRAME_BYTES,
+};
 use crate::scan::{FrameScanner, ScanEvent};
 use narad_core::compaction::UnfinishedRecordSizes;
 use narad_core::ids::{Offset, WallMs};
 use narad_core::leases::OffsetRange;
 use narad_core::manifest::SegmentId;
+use narad_core::retention::SizeLimit;
 use std::ops::Range;
 use std::path::Path;
 use std::rc::Rc;
@@ -143,7 +147,7 @@ impl State {
         let found = sealed.get(from..to)?;
         let is_exact =
             found.first()?.id.base == offsets.from && found.last()?.totals.end == offsets.to;
-        (is_exact && self.start <= offsets.from && offsets.to <= self.pinned_from())
+        (is_exact && self.start < offsets.to && offsets.to <= self.pinned_from())
             .then_some(from..to)
     }
 
@@ -197,14 +201,86 @@ impl Store {
         runs: &[OffsetRange],
     ) -> Result<UnfinishedRecordSizes, StorageError> {
         let mut sizes = UnfinishedRecordSizes::default();
-        let counted = self.visit(runs, async |_, record| {
-            let bytes = (record.bytes() + RECORD_HEAD_BYTES) as u64;
-            sizes.records += 1;
-            sizes.bytes += bytes;
-            sizes.largest_bytes = sizes.largest_bytes.max(bytes);
+        let counted = self.visit(runs, async |offset, record| {
+            sizes.push(offset, (record.bytes() + RECORD_HEAD_BYTES) as u64);
             Ok(())
         });
         counted.await.map(|()| sizes)
+    }
+
+    /// See [`crate::Log::cut_to_limit`].
+    pub(crate) async fn cut_to_limit(
+        self: &Rc<Self>,
+        limit: SizeLimit,
+    ) -> Result<Option<Compacted>, StorageError> {
+        self.seal_if(|state, _| state.segments.len() == 1).await;
+        let retention_permit = self.lock_retention().await;
+        let (offsets, start, first_bytes) = {
+            let state = self.state.borrow();
+            let first = state.segments.first().map(|one| (one.id.base, one.totals));
+            let Some((from, totals)) = first else {
+                return Ok(None);
+            };
+            (
+                OffsetRange {
+                    from,
+                    to: totals.end,
+                },
+                state.start,
+                totals.len,
+            )
+        };
+        let is_replaceable = || self.state.borrow().replaceable(offsets).is_some();
+        if !is_replaceable() {
+            return Ok(None);
+        }
+        let later_bytes = self.stats().bytes - first_bytes;
+        let held = OffsetRange {
+            from: start.max(offsets.from),
+            ..offsets
+        };
+        let from = self.first_within_limit(held, later_bytes, limit).await?;
+        // A move or a backup may have begun during the read.
+        if !is_replaceable() {
+            return Ok(None);
+        }
+        {
+            let mut state = self.state.borrow_mut();
+            (state.start, state.frontier) = (from, state.frontier.max(from));
+        }
+        // The new start is durable before any record is left out, so that none of them counts as acked.
+        self.persist_meta().await?;
+        drop(retention_permit);
+        self.compact(offsets, &[OffsetRange { from, ..offsets }])
+            .await
+    }
+
+    /// The first record of a range that the newer ones need to fill the limit, once the range is compacted.
+    async fn first_within_limit(
+        &self,
+        range: OffsetRange,
+        later_bytes: u64,
+        limit: SizeLimit,
+    ) -> Result<Offset, StorageError> {
+        let least_bytes = |record: &StoredRecord| {
+            let record = record.get();
+            (record.content_bytes() + record.extras.0.len() + COMPACTED_HEAD_MIN_BYTES) as u64
+        };
+        let (range, mut log_bytes, mut first) = ([range], later_bytes, None);
+        let summed = self.visit(&range, async |_, record| {
+            log_bytes += least_bytes(record);
+            Ok(())
+        });
+        summed.await?;
+        let searched = self.visit(&range, async |offset, record| {
+            if !limit.deletes(log_bytes, least_bytes(record), false) {
+                first.get_or_insert(offset);
+            }
+            log_bytes = log_bytes.saturating_sub(least_bytes(record));
+            Ok(())
+        });
+        searched.await?;
+        Ok(first.unwrap_or(range[0].to))
     }
 
     /// See [`crate::Log::compact`].

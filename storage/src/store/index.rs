@@ -142,6 +142,21 @@ impl Store {
         }
     }
 
+    /// Estimates a record's position from the index points around it. `None` while the index is incomplete.
+    pub(crate) fn estimate_position(&self, id: SegmentId, offset: Offset) -> Option<u64> {
+        let state = self.state.borrow();
+        let segment = &state.segments[state.position_of(id)?];
+        let (index, totals) = (&segment.index, segment.totals);
+        let after = index.partition_point(|p| p.base <= offset);
+        let before = index[..after].last().filter(|_| segment.unindexed == 0)?;
+        let (end, len) = index
+            .get(after)
+            .map_or((totals.end, totals.len), |p| (p.base, p.pos));
+        let [passed, all] = [offset.min(end), end].map(|at| at.0.saturating_sub(before.base.0));
+        let bytes = u128::from(len.saturating_sub(before.pos)) * u128::from(passed);
+        Some(before.pos + (bytes / u128::from(all.max(1))) as u64)
+    }
+
     /// Offset in a segment from which to look for the first record at or after `time`.
     pub(crate) fn locate_time(&self, id: SegmentId, time: WallMs) -> Offset {
         let state = self.state.borrow();

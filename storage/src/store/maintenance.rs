@@ -168,6 +168,7 @@ impl Store {
             .is_some_and(|s| state.active && state.allocated > footer_at(s.totals.len));
         reserved
             || !state.read_aheads.is_empty()
+            || !state.pieces.is_empty()
             || !state.cache.is_empty()
             || self.has_open_files()
     }
@@ -201,6 +202,7 @@ impl Store {
         }
         let mut state = self.state.borrow_mut();
         state.read_aheads.clear();
+        state.pieces = Default::default();
         state.cache.clear();
         drop(state);
         self.close_files();
@@ -325,7 +327,7 @@ impl Store {
             let start = expired
                 .clone()
                 .fold(state.start, |start, s| start.max(s.totals.end));
-            let removed: u64 = expired.clone().map(Segment::removed).sum();
+            let removed: u64 = expired.clone().map(|one| one.removed(state.start)).sum();
             let gone: Vec<SegmentId> = expired.map(|s| s.id).collect();
             let records = (start.0 - state.start.0).saturating_sub(removed);
             if !gone.is_empty() {
@@ -383,6 +385,7 @@ impl Store {
     pub(super) fn detach(&self, gone: &[SegmentId]) -> Vec<DetachedSegment> {
         let mut state = self.state.borrow_mut();
         state.stored.retain(|id, _| !gone.contains(id));
+        state.losses.retain(|id, _| !gone.contains(id));
         let detached = state.segments.extract_if(.., |s| gone.contains(&s.id));
         let gone = detached
             .map(|segment| (segment.id, segment.file.as_ref().map(Rc::downgrade)))

@@ -17,9 +17,11 @@ pub(crate) mod group;
 pub(crate) mod index;
 pub(crate) mod installed;
 pub(crate) mod journal;
+pub(crate) mod losses;
 pub(crate) mod maintenance;
 pub(crate) mod meta;
 pub(crate) mod opening;
+mod pieces;
 pub(crate) mod queued;
 pub(crate) mod read;
 pub(crate) mod read_ahead;
@@ -44,6 +46,7 @@ use narad_core::fanout::Cursor;
 use narad_core::ids::{Epoch, Offset};
 use narad_core::leases::OffsetRange;
 use narad_core::manifest::{InstallMark, SegmentId};
+use narad_core::retention::SizeLimit;
 use queued::QueuedAppend;
 use read_ahead::ReadAhead;
 use std::cell::RefCell;
@@ -69,9 +72,9 @@ pub(crate) struct Segment {
 }
 
 impl Segment {
-    /// The offsets whose records compaction has removed.
-    pub(crate) fn removed(&self) -> u64 {
-        let offsets = self.totals.end.0.saturating_sub(self.id.base.0);
+    /// The offsets from the log's `start` on whose records compaction has removed.
+    pub(crate) fn removed(&self, start: Offset) -> u64 {
+        let offsets = self.totals.end.0.saturating_sub(self.id.base.max(start).0);
         let held = self.totals.records.saturating_add(self.totals.missing);
         if self.id.is_compacted() {
             offsets.saturating_sub(held)
@@ -170,6 +173,11 @@ pub(crate) struct State {
     pub(crate) tail: Option<narad_core::moves::tail::BufferedLogTail>,
     pub(crate) keeps_tail: bool,
     pub(crate) read_aheads: Vec<ReadAhead>,
+    pub(crate) pieces: pieces::Pieces,
+    /// The losses of compacted segments in which a read has met damage; `None` if they could not be counted.
+    pub(crate) losses: BTreeMap<SegmentId, Option<Vec<losses::Loss>>>,
+    /// The retention by size, for which segments are kept short.
+    pub(crate) size_limit: Option<SizeLimit>,
     pub(crate) meta_generation: u64,
     pub(crate) meta_dirty: bool,
     pub(crate) listed_len: u64,
@@ -251,6 +259,9 @@ impl State {
             tail: None,
             keeps_tail: false,
             read_aheads: Vec::new(),
+            pieces: Default::default(),
+            losses: BTreeMap::new(),
+            size_limit: None,
             meta_generation: 0,
             meta_dirty: false,
             listed_len: 0,
@@ -263,6 +274,14 @@ impl State {
 
     pub(crate) fn hwm(&self) -> Offset {
         self.fence.map_or(self.durable, |(from, _)| from)
+    }
+
+    /// The size beyond which the active segment does not grow.
+    pub(crate) fn segment_bytes(&self, options: &Options) -> u64 {
+        let for_limit = self
+            .size_limit
+            .map(|limit| limit.segment_bytes(self.segments.len()));
+        options.segment_bytes.min(for_limit.unwrap_or(u64::MAX))
     }
 
     /// The first offset that is pinned or not visible.

@@ -4,10 +4,11 @@
 //! records are skipped and counted. A read error counts as damage only at the caller's request.
 
 use super::Store;
+use super::losses::Loss;
 use super::read_ahead::ReadAhead;
 use crate::error::StorageError;
 use crate::format::batch::{StoredRecord, compact_sparse_batches};
-use crate::limits::{OPEN_SEGMENTS, READ_AHEAD_BYTES};
+use crate::limits::{IO_DEPTH, OPEN_SEGMENTS, READ_AHEAD_BYTES};
 use narad_core::ids::{Offset, WallMs};
 use narad_core::leases::OffsetRange;
 use narad_core::manifest::SegmentId;
@@ -19,10 +20,12 @@ pub struct ReadBatch {
     pub records: Vec<(Offset, StoredRecord)>,
     /// The offset for the next read.
     pub next: Offset,
-    /// Offsets below `next` whose records are damaged, missing or deleted.
+    /// The number of records below `next` that are damaged, missing or deleted.
     pub skipped: u64,
     /// Offsets below `next` whose records were acked and then removed by compaction, ascending.
     pub removed: Vec<OffsetRange>,
+    /// The damage that the read has passed in compacted segments.
+    pub(super) losses: Vec<Loss>,
 }
 
 /// The handling of read errors.
@@ -53,6 +56,14 @@ impl ReadBatch {
             .map(|run| run.to.min(to).0.saturating_sub(run.from.max(from).0))
             .sum();
         to.0.saturating_sub(from.0) - removed
+    }
+
+    /// The number of records that a range had before any damage. It is an upper bound if the range ends inside a
+    /// damaged frame of a compacted segment.
+    #[must_use]
+    pub fn stored_within(&self, range: OffsetRange) -> u64 {
+        let removed = self.losses.iter().map(|loss| loss.removed_within(range));
+        self.not_removed(range).saturating_sub(removed.sum())
     }
 
     /// Passes the offsets before `until` that lie in intact sparse frames. The caller has no record for them.
@@ -126,6 +137,9 @@ impl Store {
             // Boxed, so that the future of a read from the cache stays small.
             Box::pin(self.serve_stored(&mut batch, &mut limits)).await?;
         }
+        if batch.skipped > 0 {
+            Box::pin(self.count_losses(from, &mut batch)).await;
+        }
         compact_sparse_batches(&mut batch.records);
         Ok(batch)
     }
@@ -176,18 +190,7 @@ impl Store {
             return Ok(());
         }
         let skip_bad_blocks = limits.on_error == OnReadError::Skip;
-        let mut reader = match self.take_read_ahead(id, batch.next, limits.on_error) {
-            Some(reader) => reader,
-            None => {
-                match self.ensure_index(id).await {
-                    // The index needs the unreadable blocks, so read from an earlier position without it.
-                    Err(error) if !skip_bad_blocks => return Err(error),
-                    Err(_) | Ok(()) => {}
-                }
-                let pos = self.locate(id, batch.next);
-                ReadAhead::new(id, self.ident(id).seed(), batch.next, pos)
-            }
-        };
+        let mut reader = self.reader_at(id, batch, limits).await?;
         loop {
             while let Some((offset, record)) = reader.records.front() {
                 batch.pass_removed(&reader.compacted, bound.min(*offset));
@@ -223,9 +226,67 @@ impl Store {
             let mut state = self.state.borrow_mut();
             state.work.reads += 1;
             state.work.read_bytes += read as u64;
+            if !reader.pieces.is_empty() {
+                let frontier = state.frontier;
+                state
+                    .pieces
+                    .extend(std::mem::take(&mut reader.pieces), frontier);
+            }
         }
         self.store_read_ahead(reader);
         Ok(())
+    }
+
+    /// The cheapest reader for the next records of a batch. Only a read that continues another, or asks for much, reads
+    /// ahead.
+    async fn reader_at(
+        &self,
+        id: SegmentId,
+        batch: &ReadBatch,
+        limits: &ReadLimits,
+    ) -> Result<ReadAhead, StorageError> {
+        let (next, on_error) = (batch.next, limits.on_error);
+        if let Some(mut reader) = self.take_read_ahead(id, next, on_error, u64::MAX) {
+            reader.expect_end(None);
+            return Ok(reader);
+        }
+        let end = next
+            .0
+            .saturating_add((limits.records - batch.records.len()) as u64);
+        if let Some(reader) = self.read_piece(id, next, Offset(end)).await {
+            return Ok(reader);
+        }
+        match self.ensure_index(id).await {
+            // The index needs the unreadable blocks, so read from an earlier position without it.
+            Err(error) if on_error != OnReadError::Skip => return Err(error),
+            Err(_) | Ok(()) => {}
+        }
+        let pos = self.locate(id, next);
+        let mut reader = self
+            .take_read_ahead(id, next, on_error, pos)
+            .unwrap_or_else(|| ReadAhead::new(id, self.ident(id).seed(), next, pos));
+        let [from, to] = [next, Offset(end)].map(|at| self.estimate_position(id, at));
+        reader.expect_end(from.zip(to).and_then(|(from, to)| {
+            let bytes = to.saturating_sub(from).min(limits.bytes as u64);
+            (bytes < (self.options.io_chunk_bytes / IO_DEPTH) as u64).then_some(from + bytes)
+        }));
+        Ok(reader)
+    }
+
+    /// A reader that holds the offsets `next..end`, if they lie in one known piece of a large frame.
+    async fn read_piece(&self, id: SegmentId, next: Offset, end: Offset) -> Option<ReadAhead> {
+        let piece = self.state.borrow().pieces.containing(next);
+        let piece = piece.filter(|piece| end <= piece.offsets.to && !id.is_compacted())?;
+        let file = self.segment_file(id).await.ok()??;
+        let (records, read) = piece.read(&file).await?;
+        let mut state = self.state.borrow_mut();
+        state.work.reads += 1;
+        state.work.read_bytes += read as u64;
+        let mut reader =
+            ReadAhead::new(id, self.ident(id).seed(), piece.offsets.to, piece.frame_pos);
+        reader.bytes = records.iter().map(|(_, record)| record.bytes()).sum();
+        reader.records = records.into();
+        Some(reader)
     }
 
     /// Discards all read-ahead, so that the next read goes to the disk.
@@ -233,18 +294,20 @@ impl Store {
         self.state.borrow_mut().read_aheads.clear();
     }
 
+    /// Takes a reader that has not passed `next`, and has reached that offset or the position `pos`.
     fn take_read_ahead(
         &self,
         id: SegmentId,
         next: Offset,
         on_error: OnReadError,
+        pos: u64,
     ) -> Option<ReadAhead> {
         let mut state = self.state.borrow_mut();
         let at = state.read_aheads.iter().position(|s| {
             s.segment == id
                 && (!s.skipped_bad_blocks || on_error != OnReadError::Fail)
                 && s.records.front().map_or(s.next, |(o, _)| *o) <= next
-                && next <= s.next
+                && (next <= s.next || pos <= s.pos)
         })?;
         Some(state.read_aheads.remove(at))
     }

@@ -1,18 +1,22 @@
 //! Read-ahead: requests chunks of a segment before they are needed, and decodes them one at a time.
 //!
+//! A reader of a few records is *narrow*: it requests no more than it expects to need, and nothing ahead.
+//!
 //! Invariants: bytes beyond the durable length are never decoded. Every frame is checked; damaged frames are skipped up
 //! to the next intact one. [`READ_WINDOW_BYTES`] bounds one reader's requests, and [`limit_bytes`] what all
 //! readers of an executor have requested and decoded.
 
 use super::bad_blocks;
 use super::cache::{REQUESTED_BYTES, limit_bytes};
+use super::pieces::Piece;
 use crate::disk::{self, DiskFile};
 use crate::error::StorageError;
 use crate::format::batch::{Batch, StoredRecord};
 use crate::format::frame::{FRAME_MAGIC, FrameHeader};
 use crate::format::{sparse, u32_at, u64_at};
 use crate::limits::{
-    FRAME_ALIGN_BYTES, FRAME_HEADER_BYTES, IO_DEPTH, PAGE_BYTES, READ_WINDOW_BYTES,
+    FRAME_ALIGN_BYTES, FRAME_HEADER_BYTES, IO_DEPTH, NARROW_READ_BYTES, PAGE_BYTES, PIECE_BYTES,
+    READ_WINDOW_BYTES,
 };
 use glommio::io::ReadResult;
 use narad_core::ids::Offset;
@@ -33,11 +37,11 @@ struct Chunk {
 }
 
 /// Counts bytes against the executor's budget until dropped.
-#[derive(Debug)]
-struct BudgetGuard(u64);
+#[derive(Debug, Default)]
+pub(super) struct BudgetGuard(u64);
 
 impl BudgetGuard {
-    fn new(bytes: u64) -> Self {
+    pub(super) fn new(bytes: u64) -> Self {
         REQUESTED_BYTES.set(REQUESTED_BYTES.get() + bytes);
         Self(bytes)
     }
@@ -66,6 +70,10 @@ pub(crate) struct ReadAhead {
     pub(crate) skipped_bad_blocks: bool,
     /// The offsets that intact sparse frames cover. Those of them without a record were acked.
     pub(crate) compacted: Vec<OffsetRange>,
+    /// The pieces of the large frames that a narrow reader has verified.
+    pub(super) pieces: Vec<Piece>,
+    /// For a narrow reader: the position up to which it requests at once, and the least length of a request.
+    narrow: Option<(u64, u64)>,
     partial: Vec<u8>,
     /// The length that `partial` must reach before it can be parsed.
     need: usize,
@@ -88,6 +96,8 @@ impl ReadAhead {
             bytes: 0,
             skipped_bad_blocks: false,
             compacted: Vec::new(),
+            pieces: Vec::new(),
+            narrow: None,
             partial: Vec::new(),
             need: 0,
             chunks: VecDeque::new(),
@@ -95,6 +105,11 @@ impl ReadAhead {
             window: 0,
             resting: BudgetGuard(0),
         }
+    }
+
+    /// Makes the reader narrow if its records are expected to end at a position, and lets it read ahead otherwise.
+    pub(crate) fn expect_end(&mut self, pos: Option<u64>) {
+        self.narrow = pos.map(|pos| (pos + NARROW_READ_BYTES, NARROW_READ_BYTES));
     }
 
     /// Counts what the reader keeps until its next read, and returns whether the executor has room for that.
@@ -114,7 +129,7 @@ impl ReadAhead {
         skip_bad_blocks: bool,
     ) -> Result<usize, StorageError> {
         let at = self.pos + self.partial.len() as u64;
-        let sequential = self.window > 0;
+        let sequential = self.window > 0 && self.narrow.is_none();
         let stale = |chunk: &mut Chunk| chunk.len < len.min(chunk.at + chunk.bytes.0);
         if let Some(chunk) = self.chunks.pop_back_if(stale) {
             self.requested = chunk.at;
@@ -168,6 +183,24 @@ impl ReadAhead {
         if self.chunks.is_empty() {
             self.requested = at - at % PAGE_BYTES;
         }
+        let (end, before) = (len.next_multiple_of(PAGE_BYTES), self.requested);
+        if let Some((until, least)) = self.narrow {
+            let frame_end = self.pos
+                + if self.partial.is_empty() {
+                    0
+                } else {
+                    self.need as u64
+                };
+            let until = until
+                .max(frame_end)
+                .max(at + least)
+                .next_multiple_of(PAGE_BYTES);
+            self.narrow = Some((0, largest.min(2 * least)));
+            if before < end {
+                self.request_chunk(file, largest.min(until.min(end) - before), len);
+            }
+            return self.requested > before;
+        }
         self.window = match REQUESTED_BYTES.get() < (limit_bytes() as u64) {
             true => (2 * self.window).clamp(first, READ_WINDOW_BYTES.max(first)),
             false => first,
@@ -175,22 +208,23 @@ impl ReadAhead {
         let chunk = (self.window / IO_DEPTH as u64)
             .next_multiple_of(PAGE_BYTES)
             .clamp(first, largest);
-        let end = len.next_multiple_of(PAGE_BYTES);
-        let before = self.requested;
         while self.requested < end
             && (self.chunks.is_empty() || self.requested + chunk <= at + self.window)
         {
-            let (pos, file) = (self.requested, file.clone());
-            let want = chunk.min(end - pos);
-            self.chunks.push_back(Chunk {
-                at: pos,
-                len,
-                read: glommio::spawn_local(async move { file.read(pos, want as usize).await }),
-                bytes: BudgetGuard::new(want),
-            });
-            self.requested += want;
+            self.request_chunk(file, chunk.min(end - self.requested), len);
         }
         self.requested > before
+    }
+
+    fn request_chunk(&mut self, file: &Rc<DiskFile>, bytes: u64, len: u64) {
+        let (pos, file) = (self.requested, file.clone());
+        self.chunks.push_back(Chunk {
+            at: pos,
+            len,
+            read: glommio::spawn_local(async move { file.read(pos, bytes as usize).await }),
+            bytes: BudgetGuard::new(bytes),
+        });
+        self.requested += bytes;
     }
 
     /// Moves to `pos` and discards the read-ahead.
@@ -230,7 +264,8 @@ impl ReadAhead {
                     break;
                 }
                 Step::Frame(header, body) => {
-                    self.push_frame(&header, &bytes[at + body.start..at + body.end], end);
+                    let payload = &bytes[at + body.start..at + body.end];
+                    self.push_frame(&header, self.pos + at as u64, payload, end);
                     at += header.total_len() as usize;
                 }
             }
@@ -239,7 +274,7 @@ impl ReadAhead {
         at
     }
 
-    fn push_frame(&mut self, header: &FrameHeader, payload: &[u8], end: Offset) {
+    fn push_frame(&mut self, header: &FrameHeader, pos: u64, payload: &[u8], end: Offset) {
         if header.end() <= self.next {
             return;
         } else if header.sparse_end.is_some() {
@@ -247,6 +282,11 @@ impl ReadAhead {
         }
         let batch = Batch::decode(payload, header.encoding(), header.record_count);
         let batch = Arc::new(batch);
+        if self.narrow.is_some() && payload.len() > PIECE_BYTES {
+            let stored = StoredRecord::new(&batch, 0).and_then(|first| first.stored());
+            self.pieces
+                .extend(Piece::split(header, pos, payload, stored));
+        }
         for i in 0..batch.len() {
             let offset = header.base.plus(i as u64);
             if offset >= self.next

@@ -28,6 +28,8 @@ pub struct ScrubReport {
     pub changed: Vec<SegmentId>,
     /// Damage in those segments.
     pub damage: Vec<Damage>,
+    /// The records that the segments have lost, also to damage that was known.
+    pub lost_records: u64,
     /// Some bytes were unreadable or missing at the end of a file, and count as zeros.
     pub unreadable: bool,
 }
@@ -193,6 +195,7 @@ impl Store {
             });
         }
         report.damage.append(&mut damage);
+        report.lost_records += known.lost_records(edge);
         if scanner.digest() != known.digest {
             report.changed.push(id);
             self.replace_totals(id, known, scanner.totals());
@@ -202,15 +205,15 @@ impl Store {
 
     fn replace_totals(&self, id: SegmentId, known: Totals, found: Totals) {
         let ident = self.ident(id);
-        let lost = known.end.0.saturating_sub(found.end.0);
-        tracing::error!(segment = %ident, missing = found.missing + lost, "segment has decayed");
+        let missing = known.lost_records(&found);
+        tracing::error!(segment = %ident, missing, "segment has decayed");
         let mut state = self.state.borrow_mut();
         if let Some(i) = state.position_of(id) {
             // Offsets, times and the length do not change.
             state.segments[i].totals = Totals {
                 digest: found.digest,
                 records: found.records,
-                missing: found.missing + lost,
+                missing,
                 ..known
             };
         }

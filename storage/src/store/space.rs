@@ -60,7 +60,7 @@ impl Store {
             return Ok(());
         }
         let available = self.room_for(end - have).await?;
-        let cap = self.options.segment_bytes.max(end);
+        let cap = self.state.borrow().segment_bytes(&self.options).max(end);
         let wanted = self
             .next_extent(have, since)
             .min(have + available / SPACE_SHARE)
@@ -144,7 +144,7 @@ impl State {
         let since = have - self.extents_from;
         let wanted = store
             .next_extent(have, since)
-            .min(store.options.segment_bytes)
+            .min(self.segment_bytes(&store.options))
             .next_multiple_of(PAGE_BYTES);
         if !self.active
             || self.reserving

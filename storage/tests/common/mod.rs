@@ -159,12 +159,15 @@ pub async fn declare(
     target: &mut narad_storage::Staging,
     segment: narad_core::manifest::SegmentId,
 ) {
-    let damage = source.recheck(segment).await.unwrap().damage;
-    let runs = damage.iter().map(|hole| narad_core::leases::OffsetRange {
-        from: hole.from,
-        to: hole.until,
-    });
-    target.declare_damage(segment, &runs.collect::<Vec<_>>());
+    let report = source.recheck(segment).await.unwrap();
+    let runs = report
+        .damage
+        .iter()
+        .map(|hole| narad_core::leases::OffsetRange {
+            from: hole.from,
+            to: hole.until,
+        });
+    target.declare_damage(segment, &runs.collect::<Vec<_>>(), report.lost_records);
 }
 
 /// Prepares a staging and renames it into the copy of `epoch`.

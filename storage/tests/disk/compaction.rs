@@ -221,7 +221,7 @@ fn damage_keeps_its_segment_and_is_told_apart_from_removed_records() {
         assert!(matches!(error, StorageError::Damaged { .. }), "{error}");
         assert_eq!(segment_files(log.dir()), std::slice::from_ref(&file));
         let (left, skipped) = read_all(&log).await;
-        assert!(left.len() > 25 && skipped == END - 2 * left.len() as u64 && skipped > 0);
+        assert!(left.len() > 25 && skipped == END / 2 - left.len() as u64 && skipped > 0);
         assert!(!offline::verify(&root).unwrap().is_clean());
         log.close().await.unwrap();
         fs::remove_file(file).unwrap();
@@ -230,6 +230,64 @@ fn damage_keeps_its_segment_and_is_told_apart_from_removed_records() {
             (report.damage[0].from.0, report.damage[0].until.0),
             (0, END)
         );
+    });
+}
+
+#[test]
+fn every_count_of_lost_records_leaves_out_those_that_compaction_had_removed() {
+    // Damage to the header or the payload of some of four frames.
+    let cases: [&[(usize, u64)]; 4] = [
+        &[(1, 900)],
+        &[(1, 20)],
+        &[(3, 20)],
+        &[(0, 20), (1, 900), (3, 20)],
+    ];
+    run("compaction-lost", move |root| async move {
+        for (case, hits) in cases.into_iter().enumerate() {
+            let [source, target] =
+                ["source", "target"].map(|name| root.join(format!("{name}-{case}")));
+            let log = Log::create(&source, copy(1), &small()).await.unwrap();
+            log.append(records(0, 1_000, LEN), None).await.unwrap();
+            log.seal_below(log.hwm()).await;
+            compact(&log, 0, 10).await.unwrap().unwrap();
+            let (file, len) = log.durable_files().remove(0);
+            let bytes = fs::read(&file).unwrap();
+            let frames = (0..len).filter(|at| bytes[*at as usize..].starts_with(b"NRF1"));
+            let frames: Vec<u64> = frames.collect();
+            hits.iter()
+                .for_each(|(frame, at)| patch(&file, frames[*frame] + at, b"decayed"));
+            let (left, skipped) = read_all(&log).await;
+            let lost = 100 - left.len() as u64;
+            assert!(lost > 0 && frames.len() == 4);
+            let verified = || offline::verify(&source).unwrap().logs[0].missing;
+            assert_eq!([skipped, verified()], [lost; 2], "case {case}");
+
+            let id = log.usage()[0].id;
+            let mut staging = Staging::open_or_create(&target, key(), MoveId(9), &small())
+                .await
+                .unwrap();
+            declare(&log, &mut staging, id).await;
+            let bytes = StageBuf::copy_of(&fs::read(&file).unwrap()[..len as usize]);
+            staging.write(id, 0, bytes).await.unwrap();
+            install(&mut staging, &target, 2, &log.manifest()).await;
+            let mark = InstallMark {
+                move_id: MoveId(9),
+                handoff_id: Some(HandoffId(4)),
+            };
+            staging
+                .finish(&log.manifest(), mark, copy(2))
+                .await
+                .unwrap();
+            let (moved, _) = Log::open(&target, copy(2), &small()).await.unwrap();
+            let counts = [
+                log.stats().missing,
+                moved.stats().missing,
+                read_all(&moved).await.1,
+            ];
+            assert_eq!(counts, [lost; 3], "case {case}");
+            fs::remove_file(&file).unwrap();
+            assert_eq!(verified(), 100);
+        }
     });
 }
 
@@ -246,7 +304,7 @@ fn tiny_and_large_records_cost_little_beside_their_bytes() {
         kept.retain(|(n, _)| n % 2 == 1);
         let runs = OffsetRange::from_sorted_offsets(kept.iter().map(|(n, _)| Offset(*n)));
         let sizes = log.record_sizes(&runs).await.unwrap();
-        assert!(compact(&log, 0, 2).await.unwrap().unwrap().written_bytes <= sizes.bytes);
+        assert!(compact(&log, 0, 2).await.unwrap().unwrap().written_bytes <= sizes.most_bytes());
         assert_eq!(read_all(&log).await, (kept, 0));
         // No number is 1 modulo 1, so nothing is kept.
         compact(&log, 0, 1).await.unwrap().unwrap();

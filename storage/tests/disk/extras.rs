@@ -187,7 +187,7 @@ fn age_counts_from_the_latest_due_time_and_bytes_spare_nothing() {
             assert_eq!(log.retain(Some(late), None).await.unwrap(), 0);
             let (before, max_bytes) = match by_age {
                 true => (WallMs(late.0 + 1), None),
-                false => (late, Some(60_000)),
+                false => (late, Some(40_000)),
             };
             assert_eq!(log.retain(Some(before), max_bytes).await.unwrap(), 4);
             // With its last such segment the log is of version 1 again.

@@ -23,6 +23,7 @@ mod model;
 mod other_disks;
 mod power;
 mod power_moves;
+mod read_cost;
 mod readers;
 mod recovery;
 mod recovery_cost;

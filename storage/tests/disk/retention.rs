@@ -3,6 +3,7 @@
 use crate::common::*;
 use futures::future::{Either, select};
 use narad_core::ids::{Offset, WallMs};
+use narad_core::retention::SizeLimit;
 use narad_storage::{Log, Options, StorageError};
 use std::future::poll_fn;
 use std::pin::pin;
@@ -114,11 +115,63 @@ fn times_of_producers_count_for_nothing_and_older_lists_go_by_their_files() {
 }
 
 #[test]
+fn unfinished_records_stay_until_newer_ones_fill_the_limit_and_little_more_is_kept() {
+    run("retain-unfinished", |root| async move {
+        let (limit, options) = (
+            1 << 20,
+            Options {
+                segment_bytes: 64 << 20,
+                ..options()
+            },
+        );
+        let log = Log::create(&root, copy(1), &options).await.unwrap();
+        log.append(records(0, 30, 50_000), None).await.unwrap();
+        log.set_frontier(Offset(29));
+        log.seal_below(log.hwm()).await;
+        log.set_size_limit(Some(SizeLimit(limit)));
+        for n in 30..130 {
+            log.retain(None, Some(limit)).await.unwrap();
+            let bytes = log.stats().bytes;
+            assert!(bytes >= limit && (log.start().0 == 0 || bytes < limit + limit / 8));
+            log.append(records(n, 1, 30_000), None).await.unwrap();
+        }
+        assert!(log.start().0 > 60);
+    });
+}
+
+#[test]
+fn a_cut_keeps_the_records_that_fill_the_limit_and_the_log_reopens_inside_its_segment() {
+    run("retain-cut", |root| async move {
+        let options = Options {
+            segment_bytes: 64 << 20,
+            ..options()
+        };
+        let log = Log::create(&root, copy(1), &options).await.unwrap();
+        log.append(records(0, 1_000, 1_000), None).await.unwrap();
+        let pin = log.pin(Offset(999));
+        assert_eq!(log.cut_to_limit(SizeLimit(1)).await.unwrap(), None);
+        drop(pin);
+        for limit in [600_000, 200_000] {
+            log.cut_to_limit(SizeLimit(limit)).await.unwrap().unwrap();
+            assert!((limit..limit + 15_000).contains(&log.stats().bytes));
+        }
+        log.close().await.unwrap();
+        assert!(narad_storage::offline::verify(&root).unwrap().is_clean());
+        let (log, _) = Log::open(&root, copy(1), &options).await.unwrap();
+        let start = log.start();
+        expect_numbers(&log, start.0..1_000, 1_000).await;
+        assert_eq!(log.records_from(start), 1_000 - start.0);
+        assert_eq!(log.delete_before(log.hwm()).await.unwrap(), 1_000 - start.0);
+    });
+}
+
+#[test]
 fn the_size_limit_deletes_from_the_front_up_to_a_pin() {
     run("retain-size", |root| async move {
         let log = filled(&root, 60).await;
         let before = bases(&log);
         let max = 24 << 10;
+        log.set_frontier(log.hwm());
         let pin = log.pin(Offset(before[1]));
         let higher = log.pin(Offset(before[3]));
         // Only segments below every pin are deleted, whatever the size of the log.
@@ -219,6 +272,7 @@ fn a_large_segment_gives_its_space_back_in_steps_and_not_under_its_name() {
         let log = large(&root).await;
         assert_eq!(bases(&log).len(), 3);
         let max = 26 << 20;
+        log.set_frontier(log.hwm());
         let tombstone = |name: &str| name.ends_with(".tmp");
         let (lengths, gone) =
             lengths_while(log.dir(), tombstone, log.retain(None, Some(max))).await;

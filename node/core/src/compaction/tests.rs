@@ -17,6 +17,7 @@ struct Log {
     held_from: Option<Offset>,
     produced_bytes: u64,
     copied_bytes: u64,
+    measured_bytes: u64,
 }
 
 impl Log {
@@ -41,15 +42,11 @@ impl Log {
     }
 
     fn sizes(&self, run: OffsetRange) -> UnfinishedRecordSizes {
-        let sizes = self
-            .unfinished
-            .range(run.from.0..run.to.0)
-            .map(|(_, size)| *size);
-        UnfinishedRecordSizes {
-            records: sizes.clone().count() as u64,
-            bytes: sizes.clone().sum(),
-            largest_bytes: sizes.max().unwrap_or(0),
+        let mut sizes = UnfinishedRecordSizes::default();
+        for (at, size) in self.unfinished.range(run.from.0..run.to.0) {
+            sizes.push(Offset(*at), *size);
         }
+        sizes
     }
 
     fn bytes(&self) -> u64 {
@@ -65,8 +62,10 @@ impl Log {
         self.conditions.held_from = self.held_from.unwrap_or(Offset(self.end));
         let frontier = self.unfinished.keys().next().copied().unwrap_or(self.end);
         self.segments.retain(|one| one.end.0 > frontier);
-        for at in 0..self.segments.len() {
-            self.segments[at].unfinished = self.sizes(self.segments[at].offset_range()).records;
+        let count = |run: OffsetRange| self.unfinished.range(run.from.0..run.to.0).count() as u64;
+        for segment in &mut self.segments {
+            segment.unfinished = count(segment.offset_range());
+            self.planner.recount(segment, count);
         }
         let ahead = self.end - frontier - self.unfinished.len() as u64;
         self.planner
@@ -75,9 +74,10 @@ impl Log {
             .planner
             .candidate_segments(&self.segments, self.conditions);
         for segment in &self.segments {
-            if self.planner.needs_record_sizes(segment, &candidates) {
-                self.planner
-                    .set_record_sizes(segment.id, self.sizes(segment.offset_range()));
+            for run in self.planner.ranges_to_measure(segment, &candidates) {
+                let sizes = self.sizes(run);
+                self.measured_bytes += sizes.most_bytes();
+                self.planner.set_record_sizes(segment.id, run, sizes);
             }
         }
         for run in self.planner.plan(&self.segments, self.conditions) {
@@ -86,8 +86,8 @@ impl Log {
                 [run.from, run.to].map(|at| self.segments.partition_point(|one| one.id.base < at));
             let merged = SegmentUsage {
                 id: self.segments[from].id.next_generation().unwrap(),
-                bytes: sizes.bytes + 512,
-                records: sizes.records,
+                bytes: sizes.most_bytes() + 512,
+                records: count(run),
                 ..self.segments[to - 1]
             };
             self.copied_bytes += merged.bytes;
@@ -149,6 +149,20 @@ fn a_slow_consumer_of_a_backlog_is_not_copied_ahead_of() {
         }
         assert_eq!(log.copied_bytes > 0, has_delayed);
         assert!(log.copied_bytes < log.produced_bytes / 10);
+    }
+}
+
+#[test]
+fn a_slow_consumer_costs_one_read_of_a_backlog_whatever_its_large_records() {
+    for large in [1, 50] {
+        let mut log = Log::default();
+        let size = |at| if at < 50_000 { KIB } else { 1_000 * KIB };
+        log.append(50_000 + large, size, |_| true);
+        for _ in 0..40 {
+            (0..100).for_each(|_| _ = log.unfinished.pop_first());
+            log.tick();
+        }
+        assert!((1..=log.produced_bytes).contains(&log.measured_bytes));
     }
 }
 

@@ -73,6 +73,20 @@ impl WaitingJobs {
         })
     }
 
+    /// The number of jobs in a range. Only the chunks at its ends are searched.
+    pub(super) fn count_within(&self, run: OffsetRange) -> usize {
+        let chunks = self.chunks.range(self.key_of(run.from)..run.to);
+        let counts = chunks.map(|(_, Chunk { jobs, .. })| {
+            let below = |at| match jobs.last() {
+                Some(last) if last.offset < at => jobs.len(),
+                _ if at <= jobs[0].offset => 0,
+                _ => jobs.partition_point(|job| job.offset < at),
+            };
+            below(run.to) - below(run.from)
+        });
+        counts.sum()
+    }
+
     /// The number of jobs below `end` that are due after `now`.
     pub(super) fn count_not_due(&self, now: MonoMs, end: Offset) -> u64 {
         let chunks = self.chunks.range(..end).map(|(_, chunk)| chunk);

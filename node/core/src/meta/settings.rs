@@ -17,7 +17,7 @@ macro_rules! topic_settings {
             VisibilityMs visibility_ms: u64 = VISIBILITY_MS, u64, MS;
             /// Delete records at this age: ms, or as in 7d (default: keep all)
             RetentionMs retention_ms: Option<u64> = None, u64, MS;
-            /// Keep at most so much a partition, as in 10GiB (default: keep all)
+            /// Delete records once newer ones take so much of a partition, as in 10GiB; about an eighth more is kept (default: keep all)
             RetentionBytes retention_bytes: Option<u64> = None, u64, SIZE;
             /// Largest key and value, as in 64KiB (default, and at most: 1MiB)
             MaxRecordBytes max_record_bytes: u32 = RECORD_MAX_BYTES, u32, SIZE;

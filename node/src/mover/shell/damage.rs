@@ -57,7 +57,7 @@ impl SegmentDamageTracker {
 
     pub(super) fn declare_damage_to_staging(&self, staging: &mut Staging) {
         for (segment, found) in &self.declared {
-            staging.declare_damage(*segment, &found.damaged);
+            staging.declare_damage(*segment, &found.damaged, found.lost_records());
         }
     }
 

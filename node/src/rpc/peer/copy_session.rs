@@ -120,6 +120,7 @@ pub(in crate::rpc) async fn recheck(
         .send_and_await_reply(request)
         .await??;
     results.get().set_changed(found.changed);
+    results.get().set_removed(found.removed);
     let list = results.get().init_damaged(list_len(found.damaged.len()));
     write_ranges(list, &found.damaged);
     Ok(())

@@ -195,11 +195,11 @@ impl Feeder {
         };
         self.send(&cursor, &read.records[..count]).await?;
         // Records that compaction removed before copying to the child topic began do not count as dropped.
-        let owed = read.not_removed(narad_core::leases::OffsetRange {
+        let owed = read.stored_within(narad_core::leases::OffsetRange {
             from: cursor.next,
             to: next,
         });
-        self.advance(cursor, next, owed - count as u64);
+        self.advance(cursor, next, owed.saturating_sub(count as u64));
         self.read_records = if delayed {
             (4 * count).clamp(FANOUT_BATCH_RECORDS_MIN, FANOUT_BATCH_RECORDS_MAX)
         } else {

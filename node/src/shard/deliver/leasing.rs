@@ -54,16 +54,16 @@ impl Partition {
         if from >= to {
             return;
         }
-        // Records that retention or compaction has deleted do not count as damaged.
-        let damaged = read.not_removed(OffsetRange {
-            from: from.max(self.log.start()),
-            to,
-        });
+        // Records that retention has deleted count as expired. Neither they nor acked ones count as damaged.
+        self.trim_leases_to_log_start();
+        let run = OffsetRange { from, to };
+        let unfinished = self.leases.borrow().unfinished_count_within(run);
+        let damaged = read.stored_within(run).min(unfinished);
         if damaged > 0 {
             tracing::error!(copy = %self.copy, %from, %to, "corrupt records are passed over; narad verify lists them");
             self.ctx.metrics.skipped_records.inc_by(damaged);
         }
-        self.leases.borrow_mut().mark_done(OffsetRange { from, to });
+        self.leases.borrow_mut().mark_done(run);
     }
 
     /// Leases ready records, passing over those that are damaged, not due, or blocked by an earlier record with the

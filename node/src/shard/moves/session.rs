@@ -371,8 +371,10 @@ impl Partition {
             from: hole.from,
             to: hole.until,
         });
+        let offsets: u64 = damaged.clone().map(|run| run.to.0 - run.from.0).sum();
         let found = SegmentDamageReport {
             damaged: damaged.collect(),
+            removed: offsets.saturating_sub(report.lost_records),
             changed: !report.changed.is_empty(),
         };
         self.ctx

@@ -94,7 +94,7 @@ impl Shard {
                 .all_open_partitions()
                 .iter()
                 .inspect(|open| open.record_group_commit_metrics())
-                .map(|open| (open.key(), open.log.stats().bytes))
+                .map(|open| open.size())
                 .collect(),
         }
     }

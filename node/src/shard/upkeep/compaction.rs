@@ -18,7 +18,8 @@ use narad_core::features::Feature;
 use narad_core::ids::{CopyId, MonoMs, Offset};
 use narad_core::leases::OffsetRange;
 use narad_core::meta::Command;
-use narad_storage::StorageError;
+use narad_core::retention::SizeLimit;
+use narad_storage::{Compacted, StorageError};
 use std::collections::HashMap;
 use std::rc::Rc;
 use std::sync::Arc;
@@ -33,27 +34,45 @@ struct Compactor {
     retry_at: MonoMs,
     /// The lease table has been checked against the compacted segments since the log was opened.
     is_reconciled: bool,
+    /// The segments as they were last counted, and the number of done offsets before that count.
+    counted: (Vec<SegmentUsage>, u64),
 }
 
 impl Partition {
-    /// The segments with the numbers of their unfinished records.
-    async fn usage(&self) -> Vec<SegmentUsage> {
-        let mut segments = self.log.usage();
+    /// The segments with the numbers of their unfinished records, of which the planner is told too. While no record
+    /// finishes, only new and grown segments are counted.
+    async fn usage(&self, compactor: &mut Compactor) -> Vec<SegmentUsage> {
+        let done = {
+            let table = self.leases.borrow();
+            table.ack_frontier().0 + table.done_count_above_frontier()
+        };
+        let (mut segments, (before, done_before)) = (self.log.usage(), &compactor.counted);
+        let count = |run| self.leases.borrow().unfinished_count_within(run);
         for segment in &mut segments {
-            segment.unfinished = self
-                .leases
-                .borrow()
-                .unfinished_ranges(segment.offset_range())
-                .map(|run| run.to.0 - run.from.0)
-                .sum();
+            let known = before.binary_search_by_key(&segment.id, |one| one.id);
+            segment.unfinished = match known.map(|at| before[at]) {
+                Ok(known) if done == *done_before && known.end == segment.end => known.unfinished,
+                _ => count(segment.offset_range()),
+            };
+            compactor.planner.recount(segment, count);
             glommio::yield_if_needed().await;
         }
+        compactor.counted = (segments.clone(), done);
         segments
     }
 
+    /// Adds a compaction to the metrics.
+    pub(super) fn count_compaction(&self, compacted: &Compacted) {
+        let metrics = &self.ctx.metrics;
+        metrics
+            .compaction_written_bytes
+            .inc_by(compacted.written_bytes);
+        metrics.compaction_freed_bytes.inc_by(compacted.freed_bytes);
+    }
+
     /// Marks the records that compaction has removed as done, if their acks were lost with the journal or in a promotion.
-    async fn mark_removed_records_done(&self) {
-        for segment in self.usage().await {
+    async fn mark_removed_records_done(&self, compactor: &mut Compactor) {
+        for segment in self.usage(compactor).await {
             let lacks_acks = segment.id.is_compacted() && segment.unfinished > segment.records;
             let mut at = segment.id.base;
             // A failed read is reported when a consumer reaches that record.
@@ -115,6 +134,7 @@ impl Partition {
                 || is_near_retention
                 || state.at_quota.contains(&topic.id),
             retention_ms: topic.settings.retention_ms,
+            size_limit: topic.settings.retention_bytes.map(SizeLimit),
         })
     }
 
@@ -129,10 +149,10 @@ impl Partition {
             && !self.needs_source.get()
             && !std::mem::replace(&mut compactor.is_reconciled, true)
         {
-            self.mark_removed_records_done().await;
+            self.mark_removed_records_done(compactor).await;
         }
+        let (segments, now) = (self.usage(compactor).await, mono_ms());
         let planner = &mut compactor.planner;
-        let (segments, now) = (self.usage().await, mono_ms());
         let (frontier, acked_ahead) = {
             let table = self.leases.borrow();
             (table.ack_frontier(), table.done_count_above_frontier())
@@ -160,7 +180,7 @@ impl Partition {
 
 impl Shard {
     /// Enables compaction through Raft if necessary, then runs a read barrier. Older releases stop at that Raft entry.
-    async fn barrier_to_compact(&self) -> Option<RaftReadBarrier> {
+    pub(super) async fn barrier_to_compact(&self) -> Option<RaftReadBarrier> {
         if !self.ctx.applied_metadata().allows_compaction
             && let Ok((_, reply)) = self
                 .ctx
@@ -181,7 +201,7 @@ impl Shard {
     async fn compact(
         &self,
         partition: &Rc<Partition>,
-        planner: &mut CompactionPlanner,
+        compactor: &mut Compactor,
         seen: PlanningContext,
     ) -> Result<(), StorageError> {
         let conditions = || partition.conditions(seen.held_from, seen.now, seen.is_short_of_space);
@@ -189,22 +209,28 @@ impl Shard {
             .clock
             .now()
             .inspect(|now| partition.log.stamp(*now));
-        let (segments, mut outcome) = (partition.usage().await, Ok(()));
+        let (segments, mut outcome) = (partition.usage(compactor).await, Ok(()));
+        let planner = &mut compactor.planner;
         let Some(planned_under) = conditions() else {
             return outcome;
         };
         let candidates = planner.candidate_segments(&segments, planned_under);
         for segment in &segments {
-            if planner.needs_record_sizes(segment, &candidates) {
-                planner.forget_record_sizes(segment.offset_range());
-                let sizes = partition
+            for run in planner.ranges_to_measure(segment, &candidates) {
+                match partition
                     .log
-                    .record_sizes(&partition.unfinished_runs(segment.offset_range()))
-                    .await;
-                // Retention may have deleted the segment during the read.
-                if segment.end > partition.log.start() {
-                    outcome =
-                        outcome.and(sizes.map(|sizes| planner.set_record_sizes(segment.id, sizes)));
+                    .record_sizes(&partition.unfinished_runs(run))
+                    .await
+                {
+                    Ok(sizes) => planner.set_record_sizes(segment.id, run, sizes),
+                    Err(error) => {
+                        planner.forget_record_sizes(segment.offset_range());
+                        // Retention may have deleted the segment during the read.
+                        if segment.end > partition.log.start() {
+                            outcome = outcome.and(Err(error));
+                        }
+                        break;
+                    }
                 }
             }
         }
@@ -237,14 +263,7 @@ impl Shard {
         if !has_unsaved
             && let Some(compacted) = barrier.compact_log(&partition.log, offsets, &kept).await?
         {
-            self.ctx
-                .metrics
-                .compaction_written_bytes
-                .inc_by(compacted.written_bytes);
-            self.ctx
-                .metrics
-                .compaction_freed_bytes
-                .inc_by(compacted.freed_bytes);
+            partition.count_compaction(&compacted);
         }
         Ok(())
     }
@@ -288,10 +307,7 @@ pub(crate) async fn run_compaction_loop(shard: Rc<Shard>) {
                 let (shard, permits) = (shard.clone(), permits.clone());
                 task::spawn("compacting a log", async move {
                     let _permit = permits.acquire().await;
-                    match shard
-                        .compact(&partition, &mut compactor.planner, seen)
-                        .await
-                    {
+                    match shard.compact(&partition, &mut compactor, seen).await {
                         Ok(()) | Err(StorageError::Closed { .. }) => {}
                         Err(error) => {
                             compactor.retry_at = mono_ms().plus_ms(COMPACTION_RETRY_MS);

@@ -183,6 +183,11 @@ impl History {
         let told_counts = [told.in_flight, told.delayed, told.behind_key, ready];
         assert_eq!(told_counts, counts, "at {now:?}: {:?}", self.log);
         assert_eq!(told.blocked_by, (told.blocked > 0).then_some(Block::Key));
+        for (from, to) in [(0, hwm.0), (hwm.0 / 3, hwm.0 / 2)] {
+            let runs = self.table.unfinished_ranges(run(from, to));
+            let listed: u64 = runs.map(OffsetRange::records).sum();
+            assert_eq!(self.table.unfinished_count_within(run(from, to)), listed);
+        }
         let listed = self.table.list_unfinished_jobs(run(0, hwm.0), false, now);
         let is_scheduled =
             |job: &UnfinishedJob| job.state == JobState::Delayed && job.deliveries == 0;

@@ -1,0 +1,161 @@
+//! Counts the records that damage has destroyed in a compacted segment, where most offsets have no record.
+//!
+//! Invariants: a segment's losses add up to the records that it was written with, less those that can be read. A segment
+//! is scanned once for each new damage. If it cannot be scanned, every offset of a damaged frame counts.
+
+use super::Store;
+use super::read::ReadBatch;
+use super::scanning::scan_file;
+use crate::format::list::Totals;
+use crate::limits::MAX_HOLES;
+use crate::scan::{Hole, ScanEvent};
+use narad_core::ids::Offset;
+use narad_core::leases::OffsetRange;
+use narad_core::manifest::SegmentId;
+
+/// Damaged frames of a compacted segment.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Loss {
+    /// The offsets that the frames cover.
+    offsets: OffsetRange,
+    /// The records that the frames held.
+    records: u64,
+}
+
+impl Loss {
+    /// The number of offsets that this loss shares with a range.
+    fn overlap(&self, range: OffsetRange) -> u64 {
+        let (from, to) = (
+            self.offsets.from.max(range.from),
+            self.offsets.to.min(range.to),
+        );
+        to.0.saturating_sub(from.0)
+    }
+
+    /// The number of offsets in a range that certainly had no record.
+    pub(super) fn removed_within(&self, range: OffsetRange) -> u64 {
+        self.overlap(range).saturating_sub(self.records)
+    }
+}
+
+/// The losses of a segment that was written with the totals `known`, from the holes and totals of a scan.
+fn losses_of(holes: &[Hole], known: &Totals, found: &Totals) -> Vec<Loss> {
+    let missing_after = holes.iter().skip(1).map(|next| next.before.missing);
+    let inner = holes.iter().zip(missing_after.chain([found.missing]));
+    let inner = inner
+        .filter_map(|(hole, after)| Some((hole.from, hole.until?, after - hole.before.missing)));
+    let tail = (
+        found.end,
+        known.end,
+        known.end.0.saturating_sub(found.end.0),
+    );
+    let mut losses: Vec<Loss> = inner
+        .chain([tail])
+        .filter(|(from, to, _)| from < to)
+        .map(|(from, to, records)| Loss {
+            offsets: OffsetRange { from, to },
+            records,
+        })
+        .collect();
+    // An intact header tells its frame's records. The other holes count offsets so far, and share the rest.
+    let counts_offsets = |loss: &Loss| loss.records >= loss.overlap(loss.offsets);
+    let sum = |of_offsets: bool| -> u64 {
+        let chosen = losses
+            .iter()
+            .filter(|loss| counts_offsets(loss) == of_offsets);
+        chosen.map(|loss| loss.records).sum()
+    };
+    let (mut offsets, mut records) = (
+        sum(true),
+        known.lost_records(found).saturating_sub(sum(false)),
+    );
+    for loss in losses.iter_mut().filter(|loss| counts_offsets(loss)) {
+        let share = (u128::from(records) * u128::from(loss.records) / u128::from(offsets)) as u64;
+        (offsets, records) = (offsets - loss.records, records - share);
+        loss.records = share;
+    }
+    losses
+}
+
+impl Store {
+    /// Corrects the count of a read that began at `from`, and has skipped offsets of compacted segments.
+    pub(super) async fn count_losses(&self, from: Offset, batch: &mut ReadBatch) {
+        let read = OffsetRange {
+            from,
+            to: batch.next,
+        };
+        let compacted: Vec<_> = {
+            let state = self.state.borrow();
+            let first = state.segments.partition_point(|one| one.totals.end <= from);
+            let within = state.segments[first..]
+                .iter()
+                .take_while(|one| one.id.base < read.to);
+            let compacted = within.filter(|one| one.id.is_compacted());
+            compacted
+                .map(|one| (one.id, one.totals, state.start))
+                .collect()
+        };
+        for (id, totals, start) in compacted {
+            let part = OffsetRange {
+                from: from.max(id.base).max(start),
+                to: read.to.min(totals.end),
+            };
+            let found = batch
+                .records
+                .iter()
+                .filter(|(at, _)| (part.from..part.to).contains(at));
+            let skipped = batch.not_removed(part) - found.count() as u64;
+            if skipped > 0 {
+                let losses = self.losses(id, totals, part, skipped).await;
+                let within = losses
+                    .into_iter()
+                    .flatten()
+                    .filter(|loss| loss.overlap(part) > 0);
+                batch.losses.extend(within);
+            }
+        }
+        batch.skipped = batch
+            .stored_within(read)
+            .saturating_sub(batch.records.len() as u64);
+    }
+
+    /// The losses of a segment, which explain at least so many `skipped` offsets of a range.
+    async fn losses(
+        &self,
+        id: SegmentId,
+        totals: Totals,
+        range: OffsetRange,
+        skipped: u64,
+    ) -> Option<Vec<Loss>> {
+        let overlap =
+            |losses: &Vec<Loss>| losses.iter().map(|loss| loss.overlap(range)).sum::<u64>();
+        let known = self.state.borrow().losses.get(&id).cloned();
+        let losses = match known {
+            Some(known) if known.as_ref().is_none_or(|known| overlap(known) == skipped) => known,
+            _ => self.scan_losses(id, totals).await,
+        };
+        let losses = losses.filter(|losses| overlap(losses) == skipped);
+        if !self.is_gone(id) {
+            self.state.borrow_mut().losses.insert(id, losses.clone());
+        }
+        losses
+    }
+
+    async fn scan_losses(&self, id: SegmentId, totals: Totals) -> Option<Vec<Loss>> {
+        let (file, mut holes) = (self.segment_file(id).await.ok()??, Vec::new());
+        let mut sink = |event| match event {
+            ScanEvent::Hole(hole) if holes.len() < MAX_HOLES => holes.push(hole),
+            _ => {}
+        };
+        let scan = scan_file(
+            &file,
+            self.ident(id),
+            Totals::empty(id.base),
+            totals.len,
+            &mut sink,
+        );
+        let (scanner, bytes) = scan.await.ok()?;
+        self.state.borrow_mut().work.read_bytes += bytes;
+        (holes.len() < MAX_HOLES).then(|| losses_of(&holes, &totals, scanner.edge()))
+    }
+}
