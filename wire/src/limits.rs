@@ -97,8 +97,12 @@ pub const KEEPALIVE_PROBES: u32 = 4;
 /// Sent bytes that stay unacknowledged this long end the connection, in ms. Shorter than dead-after
 /// (15 s), so that calls to a vanished machine end before its death is decided.
 pub const TCP_USER_TIMEOUT_MS: u32 = 12_000;
+/// The longest interval at which a node probes a client whose receive window is full, in ms. Several probes fit into
+/// the timeout, so one that is lost ends no connection.
+pub const TCP_BACKOFF_MAX_MS: u32 = 3_000;
 
 const _: () = {
+    assert!(3 * TCP_BACKOFF_MAX_MS < TCP_USER_TIMEOUT_MS);
     assert!((TCP_USER_TIMEOUT_MS as u64) < narad_core::defaults::DEAD_AFTER_MS);
     assert!(
         (KEEPALIVE_IDLE_S + KEEPALIVE_INTERVAL_S * KEEPALIVE_PROBES) as u64 * 1_000

@@ -15,6 +15,8 @@ mod cpu_priority;
 #[cfg(feature = "glommio")]
 mod glommio_runtime;
 #[cfg(feature = "glommio")]
+mod peer_watch;
+#[cfg(feature = "glommio")]
 mod socket;
 mod tokio_runtime;
 
@@ -38,7 +40,8 @@ pub type DefaultRuntime = Glommio;
 #[cfg(not(feature = "glommio"))]
 pub type DefaultRuntime = Tokio;
 
-/// Sets TCP_NODELAY, and the keep-alive probes and timeout that detect a vanished peer.
+/// Sets TCP_NODELAY, and the keep-alive probes and timeout that detect a vanished peer. The timeout also ends a
+/// connection whose peer reads nothing. A caller wants that, since its retries would pile up; a server lifts it.
 pub(crate) fn set_socket_options(stream: &impl std::os::fd::AsRawFd) -> std::io::Result<()> {
     use crate::limits;
     // SAFETY: the descriptor belongs to `stream`, which is borrowed for longer than `fd` is used.

@@ -147,6 +147,20 @@ impl HttpConnection {
         poll(&mut [PollFd::new(socket, closed)], PollTimeout::ZERO) == Ok(1)
     }
 
+    /// Waits while the client is connected and its kernel has not taken all that was sent. A busy client reads late, and
+    /// a closed socket would not keep the rest for long.
+    pub(super) async fn wait_until_sent(&self) {
+        let unsent_bytes = || {
+            let mut bytes: nix::libc::c_int = 0;
+            // SAFETY: the socket is open, as in `has_hung_up`, and the kernel writes one integer.
+            unsafe { nix::libc::ioctl(self.socket, nix::libc::TIOCOUTQ, &raw mut bytes) };
+            bytes
+        };
+        while unsent_bytes() > 0 && !self.has_hung_up() {
+            sleep(limits::DISCONNECT_CHECK_INTERVAL).await;
+        }
+    }
+
     /// Leases records for a client that is still connected. Returns them with their topic's incarnation.
     pub(super) async fn lease_while_connected(
         &self,
@@ -208,7 +222,12 @@ impl HttpConnection {
                 at.saturating_duration_since(Instant::now())
             });
             if left.is_zero() {
-                return;
+                let passed = self.deadline.get();
+                self.wait_until_sent().await;
+                // The client may have sent its next request meanwhile.
+                if self.deadline.get() == passed {
+                    return;
+                }
             }
             // Sleep in short steps, because the connection's deadline may be moved earlier meanwhile.
             sleep(left.min(limits::FIRST_REQUEST_TIMEOUT)).await;

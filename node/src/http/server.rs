@@ -113,5 +113,6 @@ async fn answer_all(connection: Rc<HttpConnection>, mut stream: accept::Accepted
     if let Err(error) = served.await {
         tracing::debug!(%error, "an HTTP connection ended");
     }
-    accept::close_gracefully(stream).await;
+    accept::close_gracefully(&mut stream).await;
+    connection.wait_until_sent().await;
 }

@@ -3,6 +3,7 @@
 //! Invariants: all other behaviour is that of glommio's stream. Vectored writes bypass glommio's write timeout, which
 //! these connections do not set.
 
+use super::peer_watch::PeerWatch;
 use futures::io::{AsyncRead, AsyncWrite};
 use glommio::net::TcpStream;
 use nix::errno::Errno;
@@ -14,28 +15,38 @@ use std::task::{Context, Poll};
 
 /// A glommio TCP stream with vectored writes.
 #[derive(Debug)]
-pub struct Socket(TcpStream);
+pub struct Socket {
+    /// Declared first, so that it is dropped before the stream closes.
+    _watch: Option<PeerWatch>,
+    stream: TcpStream,
+}
 
 impl Socket {
-    /// Wraps an accepted connection, and enables TCP_NODELAY and keep-alive probes.
+    /// Wraps an accepted connection, enables TCP_NODELAY, and ends the connection if its peer vanishes. A peer that
+    /// lives may leave its data unread for any time.
     ///
     /// # Errors
     /// If a socket option cannot be set.
     pub fn tuned(stream: TcpStream) -> io::Result<Self> {
         super::set_socket_options(&stream)?;
-        Ok(Self(stream))
+        // SAFETY: the stream outlives the watch.
+        let _watch = Some(unsafe { PeerWatch::start(stream.as_raw_fd()) }?);
+        Ok(Self { _watch, stream })
     }
 }
 
 impl From<TcpStream> for Socket {
     fn from(stream: TcpStream) -> Self {
-        Self(stream)
+        Self {
+            _watch: None,
+            stream,
+        }
     }
 }
 
 impl AsRawFd for Socket {
     fn as_raw_fd(&self) -> RawFd {
-        self.0.as_raw_fd()
+        self.stream.as_raw_fd()
     }
 }
 
@@ -45,7 +56,7 @@ impl AsyncRead for Socket {
         cx: &mut Context<'_>,
         into: &mut [u8],
     ) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.0).poll_read(cx, into)
+        Pin::new(&mut self.stream).poll_read(cx, into)
     }
 }
 
@@ -55,7 +66,7 @@ impl AsyncWrite for Socket {
         cx: &mut Context<'_>,
         from: &[u8],
     ) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.0).poll_write(cx, from)
+        Pin::new(&mut self.stream).poll_write(cx, from)
     }
 
     fn poll_write_vectored(
@@ -65,23 +76,23 @@ impl AsyncWrite for Socket {
     ) -> Poll<io::Result<usize>> {
         // A closed peer must cause an error, not SIGPIPE.
         let flags = MsgFlags::MSG_DONTWAIT | MsgFlags::MSG_NOSIGNAL;
-        match sendmsg::<()>(self.0.as_raw_fd(), from, &[], flags, None) {
+        match sendmsg::<()>(self.stream.as_raw_fd(), from, &[], flags, None) {
             Ok(bytes) => Poll::Ready(Ok(bytes)),
             // The socket is full: write the first slice through glommio, which waits until it is writable.
             Err(Errno::EAGAIN | Errno::EINTR) => {
                 let first = from.iter().find(|piece| !piece.is_empty());
                 let first = first.map_or(&[][..], |piece| piece);
-                Pin::new(&mut self.0).poll_write(cx, first)
+                Pin::new(&mut self.stream).poll_write(cx, first)
             }
             Err(errno) => Poll::Ready(Err(errno.into())),
         }
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.0).poll_flush(cx)
+        Pin::new(&mut self.stream).poll_flush(cx)
     }
 
     fn poll_close(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.0).poll_close(cx)
+        Pin::new(&mut self.stream).poll_close(cx)
     }
 }
