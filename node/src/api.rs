@@ -26,7 +26,7 @@ mod upkeep;
 pub(crate) mod users;
 
 use crate::caller::Caller;
-use crate::consumers::ConsumeRouter;
+use crate::consumers::{ConsumeRouter, receipts::Receipts};
 use crate::context::NodeContext;
 use crate::faults::{self, refusal};
 use crate::memory::ConnectionMemorySlot;
@@ -42,8 +42,8 @@ use narad_core::ids::RaftIndex;
 use narad_core::meta::{Command, Reply};
 use narad_wire::error::WireFault;
 use narad_wire::rpc::{ConnectionState, MemoryShare};
-use std::cell::Cell;
-use std::rc::Rc;
+use std::cell::{Cell, RefCell};
+use std::rc::{Rc, Weak};
 
 /// One caller's handle on the node. The sessions of a connection share its call and memory limits.
 #[derive(Clone)]
@@ -52,6 +52,9 @@ pub(crate) struct Api {
     gate: CallLimiter,
     /// Logins of the connection that failed or still run.
     attempts: Rc<Cell<u32>>,
+    /// The connection's sessions that were sent as capabilities.
+    sessions: Rc<RefCell<Vec<Weak<Self>>>>,
+    pub(crate) receipts: Rc<Receipts>,
     pub(crate) caller: Caller,
     /// The connection's state: whether it is open, and its unwritten answer bytes.
     pub(crate) line: ConnectionState,
@@ -74,6 +77,8 @@ impl Api {
             router,
             gate: CallLimiter::new(),
             attempts: Rc::default(),
+            sessions: Rc::default(),
+            receipts: Receipts::new(seat.line.clone()),
             caller,
             line: seat.line.clone(),
             seat,

@@ -9,6 +9,7 @@ pub(crate) mod guard;
 mod hedge;
 pub(crate) mod owners;
 mod polls;
+pub(crate) mod receipts;
 mod turns;
 mod unreadable;
 

@@ -16,8 +16,10 @@ macro_rules! methods {
             ) -> Result<(), capnp::Error> {
                 let handled = $handler(&self, params, &mut results).await;
                 $(self.ctx().metrics.count_call($crate::metrics::Call::$call, &handled);)?
+                // This allocates results that are empty, too. capnp-es cannot read fields through a null pointer.
+                let answer = results.get();
                 if let Err(fault) = handled {
-                    narad_wire::convert::write_fault(results.get().init_error(), &fault);
+                    narad_wire::convert::write_fault(answer.init_error(), &fault);
                 }
                 Ok(())
             }

@@ -25,13 +25,13 @@ pub use crate::error::GOODBYE;
 pub use capacity_hint::{
     deliveries_message_bytes, records_message_bytes, results_message_bytes, with_message_capacity,
 };
-pub use connection_state::{ConnectionState, MonitoredStream};
+pub use connection_state::{ConnectionState, MonitoredStream, Retire};
 pub use endpoint::Endpoint;
 pub use incoming::reader_options;
 pub use link::Link;
 pub use memory_budget::{MemoryAccount, MemoryReservation, MemoryShare, Pool};
 pub use network::serve_over_library;
-pub use panic_isolation::{PanicBoundaryDispatch, new_client, panic_is_caught};
+pub use panic_isolation::{PanicBoundaryDispatch, new_client, new_shared_client, panic_is_caught};
 pub use server::serve_over;
 
 // Programs written against earlier releases use these names.
@@ -51,7 +51,7 @@ use futures::FutureExt;
 use std::time::Duration;
 #[cfg(feature = "glommio")]
 use {
-    crate::runtime::{Glommio, Socket, set_socket_options},
+    crate::runtime::{Glommio, Socket},
     narad_schema::client_capnp::node,
 };
 
@@ -169,10 +169,10 @@ pub async fn serve(
     bootstrap: node::Client,
     line: ConnectionState,
 ) -> Result<(), WireError> {
-    set_socket_options(&stream).map_err(|error| WireError::Disconnected {
+    let socket = Socket::tuned(stream).map_err(|error| WireError::Disconnected {
         message: error.to_string(),
     })?;
-    serve_over(Socket::from(stream), bootstrap, line).await
+    serve_over(socket, bootstrap, line).await
 }
 
 /// Runs `f` with a timeout, as [`within`] does, on this thread's glommio executor.

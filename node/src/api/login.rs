@@ -5,7 +5,7 @@ use crate::security::{audit, secrets};
 use futures::future::Either;
 use narad_core::access::{Operation, Principal, Secret, User};
 use narad_wire::error::{WireFault, denied};
-use std::rc::Rc;
+use std::rc::{Rc, Weak};
 use std::time::Duration;
 
 /// The most failed logins allowed on one connection.
@@ -20,6 +20,21 @@ impl Api {
     pub(crate) async fn login(&self, name: &str, secret: &str) -> Result<Self, WireFault> {
         let name = secrets::token_user(secret).unwrap_or(name);
         self.new_session_for(self.prove(name, secret).await?)
+    }
+
+    /// The connection's one session for this login, so that a client which never releases a session may log in again
+    /// and again.
+    pub(crate) fn into_shared_session(self) -> Rc<Self> {
+        let all = self.sessions.clone();
+        let mut all = all.borrow_mut();
+        all.retain(|one| one.strong_count() > 0);
+        let known =
+            (all.iter().filter_map(Weak::upgrade)).find(|one| one.caller.who == self.caller.who);
+        known.unwrap_or_else(|| {
+            let session = Rc::new(self);
+            all.push(Rc::downgrade(&session));
+            session
+        })
     }
 
     /// A session on the same connection, which is charged to its user from now on.

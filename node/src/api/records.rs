@@ -334,6 +334,7 @@ impl Api {
         let settled =
             owners::settle_leases_at_owners(self.shard(), topic, &verdict, &leases, local_only)
                 .await?;
+        self.receipts.note(verdict.how, &leases, &settled);
         if let (Settle::Extend { .. }, Some(lease)) = (verdict.how, leases.first()) {
             self.record_lease_extension(topic, consumer, lease);
         }

@@ -17,8 +17,6 @@ use crate::task;
 use narad_core::ids::TopicId;
 use narad_schema::client_capnp::receipt;
 use narad_wire::error::ErrorCode;
-use narad_wire::rpc::ConnectionState;
-use std::cell::RefCell;
 use std::rc::Rc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -56,6 +54,32 @@ impl LeaseGuard {
 
     pub(crate) fn is_empty(&self) -> bool {
         self.leases.is_empty()
+    }
+
+    pub(super) fn memory_bytes(&self) -> u64 {
+        size_of_val(self.leases.as_slice()) as u64
+    }
+
+    /// How long the leases of a consume with this `visibility_ms` last; 0 if the topic is gone.
+    pub(super) fn lease_ms(&self, visibility_ms: u32) -> u64 {
+        let state = self.shard.applied_metadata();
+        let topic = state.topics.get(&self.topic);
+        topic.map_or(0, |topic| topic.effective_lease_ms(visibility_ms))
+    }
+
+    /// Goes on guarding only the leases for which `runs` is true.
+    pub(super) fn retain(&mut self, runs: impl FnMut(&LeaseRef) -> bool) {
+        self.leases.retain(runs);
+        self.leases.shrink_to_fit();
+    }
+
+    /// Gives back leases whose answer was sent over a connection that has ended.
+    pub(super) fn abandon(&mut self) {
+        // Keep the leases during shutdown: the node closes the connections itself, and the consumers are still
+        // processing.
+        if !self.shard.ctx.closing.load(Ordering::Relaxed) {
+            self.give_back(Settle::Abandon);
+        }
     }
 
     /// Leaves the leases with the consumer, which has received the records.
@@ -96,40 +120,5 @@ impl LeaseGuard {
 impl Drop for LeaseGuard {
     fn drop(&mut self) {
         self.give_back(Settle::Undeliver);
-    }
-}
-
-/// A capability that the caller holds until it has the answer. If the connection ends first, the
-/// leases are given back.
-pub(crate) struct DeliveryReceipt {
-    guard: RefCell<Option<LeaseGuard>>,
-    line: ConnectionState,
-}
-
-impl DeliveryReceipt {
-    /// A receipt for leases that are sent over the connection `line`.
-    pub(crate) fn new(guard: LeaseGuard, line: ConnectionState) -> Self {
-        line.receipt_sent();
-        Self {
-            guard: RefCell::new(Some(guard)),
-            line,
-        }
-    }
-}
-
-impl receipt::Server for DeliveryReceipt {}
-
-impl Drop for DeliveryReceipt {
-    fn drop(&mut self) {
-        self.line.receipt_released();
-        let Some(mut guard) = self.guard.take() else {
-            return;
-        };
-        // Keep the leases during shutdown: the node closes the connections itself, and the consumers are still
-        // processing.
-        if self.line.has_ended() && !guard.shard.ctx.closing.load(Ordering::Relaxed) {
-            guard.give_back(Settle::Abandon);
-        }
-        guard.disarm();
     }
 }

@@ -1,7 +1,7 @@
 //! RPC handlers for cluster status and operator commands.
 
 use crate::api::Api;
-use crate::faults::parse_node_id;
+use crate::faults::{self, parse_node_id};
 use crate::methods::RpcResult;
 use narad_schema::client_capnp::node;
 use narad_wire::client::PlanView;
@@ -97,6 +97,12 @@ pub(super) async fn throttle(
 ) -> RpcResult {
     let params = params.get()?;
     let limit = (params.get_bytes_per_s(), params.get_adaptive());
+    if params.get_set() && matches!(limit, (1.., true)) {
+        return Err(faults::invalid(
+            "a throttle is a rate or adaptive",
+            "with adaptive, set bytesPerS to 0",
+        ));
+    }
     let (bytes_per_s, adaptive) = api
         .get_or_set_copy_rate(params.get_set().then_some(limit))
         .await?;

@@ -4,7 +4,7 @@
 
 use crate::api::Api;
 use crate::api::records::{ConsumeCallParams, ParsedProduceRequest};
-use crate::consumers::{LeasedRecords, guard::DeliveryReceipt, owners::SettleResults};
+use crate::consumers::{LeasedRecords, owners::SettleResults};
 use crate::faults;
 use crate::messages::{LeaseRef, LeaseRequest, ReplayBatch, ReplayRange, Settle, SettleAction};
 use crate::methods::RpcResult;
@@ -15,7 +15,7 @@ use narad_schema::client_capnp::{lease, lease_result, node};
 use narad_wire::convert::{full_record_refs, list_len, write_fault, write_record};
 use narad_wire::error::WireFault;
 use narad_wire::limits::BATCH_MAX_RECORDS;
-use narad_wire::rpc::{ConnectionState, results_message_bytes};
+use narad_wire::rpc::results_message_bytes;
 use narad_wire::rpc::{deliveries_message_bytes, with_message_capacity};
 
 pub(super) async fn produce(
@@ -57,6 +57,17 @@ pub(super) fn parse_optional_partition(index: i32) -> Result<Option<PartitionInd
     })
 }
 
+/// Reads `maxRecords`. More than the node's limit only asks for all that fits, but an answer has at least one record.
+pub(super) fn parse_max_records(count: u32) -> Result<u32, WireFault> {
+    match count {
+        0 => Err(faults::invalid(
+            "maxRecords is 0",
+            "ask for at least one record, or leave it out",
+        )),
+        count => Ok(count),
+    }
+}
+
 fn read_produce(params: node::ProduceParams) -> Result<ParsedProduceRequest, WireFault> {
     let params = params.get()?;
     let partition = parse_optional_partition(params.get_partition())?;
@@ -77,17 +88,16 @@ pub(super) async fn consume(
     results: &mut node::ConsumeResults,
 ) -> RpcResult {
     let params = message.get()?;
+    let visibility_ms = params.get_visibility_ms();
     let request = ConsumeCallParams {
         topic: params.get_topic()?.to_string()?,
         wait_ms: params.get_wait_ms(),
         consumer: params.get_consumer()?.to_string()?,
         options: LeaseRequest {
-            max_records: params.get_max_records() as usize,
+            max_records: parse_max_records(params.get_max_records())? as usize,
             max_bytes: params.get_max_bytes() as usize,
-            visibility_ms: params.get_visibility_ms(),
-            partition: u32::try_from(params.get_partition())
-                .ok()
-                .map(PartitionIndex),
+            visibility_ms,
+            partition: parse_optional_partition(params.get_partition())?,
             local_only: params.get_local_only(),
             holder: LeaseHolderHash(params.get_holder()),
             runs: params.get_runs(),
@@ -116,7 +126,7 @@ pub(super) async fn consume(
         fill_settled(answer.reborrow().init_acked(list_len(acked.len())), &acked);
     }
     if let Some(leased) = leased {
-        fill_leased(answer, leased, &api.line);
+        fill_leased(answer, leased, api, visibility_ms);
     }
     Ok(())
 }
@@ -159,6 +169,12 @@ pub(super) async fn nack(
         params.get()?.get_unread(),
         params.get()?.get_delay_ms().into(),
     ) {
+        (false, _) if params.get()?.get_unconfirmed() => {
+            return Err(faults::invalid(
+                "unconfirmed goes only with unread",
+                "set both or neither",
+            ));
+        }
         (false, delay_ms) => Settle::Nack { delay_ms },
         (true, 0) if params.get()?.get_unconfirmed() => Settle::Abandon,
         (true, 0) => Settle::Undeliver,
@@ -217,7 +233,7 @@ pub(super) async fn replay(
         from_time: WallMs(params.get_from_time_ms()),
         to: Offset(params.get_to()),
         waiting_only: params.get_waiting_only(),
-        max_records: params.get_max_records() as usize,
+        max_records: parse_max_records(params.get_max_records())? as usize,
         max_bytes: params.get_max_bytes() as usize,
     };
     let (topic, local_only) = (params.get_topic()?.to_string()?, params.get_local_only());
@@ -255,11 +271,11 @@ fn fill_placed(builder: node::produce_results::Builder<'_>, placed: &[ProducedRe
 fn fill_leased(
     mut builder: node::consume_results::Builder<'_>,
     got: LeasedRecords,
-    line: &ConnectionState,
+    api: &Api,
+    visibility_ms: u32,
 ) {
     if !got.guard.is_empty() {
-        let receipt = DeliveryReceipt::new(got.guard, line.clone());
-        builder.set_receipt(narad_wire::rpc::new_client(receipt));
+        builder.set_receipt(api.receipts.issue(got.guard, visibility_ms));
     }
     let mut list = builder.init_records(list_len(got.records.len()));
     for (index, one) in (0u32..).zip(&got.records) {

@@ -21,7 +21,9 @@ pub(super) async fn login(
         .await?;
     results
         .get()
-        .set_session(narad_wire::rpc::new_client(session));
+        .set_session(narad_wire::rpc::new_shared_client(
+            session.into_shared_session(),
+        ));
     Ok(())
 }
 

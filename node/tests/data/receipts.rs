@@ -4,14 +4,16 @@
 //! Invariants: visibility is far longer than any test waits, so nothing that is seen
 //! here comes back by its timeout.
 
-use crate::client::{ask, leases, one_node, text, three_nodes, topic, value, with_client};
-use crate::support::PATIENCE;
-use narad_core::ids::PartitionIndex;
-use narad_schema::client_capnp::node;
-use narad_wire::client::calls::Settle;
-use narad_wire::client::{Client, TopicSettingsView};
+use crate::client::{
+    ask, eventually, leases, one_node, only_if, text, three_nodes, topic, value, with_client,
+};
+use crate::support::{Node, PATIENCE};
+use narad_core::ids::{Nonce, Offset, PartitionIndex};
+use narad_schema::client_capnp::{node, receipt};
+use narad_wire::client::calls::{self, Settle};
+use narad_wire::client::{Client, Lease, TopicSettingsView};
 use narad_wire::rpc::{Link, connect_link};
-use narad_wire::runtime::Glommio;
+use narad_wire::runtime::{Glommio, Runtime};
 use std::collections::BTreeSet;
 use std::io::{Read, Write};
 use std::net::{Shutdown, TcpListener, TcpStream};
@@ -50,11 +52,14 @@ fn relay(mut from: TcpStream, mut to: TcpStream) {
     });
 }
 
+/// Its client is capnp-rpc's, which finishes a call when its response is dropped, and releases a receipt by itself.
 async fn wire(addr: &str) -> Wire {
     let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
     let here = listener.local_addr().unwrap().to_string();
     let node = TcpStream::connect(addr).expect("the node listens");
-    let link = connect_link(&Glommio, &here, PATIENCE).await.unwrap();
+    let stream = Glommio.connect(&here, PATIENCE).await.unwrap();
+    let (link, driver) = Link::over_library(Glommio, stream);
+    glommio::spawn_local(driver).detach();
     let (client, _) = listener.accept().unwrap();
     relay(client.try_clone().unwrap(), node.try_clone().unwrap());
     relay(node.try_clone().unwrap(), client.try_clone().unwrap());
@@ -146,6 +151,87 @@ fn an_answer_that_was_not_received_gives_its_leases_back_and_one_that_was_keeps_
         for result in acked.unwrap() {
             result.expect("the lease stands");
         }
+    });
+}
+
+/// Leases all that there is and finishes the call. The receipt is not released while it is kept.
+async fn finish_only(wire: &Wire, visibility_ms: u32) -> (Vec<Lease>, receipt::Client) {
+    let mut request = wire.link.node().consume_request();
+    request.get().set_topic("jobs");
+    request.get().set_max_records(u32::MAX);
+    request.get().set_wait_ms(60_000);
+    request.get().set_visibility_ms(visibility_ms);
+    let answer = request.send().promise.await.unwrap();
+    let answer = answer.get().unwrap();
+    let leases = answer.get_records().unwrap().iter().map(|one| {
+        let lease = one.get_lease().unwrap();
+        Lease {
+            partition: PartitionIndex(lease.get_partition()),
+            offset: Offset(lease.get_offset()),
+            nonce: Nonce(lease.get_nonce()),
+        }
+    });
+    (leases.collect(), answer.get_receipt().unwrap())
+}
+
+async fn settle(wire: &Wire, leases: &[Lease], how: Settle) {
+    let settled = calls::settle(&Glommio, wire.link.node(), PATIENCE, "jobs", leases, how).await;
+    assert!(settled.unwrap().iter().all(Result::is_ok));
+}
+
+async fn wait_for_answers_memory(node: &Node, is_right: impl Fn(u64) -> bool) {
+    let used = || node.metric("narad_memory_used_bytes{share=\"answers\"");
+    eventually(async || only_if(used(), |bytes| bytes.is_some_and(&is_right))).await;
+}
+
+#[test]
+fn a_receipt_that_is_never_released_holds_only_leases_that_run() {
+    const JOBS: u32 = 10_000;
+    const BATCH_BYTES: u64 = JOBS as u64 * 24;
+    let (mut cluster, addrs) = one_node("receipts-unreleased", &[]);
+    let node = cluster.nodes.remove(0);
+    with_client(addrs.clone(), async move |client| {
+        let settings = TopicSettingsView {
+            max_leases: JOBS,
+            ..patient_topic()
+        };
+        topic(&client, "jobs", 1, settings).await;
+        fill(&client, "jobs", "job", JOBS).await;
+        let (worker, other) = (wire(&addrs[0]).await, wire(&addrs[0]).await);
+        let mut receipts = Vec::new();
+
+        // Leases that are settled over another connection fill the bound of 8 MiB, and no more.
+        for _ in 0..(12 << 20) / BATCH_BYTES {
+            let (leases, receipt) = finish_only(&worker, 0).await;
+            receipts.push(receipt);
+            settle(&other, &leases, Settle::Nack { delay_ms: 0 }).await;
+        }
+        wait_for_answers_memory(&node, |bytes| (7 << 20..9 << 20).contains(&bytes)).await;
+        // The first receipts have ended at the node, which accepts their release.
+        receipts.clear();
+
+        // Leases that expire are freed.
+        receipts.push(finish_only(&worker, 1).await.1);
+        wait_for_answers_memory(&node, |bytes| bytes < BATCH_BYTES / 10).await;
+
+        // So are acked ones, while the others of their answer come back with the connection's end.
+        let (leases, receipt) = finish_only(&worker, 0).await;
+        wait_for_answers_memory(&node, |bytes| bytes >= BATCH_BYTES).await;
+        settle(&worker, &leases[1..], Settle::Ack).await;
+        wait_for_answers_memory(&node, |bytes| bytes < BATCH_BYTES / 10).await;
+        receipts.clear();
+        worker
+            .link
+            .node()
+            .info_request()
+            .send()
+            .promise
+            .await
+            .unwrap();
+        worker.cut();
+        let again = client.consume_once("jobs", ask(100, 60_000)).await.unwrap();
+        assert_eq!(Vec::from_iter(again.iter().map(value)), ["job-0"]);
+        drop(receipt);
     });
 }
 

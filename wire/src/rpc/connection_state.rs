@@ -9,12 +9,22 @@ mod meter;
 pub(super) use meter::ResponseMemoryGuard;
 
 use futures::io::{AsyncRead, AsyncWrite};
+use std::any::Any;
 use std::cell::{Cell, RefCell};
 use std::io::{self, IoSlice};
 use std::pin::Pin;
-use std::rc::Rc;
+use std::rc::{Rc, Weak};
 use std::task::{Context, Poll, Waker, ready};
 use tokio::sync::Notify;
+
+/// When a connection drops a capability that its peer has not released.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Retire {
+    /// At once, since the capability is of no use any more.
+    Now,
+    /// Only if the peer has sent the `Finish` of the answer that carried it.
+    IfFinished,
+}
 
 #[derive(Debug, Default)]
 struct ConnectionShared {
@@ -36,7 +46,9 @@ struct ConnectionShared {
     /// While the connection is closing, wakes waiters whenever `unanswered`, `receipts`, `closing` or `goodbye`
     /// changes.
     closing_changed: Notify,
-    /// Wakes the message loop, so that it sends the shutdown notice.
+    /// The servers of the capabilities to drop. A weak pointer keeps their addresses from being reused meanwhile.
+    retired: RefCell<Vec<(Weak<dyn Any>, Retire)>>,
+    /// Wakes the message loop, so that it sends the shutdown notice or drops retired capabilities.
     server: RefCell<Option<Waker>>,
     /// Whether new messages are discarded instead of sent.
     muted: Cell<bool>,
@@ -58,8 +70,8 @@ impl ConnectionState {
         self.0.ended.get()
     }
 
-    /// Limits the peer to `bytes` more bytes of messages; the message that exceeds them ends the
-    /// connection. `None` lifts the limit.
+    /// Limits the peer to `bytes` more bytes of messages; the message that exceeds them waits for the calls before it,
+    /// and ends the connection unless one of those has lifted the limit. `None` lifts the limit.
     pub fn set_unauthenticated_byte_limit(&self, bytes: Option<usize>) {
         self.0.allowance.set(bytes);
     }
@@ -137,7 +149,7 @@ impl ConnectionState {
         self.0.server.take().into_iter().for_each(Waker::wake);
     }
 
-    pub(super) fn register_shutdown_waker(&self, server: &Waker) {
+    pub(super) fn register_server_waker(&self, server: &Waker) {
         let mut known = self.0.server.borrow_mut();
         known
             .get_or_insert_with(|| server.clone())
@@ -157,6 +169,21 @@ impl ConnectionState {
     /// Records that a delivery receipt is no longer outstanding.
     pub fn receipt_released(&self) {
         self.count_down(&self.0.receipts);
+    }
+
+    /// Drops a capability as if the peer had released it. The peer's own release is still accepted. `server` is what
+    /// [`new_shared_client`](super::new_shared_client) was given, and must be the only capability of its answer.
+    pub fn retire_capability(&self, server: Weak<dyn Any>, when: Retire) {
+        self.0.retired.borrow_mut().push((server, when));
+        self.0.server.take().into_iter().for_each(Waker::wake);
+    }
+
+    pub(super) fn take_retired(&self) -> Vec<(Weak<dyn Any>, Retire)> {
+        self.0.retired.take()
+    }
+
+    pub(super) fn has_unanswered_calls(&self) -> bool {
+        self.0.unanswered.get() > 0
     }
 
     pub(super) fn stop_sending(&self) {

@@ -200,6 +200,10 @@ impl<R: AsyncRead + Unpin> MessageReader<R> {
             let (head, read_len) = (head(read, &self.options)?, read.len());
             let needed = match head {
                 Head::Whole { len, .. } if allowance.is_some_and(|left| len > left) => {
+                    // A running login may lift the limit. The message loop reads again after every answer.
+                    if self.line.has_unanswered_calls() {
+                        return Poll::Pending;
+                    }
                     let why = "too many bytes before a login; this node needs TLS and a login";
                     return Poll::Ready(Err(Error::failed(why.into())));
                 }

@@ -190,7 +190,12 @@ impl<S, C: FromServer<S>> FromServer<S> for OwnClient<C> {
 /// Creates a capability served by `server`, whose panics count as Narad's bugs and not the RPC library's. A node
 /// creates all its capabilities this way.
 pub fn new_client<C: FromServer<S>, S>(server: S) -> C {
-    capnp_rpc::new_client::<OwnClient<C>, S>(server).0
+    new_shared_client(Rc::new(server))
+}
+
+/// As [`new_client`], for a server that others refer to. A connection exports all capabilities of one server as one.
+pub fn new_shared_client<C: FromServer<S>, S>(server: Rc<S>) -> C {
+    capnp_rpc::new_client_from_rc::<OwnClient<C>, S>(server).0
 }
 
 #[cfg(test)]

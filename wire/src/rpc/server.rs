@@ -6,17 +6,19 @@
 //! response from a received one.
 
 mod answers;
+mod exports;
 mod handler;
 
 use super::connection_state::{ConnectionState, MonitoredStream};
 use super::incoming::MessageReader;
 use super::outgoing::CoalescingWriter;
 use crate::error::{GOODBYE, WireError};
+use crate::limits::MESSAGE_PREALLOCATION_MAX_BYTES;
 use answers::ServerCallTable;
 use capnp::{Error, ErrorKind};
 use capnp_rpc::rpc_twoparty_capnp::Side;
 use futures::future::LocalBoxFuture;
-use futures::{AsyncRead, AsyncWrite, FutureExt};
+use futures::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, FutureExt};
 use narad_schema::client_capnp::node;
 use std::future::poll_fn;
 use std::task::{Context, Poll, ready};
@@ -32,7 +34,7 @@ struct Server<S> {
 impl<S: AsyncRead + AsyncWrite + Unpin> Server<S> {
     /// Runs one iteration of the message loop. Returns `Ready` with the reason when the connection ends.
     fn poll(&mut self, cx: &mut Context<'_>) -> Poll<Error> {
-        self.line.register_shutdown_waker(cx.waker());
+        self.line.register_server_waker(cx.waker());
         // Resume woken calls before reading new ones, so that new calls cannot overtake them.
         self.answers.poll_woken_handlers(cx);
         while let Poll::Ready(received) = self.poll_receive(cx) {
@@ -47,6 +49,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Server<S> {
     }
 
     fn poll_receive(&mut self, cx: &mut Context<'_>) -> Poll<capnp::Result<()>> {
+        self.answers.drop_retired();
         if self.line.is_shutdown_notice_due() {
             return Poll::Ready(Err(Error::disconnected(GOODBYE.into())));
         }
@@ -94,6 +97,10 @@ where
     if server.line.is_closing() {
         // Closing a socket with unread input resets it, which could discard the shutdown notice.
         let _ = futures::io::copy(stream, &mut futures::io::sink()).await;
+    } else if server.line.unauthenticated_bytes_left().is_some() && stream.close().await.is_ok() {
+        // The same holds for the refusal of a login, behind which the client may still be sending a batch.
+        let batch = stream.take(MESSAGE_PREALLOCATION_MAX_BYTES as u64);
+        let _ = futures::io::copy(batch, &mut futures::io::sink()).await;
     }
     match reason.kind {
         ErrorKind::Disconnected => Ok(()),

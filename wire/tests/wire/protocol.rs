@@ -3,8 +3,9 @@
 mod fuzz;
 mod rig;
 
+use capnp_rpc::rpc_capnp::exception::Type;
 use futures::FutureExt;
-use narad_wire::rpc::{GOODBYE, Link, MemoryShare};
+use narad_wire::rpc::{GOODBYE, Link, MemoryShare, Retire};
 use narad_wire::runtime::Tokio;
 use rand::prelude::{Rng, SeedableRng, SmallRng};
 use rig::Method::{Consume, Info, Login, Poll};
@@ -88,6 +89,106 @@ fn a_receipt_is_charged_until_finish_and_release_and_is_lost_with_its_line() {
     rig.call(1, Bootstrap, Consume).hear();
     drop(rig);
     assert_eq!((world.receipts.get(), world.lost.get()), (0, 1));
+}
+
+#[test]
+fn a_retired_receipt_costs_nothing_and_may_still_be_finished_released_and_called() {
+    for (is_finished, when, is_dropped) in [
+        (true, Retire::Now, true),
+        (true, Retire::IfFinished, true),
+        (false, Retire::Now, true),
+        (false, Retire::IfFinished, false),
+    ] {
+        let mut rig = Rig::new(false);
+        let world = rig.world.clone();
+        let before = world.line.held_bytes(MemoryShare::Answers);
+        rig.call(1, Bootstrap, Consume).hear();
+        if is_finished {
+            rig.finish(1, false).hear();
+        }
+        world
+            .line
+            .retire_capability(world.last_receipt.take().unwrap(), when);
+        assert_eq!(rig.hear(), []);
+        let is_free = world.line.held_bytes(MemoryShare::Answers) == before;
+        assert_eq!(
+            (world.receipts.get() == 0, is_free),
+            (is_dropped, is_dropped)
+        );
+        assert_eq!(rig.call(2, Export(1), Info).hear(), [Exception(2)]);
+        rig.finish(1, false).release(1).call(1, Bootstrap, Consume);
+        assert_eq!(rig.hear(), [Results(1, Some(2))]);
+        assert_eq!((world.receipts.get(), world.lost.get()), (1, 0));
+    }
+}
+
+#[test]
+fn bootstraps_share_one_export_that_counts_its_references() {
+    let mut rig = Rig::new(false);
+    let before = rig.world.line.held_bytes(MemoryShare::Answers);
+    for _ in 0..3 {
+        rig.send(|root| root.init_bootstrap().set_question_id(1));
+        assert_eq!(rig.finish(1, false).hear(), [Results(1, Some(0))]);
+    }
+    assert_eq!(rig.world.line.held_bytes(MemoryShare::Answers), before);
+    rig.send(|root| root.init_release().set_reference_count(3));
+    assert_eq!(rig.call(1, Export(0), Info).hear(), [Results(1, None)]);
+    assert_eq!(
+        rig.release(0).call(2, Export(0), Info).hear(),
+        [Exception(2)]
+    );
+}
+
+#[test]
+fn only_an_abort_of_the_type_disconnected_confirms_answers() {
+    for kind in [
+        Type::Disconnected,
+        Type::Failed,
+        Type::Overloaded,
+        Type::Unimplemented,
+    ] {
+        let mut rig = Rig::new(false);
+        rig.call(1, Bootstrap, Consume).call(2, Bootstrap, Consume);
+        rig.finish(2, false).send(|root| {
+            let mut abort = root.init_abort();
+            abort.set_type(kind);
+            abort.set_reason("client requested disconnect");
+        });
+        rig.hear();
+        let lost = if kind == Type::Disconnected { 0 } else { 2 };
+        assert_eq!((rig.world.receipts.get(), rig.world.lost.get()), (0, lost));
+    }
+}
+
+#[test]
+fn a_call_beyond_the_bytes_of_a_stranger_waits_for_the_outcome_of_the_login() {
+    for user in ["a", ""] {
+        let mut rig = Rig::new(false);
+        rig.call(1, Bootstrap, Login(user));
+        rig.world
+            .line
+            .set_unauthenticated_byte_limit(Some(rig.sent.len()));
+        assert_eq!(rig.call(2, SessionOf(1), Info).hear(), []);
+        match (user, &rig.open_gate().hear()[..]) {
+            ("a", [Results(1, Some(_)), Results(2, None)]) | ("", [Results(1, None), Abort(_)]) => {
+            }
+            other => panic!("{other:?}"),
+        }
+    }
+}
+
+#[test]
+fn a_call_whose_results_are_to_go_elsewhere_fails_alone() {
+    let mut rig = Rig::new(false);
+    rig.send(|root| {
+        let mut call = root.init_call();
+        call.set_question_id(1);
+        call.init_send_results_to().set_yourself(());
+    });
+    assert_eq!(
+        rig.call(2, Bootstrap, Info).hear(),
+        [Exception(1), Results(2, None)]
+    );
 }
 
 #[test]

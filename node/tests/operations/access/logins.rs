@@ -242,6 +242,45 @@ fn strangers_get_few_bytes_few_tries_and_keep_nobody_out() {
 }
 
 #[test]
+fn a_large_call_is_pipelined_on_a_login_and_unreleased_sessions_do_not_add_up() {
+    let secure = Secure::start("access-pipelined", 1);
+    let token = secure.root("user add app produce:t --token");
+    for (secret, rounds) in [("narad~app~wrong", 1), (token.as_str(), 100)] {
+        on_tokio(async {
+            let client = secure.client(Some(Principal::Nobody), "");
+            let node = client.pool().node(&secure.servers).await.unwrap();
+            let mut sessions = Vec::new();
+            for round in 0..rounds {
+                let mut login = node.login_request();
+                login.get().set_secret(secret);
+                let login = login.send();
+                let mut produce = login.pipeline.get_session().produce_request();
+                produce.get().set_topic("t");
+                let value = vec![0; if round == 0 { 1_000_000 } else { 1 }];
+                produce.get().init_records(1).get(0).set_value(&value);
+                let produced = produce.send().promise.await;
+                let answer = login.promise.await.unwrap();
+                let refusal = answer
+                    .get()
+                    .unwrap()
+                    .get_error()
+                    .unwrap()
+                    .get_detail()
+                    .unwrap();
+                if secret == token {
+                    assert_eq!(refusal, "");
+                    assert!(!produced.unwrap().get().unwrap().has_error());
+                } else {
+                    assert_eq!(refusal, denied::WRONG_SECRET);
+                    assert!(produced.is_err());
+                }
+                sessions.push(answer);
+            }
+        });
+    }
+}
+
+#[test]
 fn a_login_outlives_the_removal_of_the_node_that_it_asks() {
     let secure = Secure::start_with("login-removal", 3, &[("NARAD_MIN_VOTERS", "2")]);
     secure.root("cluster resume");

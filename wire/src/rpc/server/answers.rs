@@ -1,18 +1,17 @@
-//! The calls in progress and the exported capabilities of one server connection: Cap'n Proto's answer and export
-//! tables.
+//! The calls in progress of one server connection: Cap'n Proto's answer table.
 //!
 //! Invariants: calls start in arrival order, and those pipelined on an answer start before the next message is read.
 //! Every call gets one Return, and `canceled` only after its Finish. A capability lives until both its answer's Finish
-//! and its release. Every entry that the peer can cause counts against the connection's memory budget.
+//! and its release, or until its server retires it. Every entry that the peer can cause counts against the connection's
+//! memory budget.
 
+use super::exports::ExportTable;
 use super::handler::{
     ReceivedRpcCall, RpcResponseBuilder, RunningRpcCall, WokenCalls, results_payload_builder,
     return_message_builder,
 };
-use crate::limits::{
-    ANSWER_COST_BYTES, CAPABILITY_MEMORY_BYTES, MESSAGE_FIRST_WORDS, NESTING_LIMIT,
-};
-use crate::rpc::connection_state::{ConnectionState, ResponseMemoryGuard};
+use crate::limits::{ANSWER_COST_BYTES, MESSAGE_FIRST_WORDS, NESTING_LIMIT};
+use crate::rpc::connection_state::{ConnectionState, ResponseMemoryGuard, Retire};
 use crate::rpc::messages::{
     self, CapabilityTable, MessageBuilder, ReceivedMessage, protocol_violation_error,
 };
@@ -20,7 +19,7 @@ use crate::rpc::outbox::OutgoingMessageQueue;
 use capnp::private::capability::{ClientHook, PipelineOp};
 use capnp::serialize::compute_serialized_size_in_words;
 use capnp::traits::Imbue;
-use capnp::{Error, Result};
+use capnp::{Error, ErrorKind, Result};
 use capnp_rpc::rpc_capnp::{call, message, message_target, promised_answer, return_};
 use futures::AsyncWrite;
 use std::collections::{BTreeMap, VecDeque};
@@ -41,6 +40,8 @@ enum Address {
     Export(u32),
     /// A capability in an earlier call's results, by question id and pipeline path.
     Answer(u32, Vec<PipelineOp>),
+    /// Any capability, in a call whose results are to go elsewhere than to the caller.
+    Redirected,
 }
 
 /// A received call whose Return has not been sent.
@@ -71,9 +72,7 @@ pub(super) struct ServerCallTable {
     bootstrap: Box<dyn ClientHook>,
     pending: BTreeMap<u32, Pending>,
     returned: BTreeMap<u32, Returned>,
-    /// A capability gets a new id each time it is sent, so an export has one reference.
-    exports: BTreeMap<u32, (Box<dyn ClientHook>, ResponseMemoryGuard)>,
-    next_export: u32,
+    exports: ExportTable,
     /// Pipelined calls whose target is resolved. They are queued to avoid recursion, because the peer controls a
     /// chain's length.
     resolved: VecDeque<(Target, ReceivedRpcCall)>,
@@ -96,8 +95,7 @@ impl ServerCallTable {
             bootstrap,
             pending: BTreeMap::new(),
             returned: BTreeMap::new(),
-            exports: BTreeMap::new(),
-            next_export: 0,
+            exports: ExportTable::default(),
             resolved: VecDeque::new(),
             woken: Arc::default(),
             spare: Vec::new(),
@@ -164,14 +162,16 @@ impl ServerCallTable {
             }
             Ok(message::Release(release)) => {
                 let release = release?;
-                (0..release.get_reference_count())
-                    .try_for_each(|_| self.release(release.get_id()))?;
+                self.exports
+                    .release(release.get_id(), release.get_reference_count())?;
             }
             Ok(message::Abort(reason)) => {
-                // An Abort is a clean close, so release the client's receipts while the connection still counts as
-                // open.
-                self.clear();
                 let kind = messages::read_exception(reason?).kind;
+                // This type is an orderly close, so release the client's receipts while the connection still counts as
+                // open. Any other reports an error, such as an answer that the client could not read.
+                if kind == ErrorKind::Disconnected {
+                    self.clear();
+                }
                 let extra = "the peer has aborted".into();
                 return Err(Error { kind, extra });
             }
@@ -193,7 +193,7 @@ impl ServerCallTable {
     fn clear(&mut self) {
         self.pending.clear();
         self.returned.clear();
-        self.exports.clear();
+        self.exports = ExportTable::default();
     }
 
     fn open(&self, question: u32) -> Result<u32> {
@@ -206,10 +206,10 @@ impl ServerCallTable {
 
     fn call(&mut self, address: Address, request: ReceivedRpcCall) -> Result<()> {
         let target = match address {
-            Address::Export(id) => match self.exports.get(&id) {
-                Some((cap, _)) => Ok(cap.add_ref()),
-                None => return Err(protocol_violation_error("a call on an unknown export")),
-            },
+            Address::Export(id) => self.exports.target(id)?,
+            Address::Redirected => {
+                Err(Error::unimplemented("results go only to the caller".into()))
+            }
             Address::Answer(base, path) => {
                 match (self.returned.get(&base), self.pending.get_mut(&base)) {
                     (Some(base), _) => capability(&base.sent.built, &base.caps, &path),
@@ -269,24 +269,26 @@ impl ServerCallTable {
             returned
                 .exports
                 .iter()
-                .try_for_each(|id| self.release(*id))?;
+                .try_for_each(|id| self.exports.release(*id, 1))?;
         }
         Ok(())
     }
 
-    fn release(&mut self, id: u32) -> Result<()> {
-        let released = self.exports.remove(&id).map(drop);
-        released.ok_or_else(|| protocol_violation_error("a release of an unknown export"))
-    }
-
-    fn export(&mut self, cap: Box<dyn ClientHook>) -> u32 {
-        loop {
-            let id = self.next_export;
-            self.next_export = id.wrapping_add(1);
-            if let std::collections::btree_map::Entry::Vacant(free) = self.exports.entry(id) {
-                free.insert((cap, self.line.hold_response_memory(CAPABILITY_MEMORY_BYTES)));
-                return id;
+    /// Drops the capabilities that their servers have retired, with the answers that carry them.
+    pub(super) fn drop_retired(&mut self) {
+        for (server, when) in self.line.take_retired() {
+            let Some((id, question)) = self.exports.find(server.as_ptr().addr()) else {
+                continue;
+            };
+            // After its Finish, the question's id may belong to another call.
+            let answer = self.returned.get(&question);
+            if answer.is_some_and(|answer| answer.exports == [id]) {
+                if when == Retire::IfFinished {
+                    continue;
+                }
+                self.returned.remove(&question);
             }
+            self.exports.remove(id);
         }
     }
 
@@ -298,7 +300,8 @@ impl ServerCallTable {
         if !caps.is_empty() {
             let mut table = results_payload_builder(answer).init_cap_table(caps.len() as u32);
             for (index, cap) in (0..).zip(&caps) {
-                if let Some(id) = cap.clone().map(|cap| self.export(cap)) {
+                if let Some(cap) = cap {
+                    let id = self.exports.add(&**cap, question, &self.line);
                     table.reborrow().get(index).set_sender_hosted(id);
                     exports.push(id);
                 }
@@ -349,9 +352,7 @@ fn no_capability() -> Error {
 
 fn read_address(call: call::Reader<'_>) -> Result<Address> {
     let call::send_results_to::Caller(()) = call.get_send_results_to().which()? else {
-        return Err(protocol_violation_error(
-            "results that are not for the caller",
-        ));
+        return Ok(Address::Redirected);
     };
     let promised = match call.get_target()?.which()? {
         message_target::ImportedCap(id) => return Ok(Address::Export(id)),

@@ -6,12 +6,15 @@ use capnp_rpc::rpc_capnp::{cap_descriptor, message, return_};
 use futures::future::LocalBoxFuture;
 use futures::{AsyncRead, AsyncWrite, FutureExt};
 use narad_schema::client_capnp::{node, receipt};
-use narad_wire::rpc::{ConnectionState, new_client, serve_over, serve_over_library};
+use narad_wire::rpc::{
+    ConnectionState, new_client, new_shared_client, serve_over, serve_over_library,
+};
+use std::any::Any;
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
 use std::io::{self, Read};
 use std::pin::Pin;
-use std::rc::Rc;
+use std::rc::{Rc, Weak};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll, Wake, Waker};
@@ -104,6 +107,7 @@ pub(crate) struct World {
     /// The user and the tag of each consume that has begun.
     pub(crate) started: RefCell<Vec<(String, u32)>>,
     pub(crate) receipts: Cell<u32>,
+    pub(crate) last_receipt: Cell<Option<Weak<dyn Any>>>,
     /// Receipts that were dropped after the end of the line.
     pub(crate) lost: Cell<u32>,
 }
@@ -135,6 +139,7 @@ impl node::Server for Session {
         self.0.gate.notified().await;
         let user = params.get()?.get_user()?.to_string()?;
         if !user.is_empty() {
+            self.0.line.set_unauthenticated_byte_limit(None);
             results
                 .get()
                 .set_session(new_client(Self(self.0.clone(), user)));
@@ -153,9 +158,11 @@ impl node::Server for Session {
             self.0.gate.notified().await;
         }
         self.0.receipts.update(|count| count + 1);
-        results
-            .get()
-            .set_receipt(new_client(Receipt(self.0.clone())));
+        let receipt = Rc::new(Receipt(self.0.clone()));
+        self.0
+            .last_receipt
+            .set(Some(Rc::<Receipt>::downgrade(&receipt)));
+        results.get().set_receipt(new_shared_client(receipt));
         Ok(())
     }
 }
