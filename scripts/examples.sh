@@ -1,8 +1,7 @@
 #!/usr/bin/env bash
-# The example clients of schema/examples, Python and C++, against a secure cluster: each
-# produces, consumes, acks and replays while partitions move, and checks every record by its
-# content. Installs what is missing, ends and removes what it started; the exit code is 0 only when
-# every example has succeeded.
+# The example clients of schema/examples, in Python, C++ and JavaScript, against a secure cluster: each produces,
+# consumes and acks, and checks every record by its content. Installs what is missing, ends and removes what it
+# started; the exit code is 0 only when every example has succeeded.
 set -Eeuo pipefail
 source "$(dirname "$(readlink -f "${BASH_SOURCE[0]}")")/lib.sh"
 
@@ -15,11 +14,11 @@ LANGUAGES=()
 
 usage() {
   cat <<USAGE
-usage: scripts/examples.sh [--records N] [python] [cpp]
+usage: scripts/examples.sh [--records N] [python] [cpp] [javascript]
 
   --records N   how many records each example produces at least (default: $RECORDS)
 
-Without a language both are run. What is built and installed for them is in target/examples.
+Without a language all are run. What is built and installed for them is in target/examples.
   NARAD=FILE    the program to start the nodes with (default: it is built)
   NARAD_LONG=1  10000 records, and a second pass without TLS
 USAGE
@@ -32,7 +31,7 @@ while (($#)); do
     RECORDS="$2"
     shift
     ;;
-  python | cpp) LANGUAGES+=("$1") ;;
+  python | cpp | javascript) LANGUAGES+=("$1") ;;
   -h | --help)
     usage
     exit 0
@@ -41,7 +40,7 @@ while (($#)); do
   esac
   shift
 done
-((${#LANGUAGES[@]})) || LANGUAGES=(python cpp)
+((${#LANGUAGES[@]})) || LANGUAGES=(python cpp javascript)
 
 exec </dev/null
 cd "$ROOT"
@@ -62,10 +61,23 @@ cpp_prepare() {
 
 cpp_run() { timeout "$EXAMPLE_SECONDS" "$MADE/cpp/example" "$1" "$RECORDS"; }
 
-# refused WORDS: each example must fail in this environment, and say so.
+javascript_prepare() {
+  local made="$MADE/javascript" wanted
+  node_environment "$made" "$EXAMPLES/javascript"
+  cp "$EXAMPLES"/javascript/*.js "$made"
+  wanted="$(cat schema/schema.cgr "$made"/{generate.js,installed} | cksum)"
+  [[ "$(cat "$made/generated" 2>/dev/null || true)" == "$wanted" ]] && return 0
+  (cd "$made" && node generate.js "$ROOT/schema/schema.cgr")
+  printf '%s\n' "$wanted" >"$made/generated"
+}
+
+javascript_run() { timeout "$EXAMPLE_SECONDS" node "$MADE/javascript/example.js" "$1" "$RECORDS"; }
+
+# refused WORDS: each example that takes all kinds of credentials must fail in this environment, and say so.
 refused() {
   local language said
   for language in "${LANGUAGES[@]}"; do
+    [[ "$language" != javascript ]] || continue
     if said="$("${language}_run" "$NARAD_SERVER" 2>&1)" || [[ "$said" != *FAILED*"$1"* ]]; then
       die "the example in $language should have failed with '$1'" "it said: $said"
     fi

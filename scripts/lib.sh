@@ -189,6 +189,16 @@ python_environment() {
   printf '%s\n' "$wanted" >"$venv/complete"
 }
 
+# node_environment DIR SOURCE: installs what SOURCE/package-lock.json names, and again only when that file has changed.
+node_environment() {
+  ensure_packages node=nodejs npm=npm
+  cmp -s "$2/package-lock.json" "$1/installed" && return 0
+  install -D -t "$1" "$2"/package{,-lock}.json
+  npm ci --prefix "$1" --include dev --ignore-scripts --no-audit --no-fund --no-update-notifier --loglevel error ||
+    die "the JavaScript packages could not be installed" "can npm reach its registry?"
+  cp "$2/package-lock.json" "$1/installed"
+}
+
 # prepare_pytest NAME: enters node/tests/NAME and lints it. Sets NARAD (built if none was named), VENV with the
 # directory's requirements, and RUN, a scratch directory that goes when the script ends.
 prepare_pytest() {

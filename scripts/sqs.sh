@@ -33,13 +33,8 @@ old_boto3() {
 other_clients() {
   # The tests run Debian's command line, whatever other one is on the path.
   [[ "${NARAD_LONG:-}" != 1 ]] || flock "$APT_LOCK" test -x /usr/bin/aws || install_packages awscli
-  ensure_packages node=nodejs npm=npm
+  node_environment "$VENV/javascript" javascript
   export NARAD_NODE_MODULES="$VENV/javascript/node_modules"
-  cmp -s javascript/package-lock.json "$VENV/javascript/installed" && return 0
-  install -D -t "$VENV/javascript" javascript/package{,-lock}.json
-  npm ci --prefix "$VENV/javascript" --ignore-scripts --no-audit --no-fund --no-update-notifier --loglevel error ||
-    die "the JavaScript packages could not be installed" "can npm reach its registry?"
-  cp javascript/package-lock.json "$VENV/javascript/installed"
 }
 
 ensure_packages nginx=nginx
