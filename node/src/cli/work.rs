@@ -35,7 +35,7 @@ use std::ffi::OsString;
 use std::io::Write;
 use std::time::{Duration, Instant};
 use supervisor::SIGTERM_GRACE;
-use tokio::sync::watch;
+use tokio::sync::{Mutex, watch};
 
 /// Most concurrent child processes: each takes two file descriptors, and the usual limit is 1,024.
 const CONCURRENCY_MAX: i64 = 256;
@@ -137,6 +137,8 @@ struct Run<'a> {
     topics: Topics,
     program: WorkerProgram,
     wish: watch::Receiver<Wish>,
+    /// Held while a child process is started, which blocks this thread.
+    starting: Mutex<()>,
     bytes: Cell<u64>,
     /// The number of child processes that the worker's shutdown has terminated.
     ended: Cell<u64>,
@@ -155,6 +157,7 @@ pub fn run_work_command(args: &WorkArgs, global: &GlobalArgs) -> CliResult {
         topics: args.check()?,
         program: WorkerProgram::locate_and_validate(&args.command)?,
         wish: take_signals(grace),
+        starting: Mutex::new(()),
         bytes: Cell::new(0),
         ended: Cell::new(0),
         obstacle: RefCell::new(None),
@@ -244,10 +247,17 @@ impl Run<'_> {
     }
 
     async fn job(&self, task: Task, as_json: bool) -> Result<(), Failure> {
+        // Leases are extended between two starts. On a busy machine, hundreds in a row would outlast them.
+        let turn = self.starting.lock().await;
+        tokio::task::yield_now().await;
+        if *self.wish.borrow() > Wish::Work {
+            return Err(Failure::stopped());
+        }
         let started = match reader_is_gone() {
             true => Err(SpawnError::Program(CliError::broken_pipe())),
             false => self.program.spawn_for_job(&task),
         };
+        drop(turn);
         let running = started.map_err(|why| match why {
             SpawnError::Record(failure) => failure,
             SpawnError::Program(error) => {

@@ -67,16 +67,14 @@ pub(super) struct ProcessGroups {
 }
 
 impl ProcessGroups {
-    /// Without a `/proc` of this process's namespace, only the `known` group is found.
-    pub(super) fn find(known: Option<Pid>) -> Self {
+    /// Without a `/proc` of this process's namespace, it finds only the `fallback`.
+    pub(super) fn find(fallback: Pid) -> Self {
         let mut groups = Self {
             ids: [0; GROUPS_MAX],
             count: 0,
         };
-        if let Some(known) = known {
-            groups.add(known.as_raw());
-        }
         let Some(own) = Process::read("self").filter(|own| own.id == getpid().as_raw()) else {
+            groups.add(fallback.as_raw());
             return groups;
         };
         for_each_number(c"/proc", |id, _| {

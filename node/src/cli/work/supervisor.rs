@@ -58,7 +58,8 @@ pub(super) fn fork_command(line: &UnixStream, worker: Pid) -> io::Result<()> {
         line,
         signals,
         worker,
-        command: Some(child),
+        command: child,
+        has_reported: false,
     };
     let is_clean = job.wait(None) || job.terminate();
     // SAFETY: the exit handlers and buffers that this skips are the worker's.
@@ -111,8 +112,9 @@ struct Job<'a> {
     line: &'a UnixStream,
     signals: SignalFd,
     worker: Pid,
-    /// The command's process and group, until it has exited.
-    command: Option<Pid>,
+    /// The command's process and group.
+    command: Pid,
+    has_reported: bool,
 }
 
 impl Job<'_> {
@@ -150,11 +152,7 @@ impl Job<'_> {
             if pid <= 0 {
                 return pid < 0;
             }
-            if self
-                .command
-                .take_if(|command| command.as_raw() == pid)
-                .is_some()
-            {
+            if pid == self.command.as_raw() && !std::mem::replace(&mut self.has_reported, true) {
                 let _ = self.line.write_all(&status.to_ne_bytes());
             }
         }
