@@ -1,6 +1,6 @@
 //! A client that is too busy to read keeps its connection, and one that has vanished loses it.
 
-use crate::client::{eventually, one_node, only_if, text, topic, with_client};
+use crate::client::{one_node, text, topic, with_client};
 use crate::support::wait_for;
 use narad_wire::limits::{TCP_BACKOFF_MAX_MS, TCP_USER_TIMEOUT_MS};
 use narad_wire::rpc::Link;
@@ -33,13 +33,19 @@ fn vanish(socket: RawFd) {
 }
 
 /// A connection without keep-alive probes, which the node has answered once.
-async fn connect(addr: &str) -> (Link, RawFd) {
+async fn connect(addr: &str) -> (Link, RawFd, u16) {
     let stream = glommio::net::TcpStream::connect(addr).await.unwrap();
-    let socket = stream.as_raw_fd();
+    let (socket, port) = (stream.as_raw_fd(), stream.local_addr().unwrap().port());
     let (link, driver) = Link::over(Glommio, Socket::from(stream));
     glommio::spawn_local(driver).detach();
     link.node().info_request().send().promise.await.unwrap();
-    (link, socket)
+    (link, socket, port)
+}
+
+/// Whether the node's end of a connection is established.
+fn is_open(node_port: u16, client_port: u16) -> bool {
+    let sockets = std::fs::read_to_string("/proc/net/tcp").unwrap();
+    sockets.contains(&format!(":{node_port:04X} 0100007F:{client_port:04X} 01 "))
 }
 
 #[test]
@@ -62,12 +68,10 @@ fn a_busy_reader_outlasts_peers_that_vanish_idle_or_with_unread_answers() {
         };
         let (busy, _full, _unacknowledged) = (poll(0), poll(1), poll(2));
         // Calls are read in order, so the polls are parked behind these answers.
-        for (link, _) in &links {
+        for (link, _, port) in &links {
+            assert!(is_open(node.port, *port));
             link.node().info_request().send().promise.await.unwrap();
         }
-        client.close().await;
-        let four = async || only_if(node.metric("narad_connections"), |open| *open == Some(4));
-        eventually(four).await;
 
         // From here on the executor is blocked, so nothing is read.
         vanish(links[2].1);
@@ -87,7 +91,10 @@ fn a_busy_reader_outlasts_peers_that_vanish_idle_or_with_unread_answers() {
             + Duration::from_millis((TCP_USER_TIMEOUT_MS + TCP_BACKOFF_MAX_MS).into());
         vanish(links[1].1);
         wait_for("the vanished peers are found", || {
-            (node.metric("narad_connections")? <= 1).then_some(())
+            links[1..]
+                .iter()
+                .all(|(.., port)| !is_open(node.port, *port))
+                .then_some(())
         });
         std::thread::sleep(busy_until.saturating_duration_since(Instant::now()));
 

@@ -5,7 +5,9 @@ use futures::future::{join, pending};
 use narad_wire::client::calls::ConsumeRequest;
 use narad_wire::client::{Client, ClientOptions, ProducerOptions, Record, WorkerOptions};
 use narad_wire::error::{ErrorCode, WireError};
-use narad_wire::runtime::Tokio;
+use narad_wire::rpc::Link;
+use narad_wire::runtime::{Glommio, Runtime, Tokio};
+use std::time::Duration;
 
 const ONE: ConsumeRequest = ConsumeRequest {
     max_records: 1,
@@ -42,6 +44,34 @@ async fn is_confirmed(closes: bool) -> bool {
 fn the_last_answer_is_confirmed_only_by_closing() {
     assert!(run(is_confirmed(true)));
     assert!(!run(is_confirmed(false)));
+}
+
+/// Nodes, and the clients of earlier releases, close through capnp-rpc's disconnector.
+#[test]
+fn the_orderly_close_of_either_message_loop_confirms_an_answer_that_is_still_held() {
+    run(async {
+        for is_library in [false, true] {
+            let cluster = Cluster::start(1, 1);
+            cluster.put(0, Record::new(value(0)));
+            let stream = Glommio.connect(&cluster.addr(0), Duration::from_secs(60));
+            let stream = stream.await.unwrap();
+            let link = if is_library {
+                let (link, driver) = Link::over_library(Glommio, stream);
+                Glommio.spawn(Box::pin(driver));
+                link
+            } else {
+                let (link, driver) = Link::over(Glommio, stream);
+                Glommio.spawn(Box::pin(driver));
+                link
+            };
+            let mut request = link.node().consume_request();
+            request.get().set_topic(TOPIC);
+            let _held = request.send().promise.await.unwrap();
+            drop(link);
+            until("the receipt's end", || cluster.receipts.borrow().len() == 1).await;
+            assert_eq!(cluster.receipts.take(), [true]);
+        }
+    });
 }
 
 #[test]
