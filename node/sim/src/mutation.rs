@@ -139,6 +139,8 @@ mutations! {
     RelayAcceptedTwice = "a relayed record's two copies have different times",
     /// It goes into the WAL, as it does with a window.
     UnknownRelayTakesWal = "an until-done record is sent again after an unknown outcome",
+    /// Every unfinished record counts.
+    ExhaustedJobKeepsId = "a new job is dropped for one that has had its last delivery",
     /// The table is read from behind the last done record.
     IdsMissKeptRecords = "a rebuilt table lacks the ids of old unfinished records",
     /// The table is not read again when an append lifts the fence.

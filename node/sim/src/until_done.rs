@@ -11,7 +11,7 @@ use crate::partition::{End, Event, Owner, Partition, Side};
 use crate::search::{Feature, Found, Offers, Suite, search};
 use narad_core::dedup::{DedupTable, TimestampedIdHash};
 use narad_core::ids::{Offset, WallMs};
-use narad_core::leases::Settle;
+use narad_core::leases::{DeliveryPolicy, Settle};
 use std::collections::BTreeSet;
 
 /// A record is its id times this, plus the number of its produce.
@@ -25,6 +25,7 @@ pub const SUITE: Suite = Suite {
         ("restarts", &[(Produces, 3), (Consumes, 1), (Cancels, 2), (Restarts, 1)], explore),
         ("moves", &[(Produces, 2), (Consumes, 2), (Cancels, 1), (Freezes, 1), (Restarts, 1)], explore),
         ("promotions", &[(Produces, 2), (Consumes, 1), (Cancels, 1), (Follows, 1), (Promotions, 1), (Failures, 1)], explore),
+        ("exhausted jobs", &[(Produces, 3), (Verdicts, 2), (Cancels, 1), (Restarts, 1)], explore),
         ("relays", &[(Produces, 1), (FailedWrites, 1), (Consumes, 2), (Cancels, 1)], explore),
     ],
     rules: &[
@@ -34,6 +35,7 @@ pub const SUITE: Suite = Suite {
         (Mutation::UncertainRepeatDropped, "moves", Check::J10, "is dropped"),
         (Mutation::CutOffOwnerCancels, "promotions", Check::J10, "after its cancel"),
         (Mutation::IdsMissShownRecords, "promotions", Check::J10, "a cancel leaves"),
+        (Mutation::ExhaustedJobKeepsId, "exhausted jobs", Check::J10, "is dropped"),
         (Mutation::UnknownRelayTakesWal, "relays", Check::J10, "stored twice"),
     ],
 };
@@ -42,6 +44,9 @@ fn explore(bounds: Bounds, off: Option<Mutation>) -> Found {
     let mut first = Model::default();
     first.partition.settings.rules.off = off;
     first.partition.settings.former_serves = true;
+    let policy = &mut first.partition.settings.rules.policy;
+    policy.max_deliveries = Some(u32::MAX);
+    first.partition.owner.table.leases.set_policy(*policy);
     first.table = Some(DedupTable::new(WallMs(0)));
     search(&[first], bounds)
 }
@@ -65,9 +70,9 @@ fn read_ids(owner: &Owner, from: u64) -> DedupTable {
     table
 }
 
-fn first_unfinished(owner: &Owner, id: u32) -> Option<Record> {
-    let mut all = (0..).zip(owner.copy.shown_from(0));
-    all.find_map(|(at, record)| (record / ID == id && !owner.is_done(at)).then_some(record))
+fn unfinished(owner: &Owner, id: u32) -> impl Iterator<Item = Record> {
+    let all = (0..).zip(owner.copy.shown_from(0));
+    all.filter_map(move |(at, record)| (record / ID == id && !owner.is_done(at)).then_some(record))
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -82,6 +87,8 @@ enum Action {
     ReadIds,
     /// A worker takes a record and acks it.
     Work(Side),
+    /// A worker takes a record and rejects it. The dead-letter topic is missing, so the record stays.
+    Reject,
     Cancel(Side, u32),
     /// A copy is promoted whose last record is hidden.
     PromoteFenced,
@@ -96,8 +103,10 @@ struct Model {
     wal: Vec<Record>,
     /// The former owner has lost its partition to a promotion.
     is_cut_off: bool,
-    /// What workers have acked, and no failure has brought back.
-    acked: BTreeSet<Record>,
+    /// What workers have acked or rejected, and no failure has brought back.
+    ended: BTreeSet<Record>,
+    /// What workers have ever rejected.
+    rejected: BTreeSet<Record>,
     /// What producers were told is cancelled.
     cancelled: BTreeSet<Record>,
 }
@@ -113,6 +122,9 @@ impl Model {
         if partition.is_off(Mutation::UncertainRepeatDropped) {
             leases.give_up_handover(partition.mono(Side::Owner));
         }
+        if partition.is_off(Mutation::ExhaustedJobKeepsId) {
+            leases.set_policy(DeliveryPolicy::default());
+        }
         let (id, end) = (Some(fingerprint(record / ID)), owner.copy.end());
         let Ok((slots, ticket)) =
             table.deduplicate_against_unfinished(&[id], Offset(end), &leases, true)
@@ -120,10 +132,11 @@ impl Model {
             return Ok(false);
         };
         table.finish_append(ticket, true);
+        let runnable = unfinished(owner, record / ID).find(|one| !self.rejected.contains(one));
         if slots[0].is_duplicate {
             let first = owner.record(slots[0].offset);
             if first / ID != record / ID
-                || self.acked.contains(&first)
+                || self.ended.contains(&first)
                 || self.cancelled.contains(&first)
             {
                 broken(
@@ -131,7 +144,7 @@ impl Model {
                     format!("record {record} is dropped for {first}"),
                 )?;
             }
-        } else if let Some(first) = first_unfinished(owner, record / ID) {
+        } else if let Some(first) = runnable {
             broken(
                 Check::J10,
                 format!("record {record} is stored beside the unfinished {first}"),
@@ -154,7 +167,7 @@ impl Model {
         Ok(())
     }
 
-    fn work(&mut self, side: Side) -> Result<(), Violation> {
+    fn work(&mut self, side: Side, how: Settle) -> Result<(), Violation> {
         for (offset, record, grant) in self.partition.deliver(side, 1, 1_000)? {
             if self.cancelled.contains(&record) {
                 return broken(
@@ -166,8 +179,10 @@ impl Model {
             self.partition
                 .at(side)
                 .table
-                .settle(offset, grant.nonce, Settle::Ack, now);
-            self.acked.insert(record);
+                .settle(offset, grant.nonce, how, now);
+            self.rejected
+                .extend((how == Settle::Reject).then_some(record));
+            self.ended.insert(record);
         }
         Ok(())
     }
@@ -185,7 +200,7 @@ impl Model {
         else {
             return Ok(());
         };
-        if let Some(left) = first_unfinished(owner, id) {
+        if let Some(left) = unfinished(owner, id).next() {
             return broken(
                 Check::J10,
                 format!("a cancel leaves record {left} unfinished"),
@@ -217,7 +232,7 @@ impl Feature for Model {
             self.table = None;
         }
         if matches!(event, Event::Restart(End::Crash) | Event::Promote) {
-            self.acked.clear();
+            self.ended.clear();
         }
         // A promotion may bring back what was cancelled before it, as it may with a purge.
         if event == Event::Promote {
@@ -234,6 +249,7 @@ impl Feature for Model {
         offers.free(Dispatch, !self.wal.is_empty());
         offers.free(ReadIds, !has_ids);
         offers.add(Consumes, [Work(Side::Owner)]);
+        offers.add(Verdicts, [Reject]);
         offers.add(
             Promotions,
             (partition.owner.copy.hwm > 0).then_some(PromoteFenced),
@@ -266,7 +282,8 @@ impl Feature for Model {
                 let from = front.filter(|_| self.partition.is_off(Mutation::IdsMissKeptRecords));
                 self.table = Some(read_ids(owner, from.unwrap_or(0)));
             }
-            Action::Work(side) => self.work(side)?,
+            Action::Work(side) => self.work(side, Settle::Ack)?,
+            Action::Reject => self.work(Side::Owner, Settle::Reject)?,
             Action::Cancel(side, id) => self.cancel(side, id)?,
             Action::PromoteFenced => {
                 let records: Vec<_> = self.partition.owner.copy.shown_from(0).collect();
