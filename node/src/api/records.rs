@@ -57,21 +57,12 @@ fn check_lease_time(name: &str, ms: u64, least_ms: u64) -> Result<(), WireFault>
 }
 
 fn check_quota(state: &MetaState, name: &str) -> Result<(), WireFault> {
-    let id = state
-        .names
-        .get(name)
-        .filter(|id| state.at_quota.contains(id));
-    let Some(quota_bytes) = id.and_then(|id| state.topics.get(id)?.settings.quota_bytes) else {
-        return Ok(());
-    };
-    let message = format!(
-        "topic {name} has reached its quota of {}",
-        crate::units::format_size(quota_bytes)
-    );
-    let hint = "let consumers finish and run narad topic trim, or ask an administrator for a larger --quota-bytes";
-    Err(WireFault::new(ErrorCode::Refused, message)
-        .hint(hint)
-        .detail("quota_bytes"))
+    let id = state.names.get(name);
+    let full = id.filter(|id| state.at_quota.contains(id));
+    let topic = full.and_then(|id| state.topics.get(id));
+    topic
+        .and_then(|topic| faults::quota::topic_at_quota(topic))
+        .map_or(Ok(()), Err)
 }
 
 impl Api {

@@ -108,6 +108,7 @@ pub(super) async fn throttle(
         .await?;
     results.get().set_bytes_per_s(bytes_per_s);
     results.get().set_adaptive(adaptive);
+    results.get().set_since_move_id(api.copy_rate_since().0);
     Ok(())
 }
 

@@ -28,7 +28,15 @@ fn a_topic_at_its_quota_refuses_produce_and_keeps_its_records() {
         stored += usize::from(status == 202);
         (status != 202).then_some(body)
     });
-    says(&refusal, &["ann.q", "quota of 1.0 MiB"]);
+    says(
+        &refusal,
+        &[
+            "ann.q",
+            "quota of 1.0 MiB",
+            "--dedup-window of 5m",
+            "topic trim",
+        ],
+    );
     secure.cluster.nodes[0].restart();
     refused(
         &mut secure.user(&ann, "produce ann.q --count 1 --size 9"),
