@@ -3,8 +3,8 @@
 use crate::disks::{on_small_disk, segments};
 use crate::support::{Cluster, founders, wait_for};
 use crate::{
-    json, load, move_to, numbered, ok, partition, produce, says, wait_appended, wait_consumed,
-    wait_metric, with_topic,
+    json, load, move_to, numbered, ok, partition, produce, producing, run, says, wait_appended,
+    wait_consumed, wait_metric, with_topic, words,
 };
 use std::fs::{self, File};
 use std::io::Write;
@@ -256,4 +256,54 @@ fn a_start_reads_raft_files_from_the_disk_and_not_from_the_page_cache_as_root() 
     node.start();
     assert!(!node.wait_end().success());
     says(&node.log(), &["raft/", "corrupt"]);
+}
+
+#[test]
+fn a_damaged_compacted_segment_counts_its_jobs_and_not_those_that_were_acked_between_them() {
+    let mut cluster = founders("compaction-damage", 2, &["--segment-bytes=64MiB"]);
+    let server = with_topic(&mut cluster);
+    let line = |n| match n % 21 {
+        0 => format!(r#"{{"value":"{}","delay_ms":86400000}}"#, "w".repeat(1_000)),
+        _ => format!(r#"{{"value":"{}"}}"#, "x".repeat(18_000)),
+    };
+    let lines: Vec<_> = (0..1_050).map(line).collect();
+    let child = producing(&server, &words("produce t --from-json"), &lines);
+    assert!(child.wait_with_output().unwrap().status.success());
+    run(&server, "consume t --follow --buffered --count 1000");
+    run(&server, "topic alter t --delete-acked");
+    wait_for("a compaction", || {
+        (partition(&server)["bytes"].as_u64()? < 64 << 10).then_some(())
+    });
+    let node = &mut cluster.nodes[0];
+    assert!(node.stop().success());
+    // Without its header, the second frame does not tell how many records it had.
+    let file = segments(node).1.remove(0);
+    let mut bytes = fs::read(&file).unwrap();
+    let second = (0..bytes.len())
+        .filter(|at| bytes[*at..].starts_with(b"NRF1"))
+        .nth(1);
+    bytes[second.unwrap() + 20] ^= 1;
+    fs::write(&file, bytes).unwrap();
+    node.start_ready();
+    move_to(&server, "n2");
+
+    let replay = crate::narad(&server, &words("replay t")).output().unwrap();
+    let lost = 50 - String::from_utf8_lossy(&replay.stdout).lines().count();
+    says(
+        &crate::text(&replay),
+        &[&format!(" {lost} records could not be read")],
+    );
+    let told = wait_for("the move's report", || {
+        let moves = cluster.nodes[1].get("/v1/cluster/moves")?;
+        let mut finished = moves["finished"].as_array()?.iter();
+        finished.find_map(|one| one["damaged_records"].as_u64().filter(|told| *told > 0))
+    });
+    assert_eq!(told, lost as u64);
+    // This read passes the damage on its way to the next record, beyond the range.
+    let last_intact = 16 * 21;
+    let before = format!(
+        "replay t --partition 0 --from {last_intact} --to {}",
+        last_intact + 2
+    );
+    assert_eq!(run(&server, &before).lines().count(), 1);
 }

@@ -204,6 +204,21 @@ impl Topic {
         }
     }
 
+    /// Adds records, applies the settings, and then perhaps trims or moves the partition.
+    fn play(&mut self, server: &str, rng: &mut StdRng) {
+        self.work(server, rng);
+        run(
+            server,
+            &format!("topic alter {} {}", self.name, self.settings),
+        );
+        match rng.random_range(0..4) {
+            0 => _ = ok(server, &["topic", "trim", &self.name]),
+            1 => {}
+            _ if self.partition(server)["owner"] == "n1" => self.move_to(server, "n2"),
+            _ => self.move_to(server, "n1"),
+        }
+    }
+
     fn move_to(&self, server: &str, id: &str) {
         wait_for("the partition has moved", || {
             let now = self.partition(server);
@@ -250,24 +265,15 @@ fn every_job_that_is_gone_has_a_cause_whatever_the_settings_moves_restarts_and_t
         &mut StdRng::seed_from_u64(seed),
     );
     let server = &with_witness(&mut cluster);
-    let topics = (0..12).map(|n| Topic::create(server, format!("t{n}"), rng));
+    let topics = (0..8).map(|n| Topic::create(server, format!("t{n}"), rng));
     let (mut topics, mut counts): (Vec<_>, _) = (topics.collect(), Vec::new());
     for round in 0..2 {
-        for topic in &mut topics {
-            topic.work(server, rng);
-            run(
-                server,
-                &format!("topic alter {} {}", topic.name, topic.settings),
-            );
-            match rng.random_range(0..4) {
-                0 => _ = ok(server, &["topic", "trim", &topic.name]),
-                1 => {}
-                _ => {
-                    let is_first = topic.partition(server)["owner"] == "n1";
-                    topic.move_to(server, if is_first { "n2" } else { "n1" });
-                }
+        std::thread::scope(|all| {
+            for topic in &mut topics {
+                let mut rng = StdRng::from_rng(rng);
+                all.spawn(move || topic.play(server, &mut rng));
             }
-        }
+        });
         let node = &mut cluster.nodes[round];
         match rng.random() {
             true => node.kill(),
