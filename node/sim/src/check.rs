@@ -45,6 +45,8 @@ pub enum Check {
     J9,
     /// An id counts exactly while its job is unfinished, and a cancelled job is not delivered.
     J10,
+    /// An unfinished record is deleted only for a cause that an operator chose, and sparing it stops no producer.
+    J12,
     /// A purge that succeeds ends what was acknowledged before it, and none ends what is produced after its answer.
     Purge,
     /// Nothing is delivered once a pause is answered.

@@ -19,6 +19,7 @@ pub const SUITES: &[Suite] = &[
     orders::SUITE,
     deleting::SUITE,
     crate::compacting::SUITE,
+    crate::retaining::SUITE,
 ];
 
 /// The broken promise, where it was found, and the number of actions that lead there.

@@ -28,6 +28,7 @@ pub mod orders;
 mod partition;
 pub mod play;
 pub mod report;
+pub mod retaining;
 pub mod rng;
 pub mod scenarios;
 pub mod search;

@@ -227,6 +227,10 @@ mutations! {
     CopyWithoutCompacted = "a copy leaves out compacted segments",
     /// Its recovery then shows a record beyond the capture, which both owners deliver.
     CaptureOfFailedLog = "a log whose sync has failed gives a capture",
+    /// Every sealed segment goes while the log exceeds its limit.
+    SizeLimitIgnoresAcks = "retention by size takes unfinished records as it takes acked ones",
+    /// Only appends would let that segment go.
+    QuotaCountsSparedSegment = "a quota counts the segment that retention by size spares",
     /// Neither its frames nor its digest are checked.
     TailNotVerified = "the tail that comes with a capture is not verified",
     /// The flip is proposed while the tail may still be lost.

@@ -52,6 +52,11 @@ fn compaction_keeps_unfinished_records_whenever_it_is_interrupted() {
 }
 
 #[test]
+fn retention_by_size_has_a_cause_wherever_segments_end() {
+    assert!(report::suite(&narad_sim::retaining::SUITE));
+}
+
+#[test]
 fn more_waiting_records_than_leases_hold_nothing_back_through_a_stop_and_two_moves() {
     jobs::deliver_behind(LEASES_MAX as u32 + 1).unwrap();
 }
