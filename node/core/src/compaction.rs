@@ -6,6 +6,7 @@
 //! whose records finish in order and at speed is never compacted; a segment whose unfinished records could not be
 //! measured stays; after the first measurement, reads are in proportion to the records that finish.
 
+mod key_order;
 mod sizes;
 
 pub use sizes::UnfinishedRecordSizes;

@@ -273,3 +273,42 @@ fn an_until_done_id_pins_no_segment_and_is_read_from_a_compacted_one() {
         &["while it waited"],
     );
 }
+
+#[test]
+fn a_keys_older_job_leaves_the_disk_before_its_newer_one() {
+    let mut cluster = founders("compaction-key-order", 1, &[]);
+    cluster.start_ready();
+    let (node, server) = (&cluster.nodes[0], cluster.nodes[0].addr());
+    run(
+        &server,
+        "topic create t --partitions 1 --ordered --delete-acked --visibility-ms 1h",
+    );
+    // Its segment is too large to be merged with a neighbour, and not worth a rewrite for one small record.
+    run(
+        &server,
+        "produce t --count 1 --size 200KiB --key late --delay 1d",
+    );
+    let churn_until_compacted = || {
+        churn(&server, 100, "180KiB");
+        wait_for("the acked records are gone", || {
+            (partition(&server)["bytes"].as_u64()? < 1 << 20).then_some(())
+        });
+    };
+    put(&server, "old", "--key account");
+    let old = lease(node);
+    churn_until_compacted();
+    settle(node, "ack", &old, "");
+    put(&server, "new", "--key account");
+    assert_eq!(run(&server, "consume t --follow --count 1"), "new\n");
+    churn_until_compacted();
+
+    let node = &mut cluster.nodes[0];
+    node.kill();
+    let dir = segments(node).1[0].parent().unwrap().to_owned();
+    for journal in ["deliveries.0", "deliveries.1"] {
+        let _ = std::fs::remove_file(dir.join(journal));
+    }
+    node.start_ready();
+    put(&server, "newest", "--key account");
+    assert_eq!(lease(node)["payload"], "newest");
+}

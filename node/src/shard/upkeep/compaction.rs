@@ -109,6 +109,33 @@ impl Partition {
         self.leases.borrow().unfinished_ranges(within).collect()
     }
 
+    /// An ordered topic's ranges for a plan, each with the records that it keeps. Later segments are looked at first, so
+    /// a record counts as finished only if all do that had finished before it.
+    async fn in_key_order(
+        &self,
+        planner: &CompactionPlanner,
+        plan: &[OffsetRange],
+        conditions: PlanningContext,
+    ) -> Vec<(OffsetRange, Option<Vec<OffsetRange>>)> {
+        let (mut segments, mut kept) = (self.log.usage(), Vec::new());
+        let end = plan.iter().map(|offsets| offsets.to).max();
+        segments.retain(|segment| Some(segment.end) <= end);
+        for segment in segments.iter_mut().rev() {
+            let runs = self.unfinished_runs(segment.offset_range());
+            segment.unfinished = runs.iter().map(|run| run.to.0 - run.from.0).sum();
+            kept.extend(runs.into_iter().rev());
+            glommio::yield_if_needed().await;
+        }
+        kept.reverse();
+        let with_kept = |offsets: OffsetRange| {
+            let [from, to] =
+                [offsets.from, offsets.to].map(|at| kept.partition_point(|run| run.from < at));
+            (offsets, Some(kept[from..to].to_vec()))
+        };
+        let ranges = planner.in_key_order(plan, &segments, conditions);
+        ranges.into_iter().map(with_kept).collect()
+    }
+
     /// The compaction planner's inputs for the records below `end`; `None` if the partition may not be compacted now.
     fn conditions(
         self: &Rc<Self>,
@@ -196,8 +223,8 @@ impl Shard {
         barrier.filter(|_| self.ctx.applied_metadata().allows_compaction)
     }
 
-    /// Compacts the ranges that the planner chooses below the offset `seen.held_from`. A range that fails does not
-    /// stop the others.
+    /// Compacts the ranges that the planner chooses below the offset `seen.held_from`. A range that fails stops
+    /// the others only in an ordered topic.
     async fn compact(
         &self,
         partition: &Rc<Partition>,
@@ -235,37 +262,50 @@ impl Shard {
             }
         }
         let plan = planner.plan(&segments, planned_under);
-        if !plan.is_empty()
+        let is_ordered = partition.leases.borrow().policy().ordered;
+        let steps = match is_ordered {
+            true => partition.in_key_order(planner, &plan, planned_under).await,
+            false => plan.into_iter().map(|offsets| (offsets, None)).collect(),
+        };
+        if !steps.is_empty()
             && let Some(barrier) = self.barrier_to_compact().await
         {
-            for offsets in plan {
+            for (offsets, kept) in steps {
+                let mut compacted = Ok(false);
                 if conditions().is_some_and(|now| offsets.to <= now.held_from) {
-                    let compacted = self.compact_range(partition, barrier, offsets).await;
-                    outcome = outcome
-                        .and(compacted.inspect_err(|_| planner.forget_record_sizes(offsets)));
+                    let kept = kept.unwrap_or_else(|| partition.unfinished_runs(offsets));
+                    compacted = self.compact_range(partition, barrier, offsets, &kept).await;
+                }
+                let is_done = matches!(compacted, Ok(true));
+                let compacted = compacted.inspect_err(|_| planner.forget_record_sizes(offsets));
+                outcome = outcome.and(compacted.map(drop));
+                if is_ordered && !is_done {
+                    break;
                 }
             }
         }
         outcome
     }
 
+    /// Returns whether the range now holds only the `kept` records.
     async fn compact_range(
         &self,
         partition: &Partition,
         barrier: RaftReadBarrier,
         offsets: OffsetRange,
-    ) -> Result<(), StorageError> {
-        let kept = partition.unfinished_runs(offsets);
+        kept: &[OffsetRange],
+    ) -> Result<bool, StorageError> {
         // Save the acks first: after a crash, a key's earlier record must not be redelivered once a later one is gone.
         let has_unsaved = self
             .save_leases(partition, LEASE_SAVES_BEFORE_COMPACTION_MAX)
             .await?;
-        if !has_unsaved
-            && let Some(compacted) = barrier.compact_log(&partition.log, offsets, &kept).await?
-        {
-            partition.count_compaction(&compacted);
+        if has_unsaved {
+            return Ok(false);
         }
-        Ok(())
+        let compacted = barrier.compact_log(&partition.log, offsets, kept).await?;
+        Ok(compacted
+            .inspect(|one| partition.count_compaction(one))
+            .is_some())
     }
 }
 
