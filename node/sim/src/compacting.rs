@@ -5,9 +5,11 @@
 
 use crate::bound::{Bound::*, Bounds};
 use crate::check::{Check, Violation, broken};
+use crate::disk::Record;
 use crate::mutation::Mutation;
 use crate::partition::{End, Event, Partition, START, Settings, Side};
 use crate::search::{Feature, Found, Offers, Suite, search};
+use narad_core::compaction::{CompactionPlanner, PlanningContext, SegmentUsage};
 use narad_core::ids::{Epoch, Offset, WallMs};
 use narad_core::leases::{OffsetRange, Settle};
 use narad_core::manifest::SegmentId;
@@ -20,6 +22,7 @@ pub const SUITE: Suite = Suite {
     models: &[
         ("power cuts", &[(Consumes, 2), (Trims, 2), (Restarts, 1), (FailedWrites, 1)], explore),
         ("moves", &[(Consumes, 2), (Trims, 2), (Moves, 1), (Failures, 1)], explore),
+        ("keys", &[(Consumes, 2), (Trims, 2), (Restarts, 1), (FailedWrites, 1)], explore_ordered),
     ],
     rules: &[
         (Mutation::CompactionBeforeSave, "power cuts", Check::Deletion, "ack is not saved"),
@@ -29,39 +32,21 @@ pub const SUITE: Suite = Suite {
         (Mutation::RecoveryKeepsReplaced, "power cuts", Check::Deletion, "in 2 segments"),
         (Mutation::CompactionRaisesFrontier, "moves", Check::Deletion, "without an ack"),
         (Mutation::CopyWithoutCompacted, "moves", Check::Deletion, "in 0 segments"),
+        (Mutation::CompactionLeavesOlderOfKey, "keys", Check::J6, "comes again"),
+        (Mutation::CompactionReadsAcksAgain, "keys", Check::J6, "comes again"),
     ],
 };
 
 const RECORDS: u64 = 3;
 
-/// Explores from three segments of one record each, of which the first or the second is due tomorrow.
+/// Explores with the first or the second record due tomorrow.
 fn explore(bounds: Bounds, off: Option<Mutation>) -> Found {
-    let firsts = [0, 1].map(|delayed| {
-        let mut settings = Settings::default();
-        (settings.rules.off, settings.due_times) =
-            (off, vec![(delayed, WallMs(START.0 + 86_400_000))]);
-        let mut model = Model {
-            partition: Partition::new(settings, 0),
-            ..Model::default()
-        };
-        for offset in (0..RECORDS).map(Offset) {
-            model.partition.append(offset.0 as u32);
-            let file = File {
-                end: offset.plus(1),
-                records: vec![offset.0],
-                is_synced: true,
-            };
-            model.files.insert(
-                SegmentId {
-                    base: offset,
-                    epoch: Epoch(1),
-                },
-                file,
-            );
-        }
-        model
-    });
-    search(&firsts, bounds)
+    search(&[0, 1].map(|delayed| Model::new(delayed, &[], off)), bounds)
+}
+
+/// Explores an ordered topic, in which two records of one key follow the delayed record of another.
+fn explore_ordered(bounds: Bounds, off: Option<Mutation>) -> Found {
+    search(&[Model::new(0, &[0, 1, 1], off)], bounds)
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -71,6 +56,8 @@ enum Action {
     },
     /// Notes the unfinished records from this segment up to that offset.
     Begin(SegmentId, Offset),
+    /// The same for a plan in which each segment is a range of its own.
+    BeginEach,
     FailRead,
     Continue,
     /// The deletion of one replaced file becomes durable.
@@ -97,12 +84,99 @@ struct Model {
     files: BTreeMap<SegmentId, File>,
     /// The segment that is being written, and its next step.
     writing: Option<(SegmentId, File, Step)>,
+    /// The segments that are written after it, the last one first.
+    planned: Vec<(SegmentId, File)>,
     acked: BTreeSet<u64>,
     /// Saved acks may be unknown, after a lost journal or during a handover.
     may_lack_acks: bool,
 }
 
 impl Model {
+    /// Three segments of one record each. A topic with `keys` is ordered.
+    fn new(delayed: Record, keys: &'static [u64], off: Option<Mutation>) -> Self {
+        let mut settings = Settings {
+            due_times: vec![(delayed, WallMs(START.0 + 86_400_000))],
+            keys,
+            ..Settings::default()
+        };
+        (settings.rules.off, settings.rules.policy.ordered) = (off, !keys.is_empty());
+        let mut model = Self {
+            partition: Partition::new(settings, 0),
+            ..Self::default()
+        };
+        for offset in (0..RECORDS).map(Offset) {
+            model.partition.append(offset.0 as u32);
+            let (base, epoch) = (offset, Epoch(1));
+            let file = File {
+                end: offset.plus(1),
+                records: vec![offset.0],
+                is_synced: true,
+            };
+            model.files.insert(SegmentId { base, epoch }, file);
+        }
+        model
+    }
+
+    /// The segment that would replace a range now.
+    fn compacted(&self, offsets: OffsetRange) -> Option<(SegmentId, File)> {
+        let (first, _) = self.segments().find(|(id, _)| id.base == offsets.from)?;
+        let kept = self.partition.owner.table.leases.unfinished_ranges(offsets);
+        let kept = kept.flat_map(|run| run.from.0..run.to.0);
+        let file = File {
+            end: offsets.to,
+            records: kept.filter(|at| !self.is_removed(*at)).collect(),
+            is_synced: false,
+        };
+        Some((first.next_generation()?, file))
+    }
+
+    fn usage(&self, id: SegmentId, file: &File) -> SegmentUsage {
+        let is_unfinished = |at: &&u64| !self.partition.owner.is_done(**at);
+        SegmentUsage {
+            id,
+            end: file.end,
+            bytes: file.records.len() as u64,
+            records: file.records.len() as u64,
+            unfinished: file.records.iter().filter(is_unfinished).count() as u64,
+            stored: START,
+        }
+    }
+
+    fn begin(&mut self, mut plan: Vec<OffsetRange>) {
+        if self.partition.settings.rules.policy.ordered
+            && !self.partition.is_off(Mutation::CompactionLeavesOlderOfKey)
+        {
+            let segments: Vec<_> = self
+                .segments()
+                .map(|(id, file)| self.usage(*id, file))
+                .collect();
+            let conditions = PlanningContext {
+                is_short_of_space: true,
+                ..PlanningContext::default()
+            };
+            plan = CompactionPlanner::default().in_key_order(&plan, &segments, conditions);
+        }
+        self.planned = plan
+            .into_iter()
+            .map_while(|offsets| self.compacted(offsets))
+            .collect();
+        self.planned.reverse();
+        self.begin_next();
+    }
+
+    fn begin_next(&mut self) {
+        let mut next = self.planned.pop();
+        if self.partition.is_off(Mutation::CompactionReadsAcksAgain) {
+            next = next.and_then(|(id, file)| {
+                self.compacted(OffsetRange {
+                    from: id.base,
+                    to: file.end,
+                })
+            });
+        }
+        self.writing = next.map(|(id, file)| (id, file, Step::SaveAcks));
+    }
+
     /// The files that a recovery uses.
     fn segments(&self) -> impl Iterator<Item = (&SegmentId, &File)> + Clone {
         let keeps_all = self.partition.is_off(Mutation::RecoveryKeepsReplaced);
@@ -160,6 +234,7 @@ impl Model {
                     self.partition.owner.table.leases.mark_done_below(file.end);
                 }
                 self.files.insert(id, file);
+                self.begin_next();
             }
         }
     }
@@ -174,7 +249,7 @@ impl Feature for Model {
 
     fn undergo(&mut self, event: Event) {
         self.partition.undergo(event);
-        self.writing = None;
+        (self.writing, self.planned) = (None, Vec::new());
         self.may_lack_acks |= matches!(event, Event::Restart(End::LostJournal) | Event::Move);
         let omits = event == Event::Move && self.partition.is_off(Mutation::CopyWithoutCompacted);
         let found = self
@@ -200,6 +275,8 @@ impl Feature for Model {
                 (*step == Step::WriteAndSync).then_some(Action::FailRead),
             );
         } else if self.partition.owner.table.asking.is_none() {
+            let is_ordered = self.partition.settings.rules.policy.ordered;
+            offers.add(Trims, is_ordered.then_some(Action::BeginEach));
             for (first, _) in self.segments() {
                 let lasts = self.segments().filter(|(last, _)| *last >= first);
                 offers.add(
@@ -213,26 +290,15 @@ impl Feature for Model {
     fn act(&mut self, action: Action) -> Result<(), Violation> {
         match action {
             Action::Deliver { acks } => self.deliver(acks)?,
-            Action::Begin(first, end) => {
-                let kept = self
-                    .partition
-                    .owner
-                    .table
-                    .leases
-                    .unfinished_ranges(OffsetRange {
-                        from: first.base,
-                        to: end,
-                    });
-                let records = kept
-                    .flat_map(|run| run.from.0..run.to.0)
-                    .filter(|at| !self.is_removed(*at))
-                    .collect();
-                let file = File {
-                    end,
-                    records,
-                    is_synced: false,
-                };
-                self.writing = first.next_generation().map(|id| (id, file, Step::SaveAcks));
+            Action::Begin(first, to) => self.begin(vec![OffsetRange {
+                from: first.base,
+                to,
+            }]),
+            Action::BeginEach => {
+                let each = self
+                    .segments()
+                    .map(|(id, file)| self.usage(*id, file).offset_range());
+                self.begin(each.collect());
             }
             Action::FailRead => match &mut self.writing {
                 Some((_, file, _))
@@ -240,7 +306,7 @@ impl Feature for Model {
                 {
                     file.records.pop();
                 }
-                _ => self.writing = None,
+                _ => (self.writing, self.planned) = (None, Vec::new()),
             },
             Action::Continue => self.continue_writing(),
             Action::Delete(id) => drop(self.files.remove(&id)),
@@ -249,6 +315,14 @@ impl Feature for Model {
     }
 
     fn audit(&self) -> Result<(), Violation> {
+        let comes_again =
+            |offset| !self.is_removed(offset) && !self.partition.owner.is_done(offset);
+        if self.partition.settings.rules.policy.ordered && comes_again(1) && self.is_removed(2) {
+            return broken(
+                Check::J6,
+                "1 comes again, and 2 of its key is removed".into(),
+            );
+        }
         for offset in 0..RECORDS {
             let (is_removed, is_done) = (
                 self.is_removed(offset),

@@ -223,6 +223,10 @@ mutations! {
     RecoveryKeepsReplaced = "recovery keeps the segments that a compacted one replaces",
     /// As retention does.
     CompactionRaisesFrontier = "compaction raises the frontier to its end",
+    /// An ordered topic's plan is taken as it is.
+    CompactionLeavesOlderOfKey = "compaction removes a key's newer record before its older one",
+    /// Each range goes by the acks at its own beginning.
+    CompactionReadsAcksAgain = "an ordered topic's ranges are compacted by different acks",
     /// The target gets only the segments that appends wrote.
     CopyWithoutCompacted = "a copy leaves out compacted segments",
     /// Its recovery then shows a record beyond the capture, which both owners deliver.
