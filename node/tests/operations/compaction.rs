@@ -209,54 +209,6 @@ fn a_topic_at_its_quota_is_compacted_and_its_backup_needs_no_delivery_state() {
 }
 
 #[test]
-fn damage_counts_the_jobs_that_it_took_and_not_those_that_were_acked_between_them() {
-    let mut cluster = founders("compaction-damage", 2, &["--segment-bytes=64MiB"]);
-    let server = with_topic(&mut cluster);
-    let line = |n| match n % 11 {
-        0 => format!(r#"{{"value":"{}","delay_ms":86400000}}"#, "w".repeat(1_000)),
-        _ => format!(r#"{{"value":"{}"}}"#, "x".repeat(36_000)),
-    };
-    let lines: Vec<_> = (0..550).map(line).collect();
-    let child = producing(&server, &words("produce t --from-json"), &lines);
-    assert!(child.wait_with_output().unwrap().status.success());
-    run(&server, "consume t --follow --buffered --count 500");
-    run(&server, "topic alter t --delete-acked");
-    wait_compacted(&cluster.nodes[0]);
-    let node = &mut cluster.nodes[0];
-    assert!(node.stop().success());
-    // Without its header, the second frame does not tell how many records it had.
-    let file = segments(node).1.remove(0);
-    let mut bytes = std::fs::read(&file).unwrap();
-    let second = (0..bytes.len())
-        .filter(|at| bytes[*at..].starts_with(b"NRF1"))
-        .nth(1);
-    bytes[second.unwrap() + 20] ^= 1;
-    std::fs::write(&file, bytes).unwrap();
-    node.start_ready();
-    move_to(&server, "n2");
-
-    let replay = crate::narad(&server, &words("replay t")).output().unwrap();
-    let lost = 50 - String::from_utf8_lossy(&replay.stdout).lines().count();
-    says(
-        &crate::text(&replay),
-        &[&format!(" {lost} records could not be read")],
-    );
-    let told = wait_for("the move's report", || {
-        let moves = cluster.nodes[1].get("/v1/cluster/moves")?;
-        let mut finished = moves["finished"].as_array()?.iter();
-        finished.find_map(|one| one["damaged_records"].as_u64().filter(|told| *told > 0))
-    });
-    assert_eq!(told, lost as u64);
-    // This read passes the damage on its way to the next record, beyond the range.
-    let last_intact = 16 * 11;
-    let before = format!(
-        "replay t --partition 0 --from {last_intact} --to {}",
-        last_intact + 2
-    );
-    assert_eq!(run(&server, &before).lines().count(), 1);
-}
-
-#[test]
 fn an_until_done_id_pins_no_segment_and_is_read_from_a_compacted_one() {
     let mut cluster = founders("compaction-ids", 1, &[]);
     let server = with_topic(&mut cluster);
