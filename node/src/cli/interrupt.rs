@@ -5,7 +5,7 @@
 //! call of the command is interrupted half-way.
 
 use super::error::{CliError, CliResult};
-pub(super) use crate::process::signals::SIGNAL_DEBOUNCE;
+use crate::process::signals::SIGNAL_DEBOUNCE;
 use futures::future::{Either, select};
 use nix::sys::signal::{SigSet, Signal};
 use std::future::poll_fn;

@@ -58,8 +58,7 @@ impl TopicView {
 
     fn other_rules(&self) -> [(bool, &'static str); 5] {
         let settings = &self.all_settings;
-        let backoff = crate::convert::settings_from_view(settings).ok();
-        let backoff = backoff.and_then(|parsed| parsed.retry_backoff);
+        let backoff = crate::duration::parse_backoff(&settings.retry_backoff).unwrap_or(None);
         let partitions = self.partitions.len().max(1) as u64;
         let retained_bytes = settings.retention_bytes.saturating_mul(partitions);
         [
