@@ -96,7 +96,7 @@ pub(super) async fn jobs(
         partition: params.get_partition(),
         offset: params.get_from(),
         one_partition: params.get_one_partition(),
-        max_records: super::records::parse_max_records(params.get_max_records())?,
+        max_records: params.get_max_records(),
     };
     let view = api
         .list_unacked_jobs(params.get_topic()?.to_str()?, query)

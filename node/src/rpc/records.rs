@@ -57,17 +57,6 @@ pub(super) fn parse_optional_partition(index: i32) -> Result<Option<PartitionInd
     })
 }
 
-/// Reads `maxRecords`. More than the node's limit only asks for all that fits, but an answer has at least one record.
-pub(super) fn parse_max_records(count: u32) -> Result<u32, WireFault> {
-    match count {
-        0 => Err(faults::invalid(
-            "maxRecords is 0",
-            "ask for at least one record, or leave it out",
-        )),
-        count => Ok(count),
-    }
-}
-
 fn read_produce(params: node::ProduceParams) -> Result<ParsedProduceRequest, WireFault> {
     let params = params.get()?;
     let partition = parse_optional_partition(params.get_partition())?;
@@ -94,7 +83,7 @@ pub(super) async fn consume(
         wait_ms: params.get_wait_ms(),
         consumer: params.get_consumer()?.to_string()?,
         options: LeaseRequest {
-            max_records: parse_max_records(params.get_max_records())? as usize,
+            max_records: params.get_max_records() as usize,
             max_bytes: params.get_max_bytes() as usize,
             visibility_ms,
             partition: parse_optional_partition(params.get_partition())?,
@@ -233,7 +222,7 @@ pub(super) async fn replay(
         from_time: WallMs(params.get_from_time_ms()),
         to: Offset(params.get_to()),
         waiting_only: params.get_waiting_only(),
-        max_records: parse_max_records(params.get_max_records())? as usize,
+        max_records: params.get_max_records() as usize,
         max_bytes: params.get_max_bytes() as usize,
     };
     let (topic, local_only) = (params.get_topic()?.to_string()?, params.get_local_only());
