@@ -33,6 +33,23 @@ pub(super) fn limit_bytes() -> usize {
     LIMIT_BYTES.get()
 }
 
+/// Counts bytes against the executor's budget until dropped.
+#[derive(Debug, Default)]
+pub(super) struct BudgetGuard(u64);
+
+impl BudgetGuard {
+    pub(super) fn new(bytes: u64) -> Self {
+        REQUESTED_BYTES.set(REQUESTED_BYTES.get() + bytes);
+        Self(bytes)
+    }
+}
+
+impl Drop for BudgetGuard {
+    fn drop(&mut self) {
+        let _ = REQUESTED_BYTES.try_with(|a| a.set(a.get().saturating_sub(self.0)));
+    }
+}
+
 #[derive(Clone, Debug)]
 pub(crate) struct CachedFrame {
     pub(crate) base: Offset,

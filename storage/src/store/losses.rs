@@ -4,12 +4,10 @@
 //! is scanned once for each new damage. If it cannot be scanned, every offset of a damaged frame counts.
 
 use super::Store;
-use super::read::ReadBatch;
 use super::scanning::scan_file;
 use crate::format::list::Totals;
 use crate::limits::MAX_HOLES;
 use crate::scan::{Hole, ScanEvent};
-use narad_core::ids::Offset;
 use narad_core::leases::OffsetRange;
 use narad_core::manifest::SegmentId;
 
@@ -24,7 +22,7 @@ pub(crate) struct Loss {
 
 impl Loss {
     /// The number of offsets that this loss shares with a range.
-    fn overlap(&self, range: OffsetRange) -> u64 {
+    pub(super) fn overlap(&self, range: OffsetRange) -> u64 {
         let (from, to) = (
             self.offsets.from.max(range.from),
             self.offsets.to.min(range.to),
@@ -78,49 +76,8 @@ fn losses_of(holes: &[Hole], known: &Totals, found: &Totals) -> Vec<Loss> {
 }
 
 impl Store {
-    /// Corrects the count of a read that began at `from`, and has skipped offsets of compacted segments.
-    pub(super) async fn count_losses(&self, from: Offset, batch: &mut ReadBatch) {
-        let read = OffsetRange {
-            from,
-            to: batch.next,
-        };
-        let compacted: Vec<_> = {
-            let state = self.state.borrow();
-            let first = state.segments.partition_point(|one| one.totals.end <= from);
-            let within = state.segments[first..]
-                .iter()
-                .take_while(|one| one.id.base < read.to);
-            let compacted = within.filter(|one| one.id.is_compacted());
-            compacted
-                .map(|one| (one.id, one.totals, state.start))
-                .collect()
-        };
-        for (id, totals, start) in compacted {
-            let part = OffsetRange {
-                from: from.max(id.base).max(start),
-                to: read.to.min(totals.end),
-            };
-            let found = batch
-                .records
-                .iter()
-                .filter(|(at, _)| (part.from..part.to).contains(at));
-            let skipped = batch.not_removed(part) - found.count() as u64;
-            if skipped > 0 {
-                let losses = self.losses(id, totals, part, skipped).await;
-                let within = losses
-                    .into_iter()
-                    .flatten()
-                    .filter(|loss| loss.overlap(part) > 0);
-                batch.losses.extend(within);
-            }
-        }
-        batch.skipped = batch
-            .stored_within(read)
-            .saturating_sub(batch.records.len() as u64);
-    }
-
     /// The losses of a segment, which explain at least so many `skipped` offsets of a range.
-    async fn losses(
+    pub(super) async fn losses(
         &self,
         id: SegmentId,
         totals: Totals,

@@ -6,8 +6,7 @@
 //! Invariants: pieces come only from verified frames, and live only in memory. A piece that does not match its checksum
 //! is not used.
 
-use super::cache::{REQUESTED_BYTES, limit_bytes};
-use super::read_ahead::BudgetGuard;
+use super::cache::{BudgetGuard, REQUESTED_BYTES, limit_bytes};
 use crate::disk::DiskFile;
 use crate::format::batch::{Batch, StoredRecord};
 use crate::format::frame::FrameHeader;

@@ -25,7 +25,7 @@ pub struct ReadBatch {
     /// Offsets below `next` whose records were acked and then removed by compaction, ascending.
     pub removed: Vec<OffsetRange>,
     /// The damage that the read has passed in compacted segments.
-    pub(super) losses: Vec<Loss>,
+    losses: Vec<Loss>,
 }
 
 /// The handling of read errors.
@@ -235,6 +235,47 @@ impl Store {
         }
         self.store_read_ahead(reader);
         Ok(())
+    }
+
+    /// Corrects the count of a read that began at `from`, and has skipped offsets of compacted segments.
+    async fn count_losses(&self, from: Offset, batch: &mut ReadBatch) {
+        let read = OffsetRange {
+            from,
+            to: batch.next,
+        };
+        let compacted: Vec<_> = {
+            let state = self.state.borrow();
+            let first = state.segments.partition_point(|one| one.totals.end <= from);
+            let within = state.segments[first..]
+                .iter()
+                .take_while(|one| one.id.base < read.to);
+            let compacted = within.filter(|one| one.id.is_compacted());
+            compacted
+                .map(|one| (one.id, one.totals, state.start))
+                .collect()
+        };
+        for (id, totals, start) in compacted {
+            let part = OffsetRange {
+                from: from.max(id.base).max(start),
+                to: read.to.min(totals.end),
+            };
+            let found = batch
+                .records
+                .iter()
+                .filter(|(at, _)| (part.from..part.to).contains(at));
+            let skipped = batch.not_removed(part) - found.count() as u64;
+            if skipped > 0 {
+                let losses = self.losses(id, totals, part, skipped).await;
+                let within = losses
+                    .into_iter()
+                    .flatten()
+                    .filter(|loss| loss.overlap(part) > 0);
+                batch.losses.extend(within);
+            }
+        }
+        batch.skipped = batch
+            .stored_within(read)
+            .saturating_sub(batch.records.len() as u64);
     }
 
     /// The cheapest reader for the next records of a batch. Only a read that continues another, or asks for much, reads

@@ -7,7 +7,7 @@
 //! readers of an executor have requested and decoded.
 
 use super::bad_blocks;
-use super::cache::{REQUESTED_BYTES, limit_bytes};
+use super::cache::{BudgetGuard, REQUESTED_BYTES, limit_bytes};
 use super::pieces::Piece;
 use crate::disk::{self, DiskFile};
 use crate::error::StorageError;
@@ -34,23 +34,6 @@ struct Chunk {
     len: u64,
     read: glommio::Task<Result<ReadResult, StorageError>>,
     bytes: BudgetGuard,
-}
-
-/// Counts bytes against the executor's budget until dropped.
-#[derive(Debug, Default)]
-pub(super) struct BudgetGuard(u64);
-
-impl BudgetGuard {
-    pub(super) fn new(bytes: u64) -> Self {
-        REQUESTED_BYTES.set(REQUESTED_BYTES.get() + bytes);
-        Self(bytes)
-    }
-}
-
-impl Drop for BudgetGuard {
-    fn drop(&mut self) {
-        let _ = REQUESTED_BYTES.try_with(|a| a.set(a.get().saturating_sub(self.0)));
-    }
 }
 
 /// One reader's position in a segment: decoded records, then the bytes of an incomplete frame, then the chunks in
@@ -103,7 +86,7 @@ impl ReadAhead {
             chunks: VecDeque::new(),
             requested: 0,
             window: 0,
-            resting: BudgetGuard(0),
+            resting: BudgetGuard::default(),
         }
     }
 
