@@ -175,9 +175,16 @@ impl RunningChildProcess {
             end_processes(&self.line);
         }
         let (last_line, supervised) = (&mut self.ended).await?;
-        let supervised = supervised?;
-        if !supervised.success() {
-            warn("may have left processes running: they cannot be killed, or their supervisor was");
+        match supervised?.code() {
+            Some(supervisor::EXIT_TERMINATED) if cut.is_none() => {
+                warn(
+                    "left processes running, which were terminated; let the command wait for them",
+                );
+            }
+            Some(0 | supervisor::EXIT_TERMINATED) => {}
+            _ => warn(
+                "may have left processes running: they cannot be killed, or their supervisor was",
+            ),
         }
         let Some(status) = status else {
             return Err(cut.expect("the end has come"));

@@ -2,7 +2,7 @@
 //!
 //! It is a subreaper, so the job's processes stay its descendants, whatever their group or session and whichever of
 //! their parents exit. It writes the command's wait status to its connection. When the worker shuts that connection
-//! down, or dies, it terminates what is left. It exits with 0 once no process is.
+//! down, or dies, it terminates what is left. It exits once no process is.
 //!
 //! Invariants: it is a fork of a program with threads, so it makes only system calls, and allocates nothing. It signals
 //! no process of another job.
@@ -22,6 +22,8 @@ use std::time::{Duration, Instant};
 
 /// Time between SIGTERM and SIGKILL, enough for a process to remove a temporary file.
 pub(super) const SIGTERM_GRACE: Duration = Duration::from_secs(2);
+/// The supervisor's exit code if it had to end processes, and all have ended.
+pub(super) const EXIT_TERMINATED: i32 = 2;
 /// How often SIGKILL is sent, since processes can fork meanwhile. Those of another user, or on a hung disk, outlast it.
 const KILL_ROUNDS: u32 = 20;
 /// The time between those rounds.
@@ -61,9 +63,15 @@ pub(super) fn fork_command(line: &UnixStream, worker: Pid) -> io::Result<()> {
         command: child,
         has_reported: false,
     };
-    let is_clean = job.wait(None) || job.terminate();
+    let code = if job.wait(None) {
+        0
+    } else if job.terminate() {
+        EXIT_TERMINATED
+    } else {
+        1
+    };
     // SAFETY: the exit handlers and buffers that this skips are the worker's.
-    unsafe { libc::_exit((!is_clean).into()) }
+    unsafe { libc::_exit(code) }
 }
 
 /// Gives the command its own session, and has the kernel kill its process group when one of the pipe's `ends` closes.
