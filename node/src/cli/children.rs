@@ -21,7 +21,7 @@ pub enum ChildStartPosition {
 /// How a child is fed.
 #[derive(Debug, Args)]
 pub struct FeedArgs {
-    /// Hold each record back for so long after the parent stored it: 1s to 365d
+    /// Wait so long after the parent stored a record: 1s to 365d
     #[arg(long, value_name = "TIME", requires = "parent", value_parser = units::parse_ms::<u64>)]
     pub delay: Option<u64>,
     /// Where the child begins (default: tail)

@@ -207,8 +207,10 @@ fn members(view: &MembersView) -> String {
             (status, true) => format!("{status}, draining"),
         };
         // A node that could not query its disk reports 0 for both.
-        let disk = member.disk_used_bytes.zip(member.disk_free_bytes);
-        let (used, free) = disk.filter(|both| *both != (0, 0)).unzip();
+        let (used, free) = match (member.disk_used_bytes, member.disk_free_bytes) {
+            (Some(0), Some(0)) => (None, None),
+            reported => reported,
+        };
         rows.add_row(vec![
             member.id.clone(),
             status,

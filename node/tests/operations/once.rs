@@ -323,7 +323,7 @@ fn a_salvage_and_a_redrive_drop_no_record_for_its_own_id() {
 
 #[test]
 fn a_salvage_brings_a_keys_newer_record_when_the_promoted_owner_has_repeated_the_older() {
-    let (mut cluster, server) = with_ordered("once-salvage", 3);
+    let (mut cluster, server) = with_ordered("once-salvage-order", 3);
     let target = &mut cluster.nodes[1];
     (target.next_env).push(("NARAD_STOP_BEFORE".into(), "begin".into()));
     target.restart();
