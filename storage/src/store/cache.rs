@@ -35,7 +35,7 @@ pub(super) fn limit_bytes() -> usize {
 
 /// Counts bytes against the executor's budget until dropped.
 #[derive(Debug, Default)]
-pub(super) struct BudgetGuard(u64);
+pub(super) struct BudgetGuard(pub(super) u64);
 
 impl BudgetGuard {
     pub(super) fn new(bytes: u64) -> Self {

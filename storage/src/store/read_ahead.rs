@@ -86,7 +86,7 @@ impl ReadAhead {
             chunks: VecDeque::new(),
             requested: 0,
             window: 0,
-            resting: BudgetGuard::default(),
+            resting: BudgetGuard(0),
         }
     }
 
