@@ -270,7 +270,7 @@ def test_ignored_names_are_told_and_logged_once_without_their_values(
 
     assert told(plain.post(f"{topic}/records", json={"payload": 1, "topic": "other"})) == ["topic"]
     assert told(plain.post(f"{topic}/produce", content="2", headers={"Idempotency-Key": "a"})) == ["Idempotency-Key"]
-    first, second = node.get(f"{topic}/consume?wait=10s"), node.get(f"{topic}/consume?wait=10s")
+    first, second = node.get(f"{topic}/consume", wait="10s"), node.get(f"{topic}/consume", wait="10s")
     # A record that is sent back as it was read asks for nothing.
     assert told(plain.post(f"{topic}/records", json=first)) == []
     assert told(plain.post(f"{topic}/acks", json={**first, "result": 7, "reason": "x"})) == ["result", "reason"]
