@@ -157,9 +157,14 @@ class Extras(Case):
         self.assertEqual(len(await self.stored()), 3 * 64 + 80)
 
     async def test_a_retention_says_how_many_are_not_due(self):
-        await self.client.produce(self.topic, [Record(b"late", delay_ms=HOUR_MS), *numbered(2)])
+        async def append(records):
+            await self.client.produce(self.topic, records)
+            while records[-1].value not in await self.stored():  # they may wait in an ingress WAL
+                await asyncio.sleep(0.02)
+
+        await append([Record(b"late", delay_ms=HOUR_MS), *numbered(2)])
         await self.move(0)  # seals the segment: a limit of bytes deletes no other
-        await self.client.produce(self.topic, [Record(b"fills the limit")])
+        await append([Record(b"fills the limit")])
         await self.client.consume(self.topic, wait_ms=60_000)
         expiring = (await self.client.describe_topic(self.topic, retention_bytes=1)).partitions[0].expiring
         self.assertEqual((type(expiring), expiring.records, expiring.notDue), (narad.Expiring, 3, 1))
