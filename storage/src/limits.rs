@@ -193,8 +193,14 @@ const _: () =
 /// to release the memory of a busy hour.
 pub const FREED_MEMORY_KEPT_MS: u32 = 10_000;
 
-/// Zeros are written ahead of small appends in units of this.
+/// Zeros are written ahead of groups above [`FILL_ALWAYS_BYTES`] in units of this.
 pub const FILL_BYTES: u64 = 512 << 10;
+
+/// The unit ahead of smaller groups. The next group's sync waits for a fill, so a large one would be their p99.
+pub const SMALL_FILL_BYTES: u64 = 128 << 10;
+
+/// The next fill begins when less than this is filled ahead of the appends.
+pub const FILL_LEAD_BYTES: u64 = 256 << 10;
 
 /// Groups written to a segment before zero-filling starts; it does not pay for a partition with occasional records.
 pub const FILL_AFTER_GROUPS: u64 = 12;
@@ -279,7 +285,7 @@ const _: () = {
     // A chunk is smaller than twice `GROUP_CHUNK_BYTES`.
     assert!(2 * GROUP_CHUNK_BYTES <= IO_CHUNK_BYTES && CRC_STEP_BYTES <= GROUP_CHUNK_BYTES);
     assert!(POOLED_BUFFERS * GROUP_CHUNK_BYTES > GROUP_BYTES);
-    assert!(FILL_BYTES.is_multiple_of(PAGE_BYTES));
+    assert!(FILL_BYTES.is_multiple_of(PAGE_BYTES) && SMALL_FILL_BYTES.is_multiple_of(PAGE_BYTES));
     assert!(FILL_BYTES <= IO_CHUNK_BYTES as u64);
     assert!(EXECUTOR_CACHE_BYTES as u64 >= READ_WINDOW_BYTES);
     assert!(IDLE_EXTENT_BYTES.is_multiple_of(PAGE_BYTES) && IDLE_EXTENT_BYTES < FIRST_EXTENT_BYTES);

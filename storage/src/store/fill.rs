@@ -10,7 +10,8 @@ use super::wait::WaitUntil;
 use super::{State, Store};
 use crate::disk::DiskFile;
 use crate::limits::{
-    FILL_AFTER_GROUPS, FILL_ALWAYS_BYTES, FILL_BYTES, FILL_GROUP_BYTES, PAGE_BYTES,
+    FILL_AFTER_GROUPS, FILL_ALWAYS_BYTES, FILL_BYTES, FILL_GROUP_BYTES, FILL_LEAD_BYTES,
+    PAGE_BYTES, SMALL_FILL_BYTES,
 };
 use glommio::io::DmaBuffer;
 use std::rc::Rc;
@@ -18,6 +19,7 @@ use std::rc::Rc;
 thread_local! {
     /// All logs write the same zeros, so that no fill clears or maps memory.
     static WHOLE_FILL: Rc<DmaBuffer> = zeros(FILL_BYTES);
+    static SMALL_FILL: Rc<DmaBuffer> = zeros(SMALL_FILL_BYTES);
 }
 
 fn zeros(len: u64) -> Rc<DmaBuffer> {
@@ -42,8 +44,12 @@ impl State {
             return None;
         }
         let from = self.filled.max(len).next_multiple_of(PAGE_BYTES);
-        let to = self.allocated.min(from + FILL_BYTES);
-        if from > len + FILL_BYTES / 2 || to <= from {
+        let fill_bytes = match self.mean_group_bytes <= FILL_ALWAYS_BYTES {
+            true => SMALL_FILL_BYTES,
+            false => FILL_BYTES,
+        };
+        let to = self.allocated.min(from + fill_bytes);
+        if from > len + FILL_LEAD_BYTES || to <= from {
             return None;
         }
         self.filling = Some(from);
@@ -67,6 +73,7 @@ impl Store {
         glommio::spawn_local(async move {
             let zeros = match to - from {
                 FILL_BYTES => WHOLE_FILL.with(Rc::clone),
+                SMALL_FILL_BYTES => SMALL_FILL.with(Rc::clone),
                 len => zeros(len),
             };
             let result = match file.write(zeros, from).await {
