@@ -9,6 +9,7 @@
 extern crate alloc;
 
 pub mod access;
+pub mod affinity;
 pub mod budget;
 pub mod compaction;
 pub mod consumers;
@@ -27,6 +28,7 @@ pub mod moves;
 pub mod peer_addresses;
 pub mod planner;
 pub mod plural;
+pub mod poll_line;
 pub mod reclaim;
 pub mod record;
 pub mod redrive;
@@ -34,6 +36,7 @@ pub mod restore;
 pub mod retention;
 pub mod routing;
 pub mod throttle;
+pub mod waiters;
 
 #[cfg(test)]
 mod testing;

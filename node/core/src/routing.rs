@@ -107,6 +107,11 @@ impl StickyPartition {
         self.bytes += bytes;
     }
 
+    /// Begins a turn of this partition.
+    pub const fn stick_to(&mut self, partition: PartitionIndex) {
+        (self.at, self.bytes) = (Some(partition), 0);
+    }
+
     /// Makes the next unkeyed records go to the next partition.
     pub fn force_rotation(&mut self) {
         self.bytes = self.bytes.max(STICKY_PARTITION_MAX_BYTES);
@@ -121,7 +126,7 @@ pub type OpenLocalPartition = (PartitionIndex, ShardIndex);
 #[derive(Debug, Default)]
 pub struct PartitionRotation {
     count: u64,
-    by_shard: BTreeMap<ShardIndex, u64>,
+    by_shard: BTreeMap<ShardIndex, Option<u64>>,
     by_partition: BTreeMap<PartitionIndex, u64>,
 }
 
@@ -137,9 +142,9 @@ impl PartitionRotation {
         shards: u32,
         open: &[OpenLocalPartition],
     ) -> PartitionIndex {
-        let is_new = self.by_shard.insert(shard, self.count).is_none();
+        let is_new = self.by_shard.insert(shard, Some(self.count)).is_none();
         let is_idle = |other| {
-            let last = self.by_shard.get(&other);
+            let last = self.by_shard.get(&other).copied().flatten();
             !is_new && last.is_none_or(|last| self.count - last > IDLE_ROUNDS * u64::from(shards))
         };
         let rank = |&&(partition, at): &&OpenLocalPartition| {
@@ -152,6 +157,11 @@ impl PartitionRotation {
         self.count += 1;
         self.by_partition.insert(chosen, self.count);
         chosen
+    }
+
+    /// Counts a shard as having no producer until its next turn, because one has moved away.
+    pub fn note_producer_left(&mut self, shard: ShardIndex) {
+        self.by_shard.insert(shard, None);
     }
 }
 

@@ -45,6 +45,10 @@ pub enum Check {
     J9,
     /// An id counts exactly while its job is unfinished, and a cancelled job is not delivered.
     J10,
+    /// A consume finds a record whose produce was answered before, whichever shard has it.
+    J11,
+    /// No record waits while a consumer that could take it idles.
+    WakeUp,
     /// An unfinished record is deleted only for a cause that an operator chose, and sparing it stops no producer.
     J12,
     /// A purge that succeeds ends what was acknowledged before it, and none ends what is produced after its answer.

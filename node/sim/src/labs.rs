@@ -20,6 +20,7 @@ pub const SUITES: &[Suite] = &[
     deleting::SUITE,
     crate::compacting::SUITE,
     crate::retaining::SUITE,
+    crate::waking::SUITE,
 ];
 
 /// The broken promise, where it was found, and the number of actions that lead there.

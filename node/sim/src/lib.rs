@@ -36,6 +36,7 @@ pub mod setup;
 pub mod shared;
 pub mod until_done;
 pub mod verdicts;
+pub mod waking;
 pub mod walk;
 pub mod world;
 

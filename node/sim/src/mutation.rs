@@ -235,6 +235,22 @@ mutations! {
     SizeLimitIgnoresAcks = "retention by size takes unfinished records as it takes acked ones",
     /// Only appends would let that segment go.
     QuotaCountsSparedSegment = "a quota counts the segment that retention by size spares",
+    /// Records that arrive between its last look and its parking wake nobody.
+    ParksWithoutLooking = "a consumer parks without looking at the ready partitions",
+    /// The record's only wake-up is lost with it.
+    LeaverKeepsTurn = "a woken consumer that leaves wakes no other",
+    /// The rest of a batch waits.
+    ServedConsumerKeepsTurn = "a consumer that leaves records behind wakes no other",
+    /// A consumer of one partition is woken for another.
+    WakeIgnoresPartition = "a record wakes a consumer that cannot take it",
+    /// Whatever is left in the partition.
+    LeaseClearsFlag = "a lease clears its shard's flag",
+    /// A nacked record is not announced.
+    SettleIsNotPublished = "a settle does not set its shard's flag",
+    /// No record arrives to announce a retry.
+    NoTimerForDueTime = "the owner sets no timer for a due time",
+    /// Nobody polls the other owners any more.
+    HeadLeavesInSilence = "the head of a line leaves without handing its place on",
     /// Neither its frames nor its digest are checked.
     TailNotVerified = "the tail that comes with a capture is not verified",
     /// The flip is proposed while the tail may still be lost.

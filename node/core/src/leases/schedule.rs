@@ -41,6 +41,13 @@ impl ClockSnapshot {
         }
     }
 
+    /// Whether the wall clock was adjusted since an `earlier` reading, or has gained or lost trust.
+    #[must_use]
+    pub const fn has_changed_since(self, earlier: Self) -> bool {
+        self.is_trusted != earlier.is_trusted
+            || self.boot_time().0.abs_diff(earlier.boot_time().0) >= STEP_MIN_MS
+    }
+
     const fn boot_time(self) -> BootTime {
         BootTime::from_clocks(self.wall, self.mono)
     }

@@ -1,7 +1,7 @@
 //! Finds the partitions that differ between two metadata versions, in time proportional to the changes.
 
-use super::MetaState;
-use crate::ids::{NodeId, PartitionIndex, PartitionKey};
+use super::{MetaState, Topic};
+use crate::ids::{NodeId, PartitionIndex, PartitionKey, TopicId};
 use alloc::collections::BTreeSet;
 use alloc::sync::Arc;
 use alloc::vec::Vec;
@@ -36,6 +36,19 @@ impl MetaState {
             }
         }
         Some(changed)
+    }
+
+    /// The topics of `old` whose settings for deliveries have changed since.
+    pub fn topics_with_new_policy_since<'a>(
+        &'a self,
+        old: &'a Self,
+    ) -> impl Iterator<Item = TopicId> {
+        let policy = |topic: &Topic| (topic.delivery_policy(), topic.settings.feed_only);
+        (self.topics.values_not_shared_with(&old.topics))
+            .filter(move |new| {
+                (old.topics.get(&new.id)).is_some_and(|old| policy(old) != policy(new))
+            })
+            .map(|topic| topic.id)
     }
 }
 

@@ -32,6 +32,11 @@ fn postpone_and_reject_keep_their_promises_in_every_order() {
 }
 
 #[test]
+fn no_record_waits_beside_an_idle_consumer_in_any_order() {
+    assert!(report::suite(&narad_sim::waking::SUITE));
+}
+
+#[test]
 fn keys_keep_their_order_in_every_order_of_steps() {
     assert!(report::suite(&ordered::SUITE));
 }

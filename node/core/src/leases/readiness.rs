@@ -1,0 +1,60 @@
+//! Tells, without reading the log, whether a consume could get anything from a partition.
+//!
+//! Invariants: the answer changes only with the table or the log's end, or at the time that comes with it.
+
+use super::LeaseTable;
+use crate::ids::{MonoMs, Offset};
+
+/// What a partition has for consumers.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
+pub enum Readiness {
+    /// No consume gets a record, whatever the topic's settings become.
+    #[default]
+    Empty,
+    /// Something holds records back. A consume may still get some, or an error.
+    Blocked,
+    /// A record may be ready once more keys of an ordered topic are read.
+    Unindexed,
+    /// Any consume gets a record, unless it is damaged or turns out not to be due.
+    Ready,
+}
+
+impl LeaseTable {
+    /// The partition's readiness, and when a waiting record's due time next changes it. The end of a lease is not
+    /// foreseen: [`Self::expire`] changes the table.
+    pub fn readiness(
+        &self,
+        hwm: Offset,
+        now: impl FnOnce() -> MonoMs,
+    ) -> (Readiness, Option<MonoMs>) {
+        if self.closed {
+            return (Readiness::Empty, None);
+        }
+        if self.next_fresh(hwm, 1).is_some() {
+            return (Readiness::Ready, None);
+        }
+        let dues = [&self.waiting, &self.scheduled].map(|set| set.first_due_time());
+        let now = match dues {
+            [None, None] => MonoMs(0),
+            _ => now(),
+        };
+        let is_held_back = self.unseen.first_range().is_some_and(|run| run.from < hwm)
+            || dues.iter().flatten().any(|due| *due <= now)
+            || self.behind.len() + self.exhausted.len() > 0
+            // A reserved record may be given back.
+            || self.held.len() > self.expiry.len()
+            || self.review_from.is_some()
+            || !self.is_in_charge();
+        let readiness = if self.next_retry(now).is_some() {
+            Readiness::Ready
+        } else if self.next_key_index_offset(hwm, 1).is_some() {
+            Readiness::Unindexed
+        } else if is_held_back {
+            Readiness::Blocked
+        } else {
+            Readiness::Empty
+        };
+        let next_due = dues.into_iter().flatten().filter(|due| *due > now).min();
+        (readiness, next_due)
+    }
+}
