@@ -32,7 +32,7 @@ pub use link::Link;
 pub use memory_budget::{MemoryAccount, MemoryReservation, MemoryShare, Pool};
 pub use network::serve_over_library;
 pub use panic_isolation::{PanicBoundaryDispatch, new_client, new_shared_client, panic_is_caught};
-pub use server::serve_over;
+pub use server::{RpcServer, Suspended, SuspendedRpc, serve_over};
 
 // Programs written against earlier releases use these names.
 #[doc(hidden)]

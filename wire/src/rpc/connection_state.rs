@@ -186,6 +186,17 @@ impl ConnectionState {
         self.0.unanswered.get() > 0
     }
 
+    /// Whether more than one call was read and is not answered yet.
+    #[must_use]
+    pub fn has_concurrent_calls(&self) -> bool {
+        self.0.unanswered.get() > 1
+    }
+
+    /// Whether the connection goes on, and its end would give back no lease.
+    pub(super) fn is_at_rest(&self) -> bool {
+        self.0.receipts.get() == 0 && !self.is_closing() && !self.has_ended()
+    }
+
     pub(super) fn stop_sending(&self) {
         self.0.muted.set(true);
     }
@@ -233,6 +244,14 @@ impl<S> MonitoredStream<S> {
     /// Wraps a stream, so that its written bytes and its end are recorded in the connection state `line`.
     pub fn new(stream: S, line: ConnectionState) -> Self {
         Self { stream, line }
+    }
+
+    pub(super) fn get_ref(&self) -> &S {
+        &self.stream
+    }
+
+    pub(super) fn into_inner(self) -> S {
+        self.stream
     }
 
     fn note<T>(&self, result: io::Result<T>) -> Poll<io::Result<T>> {

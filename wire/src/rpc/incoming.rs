@@ -169,6 +169,22 @@ impl<R: AsyncRead + Unpin> MessageReader<R> {
         &mut self.read
     }
 
+    pub(super) fn into_stream(self) -> R {
+        self.read
+    }
+
+    /// The bytes that were read from the stream and belong to later messages.
+    pub(super) fn unread(&self) -> &[u8] {
+        &Word::words_to_bytes(&self.words)[self.at..self.filled]
+    }
+
+    /// Gives a new reader the [unread](Self::unread) bytes of another.
+    pub(super) fn put_back(&mut self, unread: &[u8]) {
+        self.words = buffer_pool::take_or_allocate(unread.len());
+        Word::words_to_bytes_mut(&mut self.words)[..unread.len()].copy_from_slice(unread);
+        (self.at, self.filled) = (0, unread.len());
+    }
+
     /// The next message; `None` if the peer closed the stream between two messages.
     ///
     /// # Errors
@@ -195,7 +211,7 @@ impl<R: AsyncRead + Unpin> MessageReader<R> {
             return Poll::Ready(Err(Error::disconnected(why.into())));
         }
         loop {
-            let read = &Word::words_to_bytes(&self.words)[self.at..self.filled];
+            let read = self.unread();
             let allowance = self.line.unauthenticated_bytes_left();
             let (head, read_len) = (head(read, &self.options)?, read.len());
             let needed = match head {
@@ -298,7 +314,7 @@ impl<R: AsyncRead + Unpin> MessageReader<R> {
 
     /// Moves the unread bytes into a new buffer, and returns the old one to the pool.
     fn move_to(&mut self, mut words: Vec<Word>) {
-        let left = &Word::words_to_bytes(&self.words)[self.at..self.filled];
+        let left = self.unread();
         Word::words_to_bytes_mut(&mut words)[..left.len()].copy_from_slice(left);
         let len = left.len();
         buffer_pool::recycle(std::mem::replace(&mut self.words, words));
@@ -342,12 +358,6 @@ impl<R: AsyncRead + Unpin> MessageReader<R> {
             segments,
             charge: MemoryReservation::NONE,
         }
-    }
-}
-
-impl<R> Drop for MessageReader<R> {
-    fn drop(&mut self) {
-        buffer_pool::recycle(std::mem::take(&mut self.words));
     }
 }
 

@@ -35,6 +35,10 @@ impl<M> OutgoingMessageQueue<M> {
         self.needs_flush = true;
     }
 
+    pub(super) fn is_flushed(&self) -> bool {
+        !self.needs_flush
+    }
+
     /// Writes all queued messages to the stream, in order. `built` gets the message from a queue entry.
     pub(super) fn poll_flush(
         &mut self,

@@ -31,6 +31,16 @@ impl<W: AsyncWrite + Unpin> CoalescingWriter<W> {
         }
     }
 
+    pub(super) fn get_ref(&self) -> &W {
+        &self.write
+    }
+
+    /// The stream, after a flush.
+    pub(super) fn into_inner(self) -> W {
+        debug_assert!(self.gathered.is_empty());
+        self.write
+    }
+
     fn gather(&mut self, bytes: &[u8]) {
         self.gathered.extend_from_slice(bytes);
     }

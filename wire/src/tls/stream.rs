@@ -103,9 +103,31 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Stream<S> {
         }
     }
 
-    /// Splits into the underlying stream and the TLS session. No data may be buffered or in flight.
-    #[cfg(feature = "glommio")]
-    pub(crate) fn into_socket_and_session(self) -> (S, Option<rustls::Connection>) {
+    /// Whether bytes were read from the underlying stream that the TLS session has not taken yet.
+    #[must_use]
+    pub fn has_buffered_input(&self) -> bool {
+        matches!(self, Self::Tls(stream) if !stream.get_ref().0.buffer().is_empty())
+    }
+
+    /// Continues a server's TLS session, which [`Self::into_socket_and_session`] has returned, on another stream.
+    ///
+    /// # Errors
+    /// The stream's error.
+    pub async fn resume(tls: &Tls, stream: S, session: rustls::Connection) -> io::Result<Self> {
+        let (Some(config), rustls::Connection::Server(session)) =
+            (tls.current().server.clone(), session)
+        else {
+            return Err(io::Error::other("no session of a node"));
+        };
+        // An acceptor whose session has completed its handshake has nothing left to do.
+        let stream = BufReader::with_capacity(READ_BUFFER_BYTES, stream);
+        let resumed = TlsAcceptor::from(config).accept_with(stream, |new| *new = session);
+        Ok(Self::Tls(Box::new(resumed.await?.into())))
+    }
+
+    /// Splits into the underlying stream and the TLS session. No input may be [buffered](Self::has_buffered_input),
+    /// and no output unsent.
+    pub fn into_socket_and_session(self) -> (S, Option<rustls::Connection>) {
         let stream = match self {
             Self::Clear(stream) => return (stream, None),
             Self::Tls(stream) => *stream,

@@ -5,6 +5,10 @@
 //! and its release, or until its server retires it. Every entry that the peer can cause counts against the connection's
 //! memory budget.
 
+mod suspending;
+
+pub(super) use suspending::SuspendedCallTable;
+
 use super::exports::ExportTable;
 use super::handler::{
     ReceivedRpcCall, RpcResponseBuilder, RunningRpcCall, WokenCalls, results_payload_builder,
@@ -338,11 +342,14 @@ impl ServerCallTable {
     fn send(&mut self, built: MessageBuilder, first_words: u32) -> Rc<Sent> {
         let bytes = compute_serialized_size_in_words(&built) as u64 * 8;
         self.line.add_unsent_bytes(bytes);
-        let memory_bytes = bytes.max(u64::from(first_words) * 8) + ANSWER_COST_BYTES;
-        let _kept = self.line.hold_response_memory(memory_bytes);
-        let sent = Rc::new(Sent { built, _kept });
+        let sent = self.keep(built, bytes.max(u64::from(first_words) * 8));
         self.outbox.push(sent.clone());
         sent
+    }
+
+    fn keep(&self, built: MessageBuilder, bytes: u64) -> Rc<Sent> {
+        let _kept = self.line.hold_response_memory(bytes + ANSWER_COST_BYTES);
+        Rc::new(Sent { built, _kept })
     }
 }
 

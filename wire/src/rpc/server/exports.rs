@@ -28,7 +28,49 @@ pub(super) struct ExportTable {
     issued: u64,
 }
 
+/// An export table whose capabilities are named by the addresses of their servers.
+pub(super) struct SuspendedExports {
+    /// The id, address, references and question of each export.
+    entries: Vec<(u32, usize, u64, u32)>,
+    issued: u64,
+}
+
 impl ExportTable {
+    pub(super) fn addresses(&self) -> impl Iterator<Item = usize> {
+        self.ids.keys().copied()
+    }
+
+    pub(super) fn suspend(&self) -> SuspendedExports {
+        let entries = (self.by_id.iter())
+            .map(|(id, one)| (*id, one.cap.get_ptr(), one.references, one.question));
+        SuspendedExports {
+            entries: entries.collect(),
+            issued: self.issued,
+        }
+    }
+
+    pub(super) fn resume(
+        suspended: SuspendedExports,
+        successor: &dyn Fn(usize) -> Box<dyn ClientHook>,
+        line: &ConnectionState,
+    ) -> Self {
+        let mut table = Self {
+            issued: suspended.issued,
+            ..Self::default()
+        };
+        for (id, address, references, question) in suspended.entries {
+            let export = Export {
+                cap: successor(address),
+                references,
+                question,
+                _kept: line.hold_response_memory(CAPABILITY_MEMORY_BYTES),
+            };
+            table.ids.insert(export.cap.get_ptr(), id);
+            table.by_id.insert(id, export);
+        }
+        table
+    }
+
     /// Adds a reference to a capability that the answer to `question` carries, and returns its id.
     pub(super) fn add(
         &mut self,
