@@ -17,13 +17,15 @@ use futures::{AsyncRead, AsyncWrite, AsyncWriteExt};
 use glommio::net::{TcpListener, TcpStream};
 use glommio::timer::sleep;
 use narad_core::access::Principal;
-use narad_wire::rpc::{ConnectionState, Endpoint, serve_over, serve_over_library};
+use narad_wire::error::WireError;
+use narad_wire::rpc::ConnectionState;
 use narad_wire::runtime::Socket;
-use narad_wire::tls::{Stream, starts_handshake};
+use narad_wire::tls::{Stream, rustls, starts_handshake};
 use send_batching::BatchedSocket;
 use std::cell::RefCell;
 use std::collections::VecDeque;
 use std::net::SocketAddr;
+use std::os::fd::{FromRawFd, IntoRawFd, OwnedFd, RawFd};
 use std::pin::pin;
 use std::rc::Rc;
 use std::sync::Arc;
@@ -177,6 +179,26 @@ pub(crate) async fn negotiate_tls(
     Some((stream, caller))
 }
 
+/// Builds the stream of a connection that has moved here from another shard. Returns it with its descriptor.
+pub(crate) async fn resume_stream(
+    ctx: &NodeContext,
+    socket: OwnedFd,
+    session: Option<rustls::Connection>,
+    credit: Rc<ConnectionReadCredit>,
+) -> std::io::Result<(AcceptedStream, RawFd)> {
+    let descriptor = socket.into_raw_fd();
+    // SAFETY: the descriptor is a connected socket, and its owner has just given it up.
+    let stream = unsafe { TcpStream::from_raw_fd(descriptor) };
+    let (socket, begin_batching) = BatchedSocket::new(Socket::tuned(stream)?);
+    let socket = CreditLimitedSocket(socket, credit);
+    let stream = match session.zip(ctx.security.tls.as_deref()) {
+        None => Stream::Clear(socket),
+        Some((session, tls)) => Box::pin(Stream::resume(tls, socket, session)).await?,
+    };
+    begin_batching();
+    Ok((stream, descriptor))
+}
+
 /// Closes a connection so that its last answer arrives.
 pub(crate) async fn close_gracefully(mut stream: impl AsyncRead + AsyncWrite + Unpin) {
     let drained = async {
@@ -208,13 +230,11 @@ pub(crate) async fn run_rpc_until_shutdown(
     select(pin!(connection), pin!(closing)).await;
 }
 
-/// Serves Cap'n Proto after [`negotiate_tls`].
-pub(crate) async fn serve_rpc_connection(
+/// Runs the message loop of a Cap'n Proto connection, which counts as open meanwhile.
+pub(crate) async fn run_rpc_task(
     ctx: &NodeContext,
-    endpoint: Endpoint,
-    stream: TcpStream,
-    seat: &ConnectionMemorySlot,
-    bootstrap: impl FnOnce(Caller) -> narad_schema::client_capnp::node::Client,
+    port: &'static str,
+    message_loop: impl Future<Output = Result<(), WireError>> + 'static,
 ) {
     struct Counted<'a>(&'a NodeContext);
     impl Drop for Counted<'_> {
@@ -222,23 +242,10 @@ pub(crate) async fn serve_rpc_connection(
             self.0.metrics.connections.dec();
         }
     }
-    let port = if endpoint == Endpoint::Shard {
-        "rpc"
-    } else {
-        "control"
-    };
-    let Some((stream, caller)) = negotiate_tls(ctx, port, stream, seat.credit.clone()).await else {
-        return;
-    };
     ctx.metrics.connections.inc();
     let _counted = Counted(ctx);
-    let (bootstrap, line) = (bootstrap(caller), seat.line.clone());
     // In a task of its own, a call does not poll the connection's deadlines. Dropping the task ends it.
-    let served = match endpoint {
-        Endpoint::Shard => glommio::spawn_local(serve_over(stream, bootstrap, line)),
-        Endpoint::Control => glommio::spawn_local(serve_over_library(stream, bootstrap, line)),
-    };
-    if let Err(error) = served.await {
+    if let Err(error) = glommio::spawn_local(message_loop).await {
         tracing::debug!(port, %error, "a connection ended");
     }
 }

@@ -20,6 +20,7 @@ mod privacy;
 mod queues;
 pub(crate) mod records;
 pub(crate) mod redrive;
+pub(crate) mod relocation;
 mod roster;
 pub(crate) mod topics;
 mod upkeep;
@@ -45,10 +46,18 @@ use narad_wire::rpc::{ConnectionState, MemoryShare};
 use std::cell::{Cell, RefCell};
 use std::rc::{Rc, Weak};
 
+/// What all connections of one shard share.
+#[derive(Clone)]
+pub(crate) struct Frontend {
+    pub(crate) router: ConsumeRouter,
+    pub(crate) hosts: relocation::Hosts,
+}
+
 /// One caller's handle on the node. The sessions of a connection share its call and memory limits.
 #[derive(Clone)]
 pub(crate) struct Api {
-    router: ConsumeRouter,
+    frontend: Frontend,
+    placement: Rc<relocation::Placement>,
     gate: CallLimiter,
     /// Logins of the connection that failed or still run.
     attempts: Rc<Cell<u32>>,
@@ -58,7 +67,7 @@ pub(crate) struct Api {
     pub(crate) caller: Caller,
     /// The connection's state: whether it is open, and its unwritten answer bytes.
     pub(crate) line: ConnectionState,
-    seat: Rc<ConnectionMemorySlot>,
+    pub(crate) seat: Rc<ConnectionMemorySlot>,
 }
 
 /// The permits that a call holds while it runs.
@@ -68,13 +77,10 @@ struct CallPermits {
 }
 
 impl Api {
-    pub(crate) fn new(
-        router: ConsumeRouter,
-        caller: Caller,
-        seat: Rc<ConnectionMemorySlot>,
-    ) -> Self {
+    pub(crate) fn new(frontend: Frontend, caller: Caller, seat: Rc<ConnectionMemorySlot>) -> Self {
         Self {
-            router,
+            frontend,
+            placement: Rc::default(),
             gate: CallLimiter::new(),
             attempts: Rc::default(),
             sessions: Rc::default(),
@@ -86,7 +92,7 @@ impl Api {
     }
 
     pub(crate) fn shard(&self) -> &Rc<Shard> {
-        &self.router.shard
+        &self.frontend.router.shard
     }
 
     pub(crate) fn ctx(&self) -> &NodeContext {

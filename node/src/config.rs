@@ -144,6 +144,8 @@ pub struct Config {
     pub security: SecuritySettings,
     /// The number of shard threads.
     pub shards: u32,
+    /// Whether connections move to the shards of their topics. Never with one shard.
+    pub move_connections: bool,
     /// The number of threads that receive partitions moving to this node.
     pub movers: usize,
     /// The memory budget, no lower than the minimum for the number of shards.

@@ -195,6 +195,8 @@ pub struct NodeContext {
     pub steered: WriteSteeringTable,
     /// Each topic's rotation over its partitions for records without a key. Locked once per MiB of such records.
     pub(crate) unkeyed_rotations: std::sync::Mutex<BTreeMap<TopicId, PartitionRotation>>,
+    /// For each topic, the shards that may have records and the consumers that wait.
+    pub(crate) boards: crate::boards::TopicBoards,
     /// The wall clock for retention, checked for jumps.
     pub clock: crate::clock::JumpGuardedClock,
     pub(crate) full_of_delays: crate::delays::PartitionsAtDelayLimit,

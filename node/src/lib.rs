@@ -12,6 +12,7 @@ narad_wire::runtime_hooks!();
 mod accept;
 mod api;
 pub mod barrier;
+mod boards;
 mod caller;
 pub mod cli;
 pub mod clock;

@@ -5,6 +5,7 @@
 //! while something waits for memory; a connection is closed only if it stalls while holding memory that others wait
 //! for, or if its user is deleted.
 
+use crate::config::AccessControlMode;
 use crate::context::NodeContext;
 use crate::fair_scheduling::{ConnectionReadCredit, PerUserSchedulingState};
 use crate::{caller::Caller, faults};
@@ -55,6 +56,9 @@ pub(crate) struct ConnectionMemorySlot {
 
 /// The memory account and scheduling state that a user's open connections share.
 type User = (Weak<MemoryAccount>, Rc<PerUserSchedulingState>);
+
+/// The same for a connection that holds them.
+type Account = (Rc<MemoryAccount>, Rc<PerUserSchedulingState>);
 
 /// One shard's memory budget, and the users and connections charged to it.
 pub(crate) struct ShardMemory {
@@ -142,7 +146,14 @@ impl ShardMemory {
 
     /// A user's connections share an account. Any other connection has its own, so that a node's
     /// moves do not wait for the calls that it forwards.
-    fn account_of(&self, who: &Principal) -> (Rc<MemoryAccount>, Rc<PerUserSchedulingState>) {
+    fn account_of(&self, ctx: &NodeContext, who: &Principal) -> Account {
+        let (account, turns) = self.find_or_create_account(who);
+        let is_operator = (ctx.applied_metadata().authorize(who, Operation::Order, "")).is_ok();
+        account.is_privileged.set(is_operator);
+        (account, turns)
+    }
+
+    fn find_or_create_account(&self, who: &Principal) -> Account {
         let mut users = self.users.borrow_mut();
         if let Some((account, turns)) = who.user().and_then(|name| users.get(name))
             && let Some(account) = account.upgrade()
@@ -168,26 +179,39 @@ impl ShardMemory {
         seat: &ConnectionMemorySlot,
         caller: &Caller,
     ) -> Result<(), WireFault> {
-        let (account, turns) = self.account_of(&caller.who);
-        let is_operator = ctx
-            .applied_metadata()
-            .authorize(&caller.who, Operation::Order, "")
-            .is_ok();
-        account.is_privileged.set(is_operator);
-        if !account.admits(MemoryShare::Connections, MEMORY_PER_CONNECTION_BYTES) {
-            account.note_shortage(MemoryShare::Connections);
+        let user = self.account_of(ctx, &caller.who);
+        if !(user.0).admits(MemoryShare::Connections, MEMORY_PER_CONNECTION_BYTES) {
+            user.0.note_shortage(MemoryShare::Connections);
             return Err(
                 faults::node_overloaded("the caller's share of this node's connections")
                     .hint("use fewer connections"),
             );
         }
-        let charge = account.charge(MemoryShare::Connections, MEMORY_PER_CONNECTION_BYTES);
-        seat.admitted
-            .replace(Some((caller.who.clone(), caller.from, charge)));
-        seat.line.charge_to(account);
-        seat.credit.assign_user(turns);
-        seat.line.set_unauthenticated_byte_limit(None);
+        seat.admit(user, caller.who.clone(), caller.from);
         Ok(())
+    }
+
+    /// Charges a connection that another shard had admitted. It is never refused, since it cannot tell its client.
+    pub(crate) fn admit_moved(
+        &self,
+        ctx: &NodeContext,
+        seat: &Rc<ConnectionMemorySlot>,
+        who: Principal,
+        from: SocketAddr,
+    ) {
+        seat.admit(self.account_of(ctx, &who), who, from);
+        seat.close_if_login_ended(ctx);
+    }
+
+    /// The use of the fullest share of this shard's memory.
+    pub(crate) fn fullest_share_percent(&self) -> u64 {
+        let percent = |(share, _)| 100 * self.pool.used(share) / self.pool.limit(share).max(1);
+        MemoryShare::ALL.map(percent).into_iter().fold(0, u64::max)
+    }
+
+    /// The size of this shard's share for connections.
+    pub(crate) fn connections_bytes(&self) -> u64 {
+        self.pool.limit(MemoryShare::Connections)
     }
 
     /// Updates the memory usage gauges with this shard's current usage.
@@ -316,7 +340,7 @@ impl ShardMemory {
     /// Closes the connections whose login is no longer valid, as when their user is deleted.
     async fn close_deleted(self: Rc<Self>, ctx: Arc<NodeContext>) {
         let mut meta = ctx.meta.clone();
-        if ctx.config.security.access != crate::config::AccessControlMode::Required {
+        if ctx.config.security.access != AccessControlMode::Required {
             return;
         }
         loop {
@@ -328,28 +352,8 @@ impl ShardMemory {
             {
                 return;
             }
-            let mut ended = self.seats();
-            let has_ended = |seat: &Rc<ConnectionMemorySlot>| {
-                let admitted = seat.admitted.borrow();
-                admitted.as_ref().is_some_and(|(who, ..)| {
-                    who.user().is_some()
-                        && ctx
-                            .applied_metadata()
-                            .authorize(who, Operation::Look, "")
-                            .is_err()
-                })
-            };
-            ended.retain(has_ended);
-            for seat in ended {
-                // Revoke the connection's admission. A new login, or a call of another session on it, restores that.
-                seat.admitted.take();
-                let seat = Rc::downgrade(&seat);
-                crate::task::spawn("closing a deleted user's connection", async move {
-                    sleep(DELETED_GRACE).await;
-                    if let Some(seat) = seat.upgrade().filter(|seat| !seat.is_admitted()) {
-                        seat.closing.notify_one();
-                    }
-                });
+            for seat in self.seats() {
+                seat.close_if_login_ended(&ctx);
             }
         }
     }
@@ -363,6 +367,40 @@ fn is_near_budget(ctx: &NodeContext) -> bool {
 impl ConnectionMemorySlot {
     pub(crate) fn is_admitted(&self) -> bool {
         self.admitted.borrow().is_some()
+    }
+
+    /// The caller whose account pays for the connection, once it is admitted.
+    pub(crate) fn charged_to(&self) -> Option<Principal> {
+        Some(self.admitted.borrow().as_ref()?.0.clone())
+    }
+
+    fn admit(&self, (account, turns): Account, who: Principal, from: SocketAddr) {
+        let charge = account.charge(MemoryShare::Connections, MEMORY_PER_CONNECTION_BYTES);
+        self.admitted.replace(Some((who, from, charge)));
+        self.line.charge_to(account);
+        self.credit.assign_user(turns);
+        self.line.set_unauthenticated_byte_limit(None);
+    }
+
+    fn close_if_login_ended(self: &Rc<Self>, ctx: &NodeContext) {
+        let has_ended = |who: Principal| {
+            who.user().is_some()
+                && (ctx.applied_metadata().authorize(&who, Operation::Look, "")).is_err()
+        };
+        if ctx.config.security.access != AccessControlMode::Required
+            || !self.charged_to().is_some_and(has_ended)
+        {
+            return;
+        }
+        // Revoke the connection's admission. A new login, or a call of another session on it, restores that.
+        self.admitted.take();
+        let seat = Rc::downgrade(self);
+        crate::task::spawn("closing a deleted user's connection", async move {
+            sleep(DELETED_GRACE).await;
+            if let Some(seat) = seat.upgrade().filter(|seat| !seat.is_admitted()) {
+                seat.closing.notify_one();
+            }
+        });
     }
 
     fn describe(&self) -> String {

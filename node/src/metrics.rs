@@ -22,7 +22,8 @@ pub use topics::{PartitionDepth, TopicEventCounts, TopicMetrics};
 
 use declare::declare;
 use narad_wire::error::{ErrorCode, WireFault, code_name};
-use per_thread::{CallCounter, CallDurations};
+pub(crate) use per_thread::CallCounter;
+use per_thread::CallDurations;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
@@ -113,6 +114,8 @@ declare! {
         pub arrived_damaged_records: Counter = "arrived_damaged_records";
         /// Client and peer connections open now
         pub connections: Gauge = "connections";
+        /// Times that a connection moved to the shard of its topic, or back
+        pub moved_connections: Counter = "moved_connections";
         /// Old partition copies from earlier epochs that are not deleted yet
         pub held_copies: Gauge = "held_copies";
         /// Free space of the data directory's file system

@@ -24,12 +24,8 @@ pub const KEY_BLOCKED_RECORD_BYTES: u64 = 64;
 pub const MEMORY_PER_ORDERED_KEY_BYTES: u64 = 144;
 /// Memory cost of a leased record.
 pub const MEMORY_PER_LEASE_BYTES: u64 = 160;
-
-/// Memory cost of a long poll, which registers a waiter at every shard.
-#[must_use]
-pub const fn long_poll_memory_bytes(shards: u32) -> u64 {
-    (18 + 4 * shards as u64) * KIB
-}
+/// Memory cost of a long poll.
+pub const MEMORY_PER_LONG_POLL_BYTES: u64 = 22 * KIB;
 
 const fn fixed_bytes(shards: u32) -> u64 {
     BASE_BYTES + shards as u64 * SHARD_BYTES

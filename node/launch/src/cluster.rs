@@ -118,7 +118,10 @@ impl Cluster {
 
 impl Drop for Cluster {
     fn drop(&mut self) {
-        self.nodes.clear();
+        let logs: Vec<_> = self.nodes.drain(..).map(|node| node.log()).collect();
+        let mut lines = logs.iter().flat_map(|log| log.lines());
+        let bug = lines.find(|line| line.contains("this is a bug"));
+        assert!(bug.is_none() || std::thread::panicking(), "{bug:?}");
         if !self.keep
             && !std::thread::panicking()
             && let Err(error) = std::fs::remove_dir_all(&self.dir)

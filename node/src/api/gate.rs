@@ -9,6 +9,7 @@ use crate::shard::limits::{
     CALLS_PER_CONNECTION, CALLS_WAITING_PER_CONNECTION, CONNECTION_UNSENT_MAX_BYTES,
     LIST_RESPONSE_BASE_BYTES, LONG_POLLS_PER_CONNECTION, RESPONSES_IN_PROGRESS_MAX_BYTES,
 };
+use narad_core::budget::MEMORY_PER_LONG_POLL_BYTES;
 use narad_core::defaults::RECORD_MAX_BYTES;
 use narad_wire::error::WireFault;
 use narad_wire::limits::READ_MAX_BYTES;
@@ -145,13 +146,12 @@ impl CallLimiter {
     pub(crate) fn acquire_poll_permit(
         &self,
         line: &ConnectionState,
-        bytes: u64,
     ) -> Result<CallAdmissionPermit, WireFault> {
         let permit =
             self.parked.clone().try_acquire_owned().map_err(|_| {
                 faults::node_overloaded("this connection's number of parked consumers")
             })?;
-        let charge = line.try_reserve_memory(MemoryShare::Polls, bytes);
+        let charge = line.try_reserve_memory(MemoryShare::Polls, MEMORY_PER_LONG_POLL_BYTES);
         Ok(CallAdmissionPermit {
             _permit: permit,
             _charge: charge.ok_or_else(|| {
@@ -231,7 +231,7 @@ mod tests {
         assert!(gate.acquire_call_permit().now_or_never().is_none());
         // Parked consumers are counted separately.
         assert!(
-            gate.acquire_poll_permit(&ConnectionState::default(), 1)
+            gate.acquire_poll_permit(&ConnectionState::default())
                 .is_ok()
         );
     }

@@ -6,7 +6,7 @@ use super::Api;
 use super::gate::LargeResponseKind;
 use crate::clock::mono_ms;
 use crate::consumers::{
-    self, LeasedRecords,
+    LeasedRecords, found_nothing, local,
     owners::{self, SettleResults},
 };
 use crate::faults::{self};
@@ -14,7 +14,6 @@ use crate::lookup::resolve_topic;
 use crate::messages::{LeaseRef, LeaseRequest, ReplayBatch, ReplayRange, Settle, SettleAction};
 use crate::metrics::ConsumeOutcome;
 use crate::shard::limits::{SETTLE_RESULT_MEMORY_BYTES, STOP_LEASING_AT_UNSENT_BYTES};
-use crate::shard::partition::read_failures::is_unreadable_partition_error;
 use crate::shard::partition::stall::POST_STALL_WINDOW_MS;
 use crate::shard::placed::ProducedRecordOutcome;
 pub(crate) use crate::shard::produce::ParsedProduceRequest;
@@ -22,7 +21,6 @@ use crate::shard::produce::validate_and_store_records;
 use crate::task;
 use futures::future::{Either, select};
 use narad_core::access::Operation;
-use narad_core::budget::long_poll_memory_bytes;
 use narad_core::consumers::LeaseHolderHash;
 use narad_core::defaults::VISIBILITY_MAX_MS;
 use narad_core::features::Feature;
@@ -115,7 +113,10 @@ impl Api {
         let charge = self.line.charge(MemoryShare::Requests, request.cost_bytes);
         let producing = shard.produce.producing.clone();
         let _permit = self.enter(Operation::Produce, topic).await?;
-        if terms.named.is_none() && self.gate.is_first_produce_to(topic) {
+        if terms.named.is_none()
+            && !self.placement.has_moved()
+            && self.gate.is_first_produce_to(topic)
+        {
             shard.rotate_sticky_partition(topic);
         }
         // Records that another node forwards have passed the quota check there.
@@ -123,7 +124,18 @@ impl Api {
             check_quota(&shard.applied_metadata(), topic)?;
         }
         let unsynced = self.seat.credit.track_unsynced_bytes(request.cost_bytes);
-        validate_and_store_records(shard, request, (charge, unsynced, producing)).await
+        let may_move = shard.ctx.config.move_connections;
+        let id = may_move.then(|| shard.applied_metadata().names.get(topic.as_str()).copied());
+        let placed =
+            validate_and_store_records(shard, request, (charge, unsynced, producing)).await?;
+        if let Some(id) = id.flatten() {
+            let partition = match placed.first() {
+                Some(ProducedRecordOutcome::Committed { partition, .. }) => Some(*partition),
+                _ => None,
+            };
+            self.note_produce(id, partition);
+        }
+        Ok(placed)
     }
 
     /// Leases records. They are given back if the answer is dropped before the caller has it.
@@ -145,6 +157,10 @@ impl Api {
             Either::Right(_) => Err(faults::shutting_down()),
         };
         let answer = leased.and_then(|leased| self.check_deliverable(leased, arrived_at));
+        if let Ok(leased) = &answer {
+            let first = leased.records.first();
+            self.note_call(leased.topic, first.map(|one| one.lease.partition));
+        }
         let outcome = match &answer {
             Ok(leased) if leased.records.is_empty() => ConsumeOutcome::Empty,
             Ok(_) => ConsumeOutcome::Delivered,
@@ -197,6 +213,42 @@ impl Api {
         }
         let reservation = self.charge_call_memory(request.topic.len() + request.consumer.len());
         let permit = self.enter(Operation::Consume, &request.topic).await?;
+        let spec = self.check_consume(&request).await?;
+        let (router, user) = (&self.frontend.router, self.caller.who.user());
+        if let Some(leased) = router.poll_others_if_due(&spec).await {
+            return Ok(leased);
+        }
+        // This does not cover other nodes, which may be slow and bound their own responses.
+        let max_bytes = spec.max_bytes;
+        let answer_memory = self
+            .gate
+            .reserve_response_memory(LargeResponseKind::Leases { max_bytes }, &self.line)
+            .await?;
+        drop(reservation);
+        let mut leased = local::lease(self.shard(), spec, None, answer_memory).await;
+        if !found_nothing(&leased) {
+            return leased;
+        }
+        if let Some(leased) = Box::pin(router.poll_others(&spec, user, request.wait_ms)).await {
+            return Ok(leased);
+        }
+        if request.wait_ms > 0 {
+            drop(permit);
+            let _parked = self.gate.acquire_poll_permit(&self.line)?;
+            let until = began + Duration::from_millis(request.wait_ms.min(WAIT_MAX_MS).into());
+            let parked = router.long_poll(&spec, user, until);
+            leased = Box::pin(self.poll_while_authorized(&request.topic, parked)).await;
+        }
+        match leased? {
+            empty if empty.records.is_empty() => {
+                router.recent_remote_error(&spec).map_or(Ok(empty), Err)
+            }
+            leased => Ok(leased),
+        }
+    }
+
+    /// Checks a consume against its topic, and completes its lease request.
+    async fn check_consume(&self, request: &ConsumeCallParams) -> Result<LeaseRequest, WireFault> {
         let topic = self.shard().resolve_topic(&request.topic, None).await?;
         if let Some(partition) = request.options.partition {
             Box::pin(self.require(Feature::Access)).await?;
@@ -231,57 +283,7 @@ impl Api {
         spec.topic = topic.id;
         spec.max_records = spec.max_records.clamp(1, BATCH_MAX_RECORDS);
         spec.max_bytes = spec.max_bytes.clamp(1, READ_MAX_BYTES);
-        if !spec.local_only
-            && let Some(leased) = consumers::poll_remote_owners_if_due(&self.router, &spec).await
-        {
-            return Ok(leased);
-        }
-        let max_bytes = spec.max_bytes;
-        let answer_permit = self
-            .gate
-            .reserve_response_memory(LargeResponseKind::Leases { max_bytes }, &self.line)
-            .await?;
-        drop(reservation);
-        let until = began + Duration::from_millis(request.wait_ms.min(WAIT_MAX_MS).into());
-        let waits = request.wait_ms > 0;
-        // The permit is held until the local read ends, even if its caller has gone. It does not cover other nodes,
-        // which may be slow and bound their own responses.
-        let (shard, is_waiting) = (self.shard().clone(), std::sync::Arc::new(()));
-        let caller = std::sync::Arc::downgrade(&is_waiting);
-        let mut leased = task::finish_even_if_cancelled("a consume", async move {
-            let _permit = answer_permit;
-            consumers::lease_from_local_shards(&shard, spec, caller).await
-        })
-        .await;
-        // Unreadable records cause an error only if no other records can be delivered.
-        if !(leased.as_ref())
-            .map_or_else(is_unreadable_partition_error, |got| got.records.is_empty())
-        {
-            return leased;
-        }
-        if !spec.local_only
-            && let Some(got) = Box::pin(consumers::short_poll_remote_owners(
-                &self.router,
-                &spec,
-                waits,
-            ))
-            .await
-        {
-            return Ok(got);
-        }
-        if waits {
-            drop(permit);
-            let _parked = self.gate.acquire_poll_permit(
-                &self.line,
-                long_poll_memory_bytes(self.ctx().config.shards),
-            )?;
-            let parked = consumers::long_poll_owners(&self.router, &spec, until);
-            leased = Box::pin(self.poll_while_authorized(&request.topic, parked)).await;
-        }
-        match spec.local_only {
-            true => leased,
-            false => consumers::fail_if_empty_and_unreadable(&self.router, &spec, leased?),
-        }
+        Ok(spec)
     }
 
     /// The topic's settings, for a consumer that uses the default visibility timeout or backoff.

@@ -65,6 +65,10 @@ serve_args! {
     /// Shard executors; default: one less than the CPUs, at least 1.
     #[arg(long, value_name = "N", value_parser = parse_integer::<u32>, help_heading = "Resources", env = "NARAD_SHARDS")]
     shards: Option<u32>,
+    /// With =false, a connection stays on the shard that accepted it, and does not move to the shard of its topic.
+    #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true",
+          value_name = "BOOL", value_parser = BoolishValueParser::new(), help_heading = "Resources", env = "NARAD_MOVE_CONNECTIONS")]
+    move_connections: Option<bool>,
     /// CPUs for the executors, the control core first ("0-3,6"), or "none" to pin nothing.
     #[arg(long, value_name = "LIST|none", help_heading = "Resources", env = "NARAD_CPUS")]
     cpus: Option<String>,

@@ -80,6 +80,7 @@ pub(super) fn build_validated_config(args: ServeArgs) -> Result<Config, ConfigEr
             }),
             security,
             shards,
+            move_connections: shards > 1 && args.move_connections.unwrap_or(true),
             movers,
             memory_bytes,
             cpus,

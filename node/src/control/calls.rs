@@ -3,6 +3,7 @@
 //! Peers ask for a connection to the control core in their first bytes, so these calls wait for no shard. A shard's
 //! connection offers them too. Every body is bounded before it is copied.
 
+use crate::accept;
 use crate::caller::Caller;
 use crate::context::NodeContext;
 use crate::faults::{self, check_size_limit, parse_node_id};
@@ -17,7 +18,7 @@ use narad_schema::peer_capnp::peer;
 use narad_wire::convert::{read_partition_key, write_node};
 use narad_wire::error::{ErrorCode, WireFault};
 use narad_wire::limits::RAFT_BODY_MAX_BYTES;
-use narad_wire::rpc::Endpoint;
+use narad_wire::rpc::serve_over_library;
 use narad_wire::view::NodeView;
 use std::os::fd::{FromRawFd as _, IntoRawFd as _, OwnedFd};
 use std::rc::Rc;
@@ -398,21 +399,22 @@ pub(crate) fn serve_control_connection(ctx: Arc<NodeContext>, socket: OwnedFd) {
         // SAFETY: the descriptor is a connected socket that nobody else owns from here on.
         let stream = unsafe { glommio::net::TcpStream::from_raw_fd(socket.into_raw_fd()) };
         let seat = crate::memory::ConnectionMemorySlot::default();
-        let bootstrap = |caller: Caller| {
+        let served = async {
+            let negotiated = accept::negotiate_tls(&ctx, "control", stream, seat.credit.clone());
+            let Some((stream, caller)) = negotiated.await else {
+                return;
+            };
             // Only cluster nodes may use the control endpoint.
             if caller.is_granted(&ctx, Operation::Peer, "") {
                 seat.line.set_unauthenticated_byte_limit(None);
             }
-            narad_wire::rpc::new_client(ControlBootstrap {
+            let bootstrap = narad_wire::rpc::new_client(ControlBootstrap {
                 caller,
                 ctx: ctx.clone(),
-            })
+            });
+            let message_loop = serve_over_library(stream, bootstrap, seat.line.clone());
+            accept::run_rpc_task(&ctx, "control", message_loop).await;
         };
-        crate::accept::with_login_deadline(
-            ctx.security.tls.is_some(),
-            &seat.line,
-            crate::accept::serve_rpc_connection(&ctx, Endpoint::Control, stream, &seat, bootstrap),
-        )
-        .await;
+        accept::with_login_deadline(ctx.security.tls.is_some(), &seat.line, served).await;
     });
 }

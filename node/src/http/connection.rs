@@ -1,12 +1,12 @@
 //! One HTTP connection: its deadlines and its login.
 
 use super::limits;
-use crate::api::Api;
 use crate::api::keys::AccessKeyUser;
 use crate::api::records::ConsumeCallParams;
+use crate::api::relocation::Departure;
+use crate::api::{Api, Frontend};
 use crate::caller::Caller;
 use crate::config::AccessControlMode;
-use crate::consumers::ConsumeRouter;
 use crate::context::NodeContext;
 use crate::faults;
 use crate::memory::ConnectionMemorySlot;
@@ -14,10 +14,10 @@ use crate::messages::DeliveredRecord;
 use crate::metrics::Call;
 use base64::prelude::{BASE64_STANDARD, Engine};
 use futures::channel::oneshot;
-use futures::future::{Either, Shared, select};
+use futures::future::{Either, OptionFuture, Shared, select};
 use glommio::timer::sleep;
 use hyper::header::HeaderValue;
-use narad_core::access::AccessControlState;
+use narad_core::access::{AccessControlState, Principal};
 use narad_core::ids::TopicId;
 use narad_sqs::signature::DayKey;
 use narad_wire::error::WireFault;
@@ -32,7 +32,10 @@ use std::time::{Duration, Instant};
 use subtle::ConstantTimeEq;
 
 /// Resolves when the shard has opened its WALs.
-pub(super) type ShardReadyFuture = Shared<oneshot::Receiver<ConsumeRouter>>;
+pub(super) type ShardReadyFuture = Shared<oneshot::Receiver<Frontend>>;
+
+/// An `Authorization` header, and whom it has proved.
+pub(super) type Login = (HeaderValue, Principal);
 
 pub(super) struct HttpConnection {
     pub(super) ctx: Arc<NodeContext>,
@@ -40,7 +43,8 @@ pub(super) struct HttpConnection {
     pub(super) line: ConnectionState,
     seat: Rc<ConnectionMemorySlot>,
     socket: RawFd,
-    opening: ShardReadyFuture,
+    /// `None` for a connection that has moved here, and so has its session.
+    opening: Option<ShardReadyFuture>,
     /// The anonymous API session, for requests without an `Authorization` header.
     anonymous: OnceCell<Rc<Api>>,
     /// The latest login, so that a password is hashed once a connection.
@@ -81,7 +85,7 @@ impl HttpConnection {
         caller: Caller,
         seat: Rc<ConnectionMemorySlot>,
         socket: RawFd,
-        opening: ShardReadyFuture,
+        opening: Option<ShardReadyFuture>,
     ) -> Self {
         Self {
             ctx,
@@ -97,6 +101,28 @@ impl HttpConnection {
         }
     }
 
+    /// A connection that has moved here, with its latest login.
+    pub(super) fn resume(api: Api, socket: RawFd, login: Option<Login>) -> Self {
+        let ctx = api.shard().ctx.clone();
+        let resumed = Self::new(ctx, api.caller.clone(), api.seat.clone(), socket, None);
+        let session = login.map(|(header, who)| (header, Rc::new(api.resume_session(who))));
+        resumed.session.replace(session);
+        resumed.anonymous.get_or_init(|| Rc::new(api));
+        resumed.set_client_timeout(Some(limits::HTTP_IDLE_TIMEOUT));
+        resumed
+    }
+
+    /// Takes room on another shard, if the connection is better off there. Call it between two requests.
+    pub(super) fn plan_move(&self) -> Option<(Departure, Option<Login>)> {
+        let api = self.anonymous.get()?;
+        let departure = api.depart(api.review_placement()?, self.socket)?;
+        let login = self.session.take();
+        Some((
+            departure,
+            login.map(|(header, api)| (header, api.caller.who.clone())),
+        ))
+    }
+
     /// The API session for a request with this `Authorization` header.
     pub(super) async fn api_session_for(
         &self,
@@ -105,13 +131,12 @@ impl HttpConnection {
         let anonymous = match self.anonymous.get() {
             Some(api) => api,
             None => {
-                let router = self
-                    .opening
-                    .clone()
-                    .await
-                    .map_err(|_| faults::shutting_down())?;
+                let opened = OptionFuture::from(self.opening.clone()).await;
+                let frontend = opened
+                    .and_then(Result::ok)
+                    .ok_or_else(faults::shutting_down)?;
                 self.anonymous.get_or_init(|| {
-                    Rc::new(Api::new(router, self.caller.clone(), self.seat.clone()))
+                    Rc::new(Api::new(frontend, self.caller.clone(), self.seat.clone()))
                 })
             }
         };

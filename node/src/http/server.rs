@@ -1,16 +1,20 @@
 //! Accepts HTTP connections, and hands their requests to the routes.
 
 use super::connection::{HttpConnection, ShardReadyFuture};
-use super::io::HyperIoAdapter;
+use super::io::{HyperIoAdapter, IoActivity};
 use super::{limits, routes};
-use crate::accept;
+use crate::accept::{self, AcceptedStream};
 use crate::context::NodeContext;
 use crate::memory::{ConnectionMemorySlot, ShardMemory};
-use futures::future::select;
+use futures::FutureExt;
+use futures::future::{LocalBoxFuture, select};
 use glommio::net::{TcpListener, TcpStream};
 use hyper::body::{Body, Bytes, Frame, SizeHint};
+use hyper::header::CONNECTION;
 use hyper::server::conn::http1;
 use narad_wire::rpc::MonitoredStream;
+use std::cell::Cell;
+use std::future::poll_fn;
 use std::os::fd::AsRawFd;
 use std::pin::{Pin, pin};
 use std::rc::Rc;
@@ -18,7 +22,10 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 
 /// A response body that is yielded in pieces, since hyper copies each piece into a buffer that the connection keeps.
-struct Pieces(Bytes);
+struct Pieces {
+    bytes: Bytes,
+    _running: Rc<()>,
+}
 
 impl Body for Pieces {
     type Data = Bytes;
@@ -28,16 +35,16 @@ impl Body for Pieces {
         mut self: Pin<&mut Self>,
         _: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, Self::Error>>> {
-        let len = self.0.len().min(limits::BUFFER_MAX_BYTES);
-        Poll::Ready((len > 0).then(|| Ok(Frame::data(self.0.split_to(len)))))
+        let len = self.bytes.len().min(limits::BUFFER_MAX_BYTES);
+        Poll::Ready((len > 0).then(|| Ok(Frame::data(self.bytes.split_to(len)))))
     }
 
     fn is_end_stream(&self) -> bool {
-        self.0.is_empty()
+        self.bytes.is_empty()
     }
 
     fn size_hint(&self) -> SizeHint {
-        SizeHint::with_exact(self.0.len() as u64)
+        SizeHint::with_exact(self.bytes.len() as u64)
     }
 }
 
@@ -78,41 +85,85 @@ async fn serve(
         return;
     };
     accept::admit_if_authenticated(&ctx, &seat, &caller);
-    let connection = Rc::new(HttpConnection::new(ctx, caller, seat, socket, opening));
-    // Serve requests in a separate task, so that their wake-ups do not poll the deadlines. Dropping the task ends it.
-    let answering = glommio::spawn_local(answer_all(connection.clone(), stream));
-    let stopping = async {
-        connection.finish_request_before_shutdown().await;
-        // Keep the connection open during shutdown, so that health probes still get responses.
-        std::future::pending::<()>().await;
-    };
-    select(
-        answering,
-        select(pin!(connection.wait_for_client_timeout()), pin!(stopping)),
-    )
-    .await;
+    let connection = HttpConnection::new(ctx, caller, seat, socket, Some(opening));
+    run(connection, stream, Bytes::new()).await;
 }
 
-async fn answer_all(connection: Rc<HttpConnection>, mut stream: accept::AcceptedStream) {
-    let connection = &*connection;
-    let service = hyper::service::service_fn(|request| async move {
-        let reply = routes::route_http_request(connection, request).await;
-        connection.set_client_timeout(Some(limits::HTTP_IDLE_TIMEOUT));
-        connection.line.add_unsent_bytes(reply.body().len() as u64);
-        Ok::<_, std::convert::Infallible>(reply.map(Pieces))
+/// Runs a connection until it ends, times out or moves to another shard. Boxed, because it goes on there.
+fn run(
+    connection: HttpConnection,
+    stream: AcceptedStream,
+    unread: Bytes,
+) -> LocalBoxFuture<'static, ()> {
+    Box::pin(async move {
+        let connection = Rc::new(connection);
+        // Serve requests in a separate task, so that their wake-ups do not poll the deadlines. Dropping the task ends it.
+        let answering = glommio::spawn_local(answer_all(connection.clone(), stream, unread));
+        let stopping = async {
+            connection.finish_request_before_shutdown().await;
+            // Keep the connection open during shutdown, so that health probes still get responses.
+            std::future::pending::<()>().await;
+        };
+        select(
+            answering,
+            select(pin!(connection.wait_for_client_timeout()), pin!(stopping)),
+        )
+        .await;
+    })
+}
+
+async fn answer_all(connection: Rc<HttpConnection>, mut stream: AcceptedStream, unread: Bytes) {
+    let (connection, activity) = (&*connection, &IoActivity::default());
+    // Each request holds a clone until its whole response is with hyper.
+    let (requests, stays_open) = (Rc::new(()), &Cell::new(false));
+    let service = hyper::service::service_fn(|request| {
+        let running = requests.clone();
+        async move {
+            let reply = routes::route_http_request(connection, request).await;
+            connection.set_client_timeout(Some(limits::HTTP_IDLE_TIMEOUT));
+            connection.line.add_unsent_bytes(reply.body().len() as u64);
+            // After a failure, the request's body may be unread.
+            stays_open
+                .set(reply.status().is_success() && !reply.headers().contains_key(CONNECTION));
+            Ok::<_, std::convert::Infallible>(reply.map(|bytes| Pieces {
+                bytes,
+                _running: running,
+            }))
+        }
     });
-    let served = http1::Builder::new()
+    let io = HyperIoAdapter {
+        stream: MonitoredStream::new(&mut stream, connection.line.clone()),
+        unread,
+        activity,
+    };
+    let mut served = http1::Builder::new()
         .half_close(true)
         .title_case_headers(true)
         .header_read_timeout(None)
         .max_buf_size(limits::BUFFER_MAX_BYTES)
-        .serve_connection(
-            HyperIoAdapter(MonitoredStream::new(&mut stream, connection.line.clone())),
-            service,
-        );
-    if let Err(error) = served.await {
-        tracing::debug!(%error, "an HTTP connection ended");
+        .serve_connection(io, service);
+    let planned = poll_fn(|cx| {
+        if let Poll::Ready(ended) = served.poll_unpin(cx) {
+            return Poll::Ready(ended.map(|()| None));
+        }
+        let is_at_rest =
+            stays_open.get() && activity.is_at_rest() && Rc::strong_count(&requests) == 1;
+        match is_at_rest.then(|| connection.plan_move()).flatten() {
+            Some(plan) => Poll::Ready(Ok(Some(plan))),
+            None => Poll::Pending,
+        }
+    });
+    match planned.await {
+        Ok(Some((departure, login))) => {
+            let unread = served.into_parts().read_buf;
+            return departure.send(stream, move |api, stream, socket| {
+                run(HttpConnection::resume(api, socket, login), stream, unread)
+            });
+        }
+        Ok(None) => {}
+        Err(error) => tracing::debug!(%error, "an HTTP connection ended"),
     }
+    drop(served);
     accept::close_gracefully(&mut stream).await;
     connection.wait_until_sent().await;
 }

@@ -10,7 +10,7 @@ use super::shard::{
     ReplayRange, SegmentDamageReport, SettleAction, ShardHeartbeatSummary, WalSequencedBatch,
 };
 use narad_core::ids::{
-    CopyId, Epoch, HandoffId, MonoMs, MoveId, NodeId, Offset, PartitionKey, TopicId, WalId,
+    CopyId, Epoch, HandoffId, MoveId, NodeId, Offset, PartitionKey, TopicId, WalId,
 };
 use narad_core::leases::LeaseSyncRequest;
 use narad_core::manifest::{SegmentId, SegmentState};
@@ -70,16 +70,6 @@ pub enum ShardConsumerRequest {
         request: LeaseRequest,
         /// A weak reference that shows whether the consumer still waits. The response channel outlives that wait.
         caller: std::sync::Weak<()>,
-        /// The leased records.
-        answer: ReplySender<Result<Vec<DeliveredRecord>, WireFault>>,
-    },
-    /// Lease records with a long poll. A caller that stops waiting closes the response channel and releases any
-    /// records left in it.
-    Park {
-        /// The topic and the limits of the consume request.
-        request: LeaseRequest,
-        /// The deadline of the long poll.
-        until: MonoMs,
         /// The leased records.
         answer: ReplySender<Result<Vec<DeliveredRecord>, WireFault>>,
     },

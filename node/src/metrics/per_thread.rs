@@ -45,7 +45,7 @@ impl<T> PerThread<T> {
 }
 
 /// A metric counter with a cell for each thread, summed when it is scraped.
-pub(super) type CallCounter = PerThread<AtomicU64>;
+pub(crate) type CallCounter = PerThread<AtomicU64>;
 
 impl CallCounter {
     pub(crate) fn get(&self) -> u64 {

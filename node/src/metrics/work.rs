@@ -17,6 +17,8 @@ declare! {
         clock_reads: CallCounter = "shard_clock_reads";
         /// Messages between shards
         pub(crate) messages: CallCounter = "shard_messages";
+        /// Times that records were ready and woke no waiting consumer, which delays them by up to a second
+        pub(crate) missed_wakeups: CallCounter = "shard_missed_wakeups";
         /// Frames that shards appended to partitions
         pub(crate) frames: CallCounter = "shard_frames";
     }

@@ -1,13 +1,16 @@
 //! A shard's Cap'n Proto connections. The shards share a port, and the kernel spreads connections over them.
 
-use crate::api::Api;
-use crate::consumers::ConsumeRouter;
-use crate::memory::ShardMemory;
+use crate::accept::{self, AcceptedStream};
+use crate::api::{Api, Frontend};
 use crate::messages::ControlPlaneRequest;
 use crate::shard::Shard;
+use futures::FutureExt;
+use futures::future::LocalBoxFuture;
 use glommio::net::{TcpListener, TcpStream};
-use narad_wire::rpc::Endpoint;
-use std::os::fd::{AsRawFd as _, BorrowedFd};
+use narad_core::access::Principal;
+use narad_wire::rpc::{Endpoint, RpcServer, Suspended, SuspendedRpc, new_shared_client};
+use std::collections::BTreeSet;
+use std::os::fd::{AsRawFd as _, BorrowedFd, RawFd};
 use std::rc::Rc;
 
 /// Passes a peer's connection from this shard to the control core, the thread that runs Raft.
@@ -28,30 +31,85 @@ async fn hand_on(shard: &Rc<Shard>, stream: &TcpStream) {
 }
 
 /// Accepts connections until the future is dropped.
-pub(crate) async fn accept_rpc_connections(router: ConsumeRouter, listener: TcpListener) {
-    crate::accept::accept_loop(listener, |stream| serve(router.clone(), stream)).await;
+pub(crate) async fn accept_rpc_connections(frontend: Frontend, listener: TcpListener) {
+    accept::accept_loop(listener, |stream| serve_new(frontend.clone(), stream)).await;
 }
 
-async fn serve(router: ConsumeRouter, mut stream: TcpStream) {
-    let (ctx, Ok(from)) = (&router.shard.ctx, stream.peer_addr()) else {
+async fn serve_new(frontend: Frontend, mut stream: TcpStream) {
+    let (shard, Ok(from)) = (frontend.router.shard.clone(), stream.peer_addr()) else {
         return;
     };
-    let seat = ShardMemory::for_current_shard(ctx).register_connection();
-    let api = |caller| {
-        crate::accept::admit_if_authenticated(ctx, &seat, &caller);
-        narad_wire::rpc::new_client(Api::new(router.clone(), caller, seat.clone()))
-    };
-    let line = &seat.line;
-    crate::accept::run_client_connection(ctx, &seat, from, async {
+    let (ctx, seat) = (&shard.ctx, shard.memory.register_connection());
+    accept::run_client_connection(ctx, &seat, from, async {
         match Endpoint::read_preamble(&mut stream).await {
             Ok(Endpoint::Shard) => {
-                let served =
-                    crate::accept::serve_rpc_connection(ctx, Endpoint::Shard, stream, &seat, api);
-                crate::accept::run_rpc_until_shutdown(ctx, line, served).await;
+                let socket = stream.as_raw_fd();
+                let served = async {
+                    let negotiated = accept::negotiate_tls(ctx, "rpc", stream, seat.credit.clone());
+                    if let Some((stream, caller)) = negotiated.await {
+                        accept::admit_if_authenticated(ctx, &seat, &caller);
+                        let api = Api::new(frontend, caller, seat.clone());
+                        accept::run_rpc_task(ctx, "rpc", serve(api, stream, socket, None)).await;
+                    }
+                };
+                accept::run_rpc_until_shutdown(ctx, &seat.line, served).await;
             }
-            Ok(Endpoint::Control) => hand_on(&router.shard, &stream).await,
+            Ok(Endpoint::Control) => hand_on(&shard, &stream).await,
             Err(error) => tracing::debug!(%error, "a connection ended before it began"),
         }
     })
     .await;
+}
+
+/// A connection's protocol state, and the login behind each of its capabilities. The bootstrap has none.
+type Moved = (SuspendedRpc, Vec<(usize, Option<Principal>)>);
+
+/// Boxed, because the connection may move again.
+fn serve_moved(
+    api: Api,
+    stream: AcceptedStream,
+    socket: RawFd,
+    moved: Moved,
+) -> LocalBoxFuture<'static, ()> {
+    async move {
+        let (ctx, line) = (api.shard().ctx.clone(), api.line.clone());
+        let served = accept::run_rpc_task(&ctx, "rpc", serve(api, stream, socket, Some(moved)));
+        accept::run_rpc_until_shutdown(&ctx, &line, served).await;
+    }
+    .boxed_local()
+}
+
+/// Answers calls until the connection ends or moves to another shard.
+async fn serve(
+    api: Api,
+    stream: AcceptedStream,
+    socket: RawFd,
+    moved: Option<Moved>,
+) -> Result<(), narad_wire::error::WireError> {
+    let api = Rc::new(api);
+    let mut server = RpcServer::new(stream, new_shared_client(api.clone()), api.line.clone());
+    if let Some((rpc, logins)) = moved {
+        let successors = logins.into_iter().map(|(address, who)| {
+            let session = who.map(|who| api.resume_session(who).into_shared_session());
+            (address, new_shared_client(session.unwrap_or(api.clone())))
+        });
+        server.resume(rpc, &successors.collect());
+    }
+    // Any other capability, such as that of a peer, keeps the connection here.
+    let login_at = |address| match address == Rc::as_ptr(&api).addr() {
+        true => Some((address, None)),
+        false => Some((address, Some(api.login_at(address)?))),
+    };
+    let plan_move = |stream: &AcceptedStream, capabilities: &dyn Fn() -> BTreeSet<usize>| {
+        let destination = (!stream.has_buffered_input()).then(|| api.review_placement())??;
+        let logins: Option<Vec<_>> = capabilities().into_iter().map(login_at).collect();
+        Some((logins?, api.depart(destination, socket)?))
+    };
+    if let Some(Suspended { stream, rpc, plan }) = server.serve(plan_move).await? {
+        let (logins, departure) = plan;
+        departure.send(stream, move |api, stream, socket| {
+            serve_moved(api, stream, socket, (rpc, logins))
+        });
+    }
+    Ok(())
 }

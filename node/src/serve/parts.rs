@@ -3,6 +3,7 @@
 //! Invariants: the main thread gets an event when any executor ends; every wait has a timeout.
 
 use super::ServeError;
+use crate::api::relocation::Hosts;
 use crate::config::Config;
 use crate::context::{
     ExecutorRequestSender, MoveLeaseExpiry, NodeContext, PendingSalvage, StoredClusterId,
@@ -112,6 +113,7 @@ impl NodeExecutors {
             })?;
         let ctx = Arc::new(NodeContext {
             unkeyed_rotations: Default::default(),
+            boards: Default::default(),
             id: config.node_id.clone(),
             incarnation: NodeIncarnation(rand::random_range(1..limits::JSON_SAFE_INTEGER_LIMIT)),
             disk: dir.disk_id(),
@@ -340,7 +342,9 @@ fn start_data(
     events: &Sender<MainThreadEvent>,
 ) -> Result<Vec<ExecutorRole>, ServeError> {
     let mut parts = Vec::new();
-    for (index, requests) in shards.into_iter().enumerate() {
+    let (hosts, arrivals) = Hosts::new(ctx.config.shards);
+    for (index, (requests, arrivals)) in shards.into_iter().zip(arrivals).enumerate() {
+        let hosting = (hosts.clone(), arrivals);
         let part = ExecutorRole::Shard(index);
         let ctx = ctx.clone();
         let http = http.pop();
@@ -350,7 +354,7 @@ fn start_data(
             part,
             placements.shard_cpu(index),
             memory,
-            move || super::shard::run_shard_executor(ctx, shard, requests, http),
+            move || super::shard::run_shard_executor(ctx, shard, requests, http, hosting),
         )?;
         parts.push(part);
     }

@@ -1,6 +1,7 @@
 //! One shard executor: its data plane and the RPC and HTTP servers in front of it.
 
-use crate::api::redrive;
+use crate::api::relocation::{self, Arrivals, Hosts};
+use crate::api::{Frontend, redrive};
 use crate::consumers::ConsumeRouter;
 use crate::context::NodeContext;
 use crate::messages::ShardRequest;
@@ -20,6 +21,7 @@ pub(super) async fn run_shard_executor(
     index: ShardIndex,
     requests: mpsc::Receiver<ShardRequest>,
     http: Option<std::net::TcpListener>,
+    (hosts, arrivals): (Hosts, Arrivals),
 ) -> Result<(), ShardError> {
     // HTTP starts first and ends last: health probes get answers during a long recovery and a slow stop.
     let (opened, opening) = oneshot::channel();
@@ -40,12 +42,14 @@ pub(super) async fn run_shard_executor(
     })?;
     tracing::info!(shard = %index, %listen, "shard started");
     let router = ConsumeRouter::new(shard.clone());
-    let _ = opened.send(router.clone());
-    let redrives =
-        (index.0 == 0).then(|| glommio::spawn_local(redrive::run_active_redrives(router.clone())));
-    let rpc = glommio::spawn_local(rpc::accept_rpc_connections(router, listener));
+    let frontend = Frontend { router, hosts };
+    let _ = opened.send(frontend.clone());
+    let redrives = (index.0 == 0)
+        .then(|| glommio::spawn_local(redrive::run_active_redrives(frontend.clone())));
+    let hosting = glommio::spawn_local(relocation::host_connections(frontend.clone(), arrivals));
+    let rpc = glommio::spawn_local(rpc::accept_rpc_connections(frontend, listener));
     lifecycle::run_shard(shard.clone(), requests).await;
-    drop(redrives);
+    drop((redrives, hosting));
     rpc.cancel().await;
     lifecycle::close_shard(&shard).await;
     Ok(())

@@ -159,10 +159,19 @@ pub(crate) const LOG_SCAN_BATCH_RECORDS: usize = 4_096;
 /// Most bytes per read when a log is scanned, as for a salvage or to load dedup ids.
 pub(crate) const LOG_SCAN_BATCH_BYTES: usize = 1 << 20;
 
-/// Shortest sleep of a long-polling consumer, so that a record that is due but undeliverable does not make it spin.
-pub(crate) const LONG_POLL_SLEEP_MIN_MS: u64 = 10;
-/// Longest sleep of a long-polling consumer before it checks again. An expiring lease wakes it earlier.
-pub(crate) const LONG_POLL_SLEEP_MAX_MS: u64 = 1_000;
+/// Longest sleep of an idle dispatcher, which new records end sooner.
+pub(crate) const WAL_DISPATCH_IDLE_MS: u64 = 10_000;
+/// A long poll pauses after this many turns that brought nothing, so that a record which is ready but undeliverable does
+/// not make it spin.
+pub(crate) const LONG_POLL_TRIES_PER_PAUSE: u32 = 8;
+/// The length of that pause.
+pub(crate) const LONG_POLL_PAUSE_MS: u64 = 10;
+/// Interval at which a waiting redrive looks for records that `max_leases` holds back from other consumers.
+pub(crate) const REDRIVE_POLL_MS: u64 = 50;
+/// Interval at which an owner lets a waiting consumer try records that are held back without an event to end that.
+pub(crate) const WAITER_SWEEP_MS: u64 = 1_000;
+/// Interval at which a shard measures its load, to take connections or send them back. It spans many scheduler slices.
+pub(crate) const SHARD_LOAD_TICK_MS: u64 = 250;
 /// Duration of one long poll of another node.
 pub(crate) const REMOTE_LONG_POLL_MS: u32 = 500;
 /// How long the unclaimed result of polling another node is cached for the next consumer: a few times the gap between
@@ -182,8 +191,8 @@ pub(crate) const REMOTE_SHORT_POLL_TIMEOUT_MS: u64 = 1_000;
 /// How long another node's read error stays cached: until its next long poll must have returned.
 pub(crate) const REMOTE_READ_ERROR_TTL_MS: u64 =
     2 * REMOTE_LONG_POLL_MS as u64 + REMOTE_SHORT_POLL_TIMEOUT_MS;
-/// Most other nodes that one long-polling consumer polls at once.
-pub(crate) const REMOTE_POLLS_MAX: usize = 16;
+/// Most other nodes that a consumer asks one after another before its long poll, which reaches all at once.
+pub(crate) const REMOTE_SHORT_POLLS_MAX: usize = 16;
 
 /// Deadline of a call that the other node answers from memory.
 pub(crate) const PEER_CALL_TIMEOUT_MS: u64 = 3_000;

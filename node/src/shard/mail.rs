@@ -6,35 +6,30 @@
 use crate::context::{ExecutorRequestSender, NodeContext};
 use crate::limits::SHARD_CHANNEL_CAPACITY;
 use crate::messages::ShardRequest;
+use narad_core::ids::ShardIndex;
 use std::sync::Arc;
 use tokio::sync::Semaphore;
 
-/// Creates the calling shard's batching handle to each shard.
-pub(super) fn start_cross_shard_batchers(
-    ctx: &Arc<NodeContext>,
-) -> Vec<ExecutorRequestSender<ShardRequest>> {
-    let for_shard = |index: usize| {
-        let ((handle, mut queue), ctx) = (
-            ExecutorRequestSender::channel(SHARD_CHANNEL_CAPACITY),
-            ctx.clone(),
-        );
-        // The first request wakes this task, which runs after the tasks that are ready by then.
-        crate::task::spawn("sending to a shard", async move {
-            let (mut requests, room) =
-                (Vec::new(), Arc::new(Semaphore::new(SHARD_CHANNEL_CAPACITY)));
-            while queue.recv_many(&mut requests, REQUESTS_MAX).await > 0 {
-                ctx.metrics.work.messages.inc_by(1);
-                let permit = room.clone().acquire_many_owned(requests.len() as u32).await;
-                let permit = permit.expect("the semaphore is never closed");
-                let message = ShardRequest::Several(std::mem::take(&mut requests), permit);
-                if ctx.shards[index].send(message).await.is_err() {
-                    return;
-                }
+/// Creates the calling shard's batching handle to another shard.
+pub(super) fn start_batcher(
+    ctx: Arc<NodeContext>,
+    to: ShardIndex,
+) -> ExecutorRequestSender<ShardRequest> {
+    let (handle, mut queue) = ExecutorRequestSender::channel(SHARD_CHANNEL_CAPACITY);
+    // The first request wakes this task, which runs after the tasks that are ready by then.
+    crate::task::spawn("sending to a shard", async move {
+        let (mut requests, room) = (Vec::new(), Arc::new(Semaphore::new(SHARD_CHANNEL_CAPACITY)));
+        while queue.recv_many(&mut requests, REQUESTS_MAX).await > 0 {
+            ctx.metrics.work.messages.inc_by(1);
+            let permit = room.clone().acquire_many_owned(requests.len() as u32).await;
+            let permit = permit.expect("the semaphore is never closed");
+            let message = ShardRequest::Several(std::mem::take(&mut requests), permit);
+            if ctx.shards[to.0 as usize].send(message).await.is_err() {
+                return;
             }
-        });
-        handle
-    };
-    (0..ctx.shards.len()).map(for_shard).collect()
+        }
+    });
+    handle
 }
 
 /// Most requests in one message between shards: as many as one user's calls in a scheduling round.

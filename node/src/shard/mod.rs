@@ -28,6 +28,7 @@ mod reconcile_queue;
 mod requests;
 pub(crate) mod upkeep;
 
+use crate::boards::ReadinessMark;
 use crate::context::{ExecutorRequestSender, NodeContext};
 use crate::faults;
 use crate::memory::ShardMemory;
@@ -42,7 +43,7 @@ use narad_wire::error::WireFault;
 use narad_wire::pool::PeerPool;
 use partition::{Partition, SharedShardHandles};
 use produce::wals::IngressWalDispatchers;
-use std::cell::{Cell, RefCell};
+use std::cell::{Cell, OnceCell, RefCell};
 use std::collections::{BTreeMap, HashSet};
 use std::path::PathBuf;
 use std::rc::Rc;
@@ -50,14 +51,18 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{Mutex, Notify, Semaphore};
 
-#[derive(Clone, Default)]
+#[derive(Default)]
 pub(crate) enum PartitionOpenState {
     /// No log is open: it is not opened yet, was never appended to, or is not owned here.
     #[default]
     Idle,
     Open(Rc<Partition>),
     /// The last attempt to open the partition's log failed. It is retried after a pause, unless the log is missing.
-    Failed(WireFault),
+    Failed {
+        fault: WireFault,
+        /// Makes the consumers of other shards ask, so that they get the error.
+        _mark: ReadinessMark,
+    },
 }
 
 /// This shard's entry for one partition.
@@ -82,7 +87,7 @@ impl PartitionSlot {
     pub(crate) fn partition_if_open(&self) -> Option<Rc<Partition>> {
         match &*self.state.borrow() {
             PartitionOpenState::Open(partition) => Some(partition.clone()),
-            PartitionOpenState::Idle | PartitionOpenState::Failed(_) => None,
+            PartitionOpenState::Idle | PartitionOpenState::Failed { .. } => None,
         }
     }
 
@@ -102,7 +107,7 @@ impl PartitionSlot {
     /// The error of the last attempt to open the partition's log, if it failed.
     pub(crate) fn last_open_error(&self) -> Option<WireFault> {
         match &*self.state.borrow() {
-            PartitionOpenState::Failed(fault) => Some(fault.clone()),
+            PartitionOpenState::Failed { fault, .. } => Some(fault.clone()),
             PartitionOpenState::Idle | PartitionOpenState::Open(_) => None,
         }
     }
@@ -132,7 +137,8 @@ pub(crate) struct Shard {
     pub(crate) pool: PeerPool,
     dispatchers: IngressWalDispatchers,
     metadata: Rc<ShardMetadataCache>,
-    mail: Vec<ExecutorRequestSender<ShardRequest>>,
+    /// Created at their first use: most pairs of shards never exchange a request.
+    mail: Vec<OnceCell<ExecutorRequestSender<ShardRequest>>>,
     /// Rotates starting points, so that no partition is always served first.
     rotation: Cell<u32>,
     pub(crate) memory: Rc<ShardMemory>,
@@ -158,7 +164,7 @@ impl Shard {
             pool,
             dispatchers,
             metadata: ShardMetadataCache::new(ctx.meta.clone()),
-            mail: mail::start_cross_shard_batchers(&ctx),
+            mail: ctx.shards.iter().map(|_| OnceCell::new()).collect(),
             rotation: Cell::new(0),
             memory: ShardMemory::for_current_shard(&ctx),
             logs: Logs {
@@ -215,7 +221,7 @@ impl Shard {
 
     /// The handle for sending a client's request on to another shard.
     pub(crate) fn shard_handle(&self, to: ShardIndex) -> &ExecutorRequestSender<ShardRequest> {
-        &self.mail[to.0 as usize]
+        self.mail[to.0 as usize].get_or_init(|| mail::start_batcher(self.ctx.clone(), to))
     }
 
     /// This shard's ingress WAL. Recovery from a disk error replaces it, so callers must not cache
@@ -324,9 +330,11 @@ impl Shard {
             .flows
             .borrow_mut()
             .retain(|topic, _| keep(*topic));
-        self.ctx
-            .lock_keyless_rotations()
-            .retain(|topic, _| keep(*topic));
+        // One shard tidies what all share.
+        if self.index.0 == 0 {
+            (self.ctx.lock_keyless_rotations()).retain(|topic, _| keep(*topic));
+            self.ctx.boards.drop_unused();
+        }
         self.logs.slots.borrow_mut().retain(|key, slot| {
             keep(key.topic) || slot.partition_if_open().is_some() || Rc::strong_count(slot) > 1
         });
@@ -334,7 +342,7 @@ impl Shard {
 
     pub(crate) fn shared_handles_for_partition(&self, topic: TopicId) -> SharedShardHandles {
         SharedShardHandles {
-            arrivals: self.deliver.new_records_signal(topic),
+            topic: self.topic_signals(topic),
             reconcile_queue: self.upkeep.reconcile_queue.clone(),
             flow: self
                 .upkeep
@@ -348,6 +356,11 @@ impl Shard {
             opens: self.logs.opens.clone(),
             metadata: self.metadata.clone(),
         }
+    }
+
+    fn new_readiness_mark(&self, key: PartitionKey) -> ReadinessMark {
+        let board = self.topic_signals(key.topic).board.clone();
+        ReadinessMark::new(board, key.partition, self.index)
     }
 
     /// The partition if it is open, or else the reason why not. Never opens or creates a log.

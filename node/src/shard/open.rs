@@ -12,6 +12,7 @@ use crate::shard::{PartitionOpenState, PartitionSlot, Shard};
 use crate::task;
 use futures::future::Either;
 use narad_core::ids::{CopyId, MoveId, PartitionKey};
+use narad_core::leases::Readiness;
 use narad_core::meta::{Assignment, Command, Reply};
 use narad_core::reclaim::{
     classify_partition_copy, copy_lacks_final_records, owner_may_open_copy,
@@ -127,7 +128,8 @@ impl Shard {
                 // on.
                 self.logs.installed.borrow_mut().remove(&copy);
                 self.ctx.metrics.open_partitions.inc();
-                partition.signals.arrivals.notify_waiters();
+                partition.publish_readiness();
+                partition.signals.topic.changes.notify_waiters();
                 self.dispatchers.notify_metadata_changed();
                 self.reconcile_child_feeders(&partition);
                 Ok(partition)
@@ -138,8 +140,12 @@ impl Shard {
                     tracing::error!(%copy, %fault, path = %layout::partition_dir(&self.root, copy).display(), "an owned partition cannot be served");
                 }
                 slot.failed_at.set(mono_ms());
-                slot.state
-                    .replace(PartitionOpenState::Failed(fault.clone()));
+                let mark = self.new_readiness_mark(slot.key);
+                mark.publish(Readiness::Blocked);
+                slot.state.replace(PartitionOpenState::Failed {
+                    fault: fault.clone(),
+                    _mark: mark,
+                });
                 Err(fault)
             }
         }
@@ -236,14 +242,15 @@ impl Shard {
             self.clear_install_mark(&log);
         }
         let (leases, asking) = self.load_lease_table(&log, assignment).await;
-        let partition = Rc::new(Partition::new(
+        let partition = Partition::new(
             self.ctx.clone(),
             log,
             leases,
             self.shared_handles_for_partition(copy.key.topic),
+            self.new_readiness_mark(copy.key),
             // Only a newly created log must be recorded in Raft before its appends are acknowledged.
             partition_log_was_created(assignment),
-        ));
+        );
         partition.on_lease_table_changed();
         partition.preload_dedup_ids();
         partition.start_lease_table_indexing();
@@ -403,6 +410,7 @@ impl Shard {
         partition.abort_copy_session();
         partition.feeders.take();
         partition.leases.borrow_mut().close();
+        partition.publish_readiness();
         self.keep_leases_for_handover(&partition);
         partition.wait_for_appends().await;
         let ended = classify_partition_copy(&self.ctx.id, &self.ctx.applied_metadata(), copy, None)

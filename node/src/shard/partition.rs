@@ -10,11 +10,13 @@ pub(super) mod dedup;
 pub(super) mod dirty_frontier;
 pub(super) mod feeders;
 pub(crate) mod read_failures;
+pub(crate) mod readiness;
 pub(super) mod scheduling;
 pub(super) mod sessions;
 pub(crate) mod stall;
 pub(super) mod write_rate;
 
+use crate::boards::ReadinessMark;
 use crate::clock::{mono_ms, wall_ms};
 use crate::context::NodeContext;
 use crate::faults;
@@ -49,8 +51,7 @@ use write_rate::RateMeter;
 pub(crate) struct SharedShardHandles {
     /// The topic's counters.
     pub(crate) flow: Rc<crate::metrics::TopicEventCounts>,
-    /// Wakes the topic's long-polling consumers.
-    pub(crate) arrivals: Rc<Notify>,
+    pub(crate) topic: Rc<readiness::TopicSignals>,
     pub(crate) reconcile_queue: Rc<ReconcileQueue>,
     /// Wakes the task that saves the partitions' ack positions to disk.
     pub(crate) flush: Rc<Notify>,
@@ -73,12 +74,14 @@ pub(crate) struct Partition {
     /// Locked while records are taken out of the lease table and read.
     pub(crate) delivery: Mutex<()>,
     pub(crate) sessions: RefCell<CopySessionState>,
-    pub(crate) writes: Rc<RefCell<RateMeter>>,
+    pub(crate) writes: RefCell<RateMeter>,
     pub(crate) signals: SharedShardHandles,
+    /// Tells the consumers of all shards what the partition has for them.
+    pub(super) mark: ReadinessMark,
     pub(super) ids: dedup::DedupState,
     pub(super) feeders: feeders::ChildFeederTasks,
     pub(crate) dirty_frontier: UnsavedAckFrontier,
-    /// The time for which this partition's lease expiry timer is set in the shard's [`LeaseExpiryTimers`].
+    /// The time for which this partition's timer is set in the shard's [`LeaseExpiryTimers`].
     pub(super) deadline: Cell<Option<MonoMs>>,
     /// When the latest process stall ended for which this partition's leases were extended.
     resumed_at: Cell<MonoMs>,
@@ -145,8 +148,9 @@ impl Partition {
         log: Log,
         mut leases: LeaseTable,
         signals: SharedShardHandles,
+        mark: ReadinessMark,
         marked_opened: bool,
-    ) -> Self {
+    ) -> Rc<Self> {
         let copy = log.copy();
         let state = ctx.applied_metadata();
         let source = MoveSourceMachine::open(
@@ -161,14 +165,7 @@ impl Partition {
             leases.set_policy(topic.delivery_policy());
             log.set_size_limit(topic.settings.retention_bytes.map(SizeLimit));
         }
-        let writes = Rc::<RefCell<RateMeter>>::default();
-        // The log reports durability itself, because the appending call may be dropped before then.
-        let (arrivals, meter) = (signals.arrivals.clone(), writes.clone());
-        log.on_durable(move |bytes| {
-            meter.borrow_mut().add(mono_ms(), bytes);
-            arrivals.notify_waiters();
-        });
-        Self {
+        let partition = Rc::new(Self {
             copy,
             log,
             opened_at: Instant::now(),
@@ -180,7 +177,8 @@ impl Partition {
             sessions: RefCell::default(),
             ids: Default::default(),
             feeders: RefCell::default(),
-            writes,
+            writes: RefCell::default(),
+            mark,
             dirty_frontier: UnsavedAckFrontier::new(ctx.clone()),
             signals,
             deadline: Cell::default(),
@@ -201,7 +199,16 @@ impl Partition {
             idle: Notify::new(),
             dispatching: RefCell::default(),
             ctx,
-        }
+        });
+        // The log reports durability itself, because the appending call may be dropped before then.
+        let weak = Rc::downgrade(&partition);
+        partition.log.on_durable(move |bytes| {
+            if let Some(partition) = weak.upgrade() {
+                partition.writes.borrow_mut().add(mono_ms(), bytes);
+                partition.publish_readiness();
+            }
+        });
+        partition
     }
 
     pub(crate) fn key(&self) -> PartitionKey {
@@ -230,7 +237,6 @@ impl Partition {
                 self.leases.borrow_mut().set_policy(policy);
                 self.first_stored.set(None);
                 self.start_lease_table_indexing();
-                self.signals.arrivals.notify_waiters();
             }
             self.on_lease_table_changed();
         }
@@ -498,6 +504,7 @@ impl Partition {
         self.expire_leases(now);
         self.trim_leases_to_log_start();
         self.update_memory_pressure();
+        self.publish_readiness();
         let mut backlog = self.leases.borrow().backlog_breakdown(now, self.log.hwm());
         backlog.duplicates = self.ids.dropped.get();
         backlog.oldest_ready_ms = backlog

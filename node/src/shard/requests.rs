@@ -3,7 +3,7 @@
 //! Invariants: requests begin in the order of their arrival, since a task runs at once up to its first wait. One that
 //! waits delays no other.
 
-use crate::messages::{MoveStepRequest, ShardAdminRequest, ShardConsumerRequest, ShardRequest};
+use crate::messages::{MoveStepRequest, ShardAdminRequest, ShardRequest};
 use crate::shard::limits::SHARD_CONCURRENT_REQUESTS_MAX;
 use crate::shard::{Shard, deliver, moves, produce, upkeep};
 use crate::task;
@@ -62,8 +62,7 @@ fn start<F: Future<Output = ()>>(
     });
 }
 
-/// A long-polling consumer needs no permit, so that it never keeps an append or a move waiting; its caller's share of
-/// the polls bounds those. Nor do heartbeats and the steps of a freeze, which are answered at once.
+/// Heartbeats and the steps of a freeze need no permit, since they are answered at once.
 async fn permit_for(
     permits: &Arc<Semaphore>,
     request: &ShardRequest,
@@ -71,40 +70,9 @@ async fn permit_for(
     use MoveStepRequest::{CloseCopy, Freeze, Installed, RefreshCopy, RenewFreeze};
     match request {
         ShardRequest::Several(..)
-        | ShardRequest::Deliver(ShardConsumerRequest::Park { .. })
         | ShardRequest::Upkeep(ShardAdminRequest::Summary { .. })
         | ShardRequest::Move(RefreshCopy { .. } | Freeze { .. } | RenewFreeze { .. })
         | ShardRequest::Move(CloseCopy { .. } | Installed { .. }) => None,
         _ => permits.clone().acquire_owned().await.ok(),
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use futures::FutureExt;
-    use tokio::sync::oneshot;
-
-    #[test]
-    fn parked_consumers_take_no_permits_from_other_requests() {
-        let permits = Arc::new(Semaphore::new(1));
-        let acquire = |parks| {
-            let ((request, until, caller), answer) = (Default::default(), oneshot::channel().0);
-            let request = match parks {
-                true => ShardConsumerRequest::Park {
-                    request,
-                    until,
-                    answer,
-                },
-                false => ShardConsumerRequest::Lease {
-                    request,
-                    caller,
-                    answer,
-                },
-            };
-            permit_for(&permits, &request.into()).now_or_never()
-        };
-        let (_parked, work) = (acquire(true).unwrap(), acquire(false).unwrap());
-        assert!(work.is_some() && acquire(false).is_none() && acquire(true).is_some());
     }
 }

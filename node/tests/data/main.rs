@@ -18,6 +18,8 @@ mod polls;
 mod readers;
 mod receipts;
 mod records;
+mod relocation;
 mod retries;
 mod settings;
+mod shards;
 mod truth;

@@ -8,6 +8,7 @@ mod matrix;
 mod neighbours;
 mod privacy;
 mod quotas;
+mod relocation;
 mod switching;
 
 use crate::on_tokio;

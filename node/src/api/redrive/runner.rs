@@ -15,10 +15,10 @@ use super::limits::{
 };
 use super::skipped_records::RedriveSkippedRecords;
 use crate::api::Api;
+use crate::api::Frontend;
 use crate::api::records::ConsumeCallParams;
 use crate::caller::Caller;
 use crate::clock::{mono_ms, wall_ms};
-use crate::consumers::ConsumeRouter;
 use crate::context::NodeContext;
 use crate::faults;
 use crate::memory::ShardMemory;
@@ -53,8 +53,8 @@ fn own_redrive<'a>(ctx: &NodeContext, state: &MetaState, topic: &'a Topic) -> Op
 }
 
 /// Runs all of this node's redrives on one shard, until the future is dropped.
-pub(crate) async fn run_active_redrives(router: ConsumeRouter) {
-    let ctx = router.shard.ctx.clone();
+pub(crate) async fn run_active_redrives(frontend: Frontend) {
+    let ctx = frontend.router.shard.ctx.clone();
     let (mut meta, mut ids, mut running) =
         (ctx.meta.clone(), BTreeSet::new(), FuturesUnordered::new());
     if ctx
@@ -73,7 +73,7 @@ pub(crate) async fn run_active_redrives(router: ConsumeRouter) {
                 && own_redrive(&ctx, &state, topic).is_some()
                 && ids.insert(topic.id)
             {
-                running.push(run(&router, topic.id));
+                running.push(run(&frontend, topic.id));
             }
         }
         drop(state);
@@ -114,8 +114,8 @@ struct Runner {
 }
 
 /// Runs a topic's redrive for as long as this node is responsible for it, and returns the topic.
-async fn run(router: &ConsumeRouter, id: TopicId) -> TopicId {
-    let Some(mut runner) = Runner::new(router, id) else {
+async fn run(frontend: &Frontend, id: TopicId) -> TopicId {
+    let Some(mut runner) = Runner::new(frontend, id) else {
         return id;
     };
     runner.report(None).await;
@@ -150,8 +150,9 @@ async fn run(router: &ConsumeRouter, id: TopicId) -> TopicId {
 }
 
 impl Runner {
-    fn new(router: &ConsumeRouter, id: TopicId) -> Option<Self> {
-        let (ctx, state) = (&router.shard.ctx, router.shard.ctx.applied_metadata());
+    fn new(frontend: &Frontend, id: TopicId) -> Option<Self> {
+        let shard = &frontend.router.shard;
+        let (ctx, state) = (&shard.ctx, shard.ctx.applied_metadata());
         let topic = state.topics.get(&id)?.clone();
         let redrive = own_redrive(ctx, &state, &topic)?.clone();
         let who = redrive
@@ -171,7 +172,7 @@ impl Runner {
             who,
         };
         let api = Api::new(
-            router.clone(),
+            frontend.clone(),
             caller,
             ShardMemory::for_current_shard(ctx).register_connection(),
         );
@@ -180,7 +181,7 @@ impl Runner {
             .as_ref()
             .is_some_and(|report| report.has_begun);
         Some(Self {
-            leftovers: RedriveSkippedRecords::new(router.shard.clone(), topic.clone(), is_resumed),
+            leftovers: RedriveSkippedRecords::new(shard.clone(), topic.clone(), is_resumed),
             api,
             topic,
             redrive,

@@ -68,7 +68,7 @@ impl Shard {
         }
         for partition in &moving {
             loop {
-                let ended = partition.signals.arrivals.notified();
+                let ended = partition.signals.topic.changes.notified();
                 match until.since(mono_ms()) {
                     0 => return false,
                     _ if !partition.is_moving_exhausted.get() => break,
@@ -86,7 +86,7 @@ impl Shard {
             partition.is_moving_exhausted.set(moved != Ok(false));
             partition.on_lease_table_changed();
             match moved {
-                Ok(false) => return partition.signals.arrivals.notify_waiters(),
+                Ok(false) => return partition.signals.topic.changes.notify_waiters(),
                 Ok(true) => glommio::yield_if_needed().await,
                 Err(obstacle) => {
                     if logged.as_ref() != Some(&obstacle) {
@@ -251,7 +251,7 @@ impl Shard {
             partition.leases.borrow_mut().mark_done(run);
         }
         // Dead-lettering a record unblocks the next record with the same key.
-        partition.signals.arrivals.notify_waiters();
+        partition.publish_readiness();
         result
     }
 }

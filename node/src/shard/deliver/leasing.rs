@@ -7,14 +7,14 @@
 
 use crate::clock::{mono_ms, wall_ms};
 use crate::faults;
-use crate::messages::{DeliveredRecord, LeaseRef, LeaseRequest, ReplySender, Settle};
+use crate::messages::{DeliveredRecord, LeaseRef, LeaseRequest};
 use crate::shard::Shard;
 use crate::shard::limits::{DEAD_LETTER_WAIT_MS, DUE_SCAN_BUDGET_MS, RECONCILE_RETRY_MS};
 use crate::shard::partition::Partition;
 use crate::shard::partition::read_failures::unreadable_partition_error;
 use crate::shard::partition::scheduling::due_time_of_record;
-use narad_core::ids::{MonoMs, Offset, PartitionKey, TopicId};
-use narad_core::leases::{LeaseTable, OffsetRange};
+use narad_core::ids::{MonoMs, Offset, PartitionKey};
+use narad_core::leases::{LeaseTable, OffsetRange, Readiness};
 use narad_core::meta::Topic;
 use narad_core::reclaim::partition_log_was_created;
 use narad_storage::{ReadBatch, StorageError};
@@ -89,8 +89,7 @@ impl Partition {
             }
             glommio::yield_if_needed().await;
             if mono_ms() >= *until.get_or_insert_with(|| mono_ms().plus_ms(DUE_SCAN_BUDGET_MS)) {
-                // Wake the long-polling consumers, which continue the search for a ready record.
-                self.signals.arrivals.notify_waiters();
+                // The partition stays ready, so a waiting consumer continues the search.
                 break;
             }
         }
@@ -249,8 +248,9 @@ impl Partition {
 
     /// The read error that a consumer gets instead of an empty response, while a failed read of unacked records
     /// awaits its retry.
-    fn read_fault(&self) -> Option<WireFault> {
-        let (now, failures) = (mono_ms(), self.read_failures.borrow());
+    pub(in crate::shard) fn read_fault(&self) -> Option<WireFault> {
+        let failures = Some(self.read_failures.borrow()).filter(|one| one.has_consumer_error())?;
+        let now = mono_ms();
         let (at, fault) = failures.consumer_error(now)?;
         let from = OffsetRange {
             from: at,
@@ -340,20 +340,6 @@ impl Shard {
             metrics.redelivery_age_seconds.observe(age.as_secs_f64());
         }
     }
-
-    /// Sends leased records to the consumer. If the consumer is gone, they become deliverable again at once.
-    pub(super) async fn reply_or_release_leases(
-        self: &Rc<Self>,
-        topic: TopicId,
-        answer: ReplySender<Result<Vec<DeliveredRecord>, WireFault>>,
-        got: Result<Vec<DeliveredRecord>, WireFault>,
-    ) {
-        if let Err(Ok(untaken)) = answer.send(got) {
-            let leases: Vec<LeaseRef> = untaken.iter().map(|one| one.lease).collect();
-            self.settle_leases(topic, &Settle::Undeliver.into(), &leases)
-                .await;
-        }
-    }
 }
 
 /// Leases from one partition after another. One that cannot be read does not hold back the others.
@@ -371,6 +357,10 @@ async fn deliver_from(
             .borrow()
             .has_nothing_to_deliver(now, partition.log.hwm())
         {
+            // A handover closes the table without telling its partition.
+            if partition.mark.published() != Readiness::Empty {
+                partition.publish_readiness();
+            }
             continue;
         }
         let _guard = partition.delivery.lock().await;
@@ -379,6 +369,9 @@ async fn deliver_from(
             break;
         }
         let got = partition.deliver(&request, topic).await;
+        if got.is_empty() {
+            partition.publish_readiness();
+        }
         let wants_more = request.subtract_delivered_from_limits(&got);
         match delivered.is_empty() {
             true => delivered = got,

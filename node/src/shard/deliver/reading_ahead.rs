@@ -45,8 +45,7 @@ impl Partition {
                     || partition.index_ordering_keys(end, 1).await);
             partition.on_lease_table_changed();
             if !has_advanced {
-                partition.reads_ahead.set(false);
-                return partition.signals.arrivals.notify_waiters();
+                return partition.reads_ahead.set(false);
             }
             glommio::yield_if_needed().await;
         }

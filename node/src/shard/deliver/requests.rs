@@ -17,20 +17,8 @@ pub(crate) async fn handle_delivery_request(shard: Rc<Shard>, request: ShardCons
             let got = shard
                 .lease_records(request, &|| caller.strong_count() == 0)
                 .await;
-            shard
-                .reply_or_release_leases(request.topic, answer, got)
-                .await;
-        }
-        ShardConsumerRequest::Park {
-            request,
-            until,
-            mut answer,
-        } => {
-            let got =
-                super::parking::long_poll_for_records(&shard, request, until, &mut answer).await;
-            shard
-                .reply_or_release_leases(request.topic, answer, got)
-                .await;
+            // The asking shard waits for this even if its consumer has left, and then gives the records back.
+            let _ = answer.send(got);
         }
         ShardConsumerRequest::Settle {
             topic,

@@ -28,7 +28,7 @@ impl Partition {
         if grown != 0 {
             self.ctx.metrics.memory.delivery_bytes.inc_by(grown);
         }
-        self.arm_lease_expiry_timer();
+        self.publish_readiness();
     }
 
     pub(crate) fn request_lease_table_save(&self) {

@@ -8,7 +8,7 @@ use crate::faults;
 use crate::lookup::read_barrier_with_timeout;
 use crate::messages::{LeaseRef, Settle, SettleAction};
 use crate::shard::Shard;
-use crate::shard::limits::{DEAD_LETTER_WAIT_MS, LONG_POLL_SLEEP_MAX_MS, SETTLE_PARTITION_WAIT_MS};
+use crate::shard::limits::{DEAD_LETTER_WAIT_MS, SETTLE_PARTITION_WAIT_MS};
 use crate::shard::partition::Partition;
 use futures::future::{join_all, select};
 use narad_core::consumers::LeaseHolderHash;
@@ -51,20 +51,12 @@ impl Shard {
                 self.count_acks(topic, leases, &results);
             }
             Settle::Undeliver | Settle::Abandon => drop(metrics.returned_records.inc_by(taken)),
-            Settle::Nack { .. } => {}
+            Settle::Nack { .. } | Settle::Extend { .. } => {}
             Settle::Postpone { .. } => drop(metrics.postponed_records.inc_by(taken)),
             Settle::Reject => {
                 metrics.rejected_records.inc_by(taken);
                 Box::pin(self.move_rejected(topic, leases)).await;
             }
-            // A long-polling consumer rechecks after its maximum sleep anyway, so only a lease that now expires
-            // sooner has to wake it.
-            Settle::Extend { visibility_ms } if visibility_ms < LONG_POLL_SLEEP_MAX_MS => {}
-            Settle::Extend { .. } => return results,
-        }
-        // A long-polling consumer may be waiting for these records, or for the lease count to fall below its limit.
-        if taken > 0 {
-            self.deliver.new_records_signal(topic).notify_waiters();
         }
         results
     }
@@ -146,9 +138,9 @@ impl Shard {
             if fault.code != ErrorCode::Unavailable || now >= until || is_stopping {
                 return vec![Err(fault); leases.len()];
             }
-            let arrivals = self.deliver.new_records_signal(topic);
+            let signals = self.topic_signals(topic);
             let timeout = glommio::timer::sleep(Duration::from_millis(until.since(now)));
-            select(pin!(arrivals.notified()), pin!(timeout)).await;
+            select(pin!(signals.changes.notified()), pin!(timeout)).await;
         }
     }
 

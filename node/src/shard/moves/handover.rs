@@ -266,7 +266,7 @@ impl Shard {
         partition.start_lease_table_indexing();
         partition.request_lease_table_save();
         partition.on_lease_table_changed();
-        partition.signals.arrivals.notify_waiters();
+        partition.signals.topic.changes.notify_waiters();
     }
 
     /// Keeps the lease table of a partition that is being closed, if its next owner may ask for it.

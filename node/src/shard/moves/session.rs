@@ -92,7 +92,8 @@ impl Partition {
                 tracing::info!(copy = %self.copy, ?reason, "this node stops serving the partition");
                 self.stopped.replace(Some(reason));
                 self.signals.reconcile_queue.add(self.key());
-                self.signals.arrivals.notify_waiters();
+                self.signals.topic.changes.notify_waiters();
+                self.publish_readiness();
             }
         }
     }

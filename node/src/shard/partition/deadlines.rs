@@ -1,7 +1,8 @@
-//! Timers that expire leases and dead-letter exhausted records at the owner, whether or not a consumer polls.
+//! Timers that expire leases, announce due records and dead-letter exhausted ones at the owner, whether or not a consumer
+//! polls.
 //!
-//! Invariants: a partition has at most one entry, no later than its next deadline; partitions without a lease or an
-//! exhausted record cost nothing.
+//! Invariants: a partition has at most one entry, no later than its next deadline; partitions without a lease or a
+//! waiting record cost nothing.
 
 use crate::clock::mono_ms;
 use crate::shard::Shard;
@@ -16,7 +17,7 @@ use std::rc::Rc;
 use std::time::Duration;
 use tokio::sync::Notify;
 
-/// The time of the next lease expiry or dead letter for each partition of a shard.
+/// The time of the next lease expiry, due record or dead letter for each partition of a shard.
 #[derive(Default)]
 pub(crate) struct LeaseExpiryTimers {
     entries: RefCell<BTreeSet<(MonoMs, PartitionKey)>>,
@@ -26,12 +27,16 @@ pub(crate) struct LeaseExpiryTimers {
 
 impl Partition {
     /// Schedules the partition's next deadline, unless an earlier one is scheduled.
-    pub(in crate::shard) fn arm_lease_expiry_timer(&self) {
+    pub(in crate::shard) fn arm_timer(&self, next_due: Option<MonoMs>) {
         let table = self.leases.borrow();
         let spent = table
             .next_dead_letter_time()
             .filter(|_| !self.is_moving_exhausted.get());
-        let Some(at) = spent.into_iter().chain(table.next_expiry()).min() else {
+        let Some(at) = [spent, table.next_expiry(), next_due]
+            .into_iter()
+            .flatten()
+            .min()
+        else {
             return;
         };
         if self.deadline.get().is_some_and(|entered| entered <= at) {
@@ -92,7 +97,7 @@ pub(crate) async fn run_lease_expiry_loop(shard: Rc<Shard>) {
             if partition.may_consume() {
                 partition.expire_leases(now);
                 shard.start_dead_letter_task(&partition, now);
-                partition.arm_lease_expiry_timer();
+                partition.publish_readiness();
             }
         }
         glommio::yield_if_needed().await;

@@ -5,7 +5,7 @@
 //! timer.
 
 use crate::shard::limits::{
-    LONG_POLL_SLEEP_MIN_MS, READ_FAILURE_OFFSETS_MAX, READ_FAILURE_RESET_MS, RECONCILE_RETRY_MS,
+    LONG_POLL_PAUSE_MS, READ_FAILURE_OFFSETS_MAX, READ_FAILURE_RESET_MS, RECONCILE_RETRY_MS,
     SKIP_UNREADABLE_AFTER_MS,
 };
 use narad_core::ids::{MonoMs, Offset};
@@ -69,6 +69,11 @@ impl LogReadFailures {
         new
     }
 
+    /// Whether a read for consumers has ever failed.
+    pub(in crate::shard) const fn has_consumer_error(&self) -> bool {
+        self.consumer_error.is_some()
+    }
+
     /// Keeps the error of a read for consumers that began at `at`.
     pub(in crate::shard) fn set_consumer_error(
         &mut self,
@@ -82,7 +87,7 @@ impl LogReadFailures {
     /// The offset and error of the latest failed read for consumers, until its retry is due.
     pub(in crate::shard) fn consumer_error(&self, now: MonoMs) -> Option<(Offset, &WireFault)> {
         let (failed, at, fault) = self.consumer_error.as_ref()?;
-        (now.since(*failed) <= RECONCILE_RETRY_MS + LONG_POLL_SLEEP_MIN_MS).then_some((*at, fault))
+        (now.since(*failed) <= RECONCILE_RETRY_MS + LONG_POLL_PAUSE_MS).then_some((*at, fault))
     }
 
     /// The latest error message, while reads of the partition are failing.

@@ -9,8 +9,8 @@ mod send;
 use crate::clock::mono_ms;
 use crate::shard::Shard;
 use crate::shard::limits::{
-    LONG_POLL_SLEEP_MAX_MS, WAL_APPEND_TIMESTAMPS_KEPT, WAL_CHECKPOINT_MS,
-    WAL_DISPATCH_CACHE_BYTES, WAL_DISPATCH_READ_BYTES,
+    WAL_APPEND_TIMESTAMPS_KEPT, WAL_CHECKPOINT_MS, WAL_DISPATCH_CACHE_BYTES, WAL_DISPATCH_IDLE_MS,
+    WAL_DISPATCH_READ_BYTES,
 };
 use crate::task;
 use futures::FutureExt;
@@ -127,7 +127,7 @@ impl IngressWalDispatcher {
                 .replace(machine.records_waiting_for_dead_owners());
             let pause = machine
                 .next_wake()
-                .map_or(LONG_POLL_SLEEP_MAX_MS * 10, |at| at.since(mono_ms()).max(1));
+                .map_or(WAL_DISPATCH_IDLE_MS, |at| at.since(mono_ms()).max(1));
             futures::select_biased! {
                 () = Box::pin(woken).fuse() => {}
                 () = Box::pin(glommio::timer::sleep(Duration::from_millis(pause))).fuse() => {}

@@ -3,7 +3,7 @@
 use super::call::ValidatedRecords;
 use crate::shard::Shard;
 use crate::shard::limits::PRODUCE_REROUTES_MAX;
-use narad_core::ids::{PartitionIndex, PartitionKey, WallMs};
+use narad_core::ids::{PartitionIndex, PartitionKey, TopicId, WallMs};
 use narad_core::meta::{MetaState, Topic};
 use narad_core::routing::{PartitionAffinity, RecordDestination, RouteContext, partition_for_key};
 use narad_storage::RecordRef;
@@ -87,6 +87,21 @@ impl Shard {
             && let Some(sticky) = self.produce.sticky.borrow_mut().get_mut(topic)
         {
             sticky.force_rotation();
+        }
+    }
+
+    /// Lets other shards fill this shard's partitions of the topic again, because a producer has moved away.
+    pub(crate) fn note_producer_left(&self, topic: TopicId) {
+        if let Some(rotation) = self.ctx.lock_keyless_rotations().get_mut(&topic) {
+            rotation.note_producer_left(self.index);
+        }
+    }
+
+    /// Lets a producer that has followed a partition to this shard go on filling it.
+    pub(crate) fn note_producer_arrived(&self, key: PartitionKey) {
+        if self.hashes_to_this_shard(key) {
+            let mut sticky = self.produce.sticky.borrow_mut();
+            sticky.entry(key.topic).or_default().stick_to(key.partition);
         }
     }
 

@@ -294,7 +294,6 @@ impl Shard {
         records: u64,
     ) -> Result<QueueCommandOutcome, WireFault> {
         partition.on_lease_table_changed();
-        partition.signals.arrivals.notify_waiters();
         let saved = async {
             self.save_leases(partition, usize::MAX).await?;
             // Another task may still be writing the partition's ack position to disk.

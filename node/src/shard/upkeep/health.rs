@@ -15,7 +15,7 @@ use std::rc::Rc;
 fn failure(slot: &PartitionSlot) -> Option<String> {
     match &*slot.state.borrow() {
         PartitionOpenState::Idle => None,
-        PartitionOpenState::Failed(fault) => Some(fault.message.clone()),
+        PartitionOpenState::Failed { fault, .. } => Some(fault.message.clone()),
         PartitionOpenState::Open(open) => open
             .log
             .failed()
@@ -81,7 +81,7 @@ impl Shard {
             let state = self.ctx.applied_metadata();
             let tried = |slot: Rc<PartitionSlot>| match &*slot.state.borrow() {
                 PartitionOpenState::Idle => false,
-                PartitionOpenState::Failed(_) => true,
+                PartitionOpenState::Failed { .. } => true,
                 PartitionOpenState::Open(open) => !open.reads_ahead.get(),
             };
             let mut logs = state
