@@ -16,8 +16,8 @@ usage: scripts/bench.sh [--check] [--peers | --only "COMMAND…"] [--dir DIR] [-
 
   --check      exit with 1 when a bar falls short
   --peers      the same work on Narad, Redis, NATS, beanstalkd and RabbitMQ, which apt installs where they are missing
-  --only LIST  of storage, copy, freeze, produce, flow, jobs, extras, once, throttle, drain and peers (default: the first
-               three; each of the others takes some minutes more)
+  --only LIST  of storage, copy, freeze, produce, flow, jobs, extras, once, throttle, drain, costs and peers (default: the
+               first three; each of the others takes some minutes more)
   --dir DIR    where data goes, on a real disk with 8 GiB of room (default: /var/tmp, or target)
   --out DIR    where results go (default: bench/results/TIME-COMMIT)
 
@@ -48,7 +48,7 @@ while (($#)); do
 done
 for command in $ONLY; do
   case "$command" in
-  storage | copy | freeze | produce | flow | jobs | extras | once | throttle | drain | peers) ;;
+  storage | copy | freeze | produce | flow | jobs | extras | once | throttle | drain | costs | peers) ;;
   *) wrong_usage "there is no benchmark '$command'" ;;
   esac
 done
@@ -99,6 +99,7 @@ for command in $ONLY; do
   once) run once ;;
   throttle) run throttle --bytes 64MiB ;;
   drain) run drain ;;
+  costs) run costs ;;
   peers)
     PATH="$PATH:/usr/sbin"
     ensure_packages redis-server=redis-server nats-server=nats-server beanstalkd=beanstalkd rabbitmq-server=rabbitmq-server

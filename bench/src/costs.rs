@@ -1,41 +1,29 @@
-//! `narad-bench costs`: what a whole job costs the node and its client, with one shard and with several.
+//! `narad-bench costs`: what a whole job costs the node and its client, with one shard and with those of a large machine.
 //!
-//! Invariants: a count is the difference across a measurement that follows a warm-up, so starts and connections are not in it.
+//! Invariants: a count is the difference across a measurement that follows a warm-up, so starts, new connections and
+//! their first moves are not in it.
 
-use crate::limits::{PAIRS_MIN, TOPIC};
-use crate::peers::jobs::{Protocol, Workers};
-use crate::report::bars::{BarReport, Bound, Pairs};
+mod cases;
+mod idle;
+mod measure;
+
+use crate::limits::PAIRS_MIN;
+use crate::report::bars::{Bar, BarReport, Pairs};
 use crate::report::machine::Machine;
 use crate::report::{render, table};
 use crate::rig::RigError;
-use crate::rig::bench_cluster::{ClusterArgs, Measured};
-use crate::rig::drive::{self, Until};
-use crate::rig::turns::compare;
+use crate::rig::bench_cluster::ClusterArgs;
 use crate::stop::Stop;
-use narad_wire::runtime::counts;
-use serde_json::{Map, json};
-use std::rc::Rc;
-
-/// Enough that each of four shards is likely to have some.
-const PARTITIONS: u32 = 16;
-const CASES: [(&str, Protocol, u32); 4] = [
-    ("RPC, 1 shard", Protocol::Rpc, 1),
-    ("RPC, 2 shards", Protocol::Rpc, 2),
-    ("RPC, 4 shards", Protocol::Rpc, 4),
-    ("HTTP, 1 shard", Protocol::Http, 1),
-];
-/// The node's counters `narad_shard_NAME_total`.
-const COUNTERS: [&str; 5] = [
-    "allocations",
-    "system_calls",
-    "clock_reads",
-    "frames",
-    "messages",
-];
-const NODE_CPU: &str = "node_cpu_us";
+use cases::{Case, Rule, Work};
+use serde_json::{Map, Value, json};
+use std::collections::BTreeMap;
+use std::path::PathBuf;
 
 /// Figures with their names. One that an older node lacks is not a number.
-type Figures = Vec<(String, f64)>;
+type Figures = Vec<(&'static str, f64)>;
+
+/// The turns of each case, in the order of the cases.
+struct Runs(Vec<(String, Vec<Figures>)>);
 
 /// Arguments.
 #[derive(Clone, Debug, clap::Args)]
@@ -43,64 +31,110 @@ pub struct CostsArgs {
     #[command(flatten)]
     #[allow(missing_docs)]
     pub cluster: ClusterArgs,
-    /// Jobs of one measurement
+    /// Jobs of one measurement; a quarter of them where one job runs at a time
     #[arg(long, default_value_t = 10_000, value_parser = clap::value_parser!(u64).range(1..))]
     pub jobs: u64,
-    /// Measurements of each case; the bar needs nine
+    /// Measurements of each case; a bar needs nine
     #[arg(long, default_value_t = PAIRS_MIN as u8, value_parser = clap::value_parser!(u8).range(1..))]
     pub turns: u8,
-    /// Workers, each with a connection
+    /// Workers of the busy and the paced cases, each with a connection
     #[arg(long, default_value_t = 64, value_parser = clap::value_parser!(u16).range(1..=1_024))]
     pub workers: u16,
-    /// Measure only this case
-    #[arg(long, value_name = "CASE", value_parser = CASES.map(|case| case.0))]
-    pub only: Option<String>,
+    /// Measure only the cases whose names begin so: busy, paced, one worker, waiting, idle nodes, RPC or HTTP
+    #[arg(long, value_name = "CASE")]
+    pub only: Vec<String>,
+    /// Another narad program that takes the same turns
+    #[arg(long, value_name = "PATH")]
+    pub baseline: Option<PathBuf>,
     /// Exit with 1 when a bar falls short
     #[arg(long)]
     pub check: bool,
 }
 
-fn totals(node: &mut Measured) -> Figures {
-    let metrics = node.own().metrics();
-    let counter = |name| narad_launch::http::metric(&metrics, &format!("narad_shard_{name}_total"));
-    let of_node = COUNTERS.map(|name| {
-        (
-            format!("node_{name}"),
-            counter(name).map_or(f64::NAN, |n| n as f64),
-        )
-    });
-    let own = counts::of_thread();
-    let others = [
-        (NODE_CPU, node.cpu().seconds().unwrap_or(f64::NAN) * 1e6),
-        ("client_allocations", own.allocations as f64),
-        ("client_system_calls", own.system_calls as f64),
-        ("client_clock_reads", own.clock_reads as f64),
-        ("client_cpu_us", crate::cpu::thread() * 1e6),
-    ];
-    let others = others.map(|(name, total)| (name.to_owned(), total));
-    of_node.into_iter().chain(others).collect()
+impl CostsArgs {
+    fn cases(&self) -> Result<Vec<Case>, RigError> {
+        let mut cases = cases::all();
+        let names = |start: &&String| cases.iter().any(|case| case.name.starts_with(*start));
+        if let Some(unknown) = self.only.iter().find(|start| !names(start)) {
+            let all: Vec<_> = cases.iter().map(|case| case.name.as_str()).collect();
+            let all = all.join("\n");
+            let message = format!("no case begins with {unknown:?}; the cases are:\n{all}");
+            return Err(RigError::Usage(message));
+        }
+        cases.retain(|case| {
+            self.only.is_empty() || self.only.iter().any(|start| case.name.starts_with(start))
+        });
+        if self.baseline.is_some() {
+            cases = (cases.into_iter())
+                .flat_map(|case| [Some(case.clone()), case.at_baseline()])
+                .flatten()
+                .collect();
+        }
+        Ok(cases)
+    }
 }
 
-async fn measure(
-    args: &CostsArgs,
-    protocol: Protocol,
-    shards: u32,
-    stop: &Stop,
-) -> Result<Figures, RigError> {
-    let mut node = Measured::start_with(&args.cluster, 1, &[&format!("--shards={shards}")]).await?;
-    node.fresh(TOPIC, PARTITIONS).await?;
-    let (count, cpu) = (args.workers.into(), node.cpu().clone());
-    let workers = Rc::new(Workers::of_node(&node, protocol, count).await?);
-    let until = Until::Calls(args.jobs);
-    drive::closed(&workers, count, until, &cpu, stop).await?;
-    let before = totals(&mut node);
-    let slot = drive::closed(&workers, count, until, &cpu, stop).await?;
-    let mut figures = totals(&mut node);
-    for ((_, total), (_, before)) in figures.iter_mut().zip(before) {
-        *total = (*total - before) / slot.records as f64;
+impl Runs {
+    /// A figure's value in each turn of a case.
+    fn values(&self, case: &str, figure: &str) -> Option<Vec<f64>> {
+        let (_, turns) = self.0.iter().find(|(name, _)| name == case)?;
+        let value = |turn: &Figures| Some(turn.iter().find(|(name, _)| *name == figure)?.1);
+        turns.iter().map(value).collect()
     }
-    figures.push(("jobs_per_s".into(), slot.records_per_s()));
-    Ok(figures)
+
+    /// The bar of a rule whose cases were measured.
+    fn bar(&self, rule: Rule) -> Option<Bar> {
+        let values = self.values(&rule.case, rule.figure)?;
+        let Some(over) = rule.over else {
+            return Some(Bar::median(rule.name, "count", &values, rule.bound));
+        };
+        let others = self.values(&over, rule.figure)?;
+        let ratios: Vec<f64> = values.iter().zip(others).map(|(a, b)| a / b).collect();
+        Some(Bar::paired(rule.name, &ratios, rule.bound))
+    }
+
+    /// By figure and case.
+    fn json(&self) -> Value {
+        let mut figures = BTreeMap::<&str, Map<String, Value>>::new();
+        for (case, turns) in &self.0 {
+            for (figure, _) in &turns[0] {
+                let pairs = Pairs::of(&self.values(case, figure).unwrap_or_default());
+                let by_case = figures.entry(figure).or_default();
+                by_case.insert(case.clone(), json!(pairs));
+            }
+        }
+        json!(figures)
+    }
+
+    /// A table for each run of cases with the same figures. The first two figures have their quartiles.
+    fn text(&self) -> String {
+        let same =
+            |one: &(_, Vec<Figures>), next: &(_, Vec<Figures>)| one.1[0][0].0 == next.1[0][0].0;
+        let tables = self.0.chunk_by(same).map(|cases| {
+            let figures = || cases[0].1[0].iter().map(|(figure, _)| *figure);
+            let heads: Vec<_> = figures()
+                .map(|name| format!(">{}", name.replace('_', "\n")))
+                .collect();
+            let heads = ["median (quartiles)"]
+                .into_iter()
+                .chain(heads.iter().map(String::as_str));
+            let mut rows = table(&heads.collect::<Vec<_>>());
+            for (case, _) in cases {
+                let cells = figures().enumerate().map(|(nth, figure)| {
+                    match Pairs::of(&self.values(case, figure).unwrap_or_default()) {
+                        Some(p) if nth < 2 => {
+                            format!("{:.0} ({:.0} .. {:.0})", p.median, p.q1, p.q3)
+                        }
+                        Some(p) => format!("{:.2}", p.median),
+                        None => String::new(),
+                    }
+                });
+                rows.add_row(std::iter::once(case.clone()).chain(cells));
+            }
+            render(&rows)
+        });
+        tables.collect::<Vec<_>>().join("\n\n")
+    }
 }
 
 /// Runs everything; returns the report and its text.
@@ -109,44 +143,37 @@ async fn measure(
 /// [`RigError`].
 pub async fn run(args: &CostsArgs, stop: &Stop) -> Result<(String, BarReport), RigError> {
     args.cluster.own_only()?;
-    let (machine, mut cases) = (Machine::of(&args.cluster.dir), CASES.to_vec());
-    cases.retain(|case| args.only.as_ref().is_none_or(|only| only == case.0));
-    let mut runs = vec![Vec::new(); cases.len()];
+    let (machine, cases) = (Machine::of(&args.cluster.dir), args.cases()?);
+    let mut runs = Runs(
+        cases
+            .iter()
+            .map(|one| (one.name.clone(), Vec::new()))
+            .collect(),
+    );
+    let mut peaks = measure::Peaks::default();
     for turn in 0..usize::from(args.turns) {
         eprintln!("costs: turn {} of {}", turn + 1, args.turns);
-        for at in (turn..turn + cases.len()).map(|at| at % cases.len()) {
-            runs[at].push(measure(args, cases[at].1, cases[at].2, stop).await?);
-        }
-    }
-    let names = || cases.iter().map(|case| case.0);
-    let mut rows = table(
-        &["a job, median (quartiles)"]
-            .into_iter()
-            .chain(names())
-            .collect::<Vec<_>>(),
-    );
-    let (mut figures, mut bars) = (Map::new(), Vec::new());
-    for (at, (figure, _)) in runs[0][0].iter().enumerate() {
-        let values = |turns: &Vec<Figures>| turns.iter().map(|turn| turn[at].1).collect::<Vec<_>>();
-        let each = || runs.iter().map(|turns| Pairs::of(&values(turns)));
-        let cell = |p: Pairs| format!("{:.2} ({:.1} .. {:.1})", p.median, p.q1, p.q3);
-        rows.add_row(
-            std::iter::once(figure.clone()).chain(each().map(|p| p.map(cell).unwrap_or_default())),
-        );
-        figures.insert(
-            figure.clone(),
-            names().zip(each().map(|p| json!(p))).collect(),
-        );
-        if let (NODE_CPU, [one, _, four, _]) = (figure.as_str(), &runs[..]) {
-            let name = "the node's CPU a job, 4 shards / 1";
-            compare(&mut bars, name, [four, one].map(values), Bound::AtMost(1.3));
+        // Cases that are compared stand next to each other, and take turns in going first.
+        for at in 0..cases.len() {
+            let at = [at, cases.len() - 1 - at][turn % 2];
+            let case = &cases[at];
+            let cluster = ClusterArgs {
+                narad: [&args.cluster.narad, &args.baseline][usize::from(case.is_baseline)].clone(),
+                ..args.cluster.clone()
+            };
+            runs.0[at].1.push(match case.work {
+                Work::IdleNodes(workers) => idle::measure(&cluster, case, workers).await?,
+                _ => measure::jobs(args, &cluster, case, &mut peaks, stop).await?,
+            });
         }
     }
     let report = BarReport {
         command: "costs",
         machine,
-        bars,
-        figures: figures.into(),
+        bars: (cases::rules().into_iter())
+            .filter_map(|rule| runs.bar(rule))
+            .collect(),
+        figures: runs.json(),
     };
-    Ok((format!("{}\n\n{}", render(&rows), report.text()), report))
+    Ok((format!("{}\n\n{}", runs.text(), report.text()), report))
 }

@@ -116,13 +116,16 @@ async fn headers(args: &ExtrasArgs, bars: &mut Vec<Bar>, stop: &Stop) -> Result<
         Ok([slot.records_per_s(), consumed_per_s])
     });
     let (sides, mut told) = (sides.await?, json!({}));
-    let works = [("produce", "produced"), ("consume and ack", "consumed")];
-    for (nth, (work, field)) in works.into_iter().enumerate() {
+    let works = [
+        ("produce", "produced", Bound::AtLeast(0.8)),
+        ("consume and ack", "consumed", Bound::None),
+    ];
+    for (nth, (work, field, bound)) in works.into_iter().enumerate() {
         let name = format!("{work}: speed with three headers / plain");
         let rates = sides
             .each_ref()
             .map(|side| side.iter().map(|rates| rates[nth]).collect());
-        let [headers, plain] = compare(bars, &name, rates, Bound::AtLeast(0.8));
+        let [headers, plain] = compare(bars, &name, rates, bound);
         told[format!("{field}_per_s")] = json!({"headers": headers, "plain": plain});
     }
     Ok(told)

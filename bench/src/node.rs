@@ -112,9 +112,9 @@ impl Cluster {
         self.ids().into_iter().zip(self.pids())
     }
 
-    /// The metrics of the first node; empty if it does not answer.
-    pub(crate) fn metrics(&self) -> String {
-        self.launched.nodes[0]
+    /// The metrics of a node; empty if it does not answer.
+    pub(crate) fn metrics(&self, at: usize) -> String {
+        self.launched.nodes[at]
             .http("GET", "/metrics")
             .unwrap_or_default()
             .1

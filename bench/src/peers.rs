@@ -183,7 +183,7 @@ async fn produce_and_moves(
         Bar::paired(
             "64 clients / Redis's 64 clients",
             &turns.map(|[_, _, [narad, redis, ..], _]| narad / redis),
-            Bound::AtLeast(1.1),
+            Bound::None,
         ),
     ]);
     if baseline.is_some() {

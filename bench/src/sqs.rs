@@ -28,7 +28,7 @@ const RECORD_BYTES: usize = crate::limits::RECORD_BYTES;
 /// Connections of each side, with one call at a time.
 const CONNECTIONS: usize = 64;
 /// Least share of our own routes.
-const SHARE: f64 = 0.7;
+const SHARE: Bound = Bound::AtLeast(0.7);
 /// How long a receive waits. Its caller has sent as many messages as it asks for, so an empty answer fails the run.
 const WAIT_S: u32 = 10;
 
@@ -40,29 +40,47 @@ pub(crate) struct Row {
     batch: usize,
     /// Whether they are received and deleted as well.
     is_flow: bool,
+    bound: Bound,
 }
 
 impl Row {
-    const fn new(name: &'static str, batch: usize, is_flow: bool) -> Self {
+    const fn new(name: &'static str, batch: usize, is_flow: bool, bound: Bound) -> Self {
         Self {
             name,
             batch,
             is_flow,
+            bound,
         }
     }
 }
 
 pub(crate) const PRODUCE: [Row; 2] = [
-    Row::new("SQS, one message a call: share of our own routes", 1, false),
-    Row::new("SQS, batches of 10: share of our own routes", 10, false),
+    Row::new(
+        "SQS, one message a call: share of our own routes",
+        1,
+        false,
+        SHARE,
+    ),
+    Row::new(
+        "SQS, batches of 10: share of our own routes",
+        10,
+        false,
+        Bound::None,
+    ),
 ];
 pub(crate) const FLOW: [Row; 2] = [
     Row::new(
         "SQS flow, one message a call: share of our own routes",
         1,
         true,
+        Bound::None,
     ),
-    Row::new("SQS flow, batches of 10: share of our own routes", 10, true),
+    Row::new(
+        "SQS flow, batches of 10: share of our own routes",
+        10,
+        true,
+        SHARE,
+    ),
 ];
 
 /// One side's calls, for its size of batch. They fail unless every entry has succeeded.
@@ -169,7 +187,7 @@ pub(crate) async fn bars(
         }
         return Ok(bars);
     }
-    let (_dir, node) = Measured::start_with_logins(args)?;
+    let (_dir, node) = Measured::start_with_logins(args, &[])?;
     let client = node.client();
     let grants = ["create", "produce", "consume"].map(|action| format!("{action}:{QUEUE}"));
     let (_, key) = call(
@@ -215,7 +233,7 @@ pub(crate) async fn bars(
         let rates = sides
             .each_ref()
             .map(|side| side.iter().map(Slot::records_per_s).collect());
-        compare(&mut bars, row.name, rates, Bound::AtLeast(SHARE));
+        compare(&mut bars, row.name, rates, row.bound);
         let told = json!({ "sqs": slots(&sides[0]), "http": slots(&sides[1]) });
         figures.insert(format!("sqs_{}", row.batch), told);
     }

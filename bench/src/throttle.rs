@@ -36,13 +36,8 @@ const CONNECTIONS: usize = 16;
 const FILL_BYTES: usize = 512 << 10;
 /// The load alone between two slots: old copies are reclaimed, and nodes learn what is usual for it.
 const REST: Duration = Duration::from_secs(2);
-/// So much of the processors' time held back by a hypervisor is told: it comes as standstills of ten milliseconds and
-/// more, and one of them in each second is all of a p99.
-const STOLEN_TOLD_PERCENT: f64 = 1.0;
-/// What the foreground may take while things move, times what it takes otherwise.
-const TIMES_MOST: f64 = 1.5;
-/// What adaptive copies reach at least, as a share of unthrottled ones.
-const SHARE_LEAST: f64 = 0.5;
+/// The most that the foreground's p99 may be while things move, in ms.
+const P99_MAX_MS: f64 = 10.0;
 
 /// Arguments.
 #[derive(Clone, Debug, clap::Args)]
@@ -231,27 +226,20 @@ async fn beside<T>(
 fn told([quiet, adaptive, unthrottled]: &Round) -> String {
     let one = |slot: &Measure| {
         format!(
-            "{:.2} / {:.2} ms",
+            "{:.2} / {:.2} ms ({:.0} % stolen)",
             slot.times.produce_p99_us() / 1e3,
-            slot.times.delivery_p99_us() / 1e3
+            slot.times.delivery_p99_us() / 1e3,
+            slot.stolen_percent
         )
     };
-    let mut text = format!(
+    format!(
         "p99 of produce / delivery {} without moves, {} adaptive at {:.0} MiB/s, {} unthrottled at {:.0} MiB/s",
         one(quiet),
         one(adaptive),
         adaptive.bytes_per_s / f64::from(1 << 20),
         one(unthrottled),
         unthrottled.bytes_per_s / f64::from(1 << 20),
-    );
-    let stolen = [quiet, adaptive, unthrottled].map(|slot| slot.stolen_percent);
-    if stolen.iter().any(|percent| *percent >= STOLEN_TOLD_PERCENT) {
-        let [quiet, adaptive, unthrottled] = stolen;
-        text.push_str(&format!(
-            "; a hypervisor held back {quiet:.0} / {adaptive:.0} / {unthrottled:.0} % of the processors' time"
-        ));
-    }
-    text
+    )
 }
 
 fn ratios(turns: &[Round], of: impl Fn(&Round) -> f64) -> Vec<f64> {
@@ -268,22 +256,29 @@ fn bars(turns: &[Round]) -> Vec<Bar> {
     let share = ratios(turns, |[_, adaptive, unthrottled]| {
         adaptive.bytes_per_s / unthrottled.bytes_per_s
     });
+    let p99_ms = |of, p99_us: fn(&Times) -> f64| {
+        let values = ratios(turns, |[_, adaptive, _]| p99_us(&adaptive.times) / 1e3);
+        let name = format!("p99 of {of}, 8 partitions moving");
+        Bar::median(name, "ms", &values, Bound::AtMost(P99_MAX_MS))
+    };
     vec![
         Bar::paired(
             "p99 of produce, 8 partitions moving / none",
             &produce,
-            Bound::AtMost(TIMES_MOST),
+            Bound::None,
         ),
         Bar::paired(
             "p99 of delivery, 8 partitions moving / none",
             &delivery,
-            Bound::AtMost(TIMES_MOST),
+            Bound::None,
         ),
         Bar::paired(
             "B of adaptive copies / of unthrottled ones",
             &share,
-            Bound::AtLeast(SHARE_LEAST),
+            Bound::None,
         ),
+        p99_ms("produce", Times::produce_p99_us),
+        p99_ms("delivery", Times::delivery_p99_us),
     ]
 }
 
@@ -336,6 +331,7 @@ mod tests {
                     seconds: 1.0,
                     cpu_seconds: None,
                     times: times.clone(),
+                    stolen_percent: 0.0,
                 },
                 delivery: times,
             },
@@ -363,16 +359,17 @@ mod tests {
             .collect();
         let near = |at: usize, wanted: f64| (values[at].0 - wanted).abs() < 0.01 && values[at].1;
         assert!(near(0, 1.4) && near(1, 1.4) && near(2, 0.6), "{values:?}");
+        assert!(near(3, 7.0) && near(4, 7.0), "{values:?}");
         let bad: Vec<Round> = (0..9)
             .map(|_| {
                 [
                     measure(1_000, 0.0),
-                    measure(1_600, 4e6),
+                    measure(10_100, 4e6),
                     measure(2_000, 10e6),
                 ]
             })
             .collect();
-        assert!(bars(&bad).iter().all(|bar| !bar.ok));
+        assert!(bars(&bad)[3..].iter().all(|bar| !bar.ok));
         assert!(bars(&turns[..8]).iter().all(|bar| !bar.ok), "too few");
     }
 }

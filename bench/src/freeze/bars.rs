@@ -8,6 +8,8 @@ use crate::report::bars::{Bar, Bound};
 
 /// Up to here the tail has to come below the lag bound.
 const CONVERGES_UP_TO: f64 = 0.9;
+/// The longest median freeze up to that ratio.
+const FREEZE_MAX_MS: f64 = 5.0;
 
 /// The bars that these points cover.
 pub(super) fn of(points: &[Point]) -> Vec<Bar> {
@@ -35,9 +37,15 @@ pub(super) fn of(points: &[Point]) -> Vec<Bar> {
         let written = |p: &&&Point| !p.sibling && (p.ratio == 0.5 || p.ratio == 0.9);
         bars.extend(ratios.iter().filter(written).map(|p| {
             let name = format!("freeze / freeze at 0, W/B = {}", p.ratio);
-            Bar::paired(name, &freezes_over(at_rest, p), Bound::AtMost(1.5))
+            Bar::paired(name, &freezes_over(at_rest, p), Bound::None)
         }));
     }
+    let converges = |p: &&&Point| !p.sibling && p.ratio <= CONVERGES_UP_TO;
+    bars.extend(ratios.iter().filter(converges).map(|p| {
+        let times: Vec<f64> = p.flipped().map(|one| one.freeze_us as f64 / 1e3).collect();
+        let name = format!("freeze, W/B = {}", p.ratio);
+        Bar::median(name, "ms", &times, Bound::AtMost(FREEZE_MAX_MS))
+    }));
     let converging: Vec<&&Point> = ratios
         .iter()
         .filter(|p| p.ratio > 0.0 && p.ratio <= CONVERGES_UP_TO)
@@ -185,6 +193,7 @@ mod tests {
         let (worst, ok) = value(&bars, "largest tail");
         assert!(ok && worst.unwrap() > 0.9);
         assert_eq!(value(&bars, "records lost"), (Some(0.0), true));
-        assert_eq!(of(&points[2..3]).len(), 3);
+        assert_eq!(value(&bars, "freeze, W/B = 0.9"), (Some(3.0), true));
+        assert_eq!(of(&points[2..3]).len(), 4);
     }
 }

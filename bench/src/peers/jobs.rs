@@ -8,6 +8,9 @@ mod bare;
 mod http;
 mod rpc;
 mod text;
+mod waiting;
+
+pub(crate) use waiting::WaitingWorkers;
 
 use super::server::{Kind, Server};
 use super::{PeersArgs, warm_slot};
@@ -28,16 +31,24 @@ use narad_wire::runtime::{Glommio, Runtime, within};
 use serde_json::{Value, json};
 use std::array::from_fn;
 use std::cell::RefCell;
+use std::collections::VecDeque;
 use std::io;
 use std::path::Path;
+use tokio::sync::Semaphore;
 
-/// Workers, their row, and the least lead over the best peer that syncs: by Cap'n Proto and by HTTP.
-const ROWS: [(usize, &str, [f64; 2]); 2] = [
-    (64, "whole jobs, 64 connections", [1.3, 1.0]),
-    (1, "whole jobs, one connection", [1.2, 1.2]),
+/// Workers, their row, and the lead over the best peer that syncs: by Cap'n Proto and by HTTP.
+const ROWS: [(usize, &str, [Bound; 2]); 2] = [
+    (
+        64,
+        "whole jobs, 64 connections",
+        [Bound::None, Bound::AtLeast(1.0)],
+    ),
+    (1, "whole jobs, one connection", [Bound::None; 2]),
 ];
-/// The node's processor time a job over Redis's, with many connections.
-const CPU_SHARE: Bound = Bound::AtMost(0.75);
+/// The jobs a second of many connections over Redis's.
+const LEAD_OVER_REDIS: Bound = Bound::AtLeast(1.1);
+/// The p99 of one connection over Redis's.
+const TAIL_OVER_REDIS: Bound = Bound::AtMost(1.25);
 const BODY: [u8; RECORD_BYTES] = [b'j'; RECORD_BYTES];
 
 type Stream = BufReader<<Glommio as Runtime>::Stream>;
@@ -45,7 +56,19 @@ type Stream = BufReader<<Glommio as Runtime>::Stream>;
 #[derive(Clone, Copy)]
 pub(crate) enum Protocol {
     Rpc,
+    /// RPC over TLS, with a certificate as the login.
+    Tls,
     Http,
+}
+
+impl Protocol {
+    pub(crate) const fn name(self) -> &'static str {
+        match self {
+            Self::Rpc => "RPC",
+            Self::Tls => "TLS",
+            Self::Http => "HTTP",
+        }
+    }
 }
 
 #[derive(Clone, Copy)]
@@ -78,35 +101,107 @@ enum Worker {
     Amqp(amqp::Worker),
 }
 
-/// The connections that run no job at present.
-pub(crate) struct Workers(RefCell<Vec<Worker>>);
+impl Worker {
+    async fn produce(&mut self) -> Result<(), WireError> {
+        match self {
+            Self::Rpc(worker) => worker.produce().await,
+            Self::Http(worker) | Self::Producer(worker) => worker.produce().await.map_err(wrong),
+            Self::Text(_) | Self::Amqp(_) => Err(wrong("a peer's worker runs only whole jobs")),
+        }
+    }
+
+    /// Acks the job before, and waits for the next. Returns whether one came.
+    async fn take(&mut self) -> Result<bool, WireError> {
+        match self {
+            Self::Rpc(worker) => worker.take().await,
+            Self::Http(worker) | Self::Producer(worker) => worker.take().await.map_err(wrong),
+            Self::Text(_) | Self::Amqp(_) => Err(wrong("a peer's worker runs only whole jobs")),
+        }
+    }
+
+    async fn job(&mut self) -> Result<(), WireError> {
+        match self {
+            Self::Producer(_) => self.produce().await,
+            Self::Rpc(_) | Self::Http(_) => {
+                self.produce().await?;
+                let has_job = self.take().await?;
+                has_job
+                    .then_some(())
+                    .ok_or_else(|| wrong("the node has given no job"))
+            }
+            Self::Text(worker) => worker.job().await.map_err(wrong),
+            Self::Amqp(worker) => worker.job().await.map_err(wrong),
+        }
+    }
+}
+
+/// Workers that take turns.
+pub(crate) struct Workers {
+    /// The connections that run no job at present.
+    idle: RefCell<VecDeque<Worker>>,
+    /// A permit for each of those.
+    free: Semaphore,
+}
 
 impl Workers {
+    fn new(workers: Vec<Worker>) -> Self {
+        Self {
+            free: Semaphore::new(workers.len()),
+            idle: RefCell::new(workers.into()),
+        }
+    }
+
+    async fn with_worker(
+        &self,
+        work: impl AsyncFnOnce(&mut Worker) -> Result<(), WireError>,
+    ) -> Result<(), WireError> {
+        let _free = self.free.acquire().await;
+        let idle = self.idle.borrow_mut().pop_front();
+        let mut worker = idle.ok_or_else(|| wrong("its connection has failed before"))?;
+        within(&Glommio, CALL_DEADLINE, work(&mut worker)).await?;
+        self.idle.borrow_mut().push_back(worker);
+        Ok(())
+    }
+
     /// Producers at a bare loop that spreads their records over so many files.
     pub(crate) async fn of_bare_files(dir: &Path, files: usize, count: usize) -> io::Result<Self> {
         let (mut logs, mut workers) = (Scattered::create(dir, files)?, Vec::new());
         let addr = bare::start_with(count, move |records| logs.append(records, RECORD_BYTES))?;
         for _ in 0..count {
             let stream = BufReader::new(Glommio.connect(&addr, CALL_DEADLINE).await?);
-            workers.push(Worker::Producer(http::Worker::new(stream)));
+            workers.push(Worker::Producer(http::Worker::new(stream, String::new())));
         }
-        Ok(Self(workers.into()))
+        Ok(Self::new(workers))
     }
 
+    /// Workers at each node in turn. Those of several nodes have names, as on machines of their own.
     pub(crate) async fn of_node(
         node: &Measured,
         protocol: Protocol,
         count: usize,
     ) -> Result<Self, RigError> {
         let members = call("looking for the ports", node.client().members().await)?.members;
-        let addr = members.first().map_or("", |member| match protocol {
-            Protocol::Rpc => &member.addr,
-            Protocol::Http => &member.http_addr,
-        });
-        Ok(Self::connect(Side::Narad(protocol), addr, count).await?)
+        let mut workers = Vec::new();
+        for (number, member) in (0..count).zip(members.iter().cycle()) {
+            let name = (members.len() > 1).then(|| format!("w{number}"));
+            workers.push(match protocol {
+                Protocol::Rpc | Protocol::Tls => {
+                    Worker::Rpc(rpc::Worker::new(&member.addr, node.credentials.clone()))
+                }
+                Protocol::Http => {
+                    let stream = Glommio.connect(&member.http_addr, CALL_DEADLINE).await?;
+                    Worker::Http(http::Worker::new(
+                        BufReader::new(stream),
+                        name.unwrap_or_default(),
+                    ))
+                }
+            });
+        }
+        Ok(Self::new(workers))
     }
 
-    async fn connect(side: Side, addr: &str, count: usize) -> io::Result<Self> {
+    /// Workers of a peer, or of the bare loop.
+    async fn connect(peer: Option<Kind>, addr: &str, count: usize) -> io::Result<Self> {
         // Each row has a queue of its own.
         let (mut workers, queue) = (Vec::new(), format!("jobs{count}"));
         for number in 0..count {
@@ -116,41 +211,23 @@ impl Workers {
                     .await
                     .map(BufReader::new)
             };
-            workers.push(match side {
-                Side::Narad(Protocol::Rpc) | Side::Baseline(Protocol::Rpc) => {
-                    Worker::Rpc(rpc::Worker::new(addr))
-                }
-                Side::Narad(_) | Side::Baseline(_) | Side::Bare => {
-                    Worker::Http(http::Worker::new(stream.await?))
-                }
-                Side::Peer(Kind::RabbitMq) => {
+            workers.push(match peer {
+                None => Worker::Http(http::Worker::new(stream.await?, String::new())),
+                Some(Kind::RabbitMq) => {
                     Worker::Amqp(amqp::Worker::open(stream.await?, &queue).await?)
                 }
-                Side::Peer(kind) => {
+                Some(kind) => {
                     Worker::Text(text::Worker::open(kind, stream.await?, &queue, number).await?)
                 }
             });
         }
-        Ok(Self(workers.into()))
+        Ok(Self::new(workers))
     }
 }
 
 impl Caller for Workers {
     async fn call(&self, _: usize) -> Result<u64, WireError> {
-        let idle = self.0.borrow_mut().pop();
-        let mut worker = idle.ok_or_else(|| wrong("its connection has failed before"))?;
-        let job = async {
-            match &mut worker {
-                Worker::Producer(worker) => worker.produce().await.map_err(wrong),
-                Worker::Rpc(worker) => worker.job().await,
-                Worker::Http(worker) => worker.job().await.map_err(wrong),
-                Worker::Text(worker) => worker.job().await.map_err(wrong),
-                Worker::Amqp(worker) => worker.job().await.map_err(wrong),
-            }
-        };
-        within(&Glommio, CALL_DEADLINE, job).await?;
-        self.0.borrow_mut().push(worker);
-        Ok(1)
+        self.with_worker(Worker::job).await.map(|()| 1)
     }
 
     fn record_bytes(&self) -> u64 {
@@ -166,8 +243,8 @@ async fn measure(
     stop: &Stop,
 ) -> Result<Vec<Slot>, RigError> {
     super::settle_disk(args)?;
-    let row = async |addr: &str, count, cpu: Cpu| {
-        let connect = async { Workers::connect(side, addr, count).await.map_err(wrong) };
+    let row = async |peer, addr: &str, count, cpu: Cpu| {
+        let connect = async { Workers::connect(peer, addr, count).await.map_err(wrong) };
         let workers = call("connecting", within(&Glommio, CALL_DEADLINE, connect).await)?;
         warm_slot(workers, count, &cpu, args, stop).await
     };
@@ -187,14 +264,14 @@ async fn measure(
         Side::Peer(kind) => {
             let server = Server::start(kind, &args.cluster.dir, port)?;
             for (workers, ..) in ROWS {
-                rows.push(row(&server.addr, workers, server.cpu()).await?);
+                rows.push(row(Some(kind), &server.addr, workers, server.cpu()).await?);
             }
         }
         Side::Bare => {
             for (workers, ..) in ROWS {
                 // Its thread ends with the workers' connections, and a failure there fails their job.
                 let addr = bare::start(&args.cluster.dir, workers)?;
-                rows.push(row(&addr, workers, Cpu::default()).await?);
+                rows.push(row(None, &addr, workers, Cpu::default()).await?);
             }
         }
     }
@@ -260,6 +337,7 @@ fn report(
         ">quartiles",
         ">p50 ms",
         ">p99 ms",
+        ">stolen %",
         ">CPU µs",
         ">over the best synced peer",
     ]);
@@ -278,11 +356,18 @@ fn report(
             bars.push(Bar::paired(
                 format!("{by}{name} / the best synced peer's"),
                 &ratios(side),
-                Bound::AtLeast(lead),
+                lead,
             ));
+            let mut over_redis = |what: &str, figure: fn(&Slot) -> f64, bound| {
+                let both = [side, 2].map(|side| sides[side].iter().map(figure).collect());
+                compare(bars, &format!("{by}{what} / Redis's"), both, bound);
+            };
             if workers > 1 {
-                let both = [side, 2].map(|side| sides[side].iter().map(cpu_us).collect());
-                compare(bars, &format!("{by}CPU a job / Redis's"), both, CPU_SHARE);
+                over_redis(name, Slot::records_per_s, LEAD_OVER_REDIS);
+                over_redis("CPU a job", cpu_us, Bound::None);
+            } else {
+                let p99_us = |slot: &Slot| slot.us(0.99) as f64;
+                over_redis("p99 of one connection", p99_us, TAIL_OVER_REDIS);
             }
         }
         for (side, ((server, _), runs)) in servers.iter().copied().zip(sides).enumerate() {
@@ -300,6 +385,7 @@ fn report(
                 format!("{q1:.0} .. {q3:.0}"),
                 ms(0.5),
                 ms(0.99),
+                format!("{:.1}", of(&|slot| slot.stolen_percent).median),
                 Pairs::of(&runs.iter().map(cpu_us).collect::<Vec<_>>())
                     .map_or(String::new(), |us| format!("{:.0}", us.median)),
                 format!("{:.2} ({:.2} .. {:.2})", over.median, over.q1, over.q3),

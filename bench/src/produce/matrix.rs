@@ -42,6 +42,8 @@ pub struct Row {
     pub p50_us: u64,
     /// 99th percentile, in µs.
     pub p99_us: u64,
+    /// The share of the processors' time that a hypervisor held back meanwhile.
+    pub stolen_percent: f64,
     /// Largest, in µs.
     pub max_us: u64,
 }
@@ -86,6 +88,7 @@ pub async fn measure(bench: &Bench<'_>, nodes: usize) -> Result<Vec<Row>, RigErr
                 timed_calls_per_s: rate,
                 p50_us: timed.us(0.5),
                 p99_us: timed.us(0.99),
+                stolen_percent: timed.stolen_percent,
                 max_us: timed.times.max(),
             });
         }
@@ -107,6 +110,7 @@ pub fn text(rows: &[Row]) -> String {
         ">p50 ms",
         ">p99 ms",
         ">max ms",
+        ">stolen %",
     ]);
     let whole = |value: f64| format!("{value:.0}");
     let ms = |us: u64| format!("{:.2}", us as f64 / 1_000.0);
@@ -127,6 +131,7 @@ pub fn text(rows: &[Row]) -> String {
             ms(row.p50_us),
             ms(row.p99_us),
             ms(row.max_us),
+            format!("{:.1}", row.stolen_percent),
         ]);
     }
     render(&out)

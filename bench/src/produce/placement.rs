@@ -29,6 +29,8 @@ const KEYED: [(usize, &str); 2] = [
     ),
 ];
 const KEYED_SHARE: Bound = Bound::AtLeast(0.8);
+/// Partitions, and the least share of one partition's rate that single records with keys keep over them.
+const KEYED_OVER_ONE: [(u32, f64); 2] = [(3, 0.85), (KEYED_PARTITIONS, 0.45)];
 const SPREAD_RECORDS: u64 = 200_000;
 /// How far a partition's records may be from the mean, as a share of it.
 const SPREAD_DEVIATION: Bound = Bound::AtMost(0.2);
@@ -38,7 +40,7 @@ pub(super) async fn keyed(
     bench: &Bench<'_>,
     figures: &mut Map<String, Value>,
 ) -> Result<Vec<Bar>, RigError> {
-    let (mut bars, cluster) = (Vec::new(), bench.cluster);
+    let mut bars = Vec::new();
     for (records, name) in KEYED.into_iter().filter(|row| bench.args.wants(row.1)) {
         // This machine's disk says nothing about that of other nodes.
         let has_bare = records == 1 && bench.args.cluster.server.is_empty();
@@ -48,23 +50,8 @@ pub(super) async fn keyed(
                 let slot = bare_files(bench).await?;
                 bare.borrow_mut().push(slot);
             }
-            cluster.fresh(TOPIC, KEYED_PARTITIONS).await?;
-            let caller =
-                ProduceCaller::connect(cluster.servers(), CLIENTS, TOPIC, (records, RECORD_BYTES));
             let marks = [Marks::Keys(u64::MAX), Marks::None][side];
-            let caller = Rc::new(call("connecting", caller.await)?.with_marks(marks));
-            let drive = |time| {
-                drive::closed(
-                    &caller,
-                    CLIENTS,
-                    Until::Time(time),
-                    cluster.cpu(),
-                    bench.stop,
-                )
-            };
-            // This makes the logs.
-            drive(bench.args.slot() / 2).await?;
-            drive(bench.args.slot()).await
+            produce_slot(bench, KEYED_PARTITIONS, records, marks).await
         })
         .await?;
         let bare: Vec<_> = bare.take().into_iter().skip(1).collect();
@@ -72,7 +59,8 @@ pub(super) async fn keyed(
         if !other.is_empty() {
             let rates =
                 [&sides[0], other].map(|side| side.iter().map(Slot::records_per_s).collect());
-            compare(&mut bars, name, rates, KEYED_SHARE);
+            let bound = if has_bare { Bound::None } else { KEYED_SHARE };
+            compare(&mut bars, name, rates, bound);
         }
         let told = json!({ "keyed": slots(&sides[0]), "unkeyed": slots(&sides[1]), "bare": has_bare.then(|| slots(&bare)) });
         figures.insert(format!("keys_{records}"), told);
@@ -81,7 +69,43 @@ pub(super) async fn keyed(
             figures.insert("keys_bare_disk_share".into(), json!(share));
         }
     }
+    for (partitions, least) in KEYED_OVER_ONE {
+        let name =
+            format!("keys over {partitions} partitions, one record a call: share of one partition");
+        if bench.args.wants(&name) {
+            let rates = in_turns(&name, async |side| {
+                let slot = produce_slot(bench, [partitions, 1][side], 1, Marks::Keys(u64::MAX));
+                Ok(slot.await?.records_per_s())
+            });
+            compare(&mut bars, &name, rates.await?, Bound::AtLeast(least));
+        }
+    }
     Ok(bars)
+}
+
+/// One measurement on a fresh topic.
+async fn produce_slot(
+    bench: &Bench<'_>,
+    partitions: u32,
+    records: usize,
+    marks: Marks,
+) -> Result<Slot, RigError> {
+    let cluster = bench.cluster;
+    cluster.fresh(TOPIC, partitions).await?;
+    let caller = ProduceCaller::connect(cluster.servers(), CLIENTS, TOPIC, (records, RECORD_BYTES));
+    let caller = Rc::new(call("connecting", caller.await)?.with_marks(marks));
+    let drive = |time| {
+        drive::closed(
+            &caller,
+            CLIENTS,
+            Until::Time(time),
+            cluster.cpu(),
+            bench.stop,
+        )
+    };
+    // This makes the logs.
+    drive(bench.args.slot() / 2).await?;
+    drive(bench.args.slot()).await
 }
 
 async fn bare_files(bench: &Bench<'_>) -> Result<Slot, RigError> {

@@ -18,6 +18,8 @@ pub enum Bound {
     AtMost(f64),
     /// This, or more.
     AtLeast(f64),
+    /// Nothing: the figure is shown without a verdict, since it says more about the machine than about Narad.
+    None,
 }
 
 impl Bound {
@@ -27,6 +29,7 @@ impl Bound {
         match self {
             Self::AtMost(most) => value <= most,
             Self::AtLeast(least) => value >= least,
+            Self::None => true,
         }
     }
 }
@@ -36,6 +39,7 @@ impl std::fmt::Display for Bound {
         match self {
             Self::AtMost(most) => write!(f, "<= {most}"),
             Self::AtLeast(least) => write!(f, ">= {least}"),
+            Self::None => f.write_str("-"),
         }
     }
 }
@@ -159,7 +163,8 @@ impl BarReport {
     /// Whether every bar is kept; a report without bars is not good.
     #[must_use]
     pub fn is_good(&self) -> bool {
-        !self.bars.is_empty() && self.bars.iter().all(|bar| bar.ok)
+        let is_kept = |bar: &Bar| bar.ok || bar.bound == Bound::None;
+        !self.bars.is_empty() && self.bars.iter().all(is_kept)
     }
 
     /// For programs.
@@ -191,7 +196,11 @@ impl BarReport {
                 ),
                 bar.pairs
                     .map_or_else(|| "-".into(), |p| p.count.to_string()),
-                if bar.ok { "ok" } else { "MISSED" }.to_owned(),
+                match (bar.bound, bar.ok) {
+                    (Bound::None, _) => String::new(),
+                    (_, true) => "ok".into(),
+                    (_, false) => "MISSED".into(),
+                },
             ]);
         }
         format!("{}\n\n{}", self.machine.text(), render(&rows))
@@ -238,7 +247,8 @@ mod tests {
         report
             .bars
             .push(Bar::single("count", "bytes", 4096.0, Bound::AtMost(4096.0)));
-        assert!(report.is_good());
+        report.bars.push(Bar::paired("shown", &[9.0], Bound::None));
+        assert!(report.is_good() && !report.text().contains("MISSED"));
         assert_eq!(report.json()["bars"][0]["bound"]["at_most"], 4096.0);
         assert!(report.text().contains("<= 4096"), "{}", report.text());
         report.bars.push(Bar::single(

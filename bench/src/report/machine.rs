@@ -3,6 +3,7 @@
 //! Invariants: what cannot be found out is said to be `unknown`, never guessed; looking
 //! changes nothing.
 
+use crate::cpu::Ticks;
 use serde::Serialize;
 use std::fs;
 use std::os::unix::fs::MetadataExt as _;
@@ -33,6 +34,13 @@ pub struct Machine {
     pub build: &'static str,
     /// When the run began, in ms since the Unix epoch.
     pub began_ms: u64,
+    /// Shown as the share of the processors' time that a hypervisor has held back since then, which shapes every p99.
+    #[serde(rename = "stolen_percent", serialize_with = "serialize_stolen")]
+    began: Ticks,
+}
+
+fn serialize_stolen<S: serde::Serializer>(began: &Ticks, to: S) -> Result<S::Ok, S::Error> {
+    to.serialize_f64(Ticks::now().stolen_since(*began))
 }
 
 /// The disk under a directory.
@@ -77,6 +85,7 @@ impl Machine {
             began_ms: std::time::SystemTime::now()
                 .duration_since(std::time::UNIX_EPOCH)
                 .map_or(0, |d| d.as_millis() as u64),
+            began: Ticks::now(),
         }
     }
 
@@ -85,7 +94,7 @@ impl Machine {
     pub fn text(&self) -> String {
         let disk = &self.disk;
         format!(
-            "{}, Linux {}, {} x {}, {:.1} GiB, load {}, commit {} ({})\n\
+            "{}, Linux {}, {} x {}, {:.1} GiB, load {}, stolen {:.1} %, commit {} ({})\n\
              disk {} ({}), {}, block {}, cache {}",
             self.host,
             self.kernel,
@@ -93,6 +102,7 @@ impl Machine {
             self.processor,
             self.memory_bytes as f64 / f64::from(1 << 30),
             self.load,
+            Ticks::now().stolen_since(self.began),
             self.commit,
             self.build,
             disk.device,

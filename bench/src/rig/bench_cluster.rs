@@ -52,6 +52,8 @@ impl ClusterArgs {
 /// A cluster that answers.
 pub struct Measured {
     client: Client,
+    /// What its clients need to be served.
+    pub(crate) credentials: Credentials,
     servers: Vec<String>,
     cpu: Cpu,
     own: Option<Cluster>,
@@ -82,7 +84,10 @@ impl Measured {
     }
 
     /// One node that requires logins and also takes clear text. The client has its key, from a directory that must outlive it.
-    pub(crate) fn start_with_logins(args: &ClusterArgs) -> Result<(TempDir, Self), RigError> {
+    pub(crate) fn start_with_logins(
+        args: &ClusterArgs,
+        more: &[&str],
+    ) -> Result<(TempDir, Self), RigError> {
         let mut dir = temp_dir_in(&args.dir)?;
         dir.disable_cleanup(args.keep);
         let (program, certs) = (
@@ -96,7 +101,7 @@ impl Measured {
             "--tls=optional",
             "--access=required",
         ];
-        let mut own = Cluster::start_with(&program, dir.path(), 1, &flags)?;
+        let mut own = Cluster::start_with(&program, dir.path(), 1, &[&flags, more].concat())?;
         own.keep = args.keep;
         let holder = Principal::Node(NodeId("b1".into()));
         let tls = Tls::load(&certs, holder, TlsMode::Required).map_err(std::io::Error::other)?;
@@ -105,7 +110,12 @@ impl Measured {
             login: None,
         };
         let node = Self {
-            client: Client::secure(Glommio, ClientOptions::new(own.servers()), credentials),
+            client: Client::secure(
+                Glommio,
+                ClientOptions::new(own.servers()),
+                credentials.clone(),
+            ),
+            credentials,
             servers: own.servers(),
             cpu: Cpu::of(own.pids()),
             own: Some(own),
@@ -139,6 +149,7 @@ impl Measured {
     fn over(servers: Vec<String>, cpu: Cpu, own: Option<Cluster>) -> Self {
         Self {
             client: Client::with(Glommio, ClientOptions::new(servers.clone())),
+            credentials: Credentials::default(),
             servers,
             cpu,
             own,

@@ -6,6 +6,7 @@
 use super::RigError;
 use super::callers::Caller;
 use super::cpu::Cpu;
+use crate::cpu::Ticks;
 use crate::report::bars::Pairs;
 use crate::stop::Stop;
 use hdrhistogram::Histogram;
@@ -34,6 +35,8 @@ pub struct Slot {
     pub cpu_seconds: Option<f64>,
     /// Times of the calls, in µs.
     pub times: Histogram<u64>,
+    /// The share of the processors' time that a hypervisor held back meanwhile.
+    pub stolen_percent: f64,
 }
 
 impl Slot {
@@ -78,6 +81,7 @@ pub enum Until {
 }
 
 struct Tally {
+    began: Ticks,
     calls: Cell<u64>,
     records: Cell<u64>,
     failed: Cell<u64>,
@@ -88,6 +92,7 @@ struct Tally {
 impl Tally {
     fn new() -> Rc<Self> {
         Rc::new(Self {
+            began: Ticks::now(),
             calls: Cell::new(0),
             records: Cell::new(0),
             failed: Cell::new(0),
@@ -135,6 +140,7 @@ impl Tally {
             seconds,
             cpu_seconds: cpu.0.zip(cpu.1).map(|(before, after)| after - before),
             times: self.times.borrow().clone(),
+            stolen_percent: Ticks::now().stolen_since(self.began),
         })
     }
 }
@@ -257,5 +263,6 @@ pub fn slots(slots: &[Slot]) -> Value {
         "cpu_s_per_million_records": cpus.and_then(|cpus| Pairs::of(&cpus)),
         "p50_us": of(&|slot| slot.us(0.5) as f64),
         "p99_us": of(&|slot| slot.us(0.99) as f64),
+        "stolen_percent": of(&|slot| slot.stolen_percent),
     })
 }

@@ -8,6 +8,18 @@ use narad_wire::client::{Client, calls};
 use narad_wire::runtime::Glommio;
 
 fn check_counts(case: &str, bounds: &[(&str, f64)]) {
+    let report = measure(case);
+    for (name, most) in bounds {
+        let count = report["figures"][name][case]["median"].as_f64().unwrap();
+        assert!(
+            (1.0..=*most).contains(&count),
+            "{name}: {count}, and {most} are allowed"
+        );
+    }
+}
+
+/// One turn of the cases whose names begin so.
+fn measure(case: &str) -> serde_json::Value {
     // On one processor, node and client run in turns, so other load does not change how many calls share a step.
     let mut one = nix::sched::CpuSet::new();
     one.set(nix::sched::sched_getcpu().unwrap()).unwrap();
@@ -26,14 +38,23 @@ fn check_counts(case: &str, bounds: &[(&str, f64)]) {
         .output()
         .unwrap();
     assert!(output.status.success(), "{output:?}");
-    let report: serde_json::Value = serde_json::from_slice(&output.stdout).unwrap();
-    for (name, most) in bounds {
-        let count = report["figures"][name][case]["median"].as_f64().unwrap();
-        assert!(
-            (1.0..=*most).contains(&count),
-            "{name}: {count}, and {most} are allowed"
-        );
+    serde_json::from_slice(&output.stdout).unwrap()
+}
+
+#[test]
+fn waiting_workers_cost_four_messages_a_job_at_most_however_many_shards_there_are() {
+    for case in ["waiting, RPC, 15 shards", "waiting, HTTP, 31 shards"] {
+        let count = measure(case)["figures"]["node_messages"][case]["median"].as_f64();
+        assert!(count.unwrap() <= 4.0, "{case}: {count:?}");
     }
+}
+
+#[test]
+fn a_lone_worker_ends_up_on_the_shard_of_its_records() {
+    let case = "one worker, HTTP, 15 shards";
+    let count = measure(case)["figures"]["node_messages"][case]["median"].as_f64();
+    // Beside that shard, a job takes three.
+    assert!(count.unwrap() < 1.5, "{count:?}");
 }
 
 #[test]

@@ -76,7 +76,7 @@ fn serve(streams: &[TcpStream], mut store: impl FnMut(usize) -> io::Result<()>) 
 
 #[cfg(test)]
 mod tests {
-    use super::super::{Side, Workers};
+    use super::super::Workers;
     use crate::rig::callers::Caller;
     use futures::future::try_join_all;
 
@@ -86,7 +86,7 @@ mod tests {
         let dir = tempfile::tempdir_in(std::env::current_exe().unwrap().parent().unwrap()).unwrap();
         let addr = super::start(dir.path(), WORKERS).unwrap();
         glommio::LocalExecutor::default().run(async {
-            let workers = Workers::connect(Side::Bare, &addr, WORKERS).await.unwrap();
+            let workers = Workers::connect(None, &addr, WORKERS).await.unwrap();
             // More than the log holds.
             for _ in 0..=super::Circle::PAGES_MAX {
                 let jobs = try_join_all((0..WORKERS).map(|worker| workers.call(worker))).await;

@@ -16,26 +16,33 @@ pub(super) struct Worker {
     produce: Vec<u8>,
     /// It acks the job before.
     take: Vec<u8>,
+    /// The parameter with its name, if it has one.
+    named: String,
     line: String,
     body: Vec<u8>,
 }
 
-fn write_take(request: &mut Vec<u8>, ack: &str) {
+fn write_take(request: &mut Vec<u8>, named: &str, ack: &str) {
     request.clear();
-    let path = format_args!("/v1/topics/{TOPIC}/consume?wait=10s&ack={ack}");
+    let path = format_args!("/v1/topics/{TOPIC}/consume?wait=10s{named}&ack={ack}");
     write!(request, "GET {path} HTTP/1.1\r\nHost: narad\r\n\r\n").expect("a vector has room");
 }
 
 impl Worker {
-    pub(super) fn new(stream: Stream) -> Self {
+    pub(super) fn new(stream: Stream, name: String) -> Self {
+        let named = match name.is_empty() {
+            true => name,
+            false => format!("&consumer={name}"),
+        };
         let (path, len) = (format!("/v1/topics/{TOPIC}/produce"), BODY.len());
         let head = format!("POST {path} HTTP/1.1\r\nHost: narad\r\nContent-Length: {len}\r\n\r\n");
         let mut take = Vec::new();
-        write_take(&mut take, "");
+        write_take(&mut take, &named, "");
         Self {
             stream,
             produce: [head.as_bytes(), &BODY].concat(),
             take,
+            named,
             line: String::new(),
             body: Vec::new(),
         }
@@ -68,12 +75,15 @@ impl Worker {
         self.expect("HTTP/1.1 202").await
     }
 
-    pub(super) async fn job(&mut self) -> io::Result<()> {
-        self.produce().await?;
+    pub(super) async fn take(&mut self) -> io::Result<bool> {
         self.stream.write_all(&self.take).await?;
-        self.expect("HTTP/1.1 200").await?;
+        self.expect("HTTP/1.1 20").await?;
+        if self.body.is_empty() {
+            write_take(&mut self.take, &self.named, "");
+            return Ok(false);
+        }
         let leased: Leased<'_> = serde_json::from_slice(&self.body)?;
-        write_take(&mut self.take, leased.receipt_handle);
-        check_body(leased.payload.as_bytes())
+        write_take(&mut self.take, &self.named, leased.receipt_handle);
+        check_body(leased.payload.as_bytes()).map(|()| true)
     }
 }

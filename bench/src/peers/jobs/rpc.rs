@@ -3,9 +3,9 @@
 use super::{BODY, check_body};
 use crate::limits::{CALL_DEADLINE, TOPIC};
 use crate::rig::callers::wrong;
-use narad_wire::client::calls::{self, ConsumeRequest};
-use narad_wire::client::{Client, Lease, Record};
-use narad_wire::error::WireError;
+use narad_wire::client::calls::{self, ConsumeRequest, Settle};
+use narad_wire::client::{Client, ClientOptions, Credentials, Lease, Record};
+use narad_wire::error::{ErrorCode, WireError};
 use narad_wire::runtime::Glommio;
 use std::rc::Rc;
 
@@ -26,28 +26,36 @@ pub(super) struct Worker {
 }
 
 impl Worker {
-    pub(super) fn new(addr: &str) -> Self {
+    pub(super) fn new(addr: &str, credentials: Credentials) -> Self {
         Self {
-            client: Client::new(vec![addr.into()]),
+            client: Client::secure(Glommio, ClientOptions::new(vec![addr.into()]), credentials),
             addr: addr.into(),
             records: [Record::new(BODY.to_vec())],
             done: None,
         }
     }
 
-    pub(super) async fn job(&mut self) -> Result<(), WireError> {
+    pub(super) async fn produce(&mut self) -> Result<(), WireError> {
         let mut stored = self.client.produce_once(TOPIC, &self.records, None).await?;
-        stored.pop().transpose()?;
+        Ok(stored.pop().transpose().map(drop)?)
+    }
+
+    pub(super) async fn take(&mut self) -> Result<bool, WireError> {
         let node = self.client.connect(&self.addr, CALL_DEADLINE).await?;
         let done = self.done.as_slice();
         let (mut acked, jobs) =
             calls::ack_and_consume(&Glommio, &node, &self.addr, CALL_DEADLINE, TOPIC, done, ONE)
                 .await?;
-        let ([job], true) = (&jobs[..], acked.len() == done.len()) else {
-            return Err(wrong("the node has given no job, or has not taken the ack"));
-        };
+        if acked.len() != done.len() {
+            return Err(wrong("the node has not taken the ack"));
+        }
+        // Only the partition's owner takes an ack that comes with a consume.
+        if matches!(&acked[..], [Err(fault)] if fault.code == ErrorCode::NotOwner) {
+            acked = self.client.settle_once(TOPIC, done, Settle::Ack).await?;
+        }
         acked.pop().transpose()?;
-        self.done = Some(job.lease);
-        check_body(&job.record.value).map_err(wrong)
+        self.done = jobs.first().map(|job| job.lease);
+        let checked = jobs.first().map(|job| check_body(&job.record.value));
+        Ok(checked.transpose().map_err(wrong)?.is_some())
     }
 }
