@@ -5,7 +5,7 @@ source "$(dirname "$(readlink -f "${BASH_SOURCE[0]}")")/lib.sh"
 
 usage() {
   cat <<'USAGE'
-usage: scripts/chaos.sh [--minutes M] [--seed S] [--nodes N]
+usage: scripts/chaos.sh [--minutes M] [--seed S] [--nodes N] [--shards N]
 
 Runs rounds of a few minutes, each on a new cluster and with the next seed, then prints coverage and figures.
 A round that fails keeps its logs and disks and prints the command that repeats it; the run goes on, and ends
@@ -17,15 +17,16 @@ release. That release is built from history, unless NARAD_CHAOS_OLD_PROGRAM name
   --minutes M   no round begins after this time; 0: one round (default: 10)
   --seed S      seed of the first round (default: drawn at random)
   --nodes N     3 to 15 (default: 5)
+  --shards N    of every node, 1 to 16 (default: 1, 2, 1 and 8 in turn)
 USAGE
 }
 
 PREVIOUS=e1ba752
-minutes=10 seed=$((RANDOM * 32768 + RANDOM)) nodes=5
+minutes=10 seed=$((RANDOM * 32768 + RANDOM)) nodes=5 shards=
 while (($#)); do
   case "$1" in
   -h | --help) usage && exit 0 ;;
-  --minutes | --seed | --nodes)
+  --minutes | --seed | --nodes | --shards)
     [[ "${2:-}" =~ ^(0|[1-9][0-9]{0,15})$ ]] || wrong_usage "$1 wants a number"
     declare "${1#--}=$2"
     shift 2
@@ -34,6 +35,9 @@ while (($#)); do
   esac
 done
 ((nodes >= 3 && nodes <= 15)) || wrong_usage "--nodes wants 3 to 15"
+((${shards:-1} >= 1 && ${shards:-1} <= 16)) || wrong_usage "--shards wants 1 to 16"
+[[ -z "$shards" ]] || export NARAD_CHAOS_SHARDS="$shards"
+layout="--nodes $nodes${shards:+ --shards $shards}"
 
 ensure_build_tools
 ensure_packages jq=jq ip=iproute2 mount=mount mkfs.ext4=e2fsprogs
@@ -67,11 +71,11 @@ while ((seed == first || SECONDS - began < 60 * minutes)); do
   else
     mv "$RUN/cases-round" "$RUN/$seed"
     grep '^VIOLATION' "$log" >&2 || grep -m 1 -A 1 panicked "$log" >&2 || tail -n 30 "$log" >&2
-    say "seed $seed: FAILED, kept in $RUN/$seed. To repeat: scripts/chaos.sh --minutes 0 --seed $seed --nodes $nodes"
+    say "seed $seed: FAILED, kept in $RUN/$seed. To repeat: scripts/chaos.sh --minutes 0 --seed $seed $layout"
     failed+=("$seed")
   fi
   seed=$((seed + 1))
 done
 [[ ! -e "$RUN/report.txt" ]] || cat "$RUN/report.txt"
 say "seeds $first to $((seed - 1)) in $(((SECONDS - began) / 60)) minutes"
-((${#failed[@]} == 0)) || die "seeds that failed: ${failed[*]}" "scripts/chaos.sh --minutes 0 --seed ${failed[0]} --nodes $nodes"
+((${#failed[@]} == 0)) || die "seeds that failed: ${failed[*]}" "scripts/chaos.sh --minutes 0 --seed ${failed[0]} $layout"

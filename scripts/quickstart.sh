@@ -21,10 +21,12 @@ MAX_LEASES=65536
 
 usage() {
   cat <<USAGE
-usage: scripts/quickstart.sh [--input FILE] [--rate RATE] [--headers] [--delays] [--dedup] [--ordered] [--keep] [--debug]
+usage: scripts/quickstart.sh [--input FILE] [--rate RATE] [--shards N] [--headers] [--delays] [--dedup] [--ordered]
+                             [--keep] [--debug]
 
   --input FILE   text whose lines become the records (default: the sources that cargo downloaded)
   --rate RATE    how fast to produce (default: $RATE)
+  --shards N     shards of each node (default: 1)
   --headers      give the records headers, and check them too
   --delays       delay half of the records by up to 3 s, and check that none comes early
   --dedup        give the records dedup ids, repeat some, and check that none is stored twice
@@ -47,6 +49,11 @@ while (($#)); do
   --rate)
     [[ -n "${2:-}" ]] || wrong_usage "--rate wants a rate, as in 2MiB/s"
     RATE="$2"
+    shift
+    ;;
+  --shards)
+    [[ "${2:-}" =~ ^[1-9][0-9]?$ ]] || wrong_usage "--shards wants 1 to 99"
+    export NARAD_SHARDS="$2"
     shift
     ;;
   --headers | --delays | --dedup) CARRIED+=("$1") ;;

@@ -275,6 +275,18 @@ impl Machine {
         http::metric(&metrics, &format!("narad_{name}_total")).expect(name)
     }
 
+    /// A node logs some faults that it can work around, such as a missed wake-up.
+    pub(crate) fn note_bugs(&self) {
+        if let Some(line) = self
+            .log()
+            .lines()
+            .find(|line| line.contains("this is a bug"))
+        {
+            let violation = format!("node logged a bug: {}, {line}", self.id());
+            self.recorder.get().violations.push(violation);
+        }
+    }
+
     /// Tells the recorder which handovers the node has given up. The metric names no partition and ends with its process.
     pub(crate) fn note_unanswered(&self) {
         let log = self.log();

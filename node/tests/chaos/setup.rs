@@ -106,6 +106,11 @@ pub(crate) fn node_id(host: usize, generation: u32) -> String {
     format!("n{}.{generation}", host + 1)
 }
 
+/// Only a cluster of four or more has a node with many shards, unless `NARAD_CHAOS_SHARDS` sets those of all.
+fn shards(host: usize) -> String {
+    std::env::var("NARAD_CHAOS_SHARDS").unwrap_or(["1", "2", "1", "8"][host % 4].into())
+}
+
 pub(crate) fn node_args(host: usize, generation: u32, hosts: usize) -> Vec<String> {
     let cluster = if generation == 0 {
         let peers: Vec<_> = (0..hosts)
@@ -129,7 +134,7 @@ pub(crate) fn node_args(host: usize, generation: u32, hosts: usize) -> Vec<Strin
         format!("--node-id={}", node_id(host, generation)),
         format!("--listen={}", addr(host)),
         format!("--http={}", http_addr(host)),
-        format!("--shards={}", 1 + host % 2),
+        format!("--shards={}", shards(host)),
         format!("--segment-bytes={SEGMENT_BYTES}"),
         format!("--scrub-every-ms={SCRUB_EVERY_MS}"),
     ];

@@ -279,6 +279,7 @@ impl World {
         self.jobs.clear();
         let audited = self.audit();
         self.machines.iter().for_each(Machine::note_unanswered);
+        self.machines.iter().for_each(Machine::note_bugs);
         let mut history = std::mem::take(&mut *self.load.recorder.get());
         match audited {
             Ok(()) => check::check(&mut history),
