@@ -9,7 +9,7 @@ usage() {
 usage: scripts/python.sh [--bench [SECONDS] | --jobs | -k PATTERN]
 
   --bench [SECONDS]   instead of the tests, compare with the bare schema (default: 20 s); fails below 0.8
-  --jobs              instead of the tests, compare whole jobs with redis-py on Redis, in clear text
+  --jobs              instead of the tests, compare whole jobs with redis-py on Redis, in clear text; fails below 1.1
   -k PATTERN          only the tests whose names contain this
 
 The wheel and the sdist are left in target/python/dist.

@@ -8,12 +8,25 @@ import time
 from collections import defaultdict
 from typing import Any
 
+import capnp
+
 import narad
+from narad._credentials import NODE_NAME, load
 
 TOPIC = "bench"
 VALUES = [os.urandom(1024) for _ in range(100)]
 BATCHES = 10  # in a turn; short turns share the machine's noise evenly
 TARGET = 0.8
+
+
+async def bare_node() -> tuple[Any, Any]:
+    """pycapnp's RPC on a connection of its own, which has to be kept, and its `Node`."""
+    tls, login = load(narad.Credentials.from_env())
+    host, port = os.environ["NARAD_SERVER"].split(":")
+    stream = await capnp.AsyncIoStream.create_connection(host, int(port), ssl=tls, server_hostname=NODE_NAME)
+    rpc = capnp.TwoPartyClient(stream)
+    node = rpc.bootstrap().cast_as(narad.schema.Node)
+    return rpc, (await node.login(*login)).session if login else node
 
 
 async def bare_produce(node: Any) -> None:
@@ -53,8 +66,9 @@ async def measure(seconds: float) -> dict[tuple[str, str], list[tuple[float, flo
     """Wall and CPU seconds of each batch."""
     client = narad.Client()
     await client.create_topic(TOPIC, 1, retentionBytes=1 << 30)
+    _rpc, node = await bare_node()
     ways = [
-        ("bare", await client.connected(), bare_produce, bare_consume),
+        ("bare", node, bare_produce, bare_consume),
         ("asyncio", client, asyncio_produce, asyncio_consume),
         ("plain", narad.BlockingClient(), plain_produce, plain_consume),
     ]
@@ -72,7 +86,7 @@ async def measure(seconds: float) -> dict[tuple[str, str], list[tuple[float, flo
 
 
 def main() -> None:
-    times = asyncio.run(measure(float(sys.argv[1])))
+    times = asyncio.run(capnp.run(measure(float(sys.argv[1]))))
     medians = {row: [statistics.median(column) / len(VALUES) for column in zip(*times[row])] for row in sorted(times)}
     print("batches of 100 records of 1 KiB, one call at a time, medians")
     print(f"{'':20} records/s  of bare  client CPU us/record")

@@ -8,6 +8,7 @@ import os
 import socket
 import statistics
 import subprocess
+import sys
 import tempfile
 import threading
 import time
@@ -21,6 +22,7 @@ import narad
 BODY = b"j" * 1024
 TURNS = 9
 SLOT_S = 1.0
+TARGET = 1.1
 
 
 class Slot:
@@ -108,6 +110,14 @@ def measure(port):
         low, median, high = statistics.quantiles(slot.jobs / SLOT_S for slot in turns)
         cpu_s = statistics.median((slot.cpu_s[-1] - slot.cpu_s[0]) / max(slot.jobs, 1) for slot in turns)
         print(f"{name:16} {workers:7} {median:7.0f} ({low:.0f} .. {high:.0f}) {cpu_s * 1e6:10.0f}")
+    ratios = []
+    for kind in ("asyncio", "blocking"):
+        turns = zip(slots[f"narad_{kind}", 1], slots[f"redis_{kind}", 1])
+        low, median, high = statistics.quantiles(ours.jobs / max(theirs.jobs, 1) for ours, theirs in turns)
+        print(f"{kind}, one at a time: {median:.2f} of redis-py ({low:.2f} .. {high:.2f})")
+        ratios.append(median)
+    if min(ratios) < TARGET:
+        sys.exit(f"below {TARGET} of redis-py")
 
 
 def main():

@@ -178,8 +178,8 @@ class Case(unittest.IsolatedAsyncioTestCase):
 
     def hide_members(self):
         """The test's clients learn no other way to the cluster, and make no calls of their own."""
-        patch = mock.patch.object(narad._connection.Connection, "watch_members")
-        for one in patch, mock.patch.object(narad._roster.Roster, "learn"):
+        patch = mock.patch.object(narad._connection.connection.Connection, "watch_members")
+        for one in patch, mock.patch.object(narad._connection.roster.Roster, "learn"):
             one.start()
             self.addCleanup(one.stop)
 

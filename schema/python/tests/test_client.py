@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import importlib.metadata
 import pickle
 import socket
 import ssl
@@ -21,6 +22,7 @@ class Records(Case):
     async def test_round_trip_from_the_wheel(self) -> None:
         self.assertTrue(narad.__file__.startswith(sys.prefix))
         self.assertTrue(Path(narad.__file__).with_name("py.typed").exists())
+        self.assertEqual({importlib.metadata.version("narad"), (await self.client.info()).version}, {narad.__version__})
         records = [Record(b"", None, 5), Record(b"\0\xff", b"", 6), Record(bytearray(b"v"), b"k", 7)]
         await self.client.produce(self.topic, iter(records))
         got = await self.client.consume(self.topic, wait_ms=60_000)
@@ -62,7 +64,7 @@ class Records(Case):
     async def test_threads_share_calls(self) -> None:
         records = numbered(320)
         with narad.BlockingClient(self.servers) as client, ThreadPoolExecutor(16) as threads:
-            with mock.patch.object(client._client, "_attempt", wraps=client._client._attempt) as calls:
+            with mock.patch.object(client._lender.client, "_attempt", wraps=client._lender.client._attempt) as calls:
                 placed = list(threads.map(lambda one: client.produce(self.topic, [one])[0], records))
             log = {one.offset: one.record.value for one in client.replay(self.topic, 0)}
             client.produce(self.topic, (one.record for one in client.replay(self.topic, 0)))
@@ -89,16 +91,21 @@ class Records(Case):
     async def test_event_loops_that_are_run_by_hand(self) -> None:
         program = """if True:
             import asyncio, unittest, narad
-            async def once():
+            async def once(call):
                 async with narad.Client() as client:
-                    await client.members()
-            for _ in range(3):
+                    await call(client)
+            for call in (narad.Client.members, narad.Client.connected) * 2:
                 loop = asyncio.new_event_loop()
-                loop.run_until_complete(once())
+                loop.run_until_complete(once(call))
                 loop.close()
             left_open = narad.Client()
-            asyncio.new_event_loop().run_until_complete(left_open.info())
-            unittest.TestCase().assertRaisesRegex(RuntimeError, "open client", asyncio.run, once())
+            for _ in range(2):
+                asyncio.new_event_loop().run_until_complete(left_open.info())
+            asyncio.new_event_loop().run_until_complete(left_open.connected())
+            asyncio.run(once(narad.Client.members))
+            # A thread has only one event loop of pycapnp.
+            with unittest.TestCase().assertRaisesRegex(RuntimeError, "open client"):
+                asyncio.run(once(narad.Client.connected))
         """
         await run(sys.executable, "-c", program)
 

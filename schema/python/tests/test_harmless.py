@@ -10,7 +10,7 @@ from unittest import mock
 from support import PROGRAMS, Case, Relay, numbered, until
 
 import narad
-from narad._roster import Known, Roster
+from narad._connection.roster import Known, Roster
 
 
 class Stops(Case):

@@ -57,7 +57,7 @@ class LostLeases(Leases):
         await self.told(delivery, log, "no lease any more")
 
     async def test_the_topic_is_deleted(self):
-        with mock.patch("narad._leases._INTERVAL_MAX_S", 0.2):
+        with mock.patch("narad._worker.leases._INTERVAL_MAX_S", 0.2):
             async with self.working(self.client, visibility_ms=3_600_000) as ((delivery,), log):
                 await self.client.delete_topic(self.topic)
                 await self.told(delivery, log, "lost its lease.*an operator")
@@ -93,7 +93,7 @@ class LostLeases(Leases):
     async def test_work_that_was_dropped_is_not_acked(self):
         async with self.working(self.client, visibility_ms=3_600_000) as ((delivery,), log):
             # As if the process had stood still: the node still honours the lease.
-            with mock.patch("narad._leases.time", monotonic=lambda: time.monotonic() + 3_600):
+            with mock.patch("narad._worker.leases.time", monotonic=lambda: time.monotonic() + 3_600):
                 self.assertTrue(delivery.lease_lost)
         await self.told(delivery, log, "not extended in time")
         self.assertEqual([one.deliveries for one in await self.client.consume(self.topic)], [2])

@@ -11,7 +11,7 @@ from unittest import mock, skipUnless
 from support import Case, numbered, until
 
 import narad
-from narad._handlers import ungrouped
+from narad._worker.handlers import ungrouped
 
 SHORT = timedelta(milliseconds=100)
 

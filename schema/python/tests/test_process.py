@@ -115,7 +115,7 @@ class Stops(Case):
 
         stop = asyncio.Event()
         await self.client.produce(self.topic, numbered(1))
-        with mock.patch("narad._worker._STOP_REPORT_S", 0.01), self.assertLogs("narad") as logs:
+        with mock.patch("narad._worker.worker._STOP_REPORT_S", 0.01), self.assertLogs("narad") as logs:
             await self.client.work(self.topic, handle, stop=stop)
         self.assertIn(f"still run: 1, for {self.topic}/0@0", logs.output[0])
 

@@ -8,7 +8,7 @@ from unittest import mock
 from support import NARAD, Case, run
 
 import narad
-from narad._contexts import resolve
+from narad._connection.contexts import resolve
 
 
 class Startup(Case):

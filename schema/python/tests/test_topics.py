@@ -10,7 +10,7 @@ from unittest import mock
 from support import Case, numbered, until
 
 import narad
-from narad._topics import Schedule
+from narad._worker.topics import Schedule
 
 
 class Lists(unittest.TestCase):

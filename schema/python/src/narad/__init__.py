@@ -1,7 +1,7 @@
 """Client of Narad, a durable work queue: `Client` for asyncio, `BlockingClient` for plain code and threads."""
 
-from ._blocking import BlockingClient
-from ._client import Client
+from ._asyncio import Client
+from ._blocking.client import BlockingClient
 from ._credentials import Credentials
 from ._errors import TRY_AGAIN, UNKNOWN, NaradError, Postpone, ProduceError, Reject, Retry
 from ._records import Delivery, Lease, Placed, Record, Replayed, schema
@@ -22,6 +22,8 @@ from ._views import (
     TopicSettings,
     Unreached,
 )
+
+__version__ = "0.13.0"
 
 __all__ = [
     "TRY_AGAIN",

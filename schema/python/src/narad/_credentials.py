@@ -26,7 +26,7 @@ _AUTHORITIES_MAX_BYTES = 1 << 20
 _PARTIAL_CHAIN = getattr(ssl, "VERIFY_X509_PARTIAL_CHAIN", 0x80000)
 _PEM_CERTIFICATE = re.compile(r"(?:^|[\r\n]|(?<=-----))-----BEGIN CERTIFICATE-----(.*?)-----END CERTIFICATE-----", re.S)
 
-# pycapnp passes on OpenSSL's words only, not its codes. Each row: those words, detail, message, hint.
+# Each row: OpenSSL's words, detail, message, hint.
 _FAULTS = [
     ("expired", "expired", "{} has expired", "renew it with narad cert"),
     ("not yet valid", "not_yet_valid", "{} is not valid yet", "compare the clocks"),
@@ -83,13 +83,6 @@ class Credentials:
         return cls(tls=TLS_MODES[mode], **{name: os.environ.get(f"NARAD_{name.upper()}") or None for name in names})
 
 
-class _Session(ssl.SSLObject):
-    def unwrap(self) -> NoReturn:
-        # An orderly shutdown waits for the node, and leaks the socket if the event loop ends first. Messages have
-        # their own lengths, so an abrupt end hides nothing.
-        raise ssl.SSLEOFError(ssl.SSL_ERROR_EOF, "the connection was closed")
-
-
 def load(credentials: Credentials) -> tuple[ssl.SSLContext | None, tuple[str, str] | None]:
     """What to shake hands with, and the arguments of `login`."""
     login = _login(credentials)
@@ -103,7 +96,6 @@ def load(credentials: Credentials) -> tuple[ssl.SSLContext | None, tuple[str, st
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.minimum_version = ssl.TLSVersion.TLSv1_3
     context.hostname_checks_common_name = False
-    context.sslobject_class = _Session
     context.verify_flags = (context.verify_flags | _PARTIAL_CHAIN) & ~ssl.VERIFY_X509_STRICT
     path = Path(credentials.certs_dir, "ca.crt")
     what = str(path)

@@ -16,8 +16,6 @@ from ._numbers import UINT64_MAX, count
 if TYPE_CHECKING:
     from typing_extensions import Self, Unpack
 
-    from ._leases import Hold
-
 # A parser of its own, so that a program can load another copy of the files.
 _parser = capnp.SchemaParser()
 schema: Any = _parser.load(str(Path(__file__).with_name("client.capnp")))
@@ -126,7 +124,7 @@ class Delivery(_Delivery):
     if TYPE_CHECKING:
         alone: bool
         topic: str
-        _hold: Hold | None
+        _hold: Any  # the worker's `Hold`
     #: The record may be what kills its consumers: run it while holding no other lease. Workers do that by themselves.
     alone = False
     #: Both are set by a worker.

@@ -66,4 +66,4 @@ client.produce(topic, [narad.Record(b"for the thread")])
 poller.join()
 asyncio.run(fork_in_coroutine())
 assert statuses == [0] * 4, statuses
-assert len(got) == 1 and before <= connections() and not client._client.repeated
+assert len(got) == 1 and before <= connections() and not client._lender.client.repeated

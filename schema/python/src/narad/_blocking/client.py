@@ -1,4 +1,4 @@
-"""The client for plain code: `Client` on one background thread, which all instances of a process share."""
+"""The client for plain code: the calls of `Client` on the caller's thread, or on one that a process shares."""
 
 from __future__ import annotations
 
@@ -9,18 +9,20 @@ import os
 import threading
 from collections.abc import Callable, Coroutine, Iterable, Iterator, Sequence
 from datetime import timedelta
-from typing import TYPE_CHECKING, Any, TypeVar
+from types import CoroutineType
+from typing import TYPE_CHECKING, Any, TypeVar, cast
 
-from ._background import background
-from ._client import LAST_OFFSET, Client
-from ._credentials import Credentials
-from ._handler_threads import HandlerThreads
-from ._numbers import Millis, Seconds, count
-from ._records import Delivery, Replayed
-from ._signals import working
-from ._time_limit import TimeLimit
-from ._topics import Topics
-from ._worker import Worker
+from .._client.calls import LAST_OFFSET, Calls
+from .._credentials import Credentials
+from .._numbers import Millis, Seconds, count
+from .._process.signals import working
+from .._records import Delivery, Replayed
+from .._worker.time_limit import TimeLimit
+from .._worker.topics import Topics
+from .._worker.worker import Worker
+from .background import background
+from .handler_threads import HandlerThreads
+from .lender import Lender, OnLoop, Start
 
 if TYPE_CHECKING:
     from typing_extensions import Concatenate, ParamSpec
@@ -35,7 +37,8 @@ _STOP_CHECK_S = 0.05
 class _Work:
     """One call of `BlockingClient.work`."""
 
-    def __init__(self, threads: HandlerThreads, stop: threading.Event | None) -> None:
+    def __init__(self, lender: Lender, threads: HandlerThreads, stop: threading.Event | None) -> None:
+        self.begin = lender.begin
         self._threads = threads
         self._stop = stop
         self._pid = os.getpid()
@@ -67,8 +70,11 @@ class _Work:
             self._threads.close()
             self._running = False
 
+    def is_stopped(self) -> bool:
+        return self.asked_to_stop or (self._stop is not None and self._stop.is_set())
+
     def _look(self) -> None:
-        if self.asked_to_stop or (self._stop is not None and self._stop.is_set()):
+        if self.is_stopped():
             self._stopping.set()
 
     def finish(self) -> None:
@@ -80,19 +86,24 @@ class _Work:
 
 def _evaluated(value: Any) -> Any:
     """A caller's generator runs on the caller's thread: it may block, or use the client."""
-    is_whole = isinstance(value, (str, bytes, bytearray, memoryview, list))
-    return list(value) if isinstance(value, Iterable) and not is_whole else value
+    is_whole = isinstance(value, (str, bytes, bytearray, memoryview, list, int))
+    return list(value) if not is_whole and isinstance(value, Iterable) else value
 
 
 def _blocking(
-    method: Callable[Concatenate[Client, P], Coroutine[Any, Any, T]],
+    method: Callable[Concatenate[Calls, P], Coroutine[Any, Any, T]],
 ) -> Callable[Concatenate[BlockingClient, P], T]:
     @functools.wraps(method)
     def call(self: BlockingClient, /, *args: Any, **named: Any) -> T:
+        given = list(map(_evaluated, args))
         named = {name: _evaluated(value) for name, value in named.items()}
-        return self._run(functools.partial(method, self._client, *map(_evaluated, args), **named))
+        return self._call(lambda client: method(client, *given, **named))
 
     return call
+
+
+async def _close(client: Calls) -> None:
+    client.close()
 
 
 class BlockingClient:
@@ -109,8 +120,8 @@ class BlockingClient:
         name: str | None = None,
         context: str | None = None,
     ) -> None:
-        self._client = Client(
-            servers, call_s, give_up_s, credentials=credentials, dedup_ids=dedup_ids, name=name, context=context
+        self._lender = Lender(
+            Calls(servers, call_s, give_up_s, credentials=credentials, dedup_ids=dedup_ids, name=name, context=context)
         )
 
     def __enter__(self) -> BlockingClient:
@@ -122,37 +133,38 @@ class BlockingClient:
     @property
     def name(self) -> str:
         """Its name among a topic's consumers."""
-        return self._client.name
+        return self._lender.client.name
 
     def close(self) -> None:
         """Ends the connection. Calls that still run fail."""
         if not (thread := background()).loop.is_closed():
-            thread.run(self._client.__aexit__)
-            thread.clients.discard(self._client)
+            thread.check_caller()
+            thread.run(self._lender.run(_close))
+            thread.closers.discard(self._lender.close_at_exit)
 
-    produce = _blocking(Client.produce)
-    consume = _blocking(Client.consume)
-    ack = _blocking(Client.ack)
-    nack = _blocking(Client.nack)
-    postpone = _blocking(Client.postpone)
-    reject = _blocking(Client.reject)
-    cancel = _blocking(Client.cancel)
-    extend = _blocking(Client.extend)
-    create_topic = _blocking(Client.create_topic)
-    alter_topic = _blocking(Client.alter_topic)
-    describe_topic = _blocking(Client.describe_topic)
-    delete_topic = _blocking(Client.delete_topic)
-    purge_topic = _blocking(Client.purge_topic)
-    pause_topic = _blocking(Client.pause_topic)
-    resume_topic = _blocking(Client.resume_topic)
-    consumers = _blocking(Client.consumers)
-    jobs = _blocking(Client.jobs)
-    settle_job = _blocking(Client.settle_job)
-    members = _blocking(Client.members)
-    move_to = _blocking(Client.move_to)
-    moves = _blocking(Client.moves)
-    info = _blocking(Client.info)
-    _page = _blocking(Client._page)
+    produce = _blocking(Calls.produce)
+    consume = _blocking(Calls.consume)
+    ack = _blocking(Calls.ack)
+    nack = _blocking(Calls.nack)
+    postpone = _blocking(Calls.postpone)
+    reject = _blocking(Calls.reject)
+    cancel = _blocking(Calls.cancel)
+    extend = _blocking(Calls.extend)
+    create_topic = _blocking(Calls.create_topic)
+    alter_topic = _blocking(Calls.alter_topic)
+    describe_topic = _blocking(Calls.describe_topic)
+    delete_topic = _blocking(Calls.delete_topic)
+    purge_topic = _blocking(Calls.purge_topic)
+    pause_topic = _blocking(Calls.pause_topic)
+    resume_topic = _blocking(Calls.resume_topic)
+    consumers = _blocking(Calls.consumers)
+    jobs = _blocking(Calls.jobs)
+    settle_job = _blocking(Calls.settle_job)
+    members = _blocking(Calls.members)
+    move_to = _blocking(Calls.move_to)
+    moves = _blocking(Calls.moves)
+    info = _blocking(Calls.info)
+    _page = _blocking(Calls._page)
 
     def replay(
         self, topic: str, partition: int, start: int = 0, end: int = LAST_OFFSET, from_time_ms: int = 0
@@ -183,20 +195,29 @@ class BlockingClient:
         if stop is not None and not hasattr(stop, "is_set"):
             raise TypeError(f"stop must be a threading.Event, not {type(stop).__name__}")
         threads = HandlerThreads(handler)
-        work = _Work(threads, stop)
+        work = _Work(self._lender, threads, stop)
         limit = None if time_limit is None else TimeLimit(time_limit, can_cancel=False)
-        worker = Worker.checked(self._client, topic, work.handle, concurrency, visibility_ms, retry_delay_ms, limit)
+        thread = background()
+        thread.check_caller()
+        client = cast(Calls, OnLoop(self._lender))
+        worker = Worker.checked(client, topic, work.handle, concurrency, visibility_ms, retry_delay_ms, limit)
+        worker.borrower = work if threads.are_native() else None
+        thread.closers.add(self._lender.close_at_exit)
         with working(work.ask_to_stop if stop is None else None):
             atexit.register(work.finish)
             try:
-                ending = self._run(functools.partial(work.run, worker), _STOP_CHECK_S)
+                ending = thread.run(work.run(worker), _STOP_CHECK_S)
             finally:
                 if work.asked_to_stop or not threads.are_busy():  # a second signal waits for no handler
                     atexit.unregister(work.finish)
         if ending is not None:
             raise ending
 
-    def _run(self, start: Callable[[], Coroutine[Any, Any, T]], wake_s: float | None = None) -> T:
+    def _call(self, start: Start[T]) -> T:
         thread = background()
-        thread.clients.add(self._client)
-        return thread.run(start, wake_s)
+        thread.check_caller()
+        begun = self._lender.begin(start)
+        if not isinstance(begun, CoroutineType):
+            return cast(T, begun)
+        thread.closers.add(self._lender.close_at_exit)
+        return cast(T, thread.run(begun))

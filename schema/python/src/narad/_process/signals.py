@@ -8,7 +8,7 @@ import signal
 from collections.abc import Container, Iterator
 from typing import Any
 
-from ._green import Job, native_thread_id
+from .green import Job, native_thread_id
 
 #: Windows has none.
 HANGUP = [signal.SIGHUP] if hasattr(signal, "SIGHUP") else []

@@ -14,15 +14,12 @@ import asyncio
 import logging
 import time
 from collections.abc import Callable
-from typing import TYPE_CHECKING
 
-from ._errors import TRANSIENT, NaradError
-from ._green import log
-from ._records import Delivery
-from ._topics import Schedule
-
-if TYPE_CHECKING:
-    from ._client import Client
+from .._client.calls import Calls
+from .._errors import TRANSIENT, NaradError
+from .._process.green import log
+from .._records import Delivery
+from .topics import Schedule
 
 #: A parked poll keeps its slot from the other topics for this long.
 _POLL_MS = 1_000
@@ -47,7 +44,7 @@ Start = Callable[[str, Delivery, bool], "asyncio.Task[None]"]
 class Polls:
     def __init__(
         self,
-        client: Client,
+        client: Calls,
         schedule: Schedule,
         visibility_ms: int,
         start: Start,

@@ -6,10 +6,10 @@ import logging
 import random
 import re
 from collections.abc import Mapping, Sequence
-from typing import Any, NamedTuple, Union
+from typing import Union
 
-from ._green import log
-from ._numbers import UINT64_MAX, WrongArgument, count
+from .._numbers import UINT64_MAX, WrongArgument, count
+from .._process.green import log
 
 #: A name, names in strict order, or names with weights. Text as in "urgent=3,normal=1" is read as `narad work` does.
 Topics = Union[str, Sequence[str], Mapping[str, int]]
@@ -18,18 +18,6 @@ Topics = Union[str, Sequence[str], Mapping[str, int]]
 _TOPICS_MAX = 64
 #: Beyond it, a strict order does the same.
 _WEIGHT_MAX = 1_000_000
-
-
-class Rules(NamedTuple):
-    """The settings of a topic that concern its workers."""
-
-    has_backoff: bool = False
-    max_deliveries: int = 0
-    is_paused: bool = False
-
-    @classmethod
-    def read(cls, settings: Any) -> Rules:
-        return cls(settings.retryBackoff != "", settings.maxDeliveries, settings.paused)
 
 
 def _entry(text: str) -> tuple[str, object]:

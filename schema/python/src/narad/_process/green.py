@@ -20,7 +20,7 @@ from collections.abc import Callable
 from contextvars import ContextVar
 from typing import Any
 
-from . import _fork
+from . import fork
 
 Job = Callable[[], object]
 
@@ -46,10 +46,13 @@ def _native(module: str, name: str) -> Any:
 
 start_native_thread = _native("_thread", "start_new_thread")
 native_thread_id = _native("_thread", "get_ident")
+native_lock = _native("_thread", "allocate_lock")
 NativeLocal = _native("_thread", "_local")
 NativeSocket = _native("socket", "socket")
 #: None on Windows.
 native_poll = _native("select", "poll")
+#: The flags of poll(2), which `select` lacks on Windows.
+POLLIN, POLLOUT = 1, 4
 # Neither library patches these modules.
 NativeQueue: Any = _queue.SimpleQueue
 native_getaddrinfo: Any = _socket.getaddrinfo
@@ -69,7 +72,7 @@ class Mailbox:
         self._reader, self._writer = (NativeSocket(fileno=end.detach()) for end in _socket.socketpair())
         self._reader.setblocking(False)
         self._writer.setblocking(False)
-        _fork.withhold(self._reader)  # a child would take it out of eventlet's epoll, which both share
+        fork.withhold(self._reader)  # a child would take it out of eventlet's epoll, which both share
         self._pid = os.getpid()
         self._calls = 0
         self._serving = False
@@ -116,13 +119,15 @@ _mailboxes = NativeLocal()
 caller: ContextVar[Mailbox | None] = ContextVar("narad_caller", default=None)
 
 
-@_fork.in_child
+@fork.in_child
 def _forget_mailbox() -> None:
-    _fork.inherited.append(vars(_mailboxes).pop("mailbox", None))
+    fork.inherited.append(vars(_mailboxes).pop("mailbox", None))
 
 
 def mailbox() -> Mailbox | None:
     """This thread's mailbox, or None if the caller is a plain thread, which may simply block."""
+    if "greenlet" not in sys.modules:
+        return None
     if not (library := patched("threading")):
         if not (library := patched("socket")):
             return None

@@ -12,11 +12,12 @@ import time
 from dataclasses import dataclass, field
 from typing import Any
 
-from ._batching import size_bytes
-from ._connection import Line, within
-from ._errors import NaradError
-from ._records import Fields
-from ._roster import Known, read_members
+from .._connection.line import Line
+from .._connection.roster import Known, read_members
+from .._connection.waiting import to_event_loop, within
+from .._errors import NaradError
+from .._records import Fields
+from .batching import size_bytes
 
 #: What an owner gets for each of its partitions in one round: enough for large writes.
 _TURN_BYTES = 1 << 20
@@ -38,7 +39,7 @@ class _Turns:
     owners: list[str] = field(default_factory=list)
     asked: float | None = None
     #: Calls wait for the first lookup in their order.
-    first_lookup: asyncio.Lock = field(default_factory=asyncio.Lock)
+    first_lookup: asyncio.Lock | None = None
 
 
 def _read_owners(answer: Any) -> tuple[list[Known], list[str]]:
@@ -55,9 +56,9 @@ class Spread:
         self._lines: dict[str, Line] = {}
         self._rests_until: dict[str, float] = {}
 
-    def close(self) -> None:
-        for line in self._lines.values():
-            line.close()
+    def lines(self) -> list[Line]:
+        """All of the client's lines."""
+        return [self._own, *self._lines.values()]
 
     async def owner_for(self, topic: str, items: list[Fields]) -> tuple[str, Line] | None:
         """The address and line for these records. None stands for the client's own line."""
@@ -71,6 +72,9 @@ class Spread:
         turns.at += is_over
         at = turns.at
         if turns.asked is None:
+            if self._own.is_lent:
+                await to_event_loop()
+            turns.first_lookup = turns.first_lookup or asyncio.Lock()
             async with turns.first_lookup:
                 if turns.asked is None:
                     await self._look_up(topic, turns)
@@ -98,7 +102,11 @@ class Spread:
     async def _reach(self, owner: str) -> Line | None:
         try:
             line = self._lines.get(owner) or self._lines.setdefault(owner, self._own.beside(owner))
-            if line.is_connected() or not isinstance(await within(_REACH_S, line.connected()), NaradError):
+            if line.is_connected():
+                return line
+            if self._own.is_lent:
+                await to_event_loop()
+            if not isinstance(await within(_REACH_S, line.connected()), NaradError):
                 return line
         except (asyncio.TimeoutError, ValueError):
             pass

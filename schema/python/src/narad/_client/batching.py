@@ -7,8 +7,9 @@ from collections import deque
 from collections.abc import Awaitable, Callable, Hashable, Iterator
 from typing import Any
 
-from ._extras import extras_bytes
-from ._records import Fields
+from .._connection.line import Line
+from .._extras import extras_bytes
+from .._records import Fields
 
 #: Sends items once, and returns a result for each.
 Attempt = Callable[[list[Fields]], Awaitable[list[Any]]]
@@ -19,17 +20,18 @@ CALL_MAX_BYTES = 4 << 20
 #: From either size on, a call's own cost hardly counts, and a batch does not wait for company.
 _LARGE_ITEMS = 64
 _LARGE_BYTES = 256 << 10
+#: After so many calls in a row without company, a caller no longer waits a turn of the event loop for it.
+_LONE_CALLS = 8
 
 
 def size_bytes(items: list[Fields]) -> int:
-    sizes = [
-        len(item["value"])
-        + (len(item["key"]) if "key" in item else 0)
-        + (extras_bytes(item) if "headers" in item else 0)
-        for item in items
-        if "value" in item
-    ]
-    return sum(sizes)
+    total_bytes = 0
+    for item in items:
+        if "value" in item:
+            total_bytes += len(item["value"])
+            if len(item) > 1:
+                total_bytes += len(item.get("key", b"")) + (extras_bytes(item) if "headers" in item else 0)
+    return total_bytes
 
 
 def split(items: list[Fields]) -> Iterator[list[Fields]]:
@@ -44,22 +46,55 @@ def split(items: list[Fields]) -> Iterator[list[Fields]]:
 class Joiner:
     """One call at a time for each key; what comes meanwhile goes into the next. There is no timer.
 
+    A lone caller sends by itself. A shared call has a task, so that no caller's cancellation ends it.
     Callers wait for their results, which bounds the queues, and retry by themselves, which holds up nobody else.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, line: Line) -> None:
+        self._line = line
         self._queues: dict[Hashable, deque[tuple[list[Fields], int, asyncio.Future[list[Any]]]]] = {}
         self._senders: dict[Hashable, asyncio.Task[None]] = {}
+        #: The caller that waits a turn of the event loop, to see whether it is alone.
+        self._first: tuple[Hashable, Attempt] | None = None
+        self._lone_calls = 0
+
+    def is_at_rest(self) -> bool:
+        return not self._queues
 
     async def send(self, key: Hashable, attempt: Attempt, items: list[Fields]) -> list[Any]:
         if len(items) >= _LARGE_ITEMS or (size := size_bytes(items)) >= _LARGE_BYTES:
             return await attempt(items)
-        if key not in self._queues:
-            self._queues[key] = deque()
-            self._senders[key] = asyncio.create_task(self._drain(key, attempt))
-        answer: asyncio.Future[list[Any]] = asyncio.Future()
-        self._queues[key].append((items, size, answer))
+        if first := self._first:
+            self._first = None
+            self._senders[first[0]] = asyncio.create_task(self._drain(*first))
+        answer: asyncio.Future[list[Any]]
+        self._lone_calls = 0 if self._queues else self._lone_calls + 1
+        if key in self._queues:
+            self._queues[key].append((items, size, answer := asyncio.Future()))
+            return await answer
+        queue = self._queues[key] = deque()
+        try:
+            if self._lone_calls <= _LONE_CALLS and not self._line.is_lent:
+                self._first = key, attempt
+                await asyncio.sleep(0)
+            if key not in self._senders:
+                self._first = None
+                return await attempt(items)
+        finally:
+            if key not in self._senders:
+                self._pass_on(key, attempt)
+        queue.appendleft((items, size, answer := asyncio.Future()))
         return await answer
+
+    def _pass_on(self, key: Hashable, attempt: Attempt) -> None:
+        """Ends a lone caller's turn."""
+        if self._first and self._first[0] == key:  # it was cancelled before it could send
+            self._first = None
+        for _, _, answer in self._queues[key]:
+            if not answer.done():
+                self._senders[key] = answer.get_loop().create_task(self._drain(key, attempt))
+                return
+        del self._queues[key]
 
     async def _drain(self, key: Hashable, attempt: Attempt) -> None:
         try:

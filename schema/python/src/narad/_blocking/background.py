@@ -1,4 +1,4 @@
-"""The thread whose event loop runs the calls of all blocking clients of a process."""
+"""The thread whose event loop runs the workers of a process's blocking clients, and their calls that are not alone."""
 
 from __future__ import annotations
 
@@ -12,25 +12,22 @@ from concurrent.futures import CancelledError
 from queue import Empty
 from typing import Any, TypeVar
 
-from . import _fork, _green
-from ._client import Client
+from .._process import fork, green
+from .._process.green import POLLIN, POLLOUT
 
 T = TypeVar("T")
-
-#: The flags of poll(2), which `select` lacks on Windows.
-_POLLIN, _POLLOUT = 1, 4
 
 
 class _Poll(selectors.BaseSelector):
     """A selector that gevent and eventlet leave alone. Unlike epoll, it shares no state with forked children."""
 
     def __init__(self) -> None:
-        self._poll = _green.native_poll()
+        self._poll = green.native_poll()
         self._keys: dict[Any, selectors.SelectorKey] = {}
 
     def register(self, fileobj: Any, events: int, data: Any = None) -> selectors.SelectorKey:
         reading, writing = events & selectors.EVENT_READ, events & selectors.EVENT_WRITE
-        self._poll.register(fileobj, (_POLLIN if reading else 0) | (_POLLOUT if writing else 0))
+        self._poll.register(fileobj, (POLLIN if reading else 0) | (POLLOUT if writing else 0))
         key = self._keys[fileobj] = selectors.SelectorKey(fileobj, fileobj, events, data)  # asyncio passes numbers
         return key
 
@@ -42,8 +39,8 @@ class _Poll(selectors.BaseSelector):
         ready = []
         for number, found in self._poll.poll(None if timeout is None else max(timeout, 0) * 1000):
             # An error or a hang-up wakes both the reader and the writer.
-            events = (selectors.EVENT_READ if found & ~_POLLOUT else 0) | (
-                selectors.EVENT_WRITE if found & ~_POLLIN else 0
+            events = (selectors.EVENT_READ if found & ~POLLOUT else 0) | (
+                selectors.EVENT_WRITE if found & ~POLLIN else 0
             )
             key = self._keys[number]
             ready.append((key, events & key.events))
@@ -56,7 +53,7 @@ class _Poll(selectors.BaseSelector):
 class _Loop(asyncio.SelectorEventLoop):
     async def getaddrinfo(self, host: Any, port: Any, **options: Any) -> Any:
         """On a native thread. asyncio's executor may be made of greenlets, and ends with the main thread."""
-        lookup = _green.native_getaddrinfo if _green.patched("socket") else socket.getaddrinfo
+        lookup = green.native_getaddrinfo if green.patched("socket") else socket.getaddrinfo
         answer = self.create_future()
 
         def run() -> None:
@@ -65,7 +62,7 @@ class _Loop(asyncio.SelectorEventLoop):
             except Exception as error:
                 resolve(answer, error)
 
-        _green.start_native_thread(run, ())
+        green.start_native_thread(run, ())
         if isinstance(found := await answer, Exception):
             raise found
         return found
@@ -84,28 +81,33 @@ def resolve(future: asyncio.Future[T], result: T) -> None:
 
 class Background:
     def __init__(self) -> None:
-        #: Kept until closed, so that no other thread frees their connections.
-        self.clients: set[Client] = set()
-        self.loop = _Loop(_Poll() if _green.native_poll else None)
+        #: Closes each open client at the interpreter's exit.
+        self.closers: set[Callable[[], None]] = set()
+        self.loop = _Loop(_Poll() if green.native_poll else None)
         self._thread_id: int | None = None
-        self._ended = _green.NativeQueue()
+        self._ended = green.NativeQueue()
 
-    def run(self, start: Callable[[], Coroutine[Any, Any, T]], wake_s: float | None = None) -> T:
-        """Waits for a coroutine. With `wake_s` the caller wakes that often, for signals that other threads caught."""
-        if self._thread_id == _green.native_thread_id():
+    def check_caller(self) -> None:
+        if self._thread_id == green.native_thread_id():
             raise RuntimeError("a BlockingClient cannot be called on its own thread, as by a log handler of narad")
         if self.loop.is_closed():
             raise RuntimeError("the client is closed, because the interpreter is exiting")
+
+    def post(self, callback: Callable[..., object], *args: object) -> None:
+        with contextlib.suppress(RuntimeError):  # the event loop is closed
+            self.loop.call_soon_threadsafe(callback, *args)
+
+    def run(self, work: Coroutine[Any, Any, T], wake_s: float | None = None) -> T:
+        """Waits for a coroutine. With `wake_s` the caller wakes that often, for signals that other threads caught."""
         # Not `run_coroutine_threadsafe`: its chained futures show in the time of every call.
-        work = start()
         tasks: list[asyncio.Task[T]] = []
-        mailbox = _green.mailbox()
-        ended = mailbox.queue() if mailbox else _green.NativeQueue()
+        mailbox = green.mailbox()
+        ended = mailbox.queue() if mailbox else green.NativeQueue()
         end = mailbox.expect(ended.put) if mailbox else ended.put
 
         def begin() -> None:
             if mailbox:
-                _green.caller.set(mailbox)
+                green.caller.set(mailbox)
             tasks.append(self.loop.create_task(work))
             tasks[0].add_done_callback(end)
 
@@ -118,15 +120,15 @@ class Background:
                 except Empty:
                     pass
         except BaseException:  # Ctrl-C, or a greenlet's timeout
-            with contextlib.suppress(RuntimeError):  # the event loop is closed
-                self.loop.call_soon_threadsafe(lambda: tasks and tasks[0].cancel())
+            # A turn later the task has begun, and so cleans up after a call that a borrower has left to it.
+            self.post(self.loop.call_soon, lambda: tasks and tasks[0].cancel())
             raise
         if task.cancelled():
             raise CancelledError
         return task.result()
 
     def serve(self) -> None:
-        self._thread_id = _green.native_thread_id()
+        self._thread_id = green.native_thread_id()
         try:
             self.loop.run_forever()
             self.loop.run_until_complete(self._clean_up())
@@ -137,8 +139,8 @@ class Background:
         tasks = asyncio.all_tasks() - {asyncio.current_task()}
         for task in tasks:
             task.cancel()
-        while self.clients:
-            self.clients.pop().close()
+        while self.closers:
+            self.closers.pop()()
         await asyncio.gather(*tasks, return_exceptions=True)
         await self.loop.shutdown_asyncgens()
 
@@ -154,12 +156,12 @@ _started: dict[str, Background] = {}
 
 def background() -> Background:
     """This process's thread, which the first call starts."""
-    _fork.notice()
+    fork.notice()
     if found := _started.get("thread"):
         return found
     new = Background()
     try:
-        _green.start_native_thread(new.serve, ())
+        green.start_native_thread(new.serve, ())
     except RuntimeError:
         new.loop.close()
         raise
@@ -168,13 +170,13 @@ def background() -> Background:
     return found
 
 
-@_fork.in_child
+@fork.in_child
 def _forget() -> None:
-    _fork.inherited.append(_started.pop("thread", None))
+    fork.inherited.append(_started.pop("thread", None))
 
 
 @atexit.register
 def _end() -> None:
-    _fork.notice()
+    fork.notice()
     if found := _started.get("thread"):
         found.end()

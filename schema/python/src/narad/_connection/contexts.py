@@ -10,8 +10,8 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
-from ._credentials import TLS_MODES, Credentials
-from ._green import log
+from .._credentials import TLS_MODES, Credentials
+from .._process.green import log
 
 #: As for the command line.
 _FILE_MAX_BYTES = 1 << 20

@@ -9,8 +9,8 @@ import subprocess
 from concurrent.futures import BrokenExecutor
 from types import AsyncGeneratorType, CoroutineType, GeneratorType
 
-from ._errors import Postpone, Reject
-from ._signals import HANGUP
+from .._errors import Postpone, Reject
+from .._process.signals import HANGUP
 
 NO_GENERATOR = "the handler must not be a generator: its body would never run"
 

@@ -14,9 +14,9 @@ from collections.abc import Iterator
 from itertools import islice
 from typing import Any
 
-from ._batching import Attempt
-from ._errors import UNKNOWN, NaradError
-from ._records import Fields
+from .._errors import UNKNOWN, NaradError
+from .._records import Fields
+from .batching import Attempt
 
 #: How long it is believed that a topic is ordered, or is not. Only a new topic of the same name can differ.
 _KNOWN_S = 10.0
@@ -31,9 +31,20 @@ class Turn:
         self.queues: dict[bytes, deque[Turn]] = {}
         #: Those of its queues in which it is not the first.
         self.waits_in = 0
-        self.first = asyncio.Event()
+        self._first: asyncio.Event | None = None
         #: The keys of which an earlier record has failed, with the result for the later ones.
         self._held: dict[bytes | None, NaradError] = {}
+
+    async def come_first(self) -> None:
+        if self.waits_in:
+            self._first = asyncio.Event()
+            await self._first.wait()
+
+    def move_up(self) -> None:
+        """It has become the first in one more queue."""
+        self.waits_in -= 1
+        if self._first and not self.waits_in:
+            self._first.set()
 
     async def send(self, store: Attempt, items: list[Fields]) -> list[Any]:
         """Stores those that would not overtake a record which has failed."""
@@ -81,8 +92,6 @@ class Order:
             queue = turn.queues[key] = self._queues.setdefault((topic, key), deque())
             turn.waits_in += bool(queue)
             queue.append(turn)
-        if not turn.waits_in:
-            turn.first.set()
         try:
             yield turn
         finally:
@@ -92,9 +101,7 @@ class Order:
                 if not queue:
                     del self._queues[topic, key]
                 elif was_first:
-                    queue[0].waits_in -= 1
-                    if not queue[0].waits_in:
-                        queue[0].first.set()
+                    queue[0].move_up()
 
 
 def unsent(why: str, cause: NaradError) -> NaradError:

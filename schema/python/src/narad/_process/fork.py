@@ -13,7 +13,7 @@ import weakref
 from collections.abc import Callable
 from typing import NoReturn
 
-#: The parent's objects. A child never frees them: pycapnp aborts when that happens on another thread than their own.
+#: The parent's objects. A child never frees them: tasks would complain, and pycapnp aborts off its objects' thread.
 inherited: list[object] = []
 #: The thread or greenlet that has forked this process.
 forked_by: int | None = None

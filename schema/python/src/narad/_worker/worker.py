@@ -9,17 +9,23 @@ import logging
 import math
 import os
 import time
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Coroutine
 from dataclasses import dataclass
 from datetime import timedelta
-from typing import TYPE_CHECKING, Any
+from functools import partial
+from typing import Any, Protocol
 
-from ._acks import Acks, NotCarried
-from ._batching import CALL_MAX_ITEMS
-from ._errors import LEASE_GONE, TRANSIENT, NaradError, Postpone, Reject, Retry, reason_of
-from ._fork import exit_child
-from ._green import log
-from ._handlers import (
+from .._client.batching import CALL_MAX_ITEMS
+from .._client.calls import Calls
+from .._client.sender import Unsettled
+from .._client.settings import Rules
+from .._errors import LEASE_GONE, TRANSIENT, NaradError, Postpone, Reject, Retry, reason_of
+from .._numbers import LEASE_MAX_MS, Millis, count, millis
+from .._process.fork import exit_child
+from .._process.green import log
+from .._records import Delivery
+from .acks import Acks, Carried, Polled
+from .handlers import (
     Abandoned,
     NeverRan,
     Unread,
@@ -30,15 +36,11 @@ from ._handlers import (
     is_of_killed_child,
     ungrouped,
 )
-from ._leases import Hold, Keeper
-from ._numbers import LEASE_MAX_MS, Millis, count, millis
-from ._polls import Polls
-from ._records import Delivery
-from ._time_limit import TimeLimit
-from ._topics import Rules, Schedule, Topics
-
-if TYPE_CHECKING:
-    from ._client import Client, Unsettled
+from .leases import Hold, Keeper
+from .polls import Polls
+from .streak import Begun, Streak
+from .time_limit import TimeLimit
+from .topics import Schedule, Topics
 
 #: The long poll of a worker of one topic: short enough to notice a silent node soon.
 _POLL_MS = 10_000
@@ -83,25 +85,38 @@ def _doubled(first_ms: int | None, delivery: Delivery) -> int:
     return min((_RETRY_DELAY_MS if first_ms is None else first_ms) << doublings, LEASE_MAX_MS)
 
 
+def _present(first: Delivery) -> Delivery:
+    return first._hold.streak.delivery if first._hold.streak else first
+
+
 def _failure_line(delivery: Delivery, error: BaseException) -> str:
     """It says nothing of a retry or a dead letter, since the job may have been cancelled."""
     return f"failed in delivery {delivery.deliveries}: {reason_of(error)}"
 
 
+class Borrower(Protocol):
+    """What a blocking client offers to the thread of a streak."""
+
+    def is_stopped(self) -> bool: ...
+
+    def begin(self, start: Callable[[Calls], Coroutine[Any, Any, Polled]]) -> Begun: ...
+
+
 @dataclass
 class Worker:
-    client: Client
+    client: Calls
     schedule: Schedule
     handler: Callable[[Delivery], Awaitable[object]]
     concurrency: int
     visibility_ms: int
     retry_delay_ms: int | None
     time_limit: TimeLimit | None
+    borrower: Borrower | None = None
 
     @classmethod
     def checked(
         cls,
-        client: Client,
+        client: Calls,
         topic: Topics,
         handler: Callable[[Delivery], Awaitable[object]],
         concurrency: int,
@@ -180,7 +195,7 @@ class Worker:
         """A handler may never end, as when the stop signal has also killed the processes of its pool."""
         began = time.monotonic()
         while self._running and (await asyncio.wait(list(self._running), timeout=_STOP_REPORT_S))[1]:
-            busy = [one for task, one in self._running.items() if task in self._handling]
+            busy = [_present(one) for task, one in self._running.items() if task in self._handling]
             if busy:
                 records = ", ".join(f"{one.topic}/{one.lease[0]}@{one.lease[1]}" for one in busy[:_REPORTED_MAX])
                 message = "stopping for %d s; handlers that still run: %d, for %s"
@@ -273,14 +288,12 @@ class Worker:
                 return await self._look_up_next_topic()
             if len(self._topics) > 1:
                 return await self._polls.fetch(room)
-            if self._acks:
-                got = await self._acks.send(
-                    lambda done: self.client._ack_and_consume(topic, done, room, self.visibility_ms)
-                )
-            else:
-                self._acks.close()
-                got = await self.client.consume(topic, room, wait_ms=_POLL_MS, visibility_ms=self.visibility_ms)
-                self._polls.report_outage(topic, None)
+            if queued := self._acks.take():
+                poll = self.client._ack_and_consume(topic, [done for done, _ in queued], room, self.visibility_ms)
+                return await self._acks.carry(queued, poll, partial(self._start, topic))
+            self._acks.close()
+            got = await self.client.consume(topic, room, wait_ms=_POLL_MS, visibility_ms=self.visibility_ms)
+            self._polls.report_outage(topic, None)
             for delivery in got:
                 self._start(topic, delivery)
         except (NaradError, RuntimeError) as error:  # the latter: the client is closed
@@ -318,7 +331,7 @@ class Worker:
         return error
 
     async def _handle(self, delivery: Delivery, hold: Hold, may_run: bool) -> None:
-        task, error = asyncio.current_task(), None
+        task, error, carried = asyncio.current_task(), None, None
         assert task is not None
         try:
             if may_run and delivery.alone:
@@ -329,11 +342,18 @@ class Worker:
             if not may_run or hold.gone or not self._wanted():
                 raise Unread
             self._handling.add(task)
+            if self.borrower and self.concurrency == 1:
+                hold.streak = self._streak(self.borrower, delivery, hold)
             call = self._call(delivery)
             error = await (self.time_limit.run(call, hold, self._freed.set) if self.time_limit else call)
         except (Unread, asyncio.CancelledError) as raised:
             error = raised
         self._handling.discard(task)
+        if streak := hold.streak:
+            streak.end()
+            hold.streak, delivery, hold = None, streak.delivery, streak.hold
+            if streak.last_poll:
+                error, carried = None, self._take_over(delivery, streak.last_poll)
         if error is None:
             self._keepers[delivery.topic].release(delivery)
         self._begin_settling(task)
@@ -357,13 +377,42 @@ class Worker:
                 hold.report_overdue()
                 delay_ms = delay_ms or 0  # an ack might succeed, for work that the handler has dropped
             if not hold.gone:
-                await self._settle(delivery, hold, delay_ms, error)
+                await self._settle(delivery, hold, delay_ms, error, carried)
             if was_cancelled:
                 hold.gone = True  # for a thread that the handler has left running
         finally:
             del self._settling[task]
             self._slow.discard(task)
             self._freed.set()
+
+    def _streak(self, borrower: Borrower, first: Delivery, hold: Hold) -> Streak:
+        def may_poll(delivery: Delivery) -> bool:
+            return self._acks.takes(delivery) and self._may_poll() and not borrower.is_stopped()
+
+        def poll(done: Delivery) -> Begun:
+            return borrower.begin(lambda client: client._ack_and_consume(done.topic, [done], 1, self.visibility_ms))
+
+        return Streak(first, hold, self._keepers[first.topic], may_poll, poll)
+
+    def _take_over(self, done: Delivery, poll: Begun) -> Carried:
+        """Finishes a streak's last poll, which keeps the slot meanwhile."""
+        carried: Carried = asyncio.get_running_loop().create_future()
+
+        async def polled() -> Polled:
+            return poll if isinstance(poll, tuple) else await poll
+
+        async def finish() -> bool:
+            try:
+                with contextlib.suppress(RuntimeError):  # the client is closed, which the ack reports
+                    await self._acks.carry([(done, carried)], polled(), partial(self._start, done.topic))
+                return True
+            finally:
+                del self._polls.long_polls[done.topic]
+                self._freed.set()
+
+        self._polls.long_polls[done.topic] = task = asyncio.create_task(finish())
+        self._floor.add(task)
+        return carried
 
     async def _obey(self, delivery: Delivery, hold: Hold, wish: Postpone | Reject) -> bool:
         """Postpones or rejects the record. False if the node refuses a reject, so that a nack has to follow."""
@@ -505,19 +554,25 @@ class Worker:
             self._lookups[topic] = asyncio.create_task(ask())
         await asyncio.wait([self._lookups[topic]], timeout=_LOOKUP_S)
 
-    async def _ack(self, delivery: Delivery) -> Unsettled:
-        if self._acks.takes(delivery):
-            answer = self._acks.add(delivery)
+    async def _ack(self, delivery: Delivery, carried: Carried | None) -> Unsettled:
+        if carried := carried or self._acks.add(delivery):
             self._freed.set()
-            with contextlib.suppress(NotCarried):
-                return [(delivery, error)] if (error := await answer) else []
+            if (unsettled := await carried) is not None:
+                return unsettled
         return await self._patient.ack(delivery.topic, [delivery])
 
-    async def _settle(self, delivery: Delivery, hold: Hold, delay_ms: int | None, raised: BaseException | None) -> None:
+    async def _settle(
+        self,
+        delivery: Delivery,
+        hold: Hold,
+        delay_ms: int | None,
+        raised: BaseException | None,
+        carried: Carried | None = None,
+    ) -> None:
         """Asks until the owner answers, or `_tick` cancels it."""
         try:
             if delay_ms is None:
-                unsettled = await self._ack(delivery)
+                unsettled = await self._ack(delivery, carried)
             else:
                 unread = isinstance(raised, (Unread, NeverRan))
                 reason = "" if raised is None or unread else reason_of(raised)

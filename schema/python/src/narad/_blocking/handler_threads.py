@@ -13,10 +13,10 @@ import os
 import threading
 from collections.abc import Callable
 
-from . import _fork, _green
-from ._background import resolve
-from ._handlers import NO_GENERATOR, Abandoned, NeverRan, Unread, WrongHandler, check_handler, check_result
-from ._records import Delivery
+from .._process import fork, green
+from .._records import Delivery
+from .._worker.handlers import NO_GENERATOR, Abandoned, NeverRan, Unread, WrongHandler, check_handler, check_result
+from .background import resolve
 
 _NOT_ASYNC = "the handler must be a plain function; Client takes async ones"
 
@@ -32,8 +32,8 @@ class HandlerThreads:
             raise WrongHandler(NO_GENERATOR)
         self._handler = handler
         self._pid = os.getpid()
-        self._mailbox = _green.mailbox() if _green.patched("threading") else None
-        self._jobs = self._mailbox.queue() if self._mailbox else _green.NativeQueue()
+        self._mailbox = green.mailbox() if green.patched("threading") else None
+        self._jobs = self._mailbox.queue() if self._mailbox else green.NativeQueue()
         self._threads = 0
         #: The calls that wait for a thread or run on one.
         self._unfinished: dict[asyncio.Future[BaseException | None], Delivery] = {}
@@ -59,6 +59,9 @@ class HandlerThreads:
         if error is not None:
             raise error
 
+    def are_native(self) -> bool:
+        return self._mailbox is None
+
     def are_busy(self) -> bool:
         """Handlers that are past the time limit do not count, since they may never end."""
         return not all(one._hold and one._hold.timed_out for one in self._unfinished.copy().values())
@@ -68,7 +71,7 @@ class HandlerThreads:
         for _ in range(self._threads):
             self._from_loop(functools.partial(self._jobs.put, None))
 
-    def _from_loop(self, job: _green.Job) -> None:
+    def _from_loop(self, job: green.Job) -> None:
         if self._mailbox:
             self._mailbox.post(job)
         else:
@@ -90,11 +93,15 @@ class HandlerThreads:
         error = None
         try:
             if self._waiting.pop(ended, False):
+                streak = delivery._hold.streak
                 check_result(self._handler(delivery), _NOT_ASYNC, NeverRan)
+                while streak and self._pid == os.getpid() and (delivery := streak.advance()):
+                    self._unfinished[ended] = delivery
+                    check_result(self._handler(delivery), _NOT_ASYNC, NeverRan)
         except BaseException as raised:
             error = raised
         if self._pid == os.getpid():
             self._unfinished.pop(ended, None)
             resolve(ended, error)
-        elif not self._mailbox or _fork.forked_by == threading.get_ident():
-            _fork.exit_child(error)
+        elif not self._mailbox or fork.forked_by == threading.get_ident():
+            fork.exit_child(error)

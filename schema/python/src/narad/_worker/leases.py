@@ -11,15 +11,13 @@ import math
 import os
 import time
 from collections import defaultdict
-from typing import TYPE_CHECKING
+from typing import Any
 
-from ._connection import within
-from ._errors import LEASE_GONE, NaradError
-from ._green import log
-from ._records import Delivery
-
-if TYPE_CHECKING:
-    from ._client import Client
+from .._client.calls import Calls
+from .._connection.waiting import within
+from .._errors import LEASE_GONE, NaradError
+from .._process.green import log
+from .._records import Delivery
 
 #: One extension can be lost, and the next is still in time.
 _EXTENSIONS_PER_LEASE = 3
@@ -28,9 +26,9 @@ _INTERVAL_MAX_S = 10.0
 
 
 class Hold:
-    """What a worker knows about one lease. The handler's thread calls `lost`; all else runs on the event loop."""
+    """What a worker knows about one lease. The handler's thread calls `lost`, and in a streak `settled`."""
 
-    __slots__ = ("_logged", "_pid", "_warned", "gone", "name", "timed_out", "told", "trouble", "until")
+    __slots__ = ("_logged", "_pid", "_warned", "gone", "name", "streak", "timed_out", "told", "trouble", "until")
 
     def __init__(self, name: tuple[str, int, int], until: float, pid: int) -> None:
         self.name = name
@@ -46,6 +44,8 @@ class Hold:
         self.timed_out = False
         #: Why the latest extension was refused.
         self.trouble = ""
+        #: The `Streak` that begins with this job, if any.
+        self.streak: Any = None
 
     def lost(self) -> bool:
         # Reads the clock, because the event loop may not have run since a stall. A child sees no extensions.
@@ -89,7 +89,7 @@ class Hold:
 class Keeper:
     """Its client repeats a call until that is cancelled."""
 
-    def __init__(self, client: Client, topic: str, visibility_ms: int) -> None:
+    def __init__(self, client: Calls, topic: str, visibility_ms: int) -> None:
         self._client = client
         self._topic = topic
         self._visibility_ms = visibility_ms
@@ -123,7 +123,7 @@ class Keeper:
                 now = time.monotonic()
                 # A call for each partition: an owner that is away must not hold up the answer for other leases.
                 partitions = defaultdict(list)
-                for delivery, hold in self._held.values():
+                for delivery, hold in list(self._held.values()):  # a streak changes it meanwhile
                     if not hold.gone:
                         partitions[delivery.lease.partition].append((delivery, hold))
                         if not hold.trouble and now < hold.until:

@@ -9,9 +9,9 @@ from collections.abc import Callable, Coroutine
 from datetime import timedelta
 from typing import Any
 
-from ._errors import NaradError, TimeLimitExceeded
-from ._leases import Hold
-from ._numbers import WrongArgument, duration, format_duration
+from .._errors import NaradError, TimeLimitExceeded
+from .._numbers import WrongArgument, duration, format_duration
+from .leases import Hold
 
 #: How long a cancelled handler may clean up before its record goes back.
 _CLEANUP_S = 1.0
@@ -48,6 +48,10 @@ class TimeLimit:
         began, handler = time.monotonic(), asyncio.create_task(call)
         try:
             await asyncio.wait([handler], timeout=self._limit_s)
+            if (streak := hold.streak) and not handler.done():  # the limit is that of its present job
+                streak.end()
+                hold = streak.hold
+                await asyncio.wait([handler], timeout=streak.began + self._limit_s - time.monotonic())
         except asyncio.CancelledError:
             handler.cancel()
             return await handler

@@ -6,16 +6,28 @@ import difflib
 import logging
 import re
 from datetime import timedelta
-from typing import Union
+from typing import Any, NamedTuple, Union
 
-from ._errors import NaradError
-from ._extras import span_ms
-from ._green import log
-from ._numbers import UINT64_MAX, count, millis
-from ._records import Fields, schema
-from ._views import Topic
+from .._errors import NaradError
+from .._extras import span_ms
+from .._numbers import UINT64_MAX, count, millis
+from .._process.green import log
+from .._records import Fields, schema
+from .._views import Topic
 
 Setting = Union[float, str, timedelta]
+
+
+class Rules(NamedTuple):
+    """The settings of a topic that concern its workers."""
+
+    has_backoff: bool = False
+    max_deliveries: int = 0
+    is_paused: bool = False
+
+    @classmethod
+    def read(cls, settings: Any) -> Rules:
+        return cls(settings.retryBackoff != "", settings.maxDeliveries, settings.paused)
 
 
 def _field_name(keyword: str, other_keywords: tuple[str, ...]) -> str:

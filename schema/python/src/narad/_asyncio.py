@@ -1,0 +1,97 @@
+"""The client for asyncio."""
+
+from __future__ import annotations
+
+import asyncio
+import copy
+import inspect
+from collections.abc import AsyncIterator, Awaitable, Callable
+from datetime import timedelta
+from typing import Any
+
+from ._client.calls import LAST_OFFSET, Calls
+from ._errors import NaradError
+from ._numbers import Millis, count
+from ._process.signals import working
+from ._records import Delivery, Replayed
+from ._worker.time_limit import TimeLimit
+from ._worker.topics import Topics
+from ._worker.worker import Worker
+
+
+class Client(Calls):
+    """Talks to one of `servers` ("host:port"), and to the next or another member when that fails.
+
+    Tasks of one event loop can share it. Every time in ms or seconds can be a timedelta.
+
+    `servers` and `credentials` default to the NARAD_* variables. An attempt may take `call_s` on top of what a
+    long poll waits; none is begun after `give_up_s`. The first call connects.
+    `context` names a saved context of the command line, in place of the variables; NARAD_CONTEXT yields to them.
+    `dedup_ids` gives a random id to each record that has none, so that this client's retries store nothing twice.
+    `name` is its name among a topic's consumers; by default NARAD_CONSUMER, or else as in `mailer.py@host:4711`.
+    """
+
+    async def __aenter__(self) -> Client:
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        self.close()
+        await asyncio.sleep(0)  # the connection's task ends, in case this is the event loop's last turn
+
+    async def work(
+        self,
+        topic: Topics,
+        handler: Callable[[Delivery], Awaitable[object]],
+        *,
+        concurrency: int = 1,
+        visibility_ms: Millis = 30_000,
+        retry_delay_ms: Millis | None = None,
+        time_limit: timedelta | None = None,
+        stop: asyncio.Event | None = None,
+    ) -> None:
+        """Calls `handler` for each record and extends the lease meanwhile. Acks when it returns, retries if it raises.
+
+        Runs until `stop` is set or, without one, until SIGINT, SIGTERM or SIGHUP. Running handlers finish first; the
+        record of one that fails meanwhile goes back uncounted.
+        Without `retry_delay_ms`, the topic's retry backoff decides when a record comes again, or else 1 s, doubling.
+        A handler learns from `delivery.lease_lost` that the record may go to another worker.
+
+        `topic` can be a list in strict order, or a dict of weights; `delivery.topic` tells where a record is from.
+        A handler can raise `Retry`, `Postpone` or `Reject`. After `time_limit` it is cancelled, and its record retried.
+        """
+        if stop is not None and not inspect.iscoroutinefunction(getattr(stop, "wait", None)):
+            raise TypeError("stop must be an asyncio.Event; BlockingClient takes a threading.Event")
+        limit = None if time_limit is None else TimeLimit(time_limit, can_cancel=True)
+        worker = Worker.checked(self, topic, handler, concurrency, visibility_ms, retry_delay_ms, limit)
+        loop, stopping = asyncio.get_running_loop(), asyncio.Event() if stop is None else stop
+
+        def on_signal() -> None:
+            worker.signalled = True
+            if not loop.is_closed():
+                loop.call_soon_threadsafe(stopping.set)
+
+        with working(on_signal if stop is None else None):
+            ending = await worker.run(stopping)
+        if ending is not None:
+            raise ending
+
+    async def replay(
+        self, topic: str, partition: int, start: int = 0, end: int = LAST_OFFSET, from_time_ms: int = 0
+    ) -> AsyncIterator[Replayed]:
+        """Reads a partition without leases, from the offset `start` up to `end` (exclusive) or to its last record.
+
+        With `from_time_ms` it begins at the first record from `start` on whose time is that or later.
+        """
+        start, end = count("start", start, most=LAST_OFFSET), count("end", end, most=LAST_OFFSET)
+        while start < end:
+            page, start = await self._page(topic, partition, start, end, from_time_ms)
+            from_time_ms = 0
+            for one in page:
+                yield one
+
+    async def connected(self) -> Any:
+        """pycapnp's `Node` after the login, for the schema's other calls. Nothing is retried there."""
+        node = await self._line.guest_node()
+        if isinstance(node, NaradError):
+            raise copy.copy(node)
+        return node

@@ -1,0 +1,1 @@
+"""Sockets, TLS and logins: single attempts of calls, at whichever node answers."""

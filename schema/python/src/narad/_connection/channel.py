@@ -1,0 +1,171 @@
+"""Moves the bytes between a socket and its session: on the event loop, or on a thread that has borrowed it."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import socket
+import time
+from collections.abc import Callable
+
+from .._process.green import POLLIN, native_poll
+from .._protocol.session import Failure, Question, Session
+from .stream import CLOSED, READ_BYTES, Tls
+
+#: How long a borrower waits for an answer before it leaves its call to the event loop. Other callers wait meanwhile,
+#: and beside a longer wait the change of threads hardly counts.
+BORROWED_WAIT_S = 0.01
+#: Reads for one turn of the event loop, so that a large answer takes few turns and a flood stalls no other task.
+_READS_MAX = 16
+
+
+class Channel:
+    """While it is lent, the event loop leaves it alone, and its methods leave the event loop alone."""
+
+    def __init__(self, connection: socket.socket, tls: Tls | None) -> None:
+        self.session = Session()
+        self.loop = asyncio.get_running_loop()
+        self.is_lent = False
+        self._socket, self._number, self._tls = connection, connection.fileno(), tls
+        self._is_closed = False
+        #: What the socket has not taken yet. The callers wait for their answers, which bounds it.
+        self._backlog: list[bytes] = []
+        self._writing: asyncio.Task[None] | None = None
+        self._poll = native_poll() if native_poll else None
+        if self._poll:
+            self._poll.register(self._number, POLLIN)
+        try:
+            self.loop.add_reader(self._number, self.read)
+            self._has_reader = True
+        except NotImplementedError:  # the default event loop of Windows
+            self._has_reader = False
+        self._living = self.loop.create_task(self._live())
+        self.on_close(self.close)
+
+    async def _live(self) -> None:
+        """`asyncio.run` cancels this at its end, which closes the socket."""
+        if self._has_reader:
+            await self.loop.create_future()
+        with contextlib.suppress(OSError):
+            while not self._is_closed:
+                self._received(await self.loop.sock_recv(self._socket, READ_BYTES))
+
+    def close(self, why: str = CLOSED) -> None:
+        if self._is_closed:
+            return
+        self._is_closed = True
+        with contextlib.suppress(RuntimeError):  # the event loop is closed
+            if self.is_lent:
+                self.loop.call_soon_threadsafe(self._living.cancel)
+            else:
+                if self._has_reader:
+                    self.loop.remove_reader(self._number)
+                if self._writing:
+                    if self._has_reader:
+                        self.loop.remove_writer(self._number)  # the number may be another socket's by the next turn
+                    self._writing.cancel()
+                self._living.cancel()
+        self._socket.close()
+        self.session.end(Failure(why))
+
+    def on_close(self, callback: Callable[[], object]) -> None:
+        """The event loop calls it soon after the end."""
+        self._living.add_done_callback(lambda _: callback())
+
+    def can_be_lent(self) -> bool:
+        return self._poll is not None and self._writing is None
+
+    def lend(self) -> None:
+        if not self._is_closed:
+            self.loop.remove_reader(self._number)
+        self.is_lent = True
+
+    def take_back(self) -> None:
+        self.is_lent = False
+        if not self._is_closed:
+            self.loop.add_reader(self._number, self.read)
+            self._write_later()
+
+    def wait_here(self, question: Question) -> None:
+        """Blocks the borrower until the answer has come, or `BORROWED_WAIT_S` is over."""
+        assert self._poll
+        left_s = BORROWED_WAIT_S
+        end = time.monotonic() + left_s
+        while question.outcome is None and not self._backlog and left_s > 0 and self._poll.poll(left_s * 1000):
+            self.read()
+            left_s = end - time.monotonic()
+
+    def has_backlog(self) -> bool:
+        return bool(self._backlog)
+
+    def read(self) -> None:
+        """Takes what has come, without waiting."""
+        for _ in range(_READS_MAX):
+            if self._is_closed or not self._has_reader:
+                return
+            try:
+                data = self._socket.recv(READ_BYTES)
+            except BlockingIOError:
+                return
+            except OSError as cause:
+                return self.close(_of_socket(cause))
+            self._received(data)
+            if len(data) < READ_BYTES:
+                return
+
+    def _received(self, data: bytes) -> None:
+        end = None if data else CLOSED
+        if data and self._tls:
+            data, end = self._tls.decrypt(data)
+        self.session.receive(data)
+        if end or self.session.ended:
+            self.close(end or CLOSED)
+        else:
+            self.flush()
+
+    def flush(self) -> None:
+        if data := self.session.take_unsent():
+            self.write(data)
+
+    def write(self, data: bytes) -> None:
+        """Sends whole messages."""
+        if self._is_closed:
+            return
+        try:
+            data = self._tls.encrypt(data) if self._tls else data
+            sent_bytes = 0 if self._backlog or self._writing else self._socket.send(data)
+        except BlockingIOError:
+            sent_bytes = 0
+        except OSError as cause:
+            return self._break(_of_socket(cause))
+        if sent_bytes < len(data):
+            self._backlog.append(data[sent_bytes:])
+            self._write_later()
+
+    def _write_later(self) -> None:
+        if self._backlog and not self._writing and not self.is_lent:
+            self._writing = self.loop.create_task(self._write_backlog())
+
+    async def _write_backlog(self) -> None:
+        try:
+            while self._backlog:
+                data, self._backlog = b"".join(self._backlog), []
+                await self.loop.sock_sendall(self._socket, data)
+        except OSError as cause:
+            self._break(str(cause))
+        except asyncio.CancelledError:  # a part of a message may have left
+            self.close()
+            raise
+        finally:
+            self._writing = None
+
+    def _break(self, why: str) -> None:
+        """A goodbye or a TLS alert may have come before the write failed, and says more."""
+        self.read()
+        self.close(why)
+
+
+def _of_socket(cause: OSError) -> str:
+    if cause.errno is None:  # a signal handler has raised it, as a `TimeoutError`
+        raise cause
+    return str(cause)

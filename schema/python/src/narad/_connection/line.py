@@ -1,0 +1,190 @@
+"""One connection at a time, to whichever server answers."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import copy
+import logging
+import weakref
+from collections.abc import Callable, Sequence
+from contextlib import AbstractAsyncContextManager
+from typing import Any, TypeVar
+
+from .._credentials import Credentials, certificate_error, explain_no_login, load
+from .._errors import ELSEWHERE, TRANSIENT, NaradError
+from .._process.green import log
+from .._protocol.session import MALFORMED, Failure, Unimplemented, words
+from .channel import Channel
+from .connection import Connection, Send
+from .roster import Address, Roster, address
+from .stream import CLOSED, open_stream
+from .waiting import NO_ANSWER, to_event_loop, within
+
+T = TypeVar("T")
+
+#: For TCP and TLS together; allows for two lost SYNs.
+_CONNECT_S = 5.0
+#: Learned addresses that a round of dials tries, and the time of each. Behind a proxy none of them answers.
+_LEARNED_DIALS = 2
+_LEARNED_CONNECT_S = 1.5
+
+
+class Line:
+    """Replaces its connection when that has ended: at one of the given servers, or else at another member."""
+
+    def __init__(self, servers: Sequence[str], credentials: Credentials, call_s: float) -> None:
+        if isinstance(servers, str) or not all(isinstance(server, str) for server in servers):
+            raise TypeError('servers must be a list, as in ["127.0.0.1:7420"]')
+        self._servers = [address(server) for server in servers]
+        if not self._servers:
+            raise ValueError("a client needs the address of at least one node")
+        self.roster = Roster(self._servers)
+        self._credentials = credentials
+        self._call_s = call_s
+        self._connection: Connection | None = None
+        self._retiring: weakref.WeakSet[Connection] = weakref.WeakSet()
+        self._dialling: asyncio.Task[Connection | NaradError] | None = None
+        self.is_closed = False
+        self._is_main = True
+        self._outage_logged = False
+        #: A blocking caller uses the line on its own thread.
+        self.is_lent = False
+        #: Surrounds what a connection does by itself on the event loop.
+        self.access: Callable[[], AbstractAsyncContextManager[object]] = contextlib.AsyncExitStack
+
+    def unconnected(self) -> Line:
+        """A line with the same settings."""
+        line = copy.copy(self)
+        line._connection = line._dialling = None
+        line._retiring = weakref.WeakSet()
+        line._outage_logged = line.is_lent = False
+        return line
+
+    def beside(self, server: str) -> Line:
+        """A line with the same settings to one other node. Its outages are not logged, since this line takes over."""
+        line = self.unconnected()
+        line._servers, line._is_main = [address(server)], False
+        return line
+
+    def is_connected(self) -> bool:
+        if self._connection is None:
+            return False
+        self._connection.catch_up()
+        return self._connection.takes_calls()
+
+    def is_at_rest(self) -> bool:
+        """No call, dial or write is under way, so the line can be lent."""
+        is_dialling = self._dialling is not None and not self._dialling.done()
+        return not is_dialling and (self._connection is None or self._connection.is_at_rest())
+
+    def lend(self) -> None:
+        self.is_lent = True
+        if self._connection:
+            self._connection.channel.lend()
+
+    def take_back(self) -> None:
+        self.is_lent = False
+        if self._connection:
+            self._connection.channel.take_back()
+
+    def close(self) -> None:
+        self.is_closed = True
+        if self._dialling and not self._dialling.done():
+            self._dialling.cancel()
+        for connection in [self._connection, *self._retiring]:
+            if connection:
+                connection.close()
+
+    def drop(self) -> None:
+        """Makes the next call dial anew."""
+        if self._connection:
+            self._retire(self._connection)
+
+    def _retire(self, connection: Connection) -> None:
+        self._retiring.add(connection)
+        connection.retire()
+
+    async def attempt(self, send: Send, read: Callable[[Any], T], wait_s: float = 0.0) -> T | NaradError:
+        for _ in range(2):
+            connection = await self.connected()
+            if isinstance(connection, NaradError):
+                return connection
+            result = await connection.ask(send, read, self._call_s + wait_s)
+            if not isinstance(result, NaradError):
+                return result
+            error = explain_no_login(result, self._credentials)
+            if error.code in ELSEWHERE or error.detail == "login_ended":
+                self._retire(connection)
+            if error.detail != "login_ended":  # else once more: the file may have the new secret
+                break
+        return error
+
+    async def connected(self) -> Connection | NaradError:
+        while not self.is_closed:
+            if self._connection and self.is_connected():
+                return self._connection
+            if self.is_lent:
+                await to_event_loop()
+                continue
+            # Shared, so that a wrong password is tried once and not by every waiting call.
+            if self._dialling is None or self._dialling.done():
+                self._dialling = asyncio.create_task(self._dial_any())
+            dialling = self._dialling
+            await asyncio.wait([dialling])
+            if not dialling.cancelled():
+                return dialling.result()
+        raise RuntimeError("the client is closed")
+
+    async def guest_node(self) -> Any:
+        """pycapnp's `Node` on this line's connection, or a `NaradError`."""
+        connection = await self.connected()
+        return connection if isinstance(connection, NaradError) else await connection.guest_node(self._call_s)
+
+    async def _dial_any(self) -> Connection | NaradError:
+        errors = []
+        for _ in range(len(self._servers)):
+            self._servers = self._servers[1:] + self._servers[:1]
+            result = await self._dial(self._servers[-1], _CONNECT_S)
+            if isinstance(result, Connection) or result.detail == "wrong_secret":
+                self._outage_logged = False
+                return result
+            errors.append(result)
+        # What is wrong with these is not told: the user has not chosen them.
+        for place in self.roster.others(_LEARNED_DIALS) if self._is_main else []:
+            if isinstance(result := await self._dial(place, _LEARNED_CONNECT_S), Connection):
+                self._outage_logged = False
+                return result
+        # One node's bad certificate is no reason to give up while another may come back.
+        if any(error.code in TRANSIENT for error in errors):
+            message = "no node answers: " + "; ".join(error.message for error in errors)
+            # Once for each outage: calls are retried for a minute, and would be silent until then.
+            if self._is_main and not self._outage_logged:
+                log(logging.WARNING, "%s", message)
+                self._outage_logged = True
+            advice_ms = max(error.retry_after_ms for error in errors)
+            return NaradError("unavailable", message, "are the addresses and the TLS settings right?", advice_ms)
+        return errors[0]
+
+    async def _dial(self, place: Address, connect_s: float) -> Connection | NaradError:
+        (host, port), connection, tls = place, None, None
+        try:
+            tls, login = load(self._credentials)
+            connection = Connection(Channel(*await within(connect_s, open_stream(host, port, tls))))
+            if error := await within(self._call_s, connection.greet(place, self.roster, login)):
+                return error
+            self._connection = connection
+            if self._is_main and connection.takes_calls():
+                connection.watch_members(self.roster, self.access)
+            return connection
+        except NaradError as unreadable:
+            return unreadable
+        except (OSError, asyncio.TimeoutError, Failure, *MALFORMED) as cause:
+            server = f"{host}:{port}"
+            why = words(cause) or (NO_ANSWER if isinstance(cause, asyncio.TimeoutError) else CLOSED)
+            if isinstance(cause, Unimplemented):
+                return NaradError("unsupported", f"{server} is too old for logins", "upgrade it")
+            return certificate_error(server, why, tls) or NaradError("unavailable", f"{server}: {why}")
+        finally:
+            if connection and connection is not self._connection:
+                connection.close()

@@ -1,0 +1,93 @@
+"""Opens a socket that never blocks, and does TLS on it without an event loop, so that any thread can use it."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import socket
+import ssl
+
+from .._credentials import NODE_NAME
+from .._process import fork
+from .._process.green import NativeSocket, native_getaddrinfo
+
+#: Below the size from which an allocation maps pages of its own.
+READ_BYTES = 120 << 10
+#: The most that a TLS record holds.
+_RECORD_BYTES = 16 << 10
+CLOSED = "the connection was closed"
+
+
+class Tls:
+    """TLS in memory. There is no orderly shutdown: messages have their own lengths, so an abrupt end hides nothing."""
+
+    def __init__(self, context: ssl.SSLContext) -> None:
+        self._in, self._out = ssl.MemoryBIO(), ssl.MemoryBIO()
+        self._tls = context.wrap_bio(self._in, self._out, server_hostname=NODE_NAME)
+
+    async def shake_hands(self, connection: socket.socket) -> None:
+        loop = asyncio.get_running_loop()
+        while True:
+            try:
+                self._tls.do_handshake()
+                return  # the last flight leaves with the first call
+            except ssl.SSLWantReadError:
+                await loop.sock_sendall(connection, self._out.read())
+            except ssl.SSLError:
+                with contextlib.suppress(OSError):
+                    connection.send(self._out.read())  # the alert tells the node's log why
+                raise
+            if not (data := await loop.sock_recv(connection, READ_BYTES)):
+                raise ConnectionError(CLOSED)
+            self._in.write(data)
+
+    def encrypt(self, data: bytes) -> bytes:
+        self._tls.write(data)
+        return self._out.read()
+
+    def decrypt(self, data: bytes) -> tuple[bytes, str | None]:
+        """The clear text, and why the stream ends after it, if it does."""
+        self._in.write(data)
+        pieces, end = [], None
+        try:
+            while self._in.pending and not end:
+                pieces.append(self._tls.read(_RECORD_BYTES))
+                end = None if pieces[-1] else CLOSED
+        except ssl.SSLWantReadError:
+            pass
+        except ssl.SSLError as cause:
+            end = CLOSED if isinstance(cause, ssl.SSLZeroReturnError) else str(cause)
+        return b"".join(pieces), end
+
+
+async def open_stream(host: str, port: int, context: ssl.SSLContext | None) -> tuple[socket.socket, Tls | None]:
+    connection = await _open_socket(host, port)
+    try:
+        if tls := Tls(context) if context else None:
+            await tls.shake_hands(connection)
+        return connection, tls
+    except BaseException:
+        connection.close()
+        raise
+
+
+async def _open_socket(host: str, port: int) -> socket.socket:
+    loop = asyncio.get_running_loop()
+    try:
+        found = native_getaddrinfo(host, port, type=socket.SOCK_STREAM, flags=socket.AI_NUMERICHOST)
+    except OSError:  # a name, not an address
+        found = await loop.getaddrinfo(host, port, type=socket.SOCK_STREAM)
+    failures = []
+    for family, kind, protocol, _, place in found:
+        try:
+            with contextlib.ExitStack() as unless_connected:
+                connection: socket.socket = unless_connected.enter_context(NativeSocket(family, kind, protocol))
+                fork.withhold(connection)
+                connection.setblocking(False)
+                connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+                await loop.sock_connect(connection, place)
+                unless_connected.pop_all()
+                return connection
+        except OSError as failure:
+            failures.append(str(failure))
+    raise OSError(", ".join(failures))

@@ -1,0 +1,1 @@
+"""The client's half of Cap'n Proto's RPC, without I/O: bytes in, bytes out."""

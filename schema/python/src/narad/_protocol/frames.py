@@ -1,0 +1,66 @@
+"""Cuts a stream of bytes into Cap'n Proto's messages."""
+
+from __future__ import annotations
+
+import struct
+from collections.abc import Iterator
+
+#: As for the Rust client: a list of all topics of a large cluster fits.
+MESSAGE_MAX_BYTES = 256 << 20
+#: As in Cap'n Proto's own libraries.
+_SEGMENTS_MAX = 511
+_WORD_BYTES = 8
+_first_word = struct.Struct("<II").unpack_from
+
+#: A whole message, and its segments.
+Frame = tuple[memoryview, list[memoryview]]
+
+
+class ProtocolError(Exception):
+    """The peer's bytes make no sense, so the connection has to end."""
+
+
+class Frames:
+    """Keeps at most one unfinished message. Memory grows with the bytes that have come, not with those announced."""
+
+    def __init__(self) -> None:
+        self._pieces: list[bytes] = []
+        self._missing_bytes = 0
+
+    def feed(self, data: bytes) -> Iterator[Frame]:
+        """Yields the messages that `data` completes."""
+        if self._pieces:
+            self._pieces.append(data)
+            self._missing_bytes -= len(data)
+            if self._missing_bytes > 0:
+                return
+            data, self._pieces = b"".join(self._pieces), []
+        rest = memoryview(data)
+        while rest:
+            size_bytes, segments = _measure(rest)
+            if size_bytes > len(rest):
+                self._pieces, self._missing_bytes = [bytes(rest)], size_bytes - len(rest)
+                return
+            yield rest[:size_bytes], segments
+            rest = rest[size_bytes:]
+
+
+def _measure(data: memoryview) -> tuple[int, list[memoryview]]:
+    """The size of the first message, as far as `data` tells it, and its segments."""
+    if len(data) < _WORD_BYTES:
+        return _WORD_BYTES, []
+    others, first_words = _first_word(data)
+    if others >= _SEGMENTS_MAX:
+        raise ProtocolError("the peer does not speak Cap'n Proto")
+    if not others and (end := (first_words + 1) * _WORD_BYTES) <= MESSAGE_MAX_BYTES:  # nearly every small message
+        return end, [data[_WORD_BYTES:end]]
+    end = (others + 3) // 2 * _WORD_BYTES
+    if len(data) < end:
+        return end, []
+    segments = []
+    for words in struct.unpack_from(f"<{others + 1}I", data, 4):
+        start, end = end, end + words * _WORD_BYTES
+        segments.append(data[start:end])
+    if end > MESSAGE_MAX_BYTES:
+        raise ProtocolError(f"a message is larger than {MESSAGE_MAX_BYTES >> 20} MiB")
+    return end, segments
