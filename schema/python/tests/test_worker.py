@@ -14,14 +14,16 @@ from support import CLUSTER, Case, numbered, run, until
 import narad
 from narad import Delivery, Record
 
-# The handler signals its own process, so the signal comes in the middle of the work.
+# The handler signals its own process, so the signal comes in the middle of the work. It does so twice, as
+# `timeout` does.
 STOPPED = """
 import asyncio, os, signal, sys, time, narad
 kind, topic, number = sys.argv[1:]
 def handle(delivery):
     os.kill(os.getpid(), int(number))
-    while signal.getsignal(signal.SIGTERM) != signal.SIG_DFL:
+    while not narad._process.signals._signalled_at:
         time.sleep(0.01)
+    os.kill(os.getpid(), int(number))
     time.sleep(0.1)
     print(delivery.record.value.decode())
 async def main():
@@ -80,7 +82,7 @@ class Work(Case):
         self.assertEqual(taken, [[]])
         self.assertEqual(await self.frontier(), 1)
 
-    async def test_a_signal_lets_the_handler_finish(self) -> None:
+    async def test_a_doubled_signal_lets_the_handler_finish(self) -> None:
         await self.client.produce(self.topic, numbered(5))
         for at, (kind, number) in enumerate(itertools.product(("asyncio", "plain"), (signal.SIGINT, signal.SIGTERM))):
             self.assertEqual(await run(sys.executable, "-c", STOPPED, kind, self.topic, str(number.value)), f"{at}\n")

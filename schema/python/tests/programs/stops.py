@@ -18,8 +18,9 @@ def handle(delivery):
     print("begun", flush=True)
     line = os.read(0, 100)
     if line == b"until signalled\n":
-        while signal.getsignal(signal.SIGTERM) != signal.SIG_DFL:
+        while not narad._process.signals._signalled_at:
             time.sleep(0.01)
+        time.sleep(1)  # until then, another signal would count as the same
         print("signalled", flush=True)
         time.sleep(600)
     print("lost" if delivery.lease_lost else "held", flush=True)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import os
 import signal
+import time
 from collections.abc import Container, Iterator
 from typing import Any
 
@@ -14,7 +15,11 @@ from .green import Job, native_thread_id
 HANGUP = [signal.SIGHUP] if hasattr(signal, "SIGHUP") else []
 _DEFAULTS: dict[int, Any] = {signal.SIGINT: signal.default_int_handler}
 _DEFAULTS.update(dict.fromkeys([signal.SIGTERM, *HANGUP], signal.SIG_DFL))
+#: Signals within this time count as one, since `timeout` sends its signal to the process and to its group.
+_DOUBLED_S = 1.0
 
+#: When the workers were signalled, if they were.
+_signalled_at: float | None = None
 #: The running workers, each with what a signal calls; None if it has an event of its own.
 _workers: dict[object, Job | None] = {}
 _former_handlers: dict[int, Any] = {}
@@ -23,6 +28,8 @@ _masks: dict[int, set[Any]] = {}
 
 
 def _install() -> None:
+    global _signalled_at
+    _signalled_at = None
     for number in _DEFAULTS:
         # A program's own handler of SIGHUP is likely to reload something.
         if (now := signal.getsignal(number)) == signal.SIG_IGN or (number in HANGUP and now != signal.SIG_DFL):
@@ -43,20 +50,25 @@ def _restore(but: Container[int] = ()) -> None:
 
 
 def _on_signal(number: int, _: object) -> None:
+    global _signalled_at
     installed = signal.getsignal(number) is _on_signal
     stops = [stop for stop in list(_workers.values()) if stop]
-    _restore(but=HANGUP if stops else ())  # systemd can send SIGHUP right after SIGTERM, and means one stop
+    if _signalled_at is None:
+        _signalled_at = time.monotonic()
     for stop in stops:
         stop()
-    if installed and not stops:  # the program has put this handler back after the last worker
-        signal.raise_signal(number)
+    # systemd can send SIGHUP after SIGTERM, and means one stop. Without workers, the program has put this handler back.
+    if not stops or (number not in HANGUP and time.monotonic() - _signalled_at >= _DOUBLED_S):
+        _restore(but=HANGUP if stops else ())
+        if installed:
+            signal.raise_signal(number)
 
 
 @contextlib.contextmanager
 def working(stop: Job | None) -> Iterator[None]:
     """Surrounds a worker. With `stop`, the first stop signal calls that.
 
-    A second SIGINT or SIGTERM does what it did before. A signal that the program ignores stays ignored.
+    A SIGINT or SIGTERM a second later does what it did before. A signal that the program ignores stays ignored.
     """
     worker = object()
     _workers[worker] = stop
