@@ -4,6 +4,7 @@
 # below the build directory, so that the next run goes on from there. scripts/fuzz.sh --keep [TARGET...] adds
 # to the tree what covers more of a reader than the files that are there. Installs cargo-fuzz where it is
 # missing. The suite runs the same functions on the corpus and on random changes of it, without cargo-fuzz.
+# The target python feeds random changes of answers to the Python package, and keeps no corpus.
 set -Eeuo pipefail
 source "$(dirname "$(readlink -f "${BASH_SOURCE[0]}")")/lib.sh"
 
@@ -11,8 +12,9 @@ source "$(dirname "$(readlink -f "${BASH_SOURCE[0]}")")/lib.sh"
 declare -A CRATES=(
   [frame]=storage [segment]=storage [meta]=storage [list]=storage [footer]=storage [wal]=storage
   [staged]=storage [journal]=storage [raft]=node [sqs_request]=node [sqs_signature]=node [rpc]=node
+  [python]=schema/python
 )
-ALL=(frame segment meta list footer wal staged journal raft sqs_request sqs_signature rpc)
+ALL=(frame segment meta list footer wal staged journal raft sqs_request sqs_signature rpc python)
 
 keep=0
 seconds=60
@@ -22,7 +24,7 @@ case "${1:-}" in
   shift
   ;;
 -h | --help)
-  sed -n '2,6s/^# \?//p' "$0"
+  sed -n '2,7s/^# \?//p' "$0"
   exit 0
   ;;
 "") ;;
@@ -37,6 +39,14 @@ targets=("$@")
 for target in "${targets[@]}"; do
   [[ -n "${CRATES[$target]:-}" ]] || wrong_usage "no target '$target'; there are: ${ALL[*]}"
 done
+
+if [[ " ${targets[*]} " == *" python "* ]] && ((!keep)); then
+  say "fuzzing python for $seconds s"
+  python_environment "$TARGET_DIR/python/fuzz" "$ROOT/schema/examples/python/requirements.txt"
+  PYTHONPATH="$ROOT/schema/python/src" "$TARGET_DIR/python/fuzz/bin/python" -B -X faulthandler \
+    "$ROOT/schema/python/tests/fuzz.py" "$seconds"
+fi
+[[ "${targets[*]}" != python ]] || exit 0
 
 ensure_build_tools
 ensure_packages c++=build-essential
@@ -57,6 +67,7 @@ fuzz() {
 }
 
 for target in "${targets[@]}"; do
+  [[ "$target" != python ]] || continue
   seeds="$ROOT/${CRATES[$target]}/fuzz/corpus/$target"
   grown="$TARGET_DIR/fuzz-corpus/$target"
   mkdir -p "$grown"

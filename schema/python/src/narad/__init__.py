@@ -1,4 +1,8 @@
-"""Client of Narad, a durable work queue: `Client` for asyncio, `BlockingClient` for plain code and threads."""
+"""Client of Narad, a durable work queue: `Client` for asyncio, `BlockingClient` for plain code and threads.
+
+The layers, from the bottom: `_process`, `_protocol`, `_connection`, `_client`, `_worker`, and the two clients,
+`_asyncio` and `_blocking`. The other modules hold plain values. Pickles name them, so they keep their places.
+"""
 
 from ._asyncio import Client
 from ._blocking.client import BlockingClient

@@ -157,12 +157,12 @@ def _copy(value: Any) -> Any:
     if hasattr(value, "__len__"):
         return [_copy(one) for one in value]
     if hasattr(value, "raw"):
-        return _enumerant(value)
+        return enumerant(value)
     name = value.schema.node.displayName.rpartition(":")[2]
     return read_record(value) if name == "Record" else view(_KINDS.get(name, View), value)
 
 
-def _enumerant(value: Any) -> str:
+def enumerant(value: Any) -> str:
     try:
         return str(value)
     except RuntimeError:  # a newer node may know more of them

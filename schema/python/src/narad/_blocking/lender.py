@@ -13,6 +13,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import time
+import traceback
 import weakref
 from collections.abc import AsyncIterator, Callable, Coroutine, Generator
 from typing import Any, Generic, TypeVar
@@ -75,6 +76,13 @@ class _Rest(Generic[T]):
         return self._work.__await__()
 
 
+def _is_own(error: BaseException) -> bool:
+    """The package has raised it where it meant to, so the client is whole."""
+    frame, _ = list(traceback.walk_tb(error.__traceback__))[-1]
+    is_inside = frame.f_globals.get("__name__", "").startswith("narad.")
+    return is_inside and isinstance(error, (NaradError, TypeError, ValueError, RuntimeError))
+
+
 class Lender:
     """`begin` runs on the callers' threads, and all else on the event loop."""
 
@@ -108,11 +116,11 @@ class Lender:
             self._give_back(loan)
             result: T = end.value
             return result
-        except NaradError:
-            self._give_back(loan)
-            raise
-        except BaseException:
-            background().post(self._discard, loan)
+        except BaseException as error:
+            if _is_own(error):
+                self._give_back(loan)
+            else:
+                background().post(self._discard, loan)
             raise
         return self._go_on(loan, work)
 

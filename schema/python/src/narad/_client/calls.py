@@ -26,7 +26,7 @@ from .._records import (
     read_settled,
     record_fields,
 )
-from .._views import Consumers, Jobs, Member, Moves, NodeInfo, Topic, Unreached, view
+from .._views import Consumers, Jobs, Member, Moves, NodeInfo, Topic, Unreached, enumerant, view
 from .sender import Sender, Unsettled, any_failed
 from .settings import Rules, Setting, adopted, setting_fields
 
@@ -170,7 +170,7 @@ class Calls(Sender):
         if key is not None:
             fields["key"] = as_bytes("key", key)
         outcome = await self._call(
-            lambda node: node.cancel(topic=topic, **fields), lambda answer: str(answer.outcome), TRY_AGAIN
+            lambda node: node.cancel(topic=topic, **fields), lambda answer: enumerant(answer.outcome), TRY_AGAIN
         )
         return None if outcome == "notFound" else cast(Cancelled, outcome)
 

@@ -103,7 +103,7 @@ class Sender:
     def _renewed(self) -> Self:
         """A client with the same settings, which makes connections of its own."""
         renewed = copy.copy(self)
-        renewed._start_with(self._line.unconnected())
+        renewed._start_with(self._line.again())
         _clients.add(renewed)
         return renewed
 

@@ -61,6 +61,12 @@ class Line:
         line._outage_logged = line.is_lent = False
         return line
 
+    def again(self) -> Line:
+        """A line with the same settings that dials the same server first, so that no record overtakes another."""
+        line = self.unconnected()
+        line._servers = self._servers[-1:] + self._servers[:-1] if self._connection else self._servers
+        return line
+
     def beside(self, server: str) -> Line:
         """A line with the same settings to one other node. Its outages are not logged, since this line takes over."""
         line = self.unconnected()

@@ -9,8 +9,9 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Coroutine
-from typing import Any, Union
+from typing import Any, Protocol, Union
 
+from .._client.calls import Calls
 from .._process.green import native_lock
 from .._records import Delivery
 from .acks import Polled
@@ -20,23 +21,33 @@ from .leases import Hold, Keeper
 Begun = Union[Polled, Coroutine[Any, Any, Polled]]
 
 
+class Borrower(Protocol):
+    """What a blocking client offers to the thread of a streak."""
+
+    def is_stopped(self) -> bool: ...
+
+    def begin(self, start: Callable[[Calls], Coroutine[Any, Any, Polled]]) -> Begun: ...
+
+
 class Streak:
     def __init__(
         self,
-        delivery: Delivery,
-        hold: Hold,
+        first: Delivery,
         keeper: Keeper,
-        may_poll: Callable[[Delivery], bool],
-        poll: Callable[[Delivery], Begun],
+        borrower: Borrower,
+        may_carry: Callable[[Delivery], bool],
+        visibility_ms: int,
     ) -> None:
-        self.delivery, self.hold = delivery, hold
+        self.delivery = first
+        self.hold: Hold = first._hold
         #: When the present handler began, or the last one ended.
         self.began = time.monotonic()
         #: The poll that carries the ack of `delivery`, if the thread has left one to the worker.
         self.last_poll: Begun | None = None
         self._keeper = keeper
-        self._may_poll = may_poll
-        self._poll = poll
+        self._borrower = borrower
+        self._may_carry = may_carry
+        self._visibility_ms = visibility_ms
         self._is_over = False
         #: Held during a poll, which never waits for the event loop, and not for long.
         self._lock = native_lock()
@@ -49,7 +60,9 @@ class Streak:
                 return None
             self._keeper.release(done)
             try:
-                polled = self._poll(done)
+                polled = self._borrower.begin(
+                    lambda client: client._ack_and_consume(done.topic, [done], 1, self._visibility_ms)
+                )
             except RuntimeError:  # the client is closed, which the worker's own ack reports
                 return None
             self.began = time.monotonic()
@@ -62,7 +75,16 @@ class Streak:
             self.last_poll = polled
             return None
 
+    def _may_poll(self, ack: Delivery) -> bool:
+        return self._may_carry(ack) and not self._borrower.is_stopped()
+
     def end(self) -> None:
         """On the event loop. From here on the attributes stay as they are."""
         with self._lock:
             self._is_over = True
+
+
+def present(first: Delivery) -> Delivery:
+    """The delivery that the handler of a job has now."""
+    streak: Streak | None = first._hold.streak
+    return streak.delivery if streak else first

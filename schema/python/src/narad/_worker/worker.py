@@ -9,11 +9,11 @@ import logging
 import math
 import os
 import time
-from collections.abc import Awaitable, Callable, Coroutine
+from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from datetime import timedelta
 from functools import partial
-from typing import Any, Protocol
+from typing import Any
 
 from .._client.batching import CALL_MAX_ITEMS
 from .._client.calls import Calls
@@ -25,6 +25,7 @@ from .._process.fork import exit_child
 from .._process.green import log
 from .._records import Delivery
 from .acks import Acks, Carried, Polled
+from .delays import AT_ONCE_MS, DOUBT_LAST_MS, DOUBT_SIGNAL_MS, doubled, doubt_time_ms
 from .handlers import (
     Abandoned,
     NeverRan,
@@ -38,7 +39,7 @@ from .handlers import (
 )
 from .leases import Hold, Keeper
 from .polls import Polls
-from .streak import Begun, Streak
+from .streak import Begun, Borrower, Streak, present
 from .time_limit import TimeLimit
 from .topics import Schedule, Topics
 
@@ -46,21 +47,8 @@ from .topics import Schedule, Topics
 _POLL_MS = 10_000
 #: After a poll has given up, so that a short `give_up_s` makes no busy loop.
 _OUTAGE_PAUSE_S = 1.0
-#: The first delay of a failed record, where neither the caller nor the topic names one.
-_RETRY_DELAY_MS = 1_000
-#: That delay grows to about four minutes.
-_DOUBLINGS_MAX = 8
-#: The shortest delay that a nack can name, since 0 asks for the topic's backoff.
-_AT_ONCE_MS = 1
 #: How long a failure waits to hear whether the topic has a backoff: enough to find another node.
 _LOOKUP_S = 2.0
-#: How long a failure waits for a stop that may have caused it, since a service manager's signal can reach a handler's
-#: child first. That is taken off its delay. The wait is shorter before the topic's backoff, which it prolongs, and
-#: longer where a dead letter would follow, or a child has died of such a signal.
-_DOUBT_MS = 500
-_DOUBT_BACKOFF_MS = 100
-_DOUBT_LAST_MS = 1_000
-_DOUBT_SIGNAL_MS = 2_000
 #: How long an ack or nack is repeated, unless `give_up_s` is more: longer than a restart takes.
 _SETTLE_S = 120.0
 #: Slow acks and nacks that leave their handler's place to other records. Each keeps its record in memory.
@@ -80,26 +68,9 @@ _REPORTED_MAX = 10
 _NO_ANSWER = "its owner did not answer in time"
 
 
-def _doubled(first_ms: int | None, delivery: Delivery) -> int:
-    doublings = min(max(delivery.deliveries - 1, 0), _DOUBLINGS_MAX)
-    return min((_RETRY_DELAY_MS if first_ms is None else first_ms) << doublings, LEASE_MAX_MS)
-
-
-def _present(first: Delivery) -> Delivery:
-    return first._hold.streak.delivery if first._hold.streak else first
-
-
 def _failure_line(delivery: Delivery, error: BaseException) -> str:
     """It says nothing of a retry or a dead letter, since the job may have been cancelled."""
     return f"failed in delivery {delivery.deliveries}: {reason_of(error)}"
-
-
-class Borrower(Protocol):
-    """What a blocking client offers to the thread of a streak."""
-
-    def is_stopped(self) -> bool: ...
-
-    def begin(self, start: Callable[[Calls], Coroutine[Any, Any, Polled]]) -> Begun: ...
 
 
 @dataclass
@@ -195,7 +166,7 @@ class Worker:
         """A handler may never end, as when the stop signal has also killed the processes of its pool."""
         began = time.monotonic()
         while self._running and (await asyncio.wait(list(self._running), timeout=_STOP_REPORT_S))[1]:
-            busy = [_present(one) for task, one in self._running.items() if task in self._handling]
+            busy = [present(one) for task, one in self._running.items() if task in self._handling]
             if busy:
                 records = ", ".join(f"{one.topic}/{one.lease[0]}@{one.lease[1]}" for one in busy[:_REPORTED_MAX])
                 message = "stopping for %d s; handlers that still run: %d, for %s"
@@ -236,6 +207,9 @@ class Worker:
 
     def _may_poll(self) -> bool:
         return self._wanted() and self._floor.taken is None
+
+    def _may_carry(self, ack: Delivery) -> bool:
+        return self._acks.takes(ack) and self._may_poll()
 
     async def _fetch(self) -> None:
         try:
@@ -343,7 +317,8 @@ class Worker:
                 raise Unread
             self._handling.add(task)
             if self.borrower and self.concurrency == 1:
-                hold.streak = self._streak(self.borrower, delivery, hold)
+                keeper = self._keepers[delivery.topic]
+                hold.streak = Streak(delivery, keeper, self.borrower, self._may_carry, self.visibility_ms)
             call = self._call(delivery)
             error = await (self.time_limit.run(call, hold, self._freed.set) if self.time_limit else call)
         except (Unread, asyncio.CancelledError) as raised:
@@ -385,15 +360,6 @@ class Worker:
             self._slow.discard(task)
             self._freed.set()
 
-    def _streak(self, borrower: Borrower, first: Delivery, hold: Hold) -> Streak:
-        def may_poll(delivery: Delivery) -> bool:
-            return self._acks.takes(delivery) and self._may_poll() and not borrower.is_stopped()
-
-        def poll(done: Delivery) -> Begun:
-            return borrower.begin(lambda client: client._ack_and_consume(done.topic, [done], 1, self.visibility_ms))
-
-        return Streak(first, hold, self._keepers[first.topic], may_poll, poll)
-
     def _take_over(self, done: Delivery, poll: Begun) -> Carried:
         """Finishes a streak's last poll, which keeps the slot meanwhile."""
         carried: Carried = asyncio.get_running_loop().create_future()
@@ -417,7 +383,7 @@ class Worker:
     async def _obey(self, delivery: Delivery, hold: Hold, wish: Postpone | Reject) -> bool:
         """Postpones or rejects the record. False if the node refuses a reject, so that a nack has to follow."""
         if is_of_killed_child(wish.__context__):
-            await self._doubt(_DOUBT_SIGNAL_MS)
+            await self._doubt(DOUBT_SIGNAL_MS)
         self._keepers[delivery.topic].release(delivery)
         reason = reason_of(wish)
         try:
@@ -452,7 +418,7 @@ class Worker:
         if delay_ms > LEASE_MAX_MS and not self._has_warned_of_delay:
             self._has_warned_of_delay = True
             hold.log(logging.WARNING, "asks for a delay of more than 12h; such delays are shortened to 12h")
-        return min(max(delay_ms, _AT_ONCE_MS), LEASE_MAX_MS)
+        return min(max(delay_ms, AT_ONCE_MS), LEASE_MAX_MS)
 
     async def _hold_postponed(self, delivery: Delivery, delay_ms: int, refusal: NaradError) -> None:
         """Keeps the lease and the slot for the delay, or until a stop. A nack with a delay would use up a delivery."""
@@ -495,31 +461,30 @@ class Worker:
         if not was_wanted:
             raise Unread
         first_ms = 0 if isinstance(error, WrongHandler) else self.retry_delay_ms
-        delay_ms = _doubled(first_ms, delivery)
+        delay_ms = doubled(first_ms, delivery)
         if not ends:
             await self._look_up_backoff(delivery.topic)
         is_last = self._is_last(delivery)
         by_topic = first_ms is None and (is_last or self._rules[delivery.topic].has_backoff)
-        doubt_ms = _DOUBT_LAST_MS if is_last else _DOUBT_BACKOFF_MS if by_topic else min(delay_ms, _DOUBT_MS)
-        doubt_ms = 0 if ends else _DOUBT_SIGNAL_MS if is_of_killed_child(error) else doubt_ms
+        doubt_ms = 0 if ends else doubt_time_ms(error, delay_ms, is_last=is_last, by_topic=by_topic)
         if not ends:
             await self._doubt(doubt_ms)
         hold.log(logging.ERROR, _failure_line(delivery, error), error)
-        return 0 if by_topic or isinstance(error, NeverRan) else max(delay_ms - doubt_ms, _AT_ONCE_MS)
+        return 0 if by_topic or isinstance(error, NeverRan) else max(delay_ms - doubt_ms, AT_ONCE_MS)
 
     async def _retried(self, delivery: Delivery, hold: Hold, retry: Retry) -> int:
         """The handler's wish holds in a stop, unless a dead letter would follow, or the signal is its reason."""
         if is_of_killed_child(retry.__context__):
-            await self._doubt(_DOUBT_SIGNAL_MS)
+            await self._doubt(DOUBT_SIGNAL_MS)
         else:
             await self._look_up_backoff(delivery.topic)
             if self._is_last(delivery):
-                await self._doubt(_DOUBT_LAST_MS)
+                await self._doubt(DOUBT_LAST_MS)
         hold.log(logging.INFO, _failure_line(delivery, retry))
         if retry._names_delay or retry.delay_ms:
             return self._bounded(hold, retry.delay_ms)
         by_topic = self._is_last(delivery) or self._rules[delivery.topic].has_backoff
-        return 0 if by_topic else _doubled(self.retry_delay_ms, delivery)
+        return 0 if by_topic else doubled(self.retry_delay_ms, delivery)
 
     def _is_last(self, delivery: Delivery) -> bool:
         return 0 < self._rules[delivery.topic].max_deliveries <= delivery.deliveries
@@ -532,7 +497,7 @@ class Worker:
         task = asyncio.current_task()
         assert task is not None
         if time_ms and self._wanted():
-            if time_ms != _DOUBT_SIGNAL_MS:
+            if time_ms != DOUBT_SIGNAL_MS:
                 self._doubting.add(task)
                 self._slow.add(task)
                 self._freed.set()
