@@ -62,7 +62,7 @@ class _Loan:
         self.free()
 
     def take_back(self) -> None:
-        self.borrower, self.is_on_loop = None, True
+        self.borrower, self.is_stuck, self.is_on_loop = None, False, True
         self.client._take_back()
 
 

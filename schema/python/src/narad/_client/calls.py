@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import inspect
 from collections.abc import Iterable
 from datetime import timedelta
 from functools import partial
@@ -333,6 +334,11 @@ class Calls(Sender):
             return page, answer.next if start < answer.next < answer.hwm else end
 
         return await self._call(lambda node: node.replay(topic, partition, start, end, fromTimeMs=from_time_ms), read)
+
+
+# Python's errors about arguments show these names, and users know only `Client`.
+for _name, _method in inspect.getmembers(Calls, inspect.isfunction):
+    _method.__qualname__ = f"Client.{_name}"
 
 
 def _check_choice(name: str, value: str, choices: object) -> None:
