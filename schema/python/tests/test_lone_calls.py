@@ -6,6 +6,7 @@ import itertools
 import sys
 import threading
 import time
+import warnings
 from datetime import timedelta
 from unittest import mock
 
@@ -129,6 +130,7 @@ class Interruptions(Lone):
 
         self.patch("narad._blocking.lender._STUCK_S", 0.05)
         self.patch("narad._blocking.lender._CROWDED_S", 0)
+        warnings.filterwarnings("ignore", "coroutine .* was never awaited", module="narad|test_lone_calls")
         checks = []
         for line in itertools.count(0, 11):
             lines = itertools.count(-line)

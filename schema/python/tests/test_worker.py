@@ -1,6 +1,7 @@
 """The worker loop, also through moves and restarts."""
 
 import asyncio
+import contextvars
 import itertools
 import logging
 import signal
@@ -68,6 +69,20 @@ class Work(Case):
             # Another node leaves the acks to the worker.
             self.assertEqual(ack.call_count, 1 if member.id == owner else 50)
             self.assertEqual((seen, await self.frontier()), ([1] * 50, 50 * count))
+
+    async def test_a_job_sees_the_callers_context_and_not_that_of_the_job_before(self) -> None:
+        stop, seen, tenant = asyncio.Event(), [], contextvars.ContextVar("tenant")
+
+        async def handle(_: Delivery) -> None:
+            seen.append(tenant.get())
+            tenant.set("of a job")
+            if len(seen) == 3:
+                stop.set()
+
+        tenant.set("of the caller")
+        await self.client.produce(self.topic, numbered(3))
+        await self.client.work(self.topic, handle, stop=stop)
+        self.assertEqual(seen, ["of the caller"] * 3)
 
     async def test_extends_while_working_and_stopping(self) -> None:
         stop, taken = threading.Event(), []

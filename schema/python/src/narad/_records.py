@@ -218,7 +218,7 @@ def _read_delivery(one: Any) -> Delivery:
 
 
 def read_deliveries(answer: Any) -> list[Delivery]:
-    records = answer.records
+    records = answer._get("records")
     deliveries = [_read_delivery(one) for one in records]
     if len(deliveries) == 1 and records[0]._get_by_field(_ALONE):  # such a record comes without others
         deliveries[0].alone = True

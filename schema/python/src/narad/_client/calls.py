@@ -314,7 +314,7 @@ class Calls(Sender):
                 consumer=self.name,
                 acks=list(map(lease_fields, done)),
             ),
-            lambda answer: (list(map(read_settled, answer.acked)), read_deliveries(answer)),
+            lambda answer: (list(map(read_settled, answer._get("acked"))), read_deliveries(answer)),
         )
         return ([], []) if isinstance(answer, NaradError) else answer
 

@@ -102,7 +102,7 @@ class Spread:
     async def _reach(self, owner: str) -> Line | None:
         try:
             line = self._lines.get(owner) or self._lines.setdefault(owner, self._own.beside(owner))
-            if line.is_connected():
+            if line.open_connection():
                 return line
             if self._own.is_lent:
                 await to_event_loop()

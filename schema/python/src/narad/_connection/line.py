@@ -73,11 +73,12 @@ class Line:
         line._servers, line._is_main = [address(server)], False
         return line
 
-    def is_connected(self) -> bool:
-        if self._connection is None:
-            return False
-        self._connection.catch_up()
-        return self._connection.takes_calls()
+    def open_connection(self) -> Connection | None:
+        if connection := self._connection:
+            connection.catch_up()
+            if connection.takes_calls():
+                return connection
+        return None
 
     def is_at_rest(self) -> bool:
         """No call, dial or write is under way, so the line can be lent."""
@@ -113,7 +114,7 @@ class Line:
 
     async def attempt(self, send: Send, read: Callable[[Any], T], wait_s: float = 0.0) -> T | NaradError:
         for _ in range(2):
-            connection = await self.connected()
+            connection = self.open_connection() or await self.connected()
             if isinstance(connection, NaradError):
                 return connection
             result = await connection.ask(send, read, self._call_s + wait_s)
@@ -128,8 +129,8 @@ class Line:
 
     async def connected(self) -> Connection | NaradError:
         while not self.is_closed:
-            if self._connection and self.is_connected():
-                return self._connection
+            if connection := self.open_connection():
+                return connection
             if self.is_lent:
                 await to_event_loop()
                 continue

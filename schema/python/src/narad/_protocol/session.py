@@ -36,10 +36,9 @@ _GOODBYE = "narad:goodbye"
 
 # Fields that are looked up once take a fifth of the time of pycapnp's attributes.
 _CALL, _RETURN, _ABORT = map(rpc.Message.schema.fields.get, ("call", "return", "abort"))
-_QUESTION_ID, _TARGET, _PARAMS = map(rpc.Call.schema.fields.get, ("questionId", "target", "params"))
-_INTERFACE_ID, _METHOD_ID = map(rpc.Call.schema.fields.get, ("interfaceId", "methodId"))
+_QUESTION_ID, _PARAMS = map(rpc.Call.schema.fields.get, ("questionId", "params"))
 _ANSWER_ID, _NO_FINISH, _RESULTS = map(rpc.Return.schema.fields.get, ("answerId", "noFinishNeeded", "results"))
-_IMPORTED, _CONTENT = rpc.Target.schema.fields["importedCap"], rpc.Payload.schema.fields["content"]
+_CONTENT = rpc.Payload.schema.fields["content"]
 _NODE_ID = schema.Node.schema.node.id
 #: A Finish that releases its answer's capabilities: the segment table, the `Message`, and the question's id.
 _finish = functools.partial(struct.Struct("<IIQQQQ").pack, 0, 4, 1 << 48 | 1 << 32, 4, 1 << 32)
@@ -98,6 +97,8 @@ class Session:
         self._questions: dict[int, Question | None] = {}
         self._next_id = _FIRST_ID
         self._node: int | None = None
+        #: A call of each method on that `Node`, without id and arguments. To copy it is faster than to build it.
+        self._blanks: dict[str, tuple[_Method, Any]] = {}
         self._echoes = 0
         #: Gets the messages that are about none of these questions.
         self.guest: Callable[[memoryview], object] | None = None
@@ -113,19 +114,27 @@ class Session:
 
     def call(self, name: str, args: Sequence[object], named: Mapping[str, object]) -> Question:
         """Calls a method of `Node`. If pycapnp refuses an argument, nothing is sent."""
-        method, message = _method(name), rpc.Message.new_message()
-        call = message._init_by_field(_CALL)
-        put = call._set_by_field
-        put(_QUESTION_ID, self._next_id)
-        put(_INTERFACE_ID, _NODE_ID)
-        put(_METHOD_ID, method.number)
-        call._init_by_field(_TARGET)._set_by_field(_IMPORTED, self._node or 0)
-        put = call._init_by_field(_PARAMS)._get_by_field(_CONTENT).as_struct(method.params)._set
+        method, blank = self._blanks.get(name) or self._blank(name)
+        message = blank.copy()
+        call = message._get_by_field(_CALL)
+        call._set_by_field(_QUESTION_ID, self._next_id)
+        put = call._get_by_field(_PARAMS)._get_by_field(_CONTENT).as_struct(method.params)._set
         for field, value in zip(method.params.fieldnames, args) if args else ():
             put(field, value)
         for field, value in named.items():
             put(field, value)
         return self._ask(message, method.results, grants_node=name == "login")
+
+    def _blank(self, name: str) -> tuple[_Method, Any]:
+        method = _method(name)
+        call = {
+            "interfaceId": _NODE_ID,
+            "methodId": method.number,
+            "target": {"importedCap": self._node or 0},
+            "params": {},
+        }
+        self._blanks[name] = method, rpc.Message.new_message(call=call)
+        return self._blanks[name]
 
     def _ask(self, message: Any, results_type: Any, *, grants_node: bool) -> Question:
         question = Question(self._next_id, results_type, grants_node)
@@ -194,7 +203,7 @@ class Session:
             return _failure(answer.exception)
         payload = answer._get_by_field(_RESULTS)
         if question.grants_node and len(table := payload.capTable) and table[0]._has("senderHosted"):
-            self._node = table[0].senderHosted
+            self._node, self._blanks = table[0].senderHosted, {}
         if self._node is None:
             raise ProtocolError("the peer offers no interface")
         content = payload._get_by_field(_CONTENT)

@@ -60,12 +60,18 @@ class Acks:
             for delivery in deliveries:
                 start(delivery)
             for at, (delivery, answer) in enumerate(queued):
-                if at >= len(results) or ((error := results[at]) and error.code != "staleLease"):
-                    self._detours[delivery.lease[0]] = _DETOURS
-                elif not answer.done():
-                    answer.set_result([(delivery, error)] if error else [])
+                result = self.result(delivery, results[at : at + 1])
+                if not answer.done():
+                    answer.set_result(result)
         finally:
             _give_up(queued)
+
+    def result(self, delivery: Delivery, results: list[NaradError | None]) -> Unsettled | None:
+        """Of a carried ack, from the poll's result for it, if there is one."""
+        if not results or ((error := results[0]) and error.code != "staleLease"):
+            self._detours[delivery.lease[0]] = _DETOURS
+            return None
+        return [(delivery, error)] if error else []
 
 
 def _give_up(queued: list[Queued]) -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import contextvars
 import inspect
 import logging
 import math
@@ -24,7 +25,7 @@ from .._numbers import LEASE_MAX_MS, Millis, count, millis
 from .._process.fork import exit_child
 from .._process.green import log
 from .._records import Delivery
-from .acks import Acks, Carried, Polled
+from .acks import Acks
 from .delays import AT_ONCE_MS, DOUBT_LAST_MS, DOUBT_SIGNAL_MS, doubled, doubt_time_ms
 from .handlers import (
     Abandoned,
@@ -114,6 +115,8 @@ class Worker:
         #: Those that the last tick saw, and those that the tick before saw too.
         self._ticked: set[asyncio.Task[Any]] = set()
         self._acks = Acks()
+        #: Polls that a job makes by itself. Each keeps its slot, even when the job is slow.
+        self._job_polls = 0
         self._slow: set[asyncio.Task[Any]] = set()
         #: The failed ones that wait for a stop. They count as slow.
         self._doubting: set[asyncio.Task[Any]] = set()
@@ -133,6 +136,8 @@ class Worker:
         keeping = [asyncio.create_task(keeper.run()) for keeper in self._keepers.values()]
         self._stopping: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self._freed = asyncio.Event()
+        #: Each job gets a copy of it, also one that is started by the job before.
+        self._context = contextvars.copy_context()
         self._polls = Polls(
             self.client, self.schedule, self.visibility_ms, self._start, self._may_poll, self._freed.set
         )
@@ -209,7 +214,7 @@ class Worker:
         return self._wanted() and self._floor.taken is None
 
     def _may_carry(self, ack: Delivery) -> bool:
-        return self._acks.takes(ack) and self._may_poll()
+        return self._acks.takes(ack) and self._may_poll() and not self.signalled
 
     async def _fetch(self) -> None:
         try:
@@ -230,7 +235,7 @@ class Worker:
             # A job can be both slow and queued, and leaves only one place.
             leaving = min(min(len(self._slow), _SLOW_MAX) + len(self._acks), len(self._settling))
             room = self.concurrency - len(self._running) - len(self._overrunning) + leaving
-            room -= len(self._polls.long_polls)
+            room -= len(self._polls.long_polls) + self._job_polls
             if self._floor.taken is not None:
                 self._acks.close()
                 await asyncio.wait([self._floor.taken, self._stopping], return_when=asyncio.FIRST_COMPLETED)
@@ -248,7 +253,8 @@ class Worker:
 
     def _start(self, topic: str, delivery: Delivery, has_slot: bool = True) -> asyncio.Task[None]:
         delivery.topic, may_run = topic, has_slot and self._floor.taken is None
-        task = asyncio.create_task(self._handle(delivery, self._keepers[topic].hold(delivery), may_run))
+        job = self._handle(delivery, self._keepers[topic].hold(delivery), may_run)
+        task = self._context.run(asyncio.create_task, job)
         self._running[task] = delivery
         self._floor.add(task)
         if may_run and delivery.alone:
@@ -305,7 +311,7 @@ class Worker:
         return error
 
     async def _handle(self, delivery: Delivery, hold: Hold, may_run: bool) -> None:
-        task, error, carried = asyncio.current_task(), None, None
+        task, error, poll = asyncio.current_task(), None, None
         assert task is not None
         try:
             if may_run and delivery.alone:
@@ -327,13 +333,15 @@ class Worker:
         if streak := hold.streak:
             streak.end()
             hold.streak, delivery, hold = None, streak.delivery, streak.hold
-            if streak.last_poll:
-                error, carried = None, self._take_over(delivery, streak.last_poll)
+            if poll := streak.last_poll:  # its handler has returned
+                error = None
         if error is None:
             self._keepers[delivery.topic].release(delivery)
         self._begin_settling(task)
         was_cancelled = isinstance(error, asyncio.CancelledError)
         try:
+            if poll:
+                return await self._settle(delivery, hold, None, None, poll)
             if was_cancelled:
                 await asyncio.sleep(0)  # `asyncio.run` cancels all tasks at once, and `run` may hear of it later
             try:
@@ -352,33 +360,13 @@ class Worker:
                 hold.report_overdue()
                 delay_ms = delay_ms or 0  # an ack might succeed, for work that the handler has dropped
             if not hold.gone:
-                await self._settle(delivery, hold, delay_ms, error, carried)
+                await self._settle(delivery, hold, delay_ms, error)
             if was_cancelled:
                 hold.gone = True  # for a thread that the handler has left running
         finally:
             del self._settling[task]
             self._slow.discard(task)
             self._freed.set()
-
-    def _take_over(self, done: Delivery, poll: Begun) -> Carried:
-        """Finishes a streak's last poll, which keeps the slot meanwhile."""
-        carried: Carried = asyncio.get_running_loop().create_future()
-
-        async def polled() -> Polled:
-            return poll if isinstance(poll, tuple) else await poll
-
-        async def finish() -> bool:
-            try:
-                with contextlib.suppress(RuntimeError):  # the client is closed, which the ack reports
-                    await self._acks.carry([(done, carried)], polled(), partial(self._start, done.topic))
-                return True
-            finally:
-                del self._polls.long_polls[done.topic]
-                self._freed.set()
-
-        self._polls.long_polls[done.topic] = task = asyncio.create_task(finish())
-        self._floor.add(task)
-        return carried
 
     async def _obey(self, delivery: Delivery, hold: Hold, wish: Postpone | Reject) -> bool:
         """Postpones or rejects the record. False if the node refuses a reject, so that a nack has to follow."""
@@ -519,12 +507,27 @@ class Worker:
             self._lookups[topic] = asyncio.create_task(ask())
         await asyncio.wait([self._lookups[topic]], timeout=_LOOKUP_S)
 
-    async def _ack(self, delivery: Delivery, carried: Carried | None) -> Unsettled:
-        if carried := carried or self._acks.add(delivery):
+    async def _ack(self, delivery: Delivery, poll: Begun | None) -> Unsettled:
+        """`poll` already carries the ack. Without other slots to fill, the job polls by itself, to save a turn."""
+        unsettled = None
+        if not poll and self.concurrency == 1 and self._may_carry(delivery):
+            poll = self.client._ack_and_consume(delivery.topic, [delivery], 1, self.visibility_ms)
+        if poll:
+            unsettled = await self._finish_poll(delivery, poll)
+        elif carried := self._acks.add(delivery):
             self._freed.set()
-            if (unsettled := await carried) is not None:
-                return unsettled
-        return await self._patient.ack(delivery.topic, [delivery])
+            unsettled = await carried
+        return await self._patient.ack(delivery.topic, [delivery]) if unsettled is None else unsettled
+
+    async def _finish_poll(self, done: Delivery, poll: Begun) -> Unsettled | None:
+        self._job_polls += 1
+        try:
+            results, deliveries = poll if isinstance(poll, tuple) else await poll
+        finally:
+            self._job_polls -= 1
+        for delivery in deliveries:
+            self._start(done.topic, delivery)
+        return self._acks.result(done, results)
 
     async def _settle(
         self,
@@ -532,12 +535,12 @@ class Worker:
         hold: Hold,
         delay_ms: int | None,
         raised: BaseException | None,
-        carried: Carried | None = None,
+        poll: Begun | None = None,
     ) -> None:
         """Asks until the owner answers, or `_tick` cancels it."""
         try:
             if delay_ms is None:
-                unsettled = await self._ack(delivery, carried)
+                unsettled = await self._ack(delivery, poll)
             else:
                 unread = isinstance(raised, (Unread, NeverRan))
                 reason = "" if raised is None or unread else reason_of(raised)
