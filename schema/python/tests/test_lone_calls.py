@@ -16,6 +16,7 @@ import narad
 from narad._blocking.background import Background
 from narad._blocking.handler_threads import HandlerThreads
 from narad._connection.channel import Channel
+from narad._protocol.session import Session
 
 
 def counting(kind, name):
@@ -41,6 +42,11 @@ def interrupted(is_due, action):
 
 def in_write(frame):
     return frame.f_code is Channel.write.__code__
+
+
+def in_call(frame):
+    """While the arguments of a call are written."""
+    return frame.f_code is Session.call.__code__
 
 
 class Lone(Case):
@@ -144,6 +150,13 @@ class Interruptions(Lone):
         self.assertEqual([one for one in stored if one.startswith(b"after")], checks)
         self.assertEqual((len(set(stored)), self.plain._lender.client.repeated), (len(stored), {}))
         self.assertGreater(len(checks), 10)
+
+    async def test_a_signal_handlers_exception_is_not_taken_for_a_wrong_argument(self):
+        def interrupt():
+            raise ValueError("of a signal handler")
+
+        with self.assertRaisesRegex(ValueError, "of a signal handler"), interrupted(in_call, interrupt):
+            self.plain.produce(self.topic, [narad.Record(b"cut")])
 
     async def test_a_signal_handler_can_use_the_client_or_wait_for_a_thread_that_does(self):
         def produce():

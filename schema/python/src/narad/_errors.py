@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import traceback
 from datetime import timedelta
 from typing import TYPE_CHECKING, Any, Union
 
@@ -39,6 +40,18 @@ def counted(count: int, one: str, many: str) -> str:
     return f"{count} {one if count == 1 else many}"
 
 
+def is_foreign(error: BaseException) -> bool:
+    """The program's own code has raised it, as a signal handler can in the middle of a call."""
+    frame, _ = list(traceback.walk_tb(error.__traceback__))[-1]
+    return frame.f_globals.get("__name__", "").partition(".")[0] not in ("narad", "capnp")
+
+
+def raise_if_foreign(error: BaseException) -> None:
+    """Keeps a clause for a common type of exception from replacing one of the program's."""
+    if is_foreign(error):
+        raise error
+
+
 class NaradError(Exception):
     """A call has failed. `code` is an `ErrorCode` of common.capnp; `detail` tells refusals apart."""
 
@@ -60,7 +73,8 @@ class NaradError(Exception):
         """From the schema's `Error`."""
         try:
             code = str(error.code)
-        except (capnp.KjException, RuntimeError):  # a newer node's code
+        except (capnp.KjException, RuntimeError) as cause:  # a newer node's code
+            raise_if_foreign(cause)
             code = f"code{error.code.raw}"
         return NaradError(code, error.message, error.hint, error.retryAfterMs, error.detail)
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 from types import SimpleNamespace
 from typing import Any, TypeVar
 
+from ._errors import raise_if_foreign
 from ._records import Record, read_record
 
 
@@ -165,5 +166,6 @@ def _copy(value: Any) -> Any:
 def enumerant(value: Any) -> str:
     try:
         return str(value)
-    except RuntimeError:  # a newer node may know more of them
+    except RuntimeError as cause:  # a newer node may know more of them
+        raise_if_foreign(cause)
         return "unknown"

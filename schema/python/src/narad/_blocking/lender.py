@@ -13,13 +13,12 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import time
-import traceback
 import weakref
 from collections.abc import AsyncIterator, Callable, Coroutine, Generator
 from typing import Any, Generic, TypeVar
 
 from .._client.calls import Calls
-from .._errors import NaradError
+from .._errors import NaradError, is_foreign
 from .._process import fork, green
 from .background import background
 
@@ -78,9 +77,7 @@ class _Rest(Generic[T]):
 
 def _is_own(error: BaseException) -> bool:
     """The package has raised it where it meant to, so the client is whole."""
-    frame, _ = list(traceback.walk_tb(error.__traceback__))[-1]
-    is_inside = frame.f_globals.get("__name__", "").startswith("narad.")
-    return is_inside and isinstance(error, (NaradError, TypeError, ValueError, RuntimeError))
+    return not is_foreign(error) and isinstance(error, (NaradError, TypeError, ValueError, RuntimeError))
 
 
 class Lender:

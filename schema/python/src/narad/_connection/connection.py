@@ -13,7 +13,7 @@ from typing import Any, TypeVar
 
 import capnp
 
-from .._errors import NaradError
+from .._errors import NaradError, raise_if_foreign
 from .._protocol.session import MALFORMED, Failure, Goodbye, Question, Unimplemented, words
 from .channel import Channel
 from .guest import Guest
@@ -138,6 +138,7 @@ class Connection:
         try:
             sent = send(self._node)
         except (capnp.KjException, AttributeError, OverflowError, TypeError, ValueError) as cause:
+            raise_if_foreign(cause)
             raise TypeError(f"an argument does not fit: {words(cause)}") from None
         deadline = self._deadlines[sent] = time.monotonic() + limit_s
         if deadline < self._timer_at and not self.channel.is_lent:
