@@ -4,7 +4,7 @@
 //! connection that makes one call after another for one topic moves to a shard of that topic, as its *guest*. A busy
 //! shard sends guests back to the shards that accepted them, so that one owner is no ceiling.
 //!
-//! Invariants: a connection moves at most once in [`STAY_MS`] or [`STAY_CALLS`] calls.
+//! Invariants: a connection moves at most once in `STAY_MS` or `STAY_CALLS` calls.
 
 use crate::ids::{MonoMs, ShardIndex, TopicId};
 
