@@ -1,6 +1,7 @@
 """Runs the table in worker_cases.toml against every worker."""
 
 import asyncio
+import contextlib
 import itertools
 import os
 import re
@@ -76,7 +77,8 @@ class Trial:
             raise AssertionError(f"{error!r}\nruns: {self._runs()}\nlog:\n{self._text('log')[-3_000:]}") from error
         finally:
             if self._process and self._process.returncode is None:
-                os.killpg(self._process.pid, signal.SIGKILL)
+                with contextlib.suppress(ProcessLookupError):  # it may just have ended by itself
+                    os.killpg(self._process.pid, signal.SIGKILL)
                 await self._process.wait()
             for topic in reversed(self._topics):
                 await self._client.delete_topic(topic)
