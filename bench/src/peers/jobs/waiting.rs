@@ -33,7 +33,8 @@ pub(crate) struct WaitingWorkers {
 async fn work(mut worker: Worker, arrivals: Rc<Arrivals>) {
     loop {
         match worker.take().await {
-            Ok(has_job) => arrivals.jobs.add_permits(has_job.into()),
+            Ok(true) => arrivals.jobs.add_permits(1),
+            Ok(false) => continue,
             Err(error) => {
                 arrivals.failure.replace(Some(error));
                 return arrivals.jobs.close();
