@@ -5,6 +5,7 @@
 //! Invariants: only the metadata ends a freeze; an unknown outcome is never treated as a refusal; no data on disk is
 //! deleted based on possibly stale local metadata.
 
+pub mod bottleneck;
 pub mod convergence;
 pub mod lease;
 pub mod owner_watch;
