@@ -128,6 +128,8 @@ pub enum Action {
     Confirm(usize),
     /// The target's worker carries out what it asked for.
     Work(usize, usize, How),
+    /// The source's next record, and the changes of its lease table, arrive beside that operation.
+    Follow(usize, usize),
     /// An interrupted operation of the worker ends.
     Interrupted(usize, usize),
     /// The worker's pause is over.

@@ -222,10 +222,20 @@ pub struct Staging {
     pub segments: Segments,
     /// What a crash leaves of it.
     pub durable: Segments,
+    /// Records have arrived beside an operation since the last sync.
+    pub has_followed: bool,
     /// It is renamed, and only open here for the tail.
     pub installed: bool,
     /// A write of it failed: until it is opened again it does nothing.
     pub failed: bool,
+}
+
+impl Staging {
+    /// Makes what is in the files durable.
+    pub fn sync(&mut self) {
+        self.durable = self.segments.clone();
+        self.has_followed = false;
+    }
 }
 
 /// A record of the ingress WAL; durable when it is there.

@@ -151,6 +151,12 @@ fn feeding(name: &'static str, mut setup: Setup) -> Setup {
     Setup { name, ..setup }
 }
 
+/// The same world, with sources that send records beside the target's operations.
+fn following(name: &'static str, mut setup: Setup) -> Setup {
+    setup.allow.follow = true;
+    Setup { name, ..setup }
+}
+
 /// Walks with a partition that is written to as fast as it is copied: tails that take passes.
 #[must_use]
 pub fn walk_hot() -> Setup {
@@ -329,6 +335,20 @@ pub fn walks() -> Vec<Setup> {
         walk_hot(),
         walk_unknown(),
         walk_handovers(),
+        following(
+            "walk-following",
+            Setup {
+                records: 40,
+                ..walk_deaths()
+            },
+        ),
+        following(
+            "walk-followed-deaths",
+            Setup {
+                segment: 3,
+                ..walk_promotions()
+            },
+        ),
     ]
 }
 
@@ -350,12 +370,23 @@ pub fn explored(wide: bool) -> Vec<(Setup, Limits)> {
             (fed_complete(1, 1), limits(STATES_MAX)),
             (feeding("fed-promote", promote(1, 1)), limits(STATES_MAX)),
             (feeding("fed-return", return_trip(1, 0)), limits(STATES_MAX)),
+            (
+                following("follow-complete", complete(1, 1)),
+                limits(STATES_MAX),
+            ),
+            (
+                following("follow-promote", promote(1, 1)),
+                limits(STATES_MAX),
+            ),
         ]
     } else {
         vec![
             (fed_complete(0, 1), limits(200_000)),
             (fed_complete(1, 0), limits(200_000)),
-            (complete(0, 1), limits(200_000)),
+            (
+                following("follow-complete", complete(0, 1)),
+                limits(200_000),
+            ),
             (complete(1, 0), limits(200_000)),
             (promote(1, 1), limits(2_000_000)),
             (return_trip(1, 0), limits(1_000_000)),

@@ -255,6 +255,14 @@ mutations! {
     TailNotVerified = "the tail that comes with a capture is not verified",
     /// The flip is proposed while the tail may still be lost.
     FlipBeforeSync = "the target's sync overlaps the flip",
+    /// An append in flight goes out before its sync.
+    FollowsUnsynced = "the source sends a record that is not durable",
+    /// The end state syncs only what came after the capture.
+    FollowedNotSynced = "records that were followed after the preparation are not synced",
+    /// Its high-watermark is the end of the staged records.
+    PromotionShowsFollowed = "a promotion shows records beyond the report",
+    /// The staged records change after they were taken for the capture.
+    FollowsIntoPromotion = "the target follows on during a promotion",
     /// R1.
     R1 = "R1: a session and an install beside an old copy",
     /// R2.

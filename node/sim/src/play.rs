@@ -68,6 +68,7 @@ pub fn stage() -> Setup {
         allow: Allow {
             wal: true,
             written: true,
+            follow: true,
             consume: true,
             retain: true,
             feed: vec![0, 1],

@@ -56,7 +56,7 @@ pub const fn phase_text(phase: MovePhase) -> &'static str {
 /// How readily an action is picked.
 fn weight(action: Action) -> usize {
     match action {
-        Action::Work(_, _, How::Ok) | Action::Timer(..) => 24,
+        Action::Work(_, _, How::Ok) | Action::Timer(..) | Action::Follow(..) => 24,
         Action::Apply(_) | Action::Ack(..) | Action::Confirm(_) | Action::Restart(_) => 12,
         Action::Salvage(..) | Action::Reclaim(_, _, How::Ok) | Action::Interrupted(..) => 8,
         Action::Produce(..) | Action::Deliver(..) | Action::Dispatch(_, How::Ok) => 6,

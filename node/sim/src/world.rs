@@ -13,6 +13,7 @@ mod copying;
 mod dispatching;
 mod enumerate;
 mod fair;
+mod following;
 mod handover;
 mod lifecycle;
 mod promises;
@@ -248,6 +249,8 @@ pub struct Count {
     pub reclaims: u32,
     /// Nodes removed.
     pub removals: u32,
+    /// Records that arrived beside an operation of a worker.
+    pub followed: u32,
     /// Nodes given up.
     pub given_up: u32,
 }

@@ -21,6 +21,9 @@ const LAG_BOUND_UNMEASURED_BYTES: u64 = 256 << 10;
 /// The floor of the computed limit on uncopied bytes at which a move may freeze: one block.
 const LAG_BOUND_MIN_BYTES: u64 = 4 << 10;
 
+/// A first pass shorter than this many round trips shows no trend, because TCP's slow start takes up to ten of them.
+const SLOW_START_PASS_TRIPS: u64 = 100;
+
 /// A catch-up has stalled after this many consecutive copy passes that do not reduce the uncopied bytes.
 const FLAT_PASSES: u32 = 3;
 /// A catch-up has stalled after this many consecutive passes that grow the uncopied bytes by a tenth. The limit is
@@ -124,6 +127,8 @@ pub struct CatchUpTracker {
     /// Bytes that the latest pass left for the next because of [`Self::pass_max_bytes`].
     deferred: u64,
     measured: Option<u64>,
+    /// The shortest call to the source so far.
+    round_trip_us: Option<u64>,
     /// Bytes copied by all passes.
     copied: u64,
     /// Bytes written at the source during all copy passes.
@@ -148,11 +153,12 @@ impl CatchUpTracker {
         }
     }
 
-    /// Starts a new catch-up over the same link. Only the measured bandwidth is kept.
+    /// Starts a new catch-up over the same link. Only the measured bandwidth and round trip are kept.
     pub fn restart(&mut self) {
         *self = Self {
             limits: self.limits,
             measured: self.measured,
+            round_trip_us: self.round_trip_us,
             ..Self::default()
         };
     }
@@ -183,8 +189,17 @@ impl CatchUpTracker {
         self.measured
     }
 
+    /// A call to the source took `us`.
+    pub fn record_round_trip(&mut self, us: u64) {
+        self.round_trip_us = Some(self.round_trip_us.map_or(us, |known| known.min(us)));
+    }
+
     /// A pass copied `bytes` in `elapsed_us`.
     pub fn record_copy_pass(&mut self, bytes: u64, elapsed_us: u64) {
+        let round_trip_us = self.round_trip_us.unwrap_or(0);
+        if self.passes == 0 && elapsed_us / SLOW_START_PASS_TRIPS < round_trip_us {
+            (self.previous, self.first, self.shortest) = (None, None, None);
+        }
         self.passes = self.passes.saturating_add(1);
         if bytes >= SAMPLE_MIN_BYTES {
             let rate = u128::from(bytes) * 1_000_000 / u128::from(elapsed_us.max(1));
@@ -196,8 +211,10 @@ impl CatchUpTracker {
     #[must_use]
     pub fn max_lag_for_freeze(&self) -> u64 {
         let most = self.limits.lag_bound_max_bytes;
+        // A freeze takes three round trips whatever its tail, so a wide link allows for half of one.
+        let budget_ms = (self.limits.freeze_budget_ms).max(self.round_trip_us.unwrap_or(0) / 2_000);
         let bound = self.measured.map_or(LAG_BOUND_UNMEASURED_BYTES, |rate| {
-            rate.saturating_mul(self.limits.freeze_budget_ms) / 1_000
+            rate.saturating_mul(budget_ms) / 1_000
         });
         bound.max(LAG_BOUND_MIN_BYTES).min(most)
     }

@@ -5,8 +5,10 @@
 //! Invariants: only the metadata ends a freeze; an unknown outcome is never treated as a refusal; no data on disk is
 //! deleted based on possibly stale local metadata.
 
+pub mod attribution;
 pub mod bottleneck;
 pub mod convergence;
+pub mod following;
 pub mod lease;
 pub mod owner_watch;
 pub mod source;

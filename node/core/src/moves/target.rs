@@ -1,5 +1,5 @@
 //! The target's worker for one move: a state machine that runs from the local check to the ownership change, with at
-//! most one operation outstanding.
+//! most one operation outstanding. Only the bytes of a followed log arrive beside it.
 //!
 //! Invariants:
 //! * all possible work is done before the freeze, which covers only the tail, its check and the ownership change;
@@ -70,6 +70,8 @@ pub struct InboundMoveMachine {
     staged: Vec<SegmentState>,
     /// This worker has compared the staged bytes with the source's.
     compared: bool,
+    /// The source of this session may send bytes that no report covers yet.
+    follows: bool,
     manifest: Manifest,
     report: Option<SourcePartitionReport>,
     convergence: CatchUpTracker,
@@ -118,6 +120,7 @@ impl InboundMoveMachine {
             outcome: MoveOutcome::Superseded,
             staged: Vec::new(),
             compared: false,
+            follows: false,
             manifest: Manifest::default(),
             report: None,
             convergence: CatchUpTracker::default(),
@@ -211,6 +214,17 @@ impl InboundMoveMachine {
         self.state == MoveWorkerState::Ended
     }
 
+    /// Whether the source's new bytes may be staged beside the outstanding operation. That lasts from the check of the
+    /// prefixes (R4) to the capture. A forced promotion ends it, because the staged bytes are its capture.
+    #[must_use]
+    pub fn is_following(&self) -> bool {
+        let (MoveWorkerState::Busy(step) | MoveWorkerState::Pausing(step)) = self.state else {
+            return false;
+        };
+        let is_promotion = self.attempt.as_ref().is_some_and(|a| a.promote.is_some());
+        self.follows && step.allows_following() && !is_promotion
+    }
+
     /// The progress shown to operators.
     #[must_use]
     pub fn progress(&self) -> MoveProgress {
@@ -260,6 +274,8 @@ impl InboundMoveMachine {
             }
             InboundMoveInput::OwnerDeadLongEnough { deaths } => self.dead = Some(deaths),
             InboundMoveInput::OwnerAlive => self.dead = None,
+            InboundMoveInput::Followed { staged } => self.staged = staged,
+            InboundMoveInput::RoundTripMeasured { us } => self.convergence.record_round_trip(us),
             InboundMoveInput::Shutdown => self.end(MoveOutcome::Stopped, &mut out),
             InboundMoveInput::Start => self.start(&mut out),
             result => self.result(result, &mut out),

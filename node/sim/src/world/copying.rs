@@ -32,7 +32,7 @@ impl World {
     }
 
     /// The owner that the move is from, if a call gets through.
-    fn source_of(&self, n: usize, p: usize, how: How) -> Option<usize> {
+    pub(super) fn source_of(&self, n: usize, p: usize, how: How) -> Option<usize> {
         let worker = self.nodes[n].parts[p].worker.as_ref()?;
         let source = self.index_of(worker.machine.source_node());
         (source != n && how != How::Lost && self.reach(n, source)).then_some(source)
@@ -187,7 +187,7 @@ impl World {
             let staged = staging.map_or(0, |s| s.segments.end(0));
             manifest.hwm.0 = manifest.hwm.0.min(staged);
         }
-        let write_bytes_per_s = 0;
+        let write_bytes_per_s = if self.setup.allow.follow { 1 << 20 } else { 0 };
         if open {
             InboundMoveInput::SourceOpened {
                 manifest,
@@ -202,7 +202,7 @@ impl World {
     }
 
     /// The source's open copy, if the bulk channel serves this session.
-    fn served_to(&self, source: usize, n: usize, p: usize) -> Option<&Copy> {
+    pub(super) fn served_to(&self, source: usize, n: usize, p: usize) -> Option<&Copy> {
         let part = &self.nodes[source].parts[p];
         let side = &part.source.as_ref()?.side;
         if side.copy_session_move_id() != Some(self.move_of(n, p)) {
@@ -292,6 +292,7 @@ impl World {
             }
             copied.push((
                 range.segment.base.0,
+                at(range.from / unit),
                 held[at(range.from / unit)..at(range.to / unit)].to_vec(),
             ));
         }
@@ -299,11 +300,14 @@ impl World {
             copied.clear();
         }
         let blind = self.off(Mutation::R4);
-        let bytes: u64 = copied.iter().map(|(_, held)| len(held) * unit).sum();
+        let bytes: u64 = copied.iter().map(|(.., held)| len(held) * unit).sum();
         let staging = self.part(n, p).staging.get_or_insert_default();
-        for (base, records) in copied {
+        for (base, from, records) in copied {
             match staging.segments.0.iter_mut().find(|(at, _)| *at == base) {
-                Some((_, held)) => held.extend(records),
+                // Some of the range may have been followed since it was asked for.
+                Some((_, held)) => {
+                    held.extend(records.into_iter().skip(held.len().saturating_sub(from)))
+                }
                 None => {
                     let place = staging.segments.0.partition_point(|(at, _)| *at < base);
                     staging.segments.0.insert(place, (base, records));
@@ -311,7 +315,7 @@ impl World {
             }
         }
         if renew.is_none() {
-            staging.durable = staging.segments.clone();
+            staging.sync();
         }
         let staged = staging.segments.states(unit, blind);
         if how == How::NoRoom {
@@ -371,10 +375,14 @@ impl World {
         &mut self,
         n: usize,
         p: usize,
-        capture: Manifest,
+        mut capture: Manifest,
         (mark, epoch): (InstallMark, Epoch),
         how: How,
     ) -> InboundMoveInput {
+        if self.off(Mutation::PromotionShowsFollowed) && mark.handoff_id.is_none() {
+            capture.hwm = capture.end();
+        }
+        let forgets_followed = self.off(Mutation::FollowedNotSynced);
         let (unit, blind) = (self.setup.record_bytes, self.off(Mutation::R4));
         let (is_trusting, is_early) = (
             self.off(Mutation::TailNotVerified),
@@ -399,7 +407,10 @@ impl World {
                 why: "the digest".into(),
             };
         }
-        let segments = staging.segments.clone();
+        let segments = match staging.has_followed && forgets_followed {
+            true => staging.durable.clone(),
+            false => staging.segments.clone(),
+        };
         let (copy, unproven) = (
             self.end_state(segments, capture, mark),
             self.off(Mutation::R16),
@@ -450,7 +461,8 @@ impl World {
             return failed("not prepared");
         };
         staging.installed = true;
-        let (segments, mut told) = (staging.segments.clone(), told.manifest.clone());
+        // Records that were followed since the preparation are renamed too, but a power cut may take them.
+        let (segments, mut told) = (staging.durable.clone(), told.manifest.clone());
         told.hwm.0 = told.hwm.0.min(segments.end(told.start.0));
         // A rule switched off (R1): it takes the place of whatever is there.
         self.part(n, p).copies = [(epoch, self.end_state(segments, told, mark))].into();
@@ -516,8 +528,7 @@ impl World {
             move_id,
             durable: copy.segments.clone(),
             segments: copy.segments,
-            installed: false,
-            failed: false,
+            ..Staging::default()
         });
         // An heir has waited for this.
         self.open_source(n, p);

@@ -195,6 +195,9 @@ impl World {
         let Some(pending) = &worker.pending else {
             return;
         };
+        if self.next_followed(n, p).is_some() {
+            out.push(Action::Follow(n, p));
+        }
         if worker.interrupted {
             out.push(Action::Interrupted(n, p));
         }

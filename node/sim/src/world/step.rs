@@ -104,6 +104,7 @@ impl World {
             Action::Apply(n) => self.apply_next(n),
             Action::Confirm(n) => self.confirm(n),
             Action::Work(n, p, how) => self.work(n, p, how),
+            Action::Follow(n, p) => self.follow(n, p),
             Action::Interrupted(n, p) => self.answer(n, p, InboundMoveInput::Interrupted),
             Action::Timer(n, p) => self.answer(n, p, InboundMoveInput::Timer),
             Action::Tick(n, p, how) => self.tick_source(n, p, how),
@@ -205,6 +206,7 @@ pub(super) fn cost(action: Action) -> u8 {
         | Action::GrowChildren
         | Action::Apply(_)
         | Action::Confirm(_)
+        | Action::Follow(..)
         | Action::Interrupted(..)
         | Action::Timer(..)
         | Action::Commit(_)

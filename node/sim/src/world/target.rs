@@ -5,6 +5,7 @@
 
 use super::{Part, Worker, World};
 use crate::action::How;
+use crate::disk::Staging;
 use crate::mutation::Mutation;
 use narad_core::defaults::FORCE_PROMOTE_AFTER_MS;
 use narad_core::ids::Offset;
@@ -177,7 +178,9 @@ impl World {
                 Some(InboundMoveInput::WaitedForPermit)
             }
             InboundMoveEffect::PrepareInstall { report, .. } => {
-                self.part(n, p).told = Some(report);
+                let part = self.part(n, p);
+                part.told = Some(report);
+                part.staging.iter_mut().for_each(Staging::sync);
                 Some(InboundMoveInput::InstallPrepared)
             }
             InboundMoveEffect::Propose(command) => Some(self.propose_flip(n, p, command, how)),

@@ -27,7 +27,7 @@ fn walks_keep_the_promises() {
     let mut coverage = Coverage::new();
     let mut faults = Faults::new();
     let (mut walks, mut flips, mut promotions, mut removals) = (0, 0, 0, 0);
-    let (mut given_up, mut handovers, mut unanswered) = (0, 0, 0);
+    let (mut given_up, mut handovers, mut unanswered, mut followed) = (0, 0, 0, 0);
     for setup in models::walks() {
         // Where flips go wrong is where moves seldom are: more of them, for every fault there.
         let more = if setup.unknown { 3 } else { 1 };
@@ -43,6 +43,7 @@ fn walks_keep_the_promises() {
             promotions += walked.count.promotions;
             removals += walked.count.removals;
             given_up += walked.count.given_up;
+            followed += walked.count.followed;
             handovers += walked.count.handovers;
             unanswered += walked.count.unanswered;
             for (cell, met) in walked.coverage {
@@ -66,7 +67,10 @@ fn walks_keep_the_promises() {
     // Walks that never get anywhere would check nothing.
     assert!(walks >= 2_000);
     assert!(flips > 1_000 && promotions > 10 && removals > 20 && given_up > 10);
-    assert!(handovers > 1_000 && unanswered > 10);
+    assert!(
+        handovers > 1_000 && unanswered > 10 && followed > 300,
+        "{followed} followed"
+    );
 }
 
 #[test]

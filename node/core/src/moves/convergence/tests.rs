@@ -203,3 +203,29 @@ fn confirming_a_trend_adds_little_to_the_tail_and_a_lull_does_not_hide_it() {
     let (end, _, c) = catch_up(1_000 * MIB, false, |c| if c.probe_next { 0 } else { 200 });
     assert_eq!((end, c.copy_pass_count()), (NOT_SHRINKING, 3));
 }
+
+#[test]
+fn a_first_pass_shows_a_trend_only_if_it_outlasts_slow_start() {
+    // Every pass doubles the tail, and a round trip takes 20 ms.
+    for (total, passes) in [(10 * MIB, 3), (1_000 * MIB, 2)] {
+        let mut c = CatchUpTracker::default();
+        c.record_round_trip(20_000);
+        let mut tail = total;
+        while c.decide_copy_or_freeze(tail) == CatchUpDecision::Continue {
+            let bytes = tail.min(c.pass_max_bytes().unwrap_or(tail));
+            c.record_copy_pass(bytes, bytes * 1_000_000 / B);
+            tail += bytes;
+        }
+        assert_eq!(c.copy_pass_count(), passes, "{total}");
+    }
+}
+
+#[test]
+fn the_lag_bound_allows_for_half_of_the_shortest_round_trip() {
+    let mut c = CatchUpTracker::default();
+    c.record_copy_pass(B, 1_000_000);
+    for (us, budget_ms) in [(40_000, 20), (900_000, 20), (2_000, MOVE_FREEZE_GOAL_MS)] {
+        c.record_round_trip(us);
+        assert_eq!(c.max_lag_for_freeze(), B * budget_ms / 1_000);
+    }
+}

@@ -14,6 +14,7 @@ use super::{
 use crate::ids::RaftIndex;
 use crate::manifest::{Manifest, SegmentId, SegmentState};
 use crate::moves::convergence::CatchUpDecision;
+use crate::moves::following::should_follow;
 use crate::moves::source::SourceRefusal;
 use alloc::format;
 use alloc::string::String;
@@ -33,6 +34,8 @@ impl InboundMoveMachine {
             } if step == InboundMoveStep::OpenSource => {
                 self.progress.write_bytes_per_s = write_bytes_per_s;
                 self.manifest = manifest;
+                // Nothing has arrived since the call began, so bytes beyond this manifest are not the source's.
+                self.follows = false;
                 self.convergence.restart();
                 self.progress.tails.clear();
                 self.compare_staged_with_source(out);
@@ -107,13 +110,20 @@ impl InboundMoveMachine {
         self.compare_staged_with_source(out);
     }
 
+    /// The staged segments without those that were followed beyond the manifest, which can say nothing about them.
+    pub(super) fn staged_within_manifest(&self) -> Vec<SegmentState> {
+        let is_within =
+            |one: &&SegmentState| !(self.follows && staged::is_ahead(&self.manifest, one));
+        self.staged.iter().filter(is_within).copied().collect()
+    }
+
     /// Compares the staged bytes with a fresh manifest, and decides whether to extend them.
     pub(super) fn compare_staged_with_source(&mut self, out: &mut Vec<InboundMoveEffect>) {
         if self.broken {
             self.reset(out);
             return;
         }
-        match staged::compare_with_source_manifest(&self.manifest, &self.staged) {
+        match staged::compare_with_source_manifest(&self.manifest, &self.staged_within_manifest()) {
             StagedCopyComparison::Diverged if self.compared => {
                 let why = "the staged copy differs from the source; it is copied again";
                 self.note_error(why.into(), out);
@@ -133,7 +143,8 @@ impl InboundMoveMachine {
 
     /// Restarts the partition copy from its first byte.
     fn reset(&mut self, out: &mut Vec<InboundMoveEffect>) {
-        self.decayed = staged::lost_or_changed_at_source(&self.manifest, &self.staged);
+        self.decayed =
+            staged::lost_or_changed_at_source(&self.manifest, &self.staged_within_manifest());
         self.begin_step(InboundMoveStep::Reset, out);
     }
 
@@ -165,6 +176,9 @@ impl InboundMoveMachine {
     fn accept_manifest(&mut self, out: &mut Vec<InboundMoveEffect>) {
         self.compared = true;
         let manifest = &self.manifest;
+        let lengths = manifest.segments.iter().map(|one| one.durable_len);
+        let partition_bytes = lengths.fold(0, u64::saturating_add);
+        self.follows |= should_follow(partition_bytes, self.progress.write_bytes_per_s);
         self.report = Some(SourcePartitionReport {
             move_id: self.move_id,
             manifest: Manifest {
@@ -242,7 +256,7 @@ impl InboundMoveMachine {
         self.last_pass = Some((bytes, elapsed_us));
         // Against the manifest that was just copied, the lengths are equal, so the digests are
         // comparable.
-        if staged::compare_with_source_manifest(&self.manifest, &self.staged)
+        if staged::compare_with_source_manifest(&self.manifest, &self.staged_within_manifest())
             == StagedCopyComparison::Diverged
         {
             let why = "a copied segment's digest is not the source's; it is copied again";
@@ -291,7 +305,7 @@ impl InboundMoveMachine {
             self.note_error(why, out);
             return false;
         };
-        // Records above the reported high-watermark were never visible and stay hidden.
+        // The report says nothing about records above its high-watermark, so they stay hidden.
         let hidden = (staged_end > told_hwm).then_some((told_hwm, staged_end));
         let capture = Manifest {
             segments: self

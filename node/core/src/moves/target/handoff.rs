@@ -11,7 +11,7 @@ use super::{
     OwnershipAttempt, ProposeOutcome, SourcePartitionReport, next_backoff_ms,
 };
 use crate::ids::{HandoffId, Offset};
-use crate::manifest::{InstallMark, Manifest};
+use crate::manifest::{InstallMark, Manifest, SegmentState};
 use crate::meta::{Command, MemberStatus};
 use crate::moves::source::SourceRefusal;
 use alloc::string::String;
@@ -124,8 +124,7 @@ impl InboundMoveMachine {
                 self.abandon_attempt(why, out)
             }
             (InboundMoveStep::Drain, InboundMoveInput::Copied { staged, .. }) => {
-                self.staged = staged;
-                self.begin_step(InboundMoveStep::Finish, out);
+                self.drained(staged, out)
             }
             (
                 InboundMoveStep::Drain,
@@ -294,6 +293,16 @@ impl InboundMoveMachine {
             attempt.capture = Some(capture);
         }
         self.begin_step(InboundMoveStep::Drain, out);
+    }
+
+    fn drained(&mut self, staged: Vec<SegmentState>, out: &mut Vec<InboundMoveEffect>) {
+        self.staged = staged;
+        // Followed bytes beyond the capture show that the source appends again. The copy itself is sound.
+        if self.staged_within_manifest().len() < self.staged.len() {
+            self.abandon_attempt("the handoff is over at the source".into(), out);
+        } else {
+            self.begin_step(InboundMoveStep::Finish, out);
+        }
     }
 
     /// Abandons this attempt: cancels its handoff, if any, and restarts the catch-up.

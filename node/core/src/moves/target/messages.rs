@@ -58,6 +58,16 @@ pub enum InboundMoveInput {
     },
     /// The owner is alive, or has been since the forced-promotion timer started.
     OwnerAlive,
+    /// More bytes were staged beside the outstanding operation, as [`super::InboundMoveMachine::is_following`] allows.
+    Followed {
+        /// All staged segments. They may reach beyond the source's last report.
+        staged: Vec<SegmentState>,
+    },
+    /// A call to the source was answered.
+    RoundTripMeasured {
+        /// The duration of the call.
+        us: u64,
+    },
 
     /// The result of CheckLocal: no real copy of the partition is on this node.
     LocalClear,

@@ -2,7 +2,7 @@
 //! copy.
 //!
 //! Invariants: a staged segment counts only if the source has it under the same identity, at least
-//! as long, and with the same digest at the same length.
+//! as long, and with the same digest at the same length. Followed bytes are left out until a manifest covers them.
 
 use super::SegmentByteRange;
 use crate::ids::Offset;
@@ -37,6 +37,14 @@ fn is_stale(manifest: &Manifest, segment: &SegmentState) -> bool {
     let replaces =
         |own: &SegmentState| own.id.replaces(own.end, segment.id) && segment.end <= own.end;
     find(manifest, segment.id).is_none() && (is_deleted || manifest.segments.iter().any(replaces))
+}
+
+/// Whether the staged segment has bytes that the source wrote after this manifest.
+pub(super) fn is_ahead(manifest: &Manifest, segment: &SegmentState) -> bool {
+    manifest.segments.last().is_some_and(|last| {
+        let has_grown = !last.sealed && segment.durable_len > last.durable_len;
+        segment.id > last.id || (segment.id == last.id && has_grown)
+    })
 }
 
 pub(super) fn compare_with_source_manifest(

@@ -60,6 +60,20 @@ pub(super) enum InboundMoveStep {
 }
 
 impl InboundMoveStep {
+    /// Whether the step lies on the straight way from the first pass to the capture's last byte.
+    pub(super) fn allows_following(self) -> bool {
+        matches!(
+            self,
+            Self::Pass
+                | Self::Refresh
+                | Self::Prepare
+                | Self::Begin
+                | Self::Install
+                | Self::Freeze
+                | Self::Drain
+        )
+    }
+
     /// Whether the step can be cancelled midway without leaving an unknown outcome.
     pub(super) fn interruptible(self) -> bool {
         match self {

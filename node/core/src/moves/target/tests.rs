@@ -2,6 +2,7 @@
 
 mod disk;
 mod flip;
+mod following;
 mod promote;
 mod room;
 

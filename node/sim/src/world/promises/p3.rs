@@ -41,6 +41,13 @@ impl World {
                 return;
             }
         }
+        if let EpochEndCause::Promoted { told_hwm } = ended.end
+            && told_hwm.0 != hwm
+        {
+            let what = format!("the promoted copy of p{p} has HWM {hwm}, its report {told_hwm}");
+            self.violate(Check::P3, what);
+            return;
+        }
         let told = handoff.and_then(|id| self.ghost.captured_frontiers.get(&id));
         if let Some(told) = told.cloned() {
             self.check_moved_frontier(p, &told, &acks);

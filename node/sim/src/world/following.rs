@@ -1,0 +1,57 @@
+//! Following: records that arrive at the target beside its worker's operations.
+//!
+//! Invariants: they arrive in the log's order, and are not durable until the next sync.
+
+use super::World;
+use crate::action::How;
+use crate::disk::{Record, len};
+use crate::mutation::Mutation;
+use narad_core::moves::target::{InboundMoveEffect, InboundMoveInput};
+
+impl World {
+    /// The source of the move into `n`, and the next record that it can send, with its segment.
+    pub(super) fn next_followed(&self, n: usize, p: usize) -> Option<(usize, u64, Record)> {
+        let part = &self.nodes[n].parts[p];
+        let worker = part.worker.as_ref()?;
+        let is_late = self.off(Mutation::FollowsIntoPromotion)
+            && matches!(worker.pending, Some(InboundMoveEffect::Install { .. }));
+        if !worker.machine.is_following() && !is_late {
+            return None;
+        }
+        let staged = &part.staging.as_ref().filter(|one| !one.failed)?.segments;
+        let (base, records) = staged.0.last()?;
+        let end = base + len(records);
+        let source = self.source_of(n, p, How::Ok)?;
+        let log = &self.served_to(source, n, p)?.segments;
+        let durable = log.0.iter().find_map(|(base, records)| {
+            let at = usize::try_from(end.checked_sub(*base)?).ok()?;
+            Some((source, *base, *records.get(at)?))
+        });
+        let open = self.nodes[source].parts[p].source.as_ref()?;
+        let is_eager = self.off(Mutation::FollowsUnsynced) && log.end(0) == end;
+        let unsynced = open.in_flight.get(open.written).filter(|_| is_eager);
+        durable.or(unsynced.map(|record| (source, *base, *record)))
+    }
+
+    pub(super) fn follow(&mut self, n: usize, p: usize) {
+        let Some((source, base, record)) = self.next_followed(n, p) else {
+            return;
+        };
+        self.count.followed += 1;
+        // The standby is then newer than the report.
+        self.follow_leases(n, p, source, How::Ok);
+        let (unit, blind) = (self.setup.record_bytes, self.off(Mutation::R4));
+        let staging = self
+            .part(n, p)
+            .staging
+            .as_mut()
+            .expect("it has a next record");
+        match staging.segments.0.last_mut().filter(|last| last.0 == base) {
+            Some((_, records)) => records.push(record),
+            None => staging.segments.0.push((base, vec![record])),
+        }
+        staging.has_followed = true;
+        let staged = staging.segments.states(unit, blind);
+        self.feed_worker(n, p, InboundMoveInput::Followed { staged });
+    }
+}
