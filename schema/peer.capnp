@@ -35,7 +35,8 @@ interface Peer {
   # fullOfDelays: the caller should accept no more delayed records for this partition.
 
   openCopy @6 (partition :Common.Partition, epoch :UInt64, moveId :UInt64, target :Text)
-      -> (manifest :Manifest, error :Common.Error);
+      -> (manifest :Manifest, error :Common.Error, sendsPieces :Bool);
+  # sendsPieces: the owner's bulk channel also answers in pieces, so its log can be followed.
   refreshCopy @7 (partition :Common.Partition, moveId :UInt64, steer :Bool, steerKeyed :Bool)
       -> (manifest :Manifest, error :Common.Error, steering :Bool);
   # `steer` asks the owner to send fresh records without a key to siblings, `steerKeyed` those with one too.
@@ -49,6 +50,7 @@ interface Peer {
   # Stops accepting and appending, waits for appends in flight, answers with the final capture.
   # Repeatable: asked again it answers with the capture of the same freeze.
   # `staged` is the caller's last segment. `tail` is all that it lacks of the capture's last one, or empty.
+  # Without `staged` there is no tail.
   renewFreeze @10 (partition :Common.Partition, handoffId :UInt64) -> (error :Common.Error);
   # Progress of the drain: starts the freeze's time-to-live anew.
   closeCopy @11 (partition :Common.Partition, moveId :UInt64) -> (error :Common.Error);

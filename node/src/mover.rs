@@ -5,6 +5,7 @@
 //! whose ownership change is unknown (rule R3) is resolved before any other move of its partition; no move begins
 //! until a read barrier has confirmed this start of the node.
 
+mod download;
 mod history;
 mod inbound;
 mod interrupt;

@@ -416,6 +416,13 @@ impl Log {
         }
     }
 
+    /// The last segment and its durable length.
+    #[must_use]
+    pub fn last_segment(&self) -> Option<(SegmentId, u64)> {
+        let state = self.0.state.borrow();
+        state.segments.last().map(|last| (last.id, last.totals.len))
+    }
+
     /// Path of a segment's file, for sending it below its durable length.
     #[must_use]
     pub fn segment_path(&self, segment: SegmentId) -> Option<PathBuf> {

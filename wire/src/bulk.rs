@@ -8,7 +8,7 @@
 //! Wire format: the receiver pipelines fixed-size request headers ([`header`]). The server answers
 //! them in order, each with a fixed-size response header and, if accepted, exactly the bytes of the
 //! range. These bytes have no extra checksum, because they are frames and are verified as frames on
-//! arrival.
+//! arrival. Since release 0.15.0 a range can also be answered in [pieces](Piece), as it becomes durable.
 //!
 //! One stream alternates between disk and socket at the source; two or more overlap them.
 
@@ -16,6 +16,7 @@ pub mod header;
 mod listener;
 mod low_water;
 mod pacer;
+mod piece;
 mod reads;
 mod requests;
 mod secure;
@@ -26,6 +27,7 @@ mod stream;
 
 pub use header::{BulkStatus, RangeRequest};
 pub use listener::{BulkOptions, BulkServer, BulkStats};
+pub use piece::Piece;
 pub use reads::ReadScheduler;
 pub use secure::{BulkTls, OnUnauthenticated, TLS_BUFFER_BYTES};
 pub use sender::CopyPath;

@@ -137,6 +137,11 @@ pub const BULK_BURST_US: u64 = 5_000;
 /// How much oversleeping a rate-limited sender may catch up on, in µs. A busy machine wakes threads a few ms late;
 /// catching up runs at full speed, so the credit is kept small.
 pub const BULK_OVERSLEEP_CREDIT_US: u64 = 20_000;
+/// A rate-limited piece holds at most this many sends, so that the target soon learns what holds the copy back.
+pub const BULK_SENDS_PER_PIECE: usize = 16;
+/// How long a source waits for new bytes before it sends an empty piece, in ms. That shows the target that the source
+/// lives, and frees the thread if the target has gone.
+pub const BULK_KEEP_ALIVE_MS: u64 = 250;
 /// The longest byte range of one bulk channel request. It bounds what is still sent after a copy session is closed.
 pub const RANGE_MAX_BYTES: u64 = 64 << 20;
 /// The maximum partition copy sessions that a node serves at once; far more than its concurrent outgoing moves.

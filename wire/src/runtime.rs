@@ -11,6 +11,8 @@ use std::pin::pin;
 use std::time::{Duration, Instant};
 
 #[cfg(feature = "glommio")]
+mod busy_time;
+#[cfg(feature = "glommio")]
 mod cpu_priority;
 #[cfg(feature = "glommio")]
 mod glommio_runtime;
@@ -25,6 +27,7 @@ pub(crate) use glommio_runtime::connect_tcp;
 pub use tokio_runtime::Tokio;
 #[cfg(feature = "glommio")]
 pub use {
+    busy_time::thread_busy_time,
     cpu_priority::{
         PriorityReduction, SHORT_SLICE_US, request_short_time_slices, set_priority_reduction,
     },

@@ -10,8 +10,9 @@ pub(super) const STREAMS_PER_MOVE: usize = 2;
 /// Most idle bulk connections that a mover keeps to one source node, and how long it keeps them.
 pub(super) const IDLE_STREAMS_PER_SOURCE: usize = narad_core::defaults::SMALL_MOVES_PER_SLOT;
 pub(super) const IDLE_STREAM_TIMEOUT_MS: u64 = 1_000;
-/// Requests pipelined on one stream, enough that the stream never idles between ranges.
-pub(super) const COPY_PIPELINE_DEPTH: usize = 2;
+/// Requests pipelined on one stream. A move then asks 64 MiB ahead, which fills 10 Gbit/s up to 50 ms. That takes none
+/// of the node's memory: a chunk is read only when the disk can take it.
+pub(super) const COPY_PIPELINE_DEPTH: usize = 8;
 /// Size of one socket read and one disk write. Larger requests have hung on old kernels.
 pub(super) const COPY_CHUNK_BYTES: usize = 1 << 20;
 /// Chunk size under a low in-flight limit; the disk then gets each chunk in smaller pieces.
@@ -52,6 +53,10 @@ pub(super) const COPY_CHECKPOINT_INTERVAL_MS: u64 = 3_000;
 /// reports had never arrived.
 pub(super) const SOURCE_REPORT_SAVE_INTERVAL_MS: u64 = 250;
 
+/// How long a following move waits for the bytes of the source's last report before it prepares its handoff. A
+/// converged tail takes a few milliseconds, and any other is left to the freeze.
+pub(super) const REPORTED_BYTES_WAIT_MS: u64 = 20;
+
 /// Shortest interval between log lines about the same error of a move.
 pub(super) const REPEATED_ERROR_LOG_INTERVAL_MS: u64 = 30_000;
 
@@ -66,10 +71,9 @@ pub(super) const STAGING_CLEANUP_INTERVAL_MS: u64 = 30_000;
 pub(super) const ABANDONED_STAGING_RETENTION_MS: u64 = 300_000;
 /// Largest file for a move source's report, which is its manifest with deduplication marks and without segments.
 pub(super) const SOURCE_REPORT_FILE_MAX_BYTES: u64 = 4 << 20;
-/// Minimum burst size of the inbound token bucket: the bytes that the streams of one move can send
-/// ahead of each other. The sources still enforce the rate during a burst.
-pub(super) const THROTTLE_BURST_BYTES: u64 =
-    STREAMS_PER_MOVE as u64 * COPY_PIPELINE_DEPTH as u64 * COPY_REQUEST_MAX_BYTES;
+/// Minimum burst size of the inbound token bucket: two ranges on each stream of a move, which is how far streams that
+/// share a rate get ahead of each other. The sources still enforce the rate during a burst.
+pub(super) const THROTTLE_BURST_BYTES: u64 = STREAMS_PER_MOVE as u64 * 2 * COPY_REQUEST_MAX_BYTES;
 /// Longest single sleep for the rate limit, so that a changed limit takes effect within this time.
 pub(super) const THROTTLE_SLEEP_MAX_MS: u64 = 200;
 
@@ -77,6 +81,7 @@ const _: () = {
     assert!(FREEZE_CALL_TIMEOUT_MS < narad_core::defaults::MOVE_FREEZE_TIMEOUT_MS);
     assert!(FREEZE_RENEWAL_INTERVAL_MS * 4 < narad_core::defaults::MOVE_FREEZE_TIMEOUT_MS);
     assert!(COPY_REQUEST_MAX_BYTES <= narad_wire::limits::RANGE_MAX_BYTES);
+    assert!(narad_core::moves::following::STRIPE_MAX_BYTES <= COPY_REQUEST_MAX_BYTES);
     assert!(COPY_PIPELINE_DEPTH <= narad_wire::limits::BULK_PIPELINE);
     assert!(COPY_REQUEST_MAX_BYTES.is_multiple_of(COPY_CHUNK_BYTES as u64));
     assert!(COPY_CHUNK_BYTES.is_multiple_of(COPY_CHUNK_MIN_BYTES));

@@ -4,6 +4,7 @@
 //! it starts any other effect that may take long; no move waits for a permit longer than
 //! [`HANDOFF_PERMIT_TIMEOUT_MS`]. Permits affect only latency: a handoff without one is still correct.
 
+use super::download::range_bytes;
 use super::limits::{
     HANDOFF_PERMIT_TIMEOUT_MS, SMALL_COPY_PASS_MAX_BYTES, SMALL_PARTITIONS_PER_PERMIT,
 };
@@ -77,11 +78,7 @@ impl HandoffPermit {
             | InboundMoveEffect::Interrupt
             | InboundMoveEffect::Log(_) => true,
             InboundMoveEffect::CopyRanges { ranges, renew, .. } => {
-                // Saturate, because the byte ranges come from a peer and their sum may overflow.
-                let bytes = ranges.iter().fold(0_u64, |sum, range| {
-                    sum.saturating_add(range.to.saturating_sub(range.from))
-                });
-                renew.is_some() || bytes <= SMALL_COPY_PASS_MAX_BYTES
+                renew.is_some() || range_bytes(ranges) <= SMALL_COPY_PASS_MAX_BYTES
             }
             InboundMoveEffect::CheckLocal
             | InboundMoveEffect::OpenStaging

@@ -95,6 +95,11 @@ impl HandoffCpuBoost {
         }
     }
 
+    /// Whether appends may be waiting for this move.
+    pub(super) fn is_active(&self) -> bool {
+        self.active.get()
+    }
+
     fn set(&self, urgent: bool) {
         if self.active.replace(urgent) == urgent {
             return;

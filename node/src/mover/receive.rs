@@ -1,26 +1,25 @@
-//! Receives segment bytes from the source's bulk channel into the staging.
+//! Writes the bytes of a download into the staging.
 //!
 //! Invariants: bytes are staged in order and verified on arrival; bytes staged before a failure are
 //! kept; checkpoints make them durable without pausing the copy; memory is bounded by the writes in
 //! flight; only a copy outside the freeze waits for the rate limit.
 
+use super::download::{Chunk, Download, DownloadSizes, LogPosition};
+use super::history::micros_since;
 use super::interrupt::{MoveCancelSignal, OperationCancelled};
-use super::limits::{
-    COPY_CHECKPOINT_INTERVAL_MS, COPY_CHUNK_BYTES, COPY_PIPELINE_DEPTH, COPY_REQUEST_MAX_BYTES,
-    FREEZE_RENEWAL_INTERVAL_MS, STREAMS_PER_MOVE,
-};
+use super::limits::{COPY_CHECKPOINT_INTERVAL_MS, COPY_CHUNK_BYTES, FREEZE_RENEWAL_INTERVAL_MS};
 use super::priority::MoverThreadPriority;
 use super::source::{MoveSourceClient, SourceNotInCluster};
 use super::throttle::InboundCopyThrottle;
 use crate::metrics::{DirectionLabel, Metrics, MoveDirection};
-use narad_core::ids::{HandoffId, MoveId, PartitionKey};
+use narad_core::ids::HandoffId;
+use narad_core::moves::attribution::{SourceTimes, TargetTimes, attribute};
+use narad_core::moves::bottleneck::CopyTimes;
 use narad_core::moves::tail::BufferedLogTail;
-use narad_core::moves::target::SegmentByteRange;
-use narad_storage::limits::PAGE_BYTES;
 use narad_storage::{StageBuf, StageError, Staging};
-use narad_wire::bulk::{BulkError, BulkStream, RangeRequest};
+use narad_wire::bulk::BulkError;
+use narad_wire::runtime::thread_busy_time;
 use std::cell::Cell;
-use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
 /// Why copying segments from a move's source stopped early.
@@ -35,8 +34,6 @@ pub(super) enum SegmentCopyError {
     /// The source's address is not known.
     #[error(transparent)]
     Source(#[from] SourceNotInCluster),
-    #[error("the source sent {got} bytes where {want} were asked for")]
-    Short { got: usize, want: usize },
     /// A completely copied segment does not match the source's manifest.
     #[error("a segment is not as its source describes it; the source reads it again")]
     Differs,
@@ -45,197 +42,160 @@ pub(super) enum SegmentCopyError {
     Interrupted,
 }
 
-/// The parameters of one download of segment ranges from a move's source, before or during the freeze.
-pub(super) struct SegmentDownload<'a> {
-    /// The address at which the move's source serves segment bytes.
-    pub(super) addr: &'a str,
-    pub(super) tls: Option<&'a narad_wire::bulk::BulkTls>,
-    pub(super) key: PartitionKey,
-    pub(super) move_id: MoveId,
-    pub(super) token: u64,
+/// How the bytes of one pass, of the drain, or of the time between them are staged.
+pub(super) struct Receiver<'a> {
     pub(super) throttle: Option<&'a InboundCopyThrottle>,
     pub(super) priority: &'a MoverThreadPriority,
     /// The frozen source, whose freeze is renewed as bytes arrive.
     pub(super) renew: Option<(&'a MoveSourceClient, HandoffId)>,
-    pub(super) interrupt: &'a MoveCancelSignal,
+    /// Ends the copy between two writes. The download can go on later.
+    pub(super) stop: &'a MoveCancelSignal,
     pub(super) live_bytes: &'a Cell<u64>,
     pub(super) metrics: &'a Metrics,
-    /// Whether the source's report of its log is saved on disk. Copied bytes are not checkpointed until it is.
-    pub(super) report_is_saved: &'a dyn Fn() -> bool,
+    /// Copied bytes are not checkpointed until the source's report is saved.
+    pub(super) may_checkpoint: &'a dyn Fn() -> bool,
+    /// Where the time goes; `None` while the source may have nothing to send.
+    pub(super) times: Option<&'a Cell<CopyTimes>>,
+    /// The bytes that are known to be missing.
+    pub(super) tail_bytes: u64,
+    pub(super) stripe_bytes: u64,
 }
 
-/// Splits the ranges into requests of at most [`COPY_REQUEST_MAX_BYTES`], which meet at pages. The iterator is lazy
-/// because the lengths come from a peer and may be huge.
-fn pieces(
-    ranges: &[SegmentByteRange],
-    template: RangeRequest,
-) -> impl Iterator<Item = RangeRequest> + '_ {
-    ranges.iter().flat_map(move |range| {
-        let page = range.from - range.from % PAGE_BYTES;
-        let whole = if range.from < range.to {
-            range.to - page
-        } else {
-            0
-        };
-        (0..whole.div_ceil(COPY_REQUEST_MAX_BYTES)).map(move |nth| {
-            let begin = page + nth * COPY_REQUEST_MAX_BYTES;
-            let from = begin.max(range.from);
-            RangeRequest {
-                segment: range.segment,
-                from,
-                len: range.to.min(begin.saturating_add(COPY_REQUEST_MAX_BYTES)) - from,
-                ..template
-            }
-        })
-    })
+/// The target's time since the end of the last piece.
+struct Stopwatch {
+    spent: TargetTimes,
+    lap_began: Instant,
+    busy_before: Duration,
 }
 
-impl SegmentDownload<'_> {
-    /// Copies the ranges. After a failure, the bytes received so far remain staged. `streams` are
-    /// kept for the next copy; if the source has closed a kept stream, the copy reconnects once.
-    pub(super) async fn run(
-        &self,
-        streams: &mut Vec<BulkStream>,
-        staging: &mut Staging,
-        ranges: &[SegmentByteRange],
-    ) -> Result<u64, SegmentCopyError> {
-        let kept = !streams.is_empty();
-        let before = self.live_bytes.get();
-        let mut result = self.copy(streams, staging, ranges).await;
-        let untouched = self.live_bytes.get() == before;
-        if kept && untouched && matches!(result, Err(SegmentCopyError::Bulk(_))) {
-            streams.clear();
-            result = self.copy(streams, staging, ranges).await;
+impl Stopwatch {
+    fn start() -> Self {
+        Self {
+            spent: TargetTimes::default(),
+            lap_began: Instant::now(),
+            busy_before: thread_busy_time(),
         }
-        if result.is_err() {
-            // Close the connections, so that the next copy does not read this one's leftover responses.
-            streams.clear();
-        }
-        result
     }
 
-    async fn copy(
+    fn lap_us(&mut self) -> u64 {
+        micros_since(std::mem::replace(&mut self.lap_began, Instant::now()))
+    }
+
+    fn add_to(&mut self, times: &Cell<CopyTimes>, source: Option<SourceTimes>) {
+        let ended = std::mem::replace(self, Self::start());
+        let busy = self.busy_before.saturating_sub(ended.busy_before);
+        let spent = TargetTimes {
+            busy_us: busy.as_micros() as u64,
+            ..ended.spent
+        };
+        let mut sum = times.get();
+        attribute(&mut sum, spent, source);
+        times.set(sum);
+    }
+}
+
+impl Receiver<'_> {
+    /// Stages the download up to the position `until`, or to its end. After a failure, the bytes received so far remain
+    /// staged.
+    pub(super) async fn run(
         &self,
-        streams: &mut Vec<BulkStream>,
+        download: &mut Download,
         staging: &mut Staging,
-        ranges: &[SegmentByteRange],
-    ) -> Result<u64, SegmentCopyError> {
-        let Some(first) = ranges.first() else {
-            return Ok(0);
-        };
-        let template = RangeRequest {
-            key: self.key,
-            move_id: self.move_id,
-            token: self.token,
-            segment: first.segment,
-            from: 0,
-            len: 0,
-            drain: self.throttle.is_none(),
-        };
-        let lanes = pieces(ranges, template).take(STREAMS_PER_MOVE).count();
-        self.connect(streams, lanes).await?;
-        let mut waiting = pieces(ranges, template).peekable();
-        let mut asked: VecDeque<RangeRequest> = VecDeque::new();
-        let lanes = streams.len().max(1);
-        let (mut next_ask, mut next_read) = (0, 0);
-        let mut copied = 0;
+        until: Option<LogPosition>,
+    ) -> Result<(), SegmentCopyError> {
         let (mut renewed, mut saved) = (Instant::now(), Instant::now());
-        while !(waiting.peek().is_none() && asked.is_empty()) {
-            while asked.len() < lanes * COPY_PIPELINE_DEPTH
-                && let Some(piece) = waiting.peek().copied()
-            {
-                waiting.next();
-                streams[next_ask % lanes].request(piece).await?;
-                asked.push_back(piece);
-                next_ask += 1;
+        let mut watch = Stopwatch::start();
+        while !until.is_some_and(|until| download.has_reached(until)) {
+            self.priority.apply();
+            if let Some(throttle) = self.throttle {
+                // Each source node throttles its own output, so this inbound rate limit matters only with several
+                // sources.
+                self.stop
+                    .run_until_cancelled(throttle.wait_until_repaid())
+                    .await?;
+                watch.spent.throttle_us += watch.lap_us();
             }
-            let Some(piece) = asked.pop_front() else {
+            let sizes = DownloadSizes {
+                chunk_bytes: (self.throttle)
+                    .map_or(COPY_CHUNK_BYTES, InboundCopyThrottle::chunk_bytes),
+                stripe_bytes: self.stripe_bytes,
+            };
+            let Some(chunk) = self
+                .stop
+                .run_until_cancelled(download.next(sizes))
+                .await??
+            else {
                 break;
             };
-            self.read_piece(&mut streams[next_read % lanes], staging, piece)
-                .await?;
-            next_read += 1;
-            copied += piece.len;
+            watch.spent.socket_us += watch.lap_us();
+            let source_times = chunk.source_times;
+            self.write(staging, chunk).await?;
+            // Beside clients, the throttle lets only a few bytes at a time go to the disk.
+            match self
+                .throttle
+                .is_some_and(InboundCopyThrottle::yields_to_clients)
+            {
+                true => watch.spent.throttle_us += watch.lap_us(),
+                false => watch.spent.disk_us += watch.lap_us(),
+            }
+            if let Some(times) = self.times
+                && (source_times.is_some() || !download.sends_pieces)
+            {
+                watch.add_to(times, source_times);
+            }
             self.renew_if_due(&mut renewed);
             let due = saved.elapsed() >= Duration::from_millis(COPY_CHECKPOINT_INTERVAL_MS);
-            if due && self.renew.is_none() && (self.report_is_saved)() {
+            if due && (self.may_checkpoint)() {
                 staging.checkpoint();
                 saved = Instant::now();
             }
         }
-        Ok(copied)
-    }
-
-    async fn connect(
-        &self,
-        streams: &mut Vec<BulkStream>,
-        lanes: usize,
-    ) -> Result<(), SegmentCopyError> {
-        while streams.len() < lanes {
-            let stream = self
-                .interrupt
-                .run_until_cancelled(BulkStream::connect_secure(self.addr, self.tls))
-                .await??;
-            streams.push(stream);
-        }
         Ok(())
     }
 
-    async fn read_piece(
-        &self,
-        stream: &mut BulkStream,
-        staging: &mut Staging,
-        piece: RangeRequest,
-    ) -> Result<(), SegmentCopyError> {
-        let mut at = piece.from;
-        let end = piece.from + piece.len;
-        while at < end {
-            self.priority.apply();
-            let chunk_bytes = self
-                .throttle
-                .map_or(COPY_CHUNK_BYTES, InboundCopyThrottle::chunk_bytes);
-            // An unaligned write needs exclusive access to the file, so only a pass's first write is unaligned.
-            let room = chunk_bytes - (at % PAGE_BYTES) as usize;
-            let want = usize::try_from(end - at).map_or(room, |left| left.min(room));
-            let mut buffer = staging.buffer(want);
-            let got = self
-                .interrupt
-                .run_until_cancelled(stream.read_into(buffer.as_mut()))
-                .await??;
-            if got != want {
-                return Err(SegmentCopyError::Short { got, want });
-            }
-            staging.set_gate(
-                self.throttle
-                    .map(|throttle| throttle.disk_write_limiter().clone()),
-            );
-            staging.write(piece.segment, at, buffer).await?;
-            at += got as u64;
-            if let Some(throttle) = self.throttle {
-                // Each source node throttles its own output, so this inbound rate limit matters only with several
-                // sources.
-                self.interrupt
-                    .run_until_cancelled(throttle.wait_and_charge_bytes(got as u64, piece.len))
-                    .await?;
-            }
-            self.count(got);
+    async fn write(&self, staging: &mut Staging, chunk: Chunk) -> Result<(), StageError> {
+        let len = chunk.bytes.len();
+        staging.set_gate(
+            self.throttle
+                .map(|throttle| throttle.disk_write_limiter().clone()),
+        );
+        staging.write(chunk.segment, chunk.at, chunk.bytes).await?;
+        if let Some(throttle) = self.throttle {
+            throttle.charge(len as u64, self.tail_bytes);
         }
+        self.count(len);
         Ok(())
     }
 
-    /// Writes the log's last bytes, which came with the freeze response, to the staging directory. Returns the bytes
-    /// copied under the freeze.
+    /// Stages the log's last bytes, which came with the capture, but for those that were followed meanwhile.
     pub(super) async fn write_tail_to_staging(
         &self,
         staging: &mut Staging,
         tail: &BufferedLogTail,
-    ) -> Result<u64, SegmentCopyError> {
-        staging.set_gate(None);
-        staging
-            .write(tail.segment, tail.from, StageBuf::copy_of(&tail.bytes))
+    ) -> Result<(), SegmentCopyError> {
+        let last = staging
+            .progress()
+            .pop()
+            .filter(|last| last.id == tail.segment);
+        let at = last.map_or(0, |last| last.durable_len).max(tail.from);
+        let rest = tail
+            .bytes
+            .get((at - tail.from) as usize..)
+            .unwrap_or_default();
+        if !rest.is_empty() {
+            let (segment, bytes) = (tail.segment, StageBuf::copy_of(rest));
+            self.write(
+                staging,
+                Chunk {
+                    segment,
+                    at,
+                    bytes,
+                    source_times: None,
+                },
+            )
             .await?;
-        self.count(tail.bytes.len());
-        Ok(self.live_bytes.get())
+        }
+        Ok(())
     }
 
     fn count(&self, bytes: usize) {

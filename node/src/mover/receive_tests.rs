@@ -1,56 +1,54 @@
 //! Copies over real sockets and real files: bulk server, streams, staging, install.
 
 use super::*;
-use narad_core::ids::{CopyId, Epoch, Offset, PartitionIndex, TopicId, WallMs};
+use crate::mover::download::{DownloadSource, Requests};
+use crate::mover::limits::COPY_REQUEST_MAX_BYTES;
+use futures::future::join;
+use narad_core::ids::{
+    CopyId, Epoch, MoveId, Offset, PartitionIndex, PartitionKey, TopicId, WallMs,
+};
 use narad_core::manifest::{InstallMark, Manifest, SegmentId, SegmentState};
+use narad_core::moves::bottleneck::Bottleneck;
+use narad_core::moves::target::SegmentByteRange;
+use narad_storage::limits::PAGE_BYTES;
 use narad_storage::{Log, Options, Record, layout};
-use narad_wire::bulk::{BulkOptions, BulkServer, SessionTable};
+use narad_wire::bulk::{BulkOptions, BulkServer, BulkStream, RangeRequest, SessionTable};
 use std::net::TcpListener;
 use std::path::Path;
 use std::sync::Arc;
 use tempfile::TempDir;
 
+const STRIPE_BYTES: u64 = 100_000;
+
 #[test]
-fn pieces_cover_the_ranges_in_order_without_overlap() {
+fn requests_cover_the_ranges_in_order_without_overlap_and_go_on_if_they_follow() {
     let segment = |base| SegmentId {
         base: Offset(base),
         epoch: Epoch(1),
     };
-    let ranges = [
-        SegmentByteRange {
-            segment: segment(0),
-            from: 512,
-            to: 2 * COPY_REQUEST_MAX_BYTES + 1_024,
-        },
-        SegmentByteRange {
-            segment: segment(9),
-            from: 0,
-            to: 512,
-        },
-    ];
-    let template = RangeRequest {
-        key: PartitionKey {
-            topic: TopicId(1),
-            partition: PartitionIndex(0),
-        },
-        move_id: MoveId(3),
-        token: 4,
-        segment: segment(0),
-        from: 0,
-        len: 0,
-        drain: false,
+    let range = |base, from, to| SegmentByteRange {
+        segment: segment(base),
+        from,
+        to,
     };
-    let pieces: Vec<_> = pieces(&ranges, template).collect();
-    assert_eq!(pieces.len(), 4);
-    let mut at = 512;
-    for piece in pieces.iter().take(3) {
-        assert_eq!(piece.from, at);
-        assert!(piece.len <= COPY_REQUEST_MAX_BYTES && piece.token == 4);
-        at += piece.len;
-        assert!(at.is_multiple_of(PAGE_BYTES) || at == ranges[0].to);
+    let most = COPY_REQUEST_MAX_BYTES;
+    let ranges = [range(0, 512, 2 * most + 1_024), range(9, 0, 512)];
+    let stripe = STRIPE_BYTES / PAGE_BYTES * PAGE_BYTES;
+    let expected = [
+        range(0, 512, most),
+        range(0, most, 2 * most),
+        range(0, 2 * most, 2 * most + 1_024),
+        range(9, 0, 512),
+        range(9, 512, stripe),
+        range(9, stripe, 2 * stripe),
+    ];
+    for (follows, count) in [(false, 4), (true, 6)] {
+        let mut requests = Requests::new(&ranges, follows);
+        let made: Vec<_> = std::iter::from_fn(|| requests.next(STRIPE_BYTES))
+            .take(6)
+            .collect();
+        assert_eq!(made, expected[..count]);
     }
-    assert_eq!(at, ranges[0].to);
-    assert_eq!((pieces[3].segment, pieces[3].len), (segment(9), 512));
 }
 
 const KEY: PartitionKey = PartitionKey {
@@ -117,6 +115,9 @@ impl SourceNode {
                 })
                 .collect();
             self.log.append(records, None).await.expect("append");
+            let last = self.log.last_segment().expect("a segment");
+            self.sessions
+                .extend(KEY, MOVE, last, || self.log.segment_path(last.0));
         }
     }
 
@@ -155,7 +156,10 @@ struct Target {
     interrupt: MoveCancelSignal,
     live: Cell<u64>,
     metrics: Metrics,
+    priority: MoverThreadPriority,
+    times: Cell<CopyTimes>,
     streams: Vec<BulkStream>,
+    sends_pieces: bool,
 }
 
 impl Target {
@@ -164,7 +168,52 @@ impl Target {
             interrupt: MoveCancelSignal::default(),
             live: Cell::new(0),
             metrics: Metrics::new(),
+            priority: MoverThreadPriority::new(Arc::default()),
+            times: Cell::default(),
             streams: Vec::new(),
+            sends_pieces: true,
+        }
+    }
+
+    fn download(
+        &mut self,
+        addr: &str,
+        ranges: &[SegmentByteRange],
+        drain: bool,
+        follows: bool,
+    ) -> Download {
+        let source = DownloadSource {
+            addr: addr.to_owned(),
+            tls: None,
+            template: RangeRequest {
+                key: KEY,
+                move_id: MOVE,
+                token: TOKEN,
+                segment: SegmentId {
+                    base: Offset(0),
+                    epoch: Epoch(1),
+                },
+                from: 0,
+                len: 0,
+                drain,
+            },
+            sends_pieces: self.sends_pieces,
+        };
+        Download::new(source, std::mem::take(&mut self.streams), ranges, follows)
+    }
+
+    fn receiver<'a>(&'a self, throttle: Option<&'a InboundCopyThrottle>) -> Receiver<'a> {
+        Receiver {
+            throttle,
+            priority: &self.priority,
+            renew: None,
+            stop: &self.interrupt,
+            live_bytes: &self.live,
+            metrics: &self.metrics,
+            may_checkpoint: &|| true,
+            times: Some(&self.times),
+            tail_bytes: 0,
+            stripe_bytes: STRIPE_BYTES,
         }
     }
 
@@ -175,21 +224,13 @@ impl Target {
         ranges: &[SegmentByteRange],
         throttle: Option<&InboundCopyThrottle>,
     ) -> Result<u64, SegmentCopyError> {
-        let receive = SegmentDownload {
-            addr,
-            tls: None,
-            key: KEY,
-            move_id: MOVE,
-            token: TOKEN,
-            throttle,
-            priority: &MoverThreadPriority::new(Arc::default()),
-            renew: None,
-            interrupt: &self.interrupt,
-            live_bytes: &self.live,
-            metrics: &self.metrics,
-            report_is_saved: &|| true,
-        };
-        receive.run(&mut self.streams, staging, ranges).await
+        let mut download = self.download(addr, ranges, throttle.is_none(), false);
+        self.live.set(0);
+        self.receiver(throttle)
+            .run(&mut download, staging, None)
+            .await?;
+        self.streams = download.into_idle_streams();
+        Ok(self.live.get())
     }
 }
 
@@ -224,6 +265,115 @@ async fn all_records(log: &Log) -> Vec<(Offset, Vec<u8>)> {
     out
 }
 
+async fn finish_and_compare(staging: &mut Staging, root: &Path, source: &SourceNode) {
+    let capture = source.manifest();
+    let mark = InstallMark {
+        move_id: MOVE,
+        handoff_id: Some(HandoffId(12)),
+    };
+    let finished = staging.finish(&capture, mark, copy_id(2)).await;
+    finished.expect("equal to the capture");
+    let found = layout::scan(root).await.expect("scan").copies;
+    assert_eq!(found[0].install, Some(mark));
+    assert_eq!((found[0].end, found[0].hwm), (capture.end(), capture.hwm));
+    let (log, _) = Log::open(root, copy_id(2), &small()).await.expect("open");
+    assert_eq!(log.hwm(), source.log.hwm());
+    assert_eq!(all_records(&log).await, all_records(&source.log).await);
+}
+
+#[test]
+fn a_log_is_followed_through_new_segments_the_preparation_and_the_rename_without_a_report() {
+    let (from, to) = (disk_dir(), disk_dir());
+    let (source_root, root) = (from.path().to_owned(), to.path().to_owned());
+    on_executor(from.path(), move || async move {
+        let source = SourceNode::start(&source_root).await;
+        source.append(1_000).await;
+        let (report, mut target) = (source.manifest(), Target::new());
+        let mut staging = Staging::open_or_create(&root, KEY, MOVE, &small())
+            .await
+            .expect("staging");
+        let mut download = target.download(&source.addr, &ranges_of(&report, &[]), true, true);
+        for (round, records) in [20_000, 30, 10_000].into_iter().enumerate() {
+            // The copy is stopped wherever the last append finds it, and goes on.
+            let writing = async {
+                source.append(records).await;
+                target.interrupt.cancel();
+            };
+            let receiver = target.receiver(None);
+            let (_, stopped) = join(writing, receiver.run(&mut download, &mut staging, None)).await;
+            assert!(
+                matches!(stopped, Err(SegmentCopyError::Interrupted)),
+                "{stopped:?}"
+            );
+            target.interrupt.reset();
+            match round {
+                0 => {
+                    staging.expect_tail(64 << 10);
+                    staging
+                        .prepare_install(copy_id(2), &root, &report)
+                        .await
+                        .expect("prepared");
+                }
+                1 => staging.install(&root, copy_id(2)).await.expect("installed"),
+                _ => {
+                    let end = source.log.last_segment();
+                    receiver
+                        .run(&mut download, &mut staging, end)
+                        .await
+                        .expect("drained");
+                }
+            }
+        }
+        assert!(staging.progress().len() > 3, "several segments");
+        finish_and_compare(&mut staging, &root, &source).await;
+        source.sessions.close(KEY, MOVE);
+        let ended = target
+            .receiver(None)
+            .run(&mut download, &mut staging, None)
+            .await;
+        assert!(
+            matches!(
+                ended,
+                Err(SegmentCopyError::Bulk(BulkError::Refused { .. }))
+            ),
+            "{ended:?}"
+        );
+        source.server.stop();
+    });
+}
+
+#[test]
+fn the_source_names_its_throttle_and_a_freeze_lifts_it_for_what_was_asked_before() {
+    let (from, to) = (disk_dir(), disk_dir());
+    let (source_root, root) = (from.path().to_owned(), to.path().to_owned());
+    on_executor(from.path(), move || async move {
+        let source = SourceNode::start(&source_root).await;
+        source.append(20_000).await;
+        let (report, mut target) = (source.manifest(), Target::new());
+        let mut staging = Staging::open_or_create(&root, KEY, MOVE, &small())
+            .await
+            .expect("staging");
+        // At this rate the whole copy would outlast the test.
+        source.server.set_rate_bytes_per_s(200 << 10);
+        let mut download = target.download(&source.addr, &ranges_of(&report, &[]), false, true);
+        let (receiver, begun) = (target.receiver(None), Some((report.segments[0].id, 1)));
+        receiver
+            .run(&mut download, &mut staging, begun)
+            .await
+            .expect("begun");
+        assert_eq!(target.times.get().bottleneck(), Some(Bottleneck::Throttle));
+        source.server.set_rate_bytes_per_s(1);
+        source.sessions.set_frozen(KEY, MOVE, true);
+        let end = source.log.last_segment();
+        receiver
+            .run(&mut download, &mut staging, end)
+            .await
+            .expect("drained");
+        assert_eq!(target.live.get(), report.total_bytes());
+        source.server.stop();
+    });
+}
+
 #[test]
 fn a_copy_with_passes_and_a_drain_is_the_source_bit_for_bit() {
     let (from, to) = (disk_dir(), disk_dir());
@@ -237,6 +387,8 @@ fn a_copy_with_passes_and_a_drain_is_the_source_bit_for_bit() {
         let mut target = Target::new();
         let mut total = 0;
         for more in [3_000, 500, 0] {
+            // The streams are kept, and serve both kinds of request.
+            target.sends_pieces = !target.sends_pieces;
             let manifest = source.manifest();
             let ranges = ranges_of(&manifest, &staging.progress());
             total += target
@@ -249,25 +401,12 @@ fn a_copy_with_passes_and_a_drain_is_the_source_bit_for_bit() {
         let capture = source.manifest();
         assert!(capture.segments.len() > 2, "several segments");
         assert_eq!(total, capture.total_bytes());
-        let mark = InstallMark {
-            move_id: MOVE,
-            handoff_id: Some(HandoffId(12)),
-        };
         staging
             .prepare_install(copy_id(2), &root, &capture)
             .await
             .expect("prepared");
         staging.install(&root, copy_id(2)).await.expect("installed");
-        staging
-            .finish(&capture, mark, copy_id(2))
-            .await
-            .expect("equal to the capture");
-        let found = layout::scan(&root).await.expect("scan").copies;
-        assert_eq!(found[0].install, Some(mark));
-        assert_eq!((found[0].end, found[0].hwm), (capture.end(), capture.hwm));
-        let (log, _) = Log::open(&root, copy_id(2), &small()).await.expect("open");
-        assert_eq!(log.hwm(), source.log.hwm());
-        assert_eq!(all_records(&log).await, all_records(&source.log).await);
+        finish_and_compare(&mut staging, &root, &source).await;
         source.server.stop();
     });
 }

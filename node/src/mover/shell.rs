@@ -3,10 +3,13 @@
 //! Invariants: every effect is answered by exactly one input; local disk failures, network failures
 //! and refusals are distinct inputs; the source's report is durable before the worker relies on it.
 
+mod copying;
 mod damage;
+mod session;
 mod staged;
 
 use super::PartitionMover;
+use super::download::{Download, LogPosition};
 use super::history::{CopiedBytesAndTime, MoveFreezeTimings, micros_since};
 use super::interrupt::MoveCancelSignal;
 use super::permit::HandoffPermit;
@@ -15,18 +18,17 @@ use super::report_file::SavedMoveSourceReport;
 use super::source::MoveSourceClient;
 use crate::messages::{LocalPartitionCopyState, MoveStepRequest, ProposeError};
 use futures::future::join;
-use narad_core::ids::{CopyId, Epoch, HandoffId, MoveId, NodeId, PartitionKey};
+use narad_core::ids::{CopyId, Epoch, MoveId, NodeId, PartitionKey};
 use narad_core::manifest::SegmentState;
 use narad_core::meta::{Command, Reply};
-use narad_core::moves::Steer;
+use narad_core::moves::bottleneck::CopyTimes;
 use narad_core::moves::tail::BufferedLogTail;
 use narad_core::moves::target::{
     ConfirmedAssignment, InboundMoveEffect, InboundMoveInput, OwnerLiveness, ProposeOutcome,
     SourcePartitionReport,
 };
-use narad_storage::{InstalledCopy, Staging};
+use narad_storage::{InstalledCopy, StageError, Staging};
 use narad_wire::bulk::BulkStream;
-use narad_wire::convert::CopyManifest;
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 use std::time::{Duration, Instant};
@@ -41,7 +43,24 @@ pub(super) struct InboundMoveDriver {
     /// The move's staging directory, kept open between operations. Each operation takes it and puts it back.
     staging: RefCell<Option<Staging>>,
     streams: RefCell<Vec<BulkStream>>,
+    /// The first stream, which connects while the session opens.
+    connecting: Cell<Option<glommio::Task<Option<BulkStream>>>>,
+    /// The download that follows the source's log, between two uses.
+    download: Cell<Option<Download>>,
+    /// What the state machine allows beside the current operation.
+    is_following: Cell<bool>,
+    /// What failed at the staging beside an operation. The next pass or the drain reports it.
+    following_error: Cell<Option<StageError>>,
+    /// The shard's update of the standby lease table, if one may be running.
+    lease_update: RefCell<Option<glommio::Task<()>>>,
+    /// Inputs that precede the answer of the current operation.
+    events: RefCell<Vec<InboundMoveInput>>,
     token: Cell<u64>,
+    sends_pieces: Cell<bool>,
+    /// The shortest call to the source.
+    round_trip_us: Cell<Option<u64>>,
+    /// The end of the log, as the source last reported it.
+    source_end: Cell<Option<LogPosition>>,
     /// The partition's size and write rate, as the source last reported them.
     source_bytes: Cell<u64>,
     write_bytes_per_s: Cell<u64>,
@@ -64,6 +83,7 @@ pub(super) struct InboundMoveDriver {
     copied: Cell<CopiedBytesAndTime>,
     /// When the copy in progress began.
     copying: Cell<Option<Instant>>,
+    times: Cell<CopyTimes>,
     pub(super) freeze: Cell<MoveFreezeTimings>,
     /// Whether the proposed ownership change is a forced promotion, because the source is dead.
     pub(super) promoted: Cell<bool>,
@@ -108,7 +128,17 @@ impl InboundMoveDriver {
             source,
             staging: RefCell::new(None),
             streams: RefCell::new(Vec::new()),
+            connecting: Cell::new(None),
+            download: Cell::new(None),
+            is_following: Cell::new(false),
+            following_error: Cell::new(None),
+            lease_update: RefCell::new(None),
+            events: RefCell::default(),
             token: Cell::new(0),
+            sends_pieces: Cell::new(false),
+            round_trip_us: Cell::new(None),
+            source_end: Cell::new(None),
+            times: Cell::default(),
             source_bytes: Cell::new(0),
             write_bytes_per_s: Cell::new(0),
             tail: Cell::new(None),
@@ -132,10 +162,30 @@ impl InboundMoveDriver {
         self.copied.get().plus(self.live_bytes.get(), running_us)
     }
 
+    /// Where this move's time has gone so far.
+    pub(super) fn copy_times(&self) -> CopyTimes {
+        self.times.get()
+    }
+
+    /// What has happened beside the operation that has just ended.
+    pub(super) fn take_events(&self) -> Vec<InboundMoveInput> {
+        self.events.take()
+    }
+
     /// Performs the I/O that the move's state machine has requested, and returns the result as its next input.
-    pub(super) async fn perform_effect(&self, effect: InboundMoveEffect) -> InboundMoveInput {
+    pub(super) async fn perform_effect(
+        &self,
+        effect: InboundMoveEffect,
+        is_following: bool,
+    ) -> InboundMoveInput {
         self.permit.release_unless_needed_for(&effect);
         self.boost.update_for_move_step(&effect);
+        self.is_following.set(is_following);
+        // Closing the streams can wait until the freeze is over. No step inside it reads them any more.
+        if !is_following && !self.boost.is_active() {
+            self.download.set(None);
+            self.following_error.set(None);
+        }
         match effect {
             InboundMoveEffect::CheckLocal => self.check_local().await,
             InboundMoveEffect::OpenStaging => self.open_staging().await,
@@ -160,7 +210,9 @@ impl InboundMoveDriver {
             InboundMoveEffect::PrepareInstall { next, report } => {
                 self.prepare_install(next, report).await
             }
-            InboundMoveEffect::Propose(command) => self.propose(command).await,
+            InboundMoveEffect::Propose(command) => {
+                self.while_following(self.propose(command)).await
+            }
             InboundMoveEffect::FreezeSource { handoff_id } => self.freeze_source(handoff_id).await,
             InboundMoveEffect::FinishStaging {
                 capture,
@@ -208,96 +260,6 @@ impl InboundMoveDriver {
         }
     }
 
-    async fn open_source(&self) -> InboundMoveInput {
-        let opening = async {
-            let mut copy = self.source.open_copy_session(self.epoch).await?;
-            if self.recheck_suspect_segments().await? {
-                (copy, _) = self.source.refresh_manifest(None).await?;
-            }
-            self.follow_leases(copy.bulk_token).await;
-            Ok::<_, super::source::MoveSourceCallError>(copy)
-        };
-        match self.interrupt.run_until_cancelled(opening).await {
-            Ok(Ok(copy)) => {
-                self.note_source(&copy);
-                InboundMoveInput::SourceOpened {
-                    manifest: copy.manifest,
-                    write_bytes_per_s: copy.write_bytes_per_s,
-                }
-            }
-            Ok(Err(error)) => error.into(),
-            Err(_) => InboundMoveInput::Interrupted,
-        }
-    }
-
-    fn note_source(&self, copy: &CopyManifest) {
-        self.token.set(copy.bulk_token);
-        self.source_bytes.set(total_bytes(&copy.manifest.segments));
-        self.write_bytes_per_s.set(copy.write_bytes_per_s);
-        self.damage.borrow_mut().set_source_manifest(&copy.manifest);
-    }
-
-    /// Has the shard copy the source's lease changes ahead of time, so that few remain at the ownership change.
-    async fn follow_leases(&self, bulk_token: u64) {
-        let (key, epoch) = (self.key, self.epoch);
-        let request = |answer| MoveStepRequest::FollowLeases {
-            copy: CopyId { key, epoch },
-            bulk_token,
-            answer,
-        };
-        // The request fails only when the node is stopping.
-        let _ = self
-            .mover
-            .ctx
-            .shard_for_partition(key)
-            .send_and_await_reply(request)
-            .await;
-    }
-
-    async fn refresh(&self, steer: Option<Steer>) -> InboundMoveInput {
-        let refreshing = async {
-            // Measure the uncopied tail of the log last, because it grows while the leases are copied.
-            self.follow_leases(self.token.get()).await;
-            self.source.refresh_manifest(steer).await
-        };
-        match self.interrupt.run_until_cancelled(refreshing).await {
-            Ok(Ok((copy, steering))) => {
-                self.note_source(&copy);
-                let (manifest, write_bytes_per_s) = (copy.manifest, copy.write_bytes_per_s);
-                if steering {
-                    InboundMoveInput::Steered {
-                        manifest,
-                        write_bytes_per_s,
-                    }
-                } else {
-                    InboundMoveInput::Refreshed {
-                        manifest,
-                        write_bytes_per_s,
-                    }
-                }
-            }
-            Ok(Err(error)) => error.into(),
-            Err(_) => InboundMoveInput::Interrupted,
-        }
-    }
-
-    async fn check_prefixes(&self, staged: &[SegmentState]) -> InboundMoveInput {
-        let mut matching = Vec::new();
-        for segment in staged {
-            match self
-                .interrupt
-                .run_until_cancelled(self.source.segment_prefix_matches(segment))
-                .await
-            {
-                Ok(Ok(true)) => matching.push(segment.id),
-                Ok(Ok(false)) => {}
-                Ok(Err(error)) => return error.into(),
-                Err(_) => return InboundMoveInput::Interrupted,
-            }
-        }
-        InboundMoveInput::PrefixesChecked { matching }
-    }
-
     async fn propose(&self, command: Command) -> InboundMoveInput {
         let flip = matches!(command, Command::CompleteMove { .. });
         if matches!(command, Command::BeginHandoff { .. }) {
@@ -343,38 +305,6 @@ impl InboundMoveDriver {
         if let Some((copy, installed)) = self.installed.take() {
             let shard = self.mover.ctx.shard_for_partition(self.key);
             let _ = shard.try_send(MoveStepRequest::Installed { copy, installed }.into());
-        }
-    }
-
-    async fn freeze_source(&self, handoff_id: HandoffId) -> InboundMoveInput {
-        self.freeze.set(MoveFreezeTimings {
-            requested_at: Some(Instant::now()),
-            ..MoveFreezeTimings::default()
-        });
-        let staged = self
-            .staging
-            .borrow()
-            .as_ref()
-            .and_then(|staging| staging.progress().pop());
-        match self
-            .interrupt
-            .run_until_cancelled(self.source.freeze_partition(handoff_id, staged))
-            .await
-        {
-            Ok(Ok(capture)) => {
-                self.tail.set(capture.tail);
-                let mut freeze = self.freeze.get();
-                freeze.split.settle_us = capture.settle_us;
-                self.freeze.set(freeze);
-                self.damage
-                    .borrow_mut()
-                    .set_source_manifest(&capture.manifest);
-                InboundMoveInput::Frozen {
-                    capture: capture.manifest,
-                }
-            }
-            Ok(Err(error)) => error.into(),
-            Err(_) => InboundMoveInput::Interrupted,
         }
     }
 

@@ -105,11 +105,11 @@ impl MoveSourceClient {
         })
     }
 
-    /// Opens a session at the move's source for copying the partition.
+    /// Opens a session at the move's source for copying the partition. Also returns whether the source sends pieces.
     pub(super) async fn open_copy_session(
         &self,
         epoch: Epoch,
-    ) -> Result<CopyManifest, MoveSourceCallError> {
+    ) -> Result<(CopyManifest, bool), MoveSourceCallError> {
         let (peer, addr) = self.peer().await?;
         let mut request = peer.open_copy_request();
         write_partition_key(request.get().init_partition(), self.key);
@@ -119,7 +119,7 @@ impl MoveSourceClient {
         let deadline = Duration::from_millis(COPY_SESSION_CALL_TIMEOUT_MS);
         let result = call(deadline, request.send(), |answer| {
             check(answer.has_error(), answer.get_error())?;
-            read_copy_manifest(answer.get_manifest()?)
+            read_copy_manifest(answer.get_manifest()?).map(|copy| (copy, answer.get_sends_pieces()))
         })
         .await;
         self.classify(&addr, result)
@@ -202,20 +202,24 @@ impl MoveSourceClient {
         self.classify(&addr, result)
     }
 
-    /// Stops appends at the source and fetches its final manifest, with the bytes after `staged` if they are few.
+    /// Stops appends at the source and fetches its final manifest, with the bytes after `staged` if they are few and
+    /// `wants_tail`.
     pub(super) async fn freeze_partition(
         &self,
         handoff_id: HandoffId,
         staged: Option<SegmentState>,
+        wants_tail: bool,
     ) -> Result<FrozenLogSnapshot, MoveSourceCallError> {
         let (peer, addr) = self.peer().await?;
         let mut request = peer.freeze_request();
         write_partition_key(request.get().init_partition(), self.key);
         request.get().set_move_id(self.move_id.0);
         request.get().set_handoff_id(handoff_id.0);
-        let last = request.get().init_staged();
-        if let Some(staged) = &staged {
-            write_segment(last, staged);
+        if wants_tail {
+            let last = request.get().init_staged();
+            if let Some(staged) = &staged {
+                write_segment(last, staged);
+            }
         }
         let ttl_ms = self.ctx.config.moves.freeze_ttl_ms;
         let deadline = Duration::from_millis(FREEZE_CALL_TIMEOUT_MS.min(ttl_ms / 5 * 4));

@@ -60,11 +60,12 @@ pub(super) async fn run_inbound_move(mover: Rc<PartitionMover>, mut machine: Inb
                     InboundMoveEffect::Done { outcome } => ended = Some(outcome),
                     wanted => {
                         shell.interrupt.reset();
+                        let (shell, is_following) = (&shell, machine.is_following());
                         let step = steps::run_with_move_failpoint(
                             key,
                             (&owner, move_id),
                             wanted,
-                            |effect| shell.perform_effect(effect),
+                            move |effect| shell.perform_effect(effect, is_following),
                         );
                         operation = Some(step.boxed_local());
                     }
@@ -79,6 +80,7 @@ pub(super) async fn run_inbound_move(mover: Rc<PartitionMover>, mut machine: Inb
         match next(&mut operation, &mut meta).await {
             Wakeup::Answer(input) => {
                 operation = None;
+                inputs.extend(shell.take_events());
                 inputs.push_back(input);
             }
             Wakeup::Meta => {

@@ -18,7 +18,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-/// The node's token bucket, which may go into debt by one request. Later requests wait until the debt is repaid.
+/// The node's token bucket, which may go into debt by one chunk of each copy. Later chunks wait until the debt is repaid.
 pub(super) struct CopyTokenBucket {
     pace: Arc<SharedCopyThrottleState>,
     level: Mutex<Level>,
@@ -110,9 +110,13 @@ impl InboundCopyThrottle {
         }
     }
 
-    /// Refills the bucket and takes `bytes` from it, or returns how long to wait before trying
-    /// again.
-    fn wait_at(&self, now: Instant, bytes: u64) -> Option<Duration> {
+    /// Whether the copy's writes give way to those of clients.
+    pub(super) fn yields_to_clients(&self) -> bool {
+        CopyThrottleLimits::yields_to_client_io(self.in_flight_bytes())
+    }
+
+    /// Refills the bucket. If it is in debt, returns how long to wait before asking again.
+    fn wait_at(&self, now: Instant) -> Option<Duration> {
         let mut level = self.bucket.level();
         let rate = level.bytes_per_s? as f64;
         let earned = now.duration_since(level.refilled_at).as_secs_f64() * rate;
@@ -120,29 +124,30 @@ impl InboundCopyThrottle {
         // The burst covers short pauses, and the reordering between the streams of one move: bytes
         // are sent evenly but consumed range by range.
         let burst = (rate / 10.0).max(THROTTLE_BURST_BYTES as f64);
-        let tokens = (level.tokens + earned).min(burst);
-        if tokens >= 0.0 {
-            level.tokens = tokens - bytes as f64;
-            return None;
-        }
-        level.tokens = tokens;
-        let wait = Duration::from_secs_f64(-tokens / rate);
-        Some(wait.clamp(
-            Duration::from_millis(1),
-            Duration::from_millis(THROTTLE_SLEEP_MAX_MS),
-        ))
+        level.tokens = (level.tokens + earned).min(burst);
+        (level.tokens < 0.0).then(|| {
+            Duration::from_secs_f64(-level.tokens / rate).clamp(
+                Duration::from_millis(1),
+                Duration::from_millis(THROTTLE_SLEEP_MAX_MS),
+            )
+        })
     }
 
-    /// Takes tokens for received `bytes`, after waiting until the token bucket is out of debt. Dropping the future
-    /// takes none.
-    pub(super) async fn wait_and_charge_bytes(&self, bytes: u64, range_bytes: u64) {
-        while let Some(wait) = self.wait_at(Instant::now(), bytes) {
+    /// Waits until the token bucket is out of debt.
+    pub(super) async fn wait_until_repaid(&self) {
+        while let Some(wait) = self.wait_at(Instant::now()) {
             glommio::timer::sleep(wait).await;
         }
+    }
+
+    /// Takes tokens for received `bytes` of a copy that lacked `tail_bytes`.
+    pub(super) fn charge(&self, bytes: u64, tail_bytes: u64) {
+        // Without a limit the count means nothing, and a new limit resets it.
+        self.bucket.level().tokens -= bytes as f64;
         let pace = &self.bucket.pace;
         pace.received_bytes.fetch_add(bytes, Ordering::Relaxed);
         pace.longest_range_bytes
-            .fetch_max(range_bytes, Ordering::Relaxed);
+            .fetch_max(tail_bytes, Ordering::Relaxed);
     }
 
     #[cfg(test)]
@@ -163,16 +168,17 @@ mod tests {
     #[test]
     fn a_limit_is_kept_over_time_and_none_is_none() {
         let throttle = InboundCopyThrottle::new(CopyTokenBucket::new(Arc::default()));
-        let start = Instant::now();
-        assert_eq!(throttle.wait_at(start, u64::MAX), None);
+        throttle.charge(1 << 40, 0);
+        assert_eq!(throttle.wait_at(Instant::now()), None);
         throttle.set_rate_limit(Some(1_000_000));
         let mut now = Instant::now();
         let begin = now;
         let mut taken = 0;
         for _ in 0..100 {
-            while let Some(wait) = throttle.wait_at(now, 100_000) {
+            while let Some(wait) = throttle.wait_at(now) {
                 now += wait;
             }
+            throttle.charge(100_000, 0);
             taken += 100_000;
         }
         let seconds = now.duration_since(begin).as_secs_f64();
@@ -190,8 +196,9 @@ mod tests {
         let [first, second] = [(); 2].map(|()| InboundCopyThrottle::new(bucket.clone()));
         first.set_rate_limit(Some(1_000));
         let now = Instant::now();
-        assert_eq!(first.wait_at(now, 1_000_000), None);
-        assert!(second.wait_at(now, 1).is_some());
+        assert_eq!(first.wait_at(now), None);
+        first.charge(1_000_000, 0);
+        assert!(second.wait_at(now).is_some());
     }
 
     #[test]
@@ -199,9 +206,9 @@ mod tests {
         let throttle = InboundCopyThrottle::new(CopyTokenBucket::new(Arc::default()));
         throttle.set_rate_limit(Some(1));
         let now = Instant::now();
-        throttle.wait_at(now, 1_000_000);
-        assert!(throttle.wait_at(now, 1).is_some());
+        throttle.charge(1_000_000, 0);
+        assert!(throttle.wait_at(now).is_some());
         throttle.set_rate_limit(None);
-        assert_eq!(throttle.wait_at(now, 1), None);
+        assert_eq!(throttle.wait_at(now), None);
     }
 }

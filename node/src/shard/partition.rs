@@ -205,6 +205,7 @@ impl Partition {
         partition.log.on_durable(move |bytes| {
             if let Some(partition) = weak.upgrade() {
                 partition.writes.borrow_mut().add(mono_ms(), bytes);
+                partition.publish_durable_group();
                 partition.publish_readiness();
             }
         });

@@ -218,3 +218,16 @@ pub async fn wait_len(file: &Path, bytes: u64) {
         glommio::timer::sleep(std::time::Duration::from_millis(2)).await;
     }
 }
+
+/// The manifest with only its first `bytes` in the segments.
+pub(crate) fn cut_to_bytes(
+    manifest: &narad_core::manifest::Manifest,
+    mut bytes: u64,
+) -> narad_core::manifest::Manifest {
+    let mut cut = manifest.clone();
+    for segment in &mut cut.segments {
+        segment.durable_len = segment.durable_len.min(bytes);
+        bytes -= segment.durable_len;
+    }
+    cut
+}

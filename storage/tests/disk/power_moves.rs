@@ -99,7 +99,12 @@ async fn move_into(
     let synced = staging.progress();
     // A short tail lands in these zeros, and a long one goes beyond them.
     staging.expect_tail(1);
-    install(&mut staging, live, 2, early).await;
+    staging.prepare_install(copy(2), live, early).await.unwrap();
+    // Followed bytes arrive before and after the rename, and stop inside frames.
+    let (staged_bytes, end_bytes) = (early.total_bytes(), capture.total_bytes());
+    let followed_bytes = (staged_bytes + end_bytes) / 2 + 100;
+    pass(log, &mut staging, &cut_to_bytes(capture, followed_bytes)).await;
+    staging.install(live, copy(2)).await.unwrap();
     recorder.acked(INSTALLED);
     pass(log, &mut staging, capture).await;
     staging.finish(capture, mark(), copy(2)).await.unwrap();

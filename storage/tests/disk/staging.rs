@@ -440,6 +440,64 @@ fn hidden_records_stay_hidden_until_an_append_passes_them_also_after_a_second_mo
 }
 
 #[test]
+fn a_promotion_drops_the_frame_inside_which_the_followed_bytes_stop() {
+    run("stage-followed", |root| async move {
+        const LEN: usize = 9_000;
+        let small = narad_storage::Options {
+            segment_bytes: 40 << 10,
+            ..options()
+        };
+        let log = Log::create(&root.join("source"), copy(1), &small)
+            .await
+            .unwrap();
+        log.append(records(0, 1, LEN), None).await.unwrap();
+        let report = log.manifest();
+        for n in 1..7 {
+            log.append(records(n, 1, LEN), None).await.unwrap();
+        }
+        let whole = log.manifest();
+        assert!(whole.segments.len() > 1);
+        for bytes in (report.total_bytes()..whole.total_bytes()).step_by(2_560) {
+            let at = root.join(bytes.to_string());
+            let mut staging = open_staging(&at).await;
+            pass(&log, &mut staging, &cut_to_bytes(&whole, bytes), 4096).await;
+            let capture = Manifest {
+                segments: staging.progress(),
+                ..report.clone()
+            };
+            let (end, promoted) = (
+                capture.end(),
+                InstallMark {
+                    handoff_id: None,
+                    ..mark()
+                },
+            );
+            install(&mut staging, &at, 2, &report).await;
+            staging.finish(&capture, promoted, copy(2)).await.unwrap();
+            let verified = narad_storage::offline::verify(&at).unwrap();
+            assert!(verified.is_clean(), "{bytes}: {verified:?}");
+            let (new, found) = Log::open(&at, copy(2), &small).await.unwrap();
+            assert_eq!(
+                (new.hwm(), new.end(), &found.damage[..]),
+                (Offset(1), end, &[][..]),
+                "{bytes}"
+            );
+            new.append(records(end.0, 2, LEN), None).await.unwrap();
+            new.close().await.unwrap();
+            let (new, found) = Log::open(&at, copy(2), &small).await.unwrap();
+            assert!(found.damage.is_empty(), "{bytes}: {found:?}");
+            expect_numbers(&new, 0..end.0 + 2, LEN).await;
+            // The promoted log moves on as it is.
+            let (next, manifest) = (at.join("next"), new.manifest());
+            let mut staging = open_staging(&next).await;
+            pass(&new, &mut staging, &manifest, 4096).await;
+            install(&mut staging, &next, 3, &manifest).await;
+            staging.finish(&manifest, mark(), copy(3)).await.unwrap();
+        }
+    });
+}
+
+#[test]
 fn an_empty_partition_and_a_trimmed_one_move_too() {
     run("stage-empty", |root| async move {
         let (a, b, c) = (root.join("a"), root.join("b"), root.join("c"));

@@ -8,7 +8,7 @@
 //! | --- | --- | --- | --- | --- |
 //! | magic `NRDQ` | 4 | | magic `NRDA` | 4 |
 //! | version (1) | 2 | | version (1) | 2 |
-//! | kind (1: range) | 2 | | status | 2 |
+//! | kind (1: range, 2: [pieces](super::Piece)) | 2 | | status | 2 |
 //! | topic incarnation | 8 | | CRC of the request that it answers | 4 |
 //! | partition | 4 | | zero | 4 |
 //! | flags (1: drain) | 4 | | from | 8 |
@@ -31,8 +31,16 @@ pub const RESPONSE_BYTES: usize = 48;
 pub const VERSION: u16 = 1;
 
 const REQUEST_MAGIC: [u8; 4] = *b"NRDQ";
-const KIND_RANGE: u16 = 1;
 const FLAG_DRAIN: u32 = 1;
+
+/// How a request is answered. The numbers are stable.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum RequestKind {
+    /// At once and whole, or not at all.
+    Range = 1,
+    /// In pieces, as its bytes become durable.
+    Pieces = 2,
+}
 
 /// A request for bytes of one segment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -178,8 +186,8 @@ impl Writer<'_> {
     }
 }
 
-struct Reader<'a> {
-    bytes: &'a [u8],
+pub(super) struct Reader<'a> {
+    pub(super) bytes: &'a [u8],
 }
 
 impl Reader<'_> {
@@ -193,11 +201,11 @@ impl Reader<'_> {
         u16::from_le_bytes(self.take())
     }
 
-    fn u32(&mut self) -> u32 {
+    pub(super) fn u32(&mut self) -> u32 {
         u32::from_le_bytes(self.take())
     }
 
-    fn u64(&mut self) -> u64 {
+    pub(super) fn u64(&mut self) -> u64 {
         u64::from_le_bytes(self.take())
     }
 }
@@ -226,6 +234,10 @@ impl RangeRequest {
     /// Returns the header, and the CRC that its response will carry.
     #[must_use]
     pub fn encode(&self) -> ([u8; REQUEST_BYTES], u32) {
+        self.encode_as(RequestKind::Range)
+    }
+
+    pub(super) fn encode_as(&self, kind: RequestKind) -> ([u8; REQUEST_BYTES], u32) {
         let mut bytes = [0; REQUEST_BYTES];
         let mut w = Writer {
             out: &mut bytes,
@@ -233,7 +245,7 @@ impl RangeRequest {
         };
         w.put(&REQUEST_MAGIC);
         w.put(&VERSION.to_le_bytes());
-        w.put(&KIND_RANGE.to_le_bytes());
+        w.put(&(kind as u16).to_le_bytes());
         w.put(&self.key.topic.0.to_le_bytes());
         w.put(&self.key.partition.0.to_le_bytes());
         let flags = if self.drain { FLAG_DRAIN } else { 0 };
@@ -255,14 +267,23 @@ impl RangeRequest {
     /// # Errors
     /// [`HeaderError`] if a check fails.
     pub fn decode(bytes: &[u8; REQUEST_BYTES]) -> Result<(Self, u32), HeaderError> {
+        Self::decode_with_kind(bytes).map(|(request, _, crc)| (request, crc))
+    }
+
+    pub(super) fn decode_with_kind(
+        bytes: &[u8; REQUEST_BYTES],
+    ) -> Result<(Self, RequestKind, u32), HeaderError> {
         let mut r = checked(bytes, REQUEST_MAGIC)?;
-        let kind = r.u16();
-        if kind != KIND_RANGE {
-            return Err(HeaderError::Unknown {
-                what: "kind",
-                number: kind,
-            });
-        }
+        let kind = match r.u16() {
+            1 => RequestKind::Range,
+            2 => RequestKind::Pieces,
+            number => {
+                return Err(HeaderError::Unknown {
+                    what: "kind",
+                    number,
+                });
+            }
+        };
         let topic = TopicId(r.u64());
         let partition = PartitionIndex(r.u32());
         // Unknown flags from a newer peer are ignored.
@@ -280,7 +301,7 @@ impl RangeRequest {
             drain,
         };
         let _zero = r.u32();
-        Ok((request, r.u32()))
+        Ok((request, kind, r.u32()))
     }
 }
 

@@ -4,7 +4,6 @@
 //! Invariants: no executor waits for a disk or socket of the bulk channel; the threads may run on
 //! any core of the process, whichever thread started them; every thread ends when the server stops.
 
-use super::pacer::SendRateLimiter;
 use super::reads::{DiskReadLimiter, ReadScheduler};
 use super::requests::{refuse_stream_as_busy, serve_range_requests};
 use super::secure::{BulkConnection, BulkTls, OnUnauthenticated};
@@ -127,7 +126,6 @@ impl BulkServer {
             refused: AtomicU64::new(0),
             interrupted: AtomicU64::new(0),
             stopping: AtomicBool::new(false),
-            pacer: SendRateLimiter::default(),
             reads: DiskReadLimiter::new(options.disk_lock, options.schedule_read),
             low_priority: AtomicBool::new(false),
             streams: Mutex::default(),
@@ -173,7 +171,7 @@ impl BulkServer {
 
     /// Limits all streams together, in bytes/s; 0 lifts the limit. Takes effect at the next chunk.
     pub fn set_rate_bytes_per_s(&self, bytes_per_s: u64) {
-        self.shared.pacer.set_rate(bytes_per_s);
+        self.shared.sessions.pacer.set_rate(bytes_per_s);
     }
 
     /// Limits the bytes that all streams read from disk at once; a single larger chunk is still admitted. There is no
@@ -201,7 +199,7 @@ impl BulkServer {
             return;
         };
         self.shared.stopping.store(true, Ordering::SeqCst);
-        self.shared.pacer.wake_waiters();
+        self.shared.sessions.wake_senders();
         self.shared.reads.wake_waiters();
         // Wakes a blocked accept on Linux; std has no such call for listeners.
         let _ =

@@ -9,12 +9,12 @@
 //! [`BULK_OVERSLEEP_CREDIT_US`]: crate::limits::BULK_OVERSLEEP_CREDIT_US
 
 use crate::limits;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Condvar, Mutex};
 use std::time::{Duration, Instant};
 
 /// Spaces out sends to a rate in bytes/s; 0 means unlimited.
-#[derive(Default)]
+#[derive(Debug, Default)]
 pub(super) struct SendRateLimiter {
     bytes_per_s: AtomicU64,
     /// The time until which the bytes admitted so far use up the rate limit.
@@ -35,9 +35,14 @@ impl SendRateLimiter {
         len.min(piece)
     }
 
-    /// Waits until the rate limit allows `bytes` more, the limit changes, or the server stops. `mid_range`: the bytes
-    /// continue a range.
-    pub(super) fn wait_for_rate_limit(&self, bytes: usize, mid_range: bool, stopping: &AtomicBool) {
+    /// Waits until the rate limit allows `bytes` more, the limit changes, or the sender `is_released`. `mid_range`: the
+    /// bytes continue a range.
+    pub(super) fn wait_for_rate_limit(
+        &self,
+        bytes: usize,
+        mid_range: bool,
+        is_released: impl Fn() -> bool,
+    ) {
         let rate = self.bytes_per_s.load(Ordering::Relaxed);
         if rate == 0 {
             return;
@@ -58,7 +63,7 @@ impl SendRateLimiter {
         loop {
             let left = mine.saturating_duration_since(Instant::now());
             let same_rate = self.bytes_per_s.load(Ordering::Relaxed) == rate;
-            if left.is_zero() || !same_rate || stopping.load(Ordering::Relaxed) {
+            if left.is_zero() || !same_rate || is_released() {
                 return;
             }
             (paid_at, _) = self
@@ -81,7 +86,7 @@ impl SendRateLimiter {
         self.changed.notify_all();
     }
 
-    /// Wakes waiting threads, so that they notice a stopping server.
+    /// Wakes waiting threads, so that they notice a stopping server or a freeze.
     pub(super) fn wake_waiters(&self) {
         drop(
             self.paid_at
@@ -119,25 +124,25 @@ mod tests {
 
     #[test]
     fn bytes_are_paid_for_before_they_leave_also_the_first() {
-        let (pacer, stopping) = (SendRateLimiter::default(), AtomicBool::new(false));
+        let pacer = SendRateLimiter::default();
         pacer.set_rate(1 << 20);
         let began = Instant::now();
-        pacer.wait_for_rate_limit(64 << 10, false, &stopping);
+        pacer.wait_for_rate_limit(64 << 10, false, || false);
         let first = began.elapsed();
         // A sixteenth of a second for a sixteenth of the bytes.
         assert!(first >= Duration::from_millis(62), "{first:?}");
-        pacer.wait_for_rate_limit(64 << 10, false, &stopping);
+        pacer.wait_for_rate_limit(64 << 10, false, || false);
         assert!(began.elapsed() >= Duration::from_millis(124));
     }
 
     #[test]
     fn a_pause_saves_up_a_burst_and_no_more() {
-        let (pacer, stopping) = (SendRateLimiter::default(), AtomicBool::new(false));
+        let pacer = SendRateLimiter::default();
         pacer.set_rate(1 << 20);
-        pacer.wait_for_rate_limit(4_096, false, &stopping);
+        pacer.wait_for_rate_limit(4_096, false, || false);
         std::thread::sleep(Duration::from_millis(100));
         let began = Instant::now();
-        pacer.wait_for_rate_limit(64 << 10, false, &stopping);
+        pacer.wait_for_rate_limit(64 << 10, false, || false);
         let least = Duration::from_micros(62_500 - limits::BULK_BURST_US);
         assert!(began.elapsed() >= least, "{:?}", began.elapsed());
     }
@@ -156,9 +161,9 @@ mod tests {
     }
 
     #[test]
-    fn a_stopping_server_waits_for_nothing() {
-        let (pacer, stopping) = (SendRateLimiter::default(), AtomicBool::new(true));
+    fn a_released_sender_waits_for_nothing() {
+        let pacer = SendRateLimiter::default();
         pacer.set_rate(1);
-        pacer.wait_for_rate_limit(1 << 20, true, &stopping);
+        pacer.wait_for_rate_limit(1 << 20, true, || true);
     }
 }

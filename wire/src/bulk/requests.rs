@@ -1,24 +1,28 @@
 //! Serves one bulk connection's requests for byte ranges of segments, at a move's source.
 //!
-//! Invariants: every request gets exactly one response header; an `Ok` header is followed by
-//! exactly the bytes of the range, or the connection ends; the session is checked before each
+//! Invariants: a request gets one response header, or one for each piece; an `Ok` header is followed by exactly the
+//! bytes that it announces, or the connection ends; a refusal ends its request; the session is checked before each
 //! chunk, so closing it stops a range in progress.
 
 use super::CopyPath;
-use super::header::{BulkStatus, HeaderError, REQUEST_BYTES, RangeRequest, Response};
+use super::header::{BulkStatus, HeaderError, REQUEST_BYTES, RangeRequest, RequestKind, Response};
+use super::piece::{Piece, encode_trailer};
 use super::secure::BulkConnection;
 use super::sender::{
-    DiskReadLimits, FileRangeSender, RangeSendError, open_direct, send_partial_block,
+    DiskReadLimits, FileRangeSender, RangeSendError, SendTimes, open_direct, send_partial_block,
+    timed,
 };
+use super::session::{AuthorizedSegmentRange, LogPosition};
 use super::shared::BulkServerState;
 use crate::limits;
-use crate::runtime::{PriorityReduction, set_priority_reduction};
+use crate::runtime::{PriorityReduction, set_priority_reduction, thread_busy_time};
+use narad_core::moves::attribution::SourceTimes;
 use std::fs::File;
 use std::io::{self, Read, Write};
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 /// Why a stream ended, for the log.
 #[derive(Debug, thiserror::Error)]
@@ -91,6 +95,17 @@ struct OpenSegment {
     block_bytes: usize,
 }
 
+/// One connection at the source.
+struct ServedStream<'a> {
+    shared: &'a BulkServerState,
+    stream: &'a BulkConnection,
+    opened: Option<OpenSegment>,
+    sender: Option<FileRangeSender>,
+}
+
+/// A refusal with the segment's durable length, or 0.
+type Refusal = (BulkStatus, u64);
+
 /// Serves a stream until the receiver closes it, an error occurs, or it idles too long.
 pub(super) fn serve_range_requests(
     shared: &BulkServerState,
@@ -99,180 +114,329 @@ pub(super) fn serve_range_requests(
     stream.socket.set_nodelay(true)?;
     stream.socket.set_read_timeout(Some(shared.idle))?;
     stream.socket.set_write_timeout(Some(shared.idle))?;
-    let mut opened: Option<OpenSegment> = None;
-    let mut sender: Option<FileRangeSender> = None;
+    let mut served = ServedStream {
+        shared,
+        stream,
+        opened: None,
+        sender: None,
+    };
     let result = loop {
         let header = match next_header(stream) {
             Ok(Some(header)) => header,
             Ok(None) => break Ok(()),
             Err(error) => break Err(error.into()),
         };
-        match answer(shared, stream, &header, &mut opened, &mut sender) {
-            Ok(true) => {}
-            Ok(false) => break Ok(()),
-            // The splice pipe may still hold bytes of the failed transfer, so it is dropped instead of returned to
-            // the pool.
-            Err(error) => return Err(error),
+        // After an error the splice pipe may still hold bytes, so it is dropped instead of returned to the pool.
+        if !served.answer(&header)? {
+            break Ok(());
         }
     };
-    if let Some(sender) = sender {
+    if let Some(sender) = served.sender {
         sender.return_pipe(&shared.pipes);
     }
     result
 }
 
-/// Answers one request; false ends the stream.
-fn answer(
-    shared: &BulkServerState,
-    stream: &BulkConnection,
-    header: &[u8; REQUEST_BYTES],
-    opened: &mut Option<OpenSegment>,
-    sender: &mut Option<FileRangeSender>,
-) -> Result<bool, BulkStreamEndReason> {
-    let refuse = |status: BulkStatus, crc, from, durable_len| {
-        shared.refused.fetch_add(1, Ordering::Relaxed);
-        respond(stream, &refusal(status, crc, from, durable_len))
-    };
-    let (request, crc) = match RangeRequest::decode(header) {
-        Ok(decoded) => decoded,
-        Err(error) => {
-            let status = match error {
-                HeaderError::Unknown { .. } => BulkStatus::Unsupported,
-                HeaderError::Magic(_) | HeaderError::Checksum => BulkStatus::BadRequest,
-            };
-            refuse(status, 0, 0, 0)?;
-            return Err(BulkStreamEndReason::Header(error));
-        }
-    };
-    if shared.is_stopping() {
-        refuse(BulkStatus::Stopping, crc, request.from, 0)?;
-        return Ok(false);
-    }
-    let grant = match shared.sessions.authorize_range(&request) {
-        Ok(grant) => grant,
-        Err((status, durable_len)) => {
-            *opened = None;
-            refuse(status, crc, request.from, durable_len)?;
-            return Ok(!status.ends_connection());
-        }
-    };
-    let ready = ready(shared, stream, &grant.path, opened, sender);
-    let (file, sender) = match ready {
-        Ok(ready) => ready,
-        Err(error) => {
-            tracing::warn!(%error, path = %grant.path.display(), "cannot serve a segment");
-            refuse(BulkStatus::Io, crc, request.from, grant.durable_len)?;
-            return Ok(true);
-        }
-    };
-    respond(
-        stream,
-        &Response {
-            status: BulkStatus::Ok,
-            request_crc: crc,
-            from: request.from,
-            len: request.len,
-            durable_len: grant.durable_len,
-        },
-    )?;
-    let sent = send_range(shared, stream, &request, file, sender, grant.unreadable);
-    // Restore normal CPU priority: the next request may be for a move's final bytes, for which appends wait.
-    set_priority_reduction(None);
-    match &sent {
-        Ok(()) => shared.ranges.fetch_add(1, Ordering::Relaxed),
-        Err(_) => shared.interrupted.fetch_add(1, Ordering::Relaxed),
-    };
-    sent.map(|()| true)
-}
-
-/// Opens the file and creates the sender, or reuses those of the previous request.
-fn ready<'a>(
-    shared: &BulkServerState,
-    stream: &BulkConnection,
-    path: &Arc<PathBuf>,
-    opened: &'a mut Option<OpenSegment>,
-    sender: &'a mut Option<FileRangeSender>,
-) -> io::Result<(&'a OpenSegment, &'a mut FileRangeSender)> {
-    if opened.as_ref().is_none_or(|open| open.path != *path) {
-        let file = open_direct(path)?;
-        *opened = Some(OpenSegment {
-            path: path.clone(),
-            block_bytes: (shared.block_bytes)(&file)? as usize,
-            file,
-        });
-    }
-    if sender.is_none() {
-        // splice would bypass the encryption.
-        let way = if stream.is_encrypted() {
-            CopyPath::PreadSend
-        } else {
-            shared.path
-        };
-        *sender = Some(FileRangeSender::new(way, &shared.pipes)?);
-    }
-    match (opened, sender) {
-        (Some(opened), Some(sender)) => Ok((opened, sender)),
-        _ => unreachable!("both were set above"),
+fn granted(crc: u32, from: u64, len: u64, durable_len: u64) -> Response {
+    Response {
+        status: BulkStatus::Ok,
+        request_crc: crc,
+        from,
+        len,
+        durable_len,
     }
 }
 
-fn send_range(
-    shared: &BulkServerState,
-    stream: &BulkConnection,
-    request: &RangeRequest,
-    opened: &OpenSegment,
-    sender: &mut FileRangeSender,
-    unreadable: bool,
-) -> Result<(), BulkStreamEndReason> {
-    let file = &opened.file;
-    let block = if unreadable {
-        limits::BULK_BLOCK_MAX_BYTES
-    } else {
-        opened.block_bytes
-    };
-    let whole_blocks = |bytes: usize| (bytes - bytes % block).max(block);
-    let len = request.len;
-    let mut sent = 0;
-    while sent < len {
-        let left = usize::try_from(len - sent).unwrap_or(usize::MAX);
-        let from = request.from + sent;
-        let mut chunk = match (from % block as u64) as usize {
-            0 if !unreadable => left.min(sender.max_chunk_bytes()),
-            inside => left.min(block - inside),
-        };
-        let mut piece = chunk;
-        if !request.drain {
-            piece = shared.max_read_bytes(chunk);
-            // Several short reads are sent together, because waking the receiver for each costs
-            // more than the bytes.
-            let gathered = chunk.min(piece.max(limits::BULK_GATHER_BYTES));
-            chunk = shared.wait_for_rate_limit(sender.bytes_per_send(gathered, piece), sent > 0);
-        }
-        if sent > 0 && (shared.is_stopping() || shared.sessions.authorize_range(request).is_err()) {
-            return Err(BulkStreamEndReason::Closed { sent, len });
-        }
-        let reads = DiskReadLimits {
-            piece: whole_blocks(piece),
-            gate: (!request.drain).then(|| shared.read_limiter()),
-        };
-        set_priority_reduction(
-            (!request.drain && shared.is_low_cpu_priority()).then_some(PriorityReduction::Much),
-        );
-        let outcome = if chunk < block || unreadable {
-            send_partial_block(file, block, from, chunk, unreadable, stream)
-        } else {
-            let chunk = whole_blocks(chunk);
-            sender.send(file, from, chunk, chunk < left, stream, &reads)
-        };
-        let n = outcome.map_err(|error| {
-            if matches!(error, RangeSendError::Read(_)) {
-                tracing::warn!(%error, path = %opened.path.display(), at = from, "a range broke off");
+fn piece_header(crc: u32, piece: &Piece, durable_len: u64) -> Vec<u8> {
+    let response = granted(crc, piece.from, piece.len, durable_len);
+    [&response.encode()[..], &piece.encode_place()].concat()
+}
+
+fn micros(time: Duration) -> u32 {
+    u32::try_from(time.as_micros()).unwrap_or(u32::MAX)
+}
+
+impl ServedStream<'_> {
+    /// Answers one request; false ends the stream.
+    fn answer(&mut self, header: &[u8; REQUEST_BYTES]) -> Result<bool, BulkStreamEndReason> {
+        let (request, kind, crc) = match RangeRequest::decode_with_kind(header) {
+            Ok(decoded) => decoded,
+            Err(error) => {
+                let status = match error {
+                    HeaderError::Unknown { .. } => BulkStatus::Unsupported,
+                    HeaderError::Magic(_) | HeaderError::Checksum => BulkStatus::BadRequest,
+                };
+                self.refuse((status, 0), 0, 0)?;
+                return Err(BulkStreamEndReason::Header(error));
             }
-            BulkStreamEndReason::Interrupted { sent, len, error }
-        })? as u64;
-        sent += n;
-        shared.sent_bytes.fetch_add(n, Ordering::Relaxed);
-        shared.longest_range_bytes.fetch_max(len, Ordering::Relaxed);
+        };
+        let answered = match kind {
+            RequestKind::Range => self.send_whole(&request, crc),
+            RequestKind::Pieces => self.send_pieces(&request, crc),
+        };
+        match answered? {
+            Ok(()) => {
+                self.shared.ranges.fetch_add(1, Ordering::Relaxed);
+                Ok(true)
+            }
+            Err(refused) => {
+                self.refuse(refused, crc, request.from)?;
+                Ok(!refused.0.ends_connection())
+            }
+        }
     }
-    Ok(())
+
+    fn refuse(&mut self, (status, durable_len): Refusal, crc: u32, from: u64) -> io::Result<()> {
+        self.opened = None;
+        self.shared.refused.fetch_add(1, Ordering::Relaxed);
+        respond(self.stream, &refusal(status, crc, from, durable_len))
+    }
+
+    fn send_whole(
+        &mut self,
+        request: &RangeRequest,
+        crc: u32,
+    ) -> Result<Result<(), Refusal>, BulkStreamEndReason> {
+        let grant = match self.prepare(request) {
+            Ok(grant) => grant,
+            Err(refused) => return Ok(Err(refused)),
+        };
+        respond(
+            self.stream,
+            &granted(crc, request.from, request.len, grant.durable_len),
+        )?;
+        self.shared
+            .longest_range_bytes
+            .fetch_max(request.len, Ordering::Relaxed);
+        self.send(request, &grant, false, &SendTimes::default())
+            .map(Ok)
+    }
+
+    fn send_pieces(
+        &mut self,
+        request: &RangeRequest,
+        crc: u32,
+    ) -> Result<Result<(), Refusal>, BulkStreamEndReason> {
+        let (shared, mut rest) = (self.shared, request.len);
+        let keep_alive = Duration::from_millis(limits::BULK_KEEP_ALIVE_MS);
+        let (mut last_sent, mut is_backlogged) = (Instant::now(), false);
+        loop {
+            let patience = keep_alive.saturating_sub(last_sent.elapsed());
+            let found = shared
+                .sessions
+                .locate(request, request.len - rest, patience);
+            let mut piece = Piece {
+                segment: request.segment,
+                from: 0,
+                len: 0,
+                rest,
+            };
+            match found {
+                _ if shared.is_stopping() => return Ok(Err((BulkStatus::Stopping, 0))),
+                Err(status) => return Ok(Err((status, 0))),
+                Ok(LogPosition::Unwritten) if last_sent.elapsed() < keep_alive => continue,
+                Ok(LogPosition::Unwritten) => {}
+                Ok(LogPosition::Gap(positions)) => piece.rest = rest.saturating_sub(positions),
+                Ok(LogPosition::Durable {
+                    segment,
+                    from,
+                    available_bytes,
+                }) => {
+                    // The throttle tells large copies from tails by the bytes that are there.
+                    shared
+                        .longest_range_bytes
+                        .fetch_max(available_bytes, Ordering::Relaxed);
+                    let len = available_bytes.min(rest).min(self.piece_max_bytes(request));
+                    piece = Piece {
+                        segment,
+                        from,
+                        len,
+                        rest: rest - len,
+                    };
+                }
+            }
+            if let Err(refused) = self.send_piece(request, crc, &piece, is_backlogged)? {
+                return Ok(Err(refused));
+            }
+            is_backlogged = matches!(found, Ok(LogPosition::Durable { available_bytes, .. }) if available_bytes > piece.len);
+            (rest, last_sent) = (piece.rest, Instant::now());
+            if rest == 0 {
+                return Ok(Ok(()));
+            }
+        }
+    }
+
+    fn piece_max_bytes(&self, request: &RangeRequest) -> u64 {
+        let send_bytes = match request.drain {
+            true => limits::BULK_CHUNK_BYTES,
+            false => self
+                .shared
+                .sessions
+                .pacer
+                .chunk_bytes(limits::BULK_CHUNK_BYTES),
+        };
+        (send_bytes * limits::BULK_SENDS_PER_PIECE) as u64
+    }
+
+    fn send_piece(
+        &mut self,
+        request: &RangeRequest,
+        crc: u32,
+        piece: &Piece,
+        continues: bool,
+    ) -> Result<Result<(), Refusal>, BulkStreamEndReason> {
+        let mut stream = self.stream;
+        if piece.len == 0 {
+            let trailer = encode_trailer(SourceTimes::default());
+            return Ok(Ok(
+                stream.write_all(&[piece_header(crc, piece, 0), trailer].concat())?
+            ));
+        }
+        let range = RangeRequest {
+            segment: piece.segment,
+            from: piece.from,
+            len: piece.len,
+            ..*request
+        };
+        let grant = match self.prepare(&range) {
+            Ok(grant) => grant,
+            Err(refused) => return Ok(Err(refused)),
+        };
+        let (began, busy_before, times) =
+            (Instant::now(), thread_busy_time(), SendTimes::default());
+        stream.write_all(&piece_header(crc, piece, grant.durable_len))?;
+        self.send(&range, &grant, continues, &times)?;
+        let (throttle, disk) = (times.throttle.get(), times.disk.get());
+        stream.write_all(&encode_trailer(SourceTimes {
+            throttle_us: micros(throttle),
+            disk_us: micros(disk),
+            socket_us: micros(began.elapsed().saturating_sub(throttle + disk)),
+            busy_us: micros(thread_busy_time().saturating_sub(busy_before)),
+        }))?;
+        Ok(Ok(()))
+    }
+
+    /// Checks that a range may be sent, and opens its file.
+    fn prepare(&mut self, range: &RangeRequest) -> Result<AuthorizedSegmentRange, Refusal> {
+        if self.shared.is_stopping() {
+            return Err((BulkStatus::Stopping, 0));
+        }
+        let grant = self.shared.sessions.authorize_range(range)?;
+        self.open(&grant.path).map_err(|error| {
+            tracing::warn!(%error, path = %grant.path.display(), "cannot serve a segment");
+            (BulkStatus::Io, grant.durable_len)
+        })?;
+        Ok(grant)
+    }
+
+    /// Opens the file and creates the sender, or keeps those of the previous request.
+    fn open(&mut self, path: &Arc<PathBuf>) -> io::Result<()> {
+        if self.opened.as_ref().is_none_or(|open| open.path != *path) {
+            let file = open_direct(path)?;
+            self.opened = Some(OpenSegment {
+                path: path.clone(),
+                block_bytes: (self.shared.block_bytes)(&file)? as usize,
+                file,
+            });
+        }
+        if self.sender.is_none() {
+            // splice would bypass the encryption.
+            let way = match self.stream.is_encrypted() {
+                true => CopyPath::PreadSend,
+                false => self.shared.path,
+            };
+            self.sender = Some(FileRangeSender::new(way, &self.shared.pipes)?);
+        }
+        Ok(())
+    }
+
+    /// Sends the bytes of a prepared range. `continues`: they follow earlier bytes without a pause.
+    fn send(
+        &mut self,
+        range: &RangeRequest,
+        grant: &AuthorizedSegmentRange,
+        continues: bool,
+        times: &SendTimes,
+    ) -> Result<(), BulkStreamEndReason> {
+        let sent = self.send_chunks(range, grant, continues, times);
+        // Restore normal CPU priority: the next bytes may be a move's last, for which appends wait.
+        set_priority_reduction(None);
+        if sent.is_err() {
+            self.shared.interrupted.fetch_add(1, Ordering::Relaxed);
+        }
+        sent
+    }
+
+    fn send_chunks(
+        &mut self,
+        range: &RangeRequest,
+        grant: &AuthorizedSegmentRange,
+        continues: bool,
+        times: &SendTimes,
+    ) -> Result<(), BulkStreamEndReason> {
+        let (Some(opened), Some(sender)) = (&self.opened, &mut self.sender) else {
+            unreachable!("the range was prepared");
+        };
+        let (shared, stream, file, unreadable) =
+            (self.shared, self.stream, &opened.file, grant.unreadable);
+        let block = if unreadable {
+            limits::BULK_BLOCK_MAX_BYTES
+        } else {
+            opened.block_bytes
+        };
+        let whole_blocks = |bytes: usize| (bytes - bytes % block).max(block);
+        let is_urgent = || range.drain || grant.signals.is_frozen();
+        let (len, mut sent) = (range.len, 0);
+        while sent < len {
+            let left = usize::try_from(len - sent).unwrap_or(usize::MAX);
+            let from = range.from + sent;
+            let mut chunk = match (from % block as u64) as usize {
+                0 if !unreadable => left.min(sender.max_chunk_bytes()),
+                inside => left.min(block - inside),
+            };
+            let mut read_bytes = chunk;
+            if !is_urgent() {
+                read_bytes = shared.max_read_bytes(chunk);
+                // Several short reads are sent together, because waking the receiver for each costs
+                // more than the bytes.
+                let gathered = chunk.min(read_bytes.max(limits::BULK_GATHER_BYTES));
+                let pacer = &shared.sessions.pacer;
+                chunk = pacer.chunk_bytes(sender.bytes_per_send(gathered, read_bytes));
+                let is_released = || shared.is_stopping() || is_urgent();
+                timed(&times.throttle, || {
+                    pacer.wait_for_rate_limit(chunk, continues || sent > 0, is_released)
+                });
+            }
+            if sent > 0 && (shared.is_stopping() || shared.sessions.authorize_range(range).is_err())
+            {
+                return Err(BulkStreamEndReason::Closed { sent, len });
+            }
+            let is_limited = !is_urgent();
+            let reads = DiskReadLimits {
+                piece: whole_blocks(read_bytes),
+                gate: is_limited.then(|| shared.read_limiter()),
+                times,
+            };
+            set_priority_reduction(
+                (is_limited && shared.is_low_cpu_priority()).then_some(PriorityReduction::Much),
+            );
+            let outcome = if chunk < block || unreadable {
+                timed(&times.disk, || {
+                    send_partial_block(file, block, from, chunk, unreadable, stream)
+                })
+            } else {
+                let chunk = whole_blocks(chunk);
+                sender.send(file, from, chunk, chunk < left, stream, &reads)
+            };
+            let n = outcome.map_err(|error| {
+                if matches!(error, RangeSendError::Read(_)) {
+                    tracing::warn!(%error, path = %opened.path.display(), at = from, "a range broke off");
+                }
+                BulkStreamEndReason::Interrupted { sent, len, error }
+            })? as u64;
+            sent += n;
+            shared.sent_bytes.fetch_add(n, Ordering::Relaxed);
+        }
+        Ok(())
+    }
 }

@@ -7,6 +7,7 @@ use super::reads::DiskReadLimiter;
 use super::secure::BulkConnection;
 use crate::limits;
 use nix::fcntl::{FcntlArg, OFlag, SpliceFFlags, fcntl, splice};
+use std::cell::Cell;
 use std::fs::File;
 use std::io::{self, Write};
 use std::net::TcpStream;
@@ -16,6 +17,7 @@ use std::path::Path;
 use std::ptr::NonNull;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant};
 
 /// The system calls with which segment bytes get from a file to a socket.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -167,6 +169,22 @@ pub(super) struct DiskReadLimits<'a> {
     /// The disk read limiter, and the stop flag that ends a wait there; `None` never waits. The permit is held until
     /// all pieces are read, but not during the send.
     pub(super) gate: Option<(&'a DiskReadLimiter, &'a AtomicBool)>,
+    pub(super) times: &'a SendTimes,
+}
+
+/// Where the time of some sends went. The rest of it went to the socket.
+#[derive(Default)]
+pub(super) struct SendTimes {
+    pub(super) throttle: Cell<Duration>,
+    pub(super) disk: Cell<Duration>,
+}
+
+/// Runs `work`, and adds its duration to `sum`.
+pub(super) fn timed<T>(sum: &Cell<Duration>, work: impl FnOnce() -> T) -> T {
+    let began = Instant::now();
+    let result = work();
+    sum.set(sum.get() + began.elapsed());
+    result
 }
 
 impl DiskReadLimits<'_> {
@@ -178,14 +196,15 @@ impl DiskReadLimits<'_> {
         mut read: impl FnMut(usize, usize) -> io::Result<usize>,
     ) -> io::Result<usize> {
         let first = self.piece.min(len);
-        let permit = self.gate.map(|(gate, stop)| gate.acquire(first, stop));
+        let acquire = || self.gate.map(|(gate, stop)| gate.acquire(first, stop));
+        let permit = timed(&self.times.throttle, acquire);
         let mut all = 0;
         while all < len {
             let wanted = self.piece.min(len - all);
-            let got = match &permit {
+            let got = timed(&self.times.disk, || match &permit {
                 Some(permit) => permit.run_read(|| read(all, wanted)),
                 None => read(all, wanted),
-            }?;
+            })?;
             all += got;
             if got < wanted {
                 break;
@@ -372,6 +391,7 @@ pub(super) fn probe_splice(dir: &Path, pipes: &SplicePipePool) -> io::Result<()>
         let reads = DiskReadLimits {
             piece: 4096,
             gate: None,
+            times: &SendTimes::default(),
         };
         for (from, more) in [(0, true), (4096, false)] {
             let got = fill(&pipe, &file, from, 4096, &reads)?;
@@ -409,6 +429,7 @@ mod tests {
         let reads = DiskReadLimits {
             piece: 4096,
             gate: Some((&gate, &stop)),
+            times: &Default::default(),
         };
         let mut pieces = Vec::new();
         let got = reads.each(10_000, |at, len| {

@@ -3,15 +3,19 @@
 //! The shards own the sessions and share the table with the serving threads.
 //!
 //! Invariants: a range is granted only while its session is open, with the right token, and below
-//! the last published durable length; a segment's published length never shrinks.
+//! the last published durable length; a segment's published length never shrinks, and is final once a later segment
+//! is published.
 
 use super::header::{BulkStatus, RangeRequest};
+use super::pacer::SendRateLimiter;
 use crate::limits;
 use narad_core::ids::{MoveId, PartitionKey};
 use narad_core::manifest::SegmentId;
-use std::collections::{HashMap, HashSet};
+use std::collections::{BTreeMap, HashMap, HashSet};
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Condvar, Mutex, MutexGuard};
+use std::time::Duration;
 
 /// A segment file that a move's target may download in its copy session.
 #[derive(Clone, Debug)]
@@ -20,11 +24,81 @@ struct PublishedFile {
     durable_len: u64,
 }
 
+/// What the threads that send a session's bytes watch without the table's lock.
+#[derive(Debug, Default)]
+pub(super) struct SessionSignals {
+    /// Bytes were published, or the session has ended.
+    changed: Condvar,
+    is_frozen: AtomicBool,
+}
+
+impl SessionSignals {
+    /// Whether appends wait for the session's bytes, so that no limit applies to them.
+    pub(super) fn is_frozen(&self) -> bool {
+        self.is_frozen.load(Ordering::Relaxed)
+    }
+}
+
 #[derive(Debug)]
 struct Session {
     token: u64,
-    segments: HashMap<SegmentId, PublishedFile>,
+    segments: BTreeMap<SegmentId, PublishedFile>,
     unreadable: HashSet<SegmentId>,
+    signals: Arc<SessionSignals>,
+    /// A thread waits for new bytes. Without one, a durable group costs its shard no system call.
+    is_awaited: bool,
+}
+
+impl Session {
+    fn wake_senders(&mut self) {
+        if std::mem::take(&mut self.is_awaited) {
+            self.signals.changed.notify_all();
+        }
+    }
+
+    fn locate(&self, first: SegmentId, mut position: u64) -> Result<LogPosition, BulkStatus> {
+        if !self.segments.contains_key(&first) {
+            return Err(BulkStatus::NoSegment);
+        }
+        let mut files = self.segments.range(first..).peekable();
+        while let Some((segment, file)) = files.next() {
+            if position < file.durable_len {
+                return Ok(LogPosition::Durable {
+                    segment: *segment,
+                    from: position,
+                    available_bytes: file.durable_len - position,
+                });
+            }
+            let next_at = file
+                .durable_len
+                .next_multiple_of(limits::BULK_BLOCK_MAX_BYTES as u64);
+            match position.checked_sub(next_at) {
+                _ if files.peek().is_none() => {}
+                Some(beyond) => position = beyond,
+                None => return Ok(LogPosition::Gap(next_at - position)),
+            }
+        }
+        Ok(LogPosition::Unwritten)
+    }
+}
+
+impl Drop for Session {
+    fn drop(&mut self) {
+        self.wake_senders();
+    }
+}
+
+/// What lies at a position of a request for pieces.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum LogPosition {
+    Durable {
+        segment: SegmentId,
+        from: u64,
+        available_bytes: u64,
+    },
+    /// So many positions without bytes, up to the next segment.
+    Gap(u64),
+    Unwritten,
 }
 
 /// A segment that a shard publishes: its id, path and durable length.
@@ -37,17 +111,40 @@ pub struct TableFull(pub usize);
 
 /// Permission to send a requested byte range, with the segment file that holds it.
 #[derive(Clone, Debug)]
-pub(crate) struct AuthorizedSegmentRange {
+pub(super) struct AuthorizedSegmentRange {
     pub(crate) path: Arc<PathBuf>,
     pub(crate) durable_len: u64,
     /// Zeros are sent for blocks that cannot be read.
     pub(crate) unreadable: bool,
+    pub(super) signals: Arc<SessionSignals>,
 }
 
 /// The copy sessions of one node. Shared by `Arc`; every method takes a short lock and does no I/O.
 #[derive(Debug, Default)]
 pub struct SessionTable {
-    sessions: Mutex<HashMap<(PartitionKey, MoveId), Session>>,
+    sessions: Mutex<Sessions>,
+    /// The rate limit of all sessions. It is here because a freeze ends the waits for it.
+    pub(super) pacer: SendRateLimiter,
+}
+
+type Sessions = HashMap<(PartitionKey, MoveId), Session>;
+
+/// The session that a well-formed request may read.
+fn session_of<'a>(
+    sessions: &'a mut Sessions,
+    request: &RangeRequest,
+) -> Result<&'a mut Session, BulkStatus> {
+    let aligned = request.from.is_multiple_of(limits::BULK_ALIGN)
+        && request.len.is_multiple_of(limits::BULK_ALIGN);
+    let fits = request.from.checked_add(request.len).is_some();
+    if !aligned || !fits || request.len == 0 || request.len > limits::RANGE_MAX_BYTES {
+        return Err(BulkStatus::BadRequest);
+    }
+    match sessions.get_mut(&(request.key, request.move_id)) {
+        None => Err(BulkStatus::NoSession),
+        Some(session) if session.token != request.token => Err(BulkStatus::WrongToken),
+        Some(session) => Ok(session),
+    }
 }
 
 impl SessionTable {
@@ -57,7 +154,7 @@ impl SessionTable {
         Self::default()
     }
 
-    fn lock(&self) -> MutexGuard<'_, HashMap<(PartitionKey, MoveId), Session>> {
+    fn lock(&self) -> MutexGuard<'_, Sessions> {
         self.sessions
             .lock()
             .expect("no holder of this lock can panic")
@@ -81,8 +178,10 @@ impl SessionTable {
             (key, move_id),
             Session {
                 token,
-                segments: HashMap::new(),
+                segments: BTreeMap::new(),
                 unreadable: HashSet::new(),
+                signals: Arc::default(),
+                is_awaited: false,
             },
         );
         Ok(())
@@ -112,7 +211,48 @@ impl SessionTable {
                 },
             );
         }
+        session.wake_senders();
         true
+    }
+
+    /// Publishes the new durable length of the log's last segment, after a group. `path` is asked for a new segment.
+    pub fn extend(
+        &self,
+        key: PartitionKey,
+        move_id: MoveId,
+        (segment, durable_len): (SegmentId, u64),
+        path: impl FnOnce() -> Option<PathBuf>,
+    ) {
+        let mut sessions = self.lock();
+        let Some(session) = sessions.get_mut(&(key, move_id)) else {
+            return;
+        };
+        if let Some(file) = session.segments.get_mut(&segment) {
+            file.durable_len = file.durable_len.max(durable_len);
+        } else if let Some(path) = path().map(Arc::new) {
+            session
+                .segments
+                .insert(segment, PublishedFile { path, durable_len });
+        }
+        session.wake_senders();
+    }
+
+    /// Says whether the partition is frozen. Its bytes are then exempt from all limits, also those that were asked for
+    /// earlier.
+    pub fn set_frozen(&self, key: PartitionKey, move_id: MoveId, is_frozen: bool) {
+        if let Some(session) = self.lock().get(&(key, move_id)) {
+            session
+                .signals
+                .is_frozen
+                .store(is_frozen, Ordering::Relaxed);
+        }
+        self.pacer.wake_waiters();
+    }
+
+    /// Wakes all threads that wait for bytes or for the rate limit, so that they notice a stopping server.
+    pub(super) fn wake_senders(&self) {
+        self.lock().values_mut().for_each(Session::wake_senders);
+        self.pacer.wake_waiters();
     }
 
     /// Marks a segment as having unreadable disk blocks, which its owner treats as zeros. The segment is then sent
@@ -147,38 +287,47 @@ impl SessionTable {
     }
 
     /// Checks that this range may be sent. A refusal includes the durable length, or 0 if unknown.
-    pub(crate) fn authorize_range(
+    pub(super) fn authorize_range(
         &self,
         request: &RangeRequest,
     ) -> Result<AuthorizedSegmentRange, (BulkStatus, u64)> {
-        let aligned = request.from.is_multiple_of(limits::BULK_ALIGN)
-            && request.len.is_multiple_of(limits::BULK_ALIGN);
-        if !aligned || request.len == 0 || request.len > limits::RANGE_MAX_BYTES {
-            return Err((BulkStatus::BadRequest, 0));
-        }
-        let sessions = self.lock();
-        let session = sessions
-            .get(&(request.key, request.move_id))
-            .ok_or((BulkStatus::NoSession, 0))?;
-        if session.token != request.token {
-            return Err((BulkStatus::WrongToken, 0));
-        }
+        let mut sessions = self.lock();
+        let session = session_of(&mut sessions, request).map_err(|status| (status, 0))?;
         let file = session
             .segments
             .get(&request.segment)
             .ok_or((BulkStatus::NoSegment, 0))?;
-        let end = request
-            .from
-            .checked_add(request.len)
-            .ok_or((BulkStatus::BadRequest, 0))?;
-        if end > file.durable_len {
+        if request.from + request.len > file.durable_len {
             return Err((BulkStatus::BeyondDurable, file.durable_len));
         }
         Ok(AuthorizedSegmentRange {
             path: file.path.clone(),
             durable_len: file.durable_len,
             unreadable: session.unreadable.contains(&request.segment),
+            signals: session.signals.clone(),
         })
+    }
+
+    /// Finds what lies `skipped` positions into a request for pieces. If nothing does yet, it waits for a change, at
+    /// most `patience`.
+    pub(super) fn locate(
+        &self,
+        request: &RangeRequest,
+        skipped: u64,
+        patience: Duration,
+    ) -> Result<LogPosition, BulkStatus> {
+        let mut sessions = self.lock();
+        let session = session_of(&mut sessions, request)?;
+        let position = request.from + skipped;
+        let found = session.locate(request.segment, position)?;
+        if found != LogPosition::Unwritten {
+            return Ok(found);
+        }
+        session.is_awaited = true;
+        let signals = session.signals.clone();
+        let woken = signals.changed.wait_timeout(sessions, patience);
+        let (mut sessions, _) = woken.expect("no holder of this lock can panic");
+        session_of(&mut sessions, request)?.locate(request.segment, position)
     }
 }
 
@@ -262,6 +411,35 @@ mod tests {
         table.publish(key(), MoveId(5), vec![(segment(0), "/a".into(), 2048)]);
         table.open(key(), MoveId(5), 10).unwrap();
         assert_eq!(status(&table, &ask(0, 512, 10)), BulkStatus::NoSegment);
+    }
+
+    #[test]
+    fn a_position_goes_on_through_later_segments_but_not_beyond_the_durable_end() {
+        let table = SessionTable::new();
+        table.open(key(), MoveId(5), 9).unwrap();
+        let at = |position| table.locate(&ask(0, 1 << 20, 9), position, Duration::ZERO);
+        let extend =
+            |base, len| table.extend(key(), MoveId(5), (segment(base), len), || Some("/a".into()));
+        let durable = |base, from, available_bytes| {
+            Ok(LogPosition::Durable {
+                segment: segment(base),
+                from,
+                available_bytes,
+            })
+        };
+        assert_eq!(at(0), Err(BulkStatus::NoSegment));
+        extend(0, 1_024);
+        assert_eq!(at(512), durable(0, 512, 512));
+        // The segment may still grow, so its rest is no gap.
+        assert_eq!([at(1_024), at(8_192)], [Ok(LogPosition::Unwritten); 2]);
+        extend(0, 4_608);
+        extend(7, 1_024);
+        assert_eq!(at(1_024), durable(0, 1_024, 3_584));
+        assert_eq!(at(4_608), Ok(LogPosition::Gap(3_584)));
+        assert_eq!(at(8_704), durable(7, 512, 512));
+        assert_eq!(at(9_216), Ok(LogPosition::Unwritten));
+        table.open(key(), MoveId(5), 10).unwrap();
+        assert_eq!(at(0), Err(BulkStatus::WrongToken));
     }
 
     #[test]

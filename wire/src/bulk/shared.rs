@@ -1,6 +1,5 @@
 //! State that the threads of the bulk server share: sessions, limits and counters.
 
-use super::pacer::SendRateLimiter;
 use super::reads::DiskReadLimiter;
 use super::sender::{CopyPath, SplicePipePool};
 use super::session::SessionTable;
@@ -26,7 +25,6 @@ pub(super) struct BulkServerState {
     pub(super) refused: AtomicU64,
     pub(super) interrupted: AtomicU64,
     pub(super) stopping: AtomicBool,
-    pub(super) pacer: SendRateLimiter,
     pub(super) reads: DiskReadLimiter,
     pub(super) low_priority: AtomicBool,
     pub(super) streams: Mutex<OpenBulkStreams>,
@@ -44,15 +42,6 @@ pub(super) struct OpenBulkStreams {
 impl BulkServerState {
     pub(super) fn is_stopping(&self) -> bool {
         self.stopping.load(Ordering::SeqCst)
-    }
-
-    /// Waits until the rate limit admits up to `len` bytes, and returns how many. `mid_range`: the
-    /// bytes continue a range.
-    pub(super) fn wait_for_rate_limit(&self, len: usize, mid_range: bool) -> usize {
-        let piece = self.pacer.chunk_bytes(len);
-        self.pacer
-            .wait_for_rate_limit(piece, mid_range, &self.stopping);
-        piece
     }
 
     /// The size of one disk read, at most `len`.

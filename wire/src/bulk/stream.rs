@@ -5,12 +5,14 @@
 //! nothing is read after an interruption.
 
 use super::BulkTls;
-use super::header::{BulkStatus, HeaderError, RESPONSE_BYTES, RangeRequest, Response};
+use super::header::{BulkStatus, HeaderError, RESPONSE_BYTES, RangeRequest, RequestKind, Response};
 use super::low_water::LowWaterReader;
+use super::piece::{PLACE_BYTES, Piece, TRAILER_BYTES, decode_trailer};
 use crate::error::WireError;
 use crate::limits;
 use crate::tls::{Stream, TlsMode};
 use futures::io::AsyncWriteExt;
+use narad_core::moves::attribution::SourceTimes;
 use std::collections::VecDeque;
 use std::io;
 use std::time::Duration;
@@ -89,9 +91,13 @@ impl From<BulkError> for WireError {
 
 struct PendingRange {
     request: RangeRequest,
+    kind: RequestKind,
     crc: u32,
-    /// Bytes of the range received; `None` until its response header has arrived.
-    received: Option<u64>,
+    /// Positions of the request that no announced piece covers.
+    rest: u64,
+    /// The announced piece, without the bytes that were read. A whole range is one piece.
+    piece: Option<Piece>,
+    received: u64,
 }
 
 /// A connection that downloads byte ranges of segments from a move's source. Not `Send`; lives on the executor that
@@ -178,13 +184,30 @@ impl BulkStream {
     /// [`BulkError::PipelineFull`]; [`BulkError::Broken`]; [`BulkError::Interrupted`] when the
     /// connection has ended.
     pub async fn request(&mut self, request: RangeRequest) -> Result<(), BulkError> {
+        self.send_request(request, RequestKind::Range).await
+    }
+
+    /// Like [`Self::request`], for a range that is answered in pieces as it becomes durable. Its positions go on through
+    /// later segments. A source older than 0.15.0 ends the connection.
+    ///
+    /// # Errors
+    /// As [`Self::request`].
+    pub async fn request_pieces(&mut self, request: RangeRequest) -> Result<(), BulkError> {
+        self.send_request(request, RequestKind::Pieces).await
+    }
+
+    async fn send_request(
+        &mut self,
+        request: RangeRequest,
+        kind: RequestKind,
+    ) -> Result<(), BulkError> {
         if self.broken {
             return Err(BulkError::Broken);
         }
         if self.pending.len() >= limits::BULK_PIPELINE {
             return Err(BulkError::PipelineFull);
         }
-        let (bytes, crc) = request.encode();
+        let (bytes, crc) = request.encode_as(kind);
         self.broken = true;
         let stream = &mut self.reader.stream;
         let sent = async {
@@ -199,8 +222,11 @@ impl BulkStream {
         self.broken = false;
         self.pending.push_back(PendingRange {
             request,
+            kind,
             crc,
-            received: None,
+            rest: request.len,
+            piece: None,
+            received: 0,
         });
         Ok(())
     }
@@ -215,10 +241,7 @@ impl BulkStream {
     #[must_use]
     pub fn position(&self) -> Option<(&RangeRequest, u64)> {
         let head = self.pending.front()?;
-        Some((
-            &head.request,
-            head.request.from + head.received.unwrap_or(0),
-        ))
+        Some((&head.request, head.request.from + head.received))
     }
 
     /// Fills `buf` from the range at the head of the queue, up to that range's end, and returns the
@@ -229,99 +252,168 @@ impl BulkStream {
     /// [`BulkError::Refused`] removes the request at the head; [`BulkError::Interrupted`] and
     /// [`BulkError::Protocol`] break the stream.
     pub async fn read_into(&mut self, buf: &mut [u8]) -> Result<usize, BulkError> {
+        if buf.is_empty() && !self.broken {
+            return Ok(0);
+        }
+        while let Some(piece) = self.next_piece().await? {
+            let want = usize::try_from(piece.len).map_or(buf.len(), |len| len.min(buf.len()));
+            self.read_piece(&mut buf[..want]).await?;
+            if want > 0 {
+                return Ok(want);
+            }
+        }
+        Ok(0)
+    }
+
+    /// The unread part of the current piece, or else the next piece; `None` if nothing is requested. Dropping the future
+    /// breaks the stream.
+    ///
+    /// # Errors
+    /// As [`Self::read_into`].
+    pub async fn next_piece(&mut self) -> Result<Option<Piece>, BulkError> {
         if self.broken {
             return Err(BulkError::Broken);
         }
         let Some(head) = self.pending.front_mut() else {
-            return Ok(0);
+            return Ok(None);
         };
-        if buf.is_empty() {
-            return Ok(0);
-        }
-        self.broken = true;
-        let request = head.request;
-        let mut received = match head.received {
-            Some(received) => received,
-            None => {
-                let response = read_header(&mut self.reader, &request, head.crc).await?;
-                if response.status != BulkStatus::Ok {
-                    self.pending.pop_front();
-                    self.broken = response.status.ends_connection();
-                    return Err(BulkError::Refused {
-                        request,
-                        status: response.status,
-                        durable_len: response.durable_len,
-                    });
-                }
-                head.received = Some(0);
-                0
-            }
-        };
-        let left = usize::try_from(request.len - received).unwrap_or(usize::MAX);
-        let want = buf.len().min(left);
-        let mut got = 0;
-        while got < want {
-            let more = self.reader.read(&mut buf[got..want]).await;
-            let n = match more {
-                Ok(n) if n > 0 => n,
-                other => {
-                    return Err(BulkError::Interrupted {
-                        request,
-                        received: received + got as u64,
-                        message: end_of(other),
-                    });
-                }
-            };
-            got += n;
-        }
-        received += got as u64;
-        if received == request.len {
-            self.pending.pop_front();
-        } else {
-            head.received = Some(received);
-        }
-        self.broken = false;
-        Ok(got)
-    }
-}
-
-fn end_of(read: io::Result<usize>) -> String {
-    match read {
-        Ok(_) => "the source closed the connection".into(),
-        Err(error) => error.to_string(),
-    }
-}
-
-async fn read_header(
-    reader: &mut LowWaterReader,
-    request: &RangeRequest,
-    crc: u32,
-) -> Result<Response, BulkError> {
-    let mut bytes = [0; RESPONSE_BYTES];
-    let mut got = 0;
-    while got < RESPONSE_BYTES {
-        match reader.read(&mut bytes[got..]).await {
-            Ok(n) if n > 0 => got += n,
-            other => {
-                return Err(BulkError::Interrupted {
-                    request: *request,
-                    received: 0,
-                    message: end_of(other),
+        if head.piece.is_none() {
+            self.broken = true;
+            let response = head.read_response(&mut self.reader).await?;
+            if response.status != BulkStatus::Ok {
+                let request = head.request;
+                self.pending.pop_front();
+                self.broken = response.status.ends_connection();
+                return Err(BulkError::Refused {
+                    request,
+                    status: response.status,
+                    durable_len: response.durable_len,
                 });
             }
+            let piece = head.read_place(&mut self.reader, &response).await?;
+            (head.piece, head.rest, self.broken) = (Some(piece), piece.rest, false);
+        }
+        Ok(head.piece)
+    }
+
+    /// Fills `buf` from the piece that [`Self::next_piece`] has returned. With the piece's last byte come the source's
+    /// times, unless the range was requested whole. An empty piece is read with an empty `buf`.
+    ///
+    /// # Errors
+    /// As [`Self::read_into`].
+    ///
+    /// # Panics
+    /// If there is no such piece, or `buf` is longer.
+    pub async fn read_piece(&mut self, buf: &mut [u8]) -> Result<Option<SourceTimes>, BulkError> {
+        if self.broken {
+            return Err(BulkError::Broken);
+        }
+        let head = self.pending.front_mut().expect("a piece was announced");
+        let piece = head
+            .piece
+            .take()
+            .filter(|piece| buf.len() as u64 <= piece.len);
+        let mut piece = piece.expect("the announced piece holds these bytes");
+        self.broken = true;
+        let filled = fill(&mut self.reader, buf).await;
+        filled.map_err(|(got, message)| head.interrupted(got, message))?;
+        let got = buf.len() as u64;
+        (piece.from, piece.len) = (piece.from + got, piece.len - got);
+        head.received += got;
+        let mut times = None;
+        if piece.len > 0 {
+            head.piece = Some(piece);
+        } else {
+            if head.kind == RequestKind::Pieces {
+                let trailer: [u8; TRAILER_BYTES] = head.read_fixed(&mut self.reader).await?;
+                times = Some(decode_trailer(&trailer)?);
+            }
+            if head.rest == 0 {
+                self.pending.pop_front();
+            }
+        }
+        self.broken = false;
+        Ok(times)
+    }
+}
+
+/// Fills `buf`. An error has the bytes that arrived, and the cause.
+async fn fill(reader: &mut LowWaterReader, buf: &mut [u8]) -> Result<(), (usize, String)> {
+    let mut got = 0;
+    while got < buf.len() {
+        match reader.read(&mut buf[got..]).await {
+            Ok(0) => return Err((got, "the source closed the connection".into())),
+            Ok(n) => got += n,
+            Err(error) => return Err((got, error.to_string())),
         }
     }
-    let response = Response::decode(&bytes)?;
-    let granted = response.status == BulkStatus::Ok;
-    let answers = response.request_crc == crc
-        && response.from == request.from
-        && response.len == if granted { request.len } else { 0 };
-    // A source that could not read the request cannot echo its CRC.
-    let anonymous = response.request_crc == 0 && response.status.ends_connection();
-    if !(answers || anonymous) {
-        return Err(BulkError::Protocol {
-            message: "a response to another request".into(),
-        });
+    Ok(())
+}
+
+fn protocol_error(message: &str) -> BulkError {
+    BulkError::Protocol {
+        message: message.into(),
     }
-    Ok(response)
+}
+
+impl PendingRange {
+    fn interrupted(&self, more_bytes: usize, message: String) -> BulkError {
+        BulkError::Interrupted {
+            request: self.request,
+            received: self.received + more_bytes as u64,
+            message,
+        }
+    }
+
+    async fn read_fixed<const N: usize>(
+        &self,
+        reader: &mut LowWaterReader,
+    ) -> Result<[u8; N], BulkError> {
+        let mut bytes = [0; N];
+        let filled = fill(reader, &mut bytes).await;
+        filled.map_err(|(_, message)| self.interrupted(0, message))?;
+        Ok(bytes)
+    }
+
+    async fn read_response(&self, reader: &mut LowWaterReader) -> Result<Response, BulkError> {
+        let bytes: [u8; RESPONSE_BYTES] = self.read_fixed(reader).await?;
+        let response = Response::decode(&bytes)?;
+        let place = (response.from, response.len);
+        let fits = match (response.status, self.kind) {
+            (BulkStatus::Ok, RequestKind::Range) => place == (self.request.from, self.request.len),
+            (BulkStatus::Ok, RequestKind::Pieces) => {
+                response.from.checked_add(response.len).is_some()
+            }
+            _ => place == (self.request.from, 0),
+        };
+        // A source that could not read the request cannot echo its CRC.
+        let anonymous = response.request_crc == 0 && response.status.ends_connection();
+        match (fits && response.request_crc == self.crc) || anonymous {
+            true => Ok(response),
+            false => Err(protocol_error("a response to another request")),
+        }
+    }
+
+    async fn read_place(
+        &self,
+        reader: &mut LowWaterReader,
+        response: &Response,
+    ) -> Result<Piece, BulkError> {
+        let (from, len) = (response.from, response.len);
+        if self.kind == RequestKind::Range {
+            let segment = self.request.segment;
+            return Ok(Piece {
+                segment,
+                from,
+                len,
+                rest: 0,
+            });
+        }
+        let place: [u8; PLACE_BYTES] = self.read_fixed(reader).await?;
+        let piece = Piece::decode(from, len, &place)?;
+        match piece.len.saturating_add(piece.rest) <= self.rest {
+            true => Ok(piece),
+            false => Err(protocol_error("a piece beyond its request")),
+        }
+    }
 }

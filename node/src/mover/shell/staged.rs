@@ -1,4 +1,4 @@
-//! Opens, fills, finishes and installs the staged copy of one move.
+//! Opens, prepares, finishes and installs the staged copy of one move.
 //!
 //! Invariants: the staging is open at most once; after a local disk failure, only the bytes that a
 //! restart would find count as staged; the source's report and all staged bytes are durable before
@@ -7,37 +7,25 @@
 use super::{InboundMoveDriver, failed, total_bytes};
 use crate::messages::MoveStepRequest;
 use crate::mover::history::micros_since;
-use crate::mover::limits::{SMALL_COPY_PASS_MAX_BYTES, SOURCE_REPORT_SAVE_INTERVAL_MS};
-use crate::mover::receive::{SegmentCopyError, SegmentDownload};
+use crate::mover::limits::REPORTED_BYTES_WAIT_MS;
 use crate::mover::{PartitionMover, report_file};
-use futures::future::{Either, join, select};
-use narad_core::defaults::SMALL_PARTITION_BYTES;
-use narad_core::ids::{CopyId, HandoffId};
+use narad_core::ids::CopyId;
 use narad_core::manifest::{InstallMark, Manifest, SegmentId};
 use narad_core::moves::tail;
-use narad_core::moves::target::{InboundMoveInput, SegmentByteRange, SourcePartitionReport};
+use narad_core::moves::target::{InboundMoveInput, SourcePartitionReport};
 use narad_storage::{StageError, Staging};
-use std::time::{Duration, Instant};
-
-/// Why a copy pass failed, as far as the move's state machine needs to know.
-enum CopyFailure {
-    /// This node's disk is full, so another node may be a better target.
-    NoRoom(String),
-    /// Any other failure; a retry may succeed.
-    Other(String),
-}
-
-impl From<SegmentCopyError> for CopyFailure {
-    fn from(error: SegmentCopyError) -> Self {
-        let why = error.to_string();
-        match error {
-            SegmentCopyError::Stage(StageError::Full { .. }) => Self::NoRoom(why),
-            _ => Self::Other(why),
-        }
-    }
-}
+use std::time::Instant;
 
 impl InboundMoveDriver {
+    async fn on_target_disk<T>(&self, work: impl Future<Output = T>) -> T {
+        let began = Instant::now();
+        let result = work.await;
+        let mut times = self.times.get();
+        times.target_disk_us += micros_since(began);
+        self.times.set(times);
+        result
+    }
+
     /// Opens this move's staging, or adopts that of an earlier move of the partition.
     pub(super) async fn open_or_adopt_staging(&self) -> Result<Staging, StageError> {
         let PartitionMover { root, options, .. } = &*self.mover;
@@ -146,7 +134,7 @@ impl InboundMoveDriver {
 
     /// Saves the latest report. Call this before making staged bytes durable: a restart that found
     /// more bytes than the saved report covers would take an incomplete copy for complete.
-    async fn save_latest_report(&self) -> std::io::Result<()> {
+    pub(super) async fn save_latest_report(&self) -> std::io::Result<()> {
         let latest_report = self.latest_report.borrow().clone();
         match latest_report {
             Some(report) => self.save_source_report(report).await,
@@ -162,210 +150,18 @@ impl InboundMoveDriver {
         report_file::delete_move_report_durably(&self.mover.root, self.key, self.move_id).await
     }
 
-    /// Time until the source's report is saved again, so that short copy passes do not each pay for a disk sync.
-    fn until_save_due(&self) -> Duration {
-        let at = self
-            .saved_at
-            .get()
-            .filter(|_| self.saved.borrow().report.is_some());
-        let since = at.map(|at| at.elapsed());
-        since.map_or(Duration::ZERO, |since| {
-            Duration::from_millis(SOURCE_REPORT_SAVE_INTERVAL_MS).saturating_sub(since)
-        })
-    }
-
-    pub(super) async fn copy_segment_ranges(
-        &self,
-        ranges: &[SegmentByteRange],
-        throttled: bool,
-        renew: Option<HandoffId>,
-        report: SourcePartitionReport,
-    ) -> InboundMoveInput {
-        let began = Instant::now();
-        self.live_bytes.set(0);
-        self.latest_report.replace(Some(report));
-        self.copying.set(Some(began));
-        let mut staging = match self.take_or_reopen_staging().await {
-            Ok(staging) => staging,
-            Err(error) => {
-                self.copying.set(None);
-                return failed(error);
-            }
-        };
-        let copied = if renew.is_some() {
-            // Under the freeze, the source's report is saved only with the finished copy, or before a forced
-            // promotion. After an earlier crash, the move resumes as if that report had never arrived.
-            self.receive_into_staging(&mut staging, ranges, throttled, renew)
-                .await
-                .map_err(CopyFailure::from)
-        } else {
-            self.copy_unfrozen(&mut staging, ranges, throttled).await
-        };
-        let bytes = self.live_bytes.replace(0);
-        self.copying.set(None);
-        self.copied
-            .set(self.copied.get().plus(bytes, micros_since(began)));
-        if renew.is_some() {
-            let mut freeze = self.freeze.get();
-            freeze.split.drain_us = micros_since(began);
-            freeze.bytes = bytes;
-            self.freeze.set(freeze);
-        }
-        match copied {
-            Ok(bytes) => {
-                let staged = staging.progress();
-                self.put_back_staging(staging);
-                InboundMoveInput::Copied {
-                    staged,
-                    bytes,
-                    elapsed_us: micros_since(began),
-                }
-            }
-            Err(failure) => self.copy_failed(staging, failure).await,
-        }
-    }
-
-    /// Reopens the staging after a failed copy, so that only bytes that a restart would find count
-    /// as staged.
-    async fn copy_failed(&self, mut staging: Staging, failure: CopyFailure) -> InboundMoveInput {
-        // No write may be in flight when the files are reopened.
-        match self.save_latest_report().await {
-            Ok(()) => {
-                if let Err(error) = staging.sync().await {
-                    tracing::warn!(key = %self.key, %error, "staged bytes not synced");
-                }
-            }
-            Err(error) => {
-                tracing::warn!(key = %self.key, %error, "the source's report is not saved");
-                staging.wait_idle().await;
-            }
-        }
-        // A partition copy that is already installed is reopened only after it is rolled back to staging.
-        let opened = if staging.is_installed() {
-            Ok(staging)
-        } else {
-            drop(staging);
-            self.open_or_adopt_staging().await
-        };
-        match opened {
-            Ok(staging) => {
-                let staged = staging.progress();
-                self.put_back_staging(staging);
-                match failure {
-                    CopyFailure::NoRoom(why) => InboundMoveInput::NoRoom { staged, why },
-                    CopyFailure::Other(why) => InboundMoveInput::CopyFailed { staged, why },
-                }
-            }
-            Err(error) => failed(error),
-        }
-    }
-
-    /// Runs one copy pass while the source still appends. It waits for no sync: the source's report is saved
-    /// concurrently once due, and checkpoints then run in the background. `PrepareInstall` syncs the rest.
-    async fn copy_unfrozen(
-        &self,
-        staging: &mut Staging,
-        ranges: &[SegmentByteRange],
-        throttled: bool,
-    ) -> Result<u64, CopyFailure> {
-        // Saturate, because the byte ranges come from a peer and their sum may overflow.
-        let own = ranges.iter().fold(0_u64, |sum, range| {
-            sum.saturating_add(range.to.saturating_sub(range.from))
-        });
-        // In its check for free disk space, a nearly finished move ignores what other moves still need.
-        let others = if own > SMALL_COPY_PASS_MAX_BYTES {
-            self.older_moves_bytes_left()
-        } else {
-            0
-        };
-        let needed = own.saturating_add(others);
-        if let Err(error) = staging.check_room(needed).await {
-            return Err(SegmentCopyError::from(error).into());
-        }
-        let mut copying =
-            std::pin::pin!(self.receive_into_staging(staging, ranges, throttled, None));
-        let due = std::pin::pin!(glommio::timer::sleep(self.until_save_due()));
-        let (copied, saved) = match select(&mut copying, due).await {
-            Either::Left((copied, _)) => (copied, Ok(())),
-            Either::Right(((), _)) => join(copying, self.save_latest_report()).await,
-        };
-        saved.map_err(|error| {
-            CopyFailure::Other(format!("cannot save the source's report: {error}"))
-        })?;
-        copied.map_err(CopyFailure::from)
-    }
-
-    /// Bytes that older inbound moves still have to copy. When several moves do not fit together,
-    /// the oldest proceeds.
-    fn older_moves_bytes_left(&self) -> u64 {
-        let moves = self.mover.inbound.lock();
-        let views = moves.running.values().filter_map(|one| one.view.as_ref());
-        let older = views.filter(|view| view.move_id < self.move_id.0);
-        older.fold(0, |sum, view| sum.saturating_add(view.bytes_left))
-    }
-
-    /// Whether the source's latest report is on disk, which must precede syncing the copied bytes that it describes.
-    fn report_is_saved(&self) -> bool {
-        self.saved.borrow().report == *self.latest_report.borrow()
-    }
-
-    pub(super) async fn receive_into_staging(
-        &self,
-        staging: &mut Staging,
-        ranges: &[SegmentByteRange],
-        throttled: bool,
-        renew: Option<HandoffId>,
-    ) -> Result<u64, SegmentCopyError> {
-        let addr = self.source.bulk_addr()?;
-        let mut streams = self.streams.take();
-        let is_small = self.source_bytes.get() < SMALL_PARTITION_BYTES;
-        if is_small && streams.is_empty() {
-            streams.extend(self.mover.idle_streams.take(&addr));
-        }
-        let receive = SegmentDownload {
-            addr: &addr,
-            tls: self.source.ctx.security.bulk.as_ref(),
-            key: self.key,
-            move_id: self.move_id,
-            token: self.token.get(),
-            throttle: throttled.then_some(&self.mover.throttle),
-            priority: &self.mover.priority,
-            renew: renew.map(|handoff_id| (&self.source, handoff_id)),
-            interrupt: &self.interrupt,
-            live_bytes: &self.live_bytes,
-            metrics: &self.mover.ctx.metrics,
-            report_is_saved: &|| self.report_is_saved(),
-        };
-        self.damage.borrow().declare_damage_to_staging(staging);
-        let tail = (self.tail.take())
-            .filter(|tail| renew.is_some() && ranges.last() == Some(&tail.segment_byte_range()));
-        let by_stream = &ranges[..ranges.len() - usize::from(tail.is_some())];
-        let mut result = receive.run(&mut streams, staging, by_stream).await;
-        if let (Ok(_), Some(tail)) = (&result, tail) {
-            result = receive.write_tail_to_staging(staging, &tail).await;
-        }
-        if is_small {
-            self.mover.idle_streams.put(addr, &mut streams);
-        }
-        self.streams.replace(streams);
-        let mut damage = self.damage.borrow_mut();
-        if let Err(error) = &result {
-            damage.record_copy_failure(error);
-        }
-        if damage.mark_mismatched_segments(&staging.progress()) {
-            return result.and(Err(SegmentCopyError::Differs));
-        }
-        result
-    }
-
     pub(super) async fn prepare_install(
         &self,
         next: CopyId,
         report: SourcePartitionReport,
     ) -> InboundMoveInput {
-        if self.permit.acquire(self.source_bytes.get()).await {
+        // The handover must be the last lease update, and a promotion needs the standby of this session (P4).
+        self.while_following(self.lease_update_ended()).await;
+        let permit = self.permit.acquire(self.source_bytes.get());
+        if self.while_following(permit).await {
             return InboundMoveInput::WaitedForPermit;
         }
+        self.follow_to_report(REPORTED_BYTES_WAIT_MS).await;
         let result = async {
             self.latest_report.replace(Some(report.clone()));
             self.save_latest_report().await.map_err(|e| e.to_string())?;
@@ -396,7 +192,7 @@ impl InboundMoveDriver {
                 }
             }
         };
-        match result.await {
+        match self.on_target_disk(result).await {
             Ok(()) => InboundMoveInput::InstallPrepared,
             Err(why) => failed(why),
         }
@@ -413,7 +209,9 @@ impl InboundMoveDriver {
             Ok(staging) => staging,
             Err(error) => return failed(error),
         };
-        let finished = staging.finish(capture, mark, next).await;
+        let finished = self
+            .on_target_disk(staging.finish(capture, mark, next))
+            .await;
         let mut freeze = self.freeze.get();
         freeze.split.persist_us = micros_since(began);
         self.freeze.set(freeze);
@@ -454,7 +252,7 @@ impl InboundMoveDriver {
                 .await
                 .map(|()| staging)
         };
-        match result.await {
+        match self.on_target_disk(result).await {
             Ok(staging) => {
                 self.put_back_staging(staging);
                 InboundMoveInput::Installed

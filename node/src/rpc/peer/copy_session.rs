@@ -35,6 +35,7 @@ pub(in crate::rpc) async fn open(
         .shard_for_partition(key)
         .send_and_await_reply(request)
         .await??;
+    results.get().set_sends_pieces(true);
     fill(results.get().init_manifest(), view);
     Ok(())
 }

@@ -86,6 +86,7 @@ impl Partition {
             }
             MoveSourceEffect::ProposeCancel { handoff_id } => self.propose_cancel(handoff_id),
             MoveSourceEffect::Unfreeze { handoff_id } => {
+                self.publish_freeze(false);
                 tracing::info!(copy = %self.copy, handoff = %handoff_id, "handoff cancelled: the partition takes records again");
             }
             MoveSourceEffect::StopServing { reason } => {
@@ -156,6 +157,27 @@ impl Partition {
         Ok(token)
     }
 
+    /// Offers the group that has just become durable to a target that follows the log.
+    pub(in crate::shard) fn publish_durable_group(&self) {
+        if let Some(open) = &self.sessions.borrow().open
+            && let Some(last) = self.log.last_segment()
+        {
+            let path = || self.log.segment_path(last.0);
+            self.ctx
+                .sessions
+                .extend(self.key(), open.move_id, last, path);
+        }
+    }
+
+    /// Tells the bulk channel whether appends wait for the session's bytes.
+    fn publish_freeze(&self, is_frozen: bool) {
+        if let Some(open) = &self.sessions.borrow().open {
+            self.ctx
+                .sessions
+                .set_frozen(self.key(), open.move_id, is_frozen);
+        }
+    }
+
     /// The current list of segments for a move's target to copy, without the fields that some member's release does
     /// not know.
     fn manifest(&self) -> Manifest {
@@ -181,6 +203,7 @@ impl Partition {
     }
 
     fn begin_settle(self: &Rc<Self>, handoff_id: HandoffId) {
+        self.publish_freeze(true);
         let partition = self.clone();
         let began = Instant::now();
         glommio::spawn_local(async move {

@@ -1,0 +1,241 @@
+//! Requests segment bytes from the source's bulk channel, and hands them out in the log's order.
+//!
+//! Invariants: a download holds at most one chunk; what is requested ahead waits in the kernel's buffers. A caller may
+//! stop waiting for a chunk at any time, and loses no byte.
+
+use super::limits::{COPY_PIPELINE_DEPTH, COPY_REQUEST_MAX_BYTES, STREAMS_PER_MOVE};
+use futures::FutureExt;
+use futures::future::LocalBoxFuture;
+use narad_core::manifest::SegmentId;
+use narad_core::moves::attribution::SourceTimes;
+use narad_core::moves::target::SegmentByteRange;
+use narad_storage::StageBuf;
+use narad_storage::limits::PAGE_BYTES;
+use narad_wire::bulk::{BulkError, BulkStream, BulkTls, RangeRequest};
+use std::collections::VecDeque;
+
+/// A segment and a position in it.
+pub(super) type LogPosition = (SegmentId, u64);
+
+/// The source of a download.
+pub(super) struct DownloadSource {
+    pub(super) addr: String,
+    pub(super) tls: Option<BulkTls>,
+    /// What all requests have in common.
+    pub(super) template: RangeRequest,
+    /// The source's release answers in pieces.
+    pub(super) sends_pieces: bool,
+}
+
+/// The sizes in which a download goes on.
+#[derive(Clone, Copy)]
+pub(super) struct DownloadSizes {
+    pub(super) chunk_bytes: usize,
+    /// The length of a request for bytes that are not written yet.
+    pub(super) stripe_bytes: u64,
+}
+
+/// Consecutive bytes of one segment.
+pub(super) struct Chunk {
+    pub(super) segment: SegmentId,
+    pub(super) at: u64,
+    pub(super) bytes: StageBuf,
+    /// The source's times, which come with the last chunk of each piece.
+    pub(super) source_times: Option<SourceTimes>,
+}
+
+/// The requests of a download, which meet at pages. They are made one by one, because the lengths come from a peer and
+/// may be huge.
+pub(super) struct Requests {
+    ranges: VecDeque<SegmentByteRange>,
+    /// Where the requests go on after the ranges, if the log is followed.
+    beyond: Option<LogPosition>,
+}
+
+impl Requests {
+    pub(super) fn new(ranges: &[SegmentByteRange], follows: bool) -> Self {
+        let last = ranges.last().filter(|_| follows);
+        Self {
+            ranges: ranges.iter().filter(|r| r.from < r.to).copied().collect(),
+            beyond: last.map(|last| (last.segment, last.to)),
+        }
+    }
+
+    pub(super) fn next(&mut self, stripe_bytes: u64) -> Option<SegmentByteRange> {
+        let end_after =
+            |from: u64, bytes: u64| from.saturating_add(bytes) / PAGE_BYTES * PAGE_BYTES;
+        let Some(range) = self.ranges.front_mut() else {
+            let (segment, from) = self.beyond?;
+            let to = end_after(from, stripe_bytes).max(from);
+            self.beyond = Some((segment, to));
+            return Some(SegmentByteRange { segment, from, to });
+        };
+        let to = range
+            .to
+            .min(end_after(range.from, COPY_REQUEST_MAX_BYTES).max(range.from));
+        let request = SegmentByteRange { to, ..*range };
+        range.from = to;
+        if range.from == range.to {
+            self.ranges.pop_front();
+        }
+        Some(request)
+    }
+
+    fn is_empty(&self) -> bool {
+        self.ranges.is_empty() && self.beyond.is_none()
+    }
+}
+
+/// The streams of a download, which take its requests in turn.
+struct Lanes {
+    source: DownloadSource,
+    requests: Requests,
+    streams: Vec<BulkStream>,
+    count: usize,
+    asked: usize,
+    answered: usize,
+}
+
+impl Lanes {
+    async fn fill_pipeline(&mut self, stripe_bytes: u64) -> Result<(), BulkError> {
+        while self.asked - self.answered < self.count * COPY_PIPELINE_DEPTH
+            && let Some(range) = self.requests.next(stripe_bytes)
+        {
+            let (source, lane) = (&self.source, self.asked % self.count);
+            // The second stream connects while the first one's request is on its way.
+            if lane == self.streams.len() {
+                let stream = BulkStream::connect_secure(&source.addr, source.tls.as_ref()).await?;
+                self.streams.push(stream);
+            }
+            let request = RangeRequest {
+                segment: range.segment,
+                from: range.from,
+                len: range.to - range.from,
+                ..source.template
+            };
+            match source.sends_pieces {
+                true => self.streams[lane].request_pieces(request).await?,
+                false => self.streams[lane].request(request).await?,
+            }
+            self.asked += 1;
+        }
+        Ok(())
+    }
+
+    async fn next(&mut self, sizes: DownloadSizes) -> Result<Option<Chunk>, BulkError> {
+        loop {
+            self.fill_pipeline(sizes.stripe_bytes).await?;
+            let Some(stream) = self.streams.get_mut(self.answered % self.count) else {
+                return Ok(None);
+            };
+            let Some(piece) = stream.next_piece().await? else {
+                return Ok(None);
+            };
+            // An unaligned write needs exclusive access to the file, so a long piece goes on at a page.
+            let room = sizes.chunk_bytes - (piece.from % PAGE_BYTES) as usize;
+            let len = usize::try_from(piece.len).map_or(room, |left| left.min(room));
+            let mut bytes = StageBuf::new(len);
+            let source_times = stream.read_piece(bytes.as_mut()).await?;
+            self.answered += usize::from(piece.rest == 0 && piece.len == len as u64);
+            if len > 0 {
+                let (segment, at) = (piece.segment, piece.from);
+                return Ok(Some(Chunk {
+                    segment,
+                    at,
+                    bytes,
+                    source_times,
+                }));
+            }
+        }
+    }
+}
+
+type NextChunk = Result<Option<Chunk>, BulkError>;
+
+/// One download of some ranges, and of all that the source appends after them if it follows.
+pub(super) struct Download {
+    /// The streams, unless `reading` has them.
+    lanes: Option<Box<Lanes>>,
+    reading: Option<LocalBoxFuture<'static, (Box<Lanes>, NextChunk)>>,
+    /// The end of the last chunk.
+    position: Option<LogPosition>,
+    pub(super) follows: bool,
+    pub(super) sends_pieces: bool,
+    pub(super) is_throttled: bool,
+}
+
+impl Download {
+    /// Prepares a download over `streams`, and makes further ones as needed. Only a source that sends pieces is followed.
+    pub(super) fn new(
+        source: DownloadSource,
+        mut streams: Vec<BulkStream>,
+        ranges: &[SegmentByteRange],
+        follows: bool,
+    ) -> Self {
+        let follows = follows && source.sends_pieces && !ranges.is_empty();
+        // A second connection would take a short download longer than its bytes do.
+        let is_short = !follows && range_bytes(ranges) <= COPY_REQUEST_MAX_BYTES;
+        streams.truncate(STREAMS_PER_MOVE);
+        Self {
+            reading: None,
+            position: ranges.first().map(|first| (first.segment, first.from)),
+            follows,
+            sends_pieces: source.sends_pieces,
+            is_throttled: !source.template.drain,
+            lanes: Some(Box::new(Lanes {
+                source,
+                requests: Requests::new(ranges, follows),
+                count: if is_short {
+                    streams.len().max(1)
+                } else {
+                    STREAMS_PER_MOVE
+                },
+                streams,
+                asked: 0,
+                answered: 0,
+            })),
+        }
+    }
+
+    /// The next bytes; `None` at the end. Cancel-safe.
+    pub(super) async fn next(&mut self, sizes: DownloadSizes) -> NextChunk {
+        let reading = self.reading.get_or_insert_with(|| {
+            let mut lanes = self.lanes.take().expect("no read is under way");
+            let read = async move {
+                let chunk = lanes.next(sizes).await;
+                (lanes, chunk)
+            };
+            read.boxed_local()
+        });
+        let (lanes, chunk) = reading.await;
+        (self.lanes, self.reading) = (Some(lanes), None);
+        if let Ok(Some(chunk)) = &chunk {
+            self.position = Some((chunk.segment, chunk.at + chunk.bytes.len() as u64));
+        }
+        chunk
+    }
+
+    pub(super) fn has_reached(&self, position: LogPosition) -> bool {
+        self.position >= Some(position)
+    }
+
+    /// Whether none of the ranges lies behind this download.
+    pub(super) fn leads_to(&self, ranges: &[SegmentByteRange]) -> bool {
+        (ranges.first()).is_none_or(|first| self.position <= Some((first.segment, first.from)))
+    }
+
+    /// The streams, if another download can use them because all their answers were read.
+    pub(super) fn into_idle_streams(self) -> Vec<BulkStream> {
+        let is_idle = |lanes: &Lanes| lanes.requests.is_empty() && lanes.asked == lanes.answered;
+        let idle = self.lanes.filter(|lanes| is_idle(lanes));
+        idle.map_or_else(Vec::new, |lanes| lanes.streams)
+    }
+}
+
+/// Sums the ranges with saturation, because they come from a peer and may overflow.
+pub(super) fn range_bytes(ranges: &[SegmentByteRange]) -> u64 {
+    let lengths = ranges
+        .iter()
+        .map(|range| range.to.saturating_sub(range.from));
+    lengths.fold(0, u64::saturating_add)
+}
