@@ -6,6 +6,7 @@ mod client;
 mod support;
 
 mod deaths;
+mod following;
 mod frozen;
 mod handoffs;
 mod jobs;

@@ -103,6 +103,16 @@ struct ServedStream<'a> {
     sender: Option<FileRangeSender>,
 }
 
+/// How far a stream is behind the log's end.
+#[derive(Clone, Copy, Default)]
+struct Backlog {
+    /// The bytes follow earlier ones without a pause.
+    continues: bool,
+    /// The request has had to wait for its bytes. Those are few, and a freeze may soon wait for them, so they do not
+    /// give way to clients. The rate limit still applies.
+    is_caught_up: bool,
+}
+
 /// A refusal with the segment's durable length, or 0.
 type Refusal = (BulkStatus, u64);
 
@@ -208,7 +218,7 @@ impl ServedStream<'_> {
         self.shared
             .longest_range_bytes
             .fetch_max(request.len, Ordering::Relaxed);
-        self.send(request, &grant, false, &SendTimes::default())
+        self.send(request, &grant, Backlog::default(), &SendTimes::default())
             .map(Ok)
     }
 
@@ -219,9 +229,12 @@ impl ServedStream<'_> {
     ) -> Result<Result<(), Refusal>, BulkStreamEndReason> {
         let (shared, mut rest) = (self.shared, request.len);
         let keep_alive = Duration::from_millis(limits::BULK_KEEP_ALIVE_MS);
-        let (mut last_sent, mut is_backlogged) = (Instant::now(), false);
+        let (mut last_sent, mut backlog) = (Instant::now(), Backlog::default());
         loop {
-            let patience = keep_alive.saturating_sub(last_sent.elapsed());
+            let patience = match backlog.is_caught_up {
+                true => keep_alive.saturating_sub(last_sent.elapsed()),
+                false => Duration::ZERO,
+            };
             let found = shared
                 .sessions
                 .locate(request, request.len - rest, patience);
@@ -234,7 +247,10 @@ impl ServedStream<'_> {
             match found {
                 _ if shared.is_stopping() => return Ok(Err((BulkStatus::Stopping, 0))),
                 Err(status) => return Ok(Err((status, 0))),
-                Ok(LogPosition::Unwritten) if last_sent.elapsed() < keep_alive => continue,
+                Ok(LogPosition::Unwritten) if last_sent.elapsed() < keep_alive => {
+                    backlog.is_caught_up = true;
+                    continue;
+                }
                 Ok(LogPosition::Unwritten) => {}
                 Ok(LogPosition::Gap(positions)) => piece.rest = rest.saturating_sub(positions),
                 Ok(LogPosition::Durable {
@@ -255,10 +271,10 @@ impl ServedStream<'_> {
                     };
                 }
             }
-            if let Err(refused) = self.send_piece(request, crc, &piece, is_backlogged)? {
+            if let Err(refused) = self.send_piece(request, crc, &piece, backlog)? {
                 return Ok(Err(refused));
             }
-            is_backlogged = matches!(found, Ok(LogPosition::Durable { available_bytes, .. }) if available_bytes > piece.len);
+            backlog.continues = matches!(found, Ok(LogPosition::Durable { available_bytes, .. }) if available_bytes > piece.len);
             (rest, last_sent) = (piece.rest, Instant::now());
             if rest == 0 {
                 return Ok(Ok(()));
@@ -283,7 +299,7 @@ impl ServedStream<'_> {
         request: &RangeRequest,
         crc: u32,
         piece: &Piece,
-        continues: bool,
+        backlog: Backlog,
     ) -> Result<Result<(), Refusal>, BulkStreamEndReason> {
         let mut stream = self.stream;
         if piece.len == 0 {
@@ -305,7 +321,7 @@ impl ServedStream<'_> {
         let (began, busy_before, times) =
             (Instant::now(), thread_busy_time(), SendTimes::default());
         stream.write_all(&piece_header(crc, piece, grant.durable_len))?;
-        self.send(&range, &grant, continues, &times)?;
+        self.send(&range, &grant, backlog, &times)?;
         let (throttle, disk) = (times.throttle.get(), times.disk.get());
         stream.write_all(&encode_trailer(SourceTimes {
             throttle_us: micros(throttle),
@@ -350,15 +366,15 @@ impl ServedStream<'_> {
         Ok(())
     }
 
-    /// Sends the bytes of a prepared range. `continues`: they follow earlier bytes without a pause.
+    /// Sends the bytes of a prepared range.
     fn send(
         &mut self,
         range: &RangeRequest,
         grant: &AuthorizedSegmentRange,
-        continues: bool,
+        backlog: Backlog,
         times: &SendTimes,
     ) -> Result<(), BulkStreamEndReason> {
-        let sent = self.send_chunks(range, grant, continues, times);
+        let sent = self.send_chunks(range, grant, backlog, times);
         // Restore normal CPU priority: the next bytes may be a move's last, for which appends wait.
         set_priority_reduction(None);
         if sent.is_err() {
@@ -371,7 +387,7 @@ impl ServedStream<'_> {
         &mut self,
         range: &RangeRequest,
         grant: &AuthorizedSegmentRange,
-        continues: bool,
+        backlog: Backlog,
         times: &SendTimes,
     ) -> Result<(), BulkStreamEndReason> {
         let (Some(opened), Some(sender)) = (&self.opened, &mut self.sender) else {
@@ -404,21 +420,21 @@ impl ServedStream<'_> {
                 chunk = pacer.chunk_bytes(sender.bytes_per_send(gathered, read_bytes));
                 let is_released = || shared.is_stopping() || is_urgent();
                 timed(&times.throttle, || {
-                    pacer.wait_for_rate_limit(chunk, continues || sent > 0, is_released)
+                    pacer.wait_for_rate_limit(chunk, backlog.continues || sent > 0, is_released)
                 });
             }
             if sent > 0 && (shared.is_stopping() || shared.sessions.authorize_range(range).is_err())
             {
                 return Err(BulkStreamEndReason::Closed { sent, len });
             }
-            let is_limited = !is_urgent();
+            let yields = !is_urgent() && !backlog.is_caught_up;
             let reads = DiskReadLimits {
                 piece: whole_blocks(read_bytes),
-                gate: is_limited.then(|| shared.read_limiter()),
+                gate: yields.then(|| shared.read_limiter()),
                 times,
             };
             set_priority_reduction(
-                (is_limited && shared.is_low_cpu_priority()).then_some(PriorityReduction::Much),
+                (yields && shared.is_low_cpu_priority()).then_some(PriorityReduction::Much),
             );
             let outcome = if chunk < block || unreadable {
                 timed(&times.disk, || {

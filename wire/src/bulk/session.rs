@@ -320,7 +320,7 @@ impl SessionTable {
         let session = session_of(&mut sessions, request)?;
         let position = request.from + skipped;
         let found = session.locate(request.segment, position)?;
-        if found != LogPosition::Unwritten {
+        if found != LogPosition::Unwritten || patience.is_zero() {
             return Ok(found);
         }
         session.is_awaited = true;

@@ -27,7 +27,7 @@ from ._views import (
     Unreached,
 )
 
-__version__ = "0.14.0"
+__version__ = "0.15.0"
 
 __all__ = [
     "TRY_AGAIN",
