@@ -5,24 +5,26 @@ source "$(dirname "$(readlink -f "${BASH_SOURCE[0]}")")/lib.sh"
 
 usage() {
   cat <<'USAGE'
-usage: scripts/chaos.sh [--minutes M] [--seed S] [--nodes N] [--shards N]
+usage: scripts/chaos.sh [--minutes M] [--seed S] [--nodes N] [--shards N] [--old PROGRAM]
 
 Runs rounds of a few minutes, each on a new cluster and with the next seed, then prints coverage and figures.
 A round that fails keeps its logs and disks and prints the command that repeats it; the run goes on, and ends
 with 1. Needs root, FUSE, TUN and loop devices.
 
 The seed also decides whether a round has a child topic, a retention, TLS with users, and a node of an earlier
-release. That release is built from history, unless NARAD_CHAOS_OLD_PROGRAM names its program.
+release. That release is built from history, unless NARAD_CHAOS_OLD_PROGRAM names its program. Half of the
+episodes have delay and loss between all nodes.
 
   --minutes M   no round begins after this time; 0: one round (default: 10)
   --seed S      seed of the first round (default: drawn at random)
   --nodes N     3 to 15 (default: 5)
   --shards N    of every node, 1 to 16 (default: 1, 2, 1 and 8 in turn)
+  --old PROGRAM every round begins with a node of this earlier release: 0.3, or from 0.12 on
 USAGE
 }
 
 PREVIOUS=e1ba752
-minutes=10 seed=$((RANDOM * 32768 + RANDOM)) nodes=5 shards=
+minutes=10 seed=$((RANDOM * 32768 + RANDOM)) nodes=5 shards= old=
 while (($#)); do
   case "$1" in
   -h | --help) usage && exit 0 ;;
@@ -31,13 +33,19 @@ while (($#)); do
     declare "${1#--}=$2"
     shift 2
     ;;
+  --old)
+    [[ -f "${2:-}" && -x "$2" ]] || wrong_usage "--old wants a program"
+    old="$(readlink -f -- "$2")"
+    export NARAD_CHAOS_OLD_PROGRAM="$old" NARAD_CHAOS_ALWAYS_OLD=1
+    shift 2
+    ;;
   *) wrong_usage "unknown argument '$1'" ;;
   esac
 done
 ((nodes >= 3 && nodes <= 15)) || wrong_usage "--nodes wants 3 to 15"
 ((${shards:-1} >= 1 && ${shards:-1} <= 16)) || wrong_usage "--shards wants 1 to 16"
 [[ -z "$shards" ]] || export NARAD_CHAOS_SHARDS="$shards"
-layout="--nodes $nodes${shards:+ --shards $shards}"
+layout="--nodes $nodes${shards:+ --shards $shards}${old:+ --old ${old@Q}}"
 
 ensure_build_tools
 ensure_packages jq=jq ip=iproute2 mount=mount mkfs.ext4=e2fsprogs

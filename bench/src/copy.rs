@@ -6,13 +6,14 @@
 //! all data is removed, whatever happens.
 
 mod bare;
+mod linked;
 mod memory;
 mod outcome;
 
-pub use outcome::Outcome;
-
 use crate::freeze::{FreezeError, Mover, Partition, call, text_lines};
+use crate::link::LinkArgs;
 use crate::node::{Cluster, NodeError};
+use crate::report;
 use crate::report::machine::Machine;
 use crate::rig::place::program;
 use crate::servers::Servers;
@@ -23,7 +24,7 @@ use bare::{Copied, Way};
 use narad_core::access::Principal;
 use narad_core::ids::NodeId;
 use narad_wire::tls::{Tls, TlsMode};
-use outcome::Round;
+use outcome::{Outcome, Round};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::rc::Rc;
@@ -48,8 +49,11 @@ pub struct CopyArgs {
     #[arg(long, default_value_t = 9, value_name = "N")]
     pub rounds: u32,
     /// Streams of the bare copies; the product has two a move
-    #[arg(long, default_value_t = 2, value_name = "N", value_parser = clap::value_parser!(u8).range(1..=16))]
+    #[arg(long, default_value_t = 2, conflicts_with = "rtt", value_name = "N", value_parser = clap::value_parser!(u8).range(1..=16))]
     pub streams: u8,
+    #[command(flatten)]
+    #[allow(missing_docs)]
+    pub link: LinkArgs,
     /// Text whose lines become records (default: the sources that cargo has downloaded)
     #[arg(long, value_name = "FILE")]
     pub input: Option<PathBuf>,
@@ -178,7 +182,8 @@ async fn mover(args: &CopyArgs, cluster: &Cluster, stop: &Stop) -> Result<Mover,
 ///
 /// # Errors
 /// [`CopyError`].
-pub async fn run(args: &CopyArgs, stop: &Stop) -> Result<Outcome, CopyError> {
+pub async fn run(args: &CopyArgs, stop: &Stop) -> Result<Box<dyn report::Outcome>, CopyError> {
+    let link = args.link.open(2)?;
     let mount = || {
         memory::MemoryDisk::mount(
             &args.dir,
@@ -193,6 +198,13 @@ pub async fn run(args: &CopyArgs, stop: &Stop) -> Result<Outcome, CopyError> {
     let disk = in_memory
         .as_ref()
         .map_or(&*args.dir, memory::MemoryDisk::path);
+    Ok(match &link {
+        Some(link) => Box::new(linked::run(args, link, disk, stop).await?),
+        None => Box::new(on_loopback(args, disk, stop).await?),
+    })
+}
+
+async fn on_loopback(args: &CopyArgs, disk: &Path, stop: &Stop) -> Result<Outcome, CopyError> {
     let machine = Machine::of(disk);
     let narad = program(args.narad.as_ref());
     let mut splice = Cluster::start(&narad, disk, 2)?;

@@ -2,9 +2,10 @@
 //!
 //! Each size has a fresh cluster. Every partition's record is read back from its new owner.
 
+use crate::link::{Link, LinkArgs, default_with_rtt};
 use crate::report::bars::{Bar, BarReport, Bound};
 use crate::report::machine::Machine;
-use crate::report::{render, table};
+use crate::report::{MoveFigures, render, table};
 use crate::rig::bench_cluster::{ClusterArgs, Measured};
 use crate::rig::callers::ProduceCaller;
 use crate::rig::{RigError, call, drive};
@@ -13,7 +14,7 @@ use futures::{StreamExt, TryStreamExt, stream};
 use narad_core::defaults::{ALL_PARTITIONS_MAX, PARTITIONS_MAX, TOPICS_MAX};
 use narad_core::ids::{Offset, PartitionIndex, WallMs};
 use narad_wire::client::calls::ReplayRequest;
-use narad_wire::client::{Client, Record, TopicSettingsView};
+use narad_wire::client::{Client, MoveView, Record, TopicSettingsView};
 use serde_json::{Value, json};
 use std::cell::Cell;
 use std::rc::Rc;
@@ -35,13 +36,30 @@ const PARTITION_MAX_MS: f64 = 18.0;
 const TOPIC_MAX_MS: f64 = 5.0;
 /// How much more one of many may cost than one of few.
 const GROWTH_MAX: f64 = 1.5;
+/// Bounds over a link, in trips: of a drain of so many partitions, and of the median freeze in any drain.
+const JUDGED_PARTITIONS: u32 = 200;
+const DRAIN_TRIPS_MAX: f64 = 95.0;
+const FREEZE_TRIPS_MAX: f64 = 3.5;
+/// Over a link a drain is short, and a look takes a trip or two by itself.
+const LOOK_OVER_LINK_EVERY: Duration = Duration::from_millis(10);
 
 /// Arguments.
 #[derive(Clone, Debug, clap::Args)]
+#[command(
+    mut_arg("partitions", default_with_rtt(Some("200"))),
+    mut_arg("topics", |arg| default_with_rtt(None)(arg).conflicts_with("rtt")),
+    after_help = "With --rtt, the default is --partitions 200, and no creation of topics is timed."
+)]
 pub struct DrainArgs {
     #[command(flatten)]
     #[allow(missing_docs)]
     pub cluster: ClusterArgs,
+    #[command(flatten)]
+    #[allow(missing_docs)]
+    pub link: LinkArgs,
+    /// Drains of each number of partitions over that link
+    #[arg(long, requires = "rtt", default_value_t = 9, value_name = "N")]
+    pub rounds: u32,
     /// Partitions of 4 KiB on the node that is drained, for each run
     #[arg(long, default_value = "1000,10000", value_delimiter = ',', num_args = 0.., value_name = "N,…", value_parser = clap::value_parser!(u32).range(1..=ALL_PARTITIONS_MAX as i64 - 4))]
     pub partitions: Vec<u32>,
@@ -51,7 +69,7 @@ pub struct DrainArgs {
     /// Topics that are created one after the other, for each run
     #[arg(long, default_value = "100,1000,10000", value_delimiter = ',', num_args = 0.., value_name = "N,…", value_parser = clap::value_parser!(u32).range(1..=TOPICS_MAX as i64))]
     pub topics: Vec<u32>,
-    /// The program of release 0.9.0, which drains the first number of partitions in turns with ours
+    /// An earlier program, from release 0.9.0 on, which drains the first number of partitions in turns with ours
     #[arg(long, value_name = "PATH")]
     pub baseline: Option<std::path::PathBuf>,
     /// Exit with 1 when a bar falls short
@@ -66,9 +84,12 @@ pub struct DrainArgs {
 pub async fn run(args: &DrainArgs, stop: &Stop) -> Result<BarReport, RigError> {
     args.cluster.own_only()?;
     let machine = Machine::of(&args.cluster.dir);
+    if let Some(link) = args.link.open(1 + RECEIVERS as usize)? {
+        return over_link(args, &link, machine, stop).await;
+    }
     let (mut drains, mut created) = (Vec::new(), Vec::new());
     for &count in &args.partitions {
-        drains.push(once(&args.cluster, count, args.per_topic, stop).await?);
+        drains.push(once(None, &args.cluster, count, args.per_topic, stop).await?);
     }
     for &count in &args.topics {
         let cluster = Measured::start(&args.cluster, RECEIVERS as usize).await?;
@@ -96,7 +117,7 @@ pub async fn run(args: &DrainArgs, stop: &Stop) -> Result<BarReport, RigError> {
         )
     }));
     if args.baseline.is_some() {
-        all.push(against_baseline(args, stop).await?);
+        all.push(against_baseline(None, args, stop).await?);
     }
     all.extend(bars("topics created", created.clone(), TOPIC_MAX_MS));
     Ok(BarReport {
@@ -107,7 +128,46 @@ pub async fn run(args: &DrainArgs, stop: &Stop) -> Result<BarReport, RigError> {
     })
 }
 
-async fn against_baseline(args: &DrainArgs, stop: &Stop) -> Result<Bar, RigError> {
+async fn over_link(
+    args: &DrainArgs,
+    link: &Link,
+    machine: Machine,
+    stop: &Stop,
+) -> Result<BarReport, RigError> {
+    let (mut bars, mut drains) = (Vec::new(), Vec::new());
+    for &count in &args.partitions {
+        let mut rounds = Vec::new();
+        for _ in 0..args.rounds {
+            rounds.push(once(Some(link), &args.cluster, count, args.per_topic, stop).await?);
+        }
+        let times = |ms: fn(&Drained) -> f64| rounds.iter().map(ms).collect::<Vec<_>>();
+        let name = format!("{count} partitions drained");
+        let most = (count == JUDGED_PARTITIONS).then_some(DRAIN_TRIPS_MAX);
+        bars.extend(link.timed(&name, &times(|one| one.seconds * 1e3), most));
+        let name = format!("{count} partitions: until the last has moved");
+        bars.extend(link.timed(&name, &times(|one| one.moved_ms), None));
+        let name = format!("{count} partitions: median freeze");
+        bars.extend(link.timed(&name, &times(|one| one.freeze_ms), Some(FREEZE_TRIPS_MAX)));
+        drains.extend(rounds);
+    }
+    if args.baseline.is_some() {
+        bars.push(against_baseline(Some(link), args, stop).await?);
+    }
+    let mut report = BarReport {
+        command: "drain",
+        machine,
+        bars,
+        figures: json!({ "drains": drains }),
+    };
+    link.describe(&mut report);
+    Ok(report)
+}
+
+async fn against_baseline(
+    link: Option<&Link>,
+    args: &DrainArgs,
+    stop: &Stop,
+) -> Result<Bar, RigError> {
     let Some(&count) = args.partitions.first() else {
         return Err(RigError::Usage(
             "--baseline needs a number of --partitions".into(),
@@ -121,7 +181,7 @@ async fn against_baseline(args: &DrainArgs, stop: &Stop) -> Result<Bar, RigError
     for pair in 0..crate::limits::PAIRS_MIN {
         let mut seconds = [0.0; 2];
         for side in [pair % 2, 1 - pair % 2] {
-            seconds[side] = once(sides[side], count, args.per_topic, stop)
+            seconds[side] = once(link, sides[side], count, args.per_topic, stop)
                 .await?
                 .seconds;
         }
@@ -176,6 +236,10 @@ pub fn text(report: &BarReport) -> String {
 pub(crate) struct Drained {
     partitions: u32,
     pub(crate) seconds: f64,
+    /// Until the node owned nothing.
+    moved_ms: f64,
+    /// The median of the moves that the nodes still remember.
+    freeze_ms: f64,
     p99_before_ms: f64,
     p99_beside_ms: f64,
 }
@@ -231,21 +295,17 @@ async fn each(
         .await
 }
 
-/// Fills one node, lets others join, and times its decommission until it is no member.
-pub(crate) async fn once(
-    args: &ClusterArgs,
+async fn fill(
+    client: &Client,
     partitions: u32,
     per_topic: u32,
     stop: &Stop,
-) -> Result<Drained, RigError> {
-    eprintln!("drain: filling {partitions} partitions");
-    let mut cluster = Measured::start(args, 1).await?;
-    let client = cluster.client().clone();
+) -> Result<(), RigError> {
     call(
         "pausing the controller",
         client.pause_rebalance(Some(true)).await,
     )?;
-    create(&client, partitions, per_topic, stop).await?;
+    create(client, partitions, per_topic, stop).await?;
     each(partitions, stop, async |number| {
         let (topic, partition, value) = nth(number, per_topic);
         let results = call(
@@ -258,7 +318,20 @@ pub(crate) async fn once(
             .into_iter()
             .try_for_each(|one| call("producing", one.map(drop).map_err(Into::into)))
     })
-    .await?;
+    .await
+}
+
+/// Fills one node, lets others join, and times its decommission until it is no member.
+pub(crate) async fn once(
+    link: Option<&Link>,
+    args: &ClusterArgs,
+    partitions: u32,
+    per_topic: u32,
+    stop: &Stop,
+) -> Result<Drained, RigError> {
+    eprintln!("drain: filling {partitions} partitions");
+    let mut cluster = Measured::start_on(link, args, 1, &[]).await?;
+    fill(cluster.client(), partitions, per_topic, stop).await?;
     for _ in 0..RECEIVERS {
         cluster.grow()?;
     }
@@ -290,7 +363,8 @@ pub(crate) async fn once(
     let over = Cell::new(false);
     let (took, meanwhile) = futures::join!(
         async {
-            let took = decommission(&client, stop).await;
+            let look_every = link.map_or(LOOK_EVERY, |_| LOOK_OVER_LINK_EVERY);
+            let took = decommission(&client, look_every, stop).await;
             over.set(true);
             took
         },
@@ -302,7 +376,9 @@ pub(crate) async fn once(
             watched
         )
     );
-    let seconds = took?.as_millis() as f64 / 1e3;
+    let (moved, left) = took?;
+    let seconds = left.as_millis() as f64 / 1e3;
+    let finished = call("asking for the moves", client.moves().await)?.finished;
     eprintln!("drain: {seconds} s; reading back");
     each(partitions, stop, async |number| {
         read_back(&client, nth(number, per_topic)).await
@@ -311,12 +387,28 @@ pub(crate) async fn once(
     Ok(Drained {
         partitions,
         seconds,
+        moved_ms: moved.as_millis() as f64,
+        freeze_ms: median_freeze_ms(&finished),
         p99_before_ms: before.us(0.99) as f64 / 1e3,
         p99_beside_ms: meanwhile?.us(0.99) as f64 / 1e3,
     })
 }
 
-async fn decommission(client: &Client, stop: &Stop) -> Result<Duration, RigError> {
+/// No number if there is no freeze, which misses its bar.
+fn median_freeze_ms(finished: &[MoveView]) -> f64 {
+    let freezes = MoveFigures::of(finished).freeze_us;
+    match freezes.count {
+        0 => f64::NAN,
+        _ => freezes.p50 as f64 / 1e3,
+    }
+}
+
+/// The times until the node owns nothing, and until it is no member.
+async fn decommission(
+    client: &Client,
+    look_every: Duration,
+    stop: &Stop,
+) -> Result<(Duration, Duration), RigError> {
     let began = Instant::now();
     call(
         "ordering the drain",
@@ -330,7 +422,15 @@ async fn decommission(client: &Client, stop: &Stop) -> Result<Duration, RigError
     while !stop.wanted() {
         let members = call("asking for the members", client.members().await)?.members;
         let Some(member) = members.iter().find(|one| one.id == DRAINED) else {
-            return Ok(began.elapsed());
+            let left = began.elapsed();
+            return Ok((
+                if progress.0 == 0 {
+                    progress.1 - began
+                } else {
+                    left
+                },
+                left,
+            ));
         };
         if member.owned != progress.0 {
             progress = (member.owned, Instant::now());
@@ -342,7 +442,7 @@ async fn decommission(client: &Client, stop: &Stop) -> Result<Duration, RigError
             )));
         }
         // Each look counts all partitions.
-        glommio::timer::sleep(LOOK_EVERY * (1 + member.owned / 500).min(8)).await;
+        glommio::timer::sleep(look_every * (1 + member.owned / 500).min(8)).await;
     }
     Err(RigError::Stopped)
 }

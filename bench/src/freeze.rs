@@ -16,6 +16,7 @@ pub use outcome::Outcome;
 pub use point::Point;
 
 use crate::lines::{Lines, LinesError};
+use crate::link::{Link, LinkArgs, default_with_rtt};
 use crate::load::LoadError;
 use crate::node::{Cluster, NodeError};
 use crate::report::machine::Machine;
@@ -24,6 +25,7 @@ use crate::servers::Servers;
 use crate::stop::Stop;
 use crate::units::parse_bytes;
 pub(crate) use moving::Mover;
+use moving::Route;
 use narad_wire::error::WireError;
 pub(crate) use partition::Partition;
 use std::path::PathBuf;
@@ -52,6 +54,14 @@ async fn typical(bare: &mut bare::Bare) -> std::io::Result<Duration> {
 
 /// Arguments.
 #[derive(Clone, Debug, clap::Args)]
+#[command(
+    mut_arg("ratios", default_with_rtt(Some("0,0.5,0.9"))),
+    mut_arg("steered", default_with_rtt(None)),
+    mut_arg("sizes", default_with_rtt(Some("4KiB"))),
+    mut_arg("leases", default_with_rtt(Some("0"))),
+    mut_arg("waiting", default_with_rtt(Some("0"))),
+    after_help = "With --rtt, the defaults are --ratios 0,0.5,0.9 --sizes 4KiB --leases 0 --waiting 0, and nothing is steered."
+)]
 pub struct FreezeArgs {
     /// The narad program (default: the one beside this program)
     #[arg(long, value_name = "PATH")]
@@ -63,8 +73,16 @@ pub struct FreezeArgs {
     #[arg(long, default_value_t = 3, value_name = "N", value_parser = clap::value_parser!(u8).range(2..=9))]
     pub nodes: u8,
     /// A cluster that runs already, instead of one of its own: its addresses. Its throttle is set
-    #[arg(long, value_name = "HOST:PORT,…", value_delimiter = ',')]
+    #[arg(
+        long,
+        conflicts_with = "rtt",
+        value_name = "HOST:PORT,…",
+        value_delimiter = ','
+    )]
     pub server: Vec<String>,
+    #[command(flatten)]
+    #[allow(missing_docs)]
+    pub link: LinkArgs,
     /// Moves of a point
     #[arg(long, default_value_t = 9, value_name = "N")]
     pub moves: u32,
@@ -82,7 +100,8 @@ pub struct FreezeArgs {
     /// Bytes in the partition of each W/B before its first move: a move takes S / B / (1 - W/B)
     #[arg(long, default_value = "8MiB", value_parser = parse_bytes, value_name = "SIZE")]
     pub size: u64,
-    /// B of these, set with the product's throttle; low enough that the writer does not change it
+    /// B of these, set with the product's throttle; low enough that the writer does not change it. A --link-rate
+    /// that is no higher takes its place, without a throttle
     #[arg(long, default_value = "16MiB/s", value_parser = parse_bytes, value_name = "RATE")]
     pub bandwidth: u64,
     /// Sizes that are moved in turns, without writes and without a throttle
@@ -112,6 +131,20 @@ pub struct FreezeArgs {
     /// Leave data and logs of the nodes in place
     #[arg(long)]
     pub keep: bool,
+}
+
+impl FreezeArgs {
+    fn is_limited_by_link(&self) -> bool {
+        self.link.rtt.is_some() && self.link.link_rate <= self.bandwidth
+    }
+
+    /// B, in bytes/s.
+    fn b(&self) -> u64 {
+        match self.is_limited_by_link() {
+            true => self.link.link_rate,
+            false => self.bandwidth,
+        }
+    }
 }
 
 /// Why there are no figures.
@@ -167,6 +200,12 @@ pub enum FreezeError {
     /// One node only.
     #[error("the cluster has {0} node(s); a move needs two that live")]
     TooFew(usize),
+    /// No two nodes that both do not lead.
+    #[error("--rtt needs --nodes 3 or more, for moves whose target does not lead")]
+    TooFewForLink,
+    /// The target was to be the leader.
+    #[error("the leader has changed or is gone; --keep leaves the nodes' logs")]
+    NoLeader,
     /// Ctrl-c.
     #[error("interrupted")]
     Interrupted,
@@ -200,9 +239,15 @@ pub(crate) fn text_lines(named: Option<&PathBuf>) -> Result<Lines, FreezeError> 
 pub async fn run(args: &FreezeArgs, stop: &Stop) -> Result<Outcome, FreezeError> {
     let machine = Machine::of(&args.dir);
     let lines = text_lines(args.input.as_ref())?;
+    let count = usize::from(args.nodes);
+    if args.link.rtt.is_some() && count < 3 {
+        return Err(FreezeError::TooFewForLink);
+    }
+    let link = args.link.open(count)?;
+    let link = link.as_ref();
     let own = if args.server.is_empty() {
-        let count = usize::from(args.nodes);
-        let mut cluster = Cluster::start(&program(args.narad.as_ref()), &args.dir, count)?;
+        let narad = program(args.narad.as_ref());
+        let mut cluster = Cluster::start_on(link, &narad, &args.dir, count, &[])?;
         cluster.keep = args.keep;
         Some(cluster)
     } else {
@@ -213,10 +258,12 @@ pub async fn run(args: &FreezeArgs, stop: &Stop) -> Result<Outcome, FreezeError>
         .map_or_else(|| args.server.clone(), Cluster::servers);
     let servers = Rc::new(Servers::new(&addresses));
     let mover = Mover::new(servers, lines, stop.clone()).await?;
-    // The bare steps are those of this machine's disk: of no meaning beside nodes elsewhere.
+    // The bare steps are those of this machine's disk and loopback: of no meaning beside nodes elsewhere.
     let mut bare = match &own {
-        Some(cluster) => Some(bare::Bare::new(cluster.dir()).map_err(FreezeError::Bare)?),
-        None => None,
+        Some(cluster) if link.is_none() => {
+            Some(bare::Bare::new(cluster.dir()).map_err(FreezeError::Bare)?)
+        }
+        _ => None,
     };
     let before = call("looking at the throttle", mover.limit(None).await)?;
     let paused = call("looking at the controller", mover.paused(None).await)?;
@@ -224,7 +271,7 @@ pub async fn run(args: &FreezeArgs, stop: &Stop) -> Result<Outcome, FreezeError>
     let measured = async {
         call("lifting the throttle", mover.throttle(0).await)?;
         let jobs = jobs::measure(args, &mover, stop).await?;
-        Ok::<_, FreezeError>((all(args, &mover, &mut bare).await?, jobs))
+        Ok::<_, FreezeError>((all(args, link, &mover, &mut bare).await?, jobs))
     }
     .await;
     call(
@@ -238,20 +285,40 @@ pub async fn run(args: &FreezeArgs, stop: &Stop) -> Result<Outcome, FreezeError>
             .cmp(&(b.throttled, b.sibling, b.size))
             .then(a.ratio.total_cmp(&b.ratio))
     });
-    Ok(Outcome::new(args, machine, points, jobs))
+    Ok(Outcome::new(args, link, machine, points, jobs))
+}
+
+/// The partitions that are moved at a given B.
+fn at_bandwidth<'a>(args: &FreezeArgs, mover: &'a Mover, route: Route) -> Vec<Partition<'a>> {
+    let new = |name: &str, at: usize, ratio: f64| {
+        let topic = format!("freeze-{name}-{at}");
+        Partition::new(mover, topic, args.size, ratio, args.b()).by(route)
+    };
+    let ratios = args.ratios.iter().enumerate();
+    let mut all: Vec<_> = ratios.map(|(at, ratio)| new("ratio", at, *ratio)).collect();
+    let steered = args.steered.iter().enumerate();
+    all.extend(steered.map(|(at, ratio)| new("steered", at, *ratio).with_sibling()));
+    if route == Route::Follower && args.ratios.contains(&0.0) {
+        all.push(new("to-leader", 0, 0.0).by(Route::Leader));
+    }
+    all
 }
 
 async fn all(
     args: &FreezeArgs,
+    link: Option<&Link>,
     mover: &Mover,
     bare: &mut Option<bare::Bare>,
 ) -> Result<Vec<Point>, FreezeError> {
+    let route = link.map_or(Route::Next, |_| Route::Follower);
     let mut points = Vec::new();
     let mut sizes: Vec<Partition<'_>> = args
         .sizes
         .iter()
         .enumerate()
-        .map(|(at, size)| Partition::new(mover, format!("freeze-size-{at}"), *size, 0.0, 0))
+        .map(|(at, size)| {
+            Partition::new(mover, format!("freeze-size-{at}"), *size, 0.0, 0).by(route)
+        })
         .collect();
     for round in 0..args.moves {
         eprintln!("freeze: sizes, round {} of {}", round + 1, args.moves);
@@ -267,26 +334,10 @@ async fn all(
     for partition in sizes {
         points.push(partition.end().await?);
     }
-    call("setting the throttle", mover.throttle(args.bandwidth).await)?;
-    let mut ratios: Vec<Partition<'_>> = args
-        .ratios
-        .iter()
-        .enumerate()
-        .map(|(at, ratio)| {
-            let topic = format!("freeze-ratio-{at}");
-            Partition::new(mover, topic, args.size, *ratio, args.bandwidth)
-        })
-        .collect();
-    ratios.extend(args.steered.iter().enumerate().map(|(at, ratio)| {
-        Partition::new(
-            mover,
-            format!("freeze-steered-{at}"),
-            args.size,
-            *ratio,
-            args.bandwidth,
-        )
-        .with_sibling()
-    }));
+    if !args.is_limited_by_link() {
+        call("setting the throttle", mover.throttle(args.bandwidth).await)?;
+    }
+    let mut ratios = at_bandwidth(args, mover, route);
     for round in 0..args.moves {
         eprintln!("freeze: W/B, round {} of {}", round + 1, args.moves);
         for partition in &mut ratios {

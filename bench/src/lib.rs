@@ -18,6 +18,7 @@ pub mod jobs;
 pub mod ledger;
 pub mod limits;
 pub mod lines;
+pub mod link;
 pub mod load;
 pub mod neighbours;
 pub mod node;

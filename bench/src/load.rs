@@ -299,7 +299,8 @@ pub async fn produce(
             }
         }
         let lane = load.free_lanes.borrow_mut().pop().expect("one is free");
-        let (numbers, records, bytes) = batch(load, lane, lines, max_bytes);
+        let left = limit.map_or(usize::MAX, |limit| (limit - sent_bytes) as usize);
+        let (numbers, records, bytes) = batch(load, lane, lines, max_bytes.min(left));
         sent_bytes += bytes as u64;
         let (load, servers) = (load.clone(), servers.clone());
         glommio::spawn_local(async move {

@@ -144,7 +144,7 @@ fn main() -> ExitCode {
                 Err(error) => failed(&error),
             },
             Command::Copy(args) => match copy::run(&args, &stop).await {
-                Ok(outcome) => keep(cli.json, args.check, args.out.as_deref(), &outcome),
+                Ok(outcome) => keep(cli.json, args.check, args.out.as_deref(), &*outcome),
                 Err(error) => failed(&error),
             },
             Command::Produce(args) => judge(
@@ -222,7 +222,7 @@ fn judge(
 }
 
 /// Prints an outcome, and saves it where it is wanted.
-fn keep(as_json: bool, check: bool, out: Option<&Path>, outcome: &impl Outcome) -> ExitCode {
+fn keep(as_json: bool, check: bool, out: Option<&Path>, outcome: &dyn Outcome) -> ExitCode {
     print(as_json, &outcome.report().json(), || outcome.text());
     if let Some(dir) = out
         && let Err(error) = outcome.save(dir)

@@ -1,5 +1,6 @@
 //! A benchmark's own cluster, with errors that name the benchmark's options.
 
+use crate::link::Link;
 use nix::sys::signal::Signal;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
@@ -25,6 +26,11 @@ pub enum NodeError {
         /// Why.
         error: std::io::Error,
     },
+    /// There is no link between the nodes.
+    #[error(
+        "cannot put a link between the nodes: {0}; --rtt needs root, /dev/net/tun, ip and nsenter, so run it with sudo and outside a container"
+    )]
+    Link(std::io::Error),
     /// A node has no ports, has ended or does not answer.
     #[error(transparent)]
     Node(#[from] std::io::Error),
@@ -61,9 +67,21 @@ impl Cluster {
         count: usize,
         more: &[&str],
     ) -> Result<Self, NodeError> {
+        Self::start_on(None, program, dir, count, more)
+    }
+
+    /// As [`Cluster::start_with`], with this link between the nodes.
+    pub(crate) fn start_on(
+        link: Option<&Link>,
+        program: &Path,
+        dir: &Path,
+        count: usize,
+        more: &[&str],
+    ) -> Result<Self, NodeError> {
         let path = dir.join(format!("narad-bench-{}", std::process::id()));
         let mut launched = narad_launch::Cluster::try_new(&program.to_string_lossy(), path.clone())
             .map_err(|error| NodeError::Directory { path, error })?;
+        launched.network = link.map(|link| link.network.clone());
         launched.try_add_founders("b", count, more)?;
         let mut cluster = Self {
             launched,

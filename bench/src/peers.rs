@@ -267,6 +267,7 @@ async fn warm_slot(
 /// The rows about moves, as `freeze` and `drain` measure them.
 async fn moves(cluster: &ClusterArgs, stop: &Stop) -> Result<Vec<[String; 2]>, RigError> {
     let args = FreezeArgs {
+        link: crate::link::LinkArgs::default(),
         leases: 0,
         waiting: 0,
         narad: cluster.narad.clone(),
@@ -307,7 +308,7 @@ async fn moves(cluster: &ClusterArgs, stop: &Stop) -> Result<Vec<[String; 2]>, R
             format!("{} ms", spread_ms(&figures.freeze_us)),
         ]);
     }
-    let drained = crate::drain::once(cluster, DRAINED_PARTITIONS, 100, stop).await?;
+    let drained = crate::drain::once(None, cluster, DRAINED_PARTITIONS, 100, stop).await?;
     rows.push([
         format!("{DRAINED_PARTITIONS} small partitions leave a node"),
         format!(

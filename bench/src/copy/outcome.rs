@@ -98,7 +98,7 @@ const LIMITS: [(&str, Of<Option<f64>>); 6] = [
 
 /// Everything.
 #[derive(Debug)]
-pub struct Outcome {
+pub(super) struct Outcome {
     report: BarReport,
     rounds: Vec<Round>,
     size: u64,

@@ -3,15 +3,26 @@
 //! Invariants: ratios are of moves of the same round; what was not measured in this run
 //! has no bar.
 
+use super::moving::Route;
 use super::point::{Point, lag_bound};
+use crate::link::Link;
 use crate::report::bars::{Bar, Bound};
+use narad_wire::client::MoveView;
 
 /// Up to here the tail has to come below the lag bound.
 const CONVERGES_UP_TO: f64 = 0.9;
 /// The longest median freeze up to that ratio.
 const FREEZE_MAX_MS: f64 = 5.0;
 
-/// The bars that these points cover.
+/// Bounds over a link, in trips. A freeze at rest needs one trip to the source, one to the leader and one to a quorum.
+const AT_REST_TRIPS_MAX: f64 = 3.5;
+const TO_LEADER_TRIPS_MAX: f64 = 2.5;
+const WRITTEN_TRIPS_MAX: f64 = 4.5;
+const SMALL_MOVE_TRIPS_MAX: f64 = 10.5;
+/// A small partition fits into TCP's first window.
+const SMALL_MAX_BYTES: u64 = 8 << 10;
+
+/// The bars that these points cover on loopback.
 pub(super) fn of(points: &[Point]) -> Vec<Bar> {
     let mut bars = Vec::new();
     let sizes: Vec<&Point> = points.iter().filter(|p| !p.throttled).collect();
@@ -53,16 +64,52 @@ pub(super) fn of(points: &[Point]) -> Vec<Bar> {
     if !converging.is_empty() {
         bars.push(tails(&converging));
     }
-    bars.push(count("moves that did not flip", points, |p| {
-        (p.moves.len() - p.flipped().count()) as u64
-    }));
-    bars.push(count(
-        "calls of clients that failed during moves",
-        points,
-        |p| p.failed_calls,
-    ));
-    bars.push(count("records lost", points, |p| p.lost));
+    bars.extend(failures(points));
     bars
+}
+
+/// The bars that these points cover over a link.
+pub(super) fn over(link: &Link, points: &[Point]) -> Vec<Bar> {
+    let mut bars = Vec::new();
+    for point in points {
+        let times = |ms: fn(&MoveView) -> f64| point.flipped().map(ms).collect::<Vec<_>>();
+        let freezes = times(|one| one.freeze_us as f64 / 1e3);
+        if !point.throttled {
+            let most = (point.size <= SMALL_MAX_BYTES).then_some(SMALL_MOVE_TRIPS_MAX);
+            let name = format!("move of {} KiB", point.size >> 10);
+            bars.extend(link.timed(&name, &times(|one| one.elapsed_ms as f64), most));
+            bars.extend(link.timed(&format!("freeze in a {name}"), &freezes, None));
+            continue;
+        }
+        let converges = !point.sibling && point.ratio <= CONVERGES_UP_TO;
+        let most = match point.route {
+            Route::Leader => TO_LEADER_TRIPS_MAX,
+            _ if point.ratio == 0.0 => AT_REST_TRIPS_MAX,
+            _ => WRITTEN_TRIPS_MAX,
+        };
+        let name = format!("freeze, W/B = {}", point.label());
+        bars.extend(link.timed(&name, &freezes, converges.then_some(most)));
+        if converges && point.ratio > 0.0 {
+            let name = format!("moves that did not converge, W/B = {}", point.ratio);
+            bars.push(count(&name, std::slice::from_ref(point), |p| {
+                p.moves.iter().filter(|one| !one.converged).count() as u64
+            }));
+        }
+    }
+    bars.extend(failures(points));
+    bars
+}
+
+fn failures(points: &[Point]) -> [Bar; 3] {
+    [
+        count("moves that did not flip", points, |p| {
+            (p.moves.len() - p.flipped().count()) as u64
+        }),
+        count("calls of clients that failed during moves", points, |p| {
+            p.failed_calls
+        }),
+        count("records lost", points, |p| p.lost),
+    ]
 }
 
 fn mib(bytes: u64) -> String {
@@ -151,7 +198,6 @@ fn count(name: &str, points: &[Point], of: impl Fn(&Point) -> u64) -> Bar {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use narad_wire::client::MoveView;
 
     fn point(size: u64, ratio: f64, bandwidth: u64, freeze_us: u64, tail: u64) -> Point {
         let mut point = Point::new(size, ratio, bandwidth);

@@ -3,7 +3,7 @@
 //! Invariants: both partitions have the same log and the same worker; a lease that a move has
 //! lost fails the run, and so does a record that comes twice.
 
-use super::{FreezeArgs, FreezeError, Mover, REST};
+use super::{FreezeArgs, FreezeError, Mover, REST, Route};
 use crate::report::bars::{Bar, Bound};
 use crate::report::{Spread, render, spread_ms, table};
 use crate::rig::RigError;
@@ -149,7 +149,7 @@ async fn one_move(
     let (over, (taken, to_ack)) = (Cell::new(false), mpsc::unbounded());
     let moving = async {
         glommio::timer::sleep(MARGIN).await;
-        let moved = mover.timed(stock.topic, bytes, 0).await;
+        let moved = mover.once(stock.topic, Route::Next, bytes, 0).await;
         glommio::timer::sleep(MARGIN).await;
         over.set(true);
         moved

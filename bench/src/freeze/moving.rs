@@ -26,6 +26,18 @@ const SLOWEST: f64 = 32e6;
 /// How long the old copy of the move before may still lie at the target.
 const RECLAIM_WITHIN: Duration = Duration::from_secs(60);
 
+/// Which node a partition moves to. A target that leads saves the freeze a round trip.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Serialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum Route {
+    /// The node after its owner.
+    Next,
+    /// The next one that does not lead.
+    Follower,
+    /// The one that leads.
+    Leader,
+}
+
 /// A cluster and what is needed to move its partitions.
 pub(crate) struct Mover {
     pub(crate) servers: Rc<Servers>,
@@ -125,27 +137,36 @@ impl Mover {
         }
     }
 
-    /// Moves the partition of a topic to the next node and waits until that is over; `bytes` at
-    /// `bandwidth` (0: unthrottled) say how long it may take.
-    pub(crate) async fn once(
-        &self,
-        topic: &str,
-        bytes: u64,
-        bandwidth: u64,
-    ) -> Result<MoveView, FreezeError> {
-        Ok(self.timed(topic, bytes, bandwidth).await?.1)
+    /// The node that this route leads to from the owner; `None` when it leads to the owner itself.
+    async fn target(&self, topic: &str, route: Route) -> Result<Option<&str>, FreezeError> {
+        let (owner, _) = self.owner(topic).await?;
+        let members = self.servers.next().members().await;
+        let leader = call("looking at the members", members)?.leader;
+        let at = self.nodes.iter().position(|one| one.id == owner);
+        let after = self.nodes.iter().cycle().skip(at.map_or(0, |at| at + 1));
+        let ids = after.take(self.nodes.len()).map(|one| one.id.as_str());
+        Ok(ids.filter(|id| *id != owner).find(|id| match route {
+            Route::Next => true,
+            Route::Follower => *id != leader,
+            Route::Leader => *id == leader,
+        }))
     }
 
-    /// As [`Self::once`], and says when the order was answered.
-    pub(super) async fn timed(
+    /// Moves the partition of a topic and waits until that is over; `bytes` at `bandwidth` (0: unthrottled) say how
+    /// long it may take. Also says when the order was answered.
+    pub(super) async fn once(
         &self,
         topic: &str,
+        route: Route,
         bytes: u64,
         bandwidth: u64,
     ) -> Result<(Instant, MoveView), FreezeError> {
-        let (owner, _) = self.owner(topic).await?;
-        let at = self.nodes.iter().position(|one| one.id == owner);
-        let target = &self.nodes[at.map_or(0, |at| at + 1) % self.nodes.len()].id;
+        // A partition has to leave the leader before it can move there.
+        if route == Route::Leader && self.target(topic, route).await?.is_none() {
+            Box::pin(self.once(topic, Route::Next, bytes, bandwidth)).await?;
+        }
+        let target = self.target(topic, route).await?;
+        let target = target.ok_or(FreezeError::NoLeader)?;
         let move_id = self.order(topic, target).await?;
         let speed = if bandwidth == 0 {
             SLOWEST

@@ -4,8 +4,10 @@
 //! a figure that has no samples is shown as `-`.
 
 use super::jobs::Compared;
+use super::moving::Route;
 use super::point::Point;
 use super::{FreezeArgs, bars};
+use crate::link::Link;
 use crate::load::Timings;
 use crate::plot::{Chart, Series};
 use crate::report::bars::BarReport;
@@ -24,24 +26,28 @@ pub struct Outcome {
 impl Outcome {
     pub(super) fn new(
         args: &FreezeArgs,
+        link: Option<&Link>,
         machine: Machine,
         points: Vec<Point>,
         jobs: Option<Compared>,
     ) -> Self {
         let figures = json!({
-            "bandwidth_bytes_per_s": args.bandwidth,
+            "bandwidth_bytes_per_s": args.b(),
             "moves_a_point": args.moves,
             "points": points.iter().map(Point::json).collect::<Vec<_>>(),
             "jobs": jobs,
         });
-        let mut bars = bars::of(&points);
+        let mut bars = link.map_or_else(|| bars::of(&points), |link| bars::over(link, &points));
         bars.extend(jobs.iter().flat_map(Compared::bars));
-        let report = BarReport {
+        let mut report = BarReport {
             command: "freeze",
             machine,
             bars,
             figures,
         };
+        if let Some(link) = link {
+            link.describe(&mut report);
+        }
         Self {
             report,
             points,
@@ -116,7 +122,7 @@ impl Outcome {
     fn ratios(&self) -> impl Iterator<Item = &Point> {
         self.points
             .iter()
-            .filter(|point| point.throttled && !point.sibling)
+            .filter(|point| point.throttled && !point.sibling && point.route != Route::Leader)
     }
 
     fn freeze_chart(&self) -> Chart {

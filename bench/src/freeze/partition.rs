@@ -4,7 +4,7 @@
 //! anew, so that the moves of a point compare; what clients saw during a move is kept apart from what
 //! they saw before it; before a partition is dropped, every acknowledged record is looked up in it.
 
-use super::moving::Mover;
+use super::moving::{Mover, Route};
 use super::point::Point;
 use super::{FreezeError, call};
 use crate::load::{self, Load, Shape};
@@ -71,6 +71,12 @@ impl<'a> Partition<'a> {
     /// See [`Point::sibling`]. The writer calls the owner, so all goes to this partition unless it is steered.
     pub(super) fn with_sibling(mut self) -> Self {
         self.point.sibling = true;
+        self
+    }
+
+    /// Its moves take this route.
+    pub(super) fn by(mut self, route: Route) -> Self {
+        self.point.route = route;
         self
     }
 
@@ -165,11 +171,11 @@ impl<'a> Partition<'a> {
         let bytes = before.max(1);
         let moved = self
             .mover
-            .once(&self.topic, bytes, self.point.bandwidth)
+            .once(&self.topic, self.point.route, bytes, self.point.bandwidth)
             .await;
         load.moving.set(false);
         load.measure.set(false);
-        let moved = moved?;
+        let (_, moved) = moved?;
         let wrote = (load.acked_bytes.get() - before) as f64 * self.overhead();
         self.point.written.0 += wrote as u64;
         self.point.written.1 += began.elapsed().as_secs_f64();

@@ -1,5 +1,6 @@
 //! The moves that `freeze` has measured at one size and load.
 
+use super::moving::Route;
 use crate::load::Timings;
 use crate::report::{MoveFigures, Spread};
 use narad_core::defaults::{LAG_AT_FREEZE_MAX_BYTES, MOVE_FREEZE_GOAL_MS, STALLED_COPY_PASSES_MAX};
@@ -24,6 +25,8 @@ pub struct Point {
     pub throttled: bool,
     /// The topic has a second partition, elsewhere, and the writer names none.
     pub sibling: bool,
+    /// Where its moves go.
+    pub(crate) route: Route,
     /// The moves, as their targets told.
     pub moves: Vec<MoveView>,
     /// The bare steps beside each move, in µs; empty where they were not replayed.
@@ -49,6 +52,7 @@ impl Point {
             bandwidth,
             throttled: bandwidth > 0,
             sibling: false,
+            route: Route::Next,
             moves: Vec::new(),
             bare_us: Vec::new(),
             written: (0, 0.0),
@@ -61,11 +65,12 @@ impl Point {
 
     /// Its W/B, for people.
     pub(crate) fn label(&self) -> String {
-        format!(
-            "{}{}",
-            self.ratio,
-            if self.sibling { " steered" } else { "" }
-        )
+        let remark = match (self.sibling, self.route) {
+            (true, _) => " steered",
+            (false, Route::Leader) => " to the leader",
+            (false, _) => "",
+        };
+        format!("{}{remark}", self.ratio)
     }
 
     /// W/B that was reached, by what the writer had acknowledged.
@@ -114,6 +119,7 @@ impl Point {
             "size_bytes": self.size,
             "wanted_ratio": self.ratio,
             "sibling": self.sibling,
+            "target": self.route,
             "reached_ratio": self.reached(),
             "bandwidth_bytes_per_s": self.bandwidth,
             "moves": MoveFigures::of(&self.moves),

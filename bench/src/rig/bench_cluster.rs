@@ -6,6 +6,7 @@
 use super::cpu::Cpu;
 use super::place::temp_dir_in;
 use super::{RigError, call};
+use crate::link::Link;
 use crate::node::{Cluster, certificates};
 use narad_core::access::Principal;
 use narad_core::ids::NodeId;
@@ -129,11 +130,21 @@ impl Measured {
         count: usize,
         more: &[&str],
     ) -> Result<Self, RigError> {
+        Self::start_on(None, args, count, more).await
+    }
+
+    /// As [`Self::start_with`], with this link between the nodes.
+    pub(crate) async fn start_on(
+        link: Option<&Link>,
+        args: &ClusterArgs,
+        count: usize,
+        more: &[&str],
+    ) -> Result<Self, RigError> {
         if !args.server.is_empty() {
             return Ok(Self::over(args.server.clone(), Cpu::default(), None));
         }
         let program = super::place::program(args.narad.as_ref());
-        let mut own = Cluster::start_with(&program, &args.dir, count, more)?;
+        let mut own = Cluster::start_on(link, &program, &args.dir, count, more)?;
         own.keep = args.keep;
         let measured = Self::over(own.servers(), Cpu::of(own.pids()), Some(own));
         let until = Instant::now() + FOUND_WITHIN;

@@ -1,8 +1,10 @@
-//! Nodes on loopback that share a directory.
+//! Nodes that share a directory, on loopback or on the machines of a network.
 
+use crate::network::Network;
 use crate::{Node, ports, wait_for};
 use std::io::Result;
 use std::path::PathBuf;
+use std::sync::Arc;
 
 /// Dropping it kills the nodes, and removes the directory unless a test has failed.
 #[derive(Debug)]
@@ -15,6 +17,8 @@ pub struct Cluster {
     pub keep: bool,
     /// The arguments that every new node begins with.
     pub defaults: &'static [&'static str],
+    /// With this, each new node runs on the machine that has its index.
+    pub network: Option<Arc<Network>>,
     program: String,
 }
 
@@ -27,6 +31,7 @@ impl Cluster {
             nodes: Vec::new(),
             keep: false,
             defaults: &[],
+            network: None,
             program: program.to_owned(),
         })
     }
@@ -34,6 +39,9 @@ impl Cluster {
     /// Adds a node that is not started yet, and returns its index.
     pub fn try_add(&mut self, id: &str, more: &[&str]) -> Result<usize> {
         let mut node = Node::new(&self.program, id, &self.dir.join(id), ports::claim()?);
+        if let Some(network) = &self.network {
+            node.place(network, self.nodes.len());
+        }
         node.set_all(self.defaults);
         node.set_all(more);
         self.nodes.push(node);

@@ -5,6 +5,7 @@
 
 mod cluster;
 pub mod http;
+pub mod network;
 mod node;
 pub mod ports;
 pub mod process;

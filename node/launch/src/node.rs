@@ -1,5 +1,6 @@
 //! One node: its arguments, its log, and its process while it runs.
 
+use crate::network::{self, Network};
 use crate::{LOOK_EVERY, http, poll, process};
 use nix::sys::signal::Signal;
 use serde_json::Value;
@@ -31,6 +32,7 @@ pub struct Node {
     pub tls: Option<Arc<rustls::ClientConfig>>,
     /// Keeps the terminal's ctrl-c from it, for a parent that handles the signal.
     pub has_own_group: bool,
+    ip: String,
     args: Vec<String>,
     child: Option<Child>,
 }
@@ -48,6 +50,7 @@ impl Node {
             program: program.to_owned(),
             tls: None,
             has_own_group: false,
+            ip: "127.0.0.1".into(),
             args: vec!["--cpus=none".into(), "--shards=1".into()],
             child: None,
         };
@@ -59,7 +62,18 @@ impl Node {
 
     /// The address of its Cap'n Proto listener.
     pub fn addr(&self) -> String {
-        format!("127.0.0.1:{}", self.port)
+        format!("{}:{}", self.ip, self.port)
+    }
+
+    fn http_addr(&self) -> String {
+        format!("{}:{}", self.ip, self.port + 2)
+    }
+
+    /// Its next start is on this machine of a network.
+    pub(crate) fn place(&mut self, network: &Network, host: usize) {
+        (self.ip, self.starter) = (network::ip(host), network.enter(host));
+        self.set_all(&["--insecure"]);
+        self.relocate(self.port);
     }
 
     /// Everything that it has logged.
@@ -104,13 +118,13 @@ impl Node {
 
     /// The next start listens at other ports.
     pub fn relocate(&mut self, port: u16) {
-        let [old, new] = [self.port, port].map(|port| format!("{}=127.0.0.1:{port}", self.id));
+        let [old, new] = [self.port, port].map(|port| format!("{}={}:{port}", self.id, self.ip));
         if let Some(peers) = self.args.iter_mut().find(|arg| arg.starts_with("--peers=")) {
             *peers = peers.replace(&old, &new);
         }
         self.port = port;
         self.set("--listen", &self.addr());
-        self.set("--http", &format!("127.0.0.1:{}", port + 2));
+        self.set("--http", &self.http_addr());
     }
 
     /// What its next start runs.
@@ -218,10 +232,7 @@ impl Node {
 
     /// The same with a body.
     pub fn send(&self, method: &str, path: &str, head: &str, body: &str) -> Option<(u16, String)> {
-        let (addr, call) = (
-            format!("127.0.0.1:{}", self.port + 2),
-            [method, path].join(" "),
-        );
+        let (addr, call) = (self.http_addr(), [method, path].join(" "));
         http::request(&addr, self.tls.clone(), &call, head, body).ok()
     }
 

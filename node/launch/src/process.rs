@@ -23,6 +23,11 @@ static PARENT: LazyLock<mpsc::Sender<Request>> = LazyLock::new(|| {
     sender
 });
 
+/// Starts the parent now, since a thread inherits the network namespace of the one that starts it.
+pub(crate) fn start_parent() {
+    LazyLock::force(&PARENT);
+}
+
 /// Starts a command that appends its output to `log`, and is killed when this process ends.
 pub(crate) fn spawn(mut command: Command, log: &Path) -> io::Result<Child> {
     let log = File::options().create(true).append(true).open(log)?;

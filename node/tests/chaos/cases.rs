@@ -20,6 +20,7 @@ use crate::upkeep::{Action, ENDED, WAITED};
 use crate::world::World;
 use narad_core::ids::PartitionIndex;
 use nix::sys::signal::Signal;
+use rand::prelude::*;
 use std::fs;
 
 #[test]
@@ -28,7 +29,8 @@ fn round() {
     sandboxed(|dir| {
         let number = |name| std::env::var(name).expect(name).parse::<u64>().expect(name);
         let seed = number("NARAD_CHAOS_SEED");
-        let options = plan::options(seed, std::env::var(OLD_PROGRAM).ok());
+        let is_always_old = std::env::var_os("NARAD_CHAOS_ALWAYS_OLD").is_some();
+        let options = plan::options(seed, std::env::var(OLD_PROGRAM).ok(), is_always_old);
         let mut world = World::with(dir, number("NARAD_CHAOS_NODES") as usize, seed, &options);
         let played = begin(&mut world, &options).and_then(|()| {
             world.add_waiting_jobs()?;
@@ -36,15 +38,17 @@ fn round() {
             if options.upkeep {
                 world.start(&[Job::PurgeOrPause]);
             }
-            plan::round(seed).iter().try_for_each(|episode| {
-                // The operator or the planner may take the move away.
-                for _ in 0..3 {
-                    if world.play(episode)? {
-                        break;
-                    }
-                }
-                Ok(())
-            })
+            // The world's own numbers depend on the timing.
+            let rng = &mut StdRng::seed_from_u64(seed.rotate_left(32));
+            plan::round(seed)
+                .chunks(plan::SPELL_EPISODES)
+                .try_for_each(|episodes| {
+                    world.in_spell(plan::spell(rng), |world| {
+                        episodes
+                            .iter()
+                            .try_for_each(|episode| insist(world, episode))
+                    })
+                })
         });
         world.load.recorder.get().violations.extend(played.err());
         let mut verdict = world.finish();
@@ -55,6 +59,16 @@ fn round() {
         report::add(dir.parent().unwrap(), &verdict.counts);
         verdict.assert_clean();
     });
+}
+
+/// The operator or the planner may take the move away.
+fn insist(world: &mut World, episode: &Episode) -> Result<(), String> {
+    for _ in 0..3 {
+        if world.play(episode)? {
+            break;
+        }
+    }
+    Ok(())
 }
 
 /// Starts the producers and consumers, and upgrades the old node if there is one.

@@ -3,7 +3,6 @@
 use crate::damage::{self, Part};
 use crate::disk::Health;
 use crate::history::{Key, Span, Time, now, say};
-use crate::network::Link;
 use crate::plan::{ANY_TIME, Episode, Fault, Nudge, ROLES, Role, detour, side};
 use crate::report::cell;
 use crate::sandbox::sleep_ms;
@@ -11,6 +10,7 @@ use crate::setup::WAITING;
 use crate::steps::PauseGuard;
 use crate::world::World;
 use narad_core::ids::PartitionIndex;
+use narad_launch::network::{Link, Shape};
 use nix::sys::signal::Signal;
 use rand::prelude::*;
 use std::time::{Duration, Instant};
@@ -81,6 +81,29 @@ impl World {
         healed.map(|()| done)
     }
 
+    /// Runs `work` while all links between nodes have this delay and loss.
+    pub(crate) fn in_spell<T>(
+        &mut self,
+        spell: Option<Shape>,
+        work: impl FnOnce(&mut Self) -> T,
+    ) -> T {
+        let Some(shape) = spell else {
+            return work(self);
+        };
+        say(format_args!("a spell of {shape:?}"));
+        self.network.shape(shape);
+        let (began, result) = (now(), work(self));
+        self.network.shape(Shape::default());
+        say("the spell is over");
+        let mut history = self.load.recorder.get();
+        history.count("spells of delay and loss", 1);
+        history.count(
+            "spells of delay and loss: seconds",
+            (now() - began) / 1_000_000,
+        );
+        result
+    }
+
     fn cast(&mut self, step: &str) -> Option<Cast> {
         let mut names = Vec::from_iter(self.load.topics.iter().map(|one| one.name.as_str()));
         // A detour may append, which only the load's topics allow.
@@ -93,15 +116,30 @@ impl World {
             .ask(async |client| Ok((client.describe_topic(&name).await?, client.members().await?)))
             .ok()?;
         let host = |id: &str| self.machines.iter().position(|machine| machine.id() == id);
+        // The party gives as often as it takes.
+        let party = self
+            .party
+            .map(|host| (self.machines[host].id(), self.rng.random::<bool>()));
+        let may_give = |id: &str| {
+            party
+                .as_ref()
+                .is_none_or(|(party, gives)| (id == party) == *gives)
+        };
+        let may_take = |id: &str| {
+            party
+                .as_ref()
+                .is_none_or(|(party, gives)| (id == party) != *gives)
+        };
         let partition = topic
             .partitions
             .iter()
-            .filter(|one| one.target.is_empty())
+            .filter(|one| one.target.is_empty() && may_give(&one.owner))
             .choose(&mut self.rng)?;
         let targets = view
             .members
             .iter()
-            .filter(|one| one.id != partition.owner && !one.draining && one.status == "alive");
+            .filter(|one| one.id != partition.owner && !one.draining && one.status == "alive")
+            .filter(|one| may_take(&one.id));
         let (source, target, leader) = (
             host(&partition.owner)?,
             host(&targets.choose(&mut self.rng)?.id)?,

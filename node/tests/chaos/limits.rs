@@ -1,13 +1,13 @@
 //! Clients that are too many, too slow, gone or confused: the node's memory stays bounded, and others are served.
 
 use crate::disk::list;
-use crate::network::{Link, ip};
 use crate::sandbox::{command, run, sandboxed, sleep_ms};
 use crate::setup::{self, Client};
 use crate::support::{Node, PATIENCE, started, wait_for};
 use crate::world::World;
 use futures::future::join_all;
 use narad_core::ids::{Offset, PartitionIndex, WallMs};
+use narad_launch::network::{Link, ip};
 use narad_wire::client::Record;
 use narad_wire::client::calls::{ConsumeRequest, ReplayRequest, Settle};
 use narad_wire::error::ErrorCode;

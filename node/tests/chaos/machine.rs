@@ -28,7 +28,7 @@ pub(crate) struct Machine {
     host: usize,
     hosts: usize,
     generation: u32,
-    enter: String,
+    enter: Vec<String>,
     recorder: Recorder,
     steps: Steps,
     /// The latest start, until its end has been seen.
@@ -53,7 +53,7 @@ impl Machine {
         host: usize,
         hosts: usize,
         disk: Disk,
-        enter: String,
+        enter: Vec<String>,
         recorder: Recorder,
         steps: Steps,
     ) -> Self {
@@ -116,7 +116,7 @@ impl Machine {
         }
         let mut node = Node::new(&self.program, &self.id(), &self.data(), 0);
         node.log_file = self.disk.dir.with_extension("log");
-        node.starter = self.enter.split(' ').map(String::from).collect();
+        node.starter.clone_from(&self.enter);
         node.set_all(&setup::node_args(self.host, self.generation, self.hosts));
         if std::mem::take(&mut self.restore) {
             node.set_all(&["--restored"]);

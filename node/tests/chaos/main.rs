@@ -18,7 +18,6 @@ mod job_control;
 mod limits;
 mod load;
 mod machine;
-mod network;
 mod operator;
 mod order;
 mod plan;

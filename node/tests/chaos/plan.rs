@@ -2,7 +2,9 @@
 
 use crate::damage::Part;
 use crate::setup::{Options, SCRUB_EVERY_MS};
+use narad_launch::network::Shape;
 use rand::prelude::*;
+use std::time::Duration;
 
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(crate) enum Fault {
@@ -194,13 +196,14 @@ pub(crate) struct Episode {
     pub(crate) for_ms: u64,
 }
 
-/// Half of the rounds have a child, a retention or users, and a quarter an old node if its program is there.
+/// Half of the rounds have a child, a retention or users, and a quarter an old node if its program is there, or all
+/// with `is_always_old`.
 /// Upkeep and SQS are in every round that allows them.
-pub(crate) fn options(seed: u64, old_program: Option<String>) -> Options {
+pub(crate) fn options(seed: u64, old_program: Option<String>, is_always_old: bool) -> Options {
     // Not the numbers that the episodes get.
     let rng = &mut StdRng::seed_from_u64(!seed);
     let (child, retention, users): (_, _, bool) = (rng.random(), rng.random(), rng.random());
-    let is_old = rng.random_ratio(1, 4);
+    let is_old = rng.random_ratio(1, 4) || is_always_old;
     let old_program = old_program.filter(|_| is_old);
     Options {
         is_light: false,
@@ -233,6 +236,19 @@ pub(crate) fn round(seed: u64) -> Vec<Episode> {
         episodes.push(random(rng));
     }
     episodes
+}
+
+/// Episodes in a row that share a spell, or have none.
+pub(crate) const SPELL_EPISODES: usize = 4;
+
+/// Half of the time, a delay and a loss for all links between nodes. The short timeouts of these nodes allow 50 ms.
+pub(crate) fn spell(rng: &mut StdRng) -> Option<Shape> {
+    let rtt = Duration::from_millis(*[2, 20, 50].choose(rng)?);
+    let loss = *[0.0, 0.001, 0.01].choose(rng)?;
+    rng.random::<bool>().then(|| Shape {
+        loss,
+        ..Shape::with_rtt(rtt)
+    })
 }
 
 /// Mostly short; else beyond a freeze, a lease and a death, or beyond a forced promotion.

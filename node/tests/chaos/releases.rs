@@ -3,7 +3,7 @@
 use crate::cases::survives;
 use crate::extras::Extras;
 use crate::history::{Excuse, Span, now, say};
-use crate::plan::{ANY_TIME, Episode, Fault, ROLES, Role};
+use crate::plan::{self, ANY_TIME, Episode, Fault, ROLES, Role};
 use crate::setup::{self, Options};
 use crate::world::World;
 use nix::sys::signal::Signal;
@@ -13,27 +13,59 @@ use std::process::Command;
 /// It knows neither extras nor handovers.
 const V0_3: &str = "e1ba752";
 pub(crate) const OLD_PROGRAM: &str = "NARAD_CHAOS_OLD_PROGRAM";
+/// They need no failpoint, which a release build lacks.
+const OLD_FAULTS: [Fault; 4] = [Fault::Kill, Fault::Cut, Fault::Pause, Fault::CutPair];
 
 impl World {
-    /// Moves and faults while the first node is old, then its upgrade under load.
+    /// Moves to and from the first node and faults while it is old, then its upgrade under load.
     pub(crate) fn upgrade(&mut self) -> Result<(), String> {
-        self.offer_extras(false)?;
-        // They need no failpoint, which a release build lacks.
-        for fault in [Fault::Kill, Fault::Cut] {
+        let version = Command::new(&self.machines[0].program)
+            .arg("--version")
+            .output();
+        let version = version.map_err(|error| format!("the old program: {error}"))?;
+        if version.stdout.starts_with(b"narad 0.3.") {
+            return self.upgrade_from_0_3();
+        }
+        self.play_with_old_node(&OLD_FAULTS.repeat(3))?;
+        self.replace_old_program()
+    }
+
+    fn play_with_old_node(&mut self, faults: &[Fault]) -> Result<(), String> {
+        self.party = Some(0);
+        for &fault in faults {
             let episode = Episode {
                 step: ANY_TIME,
                 after_ms: 0,
                 faults: vec![(fault, *ROLES.choose(&mut self.rng).unwrap())],
                 for_ms: 1_000,
             };
-            self.play(&episode)?;
+            let spell = plan::spell(&mut self.rng);
+            let is_played = self.in_spell(spell, |world| world.play(&episode))?;
+            let what = "episodes with a move to or from an old node";
+            self.load.recorder.get().count(what, is_played.into());
         }
-        self.offer_extras(false)?;
+        self.party = None;
+        Ok(())
+    }
+
+    fn replace_old_program(&mut self) -> Result<(), String> {
         say("upgrading");
         let began = now();
         self.machines[0].program = setup::program();
         self.machines[0].signal(Signal::SIGTERM);
         self.heal()?;
+        let mut history = self.load.recorder.get();
+        history.outages.push(Span(began, now()));
+        history.count("nodes: upgraded", 1);
+        Ok(())
+    }
+
+    fn upgrade_from_0_3(&mut self) -> Result<(), String> {
+        self.offer_extras(false)?;
+        self.play_with_old_node(&OLD_FAULTS[..2])?;
+        self.offer_extras(false)?;
+        let began = now();
+        self.replace_old_program()?;
         self.offer_extras(true)?;
         let upgrade = Span(began, now());
         // A move that began before the upgrade may end without a handover.
@@ -44,7 +76,6 @@ impl World {
         let mut history = self.load.recorder.get();
         history.upgrade = Some(upgrade);
         history.outages.push(upgrade);
-        history.count("nodes: upgraded", 1);
         history
             .excuses
             .extend(self.keys().into_iter().map(|key| Excuse {

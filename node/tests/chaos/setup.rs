@@ -2,8 +2,8 @@
 
 use crate::access;
 use crate::extras::DELAY_MAX_MS;
-use crate::network::ip;
 use crate::support::QUICK;
+use narad_launch::network::ip;
 use narad_wire::client::{ClientOptions, Credentials, TopicSettingsView};
 use narad_wire::runtime::Tokio;
 use std::time::Duration;

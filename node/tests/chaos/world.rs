@@ -4,7 +4,6 @@ use crate::extras::Extras;
 use crate::history::{Counts, Id, Key, Recorder, say};
 use crate::load::{FULL, Job, LIGHT, Load, Running};
 use crate::machine::{Machine, Trouble};
-use crate::network::Network;
 use crate::sandbox::sleep_ms;
 use crate::setup::{self, Client, ORDERED, Options, PURGED, SEGMENT_BYTES, SQS_QUEUE, Topic};
 use crate::steps::Steps;
@@ -12,6 +11,7 @@ use crate::support::PATIENCE;
 use crate::upkeep::Action;
 use crate::{access, check, disk, producer, sqs};
 use narad_core::meta::Setting;
+use narad_launch::network::Network;
 use narad_wire::client::{Attach, Settings, TopicSettingsView, TopicView};
 use narad_wire::error::WireError;
 use nix::sys::signal::Signal;
@@ -28,6 +28,8 @@ pub(crate) struct World {
     pub(crate) rng: StdRng,
     /// Episodes move a partition of this topic; else of any.
     pub(crate) aim: Option<&'static str>,
+    /// Episodes move a partition to or from this host.
+    pub(crate) party: Option<usize>,
     jobs: Vec<Running>,
 }
 
@@ -59,8 +61,8 @@ impl World {
             access::require();
         }
         let disks = disk::mount_all((1..=hosts).map(|n| dir.join(format!("n{n}"))));
-        let (network, steps, recorder) =
-            (Network::new(hosts), Steps::default(), Recorder::default());
+        let network = Network::try_new(hosts, seed).unwrap();
+        let (steps, recorder) = (Steps::default(), Recorder::default());
         let machines = disks
             .into_iter()
             .enumerate()
@@ -87,6 +89,7 @@ impl World {
             },
             rng: StdRng::seed_from_u64(seed),
             aim: None,
+            party: None,
             jobs: Vec::new(),
         };
         if let Some(old) = &options.old_program {
