@@ -7,7 +7,6 @@
 
 mod bare;
 mod linked;
-mod memory;
 mod outcome;
 
 use crate::freeze::{FreezeError, Mover, Partition, call, text_lines};
@@ -15,6 +14,7 @@ use crate::link::LinkArgs;
 use crate::node::{Cluster, NodeError};
 use crate::report;
 use crate::report::machine::Machine;
+use crate::rig::memory::{MemoryDisk, MemoryDiskError};
 use crate::rig::place::program;
 use crate::servers::Servers;
 use crate::stop::Stop;
@@ -81,10 +81,8 @@ pub enum CopyError {
     #[error(transparent)]
     Storage(#[from] narad_storage::StorageError),
     /// The disk in memory.
-    #[error(
-        "cannot make a disk in memory: {0}; run as root, with room in /dev/shm, or leave out --in-memory"
-    )]
-    MemoryDisk(std::io::Error),
+    #[error(transparent)]
+    MemoryDisk(#[from] MemoryDiskError),
     /// A raw measurement.
     #[error("{path}: {error}; name a directory on a real disk with --dir")]
     Raw {
@@ -184,23 +182,11 @@ async fn mover(args: &CopyArgs, cluster: &Cluster, stop: &Stop) -> Result<Mover,
 /// [`CopyError`].
 pub async fn run(args: &CopyArgs, stop: &Stop) -> Result<Box<dyn report::Outcome>, CopyError> {
     let link = args.link.open(2)?;
-    let mount = || {
-        memory::MemoryDisk::mount(
-            &args.dir,
-            args.size.saturating_mul(6).saturating_add(2 << 30),
-        )
-    };
-    let in_memory = args
-        .in_memory
-        .then(mount)
-        .transpose()
-        .map_err(CopyError::MemoryDisk)?;
-    let disk = in_memory
-        .as_ref()
-        .map_or(&*args.dir, memory::MemoryDisk::path);
+    let mut disk = args.dir.clone();
+    let _mounted = MemoryDisk::replace(&mut disk, args.in_memory, args.size.saturating_mul(6))?;
     Ok(match &link {
-        Some(link) => Box::new(linked::run(args, link, disk, stop).await?),
-        None => Box::new(on_loopback(args, disk, stop).await?),
+        Some(link) => Box::new(linked::run(args, link, &disk, stop).await?),
+        None => Box::new(on_loopback(args, &disk, stop).await?),
     })
 }
 

@@ -8,6 +8,7 @@ use crate::report::machine::Machine;
 use crate::report::{MoveFigures, render, table};
 use crate::rig::bench_cluster::{ClusterArgs, Measured};
 use crate::rig::callers::ProduceCaller;
+use crate::rig::memory::MemoryDisk;
 use crate::rig::{RigError, call, drive};
 use crate::stop::Stop;
 use futures::{StreamExt, TryStreamExt, stream};
@@ -21,6 +22,8 @@ use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 const RECORD_BYTES: usize = 4 << 10;
+/// Of a disk in memory, for a partition and its copy.
+const PARTITION_ROOM_BYTES: u64 = 256 << 10;
 /// Calls at once while partitions are filled and read back.
 const AT_ONCE: usize = 32;
 /// The node that is drained, and how many take its partitions: the fewest with which it may leave.
@@ -57,6 +60,9 @@ pub struct DrainArgs {
     #[command(flatten)]
     #[allow(missing_docs)]
     pub link: LinkArgs,
+    /// Use a disk in memory, mounted below --dir: needs root, mkfs.ext4, and 3 GiB or more in /dev/shm
+    #[arg(long, conflicts_with = "keep")]
+    pub in_memory: bool,
     /// Drains of each number of partitions over that link
     #[arg(long, requires = "rtt", default_value_t = 9, value_name = "N")]
     pub rounds: u32,
@@ -83,8 +89,14 @@ pub struct DrainArgs {
 /// [`RigError`], also when a record is lost.
 pub async fn run(args: &DrainArgs, stop: &Stop) -> Result<BarReport, RigError> {
     args.cluster.own_only()?;
-    let machine = Machine::of(&args.cluster.dir);
-    if let Some(link) = args.link.open(1 + RECEIVERS as usize)? {
+    let link = args.link.open(1 + RECEIVERS as usize)?;
+    let mut args = args.clone();
+    let room_bytes = u64::from(args.partitions.iter().copied().max().unwrap_or(0))
+        * PARTITION_ROOM_BYTES
+        + (1 << 30);
+    let _mounted = MemoryDisk::replace(&mut args.cluster.dir, args.in_memory, room_bytes)?;
+    let (args, machine) = (&args, Machine::of(&args.cluster.dir));
+    if let Some(link) = link {
         return over_link(args, &link, machine, stop).await;
     }
     let (mut drains, mut created) = (Vec::new(), Vec::new());

@@ -20,6 +20,7 @@ use crate::link::{Link, LinkArgs, default_with_rtt};
 use crate::load::LoadError;
 use crate::node::{Cluster, NodeError};
 use crate::report::machine::Machine;
+use crate::rig::memory::{MemoryDisk, MemoryDiskError};
 use crate::rig::place::program;
 use crate::servers::Servers;
 use crate::stop::Stop;
@@ -69,6 +70,9 @@ pub struct FreezeArgs {
     /// Where data goes; a directory on a real disk
     #[arg(long, default_value = "/var/tmp", value_name = "DIR")]
     pub dir: PathBuf,
+    /// Use a disk in memory, mounted below --dir: needs root, mkfs.ext4, and 3 GiB or more in /dev/shm
+    #[arg(long, conflicts_with_all = ["keep", "server"])]
+    pub in_memory: bool,
     /// Nodes of the cluster
     #[arg(long, default_value_t = 3, value_name = "N", value_parser = clap::value_parser!(u8).range(2..=9))]
     pub nodes: u8,
@@ -138,6 +142,17 @@ impl FreezeArgs {
         self.link.rtt.is_some() && self.link.link_rate <= self.bandwidth
     }
 
+    /// What its data may take. A writer makes a partition many times its size, and each move leaves a copy for a while.
+    fn room_bytes(&self) -> u64 {
+        let all = self
+            .sizes
+            .iter()
+            .fold(self.size.saturating_mul(32), |all, size| {
+                all.saturating_add(*size)
+            });
+        all.saturating_mul(3).saturating_add(1 << 30)
+    }
+
     /// B, in bytes/s.
     fn b(&self) -> u64 {
         match self.is_limited_by_link() {
@@ -153,6 +168,9 @@ pub enum FreezeError {
     /// The nodes.
     #[error(transparent)]
     Node(#[from] NodeError),
+    /// The disk in memory.
+    #[error(transparent)]
+    MemoryDisk(#[from] MemoryDiskError),
     /// The text.
     #[error(transparent)]
     Lines(#[from] LinesError),
@@ -237,7 +255,6 @@ pub(crate) fn text_lines(named: Option<&PathBuf>) -> Result<Lines, FreezeError> 
 /// # Errors
 /// [`FreezeError`].
 pub async fn run(args: &FreezeArgs, stop: &Stop) -> Result<Outcome, FreezeError> {
-    let machine = Machine::of(&args.dir);
     let lines = text_lines(args.input.as_ref())?;
     let count = usize::from(args.nodes);
     if args.link.rtt.is_some() && count < 3 {
@@ -245,9 +262,12 @@ pub async fn run(args: &FreezeArgs, stop: &Stop) -> Result<Outcome, FreezeError>
     }
     let link = args.link.open(count)?;
     let link = link.as_ref();
+    let mut disk = args.dir.clone();
+    let _mounted = MemoryDisk::replace(&mut disk, args.in_memory, args.room_bytes())?;
+    let machine = Machine::of(&disk);
     let own = if args.server.is_empty() {
         let narad = program(args.narad.as_ref());
-        let mut cluster = Cluster::start_on(link, &narad, &args.dir, count, &[])?;
+        let mut cluster = Cluster::start_on(link, &narad, &disk, count, &[])?;
         cluster.keep = args.keep;
         Some(cluster)
     } else {

@@ -267,6 +267,7 @@ async fn warm_slot(
 /// The rows about moves, as `freeze` and `drain` measure them.
 async fn moves(cluster: &ClusterArgs, stop: &Stop) -> Result<Vec<[String; 2]>, RigError> {
     let args = FreezeArgs {
+        in_memory: false,
         link: crate::link::LinkArgs::default(),
         leases: 0,
         waiting: 0,

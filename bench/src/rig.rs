@@ -10,6 +10,7 @@ pub mod cpu;
 pub mod disk;
 pub mod drive;
 pub mod echo;
+pub mod memory;
 pub mod moves;
 pub mod place;
 pub mod raw;
@@ -25,6 +26,9 @@ pub enum RigError {
     /// The nodes.
     #[error(transparent)]
     Node(#[from] NodeError),
+    /// The disk in memory.
+    #[error(transparent)]
+    MemoryDisk(#[from] memory::MemoryDiskError),
     /// The echo process.
     #[error("the echo process: {0}")]
     Echo(std::io::Error),

@@ -19,6 +19,8 @@ const AT_REST_TRIPS_MAX: f64 = 3.5;
 const TO_LEADER_TRIPS_MAX: f64 = 2.5;
 const WRITTEN_TRIPS_MAX: f64 = 4.5;
 const SMALL_MOVE_TRIPS_MAX: f64 = 10.5;
+/// A writer that falls further behind would make convergence easier than its W/B says.
+const REACHED_MIN: f64 = 0.9;
 /// A small partition fits into TCP's first window.
 const SMALL_MAX_BYTES: u64 = 8 << 10;
 
@@ -90,6 +92,14 @@ pub(super) fn over(link: &Link, points: &[Point]) -> Vec<Bar> {
         let name = format!("freeze, W/B = {}", point.label());
         bars.extend(link.timed(&name, &freezes, converges.then_some(most)));
         if converges && point.ratio > 0.0 {
+            let name = format!("W that the writer reached / wanted, W/B = {}", point.ratio);
+            let reached = point.reached() / point.ratio;
+            bars.push(Bar::single(
+                name,
+                "ratio",
+                reached,
+                Bound::AtLeast(REACHED_MIN),
+            ));
             let name = format!("moves that did not converge, W/B = {}", point.ratio);
             bars.push(count(&name, std::slice::from_ref(point), |p| {
                 p.moves.iter().filter(|one| !one.converged).count() as u64

@@ -1,12 +1,19 @@
-//! A disk in memory: ext4 on a loop device. Without a real disk in the way, a copy shows what the processor allows.
+//! A disk in memory: ext4 on a loop device. Without a real disk in the way, a run shows what processor and link allow.
 
 use std::io;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 use tempfile::TempDir;
 
+/// Why there is none.
+#[derive(Debug, thiserror::Error)]
+#[error(
+    "cannot make a disk in memory: {0}; run as root, with room in /dev/shm, or leave out --in-memory"
+)]
+pub struct MemoryDiskError(io::Error);
+
 /// Unmounted when dropped, which frees its memory.
-pub(super) struct MemoryDisk(TempDir);
+pub(crate) struct MemoryDisk(TempDir);
 
 fn run(command: &mut Command) -> io::Result<()> {
     let program = command.get_program().display().to_string();
@@ -19,8 +26,21 @@ fn run(command: &mut Command) -> io::Result<()> {
 }
 
 impl MemoryDisk {
-    /// Mounts a new one below `dir`.
-    pub(super) fn mount(dir: &Path, bytes: u64) -> io::Result<Self> {
+    /// If one is wanted, mounts it below `dir` with room for `bytes` beside the nodes' own needs, and points `dir` to it.
+    pub(crate) fn replace(
+        dir: &mut PathBuf,
+        is_wanted: bool,
+        bytes: u64,
+    ) -> Result<Option<Self>, MemoryDiskError> {
+        if !is_wanted {
+            return Ok(None);
+        }
+        let disk = Self::mount(dir, bytes.saturating_add(2 << 30)).map_err(MemoryDiskError)?;
+        *dir = disk.path().to_owned();
+        Ok(Some(disk))
+    }
+
+    fn mount(dir: &Path, bytes: u64) -> io::Result<Self> {
         let mut image = tempfile::NamedTempFile::new_in("/dev/shm")?;
         // Every page is written once, so that no copy waits for its allocation.
         io::copy(
@@ -38,7 +58,7 @@ impl MemoryDisk {
         Ok(Self(at))
     }
 
-    pub(super) fn path(&self) -> &Path {
+    fn path(&self) -> &Path {
         self.0.path()
     }
 }
