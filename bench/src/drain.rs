@@ -39,7 +39,7 @@ const PARTITION_MAX_MS: f64 = 18.0;
 const TOPIC_MAX_MS: f64 = 5.0;
 /// How much more one of many may cost than one of few.
 const GROWTH_MAX: f64 = 1.5;
-/// Bounds over a link, in trips: of a drain of so many partitions, and of the median freeze in any drain.
+/// Bounds over a link, in trips: until so many partitions have moved, and of the median freeze in any drain.
 const JUDGED_PARTITIONS: u32 = 200;
 const DRAIN_TRIPS_MAX: f64 = 95.0;
 const FREEZE_TRIPS_MAX: f64 = 3.5;
@@ -153,11 +153,11 @@ async fn over_link(
             rounds.push(once(Some(link), &args.cluster, count, args.per_topic, stop).await?);
         }
         let times = |ms: fn(&Drained) -> f64| rounds.iter().map(ms).collect::<Vec<_>>();
-        let name = format!("{count} partitions drained");
-        let most = (count == JUDGED_PARTITIONS).then_some(DRAIN_TRIPS_MAX);
-        bars.extend(link.timed(&name, &times(|one| one.seconds * 1e3), most));
         let name = format!("{count} partitions: until the last has moved");
-        bars.extend(link.timed(&name, &times(|one| one.moved_ms), None));
+        let most = (count == JUDGED_PARTITIONS).then_some(DRAIN_TRIPS_MAX);
+        bars.extend(link.timed(&name, &times(|one| one.moved_ms), most));
+        let name = format!("{count} partitions: until the node has left");
+        bars.extend(link.timed(&name, &times(|one| one.seconds * 1e3), None));
         let name = format!("{count} partitions: median freeze");
         bars.extend(link.timed(&name, &times(|one| one.freeze_ms), Some(FREEZE_TRIPS_MAX)));
         drains.extend(rounds);

@@ -330,15 +330,12 @@ async fn all(
     mover: &Mover,
     bare: &mut Option<bare::Bare>,
 ) -> Result<Vec<Point>, FreezeError> {
-    let route = link.map_or(Route::Next, |_| Route::Follower);
     let mut points = Vec::new();
     let mut sizes: Vec<Partition<'_>> = args
         .sizes
         .iter()
         .enumerate()
-        .map(|(at, size)| {
-            Partition::new(mover, format!("freeze-size-{at}"), *size, 0.0, 0).by(route)
-        })
+        .map(|(at, size)| Partition::new(mover, format!("freeze-size-{at}"), *size, 0.0, 0))
         .collect();
     for round in 0..args.moves {
         eprintln!("freeze: sizes, round {} of {}", round + 1, args.moves);
@@ -357,6 +354,7 @@ async fn all(
     if !args.is_limited_by_link() {
         call("setting the throttle", mover.throttle(args.bandwidth).await)?;
     }
+    let route = link.map_or(Route::Next, |_| Route::Follower);
     let mut ratios = at_bandwidth(args, mover, route);
     for round in 0..args.moves {
         eprintln!("freeze: W/B, round {} of {}", round + 1, args.moves);

@@ -182,11 +182,13 @@ impl<'a> Partition<'a> {
         self.point.failed_calls += load.failed_calls.get() - failed;
         self.prefer(&moved.target);
         eprintln!(
-            "{}: {} MiB, W/B {}: {}, {} passes, tail {} KiB, freeze {:.2} ms",
+            "{}: {} MiB, W/B {}: {} to {} in {} ms, {} passes, tail {} KiB, freeze {:.2} ms",
             self.topic,
             mib(moved.bytes_done),
             self.point.ratio,
             moved.outcome,
+            moved.target,
+            moved.elapsed_ms,
             moved.passes,
             moved.tails.last().copied().unwrap_or(0) >> 10,
             moved.freeze_us as f64 / 1e3,
