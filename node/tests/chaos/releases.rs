@@ -16,14 +16,15 @@ pub(crate) const OLD_PROGRAM: &str = "NARAD_CHAOS_OLD_PROGRAM";
 /// They need no failpoint, which a release build lacks.
 const OLD_FAULTS: [Fault; 4] = [Fault::Kill, Fault::Cut, Fault::Pause, Fault::CutPair];
 
+pub(crate) fn refuses_extras(program: &str) -> bool {
+    let version = Command::new(program).arg("--version").output().unwrap();
+    version.stdout.starts_with(b"narad 0.3.")
+}
+
 impl World {
     /// Moves to and from the first node and faults while it is old, then its upgrade under load.
     pub(crate) fn upgrade(&mut self) -> Result<(), String> {
-        let version = Command::new(&self.machines[0].program)
-            .arg("--version")
-            .output();
-        let version = version.map_err(|error| format!("the old program: {error}"))?;
-        if version.stdout.starts_with(b"narad 0.3.") {
+        if refuses_extras(&self.machines[0].program) {
             return self.upgrade_from_0_3();
         }
         self.play_with_old_node(&OLD_FAULTS.repeat(3))?;
