@@ -18,6 +18,22 @@ pub const APPEND_BUDGET_BYTES: usize = MAX_MESSAGE_BYTES - (64 << 10);
 /// Entries in one append message: bounds what a follower writes before it answers.
 pub const MAX_APPEND_ENTRIES: u64 = 512;
 
+/// Appends to one peer that wait for their answers: more than a drain sends in one round trip.
+pub const APPENDS_IN_FLIGHT_MAX: usize = 64;
+
+/// No further append is sent to a peer while this many bytes wait for their answers. Heartbeats queue behind them, and
+/// the peer's log holds room for them.
+pub const APPENDS_IN_FLIGHT_BYTES: usize = 256 << 10;
+
+/// An append may take the longest election timeout, and at least this: time for a full message on a new, wide link.
+pub const CALL_TIMEOUT_MIN_MS: u64 = 2_000;
+
+/// Late calls in a row that show a slow link: more than wait for a new connection in one election.
+pub const SLOW_LINK_CALLS: u32 = 5;
+
+/// Pause between two warnings about one slow link.
+pub const SLOW_LINK_WARNING_PAUSE: Duration = Duration::from_secs(60);
+
 /// Data bytes of one snapshot chunk. The header (vote, membership) has the rest of the message.
 pub const SNAPSHOT_CHUNK_BYTES: usize = 512 << 10;
 

@@ -1,33 +1,44 @@
 //! Sending: openraft's network over a transport of the shell.
 //!
-//! Keeps true: every call ends within the time that Raft gives it; no message passes the bound of the wire; an
-//! unreachable peer is tried again with growing pauses, never in a tight loop.
+//! Keeps true: every call has a deadline; no message passes the bound of the wire; an unreachable peer is tried again
+//! with growing pauses, never in a tight loop.
 
-use super::limits::{BACKOFF_FIRST, BACKOFF_MAX, MAX_MESSAGE_BYTES, SNAPSHOT_CHUNK_BYTES};
+mod answers;
+mod pipeline;
+mod slow_links;
+
+pub(crate) use answers::PeerAnswers;
+
+use super::limits::{
+    BACKOFF_FIRST, BACKOFF_MAX, CALL_TIMEOUT_MIN_MS, MAX_MESSAGE_BYTES, SNAPSHOT_CHUNK_BYTES,
+};
 use super::runtime::GlommioRuntime;
-use super::types::{LogId, RaftNodeId, RaftPeer, Snapshot, StoredMembership, TypeConfig, Vote};
+use super::types::{RaftNodeId, RaftPeer, Snapshot, StoredMembership, TypeConfig, Vote};
 use super::wire::{
     ChunkHeader, ChunkReply, RaftMessage, RaftMessageKind, encode_chunk, from_bytes, to_bytes,
 };
 use futures::future::{Either, LocalBoxFuture, select};
+use futures::stream::LocalBoxStream;
+use futures::{FutureExt, Stream, StreamExt};
 use openraft::error::{
     NetworkError, RPCError, ReplicationClosed, StreamingError, Timeout, Unreachable,
 };
 use openraft::network::{Backoff, RPCOption, RaftNetworkFactory, RaftNetworkV2};
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, TransferLeaderRequest,
-    TransferLeaderResponse, VoteRequest, VoteResponse,
+    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, StreamAppendResult,
+    TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse,
 };
-use openraft::{AsyncRuntime, OptionalSend, RPCTypes};
+use openraft::{AsyncRuntime, Config, OptionalSend, RPCTypes};
+use pipeline::Append;
 use rand::Rng;
-use serde::Serialize;
 use serde::de::DeserializeOwned;
+use slow_links::SlowLinks;
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::future::Future;
 use std::pin::pin;
 use std::rc::Rc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 /// Why a call brought no answer.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -48,6 +59,7 @@ pub enum TransportError {
 pub trait RaftTransport: 'static {
     /// Sends `request` to node `target` at `addr` and waits at most `deadline` for its answer. Dropping the
     /// future gives up; the peer may still act. Implementations must not reorder their own retries behind a caller's back.
+    /// Calls to one peer should arrive in the order of their first polls; an append that overtakes another is sent twice.
     fn call<'a>(
         &'a self,
         target: &'a str,
@@ -76,31 +88,37 @@ impl AddressBook {
     }
 }
 
-/// How far each peer confirmed the log to the leader with this vote. A peer that later denies what it
-/// confirmed has lost its log.
-type Confirmed = Rc<RefCell<BTreeMap<RaftNodeId, (Vote, Option<LogId>)>>>;
-
-/// Makes one [`PeerClient`] a peer and purpose.
-pub struct PeerFactory {
+/// What the clients of one node share.
+struct Shared {
     node_id: RaftNodeId,
     transport: Rc<dyn RaftTransport>,
     book: AddressBook,
-    confirmed: Confirmed,
+    /// The deadline of every call but a snapshot's. openraft itself stops waiting for heartbeats and votes sooner.
+    deadline: Duration,
+    answers: Rc<PeerAnswers>,
+    slow_links: RefCell<SlowLinks>,
 }
 
+/// Makes one [`PeerClient`] a peer and purpose.
+pub struct PeerFactory(Rc<Shared>);
+
 impl PeerFactory {
-    /// `node_id` is this node; `book` is kept current by the caller.
-    pub fn new(
+    /// `book` is kept current by the caller, and `answers` by the clients.
+    pub(crate) fn new(
         node_id: RaftNodeId,
+        config: &Config,
         transport: Rc<dyn RaftTransport>,
         book: AddressBook,
+        answers: Rc<PeerAnswers>,
     ) -> PeerFactory {
-        PeerFactory {
+        PeerFactory(Rc::new(Shared {
             node_id,
             transport,
             book,
-            confirmed: Confirmed::default(),
-        }
+            deadline: Duration::from_millis(config.election_timeout_max.max(CALL_TIMEOUT_MIN_MS)),
+            answers,
+            slow_links: RefCell::new(SlowLinks::new(config)),
+        }))
     }
 }
 
@@ -109,30 +127,28 @@ impl RaftNetworkFactory<TypeConfig> for PeerFactory {
 
     async fn new_client(&mut self, target: RaftNodeId, node: &RaftPeer) -> PeerClient {
         // A member that was removed and added again begins with nothing confirmed.
-        self.confirmed.borrow_mut().remove(&target);
+        self.0.answers.forget_log(&target);
         PeerClient {
-            node_id: self.node_id.clone(),
             target,
             addr: node.addr.clone(),
-            transport: self.transport.clone(),
-            book: self.book.clone(),
-            confirmed: self.confirmed.clone(),
+            shared: self.0.clone(),
         }
     }
 }
 
 /// Calls to one peer.
+#[derive(Clone)]
 pub struct PeerClient {
-    node_id: RaftNodeId,
     target: RaftNodeId,
     /// Where it was when this client was made.
     addr: String,
-    transport: Rc<dyn RaftTransport>,
-    book: AddressBook,
-    confirmed: Confirmed,
+    shared: Rc<Shared>,
 }
 
 type Rpc<T> = Result<T, RPCError<TypeConfig>>;
+
+/// The answer to a call that is under way.
+type Call<T> = LocalBoxFuture<'static, Rpc<T>>;
 
 impl PeerClient {
     async fn send(
@@ -149,20 +165,18 @@ impl PeerClient {
             ))
             .into());
         }
-        let addr = self
-            .book
-            .of(&self.target)
-            .unwrap_or_else(|| self.addr.clone());
-        let call = self
-            .transport
-            .call(&self.target.0, &addr, RaftMessage { kind, body }, deadline);
+        let Shared {
+            transport, book, ..
+        } = &*self.shared;
+        let addr = book.of(&self.target).unwrap_or_else(|| self.addr.clone());
+        let call = transport.call(&self.target.0, &addr, RaftMessage { kind, body }, deadline);
         // The transport is told the deadline; this keeps the promise if it does not.
         let answer = GlommioRuntime::timeout(deadline, call)
             .await
             .unwrap_or(Err(TransportError::Timeout));
         answer.map_err(|error| match error {
             TransportError::Timeout => {
-                let (id, target) = (self.node_id.clone(), self.target.clone());
+                let (id, target) = (self.shared.node_id.clone(), self.target.clone());
                 RPCError::Timeout(Timeout {
                     action,
                     id,
@@ -177,50 +191,37 @@ impl PeerClient {
         })
     }
 
-    async fn ask<Q: Serialize, A: DeserializeOwned>(
+    /// Starts a call. It runs on when Raft stops waiting for it, because a late answer shows how slow the link is.
+    fn ask<A: DeserializeOwned>(
         &self,
         kind: RaftMessageKind,
-        request: &Q,
+        body: Vec<u8>,
         action: RPCTypes,
-        option: &RPCOption,
-    ) -> Rpc<A> {
-        let answer = self
-            .send(kind, to_bytes(request), action, option.soft_ttl())
-            .await?;
-        from_bytes(&answer).map_err(|error| RPCError::Network(NetworkError::new(&error)))
+    ) -> Call<A> {
+        let client = self.clone();
+        let call = GlommioRuntime::spawn(async move {
+            let sent = Instant::now();
+            let answer = client
+                .send(kind, body, action, client.shared.deadline)
+                .await;
+            match &answer {
+                Ok(_) => client.warn_if_slow(Some(sent.elapsed())),
+                Err(RPCError::Timeout(_)) => client.warn_if_slow(None),
+                Err(_) => {}
+            }
+            answer
+        });
+        async move {
+            let answer = call.await.map_err(NetworkError::from_string)??;
+            from_bytes(&answer).map_err(|error| RPCError::Network(NetworkError::new(&error)))
+        }
+        .boxed_local()
     }
 
-    /// Whether a peer's answer contradicts what it confirmed to the same leader before.
-    fn has_lost_its_log(
-        &self,
-        sent: &AppendEntriesRequest<TypeConfig>,
-        answer: &AppendEntriesResponse<TypeConfig>,
-    ) -> bool {
-        let mut confirmed = self.confirmed.borrow_mut();
-        let known = confirmed
-            .entry(self.target.clone())
-            .or_insert_with(|| (sent.vote.clone(), None));
-        if known.0 != sent.vote {
-            *known = (sent.vote.clone(), None);
-        }
-        match answer {
-            AppendEntriesResponse::Success => {
-                let upto = sent
-                    .entries
-                    .last()
-                    .map(|entry| entry.log_id)
-                    .or(sent.prev_log_id);
-                known.1 = known.1.max(upto);
-                false
-            }
-            AppendEntriesResponse::PartialSuccess(upto) => {
-                known.1 = known.1.max(*upto);
-                false
-            }
-            AppendEntriesResponse::Conflict => {
-                sent.prev_log_id.is_some() && sent.prev_log_id <= known.1
-            }
-            AppendEntriesResponse::HigherVote(_) => false,
+    fn warn_if_slow(&self, took: Option<Duration>) {
+        let mut links = self.shared.slow_links.borrow_mut();
+        if let Some(warning) = links.record(&self.target, took, Instant::now()) {
+            tracing::warn!("{warning}");
         }
     }
 
@@ -270,60 +271,38 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
 
     async fn append_entries(
         &mut self,
-        mut rpc: AppendEntriesRequest<TypeConfig>,
-        option: RPCOption,
+        rpc: AppendEntriesRequest<TypeConfig>,
+        _: RPCOption,
     ) -> Rpc<AppendEntriesResponse<TypeConfig>> {
-        // The log hands out what fits; this covers entries that are longer on the wire than the log counted.
-        let mut shortened = false;
-        let mut body = to_bytes(&rpc);
-        while body.len() > MAX_MESSAGE_BYTES && rpc.entries.len() > 1 {
-            rpc.entries.truncate(rpc.entries.len() / 2);
-            shortened = true;
-            body = to_bytes(&rpc);
-        }
-        let answer = self
-            .send(
-                RaftMessageKind::AppendEntries,
-                body,
-                RPCTypes::AppendEntries,
-                option.soft_ttl(),
-            )
-            .await?;
-        let answer =
-            from_bytes(&answer).map_err(|error| RPCError::Network(NetworkError::new(&error)))?;
-        if self.has_lost_its_log(&rpc, &answer) {
-            let (node, addr) = (&self.target, &self.addr);
-            tracing::error!(
-                %node, %addr,
-                "this node confirmed Raft entries that it no longer has: was its data directory replaced? It gets no \
-                 entries until it is started once with --restored"
-            );
-            let lost = format!("{node} lost Raft entries that it had confirmed");
-            return Err(RPCError::Unreachable(Unreachable::from_string(lost)));
-        }
-        Ok(match answer {
-            AppendEntriesResponse::Success if shortened => {
-                AppendEntriesResponse::PartialSuccess(rpc.entries.last().map(|entry| entry.log_id))
-            }
-            answer => answer,
-        })
+        Append::send(self, rpc).answer(self).await
+    }
+
+    fn stream_append<'s, S>(
+        &'s mut self,
+        input: S,
+        _: RPCOption,
+    ) -> LocalBoxFuture<'s, Rpc<LocalBoxStream<'s, Rpc<StreamAppendResult<TypeConfig>>>>>
+    where
+        S: Stream<Item = AppendEntriesRequest<TypeConfig>> + OptionalSend + Unpin + 'static,
+    {
+        std::future::ready(Ok(pipeline::answers(self, input).boxed_local())).boxed_local()
     }
 
     async fn vote(
         &mut self,
         rpc: VoteRequest<TypeConfig>,
-        option: RPCOption,
+        _: RPCOption,
     ) -> Rpc<VoteResponse<TypeConfig>> {
-        self.ask(RaftMessageKind::Vote, &rpc, RPCTypes::Vote, &option)
+        self.ask(RaftMessageKind::Vote, to_bytes(&rpc), RPCTypes::Vote)
             .await
     }
 
     async fn pre_vote(
         &mut self,
         rpc: VoteRequest<TypeConfig>,
-        option: RPCOption,
+        _: RPCOption,
     ) -> Rpc<VoteResponse<TypeConfig>> {
-        self.ask(RaftMessageKind::PreVote, &rpc, RPCTypes::Vote, &option)
+        self.ask(RaftMessageKind::PreVote, to_bytes(&rpc), RPCTypes::Vote)
             .await
     }
 
@@ -348,13 +327,12 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
     async fn transfer_leader(
         &mut self,
         req: TransferLeaderRequest<TypeConfig>,
-        option: RPCOption,
+        _: RPCOption,
     ) -> Rpc<TransferLeaderResponse<TypeConfig>> {
         self.ask(
             RaftMessageKind::TransferLeader,
-            &req,
+            to_bytes(&req),
             RPCTypes::TransferLeader,
-            &option,
         )
         .await
     }

@@ -8,7 +8,7 @@ use super::limits::{
     SNAPSHOT_CHUNK_TIMEOUT_MS,
 };
 use super::machine::{Machine, MachineAdaptor, Unfit};
-use super::network::{AddressBook, PeerFactory, RaftTransport};
+use super::network::{AddressBook, PeerAnswers, PeerFactory, RaftTransport};
 use super::runtime::GlommioRuntime;
 use super::store::{self, LogStore, StoreError};
 use super::types::{Proposal, RaftNodeId, RaftPeer, TypeConfig};
@@ -24,7 +24,7 @@ use std::path::PathBuf;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::sync::watch;
+use tokio::sync::{Mutex, watch};
 
 /// How a node takes part. [`RaftOptions::new`] has the defaults.
 #[derive(Clone, Debug)]
@@ -39,7 +39,7 @@ pub struct RaftOptions {
     pub election_timeout_min_ms: u64,
     /// Upper end of that random time.
     pub election_timeout_max_ms: u64,
-    /// Pause between two heartbeats of the leader; also the time an append message may take.
+    /// Pause between two heartbeats of the leader; also the time that one may take.
     pub heartbeat_ms: u64,
     /// A snapshot is taken after this many entries.
     pub snapshot_every: u64,
@@ -196,6 +196,9 @@ pub(super) struct Inner {
     pub(super) log: LogStore,
     machine: Rc<RefCell<dyn Machine>>,
     applied: watch::Receiver<Option<u64>>,
+    answers: Rc<PeerAnswers>,
+    /// Held by an append until it has room in the log, so that later ones do not overtake it.
+    pub(super) append_turn: Mutex<()>,
     arriving: RefCell<Option<Arriving>>,
     /// Why nothing is taken from the leader any more.
     pub(super) unfit: RefCell<Option<Unfit>>,
@@ -236,7 +239,14 @@ impl RaftNode {
         let adaptor = MachineAdaptor::new(machine.clone(), opened.snapshot, progress);
         let id = RaftNodeId(options.node_id.clone());
         let book = AddressBook::default();
-        let network = PeerFactory::new(id.clone(), transport.clone(), book.clone());
+        let answers = Rc::<PeerAnswers>::default();
+        let network = PeerFactory::new(
+            id.clone(),
+            &config,
+            transport.clone(),
+            book.clone(),
+            answers.clone(),
+        );
         let log = opened.log.clone();
         let raft = Raft::new(id, config, network, opened.log, adaptor).await;
         let raft = raft.map_err(|error| StartError::Raft {
@@ -251,6 +261,8 @@ impl RaftNode {
                 log,
                 machine,
                 applied,
+                answers,
+                append_turn: Mutex::default(),
                 arriving: RefCell::default(),
                 unfit: RefCell::default(),
             }),
@@ -390,16 +402,49 @@ impl RaftNode {
 
     async fn read_log_id(&self) -> Result<(u64, u64), BarrierError> {
         let limit = Duration::from_millis(self.inner.options.barrier_timeout_ms);
-        // Zero age: only answers to heartbeats sent from now on count.
-        let strict = LinearizerOption::new(Some(Duration::ZERO), true).with_wait_timeout(limit);
-        let asking = self.inner.raft.get_read_log_id(strict);
-        let Ok(answer) = GlommioRuntime::timeout(limit, asking).await else {
-            return Err(BarrierError::Unconfirmed(format!(
-                "no majority answered within {} ms",
-                limit.as_millis()
-            )));
+        let confirming = async {
+            let began = self.inner.answers.next_number();
+            let (term, index) = self.ask_read_log_id(limit).await?;
+            self.wait_for_majority(began, term).await?;
+            Ok((term, index))
         };
-        match answer {
+        GlommioRuntime::timeout(limit, confirming)
+            .await
+            .unwrap_or_else(|_| {
+                Err(BarrierError::Unconfirmed(format!(
+                    "no majority answered within {} ms",
+                    limit.as_millis()
+                )))
+            })
+    }
+
+    /// Waits until a majority has answered requests sent after number `began`. With several appends in flight, openraft
+    /// may report that too early; see [`PeerAnswers`].
+    async fn wait_for_majority(&self, began: u64, term: u64) -> Result<(), BarrierError> {
+        let Inner {
+            answers,
+            raft,
+            options,
+            ..
+        } = &*self.inner;
+        loop {
+            let members = raft.metrics().borrow_watched().membership_config.clone();
+            if answers.majority_since(began, (self.id(), term), &members) {
+                return Ok(());
+            }
+            if !raft.is_leader() || raft.metrics().borrow_watched().current_term != term {
+                return Err(BarrierError::NotLeader { leader: None });
+            }
+            // No answer comes once leadership is lost, so the wait ends by itself too.
+            let heartbeat = Duration::from_millis(options.heartbeat_ms);
+            let _ = GlommioRuntime::timeout(heartbeat, answers.changed()).await;
+        }
+    }
+
+    async fn ask_read_log_id(&self, limit: Duration) -> Result<(u64, u64), BarrierError> {
+        // Zero age: Raft sends a round of heartbeats now, and waits for it.
+        let strict = LinearizerOption::new(Some(Duration::ZERO), true).with_wait_timeout(limit);
+        match self.inner.raft.get_read_log_id(strict).await {
             Ok((id, _)) => Ok((id.committed_leader_id().term, id.index())),
             Err(RaftError::APIError(LinearizableReadError::ForwardToLeader(forward))) => {
                 Err(BarrierError::NotLeader {

@@ -1,9 +1,10 @@
 //! Receiving: what a peer sent, handed to Raft, and the answer as bytes.
 //!
-//! Keeps true: a peer's bytes are checked before Raft sees them; one snapshot at a time is collected, within its
-//! bound, and installed only when it is complete and its checksum is right; nothing is taken from a leader whose log
-//! contradicts what is committed here. Raft takes that for impossible, and would answer that it has the leader's
-//! entries; it happens when a lost quorum was replaced by a survivor that had less.
+//! Keeps true: a peer's bytes are checked before Raft sees them; appends reach Raft in the order of their arrival;
+//! one snapshot at a time is collected, within its bound, and installed only when it is complete and its checksum is
+//! right; nothing is taken from a leader whose log contradicts what is committed here. Raft takes that for impossible,
+//! and would answer that it has the leader's entries; it happens when a lost quorum was replaced by a survivor that had
+//! less.
 
 use super::machine::Unfit;
 use super::node::{BarrierError, RaftNode};
@@ -61,6 +62,7 @@ impl RaftNode {
                     &request.vote,
                     request.prev_log_id.into_iter().chain(entries),
                 )?;
+                let turn = self.inner.append_turn.lock().await;
                 let room = match request.entries.is_empty() {
                     true => None,
                     false => Some(self.inner.log.admit(body.len()).await),
@@ -68,6 +70,8 @@ impl RaftNode {
                 let _room = room
                     .transpose()
                     .map_err(|error| RaftHandleError::NoRoom(error.to_string()))?;
+                // The next append runs only after this one has entered Raft's queue: nothing waits in between.
+                drop(turn);
                 let answer = raft.append_entries(request).await.map_err(stopped)?;
                 Ok(to_bytes(&answer))
             }

@@ -55,8 +55,8 @@ impl RaftPeerTransport {
     }
 }
 
-/// Reports a member as unreachable on drop unless it has answered: Raft drops a call to a silent address before it
-/// fails.
+/// Reports a member as unreachable on drop unless it has answered: Raft may drop a call to a silent address before
+/// it fails.
 struct Awaited<'a> {
     transport: &'a RaftPeerTransport,
     target: &'a str,

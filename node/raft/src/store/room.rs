@@ -5,7 +5,11 @@
 
 use super::error::StoreError;
 use super::files::open_file;
-use crate::limits::{MAX_ENTRY_BYTES, MAX_MESSAGE_BYTES, SEGMENT_BYTES};
+use super::frame::PAGE_BYTES;
+use crate::limits::{
+    APPENDS_IN_FLIGHT_BYTES, APPENDS_IN_FLIGHT_MAX, MAX_ENTRY_BYTES, MAX_MESSAGE_BYTES,
+    SEGMENT_BYTES,
+};
 use std::cell::Cell;
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
@@ -14,8 +18,11 @@ use tokio::sync::Mutex;
 /// Kept for the entries that Raft makes itself, a page for each election.
 const MARGIN_BYTES: u64 = 512 << 10;
 
-const _: () =
-    assert!(MARGIN_BYTES + (2 * MAX_MESSAGE_BYTES + MAX_ENTRY_BYTES) as u64 <= SEGMENT_BYTES);
+const _: () = {
+    let in_flight =
+        2 * (APPENDS_IN_FLIGHT_BYTES + MAX_MESSAGE_BYTES) + APPENDS_IN_FLIGHT_MAX * PAGE_BYTES;
+    assert!(MARGIN_BYTES + (in_flight + MAX_ENTRY_BYTES) as u64 <= SEGMENT_BYTES);
+};
 
 pub(super) struct Room {
     spare: PathBuf,

@@ -8,3 +8,4 @@ mod cluster;
 mod crash;
 mod faults;
 mod members;
+mod wide_links;

@@ -120,11 +120,19 @@ impl Machine for Ledger {
     }
 }
 
+/// What one call waits for on its way to the peer, and its answer on the way back.
+pub(crate) type Delays = [LocalBoxFuture<'static, ()>; 2];
+
+type Shaper = Box<dyn Fn(&RaftMessage) -> Delays>;
+
 /// The network between the nodes.
 #[derive(Default)]
 pub(crate) struct Net {
     nodes: RefCell<BTreeMap<String, Node>>,
     cut: RefCell<BTreeSet<String>>,
+    shaper: RefCell<Option<Shaper>>,
+    /// Appends that were answered with a conflict.
+    pub(crate) conflicts: Cell<usize>,
     pub(crate) largest: Cell<usize>,
     pub(crate) chunks: Cell<usize>,
     pub(crate) read_indexes: Cell<usize>,
@@ -146,6 +154,11 @@ pub(crate) fn peer(id: &str) -> RaftPeer {
 }
 
 impl Net {
+    /// Delays every call from now on as `shaper` says.
+    pub(crate) fn shape(&self, shaper: impl Fn(&RaftMessage) -> Delays + 'static) {
+        *self.shaper.borrow_mut() = Some(Box::new(shaper));
+    }
+
     fn reaches(&self, from: &str, to: &str) -> bool {
         let cut = self.cut.borrow();
         !cut.contains(from) && !cut.contains(to)
@@ -177,6 +190,14 @@ impl RaftTransport for Link {
                 }
                 _ => {}
             }
+            let delays = self
+                .net
+                .shaper
+                .borrow()
+                .as_ref()
+                .map(|shaper| shaper(&request));
+            let [there, back] = delays.unwrap_or_else(|| [(); 2].map(|()| async {}.boxed_local()));
+            there.await;
             let node = self.net.nodes.borrow().get(to).cloned();
             let Some(node) = node.filter(|_| self.net.reaches(&self.from, target)) else {
                 return Err(TransportError::Unreachable("cut off".to_owned()));
@@ -185,6 +206,13 @@ impl RaftTransport for Link {
             if let Err(RaftHandleError::Unfit(_)) = &answer {
                 self.net.unfit.set(self.net.unfit.get() + 1);
             }
+            if answer
+                .as_ref()
+                .is_ok_and(|answer| answer == br#""Conflict""#)
+            {
+                self.net.conflicts.update(|count| count + 1);
+            }
+            back.await;
             if !self.net.reaches(&self.from, target) {
                 return Err(TransportError::Timeout);
             }
