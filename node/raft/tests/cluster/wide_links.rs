@@ -4,8 +4,11 @@ use crate::support::*;
 use futures::FutureExt;
 use futures::future::{LocalBoxFuture, join_all};
 use glommio::timer::sleep;
-use narad_raft::limits::{APPENDS_IN_FLIGHT_MAX, SEGMENT_BYTES};
+use narad_raft::limits::APPENDS_IN_FLIGHT_MAX;
+use narad_raft::types::{Entry, LeaderId, LogId, TypeConfig, Vote};
 use narad_raft::{ProposeError, RaftMessage, RaftMessageKind};
+use openraft::entry::RaftEntry as _;
+use openraft::raft::AppendEntriesRequest;
 use std::cell::{Cell, RefCell};
 use std::fmt::{Debug, Write as _};
 use std::rc::Rc;
@@ -222,17 +225,34 @@ fn an_answer_to_an_earlier_append_confirms_no_leader() {
 
 #[test]
 fn no_append_overtakes_one_that_waits_for_room_in_the_log() {
-    with_pair(10, async |cluster, lead, _| {
-        // An append with entries waits for room only while the follower begins a new segment.
-        let bytes = 32 << 10;
-        let writers = (0..8).map(async |writer| {
-            sleep(Duration::from_millis(writer)).await;
-            for _ in 0..2 * SEGMENT_BYTES / (8 * bytes) {
-                lead.propose(vec![b'x'; bytes as usize]).await.unwrap();
-            }
-        });
-        join_all(writers).await;
-        assert_eq!(cluster.net.conflicts.get(), 0);
+    run(async {
+        let cluster = Cluster::new("order");
+        // A node that could not reserve its first segment at the start does that for its first entry.
+        let spare = cluster.options("b").dir.join("spare");
+        std::fs::create_dir_all(&spare).unwrap();
+        let node = cluster.start("b").await;
+        std::fs::remove_dir(&spare).unwrap();
+        let append = |prev_log_id, entries| {
+            let request = AppendEntriesRequest::<TypeConfig> {
+                vote: Vote::new_committed(1, "a".into()),
+                prev_log_id,
+                entries,
+                leader_commit: None,
+            };
+            node.handle(RaftMessage {
+                kind: RaftMessageKind::AppendEntries,
+                body: serde_json::to_vec(&request).unwrap(),
+            })
+        };
+        let id = LogId::new(LeaderId::new(1), 0);
+        let appends = [
+            append(None, vec![Entry::new_blank(id)]),
+            append(Some(id), vec![]),
+        ];
+        for answer in join_all(appends).await {
+            assert_eq!(String::from_utf8(answer.unwrap()).unwrap(), r#""Success""#);
+        }
+        cluster.stop(node).await;
     });
 }
 
