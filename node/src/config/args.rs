@@ -109,7 +109,7 @@ serve_args! {
     /// Interval of heartbeats to the leader.
     #[arg(long, value_name = "MS", value_parser = parse_ms::<u64>, help_heading = "Timing", env = "NARAD_HEARTBEAT_MS")]
     heartbeat_ms: Option<u64>,
-    /// Shortest Raft election timeout.
+    /// Shortest Raft election timeout; six round trips between nodes or more.
     #[arg(long, value_name = "MS", value_parser = parse_ms::<u64>, help_heading = "Timing", env = "NARAD_ELECTION_MIN_MS")]
     election_min_ms: Option<u64>,
     /// Longest Raft election timeout.

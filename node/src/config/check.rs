@@ -184,10 +184,16 @@ fn node_id(args: &ServeArgs, problems: &mut ConfigProblemCollector) -> Option<No
 }
 
 fn timings(args: &ServeArgs, problems: &mut ConfigProblemCollector) -> ClusterTimings {
+    let election_min_ms = args.election_min_ms.unwrap_or(defaults::ELECTION_MIN_MS);
+    // A wide link needs only `election_min_ms`: the longest timeout follows it.
+    let election_max_ms = match election_min_ms < defaults::ELECTION_MAX_MS {
+        true => defaults::ELECTION_MAX_MS,
+        false => election_min_ms.saturating_add(election_min_ms / 2),
+    };
     let t = ClusterTimings {
         heartbeat_ms: args.heartbeat_ms.unwrap_or(defaults::HEARTBEAT_MS),
-        election_min_ms: args.election_min_ms.unwrap_or(defaults::ELECTION_MIN_MS),
-        election_max_ms: args.election_max_ms.unwrap_or(defaults::ELECTION_MAX_MS),
+        election_min_ms,
+        election_max_ms: args.election_max_ms.unwrap_or(election_max_ms),
         move_lease_ms: args.move_lease_ms.unwrap_or(defaults::MOVE_WRITE_LEASE_MS),
         clock_drift_ms: args.clock_drift_ms.unwrap_or(defaults::CLOCK_DRIFT_MS),
         dead_after_ms: args.dead_after_ms.unwrap_or(defaults::DEAD_AFTER_MS),

@@ -98,6 +98,18 @@ fn timings_that_fence_each_other_keep_their_order() {
 }
 
 #[test]
+fn the_longest_election_timeout_follows_a_raised_shortest_one() {
+    let longest_ms = |more: &[&str]| {
+        let config = Config::from_args_and_file(args(&with(more))).expect("allowed");
+        config.timings.election_max_ms
+    };
+    assert_eq!(longest_ms(&["--election-min-ms=1500"]), 2_000);
+    assert_eq!(longest_ms(&["--election-min-ms=2000"]), 3_000);
+    let both = ["--election-min-ms=2000", "--election-max-ms=2000"];
+    assert_eq!(flags(&with(&both)), ["--election-max-ms"]);
+}
+
+#[test]
 fn a_binding_beyond_loopback_wants_insecure_and_an_address_for_others() {
     let open = [
         "--node-id",
