@@ -129,12 +129,18 @@ async fn answer(core: &Rc<ControlCore>, request: ControlPlaneRequest) {
             send(answer, Err(fault));
         }
         ControlPlaneRequest::Raft {
+            sender,
             kind,
             body,
             cluster,
             answer,
-            ..
-        } => reply(answer, raft_message(core, kind, body, cluster)).await,
+        } => {
+            reply(
+                answer,
+                raft_message(core, &sender.node, kind, body, cluster),
+            )
+            .await
+        }
         ControlPlaneRequest::Propose { command, answer } => {
             reply(answer, core.propose_via_leader(command)).await
         }
@@ -189,6 +195,7 @@ async fn answer(core: &Rc<ControlCore>, request: ControlPlaneRequest) {
 
 async fn raft_message(
     core: &Rc<ControlCore>,
+    sender: &NodeId,
     kind: u16,
     body: Vec<u8>,
     cluster: Option<ClusterId>,
@@ -214,7 +221,7 @@ async fn raft_message(
             core.part.get().may_vote()
         }
     };
-    if !core.open.get() || !allowed {
+    if !core.open.get() || !allowed || may_be_foreign(core, sender, cluster) {
         // A node whose disk was wiped has forgotten its votes: it must not vote before the cluster
         // has said that it knows this directory, or that it does not know this node.
         return Err(WireFault::new(
@@ -235,6 +242,16 @@ async fn raft_message(
         }
         WireFault::new(ErrorCode::Unavailable, text)
     })
+}
+
+/// Whether a message may be of another cluster, which this node cannot tell before it knows its own. A founder may have
+/// the id and address of that cluster's former member, and Raft would mix the two logs.
+fn may_be_foreign(core: &ControlCore, sender: &NodeId, cluster: Option<ClusterId>) -> bool {
+    if cluster.is_none() || core.ctx.known_cluster_id().is_some() {
+        return false;
+    }
+    let members = core.raft.membership();
+    !members.voters.is_empty() && !members.contains(sender.as_str())
 }
 
 /// Gives leadership to any other voter that is alive.

@@ -93,3 +93,26 @@ fn a_node_without_confirmed_metadata_does_not_claim_that_there_are_no_topics() {
         said.contains("is starting").then_some(())
     });
 }
+
+#[test]
+fn a_founder_at_a_former_members_address_takes_nothing_from_the_old_leader() {
+    let mut cluster = started("refounded", 3, &[]);
+    cluster.lead("n1");
+    cluster.add("n4", &[]);
+    let peers = ["n2", "n4"].map(|id| format!("{id}={}", cluster.node(id).addr()));
+    let wiped = cluster.node("n2");
+    wiped.kill();
+    std::fs::remove_dir_all(&wiped.dir).unwrap();
+    for id in ["n2", "n4"] {
+        cluster.node(id).set("--peers", &peers.join(","));
+    }
+    // n4 asks again only after a pause, so n2 has begun to found for some of n1's heartbeats, and knows no cluster.
+    cluster.node("n4").start();
+    wait_for("n4 waits for n2", || {
+        cluster.node("n4").log().find("have not all been seen")
+    });
+    cluster.node("n2").start_ready();
+    cluster.node("n4").wait_ready();
+    let founder = cluster.node("n2");
+    assert!(founder.member("n4").is_some() && founder.member("n1").is_none());
+}
