@@ -59,8 +59,6 @@ pub const DRAIN_CHECKS_PER_HEARTBEAT: u32 = 10;
 pub const RAFT_MESSAGES_IN_FLIGHT_MAX: usize = 512;
 /// Timeout of a status query to the leader or this node, in ms. After it, the local state is shown.
 pub const STATUS_QUERY_TIMEOUT_MS: u64 = 2_000;
-/// How long a leader waits for a majority to confirm it before it shows a view as unconfirmed, in ms.
-pub const STATUS_QUORUM_TIMEOUT_MS: u64 = 1_000;
 /// Most concurrent status queries forwarded to the leader.
 pub const FORWARDED_STATUS_QUERIES_MAX: usize = 16;
 /// Most Raft log entries that a learner may lag behind and still be promoted to voter.
@@ -125,7 +123,6 @@ const _: () = {
     assert!(
         RETRY_BACKOFF_MIN_MS < RETRY_BACKOFF_MAX_MS && RETRY_BACKOFF_MAX_MS < PROPOSAL_GIVE_UP_MS
     );
-    assert!(STATUS_QUORUM_TIMEOUT_MS < STATUS_QUERY_TIMEOUT_MS);
     assert!(PROPOSAL_GIVE_UP_MS > narad_core::defaults::ELECTION_MAX_MS * 3);
     assert!(READ_BARRIER_GIVE_UP_MS > narad_core::defaults::ELECTION_MAX_MS * 3);
     assert!(CONTROL_CHANNEL_CAPACITY >= 64 && SHARD_CHANNEL_CAPACITY >= 64);

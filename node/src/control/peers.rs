@@ -79,6 +79,12 @@ impl ControlCore {
         self.peers.peer(node, addr).await
     }
 
+    /// The timeout of a status query to the leader. It grows with the setting that a wide link needs.
+    pub(super) fn status_timeout(&self) -> Duration {
+        let election_min_ms = self.ctx.config.timings.election_min_ms;
+        Duration::from_millis(limits::STATUS_QUERY_TIMEOUT_MS.max(election_min_ms))
+    }
+
     /// Forwards a metadata command to the leader, which proposes it to Raft.
     pub(super) async fn send_proposal_to_leader(
         &self,
@@ -164,7 +170,7 @@ impl ControlCore {
         addr: &str,
     ) -> Result<MembersView, WireError> {
         let call = self.pool.node(addr).await?.members_request();
-        let limit = Duration::from_millis(limits::STATUS_QUERY_TIMEOUT_MS);
+        let limit = self.status_timeout();
         let answer = rpc::call(limit, call.send(), |results| {
             convert::check(results.has_error(), results.get_error())?;
             Ok(read_fields!(results, MembersView; members[member], leader, term, applied, local))
@@ -179,7 +185,7 @@ impl ControlCore {
         draining: Option<&NodeId>,
     ) -> Result<PlanView, WireError> {
         let node = self.pool.node(addr).await?;
-        let limit = Duration::from_millis(limits::STATUS_QUERY_TIMEOUT_MS);
+        let limit = self.status_timeout();
         let answer = match draining {
             None => {
                 rpc::call(limit, node.plan_request().send(), |results| {
@@ -210,7 +216,7 @@ impl ControlCore {
     ) -> Result<LossView, WireError> {
         let mut call = self.pool.node(addr).await?.forget_request();
         call.get().set_node(id.as_str());
-        let limit = Duration::from_millis(limits::STATUS_QUERY_TIMEOUT_MS);
+        let limit = self.status_timeout();
         let answer = rpc::call(limit, call.send(), |results| {
             convert::check(results.has_error(), results.get_error())?;
             convert::read_loss(results.get_loss()?)

@@ -7,7 +7,6 @@ use super::plans::{describe_drain_blockers, topic_name_of_partition};
 use super::registration::refused;
 use super::{ControlCore, plans};
 use crate::context::NodeContext;
-use crate::limits;
 use crate::messages::ProposeError;
 use narad_core::ids::NodeId;
 use narad_core::meta::{EpochEndCause, Member, MemberStatus, MetaState};
@@ -18,7 +17,6 @@ use narad_wire::client::{
 };
 use narad_wire::error::{ErrorCode, WireFault};
 use std::rc::Rc;
-use std::time::Duration;
 
 /// Builds a member's view from its metadata entry alone.
 pub(crate) fn member_from_metadata(member: &Member) -> MemberView {
@@ -60,8 +58,7 @@ impl ControlCore {
     /// Whether a majority confirms this node's metadata: a partitioned leader still believes that it leads. Returns
     /// before the caller's request times out.
     async fn confirmed(&self) -> bool {
-        let limit = Duration::from_millis(limits::STATUS_QUORUM_TIMEOUT_MS);
-        self.raft.barrier(limit).await.is_ok()
+        self.raft.barrier(self.status_timeout() / 2).await.is_ok()
     }
 
     /// The address of a remote leader, unless too many status requests are already being forwarded. The limit stops an

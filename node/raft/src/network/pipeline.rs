@@ -4,7 +4,9 @@
 //! an append that overtook an earlier one is sent again, and does not count as a conflict.
 
 use super::{Call, PeerClient, Rpc};
-use crate::limits::{APPENDS_IN_FLIGHT_BYTES, APPENDS_IN_FLIGHT_MAX, MAX_MESSAGE_BYTES};
+use crate::limits::{
+    APPEND_PADDING_BYTES, APPENDS_IN_FLIGHT_BYTES, APPENDS_IN_FLIGHT_MAX, MAX_MESSAGE_BYTES,
+};
 use crate::types::{LogId, TypeConfig};
 use crate::wire::{RaftMessageKind, to_bytes};
 use futures::future::{Either, select};
@@ -46,10 +48,11 @@ impl Append {
             shortened = true;
             body = to_bytes(&request);
         }
+        let padding = usize::from(!request.entries.is_empty()) * APPEND_PADDING_BYTES;
         Append {
             request,
             number: client.shared.answers.next_number(),
-            bytes: body.len(),
+            bytes: body.len() + padding,
             shortened,
             overlaps: false,
             call: client.ask(

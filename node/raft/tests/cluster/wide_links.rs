@@ -4,7 +4,7 @@ use crate::support::*;
 use futures::FutureExt;
 use futures::future::{LocalBoxFuture, join_all};
 use glommio::timer::sleep;
-use narad_raft::limits::APPENDS_IN_FLIGHT_MAX;
+use narad_raft::limits::{APPEND_PADDING_BYTES, APPENDS_IN_FLIGHT_BYTES};
 use narad_raft::types::{Entry, LeaderId, LogId, TypeConfig, Vote};
 use narad_raft::{ProposeError, RaftMessage, RaftMessageKind};
 use openraft::entry::RaftEntry as _;
@@ -141,14 +141,16 @@ async fn all_succeed(proposals: Vec<Proposing>) {
 
 #[test]
 fn appends_overlap_up_to_their_bound() {
-    let count = APPENDS_IN_FLIGHT_MAX + 20;
-    let applied = with_pair(10, async |cluster, lead, _| {
+    let most = APPENDS_IN_FLIGHT_BYTES / APPEND_PADDING_BYTES;
+    let count = most + 10;
+    let applied = with_pair(20, async |cluster, lead, _| {
         let answers = Gate::default();
         let gate = answers.clone();
         let sent = shape_appends(cluster, move |_| [at_once(), gate.passed()]);
         let proposals = propose_in_turn(lead, count).await;
         sleep(SETTLE).await;
-        assert_eq!(sent.get(), APPENDS_IN_FLIGHT_MAX);
+        // The messages themselves count too.
+        assert!((most * 3 / 4..most).contains(&sent.get()), "{sent:?}");
         answers.open();
         all_succeed(proposals).await;
     });
