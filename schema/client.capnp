@@ -512,6 +512,20 @@ struct Move {
   frozenForUs @20 :UInt64; # while the source is frozen: since it was asked to freeze; else 0
   damagedRecords @21 :UInt64;  # that the source's disk has lost; the rest moves
   damage @22 :Text;          # the segments and offsets, for people; empty: none
+  bottleneck @23 :Text;    # what took the most time, in a running copy's latest seconds or in all of a finished one:
+                           # throttle source_disk link target_disk processor source_or_link; more may come.
+                           # Empty: the copy was too short, the move is not copying now, or a node is before 0.15.0.
+  copyTimes @24 :CopyTimes;  # since the move began; absent, so all 0, if nothing was measured
+}
+
+struct CopyTimes {
+  # Where a copy's time went, in microseconds. Time with nothing to copy is in no part.
+  throttleUs @0 :UInt64;      # of either node
+  sourceDiskUs @1 :UInt64;
+  linkUs @2 :UInt64;
+  targetDiskUs @3 :UInt64;
+  processorUs @4 :UInt64;     # at either node, with the waits for a core
+  sourceOrLinkUs @5 :UInt64;  # a source before 0.15.0 does not tell its throttle and its disk from the link
 }
 
 struct FreezeSplit {

@@ -43,6 +43,7 @@ mod restore;
 mod retention;
 pub mod screen;
 mod settings;
+mod time_left;
 pub mod topic;
 pub mod totals;
 mod upkeep;

@@ -231,8 +231,8 @@ pub enum MoverStatusRequest {
     Moves {
         /// Receives the running and the finished partition moves.
         answer: ReplySender<(
-            Vec<narad_wire::client::MoveView>,
-            Vec<narad_wire::client::MoveView>,
+            Vec<narad_wire::client::FullMoveView>,
+            Vec<narad_wire::client::FullMoveView>,
         )>,
     },
 }

@@ -48,11 +48,11 @@ mod users;
 pub use crate::convert::{FullRecord, Record};
 pub use crate::credentials::Credentials;
 pub use crate::view::{
-    Attach, AttachedView, CancelOutcome, ChildView, ConsumerView, ConsumersView, FreezeSplitView,
-    JobAction, JobState, JobView, JobsQuery, JobsView, LocationView, LossView, LostCopyView,
-    LostPartitionView, MemberView, MembersView, MoveView, MovesView, NodeView, PartitionView,
-    PauseView, PlanStepView, PlanView, PurgeView, Settings, TopicSettingsView, TopicView,
-    TouchView, Unreached,
+    Attach, AttachedView, Bottleneck, CancelOutcome, ChildView, ConsumerView, ConsumersView,
+    CopyTimesView, FreezeSplitView, FullMoveView, FullMovesView, JobAction, JobState, JobView,
+    JobsQuery, JobsView, LocationView, LossView, LostCopyView, LostPartitionView, MemberView,
+    MembersView, MoveView, MovesView, NodeView, PartitionView, PauseView, PlanStepView, PlanView,
+    PurgeView, Settings, TopicSettingsView, TopicView, TouchView, Unreached,
 };
 pub use consumer::worker::{Failure, SlotGuard, Task, Topics, Worker, WorkerOptions, WorkerStats};
 pub use consumer::{Consumer, ConsumerOptions, Settled};

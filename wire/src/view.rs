@@ -6,6 +6,7 @@
 mod children;
 
 pub use children::{Attach, AttachedView, ChildView};
+mod full_moves;
 mod holds;
 mod queues;
 mod removal_impact;
@@ -13,6 +14,7 @@ mod schemas;
 mod settings;
 mod warnings;
 
+pub use full_moves::{Bottleneck, CopyTimesView, FullMoveView, FullMovesView};
 pub use holds::{DrainBlockerView, HoldKind};
 pub use queues::{
     CancelOutcome, ConsumerView, ConsumersView, JobAction, JobView, JobsQuery, JobsView, PauseView,
@@ -388,7 +390,7 @@ impl MoveView {
 pub struct MovesView {
     /// The running moves. In JSON each also has `percent` and `eta_ms`, which are `null` while unknown.
     #[serde(serialize_with = "schemas::serialize_running_moves")]
-    #[schemars(with = "Vec<schemas::RunningMove>")]
+    #[schemars(with = "Vec<schemas::RunningMove<MoveView>>")]
     pub moves: Vec<MoveView>,
     /// A bounded history of finished moves, latest last.
     pub finished: Vec<MoveView>,

@@ -15,7 +15,7 @@ use futures::future::join_all;
 use narad_core::access::Operation;
 use narad_core::ids::{MoveId, NodeId, PartitionIndex, PartitionKey};
 use narad_core::meta::{Assignment, Command, MemberStatus, MetaState, Refusal, Reply};
-use narad_wire::client::{MoveView, MovesView};
+use narad_wire::client::{FullMovesView, MoveView};
 use narad_wire::error::{ErrorCode, WireFault};
 use std::collections::HashSet;
 use std::rc::Rc;
@@ -23,31 +23,31 @@ use std::sync::Arc;
 use std::time::Duration;
 
 /// Running and latest finished moves whose target is this node.
-pub(crate) async fn inbound_moves(ctx: &NodeContext) -> MovesView {
+pub(crate) async fn inbound_moves(ctx: &NodeContext) -> FullMovesView {
     let (moves, finished) = ctx
         .mover
         .send_and_await_reply(|answer| MoverStatusRequest::Moves { answer })
         .await
         .unwrap_or_default();
-    MovesView { moves, finished }
+    FullMovesView::new(moves, finished)
 }
 
 /// The moves of the whole cluster: every living node is asked for those into it.
-async fn all(shard: &Rc<Shard>) -> MovesView {
+async fn all(shard: &Rc<Shard>) -> FullMovesView {
     let state = shard.ctx.applied_metadata();
     let asked = state.members.values().map(|member| async move {
         if member.id == shard.ctx.id {
             return inbound_moves(&shard.ctx).await;
         }
         if member.status == MemberStatus::Dead {
-            return MovesView::default();
+            return FullMovesView::default();
         }
         let deadline = Duration::from_millis(PEER_STATS_TIMEOUT_MS);
         peers::fetch_inbound_moves(&shard.pool, member, deadline)
             .await
             .unwrap_or_default()
     });
-    let mut all = MovesView::default();
+    let mut all = FullMovesView::default();
     for view in join_all(asked).await {
         all.moves.extend(view.moves);
         all.finished.extend(view.finished);
@@ -60,7 +60,7 @@ async fn all(shard: &Rc<Shard>) -> MovesView {
 }
 
 /// Adds moves that are in the metadata but whose target did not report them: it is dead, unreachable or has not begun.
-fn add_untold(state: &MetaState, all: &mut MovesView) {
+fn add_untold(state: &MetaState, all: &mut FullMovesView) {
     let told: HashSet<u64> = all.moves.iter().map(|one| one.move_id).collect();
     for (key, assignment) in state.assignments() {
         let Some(target) = &assignment.target else {
@@ -73,7 +73,7 @@ fn add_untold(state: &MetaState, all: &mut MovesView) {
             .members
             .get(&target.node)
             .is_some_and(|member| member.status == MemberStatus::Alive);
-        all.moves.push(MoveView {
+        let untold = MoveView {
             topic: state
                 .topics
                 .get(&key.topic)
@@ -91,7 +91,8 @@ fn add_untold(state: &MetaState, all: &mut MovesView) {
                 "the target is dead".into()
             },
             ..MoveView::default()
-        });
+        };
+        all.moves.push(untold.into());
     }
 }
 
@@ -201,7 +202,7 @@ fn overtaken(
 
 impl super::Api {
     /// Running and latest finished moves.
-    pub(crate) async fn list_partition_moves(&self) -> Result<MovesView, WireFault> {
+    pub(crate) async fn list_partition_moves(&self) -> Result<FullMovesView, WireFault> {
         let _permit = self.enter(Operation::Look, "").await?;
         Ok(self.redact_moves(all(self.shard()).await))
     }

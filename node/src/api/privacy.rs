@@ -5,7 +5,7 @@
 use super::Api;
 use narad_wire::error::{ErrorCode, WireFault};
 use narad_wire::view::{
-    HIDDEN_TOPIC, LossView, MembersView, MovesView, PlanView, TopicView, TouchView,
+    FullMovesView, HIDDEN_TOPIC, LossView, MembersView, PlanView, TopicView, TouchView,
 };
 
 impl Api {
@@ -70,7 +70,7 @@ impl Api {
         topic
     }
 
-    pub(super) fn redact_moves(&self, mut view: MovesView) -> MovesView {
+    pub(super) fn redact_moves(&self, mut view: FullMovesView) -> FullMovesView {
         for moves in [&mut view.moves, &mut view.finished] {
             moves.retain(|one| self.may_see_topic(&one.topic));
         }

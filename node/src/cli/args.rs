@@ -384,7 +384,7 @@ pub struct MembersArgs {
 /// `narad cluster moves`.
 #[derive(Debug, Args)]
 pub struct MovesArgs {
-    /// Show the finished moves with the parts of their freezes. Each target remembers its last 64 until it restarts
+    /// Show the finished moves with the parts of their freezes and copies. Each target remembers its last 64 until it restarts
     #[arg(long, conflicts_with_all = ["watch", "wait"])]
     pub history: bool,
     /// Refresh every second until interrupted
@@ -406,7 +406,7 @@ pub struct DecommissionArgs {
     /// Cancel the drain: the node stays
     #[arg(long, conflicts_with_all = ["wait", "dry_run"])]
     pub cancel: bool,
-    /// Show progress until the node is removed, or say what blocks it
+    /// Show progress and the time left until the node is removed, or say what blocks it
     #[arg(long, conflicts_with = "dry_run")]
     pub wait: bool,
     /// Only show what would be moved where

@@ -12,7 +12,7 @@ use super::output::{BufferedStdout, ProgressDisplay};
 use super::plan::{format_totals, totals};
 use super::precheck;
 use super::units;
-use narad_wire::client::{MembersView, MovesView, PlanView};
+use narad_wire::client::{FullMovesView, MembersView, PlanView};
 use narad_wire::error::WireError;
 use std::time::Instant;
 
@@ -38,7 +38,7 @@ pub async fn run_decommission_command(
             checked => checked?,
         };
         let limit = session.copy_limit_since().await?;
-        let estimate = estimate(&checked, &session.moves().await?, limit);
+        let estimate = estimate(&checked, &session.full_moves().await?, limit);
         if args.dry_run {
             if session.json {
                 return out.write_json_line(&checked);
@@ -109,7 +109,7 @@ fn was_carried_out(view: &MembersView, args: &DecommissionArgs) -> bool {
 
 /// How much has to move, and how long that takes. The pace is that of the moves after `since_move_id`, which ran under
 /// the present `limit` of a node (0: none).
-fn estimate(plan: &PlanView, moves: &MovesView, (limit, since_move_id): (u64, u64)) -> String {
+fn estimate(plan: &PlanView, moves: &FullMovesView, (limit, since_move_id): (u64, u64)) -> String {
     let (text, (_, bytes, is_whole)) = (format_totals(plan), totals(plan));
     let all = moves.moves.iter().chain(&moves.finished);
     let comparable = all.filter(|one| one.move_id > since_move_id && one.bytes_per_s > 0);
@@ -193,10 +193,8 @@ mod tests {
             bytes_per_s: mib << 20,
             ..MoveView::default()
         };
-        let moves = MovesView {
-            moves: Vec::new(),
-            finished: (1..).zip([0, 10, 100, 900]).map(of).collect(),
-        };
+        let finished = (1..).zip([0, 10, 100, 900]).map(of);
+        let moves = FullMovesView::new(Vec::new(), finished.map(Into::into).collect());
         let says = |plan: &PlanView, limit, words: &str| {
             let text = estimate(plan, &moves, limit);
             assert!(text.contains(words), "{text}");

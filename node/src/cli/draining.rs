@@ -10,8 +10,10 @@ use super::error::{CliError, CliResult};
 use super::interrupt::Interrupt;
 use super::moves::{format_bytes_left, wait_interrupted_error};
 use super::output::ProgressDisplay;
-use narad_wire::client::{MemberView, MovesView};
+use super::time_left::{DrainForecast, DrainPace};
+use narad_wire::client::{FullMovesView, MemberView};
 use narad_wire::view::{DrainBlockerView, HoldKind};
+use serde_json::json;
 use std::time::{Duration, Instant};
 
 /// Interval between polls of the draining node's status.
@@ -26,6 +28,10 @@ const MIN_VOTERS_LOOKS: u32 = 6;
 const OTHERS_LOOKS: u32 = 20;
 /// Interval at which unchanged blockers are printed again.
 const TELL_EVERY: Duration = Duration::from_secs(5);
+/// Shortest interval between forecasts of the time left, each of which costs the leader a whole plan.
+const FORECAST_EVERY: Duration = Duration::from_secs(2);
+/// After a slow plan the next forecast waits this many times as long, so that it never keeps the leader busy.
+const FORECAST_REST_FACTOR: u32 = 5;
 
 /// The state of the drain at one poll.
 #[derive(Debug, PartialEq, Eq)]
@@ -107,7 +113,7 @@ type Trace = (u32, u32, u32, u64, Vec<DrainBlockerView>, u64, u64);
 const FREED_BYTES: u64 = 16 << 20;
 
 /// `least_used` is the draining node's lowest disk usage seen so far, in bytes.
-fn trace(member: &MemberView, moves: &MovesView, least_used: u64) -> Trace {
+fn trace(member: &MemberView, moves: &FullMovesView, least_used: u64) -> Trace {
     let done = moves.moves.iter().map(|one| one.bytes_done).sum();
     (
         member.owned,
@@ -164,7 +170,12 @@ impl<'a> Drain<'a> {
 
     /// Records a poll that the leader confirmed. Returns whether the blockers have changed. Fails if the drain is
     /// stuck.
-    fn look(&mut self, member: &MemberView, moves: &MovesView, now: Instant) -> CliResult<bool> {
+    fn look(
+        &mut self,
+        member: &MemberView,
+        moves: &FullMovesView,
+        now: Instant,
+    ) -> CliResult<bool> {
         self.unled = None;
         match judge(member) {
             Look::Kept => {
@@ -225,6 +236,38 @@ impl<'a> Drain<'a> {
     }
 }
 
+/// Keeps the forecast of a drain's time left up to date.
+#[derive(Default)]
+struct Forecaster {
+    pace: DrainPace,
+    latest: DrainForecast,
+    due: Option<Instant>,
+}
+
+impl Forecaster {
+    async fn forecast(
+        &mut self,
+        session: &CliSession,
+        member: &MemberView,
+        moves: &FullMovesView,
+    ) -> DrainForecast {
+        let began = Instant::now();
+        if member.owned == 0 {
+            return DrainForecast::NOTHING_TO_MOVE;
+        }
+        if self.due.is_none_or(|due| due <= began) {
+            let preview = session.decommission(&member.id, false, true);
+            self.latest = match futures::join!(preview, session.copy_limit_since()) {
+                (Ok(plan), Ok((limit, _))) => self.pace.observe(member, &plan, moves, limit, began),
+                // The drain does not depend on its forecast, and the next poll meets any lasting error.
+                _ => DrainForecast::default(),
+            };
+            self.due = Some(began + FORECAST_EVERY.max(began.elapsed() * FORECAST_REST_FACTOR));
+        }
+        self.latest
+    }
+}
+
 /// Waits until the draining node has left the cluster. Returns the partition moves that found damage on its disk.
 ///
 /// # Errors
@@ -238,6 +281,7 @@ pub(super) async fn wait_until_node_removed(
     // Collect disk damage at every poll, because a node keeps only its latest moves in its history.
     let mut damaged = DamageFoundByMoves::default();
     let mut drain = Drain::of(node);
+    let mut forecaster = Forecaster::default();
     let mut told = Instant::now();
     loop {
         let view = session.members().await?;
@@ -248,12 +292,14 @@ pub(super) async fn wait_until_node_removed(
                 "{node}: waiting for a leader to confirm the progress"
             ));
         } else if let Some(member) = member {
-            let moves = session.moves().await?;
+            let moves = session.full_moves().await?;
             damaged.add_moves_off_node(node, &moves);
-            let text = message(member, &moves);
+            let left = forecaster.forecast(session, member, &moves).await;
+            let text = message(member, &moves, left);
             let news = drain.look(member, &moves, Instant::now());
             if matches!(news, Ok(true)) || told.elapsed() >= TELL_EVERY {
-                progress.print_notice(&text);
+                let fields = json!({"partitions_left": member.owned, "bytes_left": left.bytes, "eta_ms": left.eta_ms});
+                progress.print_notice_with_fields(&text, fields);
                 told = Instant::now();
             }
             progress.set_message_if_terminal(text);
@@ -267,7 +313,7 @@ pub(super) async fn wait_until_node_removed(
     }
 }
 
-fn message(member: &MemberView, moves: &MovesView) -> String {
+fn message(member: &MemberView, moves: &FullMovesView, left: DrainForecast) -> String {
     let mut text = format!(
         "{}: {} owned, {} moving away",
         member.id, member.owned, member.outbound
@@ -275,6 +321,9 @@ fn message(member: &MemberView, moves: &MovesView) -> String {
     if member.outbound > 0 {
         let own = moves.moves.iter().filter(|one| one.source == member.id);
         text += &format!(" ({})", format_bytes_left(own, member.outbound as usize));
+    }
+    if member.owned > 0 {
+        text += &format!("; {left}");
     }
     if !member.held.is_empty() {
         text.push_str("; held: ");
@@ -317,7 +366,7 @@ mod tests {
     #[test]
     fn a_disk_that_gets_emptier_is_a_sign_of_life_and_one_that_wavers_is_not() {
         let start = Instant::now();
-        let moves = MovesView::default();
+        let moves = FullMovesView::default();
         let looks = |used: fn(u64) -> u64| {
             let mut drain = Drain::of("n1");
             (0..200).find_map(|second| {
@@ -345,7 +394,7 @@ mod tests {
         // It came back in between.
         let mut drain = Drain::of("n1");
         drain.unconfirmed(start).expect("it may pass");
-        let moves = MovesView::default();
+        let moves = FullMovesView::default();
         drain.look(&member(), &moves, start).expect("it goes on");
         drain.unconfirmed(start + STUCK_AFTER).expect("it may pass");
     }
@@ -366,7 +415,7 @@ mod tests {
                     holds,
                     ..member()
                 },
-                &MovesView::default(),
+                &FullMovesView::default(),
                 0,
             )
         };

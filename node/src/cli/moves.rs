@@ -11,7 +11,8 @@ use super::interrupt::Interrupt;
 use super::output::{BufferedStdout, ProgressDisplay, render_table, table_with_headers};
 use super::screen::{self, REFRESH_INTERVAL};
 use super::units;
-use narad_wire::client::{MoveView, MovesView};
+use narad_core::moves::bottleneck::{Bottleneck, CopyTimes};
+use narad_wire::client::{FullMoveView, FullMovesView, MoveView};
 use std::time::{Duration, Instant};
 
 /// Consecutive polls without moves after which the cluster counts as at rest.
@@ -32,7 +33,7 @@ pub async fn run_moves_command(
     if args.wait {
         return wait(session, args.for_seconds, interrupt, out).await;
     }
-    let show = |view: &MovesView| {
+    let show = |view: &FullMovesView| {
         if session.json {
             serde_json::to_string(view).expect("a view is JSON")
         } else if args.history {
@@ -42,34 +43,34 @@ pub async fn run_moves_command(
         }
     };
     if !args.watch {
-        return out.write_line(show(&session.moves().await?));
+        return out.write_line(show(&session.full_moves().await?));
     }
     screen::poll_and_redraw(session.json, interrupt, out, async || {
-        Ok(show(&session.moves().await?))
+        Ok(show(&session.full_moves().await?))
     })
     .await
 }
 
 /// Describes the corrupt data that a partition move found on its source node, if any.
-pub(super) fn describe_source_damage(one: &MoveView) -> Option<String> {
+pub(super) fn describe_source_damage(one: &FullMoveView) -> Option<String> {
     let MoveView {
         topic,
         partition,
         source,
         damage,
         ..
-    } = one;
+    } = &one.progress;
     (!damage.is_empty()).then(|| format!("{topic}/{partition} was damaged on {source}: {damage}"))
 }
 
-fn history(view: &MovesView) -> String {
-    let lines = std::iter::once(history_table(view))
+fn history(view: &FullMovesView) -> String {
+    let lines = std::iter::once(history_table(view) + &copy_times(&view.finished))
         .chain(view.finished.iter().filter_map(describe_source_damage));
     lines.collect::<Vec<_>>().join("\n")
 }
 
 /// Formats finished moves with the duration of each freeze phase.
-fn history_table(view: &MovesView) -> String {
+fn history_table(view: &FullMovesView) -> String {
     if view.finished.is_empty() {
         return "no move has ended yet, as far as the nodes that run remember".to_owned();
     }
@@ -121,7 +122,7 @@ async fn wait(
     let progress = ProgressDisplay::new(session.json);
     let mut quiet = 0;
     let last = loop {
-        let view = session.moves().await?;
+        let view = session.full_moves().await?;
         let plan = session.plan().await?;
         // Moves that wait for the leader to receive disk reports appear only in the total.
         let planned = plan.steps.len().max(plan.total_steps as usize);
@@ -167,10 +168,10 @@ pub fn wait_interrupted_error() -> CliError {
 
 /// Says how much is left to copy of `count` moves. Some of them may be missing from `moves`.
 pub(super) fn format_bytes_left<'a>(
-    moves: impl Iterator<Item = &'a MoveView>,
+    moves: impl Iterator<Item = &'a FullMoveView>,
     count: usize,
 ) -> String {
-    let known: Vec<u64> = moves.filter_map(MoveView::known_bytes_left).collect();
+    let known: Vec<u64> = moves.filter_map(|one| one.known_bytes_left()).collect();
     let (bytes, is_whole) = (known.iter().sum(), known.len() >= count);
     let left = if is_whole || bytes > 0 { " left" } else { "" };
     units::format_partly_known_size(bytes, is_whole) + left
@@ -178,7 +179,7 @@ pub(super) fn format_bytes_left<'a>(
 
 /// Summarizes the running partition moves in one line.
 #[must_use]
-pub fn summarize_running_moves(view: &MovesView, planned: usize) -> String {
+pub fn summarize_running_moves(view: &FullMovesView, planned: usize) -> String {
     let speed: u64 = view.moves.iter().map(|one| one.bytes_per_s).sum();
     let mut text = format!("{} moving, {planned} more planned", view.moves.len());
     if !view.moves.is_empty() {
@@ -199,11 +200,11 @@ pub fn summarize_running_moves(view: &MovesView, planned: usize) -> String {
     text
 }
 
-fn overview(view: &MovesView) -> String {
+fn overview(view: &FullMovesView) -> String {
     let mut text = if view.moves.is_empty() {
         "nothing moves".to_owned()
     } else {
-        running(&view.moves)
+        running(&view.moves) + &copy_times(&view.moves)
     };
     if !view.finished.is_empty() {
         let from = view.finished.len().saturating_sub(FINISHED_SHOWN);
@@ -213,7 +214,7 @@ fn overview(view: &MovesView) -> String {
     text
 }
 
-fn running(moves: &[MoveView]) -> String {
+fn running(moves: &[FullMoveView]) -> String {
     // Show freeze details only while a partition is frozen, which is rare, to keep the table narrow.
     let frozen = moves.iter().any(|one| one.frozen_for_us > 0);
     let mut heads = vec![
@@ -259,7 +260,7 @@ fn running(moves: &[MoveView]) -> String {
     render_table(&rows)
 }
 
-fn finished(moves: &[MoveView]) -> String {
+fn finished(moves: &[FullMoveView]) -> String {
     let heads = [
         "partition",
         "from",
@@ -271,6 +272,7 @@ fn finished(moves: &[MoveView]) -> String {
         ">pass",
         ">took",
         ">freeze",
+        "bottleneck",
         "",
     ];
     let mut rows = table_with_headers(&heads);
@@ -297,10 +299,54 @@ fn finished(moves: &[MoveView]) -> String {
             one.passes.to_string(),
             units::format_millis(one.elapsed_ms),
             freeze,
+            one.bottleneck
+                .map_or("-".to_owned(), |part| part.to_string()),
             note.to_owned(),
         ]);
     }
     render_table(&rows)
+}
+
+/// Formats where the time went, as a table to append, for the moves whose bottleneck is known.
+fn copy_times(moves: &[FullMoveView]) -> String {
+    let measured: Vec<_> = moves
+        .iter()
+        .filter_map(|one| Some((one, one.bottleneck?, CopyTimes::from(one.copy_times?))))
+        .collect();
+    if measured.is_empty() {
+        return String::new();
+    }
+    let has_old_source = measured
+        .iter()
+        .any(|(.., times)| times.source_or_link_us > 0);
+    let mut parts = Bottleneck::ALL.to_vec();
+    parts.retain(|part| has_old_source || *part != Bottleneck::SourceOrLink);
+    let part_heads: Vec<_> = parts.iter().map(|part| format!(">{part}")).collect();
+    let mut heads = vec!["partition", "to", "bottleneck"];
+    heads.extend(part_heads.iter().map(String::as_str));
+    let mut rows = table_with_headers(&heads);
+    for (one, bottleneck, times) in measured {
+        let mut row = vec![
+            format!("{}/{}", one.topic, one.partition),
+            one.target.clone(),
+            bottleneck.to_string(),
+        ];
+        row.extend(parts.iter().map(|&part| match times.part_us(part) {
+            0 => "-".to_owned(),
+            us => units::format_millis(us.div_ceil(1_000)),
+        }));
+        rows.add_row(row);
+    }
+    let note = match has_old_source {
+        true => {
+            "\nsource or link: a source before 0.15.0 does not tell its throttle and its disk from the link"
+        }
+        false => "",
+    };
+    format!(
+        "\n\nwhere the copies' time went\n{}{note}",
+        render_table(&rows)
+    )
 }
 
 /// Formats the copy rate (B), which is unknown before anything was copied.
@@ -344,10 +390,7 @@ mod tests {
 
     #[test]
     fn a_running_move_shows_how_far_it_is() {
-        let view = MovesView {
-            moves: vec![moving()],
-            finished: Vec::new(),
-        };
+        let view = FullMovesView::new(vec![moving().into()], Vec::new());
         let text = overview(&view);
         for part in ["orders/3", "catch_up", "75", "3.0 GiB", "200 MiB/s", "0.10"] {
             assert!(text.contains(part), "{part} is missing in\n{text}");
@@ -367,12 +410,12 @@ mod tests {
         let mut new = moving();
         new.partition = 11;
         (new.bytes_per_s, new.phase) = (0, "open".into());
-        let text = running(&[frozen, new.clone()]);
+        let text = running(&[frozen.into(), new.clone().into()]);
         assert!(text.contains("frozen") && text.contains("62 ms"), "{text}");
         for line in text.lines() {
             assert!(line.chars().count() <= 100, "{line}");
         }
-        let text = running(&[new]);
+        let text = running(&[new.into()]);
         assert!(
             !text.contains("frozen") && !text.contains("0 B/s"),
             "{text}"
@@ -386,26 +429,53 @@ mod tests {
         done.freeze_us = 123_456;
         done.split.drain_us = 100_000;
         done.split.flip_us = 23_456;
-        let view = MovesView {
-            moves: Vec::new(),
-            finished: vec![done],
-        };
+        let view = FullMovesView::new(Vec::new(), vec![done.into()]);
         let text = history(&view);
         assert!(text.contains("drain") && text.contains("100"), "{text}");
         for line in text.lines() {
             assert!(line.chars().count() <= 100, "{line}");
         }
-        assert!(history(&MovesView::default()).contains("no move"));
+        assert!(history(&FullMovesView::default()).contains("no move"));
+    }
+
+    #[test]
+    fn running_and_finished_moves_name_their_bottleneck_and_unmeasured_ones_name_none() {
+        let shown = |times: Option<CopyTimes>| {
+            let mut one = FullMoveView::from(moving());
+            one.bottleneck = times.and_then(|times| times.bottleneck());
+            one.copy_times = times.map(Into::into);
+            let running = FullMovesView::new(vec![one.clone()], Vec::new());
+            let ended = FullMovesView::new(Vec::new(), vec![one]);
+            [overview(&running), history(&ended), overview(&ended)].map(|text| {
+                assert!(text.lines().all(|line| line.len() <= 100), "{text}");
+                text.split_whitespace().collect::<Vec<_>>().join(" ")
+            })
+        };
+        let mut times = CopyTimes {
+            throttle_us: 1_000,
+            target_disk_us: 2_500_000,
+            ..CopyTimes::default()
+        };
+        let [running, history, ended] = shown(Some(times));
+        for text in [running, history] {
+            let row = "processor orders/3 n4 target disk 1 ms - - 2.5 s -";
+            assert!(text.ends_with(row), "{text}");
+        }
+        assert!(ended.ends_with("target disk"), "{ended}");
+        times.source_or_link_us = 9_000_000;
+        let [running, ..] = shown(Some(times));
+        let row = "n4 source or link 1 ms - - 2.5 s - 9.0 s source or link: a source before";
+        assert!(running.contains(row), "{running}");
+        for text in shown(None) {
+            assert!(!text.contains("throttle"), "{text}");
+        }
     }
 
     #[test]
     fn a_stalled_move_says_why() {
         let mut stalled = moving();
         stalled.last_error = "n1 does not answer".into();
-        let view = MovesView {
-            moves: vec![stalled],
-            finished: Vec::new(),
-        };
+        let view = FullMovesView::new(vec![stalled.into()], Vec::new());
         assert!(summarize_running_moves(&view, 0).contains("n1 does not answer"));
     }
 
@@ -414,10 +484,7 @@ mod tests {
         let mut done = moving();
         done.outcome = "flipped".into();
         done.freeze_us = 3_450;
-        let view = MovesView {
-            moves: Vec::new(),
-            finished: vec![done],
-        };
+        let view = FullMovesView::new(Vec::new(), vec![done.into()]);
         let text = overview(&view);
         assert!(
             text.contains("3.45 ms") && text.contains("not converged"),

@@ -231,9 +231,15 @@ impl ProgressDisplay {
 
     /// Prints an important message at once on a permanent line; with `--json` as one JSON document.
     pub fn print_notice(&self, message: &str) {
+        self.print_notice_with_fields(message, serde_json::json!({}));
+    }
+
+    /// As [`Self::print_notice`]; with `--json` the document also has the fields of the object `fields`.
+    pub(super) fn print_notice_with_fields(&self, message: &str, mut fields: serde_json::Value) {
         self.bar.suspend(|| {
             if self.as_json {
-                eprintln!("{}", serde_json::json!({ "progress": message }));
+                fields["progress"] = message.into();
+                eprintln!("{fields}");
             } else {
                 eprintln!("narad: {message}");
             }

@@ -46,7 +46,7 @@ pub(super) async fn run_bug_report_command(session: &CliSession, file: &Path) ->
     let (nodes, topics, moves, plan) = futures::join!(
         nodes,
         session.describe_topics(),
-        session.moves(),
+        session.full_moves(),
         session.plan()
     );
     for (id, error) in nodes

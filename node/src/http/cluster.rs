@@ -9,7 +9,7 @@ use futures::future::Either;
 use hyper::Method;
 use narad_core::ids::NodeId;
 use narad_core::meta::Refusal;
-use narad_wire::client::{LossView, MembersView, MovesView, PlanView};
+use narad_wire::client::{FullMovesView, LossView, MembersView, PlanView};
 use narad_wire::error::{ErrorCode, WireFault};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -73,7 +73,7 @@ pub(super) async fn moves(
     call: &HttpCall<'_>,
     _: NoQuery,
     (): (),
-) -> HandlerResult<Json<MovesView>> {
+) -> HandlerResult<Json<FullMovesView>> {
     Ok(Json(
         call.caller_api_session()
             .await?

@@ -7,7 +7,7 @@ use crate::context::NodeContext;
 use crate::metrics::{FreezeLabel, Metrics, MoveFreezePhase, MoveLabel, MoveOutcome as Ended};
 use narad_core::moves::MoveOutcome;
 use narad_core::moves::target::{MovePhase, MoveProgress};
-use narad_wire::view::{FreezeSplitView, MoveView};
+use narad_wire::view::{FreezeSplitView, FullMoveView, MoveView};
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
@@ -155,19 +155,19 @@ pub(super) fn build_move_view(progress: &MoveProgress, stats: &MoveIoStats<'_>) 
 /// The most recently finished moves, at most [`FINISHED_MOVES_KEPT`].
 #[derive(Default)]
 pub(super) struct FinishedMoveHistory {
-    finished: VecDeque<MoveView>,
+    finished: VecDeque<FullMoveView>,
 }
 
 impl FinishedMoveHistory {
     /// The recently finished moves, oldest first.
-    pub(super) fn all(&self) -> Vec<MoveView> {
+    pub(super) fn all(&self) -> Vec<FullMoveView> {
         self.finished.iter().cloned().collect()
     }
 
     /// Records a finished move in the history and in the metrics.
     pub(super) fn add(
         &mut self,
-        mut view: MoveView,
+        mut view: FullMoveView,
         outcome: MoveOutcome,
         freeze: &MoveFreezeTimings,
         promoted: bool,
@@ -183,8 +183,8 @@ impl FinishedMoveHistory {
             MoveOutcome::Cancelled | MoveOutcome::TopicGone => ("cancelled", Ended::Cancelled),
             MoveOutcome::Stopped => return,
         };
-        view.outcome = name.into();
-        view.phase = "done".into();
+        view.progress.outcome = name.into();
+        view.progress.phase = "done".into();
         m.moves_ended
             .get_or_create(&MoveLabel { outcome: label })
             .inc();
@@ -248,7 +248,7 @@ mod tests {
                 ..MoveView::default()
             };
             FinishedMoveHistory::default().add(
-                view,
+                view.into(),
                 MoveOutcome::Flipped,
                 &freeze,
                 false,

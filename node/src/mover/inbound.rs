@@ -10,7 +10,7 @@ use crate::pace::SharedCopyThrottleState;
 use narad_core::ids::PartitionKey;
 use narad_core::moves::target::InboundMoveMachine;
 use narad_core::planner::move_weight_for_size;
-use narad_wire::view::MoveView;
+use narad_wire::view::FullMoveView;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use tokio::sync::{Notify, Semaphore, mpsc};
@@ -20,7 +20,7 @@ pub(super) struct RunningMove {
     /// The least that this move counts towards the limit on concurrent moves, in fractions of a slot.
     parts: usize,
     /// The move's progress as operators see it; `None` until its task has begun.
-    pub(super) view: Option<MoveView>,
+    pub(super) view: Option<FullMoveView>,
 }
 
 #[derive(Default)]
@@ -113,14 +113,14 @@ impl InboundMoves {
         self.bucket.set_busy_mover_count(busy.len());
     }
 
-    pub(super) fn update_progress(&self, key: PartitionKey, view: MoveView) {
+    pub(super) fn update_progress(&self, key: PartitionKey, view: FullMoveView) {
         if let Some(running) = self.lock().running.get_mut(&key) {
             running.view = Some(view);
         }
     }
 
     /// The running moves, and the latest that have finished.
-    pub(super) fn running_and_finished_views(&self) -> (Vec<MoveView>, Vec<MoveView>) {
+    pub(super) fn running_and_finished_views(&self) -> (Vec<FullMoveView>, Vec<FullMoveView>) {
         let moves = self.lock();
         let running = moves.running.values().filter_map(|one| one.view.clone());
         (running.collect(), moves.history.all())

@@ -13,11 +13,12 @@ use crate::failpoint::steps;
 use futures::FutureExt;
 use futures::future::{Either, LocalBoxFuture, select};
 use narad_core::meta::MetaState;
+use narad_core::moves::bottleneck::{Bottleneck, CopyTimes, RecentBottleneck};
 use narad_core::moves::target::{
-    InboundMoveEffect, InboundMoveInput, InboundMoveMachine, MoveLoggingEvent,
+    InboundMoveEffect, InboundMoveInput, InboundMoveMachine, MoveLoggingEvent, MovePhase,
 };
 use narad_core::moves::{DeadOwnerTimer, MoveOutcome};
-use narad_wire::view::MoveView;
+use narad_wire::view::{FullMoveView, MoveView};
 use std::collections::VecDeque;
 use std::pin::pin;
 use std::rc::Rc;
@@ -48,6 +49,7 @@ pub(super) async fn run_inbound_move(mover: Rc<PartitionMover>, mut machine: Inb
         .watch_partition(key, mover.ctx.applied_metadata());
     let mut owner_watch = DeadOwnerTimer::new(mover.ctx.config.timings.force_promote_after_ms);
     let mut events = EventLog::default();
+    let mut recent = RecentBottleneck::default();
     let mut operation: Option<LocalBoxFuture<'_, InboundMoveInput>> = None;
     let mut inputs = VecDeque::from([InboundMoveInput::Start]);
     let outcome = loop {
@@ -72,7 +74,7 @@ pub(super) async fn run_inbound_move(mover: Rc<PartitionMover>, mut machine: Inb
                 }
             }
         }
-        let view = current_view(&mover, &machine, &shell, began);
+        let view = current_view(&mover, &machine, &shell, began, &mut recent);
         mover.inbound.update_progress(key, view);
         if let Some(outcome) = ended {
             break outcome;
@@ -133,7 +135,9 @@ fn current_view(
     machine: &InboundMoveMachine,
     shell: &InboundMoveDriver,
     began: Instant,
-) -> MoveView {
+    recent: &mut RecentBottleneck,
+) -> FullMoveView {
+    let times = CopyTimes::default();
     let stats = MoveIoStats {
         ctx: &mover.ctx,
         began,
@@ -142,11 +146,17 @@ fn current_view(
         freeze: shell.freeze.get(),
     };
     let (damaged_records, damage) = shell.damage.borrow().lost_records_summary();
-    MoveView {
+    let progress = machine.progress();
+    let mut view = FullMoveView::from(MoveView {
         damaged_records,
         damage,
-        ..build_move_view(&machine.progress(), &stats)
-    }
+        ..build_move_view(&progress, &stats)
+    });
+    // In the other phases the move waits for something else, such as a source that does not answer.
+    let is_copying = matches!(progress.phase, MovePhase::CatchUp | MovePhase::Finalizing);
+    view.bottleneck = recent.observe(times).filter(|_| is_copying);
+    view.copy_times = (times != CopyTimes::default()).then(|| times.into());
+    view
 }
 
 async fn finish(
@@ -156,7 +166,15 @@ async fn finish(
     began: Instant,
     outcome: MoveOutcome,
 ) {
-    let view = current_view(mover, machine, shell, began);
+    let mut view = current_view(
+        mover,
+        machine,
+        shell,
+        began,
+        &mut RecentBottleneck::default(),
+    );
+    let times = CopyTimes::from(view.copy_times.unwrap_or_default());
+    view.bottleneck = times.bottleneck();
     let freeze = shell.freeze.get();
     let split = freeze.split;
     tracing::info!(
@@ -166,6 +184,9 @@ async fn finish(
         elapsed_ms = view.elapsed_ms, freeze_us = freeze.whole_us, drained_bytes = freeze.bytes,
         settle_us = split.settle_us, drain_us = split.drain_us, persist_us = split.persist_us,
         install_us = split.install_us, flip_us = split.flip_us, takeover_us = split.takeover_us,
+        bottleneck = view.bottleneck.map(Bottleneck::name), throttle_us = times.throttle_us,
+        source_disk_us = times.source_disk_us, link_us = times.link_us, target_disk_us = times.target_disk_us,
+        processor_us = times.processor_us, source_or_link_us = times.source_or_link_us,
         "move ended"
     );
     let metrics = &mover.ctx.metrics;

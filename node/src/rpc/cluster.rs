@@ -27,7 +27,7 @@ pub(super) async fn moves(
     results: &mut node::MovesResults,
 ) -> RpcResult {
     let view = api.list_partition_moves().await?;
-    write_fields!(results.get(), view; moves[move], finished[move]);
+    write_fields!(results.get(), view; moves[full_move], finished[full_move]);
     Ok(())
 }
 

@@ -51,6 +51,7 @@ def test_from_an_empty_node_through_a_move_to_an_outage(browser: Browser, tmp_pa
             node.narad("cluster", "move", "orders/0", "--to", "n2")
             expect(cell(page, "moves", "orders/0", "Phase")).to_have_text("catch up")
             expect(cell(page, "moves", "orders/0", "Copied")).to_contain_text(re.compile(r"of [\d.]+ MiB"))
+            expect(cell(page, "moves", "orders/0", "Bottleneck")).to_have_text(re.compile(r"^throttle\s*throttle \d"))
             expect(cell(page, "nodes", "n2", "Disk")).to_contain_text("free")
             for column, text in ("Waiting", "1,193"), ("Ready", "1,190"), ("For retry", "3"), ("Leased", "7"):
                 expect(cell(page, "topics", "orders", column).first).to_have_text(text)

@@ -2,6 +2,8 @@
 
 use crate::support::{founders, started, votes, wait_for};
 use crate::{fails, ok, produce_everywhere, wait_consumed, wait_dead};
+use std::io::{BufRead, BufReader};
+use std::process::Stdio;
 
 #[test]
 fn a_dead_node_says_what_holds_it_and_leaves_when_it_is_back() {
@@ -15,7 +17,7 @@ fn a_dead_node_says_what_holds_it_and_leaves_when_it_is_back() {
     cluster.node(dead).kill();
     wait_dead(&mut cluster, at, dead);
     let told = fails(&server, &["cluster", "decommission", dead, "--wait"]);
-    for part in ["dead", "owns 2 partitions", "start"] {
+    for part in ["dead", "owns 2 partitions", "start", "time left not known"] {
         assert!(told.contains(part), "{part} is missing:\n{told}");
     }
     assert_eq!(cluster.nodes[at].member(dead).unwrap()["draining"], true);
@@ -206,4 +208,77 @@ fn a_preview_counts_a_paused_drain_and_forgets_the_pace_of_a_lifted_throttle() {
         &preview(),
         &["2.0 MiB; the time that this takes is not known yet"],
     );
+}
+
+#[test]
+fn a_wait_gives_the_time_left_for_the_partitions_that_do_not_move_yet_too() {
+    let mut cluster = founders("drain-time", 2, &["--min-voters=1", "--max-moves-out=1"]);
+    cluster.start_ready();
+    let server = cluster.nodes[0].addr();
+    crate::run(&server, "topic create t --partitions 6");
+    for partition in 0..6 {
+        let produce = format!("produce t --partition {partition} --count 32 --size 64KiB");
+        crate::run(&server, &produce);
+    }
+    crate::run(&server, "cluster throttle 16KiB/s");
+    wait_for("the sizes are reported", || {
+        let preview = crate::json(&server, &["cluster", "decommission", "n2", "--dry-run"]);
+        (preview["total_bytes"].as_u64()? >= 6 << 20).then_some(())
+    });
+    let wait = crate::words("cluster decommission n2 --wait --json");
+    let mut wait = crate::narad(&server, &wait);
+    let mut wait = wait
+        .stdout(Stdio::null())
+        .stderr(Stdio::piped())
+        .spawn()
+        .unwrap();
+    let mut notices = BufReader::new(wait.stderr.take().unwrap())
+        .lines()
+        .map(|line| serde_json::from_str::<serde_json::Value>(&line.unwrap()).unwrap());
+    let notice = notices.find(|one| one["eta_ms"].is_u64()).unwrap();
+    let bytes = notice["bytes_left"].as_u64().unwrap();
+    assert!((4 << 20..7 << 20).contains(&bytes), "{notice}");
+    assert_eq!(notice["eta_ms"], bytes * 1_000 / (16 << 10));
+    assert_eq!(notice["partitions_left"], 3);
+    crate::says(notice["progress"].as_str().unwrap(), &["MiB in all, about"]);
+    crate::run(&server, "cluster throttle unlimited");
+    assert!(wait.wait().unwrap().success());
+}
+
+#[test]
+fn a_throttled_move_names_the_throttle_in_the_table_the_json_and_the_history() {
+    let mut cluster = founders("move-bottleneck", 2, &[]);
+    let server = crate::with_topic(&mut cluster);
+    crate::run(&server, "produce t --count 128 --size 64KiB");
+    crate::wait_appended(&server, 128);
+    crate::run(&server, "cluster throttle 64KiB/s");
+    crate::run(&server, "cluster move t/0 --to n2");
+    let moves = || crate::json(&server, &["cluster", "moves"]);
+    let throttle_us = |one: &serde_json::Value| one["copy_times"]["throttle_us"].as_u64();
+    // The view is renewed during the pass, until the throttle has taken longer than the unthrottled rest will.
+    let running = wait_for("the throttle has taken two seconds", || {
+        Some(moves()["moves"][0].take()).filter(|one| throttle_us(one) > Some(2_000_000))
+    });
+    assert_eq!(running["bottleneck"], "throttle", "{running}");
+    assert!(running["percent"].as_u64() < Some(100), "{running}");
+    let names_throttle = |command| {
+        let told = crate::run(&server, command);
+        let mut rows = told.lines().filter(|row| row.starts_with("t/0"));
+        assert!(rows.any(|row| row.contains("throttle")), "{told}");
+    };
+    names_throttle("cluster moves");
+    for node in &cluster.nodes {
+        let view = node.get("/v1/cluster/moves").unwrap();
+        assert_eq!(view["moves"][0]["bottleneck"], "throttle", "{view}");
+    }
+    crate::run(&server, "cluster throttle unlimited");
+    let ended = wait_for("the move is in the history", || {
+        let last = moves()["finished"].as_array()?.last()?.clone();
+        (last["move_id"] == running["move_id"]).then_some(last)
+    });
+    assert_eq!(ended["bottleneck"], "throttle", "{ended}");
+    assert!(throttle_us(&ended) >= throttle_us(&running), "{ended}");
+    names_throttle("cluster moves");
+    names_throttle("cluster moves --history");
+    crate::says(&cluster.nodes[1].log(), &["bottleneck=\"throttle\""]);
 }

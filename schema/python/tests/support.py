@@ -206,3 +206,7 @@ class Case(unittest.IsolatedAsyncioTestCase):
         await self.client.move_to(self.topic, partition, "n2" if before.owner == "n1" else "n1")
         while (await self.client.describe_topic(self.topic)).partitions[partition].epoch == before.epoch:
             await asyncio.sleep(0.05)
+        moves = await self.client.moves()
+        for move in moves.moves + moves.finished:
+            self.assertTrue(move.bottleneck == "" or sum(vars(move.copyTimes).values()) > 0, move)
+            self.assertIsInstance(move.copyTimes, narad.CopyTimes)

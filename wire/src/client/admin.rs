@@ -14,8 +14,8 @@ use crate::read_fields;
 use crate::rpc::call_on;
 use crate::runtime::Runtime;
 use crate::view::{
-    FarewellView, LocationView, LossView, MembersView, MovesView, NodeView, PlanView, Retention,
-    Settings, TopicSettingsView, TopicView,
+    FarewellView, FullMovesView, LocationView, LossView, MembersView, MovesView, NodeView,
+    PlanView, Retention, Settings, TopicSettingsView, TopicView,
 };
 use narad_core::ids::{ClusterId, PartitionIndex, RecoveryId};
 use narad_core::meta::Setting;
@@ -313,10 +313,18 @@ impl<R: Runtime> Client<R> {
     /// # Errors
     /// [`WireError`].
     pub async fn moves(&self) -> Result<MovesView, WireError> {
+        self.full_moves().await.map(MovesView::from)
+    }
+
+    /// As [`Self::moves`], with what holds each move back.
+    ///
+    /// # Errors
+    /// [`WireError`].
+    pub async fn full_moves(&self) -> Result<FullMovesView, WireError> {
         self.call_idempotent(async |node, _, time| {
             let request = node.moves_request();
             answer!(self, time, request, |r| {
-                Ok(read_fields!(r, MovesView; moves[move], finished[move]))
+                Ok(read_fields!(r, FullMovesView; moves[full_move], finished[full_move]))
             })
         })
         .await

@@ -4,14 +4,15 @@ use super::fields::mirror;
 use super::text;
 use crate::error::WireError;
 use crate::view::{
-    Backlog, ConsumerView, DrainBlockerView, FreezeSplitView, HoldKind, JobAction, JobState,
-    LossView, LostCopyView, LostPartitionView, MemberView, MoveView, NodeView, PartitionView,
-    PlanStepView, TopicView, TouchView, Unreached, UserView,
+    Backlog, Bottleneck, ConsumerView, CopyTimesView, DrainBlockerView, FreezeSplitView,
+    FullMoveView, HoldKind, JobAction, JobState, LossView, LostCopyView, LostPartitionView,
+    MemberView, MoveView, NodeView, PartitionView, PlanStepView, TopicView, TouchView, Unreached,
+    UserView,
 };
 use crate::{read_fields, write_fields};
 use narad_schema::client_capnp::{
-    self, consumer, freeze_split, loss, lost_copy, lost_partition, member, move_, node_info,
-    partition_info, plan_step, topic, touch, unreached, user,
+    self, consumer, copy_times, freeze_split, loss, lost_copy, lost_partition, member, move_,
+    node_info, partition_info, plan_step, topic, touch, unreached, user,
 };
 
 mirror!(node, node_info, NodeView;
@@ -26,6 +27,8 @@ mirror!(move, move_, MoveView;
     topic, partition, source, target, move_id, phase, bytes_done, bytes_left, bytes_per_s,
     write_bytes_per_s, passes, converged, elapsed_ms, freeze_us, split(split), last_error,
     handoff_id, outcome, tails[], manual, frozen_for_us, damaged_records, damage);
+mirror!(copy_times, copy_times, CopyTimesView;
+    throttle_us, source_disk_us, link_us, target_disk_us, processor_us, source_or_link_us);
 mirror!(plan_step, plan_step, PlanStepView; topic, partition, from, to, reason, bytes);
 mirror!(user, user, UserView; name, login, grants[], created_ms, updated_ms, quota_partitions);
 mirror!(lost_copy, lost_copy, LostCopyView; topic, partition, epoch, end, from);
@@ -190,6 +193,30 @@ pub fn write_member(mut builder: member::Builder<'_>, view: &MemberView) {
         builder.set_kind(hold.kind);
         builder.set_count(hold.count);
     });
+}
+
+/// Decodes a move, and what holds it back, from an RPC response.
+///
+/// # Errors
+/// [`WireError::Protocol`] when the bytes are not valid.
+pub fn read_full_move(reader: move_::Reader<'_>) -> Result<FullMoveView, WireError> {
+    let times = read_copy_times(reader.get_copy_times()?)?;
+    Ok(FullMoveView {
+        progress: read_move(reader)?,
+        bottleneck: Bottleneck::from_name(&text(reader.get_bottleneck()?)?),
+        copy_times: reader.has_copy_times().then_some(times),
+    })
+}
+
+/// Encodes a move, and what holds it back, into an RPC response.
+pub fn write_full_move(mut builder: move_::Builder<'_>, view: &FullMoveView) {
+    if let Some(part) = view.bottleneck {
+        builder.set_bottleneck(part.name());
+    }
+    if let Some(times) = &view.copy_times {
+        write_copy_times(builder.reborrow().init_copy_times(), times);
+    }
+    write_move(builder, &view.progress);
 }
 
 /// Encodes the partition moves of a rebalance plan.

@@ -3,6 +3,7 @@
 use super::{MemberView, MoveView};
 use schemars::JsonSchema;
 use serde::{Serialize, Serializer};
+use std::borrow::Borrow;
 
 #[derive(Serialize, JsonSchema)]
 pub(super) struct Member<'a> {
@@ -30,25 +31,29 @@ pub(super) fn serialize_members<S: Serializer>(
 }
 
 #[derive(Serialize, JsonSchema)]
-pub(super) struct RunningMove<'a> {
+#[schemars(rename = "RunningMove")]
+pub(super) struct RunningMove<'a, M> {
     #[serde(flatten)]
-    one: &'a MoveView,
+    one: &'a M,
     percent: Option<u8>,
     eta_ms: Option<u64>,
     from: &'a str,
     to: &'a str,
 }
 
-pub(super) fn serialize_running_moves<S: Serializer>(
-    moves: &[MoveView],
+pub(super) fn serialize_running_moves<S: Serializer, M: Borrow<MoveView> + Serialize>(
+    moves: &[M],
     to: S,
 ) -> Result<S::Ok, S::Error> {
-    to.collect_seq(moves.iter().map(|one| RunningMove {
-        one,
-        percent: one.percent(),
-        eta_ms: one.eta_ms(),
-        from: &one.source,
-        to: &one.target,
+    to.collect_seq(moves.iter().map(|one| {
+        let progress: &MoveView = one.borrow();
+        RunningMove {
+            one,
+            percent: progress.percent(),
+            eta_ms: progress.eta_ms(),
+            from: &progress.source,
+            to: &progress.target,
+        }
     }))
 }
 

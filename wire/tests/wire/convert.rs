@@ -6,11 +6,13 @@ use narad_core::ids::{
 };
 use narad_core::manifest::{Manifest, SegmentId, SegmentState};
 use narad_core::meta::TopicSettings;
+use narad_core::moves::bottleneck::CopyTimes;
 use narad_schema::client_capnp::{member, move_, topic, topic_settings};
 use narad_schema::common_capnp::{error, partition, record};
 use narad_schema::peer_capnp::manifest;
 use narad_wire::client::{
-    FreezeSplitView, MemberView, MoveView, MovesView, PartitionView, TopicSettingsView, TopicView,
+    Bottleneck, FreezeSplitView, FullMoveView, FullMovesView, MemberView, MoveView, MovesView,
+    PartitionView, TopicSettingsView, TopicView,
 };
 use narad_wire::convert::{self, CopyManifest, Record};
 use narad_wire::error::{ErrorCode, WireError, WireFault};
@@ -360,4 +362,56 @@ fn keys_views_and_settings_survive() {
         });
         assert_eq!(back, member);
     }
+}
+
+#[test]
+fn a_bottleneck_comes_back_and_older_and_newer_nodes_show_none() {
+    let plain = MoveView {
+        topic: "orders".into(),
+        bytes_done: u64::MAX / 2,
+        ..MoveView::default()
+    };
+    let times = CopyTimes {
+        throttle_us: 1,
+        source_disk_us: 2,
+        link_us: 3,
+        target_disk_us: 4,
+        processor_us: 5,
+        source_or_link_us: 6,
+    };
+    let unmeasured = FullMoveView::from(plain.clone());
+    let mut full = unmeasured.clone();
+    (full.bottleneck, full.copy_times) = (Some(Bottleneck::SourceDisk), Some(times.into()));
+    let back = through!(move_, |b| convert::write_full_move(b, &full), |r| {
+        convert::read_full_move(r).unwrap()
+    });
+    assert_eq!(back, full);
+    let of_older = through!(move_, |b| convert::write_move(b, &plain), |r| {
+        convert::read_full_move(r).unwrap()
+    });
+    assert_eq!(of_older, unmeasured);
+    let write_newer = |mut builder: move_::Builder<'_>| builder.set_bottleneck("memory");
+    let of_newer = through!(move_, |b| write_newer(b), |r| {
+        convert::read_full_move(r).unwrap()
+    });
+    assert_eq!(of_newer.bottleneck, None);
+
+    // Nodes send each other their moves as JSON.
+    let both = |one: &FullMoveView| FullMovesView::new(vec![one.clone()], vec![one.clone()]);
+    let read = |json| serde_json::from_value::<FullMovesView>(json).unwrap();
+    let mut json = serde_json::to_value(both(&full)).unwrap();
+    assert_eq!(json["moves"][0]["percent"], 100);
+    assert_eq!(json["moves"][0]["bottleneck"], "source_disk");
+    assert_eq!(json["finished"][0]["copy_times"]["link_us"], 3);
+    assert_eq!(read(json.clone()), both(&full));
+    let at_older: MovesView = serde_json::from_value(json.clone()).unwrap();
+    assert_eq!(at_older, both(&full).into());
+    assert_eq!(
+        read(serde_json::to_value(at_older).unwrap()),
+        both(&unmeasured)
+    );
+    json["moves"][0]["bottleneck"] = "memory".into();
+    json["moves"][0]["copy_times"]["memory_us"] = 7.into();
+    full.bottleneck = None;
+    assert_eq!(read(json).moves, [full]);
 }

@@ -51,6 +51,13 @@ function showNodes() {
     table(["Node", "State", "Role", "Version", "Disk", ">Partitions"], members.map(nodeRow)));
 }
 
+function bottleneckCell({ bottleneck, copy_times: times }) {
+  if (!bottleneck) return UNKNOWN;
+  const words = (name) => name.replace(/_us$/, "").replaceAll("_", " ");
+  const parts = Object.entries(times ?? {}).filter(([, us]) => us >= 1_000).sort(([, a], [, b]) => b - a);
+  return [words(bottleneck), small(parts.map(([name, us]) => `${words(name)} ${duration(us / 1_000)}`).join(", "))];
+}
+
 function moveRow(move) {
   const { bytes_done: done, outcome } = move;
   const total = done + move.bytes_left;
@@ -64,6 +71,7 @@ function moveRow(move) {
     ],
     outcome ? size(done) : move.percent == null ? UNKNOWN : [`${size(done)} of ${size(total)}`, gauge("Copied", done, total)],
     move.bytes_per_s ? `${size(move.bytes_per_s)}/s` : UNKNOWN,
+    bottleneckCell(move),
     [duration(move.elapsed_ms), move.eta_ms && small(`${duration(move.eta_ms)} left`)],
     [count(move.passes), move.passes && move.tails.length && small(`last tail ${size(move.tails.at(-1))}`)],
     freezeUs ? [duration(freezeUs / 1_000), !outcome && !move.freeze_us && small("frozen now", "warn")] : UNKNOWN,
@@ -75,7 +83,7 @@ function showMoves() {
   const rows = [...moves.slice(0, ROWS_MAX), ...finished.slice(-FINISHED_MAX).reverse()].map(moveRow);
   show("moves",
     note(moves.length ? `${count(moves.length)} running` : "No partition is moving."),
-    rows.length && table(["Partition", "Phase", "Copied", ">Speed", ">Time", ">Passes", ">Freeze"], rows));
+    rows.length && table(["Partition", "Phase", "Copied", ">Speed", "Bottleneck", ">Time", ">Passes", ">Freeze"], rows));
 }
 
 // These need a leader, so the refresh does not wait for them, and their failure is shown only here.

@@ -132,12 +132,23 @@ class Member(View):
     role: str
 
 
+class CopyTimes(View):
+    throttleUs: int
+    sourceDiskUs: int
+    linkUs: int
+    targetDiskUs: int
+    processorUs: int
+    sourceOrLinkUs: int
+
+
 class Move(View):
     topic: str
     partition: int
     moveId: int
     phase: str
     outcome: str
+    bottleneck: str
+    copyTimes: CopyTimes
 
 
 class Moves(View):

@@ -1,0 +1,152 @@
+use super::*;
+use narad_wire::client::{MoveView, PlanStepView};
+
+const MIB: u64 = 1 << 20;
+
+/// A node whose partitions have one size. The first of them is moving.
+struct Draining {
+    member: MemberView,
+    plan: PlanView,
+    moves: FullMovesView,
+}
+
+fn draining(partitions: u32, size: u64, done: u64) -> Draining {
+    let step = |partition| PlanStepView {
+        partition,
+        from: "n1".into(),
+        bytes: size,
+        ..PlanStepView::default()
+    };
+    let running = MoveView {
+        source: "n1".into(),
+        bytes_done: done,
+        bytes_left: size - done,
+        ..MoveView::default()
+    };
+    Draining {
+        member: MemberView {
+            id: "n1".into(),
+            owned: partitions,
+            ..MemberView::default()
+        },
+        plan: PlanView {
+            later: (1..partitions).take(1_000).map(step).collect(),
+            total_steps: partitions.into(),
+            total_bytes: u64::from(partitions) * size,
+            ..PlanView::default()
+        },
+        moves: FullMovesView::new(vec![running.into()], Vec::new()),
+    }
+}
+
+/// The forecasts in seconds, at every other second from 0 to `until_s`, of a drain with its limit at each second.
+fn forecasts(until_s: u64, at: impl Fn(u64) -> (Draining, u64)) -> Vec<Option<u64>> {
+    let (start, mut pace) = (Instant::now(), DrainPace::default());
+    let forecast = |second| {
+        let (now, (one, limit)) = (start + Duration::from_secs(second), at(second));
+        let left = pace.observe(&one.member, &one.plan, &one.moves, limit, now);
+        left.eta_ms.map(|ms| ms / 1_000)
+    };
+    (0..=until_s).step_by(2).map(forecast).collect()
+}
+
+/// Ten partitions of 1,000 MiB, of which `mib` have been copied.
+fn large(mib: u64) -> Draining {
+    draining(10 - (mib / 1_000) as u32, 1_000 * MIB, mib % 1_000 * MIB)
+}
+
+#[test]
+fn the_bytes_are_those_of_all_partitions_of_this_node_alone() {
+    let left = |one: &Draining| bytes_left(&one.member, &one.plan, &one.moves);
+    assert_eq!(left(&draining(3, 100, 40)), Some(260));
+    assert_eq!(left(&draining(5_000, 100, 40)), Some(499_960));
+    let mut one = draining(3, 100, 40);
+    one.plan.steps.push(PlanStepView {
+        from: "n2".into(),
+        bytes: 7_000,
+        ..PlanStepView::default()
+    });
+    (one.plan.total_steps, one.plan.total_bytes) = (4, 7_300);
+    assert_eq!(left(&one), Some(260));
+    // The target does not know the size yet.
+    one.moves.moves[0].progress = MoveView {
+        source: "n1".into(),
+        phase: "open".into(),
+        ..MoveView::default()
+    };
+    assert_eq!(left(&one), Some(300));
+    one.plan.notes = vec![narad_core::planner::AWAITS_REPORTS.into()];
+    assert_eq!(left(&one), None);
+}
+
+#[test]
+fn large_partitions_go_by_bytes_and_small_ones_by_their_number() {
+    let large = forecasts(90, |second| (large(second * 100), 0));
+    let small = |limit| {
+        forecasts(90, |second| {
+            (draining(10_000 - second as u32 * 100, 4_096, 0), limit)
+        })
+    };
+    for seen in [large, small(0), small(100 * MIB)] {
+        assert_eq!(seen[0], None, "no pace is known at the start");
+        for (second, seen) in (0..).step_by(2).zip(seen).skip(1) {
+            assert!(
+                seen.unwrap().abs_diff(100 - second) <= 1,
+                "{second}: {seen:?}"
+            );
+        }
+    }
+    let empty = forecasts(2, |second| (draining(300 - second as u32 * 100, 0, 0), 0));
+    assert_eq!(empty, [None, Some(1)]);
+}
+
+#[test]
+fn a_throttle_gives_a_time_at_once_and_a_changed_one_ends_the_old_pace() {
+    let seen = forecasts(24, |second| match second {
+        ..20 => (large(second * 10), 10 * MIB),
+        _ => (large(200 + (second - 20) * 100), 0),
+    });
+    assert_eq!((seen[0], seen[9]), (Some(1_000), Some(982)));
+    assert_eq!(seen[10..], [None, Some(96), Some(94)]);
+    // A burst does not promise more than the limit, and a limit that is not reached promises nothing.
+    let at_pace = |mib, limit| forecasts(4, |second| (large(second * mib), limit * MIB))[2];
+    assert_eq!(at_pace(100, 10), Some(960));
+    assert_eq!(at_pace(10, 100), Some(996));
+}
+
+#[test]
+fn the_pauses_between_the_chunks_of_a_low_throttle_are_no_standstill() {
+    let seen = forecasts(900, |second| {
+        (draining(1, 64 * MIB, second / 64 * MIB), 16 << 10)
+    });
+    for (second, seen) in (0..).step_by(2).zip(seen) {
+        let truth = 4_096 - second;
+        assert!(
+            seen.unwrap().abs_diff(truth) < truth / 3,
+            "{second}: {seen:?}"
+        );
+    }
+}
+
+#[test]
+fn a_drain_that_does_not_advance_has_no_time_left() {
+    for limit in [0, 100 * MIB] {
+        let stops = forecasts(60, |second| (large(second.min(20) * 100), limit));
+        assert!(stops[10].is_some() && stops[16..].iter().all(Option::is_none));
+        let outrun = forecasts(60, |second| (draining(1, (1_000 + second) * MIB, 0), limit));
+        assert!(outrun[6..].iter().all(Option::is_none), "{outrun:?}");
+    }
+    let after = |fault: fn(&mut Draining)| {
+        forecasts(6, |second| {
+            let mut one = large(second.min(4) * 100);
+            if second == 6 {
+                fault(&mut one);
+            }
+            (one, 0)
+        })[3]
+    };
+    assert!(after(|_| ()).is_some());
+    assert_eq!(after(|one| one.plan.blocked.push("paused".into())), None);
+    let fails = |one: &mut Draining| one.moves.moves[0].progress.last_error = "dead".into();
+    assert_eq!(after(fails), None);
+}
