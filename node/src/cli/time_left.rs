@@ -17,10 +17,10 @@ const MEASURE_MIN: Duration = Duration::from_secs(2);
 const MEASURE_MAX: Duration = Duration::from_secs(30);
 /// A drain whose work has not shrunk for this long stands still.
 const STANDSTILL: Duration = Duration::from_secs(10);
-/// Moves report progress in chunks, together about this much. Under a low throttle, the three times above grow by the
-/// time that it takes, but by no more than [`PROGRESS_STEP_MAX`], which bounds the samples.
-const PROGRESS_STEP_BYTES: u64 = 4 << 20;
-const PROGRESS_STEP_MAX: Duration = Duration::from_secs(600);
+/// A throttled move reports its progress in steps of up to this size. The three times above grow by the time that the
+/// running moves' steps take, but by no more than [`PROGRESS_STEP_MAX`], which bounds the samples.
+const PROGRESS_STEP_BYTES: u64 = 8 << 20;
+const PROGRESS_STEP_MAX: Duration = Duration::from_secs(3_600);
 /// Even an empty partition takes time to move. It counts as this many bytes, or under a throttle as the bytes of
 /// 1/[`EMPTY_MOVES_PER_S`] s if those are fewer. Only a drain of mixed sizes depends on the two values.
 const EMPTY_MOVE_BYTES: u64 = 1 << 20;
@@ -106,11 +106,15 @@ impl DrainPace {
             self.limit = limit;
         }
         let mut own = moves.moves.iter().filter(|one| one.source == member.id);
+        let steps = own
+            .clone()
+            .map(|one| one.bytes_left.min(PROGRESS_STEP_BYTES));
+        let step = Duration::from_millis(self.throttled_ms(steps.sum())).min(PROGRESS_STEP_MAX);
         let are_all_failing = own.clone().count() > 0 && own.all(|one| !one.last_error.is_empty());
         let eta_ms = going.and_then(|bytes| {
             let work = bytes.saturating_add(u64::from(member.owned) * self.partition_weight());
             let has_shrunk = self.samples.back().is_none_or(|&(_, last)| work < last);
-            let eta_ms = self.eta_ms(bytes, work, now);
+            let eta_ms = self.eta_ms(bytes, work, step, now);
             self.samples.push_back((now, work));
             eta_ms.filter(|_| has_shrunk || !are_all_failing)
         });
@@ -132,9 +136,8 @@ impl DrainPace {
         }
     }
 
-    fn eta_ms(&mut self, bytes: u64, work: u64, now: Instant) -> Option<u64> {
-        let step = Duration::from_millis(self.throttled_ms(PROGRESS_STEP_BYTES));
-        let step = step.min(PROGRESS_STEP_MAX);
+    /// `step` is the time for which the running moves may have copied without reporting it.
+    fn eta_ms(&mut self, bytes: u64, work: u64, step: Duration, now: Instant) -> Option<u64> {
         let is_older = |&(at, _): &(Instant, u64), age| now - at >= age + step;
         while self
             .samples
@@ -154,7 +157,7 @@ impl DrainPace {
             .filter(|one| is_older(one, MEASURE_MIN));
         match oldest {
             Some(&(at, before)) if before > work => {
-                let span_ms = u64::try_from((now - at).as_millis()).unwrap_or(u64::MAX);
+                let span_ms = u64::try_from((now - at - step).as_millis()).unwrap_or(u64::MAX);
                 Some(scale(work, span_ms, before - work).max(least_ms))
             }
             // Without a pace there is only the throttle, which says nothing about many tiny partitions.

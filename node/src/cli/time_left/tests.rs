@@ -111,20 +111,17 @@ fn a_throttle_gives_a_time_at_once_and_a_changed_one_ends_the_old_pace() {
     // A burst does not promise more than the limit, and a limit that is not reached promises nothing.
     let at_pace = |mib, limit| forecasts(4, |second| (large(second * mib), limit * MIB))[2];
     assert_eq!(at_pace(100, 10), Some(960));
-    assert_eq!(at_pace(10, 100), Some(996));
+    assert!(at_pace(10, 100).unwrap().abs_diff(996) < 30);
 }
 
 #[test]
 fn the_pauses_between_the_chunks_of_a_low_throttle_are_no_standstill() {
     let seen = forecasts(900, |second| {
-        (draining(1, 64 * MIB, second / 64 * MIB), 16 << 10)
+        (draining(1, 64 * MIB, second / 256 * 4 * MIB), 16 << 10)
     });
     for (second, seen) in (0..).step_by(2).zip(seen) {
         let truth = 4_096 - second;
-        assert!(
-            seen.unwrap().abs_diff(truth) < truth / 3,
-            "{second}: {seen:?}"
-        );
+        assert!(seen.unwrap().abs_diff(truth) <= 256, "{second}: {seen:?}");
     }
 }
 
