@@ -137,7 +137,7 @@ fn current_view(
     began: Instant,
     recent: &mut RecentBottleneck,
 ) -> FullMoveView {
-    let times = CopyTimes::default();
+    let times = shell.copy_times();
     let stats = MoveIoStats {
         ctx: &mover.ctx,
         began,
