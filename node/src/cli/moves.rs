@@ -273,13 +273,13 @@ fn finished(moves: &[FullMoveView]) -> String {
         ">took",
         ">freeze",
         "bottleneck",
-        "",
     ];
     let mut rows = table_with_headers(&heads);
     for one in moves {
         // A target that restarted before taking ownership has made no catch-up pass, so convergence is unknown.
-        let note = if one.outcome == "flipped" && one.passes > 0 && !one.converged {
-            "not converged"
+        let is_unconverged = one.outcome == "flipped" && one.passes > 0 && !one.converged;
+        let note = if is_unconverged {
+            ", not converged"
         } else {
             ""
         };
@@ -300,8 +300,8 @@ fn finished(moves: &[FullMoveView]) -> String {
             units::format_millis(one.elapsed_ms),
             freeze,
             one.bottleneck
-                .map_or("-".to_owned(), |part| part.to_string()),
-            note.to_owned(),
+                .map_or("-".to_owned(), |part| part.to_string())
+                + note,
         ]);
     }
     render_table(&rows)
