@@ -21,7 +21,7 @@ use narad_schema::client_capnp::{node, receipt};
 use narad_schema::peer_capnp::peer;
 use narad_storage::Batch;
 use narad_storage::format::update::decode_update;
-use narad_wire::client::MovesView;
+use narad_wire::client::FullMovesView;
 use narad_wire::convert::{
     check, list_len, read_backlog, read_expiring, read_fault, read_full_record, read_lag, text,
     write_partition_key, write_record,
@@ -296,7 +296,7 @@ pub(crate) async fn fetch_inbound_moves(
     pool: &PeerPool,
     member: &Member,
     deadline: Duration,
-) -> Result<MovesView, WireError> {
+) -> Result<FullMovesView, WireError> {
     let request = peer_of(pool, member).await?.local_moves_request();
     ask!(pool, member, deadline, request, |answer| {
         serde_json::from_slice(answer.get_moves()?).map_err(|error| WireError::Protocol {
