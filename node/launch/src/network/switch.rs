@@ -18,6 +18,8 @@ const PACKET_MAX_BYTES: usize = OFFLOAD_HEADER_BYTES + (64 << 10);
 /// A router queues what its link sends in this time, or in two round trips if that is more. TCP needs one round trip to
 /// keep the link busy after a loss, and two while it starts.
 const QUEUE_MIN: Duration = Duration::from_millis(20);
+/// On a slow link that time would not hold TCP's first window and a few of the largest packets.
+const QUEUE_MIN_BYTES: usize = 256 << 10;
 /// Bounds the memory of one direction: 10 Gbit/s for 200 ms.
 const UNDER_WAY_MAX_BYTES: usize = 256 << 20;
 
@@ -88,10 +90,15 @@ impl Direction {
             return Some(now + shape.delay);
         };
         let begins = self.idle_at.max(now);
-        if begins - now > QUEUE_MIN.max(4 * shape.delay) {
+        let time_for = |bytes: usize| Duration::from_secs_f64(bytes as f64 / rate.max(1) as f64);
+        if begins - now
+            > QUEUE_MIN
+                .max(4 * shape.delay)
+                .max(time_for(QUEUE_MIN_BYTES))
+        {
             return None;
         }
-        self.idle_at = begins + Duration::from_secs_f64(bytes as f64 / rate.max(1) as f64);
+        self.idle_at = begins + time_for(bytes);
         Some(self.idle_at + shape.delay)
     }
 
@@ -207,17 +214,17 @@ impl Switch {
 mod tests {
     use super::*;
 
-    /// The ms after which each of a burst of packets of 1,000 bytes arrives.
+    /// The ms after which each of a burst of packets of 50,000 bytes arrives.
     fn burst(shape: Shape, seed: u64) -> Vec<Option<u128>> {
         let (mut direction, now) = (Direction::new(seed), Instant::now());
-        let arrivals = (0..1_000).map(|_| direction.arrival(shape, 1_000, now));
+        let arrivals = (0..1_000).map(|_| direction.arrival(shape, 50_000, now));
         arrivals.map(|at| Some((at? - now).as_millis())).collect()
     }
 
     #[test]
     fn a_burst_leaves_at_the_rate_until_the_queue_is_full() {
         let shape = Shape {
-            bytes_per_s: Some(1_000_000),
+            bytes_per_s: Some(50_000_000),
             ..Shape::with_rtt(Duration::from_millis(20))
         };
         let arrived = burst(shape, 1).into_iter().flatten();
