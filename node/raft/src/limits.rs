@@ -18,16 +18,19 @@ pub const APPEND_BUDGET_BYTES: usize = MAX_MESSAGE_BYTES - (64 << 10);
 /// Entries in one append message: bounds what a follower writes before it answers.
 pub const MAX_APPEND_ENTRIES: u64 = 512;
 
-/// Appends to one peer that wait for their answers: a drain begins 32 small moves together, and each of
-/// their steps is one append and another for its commit.
-pub const APPENDS_IN_FLIGHT_MAX: usize = 256;
+/// Appends to one peer that wait for their answers: room for a round trip that suddenly grows.
+pub const APPENDS_IN_FLIGHT_MAX: usize = 64;
+
+/// Appends that overlap are spread so that this many fit into a round trip. Entries that come in between share one, which
+/// spares the processor and delays them by a sixteenth of a trip at most.
+pub const APPENDS_PER_ROUND_TRIP: u32 = 16;
+
+/// The shortest pause between appends that overlap: on a fast link, the answer comes sooner and nothing overlaps.
+pub const APPEND_PAUSE_MIN: Duration = Duration::from_millis(2);
 
 /// No further append is sent to a peer while this many bytes wait for their answers. Heartbeats queue behind them, and
 /// the peer's log holds room for them.
-pub const APPENDS_IN_FLIGHT_BYTES: usize = 448 << 10;
-
-/// An append with entries counts this many bytes more, for its padding in the peer's log.
-pub const APPEND_PADDING_BYTES: usize = 2 << 10;
+pub const APPENDS_IN_FLIGHT_BYTES: usize = 256 << 10;
 
 /// An append may take the longest election timeout, and at least this: time for a full message on a new, wide link.
 pub const CALL_TIMEOUT_MIN_MS: u64 = 2_000;

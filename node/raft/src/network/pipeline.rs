@@ -5,16 +5,20 @@
 
 use super::{Call, PeerClient, Rpc};
 use crate::limits::{
-    APPEND_PADDING_BYTES, APPENDS_IN_FLIGHT_BYTES, APPENDS_IN_FLIGHT_MAX, MAX_MESSAGE_BYTES,
+    APPEND_PAUSE_MIN, APPENDS_IN_FLIGHT_BYTES, APPENDS_IN_FLIGHT_MAX, APPENDS_PER_ROUND_TRIP,
+    MAX_MESSAGE_BYTES,
 };
+use crate::runtime::GlommioRuntime;
 use crate::types::{LogId, TypeConfig};
 use crate::wire::{RaftMessageKind, to_bytes};
 use futures::future::{Either, select};
 use futures::{Stream, StreamExt};
-use openraft::RPCTypes;
 use openraft::error::{NetworkError, RPCError, Unreachable};
 use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse, StreamAppendResult};
+use openraft::{AsyncRuntime, RPCTypes};
 use std::collections::VecDeque;
+use std::pin::pin;
+use std::time::{Duration, Instant};
 
 type Request = AppendEntriesRequest<TypeConfig>;
 type Response = AppendEntriesResponse<TypeConfig>;
@@ -30,6 +34,7 @@ pub(super) struct Append {
     request: Request,
     /// See [`super::answers::PeerAnswers::next_number`].
     number: u64,
+    sent: Instant,
     bytes: usize,
     /// Entries were left out to fit the message.
     shortened: bool,
@@ -48,11 +53,11 @@ impl Append {
             shortened = true;
             body = to_bytes(&request);
         }
-        let padding = usize::from(!request.entries.is_empty()) * APPEND_PADDING_BYTES;
         Append {
             request,
             number: client.shared.answers.next_number(),
-            bytes: body.len() + padding,
+            sent: Instant::now(),
+            bytes: body.len(),
             shortened,
             overlaps: false,
             call: client.ask(
@@ -109,7 +114,7 @@ pub(super) fn answers<'a>(
         client,
         requests: Some(requests),
         in_flight: VecDeque::new(),
-        has_succeeded: false,
+        round_trip: None,
     };
     futures::stream::unfold(pipeline, async |mut pipeline| {
         Some((pipeline.next_answer().await?, pipeline))
@@ -121,7 +126,8 @@ struct Pipeline<'a, S> {
     /// `None` once nothing more is sent.
     requests: Option<S>,
     in_flight: VecDeque<Append>,
-    has_succeeded: bool,
+    /// How long the latest successful append took.
+    round_trip: Option<Duration>,
 }
 
 impl<S: Stream<Item = Request> + Unpin> Pipeline<'_, S> {
@@ -145,7 +151,7 @@ impl<S: Stream<Item = Request> + Unpin> Pipeline<'_, S> {
             let append = self.in_flight.pop_front()?;
             let answer = answer.and_then(|answer| append.check(self.client, answer));
             if matches!(answer, Ok(Response::Success)) {
-                self.has_succeeded = true;
+                self.round_trip = Some(append.sent.elapsed());
             } else {
                 self.requests = None;
                 self.in_flight.clear();
@@ -155,31 +161,35 @@ impl<S: Stream<Item = Request> + Unpin> Pipeline<'_, S> {
         }
     }
 
-    /// Waits for the oldest append's answer, or for a request if there is room. `None` if neither can come.
+    /// Waits for the oldest append's answer, or for a request when one may be sent. `None` if neither can come.
     async fn next_event(&mut self) -> Option<Either<Rpc<Response>, Option<Request>>> {
-        let has_room = self.has_room();
-        let requests = self.requests.as_mut().filter(|_| has_room);
-        Some(match (self.in_flight.front_mut(), requests) {
-            (None, None) => return None,
-            (None, Some(requests)) => Either::Right(requests.next().await),
-            (Some(oldest), None) => Either::Left((&mut oldest.call).await),
-            (Some(oldest), Some(requests)) => {
-                match select(&mut oldest.call, requests.next()).await {
-                    Either::Left((answer, _)) => Either::Left(answer),
-                    Either::Right((request, _)) => Either::Right(request),
-                }
+        let due = self.next_overlap();
+        let Some(oldest) = self.in_flight.front_mut() else {
+            return Some(Either::Right(self.requests.as_mut()?.next().await));
+        };
+        let (Some(due), Some(requests)) = (due, &mut self.requests) else {
+            return Some(Either::Left((&mut oldest.call).await));
+        };
+        let request = pin!(async {
+            if Instant::now() < due {
+                GlommioRuntime::sleep_until(due).await;
             }
+            requests.next().await
+        });
+        Some(match select(&mut oldest.call, request).await {
+            Either::Left((answer, _)) => Either::Left(answer),
+            Either::Right((request, _)) => Either::Right(request),
         })
     }
 
-    fn has_room(&self) -> bool {
+    /// When another append may join those in flight. `None`: not before an answer.
+    fn next_overlap(&self) -> Option<Instant> {
         // The first append goes alone: until one succeeds, the peer may be down, and Raft pauses before each request.
-        let most = match self.has_succeeded {
-            true => APPENDS_IN_FLIGHT_MAX,
-            false => 1,
-        };
+        let pause = (self.round_trip? / APPENDS_PER_ROUND_TRIP).max(APPEND_PAUSE_MIN);
         let bytes: usize = self.in_flight.iter().map(|append| append.bytes).sum();
-        self.in_flight.len() < most && bytes < APPENDS_IN_FLIGHT_BYTES
+        let has_room =
+            self.in_flight.len() < APPENDS_IN_FLIGHT_MAX && bytes < APPENDS_IN_FLIGHT_BYTES;
+        has_room.then_some(self.in_flight.back()?.sent + pause)
     }
 
     fn send(&mut self, request: Request) {

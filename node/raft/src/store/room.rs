@@ -7,7 +7,7 @@ use super::error::StoreError;
 use super::files::open_file;
 use super::frame::PAGE_BYTES;
 use crate::limits::{
-    APPEND_PADDING_BYTES, APPENDS_IN_FLIGHT_BYTES, MAX_ENTRY_BYTES, MAX_MESSAGE_BYTES,
+    APPENDS_IN_FLIGHT_BYTES, APPENDS_IN_FLIGHT_MAX, MAX_ENTRY_BYTES, MAX_MESSAGE_BYTES,
     SEGMENT_BYTES,
 };
 use std::cell::Cell;
@@ -19,8 +19,8 @@ use tokio::sync::Mutex;
 const MARGIN_BYTES: u64 = 512 << 10;
 
 const _: () = {
-    assert!(PAGE_BYTES <= 2 * APPEND_PADDING_BYTES);
-    let in_flight = 2 * (APPENDS_IN_FLIGHT_BYTES + MAX_MESSAGE_BYTES + APPEND_PADDING_BYTES);
+    let in_flight =
+        2 * (APPENDS_IN_FLIGHT_BYTES + MAX_MESSAGE_BYTES) + APPENDS_IN_FLIGHT_MAX * PAGE_BYTES;
     assert!(MARGIN_BYTES + (in_flight + MAX_ENTRY_BYTES) as u64 <= SEGMENT_BYTES);
 };
 

@@ -4,7 +4,7 @@ use crate::support::*;
 use futures::FutureExt;
 use futures::future::{LocalBoxFuture, join_all};
 use glommio::timer::sleep;
-use narad_raft::limits::{APPEND_PADDING_BYTES, APPENDS_IN_FLIGHT_BYTES};
+use narad_raft::limits::{APPENDS_IN_FLIGHT_MAX, APPENDS_PER_ROUND_TRIP};
 use narad_raft::types::{Entry, LeaderId, LogId, TypeConfig, Vote};
 use narad_raft::{ProposeError, RaftMessage, RaftMessageKind};
 use openraft::entry::RaftEntry as _;
@@ -13,7 +13,7 @@ use std::cell::{Cell, RefCell};
 use std::fmt::{Debug, Write as _};
 use std::rc::Rc;
 use std::sync::{Arc, Mutex};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 use tokio::sync::watch;
 use tracing::{Event, Level, Metadata, span};
 
@@ -116,19 +116,18 @@ fn shape_appends(cluster: &Cluster, shaper: impl Fn(usize) -> Delays + 'static) 
 
 type Proposing = glommio::Task<Result<(u64, Vec<u8>), ProposeError>>;
 
-/// Proposes the numbers up to `count`, each when the one before is in the leader's log and could have been sent.
-async fn propose_in_turn(lead: &Node, count: usize) -> Vec<Proposing> {
+fn propose(lead: &Node, number: usize) -> Proposing {
+    let (node, text) = (lead.clone(), number.to_string().into_bytes());
+    glommio::spawn_local(async move { node.propose(text).await })
+}
+
+/// Proposes the numbers up to `count`, each when the one before was sent.
+async fn propose_in_turn(lead: &Node, count: usize, sent: &Cell<usize>) -> Vec<Proposing> {
     let mut proposals = Vec::new();
     for number in 0..count {
-        let (node, last) = (lead.clone(), lead.status().last_log);
-        let text = number.to_string().into_bytes();
-        proposals.push(glommio::spawn_local(
-            async move { node.propose(text).await },
-        ));
-        while lead.status().last_log == last {
-            sleep(Duration::from_millis(1)).await;
-        }
-        sleep(Duration::from_millis(1)).await;
+        let before = sent.get();
+        proposals.push(propose(lead, number));
+        until("an append", || sent.get() > before).await;
     }
     proposals
 }
@@ -141,16 +140,15 @@ async fn all_succeed(proposals: Vec<Proposing>) {
 
 #[test]
 fn appends_overlap_up_to_their_bound() {
-    let most = APPENDS_IN_FLIGHT_BYTES / APPEND_PADDING_BYTES;
-    let count = most + 10;
+    let count = APPENDS_IN_FLIGHT_MAX + 1;
     let applied = with_pair(20, async |cluster, lead, _| {
         let answers = Gate::default();
         let gate = answers.clone();
         let sent = shape_appends(cluster, move |_| [at_once(), gate.passed()]);
-        let proposals = propose_in_turn(lead, count).await;
+        let mut proposals = propose_in_turn(lead, APPENDS_IN_FLIGHT_MAX, &sent).await;
+        proposals.extend((APPENDS_IN_FLIGHT_MAX..count).map(|number| propose(lead, number)));
         sleep(SETTLE).await;
-        // The messages themselves count too.
-        assert!((most * 3 / 4..most).contains(&sent.get()), "{sent:?}");
+        assert_eq!(sent.get(), APPENDS_IN_FLIGHT_MAX);
         answers.open();
         all_succeed(proposals).await;
     });
@@ -167,7 +165,7 @@ fn appends_that_overtake_another_are_sent_again_and_accuse_nobody() {
             0 => [gate.passed(), at_once()],
             _ => [at_once(), at_once()],
         });
-        let proposals = propose_in_turn(lead, 3).await;
+        let proposals = propose_in_turn(lead, 3, &sent).await;
         until("two conflicts", || cluster.net.conflicts.get() == 2).await;
         first.open();
         all_succeed(proposals).await;
@@ -186,7 +184,7 @@ fn later_answers_wait_for_a_lost_one_whose_outcome_is_unknown() {
         let committed = lead.status().committed;
         let lost = lead.propose_within(b"lost".to_vec(), SETTLE).await;
         assert!(matches!(lost, Err(ProposeError::Unknown(_))), "{lost:?}");
-        let proposals = propose_in_turn(lead, 2).await;
+        let proposals = propose_in_turn(lead, 2, &sent).await;
         sleep(SETTLE).await;
         assert_eq!((sent.get(), lead.status().committed), (3, committed));
         all_succeed(proposals).await;
@@ -200,8 +198,7 @@ fn an_answer_to_an_earlier_append_confirms_no_leader() {
         let answers = [Gate::default(), Gate::default()];
         let gates = answers.clone();
         let sent = shape_appends(cluster, move |number| [at_once(), gates[number].passed()]);
-        let mut proposals = propose_in_turn(lead, 2).await;
-        until("two appends", || sent.get() == 2).await;
+        let mut proposals = propose_in_turn(lead, 2, &sent).await;
         // From here on nothing reaches the follower.
         let link = Gate::default();
         let gate = link.clone();
@@ -277,6 +274,32 @@ fn changes_and_barriers_pass_a_link_nearly_as_wide_as_a_heartbeat() {
         assert_eq!(log.lines_with("election_min_ms"), [""; 0]);
     });
     assert_eq!(applied, ["far"]);
+}
+
+#[test]
+fn proposals_in_quick_succession_share_appends() {
+    with_pair(10, async |cluster, lead, _| {
+        let sent = Rc::new(Cell::new(0));
+        let count = sent.clone();
+        cluster.net.shape(move |message| {
+            count.update(|count| count + usize::from(has_entries(message)));
+            [at_once(), async { sleep(4 * SETTLE).await }.boxed_local()]
+        });
+        lead.propose(b"measured".to_vec()).await.unwrap();
+        let (began, mut proposals) = (Instant::now(), Vec::new());
+        for number in 0..50 {
+            proposals.push(propose(lead, number));
+            sleep(Duration::from_millis(2)).await;
+        }
+        let pauses = began
+            .elapsed()
+            .div_duration_f64(4 * SETTLE / APPENDS_PER_ROUND_TRIP);
+        assert!(
+            sent.get() <= 2 + pauses as usize,
+            "{sent:?} in {pauses} pauses"
+        );
+        all_succeed(proposals).await;
+    });
 }
 
 #[test]
