@@ -3,9 +3,9 @@
 use crate::client::with_client;
 use crate::stage::{
     Plan, RECORD_BYTES, Steps, addrs_without, begin, check_end, filled, logged, names,
-    order_planned, produce, throttle, wait_moved,
+    order_planned, partitions, produce, throttle, wait_moved,
 };
-use crate::support::{Cluster, no_nodes, wait_for};
+use crate::support::{Node, no_nodes, wait_for};
 use narad_launch::network::{Network, Shape};
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -42,52 +42,41 @@ fn under_writes<T>(
     result
 }
 
-fn received_bytes(cluster: &mut Cluster, plan: &Plan) -> u64 {
-    let target = cluster.node(&plan.to);
-    target
-        .metric(r#"narad_copied_bytes_total{direction="in"}"#)
-        .unwrap_or(0)
+fn sent_bytes(source: &Node) -> u64 {
+    let sent = source.metric(r#"narad_copied_bytes_total{direction="Out"}"#);
+    sent.unwrap_or(0)
 }
 
 #[test]
-fn records_arrive_while_the_target_waits_for_the_freeze_and_a_dead_source_is_promoted() {
-    for dies in [false, true] {
-        let (mut cluster, addrs, plan, mut acked) = begin(&format!("followed-{dies}"), 3);
-        let of_source = Plan {
-            to: plan.from.clone(),
-            ..plan.clone()
-        };
-        let steps = Steps::of_target(&mut cluster, &of_source);
-        let source = cluster.node(&plan.from).addr();
-        let held = under_writes(source.clone(), &plan, 1, &mut acked, || {
-            order_planned(&addrs, &plan);
-            steps.hold("source_freeze")
-        });
-        let (before, partition) = (received_bytes(&mut cluster, &plan), plan.partition);
-        acked = with_client(vec![source], async move |client| {
-            produce(&client, partition, names("followed", 100), &mut acked).await;
-            acked
-        });
-        wait_for("the records arrive", || {
-            let bytes = received_bytes(&mut cluster, &plan) - before;
-            (bytes >= 100 * RECORD_BYTES as u64).then_some(())
-        });
-        let log = cluster.node(&plan.to).log();
-        assert_eq!(
-            log.matches("converged: handing over").count(),
-            1,
-            "no further pass: {log}"
-        );
-        if dies {
-            cluster.node(&plan.from).kill();
-        }
-        drop((steps, held));
-        if dies {
-            wait_moved(&addrs_without(&cluster, &plan.from), &plan);
-            cluster.node(&plan.from).start_ready();
-        }
-        check_end(&mut cluster, &addrs, &plan, acked);
-    }
+fn records_are_sent_without_a_further_pass_and_stay_hidden_in_a_promotion() {
+    let (mut cluster, addrs, plan, mut acked) = begin("followed", 3);
+    let steps = Steps::of_target(&mut cluster, &plan);
+    let (source, partition) = (cluster.node(&plan.from).addr(), plan.partition);
+    let held = under_writes(source.clone(), &plan, 1, &mut acked, || {
+        order_planned(&addrs, &plan);
+        steps.hold("begin")
+    });
+    let (acked, log_bytes) = with_client(vec![source], async move |client| {
+        produce(&client, partition, names("followed", 5), &mut acked).await;
+        (acked, partitions(&client).await[partition as usize].bytes)
+    });
+    let source = cluster.node(&plan.from);
+    wait_for("the records are sent", || {
+        (sent_bytes(source) >= log_bytes).then_some(())
+    });
+    source.kill();
+    let target = cluster.node(&plan.to);
+    wait_for("the source is dead", || {
+        (target.member(&plan.from)?["status"] == "dead").then_some(())
+    });
+    drop((steps, held));
+    wait_moved(&addrs_without(&cluster, &plan.from), &plan);
+    let log = cluster.node(&plan.to).log();
+    let [staged_end, told_hwm] =
+        ["staged_end", "told_hwm"].map(|field| logged(&log, "promoting", field)[0]);
+    assert!(staged_end > told_hwm, "{log}");
+    cluster.node(&plan.from).start_ready();
+    check_end(&mut cluster, &addrs, &plan, acked);
 }
 
 #[test]
