@@ -3,7 +3,6 @@
 use crate::setup::founding;
 use crate::support::PATIENCE;
 use crate::support::commands::ok;
-use nix::sys::signal::Signal;
 use serde_json::Value;
 use std::time::Instant;
 
@@ -55,8 +54,6 @@ fn short_runs_reach_every_node_and_partition_and_no_other_cluster() {
     assert!(spread.iter().all(|count| *count > 0), "{spread:?}");
 
     // A node of another cluster takes over the address, the node's name and the topic's.
-    // The old leader stands still meanwhile: a founder takes its heartbeats until it knows its own cluster.
-    cluster.node("n1").signal(Signal::SIGSTOP);
     let other = cluster.node("n2");
     other.kill();
     std::fs::remove_dir_all(&other.dir).unwrap();
@@ -66,8 +63,6 @@ fn short_runs_reach_every_node_and_partition_and_no_other_cluster() {
         &other.addr(),
         &["topic", "create", "t", "--partitions", "1"],
     );
-    let other = other.addr();
-    cluster.node("n1").signal(Signal::SIGCONT);
     (0..10).for_each(|_| drop(produce_one()));
-    assert_eq!(counts(&other, "t"), [0]);
+    assert_eq!(counts(&other.addr(), "t"), [0]);
 }
