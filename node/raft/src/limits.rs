@@ -28,6 +28,13 @@ pub const APPENDS_PER_ROUND_TRIP: u32 = 16;
 /// The shortest pause between appends that overlap: on a fast link, the answer comes sooner and nothing overlaps.
 pub const APPEND_PAUSE_MIN: Duration = Duration::from_millis(2);
 
+/// The pause for a peer that has answered within the shortest one. It is late because it is busy, and more appends
+/// would only add to its work.
+pub const APPEND_PAUSE_NEARBY: Duration = Duration::from_millis(10);
+
+/// How long such an answer counts, since a link can change.
+pub const NEARBY_MEMORY: Duration = Duration::from_secs(1);
+
 /// No further append is sent to a peer while this many bytes wait for their answers. Heartbeats queue behind them, and
 /// the peer's log holds room for them.
 pub const APPENDS_IN_FLIGHT_BYTES: usize = 256 << 10;

@@ -5,8 +5,8 @@
 
 use super::{Call, PeerClient, Rpc};
 use crate::limits::{
-    APPEND_PAUSE_MIN, APPENDS_IN_FLIGHT_BYTES, APPENDS_IN_FLIGHT_MAX, APPENDS_PER_ROUND_TRIP,
-    MAX_MESSAGE_BYTES,
+    APPEND_PAUSE_MIN, APPEND_PAUSE_NEARBY, APPENDS_IN_FLIGHT_BYTES, APPENDS_IN_FLIGHT_MAX,
+    APPENDS_PER_ROUND_TRIP, MAX_MESSAGE_BYTES, NEARBY_MEMORY,
 };
 use crate::runtime::GlommioRuntime;
 use crate::types::{LogId, TypeConfig};
@@ -115,6 +115,7 @@ pub(super) fn answers<'a>(
         requests: Some(requests),
         in_flight: VecDeque::new(),
         round_trip: None,
+        nearby_until: Instant::now(),
     };
     futures::stream::unfold(pipeline, async |mut pipeline| {
         Some((pipeline.next_answer().await?, pipeline))
@@ -128,6 +129,8 @@ struct Pipeline<'a, S> {
     in_flight: VecDeque<Append>,
     /// How long the latest successful append took.
     round_trip: Option<Duration>,
+    /// Until when a quick answer shows that the link is short.
+    nearby_until: Instant,
 }
 
 impl<S: Stream<Item = Request> + Unpin> Pipeline<'_, S> {
@@ -151,7 +154,11 @@ impl<S: Stream<Item = Request> + Unpin> Pipeline<'_, S> {
             let append = self.in_flight.pop_front()?;
             let answer = answer.and_then(|answer| append.check(self.client, answer));
             if matches!(answer, Ok(Response::Success)) {
-                self.round_trip = Some(append.sent.elapsed());
+                let round_trip = append.sent.elapsed();
+                self.round_trip = Some(round_trip);
+                if round_trip < APPEND_PAUSE_MIN {
+                    self.nearby_until = append.sent + NEARBY_MEMORY;
+                }
             } else {
                 self.requests = None;
                 self.in_flight.clear();
@@ -185,11 +192,16 @@ impl<S: Stream<Item = Request> + Unpin> Pipeline<'_, S> {
     /// When another append may join those in flight. `None`: not before an answer.
     fn next_overlap(&self) -> Option<Instant> {
         // The first append goes alone: until one succeeds, the peer may be down, and Raft pauses before each request.
-        let pause = (self.round_trip? / APPENDS_PER_ROUND_TRIP).max(APPEND_PAUSE_MIN);
+        let latest = self.in_flight.back()?.sent;
+        let least = match latest < self.nearby_until {
+            true => APPEND_PAUSE_NEARBY,
+            false => APPEND_PAUSE_MIN,
+        };
+        let pause = (self.round_trip? / APPENDS_PER_ROUND_TRIP).max(least);
         let bytes: usize = self.in_flight.iter().map(|append| append.bytes).sum();
         let has_room =
             self.in_flight.len() < APPENDS_IN_FLIGHT_MAX && bytes < APPENDS_IN_FLIGHT_BYTES;
-        has_room.then_some(self.in_flight.back()?.sent + pause)
+        has_room.then_some(latest + pause)
     }
 
     fn send(&mut self, request: Request) {
