@@ -31,7 +31,7 @@ pub(super) struct DownloadSource {
 #[derive(Clone, Copy)]
 pub(super) struct DownloadSizes {
     pub(super) chunk_bytes: usize,
-    /// The length of a request for bytes that are not written yet.
+    /// The length of a request if the log is followed.
     pub(super) stripe_bytes: u64,
 }
 
@@ -70,9 +70,9 @@ impl Requests {
             self.beyond = Some((segment, to));
             return Some(SegmentByteRange { segment, from, to });
         };
-        let to = range
-            .to
-            .min(end_after(range.from, COPY_REQUEST_MAX_BYTES).max(range.from));
+        // Behind one long request, the other stream would spend half of the bandwidth on bytes beyond the pass.
+        let bytes = self.beyond.map_or(COPY_REQUEST_MAX_BYTES, |_| stripe_bytes);
+        let to = range.to.min(end_after(range.from, bytes).max(range.from));
         let request = SegmentByteRange { to, ..*range };
         range.from = to;
         if range.from == range.to {

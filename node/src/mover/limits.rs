@@ -53,6 +53,11 @@ pub(super) const COPY_CHECKPOINT_INTERVAL_MS: u64 = 3_000;
 /// reports had never arrived.
 pub(super) const SOURCE_REPORT_SAVE_INTERVAL_MS: u64 = 250;
 
+/// Shortest interval between two lease updates of a move. They only keep the handover small, and a short pass leaves
+/// few changes.
+pub(super) const LEASE_UPDATE_INTERVAL_MS: u64 = 100;
+/// Interval at which a long pass asks for the partition's size and write rate, for operators.
+pub(super) const SOURCE_SIZE_INTERVAL_MS: u64 = 2_000;
 /// How long a following move waits for the bytes of the source's last report before it prepares its handoff. A
 /// converged tail takes a few milliseconds, and any other is left to the freeze.
 pub(super) const REPORTED_BYTES_WAIT_MS: u64 = 20;

@@ -31,23 +31,22 @@ fn requests_cover_the_ranges_in_order_without_overlap_and_go_on_if_they_follow()
         from,
         to,
     };
-    let most = COPY_REQUEST_MAX_BYTES;
-    let ranges = [range(0, 512, 2 * most + 1_024), range(9, 0, 512)];
+    let made = |ranges: &[SegmentByteRange], follows| -> Vec<_> {
+        let mut requests = Requests::new(ranges, follows);
+        let all = std::iter::from_fn(|| requests.next(STRIPE_BYTES));
+        all.take(5).collect()
+    };
     let stripe = STRIPE_BYTES / PAGE_BYTES * PAGE_BYTES;
-    let expected = [
-        range(0, 512, most),
-        range(0, most, 2 * most),
-        range(0, 2 * most, 2 * most + 1_024),
-        range(9, 0, 512),
-        range(9, 512, stripe),
-        range(9, stripe, 2 * stripe),
-    ];
-    for (follows, count) in [(false, 4), (true, 6)] {
-        let mut requests = Requests::new(&ranges, follows);
-        let made: Vec<_> = std::iter::from_fn(|| requests.next(STRIPE_BYTES))
-            .take(6)
-            .collect();
-        assert_eq!(made, expected[..count]);
+    for (follows, bytes, count) in [(false, COPY_REQUEST_MAX_BYTES, 3), (true, stripe, 5)] {
+        let expected = [
+            range(0, 512, bytes),
+            range(0, bytes, bytes + 1_024),
+            range(9, 0, 512),
+            range(9, 512, stripe),
+            range(9, stripe, 2 * stripe),
+        ];
+        let ranges = [range(0, 512, bytes + 1_024), range(9, 0, 512)];
+        assert_eq!(made(&ranges, follows), expected[..count]);
     }
 }
 

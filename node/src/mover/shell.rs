@@ -53,6 +53,7 @@ pub(super) struct InboundMoveDriver {
     following_error: Cell<Option<StageError>>,
     /// The shard's update of the standby lease table, if one may be running.
     lease_update: RefCell<Option<glommio::Task<()>>>,
+    lease_update_began: Cell<Instant>,
     /// Inputs that precede the answer of the current operation.
     events: RefCell<Vec<InboundMoveInput>>,
     token: Cell<u64>,
@@ -62,8 +63,8 @@ pub(super) struct InboundMoveDriver {
     /// The end of the log, as the source last reported it.
     source_end: Cell<Option<LogPosition>>,
     /// The partition's size and write rate, as the source last reported them.
-    source_bytes: Cell<u64>,
-    write_bytes_per_s: Cell<u64>,
+    pub(super) source_bytes: Cell<u64>,
+    pub(super) write_bytes_per_s: Cell<u64>,
     /// The log's last bytes, which came with the freeze response, until they are written to the staging directory.
     tail: Cell<Option<BufferedLogTail>>,
     pub(super) damage: RefCell<damage::SegmentDamageTracker>,
@@ -133,6 +134,7 @@ impl InboundMoveDriver {
             is_following: Cell::new(false),
             following_error: Cell::new(None),
             lease_update: RefCell::new(None),
+            lease_update_began: Cell::new(Instant::now()),
             events: RefCell::default(),
             token: Cell::new(0),
             sends_pieces: Cell::new(false),

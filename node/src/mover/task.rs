@@ -49,7 +49,7 @@ pub(super) async fn run_inbound_move(mover: Rc<PartitionMover>, mut machine: Inb
         .watch_partition(key, mover.ctx.applied_metadata());
     let mut owner_watch = DeadOwnerTimer::new(mover.ctx.config.timings.force_promote_after_ms);
     let mut events = EventLog::default();
-    let mut recent = RecentBottleneck::default();
+    let mut shown = EarlierViews::default();
     let mut operation: Option<LocalBoxFuture<'_, InboundMoveInput>> = None;
     let mut inputs = VecDeque::from([InboundMoveInput::Start]);
     let outcome = loop {
@@ -74,7 +74,7 @@ pub(super) async fn run_inbound_move(mover: Rc<PartitionMover>, mut machine: Inb
                 }
             }
         }
-        let view = current_view(&mover, &machine, &shell, began, &mut recent);
+        let view = current_view(&mover, &machine, &shell, began, &mut shown);
         mover.inbound.update_progress(key, view);
         if let Some(outcome) = ended {
             break outcome;
@@ -98,7 +98,8 @@ pub(super) async fn run_inbound_move(mover: Rc<PartitionMover>, mut machine: Inb
         }
     };
     drop(operation);
-    finish(&mover, &machine, &shell, began, outcome).await;
+    let view = current_view(&mover, &machine, &shell, began, &mut shown);
+    finish(&mover, &machine, &shell, view, outcome).await;
 }
 
 enum Wakeup {
@@ -130,12 +131,21 @@ async fn next(
     }
 }
 
+/// What a move's view keeps from its earlier ones.
+#[derive(Default)]
+struct EarlierViews {
+    recent: RecentBottleneck,
+    /// The metadata forgets these when the topic is deleted or the move ends.
+    topic: String,
+    manual: bool,
+}
+
 fn current_view(
     mover: &PartitionMover,
     machine: &InboundMoveMachine,
     shell: &InboundMoveDriver,
     began: Instant,
-    recent: &mut RecentBottleneck,
+    earlier: &mut EarlierViews,
 ) -> FullMoveView {
     let times = shell.copy_times();
     let stats = MoveIoStats {
@@ -147,14 +157,27 @@ fn current_view(
     };
     let (damaged_records, damage) = shell.damage.borrow().lost_records_summary();
     let progress = machine.progress();
-    let mut view = FullMoveView::from(MoveView {
+    let mut basic = MoveView {
         damaged_records,
         damage,
         ..build_move_view(&progress, &stats)
-    });
+    };
+    match basic.topic.is_empty() {
+        true => basic.topic.clone_from(&earlier.topic),
+        false => earlier.topic.clone_from(&basic.topic),
+    }
+    earlier.manual |= basic.manual;
+    basic.manual = earlier.manual;
+    if progress.phase == MovePhase::CatchUp {
+        // The partition grows during a long pass.
+        let left = shell.source_bytes.get().saturating_sub(basic.bytes_done);
+        basic.bytes_left = basic.bytes_left.max(left);
+        basic.write_bytes_per_s = shell.write_bytes_per_s.get();
+    }
+    let mut view = FullMoveView::from(basic);
     // In the other phases the move waits for something else, such as a source that does not answer.
     let is_copying = matches!(progress.phase, MovePhase::CatchUp | MovePhase::Finalizing);
-    view.bottleneck = recent.observe(times).filter(|_| is_copying);
+    view.bottleneck = earlier.recent.observe(times).filter(|_| is_copying);
     view.copy_times = (times != CopyTimes::default()).then(|| times.into());
     view
 }
@@ -163,16 +186,9 @@ async fn finish(
     mover: &PartitionMover,
     machine: &InboundMoveMachine,
     shell: &InboundMoveDriver,
-    began: Instant,
+    mut view: FullMoveView,
     outcome: MoveOutcome,
 ) {
-    let mut view = current_view(
-        mover,
-        machine,
-        shell,
-        began,
-        &mut RecentBottleneck::default(),
-    );
     let times = CopyTimes::from(view.copy_times.unwrap_or_default());
     view.bottleneck = times.bottleneck();
     let freeze = shell.freeze.get();

@@ -8,7 +8,7 @@ use crate::defaults::SMALL_PARTITION_BYTES;
 /// Small partitions share connections, and a followed one keeps two for itself. Below this write rate, its tail is a
 /// few packets even on a wide link.
 const SMALL_PARTITION_FOLLOWED_BYTES_PER_S: u64 = 64 << 10;
-/// The shortest request for bytes that are not written yet. Shorter ones cost more in system calls.
+/// The shortest request for bytes of a followed log. Shorter ones cost more in system calls.
 const STRIPE_MIN_BYTES: u64 = 256 << 10;
 /// The longest such request.
 pub const STRIPE_MAX_BYTES: u64 = 4 << 20;
@@ -32,7 +32,7 @@ const fn bytes_per_round_trip(bytes_per_s: u64, round_trip_us: u64) -> u64 {
     bytes_per_s.saturating_mul(round_trip_us) / 1_000_000
 }
 
-/// The length of one request for bytes beyond the source's last report. Two of them cover a round trip of writes.
+/// The length of one request for bytes of a followed log. Two of them cover a round trip of writes.
 #[must_use]
 pub fn stripe_bytes(tail_bytes: u64, write_bytes_per_s: u64, round_trip_us: u64) -> u64 {
     (tail_bytes / STRIPES_PER_TAIL)

@@ -75,7 +75,8 @@ impl InboundMoveDriver {
                 .await
                 .map_err(CopyFailure::from)
         } else {
-            self.copy_unfrozen(&mut staging, ranges, throttled).await
+            let pass = self.copy_unfrozen(&mut staging, ranges, throttled);
+            self.while_watching_size(pass).await
         };
         let bytes = self.live_bytes.replace(0);
         self.copying.set(None);

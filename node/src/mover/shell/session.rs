@@ -5,17 +5,19 @@
 use super::{InboundMoveDriver, total_bytes};
 use crate::messages::MoveStepRequest;
 use crate::mover::history::{MoveFreezeTimings, micros_since};
+use crate::mover::limits::{LEASE_UPDATE_INTERVAL_MS, SOURCE_SIZE_INTERVAL_MS};
 use crate::mover::source::MoveSourceCallError;
 use futures::FutureExt;
-use futures::future::{join, poll_fn};
+use futures::future::{Either, join, poll_fn, select};
 use narad_core::ids::{CopyId, HandoffId};
 use narad_core::manifest::SegmentState;
 use narad_core::moves::target::InboundMoveInput;
 use narad_core::moves::{Steer, following};
 use narad_storage::Staging;
 use narad_wire::convert::CopyManifest;
+use std::pin::pin;
 use std::task::Poll;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 impl InboundMoveDriver {
     /// Makes a call that the source answers from memory, and so measures a round trip.
@@ -83,6 +85,7 @@ impl InboundMoveDriver {
     fn start_lease_update(&self) {
         let (ctx, key, epoch) = (self.mover.ctx.clone(), self.key, self.epoch);
         let bulk_token = self.token.get();
+        self.lease_update_began.set(Instant::now());
         let request = move |answer| MoveStepRequest::FollowLeases {
             copy: CopyId { key, epoch },
             bulk_token,
@@ -114,7 +117,11 @@ impl InboundMoveDriver {
         let refreshing = self.interrupt.run_until_cancelled(async {
             // The first update may be long, and the tail grows meanwhile.
             self.lease_update_ended().await;
-            self.start_lease_update();
+            if self.lease_update_began.get().elapsed()
+                >= Duration::from_millis(LEASE_UPDATE_INTERVAL_MS)
+            {
+                self.start_lease_update();
+            }
             self.timed_call(self.source.refresh_manifest(steer)).await
         });
         match self.while_following(refreshing).await {
@@ -135,6 +142,23 @@ impl InboundMoveDriver {
             }
             Ok(Err(error)) => error.into(),
             Err(_) => InboundMoveInput::Interrupted,
+        }
+    }
+
+    /// Runs a pass, and keeps the partition's size and write rate current, so that operators see what is left. The
+    /// state machine gets none of these answers: the pass has yet to reach an earlier one.
+    pub(super) async fn while_watching_size<T>(&self, pass: impl Future<Output = T>) -> T {
+        let watching = async {
+            loop {
+                glommio::timer::sleep(Duration::from_millis(SOURCE_SIZE_INTERVAL_MS)).await;
+                if let Ok((copy, _)) = self.source.refresh_manifest(None).await {
+                    self.source_bytes.set(total_bytes(&copy.manifest.segments));
+                    self.write_bytes_per_s.set(copy.write_bytes_per_s);
+                }
+            }
+        };
+        match select(pin!(pass), pin!(watching)).await {
+            Either::Left((result, _)) | Either::Right((result, _)) => result,
         }
     }
 
