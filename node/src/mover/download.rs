@@ -33,6 +33,8 @@ pub(super) struct DownloadSizes {
     pub(super) chunk_bytes: usize,
     /// The length of a request if the log is followed.
     pub(super) stripe_bytes: u64,
+    /// One stream is enough for the bytes beyond the ranges.
+    pub(super) follows_on_one_stream: bool,
 }
 
 /// Consecutive bytes of one segment.
@@ -91,17 +93,35 @@ struct Lanes {
     source: DownloadSource,
     requests: Requests,
     streams: Vec<BulkStream>,
-    count: usize,
-    asked: usize,
-    answered: usize,
+    /// A second connection would take the ranges longer than their bytes do.
+    is_short: bool,
+    /// The stream of each request that is not fully read, oldest first.
+    asked: VecDeque<usize>,
+    turn: usize,
 }
 
 impl Lanes {
-    async fn fill_pipeline(&mut self, stripe_bytes: u64) -> Result<(), BulkError> {
-        while self.asked - self.answered < self.count * COPY_PIPELINE_DEPTH
-            && let Some(range) = self.requests.next(stripe_bytes)
+    fn next_lane(&mut self, sizes: DownloadSizes) -> usize {
+        let is_beyond = self.requests.ranges.is_empty();
+        let is_one_enough = match self.requests.beyond {
+            Some(_) => sizes.follows_on_one_stream && (is_beyond || self.is_short),
+            None => self.is_short && self.streams.len() < STREAMS_PER_MOVE,
+        };
+        if is_one_enough {
+            return 0;
+        }
+        self.turn += 1;
+        (self.turn - 1) % STREAMS_PER_MOVE
+    }
+
+    async fn fill_pipeline(&mut self, sizes: DownloadSizes) -> Result<(), BulkError> {
+        while self.asked.len() < STREAMS_PER_MOVE * COPY_PIPELINE_DEPTH && !self.requests.is_empty()
         {
-            let (source, lane) = (&self.source, self.asked % self.count);
+            let lane = self.next_lane(sizes);
+            let (source, Some(range)) = (&self.source, self.requests.next(sizes.stripe_bytes))
+            else {
+                break;
+            };
             // The second stream connects while the first one's request is on its way.
             if lane == self.streams.len() {
                 let stream = BulkStream::connect_secure(&source.addr, source.tls.as_ref()).await?;
@@ -117,15 +137,15 @@ impl Lanes {
                 true => self.streams[lane].request_pieces(request).await?,
                 false => self.streams[lane].request(request).await?,
             }
-            self.asked += 1;
+            self.asked.push_back(lane);
         }
         Ok(())
     }
 
     async fn next(&mut self, sizes: DownloadSizes) -> Result<Option<Chunk>, BulkError> {
         loop {
-            self.fill_pipeline(sizes.stripe_bytes).await?;
-            let Some(stream) = self.streams.get_mut(self.answered % self.count) else {
+            self.fill_pipeline(sizes).await?;
+            let Some(stream) = self.asked.front().map(|lane| &mut self.streams[*lane]) else {
                 return Ok(None);
             };
             let Some(piece) = stream.next_piece().await? else {
@@ -136,7 +156,9 @@ impl Lanes {
             let len = usize::try_from(piece.len).map_or(room, |left| left.min(room));
             let mut bytes = StageBuf::new(len);
             let source_times = stream.read_piece(bytes.as_mut()).await?;
-            self.answered += usize::from(piece.rest == 0 && piece.len == len as u64);
+            if piece.rest == 0 && piece.len == len as u64 {
+                self.asked.pop_front();
+            }
             if len > 0 {
                 let (segment, at) = (piece.segment, piece.from);
                 return Ok(Some(Chunk {
@@ -173,8 +195,6 @@ impl Download {
         follows: bool,
     ) -> Self {
         let follows = follows && source.sends_pieces && !ranges.is_empty();
-        // A second connection would take a short download longer than its bytes do.
-        let is_short = !follows && range_bytes(ranges) <= COPY_REQUEST_MAX_BYTES;
         streams.truncate(STREAMS_PER_MOVE);
         Self {
             reading: None,
@@ -185,14 +205,10 @@ impl Download {
             lanes: Some(Box::new(Lanes {
                 source,
                 requests: Requests::new(ranges, follows),
-                count: if is_short {
-                    streams.len().max(1)
-                } else {
-                    STREAMS_PER_MOVE
-                },
                 streams,
-                asked: 0,
-                answered: 0,
+                is_short: range_bytes(ranges) <= COPY_REQUEST_MAX_BYTES,
+                asked: VecDeque::new(),
+                turn: 0,
             })),
         }
     }
@@ -226,7 +242,7 @@ impl Download {
 
     /// The streams, if another download can use them because all their answers were read.
     pub(super) fn into_idle_streams(self) -> Vec<BulkStream> {
-        let is_idle = |lanes: &Lanes| lanes.requests.is_empty() && lanes.asked == lanes.answered;
+        let is_idle = |lanes: &Lanes| lanes.requests.is_empty() && lanes.asked.is_empty();
         let idle = self.lanes.filter(|lanes| is_idle(lanes));
         idle.map_or_else(Vec::new, |lanes| lanes.streams)
     }

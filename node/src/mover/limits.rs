@@ -87,7 +87,7 @@ const _: () = {
     assert!(FREEZE_RENEWAL_INTERVAL_MS * 4 < narad_core::defaults::MOVE_FREEZE_TIMEOUT_MS);
     assert!(COPY_REQUEST_MAX_BYTES <= narad_wire::limits::RANGE_MAX_BYTES);
     assert!(narad_core::moves::following::STRIPE_MAX_BYTES <= COPY_REQUEST_MAX_BYTES);
-    assert!(COPY_PIPELINE_DEPTH <= narad_wire::limits::BULK_PIPELINE);
+    assert!(STREAMS_PER_MOVE * COPY_PIPELINE_DEPTH <= narad_wire::limits::BULK_PIPELINE);
     assert!(COPY_REQUEST_MAX_BYTES.is_multiple_of(COPY_CHUNK_BYTES as u64));
     assert!(COPY_CHUNK_BYTES.is_multiple_of(COPY_CHUNK_MIN_BYTES));
     assert!(COPY_CHUNK_BYTES as u64 == narad_core::throttle::BUSY_COPY_IN_FLIGHT_MAX_BYTES);

@@ -59,6 +59,7 @@ pub(super) struct Receiver<'a> {
     /// The bytes that are known to be missing.
     pub(super) tail_bytes: u64,
     pub(super) stripe_bytes: u64,
+    pub(super) follows_on_one_stream: bool,
 }
 
 /// The target's time since the end of the last piece.
@@ -119,6 +120,7 @@ impl Receiver<'_> {
                 chunk_bytes: (self.throttle)
                     .map_or(COPY_CHUNK_BYTES, InboundCopyThrottle::chunk_bytes),
                 stripe_bytes: self.stripe_bytes,
+                follows_on_one_stream: self.follows_on_one_stream,
             };
             let Some(chunk) = self
                 .stop

@@ -213,6 +213,7 @@ impl Target {
             times: Some(&self.times),
             tail_bytes: 0,
             stripe_bytes: STRIPE_BYTES,
+            follows_on_one_stream: false,
         }
     }
 
@@ -298,7 +299,10 @@ fn a_log_is_followed_through_new_segments_the_preparation_and_the_rename_without
                 source.append(records).await;
                 target.interrupt.cancel();
             };
-            let receiver = target.receiver(None);
+            let receiver = Receiver {
+                follows_on_one_stream: round == 2,
+                ..target.receiver(None)
+            };
             let (_, stopped) = join(writing, receiver.run(&mut download, &mut staging, None)).await;
             assert!(
                 matches!(stopped, Err(SegmentCopyError::Interrupted)),

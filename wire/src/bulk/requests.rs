@@ -101,6 +101,8 @@ struct ServedStream<'a> {
     stream: &'a BulkConnection,
     opened: Option<OpenSegment>,
     sender: Option<FileRangeSender>,
+    /// The last piece has left durable bytes behind.
+    is_behind: bool,
 }
 
 /// How far a stream is behind the log's end.
@@ -129,6 +131,7 @@ pub(super) fn serve_range_requests(
         stream,
         opened: None,
         sender: None,
+        is_behind: false,
     };
     let result = loop {
         let header = match next_header(stream) {
@@ -271,10 +274,11 @@ impl ServedStream<'_> {
                     };
                 }
             }
+            backlog.continues = self.is_behind;
             if let Err(refused) = self.send_piece(request, crc, &piece, backlog)? {
                 return Ok(Err(refused));
             }
-            backlog.continues = matches!(found, Ok(LogPosition::Durable { available_bytes, .. }) if available_bytes > piece.len);
+            self.is_behind = matches!(found, Ok(LogPosition::Durable { available_bytes, .. }) if available_bytes > piece.len);
             (rest, last_sent) = (piece.rest, Instant::now());
             if rest == 0 {
                 return Ok(Ok(()));

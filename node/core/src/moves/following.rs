@@ -5,7 +5,7 @@
 
 use crate::defaults::SMALL_PARTITION_BYTES;
 
-/// Small partitions share connections, and a followed one keeps two for itself. Below this write rate, its tail is a
+/// Small partitions share connections, and a followed one keeps one for itself. Below this write rate, its tail is a
 /// few packets even on a wide link.
 const SMALL_PARTITION_FOLLOWED_BYTES_PER_S: u64 = 64 << 10;
 /// The shortest request for bytes of a followed log. Shorter ones cost more in system calls.
@@ -14,6 +14,9 @@ const STRIPE_MIN_BYTES: u64 = 256 << 10;
 pub const STRIPE_MAX_BYTES: u64 = 4 << 20;
 /// The streams take stripes in turn, so a stripe is also the error with which a tail is measured.
 const STRIPES_PER_TAIL: u64 = 32;
+/// A third of what one stream carries with TLS, and in a round trip with the kernel's default buffers.
+const ONE_STREAM_BYTES_PER_S: u64 = 128 << 20;
+const ONE_STREAM_BYTES_PER_ROUND_TRIP: u64 = 1 << 20;
 /// What a quiet TCP connection may send without waiting for an acknowledgement, less the capture itself.
 const INITIAL_WINDOW_BYTES: u64 = 12 << 10;
 /// On a link this short, slow start costs less than a read from the source's disk.
@@ -38,6 +41,14 @@ pub fn stripe_bytes(tail_bytes: u64, write_bytes_per_s: u64, round_trip_us: u64)
     (tail_bytes / STRIPES_PER_TAIL)
         .max(bytes_per_round_trip(write_bytes_per_s, round_trip_us) / 2)
         .clamp(STRIPE_MIN_BYTES, STRIPE_MAX_BYTES)
+}
+
+/// Whether one stream is enough to follow the log. Two share a full link unevenly, so that one gets megabytes ahead and
+/// the tail seems to grow and shrink by as much.
+#[must_use]
+pub const fn is_one_stream_enough(write_bytes_per_s: u64, round_trip_us: u64) -> bool {
+    write_bytes_per_s <= ONE_STREAM_BYTES_PER_S
+        && bytes_per_round_trip(write_bytes_per_s, round_trip_us) <= ONE_STREAM_BYTES_PER_ROUND_TRIP
 }
 
 /// Whether a following target also asks for the tail with the capture. That repeats the bytes that are on their way,
@@ -71,6 +82,12 @@ mod tests {
         assert_eq!(stripe_bytes(32 * MIB, MIB, 20_000), MIB);
         assert_eq!(stripe_bytes(0, 100 * MIB, 20_000), MIB);
         assert_eq!(stripe_bytes(u64::MAX, u64::MAX, u64::MAX), STRIPE_MAX_BYTES);
+    }
+
+    #[test]
+    fn a_fast_writer_or_a_wide_link_needs_both_streams() {
+        assert!(is_one_stream_enough(15 * MIB, 20_000));
+        assert!(!is_one_stream_enough(15 * MIB, 150_000) && !is_one_stream_enough(500 * MIB, 100));
     }
 
     #[test]

@@ -269,8 +269,8 @@ impl InboundMoveDriver {
 
     /// A receiver that applies no limit, makes no checkpoint and measures no time.
     fn receiver<'a>(&'a self, stop: &'a MoveCancelSignal, tail_bytes: u64) -> Receiver<'a> {
-        let (write_bytes_per_s, round_trip_us) =
-            (self.write_bytes_per_s.get(), self.round_trip_us.get());
+        let write_bytes_per_s = self.write_bytes_per_s.get();
+        let round_trip_us = self.round_trip_us.get().unwrap_or(0);
         Receiver {
             throttle: None,
             priority: &self.mover.priority,
@@ -281,10 +281,10 @@ impl InboundMoveDriver {
             may_checkpoint: &|| false,
             times: None,
             tail_bytes,
-            stripe_bytes: following::stripe_bytes(
-                tail_bytes,
+            stripe_bytes: following::stripe_bytes(tail_bytes, write_bytes_per_s, round_trip_us),
+            follows_on_one_stream: following::is_one_stream_enough(
                 write_bytes_per_s,
-                round_trip_us.unwrap_or(0),
+                round_trip_us,
             ),
         }
     }
