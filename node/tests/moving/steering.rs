@@ -1,48 +1,57 @@
-//! A partition that is written faster than it is copied. Each pass is held, so the test decides W/B.
+//! A partition that is written faster than it is copied. Each pass is held and throttled, so the test decides W/B.
 
 use crate::client::{text, with_client};
 use crate::stage::{
-    TOPIC, begin, check_end, names, order_planned, partitions, produce, produce_at,
+    Plan, Steps, TOPIC, begin, check_end, names, order_planned, partitions, produce, produce_at,
+    throttle,
 };
-use crate::support::wait_for;
+use crate::support::{Node, wait_for};
 use narad_core::routing::partition_for_key;
 use narad_wire::client::{Produced, Record};
 use std::collections::BTreeSet;
+use std::os::unix::net::UnixStream;
 
-/// Writes a tail behind a held pass. Tails are too short to measure B, so the lag bound is fixed.
-fn tail(
-    source: &[String],
-    partition: u32,
-    records: usize,
-    mut acked: BTreeSet<String>,
-) -> BTreeSet<String> {
-    with_client(source.to_vec(), async move |client| {
-        produce(
-            &client,
-            partition,
-            names(&format!("tail-{records}"), records),
-            &mut acked,
-        )
-        .await;
-        acked
-    })
+/// Orders the move, and writes a longer tail behind each pass until the catch-up stalls. Returns the step after that.
+fn stall(
+    (source, target): (&Node, &Node),
+    (plan, steps): (&Plan, &Steps),
+    acked: &mut BTreeSet<String>,
+    before_tail: impl Fn(),
+) -> UnixStream {
+    let (addrs, partition) = (vec![source.addr()], plan.partition);
+    // The source goes on sending while a pass is held.
+    throttle(&addrs, 256 << 10);
+    order_planned(&addrs, plan);
+    for records in [150, 220, 330, 500, 750] {
+        // A pass or the preparation.
+        let held = steps.hold("p");
+        if target.log().contains("does not shrink") {
+            throttle(&addrs, 0);
+            return held;
+        }
+        before_tail();
+        acked.extend(with_client(addrs.clone(), async move |client| {
+            let (tail, mut acked) = (names(&format!("tail-{records}"), records), BTreeSet::new());
+            produce(&client, partition, tail, &mut acked).await;
+            acked
+        }));
+    }
+    panic!("the catch-up has not stalled: {}", target.log())
+}
+
+fn source_and_target<'a>(nodes: &'a [Node], plan: &Plan) -> (&'a Node, &'a Node) {
+    let find = |id: &str| nodes.iter().find(|node| node.id == id).unwrap();
+    (find(&plan.from), find(&plan.to))
 }
 
 #[test]
 fn a_stall_over_records_that_name_the_partition_freezes_without_more_passes() {
     let (mut cluster, addrs, plan, mut acked) = begin("unsteered", 1);
-    let steps = crate::stage::Steps::of_target(&mut cluster, &plan);
-    order_planned(&addrs, &plan);
-    for records in [150, 220] {
-        let _held = steps.hold("pass");
-        acked = tail(
-            &[cluster.node(&plan.from).addr()],
-            plan.partition,
-            records,
-            acked,
-        );
-    }
-    drop(steps);
+    let steps = Steps::of_target(&mut cluster, &plan);
+    let nodes = source_and_target(&cluster.nodes, &plan);
+    let held = stall(nodes, (&plan, &steps), &mut acked, || {});
+    assert!(nodes.1.log().contains("not converged"));
+    drop((steps, held));
     check_end(&mut cluster, &addrs, &plan, acked);
     assert!(!cluster.node(&plan.from).log().contains("its siblings"));
 }
@@ -50,8 +59,7 @@ fn a_stall_over_records_that_name_the_partition_freezes_without_more_passes() {
 #[test]
 fn a_catch_up_that_stalls_sends_records_to_siblings_and_converges() {
     let (mut cluster, addrs, plan, mut acked) = begin("steering", 1);
-    let steps = crate::stage::Steps::of_target(&mut cluster, &plan);
-    order_planned(&addrs, &plan);
+    let steps = Steps::of_target(&mut cluster, &plan);
     let (source, moving) = (vec![cluster.node(&plan.from).addr()], plan.partition);
     let third = cluster
         .nodes
@@ -63,14 +71,14 @@ fn a_catch_up_that_stalls_sends_records_to_siblings_and_converges() {
             partitions(&client).await[moving as usize].hwm
         })
     };
-    for records in [150, 220] {
-        let (_held, before) = (steps.hold("pass"), hwm());
+    let nodes = source_and_target(&cluster.nodes, &plan);
+    let held = stall(nodes, (&plan, &steps), &mut acked, || {
+        let before = hwm();
         produce_at(third, &plan, "steerable").unwrap();
         wait_for("the dispatch", || (hwm() > before).then_some(()));
-        acked = tail(&source, moving, records, acked);
-    }
+    });
     acked.insert("steerable".into());
-    let (held, before) = (steps.hold("pass"), hwm());
+    let before = hwm();
     assert_eq!(
         produce_at(third, &plan, "dispatched"),
         Some(Produced::Accepted)
