@@ -267,7 +267,13 @@ pub async fn run(args: &FreezeArgs, stop: &Stop) -> Result<Outcome, FreezeError>
     let machine = Machine::of(&disk);
     let own = if args.server.is_empty() {
         let narad = program(args.narad.as_ref());
-        let mut cluster = Cluster::start_on(link, &narad, &disk, count, &[])?;
+        let mut cluster = Cluster::start_on(
+            link.map(|link| link.network.clone()),
+            &narad,
+            &disk,
+            count,
+            &[],
+        )?;
         cluster.keep = args.keep;
         Some(cluster)
     } else {

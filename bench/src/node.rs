@@ -1,9 +1,10 @@
 //! A benchmark's own cluster, with errors that name the benchmark's options.
 
-use crate::link::Link;
+use narad_launch::network::Network;
 use nix::sys::signal::Signal;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
+use std::sync::Arc;
 
 /// What goes wrong with the nodes.
 #[derive(Debug, thiserror::Error)]
@@ -70,9 +71,9 @@ impl Cluster {
         Self::start_on(None, program, dir, count, more)
     }
 
-    /// As [`Cluster::start_with`], with this link between the nodes.
+    /// As [`Cluster::start_with`], with the nodes on the machines of this network.
     pub(crate) fn start_on(
-        link: Option<&Link>,
+        network: Option<Arc<Network>>,
         program: &Path,
         dir: &Path,
         count: usize,
@@ -81,7 +82,7 @@ impl Cluster {
         let path = dir.join(format!("narad-bench-{}", std::process::id()));
         let mut launched = narad_launch::Cluster::try_new(&program.to_string_lossy(), path.clone())
             .map_err(|error| NodeError::Directory { path, error })?;
-        launched.network = link.map(|link| link.network.clone());
+        launched.network = network;
         launched.try_add_founders("b", count, more)?;
         let mut cluster = Self {
             launched,

@@ -39,7 +39,13 @@ pub(super) async fn run(
     stop: &Stop,
 ) -> Result<Outcome, CopyError> {
     let machine = Machine::of(disk);
-    let mut cluster = Cluster::start_on(Some(link), &program(args.narad.as_ref()), disk, 2, &[])?;
+    let mut cluster = Cluster::start_on(
+        Some(link.network.clone()),
+        &program(args.narad.as_ref()),
+        disk,
+        2,
+        &[],
+    )?;
     cluster.keep = args.keep;
     let mover = mover(args, &cluster, stop).await?;
     let mut side = Side::new(&cluster, &mover, args.size);

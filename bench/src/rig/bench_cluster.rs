@@ -144,7 +144,13 @@ impl Measured {
             return Ok(Self::over(args.server.clone(), Cpu::default(), None));
         }
         let program = super::place::program(args.narad.as_ref());
-        let mut own = Cluster::start_on(link, &program, &args.dir, count, more)?;
+        let mut own = Cluster::start_on(
+            link.map(|link| link.network.clone()),
+            &program,
+            &args.dir,
+            count,
+            more,
+        )?;
         own.keep = args.keep;
         let measured = Self::over(own.servers(), Cpu::of(own.pids()), Some(own));
         let until = Instant::now() + FOUND_WITHIN;

@@ -1,3 +1,5 @@
+//! Forecasts of drains of every shape.
+
 use super::*;
 use narad_wire::client::{MoveView, PlanStepView};
 
