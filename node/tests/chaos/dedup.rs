@@ -15,7 +15,7 @@ fn forgotten(history: &History, id: Id, place: Place, journey: Span) -> Option<&
     if promoted(history, place.0, journey) {
         Some(PROMOTION)
     } else {
-        let is_damaged = history.destroyed.contains(&id) && history.holes.contains(&place);
+        let is_damaged = history.is_destroyed(place.0.0, id) && history.holes.contains(&place);
         is_damaged.then_some("a flipped bit")
     }
 }

@@ -60,6 +60,12 @@ fn neither_a_retry_nor_an_outage_excuses_a_second_copy_of_an_id() {
         h.holes.insert((KEY, 0));
     };
     assert_eq!(twice(flipped), "");
+    let flipped_in_child = |h: &mut History| {
+        h.children.insert(9, KEY.0);
+        h.destroyed_in_child.insert(0);
+        h.holes.insert((KEY, 0));
+    };
+    assert_eq!(twice(flipped_in_child), "");
 }
 
 #[test]
