@@ -47,7 +47,7 @@ interface Node {
       -> (results :List(LeaseResult), error :Common.Error);
   # Gives records back for delivery after delayMs: at most 43200000 (12 h), more is invalid.
   # delayMs 0: after the topic's retry backoff, or at once if it has none.
-  # reason: why they failed, cut to 512 bytes. If this was a record's last delivery, its dead letter has it as narad.reason.
+  # reason: why they failed, cut to 512 bytes. listJobs shows it until the next delivery; after the last, the dead letter has it as narad.reason.
   # unread: nobody has looked at them, so the delivery does not count; it takes no delay.
   # unconfirmed (with unread; for nodes): their consumer's connection ended before it released the Receipt.
   extend @5 (topic :Text, leases :List(Lease), visibilityMs :UInt32, localOnly :Bool = false, consumer :Text)
@@ -222,6 +222,11 @@ interface Node {
 
   purgeTopicAndIds @50 (name :Text, dryRun :Bool = false) -> (records :UInt64, unreached :List(Unreached), error :Common.Error);
   # As purgeTopic, and the dedup ids of all earlier records stop counting.
+
+  redriveJob @51 (topic :Text, partition :UInt32, offset :UInt64) -> (to :Text, error :Common.Error);
+  # Sends one record of a dead-letter topic back to the topic that it came from, which is answered. It is stored there
+  # first and then acked here, so after unknownOutcome it may be in both. It needs the grants to consume here and to
+  # produce there. refused: it is done, in flight, or names no topic whose dead letters come here.
 }
 
 enum CancelOutcome {
@@ -269,6 +274,8 @@ struct Job {
   consumer @6 :Text;       # in flight: its holder, as in Consumer
   user @7 :Text;
   address @8 :Text;
+  reason @9 :Text;         # why its last delivery failed, as its consumer said; absent: none. Nodes before 0.16.0 send none
+  reasonLost @10 :Bool;    # there was a reason, and its owner had no room to keep it
 }
 
 struct Touch {
@@ -367,6 +374,8 @@ struct TopicSettings {
   feedOnly @13 :Bool;            # consume is refused, and a record counts as acked once every child has it
   paused @14 :Bool;              # nothing is delivered; see pauseTopic
   dedupUntilDone @15 :Bool;      # a dedup id counts while its record is unfinished, whatever the window; see cancel. The topic cannot grow
+  maxRate @16 :Text;             # most deliveries, as in "100/s", "5/min" or "2/h"; empty or "off": no limit. Each of N partitions has 1/N of it.
+                                 # Nodes before 0.16.0 pass over it in createTopic and createChild: check the answer's settings
 }
 
 enum Setting {
@@ -387,6 +396,7 @@ enum Setting {
   feedOnly @13;
   paused @14;
   dedupUntilDone @15;
+  maxRate @16;
 }
 
 struct Topic {
@@ -402,6 +412,7 @@ struct Topic {
   deadLetterSources @9 :List(Text);  # the topics whose dead-letter topic it is; locate leaves them out
   atQuota @10 :Bool;                 # it holds settings.quotaBytes, so produce is refused
   warnings @11 :List(Text);          # settings that have no effect here, or less than they promise; a sentence each
+  failures @12 :UInt64;              # nacks, rejects and expired leases, since the owners that answered opened its partitions
 }
 
 struct Attach {
@@ -470,6 +481,7 @@ struct Member {
   untold @17 :Bool;        # it has reported nothing to the present leader yet: disk bytes and undispatched are not known
   failedPartitions @18 :UInt32;  # that it owns and cannot open, write or read, as last reported
   holds @19 :List(Hold);   # `held` for programs; older nodes leave it empty
+  diskWarning @20 :Text;   # why its disk can lose records, a sentence; empty: no reason is known
 }
 
 struct Hold {

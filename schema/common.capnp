@@ -35,7 +35,7 @@ struct Error {
   message @1 :Text;       # one sentence for a person: what happened
   hint @2 :Text;          # one sentence: what to do next
   retryAfterMs @3 :UInt32;  # 0: no advice
-  detail @4 :Text;        # machine-readable extra (JSON), may be empty
+  detail @4 :Text;        # machine-readable extra: a word such as not_until_done, or a JSON object; may be empty
   node @5 :Text;          # `host:port` of the node to ask instead (leader, owner), may be empty
 }
 
@@ -90,6 +90,7 @@ enum Block {
   memory @6;                 # the owner's memory for delivery state is used up
   waitingLimit @7;           # as many records wait as any partition may have
   clock @8;                  # they have due times, and the owner doubts its clock
+  rate @9;                   # the partition has used its share of the topic's maxRate
 }
 
 struct Expiring {

@@ -112,6 +112,7 @@ struct Heartbeat {
   cluster @8 :UInt64;          # the sender's; 0: not known
   waitingFor @9 :List(WaitingRecords);      # of the undispatched ones, those that can go to a dead owner only
   failedPartitions @10 :UInt32;  # owned partitions that cannot be opened, written or read
+  diskWarning @11 :Text;       # why its disk can lose records; empty: no reason is known
 }
 
 struct WaitingRecords {
@@ -208,4 +209,5 @@ struct PartitionStat {
   expiring @9 :Common.Expiring;  # under the retention that the call names
   lags @10 :List(Lag);
   segments @11 :UInt64;
+  failures @12 :UInt64;      # nacks, rejects and expired leases since the partition was opened
 }
