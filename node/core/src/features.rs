@@ -37,11 +37,13 @@ pub enum Feature {
     JobControl,
     /// Segments of format 3, which hold only the unfinished records of a log's front.
     Compaction,
+    /// Topics with a `max_rate`.
+    MaxRate,
 }
 
 impl Feature {
     /// Every feature, with the name that operators see and the first version that supports it.
-    const ALL: [(Self, &str, [u32; 3]); 14] = [
+    const ALL: [(Self, &str, [u32; 3]); 15] = [
         (Self::AckedRanges, "acked_ranges", [0, 2, 0]),
         (Self::StoredTimes, "stored_times", [0, 2, 0]),
         (Self::PlacementByRoom, "placement_by_room", [0, 2, 0]),
@@ -60,6 +62,7 @@ impl Feature {
         (Self::Redrives, "redrives", [0, 11, 0]),
         (Self::JobControl, "job_control", [0, 12, 0]),
         (Self::Compaction, "compaction", [0, 12, 0]),
+        (Self::MaxRate, "max_rate", [0, 16, 0]),
     ];
 
     /// The features that a version does not support, with their names.

@@ -66,6 +66,8 @@ pub enum Block {
     WaitingLimit,
     /// The records have due times, and the owner does not trust its wall clock.
     Clock,
+    /// The partition has used up its share of the topic's `max_rate`.
+    Rate,
 }
 
 impl fmt::Display for Block {
@@ -79,6 +81,7 @@ impl fmt::Display for Block {
             Self::Memory => "waiting because their node's memory for delivery state is used up; finish the records that wait, or raise its --memory",
             Self::WaitingLimit => return write!(f, "waiting because their partition has its limit of {WAITING_RECORDS_MAX} records that are delayed, exhausted or behind their key"),
             Self::Clock => "waiting because their node doubts its clock; set it right, or run narad cluster confirm-clock",
+            Self::Rate => "held back by the topic's --max-rate",
         })
     }
 }

@@ -156,6 +156,15 @@ impl MetaState {
                 new.version
             )));
         }
+        let mut topics = self.topics.values();
+        if !Feature::MaxRate.is_supported_by_version(&new.version)
+            && topics.any(|topic| topic.settings.max_rate.is_some())
+        {
+            return Err(bad_settings_refusal(format!(
+                "a topic has a max_rate, which release {} does not know; upgrade the node",
+                new.version
+            )));
+        }
         Ok(())
     }
 

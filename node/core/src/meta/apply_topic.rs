@@ -14,7 +14,7 @@ use crate::defaults::{
 use crate::features::Feature;
 use crate::ids::{Epoch, NodeId, PartitionKey, RaftIndex, TopicId, TopicName};
 use crate::meta::{
-    Assignment, Backoff, Command, MetaState, PurgedDedupRange, Refusal, Topic, TopicSettings,
+    Assignment, Backoff, Command, MetaState, PurgedDedupRange, Rate, Refusal, Topic, TopicSettings,
 };
 use crate::plural::count_with_noun;
 use alloc::format;
@@ -270,7 +270,11 @@ impl MetaState {
             feed_only: _,
             paused: _,
             dedup_until_done: _,
+            max_rate,
         } = settings;
+        if let Some(Err(error)) = max_rate.map(Rate::check_range) {
+            return Err(bad_settings_refusal(format!("{error}")));
+        }
         if !(1_000..=DEDUP_WINDOW_MAX_MS).contains(dedup_window_ms) {
             return Err(bad_settings_refusal(format!(
                 "dedup_window_ms must be 1000 to {DEDUP_WINDOW_MAX_MS} (24 h), not {dedup_window_ms}"

@@ -18,6 +18,7 @@ mod invariants;
 mod placement;
 mod provenance;
 mod queue;
+mod rate;
 mod settings;
 mod state;
 pub(crate) mod users;
@@ -30,6 +31,7 @@ pub use chunks::{ChunkedList, ChunkedMap};
 pub use command::{Command, Refusal, Reply};
 pub use provenance::{MetadataProvenance, ProvenanceMismatch};
 pub use queue::{REDRIVE_HISTORY_MAX, Redrive, RedriveStatus, SqsQueueMetadata};
+pub use rate::{BadRate, Rate, RateUnit};
 pub use settings::{Backoff, DedupScope, PurgedDedupRange, Setting, TopicSettings};
 pub use state::loads::PartitionCountCache;
 pub use state::{

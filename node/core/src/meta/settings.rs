@@ -1,5 +1,6 @@
 //! The settings of a topic, defined once for metadata, the wire, JSON and the command line.
 
+use super::Rate;
 use crate::defaults::{
     ACKED_AHEAD_MAX, CLOCK_JUMP_MS, DEDUP_WINDOW_MS, LEASES_MAX, RECORD_MAX_BYTES, VISIBILITY_MS,
 };
@@ -45,6 +46,8 @@ macro_rules! topic_settings {
             Paused paused: bool = false, bool, BOOL;
             /// A dedup id counts until its job is done, and producers may cancel jobs by id. Such a topic cannot grow
             DedupUntilDone dedup_until_done: bool = false, bool, BOOL;
+            /// Start at most so many deliveries, retries included, as in 100/s, 5/min or 1/h; each partition has an equal share (default: off)
+            MaxRate max_rate: Option<Rate> = None, String, RATE;
         }
     };
 }
@@ -120,6 +123,7 @@ impl Setting {
             Self::DedupWindowMs | Self::Ordered => Some(Feature::Extras),
             Self::DeleteAcked | Self::FeedOnly | Self::Paused => Some(Feature::QueueCommands),
             Self::DedupUntilDone => Some(Feature::JobControl),
+            Self::MaxRate => Some(Feature::MaxRate),
         }
     }
 }
