@@ -132,7 +132,7 @@ interface Node {
 
   createChild @25 (name :Text, partitions :UInt32, settings :TopicSettings, attach :Attach)
       -> (attached :Attached, error :Common.Error);
-  # Creates a topic and attaches it, or does neither. partitions 0: as many as the parent has.
+  # Creates a topic and attaches it, or does neither. partitions 0: as many as the parent has, or one with a maxRate.
 
   attachChild @26 (name :Text, attach :Attach) -> (attached :Attached, error :Common.Error);
   # The topic receives every record that the parent commits after the answer. describeTopic of the parent tells the lag.

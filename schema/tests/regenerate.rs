@@ -50,7 +50,7 @@ fn checked_in_request_matches_the_interface_files() {
     for (name, text) in &ours {
         assert!(
             theirs[name] == *text,
-            "{name} is stale: run the command in schema/README.md and check schema.cgr in"
+            "{name} is stale: run the command in node/docs/CONTRIBUTING.md and check schema.cgr in"
         );
     }
 }

@@ -41,6 +41,7 @@ mod producer;
 mod queues;
 mod records;
 mod replayer;
+mod settings_check;
 mod settling;
 mod spreader;
 mod users;
@@ -49,10 +50,11 @@ pub use crate::convert::{FullRecord, Record};
 pub use crate::credentials::Credentials;
 pub use crate::view::{
     Attach, AttachedView, Bottleneck, CancelOutcome, ChildView, ConsumerView, ConsumersView,
-    CopyTimesView, FreezeSplitView, FullMoveView, FullMovesView, JobAction, JobState, JobView,
-    JobsQuery, JobsView, LocationView, LossView, LostCopyView, LostPartitionView, MemberView,
-    MembersView, MoveView, MovesView, NodeView, PartitionView, PauseView, PlanStepView, PlanView,
-    PurgeView, Settings, TopicSettingsView, TopicView, TouchView, Unreached,
+    CopyTimesView, FreezeSplitView, FullJobView, FullJobsView, FullMemberView, FullMembersView,
+    FullMoveView, FullMovesView, FullTopicView, JobAction, JobState, JobView, JobsQuery, JobsView,
+    LocationView, LossView, LostCopyView, LostPartitionView, MemberView, MembersView, MoveView,
+    MovesView, NodeView, PartitionView, PauseView, PlanStepView, PlanView, PurgeView, Settings,
+    TopicSettingsView, TopicView, TouchView, Unreached,
 };
 pub use consumer::worker::{Failure, SlotGuard, Task, Topics, Worker, WorkerOptions, WorkerStats};
 pub use consumer::{Consumer, ConsumerOptions, Settled};

@@ -6,7 +6,10 @@
 mod children;
 
 pub use children::{Attach, AttachedView, ChildView};
+mod full_jobs;
+mod full_members;
 mod full_moves;
+mod full_topics;
 mod holds;
 mod queues;
 mod removal_impact;
@@ -14,7 +17,10 @@ mod schemas;
 mod settings;
 mod warnings;
 
+pub use full_jobs::{FullJobView, FullJobsView};
+pub use full_members::{FullMemberView, FullMembersView};
 pub use full_moves::{Bottleneck, CopyTimesView, FullMoveView, FullMovesView};
+pub use full_topics::FullTopicView;
 pub use holds::{DrainBlockerView, HoldKind};
 pub use queues::{
     CancelOutcome, ConsumerView, ConsumersView, JobAction, JobView, JobsQuery, JobsView, PauseView,
@@ -93,6 +99,12 @@ pub struct PartitionView {
 }
 
 impl PartitionView {
+    /// The number of records that are not acked: ready, in flight, delayed, blocked and spent ones together.
+    #[must_use]
+    pub const fn unfinished(&self) -> u64 {
+        self.waiting().saturating_add(self.backlog.in_flight)
+    }
+
     /// The number of records that are neither acked nor leased.
     #[must_use]
     pub const fn waiting(&self) -> u64 {
@@ -259,7 +271,7 @@ impl MemberView {
 pub struct MembersView {
     /// The members, by id. In JSON each also has `holds_back`, the features that await its upgrade.
     #[serde(serialize_with = "schemas::serialize_members")]
-    #[schemars(with = "Vec<schemas::Member>")]
+    #[schemars(with = "Vec<schemas::Member<MemberView>>")]
     pub members: Vec<MemberView>,
     /// The leader's id; empty while there is none.
     pub leader: String,

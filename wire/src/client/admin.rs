@@ -5,56 +5,22 @@
 
 use super::handle::Client;
 use super::handle::answer;
+use super::settings_check::check_settings_applied;
 use crate::convert::{
-    check, list_len, read_loss, read_node, read_topic, setting_to_wire, write_settings_view,
+    check, list_len, read_full_topic, read_loss, read_node, read_topic, setting_to_wire,
+    write_settings_view,
 };
-use crate::duration::parse_backoff;
 use crate::error::{ErrorCode, WireError, WireFault, denied};
 use crate::read_fields;
 use crate::rpc::call_on;
 use crate::runtime::Runtime;
 use crate::view::{
-    FarewellView, FullMovesView, LocationView, LossView, MembersView, MovesView, NodeView,
-    PlanView, Retention, Settings, TopicSettingsView, TopicView,
+    FarewellView, FullMembersView, FullMovesView, FullTopicView, LocationView, LossView,
+    MembersView, MovesView, NodeView, PlanView, Retention, Settings, TopicSettingsView, TopicView,
 };
 use narad_core::ids::{ClusterId, PartitionIndex, RecoveryId};
 use narad_core::meta::Setting;
-
-/// Checks that a new topic has the requested settings, because an older node ignores settings that it does not know.
-pub(super) fn check_settings_applied(
-    wanted: &Settings,
-    created: &TopicView,
-) -> Result<(), WireError> {
-    let has_backoff =
-        |settings: &Settings| matches!(parse_backoff(&settings.retry_backoff), Ok(Some(_)));
-    let got = &created.all_settings;
-    if (wanted.ordered && !got.ordered)
-        || ![0, got.dedup_window_ms].contains(&wanted.dedup_window_ms)
-    {
-        let message = "the topic is created, but not ordered and without its dedup window: the node's release does not know those";
-        let fault = WireFault::new(ErrorCode::Unsupported, message);
-        return Err(fault
-            .hint("delete the topic, upgrade every member, and create it again")
-            .into());
-    }
-    let later = |one: &Settings| {
-        (
-            one.quota_bytes,
-            one.delete_acked,
-            one.feed_only,
-            one.paused,
-            one.dedup_until_done,
-        )
-    };
-    if (has_backoff(wanted) && !has_backoff(got)) || later(wanted) != later(got) {
-        let message = "the topic is created, but without its retry backoff or quota, delete_acked, feed_only, paused or dedup_until_done: the node's release does not know those";
-        let fault = WireFault::new(ErrorCode::Unsupported, message);
-        return Err(fault
-            .hint("upgrade every member, then alter the topic")
-            .into());
-    }
-    Ok(())
-}
+use narad_schema::client_capnp::topic;
 
 impl<R: Runtime> Client<R> {
     /// The id, version and limits of the node that serves this call.
@@ -183,7 +149,7 @@ impl<R: Runtime> Client<R> {
     /// # Errors
     /// [`WireError`].
     pub async fn list_topics(&self) -> Result<Vec<TopicView>, WireError> {
-        self.topics(false).await
+        self.topics(false, read_topic).await
     }
 
     /// Lists all topics, with partition statistics from every owner that responds.
@@ -191,17 +157,29 @@ impl<R: Runtime> Client<R> {
     /// # Errors
     /// [`WireError`].
     pub async fn describe_topics(&self) -> Result<Vec<TopicView>, WireError> {
-        self.topics(true).await
+        self.topics(true, read_topic).await
     }
 
-    async fn topics(&self, figures: bool) -> Result<Vec<TopicView>, WireError> {
+    /// As [`Self::describe_topics`], with each topic's failures.
+    ///
+    /// # Errors
+    /// [`WireError`].
+    pub async fn full_describe_topics(&self) -> Result<Vec<FullTopicView>, WireError> {
+        self.topics(true, read_full_topic).await
+    }
+
+    async fn topics<T>(
+        &self,
+        figures: bool,
+        read: fn(topic::Reader<'_>) -> Result<T, WireError>,
+    ) -> Result<Vec<T>, WireError> {
         self.call_idempotent(async |node, _, time| {
             let mut request = node.list_topics_request();
             request.get().set_figures(figures);
             answer!(self, time, request, |r| r
                 .get_topics()?
                 .iter()
-                .map(read_topic)
+                .map(read)
                 .collect())
         })
         .await
@@ -240,6 +218,14 @@ impl<R: Runtime> Client<R> {
         self.preview_retention(name, Retention::default()).await
     }
 
+    /// As [`Self::describe_topic`], with the topic's failures.
+    ///
+    /// # Errors
+    /// [`WireError`].
+    pub async fn full_describe_topic(&self, name: &str) -> Result<FullTopicView, WireError> {
+        self.describe(name, Retention::default()).await
+    }
+
     /// Confirms that the clock of the node at `addr` is correct after a jump. Returns the node's time in ms since
     /// 1970.
     ///
@@ -268,12 +254,16 @@ impl<R: Runtime> Client<R> {
         name: &str,
         retention: Retention,
     ) -> Result<TopicView, WireError> {
+        Ok(self.describe(name, retention).await?.topic)
+    }
+
+    async fn describe(&self, name: &str, retention: Retention) -> Result<FullTopicView, WireError> {
         self.call_idempotent(async |node, _, time| {
             let mut request = node.describe_topic_request();
             request.get().set_retention_ms(retention.ms);
             request.get().set_retention_bytes(retention.bytes);
             request.get().set_name(name);
-            answer!(self, time, request, |r| read_topic(r.get_topic()?))
+            answer!(self, time, request, |r| read_full_topic(r.get_topic()?))
         })
         .await
     }
@@ -296,15 +286,24 @@ impl<R: Runtime> Client<R> {
     /// # Errors
     /// [`WireError`].
     pub async fn members(&self) -> Result<MembersView, WireError> {
+        self.full_members().await.map(MembersView::from)
+    }
+
+    /// As [`Self::members`], with the warnings about their disks.
+    ///
+    /// # Errors
+    /// [`WireError`].
+    pub async fn full_members(&self) -> Result<FullMembersView, WireError> {
         let view = self
             .call_idempotent(async |node, _, time| {
                 let request = node.members_request();
                 answer!(self, time, request, |r| {
-                    Ok(read_fields!(r, MembersView; members[member], leader, term, applied, local))
+                    Ok(read_fields!(r, FullMembersView; members[full_member], leader, term, applied, local))
                 })
             })
             .await?;
-        self.known_nodes().update_members(&view.members, true);
+        let members = MembersView::from(view.clone()).members;
+        self.known_nodes().update_members(&members, true);
         Ok(view)
     }
 

@@ -44,7 +44,7 @@ impl<R: Runtime> Client<R> {
                 answer!(self, time, request, |r| read_attached(r.get_attached()?))
             })
             .await?;
-        super::admin::check_settings_applied(settings, &created.topic).map(|()| created)
+        super::settings_check::check_settings_applied(settings, &created.topic).map(|()| created)
     }
 
     /// Attaches a topic as a child, which receives every record that the parent commits from now on.

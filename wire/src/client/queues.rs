@@ -1,14 +1,24 @@
 //! Client calls that administer a queue: purge, pause, list consumers, and list, cancel or settle single jobs.
 
 use super::handle::{Client, answer};
-use crate::convert::{FullRecord, job_action_to_wire, job_state_to_wire, read_full_record};
+use crate::convert::{FullRecord, job_action_to_wire, job_state_to_wire, read_full_record, text};
 use crate::error::WireError;
 use crate::read_fields;
 use crate::runtime::Runtime;
 use crate::view::{
-    CancelOutcome, ConsumersView, JobAction, JobView, JobsQuery, JobsView, PauseView, PurgeView,
+    CancelOutcome, ConsumersView, FullJobView, FullJobsView, JobAction, JobView, JobsQuery,
+    JobsView, PauseView, PurgeView,
 };
-use narad_schema::client_capnp::CancelOutcome as WireOutcome;
+use narad_schema::client_capnp::{CancelOutcome as WireOutcome, job};
+
+fn read_job(job: job::Reader<'_>) -> Result<FullJobView<FullRecord>, WireError> {
+    let view = JobView {
+        record: read_full_record(job.get_record()?)?,
+        ..read_fields!(job, JobView<FullRecord>; partition, offset, deliveries, held_ms, due_in_ms, consumer, user, address)
+    };
+    let reason = job.has_reason().then_some(text(job.get_reason()?)?);
+    Ok(FullJobView::new(view, reason, job.get_reason_lost()))
+}
 
 impl<R: Runtime> Client<R> {
     /// Acks every record that was confirmed to its producer before this call; a dry run only counts them. Check
@@ -132,6 +142,18 @@ impl<R: Runtime> Client<R> {
         topic: &str,
         query: JobsQuery,
     ) -> Result<JobsView<FullRecord>, WireError> {
+        self.full_jobs(topic, query).await.map(JobsView::from)
+    }
+
+    /// As [`Self::jobs`], with the reason of each job's last failure.
+    ///
+    /// # Errors
+    /// [`WireError`].
+    pub async fn full_jobs(
+        &self,
+        topic: &str,
+        query: JobsQuery,
+    ) -> Result<FullJobsView<FullRecord>, WireError> {
         self.call_idempotent(async |node, _, time| {
             let mut request = node.list_jobs_request();
             let mut params = request.get();
@@ -140,16 +162,16 @@ impl<R: Runtime> Client<R> {
             params.set_from(query.offset);
             crate::write_fields!(params, query; partition, one_partition, max_records);
             answer!(self, time, request, |r| {
-                let jobs = r.get_jobs()?.iter().map(|job| {
-                    Ok::<_, WireError>(JobView {
-                        record: read_full_record(job.get_record()?)?,
-                        ..read_fields!(job, JobView<FullRecord>; partition, offset, deliveries, held_ms, due_in_ms, consumer, user, address)
-                    })
-                });
-                Ok(JobsView {
-                    jobs: jobs.collect::<Result<_, _>>()?,
-                    next: r.get_more().then(|| (r.get_next_partition(), r.get_next_offset())),
-                    ..read_fields!(r, JobsView<FullRecord>; unreached[unreached])
+                Ok(FullJobsView {
+                    jobs: r
+                        .get_jobs()?
+                        .iter()
+                        .map(read_job)
+                        .collect::<Result<_, _>>()?,
+                    next: r
+                        .get_more()
+                        .then(|| (r.get_next_partition(), r.get_next_offset())),
+                    ..read_fields!(r, FullJobsView<FullRecord>; unreached[unreached])
                 })
             })
         })
@@ -175,6 +197,27 @@ impl<R: Runtime> Client<R> {
             params.set_offset(offset);
             params.set_action(job_action_to_wire(action));
             answer!(self, time, request, |r| Ok(()))
+        })
+        .await
+    }
+
+    /// Sends one record of a dead-letter topic back to the topic that it came from, and returns that topic's name.
+    ///
+    /// # Errors
+    /// [`WireError`]; `refused` if the record is done, is in flight or has no source. After an unknown outcome it may be
+    /// in both topics.
+    pub async fn redrive_job(
+        &self,
+        topic: &str,
+        partition: u32,
+        offset: u64,
+    ) -> Result<String, WireError> {
+        self.call_non_idempotent(async |node, _, time| {
+            let mut request = node.redrive_job_request();
+            request.get().set_topic(topic);
+            request.get().set_partition(partition);
+            request.get().set_offset(offset);
+            answer!(self, time, request, |r| text(r.get_to()?))
         })
         .await
     }

@@ -44,7 +44,7 @@ pub fn write_partition_key(mut builder: partition::Builder<'_>, key: PartitionKe
     builder.set_index(key.partition.0);
 }
 
-const BLOCKS: [(Block, common_capnp::Block); 8] = [
+const BLOCKS: [(Block, common_capnp::Block); 9] = [
     (Block::Key, common_capnp::Block::Key),
     (Block::Paused, common_capnp::Block::Paused),
     (Block::Handover, common_capnp::Block::Handover),
@@ -53,6 +53,7 @@ const BLOCKS: [(Block, common_capnp::Block); 8] = [
     (Block::Memory, common_capnp::Block::Memory),
     (Block::WaitingLimit, common_capnp::Block::WaitingLimit),
     (Block::Clock, common_capnp::Block::Clock),
+    (Block::Rate, common_capnp::Block::Rate),
 ];
 
 /// Decodes a partition's backlog counters: records in flight, delayed, blocked and so on.

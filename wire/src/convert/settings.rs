@@ -6,7 +6,7 @@ use crate::error::{ErrorCode, WireError, WireFault};
 use crate::view::Settings;
 use narad_core::ids::TopicName;
 use narad_core::leases::Backoff;
-use narad_core::meta::{Setting, TopicSettings};
+use narad_core::meta::{Rate, Setting, TopicSettings};
 use narad_schema::client_capnp::{Setting as WireSetting, topic_settings};
 
 /// Converts a topic setting between its stored type and `T`, its type in the API.
@@ -65,6 +65,16 @@ impl Stored<String> for Option<Backoff> {
     }
 }
 
+impl Stored<String> for Option<Rate> {
+    fn store(sent: &String) -> Result<Self, WireError> {
+        Rate::parse(sent).map_err(|why| invalid(why.to_string()))
+    }
+
+    fn sent(&self) -> String {
+        self.map_or_else(String::new, |rate| rate.to_string())
+    }
+}
+
 macro_rules! conversions {
     ($($(#[$doc:meta])* $variant:ident $field:ident: $stored:ty = $default:expr, $sent:ty, $unit:ident;)*) => {
         mirror!(settings_view, topic_settings, Settings; $($field),*);
@@ -72,7 +82,7 @@ macro_rules! conversions {
         /// Converts topic settings from their API form to their stored form, filling in defaults.
         ///
         /// # Errors
-        /// [`WireError::Fault`] for a topic name or a backoff that is not valid.
+        /// [`WireError::Fault`] for a topic name, a backoff or a rate that is not valid.
         pub fn settings_from_view(view: &Settings) -> Result<TopicSettings, WireError> {
             let mut settings = TopicSettings::default();
             $(if view.$field != <$sent>::default() {

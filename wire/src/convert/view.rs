@@ -5,9 +5,9 @@ use super::text;
 use crate::error::WireError;
 use crate::view::{
     Backlog, Bottleneck, ConsumerView, CopyTimesView, DrainBlockerView, FreezeSplitView,
-    FullMoveView, HoldKind, JobAction, JobState, LossView, LostCopyView, LostPartitionView,
-    MemberView, MoveView, NodeView, PartitionView, PlanStepView, TopicView, TouchView, Unreached,
-    UserView,
+    FullMemberView, FullMoveView, FullTopicView, HoldKind, JobAction, JobState, LossView,
+    LostCopyView, LostPartitionView, MemberView, MoveView, NodeView, PartitionView, PlanStepView,
+    TopicView, TouchView, Unreached, UserView,
 };
 use crate::{read_fields, write_fields};
 use narad_schema::client_capnp::{
@@ -81,6 +81,23 @@ pub fn write_topic(mut builder: topic::Builder<'_>, view: &TopicView) {
     }
     crate::write_fields!(builder, view; id, name, parent, attached, delay_ms, children[child],
         partitions[partition], dead_letter_missing, at_quota, dead_letter_sources[]);
+}
+
+/// Decodes a topic's description, with its failures, from an RPC response.
+///
+/// # Errors
+/// [`WireError::Protocol`] when the bytes are not valid.
+pub fn read_full_topic(reader: topic::Reader<'_>) -> Result<FullTopicView, WireError> {
+    Ok(FullTopicView::new(
+        read_topic(reader)?,
+        reader.get_failures(),
+    ))
+}
+
+/// Encodes a topic's description, with its failures, into an RPC response.
+pub fn write_full_topic(mut builder: topic::Builder<'_>, view: &FullTopicView) {
+    builder.set_failures(view.failures);
+    write_topic(builder, view);
 }
 
 /// Decodes a partition's status from an RPC response.
@@ -193,6 +210,25 @@ pub fn write_member(mut builder: member::Builder<'_>, view: &MemberView) {
         builder.set_kind(hold.kind);
         builder.set_count(hold.count);
     });
+}
+
+/// Decodes a cluster member's status, with the warning about its disk, from an RPC response.
+///
+/// # Errors
+/// [`WireError::Protocol`] when the bytes are not valid.
+pub fn read_full_member(reader: member::Reader<'_>) -> Result<FullMemberView, WireError> {
+    Ok(FullMemberView {
+        member: read_member(reader)?,
+        disk_warning: Some(text(reader.get_disk_warning()?)?).filter(|text| !text.is_empty()),
+    })
+}
+
+/// Encodes a cluster member's status, with the warning about its disk, into an RPC response.
+pub fn write_full_member(mut builder: member::Builder<'_>, view: &FullMemberView) {
+    if let Some(warning) = &view.disk_warning {
+        builder.set_disk_warning(warning);
+    }
+    write_member(builder, view);
 }
 
 /// Decodes a move, and what holds it back, from an RPC response.

@@ -121,7 +121,7 @@ impl TouchView {
     pub fn of_delete(topic: &TopicView, topics: &[TopicView]) -> Vec<Self> {
         let name = &topic.name;
         let mut touches = Vec::new();
-        let unacked = Count::sum(topic, unacked);
+        let unacked = Count::sum(topic, PartitionView::unfinished);
         if unacked != Count::Exactly(0) {
             let note = format!("{name} loses {}", unacked.of("unacked record"));
             touches.push(Self::new(name, Relation::Itself, unacked, note));
@@ -166,12 +166,6 @@ impl TouchView {
     }
 }
 
-fn unacked(partition: &PartitionView) -> u64 {
-    partition
-        .waiting()
-        .saturating_add(partition.backlog.in_flight)
-}
-
 /// The name of a topic's parent, and the topic's entry in the parent's list of children.
 fn link<'a>(topic: &TopicView, topics: &'a [TopicView]) -> Option<(&'a str, &'a ChildView)> {
     let parent = topics.iter().find(|parent| parent.name == topic.parent)?;
@@ -196,7 +190,7 @@ fn deprived(source: &TopicView, dead_letter: &str) -> TouchView {
     let spent = Count::sum(source, |one| one.backlog.spent);
     let limited = settings.retention_ms > 0 || settings.retention_bytes > 0;
     let note = format!(
-        "{name} loses its dead-letter topic. Its exhausted records ({spent} now) wait there{} until {dead_letter} is created \
+        "{name} loses its dead-letter topic. Its spent records ({spent} now) wait there{} until {dead_letter} is created \
          again or {name} gets another --dead-letter",
         if limited {
             ", as long as its retention keeps them,"
@@ -210,7 +204,10 @@ fn deprived(source: &TopicView, dead_letter: &str) -> TouchView {
 /// Describes the effect of a delete on the topic's dead-letter topic, if that holds records.
 fn left_behind(topic: &TopicView, topics: &[TopicView]) -> Option<TouchView> {
     let name = &topic.settings.dead_letter;
-    let count = Count::sum(topics.iter().find(|one| one.name == *name)?, unacked);
+    let count = Count::sum(
+        topics.iter().find(|one| one.name == *name)?,
+        PartitionView::unfinished,
+    );
     let others: Vec<&TopicView> = topics
         .iter()
         .filter(|other| other.settings.dead_letter == *name && other.id != topic.id)

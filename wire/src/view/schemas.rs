@@ -6,9 +6,10 @@ use serde::{Serialize, Serializer};
 use std::borrow::Borrow;
 
 #[derive(Serialize, JsonSchema)]
-pub(super) struct Member<'a> {
+#[schemars(rename = "Member")]
+pub(super) struct Member<'a, M> {
     #[serde(flatten)]
-    one: &'a MemberView,
+    one: &'a M,
     /// Features that wait for this member's upgrade.
     holds_back: Vec<&'static str>,
     /// Whether the node refuses records because its disk is full.
@@ -17,16 +18,19 @@ pub(super) struct Member<'a> {
     outbound_moves: u32,
 }
 
-pub(super) fn serialize_members<S: Serializer>(
-    members: &[MemberView],
+pub(super) fn serialize_members<S: Serializer, M: Borrow<MemberView> + Serialize>(
+    members: &[M],
     to: S,
 ) -> Result<S::Ok, S::Error> {
-    to.collect_seq(members.iter().map(|one| Member {
-        one,
-        holds_back: one.features_awaiting_upgrade(),
-        disk_full: one.is_disk_full(),
-        owned_partitions: one.owned,
-        outbound_moves: one.outbound,
+    to.collect_seq(members.iter().map(|one| {
+        let member: &MemberView = one.borrow();
+        Member {
+            one,
+            holds_back: member.features_awaiting_upgrade(),
+            disk_full: member.is_disk_full(),
+            owned_partitions: member.owned,
+            outbound_moves: member.outbound,
+        }
     }))
 }
 
@@ -70,7 +74,7 @@ pub(super) struct Backlog {
     scheduled: u64,
     blocked: u64,
     /// Why the blocked records are not delivered: `key`, `paused`, `handover`, `max_leases`, `retries`, `memory`,
-    /// `waiting_limit` or `clock`.
+    /// `waiting_limit`, `clock` or `rate`.
     #[schemars(with = "Option<String>")]
     blocked_by: Option<super::Block>,
     behind_key: u64,

@@ -100,6 +100,7 @@ impl TopicView {
             ),
             (settings.max_deliveries > 0, "max_deliveries, dead_letter"),
             (!settings.retry_backoff.is_empty(), "retry_backoff"),
+            (!settings.max_rate.is_empty(), "max_rate"),
             (settings.paused, "paused"),
         ];
         let chosen = chosen.into_iter().filter(|(is_set, _)| *is_set);
@@ -166,6 +167,11 @@ mod tests {
             (feed_only(), json!({"ordered": true}), "no order"),
             (feed_only(), json!({"paused": true}), "no effect: paused"),
             (feed_only(), sends(), "no effect: max_deliveries"),
+            (
+                feed_only(),
+                json!({"max_rate": "5/s"}),
+                "no effect: max_rate",
+            ),
             (
                 backoff(),
                 json!({"max_deliveries": 1}),

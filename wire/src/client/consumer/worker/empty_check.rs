@@ -5,7 +5,7 @@
 use super::{JobId, Source, Worker};
 use crate::error::{ErrorCode, WireError, WireFault};
 use crate::runtime::Runtime;
-use crate::view::{PartitionView, TopicView};
+use crate::view::{Block, PartitionView, TopicView};
 use narad_core::ids::{Offset, PartitionIndex};
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -16,6 +16,7 @@ enum Passes {
     WithACommand,
     Perhaps,
     WithOthersJobs,
+    WithTime,
 }
 
 /// What keeps a partition's due records from a consumer whose poll was empty.
@@ -39,6 +40,7 @@ fn obstacle(topic: &TopicView, one: &PartitionView, is_alive: bool) -> Option<(P
     let (passes, why) = match (backlog.blocked, backlog.in_flight, backlog.behind_key) {
         _ if due == 0 => return None,
         _ if topic.all_settings.paused => (Passes::WithACommand, "the topic is paused"),
+        _ if backlog.blocked_by == Some(Block::Rate) => (Passes::WithTime, &*named),
         (1.., 1.., _) => (
             Passes::WithOthersJobs,
             "they wait for records that other consumers hold",
@@ -149,8 +151,8 @@ impl<R: Runtime> Worker<R> {
         Ok(true)
     }
 
-    /// Whether the topic has no due record. Waits indefinitely for other consumers' jobs, and fails if another
-    /// obstacle outlasts the client's deadline.
+    /// Whether the topic has no due record. Waits indefinitely for other consumers' jobs and for the topic's rate, and
+    /// fails if another obstacle outlasts the client's deadline.
     async fn is_empty(
         &self,
         source: &Source<R>,
@@ -182,7 +184,7 @@ impl<R: Runtime> Worker<R> {
             worked.acknowledged + worked.rejected + worked.failed,
             blocked,
         );
-        if is_first || passes == Passes::WithOthersJobs {
+        if is_first || passes >= Passes::WithOthersJobs {
             stall.waited = Duration::ZERO;
         }
         let deadline = self.client.options().deadline;

@@ -1,0 +1,64 @@
+//! Notices the settings that an older node has left out of a new topic.
+
+use crate::duration::parse_backoff;
+use crate::error::{ErrorCode, WireError, WireFault};
+use crate::view::{Settings, TopicView};
+
+/// Checks that a new topic has the requested settings, because an older node ignores settings that it does not know.
+pub(super) fn check_settings_applied(
+    wanted: &Settings,
+    created: &TopicView,
+) -> Result<(), WireError> {
+    let has_backoff =
+        |settings: &Settings| matches!(parse_backoff(&settings.retry_backoff), Ok(Some(_)));
+    let got = &created.all_settings;
+    if (wanted.ordered && !got.ordered)
+        || ![0, got.dedup_window_ms].contains(&wanted.dedup_window_ms)
+    {
+        let message = "the topic is created, but not ordered and without its dedup window: the node's release does not know those";
+        let fault = WireFault::new(ErrorCode::Unsupported, message);
+        return Err(fault
+            .hint("delete the topic, upgrade every member, and create it again")
+            .into());
+    }
+    let later = |one: &Settings| {
+        (
+            one.quota_bytes,
+            one.delete_acked,
+            one.feed_only,
+            one.paused,
+            one.dedup_until_done,
+        )
+    };
+    if (has_backoff(wanted) && !has_backoff(got)) || later(wanted) != later(got) {
+        let message = "the topic is created, but without its retry backoff or quota, delete_acked, feed_only, paused or dedup_until_done: the node's release does not know those";
+        let fault = WireFault::new(ErrorCode::Unsupported, message);
+        return Err(fault
+            .hint("upgrade every member, then alter the topic")
+            .into());
+    }
+    if wanted.has_max_rate() && !got.has_max_rate() {
+        let message = "the topic is created, but without its max_rate, so nothing limits its deliveries: the node's release does not know that";
+        let fault = WireFault::new(ErrorCode::Unsupported, message);
+        return Err(fault
+            .hint("upgrade every member to 0.16.0, then alter the topic")
+            .into());
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_rate_that_the_node_has_left_out_is_an_error() {
+        let check = |wanted: &str, got: &str| {
+            let (mut settings, mut created) = (Settings::default(), TopicView::default());
+            (settings.max_rate, created.all_settings.max_rate) = (wanted.into(), got.into());
+            check_settings_applied(&settings, &created).err()?.code()
+        };
+        assert_eq!(check("5/s", ""), Some(ErrorCode::Unsupported));
+        assert_eq!([check("5/s", "5/s"), check("off", "")], [None, None]);
+    }
+}
