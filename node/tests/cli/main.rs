@@ -444,7 +444,7 @@ fn a_drained_founding_member_is_held_by_min_voters() {
     );
     let error = fails(&server, 1, &["cluster", "decommission", "n2", "--wait"]);
     assert!(
-        error.contains("MinVoters") && error.contains("--cancel"),
+        error.contains("is needed as a voter") && error.contains("--cancel"),
         "{error}"
     );
     let drained = members(&server)

@@ -78,6 +78,6 @@ fn who_does_not_say_yes_has_begun_nothing() {
     wait_for("it is drained, and held", || {
         let member = cluster.nodes[0].member(leaves)?;
         let held = member["held"].as_str()?;
-        (member["owned"] == 0 && held.starts_with("MinVoters")).then_some(())
+        (member["owned"] == 0 && held.starts_with("is needed as a voter")).then_some(())
     });
 }

@@ -218,7 +218,7 @@ fn after_the_last_move() {
     wait_for("only the vote is left", || {
         let member = stage.cluster.node(&leaves).member(&leaves)?;
         let held = member["held"].as_str()?;
-        (held.starts_with("MinVoters") && member["owned"] == 0).then_some(())
+        (held.starts_with("is needed as a voter") && member["owned"] == 0).then_some(())
     });
     stage.cancel(&leaves, &[]);
     stage.check_whole();

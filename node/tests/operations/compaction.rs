@@ -222,7 +222,7 @@ fn an_until_done_id_pins_no_segment_and_is_read_from_a_compacted_one() {
     cluster.nodes[0].restart();
     says(
         &run(&server, "topic cancel t --dedup-id x"),
-        &["while it waited"],
+        &["while no worker ran it"],
     );
 }
 

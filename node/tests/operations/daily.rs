@@ -92,7 +92,7 @@ fn keys_json_replay_completion_and_reports() {
     assert!(
         ok(&server, &words("topic list"))
             .lines()
-            .any(|row| row.split_whitespace().take(4).eq(["copy", "3", "0", "3"]))
+            .any(|row| row.split_whitespace().take(4).eq(["copy", "3", "3", "3"]))
     );
 
     let metrics = cluster.nodes[0].http("GET", "/metrics").unwrap().1;

@@ -106,8 +106,8 @@ fn spent_records_wait_for_a_deleted_dead_letter_topic_and_block_nothing() {
     produce(server, "t", &mixed.collect::<Vec<_>>());
     work(server, "t", 600);
     let (_, left) = lines_and_notes(server, &words("consume t"));
-    says(&left, &["300 records are exhausted"]);
-    assert!(!left.contains("waiting for a consumer"), "{left}");
+    says(&left, &["300 records are spent"]);
+    assert!(!left.contains("are ready"), "{left}");
     says(
         &run(server, "topic describe t"),
         &["dead (missing)", "(300 now)"],

@@ -147,3 +147,38 @@ fn data_on_an_overlay_gets_a_warning_as_root() {
         &["WARN", "on an overlay", "volume"],
     );
 }
+
+#[test]
+fn a_disk_that_can_lose_records_is_named_by_dev_and_by_every_member_as_root() {
+    let mut cluster = founders("disk-warning", 2, &[]);
+    let hidden = cluster.dir.display().to_string();
+    // The second node is started as `narad dev`, and sees the test's directory as /tmp.
+    let script = r#"mount --bind "$0" /tmp && program=$1 && shift 2 && exec "$program" dev "$@""#;
+    let node = &mut cluster.nodes[1];
+    node.starter = ["unshare", "-m", "sh", "-c", script, &hidden]
+        .map(String::from)
+        .into();
+    node.set("--data-dir", "/tmp/n2");
+    cluster.start_ready();
+    wait_for("the banner", || {
+        cluster.nodes[1]
+            .log()
+            .contains("\nWarning: the data directory is below /tmp")
+            .then_some(())
+    });
+    for node in &cluster.nodes {
+        let is_warned = |id| {
+            Some(
+                node.member(id)?["disk_warning"]
+                    .as_str()?
+                    .contains("below /tmp"),
+            )
+        };
+        wait_for("the leader has the report", || {
+            is_warned("n2")?.then_some(())
+        });
+        assert_ne!(is_warned("n1"), Some(true));
+        let told = crate::run(&node.addr(), "cluster members");
+        says(&told, &["warning for n2: the data directory is below /tmp"]);
+    }
+}

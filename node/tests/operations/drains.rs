@@ -267,6 +267,8 @@ fn a_throttled_move_names_the_throttle_in_the_table_the_json_and_the_history() {
         assert!(rows.any(|row| row.contains("throttle")), "{told}");
     };
     names_throttle("cluster moves");
+    let told = crate::run(&server, "cluster moves");
+    crate::says(&told, &["the throttle is 64.0 KiB/s a node"]);
     for node in &cluster.nodes {
         let view = node.get("/v1/cluster/moves").unwrap();
         assert_eq!(view["moves"][0]["bottleneck"], "throttle", "{view}");

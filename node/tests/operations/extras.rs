@@ -204,7 +204,7 @@ fn retention_by_age_spares_what_is_not_due_and_a_limit_of_bytes_says_what_it_tak
     let lower = "topic alter t --retention-bytes 800KiB";
     says(
         &fails(&server, &words(lower)),
-        &["deletes 2 records", "2 not due yet"],
+        &["deletes 2 records", "2 delayed (scheduled)"],
     );
     run(&server, &format!("{lower} --accept-loss"));
     wait_metric(node, "narad_expired_delayed_records_total 2");
@@ -296,11 +296,7 @@ fn dead_letters_tell_their_stories_and_return_to_where_they_came_from() {
     produce(&server, "produce dead --from-json", &[line]);
     says(
         &fails(&server, &words("topic redrive dead")),
-        &[
-            "3 of 4 waiting records went to a, b",
-            "1 record there",
-            "--to",
-        ],
+        &["3 of 4 records went to a, b", "1 record there", "--to"],
     );
     for topic in ["a", "b"] {
         for back in wait_records(&server, &format!("peek {topic}"), 2) {
@@ -378,7 +374,7 @@ fn a_redrive_passes_a_closed_destination_and_a_second_death_keeps_the_origin() {
     });
     says(
         &fails(&server, &words("topic redrive dead")),
-        &["1 of 2 waiting records went to b", "quota"],
+        &["1 of 2 records went to b", "quota"],
     );
     assert_eq!(wait_records(&server, "peek b", 1)[0].get("headers"), None);
     assert_eq!(wait_records(&server, "peek dead", 1)[0]["value"], "a");

@@ -49,7 +49,7 @@ fn one_stuck_record_holds_nothing_back_and_keeps_its_lease() {
         let (lines, notes) =
             lines_and_notes(&server, &["consume", "t", "--count", "5000", "--follow"]);
         assert_eq!(lines.len(), 5_000);
-        says(&notes, &["1 record is still out with consumers, until 2"]);
+        says(&notes, &["1 record is in flight, until 2"]);
         assert_eq!(partition(&server)["in_flight"], 1);
         let node = &mut cluster.nodes[usize::from(event == "move")];
         match event {

@@ -38,7 +38,7 @@ fn a_dry_run_needs_the_grants_of_the_real_run_and_no_others() {
     // She cannot produce to dead, so the other records are held.
     says(
         &done(&mut ann("topic redrive dead --key mine")),
-        &["1 of 3 waiting records went to late"],
+        &["1 of 3 records went to late"],
     );
     secure.root("user revoke ann admin:late produce:late");
     secure.root("user grant ann admin:dead");
@@ -46,4 +46,32 @@ fn a_dry_run_needs_the_grants_of_the_real_run_and_no_others() {
     says(&told, &["late loses its dead-letter topic"]);
     // That is no more than any user sees.
     says(&done(&mut ann("topic describe late")), &["dead (missing)"]);
+}
+
+#[test]
+fn one_dead_job_goes_back_only_with_the_grants_of_a_redrive_and_is_audited() {
+    let secure = Secure::start("access-redrive-one", 1);
+    for line in [
+        "topic create dead --partitions 1",
+        "topic alter t --max-deliveries 1 --dead-letter dead",
+        "produce dead --count 1 --size 9",
+    ] {
+        secure.root(line);
+    }
+    let token = secure.root("user add ann produce:other --token");
+    let line = "topic redrive-one dead --partition 0 --offset 0";
+    for grant in ["consume:dead", "produce:t"] {
+        refused(
+            &mut secure.user(&token, line),
+            &format!("lacks the grant {grant}"),
+        );
+        assert_eq!(secure.root("peek t"), "");
+        secure.root(&format!("user grant ann {grant}"));
+    }
+    says(&done(&mut secure.user(&token, line)), &["went to t"]);
+    assert_eq!(secure.root("peek dead"), "");
+    let log = secure.cluster.nodes[0].log();
+    let audited = Vec::from_iter(log.lines().filter(|line| line.contains(r#""redrive_job""#)));
+    assert_eq!(audited.len(), 1, "{audited:?}");
+    says(audited[0], &["user:ann", r#""name":"dead""#, r#""to":"t""#]);
 }

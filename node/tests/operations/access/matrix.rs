@@ -30,7 +30,7 @@ async fn rpc(node: &node::Client, method: &str) -> String {
         previewRemoval { p.set_name("x") } produceFull { p.set_topic("x") } setQuota { p.set_name("x") }
         purgeTopic { p.set_name("x") } pauseTopic { p.set_name("x") } settleJob { p.set_topic("x") }
         postpone { p.set_topic("x") } reject { p.set_topic("x") } cancel { p.set_topic("x") } purgeTopicAndIds { p.set_name("x") }
-        listConsumers { p.set_topic("x") } listJobs { p.set_topic("x") }
+        listConsumers { p.set_topic("x") } listJobs { p.set_topic("x") } redriveJob { p.set_topic("x") }
         createChild { p.set_name("x"); p.init_attach().set_parent("parent") }
         attachChild { p.set_name("x"); p.init_attach().set_parent("parent") }
         alterTopic { p.set_name("x"); p.init_change(1).set(0, Setting::MaxLeases) }
@@ -56,7 +56,9 @@ fn http(node: &crate::support::Node, way: &str, token: &str) -> &'static str {
         (_, "password") => ("", r#"{"new_password":"long enough"}"#),
         (_, "forget") => ("?accept_loss=true", ""),
         (_, "leases" | "decommission" | "pause" | "purge" | "redrive") => ("", ""),
-        (_, "give-back" | "dead-letter" | "discard") => ("?partition=0&offset=0", ""),
+        (_, "give-back" | "dead-letter" | "discard" | "redrive-one") => {
+            ("?partition=0&offset=0", "")
+        }
         (_, "cancel") => ("?dedup_id=x", ""),
         (_, "throttle") => ("", r#"{"adaptive":true}"#),
         _ => ("", r#"{"payload":1,"receipt_handle":"0:0:0"}"#),

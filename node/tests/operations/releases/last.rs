@@ -39,6 +39,21 @@ fn move_compacted(old: &str) {
 }
 
 #[test]
+fn a_rate_is_refused_or_reported_as_missing_at_either_node() {
+    let cluster = mixed_pair("mixed-rate", LAST, "n1");
+    for (node, refusal) in cluster
+        .nodes
+        .iter()
+        .zip(["without its max_rate", "held back by n1"])
+    {
+        let (server, name) = (node.addr(), node.id.as_str());
+        let refused = |verb, name| crate::fails(&server, &["topic", verb, name, "--max-rate=5/s"]);
+        crate::says(&refused("create", name), &[refusal]);
+        crate::says(&refused("alter", "n1"), &["upgrade"]);
+    }
+}
+
+#[test]
 fn its_surface_is_listed() {
     assert_surface_listed(LAST);
 }
