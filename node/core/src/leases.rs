@@ -28,6 +28,7 @@ mod exhausted;
 mod first_delivery;
 mod follow;
 mod handover;
+mod job;
 mod keys;
 mod operator_commands;
 mod policy;
@@ -46,6 +47,7 @@ pub use crate::meta::Backoff;
 pub use backlog::{Backlog, Block, are_valid_acked_ranges};
 pub use follow::LeaseUpdateReceiver;
 pub use handover::{LeaseHandoverSource, LeaseSyncCursor};
+use job::{Job, Standing};
 use keys::KeyOrderIndex;
 pub use operator_commands::{GiveBackError, JobState, UnfinishedJob};
 pub use policy::DeliveryPolicy;
@@ -110,41 +112,6 @@ pub struct GrantedLease {
     pub until: MonoMs,
     /// The record may be crashing its consumers, so the consumer should process no other record at the same time.
     pub alone: bool,
-}
-
-/// The delivery state of a record that has been taken for delivery and is unfinished.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-struct Job {
-    offset: Offset,
-    /// When the job's lease expires, or when the job may be delivered again.
-    due: MonoMs,
-    /// The nonce of the job's last lease, which is valid only while `unsettled` is set.
-    nonce: Nonce,
-    unsettled: bool,
-    deliveries: u32,
-    /// Consecutive leases that ended without an ack or a nack, or [`REJECTED`].
-    silences: u8,
-}
-
-/// The value of `silences` that marks a rejected job. Reusing that field keeps the format readable by every release.
-const REJECTED: u8 = u8::MAX;
-
-impl Job {
-    const fn is_rejected(&self) -> bool {
-        self.silences == REJECTED && !self.unsettled
-    }
-
-    /// The initial delivery state of a record that was never delivered.
-    const fn fresh(offset: Offset, due: MonoMs) -> Self {
-        Self {
-            offset,
-            due,
-            nonce: Nonce(0),
-            unsettled: false,
-            deliveries: 0,
-            silences: 0,
-        }
-    }
 }
 
 #[derive(Clone, Copy, Debug, Hash)]
@@ -462,14 +429,10 @@ impl LeaseTable {
         };
         self.next_nonce = self.next_nonce.wrapping_add(1);
         held.since = Some(now);
-        // The record was rejected, but the topic no longer has a dead-letter topic, so the mark is cleared.
-        if held.job.is_rejected() {
-            held.job.silences = 0;
-        }
         held.job = Job {
             due: grant.until,
             nonce: grant.nonce,
-            unsettled: true,
+            standing: Standing::Open,
             deliveries: grant.deliveries,
             ..held.job
         };

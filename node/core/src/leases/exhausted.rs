@@ -47,10 +47,7 @@ impl LeaseTable {
     /// Marks a due job as exhausted instead of delivering it. Late acks are refused from now on.
     pub(super) fn mark_exhausted(&mut self, job: Job) {
         self.remove_job(job.offset);
-        self.exhausted.insert(Job {
-            unsettled: false,
-            ..job
-        });
+        self.exhausted.insert(job.without_lease());
         self.mark_changed(OffsetRange::single_offset(job.offset));
     }
 

@@ -174,19 +174,10 @@ impl LeaseTable {
             return;
         }
         let due_in_ms = hint.due_in_ms.saturating_sub_unsigned(age_ms);
-        let job = Job {
-            offset: hint.offset,
-            due: MonoMs(now.0.saturating_add_signed(due_in_ms)),
-            nonce: hint.nonce.unwrap_or_default(),
-            unsettled: hint.nonce.is_some(),
-            deliveries: hint.deliveries,
-            silences: hint.silences,
-        };
+        let job = Job::from_snapshot(hint, MonoMs(now.0.saturating_add_signed(due_in_ms)));
         match hint.held_ms.map(|held_ms| held_ms.saturating_add(age_ms)) {
             Some(held_ms) => self.hold(job, MonoMs(now.0.saturating_sub(held_ms))),
-            None if hint.deliveries == 0 && hint.nonce.is_none() && due_in_ms > 0 => {
-                self.scheduled.insert(job)
-            }
+            None if !job.was_delivered() && due_in_ms > 0 => self.scheduled.insert(job),
             None => self.wait(job),
         }
         self.mark_changed(run);
@@ -259,14 +250,7 @@ impl LeaseTable {
             let to = entry.offset_range().from.min(run.to);
             out.extend((at < to).then_some(JobStateChange::Done(OffsetRange { from: at, to })));
             if let (UnfinishedEntry::Job(job, since), true) = (entry, to < run.to) {
-                out.push(JobStateChange::Job(JobSnapshot {
-                    offset: job.offset,
-                    deliveries: job.deliveries,
-                    silences: job.silences,
-                    due_in_ms: job.due.0.wrapping_sub(now.0).cast_signed(),
-                    nonce: job.unsettled.then_some(job.nonce),
-                    held_ms: since.map(|since| now.since(since)),
-                }));
+                out.push(JobStateChange::Job(job.to_snapshot(since, now)));
                 if let Some(reason) = self.reasons.get(&job.offset) {
                     *budget = budget.saturating_sub(reason.len().div_ceil(CHANGE_BYTES));
                     out.push(JobStateChange::Reason(job.offset, reason.clone()));

@@ -180,8 +180,7 @@ impl LeaseTable {
         self.remove_job(offset);
         self.wait(Job {
             due: now,
-            unsettled: false,
-            ..job
+            ..job.without_lease()
         });
         self.mark_changed(OffsetRange::single_offset(offset));
         Ok(())

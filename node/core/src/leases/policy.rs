@@ -70,7 +70,7 @@ impl DeliveryPolicy {
 
     /// Whether a waiting job is exhausted and must go to the dead-letter topic.
     pub(super) fn is_exhausted(&self, job: &Job) -> bool {
-        self.is_at_delivery_limit(job) && !(self.exhausted_on_receive && job.unsettled)
+        self.is_at_delivery_limit(job) && !(self.exhausted_on_receive && job.is_undecided())
     }
 
     /// Whether a job is delivered in isolation, as a suspected poison message. One expired lease is common, as when a

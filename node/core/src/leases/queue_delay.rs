@@ -6,15 +6,8 @@
 //!
 //! Invariants: a message that a consumer has had is not delayed again.
 
-use super::{ClockSnapshot, END, Job, LeaseTable};
+use super::{ClockSnapshot, END, LeaseTable};
 use crate::ids::{Offset, WallMs};
-
-impl Job {
-    /// A postponed job was delivered, although that is not counted.
-    pub(super) const fn was_delivered(&self) -> bool {
-        self.deliveries > 0 || self.unsettled
-    }
-}
 
 impl LeaseTable {
     /// As [`super::DeliveryPolicy::due_time`], for one of this table's records.

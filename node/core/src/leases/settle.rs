@@ -3,7 +3,8 @@
 //! Invariants: a lease is settled only with its own nonce. That nonce stays valid after the lease
 //! has expired, until the record is reserved for somebody else. A delivery is taken off the count at most once.
 
-use super::{Held, Job, LeaseTable, OffsetRange, REJECTED};
+use super::job::SILENCES_MAX;
+use super::{Held, Job, LeaseTable, OffsetRange, Standing};
 use crate::ids::{MonoMs, Nonce, Offset};
 use core::fmt;
 
@@ -65,12 +66,6 @@ const fn uncounted(nonce: Nonce) -> Nonce {
     Nonce(!nonce.0)
 }
 
-/// What a postponed job keeps in place of its nonce. No lease has this value, so a repeated postpone is stale. A job
-/// without any nonce or delivery would be restored as one that waits for its producer's due time.
-const fn postponed(nonce: Nonce) -> Nonce {
-    Nonce(nonce.0 ^ (1 << 63))
-}
-
 impl LeaseTable {
     /// Whether this table can judge a lease of the record now. Otherwise the caller waits for the
     /// handover or, if the table is closed, asks the next owner.
@@ -107,8 +102,10 @@ impl LeaseTable {
                 .find_map(|set| Some((*set.get(offset)?, now))),
         };
         let is_late = |job: &Job| how == Settle::AckInTime && job.due <= now;
-        let is_its_lease = |job: &Job| job.nonce == nonce || job.nonce == uncounted(nonce);
-        let valid = found.filter(|(job, _)| job.unsettled && is_its_lease(job) && !is_late(job));
+        let is_its_lease = |job: &Job| {
+            job.standing == Standing::Open && (job.nonce == nonce || job.nonce == uncounted(nonce))
+        };
+        let valid = found.filter(|(job, _)| is_its_lease(job) && !is_late(job));
         let (mut job, since) = valid.ok_or(StaleLease { offset })?;
         if job.nonce != nonce {
             // The consumer received the record after all, so its request decides whether the delivery counts.
@@ -124,7 +121,7 @@ impl LeaseTable {
                 self.hold(job, since);
             }
             Settle::Nack { delay_ms } => {
-                (job.unsettled, job.silences) = (false, 0);
+                (job.standing, job.silences) = (Standing::Settled, 0);
                 job.due = now.plus_ms(match delay_ms {
                     0 => self.policy.backoff_ms(&job),
                     named => named,
@@ -132,17 +129,19 @@ impl LeaseTable {
                 self.wait(job);
             }
             Settle::Postpone { delay_ms } => {
-                (job.nonce, job.deliveries) = (postponed(nonce), job.deliveries.saturating_sub(1));
+                (job.standing, job.deliveries) =
+                    (Standing::Postponed, job.deliveries.saturating_sub(1));
                 // Like a nack, a postpone shows that the job has not killed its consumer.
                 (job.due, job.silences) = (now.plus_ms(delay_ms), 0);
                 self.wait(job);
             }
             Settle::Reject => {
-                (job.unsettled, job.silences) = (false, REJECTED);
+                (job.standing, job.silences) = (Standing::Rejected, 0);
                 self.wait(job);
             }
             Settle::Undeliver => {
-                (job.unsettled, job.deliveries) = (false, job.deliveries.saturating_sub(1));
+                (job.standing, job.deliveries) =
+                    (Standing::Settled, job.deliveries.saturating_sub(1));
                 self.wait(job);
             }
             Settle::Abandon if job.silences == 0 => {
@@ -173,7 +172,7 @@ impl LeaseTable {
     fn fall_silent(&mut self, job: Job) {
         self.wait(Job {
             due: job.due.plus_ms(self.policy.backoff_ms(&job)),
-            silences: job.silences.saturating_add(1).min(REJECTED - 1),
+            silences: job.silences.saturating_add(1).min(SILENCES_MAX),
             ..job
         });
     }

@@ -114,7 +114,7 @@ impl WaitingJobs {
             let jobs = self.chunks.get_mut(key).map(|chunk| &mut chunk.jobs);
             let due = jobs.into_iter().flatten().filter(|job| job.due <= now);
             for job in due.take(max - offsets.len()) {
-                job.unsettled = false;
+                *job = job.without_lease();
                 offsets.push(job.offset);
             }
         }

@@ -1,0 +1,143 @@
+//! One unfinished record's delivery state, and how it is saved and moved.
+//!
+//! Invariants: a [`JobSnapshot`] has no field for the [`Standing`], so that every release reads it. Only this file knows
+//! the marks that stand for one.
+
+use super::JobSnapshot;
+use crate::ids::{MonoMs, Nonce, Offset};
+
+/// A snapshot without a nonce and with so many silences is of a rejected job.
+const REJECTED_MARK: u8 = u8::MAX;
+/// The most silences that are counted.
+pub(super) const SILENCES_MAX: u8 = REJECTED_MARK - 1;
+/// A postponed job's snapshot has its last nonce with this bit flipped, which no lease matches. Without any nonce or
+/// delivery it would be restored as a job that waits for its producer's due time.
+const POSTPONED_MARK: u64 = 1 << 63;
+
+/// What has become of a job's last lease.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub(super) enum Standing {
+    /// There was no lease, or it was nacked or taken back.
+    Settled,
+    /// The lease's nonce may still settle the job, also after it has expired.
+    Open,
+    /// The consumer has postponed the job.
+    Postponed,
+    /// The consumer has rejected the job.
+    Rejected,
+}
+
+/// The delivery state of a record that has been taken for delivery and is unfinished.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub(super) struct Job {
+    pub(super) offset: Offset,
+    /// When the job's lease expires, or when the job may be delivered again.
+    pub(super) due: MonoMs,
+    /// The nonce of the job's last lease.
+    pub(super) nonce: Nonce,
+    pub(super) standing: Standing,
+    pub(super) deliveries: u32,
+    /// Consecutive leases that ended without an ack or a nack.
+    pub(super) silences: u8,
+}
+
+impl Job {
+    /// The initial delivery state of a record that was never delivered.
+    pub(super) const fn fresh(offset: Offset, due: MonoMs) -> Self {
+        Self {
+            offset,
+            due,
+            nonce: Nonce(0),
+            standing: Standing::Settled,
+            deliveries: 0,
+            silences: 0,
+        }
+    }
+
+    pub(super) const fn is_rejected(&self) -> bool {
+        matches!(self.standing, Standing::Rejected)
+    }
+
+    /// Whether the last lease has left the job undecided: it runs, has expired or was postponed.
+    pub(super) const fn is_undecided(&self) -> bool {
+        matches!(self.standing, Standing::Open | Standing::Postponed)
+    }
+
+    /// A postponed job was delivered, although that is not counted.
+    pub(super) const fn was_delivered(&self) -> bool {
+        self.deliveries > 0 || self.is_undecided()
+    }
+
+    /// The same job, which takes no late ack any more.
+    pub(super) const fn without_lease(mut self) -> Self {
+        if self.is_undecided() {
+            self.standing = Standing::Settled;
+        }
+        self
+    }
+
+    /// Describes a job that waits, or is leased `since` then.
+    pub(super) fn to_snapshot(self, since: Option<MonoMs>, now: MonoMs) -> JobSnapshot {
+        let (nonce, silences) = match self.standing {
+            Standing::Settled => (None, self.silences),
+            Standing::Open => (Some(self.nonce), self.silences),
+            Standing::Postponed => (Some(Nonce(self.nonce.0 ^ POSTPONED_MARK)), 0),
+            Standing::Rejected => (None, REJECTED_MARK),
+        };
+        JobSnapshot {
+            offset: self.offset,
+            deliveries: self.deliveries,
+            silences,
+            due_in_ms: self.due.0.wrapping_sub(now.0).cast_signed(),
+            nonce,
+            held_ms: since.map(|since| now.since(since)),
+        }
+    }
+
+    pub(super) fn from_snapshot(snapshot: JobSnapshot, due: MonoMs) -> Self {
+        let (standing, nonce, silences) = match (snapshot.nonce, snapshot.silences) {
+            (None, REJECTED_MARK) => (Standing::Rejected, Nonce(0), 0),
+            (None, silences) => (Standing::Settled, Nonce(0), silences),
+            // Any other job that waits with a nonce has fallen silent.
+            (Some(nonce), 0) if snapshot.held_ms.is_none() => {
+                (Standing::Postponed, Nonce(nonce.0 ^ POSTPONED_MARK), 0)
+            }
+            (Some(nonce), silences) => (Standing::Open, nonce, silences.min(SILENCES_MAX)),
+        };
+        Self {
+            offset: snapshot.offset,
+            due,
+            nonce,
+            standing,
+            deliveries: snapshot.deliveries,
+            silences,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_standing_is_saved_with_the_marks_that_earlier_releases_read() {
+        let (now, flipped) = (MonoMs(9), Nonce(7 | 1 << 63));
+        for (standing, since, silences, saved) in [
+            (Standing::Settled, None, 1, (None, 1)),
+            (Standing::Open, Some(now), 0, (Some(Nonce(7)), 0)),
+            (Standing::Open, None, 1, (Some(Nonce(7)), 1)),
+            (Standing::Postponed, None, 0, (Some(flipped), 0)),
+            (Standing::Rejected, None, 0, (None, 255)),
+        ] {
+            let job = Job {
+                nonce: saved.0.map_or(Nonce(0), |_| Nonce(7)),
+                standing,
+                silences,
+                ..Job::fresh(Offset(3), now)
+            };
+            let snapshot = job.to_snapshot(since, now);
+            assert_eq!((snapshot.nonce, snapshot.silences), saved);
+            assert_eq!(Job::from_snapshot(snapshot, now), job);
+        }
+    }
+}
