@@ -16,6 +16,8 @@ const DIVIDED_MIN_BYTES: u64 = 96 * MIB;
 pub const MEMORY_PER_CONNECTION_BYTES: u64 = 48 * KIB;
 /// Memory cost of a record that waits for a retry.
 pub const MEMORY_PER_RETRY_BYTES: u64 = 48;
+/// Memory cost of a reason that retries share, beside its text.
+pub const MEMORY_PER_REASON_BYTES: u64 = 128;
 /// Memory cost of a dedup id within its window.
 pub const MEMORY_PER_DEDUP_ID_BYTES: u64 = 96;
 /// Memory cost of a record that waits for an earlier record of its key, in an ordered topic.

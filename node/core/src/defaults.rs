@@ -41,6 +41,10 @@ pub const DEDUP_WINDOW_MAX_MS: u64 = 24 * 60 * 60 * 1_000;
 pub const NACK_REASON_MAX_BYTES: usize = 512;
 /// The most nack reasons that a partition keeps for records on their way to the dead-letter topic: at most 40 MiB.
 pub const STORED_NACK_REASONS_MAX: usize = 65_536;
+/// The most different reasons that a partition keeps for records that wait for a retry.
+pub const RETRY_REASONS_MAX: usize = 4_096;
+/// The most text of those reasons. Any update may need all of it, and must still stay below 1 MiB.
+pub const RETRY_REASONS_MAX_BYTES: usize = 256 << 10;
 /// The highest count of a `max_rate`: a second's worth is more than a partition delivers.
 pub const RATE_COUNT_MAX: u32 = 1_000_000;
 /// The most changes in one update of a lease table: about a millisecond of a shard's time, and less than 1 MiB.

@@ -53,7 +53,8 @@ pub use operator_commands::{GiveBackError, JobState, UnfinishedJob};
 pub use policy::DeliveryPolicy;
 use ranges::OffsetRangeSet;
 pub use readiness::Readiness;
-pub use reasons::FailureReason;
+use reasons::ReasonTexts;
+pub use reasons::{FailureReason, ReasonRef};
 pub use schedule::ClockSnapshot;
 pub use settle::{Settle, StaleLease};
 use tracker::ChangeTracker;
@@ -145,7 +146,9 @@ pub struct LeaseTable {
     /// Records that have used up their deliveries, and wait for the dead-letter topic.
     exhausted: WaitingJobs,
     /// The failure reasons that nacks gave for exhausted records.
-    reasons: BTreeMap<Offset, String>,
+    exhausted_reasons: BTreeMap<Offset, String>,
+    /// The failure reasons that the other jobs share.
+    retry_reasons: ReasonTexts,
     /// The time of each record's first lease, where it is tracked for SQS.
     first_leases: BTreeMap<Offset, WallMs>,
     /// In an ordered topic, the key index that decides which undelivered records may go out next.
@@ -178,7 +181,8 @@ impl LeaseTable {
             behind: WaitingJobs::default(),
             exhausted: WaitingJobs::default(),
             first_leases: BTreeMap::new(),
-            reasons: BTreeMap::new(),
+            exhausted_reasons: BTreeMap::new(),
+            retry_reasons: ReasonTexts::default(),
             keys: KeyOrderIndex::default(),
             policy: DeliveryPolicy::default(),
             next_nonce: first_nonce.0,
@@ -204,12 +208,8 @@ impl LeaseTable {
             .exhausted
             .remove_matching(|job| !policy.is_exhausted(job));
         let spent = self.waiting.remove_matching(|job| policy.is_exhausted(job));
-        for job in &revived {
-            self.reasons.remove(&job.offset);
-        }
-        for job in revived.into_iter().chain(spent) {
-            self.wait(job);
-        }
+        revived.into_iter().for_each(|job| self.revive(job));
+        spent.into_iter().for_each(|job| self.wait(job));
     }
 
     /// The table's delivery settings.
@@ -235,12 +235,7 @@ impl LeaseTable {
     /// The number of records that are scheduled, reserved, leased, waiting or exhausted.
     #[must_use]
     pub fn tracked_job_count(&self) -> usize {
-        let sets = [
-            &self.scheduled,
-            &self.waiting,
-            &self.behind,
-            &self.exhausted,
-        ];
+        let sets = self.waiting_sets();
         self.held.len() + sets.into_iter().map(WaitingJobs::len).sum::<usize>()
     }
 
@@ -252,12 +247,7 @@ impl LeaseTable {
         }
         let unseen = self.unseen.ranges_from(run.from);
         let unseen = unseen.take_while(|one| one.from < run.to);
-        let sets = [
-            &self.scheduled,
-            &self.waiting,
-            &self.behind,
-            &self.exhausted,
-        ];
+        let sets = self.waiting_sets();
         let jobs: usize = sets.into_iter().map(|set| set.count_within(run)).sum();
         unseen
             .map(|one| one.to.min(run.to).0 - one.from.0)
@@ -279,7 +269,8 @@ impl LeaseTable {
             + self.held.len() as u64 * MEMORY_PER_LEASE_BYTES
             + self.keys.memory_bytes()
             + self.first_leases.len() as u64 * MEMORY_PER_RETRY_BYTES
-            + (self.reasons.len() * NACK_REASON_MAX_BYTES) as u64
+            + (self.exhausted_reasons.len() * NACK_REASON_MAX_BYTES) as u64
+            + self.retry_reasons.memory_bytes()
     }
 
     /// Sets whether the node is out of memory for delivery state. If so, only retries are delivered, since they free
@@ -365,7 +356,7 @@ impl LeaseTable {
             if alone && !(is_empty && retries.is_empty()) {
                 break;
             }
-            self.remove_job(job.offset);
+            self.take_job(job.offset);
             self.held.insert(job.offset, Held { job, since: None });
             retries.push(job.offset);
             if alone {
@@ -429,11 +420,13 @@ impl LeaseTable {
         };
         self.next_nonce = self.next_nonce.wrapping_add(1);
         held.since = Some(now);
+        self.retry_reasons.release(held.job.reason);
         held.job = Job {
             due: grant.until,
             nonce: grant.nonce,
             standing: Standing::Open,
             deliveries: grant.deliveries,
+            reason: ReasonRef::NONE,
             ..held.job
         };
         self.expiry.insert((grant.until, offset));
@@ -578,11 +571,27 @@ impl LeaseTable {
         self.held.insert(job.offset, Held { job, since });
     }
 
-    /// Removes a record's job from whichever set holds it. The record counts as done unless the caller reinserts the
-    /// job.
+    /// The sets of the jobs that are neither reserved nor leased.
+    const fn waiting_sets(&self) -> [&WaitingJobs; 4] {
+        [
+            &self.scheduled,
+            &self.waiting,
+            &self.behind,
+            &self.exhausted,
+        ]
+    }
+
+    /// Removes a record's job, and drops its reason. The record counts as done unless the caller reinserts the job.
     fn remove_job(&mut self, offset: Offset) -> Option<Job> {
+        let mut job = self.take_job(offset)?;
+        self.retry_reasons.release(core::mem::take(&mut job.reason));
+        Some(job)
+    }
+
+    /// Takes a job out of whichever set holds it. It keeps its reason, so the caller must reinsert it.
+    fn take_job(&mut self, offset: Offset) -> Option<Job> {
         let Some(held) = self.held.remove(&offset) else {
-            self.reasons.remove(&offset);
+            self.exhausted_reasons.remove(&offset);
             let sets = [
                 &mut self.waiting,
                 &mut self.scheduled,
@@ -599,9 +608,7 @@ impl LeaseTable {
         while let Some((&offset, _)) = self.held.range(run.from..run.to).next() {
             self.remove_job(offset);
         }
-        while let Some((&offset, _)) = self.reasons.range(run.from..run.to).next() {
-            self.reasons.remove(&offset);
-        }
+        self.release_reasons(run);
         self.scheduled.remove_range(run);
         self.later.remove_range(run);
         self.waiting.remove_range(run);

@@ -86,12 +86,14 @@ fn dump_journal(path: &Path, out: &mut dyn Write) -> io::Result<()> {
                 }
                 JobStateChange::Job(job) => writeln!(
                     out,
-                    "  {}: {} {} ms, deliveries {}, silences {}",
+                    "  {}: {} {} ms, deliveries {}, silences {}{}",
                     job.offset,
                     job.held_ms.map_or("due in", |_| "leased for another"),
                     job.due_in_ms,
                     job.deliveries,
-                    job.silences
+                    job.silences,
+                    (job.reason.index().and_then(|at| update.reasons.get(at)))
+                        .map_or_else(String::new, |reason| format!(", reason {reason:?}"))
                 )?,
                 JobStateChange::Reason(offset, reason) => {
                     writeln!(out, "  {offset}: reason {reason:?}")?

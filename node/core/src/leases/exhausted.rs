@@ -1,17 +1,12 @@
 //! Records that have used up their deliveries, on their way to the dead-letter topic.
 //!
-//! Invariants: failure reasons are kept only for exhausted records, so they add no memory to records that wait for a
-//! retry.
+//! Invariants: their reasons have a bound of their own, which retries do not use up.
 
+use super::reasons::cut_to_limit;
 use super::{Job, LeaseTable, OffsetRange};
-use crate::defaults::{NACK_REASON_MAX_BYTES, STORED_NACK_REASONS_MAX};
+use crate::defaults::STORED_NACK_REASONS_MAX;
 use crate::ids::{MonoMs, Offset};
 use alloc::vec::Vec;
-
-/// The failure reason of a delivery that was neither acked nor nacked.
-const SILENCE: &str = "the lease ended without an ack or a nack";
-/// The default failure reason of a reject.
-const REJECT: &str = "rejected by its consumer";
 
 impl LeaseTable {
     /// When the owner next has to call [`Self::reserve_for_dead_letter`].
@@ -46,24 +41,28 @@ impl LeaseTable {
 
     /// Marks a due job as exhausted instead of delivering it. Late acks are refused from now on.
     pub(super) fn mark_exhausted(&mut self, job: Job) {
-        self.remove_job(job.offset);
+        self.take_job(job.offset);
         self.exhausted.insert(job.without_lease());
         self.mark_changed(OffsetRange::single_offset(job.offset));
     }
 
-    /// Keeps the reason that a nack or a reject has just given, if that was the record's last delivery.
-    pub fn record_failure_reason(&mut self, offset: Offset, reason: &str) {
-        if self.exhausted.get(offset).is_some() {
-            self.store_failure_reason(offset, reason);
+    /// Keeps an exhausted record's reason, and returns whether there was room. A table is restored before it has its
+    /// policy, so the record may still be among the waiting ones.
+    pub(super) fn store_exhausted_reason(&mut self, offset: Offset, reason: &str) -> bool {
+        let job = self.exhausted.get(offset).or(self.waiting.get(offset));
+        let is_kept = job.is_some() && self.exhausted_reasons.len() < STORED_NACK_REASONS_MAX;
+        if is_kept {
+            self.exhausted_reasons
+                .insert(offset, cut_to_limit(reason).into());
         }
+        is_kept
     }
 
-    /// A table is restored before it has its policy, so an exhausted record may still be among the waiting ones.
-    pub(super) fn store_failure_reason(&mut self, offset: Offset, reason: &str) {
-        let job = self.exhausted.get(offset).or(self.waiting.get(offset));
-        if job.is_some() && self.reasons.len() < STORED_NACK_REASONS_MAX {
-            let reason = &reason[..reason.floor_char_boundary(NACK_REASON_MAX_BYTES)];
-            self.reasons.insert(offset, reason.into());
+    /// Lets a job wait for a retry that is no longer exhausted, because the topic's limit has changed.
+    pub(super) fn revive(&mut self, job: Job) {
+        self.wait(job);
+        if let Some(reason) = self.exhausted_reasons.remove(&job.offset) {
+            self.record_failure_reason(job.offset, &reason);
         }
     }
 
@@ -71,12 +70,6 @@ impl LeaseTable {
     #[must_use]
     pub fn last_failure(&self, offset: Offset) -> Option<(u32, Option<&str>)> {
         let job = self.exhausted.get(offset)?;
-        let given = self.reasons.get(&offset).map(|reason| reason.as_str());
-        Some((
-            job.deliveries,
-            given
-                .or(job.is_rejected().then_some(REJECT))
-                .or((job.silences > 0).then_some(SILENCE)),
-        ))
+        Some((job.deliveries, self.reason_text(job)))
     }
 }

@@ -11,9 +11,10 @@ use crate::defaults::{
     CONFIGURABLE_LEASES_MAX, LEASE_UPDATE_CHANGES_MAX, RESTORED_LEASE_GRACE_MS, WAITING_RECORDS_MAX,
 };
 use crate::ids::{MonoMs, Offset};
+use alloc::string::String;
 use alloc::vec::Vec;
 
-/// A failure reason counts as one change per this many bytes, so that reasons do not make an update larger.
+/// An exhausted record's reason counts as one change per this many bytes, so that reasons do not make an update larger.
 const CHANGE_BYTES: usize = 64;
 
 /// A destination of a lease table's updates: the journal file or a move's target.
@@ -134,6 +135,7 @@ impl LeaseTable {
             frontier,
             whole,
             more: self.has_unsent_changes(follower),
+            reasons: self.retry_reasons.extract_for(&mut changes),
             changes,
         }
     }
@@ -156,17 +158,17 @@ impl LeaseTable {
                     to: to.min(end),
                 }),
                 JobStateChange::Job(hint) if hint.offset < end => {
-                    self.apply_hint(*hint, now, age_ms)
+                    self.apply_hint(*hint, &update.reasons, now, age_ms)
                 }
                 JobStateChange::Reason(offset, reason) if *offset < end => {
-                    self.store_failure_reason(*offset, reason)
+                    self.store_exhausted_reason(*offset, reason);
                 }
                 JobStateChange::Job(_) | JobStateChange::Reason(..) => {}
             }
         }
     }
 
-    fn apply_hint(&mut self, hint: JobSnapshot, now: MonoMs, age_ms: u64) {
+    fn apply_hint(&mut self, hint: JobSnapshot, reasons: &[String], now: MonoMs, age_ms: u64) {
         let run = OffsetRange::single_offset(hint.offset);
         let has_room =
             self.tracked_job_count() < WAITING_RECORDS_MAX + CONFIGURABLE_LEASES_MAX as usize;
@@ -174,7 +176,10 @@ impl LeaseTable {
             return;
         }
         let due_in_ms = hint.due_in_ms.saturating_sub_unsigned(age_ms);
-        let job = Job::from_snapshot(hint, MonoMs(now.0.saturating_add_signed(due_in_ms)));
+        let mut job = Job::from_snapshot(hint, MonoMs(now.0.saturating_add_signed(due_in_ms)));
+        if job.may_have_reason() && hint.held_ms.is_none() {
+            job.reason = self.adopt_reason(hint.reason, reasons);
+        }
         match hint.held_ms.map(|held_ms| held_ms.saturating_add(age_ms)) {
             Some(held_ms) => self.hold(job, MonoMs(now.0.saturating_sub(held_ms))),
             None if !job.was_delivered() && due_in_ms > 0 => self.scheduled.insert(job),
@@ -251,7 +256,7 @@ impl LeaseTable {
             out.extend((at < to).then_some(JobStateChange::Done(OffsetRange { from: at, to })));
             if let (UnfinishedEntry::Job(job, since), true) = (entry, to < run.to) {
                 out.push(JobStateChange::Job(job.to_snapshot(since, now)));
-                if let Some(reason) = self.reasons.get(&job.offset) {
+                if let Some(reason) = self.exhausted_reasons.get(&job.offset) {
                     *budget = budget.saturating_sub(reason.len().div_ceil(CHANGE_BYTES));
                     out.push(JobStateChange::Reason(job.offset, reason.clone()));
                 }

@@ -3,7 +3,7 @@
 //! Invariants: a [`JobSnapshot`] has no field for the [`Standing`], so that every release reads it. Only this file knows
 //! the marks that stand for one.
 
-use super::JobSnapshot;
+use super::{JobSnapshot, ReasonRef};
 use crate::ids::{MonoMs, Nonce, Offset};
 
 /// A snapshot without a nonce and with so many silences is of a rejected job.
@@ -39,6 +39,8 @@ pub(super) struct Job {
     pub(super) deliveries: u32,
     /// Consecutive leases that ended without an ack or a nack.
     pub(super) silences: u8,
+    /// The reason that the last lease's consumer gave.
+    pub(super) reason: ReasonRef,
 }
 
 impl Job {
@@ -51,6 +53,7 @@ impl Job {
             standing: Standing::Settled,
             deliveries: 0,
             silences: 0,
+            reason: ReasonRef::NONE,
         }
     }
 
@@ -91,9 +94,11 @@ impl Job {
             due_in_ms: self.due.0.wrapping_sub(now.0).cast_signed(),
             nonce,
             held_ms: since.map(|since| now.since(since)),
+            reason: self.reason,
         }
     }
 
+    /// Leaves out the reason, which refers to the texts of the snapshot's update.
     pub(super) fn from_snapshot(snapshot: JobSnapshot, due: MonoMs) -> Self {
         let (standing, nonce, silences) = match (snapshot.nonce, snapshot.silences) {
             (None, REJECTED_MARK) => (Standing::Rejected, Nonce(0), 0),
@@ -111,6 +116,7 @@ impl Job {
             standing,
             deliveries: snapshot.deliveries,
             silences,
+            reason: ReasonRef::NONE,
         }
     }
 }

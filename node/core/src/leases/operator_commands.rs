@@ -118,12 +118,7 @@ impl LeaseTable {
     /// Whether a record is done.
     #[must_use]
     pub fn is_done(&self, offset: Offset) -> bool {
-        let sets = [
-            &self.scheduled,
-            &self.waiting,
-            &self.behind,
-            &self.exhausted,
-        ];
+        let sets = self.waiting_sets();
         !self.unseen.contains(offset)
             && !self.held.contains_key(&offset)
             && sets.iter().all(|set| set.get(offset).is_none())
@@ -177,7 +172,7 @@ impl LeaseTable {
                 }));
             }
         };
-        self.remove_job(offset);
+        self.take_job(offset);
         self.wait(Job {
             due: now,
             ..job.without_lease()

@@ -72,7 +72,7 @@ impl LeaseTable {
         for &job in &jobs {
             self.unseen.remove(OffsetRange::single_offset(job.offset));
             self.later.remove(job.offset);
-            self.behind.remove(job.offset);
+            self.take_job(job.offset);
             self.held.insert(job.offset, Held { job, since: None });
             self.keys
                 .add_batched_behind_head(job.offset, key, Some(before));

@@ -1,11 +1,11 @@
 //! The format in which delivery state is saved and moved. `storage/FORMAT.md` has its bytes, so a new field needs a
-//! new version there.
+//! new version there, or a place behind the update, where older releases do not look.
 //!
 //! Invariants: only the frontier and [`JobStateChange::Done`] mean that a record is done. Everything else is
 //! a hint, so an update that is lost or repeated costs at most a redelivery. Times are relative,
 //! because no two tables share a monotonic clock.
 
-use super::OffsetRange;
+use super::{OffsetRange, ReasonRef};
 use crate::ids::{Nonce, Offset};
 use alloc::string::String;
 use alloc::vec::Vec;
@@ -26,6 +26,9 @@ pub struct JobSnapshot {
     pub nonce: Option<Nonce>,
     /// How long the record has been leased. `None`: it waits.
     pub held_ms: Option<u64>,
+    /// Why the last delivery failed, in [`LeaseTableUpdate::reasons`].
+    #[serde(skip)]
+    pub reason: ReasonRef,
 }
 
 /// One item of a lease table update: the new delivery state of a record or a range.
@@ -35,7 +38,7 @@ pub enum JobStateChange {
     Done(OffsetRange),
     /// This record is leased or waits.
     Job(JobSnapshot),
-    /// Why the last delivery of this record failed. It follows the record's [`JobStateChange::Job`].
+    /// Why the last delivery of this exhausted record failed. It follows the record's [`JobStateChange::Job`].
     Reason(Offset, String),
 }
 
@@ -50,4 +53,7 @@ pub struct LeaseTableUpdate {
     pub more: bool,
     /// The update's changes, in the order in which they are applied.
     pub changes: Vec<JobStateChange>,
+    /// The different reasons of the update's retries.
+    #[serde(skip)]
+    pub reasons: Vec<String>,
 }

@@ -65,6 +65,13 @@ impl WaitingJobs {
         Some(&chunk.jobs[at.ok()?])
     }
 
+    /// A job, whose offset and due time the caller must leave alone.
+    pub(super) fn get_mut(&mut self, offset: Offset) -> Option<&mut Job> {
+        let (_, chunk) = self.chunks.range_mut(..=offset).next_back()?;
+        let at = chunk.jobs.binary_search_by_key(&offset, |job| job.offset);
+        Some(&mut chunk.jobs[at.ok()?])
+    }
+
     /// The jobs at and above `at`, in offset order.
     pub(super) fn iter_from_offset(&self, at: Offset) -> impl Iterator<Item = &Job> {
         let chunks = self.chunks.range(self.key_of(at)..);
