@@ -47,6 +47,8 @@ pub const RETRY_REASONS_MAX: usize = 4_096;
 pub const RETRY_REASONS_MAX_BYTES: usize = 256 << 10;
 /// The highest count of a `max_rate`: a second's worth is more than a partition delivers.
 pub const RATE_COUNT_MAX: u32 = 1_000_000;
+/// A partition saves up so many ms of its rate, or one record: enough that late timers and polls cost no throughput.
+pub const RATE_BURST_MS: u64 = 100;
 /// The most changes in one update of a lease table: about a millisecond of a shard's time, and less than 1 MiB.
 pub const LEASE_UPDATE_CHANGES_MAX: usize = 8_192;
 /// The least that a lease lasts after a restart or an unanswered handover, in ms: its consumer has to find the owner first.

@@ -18,6 +18,7 @@ use crate::budget::{MEMORY_PER_LEASE_BYTES, MEMORY_PER_RETRY_BYTES};
 use crate::consumers::LeaseHolderHash;
 use crate::defaults::{NACK_REASON_MAX_BYTES, WAITING_RECORDS_MAX};
 use crate::ids::{MonoMs, Nonce, Offset, WallMs};
+use alloc::boxed::Box;
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::string::String;
 use alloc::vec::Vec;
@@ -34,6 +35,7 @@ mod operator_commands;
 mod policy;
 mod queue_delay;
 mod ranges;
+mod rate;
 mod readiness;
 mod reasons;
 mod runs;
@@ -52,6 +54,8 @@ use keys::KeyOrderIndex;
 pub use operator_commands::{GiveBackError, JobState, UnfinishedJob};
 pub use policy::DeliveryPolicy;
 use ranges::OffsetRangeSet;
+pub use rate::RateShare;
+use rate::TokenBucket;
 pub use readiness::Readiness;
 use reasons::ReasonTexts;
 pub use reasons::{FailureReason, ReasonRef};
@@ -154,6 +158,8 @@ pub struct LeaseTable {
     /// In an ordered topic, the key index that decides which undelivered records may go out next.
     keys: KeyOrderIndex,
     policy: DeliveryPolicy,
+    /// The tokens of a topic with a `max_rate`.
+    bucket: Option<Box<TokenBucket>>,
     next_nonce: u64,
     /// The changes not yet sent to each [`LeaseUpdateReceiver`].
     trackers: [Option<ChangeTracker>; 2],
@@ -185,6 +191,7 @@ impl LeaseTable {
             retry_reasons: ReasonTexts::default(),
             keys: KeyOrderIndex::default(),
             policy: DeliveryPolicy::default(),
+            bucket: None,
             next_nonce: first_nonce.0,
             trackers: [None, None],
             uncertain_below: None,
@@ -271,6 +278,7 @@ impl LeaseTable {
             + self.first_leases.len() as u64 * MEMORY_PER_RETRY_BYTES
             + (self.exhausted_reasons.len() * NACK_REASON_MAX_BYTES) as u64
             + self.retry_reasons.memory_bytes()
+            + self.bucket.as_deref().map_or(0, TokenBucket::memory_bytes)
     }
 
     /// Sets whether the node is out of memory for delivery state. If so, only retries are delivered, since they free
@@ -299,7 +307,7 @@ impl LeaseTable {
         self.unseen.first_range().is_none_or(|run| run.from >= hwm)
             && self.waiting.len() + self.scheduled.len() + self.behind.len() == 0
             // A reserved record may be given back.
-            && self.held.len() == self.expiry.len()
+            && self.reserved_count() == 0
             && self.next_expiry().is_none_or(|at| at > now)
     }
 
@@ -307,30 +315,18 @@ impl LeaseTable {
     /// [indexed](Self::index_key).
     #[must_use]
     pub fn has_deliverable_record(&self, now: MonoMs, hwm: Offset) -> bool {
+        self.rate_allowance(now) > 0 && self.has_record_apart_from_rate(now, hwm)
+    }
+
+    fn has_record_apart_from_rate(&self, now: MonoMs, hwm: Offset) -> bool {
         if self.next_expiry().is_some_and(|at| at <= now) {
             let mut later = self.clone();
             later.expire(now);
-            return later.has_deliverable_record(now, hwm);
+            return later.has_record_apart_from_rate(now, hwm);
         }
         self.next_retry(now).is_some()
             || self.next_fresh(hwm, 1).is_some()
             || self.next_key_index_offset(hwm, 1).is_some()
-    }
-
-    /// As [`Self::reserve_for_delivery`], for a caller that only moves the records: a low bound of leases, which is
-    /// meant for workers, is raised to the default for this call.
-    pub fn reserve_for_redrive(
-        &mut self,
-        now: MonoMs,
-        hwm: Offset,
-        max: usize,
-        is_empty: bool,
-    ) -> Vec<OffsetRange> {
-        let own = self.policy.max_leases;
-        self.policy.max_leases = own.max(crate::defaults::LEASES_MAX as u32);
-        let runs = self.reserve_for_delivery(now, hwm, max, is_empty);
-        self.policy.max_leases = own;
-        runs
     }
 
     /// Reserves up to `max` records for delivery: first those due again, longest overdue first, then fresh ones below
@@ -344,6 +340,7 @@ impl LeaseTable {
         is_empty: bool,
     ) -> Vec<OffsetRange> {
         self.expire(now);
+        let max = max.min(self.rate_allowance(now));
         let mut retries = Vec::new();
         while retries.len() < max
             && let Some(job) = self.next_retry(now)
@@ -382,7 +379,8 @@ impl LeaseTable {
     }
 
     /// Leases a reserved record for `visibility_ms` from `now`. Returns `None` if the record was skipped or the table
-    /// closed during its read, or if its same-key batch has ended before it; it must not be delivered then.
+    /// closed during its read, if its same-key batch has ended before it, or if the rate has been lowered meanwhile; it
+    /// must not be delivered then.
     ///
     /// # Panics
     /// When `offset` is leased, since it would get two leases.
@@ -418,6 +416,12 @@ impl LeaseTable {
             until: now.plus_ms(visibility_ms.max(1)),
             alone: self.policy.needs_isolated_delivery(&held.job),
         };
+        if let Some(bucket) = &mut self.bucket
+            && !bucket.spend(grant.nonce, now)
+        {
+            self.release_reservation(offset, now);
+            return None;
+        }
         self.next_nonce = self.next_nonce.wrapping_add(1);
         held.since = Some(now);
         self.retry_reasons.release(held.job.reason);
@@ -488,6 +492,11 @@ impl LeaseTable {
     /// Whether this table is authoritative: it is neither closed nor waiting for the previous owner's handover.
     const fn is_in_charge(&self) -> bool {
         !self.closed && self.uncertain_below.is_none()
+    }
+
+    /// The number of records that are being read for a delivery.
+    fn reserved_count(&self) -> usize {
+        self.held.len() - self.expiry.len()
     }
 
     /// How many more records consumers may hold.

@@ -62,6 +62,10 @@ pub enum Bound {
     WalCrashes,
     /// An operator gives the first record back.
     GiveBacks,
+    /// A redrive leases a record.
+    Redrives,
+    /// A setting is changed that the feature does not depend on.
+    Alters,
     /// A purge begins.
     Purges,
     /// A pause is committed.

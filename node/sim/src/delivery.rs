@@ -10,7 +10,8 @@ use crate::mutation::Mutation;
 use narad_core::ids::{MonoMs, Nonce, Offset, WallMs};
 use narad_core::leases::{
     ClockSnapshot, DeliveryPolicy, JobStateChange, LeaseHandoverSource, LeaseSyncCursor,
-    LeaseSyncRequest, LeaseTable, LeaseTableUpdate, LeaseUpdateReceiver, OffsetRange, Settle,
+    LeaseSyncRequest, LeaseTable, LeaseTableUpdate, LeaseUpdateReceiver, OffsetRange, RateShare,
+    Settle,
 };
 
 /// What an owner's table goes by.
@@ -18,6 +19,8 @@ use narad_core::leases::{
 pub struct Rules {
     /// The topic's settings.
     pub policy: DeliveryPolicy,
+    /// The partition's share of the topic's rate.
+    pub rate: Option<RateShare>,
     /// Only due times depend on the table's reading of the clock. Without them it would tell equal states apart.
     pub has_due_times: bool,
     /// The rule that is switched off.
@@ -183,6 +186,7 @@ impl Table {
             _ => table.leases.extend_leases_by_grace(now),
         }
         table.leases.set_policy(rules.policy);
+        table.leases.set_rate(rules.rate, now);
         table
     }
 
@@ -228,6 +232,9 @@ impl Table {
             update
                 .changes
                 .push(JobStateChange::Done(OffsetRange { from, to }));
+        }
+        if self.is_off(Mutation::ReasonsStayBehind) {
+            update.reasons.clear();
         }
         for change in &mut update.changes {
             if let JobStateChange::Job(hint) = change

@@ -21,6 +21,7 @@ pub const SUITES: &[Suite] = &[
     crate::compacting::SUITE,
     crate::retaining::SUITE,
     crate::waking::SUITE,
+    crate::rate::SUITE,
 ];
 
 /// The broken promise, where it was found, and the number of actions that lead there.

@@ -27,6 +27,7 @@ pub mod ordered;
 pub mod orders;
 mod partition;
 pub mod play;
+pub mod rate;
 pub mod report;
 pub mod retaining;
 pub mod rng;

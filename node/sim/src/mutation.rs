@@ -157,6 +157,28 @@ mutations! {
     PostponeWithAnyNonce = "a repeated postpone lowers the count again",
     /// The record is acked in place of the refusal.
     RejectDrops = "a reject without a dead-letter topic ends its record",
+    /// Updates leave out the texts of retries.
+    ReasonsStayBehind = "the reasons of retries are neither saved nor moved",
+    /// The consumer's text is kept although its nack was stale.
+    StaleNackGivesReason = "an earlier delivery's reason replaces the last one",
+    /// A table begins with its burst.
+    OpeningFillsBucket = "a restart or a move fills the bucket",
+    /// Every change of settings makes a full bucket.
+    AlterFillsBucket = "an alter fills the bucket",
+    /// Every change of settings makes an empty bucket.
+    AlterEmptiesBucket = "an alter that leaves the rate alone empties the bucket",
+    /// The new owner does not wait for the handover.
+    BothOwnersSpend = "both owners spend tokens before the handover",
+    /// The new owner's bucket fills while the source still spends.
+    HandoverKeepsTokens = "the target saves up tokens during the handover",
+    /// It comes back like a postponed record.
+    UnreadKeepsToken = "a record that is given back unread burns its token",
+    /// However long ago it was taken, and whoever has spent since.
+    LateReturnGivesToken = "a record that is given back returns a whole token",
+    /// No record arrives to announce a token.
+    NoTimerForToken = "the owner sets no timer for a token",
+    /// Its lease is granted like a worker's.
+    RedriveSpends = "a redrive spends tokens",
     /// It is answered in a freeze, and dispatched later.
     OrderedTakesWal = "an ordered record takes the ingress WAL",
     /// It is rerouted in a freeze.

@@ -1,4 +1,5 @@
-//! One record that is nacked, postponed and rejected, also late and twice, through stops and moves. It checks J9.
+//! One record that is nacked, postponed and rejected, also late and twice, through stops and moves. It checks J9,
+//! and the record's reason.
 //!
 //! Invariants: it follows `node/src/shard/deliver/settling.rs`; the expected count comes from what
 //! consumers have said about their own leases.
@@ -9,9 +10,10 @@ use crate::mutation::Mutation;
 use crate::partition::{End, Event, Partition, Side};
 use crate::search::{Feature, Found, Offers, Suite, search};
 use narad_core::ids::{Nonce, Offset};
-use narad_core::leases::Settle;
+use narad_core::leases::{FailureReason, Settle};
 
 const RECORD: Offset = Offset(0);
+const REASON: &str = "failed in lease";
 const MAX_DELIVERIES: u32 = 2;
 /// A tick ends a lease with its grace, and a postponement.
 const TICK_MS: u64 = 60_000;
@@ -27,6 +29,8 @@ pub const SUITE: Suite = Suite {
     rules: &[
         (Mutation::PostponeWithAnyNonce, "repeats", Check::J9, "deliveries"),
         (Mutation::RejectDrops, "repeats", Check::J9, "dropped"),
+        (Mutation::ReasonsStayBehind, "stops and moves", Check::Reason, "NotKept"),
+        (Mutation::StaleNackGivesReason, "repeats", Check::Reason, "lease 0"),
     ],
 };
 
@@ -56,6 +60,8 @@ struct Model {
     counted: u32,
     is_postponed: bool,
     is_rejected: bool,
+    /// What the consumer of the last lease has given for its nack or reject.
+    reason: Option<String>,
 }
 
 impl Model {
@@ -85,7 +91,21 @@ impl Model {
             if self.partition.is_off(Mutation::RejectDrops) {
                 self.partition.settle(RECORD, nonce, Settle::Ack);
             }
-        } else if self.partition.settle(RECORD, nonce, how) && index == last && self.is_open {
+            return;
+        }
+        let is_valid = self.partition.settle(RECORD, nonce, how);
+        let reason = (!is_postpone).then(|| format!("{REASON} {index}"));
+        if let Some(reason) = &reason
+            && (is_valid || self.partition.is_off(Mutation::StaleNackGivesReason))
+        {
+            self.partition
+                .owner
+                .table
+                .leases
+                .record_failure_reason(RECORD, reason);
+        }
+        if is_valid && index == last && self.is_open {
+            self.reason = reason;
             self.counted -= u32::from(is_postpone);
             (self.is_open, self.is_postponed, self.is_rejected) =
                 (false, is_postpone, how == Settle::Reject);
@@ -134,6 +154,7 @@ impl Feature for Model {
                         return broken(Check::J9, "a postponed record comes early".into());
                     }
                     self.leases.push(grant.nonce);
+                    self.reason = None;
                     (self.counted, self.is_open, self.is_rejected) =
                         (self.counted + 1, true, false);
                 }
@@ -153,6 +174,14 @@ impl Feature for Model {
             &self.partition.owner.table.leases,
             self.partition.mono(Side::Owner),
         );
+        let is_ours =
+            |found: &_| matches!(found, FailureReason::Text(text) if !text.starts_with(REASON));
+        let given = leases
+            .failure_reason(RECORD)
+            .filter(|found| !is_ours(found));
+        if given != self.reason.clone().map(FailureReason::Text) && !leases.is_done(RECORD) {
+            return broken(Check::Reason, format!("the reason is {given:?}"));
+        }
         let is_dead_letter = leases.last_failure(RECORD).is_some();
         let must_be_dead =
             self.has_dead_letter() && (self.is_rejected || self.counted >= MAX_DELIVERIES);

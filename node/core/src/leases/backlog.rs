@@ -205,13 +205,21 @@ impl LeaseTable {
             oldest_lease_ms: oldest.map_or(0, |since| now.since(since)),
             oldest_ready_ms: first_due.map_or(0, |due| now.since(due)),
         };
-        if !self.has_deliverable_record(now, hwm) {
-            let unseen = self.unseen.offset_count().saturating_sub(END.0 - hwm.0);
-            let jobs = self.waiting.len() + self.scheduled.len() + self.behind.len();
-            backlog.blocked = (unseen + jobs as u64).saturating_sub(delayed);
-            if let others @ 1.. = backlog.blocked.saturating_sub(behind_key) {
+        let unseen = self.unseen.offset_count().saturating_sub(END.0 - hwm.0);
+        let jobs = self.waiting.len() + self.scheduled.len() + self.behind.len();
+        let due = (unseen + jobs as u64).saturating_sub(delayed);
+        let others = due.saturating_sub(behind_key);
+        if !self.has_record_apart_from_rate(now, hwm) {
+            backlog.blocked = due;
+            if others > 0 {
                 backlog.blocked_by = Some(self.block(others, now));
             }
+        } else if let beyond @ 1.. = others.saturating_sub(self.rate_allowance(now) as u64) {
+            backlog.blocked += beyond;
+            backlog.blocked_by = Some(match self.is_in_charge() {
+                true => Block::Rate,
+                false => Block::Handover,
+            });
         }
         backlog
     }

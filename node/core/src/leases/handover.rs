@@ -123,6 +123,7 @@ impl LeaseTable {
         if let Some(end) = self.uncertain_below {
             self.apply_sync_update(update, end, now, 0);
             self.uncertain_below = update.more.then_some(end);
+            self.empty_bucket(now);
         }
     }
 
@@ -130,6 +131,7 @@ impl LeaseTable {
     /// twice.
     pub fn give_up_handover(&mut self, now: MonoMs) {
         self.uncertain_below = None;
+        self.empty_bucket(now);
         self.extend_leases_by_grace(now);
     }
 }

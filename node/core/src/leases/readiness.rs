@@ -20,9 +20,26 @@ pub enum Readiness {
 }
 
 impl LeaseTable {
-    /// The partition's readiness, and when a waiting record's due time next changes it. The end of a lease is not
+    /// The partition's readiness, and when a due time or a token next changes it. The end of a lease is not
     /// foreseen: [`Self::expire`] changes the table.
     pub fn readiness(
+        &self,
+        hwm: Offset,
+        now: impl FnOnce() -> MonoMs,
+    ) -> (Readiness, Option<MonoMs>) {
+        if self.bucket.is_none() {
+            return self.readiness_apart_from_rate(hwm, now);
+        }
+        let now = now();
+        match self.readiness_apart_from_rate(hwm, || now) {
+            (Readiness::Ready | Readiness::Unindexed, _) if self.rate_allowance(now) == 0 => {
+                (Readiness::Blocked, self.next_token_time())
+            }
+            unlimited => unlimited,
+        }
+    }
+
+    fn readiness_apart_from_rate(
         &self,
         hwm: Offset,
         now: impl FnOnce() -> MonoMs,
@@ -42,7 +59,7 @@ impl LeaseTable {
             || dues.iter().flatten().any(|due| *due <= now)
             || self.behind.len() + self.exhausted.len() > 0
             // A reserved record may be given back.
-            || self.held.len() > self.expiry.len()
+            || self.reserved_count() > 0
             || self.review_from.is_some()
             || !self.is_in_charge();
         let readiness = if self.next_retry(now).is_some() {

@@ -36,7 +36,8 @@ impl LeaseTable {
             {
                 break;
             }
-            let room = self.fresh_room().min(max - offsets.len());
+            let room = self.fresh_room().min(self.rate_allowance(now));
+            let room = room.min(max - offsets.len());
             offsets.extend(self.reserve_followers(head.from, hwm, room, now));
         }
         offsets.sort_unstable();

@@ -33,7 +33,8 @@ pub enum Settle {
         /// The new duration, counted from now.
         visibility_ms: u64,
     },
-    /// The record never reached the application. It is due again at once, and the delivery does not count.
+    /// The record never reached the application. It is due again at once, the delivery does not count, and
+    /// its token is returned.
     Undeliver,
     /// The record was sent, and its consumer's connection ended before it confirmed that. The first
     /// time is taken for an accident. After that the delivery counts, since the record itself may
@@ -140,6 +141,9 @@ impl LeaseTable {
                 self.wait(job);
             }
             Settle::Undeliver => {
+                if let Some(bucket) = &mut self.bucket {
+                    bucket.refund(nonce, now);
+                }
                 (job.standing, job.deliveries) =
                     (Standing::Settled, job.deliveries.saturating_sub(1));
                 self.wait(job);

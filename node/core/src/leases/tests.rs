@@ -10,6 +10,7 @@ mod following;
 mod keys;
 mod model;
 mod orders;
+mod rate;
 mod reasons;
 mod retries;
 mod runs;

@@ -32,6 +32,11 @@ fn postpone_and_reject_keep_their_promises_in_every_order() {
 }
 
 #[test]
+fn a_rate_is_kept_and_used_up_in_every_order() {
+    assert!(report::suite(&narad_sim::rate::SUITE));
+}
+
+#[test]
 fn no_record_waits_beside_an_idle_consumer_in_any_order() {
     assert!(report::suite(&narad_sim::waking::SUITE));
 }

@@ -1,0 +1,209 @@
+//! A partition's share of its topic's `max_rate`: a token bucket, from which every lease takes one token.
+//!
+//! The bucket is neither saved nor moved. It begins empty, so no restart or move adds a token.
+//!
+//! Invariants: in any time, the leases that were not given back unread are at most the share's worth plus the burst
+//! (J13); a table that awaits its handover has no tokens, since the previous owner still spends its own.
+
+use super::{GrantedLease, LeaseTable, OffsetRange};
+use crate::consumers::LeaseHolderHash;
+use crate::defaults::{LEASES_MAX, RATE_BURST_MS};
+use crate::ids::{MonoMs, Nonce, Offset};
+use crate::meta::{Rate, Topic};
+use alloc::boxed::Box;
+use alloc::collections::VecDeque;
+use alloc::vec::Vec;
+
+/// The most recent leases whose tokens can be returned: as many as consumers hold by default.
+const RETURNABLE_MAX: usize = LEASES_MAX;
+
+/// One partition's part of a rate.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub struct RateShare {
+    /// The topic's rate.
+    pub rate: Rate,
+    /// The number of partitions that share it.
+    pub partitions: u32,
+}
+
+/// The bucket counts in *drops*, which are chosen so that a token and a millisecond's inflow are whole numbers.
+impl RateShare {
+    fn drops_per_token(self) -> u64 {
+        self.rate.per.ms() * u64::from(self.partitions.max(1))
+    }
+
+    fn drops_per_ms(self) -> u64 {
+        self.rate.count.max(1).into()
+    }
+
+    fn burst_drops(self) -> u64 {
+        self.drops_per_token()
+            .max(self.drops_per_ms() * RATE_BURST_MS)
+    }
+}
+
+impl Topic {
+    /// Each partition's share of the topic's `max_rate`.
+    pub fn rate_share(&self) -> Option<RateShare> {
+        let partitions = self.partitions.len() as u32;
+        (self.settings.max_rate).map(|rate| RateShare { rate, partitions })
+    }
+}
+
+#[derive(Clone, Debug, Hash)]
+pub(super) struct TokenBucket {
+    share: RateShare,
+    /// The drops in the bucket `at` that time.
+    drops: u64,
+    at: MonoMs,
+    /// The leases that have taken a token since the bucket was last full, oldest first.
+    spent: VecDeque<(Nonce, MonoMs)>,
+}
+
+impl TokenBucket {
+    const fn empty(share: RateShare, now: MonoMs) -> Self {
+        Self {
+            share,
+            drops: 0,
+            at: now,
+            spent: VecDeque::new(),
+        }
+    }
+
+    fn inflow(&self, from: MonoMs, to: MonoMs) -> u64 {
+        to.since(from).saturating_mul(self.share.drops_per_ms())
+    }
+
+    fn drops_at(&self, now: MonoMs) -> u64 {
+        let drops = self.drops.saturating_add(self.inflow(self.at, now));
+        drops.min(self.share.burst_drops())
+    }
+
+    fn refill(&mut self, now: MonoMs) {
+        (self.drops, self.at) = (self.drops_at(now), self.at.max(now));
+        if self.drops == self.share.burst_drops() {
+            self.spent.clear();
+        }
+    }
+
+    /// When the bucket has so many tokens. `None` if they do not fit.
+    fn time_of(&self, tokens: usize) -> Option<MonoMs> {
+        let wanted = tokens as u64 * self.share.drops_per_token();
+        let missing = wanted.saturating_sub(self.drops);
+        let wait_ms = missing.div_ceil(self.share.drops_per_ms());
+        (wanted <= self.share.burst_drops()).then_some(self.at.plus_ms(wait_ms))
+    }
+
+    /// Keeps the tokens that fit the new share's burst, and adds none.
+    fn change_share(&mut self, share: RateShare, now: MonoMs) {
+        let scaled = u128::from(self.drops_at(now)) * u128::from(share.drops_per_token())
+            / u128::from(self.share.drops_per_token());
+        *self = Self::empty(share, self.at.max(now));
+        self.drops = scaled.min(share.burst_drops().into()) as u64;
+    }
+
+    /// Takes a token for a lease, and returns whether there was one.
+    pub(super) fn spend(&mut self, nonce: Nonce, now: MonoMs) -> bool {
+        self.refill(now);
+        let Some(left) = self.drops.checked_sub(self.share.drops_per_token()) else {
+            return false;
+        };
+        if self.spent.len() == RETURNABLE_MAX {
+            self.spent.pop_front();
+        }
+        self.spent.push_back((nonce, self.at));
+        self.drops = left;
+        true
+    }
+
+    /// Leaves the bucket as if a lease had not been granted. That may return less than a token: the bucket would have
+    /// overflowed meanwhile, and a whole token would let the later leases exceed the burst.
+    pub(super) fn refund(&mut self, nonce: Nonce, now: MonoMs) {
+        self.refill(now);
+        let Some(place) = self.spent.iter().rposition(|(of, _)| *of == nonce) else {
+            return;
+        };
+        self.spent.remove(place);
+        let token = self.share.drops_per_token();
+        let later = (1..).zip(self.spent.range(place..).rev());
+        let owed = later
+            .map(|(leases, (_, at))| (leases * token).saturating_sub(self.inflow(*at, self.at)));
+        let most = (self.share.burst_drops()).saturating_sub(owed.max().unwrap_or(0));
+        self.drops = (self.drops + token).min(most).max(self.drops);
+    }
+
+    pub(super) fn memory_bytes(&self) -> u64 {
+        (size_of::<Self>() + self.spent.capacity() * size_of::<(Nonce, MonoMs)>()) as u64
+    }
+}
+
+impl LeaseTable {
+    /// Applies the partition's share of the topic's rate. The same share as before changes nothing.
+    pub fn set_rate(&mut self, share: Option<RateShare>, now: MonoMs) {
+        match (&mut self.bucket, share) {
+            (Some(bucket), Some(share)) if bucket.share == share => {}
+            (Some(bucket), Some(share)) => bucket.change_share(share, now),
+            (bucket, _) => *bucket = share.map(|share| Box::new(TokenBucket::empty(share, now))),
+        }
+    }
+
+    /// Drops the tokens of the time in which the previous owner could still spend.
+    pub(super) fn empty_bucket(&mut self, now: MonoMs) {
+        if let Some(bucket) = &mut self.bucket {
+            **bucket = TokenBucket::empty(bucket.share, now);
+        }
+    }
+
+    /// How many more records the rate allows now. Reserved ones will need their tokens.
+    pub(super) fn rate_allowance(&self, now: MonoMs) -> usize {
+        let Some(bucket) = &self.bucket else {
+            return usize::MAX;
+        };
+        let tokens = bucket.drops_at(now) / bucket.share.drops_per_token();
+        match self.is_in_charge() {
+            true => (tokens as usize).saturating_sub(self.reserved_count()),
+            false => 0,
+        }
+    }
+
+    /// When the rate allows another record, unless that takes the end of a read or of the handover.
+    pub(super) fn next_token_time(&self) -> Option<MonoMs> {
+        let bucket = self.bucket.as_ref().filter(|_| self.is_in_charge())?;
+        bucket.time_of(self.reserved_count() + 1)
+    }
+
+    fn without_rate<T>(&mut self, work: impl FnOnce(&mut Self) -> T) -> T {
+        let bucket = self.bucket.take();
+        let result = work(self);
+        self.bucket = bucket;
+        result
+    }
+
+    /// As [`Self::reserve_for_delivery`], for a caller that only moves the records. The rate and a low bound of leases
+    /// are meant for workers, so they do not hold for this call.
+    pub fn reserve_for_redrive(
+        &mut self,
+        now: MonoMs,
+        hwm: Offset,
+        max: usize,
+        is_empty: bool,
+    ) -> Vec<OffsetRange> {
+        let own = self.policy.max_leases;
+        self.policy.max_leases = own.max(LEASES_MAX as u32);
+        let runs = self.without_rate(|table| table.reserve_for_delivery(now, hwm, max, is_empty));
+        self.policy.max_leases = own;
+        runs
+    }
+
+    /// As [`Self::grant_to_holder`], but takes no token.
+    #[must_use]
+    pub fn grant_for_redrive(
+        &mut self,
+        holder: LeaseHolderHash,
+        offset: Offset,
+        now: MonoMs,
+        visibility_ms: u64,
+    ) -> Option<GrantedLease> {
+        self.without_rate(|table| table.grant_to_holder(holder, offset, now, visibility_ms))
+    }
+}
