@@ -10,7 +10,7 @@ use crate::convert::{
     check, list_len, read_full_topic, read_loss, read_node, read_topic, setting_to_wire,
     write_settings_view,
 };
-use crate::error::{ErrorCode, WireError, WireFault, denied};
+use crate::error::{ErrorCode, WireError, denied};
 use crate::read_fields;
 use crate::rpc::call_on;
 use crate::runtime::Runtime;
