@@ -51,7 +51,6 @@ pub mod user;
 pub mod work;
 
 use crate::process::memlock::MemlockBudget;
-use crate::units;
 use args::{Cli, Command};
 use clap::{CommandFactory, FromArgMatches};
 use connect::CliSession;
@@ -135,7 +134,7 @@ fn not_understood(error: &clap::Error) -> ExitCode {
     }
     let as_json = std::env::args_os().skip(1).any(|arg| arg == "--json");
     let text = error.to_string();
-    if !error.use_stderr() || (!as_json && crate::user_input::redact_tokens(&text) == text) {
+    if !error.use_stderr() || (!as_json && narad_text::user_input::redact_tokens(&text) == text) {
         error.exit();
     }
     let mut lines = text.lines().map(str::trim).filter(|line| !line.is_empty());

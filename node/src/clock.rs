@@ -8,7 +8,8 @@ use narad_core::leases::ClockSnapshot;
 use narad_core::retention::BootTime;
 use nix::time::{ClockId, clock_gettime};
 use std::sync::atomic::{AtomicI64, Ordering};
-use std::time::{SystemTime, UNIX_EPOCH};
+
+pub use narad_text::wall_clock::wall_ms;
 
 /// Milliseconds of CLOCK_BOOTTIME.
 ///
@@ -20,16 +21,6 @@ pub fn mono_ms() -> MonoMs {
     let seconds = u64::try_from(now.tv_sec()).unwrap_or(0);
     let nanos = u64::try_from(now.tv_nsec()).unwrap_or(0);
     MonoMs(seconds * 1_000 + nanos / 1_000_000)
-}
-
-/// Milliseconds since the Unix epoch; 0 when the clock stands before it.
-#[must_use]
-pub fn wall_ms() -> WallMs {
-    let since = SystemTime::now()
-        .duration_since(UNIX_EPOCH)
-        .unwrap_or_default();
-    let ms = u64::try_from(since.as_millis()).unwrap_or(u64::MAX);
-    WallMs(ms.saturating_add_signed(crate::failpoint::injected_clock_shift_ms()))
 }
 
 /// When the machine booted, as the wall clock has it now.

@@ -70,24 +70,6 @@ pub(crate) fn should_drop_reply(command: &Command) -> bool {
     lost
 }
 
-/// By how much a test has shifted the wall clock, in ms: the number in the file that `NARAD_CLOCK_FILE` names.
-pub(crate) fn injected_clock_shift_ms() -> i64 {
-    static FILE: std::sync::LazyLock<Option<std::ffi::OsString>> =
-        std::sync::LazyLock::new(|| std::env::var_os("NARAD_CLOCK_FILE"));
-    let read = || {
-        std::fs::read_to_string(FILE.as_ref()?)
-            .ok()?
-            .trim()
-            .parse()
-            .ok()
-    };
-    if cfg!(debug_assertions) {
-        read().unwrap_or(0)
-    } else {
-        0
-    }
-}
-
 /// A test's override for the duration of long polls between nodes: `NARAD_POLL_PARK_MS`.
 pub(crate) fn long_poll_override_ms() -> Option<u32> {
     let read = || std::env::var("NARAD_POLL_PARK_MS").ok()?.parse().ok();

@@ -5,16 +5,16 @@
 pub(crate) mod quota;
 pub(crate) mod refusal;
 
-pub(crate) use crate::names::truncated_and_redacted;
-use crate::names::{self, NAME_MAX_BYTES};
-use crate::units;
+use crate::names;
 use narad_core::defaults::{APPEND_MIN_FREE_DISK_BYTES, DISK_FULL_BYTES};
 use narad_core::features::Feature;
 use narad_core::ids::{CopyId, NodeId, PartitionIndex, PartitionKey, TopicId};
 use narad_core::meta::{Member, MetaState};
 use narad_storage::{AppendError, StorageError};
+use narad_text::names::NAME_MAX_BYTES;
+pub(crate) use narad_text::names::truncated_and_redacted;
+use narad_text::units;
 use narad_wire::error::{ErrorCode, WireError, WireFault};
-use narad_wire::view::PartitionView;
 use std::path::Path;
 
 /// Fails if a name in a request exceeds the length limit.
@@ -195,15 +195,6 @@ pub(crate) fn append_outcome_unknown(key: PartitionKey) -> WireFault {
         ),
     )
     .hint("send them again; they may then be delivered twice")
-}
-
-/// Explains why a topic description has no statistics for a partition.
-pub(crate) fn explain_missing_partition_stats(topic: &str, partition: &PartitionView) -> String {
-    let (index, owner) = (partition.index, &partition.owner);
-    match partition.failure.as_str() {
-        "" => format!("{owner}, the owner of {topic}/{index}, does not answer"),
-        failure => format!("{owner} cannot serve {topic}/{index}: {failure}"),
-    }
 }
 
 /// The error for a partition whose log is still being opened.

@@ -44,6 +44,6 @@ pub mod serve;
 pub mod shard;
 mod sqs;
 mod task;
-pub mod time_parsing;
-pub mod units;
-pub mod user_input;
+
+// These modules keep the paths under which earlier releases exported them.
+pub use narad_text::{time_parsing, units, user_input};

@@ -11,28 +11,16 @@ use crate::limits::TOPIC_LOOKUP_TIMEOUT_MS;
 use futures::future::{Either, select};
 use glommio::timer::sleep;
 use narad_core::features::Feature;
-use narad_core::ids::{PartitionIndex, TopicName};
+use narad_core::ids::PartitionIndex;
 use narad_core::meta::{MetaState, Topic};
 use narad_core::plural::count_with_noun;
+use narad_text::names::parse_topic_name;
 use narad_wire::error::{ErrorCode, WireFault};
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
 const WAIT: Duration = Duration::from_millis(TOPIC_LOOKUP_TIMEOUT_MS);
-
-/// Parses and validates a topic name.
-pub(crate) fn parse_topic_name(name: &str) -> Result<TopicName, WireFault> {
-    TopicName::parse(name).map_err(|error| {
-        faults::invalid(
-            format!(
-                "the topic name {:?} {error}",
-                faults::truncated_and_redacted(name)
-            ),
-            "choose another name",
-        )
-    })
-}
 
 /// Looks a topic up by name in this node's applied metadata.
 pub(crate) fn topic_in_local_metadata(

@@ -1,4 +1,4 @@
-//! Formats names for errors and logs: resolves topic ids to names, and sanitises names that clients send.
+//! Resolves topic ids to names, for errors and logs.
 
 use narad_core::ids::{PartitionKey, TopicId, TopicName};
 use narad_core::meta::MetaState;
@@ -32,15 +32,4 @@ pub(crate) fn topic_in_log_line(line: &str) -> Option<TopicName> {
     let values = line.split("=t").skip(1).chain(line.split("[0mt").skip(1));
     let mut ids = values.filter_map(|value| value.split_once('/')?.0.parse().ok());
     topic(TopicId(ids.next()?))
-}
-
-/// Longest name of any kind, such as a topic's or a user's, in bytes.
-pub(crate) const NAME_MAX_BYTES: usize = 255;
-
-/// Makes a client-supplied name safe to quote: limits its length and hides any token.
-pub(crate) fn truncated_and_redacted(text: &str) -> &str {
-    if text.contains("narad~") {
-        return "(a token)";
-    }
-    &text[..text.floor_char_boundary(NAME_MAX_BYTES)]
 }

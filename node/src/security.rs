@@ -1,12 +1,11 @@
 //! The TLS and login state that a node's executors share.
 
 pub(crate) mod audit;
-pub(crate) mod chain;
 pub(crate) mod secrets;
 
 use crate::config::{BootstrapMode, Config, ConfigErrors, ConfigProblem};
-use chain::CertificateChain;
 use narad_core::access::Principal;
+use narad_text::certificates::CertificateChain;
 use narad_wire::bulk::BulkTls;
 use narad_wire::tls::{Certificates, Side, Tls, TlsError};
 use prometheus_client::metrics::gauge::Gauge;

@@ -157,8 +157,9 @@ impl Api {
             status: RedriveStatus::Running,
             report: None,
         };
-        let why =
-            |one: &PartitionView| faults::explain_missing_partition_stats(from.name.as_str(), one);
+        let why = |one: &PartitionView| {
+            narad_text::names::explain_missing_partition_stats(from.name.as_str(), one)
+        };
         let left_out = counts
             .unknown
             .iter()

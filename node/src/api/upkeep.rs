@@ -84,7 +84,7 @@ impl Api {
         let largest: Vec<_> = sizes
             .iter()
             .take(LARGEST_NAMED)
-            .map(|(name, bytes)| format!("{name} {}", crate::units::format_size(*bytes)))
+            .map(|(name, bytes)| format!("{name} {}", narad_text::units::format_size(*bytes)))
             .collect();
         let mut advice = format!(
             "; narad topic trim TOPIC frees acknowledged records (largest on {}: {})",
@@ -99,7 +99,7 @@ impl Api {
             let (bytes, name, partition, offset) = worst;
             advice += &format!(
                 "; the unfinished record {offset} of {name}/{partition} keeps {} of acked records, see narad topic describe {name}",
-                crate::units::format_size(bytes)
+                narad_text::units::format_size(bytes)
             );
         }
         full.for_each(|fault| fault.hint.push_str(&advice));

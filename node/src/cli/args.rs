@@ -10,11 +10,11 @@ use super::offline::{DumpArgs, VerifyArgs};
 use super::queues::{CancelArgs, PurgeArgs, RecordLocationArgs};
 use super::rescue::{RecoverQuorumArgs, SalvageArgs};
 pub use super::settings::TopicSettingArgs;
-use super::units::{parse_byte_rate_limit, parse_ms, parse_seconds};
 use crate::config::ServeArgs;
-use crate::time_parsing::parse_timestamp_or_age;
-use crate::user_input::tilde_path_parser;
 use clap::{Args, Parser, Subcommand};
+use narad_text::time_parsing::parse_timestamp_or_age;
+use narad_text::units::{parse_byte_rate_limit, parse_ms, parse_seconds};
+use narad_text::user_input::tilde_path_parser;
 use std::path::PathBuf;
 use std::time::Duration;
 

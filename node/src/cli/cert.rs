@@ -6,11 +6,11 @@ use super::contexts::GlobalArgs;
 use super::error::{CliError, CliResult};
 use super::files::{cannot_write_error, replace_atomically};
 use super::output::{ProgressDisplay, render_table, table_with_headers};
-use crate::security::chain;
-use crate::units::parse_seconds;
 use issuer::CertificateIssuer;
 use narad_core::access::Principal;
 use narad_core::ids::NodeId;
+use narad_text::certificates;
+use narad_text::units::parse_seconds;
 use narad_wire::tls::{self, CA_FILE, File, NODE_NAME};
 use rcgen::{BasicConstraints, CertificateParams, DnType, IsCa, KeyPair, KeyUsagePurpose};
 use std::collections::BTreeSet;
@@ -89,10 +89,10 @@ pub(super) fn run_cert_command(command: CertCommand, global: &GlobalArgs) -> Cli
     let files = match command {
         CertCommand::Ca { rotate, lifetime } => vec![authority(dir, rotate, lifetime, note)?],
         CertCommand::Node { leaves, host } => {
-            let mut hosts = crate::user_input::split_list(&host);
+            let mut hosts = narad_text::user_input::split_list(&host);
             if let Some(wrong) = hosts
                 .iter()
-                .find(|host| !crate::user_input::is_valid_host(host.trim_start_matches("*.")))
+                .find(|host| !narad_text::user_input::is_valid_host(host.trim_start_matches("*.")))
             {
                 return Err(CliError::usage(
                     format!("{wrong:?} is no host"),
@@ -246,14 +246,17 @@ fn show(files: &[PathBuf], most: usize, as_json: bool) -> CliResult {
             Vec::new()
         });
         for der in certificates.iter().take(most) {
-            let parsed = chain::parse_der_certificate(der);
+            let parsed = certificates::parse_der_certificate(der);
             let is_ca = path.ends_with(CA_FILE) || parsed.as_ref().is_some_and(|one| one.is_ca());
             let holder = match tls::holder(der) {
                 Principal::Nobody if is_ca => "authority".into(),
                 holder => holder.to_string(),
             };
-            let expires =
-                chain::format_rfc3339(parsed.as_ref().map_or(0, chain::certificate_expiry_s));
+            let expires = certificates::format_rfc3339(
+                parsed
+                    .as_ref()
+                    .map_or(0, certificates::certificate_expiry_s),
+            );
             let file = path.display().to_string();
             all.push(serde_json::json!({ "file": file, "for": holder, "expires": expires }));
             rows.add_row([file, holder, expires]);

@@ -4,8 +4,9 @@ use super::connect::CliSession;
 use super::error::CliResult;
 use super::interrupt::Interrupt;
 use super::output::{BufferedStdout, render_table, table_with_headers, wrap_text};
-use super::{screen, units};
+use super::screen;
 use clap::{Args, ValueEnum};
+use narad_text::units;
 use narad_wire::view::{Attach, AttachedView, ChildView};
 use serde_json::json;
 

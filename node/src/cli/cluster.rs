@@ -13,8 +13,8 @@ use super::moves;
 use super::output::{BufferedStdout, render_table, table_with_headers, wrap_text};
 use super::plan::format_move_plan;
 use super::screen;
-use super::units;
 use narad_core::ids::PartitionIndex;
+use narad_text::units;
 use narad_wire::client::{MemberView, MembersView};
 use serde_json::json;
 

@@ -6,7 +6,7 @@
 use super::contexts::GlobalArgs;
 use super::error::{CliError, CliResult};
 use super::output::ProgressDisplay;
-use crate::user_input;
+use narad_text::user_input;
 use narad_wire::client::{Client, ClientOptions};
 use narad_wire::runtime::Tokio;
 use std::ops::Deref;

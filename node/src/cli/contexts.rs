@@ -5,11 +5,11 @@
 
 use super::error::{CliError, CliResult};
 use super::output::{BufferedStdout, ProgressDisplay, render_table, table_with_headers};
-use super::units::parse_seconds;
-use crate::user_input::spelling::{closest_known_name, did_you_mean_hint};
-use crate::user_input::{self, tilde_path_parser};
 use clap::Args;
 use narad_core::ids::NodeId;
+use narad_text::units::parse_seconds;
+use narad_text::user_input::spelling::{closest_known_name, did_you_mean_hint};
+use narad_text::user_input::{self, tilde_path_parser};
 use narad_wire::credentials::{Credentials, Secret, Sources, read_text};
 use narad_wire::tls::TlsMode;
 use serde::{Deserialize, Serialize};

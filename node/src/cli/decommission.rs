@@ -11,7 +11,7 @@ use super::interrupt::Interrupt;
 use super::output::{BufferedStdout, ProgressDisplay};
 use super::plan::{format_totals, totals};
 use super::precheck;
-use super::units;
+use narad_text::units;
 use narad_wire::client::{FullMovesView, MembersView, PlanView};
 use narad_wire::error::WireError;
 use std::time::Instant;

@@ -7,8 +7,8 @@
 use super::connect::CliSession;
 use super::error::{CliError, CliResult};
 use super::output::BufferedStdout;
-use super::units;
 use crate::control::registration::refused;
+use narad_text::units;
 use narad_wire::error::WireError;
 use narad_wire::view::{FullMoveView, FullMovesView};
 use serde_json::json;

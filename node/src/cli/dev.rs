@@ -22,7 +22,7 @@ pub(super) fn with_dev_defaults(args: ServeArgs) -> ServeArgs {
     }
     let id = args.node_id.clone().unwrap_or("dev".into());
     let listen = args.listen.clone().unwrap_or(DEFAULT_SERVER.into());
-    let http = crate::user_input::split_host_and_port(&listen)
+    let http = narad_text::user_input::split_host_and_port(&listen)
         .ok()
         .and_then(|(host, port)| Some(format!("{host}:{}", port.checked_add(2)?)));
     let peers = args.join.is_none().then(|| vec![format!("{id}={listen}")]);

@@ -92,7 +92,7 @@ impl CliError {
             return;
         }
         let [message, hint] =
-            [&self.message, &self.hint].map(|text| crate::user_input::redact_tokens(text));
+            [&self.message, &self.hint].map(|text| narad_text::user_input::redact_tokens(text));
         if as_json {
             let body = json!({"error": {"code": self.code, "message": message, "hint": hint}});
             eprintln!("{body}");

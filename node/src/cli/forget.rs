@@ -6,9 +6,9 @@
 use super::connect::CliSession;
 use super::error::{CliError, CliResult};
 use super::output::BufferedStdout;
-use super::units;
 use crate::control::registration::refused;
 use narad_core::plural::count_with_noun;
+use narad_text::units;
 use narad_wire::client::{LossView, LostCopyView, LostPartitionView};
 use narad_wire::error::WireError;
 use serde_json::json;

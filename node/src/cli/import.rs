@@ -14,11 +14,11 @@ mod target;
 use super::connect::CliSession;
 use super::error::{CliError, CliResult};
 use super::output::ProgressDisplay;
-use crate::user_input::tilde_path_parser;
 use copy::PartitionImport;
 use narad_core::fanout::DELAY_MIN_MS;
 use narad_core::ids::TopicName;
 use narad_core::plural::count_with_noun;
+use narad_text::user_input::tilde_path_parser;
 use narad_wire::error::ErrorCode;
 use narad_wire::tls::rustls::pki_types::CertificateDer;
 use narad_wire::tls::{CA_FILE, File};
@@ -125,7 +125,10 @@ pub(super) async fn run_import_command(session: &CliSession, args: ImportArgs) -
     for topic in &args.topics {
         names.push(match topic.split_once('=') {
             Some((there, here)) => {
-                state.set_destination_name(there, crate::lookup::parse_topic_name(here)?.as_str());
+                state.set_destination_name(
+                    there,
+                    narad_text::names::parse_topic_name(here)?.as_str(),
+                );
                 there.into()
             }
             None => topic.clone(),
@@ -170,9 +173,10 @@ fn lasting(result: CliResult) -> CliResult<Option<CliError>> {
 
 impl Import<'_> {
     async fn topic(&mut self, there: &str) -> CliResult {
-        let name = crate::lookup::parse_topic_name(&self.state.destination_name(there)).map_err(
-            |fault| fault.hint("import it under another name: narad import … -- OLD=NEW"),
-        )?;
+        let name = narad_text::names::parse_topic_name(&self.state.destination_name(there))
+            .map_err(|fault| {
+                fault.hint("import it under another name: narad import … -- OLD=NEW")
+            })?;
         let Some(topic) = self.from.fetch_topic_if_exists(there).await? else {
             let names = self.from.topic_names().await?;
             self.abandon(|topic, _| topic == there);

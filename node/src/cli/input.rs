@@ -2,17 +2,17 @@
 
 use super::error::{CliError, CliResult};
 use super::lines::InputLineBatch;
-use super::units::{parse_byte_rate_limit, parse_size};
-use crate::clock::wall_ms;
 use crate::http::LINE_NAMES;
-use crate::http::extras::{merge_request_wide_options, shared_dedup_id_error};
-use crate::http::fields::{self, CheckedJsonParser};
-use crate::http::input_error::InputError;
-use crate::http::line::NewRecord;
-use crate::user_input::tilde_path_parser;
 use clap::Args;
 use narad_core::ids::WallMs;
 use narad_core::record::{EXTRAS_MAX_BYTES, Extras, Fields, Record, Sender};
+use narad_text::json::extras::{merge_request_wide_options, shared_dedup_id_error};
+use narad_text::json::fields::{self, CheckedJsonParser};
+use narad_text::json::input_error::InputError;
+use narad_text::json::line::NewRecord;
+use narad_text::units::{parse_byte_rate_limit, parse_size};
+use narad_text::user_input::tilde_path_parser;
+use narad_text::wall_clock::wall_ms;
 use narad_wire::text::WideEncoding;
 use narad_wire::view::TopicView;
 use std::path::PathBuf;
@@ -39,7 +39,8 @@ pub(super) fn clamp_time_to_retention(mut record: Record, topic: &TopicView) -> 
 
 /// Parses `NAME=VALUE`.
 pub(super) fn parse_header(text: &str) -> Result<(String, String), String> {
-    let (name, value) = crate::user_input::header(text.as_bytes()).ok_or("write NAME=VALUE")?;
+    let (name, value) =
+        narad_text::user_input::header(text.as_bytes()).ok_or("write NAME=VALUE")?;
     Ok((
         String::from_utf8_lossy(name).into(),
         String::from_utf8_lossy(value).into(),
@@ -48,7 +49,7 @@ pub(super) fn parse_header(text: &str) -> Result<(String, String), String> {
 
 /// Parses a delay in ms. Other queues count seconds, so a bare number would run a job far too early.
 pub(super) fn parse_delay(text: &str) -> Result<u64, String> {
-    crate::units::parse_duration_requiring_unit(text)
+    narad_text::units::parse_duration_requiring_unit(text)
 }
 
 /// The arguments of `narad produce`.
@@ -81,7 +82,7 @@ pub struct ProduceArgs {
     #[arg(long, value_name = "TIME", value_parser = super::input::parse_delay, conflicts_with = "at")]
     pub delay: Option<u64>,
     /// Deliver them only from this time on, as in 2027-01-31T06:00:00Z
-    #[arg(long, value_name = "TIME", value_parser = crate::time_parsing::parse_due_time)]
+    #[arg(long, value_name = "TIME", value_parser = narad_text::time_parsing::parse_due_time)]
     pub at: Option<u64>,
     /// The id of the one record; within the topic's window, or until it is done, a repeat with this key and id is not stored
     #[arg(long, value_name = "ID")]

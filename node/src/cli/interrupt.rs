@@ -5,8 +5,8 @@
 //! call of the command is interrupted half-way.
 
 use super::error::{CliError, CliResult};
-use crate::process::signals::SIGNAL_DEBOUNCE;
 use futures::future::{Either, select};
+use narad_text::user_input::SIGNAL_DEBOUNCE;
 use nix::sys::signal::{SigSet, Signal};
 use std::future::poll_fn;
 use std::pin::pin;

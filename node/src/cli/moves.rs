@@ -10,8 +10,8 @@ use super::error::{CliError, CliResult};
 use super::interrupt::Interrupt;
 use super::output::{BufferedStdout, ProgressDisplay, render_table, table_with_headers};
 use super::screen::{self, REFRESH_INTERVAL};
-use super::units;
 use narad_core::moves::bottleneck::{Bottleneck, CopyTimes};
+use narad_text::units;
 use narad_wire::client::{FullMoveView, FullMovesView, MoveView};
 use std::time::{Duration, Instant};
 

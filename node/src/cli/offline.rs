@@ -5,12 +5,12 @@
 
 use super::error::{CliError, CliResult};
 use super::output::{BufferedStdout, render_table, table_with_headers};
-use super::units;
-use crate::user_input::tilde_path_parser;
 use clap::Args;
 use narad_core::plural::count_with_noun;
 use narad_storage::StorageError;
 use narad_storage::offline::{self, LogReport, Report};
+use narad_text::units;
+use narad_text::user_input::tilde_path_parser;
 use serde_json::json;
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};

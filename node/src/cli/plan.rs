@@ -1,8 +1,8 @@
 //! Formats a plan of partition moves as a table with notes.
 
 use super::output::{render_table, table_with_headers};
-use super::units;
 use narad_core::plural::count_with_noun;
+use narad_text::units;
 use narad_wire::client::PlanView;
 
 /// The number of partitions that have to move, their known bytes, and whether that is all of their size.

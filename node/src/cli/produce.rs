@@ -11,13 +11,13 @@ use super::lines::{BATCH_TARGET_BYTES, BatchLimits, InputLineBatch, ProduceInput
 use super::output::{BufferedStdout, ProgressDisplay};
 use super::refused::RefusedRecords;
 use super::totals::ThroughputTotals;
-use super::units;
 use futures::FutureExt;
 use futures::future::select;
 use futures::stream::{FuturesUnordered, StreamExt};
 use narad_core::ids::PartitionIndex;
 use narad_core::plural::count_with_noun;
 use narad_core::record::Record;
+use narad_text::units;
 use narad_wire::client::{Produced, RoundRobinProducer, Stored};
 use narad_wire::error::{ErrorCode, WireError, WireFault};
 use narad_wire::runtime::Tokio;

@@ -7,8 +7,9 @@ use super::interrupt::Interrupt;
 use super::output::{
     BufferedStdout, ProgressDisplay, escape_bytes, print_result, render_table, table_with_headers,
 };
-use super::{screen, units};
+use super::screen;
 use narad_core::plural::count_with_noun;
+use narad_text::units;
 use narad_wire::client::{CancelOutcome, ConsumersView, JobAction, PurgeView, Unreached};
 use serde_json::json;
 use std::io::IsTerminal;

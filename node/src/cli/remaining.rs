@@ -4,8 +4,8 @@
 
 use super::connect::CliSession;
 use super::error::{CliError, CliResult};
-use super::units;
 use narad_core::plural::count_with_noun;
+use narad_text::units;
 use narad_wire::client::TopicView;
 use serde::Serialize;
 use std::time::{Duration, SystemTime};

@@ -9,10 +9,10 @@ use super::error::{CliError, CliResult};
 use super::interrupt::Interrupt;
 use super::output::{BufferedStdout, ProgressDisplay, bytes_as_text_or_hex};
 use super::totals::ThroughputTotals;
-use super::units;
 use narad_core::ids::{Offset, PartitionIndex, WallMs};
 use narad_core::plural::count_with_noun;
 use narad_core::record::Record;
+use narad_text::units;
 use narad_wire::client::calls::ReplayRequest;
 use narad_wire::limits::READ_MAX_BYTES;
 use serde_json::{Map, Value};
@@ -200,7 +200,8 @@ pub(super) fn record_json(offset: u64, record: &Record) -> Value {
     line.insert("offset".into(), offset.into());
     insert_json_key_and_value(&mut line, record.key.as_deref(), &record.value);
     line.insert("time_ms".into(), record.time.0.into());
-    if let Some(headers) = crate::http::extras::record_headers_as_json(record.extras.as_ref()) {
+    if let Some(headers) = narad_text::json::extras::record_headers_as_json(record.extras.as_ref())
+    {
         line.insert("headers".into(), serde_json::json!(headers));
     }
     line.extend(record.extras.at().map(|at| ("at_ms".into(), at.0.into())));

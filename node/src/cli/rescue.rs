@@ -6,15 +6,15 @@
 use super::contexts::GlobalArgs;
 use super::error::{CliError, CliResult};
 use super::output::BufferedStdout;
-use super::units;
 use crate::control;
 use crate::data_dir::{self, DataDir, DataDirError, restored};
 use crate::salvage::{self, SalvageError, SalvageScope};
-use crate::user_input::tilde_path_parser;
 use clap::Args;
 use narad_core::ids::NodeIncarnation;
 use narad_core::plural::count_with_noun;
 use narad_raft::rescue::{self, RescueError, Standing};
+use narad_text::units;
+use narad_text::user_input::tilde_path_parser;
 use narad_wire::pool::PeerPool;
 use serde_json::json;
 use std::path::{Path, PathBuf};

@@ -5,8 +5,8 @@
 use super::connect::CliSession;
 use super::error::{CliError, CliResult};
 use super::output::{BufferedStdout, ProgressDisplay};
-use super::units;
 use narad_core::plural::count_with_noun;
+use narad_text::units;
 use narad_wire::view::{Count, Expiring, Retention, Settings};
 use serde_json::json;
 use std::time::{Duration, UNIX_EPOCH};

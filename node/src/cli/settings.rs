@@ -1,7 +1,7 @@
 //! The flags for a topic's settings.
 
-use crate::units::{normalize_backoff_text, parse_ms, parse_size};
 use narad_core::meta::Setting;
+use narad_text::units::{normalize_backoff_text, parse_ms, parse_size};
 use narad_wire::view::Settings;
 
 fn size<T: TryFrom<u64>>(text: &str) -> Result<T, String> {
@@ -28,7 +28,7 @@ macro_rules! parser {
         normalize_backoff_text
     };
     (N, $sent:ty) => {
-        crate::user_input::number::parse_integer::<$sent>
+        narad_text::user_input::number::parse_integer::<$sent>
     };
     (BOOL, $sent:ty) => {
         clap::builder::BoolishValueParser::new()

@@ -5,7 +5,7 @@
 //! and a drain that is blocked or stands still has none.
 
 use super::plan::totals;
-use super::units;
+use narad_text::units;
 use narad_wire::client::{FullMovesView, MemberView, PlanView};
 use std::collections::{BTreeMap, VecDeque};
 use std::fmt;

@@ -2,7 +2,7 @@
 //!
 //! Invariants: all commands use the same names for their totals, in text and in JSON.
 
-use super::units;
+use narad_text::units;
 use serde_json::{Map, Value};
 use std::time::Duration;
 

@@ -3,10 +3,10 @@
 use super::connect::CliSession;
 use super::error::{CliError, CliResult};
 use super::output::print_result;
-use crate::clock::wall_ms;
-use crate::units;
 use futures::future::join_all;
 use narad_core::plural::count_with_noun;
+use narad_text::units;
+use narad_text::wall_clock::wall_ms;
 use narad_wire::error::WireError;
 use serde_json::{Value, json};
 use std::collections::BTreeMap;

@@ -17,12 +17,12 @@ use super::interrupt::run_until_cancelled;
 use super::pipe::reader_is_gone;
 use super::remaining::{self, RemainingRecordCounts};
 use super::totals::ThroughputTotals;
-use super::units::{self, parse_ms, parse_seconds};
-use crate::process::signals::SIGNAL_DEBOUNCE;
 use command::{ChildProcessExit, SpawnError};
 use futures::future::{join_all, pending};
 use narad_core::defaults::VISIBILITY_MAX_MS;
 use narad_core::plural::count_with_noun;
+use narad_text::units::{self, parse_ms, parse_seconds};
+use narad_text::user_input::SIGNAL_DEBOUNCE;
 use narad_wire::client::{
     Failure, Task, Topics, WorkerOptions, WorkerStats, default_consumer_name, set_consumer_name,
 };

@@ -5,8 +5,8 @@
 use super::place::BindAddresses;
 use super::problems::ConfigProblemCollector;
 use super::{BootstrapMode, ServeArgs};
-use crate::user_input;
 use narad_core::ids::NodeId;
+use narad_text::user_input;
 use std::net::{IpAddr, SocketAddr, ToSocketAddrs, UdpSocket};
 
 /// The advertised `host:port` for RPC, for partition copies, and for HTTP (empty without that port).

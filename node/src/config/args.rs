@@ -5,10 +5,10 @@
 //! Invariants: a setting has one name everywhere (`--freeze-ttl-ms`,
 //! `NARAD_FREEZE_TTL_MS`, `freeze_ttl_ms`), and a flag beats a variable, which beats the file.
 
-use crate::units::{parse_byte_rate, parse_ms, parse_size};
-use crate::user_input::number::parse_integer;
-use crate::user_input::tilde_path_parser;
 use clap::builder::BoolishValueParser;
+use narad_text::units::{parse_byte_rate, parse_ms, parse_size};
+use narad_text::user_input::number::parse_integer;
+use narad_text::user_input::tilde_path_parser;
 use serde::Deserialize;
 use std::path::PathBuf;
 

@@ -4,9 +4,10 @@
 
 use super::problems::ConfigProblemCollector;
 use super::{BootstrapMode, CpuPinning, ServeArgs};
-use crate::{limits, user_input};
+use crate::limits;
 use narad_core::budget::min_memory_budget_bytes;
 use narad_core::ids::NodeId;
+use narad_text::user_input;
 use std::collections::BTreeSet;
 use std::net::{SocketAddr, ToSocketAddrs};
 

@@ -53,7 +53,7 @@ impl SecuritySettings {
             || "needs --access required, or callers without a login would see everything".into(),
         );
         let certs_dir = args.certs_dir.clone().filter(|_| on).and_then(|dir| {
-            crate::user_input::expand_tilde(dir)
+            narad_text::user_input::expand_tilde(dir)
                 .map_err(|why| problems.add("--certs-dir", why))
                 .ok()
         });

@@ -163,8 +163,8 @@ impl DirectoryCopy {
         if bytes > free {
             return Err(at(&self.to)(io::Error::other(format!(
                 "it needs {}, and {} are free",
-                crate::units::format_size(bytes),
-                crate::units::format_size(free)
+                narad_text::units::format_size(bytes),
+                narad_text::units::format_size(free)
             ))));
         }
         Ok(())

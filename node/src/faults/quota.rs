@@ -1,7 +1,7 @@
 //! The refusal of a produce at a topic's quota, with what frees space under that topic's settings.
 
-use crate::units::{format_millis, format_size};
 use narad_core::meta::Topic;
+use narad_text::units::{format_millis, format_size};
 use narad_wire::error::{ErrorCode, WireFault};
 
 /// The refusal for a topic that has reached its quota; `None` if it has none.

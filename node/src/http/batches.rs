@@ -2,11 +2,11 @@
 
 use super::bodies::{BatchRequestBody, JsonLinesResponse};
 use super::call::HttpCall;
-use super::line::{DecodedJsonRecord, NewRecord};
 use super::outcomes::{BatchOutcomesResponse, Outcome, build_batch_response};
 use super::records::{self, Destination, LeaseParams, Message};
 use super::reply::HandlerResult;
 use crate::shard::placed::ProducedRecordOutcome;
+use narad_text::json::line::{DecodedJsonRecord, NewRecord};
 use schemars::JsonSchema;
 use serde::Deserialize;
 

@@ -1,15 +1,15 @@
 //! The kinds of request and response bodies. Each reads or writes itself and describes itself for OpenAPI.
 
-use super::fields::{self, CheckedJsonParser};
-use super::ignored::IgnoredNames;
 use super::limits;
-use super::line::PRINTED_RECORD_FIELDS;
-use super::options::{AcceptedFieldNames, ListKnownOptionsFn};
 use super::reply::{
     HandlerResult, JSON_CONTENT_TYPE, Problem, Reply, empty_response, json_response,
     response_with_body,
 };
 use hyper::body::Bytes;
+use narad_text::json::fields::{self, CheckedJsonParser};
+use narad_text::json::ignored::IgnoredNames;
+use narad_text::json::line::PRINTED_RECORD_FIELDS;
+use narad_text::json::options::{AcceptedFieldNames, ListKnownOptionsFn};
 use narad_wire::limits::BATCH_MAX_RECORDS;
 use schemars::{JsonSchema, SchemaGenerator};
 use serde::de::DeserializeOwned;

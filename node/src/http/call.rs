@@ -2,7 +2,6 @@
 
 use super::bodies::{RequestBody, ResponseBody};
 use super::connection::HttpConnection;
-use super::ignored::IgnoredNames;
 use super::limits;
 use super::query::RouteInputs;
 use super::reply::{HandlerResult, Problem, Reply};
@@ -13,6 +12,7 @@ use hyper::body::{Body, Bytes, Incoming};
 use hyper::header::{CONTENT_ENCODING, TRANSFER_ENCODING};
 use hyper::http::request::Parts;
 use narad_core::access::Operation;
+use narad_text::json::ignored::IgnoredNames;
 use narad_wire::error::WireFault;
 use narad_wire::rpc::{MemoryReservation, MemoryShare};
 use serde::de::DeserializeOwned;

@@ -2,7 +2,6 @@
 
 use super::bodies::{BatchRequestBody, EmptyResponse};
 use super::call::HttpCall;
-use super::input_error::quote_truncated;
 use super::outcomes::{BatchOutcomesResponse, Outcome, build_batch_response};
 use super::query::parse_lease_ms;
 use super::reply::{HandlerResult, Problem};
@@ -10,6 +9,7 @@ use crate::consumers::owners::SettleResults;
 use crate::messages::{self, LeaseRef, Settle};
 use crate::metrics::Call as Counted;
 use narad_core::ids::{Nonce, Offset, PartitionIndex};
+use narad_text::json::input_error::quote_truncated;
 use narad_wire::error::{ErrorCode, WireFault};
 use schemars::JsonSchema;
 use serde::Deserialize;
@@ -182,7 +182,7 @@ impl SettleParams for Ack {
         let hint = "extend is false to ack, true or 1 to extend, 0 to give back; visibility goes with extend=true, delay with extend=0";
         let how = match (
             self.extend.as_str(),
-            crate::user_input::parse_boolean(&self.extend),
+            narad_text::user_input::parse_boolean(&self.extend),
         ) {
             ("0", _) => self.later.how()?,
             ("", _) | (_, Some(false)) => Settle::Ack,
@@ -255,7 +255,9 @@ async fn settle(
             .first()
             .and_then(|line| line.reason.as_ref())
             .filter(|_| has_failed);
-        let own = own.cloned().map(super::scalar::json_to_unquoted_text);
+        let own = own
+            .cloned()
+            .map(narad_text::json::scalar::json_to_unquoted_text);
         let said = messages::SettleAction::new(how, own.as_deref().unwrap_or(verdict.reason()))?;
         let leases = leases.by_ref().take(run.len()).collect();
         let results = api.settle_or_extend_leases(topic, said, leases, false, verdict.consumer());

@@ -16,14 +16,6 @@ pub(super) const BUFFER_MAX_BYTES: usize = 64 << 10;
 pub(super) const PARAMETER_BODY_MAX_BYTES: usize = 4 << 10;
 /// Most parameters in a query or form. Each unknown one is compared with every option, also for a caller without a login.
 pub(super) const QUERY_PARAMETERS_MAX: usize = 100;
-/// Most distinct unknown fields in a body. Each is compared with every option, which blocks the shard.
-pub(super) const UNKNOWN_JSON_FIELDS_MAX: usize = 500;
-/// Most ignored names in a response header. Proxies allow some 4 KiB for all headers.
-pub(super) const IGNORED_NAMES_TOLD_MAX: usize = 16;
-/// Longest ignored name in that header or the log, after escaping. Real options are shorter.
-pub(super) const IGNORED_NAME_MAX_BYTES: usize = 64;
-/// Most ignored names that are logged for one route, since a cache buster may be a new name in every request.
-pub(super) const IGNORED_NAMES_LOGGED_MAX: usize = 32;
 /// How long a new connection may take to send its first request.
 pub(super) const FIRST_REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long a client may take to read an answer and send its next request. Client pools close idle connections after 90 s.

@@ -1,16 +1,18 @@
 //! Reads a route's parameters by their JSON Schema: from the query, and from the body if the route takes no other.
 
 use super::bodies::RequestBody;
-use super::fields::{self, skip_whitespace_and_bom};
-use super::ignored::IgnoredNames;
-use super::input_error::{InputError, quote_truncated};
 use super::limits::QUERY_PARAMETERS_MAX;
-use super::line::{PRINTED_RECORD_FIELDS, READ_RECORD_FIELDS};
-use super::options::{AcceptedFieldNames, ListKnownOptionsFn, is_job_outcome_name, is_no_op_value};
 use super::reply::{HandlerResult, Problem};
-use super::scalar::json_to_unquoted_text;
 use super::text_repair::replace_invalid_characters;
 use narad_core::defaults::VISIBILITY_MAX_MS;
+use narad_text::json::fields::{self, skip_whitespace_and_bom};
+use narad_text::json::ignored::IgnoredNames;
+use narad_text::json::input_error::{InputError, quote_truncated};
+use narad_text::json::line::{PRINTED_RECORD_FIELDS, READ_RECORD_FIELDS};
+use narad_text::json::options::{
+    AcceptedFieldNames, ListKnownOptionsFn, is_job_outcome_name, is_no_op_value,
+};
+use narad_text::json::scalar::json_to_unquoted_text;
 use schemars::JsonSchema;
 use serde::de::DeserializeOwned;
 use serde_json::{Map, Value};
@@ -67,7 +69,7 @@ pub(super) fn parse_duration_ms(name: &str, text: Option<&str>) -> HandlerResult
     if let Some(ms) = LAST.with_borrow(|(last, ms)| (last == text).then_some(*ms)) {
         return Ok(ms);
     }
-    let ms = crate::units::parse_duration_requiring_unit(text).map_err(|why| {
+    let ms = narad_text::units::parse_duration_requiring_unit(text).map_err(|why| {
         Problem::bad_request(
             format!("{name}: {why}"),
             "write a time as in 500ms, 10s or 1m30s",

@@ -3,9 +3,6 @@
 
 use super::bodies::{EmptyResponse, Json, ResponseBody};
 use super::call::HttpCall;
-use super::extras::{self, HeaderValue};
-use super::input_error::quote_truncated;
-use super::payload::{Encoding, encode_text_or_base64};
 use super::query::{parse_duration_ms, parse_lease_ms};
 use super::reply::{HandlerResult, Problem, Reply};
 use crate::api::records::{ConsumeCallParams, ParsedProduceRequest};
@@ -18,6 +15,9 @@ use hyper::body::Bytes;
 use narad_core::ids::{Offset, PartitionIndex, WallMs};
 use narad_core::record::{Extras, Fields};
 use narad_storage::RecordRef;
+use narad_text::json::extras::{self, HeaderValue};
+use narad_text::json::input_error::quote_truncated;
+use narad_text::json::payload::{Encoding, encode_text_or_base64};
 use narad_wire::limits::{BATCH_MAX_BYTES, READ_MAX_BYTES, WAIT_MAX_MS};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -214,7 +214,7 @@ impl Destination {
             .filter(|text| !text.is_empty())
             .collect();
         let headers = given.iter().map(|text| {
-            crate::user_input::header(text).ok_or_else(|| {
+            narad_text::user_input::header(text).ok_or_else(|| {
                 let message = format!(
                     "header={} has no value",
                     quote_truncated(&String::from_utf8_lossy(text))

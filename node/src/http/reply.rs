@@ -1,10 +1,11 @@
 //! HTTP responses and errors. Every error is JSON with a stable code, a message and a hint.
 
-use super::input_error::InputError;
 use hyper::StatusCode;
 use hyper::body::Bytes;
 use hyper::header::{self, HeaderValue};
 use narad_core::meta::Refusal;
+use narad_text::json::ignored::IgnoredNames;
+use narad_text::json::input_error::InputError;
 use narad_wire::error::{ErrorCode, WireFault, code_name, denied};
 use schemars::JsonSchema;
 use serde::Serialize;
@@ -77,7 +78,7 @@ impl Problem {
             status,
             retry_after_ms: 0,
             code,
-            message: crate::user_input::redact_tokens(&message.into()),
+            message: narad_text::user_input::redact_tokens(&message.into()),
             hint: hint.into(),
         }
     }
@@ -181,4 +182,21 @@ impl From<WireFault> for Problem {
             retry_after_ms: fault.retry_after_ms,
         }
     }
+}
+
+/// Lists the ignored names in a successful response, and logs the new ones. A request that failed had no effect anyway.
+pub(super) fn report_ignored_names(
+    ignored: &IgnoredNames,
+    reply: &mut Reply,
+    route: &'static str,
+    from: impl std::fmt::Display,
+) {
+    let Some(list) = ignored.list().filter(|_| reply.status().is_success()) else {
+        return;
+    };
+    for parameter in ignored.not_yet_reported(route) {
+        tracing::warn!(route, parameter, %from, "a request has a parameter that is ignored; each name is logged once");
+    }
+    let value = list.parse().expect("escaped names are printable");
+    reply.headers_mut().insert("narad-ignored-parameter", value);
 }

@@ -4,8 +4,6 @@ use super::bodies::{Json, NoQuery, RequestBody};
 use super::call::{HttpCall, is_cross_origin, joined_header_values};
 use super::connection::HttpConnection;
 use super::leases::{self, Ack, Extend, Nack, Postpone, Reject};
-use super::line::{NewRecord, PRINTED_RECORD_FIELDS};
-use super::options::{self, AcceptedFieldNames, KnownRequestOption};
 use super::query::RouteInputs;
 use super::reply::{HandlerResult, Problem, Reply};
 use super::{
@@ -17,6 +15,8 @@ use hyper::body::Incoming;
 use hyper::header::{ALLOW, CONNECTION, HeaderValue};
 use hyper::http::request::Parts;
 use narad_core::access::Operation;
+use narad_text::json::line::{NewRecord, PRINTED_RECORD_FIELDS};
+use narad_text::json::options::{self, AcceptedFieldNames, KnownRequestOption};
 use std::sync::LazyLock;
 
 struct Route {
@@ -232,8 +232,7 @@ pub(super) async fn route_http_request(
     if go {
         reply = go::rewrite_for_go_client(template, &head.method, reply);
     }
-    call.ignored
-        .report(&mut reply, template, connection.caller.from);
+    super::reply::report_ignored_names(&call.ignored, &mut reply, template, connection.caller.from);
     // Admin routes close the connection unless keep-alive is requested, since scripts read their responses to EOF.
     let stays = go
         || template.starts_with("/v1/topics/{topic}/")

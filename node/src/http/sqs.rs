@@ -5,7 +5,6 @@
 
 use super::call::{read_body, refuse_compressed_body};
 use super::connection::{CachedSqsAccessKey, HttpConnection};
-use super::ignored::IgnoredNames;
 use super::limits;
 use super::reply::{HandlerResult, Problem, Reply, response_with_body};
 use crate::api::Api;
@@ -23,6 +22,7 @@ use narad_sqs::limits::REQUEST_MAX_BYTES;
 use narad_sqs::names::{self, Site};
 use narad_sqs::request::{Action, Protocol, Request};
 use narad_sqs::signature::{DayKey, Head, Signature};
+use narad_text::json::ignored::IgnoredNames;
 use narad_wire::error::denied;
 use std::sync::Arc;
 
@@ -273,8 +273,12 @@ impl Exchange<'_> {
             value.map(|value| reply.headers_mut().insert(name, value));
         }
         let route = self.action.map_or("none", Action::name);
-        self.ignored
-            .report(&mut reply, route, self.connection.caller.from);
+        super::reply::report_ignored_names(
+            &self.ignored,
+            &mut reply,
+            route,
+            self.connection.caller.from,
+        );
         if closes {
             reply
                 .headers_mut()

@@ -1,7 +1,7 @@
 //! Repairs invalid text in a nack's body. The reason may be any output of a failed job, and must not make the nack
 //! fail.
 
-use super::fields::{detect_compression, skip_whitespace_and_bom};
+use narad_text::json::fields::{detect_compression, skip_whitespace_and_bom};
 use narad_wire::text::{NotUtf8, utf8};
 use std::fmt::Write;
 

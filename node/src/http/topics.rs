@@ -2,13 +2,13 @@
 
 use super::bodies::{EmptyResponse, Json, NoQuery};
 use super::call::HttpCall;
-use super::input_error::merge_alias_fields;
 use super::reply::{HandlerResult, Problem};
 use crate::api::topics::ListDetail;
-use crate::lookup::parse_topic_name;
 use narad_core::defaults::DEFAULT_PARTITIONS;
 use narad_core::ids::{PartitionIndex, TopicId};
 use narad_core::meta::{Setting, TopicSettings};
+use narad_text::json::input_error::merge_alias_fields;
+use narad_text::names::parse_topic_name;
 use narad_wire::convert::settings_from_view;
 use narad_wire::error::{ErrorCode, WireFault};
 use narad_wire::view::{Attach, Retention, Settings, TopicView, TouchView};
@@ -185,7 +185,7 @@ pub(super) async fn describe(
     let mut asked = (view.partitions.iter())
         .filter(|one| which.partition.is_none_or(|index| index == one.index));
     if let Some(unknown) = asked.find(|one| call.go && !one.known) {
-        let message = crate::faults::explain_missing_partition_stats(&view.name, unknown);
+        let message = narad_text::names::explain_missing_partition_stats(&view.name, unknown);
         return Err(WireFault::new(ErrorCode::Unavailable, message).into());
     }
     let times = if call.go {
@@ -311,8 +311,8 @@ impl TopicRequest {
             ),
         ])?;
         let (mut view, named) = self.named();
-        view.retry_backoff =
-            crate::units::normalize_backoff_text(&view.retry_backoff).map_err(|why| {
+        view.retry_backoff = narad_text::units::normalize_backoff_text(&view.retry_backoff)
+            .map_err(|why| {
                 Problem::bad_request(format!("retry_backoff: {why}"), "correct it and try again")
             })?;
         Ok((

@@ -3,8 +3,8 @@
 //! Invariants: buffers are registered only where the rings of all executors have room beside them; a shortage is
 //! reported with the total for this node.
 
-use crate::units;
 use narad_storage::uring::{self, UringError};
+use narad_text::units;
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use std::fmt;
 

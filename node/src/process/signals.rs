@@ -5,10 +5,9 @@
 
 use nix::sys::signal::{SigSet, Signal};
 use std::io;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
-/// Signals within this time of the first count as one: `timeout` signals a process and its group.
-pub const SIGNAL_DEBOUNCE: Duration = Duration::from_secs(1);
+pub use narad_text::user_input::SIGNAL_DEBOUNCE;
 
 /// Blocks SIGTERM and SIGINT for this thread and all that it will spawn, and ignores SIGPIPE (a
 /// peer that goes away is an error of that connection). Call it before any thread is spawned.

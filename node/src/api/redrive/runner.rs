@@ -257,7 +257,8 @@ impl Runner {
         let is_task = self.redrive.is_sqs_move_task();
         self.check_stall(is_task && self.open.iter().any(|one| one.backlog.spent > 0))?;
         if let Some(one) = unknown {
-            let why = faults::explain_missing_partition_stats(self.topic.name.as_str(), one);
+            let why =
+                narad_text::names::explain_missing_partition_stats(self.topic.name.as_str(), one);
             return Err(super::away(why));
         } else if !is_task && !self.leftovers.should_poll_again(&self.open, ends) {
             return Ok(false);

@@ -2,9 +2,9 @@
 
 use super::{CA_KEY_FILE, params};
 use crate::cli::{CliError, CliResult};
-use crate::security::chain::{self, CertificateChain};
 use base64::prelude::{BASE64_STANDARD, Engine};
 use narad_core::access::Principal;
+use narad_text::certificates::{self, CertificateChain};
 use narad_wire::tls::rustls::SignatureScheme;
 use narad_wire::tls::rustls::pki_types::{CertificateDer, UnixTime};
 use narad_wire::tls::rustls::sign::SigningKey;
@@ -98,12 +98,12 @@ impl CertificateIssuer {
         let public = private.public_key();
         let ca = authorities
             .iter()
-            .filter_map(|der| chain::parse_der_certificate(der))
+            .filter_map(|der| certificates::parse_der_certificate(der))
             .filter(|ca| public.as_deref() == Some(ca.public_key().raw))
             .max_by_key(|ca| {
                 (
-                    chain::certificate_validity_has_begun(ca),
-                    chain::certificate_expiry_s(ca),
+                    certificates::certificate_validity_has_begun(ca),
+                    certificates::certificate_expiry_s(ca),
                 )
             })
             .ok_or_else(|| key_file.error("it belongs to no certificate in ca.crt"))?;
@@ -205,10 +205,10 @@ impl CertificateIssuer {
                 "left out, as the authority's name constraints demand: {left_out}"
             ));
         }
-        if chain::parse_der_certificate(&leaf)
-            .is_some_and(|leaf| chain.expires_at() < chain::certificate_expiry_s(&leaf))
+        if certificates::parse_der_certificate(&leaf)
+            .is_some_and(|leaf| chain.expires_at() < certificates::certificate_expiry_s(&leaf))
         {
-            let end = chain::format_rfc3339(chain.expires_at());
+            let end = certificates::format_rfc3339(chain.expires_at());
             notes.push(format!(
                 "the authority expires first, at {end}; replace it before then"
             ));

@@ -217,7 +217,7 @@ impl PartitionImport<'_> {
         }
         // A node refuses a timestamp far in the future. It would replace a timestamp of 0, which would change the
         // record's digest.
-        let now = crate::clock::wall_ms();
+        let now = narad_text::wall_clock::wall_ms();
         if record.time == WallMs(0) || record.time > now {
             record.time = now;
         }

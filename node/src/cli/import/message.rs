@@ -3,9 +3,9 @@
 //! The answer is not always JSON. A key has Go's escapes, and a payload that Go takes for JSON stands in it byte for
 //! byte, with its white space and with any invalid UTF-8. Other text is quoted, and the rest is in base64.
 
-use crate::http::payload::{Encoding, decode_json_to_bytes};
 use base64::prelude::{BASE64_STANDARD, Engine};
 use narad_core::ids::WallMs;
+use narad_text::json::payload::{Encoding, decode_json_to_bytes};
 use narad_wire::client::Record;
 use serde::Deserialize;
 use serde::de::IgnoredAny;

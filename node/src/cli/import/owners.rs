@@ -100,7 +100,8 @@ fn member_url(from: &str, addr: &str, has_login: bool) -> Result<String, &'stati
     // A node that binds every interface may not know its own host.
     let unspecified = host.is_empty() || ip(host).is_some_and(|ip| ip.is_unspecified());
     let host = if unspecified { from_host } else { host };
-    crate::user_input::split_host_and_port(&format!("{host}:{port}")).map_err(|_| MALFORMED)?;
+    narad_text::user_input::split_host_and_port(&format!("{host}:{port}"))
+        .map_err(|_| MALFORMED)?;
     match (is_loopback(from_host), is_loopback(host)) {
         (false, true) => Err("would be this machine"),
         // A loopback `--from` may be a tunnel, which keeps the login off the network.

@@ -2,8 +2,8 @@
 
 use super::message::DecodedSourceRecord;
 use crate::cli::{CliError, CliResult};
-use crate::user_input::spelling::did_you_mean_hint;
 use base64::prelude::{BASE64_STANDARD, Engine};
+use narad_text::user_input::spelling::did_you_mean_hint;
 use narad_wire::tls::rustls::{self, pki_types::CertificateDer};
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use serde::Deserialize;

@@ -267,7 +267,7 @@ impl<'a> RedrivePlan<'a> {
         if !partition.known {
             return Err(CliError::new(
                 "unavailable",
-                crate::faults::explain_missing_partition_stats(name, partition),
+                narad_text::names::explain_missing_partition_stats(name, partition),
                 "see narad cluster members",
             ));
         }

@@ -69,12 +69,12 @@ impl Link<'_> {
 }
 
 /// A certificate and its issuers, the root last.
-pub(crate) struct CertificateChain<'a>(Vec<Link<'a>>);
+pub struct CertificateChain<'a>(Vec<Link<'a>>);
 
 impl<'a> CertificateChain<'a> {
     /// Builds the chain of the leaf certificate `own[0]`; the best one, if a renewed or cross-signed CA offers
     /// several.
-    pub(crate) fn build_from_leaf(
+    pub fn build_from_leaf(
         own: &'a [CertificateDer<'a>],
         authorities: &'a [CertificateDer<'a>],
     ) -> Self {
@@ -121,13 +121,13 @@ impl<'a> CertificateChain<'a> {
     }
 
     /// The earliest expiry of a certificate in the chain, in seconds since 1970.
-    pub(crate) fn expires_at(&self) -> i64 {
+    pub fn expires_at(&self) -> i64 {
         let ends = self.0.iter().map(|link| certificate_expiry_s(&link.parsed));
         ends.min().unwrap_or(0)
     }
 
     /// Checks the dates and key usages in the chain, which rustls does not check.
-    pub(crate) fn check_dates_and_usages(&self, side: Side) -> Result<(), String> {
+    pub fn check_dates_and_usages(&self, side: Side) -> Result<(), String> {
         let usage = self
             .0
             .first()
@@ -142,37 +142,37 @@ impl<'a> CertificateChain<'a> {
     }
 
     /// The certificates to send in a handshake: all but the root.
-    pub(crate) fn without_root(&self) -> Vec<CertificateDer<'static>> {
+    pub fn without_root(&self) -> Vec<CertificateDer<'static>> {
         let issuers = self.0.iter().skip(1).filter(|link| !link.is_root());
         let sent = self.0.first().into_iter().chain(issuers);
         sent.map(|link| link.der.clone().into_owned()).collect()
     }
 
     /// The topmost CA certificate of the chain.
-    pub(crate) fn top_authority(&self) -> Option<&'a CertificateDer<'a>> {
+    pub fn top_authority(&self) -> Option<&'a CertificateDer<'a>> {
         self.0.last().map(|link| link.der)
     }
 }
 
-pub(crate) fn parse_der_certificate(der: &[u8]) -> Option<X509Certificate<'_>> {
+pub fn parse_der_certificate(der: &[u8]) -> Option<X509Certificate<'_>> {
     Some(x509_parser::parse_x509_certificate(der).ok()?.1)
 }
 
 /// The certificate's expiry, in seconds since 1970.
-pub(crate) fn certificate_expiry_s(certificate: &X509Certificate<'_>) -> i64 {
+pub fn certificate_expiry_s(certificate: &X509Certificate<'_>) -> i64 {
     certificate.validity().not_after.timestamp()
 }
 
-pub(crate) fn certificate_validity_has_begun(certificate: &X509Certificate<'_>) -> bool {
+pub fn certificate_validity_has_begun(certificate: &X509Certificate<'_>) -> bool {
     certificate.validity().not_before.timestamp() <= now()
 }
 
 fn now() -> i64 {
-    (crate::clock::wall_ms().0 / 1_000).cast_signed()
+    (crate::wall_clock::wall_ms().0 / 1_000).cast_signed()
 }
 
 /// Formats seconds since 1970 as an RFC 3339 timestamp.
-pub(crate) fn format_rfc3339(seconds: i64) -> String {
+pub fn format_rfc3339(seconds: i64) -> String {
     /// The end of the year 9999, beyond which dates cannot be written.
     const LAST: i64 = 253_402_300_799;
     let since = Duration::from_secs(seconds.clamp(0, LAST).cast_unsigned());

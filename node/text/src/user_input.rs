@@ -3,11 +3,14 @@
 //! Invariants: extra white space is ignored, and common mistakes get a specific error message.
 
 pub(crate) mod durations;
-pub(crate) mod number;
-pub(crate) mod spelling;
+pub mod number;
+pub mod spelling;
 
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
+
+/// Signals within this time of the first count as one: `timeout` signals a process and its group.
+pub const SIGNAL_DEBOUNCE: std::time::Duration = std::time::Duration::from_secs(1);
 
 /// Splits a list at commas or white space, except white space around `=`.
 #[must_use]
@@ -22,7 +25,7 @@ pub fn split_list(items: &[String]) -> Vec<String> {
 }
 
 /// A boolean as people and libraries spell it.
-pub(crate) fn parse_boolean(text: &str) -> Option<bool> {
+pub fn parse_boolean(text: &str) -> Option<bool> {
     match text.trim().to_ascii_lowercase().as_str() {
         "true" | "t" | "yes" | "y" | "on" | "1" => Some(true),
         "false" | "f" | "no" | "n" | "off" | "0" => Some(false),
@@ -32,7 +35,7 @@ pub(crate) fn parse_boolean(text: &str) -> Option<bool> {
 
 /// The name and the value of a header that is written as `NAME=VALUE`, `NAME = VALUE` or `Name: value`. A colon without
 /// a blank is a part of the name if `=` follows, as in `app:tenant=7`, unless a blank comes before that.
-pub(crate) fn header(text: &[u8]) -> Option<(&[u8], &[u8])> {
+pub fn header(text: &[u8]) -> Option<(&[u8], &[u8])> {
     let equals = text.iter().position(|byte| *byte == b'=');
     let before = &text[..equals.unwrap_or(text.len())];
     let colon = before
@@ -53,7 +56,7 @@ pub(crate) fn header(text: &[u8]) -> Option<(&[u8], &[u8])> {
 }
 
 /// Parses the text of a TOML file.
-pub(crate) fn parse_toml(text: &str) -> Result<toml::Table, String> {
+pub fn parse_toml(text: &str) -> Result<toml::Table, String> {
     toml::from_str(text).map_err(|error| {
         // A no-break space pasted from a web page looks like a normal space.
         let blank = if text.contains('\u{a0}') {
@@ -137,7 +140,7 @@ pub fn tilde_path_parser() -> impl clap::builder::TypedValueParser<Value = PathB
 }
 
 /// Redacts login tokens that were typed in the wrong place from a message.
-pub(crate) fn redact_tokens(text: &str) -> String {
+pub fn redact_tokens(text: &str) -> String {
     let mut parts = text.split("narad~");
     let mut shown = parts.next().unwrap_or_default().to_owned();
     for part in parts {

@@ -1,16 +1,13 @@
-//! Reports the names that a request carried and its route ignored: in a response header, and once in the log.
+//! The names that a request carried and its route ignored, for a response header and the log.
 //!
 //! Invariants: no value is ever kept; names are escaped when they are noted; their number and length are bounded.
 
 use super::limits::{IGNORED_NAME_MAX_BYTES, IGNORED_NAMES_LOGGED_MAX, IGNORED_NAMES_TOLD_MAX};
-use super::reply::Reply;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
-use std::fmt::Display;
 use std::sync::Mutex;
 
-const HEADER: &str = "narad-ignored-parameter";
 /// Stands for the names beyond the bound. Parentheses in a real name are escaped.
 const MORE: &str = "(more)";
 const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'_').remove(b'-').remove(b'.');
@@ -22,7 +19,7 @@ static REPORTED: Mutex<(BTreeSet<String>, BTreeMap<&str, usize>)> =
 
 /// The ignored names of one request, percent-encoded, in the order of their first appearance.
 #[derive(Default)]
-pub(crate) struct IgnoredNames(RefCell<Vec<String>>);
+pub struct IgnoredNames(RefCell<Vec<String>>);
 
 fn escape(name: &str) -> String {
     // A pair that was encoded twice arrives as one name, with its value.
@@ -42,11 +39,11 @@ fn escape(name: &str) -> String {
 }
 
 impl IgnoredNames {
-    pub(super) fn note(&self, name: &str) {
+    pub fn note(&self, name: &str) {
         self.add(escape(name));
     }
 
-    pub(super) fn extend(&self, other: Self) {
+    pub fn extend(&self, other: Self) {
         other.0.take().into_iter().for_each(|name| self.add(name));
     }
 
@@ -59,7 +56,7 @@ impl IgnoredNames {
     }
 
     /// The names that this process has not reported before. They count as reported from now on.
-    pub(crate) fn not_yet_reported(&self, route: &'static str) -> Vec<String> {
+    pub fn not_yet_reported(&self, route: &'static str) -> Vec<String> {
         let (names, mut new) = (self.0.borrow(), Vec::new());
         if names.is_empty() {
             return new;
@@ -75,18 +72,10 @@ impl IgnoredNames {
         new
     }
 
-    /// Adds the header to a successful response, and logs the new names. A request that failed had no effect anyway.
-    pub(super) fn report(&self, reply: &mut Reply, route: &'static str, from: impl Display) {
-        if self.0.borrow().is_empty() || !reply.status().is_success() {
-            return;
-        }
-        for parameter in self.not_yet_reported(route) {
-            tracing::warn!(route, parameter, %from, "a request has a parameter that is ignored; each name is logged once");
-        }
-        let value = self.0.borrow().join(", ").parse();
-        reply
-            .headers_mut()
-            .insert(HEADER, value.expect("escaped names are printable"));
+    /// The names, separated by commas. `None` if nothing was ignored.
+    pub fn list(&self) -> Option<String> {
+        let names = self.0.borrow();
+        (!names.is_empty()).then(|| names.join(", "))
     }
 }
 

@@ -18,15 +18,13 @@ const READ_MAX: usize = 256;
 /// A header's value: text, or other bytes.
 #[derive(Serialize, JsonSchema)]
 #[serde(untagged)]
-pub(crate) enum HeaderValue {
+pub enum HeaderValue {
     Text(String),
     Bytes { base64: String },
 }
 
 /// A record's headers as they are printed; `None` if it has none.
-pub(crate) fn record_headers_as_json(
-    extras: ExtrasRef<'_>,
-) -> Option<BTreeMap<String, HeaderValue>> {
+pub fn record_headers_as_json(extras: ExtrasRef<'_>) -> Option<BTreeMap<String, HeaderValue>> {
     let all = extras.headers().map(|(name, value)| {
         let value = match str::from_utf8(value) {
             Ok(text) => HeaderValue::Text(text.into()),
@@ -159,7 +157,7 @@ impl GivenHeaders<'_> {
 }
 
 /// Parses a record's delay and due time. An empty string or 0 means unset.
-pub(super) fn parse_delay_and_due_time(
+pub fn parse_delay_and_due_time(
     (delay, delay_ms): (Option<&str>, Option<u64>),
     (at, at_ms): (Option<&str>, Option<u64>),
 ) -> Result<Fields<'static>, InputError> {
@@ -191,7 +189,7 @@ pub(super) fn parse_delay_and_due_time(
 }
 
 /// Merges a record's own headers and options over the request-wide defaults.
-pub(crate) fn merge_request_wide_options(own: ExtrasRef<'_>, all: ExtrasRef<'_>) -> Extras {
+pub fn merge_request_wide_options(own: ExtrasRef<'_>, all: ExtrasRef<'_>) -> Extras {
     let mut fields = own.fields();
     if fields.at.is_none() && fields.delay_ms == 0 {
         (fields.at, fields.delay_ms) = (all.fields().at, all.fields().delay_ms);
@@ -203,7 +201,7 @@ pub(crate) fn merge_request_wide_options(own: ExtrasRef<'_>, all: ExtrasRef<'_>)
 }
 
 /// The error for one dedup id that is given to several records.
-pub(crate) fn shared_dedup_id_error() -> InputError {
+pub fn shared_dedup_id_error() -> InputError {
     InputError::new(
         "one dedup id is given for several records, which would drop all but the first",
         "give each its own, as dedup_id in lines of JSON",

@@ -204,7 +204,7 @@ pub fn format_size(bytes: u64) -> String {
 }
 
 /// Formats a sum of sizes, of which some are unknown unless it `is_whole`.
-pub(crate) fn format_partly_known_size(bytes: u64, is_whole: bool) -> String {
+pub fn format_partly_known_size(bytes: u64, is_whole: bool) -> String {
     match (is_whole, bytes) {
         (true, _) => format_size(bytes),
         (false, 0) => "size not known yet".into(),

@@ -92,7 +92,7 @@ pub(crate) fn parse_rounded_up(text: &str, fractions_from: u64) -> Result<u64, S
 }
 
 /// A whole number, as in `5000`, `+5000`, `5000.0`, `5e3`, `5_000` or `5,000`.
-pub(crate) fn parse_integer<T: TryFrom<u64>>(text: &str) -> Result<T, String> {
+pub fn parse_integer<T: TryFrom<u64>>(text: &str) -> Result<T, String> {
     let number = parse_rounded_up(text, u64::MAX)?;
     T::try_from(number).map_err(|_| format!("{number} is too large"))
 }

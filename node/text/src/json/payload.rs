@@ -8,11 +8,11 @@ use std::borrow::Cow;
 
 #[derive(Clone, Copy, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "snake_case")]
-pub(crate) enum Encoding {
+pub enum Encoding {
     Base64,
 }
 
-pub(super) fn encode_text_or_base64(bytes: &[u8]) -> (String, Option<Encoding>) {
+pub fn encode_text_or_base64(bytes: &[u8]) -> (String, Option<Encoding>) {
     match std::str::from_utf8(bytes) {
         Ok(text) => (text.into(), None),
         Err(_) => (BASE64_STANDARD.encode(bytes), Some(Encoding::Base64)),
@@ -20,7 +20,7 @@ pub(super) fn encode_text_or_base64(bytes: &[u8]) -> (String, Option<Encoding>) 
 }
 
 /// Decodes a key or payload from JSON: a string gives its text or its base64 bytes, and other JSON is kept verbatim.
-pub(crate) fn decode_json_to_bytes(
+pub fn decode_json_to_bytes(
     value: &RawValue,
     encoding: Option<Encoding>,
 ) -> Result<Cow<'_, [u8]>, String> {

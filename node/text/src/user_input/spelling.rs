@@ -121,7 +121,7 @@ fn is_slip(given: &str, known: &str) -> bool {
 }
 
 /// The known name that was probably meant.
-pub(crate) fn closest_known_name<'a>(
+pub fn closest_known_name<'a>(
     given: &str,
     known: impl IntoIterator<Item = &'a str>,
 ) -> Option<&'a str> {
@@ -137,10 +137,7 @@ pub(crate) fn closest_known_name<'a>(
 }
 
 /// A "did you mean" suffix for an error message, with the [`closest_known_name`] known name; empty if none is close.
-pub(crate) fn did_you_mean_hint<'a>(
-    given: &str,
-    known: impl IntoIterator<Item = &'a str>,
-) -> String {
+pub fn did_you_mean_hint<'a>(given: &str, known: impl IntoIterator<Item = &'a str>) -> String {
     closest_known_name(given, known)
         .map(|name| format!("; did you mean {name}?"))
         .unwrap_or_default()

@@ -5,13 +5,13 @@ const QUOTED_CHARS: usize = 64;
 
 /// A parse error, with a hint on how to fix the input.
 #[derive(Clone)]
-pub(crate) struct InputError {
-    pub(crate) message: String,
-    pub(crate) hint: String,
+pub struct InputError {
+    pub message: String,
+    pub hint: String,
 }
 
 impl InputError {
-    pub(crate) fn new(message: impl Into<String>, hint: impl Into<String>) -> Self {
+    pub fn new(message: impl Into<String>, hint: impl Into<String>) -> Self {
         Self {
             message: message.into(),
             hint: hint.into(),
@@ -19,18 +19,18 @@ impl InputError {
     }
 
     /// Adds the error's location in the input to the message.
-    pub(super) fn with_location(mut self, place: impl std::fmt::Display) -> Self {
+    pub fn with_location(mut self, place: impl std::fmt::Display) -> Self {
         self.message = format!("{place}: {}", self.message);
         self
     }
 }
 
-pub(super) fn quote_truncated(text: &str) -> String {
+pub fn quote_truncated(text: &str) -> String {
     format!("{:?}", text.chars().take(QUOTED_CHARS).collect::<String>())
 }
 
 /// Returns the value of a group of alias fields. Fails if they conflict.
-pub(super) fn merge_alias_fields<T: PartialEq, const N: usize>(
+pub fn merge_alias_fields<T: PartialEq, const N: usize>(
     fields: [(&str, Option<T>); N],
 ) -> Result<Option<T>, InputError> {
     let mut given = fields

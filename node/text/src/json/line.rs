@@ -13,7 +13,7 @@ use serde_json::value::RawValue;
 use std::borrow::Cow;
 
 /// The JSON fields that HTTP and the command line print for a record. Produce accepts them, so output can be resent.
-pub(super) const PRINTED_RECORD_FIELDS: &[&str] = &[
+pub const PRINTED_RECORD_FIELDS: &[&str] = &[
     "topic",
     "partition",
     "offset",
@@ -37,12 +37,12 @@ pub(super) const PRINTED_RECORD_FIELDS: &[&str] = &[
 
 /// An object with both of these is a record that was read. Its printed fields ask for nothing, so they are not reported
 /// as ignored.
-pub(super) const READ_RECORD_FIELDS: [&str; 2] = ["partition", "offset"];
+pub const READ_RECORD_FIELDS: [&str; 2] = ["partition", "offset"];
 
 /// A record to produce. It needs `payload`, `value` or `value_hex`. Records that were read can be sent again as they
 /// are.
 #[derive(Deserialize, JsonSchema)]
-pub(crate) struct NewRecord<'a> {
+pub struct NewRecord<'a> {
     #[serde(borrow)]
     key: Option<&'a RawValue>,
     key_encoding: Option<Encoding>,
@@ -101,16 +101,16 @@ fn even_null<'de, D: Deserializer<'de>>(from: D) -> Result<Option<&'de RawValue>
 }
 
 /// A record to produce, decoded from one JSON input line.
-pub(crate) struct DecodedJsonRecord<'a> {
+pub struct DecodedJsonRecord<'a> {
     /// The record's timestamp; 0 if the line has none.
-    pub(crate) time: WallMs,
-    pub(crate) key: Option<Cow<'a, [u8]>>,
-    pub(crate) value: Cow<'a, [u8]>,
-    pub(crate) extras: Extras,
+    pub time: WallMs,
+    pub key: Option<Cow<'a, [u8]>>,
+    pub value: Cow<'a, [u8]>,
+    pub extras: Extras,
 }
 
 impl DecodedJsonRecord<'_> {
-    pub(crate) fn as_ref(&self) -> RecordRef<'_> {
+    pub fn as_ref(&self) -> RecordRef<'_> {
         RecordRef {
             time: self.time,
             key: self.key.as_deref(),
@@ -156,7 +156,7 @@ fn from_hex(name: &'static str, hex: Option<&str>) -> Result<Field<'static>, Inp
 
 impl<'a> NewRecord<'a> {
     /// Validates this JSON line and decodes it into a record. `partition` is the one that the whole request names.
-    pub(crate) fn decode_json_fields(
+    pub fn decode_json_fields(
         &self,
         partition: Option<u32>,
     ) -> Result<DecodedJsonRecord<'a>, InputError> {
@@ -214,7 +214,7 @@ impl<'a> NewRecord<'a> {
         // A re-submitted record has already served its delay, so the request-wide delay applies to it too.
         fields
             .at
-            .take_if(|at| self.offset.is_some() && *at <= crate::clock::wall_ms());
+            .take_if(|at| self.offset.is_some() && *at <= crate::wall_clock::wall_ms());
         // A consumed record is re-submitted on purpose, so its old dedup id must not make it a duplicate.
         let (_, id) = from_json(
             "dedup_id",

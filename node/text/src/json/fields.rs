@@ -15,7 +15,7 @@ use std::collections::HashMap;
 use std::marker::PhantomData;
 
 /// Detects a compression format by its magic bytes.
-pub(crate) fn detect_compression(bytes: &[u8]) -> Option<&'static str> {
+pub fn detect_compression(bytes: &[u8]) -> Option<&'static str> {
     match bytes {
         [0x1f, 0x8b, 8, ..] => Some("gzip"),
         [0x28, 0xb5, 0x2f, 0xfd, ..] => Some("zstd"),
@@ -24,7 +24,7 @@ pub(crate) fn detect_compression(bytes: &[u8]) -> Option<&'static str> {
 }
 
 /// Decodes a JSON input as UTF-8. The error says if the input is compressed.
-pub(crate) fn body_as_utf8(bytes: &[u8]) -> Result<&str, InputError> {
+pub fn body_as_utf8(bytes: &[u8]) -> Result<&str, InputError> {
     narad_wire::text::utf8(bytes).map_err(|why| match detect_compression(bytes) {
         Some(name) => InputError::new(
             format!("it is compressed with {name}"),
@@ -41,12 +41,12 @@ pub(crate) fn body_as_utf8(bytes: &[u8]) -> Result<&str, InputError> {
 }
 
 /// Skips white space and byte order marks, which concatenated files have between their JSON objects.
-pub(super) fn skip_whitespace_and_bom(text: &str) -> &str {
+pub fn skip_whitespace_and_bom(text: &str) -> &str {
     text.trim_start_matches([' ', '\t', '\r', '\n', '\u{feff}'])
 }
 
 /// Parses the JSON objects of one request or batch, and checks their field names.
-pub(crate) struct CheckedJsonParser {
+pub struct CheckedJsonParser {
     names: &'static AcceptedFieldNames,
     /// Caches whether each unknown field name is ignored or refused, since the lines of a batch repeat them.
     seen: HashMap<String, Option<InputError>>,
@@ -57,11 +57,11 @@ pub(crate) struct CheckedJsonParser {
     /// The printed fields of the current object that the route does not use.
     passed: Vec<&'static str>,
     /// The names that were ignored in all objects so far.
-    pub(crate) ignored: IgnoredNames,
+    pub ignored: IgnoredNames,
 }
 
 impl CheckedJsonParser {
-    pub(crate) fn new(names: &'static AcceptedFieldNames) -> Self {
+    pub fn new(names: &'static AcceptedFieldNames) -> Self {
         Self {
             names,
             seen: HashMap::new(),
@@ -73,10 +73,7 @@ impl CheckedJsonParser {
     }
 
     /// Parses text that contains exactly one object.
-    pub(crate) fn parse_object<'a, T: Deserialize<'a>>(
-        &mut self,
-        text: &'a str,
-    ) -> Result<T, InputError> {
+    pub fn parse_object<'a, T: Deserialize<'a>>(&mut self, text: &'a str) -> Result<T, InputError> {
         let text = skip_whitespace_and_bom(text);
         if text.starts_with('[') {
             return Err(InputError::new(
@@ -106,7 +103,7 @@ impl CheckedJsonParser {
     }
 
     /// Parses a sequence of JSON objects, or arrays of them. Stops as soon as there are more than `most` objects.
-    pub(super) fn parse_objects<'a, T: Deserialize<'a>>(
+    pub fn parse_objects<'a, T: Deserialize<'a>>(
         &mut self,
         text: &'a str,
         most: usize,

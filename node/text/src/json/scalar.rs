@@ -5,8 +5,8 @@ use serde_json::Value;
 use serde_json::value::RawValue;
 
 /// A parameter or field that is a number or a boolean.
-pub(super) struct NumberOrBoolField {
-    pub(super) name: String,
+pub struct NumberOrBoolField {
+    pub name: String,
     /// The allowed range of a numeric field; `None` for a boolean.
     range: Option<std::ops::RangeInclusive<u64>>,
     /// Whether the field is an `Option`, so that its absence differs from every value.
@@ -33,7 +33,7 @@ impl NumberOrBoolField {
         })
     }
 
-    pub(super) fn parse_text(&self, text: &str) -> Result<Value, InputError> {
+    pub fn parse_text(&self, text: &str) -> Result<Value, InputError> {
         let name = &self.name;
         let wrong = |why: &str, hint| {
             InputError::new(format!("{name}={}: {why}", quote_truncated(text)), hint)
@@ -72,7 +72,7 @@ impl NumberOrBoolField {
 }
 
 /// Converts a JSON value to text as in a query string, where strings have no quotes.
-pub(super) fn json_to_unquoted_text(value: Value) -> String {
+pub fn json_to_unquoted_text(value: Value) -> String {
     match value {
         Value::String(text) => text,
         other => other.to_string(),

@@ -270,7 +270,7 @@ const FAILURES: &[&str] = &[
 ];
 
 /// Whether an option's value is a no-op, so that ignoring it is safe. Typed clients send such values for unset fields.
-pub(super) fn is_no_op_value(name: &str, value: &str) -> bool {
+pub fn is_no_op_value(name: &str, value: &str) -> bool {
     match name {
         "delay" | "delay_ms" => matches!(value, "0" | "0s" | "0ms"),
         "attempts" | "backoff" | "countdown" | "priority" | "ttl" => value == "0",
@@ -289,7 +289,7 @@ pub(super) fn is_no_op_value(name: &str, value: &str) -> bool {
 }
 
 /// Whether a name says that a job is not done. Ignoring it beside an `ack` would remove that job.
-pub(super) fn is_job_outcome_name(name: &str) -> bool {
+pub fn is_job_outcome_name(name: &str) -> bool {
     let given = NormalizedName::of_user_input(name);
     let mut verdicts = VERDICTS.iter().chain(&["reason", "release", "renew"]);
     verdicts.any(|verdict| {
@@ -299,7 +299,7 @@ pub(super) fn is_job_outcome_name(name: &str) -> bool {
 }
 
 /// A known option, against which unknown names are matched.
-pub(super) struct KnownRequestOption {
+pub struct KnownRequestOption {
     name: String,
     spelling: NormalizedName,
     /// Whether typos of this name are recognised.
@@ -319,10 +319,10 @@ impl KnownRequestOption {
 }
 
 /// Every option of the product. It is a function, because that list is made from the names of all routes.
-pub(super) type ListKnownOptionsFn = fn() -> &'static [KnownRequestOption];
+pub type ListKnownOptionsFn = fn() -> &'static [KnownRequestOption];
 
 /// Every option of the product, given the method, the path and the names of each place of a route.
-pub(super) fn collect_known_options<'a>(
+pub fn collect_known_options<'a>(
     places: impl Iterator<Item = (&'a str, &'a str, &'a AcceptedFieldNames)>,
 ) -> Vec<KnownRequestOption> {
     let advised = ADVICE.iter().flat_map(|(names, hint)| {
@@ -346,7 +346,7 @@ pub(super) fn collect_known_options<'a>(
 }
 
 /// The names accepted in one part of a request: a route's query, its body, or a line.
-pub(crate) struct AcceptedFieldNames {
+pub struct AcceptedFieldNames {
     own: Vec<String>,
     /// The accepted fields that are numbers or booleans.
     scalars: Vec<NumberOrBoolField>,
@@ -361,7 +361,7 @@ pub(crate) struct AcceptedFieldNames {
 
 impl AcceptedFieldNames {
     /// The properties of an object's JSON Schema.
-    pub(super) fn from_json_schema(
+    pub fn from_json_schema(
         schema: &serde_json::Value,
         passed: &'static [&'static str],
         elsewhere: ListKnownOptionsFn,
@@ -400,13 +400,13 @@ impl AcceptedFieldNames {
     }
 
     /// Notes the names that the same route takes in another `place`.
-    pub(super) fn add_misplaced_field_hints(&mut self, other: &Self, place: &str) {
+    pub fn add_misplaced_field_hints(&mut self, other: &Self, place: &str) {
         let known =
             |name: &String| KnownRequestOption::new(name, format!("{name} belongs in {place}"));
         self.near.extend(other.own.iter().map(known));
     }
 
-    pub(super) fn accepts(&self, name: &str) -> bool {
+    pub fn accepts(&self, name: &str) -> bool {
         self.own.iter().any(|own| own == name) || self.passed.contains(&name)
     }
 
@@ -416,28 +416,24 @@ impl AcceptedFieldNames {
         self.own.iter().all(|own| own != name).then_some(passed)
     }
 
-    pub(super) fn find_scalar_field(&self, name: &str) -> Option<&NumberOrBoolField> {
+    pub fn find_scalar_field(&self, name: &str) -> Option<&NumberOrBoolField> {
         self.scalars.iter().find(|scalar| scalar.name == name)
     }
 
-    pub(super) fn comma_separated(&self) -> String {
+    pub fn comma_separated(&self) -> String {
         self.own.join(", ")
     }
 
-    pub(super) fn deny_unknown(&mut self) {
+    pub fn deny_unknown(&mut self) {
         self.closed = true;
     }
 
-    pub(super) fn denies_unknown(&self) -> bool {
+    pub fn denies_unknown(&self) -> bool {
         self.closed
     }
 
     /// As [`Self::error_for_unknown_name`], for a parameter of a query.
-    pub(super) fn error_for_parameter(
-        &self,
-        name: &str,
-        value: Option<&str>,
-    ) -> Option<InputError> {
+    pub fn error_for_parameter(&self, name: &str, value: Option<&str>) -> Option<InputError> {
         let foreign = || {
             // `backoff[type]` and `repeat.every` are parts of those options.
             let given = NormalizedName::of_user_input(name.split(['[', '.']).next()?);
