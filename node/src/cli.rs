@@ -4,59 +4,26 @@
 //! everything else on standard error; client commands see a cluster as any client does.
 
 pub mod args;
-pub mod backup;
-pub mod cert;
-pub mod children;
-pub mod cluster;
 mod completions;
-pub mod connect;
-pub mod consume;
-pub mod contexts;
-pub mod decommission;
-mod departure;
 mod dev;
-mod draining;
-pub mod error;
-mod files;
-mod forget;
 mod help;
-pub mod import;
-mod input;
-pub mod interrupt;
-pub mod lines;
-pub mod moves;
 pub mod offline;
-pub mod output;
-mod peek;
-mod pipe;
-mod plan;
-mod precheck;
-pub mod produce;
-pub mod queues;
-pub mod redrive;
-mod refused;
-mod remaining;
-pub mod removal;
-pub mod replay;
 pub mod rescue;
 mod restore;
-mod retention;
-pub mod screen;
-mod settings;
-mod time_left;
-pub mod topic;
-pub mod totals;
-mod upkeep;
-pub mod user;
-pub mod work;
 
+// These modules keep the paths under which earlier releases exported them.
+pub use narad_cli::{
+    backup, cert, children, cluster, connect, consume, contexts, decommission, error, import,
+    interrupt, lines, moves, output, produce, queues, redrive, removal, replay, screen, topic,
+    totals, user, work,
+};
+
+use crate::http::LINE_NAMES;
 use crate::process::memlock::MemlockBudget;
 use args::{Cli, Command};
 use clap::{CommandFactory, FromArgMatches};
-use connect::CliSession;
-use contexts::GlobalArgs;
 pub use error::{CliError, CliResult};
-use interrupt::Interrupt;
+use narad_cli::no_executor;
 use std::process::ExitCode;
 
 /// Runs the program with the arguments of the process.
@@ -100,19 +67,15 @@ pub fn run() -> ExitCode {
             rescue::run_salvage_command(&args, &cli.global),
             cli.global.json,
         ),
-        Command::Cert(command) => finish(
-            cert::run_cert_command(command, &cli.global),
+        Command::Client(command) => finish(
+            narad_cli::run(&cli.global, command, &LINE_NAMES),
             cli.global.json,
         ),
-        Command::Context(command) => finish(
-            contexts::run_context_command(command, &cli.global),
-            cli.global.json,
-        ),
-        Command::Work(args) => finish(work::run_work_command(&args, &cli.global), cli.global.json),
-        command => {
-            let json = cli.global.json;
-            finish(client(cli.global, command), json)
+        Command::Backup(args) => finish(narad_cli::run_backup(&cli.global, args), cli.global.json),
+        Command::Report { file } => {
+            finish(narad_cli::run_report(&cli.global, &file), cli.global.json)
         }
+        Command::Ping => finish(narad_cli::run_ping(&cli.global), cli.global.json),
     }
 }
 
@@ -188,26 +151,6 @@ fn finish(result: CliResult, as_json: bool) -> ExitCode {
     }
 }
 
-/// Runs a command that talks to a node. It runs on tokio, so it works where io_uring is forbidden.
-fn client(global: GlobalArgs, command: Command) -> CliResult {
-    if let Command::Replay(args) = &command {
-        replay::validate_range_args(args)?;
-    }
-    let interrupt = Interrupt::install_signal_handler(global.json);
-    on_tokio(dispatch(global, command, interrupt))
-}
-
-fn on_tokio(command: impl Future<Output = CliResult>) -> CliResult {
-    let runtime = tokio::runtime::Builder::new_current_thread()
-        .enable_all()
-        .build();
-    let runtime = runtime.map_err(no_executor)?;
-    let result = tokio::task::LocalSet::new().block_on(&runtime, command);
-    // Do not wait for DNS lookups that are still running.
-    runtime.shutdown_background();
-    result
-}
-
 /// The locked memory of a command that opens a node's files, which takes io_uring.
 fn uring() -> CliResult<MemlockBudget> {
     MemlockBudget::for_executors(1).map_err(no_executor)
@@ -221,89 +164,4 @@ fn executor(name: &str) -> CliResult<glommio::LocalExecutor> {
         .name(name)
         .make()
         .map_err(|error| no_executor(format!("{error}; {memory}")))
-}
-
-fn no_executor(why: impl ToString) -> CliError {
-    CliError::new(
-        "executor",
-        why.to_string(),
-        "run it again when the system allows that",
-    )
-}
-
-async fn dispatch(global: GlobalArgs, command: Command, mut interrupt: Interrupt) -> CliResult {
-    let session = interrupt
-        .run_abortable_query(CliSession::open(&global))
-        .await?;
-    let result = match command {
-        Command::Topic(command) => {
-            interrupt
-                .run_abortable_command(topic::run_topic_command(
-                    &session,
-                    command,
-                    &mut interrupt.clone(),
-                ))
-                .await
-        }
-        Command::User(command) => {
-            interrupt
-                .run_abortable_command(user::run_user_command(&session, command))
-                .await
-        }
-        Command::Import(args) => {
-            interrupt
-                .run_abortable_command(import::run_import_command(&session, args))
-                .await
-        }
-        Command::Backup(args) => {
-            interrupt
-                .run_abortable_command(backup::run_backup_command(&session, args))
-                .await
-        }
-        Command::Report { file } => {
-            interrupt
-                .run_abortable_query(upkeep::run_bug_report_command(&session, &file))
-                .await
-        }
-        Command::Ping => {
-            interrupt
-                .run_abortable_query(upkeep::run_ping_command(&session))
-                .await
-        }
-        Command::Produce(args) => {
-            produce::run_produce_command(&session, args, &mut interrupt).await
-        }
-        Command::Consume(args) => {
-            consume::run_consume_command(&session, args, &mut interrupt).await
-        }
-        Command::Peek(args) => {
-            interrupt
-                .run_abortable_query(peek::run_peek_command(&session, args))
-                .await
-        }
-        Command::Replay(args) => replay::run_replay_command(&session, args, &mut interrupt).await,
-        Command::Cluster(command) => {
-            interrupt
-                .run_abortable_command(cluster::run_cluster_command(
-                    &session,
-                    command,
-                    &mut interrupt.clone(),
-                ))
-                .await
-        }
-        Command::Serve { .. }
-        | Command::Completions { .. }
-        | Command::Verify(_)
-        | Command::Dev(_)
-        | Command::Man { .. }
-        | Command::Restore(_)
-        | Command::Cert(_)
-        | Command::Context(_)
-        | Command::Dump(_)
-        | Command::Work(_)
-        | Command::RecoverQuorum(_)
-        | Command::Salvage(_) => unreachable!("handled before an executor is made"),
-    };
-    session.close().await;
-    result
 }

@@ -8,6 +8,24 @@ use std::time::Duration;
 
 pub use narad_schema::common_capnp::ErrorCode;
 
+/// Machine-readable reasons of a refused registration, in the fault's `detail`.
+pub mod refused {
+    /// Registration is refused because the node was removed from the cluster.
+    pub const REASON_NODE_REMOVED: &str = "member_removed";
+    /// An operator removed the dead member with `narad cluster forget`.
+    pub const REASON_NODE_FORGOTTEN: &str = "member_forgotten";
+    /// Registration is refused because a different data directory is registered under the node's id.
+    pub const REASON_DISK_ID_MISMATCH: &str = "other_disk";
+    /// A node restored from a backup is refused because the original process is still running.
+    pub const REASON_ORIGINAL_STILL_RUNNING: &str = "original_runs";
+    /// Registration is refused because a newer process has registered under the node's id.
+    pub const REASON_PROCESS_REPLACED: &str = "old_incarnation";
+    /// The data directory belongs to another cluster.
+    pub const REASON_WRONG_CLUSTER: &str = "other_cluster";
+    /// The data directory holds metadata that a quorum recovery has discarded.
+    pub const REASON_METADATA_DIVERGED: &str = "diverged";
+}
+
 /// The values of an error's `detail` when authentication or authorization fails.
 pub mod denied {
     /// The node requires TLS, and the connection is in clear text.

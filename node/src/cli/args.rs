@@ -1,22 +1,16 @@
-//! The command line: every command with its help text, and the options that no other file defines.
+//! The top of the command line: the commands that need the node's code, and the order of all commands in the help.
 //!
-//! Invariants: names and meanings here are an interface that scripts rely on; they
-//! are only added to. Nothing here talks to a node.
+//! Invariants: names and meanings here are an interface that scripts rely on; they are only added to.
 
-use super::children::FeedArgs;
-use super::contexts::GlobalArgs;
-use super::input::ProduceArgs;
 use super::offline::{DumpArgs, VerifyArgs};
-use super::queues::{CancelArgs, PurgeArgs, RecordLocationArgs};
 use super::rescue::{RecoverQuorumArgs, SalvageArgs};
-pub use super::settings::TopicSettingArgs;
 use crate::config::ServeArgs;
-use clap::{Args, Parser, Subcommand};
-use narad_text::time_parsing::parse_timestamp_or_age;
-use narad_text::units::{parse_byte_rate_limit, parse_ms, parse_seconds};
+use clap::{Parser, Subcommand};
+use narad_cli::contexts::GlobalArgs;
 use narad_text::user_input::tilde_path_parser;
 use std::path::PathBuf;
-use std::time::Duration;
+
+pub use narad_cli::args::*;
 
 /// Narad: a durable work queue whose partitions move between machines while it runs.
 #[derive(Debug, Parser)]
@@ -59,37 +53,9 @@ pub enum Command {
         #[command(flatten)]
         args: Box<ServeArgs>,
     },
-    /// Create, describe, pause, purge and delete topics
-    #[command(subcommand)]
-    Topic(TopicCommand),
-    /// Append records: standard input, one a line, unless --file or --count says otherwise
-    Produce(ProduceArgs),
-    /// Lease records, print them one a line, and acknowledge what was printed
-    ///
-    /// Into a pipe, records go one at a time, and only those that its reader has read are acknowledged:
-    /// `| head -n 1` takes one. A program in between, such as grep or jq, reads ahead and takes more. To
-    /// look without taking, use peek.
-    Consume(ConsumeArgs),
-    /// Run a command for each record; acknowledge on exit code 0, else retry
-    Work(super::work::WorkArgs),
-    /// Print the records that wait, without leasing them or counting a delivery
-    Peek(PeekArgs),
-    /// Print a topic's or a partition's records, without leases
-    Replay(ReplayArgs),
-    /// See and change the cluster
-    #[command(subcommand)]
-    Cluster(ClusterCommand),
-    /// Add users and say what they may do
-    #[command(subcommand)]
-    User(super::user::UserCommand),
-    /// Make certificates in --certs-dir (default: ./certs)
-    #[command(subcommand)]
-    Cert(super::cert::CertCommand),
-    /// Save servers and a login under a name
-    #[command(subcommand)]
-    Context(super::contexts::ContextCommand),
-    /// Copy the topics and records of a Go Narad; run it again to resume
-    Import(super::import::ImportArgs),
+    /// The commands that the client crate defines.
+    #[command(flatten)]
+    Client(ClientCommand),
     /// Check the files of a node that does not run; changes nothing
     Verify(VerifyArgs),
     /// Print the frames of one segment, WAL or deliveries file; changes nothing
@@ -99,7 +65,7 @@ pub enum Command {
     /// Recover records from the disk of a forgotten node into the cluster
     Salvage(SalvageArgs),
     /// Copy the data of the running cluster: each node writes DIR/ID on its own machine
-    Backup(super::backup::BackupArgs),
+    Backup(narad_cli::backup::BackupArgs),
     /// Make a node's data directory from its backup
     Restore(super::restore::RestoreArgs),
     /// Write one file for a bug report; it holds no record and no secret
@@ -126,325 +92,6 @@ pub enum Command {
     },
 }
 
-/// `narad topic`.
-#[derive(Debug, Subcommand)]
-pub enum TopicCommand {
-    /// Create a topic
-    Create(TopicCreateArgs),
-    /// List the topics
-    List,
-    /// Show a topic's settings and where its partitions are
-    Describe {
-        /// The topic
-        name: String,
-    },
-    /// Change settings of a topic while it is used; what is not named stays
-    #[command(visible_alias = "set")]
-    Alter(TopicAlterArgs),
-    /// Have a topic receive every record of a parent
-    Attach {
-        /// The child
-        name: String,
-        /// The parent
-        #[arg(long = "to", value_name = "TOPIC")]
-        parent: String,
-        /// How it is fed
-        #[command(flatten)]
-        feed: FeedArgs,
-    },
-    /// Stop feeding a child; records that it has not received, delayed ones too, never come
-    Detach(super::removal::TopicRemovalArgs),
-    /// Show a topic's children and how far they are behind
-    Children {
-        /// The parent
-        name: String,
-        /// Refresh every second until interrupted
-        #[arg(long)]
-        watch: bool,
-    },
-    /// Give back the space of acknowledged records; they can no longer be replayed
-    Trim {
-        /// The topic
-        name: String,
-    },
-    /// Show who consumes a topic, and what each one holds
-    Consumers {
-        /// The topic
-        name: String,
-        /// Refresh every second until interrupted
-        #[arg(long)]
-        watch: bool,
-    },
-    /// Stop deliveries; produce and acks go on
-    Pause {
-        /// The topic
-        name: String,
-    },
-    /// Deliver again
-    #[command(alias = "unpause")]
-    Resume {
-        /// The topic
-        name: String,
-    },
-    /// Discard every record that waits, is delayed or is leased; children are left alone
-    Purge(PurgeArgs),
-    /// End the unfinished job that has a dedup id, and free the id; needs --dedup-until-done
-    Cancel(CancelArgs),
-    /// Make one leased record, or one that waits for a retry, due now
-    GiveBack(RecordLocationArgs),
-    /// Move one record to the dead-letter topic
-    DeadLetter(RecordLocationArgs),
-    /// Ack one record, even if a consumer holds it
-    Discard(RecordLocationArgs),
-    /// Move the waiting records of a dead-letter topic back
-    Redrive(super::redrive::RedriveArgs),
-    /// Delete a topic and all its records; says first which other topics are affected
-    Delete(super::removal::TopicRemovalArgs),
-}
-
-/// `narad topic create`.
-#[derive(Debug, Args)]
-pub struct TopicCreateArgs {
-    /// Name of the new topic
-    pub name: String,
-    /// Number of partitions (default: 3, or as its parent)
-    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
-    pub partitions: Option<u32>,
-    /// Topic that feeds this one
-    #[arg(long, value_name = "TOPIC")]
-    pub parent: Option<String>,
-    /// How it is fed
-    #[command(flatten)]
-    pub feed: FeedArgs,
-    /// Its settings
-    #[command(flatten)]
-    pub settings: TopicSettingArgs,
-}
-
-/// `narad topic alter`.
-#[derive(Debug, Args)]
-pub struct TopicAlterArgs {
-    /// The topic
-    pub name: String,
-    /// Grow to so many partitions; keys then hash over all of them
-    #[arg(long, value_name = "N")]
-    pub partitions: Option<u32>,
-    /// Set a retention or --feed-only even if that discards records now
-    #[arg(long)]
-    pub accept_loss: bool,
-    /// Its settings
-    #[command(flatten)]
-    pub settings: TopicSettingArgs,
-}
-
-/// `narad consume`.
-#[derive(Debug, Args)]
-pub struct ConsumeArgs {
-    /// The topic
-    pub topic: String,
-    /// Stop after this many records
-    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
-    pub count: Option<u64>,
-    /// Do not acknowledge: the records are given back at the end, so a partition yields --max-leases at most. The
-    /// deliveries count, and a backoff applies
-    #[arg(long)]
-    pub no_ack: bool,
-    /// Exit with 1 if there was no record
-    #[arg(long)]
-    pub fail_empty: bool,
-    /// Go on waiting for new records
-    #[arg(long)]
-    pub follow: bool,
-    /// Fill a pipe as a file: faster, but what its reader leaves unread is acknowledged too
-    #[arg(long)]
-    pub buffered: bool,
-    /// How long the leases last: ms, or as in 5m (default: the topic's)
-    #[arg(long, value_name = "MS", value_parser = parse_ms::<u32>)]
-    pub visibility_ms: Option<u32>,
-}
-
-/// `narad peek`.
-#[derive(Debug, Args)]
-pub struct PeekArgs {
-    /// The topic
-    pub topic: String,
-    /// Stop after this many records
-    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
-    pub count: Option<u64>,
-    /// Only this partition
-    #[arg(long, value_name = "P")]
-    pub partition: Option<u32>,
-    /// Show the records that consumers hold instead, with their counts, holders and times
-    #[arg(long, conflicts_with = "delayed")]
-    pub in_flight: bool,
-    /// Show only the records that wait for a retry or for their time, with their counts and times
-    #[arg(long)]
-    pub delayed: bool,
-}
-
-/// `narad replay`.
-#[derive(Debug, Args)]
-pub struct ReplayArgs {
-    /// The topic
-    pub topic: String,
-    /// The partition (default: one after the other)
-    #[arg(long, value_name = "P")]
-    pub partition: Option<u32>,
-    /// First offset, in the partition that --partition names
-    #[arg(long, value_name = "N", requires = "partition")]
-    pub from: Option<u64>,
-    /// First record time: as 2026-11-29T14:30:00Z, as seconds or ms since 1970, or as an age like 15m or 2h
-    #[arg(long, value_name = "TIME", value_parser = parse_timestamp_or_age)]
-    pub from_time: Option<u64>,
-    /// Offset before which to stop (default: the end as it is when reached)
-    #[arg(long, value_name = "M", requires = "partition")]
-    pub to: Option<u64>,
-}
-
-/// `narad cluster`.
-#[derive(Debug, Subcommand)]
-pub enum ClusterCommand {
-    /// Members: status, drain flag, owned partitions and moves
-    Members(MembersArgs),
-    /// Running and latest finished moves
-    Moves(MovesArgs),
-    /// What the planner would move now, and what holds it back
-    Plan,
-    /// Move one partition to a node
-    Move {
-        /// Which, as TOPIC/P
-        partition: PartitionName,
-        /// The new owner's node id
-        #[arg(long, value_name = "ID")]
-        to: String,
-    },
-    /// Cancel the move of a partition; while rebalancing is not paused another one may begin at once
-    CancelMove {
-        /// Which, as TOPIC/P
-        partition: PartitionName,
-    },
-    /// Drain a node and remove it from the cluster
-    Decommission(DecommissionArgs),
-    /// Give up a dead node that never comes back; --dry-run shows what is lost, --accept-loss does it
-    Forget {
-        /// The node's id
-        node: String,
-        /// Do it: its partitions begin anew, empty, on other nodes
-        #[arg(long)]
-        accept_loss: bool,
-        /// Only show what would be lost, and exit with 0
-        #[arg(long, conflicts_with = "accept_loss")]
-        dry_run: bool,
-        /// Only while it has been marked dead this many times, as --dry-run said
-        #[arg(long, requires = "accept_loss", value_name = "N")]
-        deaths: Option<u64>,
-    },
-    /// Confirm a node's clock after a jump, so that retention resumes there
-    ConfirmClock {
-        /// The node's id
-        node: String,
-    },
-    /// Start no more moves; running ones go on
-    Pause,
-    /// Resume rebalancing
-    Resume,
-    /// Show or set the rate limit of partition moves
-    Throttle {
-        /// A rate of each node as in 50MiB/s, unlimited (also 0), or adaptive (the default: copies yield while produce
-        /// suffers and take the rest); without it the limit is shown
-        #[arg(value_name = "RATE|unlimited|adaptive", value_parser = parse_limit)]
-        rate: Option<ThrottleRate>,
-    },
-}
-
-/// A rate limit on partition copies, as given on the command line.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum ThrottleRate {
-    /// Each node adapts it to its own produce latency.
-    Adaptive,
-    /// So many bytes/s a node; 0: none.
-    Fixed(u64),
-}
-
-fn parse_limit(text: &str) -> Result<ThrottleRate, String> {
-    if text.trim().eq_ignore_ascii_case("adaptive") {
-        return Ok(ThrottleRate::Adaptive);
-    }
-    parse_byte_rate_limit(text).map(ThrottleRate::Fixed)
-}
-
-/// `narad cluster members`.
-#[derive(Debug, Args)]
-pub struct MembersArgs {
-    /// Refresh every second until interrupted
-    #[arg(long)]
-    pub watch: bool,
-}
-
-/// `narad cluster moves`.
-#[derive(Debug, Args)]
-pub struct MovesArgs {
-    /// Show the finished moves with the parts of their freezes and copies. Each target remembers its last 64 until it restarts
-    #[arg(long, conflicts_with_all = ["watch", "wait"])]
-    pub history: bool,
-    /// Refresh every second until interrupted
-    #[arg(long, conflicts_with = "wait")]
-    pub watch: bool,
-    /// End when nothing moves and the planner wants to move nothing
-    #[arg(long)]
-    pub wait: bool,
-    /// With --wait: give up after so many seconds, or a time as in 10m
-    #[arg(long, value_name = "SECONDS", requires = "wait", value_parser = parse_seconds)]
-    pub for_seconds: Option<Duration>,
-}
-
-/// `narad cluster decommission`.
-#[derive(Debug, Args)]
-pub struct DecommissionArgs {
-    /// The node's id
-    pub node: String,
-    /// Cancel the drain: the node stays
-    #[arg(long, conflicts_with_all = ["wait", "dry_run"])]
-    pub cancel: bool,
-    /// Show progress and the time left until the node is removed, or say what blocks it
-    #[arg(long, conflicts_with = "dry_run")]
-    pub wait: bool,
-    /// Only show what would be moved where
-    #[arg(long)]
-    pub dry_run: bool,
-    /// Start only if nothing is known to block the drain
-    #[arg(long, conflicts_with_all = ["cancel", "dry_run"])]
-    pub if_possible: bool,
-    /// Do not ask before starting a drain that is currently blocked
-    #[arg(long, conflicts_with_all = ["cancel", "dry_run", "if_possible"])]
-    pub yes: bool,
-}
-
-/// A partition as a person names it: `TOPIC/P`.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct PartitionName {
-    /// Topic name.
-    pub topic: String,
-    /// Partition index.
-    pub index: u32,
-}
-
-impl std::str::FromStr for PartitionName {
-    type Err = String;
-
-    fn from_str(text: &str) -> Result<Self, Self::Err> {
-        let wrong = || format!("'{text}' is not TOPIC/P, as in orders/3");
-        let (topic, index) = text.rsplit_once('/').ok_or_else(wrong)?;
-        if topic.is_empty() {
-            return Err(wrong());
-        }
-        Ok(Self {
-            topic: topic.to_owned(),
-            index: index.parse().map_err(|_| wrong())?,
-        })
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -456,22 +103,15 @@ mod tests {
     }
 
     #[test]
-    fn partition_names() {
-        let name: PartitionName = "orders/3".parse().expect("a partition");
-        assert_eq!((name.topic.as_str(), name.index), ("orders", 3));
-        for wrong in ["orders", "orders/", "/3", "orders/x", "orders/-1", ""] {
-            assert!(wrong.parse::<PartitionName>().is_err(), "{wrong}");
-        }
-    }
-
-    #[test]
     fn a_key_and_a_partition_exclude_each_other() {
         let wrong = ["narad", "produce", "t", "--key", "k", "--partition", "1"];
         assert!(Cli::try_parse_from(wrong).is_err());
         let right = [
             "narad", "produce", "t", "--count", "5", "--size", "1KiB", "--rate", "2MiB/s",
         ];
-        let Command::Produce(args) = Cli::try_parse_from(right).expect("parses").command else {
+        let Command::Client(ClientCommand::Produce(args)) =
+            Cli::try_parse_from(right).expect("parses").command
+        else {
             panic!("not a produce");
         };
         assert_eq!(

@@ -1,12 +1,11 @@
 //! Shell completions and manual pages, both from the command line's definition.
 
 use super::args::Cli;
-use super::connect::CliSession;
-use super::contexts::GlobalArgs;
-use super::error::CliResult;
-use super::output::BufferedStdout;
 use clap::{CommandFactory, FromArgMatches};
 use clap_complete::Shell;
+use narad_cli::contexts::GlobalArgs;
+use narad_cli::error::CliResult;
+use narad_cli::output::BufferedStdout;
 use narad_core::ids::TopicName;
 use std::path::Path;
 use std::time::Duration;
@@ -46,33 +45,15 @@ pub(super) fn run_completions_command(shell: Shell, words: Vec<String>) -> CliRe
             _ => "",
         })?;
     } else if let Some((global, nodes)) = wanted(words) {
-        super::on_tokio(async {
-            let session = CliSession::open(&GlobalArgs {
-                timeout: Some(PATIENCE),
-                ..global
-            })
-            .await?;
-            let names: Vec<_> = match nodes {
-                true => session
-                    .members()
-                    .await?
-                    .members
-                    .into_iter()
-                    .map(|one| one.id)
-                    .collect(),
-                false => session
-                    .list_topics()
-                    .await?
-                    .into_iter()
-                    .map(|one| one.name)
-                    .collect(),
-            };
-            // A shell expands these words, so only plain names may reach it.
-            names
-                .iter()
-                .filter(|name| TopicName::parse(name).is_ok())
-                .try_for_each(|name| out.write_line(name))
-        })?;
+        let global = GlobalArgs {
+            timeout: Some(PATIENCE),
+            ..global
+        };
+        // A shell expands these words, so only plain names may reach it.
+        narad_cli::list_names(&global, nodes)?
+            .iter()
+            .filter(|name| TopicName::parse(name).is_ok())
+            .try_for_each(|name| out.write_line(name))?;
     }
     out.flush()
 }
@@ -117,5 +98,5 @@ fn wanted(words: Vec<String>) -> Option<(GlobalArgs, bool)> {
 pub(super) fn write_man_pages(dir: &Path) -> CliResult {
     std::fs::create_dir_all(dir)
         .and_then(|()| clap_mangen::generate_to(Cli::command(), dir))
-        .map_err(|error| super::files::cannot_write_error(dir, &error))
+        .map_err(|error| narad_cli::files::cannot_write_error(dir, &error))
 }

@@ -1,7 +1,7 @@
 //! `narad dev`: a single node on loopback with default settings.
 
-use super::contexts::{DEFAULT_SERVER, narad_xdg_dir};
 use crate::config::{Config, ServeArgs};
+use narad_cli::contexts::{DEFAULT_SERVER, narad_xdg_dir};
 use narad_wire::tls::TlsMode;
 use std::path::Path;
 

@@ -3,9 +3,9 @@
 //! Invariants: nothing on the disk is changed; damage is a failure with exit code 1, a torn tail is not: recovery
 //! removes it and no acknowledged record is in it.
 
-use super::error::{CliError, CliResult};
-use super::output::{BufferedStdout, render_table, table_with_headers};
 use clap::Args;
+use narad_cli::error::{CliError, CliResult};
+use narad_cli::output::{BufferedStdout, render_table, table_with_headers};
 use narad_core::plural::count_with_noun;
 use narad_storage::StorageError;
 use narad_storage::offline::{self, LogReport, Report};

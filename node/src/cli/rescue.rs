@@ -3,13 +3,13 @@
 //! Invariants: recovery without `--accept-loss` only prints what would be done and lost; the directory of a running
 //! node is refused; the node's account can open all files written there.
 
-use super::contexts::GlobalArgs;
-use super::error::{CliError, CliResult};
-use super::output::BufferedStdout;
 use crate::control;
 use crate::data_dir::{self, DataDir, DataDirError, restored};
 use crate::salvage::{self, SalvageError, SalvageScope};
 use clap::Args;
+use narad_cli::contexts::GlobalArgs;
+use narad_cli::error::{CliError, CliResult};
+use narad_cli::output::BufferedStdout;
 use narad_core::ids::NodeIncarnation;
 use narad_core::plural::count_with_noun;
 use narad_raft::rescue::{self, RescueError, Standing};
@@ -65,7 +65,7 @@ async fn refuse_beside_leader(
         return Ok(());
     }
     // The command needs no login, so invalid credentials must not stop it.
-    let tls = super::contexts::resolve_servers_and_credentials(global)
+    let tls = narad_cli::contexts::resolve_servers_and_credentials(global)
         .ok()
         .and_then(|(_, credentials)| credentials.tls);
     let cluster = dir.cluster_id();
@@ -191,7 +191,7 @@ fn text(id: &str, standing: &Standing, done: bool) -> String {
 pub fn run_salvage_command(args: &SalvageArgs, global: &GlobalArgs) -> CliResult {
     let (as_json, (servers, credentials)) = (
         global.json,
-        super::contexts::resolve_servers_and_credentials(global)?,
+        narad_cli::contexts::resolve_servers_and_credentials(global)?,
     );
     super::uring()?;
     let dir = hold(&args.dir)?;

@@ -2,10 +2,10 @@
 //!
 //! Invariants: no node starts on the directory before it is whole and has its final identity.
 
-use super::error::{CliError, CliResult};
-use super::output::print_result;
 use crate::data_dir::copying::{DirectoryCopy, list_recursively};
 use crate::data_dir::{self, DataDirError, VolatileStorageKind, private, restored};
+use narad_cli::error::{CliError, CliResult};
+use narad_cli::output::print_result;
 use narad_core::ids::NodeId;
 use narad_text::user_input::tilde_path_parser;
 use serde_json::json;

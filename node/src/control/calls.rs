@@ -55,7 +55,7 @@ pub(crate) fn wrong_cluster_error(
     (theirs != ours).then(|| {
         let stranger = ProvenanceMismatch::OtherCluster { theirs, ours };
         WireFault::new(ErrorCode::Refused, format!("a node is refused: {stranger}"))
-            .detail(crate::control::registration::refused::REASON_WRONG_CLUSTER)
+            .detail(narad_wire::error::refused::REASON_WRONG_CLUSTER)
             .hint("correct the address that leads here instead of to the node's own cluster")
     })
 }
@@ -105,7 +105,7 @@ pub(crate) fn authorize_peer(
 fn refuse_removed(ctx: &NodeContext, id: &NodeId) -> Result<(), WireFault> {
     let state = ctx.applied_metadata();
     if state.removed.contains_key(id) {
-        use crate::control::registration::refused;
+        use narad_wire::error::refused;
         let forgotten = state.forgotten.contains(id);
         return Err(WireFault::new(
             ErrorCode::NotMember,

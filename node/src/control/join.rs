@@ -4,12 +4,12 @@
 //! is added to Raft; a registered node is in Raft's membership, as a learner at least, at its current address.
 
 use super::ControlCore;
-use super::registration::refused;
 use crate::messages::{JoinRequest, ProposeError};
 use narad_core::ids::RaftIndex;
 use narad_core::meta::{Command, MetaState, ProvenanceMismatch, Refusal, Reply};
 use narad_core::plural::count_with_noun;
 use narad_raft::{MembershipError, RaftPeer};
+use narad_wire::error::refused;
 use narad_wire::error::{ErrorCode, WireFault};
 use std::rc::Rc;
 

@@ -11,28 +11,11 @@ use crate::config::BootstrapMode;
 use crate::limits;
 use crate::messages::JoinRequest;
 use narad_core::ids::RaftIndex;
+use narad_wire::error::refused;
 use narad_wire::error::{ErrorCode, WireError, WireFault};
 use std::collections::BTreeSet;
 use std::rc::Rc;
 use std::time::Duration;
-
-/// Machine-readable reasons of a refused registration, in the fault's `detail`.
-pub(crate) mod refused {
-    /// Registration is refused because the node was removed from the cluster.
-    pub(crate) const REASON_NODE_REMOVED: &str = "member_removed";
-    /// An operator removed the dead member with `narad cluster forget`.
-    pub(crate) const REASON_NODE_FORGOTTEN: &str = "member_forgotten";
-    /// Registration is refused because a different data directory is registered under the node's id.
-    pub(crate) const REASON_DISK_ID_MISMATCH: &str = "other_disk";
-    /// A node restored from a backup is refused because the original process is still running.
-    pub(crate) const REASON_ORIGINAL_STILL_RUNNING: &str = "original_runs";
-    /// Registration is refused because a newer process has registered under the node's id.
-    pub(crate) const REASON_PROCESS_REPLACED: &str = "old_incarnation";
-    /// The data directory belongs to another cluster.
-    pub(crate) const REASON_WRONG_CLUSTER: &str = "other_cluster";
-    /// The data directory holds metadata that a quorum recovery has discarded.
-    pub(crate) const REASON_METADATA_DIVERGED: &str = "diverged";
-}
 
 /// Keeps this process registered for as long as it runs.
 pub(super) fn spawn_registration_loop(core: Rc<ControlCore>) {

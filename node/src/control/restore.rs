@@ -6,7 +6,6 @@
 
 use super::join::{membership_change_fault, proposal_error_to_fault};
 use super::peers::connect_and_identify;
-use super::registration::refused;
 use super::{ControlCore, FatalControlError, other_leader};
 use crate::clock::mono_ms;
 use crate::context::NodeContext;
@@ -21,6 +20,7 @@ use narad_core::restore::{
 use narad_raft::MembershipView;
 use narad_raft::rescue::{self, RescueError, Standing};
 use narad_raft::store::StoreError;
+use narad_wire::error::refused;
 use narad_wire::error::{ErrorCode, WireError, WireFault};
 use narad_wire::pool::PeerPool;
 use narad_wire::{convert, rpc};

@@ -4,7 +4,6 @@
 //! forward requests that need them.
 
 use super::plans::{describe_drain_blockers, topic_name_of_partition};
-use super::registration::refused;
 use super::{ControlCore, plans};
 use crate::context::NodeContext;
 use crate::messages::ProposeError;
@@ -15,6 +14,7 @@ use narad_core::plural::count_with_noun;
 use narad_wire::client::{
     LossView, LostCopyView, LostPartitionView, MemberView, MembersView, PlanView,
 };
+use narad_wire::error::refused;
 use narad_wire::error::{ErrorCode, WireFault};
 use std::rc::Rc;
 

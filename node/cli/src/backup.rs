@@ -1,0 +1,125 @@
+//! `narad backup`: has the nodes of a running cluster back up their data.
+
+use crate::connect::CliSession;
+use crate::error::{CliError, CliResult};
+use crate::output::{ProgressDisplay, print_result, render_table, table_with_headers};
+use crate::upkeep::prefix_error_with_node;
+use futures::future::join_all;
+use narad_text::units;
+use narad_text::user_input::tilde_path_parser;
+use narad_wire::client::Backup;
+use narad_wire::client::MemberView;
+use narad_wire::error::{ErrorCode, WireError};
+use serde_json::json;
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+use std::time::{Duration, Instant};
+
+/// `narad backup`.
+#[derive(Debug, clap::Args)]
+pub struct BackupArgs {
+    /// A new directory, as it is named on the nodes' machines
+    #[arg(value_parser = tilde_path_parser())]
+    dir: PathBuf,
+    /// Only this node
+    #[arg(long, value_name = "ID")]
+    node: Option<String>,
+    /// How long to wait for running moves to end
+    #[arg(long, default_value = "10m", value_name = "TIME", value_parser = units::parse_seconds)]
+    wait: Duration,
+}
+
+fn failed_at(member: &MemberView, error: WireError) -> CliError {
+    let (id, down) = (&member.id, error.fault().is_none());
+    let mut error = prefix_error_with_node(id, error);
+    if down {
+        error.hint = format!(
+            "{id} does not answer, and a backup of the cluster needs every node: start it, or back up each of the \
+             others with --node ID"
+        );
+    }
+    error
+}
+
+/// Begins the backup on all nodes or on none: a node that has begun blocks the moves that another node waits for.
+async fn begin<'a>(
+    session: &CliSession,
+    members: &'a [MemberView],
+    dir: &str,
+) -> Result<Vec<Backup>, (&'a MemberView, WireError)> {
+    join_all(members.iter().map(async |member| {
+        session
+            .begin_backup(&member.addr, dir)
+            .await
+            .map_err(|error| (member, error))
+    }))
+    .await
+    .into_iter()
+    .collect()
+}
+
+pub(super) async fn run_backup_command(session: &CliSession, args: BackupArgs) -> CliResult {
+    let dir = std::path::absolute(&args.dir)?.display().to_string();
+    let (began, progress) = (Instant::now(), ProgressDisplay::new(session.json));
+    let (members, backups) = loop {
+        let mut members = session.members().await?.members;
+        members.retain(|member| args.node.as_ref().is_none_or(|id| *id == member.id));
+        if members.is_empty() {
+            return Err(CliError::new(
+                "notMember",
+                "there is no such member",
+                "see narad cluster members",
+            ));
+        }
+        match begin(session, &members, &dir).await {
+            Err((member, error))
+                if matches!(error.code(), Some(ErrorCode::Busy | ErrorCode::Unavailable))
+                    && began.elapsed() < args.wait =>
+            {
+                progress.set_message(format!(
+                    "waiting: {}",
+                    prefix_error_with_node(&member.id, error)
+                ));
+                tokio::time::sleep(Duration::from_secs(1)).await;
+            }
+            Err((member, error)) => return Err(failed_at(member, error)),
+            Ok(backups) => break (members, backups),
+        }
+    };
+    progress.set_message("copying and verifying");
+    let finished = join_all(backups.iter().map(|backup| session.finish_backup(backup))).await;
+    drop((progress, backups));
+    let (mut rows, mut nodes) = (
+        table_with_headers(&["node", "directory", ">records", ">size"]),
+        BTreeMap::new(),
+    );
+    for (member, view) in members.iter().zip(finished) {
+        let view = view.map_err(|error| failed_at(member, error))?;
+        if !view.warning.is_empty() {
+            eprintln!("narad: warning: {}: {}", member.id, view.warning);
+        }
+        rows.add_row([
+            member.id.clone(),
+            format!("{dir}/{}", member.id),
+            units::format_count(view.records),
+            units::format_size(view.bytes),
+        ]);
+        nodes.insert(&member.id, view);
+    }
+    print_result(
+        session.json,
+        &json!({ "dir": dir, "nodes": nodes }),
+        render_table(&rows),
+    )?;
+    match nodes
+        .iter()
+        .find_map(|(id, view)| Some(format!("{id}: {}", view.damaged.first()?)))
+    {
+        Some(damage) => Err(CliError::new(
+            "corrupt",
+            format!("the backup is made, and has damage: {damage}"),
+            "narad verify lists it; the other records can be restored",
+        )),
+        None => Ok(()),
+    }
+}

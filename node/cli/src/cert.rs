@@ -1,0 +1,270 @@
+//! `narad cert`: a cluster's authority, and certificates for its nodes and users.
+
+mod issuer;
+
+use crate::contexts::GlobalArgs;
+use crate::error::{CliError, CliResult};
+use crate::files::{cannot_write_error, replace_atomically};
+use crate::output::{ProgressDisplay, render_table, table_with_headers};
+use issuer::CertificateIssuer;
+use narad_core::access::Principal;
+use narad_core::ids::NodeId;
+use narad_text::certificates;
+use narad_text::units::parse_seconds;
+use narad_wire::tls::{self, CA_FILE, File, NODE_NAME};
+use rcgen::{BasicConstraints, CertificateParams, DnType, IsCa, KeyPair, KeyUsagePurpose};
+use std::collections::BTreeSet;
+use std::path::{Path, PathBuf};
+use std::time::{Duration, SystemTime};
+
+const CA_KEY_FILE: &str = "ca.key";
+/// Certificates are backdated by this much, for machines whose clocks are behind.
+const BACKDATED: Duration = Duration::from_secs(24 * 3_600);
+/// The longest validity, a hundred years; the dates of certificates end with the year 9999.
+const LIFETIME_MAX: Duration = Duration::from_secs(36_500 * 24 * 3_600);
+
+/// `narad cert`.
+#[derive(Debug, clap::Subcommand)]
+pub enum CertCommand {
+    /// Make the cluster's authority: ca.crt for everybody, ca.key for you alone
+    Ca {
+        /// Make a new ca.key, keep the old one beside it, and put the new authority before the old ones in ca.crt
+        #[arg(long)]
+        rotate: bool,
+        /// How long it is valid
+        #[arg(long, default_value = "3650d", value_name = "TIME", value_parser = parse_seconds)]
+        lifetime: Duration,
+    },
+    /// Make node.ID.crt and node.ID.key for each node
+    Node {
+        /// The certificates to sign
+        #[command(flatten)]
+        leaves: LeafArgs,
+        /// Names and addresses for curl and browsers, beside localhost
+        #[arg(long, value_name = "HOST,…", value_delimiter = ',')]
+        host: Vec<String>,
+    },
+    /// Make user.NAME.crt and user.NAME.key, with which a client logs in as that user
+    #[command(visible_alias = "client")]
+    User(LeafArgs),
+    /// List the certificates and when they expire
+    List,
+}
+
+/// Certificates to sign.
+#[derive(Debug, clap::Args)]
+pub struct LeafArgs {
+    /// Node ids, or names of users
+    #[arg(required = true, value_name = "NAME", value_parser = |text: &str| NodeId::parse(text).map_err(|error| error.to_string()))]
+    names: Vec<NodeId>,
+    /// Replace the files if they exist
+    #[arg(long)]
+    renew: bool,
+    /// How long they are valid
+    #[arg(long, default_value = "825d", value_name = "TIME", value_parser = parse_seconds)]
+    lifetime: Duration,
+}
+
+impl From<rcgen::Error> for CliError {
+    fn from(error: rcgen::Error) -> Self {
+        Self::new(
+            "certificate",
+            format!("cannot make the certificate: {error}"),
+            "check the names, ca.crt and ca.key",
+        )
+    }
+}
+
+pub(super) fn run_cert_command(command: CertCommand, global: &GlobalArgs) -> CliResult {
+    let dir = global
+        .login
+        .certs_dir
+        .as_deref()
+        .unwrap_or(Path::new("certs"));
+    let note = |text: &str| ProgressDisplay::new(global.json).print_notice(text);
+    let most = match command {
+        CertCommand::Node { .. } | CertCommand::User(_) => 1,
+        CertCommand::Ca { .. } | CertCommand::List => usize::MAX,
+    };
+    let files = match command {
+        CertCommand::Ca { rotate, lifetime } => vec![authority(dir, rotate, lifetime, note)?],
+        CertCommand::Node { leaves, host } => {
+            let mut hosts = narad_text::user_input::split_list(&host);
+            if let Some(wrong) = hosts
+                .iter()
+                .find(|host| !narad_text::user_input::is_valid_host(host.trim_start_matches("*.")))
+            {
+                return Err(CliError::usage(
+                    format!("{wrong:?} is no host"),
+                    "name it without scheme and port",
+                ));
+            }
+            hosts.push(NODE_NAME.into());
+            sign(dir, &leaves, &hosts, Principal::Node, note)?
+        }
+        CertCommand::User(leaves) => {
+            let user = |name: NodeId| Principal::User {
+                name: name.0,
+                secret: None,
+            };
+            sign(dir, &leaves, &[], user, note)?
+        }
+        CertCommand::List => {
+            let entries = dir
+                .read_dir()
+                .map_err(|error| CliError::file_access(dir, &error))?;
+            let mut files: Vec<_> = entries
+                .flatten()
+                .map(|entry| entry.path())
+                .filter(|path| path.extension().is_some_and(|end| end == "crt"))
+                .collect();
+            files.sort();
+            files
+        }
+    };
+    show(&files, most, global.json)
+}
+
+fn params(name: String, hosts: &[String], lifetime: Duration) -> CliResult<CertificateParams> {
+    if lifetime > LIFETIME_MAX {
+        return Err(CliError::usage(
+            "--lifetime is too long",
+            "36500d is the most",
+        ));
+    }
+    let mut params = CertificateParams::new(
+        hosts
+            .iter()
+            .map(|host| host.trim_matches(['[', ']']).to_owned())
+            .collect::<Vec<_>>(),
+    )?;
+    params.distinguished_name.push(DnType::CommonName, name);
+    params.not_before = (SystemTime::now() - BACKDATED).into();
+    params.not_after = (SystemTime::now() + lifetime).into();
+    Ok(params)
+}
+
+fn keep(files: &[PathBuf], flag: &str) -> CliResult {
+    match files.iter().find(|path| path.exists()) {
+        Some(path) => Err(CliError::new(
+            "exists",
+            format!("{} exists; nothing was changed", path.display()),
+            format!("say {flag} to replace it"),
+        )),
+        None => Ok(()),
+    }
+}
+
+fn authority(
+    dir: &Path,
+    rotate: bool,
+    lifetime: Duration,
+    note: impl Fn(&str),
+) -> CliResult<PathBuf> {
+    let files = [CA_FILE, CA_KEY_FILE].map(|name| dir.join(name));
+    let older = if rotate {
+        as_pem(&files[0])?
+    } else {
+        keep(&files, "--rotate")?;
+        String::new()
+    };
+    let mut params = params(
+        format!("Narad CA {:08x}", rand::random::<u32>()),
+        &[],
+        lifetime,
+    )?;
+    params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
+    params.key_usages = vec![KeyUsagePurpose::KeyCertSign];
+    let key = KeyPair::generate()?;
+    let [crt, key_file] = files;
+    if key_file.exists() {
+        let kept = set_aside(&key_file)?;
+        note(&format!(
+            "the earlier key is kept as {}; delete it when its authority is needed no more",
+            kept.display()
+        ));
+    }
+    replace_atomically(&key_file, &key.serialize_pem(), 0o600)?;
+    replace_atomically(&crt, &(params.self_signed(&key)?.pem() + &older), 0o644)?;
+    Ok(crt)
+}
+
+/// Renames a key to the first free name of `ca.key.1`, `ca.key.2` and so on. It may be a company's only copy.
+fn set_aside(key_file: &Path) -> CliResult<PathBuf> {
+    let kept = (1..u64::MAX)
+        .map(|number| key_file.with_added_extension(number.to_string()))
+        .find(|path| path.symlink_metadata().is_err())
+        .expect("a directory has fewer files");
+    std::fs::rename(key_file, &kept).map_err(|error| cannot_write_error(&kept, &error))?;
+    Ok(kept)
+}
+
+/// The certificates of a file in PEM format, with the comments that it has.
+fn as_pem(path: &Path) -> CliResult<String> {
+    let file = File::read(path)?;
+    match file.pem() {
+        Some(text) => Ok(text),
+        None => Ok(issuer::encode_certificates_as_pem(&file.certificates()?)),
+    }
+}
+
+/// Nothing is written unless every certificate could be made.
+fn sign(
+    dir: &Path,
+    leaves: &LeafArgs,
+    hosts: &[String],
+    holder: fn(NodeId) -> Principal,
+    note: impl Fn(&str),
+) -> CliResult<Vec<PathBuf>> {
+    let issuer = CertificateIssuer::load(dir)?;
+    let (mut made, mut notes) = (Vec::new(), BTreeSet::new());
+    for holder in leaves.names.iter().cloned().map(holder) {
+        let files = tls::files_of(dir, &holder);
+        if !leaves.renew {
+            keep(&files, "--renew")?;
+        }
+        let mut issued = issuer.issue(&holder, hosts, leaves.lifetime)?;
+        notes.extend(issued.notes.drain(..));
+        made.push((files, issued));
+    }
+    notes.iter().for_each(|text| note(text));
+    made.into_iter()
+        .map(|([crt, key], issued)| {
+            replace_atomically(&key, &issued.key_pem, 0o600)?;
+            replace_atomically(&crt, &issued.chain_pem, 0o644)?;
+            Ok(crt)
+        })
+        .collect()
+}
+
+/// Shows up to `most` certificates of each file.
+fn show(files: &[PathBuf], most: usize, as_json: bool) -> CliResult {
+    let (mut rows, mut all) = (table_with_headers(&["file", "for", "expires"]), Vec::new());
+    for path in files {
+        let certificates = File::read(path)?.certificates().unwrap_or_else(|error| {
+            ProgressDisplay::new(as_json).print_notice(&error.to_string());
+            Vec::new()
+        });
+        for der in certificates.iter().take(most) {
+            let parsed = certificates::parse_der_certificate(der);
+            let is_ca = path.ends_with(CA_FILE) || parsed.as_ref().is_some_and(|one| one.is_ca());
+            let holder = match tls::holder(der) {
+                Principal::Nobody if is_ca => "authority".into(),
+                holder => holder.to_string(),
+            };
+            let expires = certificates::format_rfc3339(
+                parsed
+                    .as_ref()
+                    .map_or(0, certificates::certificate_expiry_s),
+            );
+            let file = path.display().to_string();
+            all.push(serde_json::json!({ "file": file, "for": holder, "expires": expires }));
+            rows.add_row([file, holder, expires]);
+        }
+    }
+    crate::output::print_result(
+        as_json,
+        &serde_json::json!({ "certificates": all }),
+        render_table(&rows),
+    )
+}

@@ -1,0 +1,104 @@
+//! The connection of a client command to the cluster.
+//!
+//! Invariants: an address with no listener is reported at once. Once connected, the client retries reads at other
+//! nodes, and never retries a change whose outcome is unknown.
+
+use crate::contexts::GlobalArgs;
+use crate::error::{CliError, CliResult};
+use crate::output::ProgressDisplay;
+use narad_text::user_input;
+use narad_wire::client::{Client, ClientOptions};
+use narad_wire::runtime::Tokio;
+use std::ops::Deref;
+use std::time::{Duration, Instant};
+
+/// How long a call may take without `--timeout`.
+const TIMEOUT: Duration = Duration::from_secs(15);
+
+/// What a client command works with: the client, and how to print.
+pub struct CliSession {
+    client: Client<Tokio>,
+    /// Machine-readable output is wanted.
+    pub json: bool,
+    /// `--timeout`, if it was given.
+    pub timeout: Option<Duration>,
+    has_tls: bool,
+}
+
+impl Deref for CliSession {
+    type Target = Client<Tokio>;
+
+    fn deref(&self) -> &Self::Target {
+        &self.client
+    }
+}
+
+impl CliSession {
+    /// Connects to the first server that can be reached.
+    ///
+    /// # Errors
+    /// [`CliError`] when none can be, or an address makes no sense.
+    pub async fn open(global: &GlobalArgs) -> CliResult<Self> {
+        let (servers, credentials) = crate::contexts::resolve_servers_and_credentials(global)?;
+        let deadline = global.timeout.unwrap_or(TIMEOUT);
+        let options = ClientOptions {
+            deadline,
+            ..ClientOptions::new(servers.clone())
+        };
+        let has_tls = credentials.tls.is_some();
+        let client = Client::secure(Tokio, options, credentials);
+        let mut last = None;
+        let until = Instant::now() + deadline;
+        for (tried, server) in servers.iter().enumerate() {
+            // The connect timeout leaves time to try the other servers if one hangs.
+            let left = until.saturating_duration_since(Instant::now());
+            let share = left / if tried + 1 < servers.len() { 2 } else { 1 };
+            match client.connect(server, share).await {
+                Ok(_) => {
+                    return Ok(Self {
+                        client,
+                        json: global.json,
+                        timeout: global.timeout,
+                        has_tls,
+                    });
+                }
+                Err(error) if error.fault().is_some() => return Err(error.into()),
+                Err(error) => last = Some(error),
+            }
+        }
+        let mut error = CliError::from(last.expect("a server is named"));
+        if servers.len() > 1 {
+            error.message = format!(
+                "none of {} can be reached; the last: {}",
+                servers.join(", "),
+                error.message
+            );
+        }
+        if let Some(hint) = other_family(&client, &servers[0]).await {
+            error.hint = hint;
+        }
+        Err(error)
+    }
+
+    /// Warns that a removed node's key remains valid.
+    pub(super) fn warn_node_key_still_valid(&self, node: &str) {
+        if self.has_tls {
+            ProgressDisplay::new(self.json).print_notice(&format!("the TLS key of {node} stays valid: delete its key file, or replace all keys with narad cert ca --rotate"));
+        }
+    }
+}
+
+/// `localhost` has two addresses, and a node serves one of them: says so if it is the other one.
+async fn other_family(client: &Client<Tokio>, server: &str) -> Option<String> {
+    let (host, port) = user_input::split_host_and_port(server).ok()?;
+    let (other, family) = match host {
+        "127.0.0.1" | "localhost" => (format!("[::1]:{port}"), "IPv6"),
+        "[::1]" => (format!("127.0.0.1:{port}"), "IPv4"),
+        _ => return None,
+    };
+    let time = Duration::from_millis(narad_wire::limits::DISCOVERED_NODE_CONNECT_MS);
+    client.connect(&other, time).await.ok()?;
+    Some(format!(
+        "a node serves this port on {family} only: use --server {other}"
+    ))
+}

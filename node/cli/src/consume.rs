@@ -1,0 +1,391 @@
+//! `narad consume`: leases records, prints them one a line, and acknowledges what was printed.
+//!
+//! Invariants: a record is acked only after it is written, or with a pipe, read. When the reader exits or the user
+//! interrupts, the remaining leases are released. Records left in the topic are reported. An interrupt counts as
+//! success only with --follow.
+
+use crate::args::ConsumeArgs;
+use crate::connect::CliSession;
+use crate::error::{CliError, CliResult};
+use crate::interrupt::Interrupt;
+use crate::output::{BufferedStdout, ProgressDisplay};
+use crate::pipe::{LineByLinePipe, reader_is_gone};
+use crate::remaining::{self, RemainingRecordCounts};
+use crate::replay::record_json;
+use crate::totals::ThroughputTotals;
+use narad_core::plural::count_with_noun;
+use narad_text::units;
+use narad_wire::client::calls::{ConsumeRequest, Settle};
+use narad_wire::client::{self, FullRecord, Lease};
+use serde_json::Value;
+use std::time::{Duration, Instant};
+
+type Delivery = client::Delivery<FullRecord>;
+
+/// Records asked for at a time.
+const BATCH_RECORDS: u32 = 1_000;
+/// Bytes asked for at a time.
+const BATCH_BYTES: u32 = 1 << 20;
+/// Duration of one long poll. Without --follow, an empty response after this time means that no record is available.
+const PARK_MS: u32 = 1_000;
+/// Most leases tracked for release at exit with --no-ack. Older ones expire.
+const HELD_MAX: usize = 65_536;
+
+/// Initial batch size for a pipe. It adapts to the reader's pace, so that a slow reader holds few leases.
+const PIPE_RECORDS: u32 = 16;
+/// How long to wait for a pipe's reader before acking the records it has read and checking for signals.
+const PIPE_TURN: Duration = Duration::from_millis(100);
+
+/// How long the line that is in the pipe is waited for after a signal. If it is read later, it is delivered again.
+const LAST_TURN: Duration = Duration::from_millis(500);
+
+const _: () = assert!(
+    PARK_MS as u128 + LAST_TURN.as_millis() < crate::interrupt::GRACE_AFTER_SIGNAL.as_millis()
+);
+
+#[derive(Default)]
+struct Tally {
+    printed: u64,
+    bytes: u64,
+    acked: u64,
+    again: u64,
+}
+
+/// The state of one run of `narad consume`.
+struct Run<'a> {
+    session: &'a CliSession,
+    args: ConsumeArgs,
+    interrupt: Interrupt,
+    out: BufferedStdout,
+    pipe: Option<LineByLinePipe>,
+    /// How long leases last.
+    visibility_ms: u32,
+    tally: Tally,
+    /// Leases of the records printed with --no-ack.
+    held: Vec<Lease>,
+    /// Leases of the records that the reader never received.
+    unread: Vec<Lease>,
+}
+
+/// Runs `narad consume`.
+///
+/// # Errors
+/// [`CliError`] of a call or of the output.
+pub async fn run_consume_command(
+    session: &CliSession,
+    args: ConsumeArgs,
+    interrupt: &mut Interrupt,
+) -> CliResult {
+    let began = Instant::now();
+    let visibility_ms = match args.visibility_ms {
+        Some(ms @ 1..) => ms,
+        _ => {
+            let topic = interrupt
+                .run_abortable_query(session.locate(&args.topic))
+                .await?
+                .topic;
+            u32::try_from(topic.settings.visibility_ms).unwrap_or(u32::MAX)
+        }
+    };
+    let pipe = if args.buffered || args.no_ack {
+        None
+    } else {
+        LineByLinePipe::of_stdout()
+    };
+    let mut run = Run {
+        session,
+        args,
+        interrupt: interrupt.clone(),
+        out: BufferedStdout::new(),
+        pipe,
+        visibility_ms,
+        tally: Tally::default(),
+        held: Vec::new(),
+        unread: Vec::new(),
+    };
+    let result = interrupt
+        .run_with_grace_period(run.pump())
+        .await
+        .unwrap_or_else(|| run.interrupted());
+    run.pipe = None;
+    if !matches!(
+        interrupt.run_with_grace_period(run.give_back()).await,
+        Some(Ok(()))
+    ) {
+        eprintln!(
+            "narad: some records could not be given back; they come again when their leases end"
+        );
+    }
+    let took = began.elapsed();
+    let remaining = match &result {
+        Err(error) if !error.quiet => None,
+        _ => {
+            interrupt
+                .unless_interrupted(remaining::fetch_topic_with_stats(session, &run.args.topic))
+                .await
+        }
+    };
+    let remaining =
+        remaining.map(|asked| asked.map(|topic| RemainingRecordCounts::of_topic(&topic)));
+    let unread = remaining
+        .as_ref()
+        .and_then(|asked| asked.as_ref().ok()?.failed_partitions_error());
+    report(session.json, run.args.no_ack, &run.tally, took, remaining);
+    result?;
+    let has_run_dry = !run.args.follow && run.args.count != Some(run.tally.printed);
+    if let Some(error) = unread.filter(|_| has_run_dry) {
+        return Err(error);
+    }
+    if run.args.fail_empty && run.tally.printed == 0 {
+        return Err(CliError::new(
+            "empty",
+            format!("{} has no record to deliver", run.args.topic),
+            "--follow waits for one",
+        ));
+    }
+    Ok(())
+}
+
+/// Prints the totals to standard error, apart from the records.
+fn report(
+    as_json: bool,
+    no_ack: bool,
+    tally: &Tally,
+    took: Duration,
+    remaining: Option<CliResult<RemainingRecordCounts>>,
+) {
+    let totals = ThroughputTotals {
+        records: tally.printed,
+        bytes: tally.bytes,
+        took,
+    };
+    if as_json {
+        let own = [
+            ("acknowledged", tally.acked),
+            ("delivered_again", tally.again),
+        ];
+        let mut totals = totals.to_json(&own);
+        totals["remaining"] = serde_json::json!(remaining.and_then(Result::ok));
+        eprintln!("{totals}");
+        return;
+    }
+    let mut text = format!(
+        "{} printed",
+        count_with_noun(units::format_count(tally.printed), "record", "records")
+    );
+    if !no_ack {
+        text.push_str(&format!(
+            ", {} acknowledged",
+            units::format_count(tally.acked)
+        ));
+    }
+    text.push_str(&format!(" ({})", totals.format_throughput()));
+    if tally.again > 0 {
+        text.push_str(&format!(
+            "; {} will be delivered again: their lease had ended",
+            units::format_count(tally.again)
+        ));
+    }
+    eprintln!("narad: {text}");
+    match remaining {
+        Some(Ok(remaining)) => remaining.print_summary(),
+        Some(Err(error)) => eprintln!("narad: whether records still wait is not known: {error}"),
+        None => {}
+    }
+}
+
+impl Run<'_> {
+    async fn pump(&mut self) -> CliResult {
+        let progress = ProgressDisplay::for_streaming_output(self.session.json);
+        let began = Instant::now();
+        let mut batch = if self.pipe.is_some() {
+            PIPE_RECORDS
+        } else {
+            BATCH_RECORDS
+        };
+        loop {
+            let left = self
+                .args
+                .count
+                .map_or(u64::MAX, |count| count - self.tally.printed);
+            if left == 0 {
+                return Ok(());
+            }
+            if self.interrupt.is_requested() {
+                return self.interrupted();
+            }
+            if reader_is_gone() {
+                return Err(CliError::broken_pipe());
+            }
+            let ask = ConsumeRequest {
+                max_records: u32::try_from(left).unwrap_or(u32::MAX).min(batch),
+                max_bytes: BATCH_BYTES,
+                wait_ms: PARK_MS,
+                visibility_ms: self.args.visibility_ms.unwrap_or(0),
+                local_only: false,
+            };
+            let deliveries = self
+                .session
+                .consume_once_full(&self.args.topic, ask)
+                .await?;
+            if deliveries.is_empty() {
+                if self.args.follow {
+                    continue;
+                }
+                return Ok(());
+            }
+            let turns = self.hand_over(&deliveries).await?;
+            batch = (4 * batch / turns.max(1)).clamp(1, BATCH_RECORDS);
+            progress.set_message_if_terminal(format!(
+                "{} printed, {}",
+                count_with_noun(units::format_count(self.tally.printed), "record", "records"),
+                units::format_rate(units::average_bytes_per_s(
+                    self.tally.bytes,
+                    began.elapsed()
+                ))
+            ));
+        }
+    }
+
+    fn interrupted(&self) -> CliResult {
+        if self.args.follow {
+            return Ok(());
+        }
+        Err(CliError::interrupted(
+            "there may be more than what is counted above",
+            "run it again for the rest",
+        ))
+    }
+
+    /// Prints and acks a batch, keeping the leases of records that a slow reader has not reached. Returns the number
+    /// of rounds.
+    async fn hand_over(&mut self, mut rest: &[Delivery]) -> CliResult<u32> {
+        self.unread = rest.iter().map(|one| one.lease).collect();
+        let visibility_ms = self.visibility_ms;
+        let renew_after = Duration::from_millis(visibility_ms.into()) / 3;
+        let (mut turns, mut renewed) = (0_u32, Instant::now());
+        let mut last = false;
+        while !rest.is_empty() && !last {
+            last = self.interrupt.is_requested();
+            let (offered, turn) = match last {
+                false => (rest, PIPE_TURN),
+                true if self
+                    .pipe
+                    .as_ref()
+                    .is_some_and(LineByLinePipe::has_unread_line) =>
+                {
+                    (&rest[..1], LAST_TURN)
+                }
+                true => break,
+            };
+            if renewed.elapsed() >= renew_after {
+                renewed = Instant::now();
+                let extend = Settle::Extend { visibility_ms };
+                self.session
+                    .settle_once(&self.args.topic, &self.unread, extend)
+                    .await?;
+            }
+            let mut count = 0;
+            let printed = self.print(offered, Instant::now() + turn.min(renew_after), &mut count);
+            let shown;
+            (shown, rest) = rest.split_at(count);
+            self.tally.printed += count as u64;
+            self.tally.bytes += shown
+                .iter()
+                .map(|one| one.record.bytes() as u64)
+                .sum::<u64>();
+            let leases: Vec<Lease> = self.unread.drain(..count).collect();
+            if self.args.no_ack {
+                self.held.extend(leases);
+                self.held.drain(..self.held.len().saturating_sub(HELD_MAX));
+            } else if count > 0 {
+                ack(self.session, &self.args.topic, &leases, &mut self.tally).await?;
+            }
+            printed?;
+            turns = turns.saturating_add(1);
+        }
+        Ok(turns)
+    }
+
+    /// Prints a batch's records in order, for a pipe no longer than `until`; `count` says how many, also after an
+    /// error.
+    fn print(&mut self, deliveries: &[Delivery], until: Instant, count: &mut usize) -> CliResult {
+        let as_json = self.session.json;
+        if let Some(mut pipe) = self.pipe.take_if(|pipe| pipe.is_parent_not_reading()) {
+            pipe.write_rest_of_line()?;
+            *count = 1;
+        } else if let Some(pipe) = &mut self.pipe {
+            for one in deliveries {
+                let line = || {
+                    if as_json {
+                        delivery_json(one).to_string().into_bytes()
+                    } else {
+                        one.record.value.clone()
+                    }
+                };
+                if !pipe.write_and_await_read(line, until)? {
+                    break;
+                }
+                *count += 1;
+                if Instant::now() >= until {
+                    break;
+                }
+            }
+        } else {
+            for one in deliveries {
+                if as_json {
+                    self.out.write_json_line(&delivery_json(one))?;
+                } else {
+                    self.out.write_record_line(&one.record.value)?;
+                }
+            }
+            self.out.flush()?;
+            *count = deliveries.len();
+        }
+        Ok(())
+    }
+
+    /// Gives leases back at once instead of letting them run out.
+    async fn give_back(&self) -> CliResult {
+        let topic = &self.args.topic;
+        for part in self.held.chunks(BATCH_RECORDS as usize) {
+            self.session
+                .settle_once(topic, part, Settle::Nack { delay_ms: 0 })
+                .await?;
+        }
+        if !self.unread.is_empty() {
+            self.session.return_unread(topic, &self.unread).await?;
+        }
+        Ok(())
+    }
+}
+
+fn delivery_json(one: &Delivery) -> Value {
+    let mut line = record_json(one.lease.offset.0, &one.record);
+    line["partition"] = one.lease.partition.0.into();
+    line["deliveries"] = one.deliveries.into();
+    line
+}
+
+async fn ack(session: &CliSession, topic: &str, leases: &[Lease], tally: &mut Tally) -> CliResult {
+    let results = session.settle_once(topic, leases, Settle::Ack).await?;
+    let mut failure = None;
+    for result in results {
+        match result {
+            Ok(()) => tally.acked += 1,
+            Err(fault) => {
+                tally.again += 1;
+                // An expired lease is normal. Any other error is reported.
+                if fault.code != narad_wire::error::ErrorCode::StaleLease {
+                    failure = Some(fault);
+                }
+            }
+        }
+    }
+    match failure {
+        Some(fault) if !narad_wire::error::code_is_transient(fault.code) => {
+            Err(CliError::from(fault))
+        }
+        _ => Ok(()),
+    }
+}

@@ -1,0 +1,494 @@
+//! Polls a draining node until it is removed from the cluster.
+//!
+//! Invariants: the wait succeeds only when the cluster confirms the decommission; a node missing from a member list
+//! may be unknown there, or forgotten. The wait fails only on a blocker that needs an operator, and names it. State
+//! that no leader has confirmed is ignored.
+
+use crate::connect::CliSession;
+use crate::departure::{DamageFoundByMoves, confirm_node_removed};
+use crate::error::{CliError, CliResult};
+use crate::interrupt::Interrupt;
+use crate::moves::{format_bytes_left, wait_interrupted_error};
+use crate::output::ProgressDisplay;
+use crate::time_left::{DrainForecast, DrainPace};
+use narad_wire::client::{FullMovesView, MemberView};
+use narad_wire::view::{DrainBlockerView, HoldKind};
+use serde_json::json;
+use std::time::{Duration, Instant};
+
+/// Interval between polls of the draining node's status.
+const LOOK_EVERY: Duration = Duration::from_millis(500);
+/// A drain counts as stuck when its blockers are unchanged and no move has progressed for this long.
+const STUCK_AFTER: Duration = Duration::from_secs(60);
+/// Consecutive polls that must show too few Raft voters before that is reported as blocking the drain. A learner may
+/// be about to become a voter.
+const MIN_VOTERS_LOOKS: u32 = 6;
+/// Consecutive polls that must show a dead node or a missing move target before the drain counts as blocked. A restart
+/// or a cancelled decommission may be clearing the blocker.
+const OTHERS_LOOKS: u32 = 20;
+/// Interval at which unchanged blockers are printed again.
+const TELL_EVERY: Duration = Duration::from_secs(5);
+/// Shortest interval between forecasts of the time left, each of which costs the leader a whole plan.
+const FORECAST_EVERY: Duration = Duration::from_secs(2);
+/// After a slow plan the next forecast waits this many times as long, so that it never keeps the leader busy.
+const FORECAST_REST_FACTOR: u32 = 5;
+
+/// The state of the drain at one poll.
+#[derive(Debug, PartialEq, Eq)]
+enum Look {
+    /// The decommission was cancelled.
+    Kept,
+    /// The node is still draining, or is being removed from the cluster.
+    Going,
+    /// The drain is blocked until an operator acts.
+    Stuck(Stuck),
+}
+
+/// A blocker of the drain that only an operator can clear.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Stuck {
+    /// The node is drained, but removing it would leave too few Raft voters.
+    MinVoters,
+    /// The draining node is dead with data on its disk, and no move is copying that data.
+    Dead,
+    /// The node owns partitions, and no other node may take them.
+    NoReceiver,
+}
+
+impl Stuck {
+    /// Consecutive polls that must show this blocker before it is reported.
+    fn looks(self) -> u32 {
+        match self {
+            Self::MinVoters => MIN_VOTERS_LOOKS,
+            Self::Dead | Self::NoReceiver => OTHERS_LOOKS,
+        }
+    }
+
+    fn state(self) -> &'static str {
+        match self {
+            Self::MinVoters => "it is drained, and owns nothing",
+            Self::Dead => "it is dead, and nobody else has what is on its disk",
+            Self::NoReceiver => "every other node is draining or dead",
+        }
+    }
+
+    fn hint(self, node: &str) -> String {
+        match self {
+            Self::MinVoters => format!(
+                "add a node (narad serve --join) and it goes by itself, or keep it: narad cluster decommission {node} --cancel"
+            ),
+            Self::Dead => format!(
+                "start {node} again with its data directory: it hands over what it has and goes by itself"
+            ),
+            Self::NoReceiver => format!(
+                "add a node (narad serve --join), or keep this or another one: narad cluster decommission {node} --cancel"
+            ),
+        }
+    }
+}
+
+fn judge(member: &MemberView) -> Look {
+    if !member.draining {
+        return Look::Kept;
+    }
+    let drained = member.owned == 0 && member.inbound == 0 && member.outbound == 0;
+    if member.status == "dead" && member.outbound == 0 {
+        return Look::Stuck(Stuck::Dead);
+    }
+    let is_held_by = |kind| member.holds.iter().any(|hold| hold.kind == kind);
+    if member.owned > 0 && is_held_by(HoldKind::NoReceiver) {
+        return Look::Stuck(Stuck::NoReceiver);
+    }
+    if drained && is_held_by(HoldKind::MinVoters) {
+        return Look::Stuck(Stuck::MinVoters);
+    }
+    Look::Going
+}
+
+/// A snapshot of the values whose change shows that the drain is progressing.
+type Trace = (u32, u32, u32, u64, Vec<DrainBlockerView>, u64, u64);
+
+/// Least freed disk space that counts as progress. Old copies are deleted in steps but reported only when gone, so
+/// disk usage is the only sign until then.
+const FREED_BYTES: u64 = 16 << 20;
+
+/// `least_used` is the draining node's lowest disk usage seen so far, in bytes.
+fn trace(member: &MemberView, moves: &FullMovesView, least_used: u64) -> Trace {
+    let done = moves.moves.iter().map(|one| one.bytes_done).sum();
+    (
+        member.owned,
+        member.inbound,
+        member.outbound,
+        member.undispatched.unwrap_or(0),
+        member.holds.clone(),
+        done,
+        least_used / FREED_BYTES,
+    )
+}
+
+/// The state of a drain, tracked across polls.
+struct Drain<'a> {
+    node: &'a str,
+    /// The current blocker, and the number of consecutive polls that have shown it.
+    stuck: Option<(Stuck, u32)>,
+    holds: Vec<DrainBlockerView>,
+    least_used: u64,
+    last: Option<(Trace, Instant)>,
+    /// Since when no leader has confirmed the cluster's state.
+    unled: Option<Instant>,
+}
+
+impl<'a> Drain<'a> {
+    fn of(node: &'a str) -> Self {
+        Self {
+            node,
+            stuck: None,
+            holds: Vec::new(),
+            least_used: u64::MAX,
+            last: None,
+            unled: None,
+        }
+    }
+
+    /// Records a poll without a leader, which says nothing about the drain. Fails if there is no leader for too long.
+    fn unconfirmed(&mut self, now: Instant) -> CliResult {
+        (self.stuck, self.last) = (None, None);
+        let since = *self.unled.get_or_insert(now);
+        if now - since < STUCK_AFTER {
+            return Ok(());
+        }
+        Err(held(
+            self.node,
+            "no leader",
+            &format!(
+                "none has been there for {} s: a majority of the voters is away",
+                STUCK_AFTER.as_secs()
+            ),
+            "start the voters that are down: the drain goes on by itself then".to_owned(),
+        ))
+    }
+
+    /// Records a poll that the leader confirmed. Returns whether the blockers have changed. Fails if the drain is
+    /// stuck.
+    fn look(
+        &mut self,
+        member: &MemberView,
+        moves: &FullMovesView,
+        now: Instant,
+    ) -> CliResult<bool> {
+        self.unled = None;
+        match judge(member) {
+            Look::Kept => {
+                return Err(CliError::new(
+                    "cancelled",
+                    format!(
+                        "{} is not draining any more: somebody cancelled it",
+                        self.node
+                    ),
+                    format!(
+                        "narad cluster decommission {} --wait starts it again",
+                        self.node
+                    ),
+                ));
+            }
+            Look::Stuck(why) => {
+                let before = self.stuck.filter(|(other, _)| *other == why);
+                self.stuck = Some((why, before.map_or(1, |(_, looks)| looks + 1)));
+            }
+            Look::Going => self.stuck = None,
+        }
+        let news = member.holds != self.holds;
+        if news {
+            // The other blockers (deliveries, reclaim, leadership) are still changing.
+            self.stuck = None;
+            self.holds.clone_from(&member.holds);
+        }
+        if let Some((why, looks)) = self.stuck
+            && looks >= why.looks()
+        {
+            let hint = why.hint(self.node);
+            return Err(held(self.node, &member.held, why.state(), hint));
+        }
+        let used = member.disk_used_bytes.unwrap_or(u64::MAX);
+        self.least_used = self.least_used.min(used);
+        let seen = trace(member, moves, self.least_used);
+        match &self.last {
+            Some((before, since)) if *before == seen => {
+                if !member.held.is_empty() && now - *since >= STUCK_AFTER {
+                    return Err(self.standstill(&member.held));
+                }
+            }
+            _ => self.last = Some((seen, now)),
+        }
+        Ok(news)
+    }
+
+    fn standstill(&self, why: &str) -> CliError {
+        held(
+            self.node,
+            why,
+            &format!("nothing has changed for {} s", STUCK_AFTER.as_secs()),
+            format!(
+                "narad cluster members shows it; it goes on by itself once that is over, or --cancel keeps {}",
+                self.node
+            ),
+        )
+    }
+}
+
+/// Keeps the forecast of a drain's time left up to date.
+#[derive(Default)]
+struct Forecaster {
+    pace: DrainPace,
+    latest: DrainForecast,
+    due: Option<Instant>,
+}
+
+impl Forecaster {
+    async fn forecast(
+        &mut self,
+        session: &CliSession,
+        member: &MemberView,
+        moves: &FullMovesView,
+    ) -> DrainForecast {
+        let began = Instant::now();
+        if member.owned == 0 {
+            return DrainForecast::NOTHING_TO_MOVE;
+        }
+        if self.due.is_none_or(|due| due <= began) {
+            let preview = session.decommission(&member.id, false, true);
+            self.latest = match futures::join!(preview, session.copy_limit_since()) {
+                (Ok(plan), Ok((limit, _))) => self.pace.observe(member, &plan, moves, limit, began),
+                // The drain does not depend on its forecast, and the next poll meets any lasting error.
+                _ => DrainForecast::default(),
+            };
+            self.due = Some(began + FORECAST_EVERY.max(began.elapsed() * FORECAST_REST_FACTOR));
+        }
+        self.latest
+    }
+}
+
+/// Waits until the draining node has left the cluster. Returns the partition moves that found damage on its disk.
+///
+/// # Errors
+/// [`CliError`] of a call; what blocks the removal; that it was cancelled, or the user does not want to wait any more.
+pub(super) async fn wait_until_node_removed(
+    session: &CliSession,
+    node: &str,
+    interrupt: &mut Interrupt,
+    progress: &ProgressDisplay,
+) -> CliResult<DamageFoundByMoves> {
+    // Collect disk damage at every poll, because a node keeps only its latest moves in its history.
+    let mut damaged = DamageFoundByMoves::default();
+    let mut drain = Drain::of(node);
+    let mut forecaster = Forecaster::default();
+    let mut told = Instant::now();
+    loop {
+        let view = session.members().await?;
+        let member = view.members.iter().find(|member| member.id == node);
+        if view.local {
+            drain.unconfirmed(Instant::now())?;
+            progress.set_message_if_terminal(format!(
+                "{node}: waiting for a leader to confirm the progress"
+            ));
+        } else if let Some(member) = member {
+            let moves = session.full_moves().await?;
+            damaged.add_moves_off_node(node, &moves);
+            let left = forecaster.forecast(session, member, &moves).await;
+            let text = message(member, &moves, left);
+            let news = drain.look(member, &moves, Instant::now());
+            if matches!(news, Ok(true)) || told.elapsed() >= TELL_EVERY {
+                let fields = json!({"partitions_left": member.owned, "bytes_left": left.bytes, "eta_ms": left.eta_ms});
+                progress.print_notice_with_fields(&text, fields);
+                told = Instant::now();
+            }
+            progress.set_message_if_terminal(text);
+            news?;
+        } else if confirm_node_removed(session, node).await? {
+            return Ok(damaged.with_latest_moves(session, node).await);
+        }
+        if interrupt.interruptible_sleep(LOOK_EVERY).await {
+            return Err(wait_interrupted_error());
+        }
+    }
+}
+
+fn message(member: &MemberView, moves: &FullMovesView, left: DrainForecast) -> String {
+    let mut text = format!(
+        "{}: {} owned, {} moving away",
+        member.id, member.owned, member.outbound
+    );
+    if member.outbound > 0 {
+        let own = moves.moves.iter().filter(|one| one.source == member.id);
+        text += &format!(" ({})", format_bytes_left(own, member.outbound as usize));
+    }
+    if member.owned > 0 {
+        text += &format!("; {left}");
+    }
+    if !member.held.is_empty() {
+        text.push_str("; held: ");
+        text.push_str(&member.held);
+    }
+    text
+}
+
+fn held(node: &str, why: &str, state: &str, hint: String) -> CliError {
+    CliError::new(
+        "held",
+        format!("{node} is not removed: {why} ({state})"),
+        hint,
+    )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use narad_core::planner::NodeRemovalObstacle;
+
+    fn member() -> MemberView {
+        MemberView {
+            id: "n1".into(),
+            draining: true,
+            ..MemberView::default()
+        }
+    }
+
+    #[test]
+    fn a_node_that_is_kept_is_told_from_one_that_goes() {
+        assert_eq!(judge(&member()), Look::Going);
+        let kept = MemberView {
+            draining: false,
+            ..member()
+        };
+        assert_eq!(judge(&kept), Look::Kept);
+    }
+
+    #[test]
+    fn a_disk_that_gets_emptier_is_a_sign_of_life_and_one_that_wavers_is_not() {
+        let start = Instant::now();
+        let moves = FullMovesView::default();
+        let looks = |used: fn(u64) -> u64| {
+            let mut drain = Drain::of("n1");
+            (0..200).find_map(|second| {
+                let deletes = MemberView {
+                    held: "3 old copies are not reclaimed yet".into(),
+                    disk_used_bytes: Some(used(second)),
+                    ..member()
+                };
+                let now = start + Duration::from_secs(second);
+                drain.look(&deletes, &moves, now).err()
+            })
+        };
+        assert!(looks(|second| (300 - second) << 24).is_none());
+        let error = looks(|second| (300 + second % 2) << 24).expect("it stands still");
+        assert!(error.message.contains("nothing has changed"), "{error}");
+    }
+
+    #[test]
+    fn without_a_leader_nothing_is_said_of_what_holds_the_node() {
+        let start = Instant::now();
+        let mut drain = Drain::of("n1");
+        drain.unconfirmed(start).expect("it may pass");
+        let error = drain.unconfirmed(start + STUCK_AFTER).unwrap_err();
+        assert!(error.message.contains("a majority of the voters is away"));
+        // It came back in between.
+        let mut drain = Drain::of("n1");
+        drain.unconfirmed(start).expect("it may pass");
+        let moves = FullMovesView::default();
+        drain.look(&member(), &moves, start).expect("it goes on");
+        drain.unconfirmed(start + STUCK_AFTER).expect("it may pass");
+    }
+
+    #[test]
+    fn free_bytes_that_change_are_no_sign_of_life() {
+        use narad_core::ids::NodeId;
+        let of = |partitions, room| {
+            let hold = NodeRemovalObstacle::NoRoom {
+                partitions,
+                largest: 5 << 30,
+                roomiest: Some((NodeId("n2".into()), room)),
+            };
+            let (held, holds) = (hold.to_string(), vec![(&hold).into()]);
+            trace(
+                &MemberView {
+                    held,
+                    holds,
+                    ..member()
+                },
+                &FullMovesView::default(),
+                0,
+            )
+        };
+        assert_eq!(of(3, 1 << 30), of(3, 2 << 30));
+        assert_ne!(of(3, 1 << 30), of(2, 1 << 30));
+    }
+
+    #[test]
+    fn min_voters_counts_only_after_the_drain() {
+        let hold = MemberView {
+            holds: vec![(&NodeRemovalObstacle::MinVoters { voters: 3, min: 3 }).into()],
+            ..member()
+        };
+        assert_eq!(judge(&hold), Look::Stuck(Stuck::MinVoters));
+        for busy in [
+            MemberView {
+                owned: 1,
+                ..hold.clone()
+            },
+            MemberView {
+                inbound: 1,
+                ..hold.clone()
+            },
+            MemberView {
+                outbound: 1,
+                ..hold.clone()
+            },
+        ] {
+            assert_eq!(judge(&busy), Look::Going);
+        }
+    }
+
+    #[test]
+    fn what_somebody_must_end_is_told_from_what_passes() {
+        let dead = MemberView {
+            status: "dead".into(),
+            owned: 2,
+            held: "dead: start it again; owns 2 partitions".into(),
+            ..member()
+        };
+        assert_eq!(judge(&dead), Look::Stuck(Stuck::Dead));
+        // A complete copy may take the dead owner's place.
+        let copied = MemberView {
+            outbound: 1,
+            ..dead
+        };
+        assert_eq!(judge(&copied), Look::Going);
+        let alone = MemberView {
+            owned: 1,
+            holds: vec![(&NodeRemovalObstacle::NoReceiver).into()],
+            ..member()
+        };
+        assert_eq!(judge(&alone), Look::Stuck(Stuck::NoReceiver));
+        for hold in [
+            NodeRemovalObstacle::EndedCopies(3),
+            NodeRemovalObstacle::Owned(2),
+        ] {
+            let passes = MemberView {
+                owned: 2,
+                holds: vec![(&hold).into()],
+                ..member()
+            };
+            assert_eq!(judge(&passes), Look::Going, "{hold}");
+        }
+    }
+
+    #[test]
+    fn the_failure_names_the_hold_and_the_way_out() {
+        for why in [Stuck::MinVoters, Stuck::Dead, Stuck::NoReceiver] {
+            let error = held("n1", "the hold", why.state(), why.hint("n1"));
+            assert!(error.message.contains("the hold"), "{error}");
+            assert!(error.hint.contains("n1"), "{}", error.hint);
+        }
+        assert!(Stuck::MinVoters.hint("n1").contains("--cancel"));
+    }
+}

@@ -1,0 +1,265 @@
+//! The options of `narad produce`, and the conversion of input lines to records.
+
+use crate::LineNames;
+use crate::error::{CliError, CliResult};
+use crate::lines::InputLineBatch;
+use clap::Args;
+use narad_core::ids::WallMs;
+use narad_core::record::{EXTRAS_MAX_BYTES, Extras, Fields, Record, Sender};
+use narad_text::json::extras::{merge_request_wide_options, shared_dedup_id_error};
+use narad_text::json::fields::{self, CheckedJsonParser};
+use narad_text::json::input_error::InputError;
+use narad_text::json::line::NewRecord;
+use narad_text::units::{parse_byte_rate_limit, parse_size};
+use narad_text::user_input::tilde_path_parser;
+use narad_text::wall_clock::wall_ms;
+use narad_wire::text::WideEncoding;
+use narad_wire::view::TopicView;
+use std::path::PathBuf;
+
+/// A node refuses record times beyond the retention. This allows for transit time and clock skew.
+const MARGIN_MS: u64 = 60_000;
+/// JSON escapes a control character as six bytes, the most that one input byte can grow.
+const JSON_GROWTH: usize = 6;
+/// Bytes allowed for field names and numbers in a line of JSON input.
+const JSON_FIELDS_BYTES: usize = 1 << 10;
+const BYTE_ORDER_MARK: &[u8] = "\u{feff}".as_bytes();
+
+/// Keeps a copied record's timestamp, or raises it to the oldest that the topic's retention accepts.
+pub(super) fn clamp_time_to_retention(mut record: Record, topic: &TopicView) -> Record {
+    if topic.settings.retention_ms > 0 && record.time > WallMs(0) {
+        record.time = record.time.max(WallMs(
+            wall_ms()
+                .0
+                .saturating_sub(topic.settings.retention_ms.saturating_sub(MARGIN_MS)),
+        ));
+    }
+    record
+}
+
+/// Parses `NAME=VALUE`.
+pub(super) fn parse_header(text: &str) -> Result<(String, String), String> {
+    let (name, value) =
+        narad_text::user_input::header(text.as_bytes()).ok_or("write NAME=VALUE")?;
+    Ok((
+        String::from_utf8_lossy(name).into(),
+        String::from_utf8_lossy(value).into(),
+    ))
+}
+
+/// Parses a delay in ms. Other queues count seconds, so a bare number would run a job far too early.
+pub(super) fn parse_delay(text: &str) -> Result<u64, String> {
+    narad_text::units::parse_duration_requiring_unit(text)
+}
+
+/// The arguments of `narad produce`.
+#[derive(Debug, Args)]
+pub struct ProduceArgs {
+    /// The topic
+    pub topic: String,
+    /// Read records from this file instead of standard input, one a line
+    #[arg(long, value_name = "FILE", value_parser = tilde_path_parser(), conflicts_with = "count")]
+    pub file: Option<PathBuf>,
+    /// Key of every record; records of one key go to one partition
+    #[arg(long, value_name = "KEY", conflicts_with = "partition")]
+    pub key: Option<String>,
+    /// Each line is a key, this text, and the value; \t is a tab
+    #[arg(long, value_name = "TEXT", conflicts_with_all = ["key", "count"], value_parser = clap::builder::NonEmptyStringValueParser::new())]
+    pub key_separator: Option<String>,
+    /// Each line is a record as consume, peek and replay print it with --json
+    ///
+    /// consume acknowledges what this command has read, also if it then cannot be stored. To move records from
+    /// one topic to another without that risk, use topic redrive --to.
+    #[arg(long, conflicts_with_all = ["key", "key_separator", "count"])]
+    pub from_json: bool,
+    /// Partition to append to; without it keys or the node decide
+    #[arg(long, value_name = "P")]
+    pub partition: Option<u32>,
+    /// A header of every record, also as 'Name: value'; may be repeated
+    #[arg(long, value_name = "NAME=VALUE", value_parser = crate::input::parse_header)]
+    pub header: Vec<(String, String)>,
+    /// Deliver each record only so long after it is stored, as in 10m; at most 365d
+    #[arg(long, value_name = "TIME", value_parser = crate::input::parse_delay, conflicts_with = "at")]
+    pub delay: Option<u64>,
+    /// Deliver them only from this time on, as in 2027-01-31T06:00:00Z
+    #[arg(long, value_name = "TIME", value_parser = narad_text::time_parsing::parse_due_time)]
+    pub at: Option<u64>,
+    /// The id of the one record; within the topic's window, or until it is done, a repeat with this key and id is not stored
+    #[arg(long, value_name = "ID")]
+    pub dedup_id: Option<String>,
+    /// Give each record a random dedup id, so that this command's own retries store nothing twice
+    #[arg(long, conflicts_with = "dedup_id")]
+    pub auto_dedup: bool,
+    /// Produce so many generated records instead of reading lines
+    #[arg(long, value_name = "N", requires = "size")]
+    pub count: Option<u64>,
+    /// Bytes of each generated record, as in 1KiB
+    #[arg(long, value_name = "SIZE", value_parser = parse_size, requires = "count")]
+    pub size: Option<u64>,
+    /// Produce no faster than this, as in 2MiB/s
+    #[arg(long, value_name = "RATE", value_parser = parse_byte_rate_limit)]
+    pub rate: Option<u64>,
+}
+
+impl ProduceArgs {
+    /// The headers and other optional fields that the flags set on every record.
+    pub(super) fn optional_record_fields(&self) -> CliResult<Extras> {
+        let fields = Fields {
+            at: self.at.map(WallMs),
+            delay_ms: self.delay.unwrap_or(0),
+            dedup_id: self.dedup_id.as_deref().map(str::as_bytes),
+            accepted: None,
+        };
+        let headers = self.header.iter();
+        let extras = Extras::new(
+            fields,
+            headers.map(|(name, value)| (name.as_bytes(), value.as_bytes())),
+        );
+        let checked = extras.as_ref().check(Sender::Producer);
+        checked.map_err(|breach| CliError::usage(breach.to_string(), breach.hint()))?;
+        Ok(extras)
+    }
+
+    /// Gives the records random dedup ids, or ensures that only one record gets `--dedup-id`. `used` tracks whether
+    /// one has.
+    pub(super) fn apply_dedup_ids(
+        &self,
+        records: &mut Vec<(u64, Record)>,
+        used: &mut bool,
+    ) -> CliResult {
+        for (at, (number, record)) in records.iter_mut().enumerate() {
+            let id = record.extras.dedup_id();
+            if self.auto_dedup && id.is_none() {
+                *record = std::mem::take(record).dedup_id(narad_wire::client::random_dedup_id());
+            } else if id.is_some()
+                && id == self.dedup_id.as_deref().map(str::as_bytes)
+                && std::mem::replace(used, true)
+            {
+                let InputError { message, hint } = shared_dedup_id_error();
+                let error = CliError::new(
+                    "input",
+                    format!("line {number}: {message}"),
+                    format!("{hint}; the lines before it are stored"),
+                );
+                records.truncate(at);
+                return Err(error);
+            }
+        }
+        Ok(())
+    }
+
+    /// Whether each input line is used unparsed as a record's value.
+    fn is_plain(&self) -> bool {
+        !self.from_json && self.key_separator.is_none()
+    }
+
+    /// The longest input line that can encode a record of the given size.
+    pub(super) fn line_max_bytes(&self, record_bytes: usize) -> usize {
+        if self.from_json {
+            (record_bytes + EXTRAS_MAX_BYTES) * JSON_GROWTH + JSON_FIELDS_BYTES
+        } else {
+            record_bytes + self.key_separator.as_ref().map_or(0, String::len)
+        }
+    }
+
+    /// A warning if the first line has content that would be stored in the records, probably by mistake.
+    pub(super) fn first_line_warning(&self, first_line: &[u8]) -> Option<String> {
+        if self.from_json {
+            return None;
+        }
+        let marked = self.is_plain() && first_line.starts_with(BYTE_ORDER_MARK);
+        let (what, advice) = if let Some(name) = fields::detect_compression(first_line) {
+            (format!("begins like {name}"), "decompress it".into())
+        } else if let Some(wide) = WideEncoding::of(first_line) {
+            (format!("begins like {}", wide.name), wide.advice())
+        } else if first_line.trim_ascii_end().contains(&b'\r') && str::from_utf8(first_line).is_ok()
+        {
+            (
+                "has a CR that ends no line".into(),
+                "convert it with mac2unix".into(),
+            )
+        } else {
+            let what = match (marked, first_line.ends_with(b"\r")) {
+                (true, true) => "has a byte order mark and CRLF line ends",
+                (true, false) => "has a byte order mark",
+                (false, true) => "has CRLF line ends",
+                (false, false) => return None,
+            };
+            (what.into(), "convert it with dos2unix".into())
+        };
+        Some(format!(
+            "the input {what}; lines are stored byte for byte, so {advice} if that is not meant"
+        ))
+    }
+
+    /// Converts a batch of input lines to records with their line numbers, up to the first line that cannot be parsed.
+    pub(super) fn lines_to_records(
+        &self,
+        batch: InputLineBatch,
+        line_names: LineNames,
+        into: &mut Vec<(u64, Record)>,
+    ) -> CliResult {
+        let (mut reader, extras) = (
+            CheckedJsonParser::new(line_names),
+            self.optional_record_fields()?,
+        );
+        for (number, line) in (batch.first..).zip(batch.values) {
+            if self.is_plain() {
+                let key = self.key.clone().map(String::into_bytes);
+                into.push((
+                    number,
+                    Record {
+                        key,
+                        extras: extras.clone(),
+                        ..Record::new(line)
+                    },
+                ));
+                continue;
+            }
+            let line = line
+                .strip_prefix(BYTE_ORDER_MARK)
+                .filter(|_| number == 1 || self.from_json)
+                .unwrap_or(&line);
+            if line.trim_ascii().is_empty() {
+                continue;
+            }
+            let record = match &self.key_separator {
+                Some(separator) => split(line, separator),
+                None => self.parse(line, &mut reader),
+            };
+            let record = record.map_err(|InputError { message, hint }| {
+                CliError::new(
+                    "input",
+                    format!("line {number}: {message}"),
+                    format!("{hint}; the lines before it are stored, so go on from there"),
+                )
+            })?;
+            let extras = merge_request_wide_options(record.extras.as_ref(), extras.as_ref());
+            into.push((number, Record { extras, ..record }));
+        }
+        for name in reader.ignored.not_yet_reported("--from-json") {
+            eprintln!("narad: the field {name} of the input is ignored");
+        }
+        Ok(())
+    }
+
+    fn parse(&self, line: &[u8], reader: &mut CheckedJsonParser) -> Result<Record, InputError> {
+        let line: NewRecord<'_> = reader.parse_object(fields::body_as_utf8(line)?)?;
+        Ok(line
+            .decode_json_fields(self.partition)?
+            .as_ref()
+            .to_record())
+    }
+}
+
+fn split(line: &[u8], separator: &str) -> Result<Record, InputError> {
+    let separator = if separator == r"\t" { "\t" } else { separator };
+    let at = line
+        .windows(separator.len())
+        .position(|part| part == separator.as_bytes())
+        .ok_or_else(|| InputError::new(format!("no {separator:?} after the key"), "correct it"))?;
+    Ok(Record {
+        key: (at > 0).then(|| line[..at].to_vec()),
+        ..Record::new(&line[at + separator.len()..])
+    })
+}

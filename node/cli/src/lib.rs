@@ -1,0 +1,185 @@
+//! The client commands of the `narad` program, and their arguments.
+//!
+//! This crate may touch the terminal, the user's files and child processes. It sees a cluster as any client does, and
+//! names neither glommio nor a server, so its commands work where io_uring is forbidden.
+//!
+//! Invariants: results go to standard output, and everything else to standard error.
+
+#![allow(missing_docs, reason = "only the crates of the program use this one")]
+
+pub mod args;
+pub mod backup;
+pub mod cert;
+pub mod children;
+pub mod cluster;
+pub mod connect;
+pub mod consume;
+pub mod contexts;
+pub mod decommission;
+mod departure;
+mod draining;
+pub mod error;
+pub mod files;
+mod forget;
+pub mod import;
+mod input;
+pub mod interrupt;
+pub mod lines;
+pub mod moves;
+pub mod output;
+mod peek;
+mod pipe;
+mod plan;
+mod precheck;
+pub mod produce;
+pub mod queues;
+pub mod redrive;
+mod refused;
+mod remaining;
+pub mod removal;
+pub mod replay;
+mod retention;
+pub mod screen;
+mod settings;
+mod time_left;
+pub mod topic;
+pub mod totals;
+mod upkeep;
+pub mod user;
+pub mod work;
+
+use args::ClientCommand;
+use connect::CliSession;
+use contexts::GlobalArgs;
+use error::{CliError, CliResult};
+use interrupt::Interrupt;
+use narad_text::json::options::AcceptedFieldNames;
+use std::path::Path;
+use std::sync::LazyLock;
+
+/// The names that a JSON line may carry. They depend on the options of all HTTP routes, which only the program knows.
+pub type LineNames = &'static LazyLock<AcceptedFieldNames>;
+
+/// Runs a client command.
+pub fn run(global: &GlobalArgs, command: ClientCommand, line_names: LineNames) -> CliResult {
+    match command {
+        ClientCommand::Cert(command) => cert::run_cert_command(command, global),
+        ClientCommand::Context(command) => contexts::run_context_command(command, global),
+        ClientCommand::Work(args) => work::run_work_command(&args, global),
+        ClientCommand::Topic(command) => in_session(global, async |session, interrupt| {
+            let mut inner = interrupt.clone();
+            interrupt
+                .run_abortable_command(topic::run_topic_command(session, command, &mut inner))
+                .await
+        }),
+        ClientCommand::Cluster(command) => in_session(global, async |session, interrupt| {
+            let mut inner = interrupt.clone();
+            interrupt
+                .run_abortable_command(cluster::run_cluster_command(session, command, &mut inner))
+                .await
+        }),
+        ClientCommand::User(command) => in_session(global, async |session, interrupt| {
+            interrupt
+                .run_abortable_command(user::run_user_command(session, command))
+                .await
+        }),
+        ClientCommand::Import(args) => in_session(global, async |session, interrupt| {
+            interrupt
+                .run_abortable_command(import::run_import_command(session, args))
+                .await
+        }),
+        ClientCommand::Produce(args) => in_session(global, async |session, interrupt| {
+            produce::run_produce_command(session, args, line_names, interrupt).await
+        }),
+        ClientCommand::Consume(args) => in_session(global, async |session, interrupt| {
+            consume::run_consume_command(session, args, interrupt).await
+        }),
+        ClientCommand::Peek(args) => in_session(global, async |session, interrupt| {
+            interrupt
+                .run_abortable_query(peek::run_peek_command(session, args))
+                .await
+        }),
+        ClientCommand::Replay(args) => {
+            replay::validate_range_args(&args)?;
+            in_session(global, async |session, interrupt| {
+                replay::run_replay_command(session, args, interrupt).await
+            })
+        }
+    }
+}
+
+/// Runs `narad backup`.
+pub fn run_backup(global: &GlobalArgs, args: backup::BackupArgs) -> CliResult {
+    in_session(global, async |session, interrupt| {
+        interrupt
+            .run_abortable_command(backup::run_backup_command(session, args))
+            .await
+    })
+}
+
+/// Runs `narad report`.
+pub fn run_report(global: &GlobalArgs, file: &Path) -> CliResult {
+    in_session(global, async |session, interrupt| {
+        interrupt
+            .run_abortable_query(upkeep::run_bug_report_command(session, file))
+            .await
+    })
+}
+
+/// Runs `narad ping`.
+pub fn run_ping(global: &GlobalArgs) -> CliResult {
+    in_session(global, async |session, interrupt| {
+        interrupt
+            .run_abortable_query(upkeep::run_ping_command(session))
+            .await
+    })
+}
+
+/// The names of the cluster's nodes, or else of its topics, for a shell's completion.
+pub fn list_names(global: &GlobalArgs, of_nodes: bool) -> CliResult<Vec<String>> {
+    on_tokio(async {
+        let session = CliSession::open(global).await?;
+        if of_nodes {
+            let members = session.members().await?.members;
+            return Ok(members.into_iter().map(|member| member.id).collect());
+        }
+        let topics = session.list_topics().await?;
+        Ok(topics.into_iter().map(|topic| topic.name).collect())
+    })
+}
+
+/// Runs a command that talks to a node.
+fn in_session(
+    global: &GlobalArgs,
+    command: impl AsyncFnOnce(&CliSession, &mut Interrupt) -> CliResult,
+) -> CliResult {
+    let mut interrupt = Interrupt::install_signal_handler(global.json);
+    on_tokio(async {
+        let session = interrupt
+            .run_abortable_query(CliSession::open(global))
+            .await?;
+        let result = command(&session, &mut interrupt).await;
+        session.close().await;
+        result
+    })
+}
+
+fn on_tokio<T>(command: impl Future<Output = CliResult<T>>) -> CliResult<T> {
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build();
+    let runtime = runtime.map_err(no_executor)?;
+    let result = tokio::task::LocalSet::new().block_on(&runtime, command);
+    // Do not wait for DNS lookups that are still running.
+    runtime.shutdown_background();
+    result
+}
+
+/// The error of a command whose executor cannot be made.
+pub fn no_executor(why: impl ToString) -> CliError {
+    CliError::new(
+        "executor",
+        why.to_string(),
+        "run it again when the system allows that",
+    )
+}

@@ -1,0 +1,494 @@
+//! `narad cluster moves`: the running and the latest finished moves, once, again and again
+//! (`--watch`), or until the cluster has come to rest (`--wait`).
+//!
+//! Invariants: the cluster is at rest only if no move is running or planned in two consecutive polls, so that a pause
+//! between two waves of moves does not count.
+
+use crate::args::MovesArgs;
+use crate::connect::CliSession;
+use crate::error::{CliError, CliResult};
+use crate::interrupt::Interrupt;
+use crate::output::{BufferedStdout, ProgressDisplay, render_table, table_with_headers};
+use crate::screen::{self, REFRESH_INTERVAL};
+use narad_core::moves::bottleneck::{Bottleneck, CopyTimes};
+use narad_text::units;
+use narad_wire::client::{FullMoveView, FullMovesView, MoveView};
+use std::time::{Duration, Instant};
+
+/// Consecutive polls without moves after which the cluster counts as at rest.
+const QUIET_LOOKS: u32 = 2;
+/// Most finished moves in the text output; `--json` shows the nodes' whole history.
+const FINISHED_SHOWN: usize = 20;
+
+/// Runs `narad cluster moves`.
+///
+/// # Errors
+/// [`CliError`] of a call or of the output; with `--wait`, when the time is over.
+pub async fn run_moves_command(
+    session: &CliSession,
+    args: MovesArgs,
+    interrupt: &mut Interrupt,
+    out: &mut BufferedStdout,
+) -> CliResult {
+    if args.wait {
+        return wait(session, args.for_seconds, interrupt, out).await;
+    }
+    let show = |view: &FullMovesView| {
+        if session.json {
+            serde_json::to_string(view).expect("a view is JSON")
+        } else if args.history {
+            history(view)
+        } else {
+            overview(view)
+        }
+    };
+    if !args.watch {
+        return out.write_line(show(&session.full_moves().await?));
+    }
+    screen::poll_and_redraw(session.json, interrupt, out, async || {
+        Ok(show(&session.full_moves().await?))
+    })
+    .await
+}
+
+/// Describes the corrupt data that a partition move found on its source node, if any.
+pub(super) fn describe_source_damage(one: &FullMoveView) -> Option<String> {
+    let MoveView {
+        topic,
+        partition,
+        source,
+        damage,
+        ..
+    } = &one.progress;
+    (!damage.is_empty()).then(|| format!("{topic}/{partition} was damaged on {source}: {damage}"))
+}
+
+fn history(view: &FullMovesView) -> String {
+    let lines = std::iter::once(history_table(view) + &copy_times(&view.finished))
+        .chain(view.finished.iter().filter_map(describe_source_damage));
+    lines.collect::<Vec<_>>().join("\n")
+}
+
+/// Formats finished moves with the duration of each freeze phase.
+fn history_table(view: &FullMovesView) -> String {
+    if view.finished.is_empty() {
+        return "no move has ended yet, as far as the nodes that run remember".to_owned();
+    }
+    let heads = [
+        "partition",
+        "move",
+        "outcome",
+        ">took",
+        ">freeze",
+        ">settle",
+        ">drain",
+        ">persist",
+        ">install",
+        ">flip",
+        ">takeover",
+    ];
+    let mut rows = table_with_headers(&heads);
+    for one in &view.finished {
+        let split = &one.split;
+        // Durations are printed in ms without a unit, which the table states once.
+        let part = |us: u64| match us {
+            0 => "-".to_owned(),
+            us => format!("{:.2}", us as f64 / 1_000.0),
+        };
+        rows.add_row(vec![
+            format!("{}/{}", one.topic, one.partition),
+            format!("{} > {}", one.source, one.target),
+            one.outcome.clone(),
+            units::format_millis(one.elapsed_ms),
+            part(one.freeze_us),
+            part(split.settle_us),
+            part(split.drain_us),
+            part(split.persist_us),
+            part(split.install_us),
+            part(split.flip_us),
+            part(split.takeover_us),
+        ]);
+    }
+    format!("freezes and their parts in ms\n{}", render_table(&rows))
+}
+
+async fn wait(
+    session: &CliSession,
+    patience: Option<Duration>,
+    interrupt: &mut Interrupt,
+    out: &mut BufferedStdout,
+) -> CliResult {
+    let began = Instant::now();
+    let progress = ProgressDisplay::new(session.json);
+    let mut quiet = 0;
+    let last = loop {
+        let view = session.full_moves().await?;
+        let plan = session.plan().await?;
+        // Moves that wait for the leader to receive disk reports appear only in the total.
+        let planned = plan.steps.len().max(plan.total_steps as usize);
+        if view.moves.is_empty() && planned == 0 {
+            quiet += 1;
+            if quiet >= QUIET_LOOKS {
+                break view;
+            }
+        } else {
+            quiet = 0;
+        }
+        progress.set_message(summarize_running_moves(&view, planned));
+        if patience.is_some_and(|patience| began.elapsed() >= patience) {
+            return Err(CliError::new(
+                "still_moving",
+                format!(
+                    "not at rest yet: {}",
+                    summarize_running_moves(&view, planned)
+                ),
+                "narad cluster moves shows what each move waits for",
+            ));
+        }
+        if interrupt.interruptible_sleep(REFRESH_INTERVAL).await {
+            return Err(wait_interrupted_error());
+        }
+    };
+    if session.json {
+        out.write_json_line(&last)
+    } else {
+        out.write_line("nothing moves and nothing is planned")
+    }
+}
+
+/// The failure of a command whose work goes on in the cluster after ctrl-c.
+#[must_use]
+pub fn wait_interrupted_error() -> CliError {
+    CliError::new(
+        "interrupted",
+        "interrupted; the cluster goes on by itself",
+        "narad cluster moves --watch shows how far it is",
+    )
+}
+
+/// Says how much is left to copy of `count` moves. Some of them may be missing from `moves`.
+pub(super) fn format_bytes_left<'a>(
+    moves: impl Iterator<Item = &'a FullMoveView>,
+    count: usize,
+) -> String {
+    let known: Vec<u64> = moves.filter_map(|one| one.known_bytes_left()).collect();
+    let (bytes, is_whole) = (known.iter().sum(), known.len() >= count);
+    let left = if is_whole || bytes > 0 { " left" } else { "" };
+    units::format_partly_known_size(bytes, is_whole) + left
+}
+
+/// Summarizes the running partition moves in one line.
+#[must_use]
+pub fn summarize_running_moves(view: &FullMovesView, planned: usize) -> String {
+    let speed: u64 = view.moves.iter().map(|one| one.bytes_per_s).sum();
+    let mut text = format!("{} moving, {planned} more planned", view.moves.len());
+    if !view.moves.is_empty() {
+        text += &format!(
+            ", {}",
+            format_bytes_left(view.moves.iter(), view.moves.len())
+        );
+    }
+    if speed > 0 {
+        text += &format!(" at {}", units::format_rate(speed));
+    }
+    if let Some(stuck) = view.moves.iter().find(|one| !one.last_error.is_empty()) {
+        text.push_str(&format!(
+            "; {}/{}: {}",
+            stuck.topic, stuck.partition, stuck.last_error
+        ));
+    }
+    text
+}
+
+fn overview(view: &FullMovesView) -> String {
+    let mut text = if view.moves.is_empty() {
+        "nothing moves".to_owned()
+    } else {
+        running(&view.moves) + &copy_times(&view.moves)
+    };
+    if !view.finished.is_empty() {
+        let from = view.finished.len().saturating_sub(FINISHED_SHOWN);
+        text.push_str("\n\nfinished\n");
+        text.push_str(&finished(&view.finished[from..]));
+    }
+    text
+}
+
+fn running(moves: &[FullMoveView]) -> String {
+    // Show freeze details only while a partition is frozen, which is rare, to keep the table narrow.
+    let frozen = moves.iter().any(|one| one.frozen_for_us > 0);
+    let mut heads = vec![
+        "partition",
+        "from",
+        "to",
+        "phase",
+        ">%",
+        ">done",
+        ">left",
+        ">B",
+        ">W/B",
+        ">pass",
+        ">ETA",
+    ];
+    heads.extend(frozen.then_some(">frozen"));
+    heads.push("last error");
+    let mut rows = table_with_headers(&heads);
+    for one in moves {
+        let mut row = vec![
+            format!("{}/{}", one.topic, one.partition),
+            one.source.clone(),
+            one.target.clone(),
+            one.phase.clone(),
+            one.percent().map_or("-".to_owned(), |p| p.to_string()),
+            units::format_size(one.bytes_done),
+            one.known_bytes_left()
+                .map_or("-".to_owned(), units::format_size),
+            pace(one),
+            ratio(one),
+            one.passes.to_string(),
+            one.eta_ms().map_or("-".to_owned(), units::format_millis),
+        ];
+        if frozen {
+            row.push(match one.frozen_for_us {
+                0 => "-".to_owned(),
+                us => units::format_millis(us.div_ceil(1_000)),
+            });
+        }
+        row.push(one.last_error.clone());
+        rows.add_row(row);
+    }
+    render_table(&rows)
+}
+
+fn finished(moves: &[FullMoveView]) -> String {
+    let heads = [
+        "partition",
+        "from",
+        "to",
+        "outcome",
+        ">bytes",
+        ">B",
+        ">W/B",
+        ">pass",
+        ">took",
+        ">freeze",
+        "bottleneck",
+    ];
+    let mut rows = table_with_headers(&heads);
+    for one in moves {
+        // A target that restarted before taking ownership has made no catch-up pass, so convergence is unknown.
+        let is_unconverged = one.outcome == "flipped" && one.passes > 0 && !one.converged;
+        let note = if is_unconverged {
+            ", not converged"
+        } else {
+            ""
+        };
+        let freeze = if one.freeze_us == 0 {
+            "-".to_owned()
+        } else {
+            units::format_micros(one.freeze_us)
+        };
+        rows.add_row(vec![
+            format!("{}/{}", one.topic, one.partition),
+            one.source.clone(),
+            one.target.clone(),
+            one.outcome.clone(),
+            units::format_size(one.bytes_done),
+            pace(one),
+            ratio(one),
+            one.passes.to_string(),
+            units::format_millis(one.elapsed_ms),
+            freeze,
+            one.bottleneck
+                .map_or("-".to_owned(), |part| part.to_string())
+                + note,
+        ]);
+    }
+    render_table(&rows)
+}
+
+/// Formats where the time went, as a table to append, for the moves whose bottleneck is known.
+fn copy_times(moves: &[FullMoveView]) -> String {
+    let measured: Vec<_> = moves
+        .iter()
+        .filter_map(|one| Some((one, one.bottleneck?, CopyTimes::from(one.copy_times?))))
+        .collect();
+    if measured.is_empty() {
+        return String::new();
+    }
+    let has_old_source = measured
+        .iter()
+        .any(|(.., times)| times.source_or_link_us > 0);
+    let mut parts = Bottleneck::ALL.to_vec();
+    parts.retain(|part| has_old_source || *part != Bottleneck::SourceOrLink);
+    let part_heads: Vec<_> = parts.iter().map(|part| format!(">{part}")).collect();
+    let mut heads = vec!["partition", "to", "bottleneck"];
+    heads.extend(part_heads.iter().map(String::as_str));
+    let mut rows = table_with_headers(&heads);
+    for (one, bottleneck, times) in measured {
+        let mut row = vec![
+            format!("{}/{}", one.topic, one.partition),
+            one.target.clone(),
+            bottleneck.to_string(),
+        ];
+        row.extend(parts.iter().map(|&part| match times.part_us(part) {
+            0 => "-".to_owned(),
+            us => units::format_millis(us.div_ceil(1_000)),
+        }));
+        rows.add_row(row);
+    }
+    let note = match has_old_source {
+        true => {
+            "\nsource or link: a source before 0.15.0 does not tell its throttle and its disk from the link"
+        }
+        false => "",
+    };
+    format!(
+        "\n\nwhere the copies' time went\n{}{note}",
+        render_table(&rows)
+    )
+}
+
+/// Formats the copy rate (B), which is unknown before anything was copied.
+fn pace(one: &MoveView) -> String {
+    match one.bytes_per_s {
+        0 => "-".to_owned(),
+        pace => units::format_rate(pace),
+    }
+}
+
+/// Formats the ratio of write rate to copy rate (W/B), which is unknown before the first pass.
+fn ratio(one: &MoveView) -> String {
+    if one.bytes_per_s == 0 {
+        return "-".to_owned();
+    }
+    format!(
+        "{:.2}",
+        one.write_bytes_per_s as f64 / one.bytes_per_s as f64
+    )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn moving() -> MoveView {
+        MoveView {
+            topic: "orders".into(),
+            partition: 3,
+            source: "n1".into(),
+            target: "n4".into(),
+            phase: "catch_up".into(),
+            bytes_done: 3 << 30,
+            bytes_left: 1 << 30,
+            bytes_per_s: 200 << 20,
+            write_bytes_per_s: 20 << 20,
+            passes: 1,
+            ..MoveView::default()
+        }
+    }
+
+    #[test]
+    fn a_running_move_shows_how_far_it_is() {
+        let view = FullMovesView::new(vec![moving().into()], Vec::new());
+        let text = overview(&view);
+        for part in ["orders/3", "catch_up", "75", "3.0 GiB", "200 MiB/s", "0.10"] {
+            assert!(text.contains(part), "{part} is missing in\n{text}");
+        }
+        assert!(
+            text.lines().all(|line| line.chars().count() <= 100),
+            "{text}"
+        );
+    }
+
+    #[test]
+    fn a_frozen_source_shows_for_how_long_and_an_unknown_pace_shows_as_such() {
+        let mut frozen = moving();
+        frozen.phase = "flip_unknown".into();
+        frozen.frozen_for_us = 61_200;
+        frozen.last_error = "no leader could be reached to learn about the flip".into();
+        let mut new = moving();
+        new.partition = 11;
+        (new.bytes_per_s, new.phase) = (0, "open".into());
+        let text = running(&[frozen.into(), new.clone().into()]);
+        assert!(text.contains("frozen") && text.contains("62 ms"), "{text}");
+        for line in text.lines() {
+            assert!(line.chars().count() <= 100, "{line}");
+        }
+        let text = running(&[new.into()]);
+        assert!(
+            !text.contains("frozen") && !text.contains("0 B/s"),
+            "{text}"
+        );
+    }
+
+    #[test]
+    fn the_history_shows_the_parts_of_a_freeze_within_the_width() {
+        let mut done = moving();
+        done.outcome = "superseded".into();
+        done.freeze_us = 123_456;
+        done.split.drain_us = 100_000;
+        done.split.flip_us = 23_456;
+        let view = FullMovesView::new(Vec::new(), vec![done.into()]);
+        let text = history(&view);
+        assert!(text.contains("drain") && text.contains("100"), "{text}");
+        for line in text.lines() {
+            assert!(line.chars().count() <= 100, "{line}");
+        }
+        assert!(history(&FullMovesView::default()).contains("no move"));
+    }
+
+    #[test]
+    fn running_and_finished_moves_name_their_bottleneck_and_unmeasured_ones_name_none() {
+        let shown = |times: Option<CopyTimes>| {
+            let mut one = FullMoveView::from(moving());
+            one.bottleneck = times.and_then(|times| times.bottleneck());
+            one.copy_times = times.map(Into::into);
+            let running = FullMovesView::new(vec![one.clone()], Vec::new());
+            let ended = FullMovesView::new(Vec::new(), vec![one]);
+            [overview(&running), history(&ended), overview(&ended)].map(|text| {
+                assert!(text.lines().all(|line| line.len() <= 100), "{text}");
+                text.split_whitespace().collect::<Vec<_>>().join(" ")
+            })
+        };
+        let mut times = CopyTimes {
+            throttle_us: 1_000,
+            target_disk_us: 2_500_000,
+            ..CopyTimes::default()
+        };
+        let [running, history, ended] = shown(Some(times));
+        for text in [running, history] {
+            let row = "processor orders/3 n4 target disk 1 ms - - 2.5 s -";
+            assert!(text.ends_with(row), "{text}");
+        }
+        assert!(ended.ends_with("target disk"), "{ended}");
+        times.source_or_link_us = 9_000_000;
+        let [running, ..] = shown(Some(times));
+        let row = "n4 source or link 1 ms - - 2.5 s - 9.0 s source or link: a source before";
+        assert!(running.contains(row), "{running}");
+        for text in shown(None) {
+            assert!(!text.contains("throttle"), "{text}");
+        }
+    }
+
+    #[test]
+    fn a_stalled_move_says_why() {
+        let mut stalled = moving();
+        stalled.last_error = "n1 does not answer".into();
+        let view = FullMovesView::new(vec![stalled.into()], Vec::new());
+        assert!(summarize_running_moves(&view, 0).contains("n1 does not answer"));
+    }
+
+    #[test]
+    fn a_finished_move_shows_its_freeze() {
+        let mut done = moving();
+        done.outcome = "flipped".into();
+        done.freeze_us = 3_450;
+        let view = FullMovesView::new(Vec::new(), vec![done.into()]);
+        let text = overview(&view);
+        assert!(
+            text.contains("3.45 ms") && text.contains("not converged"),
+            "{text}"
+        );
+    }
+}

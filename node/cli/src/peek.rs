@@ -1,0 +1,200 @@
+//! `narad peek`: the records that wait in a topic, partition by partition.
+//!
+//! Invariants: nothing is leased and no delivery is counted; records produced after the command started are not shown.
+
+use crate::args::PeekArgs;
+use crate::connect::CliSession;
+use crate::error::{CliError, CliResult};
+use crate::output::{BufferedStdout, escape_bytes, render_table, table_with_headers};
+use crate::queues::{lease_holder_table_cells, unreached_node_messages};
+use crate::remaining::{self, RemainingRecordCounts};
+use crate::replay::{fail_if_records_skipped, record_json};
+use crate::topic::check_partition_exists;
+use crate::totals::ThroughputTotals;
+use narad_core::ids::{Offset, PartitionIndex, WallMs};
+use narad_core::plural::count_with_noun;
+use narad_text::units;
+use narad_wire::client::calls::ReplayRequest;
+use narad_wire::client::{FullRecord, JobState, JobView, JobsQuery, TopicView};
+use std::collections::BTreeSet;
+use std::time::Instant;
+
+/// Most records and most bytes per read request.
+const BATCH: (u64, u32) = (1_000, 1 << 20);
+
+/// Characters of a value that a table shows.
+const SHOWN_CHARS: usize = 30;
+
+/// Runs `narad peek`.
+pub(super) async fn run_peek_command(session: &CliSession, args: PeekArgs) -> CliResult {
+    match (args.in_flight, args.delayed) {
+        (true, _) => return jobs(session, &args, JobState::InFlight).await,
+        (_, true) => return jobs(session, &args, JobState::Delayed).await,
+        _ => {}
+    }
+    let began = Instant::now();
+    let mut topic = remaining::fetch_topic_with_stats(session, &args.topic).await?;
+    check_partition_exists(&topic, args.partition)?;
+    topic
+        .partitions
+        .retain(|one| args.partition.is_none_or(|index| index == one.index));
+    let most = args.count.unwrap_or(u64::MAX);
+    let (mut records, mut bytes, mut skipped) = (0, 0, 0);
+    let mut out = BufferedStdout::new();
+    for partition in topic
+        .partitions
+        .iter()
+        .filter(|one| one.known && one.failure.is_empty())
+    {
+        let (mut from, to) = (Offset(partition.frontier), Offset(partition.hwm));
+        while from < to && records < most {
+            let ask = ReplayRequest {
+                partition: PartitionIndex(partition.index),
+                from,
+                from_time: WallMs(0),
+                to,
+                max_records: (most - records).min(BATCH.0) as u32,
+                max_bytes: BATCH.1,
+            };
+            let batch = session.peek_once_full(&args.topic, ask).await?;
+            for one in &batch.records {
+                if session.json {
+                    let mut line = record_json(one.offset.0, &one.record);
+                    line["partition"] = partition.index.into();
+                    out.write_json_line(&line)?;
+                } else {
+                    out.write_record_line(&one.record.value)?;
+                }
+                records += 1;
+                bytes += one.record.bytes() as u64;
+            }
+            skipped += batch.skipped;
+            from = if batch.next > from { batch.next } else { to };
+        }
+    }
+    out.flush()?;
+    let remaining = RemainingRecordCounts::of_topic(&topic);
+    if session.json {
+        let mut totals = ThroughputTotals {
+            records,
+            bytes,
+            took: began.elapsed(),
+        }
+        .to_json(&[("skipped", skipped)]);
+        totals["remaining"] = serde_json::json!(remaining);
+        eprintln!("{totals}");
+    } else {
+        eprintln!(
+            "narad: {} shown, none taken",
+            count_with_noun(units::format_count(records), "record", "records")
+        );
+        remaining.print_summary();
+    }
+    fail_if_records_skipped(skipped)?;
+    none_failed(&topic, &args)
+}
+
+/// Fails if an owner cannot read a partition, which would otherwise look empty.
+fn none_failed(topic: &TopicView, args: &PeekArgs) -> CliResult {
+    let partitions = topic.partitions.iter();
+    let mut asked = partitions.filter(|one| args.partition.is_none_or(|index| index == one.index));
+    let Some(one) = asked.find(|one| !one.failure.is_empty()) else {
+        return Ok(());
+    };
+    let message = format!("{}/{} is not shown: {}", topic.name, one.index, one.failure);
+    let hint = format!("see the log of node {}", one.owner);
+    Err(CliError::new("closed", message, hint))
+}
+
+/// Shows the records that are in flight or delayed.
+async fn jobs(session: &CliSession, args: &PeekArgs, state: JobState) -> CliResult {
+    let (mut next, mut records, most) = (
+        Some((args.partition.unwrap_or(0), 0)),
+        0,
+        args.count.unwrap_or(u64::MAX),
+    );
+    let (mut out, mut left_out) = (BufferedStdout::new(), BTreeSet::new());
+    while let Some((partition, offset)) = next.filter(|_| records < most) {
+        let query = JobsQuery {
+            state,
+            partition,
+            offset,
+            one_partition: args.partition.is_some(),
+            max_records: (most - records).min(BATCH.0) as u32,
+        };
+        let page = session.jobs(&args.topic, query).await?;
+        if session.json {
+            page.jobs
+                .iter()
+                .try_for_each(|job| out.write_json_line(&job_json(job)))?;
+        } else if !page.jobs.is_empty() {
+            out.write_line(jobs_table(&page.jobs, state))?;
+        }
+        left_out.extend(unreached_node_messages(&page.unreached));
+        (next, records) = (page.next, records + page.jobs.len() as u64);
+    }
+    out.flush()?;
+    if session.json {
+        eprintln!(
+            "{}",
+            serde_json::json!({ "records": records, "left_out": left_out })
+        );
+    } else {
+        eprintln!(
+            "narad: {} shown, none taken; --json has their keys and headers",
+            count_with_noun(units::format_count(records), "record", "records")
+        );
+        left_out.iter().for_each(|line| eprintln!("narad: {line}"));
+    }
+    match left_out.is_empty() {
+        true => Ok(()),
+        false => none_failed(&session.describe_topic(&args.topic).await?, args),
+    }
+}
+
+fn job_json(job: &JobView<FullRecord>) -> serde_json::Value {
+    let mut line = record_json(job.offset, &job.record);
+    line["partition"] = job.partition.into();
+    line["deliveries"] = job.deliveries.into();
+    line["held_ms"] = job.held_ms.into();
+    line["due_in_ms"] = job.due_in_ms.into();
+    line["holder"] =
+        serde_json::json!({ "name": job.consumer, "user": job.user, "address": job.address });
+    line
+}
+
+fn jobs_table(jobs: &[JobView<FullRecord>], state: JobState) -> String {
+    let own: &[_] = match state {
+        JobState::InFlight => &[">held", ">ends in", "consumer", "user", "address"],
+        _ => &[">due in"],
+    };
+    let mut rows =
+        table_with_headers(&[&[">partition", ">offset", ">deliveries"], own, &["value"]].concat());
+    for job in jobs {
+        let mut row = vec![
+            job.partition.to_string(),
+            job.offset.to_string(),
+            job.deliveries.to_string(),
+        ];
+        if state == JobState::InFlight {
+            row.extend([job.held_ms, job.due_in_ms].map(units::format_millis));
+            row.extend(lease_holder_table_cells([
+                &job.consumer,
+                &job.user,
+                &job.address,
+            ]));
+        } else {
+            row.push(units::format_millis(job.due_in_ms));
+        }
+        let value = &job.record.value;
+        let text = escape_bytes(&value[..value.len().min(4 * SHOWN_CHARS + 4)]).replace('\t', " ");
+        let more = if text.chars().count() > SHOWN_CHARS {
+            "…"
+        } else {
+            ""
+        };
+        row.push(text.chars().take(SHOWN_CHARS).collect::<String>() + more);
+        rows.add_row(row);
+    }
+    render_table(&rows)
+}

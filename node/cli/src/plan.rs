@@ -1,0 +1,101 @@
+//! Formats a plan of partition moves as a table with notes.
+
+use crate::output::{render_table, table_with_headers};
+use narad_core::plural::count_with_noun;
+use narad_text::units;
+use narad_wire::client::PlanView;
+
+/// The number of partitions that have to move, their known bytes, and whether that is all of their size.
+pub(super) fn totals(view: &PlanView) -> (u64, u64, bool) {
+    let sizes = || view.steps.iter().map(|step| step.bytes);
+    match view.total_steps {
+        // An older node sends no totals beyond the listed steps, and reports an unknown size as 0.
+        0 => (
+            view.steps.len() as u64,
+            sizes().sum(),
+            sizes().all(|bytes| bytes > 0),
+        ),
+        total => (total, view.total_bytes, view.are_all_sizes_known()),
+    }
+}
+
+/// Says how many partitions have to move, and how large they are.
+pub(super) fn format_totals(view: &PlanView) -> String {
+    let (count, bytes, is_whole) = totals(view);
+    let partitions = count_with_noun(count, "partition", "partitions");
+    format!(
+        "{partitions} to move, {}",
+        units::format_partly_known_size(bytes, is_whole)
+    )
+}
+
+/// Formats the partition moves and notes of a plan as human-readable text.
+#[must_use]
+pub(super) fn format_move_plan(view: &PlanView) -> String {
+    let mut text = if view.steps.is_empty() && view.later.is_empty() {
+        let is_at_rest = view.notes.iter().all(|note| note.starts_with("balanced"));
+        match view.total_steps {
+            0 if is_at_rest => "nothing to move".to_owned(),
+            0 => "no move is planned".to_owned(),
+            _ => "no new move can be planned now".to_owned(),
+        }
+    } else {
+        let mut rows = table_with_headers(&["partition", "from", "to", ">size", "start", "reason"]);
+        let now = view.steps.iter().map(|step| (step, "now"));
+        for (step, start) in now.chain(view.later.iter().map(|step| (step, "later"))) {
+            rows.add_row(vec![
+                format!("{}/{}", step.topic, step.partition),
+                step.from.clone(),
+                step.to.clone(),
+                units::format_size(step.bytes),
+                start.to_owned(),
+                step.reason.clone(),
+            ]);
+        }
+        format!("{}\n{}", render_table(&rows), format_totals(view))
+    };
+    for note in &view.notes {
+        text.push_str("\nnote: ");
+        text.push_str(note);
+    }
+    text
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use narad_wire::client::PlanStepView;
+
+    #[test]
+    fn a_plan_shows_steps_and_notes() {
+        assert_eq!(format_move_plan(&PlanView::default()), "nothing to move");
+        let view = PlanView {
+            steps: vec![PlanStepView {
+                topic: "orders".into(),
+                partition: 3,
+                from: "n1".into(),
+                to: "n2".into(),
+                reason: "balance".into(),
+                bytes: 3 << 20,
+            }],
+            later: vec![PlanStepView {
+                topic: "orders".into(),
+                partition: 4,
+                ..PlanStepView::default()
+            }],
+            total_steps: 5_000,
+            total_bytes: 7 << 30,
+            notes: vec!["n3 is dead: 2 partitions wait for it".into()],
+            blocked: Vec::new(),
+        };
+        let text = format_move_plan(&view);
+        let row = |part: &str| {
+            let row = text.lines().find(|line| line.contains(part));
+            row.unwrap_or_else(|| panic!("{part}: {text}")).to_owned()
+        };
+        assert!(row("orders/3").contains("3.0 MiB") && row("orders/3").contains("now"));
+        assert!(row("orders/4").contains("later"), "{text}");
+        assert!(text.contains("5000 partitions to move, 7.0 GiB"), "{text}");
+        assert!(text.contains("note: n3 is dead"), "{text}");
+    }
+}

@@ -1,0 +1,439 @@
+//! `narad produce`: lines or generated records into a topic.
+//!
+//! Invariants: every record that was read is acknowledged, or the command fails and names those that are not. A batch
+//! whose answer was lost is sent again (at least once), and that is reported.
+
+use crate::LineNames;
+use crate::connect::CliSession;
+use crate::error::{CliError, CliResult};
+use crate::input::ProduceArgs;
+use crate::interrupt::Interrupt;
+use crate::lines::{BATCH_TARGET_BYTES, BatchLimits, InputLineBatch, ProduceInput};
+use crate::output::{BufferedStdout, ProgressDisplay};
+use crate::refused::RefusedRecords;
+use crate::totals::ThroughputTotals;
+use futures::FutureExt;
+use futures::future::select;
+use futures::stream::{FuturesUnordered, StreamExt};
+use narad_core::ids::PartitionIndex;
+use narad_core::plural::count_with_noun;
+use narad_core::record::Record;
+use narad_text::units;
+use narad_wire::client::{Produced, RoundRobinProducer, Stored};
+use narad_wire::error::{ErrorCode, WireError, WireFault};
+use narad_wire::runtime::Tokio;
+use std::pin::pin;
+use std::time::{Duration, Instant};
+use tokio::sync::mpsc;
+
+/// Most produce requests in flight: enough to share group commits, few enough that a lost connection leaves few
+/// outcomes unknown.
+const IN_FLIGHT: usize = 4;
+/// How long a batch is retried after transient errors, unless `--timeout` is given.
+const GIVE_UP_AFTER: Duration = Duration::from_secs(60);
+/// Extra wait for the last call after the retry deadline. Aborting the call would leave its outcome unknown.
+const LAST_ANSWER: Duration = Duration::from_millis(500);
+/// After retrying for this long, the command prints the error and keeps retrying.
+const TELL_AFTER: Duration = Duration::from_secs(10);
+/// First and longest pause before a batch is sent again.
+const PAUSE: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(1));
+
+/// Running totals of the produce command.
+#[derive(Debug, Default)]
+struct Tally {
+    records: u64,
+    bytes: u64,
+    committed: u64,
+    accepted: u64,
+    duplicates: u64,
+    sent_again: u64,
+    in_doubt_from: Option<u64>,
+    refused: RefusedRecords,
+    /// The number of the last record that was sent.
+    last: u64,
+}
+
+/// Runs `narad produce`.
+///
+/// # Errors
+/// [`CliError`] naming the first record that was not acknowledged.
+pub async fn run_produce_command(
+    session: &CliSession,
+    args: ProduceArgs,
+    line_names: LineNames,
+    interrupt: &mut Interrupt,
+) -> CliResult {
+    let extras_bytes = args.optional_record_fields()?.as_ref().cost_bytes();
+    let source = match (&args.file, args.count, args.size) {
+        (Some(path), _, _) => ProduceInput::open_file(path)?,
+        (None, Some(count), Some(size)) => ProduceInput::Generated {
+            count,
+            size: usize::try_from(size).unwrap_or(usize::MAX),
+        },
+        _ => ProduceInput::Stdin,
+    };
+    // Detect an unknown topic before reading any input.
+    let topic = interrupt
+        .run_abortable_query(session.describe_topic(&args.topic))
+        .await?;
+    crate::topic::check_partition_exists(&topic, args.partition)?;
+    let info = interrupt.run_abortable_query(session.info()).await?;
+    let record_max = match topic.settings.max_record_bytes {
+        0 => info.max_record_bytes,
+        limit => limit.min(info.max_record_bytes),
+    };
+    let key_bytes = args.key.as_ref().map_or(0, String::len);
+    let bounds = BatchLimits {
+        record_max: args.line_max_bytes((record_max as usize).saturating_sub(key_bytes)),
+        batch_bytes: batch_bytes(args.rate),
+        key_bytes,
+        extras_bytes,
+    };
+    // In an ordered topic, a later batch must not overtake a retried one.
+    let in_flight = if topic.all_settings.ordered {
+        1
+    } else {
+        IN_FLIGHT
+    };
+    let began = Instant::now();
+    let mut tally = Tally::default();
+    let result = pump(
+        session,
+        (&args, line_names, in_flight),
+        source,
+        bounds,
+        interrupt,
+        &mut tally,
+    )
+    .await;
+    report(session.json, &tally, began.elapsed())?;
+    result
+}
+
+async fn pump(
+    session: &CliSession,
+    (args, line_names, in_flight): (&ProduceArgs, LineNames, usize),
+    source: ProduceInput,
+    bounds: BatchLimits,
+    interrupt: &mut Interrupt,
+    tally: &mut Tally,
+) -> CliResult {
+    let progress = ProgressDisplay::new(session.json);
+    let began = Instant::now();
+    let mut batches = source.spawn_reader_thread(bounds);
+    let spreader = session.round_robin_producer(&args.topic);
+    let mut running = FuturesUnordered::new();
+    let mut failure: Option<CliError> = None;
+    let (mut reading, mut read_bytes, mut is_id_used) = (true, 0_u64, false);
+    while reading || !running.is_empty() {
+        let room = reading && running.len() < in_flight;
+        let early = early(args.rate, read_bytes, began);
+        match next_event(room, early, &mut batches, &mut running, interrupt).await {
+            Event::Read(Ok(batch)) => {
+                read_bytes += batch.size_bytes(bounds.key_bytes) as u64;
+                let first_line = batch.values.first().filter(|_| batch.first == 1);
+                if let Some(warning) = first_line.and_then(|line| args.first_line_warning(line)) {
+                    progress.print_notice(&warning);
+                }
+                let mut records = Vec::with_capacity(batch.values.len());
+                let read = args.lines_to_records(batch, line_names, &mut records);
+                if let Err(error) = args
+                    .apply_dedup_ids(&mut records, &mut is_id_used)
+                    .and(read)
+                {
+                    failure.get_or_insert(error);
+                    reading = false;
+                }
+                if let Some((last, _)) = records.last() {
+                    tally.last = *last;
+                    let sent = send(session, &spreader, args, records, interrupt.clone());
+                    running.push(sent.boxed_local());
+                }
+            }
+            Event::Read(Err(error)) => {
+                failure.get_or_insert(error);
+                reading = false;
+            }
+            Event::End => reading = false,
+            Event::Interrupted => {
+                failure.get_or_insert(CliError::interrupted(
+                    "what is counted above is durable",
+                    "go on with the records behind it",
+                ));
+                reading = false;
+            }
+            Event::Sent(sent) => reading &= settle(sent, tally),
+        }
+        let speed = units::average_bytes_per_s(tally.bytes, began.elapsed());
+        progress.set_message(format!(
+            "{} acknowledged, {}",
+            count_with_noun(units::format_count(tally.records), "record", "records"),
+            units::format_rate(speed)
+        ));
+    }
+    if let Some(error) = std::mem::take(&mut tally.refused).into_error(tally.last) {
+        return Err(error);
+    }
+    if let Some(first) = tally.in_doubt_from
+        && failure
+            .as_ref()
+            .is_none_or(|failure| failure.code == "interrupted")
+    {
+        let so_far = format!(
+            "what is counted above is durable; from record {first} on some may not be stored"
+        );
+        return Err(CliError::interrupted(
+            &so_far,
+            format!(
+                "go on with record {first}; some may be stored twice, unless you gave them dedup ids"
+            ),
+        ));
+    }
+    failure.map_or(Ok(()), Err)
+}
+
+/// The batch size in bytes: at most a tenth of a second at the rate limit, so that a slow rate is steady.
+fn batch_bytes(rate: Option<u64>) -> usize {
+    match rate {
+        Some(rate) if rate > 0 => usize::try_from(rate / 10)
+            .unwrap_or(usize::MAX)
+            .clamp(1, BATCH_TARGET_BYTES),
+        _ => BATCH_TARGET_BYTES,
+    }
+}
+
+/// Adds a finished batch to the totals. Returns `false` if no more input should be read.
+fn settle(done: Sent, tally: &mut Tally) -> bool {
+    tally.records += done.committed + done.accepted;
+    tally.committed += done.committed;
+    tally.accepted += done.accepted;
+    tally.duplicates += done.duplicates;
+    tally.bytes += done.bytes;
+    tally.sent_again += done.sent_again;
+    if !done.refused.is_empty() {
+        tally.refused.0.extend(done.refused);
+        return false;
+    }
+    tally.in_doubt_from = tally
+        .in_doubt_from
+        .into_iter()
+        .chain(done.in_doubt_from)
+        .min();
+    done.in_doubt_from.is_none()
+}
+
+/// An event in the produce loop.
+enum Event {
+    /// The next batch of input lines, or the error from reading it.
+    Read(CliResult<InputLineBatch>),
+    /// The input is at its end.
+    End,
+    /// A stop signal arrived.
+    Interrupted,
+    /// A batch's produce request has finished.
+    Sent(Sent),
+}
+
+/// Waits for the next event of the produce loop. Blocked input or a rate-limit pause never delays the handling of
+/// finished requests.
+async fn next_event<F: Future<Output = Sent>>(
+    room: bool,
+    early: Duration,
+    batches: &mut mpsc::Receiver<CliResult<InputLineBatch>>,
+    running: &mut FuturesUnordered<F>,
+    interrupt: &mut Interrupt,
+) -> Event {
+    let read = async {
+        if !room {
+            return futures::future::pending().await;
+        }
+        let next = async {
+            if !early.is_zero() {
+                tokio::time::sleep(early).await;
+            }
+            batches.recv().await
+        };
+        match interrupt.unless_interrupted(next).await {
+            Some(Some(batch)) => Event::Read(batch),
+            Some(None) => Event::End,
+            None => Event::Interrupted,
+        }
+    };
+    let sent = async {
+        match running.next().await {
+            Some(sent) => Event::Sent(sent),
+            None => futures::future::pending().await,
+        }
+    };
+    select(pin!(read), pin!(sent)).await.factor_first().0
+}
+
+/// How long to wait before the next batch to stay within the rate limit.
+fn early(rate: Option<u64>, bytes: u64, began: Instant) -> Duration {
+    match rate {
+        Some(rate) if rate > 0 => {
+            let due = Duration::from_secs_f64(bytes as f64 / rate as f64);
+            due.saturating_sub(began.elapsed())
+        }
+        _ => Duration::ZERO,
+    }
+}
+
+/// The outcome of producing one batch.
+#[derive(Default)]
+struct Sent {
+    committed: u64,
+    accepted: u64,
+    duplicates: u64,
+    bytes: u64,
+    sent_again: u64,
+    refused: Vec<(u64, WireError)>,
+    /// The first unconfirmed record, if a signal interrupted the batch.
+    in_doubt_from: Option<u64>,
+}
+
+async fn send(
+    session: &CliSession,
+    spreader: &RoundRobinProducer<Tokio>,
+    args: &ProduceArgs,
+    mut records: Vec<(u64, Record)>,
+    mut interrupt: Interrupt,
+) -> Sent {
+    let mut sent = Sent::default();
+    let began = Instant::now();
+    let patience = session.timeout.unwrap_or(GIVE_UP_AFTER);
+    let (mut pause, mut has_told, mut before) = (PAUSE.0, false, None);
+    loop {
+        let calls: Vec<Record> = records.iter().map(|(_, record)| record.clone()).collect();
+        let call = match args.partition.map(PartitionIndex) {
+            None => spreader.produce_once(&calls).left_future(),
+            named => session
+                .produce_once_full(&args.topic, &calls, named)
+                .right_future(),
+        };
+        let call = tokio::time::timeout_at((began + patience + LAST_ANSWER).into(), call);
+        let Some(answer) = interrupt.run_with_grace_period(call).await else {
+            break;
+        };
+        let errors = match answer.unwrap_or_else(|_| Err(unanswered(patience, before))) {
+            Ok(results) => take_results(&mut records, results, &mut sent),
+            Err(error) => vec![error; records.len()],
+        };
+        let Some(error) = errors.first().cloned() else {
+            return sent;
+        };
+        if !errors.iter().all(WireError::is_transient) || began.elapsed() + pause >= patience {
+            sent.refused = records
+                .iter()
+                .map(|(number, _)| *number)
+                .zip(errors)
+                .collect();
+            return sent;
+        }
+        if began.elapsed() >= TELL_AFTER && !session.json && !std::mem::replace(&mut has_told, true)
+        {
+            eprintln!("narad: record {} is sent again: {error}", records[0].0);
+        }
+        if interrupt.interruptible_sleep(pause).await {
+            break;
+        }
+        if error.outcome_unknown() {
+            let without_ids = records
+                .iter()
+                .filter(|(_, record)| record.extras.dedup_id().is_none());
+            sent.sent_again += without_ids.count() as u64;
+        }
+        (pause, before) = ((pause * 2).min(PAUSE.1), Some(error));
+    }
+    sent.in_doubt_from = Some(records[0].0);
+    sent
+}
+
+/// The error for a call aborted at the deadline. `before` is the previous attempt's error, which may give the cause.
+fn unanswered(patience: Duration, before: Option<WireError>) -> WireError {
+    let timeout = WireError::timeout(patience);
+    before.map(CliError::from).map_or(timeout.clone(), |cause| {
+        let message = format!("{timeout}; before that: {}", cause.message);
+        WireFault::new(ErrorCode::Timeout, message)
+            .hint(cause.hint)
+            .into()
+    })
+}
+
+/// Removes the acknowledged records from a batch, and returns the errors of the refused ones that remain.
+fn take_results(
+    records: &mut Vec<(u64, Record)>,
+    results: Vec<Result<Stored, WireFault>>,
+    sent: &mut Sent,
+) -> Vec<WireError> {
+    let (mut results, mut errors) = (results.into_iter(), Vec::new());
+    records.retain(
+        |(_, record)| match results.next().expect("the client has counted them") {
+            Ok(produced) => {
+                sent.duplicates += u64::from(produced.is_duplicate);
+                match produced.place {
+                    Produced::Committed { .. } => sent.committed += 1,
+                    Produced::Accepted => sent.accepted += 1,
+                }
+                sent.bytes += record.bytes() as u64;
+                false
+            }
+            Err(fault) => {
+                errors.push(fault.into());
+                true
+            }
+        },
+    );
+    errors
+}
+
+fn report(as_json: bool, tally: &Tally, took: Duration) -> CliResult {
+    let totals = ThroughputTotals {
+        records: tally.records,
+        bytes: tally.bytes,
+        took,
+    };
+    if as_json {
+        let mut out = BufferedStdout::new();
+        out.write_json_line(&totals.to_json(&[
+            ("committed", tally.committed),
+            ("accepted", tally.accepted),
+            ("duplicates", tally.duplicates),
+            ("sent_again", tally.sent_again),
+        ]))?;
+        return out.flush();
+    }
+    let mut text = format!(
+        "{} acknowledged ({})",
+        count_with_noun(units::format_count(tally.records), "record", "records"),
+        totals.format_throughput()
+    );
+    if tally.accepted > 0 {
+        text.push_str(&format!(
+            "; {} partition",
+            count_with_noun(
+                units::format_count(tally.accepted),
+                "of them is durable here and on its way to its",
+                "of them are durable here and on their way to their"
+            )
+        ));
+    }
+    if tally.duplicates > 0 {
+        text.push_str(&format!(
+            "; {} not stored again",
+            count_with_noun(
+                units::format_count(tally.duplicates),
+                "of them is a repeat, and was",
+                "of them are repeats, and were"
+            )
+        ));
+    }
+    if tally.sent_again > 0 {
+        text.push_str(&format!(
+            "; {} sent again after a lost answer and may be there twice",
+            count_with_noun(units::format_count(tally.sent_again), "was", "were")
+        ));
+    }
+    eprintln!("narad: {text}");
+    Ok(())
+}

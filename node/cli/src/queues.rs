@@ -1,0 +1,328 @@
+//! The commands that manage a queue: `topic purge`, `cancel`, `pause`, `resume`, `consumers`, and those that settle
+//! one record.
+
+use crate::connect::CliSession;
+use crate::error::{CliError, CliResult};
+use crate::interrupt::Interrupt;
+use crate::output::{
+    BufferedStdout, ProgressDisplay, escape_bytes, print_result, render_table, table_with_headers,
+};
+use crate::screen;
+use narad_core::plural::count_with_noun;
+use narad_text::units;
+use narad_wire::client::{CancelOutcome, ConsumersView, JobAction, PurgeView, Unreached};
+use serde_json::json;
+use std::io::IsTerminal;
+
+/// The arguments of `narad topic purge`.
+#[derive(Debug, clap::Args)]
+pub struct PurgeArgs {
+    /// The topic
+    name: String,
+    /// Only count the records
+    #[arg(long)]
+    dry_run: bool,
+    /// Do not ask on a terminal
+    #[arg(long)]
+    yes: bool,
+    /// Also free all dedup ids, so that the purged jobs can be produced again at once
+    #[arg(long)]
+    forget_ids: bool,
+}
+
+/// The arguments of `narad topic cancel`.
+#[derive(Debug, clap::Args)]
+pub struct CancelArgs {
+    /// The topic
+    name: String,
+    /// The id that the job was produced with
+    #[arg(long, value_name = "ID")]
+    dedup_id: String,
+    /// The job's key, if any
+    #[arg(long, value_name = "KEY")]
+    key: Option<String>,
+    /// The partition, if the producer has named one
+    #[arg(long, value_name = "P")]
+    partition: Option<u32>,
+}
+
+/// One record, as `narad peek --json` and `narad topic consumers` name it.
+#[derive(Debug, clap::Args)]
+pub struct RecordLocationArgs {
+    /// The topic
+    name: String,
+    /// The record's partition
+    #[arg(long, value_name = "P")]
+    partition: u32,
+    /// The record's offset
+    #[arg(long, value_name = "N")]
+    offset: u64,
+}
+
+/// A message for each node that did not execute the command.
+pub(super) fn unreached_node_messages(unreached: &[Unreached]) -> impl Iterator<Item = String> {
+    let sentence = |one: &Unreached| format!("{} is left out: {}", one.node, one.reason);
+    unreached.iter().map(sentence)
+}
+
+fn purged_records(view: &PurgeView) -> String {
+    let at_least = if view.unreached.is_empty() {
+        ""
+    } else {
+        "at least "
+    };
+    format!(
+        "{at_least}{}",
+        count_with_noun(units::format_count(view.records), "record", "records")
+    )
+}
+
+/// Tells the user which dedup ids and related records a purge does not remove.
+async fn note_relatives(session: &CliSession, name: &str, forget_ids: bool) -> CliResult {
+    let (topic, progress) = (
+        session.locate(name).await?.topic,
+        ProgressDisplay::new(session.json),
+    );
+    if !forget_ids && !topic.all_settings.dedup_until_done {
+        progress.print_notice("any dedup ids of purged records still count until their window ends; --forget-ids frees them");
+    }
+    if topic.attached {
+        let parent = &topic.parent;
+        progress.print_notice(&format!("what {parent} has not fed to {name} yet, delayed records too, still comes; narad topic children {parent} counts it"));
+    }
+    if !topic.children.is_empty() {
+        progress.print_notice(&format!(
+            "the children of {name} keep their records, and still get the purged ones"
+        ));
+    }
+    Ok(())
+}
+
+async fn confirm(session: &CliSession, name: &str, interrupt: &mut Interrupt) -> CliResult {
+    let view = interrupt
+        .run_abortable_query(session.purge_topic(name, true))
+        .await?;
+    unreached_node_messages(&view.unreached).for_each(|line| eprintln!("narad: {line}"));
+    eprint!(
+        "narad: end {} of {name}, leased and delayed ones too? [y/N] ",
+        purged_records(&view)
+    );
+    let read = tokio::task::spawn_blocking(|| std::io::stdin().lines().next()?.ok());
+    let said = interrupt
+        .unless_interrupted(read)
+        .await
+        .and_then(Result::ok)
+        .flatten();
+    match said.unwrap_or_default().trim().to_lowercase().as_str() {
+        "y" | "yes" => Ok(()),
+        _ => Err(CliError::new(
+            "declined",
+            "nothing was purged",
+            "answer y, or use --yes",
+        )),
+    }
+}
+
+pub(super) async fn run_purge_command(
+    session: &CliSession,
+    args: &PurgeArgs,
+    interrupt: &mut Interrupt,
+) -> CliResult {
+    let PurgeArgs {
+        name,
+        dry_run,
+        yes,
+        forget_ids,
+    } = args;
+    interrupt
+        .run_abortable_query(note_relatives(session, name, *forget_ids))
+        .await?;
+    if !dry_run && !yes && std::io::stdin().is_terminal() {
+        confirm(session, name, interrupt).await?;
+    }
+    let view = match forget_ids {
+        true => session.purge_topic_and_ids(name, *dry_run).await?,
+        false => session.purge_topic(name, *dry_run).await?,
+    };
+    let result = json!({ "topic": name, "dry_run": dry_run, "records": view.records, "unreached": view.unreached });
+    if view.unreached.is_empty() || session.json || *dry_run {
+        let ends = if *dry_run { "would end" } else { "has ended" };
+        let ids = if *forget_ids && !dry_run {
+            "; its dedup ids are free"
+        } else {
+            ""
+        };
+        print_result(
+            session.json,
+            &result,
+            format_args!("the purge of {name} {ends} {}{ids}", purged_records(&view)),
+        )?;
+    }
+    if view.unreached.is_empty() {
+        return Ok(());
+    }
+    let message = match dry_run {
+        true => Vec::from_iter(unreached_node_messages(&view.unreached)).join("; "),
+        false => view.failure(),
+    };
+    Err(CliError::new("unavailable", message, PurgeView::HINT))
+}
+
+pub(super) async fn run_cancel_command(session: &CliSession, args: &CancelArgs) -> CliResult {
+    let (name, id, key) = (
+        &args.name,
+        &args.dedup_id,
+        args.key.as_deref().map(str::as_bytes),
+    );
+    let outcome = session
+        .cancel_in(name, args.partition, id.as_bytes(), key)
+        .await?;
+    let when = match outcome {
+        CancelOutcome::Waiting => "while it waited",
+        CancelOutcome::Running => {
+            "while it was running: its lease is lost, its worker is not stopped"
+        }
+        CancelOutcome::NotFound => {
+            let message = format!("job {id:?} is not found among the unfinished jobs of {name}");
+            return Err(CliError::new(
+                "unknownJob",
+                message,
+                CancelOutcome::NOT_FOUND_HINT,
+            ));
+        }
+    };
+    print_result(
+        session.json,
+        &json!({ "topic": name, "dedup_id": id, "outcome": outcome }),
+        format_args!("job {id:?} of {name} was cancelled {when}"),
+    )
+}
+
+pub(super) async fn run_pause_or_resume_command(
+    session: &CliSession,
+    name: &str,
+    paused: bool,
+) -> CliResult {
+    let view = session.pause_topic(name, paused).await?;
+    for Unreached { node, reason } in &view.unreached {
+        ProgressDisplay::new(session.json).print_notice(&format!(
+            "{node} follows only once it hears of this: {reason}"
+        ));
+    }
+    let text = match paused {
+        true => format!(
+            "topic {name} is paused: nothing is delivered, produce and acks go on; narad topic resume {name} ends that"
+        ),
+        false => format!("topic {name} delivers again"),
+    };
+    print_result(session.json, &view, text)
+}
+
+pub(super) async fn run_settle_record_command(
+    session: &CliSession,
+    args: &RecordLocationArgs,
+    action: JobAction,
+) -> CliResult {
+    let RecordLocationArgs {
+        name,
+        partition,
+        offset,
+    } = args;
+    session
+        .settle_job(name, *partition, *offset, action)
+        .await?;
+    let is = match action {
+        JobAction::GiveBack => "is due again",
+        JobAction::DeadLetter => "is in the dead-letter topic",
+        JobAction::Discard => "is acked",
+    };
+    print_result(
+        session.json,
+        &json!({ "topic": name, "partition": partition, "offset": offset, "action": action }),
+        format_args!(
+            "record {offset} of {name}/{partition} {is}; a worker that still runs it is not stopped"
+        ),
+    )
+}
+
+/// Table cells with the name, user and address of a consumer that holds leases.
+pub(super) fn lease_holder_table_cells([name, user, address]: [&str; 3]) -> [String; 3] {
+    let name = match (name, address) {
+        ("", "") => "(not seen)",
+        ("", _) => "(no name)",
+        _ => name,
+    };
+    [name, user, address].map(|text| escape_bytes(text.as_bytes()))
+}
+
+fn consumers_table(view: &ConsumersView) -> String {
+    let heads = [
+        "consumer",
+        "user",
+        "address",
+        ">holds",
+        ">oldest lease",
+        ">partition",
+        ">offset",
+        ">acks/s",
+        ">last call",
+    ];
+    let mut rows = table_with_headers(&heads);
+    for one in &view.consumers {
+        let oldest = [
+            units::format_millis(one.oldest_lease_ms),
+            one.oldest_partition.to_string(),
+            one.oldest_offset.to_string(),
+        ];
+        let mut row = Vec::from(lease_holder_table_cells([
+            &one.name,
+            &one.user,
+            &one.address,
+        ]));
+        row.push(units::format_count(one.held));
+        row.extend(oldest.map(|cell| if one.held > 0 { cell } else { "-".into() }));
+        // No node has seen a call of a consumer without an address.
+        let calls = [
+            format!("{:.1}", one.acks_per_s),
+            units::format_millis(one.idle_ms),
+        ];
+        row.extend(calls.map(|cell| {
+            if one.address.is_empty() {
+                "-".into()
+            } else {
+                cell
+            }
+        }));
+        rows.add_row(row);
+    }
+    let listed = match view.consumers.is_empty() {
+        true => "no consumer holds a record, or has called in the last minute".into(),
+        false => render_table(&rows),
+    };
+    let lines: Vec<_> = [listed]
+        .into_iter()
+        .chain(unreached_node_messages(&view.unreached))
+        .collect();
+    lines.join("\n")
+}
+
+pub(super) async fn run_consumers_command(
+    session: &CliSession,
+    name: &str,
+    watch: bool,
+    interrupt: &mut Interrupt,
+    out: &mut BufferedStdout,
+) -> CliResult {
+    let look = async || {
+        let view = session.consumers(name).await?;
+        Ok(match session.json {
+            true => json!(view).to_string(),
+            false => consumers_table(&view),
+        })
+    };
+    if watch {
+        screen::poll_and_redraw(session.json, interrupt, out, look).await
+    } else {
+        out.write_line(look().await?)
+    }
+}

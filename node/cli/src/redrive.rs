@@ -1,0 +1,331 @@
+//! `narad topic redrive`: moves records from a dead-letter topic back to their original topics, or to another one.
+//!
+//! A record is acked only after it is durable in its new place. Records that the filter leaves go to the end of the
+//! dead-letter topic, since holding their leases would stop at the topic's `max_leases`. They are held instead where
+//! that topic's children would get them again, it is ordered, or the caller cannot produce to it.
+
+mod plan;
+mod withheld;
+
+use crate::connect::CliSession;
+use crate::error::{CliError, CliResult};
+use crate::output::print_result;
+use narad_core::ids::PartitionIndex;
+use narad_core::plural::count_with_noun;
+use narad_core::record::{RESERVED_HEADER_PREFIX, Record, header};
+use narad_core::redrive::RedriveRecord;
+use narad_wire::client::calls::{ConsumeRequest, Settle};
+use narad_wire::client::{Delivery, Lease, ProducerOptions};
+use narad_wire::view::{Count, HIDDEN_TOPIC, TopicView};
+use plan::{RedrivePlan, RedriveRecordAction};
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
+const BATCH: ConsumeRequest = ConsumeRequest {
+    max_records: 500,
+    max_bytes: 1 << 20,
+    wait_ms: 1_000,
+    visibility_ms: 120_000,
+    local_only: false,
+};
+/// Interval at which leases are extended. A lease that expired would count as a delivery.
+const RENEW_EVERY: Duration = Duration::from_millis(BATCH.visibility_ms as u64 / 3);
+
+/// The arguments of `narad topic redrive`.
+#[derive(Debug, clap::Args)]
+pub struct RedriveArgs {
+    /// The dead-letter topic
+    name: String,
+    /// Where the records go (default: each to the topic and partition that it came from)
+    #[arg(long, value_name = "TOPIC")]
+    to: Option<String>,
+    /// Only records whose value contains this; the others stay in the dead-letter topic
+    #[arg(long, value_name = "TEXT", value_parser = clap::builder::NonEmptyStringValueParser::new())]
+    contains: Option<String>,
+    /// Only records with this key
+    #[arg(long, value_name = "KEY")]
+    key: Option<String>,
+    /// Only records with this header, as in narad.topic=orders; may be repeated, and all must match
+    #[arg(long, value_name = "NAME=VALUE", value_parser = parse_filter)]
+    header: Vec<(String, String)>,
+    /// Only count the records, and say what else would be affected. With a filter over delayed or exhausted records,
+    /// the count is an upper bound
+    #[arg(long)]
+    dry_run: bool,
+}
+
+/// Parses a header filter. Refuses a mistyped `narad.` header name, which would match nothing.
+fn parse_filter(text: &str) -> Result<(String, String), String> {
+    let (name, value) = crate::input::parse_header(text)?;
+    if name.starts_with(RESERVED_HEADER_PREFIX)
+        && !header::ALL_HEADER_NAMES.contains(&name.as_str())
+    {
+        return Err(format!(
+            "a dead letter has no such header, but {}",
+            header::ALL_HEADER_NAMES.join(", ")
+        ));
+    }
+    Ok((name, value))
+}
+
+impl RedriveArgs {
+    fn wants(&self, record: &Record) -> bool {
+        let mut headers = self.header.iter();
+        headers.all(|(name, value)| record.extras.header(name) == Some(value.as_bytes()))
+            && self
+                .key
+                .as_ref()
+                .is_none_or(|key| record.key.as_deref() == Some(key.as_bytes()))
+            && self
+                .contains
+                .as_ref()
+                .is_none_or(|text| String::from_utf8_lossy(&record.value).contains(text))
+    }
+}
+
+/// Finds the topics that send their dead letters to this topic by listing all topics, since older nodes omit them from
+/// the description.
+async fn sources(session: &CliSession, name: &str) -> CliResult<Vec<String>> {
+    let mut topics = session.list_topics().await?;
+    topics.retain(|topic| topic.settings.dead_letter == name);
+    Ok(topics.into_iter().map(|topic| topic.name).collect())
+}
+
+/// The possible destination topics of the redrive.
+async fn destinations(
+    session: &CliSession,
+    args: &RedriveArgs,
+    from: &TopicView,
+) -> CliResult<Vec<TopicView>> {
+    if from.all_settings.paused && !args.dry_run {
+        let hint = format!("resume it first: narad topic resume {}", from.name);
+        return Err(CliError::new(
+            "refused",
+            format!("{} is paused", from.name),
+            hint,
+        ));
+    }
+    let names = match &args.to {
+        Some(to) if *to == args.name => {
+            return Err(CliError::usage(
+                "--to is the dead-letter topic itself",
+                "name another",
+            ));
+        }
+        Some(to) => std::slice::from_ref(to),
+        None if from.dead_letter_sources.is_empty() => {
+            return Err(plan::no_destination_error(from, 0));
+        }
+        None => &from.dead_letter_sources,
+    };
+    let mut topics = Vec::with_capacity(names.len());
+    for name in names.iter().filter(|name| *name != HIDDEN_TOPIC) {
+        topics.push(session.locate(name).await?.topic);
+    }
+    Ok(topics)
+}
+
+/// Produces leased records where the plan sends them, and counts those that are moved by destination.
+async fn store(
+    session: &CliSession,
+    plan: &RedrivePlan<'_>,
+    leased: Vec<(RedriveRecordAction, Delivery<Record>)>,
+    moved: &mut [u64],
+) -> CliResult {
+    let (mut producers, mut receipts) = (BTreeMap::new(), Vec::new());
+    let mut passed_on: BTreeMap<(&str, Option<PartitionIndex>), Vec<Record>> = BTreeMap::new();
+    for (fate, Delivery { record, lease, .. }) in leased {
+        let (topic, partition, record, is_plain) = if let RedriveRecordAction::Move(index) = fate {
+            moved[index] += 1;
+            let to = &plan.to[index];
+            let one = RedriveRecord::new(
+                record,
+                &to.name,
+                to.partitions.len(),
+                plan.skips_child_topic_delay(to),
+            );
+            (to, one.partition, one.record, !one.needs_hand_over)
+        } else {
+            let is_plain = record.origin().is_none();
+            // Drop the dedup id, or the copy would be discarded as a duplicate of the original, which is acked next.
+            let extras = record.extras.as_ref().without_dedup_id();
+            let record = Record { extras, ..record };
+            (
+                &plan.from,
+                Some(lease.partition),
+                crate::input::clamp_time_to_retention(record, &plan.from),
+                is_plain,
+            )
+        };
+        if is_plain {
+            let producer = producers
+                .entry(&topic.name)
+                .or_insert_with(|| session.producer(&topic.name, ProducerOptions::default()));
+            receipts.push(producer.send_full(record, partition).await?);
+        } else {
+            passed_on
+                .entry((&topic.name, partition))
+                .or_default()
+                .push(record);
+        }
+    }
+    for ((topic, partition), records) in passed_on {
+        let stored = session
+            .produce_salvaged_full(topic, &records, partition)
+            .await?;
+        stored.into_iter().try_for_each(|one| one.map(drop))?;
+    }
+    for receipt in receipts {
+        receipt.await?;
+    }
+    Ok(())
+}
+
+/// Executes a redrive plan, and returns the number of records moved to each destination. `held` collects the leases to
+/// release afterwards.
+async fn drive(
+    session: &CliSession,
+    plan: &RedrivePlan<'_>,
+    held: &mut Vec<Lease>,
+) -> CliResult<Vec<u64>> {
+    let from = &plan.from.name;
+    let (mut moved, mut renewed) = (vec![0; plan.to.len()], Instant::now());
+    while moved.iter().sum::<u64>() < plan.wanted {
+        if renewed.elapsed() >= RENEW_EVERY {
+            renewed = Instant::now();
+            let visibility_ms = BATCH.visibility_ms;
+            for leases in held.chunks(BATCH.max_records as usize) {
+                let extend = Settle::Extend { visibility_ms };
+                session.settle_once(from, leases, extend).await?;
+            }
+        }
+        let fate = |one: &Delivery<Record>| {
+            plan.action_for_record(one.lease.partition, one.lease.offset, &one.record)
+        };
+        let (stay, go): (Vec<_>, Vec<_>) = session
+            .consume_to_redrive(from, BATCH)
+            .await?
+            .into_iter()
+            .map(|one| (fate(&one), one))
+            .partition(|(fate, _)| *fate == RedriveRecordAction::Hold);
+        if stay.is_empty() && go.is_empty() {
+            break;
+        }
+        held.extend(stay.iter().chain(&go).map(|(_, one)| one.lease));
+        let first = held.len() - go.len();
+        store(session, plan, go, &mut moved).await?;
+        if first < held.len() {
+            let done = held.split_off(first);
+            let acked = session.settle_once(from, &done, Settle::Ack).await?;
+            acked.into_iter().collect::<Result<(), _>>()?;
+        }
+    }
+    Ok(moved)
+}
+
+/// Redrives the records that the plan selects, and releases the leases of all other records.
+async fn carry_out(session: &CliSession, plan: &RedrivePlan<'_>) -> CliResult<Vec<u64>> {
+    if let Some(refusal) = &plan.refused {
+        return Err(refusal.clone());
+    }
+    let mut held = Vec::new();
+    let moved = drive(session, plan, &mut held).await;
+    for leases in held.chunks(BATCH.max_records as usize) {
+        session.return_unread(&plan.from.name, leases).await?;
+    }
+    moved
+}
+
+/// Fails if any selected records were not moved.
+fn check_complete(plan: &RedrivePlan<'_>, moved: u64) -> CliResult {
+    if let Some(refusal) = plan.stuck.as_ref().or(plan
+        .destination_refusals()
+        .map(|(refusal, _)| refusal)
+        .next())
+    {
+        return Err(refusal.clone());
+    }
+    if plan.too_large > 0 {
+        return Err(CliError::new(
+            "tooLarge",
+            format!(
+                "{} too large for {}",
+                count_with_noun(plan.too_large, "more is", "more are"),
+                plan.destination_names(|count| count.too_large)
+            ),
+            "narad topic alter --max-record-bytes raises its limit; then run it again",
+        ));
+    }
+    if plan.without_destination > 0 {
+        let error = plan::no_destination_error(&plan.from, plan.without_destination);
+        return Err(CliError::new("incomplete", error.message, error.hint));
+    }
+    if plan.behind_key > 0 {
+        return Err(CliError::new(
+            "incomplete",
+            format!(
+                "{} key that stays",
+                count_with_noun(
+                    plan.behind_key,
+                    "more waits behind a record of its",
+                    "more wait behind a record of their"
+                )
+            ),
+            "--key redrives all records of a key, in order",
+        ));
+    }
+    if moved < plan.wanted {
+        return Err(CliError::new(
+            "incomplete",
+            format!(
+                "{} not handed out: {}",
+                count_with_noun(plan.wanted - moved, "more was", "more were"),
+                withheld::explain_undelivered(&plan.from)
+            ),
+            "run it again later",
+        ));
+    }
+    Ok(())
+}
+
+pub(super) async fn run_redrive_command(session: &CliSession, args: RedriveArgs) -> CliResult {
+    let mut from = session.describe_topic(&args.name).await?;
+    if from.dead_letter_sources.is_empty() {
+        from.dead_letter_sources = sources(session, &args.name).await?;
+    }
+    let to = destinations(session, &args, &from).await?;
+    let plan = RedrivePlan::build(session, &args, from, to).await?;
+    if plan.wanted == 0 && plan.without_destination > 0 {
+        return Err(plan::no_destination_error(
+            &plan.from,
+            plan.without_destination,
+        ));
+    }
+    let touches = plan.describe_side_effects();
+    crate::removal::print_side_effects(session, &touches);
+    let (moved, each, verb) = if args.dry_run {
+        let each = (0..plan.to.len()).map(|index| plan.expected_for_destination(index).records());
+        (plan.expected, each.collect(), "would go")
+    } else {
+        let each = carry_out(session, &plan).await?;
+        (Count::Exactly(each.iter().sum()), each, "went")
+    };
+    let names = plan.to.iter().map(|topic| &topic.name);
+    let each: BTreeMap<_, _> = names
+        .zip(each)
+        .filter(|(_, records)| *records > 0)
+        .collect();
+    let (to, waiting) = (plan.destination_names(|count| count.moves), plan.waiting);
+    print_result(
+        session.json,
+        &serde_json::json!({
+            "to": to, "waiting": waiting, "records": moved.records(), "exact": matches!(moved, Count::Exactly(_)),
+            "dry_run": args.dry_run, "touches": touches, "records_by_topic": each,
+        }),
+        format_args!("{moved} of {waiting} waiting records {verb} to {to}"),
+    )?;
+    if args.dry_run {
+        return Ok(());
+    }
+    check_complete(&plan, moved.records())
+}

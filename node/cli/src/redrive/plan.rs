@@ -1,0 +1,499 @@
+//! What a redrive will do, worked out without taking a lease. A dry run prints this plan, and a real run follows it.
+
+use super::withheld::{count_blocked_records, explain_blocked_records, ignore_max_leases_blocker};
+use super::{BATCH, RedriveArgs};
+use crate::connect::CliSession;
+use crate::error::{CliError, CliResult};
+use narad_core::ids::{Offset, PartitionIndex, WallMs};
+use narad_core::record::{Record, header};
+use narad_core::redrive::source_topic;
+use narad_core::routing;
+use narad_wire::client::calls::ReplayRequest;
+use narad_wire::error::{ErrorCode, WireError};
+use narad_wire::view::{Count, PartitionView, Relation, TopicView, TouchView};
+use std::collections::HashSet;
+
+/// Most topics listed in one message.
+const NAMED_MAX: usize = 10;
+
+/// What becomes of one leased record of the dead-letter topic.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum RedriveRecordAction {
+    /// The record goes to the destination with this index.
+    Move(usize),
+    /// The record goes to the end of the dead-letter topic, which makes room for further leases.
+    Requeue,
+    /// The record stays leased until the redrive ends, and is then given back unread.
+    Hold,
+}
+
+/// Record counts for a prefix of a dead-letter partition that ends with a record to redrive.
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
+struct Reach {
+    moves: u64,
+    stays: u64,
+    end: Offset,
+}
+
+/// The result of scanning one partition's waiting records.
+#[derive(Default)]
+struct Scan {
+    waiting: u64,
+    /// The record counts up to the partition's last record to redrive.
+    all: Reach,
+    /// The records reachable within the topic's lease limits while skipped records stay leased.
+    held: Reach,
+}
+
+/// Counts of the dead letters that match the redrive's filters and go to one destination topic.
+#[derive(Clone, Copy, Default)]
+pub(super) struct RedriveDestinationCounts {
+    pub(super) moves: u64,
+    pub(super) too_large: u64,
+    /// Records that are skipped because this destination refuses records while others accept them.
+    stays: u64,
+}
+
+/// A partition's offset limits for a redrive: below them, matching records are moved and other records are requeued.
+#[derive(Clone, Copy, Default)]
+struct Bounds {
+    move_below: Offset,
+    requeue_below: Offset,
+}
+
+pub(super) struct RedrivePlan<'a> {
+    args: &'a RedriveArgs,
+    /// The dead-letter topic.
+    pub(super) from: TopicView,
+    pub(super) to: Vec<TopicView>,
+    shares: Vec<RedriveDestinationCounts>,
+    /// Each destination's refusal, if at least one other destination accepts records.
+    closed: Vec<Option<CliError>>,
+    /// Records that pass the filters, and whose destination is not known.
+    pub(super) without_destination: u64,
+    bounds: Vec<Bounds>,
+    pub(super) waiting: u64,
+    /// The number of dead letters that match the filters and fit the destination's size limit.
+    pub(super) wanted: u64,
+    /// How many of the matching dead letters (`wanted`) the redrive can expect to lease.
+    pub(super) expected: Count,
+    /// The number of dead letters that match the filters but are too large for the destination.
+    pub(super) too_large: u64,
+    /// The number of matching dead letters that an ordered topic blocks behind an unmoved record with the same key.
+    pub(super) behind_key: u64,
+    /// The number of records requeued in the dead-letter topic, which its child topics then get again.
+    requeued: u64,
+    /// The error with which the destination topic refuses all records from this user.
+    pub(super) refused: Option<CliError>,
+    /// Why some matching dead letters cannot be leased: the records in front of them cannot be requeued.
+    pub(super) stuck: Option<CliError>,
+}
+
+fn fits(record: &Record, topic: &TopicView) -> bool {
+    record.as_ref().content_bytes() <= topic.settings.max_record_bytes as usize
+}
+
+fn listed(names: &[&str]) -> String {
+    match names.len() {
+        ..=NAMED_MAX => names.join(", "),
+        count => format!("{count} topics"),
+    }
+}
+
+/// The error for `records` whose destination is not known.
+pub(super) fn no_destination_error(from: &TopicView, records: u64) -> CliError {
+    let all: Vec<&str> = from
+        .dead_letter_sources
+        .iter()
+        .map(String::as_str)
+        .collect();
+    let mut message = format!(
+        "{} gets the dead letters of {}",
+        from.name,
+        Count::Exactly(all.len() as u64).of("topic")
+    );
+    if (1..=NAMED_MAX).contains(&all.len()) {
+        message += &format!(": {}", listed(&all));
+    }
+    if records > 0 {
+        let count = Count::Exactly(records).of("record");
+        message += &format!("; no dead-letter header names one of them in {count} there");
+    }
+    let hint = "say where they go with --to TOPIC; peek --json shows their headers, and --header narad.topic=NAME chooses those of one topic";
+    CliError::usage(message, hint)
+}
+
+/// Extracts the error from producing an empty probe batch, which passes the same checks as a real one.
+fn refusal<T>(produced: Result<T, WireError>) -> Option<CliError> {
+    let error = produced.err()?;
+    (error.code() == Some(ErrorCode::Refused)).then(|| error.into())
+}
+
+impl<'a> RedrivePlan<'a> {
+    pub(super) async fn build(
+        session: &CliSession,
+        args: &'a RedriveArgs,
+        mut from: TopicView,
+        to: Vec<TopicView>,
+    ) -> CliResult<Self> {
+        ignore_max_leases_blocker(&mut from);
+        let mut plan = Self {
+            args,
+            from,
+            shares: Vec::new(),
+            closed: vec![None; to.len()],
+            to,
+            without_destination: 0,
+            bounds: Vec::new(),
+            waiting: 0,
+            wanted: 0,
+            expected: Count::Exactly(0),
+            too_large: 0,
+            behind_key: 0,
+            requeued: 0,
+            refused: None,
+            stuck: None,
+        };
+        let mut scans = plan.scan_all(session).await?;
+        let (mut closed, mut is_any_open) = (plan.closed.clone(), false);
+        for (index, to) in plan
+            .to
+            .iter()
+            .enumerate()
+            .filter(|(index, _)| plan.shares[*index].moves > 0)
+        {
+            closed[index] = refusal(if plan.skips_child_topic_delay(to) {
+                session.produce_salvaged(&to.name, &[], None).await
+            } else {
+                session.produce_once(&to.name, &[], None).await
+            });
+            is_any_open |= closed[index].is_none();
+        }
+        if !is_any_open {
+            plan.refused = closed.into_iter().flatten().next();
+        } else if closed.iter().any(Option::is_some) {
+            plan.closed = closed;
+            scans = plan.scan_all(session).await?;
+        }
+        let mut no_requeue = None;
+        if plan.from.all_settings.ordered {
+            let why =
+                "the order of their keys keeps more than --max-leases records in front of them";
+            no_requeue = Some(CliError::new(
+                "incomplete",
+                why,
+                "raise --max-leases, or redrive all",
+            ));
+        } else if scans.iter().any(|scan| scan.all.moves > 0)
+            && scans.iter().any(|scan| scan.waiting > scan.all.moves)
+        {
+            no_requeue = refusal(session.produce_once(&plan.from.name, &[], None).await);
+        }
+        plan.decide(&scans, no_requeue);
+        Ok(plan)
+    }
+
+    async fn scan_all(&mut self, session: &CliSession) -> CliResult<Vec<Scan>> {
+        self.shares = vec![RedriveDestinationCounts::default(); self.to.len()];
+        (self.without_destination, self.too_large, self.behind_key) = (0, 0, 0);
+        let mut scans = Vec::new();
+        for partition in self.from.partitions.clone() {
+            scans.push(self.scan(session, &partition).await?);
+        }
+        Ok(scans)
+    }
+
+    /// The error of each destination topic that refuses records, with the number of dead letters left unmoved by it.
+    pub(super) fn destination_refusals(&self) -> impl Iterator<Item = (&CliError, u64)> {
+        let all = self.closed.iter().zip(&self.shares);
+        all.filter_map(|(refusal, share)| Some((refusal.as_ref()?, share.stays)))
+    }
+
+    /// Whether the dead letters come from a child topic with a delivery delay, which they need not wait for again.
+    pub(super) fn skips_child_topic_delay(&self, to: &TopicView) -> bool {
+        to.delay_ms > 0 && to.settings.dead_letter == self.from.name
+    }
+
+    /// The index of a record's destination.
+    fn destination(&self, record: &Record) -> Option<usize> {
+        let chosen = self.args.to.as_deref();
+        let name = chosen.or_else(|| source_topic(record, &self.from.dead_letter_sources))?;
+        self.to.iter().position(|to| to.name == name)
+    }
+
+    /// The names of the destination topics that have records in this redrive, or of all destinations if none has.
+    pub(super) fn destination_names(
+        &self,
+        records: fn(&RedriveDestinationCounts) -> u64,
+    ) -> String {
+        let has_none = self.shares.iter().all(|share| records(share) == 0);
+        let all = self.to.iter().zip(&self.shares);
+        let named = all.filter(|(_, share)| has_none || records(share) > 0);
+        listed(&named.map(|(to, _)| to.name.as_str()).collect::<Vec<_>>())
+    }
+
+    /// The part of [`Self::expected`] that goes to one destination.
+    pub(super) fn expected_for_destination(&self, index: usize) -> Count {
+        match self.shares[index].moves {
+            all if all == self.wanted => self.expected,
+            some if self.expected == Count::Exactly(self.wanted) => Count::Exactly(some),
+            some => Count::AtMost(some.min(self.expected.records())),
+        }
+    }
+
+    pub(super) fn action_for_record(
+        &self,
+        partition: PartitionIndex,
+        offset: Offset,
+        record: &Record,
+    ) -> RedriveRecordAction {
+        // A partition added since the plan was made holds only records newer than the plan.
+        let bounds = self.bounds.get(partition.0 as usize).copied();
+        let bounds = bounds.unwrap_or_default();
+        let to = self
+            .destination(record)
+            .filter(|to| self.closed[*to].is_none() && fits(record, &self.to[*to]));
+        if let Some(to) = to.filter(|_| offset < bounds.move_below && self.args.wants(record)) {
+            RedriveRecordAction::Move(to)
+        } else if offset < bounds.requeue_below && fits(record, &self.from) {
+            RedriveRecordAction::Requeue
+        } else {
+            RedriveRecordAction::Hold
+        }
+    }
+
+    async fn scan(&mut self, session: &CliSession, partition: &PartitionView) -> CliResult<Scan> {
+        let (name, settings) = (&self.from.name, &self.from.settings);
+        if !partition.known {
+            return Err(CliError::new(
+                "unavailable",
+                narad_text::names::explain_missing_partition_stats(name, partition),
+                "see narad cluster members",
+            ));
+        }
+        let room = u64::from(settings.max_leases).saturating_sub(partition.backlog.in_flight);
+        let mut ask = ReplayRequest {
+            partition: PartitionIndex(partition.index),
+            from: Offset(partition.frontier),
+            from_time: WallMs(0),
+            to: Offset(partition.hwm),
+            max_records: BATCH.max_records,
+            max_bytes: BATCH.max_bytes,
+        };
+        let mut scan = Scan::default();
+        // For an ordered topic: the keys of the records that are not redriven, and how many records they block.
+        let (mut held_keys, mut behind) = (HashSet::new(), 0);
+        while ask.from < ask.to {
+            let batch = session.peek_once_full(name, ask).await?;
+            for one in &batch.records {
+                let stays = scan.waiting - scan.all.moves - behind;
+                scan.waiting += 1;
+                let key = one
+                    .record
+                    .key
+                    .as_deref()
+                    .filter(|_| self.from.all_settings.ordered);
+                let key = key.map(routing::stable_hash);
+                if key.is_some_and(|key| !held_keys.insert(key)) {
+                    behind += 1;
+                    self.behind_key += u64::from(self.args.wants(&one.record));
+                    continue;
+                }
+                if !self.args.wants(&one.record) {
+                    continue;
+                }
+                let Some(to) = self.destination(&one.record) else {
+                    self.without_destination += 1;
+                    continue;
+                };
+                if self.closed[to].is_some() {
+                    self.shares[to].stays += 1;
+                    continue;
+                } else if !fits(&one.record, &self.to[to]) {
+                    self.shares[to].too_large += 1;
+                    self.too_large += 1;
+                    continue;
+                }
+                key.inspect(|key| _ = held_keys.remove(key));
+                self.shares[to].moves += 1;
+                scan.all = Reach {
+                    moves: scan.all.moves + 1,
+                    stays,
+                    end: one.offset.plus(1),
+                };
+                if stays == 0 || stays < room {
+                    scan.held = scan.all;
+                }
+            }
+            ask.from = if batch.next > ask.from {
+                batch.next
+            } else {
+                ask.to
+            };
+        }
+        Ok(scan)
+    }
+
+    fn decide(&mut self, scans: &[Scan], no_requeue: Option<CliError>) {
+        let (mut expected, mut exact) = (0, true);
+        for (scan, partition) in scans.iter().zip(&self.from.partitions) {
+            let hwm = Offset(partition.hwm);
+            let (mut moves, mut move_below) = (scan.all.moves, hwm);
+            let requeue_below = if no_requeue.is_none() && self.from.children.is_empty() {
+                hwm
+            } else if scan.held == scan.all {
+                Offset(0)
+            } else if no_requeue.is_none() {
+                self.requeued += scan.all.stays;
+                scan.all.end
+            } else {
+                (moves, move_below) = (scan.held.moves, scan.held.end);
+                self.stuck.clone_from(&no_requeue);
+                Offset(0)
+            };
+            self.bounds.push(Bounds {
+                move_below,
+                requeue_below,
+            });
+            let withheld = count_blocked_records(partition)
+                + partition.backlog.delayed
+                + partition.backlog.spent;
+            // Partition owners report how many records they withhold from delivery, but not which ones.
+            exact &= withheld == 0 || moves == 0 || moves == scan.waiting;
+            expected += moves.min(scan.waiting.saturating_sub(withheld));
+            self.waiting += scan.waiting;
+            self.wanted += scan.all.moves;
+        }
+        self.expected = match self.refused {
+            Some(_) => Count::Exactly(0),
+            None if exact => Count::Exactly(expected),
+            None => Count::AtMost(expected),
+        };
+    }
+
+    /// The redrive's side effects on other topics, and the records that it skips.
+    pub(super) fn describe_side_effects(&self) -> Vec<TouchView> {
+        let mut touches = self.left_out();
+        if self.expected.records() == 0 {
+            return touches;
+        }
+        for index in (0..self.to.len()).filter(|index| self.shares[*index].moves > 0) {
+            touches.extend(self.touches_of(&self.to[index], self.expected_for_destination(index)));
+        }
+        let from = &self.from.name;
+        let requeued = Count::Exactly(self.requeued);
+        for child in self.from.children.iter().filter(|_| self.requeued > 0) {
+            let note = format!(
+                "{}, a child of {from}, gets {} again: too many stay to be held, so they go to the end of {from}",
+                child.name,
+                requeued.of("record"),
+            );
+            touches.push(TouchView::new(&child.name, Relation::Child, requeued, note));
+        }
+        touches
+    }
+
+    /// The side effects of sending `count` records to one destination.
+    fn touches_of(&self, topic: &TopicView, count: Count) -> Vec<TouchView> {
+        let (from, to, mut touches) = (&self.from.name, &topic.name, Vec::new());
+        for child in &topic.children {
+            let when = if child.delay_ms > 0 {
+                " after its delay"
+            } else {
+                ""
+            };
+            let note = format!(
+                "{}, a child of {to}, gets {} too{when}, even if it has had them before",
+                child.name,
+                count.of("record"),
+            );
+            touches.push(TouchView::new(&child.name, Relation::Child, count, note));
+        }
+        let some = Count::AtMost(count.records());
+        let is_one_topics = self
+            .args
+            .header
+            .iter()
+            .any(|(name, _)| name == header::TOPIC);
+        let others = self
+            .from
+            .dead_letter_sources
+            .iter()
+            .filter(|source| *source != to);
+        touches.extend(
+            others
+                .filter(|_| self.args.to.is_some() && !is_one_topics)
+                .map(|source| {
+                    let note =
+                        format!("{source} sends its dead letters to {from}; those go to {to} too");
+                    TouchView::new(source, Relation::DeadLetterSource, some, note)
+                }),
+        );
+        if topic.dead_letter_missing {
+            let missing = &topic.settings.dead_letter;
+            let note = format!(
+                "{missing}, the dead-letter topic of {to}, does not exist; records that fail again wait in {to}"
+            );
+            touches.push(TouchView::new(missing, Relation::DeadLetter, some, note));
+        }
+        touches
+    }
+
+    /// Describes the dead letters that the redrive leaves in place, grouped by reason.
+    fn left_out(&self) -> Vec<TouchView> {
+        let (from, to) = (
+            &self.from.name,
+            self.destination_names(|share| share.too_large),
+        );
+        let sum = |figure: fn(&PartitionView) -> u64| Count::sum(&self.from, figure).records();
+        let unmoved = self.wanted - self.expected.records();
+        let mut reasons = vec![
+            (
+                sum(|one| one.backlog.in_flight),
+                "they are out with consumers".to_owned(),
+            ),
+            (
+                sum(|one| one.backlog.delayed),
+                "they are delayed".to_owned(),
+            ),
+            (
+                sum(count_blocked_records),
+                explain_blocked_records(&self.from).to_owned(),
+            ),
+            (
+                self.too_large,
+                format!("they are larger than the --max-record-bytes of {to}"),
+            ),
+            (
+                self.behind_key,
+                "it is ordered, and an earlier record of their key stays".to_owned(),
+            ),
+            (
+                self.without_destination,
+                "they need --to, since none of its sources is noted as their origin".to_owned(),
+            ),
+        ];
+        let refusal = self.refused.as_ref().or(self.stuck.as_ref());
+        reasons.extend(refusal.map(|error| (unmoved, error.message.clone())));
+        reasons.extend(
+            self.destination_refusals()
+                .map(|(error, records)| (records, error.message.clone())),
+        );
+        reasons.retain(|(records, _)| *records > 0);
+        let stay = |(records, why): (u64, String)| {
+            let count = Count::Exactly(records);
+            let note = format!("{from} keeps {}: {why}", count.of("record"));
+            TouchView::new(from, Relation::Itself, count, note)
+        };
+        let mut touches: Vec<TouchView> = reasons.into_iter().map(stay).collect();
+        if let spent @ 1.. = sum(|one| one.backlog.spent) {
+            let (count, next) = (Count::Exactly(spent), &self.from.settings.dead_letter);
+            let note = format!(
+                "{from} has {} for its own dead-letter topic {next}; redrive them from there",
+                count.of("exhausted record")
+            );
+            touches.push(TouchView::new(next, Relation::DeadLetter, count, note));
+        }
+        touches
+    }
+}

@@ -1,0 +1,138 @@
+//! Operator confirmations before retention deletes records: when retention is lowered, and after a clock jump.
+//!
+//! Invariants: the records that a lower retention would delete are reported first; an unknown amount counts as a loss.
+
+use crate::connect::CliSession;
+use crate::error::{CliError, CliResult};
+use crate::output::{BufferedStdout, ProgressDisplay};
+use narad_core::plural::count_with_noun;
+use narad_text::units;
+use narad_wire::view::{Count, Expiring, Retention, Settings};
+use serde_json::json;
+use std::time::{Duration, UNIX_EPOCH};
+
+async fn refuse_to_end_backlog(session: &CliSession, name: &str) -> CliResult {
+    let topic = session.describe_topic(name).await?;
+    let unacked = Count::sum(&topic, |one| one.waiting() + one.backlog.in_flight);
+    let is_empty = unacked.records() == 0 && topic.partitions.iter().all(|one| one.known);
+    if is_empty || topic.all_settings.feed_only {
+        return Ok(());
+    }
+    let loss = format!(
+        "with --feed-only, no consumer of {name} gets its {}",
+        unacked.of("unacked record")
+    );
+    Err(CliError::new(
+        "wouldDelete",
+        loss,
+        "nothing was changed; --accept-loss does it",
+    ))
+}
+
+/// Fails if the `wanted` settings would delete records now and that is not accepted.
+pub(super) async fn refuse_unaccepted_data_loss(
+    session: &CliSession,
+    name: &str,
+    wanted: &Settings,
+    accepted: bool,
+) -> CliResult {
+    if wanted.feed_only && !accepted {
+        refuse_to_end_backlog(session, name).await?;
+    }
+    let retention = Retention {
+        ms: wanted.retention_ms,
+        bytes: wanted.retention_bytes,
+    };
+    if retention == Retention::default() {
+        return Ok(());
+    }
+    let topic = session.preview_retention(name, retention).await?;
+    let lowers = |new: u64, old: u64| new != 0 && (old == 0 || new < old);
+    if !lowers(retention.ms, topic.settings.retention_ms)
+        && !lowers(retention.bytes, topic.settings.retention_bytes)
+    {
+        return Ok(());
+    }
+    let sum = |of: fn(Expiring) -> u64| {
+        topic
+            .partitions
+            .iter()
+            .filter_map(|one| one.expiring)
+            .map(of)
+            .fold(0, u64::saturating_add)
+    };
+    let silent = topic
+        .partitions
+        .iter()
+        .filter(|one| one.expiring.is_none() && !(one.known && one.start == one.hwm))
+        .count();
+    if sum(|of| of.records) == 0 && silent == 0 {
+        return Ok(());
+    }
+    let mut loss = format!(
+        "this retention deletes {} ({}) now, {} of them unread",
+        count_with_noun(
+            units::format_count(sum(|of| of.records)),
+            "record",
+            "records"
+        ),
+        units::format_size(sum(|of| of.bytes)),
+        units::format_count(sum(|of| of.unread))
+    );
+    if let not_due @ 1.. = sum(|of| of.not_due) {
+        loss.push_str(&format!(
+            " and {} not due yet",
+            units::format_count(not_due)
+        ));
+    }
+    if silent > 0 {
+        loss.push_str(&format!(
+            ", and perhaps more in {} not report",
+            count_with_noun(
+                silent,
+                "partition whose owner does",
+                "partitions whose owners do"
+            )
+        ));
+    }
+    if !accepted {
+        return Err(CliError::new(
+            "wouldDelete",
+            loss,
+            "nothing was changed; --accept-loss does it",
+        ));
+    }
+    ProgressDisplay::new(session.json).print_notice(&loss);
+    Ok(())
+}
+
+/// Runs `narad cluster confirm-clock`, by which an operator confirms that the wall clock is right after a jump.
+pub(super) async fn run_confirm_clock_command(
+    session: &CliSession,
+    node: &str,
+    out: &mut BufferedStdout,
+) -> CliResult {
+    /// The last second of the year 9999, beyond which no date is written.
+    const LAST_MS: u64 = 253_402_300_799_000;
+    let members = session.members().await?.members;
+    let unknown = || {
+        CliError::new(
+            "notMember",
+            format!("there is no member {node}"),
+            "see narad cluster members for the ids",
+        )
+    };
+    let member = members
+        .iter()
+        .find(|member| member.id == node)
+        .ok_or_else(unknown)?;
+    let time_ms = session.confirm_clock(&member.addr).await?;
+    if session.json {
+        return out.write_json_line(&json!({"node": node, "time_ms": time_ms}));
+    }
+    let time =
+        humantime::format_rfc3339_seconds(UNIX_EPOCH + Duration::from_millis(time_ms.min(LAST_MS)));
+    out.write_line(format_args!(
+        "{node} believes its clock, which says {time}; retention goes by it"
+    ))
+}

@@ -1,0 +1,522 @@
+//! `narad topic`: create, list, describe, alter.
+//!
+//! Invariants: statistics that no owner has reported are shown as unknown, not as zero.
+
+use crate::args::{TopicAlterArgs, TopicCommand, TopicCreateArgs};
+use crate::connect::CliSession;
+use crate::error::{CliError, CliResult};
+use crate::interrupt::Interrupt;
+use crate::output::{BufferedStdout, ProgressDisplay, render_table, table_with_headers, wrap_text};
+use crate::remaining::RemainingRecordCounts;
+use crate::{children, queues, removal};
+use narad_core::defaults::{DEDUP_WINDOW_MS, DEFAULT_PARTITIONS};
+use narad_core::meta::Setting;
+use narad_core::plural::count_with_noun;
+use narad_core::retention::UNDELETABLE_ACKED_WARN_BYTES;
+use narad_text::units;
+use narad_wire::client::{JobAction, PartitionView, TopicView};
+use narad_wire::view::Count;
+use serde_json::json;
+use std::collections::BTreeMap;
+
+const ORDER_COST: &str =
+    "by key: produce waits out a move's freeze, and fails while the key's owner is dead";
+
+/// Runs one of the topic commands.
+///
+/// # Errors
+/// [`CliError`] of the call or of the output.
+pub async fn run_topic_command(
+    session: &CliSession,
+    command: TopicCommand,
+    interrupt: &mut Interrupt,
+) -> CliResult {
+    let mut out = BufferedStdout::new();
+    match command {
+        TopicCommand::Create(args) => create(session, args, &mut out).await?,
+        TopicCommand::List => list(session, &mut out).await?,
+        TopicCommand::Describe { name } => {
+            let topic = session.describe_topic(&name).await?;
+            if session.json {
+                out.write_json_line(&topic)?;
+            } else {
+                describe(&topic, &mut out)?;
+                let mut fed = topic.children;
+                if topic.attached && topic.parent != narad_wire::view::HIDDEN_TOPIC {
+                    fed = session.describe_topic(&topic.parent).await?.children;
+                    fed.retain(|child| child.id == topic.id);
+                }
+                if !fed.is_empty() {
+                    out.write_line(format_args!("\n{}", children::format_child_lag_table(&fed)))?;
+                }
+            }
+        }
+        TopicCommand::Alter(args) => alter(session, args, &mut out).await?,
+        TopicCommand::Attach { name, parent, feed } => {
+            let attached = session
+                .attach_child(&name, &feed.to_attach_request(parent))
+                .await?;
+            warn(&attached.topic);
+            children::print_attach_result(session, &attached, &mut out)?;
+        }
+        TopicCommand::Detach(args) => removal::run_topic_detach_command(session, &args).await?,
+        TopicCommand::Children { name, watch } => {
+            children::run_topic_children_command(session, &name, watch, interrupt, &mut out).await?
+        }
+        TopicCommand::Trim { name } => {
+            crate::upkeep::run_topic_trim_command(session, &name).await?
+        }
+        TopicCommand::Consumers { name, watch } => {
+            queues::run_consumers_command(session, &name, watch, interrupt, &mut out).await?
+        }
+        TopicCommand::Pause { name } => {
+            queues::run_pause_or_resume_command(session, &name, true).await?
+        }
+        TopicCommand::Resume { name } => {
+            queues::run_pause_or_resume_command(session, &name, false).await?
+        }
+        TopicCommand::Purge(args) => queues::run_purge_command(session, &args, interrupt).await?,
+        TopicCommand::Cancel(args) => queues::run_cancel_command(session, &args).await?,
+        TopicCommand::GiveBack(args) => {
+            queues::run_settle_record_command(session, &args, JobAction::GiveBack).await?
+        }
+        TopicCommand::DeadLetter(args) => {
+            queues::run_settle_record_command(session, &args, JobAction::DeadLetter).await?
+        }
+        TopicCommand::Discard(args) => {
+            queues::run_settle_record_command(session, &args, JobAction::Discard).await?
+        }
+        TopicCommand::Redrive(args) => crate::redrive::run_redrive_command(session, args).await?,
+        TopicCommand::Delete(args) => removal::run_topic_delete_command(session, &args).await?,
+    }
+    out.flush()
+}
+
+async fn create(
+    session: &CliSession,
+    args: TopicCreateArgs,
+    out: &mut BufferedStdout,
+) -> CliResult {
+    let (settings, _) = args.settings.named();
+    if let Some(parent) = args.parent {
+        let partitions = args.partitions.unwrap_or(0);
+        let attached = session
+            .create_child_with(
+                &args.name,
+                partitions,
+                &settings,
+                &args.feed.to_attach_request(parent),
+            )
+            .await?;
+        warn(&attached.topic);
+        if !session.json {
+            created(&attached.topic, out)?;
+        }
+        return children::print_attach_result(session, &attached, out);
+    }
+    let topic = session
+        .create_topic_with(
+            &args.name,
+            args.partitions.unwrap_or(DEFAULT_PARTITIONS),
+            None,
+            &settings,
+        )
+        .await?;
+    warn(&topic);
+    if session.json {
+        out.write_json_line(&topic)
+    } else {
+        created(&topic, out)
+    }
+}
+
+fn created(topic: &TopicView, out: &mut BufferedStdout) -> CliResult {
+    let settings = &topic.all_settings;
+    if settings.retention_ms == 0 && settings.retention_bytes == 0 && !settings.delete_acked {
+        eprintln!(
+            "narad: its records are kept for ever, also when acknowledged; see --delete-acked and --retention-ms"
+        );
+    }
+    if topic.all_settings.ordered {
+        eprintln!("narad: it is ordered {ORDER_COST}; it cannot grow");
+    }
+    if settings.dedup_until_done && !settings.feed_only {
+        eprintln!(
+            "narad: its dedup ids count until their jobs are done, whatever the window; producers may cancel jobs; it cannot grow"
+        );
+    }
+    if !topic.dead_letter_sources.is_empty() {
+        eprintln!(
+            "narad: it gets the dead letters of {}, also those that have waited for it",
+            topic.dead_letter_sources.join(", ")
+        );
+    }
+    out.write_line(format_args!(
+        "topic {} is created: {}, {}",
+        topic.name,
+        count_with_noun(topic.partitions.len(), "partition", "partitions"),
+        spread(topic)
+    ))
+}
+
+async fn alter(session: &CliSession, args: TopicAlterArgs, out: &mut BufferedStdout) -> CliResult {
+    let (wanted, change) = args.settings.named();
+    crate::retention::refuse_unaccepted_data_loss(session, &args.name, &wanted, args.accept_loss)
+        .await?;
+    if change.contains(&Setting::DedupWindowMs) && wanted.dedup_window_ms == 0 {
+        ProgressDisplay::new(session.json).print_notice(
+            "a dedup window of 0 is the default of 5m; only records without ids are never dropped",
+        );
+    }
+    if wanted.dedup_until_done && args.partitions.is_some() {
+        return Err(CliError::usage(
+            "a topic with --dedup-until-done cannot grow",
+            "add the partitions first, in a command of its own",
+        ));
+    }
+    let mut topic = None;
+    if !change.is_empty() {
+        topic = Some(
+            session
+                .alter_topic_with(&args.name, &wanted, &change)
+                .await?,
+        );
+    }
+    // Add partitions last, because that cannot be undone.
+    if let Some(partitions) = args.partitions {
+        topic = Some(session.grow_topic(&args.name, partitions).await?);
+        ProgressDisplay::new(session.json).print_notice(&format!(
+            "keys will hash over {partitions} partitions; stored records stay where they are, and a repeat of one with a dedup id may be stored once more"
+        ));
+    }
+    let topic = topic.ok_or_else(|| {
+        CliError::usage(
+            "nothing to change",
+            "name a setting; narad topic alter --help lists them",
+        )
+    })?;
+    warn(&topic);
+    if session.json {
+        return out.write_json_line(&topic);
+    }
+    out.write_line(format_args!("topic {} is changed", topic.name))?;
+    out.write_line(format_args!(
+        "partitions  {}: {}",
+        topic.partitions.len(),
+        spread(&topic)
+    ))?;
+    settings(&topic, out)
+}
+
+/// Refuses a partition that the topic does not have.
+pub(super) fn check_partition_exists(topic: &TopicView, partition: Option<u32>) -> CliResult {
+    let count = topic.partitions.len();
+    match partition {
+        Some(partition) if partition as usize >= count => Err(CliError::new(
+            "unknownPartition",
+            format!("topic {} has no partition {partition}", topic.name),
+            format!("its partitions are 0 to {}", count.saturating_sub(1)),
+        )),
+        _ => Ok(()),
+    }
+}
+
+/// Formats how many partitions each node owns, as in `n1 4, n2 4`.
+fn spread(topic: &TopicView) -> String {
+    let mut owners: BTreeMap<&str, u32> = BTreeMap::new();
+    for partition in &topic.partitions {
+        *owners.entry(&partition.owner).or_default() += 1;
+    }
+    let each: Vec<String> = owners.iter().map(|(id, n)| format!("{id} {n}")).collect();
+    each.join(", ")
+}
+
+async fn list(session: &CliSession, out: &mut BufferedStdout) -> CliResult {
+    if session.json {
+        return out.write_json_line(&json!({"topics": session.describe_topics().await?}));
+    }
+    let topics = session.describe_topics().await?;
+    if topics.is_empty() {
+        return out.write_line("no topics; narad topic create NAME makes one");
+    }
+    let mut rows = table_with_headers(&[
+        "topic",
+        ">partitions",
+        ">moving",
+        ">waiting",
+        "owners",
+        "parent",
+    ]);
+    for topic in &topics {
+        let moving = topic.partitions.iter().filter(|p| !p.target.is_empty());
+        rows.add_row(vec![
+            topic.name.clone(),
+            topic.partitions.len().to_string(),
+            moving.count().to_string(),
+            units::format_count(topic.partitions.iter().map(PartitionView::waiting).sum())
+                + if topic.partitions.iter().all(|one| one.known) {
+                    ""
+                } else {
+                    "+?"
+                },
+            spread(topic),
+            topic.parent.clone(),
+        ]);
+        if topic.all_settings.paused {
+            eprintln!("narad: {} is paused", topic.name);
+        }
+    }
+    out.write_line(render_table(&rows))
+}
+
+fn describe(topic: &TopicView, out: &mut BufferedStdout) -> CliResult {
+    out.write_line(format_args!(
+        "topic       {} (incarnation {})",
+        topic.name, topic.id
+    ))?;
+    if !topic.parent.is_empty() {
+        let role = if topic.attached {
+            ""
+        } else {
+            " (for placement only; narad topic attach has it feed this topic)"
+        };
+        out.write_line(format_args!("parent      {}{role}", topic.parent))?;
+    }
+    settings(topic, out)?;
+    if !topic.dead_letter_sources.is_empty() {
+        let sources = topic.dead_letter_sources.join(", ");
+        out.write_line(format_args!("holds       the dead letters of {sources}"))?;
+    }
+    out.write_line("")?;
+    let heads = [
+        ">partition",
+        "owner",
+        "moving to",
+        ">epoch",
+        ">start",
+        ">frontier",
+        ">hwm",
+        ">waiting",
+        ">bytes",
+        ">out",
+        ">ready",
+        ">retry",
+    ];
+    let mut rows = table_with_headers(&heads);
+    for partition in &topic.partitions {
+        rows.add_row(partition_row(partition));
+    }
+    out.write_line(render_table(&rows))?;
+    for reason in RemainingRecordCounts::of_topic(topic)
+        .withheld_reasons()
+        .into_iter()
+        .chain(pinned(topic))
+        .chain(topic.warnings())
+    {
+        out.write_line(wrap_text(&reason))?;
+    }
+    if topic.dead_letter_missing {
+        let missing = &topic.settings.dead_letter;
+        out.write_line(wrap_text(&format!(
+            "the dead-letter topic {missing} does not exist, so exhausted records wait here ({} now): create it, or \
+             name another with narad topic alter {} --dead-letter",
+            Count::sum(topic, |one| one.backlog.spent),
+            topic.name
+        )))?;
+    }
+    if topic
+        .partitions
+        .iter()
+        .any(|one| !one.known && one.failure.is_empty())
+    {
+        out.write_line(
+            "\n?: the owner could not be asked now; narad cluster members shows who is alive",
+        )?;
+    }
+    Ok(())
+}
+
+/// Lists the unacked records that keep much disk space from being freed, the worst first.
+fn pinned(topic: &TopicView) -> Vec<String> {
+    /// Most records listed. More than this indicate a common cause.
+    const NAMED_MAX: usize = 5;
+    let mut partitions: Vec<_> = topic.partitions.iter().collect();
+    let much_bytes = if topic.at_quota {
+        1
+    } else {
+        UNDELETABLE_ACKED_WARN_BYTES
+    };
+    partitions.retain(|one| one.backlog.pinned_bytes >= much_bytes);
+    partitions.sort_by_key(|one| std::cmp::Reverse(one.backlog.pinned_bytes));
+    let sentence = |one: &&PartitionView| {
+        let (name, index, offset) = (&topic.name, one.index, one.frontier);
+        format!(
+            "the unfinished record {offset} of {name}/{index} keeps {} of acked records on the disk: see narad peek \
+             --in-flight and --delayed, or end it with narad topic discard {name} --partition {index} --offset {offset}",
+            units::format_size(one.backlog.pinned_bytes)
+        )
+    };
+    partitions.iter().take(NAMED_MAX).map(sentence).collect()
+}
+
+/// Prints a topic's boolean settings.
+fn switches(topic: &TopicView, out: &mut BufferedStdout) -> CliResult {
+    let settings = &topic.all_settings;
+    let feeds = match topic.children.is_empty() {
+        true => "feed only   it has no consumers; its records wait until it has a child",
+        false => {
+            "feed only   it has no consumers; a record counts as acked once every child has it"
+        }
+    };
+    let lines = [
+        (
+            settings.delete_acked,
+            "deleted     once acked, every child has them, and their dedup ids count no more",
+        ),
+        (settings.feed_only, feeds),
+        (settings.ordered, &format!("ordered     {ORDER_COST}")),
+        (
+            settings.paused,
+            "paused      nothing is delivered; narad topic resume ends that",
+        ),
+    ];
+    let mut on = lines.iter().filter(|(is_on, _)| *is_on);
+    on.try_for_each(|(_, line)| out.write_line(line))
+}
+
+/// Prints the topic's warnings beside a command's result, in text or JSON.
+fn warn(topic: &TopicView) {
+    for warning in topic.warnings() {
+        eprintln!("narad: {warning}");
+    }
+}
+
+fn settings(topic: &TopicView, out: &mut BufferedStdout) -> CliResult {
+    let settings = &topic.all_settings;
+    let or_default = |value: u64, shown: String, without: &str| {
+        if value == 0 {
+            without.to_owned()
+        } else {
+            shown
+        }
+    };
+    let visibility = settings.visibility_ms;
+    let visibility = or_default(visibility, units::format_millis(visibility), "default");
+    out.write_line(format_args!("visibility  {visibility}"))?;
+    let age = or_default(
+        settings.retention_ms,
+        units::format_millis(settings.retention_ms),
+        "any age",
+    );
+    let bytes = settings.retention_bytes;
+    let bytes = or_default(
+        bytes,
+        format!("{} a partition", units::format_size(bytes)),
+        "any size",
+    );
+    out.write_line(format_args!("kept        {age}, {bytes}"))?;
+    let record = u64::from(settings.max_record_bytes);
+    let record = or_default(record, units::format_size(record), "default");
+    out.write_line(format_args!("record max  {record}"))?;
+    out.write_line(format_args!(
+        "in flight   at most {} a partition",
+        units::format_count(settings.max_leases.into())
+    ))?;
+    switches(topic, out)?;
+    let duplicates = Count::sum(topic, |one| one.backlog.duplicates);
+    if settings.dedup_until_done
+        || duplicates.records() > 0
+        || ![0, DEDUP_WINDOW_MS].contains(&settings.dedup_window_ms)
+    {
+        let span = match settings.dedup_until_done {
+            true => "until done, whatever the window".into(),
+            false => format!("for {}", units::format_millis(settings.dedup_window_ms)),
+        };
+        out.write_line(format_args!(
+            "dedup       {span}; {} dropped since the partitions were opened",
+            duplicates.of("repeat")
+        ))?;
+    }
+    if settings.quota_bytes > 0 {
+        let now = if topic.at_quota {
+            " (reached: produce is refused)"
+        } else {
+            ""
+        };
+        out.write_line(format_args!(
+            "quota       {}{now}",
+            units::format_size(settings.quota_bytes)
+        ))?;
+    }
+    match settings.retry_backoff.split_once("..") {
+        Some((min, max)) if min == max => out.write_line(format_args!("retry after {min}"))?,
+        Some((min, max)) => {
+            out.write_line(format_args!("retry after {min}, doubling up to {max}"))?
+        }
+        None => {}
+    }
+    if settings.max_deliveries > 0 {
+        let then = if settings.dead_letter.is_empty() {
+            "nowhere"
+        } else {
+            &settings.dead_letter
+        };
+        let missing = if topic.dead_letter_missing {
+            " (missing)"
+        } else {
+            ""
+        };
+        out.write_line(format_args!(
+            "deliveries  {}, then to {then}{missing}",
+            settings.max_deliveries
+        ))?;
+    }
+    Ok(())
+}
+
+fn partition_row(partition: &PartitionView) -> Vec<String> {
+    let figure = |value: u64| {
+        if partition.known {
+            units::format_count(value)
+        } else {
+            "?".to_owned()
+        }
+    };
+    let bytes = if partition.known {
+        units::format_size(partition.bytes)
+    } else {
+        "?".to_owned()
+    };
+    vec![
+        partition.index.to_string(),
+        partition.owner.clone(),
+        partition.target.clone(),
+        partition.epoch.to_string(),
+        figure(partition.start),
+        figure(partition.frontier),
+        figure(partition.hwm),
+        figure(partition.waiting()),
+        bytes,
+        figure(partition.backlog.in_flight),
+        figure(partition.ready()),
+        figure(partition.backlog.retries()),
+    ]
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn unknown_figures_are_not_zero() {
+        let unknown = partition_row(&PartitionView::default());
+        assert!(unknown[4..].iter().all(|cell| cell == "?"), "{unknown:?}");
+        let known = partition_row(&PartitionView {
+            known: true,
+            hwm: 1500,
+            frontier: 500,
+            ..PartitionView::default()
+        });
+        assert_eq!(known[7], "1,000");
+    }
+}

@@ -1,0 +1,195 @@
+//! `narad user`. A password is never passed on the command line.
+
+use crate::connect::CliSession;
+use crate::error::{CliError, CliResult};
+use crate::output::{render_table, table_with_headers};
+use narad_core::access::{Grant, Secret};
+use narad_core::plural::count_with_noun;
+use narad_wire::client::{AccessKey, NewSecret};
+use narad_wire::view::UserView;
+use serde_json::{Value, json};
+use std::io::IsTerminal;
+
+/// The subcommands of `narad user`.
+#[derive(Debug, clap::Subcommand)]
+pub enum UserCommand {
+    /// Add a user; asks for a password, or reads it from standard input
+    Add {
+        /// The user and the kind of login
+        #[command(flatten)]
+        who: UserCredentialArgs,
+        /// As in produce:orders, 'consume:orders.*', 'create:tmp.*' or admin
+        #[arg(value_name = "GRANT", value_parser = grant)]
+        grants: Vec<String>,
+    },
+    /// List the users and their grants
+    List,
+    /// Give a user grants
+    Grant(GrantArgs),
+    /// Take grants away; running polls end within seconds
+    Revoke(GrantArgs),
+    /// Replace a user's password, token or access key, and end the logins made with it
+    Passwd(UserCredentialArgs),
+    /// Limit the partitions that a user may create
+    Quota {
+        /// The user
+        name: String,
+        /// Partitions of all topics that the user has created; 0 lifts the quota
+        #[arg(long, value_name = "N")]
+        partitions: u32,
+    },
+    /// Delete a user
+    Delete {
+        /// The user
+        name: String,
+    },
+}
+
+/// A user, and how to log in.
+#[derive(Debug, clap::Args)]
+pub struct UserCredentialArgs {
+    /// The user
+    name: String,
+    /// Print a new random token instead of asking for a password
+    #[arg(long)]
+    token: bool,
+    /// Only a certificate logs in (narad cert user)
+    #[arg(long, conflicts_with = "token")]
+    no_password: bool,
+    /// Print a new id and secret with which SQS clients sign, instead of asking for a password
+    #[arg(long, conflicts_with_all = ["token", "no_password"])]
+    access_key: bool,
+}
+
+/// A user and grants.
+#[derive(Debug, clap::Args)]
+pub struct GrantArgs {
+    /// The user
+    name: String,
+    /// ACTION:PATTERN; the actions are produce, consume, create and admin
+    #[arg(value_name = "GRANT", required = true, value_parser = grant)]
+    grants: Vec<String>,
+}
+
+fn grant(text: &str) -> Result<String, String> {
+    Ok(text.parse::<Grant>()?.to_string())
+}
+
+impl UserCredentialArgs {
+    fn secret(&self) -> CliResult<NewSecret> {
+        if self.token {
+            return Ok(NewSecret::Token);
+        }
+        if self.no_password {
+            return Ok(NewSecret::None);
+        }
+        let mut password = String::new();
+        if std::io::stdin().is_terminal() {
+            password = rpassword::prompt_password(format!("New password of {}: ", self.name))?;
+            if password != rpassword::prompt_password("Again: ")? {
+                return Err(CliError::usage(
+                    "the passwords differ",
+                    "nothing was changed; try again",
+                ));
+            }
+        } else {
+            let mut line = Vec::new();
+            std::io::BufRead::read_until(&mut std::io::stdin().lock(), b'\n', &mut line)
+                .map_err(|error| CliError::file_access("standard input".as_ref(), &error))?;
+            let text = narad_wire::text::utf8(&line).map_err(|why| {
+                CliError::new(
+                    "file",
+                    format!("the password: {why}"),
+                    "nothing was changed",
+                )
+            })?;
+            password.push_str(text);
+        }
+        match password.trim_end_matches(['\r', '\n']) {
+            "" => Err(CliError::usage(
+                "no password",
+                "write it to standard input, or say --token or --no-password",
+            )),
+            line => Ok(NewSecret::Password(Secret(line.into()))),
+        }
+    }
+}
+
+fn listed(users: &[UserView]) -> String {
+    let mut rows = table_with_headers(&["user", "login", "grants"]);
+    for user in users {
+        let mut grants = user.grants.join(" ");
+        if user.quota_partitions > 0 {
+            grants += &format!(
+                " (quota: {})",
+                count_with_noun(user.quota_partitions, "partition", "partitions")
+            );
+        }
+        rows.add_row([&user.name, &user.login, &grants]);
+    }
+    render_table(&rows)
+}
+
+/// Creates an access key and prints it as environment variables. The secret is never shown again.
+async fn new_key(
+    session: &CliSession,
+    name: &str,
+    grants: Option<&[String]>,
+) -> CliResult<(Value, String)> {
+    let (user, AccessKey { id, secret }) = session.set_access_key(name, grants).await?;
+    let mut value = json!(user);
+    (value["access_key_id"], value["secret_access_key"]) = (json!(id), json!(secret.0));
+    Ok((
+        value,
+        format!("AWS_ACCESS_KEY_ID={id}\nAWS_SECRET_ACCESS_KEY={}", secret.0),
+    ))
+}
+
+pub(super) async fn run_user_command(session: &CliSession, command: UserCommand) -> CliResult {
+    let one = |user: UserView| (json!(user), listed(&[user]));
+    let mut token = Secret::default();
+    let (mut value, mut text) = match command {
+        UserCommand::List => {
+            let users = session.users().await?;
+            (json!({ "users": users }), listed(&users))
+        }
+        UserCommand::Add { who, grants } if who.access_key => {
+            new_key(session, &who.name, Some(&grants)).await?
+        }
+        UserCommand::Passwd(who) if who.access_key => new_key(session, &who.name, None).await?,
+        UserCommand::Add { who, grants } => {
+            let added = session.add_user(&who.name, &grants, &who.secret()?).await?;
+            token = added.1;
+            one(added.0)
+        }
+        UserCommand::Grant(args) => {
+            one(session.change_grants(&args.name, &args.grants, &[]).await?)
+        }
+        UserCommand::Revoke(args) => {
+            one(session.change_grants(&args.name, &[], &args.grants).await?)
+        }
+        UserCommand::Passwd(who) => {
+            token = session.set_secret(&who.name, &who.secret()?).await?;
+            (
+                json!({ "name": who.name }),
+                format!("the login of {} is changed", who.name),
+            )
+        }
+        UserCommand::Quota { name, partitions } => {
+            one(session.set_quota(&name, partitions).await?)
+        }
+        UserCommand::Delete { name } => {
+            session.delete_user(&name).await?;
+            (
+                json!({ "deleted": name }),
+                format!("user {name} is deleted"),
+            )
+        }
+    };
+    // Print only the token, so that the output can be redirected to a file. The token is never shown again.
+    if !token.0.is_empty() {
+        value["token"] = json!(token.0);
+        text = token.0;
+    }
+    crate::output::print_result(session.json, &value, text)
+}

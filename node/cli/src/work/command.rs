@@ -1,0 +1,290 @@
+//! The child process that `narad work` runs for one record.
+//!
+//! Invariants: a command has a session of its own, so the terminal's signals do not reach it; a job ends
+//! only when its supervisor has ended all of its processes; whatever it reads or writes, memory stays bounded.
+
+use super::program::{PreparedExecve, WorkerProgram, is_text_file};
+use super::{environment, run_until_cancelled, supervisor};
+use crate::error::CliError;
+use narad_core::defaults::NACK_REASON_MAX_BYTES;
+use narad_wire::client::{Failure, Task};
+use nix::errno::Errno;
+use nix::libc;
+use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
+use nix::sys::memfd::{MFdFlags, memfd_create};
+use nix::sys::signal::Signal;
+use nix::unistd::getpid;
+use std::fs::File;
+use std::io::{self, Read, Write};
+use std::net::Shutdown;
+use std::os::fd::AsFd;
+use std::os::unix::fs::FileExt;
+use std::os::unix::net::UnixStream;
+use std::os::unix::process::{CommandExt, ExitStatusExt};
+use std::process::{Child, ChildStderr, Command, ExitStatus, Stdio};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+use tokio::sync::oneshot;
+
+/// How long processes that keep standard error open may outlast the command undisturbed: enough for a `tee` to finish.
+const LINGER: Duration = Duration::from_secs(1);
+/// Interval between checks whether that time is over, in ms.
+const LOOK_MS: u8 = 100;
+/// The read buffer's size: a pipe's capacity, so that one read empties the pipe.
+const READ_BYTES: usize = 64 << 10;
+/// The reads after the supervisor's end: enough for the largest pipe, but a process that survives may write for ever.
+const LAST_READS_MAX: usize = 16;
+/// What is read of a line for the reason. Colour codes may take most of it.
+const LINE_MAX_BYTES: usize = 8 * NACK_REASON_MAX_BYTES;
+
+/// Why the child process for a record could not be started.
+pub(super) enum SpawnError {
+    /// The program itself cannot be started, so every other record would fail too.
+    Program(CliError),
+    Record(Failure),
+}
+
+impl WorkerProgram {
+    pub(super) fn spawn_for_job(&self, task: &Task) -> Result<RunningChildProcess, SpawnError> {
+        let path = self.locate_executable().map_err(SpawnError::Program)?;
+        let (variables, record_bytes) = environment::variables_for_job(task);
+        let spawn = |by_shell| {
+            RunningChildProcess::spawn(self.prepare_execve(&path, by_shell, &variables)?, task)
+        };
+        let errno = |error: &io::Error| error.raw_os_error().map(Errno::from_raw);
+        let started = spawn(false).or_else(|error| match errno(&error) {
+            Some(Errno::ENOEXEC) if is_text_file(&path) => spawn(true),
+            _ => Err(error),
+        });
+        started.map_err(|error| {
+            let hint = match errno(&error) {
+                // The worker itself started with the same arguments and limits, so the record's variables must have
+                // caused the failure.
+                Some(Errno::E2BIG) if record_bytes > 0 => {
+                    let why = format!("its key and headers, {record_bytes} bytes, do not fit into the environment");
+                    return SpawnError::Record(why.into());
+                }
+                Some(Errno::ENOENT | Errno::EACCES) => {
+                    "check that it is still there, and the interpreter in its #! line"
+                }
+                Some(Errno::ENOEXEC) => "check that it is whole, and built for this machine",
+                Some(Errno::ETXTBSY) => "it is being written; deploy it under another name, and rename it",
+                _ => "check the program, and the limits on processes and open files for this --concurrency",
+            };
+            SpawnError::Program(self.cannot_start_error(error, hint))
+        })
+    }
+}
+
+/// The exit status and last error line of a child process that the worker did not terminate.
+pub(super) struct ChildProcessExit {
+    pub(super) status: ExitStatus,
+    last_line: String,
+}
+
+impl ChildProcessExit {
+    /// Whether the child process died of a stop signal, or exited with the code by which shells report that.
+    pub(super) fn is_by_stop_signal(&self) -> bool {
+        let told = || Some(self.status.code()? - 128);
+        let signal = self.status.signal().or_else(told);
+        matches!(signal, Some(libc::SIGHUP | libc::SIGINT | libc::SIGTERM))
+    }
+
+    /// Whether the exit code is one by which shells, `env` and the dynamic loader report that a program could not
+    /// start.
+    pub(super) fn is_spawn_failure(&self) -> bool {
+        matches!(self.status.code(), Some(126 | 127))
+    }
+
+    pub(super) fn failure_reason(self) -> String {
+        match (self.status.code(), self.status.signal()) {
+            _ if !self.last_line.is_empty() => self.last_line,
+            (Some(code), _) => format!("exit code {code}"),
+            (None, number) => {
+                let number = number.unwrap_or_default();
+                let name = Signal::try_from(number).map(|name| format!(" ({name})"));
+                format!("killed by signal {number}{}", name.unwrap_or_default())
+            }
+        }
+    }
+}
+
+/// A command that has started. Dropping it ends its processes.
+pub(super) struct RunningChildProcess {
+    /// The connection to the job's [`supervisor`].
+    line: Arc<UnixStream>,
+    status: oneshot::Receiver<ExitStatus>,
+    /// The last error line and the supervisor's own exit status, once the job's processes have ended.
+    ended: oneshot::Receiver<(String, io::Result<ExitStatus>)>,
+}
+
+impl Drop for RunningChildProcess {
+    fn drop(&mut self) {
+        end_processes(&self.line);
+    }
+}
+
+fn end_processes(line: &UnixStream) {
+    // The supervisor may have ended already.
+    let _ = line.shutdown(Shutdown::Write);
+}
+
+impl RunningChildProcess {
+    fn spawn(exec: PreparedExecve, task: &Task) -> io::Result<Self> {
+        // Standard input is an in-memory file. Unlike a pipe it needs no writer, so the child may read it late, in
+        // part or never.
+        let input = File::from(memfd_create(c"narad-record", MFdFlags::MFD_CLOEXEC)?);
+        input.write_all_at(&task.record.value, 0)?;
+        // The standard library only forks and reports errors: the `pre_exec` hook calls `execve` itself.
+        let mut command = Command::new("/");
+        command.stdin(input).stderr(Stdio::piped());
+        let ((line, far_end), worker) = (UnixStream::pair()?, getpid());
+        let start =
+            move || supervisor::fork_command(&far_end, worker).and_then(|()| Err(exec.call()));
+        // SAFETY: between fork and exec the hook makes only system calls, and allocates nothing.
+        unsafe { command.pre_exec(start) };
+        // Spawn the monitoring thread first, so that no child process starts without one.
+        let (hand_over, handed) = std::sync::mpsc::channel::<Child>();
+        let ((exited, status), (said, ended)) = (oneshot::channel(), oneshot::channel());
+        let line = Arc::new(line);
+        let watched = line.clone();
+        std::thread::Builder::new().spawn(move || {
+            if let Ok(mut supervisor) = handed.recv() {
+                let last_line = watch(supervisor.stderr.take(), &watched, exited);
+                let _ = said.send((last_line, supervisor.wait()));
+            }
+        })?;
+        let _ = hand_over.send(command.spawn()?);
+        Ok(Self {
+            line,
+            status,
+            ended,
+        })
+    }
+
+    /// Waits for the job's processes. If `end` resolves before the command has exited, they are terminated and the job
+    /// gets that failure, whatever the exit code.
+    pub(super) async fn wait_or_terminate(
+        mut self,
+        end: impl Future<Output = Failure>,
+        warn: impl Fn(&str),
+    ) -> Result<ChildProcessExit, Failure> {
+        let mut cut = None;
+        let status = run_until_cancelled(&mut self.status, async { cut = Some(end.await) }).await;
+        if cut.is_some() {
+            end_processes(&self.line);
+        }
+        let (last_line, supervised) = (&mut self.ended).await?;
+        match supervised?.code() {
+            Some(supervisor::EXIT_TERMINATED) if cut.is_none() => {
+                warn(
+                    "left processes running, which were terminated; let the command wait for them",
+                );
+            }
+            Some(0 | supervisor::EXIT_TERMINATED) => {}
+            _ => warn(
+                "may have left processes running: they cannot be killed, or their supervisor was",
+            ),
+        }
+        let Some(status) = status else {
+            return Err(cut.expect("the end has come"));
+        };
+        // The command dies with a supervisor that is killed, and only that can end without a report.
+        let status = status.unwrap_or(ExitStatus::from_raw(libc::SIGKILL));
+        Ok(ChildProcessExit { status, last_line })
+    }
+}
+
+/// Forwards the job's standard error until its supervisor has ended, and returns the last line. Reports the command's
+/// exit as soon as that is seen, and then has the remaining processes ended.
+fn watch(
+    mut errors: Option<ChildStderr>,
+    mut line: &UnixStream,
+    exited: oneshot::Sender<ExitStatus>,
+) -> String {
+    let (mut buffer, mut last) = (vec![0; READ_BYTES], LastLine::default());
+    let (mut exited, mut exit_time, mut is_over) = (Some(exited), None::<Instant>, false);
+    let mut last_reads = LAST_READS_MAX;
+    while last_reads > 0 {
+        let timeout = exit_time.map_or(PollTimeout::NONE, |_| LOOK_MS.into());
+        let sources = [Some(line.as_fd()), errors.as_ref().map(AsFd::as_fd)];
+        let mut fds = Vec::from_iter(
+            sources
+                .into_iter()
+                .flatten()
+                .map(|fd| PollFd::new(fd, PollFlags::POLLIN)),
+        );
+        let _ = poll(&mut fds, timeout);
+        let [has_news, has_errors] =
+            [0, 1].map(|at| fds.get(at).and_then(PollFd::any) == Some(true));
+        if has_news {
+            let mut status = [0; size_of::<libc::c_int>()];
+            is_over = line.read_exact(&mut status).is_err();
+            if let Some(exited) = exited.take_if(|_| !is_over) {
+                let _ = exited.send(ExitStatus::from_raw(libc::c_int::from_ne_bytes(status)));
+                exit_time = Some(Instant::now());
+            }
+        }
+        if let Some(pipe) = errors.as_mut().filter(|_| has_errors) {
+            match pipe.read(&mut buffer) {
+                Ok(count @ 1..) => {
+                    last.push(&buffer[..count]);
+                    // A job does not fail because nobody reads the worker's log.
+                    let _ = io::stderr().write_all(&buffer[..count]);
+                }
+                _ => errors = None,
+            }
+        }
+        if exit_time
+            .take_if(|time| errors.is_none() || time.elapsed() >= LINGER)
+            .is_some()
+        {
+            last.freeze();
+            end_processes(line);
+        }
+        if is_over {
+            last_reads = if has_errors { last_reads - 1 } else { 0 };
+        }
+    }
+    if last.is_mid_line {
+        let _ = io::stderr().write_all(b"\n");
+    }
+    last.freeze();
+    last.text
+}
+
+/// Keeps the last line of a child's standard error that has any text.
+#[derive(Default)]
+struct LastLine {
+    text: String,
+    unfinished: Vec<u8>,
+    is_mid_line: bool,
+    is_frozen: bool,
+}
+
+impl LastLine {
+    fn push(&mut self, bytes: &[u8]) {
+        for &byte in bytes {
+            self.is_mid_line = byte != b'\n';
+            if matches!(byte, b'\n' | b'\r') {
+                self.end_line();
+            } else if self.unfinished.len() < LINE_MAX_BYTES {
+                self.unfinished.push(byte);
+            }
+        }
+    }
+
+    fn end_line(&mut self) {
+        let failure = Failure::from(String::from_utf8_lossy(&self.unfinished));
+        if !self.is_frozen && !failure.reason().is_empty() {
+            failure.reason().clone_into(&mut self.text);
+        }
+        self.unfinished.clear();
+    }
+
+    /// What leftover processes say when they are terminated is not why the command has failed.
+    fn freeze(&mut self) {
+        self.end_line();
+        self.is_frozen = true;
+    }
+}
