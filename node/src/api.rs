@@ -26,16 +26,16 @@ pub(crate) mod topics;
 mod upkeep;
 pub(crate) mod users;
 
-use crate::caller::Caller;
 use crate::consumers::{ConsumeRouter, receipts::Receipts};
-use crate::context::NodeContext;
-use crate::faults::{self, refusal};
-use crate::memory::ConnectionMemorySlot;
-use crate::messages::ProposeError;
-use crate::security::audit;
 use crate::shard::Shard;
 use crate::shard::limits::CONNECTION_UNSENT_MAX_BYTES;
 use gate::{CallAdmissionPermit, CallLimiter, LargeResponseKind};
+use narad_base::caller::Caller;
+use narad_base::context::NodeContext;
+use narad_base::faults::{self, refusal};
+use narad_base::memory::ConnectionMemorySlot;
+use narad_base::messages::ProposeError;
+use narad_base::security::audit;
 use narad_core::access::Operation;
 use narad_core::budget::MEMORY_PER_CONNECTION_BYTES;
 use narad_core::features::Feature;
@@ -189,9 +189,9 @@ impl Api {
     /// Updates the metadata before a refusal, because the user or grant may just have been created
     /// through another node.
     async fn catch_up(&self) -> Result<(), WireFault> {
-        match crate::lookup::read_barrier_with_timeout(self.ctx()).await {
+        match narad_base::lookup::read_barrier_with_timeout(self.ctx()).await {
             Err(_) if !*self.ctx().confirmed.borrow() => {
-                Err(crate::faults::node_starting("all users"))
+                Err(narad_base::faults::node_starting("all users"))
             }
             _ => Ok(()),
         }
@@ -210,7 +210,7 @@ impl Api {
 
     /// Refuses a feature that some member's release does not know.
     async fn require(&self, feature: Feature) -> Result<(), WireFault> {
-        crate::lookup::require_cluster_feature(self.ctx(), feature, "this").await
+        narad_base::lookup::require_cluster_feature(self.ctx(), feature, "this").await
     }
 
     /// Proposes a command in a task of its own, so that it is audited even if the caller hangs up.
@@ -218,7 +218,7 @@ impl Api {
         let (ctx, caller) = (self.shard().ctx.clone(), self.caller.clone());
         let what = serde_json::to_value(&command).unwrap_or_default();
         let command = self.with_partition_quota(command);
-        let proposed = crate::task::spawn_detached_and_wait("a change", async move {
+        let proposed = narad_base::task::spawn_detached_and_wait("a change", async move {
             let proposed = ctx.propose_metadata_command(command).await;
             let outcome = match &proposed {
                 Ok((_, Reply::Done { .. })) => "done",

@@ -19,10 +19,10 @@ pub use narad_cli::{
 };
 
 use crate::http::LINE_NAMES;
-use crate::process::memlock::MemlockBudget;
 use args::{Cli, Command};
 use clap::{CommandFactory, FromArgMatches};
 pub use error::{CliError, CliResult};
+use narad_base::process::memlock::MemlockBudget;
 use narad_cli::no_executor;
 use std::process::ExitCode;
 
@@ -107,7 +107,10 @@ fn not_understood(error: &clap::Error) -> ExitCode {
     finish(Err(CliError::usage(message, rest.join("; "))), as_json)
 }
 
-fn serve(args: crate::config::ServeArgs, when_ready: fn(&crate::config::Config)) -> ExitCode {
+fn serve(
+    args: narad_base::config::ServeArgs,
+    when_ready: fn(&narad_base::config::Config),
+) -> ExitCode {
     match crate::serve::run_node(args, when_ready) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
@@ -118,7 +121,7 @@ fn serve(args: crate::config::ServeArgs, when_ready: fn(&crate::config::Config))
 }
 
 /// Runs `narad serve --check`, which validates the setup without starting a node.
-fn check(args: crate::config::ServeArgs, as_json: bool) -> ExitCode {
+fn check(args: narad_base::config::ServeArgs, as_json: bool) -> ExitCode {
     let checked = crate::serve::run_startup_checks(args).map_err(|error| CliError {
         usage: error.exit_code() == 2,
         ..CliError::new(

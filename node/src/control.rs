@@ -30,15 +30,15 @@ pub(crate) mod views;
 pub use machine::MetadataStateMachine;
 pub(crate) use machine::{encode_raft_command, rebuild_metadata_from_log};
 
-use crate::context::SalvageScope;
-use crate::context::{NodeContext, PendingSalvage};
-use crate::data_dir::restored::QUORUM_RECOVERED_MARKER_FILE;
-use crate::limits;
-use crate::messages::ControlPlaneRequest;
 use futures::FutureExt;
 use futures::future::Either;
 use heartbeat::LeaderContact;
 use heartbeat_reports::{FailureDetector, HeartbeatReports};
+use narad_base::context::SalvageScope;
+use narad_base::context::{NodeContext, PendingSalvage};
+use narad_base::data_dir::restored::QUORUM_RECOVERED_MARKER_FILE;
+use narad_base::limits;
+use narad_base::messages::ControlPlaneRequest;
 use narad_core::ids::{ClusterId, NodeId, RaftIndex, RaftTerm};
 use narad_core::meta::{MetaState, MetadataProvenance, ProvenanceMismatch, RaftLogPosition};
 use narad_core::restore::RaftParticipation;
@@ -470,7 +470,7 @@ impl ControlCore {
             return;
         }
         let dir = self.ctx.config.data_dir.clone();
-        let noting = move || crate::data_dir::save_cluster_id(&dir, cluster);
+        let noting = move || narad_base::data_dir::save_cluster_id(&dir, cluster);
         let noted = narad_wire::runtime::wakers::blocking(noting).await;
         self.is_saving_cluster_id.set(false);
         match noted {

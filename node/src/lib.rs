@@ -9,41 +9,21 @@
 #[cfg(test)]
 narad_wire::runtime_hooks!();
 
-mod accept;
 mod api;
-pub mod barrier;
-mod boards;
-mod caller;
 pub mod cli;
-pub mod clock;
-pub mod config;
 mod consumers;
-pub mod context;
 pub mod control;
-pub mod data_dir;
-mod delays;
-mod failpoint;
-mod fair_scheduling;
-mod faults;
 mod http;
-pub mod limits;
-mod lookup;
-mod memory;
-pub mod messages;
-mod methods;
-pub mod metrics;
 pub mod mover;
-mod names;
-pub mod pace;
-pub mod process;
 mod ready;
 mod rpc;
 pub mod salvage;
-pub mod security;
 pub mod serve;
 pub mod shard;
 mod sqs;
-mod task;
 
 // These modules keep the paths under which earlier releases exported them.
+pub use narad_base::{
+    barrier, clock, config, context, data_dir, limits, messages, metrics, pace, process, security,
+};
 pub use narad_text::{time_parsing, units, user_input};

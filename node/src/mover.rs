@@ -22,10 +22,10 @@ mod task;
 mod throttle;
 mod watchers;
 
-use crate::context::NodeContext;
-use crate::messages::MoverStatusRequest;
 use futures::future::{Either, select};
 use inbound::InboundMoves;
+use narad_base::context::NodeContext;
+use narad_base::messages::MoverStatusRequest;
 use narad_core::ids::PartitionKey;
 use narad_core::meta::MetaState;
 use narad_core::moves::target::InboundMoveMachine;

@@ -6,15 +6,15 @@
 mod parts;
 mod shard;
 
-pub use crate::config::ServeArgs;
+pub use narad_base::config::ServeArgs;
 
-use crate::config::{Config, ConfigErrors};
-use crate::context::PendingSalvage;
-use crate::data_dir::{self, DataDir, DataDirError};
-use crate::process::memlock::{ExecutorSetupError, MemlockBudget};
-use crate::process::{files, notify, panics, signals};
 use crate::salvage::{self, SalvageError, SalvageScope};
-use crate::security::TlsAndLoginState;
+use narad_base::config::{Config, ConfigErrors};
+use narad_base::context::PendingSalvage;
+use narad_base::data_dir::{self, DataDir, DataDirError};
+use narad_base::process::memlock::{ExecutorSetupError, MemlockBudget};
+use narad_base::process::{files, notify, panics, signals};
+use narad_base::security::TlsAndLoginState;
 use narad_wire::credentials::Credentials;
 use parts::{ExecutorRole, MainThreadEvent, NodeExecutors};
 use std::sync::mpsc;
@@ -242,7 +242,7 @@ fn start_log() {
     // This fails only if a tracing subscriber is installed already, and that one should stay.
     let _ = tracing_subscriber::fmt()
         .with_env_filter(filter)
-        .with_writer(|| crate::process::log::StderrLogWriter)
+        .with_writer(|| narad_base::process::log::StderrLogWriter)
         .with_ansi(std::io::IsTerminal::is_terminal(&std::io::stderr()))
         .try_init();
 }

@@ -9,7 +9,7 @@ mod tasks;
 
 use crate::api::Api;
 use crate::api::records::ConsumeCallParams;
-use crate::messages::DeliveredRecord;
+use narad_base::messages::DeliveredRecord;
 use narad_core::access::Operation;
 use narad_core::ids::TopicId;
 use narad_core::meta::{Refusal, Topic};

@@ -3,16 +3,16 @@
 //! Invariants: a change is computed from leader-confirmed metadata, and is recomputed after a concurrent change.
 
 use super::Api;
-use crate::clock::{mono_ms, wall_ms};
 use crate::consumers::owners;
-use crate::faults;
-use crate::lookup::resolve_topic;
-use crate::messages::ReplayRange;
-use crate::messages::commands::RecordPosition;
 use crate::shard::limits::{
     LIST_RESPONSE_ITEM_BYTES, PEER_STATS_TIMEOUT_MS, RECONCILE_RETRY_MS, WAL_DISPATCH_WAIT_MS,
 };
 use crate::shard::sleep_ms;
+use narad_base::clock::{mono_ms, wall_ms};
+use narad_base::faults;
+use narad_base::lookup::resolve_topic;
+use narad_base::messages::ReplayRange;
+use narad_base::messages::commands::RecordPosition;
 use narad_core::access::Operation;
 use narad_core::features::Feature;
 use narad_core::ids::{NodeId, TopicId};

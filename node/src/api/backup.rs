@@ -5,12 +5,12 @@
 //! has passed is then inside the cut of the log that it went to.
 
 use super::Api;
-use crate::data_dir::VolatileStorageKind;
-use crate::data_dir::copying::DirectoryCopy;
-use crate::faults;
-use crate::messages::ShardAdminRequest;
-use crate::messages::{BackupLogPin, SegmentFileList};
 use futures::future::try_join_all;
+use narad_base::data_dir::VolatileStorageKind;
+use narad_base::data_dir::copying::DirectoryCopy;
+use narad_base::faults;
+use narad_base::messages::ShardAdminRequest;
+use narad_base::messages::{BackupLogPin, SegmentFileList};
 use narad_core::access::Operation;
 use narad_core::meta::MetaState;
 use narad_wire::client::BackupView;
@@ -167,7 +167,7 @@ impl NodeBackupInProgress {
             let logs = narad_storage::offline::verify(&copying.partial)
                 .map_err(io::Error::other)?
                 .logs;
-            crate::data_dir::contents::save_backup_totals(&copying.partial)
+            narad_base::data_dir::contents::save_backup_totals(&copying.partial)
                 .map_err(io::Error::other)?;
             let danger = VolatileStorageKind::detect(&copying.partial);
             copying.sync_and_rename()?;

@@ -6,12 +6,12 @@
 
 use super::Api;
 use super::queues::UnreachedNodes;
-use crate::clock::mono_ms;
-use crate::faults;
-use crate::lookup::{resolve_topic, resolve_topic_with_partition};
-use crate::messages::commands::QueueCommand;
 use crate::shard::limits::{LEASE_HANDOVER_RETRY_MS, PARTITION_OPEN_WAIT_MS, WAL_DISPATCH_WAIT_MS};
 use crate::shard::sleep_ms;
+use narad_base::clock::mono_ms;
+use narad_base::faults;
+use narad_base::lookup::{resolve_topic, resolve_topic_with_partition};
+use narad_base::messages::commands::QueueCommand;
 use narad_core::access::Operation;
 use narad_core::defaults::RECORD_MAX_BYTES;
 use narad_core::features::Feature;

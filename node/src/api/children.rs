@@ -2,11 +2,11 @@
 //! lag.
 
 use super::Api;
-use crate::clock::wall_ms;
-use crate::faults::{self, refusal};
-use crate::lookup::{resolve_topic, topic_in_local_metadata};
 use crate::shard::limits::{ATTACH_CHILD_ATTEMPTS_MAX, ATTACH_CHILD_RETRY_MS};
 use crate::shard::upkeep::describe::topic_view_from_metadata;
+use narad_base::clock::wall_ms;
+use narad_base::faults::{self, refusal};
+use narad_base::lookup::{resolve_topic, topic_in_local_metadata};
 use narad_core::access::Operation;
 use narad_core::features::Feature;
 use narad_core::ids::{Epoch, Offset, TopicId, TopicName};

@@ -3,8 +3,8 @@
 use super::Api;
 use crate::control::pacing::UNLIMITED_COPY_RATE;
 use crate::control::views;
-use crate::faults::refusal;
-use crate::messages::ControlPlaneRequest;
+use narad_base::faults::refusal;
+use narad_base::messages::ControlPlaneRequest;
 use narad_core::access::Operation;
 use narad_core::ids::{DeathGeneration, MoveId, NodeId, WallMs};
 use narad_core::meta::{Command, Refusal, Reply};
@@ -168,7 +168,7 @@ impl Api {
         self.audit(serde_json::json!({ "command": "confirm_clock" }));
         self.ctx()
             .clock
-            .set_trusted_boot_time(crate::clock::boot_time());
-        Ok(crate::clock::wall_ms())
+            .set_trusted_boot_time(narad_base::clock::boot_time());
+        Ok(narad_base::clock::wall_ms())
     }
 }

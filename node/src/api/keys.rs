@@ -1,7 +1,7 @@
 //! Access keys, with which calls to SQS are signed.
 
 use super::Api;
-use crate::security::secrets;
+use narad_base::security::secrets;
 use narad_core::access::{AccessChange, Grant, Operation, Principal, Secret};
 use narad_core::features::Feature;
 use narad_wire::client::AccessKey;

@@ -3,14 +3,14 @@
 use super::move_retry::read_records_at_owner;
 use super::queues::UnreachedNodes;
 use super::{Api, CallPermits, LargeResponseKind};
-use crate::clock::mono_ms;
-use crate::faults;
-use crate::lookup::{resolve_topic_with_partition, topic_in_local_metadata};
-use crate::messages::commands::{
+use narad_base::clock::mono_ms;
+use narad_base::faults;
+use narad_base::lookup::{resolve_topic_with_partition, topic_in_local_metadata};
+use narad_base::messages::commands::{
     LISTED_JOBS_MAX, QueueCommand, QueueCommandOutcome, RecordPosition,
 };
-use crate::messages::{LeaseRef, ReplayRange};
-use crate::security::audit;
+use narad_base::messages::{LeaseRef, ReplayRange};
+use narad_base::security::audit;
 use narad_core::access::Operation;
 use narad_core::consumers::{IDLE_CONSUMER_LISTED_MS, Identity, LeaseHolderHash, NAME_MAX_BYTES};
 use narad_core::features::Feature;

@@ -1,8 +1,8 @@
 //! Login: verifies a password or token and creates a session.
 
 use super::Api;
-use crate::security::{audit, secrets};
 use futures::future::Either;
+use narad_base::security::{audit, secrets};
 use narad_core::access::{Operation, Principal, Secret, User};
 use narad_wire::error::{WireFault, denied};
 use std::rc::{Rc, Weak};
@@ -114,7 +114,7 @@ impl Api {
             } else {
                 "wrong password or user"
             };
-            return Err(crate::caller::denial_error(
+            return Err(narad_base::caller::denial_error(
                 denied::WRONG_SECRET,
                 message,
                 "an administrator can set a new one: narad user passwd NAME",

@@ -3,15 +3,15 @@
 //! Invariants: a move is shown even when its target cannot be asked, from the metadata alone; an operator's move names
 //! the state it was decided on, so that it cannot undo what happened since.
 
-use crate::context::NodeContext;
-use crate::faults;
-use crate::faults::refusal::{self};
-use crate::lookup::topic_in_local_metadata;
-use crate::messages::MoverStatusRequest;
 use crate::shard::Shard;
 use crate::shard::limits::PEER_STATS_TIMEOUT_MS;
 use crate::shard::peers;
 use futures::future::join_all;
+use narad_base::context::NodeContext;
+use narad_base::faults;
+use narad_base::faults::refusal;
+use narad_base::lookup::topic_in_local_metadata;
+use narad_base::messages::MoverStatusRequest;
 use narad_core::access::Operation;
 use narad_core::ids::{MoveId, NodeId, PartitionIndex, PartitionKey};
 use narad_core::meta::{Assignment, Command, MemberStatus, MetaState, Refusal, Reply};

@@ -2,8 +2,8 @@
 //! would be.
 
 use super::Api;
-use crate::faults;
-use crate::lookup::topic_in_local_metadata;
+use narad_base::faults;
+use narad_base::lookup::topic_in_local_metadata;
 use narad_core::access::Operation;
 use narad_core::ids::TopicId;
 use narad_core::meta::{MetaState, Topic};

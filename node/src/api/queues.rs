@@ -5,15 +5,15 @@
 
 use super::Api;
 use super::move_retry::{is_changing_owner, retry_during_moves};
-use crate::faults;
-use crate::lookup::{read_barrier_with_timeout, resolve_topic};
-use crate::messages::commands::{
-    QueueCommand, QueueCommandOutcome, QueueCommandRequest, RecordPosition,
-};
 use crate::shard::limits::{COMMAND_CALL_TIMEOUT_MS, PEER_STATS_TIMEOUT_MS, RECONCILE_RETRY_MS};
 use crate::shard::upkeep::commands;
 use crate::shard::{peers, sleep_ms};
 use futures::future::join_all;
+use narad_base::faults;
+use narad_base::lookup::{read_barrier_with_timeout, resolve_topic};
+use narad_base::messages::commands::{
+    QueueCommand, QueueCommandOutcome, QueueCommandRequest, RecordPosition,
+};
 use narad_core::access::Operation;
 use narad_core::features::Feature;
 use narad_core::ids::{Epoch, NodeId, Offset, PartitionIndex, PartitionKey};
@@ -343,7 +343,7 @@ impl Api {
         if ends.is_empty() {
             return Ok(());
         }
-        let at = crate::clock::wall_ms();
+        let at = narad_base::clock::wall_ms();
         let purged = ends
             .into_iter()
             .map(|(partition, (epoch, end))| PurgedDedupRange {

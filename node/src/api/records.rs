@@ -4,22 +4,24 @@
 
 use super::Api;
 use super::gate::LargeResponseKind;
-use crate::clock::mono_ms;
 use crate::consumers::{
     LeasedRecords, found_nothing, local,
     owners::{self, SettleResults},
 };
-use crate::faults::{self};
-use crate::lookup::resolve_topic;
-use crate::messages::{LeaseRef, LeaseRequest, ReplayBatch, ReplayRange, Settle, SettleAction};
-use crate::metrics::ConsumeOutcome;
 use crate::shard::limits::{SETTLE_RESULT_MEMORY_BYTES, STOP_LEASING_AT_UNSENT_BYTES};
 use crate::shard::partition::stall::POST_STALL_WINDOW_MS;
 use crate::shard::placed::ProducedRecordOutcome;
 pub(crate) use crate::shard::produce::ParsedProduceRequest;
 use crate::shard::produce::validate_and_store_records;
-use crate::task;
 use futures::future::{Either, select};
+use narad_base::clock::mono_ms;
+use narad_base::faults;
+use narad_base::lookup::resolve_topic;
+use narad_base::messages::{
+    LeaseRef, LeaseRequest, ReplayBatch, ReplayRange, Settle, SettleAction,
+};
+use narad_base::metrics::ConsumeOutcome;
+use narad_base::task;
 use narad_core::access::Operation;
 use narad_core::consumers::LeaseHolderHash;
 use narad_core::defaults::VISIBILITY_MAX_MS;

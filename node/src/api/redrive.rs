@@ -14,9 +14,9 @@ use super::Api;
 use super::attributes::{
     UPDATE_CONFLICT_ATTEMPTS_MAX, build_set_attributes_command, is_write_conflict,
 };
-use crate::clock::wall_ms;
-use crate::faults;
-use crate::lookup::resolve_topic;
+use narad_base::clock::wall_ms;
+use narad_base::faults;
+use narad_base::lookup::resolve_topic;
 use narad_core::access::Operation;
 use narad_core::features::Feature;
 use narad_core::ids::{Offset, TopicId, TopicName};

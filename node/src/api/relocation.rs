@@ -6,13 +6,13 @@
 //! waits for a connection in transit, and a login that ends meanwhile is found on arrival.
 
 use super::{Api, Frontend};
-use crate::accept::{self, AcceptedStream};
-use crate::caller::Caller;
-use crate::clock::mono_ms;
 use crate::shard::limits::SHARD_LOAD_TICK_MS;
 use crate::shard::sleep_ms;
-use crate::task;
 use futures::future::{join, select};
+use narad_base::accept::{self, AcceptedStream};
+use narad_base::caller::Caller;
+use narad_base::clock::mono_ms;
+use narad_base::task;
 use narad_core::access::Principal;
 use narad_core::affinity::{ConnectionAffinity, Host, ShardLoad};
 use narad_core::budget::MEMORY_PER_CONNECTION_BYTES;

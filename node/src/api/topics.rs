@@ -2,15 +2,15 @@
 
 use super::Api;
 use super::move_retry::retry_during_moves;
-use crate::faults;
-use crate::lookup::resolve_topic;
-use crate::messages::ReplayRange;
 use crate::shard::limits::LIST_RESPONSE_ITEM_BYTES;
 use crate::shard::upkeep::describe::{
     TopicViewBuilder, topic_view_from_metadata, topics_sorted_by_name,
     view_without_dead_letter_sources,
 };
 use futures::StreamExt;
+use narad_base::faults;
+use narad_base::lookup::resolve_topic;
+use narad_base::messages::ReplayRange;
 use narad_core::access::{AccessChange, Operation};
 use narad_core::features::Feature;
 use narad_core::ids::{

@@ -1,10 +1,10 @@
 //! Maintenance calls for the local node: freeing disk space, and collecting diagnostics for a bug report.
 
 use super::Api;
-use crate::lookup::{read_barrier_before_delete, resolve_topic};
-use crate::messages::ShardAdminRequest;
 use crate::shard::placed::ProducedRecordOutcome;
 use crate::shard::upkeep::describe::local_partition_stats;
+use narad_base::lookup::{read_barrier_before_delete, resolve_topic};
+use narad_base::messages::ShardAdminRequest;
 use narad_core::access::Operation;
 use narad_core::retention::{Retention, UNDELETABLE_ACKED_WARN_BYTES};
 use narad_wire::error::{ErrorCode, WireFault};
@@ -131,7 +131,7 @@ impl Api {
             lines(ctx.render_metrics().await),
         );
         Ok(
-            json!({ "settings": settings, "machine": machine, "metrics": metrics, "log": crate::process::log::recent_lines() }),
+            json!({ "settings": settings, "machine": machine, "metrics": metrics, "log": narad_base::process::log::recent_lines() }),
         )
     }
 }

@@ -1,9 +1,9 @@
 //! Users and their grants.
 
 use super::Api;
-use crate::clock::wall_ms;
-use crate::faults::{self, refusal};
-use crate::security::secrets;
+use narad_base::clock::wall_ms;
+use narad_base::faults::{self, refusal};
+use narad_base::security::secrets;
 use narad_core::access::{AccessChange, Grant, Operation, Secret, User};
 use narad_core::features::Feature;
 use narad_core::meta::{Command, Refusal};

@@ -4,8 +4,8 @@
 
 use super::offline::{DumpArgs, VerifyArgs};
 use super::rescue::{RecoverQuorumArgs, SalvageArgs};
-use crate::config::ServeArgs;
 use clap::{Parser, Subcommand};
+use narad_base::config::ServeArgs;
 use narad_cli::contexts::GlobalArgs;
 use narad_text::user_input::tilde_path_parser;
 use std::path::PathBuf;

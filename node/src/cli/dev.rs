@@ -1,6 +1,6 @@
 //! `narad dev`: a single node on loopback with default settings.
 
-use crate::config::{Config, ServeArgs};
+use narad_base::config::{Config, ServeArgs};
 use narad_cli::contexts::{DEFAULT_SERVER, narad_xdg_dir};
 use narad_wire::tls::TlsMode;
 use std::path::Path;

@@ -67,7 +67,7 @@ pub fn run_verify_command(args: &VerifyArgs, as_json: bool) -> CliResult {
 
 /// Fails for a backup that lacks files which it was made with.
 pub(super) fn check_backup_complete(dir: &Path) -> CliResult {
-    match crate::data_dir::contents::describe_missing_backup_files(dir) {
+    match narad_base::data_dir::contents::describe_missing_backup_files(dir) {
         None => Ok(()),
         Some(missing) => Err(CliError::new(
             "corrupt",

@@ -4,9 +4,9 @@
 //! node is refused; the node's account can open all files written there.
 
 use crate::control;
-use crate::data_dir::{self, DataDir, DataDirError, restored};
 use crate::salvage::{self, SalvageError, SalvageScope};
 use clap::Args;
+use narad_base::data_dir::{self, DataDir, DataDirError, restored};
 use narad_cli::contexts::GlobalArgs;
 use narad_cli::error::{CliError, CliResult};
 use narad_cli::output::BufferedStdout;

@@ -2,8 +2,8 @@
 //!
 //! Invariants: no node starts on the directory before it is whole and has its final identity.
 
-use crate::data_dir::copying::{DirectoryCopy, list_recursively};
-use crate::data_dir::{self, DataDirError, VolatileStorageKind, private, restored};
+use narad_base::data_dir::copying::{DirectoryCopy, list_recursively};
+use narad_base::data_dir::{self, DataDirError, VolatileStorageKind, private, restored};
 use narad_cli::error::{CliError, CliResult};
 use narad_cli::output::print_result;
 use narad_core::ids::NodeId;

@@ -10,10 +10,10 @@
 //! receipt just like a caller that has read it, so those leases run until they expire.
 
 use crate::consumers::owners;
-use crate::limits::SHUTDOWN_CALL_WAIT_MS;
-use crate::messages::{DeliveredRecord, LeaseRef, Settle};
 use crate::shard::Shard;
-use crate::task;
+use narad_base::limits::SHUTDOWN_CALL_WAIT_MS;
+use narad_base::messages::{DeliveredRecord, LeaseRef, Settle};
+use narad_base::task;
 use narad_core::ids::TopicId;
 use narad_schema::client_capnp::receipt;
 use narad_wire::error::ErrorCode;

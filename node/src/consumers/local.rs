@@ -4,14 +4,14 @@
 //! are given back if their consumer has left.
 
 use super::{LeasedRecords, found_nothing};
-use crate::boards::Turn;
 use crate::consumers::turns::CONSUMES_PER_REMOTE_POLL;
-use crate::messages::{LeaseRequest, ShardConsumerRequest};
 use crate::shard::limits::{LONG_POLL_PAUSE_MS, LONG_POLL_TRIES_PER_PAUSE, REDRIVE_POLL_MS};
 use crate::shard::{Shard, sleep_ms};
-use crate::task;
 use futures::FutureExt;
 use futures::future::OptionFuture;
+use narad_base::boards::Turn;
+use narad_base::messages::{LeaseRequest, ShardConsumerRequest};
+use narad_base::task;
 use narad_core::ids::{PartitionKey, ShardIndex};
 use narad_core::waiters::Waiter;
 use narad_wire::error::WireFault;

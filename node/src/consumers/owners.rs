@@ -4,13 +4,15 @@
 //! (`localOnly`), so nodes with different views never send it in a loop; a lease is called
 //! stale only by its partition's owner, and every other error invites a retry.
 
-use crate::faults;
-use crate::lookup::{read_barrier_with_timeout, resolve_topic_with_partition};
-use crate::messages::{LeaseRef, ReplayBatch, ReplayRange, SettleAction, ShardConsumerRequest};
 use crate::shard::Shard;
 use crate::shard::limits::{PEER_APPEND_TIMEOUT_MS, PEER_CALL_TIMEOUT_MS, SETTLE_HOPS_MAX};
 use crate::shard::peers::{self};
 use futures::future::join_all;
+use narad_base::faults;
+use narad_base::lookup::{read_barrier_with_timeout, resolve_topic_with_partition};
+use narad_base::messages::{
+    LeaseRef, ReplayBatch, ReplayRange, SettleAction, ShardConsumerRequest,
+};
 use narad_core::ids::{PartitionKey, ShardIndex};
 use narad_core::meta::{Member, Topic};
 use narad_wire::error::{ErrorCode, WireError, WireFault};

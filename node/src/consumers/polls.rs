@@ -8,7 +8,7 @@
 //! and cached results are bounded.
 
 use crate::shard::limits::{POLL_RESULT_TTL_MS, STANDBY_POLLS_MAX};
-use crate::task;
+use narad_base::task;
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
 use std::future::Future;

@@ -8,9 +8,9 @@
 
 use super::guard::LeaseGuard;
 use super::owners::SettleResults;
-use crate::clock::mono_ms;
-use crate::messages::{LeaseRef, Settle};
-use crate::task;
+use narad_base::clock::mono_ms;
+use narad_base::messages::{LeaseRef, Settle};
+use narad_base::task;
 use narad_core::budget::MEMORY_PER_CONNECTION_BYTES;
 use narad_core::ids::MonoMs;
 use narad_schema::client_capnp::receipt;

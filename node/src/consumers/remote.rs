@@ -4,22 +4,22 @@
 //! hold back the records of other nodes; of the consumers that wait in one line, only the head polls an idle owner.
 
 use super::{ConsumeRouter, LeasedRecords};
-use crate::boards::lines::{Cue, LineKey};
-use crate::clock::mono_ms;
 use crate::consumers::guard::LeaseGuard;
 use crate::consumers::hedge::first_nonempty_response;
 use crate::consumers::polls::{RemotePollWaiter, SharedRemotePolls};
-use crate::messages::LeaseRequest;
 use crate::shard::limits::{
     PEER_CALL_TIMEOUT_MS, REMOTE_LONG_POLL_MS, REMOTE_POLL_HEDGE_MS, REMOTE_READ_ERROR_TTL_MS,
     REMOTE_SHORT_POLL_TIMEOUT_MS, REMOTE_SHORT_POLLS_MAX,
 };
 use crate::shard::partition::read_failures::is_unreadable_partition_error;
 use crate::shard::{Shard, peers, sleep_ms};
-use crate::task;
 use futures::FutureExt;
 use futures::future::{OptionFuture, pending, select};
 use futures::stream::{FuturesUnordered, StreamExt};
+use narad_base::boards::lines::{Cue, LineKey};
+use narad_base::clock::mono_ms;
+use narad_base::messages::LeaseRequest;
+use narad_base::task;
 use narad_core::ids::{NodeId, TopicId};
 use narad_core::meta::{Member, MemberStatus, MetaState};
 use narad_wire::error::WireFault;
@@ -269,7 +269,7 @@ impl ConsumeRouter {
         if left.is_zero() {
             return pending().await;
         }
-        let most_ms = crate::failpoint::long_poll_override_ms().unwrap_or(REMOTE_LONG_POLL_MS);
+        let most_ms = narad_base::failpoint::long_poll_override_ms().unwrap_or(REMOTE_LONG_POLL_MS);
         let wait_ms = left.as_millis().clamp(1, most_ms.into()) as u32;
         let standby = self.polls.adopt_unclaimed_poll(&key);
         let poll = standby.unwrap_or_else(|| self.start_poll(member, spec, wait_ms));

@@ -3,13 +3,14 @@
 //! Peers ask for a connection to the control core in their first bytes, so these calls wait for no shard. A shard's
 //! connection offers them too. Every body is bounded before it is copied.
 
-use crate::accept;
-use crate::caller::Caller;
-use crate::context::NodeContext;
-use crate::faults::{self, check_size_limit, parse_node_id};
-use crate::messages::{ControlPlaneRequest, JoinRequest, NodeHeartbeat, PeerIdentity};
-use crate::methods::{RpcResult, methods};
-use crate::task;
+use narad_base::accept;
+use narad_base::caller::Caller;
+use narad_base::context::NodeContext;
+use narad_base::faults::{self, check_size_limit, parse_node_id};
+use narad_base::messages::{ControlPlaneRequest, JoinRequest, NodeHeartbeat, PeerIdentity};
+use narad_base::methods;
+use narad_base::methods::RpcResult;
+use narad_base::task;
 use narad_core::access::{Operation, Principal};
 use narad_core::ids::{ClusterId, NodeId, NodeIncarnation, RaftIndex, RaftTerm, RecoveryId};
 use narad_core::meta::{Command, MetadataProvenance, ProvenanceMismatch, RaftLogPosition};
@@ -29,7 +30,7 @@ pub(crate) fn fill_node_info_response(
     mut results: node::info_results::Builder<'_>,
     ctx: &NodeContext,
 ) {
-    results.set_time_ms(crate::clock::wall_ms().0);
+    results.set_time_ms(narad_base::clock::wall_ms().0);
     results.set_cluster(ctx.known_cluster_id().map_or(0, |cluster| cluster.0));
     write_node(results.init_info(), &who(ctx));
 }
@@ -80,7 +81,7 @@ pub(crate) fn authorize_peer(
             ErrorCode::Invalid,
             format!(
                 "the node id {:?} {error}",
-                crate::faults::truncated_and_redacted(&node)
+                narad_base::faults::truncated_and_redacted(&node)
             ),
         )
         .hint("a node names itself when it asks for the interface between nodes")
@@ -290,12 +291,12 @@ fn read_beat(params: &peer::HeartbeatParams) -> Result<NodeHeartbeat, WireFault>
     check_size_limit(
         "partitions in a heartbeat",
         partitions.len() as usize,
-        crate::limits::HEARTBEAT_PARTITIONS_MAX,
+        narad_base::limits::HEARTBEAT_PARTITIONS_MAX,
     )?;
     let mut partition_bytes = Vec::with_capacity(partitions.len() as usize);
     for one in partitions.iter() {
         let key = read_partition_key(one.get_partition()?);
-        partition_bytes.push(crate::messages::PartitionSize {
+        partition_bytes.push(narad_base::messages::PartitionSize {
             key,
             bytes: one.get_bytes(),
             spared_bytes: one.get_spared_bytes(),
@@ -398,7 +399,7 @@ pub(crate) fn serve_control_connection(ctx: Arc<NodeContext>, socket: OwnedFd) {
     task::spawn("a connection to the control core", async move {
         // SAFETY: the descriptor is a connected socket that nobody else owns from here on.
         let stream = unsafe { glommio::net::TcpStream::from_raw_fd(socket.into_raw_fd()) };
-        let seat = crate::memory::ConnectionMemorySlot::default();
+        let seat = narad_base::memory::ConnectionMemorySlot::default();
         let served = async {
             let negotiated = accept::negotiate_tls(&ctx, "control", stream, seat.credit.clone());
             let Some((stream, caller)) = negotiated.await else {

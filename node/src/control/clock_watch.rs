@@ -5,7 +5,7 @@
 
 use super::ControlCore;
 use super::peers::fetch_id_and_clock;
-use crate::clock::{boot_time, mono_ms, wall_ms};
+use narad_base::clock::{boot_time, mono_ms, wall_ms};
 use narad_core::fanout::{CLOCK_SKEW_WARN_MS, clock_skew_ms};
 use narad_core::features::Feature;
 use narad_core::ids::WallMs;
@@ -111,7 +111,7 @@ async fn watch(core: &ControlCore) {
                     clock: is,
                 },
             );
-            let write = move || crate::data_dir::replace_json_file(&dir, FILE, |_| Ok(saved));
+            let write = move || narad_base::data_dir::replace_json_file(&dir, FILE, |_| Ok(saved));
             // A failed write, as on a full disk, is retried in the next iteration.
             noted = narad_wire::runtime::wakers::blocking(write)
                 .await

@@ -5,8 +5,8 @@
 //! the metadata that the last plan did not expect, and a tick catches what was missed.
 
 use super::ControlCore;
-use crate::limits;
 use futures::future::{Either, join_all, select};
+use narad_base::limits;
 use narad_core::defaults::{APPEND_MIN_FREE_DISK_BYTES, SEGMENT_BYTES};
 use narad_core::features::Feature;
 use narad_core::ids::{ClusterId, NodeId};

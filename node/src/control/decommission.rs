@@ -4,10 +4,10 @@
 //! leaves; a drained node is removed only when the core crate finds no blocker, and never while it leads.
 
 use super::ControlCore;
-use crate::clock::mono_ms;
-use crate::failpoint::{self, NodeRemovalStep};
-use crate::limits;
 use futures::FutureExt;
+use narad_base::clock::mono_ms;
+use narad_base::failpoint::{self, NodeRemovalStep};
+use narad_base::limits;
 use narad_core::ids::NodeId;
 use narad_core::meta::{Command, MetaState, Reply};
 use narad_core::planner::{

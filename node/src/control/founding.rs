@@ -5,8 +5,8 @@
 //! Peers detect a wiped disk under a known id before its node votes.
 
 use super::{ControlCore, FatalControlError};
-use crate::config::BootstrapMode;
-use crate::limits;
+use narad_base::config::BootstrapMode;
+use narad_base::limits;
 use narad_core::founding::{BootstrapDecision, FounderRaftState, decide_bootstrap};
 use narad_core::ids::NodeId;
 use narad_raft::{RaftPeer, RaftStatus};

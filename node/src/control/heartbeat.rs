@@ -6,10 +6,12 @@
 //! the next heartbeat.
 
 use super::ControlCore;
-use crate::clock::{mono_ms, wall_ms};
-use crate::limits;
-use crate::messages::{HeartbeatResponse, NodeHeartbeat, ShardAdminRequest, ShardHeartbeatSummary};
 use futures::future::{Either, select};
+use narad_base::clock::{mono_ms, wall_ms};
+use narad_base::limits;
+use narad_base::messages::{
+    HeartbeatResponse, NodeHeartbeat, ShardAdminRequest, ShardHeartbeatSummary,
+};
 use narad_core::defaults::MEMBERS_MAX;
 use narad_core::ids::{MonoMs, NodeId, RaftIndex};
 use narad_core::moves::MoveWriteLease;

@@ -4,10 +4,10 @@
 //! reports from an earlier term, or from a node's earlier process, are discarded.
 
 use super::ControlCore;
-use crate::clock::mono_ms;
-use crate::config::ClusterTimings;
-use crate::limits;
-use crate::messages::{HeartbeatResponse, NodeHeartbeat, PartitionSize, ProposeError};
+use narad_base::clock::mono_ms;
+use narad_base::config::ClusterTimings;
+use narad_base::limits;
+use narad_base::messages::{HeartbeatResponse, NodeHeartbeat, PartitionSize, ProposeError};
 use narad_core::ids::{MonoMs, NodeId, NodeIncarnation, PartitionKey, RaftIndex};
 use narad_core::liveness::{
     FailureDetectorMachine, ForcedPromotionRefusal, HeartbeatId, LeadershipCheckId, LivenessEffect,
@@ -315,7 +315,7 @@ impl ControlCore {
                 } => self.answer(
                     beat,
                     Ok(HeartbeatResponse {
-                        time: crate::clock::wall_ms(),
+                        time: narad_base::clock::wall_ms(),
                         commit,
                         lease_ms: u32::try_from(lease_ms).unwrap_or(u32::MAX),
                         term,

@@ -4,7 +4,7 @@
 //! is added to Raft; a registered node is in Raft's membership, as a learner at least, at its current address.
 
 use super::ControlCore;
-use crate::messages::{JoinRequest, ProposeError};
+use narad_base::messages::{JoinRequest, ProposeError};
 use narad_core::ids::RaftIndex;
 use narad_core::meta::{Command, MetaState, ProvenanceMismatch, Refusal, Reply};
 use narad_core::plural::count_with_noun;

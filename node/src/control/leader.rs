@@ -4,7 +4,7 @@
 //! and their state is discarded.
 
 use super::{ControlCore, FatalControlError, controller};
-use crate::metrics::{DirectionLabel, MoveDirection};
+use narad_base::metrics::{DirectionLabel, MoveDirection};
 use narad_core::ids::RaftTerm;
 use narad_core::liveness::LivenessInput;
 use narad_core::meta::{MemberStatus, MetaState, NodePartitions};

@@ -4,7 +4,7 @@
 
 use super::peers::connect_and_identify;
 use super::{ControlCore, FatalControlError};
-use crate::limits;
+use narad_base::limits;
 use narad_core::ids::NodeId;
 use narad_wire::error::{ErrorCode, WireError};
 use narad_wire::pool::PeerPool;

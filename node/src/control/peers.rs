@@ -3,8 +3,8 @@
 //! Invariants: each call has a deadline; a broken connection is dropped, so that the next call makes a new one.
 
 use super::ControlCore;
-use crate::limits;
-use crate::messages::{HeartbeatResponse, JoinRequest, NodeHeartbeat};
+use narad_base::limits;
+use narad_base::messages::{HeartbeatResponse, JoinRequest, NodeHeartbeat};
 use narad_core::ids::{ClusterId, NodeId, RaftIndex, RaftTerm, WallMs};
 use narad_core::meta::{Command, Reply};
 use narad_schema::peer_capnp::{heartbeat, join_request, peer};
@@ -34,7 +34,7 @@ fn noted<T>(pool: &PeerPool, addr: &str, result: Result<T, WireError>) -> Result
         // The leader refuses a removed node's certificate. A client must not mistake that error for its own login
         // being revoked.
         WireError::Fault(fault) if fault.detail == narad_wire::error::denied::LOGIN_ENDED => {
-            crate::faults::shutting_down().into()
+            narad_base::faults::shutting_down().into()
         }
         other => other,
     })

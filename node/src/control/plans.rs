@@ -4,7 +4,7 @@
 //! are shown by name.
 
 use super::ControlCore;
-use crate::limits;
+use narad_base::limits;
 use narad_core::ids::{NodeId, PartitionKey};
 use narad_core::meta::MetaState;
 use narad_core::planner::{

@@ -5,8 +5,8 @@
 
 use super::ControlCore;
 use super::machine::{decode_proposal_reply, encode_raft_command};
-use crate::limits;
-use crate::messages::{ProposeError, ProposeResult};
+use narad_base::limits;
+use narad_base::messages::{ProposeError, ProposeResult};
 use narad_core::ids::{NodeId, RaftIndex};
 use narad_core::meta::{Command, Reply};
 use narad_raft::{BarrierError, ProposeError as RaftProposeError};

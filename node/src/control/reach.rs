@@ -3,9 +3,9 @@
 //! Invariants: no address is probed while all members respond; only responses from nodes of this cluster are trusted.
 
 use super::ControlCore;
-use crate::limits;
-use crate::messages::{JoinRequest, PeerIdentity};
 use futures::future::join_all;
+use narad_base::limits;
+use narad_base::messages::{JoinRequest, PeerIdentity};
 use narad_core::ids::NodeId;
 use narad_core::meta::MetaState;
 use narad_core::peer_addresses::{FallbackAddresses, accepts_raft_sender};

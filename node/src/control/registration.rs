@@ -7,9 +7,9 @@
 use super::founding::BootstrapOutcome;
 use super::propose::RetryBackoff;
 use super::{ControlCore, FatalControlError};
-use crate::config::BootstrapMode;
-use crate::limits;
-use crate::messages::JoinRequest;
+use narad_base::config::BootstrapMode;
+use narad_base::limits;
+use narad_base::messages::JoinRequest;
 use narad_core::ids::RaftIndex;
 use narad_wire::error::refused;
 use narad_wire::error::{ErrorCode, WireError, WireFault};

@@ -4,8 +4,8 @@
 //! so that a flood of proposals cannot cost an election.
 
 use super::{ControlCore, FatalControlError};
-use crate::limits;
-use crate::messages::{ControlPlaneRequest, ProposeError, ReplySender};
+use narad_base::limits;
+use narad_base::messages::{ControlPlaneRequest, ProposeError, ReplySender};
 use narad_core::ids::{ClusterId, NodeId};
 use narad_core::restore::PeerContact;
 use narad_raft::{RaftHandleError, RaftMessage, RaftMessageKind, TransferError, Unfit};

@@ -7,11 +7,11 @@
 use super::join::{membership_change_fault, proposal_error_to_fault};
 use super::peers::connect_and_identify;
 use super::{ControlCore, FatalControlError, other_leader};
-use crate::clock::mono_ms;
-use crate::context::NodeContext;
-use crate::data_dir::restored::{self, OLD_RAFT_DIR, delete_old_raft_dir};
-use crate::limits;
-use crate::messages::PeerIdentity;
+use narad_base::clock::mono_ms;
+use narad_base::context::NodeContext;
+use narad_base::data_dir::restored::{self, OLD_RAFT_DIR, delete_old_raft_dir};
+use narad_base::limits;
+use narad_base::messages::PeerIdentity;
 use narad_core::ids::{ClusterId, NodeId, RaftIndex, RaftTerm, RecoveryId};
 use narad_core::meta::{Command, QuorumRecovery, RaftLogPosition};
 use narad_core::restore::{

@@ -4,9 +4,9 @@
 //! deadline, and none is retried here.
 
 use super::reach::PeerAddresses;
-use crate::context::NodeContext;
 use futures::FutureExt;
 use futures::future::LocalBoxFuture;
+use narad_base::context::NodeContext;
 use narad_core::ids::NodeId;
 use narad_raft::{RaftMessage, RaftTransport, TransportError};
 use narad_wire::convert::check;

@@ -5,8 +5,8 @@
 
 use super::plans::{describe_drain_blockers, topic_name_of_partition};
 use super::{ControlCore, plans};
-use crate::context::NodeContext;
-use crate::messages::ProposeError;
+use narad_base::context::NodeContext;
+use narad_base::messages::ProposeError;
 use narad_core::ids::NodeId;
 use narad_core::meta::{EpochEndCause, Member, MemberStatus, MetaState};
 use narad_core::planner::RebalancePlan;

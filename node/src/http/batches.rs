@@ -29,7 +29,7 @@ pub(super) async fn produce(
     drop(decoded);
     drop(body);
     let placed = call.count_in_metrics(
-        crate::metrics::Call::Produce,
+        narad_base::metrics::Call::Produce,
         call.caller_api_session().await?.produce(request).await,
     )?;
     let outcomes = placed.into_iter().map(|one| match one {

@@ -104,7 +104,7 @@ impl HttpCall<'_> {
     /// Counts a data-plane request, such as a produce or ack, in the metrics by its outcome.
     pub(super) fn count_in_metrics<T>(
         &self,
-        call: crate::metrics::Call,
+        call: narad_base::metrics::Call,
         outcome: Result<T, WireFault>,
     ) -> HandlerResult<T> {
         self.connection.ctx.metrics.count_call(call, &outcome);
@@ -119,7 +119,7 @@ pub(super) async fn read_body(
     max_bytes: usize,
 ) -> HandlerResult<(Bytes, MemoryReservation)> {
     let bounded =
-        |bytes| crate::faults::check_size_limit("the length of the body", bytes, max_bytes);
+        |bytes| narad_base::faults::check_size_limit("the length of the body", bytes, max_bytes);
     bounded(body.size_hint().lower() as usize)?;
     // Reserve memory for the whole body at once. Uploads with partial reservations could deadlock.
     let most_bytes = body.size_hint().upper().unwrap_or(max_bytes as u64);

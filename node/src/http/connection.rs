@@ -5,18 +5,18 @@ use crate::api::keys::AccessKeyUser;
 use crate::api::records::ConsumeCallParams;
 use crate::api::relocation::Departure;
 use crate::api::{Api, Frontend};
-use crate::caller::Caller;
-use crate::config::AccessControlMode;
-use crate::context::NodeContext;
-use crate::faults;
-use crate::memory::ConnectionMemorySlot;
-use crate::messages::DeliveredRecord;
-use crate::metrics::Call;
 use base64::prelude::{BASE64_STANDARD, Engine};
 use futures::channel::oneshot;
 use futures::future::{Either, OptionFuture, Shared, select};
 use glommio::timer::sleep;
 use hyper::header::HeaderValue;
+use narad_base::caller::Caller;
+use narad_base::config::AccessControlMode;
+use narad_base::context::NodeContext;
+use narad_base::faults;
+use narad_base::memory::ConnectionMemorySlot;
+use narad_base::messages::DeliveredRecord;
+use narad_base::metrics::Call;
 use narad_core::access::{AccessControlState, Principal};
 use narad_core::ids::TopicId;
 use narad_sqs::signature::DayKey;
@@ -235,7 +235,7 @@ impl HttpConnection {
         while self.deadline.get().is_none() {
             self.line.begin_closing();
             sleep(Duration::from_millis(
-                crate::limits::READINESS_POLL_INTERVAL_MS,
+                narad_base::limits::READINESS_POLL_INTERVAL_MS,
             ))
             .await;
         }

@@ -89,7 +89,7 @@ mod tests {
 
     #[test]
     fn every_metric_has_a_type_that_the_older_format_knows() {
-        let text = prometheus(&crate::metrics::Metrics::new().render());
+        let text = prometheus(&narad_base::metrics::Metrics::new().render());
         assert!(text.contains("# TYPE narad_heartbeats_failed_total counter\n"));
         for line in text
             .lines()

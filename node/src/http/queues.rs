@@ -98,7 +98,7 @@ pub(super) async fn cancel(
         .await?
         .cancel_by_dedup_id(call.args[0], named, key, id)
         .await;
-    match call.count_in_metrics(crate::metrics::Call::Cancel, found)? {
+    match call.count_in_metrics(narad_base::metrics::Call::Cancel, found)? {
         CancelOutcome::NotFound => Err(Problem::new(
             404,
             "unknownJob",

@@ -323,7 +323,7 @@ fn no_route(path: &str) -> Reply {
             "unknownPath",
             format!(
                 "there is nothing at {}",
-                crate::faults::truncated_and_redacted(path)
+                narad_base::faults::truncated_and_redacted(path)
             ),
             hint,
         )

@@ -3,15 +3,15 @@
 use super::connection::{HttpConnection, ShardReadyFuture};
 use super::io::{HyperIoAdapter, IoActivity};
 use super::{limits, routes};
-use crate::accept::{self, AcceptedStream};
-use crate::context::NodeContext;
-use crate::memory::{ConnectionMemorySlot, ShardMemory};
 use futures::FutureExt;
 use futures::future::{LocalBoxFuture, select};
 use glommio::net::{TcpListener, TcpStream};
 use hyper::body::{Body, Bytes, Frame, SizeHint};
 use hyper::header::CONNECTION;
 use hyper::server::conn::http1;
+use narad_base::accept::{self, AcceptedStream};
+use narad_base::context::NodeContext;
+use narad_base::memory::{ConnectionMemorySlot, ShardMemory};
 use narad_wire::rpc::MonitoredStream;
 use std::cell::Cell;
 use std::future::poll_fn;

@@ -174,7 +174,7 @@ pub(super) async fn describe(
         .partition
         .filter(|index| *index as usize >= view.partitions.len())
     {
-        return Err(crate::faults::unknown_partition(
+        return Err(narad_base::faults::unknown_partition(
             &view.name,
             PartitionIndex(index),
             view.partitions.len(),

@@ -3,8 +3,8 @@
 //! Invariants: the history is bounded; every figure is measured.
 
 use super::limits::FINISHED_MOVES_KEPT;
-use crate::context::NodeContext;
-use crate::metrics::{FreezeLabel, Metrics, MoveFreezePhase, MoveLabel, MoveOutcome as Ended};
+use narad_base::context::NodeContext;
+use narad_base::metrics::{FreezeLabel, Metrics, MoveFreezePhase, MoveLabel, MoveOutcome as Ended};
 use narad_core::moves::MoveOutcome;
 use narad_core::moves::target::{MovePhase, MoveProgress};
 use narad_wire::view::{FreezeSplitView, FullMoveView, MoveView};

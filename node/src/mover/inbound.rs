@@ -6,7 +6,7 @@
 use super::history::FinishedMoveHistory;
 use super::limits::{CONCURRENT_HANDOFFS_MAX, SMALL_PARTITIONS_PER_PERMIT};
 use super::throttle::CopyTokenBucket;
-use crate::pace::SharedCopyThrottleState;
+use narad_base::pace::SharedCopyThrottleState;
 use narad_core::ids::PartitionKey;
 use narad_core::moves::target::InboundMoveMachine;
 use narad_core::planner::move_weight_for_size;

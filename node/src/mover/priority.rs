@@ -4,7 +4,7 @@
 //! the freeze is requested until the new owner serves; otherwise it follows the throttle's decision
 //! at each chunk.
 
-use crate::pace::SharedCopyThrottleState;
+use narad_base::pace::SharedCopyThrottleState;
 use narad_core::meta::Command;
 use narad_core::moves::target::InboundMoveEffect;
 use narad_wire::runtime::{PriorityReduction, set_priority_reduction};

@@ -11,7 +11,7 @@ use super::limits::{COPY_CHECKPOINT_INTERVAL_MS, COPY_CHUNK_BYTES, FREEZE_RENEWA
 use super::priority::MoverThreadPriority;
 use super::source::{MoveSourceClient, SourceNotInCluster};
 use super::throttle::InboundCopyThrottle;
-use crate::metrics::{DirectionLabel, Metrics, MoveDirection};
+use narad_base::metrics::{DirectionLabel, Metrics, MoveDirection};
 use narad_core::ids::HandoffId;
 use narad_core::moves::attribution::{SourceTimes, TargetTimes, attribute};
 use narad_core::moves::bottleneck::CopyTimes;

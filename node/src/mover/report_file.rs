@@ -122,7 +122,7 @@ pub(super) async fn save_move_report(
     let unsynced_dir = blocking(move || {
         let existed = path.exists();
         if !existed {
-            crate::data_dir::private::create_dirs_durably(&dir)?;
+            narad_base::data_dir::private::create_dirs_durably(&dir)?;
         }
         let mut file = OpenOptions::new()
             .write(true)

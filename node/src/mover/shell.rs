@@ -16,8 +16,8 @@ use super::permit::HandoffPermit;
 use super::priority::HandoffCpuBoost;
 use super::report_file::SavedMoveSourceReport;
 use super::source::MoveSourceClient;
-use crate::messages::{LocalPartitionCopyState, MoveStepRequest, ProposeError};
 use futures::future::join;
+use narad_base::messages::{LocalPartitionCopyState, MoveStepRequest, ProposeError};
 use narad_core::ids::{CopyId, Epoch, MoveId, NodeId, PartitionKey};
 use narad_core::manifest::SegmentState;
 use narad_core::meta::{Command, Reply};
@@ -275,7 +275,7 @@ impl InboundMoveDriver {
             self.promoted.set(false);
         }
         let began = Instant::now();
-        let lost = crate::failpoint::should_drop_reply(&command);
+        let lost = narad_base::failpoint::should_drop_reply(&command);
         // The order matters: the ownership change goes to the control core before the shard is given work.
         let asked = join(self.mover.ctx.propose_metadata_command(command), async {
             if flip {

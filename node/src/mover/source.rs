@@ -7,8 +7,8 @@ use super::limits::{
     BEST_EFFORT_CALL_TIMEOUT_MS, COPY_SESSION_CALL_TIMEOUT_MS, FREEZE_CALL_TIMEOUT_MS,
     SEGMENT_COMPARE_TIMEOUT_MS, SEGMENT_RECHECK_TIMEOUT_MS,
 };
-use crate::context::NodeContext;
-use crate::messages::{FrozenLogSnapshot, SegmentDamageReport};
+use narad_base::context::NodeContext;
+use narad_base::messages::{FrozenLogSnapshot, SegmentDamageReport};
 use narad_core::ids::{Epoch, HandoffId, MoveId, NodeId, PartitionKey, RaftIndex};
 use narad_core::manifest::{SegmentId, SegmentState};
 use narad_core::moves::tail::{BufferedLogTail, HANDOFF_TAIL_MAX_BYTES};

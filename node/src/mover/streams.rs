@@ -22,7 +22,7 @@ impl BulkConnectionPool {
     pub(super) fn put(&self, addr: String, streams: &mut Vec<BulkStream>) {
         if self.0.borrow().is_empty() {
             let all = self.0.clone();
-            crate::task::spawn("closing idle bulk streams", async move {
+            narad_base::task::spawn("closing idle bulk streams", async move {
                 glommio::timer::sleep(Duration::from_millis(IDLE_STREAM_TIMEOUT_MS)).await;
                 all.take();
             });

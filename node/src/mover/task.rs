@@ -8,10 +8,10 @@ use super::PartitionMover;
 use super::history::{MoveIoStats, build_move_view};
 use super::limits::{DEAD_OWNER_CHECK_INTERVAL_MS, REPEATED_ERROR_LOG_INTERVAL_MS};
 use super::shell::InboundMoveDriver;
-use crate::clock::mono_ms;
-use crate::failpoint::steps;
 use futures::FutureExt;
 use futures::future::{Either, LocalBoxFuture, select};
+use narad_base::clock::mono_ms;
+use narad_base::failpoint::steps;
 use narad_core::meta::MetaState;
 use narad_core::moves::bottleneck::{Bottleneck, CopyTimes, RecentBottleneck};
 use narad_core::moves::target::{

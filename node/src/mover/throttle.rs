@@ -10,7 +10,7 @@
 use super::limits::{
     COPY_CHUNK_BYTES, COPY_CHUNK_MIN_BYTES, THROTTLE_BURST_BYTES, THROTTLE_SLEEP_MAX_MS,
 };
-use crate::pace::SharedCopyThrottleState;
+use narad_base::pace::SharedCopyThrottleState;
 use narad_core::throttle::CopyThrottleLimits;
 use narad_storage::WriteGate;
 use std::rc::Rc;

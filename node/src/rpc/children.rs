@@ -1,7 +1,7 @@
 //! RPC handlers for child topics and for adding partitions.
 
 use crate::api::Api;
-use crate::methods::RpcResult;
+use narad_base::methods::RpcResult;
 use narad_schema::client_capnp::node;
 use narad_text::names::parse_topic_name;
 use narad_wire::convert::{read_attach, read_settings, write_attached, write_topic};

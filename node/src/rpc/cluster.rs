@@ -1,8 +1,8 @@
 //! RPC handlers for cluster status and operator commands.
 
 use crate::api::Api;
-use crate::faults::{self, parse_node_id};
-use crate::methods::RpcResult;
+use narad_base::faults::{self, parse_node_id};
+use narad_base::methods::RpcResult;
 use narad_schema::client_capnp::node;
 use narad_wire::client::PlanView;
 use narad_wire::convert::write_loss;

@@ -1,12 +1,12 @@
 //! A shard's Cap'n Proto connections. The shards share a port, and the kernel spreads connections over them.
 
-use crate::accept::{self, AcceptedStream};
 use crate::api::{Api, Frontend};
-use crate::messages::ControlPlaneRequest;
 use crate::shard::Shard;
 use futures::FutureExt;
 use futures::future::LocalBoxFuture;
 use glommio::net::{TcpListener, TcpStream};
+use narad_base::accept::{self, AcceptedStream};
+use narad_base::messages::ControlPlaneRequest;
 use narad_core::access::Principal;
 use narad_wire::rpc::{Endpoint, RpcServer, Suspended, SuspendedRpc, new_shared_client};
 use std::collections::BTreeSet;

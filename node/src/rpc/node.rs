@@ -4,7 +4,8 @@ use super::peer::PeerServer;
 use super::{children, cluster, queues, records, topics, upkeep, users};
 use crate::api::Api;
 use crate::control::calls;
-use crate::methods::{RpcResult, methods};
+use narad_base::methods;
+use narad_base::methods::RpcResult;
 use narad_schema::client_capnp::node;
 use std::rc::Rc;
 

@@ -8,15 +8,16 @@ mod copy_session;
 use crate::api::gate::CallLimiter;
 use crate::api::moves;
 use crate::control::calls::{ControlCalls, control_methods};
-use crate::faults::check_size_limit;
-use crate::messages::{
-    MoveStepRequest, PartitionStat, PeerIdentity, ShardAppendRequest, WalSequencedBatch,
-};
-use crate::methods::{RpcResult, methods};
 use crate::shard::Shard;
 use crate::shard::limits::RECORD_MEMORY_OVERHEAD_BYTES;
 use crate::shard::upkeep::{commands, describe::local_partition_stats};
-use crate::{faults, task};
+use narad_base::faults::check_size_limit;
+use narad_base::messages::{
+    MoveStepRequest, PartitionStat, PeerIdentity, ShardAppendRequest, WalSequencedBatch,
+};
+use narad_base::methods;
+use narad_base::methods::RpcResult;
+use narad_base::{faults, task};
 use narad_core::ids::{CopyId, Epoch, PartitionKey, TopicId, WalId, WalSeq};
 use narad_core::plural::count_with_noun;
 use narad_core::retention::Retention;

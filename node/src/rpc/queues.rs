@@ -1,7 +1,7 @@
 //! RPC handlers for purge, cancel, pause, consumers and jobs.
 
 use crate::api::Api;
-use crate::methods::RpcResult;
+use narad_base::methods::RpcResult;
 use narad_core::ids::{Offset, PartitionIndex};
 use narad_schema::client_capnp::{CancelOutcome as WireOutcome, node};
 use narad_wire::convert::{list_len, write_record};

@@ -5,10 +5,12 @@
 use crate::api::Api;
 use crate::api::records::{ConsumeCallParams, ParsedProduceRequest};
 use crate::consumers::{LeasedRecords, owners::SettleResults};
-use crate::faults;
-use crate::messages::{LeaseRef, LeaseRequest, ReplayBatch, ReplayRange, Settle, SettleAction};
-use crate::methods::RpcResult;
 use crate::shard::placed::ProducedRecordOutcome;
+use narad_base::faults;
+use narad_base::messages::{
+    LeaseRef, LeaseRequest, ReplayBatch, ReplayRange, Settle, SettleAction,
+};
+use narad_base::methods::RpcResult;
 use narad_core::consumers::LeaseHolderHash;
 use narad_core::ids::{Nonce, Offset, PartitionIndex, WallMs};
 use narad_schema::client_capnp::{lease, lease_result, node};

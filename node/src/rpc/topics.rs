@@ -2,9 +2,9 @@
 
 use crate::api::Api;
 use crate::api::topics::ListDetail;
-use crate::faults::{self, parse_node_id};
-use crate::methods::RpcResult;
 use crate::shard::limits::SETTINGS_PER_REQUEST_MAX;
+use narad_base::faults::{self, parse_node_id};
+use narad_base::methods::RpcResult;
 use narad_core::ids::{ClusterId, RecoveryId};
 use narad_core::retention::Retention;
 use narad_schema::client_capnp::node;

@@ -1,7 +1,8 @@
 //! RPC handlers for trim, bug reports and backup.
 
 use crate::api::{Api, backup::NodeBackupInProgress};
-use crate::methods::{RpcResult, methods};
+use narad_base::methods;
+use narad_base::methods::RpcResult;
 use narad_schema::client_capnp::{backup, node};
 
 pub(super) async fn trim(

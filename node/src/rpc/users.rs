@@ -2,7 +2,7 @@
 
 use crate::api::Api;
 use crate::api::users::parse_grants;
-use crate::methods::RpcResult;
+use narad_base::methods::RpcResult;
 use narad_core::access::{Grant, Secret};
 use narad_schema::client_capnp::node;
 use narad_wire::client::NewSecret;
@@ -37,7 +37,7 @@ fn read_secret(password: String, token: bool) -> Result<NewSecret, WireFault> {
         (true, true) => Ok(NewSecret::Token),
         (true, false) => Ok(NewSecret::None),
         (false, false) => Ok(NewSecret::Password(Secret(password))),
-        (false, true) => Err(crate::faults::invalid(
+        (false, true) => Err(narad_base::faults::invalid(
             "a password and a token",
             "choose one",
         )),
@@ -113,7 +113,7 @@ pub(super) async fn set_access_key(
     let params = params.get()?;
     let grants = read_grants(params.get_grants()?)?;
     if !params.get_add() && !grants.is_empty() {
-        return Err(crate::faults::invalid(
+        return Err(narad_base::faults::invalid(
             "grants go only with add",
             "use changeGrants",
         ));

@@ -4,21 +4,23 @@
 
 use super::ServeError;
 use crate::api::relocation::Hosts;
-use crate::config::Config;
-use crate::context::{
+use crate::control::{self, ControlCoreChannels};
+use narad_base::config::Config;
+use narad_base::context::{
     ExecutorRequestSender, MoveLeaseExpiry, NodeContext, PendingSalvage, StoredClusterId,
 };
-use crate::control::{self, ControlCoreChannels};
-use crate::data_dir::{BoundTcpListeners, DataDir};
-use crate::limits;
-use crate::messages::{ControlPlaneRequest, MoverStatusRequest, ShardAdminRequest, ShardRequest};
-use crate::metrics::Metrics;
-use crate::pace::SharedCopyThrottleState;
-use crate::process::cpus::CpuAssignments;
-use crate::process::executors::{self, ExecutorWorkload};
-use crate::process::memlock::MemlockBudget;
-use crate::process::notify;
-use crate::security::TlsAndLoginState;
+use narad_base::data_dir::{BoundTcpListeners, DataDir};
+use narad_base::limits;
+use narad_base::messages::{
+    ControlPlaneRequest, MoverStatusRequest, ShardAdminRequest, ShardRequest,
+};
+use narad_base::metrics::Metrics;
+use narad_base::pace::SharedCopyThrottleState;
+use narad_base::process::cpus::CpuAssignments;
+use narad_base::process::executors::{self, ExecutorWorkload};
+use narad_base::process::memlock::MemlockBudget;
+use narad_base::process::notify;
+use narad_base::security::TlsAndLoginState;
 use narad_core::ids::{NodeIncarnation, ShardIndex};
 use narad_core::meta::MetaState;
 use narad_wire::bulk::{BulkOptions, BulkServer, CopyPath, SessionTable};
@@ -316,7 +318,7 @@ fn start_bulk(
     };
     let metrics = ctx.metrics.access.clone();
     let unproven: narad_wire::bulk::OnUnauthenticated = Arc::new(move |from, why| {
-        crate::security::audit::log_insecure_connection(&metrics, "bulk", from, why)
+        narad_base::security::audit::log_insecure_connection(&metrics, "bulk", from, why)
     });
     let bulk = BulkServer::start_secure(
         listener,
@@ -432,8 +434,10 @@ fn announce_ready(ctx: Arc<NodeContext>, when_ready: fn(&Config)) {
                 // A failed partition does not keep `systemctl start` waiting: the others are served.
                 if block_on(crate::ready::check_startup_finished(&ctx)).is_ok() {
                     if ctx.restored
-                        && let Err(error) =
-                            crate::data_dir::restored::set_restored(&ctx.config.data_dir, false)
+                        && let Err(error) = narad_base::data_dir::restored::set_restored(
+                            &ctx.config.data_dir,
+                            false,
+                        )
                     {
                         tracing::warn!(%error, "the next start counts as a restore again");
                     }

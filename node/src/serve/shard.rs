@@ -3,13 +3,13 @@
 use crate::api::relocation::{self, Arrivals, Hosts};
 use crate::api::{Frontend, redrive};
 use crate::consumers::ConsumeRouter;
-use crate::context::NodeContext;
-use crate::messages::ShardRequest;
 use crate::shard::{ShardError, lifecycle};
 use crate::{http, rpc};
 use futures::FutureExt;
 use futures::channel::oneshot;
 use glommio::net::TcpListener;
+use narad_base::context::NodeContext;
+use narad_base::messages::ShardRequest;
 use narad_core::ids::ShardIndex;
 use std::os::fd::{FromRawFd, IntoRawFd};
 use std::sync::Arc;

@@ -4,8 +4,6 @@
 //! (produce goes to the ingress WAL until ownership is confirmed); a stopping shard takes no new
 //! work, lets running work finish, and closes its logs before its WALs.
 
-use crate::context::NodeContext;
-use crate::messages::ShardRequest;
 use crate::shard::deliver::saving;
 use crate::shard::limits::{CONCURRENT_LEASE_SAVES_MAX, SHARD_SHUTDOWN_TIMEOUT_MS};
 use crate::shard::partition::deadlines;
@@ -14,6 +12,8 @@ use crate::shard::requests;
 use crate::shard::upkeep::{idle_logs, reconcile, retention, scrub, timers, trim};
 use crate::shard::{Shard, ShardError};
 use futures::stream::{self, StreamExt};
+use narad_base::context::NodeContext;
+use narad_base::messages::ShardRequest;
 use narad_core::ids::ShardIndex;
 use narad_storage::Options;
 use narad_wire::rpc::Endpoint;

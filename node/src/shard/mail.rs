@@ -3,9 +3,9 @@
 //! Invariants: requests to one shard keep their order, and a full queue there makes their senders wait. That queue counts
 //! messages, so permits bound the requests in them.
 
-use crate::context::{ExecutorRequestSender, NodeContext};
-use crate::limits::SHARD_CHANNEL_CAPACITY;
-use crate::messages::ShardRequest;
+use narad_base::context::{ExecutorRequestSender, NodeContext};
+use narad_base::limits::SHARD_CHANNEL_CAPACITY;
+use narad_base::messages::ShardRequest;
 use narad_core::ids::ShardIndex;
 use std::sync::Arc;
 use tokio::sync::Semaphore;
@@ -17,7 +17,7 @@ pub(super) fn start_batcher(
 ) -> ExecutorRequestSender<ShardRequest> {
     let (handle, mut queue) = ExecutorRequestSender::channel(SHARD_CHANNEL_CAPACITY);
     // The first request wakes this task, which runs after the tasks that are ready by then.
-    crate::task::spawn("sending to a shard", async move {
+    narad_base::task::spawn("sending to a shard", async move {
         let (mut requests, room) = (Vec::new(), Arc::new(Semaphore::new(SHARD_CHANNEL_CAPACITY)));
         while queue.recv_many(&mut requests, REQUESTS_MAX).await > 0 {
             ctx.metrics.work.messages.inc_by(1);

@@ -1,6 +1,6 @@
 //! A shard's own pointer to the applied metadata. Reading it takes no lock and writes nothing that other threads read.
 //!
-//! Invariants: it is as new as [`NodeContext::applied_metadata`](crate::context::NodeContext::applied_metadata), which
+//! Invariants: it is as new as [`NodeContext::applied_metadata`](narad_base::context::NodeContext::applied_metadata), which
 //! the checks before an append and before its ack need (R10).
 
 use narad_core::meta::MetaState;

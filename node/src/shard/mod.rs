@@ -28,13 +28,13 @@ mod reconcile_queue;
 mod requests;
 pub(crate) mod upkeep;
 
-use crate::boards::ReadinessMark;
-use crate::context::{ExecutorRequestSender, NodeContext};
-use crate::faults;
-use crate::memory::ShardMemory;
-use crate::messages::ShardRequest;
 use limits::{CONCURRENT_LOG_OPENS_MAX, RAFT_PROPOSAL_BATCHING_MS};
 use metadata::{AppliedMetadata, ShardMetadataCache};
+use narad_base::boards::ReadinessMark;
+use narad_base::context::{ExecutorRequestSender, NodeContext};
+use narad_base::faults;
+use narad_base::memory::ShardMemory;
+use narad_base::messages::ShardRequest;
 use narad_core::ids::{CopyId, MonoMs, Nonce, PartitionIndex, PartitionKey, ShardIndex, TopicId};
 use narad_core::manifest::InstallMark;
 use narad_core::meta::{Assignment, MetaState, Topic};
@@ -200,7 +200,7 @@ impl Shard {
         {
             Some(topic) => Ok(topic.clone()),
             None => {
-                Box::pin(crate::lookup::resolve_topic_with_partition(
+                Box::pin(narad_base::lookup::resolve_topic_with_partition(
                     &self.ctx, name, partition,
                 ))
                 .await
@@ -387,7 +387,7 @@ impl Shard {
     /// share one round and one write.
     async fn await_report_tick() {
         glommio::timer::sleep(Duration::from_millis(
-            RAFT_PROPOSAL_BATCHING_MS - crate::clock::mono_ms().0 % RAFT_PROPOSAL_BATCHING_MS,
+            RAFT_PROPOSAL_BATCHING_MS - narad_base::clock::mono_ms().0 % RAFT_PROPOSAL_BATCHING_MS,
         ))
         .await;
     }

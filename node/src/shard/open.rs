@@ -4,13 +4,13 @@
 //! only for an epoch that Raft says never had one, or after a restore; no append to a new log is acknowledged before
 //! Raft knows that the log exists.
 
-use crate::clock::mono_ms;
-use crate::faults;
 use crate::shard::limits::{PARTITION_OPEN_WAIT_MS, RECONCILE_RETRY_MS};
 use crate::shard::partition::Partition;
 use crate::shard::{PartitionOpenState, PartitionSlot, Shard};
-use crate::task;
 use futures::future::Either;
+use narad_base::clock::mono_ms;
+use narad_base::faults;
+use narad_base::task;
 use narad_core::ids::{CopyId, MoveId, PartitionKey};
 use narad_core::leases::Readiness;
 use narad_core::meta::{Assignment, Command, Reply};

@@ -16,16 +16,16 @@ pub(super) mod sessions;
 pub(crate) mod stall;
 pub(super) mod write_rate;
 
-use crate::boards::ReadinessMark;
-use crate::clock::{mono_ms, wall_ms};
-use crate::context::NodeContext;
-use crate::faults;
-use crate::messages::{
-    AppendFailure, PartitionCounters, ReplayBatch, ReplayRange, WalSequencedBatch,
-};
 use crate::shard::reconcile_queue::ReconcileQueue;
 use deadlines::LeaseExpiryTimers;
 use dirty_frontier::UnsavedAckFrontier;
+use narad_base::boards::ReadinessMark;
+use narad_base::clock::{mono_ms, wall_ms};
+use narad_base::context::NodeContext;
+use narad_base::faults;
+use narad_base::messages::{
+    AppendFailure, PartitionCounters, ReplayBatch, ReplayRange, WalSequencedBatch,
+};
 use narad_core::dispatch::is_new_wal_sequence;
 use narad_core::ids::{CopyId, MonoMs, Offset, Origin, PartitionKey, RaftIndex, WalId, WallMs};
 use narad_core::leases::{Backlog, LeaseTable, LeaseUpdateReceiver, OffsetRange};
@@ -50,7 +50,7 @@ use write_rate::RateMeter;
 #[derive(Clone)]
 pub(crate) struct SharedShardHandles {
     /// The topic's counters.
-    pub(crate) flow: Rc<crate::metrics::TopicEventCounts>,
+    pub(crate) flow: Rc<narad_base::metrics::TopicEventCounts>,
     pub(crate) topic: Rc<readiness::TopicSignals>,
     pub(crate) reconcile_queue: Rc<ReconcileQueue>,
     /// Wakes the task that saves the partitions' ack positions to disk.

@@ -3,12 +3,12 @@
 //! Invariants: every call has a deadline; a broken connection is dropped from the pool; a lost
 //! answer is reported as unknown, never as a refusal.
 
-use crate::messages::commands::{QueueCommandOutcome, QueueCommandRequest};
-use crate::messages::{
+use crate::shard::placed::ProducedRecordOutcome;
+use narad_base::messages::commands::{QueueCommandOutcome, QueueCommandRequest};
+use narad_base::messages::{
     DeliveredRecord, LeaseRef, LeaseRequest, PartitionCounters, PartitionStat, ReplayBatch,
     ReplayRange, Settle, SettleAction,
 };
-use crate::shard::placed::ProducedRecordOutcome;
 use narad_core::dedup::AssignedOffset;
 use narad_core::ids::{
     CopyId, Epoch, Nonce, Offset, PartitionIndex, PartitionKey, TopicId, WalId, WalSeq, WallMs,

@@ -1,6 +1,6 @@
 //! Where a produced record has been stored.
 
-use crate::messages::AppendedOffsets;
+use narad_base::messages::AppendedOffsets;
 use narad_core::dedup::AssignedOffset;
 use narad_core::ids::{Offset, PartitionIndex};
 use narad_wire::error::WireFault;

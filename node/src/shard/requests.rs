@@ -3,11 +3,11 @@
 //! Invariants: requests begin in the order of their arrival, since a task runs at once up to its first wait. One that
 //! waits delays no other.
 
-use crate::messages::{MoveStepRequest, ShardAdminRequest, ShardRequest};
 use crate::shard::limits::SHARD_CONCURRENT_REQUESTS_MAX;
 use crate::shard::{Shard, deliver, moves, produce, upkeep};
-use crate::task;
 use futures::future::select;
+use narad_base::messages::{MoveStepRequest, ShardAdminRequest, ShardRequest};
+use narad_base::task;
 use std::collections::VecDeque;
 use std::pin::pin;
 use std::rc::Rc;

@@ -4,8 +4,8 @@
 //! Invariants: evicting an entry only makes its messages wait for their visibility timeout; the oldest are evicted
 //! first.
 
-use crate::clock::mono_ms;
-use crate::messages::{DeliveredRecord, LeaseRef};
+use narad_base::clock::mono_ms;
+use narad_base::messages::{DeliveredRecord, LeaseRef};
 use narad_core::ids::{MonoMs, TopicId, WallMs};
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Mutex, MutexGuard, PoisonError};

@@ -1,8 +1,8 @@
 //! The SQS actions for queues, their attributes and their tags.
 
 use super::{Done, SqsCall};
-use crate::clock::wall_ms;
 use base64::prelude::{BASE64_STANDARD, Engine};
+use narad_base::clock::wall_ms;
 use narad_core::access::Operation;
 use narad_core::ids::TopicName;
 use narad_core::meta::Topic;

@@ -2,9 +2,9 @@
 
 use super::{Done, LeaseRecordsFn, SqsCall, attempts};
 use crate::api::records::ConsumeCallParams;
-use crate::clock::wall_ms;
-use crate::messages::{DeliveredRecord, LeaseRequest, ReplayRange, Settle};
 use crate::shard::sleep_ms;
+use narad_base::clock::wall_ms;
+use narad_base::messages::{DeliveredRecord, LeaseRequest, ReplayRange, Settle};
 use narad_core::access::Operation;
 use narad_core::meta::Topic;
 use narad_sqs::answer::Answer;

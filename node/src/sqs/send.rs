@@ -2,9 +2,9 @@
 
 use super::{Done, SqsCall, error};
 use crate::api::records::ParsedProduceRequest;
-use crate::messages::commands::RecordPosition;
-use crate::metrics::Call as Counted;
 use crate::shard::placed::ProducedRecordOutcome;
+use narad_base::messages::commands::RecordPosition;
+use narad_base::metrics::Call as Counted;
 use narad_core::access::Operation;
 use narad_core::meta::Topic;
 use narad_sqs::answer::Answer;

@@ -2,9 +2,9 @@
 
 use super::receive::{SQS_CONSUMER_NAME, visibility_to_lease_ms, wait_for_lease_expiry};
 use super::{Done, SqsCall, error};
-use crate::clock::wall_ms;
-use crate::messages::{LeaseRef, Settle};
-use crate::metrics::Call as Counted;
+use narad_base::clock::wall_ms;
+use narad_base::messages::{LeaseRef, Settle};
+use narad_base::metrics::Call as Counted;
 use narad_core::access::Operation;
 use narad_core::meta::Topic;
 use narad_sqs::answer::Answer;

@@ -101,14 +101,15 @@ fn every_failpoint_has_its_row() {
         include_str!("../../src/shard/moves/requests.rs"),
         include_str!("../../src/shard/moves/retire.rs"),
     ];
-    let names: std::collections::BTreeSet<_> = quoted(include_str!("../../src/failpoint/steps.rs"))
-        .filter(|text| text.chars().all(|c| c.is_ascii_lowercase() || c == '_'))
-        .chain(
-            shard
-                .into_iter()
-                .flat_map(quoted)
-                .filter(|text| text.starts_with("source_")),
-        )
-        .collect();
+    let names: std::collections::BTreeSet<_> =
+        quoted(include_str!("../../base/src/failpoint/steps.rs"))
+            .filter(|text| text.chars().all(|c| c.is_ascii_lowercase() || c == '_'))
+            .chain(
+                shard
+                    .into_iter()
+                    .flat_map(quoted)
+                    .filter(|text| text.starts_with("source_")),
+            )
+            .collect();
     assert_eq!(names, STEPS.into());
 }

@@ -5,12 +5,12 @@
 use super::limits::{REDRIVE_ACK_RETRY_MAX_MS, REDRIVE_IDLE_PAUSE_MS};
 use crate::api::Api;
 use crate::api::records::ParsedProduceRequest;
-use crate::clock::mono_ms;
 use crate::consumers::owners::SettleResults;
-use crate::faults;
-use crate::messages::{DeliveredRecord, LeaseRef, Settle};
 use crate::shard::placed::ProducedRecordOutcome;
 use crate::shard::sleep_ms;
+use narad_base::clock::mono_ms;
+use narad_base::faults;
+use narad_base::messages::{DeliveredRecord, LeaseRef, Settle};
 use narad_core::ids::PartitionIndex;
 use narad_core::meta::{MetaState, Redrive, Topic};
 use narad_core::record::Record;

@@ -8,10 +8,10 @@ use super::limits::{
     REDRIVE_EMPTY_POLLS_MAX, REDRIVE_HELD_LEASES_MAX, REDRIVE_LEASE_MS, REDRIVE_SKIP_REASONS_MAX,
     UNCERTAIN_EMPTY_POLLS_MAX,
 };
-use crate::clock::mono_ms;
 use crate::consumers::{guard::LeaseGuard, owners};
-use crate::messages::{DeliveredRecord, LeaseRef, Settle};
 use crate::shard::Shard;
+use narad_base::clock::mono_ms;
+use narad_base::messages::{DeliveredRecord, LeaseRef, Settle};
 use narad_core::ids::{MonoMs, Offset, PartitionIndex};
 use narad_core::leases::Block;
 use narad_core::meta::Topic;

@@ -205,7 +205,7 @@ impl InboundMoveDriver {
     pub(super) fn share_early_connection(&self) {
         if let (Some(connecting), Ok(addr)) = (self.connecting.take(), self.source.bulk_addr()) {
             let mover = self.mover.clone();
-            crate::task::spawn("sharing a bulk stream", async move {
+            narad_base::task::spawn("sharing a bulk stream", async move {
                 mover
                     .idle_streams
                     .put(addr, &mut Vec::from_iter(connecting.await));

@@ -7,9 +7,9 @@
 //! Invariants: no damaged frame is staged unless the source has declared it.
 
 use super::InboundMoveDriver;
-use crate::messages::SegmentDamageReport;
 use crate::mover::receive::SegmentCopyError;
 use crate::mover::source::MoveSourceCallError;
+use narad_base::messages::SegmentDamageReport;
 use narad_core::manifest::{Manifest, SegmentId, SegmentState};
 use narad_core::plural::count_with_noun;
 use narad_storage::{StageError, Staging};

@@ -5,10 +5,10 @@
 //! a freeze or a promotion.
 
 use super::{InboundMoveDriver, failed, total_bytes};
-use crate::messages::MoveStepRequest;
 use crate::mover::history::micros_since;
 use crate::mover::limits::REPORTED_BYTES_WAIT_MS;
 use crate::mover::{PartitionMover, report_file};
+use narad_base::messages::MoveStepRequest;
 use narad_core::ids::CopyId;
 use narad_core::manifest::{InstallMark, Manifest, SegmentId};
 use narad_core::moves::tail;

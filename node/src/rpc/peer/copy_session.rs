@@ -1,10 +1,10 @@
 //! RPC handlers for the source's side of a partition copy. Each call goes to the shard of its partition.
 
 use super::PeerServer;
-use crate::faults::parse_node_id;
-use crate::messages::{CopySessionInfo, MoveStepRequest};
-use crate::methods::RpcResult;
-use crate::metrics::{DirectionLabel, MoveDirection};
+use narad_base::faults::parse_node_id;
+use narad_base::messages::{CopySessionInfo, MoveStepRequest};
+use narad_base::methods::RpcResult;
+use narad_base::metrics::{DirectionLabel, MoveDirection};
 use narad_core::ids::{CopyId, Epoch, HandoffId, MoveId};
 use narad_core::leases::LeaseSyncRequest;
 use narad_core::moves::Steer;

@@ -3,15 +3,15 @@
 //!
 //! Invariants: feeders follow the applied metadata and end with their partition.
 
-use crate::clock::wall_ms;
 use crate::shard::Shard;
 use crate::shard::deliver::feeder;
 use crate::shard::limits::{FANOUT_BATCHES_PER_CHILD, FANOUT_BATCHES_PER_SHARD};
 use crate::shard::partition::Partition;
 use crate::shard::partition::feeders::{ChildFeederHandle, ChildFeederProgress};
-use crate::task;
 use futures::FutureExt;
 use futures::future::abortable;
+use narad_base::clock::wall_ms;
+use narad_base::task;
 use narad_core::fanout::{self, Lag};
 use narad_core::ids::{AttachEpoch, TopicId};
 use narad_core::meta::{MetaState, Topic};

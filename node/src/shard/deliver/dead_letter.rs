@@ -4,14 +4,14 @@
 //! the ingress WAL; until then it stays and is not delivered again; a partition has one task for
 //! this, for which no delivery waits.
 
-use crate::clock::{mono_ms, wall_ms};
 use crate::shard::limits::{DEAD_LETTER_BATCH, LOG_SCAN_BATCH_BYTES, RECONCILE_RETRY_MS};
 use crate::shard::partition::Partition;
 use crate::shard::placed::ProducedRecordOutcome;
 use crate::shard::produce::store_accepted_records;
 use crate::shard::{Shard, sleep_ms};
-use crate::task;
 use futures::future::select;
+use narad_base::clock::{mono_ms, wall_ms};
+use narad_base::task;
 use narad_core::features::Feature;
 use narad_core::ids::{MonoMs, Offset};
 use narad_core::leases::{OffsetRange, UnfinishedJob};

@@ -4,9 +4,6 @@
 //! during a freeze, so a capture knows the stream of every record that was sent; an idle feeder
 //! sets no timer.
 
-use crate::clock::wall_ms;
-use crate::faults;
-use crate::metrics::ChildLabel;
 use crate::shard::Shard;
 use crate::shard::limits::{
     DELAYED_FANOUT_CLOCK_CHECK_MS, DELAYED_FANOUT_LINGER_MS, FANOUT_BATCH_BYTES,
@@ -17,6 +14,9 @@ use crate::shard::partition::Partition;
 use crate::shard::partition::feeders::ChildFeederProgress;
 use futures::{StreamExt, future::select, stream};
 use glommio::timer::sleep;
+use narad_base::clock::wall_ms;
+use narad_base::faults;
+use narad_base::metrics::ChildLabel;
 use narad_core::fanout::{self, Cursor, DelaySchedule, PartitionMapping};
 use narad_core::ids::{CopyId, Offset, PartitionKey, StreamId, WallMs};
 use narad_core::meta::AttachedChildTopic;

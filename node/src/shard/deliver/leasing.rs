@@ -5,14 +5,14 @@
 //! empty while records cannot be read; a
 //! record's own due time is read from the log before every lease.
 
-use crate::clock::{mono_ms, wall_ms};
-use crate::faults;
-use crate::messages::{DeliveredRecord, LeaseRef, LeaseRequest};
 use crate::shard::Shard;
 use crate::shard::limits::{DEAD_LETTER_WAIT_MS, DUE_SCAN_BUDGET_MS, RECONCILE_RETRY_MS};
 use crate::shard::partition::Partition;
 use crate::shard::partition::read_failures::unreadable_partition_error;
 use crate::shard::partition::scheduling::due_time_of_record;
+use narad_base::clock::{mono_ms, wall_ms};
+use narad_base::faults;
+use narad_base::messages::{DeliveredRecord, LeaseRef, LeaseRequest};
 use narad_core::ids::{MonoMs, Offset, PartitionKey};
 use narad_core::leases::{LeaseTable, OffsetRange, Readiness};
 use narad_core::meta::Topic;

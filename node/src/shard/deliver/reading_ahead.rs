@@ -11,7 +11,7 @@ use crate::shard::limits::{
 };
 use crate::shard::partition::Partition;
 use crate::shard::partition::scheduling::due_time_of_record;
-use crate::task;
+use narad_base::task;
 use narad_core::ids::{Offset, WallMs};
 use narad_core::routing;
 use narad_storage::{ReadBatch, StorageError};

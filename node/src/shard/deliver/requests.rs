@@ -1,7 +1,7 @@
 //! Serves the consume, settle and replay requests that other shards send to this one.
 
-use crate::messages::{ReplayBatch, ReplayRange, ShardConsumerRequest};
 use crate::shard::Shard;
+use narad_base::messages::{ReplayBatch, ReplayRange, ShardConsumerRequest};
 use narad_core::ids::PartitionKey;
 use narad_core::reclaim::partition_log_was_created;
 use narad_wire::error::WireFault;

@@ -3,14 +3,14 @@
 //! Invariants: a lease is reported as stale only by an up-to-date lease table. A lease of a partition that is arriving
 //! or opening here waits, for a bounded time; after that its caller is told to ask again.
 
-use crate::clock::mono_ms;
-use crate::faults;
-use crate::lookup::read_barrier_with_timeout;
-use crate::messages::{LeaseRef, Settle, SettleAction};
 use crate::shard::Shard;
 use crate::shard::limits::{DEAD_LETTER_WAIT_MS, SETTLE_PARTITION_WAIT_MS};
 use crate::shard::partition::Partition;
 use futures::future::{join_all, select};
+use narad_base::clock::mono_ms;
+use narad_base::faults;
+use narad_base::lookup::read_barrier_with_timeout;
+use narad_base::messages::{LeaseRef, Settle, SettleAction};
 use narad_core::consumers::LeaseHolderHash;
 use narad_core::features::Feature;
 use narad_core::ids::{MonoMs, PartitionKey, TopicId};

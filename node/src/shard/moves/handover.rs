@@ -4,12 +4,12 @@
 //! same history as the staged bytes; it is cut to the log before it is used; the source keeps its
 //! table until its copy is reclaimed, which waits until the target has saved the handover.
 
-use crate::clock::mono_ms;
 use crate::shard::limits::{
     LEASE_HANDOVER_RETRY_MS, LEASE_SYNC_UPDATES_MAX, PEER_CALL_TIMEOUT_MS, SETTLE_PARTITION_WAIT_MS,
 };
 use crate::shard::partition::Partition;
 use crate::shard::{Shard, peers, sleep_ms};
+use narad_base::clock::mono_ms;
 use narad_core::defaults::LEASE_HANDOVER_TIMEOUT_MS;
 use narad_core::features::Feature;
 use narad_core::ids::{CopyId, NodeId, Offset, PartitionKey};
@@ -62,7 +62,7 @@ pub(crate) struct HandoverSource {
 fn no_table(copy: CopyId) -> WireFault {
     let message = format!(
         "this node has no lease table of {} for that call",
-        crate::names::partition_display_name(copy.key)
+        narad_base::names::partition_display_name(copy.key)
     );
     WireFault::new(ErrorCode::Refused, message).hint("go on without it")
 }
@@ -318,7 +318,7 @@ impl Shard {
         };
         let mut table = table.borrow_mut();
         if !table.accept_sync_request(call) {
-            return Err(crate::faults::log_still_opening(copy.key));
+            return Err(narad_base::faults::log_still_opening(copy.key));
         }
         Ok(encode_update(
             &table.next_sync_update(LeaseUpdateReceiver::Target, mono_ms()),

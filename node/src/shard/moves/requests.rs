@@ -1,10 +1,10 @@
 //! Handles a shard's requests from movers, the executors that copy partitions between nodes.
 
-use crate::faults;
-use crate::messages::{LocalPartitionCopyState, MoveStepRequest};
 use crate::shard::Shard;
 use crate::shard::limits::{MOVE_METADATA_WAIT_MS, OWNER_CHANGE_WAIT_MS};
 use crate::shard::partition::Partition;
+use narad_base::faults;
+use narad_base::messages::{LocalPartitionCopyState, MoveStepRequest};
 use narad_core::ids::{CopyId, MoveId, PartitionKey};
 use narad_core::reclaim::{PartitionCopyStatus, classify_partition_copy};
 use narad_storage::layout;
@@ -144,7 +144,7 @@ pub(in crate::shard) async fn dropped_by_failpoint(request: &MoveStepRequest) ->
         }
         _ => return false,
     };
-    crate::failpoint::steps::should_fail_move_source(step, *key).await
+    narad_base::failpoint::steps::should_fail_move_source(step, *key).await
 }
 
 /// Finds this node's copies of a partition. Reads the disk, because the mover installs copies

@@ -6,13 +6,13 @@
 //! damage in those records is set aside instead; an installed copy whose ownership change is unknown is left to the
 //! mover (R3).
 
-use crate::barrier::RaftReadBarrier;
-use crate::failpoint::steps;
-use crate::faults;
 use crate::shard::Shard;
 use crate::shard::limits::{
     LOG_SCAN_BATCH_BYTES, LOG_SCAN_BATCH_RECORDS, PEER_CALL_TIMEOUT_MS, RECONCILE_RETRY_MS,
 };
+use narad_base::barrier::RaftReadBarrier;
+use narad_base::failpoint::steps;
+use narad_base::faults;
 use narad_core::ids::{CopyId, Epoch, Offset, PartitionKey};
 use narad_core::manifest::InstallMark;
 use narad_core::meta::EpochEndCause;
@@ -34,7 +34,7 @@ enum RetireError {
     #[error("its records cannot be put into the ingress WAL yet: {0}")]
     Wal(#[from] narad_storage::AppendError),
     #[error("it cannot be confirmed with the leader: {0}")]
-    Unconfirmed(#[from] crate::messages::ProposeError),
+    Unconfirmed(#[from] narad_base::messages::ProposeError),
     #[error("its new owner could not be asked: {0}")]
     Owner(#[from] WireError),
     #[error("its new owner does not serve yet")]
@@ -371,7 +371,7 @@ impl Shard {
                     "salvage makes no progress",
                     format!(
                         "at {at} of {}",
-                        crate::names::partition_display_name(copy.key)
+                        narad_base::names::partition_display_name(copy.key)
                     ),
                 )));
             }

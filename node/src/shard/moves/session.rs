@@ -4,11 +4,11 @@
 //! them; the bulk channel is given only durable lengths; the session's retention pin lives exactly
 //! as long as the session.
 
-use crate::clock::mono_ms;
-use crate::faults;
-use crate::messages::{CopySessionInfo, FrozenLogSnapshot, ReplySender, SegmentDamageReport};
 use crate::shard::partition::Partition;
 use crate::shard::partition::sessions::{OpenCopySession, PendingFreezeRequest};
+use narad_base::clock::mono_ms;
+use narad_base::faults;
+use narad_base::messages::{CopySessionInfo, FrozenLogSnapshot, ReplySender, SegmentDamageReport};
 use narad_core::features::Feature;
 use narad_core::ids::{Epoch, HandoffId, MoveId, NodeId};
 use narad_core::leases::OffsetRange;

@@ -1,8 +1,8 @@
 //! Diverts new records from a moving partition that is written faster than it can be copied.
 
-use crate::clock::mono_ms;
-use crate::faults;
 use crate::shard::partition::Partition;
+use narad_base::clock::mono_ms;
+use narad_base::faults;
 use narad_core::ids::MoveId;
 use narad_core::moves::Steer;
 use narad_core::routing::live_unmoving_partitions;

@@ -4,11 +4,11 @@
 //! Invariants: a partition has at most one entry, no later than its next deadline; partitions without a lease or a
 //! waiting record cost nothing.
 
-use crate::clock::mono_ms;
 use crate::shard::Shard;
 use crate::shard::partition::Partition;
 use crate::shard::partition::stall::ProcessStallDetector;
 use futures::future::select;
+use narad_base::clock::mono_ms;
 use narad_core::ids::{MonoMs, PartitionKey};
 use std::cell::RefCell;
 use std::collections::BTreeSet;

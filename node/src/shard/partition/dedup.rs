@@ -5,16 +5,16 @@
 
 mod until_done;
 
-use crate::faults;
-use crate::messages::{AppendFailure, AppendedOffsets};
 use crate::shard::limits::{
     DEDUP_EXPIRY_BATCH, DEDUP_LOAD_WAIT_MS, DELAY_AND_DEDUP_MEMORY_PERCENT,
     LEASE_HANDOVER_RETRY_MS, LOG_SCAN_BATCH_BYTES, LOG_SCAN_BATCH_RECORDS, RECONCILE_RETRY_MS,
 };
 use crate::shard::partition::Partition;
 use crate::shard::sleep_ms;
-use crate::task;
 use futures::future::select;
+use narad_base::faults;
+use narad_base::messages::{AppendFailure, AppendedOffsets};
+use narad_base::task;
 use narad_core::dedup::{
     AdmitError, AdmittedBatch, AssignedOffset, DedupScope, DedupTable, EXPIRY_GRACE_MS,
     TimestampedIdHash,
@@ -210,7 +210,7 @@ impl Partition {
         batch: &Batch,
     ) -> Result<(Vec<AssignedOffset>, AdmittedBatch), AppendFailure> {
         let elsewhere = |fault| AppendFailure::reroutable(fault, batch.to_records());
-        let until = crate::clock::mono_ms().plus_ms(DEDUP_LOAD_WAIT_MS);
+        let until = narad_base::clock::mono_ms().plus_ms(DEDUP_LOAD_WAIT_MS);
         loop {
             let changed = self.ids.changed.notified();
             self.check_append_allowed().map_err(elsewhere)?;
@@ -230,7 +230,7 @@ impl Partition {
                 .min()
                 .unwrap_or_default();
             let since = DedupTable::window_start(oldest, self.window_ms());
-            let left_ms = until.since(crate::clock::mono_ms());
+            let left_ms = until.since(narad_base::clock::mono_ms());
             if !self.knows_ids(rule, since) {
                 self.load_ids(since);
                 if rule.is_until_done && self.ids.is_too_large.get() {

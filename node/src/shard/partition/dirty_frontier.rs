@@ -3,7 +3,7 @@
 //! Invariants: the gauge `unwritten_frontiers` counts exactly those partitions, even if one is
 //! closed before its flush.
 
-use crate::context::NodeContext;
+use narad_base::context::NodeContext;
 use std::cell::Cell;
 use std::sync::Arc;
 use std::time::Instant;

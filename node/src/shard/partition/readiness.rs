@@ -5,10 +5,10 @@
 //!
 //! Invariants: new records are published before their produce is answered (J11).
 
-use crate::boards::TopicBoard;
-use crate::clock::mono_ms;
 use crate::shard::Shard;
 use crate::shard::partition::Partition;
+use narad_base::boards::TopicBoard;
+use narad_base::clock::mono_ms;
 use narad_core::ids::MonoMs;
 use narad_core::leases::Readiness;
 use std::sync::Arc;

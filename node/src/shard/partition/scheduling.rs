@@ -3,12 +3,12 @@
 //! Times are noted when their records are appended. After a loss of delivery state they are found again when a consumer
 //! meets the first such record. Either way this only saves reads: `leasing` checks every record before its lease.
 
-use crate::delays::DelayedRecordsLimitCause;
 use crate::shard::limits::{
     DELAY_AND_DEDUP_MEMORY_PERCENT, DUE_SCAN_RECORDS, LOG_SCAN_BATCH_BYTES, RETENTION_TICK_MS,
 };
 use crate::shard::partition::Partition;
-use crate::task;
+use narad_base::delays::DelayedRecordsLimitCause;
+use narad_base::task;
 use narad_core::budget::{MemoryShareUsage, MemoryShares};
 use narad_core::defaults::DELAYED_RECORDS_MAX;
 use narad_core::ids::{Offset, WallMs};
@@ -17,7 +17,7 @@ use narad_sqs::message::sent_at;
 use narad_storage::{Batch, ReadBatch, StoredRecord};
 use std::rc::Rc;
 
-const _: () = assert!(RETENTION_TICK_MS < crate::delays::LIMIT_REACHED_TTL_MS);
+const _: () = assert!(RETENTION_TICK_MS < narad_base::delays::LIMIT_REACHED_TTL_MS);
 
 /// The time before which a record must not be delivered, if it is delayed.
 pub(in crate::shard) fn due_time_of_record(

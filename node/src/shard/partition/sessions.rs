@@ -1,6 +1,6 @@
 //! The state of a partition's copy session, which `moves::session` drives.
 
-use crate::messages::{FrozenLogSnapshot, ReplySender};
+use narad_base::messages::{FrozenLogSnapshot, ReplySender};
 use narad_core::ids::{HandoffId, MoveId};
 use narad_core::manifest::SegmentState;
 use narad_storage::Pin;

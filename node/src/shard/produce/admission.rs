@@ -3,8 +3,8 @@
 use super::call::{PendingProduce, ValidatedRecords};
 use super::request::{ParsedProduceRequest, ProduceCallOptions, ProduceRecords};
 use super::{extras, timestamps};
-use crate::faults;
 use crate::shard::Shard;
+use narad_base::faults;
 use narad_core::ids::WallMs;
 use narad_core::leases::ClockSnapshot;
 use narad_core::meta::{MetaState, Topic};

@@ -1,9 +1,9 @@
 //! Appends to a partition of this node, on whichever shard has it.
 
-use crate::faults;
-use crate::messages::{AppendFailure, AppendedOffsets, ShardAppendRequest};
 use crate::shard::Shard;
 use crate::shard::limits::APPEND_SPLIT_BYTES;
+use narad_base::faults;
+use narad_base::messages::{AppendFailure, AppendedOffsets, ShardAppendRequest};
 use narad_core::ids::PartitionKey;
 use narad_storage::Batch;
 use narad_wire::limits::BATCH_MAX_RECORDS;

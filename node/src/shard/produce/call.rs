@@ -5,11 +5,11 @@
 //! also after a cancellation.
 
 use super::request::ProduceCallOptions;
-use crate::fair_scheduling::UnsyncedBytesGuard;
-use crate::faults;
-use crate::metrics::ProduceOutcome;
 use crate::shard::Shard;
 use crate::shard::placed::ProducedRecordOutcome;
+use narad_base::fair_scheduling::UnsyncedBytesGuard;
+use narad_base::faults;
+use narad_base::metrics::ProduceOutcome;
 use narad_core::meta::Topic;
 use narad_storage::Batch;
 use narad_wire::error::WireFault;

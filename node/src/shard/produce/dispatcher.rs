@@ -6,14 +6,14 @@
 
 mod send;
 
-use crate::clock::mono_ms;
 use crate::shard::Shard;
 use crate::shard::limits::{
     WAL_APPEND_TIMESTAMPS_KEPT, WAL_CHECKPOINT_MS, WAL_DISPATCH_CACHE_BYTES, WAL_DISPATCH_IDLE_MS,
     WAL_DISPATCH_READ_BYTES,
 };
-use crate::task;
 use futures::FutureExt;
+use narad_base::clock::mono_ms;
+use narad_base::task;
 use narad_core::dispatch::{DispatchEffect, DispatchInput, WalDispatchMachine, WalRecordSummary};
 use narad_core::ids::{MonoMs, NodeId, PartitionIndex, PartitionKey, WalSeq};
 use narad_storage::{Record, Wal, WalEntry};

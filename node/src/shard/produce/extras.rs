@@ -3,13 +3,13 @@
 //! Invariants: no such record is stored before the metadata allows it; a delay is turned into a time by a trusted
 //! clock, so none is ever stored; a refusal concerns one record.
 
-use crate::clock::{mono_ms, wall_ms};
-use crate::delays::DelayedRecordsLimitCause;
-use crate::faults::refusal;
-use crate::lookup::require_cluster_feature;
 use crate::shard::limits::{CLOCK_VERIFICATION_WAIT_MS, PEER_CALL_TIMEOUT_MS, RECONCILE_RETRY_MS};
 use crate::shard::{Shard, peers, sleep_ms};
-use crate::task;
+use narad_base::clock::{mono_ms, wall_ms};
+use narad_base::delays::DelayedRecordsLimitCause;
+use narad_base::faults::refusal;
+use narad_base::lookup::require_cluster_feature;
+use narad_base::task;
 use narad_core::features::Feature;
 use narad_core::ids::PartitionKey;
 use narad_core::leases::ClockSnapshot;

@@ -2,10 +2,10 @@
 //!
 //! Invariants: records that are accepted meanwhile are not waited for, but a rerouted one is, under its new sequence.
 
-use crate::clock::mono_ms;
-use crate::faults;
 use crate::shard::limits::{WAL_DISPATCH_READ_BYTES, WAL_DRAIN_POLL_MS, WAL_DRAIN_TIMEOUT_MS};
 use crate::shard::{Shard, sleep_ms};
+use narad_base::clock::mono_ms;
+use narad_base::faults;
 use narad_core::dispatch::RECORDS_PER_WAL_READ;
 use narad_core::ids::{MonoMs, PartitionIndex, TopicId, WalSeq};
 use narad_storage::{StorageError, Wal, WalEntry};

@@ -7,15 +7,15 @@
 use super::append::split_by_size;
 use super::call::PendingProduce;
 use super::request::ProduceCallOptions;
-use crate::clock::mono_ms;
-use crate::faults;
-use crate::messages::ShardHeartbeatSummary;
 use crate::shard::Shard;
 use crate::shard::limits::{
     FORWARD_HOPS_MAX, PEER_APPEND_TIMEOUT_MS, PRODUCE_FORWARD_ATTEMPTS_MAX,
 };
 use crate::shard::peers;
 use crate::shard::placed::ProducedRecordOutcome;
+use narad_base::clock::mono_ms;
+use narad_base::faults;
+use narad_base::messages::ShardHeartbeatSummary;
 use narad_core::ids::{PartitionIndex, WalSeq};
 use narad_core::meta::{Member, Topic};
 use narad_core::plural::count_with_noun;

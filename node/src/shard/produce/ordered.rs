@@ -7,9 +7,6 @@ use super::admission::RecordValidator;
 use super::append::{append_to_local_partition, split_by_size};
 use super::call::PendingProduce;
 use super::request::ProduceCallOptions;
-use crate::clock::mono_ms;
-use crate::faults::{self, refusal};
-use crate::messages::AppendFailure;
 use crate::shard::limits::{
     ORDERED_PRODUCE_RETRY_MS, ORDERED_PRODUCE_TIMEOUT_MS, PEER_APPEND_TIMEOUT_MS,
 };
@@ -18,6 +15,9 @@ use crate::shard::placed::ProducedRecordOutcome;
 use crate::shard::produce::ingress::error_proves_nothing_stored;
 use crate::shard::{Shard, sleep_ms};
 use futures::future::{join_all, select};
+use narad_base::clock::mono_ms;
+use narad_base::faults::{self, refusal};
+use narad_base::messages::AppendFailure;
 use narad_core::ids::{PartitionIndex, PartitionKey};
 use narad_core::meta::{Member, Refusal, Topic};
 use narad_core::record::{Record, Sender};

@@ -7,8 +7,6 @@
 use super::append::{append_to_local_partition, split_by_size};
 use super::call::PendingProduce;
 use super::ingress;
-use crate::clock::mono_ms;
-use crate::messages::AppendedOffsets;
 use crate::shard::limits::{
     PEER_APPEND_TIMEOUT_MS, PEER_CALL_TIMEOUT_MS, RELAY_TO_OWNER_TIMEOUT_MS,
     WAL_DRAIN_BEFORE_RELAY_MS,
@@ -16,8 +14,10 @@ use crate::shard::limits::{
 use crate::shard::partition::dedup::DEDUP_MEMORY_FULL_DETAIL;
 use crate::shard::placed::ProducedRecordOutcome;
 use crate::shard::{Shard, peers, sleep_ms};
-use crate::{faults, task};
 use futures::future::{Either, select};
+use narad_base::clock::mono_ms;
+use narad_base::messages::AppendedOffsets;
+use narad_base::{faults, task};
 use narad_core::features::Feature;
 use narad_core::ids::PartitionKey;
 use narad_core::meta::Member;

@@ -1,8 +1,8 @@
 //! A produce request, parsed and copied out of its network message.
 
-use crate::clock::wall_ms;
-use crate::faults::check_size_limit;
 use crate::shard::limits::RECORD_MEMORY_OVERHEAD_BYTES;
+use narad_base::clock::wall_ms;
+use narad_base::faults::check_size_limit;
 use narad_core::ids::{PartitionIndex, WallMs};
 use narad_core::record::{Fields, Sender};
 use narad_storage::{Batch, Record, RecordRef};

@@ -3,8 +3,8 @@
 //! Invariants: an accepted record has a plausible time. A time in the wrong unit would mislead a
 //! replay by time, and also retention on an owner of release 0.1.0.
 
-use crate::faults;
 use crate::shard::limits::TIME_AHEAD_MAX_MS;
+use narad_base::faults;
 use narad_core::ids::WallMs;
 use narad_core::meta::TopicSettings;
 use narad_wire::error::WireFault;

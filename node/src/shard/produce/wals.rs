@@ -4,10 +4,10 @@
 //! stopped takes no records until it is recovered, which happens while the node runs; a WAL is
 //! never open twice.
 
-use crate::context::NodeContext;
 use crate::shard::limits::WAL_RECOVERY_INTERVAL_MS;
 use crate::shard::produce::dispatcher::IngressWalDispatcher;
 use crate::shard::{Shard, ShardError};
+use narad_base::context::NodeContext;
 use narad_core::defaults::WAL_DISK_MAX_PERCENT;
 use narad_core::ids::{MonoMs, NodeId, ShardIndex, WalSeq};
 use narad_storage::{StorageError, Wal, WalOptions};

@@ -1,9 +1,9 @@
 //! A shard's part in a backup. While the backup runs, no segment of its logs is deleted and no copy session opens.
 
-use crate::faults;
-use crate::messages::{BackupLogPin, ReplySender, SegmentFileList};
 use crate::shard::Shard;
 use crate::shard::partition::Partition;
+use narad_base::faults;
+use narad_base::messages::{BackupLogPin, ReplySender, SegmentFileList};
 use narad_core::ids::Offset;
 use narad_core::reclaim::partition_log_was_created;
 use narad_wire::error::{ErrorCode, WireFault};

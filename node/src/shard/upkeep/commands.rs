@@ -4,19 +4,19 @@
 //! before its partition is listed. A partition that moves away before the save is not listed either: its records are
 //! counted, and the command continues at the next owner.
 
-use crate::clock::mono_ms;
-use crate::context::NodeContext;
-use crate::messages::ShardAdminRequest;
-use crate::messages::commands::{
-    ConsumerLeaseSummary, LISTED_JOBS_MAX, QueueCommand, QueueCommandOutcome, QueueCommandRequest,
-    RecordPosition,
-};
 use crate::shard::Shard;
 use crate::shard::limits::{COMMAND_METADATA_WAIT_MS, CONCURRENT_LEASE_SAVES_MAX};
 use crate::shard::partition::Partition;
-use crate::{faults, names};
 use futures::future::join_all;
 use futures::stream::{self, StreamExt};
+use narad_base::clock::mono_ms;
+use narad_base::context::NodeContext;
+use narad_base::messages::ShardAdminRequest;
+use narad_base::messages::commands::{
+    ConsumerLeaseSummary, LISTED_JOBS_MAX, QueueCommand, QueueCommandOutcome, QueueCommandRequest,
+    RecordPosition,
+};
+use narad_base::{faults, names};
 use narad_core::ids::{Epoch, Offset, PartitionIndex, PartitionKey, TopicId};
 use narad_core::leases::{GiveBackError, JobState, OffsetRange};
 use narad_wire::error::{ErrorCode, WireFault};

@@ -3,16 +3,16 @@
 //! Invariants: a removed record was stored before a read barrier, the children and settings that allow its removal
 //! were read after that barrier, and its ack is saved. A cluster's first compaction follows an entry in Raft.
 
-use crate::barrier::RaftReadBarrier;
-use crate::clock::mono_ms;
-use crate::lookup::read_barrier_with_timeout;
 use crate::shard::limits::{
     COMPACTION_RETRY_MS, CONCURRENT_LOG_TRIMS_MAX, DELETE_ACKED_TICK_MS, DUE_SCAN_RECORDS,
     LEASE_SAVES_BEFORE_COMPACTION_MAX, LOG_SCAN_BATCH_BYTES,
 };
 use crate::shard::partition::Partition;
 use crate::shard::{Shard, sleep_ms};
-use crate::task;
+use narad_base::barrier::RaftReadBarrier;
+use narad_base::clock::mono_ms;
+use narad_base::lookup::read_barrier_with_timeout;
+use narad_base::task;
 use narad_core::compaction::{CompactionPlanner, PlanningContext, SegmentUsage};
 use narad_core::features::Feature;
 use narad_core::ids::{CopyId, MonoMs, Offset};
@@ -213,7 +213,7 @@ impl Shard {
                 .ctx
                 .propose_metadata_command(Command::AllowCompaction)
                 .await
-            && crate::faults::refusal::applied_index_or_fault(reply).is_ok()
+            && narad_base::faults::refusal::applied_index_or_fault(reply).is_ok()
         {
             tracing::info!(
                 "segments may be compacted from now on; releases before 0.12.0 cannot join any more"

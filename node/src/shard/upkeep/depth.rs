@@ -1,11 +1,11 @@
 //! Computes a shard's part of each topic's metrics, and the age of its oldest records. The work happens only on
 //! request.
 
-use crate::clock::wall_ms;
-use crate::metrics::PartitionDepth;
 use crate::shard::Shard;
 use crate::shard::partition::Partition;
 use crate::shard::partition::scheduling::due_time_of_record;
+use narad_base::clock::wall_ms;
+use narad_base::metrics::PartitionDepth;
 use narad_core::ids::{Offset, TopicId};
 use narad_core::retention::Retention;
 use narad_wire::client::PartitionView;

@@ -3,12 +3,12 @@
 //! Invariants: owners are asked at the same time, with a short deadline; counters that an owner does not
 //! report are marked as unknown.
 
-use crate::context::NodeContext;
-use crate::messages::{PartitionStat, ShardAdminRequest};
 use crate::shard::Shard;
 use crate::shard::limits::PEER_STATS_TIMEOUT_MS;
 use crate::shard::peers;
 use futures::future::join_all;
+use narad_base::context::NodeContext;
+use narad_base::messages::{PartitionStat, ShardAdminRequest};
 use narad_core::fanout::Lag;
 use narad_core::ids::{CopyId, Epoch, NodeId, PartitionIndex, PartitionKey, TopicId};
 use narad_core::meta::{MetaState, Topic};

@@ -3,9 +3,9 @@
 //! Invariants: readiness, metrics, heartbeats and descriptions share one definition of "failed". It
 //! is derived from the current state, so a failure ends when its cause does.
 
-use crate::clock::mono_ms;
-use crate::messages::PartitionStat;
 use crate::shard::{PartitionOpenState, PartitionSlot, Shard};
+use narad_base::clock::mono_ms;
+use narad_base::messages::PartitionStat;
 use narad_core::ids::{CopyId, PartitionKey, TopicId};
 use narad_core::reclaim::partition_log_was_created;
 use narad_core::retention::Retention;

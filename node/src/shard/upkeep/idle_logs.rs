@@ -39,7 +39,7 @@ pub(crate) async fn release_idle_log_resources(shard: Rc<Shard>) {
 pub(crate) async fn limit_open_files(shard: Rc<Shard>) {
     let shards = u64::from(shard.ctx.config.shards).max(1);
     // Logs get half of the open file limit. The other half is for connections, partition moves and Raft.
-    let most = crate::process::files::open_file_limit() / (2 * shards);
+    let most = narad_base::process::files::open_file_limit() / (2 * shards);
     let mut before: BTreeMap<CopyId, u64> = BTreeMap::new();
     loop {
         narad_storage::more_open_files_than(most).await;

@@ -21,9 +21,9 @@ pub(super) mod scrub;
 pub(super) mod timers;
 pub(super) mod trim;
 
-use crate::messages::ShardAdminRequest;
 use crate::shard::Shard;
 use crate::shard::reconcile_queue::ReconcileQueue;
+use narad_base::messages::ShardAdminRequest;
 use narad_core::ids::TopicId;
 use std::cell::{Cell, RefCell};
 use std::collections::HashMap;
@@ -37,7 +37,7 @@ pub(super) struct ShardMaintenanceState {
     /// The number of backups that are copying this shard's lease journals.
     pub(super) journal_pins: Cell<u32>,
     /// Each topic's counts since the metrics were last read.
-    pub(super) flows: RefCell<HashMap<TopicId, Rc<crate::metrics::TopicEventCounts>>>,
+    pub(super) flows: RefCell<HashMap<TopicId, Rc<narad_base::metrics::TopicEventCounts>>>,
     /// The shard has tried to open every owned log since startup.
     pub(super) started: Cell<bool>,
     pub(super) reconcile_queue: Rc<ReconcileQueue>,

@@ -4,12 +4,12 @@
 //! it. An owner that is cut off may not know that the retention was raised. Retention deletes whole segments, unless the
 //! disk is too full for the appends that would let the first one go.
 
-use crate::barrier::RaftReadBarrier;
-use crate::lookup::read_barrier_with_timeout;
-use crate::messages::PartitionSize;
 use crate::shard::limits::RETENTION_TICK_MS;
 use crate::shard::partition::Partition;
 use crate::shard::{Shard, sleep_ms};
+use narad_base::barrier::RaftReadBarrier;
+use narad_base::lookup::read_barrier_with_timeout;
+use narad_base::messages::PartitionSize;
 use narad_core::features::Feature;
 use narad_core::ids::{CopyId, Offset, WallMs};
 use narad_core::meta::Topic;

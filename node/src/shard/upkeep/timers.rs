@@ -12,7 +12,7 @@ pub(crate) async fn run_move_source_timers(shard: Rc<Shard>) {
             .deliver
             .deadlines
             .stalls
-            .observe(crate::clock::mono_ms());
+            .observe(narad_base::clock::mono_ms());
         sleep_ms(MOVE_SOURCE_TICK_MS).await;
         shard.follow_wall_clock();
         if tick == 0 {

@@ -3,14 +3,14 @@
 //! Invariants: records that a child lacks stay, however full the disk is; what is deleted was stored before a read
 //! barrier, and the children and settings that allow it were read after that barrier.
 
-use crate::barrier::RaftReadBarrier;
-use crate::clock::mono_ms;
-use crate::faults;
-use crate::lookup::{read_barrier_before_delete, read_barrier_with_timeout};
 use crate::shard::limits::{CONCURRENT_LOG_TRIMS_MAX, DELETE_ACKED_TICK_MS};
 use crate::shard::partition::Partition;
 use crate::shard::{Shard, sleep_ms};
-use crate::task;
+use narad_base::barrier::RaftReadBarrier;
+use narad_base::clock::mono_ms;
+use narad_base::faults;
+use narad_base::lookup::{read_barrier_before_delete, read_barrier_with_timeout};
+use narad_base::task;
 use narad_core::ids::{CopyId, MonoMs, Offset, TopicId};
 use narad_core::meta::Topic;
 use narad_core::retention::{deletable_end_offset, should_delete_acked_now};

@@ -4,14 +4,14 @@
 //! under the checks of an append.
 
 use super::{DEDUP_MEMORY_FULL_DETAIL, hashed, id_of};
-use crate::clock::mono_ms;
 use crate::shard::limits::{
     DEDUP_EXPIRY_BATCH, DEDUP_LOAD_MEMORY_PERCENT, DEDUP_LOAD_RETRY_MS,
     DELAY_AND_DEDUP_MEMORY_PERCENT, LOG_SCAN_BATCH_BYTES, LOG_SCAN_BATCH_RECORDS,
 };
 use crate::shard::partition::{InFlight, Partition};
 use crate::shard::sleep_ms;
-use crate::{faults, names};
+use narad_base::clock::mono_ms;
+use narad_base::{faults, names};
 use narad_core::dedup::{AdmitError, AdmittedBatch, AssignedOffset, DedupTable, TimestampedIdHash};
 use narad_core::ids::{Offset, WallMs};
 use narad_core::leases::{JobState, OffsetRange, UnfinishedJob};

@@ -4,12 +4,12 @@
 //! answer and an unreachable owner all lead to a retry, whose duplicates the owner recognises by
 //! WAL and sequence.
 
-use crate::faults;
-use crate::messages::{ShardAppendRequest, WalSequencedBatch};
 use crate::shard::Shard;
 use crate::shard::limits::PEER_APPEND_TIMEOUT_MS;
 use crate::shard::peers;
 use crate::shard::produce::dispatcher::IngressWalDispatcher;
+use narad_base::faults;
+use narad_base::messages::{ShardAppendRequest, WalSequencedBatch};
 use narad_core::dispatch::SendOutcome;
 use narad_core::ids::{CopyId, Epoch, NodeId, Offset, PartitionKey, WalId, WalSeq};
 use narad_storage::{Record, RecordRef};

@@ -1,0 +1,251 @@
+//! New connections: the accept loop, the TLS handshake, and the bounds for unauthenticated clients.
+//!
+//! Where TLS or a login is required, a client is unauthenticated (a "stranger") until it has completed them. A client
+//! that exceeds its share of connections is treated the same. Such connections have a small byte limit and a short
+//! deadline, and the oldest is closed when there are too many.
+
+mod send_batching;
+
+use crate::caller::Caller;
+use crate::context::NodeContext;
+use crate::fair_scheduling::{ConnectionReadCredit, CreditLimitedSocket, throttled_tls_handshake};
+use crate::memory::{ConnectionMemorySlot, ShardMemory};
+use crate::security::audit;
+use crate::task;
+use futures::future::select;
+use futures::{AsyncRead, AsyncWrite, AsyncWriteExt};
+use glommio::net::{TcpListener, TcpStream};
+use glommio::timer::sleep;
+use narad_core::access::Principal;
+use narad_wire::error::WireError;
+use narad_wire::rpc::ConnectionState;
+use narad_wire::runtime::Socket;
+use narad_wire::tls::{Stream, rustls, starts_handshake};
+use send_batching::BatchedSocket;
+use std::cell::RefCell;
+use std::collections::VecDeque;
+use std::net::SocketAddr;
+use std::os::fd::{FromRawFd, IntoRawFd, OwnedFd, RawFd};
+use std::pin::pin;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::oneshot;
+
+/// Pause after a failed accept, which usually means that descriptors are used up.
+const PAUSE: Duration = Duration::from_millis(50);
+/// Most unauthenticated connections per executor, so that they cannot crowd out authenticated ones.
+const STRANGERS_MAX: usize = 512;
+/// Timeout for the TLS handshake and login. It allows for a full password-hashing queue.
+const STRANGER_TIME: Duration = Duration::from_secs(10);
+/// Most message bytes that a client may send before it logs in.
+const STRANGER_BYTES: usize = 64 << 10;
+/// How long input is discarded before a close. Unread input would reset the connection and could lose the answer.
+const LINGER: Duration = Duration::from_millis(500);
+
+/// The stream of an accepted connection, after the TLS handshake if there is one.
+pub type AcceptedStream = Stream<CreditLimitedSocket<BatchedSocket<Socket>>>;
+
+thread_local! {
+    /// The unauthenticated connections, oldest first. Dropping an entry expires its login deadline.
+    static STRANGERS: RefCell<VecDeque<(ConnectionState, oneshot::Sender<()>)>> = RefCell::default();
+}
+
+/// Serves each connection in a task of its own, until this future is dropped.
+pub async fn accept_loop<F: Future<Output = ()> + 'static>(
+    listener: TcpListener,
+    serve: impl Fn(TcpStream) -> F,
+) {
+    let mut refused = 0u64;
+    loop {
+        match narad_wire::runtime::wakers::bounded(listener.accept()).await {
+            Ok(stream) if crate::process::files::is_in_descriptor_reserve(&stream) => {
+                refused += 1;
+                if refused.is_power_of_two() {
+                    tracing::warn!(
+                        refused,
+                        "connections are refused near the limit of open files; raise LimitNOFILE (ulimit -n)"
+                    );
+                }
+            }
+            Ok(stream) => task::spawn("a connection", serve(stream)),
+            Err(error) => {
+                tracing::warn!(%error, "a connection could not be accepted");
+                glommio::timer::sleep(PAUSE).await;
+            }
+        }
+    }
+}
+
+/// Runs a client connection on a shard. Closes it if the client does not authenticate in time, or the shard evicts it.
+pub async fn run_client_connection(
+    ctx: &Arc<NodeContext>,
+    seat: &ConnectionMemorySlot,
+    from: SocketAddr,
+    connection: impl Future<Output = ()>,
+) {
+    let anybody = Caller {
+        from,
+        encrypted: false,
+        who: Principal::Nobody,
+    };
+    let is_admitted = ctx.security.tls.is_none()
+        && ShardMemory::for_current_shard(ctx)
+            .charge_connection_to_caller(ctx, seat, &anybody)
+            .is_ok();
+    select(
+        pin!(with_login_deadline(!is_admitted, &seat.line, connection)),
+        pin!(seat.closing.notified()),
+    )
+    .await;
+}
+
+/// Admits a connection whose certificate is enough, or that needs none. Others wait for their login.
+pub fn admit_if_authenticated(
+    ctx: &Arc<NodeContext>,
+    seat: &ConnectionMemorySlot,
+    caller: &Caller,
+) {
+    if !seat.is_admitted() && caller.is_authenticated(ctx) {
+        // Over the connection limit, the client keeps the unauthenticated limits, and its calls fail with the reason.
+        let _ = ShardMemory::for_current_shard(ctx).charge_connection_to_caller(ctx, seat, caller);
+    }
+}
+
+/// Runs a connection, and closes it if the client does not authenticate in time. The client counts as authenticated
+/// once the byte allowance of `line` is lifted.
+pub async fn with_login_deadline(
+    is_stranger: bool,
+    line: &ConnectionState,
+    connection: impl Future<Output = ()>,
+) {
+    if !is_stranger {
+        return connection.await;
+    }
+    line.set_unauthenticated_byte_limit(Some(STRANGER_BYTES));
+    let (place, evicted) = oneshot::channel();
+    STRANGERS.with_borrow_mut(|all| {
+        all.retain(|(line, place)| {
+            line.unauthenticated_bytes_left().is_some() && !place.is_closed()
+        });
+        if all.len() >= STRANGERS_MAX {
+            all.pop_front();
+        }
+        all.push_back((line.clone(), place));
+    });
+    let cut = async {
+        select(evicted, pin!(sleep(STRANGER_TIME))).await;
+        if line.unauthenticated_bytes_left().is_none() {
+            std::future::pending::<()>().await;
+        }
+    };
+    select(pin!(connection), pin!(cut)).await;
+}
+
+/// Performs the TLS handshake if the client starts one. Returns `None` if the connection has ended.
+pub async fn negotiate_tls(
+    ctx: &NodeContext,
+    port: &'static str,
+    stream: TcpStream,
+    credit: Rc<ConnectionReadCredit>,
+) -> Option<(AcceptedStream, Caller)> {
+    let from = stream.peer_addr().ok()?;
+    let tls = ctx.security.tls.as_deref();
+    let hello = tls.is_some() && starts_handshake(&stream).await.ok()?;
+    let (socket, begin_batching) = BatchedSocket::new(Socket::tuned(stream).ok()?);
+    let socket = CreditLimitedSocket(socket, credit);
+    let stream = match tls {
+        None => Stream::Clear(socket),
+        Some(_) if !hello => {
+            audit::log_insecure_connection(&ctx.metrics.access, port, from, None);
+            Stream::Clear(socket)
+        }
+        // Boxed, so that connections in clear text do not pay for the TLS state.
+        Some(tls) => match throttled_tls_handshake(Box::pin(Stream::accept(tls, socket))).await {
+            Ok(stream) => stream,
+            Err((why, socket)) => {
+                audit::log_insecure_connection(&ctx.metrics.access, port, from, Some(why));
+                close_gracefully(socket).await;
+                return None;
+            }
+        },
+    };
+    begin_batching();
+    let caller = Caller {
+        from,
+        encrypted: hello,
+        who: stream.peer().unwrap_or_default(),
+    };
+    Some((stream, caller))
+}
+
+/// Builds the stream of a connection that has moved here from another shard. Returns it with its descriptor.
+pub async fn resume_stream(
+    ctx: &NodeContext,
+    socket: OwnedFd,
+    session: Option<rustls::Connection>,
+    credit: Rc<ConnectionReadCredit>,
+) -> std::io::Result<(AcceptedStream, RawFd)> {
+    let descriptor = socket.into_raw_fd();
+    // SAFETY: the descriptor is a connected socket, and its owner has just given it up.
+    let stream = unsafe { TcpStream::from_raw_fd(descriptor) };
+    let (socket, begin_batching) = BatchedSocket::new(Socket::tuned(stream)?);
+    let socket = CreditLimitedSocket(socket, credit);
+    let stream = match session.zip(ctx.security.tls.as_deref()) {
+        None => Stream::Clear(socket),
+        Some((session, tls)) => Box::pin(Stream::resume(tls, socket, session)).await?,
+    };
+    begin_batching();
+    Ok((stream, descriptor))
+}
+
+/// Closes a connection so that its last answer arrives.
+pub async fn close_gracefully(mut stream: impl AsyncRead + AsyncWrite + Unpin) {
+    let drained = async {
+        stream.close().await?;
+        futures::io::copy(stream, &mut futures::io::sink()).await
+    };
+    select(pin!(drained), pin!(sleep(LINGER))).await;
+}
+
+/// Runs a Cap'n Proto connection. At shutdown it finishes the calls in progress, then notifies the client and closes.
+pub async fn run_rpc_until_shutdown(
+    ctx: &NodeContext,
+    line: &ConnectionState,
+    connection: impl Future<Output = ()>,
+) {
+    // Shutdown waits until this receiver is dropped.
+    let mut goodbye = ctx.close_connections.subscribe();
+    let closing = async {
+        let _ = goodbye.wait_for(|now| *now).await;
+        line.begin_closing();
+        line.answered().await;
+        // Closing would return the leases of any consume response whose receipt the client has not released yet.
+        select(pin!(line.receipts_released()), pin!(sleep(LINGER))).await;
+        line.say_goodbye();
+        line.answered().await;
+        // An idle client may not notice the shutdown notice and close.
+        sleep(LINGER).await;
+    };
+    select(pin!(connection), pin!(closing)).await;
+}
+
+/// Runs the message loop of a Cap'n Proto connection, which counts as open meanwhile.
+pub async fn run_rpc_task(
+    ctx: &NodeContext,
+    port: &'static str,
+    message_loop: impl Future<Output = Result<(), WireError>> + 'static,
+) {
+    struct Counted<'a>(&'a NodeContext);
+    impl Drop for Counted<'_> {
+        fn drop(&mut self) {
+            self.0.metrics.connections.dec();
+        }
+    }
+    ctx.metrics.connections.inc();
+    let _counted = Counted(ctx);
+    // In a task of its own, a call does not poll the connection's deadlines. Dropping the task ends it.
+    if let Err(error) = glommio::spawn_local(message_loop).await {
+        tracing::debug!(port, %error, "a connection ended");
+    }
+}

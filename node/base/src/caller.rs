@@ -1,0 +1,166 @@
+//! The identity of a connection's peer, and the authorisation of its calls.
+
+use crate::config::AccessControlMode;
+use crate::context::NodeContext;
+use crate::security::audit;
+use narad_core::access::{AccessDenial, Operation, Principal};
+use narad_core::ids::TopicName;
+use narad_wire::error::{ErrorCode, WireFault, denied};
+use narad_wire::tls::TlsMode;
+use std::net::SocketAddr;
+
+#[derive(Clone, Debug)]
+pub struct Caller {
+    pub from: SocketAddr,
+    pub encrypted: bool,
+    pub who: Principal,
+}
+
+pub fn denial_error(
+    detail: &str,
+    message: impl Into<String>,
+    hint: impl Into<String>,
+) -> WireFault {
+    WireFault::new(ErrorCode::Refused, message)
+        .hint(hint)
+        .detail(detail)
+}
+
+impl Caller {
+    fn enforces(&self, ctx: &NodeContext, operation: Operation) -> bool {
+        // Peers that use TLS have certificates, so their calls can be checked strictly.
+        ctx.config.security.access == AccessControlMode::Required
+            || operation.always_requires_authorization()
+            || (operation == Operation::Peer && self.encrypted)
+    }
+
+    pub(crate) fn lacks_required_tls(&self, ctx: &NodeContext) -> bool {
+        !self.encrypted && ctx.config.security.tls == TlsMode::Required
+    }
+
+    /// Whether the caller needs no further authentication. A deleted user's certificate does not authenticate.
+    pub(crate) fn is_authenticated(&self, ctx: &NodeContext) -> bool {
+        !self.lacks_required_tls(ctx) && !self.is_denied(ctx, Operation::Locate, "")
+    }
+
+    /// Whether the metadata applied here refuses a call. Nothing is counted or logged.
+    pub fn is_denied(&self, ctx: &NodeContext, operation: Operation, name: &str) -> bool {
+        self.enforces(ctx, operation)
+            && ctx
+                .applied_metadata()
+                .authorize(&self.who, operation, name)
+                .is_err()
+    }
+
+    /// Whether a call passes without a refusal or an audit line.
+    pub fn is_granted(&self, ctx: &NodeContext, operation: Operation, name: &str) -> bool {
+        let unchecked =
+            ctx.config.security.access == AccessControlMode::Off && !self.enforces(ctx, operation);
+        !self.lacks_required_tls(ctx)
+            && (unchecked
+                || ctx
+                    .applied_metadata()
+                    .authorize(&self.who, operation, name)
+                    .is_ok())
+    }
+
+    /// Authorises a call against the local metadata. `name` is its topic or user.
+    pub fn authorize(
+        &self,
+        ctx: &NodeContext,
+        operation: Operation,
+        name: &str,
+    ) -> Result<(), WireFault> {
+        if self.is_granted(ctx, operation, name) {
+            return Ok(());
+        }
+        let enforced = self.lacks_required_tls(ctx) || self.enforces(ctx, operation);
+        let decided = ctx.applied_metadata().authorize(&self.who, operation, name);
+        // The caller may have been granted access since the first check.
+        if decided.is_ok() && !self.lacks_required_tls(ctx) {
+            return Ok(());
+        }
+        // Show the supplied name only if it is a real one: a user name may be a password in the wrong field.
+        let is_name = match operation {
+            Operation::ManageUsers | Operation::Account => {
+                ctx.applied_metadata().access.users.contains_key(name)
+            }
+            _ => TopicName::parse(name).is_ok(),
+        };
+        let name = if name.is_empty() || is_name {
+            name
+        } else {
+            "?"
+        };
+        let (reason, message, hint) = match decided.err().filter(|_| !self.lacks_required_tls(ctx))
+        {
+            None => (
+                denied::TLS_REQUIRED,
+                "this node requires TLS".into(),
+                "use the cluster's ca.crt: narad --certs-dir DIR, or https".into(),
+            ),
+            Some(denial) => self.words(ctx, denial, name),
+        };
+        ctx.metrics
+            .access
+            .denied
+            .get_or_create(&[("reason", reason)])
+            .inc();
+        let what = serde_json::json!({ "operation": operation, "name": name });
+        audit::log_event_unless_flooded(
+            if enforced { "denied" } else { "would_deny" },
+            &self.who,
+            self.from,
+            what,
+            reason,
+        );
+        if enforced {
+            Err(denial_error(reason, message, hint))
+        } else {
+            Ok(())
+        }
+    }
+
+    fn words(
+        &self,
+        ctx: &NodeContext,
+        denial: AccessDenial,
+        name: &str,
+    ) -> (&'static str, String, String) {
+        let who = &self.who;
+        match denial {
+            AccessDenial::NoLogin => (
+                denied::NO_LOGIN,
+                "no certificate and no login".into(),
+                "name a user or a token; on a node's machine, narad --as-node ID".into(),
+            ),
+            AccessDenial::LoginEnded => (
+                denied::LOGIN_ENDED,
+                match who.user() {
+                    Some(user) if ctx.applied_metadata().access.users.contains_key(user) => {
+                        format!("{who} has a new password or token")
+                    }
+                    Some(_) => format!("{who} does not exist"),
+                    None => format!("{who} was removed from the cluster"),
+                },
+                "log in again, or ask an administrator".into(),
+            ),
+            AccessDenial::NoNode => (
+                denied::MISSING_GRANT,
+                format!("{who} is no node"),
+                "use the node's own certificate".into(),
+            ),
+            AccessDenial::Missing(mut grant) => {
+                if grant.pattern != "*" {
+                    grant.pattern = name.into();
+                }
+                let user = who.user().unwrap_or_default();
+                (
+                    denied::MISSING_GRANT,
+                    format!("user {user} lacks the grant {grant}"),
+                    format!("an administrator can run: narad user grant {user} '{grant}'"),
+                )
+            }
+        }
+    }
+}

@@ -1,0 +1,324 @@
+//! State shared by all executors of one node: its identity, configuration, applied metadata and move lease, and the
+//! channels for requests between executors.
+//!
+//! Invariants: everything here is `Send + Sync` and none of it decides anything.
+
+use crate::config::Config;
+use crate::messages::{
+    ControlPlaneRequest, MoverStatusRequest, ProposeError, ProposeResult, ReplySender,
+    ShardAdminRequest, ShardRequest,
+};
+use narad_core::ids::{
+    ClusterId, MonoMs, NodeId, NodeIncarnation, PartitionKey, ShardIndex, TopicId,
+};
+use narad_core::meta::{Command, MetaState};
+use narad_core::moves::{Steer, WriteSteering};
+use narad_core::routing::PartitionRotation;
+use narad_wire::error::WireFault;
+use narad_wire::pool::{PeerPool, PoolOptions};
+use narad_wire::rpc::Endpoint;
+use narad_wire::runtime::Glommio;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+use tokio::sync::{mpsc, oneshot, watch};
+
+/// The other side of a channel is gone: the node is stopping.
+#[derive(Clone, Copy, Debug, thiserror::Error)]
+#[error("the node is shutting down")]
+pub struct ExecutorStopped;
+
+impl From<ExecutorStopped> for WireFault {
+    fn from(_: ExecutorStopped) -> Self {
+        crate::faults::shutting_down()
+    }
+}
+
+/// The sending end of an executor's bounded request channel.
+pub struct ExecutorRequestSender<R> {
+    sender: mpsc::Sender<R>,
+}
+
+impl<R> Clone for ExecutorRequestSender<R> {
+    fn clone(&self) -> Self {
+        Self {
+            sender: self.sender.clone(),
+        }
+    }
+}
+
+impl<R> ExecutorRequestSender<R> {
+    /// Creates a handle and the executor's receiver, with room for `bound` queued requests.
+    #[must_use]
+    pub fn channel(bound: usize) -> (Self, mpsc::Receiver<R>) {
+        let (sender, receiver) = mpsc::channel(bound);
+        (Self { sender }, receiver)
+    }
+
+    /// Sends a request and awaits its response. Dropping the future does not cancel the request.
+    ///
+    /// # Errors
+    /// [`ExecutorStopped`] when the executor is gone.
+    pub async fn send_and_await_reply<T, Q: Into<R>>(
+        &self,
+        request: impl FnOnce(ReplySender<T>) -> Q,
+    ) -> Result<T, ExecutorStopped> {
+        let (answer, receiver) = oneshot::channel();
+        self.sender
+            .send(request(answer).into())
+            .await
+            .map_err(|_| ExecutorStopped)?;
+        receiver.await.map_err(|_| ExecutorStopped)
+    }
+
+    /// Sends a request whose answer the caller waits for by itself.
+    ///
+    /// # Errors
+    /// [`ExecutorStopped`] when the executor is gone.
+    pub async fn send(&self, request: R) -> Result<(), ExecutorStopped> {
+        self.sender.send(request).await.map_err(|_| ExecutorStopped)
+    }
+
+    /// Sends without waiting, from anywhere; `false` when the queue is full or the executor gone.
+    #[must_use]
+    pub fn try_send(&self, request: R) -> bool {
+        self.sender.try_send(request).is_ok()
+    }
+}
+
+/// Until when the owner of a moving partition may append (the move lease); written by
+/// the control core, read by every shard before an append and again before its ack.
+///
+/// The control core publishes the metadata that a lease depends on (R10) before it extends the lease: a shard that
+/// reads the lease first and looks at [`NodeContext::meta`] after it never combines a fresh lease with an older
+/// assignment.
+#[derive(Debug, Default)]
+pub struct MoveLeaseExpiry {
+    until_ms: AtomicU64,
+}
+
+impl MoveLeaseExpiry {
+    /// The last moment at which the lease holds.
+    #[must_use]
+    pub fn valid_until(&self) -> MonoMs {
+        MonoMs(self.until_ms.load(Ordering::SeqCst))
+    }
+
+    /// Moves the lease's end; never backwards.
+    pub fn extend(&self, until: MonoMs) {
+        self.until_ms.fetch_max(until.0, Ordering::SeqCst);
+    }
+}
+
+/// The moving partitions from which new records are diverted, so that the move can catch up. Written by each
+/// partition's shard, and read by all shards when they route records.
+#[derive(Debug, Default)]
+pub struct WriteSteeringTable(std::sync::Mutex<BTreeMap<PartitionKey, WriteSteering>>);
+
+impl WriteSteeringTable {
+    pub fn lock(&self) -> std::sync::MutexGuard<'_, BTreeMap<PartitionKey, WriteSteering>> {
+        self.0
+            .lock()
+            .unwrap_or_else(std::sync::PoisonError::into_inner)
+    }
+
+    /// Which kinds of new record are currently diverted from a partition.
+    pub fn steering_for_partition(&self, key: PartitionKey) -> Option<Steer> {
+        self.lock().get(&key)?.active_at(crate::clock::mono_ms())
+    }
+
+    /// Looks up a partition's diversion for a record that may always be diverted, and notes that such records arrive
+    /// there.
+    pub fn steering_for_new_record(&self, key: PartitionKey) -> Option<Steer> {
+        let mut table = self.lock();
+        let steering = table.entry(key).or_default();
+        steering.note_steerable_record();
+        steering.active_at(crate::clock::mono_ms())
+    }
+}
+
+/// The cluster id that is stored in the data directory.
+#[derive(Debug, Default)]
+pub struct StoredClusterId {
+    id: AtomicU64,
+}
+
+impl StoredClusterId {
+    /// Starts with the cluster id found in the data directory, if any.
+    #[must_use]
+    pub fn new(noted: Option<ClusterId>) -> Self {
+        let id = noted.map_or(0, |cluster| cluster.0);
+        Self {
+            id: AtomicU64::new(id),
+        }
+    }
+
+    /// The stored cluster id, if any.
+    #[must_use]
+    pub fn get(&self) -> Option<ClusterId> {
+        match self.id.load(Ordering::SeqCst) {
+            0 => None,
+            id => Some(ClusterId(id)),
+        }
+    }
+
+    /// Sets the cluster id, after it was written to the data directory.
+    pub fn set(&self, cluster: ClusterId) {
+        self.id.store(cluster.0, Ordering::SeqCst);
+    }
+}
+
+/// The state that all executor threads of one node share.
+pub struct NodeContext {
+    /// The node's id.
+    pub id: NodeId,
+    /// Identifies this run of the process; it changes at every restart.
+    pub incarnation: NodeIncarnation,
+    /// The random id of the node's data directory.
+    pub disk: u64,
+    /// The data directory was a restored copy at this start.
+    pub restored: bool,
+    /// The cluster that the data directory belongs to.
+    pub cluster: StoredClusterId,
+    /// The node's validated configuration.
+    pub config: Config,
+    /// Certificates and password hashing.
+    pub security: crate::security::TlsAndLoginState,
+    /// The applied metadata, updated once per batch of applied Raft entries.
+    pub meta: watch::Receiver<Arc<MetaState>>,
+    /// Set after the first Raft read barrier since startup. Until then, no partition is opened for appending.
+    pub confirmed: watch::Receiver<bool>,
+    /// The lease from the leader that lets this node append to partitions while they move.
+    pub lease: MoveLeaseExpiry,
+    /// The moving partitions from which new records are diverted.
+    pub steered: WriteSteeringTable,
+    /// Each topic's rotation over its partitions for records without a key. Locked once per MiB of such records.
+    pub unkeyed_rotations: std::sync::Mutex<BTreeMap<TopicId, PartitionRotation>>,
+    /// For each topic, the shards that may have records and the consumers that wait.
+    pub boards: crate::boards::TopicBoards,
+    /// The wall clock for retention, checked for jumps.
+    pub clock: crate::clock::JumpGuardedClock,
+    pub full_of_delays: crate::delays::PartitionsAtDelayLimit,
+    /// The request channel to the control core, the thread that runs Raft.
+    pub control: ExecutorRequestSender<ControlPlaneRequest>,
+    /// The request channels to the shard threads, by shard index.
+    pub shards: Vec<ExecutorRequestSender<ShardRequest>>,
+    /// The handle for requests to the mover, which copies partitions to this node.
+    pub mover: ExecutorRequestSender<MoverStatusRequest>,
+    /// The sessions in which other nodes copy partitions from this one.
+    pub sessions: Arc<narad_wire::bulk::SessionTable>,
+    /// The node's metrics.
+    pub metrics: crate::metrics::Metrics,
+    /// The latency of client requests, and the resulting rate limits on partition copies.
+    pub pace: Arc<crate::pace::SharedCopyThrottleState>,
+    /// Set shortly before shutdown. Producers are then redirected to other nodes.
+    pub closing: std::sync::atomic::AtomicBool,
+    /// Becomes true when connections should finish their calls and close. Each connection holds a receiver.
+    pub close_connections: watch::Sender<bool>,
+    /// Becomes true when the node is to stop.
+    pub stop: watch::Receiver<bool>,
+    /// Set when the node has found out that it is no member any more.
+    pub pending_salvage: std::sync::OnceLock<PendingSalvage>,
+}
+
+/// The salvage that a node runs after shutdown once it has been removed from the cluster.
+#[derive(Clone, Debug)]
+pub struct PendingSalvage {
+    /// Which records on the disk are sent to the cluster.
+    pub scope: SalvageScope,
+    /// Addresses of cluster members that can take the records.
+    pub servers: Vec<String>,
+}
+
+impl NodeContext {
+    pub fn lock_keyless_rotations(
+        &self,
+    ) -> std::sync::MutexGuard<'_, BTreeMap<TopicId, PartitionRotation>> {
+        let locked = self.unkeyed_rotations.lock();
+        locked.unwrap_or_else(std::sync::PoisonError::into_inner)
+    }
+
+    /// The cluster metadata that this node has applied so far.
+    #[must_use]
+    pub fn applied_metadata(&self) -> Arc<MetaState> {
+        self.meta.borrow().clone()
+    }
+
+    /// This node's cluster id, if known: from the data directory, or from the metadata until it is stored there.
+    #[must_use]
+    pub fn known_cluster_id(&self) -> Option<ClusterId> {
+        self.cluster.get().or_else(|| self.meta.borrow().cluster)
+    }
+
+    /// Creates the calling executor's pool of connections to the given endpoint of other nodes.
+    pub fn new_peer_pool(self: &Arc<Self>, endpoint: Endpoint) -> PeerPool {
+        let ctx = self.clone();
+        let options = PoolOptions {
+            door: endpoint,
+            ..PoolOptions::default()
+        };
+        PeerPool::with(Glommio, options, self.id.clone(), self.incarnation)
+            .in_cluster(move || ctx.known_cluster_id())
+            .with_tls(self.security.tls.clone())
+    }
+
+    /// The metrics as text. If a shard is slow to answer, the topics keep their earlier figures.
+    pub async fn render_metrics(&self) -> String {
+        self.metrics
+            .topics
+            .select_labelled_topics(&self.applied_metadata(), self.config.metrics_topics);
+        let asked = futures::future::try_join_all(self.shards.iter().map(|shard| {
+            shard.send_and_await_reply(|answer| ShardAdminRequest::Depths { answer })
+        }));
+        if let Ok(Ok(depths)) = glommio::timer::timeout(
+            Duration::from_millis(crate::limits::STATUS_QUERY_TIMEOUT_MS),
+            async { Ok(asked.await) },
+        )
+        .await
+        {
+            self.metrics
+                .topics
+                .update_backlog_gauges(depths.into_iter().flatten());
+        }
+        self.metrics.render()
+    }
+
+    /// Which shard owns a partition on this node.
+    #[must_use]
+    pub fn shard_index_for_partition(&self, key: PartitionKey) -> ShardIndex {
+        let shards = u32::try_from(self.shards.len()).expect("shards fit u32");
+        narad_core::routing::shard_for_partition(key, shards)
+    }
+
+    /// The handle of the shard that owns a partition on this node.
+    #[must_use]
+    pub fn shard_for_partition(&self, key: PartitionKey) -> &ExecutorRequestSender<ShardRequest> {
+        &self.shards[self.shard_index_for_partition(key).0 as usize]
+    }
+
+    /// Proposes a command through the Raft leader, and waits until this node has applied it too.
+    ///
+    /// # Errors
+    /// [`ProposeError`]; `Unknown` means it may still be applied.
+    pub async fn propose_metadata_command(&self, command: Command) -> ProposeResult {
+        self.control
+            .send_and_await_reply(|answer| ControlPlaneRequest::Propose { command, answer })
+            .await
+            .unwrap_or_else(|ExecutorStopped| {
+                Err(ProposeError::Unknown {
+                    reason: "the node is shutting down".into(),
+                })
+            })
+    }
+}
+
+/// Which records a salvage sends to the cluster.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum SalvageScope {
+    /// The undispatched records in the ingress WALs. A cleanly decommissioned node holds no others.
+    Undispatched,
+    /// The undispatched records and all unacked records of the node's partitions. The node was forgotten, so no other
+    /// node has them.
+    Everything,
+}

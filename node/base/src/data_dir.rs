@@ -1,0 +1,516 @@
+//! Opens and locks a node's data directory, checks its identity, and checks that the node's ports are free.
+//!
+//! Invariants: a start that is refused leaves nothing behind; two processes never share a directory; a directory keeps
+//! its node id and its disk identity for ever, so a wiped disk under an old id is recognised; once it is known which
+//! cluster it belongs to, that stays as well.
+
+pub mod contents;
+pub mod copying;
+mod persistence;
+mod ports;
+mod power;
+pub mod private;
+pub mod restored;
+
+pub use persistence::VolatileStorageKind;
+pub use persistence::warn_unless_persistent;
+use power::sync_file_system;
+
+use crate::clock::wall_ms;
+use crate::config::{BootstrapMode, Config};
+use crate::limits;
+use narad_core::ids::{ClusterId, NodeId, WallMs};
+use serde::{Deserialize, Serialize};
+use std::fs::{File, OpenOptions, TryLockError};
+use std::io::{Read, Write};
+use std::net::{SocketAddr, TcpListener};
+use std::path::{Path, PathBuf};
+
+/// The format version of the data directories that this release writes.
+pub const FORMAT_VERSION: u32 = 1;
+const LOCK: &str = "LOCK";
+const NODE: &str = "node.json";
+
+/// A startup error that concerns the node's data directory or its ports.
+#[derive(Debug, thiserror::Error)]
+pub enum DataDirError {
+    /// Another process has locked the directory.
+    #[error(
+        "{path} is in use by another narad process{}: stop it first, or give this node its own --data-dir",
+        .pid.map(|pid| format!(" (pid {pid})")).unwrap_or_default()
+    )]
+    InUse {
+        /// The path of the locked data directory.
+        path: PathBuf,
+        /// The process id found in the lock file.
+        pid: Option<u32>,
+    },
+    /// The directory belongs to another node.
+    #[error(
+        "{path} belongs to node {found}, not to {asked}: give --node-id {found}, or another --data-dir"
+    )]
+    OtherNode {
+        /// The data directory's path.
+        path: PathBuf,
+        /// The node id stored in the directory.
+        found: NodeId,
+        /// The configured node id.
+        asked: NodeId,
+    },
+    /// A newer release wrote the directory.
+    #[error(
+        "{path} has format {found}, and this program knows {FORMAT_VERSION} at most: start the newer narad that wrote it"
+    )]
+    NewerFormat {
+        /// The data directory's path.
+        path: PathBuf,
+        /// The directory's format version.
+        found: u64,
+    },
+    /// The directory's node.json cannot be read.
+    #[error(
+        "{path} cannot be understood ({reason}): restore it from a backup; nothing was changed"
+    )]
+    Damaged {
+        /// The path of the unreadable `node.json`.
+        path: PathBuf,
+        /// The parse error.
+        reason: String,
+    },
+    /// The directory contains files that are not Narad's.
+    #[error("{path} is not empty and not a narad data directory: name an empty or a new one")]
+    Foreign {
+        /// The path of the directory with foreign files.
+        path: PathBuf,
+    },
+    /// The path is not a node's data directory.
+    #[error("{path} is not the data directory of a node: name the --data-dir that the node ran on")]
+    NoNode {
+        /// The path that was given as the data directory.
+        path: PathBuf,
+    },
+    /// The directory is new, and neither `--peers` nor `--join` is given.
+    #[error(
+        "{path} is new, so this node is not a member yet: say --peers ID=HOST:PORT,… to found a cluster \
+         (this node included), or --join HOST:PORT to join one"
+    )]
+    NoCluster {
+        /// The path of the new data directory.
+        path: PathBuf,
+    },
+    /// `--restored=false` was given for a directory made by `restore --new-cluster`.
+    #[error("{path} was restored with --new-cluster, so it is a copy: leave out --restored=false")]
+    NotOriginal {
+        /// The path of the restored data directory.
+        path: PathBuf,
+    },
+    /// A port is taken.
+    #[error(
+        "{flag} {addr} cannot be bound ({source}): stop what uses it, which may be a node that runs already, or choose another address"
+    )]
+    Port {
+        /// The flag that set the address.
+        flag: &'static str,
+        /// The address that could not be bound.
+        addr: SocketAddr,
+        /// The bind error.
+        source: std::io::Error,
+    },
+    /// A file operation failed.
+    #[error("cannot {action} {path}: {source}{}", narad_storage::access::explain(.path, .source))]
+    Io {
+        /// The operation that failed.
+        action: &'static str,
+        /// The path of the operation.
+        path: PathBuf,
+        /// The I/O error.
+        source: std::io::Error,
+    },
+}
+
+/// The contents of `node.json`, which identifies the node and cluster that own a data directory.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct NodeIdentityFile {
+    /// The data directory's format version.
+    pub format: u32,
+    /// The id of the node that owns the data directory.
+    pub node_id: NodeId,
+    /// Identity of this directory, drawn at random when it was made.
+    pub disk: u64,
+    /// When the directory was created.
+    pub created_ms: WallMs,
+    /// The id of the cluster that the data directory belongs to, once the node has learnt it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub cluster: Option<ClusterId>,
+    /// The cluster name that was given to `restore --new-cluster`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub cluster_name: Option<String>,
+    /// In an unmodified backup: its original file totals, for detecting an incomplete copy.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub backup: Option<contents::BackupFileTotals>,
+}
+
+/// A data directory held by this process until it is dropped.
+#[derive(Debug)]
+pub struct DataDir {
+    path: PathBuf,
+    node: NodeIdentityFile,
+    fresh: bool,
+    restored: bool,
+    // The lock lives as long as this handle.
+    _lock: File,
+}
+
+/// Listeners that were bound while the ports were probed.
+#[derive(Debug)]
+pub struct BoundTcpListeners {
+    /// The listener for partition copies.
+    pub bulk: TcpListener,
+    /// The listeners of the HTTP port, one for each shard; empty without that port.
+    pub http: Vec<TcpListener>,
+}
+
+impl DataDir {
+    /// The directory's path.
+    #[must_use]
+    pub fn path(&self) -> &Path {
+        &self.path
+    }
+
+    /// The id of the node that owns the directory.
+    #[must_use]
+    pub fn node_id(&self) -> &NodeId {
+        &self.node.node_id
+    }
+
+    /// The random id that the data directory got when it was created.
+    #[must_use]
+    pub fn disk_id(&self) -> u64 {
+        self.node.disk
+    }
+
+    /// The id of the cluster that the data directory belongs to, if the node has learnt it.
+    #[must_use]
+    pub fn cluster_id(&self) -> Option<ClusterId> {
+        self.node.cluster
+    }
+
+    /// Whether the data directory's cluster was created by `restore --new-cluster`.
+    #[must_use]
+    pub fn is_restored_as_new_cluster(&self) -> bool {
+        self.node.cluster_name.is_some()
+    }
+
+    /// Whether the directory is a restored copy.
+    #[must_use]
+    pub fn is_restored_copy(&self) -> bool {
+        self.restored
+    }
+
+    /// Whether this process created the directory.
+    #[must_use]
+    pub fn is_newly_created(&self) -> bool {
+        self.fresh
+    }
+}
+
+/// Binds the ports for partition copies and HTTP, and checks that the RPC port is free. The shards bind that port
+/// later with SO_REUSEPORT, which would succeed even if another process used it.
+///
+/// # Errors
+/// [`DataDirError::Port`] for the first that is taken.
+pub fn bind_ports(config: &Config) -> Result<BoundTcpListeners, DataDirError> {
+    let bind = |flag: &'static str, addr: SocketAddr| {
+        TcpListener::bind(addr).map_err(|source| DataDirError::Port { flag, addr, source })
+    };
+    ports::check_port_free(config.listen).map_err(|source| DataDirError::Port {
+        flag: "--listen",
+        addr: config.listen,
+        source,
+    })?;
+    Ok(BoundTcpListeners {
+        bulk: bind("--bulk", config.bulk)?,
+        http: match config.http {
+            Some(addr) => {
+                ports::bind_reuseport(addr, config.shards).map_err(|source| DataDirError::Port {
+                    flag: "--http",
+                    addr,
+                    source,
+                })?
+            }
+            None => Vec::new(),
+        },
+    })
+}
+
+/// Locks the directory for this process. Creates it if it is new and the configuration names a cluster to found or
+/// join.
+///
+/// # Errors
+/// [`DataDirError`]; a refused directory is left as it was.
+pub fn open_and_lock(config: &Config) -> Result<DataDir, DataDirError> {
+    let path = config.data_dir.as_path();
+    if inspect(path, config)?.is_none() {
+        private::create_dirs_durably(path).map_err(io("create", path))?;
+    }
+    let lock = lock(path)?;
+    // Another process may have initialised the directory between the first check and the lock.
+    let (node, fresh) = match inspect(path, config)? {
+        Some(node) => (node, false),
+        None => (write_node(path, config)?, true),
+    };
+    if !fresh {
+        sync_file_system(&lock).map_err(io("sync", path))?;
+    }
+    remove_leftovers(path);
+    contents::clear_backup_totals(path)?;
+    private::restrict_to_owner(path);
+    Ok(DataDir {
+        path: path.to_path_buf(),
+        node,
+        fresh,
+        restored: restored::detect_copy_and_retire_wals(path, config.restored.filter(|_| !fresh))?,
+        _lock: lock,
+    })
+}
+
+/// Checks that [`open_and_lock`] would accept the data directory once it is unlocked. Changes nothing.
+///
+/// # Errors
+/// [`DataDirError`].
+pub fn check_can_open(config: &Config) -> Result<(), DataDirError> {
+    let path = config.data_dir.as_path();
+    inspect(path, config)?;
+    let nearest = path.ancestors().find(|at| at.exists()).unwrap_or(path);
+    narad_storage::access::check(nearest).map_err(io("write to", path))
+}
+
+/// Locks the existing directory of a stopped node, whatever its id.
+///
+/// # Errors
+/// [`DataDirError`]; the directory is left as it was.
+pub fn lock_existing(path: &Path) -> Result<DataDir, DataDirError> {
+    if !path.join(NODE).is_file() {
+        return Err(DataDirError::NoNode {
+            path: path.to_path_buf(),
+        });
+    }
+    let lock = lock(path)?;
+    sync_file_system(&lock).map_err(io("sync", path))?;
+    contents::clear_backup_totals(path)?;
+    Ok(DataDir {
+        // The runtime opens no directory by a relative path.
+        path: std::path::absolute(path).map_err(io("find", path))?,
+        node: read_node_file(path)?,
+        fresh: false,
+        restored: false,
+        _lock: lock,
+    })
+}
+
+/// Whether a node runs on the directory. Changes nothing.
+pub fn is_in_use(path: &Path) -> bool {
+    File::open(path.join(LOCK))
+        .is_ok_and(|lock| matches!(lock.try_lock_shared(), Err(TryLockError::WouldBlock)))
+}
+
+fn io(action: &'static str, path: &Path) -> impl FnOnce(std::io::Error) -> DataDirError {
+    let path = path.to_path_buf();
+    move |source| DataDirError::Io {
+        action,
+        path,
+        source,
+    }
+}
+
+/// Reads `node.json` without changing anything. `None` for an unused directory that may be initialised.
+fn inspect(path: &Path, config: &Config) -> Result<Option<NodeIdentityFile>, DataDirError> {
+    let entries = match std::fs::read_dir(path) {
+        Ok(entries) => entries,
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => {
+            return allowed_to_make(path, config).map(|()| None);
+        }
+        Err(error) => return Err(io("read", path)(error)),
+    };
+    let mut foreign = false;
+    for entry in entries {
+        let name = entry.map_err(io("read", path))?.file_name();
+        if name == NODE {
+            return read_node(path, config).map(Some);
+        }
+        // A lock and a half-written node.json are left by a first start that was cut off; an
+        // ext4 root has its lost+found.
+        foreign |= name != LOCK && name != temporary(NODE).as_str() && name != "lost+found";
+    }
+    if foreign {
+        return Err(DataDirError::Foreign {
+            path: path.to_path_buf(),
+        });
+    }
+    allowed_to_make(path, config).map(|()| None)
+}
+
+fn allowed_to_make(path: &Path, config: &Config) -> Result<(), DataDirError> {
+    match config.start {
+        BootstrapMode::Found(_) | BootstrapMode::Join(_) => Ok(()),
+        BootstrapMode::Restart => Err(DataDirError::NoCluster {
+            path: path.to_path_buf(),
+        }),
+    }
+}
+
+fn read_node(path: &Path, config: &Config) -> Result<NodeIdentityFile, DataDirError> {
+    let node = read_node_file(path)?;
+    if node.node_id != config.node_id {
+        return Err(DataDirError::OtherNode {
+            path: path.to_path_buf(),
+            found: node.node_id,
+            asked: config.node_id.clone(),
+        });
+    }
+    Ok(node)
+}
+
+fn read_node_file(path: &Path) -> Result<NodeIdentityFile, DataDirError> {
+    let file_path = path.join(NODE);
+    let damaged = |reason: String| DataDirError::Damaged {
+        path: file_path.clone(),
+        reason,
+    };
+    let mut text = String::new();
+    File::open(&file_path)
+        .and_then(|file| {
+            file.take(limits::IDENTITY_FILE_MAX_BYTES)
+                .read_to_string(&mut text)
+        })
+        .map_err(io("read", &file_path))?;
+    let value: serde_json::Value =
+        serde_json::from_str(&text).map_err(|error| damaged(error.to_string()))?;
+    // Check the format version first: a newer release's file may have other fields.
+    let format = value
+        .get("format")
+        .and_then(serde_json::Value::as_u64)
+        .ok_or_else(|| damaged("it names no format".into()))?;
+    if format > u64::from(FORMAT_VERSION) {
+        return Err(DataDirError::NewerFormat {
+            path: path.to_path_buf(),
+            found: format,
+        });
+    }
+    serde_json::from_value(value).map_err(|error| damaged(error.to_string()))
+}
+
+fn lock(path: &Path) -> Result<File, DataDirError> {
+    let lock_path = path.join(LOCK);
+    let mut file = OpenOptions::new()
+        .read(true)
+        .write(true)
+        .create(true)
+        .truncate(false)
+        .open(&lock_path)
+        .map_err(io("open", &lock_path))?;
+    match file.try_lock() {
+        Ok(()) => {}
+        Err(TryLockError::WouldBlock) => {
+            let mut text = String::new();
+            let pid = (&file)
+                .take(32)
+                .read_to_string(&mut text)
+                .ok()
+                .and_then(|_| text.trim().parse().ok());
+            return Err(DataDirError::InUse {
+                path: path.to_path_buf(),
+                pid,
+            });
+        }
+        Err(TryLockError::Error(source)) => return Err(io("lock", &lock_path)(source)),
+    }
+    // The pid is only for a second process's error message. The kernel's lock works even if this write fails on a full
+    // disk.
+    let _ = file
+        .set_len(0)
+        .and_then(|()| write!(file, "{}", std::process::id()));
+    Ok(file)
+}
+
+/// Deletes the disk probe files and temporary files that a killed process left behind.
+fn remove_leftovers(path: &Path) {
+    for entry in std::fs::read_dir(path).into_iter().flatten().flatten() {
+        let name = entry.file_name();
+        let name = name.to_string_lossy();
+        if name.starts_with(".probe-")
+            || name.starts_with(".bulk-probe-")
+            || name.ends_with(&temporary(".json"))
+        {
+            // A file that cannot be deleted only wastes a few blocks until the next start.
+            let _ = std::fs::remove_file(entry.path());
+        }
+    }
+}
+
+fn temporary(name: &str) -> String {
+    format!("{name}.new")
+}
+
+fn write_node(path: &Path, config: &Config) -> Result<NodeIdentityFile, DataDirError> {
+    let node = NodeIdentityFile {
+        format: FORMAT_VERSION,
+        node_id: config.node_id.clone(),
+        // A disk id is never zero, so that a missing field is recognised.
+        disk: rand::random::<u64>().max(1),
+        created_ms: wall_ms(),
+        cluster: None,
+        cluster_name: None,
+        backup: None,
+    };
+    save_node(path, &node)?;
+    // Sync the parent too, so that a newly created data directory survives a power cut.
+    if let Some(parent) = path.parent().filter(|p| !p.as_os_str().is_empty()) {
+        sync_dir(parent)?;
+    }
+    Ok(node)
+}
+
+/// Durably stores the cluster id in a directory that this process has locked. An existing id is never overwritten.
+///
+/// # Errors
+/// [`DataDirError`]; then nothing is noted.
+pub fn save_cluster_id(path: &Path, cluster: ClusterId) -> Result<(), DataDirError> {
+    let mut node = read_node_file(path)?;
+    if node.cluster.is_some() {
+        return Ok(());
+    }
+    node.cluster = Some(cluster);
+    save_node(path, &node)
+}
+
+/// Replaces `node.json` as a whole.
+fn save_node(path: &Path, node: &NodeIdentityFile) -> Result<(), DataDirError> {
+    replace_json_file(path, NODE, |_| Ok(node))
+}
+
+/// Atomically and durably replaces a small JSON file in the data directory. The `content` callback gets the new file.
+pub fn replace_json_file<T: Serialize>(
+    path: &Path,
+    name: &str,
+    content: impl FnOnce(&File) -> std::io::Result<T>,
+) -> Result<(), DataDirError> {
+    let new = path.join(temporary(name));
+    let file_path = path.join(name);
+    let mut file = File::create(&new).map_err(io("create", &new))?;
+    content(&file)
+        .and_then(|value| file.write_all(&serde_json::to_vec_pretty(&value)?))
+        .and_then(|()| file.sync_all())
+        .map_err(io("write", &new))?;
+    std::fs::rename(&new, &file_path).map_err(io("rename", &new))?;
+    sync_dir(path)
+}
+
+fn sync_dir(path: &Path) -> Result<(), DataDirError> {
+    File::open(path)
+        .and_then(|dir| dir.sync_all())
+        .map_err(io("sync", path))
+}
+
+#[cfg(test)]
+mod tests;

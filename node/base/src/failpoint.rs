@@ -1,0 +1,77 @@
+//! Fault injection for tests: crashes, pauses and lost responses between any two steps of a move or a node's removal.
+//!
+//! Invariants: a release build has none of it; a debug build dies only when `NARAD_DIE_BEFORE` names the step, by
+//! SIGKILL, so nothing is flushed or logged first. It stops itself only at the first step that `NARAD_STOP_BEFORE`
+//! names (SIGCONT resumes it), and drops one response only when `NARAD_LOSE_REPLY` names the command.
+
+pub mod steps;
+
+use narad_core::meta::Command;
+use nix::sys::signal::Signal;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+fn wanted(variable: &str, name: Option<&str>) -> bool {
+    if !cfg!(debug_assertions) || name.is_none() {
+        return false;
+    }
+    std::env::var(variable).ok().as_deref() == name
+}
+
+fn signal(signal: Signal) {
+    let _ = nix::sys::signal::kill(nix::unistd::Pid::this(), signal);
+}
+
+/// A step of a drained node's removal, as named in `NARAD_DIE_BEFORE` or `NARAD_STOP_BEFORE`.
+#[derive(Clone, Copy, Debug)]
+pub enum NodeRemovalStep {
+    /// Leadership is about to be handed over.
+    Transfer,
+    /// The node is about to be taken out of Raft's membership.
+    Expel,
+    /// The node has left Raft's membership, and is about to be removed from the metadata.
+    Remove,
+}
+
+/// Kills or pauses this process before a step of a node's removal, if a test's environment variable names the step.
+pub fn crash_or_pause_before_removal(step: NodeRemovalStep) {
+    at(Some(match step {
+        NodeRemovalStep::Transfer => "transfer",
+        NodeRemovalStep::Expel => "expel",
+        NodeRemovalStep::Remove => "remove",
+    }));
+}
+
+fn at(name: Option<&str>) {
+    static STOPPED: AtomicBool = AtomicBool::new(false);
+    if wanted("NARAD_DIE_BEFORE", name) {
+        signal(Signal::SIGKILL);
+    }
+    if wanted("NARAD_STOP_BEFORE", name) && !STOPPED.swap(true, Ordering::SeqCst) {
+        signal(Signal::SIGSTOP);
+        // Another thread may receive the signal, so wait until it takes effect.
+        std::thread::sleep(std::time::Duration::from_millis(50));
+    }
+}
+
+/// Whether a test wants a learner's promotion to voter abandoned halfway. True at most once.
+pub fn should_abandon_voter_promotion() -> bool {
+    static DONE: AtomicBool = AtomicBool::new(false);
+    wanted("NARAD_LOSE_REPLY", Some("promote")) && !DONE.swap(true, Ordering::SeqCst)
+}
+
+/// Whether a test wants the response to this command dropped. True at most once.
+pub fn should_drop_reply(command: &Command) -> bool {
+    static LOST: AtomicBool = AtomicBool::new(false);
+    let name = matches!(command, Command::CompleteMove { .. }).then_some("flip");
+    let lost = wanted("NARAD_LOSE_REPLY", name) && !LOST.swap(true, Ordering::SeqCst);
+    if lost {
+        tracing::warn!("this answer is thrown away on purpose");
+    }
+    lost
+}
+
+/// A test's override for the duration of long polls between nodes: `NARAD_POLL_PARK_MS`.
+pub fn long_poll_override_ms() -> Option<u32> {
+    let read = || std::env::var("NARAD_POLL_PARK_MS").ok()?.parse().ok();
+    cfg!(debug_assertions).then(read)?
+}

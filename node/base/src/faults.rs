@@ -1,0 +1,436 @@
+//! The typed errors that the data plane returns, each with what happened and what to do next.
+//!
+//! Invariants: one situation has one code and one wording, whichever interface it is answered through.
+
+pub mod quota;
+pub mod refusal;
+
+use crate::names;
+use narad_core::defaults::{APPEND_MIN_FREE_DISK_BYTES, DISK_FULL_BYTES};
+use narad_core::features::Feature;
+use narad_core::ids::{CopyId, NodeId, PartitionIndex, PartitionKey, TopicId};
+use narad_core::meta::{Member, MetaState};
+use narad_storage::{AppendError, StorageError};
+use narad_text::names::NAME_MAX_BYTES;
+pub use narad_text::names::truncated_and_redacted;
+use narad_text::units;
+use narad_wire::error::{ErrorCode, WireError, WireFault};
+use std::path::Path;
+
+/// Fails if a name in a request exceeds the length limit.
+pub fn check_name_length(name: &str) -> Result<(), WireFault> {
+    if name.len() > NAME_MAX_BYTES {
+        let message = format!(
+            "a name of {} bytes is too long; the most is {NAME_MAX_BYTES}",
+            name.len()
+        );
+        return Err(invalid(message, "choose another name"));
+    }
+    Ok(())
+}
+
+/// The error for a topic name that does not exist.
+pub fn unknown_topic(name: &str) -> WireFault {
+    WireFault::new(
+        ErrorCode::UnknownTopic,
+        format!("there is no topic {:?}", truncated_and_redacted(name)),
+    )
+    .hint("narad topic list shows the names; or create it first: narad topic create NAME")
+}
+
+/// The topic is not in the local metadata, and no leader can confirm that it does not exist.
+pub(crate) fn topic_existence_unconfirmed(name: &str, why: impl std::fmt::Display) -> WireFault {
+    WireFault::new(
+        ErrorCode::Unavailable,
+        format!("no topic {name:?} is known here, and no leader could confirm that: {why}"),
+    )
+    .hint("try again shortly, or at another node")
+    .retry_after_ms(200)
+}
+
+/// The node has not caught up with the metadata since its start.
+pub fn node_starting(unknown: &str) -> WireFault {
+    WireFault::new(
+        ErrorCode::Unavailable,
+        format!("this node is starting and does not know {unknown} yet"),
+    )
+    .hint("try again shortly, or at another node")
+    .retry_after_ms(200)
+}
+
+/// The error for a partition whose topic was deleted.
+pub fn partition_topic_deleted(key: PartitionKey) -> WireFault {
+    WireFault::new(
+        ErrorCode::UnknownTopic,
+        format!(
+            "the topic has been deleted, with its partition {}",
+            key.partition
+        ),
+    )
+    .hint("look the topic up again by its name")
+}
+
+/// The error for a topic id whose topic was deleted.
+pub fn topic_id_gone(topic: TopicId) -> WireFault {
+    WireFault::new(
+        ErrorCode::UnknownTopic,
+        format!("the topic has been deleted (incarnation {topic})"),
+    )
+    .hint("look the topic up again by its name")
+}
+
+/// Partition index out of range.
+pub fn unknown_partition(topic: &str, partition: PartitionIndex, count: usize) -> WireFault {
+    WireFault::new(
+        ErrorCode::UnknownPartition,
+        format!("topic {topic:?} has no partition {partition}: it has {count}, counted from 0"),
+    )
+    .hint("use an index from 0 up to one less than the count")
+}
+
+/// A malformed request.
+pub fn invalid(message: impl Into<String>, hint: impl Into<String>) -> WireFault {
+    WireFault::new(ErrorCode::Invalid, message).hint(hint)
+}
+
+/// A record or batch over its limit.
+pub fn too_large(what: &str, size: usize, limit: usize) -> WireFault {
+    WireFault::new(
+        ErrorCode::TooLarge,
+        format!("{what} is {size}, the limit is {limit}"),
+    )
+    .hint("send less at once")
+    .detail(format!(
+        r#"{{"what":"{what}","size":{size},"limit":{limit}}}"#
+    ))
+}
+
+/// Refuses a size over its limit.
+pub fn check_size_limit(what: &str, size: usize, limit: usize) -> Result<(), WireFault> {
+    if size > limit {
+        return Err(too_large(what, size, limit));
+    }
+    Ok(())
+}
+
+/// Parses and validates a node id from a request.
+pub fn parse_node_id(text: &str) -> Result<NodeId, WireFault> {
+    NodeId::parse(text).map_err(|error| {
+        invalid(
+            format!("the node id {:?} {error}", truncated_and_redacted(text)),
+            "see narad cluster members for the ids",
+        )
+    })
+}
+
+/// The error for an overloaded node, one of whose bounded request queues is full.
+pub fn node_overloaded(what: &str) -> WireFault {
+    WireFault::new(ErrorCode::Busy, format!("{what} is full"))
+        .hint("try again shortly, or use fewer calls at once")
+        .retry_after_ms(50)
+}
+
+/// This node does not own the partition; says who does as far as is known.
+pub fn not_owner(state: &MetaState, key: PartitionKey) -> WireFault {
+    let fault = WireFault::new(
+        ErrorCode::NotOwner,
+        format!(
+            "partition {} is not owned by this node now",
+            names::partition_display_name(key)
+        ),
+    )
+    .hint("ask its owner");
+    match state
+        .assignment(key)
+        .and_then(|assignment| state.members.get(&assignment.owner))
+    {
+        Some(member) => fault.node(member.addr.clone()),
+        None => fault,
+    }
+}
+
+/// The error for a partition that briefly refuses appends while it moves to another node.
+pub fn partition_frozen(key: PartitionKey) -> WireFault {
+    WireFault::new(
+        ErrorCode::Frozen,
+        format!(
+            "partition {} is being handed over and takes no records for a moment",
+            names::partition_display_name(key)
+        ),
+    )
+    .hint("send it again; without a named partition another one takes it")
+    .retry_after_ms(20)
+}
+
+/// The error for a moving partition whose owner may not append, because its lease from the Raft leader has expired.
+pub fn move_write_lease_expired(key: PartitionKey) -> WireFault {
+    WireFault::new(
+        ErrorCode::Frozen,
+        format!(
+            "partition {} is being moved and this node's lease has run out",
+            names::partition_display_name(key)
+        ),
+    )
+    .hint("the node cannot reach the leader; records are kept and delivered when it can again")
+    .retry_after_ms(500)
+}
+
+/// The error for a cancel in a topic without `dedup_until_done`.
+pub fn cancel_needs_dedup_until_done() -> WireFault {
+    WireFault::new(
+        ErrorCode::Refused,
+        "jobs are cancelled only in a topic with dedup_until_done",
+    )
+    .hint("alter the topic with --dedup-until-done, or end the record with narad topic discard")
+    .detail("not_until_done")
+}
+
+/// The error for an append that was written but cannot be confirmed: its outcome is unknown.
+pub fn append_outcome_unknown(key: PartitionKey) -> WireFault {
+    WireFault::new(
+        ErrorCode::UnknownOutcome,
+        format!(
+            "partition {} changed hands while the records were being written",
+            names::partition_display_name(key)
+        ),
+    )
+    .hint("send them again; they may then be delivered twice")
+}
+
+/// The error for a partition whose log is still being opened.
+pub fn log_still_opening(key: PartitionKey) -> WireFault {
+    WireFault::new(
+        ErrorCode::Unavailable,
+        format!(
+            "partition {} is being opened on this node",
+            names::partition_display_name(key)
+        ),
+    )
+    .hint("try again shortly")
+    .retry_after_ms(100)
+}
+
+/// The error for a partition whose new owner does not have its leases yet.
+pub fn awaiting_handover(key: PartitionKey) -> WireFault {
+    let place = names::partition_display_name(key);
+    let message = format!("partition {place} has just moved, and its leases are on their way");
+    WireFault {
+        message,
+        ..log_still_opening(key)
+    }
+}
+
+/// The error for a partition log that exists according to the metadata, but is missing from the disk.
+pub fn log_missing(copy: CopyId) -> WireFault {
+    WireFault::new(
+        ErrorCode::Closed,
+        format!("the log of partition {} is missing from this node's data directory", names::partition_display_name(copy.key)),
+    )
+    .hint("restore the data directory, or delete the topic; an empty log is never put in its place (handbook: Restoring)")
+}
+
+/// The partition's local copy predates the move that made this node its owner.
+pub fn outdated_partition_copy(copy: CopyId) -> WireFault {
+    WireFault::new(ErrorCode::Closed, format!("the log of partition {} is from before the end of its move to this node", names::partition_display_name(copy.key)))
+    .hint("the old owner keeps the whole log; restore a later copy of this node (handbook: Restoring)")
+}
+
+/// The error for a partition log that could not be opened.
+pub fn log_open_failed(copy: CopyId, reason: &str) -> WireFault {
+    WireFault::new(
+        ErrorCode::Closed,
+        format!(
+            "the log of partition {} cannot be opened: {reason}",
+            names::partition_display_name(copy.key)
+        ),
+    )
+    .hint("see the node's log; run narad verify on its data directory")
+}
+
+/// The error for a failed append to a partition's log.
+pub fn append_failed(key: PartitionKey, error: &AppendError) -> WireFault {
+    match error {
+        AppendError::Closed { .. } => WireFault::new(
+            ErrorCode::Closed,
+            format!(
+                "the log of partition {} is closed: {error}",
+                names::partition_display_name(key)
+            ),
+        )
+        .hint("it is recovered and opened again by itself; see the node's log for the cause")
+        .retry_after_ms(500),
+        AppendError::Full { .. } => WireFault::new(
+            ErrorCode::DiskFull,
+            format!(
+                "no room for partition {}: its owner's disk is full",
+                names::partition_display_name(key)
+            ),
+        )
+        .hint("free disk space, lower the retention, or add a node")
+        .retry_after_ms(1_000),
+        AppendError::Busy { .. } => WireFault::new(
+            ErrorCode::Busy,
+            format!(
+                "partition {} is written faster than the disk takes it: {error}",
+                names::partition_display_name(key)
+            ),
+        )
+        .hint("try again shortly")
+        .retry_after_ms(50),
+        AppendError::TooLarge { .. } => {
+            WireFault::new(ErrorCode::TooLarge, error.to_string()).hint("send smaller records")
+        }
+    }
+}
+
+/// Returns a warning if the disk of this data directory is so full that records are refused.
+pub fn warning_if_disk_full(data_dir: &Path) -> Option<String> {
+    let stat = nix::sys::statvfs::statvfs(data_dir).ok()?;
+    let free_bytes = stat.blocks_available() * stat.fragment_size();
+    (free_bytes < DISK_FULL_BYTES).then(|| {
+        format!(
+            "the disk is full, so records that need new space are refused: {} are free, and the node keeps {} in reserve",
+            units::format_size(free_bytes),
+            units::format_size(APPEND_MIN_FREE_DISK_BYTES)
+        )
+    })
+}
+
+/// The error for records that could not be written to this node's ingress WAL.
+pub fn wal_append_failed(error: &AppendError, data_dir: &Path) -> WireFault {
+    let mut cause = error.to_string();
+    let (code, hint) = match error {
+        AppendError::Closed { .. } => (
+            ErrorCode::UnknownOutcome,
+            "send them again at another node; see this node's log for the cause",
+        ),
+        AppendError::Full { .. } => match warning_if_disk_full(data_dir) {
+            Some(full) => {
+                cause = full;
+                (
+                    ErrorCode::DiskFull,
+                    "free disk space, lower the retention, or add a node",
+                )
+            }
+            None => {
+                cause =
+                    "it is at its cap, with records that their owners have not taken yet".into();
+                (
+                    ErrorCode::DiskFull,
+                    "narad cluster members shows who is away or full; wait, or raise --wal-cap-bytes",
+                )
+            }
+        },
+        AppendError::Busy { .. } => (ErrorCode::Busy, "try again shortly"),
+        AppendError::TooLarge { .. } => (ErrorCode::TooLarge, "send less at once"),
+    };
+    WireFault::new(code, format!("the ingress WAL: {cause}"))
+        .hint(hint)
+        .retry_after_ms(if code == ErrorCode::TooLarge { 0 } else { 100 })
+}
+
+/// The node is draining, and no longer accepts records that it would have to dispatch to other nodes.
+pub fn node_draining(other: Option<&Member>) -> WireFault {
+    let fault = WireFault::new(
+        ErrorCode::Unavailable,
+        "this node is being drained off and takes no records any more",
+    )
+    .retry_after_ms(100);
+    match other {
+        Some(member) => fault
+            .hint("send them to another node")
+            .node(member.addr.clone()),
+        None => fault.hint("no other node takes records now; start one or cancel the decommission"),
+    }
+}
+
+/// Records were forwarded to another node, which did not respond, so their outcome is unknown.
+pub fn forward_outcome_unknown(addr: &str, error: &WireError) -> WireFault {
+    WireFault::new(
+        ErrorCode::UnknownOutcome,
+        format!("the records went on to {addr}, which gave no answer: {error}"),
+    )
+    .hint("send them again; they may then be delivered twice")
+    .retry_after_ms(100)
+}
+
+/// The ingress WAL has stopped and is being recovered.
+pub fn wal_recovering(reason: &str) -> WireFault {
+    WireFault::new(
+        ErrorCode::Unavailable,
+        format!("the ingress WAL has stopped and is being recovered: {reason}"),
+    )
+    .hint("send them again shortly, or at another node")
+    .retry_after_ms(500)
+}
+
+/// The error for a failed read of a partition's log.
+pub fn read_failed(key: PartitionKey, error: &StorageError) -> WireFault {
+    let code = match error {
+        StorageError::Damaged { .. } => ErrorCode::Corrupt,
+        _ => ErrorCode::Internal,
+    };
+    WireFault::new(
+        code,
+        format!(
+            "reading partition {} failed: {error}",
+            names::partition_display_name(key)
+        ),
+    )
+    .hint("see the node's log; run narad verify on its data directory")
+}
+
+/// The lease has expired or is no longer valid.
+pub fn stale_lease(key: PartitionKey) -> WireFault {
+    WireFault::new(
+        ErrorCode::StaleLease,
+        format!(
+            "this lease of partition {} has ended",
+            names::partition_display_name(key)
+        ),
+    )
+    .hint(
+        "the record is delivered again unless it was acked, cancelled, purged or made a dead letter, or retention has deleted it",
+    )
+}
+
+/// The node is stopping.
+pub fn shutting_down() -> WireFault {
+    WireFault::new(ErrorCode::ShuttingDown, "this node is shutting down").hint("use another node")
+}
+
+/// Something inside this node failed.
+pub fn internal(what: &str, error: impl std::fmt::Display) -> WireFault {
+    WireFault::new(ErrorCode::Internal, format!("{what}: {error}")).hint("see the node's log")
+}
+
+/// The error for a partition missing from the local metadata. If the topic exists, the partition was just added.
+pub fn partition_not_in_metadata(state: &MetaState, key: PartitionKey) -> WireFault {
+    if state.topics.contains_key(&key.topic) {
+        log_still_opening(key)
+    } else {
+        partition_topic_deleted(key)
+    }
+}
+
+/// Refuses `what` while some member's release does not know its feature, and names those members.
+pub(crate) fn require_cluster_feature(
+    state: &MetaState,
+    feature: Feature,
+    what: &str,
+) -> Result<(), WireFault> {
+    /// Most members listed in the error message.
+    const NAMED_MAX: usize = 20;
+    let old = state.members_lacking_feature(feature);
+    let mut old = old.map(|member| format!("{} ({})", member.id, member.version));
+    let mut named = old.by_ref().take(NAMED_MAX).collect::<Vec<_>>().join(", ");
+    if named.is_empty() {
+        return Ok(());
+    }
+    if let more @ 1.. = old.count() {
+        named += &format!(" and {more} more");
+    }
+    let message = format!("not every member's release knows {what}: it is held back by {named}");
+    Err(WireFault::new(ErrorCode::Unsupported, message)
+        .hint("upgrade them first; narad cluster members shows the versions"))
+}

@@ -1,0 +1,42 @@
+//! The refusal of a produce at a topic's quota, with what frees space under that topic's settings.
+
+use narad_core::meta::Topic;
+use narad_text::units::{format_millis, format_size};
+use narad_wire::error::{ErrorCode, WireFault};
+
+/// The refusal for a topic that has reached its quota; `None` if it has none.
+pub fn topic_at_quota(topic: &Topic) -> Option<WireFault> {
+    let (name, settings) = (&topic.name, &topic.settings);
+    let quota = format_size(settings.quota_bytes?);
+    let mut waits = Vec::new();
+    if !topic.only_feeds_children() {
+        waits.push(match (settings.feed_only, settings.paused) {
+            (true, _) => "a child is attached".to_owned(),
+            (false, true) => "the topic is resumed and consumers finish it".to_owned(),
+            (false, false) => "consumers finish it".to_owned(),
+        });
+    }
+    if !topic.children.is_empty() {
+        waits.push("every child has it".into());
+    }
+    if !settings.dedup_until_done {
+        let window = format_millis(settings.dedup_window_ms);
+        waits.push(format!(
+            "its dedup id, if it has one, has left the --dedup-window of {window}"
+        ));
+    }
+    let then = match settings.delete_acked {
+        true => "it is then deleted within about a minute",
+        false => "narad topic trim then deletes it",
+    };
+    let hint = format!(
+        "a record counts until {}; {then}. An administrator can set a larger --quota-bytes",
+        waits.join(", and ")
+    );
+    let message = format!("topic {name} has reached its quota of {quota}");
+    Some(
+        WireFault::new(ErrorCode::Refused, message)
+            .hint(hint)
+            .detail("quota_bytes"),
+    )
+}

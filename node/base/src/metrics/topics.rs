@@ -1,0 +1,253 @@
+//! Depth, age and rates by topic, for the partitions that this node owns.
+//!
+//! The oldest topics have series of their own, so all nodes choose the same ones. The rest share one.
+
+use narad_core::ids::TopicId;
+use narad_core::leases::Backlog;
+use narad_core::meta::MetaState;
+use narad_core::retention::UNDELETABLE_ACKED_WARN_BYTES;
+use prometheus_client::metrics::{counter::Counter, family::Family, gauge::Gauge};
+use prometheus_client::registry::Registry;
+use std::cell::Cell;
+use std::collections::HashMap;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
+/// The label shared by topics without their own series. No topic can have this name.
+pub(super) const OTHER_TOPICS_LABEL: &str = "(other)";
+
+type Label = [(&'static str, String); 1];
+
+/// Event counts of one topic on one shard.
+#[derive(Default)]
+pub struct TopicEventCounts {
+    pub appended: Cell<u64>,
+    pub acked: Cell<u64>,
+    pub dead_letters: Cell<u64>,
+    pub duplicates: Cell<u64>,
+    pub expired: Cell<u64>,
+}
+
+/// The backlog statistics of one partition.
+#[derive(Clone, Copy, Default)]
+pub struct PartitionDepth {
+    pub waiting: u64,
+    pub ready: u64,
+    pub backlog: Backlog,
+    pub bytes: u64,
+    pub at_quota: bool,
+    pub paused: bool,
+    /// The partition's index and its lowest unacked offset.
+    pub first_unfinished: (u32, u64),
+}
+
+/// A gauge's name, its help, and the function that folds a partition into its value.
+type DepthGauge = (&'static str, &'static str, fn(u64, &PartitionDepth) -> u64);
+
+const GAUGES: [DepthGauge; 13] = [
+    (
+        "topic_paused",
+        "1 while the topic is paused",
+        |most, one| most.max(one.paused.into()),
+    ),
+    (
+        "topic_at_quota",
+        "1 while the topic has reached its quota and refuses produce",
+        |most, one| most.max(one.at_quota.into()),
+    ),
+    (
+        "topic_waiting_records",
+        "Records that are neither acked nor in flight: ready, scheduled, for a retry, blocked or exhausted",
+        |sum, one| sum + one.waiting,
+    ),
+    (
+        "topic_ready_records",
+        "Records that a consumer would get now",
+        |sum, one| sum + one.ready,
+    ),
+    (
+        "topic_retry_records",
+        "Records whose retry is not due yet",
+        |sum, one| sum + one.backlog.retries(),
+    ),
+    (
+        "topic_scheduled_records",
+        "Records whose own due time has not come",
+        |sum, one| sum + one.backlog.scheduled,
+    ),
+    (
+        "topic_blocked_records",
+        "Due records whose partition is paused, or at its limit of leases or of waiting records",
+        |sum, one| sum + one.backlog.blocked,
+    ),
+    (
+        "topic_behind_key_records",
+        "Blocked records that are known to wait for an earlier one of their key",
+        |sum, one| sum + one.backlog.behind_key,
+    ),
+    (
+        "topic_spent_records",
+        "Records that have used up their deliveries and are not in the dead-letter topic yet",
+        |sum, one| sum + one.backlog.spent,
+    ),
+    (
+        "topic_in_flight_records",
+        "Records that are out with consumers",
+        |sum, one| sum + one.backlog.in_flight,
+    ),
+    ("topic_size_bytes", "Size of the logs", |sum, one| {
+        sum + one.bytes
+    }),
+    (
+        "topic_oldest_waiting_seconds",
+        "How long the oldest record has been due without being delivered",
+        |most, one| most.max(one.backlog.oldest_ready_ms / 1_000),
+    ),
+    (
+        "topic_oldest_lease_seconds",
+        "How long the oldest lease has been held",
+        |most, one| most.max(one.backlog.oldest_lease_ms / 1_000),
+    ),
+];
+const COUNTERS: [(&str, &str); 5] = [
+    ("topic_appended_records", "Records appended"),
+    ("topic_acked_records", "Records acked"),
+    (
+        "topic_dead_letters",
+        "Records moved to the dead-letter topic",
+    ),
+    (
+        "topic_duplicates",
+        "Repeats that were dropped by their dedup ids",
+    ),
+    (
+        "topic_expired_records",
+        "Unfinished records that retention has deleted",
+    ),
+];
+
+/// The per-topic metrics of this node's partitions.
+#[derive(Default)]
+pub struct TopicMetrics {
+    gauges: [Family<Label, Gauge>; GAUGES.len()],
+    counters: [Family<Label, Counter>; COUNTERS.len()],
+    without_series: Gauge,
+    pinned: Family<[(&'static str, String); 3], Gauge>,
+    labels: Mutex<HashMap<TopicId, Label>>,
+}
+
+impl TopicMetrics {
+    pub(super) fn register(&self, r: &mut Registry) {
+        for ((name, help, _), family) in GAUGES.into_iter().zip(&self.gauges) {
+            r.register(name, help, family.clone());
+        }
+        for ((name, help), family) in COUNTERS.into_iter().zip(&self.counters) {
+            r.register(name, help, family.clone());
+        }
+        r.register(
+            "topic_pinned_bytes",
+            "Acked records that stay for the unfinished one that the labels name; a topic's worst here, from 64 MiB on",
+            self.pinned.clone(),
+        );
+        r.register(
+            "topics_without_series",
+            "Topics beyond metrics_topics, which are summed as (other)",
+            self.without_series.clone(),
+        );
+    }
+
+    fn labels(&self) -> MutexGuard<'_, HashMap<TopicId, Label>> {
+        self.labels.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Creates series for the oldest `most` topics, and removes those of deleted topics.
+    pub(crate) fn select_labelled_topics(&self, state: &MetaState, most: usize) {
+        let chosen: HashMap<_, Label> = state
+            .topics
+            .values()
+            .enumerate()
+            .map(|(rank, topic)| {
+                (
+                    topic.id,
+                    [(
+                        "topic",
+                        if rank < most {
+                            topic.name.0.clone()
+                        } else {
+                            OTHER_TOPICS_LABEL.into()
+                        },
+                    )],
+                )
+            })
+            .collect();
+        let (mut labels, kept) = (
+            self.labels(),
+            chosen.values().collect::<std::collections::HashSet<_>>(),
+        );
+        for gone in labels.values().filter(|label| !kept.contains(label)) {
+            for family in &self.gauges {
+                family.remove(gone);
+            }
+            for family in &self.counters {
+                family.remove(gone);
+            }
+        }
+        *labels = chosen;
+        self.without_series
+            .set(state.topics.len().saturating_sub(most) as i64);
+    }
+
+    /// Adds a shard's counts to the topic's counters.
+    pub fn add_counts(&self, topic: TopicId, flow: &TopicEventCounts) {
+        if let Some(label) = self.labels().get(&topic) {
+            for (family, sum) in self.counters.iter().zip([
+                &flow.appended,
+                &flow.acked,
+                &flow.dead_letters,
+                &flow.duplicates,
+                &flow.expired,
+            ]) {
+                family.get_or_create(label).inc_by(sum.take());
+            }
+        }
+    }
+
+    pub(crate) fn update_backlog_gauges(
+        &self,
+        depths: impl Iterator<Item = (TopicId, PartitionDepth)>,
+    ) {
+        let labels = self.labels();
+        let mut sums: HashMap<&Label, [u64; GAUGES.len()]> = labels
+            .values()
+            .map(|label| (label, Default::default()))
+            .collect();
+        let mut worst: HashMap<&Label, (u64, (u32, u64))> = HashMap::new();
+        for (label, depth) in depths.filter_map(|(topic, depth)| Some((labels.get(&topic)?, depth)))
+        {
+            if depth.backlog.pinned_bytes >= UNDELETABLE_ACKED_WARN_BYTES {
+                let most = worst.entry(label).or_default();
+                *most = (depth.backlog.pinned_bytes, depth.first_unfinished).max(*most);
+            }
+            for (value, (_, _, add)) in sums.entry(label).or_default().iter_mut().zip(GAUGES) {
+                *value = add(*value, &depth);
+            }
+        }
+        self.pinned.clear();
+        for ([topic], (bytes, (partition, offset))) in worst {
+            let record = [
+                topic.clone(),
+                ("partition", partition.to_string()),
+                ("offset", offset.to_string()),
+            ];
+            self.pinned.get_or_create(&record).set(bytes as i64);
+        }
+        for (label, values) in sums {
+            for (family, value) in self.gauges.iter().zip(values) {
+                family.get_or_create(label).set(value as i64);
+            }
+            // Export the counters at zero, so that alerts see their first increase.
+            for family in &self.counters {
+                family.get_or_create(label).inc_by(0);
+            }
+        }
+    }
+}

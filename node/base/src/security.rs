@@ -1,0 +1,117 @@
+//! The TLS and login state that a node's executors share.
+
+pub mod audit;
+pub mod secrets;
+
+use crate::config::{BootstrapMode, Config, ConfigErrors, ConfigProblem};
+use narad_core::access::Principal;
+use narad_text::certificates::CertificateChain;
+use narad_wire::bulk::BulkTls;
+use narad_wire::tls::{Certificates, Side, Tls, TlsError};
+use prometheus_client::metrics::gauge::Gauge;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+/// How often the certificates are read again.
+const RELOAD: Duration = Duration::from_secs(1);
+
+/// The node's TLS configuration and password hasher, shared by all executors.
+pub struct TlsAndLoginState {
+    pub tls: Option<Arc<Tls>>,
+    pub bulk: Option<BulkTls>,
+    pub passwords: secrets::PasswordHashThread,
+}
+
+impl TlsAndLoginState {
+    /// Reads and checks the node's certificates.
+    pub fn load(config: &Config) -> Result<Self, ConfigErrors> {
+        let settings = &config.security;
+        let tls = settings.certs_dir.as_ref().map(|dir| load_tls(dir, config));
+        let tls = tls.transpose().map_err(|error| {
+            ConfigErrors(vec![ConfigProblem {
+                flag: "--certs-dir",
+                message: format!("{error}; see narad cert --help"),
+            }])
+        })?;
+        if tls.is_some() && !settings.bulk_tls {
+            tracing::warn!(
+                "bulk_tls is false: anyone on the bulk network can read and alter the records of moving partitions"
+            );
+        }
+        Ok(Self {
+            bulk: tls.clone().map(|tls| BulkTls {
+                tls,
+                encrypts: settings.bulk_tls,
+            }),
+            tls,
+            passwords: secrets::PasswordHashThread::default(),
+        })
+    }
+
+    /// Reloads the certificate files when they change, for the life of the process.
+    pub fn watch_certificates(&self, expiry: Gauge) -> std::io::Result<()> {
+        let Some(tls) = self.tls.clone() else {
+            return Ok(());
+        };
+        let (mut told, mut measured) = (None, None);
+        let follow = move || loop {
+            let current = tls.current();
+            if !measured
+                .as_ref()
+                .is_some_and(|old| Arc::ptr_eq(old, &current))
+            {
+                expiry.set(
+                    CertificateChain::build_from_leaf(&current.chain, &current.authorities)
+                        .expires_at(),
+                );
+                measured = Some(current);
+            }
+            std::thread::sleep(RELOAD);
+            let reloaded = tls.reload();
+            match &reloaded {
+                Ok(true) => {
+                    tracing::info!("new certificates are in use");
+                    warn_of_other_clients(&tls);
+                }
+                Err(error) if told.as_ref() != Some(error) => {
+                    tracing::warn!(%error, "the earlier certificates stay in use")
+                }
+                _ => {}
+            }
+            told = reloaded.err();
+        };
+        std::thread::Builder::new()
+            .name("certificates".into())
+            .spawn(follow)
+            .map(drop)
+    }
+}
+
+fn load_tls(dir: &Path, config: &Config) -> Result<Arc<Tls>, TlsError> {
+    let holder = Principal::Node(config.node_id.clone());
+    let tls = Tls::load_with(dir, holder, config.security.tls, &[suits_other_clients])?;
+    let has_peers = match &config.start {
+        BootstrapMode::Found(founders) => founders.len() > 1,
+        BootstrapMode::Join(_) => true,
+        BootstrapMode::Restart => false,
+    };
+    match tls.check(Certificates::check_client_auth) {
+        Err(error) if has_peers => return Err(error),
+        Err(error) => tracing::warn!(%error, "this node can only work without other nodes"),
+        Ok(()) => {}
+    }
+    warn_of_other_clients(&tls);
+    Ok(tls)
+}
+
+fn warn_of_other_clients(tls: &Tls) {
+    if let Err(error) = tls.check(suits_other_clients) {
+        tracing::warn!(%error, "clients on OpenSSL or Go, such as Python and curl, refuse this node");
+    }
+}
+
+fn suits_other_clients(certificates: &Certificates) -> Result<(), String> {
+    let chain = CertificateChain::build_from_leaf(&certificates.chain, &certificates.authorities);
+    chain.check_dates_and_usages(Side::Server)
+}
