@@ -12,7 +12,6 @@ narad_wire::runtime_hooks!();
 mod api;
 pub mod cli;
 mod consumers;
-pub mod control;
 mod http;
 pub mod mover;
 mod ready;
@@ -26,4 +25,5 @@ mod sqs;
 pub use narad_base::{
     barrier, clock, config, context, data_dir, limits, messages, metrics, pace, process, security,
 };
+pub use narad_control as control;
 pub use narad_text::{time_parsing, units, user_input};

@@ -3,9 +3,9 @@
 //! Invariants: the node is ready only when a leader has confirmed its metadata since startup, every shard responds and
 //! no partition has failed; otherwise the reason is reported.
 
-use crate::control::plans::topic_name_of_partition;
 use narad_base::context::NodeContext;
 use narad_base::messages::ShardAdminRequest;
+use narad_control::plans::topic_name_of_partition;
 use narad_core::ids::PartitionKey;
 
 /// Most failed partitions listed in the response; a bad disk can cause thousands.

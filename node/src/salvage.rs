@@ -5,11 +5,11 @@
 //! is deleted; a cluster that neither removed this node nor lost it in a quorum recovery gets nothing, because it may
 //! be the wrong cluster; an interrupted salvage resumes from the disk, and may send some records twice.
 
-use crate::control;
 use crate::shard::limits::{LOG_SCAN_BATCH_BYTES, LOG_SCAN_BATCH_RECORDS};
 pub use narad_base::context::SalvageScope;
 use narad_base::data_dir::DataDir;
 use narad_base::limits::{SALVAGE_GIVE_UP_MS, SALVAGE_RETRY_PAUSE_MS};
+use narad_control as control;
 use narad_core::ids::{
     AttachEpoch, ClusterId, NodeId, Offset, PartitionIndex, TopicId, WalSeq, WallMs,
 };

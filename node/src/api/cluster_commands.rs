@@ -1,10 +1,10 @@
 //! Operator commands for the cluster, and their status views. Manual moves are in [`super::moves`].
 
 use super::Api;
-use crate::control::pacing::UNLIMITED_COPY_RATE;
-use crate::control::views;
 use narad_base::faults::refusal;
 use narad_base::messages::ControlPlaneRequest;
+use narad_control::pacing::UNLIMITED_COPY_RATE;
+use narad_control::views;
 use narad_core::access::Operation;
 use narad_core::ids::{DeathGeneration, MoveId, NodeId, WallMs};
 use narad_core::meta::{Command, Refusal, Reply};

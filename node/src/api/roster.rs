@@ -1,7 +1,7 @@
 //! The member list that clients use to discover other nodes.
 
 use super::Api;
-use crate::control::views::member_from_metadata;
+use narad_control::views::member_from_metadata;
 use narad_core::access::Operation;
 use narad_wire::client::MembersView;
 use narad_wire::error::WireFault;

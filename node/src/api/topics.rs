@@ -370,6 +370,6 @@ fn member_view(holdings: NodePartitionCounts, member: &Member) -> MemberView {
         owned: count(holdings.owned),
         inbound: count(holdings.inbound),
         outbound: count(holdings.outbound),
-        ..crate::control::views::member_from_metadata(member)
+        ..narad_control::views::member_from_metadata(member)
     }
 }

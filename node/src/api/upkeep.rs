@@ -60,7 +60,7 @@ impl Api {
         .await
         {
             let (key, figures) = (stat.copy.key, stat.figures.unwrap_or_default());
-            let name = crate::control::plans::topic_name_of_partition(&state, key);
+            let name = narad_control::plans::topic_name_of_partition(&state, key);
             if figures.backlog.pinned_bytes > worst.0 && self.may_see_topic(&name) {
                 worst = (
                     figures.backlog.pinned_bytes,

@@ -3,13 +3,13 @@
 //! Invariants: recovery without `--accept-loss` only prints what would be done and lost; the directory of a running
 //! node is refused; the node's account can open all files written there.
 
-use crate::control;
 use crate::salvage::{self, SalvageError, SalvageScope};
 use clap::Args;
 use narad_base::data_dir::{self, DataDir, DataDirError, restored};
 use narad_cli::contexts::GlobalArgs;
 use narad_cli::error::{CliError, CliResult};
 use narad_cli::output::BufferedStdout;
+use narad_control as control;
 use narad_core::ids::NodeIncarnation;
 use narad_core::plural::count_with_noun;
 use narad_raft::rescue::{self, RescueError, Standing};

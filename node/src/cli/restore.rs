@@ -86,7 +86,7 @@ fn make_first(dir: &Path) -> CliResult {
         narad_storage::prepare_executor(dir.path())
             .await
             .map_err(super::offline::storage_to_cli_error)?;
-        crate::control::restore::make_sole_voter(dir.path(), dir.node_id(), dir.cluster_id())
+        narad_control::restore::make_sole_voter(dir.path(), dir.node_id(), dir.cluster_id())
             .await
             .map_err(super::rescue::quorum_recovery_cli_error)
     })

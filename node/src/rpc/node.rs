@@ -3,9 +3,9 @@
 use super::peer::PeerServer;
 use super::{children, cluster, queues, records, topics, upkeep, users};
 use crate::api::Api;
-use crate::control::calls;
 use narad_base::methods;
 use narad_base::methods::RpcResult;
+use narad_control::calls;
 use narad_schema::client_capnp::node;
 use std::rc::Rc;
 

@@ -1,13 +1,12 @@
 //! The interface between nodes: Raft, metadata, dispatch and views.
 //!
 //! Invariants: every body and batch is bounded before it is copied. What the control core answers is in
-//! [`crate::control::calls`].
+//! [`narad_control::calls`].
 
 mod copy_session;
 
 use crate::api::gate::CallLimiter;
 use crate::api::moves;
-use crate::control::calls::{ControlCalls, control_methods};
 use crate::shard::Shard;
 use crate::shard::limits::RECORD_MEMORY_OVERHEAD_BYTES;
 use crate::shard::upkeep::{commands, describe::local_partition_stats};
@@ -18,6 +17,8 @@ use narad_base::messages::{
 use narad_base::methods;
 use narad_base::methods::RpcResult;
 use narad_base::{faults, task};
+use narad_control::calls::ControlCalls;
+use narad_control::control_methods;
 use narad_core::ids::{CopyId, Epoch, PartitionKey, TopicId, WalId, WalSeq};
 use narad_core::plural::count_with_noun;
 use narad_core::retention::Retention;

@@ -4,7 +4,6 @@
 
 use super::ServeError;
 use crate::api::relocation::Hosts;
-use crate::control::{self, ControlCoreChannels};
 use narad_base::config::Config;
 use narad_base::context::{
     ExecutorRequestSender, MoveLeaseExpiry, NodeContext, PendingSalvage, StoredClusterId,
@@ -21,6 +20,8 @@ use narad_base::process::executors::{self, ExecutorWorkload};
 use narad_base::process::memlock::MemlockBudget;
 use narad_base::process::notify;
 use narad_base::security::TlsAndLoginState;
+use narad_control as control;
+use narad_control::ControlCoreChannels;
 use narad_core::ids::{NodeIncarnation, ShardIndex};
 use narad_core::meta::MetaState;
 use narad_wire::bulk::{BulkOptions, BulkServer, CopyPath, SessionTable};

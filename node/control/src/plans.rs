@@ -3,7 +3,7 @@
 //! Invariants: only a leader shows a plan, because only it knows the disks; a truncated list states its total; topics
 //! are shown by name.
 
-use super::ControlCore;
+use crate::ControlCore;
 use narad_base::limits;
 use narad_core::ids::{NodeId, PartitionKey};
 use narad_core::meta::MetaState;
@@ -162,7 +162,7 @@ pub(super) fn describe_drain_blockers(holds: &[NodeRemovalObstacle]) -> Vec<Stri
 }
 
 /// The name of a partition's topic, or the topic's id if it was deleted.
-pub(crate) fn topic_name_of_partition(state: &MetaState, key: PartitionKey) -> String {
+pub fn topic_name_of_partition(state: &MetaState, key: PartitionKey) -> String {
     state
         .topics
         .get(&key.topic)

@@ -5,7 +5,7 @@
 //! came with it is applied here (R10; the core's lease machine decides); a slow answer or a slow shard never delays
 //! the next heartbeat.
 
-use super::ControlCore;
+use crate::ControlCore;
 use futures::future::{Either, select};
 use narad_base::clock::{mono_ms, wall_ms};
 use narad_base::limits;
@@ -227,7 +227,7 @@ async fn beat_once(core: &Rc<ControlCore>, lease: &Lease, summaries: &Summaries)
         Ok(answer) => {
             core.leader_contact
                 .set(core.leader_contact.get().heard(sent));
-            super::clock_watch::check_skew_against_leader(core, sent_wall, answer.time);
+            crate::clock_watch::check_skew_against_leader(core, sent_wall, answer.time);
             take_answer(core, lease, sent, answer);
         }
         Err(reason) => {

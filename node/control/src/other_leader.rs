@@ -2,8 +2,8 @@
 //!
 //! Invariants: the probe changes nothing on the probed nodes.
 
-use super::peers::connect_and_identify;
-use super::{ControlCore, FatalControlError};
+use crate::peers::connect_and_identify;
+use crate::{ControlCore, FatalControlError};
 use narad_base::limits;
 use narad_core::ids::NodeId;
 use narad_wire::error::{ErrorCode, WireError};
@@ -13,7 +13,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 /// Asks the nodes at `addrs` for a leader that a majority confirms. Returns a sentence for the operator if there is one.
-pub(crate) async fn probe_for_leader(peers: &PeerPool, addrs: &[&str]) -> Option<String> {
+pub async fn probe_for_leader(peers: &PeerPool, addrs: &[&str]) -> Option<String> {
     let asked = addrs.iter().map(|addr| follow(peers, addr));
     let answers = futures::future::join_all(asked).await;
     answers.into_iter().flatten().next()

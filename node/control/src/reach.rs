@@ -2,7 +2,7 @@
 //!
 //! Invariants: no address is probed while all members respond; only responses from nodes of this cluster are trusted.
 
-use super::ControlCore;
+use crate::ControlCore;
 use futures::future::join_all;
 use narad_base::limits;
 use narad_base::messages::{JoinRequest, PeerIdentity};
@@ -74,7 +74,7 @@ impl ControlCore {
         addrs.remove(self.ctx.config.addr.as_str());
         let asked = addrs.into_iter().map(async |addr| {
             Some((
-                super::peers::connect_and_identify(&self.peers, addr)
+                crate::peers::connect_and_identify(&self.peers, addr)
                     .await
                     .ok()?
                     .0,

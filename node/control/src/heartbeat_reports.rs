@@ -3,7 +3,7 @@
 //! Invariants: a heartbeat counts only when a quorum round that began after its arrival has confirmed this leader;
 //! reports from an earlier term, or from a node's earlier process, are discarded.
 
-use super::ControlCore;
+use crate::ControlCore;
 use narad_base::clock::mono_ms;
 use narad_base::config::ClusterTimings;
 use narad_base::limits;

@@ -2,7 +2,7 @@
 //!
 //! Invariants: each call has a deadline; a broken connection is dropped, so that the next call makes a new one.
 
-use super::ControlCore;
+use crate::ControlCore;
 use narad_base::limits;
 use narad_base::messages::{HeartbeatResponse, JoinRequest, NodeHeartbeat};
 use narad_core::ids::{ClusterId, NodeId, RaftIndex, RaftTerm, WallMs};
@@ -94,11 +94,11 @@ impl ControlCore {
     ) -> Result<(RaftIndex, Reply), WireError> {
         let mut call = self.peer(node, addr).await?.propose_request();
         call.get()
-            .set_command(&super::machine::encode_raft_command(command));
+            .set_command(&crate::machine::encode_raft_command(command));
         let limit = Duration::from_millis(limits::RAFT_PROPOSAL_TIMEOUT_MS);
         let answer = rpc::call(limit, call.send(), |results| {
             convert::check(results.has_error(), results.get_error())?;
-            let reply = super::machine::decode_proposal_reply(results.get_reply()?)
+            let reply = crate::machine::decode_proposal_reply(results.get_reply()?)
                 .map_err(|message| WireError::Protocol { message })?;
             Ok((RaftIndex(results.get_index()), reply))
         });
@@ -147,7 +147,7 @@ impl ControlCore {
         noted(&self.peers, addr, answer.await)
     }
 
-    /// Fetches a founding member's disk state; see [`super::founding`].
+    /// Fetches a founding member's disk state; see [`crate::founding`].
     pub(super) async fn send_bootstrap_query(
         &self,
         node: &NodeId,

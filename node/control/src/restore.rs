@@ -4,9 +4,9 @@
 //! majority without this node, has removed the node from Raft; a leader does not do so while the original node is
 //! still active.
 
-use super::join::{membership_change_fault, proposal_error_to_fault};
-use super::peers::connect_and_identify;
-use super::{ControlCore, FatalControlError, other_leader};
+use crate::join::{membership_change_fault, proposal_error_to_fault};
+use crate::peers::connect_and_identify;
+use crate::{ControlCore, FatalControlError, other_leader};
 use narad_base::clock::mono_ms;
 use narad_base::context::NodeContext;
 use narad_base::data_dir::restored::{self, OLD_RAFT_DIR, delete_old_raft_dir};
@@ -117,13 +117,13 @@ async fn listen(ctx: &NodeContext, peers: &PeerPool, called: &Cell<PeerContact>)
 
 /// Makes a restored node the sole Raft voter, and clears the members' addresses. As after a quorum recovery, new
 /// topics get fresh ids, and nodes with newer metadata cannot follow it.
-pub(crate) async fn make_sole_voter(
+pub async fn make_sole_voter(
     root: &Path,
     id: &NodeId,
     cluster: Option<ClusterId>,
 ) -> Result<(), RescueError> {
     rescue::replace_by_snapshot(&root.join("raft"), id.as_str(), |standing, contents| {
-        let mut state = super::rebuild_metadata_from_log(contents)?;
+        let mut state = crate::rebuild_metadata_from_log(contents)?;
         state.apply(
             RaftIndex(standing.last_index + 1),
             &quorum_recovery_raft_command(standing),
@@ -135,7 +135,7 @@ pub(crate) async fn make_sole_voter(
 }
 
 /// Builds the command that records a quorum recovery, with the last log position that was kept.
-pub(crate) fn quorum_recovery_raft_command(standing: &Standing) -> Command {
+pub fn quorum_recovery_raft_command(standing: &Standing) -> Command {
     let kept = RaftLogPosition {
         term: RaftTerm(standing.last_term),
         index: RaftIndex(standing.last_index),

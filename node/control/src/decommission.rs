@@ -3,7 +3,7 @@
 //! Invariants: one change of Raft's membership at a time, each decided anew; a learner is promoted before a voter
 //! leaves; a drained node is removed only when the core crate finds no blocker, and never while it leads.
 
-use super::ControlCore;
+use crate::ControlCore;
 use futures::FutureExt;
 use narad_base::clock::mono_ms;
 use narad_base::failpoint::{self, NodeRemovalStep};

@@ -4,8 +4,15 @@
 //! Invariants: nothing is destroyed, planned or promoted on a local view (a barrier through the leader comes first);
 //! an unknown outcome is never reported as a failure; the decisions (who is dead, what moves where) are made in the
 //! core crate. `ControlCore` lives on the control executor, and no borrow of it is held across an await.
+//!
+//! This crate may touch the Raft directory and other nodes' control cores. It reaches shards and movers only by messages.
 
-pub(crate) mod calls;
+#![allow(missing_docs, reason = "only the crates of the program use this one")]
+
+#[cfg(test)]
+narad_wire::runtime_hooks!();
+
+pub mod calls;
 mod clock_watch;
 mod controller;
 mod decommission;
@@ -15,20 +22,20 @@ mod heartbeat_reports;
 mod join;
 mod leader;
 mod machine;
-pub(crate) mod other_leader;
-pub(crate) mod pacing;
+pub mod other_leader;
+pub mod pacing;
 mod peers;
-pub(crate) mod plans;
+pub mod plans;
 mod propose;
 mod reach;
 pub(crate) mod registration;
 mod requests;
-pub(crate) mod restore;
+pub mod restore;
 mod transport;
-pub(crate) mod views;
+pub mod views;
 
 pub use machine::MetadataStateMachine;
-pub(crate) use machine::{encode_raft_command, rebuild_metadata_from_log};
+pub use machine::{encode_raft_command, rebuild_metadata_from_log};
 
 use futures::FutureExt;
 use futures::future::Either;
@@ -203,10 +210,15 @@ pub enum FatalControlError {
 ///
 /// # Errors
 /// [`FatalControlError`] when the node cannot go on.
-pub async fn run_control_core(
+pub fn run_control_core(
     ctx: Arc<NodeContext>,
     setup: ControlCoreChannels,
-) -> Result<(), FatalControlError> {
+) -> futures::future::LocalBoxFuture<'static, Result<(), FatalControlError>> {
+    // A future without a box would be compiled in the crate that awaits it.
+    Box::pin(run(ctx, setup))
+}
+
+async fn run(ctx: Arc<NodeContext>, setup: ControlCoreChannels) -> Result<(), FatalControlError> {
     let ControlCoreChannels {
         meta,
         confirmed,
@@ -441,7 +453,7 @@ impl ControlCore {
 
     /// The error for a peer that belongs to another cluster. Repeats for the same cluster are not logged.
     fn foreign(&self, cluster: Option<ClusterId>) -> Option<WireFault> {
-        let fault = crate::control::calls::wrong_cluster_error(&self.ctx, cluster)?;
+        let fault = crate::calls::wrong_cluster_error(&self.ctx, cluster)?;
         if self.foreign.replace(cluster) != cluster {
             tracing::error!("{fault}");
         }

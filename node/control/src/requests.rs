@@ -3,7 +3,7 @@
 //! Invariants: requests never wait behind each other's network calls; Raft's own messages have a bound of their own,
 //! so that a flood of proposals cannot cost an election.
 
-use super::{ControlCore, FatalControlError};
+use crate::{ControlCore, FatalControlError};
 use narad_base::limits;
 use narad_base::messages::{ControlPlaneRequest, ProposeError, ReplySender};
 use narad_core::ids::{ClusterId, NodeId};
@@ -188,7 +188,7 @@ async fn answer(core: &Rc<ControlCore>, request: ControlPlaneRequest) {
             reply(answer, transfer(core, &to)).await;
         }
         ControlPlaneRequest::Connection { socket } => {
-            crate::control::calls::serve_control_connection(core.ctx.clone(), socket);
+            crate::calls::serve_control_connection(core.ctx.clone(), socket);
         }
     }
 }
@@ -200,7 +200,7 @@ async fn raft_message(
     body: Vec<u8>,
     cluster: Option<ClusterId>,
 ) -> Result<Vec<u8>, WireFault> {
-    if kind == super::peers::BOOTSTRAP_QUERY_MESSAGE_KIND {
+    if kind == crate::peers::BOOTSTRAP_QUERY_MESSAGE_KIND {
         return Ok(core.answer_bootstrap_query(&body));
     }
     let Some(kind) = RaftMessageKind::from_number(kind) else {

@@ -3,8 +3,8 @@
 //! Invariants: after a start or a clock jump, a member trusts its clock only when most members agree with it; distrust
 //! survives a restart; while the clock is trusted, no peer is queried and nothing is written.
 
-use super::ControlCore;
-use super::peers::fetch_id_and_clock;
+use crate::ControlCore;
+use crate::peers::fetch_id_and_clock;
 use narad_base::clock::{boot_time, mono_ms, wall_ms};
 use narad_core::fanout::{CLOCK_SKEW_WARN_MS, clock_skew_ms};
 use narad_core::features::Feature;

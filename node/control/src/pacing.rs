@@ -3,7 +3,7 @@
 //! Invariants: the limit applies separately to outbound and inbound bytes; on an idle node, a check costs only a few
 //! atomic loads.
 
-use super::ControlCore;
+use crate::ControlCore;
 use narad_core::throttle::{
     AdaptiveCopyThrottle, CopyThrottleLimits, THROTTLE_WINDOW_MS, ThrottleWindowStats,
 };
@@ -14,7 +14,7 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 /// The rate in the metadata that means "no limit"; an absent rate means "adaptive".
-pub(crate) const UNLIMITED_COPY_RATE: u64 = u64::MAX;
+pub const UNLIMITED_COPY_RATE: u64 = u64::MAX;
 
 /// Interval between checks for new client traffic that running copies could slow down.
 const LOOK: Duration = Duration::from_millis(100);

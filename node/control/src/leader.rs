@@ -3,7 +3,7 @@
 //! Invariants: a leader's liveness timers restart with its term; when leadership is lost, all leader-only tasks stop
 //! and their state is discarded.
 
-use super::{ControlCore, FatalControlError, controller};
+use crate::{ControlCore, FatalControlError, controller};
 use narad_base::metrics::{DirectionLabel, MoveDirection};
 use narad_core::ids::RaftTerm;
 use narad_core::liveness::LivenessInput;

@@ -4,7 +4,7 @@
 //! state it was planned on, and is refused if that has changed; passes never overlap; a pass follows every change of
 //! the metadata that the last plan did not expect, and a tick catches what was missed.
 
-use super::ControlCore;
+use crate::ControlCore;
 use futures::future::{Either, join_all, select};
 use narad_base::limits;
 use narad_core::defaults::{APPEND_MIN_FREE_DISK_BYTES, SEGMENT_BYTES};

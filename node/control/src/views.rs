@@ -3,8 +3,8 @@
 //! Invariants: every node answers from its applied metadata; only the leader has the heartbeat reports, so other nodes
 //! forward requests that need them.
 
-use super::plans::{describe_drain_blockers, topic_name_of_partition};
-use super::{ControlCore, plans};
+use crate::plans::{describe_drain_blockers, topic_name_of_partition};
+use crate::{ControlCore, plans};
 use narad_base::context::NodeContext;
 use narad_base::messages::ProposeError;
 use narad_core::ids::NodeId;
@@ -19,7 +19,7 @@ use narad_wire::error::{ErrorCode, WireFault};
 use std::rc::Rc;
 
 /// Builds a member's view from its metadata entry alone.
-pub(crate) fn member_from_metadata(member: &Member) -> MemberView {
+pub fn member_from_metadata(member: &Member) -> MemberView {
     MemberView {
         id: member.id.0.clone(),
         addr: member.addr.clone(),
@@ -219,7 +219,7 @@ impl ControlCore {
 
 /// Fails if `node` is not a member. A removal is final, but an unknown id is rechecked after `barrier`, since a node
 /// that has just started or was partitioned may have stale metadata. `barrier` is awaited only in that case.
-pub(crate) async fn require_member(
+pub async fn require_member(
     ctx: &NodeContext,
     node: &NodeId,
     barrier: impl Future<Output = Result<impl Sized, ProposeError>>,
@@ -313,7 +313,7 @@ fn loss_notes(state: &MetaState, node: &NodeId, lost: &[LostPartitionView]) -> V
 }
 
 /// Explains why `node` cannot be forgotten when no member may inherit one of its partitions, and what to do about it.
-pub(crate) fn explain_unassignable_partitions(state: &MetaState, node: &NodeId) -> Option<String> {
+pub fn explain_unassignable_partitions(state: &MetaState, node: &NodeId) -> Option<String> {
     let keys = state.partitions_without_next_owner(node);
     let first = keys.first()?;
     let more = match keys.len() {

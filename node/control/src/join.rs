@@ -3,7 +3,7 @@
 //! Invariants: a node that was removed, has a different disk or was replaced by a newer process is refused before it
 //! is added to Raft; a registered node is in Raft's membership, as a learner at least, at its current address.
 
-use super::ControlCore;
+use crate::ControlCore;
 use narad_base::messages::{JoinRequest, ProposeError};
 use narad_core::ids::RaftIndex;
 use narad_core::meta::{Command, MetaState, ProvenanceMismatch, Refusal, Reply};

@@ -4,9 +4,9 @@
 //! applied nothing is confirmed, so no partition is opened for appending; a node that was removed, or whose disk is
 //! another one, ends with a clear error.
 
-use super::founding::BootstrapOutcome;
-use super::propose::RetryBackoff;
-use super::{ControlCore, FatalControlError};
+use crate::founding::BootstrapOutcome;
+use crate::propose::RetryBackoff;
+use crate::{ControlCore, FatalControlError};
 use narad_base::config::BootstrapMode;
 use narad_base::limits;
 use narad_base::messages::JoinRequest;

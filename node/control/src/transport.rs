@@ -3,7 +3,7 @@
 //! Invariants: a message reaches only its intended node (the pool checks the peer's id), each within Raft's own
 //! deadline, and none is retried here.
 
-use super::reach::PeerAddresses;
+use crate::reach::PeerAddresses;
 use futures::FutureExt;
 use futures::future::LocalBoxFuture;
 use narad_base::context::NodeContext;

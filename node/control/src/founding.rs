@@ -4,7 +4,7 @@
 //! disk states; it accepts Raft messages only after writing the bootstrap entry, so it never votes without a log.
 //! Peers detect a wiped disk under a known id before its node votes.
 
-use super::{ControlCore, FatalControlError};
+use crate::{ControlCore, FatalControlError};
 use narad_base::config::BootstrapMode;
 use narad_base::limits;
 use narad_core::founding::{BootstrapDecision, FounderRaftState, decide_bootstrap};
@@ -185,7 +185,7 @@ impl ControlCore {
     }
 
     async fn ask_founder(&self, id: &NodeId, addr: &str) -> Option<FounderRaftState> {
-        let answered = match super::peers::fetch_id_and_clock(&self.peers, addr).await {
+        let answered = match crate::peers::fetch_id_and_clock(&self.peers, addr).await {
             Ok((answered, _)) => answered,
             Err(error) => {
                 tracing::debug!(%id, addr, %error, "this founder does not answer yet");

@@ -26,10 +26,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 /// Fills in the response to the `info` RPC, which identifies this node.
-pub(crate) fn fill_node_info_response(
-    mut results: node::info_results::Builder<'_>,
-    ctx: &NodeContext,
-) {
+pub fn fill_node_info_response(mut results: node::info_results::Builder<'_>, ctx: &NodeContext) {
     results.set_time_ms(narad_base::clock::wall_ms().0);
     results.set_cluster(ctx.known_cluster_id().map_or(0, |cluster| cluster.0));
     write_node(results.init_info(), &who(ctx));
@@ -62,7 +59,7 @@ pub(crate) fn wrong_cluster_error(
 }
 
 /// Checks that the caller may use the node-to-node RPC interface, and returns its identity.
-pub(crate) fn authorize_peer(
+pub fn authorize_peer(
     ctx: &NodeContext,
     caller: &Caller,
     params: &node::PeerParams,
@@ -123,25 +120,25 @@ fn refuse_removed(ctx: &NodeContext, id: &NodeId) -> Result<(), WireFault> {
 }
 
 /// Handles the node-to-node RPCs for Raft, proposals, heartbeats and joins.
-pub(crate) struct ControlCalls {
+pub struct ControlCalls {
     ctx: Arc<NodeContext>,
-    pub(crate) sender: Arc<PeerIdentity>,
+    pub sender: Arc<PeerIdentity>,
 }
 
 impl ControlCalls {
     /// Creates the handler for one peer connection.
-    pub(crate) fn new(ctx: Arc<NodeContext>, sender: PeerIdentity) -> Self {
+    pub fn new(ctx: Arc<NodeContext>, sender: PeerIdentity) -> Self {
         Self {
             ctx,
             sender: Arc::new(sender),
         }
     }
 
-    pub(crate) fn ctx(&self) -> &NodeContext {
+    pub fn ctx(&self) -> &NodeContext {
         &self.ctx
     }
 
-    pub(crate) async fn raft_call(
+    pub async fn raft_call(
         &self,
         params: peer::RaftParams,
         results: &mut peer::RaftResults,
@@ -167,7 +164,7 @@ impl ControlCalls {
         Ok(())
     }
 
-    pub(crate) async fn propose_call(
+    pub async fn propose_call(
         &self,
         params: peer::ProposeParams,
         results: &mut peer::ProposeResults,
@@ -194,7 +191,7 @@ impl ControlCalls {
         Ok(())
     }
 
-    pub(crate) async fn read_index_call(
+    pub async fn read_index_call(
         &self,
         _: peer::ReadIndexParams,
         results: &mut peer::ReadIndexResults,
@@ -205,7 +202,7 @@ impl ControlCalls {
         Ok(())
     }
 
-    pub(crate) async fn beat_call(
+    pub async fn beat_call(
         &self,
         params: peer::HeartbeatParams,
         results: &mut peer::HeartbeatResults,
@@ -227,7 +224,7 @@ impl ControlCalls {
         Ok(())
     }
 
-    pub(crate) async fn join_call(
+    pub async fn join_call(
         &self,
         params: peer::JoinParams,
         results: &mut peer::JoinResults,
@@ -242,7 +239,7 @@ impl ControlCalls {
         Ok(())
     }
 
-    pub(crate) async fn restored_call(
+    pub async fn restored_call(
         &self,
         params: peer::RestoredParams,
         results: &mut peer::RestoredResults,
@@ -258,7 +255,7 @@ impl ControlCalls {
         Ok(())
     }
 
-    pub(crate) async fn transfer_call(
+    pub async fn transfer_call(
         &self,
         params: peer::TransferLeaderParams,
         _: &mut peer::TransferLeaderResults,
@@ -270,6 +267,7 @@ impl ControlCalls {
 }
 
 /// The control core's methods of `peer::Server`, for a server that dereferences to [`ControlCalls`].
+#[macro_export]
 macro_rules! control_methods {
     () => {
         methods! { peer:
@@ -283,7 +281,6 @@ macro_rules! control_methods {
         }
     };
 }
-pub(crate) use control_methods;
 
 fn read_beat(params: &peer::HeartbeatParams) -> Result<NodeHeartbeat, WireFault> {
     let beat = params.get().and_then(|p| p.get_beat())?;

@@ -40,7 +40,7 @@ impl MetadataStateMachine {
 
 /// Serializes a command for a Raft proposal.
 #[must_use]
-pub(crate) fn encode_raft_command(command: &Command) -> Vec<u8> {
+pub fn encode_raft_command(command: &Command) -> Vec<u8> {
     serde_json::to_vec(command).expect("a command is JSON")
 }
 
@@ -48,7 +48,7 @@ pub(crate) fn encode_raft_command(command: &Command) -> Vec<u8> {
 ///
 /// # Errors
 /// For the operator: what was written by a newer release is not understood.
-pub(crate) fn rebuild_metadata_from_log(contents: &Contents) -> Result<MetaState, String> {
+pub fn rebuild_metadata_from_log(contents: &Contents) -> Result<MetaState, String> {
     let mut state = match &contents.snapshot {
         Some(snapshot) => serde_json::from_slice(snapshot).map_err(|error| newer(&error))?,
         None => MetaState::default(),

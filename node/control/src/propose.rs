@@ -3,8 +3,8 @@
 //! Invariants: a command is sent again only while it certainly was not proposed; every other failure is reported as
 //! "unknown"; a successful command is applied on this node before the call returns.
 
-use super::ControlCore;
-use super::machine::{decode_proposal_reply, encode_raft_command};
+use crate::ControlCore;
+use crate::machine::{decode_proposal_reply, encode_raft_command};
 use narad_base::limits;
 use narad_base::messages::{ProposeError, ProposeResult};
 use narad_core::ids::{NodeId, RaftIndex};
@@ -175,7 +175,7 @@ impl ControlCore {
             }
             Err(RaftProposeError::Unknown(reason)) => Err(ProposeError::Unknown { reason }),
             Err(RaftProposeError::Fatal(reason)) => {
-                self.fail(super::FatalControlError::Stopped(reason.clone()));
+                self.fail(crate::FatalControlError::Stopped(reason.clone()));
                 Err(ProposeError::Unknown { reason })
             }
         }
@@ -219,7 +219,7 @@ impl ControlCore {
                 }),
             },
             BarrierError::Stopped(reason) => {
-                self.fail(super::FatalControlError::Stopped(reason.clone()));
+                self.fail(crate::FatalControlError::Stopped(reason.clone()));
                 ProposeError::Unavailable { reason }
             }
             error @ (BarrierError::Unconfirmed(_) | BarrierError::NotApplied { .. }) => {
