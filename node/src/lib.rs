@@ -13,7 +13,6 @@ mod api;
 pub mod cli;
 mod consumers;
 mod http;
-pub mod mover;
 mod ready;
 mod rpc;
 pub mod salvage;
@@ -26,4 +25,5 @@ pub use narad_base::{
     barrier, clock, config, context, data_dir, limits, messages, metrics, pace, process, security,
 };
 pub use narad_control as control;
+pub use narad_mover as mover;
 pub use narad_text::{time_parsing, units, user_input};

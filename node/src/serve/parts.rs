@@ -361,7 +361,7 @@ fn start_data(
         )?;
         parts.push(part);
     }
-    for (index, mover) in crate::mover::create_movers(ctx, mover)
+    for (index, mover) in narad_mover::create_movers(ctx, mover)
         .into_iter()
         .enumerate()
     {

@@ -1,4 +1,4 @@
-//! The source side of a move. The target side is `crate::mover`.
+//! The source side of a move. The target side is `narad_mover`.
 //!
 //! `session` answers the target's calls, from opening the copy session to the freeze and the capture. It reports the
 //! partition's write rate. If the copy cannot catch up with that rate, `steering` diverts new records to sibling

@@ -7,7 +7,7 @@
 //! Each source applies the same rate to its output, so this limit binds only with several sources.
 //! A reader that waits here slows its source through TCP backpressure.
 
-use super::limits::{
+use crate::limits::{
     COPY_CHUNK_BYTES, COPY_CHUNK_MIN_BYTES, THROTTLE_BURST_BYTES, THROTTLE_SLEEP_MAX_MS,
 };
 use narad_base::pace::SharedCopyThrottleState;

@@ -4,7 +4,7 @@
 //! slot is overwritten in place, so a save costs one small sync and no journal entry; a slot that
 //! is unreadable or belongs to another move counts as no report, which only delays a promotion.
 
-use super::limits::SOURCE_REPORT_FILE_MAX_BYTES;
+use crate::limits::SOURCE_REPORT_FILE_MAX_BYTES;
 use narad_core::ids::{MoveId, PartitionKey};
 use narad_core::moves::target::SourcePartitionReport;
 use narad_wire::runtime::wakers::blocking;

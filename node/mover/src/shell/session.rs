@@ -3,9 +3,9 @@
 //! Invariants: one lease update runs at a time, beside the bytes.
 
 use super::{InboundMoveDriver, total_bytes};
-use crate::mover::history::{MoveFreezeTimings, micros_since};
-use crate::mover::limits::{LEASE_UPDATE_INTERVAL_MS, SOURCE_SIZE_INTERVAL_MS};
-use crate::mover::source::MoveSourceCallError;
+use crate::history::{MoveFreezeTimings, micros_since};
+use crate::limits::{LEASE_UPDATE_INTERVAL_MS, SOURCE_SIZE_INTERVAL_MS};
+use crate::source::MoveSourceCallError;
 use futures::FutureExt;
 use futures::future::{Either, join, poll_fn, select};
 use narad_base::messages::MoveStepRequest;

@@ -3,7 +3,7 @@
 //! Invariants: no move waits for a stream, so one that stalls holds up no other. A stream is here only between two
 //! copies, and not for long, since it takes a thread of its source.
 
-use super::limits::{IDLE_STREAM_TIMEOUT_MS, IDLE_STREAMS_PER_SOURCE};
+use crate::limits::{IDLE_STREAM_TIMEOUT_MS, IDLE_STREAMS_PER_SOURCE};
 use narad_wire::bulk::BulkStream;
 use std::cell::RefCell;
 use std::collections::BTreeMap;

@@ -4,6 +4,12 @@
 //! Invariants: each partition has at most one task, on one mover, driven by the applied metadata; an installed copy
 //! whose ownership change is unknown (rule R3) is resolved before any other move of its partition; no move begins
 //! until a read barrier has confirmed this start of the node.
+//!
+//! This crate may touch staged copies, the bulk channel and the source's node. It reaches shards and the control core
+//! only by messages.
+
+#[cfg(test)]
+narad_wire::runtime_hooks!();
 
 mod download;
 mod history;
@@ -102,7 +108,12 @@ impl UnstartedMover {
     ///
     /// # Errors
     /// [`MoverStartError`] when the data directory cannot be read at the start.
-    pub async fn run(mut self) -> Result<(), MoverStartError> {
+    pub fn run(self) -> futures::future::LocalBoxFuture<'static, Result<(), MoverStartError>> {
+        // A future without a box would be compiled in the crate that awaits it.
+        Box::pin(self.run_until_stopped())
+    }
+
+    async fn run_until_stopped(mut self) -> Result<(), MoverStartError> {
         let ctx = self.ctx;
         let root = ctx.config.data_dir.clone();
         narad_storage::prepare_executor(&root).await?;

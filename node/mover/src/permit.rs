@@ -4,8 +4,8 @@
 //! it starts any other effect that may take long; no move waits for a permit longer than
 //! [`HANDOFF_PERMIT_TIMEOUT_MS`]. Permits affect only latency: a handoff without one is still correct.
 
-use super::download::range_bytes;
-use super::limits::{
+use crate::download::range_bytes;
+use crate::limits::{
     HANDOFF_PERMIT_TIMEOUT_MS, SMALL_COPY_PASS_MAX_BYTES, SMALL_PARTITIONS_PER_PERMIT,
 };
 use futures::future::{Either, select};

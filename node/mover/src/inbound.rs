@@ -3,9 +3,9 @@
 //! Invariants: a move counts as running from before its mover gets it until its task has ended. A new move goes to a
 //! mover with the fewest, so that moves share a core only when each core has one.
 
-use super::history::FinishedMoveHistory;
-use super::limits::{CONCURRENT_HANDOFFS_MAX, SMALL_PARTITIONS_PER_PERMIT};
-use super::throttle::CopyTokenBucket;
+use crate::history::FinishedMoveHistory;
+use crate::limits::{CONCURRENT_HANDOFFS_MAX, SMALL_PARTITIONS_PER_PERMIT};
+use crate::throttle::CopyTokenBucket;
 use narad_base::pace::SharedCopyThrottleState;
 use narad_core::ids::PartitionKey;
 use narad_core::moves::target::InboundMoveMachine;
@@ -35,7 +35,7 @@ pub(super) struct InboundMoves {
     moves: Mutex<InboundMoveTable>,
     /// A channel to each mover thread for its newly assigned moves. The limit on running moves bounds them.
     queues: Vec<mpsc::UnboundedSender<InboundMoveMachine>>,
-    /// Limits concurrent handoffs; see [`super::permit`].
+    /// Limits concurrent handoffs; see [`crate::permit`].
     pub(super) handoff_permits: Arc<Semaphore>,
     pub(super) bucket: Arc<CopyTokenBucket>,
     pub(super) ended: Notify,

@@ -5,9 +5,9 @@
 //! a freeze or a promotion.
 
 use super::{InboundMoveDriver, failed, total_bytes};
-use crate::mover::history::micros_since;
-use crate::mover::limits::REPORTED_BYTES_WAIT_MS;
-use crate::mover::{PartitionMover, report_file};
+use crate::history::micros_since;
+use crate::limits::REPORTED_BYTES_WAIT_MS;
+use crate::{PartitionMover, report_file};
 use narad_base::messages::MoveStepRequest;
 use narad_core::ids::CopyId;
 use narad_core::manifest::{InstallMark, Manifest, SegmentId};

@@ -7,8 +7,8 @@
 //! Invariants: no damaged frame is staged unless the source has declared it.
 
 use super::InboundMoveDriver;
-use crate::mover::receive::SegmentCopyError;
-use crate::mover::source::MoveSourceCallError;
+use crate::receive::SegmentCopyError;
+use crate::source::MoveSourceCallError;
 use narad_base::messages::SegmentDamageReport;
 use narad_core::manifest::{Manifest, SegmentId, SegmentState};
 use narad_core::plural::count_with_noun;
@@ -22,7 +22,7 @@ const LISTED_SEGMENTS_MAX: usize = 8;
 const BREAKS_UNTIL_SUSPECT: u32 = 8;
 
 #[derive(Default)]
-pub(in crate::mover) struct SegmentDamageTracker {
+pub(crate) struct SegmentDamageTracker {
     /// The segments of the source's latest manifest.
     described: Vec<SegmentState>,
     suspects: BTreeSet<SegmentId>,
@@ -81,7 +81,7 @@ impl SegmentDamageTracker {
     }
 
     /// The number of lost records, and a description of where they were.
-    pub(in crate::mover) fn lost_records_summary(&self) -> (u64, String) {
+    pub(crate) fn lost_records_summary(&self) -> (u64, String) {
         let records = self
             .declared
             .values()

@@ -1,8 +1,8 @@
 //! Copies over real sockets and real files: bulk server, streams, staging, install.
 
 use super::*;
-use crate::mover::download::{DownloadSource, Requests};
-use crate::mover::limits::COPY_REQUEST_MAX_BYTES;
+use crate::download::{DownloadSource, Requests};
+use crate::limits::COPY_REQUEST_MAX_BYTES;
 use futures::future::join;
 use narad_core::ids::{
     CopyId, Epoch, MoveId, Offset, PartitionIndex, PartitionKey, TopicId, WallMs,
@@ -59,7 +59,7 @@ const TOKEN: u64 = 77;
 
 /// A temporary directory under `target`, because `/tmp` may not be a real disk.
 fn disk_dir() -> TempDir {
-    let base = Path::new(env!("CARGO_MANIFEST_DIR")).join("../target/mover-tests");
+    let base = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../target/mover-tests");
     std::fs::create_dir_all(&base).expect("a directory for the tests");
     TempDir::new_in(base).expect("a directory for the test")
 }
@@ -495,7 +495,7 @@ fn a_limit_slows_a_copy_down_and_a_drain_ignores_it() {
         let ranges = ranges_of(&manifest, &[]);
         let mut target = Target::new();
         let throttle =
-            InboundCopyThrottle::new(crate::mover::throttle::CopyTokenBucket::new(Arc::default()));
+            InboundCopyThrottle::new(crate::throttle::CopyTokenBucket::new(Arc::default()));
         // Half of the bytes per second: even with the allowed burst, the copy takes over a second.
         let rate = manifest.total_bytes() / 2;
         throttle.set_rate_limit(Some(rate));

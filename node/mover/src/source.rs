@@ -3,7 +3,7 @@
 //! Invariants: a typed refusal maps to the refusal that the source's state machine gave; every
 //! other failure (no connection, timeout, malformed answer) is "unreachable", never a refusal.
 
-use super::limits::{
+use crate::limits::{
     BEST_EFFORT_CALL_TIMEOUT_MS, COPY_SESSION_CALL_TIMEOUT_MS, FREEZE_CALL_TIMEOUT_MS,
     SEGMENT_COMPARE_TIMEOUT_MS, SEGMENT_RECHECK_TIMEOUT_MS,
 };

@@ -4,13 +4,13 @@
 //! kept; checkpoints make them durable without pausing the copy; memory is bounded by the writes in
 //! flight; only a copy outside the freeze waits for the rate limit.
 
-use super::download::{Chunk, Download, DownloadSizes, LogPosition};
-use super::history::micros_since;
-use super::interrupt::{MoveCancelSignal, OperationCancelled};
-use super::limits::{COPY_CHECKPOINT_INTERVAL_MS, COPY_CHUNK_BYTES, FREEZE_RENEWAL_INTERVAL_MS};
-use super::priority::MoverThreadPriority;
-use super::source::{MoveSourceClient, SourceNotInCluster};
-use super::throttle::InboundCopyThrottle;
+use crate::download::{Chunk, Download, DownloadSizes, LogPosition};
+use crate::history::micros_since;
+use crate::interrupt::{MoveCancelSignal, OperationCancelled};
+use crate::limits::{COPY_CHECKPOINT_INTERVAL_MS, COPY_CHUNK_BYTES, FREEZE_RENEWAL_INTERVAL_MS};
+use crate::priority::MoverThreadPriority;
+use crate::source::{MoveSourceClient, SourceNotInCluster};
+use crate::throttle::InboundCopyThrottle;
 use narad_base::metrics::{DirectionLabel, Metrics, MoveDirection};
 use narad_core::ids::HandoffId;
 use narad_core::moves::attribution::{SourceTimes, TargetTimes, attribute};

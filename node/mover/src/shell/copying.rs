@@ -4,11 +4,11 @@
 //! renamed. The state machine learns of followed bytes before the answer of the operation beside which they came.
 
 use super::{InboundMoveDriver, failed, total_bytes};
-use crate::mover::download::{Download, DownloadSource, LogPosition, range_bytes};
-use crate::mover::history::micros_since;
-use crate::mover::interrupt::MoveCancelSignal;
-use crate::mover::limits::{SMALL_COPY_PASS_MAX_BYTES, SOURCE_REPORT_SAVE_INTERVAL_MS};
-use crate::mover::receive::{Receiver, SegmentCopyError};
+use crate::download::{Download, DownloadSource, LogPosition, range_bytes};
+use crate::history::micros_since;
+use crate::interrupt::MoveCancelSignal;
+use crate::limits::{SMALL_COPY_PASS_MAX_BYTES, SOURCE_REPORT_SAVE_INTERVAL_MS};
+use crate::receive::{Receiver, SegmentCopyError};
 use futures::future::{Either, join, select};
 use narad_core::defaults::SMALL_PARTITION_BYTES;
 use narad_core::ids::HandoffId;

@@ -4,9 +4,9 @@
 //! partition, or the owner has confirmed that it serves (until then they may be the last copy); staging that a running
 //! move may adopt is kept.
 
-use super::limits::ABANDONED_STAGING_RETENTION_MS;
-use super::source::MoveSourceClient;
-use super::{PartitionMover, report_file};
+use crate::limits::ABANDONED_STAGING_RETENTION_MS;
+use crate::source::MoveSourceClient;
+use crate::{PartitionMover, report_file};
 use narad_core::ids::{Epoch, MoveId, NodeId, PartitionIndex, PartitionKey, TopicId};
 use narad_core::meta::MetaState;
 use narad_core::reclaim::{StagingCleanup, decide_staging_cleanup};

@@ -4,10 +4,10 @@
 //! over stops immediately; an owner's death is timed here, on the monotonic clock, from when this
 //! node saw it.
 
-use super::PartitionMover;
-use super::history::{MoveIoStats, build_move_view};
-use super::limits::{DEAD_OWNER_CHECK_INTERVAL_MS, REPEATED_ERROR_LOG_INTERVAL_MS};
-use super::shell::InboundMoveDriver;
+use crate::PartitionMover;
+use crate::history::{MoveIoStats, build_move_view};
+use crate::limits::{DEAD_OWNER_CHECK_INTERVAL_MS, REPEATED_ERROR_LOG_INTERVAL_MS};
+use crate::shell::InboundMoveDriver;
 use futures::FutureExt;
 use futures::future::{Either, LocalBoxFuture, select};
 use narad_base::clock::mono_ms;
@@ -220,7 +220,7 @@ async fn finish(
             .insert(machine.partition_key());
     }
     if outcome != MoveOutcome::Stopped {
-        super::report_file::delete_move_report_unsynced(
+        crate::report_file::delete_move_report_unsynced(
             &mover.root,
             machine.partition_key(),
             machine.move_id(),

@@ -2,7 +2,7 @@
 //!
 //! Invariants: the history is bounded; every figure is measured.
 
-use super::limits::FINISHED_MOVES_KEPT;
+use crate::limits::FINISHED_MOVES_KEPT;
 use narad_base::context::NodeContext;
 use narad_base::metrics::{FreezeLabel, Metrics, MoveFreezePhase, MoveLabel, MoveOutcome as Ended};
 use narad_core::moves::MoveOutcome;
